@@ -18,7 +18,7 @@ use dq_wire::{Configuration, EntryKind};
 use crate::config::Settings;
 use crate::handle::StartError;
 use crate::io::disk::{lease_file, snapshot};
-use crate::node::databases::replay::Databases;
+use crate::node::databases::apply::Databases;
 use crate::node::{Replica, Start};
 use crate::offline;
 

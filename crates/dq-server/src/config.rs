@@ -2,7 +2,7 @@
 
 use dq_wire::HostReport;
 
-use crate::node::raft::role_planner::RoleTargets;
+use crate::node::raft::roles::RoleTargets;
 
 /// The settings that a node's state machine uses.
 #[derive(Debug, Clone)]

@@ -4,7 +4,7 @@ pub use crate::boot::Boot;
 pub use crate::config::Settings;
 pub use crate::handle::page_memory;
 pub use crate::io::disk::{lease_file as lease, snapshot, snapshot_transfer as receiver, storage};
-pub use crate::io::net::{address, listener};
+pub use crate::io::net::{dial as address, listener};
 pub use crate::io::peer::reconnect as outbound;
 pub use crate::io::sys::{clock, threads};
 pub use crate::join::plan;
@@ -20,8 +20,11 @@ pub mod exec {
 
 /// The state machine.
 pub mod node {
+    /// The earlier name of [`Replica`].
     pub use crate::node::Replica as Node;
-    pub use crate::node::databases::{apply as change, database, pieces, replay};
+    pub use crate::node::databases::{
+        self as database, apply as change, apply as pieces, apply as replay,
+    };
     pub use crate::node::raft::codec as messages;
     pub use crate::node::request::read_confirmation as reads;
     pub use crate::node::sessions::connection as session;

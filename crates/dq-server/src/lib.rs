@@ -93,7 +93,7 @@ pub mod offline;
 pub mod reader;
 #[doc(hidden)]
 pub mod roles {
-    pub use crate::node::raft::role_planner::RoleTargets;
+    pub use crate::node::raft::roles::RoleTargets;
 }
 
 #[cfg(feature = "tokio")]
@@ -111,7 +111,7 @@ pub use io::net::listener::{BindAddr, BoundSocket, UnixPeers};
 pub use metrics::Metrics;
 pub use metrics::meter::Meter;
 pub use node::Status;
-pub use node::raft::role_planner::RoleTargets;
+pub use node::raft::roles::RoleTargets;
 #[cfg(feature = "tokio")]
 pub use reader::WatchStream;
 pub use reader::{Changes, Interrupter, Reader, Watch};

@@ -12,8 +12,8 @@ use dq_vfs::Vfs;
 
 use crate::handle::load;
 use crate::io::disk::snapshot;
-use crate::node::databases::database;
-use crate::node::databases::replay::{self, Databases};
+use crate::node::databases;
+use crate::node::databases::apply::{self, Databases};
 
 /// An error from reading a directory's databases.
 #[derive(Debug)]
@@ -89,7 +89,7 @@ pub fn set_aside_if_unused<D: Disk>(disk: &D, id: u64, now_nanos: u64) -> Result
             Some(meta) => (snapshot::load_snapshot(disk, meta).ok()?, meta.index),
         };
         let entries = recovered.entries.iter();
-        replay::replay(
+        apply::replay(
             entries.filter(|entry| entry.index > snapshot_index),
             &mut databases,
         )
@@ -115,7 +115,7 @@ fn read_at<D: Disk>(disk: &D, last: u64, vfs: &Arc<Vfs>) -> Result<Contents, Rea
         None => Databases::new(),
         Some(meta) => {
             let databases = snapshot::load_snapshot(disk, meta).map_err(ReadError::Snapshot)?;
-            database::log_damages(&databases, vfs);
+            databases::log_damages(&databases, vfs);
             databases
         }
     };
@@ -124,7 +124,7 @@ fn read_at<D: Disk>(disk: &D, last: u64, vfs: &Arc<Vfs>) -> Result<Contents, Rea
     let snapshot_index = recovered.snapshot.as_ref().map_or(0, |meta| meta.index);
     let entries = recovered.entries.iter();
     let entries = entries.filter(|entry| (snapshot_index + 1..=last).contains(&entry.index));
-    replay::replay(entries, &mut databases).map_err(ReadError::Corrupt)?;
+    apply::replay(entries, &mut databases).map_err(ReadError::Corrupt)?;
     databases.retain(|(_, version)| !version.is_empty_database());
     Ok(Contents { databases, missing })
 }

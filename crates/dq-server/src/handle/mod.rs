@@ -12,7 +12,7 @@ use dq_client::pipe::Entrance;
 use crate::io::event_loop::Ended;
 use crate::io::mailbox::{Mail, Mailbox};
 use crate::io::net::listener::{BindAddr, Listener};
-use crate::io::net::pipes::Pipes;
+use crate::io::net::socket::Pipes;
 use crate::io::sys::threads::lock;
 use crate::metrics::Metrics;
 use crate::metrics::meter::Meter;

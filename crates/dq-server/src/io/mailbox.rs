@@ -12,10 +12,10 @@ use dq_wire::HostReport;
 use mio::Waker;
 
 use super::net::dial::Link;
-use super::net::handshakes::Secured;
+use super::net::tls::Secured;
 use crate::exec::Finished;
 use crate::metrics::Metrics;
-use crate::node::databases::replay::Databases;
+use crate::node::databases::apply::Databases;
 use crate::node::request::read_confirmation::ReadId;
 use crate::node::sessions::connection::ConnId;
 use crate::node::{Input, Membership, Status};

@@ -23,7 +23,7 @@ pub(crate) mod sys;
 // The paths that these modules had in earlier releases.
 pub use crate::reader::invalidation as watches;
 pub use disk::{lease_file as lease, snapshot, snapshot_transfer as receiver, storage};
-pub use net::{address, dial, listener};
+pub use net::{dial as address, dial, listener};
 pub use peer::reconnect as outbound;
 pub use sys::{clock, threads};
 

@@ -13,7 +13,7 @@ use super::{BackupMetrics, DiskMetrics, Metrics};
 use crate::io::mailbox::{Mail, Mailbox};
 use crate::io::sys::host::Host;
 use crate::node::Status;
-use crate::node::databases::replay::Databases;
+use crate::node::databases::apply::Databases;
 
 /// How long to wait for the event loop to respond.
 const TIMEOUT: Duration = Duration::from_secs(5);

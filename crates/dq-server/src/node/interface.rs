@@ -6,7 +6,7 @@ use dq_raft::{LogEntry, LogRange, Persist, SnapshotMeta};
 use dq_vfs::Version;
 
 use super::Polled;
-use super::databases::replay;
+use super::databases::apply;
 use super::request::read_confirmation::{NoReadIndex, ReadId};
 use super::sessions::connection::{ConnId, Origin};
 use crate::exec::{Finished, Job};
@@ -46,7 +46,7 @@ pub enum Input<'a> {
     /// An incoming snapshot has been stored and loaded, or is unusable.
     SnapshotReceived(
         ConnId,
-        Box<Result<(SnapshotMeta, replay::Databases), String>>,
+        Box<Result<(SnapshotMeta, apply::Databases), String>>,
     ),
     /// The members' responses to [`Output::Poll`].
     Polled(Vec<Polled>),

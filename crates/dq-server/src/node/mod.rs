@@ -91,7 +91,7 @@ pub struct Start {
     /// The Raft driver, holding the recovered log and metadata.
     pub driver: Driver,
     /// The databases of the newest snapshot.
-    pub databases: databases::replay::Databases,
+    pub databases: databases::apply::Databases,
     /// The metadata of that snapshot.
     pub snapshot: Option<SnapshotMeta>,
 }

@@ -14,7 +14,7 @@ use dq_wire::disk::fsm_snapshot::{
 };
 use dq_wire::disk::names::SnapshotName;
 
-use crate::node::databases::replay::Databases;
+use crate::node::databases::apply::Databases;
 
 /// Writes databases as a snapshot under temporary names, buffering only a few pages at a time.
 ///

@@ -3,22 +3,34 @@
 //! Each transfer has its own thread and stream. The receiver stores the data and loads the databases in a single pass.
 
 use std::collections::HashMap;
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use bytes::{Buf, Bytes};
 use crossbeam_channel::{Sender, unbounded};
 use dq_raft::disk::Disk;
-use dq_raft::{Compression, FsDisk, SnapshotMeta, SnapshotWriter, discard_snapshot};
+use dq_raft::{Compression, FsDisk, Message, SnapshotMeta, SnapshotWriter, discard_snapshot};
 use dq_vfs::Vfs;
 
 use super::snapshot;
 use crate::io::mailbox::{Mail, Mailbox};
+use crate::io::net::dial::Connector;
 use crate::io::sys::threads;
-use crate::node::Input;
-use crate::node::databases::database;
-use crate::node::databases::replay::Databases;
+use crate::node::databases::apply::Databases;
+use crate::node::raft::codec;
 use crate::node::sessions::connection::ConnId;
+use crate::node::{Input, databases};
+
+/// The chunk size for sending a snapshot.
+const CHUNK_BYTES: usize = 256 * 1024;
+
+/// The interval between progress reports.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The transfer fails if the peer accepts no data for this long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Stores incoming snapshots.
 #[derive(Debug)]
@@ -111,7 +123,7 @@ pub fn receive<D: Disk>(
     };
     match snapshot::read_snapshot(&mut stream) {
         Ok(databases) => {
-            database::log_damages(&databases, vfs);
+            databases::log_damages(&databases, vfs);
             let meta = stream.writer.finish().map_err(|error| error.to_string())?;
             Ok((meta, databases))
         }
@@ -145,5 +157,112 @@ impl<D: Disk, I: Iterator<Item = Bytes>, F: FnMut(usize)> Read for Stream<D, I, 
         let size = buffer.len().min(self.current.len());
         self.current.copy_to_slice(&mut buffer[..size]);
         Ok(size)
+    }
+}
+
+/// The largest snapshot that C dqlite accepts in releases after 1.18.6. It closes the connection on a larger one.
+const C_SNAPSHOT_BYTES_MAX: u64 = 500 << 20;
+
+/// Adds a hint about C dqlite's size limit to the error, if that may be the cause.
+fn add_size_hint(error: io::Error, size: u64) -> io::Error {
+    let is_closed = matches!(
+        error.kind(),
+        io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset
+    );
+    if !is_closed || size <= C_SNAPSHOT_BYTES_MAX {
+        return error;
+    }
+    let why = "C dqlite 1.18.8 accepts 500 MiB at most, so replace such a node with a dq node";
+    io::Error::new(error.kind(), format!("{error}; {why}"))
+}
+
+/// An outgoing snapshot transfer.
+pub(super) struct OutgoingSnapshot<'a> {
+    pub(super) to: u64,
+    pub(super) mailbox: &'a Mailbox,
+    pub(super) cancelled: &'a AtomicBool,
+    pub(super) reported: Instant,
+    /// Set if the snapshot cannot be read from the disk.
+    pub(super) unreadable: bool,
+}
+
+impl OutgoingSnapshot<'_> {
+    pub(super) fn send(
+        &mut self,
+        disk: &FsDisk,
+        connector: &Connector,
+        address: &str,
+        term: u64,
+        meta: SnapshotMeta,
+    ) -> io::Result<()> {
+        // If the file is gone, a newer snapshot has replaced it, and reporting it as unreadable is harmless.
+        self.unreadable = true;
+        let mut reader = snapshot::open_to_send(disk, &meta).map_err(io::Error::other)?;
+        self.unreadable = false;
+        let size = reader.size();
+        let head = codec::encode(&Message::InstallSnapshot { term, meta }, size)
+            .ok_or_else(|| io::Error::other("larger than peers accept"))?;
+        log::info!("sending a snapshot of {size} bytes to node {}", self.to);
+        let mut stream = connector.open_peer_stream(self.to, address)?;
+        stream.limit(PROGRESS_INTERVAL, STALL_TIMEOUT)?;
+        for chunk in head {
+            stream.write_all(&chunk)?;
+        }
+        let mut stream_is_open = true;
+        let handed_on = snapshot::hand_on_snapshot(&mut reader, CHUNK_BYTES, |chunk| {
+            let written = stream.write_all(chunk).and_then(|()| self.progress());
+            stream_is_open = written.is_ok();
+            written
+        });
+        self.unreadable = stream_is_open && handed_on.is_err();
+        handed_on.map_err(|error| add_size_hint(error, size))?;
+        let mut chunk = [0; 256];
+        // The peer reads all the data before it sees our shutdown. A dq node closes its side once it has verified and
+        // stored the snapshot, whereas C dqlite does so immediately.
+        stream.finish()?;
+        loop {
+            match stream.read(&mut chunk) {
+                Ok(0) => return Ok(()),
+                Ok(_) => {}
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) if is_timeout(&error) => {}
+                // The peer's next Raft response will show whether it received everything.
+                Err(_) => return Ok(()),
+            }
+            self.progress()?;
+        }
+    }
+
+    /// Checks for cancellation and periodically reports progress.
+    fn progress(&mut self) -> io::Result<()> {
+        if self.cancelled.load(Ordering::Relaxed) {
+            return Err(io::Error::other("the transfer was cancelled"));
+        }
+        if self.reported.elapsed() >= PROGRESS_INTERVAL {
+            self.reported = Instant::now();
+            self.mailbox.report(Input::SnapshotProgress(self.to));
+        }
+        Ok(())
+    }
+}
+
+fn is_timeout(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn c_dqlite_limit_is_named_only_for_large_snapshots() {
+        let told = |kind: io::ErrorKind, size| add_size_hint(kind.into(), size).to_string();
+        let large = C_SNAPSHOT_BYTES_MAX + 1;
+        assert!(told(io::ErrorKind::BrokenPipe, large).contains("500 MiB"));
+        assert!(!told(io::ErrorKind::BrokenPipe, large - 1).contains("MiB"));
+        assert!(!told(io::ErrorKind::TimedOut, large).contains("MiB"));
     }
 }

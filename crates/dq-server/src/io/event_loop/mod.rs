@@ -2,7 +2,7 @@
 //!
 //! Each iteration (a *turn*) feeds all pending events and mail to the node, then signals the end of the turn, at which
 //! point the writes of many clients are combined into one log entry. Inline jobs run as soon as the node emits them,
-//! with the loop parked in the [watchdog](watchdog). The loop may change threads during such a job, so the state
+//! with the loop parked in the [`watchdog`]. The loop may change threads during such a job, so the state
 //! of an unfinished turn lives in [`EventLoop`] rather than on the stack.
 
 use std::collections::{BTreeSet, VecDeque};
@@ -18,11 +18,9 @@ use super::disk::background::Background;
 use super::disk::log_writer::LogWriterThread;
 use super::disk::snapshot_transfer::Receiver;
 use super::mailbox::Mail;
-use super::net::farewell;
-use super::net::handshakes::Handshakes;
-use super::net::listener::Listener;
-use super::net::socket::{Socket, Sockets};
-use super::net::unproven::PendingConnections;
+use super::net::listener::{Listener, PendingConnections};
+use super::net::socket::{self, Socket, Sockets};
+use super::net::tls::Handshakes;
 use super::peer::read_index::ReadIndexClient;
 use super::peer::stream::Peers;
 use super::pool::priority::Thread;
@@ -439,7 +437,7 @@ impl EventLoop {
         self.parts.node.interrupt_all();
         // Send new clients to another node right away. An abstract socket is handed back to the host application.
         let kept = self.parts.listener.close_tcp();
-        farewell::close_lingering(self.parts.poll, self.sockets);
+        socket::close_lingering(self.parts.poll, self.sockets);
         if let Some(handshakes) = &mut self.parts.handshakes {
             handshakes.stop();
         }

@@ -9,10 +9,9 @@ use mio::event::Event;
 use super::{ACCEPT_PAUSE_MS, ACCEPTS, DISPLACING_MAX, EventLoop};
 use crate::io::mailbox::Mailbox;
 use crate::io::net::dial::Link;
-use crate::io::net::handshakes::Handshakes;
 use crate::io::net::listener::Stream;
-use crate::io::net::pipes;
-use crate::io::net::socket::Socket;
+use crate::io::net::socket::{self, Socket};
+use crate::io::net::tls::Handshakes;
 use crate::io::sys::clock::{now_micros, now_ms};
 use crate::node::Input;
 use crate::node::sessions::connection::{ConnId, Origin};
@@ -129,7 +128,7 @@ impl EventLoop {
     /// Adds an in-memory connection from the host application. It needs no descriptor, so it is never rejected.
     pub(super) fn adopt_pipe(&mut self, pipe: NodeEnd, mailbox: Mailbox) {
         let id = self.next_conn;
-        pipe.watch(pipes::pipe_waker(id, mailbox));
+        pipe.watch(socket::pipe_waker(id, mailbox));
         self.metrics.accepted += 1;
         self.adopt(Socket::new(Stream::Pipe(pipe), None), false);
         self.pipe_event(id);

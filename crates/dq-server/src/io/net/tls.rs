@@ -15,9 +15,23 @@
 //! Each handshake has an overall deadline, and their number is limited. At the limit, a connection from the network
 //! with the most handshakes is evicted: the oldest one, preferring those that have sent nothing.
 
+use std::collections::BTreeMap;
+use std::fmt;
 use std::io::{self, IoSlice, Read, Write};
+use std::net::Shutdown;
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
 
-use dq_tls::{Connection, explain};
+use crossbeam_channel::{Receiver, Sender, unbounded};
+use dq_tls::{Connection, ServerConnection, TlsConfig, explain, is_tls};
+use dq_wire::Response;
+use mio::net::TcpStream;
+use mio::{Events, Interest, Poll, Token, Waker};
+
+use super::listener::{Network, PendingConnections};
+use crate::io::mailbox::{Mail, Mailbox};
+use crate::io::sys::threads;
 
 /// The maximum amount of buffered ciphertext, in bytes.
 const ENCRYPTED_MAX: usize = 64 * 1024;
@@ -124,4 +138,422 @@ impl Read for Counted<'_> {
         self.took_all = count < into.len();
         Ok(count)
     }
+}
+
+/// The time allowed from accepting a connection to completing its handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The maximum number of concurrent handshakes, however high the connection limit is.
+const CONCURRENT_MAX: usize = 1024;
+
+/// How many bytes a rejected client may still send before it is disconnected.
+const SKIPPED_MAX: usize = 64 * 1024;
+
+/// The minimum interval between log messages about rejected connections.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The minimum interval if the reason is unchanged. A member with an expired certificate keeps reconnecting for as long
+/// as it runs.
+const REPEAT_LOG_INTERVAL: Duration = Duration::from_secs(60);
+
+const WAKER: usize = 0;
+
+/// A connection that has completed its handshake.
+#[derive(Debug)]
+pub struct Secured {
+    pub stream: TcpStream,
+    /// The TLS state.
+    pub connection: Connection,
+    /// Whether the remote end presented a valid node certificate.
+    pub is_node: bool,
+}
+
+/// An accepted connection, and whether another handshake has to be evicted to make space for it.
+type Begun = (TcpStream, bool);
+
+/// The event loop's handle to the handshake thread.
+#[derive(Debug)]
+pub(crate) struct Handshakes {
+    begin: Option<Sender<Begun>>,
+    waker: Arc<Waker>,
+    thread: Option<JoinHandle<()>>,
+    in_progress: usize,
+}
+
+impl Handshakes {
+    /// Starts the thread, allowing at most `max` concurrent handshakes. It sends exactly one [`Mail::Secured`] per
+    /// connection.
+    pub(crate) fn start(tls: TlsConfig, max: usize, mailbox: Mailbox) -> io::Result<Handshakes> {
+        let poll = Poll::new()?;
+        let waker = Arc::new(Waker::new(poll.registry(), Token(WAKER))?);
+        let (begin, begun) = unbounded();
+        let acceptor = Acceptor {
+            poll,
+            begun,
+            max: max.clamp(1, CONCURRENT_MAX),
+            tls,
+            mailbox,
+            handshakes: BTreeMap::new(),
+            pending: PendingConnections::default(),
+            next: WAKER + 1,
+            last_logged: None,
+            suppressed: 0,
+        };
+        let thread = threads::spawn("dq-tls", &acceptor.mailbox.clone(), move || acceptor.run())?;
+        Ok(Handshakes {
+            begin: Some(begin),
+            waker,
+            thread: Some(thread),
+            in_progress: 0,
+        })
+    }
+
+    /// Starts a handshake, evicting another one if `displace` is set. Returns false if the thread has exited.
+    #[must_use]
+    pub(crate) fn begin(&mut self, stream: TcpStream, displace: bool) -> bool {
+        let begun = match &self.begin {
+            Some(begin) => begin.send((stream, displace)).is_ok() && self.waker.wake().is_ok(),
+            None => false,
+        };
+        self.in_progress += usize::from(begun);
+        begun
+    }
+
+    /// Records that a handshake has finished.
+    pub(crate) fn ended(&mut self) {
+        self.in_progress -= 1;
+    }
+
+    /// Returns the number of handshakes in progress.
+    pub(crate) fn in_progress(&self) -> usize {
+        self.in_progress
+    }
+
+    /// Aborts all handshakes and joins the thread.
+    pub(crate) fn stop(&mut self) {
+        self.begin = None;
+        // If waking fails, the thread exits at its next timeout.
+        let _ = self.waker.wake();
+        if let Some(thread) = self.thread.take() {
+            let _ = thread.join();
+        }
+    }
+}
+
+/// The state of the handshake thread.
+struct Acceptor {
+    poll: Poll,
+    begun: Receiver<Begun>,
+    max: usize,
+    tls: TlsConfig,
+    mailbox: Mailbox,
+    /// In arrival order, which is also deadline order.
+    handshakes: BTreeMap<usize, Handshake>,
+    /// The same connections, by the stage of their handshake.
+    pending: PendingConnections<(Stage, usize)>,
+    next: usize,
+    /// The time and reason of the last logged rejection. `suppressed` counts the rejections since then.
+    last_logged: Option<(Instant, String)>,
+    suppressed: u64,
+}
+
+struct Handshake {
+    stream: TcpStream,
+    network: Network,
+    state: State,
+    until: Instant,
+}
+
+enum State {
+    /// Nothing has arrived yet.
+    Silent,
+    Handshaking(Box<ServerConnection>),
+    /// Rejected and told why. Holds the number of input bytes discarded since.
+    Refused(usize),
+}
+
+/// The progress of a handshake. Connections in earlier stages are evicted first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Stage {
+    Refused,
+    Silent,
+    Handshaking,
+}
+
+/// The result of advancing a handshake.
+enum Progress {
+    Pending,
+    Done,
+    Gone,
+}
+
+/// Why a handshake failed.
+enum HandshakeError {
+    NotTls,
+    Closed,
+    Io(io::Error),
+    /// A TLS error, as [`explain`] describes it.
+    Tls(String),
+}
+
+impl fmt::Display for HandshakeError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            HandshakeError::NotTls => f.write_str("a connection without TLS"),
+            HandshakeError::Closed => f.write_str("connection closed during the handshake"),
+            HandshakeError::Io(error) => error.fmt(f),
+            HandshakeError::Tls(message) => f.write_str(message),
+        }
+    }
+}
+
+impl Acceptor {
+    fn run(mut self) {
+        let mut events = Events::with_capacity(256);
+        loop {
+            let first = self.handshakes.values().next();
+            let timeout =
+                first.map(|handshake| handshake.until.saturating_duration_since(Instant::now()));
+            match self.poll.poll(&mut events, timeout) {
+                Ok(()) => {}
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+                Err(error) => {
+                    log::error!("the TLS handshake thread failed: {error}");
+                    return;
+                }
+            }
+            for event in &events {
+                let Token(token) = event.token();
+                self.progress(token);
+            }
+            loop {
+                match self.begun.try_recv() {
+                    Ok((stream, displace)) => self.admit(stream, displace),
+                    Err(crossbeam_channel::TryRecvError::Empty) => break,
+                    Err(crossbeam_channel::TryRecvError::Disconnected) => return,
+                }
+            }
+            self.evict_expired();
+        }
+    }
+
+    fn admit(&mut self, mut stream: TcpStream, displace: bool) {
+        if (displace || self.handshakes.len() >= self.max)
+            && let Some((_, token)) = self.pending.first_to_close()
+        {
+            self.evict(token, "too many handshakes at the same time");
+        }
+        let interest = Interest::READABLE | Interest::WRITABLE;
+        let token = self.next;
+        self.next += 1;
+        let registry = self.poll.registry();
+        if let Err(error) = registry.register(&mut stream, Token(token), interest) {
+            log::warn!("cannot register a connection for polling: {error}");
+            return self.mailbox.send(Mail::Secured(None));
+        }
+        let handshake = Handshake {
+            network: Network::of(&stream),
+            stream,
+            state: State::Silent,
+            until: Instant::now() + HANDSHAKE_TIMEOUT,
+        };
+        self.keep(token, handshake);
+    }
+
+    fn keep(&mut self, token: usize, handshake: Handshake) {
+        self.pending
+            .insert(handshake.network, (handshake.stage(), token));
+        self.handshakes.insert(token, handshake);
+    }
+
+    fn take(&mut self, token: usize) -> Option<Handshake> {
+        let handshake = self.handshakes.remove(&token)?;
+        self.pending
+            .remove(handshake.network, (handshake.stage(), token));
+        Some(handshake)
+    }
+
+    fn evict_expired(&mut self) {
+        let now = Instant::now();
+        while let Some((&token, first)) = self.handshakes.first_key_value()
+            && first.until <= now
+        {
+            self.evict(token, "no TLS handshake in time");
+        }
+    }
+
+    fn evict(&mut self, token: usize, why: &str) {
+        if let Some(handshake) = self.take(token) {
+            if handshake.stage() != Stage::Refused {
+                self.log_rejection(&handshake.stream, why);
+            }
+            self.mailbox.send(Mail::Secured(None));
+        }
+    }
+
+    fn progress(&mut self, token: usize) {
+        let Some(mut handshake) = self.take(token) else {
+            return;
+        };
+        let progress = match handshake.advance(&self.tls) {
+            Ok(progress) => progress,
+            Err(why) => {
+                self.log_rejection(&handshake.stream, &why.to_string());
+                // Lingering close: the client must see the reason first, so data it sends meanwhile must not hit a
+                // closed socket.
+                handshake.state = State::Refused(0);
+                match handshake.stream.shutdown(Shutdown::Write) {
+                    Ok(()) => handshake.skip(0),
+                    Err(_) => Progress::Gone,
+                }
+            }
+        };
+        match (progress, handshake) {
+            (Progress::Pending, handshake) => self.keep(token, handshake),
+            (Progress::Done, handshake) => self.hand_over(handshake),
+            (Progress::Gone, _) => self.mailbox.send(Mail::Secured(None)),
+        }
+    }
+
+    fn hand_over(&self, mut handshake: Handshake) {
+        let released = self.poll.registry().deregister(&mut handshake.stream);
+        let secured = match (released, handshake.state) {
+            (Ok(()), State::Handshaking(connection)) => Some(Box::new(Secured {
+                stream: handshake.stream,
+                is_node: self.tls.check_peer_node(&connection).is_ok(),
+                connection: Connection::Server(*connection),
+            })),
+            _ => None,
+        };
+        self.mailbox.send(Mail::Secured(secured));
+    }
+
+    /// Logs a rejected connection. Rate-limited, with a count of the suppressed messages.
+    fn log_rejection(&mut self, stream: &TcpStream, why: &str) {
+        let pause = |before: &str| {
+            if before == why {
+                REPEAT_LOG_INTERVAL
+            } else {
+                LOG_INTERVAL
+            }
+        };
+        if let Some((last_logged, before)) = &self.last_logged
+            && last_logged.elapsed() < pause(before)
+        {
+            self.suppressed += 1;
+            log::debug!("a connection is refused: {why}");
+            return;
+        }
+        let others = match std::mem::take(&mut self.suppressed) {
+            0 => String::new(),
+            count => format!(" ({count} others since the last such line)"),
+        };
+        let from = stream
+            .peer_addr()
+            .map_or("a client".to_owned(), |address| address.to_string());
+        log::warn!("{from} is refused: {why}{others}");
+        self.last_logged = Some((Instant::now(), why.to_owned()));
+    }
+}
+
+impl Handshake {
+    fn stage(&self) -> Stage {
+        match self.state {
+            State::Silent => Stage::Silent,
+            State::Handshaking(_) => Stage::Handshaking,
+            State::Refused(_) => Stage::Refused,
+        }
+    }
+
+    /// Advances the handshake as far as possible. An error is the reason for rejecting the connection.
+    fn advance(&mut self, tls: &TlsConfig) -> Result<Progress, HandshakeError> {
+        match self.state {
+            State::Silent => {
+                let mut first = [0; 2];
+                match self.stream.peek(&mut first) {
+                    Ok(2) => {}
+                    // One byte is not enough to detect TLS. The next byte will trigger another event.
+                    Ok(1) => return Ok(Progress::Pending),
+                    Err(error) if is_temporary(&error) => return Ok(Progress::Pending),
+                    Ok(_) | Err(_) => return Ok(Progress::Gone),
+                }
+                if !is_tls(&first) {
+                    // Send the error as a response to the client's first request, so that the client displays it.
+                    let failure = Response::Failure {
+                        code: 1,
+                        message: b"this node takes connections with TLS only",
+                    };
+                    let mut answer = Vec::new();
+                    failure.encode(&mut answer);
+                    let _ = self.stream.write(&answer);
+                    return Err(HandshakeError::NotTls);
+                }
+                let connection = ServerConnection::new(tls.server())
+                    .map_err(|error| HandshakeError::Tls(explain(&error)))?;
+                self.state = State::Handshaking(Box::new(connection));
+                self.drive_tls()
+            }
+            State::Handshaking(_) => self.drive_tls(),
+            State::Refused(skipped) => Ok(self.skip(skipped)),
+        }
+    }
+
+    fn drive_tls(&mut self) -> Result<Progress, HandshakeError> {
+        let State::Handshaking(connection) = &mut self.state else {
+            return Ok(Progress::Gone);
+        };
+        loop {
+            while connection.wants_write() {
+                match connection.write_tls(&mut self.stream) {
+                    Ok(0) => return Ok(Progress::Gone),
+                    Ok(_) => {}
+                    Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
+                    Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                    Err(error) => return Err(HandshakeError::Io(error)),
+                }
+            }
+            if !connection.is_handshaking() {
+                return Ok(Progress::Done);
+            }
+            match connection.read_tls(&mut self.stream) {
+                Ok(0) => return Err(HandshakeError::Closed),
+                Ok(_) => {}
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    return Ok(Progress::Pending);
+                }
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+                Err(error) => return Err(HandshakeError::Io(error)),
+            }
+            if let Err(error) = connection.process_new_packets() {
+                // Send the TLS alert, which tells the remote end the reason.
+                let _ = connection.write_tls(&mut self.stream);
+                return Err(HandshakeError::Tls(explain(&error)));
+            }
+        }
+    }
+
+    /// Discards input from a rejected client.
+    fn skip(&mut self, mut skipped: usize) -> Progress {
+        let mut bytes = [0; 4096];
+        while skipped < SKIPPED_MAX {
+            match self.stream.read(&mut bytes) {
+                Ok(0) => return Progress::Gone,
+                Ok(count) => skipped += count,
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    self.state = State::Refused(skipped);
+                    return Progress::Pending;
+                }
+                Err(_) => return Progress::Gone,
+            }
+        }
+        Progress::Gone
+    }
+}
+
+fn is_temporary(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted
+    )
 }

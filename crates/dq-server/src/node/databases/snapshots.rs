@@ -7,9 +7,8 @@ use dq_raft::{SnapshotMeta, Trailing};
 use dq_vfs::Version;
 use dq_wire::Configuration;
 
-use super::database::Database;
-use super::pieces::Unfinished;
-use super::replay::Databases;
+use super::Database;
+use super::apply::{Databases, Unfinished};
 use crate::node::{Output, Replica};
 
 /// However small the snapshot is, up to this many bytes of log are retained behind it for followers.

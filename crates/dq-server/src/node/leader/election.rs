@@ -7,8 +7,7 @@ use bytes::Bytes;
 
 use super::Leader;
 use super::head::Head;
-use super::quiesce::AfterQuiesce;
-use super::transfer::{SUCCESSOR_MS, Transfer};
+use super::transfer::{AfterQuiesce, SUCCESSOR_MS, Transfer};
 use crate::config::Settings;
 use crate::node::request::read_confirmation::PendingReads;
 use crate::node::request::{RaftRequest, State};

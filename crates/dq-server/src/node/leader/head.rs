@@ -27,7 +27,7 @@ use dq_vfs::{Page, PageNo, Version, WriteSet};
 use dq_wire::encode_frames_header;
 
 use super::write_lock::WriteLock;
-use crate::node::databases::database::base_id;
+use crate::node::databases::base_id;
 use crate::node::sessions::connection::ConnId;
 
 /// Transactions join a batch until it holds this many pages. A larger transaction gets an entry of its own.

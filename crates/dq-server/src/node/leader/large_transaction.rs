@@ -8,7 +8,7 @@
 //! To the rest of the node, the job is still running until its last chunk is proposed: it keeps the write lock and the
 //! head does not move. So nothing depends on the transaction while it can still fail on its own. Its pages are hashed
 //! and written one chunk at a time, and other clients are served in between. If leadership is lost first, the log
-//! decides what happens to the chunks: see [`Unfinished`](crate::node::databases::pieces::Unfinished).
+//! decides what happens to the chunks: see [`Unfinished`](crate::node::databases::apply::Unfinished).
 
 use bytes::Bytes;
 use dq_raft::EntryKind;
@@ -19,7 +19,7 @@ use super::head::{Head, payload};
 use crate::error::FULL;
 use crate::exec::{Finished, Outcome};
 use crate::node::databases::apply::Frames;
-use crate::node::databases::database::base_id;
+use crate::node::databases::base_id;
 use crate::node::sessions::connection::{Conn, ConnId};
 use crate::node::{Leadership, Replica};
 

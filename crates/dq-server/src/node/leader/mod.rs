@@ -8,10 +8,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 use dq_vfs::Version;
 
-use super::raft::contacts::Liveness;
-use super::request::response::UnconfirmedReads;
+use super::raft::diagnosis::Liveness;
+use super::request::read_confirmation::UnconfirmedReads;
+use super::sessions::activity::Stalls;
 use super::sessions::connection::ConnId;
-use super::sessions::stalls::Stalls;
 use crate::config::Settings;
 use head::Head;
 use large_transaction::LargeTransaction;
@@ -21,7 +21,6 @@ pub(crate) mod election;
 pub(crate) mod head;
 mod large_transaction;
 pub(crate) mod pipeline;
-pub(crate) mod quiesce;
 pub(crate) mod transfer;
 pub(crate) mod write_lock;
 

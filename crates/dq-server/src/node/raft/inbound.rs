@@ -8,7 +8,7 @@ use dq_raft::{Message, PeerId, SnapshotMeta};
 use dq_wire::raft_rpc::Greeting;
 
 use super::codec::{self, Received};
-use crate::node::databases::replay::Databases;
+use crate::node::databases::apply::Databases;
 use crate::node::sessions::connection::{Conn, ConnId, Stage};
 use crate::node::{Output, Replica};
 

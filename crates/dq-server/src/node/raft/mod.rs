@@ -13,11 +13,9 @@ use membership::Members;
 
 pub(crate) mod cluster_identity;
 pub mod codec;
-pub(crate) mod contacts;
 pub(crate) mod diagnosis;
 pub(crate) mod inbound;
 pub(crate) mod membership;
-pub(crate) mod role_planner;
 pub(crate) mod roles;
 
 /// How long to wait before retrying after the lease bound could not be stored. No timer is needed, because heartbeats

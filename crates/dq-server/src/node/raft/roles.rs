@@ -4,14 +4,33 @@
 //! that misses three polls counts as offline. Changes are made one at a time and logged when they commit. Role
 //! management pauses while a client is changing the membership, and a promotion that is waiting for its member to catch
 //! up is preempted by any other change.
+//!
+//! Role planning: a pure function that picks the next role change.
+//!
+//! Once a second the leader calls `next_change` with each member's role, failure domain, weight and reachability. The
+//! first rule that applies determines the change:
+//!
+//! 1. too few voters are online: promote a standby or spare;
+//! 2. a voter is offline and enough others are online: make it a spare;
+//! 3. there are too many voters: demote one, but never the leader;
+//! 4. one failure domain has no voter while another has two: promote there (rule 3 then restores the count);
+//! 5. the same for standbys.
+//!
+//! An offline member keeps its role until it has been replaced. Any two of three voters form a quorum. If the offline
+//! one were demoted, both of the others would be required, and if one of them then failed, the demoted member's return
+//! would not help.
+//!
+//! Candidates for promotion are ranked by: fewest setbacks (so that a member that cannot catch up does not block the
+//! others), fewest holders of the role in their failure domain, lowest weight, most senior current role, and position
+//! in the configuration. Demotion uses the reverse order. With fewer than three members only the leader votes, because
+//! two voters tolerate fewer failures than one.
 
 use std::collections::BTreeMap;
 
 use dq_raft::log::identity::ClusterId;
 use dq_raft::{ChangeError, ChangeToken};
-use dq_wire::{Configuration, Server};
+use dq_wire::{Configuration, Role, Server};
 
-use super::role_planner::{MemberView, RoleChange, next_change};
 use crate::node::{Output, Replica};
 
 /// The interval between polls.
@@ -234,5 +253,274 @@ impl Replica {
             return;
         }
         self.leadership.transfer.reply_due = true;
+    }
+}
+
+/// The number of members to keep in each role.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RoleTargets {
+    /// The number of voters: at least 1, and preferably odd.
+    pub voters: usize,
+    /// The number of standbys.
+    pub standbys: usize,
+}
+
+impl Default for RoleTargets {
+    fn default() -> RoleTargets {
+        RoleTargets {
+            voters: 3,
+            standbys: 3,
+        }
+    }
+}
+
+/// A member as the leader sees it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct MemberView {
+    pub id: u64,
+    /// The current role.
+    pub role: Role,
+    /// Whether the member responds to polls.
+    pub online: bool,
+    /// The failure domain: members of one domain may fail together.
+    pub domain: u64,
+    /// The weight; lighter members are preferred.
+    pub weight: u64,
+    /// The number of recently failed promotions, plus one while the member lags or reports disk trouble.
+    pub setbacks: u32,
+}
+
+/// A change of one member's role, with the reason.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct RoleChange {
+    pub id: u64,
+    /// The new role.
+    pub role: Role,
+    /// The reason, for the log.
+    pub why: &'static str,
+}
+
+/// Returns the next change, if any. `members` is in the order of the configuration; `me` is the leader.
+pub(crate) fn next_change(
+    members: &[MemberView],
+    me: u64,
+    targets: &RoleTargets,
+) -> Option<RoleChange> {
+    let change = |member: &MemberView, role, why| {
+        Some(RoleChange {
+            id: member.id,
+            role,
+            why,
+        })
+    };
+    let voters_wanted = if members.len() < 3 {
+        1
+    } else {
+        targets.voters.max(1)
+    };
+    let online = |role| members.iter().filter(move |m| m.role == role && m.online);
+    let voters = online(Role::Voter).count();
+
+    if voters < voters_wanted {
+        let candidates = members.iter().filter(|m| m.online && m.role != Role::Voter);
+        if let Some(member) = best(candidates, members, Role::Voter) {
+            return change(member, Role::Voter, "too few voters");
+        }
+    }
+    let silent = |role| {
+        members
+            .iter()
+            .filter(move |m| m.role == role && m.id != me && !m.online)
+    };
+    if voters >= voters_wanted
+        && let Some(member) = silent(Role::Voter).next()
+    {
+        return change(member, Role::Spare, "it does not answer and is replaced");
+    }
+    if voters > voters_wanted {
+        let candidates = online(Role::Voter).filter(|m| m.id != me);
+        if let Some(member) = worst(candidates, members, Role::Voter) {
+            return change(member, Role::Spare, "too many voters");
+        }
+    }
+    if voters == voters_wanted && members.len() >= 3 {
+        let in_domain = |domain| online(Role::Voter).filter(|m| m.domain == domain).count();
+        let crowded = online(Role::Voter).any(|m| in_domain(m.domain) > 1);
+        let missing = members.iter().filter(|m| {
+            m.online && m.setbacks == 0 && m.role != Role::Voter && in_domain(m.domain) == 0
+        });
+        if let (true, Some(member)) = (crowded, best(missing, members, Role::Voter)) {
+            return change(member, Role::Voter, "no voter in its failure domain");
+        }
+    }
+    let standbys = online(Role::Standby).count();
+    if standbys < targets.standbys
+        && let Some(member) = best(online(Role::Spare), members, Role::Standby)
+    {
+        return change(member, Role::Standby, "too few standbys");
+    }
+    if standbys >= targets.standbys
+        && let Some(member) = silent(Role::Standby).next()
+    {
+        return change(member, Role::Spare, "it does not answer and is replaced");
+    }
+    if standbys > targets.standbys
+        && let Some(member) = worst(online(Role::Standby), members, Role::Standby)
+    {
+        return change(member, Role::Spare, "too many standbys");
+    }
+    None
+}
+
+/// Returns a member's sort key for promotion to `wanted`. Lower is better.
+fn rank(member: &MemberView, members: &[MemberView], wanted: Role) -> (u32, usize, u64, u64) {
+    let in_same_domain = members
+        .iter()
+        .filter(|m| m.role == wanted && m.online && m.domain == member.domain)
+        .count();
+    (
+        member.setbacks,
+        in_same_domain,
+        member.weight,
+        member.role.to_wire(),
+    )
+}
+
+fn best<'a>(
+    candidates: impl Iterator<Item = &'a MemberView>,
+    members: &[MemberView],
+    wanted: Role,
+) -> Option<&'a MemberView> {
+    candidates.min_by_key(|member| rank(member, members, wanted))
+}
+
+fn worst<'a>(
+    candidates: impl Iterator<Item = &'a MemberView>,
+    members: &[MemberView],
+    wanted: Role,
+) -> Option<&'a MemberView> {
+    // Unlike `max_by_key`, this picks the first of several equal members.
+    candidates.min_by_key(|member| std::cmp::Reverse(rank(member, members, wanted)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Parses `1:v 2:b,d1,w2 3:s,off`: id, role (v voter, b standby, s spare), domain, weight, setbacks (f),
+    /// offline.
+    fn members(text: &str) -> Vec<MemberView> {
+        let member = |word: &str| {
+            let (id, rest) = word.split_once(':').expect("id:role");
+            let mut parts = rest.split(',');
+            let role = match parts.next() {
+                Some("v") => Role::Voter,
+                Some("b") => Role::Standby,
+                _ => Role::Spare,
+            };
+            let id = id.parse().expect("a number");
+            let mut view = MemberView {
+                id,
+                role,
+                online: true,
+                domain: 0,
+                weight: 0,
+                setbacks: 0,
+            };
+            for part in parts {
+                match part.split_at(1) {
+                    ("d", n) => view.domain = n.parse().expect("a number"),
+                    ("w", n) => view.weight = n.parse().expect("a number"),
+                    ("f", n) => view.setbacks = n.parse().expect("a number"),
+                    _ => view.online = false,
+                }
+            }
+            view
+        };
+        text.split_whitespace().map(member).collect()
+    }
+
+    /// Returns the first member to change roles, and its new role.
+    fn first_change(before: &str) -> Option<(u64, Role)> {
+        next_change(&members(before), 1, &RoleTargets::default()).map(|c| (c.id, c.role))
+    }
+
+    /// Applies changes until the roles are stable, then checks which members have changed.
+    #[track_caller]
+    fn check(voters: usize, standbys: usize, me: u64, before: &str, want: &str) {
+        let targets = RoleTargets { voters, standbys };
+        let mut now = members(before);
+        let mut changes = 0;
+        while let Some(change) = next_change(&now, me, &targets) {
+            changes += 1;
+            assert!(changes <= 20, "{before}: it comes to an end");
+            let member = now.iter_mut().find(|m| m.id == change.id);
+            let role = &mut member.expect("a member").role;
+            assert_ne!(*role, change.role, "{before}: {change:?} changes something");
+            *role = change.role;
+        }
+        let letter = |role| match role {
+            Role::Voter => 'v',
+            Role::Standby => 'b',
+            Role::Spare => 's',
+        };
+        let changed: Vec<String> = members(before)
+            .iter()
+            .zip(&now)
+            .filter(|(old, new)| old.role != new.role)
+            .map(|(_, new)| format!("{}:{}", new.id, letter(new.role)))
+            .collect();
+        assert_eq!(changed.join(" "), want, "{before}");
+    }
+
+    #[test]
+    fn planner_matches_go_dqlite() {
+        check(3, 0, 1, "1:v 2:v 3:b", "3:v");
+        check(1, 0, 1, "1:v 2:v", "2:s");
+        check(3, 1, 1, "1:v 2:v 3:v 4:s", "4:b");
+        check(1, 0, 1, "1:v 2:b", "2:s");
+        check(3, 0, 1, "1:v 2:v 3:v,off 4:s", "3:s 4:v");
+        check(1, 1, 3, "1:s 2:b,off 3:v", "1:b 2:s");
+        check(3, 1, 4, "1:s 2:b 3:v 4:v", "1:b 2:v");
+        check(3, 1, 1, "1:v,d1 2:v,d1 3:b,d1 4:b,d2", "4:v");
+        check(1, 1, 1, "1:v,d1 2:s,d2 3:s,d1", "2:b");
+        check(1, 1, 1, "1:v 2:s,d2,off 3:s", "3:b");
+        check(3, 1, 1, "1:v 2:v 3:b,w2 4:b,w1", "4:v");
+        check(1, 1, 1, "1:v 2:s,w1 3:s,w2", "2:b");
+        check(1, 2, 1, "1:v 2:b,d1 3:s,d1,w1 4:s,d2,w2", "4:b");
+    }
+
+    #[test]
+    fn offline_voter_is_replaced_before_demotion() {
+        assert_eq!(first_change("1:v 2:v 3:v,off 4:s"), Some((4, Role::Voter)));
+    }
+
+    #[test]
+    fn offline_member_keeps_role_until_replaced() {
+        check(3, 3, 1, "1:v 2:v 3:v,off", "");
+        check(3, 3, 1, "1:v 2:v,off 3:v 4:b,off", "");
+        check(3, 3, 1, "1:v 2:v 3:v,off 4:b", "3:s 4:v");
+        check(3, 1, 1, "1:v 2:v 3:b,off", "");
+        check(3, 1, 1, "1:v 2:v 3:b,d1 4:b,d2,off", "3:v");
+        check(3, 1, 1, "1:v 2:v 3:v 4:b,off 5:s", "4:s 5:b");
+    }
+
+    #[test]
+    fn members_with_setbacks_are_promoted_last() {
+        check(3, 3, 1, "1:v 2:v 3:v,off 4:b,f1 5:b", "3:s 5:v");
+        check(3, 3, 1, "1:v 2:v 3:v,off 4:b,f2 5:s,f1", "3:s 5:v");
+        check(3, 3, 1, "1:v 2:v 3:v,off 4:b,f1", "3:s 4:v");
+        check(3, 1, 1, "1:v,d1 2:v,d1 3:v,d2 4:b,d3,f1", "");
+    }
+
+    #[test]
+    fn voter_count_is_one_below_three_members() {
+        assert_eq!(first_change("1:v 2:b"), None);
+        assert_eq!(first_change("1:v 2:b 3:s"), Some((2, Role::Voter)));
+    }
+
+    #[test]
+    fn voters_spread_across_failure_domains() {
+        check(3, 1, 1, "1:v,d1 2:v,d1 3:v,d2 4:b,d3", "2:b 4:v");
     }
 }

@@ -13,7 +13,7 @@ use super::read_confirmation::SESSION_READS;
 use super::{Request, State, Task};
 use crate::error::NOT_LEADER;
 use crate::exec::{Handle, TypedNull};
-use crate::node::databases::database::Database;
+use crate::node::databases::Database;
 use crate::node::leader::head::Head;
 use crate::node::sessions::connection::{Conn, Session};
 use crate::node::{Output, Replica};

@@ -25,13 +25,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use dq_raft::{ReadRequest, ReadState};
+use dq_raft::{EntryKind, Payload, ReadRequest, ReadState};
 use dq_vfs::{TxnState, Version};
+use dq_wire::BARRIER_PAYLOAD;
 use dq_wire::response::Response;
 
 use super::{RaftRequest, Request, State};
 use crate::error::NOT_LEADER;
-use crate::node::sessions::connection::Conn;
+use crate::node::sessions::connection::{Conn, ConnId};
 use crate::node::{Output, Replica};
 
 /// How long to wait before retrying a failed read index request.
@@ -105,7 +106,79 @@ impl PendingReads {
     }
 }
 
+/// Responses that are waiting for this node's leadership to be confirmed.
+#[derive(Debug, Default)]
+pub(crate) struct UnconfirmedReads {
+    /// The read request behind each response.
+    pub(super) reads: BTreeMap<ConnId, ReadRequest>,
+    /// The index of the last barrier proposed for them.
+    barrier: u64,
+}
+
+impl UnconfirmedReads {
+    /// Returns the number of waiting responses.
+    pub(crate) fn len(&self) -> usize {
+        self.reads.len()
+    }
+
+    /// Removes a session's response.
+    pub(crate) fn forget(&mut self, id: ConnId) {
+        self.reads.remove(&id);
+    }
+}
+
 impl Replica {
+    /// Wakes the sessions whose responses were waiting for a leadership confirmation that has now arrived.
+    pub(crate) fn release_confirmed_responses(&mut self) {
+        self.release_ready_reads();
+        let Some(leader) = &mut self.leadership.leader else {
+            return;
+        };
+        leader.unconfirmed.reads.retain(|id, read| {
+            let is_confirmed = self.raft.driver.read_state(read) == ReadState::Confirmed;
+            if is_confirmed {
+                self.sessions.leader_is_confirmed(*id, read);
+            }
+            !is_confirmed
+        });
+    }
+
+    /// Asks the followers to confirm this leader. Called at the end of a loop iteration, so one round covers all new
+    /// reads.
+    ///
+    /// If too many voters lack support for this, a barrier entry is committed instead. Only one barrier is in flight at
+    /// a time, or reads that arrive faster than slow disks can commit would fill the log.
+    pub(crate) fn confirm_reads(&mut self) {
+        let leader = self.leadership.leader.as_ref();
+        let Some(leader) = leader.filter(|_| !self.raft.driver.transferring()) else {
+            return;
+        };
+        let barrier_applied = leader.unconfirmed.barrier <= self.databases.applied;
+        let (mut unasked, mut fresh) = (false, false);
+        let of_sessions = leader.unconfirmed.reads.values();
+        for read in of_sessions.chain(self.leadership.reads.confirming()) {
+            let state = self.raft.driver.read_state(read);
+            unasked |= state == ReadState::Unasked;
+            fresh |= state == ReadState::NeedsEntry;
+        }
+        if fresh && barrier_applied {
+            let barrier = Payload::from(Bytes::from_static(&BARRIER_PAYLOAD));
+            let barrier = vec![(EntryKind::Barrier, barrier)];
+            let proposed = self.raft.driver.propose(self.now, barrier);
+            match (proposed, &mut self.leadership.leader) {
+                (Ok(index), Some(leader)) => leader.unconfirmed.barrier = index,
+                (Ok(_), None) => {}
+                (Err(error), _) => log::debug!(
+                    "node {}: cannot propose a barrier: {error}",
+                    self.settings.id
+                ),
+            }
+        }
+        if unasked {
+            self.raft.driver.confirm(self.now);
+        }
+    }
+
     /// Registers a new read.
     pub(crate) fn read_arrived(&mut self, id: ReadId) {
         self.leadership.reads.unasked.insert(id);

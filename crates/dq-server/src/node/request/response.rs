@@ -3,11 +3,8 @@
 //! A response waits until the versions it depends on are committed and the leader is confirmed. Further rows also wait
 //! for the client to read the earlier ones.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
-use dq_raft::{EntryKind, Payload, ReadRequest, ReadState};
-use dq_wire::BARRIER_PAYLOAD;
+use dq_raft::ReadState;
 use dq_wire::response::Response;
 
 use super::execute::JobResult;
@@ -15,7 +12,7 @@ use super::{Executor, Request, State};
 use crate::error::{INTERRUPTED, LEADERSHIP_LOST, NOT_LEADER, Refusal};
 use crate::exec::{Outcome, Work};
 use crate::node::sessions::activity::CANCELLED_BY_OPERATOR;
-use crate::node::sessions::connection::{Conn, ConnId, UNASKED_BYTES};
+use crate::node::sessions::connection::{Conn, UNASKED_BYTES};
 use crate::node::{Output, Replica};
 
 /// Error codes that can be sent immediately, because they reveal nothing about uncommitted data.
@@ -28,27 +25,6 @@ struct EncodedResponse {
     is_last: bool,
     /// It reveals nothing about data that may be uncommitted.
     is_data_free: bool,
-}
-
-/// Responses that are waiting for this node's leadership to be confirmed.
-#[derive(Debug, Default)]
-pub(crate) struct UnconfirmedReads {
-    /// The read request behind each response.
-    reads: BTreeMap<ConnId, ReadRequest>,
-    /// The index of the last barrier proposed for them.
-    barrier: u64,
-}
-
-impl UnconfirmedReads {
-    /// Returns the number of waiting responses.
-    pub(crate) fn len(&self) -> usize {
-        self.reads.len()
-    }
-
-    /// Removes a session's response.
-    pub(crate) fn forget(&mut self, id: ConnId) {
-        self.reads.remove(&id);
-    }
 }
 
 impl Replica {
@@ -83,57 +59,6 @@ impl Replica {
                 std::mem::replace(state, State::Running)
         {
             self.deliver(conn, response, then);
-        }
-    }
-
-    /// Wakes the sessions whose responses were waiting for a leadership confirmation that has now arrived.
-    pub(crate) fn release_confirmed_responses(&mut self) {
-        self.release_ready_reads();
-        let Some(leader) = &mut self.leadership.leader else {
-            return;
-        };
-        leader.unconfirmed.reads.retain(|id, read| {
-            let is_confirmed = self.raft.driver.read_state(read) == ReadState::Confirmed;
-            if is_confirmed {
-                self.sessions.leader_is_confirmed(*id, read);
-            }
-            !is_confirmed
-        });
-    }
-
-    /// Asks the followers to confirm this leader. Called at the end of a loop iteration, so one round covers all new
-    /// reads.
-    ///
-    /// If too many voters lack support for this, a barrier entry is committed instead. Only one barrier is in flight at
-    /// a time, or reads that arrive faster than slow disks can commit would fill the log.
-    pub(crate) fn confirm_reads(&mut self) {
-        let leader = self.leadership.leader.as_ref();
-        let Some(leader) = leader.filter(|_| !self.raft.driver.transferring()) else {
-            return;
-        };
-        let barrier_applied = leader.unconfirmed.barrier <= self.databases.applied;
-        let (mut unasked, mut fresh) = (false, false);
-        let of_sessions = leader.unconfirmed.reads.values();
-        for read in of_sessions.chain(self.leadership.reads.confirming()) {
-            let state = self.raft.driver.read_state(read);
-            unasked |= state == ReadState::Unasked;
-            fresh |= state == ReadState::NeedsEntry;
-        }
-        if fresh && barrier_applied {
-            let barrier = Payload::from(Bytes::from_static(&BARRIER_PAYLOAD));
-            let barrier = vec![(EntryKind::Barrier, barrier)];
-            let proposed = self.raft.driver.propose(self.now, barrier);
-            match (proposed, &mut self.leadership.leader) {
-                (Ok(index), Some(leader)) => leader.unconfirmed.barrier = index,
-                (Ok(_), None) => {}
-                (Err(error), _) => log::debug!(
-                    "node {}: cannot propose a barrier: {error}",
-                    self.settings.id
-                ),
-            }
-        }
-        if unasked {
-            self.raft.driver.confirm(self.now);
         }
     }
 

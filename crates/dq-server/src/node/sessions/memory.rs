@@ -27,7 +27,7 @@ use dq_wire::header::Header;
 use super::connection::{Conn, ConnId, SQLITE_BYTES, Stage, UNASKED_BYTES, UNSENT_BYTES};
 use crate::config::Settings;
 use crate::error::REQUEST_MEMORY_FULL;
-use crate::node::databases::database::Database;
+use crate::node::databases::Database;
 use crate::node::leader::Leader;
 use crate::node::leader::head::Head;
 use crate::node::raft::inbound::INCOMING_SNAPSHOTS_MAX;
