@@ -1,25 +1,32 @@
-//! The machinery that the simulator, the fuzzers, the C library and the program use. It changes with any release.
+//! Internals shared with the simulator, the fuzzers, the C library and the `dq-server` binary. Not a stable API.
 
 pub use crate::boot::Boot;
 pub use crate::config::Settings;
 pub use crate::handle::page_memory;
-pub use crate::io::{
-    address, clock, lease, listener, outbound, receiver, snapshot, storage, threads, watches,
-};
+pub use crate::io::disk::{lease_file as lease, snapshot, snapshot_transfer as receiver, storage};
+pub use crate::io::net::{dial as address, listener};
+pub use crate::io::peer::reconnect as outbound;
+pub use crate::io::sys::{clock, threads};
 pub use crate::join::plan;
 pub use crate::offline;
 pub use crate::reader::Readers;
+pub use crate::reader::invalidation as watches;
 pub use crate::sql::leaves_no_trace;
 
-/// Jobs: statements at work.
+/// Statement execution.
 pub mod exec {
     pub use crate::exec::{Finished, Job, Outcome, run, run_with_notice};
 }
 
 /// The state machine.
 pub mod node {
-    pub use crate::node::{
-        Answer, Input, Node, Output, Polled, change, database, messages, pieces, reads, replay,
-        session,
+    /// The earlier name of [`Replica`].
+    pub use crate::node::Replica as Node;
+    pub use crate::node::databases::{
+        self as database, apply as change, apply as pieces, apply as replay,
     };
+    pub use crate::node::raft::codec as messages;
+    pub use crate::node::request::read_confirmation as reads;
+    pub use crate::node::sessions::connection as session;
+    pub use crate::node::{Answer, Input, Output, Polled, Replica};
 }

@@ -1,4 +1,4 @@
-//! A node inside a program: started, used and stopped through the library.
+//! Tests of an embedded node: starting, using and stopping it through the library.
 
 mod common;
 
@@ -26,7 +26,7 @@ fn use_it(node: &Node) {
 }
 
 #[test]
-fn a_node_listens_on_ipv4_ipv6_host_names_and_abstract_sockets() {
+fn node_listens_on_every_address_kind() {
     let abstract_name = format!("@dq-embed-{}", std::process::id());
     for address in ["127.0.0.1:0", "[::1]:0", "localhost:0", &abstract_name] {
         let dir = tempfile::tempdir().expect("a directory");
@@ -82,7 +82,7 @@ fn a_dialer_also_carries_the_search_for_the_cluster() {
 }
 
 #[test]
-fn free_pages_are_removed_in_steps() {
+fn incremental_vacuum_frees_pages() {
     let (node, _dir, pool) = alone();
     let mut connection = pool.get().expect("a connection");
     let sql = "PRAGMA auto_vacuum = INCREMENTAL; CREATE TABLE t (x); VACUUM; \
@@ -102,7 +102,7 @@ fn free_pages_are_removed_in_steps() {
 }
 
 #[test]
-fn a_text_that_is_refused_for_its_second_statement_changes_nothing() {
+fn rejected_statement_tail_has_no_effect() {
     let (node, _dir, pool) = alone();
     let mut connection = pool.get().expect("a connection");
     for sql in [
@@ -120,7 +120,7 @@ fn a_text_that_is_refused_for_its_second_statement_changes_nothing() {
 }
 
 #[test]
-fn a_name_is_that_of_the_main_database_as_soon_as_it_has_such_a_table() {
+fn cached_statement_sees_new_main_table() {
     let (node, _dir, pool) = alone();
     let mut connection = pool.get().expect("a connection");
     for sql in [
@@ -131,7 +131,7 @@ fn a_name_is_that_of_the_main_database_as_soon_as_it_has_such_a_table() {
         connection.execute(sql, ()).expect("done");
     }
     let count = "SELECT count(*) FROM t";
-    // The node keeps the statement of a text that comes again.
+    // Repeat the query so that the node caches its statement.
     for _ in 0..3 {
         let rows: i64 = connection.query_one(count, ()).expect("a row");
         assert_eq!(rows, 1);
@@ -144,7 +144,7 @@ fn a_name_is_that_of_the_main_database_as_soon_as_it_has_such_a_table() {
 }
 
 #[test]
-fn no_other_transaction_comes_between_the_writes_of_a_text() {
+fn script_keeps_write_lock_between_writes() {
     let (node, _dir, pool) = alone_with(|node| node.busy_timeout(Duration::from_millis(100)));
     execute(&pool, "CREATE TABLE t (n)");
     let requests = || {
@@ -175,7 +175,7 @@ fn no_other_transaction_comes_between_the_writes_of_a_text() {
 }
 
 #[test]
-fn a_node_stops_while_an_sql_function_computes() {
+fn stop_does_not_wait_for_sql_function() {
     let dir = tempfile::tempdir().expect("a directory");
     let start = || Node::builder(dir.path()).id(1).address(address()).start();
     let node = start().expect("it starts");
@@ -202,7 +202,7 @@ fn a_node_stops_while_an_sql_function_computes() {
 }
 
 #[test]
-fn a_leader_whose_snapshot_has_decayed_takes_another_for_who_needs_one() {
+fn corrupt_snapshot_is_retaken_for_follower() {
     let (leader, dir, pool) = alone_with(|node| node.snapshots(20, 20));
     execute(&pool, "CREATE TABLE t (x)");
     let snapshots = || {
@@ -217,7 +217,7 @@ fn a_leader_whose_snapshot_has_decayed_takes_another_for_who_needs_one() {
     while written() < 3 {
         execute(&pool, "INSERT INTO t VALUES (randomblob(1000))");
     }
-    // The newest snapshot gets its name only now, and the oldest is removed.
+    // Wait for the newest snapshot to be published and the oldest to be removed.
     let newest = format!("-{}-", metrics().levels.snapshot_index);
     while !snapshots().iter().any(|name| name.contains(&newest)) {
         std::thread::yield_now();
@@ -233,7 +233,7 @@ fn a_leader_whose_snapshot_has_decayed_takes_another_for_who_needs_one() {
     let (follower, _dir) = builder(2);
     let follower = follower.bootstrap(false).start().expect("it starts");
     let cluster = Cluster::new(Config::default(), MemStore::new([leader.address()]));
-    // Done when the node has caught up, for which it needs a snapshot: the log does not reach that far back.
+    // This returns once the node has caught up, which needs a snapshot because the log has been truncated.
     cluster
         .add(2, follower.address(), Role::Voter)
         .expect("it catches up");
@@ -246,7 +246,7 @@ fn a_leader_whose_snapshot_has_decayed_takes_another_for_who_needs_one() {
 }
 
 #[test]
-fn a_directory_in_use_or_missing_and_bad_settings_are_refused_with_the_reason() {
+fn start_errors_give_the_reason() {
     let dir = tempfile::tempdir().expect("a directory");
     let builder = |dir: &Path| Node::builder(dir).id(1).address("127.0.0.1:0");
     let node = builder(dir.path()).start().expect("it starts");
@@ -269,7 +269,7 @@ fn a_directory_in_use_or_missing_and_bad_settings_are_refused_with_the_reason() 
         "{error}"
     );
     for (address, peer, part) in [
-        ("127.0.0.1:x", "127.0.0.1:x", "no port"),
+        ("127.0.0.1:x", "127.0.0.1:x", "not a port"),
         ("host", "host", "HOST:PORT"),
         ("0.0.0.0:9000", "10.0.0.2:9000", "NodeBuilder::bind"),
         ("127.0.0.1:9000", "db2", "HOST:PORT"),
@@ -281,7 +281,7 @@ fn a_directory_in_use_or_missing_and_bad_settings_are_refused_with_the_reason() 
 }
 
 #[test]
-fn metrics_are_had_as_values_and_as_text() {
+fn metrics_are_available_as_values_and_text() {
     let (builder, _dir) = builder(1);
     let node = builder.start().expect("it starts");
     use_it(&node);
@@ -297,7 +297,7 @@ fn metrics_are_had_as_values_and_as_text() {
 }
 
 #[test]
-fn connections_are_as_many_as_the_option_allows_and_the_program_is_never_refused() {
+fn connection_limit_exempts_in_process_clients() {
     let (builder, _dir) = builder(1);
     let node = builder.connections_max(20).start().expect("it starts");
     let connect = || {

@@ -1,4 +1,4 @@
-//! Functions of an SQLite extension that a program gives to its node.
+//! Tests of SQL functions that the host application registers through an extension.
 
 use std::ffi::{c_char, c_int, c_void};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,7 +21,7 @@ unsafe extern "C" fn counted(
     unsafe { ffi::sqlite3_result_int(context, 1) };
 }
 
-/// Adds the function `counted()`, and puts it in the place of `glob()`.
+/// Adds the function `counted()`, and overrides `glob()` with it.
 unsafe extern "C" fn init(db: *mut c_void, _error: *mut *mut c_char, _api: *const c_void) -> c_int {
     // SAFETY: SQLite calls this with a connection; the node uses the same SQLite as this program.
     let add = |name: &std::ffi::CStr, arguments| unsafe {
@@ -41,7 +41,7 @@ unsafe extern "C" fn init(db: *mut c_void, _error: *mut *mut c_char, _api: *cons
 }
 
 #[test]
-fn a_function_is_called_once_for_each_row_of_a_statement_of_any_length() {
+fn function_is_called_once_per_row() {
     let dir = tempfile::tempdir().expect("a directory");
     // SAFETY: `init` is an entry point, and can be called at any time.
     let extension = unsafe { Extension::new(init) };

@@ -1,4 +1,4 @@
-//! Readers that come and go leave nothing behind. This is a test program of its own, since it counts all allocations.
+//! Checks that readers do not leak memory. This is a separate test binary because it counts all allocations.
 
 mod common;
 
@@ -28,7 +28,7 @@ unsafe impl GlobalAlloc for Counting {
 static ALLOCATOR: Counting = Counting;
 
 #[test]
-fn closed_readers_and_watches_are_forgotten() {
+fn closed_readers_and_watches_do_not_leak() {
     const ROUNDS: isize = 2_000;
     let (node, _dir, pool) = common::alone();
     common::execute(&pool, "CREATE TABLE t AS SELECT 1 AS n");

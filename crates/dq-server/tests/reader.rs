@@ -1,11 +1,11 @@
-//! Reads in the program's own process, on leaders and followers.
+//! Tests of in-process reads on leaders and followers.
 
 mod common;
 
 use std::thread;
 use std::time::{Duration, Instant};
 
-use common::{PATIENCE, alone, alone_with, execute, leader, three};
+use common::{TIMEOUT, alone, alone_with, execute, leader, three};
 use dq_client::{Error, ErrorKind};
 use dq_server::{Interrupter, ReadMode};
 
@@ -22,20 +22,20 @@ fn acknowledged_writes_are_seen_everywhere(mode: ReadMode) {
         if step == 15
             && let Some(leader) = leader(&nodes)
         {
-            assert!(nodes[leader].hand_over(PATIENCE), "another voter leads");
+            assert!(nodes[leader].hand_over(TIMEOUT), "another voter leads");
         }
         if step == 30
             && let Some(leader) = leader(&nodes)
         {
             nodes.remove(leader).stop().expect("it stops");
         }
-        // Only acknowledged writes count; a write that was lost with a leader may be there or not.
+        // Only acknowledged writes count. A write that was in flight when the leader changed may or may not be there.
         let next = step + 1;
         if pool.execute("UPDATE counter SET n = ?", (next,)).is_ok() {
             acknowledged = next;
         }
         for node in &nodes {
-            let reader = node.reader("d").expect("it runs").timeout(PATIENCE);
+            let reader = node.reader("d").expect("it runs").timeout(TIMEOUT);
             let seen: i64 = reader.query_one(READ, ()).expect("a leader confirms");
             assert!(
                 (acknowledged..=next).contains(&seen),
@@ -58,7 +58,7 @@ fn acknowledged_writes_are_seen_on_every_node_with_leases() {
 }
 
 #[test]
-fn without_a_majority_only_older_data_are_read() {
+fn reads_without_quorum_must_allow_stale_data() {
     let (mut nodes, _dirs, pool) = three(ReadMode::Quorum);
     execute(&pool, "CREATE TABLE counter (n INTEGER)");
     execute(&pool, "INSERT INTO counter VALUES (7)");
@@ -70,8 +70,8 @@ fn without_a_majority_only_older_data_are_read() {
     let error = read(&reader.timeout(Duration::from_millis(300))).expect_err("nobody confirms");
     assert_eq!(error.kind(), ErrorKind::NoLeader, "{error}");
     assert_eq!(read(&reader.local()).expect("it is here"), [7]);
-    // The data were confirmed shortly before.
-    assert_eq!(read(&reader.at_most(PATIENCE)).expect("new enough"), [7]);
+    // The data was confirmed a moment ago.
+    assert_eq!(read(&reader.at_most(TIMEOUT)).expect("new enough"), [7]);
     let recent = reader.at_most(Duration::from_millis(1));
     let error = read(&recent.timeout(Duration::from_millis(300))).expect_err("too old");
     assert_eq!(error.kind(), ErrorKind::NoLeader, "{error}");
@@ -82,7 +82,7 @@ fn code(outcome: Result<Vec<i64>, Error>) -> Option<i32> {
 }
 
 #[test]
-fn a_reader_neither_writes_nor_reaches_outside_nor_leaves_traces() {
+fn reader_is_read_only_sandboxed_and_stateless() {
     let (node, dir, pool) = alone();
     let reader = node.reader("d").expect("it runs");
     let run = |sql: &str| reader.query(sql, (), |row| row.get::<i64>(0));
@@ -110,16 +110,16 @@ fn a_reader_neither_writes_nor_reaches_outside_nor_leaves_traces() {
         assert!(run(&sql).is_err(), "{sql}");
     }
     assert!(!file.exists());
-    // A text that contains a NUL is no other text.
+    // Text that contains a NUL is not silently truncated.
     let with_nul = "SELECT 'a' || char(0) || 'b'";
     let bytes: Vec<u8> = reader.query_one(with_nul, ()).expect("read");
     assert_eq!(bytes, b"a\0b");
     let text = reader.query_one::<String>(with_nul, ());
     assert_eq!(text.expect_err("not a text").kind(), ErrorKind::Type);
-    // A setting ends with its query.
+    // A PRAGMA's effect does not outlast its query.
     assert_eq!(run("PRAGMA foreign_keys = OFF").unwrap(), [0i64; 0]);
     assert_eq!(run("PRAGMA foreign_keys").unwrap(), [1]);
-    // So does one that SQLite carries out although the text is refused, or only explained.
+    // The same holds if SQLite executes it although the SQL is rejected, or only explained.
     assert_eq!(code(run("PRAGMA foreign_keys = OFF; SELECT 1")), Some(1));
     assert_eq!(run("PRAGMA foreign_keys").unwrap(), [1]);
     run("EXPLAIN PRAGMA foreign_keys = OFF").expect("explained");
@@ -132,7 +132,7 @@ fn a_reader_neither_writes_nor_reaches_outside_nor_leaves_traces() {
 }
 
 #[test]
-fn a_long_read_holds_up_no_writer_and_ends_when_it_keeps_too_much() {
+fn long_read_blocks_no_writer_and_obeys_old_page_limit() {
     let (node, _dir, pool) = alone_with(|node| node.old_pages_memory(1 << 20));
     execute(&pool, "CREATE TABLE t (id INTEGER PRIMARY KEY, x)");
     let fill = "WITH RECURSIVE c(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM c WHERE i < 1000) \
@@ -143,7 +143,7 @@ fn a_long_read_holds_up_no_writer_and_ends_when_it_keeps_too_much() {
         let sql = format!("UPDATE t SET x = randomblob(3000) WHERE {ids}");
         pool.execute(&sql, ()).expect("nothing is in the way");
     };
-    // A tenth of the limit is replaced while the query reads: it goes on, and sees one version.
+    // A tenth of the limit is replaced during the query, which continues and sees a single version.
     let mut rows = 0;
     let zeros = reader.query("SELECT x = zeroblob(3000) FROM t", (), |row| {
         rows += 1;
@@ -172,12 +172,12 @@ fn a_long_read_holds_up_no_writer_and_ends_when_it_keeps_too_much() {
 }
 
 #[test]
-fn changes_wake_a_thread_and_the_end_of_the_node_does() {
+fn changes_wake_on_write_and_on_stop() {
     let (node, _dir, pool) = alone();
     let mut changes = node.reader("d").expect("it runs").changes();
     assert!(!changes.wait(Duration::from_millis(10)).expect("it runs"));
     let waiting = thread::spawn(move || {
-        let changed = changes.wait(PATIENCE).expect("it runs");
+        let changed = changes.wait(TIMEOUT).expect("it runs");
         (changed, changes)
     });
     execute(&pool, "CREATE TABLE t (x)");
@@ -186,7 +186,7 @@ fn changes_wake_a_thread_and_the_end_of_the_node_does() {
     let began = Instant::now();
     let waiting = thread::spawn(move || {
         loop {
-            match changes.wait(PATIENCE) {
+            match changes.wait(TIMEOUT) {
                 Ok(true) => {}
                 other => return other,
             }
@@ -196,11 +196,11 @@ fn changes_wake_a_thread_and_the_end_of_the_node_does() {
     node.stop().expect("it stops");
     let ended = waiting.join().expect("no panic");
     assert_eq!(ended.expect_err("it stopped").kind(), ErrorKind::Closed);
-    assert!(began.elapsed() < PATIENCE);
+    assert!(began.elapsed() < TIMEOUT);
 }
 
 #[test]
-fn another_thread_ends_a_query() {
+fn interrupter_cancels_query() {
     let (node, _dir, _pool) = alone();
     let interrupter = Interrupter::default();
     let reader = node.reader("d").expect("a reader").local();
@@ -218,7 +218,7 @@ fn another_thread_ends_a_query() {
         let error = (reading.join().expect("no panic")).expect_err("it has no end");
         assert_eq!(error.sqlite_code(), Some(9));
     });
-    // Later ones too, but none of other readers.
+    // Later queries are cancelled too, but not those of other readers.
     assert!(limited.query_one::<i64>("SELECT 1", ()).is_err());
     assert_eq!(reader.query_one::<i64>("SELECT 1", ()).expect("it runs"), 1);
 }
@@ -239,7 +239,7 @@ fn node_that_was_never_confirmed_is_not_fresh() {
     let watched = reader
         .watch("SELECT 1", ())
         .expect("valid")
-        .wait::<i64>(PATIENCE);
+        .wait::<i64>(TIMEOUT);
     assert_eq!(watched.expect_err("no leader").kind(), ErrorKind::NoLeader);
 }
 
@@ -270,10 +270,10 @@ fn readers_and_watches_follow_schema_changes() {
         ),
     ] {
         let mut watch = reader.watch(sql, ()).expect("valid");
-        assert_ne!(watch.wait(PATIENCE).ok(), Some(Some(vec![want])), "{sql}");
+        assert_ne!(watch.wait(TIMEOUT).ok(), Some(Some(vec![want])), "{sql}");
         execute(&pool, change);
         assert_eq!(reader.query_one::<i64>(sql, ()).expect(sql), want);
-        assert_eq!(watch.wait(PATIENCE).expect(sql), Some(vec![want]));
+        assert_eq!(watch.wait(TIMEOUT).expect(sql), Some(vec![want]));
     }
 }
 

@@ -1,4 +1,4 @@
-//! Reads in the program's own process, from tasks on tokio.
+//! Tests of in-process reads from tokio tasks.
 #![cfg(feature = "tokio")]
 
 mod common;
@@ -16,7 +16,7 @@ use tempfile::TempDir;
 
 const BY_KEY: &str = "SELECT n FROM number WHERE n = ?";
 
-/// A row that says which thread has read it.
+/// A row that records which thread read it.
 struct ReadOn(ThreadId);
 
 impl FromRow for ReadOn {
@@ -111,7 +111,7 @@ async fn only_point_reads_run_on_the_tasks_thread() {
 }
 
 #[tokio::test]
-async fn a_read_ends_with_its_future() {
+async fn dropped_read_is_cancelled() {
     let (node, _dir, reader) = numbers().await;
     let sql =
         "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c) SELECT count(*) FROM c";
@@ -127,7 +127,7 @@ async fn a_read_ends_with_its_future() {
 }
 
 #[tokio::test]
-async fn a_slow_watch_has_results_beside_a_quick_timer() {
+async fn slow_watch_progresses_when_repeatedly_dropped() {
     let (node, _dir, reader) = numbers().await;
     let db = node.database("numbers").expect("it opens");
     let sql = "SELECT count(*) FROM number, (VALUES (1), (2), (3), (4)) WHERE n + column1 > 0";
@@ -151,7 +151,7 @@ async fn a_slow_watch_has_results_beside_a_quick_timer() {
 }
 
 #[tokio::test]
-async fn a_node_is_shared_by_its_handles_and_writes_fail_once_it_has_stopped() {
+async fn handles_share_node_and_fail_after_stop() {
     let (node, _dir, _) = numbers().await;
     let db = node.database("numbers").expect("it opens");
     let state = node.clone();
@@ -169,7 +169,7 @@ async fn a_node_is_shared_by_its_handles_and_writes_fail_once_it_has_stopped() {
 }
 
 #[tokio::test]
-async fn a_commit_statement_inside_of_a_transaction_is_told() {
+async fn commit_inside_transaction_is_reported() {
     let (node, _dir, _) = numbers().await;
     let db = node.database("numbers").expect("it opens");
     let sql = "INSERT INTO number VALUES (?)";
@@ -192,7 +192,7 @@ async fn a_commit_statement_inside_of_a_transaction_is_told() {
 }
 
 #[tokio::test]
-async fn the_founder_of_a_cluster_is_ready_when_a_majority_votes() {
+async fn bootstrap_node_is_ready_once_majority_votes() {
     let free = [0; 3].map(|_| std::net::TcpListener::bind("127.0.0.1:0").expect("a free port"));
     let addresses = free.each_ref().map(|one| {
         let address = one.local_addr().expect("it is bound");
@@ -223,7 +223,7 @@ async fn the_founder_of_a_cluster_is_ready_when_a_majority_votes() {
 }
 
 #[tokio::test]
-async fn the_programs_connections_to_its_own_node_need_no_socket() {
+async fn in_process_connections_need_no_socket() {
     let (node, _dir, _) = numbers().await;
     let db = node.database("numbers").expect("it opens");
     let cluster = Cluster::new(Config::new(), MemStore::new([node.address()]));
@@ -236,7 +236,7 @@ async fn the_programs_connections_to_its_own_node_need_no_socket() {
     assert_eq!(clients(), ["a local process"]);
     open.commit().await.expect("committed");
 
-    // More than a pipe holds, in both directions.
+    // More than a pipe can buffer, in both directions.
     let blob: Vec<u8> = (0..3_000_000u32).map(|i| (i % 251) as u8).collect();
     let echo = db.leader().query_one::<Vec<u8>>("SELECT ?", (&blob,));
     assert!(echo.await.expect("answered") == blob);
@@ -252,7 +252,7 @@ async fn the_programs_connections_to_its_own_node_need_no_socket() {
         .map(|(n, blob)| (n, blob.len() as i64));
     assert!(sizes.eq((1..=5).map(|n| (n, n % 3 * 5_000_000))));
 
-    // A write ends with its future, and frees the write lock.
+    // Dropping a write's future cancels it and releases the write lock.
     let endless = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c)
                    INSERT INTO number SELECT -count(*) FROM c";
     let dropped = tokio::time::timeout(Duration::from_millis(100), db.execute(endless, ()));
@@ -290,7 +290,7 @@ async fn row_panic_reaches_the_task_once() {
                 _ => task_db.leader().query("SELECT 1", ()).await,
             }
         });
-        let ended = tokio::time::timeout(common::PATIENCE, task).await;
+        let ended = tokio::time::timeout(common::TIMEOUT, task).await;
         assert!(ended.expect(way).is_err_and(|error| error.is_panic()));
         assert_eq!(CALLS.load(Ordering::Relaxed), calls, "{way}");
     }

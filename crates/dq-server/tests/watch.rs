@@ -1,25 +1,25 @@
-//! Queries whose rows a program gets again when they have changed, on leaders and followers.
+//! Tests of watched queries on leaders and followers.
 
 mod common;
 
 use std::thread;
 use std::time::{Duration, Instant};
 
-use common::{PATIENCE, alone, execute, leader, three};
+use common::{TIMEOUT, alone, execute, leader, three};
 use dq_client::ErrorKind;
 use dq_server::{Node, ReadMode, Watch};
 
 const TOTAL: &str = "SELECT ifnull(sum(n), 0) FROM counter";
 
-/// Time in which nothing is expected.
+/// How long to wait when checking that nothing happens.
 const MOMENT: Duration = Duration::from_millis(100);
 
 fn next(watch: &mut Watch) -> Vec<i64> {
-    let rows = watch.wait(PATIENCE).expect("a result");
+    let rows = watch.wait(TIMEOUT).expect("a result");
     rows.expect("it comes in time")
 }
 
-/// Waits until the watch has this result. Those before it may be left out.
+/// Waits until the watch returns this result, skipping earlier ones.
 fn follow(watch: &mut Watch, want: i64) {
     while next(watch) != [want] {}
 }
@@ -29,7 +29,7 @@ fn runs(node: &Node) -> u64 {
 }
 
 #[test]
-fn every_node_reports_each_state_across_changes_of_leaders() {
+fn watch_follows_writes_across_leader_changes() {
     let (mut nodes, _dirs, pool) = three(ReadMode::Quorum);
     execute(&pool, "CREATE TABLE counter (n INTEGER)");
     execute(&pool, "INSERT INTO counter VALUES (0)");
@@ -50,19 +50,19 @@ fn every_node_reports_each_state_across_changes_of_leaders() {
         }
         let leader = leader(&nodes).expect("one leads");
         nodes.remove(leader).stop().expect("it stops");
-        let ended = watches.remove(leader).wait::<i64>(PATIENCE);
+        let ended = watches.remove(leader).wait::<i64>(TIMEOUT);
         assert_eq!(ended.expect_err("it has").kind(), ErrorKind::Closed);
     }
 }
 
 #[test]
-fn a_table_may_come_and_go() {
+fn watch_survives_create_and_drop_table() {
     let (node, _dir, pool) = alone();
     let mut watch = (node.reader("d").expect("it runs"))
         .watch("SELECT n FROM counter", ())
         .expect("it is valid");
     let is_missing = |watch: &mut Watch| {
-        let error = watch.wait::<i64>(PATIENCE).expect_err("no table");
+        let error = watch.wait::<i64>(TIMEOUT).expect_err("no table");
         assert_eq!(error.message(), "no such table: counter");
         assert!(watch.wait::<i64>(MOMENT).expect("no news").is_none());
     };
@@ -87,7 +87,7 @@ fn a_table_may_come_and_go() {
 }
 
 #[test]
-fn changes_of_other_pages_run_nothing() {
+fn watch_ignores_changes_to_other_pages() {
     let (node, _dir, pool) = alone();
     let fill = "CREATE TABLE counter (n INTEGER PRIMARY KEY, text TEXT);
                 CREATE TABLE other (n INTEGER);
@@ -109,7 +109,7 @@ fn changes_of_other_pages_run_nothing() {
         assert!(one.wait::<i64>(Duration::ZERO).expect("no news").is_none());
     }
     assert_eq!(runs(&node), before);
-    // A query that reads more than 1,000 pages runs again all the same, and its rows are equal.
+    // A query that reads more than 1,000 pages is rerun anyway, but its rows are unchanged.
     assert!(all.wait::<i64>(MOMENT * 10).expect("no news").is_none());
     assert!(runs(&node) > before);
     execute(&pool, "UPDATE counter SET text = '' WHERE n = 20000");
@@ -121,7 +121,7 @@ fn changes_of_other_pages_run_nothing() {
 }
 
 #[test]
-fn without_a_majority_a_watch_says_so() {
+fn watch_reports_lost_quorum() {
     let (mut nodes, dirs, pool) = three(ReadMode::Quorum);
     execute(&pool, "CREATE TABLE counter (n INTEGER)");
     execute(&pool, "INSERT INTO counter VALUES (7)");
@@ -132,12 +132,12 @@ fn without_a_majority_a_watch_says_so() {
     let mut local = reader.local().watch(TOTAL, ()).expect("valid");
     follow(&mut watch, 7);
     follow(&mut local, 7);
-    // As long as there is a majority, it is confirmed again and again.
+    // While there is a quorum, the watch keeps being confirmed.
     assert!(watch.wait::<i64>(age * 2).expect("confirmed").is_none());
 
     let others: Vec<String> = nodes.iter().map(|node| node.address().to_owned()).collect();
     drop((nodes, pool));
-    let error = watch.wait::<i64>(PATIENCE).expect_err("nobody confirms");
+    let error = watch.wait::<i64>(TIMEOUT).expect_err("nobody confirms");
     assert_eq!(error.kind(), ErrorKind::NoLeader, "{error}");
     assert!(local.wait::<i64>(MOMENT).expect("it never asks").is_none());
 
@@ -149,8 +149,8 @@ fn without_a_majority_a_watch_says_so() {
     let _others: Vec<Node> = others.iter().enumerate().map(restart).collect();
     let began = Instant::now();
     let rows = loop {
-        match watch.wait::<i64>(PATIENCE) {
-            Err(error) if error.kind() == ErrorKind::NoLeader && began.elapsed() < PATIENCE => {}
+        match watch.wait::<i64>(TIMEOUT) {
+            Err(error) if error.kind() == ErrorKind::NoLeader && began.elapsed() < TIMEOUT => {}
             rows => break rows,
         }
     };
@@ -158,13 +158,13 @@ fn without_a_majority_a_watch_says_so() {
 }
 
 #[test]
-fn limits_refuse_with_a_reason() {
+fn watch_limits_give_the_reason() {
     let (node, _dir, _pool) = alone();
     let reader = node.reader("d").expect("it runs");
     let large = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c WHERE n < 20)
                  SELECT zeroblob(1000000) FROM c";
     let mut watch = reader.watch(large, ()).expect("valid");
-    let error = watch.wait::<Vec<u8>>(PATIENCE).expect_err("too large");
+    let error = watch.wait::<Vec<u8>>(TIMEOUT).expect_err("too large");
     assert!(error.message().contains("16 MiB"), "{error}");
     assert!(watch.wait::<Vec<u8>>(MOMENT).expect("no news").is_none());
     for sql in [
@@ -195,7 +195,7 @@ fn limits_refuse_with_a_reason() {
 }
 
 #[test]
-fn a_watch_rests_after_a_long_run() {
+fn watch_is_rate_limited_after_long_run() {
     let (node, _dir, pool) = alone();
     execute(&pool, "CREATE TABLE counter (n INTEGER)");
     let slow = "SELECT count(*) + (SELECT count(*) FROM counter) FROM
@@ -222,14 +222,14 @@ fn a_watch_rests_after_a_long_run() {
 }
 
 #[test]
-fn the_end_of_the_node_ends_a_waiting_watch() {
+fn stop_ends_waiting_watch() {
     let (node, _dir, pool) = alone();
     let mut watch = (node.reader("d").expect("it runs"))
         .watch("SELECT 1", ())
         .expect("valid");
     let waiting = thread::spawn(move || {
         assert_eq!(next(&mut watch), [1]);
-        watch.wait::<i64>(PATIENCE)
+        watch.wait::<i64>(TIMEOUT)
     });
     while runs(&node) == 0 {
         thread::yield_now();
@@ -242,7 +242,7 @@ fn the_end_of_the_node_ends_a_waiting_watch() {
 
 #[cfg(feature = "tokio")]
 #[tokio::test]
-async fn tasks_watch_too_and_lose_nothing_with_a_future() {
+async fn async_watch_is_cancel_safe() {
     let (node, _dir) = common::alone_async().await;
     let db = node.database("d").expect("it opens");
     db.execute("CREATE TABLE counter (n INTEGER)", ())
@@ -255,7 +255,7 @@ async fn tasks_watch_too_and_lose_nothing_with_a_future() {
             .await
             .expect("inserted");
         if n % 2 == 0 {
-            // Dropped at whatever point it has come to.
+            // Drop the future at an arbitrary point.
             let dropped = tokio::time::timeout(Duration::from_micros(n), watch.next::<i64>()).await;
             if dropped.is_ok() {
                 continue;
@@ -296,14 +296,14 @@ fn rate_limited_watch_notices_the_stop() {
     let (node, _dir, pool) = alone();
     execute(&pool, "CREATE TABLE counter (n INTEGER)");
     let watch = node.reader("d").expect("it runs").local().watch(TOTAL, ());
-    let mut watch = watch.expect("valid").at_most_every(PATIENCE * 10);
+    let mut watch = watch.expect("valid").at_most_every(TIMEOUT * 10);
     follow(&mut watch, 0);
     execute(&pool, "INSERT INTO counter VALUES (1)");
     let began = Instant::now();
-    let waiting = thread::spawn(move || watch.wait::<i64>(PATIENCE));
+    let waiting = thread::spawn(move || watch.wait::<i64>(TIMEOUT));
     thread::sleep(MOMENT);
     node.stop().expect("it stops");
     let ended = waiting.join().expect("no panic");
     assert_eq!(ended.expect_err("it has").kind(), ErrorKind::Closed);
-    assert!(began.elapsed() < PATIENCE, "only its timeout has woken it");
+    assert!(began.elapsed() < TIMEOUT, "only its timeout has woken it");
 }

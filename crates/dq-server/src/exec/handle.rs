@@ -2,7 +2,7 @@
 
 use dq_vfs::{Db, InterruptHandle, Stmt, TxnState};
 
-use super::recent::Recent;
+use super::statement_cache::StatementCache;
 use super::{Classes, INLINE_STEPS};
 use crate::sql;
 
@@ -11,26 +11,27 @@ use crate::sql;
 pub struct Handle {
     pub(super) db: Db,
     pub(super) statements: Vec<Option<Prepared>>,
-    pub(super) recent: Recent,
+    pub(super) cache: StatementCache,
 }
 
 #[derive(Debug)]
 pub(super) struct Prepared {
     pub(super) stmt: Stmt,
-    /// The statement's work is one long step, which no budget can bound.
+    /// The statement does its work in one long step, which a step budget cannot limit.
     pub(super) is_heavy: bool,
     /// The length of its last run.
-    pub(super) last: Option<Length>,
-    /// The statement has asked for the write lock, even if `sqlite3_stmt_readonly` calls it read-only, as for PRAGMA optimize.
+    pub(super) last: Option<RunLength>,
+    /// The statement has requested the write lock, although `sqlite3_stmt_readonly` may report it as read-only (PRAGMA
+    /// optimize does this).
     pub(super) wrote: bool,
-    /// Its rows are results. Those of `PRAGMA incremental_vacuum` have no columns, and only divide its work.
+    /// Its rows are real results. `PRAGMA incremental_vacuum` yields rows without columns, only to split up its work.
     pub(super) has_columns: bool,
     pub(super) classes: Classes,
 }
 
-/// The length of a statement's run, against the budget of the event loop.
+/// Whether a run stayed within the event loop's step budget.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Length {
+pub(super) enum RunLength {
     Short,
     Long,
 }
@@ -47,17 +48,17 @@ impl Prepared {
         }
     }
 
-    /// Returns whether the statement goes to a worker directly.
+    /// Returns whether the statement should start on a worker.
     pub(super) fn is_slow(&self) -> bool {
-        self.is_heavy || self.last == Some(Length::Long)
+        self.is_heavy || self.last == Some(RunLength::Long)
     }
 
-    /// Ends a run.
+    /// Resets the statement and records how long the run was.
     pub(super) fn end(&mut self) {
         self.stmt.reset();
         self.last = match u64::from(self.stmt.take_steps()) {
-            0..=INLINE_STEPS => Some(Length::Short),
-            _ => Some(Length::Long),
+            0..=INLINE_STEPS => Some(RunLength::Short),
+            _ => Some(RunLength::Long),
         };
     }
 
@@ -78,11 +79,11 @@ impl Handle {
         Handle {
             db,
             statements: Vec::new(),
-            recent: Recent::default(),
+            cache: StatementCache::default(),
         }
     }
 
-    /// Returns what interrupts the connection's statements.
+    /// Returns a handle that interrupts the connection's statements.
     pub fn interrupt_handle(&self) -> InterruptHandle {
         self.db.interrupt_handle()
     }
@@ -107,7 +108,7 @@ impl Handle {
         self.statement(id).is_some()
     }
 
-    /// Returns the text of a prepared statement.
+    /// Returns the SQL of a prepared statement.
     pub fn sql(&self, id: u32) -> Option<&[u8]> {
         self.statement(id).map(|prepared| prepared.stmt.sql())
     }
@@ -121,9 +122,9 @@ impl Handle {
             .is_some()
     }
 
-    /// Drops statements that are kept for texts that may come again. Returns false if there was none.
-    pub fn forget_texts(&mut self) -> bool {
-        self.recent.clear()
+    /// Clears the statement cache. Returns false if it was already empty.
+    pub fn clear_statement_cache(&mut self) -> bool {
+        self.cache.clear()
     }
 
     /// Returns the bytes that SQLite holds for the connection, its prepared statements included.

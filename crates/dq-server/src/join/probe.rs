@@ -1,4 +1,4 @@
-//! Questions to other nodes about their cluster, and the checks that a node with members makes before raft starts.
+//! Probes other nodes about their cluster, and runs the checks that a member makes before starting Raft.
 
 use std::sync::Arc;
 use std::thread;
@@ -10,20 +10,20 @@ use dq_raft::log::identity::ClusterId;
 
 use super::plan::{self, Answers, Found, Heard, Verdict};
 use super::{Candidate, LINGER};
-use crate::io::dial::Dial;
-use crate::io::threads;
+use crate::io::net::dial::Dial;
+use crate::io::sys::threads;
 
-/// Time that a node may take to answer.
-pub(super) const PATIENCE: Duration = Duration::from_secs(2);
+/// The timeout for a node's response.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Pause before the checks at the start are repeated.
+/// The delay before the startup checks are retried.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// Asks other nodes over the client protocol.
+/// Probes other nodes over the client protocol.
 #[derive(Debug, Clone)]
 pub(super) struct Probe {
     client: Config,
-    /// This node's id, and the number that STATUS reports as this process's.
+    /// This node's id, and the number that identifies this process in STATUS.
     id: u64,
     process: u64,
 }
@@ -32,9 +32,9 @@ impl Probe {
     pub(super) fn new(client: Config, node: &Candidate) -> Probe {
         Probe {
             client: client
-                .dial_timeout(PATIENCE)
-                .attempt_timeout(PATIENCE)
-                .acquire_timeout(PATIENCE)
+                .dial_timeout(TIMEOUT)
+                .attempt_timeout(TIMEOUT)
+                .acquire_timeout(TIMEOUT)
                 .request_timeout(Some(Duration::from_secs(30))),
             id: node.id,
             process: node.process,
@@ -48,34 +48,34 @@ impl Probe {
     }
 
     fn quick(&self) -> Cluster<'static> {
-        self.cluster(Vec::new()).timeout(Some(PATIENCE))
+        self.cluster(Vec::new()).timeout(Some(TIMEOUT))
     }
 
-    /// Asks a node what it knows; `None` if it does not answer.
-    pub(super) fn hear(&self, address: &str) -> Option<Heard> {
+    /// Asks a node for its view of the cluster. Returns `None` if it does not respond.
+    pub(super) fn cluster_view(&self, address: &str) -> Option<Heard> {
         Heard::ask(&self.quick(), address).ok()
     }
 
-    /// Returns what the other members of this node's configuration know, as far as they answer in time.
-    pub(super) fn hear_members(&self, us: &plan::Us) -> Vec<Heard> {
-        self.ask_all(us.other_members().cloned(), PATIENCE, Probe::hear)
+    /// Returns the views of the other members that respond in time.
+    pub(super) fn member_views(&self, us: &plan::Us) -> Vec<Heard> {
+        self.ask_all(us.other_members().cloned(), TIMEOUT, Probe::cluster_view)
     }
 
-    /// Returns a node's status, with all defaults for C dqlite; `None` if it does not answer.
+    /// Returns a node's status (all defaults for C dqlite), or `None` if it does not respond.
     pub(super) fn status(&self, address: &str) -> Option<NodeStatus> {
         let status = self.quick().status_at(address);
         status.ok().map(Option::unwrap_or_default)
     }
 
-    /// Returns what answers at an address.
+    /// Returns who responds at an address.
     pub(super) fn at(&self, address: &str) -> Answers {
         self.status(address)
             .map_or(Answers::NoAnswer, |status| self.identify(&status))
     }
 
-    /// As [`Probe::at`], but tells a process that does not respond from an address that cannot be reached.
+    /// Like [`Probe::at`], but distinguishes an unresponsive process from an unreachable address.
     fn at_or_stalled(&self, address: &str, dialer: &dyn Dial) -> Answers {
-        if dialer.dial(address, PATIENCE).is_err() {
+        if dialer.dial(address, TIMEOUT).is_err() {
             return Answers::NoAnswer;
         }
         match self.quick().status_at(address) {
@@ -95,8 +95,8 @@ impl Probe {
         }
     }
 
-    /// Asks all addresses at once, and returns the results that arrive `within` the time. The threads are not waited
-    /// for, because name resolution has no time limit.
+    /// Probes all addresses concurrently and returns the results that arrive `within` the given time. The threads are
+    /// not joined, because name resolution has no timeout.
     fn ask_all<T: Send + 'static>(
         &self,
         addresses: impl IntoIterator<Item = String>,
@@ -108,7 +108,7 @@ impl Probe {
         for address in addresses {
             let (probe, sender, ask) = (self.clone(), sender.clone(), ask.clone());
             let work = move || drop(sender.send(ask(&probe, &address)));
-            // Without a thread to ask it, a node counts as silent.
+            // If no thread can be spawned to probe a node, it counts as unresponsive.
             let _ = threads::named_thread("dq-join").spawn(work);
         }
         drop(sender);
@@ -118,10 +118,10 @@ impl Probe {
 }
 
 impl Heard {
-    /// Asks the node at `address` what it knows.
+    /// Asks the node at `address` for its view of the cluster.
     ///
     /// # Errors
-    /// It does not answer.
+    /// It does not respond.
     pub fn ask(client: &Cluster<'_>, address: &str) -> dq_client::Result<Heard> {
         let mut heard = Heard {
             address: address.to_owned(),
@@ -147,11 +147,12 @@ pub(super) fn find(cluster: &Cluster<'_>) -> dq_client::Result<Found> {
     Ok(Found { members, cluster })
 }
 
-/// Checks that a node may take part in Raft; see [`plan::verdict`]. `given` are the addresses on its command line. Members
-/// that do not answer are met again later. Returns true if the directory is an old copy.
+/// Checks that a node may take part in Raft (see [`plan::verdict`]). `given` are the addresses on its command line.
+/// Members that do not respond now are checked when they are encountered later. Returns true if the directory is an old
+/// copy.
 ///
 /// # Errors
-/// The reason why the node must not start, and the next step.
+/// Why the node must not start, and what to do about it.
 pub(crate) fn check_before_start<'a>(
     node: &'a Candidate,
     given: impl Iterator<Item = &'a String>,
@@ -164,7 +165,7 @@ pub(crate) fn check_before_start<'a>(
     let (began, mut is_logged) = (Instant::now(), false);
     loop {
         let has_waited = began.elapsed() >= LINGER;
-        let heard = probe.ask_all(asked.iter().cloned(), PATIENCE, Probe::hear);
+        let heard = probe.ask_all(asked.iter().cloned(), TIMEOUT, Probe::cluster_view);
         let (former, dialer) = (us.moved_from().cloned(), dialer.clone());
         let look = move |probe: &Probe, address: &str| {
             // At its present address, a proxy may be waiting for this very node.
@@ -175,7 +176,7 @@ pub(crate) fn check_before_start<'a>(
             };
             Some((address.to_owned(), there))
         };
-        let answers = probe.ask_all(plan::addresses_of_original(&us, &heard), 2 * PATIENCE, look);
+        let answers = probe.ask_all(plan::addresses_of_original(&us, &heard), 2 * TIMEOUT, look);
         match plan::verdict(&us, node.log_end, &heard, &answers, has_waited) {
             Verdict::Start => return Ok(false),
             Verdict::CatchUp => return Ok(true),

@@ -1,4 +1,4 @@
-//! Metrics as text, in Prometheus' format, version 0.0.4, which all scrapers read.
+//! Renders metrics in the Prometheus text format, version 0.0.4, which all scrapers support.
 
 use std::fmt::{self, Display};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -7,7 +7,7 @@ use dq_wire::header::request_type;
 
 use super::{BOUNDS_US, Histogram, Metrics};
 
-/// The types of clients' requests, with their labels.
+/// The client request types and their labels.
 const KINDS: [(u8, &str); 18] = [
     (request_type::LEADER, "leader"),
     (request_type::CLIENT, "client"),
@@ -78,7 +78,7 @@ impl Metrics {
             .filter_map(|member| Some((member.id, member.lag?)));
         out.gauge(
             "dq_member_lag_entries",
-            "Entries that a member lacks; told by the leader.",
+            "Entries that a member is missing, as seen by the leader.",
         )
         .by("id", lags);
         let silences = members
@@ -100,7 +100,7 @@ impl Metrics {
             .by("type", requests);
         out.counter("dq_failures_total", "Failures returned to clients.")
             .by("code", &counters.failures);
-        out.histogram("dq_request_seconds", "Time from a request to its answer.");
+        out.histogram("dq_request_seconds", "Time from a request to its response.");
         out.buckets("type=\"prepare\"", &counters.prepare);
         out.buckets("type=\"exec\"", &counters.exec);
         out.buckets("type=\"query\"", &counters.query);
@@ -114,7 +114,7 @@ impl Metrics {
             "Bytes of entries given to the log.",
         )
         .is(shell.log_bytes);
-        out.histogram("dq_loop_turn_seconds", "Turns of the event loop.")
+        out.histogram("dq_loop_turn_seconds", "Duration of event loop iterations.")
             .buckets("", &shell.turn);
         let outcomes = [
             ("written", counters.snapshots_written),
@@ -136,7 +136,7 @@ impl Metrics {
             .is(shell.accepted);
         out.counter(
             "dq_connections_refused_total",
-            "Connections closed as there were too many.",
+            "Connections closed because of the connection limit.",
         )
         .is(shell.refused);
         out.gauge("dq_watches", "Queries that are watched.")
@@ -176,7 +176,7 @@ impl Metrics {
     fn files(&self, out: &mut Text) {
         out.gauge(
             "dq_page_file_bytes",
-            "Pages of databases that memory has no room for, in a file.",
+            "Database pages that have spilled to a file.",
         )
         .is(self.page_file);
         if let Some(disk) = &self.disk {
@@ -221,13 +221,13 @@ impl Metrics {
     }
 }
 
-/// Returns a time as Prometheus counts it; 0 before 1970.
+/// Returns a time as Unix seconds, or 0 if it is before 1970.
 pub(crate) fn unix_seconds(time: SystemTime) -> u64 {
     time.duration_since(UNIX_EPOCH)
         .map_or(0, |since| since.as_secs())
 }
 
-/// The text so far. A sample belongs to the family that was begun last.
+/// The output so far. Samples belong to the most recently started metric family.
 #[derive(Default)]
 struct Text {
     lines: String,
@@ -289,7 +289,7 @@ impl Text {
     }
 }
 
-/// Microseconds, as seconds.
+/// Displays microseconds as seconds.
 struct Seconds(u64);
 
 impl fmt::Display for Seconds {
@@ -299,7 +299,7 @@ impl fmt::Display for Seconds {
     }
 }
 
-/// A label's value.
+/// Displays a label value with escaping.
 struct Label<'a>(&'a str);
 
 impl fmt::Display for Label<'_> {
@@ -314,7 +314,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_and_labels_are_written_as_the_format_wants_them() {
+    fn numbers_and_labels_follow_the_format() {
         for (micros, text) in [
             (0, "0"),
             (100, "0.0001"),

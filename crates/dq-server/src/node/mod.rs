@@ -1,36 +1,37 @@
-//! The node as a function: inputs in, outputs out, nothing else.
+//! The deterministic state machine at the core of a node. It takes inputs, produces outputs, and does no I/O.
 //!
 //! ```text
 //!  bytes, closed, drained ─┐                         ┌─▶ send, close, pause, resume
-//!  a job has run ──────────┤                         ├─▶ execute a job
-//!  disk work is durable ───┼──▶  Node::step  ─────┼─▶ persist
-//!  a deadline, turn's end ─┤     (no clock, no       ├─▶ write a snapshot
-//!  a command ──────────────┘      socket, no file)   └─▶ send to a peer
+//!  job finished ───────────┤                         ├─▶ execute a job
+//!  log write is durable ───┼──▶  Replica::step  ─────┼─▶ persist
+//!  deadline, end of turn ──┤     (no clock, no       ├─▶ write a snapshot
+//!  command ────────────────┘      socket, no file)   └─▶ send to a peer
 //! ```
 //!
-//! Life of a write: the client's statement runs against *head* while the client holds the write lock. Its write set
-//! makes the next head version and joins the open batch. At the turn's end the batch is proposed as one log entry.
-//! When that is durable on a majority and applied here, *committed* moves on and every answer that waited for it
-//! leaves.
+//! Life of a write: the statement runs against the *head* version while its client holds the write lock. Its write set
+//! becomes the next head and joins the open batch. At the end of the loop iteration (a *turn*), the batch is proposed
+//! as one log entry. Once that entry is durable on a majority and applied here, the *committed* version advances and
+//! the responses that were waiting for it are sent.
 //!
 //! Invariants:
 //!
-//! - Nothing leaves for a client before the versions that it depends on are committed and applied
-//!   here. Exempt are refusals that say nothing about data: busy, not leader, leadership lost.
-//! - A leader has no head, and prepares, runs and answers nothing, until it has applied the first
-//!   entry of its own term: entries that it had proposed in an earlier term may still commit before that.
-//! - A leadership ends in a single step: versions that are not committed are void, and so are the
-//!   database handles that may have seen them.
-//! - Outputs are carried out in the order in which they are pushed.
+//! - No response is sent before the versions it depends on are committed and applied here. The exceptions are errors
+//!   that reveal no data: busy, not leader, leadership lost.
+//! - A leader has no head, and does not prepare, run or respond to any statement, until it has applied the first entry
+//!   of its own term. Entries it proposed in an earlier term may still commit before that one.
+//! - Leadership ends atomically. Uncommitted versions are discarded, along with the database handles that may have seen
+//!   them.
+//! - Outputs are executed in the order they were emitted.
 //!
-//! The state has four parts, each with methods of its own: [`sessions`], [`databases`], [`raft`] and [`leadership`].
-//! Methods of [`Node`] need several of them.
+//! [`request`] takes a client request from its bytes to its response. The state has four parts, each with its own
+//! methods:
 //!
-//! Submodules, in the order of a request: [`requests`] decodes it, [`questions`] answers those about the node, [`open`] opens
-//! databases, [`statements`] runs SQL, [`writers`] queues for the write lock, [`beside`] is for statements that are too long for the
-//! event loop, [`apply`] proposes and applies entries, [`answers`] holds answers back until they may leave. [`quiesce`]
-//! prepares the end of a leadership or of the node, [`memory`] bounds the memory of clients, [`readers`] the old pages
-//! that are kept for readers. [`listing`] shows operators what runs and waits.
+//! - [`sessions`]: connections, their scheduling and their memory limits;
+//! - [`databases`]: committed versions, pinned old versions and snapshots;
+//! - [`leader`]: the write lock, the write pipeline, and winning, losing and transferring leadership;
+//! - [`raft`]: the Raft driver, messages from peers, membership and roles.
+//!
+//! Operations that need several parts are methods of [`Replica`].
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -41,74 +42,42 @@ use dq_vfs::{Version, Vfs};
 use dq_wire::HostReport;
 
 use crate::config::Settings;
-use crate::node::session::{Conn, ConnId};
-pub(crate) use beside::RunTime;
-pub(crate) use cluster::Membership;
-use databases::Databases;
+use databases::DatabaseRegistry;
 pub use interface::{Input, Output, Status};
-use leadership::Leadership;
-use members::Members;
+use leader::election::Leadership;
 use raft::Raft;
-pub use roles::{Answer, Polled};
+pub(crate) use raft::cluster_identity::Membership;
+use raft::membership::Members;
+pub use raft::roles::{Answer, Polled};
+pub(crate) use request::interrupt::RunTime;
 use sessions::Sessions;
+use sessions::connection::{Conn, ConnId};
 
-mod answers;
-mod apply;
-mod batch;
-mod beside;
-pub mod change;
-mod cluster;
-mod conns;
-mod contacts;
-pub mod database;
-mod databases;
-mod head;
+pub mod databases;
 mod interface;
-mod large;
-mod leader;
-mod leadership;
-mod listing;
-mod measure;
-mod members;
-mod memory;
-pub mod messages;
-mod open;
-pub mod pieces;
-mod questions;
-mod quiesce;
-mod raft;
-mod readers;
-pub mod reads;
-pub mod replay;
-mod requests;
-mod roles;
-pub mod session;
-mod sessions;
-mod snapshots;
-mod stalls;
-mod statements;
-mod streams;
-mod transfer;
-mod waiting;
-mod writers;
+pub(crate) mod leader;
+pub(crate) mod raft;
+pub(crate) mod request;
+pub(crate) mod sessions;
 
 /// Returns the earliest of these times.
 fn earliest<const N: usize>(times: [Option<u64>; N]) -> Option<u64> {
-    // As numbers: of two `None`, the compiler may compare the unused bytes, which valgrind takes for a mistake.
+    // Compare plain numbers. For two `None`s the compiler may compare the uninitialised payload, which valgrind reports
+    // as an error.
     let times = times.map(|time| time.unwrap_or(u64::MAX));
     times.into_iter().min().filter(|time| *time < u64::MAX)
 }
 
-/// A node as a state machine. See the module's documentation.
-pub struct Node {
+/// The state machine of one node. See the module documentation.
+pub struct Replica {
     now: u64,
     settings: Settings,
-    /// The node has ended after an error that it cannot recover from.
+    /// The node has stopped, or hit an unrecoverable error, and ignores further inputs.
     failed: bool,
-    /// Work for the shell, in order.
+    /// Pending outputs for the I/O layer, in order.
     out: VecDeque<Output>,
     sessions: Sessions,
-    databases: Databases,
+    databases: DatabaseRegistry,
     raft: Raft,
     leadership: Leadership,
 }
@@ -119,38 +88,38 @@ pub struct Start {
     pub settings: Settings,
     /// The SQLite VFS of its databases.
     pub vfs: Arc<Vfs>,
-    /// Raft, with the log and metadata of the directory.
+    /// The Raft driver, holding the recovered log and metadata.
     pub driver: Driver,
     /// The databases of the newest snapshot.
-    pub databases: replay::Databases,
+    pub databases: databases::apply::Databases,
     /// The metadata of that snapshot.
     pub snapshot: Option<SnapshotMeta>,
 }
 
-impl Node {
+impl Replica {
     /// Returns a node that has not been started.
-    pub fn new(start: Start) -> Node {
+    pub fn new(start: Start) -> Replica {
         let members = Members::new(&start.settings);
-        Node {
+        Replica {
             now: 0,
             settings: start.settings,
             failed: false,
             out: VecDeque::new(),
             sessions: Sessions::default(),
-            databases: Databases::new(start.vfs, start.databases, start.snapshot),
+            databases: DatabaseRegistry::new(start.vfs, start.databases, start.snapshot),
             raft: Raft::new(start.driver.with_inquiry(), members),
             leadership: Leadership::default(),
         }
     }
 
-    /// Starts raft. A sole voter elects itself here.
+    /// Starts Raft. A sole voter elects itself here.
     pub fn start(&mut self, now: u64) {
         self.now = now;
         self.raft.driver.start(now);
         self.drive();
     }
 
-    /// Advances the node by one input at time `now`, in milliseconds, which never goes back.
+    /// Processes one input. `now` is a monotonic time in milliseconds.
     pub fn step(&mut self, now: u64, input: Input<'_>) {
         self.now = now;
         if self.failed {
@@ -159,10 +128,10 @@ impl Node {
         match input {
             Input::Accepted(id, origin) => self.sessions.accept(id, origin),
             Input::Bytes(id, bytes) => self.with(id, |node, conn| node.received(conn, bytes)),
-            Input::Eof(id) => self.with(id, Node::half_closed),
-            Input::Closed(id) => self.with(id, Node::closed),
-            Input::Drained(id) => self.with(id, Node::drained),
-            Input::Deadline => self.do_what_is_due(),
+            Input::Eof(id) => self.with(id, Replica::half_closed),
+            Input::Closed(id) => self.with(id, Replica::closed),
+            Input::Drained(id) => self.with(id, Replica::drained),
+            Input::Deadline => self.handle_deadlines(),
             Input::Durable(id) => {
                 self.raft.driver.durable(id);
                 self.drive();
@@ -173,7 +142,7 @@ impl Node {
                     self.wake_backpressured();
                 }
             }
-            Input::Moved(id) => self.with(id, Node::runs_beside),
+            Input::Moved(id) => self.with(id, Replica::job_left_loop),
             Input::Finished(id, job) => self.with(id, |node, conn| node.finished(conn, *job)),
             Input::LogRead(range, entries) => {
                 self.raft.driver.log_read(now, range, entries);
@@ -185,13 +154,13 @@ impl Node {
                 self.with(id, |node, conn| node.snapshot_stored(conn, size));
             }
             Input::SnapshotReceived(conn, received) => self.snapshot_received(conn, *received),
-            Input::Polled(answers) => self.polled(&answers),
+            Input::Polled(responses) => self.polled(&responses),
             Input::Read(id) => self.read_arrived(id),
             Input::ReadEnded(id) => {
                 self.leadership.reads.forget(id);
-                self.databases.readers.let_go(id);
+                self.databases.pins.unpin(id);
             }
-            Input::ReadIndex(answer) => self.leader_answered(answer),
+            Input::ReadIndex(answer) => self.read_index_received(answer),
             Input::Transfer => self.transfer_away(),
             Input::Stop => self.stop(),
             Input::PeerConnected(id) => self.raft.driver.connected(id),
@@ -200,54 +169,54 @@ impl Node {
                 self.drive();
             }
             Input::DialFailed(id) => self.raft.driver.dial_failed(id),
-            Input::SnapshotProgress(id) => self.snapshot_goes_on(id),
+            Input::SnapshotProgress(id) => self.snapshot_progressed(id),
             Input::SnapshotUnreadable(index) => self.snapshot_unreadable(index),
             Input::SnapshotSent(id, sent) => self.snapshot_sent(id, sent),
             Input::TurnEnd => self.end_turn(),
         }
         self.serve_runnable();
-        self.bound_memory();
+        self.enforce_memory_limits();
     }
 
-    fn do_what_is_due(&mut self) {
+    fn handle_deadlines(&mut self) {
         let successor_by = self.leadership.transfer.successor_by;
         let successor_due = successor_by.is_some_and(|by| by <= self.now);
         if self.raft.driver.deadline() <= self.now || successor_due {
             self.raft.driver.tick(self.now);
             self.drive();
         }
-        self.settle_askers();
+        self.respond_to_deferred_leader_requests();
         self.end_idle_transactions();
         self.expire_waiters(None);
         self.refuse_late_changes();
-        self.interrupt_leavers();
+        self.run_interrupt_checks();
         self.poll_if_due();
-        self.look_for_leader();
+        self.diagnose_missing_leader();
     }
 
     fn end_turn(&mut self) {
-        self.propose_piece();
+        self.propose_chunk();
         self.serve_runnable();
         self.propose_batches();
-        self.ask_leader();
+        self.request_read_index();
         self.confirm_reads();
         self.drive();
-        // A stop waits for answers that are ready.
+        // Send the responses that are ready first, because a graceful stop waits for them.
         self.serve_runnable();
-        self.settle_quiesce();
+        self.poll_quiesce();
         if let Some(leader) = &mut self.leadership.leader {
             leader.forget_empty_queues();
         }
         self.raft.store_lease(self.now, &mut self.out);
         self.raft.members.cluster.report(&mut self.out);
-        self.watch_members();
+        self.check_liveness();
     }
 
-    /// Ends what takes too much memory, and lets those go on that have waited for it.
-    fn bound_memory(&mut self) {
+    /// Enforces the memory limits, and serves the sessions that this unblocks.
+    fn enforce_memory_limits(&mut self) {
         loop {
-            self.bound_readers();
-            self.make_room();
+            self.evict_old_readers();
+            self.shed_connections();
             if !self.sessions.has_runnable() {
                 return;
             }
@@ -255,37 +224,37 @@ impl Node {
         }
     }
 
-    /// Continues a connection, which is taken out of the map meanwhile. Raft's effects and reads that are ready may
-    /// concern any connection: they wait until it is back.
-    fn with(&mut self, id: ConnId, go_on: impl FnOnce(&mut Node, &mut Conn)) {
+    /// Checks a connection out of the table and runs `f` with it. Raft's effects and ready reads can touch any
+    /// connection, so they are deferred until it is back.
+    fn with(&mut self, id: ConnId, f: impl FnOnce(&mut Replica, &mut Conn)) {
         let Some(mut conn) = self.sessions.take(id) else {
             return;
         };
-        go_on(self, &mut conn);
+        f(self, &mut conn);
         self.sessions.put_back(conn);
-        if self.sessions.are_all_here() {
+        if self.sessions.none_checked_out() {
             if self.raft.effects.due {
                 self.drive();
             }
             if self.leadership.reads.is_due {
-                self.settle_other_reads();
+                self.release_ready_reads();
             }
         }
     }
 
-    /// Continues the connections that meet a condition, in the order in which they were accepted.
+    /// Calls [`Replica::with`] for each connection that matches, in the order they were accepted.
     fn with_each(
         &mut self,
-        is_meant: impl Fn(&Node, &Conn) -> bool,
-        go_on: impl Fn(&mut Node, &mut Conn),
+        filter: impl Fn(&Replica, &Conn) -> bool,
+        f: impl Fn(&mut Replica, &mut Conn),
     ) {
-        let meant = self.sessions.iter().filter(|conn| is_meant(self, conn));
-        for id in meant.map(|conn| conn.id).collect::<Vec<_>>() {
-            self.with(id, &go_on);
+        let matching = self.sessions.iter().filter(|conn| filter(self, conn));
+        for id in matching.map(|conn| conn.id).collect::<Vec<_>>() {
+            self.with(id, &f);
         }
     }
 
-    /// Returns the next output. The shell carries outputs out in their order.
+    /// Returns the next output. The I/O layer must execute outputs in order.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.out.pop_front()
     }
@@ -307,7 +276,7 @@ impl Node {
         self.settings.failure_domain = code;
     }
 
-    /// Sets the report about the machine and the process.
+    /// Sets the host report that STATUS includes.
     pub fn set_host(&mut self, host: HostReport) {
         self.settings.host = Some(host);
     }
@@ -317,7 +286,7 @@ impl Node {
         self.settings.busy_timeout_ms = ms;
     }
 
-    /// Ends all statements that run or are about to, so that their threads end.
+    /// Interrupts all running and queued statements, so that their threads can exit.
     pub fn interrupt_all(&self) {
         let conns = self.sessions.iter();
         for session in conns.filter_map(|conn| conn.session.as_ref()) {
@@ -325,7 +294,8 @@ impl Node {
         }
     }
 
-    /// Returns the time until which this node's lease forbids it to vote; the directory stays locked until then.
+    /// Returns when the lease that this node granted expires. Until then it must not vote, and its directory stays
+    /// locked.
     pub fn granted_until(&self) -> u64 {
         self.raft.driver.granted_until()
     }
@@ -342,8 +312,8 @@ impl Node {
             commit_index: self.raft.driver.commit_index(),
             applied_index: self.databases.applied,
             connections: self.sessions.len(),
-            client_memory: self.sessions.held.requests + self.sessions.held.answers,
-            old_pages: self.databases.readers.at_most() * dq_vfs::PAGE_SIZE as u64,
+            client_memory: self.sessions.held.requests + self.sessions.held.responses,
+            old_pages: self.databases.pins.at_most() * dq_vfs::PAGE_SIZE as u64,
             peer_memory: self.sessions.held.peers,
             log_memory: self.raft.driver.log_bytes(),
             unstored: self.raft.driver.unstored_bytes(),
@@ -352,12 +322,12 @@ impl Node {
         }
     }
 
-    /// Returns the raft driver, whose state a simulator's checks compare between nodes.
+    /// Returns the Raft driver, so that the simulator can compare its state across nodes.
     pub fn driver(&self) -> &Driver {
         &self.raft.driver
     }
 
-    /// Returns the snapshots that have arrived and are neither installed nor refused.
+    /// Returns the received snapshots that have been neither installed nor rejected yet.
     pub fn arrived(&self) -> impl Iterator<Item = &SnapshotMeta> {
         let arrived = self.databases.snapshots.arrived.iter();
         arrived.map(|(meta, _)| meta)
@@ -369,7 +339,7 @@ impl Node {
         databases.map(|(name, database)| (name, &database.committed))
     }
 
-    /// Ends this node's participation.
+    /// Stops the node after an unrecoverable error.
     fn fail(&mut self, why: String) {
         self.failed = true;
         self.end_leadership();

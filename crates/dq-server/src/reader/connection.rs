@@ -1,4 +1,4 @@
-//! A connection of readers: SQLite and its prepared statements, used by one read at a time.
+//! A reader's SQLite connection with its statement cache. One read uses it at a time.
 
 use std::fmt;
 use std::sync::Arc;
@@ -10,72 +10,70 @@ use dq_client::{Bindings, Error, ErrorKind, Result};
 use dq_vfs::{Access, Db, InterruptHandle, PageNo, Step, Stmt, Version, Write};
 use dq_wire::ValueRef;
 
+use super::invalidation::PAGES_MAX;
 use super::point_read::is_point_read;
-use super::shared::{Database, Seat, Shared};
+use super::shared::{Database, ReaderPin, Shared};
 use super::{Outcome, Take};
-use crate::error::{INTERRUPTED, OUTDATED};
+use crate::error::{INTERRUPTED, SNAPSHOT_TOO_OLD};
 use crate::exec::{Classes, TypedNull, bindable};
 use crate::io::mailbox::Mail;
-use crate::io::watches::PAGES_MAX;
 use crate::sql;
 
-/// Prepared statements that a connection keeps.
+/// The capacity of a connection's statement cache.
 const STATEMENTS_MAX: usize = 32;
 
-/// Bytes above which a connection keeps neither statements nor cache; also the longest text of a statement that is
-/// kept.
+/// A connection that uses more bytes than this drops its statements and page cache. Longer SQL is never cached.
 const MEMORY_MAX: usize = 1 << 20;
 
 /// SQLITE_ERROR and SQLITE_READONLY.
 const ERROR: u64 = 1;
 const READ_ONLY: u64 = 8;
 
-/// The message for SQL after the first statement.
+/// The error message for trailing SQL after the first statement.
 const TAIL: &str = "nonempty statement tail";
 
-/// A read below this time may take place on the thread of a task. Tokio advises 10 to 100 µs between two points at
-/// which a task yields.
+/// A read faster than this may run on a task's thread. Tokio recommends 10 to 100 µs between yield points.
 const SHORT: Duration = Duration::from_micros(100);
 
-/// The time that a read may take.
+/// How long a read may take.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(not(feature = "tokio"), allow(dead_code))]
 pub(super) enum Pace {
-    /// Any.
+    /// No limit.
     Free,
-    /// Any. It decides whether the next read of the statement can be [`Pace::Short`].
+    /// No limit, but the run is timed to decide whether the statement can be [`Pace::Short`] next time.
     Timed,
     /// On a task's thread, only point reads that were fast last time are started. Any other read fails as [`too_long`].
     Short,
 }
 
-/// One connection. Its statements are dropped before it.
+/// One connection. The field order makes its statements drop first.
 pub(super) struct Connection {
-    /// The most recently used one last.
+    /// Least recently used first.
     statements: Vec<Prepared>,
     db: Db,
-    seat: Arc<Seat>,
+    reader_pin: Arc<ReaderPin>,
     shared: Arc<Shared>,
-    /// Bytes that are counted for the connection.
+    /// Its contribution to the readers' memory total, in bytes.
     counted: usize,
     /// A statement may have changed the connection's state in a way that the next read would notice.
-    is_spoilt: bool,
+    is_dirty: bool,
     /// The [schema](Version::schema_id) of the version that was read last.
     schema: (u64, u32),
 }
 
-/// What a query has read.
+/// A query's read set.
 #[derive(Debug)]
-pub(super) struct Noted {
+pub(super) struct ReadSet {
     pub(super) version: Version,
-    /// In order; `None` if there are more than [`PAGES_MAX`].
+    /// Sorted, or `None` if there are more than [`PAGES_MAX`].
     pub(super) pages: Option<Vec<PageNo>>,
 }
 
 struct Prepared {
     sql: Box<str>,
     stmt: Stmt,
-    /// The highest number of a parameter.
+    /// The highest parameter index.
     params: usize,
     classes: Classes,
     row: LocalRow,
@@ -91,15 +89,15 @@ impl Connection {
         let version = database.newest();
         let schema = version.schema_id();
         let db = Db::open(&shared.vfs, &database.name, version).map_err(of_sqlite)?;
-        let seat = Arc::new(Seat::new(database.name.clone(), db.interrupt_handle()));
-        shared.mailbox.send(Mail::Seat(seat.clone()));
+        let reader_pin = Arc::new(ReaderPin::new(database.name.clone(), db.interrupt_handle()));
+        shared.mailbox.send(Mail::ReaderPin(reader_pin.clone()));
         Ok(Connection {
             statements: Vec::new(),
             db,
-            seat,
+            reader_pin,
             shared: shared.clone(),
             counted: 0,
-            is_spoilt: false,
+            is_dirty: false,
             schema,
         })
     }
@@ -117,33 +115,34 @@ impl Connection {
         self.finish(sql, params, pace, take)
     }
 
-    /// As [`Connection::read`], and returns what was read.
-    pub(super) fn read_noted(
+    /// Like [`Connection::read`], and also returns the read set.
+    pub(super) fn read_with_read_set(
         &mut self,
         database: &Database,
         sql: &str,
         params: &Bindings<'_>,
         pace: Pace,
         take: Take<'_>,
-    ) -> (Outcome, Noted) {
+    ) -> (Outcome, ReadSet) {
         let version = self.pin(database);
         self.db.grant_noted(version.clone(), PAGES_MAX);
         let outcome = self.finish(sql, params, pace, take);
         let pages = self.db.take_noted();
-        (outcome, Noted { version, pages })
+        (outcome, ReadSet { version, pages })
     }
 
     fn finish(&mut self, sql: &str, params: &Bindings<'_>, pace: Pace, take: Take<'_>) -> Outcome {
         let outcome = self.run(sql, params, pace, take);
-        let in_transaction = self.is_spoilt && !self.db.autocommit();
+        let in_transaction = self.is_dirty && !self.db.autocommit();
         if in_transaction {
             self.db.rollback();
         }
         self.end();
         match outcome {
-            Err(_) if self.seat.is_outdated() => {
-                Err(Error::failure(OUTDATED.code, OUTDATED.message.as_bytes()))
-            }
+            Err(_) if self.reader_pin.is_outdated() => Err(Error::failure(
+                SNAPSHOT_TOO_OLD.code,
+                SNAPSHOT_TOO_OLD.message.as_bytes(),
+            )),
             Ok(_) if in_transaction => Err(Error::failure(
                 ERROR,
                 b"a reader has no transactions: each query reads one version of the database",
@@ -152,8 +151,8 @@ impl Connection {
         }
     }
 
-    /// Returns whether a statement can run on a connection to the leader instead: it only reads, and leaves nothing
-    /// behind.
+    /// Returns whether a statement can be forwarded to the leader, meaning that it is read-only and leaves no state on
+    /// the connection.
     ///
     /// # Errors
     /// It writes, or cannot be prepared.
@@ -165,7 +164,7 @@ impl Connection {
         let prepared = self.prepare(sql).map(drop);
         self.end();
         match prepared {
-            // The leader may have tables that are not here yet.
+            // The leader may have tables that have not been replicated here yet.
             Err(error) if error.message().starts_with("no such") && sql::is_one_select(sql) => {
                 Ok(true)
             }
@@ -173,7 +172,7 @@ impl Connection {
         }
     }
 
-    /// Refuses a statement that no change of the database can turn into a query with rows.
+    /// Rejects a statement that could never return rows, however the database changes.
     pub(super) fn check_watchable(&mut self, database: &Database, sql: &str) -> Result<()> {
         self.begin(database);
         let prepared = self.prepare(sql).map(|one| one.stmt.column_count());
@@ -192,10 +191,10 @@ impl Connection {
         self.db.grant(Access { pin, write });
     }
 
-    /// Returns the newest version for a read, and drops what was prepared for another schema. None of it is known to be
-    /// short any more.
+    /// Pins the newest version for a read. If the schema has changed, the statement cache is cleared, since its timings
+    /// no longer apply.
     fn pin(&mut self, database: &Database) -> Version {
-        let version = self.seat.begin(database);
+        let version = self.reader_pin.begin(database);
         let schema = version.schema_id();
         if std::mem::replace(&mut self.schema, schema) != schema {
             self.statements.clear();
@@ -205,7 +204,7 @@ impl Connection {
 
     fn end(&mut self) {
         self.db.release();
-        self.seat.end(&self.shared);
+        self.reader_pin.end(&self.shared);
     }
 
     fn run(&mut self, sql: &str, params: &Bindings<'_>, pace: Pace, take: Take<'_>) -> Outcome {
@@ -242,12 +241,12 @@ impl Connection {
             // An extension's functions may block.
             prepared.is_short = outcome.is_ok()
                 && began.elapsed() < SHORT
-                && !self.is_spoilt
+                && !self.is_dirty
                 && !self.db.is_extended()
                 && *(prepared.is_point_read)
                     .get_or_insert_with(|| is_point_read(&mut self.db, sql));
         }
-        if self.is_spoilt || sql.len() >= MEMORY_MAX {
+        if self.is_dirty || sql.len() >= MEMORY_MAX {
             self.statements.pop();
         }
         outcome
@@ -258,8 +257,8 @@ impl Connection {
         if text.contains(&0) {
             return Err(Error::new(ErrorKind::Type, "text contains a NUL"));
         }
-        // Even if the text is refused: SQLite carries out some PRAGMAs while it prepares them.
-        self.is_spoilt |= !sql::leaves_no_trace(text);
+        // Set this even if the SQL is rejected, because SQLite executes some PRAGMAs while preparing them.
+        self.is_dirty |= !sql::leaves_no_trace(text);
         let prepared = self.db.prepare(text).map_err(of_sqlite)?;
         let Some(stmt) = prepared.stmt else {
             return Err(Error::failure(0, b"empty statement"));
@@ -281,12 +280,12 @@ impl Connection {
         })
     }
 
-    /// Returns the handle that ends this connection's reads.
+    /// Returns a handle that interrupts this connection's reads.
     pub(super) fn interrupt_handle(&self) -> InterruptHandle {
         self.db.interrupt_handle()
     }
 
-    /// Makes the connection ready for the next read. Returns false if it cannot be used again.
+    /// Prepares the connection for the next read. Returns false if it cannot be reused.
     pub(super) fn settle(&mut self) -> bool {
         let mut memory = self.db.memory();
         if memory > MEMORY_MAX {
@@ -295,7 +294,7 @@ impl Connection {
             memory = self.db.memory();
         }
         self.count(memory);
-        !self.is_spoilt && !self.seat.is_outdated()
+        !self.is_dirty && !self.reader_pin.is_outdated()
     }
 
     fn count(&mut self, memory: usize) {
@@ -310,8 +309,8 @@ impl Connection {
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        // After a panic a read may be under way.
-        self.seat.end(&self.shared);
+        // After a panic, a read may still be in progress.
+        self.reader_pin.end(&self.shared);
         self.count(0);
     }
 }
@@ -350,18 +349,18 @@ fn rows(prepared: &mut Prepared, take: Take<'_>) -> Outcome {
     Ok(row.columns())
 }
 
-/// Returns the error of a read that a task has to leave to a thread that may block.
+/// Returns the error for a read that has to move from a task's thread to a blocking thread.
 pub(super) fn too_long() -> Error {
     Error::failure(INTERRUPTED, b"interrupted")
 }
 
-/// Returns whether a read has failed as [`too_long`].
+/// Returns whether a read failed with [`too_long`].
 #[cfg(feature = "tokio")]
 pub(crate) fn is_too_long(error: &Error) -> bool {
     error.sqlite_code().map(i64::from) == Some(INTERRUPTED.cast_signed())
 }
 
-/// Returns whether preparing a statement fails like this whatever the schema is. SQLite has no code for syntax errors.
+/// Returns whether a prepare error would occur with any schema. SQLite has no separate code for syntax errors.
 fn is_permanent(error: &Error) -> bool {
     let message = error.message();
     error.sqlite_code() == read_only().sqlite_code()

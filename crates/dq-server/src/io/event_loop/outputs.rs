@@ -1,17 +1,18 @@
-//! The node's outputs, each given to the socket or the thread that carries it out.
+//! Dispatches the node's outputs to sockets and threads.
 
 use dq_raft::{DiskOp, Message, Persist, Stamp};
 
 use super::EventLoop;
 use crate::exec::Job;
-use crate::io::clock::now_ms;
-use crate::node::session::ConnId;
-use crate::node::{Input, Output, messages};
+use crate::io::sys::clock::now_ms;
+use crate::node::raft::codec;
+use crate::node::sessions::connection::ConnId;
+use crate::node::{Input, Output};
 
 impl EventLoop {
-    /// Carries out the node's outputs, up to a job for this thread.
-    pub(super) fn carry_out(&mut self) {
-        self.parts.questions.follow(self.parts.node.leader_id());
+    /// Executes the node's outputs, stopping at the first job that has to run on this thread.
+    pub(super) fn execute_outputs(&mut self) {
+        self.parts.read_index.follow(self.parts.node.leader_id());
         while self.job.is_none()
             && let Some(output) = self.parts.node.poll_output()
         {
@@ -51,7 +52,7 @@ impl EventLoop {
                 }
                 Output::Execute(conn, job) => self.execute(conn, job),
                 Output::Persist(persist) => {
-                    self.counted.log_bytes += entry_bytes(&persist);
+                    self.metrics.log_bytes += entry_bytes(&persist);
                     self.parts.log_writer.persist(persist);
                 }
                 Output::ReadLog(range) => self.parts.background.read_log(range),
@@ -83,7 +84,7 @@ impl EventLoop {
                 Output::ReadReady(id, answer) => self.parts.reads.ready(id, answer),
                 Output::AskReadIndex(address) => {
                     self.parts
-                        .questions
+                        .read_index
                         .ask(address, self.parts.node.cluster_id());
                 }
                 Output::EndRead(id) => self.parts.reads.interrupt(id),
@@ -109,13 +110,13 @@ impl EventLoop {
     fn execute(&mut self, conn: ConnId, mut job: Box<Job>) {
         job.rights.values_max = self.parts.values_max;
         if job.rights.inline {
-            let is_barred = self.parts.workers.is_any_barred() && {
+            let is_penalised = self.parts.workers.any_penalised() && {
                 let client = self.client(conn);
                 let workers = &mut self.parts.workers;
-                workers.is_barred(now_ms(), client, job.session)
+                workers.is_penalised(now_ms(), client, job.session)
                     || !workers.has_capacity(client, job.rights.has_write_lock)
             };
-            if !is_barred {
+            if !is_penalised {
                 self.job = Some((conn, job));
                 return;
             }
@@ -132,7 +133,7 @@ impl EventLoop {
                 .background
                 .send_snapshot(&self.parts.peers, to, address, term, meta);
         }
-        let Some(pieces) = messages::encode(&message, 0) else {
+        let Some(pieces) = codec::encode(&message, 0) else {
             log::error!("message to node {to} dropped: larger than nodes accept");
             return;
         };
@@ -145,12 +146,12 @@ impl EventLoop {
             .peers
             .send(now_ms(), to, address, pieces, numbered)
         {
-            self.give(Input::PeerLost(to));
+            self.feed(Input::PeerLost(to));
         }
     }
 }
 
-/// Returns the size of the entries that are to be made durable, in bytes.
+/// Returns the total payload size of the entries to persist, in bytes.
 fn entry_bytes(persist: &Persist) -> u64 {
     let bytes = |op: &DiskOp| match op {
         DiskOp::Append { entries } => entries.iter().map(|entry| entry.payload.len() as u64).sum(),

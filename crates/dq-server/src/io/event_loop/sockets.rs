@@ -1,4 +1,4 @@
-//! Connections of the event loop: they are accepted, read, written and closed.
+//! Accepts, reads, writes and closes the event loop's connections.
 
 use std::io;
 
@@ -7,25 +7,24 @@ use mio::Token;
 use mio::event::Event;
 
 use super::{ACCEPT_PAUSE_MS, ACCEPTS, DISPLACING_MAX, EventLoop};
-use crate::io::clock::{now_micros, now_ms};
-use crate::io::dial::Link;
-use crate::io::handshakes::Handshakes;
-use crate::io::listener::Stream;
 use crate::io::mailbox::Mailbox;
-use crate::io::pipes;
-use crate::io::socket::Socket;
+use crate::io::net::dial::Link;
+use crate::io::net::listener::Stream;
+use crate::io::net::socket::{self, Socket};
+use crate::io::net::tls::Handshakes;
+use crate::io::sys::clock::{now_micros, now_ms};
 use crate::node::Input;
-use crate::node::session::{ConnId, Origin};
+use crate::node::sessions::connection::{ConnId, Origin};
 
 impl EventLoop {
-    /// Takes the outcome of an attempt to connect to another node.
+    /// Handles the result of dialling another node.
     pub(super) fn dialled(&mut self, id: u64, attempt: u64, link: io::Result<Link>) {
         let token = self.next_conn;
         self.next_conn += 1;
         let (now, registry) = (now_ms(), self.parts.poll.registry());
         match (self.parts.peers).dialled(now, id, attempt, link, token, registry) {
-            Some(true) => self.give(Input::PeerConnected(id)),
-            Some(false) => self.give(Input::DialFailed(id)),
+            Some(true) => self.feed(Input::PeerConnected(id)),
+            Some(false) => self.feed(Input::DialFailed(id)),
             None => {}
         }
     }
@@ -39,7 +38,7 @@ impl EventLoop {
                         .parts
                         .handshakes
                         .as_ref()
-                        .map_or(0, Handshakes::under_way);
+                        .map_or(0, Handshakes::in_progress);
                     let open = self.sockets.len() + handshakes;
                     let full = open >= self.parts.connections_max;
                     if full && !self.refusing {
@@ -48,20 +47,20 @@ impl EventLoop {
                         );
                     }
                     self.refusing = full;
-                    // Clients with a certificate are worth more than connections in their handshake.
+                    // Evict a handshake in preference to a client that has already authenticated.
                     let displace = full && handshakes > 0;
                     if full {
-                        self.counted.refused += 1;
-                        let has_room = if displace {
+                        self.metrics.refused += 1;
+                        let has_capacity = if displace {
                             open < self.parts.connections_max + DISPLACING_MAX
                         } else {
-                            self.close_unproven()
+                            self.evict_pending()
                         };
-                        if !has_room {
+                        if !has_capacity {
                             continue;
                         }
                     }
-                    self.counted.accepted += 1;
+                    self.metrics.accepted += 1;
                     match (&mut self.parts.handshakes, stream) {
                         (Some(handshakes), Stream::Tcp(stream)) => {
                             if !handshakes.begin(stream, displace) {
@@ -78,41 +77,41 @@ impl EventLoop {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
                 Err(error) => {
-                    // Most likely there are no descriptors or memory left: the connection stays in the backlog, and
-                    // an immediate retry would only burn the processor.
+                    // We have probably run out of descriptors or memory. The connection stays in the backlog, and
+                    // retrying immediately would only burn CPU.
                     log::warn!("cannot accept a connection, trying again: {error}");
                     self.accept_again_at = Some(now_ms() + ACCEPT_PAUSE_MS);
                     return;
                 }
             }
         }
-        // There may be more, and the poll reports waiting connections only once.
+        // More may be waiting, and the poll is edge-triggered.
         self.accept_again_at = Some(now_ms());
     }
 
-    /// Closes a connection from which nothing has been read. Returns false if there is none.
-    pub(super) fn close_unproven(&mut self) -> bool {
-        let id = self.unproven.first_to_close();
+    /// Evicts a connection that has not sent anything yet. Returns false if there is none.
+    pub(super) fn evict_pending(&mut self) -> bool {
+        let id = self.pending.first_to_close();
         if let Some(id) = id {
             self.drop_socket(id);
         }
         id.is_some()
     }
 
-    /// Adds a connection; `may_be_node` tells whether the other side is allowed to be a node.
+    /// Adds a connection. `may_be_node` says whether the remote end is allowed to act as a peer.
     pub(super) fn adopt(&mut self, mut socket: Socket, may_be_node: bool) {
         let id = self.next_conn;
         let Ok(token) = usize::try_from(id) else {
             return;
         };
         if let Err(error) = socket.register(self.parts.poll.registry(), Token(token)) {
-            log::warn!("cannot watch a connection: {error}");
+            log::warn!("cannot register a connection for polling: {error}");
             return;
         }
         self.next_conn += 1;
         if socket.is_secured() {
-            // Data that came with the end of the handshake has been read already, so no event reports it; and this
-            // side's last handshake message may not have left.
+            // Data that arrived with the end of the handshake is already buffered, so no event will report it. Our last
+            // handshake message may also still be unsent.
             socket.drained = false;
             self.to_read.insert(id);
             self.to_flush.push_back(id);
@@ -122,17 +121,17 @@ impl EventLoop {
             may_be_node,
         };
         let network = socket.network();
-        socket.unproven = Some(network);
-        self.unproven.insert(network, id);
+        socket.pending = Some(network);
+        self.pending.insert(network, id);
         self.sockets.insert(id, socket);
-        self.give(Input::Accepted(id, origin));
+        self.feed(Input::Accepted(id, origin));
     }
 
-    /// Adds a connection of the program. It takes no file, so it is never refused.
+    /// Adds an in-memory connection from the host application. It needs no descriptor, so it is never rejected.
     pub(super) fn adopt_pipe(&mut self, pipe: NodeEnd, mailbox: Mailbox) {
         let id = self.next_conn;
-        pipe.watch(pipes::waker(id, mailbox));
-        self.counted.accepted += 1;
+        pipe.watch(socket::pipe_waker(id, mailbox));
+        self.metrics.accepted += 1;
         self.adopt(Socket::new(Stream::Pipe(pipe), None), false);
         self.pipe_event(id);
     }
@@ -159,8 +158,8 @@ impl EventLoop {
             self.to_flush.push_back(id);
         }
         if event.is_error() || (event.is_read_closed() && event.is_write_closed()) {
-            // Both directions are closed, so no answer can be delivered; data sent before may still be worth reading,
-            // unless the node has paused the connection.
+            // Both directions are closed, so no response can be delivered. Data that was already sent is still worth
+            // reading, unless the node has paused the connection.
             if socket.paused {
                 self.drop_socket(id);
                 return;
@@ -186,15 +185,15 @@ impl EventLoop {
             match socket.read(&mut self.scratch) {
                 Ok(0) => {
                     socket.drained = true;
-                    self.give(Input::Eof(id));
+                    self.feed(Input::Eof(id));
                     return;
                 }
                 Ok(count) => {
-                    if let Some(network) = socket.unproven.take() {
-                        self.unproven.remove(network, id);
+                    if let Some(network) = socket.pending.take() {
+                        self.pending.remove(network, id);
                     }
-                    // A read that does not fill the buffer has taken everything, unless the end of the stream came
-                    // with it: the poll reports that only once.
+                    // A short read has drained the socket, unless EOF arrived with it, which an edge-triggered poll
+                    // reports only once.
                     let more = socket.has_more(count == self.scratch.len()) || socket.ending;
                     socket.drained = !more;
                     self.micros = now_micros();
@@ -202,7 +201,7 @@ impl EventLoop {
                     let input = Input::Bytes(id, &self.scratch[..count]);
                     self.parts.node.step(self.micros / 1000, input);
                     self.lower_confirmation();
-                    self.carry_out();
+                    self.execute_outputs();
                     let Some(socket) = self.sockets.get(&id) else {
                         return;
                     };
@@ -217,7 +216,7 @@ impl EventLoop {
                         self.to_read.insert(id);
                     }
                     if !socket.is_flushed() {
-                        // TLS may have an answer to send.
+                        // TLS may have a reply to send.
                         self.to_flush.push_back(id);
                     }
                     return;
@@ -225,8 +224,8 @@ impl EventLoop {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => {
                     if socket.is_secured() {
-                        log::debug!("a connection with TLS ends: {error}");
-                        // Sends the TLS alert, if that is possible at once.
+                        log::debug!("closing a TLS connection: {error}");
+                        // Send the TLS alert if that is possible without blocking.
                         let _ = socket.flush();
                     }
                     self.drop_socket(id);
@@ -236,7 +235,7 @@ impl EventLoop {
         }
     }
 
-    /// Sends queued bytes, and then carries out what the node makes of sockets that have sent everything.
+    /// Flushes sockets, and notifies the node of those that have drained.
     pub(super) fn flush(&mut self) {
         while self.job.is_none()
             && let Some(id) = self.to_flush.pop_front()
@@ -254,20 +253,20 @@ impl EventLoop {
             if socket.closing {
                 self.remove(id);
             } else if std::mem::take(&mut socket.notify) {
-                self.give(Input::Drained(id));
+                self.feed(Input::Drained(id));
             }
         }
     }
 
     pub(super) fn drop_socket(&mut self, id: ConnId) {
         self.remove(id);
-        self.give(Input::Closed(id));
+        self.feed(Input::Closed(id));
     }
 
     pub(super) fn remove(&mut self, id: ConnId) {
         if let Some(mut socket) = self.sockets.remove(&id) {
-            if let Some(network) = socket.unproven {
-                self.unproven.remove(network, id);
+            if let Some(network) = socket.pending {
+                self.pending.remove(network, id);
             }
             socket.deregister(self.parts.poll.registry());
         }

@@ -1,0 +1,482 @@
+//! Steps a job's statements until the job has to return to the node.
+
+use dq_vfs::{
+    Access, Db, MemoryBudget, Notice, SCHEMA_STEPS, Step, Stmt, TxnState, Write, WriteSet,
+};
+use dq_wire::{RowsEncoder, RowsEnd};
+
+use super::handle::{Handle, Prepared, lookup};
+use super::values::{bind, bind_query, row_size};
+use super::{
+    Call, HUGE_ROWS_BYTES, INLINE_STEPS, NO_MEMORY, Outcome, RETURNING_BYTES, ROW_BYTES_MAX,
+    ROWS_JOB_BYTES, ROWS_MESSAGE_BYTES, Rights, Rows, STATEMENTS_PER_JOB, Text,
+};
+use crate::sql::{self, SqlText};
+
+pub(super) mod batch;
+
+/// A running job: what the node allows it to do, and what it has committed so far.
+pub(super) struct Run<'l> {
+    pub(super) rights: Rights,
+    /// Called when a statement turns out to be slow.
+    pub(super) on_slow: Option<&'l Notice>,
+    pub(super) pinned: u64,
+    /// The client expects a transaction to be open after the current statement.
+    pub(super) in_transaction: bool,
+    /// The current statement is not the last one of its script.
+    pub(super) more_follow: bool,
+    pub(super) write_sets: Vec<WriteSet>,
+}
+
+/// The result of [`Run::step`].
+enum Stepped {
+    Row,
+    Done,
+    Stop(Outcome),
+}
+
+impl Run<'_> {
+    /// Tells the VFS which version to pin and whether writes are allowed. An open transaction keeps its pin. Otherwise
+    /// writes and the first read of an explicit transaction pin the head.
+    fn grant(&mut self, db: &mut Db, writes: bool) {
+        let on_head = writes || !db.autocommit();
+        let pin = if on_head {
+            self.rights.head.clone()
+        } else {
+            self.rights.read_pin.clone()
+        };
+        self.pinned = self.pinned.max(pin.number());
+        let write = match (self.rights.has_write_lock && on_head, self.rights.refuse) {
+            (true, Some(code)) => Write::Refuse { code },
+            (true, None) => Write::Slot {
+                head: self.rights.head.number(),
+            },
+            (false, _) => Write::None,
+        };
+        db.grant(Access { pin, write });
+    }
+
+    pub(super) fn prepare(
+        &mut self,
+        handle: &mut Handle,
+        sql: &SqlText,
+        want_tail: bool,
+    ) -> Outcome {
+        if !want_tail && sql::is_pragma_with_tail(sql.rest(0)) {
+            return Outcome::failed(1, "nonempty statement tail");
+        }
+        self.admit_text(&mut handle.db);
+        let prepared = match handle.db.prepare(sql.rest(0)) {
+            Ok(prepared) => prepared,
+            Err(error) => return Outcome::sqlite(error),
+        };
+        let Some(stmt) = prepared.stmt else {
+            return Outcome::failed(0, "empty statement");
+        };
+        if !want_tail && !sql::is_blank(sql.rest(prepared.tail)) {
+            return Outcome::failed(1, "nonempty statement tail");
+        }
+        let params = stmt.param_count() as u64;
+        let id = handle.insert(Prepared::new(stmt));
+        Outcome::Prepared {
+            id,
+            params,
+            tail: want_tail.then_some(prepared.tail as u64),
+        }
+    }
+
+    pub(super) fn exec_text(&mut self, handle: &mut Handle, text: &mut Text) -> Outcome {
+        let mut statements = 0;
+        loop {
+            if text.current.is_none() {
+                let rest = text.sql.rest(text.offset);
+                if sql::is_blank(rest) {
+                    return executed(&handle.db);
+                }
+                match self.next_statement(handle, text) {
+                    Ok(true) => {}
+                    Ok(false) => return executed(&handle.db),
+                    Err(error) => return Outcome::sqlite(error),
+                }
+                if let Some(current) = &mut text.current
+                    && bind(&mut current.stmt, &mut text.params).is_err()
+                {
+                    return Outcome::failed(1, "bind parameters");
+                }
+            }
+            let Some(current) = &mut text.current else {
+                return executed(&handle.db);
+            };
+            self.more_follow = !sql::is_blank(text.sql.rest(text.offset));
+            match self.run_to_end(&mut handle.db, current) {
+                Stepped::Stop(outcome) if outcome.is_postponed() => {
+                    return outcome;
+                }
+                Stepped::Stop(outcome) => {
+                    text.current = None;
+                    return outcome;
+                }
+                Stepped::Row | Stepped::Done => end_statement(handle, text),
+            }
+            if sql::is_blank(text.sql.rest(text.offset)) {
+                return executed(&handle.db);
+            }
+            self.write_sets.append(&mut handle.db.take_captures());
+            statements += 1;
+            if !self.write_sets.is_empty()
+                || !self.rights.inline
+                || statements >= STATEMENTS_PER_JOB
+            {
+                return Outcome::Yield;
+            }
+        }
+    }
+
+    pub(super) fn exec(&mut self, handle: &mut Handle, call: &mut Call) -> Outcome {
+        let Handle { db, statements, .. } = handle;
+        let Some(prepared) = lookup(statements, call.id) else {
+            return Outcome::failed(12, "no statement with the given id");
+        };
+        if !call.bound {
+            if bind(&mut prepared.stmt, &mut call.params).is_err() {
+                prepared.stmt.clear_bindings();
+                return Outcome::failed(1, "bind parameters");
+            }
+            call.bound = true;
+        }
+        match self.run_to_end(db, prepared) {
+            Stepped::Stop(outcome) => {
+                if !outcome.is_postponed() {
+                    prepared.stmt.clear_bindings();
+                }
+                outcome
+            }
+            Stepped::Row | Stepped::Done => {
+                prepared.stmt.clear_bindings();
+                executed(db)
+            }
+        }
+    }
+
+    pub(super) fn query_text(&mut self, handle: &mut Handle, text: &mut Text) -> Outcome {
+        if text.current.is_none() {
+            if sql::is_pragma_with_tail(text.sql.rest(text.offset)) {
+                return Outcome::failed(1, "nonempty statement tail");
+            }
+            match self.next_statement(handle, text) {
+                Ok(true) => {}
+                Ok(false) => return Outcome::failed(0, "empty statement"),
+                Err(error) => return Outcome::sqlite(error),
+            }
+            if !sql::is_blank(text.sql.rest(text.offset)) {
+                return Outcome::failed(1, "nonempty statement tail");
+            }
+            if let Some(current) = &mut text.current
+                && bind_query(&mut current.stmt, &mut text.params).is_err()
+            {
+                return Outcome::failed(10, "leader exec failed");
+            }
+        }
+        let Some(current) = &mut text.current else {
+            return Outcome::failed(0, "empty statement");
+        };
+        let outcome = self.fetch(&mut handle.db, current, &mut text.rows);
+        match outcome {
+            Outcome::Rows { done: true, .. } => end_statement(handle, text),
+            Outcome::Failed { .. } => text.current = None,
+            _ => {}
+        }
+        outcome
+    }
+
+    pub(super) fn query(&mut self, handle: &mut Handle, call: &mut Call) -> Outcome {
+        let Handle { db, statements, .. } = handle;
+        let Some(prepared) = lookup(statements, call.id) else {
+            return Outcome::failed(12, "no statement with the given id");
+        };
+        if !call.bound {
+            if bind_query(&mut prepared.stmt, &mut call.params).is_err() {
+                prepared.stmt.clear_bindings();
+                return Outcome::failed(10, "leader exec failed");
+            }
+            call.bound = true;
+        }
+        let outcome = self.fetch(db, prepared, &mut call.rows);
+        if ends_query(&outcome) {
+            prepared.stmt.clear_bindings();
+        }
+        outcome
+    }
+
+    /// Prepares the script's next statement, or takes it from the cache. Returns false if there is none.
+    fn next_statement(
+        &mut self,
+        handle: &mut Handle,
+        text: &mut Text,
+    ) -> Result<bool, dq_vfs::Error> {
+        let rest = text.sql.rest(text.offset);
+        // Check the cache only once per script, which may have a hundred thousand statements.
+        let all = (text.offset == 0).then(|| sql::until_nul(rest));
+        if let Some(all) = all
+            && let Some((prepared, bytes)) = handle.cache.take(all)
+        {
+            text.offset = all.len();
+            (text.current, text.kept) = (Some(prepared), Some(bytes));
+            return Ok(true);
+        }
+        self.admit_text(&mut handle.db);
+        let before = handle.db.memory();
+        let prepared = handle.db.prepare(rest)?;
+        let all = all.filter(|all| prepared.tail == all.len());
+        let is_kept = all.is_some_and(|all| handle.cache.is_repeated(all));
+        text.offset += prepared.tail;
+        text.current = prepared.stmt.map(Prepared::new);
+        text.kept = is_kept.then(|| handle.db.memory().saturating_sub(before));
+        Ok(text.current.is_some())
+    }
+
+    /// Readies the connection for parsing, which may have to load the schema.
+    fn admit_text(&mut self, db: &mut Db) {
+        self.grant(db, false);
+        self.notice_after(db, SCHEMA_STEPS);
+    }
+
+    fn notice_after(&self, db: &mut Db, steps: u64) {
+        if let Some(on_slow) = self.on_slow {
+            db.set_notice(steps, on_slow.clone());
+        }
+    }
+
+    /// Decides whether the statement may start now on this thread, and if so grants it the version and access it needs.
+    fn admit(&mut self, db: &mut Db, prepared: &Prepared) -> Result<(), Outcome> {
+        let rights = &self.rights;
+        // A later statement of the script may write back what this one stages in a TEMP table.
+        let locks_temp = rights.read_only || self.more_follow;
+        let needs_lock = prepared.needs_write_lock() || locks_temp && prepared.writes();
+        if needs_lock && !rights.has_write_lock {
+            return Err(Outcome::NeedWriteLock);
+        }
+        // BEGIN, COMMIT and the like are short, and not worth another job.
+        let may_be_long = prepared.has_columns || prepared.writes();
+        if rights.may_release_lock
+            && !needs_lock
+            && may_be_long
+            && db.txn_state() != TxnState::Write
+        {
+            return Err(Outcome::ReleaseWriteLock);
+        }
+        if rights.inline && prepared.is_slow() {
+            return Err(Outcome::Elsewhere);
+        }
+        self.in_transaction = !db.autocommit() && !prepared.stmt.actions().controls_transaction;
+        self.notice_after(db, INLINE_STEPS);
+        self.grant(db, prepared.writes() && self.rights.has_write_lock);
+        Ok(())
+    }
+
+    /// Steps the statement once. If SQLite needed the write lock to start it, the statement is reset.
+    fn step(&mut self, db: &mut Db, prepared: &mut Prepared) -> Stepped {
+        let mut stepped = prepared.stmt.step();
+        while !prepared.has_columns && stepped == Ok(Step::Row) {
+            stepped = prepared.stmt.step();
+        }
+        match stepped {
+            Ok(Step::Row) => Stepped::Row,
+            Ok(Step::Done) => Stepped::Done,
+            Err(error) => {
+                let wanted_write = db.wanted_write();
+                prepared.stmt.reset();
+                if wanted_write && !prepared.wrote {
+                    // Its version and access depend on whether it writes, so it has to start over.
+                    prepared.wrote = true;
+                    Stepped::Stop(Outcome::NeedWriteLock)
+                } else {
+                    Stepped::Stop(Outcome::sqlite(error))
+                }
+            }
+        }
+    }
+
+    /// Runs a statement that must not return rows. If it does, all its changes are rolled back.
+    fn run_to_end(&mut self, db: &mut Db, prepared: &mut Prepared) -> Stepped {
+        if let Err(outcome) = self.admit(db, prepared) {
+            return Stepped::Stop(outcome);
+        }
+        // With a RETURNING clause all changes happen in the first step, so by the time we see a row it is too late to
+        // reject them. Inside a client's transaction only a savepoint can undo them. In autocommit mode a savepoint is
+        // unnecessary, and releasing it could fail and leave a transaction open.
+        let guarded =
+            !db.autocommit() && !prepared.stmt.readonly() && prepared.stmt.column_count() > 0;
+        if guarded && let Err(error) = run_plain(db, b"SAVEPOINT \"dq guard\"") {
+            return Stepped::Stop(Outcome::sqlite(error));
+        }
+        let stepped = self.step(db, prepared);
+        let yields_rows = matches!(stepped, Stepped::Row);
+        if matches!(stepped, Stepped::Done) {
+            prepared.end();
+        } else if yields_rows && guarded {
+            prepared.stmt.reset();
+        } else if yields_rows {
+            undo(db, &mut prepared.stmt);
+        }
+        if guarded {
+            if yields_rows {
+                let _ = run_plain(db, b"ROLLBACK TO \"dq guard\"");
+            }
+            // Some errors roll back the whole transaction, which leaves no savepoint to release.
+            let _ = run_plain(db, b"RELEASE \"dq guard\"");
+        }
+        match stepped {
+            Stepped::Row => Stepped::Stop(Outcome::failed(
+                1,
+                "rows yielded when none expected for EXEC request",
+            )),
+            other => other,
+        }
+    }
+
+    /// Starts a query, or resumes it where its last job stopped.
+    fn first_step(&mut self, db: &mut Db, prepared: &mut Prepared, rows: &mut Rows) -> Stepped {
+        if rows.streaming {
+            self.in_transaction = !db.autocommit();
+            self.grant(db, prepared.needs_write_lock());
+            if std::mem::take(&mut rows.is_ahead) {
+                return Stepped::Row;
+            }
+            return self.step(db, prepared);
+        }
+        if let Err(outcome) = self.admit(db, prepared) {
+            return Stepped::Stop(outcome);
+        }
+        let first = self.step(db, prepared);
+        if !matches!(first, Stepped::Stop(_)) {
+            prepared.classes.refresh(&prepared.stmt);
+        }
+        first
+    }
+
+    /// Encodes rows into complete messages until the statement ends or the job has produced enough.
+    fn fetch(&mut self, db: &mut Db, prepared: &mut Prepared, rows: &mut Rows) -> Outcome {
+        let writes = prepared.writes();
+        // Enough for a short response, which would otherwise reallocate four times.
+        let mut messages = Vec::with_capacity(256);
+        let mut stepped = self.first_step(db, prepared, rows);
+        let enough = if writes && !rows.streaming {
+            RETURNING_BYTES
+        } else {
+            ROWS_JOB_BYTES
+        };
+        loop {
+            let stmt = &prepared.stmt;
+            let names = (0..stmt.column_count()).map(|i| stmt.column_name(i));
+            let mut batch = RowsEncoder::begin(messages, names);
+            loop {
+                match stepped {
+                    Stepped::Row if row_size(&prepared.stmt) > ROW_BYTES_MAX => {
+                        undo(db, &mut prepared.stmt);
+                        let outcome = Outcome::failed(18, "string or blob too big");
+                        return stopped(outcome, batch.discard(), rows.streaming);
+                    }
+                    Stepped::Row => {
+                        batch.push_values(
+                            prepared
+                                .classes
+                                .values(&prepared.stmt, self.rights.typed_null),
+                        );
+                        // A value that SQLite had no memory to expand reads as empty.
+                        if MemoryBudget::was_exceeded() {
+                            undo(db, &mut prepared.stmt);
+                            let outcome = Outcome::failed(NO_MEMORY, "out of memory");
+                            return stopped(outcome, batch.discard(), rows.streaming);
+                        }
+                    }
+                    Stepped::Done => {
+                        prepared.end();
+                        return Outcome::Rows {
+                            messages: batch.finish(RowsEnd::Done),
+                            done: true,
+                        };
+                    }
+                    Stepped::Stop(outcome) => {
+                        return stopped(outcome, batch.discard(), rows.streaming);
+                    }
+                }
+                if batch.len() >= ROWS_MESSAGE_BYTES {
+                    break;
+                }
+                stepped = self.step(db, prepared);
+            }
+            messages = batch.finish(RowsEnd::Part);
+            let is_enough = messages.len() >= enough;
+            if is_enough && (writes || messages.len() < HUGE_ROWS_BYTES) {
+                break;
+            }
+            stepped = self.step(db, prepared);
+            if is_enough && matches!(stepped, Stepped::Row) {
+                rows.is_ahead = true;
+                break;
+            }
+        }
+        rows.streaming = true;
+        let done = false;
+        Outcome::Rows { messages, done }
+    }
+}
+
+/// Finishes the script's current statement, and caches it if it is likely to be used again.
+fn end_statement(handle: &mut Handle, text: &mut Text) {
+    if let (Some(prepared), Some(bytes)) = (text.current.take(), text.kept.take()) {
+        handle.cache.keep(prepared, bytes);
+    }
+}
+
+/// Returns the outcome of a query that stopped early. A statement that will start over drops its rows, while a failed
+/// one keeps them.
+fn stopped(outcome: Outcome, messages: Vec<u8>, streaming: bool) -> Outcome {
+    match outcome {
+        Outcome::Failed { code, message, .. } => Outcome::Failed {
+            messages,
+            code,
+            message,
+        },
+        Outcome::NeedWriteLock if streaming => Outcome::Failed {
+            messages,
+            code: 9,
+            message: b"interrupted".to_vec(),
+        },
+        other => other,
+    }
+}
+
+/// Aborts a partly stepped statement and rolls it back. A plain reset would commit the changes of a RETURNING
+/// statement.
+fn undo(db: &Db, stmt: &mut Stmt) {
+    if !stmt.readonly() {
+        db.interrupt_handle().interrupt();
+        // The interrupt makes this step fail, which rolls the statement back.
+        let _ = stmt.step();
+    }
+    stmt.reset();
+}
+
+/// Runs an internal statement that yields no rows.
+fn run_plain(db: &mut Db, sql: &[u8]) -> Result<(), dq_vfs::Error> {
+    if let Some(mut stmt) = db.prepare(sql)?.stmt {
+        while matches!(stmt.step()?, Step::Row) {}
+    }
+    Ok(())
+}
+
+fn ends_query(outcome: &Outcome) -> bool {
+    matches!(
+        outcome,
+        Outcome::Rows { done: true, .. } | Outcome::Failed { .. }
+    )
+}
+
+fn executed(db: &Db) -> Outcome {
+    Outcome::Executed {
+        last_insert_id: db.last_insert_rowid().cast_unsigned(),
+        rows_affected: i64::from(db.changes()).cast_unsigned(),
+    }
+}

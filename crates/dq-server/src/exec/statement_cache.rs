@@ -1,0 +1,133 @@
+//! A per-connection LRU cache of prepared statements, keyed by their SQL.
+//!
+//! Most clients send the SQL with every call, and preparing a short statement takes longer than running it. A statement
+//! is only cached on its second use, since SQL with inline values may never recur. After a schema change, `dq-vfs`
+//! makes SQLite re-prepare every statement.
+
+use std::collections::VecDeque;
+use std::hash::{DefaultHasher, Hash, Hasher};
+
+use super::handle::Prepared;
+use crate::sql;
+
+/// The capacity of a connection's cache, in bytes.
+const BYTES_MAX: usize = 128 * 1024;
+
+/// How many distinct SQL strings a connection remembers in order to detect a second use.
+const SEEN_MAX: usize = 32;
+
+/// The longest SQL string that is cached, in bytes.
+const TEXT_MAX: usize = 16 * 1024;
+
+/// A connection's cached statements.
+#[derive(Debug, Default)]
+pub(super) struct StatementCache {
+    /// Each statement with its size in bytes, least recently used first.
+    kept: VecDeque<(Prepared, usize)>,
+    bytes: usize,
+    /// Hashes of SQL strings that have been seen once.
+    seen: VecDeque<u64>,
+}
+
+impl StatementCache {
+    /// Returns whether an uncached SQL string has been seen before and is worth caching.
+    pub(super) fn is_repeated(&mut self, text: &[u8]) -> bool {
+        if text.len() > TEXT_MAX || !sql::is_cacheable(text) {
+            return false;
+        }
+        let mut hasher = DefaultHasher::new();
+        text.hash(&mut hasher);
+        let hash = hasher.finish();
+        if let Some(found) = self.seen.iter().position(|seen| *seen == hash) {
+            self.seen.remove(found);
+            return true;
+        }
+        if self.seen.len() == SEEN_MAX {
+            self.seen.pop_front();
+        }
+        self.seen.push_back(hash);
+        false
+    }
+
+    /// Removes the statement for this SQL from the cache and returns it with its size. The caller puts it back after
+    /// use.
+    pub(super) fn take(&mut self, text: &[u8]) -> Option<(Prepared, usize)> {
+        let found = self
+            .kept
+            .iter()
+            .rposition(|(kept, _)| kept.stmt.sql() == text)?;
+        let (prepared, bytes) = self.kept.remove(found)?;
+        self.bytes -= bytes;
+        Some((prepared, bytes))
+    }
+
+    /// Caches a finished statement, evicting the least recently used ones if necessary.
+    pub(super) fn keep(&mut self, mut prepared: Prepared, bytes: usize) {
+        prepared.stmt.clear_bindings();
+        self.kept.push_back((prepared, bytes));
+        self.bytes += bytes;
+        while self.bytes > BYTES_MAX
+            && let Some((_, bytes)) = self.kept.pop_front()
+        {
+            self.bytes -= bytes;
+        }
+    }
+
+    /// Returns the most recently cached statement.
+    pub(super) fn last(&mut self) -> Option<&mut Prepared> {
+        self.kept.back_mut().map(|(prepared, _)| prepared)
+    }
+
+    /// Empties the cache. Returns false if it was already empty.
+    pub(super) fn clear(&mut self) -> bool {
+        self.bytes = 0;
+        !std::mem::take(&mut self.kept).is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dq_vfs::{Access, Db, Version, Vfs, Write};
+
+    use super::*;
+
+    /// Runs SQL the way a client request does, and returns whether it was a cache hit.
+    fn call(db: &mut Db, cache: &mut StatementCache, sql: &str) -> bool {
+        let kept = cache.take(sql.as_bytes());
+        let was_kept = kept.is_some();
+        let (prepared, bytes) = kept.unwrap_or_else(|| {
+            let stmt = db.prepare(sql.as_bytes()).expect("valid").stmt;
+            (Prepared::new(stmt.expect("one")), 1000)
+        });
+        if was_kept || cache.is_repeated(sql.as_bytes()) {
+            cache.keep(prepared, bytes);
+        }
+        was_kept
+    }
+
+    #[test]
+    fn statement_is_cached_on_second_use() {
+        let vfs = Vfs::register().expect("registers");
+        let (pin, write) = (Version::empty(1), Write::None);
+        let mut db = Db::open(&vfs, b"recent", pin.clone()).expect("opens");
+        db.grant(Access { pin, write });
+        let mut cache = StatementCache::default();
+        let mut call = |sql: &str| call(&mut db, &mut cache, sql);
+        assert_eq!(
+            [(); 4].map(|()| call("SELECT 1")),
+            [false, false, true, true]
+        );
+        assert_eq!([(); 4].map(|()| call("PRAGMA user_version")), [false; 4]);
+        let long = format!("SELECT '{}'", "x".repeat(TEXT_MAX));
+        assert_eq!([(); 4].map(|()| call(&long)), [false; 4]);
+
+        // It is evicted once enough other statements have been cached.
+        for n in 0..BYTES_MAX / 1000 {
+            let sql = format!("SELECT {n} + 2");
+            assert_eq!([(); 3].map(|()| call(&sql)), [false, false, true]);
+        }
+        assert!(!call("SELECT 1"));
+        assert!(cache.clear());
+        assert!(!cache.clear());
+    }
+}

@@ -1,0 +1,268 @@
+//! Snapshot transfer between nodes: sending a snapshot to a lagging peer, and receiving one from the leader.
+//!
+//! Each transfer has its own thread and stream. The receiver stores the data and loads the databases in a single pass.
+
+use std::collections::HashMap;
+use std::io::{self, Read, Write};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use bytes::{Buf, Bytes};
+use crossbeam_channel::{Sender, unbounded};
+use dq_raft::disk::Disk;
+use dq_raft::{Compression, FsDisk, Message, SnapshotMeta, SnapshotWriter, discard_snapshot};
+use dq_vfs::Vfs;
+
+use super::snapshot;
+use crate::io::mailbox::{Mail, Mailbox};
+use crate::io::net::dial::Connector;
+use crate::io::sys::threads;
+use crate::node::databases::apply::Databases;
+use crate::node::raft::codec;
+use crate::node::sessions::connection::ConnId;
+use crate::node::{Input, databases};
+
+/// The chunk size for sending a snapshot.
+const CHUNK_BYTES: usize = 256 * 1024;
+
+/// The interval between progress reports.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The transfer fails if the peer accepts no data for this long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Stores incoming snapshots.
+#[derive(Debug)]
+pub struct Receiver {
+    disk: FsDisk,
+    compression: Compression,
+    vfs: Arc<Vfs>,
+    mailbox: Mailbox,
+    arriving: HashMap<ConnId, Sender<Bytes>>,
+}
+
+impl Receiver {
+    /// Returns a receiver that writes snapshots to `disk` under temporary names.
+    pub fn new(
+        disk: FsDisk,
+        compression: Compression,
+        vfs: Arc<Vfs>,
+        mailbox: Mailbox,
+    ) -> Receiver {
+        Receiver {
+            disk,
+            compression,
+            vfs,
+            mailbox,
+            arriving: HashMap::new(),
+        }
+    }
+
+    /// Starts receiving a snapshot of `size` bytes.
+    pub fn begin(&mut self, conn: ConnId, meta: SnapshotMeta, size: u64) {
+        let (sender, chunks) = unbounded();
+        let (disk, compression) = (self.disk.clone(), self.compression);
+        let (vfs, mailbox) = (self.vfs.clone(), self.mailbox.clone());
+        let store = move || {
+            let stored = |size| mailbox.report(Input::SnapshotStored(conn, size));
+            let writer = SnapshotWriter::create(disk, meta, size, compression);
+            let received = writer
+                .map_err(|error| error.to_string())
+                .and_then(|writer| receive(writer, size, &vfs, chunks.iter(), stored));
+            mailbox.send(Mail::SnapshotReceived(conn, Box::new(received)));
+        };
+        match threads::spawn(&format!("dq-receive-{conn}"), &self.mailbox, store) {
+            Ok(_) => {
+                self.arriving.insert(conn, sender);
+            }
+            Err(error) => {
+                let failed = Box::new(Err(format!("cannot start a thread: {error}")));
+                self.mailbox.send(Mail::SnapshotReceived(conn, failed));
+            }
+        }
+    }
+
+    /// Queues a chunk of data. The node bounds the queue by pausing the connection.
+    pub fn data(&self, conn: ConnId, bytes: Bytes) {
+        if let Some(chunks) = self.arriving.get(&conn) {
+            // If the thread has exited, it has already reported why.
+            let _ = chunks.send(bytes);
+        }
+    }
+
+    /// Records that no more data will arrive on a connection.
+    pub fn ended(&mut self, conn: ConnId) {
+        self.arriving.remove(&conn);
+    }
+
+    /// Removes the temporary files of a snapshot that Raft does not need.
+    pub fn discard(&self, meta: &SnapshotMeta) {
+        discard_snapshot(&self.disk, meta);
+    }
+}
+
+/// Stores a snapshot of `size` bytes and loads its databases in the same pass. `stored` is called with the size of each
+/// chunk written. `chunks` ends early if the connection closes.
+///
+/// # Errors
+/// Why the snapshot is unusable. Its files are removed.
+pub fn receive<D: Disk>(
+    writer: SnapshotWriter<D>,
+    size: u64,
+    vfs: &Arc<Vfs>,
+    chunks: impl Iterator<Item = Bytes>,
+    stored: impl FnMut(usize),
+) -> Result<(SnapshotMeta, Databases), String> {
+    let mut stream = Stream {
+        chunks,
+        current: Bytes::new(),
+        left: size,
+        stored,
+        writer,
+    };
+    match snapshot::read_snapshot(&mut stream) {
+        Ok(databases) => {
+            databases::log_damages(&databases, vfs);
+            let meta = stream.writer.finish().map_err(|error| error.to_string())?;
+            Ok((meta, databases))
+        }
+        Err(error) => {
+            stream.writer.abort();
+            Err(error.to_string())
+        }
+    }
+}
+
+/// A reader over the incoming chunks that writes each one to disk before returning its bytes.
+struct Stream<D: Disk, I, F> {
+    chunks: I,
+    current: Bytes,
+    left: u64,
+    stored: F,
+    writer: SnapshotWriter<D>,
+}
+
+impl<D: Disk, I: Iterator<Item = Bytes>, F: FnMut(usize)> Read for Stream<D, I, F> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.current.is_empty() {
+            if self.left == 0 {
+                return Ok(0);
+            }
+            self.current = self.chunks.next().ok_or(io::ErrorKind::UnexpectedEof)?;
+            self.left = self.left.saturating_sub(self.current.len() as u64);
+            self.writer.write(&self.current).map_err(io::Error::other)?;
+            (self.stored)(self.current.len());
+        }
+        let size = buffer.len().min(self.current.len());
+        self.current.copy_to_slice(&mut buffer[..size]);
+        Ok(size)
+    }
+}
+
+/// The largest snapshot that C dqlite accepts in releases after 1.18.6. It closes the connection on a larger one.
+const C_SNAPSHOT_BYTES_MAX: u64 = 500 << 20;
+
+/// Adds a hint about C dqlite's size limit to the error, if that may be the cause.
+fn add_size_hint(error: io::Error, size: u64) -> io::Error {
+    let is_closed = matches!(
+        error.kind(),
+        io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset
+    );
+    if !is_closed || size <= C_SNAPSHOT_BYTES_MAX {
+        return error;
+    }
+    let why = "C dqlite 1.18.8 accepts 500 MiB at most, so replace such a node with a dq node";
+    io::Error::new(error.kind(), format!("{error}; {why}"))
+}
+
+/// An outgoing snapshot transfer.
+pub(super) struct OutgoingSnapshot<'a> {
+    pub(super) to: u64,
+    pub(super) mailbox: &'a Mailbox,
+    pub(super) cancelled: &'a AtomicBool,
+    pub(super) reported: Instant,
+    /// Set if the snapshot cannot be read from the disk.
+    pub(super) unreadable: bool,
+}
+
+impl OutgoingSnapshot<'_> {
+    pub(super) fn send(
+        &mut self,
+        disk: &FsDisk,
+        connector: &Connector,
+        address: &str,
+        term: u64,
+        meta: SnapshotMeta,
+    ) -> io::Result<()> {
+        // If the file is gone, a newer snapshot has replaced it, and reporting it as unreadable is harmless.
+        self.unreadable = true;
+        let mut reader = snapshot::open_to_send(disk, &meta).map_err(io::Error::other)?;
+        self.unreadable = false;
+        let size = reader.size();
+        let head = codec::encode(&Message::InstallSnapshot { term, meta }, size)
+            .ok_or_else(|| io::Error::other("larger than peers accept"))?;
+        log::info!("sending a snapshot of {size} bytes to node {}", self.to);
+        let mut stream = connector.open_peer_stream(self.to, address)?;
+        stream.limit(PROGRESS_INTERVAL, STALL_TIMEOUT)?;
+        for chunk in head {
+            stream.write_all(&chunk)?;
+        }
+        let mut stream_is_open = true;
+        let handed_on = snapshot::hand_on_snapshot(&mut reader, CHUNK_BYTES, |chunk| {
+            let written = stream.write_all(chunk).and_then(|()| self.progress());
+            stream_is_open = written.is_ok();
+            written
+        });
+        self.unreadable = stream_is_open && handed_on.is_err();
+        handed_on.map_err(|error| add_size_hint(error, size))?;
+        let mut chunk = [0; 256];
+        // The peer reads all the data before it sees our shutdown. A dq node closes its side once it has verified and
+        // stored the snapshot, whereas C dqlite does so immediately.
+        stream.finish()?;
+        loop {
+            match stream.read(&mut chunk) {
+                Ok(0) => return Ok(()),
+                Ok(_) => {}
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) if is_timeout(&error) => {}
+                // The peer's next Raft response will show whether it received everything.
+                Err(_) => return Ok(()),
+            }
+            self.progress()?;
+        }
+    }
+
+    /// Checks for cancellation and periodically reports progress.
+    fn progress(&mut self) -> io::Result<()> {
+        if self.cancelled.load(Ordering::Relaxed) {
+            return Err(io::Error::other("the transfer was cancelled"));
+        }
+        if self.reported.elapsed() >= PROGRESS_INTERVAL {
+            self.reported = Instant::now();
+            self.mailbox.report(Input::SnapshotProgress(self.to));
+        }
+        Ok(())
+    }
+}
+
+fn is_timeout(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn c_dqlite_limit_is_named_only_for_large_snapshots() {
+        let told = |kind: io::ErrorKind, size| add_size_hint(kind.into(), size).to_string();
+        let large = C_SNAPSHOT_BYTES_MAX + 1;
+        assert!(told(io::ErrorKind::BrokenPipe, large).contains("500 MiB"));
+        assert!(!told(io::ErrorKind::BrokenPipe, large - 1).contains("MiB"));
+        assert!(!told(io::ErrorKind::TimedOut, large).contains("MiB"));
+    }
+}

@@ -1,0 +1,6 @@
+//! Sockets: listening, dialling, send queues and TLS.
+
+pub mod dial;
+pub mod listener;
+pub(crate) mod socket;
+pub(crate) mod tls;

@@ -1,0 +1,7 @@
+//! Outgoing traffic to other nodes: Raft streams, probes and read index requests.
+
+mod keepalive;
+pub(crate) mod probe;
+pub(crate) mod read_index;
+pub mod reconnect;
+pub(crate) mod stream;

@@ -1,0 +1,73 @@
+//! Host health information: free disk space, certificate expiry and backups.
+
+use std::path::PathBuf;
+use std::sync::{Mutex, MutexGuard};
+
+use dq_tls::{Expiry, TlsConfig};
+use dq_wire::HostReport;
+
+use super::threads::lock;
+use crate::metrics::{BackupMetrics, unix_seconds};
+
+/// The sources of the host report.
+#[derive(Debug)]
+pub(crate) struct Host {
+    /// The data directory.
+    pub dir: PathBuf,
+    tls: Option<TlsConfig>,
+    backups: Mutex<Backups>,
+}
+
+/// The state of the backups that the host application takes, if any.
+#[derive(Debug, Default)]
+pub(crate) struct Backups {
+    pub metrics: Option<BackupMetrics>,
+    /// The error of the last backup, if it failed.
+    pub failure: Option<String>,
+}
+
+impl Host {
+    /// Returns the host of a node with this directory and these certificates.
+    pub(crate) fn new(dir: PathBuf, tls: Option<TlsConfig>) -> Host {
+        Host {
+            dir,
+            tls,
+            backups: Mutex::default(),
+        }
+    }
+
+    /// Returns when the certificates in each file expire.
+    pub(crate) fn expiries(&self) -> Vec<Expiry> {
+        self.tls.as_ref().map_or(Vec::new(), TlsConfig::expiries)
+    }
+
+    /// Locks the state of the backups.
+    pub(crate) fn backups(&self) -> MutexGuard<'_, Backups> {
+        lock(&self.backups)
+    }
+
+    /// Returns the size and free space of the directory's file system, in bytes.
+    pub(crate) fn disk(&self) -> Option<(u64, u64)> {
+        let system = nix::sys::statvfs::statvfs(&self.dir).ok()?;
+        let block = system.fragment_size() as u64;
+        let (all, free) = (system.blocks() as u64, system.blocks_available() as u64);
+        Some((all.saturating_mul(block), free.saturating_mul(block)))
+    }
+
+    /// Builds the current report. Do not call this on the event loop, because the disk may be slow.
+    pub(crate) fn report(&self) -> HostReport {
+        let mut report = HostReport::default();
+        report.commit = option_env!("DQ_COMMIT").unwrap_or_default().to_owned();
+        if let Some((size, free)) = self.disk() {
+            (report.disk_size, report.disk_free) = (Some(size), Some(free));
+        }
+        if let Some(first) = self.expiries().into_iter().min_by_key(|expiry| expiry.at) {
+            report.certificate = Some(first.file.display().to_string());
+            report.certificate_expires = Some(unix_seconds(first.at));
+        }
+        let backups = self.backups();
+        report.last_backup = backups.metrics.and_then(|m| m.last_good).map(unix_seconds);
+        report.backup_failure = backups.failure.clone();
+        report
+    }
+}
