@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use super::namespace::on_own_thread;
@@ -14,9 +14,6 @@ use crate::{needs, or_return};
 
 /// Directory for histories and the checker.
 pub const SCRATCH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/tmp");
-
-/// One run at a time: two would compete for the processor.
-static ONE: Mutex<()> = Mutex::new(());
 
 /// Reads `DQ_FAULTS_NODES`: for each node a `c` for C dqlite, or an `o` for dq.
 fn kinds_from_environment() -> Option<Vec<Kind>> {
@@ -57,7 +54,11 @@ pub fn check(checker: &Path, history: &Path) -> (Option<i32>, String) {
 /// # Panics
 /// If `act` does.
 pub fn in_networks(kinds: &[Kind], act: impl FnOnce() + Send) -> bool {
-    let _one = ONE.lock().unwrap_or_else(PoisonError::into_inner);
+    // Two runs would compete for the CPUs. A file lock, since each test may have a process of its own.
+    std::fs::create_dir_all(SCRATCH).expect("the scratch directory can be created");
+    let lock = std::fs::File::create(Path::new(SCRATCH).join("networks.lock"));
+    let lock = lock.expect("the lock file can be created");
+    lock.lock().expect("the lock file can be locked");
     in_networks_beside_others(kinds, act)
 }
 

@@ -75,7 +75,6 @@ fn the_commands_for_single_tests_succeed() {
 }
 
 const SUITES: &[Step] = &[
-    documented("scripts/test-programs tests/cluster").prints("compat-tests/tests/cluster.rs"),
     documented("cargo test --workspace --test mutants -- --ignored --nocapture")
         .after("a_log_that_contradicts")
         .prints(ONE),

@@ -37,14 +37,10 @@ pub fn build(scratch: &Path) -> Result<PathBuf, String> {
     // The whole workspace decides the features of dependencies, so that other builds of it share them.
     cargo.args(["test", "--workspace", "--test", "mutants", "--no-run"]);
     cargo.args(["--locked", "--message-format=json-render-diagnostics"]);
-    // The cases spend too little time in the fuzzers' crate to pay for its optimisation.
-    cargo.arg("--config=profile.dev.package.dq-fuzz.opt-level=0");
     if !cfg!(debug_assertions) {
         cargo.arg("--release");
     }
     cargo.env("CARGO_TARGET_DIR", scratch.with_file_name(""));
-    // Broken rules need not pass the lints.
-    cargo.env_remove("RUSTC_WORKSPACE_WRAPPER");
     // Cargo tells a test about its package. Build scripts would run again if these variables were theirs.
     for (name, _) in env::vars_os() {
         let text = name.to_string_lossy();
