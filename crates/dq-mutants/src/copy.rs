@@ -37,14 +37,10 @@ pub fn build(scratch: &Path) -> Result<PathBuf, String> {
     // Unify features across the whole workspace, so that dependencies are shared with other workspace builds.
     cargo.args(["test", "--workspace", "--test", "mutants", "--no-run"]);
     cargo.args(["--locked", "--message-format=json-render-diagnostics"]);
-    // The cases spend too little time in dq-fuzz for optimizing it to pay off.
-    cargo.arg("--config=profile.dev.package.dq-fuzz.opt-level=0");
     if !cfg!(debug_assertions) {
         cargo.arg("--release");
     }
     cargo.env("CARGO_TARGET_DIR", scratch.with_file_name(""));
-    // Mutated code need not pass the lints.
-    cargo.env_remove("RUSTC_WORKSPACE_WRAPPER");
     // Cargo sets these variables for the running test. Passing them on would make build scripts rerun.
     for (name, _) in env::vars_os() {
         let text = name.to_string_lossy();
