@@ -1,4 +1,4 @@
-//! Faults: their kinds, times and durations.
+//! Fault injection: choosing faults, their targets and their durations.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,7 @@ const EIO: i32 = 5;
 
 const REMOVAL: Aim = |operation, name| operation == Operation::Remove && name.starts_with('0');
 
-/// Operations at which a rare state may be half done.
+/// Disk operations that are rare but leave interesting intermediate states when interrupted.
 const AIMS: [Aim; 8] = [
     |operation, name| operation == Operation::Sync && name.starts_with("metadata"),
     |operation, name| operation == Operation::Write && name.starts_with("metadata"),
@@ -30,7 +30,7 @@ const AIMS: [Aim; 8] = [
 ];
 
 impl World {
-    /// Causes the next fault, and schedules the one after it.
+    /// Injects the next fault, and schedules the one after it.
     pub(crate) fn fault(&mut self) {
         if self.shared.borrow().phase != Phase::Chaos {
             return;
@@ -42,7 +42,7 @@ impl World {
         let spares = self.plan.spares_majority;
         let node = match self.leader() {
             Some(leader) if self.plan.leaders_disks && !self.has_unfit_disk() => leader,
-            // The others have to be able to go on without this disk.
+            // The other nodes must be able to continue without this disk.
             _ if self.plan.leaders_disks => return,
             _ if spares => self.minority().start + node % self.minority().len(),
             Some(leader) if self.rng.chance(self.plan.at_leader) => leader,
@@ -67,14 +67,14 @@ impl World {
         }
     }
 
-    /// Returns whether the disk of a member is full, does not answer, or lacks data that it had.
+    /// Returns whether any member's disk is full, hung or missing data.
     fn has_unfit_disk(&self) -> bool {
         let now = self.now;
         let mut members = self.members().iter();
         members.any(|slot| slot.unfit_until > now || slot.damage.is_some())
     }
 
-    /// Returns the duration of trouble with a disk.
+    /// Picks the duration of a disk fault, and marks the disk unhealthy for that long.
     fn a_while_for_disks(&mut self, node: usize) -> u64 {
         let while_us = if self.plan.leaders_disks {
             self.plan.chaos / 2
@@ -85,18 +85,18 @@ impl World {
         while_us
     }
 
-    /// Returns the duration of a fault.
+    /// Picks the duration of a fault.
     fn a_while(&mut self) -> u64 {
         self.rng.between(1, 4 * self.plan.election_ms) * MS
     }
 
-    /// Returns the nodes that faults hit if they spare a majority.
+    /// Returns the nodes that faults may target when the plan spares a majority.
     fn minority(&self) -> std::ops::Range<usize> {
         let count = self.plan.nodes;
         count - (count - 1) / 2..count
     }
 
-    /// Returns the role of a node at present, for the report.
+    /// Returns a node's current role, for the coverage report.
     fn role(&self, node: usize) -> &'static str {
         let slot = &self.nodes[node];
         match (&slot.c, &slot.process) {
@@ -110,7 +110,7 @@ impl World {
         }
     }
 
-    /// Counts the operations of disks that faults have hit.
+    /// Adds the disk operations hit by faults to the coverage counters.
     pub(crate) fn count_hits(&mut self) {
         for slot in &self.nodes {
             for (fault, operation, name) in slot.disk.take_hits() {
@@ -134,7 +134,7 @@ impl World {
         })
     }
 
-    /// Returns the equivalent of a disk fault for a C dqlite node; `None` for other faults.
+    /// Injects the equivalent of a disk fault into a C dqlite node. Returns `None` for other faults.
     fn inject_into_c(&mut self, fault: Fault, node: usize) -> Option<bool> {
         let cut_in = self.rng.below(4);
         let disk = &mut self.nodes[node].c_disk;
@@ -154,7 +154,7 @@ impl World {
         Some(true)
     }
 
-    /// Causes the faults that are about several nodes, or refuses them; `None` for other faults.
+    /// Restricts multi-node faults to the minority, or skips them. Returns `None` for other faults.
     fn inject_sparing_a_majority(&mut self, fault: Fault) -> Option<bool> {
         let (minority, count) = (self.minority(), self.plan.nodes);
         match fault {
@@ -168,7 +168,7 @@ impl World {
         }
     }
 
-    /// Lets operations of a node's disk fail or take long. Returns false for other faults, and where the node is down.
+    /// Makes a node's disk fail or slow down. Returns false for other faults, or if the fault needs a running node.
     fn inject_into_disk(&mut self, fault: Fault, node: usize) -> bool {
         let runs = self.nodes[node].runs();
         match fault {
@@ -198,7 +198,8 @@ impl World {
             }
             Fault::DiskError if runs => self.fail_soon(node, DiskFault::Error(EIO)),
             Fault::DiskFull => {
-                // A node goes on where it can write to the space that it has allocated, and ends where it cannot.
+                // Cover both kinds of full disk: preallocated space stays writable and the node continues, or it does
+                // not and the node exits.
                 if self.seed.is_multiple_of(2) {
                     self.nodes[node].disk.fill();
                 } else {
@@ -217,7 +218,7 @@ impl World {
         true
     }
 
-    /// Lets one of the next operations of a disk fail.
+    /// Makes one of a disk's next operations fail.
     fn fail_soon(&mut self, node: usize, fault: DiskFault) {
         let at = self.nodes[node].disk.operations() + self.rng.below(12);
         self.nodes[node].disk.fail(at, fault);
@@ -350,7 +351,7 @@ impl World {
         let first = self.rng.below(2) as usize;
         self.broken(id, first);
         if half {
-            // The other end learns of it when it tries to send, or here at the latest.
+            // The other end finds out when it next sends, or at this time at the latest.
             let later = self.a_while();
             self.after(later, Event::Broken(id, 1 - first));
         } else {
@@ -365,7 +366,7 @@ impl World {
         let id = self.rng.below(self.plan.nodes as u64 + 1);
         self.spawn("", SECOND, |client| async move {
             if client.connect(&address).await {
-                // Its answer does not matter.
+                // The response does not matter.
                 let _ = client.call(&dq_wire::Request::Transfer { id }).await;
             }
             client.progress();
@@ -380,8 +381,7 @@ impl World {
         self.disturbance = Default::default();
         // Statements that take longer than elections would starve writers that wait for the lock.
         self.plan.deferred_for = self.plan.deferred_for.min(20 * MS);
-        // A client that leaves large answers unread while memory is short is disconnected every
-        // time.
+        // A slow reader would be disconnected every time when memory is tight, and never make progress.
         self.plan.slow_reading = 0;
         self.end_guest();
         self.end_recovery_beside();

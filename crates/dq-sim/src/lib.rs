@@ -1,26 +1,25 @@
-//! A seeded simulator of whole clusters.
+//! Deterministic simulation testing of whole clusters.
 //!
-//! Real nodes (the state machine of `dq-server`, the log of `dq-raft`, SQLite on `dq-vfs`) run in one thread and in
-//! virtual time, on disks that lose what was not synced, over a network that delays, cuts and breaks, under clients
-//! that speak the wire protocol and record the answers.
+//! Real nodes (the state machine from `dq-server`, the log from `dq-raft`, SQLite on `dq-vfs`) run on one thread in
+//! virtual time. Their disks lose unsynced writes, and their network delays, partitions and drops connections. Clients
+//! speak the wire protocol and record a history of their operations.
 //!
 //! ```text
-//!   form the cluster ─▶ chaos ─▶ heal ─▶ clients end ─▶ read all, compare all
-//!                       safe?    live?                  consistent?
+//!   form the cluster ─▶ chaos ─▶ heal ─▶ stop clients ─▶ read and compare everything
+//!                       safety   liveness                consistency
 //! ```
 //!
-//! A seed decides everything: the size of the cluster, the mix of faults, every delay. The same seed
-//! gives the same run, bit by bit, so that a failure can be looked at for as long as it takes.
+//! A seed determines everything: the cluster size, the mix of faults and every delay. The same seed reproduces the same
+//! run bit for bit, so any failure can be replayed and debugged.
 //!
-//! The checks: `message_checks` at every message and every start, `checks` after every step of a node, `files`
-//! whenever its disk is idle, `history` at the end. The crate `dq-mutants` breaks rules of the product on purpose, to
-//! test the checks.
+//! `message_checks` runs on every message and every start, `checks` after every step of a node, `files` whenever its
+//! disk is idle, and `history` at the end. The `dq-mutants` crate tests these checks by deliberately introducing bugs.
 //!
-//! Some of the nodes are C dqlite's, which vote, follow and lead in mixed clusters: `c_node` is the model of one,
-//! after its behaviour. They lead only for a while, and execute no SQL.
+//! In mixed clusters, some nodes run `c_node`, a behavioural model of C dqlite. They vote, follow and briefly lead, but
+//! execute no SQL.
 //!
-//! Left out: threads and sockets (the real event loop has tests of its own), and the defects of C dqlite that do not
-//! depend on the other nodes.
+//! Not simulated: threads and sockets (the real event loop has its own tests), and C dqlite bugs that do not depend on
+//! other nodes.
 
 #![forbid(unsafe_code)]
 #![allow(missing_docs, reason = "not published")]
@@ -67,17 +66,17 @@ pub struct Report {
     pub micros: u64,
     /// Faults by kind.
     pub faults: BTreeMap<Fault, u64>,
-    /// Counts of faults by kind and role of the node, and of failed operations by kind of file.
+    /// Fault coverage: counts by fault and node role, and by failed disk operation and kind of file.
     pub sites: BTreeMap<String, u64>,
     /// Hash of all events.
     pub hash: u64,
-    /// Databases of two nodes compared at the same index.
+    /// Number of database comparisons between nodes at the same index.
     pub compared: u64,
-    /// Recorded operations of clients.
+    /// Number of events in the clients' histories.
     pub moments: u64,
-    /// Reads of programs in their nodes' processes.
+    /// Number of in-process reads.
     pub program_reads: u64,
-    /// Deletions of databases that were acknowledged.
+    /// Number of acknowledged database deletions.
     pub deleted: u64,
     /// Terms that began during the faults.
     pub elections: u64,
@@ -85,13 +84,13 @@ pub struct Report {
     pub leaderless: u64,
     /// Number of nodes.
     pub nodes: usize,
-    /// The time that each awaited event took, as a share of its limit, in thousandths.
+    /// The time that each liveness check took, in thousandths of its limit.
     pub shares: BTreeMap<&'static str, u64>,
-    /// The largest share of its bound that each use of memory has reached, in thousandths.
+    /// Peak use of each memory limit, in thousandths.
     pub reached: BTreeMap<&'static str, u64>,
 }
 
-/// SQLite's time and randomness in the simulation, both constant.
+/// A constant clock and entropy source for SQLite.
 struct Still;
 
 impl SqlWorld for Still {
@@ -104,35 +103,35 @@ impl SqlWorld for Still {
     }
 }
 
-/// Returns the VFS of all simulated nodes: SQLite keeps state of a VFS as long as the process lasts.
+/// Returns the VFS shared by all simulated nodes, since a registered VFS lives as long as the process.
 fn vfs() -> Result<Arc<Vfs>, String> {
     static VFS: OnceLock<Result<Arc<Vfs>, String>> = OnceLock::new();
     VFS.get_or_init(|| Vfs::register_with(Box::new(Still)).map_err(|error| error.to_string()))
         .clone()
 }
 
-/// Returns the generator of a seed.
+/// Returns the PRNG for a seed.
 pub fn seeded(seed: u64) -> Rng {
     Rng::new(seed ^ 0x5851_f42d_4c95_7f2d)
 }
 
-/// Runs a seed with its own plan.
+/// Runs a seed with the plan that it generates.
 pub fn run(seed: u64, verbose: bool) -> Report {
     let mut rng = seeded(seed);
     let plan = Plan::new(&mut rng);
     run_plan(seed, plan, rng, verbose)
 }
 
-/// Runs a seed in which operators repeat one mistake.
+/// Runs a seed in which one operator error is injected repeatedly.
 pub fn run_with_people(seed: u64, mistake: Fault, verbose: bool) -> Report {
     let mut rng = seeded(seed);
     let plan = Plan::with_people(&mut rng, mistake);
     run_plan(seed, plan, rng, verbose)
 }
 
-/// Runs a seed with another plan.
+/// Runs a seed with a custom plan.
 pub fn run_plan(seed: u64, plan: Plan, rng: Rng, verbose: bool) -> Report {
-    // SQLite has one generator of random numbers per process, so there is one run at a time.
+    // SQLite's PRNG is process-wide, so runs must not overlap.
     static ALONE: Mutex<()> = Mutex::new(());
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
     dq_vfs::seed_randomness(seed as u32 ^ (seed >> 32) as u32 | 1);

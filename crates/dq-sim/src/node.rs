@@ -1,8 +1,8 @@
-//! A simulated node: a disk that outlives it, and a process that runs the real state machine.
+//! A simulated node: a process that runs the real state machine, and a disk that outlives it.
 //!
-//! The process models the real event loop: the log writer with its queue, the outbound streams with their few waiting
-//! messages, snapshots written and received. Actions that take time there (an fsync, a job on a worker) are events of
-//! the world here.
+//! The process models the real event loop: the log writer and its queue, the outbound streams and their short queues,
+//! and snapshots being written and received. Anything that takes time there, such as an fsync or a job on a worker, is
+//! a scheduled event here.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -31,7 +31,7 @@ use crate::plan::DEFAULT_ELECTION_MS;
 use crate::plan::Plan;
 use crate::world::reads::{Asker, Readers};
 
-/// Inputs of a process, in order.
+/// A queued input for a process.
 #[derive(Debug)]
 pub(crate) enum Mail {
     /// An input that concerns the node alone.
@@ -42,33 +42,33 @@ pub(crate) enum Mail {
     DiskFailed(String),
     /// Another node asks for the read index.
     ReadIndexAsked(Asker),
-    /// What the leader answers to this question.
+    /// The leader's response to the read index request with this ID.
     ReadIndex(u64, Result<u64, NoReadIndex>),
 }
 
 pub(crate) struct Process {
     /// The real state machine.
     pub(crate) machine: node::Node,
-    /// Set while it looks for its cluster.
+    /// Set during cluster discovery.
     pub(crate) search: Option<Search>,
-    /// Inputs that are still to be handled.
+    /// The input queue.
     pub(crate) mail: VecDeque<Mail>,
     pub(crate) host: Host,
     pub(crate) disk_queue: VecDeque<DiskWork>,
-    /// Disk work under way: still to be done when its time is over, or done already.
+    /// The in-flight disk work.
     pub(crate) disk_running: Option<Running>,
     pub(crate) accepted: BTreeMap<u64, LinkId>,
     /// The streams to peers.
     pub(crate) outbound: Outbound<LinkId>,
-    /// The time at which the next one is opened, ms of the node's clock.
+    /// When the next dial is due, in milliseconds on the node's clock.
     pub(crate) dials_at: Option<u64>,
     /// Snapshots that are stored, and not yet reported to the node.
     pub(crate) in_transit: BTreeSet<SnapshotName>,
     /// The directory has changed since its last check.
     pub(crate) files_changed: bool,
-    /// It is going to look for space.
+    /// A check for free space is scheduled.
     pub(crate) watches_space: bool,
-    /// The program's reads.
+    /// In-process reads.
     pub(crate) readers: Readers,
     pub(crate) next_conn: u64,
     /// Term and vote on disk.
@@ -79,9 +79,9 @@ pub(crate) struct Process {
 
 #[derive(Debug)]
 pub(crate) enum Running {
-    /// It takes effect when its time is over.
+    /// The work takes effect at the end of its duration.
     Ahead(Vec<DiskWork>),
-    /// It has taken effect; this is to be reported.
+    /// The work has already taken effect, and this result is reported at the end of its duration.
     Done(Result<Vec<Mail>, DiskError>),
 }
 
@@ -90,20 +90,20 @@ pub(crate) enum Running {
 pub(crate) enum BootError {
     /// The disk failed; a later attempt may succeed.
     Disk(String),
-    /// The directory is damaged.
+    /// The directory is corrupt.
     Corrupt(String),
-    /// The directory is another node's.
+    /// The directory belongs to another node.
     Foreign(String),
 }
 
-/// The search of a node for its cluster.
+/// The state of a node's cluster discovery.
 #[derive(Debug)]
 pub(crate) struct Search {
     /// The node, according to its directory at the start.
     pub(crate) us: Us,
-    /// The nodes that it asks.
+    /// The addresses to probe.
     pub(crate) targets: Vec<String>,
-    /// It begins a cluster if there is none.
+    /// Bootstrap a cluster if none is found.
     pub(crate) may_begin: bool,
     pub(crate) began: u64,
 }
@@ -117,18 +117,18 @@ pub(crate) struct CommandLine {
     pub(crate) busy_timeout_ms: u64,
 }
 
-/// The arguments of a start.
+/// The arguments for starting a process.
 pub(crate) struct Command<'a> {
     pub(crate) us: &'a Identity,
     pub(crate) plan: &'a Plan,
     pub(crate) options: CommandLine,
     /// The identity for a cluster that has none.
     pub(crate) fresh: ClusterId,
-    /// Nodes that it asks for their cluster, besides those in its directory; `None` if it does not ask.
+    /// Addresses to probe in addition to the known members, or `None` to skip discovery.
     pub(crate) asks: Option<Vec<String>>,
-    /// It begins a cluster if there is none.
+    /// Bootstrap a cluster if none is found.
     pub(crate) may_begin: bool,
-    /// Seed of its timeouts.
+    /// The seed for its randomized timeouts.
     pub(crate) seed: u64,
     /// The time, microseconds.
     pub(crate) now: u64,
@@ -152,7 +152,7 @@ impl Command<'_> {
         settings
     }
 
-    /// Returns the search for the node's cluster, which asks these members too.
+    /// Returns the initial discovery state, which also probes these members.
     fn search(
         self,
         members: Configuration,
@@ -187,7 +187,7 @@ pub(crate) struct Identity {
 }
 
 impl Process {
-    /// Starts a process on a disk, as the real program does.
+    /// Starts a process on a disk, as `dq-server` does.
     pub(crate) fn boot(
         command: Command<'_>,
         disk: &SimDisk,
@@ -249,7 +249,7 @@ impl Process {
         })
     }
 
-    /// Sets space aside for later writes, and reports whether there is any.
+    /// Preallocates segments for later writes, and reports whether there is free space.
     pub(crate) fn prepare(&mut self) -> Result<(), DiskError> {
         let mut report = |input| {
             self.mail.push_back(Mail::Input(input));
@@ -259,7 +259,7 @@ impl Process {
         Ok(())
     }
 
-    /// Does disk work, all of it in one go. Returns the reports for the end of its duration.
+    /// Performs a batch of disk work. Returns the inputs to deliver at the end of its duration.
     pub(crate) fn write(&mut self, work: Vec<DiskWork>) -> Result<Vec<Mail>, DiskError> {
         let mut last = self.host.log.writer.last_index();
         let ops: Vec<DiskOp> = work.iter().flat_map(DiskWork::ops).cloned().collect();
@@ -295,7 +295,7 @@ impl Process {
         self.stored.get(&term).copied().unwrap_or(0)
     }
 
-    /// Returns the last entry on disk that no outstanding work removes or replaces.
+    /// Returns the last entry on disk that no pending write removes or replaces.
     fn certain(&self) -> u64 {
         let ahead = match &self.disk_running {
             Some(Running::Ahead(work)) => &work[..],
@@ -319,7 +319,7 @@ impl From<StartError> for BootError {
     }
 }
 
-/// A node's clock: a little fast or slow, and it may jump forward.
+/// A node's clock, which drifts and may jump forward.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Clock {
     base: u64,

@@ -1,7 +1,7 @@
-//! The plan of a seed: the cluster, the times, the mix of faults.
+//! The parameters of a run: cluster shape, timing and fault mix.
 //!
-//! Faults hide each other if they always occur together: a cluster that is cut in two all the time never fills a log.
-//! So each seed takes some kinds only, at its own rates.
+//! This is swarm testing. Faults mask each other if they always occur together (a cluster that is constantly
+//! partitioned never fills its log), so each seed enables only some of them, at its own rates.
 
 use dq_raft::ReadMode;
 use dq_raft::c_node::Program;
@@ -23,12 +23,12 @@ pub(crate) const DEFAULT_ELECTION_MS: u64 = 3000;
 /// Number of kinds of clients.
 const WORKLOADS: u64 = 6;
 
-/// The plan of a run, decided by its seed. Times in microseconds unless named.
+/// The parameters of a run, generated from its seed. Times are in microseconds unless stated otherwise.
 #[derive(Debug, Clone)]
 pub struct Plan {
     /// Number of nodes: 1, 3 or 5.
     pub nodes: usize,
-    /// How nodes answer reads.
+    /// How nodes confirm reads.
     pub mode: ReadMode,
     /// Election timeout, ms.
     pub election_ms: u64,
@@ -36,11 +36,11 @@ pub struct Plan {
     pub heartbeat_ms: u64,
     /// `busy_timeout` of the nodes, ms.
     pub busy_timeout_ms: u64,
-    /// Time after which idle transactions end that keep others waiting, ms.
+    /// Timeout for an idle transaction that blocks others, ms.
     pub idle_transaction_timeout_ms: u64,
     /// Shortest and longest delay of a message.
     pub delay: (u64, u64),
-    /// Shortest and longest duration of a piece of disk work.
+    /// Shortest and longest duration of a disk write.
     pub disk: (u64, u64),
     /// Entries between snapshots.
     pub snapshot_threshold: u64,
@@ -48,7 +48,7 @@ pub struct Plan {
     pub snapshot_trailing: u64,
     /// Size of log segments.
     pub segment_size: u64,
-    /// Statements of a thousand that run on a worker and take longer.
+    /// Per mille of statements that are moved to a worker and take longer.
     pub deferred: u64,
     /// Longest duration of those.
     pub deferred_for: u64,
@@ -56,11 +56,11 @@ pub struct Plan {
     pub skew: u64,
     /// Clients of each workload.
     pub clients: usize,
-    /// Clients that stay on their connection when leadership is lost there.
+    /// Number of sticky clients, which stay on their connection when its node loses leadership.
     pub loyal: usize,
     /// Mean pause between a client's operations.
     pub think: u64,
-    /// Clients are busy at the same times: for the second duration in every first.
+    /// Clients work in synchronized bursts: the period, and the busy time in each period.
     pub bursts: (u64, u64),
     /// The membership changes all the time.
     pub churn: bool,
@@ -68,13 +68,13 @@ pub struct Plan {
     pub alone: bool,
     /// Only the first node votes, the others are standbys.
     pub standbys: bool,
-    /// Numbers, from 1, of the nodes of C dqlite. If the first node is one, it has begun the cluster.
+    /// The 1-based numbers of the C dqlite nodes. If node 1 is among them, it has bootstrapped the cluster.
     pub c_nodes: Vec<usize>,
     /// Those among them that run an early release of dq instead.
     pub early_nodes: Vec<(usize, Program)>,
     /// Nodes restart with other timeouts.
     pub retuned: bool,
-    /// Faults of a thousand that hit the leader, if there is one.
+    /// Per mille of faults that target the leader, if there is one.
     pub at_leader: u64,
     /// Duration of the phase with faults.
     pub chaos: u64,
@@ -84,35 +84,35 @@ pub struct Plan {
     pub fault_interval: u64,
     /// The kinds of faults; a kind that is listed twice is twice as frequent.
     pub faults: Vec<Fault>,
-    /// Pieces of a thousand of an answer that a client leaves unread for a while. If any, there is a client that reads
-    /// much.
+    /// Per mille of response chunks that a client leaves unread for a while. If nonzero, a client also runs large
+    /// queries.
     pub slow_reading: u64,
-    /// Appends of a thousand that begin earlier than necessary, as those of C dqlite may.
+    /// Per mille of appends that overlap earlier ones, as those of C dqlite may.
     pub overlaps: u64,
     /// Clients that interrupt their requests.
     pub interrupts: usize,
-    /// Clients that do not wait for an answer before they send the next request.
+    /// Number of clients that pipeline their requests.
     pub pipelines: usize,
-    /// Programs read in the processes of their nodes.
+    /// Run in-process reads on the nodes.
     pub program_reads: bool,
     /// Bounds on the memory of nodes.
     pub limits: Limits,
-    /// Faults hit only a minority of the nodes, and for long: the others have to keep working.
+    /// Faults affect only a minority of the nodes, but for a long time. The majority must keep making progress.
     pub spares_majority: bool,
-    /// Faults hit the disk of the leader only, and for long.
+    /// Faults affect only the leader's disk, for a long time.
     pub leaders_disks: bool,
     /// The leader assigns the roles of the members.
     pub roles: bool,
-    /// Nodes start with the defaults of the C library, which go-dqlite has as well: a damaged end of the log is set aside,
-    /// reads rely on leases, writers wait for transactions, the first node begins its cluster at once, and the cluster has
-    /// no identity. Otherwise the defaults are those of the program and the Rust library.
+    /// Use the defaults of the C library and go-dqlite instead of those of `dq-server` and the Rust library: a corrupt
+    /// log tail is set aside, reads use leases, writers wait for the lock, the first node bootstraps immediately, and
+    /// the cluster has no identity.
     pub c_library: bool,
-    /// All nodes are started with `--peers` and the addresses of all. Otherwise the others join, and node 1 knows no
-    /// address: it begins a cluster unless another node contacts it first.
+    /// All nodes are started with `--peers` listing every address. Otherwise the others join node 1, which knows no
+    /// addresses and bootstraps a cluster unless another node contacts it first.
     pub peers: bool,
     /// The first node writes more log than fits into one message before the others are added.
     pub early_log: bool,
-    /// Questions of a thousand for a node's cluster that get no answer; as many answers are late.
+    /// Per mille of cluster discovery probes that get no response. As many responses again are delayed.
     pub lost_questions: u64,
 }
 
@@ -125,18 +125,18 @@ pub struct Limits {
     pub unstored: u64,
     /// Bytes executed and not applied.
     pub ahead: usize,
-    /// Bytes of requests, and of answers.
+    /// Bytes of requests and of responses.
     pub clients: usize,
     /// Bytes of snapshots and messages that arrive from other nodes.
     pub peers: usize,
     /// Bytes of old pages that readers need.
     pub old_pages: usize,
-    /// Bytes of a transaction above which it takes several entries, each of half as many or a page.
+    /// A transaction larger than this is split into chunks of half this size, but at least a page.
     pub pieces: usize,
 }
 
 impl Default for Limits {
-    /// The bounds of real nodes, except the log's, which is so low that followers are often served from disk.
+    /// The production limits, except that the log cache is so small that followers are often served from disk.
     fn default() -> Limits {
         Limits {
             log: 64 << 10,
@@ -169,7 +169,7 @@ impl Limits {
 impl Plan {
     /// Returns the plan of a seed.
     pub fn new(rng: &mut Rng) -> Plan {
-        // A generator of its own, so that the seeds of earlier reports keep their meaning.
+        // Draw from separate PRNG streams, so that existing seeds keep generating the same plans.
         let limits = Limits::new(&mut rng.aside(1));
         let spares = rng.aside(3).chance(150);
         let peers = rng.aside(4).chance(500);
@@ -201,8 +201,7 @@ impl Plan {
         let think = *rng.pick(&[MS, 5 * MS, 40 * MS]);
         let disk_max = *rng.pick(&[100, 2 * MS, 20 * MS]);
         let chaos = rng.between(6, 20) * election_ms * MS;
-        // The number of operations is limited: more of the same finds little, and the time is better spent on other
-        // seeds.
+        // Cap the number of operations, since CPU time is better spent on more seeds than on longer runs.
         let operations = *rng.pick(&[150, 500, 500, 2000]);
         let one = think + 2 * delay_max + disk_max;
         let period = election_ms * MS;
@@ -309,20 +308,20 @@ impl Plan {
         }
     }
 
-    /// Returns the plan of a seed in which operators repeat one mistake, among some other faults.
+    /// Returns a plan that injects one operator error repeatedly, among other faults.
     pub fn with_people(rng: &mut Rng, mistake: Fault) -> Plan {
         let mut plan = Plan::new(rng);
         plan.nodes = plan.nodes.max(3);
         (plan.churn, plan.alone, plan.standbys) = (false, false, false);
         plan.c_nodes = Vec::new();
-        // Its first node would begin another cluster on an empty directory.
+        // With those defaults, node 1 would bootstrap a second cluster on an empty directory.
         plan.c_library = false;
         plan.faults.retain(|fault| FAULTS.contains(fault));
         plan.add_mistake(mistake);
         plan
     }
 
-    /// Adds an operator's mistake, half as frequent as all other faults together.
+    /// Adds an operator error, half as frequent as all other faults together.
     pub fn add_mistake(&mut self, mistake: Fault) {
         match mistake {
             // A lease relies on clocks that do not jump.
@@ -354,7 +353,7 @@ impl Plan {
                 self.fault_interval = 30 * SECOND;
                 return self.last_for(60 * SECOND);
             }
-            // Unless node 1 knows the others, it cannot tell a cut from a missing cluster.
+            // Unless node 1 knows the others, it cannot tell a partition from a cluster that does not exist yet.
             Fault::LostDirectory if !self.peers => {
                 self.faults = vec![mistake];
                 return;
@@ -365,18 +364,19 @@ impl Plan {
         self.faults.extend(vec![mistake; count]);
     }
 
-    /// Lets machines come and go while the leader assigns the roles. A machine counts as missing after some seconds.
+    /// Takes machines down and up under automatic role management. A machine counts as offline after a few seconds.
     fn leave_roles_to_leader(&mut self) {
         self.roles = true;
         self.lost_questions = 0;
         self.faults = vec![Fault::LongAbsence];
         self.fault_interval = 20 * SECOND;
         self.last_for(200 * SECOND);
-        // Tables grow in this time, and SQLite keeps more for each client that has read them.
+        // Tables grow during such a long run, and so does SQLite's memory for each client that reads them.
         self.limits.clients = self.limits.clients.max(256 << 10);
     }
 
-    /// Lets some clusters begin on another program, and some of its nodes run an early release of dq.
+    /// Picks each modelled node's implementation (C dqlite or an early dq release), and sometimes lets one bootstrap
+    /// the cluster.
     fn choose_programs(&mut self, rng: &mut Rng) {
         if self.nodes > 1 && !self.standbys && rng.chance(120) {
             self.c_nodes.insert(0, 1);
@@ -393,7 +393,8 @@ impl Plan {
             match *rng.pick(&programs) {
                 Program::C => {}
                 early => {
-                    // The later one takes the first one for itself, and sends it entries that end it.
+                    // Do not mix the early releases: the later one mistakes the first for its own version, and sends
+                    // entries that crash it.
                     let other = self.early_nodes.first().map(|(_, program)| *program);
                     self.early_nodes.push((*number, other.unwrap_or(early)));
                 }
@@ -401,7 +402,7 @@ impl Plan {
         }
     }
 
-    /// Returns the program of a node, by its number from 1; `None` for the real one.
+    /// Returns the model that a node runs, by its 1-based number, or `None` for the real implementation.
     pub(crate) fn program(&self, number: usize) -> Option<Program> {
         let early = self.early_nodes.iter().find(|(early, _)| *early == number);
         let program = early.map_or(Program::C, |(_, program)| *program);
@@ -414,20 +415,20 @@ impl Plan {
         self.nodes > 1 && !changes && !damage && self.c_nodes.is_empty()
     }
 
-    /// Makes faults hit only a minority, for several times as long as the others may need to recover.
+    /// Restricts faults to a minority, for several times as long as the majority may need to recover.
     pub fn spare_majority(&mut self) {
         self.last_for(3 * (4 * SECOND + 28 * self.election_ms * MS));
         self.spares_majority = true;
         self.lost_questions = 0;
     }
 
-    /// Lets the disk of the leader be full, or not answer, for longer than the others need to take writes again.
+    /// Makes the leader's disk fill up or hang for longer than the others need to resume accepting writes.
     pub fn hit_disks_of_leaders(&mut self) {
         self.leaders_disks = true;
         self.faults = vec![Fault::DiskFull, Fault::HungDisk];
     }
 
-    /// Sets the duration of faults, with as many operations as before.
+    /// Sets the duration of the fault phase, keeping the number of operations the same.
     fn last_for(&mut self, chaos: u64) {
         let busy = self.bursts.1 * self.chaos / chaos;
         self.bursts.1 = busy.clamp((4 * MS).min(self.bursts.1), self.bursts.0);
@@ -435,16 +436,16 @@ impl Plan {
     }
 }
 
-/// Plans of a thousand in which the members change, or not all of them vote.
+/// Per mille of plans in which the membership changes or not all nodes vote.
 const SHAPES_END: u64 = 430;
 
-/// Returns the faults that damage disks, for plans in which a majority of the voters is left when one is replaced.
+/// Picks the disk corruption faults. Only for plans where replacing one voter still leaves a majority.
 fn damages(mut own: Rng, nodes: usize) -> Vec<Fault> {
     let mut faults = Vec::new();
     if own.chance(350) {
         faults.push(Fault::BitRot);
     }
-    // The acknowledged entries of a sole node must not be lost without a trace.
+    // A single-node cluster could silently lose acknowledged entries to a misdirected write.
     if nodes > 1 && own.chance(250) {
         faults.push(Fault::Misdirected);
     }

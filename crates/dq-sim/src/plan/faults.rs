@@ -5,7 +5,7 @@
 pub enum Fault {
     /// A process dies; its writes stay in the page cache.
     Kill,
-    /// A process dies after some more outputs of one step, the others lost.
+    /// A process dies partway through the outputs of a step, and the rest are lost.
     KillBetweenOutputs,
     /// A machine loses power, and with it some unsynced data.
     PowerCut,
@@ -23,13 +23,13 @@ pub enum Fault {
     PowerCutAll,
     /// An operation of a disk fails.
     DiskError,
-    /// A disk has no room for a while.
+    /// A disk is full for a while.
     DiskFull,
     /// A disk is a hundred times slower for a while.
     SlowDisk,
-    /// A disk does not answer for a while.
+    /// A disk hangs for a while.
     HungDisk,
-    /// Statements at a node take so long that it may lose its leadership and win it back meanwhile.
+    /// A node's statements take so long that it may lose and regain leadership in the meantime.
     LateJobs,
     /// A group of nodes, with the clients connected to them, is cut off.
     Partition,
@@ -49,17 +49,16 @@ pub enum Fault {
     ClockJump,
     /// A leader is asked to transfer its leadership.
     Transfer,
-    /// A node is stopped as an operator does it, mostly after a transfer of leadership.
+    /// A node is shut down gracefully, usually after transferring leadership.
     Stop,
     /// Bits flip in a file.
     BitRot,
     /// A write lands elsewhere on its disk.
     Misdirected,
-    /// A leader reaches one follower only, whose disk is busy with one piece of work all the while; so does its
-    /// successor; then the follower hears from a third leader, and its disk continues. The entry that it was writing
-    /// has been replaced, and replaced again by the same one.
+    /// Two successive leaders each reach only one follower, whose disk is stuck on a single write until it hears from a
+    /// third leader. By then, the entry being written has been replaced and then restored.
     Confide,
-    /// A process outside the cluster asks a node for its vote, in some term up to the last number.
+    /// A non-member requests a node's vote, with a term up to almost `u64::MAX`.
     NonMember,
     /// A directory is lost, and the node restarts with its usual command.
     LostDirectory,
@@ -73,7 +72,7 @@ pub enum Fault {
     OtherCluster,
     /// A node is restarted with other options.
     OtherOptions,
-    /// A machine is away for up to a minute, while the leader assigns the roles.
+    /// A machine is down for up to a minute, under automatic role management.
     LongAbsence,
     /// A new node is started with the address of a member, and listens elsewhere.
     SameAddress,
@@ -81,18 +80,18 @@ pub enum Fault {
     FirstAlone,
     /// The cluster is recovered with one member, and then the others come back on their directories.
     LeftOut,
-    /// The first node loses its directory, often after its vote. The network fails when it has got back a part of the
-    /// log, from the time when it was alone.
+    /// The first node loses its directory, often after being demoted. It is partitioned once it has received the early
+    /// part of the log, in which it was the only member.
     HalfLog,
     /// A member is stopped and recovered as a cluster of its own, while the others run.
     RecoverBeside,
     /// A copy of the only voter's directory is started at another address.
     CopyOfSoleVoter,
-    /// All nodes restart, and their names lead to each other for a while.
+    /// All nodes restart, and their host names resolve to each other's addresses for a while.
     StaleNames,
-    /// All disks take longer for each piece of work than a leader waits for its own.
+    /// Every disk takes longer per write than a leader tolerates from its own.
     AllDisksSlow,
-    /// A voter goes away while the disk of the first standby hangs.
+    /// A voter goes down while the first standby's disk hangs.
     StuckStandby,
     /// All connections between a live leader and the other nodes are reset.
     ResetLeader,
@@ -110,7 +109,7 @@ pub enum Fault {
     Overload,
 }
 
-/// Mistakes of operators, and other situations that need a plan of their own.
+/// Operator errors, and other scenarios that need a dedicated plan.
 pub const PEOPLE: [Fault; 16] = [
     Fault::LostDirectory,
     Fault::OldDirectory,
@@ -130,7 +129,7 @@ pub const PEOPLE: [Fault; 16] = [
     Fault::StuckStandby,
 ];
 
-/// All kinds that plans choose with the same probability, without damage to disks.
+/// The faults that plans choose from with equal probability. Disk corruption is chosen separately.
 pub(crate) const FAULTS: [Fault; 22] = [
     Fault::Kill,
     Fault::KillBetweenOutputs,

@@ -1,5 +1,5 @@
-//! Disk work: queued, done in one go at the beginning or the end of its duration, and reported
-//! then.
+//! Simulated disk latency. A batch of queued work takes effect either at the start or at the end of its duration, and
+//! is reported at the end.
 
 use super::*;
 use crate::files;
@@ -28,7 +28,7 @@ impl World {
         }
     }
 
-    /// Takes all outstanding work, unless some is under way.
+    /// Starts all queued work as one batch, unless a batch is already in flight.
     pub(super) fn start_disk(&mut self, node: usize, process: &mut Process) -> ControlFlow<Death> {
         if process.disk_running.is_some() || process.disk_queue.is_empty() {
             return ControlFlow::Continue(());
@@ -83,7 +83,7 @@ impl World {
         self.put_back(node, process, flow);
     }
 
-    /// Looks again after a second whether a full disk has space, as the real log writer does.
+    /// Schedules a check for free space on a full disk, as the real log writer does.
     pub(super) fn watch_space(&mut self, node: usize, process: &mut Process) {
         if process.host.log.is_full() && !std::mem::replace(&mut process.watches_space, true) {
             self.later_after(storage::SPACE_RETRY_MS * MS, node, Later::Space);
@@ -104,7 +104,7 @@ impl World {
         self.put_back(node, process, flow);
     }
 
-    /// Makes a bound on leases durable, or finds that it cannot be stored.
+    /// Persists a lease bound, or reports the failure.
     pub(super) fn lease_due(&mut self, node: usize, bound_ms: u64) {
         match storage::store_lease(&self.nodes[node].disk, bound_ms) {
             Input::LeaseStored(None) if !self.nodes[node].disk.has_power() => {
@@ -136,7 +136,7 @@ impl World {
         self.put_back(node, process, flow);
     }
 
-    /// Reports work that is done, when its time is over.
+    /// Delivers the results of completed work after a disk delay.
     pub(super) fn report(
         &mut self,
         node: usize,

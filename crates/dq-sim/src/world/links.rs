@@ -1,4 +1,4 @@
-//! Bytes under way: delays, cuts, ends.
+//! Delivering bytes over links, with delays, partitions and disconnects.
 
 use super::*;
 use crate::c_node::CMail;
@@ -54,7 +54,7 @@ impl World {
         }
     }
 
-    /// Closes one end of a link. The other side gets the data under way, then the end.
+    /// Closes one end of a link. The other end receives the data in flight, then EOF.
     pub(super) fn hang_up(&mut self, id: LinkId, end: usize) {
         self.send(id, end, Item::Eof);
         if let Some(link) = self.net.links.get_mut(id) {
@@ -86,7 +86,7 @@ impl World {
             return;
         }
         if is_cut {
-            // TCP repeats them.
+            // Model TCP retransmission.
             let later = self.rng.between(20, 300) * MS;
             return self.after(later, Event::Deliver(id, lane));
         }
@@ -102,7 +102,7 @@ impl World {
         self.arrive(id, 1 - lane, item);
     }
 
-    /// Handles an element that arrives at an end of a link.
+    /// Handles an item that arrives at one end of a link.
     pub(super) fn arrive(&mut self, id: LinkId, end: usize, item: Item) {
         let Some(link) = self.net.links.get_mut(id) else {
             return;
@@ -131,7 +131,7 @@ impl World {
                     Item::Bytes(bytes) => {
                         self.hash = xxh3_64_with_seed(&bytes, self.hash);
                         if bytes.len() > 1 && self.rng.chance(30) {
-                            // A read may end anywhere.
+                            // Simulate a short read.
                             let cut = self.rng.between(1, bytes.len() as u64 - 1) as usize;
                             self.post(node, Mail::Bytes(conn, bytes.slice(..cut)));
                             let rest = bytes.slice(cut..);
@@ -157,7 +157,7 @@ impl World {
                 };
                 self.tell(client, id, incoming);
             }
-            // No data is sent in this direction, only the end.
+            // Nothing but EOF is sent in this direction.
             End::Outbound { .. } => self.broken(id, end),
             End::Gone => self.after(0, Event::Broken(id, 1 - end)),
         }

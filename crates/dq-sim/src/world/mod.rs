@@ -1,5 +1,4 @@
-//! The world: virtual time, its events, and the connections between nodes, disks, links and
-//! clients.
+//! The simulation's event loop, which connects nodes, disks, links and clients in virtual time.
 //!
 //! ```text
 //!   events, by time ──▶ deliver bytes ──▶ a node's mail ──▶ turn: Node::step, outputs
@@ -8,10 +7,10 @@
 //!        └── later ◀─────────────────────────────────────────────┘  └──── disk: queue, fsync
 //! ```
 //!
-//! Invariants: one thread; no real time; all random choices come from the seed's generator in the
-//! order of events; maps are ordered. So a seed determines a run.
+//! Runs are deterministic because there is one thread, no real time, and only ordered maps, and all randomness is drawn
+//! from the seeded PRNG in event order.
 //!
-//! The [`Checks`] examine a node after each of its steps. Faults are in [`crate::chaos`].
+//! [`Checks`] examines a node after each of its steps. Fault injection is in [`crate::chaos`].
 
 mod c_nodes;
 mod c_streams;
@@ -72,10 +71,10 @@ use crate::workload;
 use damage::Damage;
 use events::{Alarm, Events};
 
-/// Wait of a node of C dqlite between two dials to a peer, ms.
+/// A C dqlite node's delay between dials to a peer, ms.
 const RETRY_MS: u64 = 1000;
 
-/// Duration of a node's turn.
+/// Duration of one iteration of a node's event loop.
 const TURN: u64 = 20;
 /// Bytes of a snapshot that are sent at a time.
 const SNAPSHOT_CHUNK: usize = 64 << 10;
@@ -83,15 +82,15 @@ const SNAPSHOT_CHUNK: usize = 64 << 10;
 pub(crate) enum Event {
     /// A node handles its inputs.
     Turn(usize),
-    /// An input for a node's life, if it lasts.
+    /// An input for one incarnation of a node. Dropped if the node has restarted.
     Mail(usize, u64, Box<Mail>),
-    /// A deferred action of a node's life, if it lasts.
+    /// A deferred action for one incarnation of a node. Dropped if the node has restarted.
     Later(usize, u64, Box<Later>),
     /// A node's disk work is done.
     Disk(usize, u64),
     /// A link delivers on one of its lanes.
     Deliver(LinkId, usize),
-    /// A link broke, as this end learns.
+    /// This end of a link finds out that it broke.
     Broken(LinkId, usize),
     /// A node tries its peers again.
     Redial(usize, u64),
@@ -101,7 +100,7 @@ pub(crate) enum Event {
     Boot(usize),
     Fault,
     Relief(Relief),
-    /// A program reads in its node's process.
+    /// An in-process read.
     ProgramRead,
     /// Checks whether the run's phase is over.
     Phase,
@@ -117,15 +116,16 @@ pub(crate) enum Later {
     CSendSnapshot(u64, String, u64),
     SendSnapshot(u64, String, u64, SnapshotMeta),
     Dialled(u64, u64),
-    /// The answer to the question before a stream arrives late: peer, attempt, and the peer's cluster at that time.
+    /// A delayed response to the probe that precedes a stream: the peer, the attempt, and the peer's cluster at that
+    /// time.
     Answered(u64, u64, Option<ClusterId>),
     /// A bound on leases is stored.
     Lease(u64),
-    /// It asks other nodes for its cluster.
+    /// Runs a round of cluster discovery.
     Search,
-    /// It looks whether its disk has space again.
+    /// Checks whether the disk has free space again.
     Space,
-    /// It asks the node at this address, which may belong to another cluster.
+    /// Probes the node at this address, which may belong to another cluster.
     LookAgain(String),
 }
 
@@ -135,22 +135,22 @@ pub(crate) enum Relief {
     Space(usize),
     /// Power is lost once more.
     Power(usize),
-    /// A disk continues that was busy with one piece of work.
+    /// A disk that was stuck on one write resumes.
     Thaw(u64),
-    /// The process outside the cluster is ended.
+    /// The guest process is stopped.
     Guest,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Death {
-    /// The process is killed, or ends by itself.
+    /// The process is killed or exits.
     Kill,
     Power,
     /// The machine loses power, and all unsynced data.
     Blackout,
 }
 
-/// A node's place: its disk, clock and address, and its process if one runs.
+/// A node's machine: its disk, clock and address, and its process if one is running.
 #[derive(Default)]
 pub(crate) struct Slot {
     pub(crate) us: Identity,
@@ -167,13 +167,13 @@ pub(crate) struct Slot {
     alarm: Alarm,
     pub(crate) paused_until: u64,
     pub(crate) slow_until: u64,
-    /// Its disk does not answer before then.
+    /// Its disk hangs until this time.
     pub(crate) hangs_until: u64,
     /// Its disk hangs or is full until then.
     pub(crate) unfit_until: u64,
     /// Statements that begin before then end after it.
     pub(crate) jobs_late_until: u64,
-    /// The process dies after so many more outputs.
+    /// The process dies after this many more outputs.
     pub(crate) dies_in: Option<u64>,
     /// The next restart comes at once, and power is lost soon after it.
     pub(crate) hurries: bool,
@@ -186,7 +186,7 @@ pub(crate) struct Slot {
     pub(crate) away_until: u64,
     /// Its machine has power, so connections to a process that does not run are refused at once.
     answers: bool,
-    /// It looks for its cluster at its start.
+    /// It runs cluster discovery at startup.
     searches: bool,
     /// An older copy of its directory.
     copy: Option<SimDisk>,
@@ -224,18 +224,18 @@ pub(crate) struct World {
     pub(crate) seed: u64,
     pub(crate) now: u64,
     pub(crate) rng: Rng,
-    /// Decides on programs' reads.
+    /// A separate PRNG for in-process reads.
     reading: Rng,
-    /// How many programs' reads have ended well.
+    /// Number of completed in-process reads.
     pub(crate) program_reads_done: u64,
     events: Events,
-    /// The members, as many as in the plan. Behind them there may be a guest, see `people`.
+    /// The plan's members, optionally followed by a guest; see `people`.
     pub(crate) nodes: Vec<Slot>,
     pub(crate) net: Net,
     tasks: Vec<Task>,
     pub(crate) shared: Rc<RefCell<Shared>>,
     vfs: Arc<Vfs>,
-    /// Those of the cluster, and of an unrelated one.
+    /// The checkers for the main cluster and for an unrelated one.
     pub(crate) checks: [Checks; 2],
     pub(crate) faults: BTreeMap<Fault, u64>,
     /// Counts of faults by role of the node, and by operation of its disk.
@@ -246,7 +246,7 @@ pub(crate) struct World {
     phase_since: u64,
     /// A leader that reaches one follower only.
     pub(crate) confiding: Option<one_follower::Confiding>,
-    /// Situations under way in which a safeguard must do no harm.
+    /// Active scenarios in which a safeguard must do no harm.
     pub(crate) trials: safeguards::Trials,
     pub(crate) disturbance: false_alarms::Disturbance,
     /// The highest term at the start of the faults, and now.
@@ -255,13 +255,13 @@ pub(crate) struct World {
     pub(crate) leaderless: u64,
     /// A leader has served since the faults ended.
     led: bool,
-    /// Counts of answers and of committed entries, each with the time of its last growth.
+    /// The numbers of responses and of committed entries, each with the time when it last grew.
     progress: [(u64, u64); 2],
-    /// The time since which a majority of the machines runs.
+    /// The time since which a majority of the machines has been up.
     majority_since: u64,
-    /// The time that each awaited event took, as a share of its limit, in thousandths.
+    /// The time that each liveness check took, in thousandths of its limit.
     pub(crate) shares: BTreeMap<&'static str, u64>,
-    /// The first so many clients have to get answers after the faults.
+    /// Number of clients that must get responses after the faults end.
     workers: usize,
     pub(crate) failures: Vec<String>,
 }
@@ -363,13 +363,13 @@ impl World {
         self.at(self.now + micros, event);
     }
 
-    /// Defers an action of a node's present life.
+    /// Defers an action for a node's current incarnation.
     pub(crate) fn later_after(&mut self, micros: u64, node: usize, later: Later) {
         let life = self.nodes[node].life;
         self.after(micros, Event::Later(node, life, Box::new(later)));
     }
 
-    /// Writes a line of the trace, if it is printed.
+    /// Prints a trace line in verbose mode.
     pub(crate) fn trace(&self, line: impl FnOnce() -> String) {
         if self.verbose {
             println!("{:>12.6} {}", self.now as f64 / 1e6, line());
@@ -397,7 +397,7 @@ impl World {
         self.fail(format!("node {}: {why}", node + 1));
     }
 
-    /// Takes the result of a node's check.
+    /// Fails the run if a node's check failed.
     fn require(&mut self, node: usize, checked: Result<(), String>) {
         if let Err(why) = checked {
             self.fail_at(node, &why);
@@ -418,7 +418,7 @@ impl World {
 
     fn handle(&mut self, event: Event) {
         match event {
-            // The life that these belong to has ended.
+            // These belong to an earlier incarnation.
             Event::Mail(node, life, _)
             | Event::Later(node, life, _)
             | Event::Disk(node, life)

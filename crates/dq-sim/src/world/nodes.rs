@@ -1,4 +1,4 @@
-//! Lives of nodes: starts, turns, outputs, deaths.
+//! The node lifecycle: startup, event loop iterations, outputs and crashes.
 
 use super::people::FOREVER;
 use super::reads::Readers;
@@ -116,11 +116,11 @@ impl World {
         }
     }
 
-    /// Ends a node's life, and schedules its next start.
+    /// Crashes a node and schedules its restart.
     pub(crate) fn die(&mut self, node: usize, death: Death) {
         self.trace(|| format!("n{} dies: {death:?}", node + 1));
         let slot = &mut self.nodes[node];
-        // Remaining actions of a dead process write nothing any more.
+        // Drop the process, so that its pending work never reaches the disk.
         slot.process = None;
         if slot.c.take().is_some() {
             slot.c_disk.crash(&mut self.rng);
@@ -245,7 +245,7 @@ impl World {
         ControlFlow::Continue(())
     }
 
-    /// Compares the directory of a node whose disk is idle with the node's needs.
+    /// Checks a node's data directory if its disk is idle.
     fn look_at_files(&mut self, node: usize, process: &mut Process) {
         if process.disk_running.is_some() || !process.files_changed {
             return;
@@ -305,10 +305,9 @@ impl World {
         self.carry_out(node, process)
     }
 
-    /// Carries outputs out, in order, as the real event loop does.
+    /// Executes outputs in order, as the real event loop does.
     pub(super) fn carry_out(&mut self, node: usize, process: &mut Process) -> ControlFlow<Death> {
-        // Before any output, since the process may die before the end: the entries that it cuts off
-        // may be gone then.
+        // Update the claims first, since the process may crash partway through the outputs after truncating its log.
         self.nodes[node].said.stepped(process.machine.driver());
         if let Some(leadership) = process.machine.driver().leadership() {
             self.confide_next(node, leadership.term);
@@ -330,7 +329,8 @@ impl World {
                 Left::Report(inputs) => self.report(node, process, inputs),
                 Left::Output(output) => self.output(node, process, output)?,
             }
-            // Any operation may have cut it; a failure in a snapshot that is being received is not reported elsewhere.
+            // Any operation may have triggered a power cut, and one during snapshot reception is not reported
+            // elsewhere.
             if !process.host.disk().has_power() {
                 return ControlFlow::Break(Death::Power);
             }
@@ -354,7 +354,7 @@ impl World {
         ControlFlow::Continue(())
     }
 
-    /// Runs a job at once, or lets it take its time on a worker.
+    /// Runs a job inline, or simulates running it on a worker.
     fn execute(&mut self, node: usize, process: &mut Process, conn: u64, mut job: Box<Job>) {
         let local = self.nodes[node].clock.millis(self.now);
         let late = self.nodes[node].jobs_late_until.saturating_sub(self.now);

@@ -1,13 +1,12 @@
-//! Mistakes and emergencies of operators: directories that are lost, restored from a copy or exchanged, a second
-//! process with the id or the address of a member, a node that belongs to another cluster, other options, machines that
-//! are away for long. Those after which there are two clusters are in `two_clusters`.
+//! Operator errors and emergencies: lost, restored or swapped directories, a second process with a member's ID or
+//! address, a node from another cluster, changed options, and long outages. Errors that result in two clusters are in
+//! `two_clusters`.
 //!
-//! No more than a minority of the directories is lost at a time. One counts as lost until the node has applied every
-//! entry that its former self may have acknowledged, and votes again. An older copy is restored only while every other
-//! member has all of those: a node cannot tell that its directory is an older one of its own.
+//! At most a minority of the directories is lost at a time. A directory counts as lost until its node has applied every
+//! entry that it may have acknowledged before, and votes again. An old copy is restored only while every other member
+//! has all those entries, because a node cannot detect that its directory was rolled back.
 //!
-//! The *guest* is a process outside the cluster, at an address that no member has. There is one at a time, behind the
-//! members in [`World::nodes`].
+//! The *guest* is a process outside the cluster. There is at most one, stored after the members in [`World::nodes`].
 
 use dq_raft::{DataDir, DiskOp, Persist, RaftRole, ReadMode, RecoverError};
 use dq_server::StartError;
@@ -22,10 +21,10 @@ const GUEST_ADDRESS: &str = "10.0.0.99:9000";
 /// The id of a node that belongs to another cluster.
 const FOREIGN_ID: u64 = 99;
 
-/// The time of a restart that never comes, for the guest.
+/// A restart time that never comes, used for the guest.
 pub(super) const FOREVER: u64 = u64::MAX;
 
-/// Longest time that the leader waits for a member's answer to its poll, as in the real event loop.
+/// The leader's timeout for polling a member, as in the real event loop.
 const POLL_PATIENCE: u64 = 2 * SECOND;
 
 impl World {
@@ -66,7 +65,7 @@ impl World {
             return false;
         };
         self.change_disk(node, SimDisk::new(), until);
-        // A cluster that it had begun by mistake is gone too.
+        // Any cluster that it had bootstrapped by mistake is gone too.
         self.nodes[node].cluster = 0;
         true
     }
@@ -108,7 +107,7 @@ impl World {
         })
     }
 
-    /// Takes note of lost directories that are complete again.
+    /// Clears the damage of nodes that have caught up after losing their directory.
     pub(super) fn look_for_whole(&mut self) {
         for node in 0..self.plan.nodes {
             let slot = &mut self.nodes[node];
@@ -143,8 +142,8 @@ impl World {
         self.nodes[node].disk = std::mem::replace(&mut self.nodes[other].disk, disk);
     }
 
-    /// Handles a start that was refused because the directory is another node's. If that is so, the operator corrects
-    /// it.
+    /// Handles a node's refusal to start on another node's directory. If the directories really were swapped, the
+    /// operator swaps them back.
     pub(super) fn refused_as_foreign(&mut self, node: usize, why: &str) {
         self.trace(|| format!("n{} is refused: {why}", node + 1));
         if node == self.plan.nodes {
@@ -165,7 +164,7 @@ impl World {
         }
     }
 
-    /// Starts a process outside the cluster, if there is none.
+    /// Starts the guest, unless one is already running.
     fn invite(
         &mut self,
         (id, address): (u64, &str),
@@ -189,7 +188,7 @@ impl World {
         guest.searches = searches;
         match self.nodes.get_mut(place) {
             Some(before) => {
-                // Events of earlier lives are not for this one.
+                // Invalidate the previous guest's pending events.
                 guest.life = before.life + 1;
                 guest.alarm = std::mem::take(&mut before.alarm);
                 *before = guest;
@@ -201,7 +200,7 @@ impl World {
         true
     }
 
-    /// Ends the guest for good.
+    /// Stops the guest permanently.
     pub(crate) fn end_guest(&mut self) {
         let place = self.plan.nodes;
         if place < self.nodes.len() {
@@ -217,7 +216,7 @@ impl World {
         if self.rng.chance(500) {
             return self.start_copy(node);
         }
-        // Node 1 begins a cluster of its own.
+        // Use separate checks, since node 1 would bootstrap its own cluster.
         self.start_with_id_of(node, SimDisk::new(), 1)
     }
 
@@ -292,15 +291,15 @@ impl World {
         self.nodes[node].command = command;
     }
 
-    /// Takes a machine away for long. If not all members vote, the next one is taken only when the leader has found a
-    /// voter in place of the last one.
+    /// Takes a machine down for a long time. If not all members vote, this waits until the leader has replaced the
+    /// previous lost voter.
     pub(crate) fn go_away(&mut self, node: usize) -> bool {
         let runs = |address: &str| {
             let there = self.node_at(address);
             there.is_some_and(|there| self.nodes[there].runs())
         };
-        // Between the promotion of the new voter and the end of the old one's vote, there are four of them, and two more
-        // may not be away.
+        // Between promoting the new voter and demoting the old one there are four voters, and losing a second would
+        // break the quorum.
         let all_vote = self.serving().is_some_and(|leader| {
             let servers = leader.machine.driver().configuration().servers.iter();
             let mut voters = servers.filter(|server| server.role == Role::Voter);
@@ -340,7 +339,7 @@ impl World {
         }
     }
 
-    /// Answers the leader's poll of the members.
+    /// Responds to the leader's poll of the members.
     pub(super) fn ask_members(&mut self, node: usize, members: &[(u64, String)]) {
         let mut answers = Vec::new();
         for (id, address) in members {

@@ -1,4 +1,4 @@
-//! The phases of a run, from the forming of the cluster to the last comparison.
+//! The phases of a run, from forming the cluster to the final comparison.
 
 use super::*;
 

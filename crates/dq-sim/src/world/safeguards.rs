@@ -1,5 +1,5 @@
-//! Situations in which a safeguard could harm a healthy cluster: a log that arrives in parts, names that lead to the
-//! wrong nodes, disks that stall together, and a standby that cannot be promoted.
+//! Scenarios in which a safeguard could harm a healthy cluster: a partly transferred log, stale DNS, disks that all
+//! stall together, and a standby that cannot be promoted.
 
 use dq_wire::Role;
 
@@ -8,15 +8,15 @@ use super::*;
 /// Time within which a working standby has to replace a voter: one promotion may time out first.
 const PROMOTION: u64 = 70 * SECOND;
 
-/// The situations that are under way.
+/// The active scenarios.
 #[derive(Debug, Default)]
 pub(crate) struct Trials {
-    /// The first node is cut off as soon as it has a part of the log.
+    /// Partition the first node as soon as it has part of the log.
     cuts_first: bool,
-    /// Until then, the name of each member leads to the next one.
+    /// Until this time, each member's name resolves to the next member.
     stale_until: u64,
     stall: Option<Stall>,
-    /// By then, three voters have to run again.
+    /// The deadline for having three running voters again.
     promotion_due: Option<u64>,
     /// By then, this leader has to have given way.
     failover_due: Option<(u64, usize)>,
@@ -29,7 +29,7 @@ struct Stall {
     each: u64,
     others: u64,
     until: u64,
-    /// The leader, which has to stay.
+    /// The leader, which must not step down.
     leader: usize,
 }
 
@@ -76,14 +76,14 @@ impl World {
         self.trials.cuts_first
     }
 
-    /// Cuts the first node off for several elections, if it is waited for and has a part of the log.
+    /// Partitions the first node for several election timeouts, if that is armed and it has part of the log.
     pub(super) fn cut_if_half_filled(&mut self, node: usize, last_index: u64) {
         if node == 0 && last_index > 0 && std::mem::take(&mut self.trials.cuts_first) {
             let count = self.plan.nodes;
             let cut = self.cut_ways(|from, to| from.max(to) < count && from.min(to) == 0);
             let later = self.rng.between(3, 6) * self.plan.election_ms * MS;
             self.after(later, Event::Relief(Relief::Mend(cut)));
-            // The administrator gives it its vote back.
+            // The admin client promotes it again.
             self.shared.borrow_mut().disordered = true;
         }
     }
@@ -134,7 +134,7 @@ impl World {
         let each = self.rng.between(patience + patience / 8, 2 * patience);
         let until = self.now + 3 * each;
         let election = self.plan.election_ms * MS;
-        // The last piece of work has to be done when the faults end.
+        // The last slow write must complete before the fault phase ends.
         let end = until + 2 * each + 10 * election;
         if end > self.phase_since + self.plan.chaos {
             return false;
@@ -187,7 +187,7 @@ impl World {
         true
     }
 
-    /// Checks what has to hold during these situations, or at their end.
+    /// Checks the invariants of the active scenarios.
     pub(super) fn look_at_trials(&mut self) {
         let now = self.now;
         if let Some(Stall {

@@ -1,7 +1,7 @@
-//! The search of a node for its cluster, with the questions and decisions of `dq_server::join`, at its start and when it
-//! meets nodes of other clusters.
+//! Cluster discovery, using the decision logic of `dq_server::join`. It runs at startup, and whenever a node meets one
+//! from another cluster.
 //!
-//! A client adds the members here, so a node that would request that waits.
+//! In the simulation the admin client adds members, so a node that would ask to be added just waits.
 
 use dq_client::Member;
 use dq_raft::log::{lost, succession};
@@ -14,16 +14,16 @@ use dq_server::internals::plan::{
 use super::*;
 use crate::node::Search;
 
-/// Time between two rounds of questions.
+/// Time between two rounds of probes.
 const ROUND: u64 = SECOND;
 
-/// Time that a node without any address waits before it begins a cluster.
+/// How long a node that knows no addresses waits before bootstrapping a cluster.
 const QUIET: u64 = 1200 * MS;
 
-/// Time that another process at a node's address gets to end.
+/// How long to wait for another process at the node's address to exit.
 const LINGER: u64 = 10 * SECOND;
 
-/// The decision after a round of questions.
+/// The decision after a round of probes.
 enum Decision {
     /// It is a member of the cluster with this identity, or alone in its own.
     Member(Option<ClusterId>),
@@ -36,7 +36,7 @@ enum Decision {
 }
 
 impl World {
-    /// Runs a round of questions.
+    /// Runs a round of probes.
     pub(super) fn search(&mut self, node: usize) {
         match self.decide(node) {
             Decision::Member(id) => {
@@ -52,7 +52,7 @@ impl World {
                     return;
                 };
                 let local = self.nodes[node].clock.millis(self.now);
-                // A leader may have sent the log meanwhile; then nothing begins.
+                // If a leader has sent the log in the meantime, no cluster is bootstrapped.
                 let is_new = process.machine.driver().last_index() == 0;
                 let begun = process.machine.begin_cluster(local);
                 if begun.is_ok() && is_new {
@@ -85,20 +85,20 @@ impl World {
         }
     }
 
-    /// Returns whether the network loses or delays a question that `node` asks now; `salt` tells questions apart. It takes
-    /// no number from the generator, so plans without such questions run as they would without this.
+    /// Returns whether the network drops or delays a probe that `node` sends now. `salt` distinguishes probes. This
+    /// uses a hash instead of the PRNG, so it does not affect plans without lost probes.
     pub(super) fn is_question_hit(&self, node: usize, salt: u64) -> bool {
         let roll = mix(self.seed ^ mix(self.now) ^ mix(salt << 8 | node as u64)) % 1000;
         roll < self.plan.lost_questions && self.shared.borrow().phase == Phase::Chaos
     }
 
-    /// Returns whether a question for the cluster of a node that can be reached is answered in time.
+    /// Returns whether a reachable node responds to a probe in time.
     pub(super) fn gets_answer(&self, node: usize, there: usize) -> bool {
         let is_paused = self.plan.lost_questions > 0 && self.nodes[there].paused_until > self.now;
         !is_paused && !self.is_question_hit(node, !(there as u64))
     }
 
-    /// Returns what a node at this address tells, if it answers.
+    /// Probes the node at this address.
     fn hear(&self, node: usize, address: &str) -> Option<Heard> {
         let there = self.reachable_at(node, address)?;
         self.gets_answer(node, there).then(|| self.told_by(there))?
@@ -149,7 +149,7 @@ impl World {
         false
     }
 
-    /// Returns what a node tells about its cluster, if it runs.
+    /// Returns a node's description of its cluster, if it is running.
     pub(super) fn told_by(&self, node: usize) -> Option<Heard> {
         let slot = &self.nodes[node];
         let (configuration, cluster, leader) = match (&slot.process, &slot.c) {
@@ -181,7 +181,7 @@ impl World {
         })
     }
 
-    /// Returns what answers a node at an address.
+    /// Returns who responds when a node dials this address.
     fn answers_at(&self, node: usize, address: &str) -> Answers {
         match self.node_at(address) {
             Some(there) if there == node => Answers::ThisNode,
@@ -192,7 +192,7 @@ impl World {
         }
     }
 
-    /// Returns the cluster with these members, as the leader describes it that a node finds.
+    /// Finds the leader among these members, and returns its description of the cluster.
     fn find(&self, node: usize, members: &[Member]) -> Option<Found> {
         members.iter().find_map(|member| {
             let there = self.reachable_at(node, &member.address)?;
@@ -205,7 +205,7 @@ impl World {
         })
     }
 
-    /// Lets a node look again whether it belongs where it is, after it has met the node at this address.
+    /// Rechecks whether a node is in the right cluster, after it has met the node at this address.
     pub(super) fn look_again(&mut self, node: usize, address: &str) {
         let Some(process) = &self.nodes[node].process else {
             return;
@@ -245,10 +245,10 @@ impl World {
         }
     }
 
-    /// Ends a node whose cluster goes on without it.
+    /// Permanently stops a node whose cluster has continued without it.
     fn end_for_good(&mut self, node: usize, why: &str) {
         let slot = &self.nodes[node];
-        // The disk may fail; then the next start finds the reason anew.
+        // If this write fails, the next start rediscovers the reason.
         let _ = succession::set_end(&slot.disk, why);
         let mut databases = slot
             .process
@@ -256,7 +256,7 @@ impl World {
             .flat_map(|process| process.machine.databases());
         let has_data = databases.any(|(_, version)| !version.holds_nothing());
         drop(databases);
-        // What its next start is going to do.
+        // Predict what its next start will do.
         if node < self.plan.nodes
             && offline::set_aside_if_unused(&slot.disk.fork(), slot.us.id, 0) == Ok(true)
         {
@@ -317,7 +317,8 @@ impl World {
         }
     }
 
-    /// Handles the end of a node that does not belong to the cluster, which is right for the guest only.
+    /// Handles the exit of a node that was told it does not belong to the cluster. That is a failure unless the
+    /// scenario expects it.
     fn turned_away(&mut self, node: usize, why: &str) {
         self.trace(|| format!("n{} ends: {why}", node + 1));
         if node == self.plan.nodes {

@@ -1,5 +1,4 @@
-//! Streams between nodes, as in the real event loop: dials, retries, snapshots on connections of
-//! their own.
+//! Streams between nodes, as in the real event loop: dialling, retries, and a separate connection for each snapshot.
 
 use dq_server::internals::plan::{Meeting, meet_asked};
 use dq_wire::raft_rpc::Greeting;
@@ -16,7 +15,7 @@ impl World {
         message: Message,
     ) {
         let model = self.model(to);
-        // The model of C dqlite takes entries that it has removed, or is still writing, for new.
+        // The C dqlite model would treat entries that it has compacted, or is still writing, as new.
         let message = match model {
             Some(_) => message,
             None => self.begun_earlier(process, message),
@@ -64,7 +63,7 @@ impl World {
         Some(slot.program)
     }
 
-    /// Returns the same append, or an equivalent one that begins earlier.
+    /// Randomly extends an append backwards, so that it overlaps entries that were already sent.
     fn begun_earlier(&mut self, process: &Process, message: Message) -> Message {
         let overlaps = self.plan.overlaps;
         let mut append = match message {
@@ -86,7 +85,7 @@ impl World {
         Message::AppendEntries(append)
     }
 
-    /// Opens the streams that are due, and comes back for the next one.
+    /// Starts the dials that are due, and schedules the next one.
     pub(super) fn dial(&mut self, node: usize, process: &mut Process) {
         let life = self.nodes[node].life;
         let local = self.nodes[node].clock.millis(self.now);
@@ -123,7 +122,8 @@ impl World {
         self.nodes[node].process = Some(process);
     }
 
-    /// Opens a link on which a node introduces itself: its stream to a peer, or else one whose end it does not notice.
+    /// Opens a link with a node's handshake. With a `peer`, it is the node's stream to that peer. Otherwise the node
+    /// does not notice when it closes.
     pub(super) fn open_stream(&mut self, node: usize, peer: Option<u64>, there: usize) -> LinkId {
         self.open_stream_with(node, peer, there, introduction(&self.nodes[node].us))
     }
@@ -167,7 +167,7 @@ impl World {
         }
     }
 
-    /// Opens the stream to a peer, if it has answered the question for its cluster.
+    /// Opens the stream to a peer, if it has responded to the cluster identity probe.
     pub(super) fn connect(
         &mut self,
         node: usize,
@@ -188,7 +188,7 @@ impl World {
                 self.later_after(later, node, Later::LookAgain(address.clone()));
             }
             let hello = greeting(&self.nodes[node].us, ours, to, &address);
-            // A stale name may lead to this node itself.
+            // A stale name may resolve to this node itself.
             self.nodes[node].process = Some(process);
             let there = meeting.and_then(|_| self.resolve(node, &address));
             process = self.nodes[node].process.take().expect("just put back");
@@ -253,21 +253,20 @@ impl World {
             self.post(node, Mail::Input(Input::SnapshotUnreadable(index)));
             return self.post(node, Mail::Input(Input::SnapshotSent(to, false)));
         }
-        // The end of a stream may fail although all data has arrived: then the snapshot is sent
-        // again.
+        // The send may be reported as failed even though all data arrived, and the snapshot is then sent again.
         let sent = self.rng.chance(700);
         let later = self.delay();
         self.mail_after(later, node, Mail::Input(Input::SnapshotSent(to, sent)));
     }
 }
 
-/// Returns the pieces in which a snapshot is sent.
+/// Splits a snapshot into chunks for sending.
 pub(super) fn chunks(data: &Bytes) -> impl Iterator<Item = Bytes> {
     let chunks = data.chunks(SNAPSHOT_CHUNK);
     chunks.map(|chunk| data.slice_ref(chunk))
 }
 
-/// Returns the first bytes of a node of dq on a stream to node `to`.
+/// Returns a dq node's handshake on a stream to node `to`.
 fn greeting(us: &Identity, cluster: Option<ClusterId>, to: u64, address: &str) -> Bytes {
     let greeting = Greeting {
         cluster: cluster.map(|cluster| cluster.0),
@@ -279,7 +278,7 @@ fn greeting(us: &Identity, cluster: Option<ClusterId>, to: u64, address: &str) -
     bytes.into()
 }
 
-/// Returns the first bytes of C dqlite, or an earlier release, on a stream that it opens.
+/// Returns the handshake of C dqlite or an earlier dq release.
 pub(super) fn introduction(us: &Identity) -> Bytes {
     let mut bytes = PROTOCOL_V1.to_le_bytes().to_vec();
     let (id, address) = (us.id, us.address.as_bytes());

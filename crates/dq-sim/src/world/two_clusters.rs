@@ -1,10 +1,10 @@
-//! Mistakes of operators after which two clusters have the same nodes: machines that start in the wrong order, and members
-//! that come back although a recovery has left them out. And one after which both clusters are meant to stay: a member
-//! that is recovered for other uses.
+//! Operator errors that cause split brain: machines started in the wrong order, and members that return after a
+//! recovery has excluded them. Also one case where both clusters are meant to remain: a member recovered for a separate
+//! use.
 //!
-//! Both clusters can have a leader, and a majority of what each takes for its members. In the end there is one cluster,
-//! with everything that was acknowledged before, and each of the other nodes has ended with the reason. The operator does
-//! what it says.
+//! Each cluster can have a leader and a majority of what it believes to be its members. In the end there must be one
+//! cluster with every previously acknowledged write, and each of the other nodes must have exited with an explanation,
+//! which the operator follows.
 
 use dq_raft::DataDir;
 use dq_raft::log::data_dir::last_entry;
@@ -16,7 +16,7 @@ use super::damage::NEXT_ID;
 use super::people::FOREVER;
 use super::*;
 
-/// The cluster that the first node begins by mistake, in [`World::checks`].
+/// The index in [`World::checks`] of a cluster created by mistake.
 const ACCIDENTAL: usize = 1;
 
 /// An address that no member has.
@@ -26,8 +26,8 @@ const ELSEWHERE: &str = "10.0.0.98:9000";
 const OWN: &str = "own";
 
 impl World {
-    /// Has the first node start alone, without its directory, while the others are off. In half of the seeds it knows no
-    /// address either.
+    /// Starts the first node alone with an empty directory while the others are down. In half of the seeds it knows no
+    /// addresses either.
     pub(crate) fn start_first_alone(&mut self) -> bool {
         let all_run = self.members().iter().all(|slot| slot.process.is_some());
         if !self.is_undamaged() || !all_run {
@@ -60,7 +60,7 @@ impl World {
         });
     }
 
-    /// Notes that a node has begun a cluster. If there is one already, the operator has made two.
+    /// Records that a node has bootstrapped a cluster. If one already exists, the operator has caused split brain.
     pub(super) fn has_begun(&mut self, node: usize) {
         if self.checks[0].committed() == 0 || self.nodes[node].cluster != 0 {
             return;
@@ -82,8 +82,8 @@ impl World {
         }
     }
 
-    /// Returns whether a client may use a node. Those of the cluster do not ask one that has begun another: they would find
-    /// no tables there.
+    /// Returns whether a client may use a node. The main cluster's clients avoid a node that has bootstrapped another
+    /// cluster, where they would find no tables.
     pub(super) fn serves(&self, node: usize, client: usize) -> bool {
         let database = self.tasks[client].client.database;
         self.nodes[node].cluster != ACCIDENTAL || node == self.plan.nodes || database == OWN
@@ -92,7 +92,8 @@ impl World {
     /// Recovers the cluster with the node that has the latest data, and lets the others return.
     pub(crate) fn recover_alone(&mut self) -> bool {
         let all_run = self.members().iter().all(|slot| slot.process.is_some());
-        // The others return when this node is up, and all do when the faults end. Before that, nothing tells them.
+        // The others must not return before this node is up, since nothing could tell them of the recovery. All nodes
+        // return when the faults end.
         let up = self.now + 4 * self.plan.election_ms * MS;
         if !self.is_undamaged() || !all_run || up > self.phase_since + self.plan.chaos {
             return false;
@@ -116,7 +117,7 @@ impl World {
             self.shared.borrow_mut().left_out.insert(id);
             let slot = &mut self.nodes[node];
             (slot.damage, slot.away_until) = (Some(Damage::LeftOut), up + away);
-            // Without answers they may elect a leader of their own before they learn of their end.
+            // If probes are lost, they may elect their own leader before learning that they were excluded.
             if self.plan.lost_questions > 0 {
                 slot.cluster = ACCIDENTAL;
                 self.checks[ACCIDENTAL] = Checks::default();
@@ -176,7 +177,8 @@ impl World {
         }
     }
 
-    /// Stops a member, to make a cluster of its own of it. Of five members, another one may miss what follows.
+    /// Stops a member in order to recover it as a separate cluster. With five members, another one may be down
+    /// meanwhile.
     pub(crate) fn stop_for_recovery(&mut self, node: usize) -> bool {
         let all_run = self.members().iter().all(|slot| slot.process.is_some());
         if !self.is_undamaged() || !all_run {
@@ -185,7 +187,7 @@ impl World {
         self.die(node, Death::Kill);
         let slot = &mut self.nodes[node];
         (slot.damage, slot.away_until) = (Some(Damage::ToBeRecovered), FOREVER);
-        // It relies on the others' answers when it returns.
+        // That member relies on the others' responses when it returns.
         if self.plan.nodes == 5 && self.plan.lost_questions == 0 {
             let other = (node + 1) % 5;
             self.die(other, Death::Kill);
@@ -288,7 +290,8 @@ impl World {
         }
     }
 
-    /// Handles the end of a node whose cluster goes on without it. Returns false if that is wrong.
+    /// Handles the exit of a node that believes its cluster has continued without it. Returns false if the node is
+    /// wrong.
     pub(super) fn is_right_to_end(&mut self, node: usize) -> bool {
         let slot = &mut self.nodes[node];
         let is_right = match slot.damage {
