@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_see_either_value_during_a_write_and_the_new_one_after() {
+    fn read_concurrent_with_a_write_sees_either_value() {
         let write = op(1, 4, Ask::Write(7));
         for (value, began, ended, fine) in [
             (None, 2, 3, true),
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn unanswered_writes_may_happen_late_or_never_but_not_twice() {
+    fn pending_write_takes_effect_at_most_once() {
         let write = op(1, u64::MAX, Ask::Write(7));
         let other = op(2, 3, Ask::Write(8));
         let reads = |values: [i64; 3]| {
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_swap_that_failed_saw_another_value() {
+    fn swap_result_must_match_the_state() {
         let write = op(1, 2, Ask::Write(7));
         assert!(check(&[write, op(3, 4, Ask::Swap(7, 8, false))]).is_some());
         assert!(check(&[write, op(3, 4, Ask::Swap(7, 8, true))]).is_none());

@@ -42,7 +42,7 @@ fn check(change: impl Fn(u64, &mut Plan)) -> Vec<Report> {
 }
 
 #[test]
-fn a_cluster_takes_writes_while_the_disk_of_its_leader_does_not() {
+fn cluster_accepts_writes_when_the_leaders_disk_fails() {
     let reports = check(|_, plan| {
         plan.faults.clear();
         plan.spare_majority();
@@ -58,7 +58,7 @@ fn a_cluster_takes_writes_while_the_disk_of_its_leader_does_not() {
 }
 
 #[test]
-fn a_cluster_grows_whichever_program_has_begun_it() {
+fn cluster_grows_from_any_bootstrap_implementation() {
     check(|seed, plan| {
         let early = [Program::DqWithoutPieces, Program::DqWithPieces];
         plan.c_nodes = vec![1];
@@ -72,7 +72,7 @@ fn a_cluster_grows_whichever_program_has_begun_it() {
 }
 
 #[test]
-fn large_transactions_spare_members_that_cannot_read_them() {
+fn chunked_transactions_respect_older_members() {
     let reports = check(|seed, plan| {
         let early = [Program::DqWithPieces, Program::DqWithoutPieces];
         plan.mode = ReadMode::Quorum;

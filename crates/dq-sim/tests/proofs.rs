@@ -14,7 +14,7 @@ fn frozen(plan: &mut Plan) {
 }
 
 /// Clocks of which some run more than half as fast again as others.
-fn apart(plan: &mut Plan) {
+fn drifting(plan: &mut Plan) {
     plan.skew = 250;
     plan.extreme = true;
     plan.faults = vec![Fault::Isolate, Fault::Mute];
@@ -23,7 +23,7 @@ fn apart(plan: &mut Plan) {
 
 /// Checks that a lease gives stale reads under this plan, with all rules intact, and a quorum does
 /// not.
-fn only_a_lease_minds(change: fn(&mut Plan)) {
+fn assert_only_leases_break(change: fn(&mut Plan)) {
     let run = |seed, mode| {
         proofs::run(seed, |rng| {
             let mut plan = Plan::quick(rng);
@@ -44,17 +44,17 @@ fn only_a_lease_minds(change: fn(&mut Plan)) {
 }
 
 #[test]
-fn a_stopped_clock_makes_a_lease_stale_but_no_quorum() {
-    only_a_lease_minds(frozen);
+fn stopped_clock_breaks_only_lease_reads() {
+    assert_only_leases_break(frozen);
 }
 
 #[test]
-fn clocks_far_apart_make_a_lease_stale_but_no_quorum() {
-    only_a_lease_minds(apart);
+fn clock_drift_breaks_only_lease_reads() {
+    assert_only_leases_break(drifting);
 }
 
 #[test]
-fn a_clock_that_is_read_once_a_turn_makes_a_lease_stale() {
+fn cached_clock_breaks_lease_reads() {
     let run = |seed, clock_per_turn| {
         let plan = |rng: &mut _| Plan {
             clock_per_turn,

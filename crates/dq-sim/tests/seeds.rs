@@ -29,20 +29,20 @@ fn clusters_survive_a_few_fixed_seeds() {
 }
 
 #[test]
-fn a_member_that_is_left_out_before_it_knows_the_identity_of_its_cluster_ends() {
+fn excluded_member_without_cluster_id_exits() {
     let report = dq_sim::run_with_people(1_798_257_621_844_387, dq_sim::Fault::LeftOut, false);
     assert!(report.failures.is_empty(), "{:?}", report.failures);
 }
 
 #[test]
-fn the_same_seed_gives_the_same_run() {
+fn cluster_runs_are_deterministic() {
     let hashes = [check(2).hash, check(2).hash];
     assert_eq!(hashes[0], hashes[1]);
     assert_ne!(hashes[0], check(3).hash, "another seed gives another run");
 }
 
 #[test]
-fn no_read_is_stale_when_leaders_change_under_faults() {
+fn reads_are_never_stale_across_leader_changes() {
     let (reached, failed) = dq_sim::proofs::many(1..2001, 1, None);
     assert!(
         failed.is_empty(),
@@ -58,7 +58,7 @@ fn no_read_is_stale_when_leaders_change_under_faults() {
 }
 
 #[test]
-fn the_same_seed_gives_the_same_run_of_drivers() {
+fn driver_runs_are_deterministic() {
     let run = |seed| dq_sim::proofs::run(seed, dq_raft::cluster::Plan::new);
     for seed in 1..50 {
         assert_eq!(run(seed), run(seed), "seed {seed}");

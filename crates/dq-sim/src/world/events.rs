@@ -129,7 +129,7 @@ mod tests {
     /// Differential test with a repeatedly rescheduled timer: an alarm must wake at the same points as a queue that
     /// holds one event per request.
     #[test]
-    fn an_alarm_wakes_like_one_event_per_requested_time() {
+    fn alarm_matches_one_event_per_request() {
         const ALARM: usize = usize::MAX;
         let mut rng = Rng::new(1);
         let mut events = Events::default();
