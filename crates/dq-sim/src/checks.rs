@@ -343,7 +343,7 @@ impl Checks {
         for (name, version) in filled(first.iter().copied()) {
             version
                 .quick_check(vfs)
-                .map_err(|error| format!("database {name:?} is damaged: {error}"))?;
+                .map_err(|error| format!("database {name:?} is corrupt: {error}"))?;
         }
         Ok(())
     }

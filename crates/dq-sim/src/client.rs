@@ -305,10 +305,10 @@ impl Client {
                 }
                 other => format!("{other:?}"),
             };
-            format!("asks {text:.150}")
+            format!("sends {text:.150}")
         });
         let answer = self.ask(request).await;
-        self.trace(|| format!("is told {:.150}", format!("{answer:?}")));
+        self.trace(|| format!("receives {:.150}", format!("{answer:?}")));
         answer
     }
 
@@ -365,7 +365,7 @@ impl Client {
         request: &Request<'_>,
         after: usize,
     ) -> Result<Exchange, Failure> {
-        self.trace(|| format!("asks {request:?} and interrupts after {after}"));
+        self.trace(|| format!("sends {request:?} and interrupts after {after}"));
         self.send(encoded(request))?;
         let until = self.now() + self.patience;
         let (mut exchange, mut messages, mut interrupted) = (Exchange::default(), 0, false);
@@ -398,7 +398,10 @@ impl Client {
         };
         self.trace(|| {
             let Exchange { rows, end } = &exchange;
-            format!("is told {} rows and {end:?}, all of it {ended}", rows.len())
+            format!(
+                "receives {} rows and {end:?}, all of it {ended}",
+                rows.len()
+            )
         });
         let refused = matches!(&exchange.end, Some(Err(failure)) if failure.ends_session());
         if refused || !ended {

@@ -36,7 +36,9 @@ pub(crate) fn check(
                     return Err(format!("{name} does not follow the segment before it"));
                 }
                 if last < oldest {
-                    return Err(format!("{name} is kept, the log begins after {oldest}"));
+                    return Err(format!(
+                        "{name} should have been deleted: the log begins after {oldest}"
+                    ));
                 }
                 expected = Some(last + 1);
             }
@@ -55,7 +57,7 @@ pub(crate) fn check(
                 };
                 // A file that could not be removed is removed at the next start.
                 if !wanted && !disk.was_hit(Operation::Remove, &name) {
-                    return Err(format!("{name} is of no use any more"));
+                    return Err(format!("{name} is a leftover temporary file"));
                 }
             }
             None => {}
@@ -65,9 +67,7 @@ pub(crate) fn check(
         return Err(format!("{open} open segments are kept"));
     }
     if snapshots.len() > SNAPSHOTS || halves != 2 * snapshots.len() {
-        return Err(format!(
-            "{halves} files of snapshots are kept: {snapshots:?}"
-        ));
+        return Err(format!("{halves} snapshot files are kept: {snapshots:?}"));
     }
     Ok(())
 }

@@ -119,10 +119,10 @@ impl History {
             let there = set.contains(id);
             match token.fate {
                 Fate::Done if !there && token.ended < began => {
-                    wrong.push(format!("token {id} was acknowledged and is not there"));
+                    wrong.push(format!("token {id} was acknowledged but is missing"));
                 }
                 Fate::Never if there => {
-                    wrong.push(format!("token {id} was refused and is there"));
+                    wrong.push(format!("token {id} was rejected but is present"));
                 }
                 _ => {}
             }
@@ -190,10 +190,12 @@ impl History {
         let mut wrong = self.wrong.clone();
         if let Some(found) = &self.keys_found {
             for key in self.keys_told.difference(found) {
-                wrong.push(format!("key {key} was said to be there and is not"));
+                wrong.push(format!(
+                    "key {key} was reported as a duplicate but is missing"
+                ));
             }
             for key in self.keys_written.difference(found) {
-                wrong.push(format!("key {key} was acknowledged and is not there"));
+                wrong.push(format!("key {key} was acknowledged but is missing"));
             }
         }
         for (list, reads) in &self.reads {
@@ -249,7 +251,7 @@ impl History {
                     ));
                 }
                 if append.fate == Fate::Never && there.contains(token) {
-                    return Err(format!("{token} was refused and is there"));
+                    return Err(format!("{token} was rejected but is present"));
                 }
             }
             // Each token's append must have started before the read ended, and non-overlapping appends must appear in
@@ -263,7 +265,7 @@ impl History {
                     return Err(format!("{token} was read before it was written"));
                 }
                 if append.fate == Fate::Done && append.ended < latest_begin {
-                    return Err(format!("{token} stands behind a later one"));
+                    return Err(format!("{token} appears after a later append"));
                 }
                 latest_begin = latest_begin.max(append.began);
             }

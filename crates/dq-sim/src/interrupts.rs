@@ -30,7 +30,7 @@ pub(crate) async fn interrupts(client: Client, think: u64) {
         };
         match done {
             Ok(()) => client.progress(),
-            Err(failure) => judge(&client, "what was interrupted", &failure),
+            Err(failure) => judge(&client, "an interrupted request", &failure),
         }
         client.think(think).await;
     }
@@ -60,7 +60,7 @@ async fn ask(
 /// Returns the response to a write, which an INTERRUPT must not replace.
 fn end_of(client: &Client, exchange: &Exchange) -> Result<Answer, Failure> {
     exchange.end.clone().unwrap_or_else(|| {
-        client.wrong("an INTERRUPT took the place of a write's answer");
+        client.wrong("an INTERRUPT replaced the response to a write");
         Err(Failure::Unknown)
     })
 }
@@ -74,7 +74,7 @@ async fn text(client: &Client) -> Result<(), Failure> {
     let exchange = ask(client, Kind::Exec, sql, &values, 0).await;
     let end = exchange.and_then(|exchange| end_of(client, &exchange));
     if let Err(Failure::Refused(1, _)) = &end {
-        client.wrong("an interrupted text does not see its own writes");
+        client.wrong("an interrupted script does not see its own writes");
     }
     // An earlier statement may have committed before a later one fails with BUSY.
     let fate = match &end {

@@ -225,7 +225,7 @@ fn print_failure(options: &str, seed: u64, failures: &[String]) {
     for why in failures {
         println!("  {why}");
     }
-    println!("  repeat it: dq-sim {options}--first {seed} --seeds 1 --verbose");
+    println!("  to reproduce: dq-sim {options}--first {seed} --seeds 1 --verbose");
 }
 
 /// Returns the current commit for failure reports, from the environment or from git.

@@ -57,7 +57,7 @@ impl Said {
         let term = claimed_term(message);
         if term > disk.term {
             return Err(format!(
-                "speaks of term {term}, its disk knows {}: {message:?}",
+                "claims term {term}, but its disk has term {}: {message:?}",
                 disk.term
             ));
         }
@@ -148,7 +148,7 @@ impl Said {
     pub(crate) fn started(&self, driver: &Driver, disk: OnDisk) -> Result<(), String> {
         if disk.term < self.term {
             return Err(format!(
-                "comes back in term {}, it has spoken of term {}",
+                "restarted in term {}, but had claimed term {}",
                 disk.term, self.term
             ));
         }
@@ -160,13 +160,11 @@ impl Said {
         }
         if driver.last_index() < self.applied {
             let applied = self.applied;
-            return Err(format!(
-                "has applied entry {applied} and comes back without it"
-            ));
+            return Err(format!("applied entry {applied} but restarted without it"));
         }
         match self.lacks(driver) {
             Some(index) => Err(format!(
-                "acknowledged entry {index} and comes back without it"
+                "acknowledged entry {index} but restarted without it"
             )),
             None => Ok(()),
         }

@@ -195,7 +195,7 @@ impl Batch<'_> {
                 // The batch was never sent.
                 Err(_) => Err(Failure::Refused(10250, "no link".to_owned())),
             };
-            client.trace(|| format!("is told {answer:?} for {op:?}"));
+            client.trace(|| format!("receives {answer:?} for {op:?}"));
             let ends = matches!(&answer, Err(failure) if failure.ends_session());
             // One of the no-op requests finalizes a nonexistent statement, which fails with the same code.
             told.closes |= ends && !matches!(op, Op::Other);

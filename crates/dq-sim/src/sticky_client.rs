@@ -50,7 +50,7 @@ pub(crate) async fn loyal(mut client: Client, think: u64) {
                     Err(_) => refused = true,
                 },
                 Err(Failure::Refused(10506, _)) => memory.dead = true,
-                Err(failure) => judge(&client, "a loyal client", &failure),
+                Err(failure) => judge(&client, "a sticky client", &failure),
             }
             client.think(think).await;
         }
@@ -129,7 +129,7 @@ async fn look(client: &Client, memory: &Memory) -> Result<(), Failure> {
     let as_expected = matches!(found[..], [Some(total), Some(last), Some(rows)]
         if total == memory.total && memory.last.is_none_or(|known| known == last) && rows == mine);
     if !memory.unsure && !as_expected {
-        let text = format!("a connection remembers {found:?}, it should {memory:?}");
+        let text = format!("the session state is {found:?}, expected {memory:?}");
         client.wrong(text);
     }
     Ok(())

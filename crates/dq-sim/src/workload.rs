@@ -151,7 +151,7 @@ pub(crate) async fn lists(client: Client, think: u64) {
 pub(crate) async fn nearby(client: Client, think: u64) {
     while client.goes_on() && client.ready_to_read().await {
         let list = client.below(3) as i64;
-        look_at_list(&client, "a list's read nearby", list, client.below(4) == 0).await;
+        look_at_list(&client, "a follower read", list, client.below(4) == 0).await;
         client.think(think).await;
         if client.below(8) == 0 {
             client.close();

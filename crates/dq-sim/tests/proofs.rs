@@ -33,14 +33,14 @@ fn assert_only_leases_break(change: fn(&mut Plan)) {
         })
     };
     let stale = |seed| run(seed, ReadMode::Lease).is_err_and(|why| why.starts_with("stale"));
-    assert!((1..=2000).any(stale), "a lease minds");
+    assert!((1..=2000).any(stale), "no seed produced a stale lease read");
     let mut reached = Reached::default();
     for seed in 1..=500 {
         reached
             .add(&run(seed, ReadMode::Quorum).unwrap_or_else(|why| panic!("seed {seed}: {why}")));
     }
     let enough = reached.get("reads") > 5000 && reached.get("reads at a deposed leader") > 50;
-    assert!(enough, "this is no test:\n{reached}");
+    assert!(enough, "too little coverage:\n{reached}");
 }
 
 #[test]
@@ -63,7 +63,7 @@ fn cached_clock_breaks_lease_reads() {
         proofs::run(seed, plan).err()
     };
     let stale = (1..=2000).find_map(|seed| Some((seed, run(seed, true)?)));
-    let (stale, why) = stale.expect("a lease minds");
+    let (stale, why) = stale.expect("no seed produced a stale lease read");
     assert!(why.starts_with("stale"), "{why}");
     for seed in 1..=stale {
         assert_eq!(run(seed, false), None, "seed {seed}");

@@ -37,6 +37,6 @@ fn check(mode: ReadMode, seeds: std::ops::RangeInclusive<u64>) -> u64 {
 fn in_process_reads_see_acknowledged_writes() {
     for mode in [ReadMode::Quorum, ReadMode::Lease] {
         let reads = check(mode, 1..=3);
-        assert!(reads > 300, "{mode:?}: {reads} reads are no test");
+        assert!(reads > 300, "{mode:?}: {reads} reads are too few");
     }
 }

@@ -24,8 +24,8 @@ fn clusters_survive_a_few_fixed_seeds() {
         deleted += report.deleted;
     }
     assert!(deleted > 0, "no database was deleted");
-    assert!(compared > 100, "{compared} comparisons are no test");
-    assert!(faults > 10, "{faults} faults are no test");
+    assert!(compared > 100, "{compared} comparisons are too few");
+    assert!(faults > 10, "{faults} faults are too few");
 }
 
 #[test]
@@ -54,7 +54,7 @@ fn reads_are_never_stale_across_leader_changes() {
         ("reads at a deposed leader", 200),
     ];
     let enough = least.iter().all(|(what, least)| reached.get(what) > *least);
-    assert!(enough, "this is no test:\n{reached}");
+    assert!(enough, "too little coverage:\n{reached}");
 }
 
 #[test]

@@ -52,7 +52,7 @@ impl World {
         let us = (slot.us.id, slot.program);
         let mut process = Box::new(CProcess::boot(us, &self.plan, seed, &slot.c_disk, local));
         let life = slot.life;
-        self.trace(|| format!("n{} starts as C dqlite, life {life}", node + 1));
+        self.trace(|| format!("n{} starts as C dqlite, incarnation {life}", node + 1));
         self.checks[0].started(node, process.node.term);
         let flow = self.c_carry_out(node, &mut process);
         self.c_put_back(node, process, flow);
@@ -213,7 +213,10 @@ impl World {
                 process.leads_until = Some(local + while_ms);
             }
             Effect::LeadershipEnded(_) => process.leads_until = None,
-            _ => self.fail(format!("node {} of C dqlite: an effect of ours", node + 1)),
+            _ => self.fail(format!(
+                "node {} of C dqlite: an effect that only dq has",
+                node + 1
+            )),
         }
     }
 

@@ -182,6 +182,9 @@ mod tests {
                 woken += 1;
             }
         }
-        assert!(woken > 10_000 && last > 10_000, "{woken} {last} is no test");
+        assert!(
+            woken > 10_000 && last > 10_000,
+            "{woken} {last}: too few events"
+        );
     }
 }

@@ -436,7 +436,7 @@ impl World {
             Event::Boot(node) => self.boot(node),
             Event::Fault => self.fault(),
             Event::Relief(Relief::Mend(cut)) => {
-                self.trace(|| "a cut is mended".to_owned());
+                self.trace(|| "a partition heals".to_owned());
                 self.net.mend(cut);
             }
             Event::Relief(Relief::Thaw(number)) => self.end_confiding(number),

@@ -72,7 +72,13 @@ impl World {
                 return self.fail(format!("node {} does not start: {why}", node + 1));
             }
         };
-        self.trace(|| format!("n{} starts, life {}", node + 1, self.nodes[node].life));
+        self.trace(|| {
+            format!(
+                "n{} starts, incarnation {}",
+                node + 1,
+                self.nodes[node].life
+            )
+        });
         let last = process.machine.driver().last_index();
         if before.is_some() && !self.starts_all_the_same(node, last) {
             return;

@@ -82,7 +82,7 @@ impl World {
         confiding.left -= 1;
         self.net.mend(before);
         let cut = self.cut_all_but(node, follower);
-        self.trace(|| format!("n{} confides in n{} only", node + 1, follower + 1));
+        self.trace(|| format!("n{} now reaches only n{}", node + 1, follower + 1));
         if let Some(confiding) = &mut self.confiding {
             confiding.cut = cut;
         }
@@ -90,7 +90,7 @@ impl World {
 
     pub(super) fn end_confiding(&mut self, number: u64) {
         if let Some(confiding) = self.confiding.take_if(|c| c.number == number) {
-            self.trace(|| format!("n{}'s disk goes on", confiding.follower + 1));
+            self.trace(|| format!("n{}'s disk resumes", confiding.follower + 1));
             self.net.mend(confiding.cut);
         }
     }

@@ -116,7 +116,7 @@ impl World {
                 && !process.machine.driver().has_lost_log()
             {
                 slot.damage = None;
-                self.trace(|| format!("n{} has again what it had", node + 1));
+                self.trace(|| format!("n{} has caught up", node + 1));
             }
         }
     }

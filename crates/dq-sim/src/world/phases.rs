@@ -62,7 +62,7 @@ impl World {
                 if self.shared.borrow().ended + 1 >= self.tasks.len() {
                     self.enter(Phase::Verify);
                 } else if !timely {
-                    self.fail("a client does not end".to_owned());
+                    self.fail("a client does not finish".to_owned());
                 }
             }
             Phase::Verify => {
@@ -73,7 +73,7 @@ impl World {
                     let states: Vec<String> = self.members().iter().map(Slot::state).collect();
                     let verified = self.shared.borrow().verified;
                     self.fail(format!(
-                        "the nodes do not come together, verified {verified}: {}",
+                        "the nodes do not converge, verified {verified}: {}",
                         states.join("; ")
                     ));
                 }

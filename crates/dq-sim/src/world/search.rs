@@ -58,7 +58,7 @@ impl World {
                 if begun.is_ok() && is_new {
                     self.has_begun(node);
                 }
-                self.trace(|| format!("n{} begins a cluster: {begun:?}", node + 1));
+                self.trace(|| format!("n{} bootstraps a cluster: {begun:?}", node + 1));
                 if begun.is_ok() {
                     process.search = None;
                 } else {
@@ -324,7 +324,7 @@ impl World {
         if node == self.plan.nodes {
             self.end_guest();
         } else if !self.is_right_to_end(node) {
-            self.fail(format!("node {} is turned away: {why}", node + 1));
+            self.fail(format!("node {} was wrongly rejected: {why}", node + 1));
         }
     }
 }

@@ -249,7 +249,7 @@ impl World {
         }
         self.hang_up(link, 0);
         if let Err(why) = whole {
-            self.trace(|| format!("n{} breaks off: {why}", node + 1));
+            self.trace(|| format!("n{} aborts a snapshot transfer: {why}", node + 1));
             self.post(node, Mail::Input(Input::SnapshotUnreadable(index)));
             return self.post(node, Mail::Input(Input::SnapshotSent(to, false)));
         }

@@ -67,7 +67,7 @@ impl World {
         }
         if self.plan.peers {
             // It knows the others, and has to wait for them.
-            return self.fail(format!("node {} begins a second cluster", node + 1));
+            return self.fail(format!("node {} bootstraps a second cluster", node + 1));
         }
         self.nodes[node].cluster = ACCIDENTAL;
         self.checks[ACCIDENTAL] = Checks::default();
