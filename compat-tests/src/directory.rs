@@ -1,4 +1,4 @@
-//! Data directories as a whole, with the reports of `dq-server check` and of a start. Functions panic if a step fails.
+//! Helpers that save, restore and check whole data directories. They panic on failure.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -38,11 +38,10 @@ pub fn restore(dir: &Path, content: &Files) {
     }
 }
 
-/// Returns whether `dq-server check` predicts a successful start, of the node `as_node` if given,
-/// and its output.
+/// Returns whether `dq-server check` predicts a successful start (as node `as_node`, if given), and its output.
 ///
 /// # Panics
-/// If it changes something, or predicts nothing.
+/// If the check modifies the directory or gives no verdict.
 pub fn check_as(dir: &Path, as_node: Option<(u64, &str)>) -> (bool, String) {
     let before = files(dir);
     let mut command = dq_server(["check"]);
@@ -68,11 +67,11 @@ pub fn check(server: &Server) -> (bool, String) {
     check_as(&server.data_dir(), None)
 }
 
-/// Checks that a start is refused and names the file, that `check` has predicted so, and that
-/// nothing was changed. Returns the output of the start.
+/// Asserts that the server refuses to start with an error that names `file`, that `check` predicted this, and that the
+/// directory is unchanged. Returns the startup output.
 ///
 /// # Panics
-/// If one of these is wrong.
+/// If any of these does not hold.
 pub fn is_refused(server: &mut Server, file: &str) -> String {
     let (starts, text) = check(server);
     assert!(!starts, "{text}");

@@ -1,6 +1,6 @@
-//! Requests over HTTP, written out by hand: what is tested must not depend on a client's good manners.
+//! A minimal hand-written HTTP client, so that tests control every byte of a request.
 //!
-//! All functions panic if nothing listens at the address, or the answer is malformed.
+//! These functions panic if nothing is listening at the address or the response is malformed.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -8,10 +8,10 @@ use std::net::TcpStream;
 use crate::kit::{self, add_voters, cluster};
 use crate::servers::{DEADLINE, Kind, Options, Server, free_address};
 
-/// The header of a request with JSON.
+/// The header for a JSON request body.
 pub const JSON: &str = "Content-Type: application/json";
 
-/// Starts a server with short timeouts. Returns it with the address of its HTTP.
+/// Starts a server with short timeouts, and returns it with its HTTP address.
 pub fn start(id: u64) -> (Server, String) {
     start_with(Options::quick(id))
 }
@@ -23,14 +23,14 @@ pub fn start_with(options: Options) -> (Server, String) {
     (kit::start(Kind::Ours, options), http)
 }
 
-/// Starts three voters, the first of which leads. Returns them with the addresses of their HTTP.
+/// Starts three voters, with the first as leader, and returns them with their HTTP addresses.
 pub fn start_three() -> (Vec<Server>, Vec<String>) {
     let (servers, http): (Vec<Server>, Vec<String>) = (1..=3).map(start).unzip();
     add_voters(&cluster(&servers[..1]), &servers[1..]);
     (servers, http)
 }
 
-/// An answer.
+/// An HTTP response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Answer {
     /// The status code.
@@ -59,7 +59,7 @@ pub fn talk(stream: &mut (impl Read + Write), request: &[u8]) -> String {
     String::from_utf8(answer).expect("text")
 }
 
-/// Returns the text of a request whose connection is closed afterwards. `headers` are lines without their ends.
+/// Formats a request with `Connection: close`. `headers` are lines without line endings.
 pub fn request(method: &str, path: &str, headers: &[&str], body: &str) -> String {
     let headers: String = headers.iter().map(|line| format!("{line}\r\n")).collect();
     format!(
@@ -68,7 +68,7 @@ pub fn request(method: &str, path: &str, headers: &[&str], body: &str) -> String
     )
 }
 
-/// Takes an answer apart.
+/// Parses a response.
 #[track_caller]
 pub fn parse(answer: &str) -> Answer {
     let (head, body) = answer.split_once("\r\n\r\n").expect("a head and a body");
@@ -89,7 +89,7 @@ pub fn ask(address: &str, method: &str, path: &str, headers: &[&str], body: &str
     parse(&send(address, request.as_bytes()))
 }
 
-/// Gets a path, as a program that names the address as host.
+/// Sends a GET request with the address as its `Host` header.
 #[track_caller]
 pub fn get(address: &str, path: &str) -> Answer {
     ask(address, "GET", path, &[&format!("Host: {address}")], "")
@@ -102,7 +102,7 @@ pub fn post(address: &str, path: &str, json: &str) -> Answer {
     ask(address, "POST", path, &[&host, JSON], json)
 }
 
-/// Returns a connection that has sent a request, whose answer is not read yet.
+/// Sends a request and returns the connection without reading the response.
 #[track_caller]
 pub fn begin(address: &str, request: &str) -> TcpStream {
     let mut stream = TcpStream::connect(address).expect("it listens");
@@ -111,7 +111,7 @@ pub fn begin(address: &str, request: &str) -> TcpStream {
     stream
 }
 
-/// Returns so many connections that have sent a text, unless the server had closed them to make room.
+/// Opens `count` connections and sends `text` on each. Write errors are ignored, since the server may evict them.
 pub fn crowd(address: &str, count: usize, text: &str) -> Vec<TcpStream> {
     let connect = |_| {
         let mut stream = TcpStream::connect(address).expect("it listens");

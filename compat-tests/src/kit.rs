@@ -1,6 +1,6 @@
-//! Building blocks for tests with servers: clusters, pools, statements, and waits with a limit.
+//! Test utilities: starting clusters, creating pools, running statements and polling with a timeout.
 //!
-//! All functions panic if a step fails, at the line of their caller.
+//! These functions panic on failure, and report the caller's line.
 
 use std::fmt::Debug;
 use std::io;
@@ -19,12 +19,12 @@ use crate::directory;
 use crate::program::Run;
 use crate::servers::{Kind, Options, Server, find_in_path_or_skip};
 
-/// Longest time for any step; far above the usual times.
+/// The timeout for any single step, far above what it normally takes.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
-/// What a test cannot run without: a kind of server, several of them, or a program by its name.
+/// A prerequisite of a test: one or more kinds of server, or a program given by name.
 pub trait Need {
-    /// Returns whether it is there; if not, reports on stderr that the test is skipped.
+    /// Returns whether it is available. If not, prints to stderr that the test is skipped.
     fn is_met(&self) -> bool;
 }
 
@@ -57,7 +57,7 @@ macro_rules! needs {
     }};
 }
 
-/// Unwraps the result of a set-up, or returns from a test that the set-up has reported as skipped.
+/// Unwraps the result of a setup function, or returns early if that function has reported the test as skipped.
 #[macro_export]
 macro_rules! or_return {
     ($option:expr) => {
@@ -68,7 +68,7 @@ macro_rules! or_return {
     };
 }
 
-/// Asserts that a text, or the text of an error, contains each of these parts.
+/// Asserts that a string or an error message contains all of these substrings.
 #[macro_export]
 macro_rules! assert_contains {
     ($text:expr, $($part:expr),+ $(,)?) => {{
@@ -77,7 +77,7 @@ macro_rules! assert_contains {
     }};
 }
 
-/// Defines two tests for each scenario, a function of [`Kind`]: on a node of C dqlite, and on one of dq.
+/// Defines two tests for each scenario (a function that takes a [`Kind`]): one against C dqlite and one against dq.
 #[macro_export]
 macro_rules! on_both {
     ($($scenario:ident: $c:ident, $ours:ident;)*) => {$(
@@ -93,7 +93,7 @@ macro_rules! on_both {
     )*};
 }
 
-/// Repeats `attempt` until it succeeds, for at most `limit`.
+/// Retries `attempt` until it succeeds, for at most `limit`.
 #[track_caller]
 pub fn retry<T, E: Debug>(limit: Duration, mut attempt: impl FnMut() -> Result<T, E>) -> T {
     let deadline = Instant::now() + limit;
@@ -112,7 +112,7 @@ pub fn wait_for(limit: Duration, what: &str, mut holds: impl FnMut() -> bool) {
     retry(limit, || holds().then_some(()).ok_or(what));
 }
 
-/// Repeats `ask` until its answer is wanted, for at most `limit`. Returns that answer.
+/// Polls `ask` until its result satisfies `is_wanted`, for at most `limit`, and returns that result.
 #[track_caller]
 pub fn wait_until<T: Debug>(
     limit: Duration,
@@ -125,7 +125,7 @@ pub fn wait_until<T: Debug>(
     })
 }
 
-/// Waits until a server's log contains a text, for at most `limit`.
+/// Waits until a server's log contains `text`, for at most `limit`.
 #[track_caller]
 pub fn wait_for_log(limit: Duration, server: &Server, text: &str) {
     retry(limit, || {
@@ -134,7 +134,7 @@ pub fn wait_for_log(limit: Duration, server: &Server, text: &str) {
     });
 }
 
-/// Tells other threads to stop, also if the test fails.
+/// Sets a stop flag on drop, so that other threads stop even if the test panics.
 pub struct StopOnDrop<'a>(pub &'a AtomicBool);
 
 impl Drop for StopOnDrop<'_> {
@@ -143,7 +143,7 @@ impl Drop for StopOnDrop<'_> {
     }
 }
 
-/// Repeats each of `steps` on a thread of its own while `act` runs. Returns all their results.
+/// Runs each of `steps` in a loop on its own thread while `act` runs, and returns all their results.
 pub fn repeat_during<T: Send>(
     steps: impl IntoIterator<Item = impl FnMut() -> T + Send>,
     act: impl FnOnce(),
@@ -166,22 +166,22 @@ pub fn repeat_during<T: Send>(
     })
 }
 
-/// Returns the time that `act` takes.
+/// Returns how long `act` takes.
 pub fn time<T>(act: impl FnOnce() -> T) -> Duration {
     let begin = Instant::now();
     act();
     begin.elapsed()
 }
 
-/// Returns the number in an environment variable.
+/// Parses an environment variable as a number.
 #[track_caller]
 pub fn setting(name: &str) -> Option<u64> {
     let number = std::env::var(name).ok()?.parse();
     Some(number.unwrap_or_else(|_| panic!("{name} is no number")))
 }
 
-/// Returns a command for the interpreter in `DQ_PYTHON`, which has this package.
-/// `None` without one, with a message on stderr.
+/// Returns a command for the interpreter in `DQ_PYTHON`, which is expected to have `package` installed. If the variable
+/// is unset, prints that the test is skipped and returns `None`.
 pub fn python(package: &str) -> Option<Command> {
     let python = std::env::var_os("DQ_PYTHON");
     if python.is_none() {
@@ -190,7 +190,7 @@ pub fn python(package: &str) -> Option<Command> {
     python.map(Command::new)
 }
 
-/// Starts a server. Node 1 leads when this returns.
+/// Starts a server. For node 1, also waits until it is the leader.
 #[track_caller]
 pub fn start(kind: Kind, options: Options) -> Server {
     let server = Server::start(kind, options).expect("the server starts");
@@ -200,33 +200,33 @@ pub fn start(kind: Kind, options: Options) -> Server {
     server
 }
 
-/// Starts a node of dq with these arguments, which leads a cluster of one.
+/// Starts a single-node dq cluster with these arguments.
 #[track_caller]
 pub fn single(arguments: &[&str]) -> Server {
     start(Kind::Ours, Options::default().with(arguments))
 }
 
-/// Starts a node of dq with this id.
+/// Starts a dq node with this id.
 #[track_caller]
 pub fn start_as(id: u64, options: &Options) -> Server {
     start(Kind::Ours, options.clone().id(id))
 }
 
-/// Starts the only voter of a cluster again, and waits until it leads.
+/// Restarts the only voter of a cluster and waits until it is the leader.
 #[track_caller]
 pub fn lead_again(server: &mut Server) {
     server.start_again().expect("it starts again");
     server.wait_leader(server.address()).expect("it leads");
 }
 
-/// Starts a node that leads a cluster of one. `None` if it cannot run here, with a message on stderr.
+/// Starts a single-node cluster. If this kind of server is unavailable, prints that and returns `None`.
 #[track_caller]
 pub fn node(kind: Kind) -> Option<Server> {
     kind.available_or_skip()
         .then(|| Server::start_single(kind).expect("the server starts"))
 }
 
-/// Starts voters of these kinds, the first of which leads.
+/// Starts a cluster of voters of these kinds. The first is the leader.
 #[track_caller]
 pub fn voters(kinds: &[Kind], options: &Options) -> Vec<Server> {
     let start = |(id, kind): (u64, &Kind)| start(*kind, options.clone().id(id));
@@ -243,7 +243,7 @@ pub fn kill_all(servers: &mut [Server]) {
     }
 }
 
-/// Starts each of these servers again.
+/// Restarts each of these servers.
 #[track_caller]
 pub fn start_all(servers: &mut [Server]) {
     for server in servers {
@@ -251,7 +251,7 @@ pub fn start_all(servers: &mut [Server]) {
     }
 }
 
-/// Returns the position of the leader among these servers.
+/// Returns the index of the leader in `servers`.
 #[track_caller]
 pub fn leader_of(servers: &[Server]) -> usize {
     let leader = cluster(servers).leader().expect("there is a leader");
@@ -268,8 +268,8 @@ pub fn add_voters(cluster: &Cluster<'_>, servers: &[Server]) {
     }
 }
 
-/// Returns an error with the directory's files until the beginning of a server's log has been
-/// removed after a snapshot, so that a new member needs the snapshot.
+/// Checks that a server has taken a snapshot and compacted its log, so that a new member needs a snapshot transfer. The
+/// error lists the files in its data directory.
 pub fn check_log_is_cut(server: &Server) -> Result<(), Vec<String>> {
     let names = directory::names(&server.data_dir());
     let begins_with = |part: &str| names.iter().any(|name| name.starts_with(part));
@@ -285,7 +285,7 @@ pub fn store<'s>(servers: impl IntoIterator<Item = &'s Server>) -> MemStore {
     MemStore::new(servers.into_iter().map(Server::address))
 }
 
-/// Returns a client for the members of a cluster, with the default settings.
+/// Returns a cluster membership client with the default settings.
 pub fn cluster<'s>(servers: impl IntoIterator<Item = &'s Server>) -> Cluster<'static> {
     Cluster::new(Config::new(), store(servers))
 }
@@ -296,7 +296,7 @@ pub fn pool<'s>(servers: impl IntoIterator<Item = &'s Server>, database: &str) -
     Pool::connect(store(servers), database).expect("a leader answers")
 }
 
-/// Returns the settings of a client whose requests fail after so many seconds.
+/// Returns a client configuration with a request timeout of `seconds`.
 pub fn within(seconds: u64) -> Config {
     Config::new().request_timeout(Some(Duration::from_secs(seconds)))
 }
@@ -312,18 +312,18 @@ pub fn pool_with<'s>(
     pool.expect("a leader answers")
 }
 
-/// Returns what programs look at in an error of the client.
+/// Returns the parts of a client error that applications match on.
 pub fn sort(error: &Error) -> (ErrorKind, Outcome) {
     (error.kind(), error.outcome())
 }
 
-/// Returns kind and outcome of a call that has to fail.
+/// Asserts that a call failed, and returns the error's kind and outcome.
 #[track_caller]
 pub fn failure<T: Debug>(result: Result<T, Error>) -> (ErrorKind, Outcome) {
     sort(&result.expect_err("it fails"))
 }
 
-/// Returns the error of a call that has to fail with this code of SQLite.
+/// Asserts that a call failed with this SQLite error code, and returns the error.
 #[track_caller]
 pub fn fails_with<T: Debug>(code: i32, result: Result<T, Error>) -> Error {
     let error = result.expect_err("it fails");
@@ -331,7 +331,7 @@ pub fn fails_with<T: Debug>(code: i32, result: Result<T, Error>) -> Error {
     error
 }
 
-/// Statements that have to succeed.
+/// Helpers that run SQL and panic if it fails.
 pub trait Sql {
     /// Runs statements without parameters.
     #[track_caller]
@@ -341,7 +341,7 @@ pub trait Sql {
     #[track_caller]
     fn run_with(&self, sql: &str, params: impl Params) -> Done;
 
-    /// Repeats statements until they succeed. Only for statements that may be done twice.
+    /// Retries statements until they succeed. They must be idempotent.
     #[track_caller]
     fn run_until_done(&self, sql: &str);
 
@@ -349,7 +349,7 @@ pub trait Sql {
     #[track_caller]
     fn rows<T: FromRow>(&self, sql: &str) -> Vec<T>;
 
-    /// Returns the number in the only row of a query.
+    /// Returns the result of a query that yields a single integer.
     #[track_caller]
     fn number(&self, sql: &str) -> i64;
 

@@ -1,14 +1,13 @@
-//! The same tests against C dqlite and dq.
+//! Compatibility tests: the same tests run against C dqlite and dq.
 //!
-//! [`servers`] starts nodes of C dqlite and dq as child processes on loopback ports and in
-//! temporary directories. The tests in `tests/` use them through the clients of other projects
-//! (go-dqlite's shell, the Python packages) and through `dq-client`, and expect the same from both.
+//! [`servers`] starts C dqlite and dq nodes as child processes, on loopback ports and in temporary directories. The
+//! tests in `tests/` drive them through third-party clients (go-dqlite's shell, the Python packages) and through
+//! `dq-client`, and expect the same behaviour from both.
 //!
-//! Besides the tests the package holds two programs: `c-node`, which runs one node of a C library,
-//! and `dq-load`, which measures any dqlite server. No other package depends on this one, and it is
-//! not published.
+//! The package also contains programs, among them `c-node`, which runs one node of a C dqlite library, and `dq-load`, a
+//! load generator for any dqlite server. It is not published, and no other package depends on it.
 
-// Denied, not forbidden: making a TUN device takes one call without a safe wrapper.
+// `deny` rather than `forbid`: creating a TUN device needs one ioctl that has no safe wrapper.
 #![deny(unsafe_code)]
 #![allow(missing_docs, reason = "not published")]
 

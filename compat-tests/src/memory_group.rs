@@ -1,4 +1,4 @@
-//! A control group whose processes may take so much memory and no more: the kernel ends what goes beyond it.
+//! A cgroup with a memory limit. The kernel's OOM killer terminates processes that exceed it.
 
 use std::fs;
 use std::io;
@@ -15,11 +15,11 @@ pub struct MemoryGroup {
 }
 
 impl MemoryGroup {
-    /// A group with this limit in bytes, the kernel's cache of files included. `None` after saying that a test is
-    /// skipped, where none can be made: it takes root.
+    /// Creates a cgroup with this limit in bytes, including the page cache. That needs root; if it fails, reports that
+    /// the test is skipped and returns `None`.
     ///
     /// # Panics
-    /// When none can be made and `CI` is set.
+    /// If it fails and `CI` is set.
     pub fn new_or_skip(bytes: u64) -> Option<MemoryGroup> {
         let report = |error: &io::Error| skip(&format!("no control group for memory: {error}"));
         MemoryGroup::new(bytes).inspect_err(report).ok()
@@ -45,7 +45,7 @@ impl MemoryGroup {
         let group = MemoryGroup { dir, is_version_2 };
         fs::write(group.dir.join(limit), bytes.to_string())?;
         if is_version_2 {
-            // Without this the limit would be that of memory alone, and the rest would go to the swap space.
+            // Otherwise memory beyond the limit would be swapped out.
             let _ = fs::write(group.dir.join("memory.swap.max"), "0");
         }
         Ok(group)
@@ -56,10 +56,10 @@ impl MemoryGroup {
         self.dir.join("cgroup.procs")
     }
 
-    /// Bytes of ordinary memory that its processes take now: what the kernel cannot drop.
+    /// Returns the group's anonymous memory in bytes, which the kernel cannot simply evict.
     ///
     /// # Errors
-    /// The kernel does not tell.
+    /// `memory.stat` cannot be read or lacks the counter.
     pub fn anonymous_bytes(&self) -> io::Result<u64> {
         let name = if self.is_version_2 { "anon " } else { "rss " };
         let text = fs::read_to_string(self.dir.join("memory.stat"))?;

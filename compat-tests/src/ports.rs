@@ -1,7 +1,7 @@
-//! Loopback ports for servers, which stay theirs while they are down between two starts.
+//! Allocates loopback ports that stay reserved for a server across restarts.
 //!
-//! They come from below the kernel's ephemeral range, so that no outgoing connection takes one. Test programs run at the
-//! same time, so each reserves blocks of ports: it binds the block's first port for UDP, until it ends.
+//! The ports lie below the kernel's ephemeral range, so no outgoing connection can take one. Test binaries run
+//! concurrently, so each reserves blocks of ports by holding a UDP socket on the first port of each block.
 
 use std::collections::VecDeque;
 use std::io;
@@ -14,7 +14,7 @@ const PORTS: Range<u16> = 10_000..32_000;
 
 const BLOCK: u16 = 100;
 
-/// A long run gives its oldest blocks back.
+/// Beyond this many blocks, the oldest are released.
 const BLOCKS_MAX: usize = 30;
 
 /// Returns a loopback address whose port was free a moment ago, and that no other test is given.
@@ -54,7 +54,8 @@ impl Blocks {
     }
 
     fn reserve(&mut self) -> io::Result<()> {
-        // A program that has just ended may have left processes that still call its ports: begin elsewhere.
+        // Start at a pseudo-random block: a test binary that has just exited may have left processes that still dial
+        // its ports.
         let count = PORTS.len() / usize::from(BLOCK);
         let begin = std::process::id().wrapping_mul(2_654_435_761) as usize % count;
         let blocks = PORTS.step_by(BLOCK.into()).cycle().skip(begin);

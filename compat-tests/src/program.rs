@@ -1,4 +1,4 @@
-//! Runs programs to their end. All functions panic if a program cannot be started.
+//! Runs programs to completion. These functions panic if a program cannot be started.
 
 use std::ffi::OsStr;
 use std::path::Path;

@@ -1,5 +1,5 @@
-//! Whether backups can be restored: the databases of a node go through a backup, another cluster and a second backup, and
-//! have to be the same in SQLite's own dump.
+//! The backup round-trip check: a node's databases are backed up, restored into another cluster and backed up again.
+//! SQLite's `.dump` of both backups must match.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,7 +27,7 @@ pub fn back_up(server: &Server, to: &Path) {
     backup.arg(to).succeeds();
 }
 
-/// Returns the files below a folder, by their path there.
+/// Returns all files under a directory, keyed by relative path.
 pub fn files(folder: &Path) -> BTreeMap<PathBuf, PathBuf> {
     let mut found = BTreeMap::new();
     let mut folders = vec![folder.to_owned()];
@@ -65,14 +65,14 @@ impl Dump {
         let text = Command::new("sqlite3").arg(copy).args(commands).succeeds();
         let mut lines = text.lines().map(str::to_owned);
         let exact = lines.next().expect("a row");
-        // VACUUM moves virtual tables behind others, and leaves out an empty list of the highest row ids.
+        // VACUUM moves virtual tables after the others, and omits an empty `sqlite_sequence`.
         let lines = lines.filter(|line| line != "DELETE FROM sqlite_sequence;");
         let mut lines: Vec<String> = lines.collect();
         lines.sort();
         Dump { exact, lines }
     }
 
-    /// Leaves out the line that stands once for each kind of statistics that the file's writer supports.
+    /// Drops the ANALYZE lines, whose number depends on the kinds of statistics that the file's writer supports.
     fn without_statistics(mut self) -> Dump {
         self.lines.retain(|line| line != "ANALYZE sqlite_schema;");
         self
@@ -92,7 +92,7 @@ impl Dump {
     }
 }
 
-/// Restores a backup into a cluster, backs that up into the folder `to`, and returns its files.
+/// Restores a backup into a cluster, backs that cluster up into the directory `to`, and returns its files.
 #[track_caller]
 fn copy(backup: &Path, target: &Server, options: &[&str], to: &Path) -> BTreeMap<PathBuf, PathBuf> {
     let mut restore = dq_server(["restore", "--replace", "--server", target.address()]);
@@ -134,17 +134,17 @@ pub fn check_both_ways(backup: &Path) {
     }
 }
 
-/// Checks that the databases in a directory can be restored after a backup, if `DQ_CHECK_BACKUPS` is set.
+/// If `DQ_CHECK_BACKUPS` is set, runs the round-trip check on the databases in a data directory.
 ///
 /// # Panics
-/// As [`check_both_ways`], or if the backup of a sound directory fails.
+/// As [`check_both_ways`], or if the backup of an intact directory fails.
 #[track_caller]
 pub fn check_directory(data: &Path) {
     thread_local! {
         static CHECKS: Cell<bool> = const { Cell::new(false) };
     }
     let is_wanted = std::env::var_os("DQ_CHECK_BACKUPS").is_some() && !std::thread::panicking();
-    // The clusters that are restored into end here, too.
+    // Guard against recursion: dropping the restore target also calls this function.
     if !is_wanted || find_in_path("sqlite3").is_none() || CHECKS.replace(true) {
         return;
     }
@@ -159,7 +159,7 @@ pub fn check_directory(data: &Path) {
     CHECKS.set(false);
 }
 
-/// Returns whether this process sees a backup with these files for the first time: members of a cluster have the same.
+/// Returns whether this process has not yet seen an identical backup, as from another member of the same cluster.
 fn is_new(backup: &Path) -> bool {
     static SEEN: Mutex<BTreeSet<Vec<(PathBuf, u32)>>> = Mutex::new(BTreeSet::new());
     let summed = |(name, file)| (name, checksum(&fs::read(file).expect("it is there")));
@@ -167,7 +167,7 @@ fn is_new(backup: &Path) -> bool {
     SEEN.lock().expect("no holder panics").insert(sums)
 }
 
-/// Returns whether the directory is the cause of a failed backup: some tests leave it empty, incomplete or damaged.
+/// Returns whether the directory explains a failed backup: some tests leave it empty, incomplete or corrupt.
 fn is_excused(data: &Path, backup: &Path, message: &str) -> bool {
     if message.contains("there are no databases") || message.contains("back up another node") {
         return true;

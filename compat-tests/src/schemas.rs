@@ -1,6 +1,7 @@
-//! Random databases with all kinds of schema objects, odd names and values, as SQL for the `sqlite3` shell.
+//! Generates random databases with every kind of schema object and unusual names and values, as `sqlite3` scripts.
 //!
-//! Some statements of a text fail, since they do not know what the others have made. The database is what the rest makes.
+//! Some statements in a script fail, because the generator does not track the exact schema. The rest define the
+//! database.
 
 use std::fmt::Write;
 
@@ -95,7 +96,7 @@ const MODULES: [&str; 9] = [
     "rtree_i32(id, a, b, +extra TEXT)",
 ];
 
-/// A text that is being made, with the tables that it has created and their columns.
+/// A script under construction, with the tables and columns created so far.
 struct Text {
     rng: Rng,
     sql: String,

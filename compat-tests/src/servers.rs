@@ -1,4 +1,4 @@
-//! Nodes as child processes, on free loopback ports and in temporary directories; killed on drop.
+//! Runs nodes as child processes, on free loopback ports and in temporary directories.
 //!
 //! ```text
 //!   Server ── process ──> c-node --id --address --dir      (C dqlite, the library in DQLITE_LIB)
@@ -8,10 +8,10 @@
 //! ```
 //!
 //! Invariants:
-//! - A started server accepts connections and has answered a LEADER request; with [`Server::start_single`] it also
-//!   leads.
-//! - Every wait has a deadline and also checks the process: a node that dies while it starts is an error with its log,
-//!   not a timeout.
+//! - A started server accepts connections and has responded to a LEADER request. After [`Server::start_single`] it is
+//!   also the leader.
+//! - Every wait has a deadline. A node that dies during startup is reported as an error that includes its log, not as a
+//!   timeout.
 //! - Dropping a `Server` kills the process and removes the directory.
 
 mod probe;
@@ -36,10 +36,10 @@ use probe::ask_leader;
 pub use probe::probe_leader;
 pub use programs::{Kind, find_in_path, find_in_path_or_skip, skip};
 
-/// Longest time for a node to listen, to answer, or to stop after SIGTERM.
+/// How long a node may take to listen, to respond, or to exit after SIGTERM.
 pub const DEADLINE: Duration = Duration::from_secs(20);
 
-/// Pause between two checks of a condition that can only be polled.
+/// The polling interval.
 const POLL: Duration = Duration::from_millis(10);
 
 /// Settings of a node; `Default` is node 1 with the library's own defaults.
@@ -55,20 +55,19 @@ pub struct Options {
     pub latency_ms: Option<u32>,
     /// Write queue timeout.
     pub busy_timeout_ms: Option<u32>,
-    /// More arguments for `dq-server`. By default the leader does not assign roles, as in C dqlite.
+    /// Extra arguments for `dq-server`. The default turns off automatic role assignment, to match C dqlite.
     pub arguments: Vec<String>,
-    /// More arguments for `c-node`.
+    /// Extra arguments for `c-node`.
     pub c_arguments: Vec<String>,
-    /// Limit on the process's open files; that of this process if `None`.
+    /// The open file limit; inherited from this process if `None`.
     pub open_files_max: Option<u32>,
-    /// The file to which the process writes its id before it begins, to be in a
-    /// [control group](crate::memory_group::MemoryGroup).
+    /// The `cgroup.procs` file of a [cgroup](crate::memory_group::MemoryGroup) that the process joins before it starts.
     pub memory_group: Option<PathBuf>,
-    /// Environment variables of the process, beside those of this one.
+    /// Environment variables, in addition to the inherited ones.
     pub environment: Vec<(OsString, OsString)>,
-    /// The node's certificate, which the requests of this module use too; no TLS if `None`.
+    /// The node's certificate, which this module also uses for its own requests; no TLS if `None`.
     pub tls: Option<tls::Files>,
-    /// Longest time until it answers or ends.
+    /// The startup timeout.
     pub deadline: Duration,
 }
 
@@ -92,12 +91,12 @@ impl Default for Options {
 }
 
 impl Options {
-    /// Returns the settings of a node with short timeouts: an election takes some 300 ms.
+    /// Returns the settings of a node with short timeouts: an election takes about 300 ms.
     pub fn quick(id: u64) -> Options {
         Options::default().id(id).latency_ms(20)
     }
 
-    /// As [`Options::quick`], for a cluster whose leader assigns the roles.
+    /// Like [`Options::quick`], but with automatic role assignment.
     pub fn with_roles(id: u64) -> Options {
         Options {
             arguments: Vec::new(),
@@ -148,10 +147,10 @@ pub struct Server {
 }
 
 impl Server {
-    /// Starts a node and waits until it answers requests.
+    /// Starts a node and waits until it responds to requests.
     ///
     /// # Errors
-    /// The program is missing, the process ends, or it does not answer within [`Options::deadline`].
+    /// The program is missing, the process exits, or it does not respond within [`Options::deadline`].
     pub fn start(kind: Kind, options: Options) -> io::Result<Server> {
         let dir = match &options.parent_dir {
             Some(parent) => TempDir::with_prefix_in("dq-node-", parent)?,
@@ -173,7 +172,7 @@ impl Server {
             child: None,
         };
         if kind == Kind::Ours && alone {
-            // `dq-server` waits for members of an older cluster before it begins a new one, which tests do not need.
+            // Bootstrap here, to skip the wait in which `dq-server` listens for members of an existing cluster.
             let options = dq_raft::RecoverOptions::default();
             dq_raft::DataDir::open(&data)
                 .map_err(io::Error::other)?
@@ -194,10 +193,10 @@ impl Server {
         Ok(server)
     }
 
-    /// Runs another kind of node on this directory and address, from the next start on.
+    /// Switches the implementation for the next start, keeping the directory and address.
     ///
     /// # Errors
-    /// The process still runs.
+    /// The process is still running.
     pub fn change_kind(&mut self, kind: Kind) -> io::Result<()> {
         if self.child.is_some() {
             return Err(io::Error::other("the server still runs"));
@@ -206,7 +205,7 @@ impl Server {
         Ok(())
     }
 
-    /// Sets the network latency setting, from the next start on.
+    /// Changes the network latency setting for the next start.
     pub fn set_latency_ms(&mut self, latency_ms: Option<u32>) {
         self.options.latency_ms = latency_ms;
     }
@@ -274,7 +273,7 @@ impl Server {
         self.wait_for_answer()
     }
 
-    /// Asks the node for the leader; returns an empty text if it knows none.
+    /// Asks the node for the leader's address, which is empty if it knows of no leader.
     ///
     /// # Errors
     /// As [`probe_leader`]; with TLS, also if the handshake fails.
@@ -285,10 +284,10 @@ impl Server {
         }
     }
 
-    /// Waits until this node names `address` as the leader.
+    /// Waits until this node reports `address` as the leader.
     ///
     /// # Errors
-    /// The process ends or [`DEADLINE`] passes.
+    /// That does not happen within [`DEADLINE`].
     pub fn wait_leader(&self, address: &str) -> io::Result<()> {
         let deadline = Instant::now() + DEADLINE;
         loop {
@@ -303,10 +302,10 @@ impl Server {
         }
     }
 
-    /// Stops the process (SIGTERM) and waits for its end.
+    /// Sends SIGTERM and waits for the process to exit.
     ///
     /// # Errors
-    /// It does not end within [`DEADLINE`] (then it is killed), or not with status 0.
+    /// It does not exit within [`DEADLINE`], in which case it is killed, or its exit status is not 0.
     pub fn stop(&mut self) -> io::Result<()> {
         self.signal(Signal::SIGTERM)?;
         let deadline = Instant::now() + DEADLINE;
@@ -328,10 +327,10 @@ impl Server {
         Ok(())
     }
 
-    /// Kills the process (SIGKILL), as a crash does.
+    /// Kills the process with SIGKILL, to simulate a crash.
     ///
     /// # Errors
-    /// The system refuses the signal.
+    /// The signal cannot be sent.
     pub fn kill(&mut self) -> io::Result<()> {
         if let Some(mut child) = self.child.take() {
             child.kill()?;
@@ -340,31 +339,32 @@ impl Server {
         Ok(())
     }
 
-    /// Freezes the process (SIGSTOP); its sockets stay open.
+    /// Suspends the process with SIGSTOP. Its sockets stay open.
     ///
     /// # Errors
-    /// It does not run.
+    /// The process is not running.
     pub fn pause(&self) -> io::Result<()> {
         self.signal(Signal::SIGSTOP)?;
-        // The signal stops one thread, and that one the others: until it gets a processor, they go on.
+        // SIGSTOP is delivered to one thread, which then stops the others. They keep running until that thread is
+        // scheduled, so wait until the whole process has stopped.
         let pid = self.process()?;
         let stopped = WaitPidFlag::WSTOPPED | WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT;
         waitid(Id::Pid(pid), stopped)?;
         Ok(())
     }
 
-    /// Continues a frozen process (SIGCONT).
+    /// Resumes a suspended process with SIGCONT.
     ///
     /// # Errors
-    /// It does not run.
+    /// The process is not running.
     pub fn resume(&self) -> io::Result<()> {
         self.signal(Signal::SIGCONT)
     }
 
-    /// Makes `dq-server` read its certificates again (SIGHUP).
+    /// Sends SIGHUP, which makes `dq-server` reload its certificates.
     ///
     /// # Errors
-    /// It does not run.
+    /// The process is not running.
     pub fn reload(&self) -> io::Result<()> {
         self.signal(Signal::SIGHUP)
     }
@@ -394,10 +394,10 @@ impl Server {
         self.child.as_ref().map(Child::id)
     }
 
-    /// Returns the process's memory, KiB: the line `name` of `/proc/PID/status`, as `VmRSS`, or `VmHWM` for the peak.
+    /// Returns a memory counter from `/proc/PID/status` in KiB, such as `VmRSS`, or `VmHWM` for the peak.
     ///
     /// # Errors
-    /// The process does not run, or there is no such line.
+    /// The process is not running, or there is no such counter.
     pub fn memory_kib(&self, name: &str) -> io::Result<u64> {
         let pid = self.pid().ok_or(io::ErrorKind::NotFound)?;
         let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
@@ -406,15 +406,15 @@ impl Server {
         value.ok_or_else(|| io::Error::other(format!("no {name} in {status}")))
     }
 
-    /// Returns the exit status if the process has ended on its own.
+    /// Returns the exit status if the process has exited on its own.
     ///
     /// # Errors
-    /// The system does not tell.
+    /// The status cannot be queried.
     pub fn exit_status(&mut self) -> io::Result<Option<ExitStatus>> {
         self.child.as_mut().map_or(Ok(None), Child::try_wait)
     }
 
-    /// Returns the process's output, over all starts.
+    /// Returns the process's output, including that from before restarts.
     pub fn log(&self) -> String {
         String::from_utf8_lossy(&fs::read(self.log_path()).unwrap_or_default()).into_owned()
     }

@@ -1,4 +1,4 @@
-//! A small file system, whose disk can be full.
+//! A small tmpfs for disk-full tests.
 
 use std::fs;
 use std::io::Write;
@@ -58,7 +58,7 @@ fn mount(arguments: &[&str], dir: &Path) -> bool {
     status.is_ok_and(|status| status.success())
 }
 
-/// Fills a disk of at most 512 MiB by a file.
+/// Fills a disk of up to 512 MiB by writing one large file.
 pub fn fill(path: &Path) {
     let block = vec![1; 1 << 16];
     if let Ok(mut file) = fs::File::create(path) {

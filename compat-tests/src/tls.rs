@@ -15,20 +15,20 @@ use rcgen::{
 /// Longest time for a handshake and an answer.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// An authority that signs certificates.
+/// A certificate authority (CA).
 #[derive(Debug)]
 pub struct Authority {
     issuer: Issuer<'static, KeyPair>,
     pem: String,
 }
 
-/// The files of a certificate's owner.
+/// The PEM files of one TLS identity.
 #[derive(Debug, Clone)]
 pub struct Files {
     /// The certificate.
     pub cert: PathBuf,
     pub key: PathBuf,
-    /// The trusted authorities.
+    /// The trusted CA certificates.
     pub ca: PathBuf,
 }
 
@@ -39,7 +39,7 @@ pub enum Flaw {
     None,
     /// Expired in 2001.
     Expired,
-    /// Expires so long after now.
+    /// Expires this long from now.
     ExpiresIn(Duration),
     ServersOnly,
     ClientsOnly,
@@ -61,8 +61,8 @@ impl Authority {
         }
     }
 
-    /// Writes a certificate for these names, host names and addresses, its key, and that of this authority into a
-    /// directory.
+    /// Issues a certificate for these host names and IP addresses, and writes it to `dir` with its key and the CA
+    /// certificate.
     ///
     /// # Panics
     /// If that fails.
@@ -97,7 +97,7 @@ impl Default for Authority {
 }
 
 impl Files {
-    /// Writes a certificate that has signed itself and is its own authority, as `openssl req -x509` makes it.
+    /// Writes a self-signed certificate that is its own CA, like one from `openssl req -x509`.
     ///
     /// # Panics
     /// If that fails.
@@ -126,7 +126,7 @@ impl Files {
         }
     }
 
-    /// Returns the options of dq's programs.
+    /// Returns the command-line flags for these files.
     pub fn arguments(&self) -> Vec<String> {
         [
             ("--tls-cert", &self.cert),

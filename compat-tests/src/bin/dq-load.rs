@@ -1,4 +1,4 @@
-//! `dq-load`: load on C dqlite or dq servers. See [`compat_tests::load`].
+//! `dq-load`: a load generator for C dqlite and dq servers. See [`compat_tests::load`].
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -8,7 +8,7 @@ use clap::Parser;
 use compat_tests::load::{self, CONNECTIONS_MAX, DURATION_MAX, Plan, Workload};
 use dq_client::TlsConfig;
 
-/// Puts load on a dqlite server and prints its throughput and latencies.
+/// Generates load on a dqlite server and prints its throughput and latencies.
 #[derive(Parser)]
 #[command(name = "dq-load")]
 struct Options {
@@ -21,10 +21,10 @@ struct Options {
     /// Number of connections, one thread each; 1 to 64.
     #[arg(long, default_value_t = 1)]
     connections: usize,
-    /// Seconds that are measured.
+    /// Duration of the measurement.
     #[arg(long, value_name = "SECONDS", default_value_t = 5.0)]
     duration: f64,
-    /// Seconds before that.
+    /// Duration of the warm-up before the measurement.
     #[arg(long, value_name = "SECONDS", default_value_t = 0.5)]
     warm_up: f64,
     /// Prepare statements once, instead of sending their text each time.
@@ -36,7 +36,7 @@ struct Options {
     /// Name of the database.
     #[arg(long, default_value = "load")]
     database: String,
-    /// A directory on the device that the servers write to, to count what is written to it.
+    /// A directory on the servers' disk, to measure the bytes written to that device.
     #[arg(long)]
     dir: Option<PathBuf>,
     /// Server processes on this machine, for CPU, memory and bytes written.
@@ -45,10 +45,10 @@ struct Options {
     /// Client certificate, PEM, for servers with TLS.
     #[arg(long, value_name = "FILE", requires_all = ["tls_key", "tls_ca"])]
     tls_cert: Option<PathBuf>,
-    /// Its key.
+    /// Private key of the client certificate.
     #[arg(long, value_name = "FILE", requires = "tls_cert")]
     tls_key: Option<PathBuf>,
-    /// Certificates of the authorities that have signed the servers' certificates.
+    /// CA certificates for verifying the servers.
     #[arg(long, value_name = "FILE", requires = "tls_cert")]
     tls_ca: Option<PathBuf>,
     /// Print one line of JSON.

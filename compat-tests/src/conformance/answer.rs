@@ -1,4 +1,4 @@
-//! The line of a server's message.
+//! Formats a server's message as one line of text.
 
 use std::fs;
 use std::ops::Range;
@@ -11,9 +11,9 @@ use dq_wire::{Response, Rows, RowsEncoder, RowsEnd, ValueRef};
 use super::text::{hex, quote, show_values};
 use super::{Frame, Result};
 
-/// Returns a message as one line, which determines all its bytes but the padding of blobs and the content of files.
+/// Formats a message as one line. The line determines every byte except blob padding and file contents.
 ///
-/// A message that the encoder would write otherwise is shown in hexadecimal.
+/// A message that does not round-trip through the encoder is shown in hexadecimal.
 pub fn show(frame: &Frame) -> String {
     let frame = masked(frame);
     let exact = |cluster_format| {
@@ -74,7 +74,7 @@ fn show_fields(response: &Response<'_>) -> String {
     }
 }
 
-/// Returns the line of a ROWS, and the bytes that the encoder makes of its values.
+/// Formats a ROWS message, and also returns its re-encoded bytes.
 fn show_rows(mut rows: Rows<'_>) -> Result<(String, Vec<u8>)> {
     let mut encoder = RowsEncoder::begin(Vec::new(), rows.columns().to_vec());
     let names = rows
@@ -94,7 +94,7 @@ fn show_rows(mut rows: Rows<'_>) -> Result<(String, Vec<u8>)> {
     Ok((line, encoder.finish(end)))
 }
 
-/// As [`show`], but of a ROWS only the number of rows and the size of the body.
+/// Like [`show`], but for ROWS shows only the row count and the body size.
 pub(super) fn show_sizes(frame: &Frame) -> Result<String> {
     let Ok(Response::Rows(mut rows)) = frame.response() else {
         return Ok(show(frame));
@@ -107,7 +107,7 @@ pub(super) fn show_sizes(frame: &Frame) -> Result<String> {
     Ok(format!("ROWS {count} in {} bytes{part}", frame.body.len()))
 }
 
-/// As [`show`], but of a FILES what the `sqlite3` shell prints when it runs `sql` on them.
+/// Like [`show`], but for FILES shows the output of running `sql` on them in the `sqlite3` shell.
 pub(super) fn show_files(frame: &Frame, sql: &str) -> Result<String> {
     let Ok(Response::Files { list }) = frame.response() else {
         return Ok(show(frame));
@@ -122,7 +122,7 @@ pub(super) fn show_files(frame: &Frame, sql: &str) -> Result<String> {
     Ok(quote([ran.stdout, ran.stderr].concat()))
 }
 
-/// Returns a message with zeros as padding of its blobs: C dqlite leaves the former content of its buffer there.
+/// Returns the message with its blob padding zeroed, because C dqlite leaves stale buffer contents there.
 pub fn masked(frame: &Frame) -> Frame {
     let mut masked = frame.clone();
     if frame.header.kind == response_type::ROWS {

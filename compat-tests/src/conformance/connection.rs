@@ -9,7 +9,7 @@ use dq_wire::{DecodeError, Header, PROTOCOL_V1, Response};
 
 use super::request::encode;
 
-/// A message: its header as it came, and its body.
+/// A message, with its header exactly as received.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Frame {
     pub header: Header,
@@ -36,12 +36,12 @@ impl Frame {
     }
 
     /// # Errors
-    /// It is no response.
+    /// The message is not a valid response.
     pub fn response(&self) -> Result<Response<'_>, DecodeError> {
         Response::decode(&self.header, &self.body)
     }
 
-    /// Returns whether it is a ROWS that another message follows.
+    /// Returns whether this is a partial ROWS message, with more to follow.
     pub fn is_part(&self) -> bool {
         self.header.kind == response_type::ROWS && self.body.ends_with(&[0xee; 8])
     }
@@ -62,12 +62,12 @@ impl From<&Response<'_>> for Frame {
 pub struct Connection {
     stream: BufReader<TcpStream>,
     queued: Vec<u8>,
-    /// The most bytes of one write.
+    /// The maximum number of bytes per write.
     pub(super) write_size: usize,
 }
 
 impl Connection {
-    /// Connects and sends the protocol word. A read that waits for `patience` fails with `WouldBlock`.
+    /// Connects and sends the protocol version. `patience` is the read timeout, which is reported as `WouldBlock`.
     pub fn open(address: &str, patience: Duration) -> io::Result<Connection> {
         let mut connection = Connection::bare(address, patience)?;
         connection.queued.extend(PROTOCOL_V1.to_le_bytes());
@@ -87,7 +87,7 @@ impl Connection {
         })
     }
 
-    /// Keeps a request, given as in a case, for the next write.
+    /// Queues a request, written in the syntax of the case files.
     pub fn queue(&mut self, request: &str) -> io::Result<()> {
         let bytes = encode(request).map_err(io::Error::other)?;
         self.queued.extend_from_slice(&bytes);
@@ -101,13 +101,13 @@ impl Connection {
         let _ = writes.try_for_each(|bytes| self.stream.get_mut().write_all(bytes));
     }
 
-    /// Ends the sending direction.
+    /// Shuts down the write half of the connection.
     pub(super) fn shutdown(&mut self) -> io::Result<()> {
         self.flush();
         self.stream.get_ref().shutdown(Shutdown::Write)
     }
 
-    /// Reads one message; `None` if the connection has ended before it, in order or broken.
+    /// Reads one message. Returns `None` if the connection was closed or reset first.
     pub(super) fn read(&mut self) -> io::Result<Option<Frame>> {
         self.flush();
         match self.stream.fill_buf() {
@@ -122,7 +122,7 @@ impl Connection {
         Frame::read(&mut self.stream).map(Some)
     }
 
-    /// Reads all messages of the next answer.
+    /// Reads all messages of the next response.
     pub fn answer(&mut self) -> io::Result<Vec<Frame>> {
         let mut frames = Vec::new();
         while frames.last().is_none_or(Frame::is_part) {
@@ -131,7 +131,7 @@ impl Connection {
         Ok(frames)
     }
 
-    /// Sends a request, given as in a case, and reads its answer.
+    /// Sends a request, written in the syntax of the case files, and reads its response.
     pub fn ask(&mut self, request: &str) -> io::Result<Vec<Frame>> {
         self.queue(request)?;
         self.answer()

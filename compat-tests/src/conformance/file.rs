@@ -1,15 +1,15 @@
-//! Files of cases: paragraphs of commands, `----`, and recorded answers.
+//! Case files: paragraphs that consist of commands, `----`, and the recorded responses.
 
 use std::fmt;
 
 use super::Result;
 
-/// Returns whether a server's name in a case includes `server`: `c` is each version of C dqlite.
+/// Returns whether a server name in a case matches `server`. The name `c` matches every version of C dqlite.
 pub fn covers(name: &str, server: &str) -> bool {
     name == server || (name == "c" && server.starts_with("c-"))
 }
 
-/// A file. It is displayed as it was read, with the answers that were recorded since.
+/// A case file. Displaying it reproduces the source, with any newly recorded responses.
 #[derive(Debug)]
 pub struct File {
     /// The first paragraph.
@@ -31,7 +31,7 @@ pub(super) struct Block {
     /// Its first line, as `file:line`.
     pub(super) place: String,
     pub(super) commands: String,
-    /// Servers and their answers. The first has no name: it is that of all other servers.
+    /// Server names and their responses. The first has no name and is the default for all other servers.
     answers: Vec<(String, String)>,
 }
 
@@ -94,7 +94,7 @@ impl Block {
         &own.unwrap_or(&self.answers[0]).1
     }
 
-    /// Records a server's answer: dq's as the first, another one only if it differs.
+    /// Records a server's response. dq's becomes the default; others are stored only if they differ.
     pub(super) fn record(&mut self, server: &str, answer: String) {
         self.answers.retain(|(name, _)| name != server);
         if server == "dq" {

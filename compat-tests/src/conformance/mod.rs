@@ -1,6 +1,6 @@
-//! Conformance cases: commands, and the answers that servers have given. `conformance/README.md` describes them.
+//! Conformance cases: commands with the servers' recorded responses. `conformance/README.md` describes the format.
 //!
-//! Only requests are parsed. Answers are printed, and compared with the recorded ones as text.
+//! Only requests are parsed. Responses are formatted as text and compared with the recorded text.
 
 pub mod answer;
 mod connection;
@@ -15,5 +15,5 @@ pub use file::{Case, File, covers};
 pub use nodes::memory_dir;
 pub use run::Runner;
 
-/// A result whose error is only shown.
+/// A result whose error is only ever displayed.
 pub type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;

@@ -10,10 +10,10 @@ use super::{Connection, Result};
 use crate::kit::wait_for;
 use crate::servers::{DEADLINE, Kind, Options, Server};
 
-/// Latency setting in a cluster: elections take about a second, and a busy machine does not cause them.
+/// The latency setting for clusters. Elections take about a second, so a busy machine does not trigger them.
 const CLUSTER_LATENCY_MS: u32 = 50;
 
-/// Nodes by their letter. L is node 1 and leads; in a cluster F and G vote, and S is a spare.
+/// Nodes by letter. L is node 1, the leader. In a cluster, F and G are voters and S is a spare.
 #[derive(Debug)]
 pub(super) struct Nodes {
     pub(super) servers: BTreeMap<&'static str, Server>,
@@ -91,7 +91,7 @@ impl Nodes {
         Ok(())
     }
 
-    /// Fails with the end of its log if a node's process has ended on its own.
+    /// Fails with the tail of the log if any node has crashed.
     pub(super) fn check_alive(&mut self) -> Result<()> {
         for (letter, node) in &mut self.servers {
             if let Some(status) = node.exit_status()? {

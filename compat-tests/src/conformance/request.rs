@@ -1,4 +1,4 @@
-//! The bytes of a request, from its line.
+//! Encodes a request from its line in a case file.
 
 use dq_wire::codec::{put_text, put_u32, put_u64};
 use dq_wire::header::request_type as kind;

@@ -1,4 +1,4 @@
-//! Runs the commands of cases, and compares or records the answers.
+//! Runs the commands of a case, and compares or records the responses.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use super::text::{abbreviate, expand, hex, unquote, words};
 use super::{Case, Connection, Frame, Result, covers};
 use crate::servers::Kind;
 
-/// Longest wait for one answer.
+/// The timeout for one response.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Runs cases one after another. Those without a `nodes` command share one node, each with a database of its own.
@@ -20,7 +20,7 @@ pub struct Runner<'a> {
     kind: Kind,
     /// The name of these servers in cases.
     server: &'a str,
-    /// Answers are recorded, not compared.
+    /// Whether to record responses instead of comparing them.
     rewrite: bool,
     shared: Option<Nodes>,
 }
@@ -189,7 +189,7 @@ fn talk(to: &mut Connection, words: &[&str], busy_timeout: Duration) -> Result<V
     let mut parts = words.splitn(2, |word| *word == "|");
     let (command, view) = (parts.next().unwrap_or(&[]), parts.next().unwrap_or(&[]));
     let began = Instant::now();
-    // `None` is the end of the connection.
+    // `None` means that the connection was closed.
     let mut frames: Vec<Option<Frame>> = Vec::new();
     match command {
         ["bytewise"] => to.write_size = 1,
@@ -241,7 +241,7 @@ fn talk(to: &mut Connection, words: &[&str], busy_timeout: Duration) -> Result<V
     frames.into_iter().map(line).collect()
 }
 
-/// Opens many connections, then sends LEADER on each. Returns the different answers.
+/// Opens many connections, then sends LEADER on each. Returns the responses without consecutive duplicates.
 fn crowd(address: &str, count: usize) -> Result<Vec<String>> {
     let connect = |_| Ok(Connection::open(address, PATIENCE)?);
     let mut crowd: Vec<_> = (0..count).map(connect).collect::<Result<_>>()?;

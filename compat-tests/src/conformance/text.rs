@@ -1,4 +1,4 @@
-//! Words, quoted texts, values and bytes, as cases write them.
+//! The syntax of words, quoted strings, values and bytes in case files.
 
 use dq_wire::codec::put_text;
 use dq_wire::{Value, ValueRef};

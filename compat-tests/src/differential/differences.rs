@@ -1,4 +1,4 @@
-//! Known differences between the answers of C dqlite and dq. All other answers have to be equal.
+//! Known differences between the responses of C dqlite and dq. All other responses must be identical.
 
 use dq_wire::Response;
 use dq_wire::header::response_type;
@@ -13,7 +13,7 @@ pub(super) struct Difference {
     pub(super) name: &'static str,
     /// The versions of C dqlite that have it.
     pub(super) targets: &'static [&'static str],
-    /// Returns whether it explains these two answers: C's, then dq's.
+    /// Returns whether it explains this pair of responses: C dqlite's, then dq's.
     pub(super) explains: fn(&Past, &[Frame], &[Frame]) -> bool,
 }
 
@@ -25,7 +25,7 @@ pub(super) struct Past {
 }
 
 impl Past {
-    /// Takes note of C's answer.
+    /// Updates the state from C dqlite's response.
     pub(super) fn note(&mut self, c: &Exchange) {
         let [frame] = c.answer.as_slice() else {
             return;
@@ -45,7 +45,7 @@ pub(super) const DIFFERENCES: &[Difference] = &[
         name: "EXEC that yields a row has another code and text",
         targets: &["c-1.11.1"],
         explains: |_, c, ours| {
-            // The text is SQLite's last one, of any earlier statement.
+            // The message is SQLite's most recent one, which may come from any earlier statement.
             failure(c).is_some_and(|(code, _)| code == 100)
                 && is_failure(ours, 1, "rows yielded when none expected for EXEC request")
         },
@@ -114,8 +114,9 @@ pub(super) fn compare(target: &str, past: &Past, c: &Exchange, ours: &Exchange) 
     found.map_or(Comparison::Different, Comparison::Known)
 }
 
-/// Returns whether a statement failed because a table or column is missing. If it was dropped recently, C may have taken a lock
-/// for the statement before it noticed, which its transaction keeps. dq notices first ("SQL" in docs/REFERENCE.md).
+/// Returns whether a statement failed because a table or column is missing. If it was dropped recently, C dqlite may
+/// take a lock before it notices, and the transaction keeps that lock. dq notices first (see "SQL" in
+/// docs/REFERENCE.md).
 pub(super) fn may_leave_lock(exchange: &Exchange) -> bool {
     failure(&exchange.answer).is_some_and(|(code, text)| code == 1 && text.starts_with("no such "))
 }

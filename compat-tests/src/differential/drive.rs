@@ -1,4 +1,4 @@
-//! Runs a program on one server and records its answers.
+//! Runs a program on one server and records the responses.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -9,7 +9,7 @@ use dq_wire::Response;
 use super::program::{Ask, CONNECTIONS, Op};
 use crate::conformance::{Connection, Frame};
 
-/// Longest wait for one answer. No request takes long, so a server that hangs is a defect.
+/// The timeout for one response. All requests are quick, so reaching it means that the server hangs.
 const DEADLINE: Duration = Duration::from_secs(20);
 
 /// The id of a statement that does not exist.
@@ -24,7 +24,7 @@ pub(super) struct Exchange {
     pub(super) answer: Vec<Frame>,
 }
 
-/// The answers to a program, up to its end or to an error: the server closes a connection, or does not answer.
+/// The responses to a program, and the error that cut it short, if any: a closed connection or a timeout.
 pub(super) type Played = (Vec<Exchange>, Option<io::Error>);
 
 /// Runs a program on a fresh database, with up to `pipeline` requests sent before their answers are
@@ -46,7 +46,7 @@ struct Player {
     /// Ids by name.
     statements: BTreeMap<usize, u32>,
     pipeline: usize,
-    /// Unanswered requests, all on the same connection; with the name for a PREPARE.
+    /// Requests in flight, all on the same connection. A PREPARE also carries the statement's name.
     pending: Vec<(usize, String, Option<usize>)>,
     done: Vec<Exchange>,
 }

@@ -17,7 +17,7 @@ pub(super) struct Builder<'r> {
     pub(super) rng: &'r mut Rng,
     /// The values of the `?` so far.
     pub(super) params: Vec<Value>,
-    /// Values of a hundred that become parameters.
+    /// The percentage of values that are bound as parameters.
     pub(super) params_percent: usize,
 }
 

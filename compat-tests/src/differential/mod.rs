@@ -1,22 +1,20 @@
-//! Compares the answers of C dqlite and dq to the same random requests.
+//! Differential fuzzing: sends the same random requests to C dqlite and dq, and compares the responses.
 //!
 //! ```text
 //!   seed ──> program ──┬─ drive ──> c-node     ──> answers ─┐
 //!            (Ops)     └─ drive ──> dq-server  ──> answers ─┴─ compare ──> shrink ──> reproducer
 //! ```
 //!
-//! A program consists of the requests of three connections on one fresh database: definitions,
-//! changes and queries with parameters of every type, conflicting transactions and savepoints,
-//! prepared statements that outlive schema changes, pragmas, and mistakes. Requests of one
-//! connection are pipelined to dq; all answers are read before another connection sends, so that
-//! each program has one order of events.
+//! A program is a sequence of requests from three connections to a fresh database: DDL, writes and queries with
+//! parameters of every type, conflicting transactions and savepoints, prepared statements that outlive schema changes,
+//! pragmas, and invalid SQL. A connection's requests are pipelined to dq, but all responses are read before another
+//! connection sends anything, so the order of events is deterministic.
 //!
-//! Every answer must be the same to the byte, except for the padding of blobs and the known
-//! differences in `differences.rs`. A program with another difference is reduced to the requests
-//! that matter and printed as a case of [`crate::conformance`], with both answers.
+//! Responses must be byte-identical, except for blob padding and the known differences in `differences.rs`. A program
+//! that shows any other difference is shrunk and printed as a [`crate::conformance`] case, with both responses.
 //!
-//! Some statements end C dqlite's process. [`sessions`] compares with SQLite in this process: these and long statements, and
-//! what they leave on their connection.
+//! Some statements crash C dqlite. [`sessions`] covers those, along with long statements and per-connection state, by
+//! comparing dq with in-process SQLite.
 
 mod differences;
 mod drive;

@@ -12,18 +12,18 @@ use super::shrink::shrink;
 use crate::conformance::answer::show;
 use crate::servers::Server;
 
-/// Requests of one program: enough for a history, few enough to shrink.
+/// Requests per program: enough to build up state, few enough to shrink quickly.
 const PROGRAM_LENGTH: usize = 400;
 
 /// Programs that run in parallel, each on a database of its own, so that neither server waits for
 /// the other.
 const AT_ONCE: u64 = 4;
 
-/// Requests that dq gets at once.
+/// The pipeline depth for dq.
 const PIPELINE: usize = 16;
 
-/// The same for C, which does not switch off Nagle's algorithm: each answer that follows another
-/// one would wait for a delayed acknowledgement.
+/// The pipeline depth for C dqlite. It leaves Nagle's algorithm on, so each pipelined response would wait for a delayed
+/// ACK.
 const C_PIPELINE: usize = 1;
 
 /// The limits of a run.
@@ -44,10 +44,9 @@ pub struct Summary {
     pub requests: usize,
     /// Requests that both servers answered with a failure.
     pub failures: usize,
-    /// Programs that were given up because C's process died or closed a connection, and dq's did
-    /// not.
+    /// Programs abandoned because C dqlite crashed or closed a connection while dq did not.
     pub c_deaths: usize,
-    /// Programs in which C stopped answering, and answered after a restart.
+    /// Programs on which C dqlite hung, but succeeded after a restart.
     pub c_stalls: usize,
     /// Occurrences of each known difference.
     pub known: Vec<(&'static str, usize)>,
@@ -109,7 +108,7 @@ pub fn run(
             let seed = budget.seed.wrapping_add(summary.programs as u64);
             if let Err(how) = bench.compare(played, Some(&mut summary))? {
                 if how.c_died {
-                    // Programs in parallel with it end too.
+                    // The programs that ran concurrently fail too.
                     summary.c_deaths += 1;
                     summary.programs += 1;
                     continue;
@@ -147,9 +146,9 @@ struct Finding {
     ours: Vec<Exchange>,
     /// C's answer to the last request, or an error.
     c: Result<Exchange, String>,
-    /// C's process ended, or had ended before.
+    /// C dqlite crashed, during this program or earlier.
     c_died: bool,
-    /// C did not answer in time, and dq did.
+    /// C dqlite timed out and dq did not.
     c_stalled: bool,
     /// The error in place of dq's last answer.
     our_error: Option<io::Error>,

@@ -1,15 +1,15 @@
-//! Removes items that a difference does not need.
+//! Shrinks a failing input to a small reproducer.
 
 use std::time::{Duration, Instant};
 
-/// Time limit for shrinking: with a server that hangs each attempt takes long.
+/// The time limit for shrinking, since every attempt is slow if a server hangs.
 const SHRINK_TIME: Duration = Duration::from_secs(60);
 
-/// Removes items as long as the rest still shows a difference, half of them at first, single ones
-/// in the end (delta debugging, without its complements).
+/// Simplified delta debugging: removes chunks of items as long as the rest still shows a difference, halving the chunk
+/// size down to single items.
 ///
 /// # Errors
-/// Those of `shows`.
+/// Any error from `shows`.
 pub(super) fn shrink<T: Clone, F, E>(
     mut items: Vec<T>,
     mut finding: F,

@@ -1,4 +1,4 @@
-//! Random statements over a schema that is roughly known.
+//! Random statements, generated from an approximate model of the schema.
 
 mod definition;
 
@@ -29,7 +29,7 @@ impl Statement {
 pub(super) struct Statements<'r> {
     pub(super) rng: &'r mut Rng,
     pub(super) schema: Schema,
-    /// Values of a hundred that become parameters.
+    /// The percentage of values that are bound as parameters.
     pub(super) params_percent: usize,
 }
 
@@ -325,7 +325,7 @@ fn names(columns: &[Column]) -> String {
     names.join(", ")
 }
 
-/// Names the expressions: SQLite does not guarantee the names of others.
+/// Gives each expression an alias, because SQLite does not guarantee column names without one.
 fn aliased(list: &[String]) -> String {
     let alias = |(at, expression)| format!("{expression} as e{at}");
     let aliased: Vec<_> = list.iter().enumerate().map(alias).collect();

@@ -1,4 +1,4 @@
-//! A cluster whose network can be cut: nodes in namespaces of their own, with a wire between them.
+//! The testbed: a cluster whose nodes run in separate network namespaces, joined by a link that can be partitioned.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -16,10 +16,10 @@ use crate::servers::{Kind, Options, Server, probe_leader};
 use crate::small_disk::{self, SmallDisk};
 
 const PORT: u16 = 9000;
-/// Default latency setting of nodes: an election timeout of 300 ms.
+/// The nodes' default latency setting, which gives an election timeout of 300 ms.
 pub(super) const LATENCY_MS: u32 = 20;
 
-/// Returns settings for clients whose requests fail soon and are not repeated.
+/// Returns a client configuration with short timeouts and no retries.
 pub fn impatient() -> Config {
     Config::new()
         .dial_timeout(Duration::from_millis(500))
@@ -40,13 +40,13 @@ pub fn connect(config: &Config, addresses: &[String], database: &str) -> Pool {
     })
 }
 
-/// A cluster of dq, of C dqlite or of both. Nodes are counted from 0; the ids of the first ones are 1, 2, 3.
+/// A cluster of dq nodes, C dqlite nodes or both. Nodes are indexed from 0, and a node's id is its index plus one.
 #[derive(Debug)]
 pub struct Bed {
     pub servers: Vec<Server>,
-    /// The network. Namespace 0 is that of the clients; that of a node is its number here plus one.
+    /// The network. The clients are in namespace 0, and each node is in the namespace of its index plus one.
     pub wire: Wire,
-    /// Unexpected ends of C dqlite nodes, which were started again.
+    /// Crashes of C dqlite nodes, which were then restarted.
     pub c_ended: Vec<String>,
     namespaces: Vec<Namespace>,
     latency_ms: u32,
@@ -56,7 +56,7 @@ pub struct Bed {
 }
 
 impl Bed {
-    /// Starts `voters` nodes of dq with these arguments, and reserves places for `others` more.
+    /// Starts `voters` dq nodes with these arguments, and creates namespaces for `others` more.
     ///
     /// # Panics
     /// As [`Bed::start_kinds`].
@@ -65,10 +65,10 @@ impl Bed {
         Bed::start_kinds(&kinds, others, (arguments, &[]), LATENCY_MS, seed)
     }
 
-    /// Starts voters of these kinds, and reserves places for `others` more of dq. The arguments are those for
-    /// `dq-server`, and those for `c-node`; the latency setting applies to all.
+    /// Starts voters of these kinds, and creates namespaces for `others` more dq nodes. `arguments` holds the arguments
+    /// for `dq-server` and for `c-node`; the latency setting applies to both.
     ///
-    /// The calling thread, which talks to them, stays in the clients' namespace.
+    /// The calling thread moves into the clients' namespace and stays there.
     ///
     /// # Panics
     /// If the cluster cannot be started; see [`possible`](super::possible).
@@ -119,10 +119,10 @@ impl Bed {
         bed
     }
 
-    /// Starts one more node, on an empty directory and without a cluster.
+    /// Starts another node on an empty directory, without adding it to the cluster.
     ///
     /// # Panics
-    /// If it does not start, or there is no place left.
+    /// If it does not start, or no namespace is left.
     pub fn start_another(&mut self) -> usize {
         self.start_node(Kind::Ours, None);
         self.servers.len() - 1
@@ -163,7 +163,7 @@ impl Bed {
     /// Restarts a node that was killed.
     ///
     /// # Panics
-    /// If it does not start. A C dqlite node that ends during its start is tried again for a while.
+    /// If it does not start. A C dqlite node that crashes during startup is retried for a while.
     pub fn start_again(&mut self, node: usize) {
         let deadline = Instant::now() + PATIENCE;
         loop {
@@ -178,7 +178,7 @@ impl Bed {
         }
     }
 
-    /// Restarts the C dqlite nodes that have ended by themselves.
+    /// Restarts any C dqlite nodes that have crashed.
     ///
     /// # Panics
     /// As [`Bed::start_again`].
@@ -193,10 +193,10 @@ impl Bed {
         }
     }
 
-    /// Ends a node, cleanly or by `kill -9`, and starts one of the other kind in its directory.
+    /// Stops a node, cleanly or with `kill -9`, and starts the other implementation on its directory.
     ///
     /// # Panics
-    /// If a node of dq does not end cleanly, or the new one does not start.
+    /// If a dq node does not exit cleanly, or the new node does not start.
     pub fn replace(&mut self, node: usize, cleanly: bool) {
         let server = &mut self.servers[node];
         let (old, new) = match server.kind() {
@@ -217,7 +217,7 @@ impl Bed {
         self.start_again(node);
     }
 
-    /// Records the end of a C dqlite node with its last output, and makes sure that it has ended.
+    /// Records the crash of a C dqlite node with its last log line, and makes sure that the process is gone.
     fn note_c_end(&mut self, node: usize, how: &str) {
         let server = &mut self.servers[node];
         server.kill().expect("it can be killed");
@@ -243,13 +243,13 @@ impl Bed {
         addresses
     }
 
-    /// Returns a client for changes of the members, which finds the leader.
+    /// Returns a membership client that discovers the leader.
     pub fn cluster(&self) -> Cluster<'static> {
         Cluster::new(Config::new(), MemStore::new(self.addresses()))
             .timeout(Some(Duration::from_secs(5)))
     }
 
-    /// Cuts a node off from the other nodes, in one direction or both.
+    /// Partitions a node from the other nodes, in one direction or both.
     pub fn cut_from_nodes(&self, node: usize, sends: bool, receives: bool) {
         for other in (0..self.namespaces.len()).filter(|&other| other != node) {
             if sends {
@@ -261,19 +261,19 @@ impl Bed {
         }
     }
 
-    /// Cuts a node off from all others and the clients, as if its machine had lost power.
+    /// Partitions a node from all other nodes and the clients, as if its machine had lost power.
     pub fn cut_from_all(&self, node: usize) {
         self.cut_from_nodes(node, true, true);
         self.wire.set(node + 1, 0, CUT);
         self.wire.set(0, node + 1, CUT);
     }
 
-    /// Ends all cuts, delays and losses.
+    /// Removes all partitions, delays and packet loss.
     pub fn heal(&self) {
         self.wire.set_all(Rule::default());
     }
 
-    /// Returns the node that most nodes take for the leader; `None` if there is none within a time.
+    /// Returns the node that a majority reports as the leader, or `None` on timeout.
     pub fn leader(&self, within: Duration) -> Option<usize> {
         let deadline = Instant::now() + within;
         loop {
@@ -298,17 +298,17 @@ impl Bed {
         wait_for(PATIENCE, "the node leads", || {
             let leads = self.leader(PATIENCE).expect("there is a leader") == node;
             if !leads {
-                // It may fail because another node is elected meanwhile, which then does it.
+                // The transfer can fail if another node is elected meanwhile. The next attempt goes to that node.
                 let _ = self.cluster().transfer(Some(self.servers[node].id()));
             }
             leads
         });
     }
 
-    /// Waits until all nodes have the same pages of a database, and runs SQLite's integrity check on them.
+    /// Waits until all nodes have identical pages for a database, and runs SQLite's integrity check on them.
     ///
     /// # Errors
-    /// The pages do not become equal within a minute, or are damaged.
+    /// The pages do not converge within a minute, or are corrupt.
     pub fn check_equal(&self, database: &str) -> Result<(), String> {
         let deadline = Instant::now() + PATIENCE;
         let cluster = self.cluster();

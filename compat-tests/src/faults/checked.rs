@@ -1,4 +1,4 @@
-//! Common parts of tests with faults: whether they can run, one at a time, and the check of the history.
+//! The shared parts of the fault tests: checking prerequisites, serialising runs, and checking the history.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -15,7 +15,7 @@ use crate::{needs, or_return};
 /// Directory for histories and the checker.
 pub const SCRATCH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/tmp");
 
-/// One run at a time: two would compete for the processor.
+/// Serialises runs, which would otherwise compete for the CPU.
 static ONE: Mutex<()> = Mutex::new(());
 
 /// Reads `DQ_FAULTS_NODES`: for each node a `c` for C dqlite, or an `o` for dq.
@@ -29,8 +29,7 @@ fn kinds_from_environment() -> Option<Vec<Kind>> {
     Some(text.chars().map(kind).collect())
 }
 
-/// Returns the checker for linearizability, built by the first test that needs it, or `None` after reporting that the
-/// test is skipped.
+/// Returns the linearizability checker, building it on first use, or `None` after reporting that the test is skipped.
 ///
 /// # Panics
 /// If it cannot be built.
@@ -51,8 +50,8 @@ pub fn check(checker: &Path, history: &Path) -> (Option<i32>, String) {
     Command::new(checker).arg(history).ends()
 }
 
-/// Runs `act`, which creates networks, alone, on a thread that may stay in one of them. Returns false, with a line on
-/// stderr, if that is not possible here.
+/// Runs `act` under the global lock, on a separate thread that is free to enter a network namespace. If that is not
+/// possible on this machine, prints why and returns false.
 ///
 /// # Panics
 /// If `act` does.
@@ -61,10 +60,10 @@ pub fn in_networks(kinds: &[Kind], act: impl FnOnce() + Send) -> bool {
     in_networks_beside_others(kinds, act)
 }
 
-/// As [`in_networks`], for a scenario that leaves the processor to others.
+/// Like [`in_networks`] but without the lock, for scenarios that use little CPU.
 pub fn in_networks_beside_others(kinds: &[Kind], act: impl FnOnce() + Send) -> bool {
     if let Err(why) = possible() {
-        // Not a failure even in CI: some machines do not permit it, with any software installed.
+        // Not a failure even in CI: some machines forbid namespaces, whatever software is installed.
         eprintln!("SKIPPED: {why}");
         return false;
     }

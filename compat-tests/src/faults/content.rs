@@ -1,4 +1,4 @@
-//! The content of a node's database, in a form that C dqlite and dq agree on.
+//! The contents of a node's database, normalised so that C dqlite and dq can be compared.
 
 use std::fs;
 use std::path::Path;
@@ -7,11 +7,11 @@ use std::process::Command;
 use crate::program::Run;
 use dq_client::DatabaseFile;
 
-/// Returns the pages of a database from a node's dump. That of C dqlite 1.11.1 has changes in a WAL, which the sqlite3
-/// program checkpoints here. `None` if there is no such database.
+/// Returns a database's pages from a node's dump, or `None` if there is no such database. A dump from C dqlite 1.11.1
+/// includes a WAL, which is first checkpointed with the `sqlite3` shell.
 ///
 /// # Panics
-/// If no directory can be created, or sqlite3 not started.
+/// If a temporary directory cannot be created or `sqlite3` cannot be started.
 pub fn pages(files: &[DatabaseFile]) -> Option<Vec<u8>> {
     let main = files.first()?;
     let log = files.iter().skip(1).find(|file| !file.data.is_empty());

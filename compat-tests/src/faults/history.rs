@@ -1,4 +1,4 @@
-//! The clients' operations and their answers, a line of JSON per operation.
+//! The history of client operations, as one line of JSON per operation.
 //!
 //! ```json
 //! {"process":3,"kind":"cas","key":"r17","expected":4,"value":9,"swapped":true,"outcome":"ok","invoke":812,"return":1044}
@@ -6,14 +6,14 @@
 //!
 //! | field | |
 //! |---|---|
-//! | `process` | the client; it does one operation after the other |
-//! | `kind` | `read`, `write`, `cas` of a register; `add`, `has` of an element of the set; `transfer`, `sum` of the bank |
-//! | `key` | the register, the element, the bank |
-//! | `value` | written, or read: null if absent; of `has`, 1 if present; of `sum`, the sum |
-//! | `expected`, `swapped` | of `cas` only: what it compared with, and whether it was that |
-//! | `outcome` | `ok`; `fail`: certainly not done; `unknown` |
-//! | `old` | present and true if the answer may be of any earlier moment, since its node does not confirm that it leads |
-//! | `invoke`, `return` | nanoseconds of one monotonic clock |
+//! | `process` | the client, which runs one operation at a time |
+//! | `kind` | `read`, `write`, `cas` on a register; `add`, `has` on the set; `transfer`, `sum` on the bank |
+//! | `key` | the register, element or bank |
+//! | `value` | the value written or read, null if absent; for `has`, 1 if present; for `sum`, the total |
+//! | `expected`, `swapped` | for `cas` only: the expected value, and whether it matched |
+//! | `outcome` | `ok`, `fail` (definitely not applied) or `unknown` |
+//! | `old` | present and true if the read may be stale, because its node does not confirm its leadership |
+//! | `invoke`, `return` | nanoseconds on a shared monotonic clock |
 
 use std::fmt::Write as _;
 use std::fs::File;
@@ -25,11 +25,11 @@ use std::time::Instant;
 /// The kinds of operations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
-    /// Reads a register; the value found.
+    /// Reads a register. Holds the value read.
     Read(Option<i64>),
     /// Writes a register.
     Write(i64),
-    /// Writes a register if it has the value expected.
+    /// Compare-and-swap on a register.
     Cas {
         /// The value to replace.
         expected: i64,
@@ -51,11 +51,11 @@ pub enum Action {
 /// The outcome of an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Told {
-    /// Done.
+    /// Applied.
     Ok,
-    /// Certainly not done.
+    /// Definitely not applied.
     Fail,
-    /// Done, not done, or still to be done.
+    /// Indeterminate: it may have been applied, or may still be.
     Unknown,
 }
 
@@ -67,20 +67,20 @@ pub struct Operation {
     /// The register, element or bank.
     pub key: i64,
     pub told: Told,
-    /// True if the answer may be of any earlier moment.
+    /// True if the read may be stale.
     pub old: bool,
     /// Time of the request, in nanoseconds of [`History::now`].
     pub invoked: u64,
-    /// Time of the answer.
+    /// Time of the response.
     pub returned: u64,
 }
 
 /// Numbers of operations by outcome.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Counts {
-    /// Done.
+    /// Applied.
     pub ok: u64,
-    /// Certainly not done.
+    /// Definitely not applied.
     pub fail: u64,
     /// Unknown outcomes.
     pub unknown: u64,
@@ -127,7 +127,7 @@ impl History {
             .expect("the history can be written");
     }
 
-    /// Completes the file, and returns the number of its operations.
+    /// Flushes the file and returns the operation counts.
     ///
     /// # Errors
     /// It cannot be written.

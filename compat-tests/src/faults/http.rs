@@ -1,4 +1,4 @@
-//! Clients that use HTTP, each with a single node, which is a follower most of the time.
+//! HTTP clients. Each is pinned to one node, which is usually a follower.
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -11,7 +11,7 @@ use super::seen::Seen;
 use crate::http::{JSON, request};
 use crate::rng::Rng;
 
-/// The port of HTTP, on all addresses of a node's namespace.
+/// The HTTP port, bound on all addresses of a node's namespace.
 pub(super) const PORT: u16 = 4001;
 
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -43,7 +43,7 @@ fn post(node: SocketAddr, path: &str, sql: &str) -> (Told, String) {
 }
 
 impl Load {
-    /// Adds elements to the set through one node, and looks there for those of all clients, until the load stops.
+    /// Adds set elements through one node and reads back those added by any client, until the load stops.
     pub(super) fn http_client(&self, process: usize, node: usize, seed: u64) -> Seen {
         let mut address: SocketAddr = self.addresses[node].parse().expect("an IP address");
         address.set_port(PORT);

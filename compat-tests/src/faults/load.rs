@@ -1,18 +1,17 @@
-//! The clients: their requests, and the records of the answers.
+//! The client workloads, and the recording of their results.
 //!
-//! - **Registers**, read, written, and written if they have a value (cas). Values are never used twice. A register is
-//!   used for two seconds only, so that its history stays short enough for the search.
-//! - **A bank** of a few accounts: transfers in explicit transactions, over several requests, each of which is counted
-//!   there as well, and sums of all accounts, which must always be the same. The count never falls, and is never less
-//!   than the transfers known to be done.
-//! - **A set** that only grows: elements are added, and looked for after they were acknowledged.
+//! - **Registers**: read, write and compare-and-swap (cas). Values are unique. Each register is used for only two
+//!   seconds, to keep its history short enough for the linearizability checker.
+//! - **A bank** with a few accounts. A transfer is an explicit transaction of several requests, which also increments a
+//!   counter. The total balance must be constant. The counter must never decrease, or be lower than the number of
+//!   transfers known to have committed.
+//! - **A grow-only set**: elements are added, and looked up once they have been acknowledged.
 //!
-//! No client repeats a request, so each has one entry in the history. One of the clients is the stock `dqlite` shell, a
-//! process per request.
+//! Clients never retry, so each request has exactly one history entry. One client is the stock `dqlite` shell, run once
+//! per request.
 //!
-//! C dqlite answers reads without confirming that it leads, and an UPDATE that changes nothing is a read. So its
-//! answers may be of any earlier moment, but must have been true at one; and the answers of one node to one client
-//! never go back in time.
+//! C dqlite serves reads without confirming its leadership, and an UPDATE that changes nothing counts as a read. Its
+//! reads may therefore be stale, but must have been true at some point, and must be monotonic for each client and node.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
@@ -35,7 +34,7 @@ const ACCOUNTS: i64 = 8;
 pub(crate) const MONEY: i64 = ACCOUNTS * 100;
 /// Registers in use at a time.
 const REGISTERS: usize = 8;
-/// Time for which they are used.
+/// How long each group of registers is used.
 const REGISTERS_FOR_NS: u64 = 2_000_000_000;
 /// State that all clients share.
 #[derive(Debug)]
@@ -48,25 +47,25 @@ pub(crate) struct Load {
     pub(crate) rate: f64,
     /// The next value of a register, and the next element of the set.
     pub(crate) next: AtomicI64,
-    /// Elements that were acknowledged lately, for other clients to look for.
+    /// Recently acknowledged elements, for other clients to look up.
     pub(crate) lately: Mutex<Vec<i64>>,
-    /// By address, whether the node confirms that it leads before it answers a read.
+    /// Whether the node at each address confirms its leadership before serving a read.
     pub(crate) proves: BTreeMap<String, AtomicBool>,
-    /// The largest count of transfers in any answer.
+    /// The highest transfer count seen in any response.
     pub(crate) transfers_seen: AtomicI64,
     /// Transfers that were acknowledged.
     pub(crate) transfers_done: AtomicI64,
 }
 
-/// An answer, and whether it may be of any earlier moment.
+/// A response, and whether it may be stale.
 struct Answer<T> {
     result: Result<T, Error>,
     old: bool,
-    /// The address of its node; empty without an answer.
+    /// The address of the node that was asked; empty if no connection could be made.
     from: String,
 }
 
-/// Returns a new client, whose requests fail soon.
+/// Returns a new client with short timeouts.
 pub(crate) fn pool(addresses: &[String]) -> Pool {
     connect(&config(), addresses, DATABASE)
 }
@@ -137,8 +136,8 @@ impl Load {
         }
     }
 
-    /// Returns the pool of a client. Every fourth one gives up soon and asks a single node for the leader, so that it
-    /// comes to a new leader while others still wait for the old one.
+    /// Returns a client's pool. Every fourth client has very short timeouts and discovers the leader through a single
+    /// node, so it reaches a new leader while the others are still waiting for the old one.
     fn pool_of(&self, process: usize) -> Pool {
         if process % 4 != 1 {
             return pool(&self.addresses);
@@ -161,8 +160,8 @@ impl Load {
             last: None,
             counts: BTreeMap::new(),
         };
-        // Every fourth one only reads: a leader that was cut off makes writers wait, so only readers can get an old
-        // answer from it.
+        // Every fourth client only reads. Writers block on a partitioned leader, so only readers can catch it serving
+        // stale data.
         let only_reads = process.is_multiple_of(4);
         let interval = Duration::from_secs_f64(1.0 / self.rate);
         let mut due = Instant::now();
@@ -171,7 +170,7 @@ impl Load {
             if due > now {
                 std::thread::sleep(due - now);
             } else if now - due > Duration::from_secs(1) {
-                // Requests that were missed in an outage are not made up for.
+                // Do not catch up on requests missed during an outage.
                 due = now;
             }
             due += interval;
@@ -211,7 +210,7 @@ impl Load {
         }
     }
 
-    /// Returns the number of transfers that are certainly done.
+    /// Returns the number of transfers known to have committed.
     fn transfers_known(&self) -> i64 {
         let done = self.transfers_done.load(Ordering::SeqCst);
         self.transfers_seen.load(Ordering::SeqCst).max(done)
@@ -231,15 +230,16 @@ struct Client<'a> {
     seen: Seen,
     /// The last register in which it has seen a value, and the value.
     last: Option<(i64, i64)>,
-    /// By address, the count of transfers in the last answer of a node.
+    /// The transfer count in the last response from each address.
     counts: BTreeMap<String, i64>,
 }
 
-/// The request, its key, its outcome, and whether the answer may be of any earlier moment.
+/// The action, its key, its outcome, and whether the result may be stale.
 type Done = (Action, i64, Told, bool);
 
 impl Client<'_> {
-    /// Makes a request of the kind that a number below 100 stands for; `None` if there is nothing to ask for.
+    /// Makes the request selected by `choice`, a number below 100. Returns `None` if there is no element to look up
+    /// yet.
     fn request(&mut self, choice: usize, register: i64) -> Option<Done> {
         let load = self.load;
         Some(match choice {
@@ -305,12 +305,12 @@ impl Client<'_> {
             value,
             swapped,
         };
-        // With an unknown outcome it is a write that may still be done.
+        // If the outcome is unknown, it counts as a write that may still be applied.
         let old = answer.old && told == Told::Ok && !swapped;
         (action, register, told, old)
     }
 
-    /// Asks for the money and the count of transfers, and checks both.
+    /// Reads and checks the total balance and the transfer count.
     fn sum(&mut self) -> Done {
         let at_least = self.load.transfers_known();
         let answer = self.load.ask(&self.pool, bank);
@@ -334,7 +334,7 @@ fn read(at: &mut Connection, table: &str, column: &str, id: i64) -> Result<Optio
     at.query_row(&sql, (id,), |row| row.get::<i64>(0))
 }
 
-/// Returns the sum of the accounts and the number of transfers, as of one moment.
+/// Returns the total balance and the transfer count from one snapshot.
 fn bank(at: &mut Connection) -> Result<(i64, i64), Error> {
     let sql = "SELECT (SELECT sum(balance) FROM accounts), (SELECT count FROM transfers)";
     let row = at.query_row(sql, (), |row| Ok((row.get(0)?, row.get(1)?)))?;

@@ -1,6 +1,6 @@
-//! Real processes under faults: clusters of `dq-server`, of C dqlite and of both, each node with a network stack of its
-//! own, under load, while nodes are killed and frozen, the network between them is cut, slowed and made lossy, a disk
-//! runs full, and nodes of C dqlite and dq replace each other.
+//! Jepsen-style fault injection with real processes. Clusters of dq, C dqlite or both run under load, each node in its
+//! own network namespace. Meanwhile nodes are killed and suspended, the network partitions, delays and drops packets, a
+//! disk fills up, and C dqlite and dq nodes replace each other in place.
 //!
 //! ```text
 //!   dq-client, HTTP, the `dqlite` shell       (one namespace)
@@ -13,15 +13,19 @@
 //!   plan (seed) ── kill -9, SIGSTOP, cuts in both directions or one, delay, loss, disk full
 //! ```
 //!
-//! The checks: the history of each register and of each element of the set is linearizable; acknowledged writes are
-//! there in the end, and refused ones are not; the sum of the bank's accounts is the same in every read, and each
-//! transfer is counted once; after the faults the cluster accepts writes, all nodes have the same pages, and these pass
-//! SQLite's integrity check; no dq process has ended on its own; without C dqlite, writes never pause for much longer than an
-//! election while a majority is connected. Answers of C dqlite may be of an earlier moment, see
-//! `load`.
+//! The invariants checked:
+//! - The history of each register and each set element is linearizable.
+//! - Acknowledged writes are present at the end, and rejected writes are not.
+//! - Every read sees the same total balance in the bank, and each transfer is counted exactly once.
+//! - After the faults, the cluster accepts writes, and all nodes have identical pages that pass SQLite's integrity
+//!   check.
+//! - No dq process has crashed.
+//! - In a cluster without C dqlite, writes never stall for much longer than an election while a majority is connected.
 //!
-//! A seed gives the same faults and the same requests at the same times, but not the same run, which depends on
-//! processes and kernels. The simulator repeats runs; these tests cover the parts that it leaves out.
+//! C dqlite is allowed to serve stale reads; see `load`.
+//!
+//! A seed fixes the schedule of faults and requests, but runs are not deterministic, since they depend on OS
+//! scheduling. The simulator is deterministic; these tests cover the parts that it leaves out.
 
 mod bed;
 pub mod checked;

@@ -1,9 +1,8 @@
-//! Network namespaces: a kernel network stack of its own for each node and for the clients.
+//! Network namespaces, which give each node and the clients their own kernel network stack.
 //!
-//! A namespace here has no name: it lives as long as a descriptor of it or a process in it, so that
-//! a killed test leaves nothing behind. Its only connection is a TUN device, whose other end is a
-//! descriptor in this process: a node's data come out there as plain IP packets, and the node
-//! receives the packets that are written there. [`wire`](super::wire) carries packets between them.
+//! The namespaces are anonymous: one lives only as long as a file descriptor or process refers to it, so a killed test
+//! leaves nothing behind. Its only link is a TUN device, whose other end is a file descriptor in this process.
+//! [`wire`](super::wire) forwards raw IP packets between these descriptors.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -15,7 +14,7 @@ use std::sync::Arc;
 
 use nix::sched::{CloneFlags, setns, unshare};
 
-/// Size of a packet in bytes: large, so that the wire has fewer to carry.
+/// The MTU is large so that there are fewer packets to forward.
 pub(crate) const MTU: usize = 9000;
 
 /// Returns the address of the namespace with this number.
@@ -35,8 +34,7 @@ impl Namespace {
     /// # Errors
     /// Not root, or the kernel has no namespaces or no TUN devices, or `ip` is missing.
     pub fn new(number: u8) -> io::Result<(Namespace, File)> {
-        // On a thread of its own, since a thread that has changed its namespace cannot return to
-        // the old one.
+        // Use a throwaway thread, so that the caller stays in its own namespace.
         on_own_thread(|| {
             unshare(CloneFlags::CLONE_NEWNET)?;
             let handle = Arc::new(File::open("/proc/thread-self/ns/net")?);
@@ -60,11 +58,10 @@ impl Namespace {
         })
     }
 
-    /// Moves the calling thread into the namespace for good. Threads and processes that it starts
-    /// from then on are there as well.
+    /// Permanently moves the calling thread into the namespace. Threads and processes that it spawns inherit it.
     ///
     /// # Errors
-    /// The kernel refuses.
+    /// `setns` fails.
     pub fn enter(&self) -> io::Result<()> {
         Ok(setns(&*self.handle, CloneFlags::CLONE_NEWNET)?)
     }
@@ -81,14 +78,13 @@ impl Namespace {
     }
 }
 
-/// Runs `act` on a thread of its own, and passes a panic on.
+/// Runs `act` on a separate thread, propagating any panic.
 pub(super) fn on_own_thread<T: Send>(act: impl FnOnce() -> T + Send) -> T {
     let ended = std::thread::scope(|scope| scope.spawn(act).join());
     ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-/// Creates a TUN device in the namespace of the calling thread, for plain IP packets and without
-/// blocking.
+/// Creates a non-blocking TUN device for raw IP packets in the calling thread's namespace.
 fn open_tun(name: &str) -> io::Result<File> {
     let device = OpenOptions::new()
         .read(true)
@@ -98,7 +94,7 @@ fn open_tun(name: &str) -> io::Result<File> {
     let mut request = [0u8; size_of::<libc::ifreq>()];
     request[..name.len()].copy_from_slice(name.as_bytes());
     let flags = (libc::IFF_TUN | libc::IFF_NO_PI) as u16;
-    // The kernel's structure is in its own byte order.
+    // The kernel expects native byte order.
     #[expect(clippy::host_endian_bytes, reason = "an ioctl of this machine")]
     request[libc::IFNAMSIZ..libc::IFNAMSIZ + 2].copy_from_slice(&flags.to_ne_bytes());
     // SAFETY: the descriptor is open for the whole call, and TUNSETIFF reads and writes one `ifreq`,

@@ -1,10 +1,10 @@
-//! Pauses between acknowledged writes. A cluster that loses nothing may still be of no use.
+//! The availability check: measures the gaps between acknowledged writes.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Longest pause while a majority is connected. An election takes up to 0.6 s here. The rest is for a second round, for
-/// TCP to notice the end of the previous cut, and for a busy machine.
+/// The longest gap allowed while a majority is connected. An election takes up to 0.6 s here. The rest allows for a
+/// second round, for TCP to recover from the previous partition, and for a busy machine.
 pub(super) const PAUSE_MAX: Duration = Duration::from_secs(4);
 
 /// The times of acknowledged writes.
@@ -38,7 +38,7 @@ impl Pauses {
         }
     }
 
-    /// Returns the longest pause since the last call, the present one included.
+    /// Returns the longest gap since the last call, including the current one.
     pub(super) fn take_longest(&self) -> Duration {
         let mut state = self.state();
         let present = state.last.map(|last| last.elapsed()).unwrap_or_default();

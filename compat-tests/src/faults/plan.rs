@@ -1,6 +1,6 @@
-//! The faults of a seed, with their times and durations.
+//! The fault schedule for a seed.
 //!
-//! Each kind occurs once, in random order, before any occurs again, so that even a short run has most of them.
+//! Faults are dealt like a shuffled deck: each kind occurs once before any repeats, so even a short run covers most.
 
 use std::fmt;
 use std::time::Duration;
@@ -10,9 +10,9 @@ use crate::rng::Rng;
 /// The node that a fault hits. The leader is known only when the fault begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Target {
-    /// The present leader.
+    /// The current leader.
     Leader,
-    /// The node that comes so many after the present leader, from 1, in a circle.
+    /// The node at this offset (1 or more) from the current leader, wrapping around.
     Follower(usize),
 }
 
@@ -24,33 +24,33 @@ pub enum Fault {
     KillAll,
     /// SIGSTOP, for longer than the election timeout, and SIGCONT at the end.
     Freeze(Target),
-    /// No packets between this node and the others; clients reach it.
+    /// Partitions this node from the other nodes. Clients can still reach it.
     CutFromNodes(Target),
-    /// No packets between this node and any other, clients included.
+    /// Partitions this node from the other nodes and the clients.
     CutFromAll(Target),
-    /// No packets from this node to the others.
+    /// One-way partition: drops packets from this node to the others.
     Mute(Target),
-    /// No packets from the others to this node.
+    /// One-way partition: drops packets from the others to this node.
     Deaf(Target),
-    /// No packets between two groups: the leader and this many nodes after it, and the others.
+    /// Partitions the leader and this many nodes after it from the rest.
     Split(usize),
-    /// No packets between two nodes, neither of them the leader if there are three.
+    /// Partial partition: cuts the link between two followers.
     CutPair,
-    /// Packets between all nodes are delayed by different times.
+    /// Delays all packets, with jitter.
     Slow {
-        /// Shortest delay, ms.
+        /// The minimum delay.
         delay_ms: u64,
-        /// Largest addition to it, ms.
+        /// The maximum additional delay.
         jitter_ms: u64,
     },
-    /// So many of a hundred packets are lost, everywhere.
+    /// Drops this percentage of packets on all links.
     Lossy(usize),
-    /// The file system of one node, always the same, is full.
+    /// Fills the disk of the last voter.
     DiskFull,
 }
 
 impl Fault {
-    /// Returns whether a majority of the nodes runs and is connected well enough to take writes.
+    /// Returns whether a majority stays up and connected well enough to accept writes.
     pub fn spares_majority(self) -> bool {
         !matches!(self, Fault::KillAll | Fault::Lossy(_))
     }
@@ -79,8 +79,7 @@ pub struct Step {
     pub lasting: Duration,
 }
 
-/// Returns the faults for a cluster of `nodes`, until `length` has passed; `pace` times as fast as those of a pace of
-/// 1.
+/// Returns a schedule of at most `length` for a cluster of `nodes`. All durations are divided by `pace`.
 pub fn plan(seed: u64, nodes: usize, length: Duration, pace: u32) -> Vec<Step> {
     let mut rng = Rng::new(seed);
     let mut steps = Vec::new();

@@ -1,4 +1,4 @@
-//! A run: a cluster of processes, clients, faults, and the checks after them.
+//! One run: starts a cluster and clients, injects faults, then checks the invariants.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -29,10 +29,10 @@ const CLIENTS: usize = 32;
 pub(super) struct Settings {
     /// The kinds of the nodes, all of them voters; at least 3.
     pub(super) nodes: Vec<Kind>,
-    /// True to replace a node by one of the other kind, in the same directory, after or during each fault; all of them
-    /// in turn, and then again.
+    /// Whether to switch one node to the other implementation, in place, during or after each fault. Nodes are picked
+    /// round-robin.
     pub(super) replacing: bool,
-    /// The mode of reads of dq nodes: `quorum`, `lease`.
+    /// The read mode of dq nodes: `quorum` or `lease`.
     pub(super) reads: String,
     /// Duration of the faults.
     pub(super) length: Duration,
@@ -62,11 +62,11 @@ pub(super) struct Report {
     pub(super) faults: Vec<Step>,
     /// Number of nodes that were replaced by one of the other kind.
     pub(super) replaced: usize,
-    /// Unexpected ends of C dqlite nodes.
+    /// Crashes of C dqlite nodes.
     pub(super) c_ended: Vec<String>,
-    /// Old answers of C dqlite.
+    /// Stale reads served by C dqlite.
     pub(super) stale: u64,
-    /// Packets carried and dropped between nodes and clients.
+    /// Packets forwarded and packets dropped.
     pub(super) packets: (u64, u64),
 }
 
@@ -81,7 +81,7 @@ pub fn possible() -> io::Result<()> {
     Namespace::new(0).map(drop)
 }
 
-/// Runs faults and load, ends all faults, and checks.
+/// Runs the load with faults, heals the cluster, and checks the invariants.
 ///
 /// The calling thread stays in the clients' namespace.
 ///
@@ -89,7 +89,7 @@ pub fn possible() -> io::Result<()> {
 /// If the cluster cannot be started, or does not recover after the faults.
 pub(super) fn run(settings: &Settings) -> Report {
     let mut rng = Rng::new(settings.seed ^ 0x5eed);
-    // So often that nodes which come back find the log cut off and need a snapshot.
+    // Snapshot often, so that returning nodes find the log compacted and need a snapshot transfer.
     let c_arguments = ["--snapshot-threshold", "256", "--snapshot-trailing", "256"];
     let http_address = format!("0.0.0.0:{}", http::PORT);
     let arguments = [
@@ -98,7 +98,7 @@ pub(super) fn run(settings: &Settings) -> Report {
         c_arguments,
     ]
     .concat();
-    // C dqlite has no HTTP, and may end by itself.
+    // C dqlite has no HTTP API, and may crash.
     let is_all_dq = !settings.replacing && !settings.nodes.contains(&Kind::C);
     let (mut longest_pause, mut pauses) = (Duration::ZERO, Vec::new());
     let arguments = (&arguments[..], &c_arguments[..]);
@@ -121,7 +121,7 @@ pub(super) fn run(settings: &Settings) -> Report {
             let seed = rng.word();
             threads.push(scope.spawn(move || load.http_client(CLIENTS + 1 + node, node, seed)));
         }
-        // The clients have to be stopped in any case, or this would wait for them for ever.
+        // Stop the clients even on a panic, or the scope would wait for them forever.
         let stop = StopOnDrop(&load.stop);
         let count = settings.nodes.len();
         for step in plan(settings.seed, count, settings.length, settings.pace) {
@@ -146,7 +146,7 @@ pub(super) fn run(settings: &Settings) -> Report {
                     replace(bed);
                 }
                 if must_write {
-                    // The end of the fault must not hide that the majority has not taken over.
+                    // Wait for a write before healing, which would otherwise hide a failover that never happened.
                     std::thread::sleep(step.lasting);
                     load.pauses.await_write();
                 }
@@ -219,7 +219,7 @@ fn load_of(settings: &Settings, addresses: Vec<String>) -> Load {
     }
 }
 
-/// Causes a fault, waits, and ends it. Returns false if it is not possible here.
+/// Injects a fault, waits, and heals it. Returns false if the fault cannot be injected here.
 fn inflict(bed: &mut Bed, step: &Step, at: Duration, meanwhile: impl FnOnce(&mut Bed)) -> bool {
     let count = bed.servers.len();
     let leader = bed.leader(Duration::from_secs(5)).unwrap_or(0);
@@ -239,7 +239,7 @@ fn inflict(bed: &mut Bed, step: &Step, at: Duration, meanwhile: impl FnOnce(&mut
             .pause()
             .expect("it can be frozen"),
         Fault::DiskFull => {
-            // The last node's. C dqlite may end on a full disk.
+            // Only the last node has a small disk. C dqlite may crash when its disk is full.
             if bed.servers[count - 1].kind() == Kind::C || !bed.fill_disk() {
                 return false;
             }
@@ -287,13 +287,13 @@ fn inflict(bed: &mut Bed, step: &Step, at: Duration, meanwhile: impl FnOnce(&mut
     true
 }
 
-/// Returns whether C dqlite may end like this without influence of dq's messages or files: by an assertion that its
-/// users report, or at a stop that takes too long. Not by an error of memory, and not by refusing to start.
+/// Returns whether C dqlite is known to fail this way regardless of dq's messages or files: with an assertion failure,
+/// which its users also report, or by hanging at shutdown. Memory errors and refusals to start are not excused.
 fn is_its_own(end: &str) -> bool {
     end.contains("Assertion") || end.contains("did not stop")
 }
 
-/// Checks that no dq process has ended on its own.
+/// Checks that no dq process has crashed.
 fn check_logs(bed: &mut Bed, violations: &mut Vec<String>) {
     bed.revive();
     for server in &mut bed.servers {
@@ -319,7 +319,7 @@ fn wait_for_writes(bed: &mut Bed) {
     }
 }
 
-/// Checks that the count of transfers covers the acknowledged ones and at most all with an unknown outcome, each once.
+/// Checks that each acknowledged transfer was counted exactly once, and each indeterminate one at most once.
 fn check_transfers(
     addresses: &[String],
     possible: RangeInclusive<i64>,
@@ -331,7 +331,7 @@ fn check_transfers(
     }
 }
 
-/// Repeats a query until there is an answer.
+/// Retries a query until it succeeds.
 fn query(addresses: &[String], sql: &str) -> Vec<i64> {
     let pool = load::pool(addresses);
     retry(PATIENCE, || pool.query(sql, (), |row| row.get(0)))

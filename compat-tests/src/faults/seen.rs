@@ -9,7 +9,7 @@ pub(crate) struct Seen {
     pub(crate) elements: Vec<(i64, Told)>,
     /// Its transfers with an unknown outcome.
     pub(crate) transfers_unknown: i64,
-    /// Old answers, from nodes that may give such.
+    /// Stale reads from nodes that are allowed to serve them.
     pub(crate) stale: u64,
     pub(crate) violations: Vec<String>,
 }

@@ -39,7 +39,7 @@ impl Load {
             let Some(element) = self.one_of_lately(&mut rng) else {
                 continue;
             };
-            // It does not say which node has answered.
+            // The shell does not report which node responded.
             operation.old = !self.addresses.iter().all(|address| self.proves(address));
             operation.invoked = self.history.now();
             let sql = format!("SELECT id FROM elements WHERE id = {element}");
@@ -58,7 +58,7 @@ impl Load {
         seen
     }
 
-    /// Returns the shell's output, if it ends successfully and in time.
+    /// Returns the shell's output, if it exits successfully before the timeout.
     fn call(&self, program: &Path, sql: &str) -> Option<String> {
         let mut child = Command::new(program)
             .args(["-s", &self.addresses.join(","), DATABASE, sql])

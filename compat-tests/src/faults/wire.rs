@@ -1,4 +1,4 @@
-//! The wire between namespaces: a thread that carries packets, delays or drops them.
+//! A userspace network emulator: a thread that forwards, delays or drops packets between namespaces.
 //!
 //! ```text
 //!   namespace 0 (clients)   1     2     3 (nodes)
@@ -9,10 +9,9 @@
 //!             write it there now, or when it is due
 //! ```
 //!
-//! Each direction of each pair has a rule of its own, so that a cut can be of one direction only.
-//! It only sees IP packets, so TCP sends lost ones again, as on a real network. In contrast to the
-//! kernel's packet filter and its delaying queue, this works on kernels that were built without
-//! them, and its choices can be repeated with a seed.
+//! Each direction of each link has its own rule, which allows one-way partitions. It works on IP packets, so TCP
+//! retransmits lost ones as on a real network. Unlike netfilter and netem, it needs no optional kernel features, and
+//! its random choices are seeded.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -29,19 +28,19 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use super::namespace::MTU;
 use crate::rng::Rng;
 
-/// Most packets under way; further ones are lost, as at a full queue of a router.
+/// The limit on packets in flight. Beyond it they are dropped, as by a router with a full queue.
 const UNDER_WAY_MAX: usize = 20_000;
 
-/// The treatment of packets in one direction between two namespaces. `Default` is a good network.
+/// How packets are treated in one direction of a link. `Default` is a healthy network.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Rule {
     /// All packets are lost.
     pub cut: bool,
-    /// So many of a hundred packets are lost.
+    /// The percentage of packets lost.
     pub loss_percent: usize,
-    /// Shortest delay.
+    /// The minimum delay.
     pub delay_us: u64,
-    /// Largest addition to it, evenly distributed, so that packets overtake each other.
+    /// The maximum additional delay. It is uniformly distributed, so packets get reordered.
     pub jitter_us: u64,
 }
 
@@ -53,7 +52,7 @@ struct Shared {
     dropped: AtomicU64,
 }
 
-/// A wire that carries packets until it is dropped.
+/// The emulated network. It forwards packets until it is dropped.
 #[derive(Debug)]
 pub struct Wire {
     shared: Arc<Shared>,
@@ -93,7 +92,7 @@ impl Wire {
         }
     }
 
-    /// Returns the numbers of carried and of dropped packets so far.
+    /// Returns how many packets have been forwarded and how many dropped.
     pub fn counts(&self) -> (u64, u64) {
         let of = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         (of(&self.shared.carried), of(&self.shared.dropped))
@@ -128,7 +127,7 @@ fn carry(devices: &[File], shared: &Shared, mut rng: Rng) {
     while !shared.stop.load(Ordering::Relaxed) {
         wait(devices, &under_way);
         for (from, mut device) in devices.iter().enumerate() {
-            // A batch, so that one busy node does not keep the others waiting.
+            // Limit the batch, so that one busy node does not starve the others.
             for _ in 0..64 {
                 let length = match device.read(&mut buffer) {
                     Ok(length) => length,
@@ -166,7 +165,7 @@ fn carry(devices: &[File], shared: &Shared, mut rng: Rng) {
     }
 }
 
-/// Waits until a packet comes or is due, or until it is time to check for the end.
+/// Waits until a packet arrives, a delayed one is due, or it is time to check the stop flag.
 fn wait(devices: &[File], under_way: &UnderWay) {
     let mut fds: Vec<PollFd<'_>> = devices
         .iter()
@@ -180,7 +179,7 @@ fn wait(devices: &[File], under_way: &UnderWay) {
             u16::try_from(left.as_micros().div_ceil(1000)).map_or(50, |ms| ms.min(50))
         }
     };
-    // An error is a signal or a lack of memory: the loop continues in any case.
+    // `poll` fails only on a signal or when out of memory. Either way the loop continues.
     let _ = poll(&mut fds, PollTimeout::from(ms));
 }
 

@@ -1,8 +1,8 @@
-//! Hostile clients: raw bytes, and a check of the server's resources after them.
+//! Misbehaving clients, and checks that the server releases its resources afterwards.
 //!
-//! [`Wire`] sends any bytes: half frames, requests without end, requests whose answers are never
-//! read. [`Vitals`] are the resources of a server process; after an attack they have to return to
-//! their former values. Speed is not tested here.
+//! [`Wire`] sends arbitrary bytes: truncated frames, endless requests, and requests whose responses are never read.
+//! [`Vitals`] is the resource usage of a server process, which must return to its baseline afterwards. Performance is
+//! not tested here.
 
 use std::fs;
 use std::io::{self, Read, Write};
@@ -18,19 +18,19 @@ use crate::conformance::Frame;
 use crate::kit::PATIENCE;
 use crate::servers::Server;
 
-/// Pause between two checks of a condition that can only be polled.
+/// The polling interval.
 const POLL: Duration = Duration::from_millis(20);
 
-/// The first word of a connection.
+/// The protocol version, which is the first word sent on a connection.
 pub const HANDSHAKE: [u8; 8] = 1u64.to_le_bytes();
 
 /// The database that [`Wire::open`] opens.
 pub const DATABASE: &[u8] = b"hostile.db";
 
-/// The end of a ROWS that another one follows.
+/// The marker that ends a partial ROWS message.
 pub const MORE: [u8; 8] = [0xee; 8];
 
-/// An answer: its type and its body.
+/// A response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Answer {
     /// The response's type.
@@ -66,11 +66,11 @@ impl Wire {
         Wire::over(TcpStream::connect(server.address())?)
     }
 
-    /// Connects from an address of this machine, such as 127.0.0.7, and sends nothing. Each address
-    /// has ports of its own, whose number limits the connections from one.
+    /// Connects from a local address, such as 127.0.0.7, and sends nothing. Using several source addresses avoids
+    /// running out of ephemeral ports.
     ///
     /// # Errors
-    /// The server does not accept.
+    /// The server does not accept the connection.
     pub fn connect_from(server: &Server, source: Ipv4Addr) -> io::Result<Wire> {
         Wire::over(connect_from(server.address(), source)?.into())
     }
@@ -131,7 +131,7 @@ impl Wire {
         Ok(sent)
     }
 
-    /// Sets the longest wait for data; [`PATIENCE`] at first.
+    /// Sets the read timeout, which is initially [`PATIENCE`].
     ///
     /// # Errors
     /// It is zero.
@@ -218,7 +218,7 @@ impl Wire {
         }
     }
 
-    /// Ends the sending direction, and keeps reading.
+    /// Shuts down the write half of the connection.
     ///
     /// # Errors
     /// The connection is closed.
@@ -273,7 +273,7 @@ pub fn query_with(sql: &[u8], values: &[ValueRef<'_>]) -> Vec<u8> {
     encoded(&Request::QuerySql { db, sql, params })
 }
 
-/// The resources of a server process.
+/// The resource usage of a server process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Vitals {
     /// Memory in use, in bytes.
@@ -300,21 +300,20 @@ impl Vitals {
         })
     }
 
-    /// Requires that the server has at most `more` bytes in addition to these.
+    /// Asserts that the server's RSS has grown by less than `more` bytes since this sample.
     #[track_caller]
     pub fn bounds(self, server: &Server, more: u64) {
         let now = Vitals::of(server).expect("runs");
         assert!(now.rss < self.rss + more, "{self:?} {now:?}");
     }
 
-    /// Waits until the server uses no more than these resources, with an allowance of `slack`
-    /// bytes, and serves other clients.
+    /// Waits until the server serves other clients and its usage is back to this baseline, give or take `slack` bytes.
     ///
     /// # Errors
-    /// That is not so within [`PATIENCE`].
+    /// That does not happen within [`PATIENCE`].
     pub fn returns(self, server: &Server, slack: u64) -> io::Result<()> {
         let deadline = Instant::now() + PATIENCE;
-        // A full server has to notice first that the clients have left.
+        // A server at its connection limit must first notice that the clients have left.
         while let Err(error) = serves(server) {
             if Instant::now() > deadline {
                 return Err(error);

@@ -1,17 +1,15 @@
-//! Load on any dqlite server, and its costs.
+//! A load generator for any dqlite server.
 //!
-//! [`run`] opens a fixed number of connections, one thread each, runs one workload on all of them
-//! for a fixed time, and gives a [`Report`]: operations per second, latencies, failures by code,
-//! and the resources of the server processes.
+//! [`run`] opens a fixed number of connections, one thread each, and runs one workload on all of them for a fixed time.
+//! The [`Report`] has throughput, latencies, failures by error code, and the servers' resource usage.
 //!
-//! Only operations count that succeeded between the end of the warm-up and the end of the run. A
-//! latency is the one of an application: from the first attempt to the success, refused attempts
-//! (BUSY) and the pauses between them included. So servers that queue writers and servers that
-//! refuse them are measured in the same way; refusals are also counted separately.
+//! Only operations that succeed between the end of the warm-up and the end of the run are counted. Latency is measured
+//! as an application sees it, from the first attempt to success, including BUSY retries and their backoff. That makes
+//! servers that queue writers comparable with servers that reject them. Rejections are also counted separately.
 //!
-//! The closed loop (a connection sends its next operation when the last one is done) measures
-//! capacity, not behaviour at a given rate: a stall delays one operation per connection, and the
-//! upper percentiles should be read with that in mind.
+//! The load is closed-loop: a connection sends its next operation when the previous one completes. This measures
+//! capacity rather than behaviour at a given rate, and the upper percentiles are subject to coordinated omission, since
+//! a stall delays only one operation per connection.
 
 pub mod process;
 mod report;
@@ -53,7 +51,7 @@ pub struct Plan {
     pub duration: Duration,
     /// True to prepare statements once per connection, instead of sending their text each time.
     pub prepared: bool,
-    /// Pause after a refusal (BUSY), on average: each is between half of it and one and a half.
+    /// The mean backoff after BUSY, with ±50% jitter.
     pub busy_pause: Duration,
     /// Server processes whose resources are measured.
     pub pids: Vec<u32>,
@@ -64,9 +62,8 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Returns a plan with the defaults: database `load`, 0.5 s of warm-up, a pause of 20 ms after
-    /// BUSY (at 64 connections about where a C server, which refuses and does not queue, is
-    /// fastest).
+    /// Returns a plan with the defaults: database `load`, 0.5 s of warm-up and 20 ms of backoff after BUSY. That
+    /// backoff is about the best for C dqlite at 64 connections, since it rejects writers instead of queueing them.
     pub fn new(
         servers: Vec<String>,
         workload: Workload,
@@ -95,14 +92,13 @@ struct Tally {
     errors: BTreeMap<i32, u64>,
 }
 
-/// The code for failures that no server has sent.
+/// The error code used for failures that did not come from a server.
 const NO_CODE: i32 = -1;
 
-/// Carries out a plan.
+/// Runs a plan.
 ///
 /// # Errors
-/// No leader is found, or the tables cannot be created. Failures during the run are part of the
-/// report.
+/// No leader is found, or the tables cannot be created. Failures during the run go into the report.
 pub fn run(plan: &Plan) -> Result<Report> {
     workload::prepare(&connect(plan)?, plan.workload)?;
     let before = Barrier::new(plan.connections + 1);
@@ -112,8 +108,7 @@ pub fn run(plan: &Plan) -> Result<Report> {
             .map(|index| {
                 let before = &before;
                 scope.spawn(move || {
-                    // All connect first, so that they start together, even if one could not
-                    // connect.
+                    // Reach the barrier even if connecting fails, so that all threads start together.
                     let pool = connect(plan);
                     before.wait();
                     let from = Instant::now() + plan.warm_up;

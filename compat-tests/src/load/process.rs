@@ -1,4 +1,4 @@
-//! Resources of server processes, from `/proc`.
+//! Resource usage of server processes, read from `/proc`.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -13,16 +13,15 @@ const TICKS_PER_SECOND: u64 = 100;
 /// The resources of a set of processes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Usage {
-    /// Processor time in all threads, user and system, in microseconds; a hundredth of a second is
-    /// the finest step.
+    /// User and system CPU time of all threads, in microseconds, with a resolution of 10 ms.
     pub cpu_us: u64,
-    /// Memory in use now, in bytes.
+    /// Resident set size, in bytes.
     pub rss: u64,
-    /// Peak of that, in bytes.
+    /// Peak resident set size, in bytes.
     pub rss_peak: u64,
-    /// Bytes written to disks by the kernel's account, which counts a whole cached unit (up to some
-    /// MiB on newer file systems) for each write into it: right for direct I/O, far too much
-    /// otherwise. Use [`device_bytes_written`] for comparisons.
+    /// Bytes written to disk according to the kernel, which charges a whole page cache folio (up to several MiB on
+    /// newer file systems) for each write to it. Accurate for direct I/O, but far too high otherwise. Use
+    /// [`device_bytes_written`] for comparisons.
     pub disk_bytes: u64,
     /// Bytes given to write calls, to sockets and memory file systems as well.
     pub written_bytes: u64,
@@ -49,7 +48,7 @@ impl Usage {
         })
     }
 
-    /// Returns the use since `start`; memory, threads and files are a state and stay unchanged.
+    /// Returns the usage since `start`. Memory, threads and files are gauges, so they keep their current values.
     pub fn since(self, start: &Usage) -> Usage {
         Usage {
             cpu_us: self.cpu_us.saturating_sub(start.cpu_us),

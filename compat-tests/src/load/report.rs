@@ -1,4 +1,4 @@
-//! The figures of a run, as text and as JSON.
+//! The results of a run, as text and as JSON.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -35,13 +35,12 @@ impl Report {
         self.operations() as f64 / self.plan.duration.as_secs_f64()
     }
 
-    /// Returns the latency that a share of the operations stayed within, in milliseconds; 0 if
-    /// there were none.
+    /// Returns the latency at a quantile, in milliseconds; 0 if there were no operations.
     pub fn latency_ms(&self, quantile: f64) -> f64 {
         self.latency_us.value_at_quantile(quantile) as f64 / 1000.0
     }
 
-    /// Returns the processor time of the servers per operation, in microseconds.
+    /// Returns the servers' CPU time per operation, in microseconds.
     pub fn cpu_us_per_operation(&self) -> f64 {
         self.per_operation(self.usage.cpu_us)
     }
@@ -60,7 +59,7 @@ impl Report {
         total as f64 / self.operations().max(1) as f64
     }
 
-    /// Returns the figures as one line of JSON.
+    /// Returns the results as one line of JSON.
     pub fn json(&self) -> String {
         let errors: Vec<String> = self
             .errors

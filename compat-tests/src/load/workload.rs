@@ -130,8 +130,7 @@ impl Worker {
         Ok(Statements { session, prepared })
     }
 
-    /// Returns between half and one and a half of a pause, so that clients which were refused
-    /// together do not come back together.
+    /// Adds ±50% jitter to a backoff, so that clients that were rejected together do not retry together.
     pub(crate) fn jittered(&mut self, pause: Duration) -> Duration {
         let share = self.rng.below(1024);
         pause / 2 + pause * share as u32 / 1024
@@ -154,7 +153,7 @@ impl Statements<'_> {
         self.session.is_closed()
     }
 
-    /// Carries out one operation.
+    /// Executes one operation.
     pub(crate) fn operation(&mut self, worker: &mut Worker) -> Result<()> {
         worker.operations += 1;
         match worker.workload {
@@ -196,7 +195,7 @@ impl Statements<'_> {
         };
         let row = rows.next()?.expect("every key up to ROWS was put there");
         row.get_ref(0)?;
-        // To the end, so that no rows are left to be interrupted.
+        // Drain the rows, so that the query does not have to be interrupted.
         while rows.next()?.is_some() {}
         Ok(())
     }

@@ -1,15 +1,15 @@
-//! The request for the leader, by which a node is known to be ready.
+//! The readiness probe: a LEADER request.
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-/// Asks the node at `address` for the leader; returns an empty text if it knows none.
+/// Asks the node at `address` for the leader's address, which is empty if it knows of no leader.
 ///
-/// Written out by hand on purpose: readiness must not depend on the client under test.
+/// The request is encoded by hand so that readiness does not depend on the client under test.
 ///
 /// # Errors
-/// The node is not reachable or does not answer with SERVER.
+/// The node is unreachable or does not respond with SERVER.
 pub fn probe_leader(address: &str) -> io::Result<String> {
     let stream = TcpStream::connect(address)?;
     stream.set_read_timeout(Some(Duration::from_secs(2)))?;

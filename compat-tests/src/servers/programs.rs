@@ -1,4 +1,4 @@
-//! The programs that tests run, and the skipping of tests whose program is missing.
+//! Locates the programs that tests run, and skips tests whose program is missing.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};

@@ -1,6 +1,6 @@
-//! The part of the C API that `c-node` calls, found by name at run time.
+//! The subset of the C API that `c-node` uses, loaded at run time with `dlopen`.
 //!
-//! Function signatures are those of upstream's `include/dqlite.h`, the same from 1.11 to 1.18.
+//! The signatures are those of upstream's `include/dqlite.h`, unchanged from 1.11 to 1.18.
 
 use std::ffi::{CStr, CString, OsStr, c_char, c_int, c_uint, c_void};
 use std::marker::PhantomData;
@@ -17,8 +17,7 @@ type DestroyFn = unsafe extern "C" fn(*mut c_void);
 type ErrmsgFn = unsafe extern "C" fn(*mut c_void) -> *const c_char;
 type VersionFn = unsafe extern "C" fn() -> c_int;
 
-/// An opened libdqlite. It stays mapped until the process ends, since its threads may run until
-/// then.
+/// A loaded libdqlite. It is never unloaded, since its threads may run until the process exits.
 pub(crate) struct Library {
     create: CreateFn,
     destroy: DestroyFn,
@@ -95,7 +94,7 @@ pub(crate) struct Node<'lib> {
     /// Null only if `create` failed without making an object (libraries before 1.12).
     raw: *mut c_void,
     running: bool,
-    /// The library locks nothing: one thread at a time.
+    /// The library does no locking, so only one thread may use a node at a time.
     _not_sync: PhantomData<*mut ()>,
 }
 

@@ -39,7 +39,7 @@ struct Options {
     /// Entries after which a snapshot is taken.
     #[arg(long, value_name = "N", requires = "snapshot_trailing")]
     snapshot_threshold: Option<u32>,
-    /// Entries before a snapshot that are kept; no fewer than the threshold.
+    /// Entries to keep in the log after a snapshot; at least the threshold.
     #[arg(long, value_name = "N", requires = "snapshot_threshold")]
     snapshot_trailing: Option<u32>,
 }
@@ -56,8 +56,8 @@ fn main() -> ExitCode {
 }
 
 fn run(options: &Options) -> Result<(), String> {
-    // Blocked before the library starts its threads, which inherit the mask: so the signal waits
-    // for `wait` below and interrupts no system call of the library.
+    // Block the signals before the library spawns its threads, which inherit the mask. A signal then stays pending
+    // until `wait` below, and never interrupts one of the library's system calls.
     let mut stop_signals = SigSet::empty();
     stop_signals.add(Signal::SIGTERM);
     stop_signals.add(Signal::SIGINT);
@@ -82,7 +82,7 @@ fn run(options: &Options) -> Result<(), String> {
     }
     node.start()?;
 
-    // A closed stdout is no reason to end: the parent process may not need the line.
+    // Ignore a closed stdout: the parent process may not need this line.
     let mut stdout = std::io::stdout();
     let _ = writeln!(
         stdout,

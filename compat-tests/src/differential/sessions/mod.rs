@@ -1,10 +1,10 @@
-//! Random sessions on a dq server and on SQLite itself, which have to agree on every row, counter and message.
+//! Differential testing against SQLite itself: random sessions must give the same rows, counters and error messages.
 //!
-//! Unlike the other comparisons, this one has statements of up to 100,000 rows, whose work dq moves between threads, and
-//! uses what a statement leaves on its connection: `last_insert_rowid()`, `changes()`, `total_changes()`, temporary
-//! tables, pending deferred constraints and the indexes of FTS5 and R-trees. It also compares the query plans that a new
-//! connection makes from the statistics of ANALYZE. Up to three connections of a session take turns, so
-//! that there is one order of events. The differences that are tolerated are those of "SQL" in docs/REFERENCE.md.
+//! Unlike the comparison with C dqlite, this includes statements of up to 100,000 rows, which dq moves between threads.
+//! It also exercises per-connection state: `last_insert_rowid()`, `changes()`, `total_changes()`, temporary tables,
+//! pending deferred constraints, and FTS5 and R-tree indexes. And it compares the query plans that a new connection
+//! derives from ANALYZE statistics. A session's connections (up to three) take turns, so the order of events is
+//! deterministic. The tolerated differences are listed under "SQL" in docs/REFERENCE.md.
 //!
 //! ```text
 //!   seed ──> program ──┬─ sqlite ──> outcomes ─┐
@@ -38,8 +38,8 @@ enum Outcome {
 }
 
 impl Outcome {
-    /// Returns the outcome of a step that another connection's transaction forbids. SQLite has begun such a statement,
-    /// which sets `changes()` to 0, and dq has not. So the client connects again, which resets that on both.
+    /// The outcome of a step that is blocked by another connection's transaction. SQLite has already started such a
+    /// statement, which resets `changes()` to 0, while dq has not. The client therefore reconnects, which resets both.
     fn locked() -> Outcome {
         Outcome::Refused("database is locked".to_owned())
     }

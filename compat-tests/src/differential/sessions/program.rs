@@ -1,10 +1,10 @@
-//! Random sessions: statements of any length that use what earlier ones have left on their connection.
+//! Generates random sessions: short and long statements that depend on their connection's state.
 
 use std::fmt;
 
 use crate::rng::Rng;
 
-/// Statements of a session, beside the definitions.
+/// Statements per session, not counting the schema setup.
 const LENGTH: usize = 60;
 
 /// The database, and a temporary table of the first connection.
@@ -109,7 +109,7 @@ impl Program {
             if rng.percent(30) {
                 connection = rng.below(connections);
             }
-            // Texts that come again are kept prepared by the server.
+            // Repeat some statements, to exercise the server's statement cache.
             let earlier = &steps[defined..];
             let step = if earlier.is_empty() || rng.percent(70) {
                 draw(&mut rng)

@@ -37,7 +37,7 @@ fn open(path: &Path) -> Result<Connection, Error> {
     connection.execute_batch(
         "PRAGMA journal_mode = wal; PRAGMA synchronous = off; PRAGMA foreign_keys = on;",
     )?;
-    // Otherwise a connection waits for the others, which wait for it.
+    // All connections share one thread, so waiting for a lock could never succeed.
     connection.busy_timeout(Duration::ZERO)?;
     Ok(connection)
 }
@@ -49,7 +49,8 @@ fn outcome(connections: &[Connection], fresh: Option<&Connection>, step: &Step) 
         return Outcome::Skipped;
     }
     let connection = fresh.unwrap_or(&connections[step.connection]);
-    // As dq does, to be able to refuse rows. FTS5 writes what it has in memory there, which `total_changes()` counts.
+    // dq wraps such a statement in a savepoint so that it can reject unexpected rows. Do the same, because a savepoint
+    // makes FTS5 flush its pending writes, which `total_changes()` counts.
     let in_savepoint =
         step.ask == Ask::Exec && step.sql.contains("RETURNING") && !connection.is_autocommit();
     if in_savepoint && let Err(error) = connection.execute_batch("SAVEPOINT guard") {
