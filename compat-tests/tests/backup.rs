@@ -1,5 +1,4 @@
-//! `dq-server backup` and `restore`: all databases of a cluster as a folder, and back again; and backups that the
-//! cluster makes by itself.
+//! `dq-server backup` and `restore` of a whole cluster to and from a directory, and scheduled backups.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -116,13 +115,13 @@ fn a_folder_of_all_databases_is_written_and_restored() {
         "no database \"absent\"",
     );
 
-    // What follows the last page is no part of the database.
+    // Bytes after the last page are not part of the database.
     let longer = cluster.path("longer");
     fs::write(&longer, [read(&file), vec![0; 2 * 4096]].concat()).expect("written");
     cluster.run("restore", &longer);
     pool([&cluster.server], "longer").check_integrity();
 
-    // A damaged file replaces nothing.
+    // A corrupt file replaces nothing.
     let mut bytes = fs::read(&file).expect("it is there");
     let end = bytes.len() - 4096;
     bytes[end..].fill(0xee);
@@ -162,7 +161,7 @@ fn a_large_database_is_restored_in_parts() {
     assert_eq!(cluster.number("broken", "SELECT count(*) > 0 FROM t"), 1);
 }
 
-/// Returns the times of the complete backups in a folder, in seconds of a day, with their names.
+/// Returns the complete backups in a directory, as their time of day in seconds and their name.
 fn backups(folder: &Path) -> Vec<(u64, String)> {
     let names = names(folder).into_iter();
     let complete = names.filter(|name| name.ends_with('Z'));
@@ -176,7 +175,7 @@ fn backups(folder: &Path) -> Vec<(u64, String)> {
         .collect()
 }
 
-/// Returns the settings of a node that makes regular backups.
+/// Returns the settings of a node that makes scheduled backups.
 fn schedule(folder: &Path, every: &str, keep: &str) -> Options {
     let options = Options::quick(1).with(&["--backup-to", folder.to_str().expect("text")]);
     options.with(&["--backup-every", every, "--backup-keep", keep])
@@ -191,7 +190,7 @@ fn the_next_leader_goes_on_with_the_backups() {
     let pool = pool(&servers, "app");
     pool.run("CREATE TABLE t (a); INSERT INTO t VALUES (1), (2)");
 
-    // The folder's disk is not there yet: all nodes say so, and the cluster serves.
+    // The backup volume is not mounted yet: every node logs that, and the cluster keeps serving.
     wait_for_log(DEADLINE, &servers[0], "failed: ");
     for server in &servers {
         wait_for_log(DEADLINE, server, "create the folder, or mount its disk");
@@ -209,7 +208,7 @@ fn the_next_leader_goes_on_with_the_backups() {
         seen.extend(new);
         seen.len() >= 3
     });
-    // One at a time. A day may have ended in between.
+    // Backups are made one at a time. Midnight may fall between two of them.
     let day = 24 * 60 * 60;
     for pair in seen.windows(2) {
         let apart = (pair[1].0 + day - pair[0].0) % day;
@@ -230,7 +229,7 @@ fn the_next_leader_goes_on_with_the_backups() {
     assert_eq!(cluster.count("app", "t"), 2);
 }
 
-/// Starts a cluster that backs up to a folder each second, with a database.
+/// Starts a cluster with one database, which is backed up every second.
 fn scheduled(folder: &Path, keep: &str) -> Server {
     let server = kit::start(Kind::Ours, schedule(folder, "1s", keep));
     pool([&server], "app").run("CREATE TABLE t (a); INSERT INTO t VALUES (1), (2)");
@@ -246,7 +245,7 @@ fn made(server: &Server) -> usize {
 fn backups_from_the_future_displace_no_new_ones() {
     needs!(Kind::Ours);
     let dir = tempfile::tempdir().expect("a directory");
-    // A clock was wrong for a while, or the folder has more than are kept.
+    // The clock was wrong for a while, or the directory holds more backups than the retention limit.
     for day in ["2091-01-01", "2091-01-02", "2091-01-03"] {
         let backup = dir.path().join(format!("{day}T00-00-00Z"));
         fs::create_dir(&backup).expect("created");
@@ -263,7 +262,7 @@ fn backups_from_the_future_displace_no_new_ones() {
 fn a_folder_has_the_backups_of_one_cluster() {
     needs!(Kind::Ours);
     let dir = tempfile::tempdir().expect("a directory");
-    // Earlier releases leave no mark.
+    // Earlier releases write no marker file.
     fs::create_dir(dir.path().join("2020-01-01T00-00-00Z")).expect("created");
     let first = scheduled(dir.path(), "100");
     wait_for(DEADLINE, "a backup", || made(&first) >= 1);
@@ -304,7 +303,7 @@ fn what_is_not_complete_is_not_restored() {
     );
     fs::rename(&unfinished, &all).expect("renamed");
 
-    // Copies that have ended early.
+    // Truncated copies.
     let file = all.join("b");
     let bytes = fs::read(&file).expect("it is there");
     for size in [0, 100, 4096, bytes.len() - 4096] {
@@ -334,7 +333,7 @@ fn a_database_that_is_deleted_meanwhile_ends_no_backup() {
     assert_eq!(names(&all)[..3], ["a", "b", "c"]);
 }
 
-/// Databases whose files are sound, although SQLite's check complains, or their schema is no text.
+/// Databases that are intact even though SQLite's integrity check complains or their schema is not valid text.
 const UNUSUAL: [(&str, &[u8]); 6] = [
     (
         "index behind its content",
@@ -344,7 +343,7 @@ const UNUSUAL: [(&str, &[u8]); 6] = [
         "index without its content",
         b"CREATE TABLE c (a); CREATE VIRTUAL TABLE f USING fts4 (content=c); DROP TABLE c",
     ),
-    // The next three have what the shell has, as an extension would add it.
+    // The next three depend on features of the `sqlite3` shell, standing in for an extension.
     ("function", b"CREATE INDEX i ON t (decimal_add(a, 1))"),
     ("collation", b"CREATE INDEX i ON t (a COLLATE uint)"),
     (
@@ -375,13 +374,13 @@ fn a_sound_file_with_an_unusual_schema_is_no_damage() {
     for (name, _) in UNUSUAL {
         let last = cluster.number(name, "SELECT max(rowid) FROM t");
         assert_eq!(last, 1, "{name}");
-        // Damage is found in them all the same: page 2 is the table's.
+        // Real corruption is still detected. Page 2 belongs to the table.
         let file = all.join(name);
         let mut bytes = fs::read(&file).expect("it is there");
         bytes[4096..2 * 4096].fill(0xee);
         fs::write(&file, bytes).expect("written");
         cluster.refuses("restore --replace", &file, "");
-        // SQL alone cannot make these again, as the check at a server's end would.
+        // These cannot be recreated with SQL alone, which the backup check would try when the server is dropped.
         cluster.delete(name);
     }
 }

@@ -1,6 +1,6 @@
-//! dq on directories of C dqlite after a crash or damage: each is either read without losing or inventing an entry, or
-//! refused without a change, as `dq-server check` predicts. All variants of these states are in `dq-raft`'s
-//! `tests/disk/damage.rs`; here C dqlite has written the bytes and the node is a process.
+//! dq on C dqlite data directories after a crash or corruption. Each directory is either loaded without losing or
+//! inventing an entry, or rejected unmodified, as `dq-server check` predicts. `dq-raft`'s `tests/disk/damage.rs` covers
+//! all variants of these states; here C dqlite wrote the bytes and the node is a real process.
 
 use std::fs;
 use std::ops::RangeInclusive;
@@ -13,8 +13,7 @@ use compat_tests::servers::{Kind, Server};
 
 const ROWS: i64 = 40;
 
-/// Returns a directory that C dqlite has written before it was killed, with so many rows, each in
-/// an entry of its own.
+/// Returns a killed C dqlite node that has written `rows` rows, one log entry each.
 fn rows_by_c(rows: i64) -> Server {
     let mut server = Server::start_single(Kind::C).expect("C starts");
     let pool = pool([&server], "crash");
@@ -133,14 +132,14 @@ fn ambiguous_entries_of_c_are_refused() {
     starts_with(&mut server, ROWS_WITH_SNAPSHOT..=ROWS_WITH_SNAPSHOT);
     server.stop().expect("stops");
 
-    // C dqlite installed a snapshot and was killed before the old log was gone, was started, took entries, and was
-    // killed again: it gives them the indexes that follow the old log.
+    // C dqlite installed a snapshot and was killed before deleting the old log. After a restart it appended entries and
+    // was killed again. It then numbers those entries as if they followed the old log.
     let mut renumbered = whole.clone();
     renumbered.retain(|name, _| !closed[1..].contains(name));
     directory::restore(&dir, &renumbered);
     directory::is_refused(&mut server, &open);
 
-    // Killed before it took any: the snapshot alone, and complete.
+    // Killed before it appended anything: only the snapshot counts, and it is complete.
     let mut installed = renumbered;
     installed.retain(|name, _| !name.starts_with("open-"));
     directory::restore(&dir, &installed);
@@ -148,7 +147,7 @@ fn ambiguous_entries_of_c_are_refused() {
     starts_with(&mut server, applied - 16..=applied);
     server.stop().expect("stops");
 
-    // Only the snapshot and the entries behind it, as after a finished installation.
+    // Only the snapshot and the entries after it, as after a completed installation.
     let mut finished = whole;
     finished.retain(|name, _| !closed.contains(name));
     directory::restore(&dir, &finished);

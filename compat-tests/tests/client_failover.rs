@@ -35,7 +35,8 @@ fn http_follows_a_new_leader() {
     assert!(!execute("CREATE TABLE t (n)").contains("error"));
     servers[leader].pause().expect("paused");
 
-    // It is in doubt if it was sent before the pool checked its idle connection, and otherwise goes to the new leader.
+    // The outcome is unknown if the write was sent before the pool checked its idle connection. Otherwise it goes to
+    // the new leader.
     let first = execute("INSERT INTO t VALUES (1)");
     let is_in_doubt = first.contains("has replaced it as the leader; it may have been carried out");
     assert!(is_in_doubt || !first.contains("error"), "{first}");

@@ -1,8 +1,8 @@
-//! `dq-client` on three nodes of dq that are killed, stopped and suspended: each row is counted.
+//! `dq-client` against three dq nodes that are killed, stopped and suspended, with every row accounted for.
 //!
-//! Every write has a token of its own. One that returned `Ok` is there exactly once; one that was certainly
-//! [not done](Outcome::NotDone) is repeated, which writes it once; one whose outcome is unknown is there once or not at all.
-//! Some transactions fail in the middle on purpose, and their program goes on.
+//! Each write has a unique token. A write that returned `Ok` must be present exactly once. One that was definitely [not
+//! applied](Outcome::NotDone) is retried, and so is also present once. One with an unknown outcome is present at most
+//! once. Some transactions fail halfway on purpose, and the application continues.
 //!
 //! A longer run: `DQ_FAULTS_SECONDS=600 DQ_FAULTS_SEED=7 cargo test --workspace --test client_faults`.
 
@@ -22,7 +22,7 @@ use dq_client::{Error, ErrorKind, Outcome, Pool, RetryPolicy, TxMode};
 /// Number of clients, each with a pool.
 const CLIENTS: u64 = 6;
 
-/// Rows of a query that writes: more than one message has.
+/// Rows returned by a writing query: more than fit in one message.
 const RETURNED: i64 = 600;
 
 /// A way to write.
@@ -30,9 +30,9 @@ const RETURNED: i64 = 600;
 enum Write {
     /// One row by one statement.
     One,
-    /// Two rows by a text of two statements.
+    /// Two rows, from a script of two statements.
     Two,
-    /// Many rows that are returned, of which the program looks at the first.
+    /// Many rows with RETURNING, of which the application reads only the first.
     Returning,
     /// Two rows by a transaction; another statement between them may fail.
     Transaction(Between),
@@ -44,9 +44,9 @@ enum Write {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Between {
     Nothing,
-    /// A statement fails and is undone; the program goes on.
+    /// A statement fails and is undone, and the application continues.
     Fails,
-    /// A statement fails, and SQLite rolls back the transaction; the program tries to go on.
+    /// A statement fails and SQLite rolls back the transaction, but the application tries to continue.
     RollsBack,
 }
 
@@ -131,7 +131,7 @@ impl Between {
     }
 }
 
-/// Writes a token, again as long as it is certainly not done for a reason that may pass.
+/// Writes a token, retrying after transient errors that guarantee the write was not applied.
 fn write(pool: &Pool, write: Write, token: u64, policy: RetryPolicy) -> Outcome {
     let deadline = Instant::now() + PATIENCE;
     loop {
@@ -159,11 +159,11 @@ fn write(pool: &Pool, write: Write, token: u64, policy: RetryPolicy) -> Outcome 
     }
 }
 
-/// Does something to a node, and lets the clients go on meanwhile and afterwards.
+/// Injects a fault into one node, and lets the clients make progress during and after it.
 fn disturb(servers: &mut [Server], rng: &mut Rng, round: usize, progress: &dyn Fn()) {
     let leader = retry(PATIENCE, || cluster(&*servers).leader()).address;
     let is_leader = |server: &Server| server.address() == leader;
-    // Two of three faults are the leader's.
+    // Two thirds of the faults hit the leader.
     let wants_leader = rng.percent(67);
     let mut of_role = servers
         .iter_mut()
@@ -202,7 +202,7 @@ fn what_the_client_says_about_a_write_is_true() {
     let (done, ends) = (AtomicU64::new(0), AtomicBool::new(false));
     let client = |client: u64, pool: &Pool| {
         let mut rng = Rng::new(seed * 1000 + client);
-        // Half of the clients repeat all by themselves.
+        // Half of the clients do all their retrying themselves.
         let policy = match client % 2 {
             0 => RetryPolicy::never(),
             _ => RetryPolicy::default(),
@@ -260,7 +260,7 @@ fn check(pool: &Pool, outcomes: &[(u64, Write, Outcome)]) {
         let is_true = match outcome {
             Outcome::Done => whole && !write.rolls_back(),
             Outcome::NotDone => parts.is_empty(),
-            // Each statement of a text is a transaction of its own.
+            // Each statement of a script is a separate transaction.
             Outcome::Unknown => whole || parts.is_empty() || write == Write::Two && parts == [0],
         };
         assert!(

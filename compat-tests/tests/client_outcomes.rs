@@ -1,5 +1,5 @@
-//! What `dq-client` says about writes that go wrong, against one node of C dqlite or dq: `Ok` if the rows are there, and
-//! [`Outcome::NotDone`] if they are not.
+//! The outcomes that `dq-client` reports for writes that go wrong, against one C dqlite or dq node: `Ok` if the rows
+//! were written, and [`Outcome::NotDone`] if they were not.
 
 use std::thread;
 use std::time::Duration;
@@ -50,11 +50,11 @@ fn check_enforced(pool: &Pool) {
 
 fn rebuilding_a_table_keeps_the_rows_that_refer_to_it(kind: Kind) {
     let server = or_return!(kit::node(kind));
-    // As people adapt it to a migration that may not have statements for transactions.
+    // The recipe as people adapt it for migrations, which may not contain transaction statements.
     let bare = REBUILD
         .replace("BEGIN TRANSACTION;\n", "")
         .replace("COMMIT;\n", "");
-    // As it is enough in SQLite's shell, where foreign keys are off.
+    // The form that works in SQLite's shell, where foreign keys are off by default.
     let unasked = bare.replace("PRAGMA foreign_keys = OFF;\n", "");
     for (database, sql) in [("unasked", &*unasked), ("bare", &*bare), ("whole", REBUILD)] {
         let pool = teams(&server, database);
@@ -68,7 +68,7 @@ fn rebuilding_a_table_keeps_the_rows_that_refer_to_it(kind: Kind) {
     assert_eq!(columns, 2);
     check_enforced(&pool);
 
-    // A team that players refer to is forgotten.
+    // The rebuild loses a team that players refer to.
     let loses = REBUILD.replace("FROM team;", "FROM team WHERE id > 1;");
     let loses = loses.replace("PRAGMA foreign_key_check;\n", "");
     migrations.push(migration("2_loses", &loses));
@@ -108,7 +108,7 @@ fn a_migration_that_harms_what_it_does_not_name_is_refused() {
         assert!(error.contains(why), "{sql}: {error}");
         assert_eq!(pool.number("SELECT count(*) FROM player"), 2);
     }
-    // A migration that deletes rows means those that refer to them, too.
+    // A migration that deletes rows expects the deletion to cascade.
     let deletes = migration("2_delete", "DROP TABLE coach; DELETE FROM team");
     assert_eq!(pool.migrate(&[first, deletes]).expect("migrated"), 1);
     assert_eq!(pool.number("SELECT count(*) FROM player"), 0);
@@ -320,7 +320,7 @@ fn a_write_that_fails_after_its_first_rows_is_an_error() {
     }
     assert_eq!(pool.number("SELECT count(*) FROM match"), 0);
 
-    // One that succeeds is carried out, even if the program looks at its first row only.
+    // A successful write is committed even if the application reads only its first row.
     pool.run("DROP TABLE match");
     pool.run("CREATE TABLE match (team)");
     let row = connection.query_row(&insert, (), first).expect("inserted");

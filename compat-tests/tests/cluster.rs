@@ -18,8 +18,7 @@ fn pool(servers: &[Server]) -> Pool {
     pool_with(within(10), servers, "cluster")
 }
 
-/// Writes a row, in as many attempts as it takes until it is written, or may have been.
-/// Returns its token if it was acknowledged.
+/// Writes a row, retrying until it is acknowledged or its outcome is unknown. Returns its token if it was acknowledged.
 fn write(pool: &Pool, token: i64) -> Option<i64> {
     retry(PATIENCE, || {
         match pool.execute("INSERT INTO t VALUES (?)", (token,)) {
@@ -57,8 +56,8 @@ fn leaders_die(kinds: &[Kind], rounds: usize) {
         members.iter().all(|member| member.role == Role::Voter),
         "{members:?}"
     );
-    // C dqlite 1.11.1 dumps its last checkpoint, and a WAL: not comparable byte by byte.
-    // They go on running, since a node that has just started learns from a leader what is committed.
+    // C dqlite 1.11.1 dumps its last checkpoint plus a WAL, which cannot be compared byte by byte. Those nodes keep
+    // running, because a restarted node needs a leader to learn the commit index.
     let is_ours = |server: &Server| server.kind() == Kind::Ours;
     let (ours, _others): (Vec<_>, Vec<_>) = servers.into_iter().partition(is_ours);
     wait_equal(&ours);
@@ -121,7 +120,7 @@ fn mixed_clusters_lose_nothing_under_either_leader() {
     leaders_die(&[Kind::C, Kind::Ours, Kind::Ours], 3);
 }
 
-/// A client that is told of no leader tries again much later than a transfer takes.
+/// A client that is told there is no leader backs off for much longer than a transfer takes.
 #[test]
 fn clients_learn_the_next_leader_during_a_transfer() {
     const ENOUGH: Duration = Duration::from_millis(200);
@@ -200,10 +199,10 @@ fn members_that_lag_too_far_get_a_snapshot() {
             pool.run_with("INSERT INTO t VALUES (?, randomblob(3000))", (token,));
         }
     };
-    // The log no longer reaches back to the last entries of these two.
+    // The log is compacted past the last entries of these two.
     fill(0);
     add_voters(&cluster(&servers), &servers[1..]);
-    // Nor to the last entry of this one when it died.
+    // And past the last entry that this one had when it was killed.
     servers[2].kill().expect("it can be killed");
     fill(1000);
     servers[2].start_again().expect("it starts again");
@@ -251,7 +250,7 @@ fn wait_equal(servers: &[Server]) {
     });
 }
 
-/// Runs writers beside `act`, and then checks that no acknowledged row is missing.
+/// Runs writers concurrently with `act`, then checks that no acknowledged row is missing.
 fn under_writers(servers: &mut Vec<Server>, act: impl FnOnce(&mut Vec<Server>)) {
     const WRITERS: i64 = 4;
     pool(servers).run("CREATE TABLE t (token INTEGER PRIMARY KEY)");

@@ -1,5 +1,4 @@
-//! A database that its own client has damaged: other databases work, nodes join, and an operator
-//! can delete it.
+//! A database corrupted by its own client: other databases keep working, nodes can join, and an operator can delete it.
 
 use compat_tests::kit::{self, PATIENCE, Sql, check_log_is_cut, fails_with, lead_again};
 use compat_tests::program::{Run, dq_server};
@@ -18,7 +17,7 @@ fn options(id: u64) -> Options {
     options.with(&["--snapshot-threshold=16", "--snapshot-trailing=16"])
 }
 
-/// Writes to another database until the log begins behind all present entries.
+/// Writes to another database until all current log entries have been compacted away.
 fn write_until_cut(server: &Server) {
     let pool = pool(server, "sound");
     pool.run("CREATE TABLE IF NOT EXISTS t (a)");
@@ -57,7 +56,7 @@ fn nodes_join_next_to_rows_that_break_their_own_table() {
     );
     fails_with(23, mine.execute("PRAGMA writable_schema = ON", ()));
     write_until_cut(&first);
-    // A backup with the damage counts as none.
+    // A backup that contains the corruption does not count as a good one.
     kit::wait_for_log(PATIENCE, &first, "these are damaged: \"mine\"");
     let saved = directory::names(backups.path());
     assert!(saved.iter().any(|name| name.ends_with(".damaged")));
@@ -68,7 +67,7 @@ fn nodes_join_next_to_rows_that_break_their_own_table() {
 #[test]
 fn a_broken_schema_is_named_joined_exported_and_deleted() {
     needs!(Kind::Ours, Kind::C);
-    // A C dqlite node lets its client damage a database.
+    // A C dqlite node lets its client corrupt a database.
     let mut first = kit::start(Kind::C, options(1));
     let mine = pool(&first, "mine");
     mine.run("CREATE TABLE t (a)");

@@ -60,7 +60,7 @@ fn statements_of_any_length_leave_on_their_connection_what_sqlite_leaves() {
     let count = kit::setting("DQ_SESSIONS").unwrap_or(24);
     let ours = start(Kind::Ours);
     let next = AtomicU64::new(0);
-    // Several at once: the statements of one move to other threads while those of another begin.
+    // Run several sessions concurrently, so that one's statements move to other threads while another's start.
     let play = || {
         let mut sum = sessions::Counts::default();
         loop {

@@ -1,6 +1,5 @@
-//! Directories of other nodes, and damaged ones: a start names the file and the remedy, changes
-//! nothing and ends with a status other than 0, as `dq-server check` predicts. Similar directories
-//! that are valid do start.
+//! Data directories that are corrupt or belong to another node. Startup must name the file and the remedy, change
+//! nothing and exit with a non-zero status, as `dq-server check` predicts. Similar but valid directories must start.
 
 use std::fs;
 use std::process::Stdio;
@@ -195,7 +194,7 @@ fn damaged_snapshot_files_are_named_and_not_changed() {
         let refusal = directory::is_refused(&mut server, &says);
         assert_contains!(refusal, "needs a backup", "nothing was changed");
     }
-    // The older one is only for followers: its damage prevents no start.
+    // The older snapshot is only kept for followers, so its corruption does not prevent startup.
     for lost in [&older[..1], &older[1..2], &older[..]] {
         let mut harmed = content.clone();
         lose(lost.to_vec())(&mut harmed);

@@ -17,7 +17,7 @@ fn pool(server: &Server) -> Pool {
     pool_within(server, Duration::from_secs(30))
 }
 
-/// Returns a pool that gives a server up after this time.
+/// Returns a pool with this request timeout.
 fn pool_within(server: &Server, timeout: Duration) -> Pool {
     let config = Config::new().request_timeout(Some(timeout));
     let config = config.acquire_timeout(timeout);

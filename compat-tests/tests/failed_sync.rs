@@ -1,9 +1,8 @@
-//! A disk that fails for a moment: the node ends, and what it acknowledges after its next start survives a restart of the
-//! machine.
+//! Transient fsync failures: the node exits, and what it acknowledges after restarting survives a reboot.
 //!
-//! The disk is an image on a smaller file system, as with thin provisioning: while that is full, writes to blocks that
-//! were never used before fail. ext4 reports it once, at the next sync, and goes on to return the data to readers.
-//! Mounting it again drops them, as a restart of the machine does.
+//! The disk is a thinly provisioned image on a smaller file system. While that is full, writes to previously unused
+//! blocks fail. ext4 reports the error once, at the next sync, and keeps serving the data from the page cache.
+//! Remounting drops that data, as a reboot would.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
@@ -79,7 +78,7 @@ impl ThinDisk {
         run("mkfs.ext4", &[&options[..], &[path(&image)]].concat())?;
         take_room_for_metadata(&image)?;
         disk.device = run("losetup", &["--find", "--show", path(&image)])?;
-        // A loop device reports a write as done of which only a part was possible. So each page is a write.
+        // A loop device reports a partial write as successful, so limit each write to one page.
         let name = disk.device.trim_start_matches("/dev/");
         fs::write(format!("/sys/block/{name}/queue/max_sectors_kb"), "4")?;
         disk.mount()?;
@@ -90,7 +89,7 @@ impl ThinDisk {
         run("mount", &[&self.device, path(&self.data)]).map(drop)
     }
 
-    /// Drops everything that is in memory only.
+    /// Remounts the disk, which drops its page cache.
     fn mount_again(&self) {
         retry(PATIENCE, || run("umount", &[path(&self.data)]));
         self.mount().expect("it can be mounted again");
@@ -112,7 +111,7 @@ impl ThinDisk {
 
 impl Drop for ThinDisk {
     fn drop(&mut self) {
-        // What was never made cannot be undone.
+        // These fail if the setup did not get that far.
         let _ = run("umount", &["-l", path(&self.data)]);
         let _ = run("losetup", &["--detach", &self.device]);
         let _ = run("umount", &["-l", path(&self.pool)]);

@@ -1,7 +1,6 @@
-//! Clusters of real processes under kills, freezes, cut and bad networks and a full disk, whose
-//! clients' histories have to be linearizable.
+//! Linearizability of real clusters under crashes, process pauses, partitions, bad networks and a full disk.
 //!
-//! A longer run, or another one:
+//! For a longer run or another seed:
 //!
 //! ```text
 //! DQ_FAULTS_SECONDS=3600 DQ_FAULTS_SEED=7 cargo test --workspace --test faults \
@@ -38,8 +37,8 @@ fn five_nodes_under_faults_are_linearizable_with_quorum_reads() {
     of_ours(5, "quorum", 30, 3);
 }
 
-/// Freezes a leader. When it continues, cut off by then, it finds a read that was sent after its successor had
-/// acknowledged a write. Without confirmation of the leader the answer is old.
+/// Suspends a leader. When it resumes, partitioned by then, it finds a read that was sent after its successor
+/// acknowledged a write. Unless it confirms its leadership first, the result is stale.
 fn deposed_in_its_sleep(reads: &str, explained: bool) {
     let checker = or_return!(checker());
     let path = Path::new(SCRATCH).join(format!("deposed-{reads}.jsonl"));
@@ -184,7 +183,7 @@ fn the_checker_finds_histories_that_are_not_linearizable() {
     };
     assert_eq!(verdict("cas", &[write, &cas(1, 8)]).0, Some(0));
     assert_eq!(verdict("cas2", &[write, &cas(1, 8), &cas(2, 9)]).0, Some(1));
-    // An answer of any earlier moment must have been true at one.
+    // A stale read must have been true at some point.
     let older = seen.replace("\"outcome\"", "\"old\":true,\"outcome\"");
     let again = write
         .replace(":7,", ":8,")

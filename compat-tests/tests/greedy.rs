@@ -1,8 +1,9 @@
-//! Greedy clients beside an ordinary one, whose small reads and writes are answered: with one and with forty of them, at its
-//! own address and at another one, over the wire and over HTTP.
+//! Fairness: an ordinary client's small reads and writes are served while greedy clients run. There are one or forty of
+//! those, at the same address or another, using the wire protocol or HTTP.
 //!
-//! The first test is the session fuzzer's judge, for the real program. `DQ_GREEDY_SEED` chooses the first seed, and
-//! `DQ_GREEDY_SECONDS` goes on with further ones. It prints the longest times, and fails above `DQ_GREEDY_MS` if that is set.
+//! The first test applies the session fuzzer's oracle to the real binary. `DQ_GREEDY_SEED` sets the first seed, and
+//! `DQ_GREEDY_SECONDS` continues with more. It prints the worst latencies, and fails if `DQ_GREEDY_MS` is set and
+//! exceeded.
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{Ipv4Addr, TcpStream};
@@ -19,7 +20,7 @@ use compat_tests::{assert_contains, needs};
 const HERE: Ipv4Addr = Ipv4Addr::LOCALHOST;
 const ELSEWHERE: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 
-/// What an endless statement does for each of its rows `n`: nothing, or a single step that keeps the event loop's thread.
+/// What an endless statement computes for each row `n`: nothing, or a single step that would block the event loop.
 const STEPS: [&str; 6] = [
     "n",
     "random()",
@@ -74,7 +75,7 @@ impl Judge {
     /// Lets greedy clients arrive at once, of which some leave early. Returns the longest time of each of [`SMALL`].
     fn round(&mut self, rng: &mut Rng, via: Via, count: usize, from: Ipv4Addr) -> [Duration; 6] {
         let mut accesses = vec![Access::Read, Access::Write, Access::Transaction];
-        // Clients of one kind take all places of that kind.
+        // Clients of a single kind take all permits of that kind.
         if rng.percent(75) {
             accesses = vec![*rng.pick(&accesses)];
         }
@@ -157,7 +158,7 @@ impl Judge {
         (stream, request)
     }
 
-    /// Makes each of the [`SMALL`] requests, and raises the longest times.
+    /// Makes each of the [`SMALL`] requests, and updates the worst latencies.
     fn is_served(&mut self, longest: &mut [Duration; 6]) {
         let read = "SELECT a FROM t WHERE rowid = 1";
         let write = "INSERT INTO t VALUES (1)";
@@ -187,7 +188,8 @@ impl Judge {
     }
 }
 
-/// Returns a connection that is reset when it is dropped: after a plain close, the node would wait whether its client listens.
+/// Returns a connection that is reset on drop. After a plain close, the node would wait to see if the client still
+/// reads.
 fn connect(address: &str, from: Ipv4Addr) -> TcpStream {
     let socket = connect_from(address, from).expect("it listens");
     socket.set_linger(Some(Duration::ZERO)).expect("set");
@@ -227,7 +229,7 @@ fn an_ordinary_client_is_served_beside_greedy_ones() {
     assert!(slowest <= most, "an answer took {slowest} ms");
 }
 
-/// Waits until so many writes wait at the leader.
+/// Waits until `count` writes are queued at the leader.
 #[track_caller]
 fn wait_for_writers(http: &str, count: usize) {
     let line = format!("dq_waiting{{for=\"write\"}} {count}");

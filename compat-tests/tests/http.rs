@@ -1,5 +1,5 @@
-//! SQL and the state of a cluster over HTTP, and clients that want more than their share. Tests of rqlite's interface are
-//! in `http_rqlite.rs`.
+//! SQL and cluster status over HTTP, and fairness between HTTP clients. rqlite compatibility is tested in
+//! `http_rqlite.rs`.
 
 use compat_tests::http::{
     Answer, JSON, ask, begin, crowd, get, parse, post, request, send, start, start_three,
@@ -11,7 +11,7 @@ use compat_tests::tls::{Authority, Flaw};
 use compat_tests::{assert_contains, needs};
 use dq_client::Role;
 
-/// The answer to a statement without rows or changes.
+/// The response to a statement without rows or changes.
 const DONE: &str = r#"{"results":[{}]}"#;
 
 const READY: &str = "[+]node ok\n[+]leader ok\n";
@@ -357,7 +357,7 @@ fn sql_is_off_where_other_machines_reach_the_port() {
         assert_eq!(get(&http, "/db/query?q=SELECT+1").status, status);
         assert_eq!(post(&http, "/db/execute", r#"["SELECT 1"]"#).status, status);
         assert_eq!(get(&http, "/status").status, 200);
-        // The texts of statements are data.
+        // Statement texts are as sensitive as the data.
         let page = get(&http, "/page.json").body;
         let is_hidden = page.contains(r#""statements":null"#);
         assert_eq!(is_hidden, status == 403, "{page}");
@@ -373,7 +373,7 @@ fn greedy_clients_leave_places_for_others() {
     needs!(Kind::Ours);
     let (_server, http) = start(1);
     create_table(&http);
-    // All have the same address, as clients behind a proxy, and as many connections as there are.
+    // They share one address, like clients behind a proxy, and use every available connection.
     let text = |path: &str, sql: &str| request("POST", path, &[JSON], &format!("[{sql:?}]"));
     let endless = text("/db/query?timeout=5m", ENDLESS);
     let create = format!("CREATE TABLE t AS {ENDLESS}");
@@ -384,7 +384,7 @@ fn greedy_clients_leave_places_for_others() {
         for _ in 0..3 {
             check(&get(&http, "/readyz"), READY);
         }
-        // With all connections at work, SQL has to wait until one ends.
+        // When all connections are busy, SQL has to wait for one to finish.
         if count < 100 || text == half {
             let two = get(&http, "/db/query?timeout=1m&q=SELECT+2");
             assert!(two.body.contains("[[2]]"), "{count}: {two:?}");

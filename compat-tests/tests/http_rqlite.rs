@@ -10,7 +10,7 @@ use compat_tests::program::Run;
 use compat_tests::servers::{Kind, find_in_path, find_in_path_or_skip};
 use compat_tests::{assert_contains, needs, or_return};
 
-/// Runs statements, and returns the answer's content.
+/// Runs statements and returns the response body.
 fn run(http: &str, path: &str, json: &str) -> String {
     let answer = post(http, path, json);
     assert_eq!(answer.status, 200, "{answer:?}");
@@ -63,7 +63,7 @@ fn programs_need_no_content_type_and_other_levels_are_weak() {
         let answer = get(&http, &format!("/db/query?q=SELECT+1+AS+n&{parameters}"));
         assert_eq!(answer.body, one, "{parameters}");
     }
-    // SQLAlchemy's first question.
+    // SQLAlchemy's first query.
     let answer = get(&http, "/db/query?q=PRAGMA+read_uncommitted");
     assert!(answer.body.contains(r#""values":[[0]]"#), "{answer:?}");
 }
@@ -97,7 +97,7 @@ fn changes_of_one_request_share_log_entries() {
     // How many fit into one depends on the machine's speed.
     assert!(commits() - before < 100, "{} commits", commits() - before);
 
-    // One undoes the whole transaction, and one is refused only by the commit. Neither takes others along.
+    // One statement rolls back the whole transaction, and one fails only at commit. Neither affects the others.
     for (wrong, error) in [
         (
             "INSERT INTO t VALUES (1, -1)",

@@ -1,4 +1,4 @@
-//! Live queries over HTTP: rows that a client gets again whenever they have changed, as server-sent events.
+//! Live queries over HTTP: results are pushed as server-sent events whenever they change.
 
 use std::io::{BufRead, BufReader};
 use std::net::TcpStream;
@@ -172,7 +172,7 @@ fn streams_leave_places_for_others() {
     assert!(open.len() > 40, "{}", open.len());
     assert_eq!(get(&http, "/db/query?q=SELECT+1").status, 200);
     drop(open);
-    // Clients that leave make room.
+    // Disconnecting clients free their slots.
     kit::wait_for(PATIENCE, "a place", || {
         std::thread::sleep(Duration::from_millis(20));
         let stream = request("HEAD", "/db/watch?q=SELECT+1", &["Host: localhost"], "");

@@ -30,7 +30,7 @@ const USED_BYTES: u64 = 160 << 10;
 /// Memory that an allocator may keep.
 const SLACK: u64 = 48 << 20;
 
-/// Connections that work at the same time.
+/// Connections that are active at the same time.
 const WORKING: usize = 16;
 
 /// Raises the limit of open files for this process, and its servers, as far as allowed.
@@ -77,7 +77,7 @@ fn idle_connections_cost_little_and_delay_no_client() {
     }
     check_each("that have a database open", OPENED_BYTES);
 
-    // A few of them at a time: their writes share the disk's syncs.
+    // Several at a time, so that their writes benefit from group commit.
     std::thread::scope(|scope| {
         for (part, wires) in idle.chunks_mut(count.div_ceil(WORKING)).enumerate() {
             let server = &server;

@@ -1,7 +1,7 @@
-//! A database larger than the memory that a node may use, the kernel's cache included.
+//! A database larger than the node's memory limit, which includes the page cache.
 //!
-//! `DQ_MEMORY_MIB` is that memory, 80 unless set; `DQ_DATA_MIB` is the size of the data, one and a half times the memory
-//! unless set. How long it took is printed: run with `--nocapture` to see it.
+//! `DQ_MEMORY_MIB` sets that limit (default 80), and `DQ_DATA_MIB` the size of the data (default 1.5 times the limit).
+//! Run with `--nocapture` to see the timings.
 
 use std::time::{Duration, Instant};
 
@@ -73,8 +73,7 @@ fn read_all_over(server: &Server, rows: u64) -> Duration {
     (0..100).map(read).max().unwrap_or_default()
 }
 
-/// Sorts the first rows in several clients at once. Returns the most ordinary memory that the node took meanwhile, in
-/// bytes.
+/// Sorts the first rows in several clients at once. Returns the node's peak anonymous memory, in bytes.
 fn sort(server: &Server, group: &MemoryGroup, clients: u64, rows: u64) -> u64 {
     let sort = || {
         let rows = rows.min(SORTED_MAX).cast_signed();
@@ -94,7 +93,7 @@ fn sort(server: &Server, group: &MemoryGroup, clients: u64, rows: u64) -> u64 {
     })
 }
 
-/// Has a node lead, once it has all entries.
+/// Transfers leadership to a node once it has caught up.
 fn lead(cluster: &Cluster<'_>, server: &Server) {
     let deadline = Instant::now() + 5 * DEADLINE;
     let leads = || cluster.leader().map(|it| it.address == server.address());

@@ -1,8 +1,8 @@
-//! The limits in docs/REFERENCE.md: each value is taken, and the next one refused with a reason, on a connection that
-//! stays usable. Limits on time and on the requests of clients are in `dq-fuzz/tests/limits.rs`, and those on large
-//! values in `hostile/memory.rs` and `dq-vfs/src/memory_budget.rs`.
+//! The limits in docs/REFERENCE.md: a value at the limit is accepted, and one above it is rejected with a reason,
+//! leaving the connection usable. Time limits and limits on client requests are tested in `dq-fuzz/tests/limits.rs`,
+//! and limits on large values in `hostile/memory.rs` and `dq-vfs/src/memory_budget.rs`.
 //!
-//! The ignored tests take gigabytes, or depend on the clock: `cargo test --test limits -- --ignored --test-threads 1`.
+//! The ignored tests need gigabytes or depend on timing: `cargo test --test limits -- --ignored --test-threads 1`.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
@@ -73,7 +73,7 @@ fn open_from(server: &Server, host: u8) -> io::Result<Wire> {
     Ok(wire)
 }
 
-/// Checks that a node with this limit on open files takes so many connections, and no more.
+/// Checks that a node with this open file limit accepts exactly `count` connections.
 fn check_connections(open_files: u32, arguments: &[&str], count: usize) {
     let options = Options::default().open_files_max(open_files);
     let server = kit::start(Kind::Ours, options.with(arguments));
@@ -136,13 +136,14 @@ fn the_list_of_the_members_has_1_mib() {
     add(id, left - 10).expect("it fits");
 }
 
-/// Checks that of the endless statements of clients at these addresses, all but one run, and that one when others end.
+/// Starts an endless statement from each address. Checks that all but one run, and that the last starts when others
+/// end.
 fn check_long_statements(hosts: impl Iterator<Item = u8>, writes: bool) {
     let (server, http) = with_http(&[]);
     let count =
         "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c) SELECT count(*) FROM c";
     let request = if writes {
-        // So long a text does not begin on the event loop.
+        // A statement this long does not start on the event loop.
         let comment = "x".repeat(70_000);
         exec(format!("CREATE TABLE t AS {count} -- {comment}"))
     } else {

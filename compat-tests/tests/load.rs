@@ -1,4 +1,4 @@
-//! The load tool reports plausible figures for C dqlite and dq.
+//! The load generator reports plausible numbers for C dqlite and dq.
 
 use std::time::Duration;
 

@@ -87,7 +87,7 @@ fn endless_readers_leave_workers_for_other_clients() {
     for reader in &mut readers {
         reader.send(&query(ENDLESS)).expect("sent");
     }
-    // More of them than may run do not keep short statements from the same address waiting.
+    // Even more of them than can run at once do not delay short statements from the same address.
     serves(&server).expect("serves");
     // Longer than the event loop allows.
     let long = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c WHERE n < 50000)";
@@ -181,7 +181,7 @@ fn long_reads_get_a_lower_priority_but_not_the_holder_of_a_write_lock() {
     for (request, is_lowered) in [
         (query(ENDLESS), true),
         (exec(format!("CREATE TABLE t AS {ENDLESS}")), false),
-        // So long a text starts on a worker.
+        // A statement this long starts on a worker.
         (
             exec(format!("CREATE TABLE t AS {ENDLESS} -- {padding}")),
             false,

@@ -1,5 +1,5 @@
-//! Operations and mistakes of operators on the nodes of a cluster, with the real program: directories that are lost,
-//! copied or of another cluster, ids that are in use, machines that move.
+//! Membership operations and operator errors, with the real binary: data directories that are lost, copied or from
+//! another cluster, duplicate ids, and machines that move.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -722,7 +722,7 @@ fn a_name_with_several_addresses_works_except_in_peers() {
     with_hosts(&hosts, &sql).succeeds_with("42");
 }
 
-/// Starts a first node alone, which knows no other one and has lost its directory; the others follow.
+/// Restarts a first node that has lost its directory and knows of no other node. The others start after it.
 fn first_node_gives_way(writes: bool) {
     let first = free_address().expect("a port");
     let mut machines = vec![Machine::new(&first, &[])];

@@ -40,21 +40,21 @@ fn replacing_c_and_dq_nodes_by_each_other_loses_nothing() {
     under_faults(&[C, C, C], true, "quorum", 12, 13);
 }
 
-/// Cuts off a leader of one kind with writes that no other node has. One of the other kind is elected, and the third
-/// node is cut off. So the only majority includes the first leader, which restarts with its old entries in the places
-/// of those that the successor is just replicating. The new entries must be on the first node's disk before they are
-/// acknowledged: with the successor dead no other node has them.
+/// Raft log conflict resolution across implementations. A leader of one kind is partitioned with entries that no other
+/// node has. A node of the other kind is elected, and the third node is partitioned. The only majority now includes the
+/// old leader, which restarts with stale entries at the indexes that its successor is replicating. It must persist the
+/// new entries before acknowledging them, because once the successor dies no other node has them.
 fn a_tail_gives_way(leader: Kind, others: Kind) {
     in_networks(&[leader, others], || {
         let arguments: (&[&str], &[&str]) = (&["--roles", "off"], &[]);
-        // An election timeout that is longer than finding a peer again.
+        // The election timeout must be longer than it takes to reconnect to a peer.
         let mut bed = Bed::start_kinds(&[leader, others, others], 0, arguments, 100, 1);
         give_way(&mut bed);
         println!("C dqlite ended by itself: {:?}", bed.c_ended);
     });
 }
 
-/// An entry is of one database, and a database has one under way at a time.
+/// Each entry belongs to one database, and a database has one entry in flight at a time.
 const DATABASES: usize = 2;
 /// Readers of a leader with such entries: each read adds one, which C dqlite applies before it answers. So its log
 /// becomes longer than that of the successor at first.
@@ -183,8 +183,8 @@ fn only_unacknowledged_writes_of_a_dq_leader_vanish() {
     a_tail_gives_way(OURS, C);
 }
 
-/// C dqlite 1.11.1 ends when it gets a message that only dq understands. So a process in the place of a dq node gets
-/// none, until it has shown that it is dq too.
+/// C dqlite 1.11.1 crashes on a message that only dq understands. So a process that takes over a dq node's address is
+/// sent none until it has shown that it is dq too.
 #[test]
 fn a_process_in_place_of_a_dq_node_gets_no_messages_for_dq() {
     needs!(OURS);

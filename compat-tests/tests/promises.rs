@@ -1,7 +1,7 @@
-//! Leases (`--reads lease`) outlive the process that granted them: in a file, and in the lock of a directory whose node
-//! was stopped. A node that is alone grants none and waits for none.
+//! Leases (`--reads lease`) outlive the process that granted them, through a file and through the directory lock of a
+//! stopped node. A single node neither grants nor waits for leases.
 //!
-//! The only checks of time are that events do not happen too early.
+//! Timing assertions only check that nothing happens too early.
 
 use std::fs;
 use std::path::PathBuf;
@@ -72,7 +72,7 @@ fn a_restart_with_a_shorter_timeout_keeps_earlier_leases() {
 fn a_lease_duration_that_cannot_be_saved_is_saved_later() {
     needs!(Kind::Ours);
     let servers = [1, 2].map(|id| kit::start_as(id, &options()));
-    // No file can take the place of a folder with content.
+    // A file cannot replace a non-empty directory.
     let obstacle = promise_file(&servers[1]);
     fs::create_dir_all(obstacle.join("content")).expect("created");
     kit::add_voters(&kit::cluster(&servers), &servers[1..]);

@@ -1,5 +1,5 @@
-//! Long readers while all their data is replaced: the old pages are bounded, the oldest readers are
-//! ended with an error, and no other client is affected.
+//! Long-running readers while all their data is overwritten: the old page versions that MVCC keeps are bounded, the
+//! oldest readers are aborted with an error, and no other client is affected.
 
 use compat_tests::hostile::{Answer, DATABASE, MORE, Vitals, Wire, encoded, exec, query, serves};
 use compat_tests::kit::single;

@@ -1,5 +1,5 @@
-//! A cluster that has lost its majority for good continues with other members, on directories of C
-//! dqlite or dq, under either program.
+//! Disaster recovery: a cluster that has permanently lost its quorum continues with a new membership. Covers
+//! directories written by C dqlite or dq, run by either implementation.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, chown};

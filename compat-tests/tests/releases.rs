@@ -1,9 +1,9 @@
-//! Data directories that released versions have written open whole: `dq-server check` finds no damage, and each row is
-//! compared.
+//! Data directories written by earlier releases open intact: `dq-server check` finds no corruption, and every row
+//! matches.
 //!
-//! `releases/COMMIT-stop.tar.gz` is the directory of a node that was stopped, `COMMIT-kill.tar.gz` that of one that was
-//! killed. All hold the same two databases, which `dump.sql.gz` has as `sqlite3` dumps them. Those of 07b7c4b were loaded
-//! from that dump, and so have their tables in another order.
+//! `releases/COMMIT-stop.tar.gz` is the directory of a node that was stopped, and `COMMIT-kill.tar.gz` of one that was
+//! killed. All hold the same two databases, whose `sqlite3` dump is `dump.sql.gz`. Those of 07b7c4b were loaded from
+//! that dump, so their tables are in a different order.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -28,7 +28,7 @@ use dq_client::{Connection, ValueRef};
 use sqllogictest::{Condition, DB, DBOutput, DefaultColumnType, Record, Runner};
 use stock::Stock;
 
-/// Least number of files: a folder that has lost some fails.
+/// The minimum number of files, so that missing ones are noticed.
 const FILES_MIN: usize = 5;
 
 /// Least number of records in all files.
@@ -209,7 +209,7 @@ fn dq_has_the_same_results_as_plain_sqlite() {
     restored::check_all(&server);
 }
 
-/// Returns the files with tests in a folder and those below it.
+/// Returns the test files under a directory, recursively.
 fn files_below(folder: &Path) -> Vec<PathBuf> {
     let is_test = |path: &PathBuf| {
         path.extension()
@@ -222,7 +222,7 @@ fn files_below(folder: &Path) -> Vec<PathBuf> {
 /// Returns the statements of a file that are meant for SQLite, each with its line.
 fn statements_of(file: &Path) -> Vec<(String, String)> {
     let text = std::fs::read_to_string(file).expect("the file can be read");
-    // The official files have comments behind conditions, which the parser refuses.
+    // The official files have comments after conditions, which the parser rejects.
     let is_condition = |line: &str| line.starts_with("onlyif ") || line.starts_with("skipif ");
     let lines = text.lines().map(|line| match line.split_once('#') {
         Some((condition, _)) if is_condition(line) => condition.trim_end(),

@@ -1,4 +1,4 @@
-//! `dq-server statements`: an operator finds and ends what holds a cluster up.
+//! `dq-server statements`: an operator finds and cancels the statements that block a cluster.
 
 use std::process::Command;
 use std::thread;

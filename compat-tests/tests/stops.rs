@@ -23,7 +23,7 @@ fn doubts(
 ) -> usize {
     let pools: Vec<Pool> = (0..writers).map(|_| pool(servers)).collect();
     pools[0].run("CREATE TABLE t (number, size)");
-    // Each write has a number of its own. The pool repeats writes that were certainly not done.
+    // Each write has a unique number. The pool retries writes that were definitely not applied.
     let next = &AtomicI64::new(0);
     let writes = pools.iter().map(|pool| {
         move || {

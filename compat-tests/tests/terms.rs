@@ -1,5 +1,5 @@
-//! One raft message with a term at its limit, from a non-member or in a member's name: the cluster accepts writes, also
-//! after a restart of all its nodes, and new nodes can join.
+//! A single Raft message with an extreme term, from a non-member or in a member's name. The cluster must still accept
+//! writes, even after all nodes restart, and new nodes must be able to join.
 
 use compat_tests::hostile::Wire;
 use compat_tests::kit::{

@@ -1,5 +1,5 @@
-//! Writers that keep others waiting: open transactions that their clients have forgotten, rows that are not read. The
-//! others learn whose they are, and get their turn.
+//! Clients that block other writers with an abandoned transaction or unread rows. The blocked writers learn who holds
+//! the write lock, and eventually get it.
 
 use compat_tests::hostile::{Wire, exec};
 use compat_tests::kit::{PATIENCE, Sql, pool, single, start, wait_for_log};

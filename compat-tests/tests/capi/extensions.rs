@@ -1,4 +1,4 @@
-//! The library's additions to C dqlite, and its behaviour beside the program's own SQLite.
+//! The library's extensions to the C dqlite API, and its coexistence with the host application's SQLite.
 
 use std::process::Command;
 

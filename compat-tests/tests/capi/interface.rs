@@ -117,7 +117,7 @@ pub(crate) fn compile(
     Some(program)
 }
 
-/// Compiles it for the shared library in its place.
+/// Compiles it against the shared library.
 pub(crate) fn compile_shared(
     scratch: &Path,
     sources: &[&str],

@@ -36,7 +36,7 @@ fn library_on_system_sqlite() -> &'static Path {
     BUILT.get_or_init(|| build("build-capi", &["--system-sqlite"], "capi-system"))
 }
 
-/// Runs a script that builds something into a folder, and returns the folder.
+/// Runs a build script and returns its output directory.
 fn build(script: &str, options: &[&str], name: &str) -> PathBuf {
     let out = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
     let mut command = Command::new(repository().join("scripts").join(script));

@@ -87,8 +87,7 @@ impl Session {
         self.transcript
     }
 
-    /// Adds a member, the first of which begins the cluster. They are added one after the other, so
-    /// that their order is known.
+    /// Adds a member. The first one bootstraps the cluster. They are added one at a time, so that their order is known.
     fn add_node(&mut self) {
         let dir = self.scratch.path().join(self.nodes.len().to_string());
         let join = self.nodes.first().map(|node| node.db.clone());

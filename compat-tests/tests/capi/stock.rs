@@ -37,7 +37,7 @@ pub(crate) fn command(program: &Path, library_of: Library) -> Command {
     command
 }
 
-/// Repeats `ask` until its answer is wanted, and returns that answer.
+/// Polls `ask` until its result satisfies `wanted`, and returns that result.
 #[track_caller]
 fn wait(what: &str, ask: impl Fn() -> String, wanted: impl Fn(&str) -> bool) -> String {
     let end = Instant::now() + PATIENCE;
@@ -98,7 +98,7 @@ impl Programs {
         wait(line, || self.shell(servers, line), wanted)
     }
 
-    /// Waits until so many members are voters.
+    /// Waits until there are `count` voters.
     #[track_caller]
     pub(crate) fn wait_voters(&self, servers: &str, count: usize) {
         self.wait(servers, ".cluster", |members| {
@@ -153,7 +153,7 @@ impl Demo {
         self.child.wait().expect("our child");
     }
 
-    /// Returns the body of the API's answer; an empty one if it does not answer.
+    /// Returns the body of the API's response, or an empty string if there is none.
     pub(crate) fn request(&self, method: &str, key: &str, body: &str) -> String {
         let ask = || -> std::io::Result<String> {
             let mut stream = TcpStream::connect(&self.api)?;

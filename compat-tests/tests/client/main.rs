@@ -133,7 +133,7 @@ fn rows_become_structs(kind: Kind) {
     };
     assert_eq!(note, want(7, Some("x"), Some(true), due));
     let note: Note = pool.query_one(sql, [8]).expect("read");
-    // C dqlite does not tell NULL from false.
+    // C dqlite does not distinguish NULL from false.
     let done = (kind == Kind::C).then_some(false);
     assert_eq!(note, want(8, None, done, None));
 
@@ -155,7 +155,7 @@ fn rows_become_structs(kind: Kind) {
 
 fn migrations_are_applied_once(kind: Kind) {
     let server = or_return!(kit::node(kind));
-    // The client's own examples; twice would be an error.
+    // The client crate's example migrations. Applying one twice would fail.
     let folder = "../crates/dq-client/tests/migrations";
     let mut migrations = Migration::read_dir(folder).expect("read");
     let start = Barrier::new(3);
@@ -174,7 +174,7 @@ fn migrations_are_applied_once(kind: Kind) {
     let pool = pool(&server);
     let notes = || pool.number("SELECT count(*) FROM note");
     assert_eq!(notes(), 1);
-    // The good part of one that fails is undone, and so is what cannot be undone refused.
+    // A failing migration is rolled back completely, and one that could not be rolled back is rejected.
     for sql in ["DELETE FROM note; SELEC", "DELETE FROM note; COMMIT"] {
         migrations.truncate(2);
         migrations.push(Migration {
@@ -353,7 +353,7 @@ fn prepared_statements_are_kept(kind: Kind) {
         assert_eq!(insert.param_count(), 2);
         insert.execute((round, "x")).expect("inserted");
         drop(insert);
-        // More texts than are kept, so that some are finalized.
+        // More statements than the cache holds, so that some are finalized.
         let sql = format!("SELECT count(*), {round} FROM t WHERE b = ?");
         let mut count = connection.prepare_cached(&sql).expect("prepared");
         let mut rows = count.query(["x"]).expect("rows");

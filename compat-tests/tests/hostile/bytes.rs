@@ -1,4 +1,4 @@
-//! Noise, sessions that are cut or slow, false peers and malformed texts.
+//! Random bytes, truncated or slow sessions, fake peers and malformed SQL.
 
 use compat_tests::conformance::request::encode;
 use compat_tests::hostile::{Answer, HANDSHAKE, MORE, Wire, encoded, exec, prepare, query, serves};

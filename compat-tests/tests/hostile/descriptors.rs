@@ -1,4 +1,4 @@
-//! More connections than the server can open files.
+//! File descriptor exhaustion.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;

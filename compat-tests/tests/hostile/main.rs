@@ -28,8 +28,8 @@ const SLOW: &[u8] = b"WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n+1 FROM
 const STREAM: &[u8] = b"WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n+1 FROM c) \
     SELECT randomblob(1000) FROM c";
 
-/// Runs `attack` on a server that has served a client. Afterwards the server has to return to its
-/// former resources, which `attack` gets too, with an allowance of `slack` bytes.
+/// Runs `attack` on a warmed-up server, passing it the baseline resource usage. Afterwards the server must return to
+/// that baseline, give or take `slack` bytes.
 fn under_attack(arguments: &[&str], slack: u64, attack: impl FnOnce(&Server, Vitals)) {
     needs!(Kind::Ours);
     let server = single(arguments);
@@ -39,7 +39,7 @@ fn under_attack(arguments: &[&str], slack: u64, attack: impl FnOnce(&Server, Vit
     before.returns(&server, slack).expect("nothing remains");
 }
 
-/// Returns so many clients that have sent these bytes, and read no answer.
+/// Returns `count` clients that have sent these bytes and read no response.
 fn senders(server: &Server, count: usize, bytes: &[u8]) -> Vec<Wire> {
     let sender = |_| {
         let mut wire = Wire::open(server).expect("opens");

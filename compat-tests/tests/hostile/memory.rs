@@ -1,4 +1,4 @@
-//! Statements, requests and unread answers that take memory.
+//! Memory limits for statements, requests and unread responses.
 
 use std::time::Duration;
 
@@ -51,7 +51,7 @@ fn memory_of_unread_rows_goes_back_when_their_clients_leave() {
         WHERE n < 20) SELECT randomblob(600000) AS a FROM c",
         );
         let lazy = senders(server, 200, &query("SELECT a FROM large"));
-        // An answer has come, so the statement is at its next row.
+        // A response has arrived, so the statement has reached its next row.
         for wire in &lazy {
             wire.is_readable();
         }
@@ -171,7 +171,7 @@ const SMALL_THEN_LARGE: &[u8] =
     b"WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n+1 FROM c WHERE n < 200000) \
       SELECT zeroblob(200 * max(n)) FROM c";
 
-/// Allows two answers of 40 MB in the making, each as a value of SQLite and as a message, and one that waits.
+/// Allows for two 40 MB responses being built, each as an SQLite value and as a message, and one waiting to be sent.
 #[track_caller]
 fn check_peak(server: &Server, before: Vitals) {
     let peak = server.memory_kib("VmHWM").expect("runs") << 10;
@@ -183,7 +183,7 @@ fn check_peak(server: &Server, before: Vitals) {
 fn large_answers_are_bounded_together(sql: &[u8]) {
     under_attack(&["--client-memory-mib=32"], 2 * SLACK, |server, before| {
         let large = query(sql);
-        // A single answer may be larger than the bound on all.
+        // A single response may exceed the total limit.
         let mut reader = Wire::open(server).expect("opens");
         let answer = reader.ask(&large).expect("answered");
         assert!(answer.body.len() > 40_000_000);

@@ -1,4 +1,4 @@
-//! What other crates can use of a crate, as declarations without bodies, sorted so that moves in the sources do not show.
+//! Lists a crate's public API as declarations without bodies, sorted so that moving code does not change the listing.
 
 use std::collections::BTreeMap;
 
@@ -43,12 +43,12 @@ struct Listing<'a> {
     source: &'a Source,
     /// The public modules.
     modules: BTreeMap<Names, BTreeMap<Key, Item>>,
-    /// The public modules in which items stand, the outermost if there are several.
+    /// The public module in which each item appears; the outermost if there are several.
     places: BTreeMap<Target, Names>,
 }
 
 impl Listing<'_> {
-    /// Adds what the module `from` has for other crates, as a part of the public module `to`.
+    /// Adds the public items of module `from` to the public module `to`.
     fn add_module(&mut self, from: &Names, to: &Names) {
         self.modules.entry(to.clone()).or_default();
         for item in &self.source.modules[from] {
@@ -126,7 +126,7 @@ impl Listing<'_> {
             .insert((name, 3, String::new()), Item::Macro(item));
     }
 
-    /// Adds an `impl`, if its type or its trait stands in the listing, and neither is private.
+    /// Adds an `impl` if its type or trait is in the listing and neither is private.
     fn add_impl(&mut self, module: &Names, mut item: ItemImpl) {
         let subject = path_of(&item.self_ty);
         let interface = item.trait_.as_ref().map(|(_, path, _)| path);
@@ -158,7 +158,7 @@ impl Listing<'_> {
         if item.trait_.is_none() && members.is_empty() {
             return;
         }
-        // Methods of one type stand in several blocks, for the source's sake.
+        // Merge the `impl` blocks of a type, since how they are split is not part of the API.
         let entry = self.module(&place).entry(key).or_insert(Item::Impl(item));
         if let Item::Impl(item) = entry {
             item.items.append(&mut members);
@@ -268,7 +268,7 @@ fn member_name(member: &ImplItem) -> String {
     }
 }
 
-/// Replaces private fields by `_`: that there are some forbids to write the struct out.
+/// Replaces private fields with `_`. Their presence is part of the API, because it rules out struct literals.
 fn hide_private(fields: &mut Fields) {
     let hide = |field: &mut Field| {
         field.attrs.clear();

@@ -73,7 +73,7 @@ impl Source {
         self.resolve_within(module, path, 16)
     }
 
-    /// As [`resolve`](Self::resolve); `steps` ends the search in `use log::log`.
+    /// Like [`resolve`](Self::resolve). `steps` bounds the recursion for imports such as `use log::log`.
     fn resolve_within(&self, module: &Names, path: &[String], steps: u32) -> Target {
         let mut at = Target::Module(module.clone());
         for (index, name) in path.iter().enumerate() {

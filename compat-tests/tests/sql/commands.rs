@@ -1,4 +1,4 @@
-//! Commands and dumps beside those of `sqlite3`.
+//! Dot commands and dumps, compared with those of `sqlite3`.
 
 use std::process::Command;
 
@@ -132,7 +132,7 @@ fn a_dump_is_read_back_by_both_shells() {
         assert_eq!(loaded, (0, want.clone(), String::new()));
         let database = format!("copy{}", patterns.len());
         assert_eq!(run(&mut shell(&server, &database), &script), loaded);
-        // As after a transfer that changes the ends of lines.
+        // As after a file transfer that converts line endings.
         let windows = format!("{}{query}", dump.1.replace('\n', "\r\n"));
         let loaded = run(Command::new(&sqlite3).arg(":memory:"), &windows);
         assert_eq!(loaded.0, 0, "{}", loaded.2);

@@ -43,7 +43,7 @@ fn unfinished_handshakes_end_in_time_and_make_room_for_others() {
     assert_contains!(server.log(), "too many handshakes");
 }
 
-/// Starts a server with room for 64 connections, of which 32 may be TLS handshakes.
+/// Starts a server limited to 64 connections, of which 32 may be in the TLS handshake.
 fn small(files: &Files) -> Server {
     let options = Options::default().tls(files).open_files_max(128);
     start(Kind::Ours, options)

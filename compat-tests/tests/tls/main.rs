@@ -1,5 +1,5 @@
-//! Nodes and clients with TLS: a cluster works as without it, certificates of other authorities are refused, and
-//! refused clients harm no others.
+//! TLS for nodes and clients: a cluster works as it does without TLS, certificates from other CAs are rejected, and
+//! rejected clients do not affect others.
 
 mod certificates;
 mod handshakes;
@@ -63,7 +63,7 @@ fn wait_for(what: &str, holds: impl FnMut() -> bool) {
     kit::wait_for(PATIENCE, what, holds);
 }
 
-/// Checks that a client with these settings is not let in, and told why.
+/// Checks that a client with these settings is rejected with the reason.
 #[track_caller]
 fn is_refused(config: Config, server: &Server, why: &str) {
     let answer = Cluster::new(config, kit::store([server])).describe(server.address());

@@ -1,9 +1,7 @@
-//! Defects that users of C dqlite have reported, as scenarios on dq. `UPSTREAM-BUGS.md` has
-//! the table.
+//! Regression tests for bugs reported against C dqlite, run on dq. `UPSTREAM-BUGS.md` lists them.
 //!
-//! Each test is named after the correct behaviour, and cites the reports. The nodes are real
-//! processes. Where the network has to be cut, they have networks of their own, see
-//! [`compat_tests::faults`].
+//! Each test is named after the correct behaviour and cites the reports. The nodes are real processes. Tests that need
+//! partitions run them in network namespaces; see [`compat_tests::faults`].
 
 mod statements;
 
@@ -18,8 +16,7 @@ use dq_client::{MemStore, Member, Pool, Role, TxMode};
 
 const DATABASE: &str = "app";
 
-/// Runs a scenario on a thread of its own, since it stays in another network, or reports that it is
-/// skipped.
+/// Runs a scenario on a separate thread, which stays in another network namespace, or reports that it is skipped.
 fn in_networks(scenario: impl FnOnce() + Send) {
     needs!("sqlite3");
     faults::checked::in_networks_beside_others(&[Kind::Ours], scenario);
@@ -140,8 +137,8 @@ fn a_deposed_leader_gives_no_stale_reads() {
     }
 }
 
-/// canonical/raft#250, canonical/raft#323: a change of the members that never was committed could not
-/// be taken back once a snapshot had removed, or contained, its entry: an assertion ended the node.
+/// canonical/raft#250, canonical/raft#323: an uncommitted membership change could not be rolled back once a snapshot
+/// had removed or included its entry, and the node failed an assertion.
 ///
 /// canonical/dqlite#5: a snapshot could not be installed while a client had a transaction open.
 #[test]
@@ -165,7 +162,7 @@ fn a_snapshot_takes_a_failed_membership_change_back() {
             .expect("not yet committed");
 
         bed.cut_from_nodes(old, true, true);
-        // It still believes to lead, and appends the change, which can never commit.
+        // It still believes that it is the leader, and appends the change, which can never commit.
         let fourth = &bed.servers[fourth];
         let alone = there.cluster().timeout(Some(Duration::from_secs(2)));
         let result = alone.add(fourth.id(), fourth.address(), Role::Spare);
@@ -219,8 +216,8 @@ fn nodes_are_added_and_removed_while_another_is_down() {
     });
 }
 
-/// juju/juju#22988, canonical/microk8s#1197: a node was removed while it was off, came back later,
-/// believed to be a member still, and there were two clusters.
+/// juju/juju#22988, canonical/microk8s#1197: a node was removed while it was down, came back believing that it was
+/// still a member, and caused a split brain.
 #[test]
 fn a_member_removed_while_it_was_off_harms_no_cluster() {
     in_networks(|| {
@@ -343,7 +340,7 @@ fn transfers_under_writers_keep_every_acknowledged_row() {
                 // The promotion that must not be left hanging by the transfer after it.
                 let third = bed.servers[(now + 2) % 3].id();
                 let cluster = bed.cluster();
-                // It may be carried out although its client hears of an error.
+                // It may be applied even though the client gets an error.
                 let _ = cluster.assign(third, Role::Standby);
                 let is_voter = |members: Vec<Member>| {
                     let mut voters = members.iter().filter(|m| m.role == Role::Voter);
@@ -361,7 +358,7 @@ fn transfers_under_writers_keep_every_acknowledged_row() {
         assert!(moved >= 15, "only {moved} of 20 transfers were done");
         let members = bed.cluster().members().expect("there is a leader");
         assert!(members.iter().all(|member| member.role == Role::Voter));
-        // One that repeats requests: this connection is to a node that has led at some time.
+        // Use a pool that retries, since the other one is connected to a node that may no longer be the leader.
         let patient = kit::pool(&bed.servers, DATABASE);
         let rows: Vec<(i64, i64)> = patient.rows("SELECT id, token FROM t ORDER BY id");
         let told: Vec<(i64, i64)> = told.into_iter().flatten().collect();

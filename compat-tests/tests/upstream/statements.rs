@@ -7,7 +7,7 @@ use dq_client::{Config, Outcome, TxMode};
 
 use crate::{DATABASE, ask, pool_of};
 
-/// Returns the settings of a client that waits long, and repeats nothing.
+/// Returns a client configuration with long timeouts and no retries.
 fn patient() -> Config {
     faults::impatient().request_timeout(Some(PATIENCE))
 }
@@ -64,7 +64,7 @@ fn a_long_reader_delays_no_writer_and_keeps_its_snapshot() {
     assert_eq!(ask(&reader, "SELECT count(*) FROM t"), 3000);
 }
 
-/// canonical/dqlite#349: an empty text, or one of comments only, ended the server.
+/// canonical/dqlite#349: an empty or comment-only SQL string crashed the server.
 #[test]
 fn an_empty_text_ends_nothing() {
     needs!(Kind::Ours);
@@ -92,7 +92,7 @@ fn an_empty_text_ends_nothing() {
     assert!(server.exit_status().expect("our child").is_none());
 }
 
-/// canonical/dqlite#432: a value of 20 MB gave "disk I/O error", and the connection was of no use.
+/// canonical/dqlite#432: a 20 MB value gave "disk I/O error" and left the connection unusable.
 #[test]
 fn values_of_twenty_megabytes_are_stored() {
     needs!(Kind::Ours);
