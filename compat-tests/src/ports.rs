@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_programs_get_different_ports() {
+    fn allocators_never_share_a_port() {
         let mut programs = [Blocks::new(), Blocks::new()];
         let mut ports = BTreeSet::new();
         for turn in 0..500 {

@@ -67,7 +67,7 @@ impl Setting {
 }
 
 #[test]
-fn a_folder_of_all_databases_is_written_and_restored() {
+fn backup_and_restore_cover_all_databases() {
     let cluster = or_return!(Setting::new());
     let folder = cluster.path("all");
     cluster.refuses("backup", &folder, "");
@@ -135,7 +135,7 @@ fn a_folder_of_all_databases_is_written_and_restored() {
 }
 
 #[test]
-fn a_large_database_is_restored_in_parts() {
+fn restore_loads_a_large_database_in_parts() {
     let cluster = or_return!(Setting::new());
     cluster.execute(
         "large",
@@ -182,7 +182,7 @@ fn schedule(folder: &Path, every: &str, keep: &str) -> Options {
 }
 
 #[test]
-fn the_next_leader_goes_on_with_the_backups() {
+fn scheduled_backups_continue_after_failover() {
     needs!(Kind::Ours);
     let dir = tempfile::tempdir().expect("a directory");
     let folder = dir.path().join("backups");
@@ -242,7 +242,7 @@ fn made(server: &Server) -> usize {
 }
 
 #[test]
-fn backups_from_the_future_displace_no_new_ones() {
+fn retention_keeps_new_backups_despite_future_ones() {
     needs!(Kind::Ours);
     let dir = tempfile::tempdir().expect("a directory");
     // The clock was wrong for a while, or the directory holds more backups than the retention limit.
@@ -259,7 +259,7 @@ fn backups_from_the_future_displace_no_new_ones() {
 }
 
 #[test]
-fn a_folder_has_the_backups_of_one_cluster() {
+fn backup_directory_belongs_to_one_cluster() {
     needs!(Kind::Ours);
     let dir = tempfile::tempdir().expect("a directory");
     // Earlier releases write no marker file.
@@ -282,7 +282,7 @@ fn a_folder_has_the_backups_of_one_cluster() {
 }
 
 #[test]
-fn what_is_not_complete_is_not_restored() {
+fn restore_rejects_incomplete_backups() {
     let cluster = or_return!(Setting::new());
     for database in ["a", "b"] {
         cluster.execute(database, "CREATE TABLE t (a); INSERT INTO t VALUES (1)");
@@ -316,7 +316,7 @@ fn what_is_not_complete_is_not_restored() {
 }
 
 #[test]
-fn a_database_that_is_deleted_meanwhile_ends_no_backup() {
+fn backup_survives_a_concurrent_database_deletion() {
     let cluster = or_return!(Setting::new());
     let fill = "CREATE TABLE t (a); INSERT INTO t VALUES (randomblob(30000000))";
     for database in ["a", "b", "c"] {
@@ -354,7 +354,7 @@ const UNUSUAL: [(&str, &[u8]); 6] = [
 ];
 
 #[test]
-fn a_sound_file_with_an_unusual_schema_is_no_damage() {
+fn unusual_schema_is_not_reported_as_corrupt() {
     let cluster = or_return!(Setting::new());
     needs!("sqlite3");
     let made = cluster.path("made");

@@ -53,7 +53,7 @@ fn starts_with(server: &mut Server, expected: RangeInclusive<i64>) {
 }
 
 #[test]
-fn what_c_had_acknowledged_when_it_was_killed_is_there() {
+fn acknowledged_writes_survive_a_c_crash() {
     needs!(Kind::C, Kind::Ours);
     let mut server = rows_by_c(ROWS);
     starts_with(&mut server, ROWS..=ROWS);
@@ -73,7 +73,7 @@ fn garbage_behind_what_c_has_written_is_cut_off() {
 }
 
 #[test]
-fn a_spoilt_open_segment_before_a_sound_one_is_refused() {
+fn corrupt_open_segment_before_an_intact_one_is_rejected() {
     needs!(Kind::C, Kind::Ours);
     let mut server = rows_by_c(ROWS);
     let dir = server.data_dir();
@@ -88,7 +88,7 @@ fn a_spoilt_open_segment_before_a_sound_one_is_refused() {
 }
 
 #[test]
-fn a_closed_segment_with_too_many_entries_is_refused() {
+fn closed_segment_with_extra_entries_is_rejected() {
     needs!(Kind::C, Kind::Ours);
     let mut server = rows_by_c(ROWS);
     // A start and a clean stop of C close the segment.
@@ -117,7 +117,7 @@ fn snapshot_index(dir: &Path) -> u64 {
 }
 
 #[test]
-fn ambiguous_entries_of_c_are_refused() {
+fn ambiguous_c_entries_are_rejected() {
     needs!(Kind::C, Kind::Ours);
     let mut server = rows_by_c(ROWS_WITH_SNAPSHOT);
     let dir = server.data_dir();

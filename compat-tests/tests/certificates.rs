@@ -27,7 +27,7 @@ fn files(dir: &Path, name: &str) -> Files {
 }
 
 #[test]
-fn a_cluster_runs_with_certificates_that_openssl_accepts() {
+fn generated_certificates_work_with_openssl_and_a_cluster() {
     needs!(Kind::Ours);
     let openssl = or_return!(find_in_path_or_skip("openssl"));
     let program = Kind::Ours.program().expect("it is built");

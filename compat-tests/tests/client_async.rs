@@ -37,7 +37,7 @@ async fn endless_queries_end_with_their_futures() {
 
 /// Tasks move money between accounts, and are cancelled at any moment.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cancelled_transactions_are_done_whole_or_not_at_all() {
+async fn cancelled_transactions_are_atomic() {
     const TASKS: u64 = 8;
     const TRANSFERS: u64 = 25;
     let server = or_return!(kit::node(Kind::Ours));

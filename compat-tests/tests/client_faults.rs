@@ -183,7 +183,7 @@ fn disturb(servers: &mut [Server], rng: &mut Rng, round: usize, progress: &dyn F
 }
 
 #[test]
-fn what_the_client_says_about_a_write_is_true() {
+fn write_outcomes_are_accurate_under_faults() {
     needs!(Kind::Ours);
     let seconds = setting("DQ_FAULTS_SECONDS").unwrap_or(8);
     let seed = setting("DQ_FAULTS_SEED").unwrap_or(1);

@@ -86,7 +86,7 @@ fn rebuilding_a_table_keeps_the_rows_that_refer_to_it(kind: Kind) {
 }
 
 #[test]
-fn a_migration_that_harms_what_it_does_not_name_is_refused() {
+fn migration_with_collateral_damage_is_rejected() {
     let server = or_return!(kit::node(Kind::Ours));
     let pool = teams(&server, "game");
     let first = migration("1_coach", "CREATE TABLE coach (name)");
@@ -253,7 +253,7 @@ fn rollback_to_is_refused_for_keys_of_the_same_migration() {
 }
 
 #[test]
-fn a_migration_waits_for_that_of_another_program() {
+fn migration_waits_for_a_concurrent_one() {
     let server = or_return!(kit::node(Kind::Ours));
     let pool = teams(&server, "game");
     let mut other = pool.get().expect("a connection");
@@ -269,7 +269,7 @@ fn a_migration_waits_for_that_of_another_program() {
 }
 
 #[test]
-fn a_pool_refuses_a_text_whose_writes_would_not_be_committed() {
+fn pool_rejects_a_script_that_would_not_commit() {
     let server = or_return!(kit::node(Kind::Ours));
     let pool = teams(&server, "game");
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
@@ -295,7 +295,7 @@ const NUMBERS: &str = "WITH n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHE
 
 /// (C dqlite does not undo such a statement if its client has got rows.)
 #[test]
-fn a_write_that_fails_after_its_first_rows_is_an_error() {
+fn write_failure_after_first_rows_is_reported() {
     let server = or_return!(kit::node(Kind::Ours));
     let pool = teams(&server, "game");
     pool.run("CREATE TABLE match (team INTEGER REFERENCES team DEFERRABLE INITIALLY DEFERRED)");
@@ -373,7 +373,7 @@ fn a_transaction_that_sqlite_has_rolled_back_does_not_go_on(kind: Kind) {
 
 /// (C dqlite notices an INTERRUPT only afterwards.)
 #[test]
-fn a_query_without_rows_yet_can_be_interrupted() {
+fn query_can_be_interrupted_before_its_first_row() {
     let server = or_return!(kit::node(Kind::Ours));
     let pool = pool([&server], "app");
     let mut connection = pool.get().expect("a connection");
@@ -392,7 +392,7 @@ fn a_query_without_rows_yet_can_be_interrupted() {
 
 /// (C dqlite sends the part before the NUL.)
 #[test]
-fn a_text_with_a_nul_is_read_as_bytes_only() {
+fn text_with_nul_is_readable_only_as_bytes() {
     let server = or_return!(kit::node(Kind::Ours));
     let pool = pool([&server], "app");
     pool.run("CREATE TABLE t (a TEXT, d DATE)");

@@ -64,12 +64,12 @@ fn leaders_die(kinds: &[Kind], rounds: usize) {
 }
 
 #[test]
-fn three_nodes_lose_nothing_when_each_leader_dies() {
+fn failover_loses_no_writes_with_three_nodes() {
     leaders_die(&[Kind::Ours; 3], 4);
 }
 
 #[test]
-fn five_nodes_lose_nothing_when_each_leader_dies() {
+fn failover_loses_no_writes_with_five_nodes() {
     leaders_die(&[Kind::Ours; 5], 2);
 }
 
@@ -115,7 +115,7 @@ fn each_node_serves_clients_that_only_read() {
 }
 
 #[test]
-fn mixed_clusters_lose_nothing_under_either_leader() {
+fn failover_loses_no_writes_in_mixed_clusters() {
     leaders_die(&[Kind::Ours, Kind::C, Kind::C], 3);
     leaders_die(&[Kind::C, Kind::Ours, Kind::Ours], 3);
 }
@@ -162,7 +162,7 @@ fn wait_roles(cluster: &Cluster<'_>, roles: [Role; 4]) {
 }
 
 #[test]
-fn nodes_that_join_get_roles_and_a_dead_voter_is_replaced() {
+fn roles_are_assigned_and_a_dead_voter_is_replaced() {
     needs!(Kind::Ours);
     let mut servers = vec![start(Kind::Ours, Options::with_roles(1))];
     let first = servers[0].address().to_owned();
@@ -187,7 +187,7 @@ fn nodes_that_join_get_roles_and_a_dead_voter_is_replaced() {
 }
 
 #[test]
-fn members_that_lag_too_far_get_a_snapshot() {
+fn lagging_members_get_a_snapshot() {
     needs!(Kind::Ours);
     let options = Options::quick(1).with(&["--snapshot-threshold=20", "--snapshot-trailing=20"]);
     let start = |id| start_as(id, &options);
@@ -215,7 +215,7 @@ fn members_that_lag_too_far_get_a_snapshot() {
 }
 
 #[test]
-fn a_member_that_was_away_catches_up_from_the_leaders_disk() {
+fn returning_member_catches_up_from_the_log_on_disk() {
     needs!(Kind::Ours);
     let options = Options::quick(1).with(&["--log-memory-kib", "256"]);
     let mut servers = voters(&[Kind::Ours; 3], &options);

@@ -71,7 +71,7 @@ fn run_all(kind: Kind, server: &str) {
 }
 
 #[test]
-fn each_number_up_to_the_last_has_a_case_of_its_own() {
+fn case_numbers_are_unique_and_contiguous() {
     let cases: Vec<_> = files().into_iter().flat_map(|file| file.1.cases).collect();
     let ids: BTreeSet<_> = cases.iter().map(|case| &case.id).collect();
     assert_eq!(ids.len(), cases.len(), "two cases have the same id");
@@ -80,12 +80,12 @@ fn each_number_up_to_the_last_has_a_case_of_its_own() {
 }
 
 #[test]
-fn c_dqlite_answers_as_the_cases_say() {
+fn c_dqlite_matches_recorded_responses() {
     let target = env::var("DQ_C_TARGET").unwrap_or("c-1.11.1".to_owned());
     run_all(Kind::C, &target);
 }
 
 #[test]
-fn dq_answers_as_the_cases_say() {
+fn dq_matches_recorded_responses() {
     run_all(Kind::Ours, "dq");
 }

@@ -42,7 +42,7 @@ fn join_and_lead(leader: &Server, id: u64) -> Server {
 }
 
 #[test]
-fn nodes_join_next_to_rows_that_break_their_own_table() {
+fn nodes_join_despite_constraint_violations() {
     needs!(Kind::Ours);
     let backups = tempfile::tempdir().expect("a directory");
     let to = backups.path().to_str().expect("text");
@@ -65,7 +65,7 @@ fn nodes_join_next_to_rows_that_break_their_own_table() {
 }
 
 #[test]
-fn a_broken_schema_is_named_joined_exported_and_deleted() {
+fn corrupt_schema_is_reported_replicated_exported_and_deleted() {
     needs!(Kind::Ours, Kind::C);
     // A C dqlite node lets its client corrupt a database.
     let mut first = kit::start(Kind::C, options(1));

@@ -30,7 +30,7 @@ fn start(kind: Kind) -> Server {
 }
 
 #[test]
-fn random_requests_get_the_same_answers_from_c_dqlite_and_dq() {
+fn random_requests_match_c_dqlite() {
     needs!(Kind::C, Kind::Ours);
     let target = std::env::var("DQ_C_TARGET").unwrap_or("c-1.11.1".to_owned());
     let budget = Budget {
@@ -54,7 +54,7 @@ fn random_requests_get_the_same_answers_from_c_dqlite_and_dq() {
 }
 
 #[test]
-fn statements_of_any_length_leave_on_their_connection_what_sqlite_leaves() {
+fn connection_state_matches_sqlite() {
     needs!(Kind::Ours);
     let first = first_seed();
     let count = kit::setting("DQ_SESSIONS").unwrap_or(24);

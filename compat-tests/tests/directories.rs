@@ -65,7 +65,7 @@ fn is_refused_as(server: &Server, id: u64, address: &str, words: &[&str]) {
 }
 
 #[test]
-fn another_nodes_directory_is_refused_and_left_alone() {
+fn foreign_directory_is_rejected_unmodified() {
     needs!(Kind::Ours);
     let mut server = single(&[]);
     fill(&server);
@@ -88,7 +88,7 @@ fn another_nodes_directory_is_refused_and_left_alone() {
 }
 
 #[test]
-fn another_nodes_directory_of_c_is_refused_too() {
+fn foreign_c_directory_is_rejected() {
     needs!(Kind::Ours, Kind::C);
     let mut server = Server::start_single(Kind::C).expect("starts");
     fill(&server);
@@ -102,7 +102,7 @@ fn another_nodes_directory_of_c_is_refused_too() {
 }
 
 #[test]
-fn a_node_that_was_removed_from_its_cluster_starts_all_the_same() {
+fn removed_node_still_starts() {
     needs!(Kind::Ours);
     let mut servers = voters(&[Kind::Ours; 2], &Options::quick(1));
     fill(&servers[0]);
@@ -117,7 +117,7 @@ fn a_node_that_was_removed_from_its_cluster_starts_all_the_same() {
 }
 
 #[test]
-fn a_directory_in_use_is_refused_and_its_node_goes_on() {
+fn locked_directory_is_rejected_and_its_node_continues() {
     needs!(Kind::Ours);
     let server = single(&[]);
     fill(&server);
@@ -137,7 +137,7 @@ fn a_directory_in_use_is_refused_and_its_node_goes_on() {
 }
 
 #[test]
-fn damaged_snapshot_files_are_named_and_not_changed() {
+fn corrupt_snapshots_are_reported_unmodified() {
     needs!(Kind::Ours);
     // Two snapshots, and a log that begins after the first entries.
     let mut server = single(&["--snapshot-threshold=50", "--snapshot-trailing=50"]);

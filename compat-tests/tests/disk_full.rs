@@ -32,7 +32,7 @@ fn rows(server: &Server) -> Vec<i64> {
 }
 
 #[test]
-fn a_start_on_a_full_disk_serves_reads() {
+fn node_starts_and_serves_reads_on_a_full_disk() {
     let (small, mut server) = or_return!(on_small_disk(&[]));
     pool(&server).run("INSERT INTO t VALUES (7)");
     let ballast = |name: &str| small.path().join(name);
@@ -58,7 +58,7 @@ fn a_start_on_a_full_disk_serves_reads() {
 }
 
 #[test]
-fn pages_beyond_memory_on_a_full_disk_harm_nothing() {
+fn page_spill_tolerates_a_full_disk() {
     let (_small, server) = or_return!(on_small_disk(&["--memory", "1M"]));
     let pool = pool(&server);
     let insert = "INSERT INTO t VALUES (randomblob(200000))";
@@ -70,7 +70,7 @@ fn pages_beyond_memory_on_a_full_disk_harm_nothing() {
 }
 
 #[test]
-fn a_read_only_directory_can_be_checked_and_exported() {
+fn read_only_directory_can_be_checked_and_exported() {
     let (small, mut server) = or_return!(on_small_disk(&[]));
     server.stop().expect("stops");
     let mut mount = Command::new("mount");

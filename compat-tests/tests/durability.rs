@@ -41,7 +41,7 @@ fn write(pool: &Pool, token: i64, acked: &Mutex<BTreeSet<i64>>) {
 }
 
 #[test]
-fn a_kill_under_load_loses_no_acknowledged_write() {
+fn crash_under_load_loses_no_acknowledged_write() {
     needs!(Kind::Ours);
     let mut server = single(&[]);
     let setup = pool(&server);
@@ -128,18 +128,18 @@ fn exchange(first: Kind, second: Kind, writes: i64) {
 }
 
 #[test]
-fn a_directory_of_dq_opens_in_c_and_back() {
+fn dq_directory_round_trips_through_c() {
     exchange(Kind::Ours, Kind::C, 60);
 }
 
 #[test]
-fn a_directory_of_c_opens_in_dq_and_back() {
+fn c_directory_round_trips_through_dq() {
     exchange(Kind::C, Kind::Ours, 60);
 }
 
 /// More than the 1024 entries after which both kinds take a snapshot.
 #[test]
-fn directories_with_snapshots_are_exchanged_too() {
+fn directories_with_snapshots_round_trip() {
     exchange(Kind::Ours, Kind::C, 1100);
     exchange(Kind::C, Kind::Ours, 1100);
 }

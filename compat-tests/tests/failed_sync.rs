@@ -161,7 +161,7 @@ fn insert(server: &Server, acknowledged: &mut Vec<i64>, count: usize, size: u32)
 }
 
 #[test]
-fn what_follows_a_failed_sync_and_a_restart_is_durable() {
+fn writes_after_a_failed_fsync_and_restart_are_durable() {
     needs!(Kind::Ours);
     let disk = or_return!(ThinDisk::new_or_skip());
     let mut server = start(Kind::Ours, Options::default().parent_dir(&disk.data));
@@ -221,7 +221,7 @@ fn keep_pages(dir: &Path) {
 }
 
 #[test]
-fn a_temporary_table_that_cannot_be_written_is_not_read() {
+fn temp_table_is_not_read_after_a_failed_write() {
     let disk = or_return!(ThinDisk::new_or_skip());
     disk.exhaust();
     let temp = TempStore::new(disk.data.clone(), 0, 0);

@@ -110,23 +110,23 @@ fn ask_the_deposed(reads: &str, history: &History) {
 }
 
 #[test]
-fn a_leader_deposed_while_frozen_gives_no_stale_quorum_read() {
+fn deposed_leader_serves_no_stale_quorum_read() {
     deposed_in_its_sleep("quorum", true);
 }
 
 #[test]
-fn a_leader_deposed_while_frozen_gives_no_stale_lease_read() {
+fn deposed_leader_serves_no_stale_lease_read() {
     deposed_in_its_sleep("lease", true);
 }
 
 /// The behaviour of C dqlite, which shows that this test can fail.
 #[test]
-fn a_leader_deposed_while_frozen_gives_stale_unconfirmed_reads() {
+fn deposed_leader_serves_stale_unconfirmed_reads() {
     deposed_in_its_sleep("leader", false);
 }
 
 #[test]
-fn the_checker_can_be_built_and_run_in_parallel() {
+fn checker_can_be_built_and_run_concurrently() {
     let go = or_return!(find_in_path_or_skip("go"));
     let directory = tempfile::tempdir().expect("a directory");
     let history = directory.path().join("history.jsonl");
@@ -147,7 +147,7 @@ fn the_checker_can_be_built_and_run_in_parallel() {
 }
 
 #[test]
-fn the_checker_finds_histories_that_are_not_linearizable() {
+fn checker_rejects_non_linearizable_histories() {
     let checker = or_return!(checker());
     let verdict = |name: &str, lines: &[&str]| {
         let path = Path::new(SCRATCH).join(format!("history-{name}.jsonl"));

@@ -204,7 +204,7 @@ fn long_statements(server: &Server) -> usize {
 }
 
 #[test]
-fn an_ordinary_client_is_served_beside_greedy_ones() {
+fn ordinary_client_is_not_starved() {
     needs!(Kind::Ours);
     let end = Instant::now() + Duration::from_secs(setting("DQ_GREEDY_SECONDS").unwrap_or(0));
     let mut judge = Judge::start();
@@ -239,7 +239,7 @@ fn wait_for_writers(http: &str, count: usize) {
 }
 
 #[test]
-fn writes_over_http_that_wait_for_one_database_leave_places_for_another() {
+fn http_writes_blocked_on_one_database_do_not_starve_another() {
     needs!(Kind::Ours);
     let (server, http) = start_with(Options::quick(1).with(&["--busy-timeout-ms", "600000"]));
     let locked = "/db/execute?db=hostile.db";
@@ -258,7 +258,7 @@ fn writes_over_http_that_wait_for_one_database_leave_places_for_another() {
 }
 
 #[test]
-fn writes_over_http_that_wait_for_many_databases_leave_places_for_another() {
+fn http_writes_blocked_on_many_databases_do_not_starve_another() {
     needs!(Kind::Ours);
     let (server, http) = start_with(Options::quick(1).with(&["--busy-timeout-ms", "600000"]));
     let single = r#"["CREATE TABLE t (a)"]"#;

@@ -29,7 +29,7 @@ fn create_table(http: &str) {
 }
 
 #[test]
-fn every_node_runs_sql_in_the_forms_of_rqlite() {
+fn every_node_accepts_rqlite_requests() {
     needs!(Kind::Ours);
     let (servers, http) = start_three();
     let follower = &http[1];
@@ -99,7 +99,7 @@ fn every_node_runs_sql_in_the_forms_of_rqlite() {
 }
 
 #[test]
-fn a_member_reads_the_newest_data_although_c_dqlite_leads() {
+fn follower_reads_are_fresh_under_a_c_leader() {
     needs!(Kind::C, Kind::Ours);
     let first = kit::start(Kind::C, Options::quick(1));
     let (member, http) = start(2);
@@ -173,7 +173,7 @@ fn queries_cannot_write_and_leave_nothing_behind() {
 }
 
 #[test]
-fn the_state_of_a_cluster_is_told_with_and_without_a_leader() {
+fn status_works_with_and_without_a_leader() {
     needs!(Kind::Ours);
     let (mut servers, http) = start_three();
     let status = get(&http[2], "/status");
@@ -224,7 +224,7 @@ fn the_state_of_a_cluster_is_told_with_and_without_a_leader() {
 }
 
 #[test]
-fn mistakes_get_a_status_and_a_reason() {
+fn bad_requests_get_a_status_and_a_reason() {
     needs!(Kind::Ours);
     let (_server, http) = start(1);
     let with = |headers: &[&str], body: &str| ask(&http, "POST", "/db/execute", headers, body);
@@ -268,7 +268,7 @@ fn mistakes_get_a_status_and_a_reason() {
 }
 
 #[test]
-fn a_client_that_leaves_ends_its_query() {
+fn disconnect_cancels_the_query() {
     needs!(Kind::Ours);
     let (server, http) = start(1);
     let statements = |count: usize| {
@@ -286,7 +286,7 @@ fn a_client_that_leaves_ends_its_query() {
 }
 
 #[test]
-fn the_page_lists_slow_statements_without_their_values() {
+fn dashboard_lists_slow_statements_without_values() {
     needs!(Kind::Ours);
     let (server, http) = start_with(Options::quick(1).with(&["--slow-statement-ms", "20"]));
     let page = get(&http, "/");
@@ -322,7 +322,7 @@ fn the_page_lists_slow_statements_without_their_values() {
 }
 
 #[test]
-fn http_speaks_tls_where_the_node_does() {
+fn http_uses_tls_when_the_node_does() {
     needs!(Kind::Ours);
     let dir = tempfile::tempdir().expect("a directory");
     let authority = Authority::new();
@@ -346,7 +346,7 @@ fn http_speaks_tls_where_the_node_does() {
 }
 
 #[test]
-fn sql_is_off_where_other_machines_reach_the_port() {
+fn sql_is_off_by_default_on_public_addresses() {
     needs!(Kind::Ours);
     for (arguments, status) in [(&[][..], 403), (&["--http-sql", "on"], 200)] {
         let http = free_address()
@@ -369,7 +369,7 @@ const ENDLESS: &str =
     "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n";
 
 #[test]
-fn greedy_clients_leave_places_for_others() {
+fn greedy_clients_do_not_starve_others() {
     needs!(Kind::Ours);
     let (_server, http) = start(1);
     create_table(&http);
@@ -395,7 +395,7 @@ fn greedy_clients_leave_places_for_others() {
 }
 
 #[test]
-fn members_without_a_vote_find_the_leader() {
+fn non_voters_find_the_leader() {
     needs!(Kind::Ours);
     let (first, http) = start(1);
     create_table(&http);

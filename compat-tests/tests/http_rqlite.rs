@@ -18,7 +18,7 @@ fn run(http: &str, path: &str, json: &str) -> String {
 }
 
 #[test]
-fn columns_have_the_types_that_they_were_declared_with() {
+fn columns_report_declared_types() {
     needs!(Kind::Ours);
     let (_servers, http) = start_three();
     let create = r#"["CREATE TABLE t (at DATETIME, day DATE, name VARCHAR(9), price DECIMAL(5, 2), a)",
@@ -45,7 +45,7 @@ fn columns_have_the_types_that_they_were_declared_with() {
 }
 
 #[test]
-fn programs_need_no_content_type_and_other_levels_are_weak() {
+fn content_type_is_optional_and_other_levels_are_weak() {
     needs!(Kind::Ours);
     let (_server, http) = start(1);
     let send = |path: &str, headers: &[&str], body: &str| ask(&http, "POST", path, headers, body);
@@ -142,7 +142,7 @@ fn upload(http: &str, path: &str, kind: &str, content: &[u8]) -> String {
 }
 
 #[test]
-fn databases_are_sent_and_taken_as_files_and_as_sql() {
+fn backup_and_load_support_files_and_sql() {
     needs!(Kind::Ours);
     let (servers, http) = start_three();
     let create = r#"["CREATE TABLE t (a INTEGER PRIMARY KEY, b)", "CREATE TABLE u (a REFERENCES t)",
@@ -190,7 +190,7 @@ fn databases_are_sent_and_taken_as_files_and_as_sql() {
 }
 
 #[test]
-fn the_leader_steps_down_and_members_are_removed() {
+fn stepdown_and_member_removal_work() {
     needs!(Kind::Ours);
     let (_servers, http) = start_three();
     let leader = |http: &str| get(http, "/leader").body;
@@ -225,7 +225,7 @@ fn smoke(mut client: Command) {
 }
 
 #[test]
-fn rqlites_python_client_works() {
+fn rqlite_python_client_works() {
     needs!(Kind::Ours);
     let mut client = or_return!(kit::python("pyrqlite"));
     client.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("python/rqlite.py"));
@@ -233,7 +233,7 @@ fn rqlites_python_client_works() {
 }
 
 #[test]
-fn sqlalchemy_works_with_rqlites_dialect() {
+fn rqlite_sqlalchemy_dialect_works() {
     needs!(Kind::Ours);
     let mut client = or_return!(kit::python("sqlalchemy-rqlite"));
     client.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("python/rqlite_sqlalchemy.py"));
@@ -241,7 +241,7 @@ fn sqlalchemy_works_with_rqlites_dialect() {
 }
 
 #[test]
-fn rqlites_go_client_and_golang_migrate_work() {
+fn rqlite_go_client_and_golang_migrate_work() {
     needs!(Kind::Ours);
     let go = or_return!(find_in_path_or_skip("go"));
     let directory = PathBuf::from(env!("CARGO_TARGET_TMPDIR"));
@@ -250,7 +250,7 @@ fn rqlites_go_client_and_golang_migrate_work() {
 }
 
 #[test]
-fn rqlites_javascript_client_works() {
+fn rqlite_javascript_client_works() {
     needs!(Kind::Ours);
     let (Some(node), Some(npm)) = (find_in_path("node"), find_in_path("npm")) else {
         eprintln!("SKIPPED: no node and npm in PATH");

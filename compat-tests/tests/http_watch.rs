@@ -75,7 +75,7 @@ fn rows(query: usize, column: &str, values: &str) -> String {
 }
 
 #[test]
-fn a_browser_sees_changes_and_goes_on_at_another_node() {
+fn watch_streams_changes_and_resumes_on_another_node() {
     needs!(Kind::Ours);
     let (mut servers, http) = start_three();
     for sql in [
@@ -113,7 +113,7 @@ fn a_browser_sees_changes_and_goes_on_at_another_node() {
 }
 
 #[test]
-fn mistakes_are_refused_and_missing_tables_are_awaited() {
+fn watch_rejects_bad_requests_and_waits_for_missing_tables() {
     needs!(Kind::Ours);
     let (_server, http) = start(1);
     let check = |answer: &Answer, status: u16, part: &str| {
@@ -151,7 +151,7 @@ fn mistakes_are_refused_and_missing_tables_are_awaited() {
 }
 
 #[test]
-fn streams_leave_places_for_others() {
+fn watches_do_not_starve_other_requests() {
     needs!(Kind::Ours);
     let (_server, http) = start(1);
     let endless =

@@ -36,7 +36,7 @@ fn write_beside(servers: &[Server], statements: impl FnOnce()) -> Duration {
 }
 
 #[test]
-fn a_transaction_above_256_mib_is_on_all_members_and_vacuum_shrinks() {
+fn huge_transaction_replicates_and_vacuum_shrinks() {
     needs!(Kind::Ours);
     let servers = voters(&[Kind::Ours; 2], &Options::default());
     let large = patient_pool(&servers);
@@ -65,7 +65,7 @@ fn a_transaction_above_256_mib_is_on_all_members_and_vacuum_shrinks() {
 }
 
 #[test]
-fn with_a_member_of_c_dqlite_such_a_transaction_fails_alone() {
+fn huge_transaction_fails_cleanly_with_a_c_member() {
     needs!(Kind::Ours, Kind::C);
     let servers = voters(&[Kind::Ours, Kind::C], &Options::default());
     let large = patient_pool(&servers[..1]);

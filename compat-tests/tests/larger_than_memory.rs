@@ -104,7 +104,7 @@ fn lead(cluster: &Cluster<'_>, server: &Server) {
 }
 
 #[test]
-fn a_node_loads_joins_and_restarts_with_more_data_than_memory() {
+fn node_loads_joins_and_restarts_with_more_data_than_memory() {
     needs!(Kind::Ours);
     let allowed = setting("DQ_MEMORY_MIB").unwrap_or(80);
     let data = setting("DQ_DATA_MIB").unwrap_or(allowed * 3 / 2);

@@ -32,7 +32,7 @@ fn query_of(size: u64) -> String {
 }
 
 #[test]
-fn each_limit_is_where_the_manual_says() {
+fn limits_match_the_manual() {
     let server = or_return!(kit::node(Kind::Ours));
     let pool = kit::pool([&server], "app");
     let mut wire = Wire::open(&server).expect("opens");
@@ -95,7 +95,7 @@ fn check_connections(open_files: u32, arguments: &[&str], count: usize) {
 }
 
 #[test]
-fn connections_are_as_many_as_the_open_files_allow() {
+fn connections_are_limited_by_open_files() {
     needs!(Kind::Ours);
     check_connections(64 + 100, &[], 100);
 }
@@ -110,7 +110,7 @@ fn http_keeps_its_share_of_the_open_files() {
 
 #[test]
 #[ignore = "takes up to 5 GB; reaches the limit of 65,536 where a process may open more files than that"]
-fn connections_are_no_more_than_65536() {
+fn connections_are_limited_to_65536() {
     needs!(Kind::Ours);
     let (_, most) = getrlimit(Resource::RLIMIT_NOFILE).expect("has a limit");
     let files = most.min(70_000);
@@ -119,7 +119,7 @@ fn connections_are_no_more_than_65536() {
 }
 
 #[test]
-fn the_list_of_the_members_has_1_mib() {
+fn member_list_is_limited_to_1_mib() {
     let server = or_return!(kit::node(Kind::Ours));
     let cluster = kit::cluster([&server]);
     // Abstract sockets with names that are too long for one: nothing is connected to.
@@ -167,7 +167,7 @@ fn check_long_statements(hosts: impl Iterator<Item = u8>, writes: bool) {
 }
 
 #[test]
-fn long_statements_are_128_of_a_kind_and_64_of_one_address() {
+fn long_statements_are_limited_per_kind_and_address() {
     needs!(Kind::Ours);
     for writes in [false, true] {
         check_long_statements(1..=128 + 1, writes);
@@ -190,7 +190,7 @@ fn metric(http: &str, name: &str) -> u64 {
 }
 
 #[test]
-fn pages_beyond_the_memory_are_read_from_the_page_file() {
+fn pages_over_the_memory_limit_spill_to_disk() {
     needs!(Kind::Ours);
     let (server, http) = with_http(&["--memory", "4M"]);
     let pool = kit::pool([&server], "app");
@@ -205,7 +205,7 @@ fn pages_beyond_the_memory_are_read_from_the_page_file() {
 }
 
 #[test]
-fn entries_beyond_the_memory_of_the_log_are_read_from_the_disk() {
+fn log_entries_over_the_cache_limit_are_read_from_disk() {
     needs!(Kind::Ours);
     const LIMIT: u64 = 1 << 20;
     let (server, http) = with_http(&["--log-memory-kib", "1024"]);
@@ -236,7 +236,7 @@ fn entries_beyond_the_memory_of_the_log_are_read_from_the_disk() {
 }
 
 #[test]
-fn above_the_memory_of_sqlite_for_all_clients_the_largest_is_closed() {
+fn sqlite_memory_limit_closes_the_largest_client() {
     needs!(Kind::Ours);
     let (server, http) = with_http(&["--client-memory-mib", "8"]);
     let held = || metric(&http, "dq_memory_bytes{part=\"sqlite\"} ");
@@ -258,7 +258,7 @@ fn above_the_memory_of_sqlite_for_all_clients_the_largest_is_closed() {
 }
 
 #[test]
-fn temporary_tables_beyond_their_memory_need_room_on_the_disk() {
+fn temp_tables_over_the_memory_limit_need_disk_space() {
     needs!(Kind::Ours);
     let disk = or_return!(SmallDisk::mount_or_skip("512m"));
     let server = kit::start(Kind::Ours, Options::default().parent_dir(disk.path()));
@@ -276,7 +276,7 @@ fn temporary_tables_beyond_their_memory_need_room_on_the_disk() {
 
 #[test]
 #[ignore = "takes 6 GB"]
-fn a_row_has_2_gib() {
+fn row_is_limited_to_2_gib() {
     needs!(Kind::Ours);
     let server = single(&[]);
     let mut wire = Wire::open(&server).expect("opens");
@@ -292,7 +292,7 @@ fn a_row_has_2_gib() {
 
 #[test]
 #[ignore = "takes 1 GB"]
-fn a_transaction_has_256_mib_while_a_member_does_not_answer() {
+fn transaction_is_limited_to_256_mib_while_a_member_is_down() {
     needs!(Kind::Ours);
     let server = single(&[]);
     let silent = free_address().expect("a port");
@@ -314,7 +314,7 @@ fn a_transaction_has_256_mib_while_a_member_does_not_answer() {
 
 #[test]
 #[ignore = "writes 2 GiB"]
-fn a_file_over_http_has_1_gib() {
+fn http_upload_is_limited_to_1_gib() {
     needs!(Kind::Ours);
     let (server, http) = with_http(&[]);
     let folder = tempfile::tempdir().expect("a directory");
@@ -338,7 +338,7 @@ fn a_file_over_http_has_1_gib() {
 
 #[test]
 #[ignore = "depends on the clock"]
-fn head_and_body_over_http_have_30_s_each() {
+fn http_head_and_body_time_out_after_30_s_each() {
     needs!(Kind::Ours);
     let (_server, http) = with_http(&[]);
     let text = request("POST", "/db/query", &[JSON], r#"["SELECT 1"]"#);
@@ -365,7 +365,7 @@ fn head_and_body_over_http_have_30_s_each() {
 
 #[test]
 #[ignore = "depends on the clock, and needs more than 2,048 open files"]
-fn tls_handshakes_have_their_time_and_their_number() {
+fn tls_handshakes_are_limited_in_time_and_number() {
     needs!(Kind::Ours);
     let folder = tempfile::tempdir().expect("a directory");
     let files = Authority::new().issue(folder.path(), &["127.0.0.1"], Flaw::None);
@@ -395,7 +395,7 @@ fn tls_handshakes_have_their_time_and_their_number() {
 }
 
 #[test]
-fn requests_and_answers_over_http_have_their_sizes() {
+fn http_requests_and_responses_are_limited_in_size() {
     needs!(Kind::Ours);
     let (_server, http) = with_http(&[]);
     let status = |request: String| send(&http, request.as_bytes())[9..12].to_owned();
@@ -429,7 +429,7 @@ fn requests_and_answers_over_http_have_their_sizes() {
 }
 
 #[test]
-fn streams_over_http_and_their_queries_have_their_numbers() {
+fn http_streams_and_their_queries_are_limited_in_number() {
     needs!(Kind::Ours);
     let (_server, http) = with_http(&[]);
     let mut open = Vec::new();

@@ -35,7 +35,7 @@ fn is_answered(wire: &Wire) -> bool {
 }
 
 #[test]
-fn other_clients_are_served_and_sigterm_ends_the_node() {
+fn endless_statements_block_neither_clients_nor_shutdown() {
     needs!(Kind::Ours);
     for sql in queries() {
         let mut server = single(&[]);
@@ -100,7 +100,7 @@ fn endless_readers_leave_workers_for_other_clients() {
 }
 
 #[test]
-fn a_statement_over_the_timeout_fails_with_its_name() {
+fn timeout_error_names_the_timeout() {
     needs!(Kind::Ours);
     let server = single(&["--statement-timeout", "300"]);
     let mut wire = Wire::open(&server).expect("opens");
@@ -175,7 +175,7 @@ fn busiest_thread(server: &Server) -> (i64, i64) {
 }
 
 #[test]
-fn long_reads_get_a_lower_priority_but_not_the_holder_of_a_write_lock() {
+fn priority_drops_for_long_reads_but_not_lock_holders() {
     needs!(Kind::Ours);
     let padding = "x".repeat(70_000);
     for (request, is_lowered) in [

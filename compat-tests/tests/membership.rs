@@ -163,7 +163,7 @@ fn three() -> Vec<Machine> {
 }
 
 #[test]
-fn equal_nodes_form_a_cluster_and_replace_a_lost_directory() {
+fn peers_bootstrap_and_replace_a_lost_directory() {
     needs!(Kind::Ours);
     let mut machines = three();
     for lost in 0..3 {
@@ -186,7 +186,7 @@ fn equal_nodes_form_a_cluster_and_replace_a_lost_directory() {
 }
 
 #[test]
-fn a_node_whose_address_is_written_in_another_way_among_its_peers_says_so() {
+fn peers_alias_of_own_address_is_reported() {
     needs!(Kind::Ours);
     let peer = free_address().expect("a port");
     let address = peer.replace("127.0.0.1", "localhost");
@@ -196,7 +196,7 @@ fn a_node_whose_address_is_written_in_another_way_among_its_peers_says_so() {
 }
 
 #[test]
-fn a_first_node_without_its_directory_begins_no_second_cluster() {
+fn wiped_first_node_does_not_bootstrap_again() {
     needs!(Kind::Ours);
     let first = free_address().expect("a port");
     let mut machines = vec![Machine::new(&first, &["--id", "1"])];
@@ -222,7 +222,7 @@ fn a_first_node_without_its_directory_begins_no_second_cluster() {
 }
 
 #[test]
-fn a_node_whose_id_is_taken_ends_and_says_by_which_member() {
+fn duplicate_id_exits_and_names_the_owner() {
     needs!(Kind::Ours);
     let machines = three();
     let member = members(&machines)[1].clone();
@@ -246,7 +246,7 @@ fn a_node_whose_id_is_taken_ends_and_says_by_which_member() {
 }
 
 #[test]
-fn the_address_of_a_member_that_runs_is_not_taken_from_it() {
+fn live_member_keeps_its_address() {
     needs!(Kind::Ours);
     let machines = three();
     let before = members(&machines);
@@ -301,13 +301,13 @@ fn left_out_members_end(are_first: bool) {
 }
 
 #[test]
-fn members_that_a_recovery_leaves_out_end_when_they_return() {
+fn excluded_members_exit_when_they_return() {
     needs!(Kind::Ours);
     left_out_members_end(false);
 }
 
 #[test]
-fn members_that_lead_without_the_recovered_one_end_when_it_starts() {
+fn excluded_members_exit_when_the_recovered_node_starts() {
     needs!(Kind::Ours);
     left_out_members_end(true);
 }
@@ -351,7 +351,7 @@ fn recovering_a_former_member_does_not_end_the_cluster() {
 }
 
 #[test]
-fn a_mistaken_recovery_is_undone_by_deleting_the_marker() {
+fn mistaken_recovery_is_undone_by_deleting_the_marker() {
     needs!(Kind::Ours);
     let mut machines = three();
     let id = member_at(&machines, 2).id;
@@ -373,7 +373,7 @@ fn a_mistaken_recovery_is_undone_by_deleting_the_marker() {
 }
 
 #[test]
-fn a_left_out_id_can_be_used_again_and_lead() {
+fn excluded_id_can_be_reused_and_lead() {
     needs!(Kind::Ours);
     let mut machines = three();
     let [kept, left_out] = [0, 1].map(|node| member_at(&machines, node).id);
@@ -417,7 +417,7 @@ fn a_left_out_id_can_be_used_again_and_lead() {
 }
 
 #[test]
-fn a_recovered_member_is_refused_at_its_old_address() {
+fn recovered_member_is_rejected_at_its_old_address() {
     needs!(Kind::Ours);
     let mut machines = three();
     let id = member_at(&machines, 2).id;
@@ -449,7 +449,7 @@ fn a_recovered_member_is_refused_at_its_old_address() {
 }
 
 #[test]
-fn recovery_is_allowed_beside_voters_without_their_logs() {
+fn recovery_is_allowed_when_live_voters_lost_their_logs() {
     needs!(Kind::Ours);
     let mut machines = three();
     let id = member_at(&machines, 0).id;
@@ -501,7 +501,7 @@ fn stop_and_copy(original: &mut Machine) -> Machine {
 }
 
 #[test]
-fn an_old_copy_of_a_sole_voter_catches_up_instead_of_leading() {
+fn sole_voter_stale_copy_catches_up_instead_of_leading() {
     needs!(Kind::Ours);
     let mut machines = voter_and_standby();
     let mut old = stop_and_copy(&mut machines[0]);
@@ -524,7 +524,7 @@ fn an_old_copy_of_a_sole_voter_catches_up_instead_of_leading() {
 }
 
 #[test]
-fn a_copy_of_a_sole_voter_waits_for_its_original() {
+fn sole_voter_copy_waits_for_its_original() {
     needs!(Kind::Ours);
     let mut machines = voter_and_standby();
     let mut copy = stop_and_copy(&mut machines[0]);
@@ -544,7 +544,7 @@ fn a_copy_of_a_sole_voter_waits_for_its_original() {
 }
 
 #[test]
-fn a_copy_of_a_sole_voter_is_refused_before_it_leads() {
+fn sole_voter_copy_is_rejected_before_it_leads() {
     needs!(Kind::Ours);
     let mut machines = voter_and_standby();
     let first = machines[0].address.clone();
@@ -624,7 +624,7 @@ fn readyz_sync_fails_without_data_or_a_responsive_leader() {
 }
 
 #[test]
-fn a_stream_for_another_node_or_cluster_is_closed() {
+fn stream_for_another_node_or_cluster_is_closed() {
     needs!(Kind::Ours);
     let machines = three();
     let [sender, receiver] = [0, 1].map(|node| member_at(&machines, node));
@@ -681,7 +681,7 @@ fn with_hosts(hosts: &Path, command: &Command) -> Command {
 }
 
 #[test]
-fn a_name_with_several_addresses_works_except_in_peers() {
+fn multi_address_name_works_except_in_peers() {
     needs!(Kind::Ours);
     let root = TempDir::new().expect("there is room");
     let hosts = root.path().join("hosts");
@@ -762,19 +762,19 @@ fn first_node_gives_way(writes: bool) {
 }
 
 #[test]
-fn a_first_node_that_began_an_empty_cluster_joins_at_its_next_start() {
+fn empty_second_cluster_rejoins_on_restart() {
     needs!(Kind::Ours);
     first_node_gives_way(false);
 }
 
 #[test]
-fn a_first_node_that_wrote_to_a_second_cluster_ends_for_good() {
+fn second_cluster_with_writes_exits_permanently() {
     needs!(Kind::Ours);
     first_node_gives_way(true);
 }
 
 #[test]
-fn a_cluster_of_its_own_joins_no_other() {
+fn standalone_cluster_refuses_to_join_another() {
     needs!(Kind::Ours);
     let machines = three();
     let mut own = Machine::new(&free_address().expect("a port"), &[]);
@@ -793,7 +793,7 @@ fn a_cluster_of_its_own_joins_no_other() {
 }
 
 #[test]
-fn a_member_that_moves_is_found_at_its_new_address() {
+fn moved_member_is_found_at_its_new_address() {
     needs!(Kind::Ours);
     let mut machines = three();
     machines[2].kill();
@@ -810,7 +810,7 @@ fn a_member_that_moves_is_found_at_its_new_address() {
 }
 
 #[test]
-fn a_removed_node_stays_out_until_it_is_told_otherwise() {
+fn removed_node_does_not_rejoin_unasked() {
     needs!(Kind::Ours);
     let mut machines = three();
     let cluster = cluster(&machines[..2]);
@@ -828,7 +828,7 @@ fn a_removed_node_stays_out_until_it_is_told_otherwise() {
 }
 
 #[test]
-fn changes_of_the_members_wait_for_each_other() {
+fn membership_changes_are_serialised() {
     needs!(Kind::Ours);
     let machines = three();
     let added: Vec<u64> = (100..120).collect();

@@ -72,7 +72,7 @@ fn wait(address: &str, what: &str, holds: impl Fn(&BTreeMap<String, f64>) -> boo
 }
 
 #[test]
-fn metrics_follow_the_work_of_a_node() {
+fn metrics_track_node_activity() {
     needs!(Kind::Ours);
     let (server, metrics) = start(1);
     let pool = pool([&server], "db");
@@ -185,7 +185,7 @@ fn check_dashboard(pool: &Pool, told: &BTreeSet<&str>) {
 }
 
 #[test]
-fn metrics_show_the_lag_of_members_and_elections() {
+fn metrics_show_replication_lag_and_elections() {
     needs!(Kind::Ours);
     let (mut servers, metrics): (Vec<Server>, Vec<String>) = (1..=3).map(start).unzip();
     add_voters(&cluster(&servers[..1]), &servers[1..]);

@@ -186,7 +186,7 @@ fn only_unacknowledged_writes_of_a_dq_leader_vanish() {
 /// C dqlite 1.11.1 crashes on a message that only dq understands. So a process that takes over a dq node's address is
 /// sent none until it has shown that it is dq too.
 #[test]
-fn a_process_in_place_of_a_dq_node_gets_no_messages_for_dq() {
+fn replacement_peer_gets_no_dq_only_messages() {
     needs!(OURS);
     let mut servers = voters(&[OURS; 3], &Options::quick(1));
     let first = servers[0].address().to_owned();

@@ -37,7 +37,7 @@ fn wait_for_promises(followers: &[Server]) {
 }
 
 #[test]
-fn a_restart_with_a_shorter_timeout_keeps_earlier_leases() {
+fn leases_survive_a_restart_with_a_shorter_timeout() {
     needs!(Kind::Ours);
     let mut servers = voters(&[Kind::Ours; 3], &options());
     wait_for_promises(&servers[1..]);
@@ -69,7 +69,7 @@ fn a_restart_with_a_shorter_timeout_keeps_earlier_leases() {
 }
 
 #[test]
-fn a_lease_duration_that_cannot_be_saved_is_saved_later() {
+fn lease_file_write_is_retried() {
     needs!(Kind::Ours);
     let servers = [1, 2].map(|id| kit::start_as(id, &options()));
     // A file cannot replace a non-empty directory.
@@ -82,7 +82,7 @@ fn a_lease_duration_that_cannot_be_saved_is_saved_later() {
 }
 
 #[test]
-fn a_stopped_node_keeps_its_directory_locked_during_a_lease() {
+fn lease_keeps_a_stopped_nodes_directory_locked() {
     needs!(Kind::Ours);
     let mut servers = voters(&[Kind::Ours; 3], &options());
     wait_for_promises(&servers[1..]);
@@ -110,7 +110,7 @@ fn a_stopped_node_keeps_its_directory_locked_during_a_lease() {
 }
 
 #[test]
-fn a_node_that_is_alone_grants_no_lease_and_drops_earlier_ones() {
+fn single_node_grants_no_lease_and_drops_earlier_ones() {
     needs!(Kind::Ours);
     let mut servers = voters(&[Kind::Ours; 3], &options());
     let cluster = kit::cluster(&servers);

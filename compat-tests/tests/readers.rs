@@ -58,7 +58,7 @@ fn is_told(answer: &Answer) {
 }
 
 #[test]
-fn old_pages_are_bounded_and_the_oldest_readers_get_an_error() {
+fn old_page_limit_aborts_the_oldest_readers() {
     needs!(Kind::Ours);
     let server = server();
     let mut writer = Wire::open(&server).expect("opens");
@@ -124,7 +124,7 @@ fn old_pages_are_bounded_and_the_oldest_readers_get_an_error() {
 }
 
 #[test]
-fn a_reader_that_needs_fewer_old_pages_is_not_ended() {
+fn old_page_limit_spares_readers_that_pin_few_pages() {
     needs!(Kind::Ours);
     let server = server();
     let mut writer = Wire::open(&server).expect("opens");

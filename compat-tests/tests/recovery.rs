@@ -121,12 +121,12 @@ fn a_survivor_of_a_lost_majority_goes_on_and_takes_new_members() {
 }
 
 #[test]
-fn a_survivor_of_c_goes_on_as_dq() {
+fn c_survivor_continues_as_dq() {
     majority_is_lost(Kind::C, Kind::Ours);
 }
 
 #[test]
-fn c_goes_on_with_a_directory_that_dq_has_recovered() {
+fn c_runs_a_directory_recovered_by_dq() {
     majority_is_lost(Kind::Ours, Kind::C);
 }
 
@@ -207,7 +207,7 @@ fn recovery_by_root_keeps_the_owner_of_the_files() {
 }
 
 #[test]
-fn a_directory_whose_newest_snapshot_is_damaged_is_refused_too() {
+fn recovery_rejects_a_corrupt_latest_snapshot() {
     needs!(Kind::Ours);
     let mut server = single(&["--snapshot-threshold=4", "--snapshot-trailing=4"]);
     let pool = pool(&server);
@@ -227,7 +227,7 @@ fn a_directory_whose_newest_snapshot_is_damaged_is_refused_too() {
 }
 
 #[test]
-fn a_log_that_is_known_to_be_incomplete_is_called_so() {
+fn incomplete_log_is_reported() {
     needs!(Kind::Ours);
     let (server, member) = stopped_with_table();
     let dir = server.data_dir();
@@ -257,7 +257,7 @@ fn a_log_that_is_known_to_be_incomplete_is_called_so() {
 
 /// Compares with C dqlite's own tool, `.reconfigure` of the stock shell, on the same directory.
 #[test]
-fn the_stock_shell_recovers_the_same_members() {
+fn recovery_matches_the_stock_shell() {
     needs!("dqlite", Kind::Ours);
     let (mut server, member) = stopped_with_table();
     let members = [&member, "--member=9=127.0.0.1:9=spare"];

@@ -74,7 +74,7 @@ fn open(archive: &Path, expected: &str) {
 }
 
 #[test]
-fn directories_of_released_versions_open_whole() {
+fn directories_from_earlier_releases_open_intact() {
     needs!(Kind::Ours);
     let packed = releases().join("dump.sql.gz");
     let expected = Command::new("gunzip").arg("-c").arg(packed).succeeds();

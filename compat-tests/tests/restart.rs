@@ -70,12 +70,12 @@ fn restart(server: &mut Server, how: &str, mib: u64) {
 }
 
 #[test]
-fn a_large_database_in_the_log_survives_a_stop_and_a_kill() {
+fn large_log_survives_stop_and_kill() {
     fill_and_restart(&[]);
 }
 
 #[test]
-fn a_large_database_in_a_snapshot_survives_a_stop_and_a_kill() {
+fn large_snapshot_survives_stop_and_kill() {
     fill_and_restart(&["--snapshot-threshold=8", "--snapshot-trailing=8"]);
 }
 

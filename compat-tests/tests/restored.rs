@@ -31,7 +31,7 @@ fn make(file: &Path, sql: &str) {
 }
 
 #[test]
-fn random_databases_are_the_same_after_a_restore() {
+fn random_databases_round_trip() {
     needs!(Kind::Ours, "sqlite3");
     let first = kit::setting("DQ_SEED").unwrap_or(1);
     let count = kit::setting("DQ_SEEDS").unwrap_or(2 * AT_ONCE);
@@ -46,7 +46,7 @@ fn random_databases_are_the_same_after_a_restore() {
 }
 
 #[test]
-fn names_of_databases_at_their_limits_are_restored() {
+fn extreme_database_names_round_trip() {
     needs!(Kind::Ours, "sqlite3");
     let server = single(&[]);
     let names: [Vec<u8>; 15] = [

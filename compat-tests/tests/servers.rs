@@ -33,7 +33,7 @@ on_both! {
 }
 
 #[test]
-fn a_node_that_fails_to_start_is_an_error_with_its_log() {
+fn startup_error_includes_the_log() {
     let options = Options {
         address: Some("256.0.0.1:1".to_owned()),
         ..Options::default()

@@ -28,7 +28,7 @@ impl Drop for Running {
 }
 
 #[test]
-fn the_units_system_calls_are_enough_for_a_node() {
+fn systemd_syscall_filter_allows_a_node_to_run() {
     needs!(Kind::Ours);
     if cfg!(not(target_arch = "x86_64")) || !Path::new("/usr/include/x86_64-linux-gnu").exists() {
         return println!("SKIPPED: the numbers of system calls are those of x86-64");

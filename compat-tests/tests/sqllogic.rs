@@ -250,7 +250,7 @@ fn statements_of(file: &Path) -> Vec<(String, String)> {
 }
 
 #[test]
-fn dq_and_plain_sqlite_agree_on_a_folder_of_files() {
+fn dq_matches_plain_sqlite_on_an_external_corpus() {
     let Some(folder) = std::env::var_os("DQ_SLT_DIR") else {
         return eprintln!("SKIPPED: DQ_SLT_DIR names no folder");
     };

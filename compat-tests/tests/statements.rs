@@ -36,7 +36,7 @@ fn end(server: &Server, id: &str) -> Command {
 }
 
 #[test]
-fn statements_are_listed_and_ended() {
+fn statements_can_be_listed_and_cancelled() {
     needs!(Kind::Ours);
     let (server, http) = start_with(Options::quick(1).with(&["--busy-timeout-ms", "600000"]));
     let pool = kit::pool([&server], "app");

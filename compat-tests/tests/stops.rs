@@ -63,7 +63,7 @@ fn doubts(
 }
 
 #[test]
-fn a_lone_node_that_stops_under_load_answers_what_it_commits() {
+fn shutdown_under_load_acknowledges_committed_writes() {
     needs!(Kind::Ours);
     let mut servers = [single(&[])];
     let doubts = doubts(&mut servers, 20, |servers, wait| {
@@ -77,7 +77,7 @@ fn a_lone_node_that_stops_under_load_answers_what_it_commits() {
 }
 
 #[test]
-fn a_leader_that_transfers_under_load_answers_what_it_commits() {
+fn transfer_under_load_acknowledges_committed_writes() {
     needs!(Kind::Ours);
     let mut servers = voters(&[Kind::Ours; 3], &Options::default());
     let doubts = doubts(&mut servers, 8, |servers, wait| {

@@ -68,7 +68,7 @@ fn ask_for_vote(server: &Server, from: u64, term: u64) {
 }
 
 #[test]
-fn a_vote_request_for_any_term_stops_no_cluster() {
+fn vote_request_with_any_term_leaves_the_cluster_available() {
     needs!(OURS);
     let mut servers = cluster(&[OURS; 3]);
     for from in [STRANGER, 3] {

@@ -25,7 +25,7 @@ fn with_open_transaction(busy: u32, idle: u32) -> (Server, Connection) {
 }
 
 #[test]
-fn a_forgotten_transaction_gives_way_to_another_writer() {
+fn idle_transaction_yields_to_another_writer() {
     needs!(Kind::Ours);
     // Without a busy timeout, the writer is refused until the transaction has been idle for long enough.
     for busy in [0, 60_000] {
@@ -46,7 +46,7 @@ fn a_forgotten_transaction_gives_way_to_another_writer() {
 }
 
 #[test]
-fn the_log_names_the_client_that_writes_wait_for() {
+fn log_names_the_write_lock_holder() {
     needs!(Kind::Ours);
     let (server, mut holder) = with_open_transaction(60_000, 0);
     let other = pool([&server], "app");
@@ -60,7 +60,7 @@ fn the_log_names_the_client_that_writes_wait_for() {
 }
 
 #[test]
-fn a_refused_writer_learns_whose_transaction_is_open() {
+fn busy_error_names_the_write_lock_holder() {
     needs!(Kind::Ours);
     let (server, mut holder) = with_open_transaction(1100, 60_000);
     let mut other = pool([&server], "app").get().expect("a connection");
@@ -77,7 +77,7 @@ fn a_refused_writer_learns_whose_transaction_is_open() {
 }
 
 #[test]
-fn rows_that_are_not_read_give_way_to_another_writer() {
+fn unread_rows_yield_to_another_writer() {
     needs!(Kind::Ours);
     // The other writer is refused after its timeout, or gets its turn after the first one's.
     for (busy, idle) in [(300, "60000"), (60_000, "300")] {
@@ -107,7 +107,7 @@ fn rows_that_are_not_read_give_way_to_another_writer() {
 }
 
 #[test]
-fn a_commit_that_fails_leaves_no_transaction_open() {
+fn failed_commit_leaves_no_transaction_open() {
     needs!(Kind::Ours);
     let server = single(&[]);
     let pool = pool([&server], "hostile.db");
@@ -127,7 +127,7 @@ fn a_commit_that_fails_leaves_no_transaction_open() {
 }
 
 #[test]
-fn rows_that_fill_the_sockets_end_no_transaction() {
+fn full_socket_buffers_do_not_abort_a_transaction() {
     needs!(Kind::Ours);
     let (_server, mut holder) = with_open_transaction(0, 0);
     // As much as the kernel may hold for a client that reads slowly.

@@ -149,7 +149,7 @@ fn imported_databases_are_exported_unchanged() {
 }
 
 #[test]
-fn c_servers_are_exported_from_and_imported_into_as_well() {
+fn import_and_export_work_with_c_servers() {
     let files = or_return!(files());
     needs!(Kind::C);
     let mut server = Server::start_single(Kind::C).expect("starts");
@@ -170,7 +170,7 @@ fn c_servers_are_exported_from_and_imported_into_as_well() {
 }
 
 #[test]
-fn an_import_that_fails_leaves_nothing_behind() {
+fn failed_import_leaves_nothing_behind() {
     let files = or_return!(files());
     let server = single(&[]);
     let pool = pool([&server], "db");

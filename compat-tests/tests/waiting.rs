@@ -5,7 +5,7 @@ use compat_tests::needs;
 use compat_tests::servers::{DEADLINE, Kind, Options};
 
 #[test]
-fn a_node_without_a_majority_names_the_missing_ones() {
+fn node_without_quorum_logs_the_missing_voters() {
     needs!(Kind::Ours);
     let mut servers = voters(&[Kind::Ours; 3], &Options::quick(1));
     kill_all(&mut servers[1..]);
@@ -22,7 +22,7 @@ fn a_node_without_a_majority_names_the_missing_ones() {
 }
 
 #[test]
-fn a_running_node_that_was_removed_says_so() {
+fn removed_node_logs_its_removal() {
     needs!(Kind::Ours);
     let servers = voters(&[Kind::Ours; 3], &Options::quick(1));
     kit::cluster(&servers[..2]).remove(3).expect("removed");
@@ -31,7 +31,7 @@ fn a_running_node_that_was_removed_says_so() {
 }
 
 #[test]
-fn a_node_that_was_never_added_says_so() {
+fn unjoined_node_logs_that_it_was_never_added() {
     needs!(Kind::Ours);
     let server = kit::start_as(2, &Options::default());
     wait_for_log(DEADLINE, &server, "no cluster yet: waiting to be added");

@@ -149,7 +149,7 @@ fn blob_padding(body: &[u8]) -> Result<Vec<Range<usize>>> {
 }
 
 #[test]
-fn each_bit_but_the_padding_of_a_blob_changes_the_line() {
+fn line_reflects_every_bit_except_blob_padding() {
     let mut rows = RowsEncoder::begin(Vec::new(), [&b"b"[..], b"n"]);
     rows.push_row(&[ValueRef::Blob(b"abc"), ValueRef::Null]);
     let bytes = rows.finish(RowsEnd::Done);

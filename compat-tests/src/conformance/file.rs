@@ -106,7 +106,7 @@ impl Block {
 }
 
 #[test]
-fn only_an_answer_that_differs_is_recorded_with_its_server() {
+fn record_keeps_only_responses_that_differ() {
     let source = "# c\n\ncase 1 t\nLEADER\n----\n";
     let mut file = File::parse("f", source).expect("it is a case");
     let mut record = |server, answer: &str| {

@@ -107,7 +107,7 @@ pub fn encode(line: &str) -> Result<Vec<u8>> {
 }
 
 #[test]
-fn a_line_with_a_mistake_is_no_request() {
+fn encode_rejects_malformed_lines() {
     for line in [
         "select 1",
         "CLIENT",

@@ -132,7 +132,7 @@ pub(super) fn abbreviate(line: &str, names: &[(String, String)]) -> String {
 }
 
 #[test]
-fn printed_values_are_read_as_the_same() {
+fn values_round_trip() {
     let line = r#" i-5 f1.5 t"a \n\x00\xff\" é\x24\\" b"" n u5 s"d" B2"#;
     let parse = |word| parse_value(word).expect("it is a value");
     let values: Vec<_> = words(line).into_iter().map(parse).collect();

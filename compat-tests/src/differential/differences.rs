@@ -198,7 +198,7 @@ mod tests {
     const OLD: &str = "c-1.11.1";
 
     #[test]
-    fn equal_answers_are_the_same_and_others_are_not() {
+    fn compare_detects_different_responses() {
         let past = Past::default();
         let (one, two) = (exchange(&[result(1)]), exchange(&[result(2)]));
         assert_eq!(compare(OLD, &past, &one, &one), Comparison::Same);
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_known_difference_is_one_of_that_version_only() {
+    fn known_difference_applies_only_to_its_version() {
         let c = exchange(&[failure(100, "another row available")]);
         let ours = exchange(&[failure(
             1,
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn a_count_of_zero_is_explained_by_a_refused_write_only() {
+    fn zero_changes_are_excused_only_after_a_busy_write() {
         let (c, ours) = (exchange(&[result(0)]), exchange(&[result(3)]));
         let mut past = Past::default();
         assert_eq!(compare(OLD, &past, &c, &ours), Comparison::Different);

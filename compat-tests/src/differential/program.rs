@@ -213,14 +213,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_draws_the_same_program_every_time() {
+    fn generator_is_deterministic() {
         let printed = |seed| format!("{:?}", generate(seed, 300));
         assert_eq!(printed(5), printed(5));
         assert_ne!(printed(5), printed(6));
     }
 
     #[test]
-    fn a_program_has_requests_of_every_kind_on_every_connection() {
+    fn generator_covers_all_request_kinds_on_all_connections() {
         let ops = generate(1, 2000);
         for connection in 0..CONNECTIONS {
             let of = |is: fn(&Ask) -> bool| {

@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_items_that_matter_are_left() {
+    fn shrink_keeps_only_relevant_items() {
         let shows = |items: &[u32]| -> Result<Option<u32>, ()> {
             let matters = items.contains(&17) && items.contains(&80);
             Ok(matters.then_some(items.iter().sum()))

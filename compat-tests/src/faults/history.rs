@@ -187,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_operation_is_a_line_of_json() {
+    fn operation_is_one_json_line() {
         let operation = Operation {
             process: 3,
             action: Action::Cas {

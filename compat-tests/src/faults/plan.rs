@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_gives_one_plan_that_deals_all_kinds_in_turn() {
+    fn plan_is_deterministic_and_cycles_through_faults() {
         let long = Duration::from_secs(3600);
         let steps = plan(7, 5, long, 1);
         assert_eq!(steps, plan(7, 5, long, 1));

@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn program_names_with_parentheses_shift_no_fields() {
+    fn cpu_ticks_handles_parentheses_in_the_name() {
         let stat = "42 (a (b) c) S 1 42 42 0 -1 4194560 100 0 0 0 7 5 0 0 20 0 1 0 100 0 0";
         assert_eq!(cpu_ticks(stat), Some(12));
         assert_eq!(cpu_ticks("42 (short) S 1"), None);
@@ -115,14 +115,14 @@ mod tests {
     }
 
     #[test]
-    fn fields_are_found_at_the_start_of_a_line_only() {
+    fn field_matches_only_at_line_start() {
         let io = "rchar: 5\nwchar: 6\ncancelled_write_bytes: 9\nwrite_bytes: 8\n";
         assert_eq!(field(io, "write_bytes:"), Some(8));
         assert_eq!(field(io, "absent:"), None);
     }
 
     #[test]
-    fn this_process_uses_memory_and_a_missing_one_none() {
+    fn usage_is_zero_for_a_missing_process() {
         assert!(Usage::of(&[std::process::id()]).rss > 0);
         assert_eq!(Usage::of(&[u32::MAX]), Usage::default());
         assert_eq!(Usage::of(&[]), Usage::default());

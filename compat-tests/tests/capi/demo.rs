@@ -10,7 +10,7 @@ use nix::sys::signal::Signal;
 use crate::stock::{Demo, Library, Programs, command};
 
 #[test]
-fn the_stock_demo_shell_and_benchmark_run_on_one_node() {
+fn stock_programs_run_on_one_node() {
     let programs = or_return!(Programs::find_or_skip(Library::Ours));
     let benchmark = or_return!(find_in_path_or_skip("dqlite-benchmark"));
     let scratch = tempfile::tempdir().expect("a directory");
@@ -39,7 +39,7 @@ fn the_stock_demo_shell_and_benchmark_run_on_one_node() {
 }
 
 #[test]
-fn three_stock_demos_form_a_cluster_that_survives_its_leaders() {
+fn stock_demo_cluster_survives_leader_loss() {
     let programs = or_return!(Programs::find_or_skip(Library::Ours));
     let scratch = tempfile::tempdir().expect("a directory");
     let dir = |n: usize| scratch.path().join(n.to_string());

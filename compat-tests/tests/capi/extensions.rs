@@ -15,7 +15,7 @@ pub(crate) const SOURCES: [&str; 2] = ["extensions.c", "extension.c"];
 pub(crate) const SHARED: [&str; 3] = ["-DSHARED", "-Wl,--no-as-needed", "-lsqlite3"];
 
 #[test]
-fn a_node_takes_a_weight_a_log_function_and_an_sqlite_extension() {
+fn node_accepts_weight_logger_and_sqlite_extension() {
     let scratch = tempfile::tempdir().expect("a directory");
     let program = or_return!(compile_shared(scratch.path(), &SOURCES, library(), &[]));
     let data = tempfile::tempdir().expect("a directory");
@@ -23,7 +23,7 @@ fn a_node_takes_a_weight_a_log_function_and_an_sqlite_extension() {
 }
 
 #[test]
-fn the_programs_own_sqlite_is_shared_in_either_threading_mode() {
+fn host_sqlite_is_shared_in_both_threading_modes() {
     let scratch = tempfile::tempdir().expect("a directory");
     let library = library_on_system_sqlite();
     let program = or_return!(compile_shared(scratch.path(), &SOURCES, library, &SHARED));

@@ -28,19 +28,19 @@ fn dynamic_section(file: &Path) -> String {
 }
 
 #[test]
-fn the_shared_library_exports_the_interface_and_nothing_else() {
+fn shared_library_exports_only_the_api() {
     needs!("nm");
     check_symbols("-D", &library().join("lib/libdqlite.so.0"));
 }
 
 #[test]
-fn the_static_library_hides_its_sqlite() {
+fn static_library_hides_its_sqlite() {
     needs!("nm");
     check_symbols("-g", &library().join("lib/libdqlite.a"));
 }
 
 #[test]
-fn the_library_on_the_systems_sqlite_has_the_same_interface() {
+fn system_sqlite_build_exports_the_same_api() {
     needs!("nm", "readelf");
     let lib = library_on_system_sqlite().join("lib");
     check_symbols("-D", &lib.join("libdqlite.so.0"));
@@ -50,7 +50,7 @@ fn the_library_on_the_systems_sqlite_has_the_same_interface() {
 }
 
 #[test]
-fn the_library_is_known_by_the_name_that_programs_ask_for() {
+fn library_has_the_expected_name() {
     needs!("readelf");
     let text = dynamic_section(&library().join("lib/libdqlite.so"));
     assert_contains!(text, "Library soname: [libdqlite.so.0]", "NODELETE");
@@ -71,7 +71,7 @@ pub(crate) fn compiler(name: &str, scratch: &Path) -> Option<PathBuf> {
 }
 
 #[test]
-fn the_header_compiles_without_a_warning_in_c_and_cxx() {
+fn header_compiles_cleanly_as_c_and_cxx() {
     let scratch = tempfile::tempdir().expect("a directory");
     let source = scratch.path().join("header.c");
     let text = "#include <dqlite.h>\nint main(void) { return dqlite_version_number() ? 0 : 1; }\n";
@@ -160,22 +160,22 @@ fn a_program_can_rely_on_what_a_node_does_in_its_process() {
 }
 
 #[test]
-fn a_node_gets_along_with_signals_forks_and_deep_stacks() {
+fn node_tolerates_signals_forks_and_deep_stacks() {
     check("process.c", &[]);
 }
 
 #[test]
-fn a_node_serves_several_clients_through_a_whole_life() {
+fn node_serves_clients_throughout_its_lifecycle() {
     check("clients.c", &["20"]);
 }
 
 #[test]
-fn servers_remember_who_they_are_and_form_clusters() {
+fn servers_persist_their_identity_and_form_clusters() {
     check("servers.c", &[]);
 }
 
 #[test]
-fn a_c_program_can_be_linked_with_the_static_library() {
+fn static_library_links_into_a_c_program() {
     let scratch = tempfile::tempdir().expect("a directory");
     let archive = library().join("lib/libdqlite.a").display().to_string();
     for position in ["-pie", "-no-pie"] {
@@ -186,7 +186,7 @@ fn a_c_program_can_be_linked_with_the_static_library() {
 }
 
 #[test]
-fn a_program_at_fixed_addresses_finds_the_librarys_data() {
+fn non_pie_program_finds_library_data() {
     // The linker copies them into such a program.
     let scratch = tempfile::tempdir().expect("a directory");
     let options = ["-no-pie", "-fno-pic"];
@@ -196,7 +196,7 @@ fn a_program_at_fixed_addresses_finds_the_librarys_data() {
 }
 
 #[test]
-fn the_environment_switches_logs_on() {
+fn environment_enables_logging() {
     let scratch = tempfile::tempdir().expect("a directory");
     let program = compile_shared(scratch.path(), &["clients.c"], library(), &[]);
     let program = or_return!(program);
@@ -217,7 +217,7 @@ fn the_environment_switches_logs_on() {
 }
 
 #[test]
-fn the_program_of_the_manual_serves_clients() {
+fn documented_example_serves_clients() {
     let manual = include_str!("../../../docs/CLIENTS.md");
     let (_, rest) = manual.split_once("```c\n").expect("it is there");
     let (text, _) = rest.split_once("```\n").expect("it ends");

@@ -47,7 +47,7 @@ fn every_function_and_its_misuse_pass_valgrind() {
 }
 
 #[test]
-fn a_whole_life_with_clients_passes_valgrind() {
+fn node_lifecycle_passes_valgrind() {
     check(&["clients.c"], library(), &[], "3");
 }
 
@@ -57,7 +57,7 @@ fn extensions_and_log_functions_pass_valgrind() {
 }
 
 #[test]
-fn the_library_on_the_systems_sqlite_passes_valgrind() {
+fn system_sqlite_build_passes_valgrind() {
     let library = library_on_system_sqlite();
     check(&SOURCES, library, &SHARED, "shared");
     check(&["clients.c"], library, &[], "3");

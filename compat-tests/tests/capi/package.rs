@@ -11,7 +11,7 @@ use compat_tests::servers::skip;
 use crate::{build, repository};
 
 #[test]
-fn debians_programs_run_on_the_packages() {
+fn packages_run_debian_programs() {
     needs!("dpkg-deb", "apt-get", "dqlite-demo", "unshare");
     let namespaces = ["-m", "-n", "--pid", "--fork", "--kill-child"];
     let mut unshare = Command::new("unshare");

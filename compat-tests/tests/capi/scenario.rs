@@ -20,7 +20,7 @@ const FILL: &str = "INSERT INTO model WITH RECURSIVE n(i) AS \
 const ROWS: usize = 3 + 2000 + 1;
 
 #[test]
-fn demo_and_shell_print_the_same_as_on_debians_library() {
+fn demo_and_shell_output_matches_c_dqlite() {
     needs!("sqlite3");
     let play = |library| {
         let programs = Programs::find_or_skip(library)?;

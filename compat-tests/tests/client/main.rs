@@ -370,7 +370,7 @@ fn prepared_statements_are_kept(kind: Kind) {
 
 /// (Old nodes of C dqlite do not replicate such a change.)
 #[test]
-fn a_returned_row_is_committed() {
+fn returning_write_is_committed() {
     let (_server, pool) = or_return!(connected(Kind::Ours));
     pool.run("CREATE TABLE t (a INTEGER PRIMARY KEY)");
     let sql = "INSERT INTO t VALUES (?) RETURNING a, typeof(a)";
@@ -383,7 +383,7 @@ fn a_returned_row_is_committed() {
 /// SQLite reports PRAGMA optimize as read-only, and then it writes. (The SQLite of C dqlite is
 /// often too old for this argument.)
 #[test]
-fn a_read_that_writes_comes_to_an_end() {
+fn read_only_statement_that_writes_terminates() {
     let (_server, pool) = or_return!(connected(Kind::Ours));
     for sql in [
         "CREATE TABLE t (a INTEGER PRIMARY KEY, b)",

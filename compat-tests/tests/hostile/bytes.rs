@@ -33,7 +33,7 @@ fn noise_is_ignored_or_closes_the_connection() {
 }
 
 #[test]
-fn announced_bodies_of_an_invalid_size_end_the_connection() {
+fn invalid_body_size_closes_the_connection() {
     under_attack(&[], SLACK, |server, before| {
         for kind in [0u8, 3, 4, 8, 255] {
             let announce = |words: u32| {
@@ -100,7 +100,7 @@ fn a_session_may_be_cut_anywhere() {
 }
 
 #[test]
-fn a_session_may_arrive_byte_by_byte() {
+fn session_may_arrive_byte_by_byte() {
     under_attack(&[], SLACK, |server, _| {
         let mut wire = Wire::connect(server).expect("connects");
         for byte in session() {
@@ -113,7 +113,7 @@ fn a_session_may_arrive_byte_by_byte() {
 }
 
 #[test]
-fn a_false_peer_is_disconnected_and_cannot_stop_the_leader() {
+fn fake_peer_is_disconnected_and_cannot_stop_the_leader() {
     under_attack(&[], SLACK, |server, _| {
         let mut hello = Vec::new();
         raft_rpc::encode_connect(&mut hello, 99, b"127.0.0.1:1");
@@ -151,7 +151,7 @@ fn a_false_peer_is_disconnected_and_cannot_stop_the_leader() {
 }
 
 #[test]
-fn a_storm_of_interrupts_ends_the_rows_and_each_is_answered() {
+fn interrupt_storm_cancels_the_query_and_gets_all_responses() {
     under_attack(&[], SLACK, |server, _| {
         let interrupt = encoded(&Request::Interrupt { db: 0 });
         let mut wire = Wire::open(server).expect("opens");

@@ -18,7 +18,7 @@ fn with_few_files() -> Server {
 }
 
 #[test]
-fn without_free_descriptors_clients_continue_and_nothing_spins() {
+fn descriptor_exhaustion_neither_stops_clients_nor_spins() {
     needs!(Kind::Ours);
     let server = with_few_files();
     serves(&server).expect("serves");
@@ -43,7 +43,7 @@ fn without_free_descriptors_clients_continue_and_nothing_spins() {
 }
 
 #[test]
-fn silent_connections_make_room_for_clients() {
+fn silent_connections_are_evicted_for_clients() {
     needs!(Kind::Ours);
     let server = with_few_files();
     let mut inside = Wire::open(&server).expect("opens");

@@ -25,7 +25,7 @@ fn a_closed_connection_frees_thousands_of_statements() {
 }
 
 #[test]
-fn prepared_statements_are_bounded_by_the_memory_they_take() {
+fn prepared_statements_are_limited_by_memory() {
     under_attack(&["--client-memory-mib=32"], SLACK, |server, _| {
         // A few bytes of text, and half a MiB of parameters.
         let prepare = prepare(0, b"SELECT ?9999");
@@ -43,7 +43,7 @@ fn prepared_statements_are_bounded_by_the_memory_they_take() {
 }
 
 #[test]
-fn memory_of_unread_rows_goes_back_when_their_clients_leave() {
+fn disconnect_frees_unread_rows() {
     under_attack(&[], SLACK, |server, before| {
         let mut writer = Wire::open(server).expect("opens");
         writer.exec(
@@ -61,7 +61,7 @@ fn memory_of_unread_rows_goes_back_when_their_clients_leave() {
 }
 
 #[test]
-fn the_memory_of_a_huge_value_is_freed_while_its_client_stays() {
+fn huge_value_is_freed_without_a_disconnect() {
     under_attack(&[], SLACK, |server, before| {
         let mut wire = Wire::open(server).expect("opens");
         let blob = vec![1; 60 << 20];
@@ -77,7 +77,7 @@ fn the_memory_of_a_huge_value_is_freed_while_its_client_stays() {
 }
 
 #[test]
-fn a_row_that_is_too_large_is_refused_and_changes_nothing() {
+fn oversized_row_is_rejected_without_effect() {
     under_attack(&[], SLACK, |server, _| {
         let mut wire = Wire::open(server).expect("opens");
         let huge = "zeroblob(900000000), zeroblob(900000000), zeroblob(900000000)";
@@ -92,7 +92,7 @@ fn a_row_that_is_too_large_is_refused_and_changes_nothing() {
 }
 
 #[test]
-fn clients_that_do_not_read_hold_little_memory_and_may_resume() {
+fn stalled_readers_hold_little_memory_and_can_resume() {
     under_attack(&[], SLACK, |server, before| {
         let mut lazy = senders(server, 20, &query(STREAM));
         for _ in 0..50 {
@@ -108,7 +108,7 @@ fn clients_that_do_not_read_hold_little_memory_and_may_resume() {
 }
 
 #[test]
-fn a_client_that_never_reads_its_answers_is_not_read_either() {
+fn unread_responses_cause_backpressure() {
     under_attack(&[], SLACK, |server, before| {
         let quiet = Duration::from_secs(1);
         let mut clients = Vec::new();
@@ -206,12 +206,12 @@ fn large_answers_that_are_not_read_are_bounded_together() {
 }
 
 #[test]
-fn large_answers_are_bounded_also_if_their_statements_begin_small() {
+fn large_responses_are_bounded_when_statements_start_small() {
     large_answers_are_bounded_together(SMALL_THEN_LARGE);
 }
 
 #[test]
-fn large_answers_are_bounded_also_if_their_clients_leave() {
+fn large_responses_are_bounded_when_clients_disconnect() {
     under_attack(&["--client-memory-mib=32"], 2 * SLACK, |server, before| {
         let mut waiting = senders(server, 20, &query("SELECT zeroblob(40000000)"));
         assert!(waiting[5].is_readable() || waiting[5].is_hung_up());
@@ -222,7 +222,7 @@ fn large_answers_are_bounded_also_if_their_clients_leave() {
 }
 
 #[test]
-fn the_unused_part_of_a_large_request_is_freed() {
+fn large_request_frees_its_unused_part() {
     under_attack(&[], SLACK, |server, before| {
         let padding = vec![b'x'; 30 << 20];
         let open = encoded(&Request::Open {

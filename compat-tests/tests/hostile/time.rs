@@ -11,7 +11,7 @@ use dq_wire::header::response_type::{RESULT, ROWS};
 use crate::{ENDLESS, SLACK, SLOW, senders, under_attack};
 
 #[test]
-fn an_endless_read_delays_no_client_and_ends_with_its_own() {
+fn endless_read_blocks_nobody_and_stops_on_disconnect() {
     under_attack(&[], SLACK, |server, _| {
         // More than there are workers.
         let busy = senders(server, 6, &query(ENDLESS));
@@ -26,7 +26,7 @@ fn an_endless_read_delays_no_client_and_ends_with_its_own() {
 }
 
 #[test]
-fn a_client_that_ends_its_sending_side_gets_its_answer() {
+fn half_closed_client_gets_its_response() {
     under_attack(&[], SLACK, |server, _| {
         let mut wire = Wire::open(server).expect("opens");
         wire.send(&query(SLOW)).expect("sent");
@@ -38,7 +38,7 @@ fn a_client_that_ends_its_sending_side_gets_its_answer() {
 }
 
 #[test]
-fn a_stop_does_not_wait_for_an_endless_read() {
+fn shutdown_does_not_wait_for_an_endless_read() {
     needs!(Kind::Ours);
     let mut server = single(&[]);
     let mut wire = Wire::open(&server).expect("opens");
@@ -49,7 +49,7 @@ fn a_stop_does_not_wait_for_an_endless_read() {
 }
 
 #[test]
-fn a_text_of_a_hundred_thousand_statements_is_run_to_its_end() {
+fn huge_script_runs_to_completion() {
     under_attack(&[], SLACK, |server, _| {
         let mut wire = Wire::open(server).expect("opens");
         // If each statement copied the rest of the text, this would be a terabyte.

@@ -43,11 +43,11 @@ fn check(name: &str) {
 }
 
 #[test]
-fn the_clients_api_is_the_recorded_one() {
+fn client_api_matches_snapshot() {
     check("dq-client");
 }
 
 #[test]
-fn the_servers_api_is_the_recorded_one() {
+fn server_api_matches_snapshot() {
     check("dq-server");
 }

@@ -91,7 +91,7 @@ fn settings_work_as_in_sqlite3() {
 }
 
 #[test]
-fn the_shell_goes_on_with_another_database_and_stops_on_request() {
+fn shell_switches_databases_and_stops_on_request() {
     let server = or_return!(kit::node(Kind::Ours));
     let script = "CREATE TABLE first(a);\n.open other\nCREATE TABLE second(a);\n.tables\nBEGIN;\n.open first\nCOMMIT;\n\
                   .bail on\nnothing;\nSELECT 'never';\n";
@@ -109,7 +109,7 @@ fn the_shell_goes_on_with_another_database_and_stops_on_request() {
 }
 
 #[test]
-fn a_dump_is_read_back_by_both_shells() {
+fn dump_loads_in_both_shells() {
     let (sqlite3, server) = or_return!(beside_sqlite3(Kind::Ours));
     let silent: Outcome = (0, String::new(), String::new());
     let make = "CREATE TABLE user1(x); CREATE TABLE user2(x); CREATE INDEX i2 ON user2(x); CREATE TABLE item(x);
@@ -143,7 +143,7 @@ fn a_dump_is_read_back_by_both_shells() {
 }
 
 #[test]
-fn a_dump_has_rows_of_virtual_tables_and_ends_comments() {
+fn dump_includes_virtual_table_rows_and_terminates_comments() {
     let (sqlite3, server) = or_return!(beside_sqlite3(Kind::Ours));
     let make = "CREATE VIRTUAL TABLE note USING fts5(text); INSERT INTO note VALUES('hello world');
         CREATE VIRTUAL TABLE note_old USING fts5(text); CREATE TABLE note_tag(a);
@@ -159,7 +159,7 @@ fn a_dump_has_rows_of_virtual_tables_and_ends_comments() {
 }
 
 #[test]
-fn errors_within_a_long_transaction_have_their_lines() {
+fn errors_in_a_long_transaction_report_their_lines() {
     let server = or_return!(kit::node(Kind::Ours));
     let mut script = "CREATE TABLE t(a UNIQUE);\nBEGIN;\n".to_owned();
     for number in 3..=5000 {

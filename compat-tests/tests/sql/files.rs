@@ -65,7 +65,7 @@ fn judge(sqlite3: &Path, file: &Path, query: &str) -> String {
 }
 
 #[test]
-fn a_table_is_the_same_however_it_was_saved() {
+fn import_handles_encodings_and_dialects() {
     let (sqlite3, server) = or_return!(beside_sqlite3(Kind::Ours));
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("a table.csv");
@@ -83,7 +83,7 @@ fn a_table_is_the_same_however_it_was_saved() {
 }
 
 #[test]
-fn names_and_values_of_columns_are_those_of_sqlite3() {
+fn import_columns_match_sqlite3() {
     let (sqlite3, server) = or_return!(beside_sqlite3(Kind::Ours));
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("names.csv");
@@ -104,7 +104,7 @@ fn names_and_values_of_columns_are_those_of_sqlite3() {
 }
 
 #[test]
-fn a_file_that_can_be_read_in_two_ways_is_refused_with_the_option_that_decides() {
+fn import_rejects_ambiguous_files_and_suggests_an_option() {
     let server = or_return!(kit::node(Kind::Ours));
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("doubtful.csv");
@@ -176,7 +176,7 @@ fn a_file_that_can_be_read_in_two_ways_is_refused_with_the_option_that_decides()
 }
 
 #[test]
-fn a_row_that_its_table_refuses_is_named_by_its_line() {
+fn import_reports_the_line_of_a_rejected_row() {
     let server = or_return!(kit::node(Kind::Ours));
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("twice.csv");
@@ -206,7 +206,7 @@ fn a_row_that_its_table_refuses_is_named_by_its_line() {
 }
 
 #[test]
-fn rows_end_as_the_shell_was_told() {
+fn import_honours_the_row_separator() {
     let server = or_return!(kit::node(Kind::Ours));
     let file = tempfile::NamedTempFile::new().expect("a file");
     fs::write(&file, "a,b;1,2;3,4;\n").expect("written");
@@ -233,7 +233,7 @@ fn errors_name_causes_that_sqlite_does_not() {
 }
 
 #[test]
-fn sql_files_are_read_however_they_were_saved() {
+fn sql_files_are_read_in_any_saved_form() {
     let server = or_return!(kit::node(Kind::Ours));
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("a.sql");
@@ -266,7 +266,7 @@ fn sql_files_are_read_however_they_were_saved() {
 }
 
 #[test]
-fn an_import_that_fails_leaves_the_transaction_as_it_was_or_says_that_it_is_lost() {
+fn failed_import_keeps_the_transaction_or_reports_its_loss() {
     let server = or_return!(kit::node(Kind::Ours));
     let dir = tempfile::tempdir().expect("a directory");
     fs::write(dir.path().join("f"), "1\n2\n").expect("written");

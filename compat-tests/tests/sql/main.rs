@@ -109,7 +109,7 @@ fn the_same_is_printed(kind: Kind) {
 }
 
 #[test]
-fn a_transaction_that_does_not_begin_is_skipped() {
+fn transaction_is_skipped_if_begin_fails() {
     let server = or_return!(kit::node(Kind::Ours));
     let pool = pool([&server], "busy");
     pool.run("CREATE TABLE t (a)");
@@ -136,7 +136,7 @@ on_both! {
 }
 
 #[test]
-fn a_dump_and_an_import_carry_everything_over() {
+fn dump_and_import_preserve_everything() {
     let (sqlite3, server) = or_return!(beside_sqlite3(Kind::Ours));
     let dir = tempfile::tempdir().expect("a directory");
     let csv = dir.path().join("a file.csv");
@@ -181,7 +181,7 @@ fn a_dump_and_an_import_carry_everything_over() {
 }
 
 #[test]
-fn the_shell_follows_the_leader_only_between_transactions() {
+fn shell_follows_the_leader_only_between_transactions() {
     needs!(Kind::Ours);
     let servers = voters(&[Kind::Ours; 3], &Options::quick(1));
     let first = servers[0].address();
@@ -214,7 +214,7 @@ fn the_shell_follows_the_leader_only_between_transactions() {
 }
 
 #[test]
-fn a_statement_of_several_lines_has_a_prompt_for_each() {
+fn multiline_statement_prompts_for_each_line() {
     needs!(Kind::Ours, "script");
     let server = single(&[]);
     let program = Kind::Ours.program().expect("it is built");

@@ -26,7 +26,7 @@ fn does_not_start(files: &Files, arguments: &[&str]) {
 }
 
 #[test]
-fn a_clients_certificate_is_not_taken_for_a_nodes() {
+fn client_certificate_cannot_act_as_a_node() {
     needs!(Kind::Ours);
     let dir = TempDir::new().expect("a directory");
     let path = |name: &str| dir.path().join(name);
@@ -110,7 +110,7 @@ fn clients_without_a_trusted_certificate_are_refused() {
 }
 
 #[test]
-fn a_running_node_takes_new_certificates_if_they_are_valid() {
+fn running_node_reloads_valid_certificates() {
     needs!(Kind::Ours);
     let dir = TempDir::new().expect("a directory");
     let (old, new) = (Authority::new(), Authority::new());
@@ -160,7 +160,7 @@ fn a_running_node_takes_new_certificates_if_they_are_valid() {
 }
 
 #[test]
-fn sighup_reads_certificates_again_and_ends_no_node() {
+fn sighup_reloads_certificates_without_exiting() {
     needs!(Kind::Ours);
     let (_dir, files) = certificate();
     let mut server = single(&files);
@@ -189,7 +189,7 @@ fn sighup_reads_certificates_again_and_ends_no_node() {
 }
 
 #[test]
-fn one_self_signed_certificate_serves_all_while_it_is_valid() {
+fn shared_self_signed_certificate_works_until_it_expires() {
     needs!(Kind::Ours);
     let dir = TempDir::new().expect("a directory");
     let files = Files::self_signed(&dir.path().join("one"), "cluster", Flaw::None);
@@ -238,7 +238,7 @@ fn documented_steps(section: &str) -> Vec<String> {
 }
 
 #[test]
-fn the_documented_steps_give_certificates_to_a_node_and_its_clients() {
+fn documented_steps_produce_working_certificates() {
     needs!(Kind::Ours, "dqlite");
     let dir = TempDir::new().expect("a directory");
     let steps = documented_steps("Issue certificates");

@@ -27,7 +27,7 @@ pub(crate) fn ends(mut stream: TcpStream) {
 }
 
 #[test]
-fn unfinished_handshakes_end_in_time_and_make_room_for_others() {
+fn unfinished_handshakes_time_out_and_free_their_slots() {
     needs!(Kind::Ours);
     let (_dir, files) = certificate();
     let server = small(&files);
@@ -91,7 +91,7 @@ impl<F> Write for Interrupted<'_, F> {
 }
 
 #[test]
-fn silent_handshakes_of_one_address_end_no_others() {
+fn silent_handshakes_from_one_address_evict_no_others() {
     needs!(Kind::Ours);
     let (_dir, files) = certificate();
     let server = small(&files);
@@ -112,7 +112,7 @@ fn silent_handshakes_of_one_address_end_no_others() {
 }
 
 #[test]
-fn silent_handshakes_make_room_when_all_connections_are_taken() {
+fn silent_handshakes_are_evicted_at_the_connection_limit() {
     needs!(Kind::Ours);
     let (_dir, files) = certificate();
     let server = small(&files);

@@ -71,7 +71,7 @@ fn is_refused(config: Config, server: &Server, why: &str) {
 }
 
 #[test]
-fn a_cluster_with_tls_survives_its_leader_and_sends_snapshots() {
+fn tls_cluster_fails_over_and_sends_snapshots() {
     needs!(Kind::Ours);
     let dir = TempDir::new().expect("a directory");
     let authority = Authority::new();
@@ -129,7 +129,7 @@ fn a_cluster_with_tls_survives_its_leader_and_sends_snapshots() {
 }
 
 #[test]
-fn a_node_that_others_can_reach_without_tls_warns() {
+fn public_address_without_tls_logs_a_warning() {
     needs!(Kind::Ours);
     for (host, warns) in [("127.0.0.1", false), ("0.0.0.0", true)] {
         let address = free_address().expect("one is free");

@@ -373,7 +373,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_has_one_session() {
+    fn generator_is_deterministic() {
         let printed = |seed| format!("{:?}", Program::new(seed));
         assert_eq!(printed(5), printed(5));
         assert_ne!(printed(5), printed(6));
