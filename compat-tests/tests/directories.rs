@@ -1,6 +1,5 @@
-//! Directories of other nodes, and damaged ones: a start names the file and the remedy, changes
-//! nothing and ends with a status other than 0, as `dq-server check` predicts. Similar directories
-//! that are valid do start.
+//! Data directories that are corrupt or belong to another node. Startup must name the file and the remedy, change
+//! nothing and exit with a non-zero status, as `dq-server check` predicts. Similar but valid directories must start.
 
 use std::fs;
 use std::process::Stdio;
@@ -66,7 +65,7 @@ fn is_refused_as(server: &Server, id: u64, address: &str, words: &[&str]) {
 }
 
 #[test]
-fn another_nodes_directory_is_refused_and_left_alone() {
+fn foreign_directory_is_rejected_unmodified() {
     needs!(Kind::Ours);
     let mut server = single(&[]);
     fill(&server);
@@ -89,7 +88,7 @@ fn another_nodes_directory_is_refused_and_left_alone() {
 }
 
 #[test]
-fn another_nodes_directory_of_c_is_refused_too() {
+fn foreign_c_directory_is_rejected() {
     needs!(Kind::Ours, Kind::C);
     let mut server = Server::start_single(Kind::C).expect("starts");
     fill(&server);
@@ -103,7 +102,7 @@ fn another_nodes_directory_of_c_is_refused_too() {
 }
 
 #[test]
-fn a_node_that_was_removed_from_its_cluster_starts_all_the_same() {
+fn removed_node_still_starts() {
     needs!(Kind::Ours);
     let mut servers = voters(&[Kind::Ours; 2], &Options::quick(1));
     fill(&servers[0]);
@@ -118,7 +117,7 @@ fn a_node_that_was_removed_from_its_cluster_starts_all_the_same() {
 }
 
 #[test]
-fn a_directory_in_use_is_refused_and_its_node_goes_on() {
+fn locked_directory_is_rejected_and_its_node_continues() {
     needs!(Kind::Ours);
     let server = single(&[]);
     fill(&server);
@@ -138,7 +137,7 @@ fn a_directory_in_use_is_refused_and_its_node_goes_on() {
 }
 
 #[test]
-fn damaged_snapshot_files_are_named_and_not_changed() {
+fn corrupt_snapshots_are_reported_unmodified() {
     needs!(Kind::Ours);
     // Two snapshots, and a log that begins after the first entries.
     let mut server = single(&["--snapshot-threshold=50", "--snapshot-trailing=50"]);
@@ -195,7 +194,7 @@ fn damaged_snapshot_files_are_named_and_not_changed() {
         let refusal = directory::is_refused(&mut server, &says);
         assert_contains!(refusal, "needs a backup", "nothing was changed");
     }
-    // The older one is only for followers: its damage prevents no start.
+    // The older snapshot is only kept for followers, so its corruption does not prevent startup.
     for lost in [&older[..1], &older[1..2], &older[..]] {
         let mut harmed = content.clone();
         lose(lost.to_vec())(&mut harmed);

@@ -1,5 +1,5 @@
-//! SQL and the state of a cluster over HTTP, and clients that want more than their share. Tests of rqlite's interface are
-//! in `http_rqlite.rs`.
+//! SQL and cluster status over HTTP, and fairness between HTTP clients. rqlite compatibility is tested in
+//! `http_rqlite.rs`.
 
 use compat_tests::http::{
     Answer, JSON, ask, begin, crowd, get, parse, post, request, send, start, start_three,
@@ -11,7 +11,7 @@ use compat_tests::tls::{Authority, Flaw};
 use compat_tests::{assert_contains, needs};
 use dq_client::Role;
 
-/// The answer to a statement without rows or changes.
+/// The response to a statement without rows or changes.
 const DONE: &str = r#"{"results":[{}]}"#;
 
 const READY: &str = "[+]node ok\n[+]leader ok\n";
@@ -29,7 +29,7 @@ fn create_table(http: &str) {
 }
 
 #[test]
-fn every_node_runs_sql_in_the_forms_of_rqlite() {
+fn every_node_accepts_rqlite_requests() {
     needs!(Kind::Ours);
     let (servers, http) = start_three();
     let follower = &http[1];
@@ -99,7 +99,7 @@ fn every_node_runs_sql_in_the_forms_of_rqlite() {
 }
 
 #[test]
-fn a_member_reads_the_newest_data_although_c_dqlite_leads() {
+fn follower_reads_are_fresh_under_a_c_leader() {
     needs!(Kind::C, Kind::Ours);
     let first = kit::start(Kind::C, Options::quick(1));
     let (member, http) = start(2);
@@ -173,7 +173,7 @@ fn queries_cannot_write_and_leave_nothing_behind() {
 }
 
 #[test]
-fn the_state_of_a_cluster_is_told_with_and_without_a_leader() {
+fn status_works_with_and_without_a_leader() {
     needs!(Kind::Ours);
     let (mut servers, http) = start_three();
     let status = get(&http[2], "/status");
@@ -224,7 +224,7 @@ fn the_state_of_a_cluster_is_told_with_and_without_a_leader() {
 }
 
 #[test]
-fn mistakes_get_a_status_and_a_reason() {
+fn bad_requests_get_a_status_and_a_reason() {
     needs!(Kind::Ours);
     let (_server, http) = start(1);
     let with = |headers: &[&str], body: &str| ask(&http, "POST", "/db/execute", headers, body);
@@ -268,7 +268,7 @@ fn mistakes_get_a_status_and_a_reason() {
 }
 
 #[test]
-fn a_client_that_leaves_ends_its_query() {
+fn disconnect_cancels_the_query() {
     needs!(Kind::Ours);
     let (server, http) = start(1);
     let statements = |count: usize| {
@@ -286,7 +286,7 @@ fn a_client_that_leaves_ends_its_query() {
 }
 
 #[test]
-fn the_page_lists_slow_statements_without_their_values() {
+fn dashboard_lists_slow_statements_without_values() {
     needs!(Kind::Ours);
     let (server, http) = start_with(Options::quick(1).with(&["--slow-statement-ms", "20"]));
     let page = get(&http, "/");
@@ -322,7 +322,7 @@ fn the_page_lists_slow_statements_without_their_values() {
 }
 
 #[test]
-fn http_speaks_tls_where_the_node_does() {
+fn http_uses_tls_when_the_node_does() {
     needs!(Kind::Ours);
     let dir = tempfile::tempdir().expect("a directory");
     let authority = Authority::new();
@@ -346,7 +346,7 @@ fn http_speaks_tls_where_the_node_does() {
 }
 
 #[test]
-fn sql_is_off_where_other_machines_reach_the_port() {
+fn sql_is_off_by_default_on_public_addresses() {
     needs!(Kind::Ours);
     for (arguments, status) in [(&[][..], 403), (&["--http-sql", "on"], 200)] {
         let http = free_address()
@@ -357,7 +357,7 @@ fn sql_is_off_where_other_machines_reach_the_port() {
         assert_eq!(get(&http, "/db/query?q=SELECT+1").status, status);
         assert_eq!(post(&http, "/db/execute", r#"["SELECT 1"]"#).status, status);
         assert_eq!(get(&http, "/status").status, 200);
-        // The texts of statements are data.
+        // Statement texts are as sensitive as the data.
         let page = get(&http, "/page.json").body;
         let is_hidden = page.contains(r#""statements":null"#);
         assert_eq!(is_hidden, status == 403, "{page}");
@@ -369,11 +369,11 @@ const ENDLESS: &str =
     "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n";
 
 #[test]
-fn greedy_clients_leave_places_for_others() {
+fn greedy_clients_do_not_starve_others() {
     needs!(Kind::Ours);
     let (_server, http) = start(1);
     create_table(&http);
-    // All have the same address, as clients behind a proxy, and as many connections as there are.
+    // They share one address, like clients behind a proxy, and use every available connection.
     let text = |path: &str, sql: &str| request("POST", path, &[JSON], &format!("[{sql:?}]"));
     let endless = text("/db/query?timeout=5m", ENDLESS);
     let create = format!("CREATE TABLE t AS {ENDLESS}");
@@ -384,7 +384,7 @@ fn greedy_clients_leave_places_for_others() {
         for _ in 0..3 {
             check(&get(&http, "/readyz"), READY);
         }
-        // With all connections at work, SQL has to wait until one ends.
+        // When all connections are busy, SQL has to wait for one to finish.
         if count < 100 || text == half {
             let two = get(&http, "/db/query?timeout=1m&q=SELECT+2");
             assert!(two.body.contains("[[2]]"), "{count}: {two:?}");
@@ -395,7 +395,7 @@ fn greedy_clients_leave_places_for_others() {
 }
 
 #[test]
-fn members_without_a_vote_find_the_leader() {
+fn non_voters_find_the_leader() {
     needs!(Kind::Ours);
     let (first, http) = start(1);
     create_table(&http);

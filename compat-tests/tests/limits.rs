@@ -1,8 +1,8 @@
-//! The limits in docs/REFERENCE.md: each value is taken, and the next one refused with a reason, on a connection that
-//! stays usable. Limits on time and on the requests of clients are in `dq-fuzz/tests/limits.rs`, and those on large
-//! values in `hostile/memory.rs` and `dq-vfs/src/ffi/alloc.rs`.
+//! The limits in docs/REFERENCE.md: a value at the limit is accepted, and one above it is rejected with a reason,
+//! leaving the connection usable. Time limits and limits on client requests are tested in `dq-fuzz/tests/limits.rs`,
+//! and limits on large values in `hostile/memory.rs` and `dq-vfs/src/ffi/alloc.rs`.
 //!
-//! The ignored tests take gigabytes, or depend on the clock: `cargo test --test limits -- --ignored --test-threads 1`.
+//! The ignored tests need gigabytes or depend on timing: `cargo test --test limits -- --ignored --test-threads 1`.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
@@ -32,7 +32,7 @@ fn query_of(size: u64) -> String {
 }
 
 #[test]
-fn each_limit_is_where_the_manual_says() {
+fn limits_match_the_manual() {
     let server = or_return!(kit::node(Kind::Ours));
     let pool = kit::pool([&server], "app");
     let mut wire = Wire::open(&server).expect("opens");
@@ -73,7 +73,7 @@ fn open_from(server: &Server, host: u8) -> io::Result<Wire> {
     Ok(wire)
 }
 
-/// Checks that a node with this limit on open files takes so many connections, and no more.
+/// Checks that a node with this open file limit accepts exactly `count` connections.
 fn check_connections(open_files: u32, arguments: &[&str], count: usize) {
     let options = Options::default().open_files_max(open_files);
     let server = kit::start(Kind::Ours, options.with(arguments));
@@ -95,7 +95,7 @@ fn check_connections(open_files: u32, arguments: &[&str], count: usize) {
 }
 
 #[test]
-fn connections_are_as_many_as_the_open_files_allow() {
+fn connections_are_limited_by_open_files() {
     needs!(Kind::Ours);
     check_connections(64 + 100, &[], 100);
 }
@@ -110,7 +110,7 @@ fn http_keeps_its_share_of_the_open_files() {
 
 #[test]
 #[ignore = "takes up to 5 GB; reaches the limit of 65,536 where a process may open more files than that"]
-fn connections_are_no_more_than_65536() {
+fn connections_are_limited_to_65536() {
     needs!(Kind::Ours);
     let (_, most) = getrlimit(Resource::RLIMIT_NOFILE).expect("has a limit");
     let files = most.min(70_000);
@@ -119,7 +119,7 @@ fn connections_are_no_more_than_65536() {
 }
 
 #[test]
-fn the_list_of_the_members_has_1_mib() {
+fn member_list_is_limited_to_1_mib() {
     let server = or_return!(kit::node(Kind::Ours));
     let cluster = kit::cluster([&server]);
     // Abstract sockets with names that are too long for one: nothing is connected to.
@@ -136,13 +136,14 @@ fn the_list_of_the_members_has_1_mib() {
     add(id, left - 10).expect("it fits");
 }
 
-/// Checks that of the endless statements of clients at these addresses, all but one run, and that one when others end.
+/// Starts an endless statement from each address. Checks that all but one run, and that the last starts when others
+/// end.
 fn check_long_statements(hosts: impl Iterator<Item = u8>, writes: bool) {
     let (server, http) = with_http(&[]);
     let count =
         "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c) SELECT count(*) FROM c";
     let request = if writes {
-        // So long a text does not begin on the event loop.
+        // A statement this long does not start on the event loop.
         let comment = "x".repeat(70_000);
         exec(format!("CREATE TABLE t AS {count} -- {comment}"))
     } else {
@@ -166,7 +167,7 @@ fn check_long_statements(hosts: impl Iterator<Item = u8>, writes: bool) {
 }
 
 #[test]
-fn long_statements_are_128_of_a_kind_and_64_of_one_address() {
+fn long_statements_are_limited_per_kind_and_address() {
     needs!(Kind::Ours);
     for writes in [false, true] {
         check_long_statements(1..=128 + 1, writes);
@@ -189,7 +190,7 @@ fn metric(http: &str, name: &str) -> u64 {
 }
 
 #[test]
-fn pages_beyond_the_memory_are_read_from_the_page_file() {
+fn pages_over_the_memory_limit_spill_to_disk() {
     needs!(Kind::Ours);
     let (server, http) = with_http(&["--memory", "4M"]);
     let pool = kit::pool([&server], "app");
@@ -204,7 +205,7 @@ fn pages_beyond_the_memory_are_read_from_the_page_file() {
 }
 
 #[test]
-fn entries_beyond_the_memory_of_the_log_are_read_from_the_disk() {
+fn log_entries_over_the_cache_limit_are_read_from_disk() {
     needs!(Kind::Ours);
     const LIMIT: u64 = 1 << 20;
     let (server, http) = with_http(&["--log-memory-kib", "1024"]);
@@ -235,7 +236,7 @@ fn entries_beyond_the_memory_of_the_log_are_read_from_the_disk() {
 }
 
 #[test]
-fn above_the_memory_of_sqlite_for_all_clients_the_largest_is_closed() {
+fn sqlite_memory_limit_closes_the_largest_client() {
     needs!(Kind::Ours);
     let (server, http) = with_http(&["--client-memory-mib", "8"]);
     let held = || metric(&http, "dq_memory_bytes{part=\"sqlite\"} ");
@@ -257,7 +258,7 @@ fn above_the_memory_of_sqlite_for_all_clients_the_largest_is_closed() {
 }
 
 #[test]
-fn temporary_tables_beyond_their_memory_need_room_on_the_disk() {
+fn temp_tables_over_the_memory_limit_need_disk_space() {
     needs!(Kind::Ours);
     let disk = or_return!(SmallDisk::mount_or_skip("512m"));
     let server = kit::start(Kind::Ours, Options::default().parent_dir(disk.path()));
@@ -275,7 +276,7 @@ fn temporary_tables_beyond_their_memory_need_room_on_the_disk() {
 
 #[test]
 #[ignore = "takes 6 GB"]
-fn a_row_has_2_gib() {
+fn row_is_limited_to_2_gib() {
     needs!(Kind::Ours);
     let server = single(&[]);
     let mut wire = Wire::open(&server).expect("opens");
@@ -291,7 +292,7 @@ fn a_row_has_2_gib() {
 
 #[test]
 #[ignore = "takes 1 GB"]
-fn a_transaction_has_256_mib_while_a_member_does_not_answer() {
+fn transaction_is_limited_to_256_mib_while_a_member_is_down() {
     needs!(Kind::Ours);
     let server = single(&[]);
     let silent = free_address().expect("a port");
@@ -313,7 +314,7 @@ fn a_transaction_has_256_mib_while_a_member_does_not_answer() {
 
 #[test]
 #[ignore = "writes 2 GiB"]
-fn a_file_over_http_has_1_gib() {
+fn http_upload_is_limited_to_1_gib() {
     needs!(Kind::Ours);
     let (server, http) = with_http(&[]);
     let folder = tempfile::tempdir().expect("a directory");
@@ -337,7 +338,7 @@ fn a_file_over_http_has_1_gib() {
 
 #[test]
 #[ignore = "depends on the clock"]
-fn head_and_body_over_http_have_30_s_each() {
+fn http_head_and_body_time_out_after_30_s_each() {
     needs!(Kind::Ours);
     let (_server, http) = with_http(&[]);
     let text = request("POST", "/db/query", &[JSON], r#"["SELECT 1"]"#);
@@ -364,7 +365,7 @@ fn head_and_body_over_http_have_30_s_each() {
 
 #[test]
 #[ignore = "depends on the clock, and needs more than 2,048 open files"]
-fn tls_handshakes_have_their_time_and_their_number() {
+fn tls_handshakes_are_limited_in_time_and_number() {
     needs!(Kind::Ours);
     let folder = tempfile::tempdir().expect("a directory");
     let files = Authority::new().issue(folder.path(), &["127.0.0.1"], Flaw::None);
@@ -394,7 +395,7 @@ fn tls_handshakes_have_their_time_and_their_number() {
 }
 
 #[test]
-fn requests_and_answers_over_http_have_their_sizes() {
+fn http_requests_and_responses_are_limited_in_size() {
     needs!(Kind::Ours);
     let (_server, http) = with_http(&[]);
     let status = |request: String| send(&http, request.as_bytes())[9..12].to_owned();
@@ -428,7 +429,7 @@ fn requests_and_answers_over_http_have_their_sizes() {
 }
 
 #[test]
-fn streams_over_http_and_their_queries_have_their_numbers() {
+fn http_streams_and_their_queries_are_limited_in_number() {
     needs!(Kind::Ours);
     let (_server, http) = with_http(&[]);
     let mut open = Vec::new();

@@ -1,4 +1,4 @@
-//! `dq-server statements`: an operator finds and ends what holds a cluster up.
+//! `dq-server statements`: an operator finds and cancels the statements that block a cluster.
 
 use std::process::Command;
 use std::thread;
@@ -36,7 +36,7 @@ fn end(server: &Server, id: &str) -> Command {
 }
 
 #[test]
-fn statements_are_listed_and_ended() {
+fn statements_can_be_listed_and_cancelled() {
     needs!(Kind::Ours);
     let (server, http) = start_with(Options::quick(1).with(&["--busy-timeout-ms", "600000"]));
     let pool = kit::pool([&server], "app");

@@ -23,7 +23,7 @@ fn doubts(
 ) -> usize {
     let pools: Vec<Pool> = (0..writers).map(|_| pool(servers)).collect();
     pools[0].run("CREATE TABLE t (number, size)");
-    // Each write has a number of its own. The pool repeats writes that were certainly not done.
+    // Each write has a unique number. The pool retries writes that were definitely not applied.
     let next = &AtomicI64::new(0);
     let writes = pools.iter().map(|pool| {
         move || {
@@ -63,7 +63,7 @@ fn doubts(
 }
 
 #[test]
-fn a_lone_node_that_stops_under_load_answers_what_it_commits() {
+fn shutdown_under_load_acknowledges_committed_writes() {
     needs!(Kind::Ours);
     let mut servers = [single(&[])];
     let doubts = doubts(&mut servers, 20, |servers, wait| {
@@ -77,7 +77,7 @@ fn a_lone_node_that_stops_under_load_answers_what_it_commits() {
 }
 
 #[test]
-fn a_leader_that_transfers_under_load_answers_what_it_commits() {
+fn transfer_under_load_acknowledges_committed_writes() {
     needs!(Kind::Ours);
     let mut servers = voters(&[Kind::Ours; 3], &Options::default());
     let doubts = doubts(&mut servers, 8, |servers, wait| {

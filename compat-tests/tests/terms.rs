@@ -1,5 +1,5 @@
-//! One raft message with a term at its limit, from a non-member or in a member's name: the cluster accepts writes, also
-//! after a restart of all its nodes, and new nodes can join.
+//! A single Raft message with an extreme term, from a non-member or in a member's name. The cluster must still accept
+//! writes, even after all nodes restart, and new nodes must be able to join.
 
 use compat_tests::hostile::Wire;
 use compat_tests::kit::{
@@ -68,7 +68,7 @@ fn ask_for_vote(server: &Server, from: u64, term: u64) {
 }
 
 #[test]
-fn a_vote_request_for_any_term_stops_no_cluster() {
+fn vote_request_with_any_term_leaves_the_cluster_available() {
     needs!(OURS);
     let mut servers = cluster(&[OURS; 3]);
     for from in [STRANGER, 3] {

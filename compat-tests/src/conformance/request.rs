@@ -1,4 +1,4 @@
-//! The bytes of a request, from its line.
+//! Encodes a request from its line in a case file.
 
 use dq_wire::codec::{put_text, put_u32, put_u64};
 use dq_wire::header::request_type as kind;
@@ -107,7 +107,7 @@ pub fn encode(line: &str) -> Result<Vec<u8>> {
 }
 
 #[test]
-fn a_line_with_a_mistake_is_no_request() {
+fn encode_rejects_malformed_lines() {
     for line in [
         "select 1",
         "CLIENT",

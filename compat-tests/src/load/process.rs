@@ -1,4 +1,4 @@
-//! Resources of server processes, from `/proc`.
+//! Resource usage of server processes, read from `/proc`.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -13,16 +13,15 @@ const TICKS_PER_SECOND: u64 = 100;
 /// The resources of a set of processes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Usage {
-    /// Processor time in all threads, user and system, in microseconds; a hundredth of a second is
-    /// the finest step.
+    /// User and system CPU time of all threads, in microseconds, with a resolution of 10 ms.
     pub cpu_us: u64,
-    /// Memory in use now, in bytes.
+    /// Resident set size, in bytes.
     pub rss: u64,
-    /// Peak of that, in bytes.
+    /// Peak resident set size, in bytes.
     pub rss_peak: u64,
-    /// Bytes written to disks by the kernel's account, which counts a whole cached unit (up to some
-    /// MiB on newer file systems) for each write into it: right for direct I/O, far too much
-    /// otherwise. Use [`device_bytes_written`] for comparisons.
+    /// Bytes written to disk according to the kernel, which charges a whole page cache folio (up to several MiB on
+    /// newer file systems) for each write to it. Accurate for direct I/O, but far too high otherwise. Use
+    /// [`device_bytes_written`] for comparisons.
     pub disk_bytes: u64,
     /// Bytes given to write calls, to sockets and memory file systems as well.
     pub written_bytes: u64,
@@ -49,7 +48,7 @@ impl Usage {
         })
     }
 
-    /// Returns the use since `start`; memory, threads and files are a state and stay unchanged.
+    /// Returns the usage since `start`. Memory, threads and files are gauges, so they keep their current values.
     pub fn since(self, start: &Usage) -> Usage {
         Usage {
             cpu_us: self.cpu_us.saturating_sub(start.cpu_us),
@@ -108,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn program_names_with_parentheses_shift_no_fields() {
+    fn cpu_ticks_handles_parentheses_in_the_name() {
         let stat = "42 (a (b) c) S 1 42 42 0 -1 4194560 100 0 0 0 7 5 0 0 20 0 1 0 100 0 0";
         assert_eq!(cpu_ticks(stat), Some(12));
         assert_eq!(cpu_ticks("42 (short) S 1"), None);
@@ -116,14 +115,14 @@ mod tests {
     }
 
     #[test]
-    fn fields_are_found_at_the_start_of_a_line_only() {
+    fn field_matches_only_at_line_start() {
         let io = "rchar: 5\nwchar: 6\ncancelled_write_bytes: 9\nwrite_bytes: 8\n";
         assert_eq!(field(io, "write_bytes:"), Some(8));
         assert_eq!(field(io, "absent:"), None);
     }
 
     #[test]
-    fn this_process_uses_memory_and_a_missing_one_none() {
+    fn usage_is_zero_for_a_missing_process() {
         assert!(Usage::of(&[std::process::id()]).rss > 0);
         assert_eq!(Usage::of(&[u32::MAX]), Usage::default());
         assert_eq!(Usage::of(&[]), Usage::default());

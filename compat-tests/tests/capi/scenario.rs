@@ -20,7 +20,7 @@ const FILL: &str = "INSERT INTO model WITH RECURSIVE n(i) AS \
 const ROWS: usize = 3 + 2000 + 1;
 
 #[test]
-fn demo_and_shell_print_the_same_as_on_debians_library() {
+fn demo_and_shell_output_matches_c_dqlite() {
     needs!("sqlite3");
     let play = |library| {
         let programs = Programs::find_or_skip(library)?;
@@ -87,8 +87,7 @@ impl Session {
         self.transcript
     }
 
-    /// Adds a member, the first of which begins the cluster. They are added one after the other, so
-    /// that their order is known.
+    /// Adds a member. The first one bootstraps the cluster. They are added one at a time, so that their order is known.
     fn add_node(&mut self) {
         let dir = self.scratch.path().join(self.nodes.len().to_string());
         let join = self.nodes.first().map(|node| node.db.clone());

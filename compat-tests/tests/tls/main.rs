@@ -1,5 +1,5 @@
-//! Nodes and clients with TLS: a cluster works as without it, certificates of other authorities are refused, and
-//! refused clients harm no others.
+//! TLS for nodes and clients: a cluster works as it does without TLS, certificates from other CAs are rejected, and
+//! rejected clients do not affect others.
 
 mod certificates;
 mod handshakes;
@@ -63,7 +63,7 @@ fn wait_for(what: &str, holds: impl FnMut() -> bool) {
     kit::wait_for(PATIENCE, what, holds);
 }
 
-/// Checks that a client with these settings is not let in, and told why.
+/// Checks that a client with these settings is rejected with the reason.
 #[track_caller]
 fn is_refused(config: Config, server: &Server, why: &str) {
     let answer = Cluster::new(config, kit::store([server])).describe(server.address());
@@ -71,7 +71,7 @@ fn is_refused(config: Config, server: &Server, why: &str) {
 }
 
 #[test]
-fn a_cluster_with_tls_survives_its_leader_and_sends_snapshots() {
+fn tls_cluster_fails_over_and_sends_snapshots() {
     needs!(Kind::Ours);
     let dir = TempDir::new().expect("a directory");
     let authority = Authority::new();
@@ -129,7 +129,7 @@ fn a_cluster_with_tls_survives_its_leader_and_sends_snapshots() {
 }
 
 #[test]
-fn a_node_that_others_can_reach_without_tls_warns() {
+fn public_address_without_tls_logs_a_warning() {
     needs!(Kind::Ours);
     for (host, warns) in [("127.0.0.1", false), ("0.0.0.0", true)] {
         let address = free_address().expect("one is free");
