@@ -43,7 +43,7 @@ pub(crate) fn languages(text: &str) -> impl Iterator<Item = &str> {
 
 fn of_block(block: &str) -> Vec<String> {
     let block = block.trim_start().replace("\\\n", "");
-    let is_toml = block.split(' ').nth(1) == Some("=");
+    let is_toml = block.starts_with('[') || block.split(' ').nth(1) == Some("=");
     if is_toml || block.starts_with('{') || block.starts_with("SELECT ") {
         return Vec::new();
     }
@@ -82,7 +82,7 @@ fn is_name(code: &str) -> bool {
 #[test]
 fn commands_are_told_from_output_settings_and_names() {
     let text = "Run `A=1 cargo\n  test`, not `cargo`, `dq-server run --id` or `SELECT 1`.\n\n    \
-                any program \\\n        --option  # why\n    another\n\n    $ asked\n    answered\n\n    key = 1\n\n\
+                any program \\\n        --option  # why\n    another\n\n    $ asked\n    answered\n\n    key = 1\n\n    [table]\n    key = 1\n\n\
                 ```text\n\n    a picture\n```\n\n1. A step.\n\n       indented\n\n| `scripts/demo` |\n";
     let all = [
         "A=1 cargo test",

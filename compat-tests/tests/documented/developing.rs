@@ -75,7 +75,12 @@ fn the_commands_for_single_tests_succeed() {
 }
 
 const SUITES: &[Step] = &[
-    documented("scripts/test-programs tests/cluster").prints("compat-tests/tests/cluster.rs"),
+    documented("cargo fmt --all --check"),
+    documented("cargo clippy --workspace --all-targets -- -D warnings"),
+    documented("cargo doc --workspace --no-deps"),
+    documented("cargo test --workspace")
+        .after("--test vectors")
+        .prints("test result: ok"),
     documented("cargo test --workspace --test mutants -- --ignored --nocapture")
         .after("a_log_that_contradicts")
         .prints(ONE),

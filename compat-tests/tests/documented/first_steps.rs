@@ -8,32 +8,38 @@ use compat_tests::program::Run;
 use compat_tests::servers::{Kind, find_in_path_or_skip, skip};
 use compat_tests::{kit, needs, or_return};
 
-use crate::pages::{CLIENTS, program};
+use crate::pages::{CLIENTS, README, program};
 use crate::shares;
 use crate::site::Site;
 
 #[test]
 fn the_first_steps_and_a_program_in_each_language() {
-    needs!(Kind::Ours, "dqlite");
+    needs!(Kind::Ours, "dqlite", "curl");
     let mut site = Site::new(shares::first_steps());
-    let run = "target/release/dq-server run --address 127.0.0.1:900";
-    site.start(1, &format!("{run}1 --dir /tmp/dq-1"), &[]);
+    let first = "dq-server run --address 127.0.0.1:9001 --dir /tmp/dq-1 --http 127.0.0.1:4001";
+    site.start(1, first, &[]);
+    let shell = "dq-server sql --server 127.0.0.1:9001 --database demo";
+    let write = r#""CREATE TABLE t (name TEXT); INSERT INTO t VALUES ('first')""#;
+    site.expect(&format!("{shell} {write}"), &[], &[]);
+    // The README shows the output on a terminal.
+    let read = format!(r#"{shell} "SELECT rowid, name FROM t""#);
+    let table = site.expect(&read, &[("demo", "demo --mode table")], &["first"]);
+    let shown: String = table.lines().map(|line| format!("    {line}\n")).collect();
+    assert!(README.contains(&format!("{read}\n{shown}\n")), "{table}");
+
     for machine in [2, 3] {
-        let join = format!("{run}{machine} --dir /tmp/dq-{machine} --join 127.0.0.1:9001");
+        let own = format!("--address 127.0.0.1:900{machine} --dir /tmp/dq-{machine}");
+        let join = format!("dq-server run {own} --join 127.0.0.1:9001");
         site.start(machine, &join, &[]);
     }
-    let status = "target/release/dq-server status --server 127.0.0.1:9001";
+    let status = "dq-server status --server 127.0.0.1:9001";
     site.expect(status, &[], &["1 more voter may fail."]);
-    let shell = "target/release/dq-server sql --server 127.0.0.1:9001 --database demo";
-    let create = r#""CREATE TABLE t (id INTEGER PRIMARY KEY, name TEXT)""#;
-    site.expect(&format!("{shell} {create}"), &[], &[]);
-    let insert = r#""INSERT INTO t (name) VALUES ('first') RETURNING *""#;
-    site.expect(&format!("{shell} {insert}"), &[], &["1|first"]);
     let typed = [(
-        "target/release/dq-server sql",
-        "echo 'SELECT * FROM t;' | dq-server sql",
+        "dq-server sql",
+        "echo 'SELECT rowid, name FROM t;' | dq-server sql",
     )];
     site.expect(shell, &typed, &["1|first"]);
+    site.aside("curl http://127.0.0.1:4001", "<title>");
 
     // The programs know this member only, and have to find the leader.
     site.aside("dq-server member lead --server 127.0.0.1:9001", "");

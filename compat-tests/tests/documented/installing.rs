@@ -5,10 +5,18 @@ use std::sync::{Mutex, PoisonError};
 use compat_tests::or_return;
 
 use crate::machine::Machine;
-use crate::pages::{CLIENTS, README, program};
+use crate::pages::{CLIENTS, EMBEDDING, README, program};
 use crate::steps::{Step, aside, documented};
 
-pub(crate) const ALL: &[&[Step]] = &[PROGRAM, STATIC, CRATES, SERVICE, LIBRARY, SYSTEM_SQLITE];
+pub(crate) const ALL: &[&[Step]] = &[
+    PROGRAM,
+    INSTALL,
+    STATIC,
+    CRATES,
+    SERVICE,
+    LIBRARY,
+    SYSTEM_SQLITE,
+];
 
 /// The end of a command that goes on until the copy ends.
 const BESIDE: &str = ">/tmp/beside.log 2>&1 &";
@@ -20,6 +28,7 @@ fn follow(steps: &[Step]) {
     let machine = or_return!(Machine::boot());
     let programs = [
         ("NODE_IN_RUST", program(README, "rust")),
+        ("CLUSTER_IN_RUST", program(EMBEDDING, "rust")),
         ("CLIENT_IN_RUST", program(CLIENTS, "rust")),
         ("CLIENT_IN_PYTHON", program(CLIENTS, "python")),
         ("NODE_IN_C", program(CLIENTS, "c")),
@@ -72,9 +81,41 @@ const IN_CLIENT: &str = "export CARGO_TARGET_DIR=$PWD/target/reader; cd /opt/cli
 /// The last commit of this repository stands in for the reader's clone.
 const CLONE_URL: &[(&str, &str)] = &[("URL", "file:///opt/dq")];
 
+const CLONE: Step = aside(
+    "git init /opt/dq; git archive HEAD | tar -x -C /opt/dq; cd /opt/dq; git add .; \
+     git -c user.name=dq -c user.email=dq@localhost commit -m dq",
+);
+
+/// Succeeds if the installed binary has the parameter limit that the manual promises.
+const HAS_THE_HIGH_LIMIT: Step = aside(
+    r#"/opt/installed/bin/dq-server run --address 127.0.0.1:9001 --dir /tmp/dq-1 >/tmp/beside.log 2>&1 &
+    /opt/installed/bin/dq-server sql --server 127.0.0.1:9001 --database app "PRAGMA compile_options"
+    kill $!; wait"#,
+)
+.prints("MAX_VARIABLE_NUMBER=250000");
+
+const INSTALL: &[Step] = &[
+    CLONE,
+    documented("cargo install --locked --path crates/dq-program")
+        .after("--root /opt/installed")
+        .online(),
+    HAS_THE_HIGH_LIMIT,
+    documented("SQLITE_MAX_VARIABLE_NUMBER=250000 cargo install --locked --git URL dq-program")
+        .with(CLONE_URL)
+        .before("export CARGO_TARGET_DIR=$PWD/target/reader; cd /opt;")
+        .after("--root /opt/installed --force")
+        .online(),
+    HAS_THE_HIGH_LIMIT,
+];
+
+#[test]
+#[ignore = "compiles for minutes"]
+fn installed_binaries_have_the_same_parameter_limit() {
+    follow(INSTALL);
+}
+
 const CRATES: &[Step] = &[
-    aside("git init /opt/dq; git archive HEAD | tar -x -C /opt/dq"),
-    aside("cd /opt/dq; git add .; git -c user.name=dq -c user.email=dq@localhost commit -m dq"),
+    CLONE,
     aside(r#"cargo new /opt/node; printf %s "$NODE_IN_RUST" >/opt/node/src/main.rs"#),
     documented("cargo add --path ../dq/crates/dq-server --features tokio")
         .before(IN_NODE)
@@ -82,6 +123,14 @@ const CRATES: &[Step] = &[
     documented("cargo add tokio --features macros,rt-multi-thread,signal")
         .before(IN_NODE)
         .online(),
+    aside("cargo run")
+        .before(IN_NODE)
+        .prints(r#"[(1, "hello")]"#)
+        .online(),
+    documented("cargo doc --open")
+        .before("export CARGO_TARGET_DIR=$PWD/target/reader BROWSER=true; cd /opt/node;")
+        .online(),
+    aside(r#"printf %s "$CLUSTER_IN_RUST" >src/main.rs"#).before(IN_NODE),
     aside("cargo build; sed -i '/.peers(/d' src/main.rs; cargo build")
         .before(IN_NODE)
         .online(),

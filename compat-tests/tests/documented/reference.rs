@@ -8,7 +8,7 @@ use compat_tests::servers::Kind;
 use compat_tests::{needs, restored};
 
 use crate::commands::names;
-use crate::pages::{OPERATING, REFERENCE, manual, repository, section};
+use crate::pages::{EMBEDDING, OPERATING, REFERENCE, manual, repository, section};
 
 /// Returns the text between the markers of a generated part.
 fn options() -> &'static str {
@@ -36,10 +36,13 @@ fn the_options_of_the_reference_are_those_of_the_program() {
     };
     let mut known = words(&printed);
     known.extend(words(section(REFERENCE, "Shell")));
-    let others = "--cert --format --help --key --network --now --release --target";
+    let others =
+        "--cert --format --git --help --key --locked --network --now --open --release --target";
     known.extend(words(others));
     for page in [
         OPERATING,
+        EMBEDDING,
+        include_str!("../../../docs/GUARANTEES.md"),
         include_str!("../../../docs/SECURITY.md"),
         include_str!("../../../docs/COMPATIBILITY.md"),
         include_str!("../../../docs/PERFORMANCE.md"),

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fs;
 
 use crate::commands::{commands, languages};
-use crate::pages::{CLIENTS, OPERATING, README, manual, repository, section};
+use crate::pages::{CLIENTS, EMBEDDING, OPERATING, README, manual, repository, section};
 use crate::{developing, installing};
 
 /// Scripts that run the tests, or beside them, and a file that calls each.
@@ -67,7 +67,9 @@ fn the_listed_commands_are_in_the_manual() {
 #[test]
 fn the_manual_has_no_program_without_a_test() {
     let manual = manual();
-    let found = manual.iter().flat_map(|text| languages(text));
+    // The test `readme` of dq-server runs every block of the embedding guide.
+    let others = manual.iter().filter(|text| *text != EMBEDDING);
+    let found = others.flat_map(|text| languages(text));
     let mut found: Vec<&str> = found.filter(|language| *language != "text").collect();
     found.sort_unstable();
     // `installing` runs C, Python and both in Rust; `first_steps` Go and Python; `operating` the request of JavaScript.

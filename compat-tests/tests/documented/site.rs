@@ -47,8 +47,7 @@ impl Site {
     /// Returns a text with the addresses and paths of a machine.
     pub(crate) fn here(&self, machine: u8, text: &str) -> String {
         let (root, net) = (self.root.path().display(), &self.net);
-        text.replace("target/release/dq-server", "dq-server")
-            .replace("10.0.0.", &format!("{net}."))
+        text.replace("10.0.0.", &format!("{net}."))
             .replace("127.0.0.1", &format!("{net}.1"))
             .replace("/var/lib/dq", &format!("{root}/{machine}/dq"))
             .replace("/etc/dq/", &format!("{root}/{machine}/"))

@@ -1,6 +1,7 @@
-//! The program of the README, in three processes. Only its directory and its addresses are replaced.
+//! Runs the Rust programs of the README and of docs/EMBEDDING.md. Only their directories and addresses are replaced.
 
-use std::env::var;
+mod embedding;
+
 use std::fs::{self, File};
 use std::net::TcpListener;
 use std::path::Path;
@@ -10,25 +11,77 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-include!("program.rs");
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-const PATIENCE: Duration = Duration::from_secs(60);
+mod single {
+    use std::env::var;
 
-#[test]
-#[ignore = "runs in a process of its own, for another test"]
-fn program() {
-    main().expect("it succeeds");
+    include!("program.rs");
+
+    #[test]
+    #[ignore = "runs in a process of its own, for another test"]
+    fn program() {
+        main().expect("it succeeds");
+    }
+}
+
+mod cluster {
+    use std::env::var;
+
+    include!("guide/cluster.rs");
+
+    #[test]
+    #[ignore = "runs in a process of its own, for another test"]
+    fn program() {
+        main().expect("it succeeds");
+    }
+}
+
+/// Returns an example as the manual shows it, with literals in place of the test's own paths and addresses.
+fn with_documented_values(source: &str, dir: &str, address: &str) -> String {
+    let peers = r#"["10.0.0.1:9000", "10.0.0.2:9000", "10.0.0.3:9000"]"#;
+    source
+        .replace(r#"var("DQ_DIR")?"#, &format!("{dir:?}"))
+        .replace(r#"var("DQ_ADDRESS")?"#, &format!("{address:?}"))
+        .replace(r#"var("DQ_PEERS")?.split(',')"#, peers)
+        .replace("tests/readme/migrations", "migrations")
+}
+
+fn free_address() -> String {
+    let port = TcpListener::bind("127.0.0.2:0").expect("a port");
+    port.local_addr().expect("it is bound").to_string()
+}
+
+/// Returns a command that runs one of the programs above.
+fn program(name: &str, dir: &Path, address: &str) -> Command {
+    let mut command = Command::new(std::env::current_exe().expect("it is known"));
+    command
+        .args(["--exact", name, "--ignored", "--nocapture"])
+        .env("DQ_DIR", dir)
+        .env("DQ_ADDRESS", address);
+    command
 }
 
 #[test]
 fn both_readmes_have_this_program() {
-    let peers = r#"["10.0.0.1:9000", "10.0.0.2:9000", "10.0.0.3:9000"]"#;
-    let documented = include_str!("program.rs")
-        .replace(r#"var("DQ_DIR")?"#, r#""/var/lib/notes""#)
-        .replace(r#"var("DQ_ADDRESS")?"#, r#""10.0.0.1:9000""#)
-        .replace(r#"var("DQ_PEERS")?.split(',')"#, peers);
+    let source = include_str!("program.rs");
+    let documented = with_documented_values(source, "/tmp/dq-notes", "127.0.0.1:9100");
     assert!(include_str!("../../README.md").contains(&documented));
     assert!(include_str!("../../../../README.md").contains(&documented));
+}
+
+#[test]
+fn readme_program_keeps_its_notes_across_runs() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut command = program("single::program", &dir.path().join("new"), &free_address());
+    for notes in [r#"[(1, "hello")]"#, r#"[(1, "hello"), (2, "hello")]"#] {
+        let output = command.output().expect("it starts");
+        let printed = String::from_utf8_lossy(&output.stdout);
+        assert!(
+            output.status.success() && printed.contains(notes),
+            "{output:?}"
+        );
+    }
 }
 
 /// A process that a failed test does not leave behind.
@@ -48,7 +101,7 @@ fn wait_for(output: &Path, what: &str, mut holds: impl FnMut(&str) -> bool) {
         if holds(&text) {
             return;
         }
-        assert!(began.elapsed() < PATIENCE, "{what}: {text}");
+        assert!(began.elapsed() < TIMEOUT, "{what}: {text}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
@@ -67,10 +120,8 @@ fn three_machines_show_all_notes_and_stop_at_ctrl_c() {
     let peers = ports.map(|port| port.local_addr().expect("it is bound").to_string());
     let mut machines = [0, 1, 2].map(|at| {
         let output = dir.path().join(format!("{at}.txt"));
-        let child = Command::new(std::env::current_exe().expect("it is known"))
-            .args(["--exact", "program", "--ignored", "--nocapture"])
-            .env("DQ_DIR", dir.path().join(at.to_string()))
-            .env("DQ_ADDRESS", &peers[at])
+        let data = dir.path().join(at.to_string());
+        let child = program("cluster::program", &data, &peers[at])
             .env("DQ_PEERS", peers.join(","))
             .stdout(File::create(&output).expect("created"))
             .spawn();

@@ -1,0 +1,179 @@
+//! Runs the examples of docs/EMBEDDING.md against a real node. Each is a file in `guide/`.
+
+use dq_server::{Database, Node};
+use tempfile::TempDir;
+
+use crate::{free_address, with_documented_values};
+
+/// The code blocks of the guide, in order.
+const EXAMPLES: [&str; 11] = [
+    include_str!("guide/cluster.rs"),
+    include_str!("migrations/0001_account.sql"),
+    include_str!("migrations/0002_payment.sql"),
+    include_str!("guide/migrations.rs"),
+    include_str!("guide/statements.rs"),
+    include_str!("guide/transactions.rs"),
+    include_str!("guide/outcomes.rs"),
+    include_str!("guide/retries.rs"),
+    include_str!("guide/reads.rs"),
+    include_str!("guide/watches.rs"),
+    include_str!("guide/blocking.rs"),
+];
+
+#[test]
+fn guide_shows_exactly_these_examples() {
+    let guide = include_str!("../../../../docs/EMBEDDING.md");
+    let blocks = guide.split("```").skip(1).step_by(2);
+    let shown: Vec<&str> = blocks
+        .map(|block| block.split_once('\n').expect("a language").1)
+        .collect();
+    let tested =
+        EXAMPLES.map(|text| with_documented_values(text, "/var/lib/notes", "10.0.0.1:9000"));
+    assert_eq!(shown, tested);
+}
+
+/// A single node and its directory.
+struct Fixture {
+    db: Database,
+    node: Node,
+    _dir: TempDir,
+}
+
+impl Fixture {
+    fn empty() -> Fixture {
+        let dir = tempfile::tempdir().expect("a directory");
+        let builder = Node::builder(dir.path()).id(1).address(free_address());
+        let node = builder.start().expect("it starts");
+        let db = node.database("bank").expect("a valid name");
+        Fixture {
+            db,
+            node,
+            _dir: dir,
+        }
+    }
+
+    /// Creates the guide's schema, account 1 with a balance of 100, and the empty account 2.
+    async fn with_accounts() -> Fixture {
+        let fixture = Fixture::empty();
+        let accounts = "INSERT INTO account VALUES (1, 'Ada', 100), (2, 'Bob', 0)";
+        for sql in [EXAMPLES[1], EXAMPLES[2], accounts] {
+            fixture.db.execute(sql, ()).await.expect("it runs");
+        }
+        fixture
+    }
+
+    async fn balances(&self) -> Vec<i64> {
+        let sql = "SELECT balance FROM account ORDER BY id";
+        self.db.read().query(sql, ()).await.expect("it reads")
+    }
+}
+
+mod migrations {
+    include!("guide/migrations.rs");
+
+    #[tokio::test]
+    async fn are_applied_once() {
+        let fixture = super::Fixture::empty();
+        assert_eq!(migrate(&fixture.db).await.unwrap(), 2);
+        assert_eq!(migrate(&fixture.db).await.unwrap(), 0);
+        assert!(fixture.balances().await.is_empty());
+    }
+}
+
+mod statements {
+    include!("guide/statements.rs");
+
+    #[tokio::test]
+    async fn write_and_read_an_account() {
+        let fixture = super::Fixture::with_accounts().await;
+        let db = &fixture.db;
+        assert_eq!(open_account(db, "Cy").await.unwrap(), 3);
+        assert!(rename_owner(db, 3, "Di").await.unwrap());
+        assert!(!rename_owner(db, 4, "Di").await.unwrap());
+        assert_eq!(find_account(db, 3).await.unwrap(), Some(("Di".into(), 0)));
+        assert_eq!(find_account(db, 4).await.unwrap(), None);
+    }
+}
+
+mod transactions {
+    include!("guide/transactions.rs");
+
+    #[tokio::test]
+    async fn commit_everything_or_nothing() {
+        let fixture = super::Fixture::with_accounts().await;
+        assert!(transfer(&fixture.db, 1, 2, 30).await.unwrap());
+        assert!(!transfer(&fixture.db, 1, 2, 71).await.unwrap());
+        transfer(&fixture.db, 1, 9, 10)
+            .await
+            .expect_err("no such account");
+        assert_eq!(fixture.balances().await, [70, 30]);
+    }
+}
+
+mod outcomes {
+    include!("guide/outcomes.rs");
+
+    #[tokio::test]
+    async fn report_a_rejected_write_as_not_done() {
+        let fixture = super::Fixture::with_accounts().await;
+        assert_eq!(withdraw(&fixture.db, 1, 60).await, "Done.");
+        let message = withdraw(&fixture.db, 1, 60).await;
+        assert!(
+            message.starts_with("Nothing was withdrawn: CHECK"),
+            "{message}"
+        );
+        assert_eq!(fixture.balances().await, [40, 0]);
+    }
+}
+
+mod retries {
+    include!("guide/retries.rs");
+
+    #[tokio::test]
+    async fn credit_each_key_once() {
+        let fixture = super::Fixture::with_accounts().await;
+        for key in ["a", "a", "b"] {
+            pay(&fixture.db, key, 2, 5).await.unwrap();
+        }
+        assert_eq!(fixture.balances().await, [100, 10]);
+    }
+}
+
+mod reads {
+    include!("guide/reads.rs");
+
+    #[tokio::test]
+    async fn agree_on_a_single_node() {
+        let fixture = super::Fixture::with_accounts().await;
+        assert_eq!(totals(&fixture.db).await.unwrap(), [100; 3]);
+    }
+}
+
+mod watches {
+    include!("guide/watches.rs");
+
+    #[tokio::test]
+    async fn wake_when_the_target_is_reached() {
+        let fixture = super::Fixture::with_accounts().await;
+        let db = fixture.db.clone();
+        let waiter = tokio::spawn(async move { wait_for_balance(&db, 2, 2).await });
+        for _ in 0..2 {
+            assert!(!waiter.is_finished());
+            let credit = "UPDATE account SET balance = balance + 1 WHERE id = 2";
+            fixture.db.execute(credit, ()).await.unwrap();
+        }
+        let woken = tokio::time::timeout(crate::TIMEOUT, waiter).await;
+        woken.expect("in time").expect("no panic").unwrap();
+    }
+}
+
+mod blocking {
+    include!("guide/blocking.rs");
+
+    #[test]
+    fn calls_need_no_runtime() {
+        let fixture = super::Fixture::empty();
+        assert_eq!(count_visit(&fixture.node).unwrap(), 1);
+        assert_eq!(count_visit(&fixture.node).unwrap(), 2);
+    }
+}
