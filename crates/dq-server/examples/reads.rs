@@ -40,28 +40,30 @@ fn main() -> Result<(), Box<dyn Error>> {
     let measured = Command::new(std::env::current_exe()?).arg(PLAIN).status()?;
     assert!(measured.success(), "plain SQLite was measured");
     let runtime = tokio::runtime::Runtime::new()?;
-    for mode in [ReadMode::Quorum, ReadMode::Lease] {
+    for (label, mode) in [("quorum", ReadMode::Quorum), ("lease", ReadMode::Lease)] {
         let dir = tempfile::tempdir()?;
         let nodes = common::three_nodes(dir.path(), mode)?;
         let pool = nodes[0].pool("notes");
         pool.execute(SCHEMA, ())?;
         pool.execute(FILL, (ROWS,))?;
 
-        println!("reads confirmed by {mode:?}:");
-        measure("  client", &|id| pool.query(SQL, (id,), |row| row.get(0)))?;
+        println!("{label} mode:");
+        measure("  network client", &|id| {
+            pool.query(SQL, (id,), |row| row.get(0))
+        })?;
         for (name, node) in [("leader", &nodes[0]), ("follower", &nodes[1])] {
             let tasks = node.database("notes")?.read().local();
             let read = |id| runtime.block_on(tasks.query(SQL, (id,)));
-            measure(&format!("  {name}, whatever is there, in a task"), &read)?;
+            measure(&format!("  {name}, local, in a tokio task"), &read)?;
             let newest = node.reader("notes")?;
             let read = |id| newest.query(SQL, (id,), |row| row.get(0));
-            measure(&format!("  {name}"), &read)?;
+            measure(&format!("  {name}, linearizable"), &read)?;
             let recent = newest.at_most(Duration::from_millis(100));
             let read = |id| recent.query(SQL, (id,), |row| row.get(0));
-            measure(&format!("  {name}, at most 100 ms old"), &read)?;
+            measure(&format!("  {name}, at most 100 ms stale"), &read)?;
             let local = newest.local();
             let read = |id| local.query(SQL, (id,), |row| row.get(0));
-            measure(&format!("  {name}, whatever is there"), &read)?;
+            measure(&format!("  {name}, local"), &read)?;
         }
         drop(pool);
     }

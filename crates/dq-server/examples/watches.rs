@@ -35,7 +35,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     writer.execute(SCHEMA, ()).await?;
     writer.execute(FILL, (ROWS, EACH)).await?;
 
-    println!("| watches | µs of processor time per write | results per write |\n|---:|---:|---:|");
+    println!("| Watches | CPU time per write (µs) | Notifications per write |\n|---:|---:|---:|");
     for count in [0, 100, 10_000] {
         let (time, results) = measure(&writer, &nodes[1], count).await?;
         println!("| {count} | {time:.0} | {results:.2} |");

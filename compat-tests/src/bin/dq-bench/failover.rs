@@ -111,7 +111,7 @@ impl Subject {
 }
 
 /// Returns the version of the C library, which a node prints as one number when it starts.
-fn c_version() -> io::Result<String> {
+pub(crate) fn c_version() -> io::Result<String> {
     let log = Server::start_single(Kind::C)?.log();
     let number = || {
         log.split_once("(version ")?

@@ -52,23 +52,40 @@ const CLIENTS: u64 = 4;
 /// Pause between two requests of the client that watches the event loop.
 const PULSE: Duration = Duration::from_millis(5);
 
+/// The labels of the table's rows, in the order in which [`measure`] returns their values.
+const MEASUREMENTS: [&str; 9] = [
+    "Bulk load (MiB/s)",
+    "Inserts per second",
+    "Reads by key per second, uniform",
+    "Reads by key per second, 90% of them on 10% of the rows",
+    "Reads by key per second, all on 10% of the rows",
+    "Full scan (MiB/s)",
+    "Restart after SIGKILL (s)",
+    "Longest snapshot (s)",
+    "Slowest query that reads no pages (ms)",
+];
+
 pub(crate) fn run(options: &Options) -> io::Result<()> {
-    let mut text = format!(
-        "1 node that may use {} MiB, the kernel's cache of its files included; {CLIENTS} clients.\n\n\
-         | data / memory | fill, MiB/s | inserts/s | reads/s by key | 90 % of them on 10 % of the rows | all on 10 % | scan, MiB/s \
-         | restart after SIGKILL, s | longest snapshot, s | slowest answer without data, ms |\n\
-         |---:|---:|---:|---:|---:|---:|---:|---:|---:|---:|\n",
-        options.allowed
-    );
+    let mut head = "| Data size, as a multiple of that limit |".to_owned();
+    let mut rows = MEASUREMENTS.map(|label| format!("| {label} |"));
     for factor in &options.sizes {
-        let row = measure(options, *factor)?;
-        eprint!("{row}");
-        text += &row;
+        let values = measure(options, *factor)?.map(short);
+        eprintln!("{factor}: {values:?}");
+        head += &format!(" {factor} |");
+        for (row, value) in rows.iter_mut().zip(values) {
+            *row += &format!(" {value} |");
+        }
     }
+    let text = format!(
+        "One node limited to {} MiB, including the kernel's page cache, with {CLIENTS} clients.\n\n{head}\n|---|{}\n{}\n",
+        options.allowed,
+        "---:|".repeat(options.sizes.len()),
+        rows.join("\n")
+    );
     document::publish(options.update.as_deref(), "memory", &text)
 }
 
-fn measure(options: &Options, factor: f64) -> io::Result<String> {
+fn measure(options: &Options, factor: f64) -> io::Result<[f64; MEASUREMENTS.len()]> {
     let group = MemoryGroup::new_or_skip(options.allowed << 20)
         .ok_or_else(|| io::Error::other("a control group is needed, which takes root"))?;
     let mib = (options.allowed as f64 * factor) as u64;
@@ -91,13 +108,11 @@ fn measure(options: &Options, factor: f64) -> io::Result<String> {
     let (figures, (slowest, snapshot)) = (figures?, watched?);
     server.kill()?;
     let restart_s = restart(&mut server)?;
-    let [fill, inserts, uniform, mostly, hot, scan] = figures.map(short);
-    Ok(format!(
-        "| {factor} | {fill} | {inserts} | {uniform} | {mostly} | {hot} | {scan} | {} | {} | {} |\n",
-        short(restart_s),
-        short(snapshot.as_secs_f64()),
-        short(slowest.as_secs_f64() * 1000.0),
-    ))
+    let [fill, inserts, uniform, mostly, hot, scan] = figures;
+    let (snapshot_s, slowest_ms) = (snapshot.as_secs_f64(), slowest.as_secs_f64() * 1000.0);
+    Ok([
+        fill, inserts, uniform, mostly, hot, scan, restart_s, snapshot_s, slowest_ms,
+    ])
 }
 
 /// Returns MiB/s of filling, rates of inserts, of reads of any row, mostly of the same rows and only of these, and MiB/s

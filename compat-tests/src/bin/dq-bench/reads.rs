@@ -13,6 +13,7 @@ use compat_tests::servers::{self, Kind};
 use dq_client::Connection;
 
 use crate::document;
+use crate::failover::c_version;
 use crate::figures::short;
 use crate::memory::rate;
 use crate::size::connect;
@@ -28,13 +29,14 @@ pub(crate) struct Options {
 const ROWS: usize = 10_000;
 
 pub(crate) fn run(options: &Options) -> io::Result<()> {
-    let mut text = "µs per read; three voters of dq in one process, one node of C dqlite.\n\n\
-                    | | 1 thread | 4 threads |\n|---|---:|---:|\n"
+    let mut text = "Latency of a read by key. Three dq voters in one process, compared with one C dqlite node.\n\n\
+                    | Read | 1 thread (µs) | 4 threads (µs) |\n|---|---:|---:|\n"
         .to_owned();
     let mut row = |name: &str, [one, four]: [f64; 2]| {
         text += &format!("| {name} | {} | {} |\n", short(one), short(four));
     };
-    row("C dqlite: a client", c_dqlite()?);
+    let client = format!("C dqlite {}: network client", c_version()?);
+    row(&client, c_dqlite()?);
     let mut part = String::new();
     for line in example("reads")?.lines().skip(1) {
         let mut words = line.split_whitespace().rev();

@@ -14,6 +14,7 @@ use compat_tests::load::process::Usage;
 
 use crate::cluster::{Cluster, Member, build, build_library};
 use crate::document;
+use crate::failover::c_version;
 use crate::figures::{median, short};
 
 /// The loads, and their number.
@@ -112,29 +113,29 @@ pub(crate) fn run(options: &Options) -> io::Result<()> {
     document::publish(
         options.update.as_deref(),
         "service",
-        &markdown(options, &rows),
+        &markdown(options, &rows, &c_version()?),
     )
 }
 
-fn markdown(options: &Options, rows: &Rows) -> String {
-    let mut text = format!(
-        "go-dqlite with TLS, medians of {} rounds of {} s, data on disk.\n\n\
-         | nodes | load | workers | C ops/s (p50 / p99 ms) | dq ops/s (p50 / p99 ms) | ratio | CPU µs per op, C / dq \
-         | KiB written per op, C / dq | refused per op, C / dq |\n|---:|---|---:|---|---|---:|---|---|---|\n",
+fn markdown(options: &Options, rows: &Rows, c_version: &str) -> String {
+    let mut speed = format!(
+        "go-dqlite with TLS, on dq and on C dqlite {c_version}, with data on disk. Medians of {} rounds of {} s.\n\n\
+         | Nodes | Workload | Workers | dq (ops/s) | C (ops/s) | Ratio | dq p50 (ms) | C p50 (ms) | dq p99 (ms) | C p99 (ms) |\n\
+         |---:|---|---:|---:|---:|---:|---:|---:|---:|---:|\n",
         options.rounds.max(1),
         options.duration
     );
+    let mut cost = "\nCost per operation in the same runs:\n\n\
+                    | Nodes | Workload | Workers | dq CPU (µs) | C CPU (µs) | dq written (KiB) | C written (KiB) \
+                    | dq rejections | C rejections |\n|---:|---|---:|---:|---:|---:|---:|---:|---:|\n"
+        .to_owned();
     for (&(nodes, index), rounds) in rows {
         let middle = |which: usize, figure: fn(&Figures) -> f64| {
             short(median(
                 rounds.iter().map(|pair| figure(&pair[which])).collect(),
             ))
         };
-        let speed = |which| {
-            let times = [middle(which, |f| f.p50_ms), middle(which, |f| f.p99_ms)];
-            format!("{} ({})", middle(which, |f| f.rate), times.join(" / "))
-        };
-        let both = |figure| [middle(0, figure), middle(1, figure)].join(" / ");
+        let both = |figure| [middle(1, figure), middle(0, figure)].join(" | ");
         let ratio = median(
             rounds
                 .iter()
@@ -144,17 +145,22 @@ fn markdown(options: &Options, rows: &Rows) -> String {
         let (load, workers) = LOADS[index];
         // Writing to a string does not fail.
         let _ = writeln!(
-            text,
-            "| {nodes} | {load} | {workers} | {} | {} | {} | {} | {} | {} |",
-            speed(0),
-            speed(1),
+            speed,
+            "| {nodes} | {load} | {workers} | {} | {} | {} | {} |",
+            both(|f| f.rate),
             short(ratio),
+            both(|f| f.p50_ms),
+            both(|f| f.p99_ms),
+        );
+        let _ = writeln!(
+            cost,
+            "| {nodes} | {load} | {workers} | {} | {} | {} |",
             both(|f| f.cpu_us),
             both(|f| f.device_kib),
             both(|f| f.refused),
         );
     }
-    text
+    speed + &cost
 }
 
 /// Runs a load with this many workers, spread over the processes; a single one is not beside the first leader.

@@ -106,8 +106,8 @@ fn interval(cluster: &mut Cluster, victim: usize, seconds: f64) -> io::Result<In
 
 fn markdown(options: &Options, intervals: &[Interval]) -> String {
     let mut text = format!(
-        "{} minutes, {} faults. Times are those of a write, in milliseconds.\n\n\
-         | after minutes | writes | p50 | p99 | longest | failed | MiB | threads | files |\n\
+        "{} minutes with {} faults. Latencies are those of writes.\n\n\
+         | Elapsed (min) | Writes | p50 (ms) | p99 (ms) | Max (ms) | Failed writes | Peak RSS (MiB) | Threads | Open files |\n\
          |---:|---:|---:|---:|---:|---:|---:|---:|---:|\n",
         short(options.minutes),
         intervals.len()

@@ -86,8 +86,8 @@ pub(crate) fn run(options: &Options) -> io::Result<()> {
     stock.execute_batch(&setup).map_err(io::Error::other)?;
 
     let mut table = format!(
-        "CPU time per query over 100,000 rows, in ms; medians of {} rounds.\n\n\
-         | | dq, the whole node | SQLite {} | ratio |\n|---|---:|---:|---:|\n",
+        "CPU time per query over 100,000 rows. Medians of {} rounds.\n\n\
+         | Query | dq, whole node (ms) | SQLite {} (ms) | Ratio |\n|---|---:|---:|---:|\n",
         options.rounds,
         rusqlite::version()
     );

@@ -20,6 +20,7 @@ use dq_client::ErrorKind;
 use hdrhistogram::Histogram;
 
 use crate::document;
+use crate::failover::c_version;
 use crate::load::{Variant, start_cluster, variants};
 use crate::size::{connect, fill, pages};
 
@@ -60,9 +61,8 @@ type Sample = (Instant, Duration);
 
 pub(crate) fn run(options: &Options) -> io::Result<()> {
     let mut text = format!(
-        "1 node with {} MiB of data, {} writers of one row of 1 KiB each {} ms; latencies in ms from when a \
-         row was due.\n\n\
-         | server | phase | seconds | rows | p50 | p99 | p99.9 | max | RSS MiB, most |\n\
+        "One node with {} MiB of data. Each of {} writers inserts a 1 KiB row every {} ms.\n\n\
+         | Server | Phase | Duration (s) | Rows | p50 (ms) | p99 (ms) | p99.9 (ms) | Max (ms) | Peak RSS (MiB) |\n\
          |---|---|---:|---:|---:|---:|---:|---:|---:|\n",
         options.size, options.writers, options.interval
     );
@@ -76,6 +76,10 @@ pub(crate) fn run(options: &Options) -> io::Result<()> {
 }
 
 fn measure(options: &Options, variant: Variant) -> io::Result<String> {
+    let label = match variant.kind {
+        servers::Kind::C => format!("C dqlite {}", c_version()?),
+        servers::Kind::Ours => variant.name.to_owned(),
+    };
     let servers = start_cluster(variant, 1, &options.dir, servers::Options::default());
     let server = &servers[0];
     let pool = connect(server)?;
@@ -127,8 +131,7 @@ fn measure(options: &Options, variant: Variant) -> io::Result<String> {
         let ms = |us: u64| us as f64 / 1000.0;
         let at = |quantile| ms(histogram.value_at_quantile(quantile));
         text += &format!(
-            "| {} | {name} | {:.1} | {} | {:.2} | {:.1} | {:.1} | {:.1} | {} |\n",
-            variant.name,
+            "| {label} | {name} | {:.1} | {} | {:.2} | {:.1} | {:.1} | {:.1} | {} |\n",
             to.duration_since(from).as_secs_f64(),
             histogram.len(),
             at(0.5),
