@@ -75,6 +75,12 @@ fn the_commands_for_single_tests_succeed() {
 }
 
 const SUITES: &[Step] = &[
+    documented("cargo fmt --all --check"),
+    documented("cargo clippy --workspace --all-targets -- -D warnings"),
+    documented("cargo doc --workspace --no-deps"),
+    documented("cargo test --workspace")
+        .after("--test vectors")
+        .prints("test result: ok"),
     documented("cargo test --workspace --test mutants -- --ignored --nocapture")
         .after("log_contradicting_snapshot")
         .prints(ONE),

@@ -113,7 +113,7 @@ impl Subject {
 
 /// Returns the version of the C library: that of Debian's package, as 1.11.1 calls itself 1.10.0, or else the number
 /// that a node prints when it starts.
-fn c_version() -> io::Result<String> {
+pub(crate) fn c_version() -> io::Result<String> {
     let mut query = Command::new("dpkg-query");
     query.args(["-Wf", "${source:Upstream-Version}", "libdqlite0"]);
     if std::env::var_os("DQLITE_LIB").is_none()
