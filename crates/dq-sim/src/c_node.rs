@@ -35,7 +35,7 @@ pub(crate) struct CDisk {
     /// Pending writes, in order.
     pub(crate) queue: VecDeque<Persist>,
     /// How many queued writes are in flight. Appends that queued up behind the previous write are group-committed.
-    pub(crate) under_way: usize,
+    pub(crate) in_flight: usize,
     /// The databases of a snapshot that is to be installed.
     pub(crate) arrived: Databases,
     /// The disk has no free space for entries.
@@ -78,13 +78,13 @@ impl CDisk {
     pub(crate) fn begin(&mut self) -> bool {
         let appends = |p: &&Persist| p.ops.iter().all(|op| matches!(op, DiskOp::Append { .. }));
         let together = self.queue.iter().take_while(appends).count();
-        self.under_way = together.max(1).min(self.queue.len());
-        self.under_way > 0
+        self.in_flight = together.max(1).min(self.queue.len());
+        self.in_flight > 0
     }
 
     /// Completes the in-flight writes, and returns the ID of the last one.
     pub(crate) fn complete(&mut self) -> Option<u64> {
-        let count = self.under_way.min(self.queue.len());
+        let count = self.in_flight.min(self.queue.len());
         let done: Vec<Persist> = self.queue.drain(..count).collect();
         let last = done.last().map(|persist| persist.id);
         for op in done.into_iter().flat_map(|persist| persist.ops) {

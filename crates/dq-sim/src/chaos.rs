@@ -11,7 +11,7 @@ use crate::client::Phase;
 use crate::net::Site;
 use crate::node::Mail;
 use crate::plan::{Fault, MS, SECOND};
-use crate::world::{Death, Event, Relief, World};
+use crate::world::{Crash, Event, FollowUp, World};
 
 const EIO: i32 = 5;
 
@@ -41,7 +41,7 @@ impl World {
         let node = self.rng.below(self.plan.nodes);
         let spares = self.plan.spares_majority;
         let node = match self.leader() {
-            Some(leader) if self.plan.leaders_disks && !self.has_unfit_disk() => leader,
+            Some(leader) if self.plan.leaders_disks && !self.has_unhealthy_disk() => leader,
             // The other nodes must be able to continue without this disk.
             _ if self.plan.leaders_disks => return,
             _ if spares => self.minority().start + node % self.minority().len(),
@@ -68,25 +68,25 @@ impl World {
     }
 
     /// Returns whether any member's disk is full, hung or missing data.
-    fn has_unfit_disk(&self) -> bool {
+    fn has_unhealthy_disk(&self) -> bool {
         let now = self.now;
         let mut members = self.members().iter();
-        members.any(|slot| slot.unfit_until > now || slot.damage.is_some())
+        members.any(|slot| slot.unhealthy_until > now || slot.damage.is_some())
     }
 
     /// Picks the duration of a disk fault, and marks the disk unhealthy for that long.
-    fn a_while_for_disks(&mut self, node: usize) -> u64 {
-        let while_us = if self.plan.leaders_disks {
+    fn disk_fault_duration(&mut self, node: usize) -> u64 {
+        let duration = if self.plan.leaders_disks {
             self.plan.chaos / 2
         } else {
-            self.a_while()
+            self.fault_duration()
         };
-        self.nodes[node].unfit_until = self.now + while_us;
-        while_us
+        self.nodes[node].unhealthy_until = self.now + duration;
+        duration
     }
 
     /// Picks the duration of a fault.
-    fn a_while(&mut self) -> u64 {
+    fn fault_duration(&mut self) -> u64 {
         self.rng.between(1, 4 * self.plan.election_ms) * MS
     }
 
@@ -146,8 +146,8 @@ impl World {
             Fault::DiskError | Fault::DieInWriteThenPowerCut => disk.fails = true,
             Fault::DiskFull => {
                 disk.full = true;
-                let later = self.a_while();
-                self.after(later, Event::Relief(Relief::Space(node)));
+                let later = self.fault_duration();
+                self.after(later, Event::FollowUp(FollowUp::Space(node)));
             }
             _ => return None,
         }
@@ -189,12 +189,12 @@ impl World {
                     |operation, _| operation == Operation::Sync
                 };
                 self.nodes[node].disk.fail_when(aim, DiskFault::Error(EIO));
-                self.nodes[node].hurries = true;
+                self.nodes[node].restarts_quickly = true;
             }
             Fault::DieInWriteThenPowerCut if runs => {
                 self.fail_soon(node, DiskFault::Error(EIO));
-                let later = self.a_while();
-                self.after(later, Event::Relief(Relief::Power(node)));
+                let later = self.fault_duration();
+                self.after(later, Event::FollowUp(FollowUp::Power(node)));
             }
             Fault::DiskError if runs => self.fail_soon(node, DiskFault::Error(EIO)),
             Fault::DiskFull => {
@@ -205,14 +205,14 @@ impl World {
                 } else {
                     self.nodes[node].disk.set_space(Some(0));
                 }
-                let later = self.a_while_for_disks(node);
-                self.after(later, Event::Relief(Relief::Space(node)));
+                let later = self.disk_fault_duration(node);
+                self.after(later, Event::FollowUp(FollowUp::Space(node)));
             }
             Fault::HungDisk => {
-                let later = self.a_while_for_disks(node);
+                let later = self.disk_fault_duration(node);
                 self.nodes[node].hangs_until = self.now + later;
             }
-            Fault::SlowDisk => self.nodes[node].slow_until = self.now + self.a_while(),
+            Fault::SlowDisk => self.nodes[node].slow_until = self.now + self.fault_duration(),
             _ => return false,
         }
         true
@@ -241,16 +241,16 @@ impl World {
         let (runs, count) = (self.nodes[node].runs(), self.plan.nodes);
         let leader = self.leader();
         match fault {
-            Fault::Kill if runs => self.die(node, Death::Kill),
+            Fault::Kill if runs => self.crash(node, Crash::Kill),
             Fault::KillBetweenOutputs if runs => {
-                self.nodes[node].dies_in = Some(self.rng.below(60));
+                self.nodes[node].crashes_in = Some(self.rng.below(60));
             }
-            Fault::PowerCut if runs => self.die(node, Death::Power),
+            Fault::PowerCut if runs => self.crash(node, Crash::Power),
             Fault::PowerCut => self.nodes[node].disk.power_cut(Loss::Random(self.seed)),
             Fault::PowerCutAll => {
                 for node in 0..self.plan.nodes {
                     if self.nodes[node].runs() {
-                        self.die(node, Death::Power);
+                        self.crash(node, Crash::Power);
                     }
                 }
             }
@@ -276,9 +276,11 @@ impl World {
             Fault::Shatter if count > 1 => self.cut(|from, to| from.max(to) < count),
             Fault::Reset => return self.reset(false),
             Fault::HalfOpen => return self.reset(true),
-            Fault::Pause if runs => self.nodes[node].paused_until = self.now + self.a_while(),
+            Fault::Pause if runs => {
+                self.nodes[node].paused_until = self.now + self.fault_duration()
+            }
             Fault::ClockJump => {
-                let by = self.a_while();
+                let by = self.fault_duration();
                 self.nodes[node].clock.jump(self.now, by);
                 self.schedule_turn(node);
             }
@@ -294,15 +296,15 @@ impl World {
             }
             Fault::BitRot => return self.rot(node),
             Fault::Misdirected => return self.misdirect(node),
-            Fault::Confide => return self.begin_confiding(node, leader),
+            Fault::Confide => return self.begin_single_follower(node, leader),
             Fault::NonMember => return self.ask_as_non_member(node),
             Fault::LostDirectory => return self.lose_directory(node),
-            Fault::OldDirectory => return self.put_copy_back(node),
+            Fault::OldDirectory => return self.restore_old_copy(node),
             Fault::ExchangedDirectories => return self.exchange_directories(node),
             Fault::SameIdTwice => return self.start_twice(node),
             Fault::OtherCluster => return self.join_from_another_cluster(),
-            Fault::OtherOptions if runs => self.start_otherwise(node),
-            Fault::LongAbsence if runs => return self.go_away(node),
+            Fault::OtherOptions if runs => self.restart_with_other_options(node),
+            Fault::LongAbsence if runs => return self.take_offline(node),
             Fault::SameAddress => return self.start_at_address_of(node),
             Fault::FirstAlone => return self.start_first_alone(),
             Fault::LeftOut => return self.recover_alone(),
@@ -325,12 +327,12 @@ impl World {
     }
 
     fn cut(&mut self, is_cut: impl Fn(Site, Site) -> bool) {
-        let cut = self.cut_ways(is_cut);
-        let later = self.a_while();
-        self.after(later, Event::Relief(Relief::Mend(cut)));
+        let cut = self.partition(is_cut);
+        let later = self.fault_duration();
+        self.after(later, Event::FollowUp(FollowUp::HealPartition(cut)));
     }
 
-    pub(crate) fn cut_ways(&mut self, is_cut: impl Fn(Site, Site) -> bool) -> u64 {
+    pub(crate) fn partition(&mut self, is_cut: impl Fn(Site, Site) -> bool) -> u64 {
         let mut ways = BTreeSet::new();
         for from in 0..self.sites() {
             for to in 0..self.sites() {
@@ -352,7 +354,7 @@ impl World {
         self.broken(id, first);
         if half {
             // The other end finds out when it next sends, or at this time at the latest.
-            let later = self.a_while();
+            let later = self.fault_duration();
             self.after(later, Event::Broken(id, 1 - first));
         } else {
             self.broken(id, 1 - first);
@@ -376,8 +378,8 @@ impl World {
 
     /// Ends all faults, and starts everything that is down.
     pub(crate) fn heal(&mut self) {
-        self.net.mend_all();
-        self.confiding = None;
+        self.net.heal_all();
+        self.single_follower = None;
         self.disturbance = Default::default();
         // Statements that take longer than elections would starve writers that wait for the lock.
         self.plan.deferred_for = self.plan.deferred_for.min(20 * MS);
@@ -385,7 +387,7 @@ impl World {
         self.plan.slow_reading = 0;
         self.end_guest();
         self.end_recovery_beside();
-        self.trials = Default::default();
+        self.scenarios = Default::default();
         for node in 0..self.plan.nodes {
             let slot = &mut self.nodes[node];
             if std::mem::take(&mut slot.away_until) > self.now {
@@ -394,10 +396,10 @@ impl World {
             slot.paused_until = self.now;
             slot.slow_until = 0;
             slot.hangs_until = 0;
-            slot.unfit_until = 0;
+            slot.unhealthy_until = 0;
             slot.jobs_late_until = 0;
-            slot.dies_in = None;
-            slot.hurries = false;
+            slot.crashes_in = None;
+            slot.restarts_quickly = false;
             slot.disk.set_space(None);
             slot.disk.clear_faults();
             (slot.c_disk.full, slot.c_disk.fails, slot.c_disk.cut_in) = (false, false, None);

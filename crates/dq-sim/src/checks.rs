@@ -21,11 +21,11 @@ use xxhash_rust::xxh3::Xxh3;
 
 use crate::c_node::CProcess;
 
-/// How often a leader may resend the same empty append to a follower within [`CHATTER`]. Heartbeats are far rarer than
+/// How often a leader may resend the same empty append to a follower within [`DUPLICATE_WINDOW`]. Heartbeats are far rarer than
 /// this, so exceeding it indicates a busy loop.
 const REPEATS_MAX: u64 = 40;
 /// The window for counting duplicate appends, in microseconds.
-const CHATTER: u64 = 50_000;
+const DUPLICATE_WINDOW: u64 = 50_000;
 
 /// The invariant checker and everything that it has observed so far.
 #[derive(Debug, Default)]
@@ -36,13 +36,13 @@ pub(crate) struct Checks {
     /// A summary of all databases at each applied index.
     applied: BTreeMap<u64, Summary>,
     /// Terms that had a candidate or were found on a disk.
-    stood: BTreeSet<u64>,
+    contested_terms: BTreeSet<u64>,
     /// Per node: its term and its last entry's index and term when its configuration was last checked.
     terms: BTreeMap<usize, [u64; 3]>,
     /// The latest empty append from each leader to each follower.
-    chatter: BTreeMap<(usize, u64), Chatter>,
+    duplicates: BTreeMap<(usize, u64), Duplicates>,
     /// Per node: the committed entries checked, and the last index applied.
-    looked: BTreeMap<usize, (u64, u64)>,
+    checked: BTreeMap<usize, (u64, u64)>,
     /// Peak use of each memory limit, in thousandths.
     pub(crate) reached: Vec<(&'static str, u64)>,
     /// Number of database comparisons between nodes.
@@ -53,19 +53,19 @@ pub(crate) struct Checks {
 
 /// A run of identical empty appends from a leader to a follower.
 #[derive(Debug, Default)]
-struct Chatter {
+struct Duplicates {
     since: u64,
     last: u64,
     /// Number of distinct times at which it was sent. Messages that waited for the disk are all sent at once.
     moments: u64,
-    said: [u64; 4],
+    key: [u64; 4],
 }
 
 impl Checks {
     /// Records a restart, after which the node's state is checked from scratch.
     pub(crate) fn started(&mut self, node: usize, term: u64) {
-        self.looked.remove(&node);
-        self.stood.insert(term);
+        self.checked.remove(&node);
+        self.contested_terms.insert(term);
     }
 
     /// Records the term of a vote request.
@@ -73,13 +73,13 @@ impl Checks {
         if let Message::RequestVote(vote) = message
             && !vote.pre_vote
         {
-            self.stood.insert(vote.term);
+            self.contested_terms.insert(vote.term);
         }
     }
 
     /// Records a term claimed by a process outside the cluster, which nodes without a leader may adopt.
     pub(crate) fn is_in_term(&mut self, term: u64) {
-        self.stood.insert(term);
+        self.contested_terms.insert(term);
     }
 
     /// Checks that a leader is not resending the same message to a follower in a busy loop.
@@ -94,21 +94,21 @@ impl Checks {
             return Ok(());
         };
         let (prev, commit, seq) = (append.prev_index, append.leader_commit, append.stamp.seq);
-        let said = [append.term, prev, commit, seq.into()];
-        let chatter = self.chatter.entry((node, to)).or_default();
-        let is_new = chatter.said != said || !append.entries.is_empty();
-        if is_new || now >= chatter.since + CHATTER {
-            *chatter = Chatter {
+        let key = [append.term, prev, commit, seq.into()];
+        let duplicates = self.duplicates.entry((node, to)).or_default();
+        let is_new = duplicates.key != key || !append.entries.is_empty();
+        if is_new || now >= duplicates.since + DUPLICATE_WINDOW {
+            *duplicates = Duplicates {
                 since: now,
                 last: 0,
                 moments: 0,
-                said,
+                key,
             };
         }
-        if now > chatter.last {
-            (chatter.last, chatter.moments) = (now, chatter.moments + 1);
+        if now > duplicates.last {
+            (duplicates.last, duplicates.moments) = (now, duplicates.moments + 1);
         }
-        if chatter.moments > REPEATS_MAX {
+        if duplicates.moments > REPEATS_MAX {
             Err(format!("repeats a message to node {to}: {message:?}"))
         } else {
             Ok(())
@@ -116,10 +116,10 @@ impl Checks {
     }
 
     /// Checks that the term had a candidate, and that the active configuration is the latest one in the log.
-    fn look_at_term(&mut self, node: usize, driver: &Driver) -> Result<(), String> {
+    fn check_term(&mut self, node: usize, driver: &Driver) -> Result<(), String> {
         let term = driver.term();
         if matches!(driver.role(), RaftRole::Candidate | RaftRole::Leader) {
-            self.stood.insert(term);
+            self.contested_terms.insert(term);
         }
         let last = driver.last_index();
         let now = [term, last, driver.term_at(last).unwrap_or(0)];
@@ -130,7 +130,7 @@ impl Checks {
         {
             return Ok(());
         }
-        if !self.stood.contains(&term) {
+        if !self.contested_terms.contains(&term) {
             return Err(format!("is in term {term}, which had no candidate"));
         }
         let log = (1..=driver.last_index()).rev();
@@ -151,7 +151,7 @@ impl Checks {
     }
 
     /// Checks that the node's memory is within its bounds.
-    fn look_at_memory(&mut self, machine: &Node) -> Result<(), String> {
+    fn check_memory(&mut self, machine: &Node) -> Result<(), String> {
         let mut at = 0;
         let mut beyond = None;
         machine.usage(|Usage { what, held, bound }| {
@@ -174,31 +174,31 @@ impl Checks {
     }
 
     /// Checks a node after a step.
-    pub(crate) fn look(&mut self, node: usize, machine: &Node) -> Result<(), String> {
+    pub(crate) fn check_node(&mut self, node: usize, machine: &Node) -> Result<(), String> {
         let driver = machine.driver();
-        self.look_at_term(node, driver)?;
-        self.look_at_memory(machine)?;
+        self.check_term(node, driver)?;
+        self.check_memory(machine)?;
         if let Some(leadership) = driver.leadership() {
             self.leads(node, leadership.term)?;
         }
         let (commit, applied) = (driver.commit_index(), driver.applied_index());
-        self.look_at_entries(node, commit, |index| driver.entry(index))?;
-        self.look_at_databases(node, applied, || machine.databases())
+        self.check_entries(node, commit, |index| driver.entry(index))?;
+        self.check_databases(node, applied, || machine.databases())
     }
 
     /// Checks a C dqlite node after a step.
-    pub(crate) fn c_look(&mut self, node: usize, process: &CProcess) -> Result<(), String> {
+    pub(crate) fn check_c_node(&mut self, node: usize, process: &CProcess) -> Result<(), String> {
         let c = &process.node;
         if c.role == RaftRole::Leader {
             // A sole voter elects itself without sending vote requests.
-            self.stood.insert(c.term);
+            self.contested_terms.insert(c.term);
             self.leads(node, c.term)?;
         }
-        if !self.stood.contains(&c.term) {
+        if !self.contested_terms.contains(&c.term) {
             return Err(format!("is in term {}, which had no candidate", c.term));
         }
-        self.look_at_entries(node, c.commit(), |index| c.entry(index).cloned())?;
-        self.look_at_databases(node, c.applied(), || process.databases.iter())
+        self.check_entries(node, c.commit(), |index| c.entry(index).cloned())?;
+        self.check_databases(node, c.applied(), || process.databases.iter())
     }
 
     /// Returns the last index that any node knew to be committed.
@@ -222,15 +222,15 @@ impl Checks {
     }
 
     /// Checks that this node's committed entries match those of the other nodes.
-    fn look_at_entries(
+    fn check_entries(
         &mut self,
         node: usize,
         commit: u64,
         entry: impl Fn(u64) -> Option<LogEntry>,
     ) -> Result<(), String> {
-        let (looked, _) = self.looked.entry(node).or_default();
-        let from = *looked + 1;
-        *looked = commit.max(*looked);
+        let (checked, _) = self.checked.entry(node).or_default();
+        let from = *checked + 1;
+        *checked = commit.max(*checked);
         for index in from..=commit {
             let Some(entry) = entry(index) else {
                 continue;
@@ -256,13 +256,13 @@ impl Checks {
     }
 
     /// Checks that the databases equal those of other nodes at the same applied index.
-    fn look_at_databases<'a, D: Iterator<Item = (&'a Bytes, &'a Version)>>(
+    fn check_databases<'a, D: Iterator<Item = (&'a Bytes, &'a Version)>>(
         &mut self,
         node: usize,
         now: u64,
         databases: impl FnOnce() -> D,
     ) -> Result<(), String> {
-        let (_, applied) = self.looked.entry(node).or_default();
+        let (_, applied) = self.checked.entry(node).or_default();
         let before = std::mem::replace(applied, now);
         if now < before {
             return Err(format!("applied went back from {before} to {now}"));
@@ -276,7 +276,7 @@ impl Checks {
     }
 
     /// Checks that the databases of a snapshot are those of its index.
-    pub(crate) fn look_at_snapshot(
+    pub(crate) fn check_snapshot(
         &self,
         meta: &SnapshotMeta,
         databases: &[(Bytes, Version)],
@@ -288,7 +288,7 @@ impl Checks {
 
     /// Checks that after a restart, replaying the snapshot and log reproduces the databases that the node had at index
     /// `applied`. This does not depend on there being a leader.
-    pub(crate) fn look_at_disk(&self, machine: &Node, applied: u64) -> Result<(), String> {
+    pub(crate) fn check_disk(&self, machine: &Node, applied: u64) -> Result<(), String> {
         let driver = machine.driver();
         let begin = driver.applied_index();
         // A step may apply several entries, so not all indexes are known.
@@ -327,7 +327,7 @@ impl Checks {
             return Err("no node runs".to_owned());
         };
         let contents = |node: &[(&Bytes, &Version)]| -> BTreeMap<Vec<u8>, Vec<Vec<u8>>> {
-            filled(node.iter().copied())
+            non_empty(node.iter().copied())
                 .map(|(name, version)| {
                     let pages = version.pages().map(|page| page.bytes().to_vec());
                     (name.to_vec(), pages.collect())
@@ -340,7 +340,7 @@ impl Checks {
                 return Err("the nodes' databases differ at the end".to_owned());
             }
         }
-        for (name, version) in filled(first.iter().copied()) {
+        for (name, version) in non_empty(first.iter().copied()) {
             version
                 .quick_check(vfs)
                 .map_err(|error| format!("database {name:?} is corrupt: {error}"))?;
@@ -375,7 +375,7 @@ fn ends_with_database(index: u64, bytes: &[u8]) -> Result<(), String> {
 }
 
 /// Returns the non-empty databases. Empty ones are ignored, since merely opening a database creates one.
-fn filled<'a>(
+fn non_empty<'a>(
     databases: impl Iterator<Item = (&'a Bytes, &'a Version)>,
 ) -> impl Iterator<Item = (&'a Bytes, &'a Version)> {
     databases.filter(|(_, version)| version.page_count() > 1)
@@ -385,7 +385,7 @@ fn filled<'a>(
 type Summary = Vec<(Bytes, (u32, u64))>;
 
 fn summary<'a>(databases: impl Iterator<Item = (&'a Bytes, &'a Version)>) -> Summary {
-    let summary = filled(databases)
+    let summary = non_empty(databases)
         .map(|(name, version)| (name.clone(), (version.page_count(), version.fingerprint())));
     summary.collect()
 }

@@ -13,10 +13,10 @@ use bytes::{Bytes, BytesMut};
 use dq_raft::rng::Rng;
 use dq_wire::{PROTOCOL_V1, ParamsBuf, Request, Value, ValueRef};
 
-use crate::history::{Fate, History};
+use crate::history::{History, Outcome};
 use crate::plan::MS;
-pub(crate) use answers::{Answer, Failure};
-use answers::{Piece, take_message, take_piece};
+pub(crate) use answers::{Failure, Reply};
+use answers::{Frame, take_frame, take_reply};
 pub(crate) use sql::params;
 
 mod answers;
@@ -72,7 +72,7 @@ pub(crate) struct Shared {
     /// Members excluded by a recovery that have not returned yet.
     pub(crate) left_out: BTreeSet<u64>,
     /// A member must be removed and another one added.
-    pub(crate) disordered: bool,
+    pub(crate) needs_reconfiguration: bool,
     /// The clients' operation histories, by database.
     pub(crate) histories: BTreeMap<&'static str, History>,
     pub(crate) formed: bool,
@@ -149,7 +149,7 @@ pub(crate) struct Exchange {
     /// The rows received.
     pub(crate) rows: Vec<Vec<Value>>,
     /// The request's final response, or `None` if its rows were cut short.
-    pub(crate) end: Option<Result<Answer, Failure>>,
+    pub(crate) end: Option<Result<Reply, Failure>>,
 }
 
 /// A client, as its workload sees it.
@@ -161,9 +161,9 @@ pub(crate) struct Client {
     pub(crate) port: Rc<RefCell<Port>>,
     pub(crate) shared: Rc<RefCell<Shared>>,
     /// The request timeout.
-    pub(crate) patience: u64,
+    pub(crate) timeout: u64,
     /// Keep the link open when the node closes the database.
-    pub(crate) loyal: bool,
+    pub(crate) sticky: bool,
 }
 
 impl Client {
@@ -172,7 +172,7 @@ impl Client {
     }
 
     /// Returns whether the workload may continue.
-    pub(crate) fn goes_on(&self) -> bool {
+    pub(crate) fn should_continue(&self) -> bool {
         self.phase() < Phase::Stopping
     }
 
@@ -198,8 +198,8 @@ impl Client {
     }
 
     /// Reports a consistency violation.
-    pub(crate) fn wrong(&self, what: impl Into<String>) {
-        self.history(|h| h.wrong(what.into()));
+    pub(crate) fn report_violation(&self, what: impl Into<String>) {
+        self.history(|h| h.report_violation(what.into()));
     }
 
     /// Allocates a token and records the start of its INSERT.
@@ -210,8 +210,12 @@ impl Client {
     }
 
     /// Records the outcome of the INSERTs of these tokens.
-    pub(crate) fn end_tokens(&self, tokens: &[i64], fate: Fate) {
-        self.history(|h| tokens.iter().for_each(|token| h.token_ended(*token, fate)));
+    pub(crate) fn end_tokens(&self, tokens: &[i64], outcome: Outcome) {
+        self.history(|h| {
+            tokens
+                .iter()
+                .for_each(|token| h.token_ended(*token, outcome))
+        });
     }
 
     /// Returns the same client and link, for another database.
@@ -246,7 +250,7 @@ impl Client {
 
     /// Backs off after a conflict. Most transactions conflict during a burst, so once the faults have ended, the
     /// backoff is long enough to outlast it.
-    pub(crate) async fn wait_for_turn(&self, mean: u64) {
+    pub(crate) async fn back_off(&self, mean: u64) {
         if self.phase() <= Phase::Chaos {
             return self.think(mean).await;
         }
@@ -255,7 +259,11 @@ impl Client {
     }
 
     /// Waits until the closure returns a value or the deadline passes.
-    async fn wait<T>(&self, until: u64, mut look: impl FnMut(&mut Port) -> Option<T>) -> Option<T> {
+    async fn wait<T>(
+        &self,
+        until: u64,
+        mut check: impl FnMut(&mut Port) -> Option<T>,
+    ) -> Option<T> {
         {
             let port = &mut *self.port.borrow_mut();
             port.until = until;
@@ -263,7 +271,7 @@ impl Client {
         }
         poll_fn(|_| {
             let port = &mut *self.port.borrow_mut();
-            match look(port) {
+            match check(port) {
                 Some(found) => Poll::Ready(Some(found)),
                 None if port.now >= until => Poll::Ready(None),
                 None => Poll::Pending,
@@ -289,7 +297,7 @@ impl Client {
             port.commands.push(Command::Connect(address.to_owned()));
         }
         let ended = |port: &mut Port| (port.state != State::Connecting).then_some(port.state);
-        if self.wait(self.now() + self.patience, ended).await != Some(State::Up) {
+        if self.wait(self.now() + self.timeout, ended).await != Some(State::Up) {
             self.close();
             return false;
         }
@@ -297,7 +305,7 @@ impl Client {
     }
 
     /// Sends a request and waits for its response. Closes the link on a timeout.
-    pub(crate) async fn call(&self, request: &Request<'_>) -> Result<Answer, Failure> {
+    pub(crate) async fn call(&self, request: &Request<'_>) -> Result<Reply, Failure> {
         self.trace(|| {
             let text = match request {
                 Request::ExecSql { sql, .. } | Request::QuerySql { sql, .. } => {
@@ -307,9 +315,9 @@ impl Client {
             };
             format!("sends {text:.150}")
         });
-        let answer = self.ask(request).await;
-        self.trace(|| format!("receives {:.150}", format!("{answer:?}")));
-        answer
+        let reply = self.round_trip(request).await;
+        self.trace(|| format!("receives {:.150}", format!("{reply:?}")));
+        reply
     }
 
     /// Prints a trace line in verbose mode.
@@ -320,16 +328,16 @@ impl Client {
         }
     }
 
-    async fn ask(&self, request: &Request<'_>) -> Result<Answer, Failure> {
+    async fn round_trip(&self, request: &Request<'_>) -> Result<Reply, Failure> {
         self.send(encoded(request))?;
-        let answer = self.next_answer().await;
-        if let Err(failure) = &answer
+        let reply = self.next_reply().await;
+        if let Err(failure) = &reply
             && failure.ends_session()
-            && !self.loyal
+            && !self.sticky
         {
             self.close();
         }
-        answer
+        reply
     }
 
     /// Sends encoded requests without waiting for earlier responses.
@@ -343,19 +351,19 @@ impl Client {
     }
 
     /// Waits for the next response, in request order. Closes the link on a timeout.
-    pub(crate) async fn next_answer(&self) -> Result<Answer, Failure> {
-        let until = self.now() + self.patience;
+    pub(crate) async fn next_reply(&self) -> Result<Reply, Failure> {
+        let until = self.now() + self.timeout;
         let mut rows = Vec::new();
-        let look = |port: &mut Port| match take_message(&mut port.buffer, &mut rows) {
+        let check = |port: &mut Port| match take_reply(&mut port.buffer, &mut rows) {
             None if port.state == State::Up => None,
-            answer => Some(answer),
+            reply => Some(reply),
         };
-        match self.wait(until, look).await.flatten() {
+        match self.wait(until, check).await.flatten() {
             Some(Err(Failure::Unknown)) | None => {
                 self.close();
                 Err(Failure::Unknown)
             }
-            Some(answer) => answer,
+            Some(reply) => reply,
         }
     }
 
@@ -367,7 +375,7 @@ impl Client {
     ) -> Result<Exchange, Failure> {
         self.trace(|| format!("sends {request:?} and interrupts after {after}"));
         self.send(encoded(request))?;
-        let until = self.now() + self.patience;
+        let until = self.now() + self.timeout;
         let (mut exchange, mut messages, mut interrupted) = (Exchange::default(), 0, false);
         let ended = loop {
             if !interrupted && (messages >= after || exchange.end.is_some()) {
@@ -375,22 +383,22 @@ impl Client {
                 // If the link is broken, the wait below ends with whatever has been received.
                 let _ = self.send(encoded(&Request::Interrupt { db: 0 }));
             }
-            let piece = self.wait(until, |port| match take_piece(&mut port.buffer) {
+            let frame = self.wait(until, |port| match take_frame(&mut port.buffer) {
                 None if port.state == State::Up => None,
-                piece => Some(piece),
+                frame => Some(frame),
             });
-            match piece.await.flatten() {
-                Some(Piece::Rows(mut rows, done)) if exchange.end.is_none() => {
+            match frame.await.flatten() {
+                Some(Frame::Rows(mut rows, done)) if exchange.end.is_none() => {
                     exchange.rows.append(&mut rows);
-                    exchange.end = done.then(|| Ok(Answer::Rows(Vec::new())));
+                    exchange.end = done.then(|| Ok(Reply::Rows(Vec::new())));
                     messages += 1;
                 }
-                Some(Piece::Answer(Ok(Answer::Fine))) if interrupted => break true,
-                Some(Piece::Answer(answer)) if exchange.end.is_none() => {
-                    exchange.end = Some(answer);
+                Some(Frame::Reply(Ok(Reply::Empty))) if interrupted => break true,
+                Some(Frame::Reply(reply)) if exchange.end.is_none() => {
+                    exchange.end = Some(reply);
                 }
-                Some(piece) => {
-                    self.wrong(format!("{piece:?} after the end of a request"));
+                Some(frame) => {
+                    self.report_violation(format!("{frame:?} after the end of a request"));
                     break false;
                 }
                 None => break false,

@@ -10,21 +10,21 @@ use crate::registers::{self, RegisterOp};
 
 /// The outcome of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Fate {
+pub(crate) enum Outcome {
     /// Unknown, or still in flight.
     Unknown,
     Done,
     /// Definitely had no effect.
-    Never,
+    NotDone,
 }
 
-impl Fate {
+impl Outcome {
     /// Returns the outcome of a write with this response.
-    pub(crate) fn of<T>(answer: &Result<T, Failure>) -> Fate {
-        match answer {
-            Ok(_) => Fate::Done,
-            Err(failure) if failure.is_harmless() => Fate::Never,
-            Err(_) => Fate::Unknown,
+    pub(crate) fn of<T>(reply: &Result<T, Failure>) -> Outcome {
+        match reply {
+            Ok(_) => Outcome::Done,
+            Err(failure) if failure.had_no_effect() => Outcome::NotDone,
+            Err(_) => Outcome::Unknown,
         }
     }
 }
@@ -34,7 +34,7 @@ impl Fate {
 struct Token {
     began: u64,
     ended: u64,
-    fate: Fate,
+    outcome: Outcome,
 }
 
 #[derive(Debug, Clone)]
@@ -51,7 +51,7 @@ pub(crate) struct History {
     /// Tokens inserted into tables without a unique key.
     tokens: BTreeMap<i64, Token>,
     /// Keys whose INSERT was refused as duplicate.
-    keys_told: BTreeSet<i64>,
+    keys_rejected: BTreeSet<i64>,
     /// Keys whose INSERT succeeded.
     keys_written: BTreeSet<i64>,
     keys_found: Option<BTreeSet<i64>>,
@@ -60,7 +60,7 @@ pub(crate) struct History {
     reads: BTreeMap<i64, Vec<ListRead>>,
     registers: BTreeMap<i64, Vec<RegisterOp>>,
     /// Violations detected while recording.
-    wrong: Vec<String>,
+    violations: Vec<String>,
     next: i64,
 }
 
@@ -83,14 +83,18 @@ impl History {
     }
 
     /// Reports a consistency violation.
-    pub(crate) fn wrong(&mut self, what: String) {
-        self.wrong.push(what);
+    pub(crate) fn report_violation(&mut self, what: String) {
+        self.violations.push(what);
     }
 
     /// Returns a write that begins now.
     fn begin_write(&mut self) -> Token {
-        let (began, ended, fate) = (self.tick(), u64::MAX, Fate::Unknown);
-        Token { began, ended, fate }
+        let (began, ended, outcome) = (self.tick(), u64::MAX, Outcome::Unknown);
+        Token {
+            began,
+            ended,
+            outcome,
+        }
     }
 
     /// Records the start of a token's INSERT.
@@ -100,36 +104,36 @@ impl History {
     }
 
     /// Records the outcome of a token's INSERT.
-    pub(crate) fn token_ended(&mut self, token: i64, fate: Fate) {
+    pub(crate) fn token_ended(&mut self, token: i64, outcome: Outcome) {
         let ended = self.tick();
         let write = self.tokens.get_mut(&token).expect("it has begun");
-        (write.fate, write.ended) = (fate, ended);
+        (write.outcome, write.ended) = (outcome, ended);
     }
 
     /// Checks a read of all tokens that started at `began` and ends now.
     pub(crate) fn tokens_read(&mut self, began: u64, found: &[i64]) {
         let mut set = BTreeSet::new();
-        let wrong = &mut self.wrong;
+        let violations = &mut self.violations;
         for id in found {
             if !set.insert(*id) {
-                wrong.push(format!("token {id} was inserted twice"));
+                violations.push(format!("token {id} was inserted twice"));
             }
         }
         for (id, token) in &self.tokens {
             let there = set.contains(id);
-            match token.fate {
-                Fate::Done if !there && token.ended < began => {
-                    wrong.push(format!("token {id} was acknowledged but is missing"));
+            match token.outcome {
+                Outcome::Done if !there && token.ended < began => {
+                    violations.push(format!("token {id} was acknowledged but is missing"));
                 }
-                Fate::Never if there => {
-                    wrong.push(format!("token {id} was rejected but is present"));
+                Outcome::NotDone if there => {
+                    violations.push(format!("token {id} was rejected but is present"));
                 }
                 _ => {}
             }
         }
         for id in &set {
             if !self.tokens.contains_key(id) {
-                wrong.push(format!("token {id} was never inserted"));
+                violations.push(format!("token {id} was never inserted"));
             }
         }
     }
@@ -137,9 +141,9 @@ impl History {
     /// Records the result of inserting a unique key: either it already existed, or it exists now.
     pub(crate) fn key_answered(&mut self, key: i64, was_there: bool) {
         if was_there {
-            self.keys_told.insert(key);
+            self.keys_rejected.insert(key);
         } else if !self.keys_written.insert(key) {
-            self.wrong(format!("key {key} was inserted twice"));
+            self.report_violation(format!("key {key} was inserted twice"));
         }
     }
 
@@ -156,11 +160,11 @@ impl History {
     }
 
     /// Records the outcome of an append.
-    pub(crate) fn append_ended(&mut self, list: i64, token: i64, fate: Fate) {
+    pub(crate) fn append_ended(&mut self, list: i64, token: i64, outcome: Outcome) {
         let ended = self.tick();
         let appends = self.appends.entry(list).or_default();
         let write = appends.get_mut(&token).expect("it has begun");
-        (write.fate, write.ended) = (fate, ended);
+        (write.outcome, write.ended) = (outcome, ended);
     }
 
     /// Records a read of a list that started at `began` and ends now.
@@ -181,34 +185,34 @@ impl History {
     }
 
     /// Records the result of a register operation, which may be unknown.
-    pub(crate) fn register_ended(&mut self, key: i64, place: usize, op: RegisterOp) {
-        self.registers.entry(key).or_default()[place] = op;
+    pub(crate) fn register_ended(&mut self, key: i64, position: usize, op: RegisterOp) {
+        self.registers.entry(key).or_default()[position] = op;
     }
 
     /// Returns all consistency violations.
     pub(crate) fn check(&self) -> Vec<String> {
-        let mut wrong = self.wrong.clone();
+        let mut violations = self.violations.clone();
         if let Some(found) = &self.keys_found {
-            for key in self.keys_told.difference(found) {
-                wrong.push(format!(
+            for key in self.keys_rejected.difference(found) {
+                violations.push(format!(
                     "key {key} was reported as a duplicate but is missing"
                 ));
             }
             for key in self.keys_written.difference(found) {
-                wrong.push(format!("key {key} was acknowledged but is missing"));
+                violations.push(format!("key {key} was acknowledged but is missing"));
             }
         }
         for (list, reads) in &self.reads {
             if let Err(why) = self.check_list(*list, reads) {
-                wrong.push(format!("list {list}: {why}"));
+                violations.push(format!("list {list}: {why}"));
             }
         }
         for (key, ops) in &self.registers {
             if let Some(why) = registers::check(ops) {
-                wrong.push(format!("register {key}: {why}"));
+                violations.push(format!("register {key}: {why}"));
             }
         }
-        wrong
+        violations
     }
 
     /// Checks the reads of an append-only list. Each read shows the list's whole history, so earlier reads must be
@@ -244,13 +248,13 @@ impl History {
                 return Err("a token was appended twice".to_owned());
             }
             for (token, append) in appends {
-                let done = append.fate == Fate::Done && append.ended < read.began;
+                let done = append.outcome == Outcome::Done && append.ended < read.began;
                 if done && !there.contains(token) {
                     return Err(format!(
                         "{token} was acknowledged before a read that lacks it"
                     ));
                 }
-                if append.fate == Fate::Never && there.contains(token) {
+                if append.outcome == Outcome::NotDone && there.contains(token) {
                     return Err(format!("{token} was rejected but is present"));
                 }
             }
@@ -264,7 +268,7 @@ impl History {
                 if append.began > read.ended {
                     return Err(format!("{token} was read before it was written"));
                 }
-                if append.fate == Fate::Done && append.ended < latest_begin {
+                if append.outcome == Outcome::Done && append.ended < latest_begin {
                     return Err(format!("{token} appears after a later append"));
                 }
                 latest_begin = latest_begin.max(append.began);

@@ -6,9 +6,9 @@
 
 use dq_wire::Request;
 
-use crate::client::{Answer, Client, Exchange, Failure, params};
-use crate::history::Fate;
-use crate::workload::{INSERT_TOKEN, integers, judge, query_list, read_list};
+use crate::client::{Client, Exchange, Failure, Reply, params};
+use crate::history::Outcome;
+use crate::workload::{INSERT_TOKEN, check_failure, integers, query_list, read_list};
 
 /// The same rows many times, large enough to be sent in several messages.
 const LONG: &str = "WITH RECURSIVE times(n) AS (VALUES(1) UNION ALL SELECT n + 1 FROM times \
@@ -20,9 +20,9 @@ const RETURNING: &str =
 
 /// See the [module documentation](self).
 pub(crate) async fn interrupts(client: Client, think: u64) {
-    while client.goes_on() && client.ready().await {
+    while client.should_continue() && client.ready().await {
         let done = match client.below(8) {
-            0..2 => text(&client).await,
+            0..2 => script(&client).await,
             2..4 => rows(&client).await,
             4 => returning(&client).await,
             5 => in_transaction(&client).await,
@@ -30,7 +30,7 @@ pub(crate) async fn interrupts(client: Client, think: u64) {
         };
         match done {
             Ok(()) => client.progress(),
-            Err(failure) => judge(&client, "an interrupted request", &failure),
+            Err(failure) => check_failure(&client, "an interrupted request", &failure),
         }
         client.think(think).await;
     }
@@ -41,7 +41,7 @@ enum Kind {
     Query,
 }
 
-async fn ask(
+async fn send_interrupted(
     client: &Client,
     kind: Kind,
     sql: &str,
@@ -58,43 +58,43 @@ async fn ask(
 }
 
 /// Returns the response to a write, which an INTERRUPT must not replace.
-fn end_of(client: &Client, exchange: &Exchange) -> Result<Answer, Failure> {
+fn end_of(client: &Client, exchange: &Exchange) -> Result<Reply, Failure> {
     exchange.end.clone().unwrap_or_else(|| {
-        client.wrong("an INTERRUPT replaced the response to a write");
+        client.report_violation("an INTERRUPT replaced the response to a write");
         Err(Failure::Unknown)
     })
 }
 
 /// Interrupts a script of several statements.
-async fn text(client: &Client) -> Result<(), Failure> {
+async fn script(client: &Client) -> Result<(), Failure> {
     let tokens = [(); 2].map(|()| client.begin_token());
     let sql = "INSERT INTO tokens(t) VALUES(?); INSERT INTO tokens(t) VALUES(?); \
                SELECT 1 WHERE (SELECT count(*) FROM tokens WHERE t >= ?) < 2";
     let values = [tokens[0], tokens[1], tokens[0]];
-    let exchange = ask(client, Kind::Exec, sql, &values, 0).await;
+    let exchange = send_interrupted(client, Kind::Exec, sql, &values, 0).await;
     let end = exchange.and_then(|exchange| end_of(client, &exchange));
     if let Err(Failure::Refused(1, _)) = &end {
-        client.wrong("an interrupted script does not see its own writes");
+        client.report_violation("an interrupted script does not see its own writes");
     }
     // An earlier statement may have committed before a later one fails with BUSY.
-    let fate = match &end {
-        Ok(_) => Fate::Done,
-        Err(Failure::Refused(10250 | 12, _)) => Fate::Never,
-        Err(_) => Fate::Unknown,
+    let outcome = match &end {
+        Ok(_) => Outcome::Done,
+        Err(Failure::Refused(10250 | 12, _)) => Outcome::NotDone,
+        Err(_) => Outcome::Unknown,
     };
-    client.end_tokens(&tokens, fate);
+    client.end_tokens(&tokens, outcome);
     end?;
-    sees(client, &tokens).await
+    check_visible(client, &tokens).await
 }
 
 /// Checks that this connection sees each token, once.
-async fn sees(client: &Client, tokens: &[i64]) -> Result<(), Failure> {
+async fn check_visible(client: &Client, tokens: &[i64]) -> Result<(), Failure> {
     for token in tokens {
         let sql = "SELECT count(*) FROM tokens WHERE t = ?";
         let found = integers(&client.query(sql, &[*token]).await?);
         if found != [1] {
-            let text = format!("after an INTERRUPT token {token} is there {found:?} times");
-            client.wrong(text);
+            let message = format!("after an INTERRUPT token {token} is there {found:?} times");
+            client.report_violation(message);
         }
     }
     Ok(())
@@ -109,14 +109,14 @@ async fn rows(client: &Client) -> Result<(), Failure> {
 
 async fn long_read(client: &Client, list: i64) -> Result<(), Failure> {
     let began = client.tick();
-    let exchange = ask(client, Kind::Query, LONG, &[list], client.below(40)).await?;
+    let exchange = send_interrupted(client, Kind::Query, LONG, &[list], client.below(40)).await?;
     let mut rows = exchange.rows;
     if !rows.is_empty() {
         read_list(client, list, began, &rows);
     }
     rows.dedup();
     if rows.len() > 1 {
-        client.wrong("one read finds different values");
+        client.report_violation("one read finds different values");
     }
     match exchange.end {
         None | Some(Ok(_)) => Ok(()),
@@ -129,19 +129,19 @@ async fn long_read(client: &Client, list: i64) -> Result<(), Failure> {
 /// Runs a write that returns rows.
 async fn returning(client: &Client) -> Result<(), Failure> {
     let tokens = [(); 4].map(|()| client.begin_token());
-    let exchange = ask(client, Kind::Query, RETURNING, &tokens, client.below(4)).await;
-    let told = exchange.as_ref().map_or(0, |exchange| exchange.rows.len());
+    let exchange = send_interrupted(client, Kind::Query, RETURNING, &tokens, client.below(4)).await;
+    let returned = exchange.as_ref().map_or(0, |exchange| exchange.rows.len());
     let end = exchange.and_then(|exchange| end_of(client, &exchange));
-    let fate = match &end {
-        Ok(_) if told != tokens.len() => {
-            client.wrong(format!("of four rows {told} were returned"));
-            Fate::Unknown
+    let outcome = match &end {
+        Ok(_) if returned != tokens.len() => {
+            client.report_violation(format!("of four rows {returned} were returned"));
+            Outcome::Unknown
         }
-        end => Fate::of(end),
+        end => Outcome::of(end),
     };
-    client.end_tokens(&tokens, fate);
+    client.end_tokens(&tokens, outcome);
     end?;
-    sees(client, &tokens).await
+    check_visible(client, &tokens).await
 }
 
 /// Interrupts a query inside a transaction, which must stay open and keep its writes.
@@ -150,21 +150,21 @@ async fn in_transaction(client: &Client) -> Result<(), Failure> {
     if let Err(failure) = within(client, token).await {
         // A failure ends the transaction too.
         client.close();
-        client.end_tokens(&[token], Fate::Never);
+        client.end_tokens(&[token], Outcome::NotDone);
         return Err(failure);
     }
     let committed = client.finish("COMMIT", &[]).await;
-    client.end_tokens(&[token], Fate::of(&committed));
+    client.end_tokens(&[token], Outcome::of(&committed));
     committed?;
-    sees(client, &[token]).await
+    check_visible(client, &[token]).await
 }
 
 async fn within(client: &Client, token: i64) -> Result<(), Failure> {
     client.exec("BEGIN", &[]).await?;
     client.exec(INSERT_TOKEN, &[token]).await?;
-    let exchange = ask(client, Kind::Query, LONG, &[0], client.below(40)).await?;
+    let exchange = send_interrupted(client, Kind::Query, LONG, &[0], client.below(40)).await?;
     exchange.end.transpose()?;
-    sees(client, &[token]).await
+    check_visible(client, &[token]).await
 }
 
 /// Interrupts a read in an explicit transaction. No response may reveal data before it is committed, and later reads

@@ -91,9 +91,9 @@ pub struct Report {
 }
 
 /// A constant clock and entropy source for SQLite.
-struct Still;
+struct FixedEnvironment;
 
-impl SqlWorld for Still {
+impl SqlWorld for FixedEnvironment {
     fn unix_millis(&self) -> i64 {
         1_700_000_000_000
     }
@@ -106,8 +106,10 @@ impl SqlWorld for Still {
 /// Returns the VFS shared by all simulated nodes, since a registered VFS lives as long as the process.
 fn vfs() -> Result<Arc<Vfs>, String> {
     static VFS: OnceLock<Result<Arc<Vfs>, String>> = OnceLock::new();
-    VFS.get_or_init(|| Vfs::register_with(Box::new(Still)).map_err(|error| error.to_string()))
-        .clone()
+    VFS.get_or_init(|| {
+        Vfs::register_with(Box::new(FixedEnvironment)).map_err(|error| error.to_string())
+    })
+    .clone()
 }
 
 /// Returns the PRNG for a seed.

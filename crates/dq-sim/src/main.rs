@@ -10,7 +10,7 @@ use clap::Parser;
 use dq_raft::cluster;
 use dq_sim::proofs;
 
-use total::Total;
+use total::Stats;
 
 mod total;
 
@@ -89,10 +89,10 @@ fn passes() -> bool {
     }
     let began = Instant::now();
     if arguments.proofs {
-        return prove(&arguments, began);
+        return run_proofs(&arguments, began);
     }
     if let Some(mistake) = &arguments.people {
-        return make_mistakes(mistake, &arguments);
+        return run_operator_errors(mistake, &arguments);
     }
     let total = match arguments.jobs {
         0 | 1 => run_seeds(&arguments, began),
@@ -113,7 +113,7 @@ fn passes() -> bool {
 }
 
 /// Runs seeds that test only read confirmation.
-fn prove(arguments: &Arguments, began: Instant) -> bool {
+fn run_proofs(arguments: &Arguments, began: Instant) -> bool {
     for seed in arguments.seeds().take_while(|_| arguments.verbose) {
         let outcome = proofs::run(seed, |rng| {
             let mut plan = cluster::Plan::new(rng);
@@ -136,7 +136,7 @@ fn prove(arguments: &Arguments, began: Instant) -> bool {
 }
 
 /// Runs the seeds with an operator error, and lists those that fail.
-fn make_mistakes(name: &str, arguments: &Arguments) -> bool {
+fn run_operator_errors(name: &str, arguments: &Arguments) -> bool {
     let (mut failed, mut made) = (0, 0);
     for mistake in dq_sim::PEOPLE {
         if name != "all" && format!("{mistake:?}") != name {
@@ -169,13 +169,13 @@ fn make_mistakes(name: &str, arguments: &Arguments) -> bool {
 }
 
 /// Runs the seeds one after the other, in this process.
-fn run_seeds(arguments: &Arguments, began: Instant) -> Total {
-    let mut total = Total::default();
+fn run_seeds(arguments: &Arguments, began: Instant) -> Stats {
+    let mut total = Stats::default();
     let seeds = arguments.seeds().step_by(arguments.stride.max(1));
     for seed in seeds.take_while(|_| arguments.has_time(began)) {
-        let before = processor_micros();
+        let before = cpu_micros();
         let mut report = dq_sim::run(seed, arguments.verbose);
-        let micros = processor_micros() - before;
+        let micros = cpu_micros() - before;
         if arguments.twice && dq_sim::run(seed, false).hash != report.hash {
             report.failures.push("two runs differ".to_owned());
         }
@@ -188,7 +188,7 @@ fn run_seeds(arguments: &Arguments, began: Instant) -> Total {
 }
 
 /// Runs the seeds in several processes. Threads would not work, because SQLite's PRNG is process-wide.
-fn run_jobs(arguments: &Arguments) -> Total {
+fn run_jobs(arguments: &Arguments) -> Stats {
     let mut children = Vec::new();
     for job in 0..arguments.jobs {
         let first = arguments.first.saturating_add(job);
@@ -207,7 +207,7 @@ fn run_jobs(arguments: &Arguments) -> Total {
         }
         children.push(command.spawn());
     }
-    let mut total = Total::default();
+    let mut total = Stats::default();
     for child in children {
         let output = child.and_then(std::process::Child::wait_with_output);
         let text = output.map_or_else(
@@ -245,7 +245,7 @@ fn commit() -> String {
 }
 
 /// Returns this thread's CPU time in microseconds, which is unaffected by other load on the machine.
-fn processor_micros() -> u64 {
+fn cpu_micros() -> u64 {
     let time = nix::time::clock_gettime(nix::time::ClockId::CLOCK_THREAD_CPUTIME_ID);
     let micros = time.map_or(0, |time| time.tv_sec() * 1_000_000 + time.tv_nsec() / 1000);
     u64::try_from(micros).unwrap_or(0)

@@ -2,7 +2,7 @@
 
 use dq_wire::{Request, Role};
 
-use crate::client::{Answer, Client, Phase};
+use crate::client::{Client, Phase, Reply};
 use crate::plan::MS;
 use crate::workload::{SCHEMA, SECOND, read_all};
 
@@ -32,7 +32,7 @@ pub(crate) async fn admin(client: Client, shape: Shape, think: u64) {
     client.shared.borrow_mut().formed = true;
     while client.phase() <= Phase::Chaos {
         match shape {
-            Shape::Churning if client.ready().await => disturb(&client).await,
+            Shape::Churning if client.ready().await => change_membership(&client).await,
             Shape::Alone if client.ready().await => shrink(&client).await,
             _ => replace(&client, shape).await,
         }
@@ -86,7 +86,7 @@ async fn make_tables(client: &Client) {
 }
 
 /// Requests one change of the membership, valid or not.
-async fn disturb(client: &Client) {
+async fn change_membership(client: &Client) {
     let count = client.shared.borrow().addresses.len() as u64;
     let node = client.below(count) + 1;
     let address = client.shared.borrow().addresses[node as usize - 1].clone();
@@ -102,8 +102,8 @@ async fn disturb(client: &Client) {
         _ => Request::Assign { id: node, role: 0 },
     };
     // Any result is fine here: the invariants are checked elsewhere.
-    let answer = client.call(&request).await;
-    if answer.is_err_and(|failure| failure.is_unknown()) {
+    let reply = client.call(&request).await;
+    if reply.is_err_and(|failure| failure.is_unknown()) {
         client.close();
     }
 }
@@ -112,11 +112,11 @@ async fn disturb(client: &Client) {
 async fn shrink(client: &Client) {
     let count = client.shared.borrow().addresses.len() as u64;
     let kept = client.below(count) + 1;
-    let mut patience = 4 * count;
+    let mut attempts_left = 4 * count;
     for (role, keeps) in [(1 + client.below(2), true), (0, false)] {
-        while client.phase() == Phase::Chaos && patience > 0 && client.ready().await {
-            patience -= 1;
-            let Ok(Answer::Members(members)) = client.call(&Request::Cluster { format: 1 }).await
+        while client.phase() == Phase::Chaos && attempts_left > 0 && client.ready().await {
+            attempts_left -= 1;
+            let Ok(Reply::Members(members)) = client.call(&Request::Cluster { format: 1 }).await
             else {
                 client.close();
                 continue;
@@ -137,21 +137,20 @@ async fn shrink(client: &Client) {
 
 /// Removes a replaced member and adds its successor.
 async fn replace(client: &Client, shape: Shape) {
-    if client.shared.borrow().disordered {
+    if client.shared.borrow().needs_reconfiguration {
         restore(client, shape).await;
     }
 }
 
 /// Gives every node its role, and removes former members, however long it takes.
 async fn restore(client: &Client, shape: Shape) {
-    let wanted = |place: usize| match shape {
-        Shape::OneVoter if place > 0 => Some(Role::Standby),
+    let wanted = |position: usize| match shape {
+        Shape::OneVoter if position > 0 => Some(Role::Standby),
         Shape::Managed => None,
         _ => Some(Role::Voter),
     };
     while client.ready().await {
-        let Ok(Answer::Members(members)) = client.call(&Request::Cluster { format: 1 }).await
-        else {
+        let Ok(Reply::Members(members)) = client.call(&Request::Cluster { format: 1 }).await else {
             client.close();
             continue;
         };
@@ -168,11 +167,11 @@ async fn restore(client: &Client, shape: Shape) {
         // predecessor was removed.
         let former = members.iter().map(|member| member.0);
         let mut former = former.filter(|id| !ids.contains(id) || is_outside(id));
-        let mut places = ids.iter().enumerate();
+        let mut positions = ids.iter().enumerate();
         let request = if let Some(id) = former.next() {
             Request::Remove { id }
-        } else if let Some((place, id)) =
-            places.find(|(place, id)| match (role(**id), wanted(*place)) {
+        } else if let Some((position, id)) =
+            positions.find(|(position, id)| match (role(**id), wanted(*position)) {
                 (Some(role), Some(wanted)) => role != wanted,
                 (role, _) => role.is_none() && !is_left_out(id),
             })
@@ -180,18 +179,18 @@ async fn restore(client: &Client, shape: Shape) {
             match role(*id) {
                 None => Request::Add {
                     id: *id,
-                    address: addresses[place].as_bytes(),
+                    address: addresses[position].as_bytes(),
                 },
                 Some(_) => Request::Assign {
                     id: *id,
-                    role: u64::from(wanted(place) == Some(Role::Standby)),
+                    role: u64::from(wanted(position) == Some(Role::Standby)),
                 },
             }
         } else if shape == Shape::Managed && voters < ids.len().min(3) {
             client.sleep(100 * MS).await;
             continue;
         } else {
-            client.shared.borrow_mut().disordered = false;
+            client.shared.borrow_mut().needs_reconfiguration = false;
             return;
         };
         match (client.call(&request).await, &request) {

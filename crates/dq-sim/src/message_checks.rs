@@ -20,7 +20,7 @@ pub(crate) struct OnDisk {
 
 /// Everything that a node has claimed, across restarts.
 #[derive(Debug, Default)]
-pub(crate) struct Said {
+pub(crate) struct Claims {
     term: u64,
     /// Its last vote: the term and the candidate.
     vote: Option<(u64, u64)>,
@@ -44,7 +44,7 @@ fn claimed_term(message: &Message) -> u64 {
     }
 }
 
-impl Said {
+impl Claims {
     /// Checks an outgoing message to node `to`, which may run C dqlite.
     pub(crate) fn sends(
         &mut self,

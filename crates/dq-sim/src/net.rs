@@ -18,7 +18,7 @@ pub(crate) enum End {
     Accepted {
         node: usize,
         /// The node's incarnation.
-        life: u64,
+        incarnation: u64,
         /// The node's ID for the connection, or 0 before it has been accepted.
         conn: u64,
     },
@@ -26,7 +26,7 @@ pub(crate) enum End {
     Outbound {
         node: usize,
         /// The node's incarnation.
-        life: u64,
+        incarnation: u64,
         peer: u64,
     },
     /// The owner has died or closed its end.
@@ -136,11 +136,11 @@ impl Net {
         self.next_cut
     }
 
-    pub(crate) fn mend(&mut self, cut: u64) {
+    pub(crate) fn heal(&mut self, cut: u64) {
         self.cuts.remove(&cut);
     }
 
-    pub(crate) fn mend_all(&mut self) {
+    pub(crate) fn heal_all(&mut self) {
         self.cuts.clear();
     }
 }

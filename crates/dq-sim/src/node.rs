@@ -29,7 +29,7 @@ use crate::message_checks::OnDisk;
 use crate::net::LinkId;
 use crate::plan::DEFAULT_ELECTION_MS;
 use crate::plan::Plan;
-use crate::world::reads::{Asker, Readers};
+use crate::world::reads::{ReadIndexRequest, Readers};
 
 /// A queued input for a process.
 #[derive(Debug)]
@@ -41,7 +41,7 @@ pub(crate) enum Mail {
     Closed(u64),
     DiskFailed(String),
     /// Another node asks for the read index.
-    ReadIndexAsked(Asker),
+    ReadIndexAsked(ReadIndexRequest),
     /// The leader's response to the read index request with this ID.
     ReadIndex(u64, Result<u64, NoReadIndex>),
 }
@@ -50,7 +50,7 @@ pub(crate) struct Process {
     /// The real state machine.
     pub(crate) machine: node::Node,
     /// Set during cluster discovery.
-    pub(crate) search: Option<Search>,
+    pub(crate) search: Option<Discovery>,
     /// The input queue.
     pub(crate) mail: VecDeque<Mail>,
     pub(crate) host: Host,
@@ -98,7 +98,7 @@ pub(crate) enum BootError {
 
 /// The state of a node's cluster discovery.
 #[derive(Debug)]
-pub(crate) struct Search {
+pub(crate) struct Discovery {
     /// The node, according to its directory at the start.
     pub(crate) us: Us,
     /// The addresses to probe.
@@ -118,7 +118,7 @@ pub(crate) struct CommandLine {
 }
 
 /// The arguments for starting a process.
-pub(crate) struct Command<'a> {
+pub(crate) struct StartArgs<'a> {
     pub(crate) us: &'a Identity,
     pub(crate) plan: &'a Plan,
     pub(crate) options: CommandLine,
@@ -134,7 +134,7 @@ pub(crate) struct Command<'a> {
     pub(crate) now: u64,
 }
 
-impl Command<'_> {
+impl StartArgs<'_> {
     fn settings(&self) -> Settings {
         let plan = self.plan;
         let mut settings = Settings::new(self.us.id, self.us.address.clone());
@@ -158,13 +158,13 @@ impl Command<'_> {
         members: Configuration,
         cluster: Option<ClusterId>,
         is_catching_up: bool,
-    ) -> Option<Search> {
+    ) -> Option<Discovery> {
         let known = members.servers.iter().map(|server| server.address.clone());
         let mut targets: Vec<String> = self.asks?.into_iter().chain(known).collect();
         targets.retain(|address| *address != self.us.address);
         targets.sort();
         targets.dedup();
-        Some(Search {
+        Some(Discovery {
             us: Us {
                 id: self.us.id,
                 address: self.us.address.clone(),
@@ -189,11 +189,11 @@ pub(crate) struct Identity {
 impl Process {
     /// Starts a process on a disk, as `dq-server` does.
     pub(crate) fn boot(
-        command: Command<'_>,
+        command: StartArgs<'_>,
         disk: &SimDisk,
         vfs: &Arc<Vfs>,
     ) -> Result<Process, BootError> {
-        let Command { us, plan, .. } = command;
+        let StartArgs { us, plan, .. } = command;
         let dir = DataDir::with_disk(disk.clone()).map_err(StartError::Directory)?;
         let heartbeat_ms = plan.heartbeat_ms / command.options.divisor;
         let boot = Boot {

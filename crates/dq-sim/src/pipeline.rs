@@ -9,10 +9,10 @@
 
 use dq_wire::Request;
 
-use crate::client::{Answer, Client, Failure, params};
-use crate::history::Fate;
-use crate::registers::{Ask, RegisterOp};
-use crate::workload::{self, INSERT_TOKEN, integers, judge, list_tokens, read_list};
+use crate::client::{Client, Failure, Reply, params};
+use crate::history::Outcome;
+use crate::registers::{Action, RegisterOp};
+use crate::workload::{self, INSERT_TOKEN, check_failure, integers, list_tokens, read_list};
 
 /// Maximum number of operations in a batch. An operation may take several requests.
 const BATCH_MAX: u64 = 6;
@@ -50,7 +50,7 @@ struct Batch<'a> {
 
 /// What a batch's responses have reported so far.
 #[derive(Debug, Default)]
-struct Told {
+struct BatchResults {
     /// Lists, and the tokens appended to them.
     appended: Vec<(i64, i64)>,
     /// Whether BEGIN succeeded, and the result of the INSERT after it.
@@ -62,7 +62,7 @@ struct Told {
 
 /// See the [module documentation](self).
 pub(crate) async fn pipeline(client: Client, think: u64, roles: bool) {
-    while client.goes_on() && client.ready().await {
+    while client.should_continue() && client.ready().await {
         let mut batch = Batch {
             client: &client,
             bytes: Vec::new(),
@@ -140,11 +140,11 @@ impl Batch<'_> {
         let client = self.client;
         let key = workload::some_register(client);
         let value = client.history(|h| h.unique());
-        let ask = [Ask::Write(value), Ask::Read(None)][client.below(2) as usize];
-        let (place, op) = workload::begin_register(client, key, ask);
-        let op = Op::Register(key, place, op);
-        match ask {
-            Ask::Write(_) => self.exec(workload::WRITE_REGISTER, &[key, value], op),
+        let action = [Action::Write(value), Action::Read(None)][client.below(2) as usize];
+        let (position, op) = workload::begin_register(client, key, action);
+        let op = Op::Register(key, position, op);
+        match action {
+            Action::Write(_) => self.exec(workload::WRITE_REGISTER, &[key, value], op),
             _ => self.query(workload::READ_REGISTER, &[key], op),
         }
     }
@@ -187,110 +187,112 @@ impl Batch<'_> {
             client, bytes, ops, ..
         } = self;
         client.trace(|| format!("sends {ops:?}"));
-        let mut told = Told::default();
+        let mut results = BatchResults::default();
         let sent = client.send(bytes);
         for op in ops {
-            let answer = match &sent {
-                Ok(()) => client.next_answer().await,
+            let reply = match &sent {
+                Ok(()) => client.next_reply().await,
                 // The batch was never sent.
                 Err(_) => Err(Failure::Refused(10250, "no link".to_owned())),
             };
-            client.trace(|| format!("receives {answer:?} for {op:?}"));
-            let ends = matches!(&answer, Err(failure) if failure.ends_session());
+            client.trace(|| format!("receives {reply:?} for {op:?}"));
+            let ends = matches!(&reply, Err(failure) if failure.ends_session());
             // One of the no-op requests finalizes a nonexistent statement, which fails with the same code.
-            told.closes |= ends && !matches!(op, Op::Other);
-            told.take(client, op, answer);
+            results.closes |= ends && !matches!(op, Op::Other);
+            results.take(client, op, reply);
         }
-        if told.closes {
+        if results.closes {
             client.close();
         }
     }
 }
 
 /// Returns the outcome of a write.
-fn fate(client: &Client, what: &str, answer: &Result<Answer, Failure>) -> Fate {
-    match answer {
-        Ok(Answer::Done(..)) => {
+fn outcome(client: &Client, what: &str, reply: &Result<Reply, Failure>) -> Outcome {
+    match reply {
+        Ok(Reply::Done(..)) => {
             client.progress();
-            Fate::Done
+            Outcome::Done
         }
         Ok(other) => {
-            client.wrong(format!("{what} is answered with {other:?}"));
-            Fate::Unknown
+            client.report_violation(format!("{what} is answered with {other:?}"));
+            Outcome::Unknown
         }
         Err(failure) => {
-            judge(client, what, failure);
-            Fate::of(answer)
+            check_failure(client, what, failure);
+            Outcome::of(reply)
         }
     }
 }
 
-impl Told {
-    fn take(&mut self, client: &Client, op: Op, answer: Result<Answer, Failure>) {
+impl BatchResults {
+    fn take(&mut self, client: &Client, op: Op, reply: Result<Reply, Failure>) {
         match op {
             Op::Token(token) => {
-                client.end_tokens(&[token], fate(client, "a token's insert", &answer));
+                client.end_tokens(&[token], outcome(client, "a token's insert", &reply));
             }
             Op::Append(list, token) => {
-                let fate = fate(client, "a list's append", &answer);
-                if fate == Fate::Done {
+                let outcome = outcome(client, "a list's append", &reply);
+                if outcome == Outcome::Done {
                     self.appended.push((list, token));
                 }
-                client.history(|h| h.append_ended(list, token, fate));
+                client.history(|h| h.append_ended(list, token, outcome));
             }
-            Op::ReadList(list, began) => match answer {
-                Ok(Answer::Rows(rows)) => {
+            Op::ReadList(list, began) => match reply {
+                Ok(Reply::Rows(rows)) => {
                     let found = list_tokens(&rows);
                     let lacks = |(at, token): &&(i64, i64)| *at == list && !found.contains(token);
                     if let Some((_, token)) = self.appended.iter().find(lacks) {
                         let text = format!("list {list}: a client does not see its own {token}");
-                        client.wrong(text);
+                        client.report_violation(text);
                     }
                     read_list(client, list, began, &rows);
                 }
-                Ok(other) => client.wrong(format!("a list's read is answered with {other:?}")),
-                Err(failure) => judge(client, "a list's read", &failure),
+                Ok(other) => {
+                    client.report_violation(format!("a list's read is answered with {other:?}"))
+                }
+                Err(failure) => check_failure(client, "a list's read", &failure),
             },
-            Op::Register(key, place, op) => {
-                let answer = answer.map(|answer| match (op.ask, answer) {
-                    (Ask::Read(_), Answer::Rows(rows)) => {
-                        Ask::Read(integers(&rows).first().copied())
+            Op::Register(key, position, op) => {
+                let reply = reply.map(|reply| match (op.action, reply) {
+                    (Action::Read(_), Reply::Rows(rows)) => {
+                        Action::Read(integers(&rows).first().copied())
                     }
-                    (ask, _) => ask,
+                    (action, _) => action,
                 });
-                workload::end_register(client, key, place, op, answer);
+                workload::end_register(client, key, position, op, reply);
             }
             Op::Prepare => {
-                if let Ok(other) = answer
-                    && other != Answer::Statement(0)
+                if let Ok(other) = reply
+                    && other != Reply::Statement(0)
                 {
-                    client.wrong(format!("PREPARE is answered with {other:?}"));
+                    client.report_violation(format!("PREPARE is answered with {other:?}"));
                 }
             }
-            Op::Begin => self.began = answer.is_ok(),
-            Op::Within(token) => self.within = Some((token, answer.map(|_| ()))),
-            Op::Commit => self.committed(client, answer),
+            Op::Begin => self.began = reply.is_ok(),
+            Op::Within(token) => self.within = Some((token, reply.map(|_| ()))),
+            Op::Commit => self.committed(client, reply),
             Op::Other => {}
         }
     }
 
     /// Records the response to a transaction's COMMIT.
-    fn committed(&mut self, client: &Client, answer: Result<Answer, Failure>) {
-        self.closes |= answer.is_err();
+    fn committed(&mut self, client: &Client, reply: Result<Reply, Failure>) {
+        self.closes |= reply.is_err();
         let Some((token, inserted)) = self.within.take() else {
             return;
         };
-        let fate = match (&inserted, &answer) {
-            (Ok(()), Ok(_)) => Fate::Done,
+        let outcome = match (&inserted, &reply) {
+            (Ok(()), Ok(_)) => Outcome::Done,
             // BEGIN failed, so the INSERT ran in autocommit mode.
-            (Ok(()), Err(_)) if !self.began => Fate::Done,
-            (Err(failure), _) if failure.is_harmless() => Fate::Never,
-            (Ok(()), Err(failure)) if failure.is_harmless() => Fate::Never,
+            (Ok(()), Err(_)) if !self.began => Outcome::Done,
+            (Err(failure), _) if failure.had_no_effect() => Outcome::NotDone,
+            (Ok(()), Err(failure)) if failure.had_no_effect() => Outcome::NotDone,
             (Err(failure), _) | (_, Err(failure)) => {
-                judge(client, "a transaction", failure);
-                Fate::Unknown
+                check_failure(client, "a transaction", failure);
+                Outcome::Unknown
             }
         };
-        client.end_tokens(&[token], fate);
+        client.end_tokens(&[token], outcome);
     }
 }

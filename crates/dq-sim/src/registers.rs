@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 /// An operation on a register, with its result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Ask {
+pub(crate) enum Action {
     Read(Option<i64>),
     Write(i64),
     /// Compare-and-swap from the first value to the second, and whether it succeeded.
@@ -21,7 +21,7 @@ pub(crate) struct RegisterOp {
     /// The timestamp of the response, or `u64::MAX` if there was none.
     pub(crate) ended: u64,
     /// A swap without a response is recorded as successful.
-    pub(crate) ask: Ask,
+    pub(crate) action: Action,
 }
 
 /// The search gives up after this many steps, and the history passes.
@@ -33,7 +33,7 @@ pub(crate) fn check(ops: &[RegisterOp]) -> Option<String> {
     let mut ops: Vec<RegisterOp> = ops
         .iter()
         .copied()
-        .filter(|op| op.ended != u64::MAX || !matches!(op.ask, Ask::Read(_)))
+        .filter(|op| op.ended != u64::MAX || !matches!(op.action, Action::Read(_)))
         .collect();
     ops.sort_by_key(|op| op.began);
     let mut taken = vec![false; ops.len()];
@@ -41,19 +41,19 @@ pub(crate) fn check(ops: &[RegisterOp]) -> Option<String> {
     let mut steps = 0;
     let left = ops.iter().filter(|op| op.ended != u64::MAX).count();
     match search(&ops, &mut taken, None, left, &mut seen, &mut steps) {
-        Found::Nothing => {
+        SearchResult::NotLinearizable => {
             let text: Vec<String> = ops.iter().map(|op| format!("{op:?}")).collect();
             Some(format!("not linearizable: {}", text.join("; ")))
         }
-        Found::Order | Found::TooMuch => None,
+        SearchResult::Linearizable | SearchResult::GaveUp => None,
     }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Found {
-    Order,
-    Nothing,
-    TooMuch,
+enum SearchResult {
+    Linearizable,
+    NotLinearizable,
+    GaveUp,
 }
 
 fn search(
@@ -63,16 +63,16 @@ fn search(
     left: usize,
     seen: &mut BTreeSet<(Vec<bool>, Option<i64>)>,
     steps: &mut usize,
-) -> Found {
+) -> SearchResult {
     if left == 0 {
-        return Found::Order;
+        return SearchResult::Linearizable;
     }
     *steps += 1;
     if *steps > STEPS_MAX {
-        return Found::TooMuch;
+        return SearchResult::GaveUp;
     }
     if !seen.insert((taken.to_vec(), state)) {
-        return Found::Nothing;
+        return SearchResult::NotLinearizable;
     }
     let open = || ops.iter().zip(taken.iter()).filter(|(_, taken)| !**taken);
     let first_end = open().map(|(op, _)| op.ended).min().unwrap_or(u64::MAX);
@@ -83,42 +83,46 @@ fn search(
             if taken[i] || op.began > first_end || (op.ended != u64::MAX) != answered {
                 continue;
             }
-            let next = match op.ask {
-                Ask::Read(value) if value == state => state,
-                Ask::Write(value) => Some(value),
-                Ask::Swap(from, to, true) if state == Some(from) => Some(to),
-                Ask::Swap(from, _, false) if state != Some(from) => state,
+            let next = match op.action {
+                Action::Read(value) if value == state => state,
+                Action::Write(value) => Some(value),
+                Action::Swap(from, to, true) if state == Some(from) => Some(to),
+                Action::Swap(from, _, false) if state != Some(from) => state,
                 _ => continue,
             };
             taken[i] = true;
             let found = search(ops, taken, next, left - usize::from(answered), seen, steps);
             taken[i] = false;
-            if found != Found::Nothing {
+            if found != SearchResult::NotLinearizable {
                 return found;
             }
         }
     }
-    Found::Nothing
+    SearchResult::NotLinearizable
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn op(began: u64, ended: u64, ask: Ask) -> RegisterOp {
-        RegisterOp { began, ended, ask }
+    fn op(began: u64, ended: u64, action: Action) -> RegisterOp {
+        RegisterOp {
+            began,
+            ended,
+            action,
+        }
     }
 
     #[test]
     fn read_concurrent_with_a_write_sees_either_value() {
-        let write = op(1, 4, Ask::Write(7));
+        let write = op(1, 4, Action::Write(7));
         for (value, began, ended, fine) in [
             (None, 2, 3, true),
             (Some(7), 2, 3, true),
             (Some(7), 5, 6, true),
             (None, 5, 6, false),
         ] {
-            let read = op(began, ended, Ask::Read(value));
+            let read = op(began, ended, Action::Read(value));
             assert_eq!(
                 check(&[write, read]).is_none(),
                 fine,
@@ -129,13 +133,13 @@ mod tests {
 
     #[test]
     fn pending_write_takes_effect_at_most_once() {
-        let write = op(1, u64::MAX, Ask::Write(7));
-        let other = op(2, 3, Ask::Write(8));
+        let write = op(1, u64::MAX, Action::Write(7));
+        let other = op(2, 3, Action::Write(8));
         let reads = |values: [i64; 3]| {
             let mut ops = vec![write, other];
             for (i, value) in values.into_iter().enumerate() {
                 let at = 10 + 2 * i as u64;
-                ops.push(op(at, at + 1, Ask::Read(Some(value))));
+                ops.push(op(at, at + 1, Action::Read(Some(value))));
             }
             check(&ops).is_none()
         };
@@ -146,9 +150,9 @@ mod tests {
 
     #[test]
     fn swap_result_must_match_the_state() {
-        let write = op(1, 2, Ask::Write(7));
-        assert!(check(&[write, op(3, 4, Ask::Swap(7, 8, false))]).is_some());
-        assert!(check(&[write, op(3, 4, Ask::Swap(7, 8, true))]).is_none());
-        assert!(check(&[write, op(3, 4, Ask::Swap(6, 8, true))]).is_some());
+        let write = op(1, 2, Action::Write(7));
+        assert!(check(&[write, op(3, 4, Action::Swap(7, 8, false))]).is_some());
+        assert!(check(&[write, op(3, 4, Action::Swap(7, 8, true))]).is_none());
+        assert!(check(&[write, op(3, 4, Action::Swap(6, 8, true))]).is_some());
     }
 }

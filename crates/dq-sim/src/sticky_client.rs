@@ -6,13 +6,13 @@
 
 use dq_wire::{Request, Value};
 
-use crate::client::{Answer, Client, Failure, Phase, params};
-use crate::history::Fate;
-use crate::workload::{INSERT_TOKEN, judge};
+use crate::client::{Client, Failure, Phase, Reply, params};
+use crate::history::Outcome;
+use crate::workload::{INSERT_TOKEN, check_failure};
 
 /// The expected state of a session.
 #[derive(Debug, Default)]
-struct Memory {
+struct SessionState {
     total: i64,
     /// The last inserted rowid, or `None` after a failed INSERT, since SQLite does not restore it on rollback.
     last: Option<i64>,
@@ -25,20 +25,22 @@ struct Memory {
 }
 
 /// See the [module documentation](self).
-pub(crate) async fn loyal(mut client: Client, think: u64) {
-    client.loyal = true;
-    while client.goes_on() && client.ready().await {
-        let mut memory = Memory::default();
+pub(crate) async fn sticky(mut client: Client, think: u64) {
+    client.sticky = true;
+    while client.should_continue() && client.ready().await {
+        let mut state = SessionState::default();
         // During the fault phase, give a deposed leader time to be re-elected.
         let mut served = client.now();
         let mut refused = false;
-        while client.goes_on() && client.is_open() {
-            let over = client.now() > served + client.patience;
+        while client.should_continue() && client.is_open() {
+            let over = client.now() > served + client.timeout;
             if over || refused && client.phase() > Phase::Chaos {
                 break;
             }
-            match one(&client, &mut memory).await {
-                Ok(()) if memory.dead => client.wrong("a session outlived its leadership"),
+            match step(&client, &mut state).await {
+                Ok(()) if state.dead => {
+                    client.report_violation("a session outlived its leadership")
+                }
                 Ok(()) => {
                     served = client.now();
                     refused = false;
@@ -46,11 +48,11 @@ pub(crate) async fn loyal(mut client: Client, think: u64) {
                 }
                 Err(Failure::Refused(10250, _)) => refused = true,
                 Err(Failure::Refused(12, _)) => match client.open().await {
-                    Ok(()) => memory = Memory::default(),
+                    Ok(()) => state = SessionState::default(),
                     Err(_) => refused = true,
                 },
-                Err(Failure::Refused(10506, _)) => memory.dead = true,
-                Err(failure) => judge(&client, "a sticky client", &failure),
+                Err(Failure::Refused(10506, _)) => state.dead = true,
+                Err(failure) => check_failure(&client, "a sticky client", &failure),
             }
             client.think(think).await;
         }
@@ -58,13 +60,13 @@ pub(crate) async fn loyal(mut client: Client, think: u64) {
     }
 }
 
-async fn one(client: &Client, memory: &mut Memory) -> Result<(), Failure> {
+async fn step(client: &Client, state: &mut SessionState) -> Result<(), Failure> {
     match client.below(7) {
         0 | 1 => {
             let token = client.begin_token();
             let result = client.insert(INSERT_TOKEN, &[token]).await;
-            client.end_tokens(&[token], Fate::of(&result));
-            changed(memory, result)
+            client.end_tokens(&[token], Outcome::of(&result));
+            changed(state, result)
         }
         2 | 3 => {
             let token = client.begin_token();
@@ -73,47 +75,47 @@ async fn one(client: &Client, memory: &mut Memory) -> Result<(), Failure> {
                         SELECT 1 WHERE NOT EXISTS(SELECT 1 FROM tokens WHERE t = ?)";
             let result = client.insert(text, &[token, token]).await;
             if let Err(Failure::Refused(1, _)) = &result {
-                client.wrong("a client does not see its own write");
+                client.report_violation("a client does not see its own write");
             }
             // The first statement may have committed before the second one failed.
             let partly = matches!(&result, Err(Failure::Refused(code, _)) if *code != 10250);
-            memory.unsure |= partly;
-            let fate = if partly {
-                Fate::Unknown
+            state.unsure |= partly;
+            let outcome = if partly {
+                Outcome::Unknown
             } else {
-                Fate::of(&result)
+                Outcome::of(&result)
             };
-            client.end_tokens(&[token], fate);
-            changed(memory, result)
+            client.end_tokens(&[token], outcome);
+            changed(state, result)
         }
-        4 => match memory.mine {
+        4 => match state.mine {
             None => {
                 let create = "CREATE TEMP TABLE IF NOT EXISTS mine(a)";
                 client.insert(create, &[]).await?;
-                memory.mine = Some(0);
+                state.mine = Some(0);
                 Ok(())
             }
             Some(rows) => {
                 let result = client.insert("INSERT INTO mine VALUES(1)", &[]).await;
-                changed(memory, result)?;
-                memory.mine = Some(rows + 1);
+                changed(state, result)?;
+                state.mine = Some(rows + 1);
                 Ok(())
             }
         },
-        _ => look(client, memory).await,
+        _ => check_state(client, state).await,
     }
 }
 
-fn changed(memory: &mut Memory, result: Result<i64, Failure>) -> Result<(), Failure> {
-    memory.last = None;
-    memory.last = Some(result?);
-    memory.total += 1;
+fn changed(state: &mut SessionState, result: Result<i64, Failure>) -> Result<(), Failure> {
+    state.last = None;
+    state.last = Some(result?);
+    state.total += 1;
     Ok(())
 }
 
 /// Compares the state of the connection with the expected one.
-async fn look(client: &Client, memory: &Memory) -> Result<(), Failure> {
-    let (sql, mine) = match memory.mine {
+async fn check_state(client: &Client, state: &SessionState) -> Result<(), Failure> {
+    let (sql, mine) = match state.mine {
         Some(rows) => (
             "SELECT total_changes(), last_insert_rowid(), (SELECT count(*) FROM mine)",
             rows,
@@ -122,15 +124,15 @@ async fn look(client: &Client, memory: &Memory) -> Result<(), Failure> {
     };
     let params = params(&[]);
     let (db, sql, params) = (0, sql.as_bytes(), params.as_params());
-    let Answer::Rows(rows) = client.call(&Request::QuerySql { db, sql, params }).await? else {
+    let Reply::Rows(rows) = client.call(&Request::QuerySql { db, sql, params }).await? else {
         return Err(Failure::Unknown);
     };
     let found: Vec<Option<i64>> = rows.concat().iter().map(integer).collect();
     let as_expected = matches!(found[..], [Some(total), Some(last), Some(rows)]
-        if total == memory.total && memory.last.is_none_or(|known| known == last) && rows == mine);
-    if !memory.unsure && !as_expected {
-        let text = format!("the session state is {found:?}, expected {memory:?}");
-        client.wrong(text);
+        if total == state.total && state.last.is_none_or(|known| known == last) && rows == mine);
+    if !state.unsure && !as_expected {
+        let text = format!("the session state is {found:?}, expected {state:?}");
+        client.report_violation(text);
     }
     Ok(())
 }

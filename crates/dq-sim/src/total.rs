@@ -16,9 +16,9 @@ const END: &str = "end of counts";
 
 /// Sums, by group and name.
 #[derive(Debug, Default)]
-pub(crate) struct Total(BTreeMap<String, BTreeMap<String, u64>>);
+pub(crate) struct Stats(BTreeMap<String, BTreeMap<String, u64>>);
 
-impl Total {
+impl Stats {
     fn add(&mut self, group: &str, name: impl ToString, count: u64) {
         let group = self.0.entry(group.to_owned()).or_default();
         *group.entry(name.to_string()).or_default() += count;
@@ -43,7 +43,7 @@ impl Total {
     }
 
     /// Adds the report of a seed, with its CPU time in microseconds.
-    pub(crate) fn add_report(&mut self, report: &Report, processor: u64) {
+    pub(crate) fn add_report(&mut self, report: &Report, cpu_time: u64) {
         self.add(ALL, "seeds", 1);
         self.add(ALL, "failures", u64::from(!report.failures.is_empty()));
         self.add(ALL, "micros", report.micros);
@@ -51,7 +51,7 @@ impl Total {
         self.add(ALL, "moments", report.moments);
         if report.nodes == 3 {
             self.add(ALL, "micros of three", report.micros);
-            self.add(ALL, "processor of three", processor);
+            self.add(ALL, "processor of three", cpu_time);
         }
         self.add("hashes", report.seed, report.hash);
         for (what, permille) in &report.shares {

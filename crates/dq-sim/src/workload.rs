@@ -3,9 +3,9 @@
 use dq_wire::Value;
 
 use crate::client::{Client, Failure};
-use crate::history::Fate;
+use crate::history::Outcome;
 use crate::plan::MS;
-use crate::registers::{Ask, RegisterOp};
+use crate::registers::{Action, RegisterOp};
 
 /// The database that the checked workloads use.
 pub(crate) const MAIN: &str = "main";
@@ -34,16 +34,16 @@ pub(crate) const READ_REGISTER: &str = "SELECT v FROM registers WHERE k = ?";
 const MONEY: i64 = 400;
 
 /// Reports a failure as a violation unless it is one that any request may legitimately get.
-pub(crate) fn judge(client: &Client, what: &str, failure: &Failure) {
-    if !failure.is_harmless() && !failure.is_unknown() {
-        client.wrong(format!("{what}: {failure:?}"));
+pub(crate) fn check_failure(client: &Client, what: &str, failure: &Failure) {
+    if !failure.had_no_effect() && !failure.is_unknown() {
+        client.report_violation(format!("{what}: {failure:?}"));
     }
 }
 
 /// Inserts tokens into a table without a unique key, retrying whenever the response says that is safe. Duplicates
 /// reveal a wrong outcome.
 pub(crate) async fn tokens(client: Client, think: u64) {
-    while client.goes_on() {
+    while client.should_continue() {
         let (one, other) = client.history(|h| (h.unique(), h.unique()));
         let kind = client.below(4);
         let used: &[i64] = if kind == 0 { &[one] } else { &[one, other] };
@@ -61,23 +61,23 @@ pub(crate) async fn tokens(client: Client, think: u64) {
                 }
                 _ => transaction(&client, used).await,
             };
-            let fate = match &result {
+            let outcome = match &result {
                 Ok(_) => {
                     client.progress();
-                    Fate::Done
+                    Outcome::Done
                 }
                 // The first statement may have committed before the second one failed, for example with BUSY.
-                Err(Failure::Refused(5 | 10 | 13 | 517, _)) if kind == 1 => Fate::Unknown,
+                Err(Failure::Refused(5 | 10 | 13 | 517, _)) if kind == 1 => Outcome::Unknown,
                 Err(failure) => {
-                    judge(&client, "a token's insert", failure);
-                    Fate::of(&result)
+                    check_failure(&client, "a token's insert", failure);
+                    Outcome::of(&result)
                 }
             };
-            if fate != Fate::Never || !client.goes_on() {
-                client.end_tokens(used, fate);
+            if outcome != Outcome::NotDone || !client.should_continue() {
+                client.end_tokens(used, outcome);
                 break;
             }
-            client.wait_for_turn(think).await;
+            client.back_off(think).await;
         }
         if client.below(10) == 0 && client.ready().await {
             let _ = read_tokens(&client).await;
@@ -108,7 +108,7 @@ async fn transaction(client: &Client, tokens: &[i64]) -> Result<u64, Failure> {
 async fn read_tokens(client: &Client) -> Result<(), Failure> {
     let began = client.tick();
     let rows = client.query("SELECT t FROM tokens ORDER BY id", &[]).await;
-    let rows = rows.inspect_err(|failure| judge(client, "a read of tokens", failure))?;
+    let rows = rows.inspect_err(|failure| check_failure(client, "a read of tokens", failure))?;
     client.history(|h| h.tokens_read(began, &integers(&rows)));
     Ok(())
 }
@@ -116,7 +116,7 @@ async fn read_tokens(client: &Client) -> Result<(), Failure> {
 /// Races other clients to insert the same unique keys. If an INSERT is rejected as a duplicate, the winner's row must
 /// survive.
 pub(crate) async fn keys(client: Client, think: u64) {
-    while client.goes_on() {
+    while client.should_continue() {
         // All clients insert a key at about the same time.
         let key = (client.now() / (20 * MS)) as i64 * 4 + client.below(4) as i64;
         if !client.ready().await {
@@ -125,11 +125,11 @@ pub(crate) async fn keys(client: Client, think: u64) {
         let owner = client.index as i64;
         let sql = "INSERT INTO keys(k, owner) VALUES(?, ?)";
         match client.exec(sql, &[key, owner]).await {
-            answer @ (Ok(_) | Err(Failure::Refused(1555 | 2067, _))) => {
-                client.history(|h| h.key_answered(key, answer.is_err()));
+            reply @ (Ok(_) | Err(Failure::Refused(1555 | 2067, _))) => {
+                client.history(|h| h.key_answered(key, reply.is_err()));
                 client.progress();
             }
-            Err(failure) => judge(&client, "a key's insert", &failure),
+            Err(failure) => check_failure(&client, "a key's insert", &failure),
         }
         client.think(think).await;
     }
@@ -137,21 +137,21 @@ pub(crate) async fn keys(client: Client, think: u64) {
 
 /// Appends to lists and reads them.
 pub(crate) async fn lists(client: Client, think: u64) {
-    while client.goes_on() && client.ready().await {
+    while client.should_continue() && client.ready().await {
         let list = client.below(3) as i64;
         match client.below(6) {
             0..3 => append(&client, list).await,
-            kind => look_at_list(&client, "a list's read", list, kind == 5).await,
+            kind => check_list(&client, "a list's read", list, kind == 5).await,
         }
         client.think(think).await;
     }
 }
 
 /// Reads lists through read-only sessions on any node (follower reads).
-pub(crate) async fn nearby(client: Client, think: u64) {
-    while client.goes_on() && client.ready_to_read().await {
+pub(crate) async fn follower_reads(client: Client, think: u64) {
+    while client.should_continue() && client.ready_to_read().await {
         let list = client.below(3) as i64;
-        look_at_list(&client, "a follower read", list, client.below(4) == 0).await;
+        check_list(&client, "a follower read", list, client.below(4) == 0).await;
         client.think(think).await;
         if client.below(8) == 0 {
             client.close();
@@ -159,11 +159,11 @@ pub(crate) async fn nearby(client: Client, think: u64) {
     }
 }
 
-async fn look_at_list(client: &Client, what: &str, list: i64, in_transaction: bool) {
+async fn check_list(client: &Client, what: &str, list: i64, in_transaction: bool) {
     let began = client.tick();
     match read(client, READ_LIST, list, in_transaction).await {
         Ok(rows) => read_list(client, list, began, &rows),
-        Err(failure) => judge(client, what, &failure),
+        Err(failure) => check_failure(client, what, &failure),
     }
 }
 
@@ -196,7 +196,7 @@ pub(crate) fn read_list(client: &Client, list: i64, began: u64, rows: &[Vec<Valu
             client.history(|h| h.list_read(list, began, list_tokens(rows)));
             client.progress();
         }
-        other => client.wrong(format!("list {list} is {other:?}")),
+        other => client.report_violation(format!("list {list} is {other:?}")),
     }
 }
 
@@ -213,21 +213,21 @@ async fn append(client: &Client, list: i64) {
     } else {
         client.exec(APPEND, &[token, list]).await
     };
-    let fate = match &result {
+    let outcome = match &result {
         Ok(1) => {
             client.progress();
-            Fate::Done
+            Outcome::Done
         }
         Ok(rows) => {
-            client.wrong(format!("list {list}: an append changed {rows} rows"));
-            Fate::Unknown
+            client.report_violation(format!("list {list}: an append changed {rows} rows"));
+            Outcome::Unknown
         }
         Err(failure) => {
-            judge(client, "a list's append", failure);
-            Fate::of(&result)
+            check_failure(client, "a list's append", failure);
+            Outcome::of(&result)
         }
     };
-    client.history(|h| h.append_ended(list, token, fate));
+    client.history(|h| h.append_ended(list, token, outcome));
 }
 
 /// Reads the rows with this key, perhaps in a transaction of their own.
@@ -249,37 +249,37 @@ async fn read(
 /// Writes, swaps and reads registers.
 pub(crate) async fn registers(client: Client, think: u64) {
     let mut last = 0;
-    while client.goes_on() && client.ready().await {
+    while client.should_continue() && client.ready().await {
         let key = some_register(&client);
         let value = client.history(|h| h.unique());
         let kind = client.below(8);
-        let ask = match kind {
-            0 | 1 => Ask::Write(value),
-            2..5 => Ask::Swap(last, value, true),
-            _ => Ask::Read(None),
+        let action = match kind {
+            0 | 1 => Action::Write(value),
+            2..5 => Action::Swap(last, value, true),
+            _ => Action::Read(None),
         };
-        let (place, op) = begin_register(&client, key, ask);
-        let answer = match ask {
-            Ask::Write(_) => client
+        let (position, op) = begin_register(&client, key, action);
+        let reply = match action {
+            Action::Write(_) => client
                 .exec(WRITE_REGISTER, &[key, value])
                 .await
-                .and(Ok(ask)),
-            Ask::Swap(..) => {
+                .and(Ok(action)),
+            Action::Swap(..) => {
                 let sql = "UPDATE registers SET v = ? WHERE k = ? AND v = ?";
                 let changed = client.exec(sql, &[value, key, last]).await;
-                changed.map(|rows| Ask::Swap(last, value, rows > 0))
+                changed.map(|rows| Action::Swap(last, value, rows > 0))
             }
-            Ask::Read(_) => {
+            Action::Read(_) => {
                 let rows = read(&client, READ_REGISTER, key, kind == 7).await;
-                rows.map(|rows| Ask::Read(integers(&rows).first().copied()))
+                rows.map(|rows| Action::Read(integers(&rows).first().copied()))
             }
         };
-        last = match answer {
-            Ok(Ask::Read(found)) => found.unwrap_or(0),
-            Ok(Ask::Write(value) | Ask::Swap(_, value, true)) => value,
+        last = match reply {
+            Ok(Action::Read(found)) => found.unwrap_or(0),
+            Ok(Action::Write(value) | Action::Swap(_, value, true)) => value,
             _ => last,
         };
-        end_register(&client, key, place, op, answer);
+        end_register(&client, key, position, op, reply);
         client.think(think).await;
     }
 }
@@ -291,9 +291,13 @@ pub(crate) fn some_register(client: &Client) -> i64 {
 
 /// Records an operation when it starts, since the run may end before its response while other clients have seen its
 /// effect. Also returns its index in the history.
-pub(crate) fn begin_register(client: &Client, key: i64, ask: Ask) -> (usize, RegisterOp) {
+pub(crate) fn begin_register(client: &Client, key: i64, action: Action) -> (usize, RegisterOp) {
     let (began, ended) = (client.tick(), u64::MAX);
-    let op = RegisterOp { began, ended, ask };
+    let op = RegisterOp {
+        began,
+        ended,
+        action,
+    };
     (client.history(|h| h.register_began(key, op)), op)
 }
 
@@ -301,30 +305,30 @@ pub(crate) fn begin_register(client: &Client, key: i64, ask: Ask) -> (usize, Reg
 pub(crate) fn end_register(
     client: &Client,
     key: i64,
-    place: usize,
+    position: usize,
     mut op: RegisterOp,
-    answer: Result<Ask, Failure>,
+    reply: Result<Action, Failure>,
 ) {
-    match answer {
-        Ok(ask) => {
+    match reply {
+        Ok(action) => {
             client.progress();
-            (op.ask, op.ended) = (ask, client.tick());
+            (op.action, op.ended) = (action, client.tick());
         }
         // It had no effect, which is equivalent to a read without a response.
-        Err(failure) if failure.is_harmless() => op.ask = Ask::Read(None),
-        Err(failure) => judge(client, "a register", &failure),
+        Err(failure) if failure.had_no_effect() => op.action = Action::Read(None),
+        Err(failure) => check_failure(client, "a register", &failure),
     }
-    client.history(|h| h.register_ended(key, place, op));
+    client.history(|h| h.register_ended(key, position, op));
 }
 
 /// Moves money between accounts in interactive transactions; the sum never changes.
 pub(crate) async fn bank(client: Client, think: u64) {
-    while client.goes_on() && client.ready().await {
+    while client.should_continue() && client.ready().await {
         if client.below(3) == 0 {
             let _ = check_sum(&client).await;
         } else if transfer(&client).await.is_err() {
             client.close();
-            client.wait_for_turn(think).await;
+            client.back_off(think).await;
             continue;
         }
         client.think(think).await;
@@ -339,7 +343,7 @@ pub(crate) async fn readers(client: Client, think: u64) {
         "WITH RECURSIVE times(n) AS (VALUES(1) UNION ALL SELECT n + 1 FROM times WHERE n < {TIMES}) \
          SELECT balance, zeroblob(1500) FROM times, accounts ORDER BY n, k"
     );
-    while client.goes_on() && client.ready().await {
+    while client.should_continue() && client.ready().await {
         match client.query(&sql, &[]).await {
             Ok(rows) => {
                 let balances = integers(&rows);
@@ -351,10 +355,10 @@ pub(crate) async fn readers(client: Client, think: u64) {
                 if sums == [MONEY; TIMES] {
                     client.progress();
                 } else {
-                    client.wrong(format!("one read finds the sums {sums:?}"));
+                    client.report_violation(format!("one read finds the sums {sums:?}"));
                 }
             }
-            Err(failure) => judge(&client, "a long read", &failure),
+            Err(failure) => check_failure(&client, "a long read", &failure),
         }
         client.think(think).await;
     }
@@ -366,7 +370,7 @@ async fn check_sum(client: &Client) -> Result<(), Failure> {
     if sum == [MONEY] {
         client.progress();
     } else {
-        client.wrong(format!("the accounts hold {sum:?}"));
+        client.report_violation(format!("the accounts hold {sum:?}"));
     }
     Ok(())
 }
@@ -378,7 +382,7 @@ async fn transfer(client: &Client) -> Result<(), Failure> {
     let sql = "SELECT balance FROM accounts WHERE k = ?";
     let before = integers(&client.query(sql, &[from]).await?);
     let Some(before) = before.first() else {
-        client.wrong("an account is gone");
+        client.report_violation("an account is gone");
         return Err(Failure::Unknown);
     };
     // Values computed by the client show a lost update as a wrong sum.
@@ -421,7 +425,7 @@ pub(crate) async fn scratch(client: Client, think: u64) {
         "ROLLBACK",
         "PRAGMA optimize",
     ];
-    while client.goes_on() && client.ready().await {
+    while client.should_continue() && client.ready().await {
         let sql = statements[client.below(statements.len() as u64) as usize];
         let done = client.exec(sql, &[]).await.is_ok();
         client.shared.borrow_mut().deleted += u64::from(done && sql == DELETE_DATABASE);

@@ -16,7 +16,7 @@ impl Failure {
     /// Returns whether the request definitely had no effect and can be retried. Code 12 means that a leadership change
     /// closed the database between two requests, 7 and 10 that the request or its result needs too much memory, and 13
     /// that the disk is full.
-    pub(crate) fn is_harmless(&self) -> bool {
+    pub(crate) fn had_no_effect(&self) -> bool {
         matches!(
             self,
             Failure::Refused(5 | 7 | 10 | 12 | 13 | 517 | 10250, _)
@@ -36,7 +36,7 @@ impl Failure {
 
 /// A successful response.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Answer {
+pub(crate) enum Reply {
     /// Rows affected, and the last row's id.
     Done(u64, u64),
     Rows(Vec<Vec<Value>>),
@@ -45,36 +45,36 @@ pub(crate) enum Answer {
     Statement(u32),
     Members(Vec<(u64, Role)>),
     /// A response with no content of interest.
-    Fine,
+    Empty,
 }
 
 #[derive(Debug)]
-pub(super) enum Piece {
+pub(super) enum Frame {
     /// Rows, and whether they are the last.
     Rows(Vec<Vec<Value>>, bool),
     /// A single-message response.
-    Answer(Result<Answer, Failure>),
+    Reply(Result<Reply, Failure>),
 }
 
 /// Takes a complete response from the buffer, accumulating rows until the last batch.
-pub(super) fn take_message(
+pub(super) fn take_reply(
     buffer: &mut BytesMut,
     rows: &mut Vec<Vec<Value>>,
-) -> Option<Result<Answer, Failure>> {
+) -> Option<Result<Reply, Failure>> {
     loop {
-        match take_piece(buffer)? {
-            Piece::Rows(mut more, done) => {
+        match take_frame(buffer)? {
+            Frame::Rows(mut more, done) => {
                 rows.append(&mut more);
                 if done {
-                    return Some(Ok(Answer::Rows(std::mem::take(rows))));
+                    return Some(Ok(Reply::Rows(std::mem::take(rows))));
                 }
             }
-            Piece::Answer(answer) => return Some(answer),
+            Frame::Reply(reply) => return Some(reply),
         }
     }
 }
 
-pub(super) fn take_piece(buffer: &mut BytesMut) -> Option<Piece> {
+pub(super) fn take_frame(buffer: &mut BytesMut) -> Option<Frame> {
     let header = Header::decode(buffer).ok()?;
     let size = Header::SIZE + usize::try_from(header.body_size()).ok()?;
     if buffer.len() < size {
@@ -83,22 +83,22 @@ pub(super) fn take_piece(buffer: &mut BytesMut) -> Option<Piece> {
     let message = buffer.split_to(size).freeze();
     let body = message.get(Header::SIZE..).unwrap_or_default();
     let Ok(response) = Response::decode(&header, body) else {
-        return Some(Piece::Answer(Err(Failure::Unknown)));
+        return Some(Frame::Reply(Err(Failure::Unknown)));
     };
-    Some(Piece::Answer(match response {
+    Some(Frame::Reply(match response {
         Response::Failure { code, message } => {
             let text = String::from_utf8_lossy(message).into_owned();
             Err(Failure::Refused(code, text))
         }
-        Response::Server { address, .. } => Ok(Answer::Leader(
-            String::from_utf8_lossy(address).into_owned(),
-        )),
+        Response::Server { address, .. } => {
+            Ok(Reply::Leader(String::from_utf8_lossy(address).into_owned()))
+        }
         Response::Result {
             rows_affected,
             last_insert_id,
-        } => Ok(Answer::Done(rows_affected, last_insert_id)),
-        Response::Stmt { id, .. } => Ok(Answer::Statement(id)),
-        Response::Servers { list } => Ok(Answer::Members(
+        } => Ok(Reply::Done(rows_affected, last_insert_id)),
+        Response::Stmt { id, .. } => Ok(Reply::Statement(id)),
+        Response::Servers { list } => Ok(Reply::Members(
             list.iter().map(|server| (server.id, server.role)).collect(),
         )),
         Response::Rows(mut batch) => {
@@ -107,10 +107,10 @@ pub(super) fn take_piece(buffer: &mut BytesMut) -> Option<Piece> {
                 rows.push(row.iter().map(ValueRef::to_value).collect());
             }
             match batch.end() {
-                Some(end) => return Some(Piece::Rows(rows, end == RowsEnd::Done)),
+                Some(end) => return Some(Frame::Rows(rows, end == RowsEnd::Done)),
                 None => Err(Failure::Unknown),
             }
         }
-        _ => Ok(Answer::Fine),
+        _ => Ok(Reply::Empty),
     }))
 }

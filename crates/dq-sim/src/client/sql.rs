@@ -16,8 +16,8 @@ impl Client {
             return false;
         }
         match self.call(&Request::Leader).await {
-            Ok(Answer::Leader(leader)) if leader == address => true,
-            Ok(Answer::Leader(leader)) => {
+            Ok(Reply::Leader(leader)) if leader == address => true,
+            Ok(Reply::Leader(leader)) => {
                 if !leader.is_empty() {
                     self.port.borrow_mut().hint = Some(leader);
                 }
@@ -81,7 +81,7 @@ impl Client {
         let params = params(values);
         let (db, sql, params) = (0, sql.as_bytes(), params.as_params());
         match self.call(&Request::ExecSql { db, sql, params }).await? {
-            Answer::Done(_, id) => Ok(id.cast_signed()),
+            Reply::Done(_, id) => Ok(id.cast_signed()),
             _ => Err(Failure::Unknown),
         }
     }
@@ -99,7 +99,7 @@ impl Client {
             Request::ExecSql { db, sql, params }
         };
         match self.call(&request).await? {
-            Answer::Done(rows, _) => Ok(rows),
+            Reply::Done(rows, _) => Ok(rows),
             _ => Err(Failure::Unknown),
         }
     }
@@ -126,7 +126,7 @@ impl Client {
             Request::QuerySql { db, sql, params }
         };
         match self.call(&request).await? {
-            Answer::Rows(rows) => Ok(rows),
+            Reply::Rows(rows) => Ok(rows),
             _ => Err(Failure::Unknown),
         }
     }
@@ -135,7 +135,7 @@ impl Client {
     async fn prepare(&self, sql: &str) -> Result<u32, Failure> {
         let (schema, db, sql) = (0, 0, sql.as_bytes());
         match self.call(&Request::Prepare { schema, db, sql }).await {
-            Ok(Answer::Statement(id)) => Ok(id),
+            Ok(Reply::Statement(id)) => Ok(id),
             Err(failure) if failure.is_unknown() => {
                 Err(Failure::Refused(10250, "not prepared".to_owned()))
             }

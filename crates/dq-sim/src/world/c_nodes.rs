@@ -51,17 +51,22 @@ impl World {
         let local = slot.clock.millis(self.now);
         let us = (slot.us.id, slot.program);
         let mut process = Box::new(CProcess::boot(us, &self.plan, seed, &slot.c_disk, local));
-        let life = slot.life;
-        self.trace(|| format!("n{} starts as C dqlite, incarnation {life}", node + 1));
+        let incarnation = slot.incarnation;
+        self.trace(|| {
+            format!(
+                "n{} starts as C dqlite, incarnation {incarnation}",
+                node + 1
+            )
+        });
         self.checks[0].started(node, process.node.term);
-        let flow = self.c_carry_out(node, &mut process);
+        let flow = self.c_execute_effects(node, &mut process);
         self.c_put_back(node, process, flow);
     }
 
-    fn c_put_back(&mut self, node: usize, process: Box<CProcess>, flow: ControlFlow<Death>) {
+    fn c_put_back(&mut self, node: usize, process: Box<CProcess>, flow: ControlFlow<Crash>) {
         self.nodes[node].c = Some(process);
-        if let ControlFlow::Break(death) = flow {
-            self.die(node, death);
+        if let ControlFlow::Break(crash_kind) = flow {
+            self.crash(node, crash_kind);
         }
         self.schedule_turn(node);
     }
@@ -81,7 +86,7 @@ impl World {
         self.c_put_back(node, process, flow);
     }
 
-    fn c_whole_turn(&mut self, node: usize, process: &mut CProcess) -> ControlFlow<Death> {
+    fn c_whole_turn(&mut self, node: usize, process: &mut CProcess) -> ControlFlow<Crash> {
         let local = self.nodes[node].clock.millis(self.now);
         for mail in std::mem::take(&mut process.mail) {
             match mail {
@@ -95,29 +100,29 @@ impl World {
                     disk.failed = false;
                     process.node.write_failed(local, persist);
                     if installs || more {
-                        self.c_carry_out(node, process)?;
-                        return ControlFlow::Break(Death::Kill);
+                        self.c_execute_effects(node, process)?;
+                        return ControlFlow::Break(Crash::Kill);
                     }
                 }
                 CMail::SnapshotWritten(meta, written) => {
                     process.node.snapshot_ended(*meta, written);
                 }
             }
-            self.c_carry_out(node, process)?;
+            self.c_execute_effects(node, process)?;
         }
         if process.node.deadline() <= local {
             process.node.tick(local);
-            self.c_carry_out(node, process)?;
+            self.c_execute_effects(node, process)?;
             self.c_write_while_alone(process, local);
             self.c_hand_over(process, local);
-            self.c_carry_out(node, process)?;
+            self.c_execute_effects(node, process)?;
         }
         if process.is_whole()
             && let Some(meta) = process.node.begin_snapshot()
         {
             let later = self.disk_time(node);
             let databases = process.databases.clone();
-            self.later_after(later, node, Later::CSnapshot(meta, databases));
+            self.defer(later, node, Deferred::CSnapshot(meta, databases));
         }
         ControlFlow::Continue(())
     }
@@ -157,25 +162,25 @@ impl World {
     }
 
     /// Executes the model's effects in order.
-    fn c_carry_out(&mut self, node: usize, process: &mut CProcess) -> ControlFlow<Death> {
+    fn c_execute_effects(&mut self, node: usize, process: &mut CProcess) -> ControlFlow<Crash> {
         let durable = &mut self.nodes[node].c_disk.durable;
         (durable.term, durable.vote) = (process.node.term, process.node.vote);
         if let Some(why) = process.node.unavailable() {
             self.fail(format!("node {} of C dqlite shuts down: {why}", node + 1));
-            return ControlFlow::Break(Death::Kill);
+            return ControlFlow::Break(Crash::Kill);
         }
         let mut effects = Vec::new();
         process.node.ready(&mut effects);
         for effect in effects {
-            if let Some(left) = &mut self.nodes[node].dies_in {
+            if let Some(left) = &mut self.nodes[node].crashes_in {
                 if *left == 0 {
-                    return ControlFlow::Break(Death::Kill);
+                    return ControlFlow::Break(Crash::Kill);
                 }
                 *left -= 1;
             }
             self.c_effect(node, process, effect);
         }
-        let checked = self.checks[0].c_look(node, process);
+        let checked = self.checks[0].check_c_node(node, process);
         self.note(1, &[node as u64, process.node.applied()]);
         if let Err(why) = checked {
             self.fail(format!("node {} of C dqlite: {why}", node + 1));
@@ -224,7 +229,7 @@ impl World {
         if !process.disk_busy && self.nodes[node].c_disk.begin() {
             process.disk_busy = true;
             let later = self.disk_time(node);
-            self.after(later, Event::Disk(node, self.nodes[node].life));
+            self.after(later, Event::Disk(node, self.nodes[node].incarnation));
         }
     }
 
@@ -238,11 +243,11 @@ impl World {
         self.c_put_back(node, process, flow);
     }
 
-    fn c_disk_work(&mut self, node: usize, process: &mut CProcess) -> ControlFlow<Death> {
+    fn c_disk_work(&mut self, node: usize, process: &mut CProcess) -> ControlFlow<Crash> {
         let disk: &mut CDisk = &mut self.nodes[node].c_disk;
         if let Some(left) = &mut disk.cut_in {
             if *left == 0 {
-                return ControlFlow::Break(Death::Power);
+                return ControlFlow::Break(Crash::Power);
             }
             *left -= 1;
         }
@@ -273,7 +278,7 @@ impl World {
 
     /// Handles an item that arrives on a link.
     pub(super) fn c_arrive(&mut self, node: usize, id: LinkId, end: usize, conn: u64, item: Item) {
-        let life = self.nodes[node].life;
+        let incarnation = self.nodes[node].incarnation;
         match item {
             Item::Open => {
                 let Some(process) = &mut self.nodes[node].c else {
@@ -290,7 +295,11 @@ impl World {
                 };
                 process.conns.insert(conn, accepted);
                 if let Some(link) = self.net.links.get_mut(id) {
-                    link.ends[end] = End::Accepted { node, life, conn };
+                    link.ends[end] = End::Accepted {
+                        node,
+                        incarnation,
+                        conn,
+                    };
                 }
             }
             Item::Bytes(bytes) => {
@@ -308,7 +317,7 @@ impl World {
         process: &mut CProcess,
         id: u64,
         bytes: &Bytes,
-    ) -> ControlFlow<Death> {
+    ) -> ControlFlow<Crash> {
         if let Some(conn) = process.conns.get_mut(&id) {
             conn.buffer.extend_from_slice(bytes);
         }
@@ -354,7 +363,7 @@ impl World {
             };
             let local = self.nodes[node].clock.millis(self.now);
             process.node.receive(local, &peer, message);
-            self.c_carry_out(node, process)?;
+            self.c_execute_effects(node, process)?;
         }
     }
 

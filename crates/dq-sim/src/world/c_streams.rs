@@ -42,7 +42,7 @@ impl World {
             Message::InstallSnapshot { term, .. } => {
                 let later = self.disk_time(node);
                 let address = address.to_owned();
-                self.later_after(later, node, Later::CSendSnapshot(to, address, term));
+                self.defer(later, node, Deferred::CSendSnapshot(to, address, term));
             }
             message => match messages::encode(&message, 0) {
                 Some(pieces) => self.c_write(node, process, to, address, message, pieces),
@@ -122,14 +122,14 @@ impl World {
             Some(_) => 2 * self.delay(),
             None => self.rng.between(1, 3000) * MS,
         };
-        self.later_after(later, node, Later::Dialled(to, attempt));
+        self.defer(later, node, Deferred::Dialled(to, attempt));
     }
 
     pub(super) fn c_dialled(&mut self, node: usize, to: u64, attempt: u64) {
         let Some(mut process) = self.nodes[node].c.take() else {
             return;
         };
-        let life = self.nodes[node].life;
+        let incarnation = self.nodes[node].incarnation;
         let local = self.nodes[node].clock.millis(self.now);
         if let Some(peer) = process.peers.get_mut(&to)
             && peer.stream == Stream::Dialling(attempt)
@@ -149,7 +149,7 @@ impl World {
                 let retry = local + RETRY_MS;
                 peer.stream = Stream::Waiting(retry);
                 let at = self.nodes[node].clock.time_of(retry);
-                self.at(at, Event::Redial(node, life));
+                self.at(at, Event::Redial(node, incarnation));
             }
         }
         self.nodes[node].c = Some(process);

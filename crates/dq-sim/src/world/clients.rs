@@ -9,7 +9,7 @@ impl World {
     pub(crate) fn spawn<F: Future<Output = ()> + 'static>(
         &mut self,
         database: &'static str,
-        patience: u64,
+        timeout: u64,
         make: impl FnOnce(Client) -> F,
     ) {
         let index = self.tasks.len();
@@ -19,8 +19,8 @@ impl World {
             database,
             port: Rc::new(RefCell::new(Port::new(self.rng.fork()))),
             shared: self.shared.clone(),
-            patience,
-            loyal: false,
+            timeout,
+            sticky: false,
         };
         self.tasks.push(Task {
             future: Some(Box::pin(make(client.clone()))),
@@ -57,33 +57,33 @@ impl World {
 
     pub(super) fn spawn_workloads(&mut self) {
         let (clients, think) = (self.plan.clients, self.plan.think);
-        let patience = self.plan.election_ms * 10 * MS;
+        let timeout = self.plan.election_ms * 10 * MS;
         let roles = self.plan.roles;
         for _ in 0..clients {
-            self.spawn(MAIN, patience, |c| workload::tokens(c, think));
-            self.spawn(MAIN, patience, |c| workload::keys(c, think));
-            self.spawn(MAIN, patience, |c| workload::lists(c, think));
-            self.spawn(MAIN, patience, |c| workload::registers(c, think));
+            self.spawn(MAIN, timeout, |c| workload::tokens(c, think));
+            self.spawn(MAIN, timeout, |c| workload::keys(c, think));
+            self.spawn(MAIN, timeout, |c| workload::lists(c, think));
+            self.spawn(MAIN, timeout, |c| workload::registers(c, think));
         }
         for _ in 0..clients.min(2) {
-            self.spawn(MAIN, patience, |c| workload::nearby(c, think));
+            self.spawn(MAIN, timeout, |c| workload::follower_reads(c, think));
         }
         for _ in 0..self.plan.loyal {
-            self.spawn(MAIN, patience, |c| sticky_client::loyal(c, think));
+            self.spawn(MAIN, timeout, |c| sticky_client::sticky(c, think));
         }
         if self.plan.slow_reading > 0 {
-            self.spawn(MAIN, patience, |c| workload::readers(c, think));
+            self.spawn(MAIN, timeout, |c| workload::readers(c, think));
         }
         for _ in 0..self.plan.interrupts {
-            self.spawn(MAIN, patience, |c| interrupts::interrupts(c, think));
+            self.spawn(MAIN, timeout, |c| interrupts::interrupts(c, think));
         }
         for number in 0..self.plan.pipelines {
             let database = [workload::SECOND, MAIN][number % 2];
-            self.spawn(database, patience, |c| pipeline::pipeline(c, think, roles));
+            self.spawn(database, timeout, |c| pipeline::pipeline(c, think, roles));
         }
         for _ in 0..clients.min(2) {
-            self.spawn(MAIN, patience, |c| workload::bank(c, think));
-            self.spawn(SCRATCH, patience, |c| workload::scratch(c, think));
+            self.spawn(MAIN, timeout, |c| workload::bank(c, think));
+            self.spawn(SCRATCH, timeout, |c| workload::scratch(c, think));
         }
     }
 
@@ -101,7 +101,7 @@ impl World {
     /// Handles a client's timer. The timer may belong to an earlier wait.
     pub(super) fn wake(&mut self, index: usize) {
         let Task { client, alarm, .. } = &mut self.tasks[index];
-        self.events.rings(alarm);
+        self.events.fired(alarm);
         let until = client.port.borrow().until;
         if until <= self.now {
             self.poll(index)

@@ -188,7 +188,7 @@ impl World {
     }
 
     /// Determines before a start whether a misdirected write has happened, and its consequence.
-    pub(super) fn look_for_damage(&mut self, node: usize) {
+    pub(super) fn classify_misdirected_write(&mut self, node: usize) {
         let slot = &mut self.nodes[node];
         if slot.damage != Some(Damage::Ahead) {
             return;
@@ -234,21 +234,21 @@ impl World {
 
     /// Handles a successful start on a corrupt disk, with the log ending at `last`. Returns false if the operator does
     /// not let the node run.
-    pub(super) fn starts_all_the_same(&mut self, node: usize, last: u64) -> bool {
+    pub(super) fn started_despite_damage(&mut self, node: usize, last: u64) -> bool {
         let slot = &mut self.nodes[node];
         let damaged = slot.disk.damaged();
         let is_set_aside = damaged.iter().any(|name| name.starts_with("corrupt-"));
         match slot.damage {
             // Automatic recovery may have lost entries. The disk counts as damaged until the node has them again.
             Some(Damage::Noticed(_)) if is_set_aside && self.plan.c_library => {
-                slot.damage = Some(Damage::Lost(slot.said.last()));
-                slot.said.excuse(last + 1);
+                slot.damage = Some(Damage::Lost(slot.claims.last()));
+                slot.claims.excuse(last + 1);
                 slot.disk.forget_damage();
                 true
             }
             Some(Damage::Noticed(missing)) => {
                 if let Some(from) = missing {
-                    slot.said.excuse(from);
+                    slot.claims.excuse(from);
                 }
                 slot.damage = None;
                 slot.disk.forget_damage();
@@ -268,14 +268,14 @@ impl World {
         let slot = &mut self.nodes[node];
         slot.us.id += NEXT_ID;
         slot.disk = SimDisk::new();
-        slot.said = Said::default();
+        slot.claims = Claims::default();
         slot.damage = Some(Damage::Replaced);
         let id = slot.us.id;
         self.trace(|| format!("n{} is to be replaced by node {id}", node + 1));
         let mut shared = self.shared.borrow_mut();
         shared.ids[node] = id;
         shared.outside.insert(id);
-        shared.disordered = true;
+        shared.needs_reconfiguration = true;
     }
 
     /// Returns whether a node must not start yet, because it has not been added.
@@ -285,8 +285,8 @@ impl World {
     }
 
     /// Starts nodes that were added, and checks whether they have their roles.
-    pub(super) fn go_on_replacing(&mut self) {
-        self.look_for_whole();
+    pub(super) fn continue_replacements(&mut self) {
+        self.clear_caught_up();
         for node in 0..self.plan.nodes {
             if self.nodes[node].damage != Some(Damage::Replaced) || self.is_outside(node) {
                 continue;
@@ -294,7 +294,7 @@ impl World {
             if self.nodes[node].process.is_none() {
                 self.boot_in(node, MS);
             }
-            if !self.shared.borrow().disordered {
+            if !self.shared.borrow().needs_reconfiguration {
                 self.nodes[node].damage = None;
                 if self.shared.borrow().phase == Phase::Healing {
                     // The last fault ends only now.
@@ -307,11 +307,11 @@ impl World {
     /// Restarts a node with a corrupt disk when the faults end, to expose latent corruption.
     pub(crate) fn start_damaged_again(&mut self, node: usize) {
         if self.nodes[node].damage == Some(Damage::Ahead) {
-            self.look_for_damage(node);
+            self.classify_misdirected_write(node);
         }
         let slot = &self.nodes[node];
         if slot.is_damaged() && slot.process.is_some() {
-            self.die(node, Death::Kill);
+            self.crash(node, Crash::Kill);
         }
     }
 }

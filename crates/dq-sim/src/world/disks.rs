@@ -6,9 +6,9 @@ use crate::files;
 
 impl Process {
     /// Reports that disk work has failed, unless a power cut was the cause.
-    fn failed(&mut self, report: Mail) -> ControlFlow<Death> {
+    fn failed(&mut self, report: Mail) -> ControlFlow<Crash> {
         if !self.host.disk().has_power() {
-            return ControlFlow::Break(Death::Power);
+            return ControlFlow::Break(Crash::Power);
         }
         self.mail.push_back(report);
         ControlFlow::Continue(())
@@ -19,7 +19,7 @@ impl World {
     pub(super) fn disk_time(&mut self, node: usize) -> u64 {
         let (shortest, longest) = self.plan.disk;
         let time = self.rng.between(shortest, longest);
-        if let Some(stall) = self.trials.stall(node, self.now) {
+        if let Some(stall) = self.scenarios.stall(node, self.now) {
             time + stall
         } else if self.nodes[node].slow_until > self.now {
             time * 100
@@ -29,7 +29,7 @@ impl World {
     }
 
     /// Starts all queued work as one batch, unless a batch is already in flight.
-    pub(super) fn start_disk(&mut self, node: usize, process: &mut Process) -> ControlFlow<Death> {
+    pub(super) fn start_disk(&mut self, node: usize, process: &mut Process) -> ControlFlow<Crash> {
         if process.disk_running.is_some() || process.disk_queue.is_empty() {
             return ControlFlow::Continue(());
         }
@@ -37,7 +37,7 @@ impl World {
         let running = if self.rng.chance(500) {
             let done = process.write(work);
             if done.is_err() && !process.host.disk().has_power() {
-                return ControlFlow::Break(Death::Power);
+                return ControlFlow::Break(Crash::Power);
             }
             Running::Done(done)
         } else {
@@ -45,13 +45,13 @@ impl World {
         };
         process.disk_running = Some(running);
         let later = self.disk_time(node);
-        self.after(later, Event::Disk(node, self.nodes[node].life));
+        self.after(later, Event::Disk(node, self.nodes[node].incarnation));
         ControlFlow::Continue(())
     }
 
     pub(super) fn disk_done(&mut self, node: usize) {
         if self.is_frozen(node) {
-            return self.after(MS, Event::Disk(node, self.nodes[node].life));
+            return self.after(MS, Event::Disk(node, self.nodes[node].incarnation));
         }
         if self.nodes[node].is_c {
             return self.c_disk_done(node);
@@ -86,11 +86,11 @@ impl World {
     /// Schedules a check for free space on a full disk, as the real log writer does.
     pub(super) fn watch_space(&mut self, node: usize, process: &mut Process) {
         if process.host.log.is_full() && !std::mem::replace(&mut process.watches_space, true) {
-            self.later_after(storage::SPACE_RETRY_MS * MS, node, Later::Space);
+            self.defer(storage::SPACE_RETRY_MS * MS, node, Deferred::Space);
         }
     }
 
-    pub(super) fn look_for_space(&mut self, node: usize) {
+    pub(super) fn check_free_space(&mut self, node: usize) {
         let Some(mut process) = self.nodes[node].process.take() else {
             return;
         };
@@ -108,7 +108,7 @@ impl World {
     pub(super) fn lease_due(&mut self, node: usize, bound_ms: u64) {
         match storage::store_lease(&self.nodes[node].disk, bound_ms) {
             Input::LeaseStored(None) if !self.nodes[node].disk.has_power() => {
-                self.die(node, Death::Power);
+                self.crash(node, Crash::Power);
             }
             report => self.post(node, Mail::Input(report)),
         }
@@ -125,7 +125,7 @@ impl World {
         };
         self.trace(|| format!("n{} writes a snapshot at {}", node + 1, meta.index));
         let checks = &self.checks[self.nodes[node].cluster];
-        self.require(node, checks.look_at_snapshot(&meta, &databases));
+        self.require(node, checks.check_snapshot(&meta, &databases));
         let flow = match process.host.write_snapshot(meta, databases) {
             Ok(work) => {
                 process.disk_queue.push_back(work);

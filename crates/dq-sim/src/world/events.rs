@@ -34,7 +34,8 @@ impl Alarm {
     /// Returns the index of the first time after `at`. Uses exponential search, since it is usually near the front or
     /// past the end.
     fn first_after(&self, at: (u64, u64)) -> usize {
-        let is_before = |place: usize| self.asked.get(place).is_some_and(|asked| *asked <= at);
+        let is_before =
+            |position: usize| self.asked.get(position).is_some_and(|asked| *asked <= at);
         if self.asked.back().is_none_or(|last| *last <= at) {
             return self.asked.len();
         }
@@ -63,37 +64,37 @@ impl Events {
     }
 
     fn push_at(&mut self, (time, number): (u64, u64), event: Event) {
-        let place = match self.free.pop() {
-            Some(place) => {
-                self.events[place] = Some(event);
-                place
+        let position = match self.free.pop() {
+            Some(position) => {
+                self.events[position] = Some(event);
+                position
             }
             None => {
                 self.events.push(Some(event));
                 self.events.len() - 1
             }
         };
-        self.queue.push(Reverse((time, number, place)));
+        self.queue.push(Reverse((time, number, position)));
     }
 
     pub(super) fn pop(&mut self) -> Option<(u64, Event)> {
-        let Reverse((time, number, place)) = self.queue.pop()?;
+        let Reverse((time, number, position)) = self.queue.pop()?;
         self.taken = (time, number);
-        self.free.push(place);
-        Some((time, self.events[place].take()?))
+        self.free.push(position);
+        Some((time, self.events[position].take()?))
     }
 
     /// Requests a wakeup. The event fires at that time or earlier.
     pub(super) fn ask(&mut self, alarm: &mut Alarm, time: u64, event: Event) {
         self.scheduled += 1;
         let at = (time, self.scheduled);
-        let place = alarm.first_after(at);
-        alarm.asked.insert(place, at);
+        let position = alarm.first_after(at);
+        alarm.asked.insert(position, at);
         self.set(alarm, time, event);
     }
 
     /// Records that the alarm's event has fired.
-    pub(super) fn rings(&self, alarm: &mut Alarm) {
+    pub(super) fn fired(&self, alarm: &mut Alarm) {
         alarm.queued.pop();
         while alarm
             .asked
@@ -111,8 +112,8 @@ impl Events {
             return;
         }
         let first = self.taken.max((time, 0));
-        let place = alarm.first_after(first);
-        if let Some(at) = alarm.asked.get(place).filter(|at| at.0 == time) {
+        let position = alarm.first_after(first);
+        if let Some(at) = alarm.asked.get(position).filter(|at| at.0 == time) {
             alarm.queued.push(time);
             self.push_at(*at, event);
         }
@@ -165,7 +166,7 @@ mod tests {
             let found = loop {
                 match events.pop() {
                     Some((time, Event::Turn(ALARM))) => {
-                        events.rings(&mut alarm);
+                        events.fired(&mut alarm);
                         match wanted {
                             Some(at) if at == time => break Some((time, ALARM)),
                             Some(at) => events.set(&mut alarm, at, Event::Turn(ALARM)),

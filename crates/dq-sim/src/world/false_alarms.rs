@@ -49,8 +49,8 @@ impl World {
             Fault::RestartProxy => self.reject(length, |_, to| to == leader),
             Fault::RejectAll => self.reject(length, |_, _| true),
             Fault::FlapAll => {
-                let cut = self.cut_ways(|from, to| from.max(to) < count);
-                self.after(700 * MS, Event::Relief(Relief::Mend(cut)));
+                let cut = self.partition(|from, to| from.max(to) < count);
+                self.after(700 * MS, Event::FollowUp(FollowUp::HealPartition(cut)));
                 self.reject(700 * MS, |_, _| false);
             }
             _ => return false,

@@ -31,7 +31,7 @@ impl World {
     pub(super) fn open_link(&mut self, ours: End, site: Site, there: usize) -> LinkId {
         let theirs = End::Accepted {
             node: there,
-            life: self.nodes[there].life,
+            incarnation: self.nodes[there].incarnation,
             conn: 0,
         };
         let link = self.net.links.open([ours, theirs], [site, there]);
@@ -108,8 +108,12 @@ impl World {
             return;
         };
         match link.ends[end] {
-            End::Accepted { node, life, conn } => {
-                if self.nodes[node].life != life || !self.nodes[node].runs() {
+            End::Accepted {
+                node,
+                incarnation,
+                conn,
+            } => {
+                if self.nodes[node].incarnation != incarnation || !self.nodes[node].runs() {
                     return self.after(0, Event::Broken(id, 1 - end));
                 }
                 if self.nodes[node].is_c {
@@ -124,7 +128,11 @@ impl World {
                         process.next_conn += 1;
                         process.accepted.insert(conn, id);
                         if let Some(link) = self.net.links.get_mut(id) {
-                            link.ends[end] = End::Accepted { node, life, conn };
+                            link.ends[end] = End::Accepted {
+                                node,
+                                incarnation,
+                                conn,
+                            };
                         }
                         Mail::Accepted(conn)
                     }
@@ -173,23 +181,31 @@ impl World {
             self.net.links.remove(id);
         }
         match there {
-            End::Accepted { node, life, conn } => {
-                if self.nodes[node].life == life && conn != 0 {
+            End::Accepted {
+                node,
+                incarnation,
+                conn,
+            } => {
+                if self.nodes[node].incarnation == incarnation && conn != 0 {
                     self.post(node, Mail::Closed(conn));
                     self.c_post(node, CMail::Closed(conn));
                 }
             }
-            End::Outbound { node, life, peer } => {
+            End::Outbound {
+                node,
+                incarnation,
+                peer,
+            } => {
                 let local = self.nodes[node].clock.millis(self.now);
                 let slot = &mut self.nodes[node];
-                if slot.life == life
+                if slot.incarnation == incarnation
                     && let Some(process) = &mut slot.process
                     && process.outbound.stream(peer).copied() == Some(id)
                 {
                     process.outbound.ended(local, peer);
                     self.post(node, Mail::Input(Input::PeerLost(peer)));
-                    self.after(0, Event::Redial(node, life));
-                } else if slot.life == life {
+                    self.after(0, Event::Redial(node, incarnation));
+                } else if slot.incarnation == incarnation {
                     self.c_broken(node, peer, id);
                 }
             }

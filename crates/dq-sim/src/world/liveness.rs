@@ -39,18 +39,18 @@ impl World {
     }
 
     /// Returns the longest client timeout.
-    fn patience(&self) -> u64 {
+    fn client_timeout(&self) -> u64 {
         self.elections(10).max(10 * SECOND)
     }
 
     /// Returns the limit for forming the cluster, allowing for the first membership changes to time out.
     pub(super) fn until_formed(&self) -> u64 {
-        self.until_led() + 2 * self.patience() + 2 * SECOND
+        self.until_led() + 2 * self.client_timeout() + 2 * SECOND
     }
 
     /// Returns the limit until every client has had a response and all members have their roles.
     pub(super) fn until_answered(&self) -> u64 {
-        self.until_led() + self.patience() + self.elections(4) + 2 * SECOND
+        self.until_led() + self.client_timeout() + self.elections(4) + 2 * SECOND
     }
 
     /// Returns the limit until all clients have finished.
@@ -60,11 +60,11 @@ impl World {
 
     /// Returns the limit until all nodes have the same databases.
     pub(super) fn until_settled(&self) -> u64 {
-        self.until_led() + self.patience() + INSTALL
+        self.until_led() + self.client_timeout() + INSTALL
     }
 
     /// Records the time that a liveness check has taken so far. Returns false if it exceeds the limit.
-    pub(super) fn takes(&mut self, what: &'static str, time: u64, most: u64) -> bool {
+    pub(super) fn within_limit(&mut self, what: &'static str, time: u64, most: u64) -> bool {
         let is_stated = |fault: &Fault| {
             FAULTS.contains(fault)
                 || PEOPLE.contains(fault)
@@ -87,19 +87,19 @@ impl World {
     }
 
     /// Checks that a leader starts serving in time after the faults end.
-    pub(super) fn look_for_leader(&mut self) {
+    pub(super) fn check_leader_liveness(&mut self) {
         if self.led {
             return;
         }
         self.led = self.serving().is_some();
         let age = self.now - self.phase_since;
-        if !self.takes("a leader", age, self.until_led()) {
+        if !self.within_limit("a leader", age, self.until_led()) {
             self.fail("no leader serves although all faults have ended".to_owned());
         }
     }
 
     /// Checks that clients get responses and entries are committed while a majority is healthy.
-    pub(super) fn look_for_progress(&mut self) {
+    pub(super) fn check_progress(&mut self) {
         if !self.plan.spares_majority && !self.plan.roles {
             return;
         }
@@ -119,7 +119,7 @@ impl World {
         let since = self.progress.iter().map(|(_, at)| *at).min().unwrap_or(0);
         let age = self.now - since.max(self.phase_since).max(self.majority_since);
         let most = self.until_led() + self.elections(12);
-        if !self.takes("progress of a majority", age, most) {
+        if !self.within_limit("progress of a majority", age, most) {
             self.fail(format!(
                 "a majority runs, but no progress: answers, commits {:?}",
                 self.progress

@@ -61,11 +61,9 @@ use crate::checks::Checks;
 use crate::client::{Client, Command, Incoming, Phase, Port, Shared};
 use crate::history::History;
 use crate::host::{DiskWork, Left, recover_options};
-use crate::message_checks::Said;
+use crate::message_checks::Claims;
 use crate::net::{End, Item, LinkId, Net, Site};
-use crate::node::{
-    BootError, Clock, Command as Start, CommandLine, Identity, Mail, Process, Running,
-};
+use crate::node::{BootError, Clock, CommandLine, Identity, Mail, Process, Running, StartArgs};
 use crate::plan::{Fault, MS, Plan, SECOND};
 use crate::workload;
 use damage::Damage;
@@ -85,7 +83,7 @@ pub(crate) enum Event {
     /// An input for one incarnation of a node. Dropped if the node has restarted.
     Mail(usize, u64, Box<Mail>),
     /// A deferred action for one incarnation of a node. Dropped if the node has restarted.
-    Later(usize, u64, Box<Later>),
+    Deferred(usize, u64, Box<Deferred>),
     /// A node's disk work is done.
     Disk(usize, u64),
     /// A link delivers on one of its lanes.
@@ -99,7 +97,7 @@ pub(crate) enum Event {
     Wake(usize),
     Boot(usize),
     Fault,
-    Relief(Relief),
+    FollowUp(FollowUp),
     /// An in-process read.
     ProgramRead,
     /// Checks whether the run's phase is over.
@@ -107,7 +105,7 @@ pub(crate) enum Event {
 }
 
 /// A rare action that a node defers.
-pub(crate) enum Later {
+pub(crate) enum Deferred {
     /// A deferred job is run.
     Job(u64, Box<Job>),
     Snapshot(Box<SnapshotMeta>, Vec<(Bytes, Version)>),
@@ -122,27 +120,27 @@ pub(crate) enum Later {
     /// A bound on leases is stored.
     Lease(u64),
     /// Runs a round of cluster discovery.
-    Search,
+    Discovery,
     /// Checks whether the disk has free space again.
     Space,
     /// Probes the node at this address, which may belong to another cluster.
-    LookAgain(String),
+    RecheckCluster(String),
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Relief {
-    Mend(u64),
+pub(crate) enum FollowUp {
+    HealPartition(u64),
     Space(usize),
     /// Power is lost once more.
     Power(usize),
     /// A disk that was stuck on one write resumes.
-    Thaw(u64),
+    ResumeDisk(u64),
     /// The guest process is stopped.
     Guest,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Death {
+pub(crate) enum Crash {
     /// The process is killed or exits.
     Kill,
     Power,
@@ -161,7 +159,7 @@ pub(crate) struct Slot {
     pub(crate) program: Program,
     pub(crate) c_disk: CDisk,
     pub(crate) c: Option<Box<CProcess>>,
-    pub(crate) life: u64,
+    pub(crate) incarnation: u64,
     pub(crate) clock: Clock,
     turn_at: Option<u64>,
     alarm: Alarm,
@@ -170,18 +168,18 @@ pub(crate) struct Slot {
     /// Its disk hangs until this time.
     pub(crate) hangs_until: u64,
     /// Its disk hangs or is full until then.
-    pub(crate) unfit_until: u64,
+    pub(crate) unhealthy_until: u64,
     /// Statements that begin before then end after it.
     pub(crate) jobs_late_until: u64,
     /// The process dies after this many more outputs.
-    pub(crate) dies_in: Option<u64>,
+    pub(crate) crashes_in: Option<u64>,
     /// The next restart comes at once, and power is lost soon after it.
-    pub(crate) hurries: bool,
+    pub(crate) restarts_quickly: bool,
     pub(crate) booting: bool,
     /// The damage of its disk, until a start has succeeded despite it or the node is replaced.
     pub(crate) damage: Option<Damage>,
     /// The claims of its messages.
-    said: Said,
+    claims: Claims,
     command: CommandLine,
     pub(crate) away_until: u64,
     /// Its machine has power, so connections to a process that does not run are refused at once.
@@ -245,9 +243,9 @@ pub(crate) struct World {
     pub(crate) hash: u64,
     phase_since: u64,
     /// A leader that reaches one follower only.
-    pub(crate) confiding: Option<one_follower::Confiding>,
+    pub(crate) single_follower: Option<one_follower::SingleFollowerScenario>,
     /// Active scenarios in which a safeguard must do no harm.
-    pub(crate) trials: safeguards::Trials,
+    pub(crate) scenarios: safeguards::Scenarios,
     pub(crate) disturbance: false_alarms::Disturbance,
     /// The highest term at the start of the faults, and now.
     pub(crate) terms: Option<(u64, u64)>,
@@ -322,8 +320,8 @@ impl World {
             verbose,
             hash: seed,
             phase_since: 0,
-            confiding: None,
-            trials: Default::default(),
+            single_follower: None,
+            scenarios: Default::default(),
             disturbance: Default::default(),
             terms: None,
             leaderless: 0,
@@ -364,9 +362,9 @@ impl World {
     }
 
     /// Defers an action for a node's current incarnation.
-    pub(crate) fn later_after(&mut self, micros: u64, node: usize, later: Later) {
-        let life = self.nodes[node].life;
-        self.after(micros, Event::Later(node, life, Box::new(later)));
+    pub(crate) fn defer(&mut self, micros: u64, node: usize, later: Deferred) {
+        let incarnation = self.nodes[node].incarnation;
+        self.after(micros, Event::Deferred(node, incarnation, Box::new(later)));
     }
 
     /// Prints a trace line in verbose mode.
@@ -419,13 +417,13 @@ impl World {
     fn handle(&mut self, event: Event) {
         match event {
             // These belong to an earlier incarnation.
-            Event::Mail(node, life, _)
-            | Event::Later(node, life, _)
-            | Event::Disk(node, life)
-            | Event::Redial(node, life)
-                if self.nodes[node].life != life => {}
+            Event::Mail(node, incarnation, _)
+            | Event::Deferred(node, incarnation, _)
+            | Event::Disk(node, incarnation)
+            | Event::Redial(node, incarnation)
+                if self.nodes[node].incarnation != incarnation => {}
             Event::Mail(node, _, mail) => self.post(node, *mail),
-            Event::Later(node, _, later) => self.later(node, *later),
+            Event::Deferred(node, _, later) => self.later(node, *later),
             Event::Disk(node, _) => self.disk_done(node),
             Event::Redial(node, _) => self.redial(node),
             Event::Turn(node) => self.turn(node),
@@ -435,20 +433,20 @@ impl World {
             Event::Wake(client) => self.wake(client),
             Event::Boot(node) => self.boot(node),
             Event::Fault => self.fault(),
-            Event::Relief(Relief::Mend(cut)) => {
+            Event::FollowUp(FollowUp::HealPartition(cut)) => {
                 self.trace(|| "a partition heals".to_owned());
-                self.net.mend(cut);
+                self.net.heal(cut);
             }
-            Event::Relief(Relief::Thaw(number)) => self.end_confiding(number),
-            Event::Relief(Relief::Guest) => self.end_guest(),
-            Event::Relief(Relief::Space(node)) => {
+            Event::FollowUp(FollowUp::ResumeDisk(number)) => self.end_single_follower(number),
+            Event::FollowUp(FollowUp::Guest) => self.end_guest(),
+            Event::FollowUp(FollowUp::Space(node)) => {
                 self.nodes[node].disk.set_space(None);
                 self.nodes[node].c_disk.full = false;
             }
-            Event::Relief(Relief::Power(node)) => {
+            Event::FollowUp(FollowUp::Power(node)) => {
                 let chaos = self.shared.borrow().phase == Phase::Chaos;
                 if chaos && self.nodes[node].runs() {
-                    self.die(node, Death::Blackout);
+                    self.crash(node, Crash::Blackout);
                 }
             }
             Event::ProgramRead => self.program_reads(),
@@ -456,26 +454,28 @@ impl World {
         }
     }
 
-    fn later(&mut self, node: usize, later: Later) {
+    fn later(&mut self, node: usize, later: Deferred) {
         match later {
-            Later::Job(conn, job) => {
+            Deferred::Job(conn, job) => {
                 let finished = Box::new(exec::run(*job));
                 self.post(node, Mail::Input(Input::Finished(conn, finished)));
             }
-            Later::Snapshot(meta, databases) => self.snapshot_due(node, meta, databases),
-            Later::CSnapshot(meta, databases) => self.c_snapshot_due(node, meta, databases),
-            Later::CSendSnapshot(to, address, term) => {
+            Deferred::Snapshot(meta, databases) => self.snapshot_due(node, meta, databases),
+            Deferred::CSnapshot(meta, databases) => self.c_snapshot_due(node, meta, databases),
+            Deferred::CSendSnapshot(to, address, term) => {
                 self.c_send_snapshot(node, to, &address, term);
             }
-            Later::SendSnapshot(to, address, term, meta) => {
+            Deferred::SendSnapshot(to, address, term, meta) => {
                 self.send_snapshot(node, to, &address, term, meta);
             }
-            Later::Dialled(to, attempt) => self.dialled(node, to, attempt),
-            Later::Answered(to, attempt, theirs) => self.connect(node, to, attempt, Some(theirs)),
-            Later::Lease(bound_ms) => self.lease_due(node, bound_ms),
-            Later::Search => self.search(node),
-            Later::Space => self.look_for_space(node),
-            Later::LookAgain(address) => self.look_again(node, &address),
+            Deferred::Dialled(to, attempt) => self.dialled(node, to, attempt),
+            Deferred::Answered(to, attempt, theirs) => {
+                self.connect(node, to, attempt, Some(theirs))
+            }
+            Deferred::Lease(bound_ms) => self.lease_due(node, bound_ms),
+            Deferred::Discovery => self.search(node),
+            Deferred::Space => self.check_free_space(node),
+            Deferred::RecheckCluster(address) => self.recheck_cluster(node, &address),
         }
     }
 }

@@ -6,9 +6,9 @@ use super::*;
 use crate::files;
 
 impl Slot {
-    fn next_life(&mut self) {
-        self.life += 1;
-        self.dies_in = None;
+    fn next_incarnation(&mut self) {
+        self.incarnation += 1;
+        self.crashes_in = None;
         self.turn_at = None;
     }
 }
@@ -25,16 +25,16 @@ impl World {
             return self.at(away_until, Event::Boot(node));
         }
         if self.nodes[node].is_c {
-            self.nodes[node].next_life();
+            self.nodes[node].next_incarnation();
             return self.c_boot(node);
         }
-        self.look_for_damage(node);
+        self.classify_misdirected_write(node);
         if self.plan.retuned {
             self.nodes[node].command.divisor = *self.rng.pick(&[1, 1, 4, 10]);
         }
         let slot = &mut self.nodes[node];
         let before = slot.is_damaged().then(|| slot.disk.files());
-        slot.next_life();
+        slot.next_incarnation();
         let is_first = slot.us.id == 1;
         let asked = if is_first && !self.plan.peers {
             0
@@ -42,11 +42,11 @@ impl World {
             self.plan.nodes
         };
         let asks = self.shared.borrow().addresses[..asked].to_vec();
-        let command = Start {
+        let command = StartArgs {
             us: &slot.us,
             plan: &self.plan,
             options: slot.command,
-            fresh: ClusterId([self.seed, slot.us.id << 32 | slot.life]),
+            fresh: ClusterId([self.seed, slot.us.id << 32 | slot.incarnation]),
             asks: (slot.searches && !self.plan.c_library).then_some(asks),
             may_begin: self.plan.peers || is_first,
             seed: self.seed,
@@ -76,11 +76,11 @@ impl World {
             format!(
                 "n{} starts, incarnation {}",
                 node + 1,
-                self.nodes[node].life
+                self.nodes[node].incarnation
             )
         });
         let last = process.machine.driver().last_index();
-        if before.is_some() && !self.starts_all_the_same(node, last) {
+        if before.is_some() && !self.started_despite_damage(node, last) {
             return;
         }
         if let Some(Damage::Exchanged(other)) = self.nodes[node].damage {
@@ -96,10 +96,10 @@ impl World {
         let cluster = self.nodes[node].cluster;
         self.checks[cluster].started(node, driver.term());
         let kept = files::check(&self.nodes[node].disk, driver, &BTreeSet::new())
-            .and_then(|()| self.nodes[node].said.started(driver, process.on_disk()))
+            .and_then(|()| self.nodes[node].claims.started(driver, process.on_disk()))
             .and_then(|()| {
-                let applied = self.nodes[node].said.applied();
-                self.checks[cluster].look_at_disk(&process.machine, applied)
+                let applied = self.nodes[node].claims.applied();
+                self.checks[cluster].check_disk(&process.machine, applied)
             });
         if let Err(why) = kept {
             return self.fail_at(node, &why);
@@ -109,9 +109,9 @@ impl World {
         process.machine.start(local);
         if process.search.is_some() {
             let later = 2 * self.delay();
-            self.later_after(later, node, Later::Search);
+            self.defer(later, node, Deferred::Discovery);
         }
-        let flow = self.carry_out(node, &mut process);
+        let flow = self.execute_outputs(node, &mut process);
         self.put_back(node, process, flow);
     }
 
@@ -123,20 +123,20 @@ impl World {
     }
 
     /// Crashes a node and schedules its restart.
-    pub(crate) fn die(&mut self, node: usize, death: Death) {
-        self.trace(|| format!("n{} dies: {death:?}", node + 1));
+    pub(crate) fn crash(&mut self, node: usize, crash_kind: Crash) {
+        self.trace(|| format!("n{} dies: {crash_kind:?}", node + 1));
         let slot = &mut self.nodes[node];
         // Drop the process, so that its pending work never reaches the disk.
         slot.process = None;
         if slot.c.take().is_some() {
             slot.c_disk.crash(&mut self.rng);
         }
-        slot.answers = death == Death::Kill;
-        let ended = (node, slot.life);
-        slot.next_life();
-        if death != Death::Kill {
+        slot.answers = crash_kind == Crash::Kill;
+        let ended = (node, slot.incarnation);
+        slot.next_incarnation();
+        if crash_kind != Crash::Kill {
             let loss = match self.rng.below(4) {
-                _ if death == Death::Blackout => Loss::Everything,
+                _ if crash_kind == Crash::Blackout => Loss::Everything,
                 0 => Loss::Everything,
                 1 => Loss::AllAfter(self.rng.below(8) as usize),
                 _ => Loss::Random(self.rng.word()),
@@ -148,23 +148,27 @@ impl World {
                 continue;
             };
             for end in 0..2 {
-                if let End::Accepted { node, life, .. } | End::Outbound { node, life, .. } =
-                    link.ends[end]
-                    && (node, life) == ended
+                if let End::Accepted {
+                    node, incarnation, ..
+                }
+                | End::Outbound {
+                    node, incarnation, ..
+                } = link.ends[end]
+                    && (node, incarnation) == ended
                 {
                     link.ends[end] = End::Gone;
                     // The kernel closes the connections of a dead process; a machine without power
                     // does not.
-                    if death == Death::Kill {
+                    if crash_kind == Crash::Kill {
                         let at = self.now + self.plan.delay.1;
                         self.events.push(at, Event::Broken(id, 1 - end));
                     }
                 }
             }
         }
-        let down = if std::mem::take(&mut self.nodes[node].hurries) {
+        let down = if std::mem::take(&mut self.nodes[node].restarts_quickly) {
             let later = self.rng.between(10, self.plan.election_ms) * MS;
-            self.after(later, Event::Relief(Relief::Power(node)));
+            self.after(later, Event::FollowUp(FollowUp::Power(node)));
             self.rng.between(1, 5) * MS
         } else {
             self.rng.between(1, 2 * self.plan.election_ms) * MS
@@ -177,11 +181,11 @@ impl World {
         &mut self,
         node: usize,
         process: Box<Process>,
-        flow: ControlFlow<Death>,
+        flow: ControlFlow<Crash>,
     ) {
         self.nodes[node].process = Some(process);
-        if let ControlFlow::Break(death) = flow {
-            self.die(node, death);
+        if let ControlFlow::Break(crash_kind) = flow {
+            self.crash(node, crash_kind);
         }
         self.schedule_turn(node);
     }
@@ -195,8 +199,8 @@ impl World {
     }
 
     pub(super) fn mail_after(&mut self, micros: u64, node: usize, mail: Mail) {
-        let life = self.nodes[node].life;
-        self.after(micros, Event::Mail(node, life, Box::new(mail)));
+        let incarnation = self.nodes[node].incarnation;
+        self.after(micros, Event::Mail(node, incarnation, Box::new(mail)));
     }
 
     pub(crate) fn schedule_turn(&mut self, node: usize) {
@@ -217,7 +221,7 @@ impl World {
 
     pub(super) fn turn(&mut self, node: usize) {
         let slot = &mut self.nodes[node];
-        self.events.rings(&mut slot.alarm);
+        self.events.fired(&mut slot.alarm);
         match slot.turn_at {
             Some(at) if at == self.now => slot.turn_at = None,
             Some(at) => return self.events.set(&mut slot.alarm, at, Event::Turn(node)),
@@ -236,7 +240,7 @@ impl World {
         self.put_back(node, process, flow);
     }
 
-    pub(super) fn whole_turn(&mut self, node: usize, process: &mut Process) -> ControlFlow<Death> {
+    pub(super) fn whole_turn(&mut self, node: usize, process: &mut Process) -> ControlFlow<Crash> {
         for _ in 0..process.mail.len() {
             if let Some(mail) = process.mail.pop_front() {
                 self.take_mail(node, process, mail)?;
@@ -247,12 +251,12 @@ impl World {
             self.step(node, process, Input::Deadline)?;
         }
         self.step(node, process, Input::TurnEnd)?;
-        self.look_at_files(node, process);
+        self.check_files(node, process);
         ControlFlow::Continue(())
     }
 
     /// Checks a node's data directory if its disk is idle.
-    fn look_at_files(&mut self, node: usize, process: &mut Process) {
+    fn check_files(&mut self, node: usize, process: &mut Process) {
         if process.disk_running.is_some() || !process.files_changed {
             return;
         }
@@ -269,7 +273,7 @@ impl World {
         node: usize,
         process: &mut Process,
         mail: Mail,
-    ) -> ControlFlow<Death> {
+    ) -> ControlFlow<Crash> {
         let input = match mail {
             Mail::Accepted(conn) => Input::Accepted(conn, Origin::default()),
             Mail::Bytes(conn, bytes) => {
@@ -282,7 +286,7 @@ impl World {
             }
             Mail::DiskFailed(why) => {
                 self.trace(|| format!("n{} ends: {why}", node + 1));
-                return ControlFlow::Break(Death::Kill);
+                return ControlFlow::Break(Crash::Kill);
             }
             Mail::Input(Input::SnapshotReceived(conn, received)) => {
                 if let Ok((meta, _)) = &*received {
@@ -292,7 +296,7 @@ impl World {
                 Input::SnapshotReceived(conn, received)
             }
             Mail::Input(input) => input,
-            Mail::ReadIndexAsked(asker) => return self.read_index_asked(node, process, asker),
+            Mail::ReadIndexAsked(request) => return self.read_index_asked(node, process, request),
             Mail::ReadIndex(question, answer) => {
                 return self.read_index_answered(node, process, question, answer);
             }
@@ -305,23 +309,27 @@ impl World {
         node: usize,
         process: &mut Process,
         input: Input<'_>,
-    ) -> ControlFlow<Death> {
+    ) -> ControlFlow<Crash> {
         let local = self.nodes[node].clock.millis(self.now);
         process.machine.step(local, input);
-        self.carry_out(node, process)
+        self.execute_outputs(node, process)
     }
 
     /// Executes outputs in order, as the real event loop does.
-    pub(super) fn carry_out(&mut self, node: usize, process: &mut Process) -> ControlFlow<Death> {
+    pub(super) fn execute_outputs(
+        &mut self,
+        node: usize,
+        process: &mut Process,
+    ) -> ControlFlow<Crash> {
         // Update the claims first, since the process may crash partway through the outputs after truncating its log.
-        self.nodes[node].said.stepped(process.machine.driver());
+        self.nodes[node].claims.stepped(process.machine.driver());
         if let Some(leadership) = process.machine.driver().leadership() {
-            self.confide_next(node, leadership.term);
+            self.single_follower_on_leader(node, leadership.term);
         }
         while let Some(output) = process.machine.poll_output() {
-            if let Some(left) = &mut self.nodes[node].dies_in {
+            if let Some(left) = &mut self.nodes[node].crashes_in {
                 if *left == 0 {
-                    return ControlFlow::Break(Death::Kill);
+                    return ControlFlow::Break(Crash::Kill);
                 }
                 *left -= 1;
             }
@@ -338,10 +346,10 @@ impl World {
             // Any operation may have triggered a power cut, and one during snapshot reception is not reported
             // elsewhere.
             if !process.host.disk().has_power() {
-                return ControlFlow::Break(Death::Power);
+                return ControlFlow::Break(Crash::Power);
             }
         }
-        self.nodes[node].said.stepped(process.machine.driver());
+        self.nodes[node].claims.stepped(process.machine.driver());
         let applied = process.machine.driver().applied_index();
         let certain = process.on_disk().certain;
         if applied > certain {
@@ -354,7 +362,7 @@ impl World {
             // Other clusters may hear this one's terms.
             self.checks[cluster].is_in_term(process.machine.driver().term());
         }
-        let checked = self.checks[cluster].look(node, &process.machine);
+        let checked = self.checks[cluster].check_node(node, &process.machine);
         self.note(1, &[node as u64, process.machine.driver().applied_index()]);
         self.require(node, checked);
         ControlFlow::Continue(())
@@ -373,14 +381,14 @@ impl World {
         }
         let later = late + self.rng.below(self.plan.deferred_for.max(MS));
         if self.rng.chance(500) {
-            self.later_after(later, node, Later::Job(conn, job));
+            self.defer(later, node, Deferred::Job(conn, job));
         } else {
             let finished = Box::new(exec::run(*job));
             self.mail_after(later, node, Mail::Input(Input::Finished(conn, finished)));
         }
     }
 
-    fn output(&mut self, node: usize, process: &mut Process, output: Output) -> ControlFlow<Death> {
+    fn output(&mut self, node: usize, process: &mut Process, output: Output) -> ControlFlow<Crash> {
         match output {
             Output::Send {
                 conn,
@@ -412,15 +420,15 @@ impl World {
             Output::Execute(conn, job) => self.execute(node, process, conn, job),
             Output::Snapshot(meta, databases) => {
                 let later = self.disk_time(node);
-                self.later_after(later, node, Later::Snapshot(meta, databases));
+                self.defer(later, node, Deferred::Snapshot(meta, databases));
             }
             Output::StoreLease(bound_ms) => {
                 let later = self.disk_time(node);
-                self.later_after(later, node, Later::Lease(bound_ms));
+                self.defer(later, node, Deferred::Lease(bound_ms));
             }
             Output::Claimed(address) => {
                 let later = 2 * self.delay();
-                self.later_after(later, node, Later::LookAgain(address));
+                self.defer(later, node, Deferred::RecheckCluster(address));
             }
             Output::SendPeer {
                 to,
@@ -438,12 +446,12 @@ impl World {
             Output::ReadReady(id, answer) => self.read_ready(node, process, id, answer),
             Output::AskReadIndex(address) => self.ask_read_index(node, process, &address),
             Output::Transferred(_) => process.mail.push_back(Mail::Input(Input::Stop)),
-            Output::Stopped => return ControlFlow::Break(Death::Kill),
+            Output::Stopped => return ControlFlow::Break(Crash::Kill),
             // Freeing memory takes no time here.
             Output::EndRead(_) => {}
             Output::Fatal(why) => {
                 self.fail(format!("node {} gave up: {why}", node + 1));
-                return ControlFlow::Break(Death::Kill);
+                return ControlFlow::Break(Crash::Kill);
             }
             _ => unreachable!("the host has carried it out"),
         }

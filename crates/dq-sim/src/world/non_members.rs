@@ -2,7 +2,7 @@
 
 use dq_raft::RequestVote;
 
-use super::streams::introduction;
+use super::streams::legacy_greeting;
 use super::*;
 
 /// The non-member's ID, which no node has.
@@ -37,7 +37,7 @@ impl World {
             return false;
         };
         let link = self.open_link(End::Gone, node, node);
-        self.send(link, 0, Item::Bytes(introduction(&us)));
+        self.send(link, 0, Item::Bytes(legacy_greeting(&us)));
         self.send(link, 0, Item::Bytes(joined(&pieces)));
         self.hang_up(link, 0);
         true

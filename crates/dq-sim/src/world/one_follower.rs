@@ -13,7 +13,7 @@ use super::*;
 
 /// The state of the scenario in progress.
 #[derive(Debug)]
-pub(crate) struct Confiding {
+pub(crate) struct SingleFollowerScenario {
     number: u64,
     follower: usize,
     /// The term of the latest leader.
@@ -28,9 +28,9 @@ pub(crate) struct Confiding {
 
 impl World {
     /// Cuts the leader off from all followers but one.
-    pub(crate) fn begin_confiding(&mut self, node: usize, leader: Option<usize>) -> bool {
+    pub(crate) fn begin_single_follower(&mut self, node: usize, leader: Option<usize>) -> bool {
         let count = self.plan.nodes;
-        let Some(leader) = leader.filter(|_| count > 2 && self.confiding.is_none()) else {
+        let Some(leader) = leader.filter(|_| count > 2 && self.single_follower.is_none()) else {
             return false;
         };
         let follower = if node == leader {
@@ -47,7 +47,7 @@ impl World {
         let term = leads.machine.driver().term();
         let cut = self.cut_all_but(leader, follower);
         let number = cut;
-        self.confiding = Some(Confiding {
+        self.single_follower = Some(SingleFollowerScenario {
             number,
             follower,
             term,
@@ -56,42 +56,46 @@ impl World {
             passes,
         });
         let longest = 12 * self.plan.election_ms * MS;
-        self.after(longest, Event::Relief(Relief::Thaw(number)));
+        self.after(longest, Event::FollowUp(FollowUp::ResumeDisk(number)));
         true
     }
 
     fn cut_all_but(&mut self, leader: usize, follower: usize) -> u64 {
         let count = self.plan.nodes;
-        self.cut_ways(|from, to| {
+        self.partition(|from, to| {
             let ends = [from, to];
             from.max(to) < count && ends.contains(&leader) && !ends.contains(&follower)
         })
     }
 
     /// Handles a new leader: either moves the partition to it, or ends the scenario.
-    pub(super) fn confide_next(&mut self, node: usize, term: u64) {
-        let Some(confiding) = self.confiding.as_mut().filter(|c| c.term < term) else {
+    pub(super) fn single_follower_on_leader(&mut self, node: usize, term: u64) {
+        let Some(single_follower) = self.single_follower.as_mut().filter(|c| c.term < term) else {
             return;
         };
-        confiding.term = term;
-        let (number, follower, before) = (confiding.number, confiding.follower, confiding.cut);
-        if confiding.left == 0 || node == follower {
+        single_follower.term = term;
+        let (number, follower, before) = (
+            single_follower.number,
+            single_follower.follower,
+            single_follower.cut,
+        );
+        if single_follower.left == 0 || node == follower {
             let soon = self.rng.below(self.plan.election_ms * MS);
-            return self.after(soon, Event::Relief(Relief::Thaw(number)));
+            return self.after(soon, Event::FollowUp(FollowUp::ResumeDisk(number)));
         }
-        confiding.left -= 1;
-        self.net.mend(before);
+        single_follower.left -= 1;
+        self.net.heal(before);
         let cut = self.cut_all_but(node, follower);
         self.trace(|| format!("n{} now reaches only n{}", node + 1, follower + 1));
-        if let Some(confiding) = &mut self.confiding {
-            confiding.cut = cut;
+        if let Some(single_follower) = &mut self.single_follower {
+            single_follower.cut = cut;
         }
     }
 
-    pub(super) fn end_confiding(&mut self, number: u64) {
-        if let Some(confiding) = self.confiding.take_if(|c| c.number == number) {
-            self.trace(|| format!("n{}'s disk resumes", confiding.follower + 1));
-            self.net.mend(confiding.cut);
+    pub(super) fn end_single_follower(&mut self, number: u64) {
+        if let Some(single_follower) = self.single_follower.take_if(|c| c.number == number) {
+            self.trace(|| format!("n{}'s disk resumes", single_follower.follower + 1));
+            self.net.heal(single_follower.cut);
         }
     }
 
@@ -100,8 +104,10 @@ impl World {
         if self.nodes[node].hangs_until > self.now {
             return true;
         }
-        match &mut self.confiding {
-            Some(confiding) if confiding.follower == node => !std::mem::take(&mut confiding.passes),
+        match &mut self.single_follower {
+            Some(single_follower) if single_follower.follower == node => {
+                !std::mem::take(&mut single_follower.passes)
+            }
             _ => false,
         }
     }

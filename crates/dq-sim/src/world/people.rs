@@ -14,7 +14,7 @@ use dq_server::internals::node::{self, Polled};
 use dq_wire::Role;
 
 use super::*;
-use crate::client::Answer;
+use crate::client::Reply;
 
 const GUEST_ADDRESS: &str = "10.0.0.99:9000";
 
@@ -25,7 +25,7 @@ const FOREIGN_ID: u64 = 99;
 pub(super) const FOREVER: u64 = u64::MAX;
 
 /// The leader's timeout for polling a member, as in the real event loop.
-const POLL_PATIENCE: u64 = 2 * SECOND;
+const POLL_TIMEOUT: u64 = 2 * SECOND;
 
 impl World {
     /// Returns the last entry that this node may have acknowledged, or that is committed; `None` if its directory must
@@ -47,7 +47,7 @@ impl World {
 
     /// Kills a node and gives it another directory of its own.
     fn change_disk(&mut self, node: usize, disk: SimDisk, until: u64) {
-        self.die(node, Death::Kill);
+        self.crash(node, Crash::Kill);
         self.count_hits();
         let slot = &mut self.nodes[node];
         let until = match slot.damage {
@@ -55,7 +55,7 @@ impl World {
             _ => until,
         };
         slot.disk = disk;
-        slot.said = Said::default();
+        slot.claims = Claims::default();
         slot.damage = Some(Damage::Lost(until));
     }
 
@@ -71,12 +71,12 @@ impl World {
     }
 
     /// Restores an older copy of the directory, or makes one.
-    pub(crate) fn put_copy_back(&mut self, node: usize) -> bool {
+    pub(crate) fn restore_old_copy(&mut self, node: usize) -> bool {
         let Some(until) = self.end_if_lost(node) else {
             return false;
         };
         let Some(copy) = self.nodes[node].copy.take() else {
-            self.die(node, Death::Kill);
+            self.crash(node, Crash::Kill);
             let slot = &mut self.nodes[node];
             slot.copy = Some(slot.disk.fork());
             return true;
@@ -108,7 +108,7 @@ impl World {
     }
 
     /// Clears the damage of nodes that have caught up after losing their directory.
-    pub(super) fn look_for_whole(&mut self) {
+    pub(super) fn clear_caught_up(&mut self) {
         for node in 0..self.plan.nodes {
             let slot = &mut self.nodes[node];
             if let (Some(Damage::Lost(until)), Some(process)) = (slot.damage, &slot.process)
@@ -129,8 +129,8 @@ impl World {
         if !self.is_undamaged() || ![node, other].iter().all(|n| has_begun(&self.nodes[*n])) {
             return false;
         }
-        self.die(node, Death::Kill);
-        self.die(other, Death::Kill);
+        self.crash(node, Crash::Kill);
+        self.crash(other, Crash::Kill);
         self.swap_disks(node, other);
         self.nodes[node].damage = Some(Damage::Exchanged(other));
         self.nodes[other].damage = Some(Damage::Exchanged(node));
@@ -165,7 +165,7 @@ impl World {
     }
 
     /// Starts the guest, unless one is already running.
-    fn invite(
+    fn start_guest(
         &mut self,
         (id, address): (u64, &str),
         disk: SimDisk,
@@ -189,7 +189,7 @@ impl World {
         match self.nodes.get_mut(place) {
             Some(before) => {
                 // Invalidate the previous guest's pending events.
-                guest.life = before.life + 1;
+                guest.incarnation = before.incarnation + 1;
                 guest.alarm = std::mem::take(&mut before.alarm);
                 *before = guest;
             }
@@ -206,7 +206,7 @@ impl World {
         if place < self.nodes.len() {
             self.nodes[place].away_until = FOREVER;
             if self.nodes[place].runs() {
-                self.die(place, Death::Kill);
+                self.crash(place, Crash::Kill);
             }
         }
     }
@@ -225,16 +225,17 @@ impl World {
         let is_started = self.start_with_id_of(node, self.nodes[node].disk.fork(), 0);
         // The original of a sole voter sometimes restarts at the same moment.
         if is_started && self.plan.standbys && self.nodes[node].runs() && self.rng.chance(300) {
-            self.die(node, Death::Kill);
+            self.crash(node, Crash::Kill);
         }
         is_started
     }
 
     fn start_with_id_of(&mut self, node: usize, disk: SimDisk, cluster: usize) -> bool {
-        let invited = self.invite((self.nodes[node].us.id, GUEST_ADDRESS), disk, cluster, true);
+        let invited =
+            self.start_guest((self.nodes[node].us.id, GUEST_ADDRESS), disk, cluster, true);
         if invited {
             let later = self.rng.between(1, 20 * self.plan.election_ms) * MS;
-            self.after(later, Event::Relief(Relief::Guest));
+            self.after(later, Event::FollowUp(FollowUp::Guest));
         }
         invited
     }
@@ -243,7 +244,7 @@ impl World {
     pub(crate) fn start_at_address_of(&mut self, node: usize) -> bool {
         let member = self.nodes[node].us.clone();
         let id = *self.rng.pick(&[member.id, FOREIGN_ID]);
-        self.invite((id, &member.address), SimDisk::new(), 1, true)
+        self.start_guest((id, &member.address), SimDisk::new(), 1, true)
     }
 
     /// Tells a node with a cluster of its own to join this one.
@@ -257,7 +258,7 @@ impl World {
             }
         };
         let searches = self.rng.chance(500);
-        if !self.invite((FOREIGN_ID, GUEST_ADDRESS), disk, 1, searches) {
+        if !self.start_guest((FOREIGN_ID, GUEST_ADDRESS), disk, 1, searches) {
             return false;
         }
         if searches {
@@ -268,7 +269,7 @@ impl World {
             let (id, address) = (FOREIGN_ID, GUEST_ADDRESS.as_bytes());
             while client.phase() <= Phase::Chaos {
                 if client.find_leader().await
-                    && let Ok(Answer::Fine) = client.call(&Request::Add { id, address }).await
+                    && let Ok(Reply::Empty) = client.call(&Request::Add { id, address }).await
                 {
                     break;
                 }
@@ -280,8 +281,8 @@ impl World {
     }
 
     /// Restarts a node with other options.
-    pub(crate) fn start_otherwise(&mut self, node: usize) {
-        self.die(node, Death::Kill);
+    pub(crate) fn restart_with_other_options(&mut self, node: usize) {
+        self.crash(node, Crash::Kill);
         let command = CommandLine {
             divisor: 1,
             mode: *self.rng.pick(&[ReadMode::Quorum, ReadMode::Lease]),
@@ -293,7 +294,7 @@ impl World {
 
     /// Takes a machine down for a long time. If not all members vote, this waits until the leader has replaced the
     /// previous lost voter.
-    pub(crate) fn go_away(&mut self, node: usize) -> bool {
+    pub(crate) fn take_offline(&mut self, node: usize) -> bool {
         let runs = |address: &str| {
             let there = self.node_at(address);
             there.is_some_and(|there| self.nodes[there].runs())
@@ -308,7 +309,7 @@ impl World {
         if self.plan.nodes > 3 && !all_vote {
             return false;
         }
-        self.die(node, Death::Kill);
+        self.crash(node, Crash::Kill);
         let away = self.rng.between(SECOND, 60 * SECOND);
         self.nodes[node].away_until = self.now + away;
         true
@@ -353,7 +354,7 @@ impl World {
         let later = if answers.iter().all(|polled| polled.answer.is_some()) {
             2 * self.delay()
         } else {
-            POLL_PATIENCE
+            POLL_TIMEOUT
         };
         self.mail_after(later, node, Mail::Input(Input::Polled(answers)));
     }

@@ -11,12 +11,12 @@ impl World {
 
     pub(super) fn next_phase(&mut self) {
         self.after(10 * MS, Event::Phase);
-        self.go_on_replacing();
+        self.continue_replacements();
         let age = self.now - self.phase_since;
         let phase = self.shared.borrow().phase;
         match phase {
             Phase::Setup => {
-                let timely = self.takes("forming", age, self.until_formed());
+                let timely = self.within_limit("forming", age, self.until_formed());
                 if self.shared.borrow().formed {
                     self.enter(Phase::Chaos);
                     self.spawn_workloads();
@@ -31,8 +31,8 @@ impl World {
             }
             Phase::Chaos => {
                 self.measure_leadership(10 * MS);
-                self.look_for_progress();
-                self.look_at_trials();
+                self.check_progress();
+                self.check_scenarios();
                 self.continue_recovery_beside();
                 if age >= self.plan.chaos {
                     self.heal();
@@ -41,8 +41,8 @@ impl World {
                 }
             }
             Phase::Healing => {
-                self.look_for_leader();
-                let timely = self.takes("answers for all", age, self.until_answered());
+                self.check_leader_liveness();
+                let timely = self.within_limit("answers for all", age, self.until_answered());
                 let restored = self.shared.borrow().restored;
                 // The first client is the administrator.
                 let idle = (self.shared.borrow().answered[1..self.workers].iter())
@@ -58,7 +58,7 @@ impl World {
                 }
             }
             Phase::Stopping => {
-                let timely = self.takes("the clients' ends", age, self.until_ended());
+                let timely = self.within_limit("the clients' ends", age, self.until_ended());
                 if self.shared.borrow().ended + 1 >= self.tasks.len() {
                     self.enter(Phase::Verify);
                 } else if !timely {
@@ -66,7 +66,7 @@ impl World {
                 }
             }
             Phase::Verify => {
-                let timely = self.takes("equal nodes", age, self.until_settled());
+                let timely = self.within_limit("equal nodes", age, self.until_settled());
                 if self.shared.borrow().verified && self.is_settled() {
                     self.finish();
                 } else if !timely {

@@ -27,14 +27,14 @@ pub(crate) struct Readers {
     /// The ID of the in-flight read index request.
     question: Option<u64>,
     /// Read index requests from other nodes, by connection.
-    asked: BTreeMap<u64, Asker>,
+    asked: BTreeMap<u64, ReadIndexRequest>,
 }
 
 /// The origin of a read index request.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Asker {
+pub(crate) struct ReadIndexRequest {
     node: usize,
-    life: u64,
+    incarnation: u64,
     question: u64,
 }
 
@@ -138,7 +138,7 @@ impl World {
         let history = histories.entry(workload::MAIN).or_default();
         match read {
             Ok(tokens) => history.list_read(list, began, tokens),
-            Err(why) => history.wrong(format!("node {}: list {list}: {why}", node + 1)),
+            Err(why) => history.report_violation(format!("node {}: list {list}: {why}", node + 1)),
         }
         self.program_reads_done += 1;
     }
@@ -158,12 +158,12 @@ impl World {
             let answer = Mail::ReadIndex(question, Err(NoReadIndex::Unsupported));
             return self.mail_after(2 * later, node, answer);
         }
-        let asker = Asker {
+        let request = ReadIndexRequest {
             node,
-            life: self.nodes[node].life,
+            incarnation: self.nodes[node].incarnation,
             question,
         };
-        self.mail_after(later, there, Mail::ReadIndexAsked(asker));
+        self.mail_after(later, there, Mail::ReadIndexAsked(request));
     }
 
     /// Delivers a read index request to the leader as a client request.
@@ -171,11 +171,11 @@ impl World {
         &mut self,
         node: usize,
         process: &mut Process,
-        asker: Asker,
-    ) -> ControlFlow<Death> {
+        request: ReadIndexRequest,
+    ) -> ControlFlow<Crash> {
         let conn = process.next_conn;
         process.next_conn += 1;
-        process.readers.asked.insert(conn, asker);
+        process.readers.asked.insert(conn, request);
         let mut bytes = PROTOCOL_V1.to_le_bytes().to_vec();
         Request::ReadIndex.encode(&mut bytes);
         self.step(node, process, Input::Accepted(conn, Origin::default()))?;
@@ -190,7 +190,7 @@ impl World {
         conn: u64,
         pieces: &[Bytes],
     ) -> bool {
-        let Some(asker) = process.readers.asked.remove(&conn) else {
+        let Some(request) = process.readers.asked.remove(&conn) else {
             return false;
         };
         process.mail.push_back(Mail::Closed(conn));
@@ -200,10 +200,10 @@ impl World {
             Ok(Response::Metadata { failure_domain, .. }) => Ok(failure_domain),
             _ => Err(NoReadIndex::Later),
         };
-        if self.is_reachable(node, asker.node) {
+        if self.is_reachable(node, request.node) {
             let later = self.delay();
-            let mail = Box::new(Mail::ReadIndex(asker.question, answer));
-            self.after(later, Event::Mail(asker.node, asker.life, mail));
+            let mail = Box::new(Mail::ReadIndex(request.question, answer));
+            self.after(later, Event::Mail(request.node, request.incarnation, mail));
         }
         true
     }
@@ -215,7 +215,7 @@ impl World {
         process: &mut Process,
         question: u64,
         answer: Result<u64, NoReadIndex>,
-    ) -> ControlFlow<Death> {
+    ) -> ControlFlow<Crash> {
         match process.readers.question.take_if(|open| *open == question) {
             Some(_) => self.step(node, process, Input::ReadIndex(answer)),
             None => ControlFlow::Continue(()),

@@ -10,7 +10,7 @@ const PROMOTION: u64 = 70 * SECOND;
 
 /// The active scenarios.
 #[derive(Debug, Default)]
-pub(crate) struct Trials {
+pub(crate) struct Scenarios {
     /// Partition the first node as soon as it has part of the log.
     cuts_first: bool,
     /// Until this time, each member's name resolves to the next member.
@@ -33,7 +33,7 @@ struct Stall {
     leader: usize,
 }
 
-impl Trials {
+impl Scenarios {
     /// Returns the time that a stall adds to disk work which begins now.
     pub(super) fn stall(&self, node: usize, now: u64) -> Option<u64> {
         self.stall.filter(|stall| now < stall.until).map(|stall| {
@@ -50,7 +50,7 @@ impl World {
     /// Takes the first node's vote or its directory, or restores a copy from when it was the only voter.
     pub(crate) fn refill_first_node(&mut self) -> bool {
         if let Some(again) = self.nodes[0].copy.as_ref().map(SimDisk::fork) {
-            let is_restored = self.put_copy_back(0);
+            let is_restored = self.restore_old_copy(0);
             self.nodes[0].copy = Some(again);
             return is_restored;
         }
@@ -72,19 +72,19 @@ impl World {
             });
             return false;
         }
-        self.trials.cuts_first = self.lose_directory(0);
-        self.trials.cuts_first
+        self.scenarios.cuts_first = self.lose_directory(0);
+        self.scenarios.cuts_first
     }
 
     /// Partitions the first node for several election timeouts, if that is armed and it has part of the log.
     pub(super) fn cut_if_half_filled(&mut self, node: usize, last_index: u64) {
-        if node == 0 && last_index > 0 && std::mem::take(&mut self.trials.cuts_first) {
+        if node == 0 && last_index > 0 && std::mem::take(&mut self.scenarios.cuts_first) {
             let count = self.plan.nodes;
-            let cut = self.cut_ways(|from, to| from.max(to) < count && from.min(to) == 0);
+            let cut = self.partition(|from, to| from.max(to) < count && from.min(to) == 0);
             let later = self.rng.between(3, 6) * self.plan.election_ms * MS;
-            self.after(later, Event::Relief(Relief::Mend(cut)));
+            self.after(later, Event::FollowUp(FollowUp::HealPartition(cut)));
             // The admin client promotes it again.
-            self.shared.borrow_mut().disordered = true;
+            self.shared.borrow_mut().needs_reconfiguration = true;
         }
     }
 
@@ -108,16 +108,17 @@ impl World {
     pub(crate) fn restart_with_stale_names(&mut self) {
         for node in 0..self.plan.nodes {
             if self.nodes[node].runs() {
-                self.die(node, Death::Kill);
+                self.crash(node, Crash::Kill);
             }
         }
-        self.trials.stale_until = self.now + self.rng.between(2, 10) * self.plan.election_ms * MS;
+        self.scenarios.stale_until =
+            self.now + self.rng.between(2, 10) * self.plan.election_ms * MS;
     }
 
     /// Returns the node that a stream or a poll to this address reaches.
     pub(super) fn resolve(&self, from: usize, address: &str) -> Option<usize> {
         let mut there = self.node_at(address)?;
-        if self.now < self.trials.stale_until {
+        if self.now < self.scenarios.stale_until {
             there = (there + 1) % self.plan.nodes;
         }
         self.is_reachable(from, there).then_some(there)
@@ -126,7 +127,7 @@ impl World {
     pub(crate) fn stall_all_disks(&mut self) -> bool {
         let Some(leader) = self
             .leader()
-            .filter(|_| self.trials.stall.is_none() && self.trials.failover_due.is_none())
+            .filter(|_| self.scenarios.stall.is_none() && self.scenarios.failover_due.is_none())
         else {
             return false;
         };
@@ -141,9 +142,9 @@ impl World {
         }
         if self.seed % 3 == 1 {
             self.nodes[leader].hangs_until = end;
-            self.trials.failover_due = Some((end, leader));
+            self.scenarios.failover_due = Some((end, leader));
         }
-        self.trials.stall = Some(Stall {
+        self.scenarios.stall = Some(Stall {
             each,
             others: if self.seed % 3 == 2 { election } else { each },
             until,
@@ -180,22 +181,22 @@ impl World {
         else {
             return false;
         };
-        self.die(voter, Death::Kill);
+        self.crash(voter, Crash::Kill);
         self.nodes[voter].away_until = due + SECOND;
         self.nodes[standby].hangs_until = due + SECOND;
-        self.trials.promotion_due = Some(due);
+        self.scenarios.promotion_due = Some(due);
         true
     }
 
     /// Checks the invariants of the active scenarios.
-    pub(super) fn look_at_trials(&mut self) {
+    pub(super) fn check_scenarios(&mut self) {
         let now = self.now;
         if let Some(Stall {
             each,
             until,
             leader,
             ..
-        }) = self.trials.stall
+        }) = self.scenarios.stall
         {
             if now < until && self.leader() != Some(leader) {
                 self.fail_at(
@@ -203,10 +204,10 @@ impl World {
                     "has given way although no other disk is fast enough",
                 );
             } else if now > until + 2 * each {
-                self.trials.stall = None;
+                self.scenarios.stall = None;
             }
         }
-        if let Some((_, leader)) = self.trials.failover_due.take_if(|(due, _)| *due <= now)
+        if let Some((_, leader)) = self.scenarios.failover_due.take_if(|(due, _)| *due <= now)
             && self.nodes[leader]
                 .process
                 .as_ref()
@@ -218,7 +219,7 @@ impl World {
             );
         }
         if self
-            .trials
+            .scenarios
             .promotion_due
             .take_if(|due| *due <= now)
             .is_some()

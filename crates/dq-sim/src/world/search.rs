@@ -12,7 +12,7 @@ use dq_server::internals::plan::{
 };
 
 use super::*;
-use crate::node::Search;
+use crate::node::Discovery;
 
 /// Time between two rounds of probes.
 const ROUND: u64 = SECOND;
@@ -62,16 +62,16 @@ impl World {
                 if begun.is_ok() {
                     process.search = None;
                 } else {
-                    self.later_after(ROUND, node, Later::Search);
+                    self.defer(ROUND, node, Deferred::Discovery);
                 }
                 // The first term of a cluster has no election.
                 let cluster = self.nodes[node].cluster;
                 self.checks[cluster].started(node, process.machine.driver().term());
-                let flow = self.carry_out(node, &mut process);
+                let flow = self.execute_outputs(node, &mut process);
                 self.put_back(node, process, flow);
             }
-            Decision::Wait => self.later_after(ROUND, node, Later::Search),
-            Decision::Refuse(why) => self.turned_away(node, &why),
+            Decision::Wait => self.defer(ROUND, node, Deferred::Discovery),
+            Decision::Refuse(why) => self.rejected(node, &why),
             Decision::Replace(former) => {
                 let runs = |(place, slot): (usize, &Slot)| {
                     place != node && slot.us.id == former && self.is_reachable(node, place)
@@ -80,14 +80,14 @@ impl World {
                     let node = node + 1;
                     self.fail(format!("node {node} removes node {former}, which runs"));
                 }
-                self.later_after(ROUND, node, Later::Search);
+                self.defer(ROUND, node, Deferred::Discovery);
             }
         }
     }
 
     /// Returns whether the network drops or delays a probe that `node` sends now. `salt` distinguishes probes. This
     /// uses a hash instead of the PRNG, so it does not affect plans without lost probes.
-    pub(super) fn is_question_hit(&self, node: usize, salt: u64) -> bool {
+    pub(super) fn is_probe_disrupted(&self, node: usize, salt: u64) -> bool {
         let roll = mix(self.seed ^ mix(self.now) ^ mix(salt << 8 | node as u64)) % 1000;
         roll < self.plan.lost_questions && self.shared.borrow().phase == Phase::Chaos
     }
@@ -95,34 +95,35 @@ impl World {
     /// Returns whether a reachable node responds to a probe in time.
     pub(super) fn gets_answer(&self, node: usize, there: usize) -> bool {
         let is_paused = self.plan.lost_questions > 0 && self.nodes[there].paused_until > self.now;
-        !is_paused && !self.is_question_hit(node, !(there as u64))
+        !is_paused && !self.is_probe_disrupted(node, !(there as u64))
     }
 
     /// Probes the node at this address.
-    fn hear(&self, node: usize, address: &str) -> Option<Heard> {
+    fn probe(&self, node: usize, address: &str) -> Option<Heard> {
         let there = self.reachable_at(node, address)?;
-        self.gets_answer(node, there).then(|| self.told_by(there))?
+        self.gets_answer(node, there)
+            .then(|| self.probe_response(there))?
     }
 
-    fn hear_members(&self, node: usize, us: &Us) -> Vec<Heard> {
+    fn probe_members(&self, node: usize, us: &Us) -> Vec<Heard> {
         us.other_members()
-            .filter_map(|address| self.hear(node, address))
+            .filter_map(|address| self.probe(node, address))
             .collect()
     }
 
     /// Makes the checks before raft starts. Returns false if the node does not start now.
     pub(super) fn passes_start_checks(&mut self, node: usize, process: &Process) -> bool {
-        let Some(Search { us, .. }) = &process.search else {
+        let Some(Discovery { us, .. }) = &process.search else {
             return true;
         };
         let earlier = self.shared.borrow().addresses.clone();
         let asked = addresses_to_hear(us, earlier.iter());
-        let heard = asked.iter().filter_map(|address| self.hear(node, address));
+        let heard = asked.iter().filter_map(|address| self.probe(node, address));
         let heard: Vec<Heard> = heard.collect();
-        let look = |address: String| (address.clone(), self.answers_at(node, &address));
+        let check_node = |address: String| (address.clone(), self.answers_at(node, &address));
         let answers: Vec<_> = addresses_of_original(us, &heard)
             .into_iter()
-            .map(look)
+            .map(check_node)
             .collect();
         // No original is gone for good here, so a copy never has waited long enough.
         match verdict(
@@ -143,14 +144,14 @@ impl World {
             Verdict::Refuse(_) if node < self.plan.nodes && us.moved_from().is_some() => {
                 self.end_recovery_beside()
             }
-            Verdict::Refuse(why) => self.turned_away(node, &why),
-            Verdict::End(why) => self.end_for_good(node, &why),
+            Verdict::Refuse(why) => self.rejected(node, &why),
+            Verdict::End(why) => self.stop_permanently(node, &why),
         }
         false
     }
 
     /// Returns a node's description of its cluster, if it is running.
-    pub(super) fn told_by(&self, node: usize) -> Option<Heard> {
+    pub(super) fn probe_response(&self, node: usize) -> Option<Heard> {
         let slot = &self.nodes[node];
         let (configuration, cluster, leader) = match (&slot.process, &slot.c) {
             (Some(process), _) => {
@@ -197,7 +198,7 @@ impl World {
         members.iter().find_map(|member| {
             let there = self.reachable_at(node, &member.address)?;
             let leader = &self.nodes[there].process.as_ref()?.machine;
-            let heard = self.hear(node, &member.address)?;
+            let heard = self.probe(node, &member.address)?;
             leader.is_serving().then_some(Found {
                 members: heard.members,
                 cluster: heard.cluster,
@@ -206,7 +207,7 @@ impl World {
     }
 
     /// Rechecks whether a node is in the right cluster, after it has met the node at this address.
-    pub(super) fn look_again(&mut self, node: usize, address: &str) {
+    pub(super) fn recheck_cluster(&mut self, node: usize, address: &str) {
         let Some(process) = &self.nodes[node].process else {
             return;
         };
@@ -228,7 +229,7 @@ impl World {
             }
             return;
         }
-        let Some(heard) = self.hear(node, address) else {
+        let Some(heard) = self.probe(node, address) else {
             return;
         };
         let why = if us.is_alone() {
@@ -238,15 +239,15 @@ impl World {
             found.and_then(|found| claimed(&us, membership.is_empty, &found))
         } else {
             left_behind(&us, membership.log_end, &[heard])
-                .and_then(|_| left_behind(&us, membership.log_end, &self.hear_members(node, &us)))
+                .and_then(|_| left_behind(&us, membership.log_end, &self.probe_members(node, &us)))
         };
         if let Some(why) = why {
-            self.end_for_good(node, &why);
+            self.stop_permanently(node, &why);
         }
     }
 
     /// Permanently stops a node whose cluster has continued without it.
-    fn end_for_good(&mut self, node: usize, why: &str) {
+    fn stop_permanently(&mut self, node: usize, why: &str) {
         let slot = &self.nodes[node];
         // If this write fails, the next start rediscovers the reason.
         let _ = succession::set_end(&slot.disk, why);
@@ -267,11 +268,11 @@ impl World {
                     "gives up a log with acknowledged writes, without an operator",
                 );
             }
-            self.die(node, Death::Kill);
+            self.crash(node, Crash::Kill);
             self.nodes[node].cluster = 0;
-            self.nodes[node].said = Said::default();
+            self.nodes[node].claims = Claims::default();
         } else {
-            self.turned_away(node, why);
+            self.rejected(node, why);
         }
     }
 
@@ -284,7 +285,7 @@ impl World {
         };
         let us = &search.us;
         let targets = search.targets.iter();
-        let answers: Vec<_> = targets.map(|address| self.hear(node, address)).collect();
+        let answers: Vec<_> = targets.map(|address| self.probe(node, address)).collect();
         let heard: Vec<Heard> = answers.iter().flatten().cloned().collect();
         let told = members_to_ask(us, &heard);
         if !told.is_empty() {
@@ -319,7 +320,7 @@ impl World {
 
     /// Handles the exit of a node that was told it does not belong to the cluster. That is a failure unless the
     /// scenario expects it.
-    fn turned_away(&mut self, node: usize, why: &str) {
+    fn rejected(&mut self, node: usize, why: &str) {
         self.trace(|| format!("n{} ends: {why}", node + 1));
         if node == self.plan.nodes {
             self.end_guest();

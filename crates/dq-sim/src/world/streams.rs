@@ -18,27 +18,27 @@ impl World {
         // The C dqlite model would treat entries that it has compacted, or is still writing, as new.
         let message = match model {
             Some(_) => message,
-            None => self.begun_earlier(process, message),
+            None => self.with_overlap(process, message),
         };
         let runs_c = model == Some(Program::C);
         self.trace(|| format!("n{} -> n{to} {}", node + 1, brief(&message)));
         let driver = process.machine.driver();
-        let said = self.nodes[node].said.sends(
+        let claims = self.nodes[node].claims.sends(
             (to, runs_c),
             &message,
             driver,
             process.on_disk(),
             |term| process.stored_in(term),
         );
-        self.require(node, said);
+        self.require(node, claims);
         let checks = &mut self.checks[self.nodes[node].cluster];
         checks.sent(&message);
         let repeats = checks.repeats(node, to, self.now, &message);
         self.require(node, repeats);
         if let Message::InstallSnapshot { term, meta } = message {
             let later = self.delay();
-            let send = Later::SendSnapshot(to, address.to_owned(), term, meta);
-            return self.later_after(later, node, send);
+            let send = Deferred::SendSnapshot(to, address.to_owned(), term, meta);
+            return self.defer(later, node, send);
         }
         let numbered = message.is_numbered();
         let Some(pieces) = messages::encode(&message, 0) else {
@@ -64,7 +64,7 @@ impl World {
     }
 
     /// Randomly extends an append backwards, so that it overlaps entries that were already sent.
-    fn begun_earlier(&mut self, process: &Process, message: Message) -> Message {
+    fn with_overlap(&mut self, process: &Process, message: Message) -> Message {
         let overlaps = self.plan.overlaps;
         let mut append = match message {
             Message::AppendEntries(append) if overlaps > 0 && self.rng.chance(overlaps) => append,
@@ -87,7 +87,7 @@ impl World {
 
     /// Starts the dials that are due, and schedules the next one.
     pub(super) fn dial(&mut self, node: usize, process: &mut Process) {
-        let life = self.nodes[node].life;
+        let incarnation = self.nodes[node].incarnation;
         let local = self.nodes[node].clock.millis(self.now);
         while let Some(dial) = process.outbound.dial(local) {
             let there = self.node_at(&dial.address);
@@ -99,14 +99,14 @@ impl World {
                 }
                 _ => self.rng.between(1, 3000) * MS,
             };
-            self.later_after(later, node, Later::Dialled(dial.peer, dial.attempt));
+            self.defer(later, node, Deferred::Dialled(dial.peer, dial.attempt));
         }
         let next = process.outbound.deadline();
         if std::mem::replace(&mut process.dials_at, next) != next
             && let Some(next) = next
         {
             let at = self.nodes[node].clock.time_of(next);
-            self.at(at, Event::Redial(node, life));
+            self.at(at, Event::Redial(node, incarnation));
         }
     }
 
@@ -125,7 +125,7 @@ impl World {
     /// Opens a link with a node's handshake. With a `peer`, it is the node's stream to that peer. Otherwise the node
     /// does not notice when it closes.
     pub(super) fn open_stream(&mut self, node: usize, peer: Option<u64>, there: usize) -> LinkId {
-        self.open_stream_with(node, peer, there, introduction(&self.nodes[node].us))
+        self.open_stream_with(node, peer, there, legacy_greeting(&self.nodes[node].us))
     }
 
     fn open_stream_with(
@@ -135,8 +135,12 @@ impl World {
         there: usize,
         hello: Bytes,
     ) -> LinkId {
-        let life = self.nodes[node].life;
-        let ours = peer.map_or(End::Gone, |peer| End::Outbound { node, life, peer });
+        let incarnation = self.nodes[node].incarnation;
+        let ours = peer.map_or(End::Gone, |peer| End::Outbound {
+            node,
+            incarnation,
+            peer,
+        });
         let link = self.open_link(ours, node, there);
         self.send(link, 0, Item::Bytes(hello));
         link
@@ -159,9 +163,9 @@ impl World {
                 process.and_then(|process| process.machine.cluster_id())
             });
         match answer {
-            Some(theirs) if self.is_question_hit(node, to) => {
+            Some(theirs) if self.is_probe_disrupted(node, to) => {
                 let later = self.rng.between(1, 2000) * MS;
-                self.later_after(later, node, Later::Answered(to, attempt, theirs));
+                self.defer(later, node, Deferred::Answered(to, attempt, theirs));
             }
             _ => self.connect(node, to, attempt, answer),
         }
@@ -185,7 +189,7 @@ impl World {
             let meeting = meet_asked(ours, answer.ok_or("no answer")).ok();
             if meeting.is_some_and(|meeting| meeting != Meeting::Same) {
                 let later = 2 * self.delay();
-                self.later_after(later, node, Later::LookAgain(address.clone()));
+                self.defer(later, node, Deferred::RecheckCluster(address.clone()));
             }
             let hello = greeting(&self.nodes[node].us, ours, to, &address);
             // A stale name may resolve to this node itself.
@@ -279,7 +283,7 @@ fn greeting(us: &Identity, cluster: Option<ClusterId>, to: u64, address: &str) -
 }
 
 /// Returns the handshake of C dqlite or an earlier dq release.
-pub(super) fn introduction(us: &Identity) -> Bytes {
+pub(super) fn legacy_greeting(us: &Identity) -> Bytes {
     let mut bytes = PROTOCOL_V1.to_le_bytes().to_vec();
     let (id, address) = (us.id, us.address.as_bytes());
     Request::Connect { id, address }.encode(&mut bytes);

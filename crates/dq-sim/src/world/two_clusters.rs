@@ -34,7 +34,7 @@ impl World {
             return false;
         }
         for node in 1..self.plan.nodes {
-            self.die(node, Death::Kill);
+            self.crash(node, Crash::Kill);
             self.nodes[node].away_until = self.now + self.rng.between(100 * MS, 8 * SECOND);
         }
         self.lose_directory(0);
@@ -99,7 +99,7 @@ impl World {
             return false;
         }
         for node in 0..self.plan.nodes {
-            self.die(node, Death::Kill);
+            self.crash(node, Crash::Kill);
         }
         let options = recover_options(self.plan.segment_size);
         let last =
@@ -144,14 +144,14 @@ impl World {
             ));
         }
         for (other, goal) in others.into_iter().zip(goals) {
-            self.die(other, Death::Kill);
+            self.crash(other, Crash::Kill);
             lost::store(&self.nodes[other].disk, goal).expect("the disk is intact");
         }
     }
 
     fn objection_to_recovering(&self, node: usize) -> Option<String> {
         let heard: Vec<_> = (0..self.plan.nodes)
-            .filter_map(|other| self.told_by(other))
+            .filter_map(|other| self.probe_response(other))
             .collect();
         let cluster = ClusterId::read(&self.nodes[node].disk).ok().flatten();
         objection_to_recovery(cluster, &self.only(node), &heard)
@@ -184,13 +184,13 @@ impl World {
         if !self.is_undamaged() || !all_run {
             return false;
         }
-        self.die(node, Death::Kill);
+        self.crash(node, Crash::Kill);
         let slot = &mut self.nodes[node];
         (slot.damage, slot.away_until) = (Some(Damage::ToBeRecovered), FOREVER);
         // That member relies on the others' responses when it returns.
         if self.plan.nodes == 5 && self.plan.lost_questions == 0 {
             let other = (node + 1) % 5;
-            self.die(other, Death::Kill);
+            self.crash(other, Crash::Kill);
             self.nodes[other].away_until =
                 self.now + self.rng.below(20 * self.plan.election_ms * MS);
         }
@@ -232,7 +232,7 @@ impl World {
         } else if is_member && self.seed % 4 == 2 {
             // The same state as when a new node joins the recovered cluster at this address, and is left alone in it.
             let slot = &mut self.nodes[node];
-            (slot.us.id, slot.said) = (id + NEXT_ID, Said::default());
+            (slot.us.id, slot.claims) = (id + NEXT_ID, Claims::default());
             identity::write(&slot.disk, slot.us.id).expect("the disk is intact");
             members = self.only(node);
         } else if is_refused {
@@ -240,7 +240,7 @@ impl World {
             let mut shared = self.shared.borrow_mut();
             shared.ids[node] = id + NEXT_ID;
             shared.left_out.insert(id + NEXT_ID);
-            shared.disordered = true;
+            shared.needs_reconfiguration = true;
             return;
         } else if self.seed % 4 == 3 {
             self.return_without_leader((node + 1) % self.plan.nodes);
@@ -263,7 +263,7 @@ impl World {
     fn return_without_leader(&mut self, away: usize) {
         let back = self.now + 4 * self.plan.election_ms * MS;
         if let Some(leader) = self.leader().filter(|_| !self.nodes[away].runs()) {
-            self.die(leader, Death::Kill);
+            self.crash(leader, Crash::Kill);
             self.nodes[leader].away_until = back + SECOND;
             (self.nodes[away].away_until, self.nodes[away].booting) = (back, false);
             self.boot_in(away, MS);
@@ -284,7 +284,7 @@ impl World {
                     .borrow_mut()
                     .left_out
                     .remove(&(slot.us.id + NEXT_ID));
-                self.die(node, Death::Kill);
+                self.crash(node, Crash::Kill);
                 self.replace(node);
             }
         }
@@ -302,7 +302,7 @@ impl World {
         if is_right {
             slot.cluster = 0;
             self.shared.borrow_mut().left_out.remove(&slot.us.id);
-            self.die(node, Death::Kill);
+            self.crash(node, Crash::Kill);
             self.replace(node);
         }
         is_right

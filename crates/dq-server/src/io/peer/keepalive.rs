@@ -55,7 +55,8 @@ impl Keepalive {
 /// Opens and closes a stream, on a thread of its own so that an unreachable follower does not delay the others. A failure
 /// costs an election at worst.
 fn contact(connector: Connector, id: u64, address: String) {
-    let _ = named_thread("dq-keepalive").spawn(move || drop(connector.open_peer_stream(id, &address)));
+    let _ =
+        named_thread("dq-keepalive").spawn(move || drop(connector.open_peer_stream(id, &address)));
 }
 
 #[cfg(test)]
