@@ -7,6 +7,11 @@
 //! - A snapshot holds the databases as of its index, and so does a node's snapshot plus log after each restart.
 //! - A node's memory use stays within its limits.
 
+pub(crate) mod directory;
+pub(crate) mod history;
+pub(crate) mod linearizability;
+pub(crate) mod messages;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 

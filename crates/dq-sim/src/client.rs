@@ -13,13 +13,13 @@ use bytes::{Bytes, BytesMut};
 use dq_raft::rng::Rng;
 use dq_wire::{PROTOCOL_V1, ParamsBuf, Request, Value, ValueRef};
 
-use crate::history::{History, Outcome};
+use crate::checks::history::{History, Outcome};
 use crate::plan::MS;
-pub(crate) use answers::{Failure, Reply};
-use answers::{Frame, take_frame, take_reply};
+pub(crate) use replies::{Failure, Reply};
+use replies::{Frame, take_frame, take_reply};
 pub(crate) use sql::params;
 
-mod answers;
+mod replies;
 mod sql;
 
 /// An action that a client requests from the world.

@@ -12,8 +12,8 @@
 //! A seed determines everything: the cluster size, the mix of faults and every delay. The same seed reproduces the same
 //! run bit for bit, so any failure can be replayed and debugged.
 //!
-//! `message_checks` runs on every message and every start, `checks` after every step of a node, `files` whenever its
-//! disk is idle, and `history` at the end. The `dq-mutants` crate tests these checks by deliberately introducing bugs.
+//! `checks::messages` runs on every message and every start, `checks` after every step of a node, `checks::directory` whenever its
+//! disk is idle, and `checks::history` at the end. The `dq-mutants` crate tests these checks by deliberately introducing bugs.
 //!
 //! In mixed clusters, some nodes run `c_node`, a behavioural model of C dqlite. They vote, follow and briefly lead, but
 //! execute no SQL.
@@ -28,19 +28,11 @@ mod c_node;
 mod chaos;
 mod checks;
 mod client;
-mod files;
-mod history;
 pub mod host;
-mod interrupts;
-mod members;
-mod message_checks;
 mod net;
 mod node;
-mod pipeline;
 mod plan;
 pub mod proofs;
-mod registers;
-mod sticky_client;
 mod trace;
 mod workload;
 mod world;

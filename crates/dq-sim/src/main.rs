@@ -10,9 +10,9 @@ use clap::Parser;
 use dq_raft::cluster;
 use dq_sim::proofs;
 
-use total::Stats;
+use stats::Stats;
 
-mod total;
+mod stats;
 
 /// Deterministic cluster simulator. Runs one simulation per seed.
 #[derive(Debug, Parser)]

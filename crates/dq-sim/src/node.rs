@@ -24,8 +24,8 @@ use dq_vfs::Vfs;
 use dq_wire::Configuration;
 use dq_wire::disk::names::SnapshotName;
 
+use crate::checks::messages::OnDisk;
 use crate::host::{DiskWork, Host, recover_options};
-use crate::message_checks::OnDisk;
 use crate::net::LinkId;
 use crate::plan::DEFAULT_ELECTION_MS;
 use crate::plan::Plan;

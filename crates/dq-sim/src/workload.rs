@@ -1,11 +1,16 @@
 //! The workloads. Each one is an async function that drives a client for the whole run.
 
+pub(crate) mod admin;
+pub(crate) mod interrupts;
+pub(crate) mod pipeline;
+pub(crate) mod sticky_client;
+
 use dq_wire::Value;
 
+use crate::checks::history::Outcome;
+use crate::checks::linearizability::{Action, RegisterOp};
 use crate::client::{Client, Failure};
-use crate::history::Outcome;
 use crate::plan::MS;
-use crate::registers::{Action, RegisterOp};
 
 /// The database that the checked workloads use.
 pub(crate) const MAIN: &str = "main";

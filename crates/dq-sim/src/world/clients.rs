@@ -1,9 +1,9 @@
 //! Running the client tasks: spawning, polling and executing their commands.
 
 use super::*;
-use crate::members::{self, Shape};
+use crate::workload::admin::{self, Shape};
 use crate::workload::{MAIN, SCRATCH};
-use crate::{interrupts, pipeline, sticky_client};
+use crate::workload::{interrupts, pipeline, sticky_client};
 
 impl World {
     pub(crate) fn spawn<F: Future<Output = ()> + 'static>(
@@ -49,9 +49,9 @@ impl World {
         let early_log = self.plan.early_log;
         self.spawn(MAIN, 10 * SECOND, |client| async move {
             if early_log {
-                members::write_early_log(&client).await;
+                admin::write_early_log(&client).await;
             }
-            members::admin(client, shape, think).await;
+            admin::admin(client, shape, think).await;
         });
     }
 

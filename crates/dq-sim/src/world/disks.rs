@@ -2,7 +2,7 @@
 //! is reported at the end.
 
 use super::*;
-use crate::files;
+use crate::checks::directory;
 
 impl Process {
     /// Reports that disk work has failed, unless a power cut was the cause.
@@ -148,7 +148,9 @@ impl World {
         }
         for (later, input) in (self.disk_time(node)..).zip(inputs) {
             if let Input::SnapshotReceived(_, received) = &input {
-                let stored = (**received).as_ref().map(|(meta, _)| files::name_of(meta));
+                let stored = (**received)
+                    .as_ref()
+                    .map(|(meta, _)| directory::name_of(meta));
                 self.trace(|| format!("n{} has received a snapshot: {stored:?}", node + 1));
                 process.in_transit.extend(stored);
             }

@@ -15,7 +15,8 @@
 mod c_nodes;
 mod c_streams;
 mod clients;
-mod damage;
+mod corruption;
+mod discovery;
 mod disks;
 mod events;
 mod false_alarms;
@@ -24,13 +25,12 @@ mod liveness;
 mod nodes;
 mod non_members;
 mod one_follower;
-mod people;
+mod operator_errors;
 mod phases;
 pub(crate) mod reads;
 mod safeguards;
-mod search;
+mod split_brain;
 mod streams;
-mod two_clusters;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -58,15 +58,15 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::c_node::{CDisk, CProcess, Databases};
 use crate::checks::Checks;
+use crate::checks::history::History;
+use crate::checks::messages::Claims;
 use crate::client::{Client, Command, Incoming, Phase, Port, Shared};
-use crate::history::History;
 use crate::host::{DiskWork, Left, recover_options};
-use crate::message_checks::Claims;
 use crate::net::{End, Item, LinkId, Net, Site};
 use crate::node::{BootError, Clock, CommandLine, Identity, Mail, Process, Running, StartArgs};
 use crate::plan::{Fault, MS, Plan, SECOND};
 use crate::workload;
-use damage::Damage;
+use corruption::Damage;
 use events::{Alarm, Events};
 
 /// A C dqlite node's delay between dials to a peer, ms.
@@ -227,7 +227,7 @@ pub(crate) struct World {
     /// Number of completed in-process reads.
     pub(crate) program_reads_done: u64,
     events: Events,
-    /// The plan's members, optionally followed by a guest; see `people`.
+    /// The plan's members, optionally followed by a guest; see `operator_errors`.
     pub(crate) nodes: Vec<Slot>,
     pub(crate) net: Net,
     tasks: Vec<Task>,

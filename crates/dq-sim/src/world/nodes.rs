@@ -1,9 +1,9 @@
 //! The node lifecycle: startup, event loop iterations, outputs and crashes.
 
-use super::people::FOREVER;
+use super::operator_errors::FOREVER;
 use super::reads::Readers;
 use super::*;
-use crate::files;
+use crate::checks::directory;
 
 impl Slot {
     fn next_incarnation(&mut self) {
@@ -95,7 +95,7 @@ impl World {
         let driver = process.machine.driver();
         let cluster = self.nodes[node].cluster;
         self.checks[cluster].started(node, driver.term());
-        let kept = files::check(&self.nodes[node].disk, driver, &BTreeSet::new())
+        let kept = directory::check(&self.nodes[node].disk, driver, &BTreeSet::new())
             .and_then(|()| self.nodes[node].claims.started(driver, process.on_disk()))
             .and_then(|()| {
                 let applied = self.nodes[node].claims.applied();
@@ -261,10 +261,10 @@ impl World {
             return;
         }
         process.files_changed = false;
-        let arrived = process.machine.arrived().map(files::name_of);
+        let arrived = process.machine.arrived().map(directory::name_of);
         let temporary = arrived.chain(process.in_transit.iter().copied()).collect();
         let driver = process.machine.driver();
-        let checked = files::check(&self.nodes[node].disk, driver, &temporary);
+        let checked = directory::check(&self.nodes[node].disk, driver, &temporary);
         self.require(node, checked);
     }
 
@@ -290,7 +290,7 @@ impl World {
             }
             Mail::Input(Input::SnapshotReceived(conn, received)) => {
                 if let Ok((meta, _)) = &*received {
-                    process.in_transit.remove(&files::name_of(meta));
+                    process.in_transit.remove(&directory::name_of(meta));
                 }
                 process.files_changed = true;
                 Input::SnapshotReceived(conn, received)

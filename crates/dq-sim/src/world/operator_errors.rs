@@ -1,6 +1,6 @@
 //! Operator errors and emergencies: lost, restored or swapped directories, a second process with a member's ID or
 //! address, a node from another cluster, changed options, and long outages. Errors that result in two clusters are in
-//! `two_clusters`.
+//! `split_brain`.
 //!
 //! At most a minority of the directories is lost at a time. A directory counts as lost until its node has applied every
 //! entry that it may have acknowledged before, and votes again. An old copy is restored only while every other member

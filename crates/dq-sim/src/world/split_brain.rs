@@ -12,8 +12,8 @@ use dq_raft::log::{identity, lost, succession};
 use dq_server::internals::plan::objection_to_recovery;
 use dq_wire::{Configuration, Role, Server};
 
-use super::damage::NEXT_ID;
-use super::people::FOREVER;
+use super::corruption::NEXT_ID;
+use super::operator_errors::FOREVER;
 use super::*;
 
 /// The index in [`World::checks`] of a cluster created by mistake.

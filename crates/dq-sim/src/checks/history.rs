@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::checks::linearizability::{self, RegisterOp};
 use crate::client::Failure;
-use crate::registers::{self, RegisterOp};
 
 /// The outcome of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -208,7 +208,7 @@ impl History {
             }
         }
         for (key, ops) in &self.registers {
-            if let Some(why) = registers::check(ops) {
+            if let Some(why) = linearizability::check(ops) {
                 violations.push(format!("register {key}: {why}"));
             }
         }

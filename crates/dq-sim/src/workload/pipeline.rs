@@ -9,9 +9,9 @@
 
 use dq_wire::Request;
 
+use crate::checks::history::Outcome;
+use crate::checks::linearizability::{Action, RegisterOp};
 use crate::client::{Client, Failure, Reply, params};
-use crate::history::Outcome;
-use crate::registers::{Action, RegisterOp};
 use crate::workload::{self, INSERT_TOKEN, check_failure, integers, list_tokens, read_list};
 
 /// Maximum number of operations in a batch. An operation may take several requests.

@@ -6,8 +6,8 @@
 
 use dq_wire::Request;
 
+use crate::checks::history::Outcome;
 use crate::client::{Client, Exchange, Failure, Reply, params};
-use crate::history::Outcome;
 use crate::workload::{INSERT_TOKEN, check_failure, integers, query_list, read_list};
 
 /// The same rows many times, large enough to be sent in several messages.

@@ -6,8 +6,8 @@
 
 use dq_wire::{Request, Value};
 
+use crate::checks::history::Outcome;
 use crate::client::{Client, Failure, Phase, Reply, params};
-use crate::history::Outcome;
 use crate::workload::{INSERT_TOKEN, check_failure};
 
 /// The expected state of a session.
