@@ -16,7 +16,7 @@ use compat_tests::faults::{self, Bed};
 use compat_tests::kit::{Sql, build_go};
 use compat_tests::servers::{Kind, find_in_path_or_skip};
 use compat_tests::{assert_contains, or_return};
-use dq_client::Connection;
+use dq_client::{Connection, MemStore, Member, NodeStore};
 
 fn of_ours(nodes: usize, reads: &str, seconds: u64, seed: u64) {
     under_faults(&vec![Kind::Ours; nodes], false, reads, seconds, seed);
@@ -35,6 +35,19 @@ fn three_nodes_under_faults_are_linearizable_with_lease_reads() {
 #[test]
 fn five_nodes_under_faults_are_linearizable_with_quorum_reads() {
     of_ours(5, "quorum", 30, 3);
+}
+
+/// Keeps a client from learning of other members. It would otherwise find the successor, and give up on its request.
+struct OnlyNode(MemStore);
+
+impl NodeStore for OnlyNode {
+    fn get(&self) -> dq_client::Result<Vec<Member>> {
+        self.0.get()
+    }
+
+    fn set(&self, _: &[Member]) -> dq_client::Result<()> {
+        Ok(())
+    }
 }
 
 /// Suspends a leader. When it resumes, partitioned by then, it finds a read that was sent after its successor
@@ -79,7 +92,8 @@ fn ask_the_deposed(reads: &str, history: &History) {
     let ask = |connection: &mut Connection| {
         connection.query_row("SELECT value FROM registers", (), |row| row.get::<i64>(0))
     };
-    let readers = faults::connect(&patient, one, "deposed");
+    let only = OnlyNode(MemStore::new(one));
+    let readers = patient.connect(only, "deposed").expect("it leads");
     let mut reader = readers.get().expect("a connection");
     assert_eq!(ask(&mut reader).expect("read"), Some(1));
 
