@@ -312,6 +312,33 @@ fn excluded_members_exit_when_the_recovered_node_starts() {
     left_out_members_end(true);
 }
 
+#[test]
+fn excluded_members_exit_after_the_recovered_node_was_replaced() {
+    needs!(Kind::Ours);
+    let mut old = three();
+    let id = member_at(&old, 0).id;
+    old.iter_mut().for_each(Machine::kill);
+    recover_alone(&old[0], id).succeeds();
+    let mut new = vec![old.remove(0)];
+    for _ in 0..2 {
+        let address = free_address().expect("a port");
+        new.push(Machine::new(&address, &["--join", &new[0].address]));
+    }
+    new.iter_mut().for_each(Machine::start);
+    wait_for_voters(&new);
+    new[0].kill();
+    new[0].lose_directory();
+    new[0].arguments = vec!["--join".to_owned(), new[1].address.clone()];
+    new[0].start();
+    wait_for(PATIENCE, "the node is replaced", || {
+        wait_for_voters(&new).iter().all(|member| member.id != id)
+    });
+    old.iter_mut().for_each(Machine::start);
+    for machine in &mut old {
+        assert_contains!(machine.refusal(), "data/dq-ended: ");
+    }
+}
+
 /// Returns `recover` for a stopped machine as the only member.
 fn recover_alone(machine: &Machine, id: u64) -> Command {
     let mut recover = dq_server(["recover", "--member", &format!("{id}={}", machine.address)]);

@@ -95,7 +95,9 @@ impl Heard {
 
     /// Returns whether its log is more up to date than one with this last term and index, so that it knows the members better.
     fn is_ahead_of(&self, log_end: (u64, u64)) -> bool {
-        (self.last_term.unwrap_or(log_end.0), self.last_index) > log_end
+        // Without the term, a longer log may merely end in entries that a deposed leader never committed.
+        self.last_term
+            .is_some_and(|term| (term, self.last_index) > log_end)
     }
 }
 
@@ -324,7 +326,8 @@ pub fn verdict(
         )),
         (_, Some((address, _))) => Verdict::Refuse(format!(
             "{address}, the other address of node {}, accepts connections but does not respond, so this directory may \
-             be a copy of a running node's: stop that process, and start this node again",
+             be a copy of a running node's: stop that process, and start this node again. Another service, or --http, can \
+             have that address once the move is complete",
             us.id
         )),
         _ => Verdict::Start,
@@ -395,8 +398,12 @@ pub fn left_behind(us: &Us, log_end: (u64, u64), heard: &[Heard]) -> Option<Stri
             let is_informed = third.leader != 0 || third.is_ahead_of(log_end);
             third.cluster == us.cluster && is_informed && !third.has_member(member.id, address)
         };
-        // The address may lead to a different node, through a stale DNS name or because the machine has been reused.
-        other.has_member(member.id, address) && !heard.iter().any(knows_better)
+        // The address may lead to a different node, through a stale DNS name or because a copy of the cluster has reused
+        // the machine. But a cluster that took this one's place may since have replaced the member, under a new id.
+        let is_in_place = (us.cluster.zip(other.cluster))
+            .is_some_and(|(ours, theirs)| theirs.succeeds_in_place(ours));
+        let is_same = other.has_member(member.id, address) || is_in_place && other.lists(address);
+        is_same && !heard.iter().any(knows_better)
     };
     let mut witnesses = heard
         .iter()

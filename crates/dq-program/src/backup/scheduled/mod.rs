@@ -301,7 +301,7 @@ impl Worker {
         }
         if !damaged.is_empty() {
             bail!(
-                "{name} has all databases, but these are damaged: {}; repair them, see \"Repair a damaged database\" in \
+                "{name} has all databases, but these are damaged: {}; repair them, see \"Repair a corrupt database\" in \
                  docs/OPERATING.md",
                 damaged.join(", ")
             );

@@ -185,8 +185,10 @@ fn recovery_is_believed_only_from_current_member() {
         left_behind(&node, END, &[recovered.clone(), knows_removal.clone()]),
         None
     );
-    let new_id = heard_at(C, &[(3, D), (77, C)], later, 3);
-    assert_eq!(left_behind(&node, END, &[new_id]), None);
+    let new_id = |cluster| [heard_at(C, &[(3, D), (77, C)], cluster, 3)];
+    assert!(left_behind(&node, END, &new_id(later)).is_some());
+    let relocated = later.map(|ClusterId([high, low])| ClusterId([high, low + (255 << 48)]));
+    assert_eq!(left_behind(&node, END, &new_id(relocated)), None);
     for (last_term, last_index, ends) in
         [(2, 11, false), (3, 5, false), (2, 9, true), (1, 99, true)]
     {
@@ -256,8 +258,8 @@ fn sole_voter_catches_up_if_later_log_has_other_voters() {
     };
     let decide = |heard| verdict(&node, END, &[heard], &[], false);
     assert_eq!(decide(member(Some(2), 11)), Verdict::CatchUp);
-    assert_eq!(decide(member(None, 11)), Verdict::CatchUp);
     // A deposed leader, from before the cluster shrank.
+    assert_eq!(decide(member(None, 99)), Verdict::Start);
     assert_eq!(decide(member(Some(1), 99)), Verdict::Start);
     let mut foreign = member(Some(2), 11);
     foreign.cluster = Some(ClusterId([2, 2]));
