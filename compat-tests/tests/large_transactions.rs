@@ -35,6 +35,21 @@ fn write_beside(servers: &[Server], statements: impl FnOnce()) -> Duration {
     times.into_iter().max().unwrap_or_default()
 }
 
+/// Heartbeats queue behind the entry, which is larger than the limit of a stream's queue.
+#[test]
+fn largest_single_entry_replicates_on_one_stream() {
+    needs!(Kind::Ours);
+    let servers = voters(&[Kind::Ours; 2], &Options::default());
+    let large = patient_pool(&servers);
+    large.run("CREATE TABLE t (data)");
+    large.run("INSERT INTO t VALUES (zeroblob(200000000))");
+    assert_eq!(large.number("SELECT length(data) FROM t"), 200_000_000);
+    for server in &servers {
+        let log = server.log();
+        assert!(!log.contains("has stopped reading"), "{log}");
+    }
+}
+
 #[test]
 fn huge_transaction_replicates_and_vacuum_shrinks() {
     needs!(Kind::Ours);

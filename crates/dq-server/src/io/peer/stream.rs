@@ -1,4 +1,4 @@
-//! Outbound Raft traffic: one write-only stream to each other node. [`outbound`](super::reconnect) decides when to open
+//! Outbound Raft traffic: one write-only stream to each other node. [`reconnect`](super::reconnect) decides when to open
 //! it.
 //!
 //! Raft retransmits lost messages, so delivery is best effort. While a peer is disconnected only the newest messages
@@ -26,7 +26,7 @@ use crate::io::sys::threads;
 use crate::join::plan::{self, Meeting};
 use crate::node::sessions::connection::ConnId;
 
-/// A peer is disconnected when its send queue exceeds this many bytes. A single larger message is allowed.
+/// A peer is disconnected when its send queue exceeds this many bytes, not counting the largest message.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
 
 /// Reconnect when data stays unacknowledged for this long. TCP backs off exponentially, so after a partition heals, the
@@ -52,6 +52,8 @@ pub(crate) struct Peers {
 struct Connection {
     token: ConnId,
     socket: Socket,
+    /// The size of the largest message since the queue was last empty.
+    largest: usize,
 }
 
 impl Peers {
@@ -101,9 +103,17 @@ impl Peers {
         if let Some(old) = self.streams.moved(to, address) {
             self.tokens.remove(&old.token);
         }
-        if let Some(Connection { socket, .. }) = self.streams.stream(to) {
+        if let Some(Connection {
+            socket, largest, ..
+        }) = self.streams.stream(to)
+        {
             let size: usize = chunks.iter().map(Bytes::len).sum();
-            if !socket.is_flushed() && socket.queued_bytes() + size > QUEUE_BYTES_MAX {
+            *largest = if socket.is_flushed() {
+                size
+            } else {
+                size.max(*largest)
+            };
+            if socket.queued_bytes() + size > QUEUE_BYTES_MAX + *largest {
                 log::warn!(
                     "closed the connection to node {to} at {address}: it has stopped reading"
                 );
@@ -195,11 +205,21 @@ impl Peers {
         match connected {
             Ok(socket) => {
                 log::debug!("connected to peer {id} at {}", self.streams.address(id));
-                let connection = Connection { token, socket };
+                let connection = Connection {
+                    token,
+                    socket,
+                    largest: 0,
+                };
                 let waiting = self.streams.connected(now, id, connection);
-                if let Some(Connection { socket, .. }) = self.streams.stream(id) {
-                    for chunk in waiting.into_iter().flatten() {
-                        socket.push(chunk);
+                if let Some(Connection {
+                    socket, largest, ..
+                }) = self.streams.stream(id)
+                {
+                    for message in waiting {
+                        *largest = (*largest).max(message.iter().map(Bytes::len).sum());
+                        for chunk in message {
+                            socket.push(chunk);
+                        }
                     }
                 }
                 self.tokens.insert(token, id);
