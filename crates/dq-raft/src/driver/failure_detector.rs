@@ -15,6 +15,8 @@
 //! A network that resets and refuses everything for a moment looks like a crash. A node that learns of such a false alarm
 //! ignores its detector until there has been none for [`MEMORY_MS`], which prevents repeated elections.
 
+use bytes::Bytes;
+use dq_wire::{BARRIER_PAYLOAD, EntryKind};
 use raft::StateRole;
 
 use super::Driver;
@@ -354,6 +356,21 @@ impl Driver {
         voters
             .filter(|(_, peer)| peer.features.failure_detector && peer.snapshot.is_none())
             .map(|(id, _)| id)
+    }
+
+    /// Appends a barrier if a voter that has just responded needs one before its heartbeats can be marked again. In an
+    /// idle cluster, its detector would otherwise stay off.
+    pub(super) fn resume_marking(&mut self, id: u64) {
+        if self.detector.is_enabled
+            && self.needs_entry_to_number(id)
+            && self.watching_voters().any(|voter| voter == id)
+            && !self.is_disk_full()
+            && !self.is_leaving()
+        {
+            let payload = Bytes::from_static(&BARRIER_PAYLOAD).into();
+            // If this fails, the next response tries again.
+            let _ = self.append(vec![(EntryKind::Barrier, payload)]);
+        }
     }
 
     fn send_fast_heartbeats(&mut self) {

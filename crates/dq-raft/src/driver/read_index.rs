@@ -249,6 +249,12 @@ impl Driver {
         left && self.read_index.numbering.contains(&id)
     }
 
+    /// Returns whether a peer has reconnected, and the log has no entry yet by which it could show what it runs.
+    pub(super) fn needs_entry_to_number(&self, id: u64) -> bool {
+        let lost_at = self.read_index.lost_at.get(&id);
+        lost_at.is_some_and(|index| *index >= self.last_index())
+    }
+
     /// Sends a heartbeat with a new number to each voter that supports them.
     pub(super) fn send_numbered_heartbeats(&mut self) {
         let peers: Vec<u64> = voters(self.configuration())

@@ -213,6 +213,7 @@ impl Driver {
         }
         self.forget_installed_snapshot(from);
         self.record_faster_disks();
+        self.resume_marking(from);
     }
 
     /// Makes appends reach the first entry of the term while any follower runs C dqlite. Until a follower has
