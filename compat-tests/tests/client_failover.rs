@@ -2,6 +2,7 @@
 
 use std::io::Write;
 use std::process::Stdio;
+use std::time::Duration;
 
 use compat_tests::http::{self, post};
 use compat_tests::kit::{self, PATIENCE, failure, leader_of, wait_for};
@@ -46,9 +47,8 @@ fn http_follows_a_new_leader() {
     assert!(sum.contains(expected), "{sum}");
 }
 
-#[test]
-fn shell_follows_a_new_leader() {
-    needs!(Kind::Ours);
+/// Types an INSERT into a shell whose leader has been silent for this long. Returns its errors, and the number of rows.
+fn insert_after_silence(silence: Duration) -> (String, Option<i64>) {
     let (servers, _) = http::start_three();
     let all: Vec<&str> = servers.iter().map(Server::address).collect();
     let mut command = dq_server(["sql", "--server", &all.join(","), "--database", "db"]);
@@ -60,12 +60,28 @@ fn shell_follows_a_new_leader() {
     let count = || pool.query_one::<i64>("SELECT count(*) FROM t", ());
     wait_for(PATIENCE, "the table exists", || count().is_ok());
     servers[leader_of(&servers)].pause().expect("paused");
+    std::thread::sleep(silence);
 
     writeln!(input, "INSERT INTO t VALUES (1);").expect("typed");
     drop(input);
     let errors = shell.wait_with_output().expect("it ends").stderr;
-    let errors = String::from_utf8_lossy(&errors);
-    let expected = "has replaced it as the leader; it may have been carried out";
-    assert!(errors.contains(expected), "{errors}");
-    assert_eq!(count().ok(), Some(0));
+    (String::from_utf8_lossy(&errors).into_owned(), count().ok())
+}
+
+#[test]
+fn shell_follows_a_new_leader() {
+    needs!(Kind::Ours);
+    let (errors, count) = insert_after_silence(Duration::ZERO);
+    // On a busy machine, the shell may have been idle for long enough to check its session first.
+    let is_in_doubt =
+        errors.contains("has replaced it as the leader; it may have been carried out");
+    assert!(is_in_doubt || errors.is_empty(), "{errors}");
+    assert_eq!(count, Some(i64::from(!is_in_doubt)));
+}
+
+#[test]
+fn idle_shell_writes_to_the_new_leader() {
+    needs!(Kind::Ours);
+    let written = insert_after_silence(Duration::from_secs(2));
+    assert_eq!(written, (String::new(), Some(1)));
 }

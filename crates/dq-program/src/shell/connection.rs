@@ -12,7 +12,7 @@
 //! session gets the previous one's settings. If that is impossible, all statements are refused.
 
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use dq_client::{Cluster, Connection, ErrorKind, InterruptHandle, Pool, Rows, Session};
 
@@ -28,6 +28,9 @@ const ATTEMPTS: u32 = 10;
 
 /// The pause between attempts grows by this much each time. The first ones are short, since the pool waits for a leader.
 const PAUSE: Duration = Duration::from_millis(20);
+
+/// After this time without a statement, the session is checked before it is used.
+const CHECK_AFTER: Duration = Duration::from_secs(1);
 
 /// State that the shell shares with the thread that handles SIGINT.
 #[derive(Default)]
@@ -55,6 +58,8 @@ pub(crate) type SharedInterrupt = Arc<Mutex<Interrupt>>;
 pub(crate) struct Link {
     pool: Pool,
     connection: Option<Connection>,
+    /// When the last statement began.
+    last_run: Instant,
     settings: Settings,
     /// Set once a session has ended whose state cannot be restored.
     is_stranded: bool,
@@ -81,6 +86,7 @@ impl Link {
         Link {
             pool,
             connection: None,
+            last_run: Instant::now(),
             settings: Settings::default(),
             is_stranded: false,
             runs_batches: true,
@@ -168,6 +174,7 @@ impl Link {
         mut f: impl FnMut(&mut Rows<'_>) -> Result<(), ShellError>,
     ) -> Result<(), ShellError> {
         let (effect, kind) = (Effect::of(sql), StatementKind::of(sql));
+        self.check_idle_session();
         self.look();
         if self.transaction == Transaction::Lost {
             return self.skip(&effect);
@@ -294,6 +301,18 @@ impl Link {
         }
         lock(&self.interrupt).handle = Some(connection.interrupt_handle());
         Ok(connection)
+    }
+
+    /// Sends a harmless request on an idle session. If its leader has been replaced meanwhile, that ends the session,
+    /// where a write would fail with an unknown outcome.
+    fn check_idle_session(&mut self) {
+        let idle = std::mem::replace(&mut self.last_run, Instant::now()).elapsed();
+        if idle >= CHECK_AFTER
+            && !self.is_in_transaction()
+            && let Some(session) = &mut self.connection
+        {
+            let _ = session.prepare("SELECT 1");
+        }
     }
 
     /// Drops a session that has ended, and the transaction with it.
