@@ -48,7 +48,7 @@ pub fn databases(dir: &Path, vfs: &Arc<Vfs>) -> Result<Databases, ReadError> {
     Ok(read(dir, vfs)?.databases)
 }
 
-/// Like [`databases`], with a warning if the log is known to be incomplete.
+/// Reads the databases of a stopped node, with a warning if the log is known to be incomplete.
 ///
 /// # Errors
 /// See [`ReadError`].

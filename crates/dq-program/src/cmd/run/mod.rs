@@ -41,8 +41,8 @@ pub(crate) struct Run {
     /// Address to listen on: HOST:PORT or @NAME. Default: the value of --address.
     #[arg(long, value_name = "HOST:PORT")]
     bind: Option<String>,
-    /// One-way latency of the network, in ms. The heartbeat is 1.5 times, the election timeout 15 times this. Default:
-    /// 500 and 3000 ms. The same on all nodes.
+    /// One-way network latency in ms, the same on all nodes. Sets the heartbeat interval to 1.5 times this and the
+    /// election timeout to 15 times, and turns off fast failure detection. Default: 500 and 3000 ms.
     #[arg(long, value_name = "MS", value_parser = clap::value_parser!(u64).range(1..=3_600_000))]
     network_latency_ms: Option<u64>,
     /// How long a writer waits for another connection's open transaction, in ms.

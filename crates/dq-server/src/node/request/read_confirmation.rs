@@ -1,7 +1,7 @@
 //! Read confirmation: makes reads linearizable, using Raft's read index.
 //!
 //! A statement in an ordinary session runs on the leader right away, and its response is held until the leader is
-//! confirmed: see [`UnconfirmedReads`].
+//! confirmed: see `UnconfirmedReads`.
 //!
 //! All other reads wait first, until every write acknowledged before they arrived is applied here. These are reads in
 //! this process ([`Reader`](crate::Reader)), reads in read-only sessions, and read index requests from other nodes:
