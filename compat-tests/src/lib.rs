@@ -5,7 +5,7 @@
 //! `dq-client`, and expect the same behaviour from both.
 //!
 //! The package also contains programs, among them `c-node`, which runs one node of a C dqlite library, and `dq-load`, a
-//! load generator for any dqlite server. It is not published, and no other package depends on it.
+//! load generator for any dqlite server. It is not published; only `dq-bench` depends on it.
 
 // `deny` rather than `forbid`: creating a TUN device needs one ioctl that has no safe wrapper.
 #![deny(unsafe_code)]

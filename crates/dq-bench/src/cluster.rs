@@ -11,7 +11,7 @@ use compat_tests::tls::{Authority, Files, Flaw};
 /// Builds `go/service` with Debian's go-dqlite, and returns its path in a directory.
 pub(crate) fn build(dir: &Path) -> io::Result<PathBuf> {
     let program = dir.canonicalize()?.join("service");
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("go/service");
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../compat-tests/go/service");
     let built = Command::new("go")
         .args(["build", "-tags", "libsqlite3", "-o"])
         .arg(&program)

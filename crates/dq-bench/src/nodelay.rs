@@ -6,7 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-const SOURCE: &str = include_str!("../../../c/nodelay.c");
+const SOURCE: &str = include_str!("nodelay.c");
 
 /// Compiles the library into a directory, with `cc`, and returns its absolute path.
 ///
