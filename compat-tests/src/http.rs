@@ -5,8 +5,8 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use crate::kit::{self, add_voters, cluster};
 use crate::servers::{DEADLINE, Kind, Options, Server, free_address};
+use crate::testutil::{self, add_voters, cluster};
 
 /// The header for a JSON request body.
 pub const JSON: &str = "Content-Type: application/json";
@@ -20,7 +20,7 @@ pub fn start(id: u64) -> (Server, String) {
 pub fn start_with(options: Options) -> (Server, String) {
     let http = free_address().expect("a port");
     let options = options.with(&["--http", &http]);
-    (kit::start(Kind::Ours, options), http)
+    (testutil::start(Kind::Dq, options), http)
 }
 
 /// Starts three voters, with the first as leader, and returns them with their HTTP addresses.
@@ -32,7 +32,7 @@ pub fn start_three() -> (Vec<Server>, Vec<String>) {
 
 /// An HTTP response.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Answer {
+pub struct Response {
     /// The status code.
     pub status: u16,
     /// The first line and the headers.
@@ -54,9 +54,9 @@ pub fn send(address: &str, request: &[u8]) -> String {
 pub fn talk(stream: &mut (impl Read + Write), request: &[u8]) -> String {
     // A client that is refused in the middle of its request may find the connection closed or reset.
     let _ = stream.write_all(request);
-    let mut answer = Vec::new();
-    let _ = stream.read_to_end(&mut answer);
-    String::from_utf8(answer).expect("text")
+    let mut response = Vec::new();
+    let _ = stream.read_to_end(&mut response);
+    String::from_utf8(response).expect("text")
 }
 
 /// Formats a request with `Connection: close`. `headers` are lines without line endings.
@@ -70,12 +70,12 @@ pub fn request(method: &str, path: &str, headers: &[&str], body: &str) -> String
 
 /// Parses a response.
 #[track_caller]
-pub fn parse(answer: &str) -> Answer {
-    let (head, body) = answer.split_once("\r\n\r\n").expect("a head and a body");
+pub fn parse(response: &str) -> Response {
+    let (head, body) = response.split_once("\r\n\r\n").expect("a head and a body");
     let length = format!("Content-Length: {}", body.len());
-    assert!(head.lines().any(|line| line == length), "{answer}");
+    assert!(head.lines().any(|line| line == length), "{response}");
     let status = head.split(' ').nth(1).and_then(|code| code.parse().ok());
-    Answer {
+    Response {
         status: status.expect("a status code"),
         head: head.to_owned(),
         body: body.to_owned(),
@@ -84,20 +84,20 @@ pub fn parse(answer: &str) -> Answer {
 
 /// Makes a request with these headers, and no others but those of [`request`].
 #[track_caller]
-pub fn ask(address: &str, method: &str, path: &str, headers: &[&str], body: &str) -> Answer {
+pub fn ask(address: &str, method: &str, path: &str, headers: &[&str], body: &str) -> Response {
     let request = request(method, path, headers, body);
     parse(&send(address, request.as_bytes()))
 }
 
 /// Sends a GET request with the address as its `Host` header.
 #[track_caller]
-pub fn get(address: &str, path: &str) -> Answer {
+pub fn get(address: &str, path: &str) -> Response {
     ask(address, "GET", path, &[&format!("Host: {address}")], "")
 }
 
 /// Posts JSON.
 #[track_caller]
-pub fn post(address: &str, path: &str, json: &str) -> Answer {
+pub fn post(address: &str, path: &str, json: &str) -> Response {
     let host = format!("Host: {address}");
     ask(address, "POST", path, &[&host, JSON], json)
 }
@@ -106,7 +106,9 @@ pub fn post(address: &str, path: &str, json: &str) -> Answer {
 #[track_caller]
 pub fn begin(address: &str, request: &str) -> TcpStream {
     let mut stream = TcpStream::connect(address).expect("it listens");
-    stream.set_read_timeout(Some(kit::PATIENCE)).expect("set");
+    stream
+        .set_read_timeout(Some(testutil::TIMEOUT))
+        .expect("set");
     stream.write_all(request.as_bytes()).expect("sent");
     stream
 }

@@ -17,7 +17,6 @@ pub mod directory;
 pub mod faults;
 pub mod hostile;
 pub mod http;
-pub mod kit;
 pub mod load;
 pub mod memory_group;
 mod ports;
@@ -26,6 +25,7 @@ pub mod restored;
 pub mod schemas;
 pub mod servers;
 pub mod small_disk;
+pub mod testutil;
 pub mod tls;
 
 pub use dq_raft::rng;

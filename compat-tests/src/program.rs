@@ -9,7 +9,7 @@ use crate::servers::Kind;
 /// Returns a command for `dq-server` with its first arguments.
 #[track_caller]
 pub fn dq_server(arguments: impl IntoIterator<Item = impl AsRef<OsStr>>) -> Command {
-    let mut command = Command::new(Kind::Ours.program().expect("dq-server is built"));
+    let mut command = Command::new(Kind::Dq.program().expect("dq-server is built"));
     command.args(arguments);
     command
 }

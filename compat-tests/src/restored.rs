@@ -10,9 +10,9 @@ use std::sync::Mutex;
 
 use dq_wire::disk::checksum::checksum;
 
-use crate::kit;
 use crate::program::{Run, dq_server};
 use crate::servers::{Server, find_in_path};
+use crate::testutil;
 
 /// The settings in a database's header that programs see.
 const SETTINGS: &str = "SELECT * FROM pragma_user_version, pragma_application_id";
@@ -28,16 +28,19 @@ pub fn back_up(server: &Server, to: &Path) {
 }
 
 /// Returns all files under a directory, keyed by relative path.
-pub fn files(folder: &Path) -> BTreeMap<PathBuf, PathBuf> {
+pub fn files(directory: &Path) -> BTreeMap<PathBuf, PathBuf> {
     let mut found = BTreeMap::new();
-    let mut folders = vec![folder.to_owned()];
-    while let Some(next) = folders.pop() {
+    let mut directories = vec![directory.to_owned()];
+    while let Some(next) = directories.pop() {
         for entry in fs::read_dir(&next).expect("it is there") {
             let path = entry.expect("it can be listed").path();
             if path.is_dir() {
-                folders.push(path)
+                directories.push(path)
             } else {
-                let below = path.strip_prefix(folder).expect("it is below").to_owned();
+                let below = path
+                    .strip_prefix(directory)
+                    .expect("it is below")
+                    .to_owned();
                 found.insert(below, path);
             }
         }
@@ -108,7 +111,7 @@ fn copy(backup: &Path, target: &Server, options: &[&str], to: &Path) -> BTreeMap
 /// If a command fails, or a database is different then.
 #[track_caller]
 pub fn check_both_ways(backup: &Path) {
-    let target = kit::single(&[]);
+    let target = testutil::single(&[]);
     let dir = tempfile::tempdir().expect("a directory");
     let whole = copy(backup, &target, &[], &dir.path().join("whole"));
     let in_parts = copy(backup, &target, &["--in-parts"], &dir.path().join("parts"));
@@ -173,11 +176,11 @@ fn is_excused(data: &Path, backup: &Path, message: &str) -> bool {
         return true;
     }
     if message.contains("damaged, and written as found") {
-        let is_damaged = |file: &PathBuf| {
+        let is_corrupt = |file: &PathBuf| {
             let mut sqlite = Command::new("sqlite3");
             sqlite.arg(file).arg("PRAGMA integrity_check").streams().1 != "ok\n"
         };
-        return files(backup).values().any(is_damaged);
+        return files(backup).values().any(is_corrupt);
     }
     !dq_server(["check"]).arg(data).outcome().0
 }
@@ -188,7 +191,7 @@ fn is_excused(data: &Path, backup: &Path, message: &str) -> bool {
 /// As [`check_both_ways`].
 #[track_caller]
 pub fn check_all(server: &Server) {
-    let databases = kit::cluster([server]).databases();
+    let databases = testutil::cluster([server]).databases();
     if find_in_path("sqlite3").is_none() || databases.expect("it answers").is_empty() {
         return;
     }

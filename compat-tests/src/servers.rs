@@ -171,7 +171,7 @@ impl Server {
             dir,
             child: None,
         };
-        if kind == Kind::Ours && alone {
+        if kind == Kind::Dq && alone {
             // Bootstrap here, to skip the wait in which `dq-server` listens for members of an existing cluster.
             let options = dq_raft::RecoverOptions::default();
             dq_raft::DataDir::open(&data)
@@ -243,9 +243,9 @@ impl Server {
         };
         let (latency, busy_timeout) = match self.kind {
             Kind::C => ("--latency", "--busy-timeout"),
-            Kind::Ours => ("--network-latency-ms", "--busy-timeout-ms"),
+            Kind::Dq => ("--network-latency-ms", "--busy-timeout-ms"),
         };
-        if self.kind == Kind::Ours {
+        if self.kind == Kind::Dq {
             command.arg("run");
         }
         command.args(["--id", &self.options.id.to_string()]);
@@ -259,7 +259,7 @@ impl Server {
         }
         command.args(match self.kind {
             Kind::C => &self.options.c_arguments,
-            Kind::Ours => &self.options.arguments,
+            Kind::Dq => &self.options.arguments,
         });
         command.args(self.options.tls.iter().flat_map(tls::Files::arguments));
         command.envs(self.options.environment.iter().cloned());
@@ -270,7 +270,7 @@ impl Server {
         self.child = Some(command.spawn().map_err(|error| {
             io::Error::new(error.kind(), format!("{}: {error}", program.display()))
         })?);
-        self.wait_for_answer()
+        self.wait_for_response()
     }
 
     /// Asks the node for the leader's address, which is empty if it knows of no leader.
@@ -432,7 +432,7 @@ impl Server {
         pid.ok_or_else(|| io::Error::other("the server does not run"))
     }
 
-    fn wait_for_answer(&mut self) -> io::Result<()> {
+    fn wait_for_response(&mut self) -> io::Result<()> {
         let deadline = Instant::now() + self.options.deadline;
         while self.probe_leader().is_err() {
             if let Some(status) = self.exit_status()? {
@@ -463,7 +463,7 @@ impl Drop for Server {
     fn drop(&mut self) {
         // Nothing else can be done if even SIGKILL fails.
         let _ = self.kill();
-        if self.kind == Kind::Ours {
+        if self.kind == Kind::Dq {
             restored::check_directory(&self.data_dir());
         }
     }

@@ -13,7 +13,7 @@ use rcgen::{
 };
 
 /// Longest time for a handshake and an answer.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A certificate authority (CA).
 #[derive(Debug)]
@@ -156,8 +156,8 @@ impl Files {
             stream.set_read_timeout(Some(left))?;
             stream.set_write_timeout(Some(left))
         };
-        let session = self.config().connect(address, &stream, limit, PATIENCE)?;
-        limit(PATIENCE)?;
+        let session = self.config().connect(address, &stream, limit, TIMEOUT)?;
+        limit(TIMEOUT)?;
         Ok(Secured { stream, session })
     }
 }

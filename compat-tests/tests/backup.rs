@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use compat_tests::directory::names;
-use compat_tests::kit::{self, Sql, pool, single, voters, wait_for, wait_for_log};
 use compat_tests::program::{Run, dq_server, sqlite3};
 use compat_tests::servers::{DEADLINE, Kind, Options, Server};
+use compat_tests::testutil::{self, Sql, pool, single, voters, wait_for, wait_for_log};
 use compat_tests::{assert_contains, needs, or_return};
 use tempfile::TempDir;
 
@@ -21,7 +21,7 @@ struct Setting {
 
 impl Setting {
     fn new() -> Option<Setting> {
-        Kind::Ours.available_or_skip().then(|| Setting {
+        Kind::Dq.available_or_skip().then(|| Setting {
             server: single(&[]),
             dir: tempfile::tempdir().expect("a directory"),
         })
@@ -69,8 +69,8 @@ impl Setting {
 #[test]
 fn backup_and_restore_cover_all_databases() {
     let cluster = or_return!(Setting::new());
-    let folder = cluster.path("all");
-    cluster.refuses("backup", &folder, "");
+    let directory = cluster.path("all");
+    cluster.refuses("backup", &directory, "");
     for (database, rows) in [("app.db", 3), ("odd/name", 5)] {
         let rows: Vec<String> = (0..rows).map(|row| format!("({row})")).collect();
         let rows = rows.join(",");
@@ -79,14 +79,14 @@ fn backup_and_restore_cover_all_databases() {
     }
     cluster.execute("deleted", "CREATE TABLE t (a)");
     cluster.delete("deleted");
-    cluster.run("backup", &folder);
-    assert_eq!(names(&folder), ["app.db", "odd%2Fname"]);
+    cluster.run("backup", &directory);
+    assert_eq!(names(&directory), ["app.db", "odd%2Fname"]);
     assert_eq!(names(cluster.dir.path()), ["all"]);
-    cluster.refuses("backup", &folder, "already exists");
+    cluster.refuses("backup", &directory, "already exists");
     let file = cluster.path("one file");
     cluster.run("backup --database app.db", &file);
     let read = |file: &Path| fs::read(file).expect("it is there");
-    assert!(read(&file) == read(&folder.join("app.db")));
+    assert!(read(&file) == read(&directory.join("app.db")));
     let both = "backup --database absent --database app.db";
     cluster.refuses(both, &cluster.path("two"), "absent");
     assert_eq!(
@@ -101,9 +101,9 @@ fn backup_and_restore_cover_all_databases() {
         "DELETE FROM t; CREATE TABLE later (a); CREATE VIEW v AS SELECT * FROM later",
     );
     cluster.delete("odd/name");
-    cluster.refuses("restore", &folder, "\"app.db\" is not empty");
+    cluster.refuses("restore", &directory, "\"app.db\" is not empty");
     assert_eq!(cluster.count("odd/name", "sqlite_schema"), 0);
-    cluster.run("restore --replace", &folder);
+    cluster.run("restore --replace", &directory);
     assert_eq!(cluster.count("app.db", "t"), 3);
     assert_eq!(cluster.count("app.db", "sqlite_schema"), 1);
     assert_eq!(cluster.count("odd/name", "t"), 5);
@@ -111,7 +111,7 @@ fn backup_and_restore_cover_all_databases() {
     assert_eq!(cluster.count("copy", "t"), 3);
     cluster.refuses(
         "restore --database absent",
-        &folder,
+        &directory,
         "no database \"absent\"",
     );
 
@@ -150,9 +150,9 @@ fn restore_loads_a_large_database_in_parts() {
     assert_eq!(cluster.count("copy", "t JOIN u"), 34);
     // A late failure keeps the committed parts: here a row violates a constraint of its table.
     needs!("sqlite3");
-    let damage = "PRAGMA writable_schema = ON; UPDATE sqlite_schema SET sql = 'CREATE TABLE u (a NOT NULL)' \
+    let corrupting_sql = "PRAGMA writable_schema = ON; UPDATE sqlite_schema SET sql = 'CREATE TABLE u (a NOT NULL)' \
                   WHERE name = 'u'";
-    sqlite3(&file, damage);
+    sqlite3(&file, corrupting_sql);
     let mut restore = cluster.command("restore --in-parts --database broken", &file);
     let (succeeds, text) = restore.outcome();
     assert!(!succeeds, "{text}");
@@ -162,8 +162,8 @@ fn restore_loads_a_large_database_in_parts() {
 }
 
 /// Returns the complete backups in a directory, as their time of day in seconds and their name.
-fn backups(folder: &Path) -> Vec<(u64, String)> {
-    let names = names(folder).into_iter();
+fn backups(directory: &Path) -> Vec<(u64, String)> {
+    let names = names(directory).into_iter();
     let complete = names.filter(|name| name.ends_with('Z'));
     complete
         .map(|name| {
@@ -176,17 +176,17 @@ fn backups(folder: &Path) -> Vec<(u64, String)> {
 }
 
 /// Returns the settings of a node that makes scheduled backups.
-fn schedule(folder: &Path, every: &str, keep: &str) -> Options {
-    let options = Options::quick(1).with(&["--backup-to", folder.to_str().expect("text")]);
+fn schedule(directory: &Path, every: &str, keep: &str) -> Options {
+    let options = Options::quick(1).with(&["--backup-to", directory.to_str().expect("text")]);
     options.with(&["--backup-every", every, "--backup-keep", keep])
 }
 
 #[test]
 fn scheduled_backups_continue_after_failover() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let dir = tempfile::tempdir().expect("a directory");
-    let folder = dir.path().join("backups");
-    let mut servers = voters(&[Kind::Ours; 3], &schedule(&folder, "2s", "2"));
+    let directory = dir.path().join("backups");
+    let mut servers = voters(&[Kind::Dq; 3], &schedule(&directory, "2s", "2"));
     let pool = pool(&servers, "app");
     pool.run("CREATE TABLE t (a); INSERT INTO t VALUES (1), (2)");
 
@@ -195,15 +195,15 @@ fn scheduled_backups_continue_after_failover() {
     for server in &servers {
         wait_for_log(DEADLINE, server, "create the directory, or mount its disk");
     }
-    fs::create_dir(&folder).expect("created");
-    fs::create_dir(folder.join("2020-01-01T00-00-00Z.unfinished")).expect("created");
-    fs::create_dir(folder.join("2020-01-01")).expect("created");
-    wait_for(DEADLINE, "a backup", || !backups(&folder).is_empty());
+    fs::create_dir(&directory).expect("created");
+    fs::create_dir(directory.join("2020-01-01T00-00-00Z.unfinished")).expect("created");
+    fs::create_dir(directory.join("2020-01-01")).expect("created");
+    wait_for(DEADLINE, "a backup", || !backups(&directory).is_empty());
 
     servers[0].kill().expect("killed");
-    let mut seen = backups(&folder);
+    let mut seen = backups(&directory);
     wait_for(DEADLINE, "two more", || {
-        let mut new = backups(&folder);
+        let mut new = backups(&directory);
         new.retain(|backup| !seen.contains(backup));
         seen.extend(new);
         seen.len() >= 3
@@ -215,14 +215,14 @@ fn scheduled_backups_continue_after_failover() {
         assert!((2..30).contains(&apart), "{seen:?}");
     }
     wait_for(DEADLINE, "only two and the foreign folder", || {
-        let names = names(&folder);
+        let names = names(&directory);
         let others = names.iter().filter(|name| !name.ends_with('Z'));
-        others.eq(["2020-01-01", "dq-cluster"]) && backups(&folder).len() == 2
+        others.eq(["2020-01-01", "dq-cluster"]) && backups(&directory).len() == 2
     });
 
-    let newest = folder.join(&backups(&folder).last().expect("two").1);
+    let newest = directory.join(&backups(&directory).last().expect("two").1);
     let cluster = Setting {
-        server: kit::start(Kind::Ours, Options::quick(1)),
+        server: testutil::start(Kind::Dq, Options::quick(1)),
         dir,
     };
     cluster.run("restore", &newest);
@@ -230,8 +230,8 @@ fn scheduled_backups_continue_after_failover() {
 }
 
 /// Starts a cluster with one database, which is backed up every second.
-fn scheduled(folder: &Path, keep: &str) -> Server {
-    let server = kit::start(Kind::Ours, schedule(folder, "1s", keep));
+fn scheduled(directory: &Path, keep: &str) -> Server {
+    let server = testutil::start(Kind::Dq, schedule(directory, "1s", keep));
     pool([&server], "app").run("CREATE TABLE t (a); INSERT INTO t VALUES (1), (2)");
     server
 }
@@ -243,7 +243,7 @@ fn made(server: &Server) -> usize {
 
 #[test]
 fn retention_keeps_new_backups_despite_future_ones() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let dir = tempfile::tempdir().expect("a directory");
     // The clock was wrong for a while, or the directory holds more backups than the retention limit.
     for day in ["2091-01-01", "2091-01-02", "2091-01-03"] {
@@ -260,7 +260,7 @@ fn retention_keeps_new_backups_despite_future_ones() {
 
 #[test]
 fn backup_directory_belongs_to_one_cluster() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let dir = tempfile::tempdir().expect("a directory");
     // Earlier releases write no marker file.
     fs::create_dir(dir.path().join("2020-01-01T00-00-00Z")).expect("created");

@@ -7,9 +7,9 @@ use std::ops::RangeInclusive;
 use std::path::Path;
 
 use compat_tests::directory::{self, files, names};
-use compat_tests::kit::{Sql, lead_again, pool};
 use compat_tests::needs;
 use compat_tests::servers::{Kind, Server};
+use compat_tests::testutil::{Sql, lead_again, pool};
 
 const ROWS: i64 = 40;
 
@@ -23,7 +23,7 @@ fn rows_by_c(rows: i64) -> Server {
     }
     drop(pool);
     server.kill().expect("killed");
-    server.change_kind(Kind::Ours).expect("it is down");
+    server.change_kind(Kind::Dq).expect("it is down");
     server
 }
 
@@ -54,14 +54,14 @@ fn starts_with(server: &mut Server, expected: RangeInclusive<i64>) {
 
 #[test]
 fn acknowledged_writes_survive_a_c_crash() {
-    needs!(Kind::C, Kind::Ours);
+    needs!(Kind::C, Kind::Dq);
     let mut server = rows_by_c(ROWS);
     starts_with(&mut server, ROWS..=ROWS);
 }
 
 #[test]
 fn garbage_behind_what_c_has_written_is_cut_off() {
-    needs!(Kind::C, Kind::Ours);
+    needs!(Kind::C, Kind::Dq);
     let mut server = rows_by_c(ROWS);
     let path = server.data_dir().join(open_in_use(&server.data_dir()));
     let mut bytes = fs::read(&path).expect("it can be read");
@@ -74,7 +74,7 @@ fn garbage_behind_what_c_has_written_is_cut_off() {
 
 #[test]
 fn corrupt_open_segment_before_an_intact_one_is_rejected() {
-    needs!(Kind::C, Kind::Ours);
+    needs!(Kind::C, Kind::Dq);
     let mut server = rows_by_c(ROWS);
     let dir = server.data_dir();
     let name = open_in_use(&dir);
@@ -89,13 +89,13 @@ fn corrupt_open_segment_before_an_intact_one_is_rejected() {
 
 #[test]
 fn closed_segment_with_extra_entries_is_rejected() {
-    needs!(Kind::C, Kind::Ours);
+    needs!(Kind::C, Kind::Dq);
     let mut server = rows_by_c(ROWS);
     // A start and a clean stop of C close the segment.
     server.change_kind(Kind::C).expect("it is down");
     server.start_again().expect("C starts");
     server.stop().expect("C stops");
-    server.change_kind(Kind::Ours).expect("it is down");
+    server.change_kind(Kind::Dq).expect("it is down");
     let dir = server.data_dir();
     let last = closed_segments(&dir).pop().expect("a closed segment");
     let (first, end) = last.split_once('-').expect("it has two numbers");
@@ -118,7 +118,7 @@ fn snapshot_index(dir: &Path) -> u64 {
 
 #[test]
 fn ambiguous_c_entries_are_rejected() {
-    needs!(Kind::C, Kind::Ours);
+    needs!(Kind::C, Kind::Dq);
     let mut server = rows_by_c(ROWS_WITH_SNAPSHOT);
     let dir = server.data_dir();
     let (snapshot, closed) = (snapshot_index(&dir), closed_segments(&dir));

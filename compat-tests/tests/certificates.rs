@@ -5,9 +5,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 
-use compat_tests::kit::{self, PATIENCE, start};
 use compat_tests::program::Run;
 use compat_tests::servers::{Kind, Options, Server, find_in_path_or_skip};
+use compat_tests::testutil::{self, TIMEOUT, start};
 use compat_tests::tls::Files;
 use compat_tests::{needs, or_return};
 
@@ -28,11 +28,11 @@ fn files(dir: &Path, name: &str) -> Files {
 
 #[test]
 fn generated_certificates_work_with_openssl_and_a_cluster() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let openssl = or_return!(find_in_path_or_skip("openssl"));
-    let program = Kind::Ours.program().expect("it is built");
-    let folder = tempfile::tempdir().expect("a directory");
-    let dir = folder.path();
+    let program = Kind::Dq.program().expect("it is built");
+    let directory = tempfile::tempdir().expect("a directory");
+    let dir = directory.path();
     let cert = |arguments: &str| command(&program, dir, &format!("cert {arguments}"));
     cert("node node1").fails_with("dq-server cert ca");
     for arguments in [
@@ -70,14 +70,14 @@ fn generated_certificates_work_with_openssl_and_a_cluster() {
 
     let node = |id: u64, more: &[&str]| {
         let options = Options::with_roles(id).tls(&files(dir, &format!("node{id}")));
-        start(Kind::Ours, options.with(more))
+        start(Kind::Dq, options.with(more))
     };
     let first = node(1, &[]);
     let join = ["--join", first.address()];
     let _others: [Server; 2] = [node(2, &join), node(3, &join)];
     let client = files(dir, "app1").arguments().join(" ");
     let status = format!("status --server {} {client}", first.address());
-    kit::wait_for(PATIENCE, "three voters", || {
+    testutil::wait_for(TIMEOUT, "three voters", || {
         let (_, text) = command(&program, dir, &status).outcome();
         text.contains("1 more voter may fail.")
     });

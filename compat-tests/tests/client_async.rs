@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use compat_tests::servers::{Kind, Server};
-use compat_tests::{kit, or_return};
+use compat_tests::{or_return, testutil};
 use dq_client::{AsyncPool, Config, Error, RetryPolicy};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -13,13 +13,13 @@ const NUMBERS: &str = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 F
 async fn pool(server: &Server, size: usize) -> AsyncPool {
     let config = Config::new().pool_size(size);
     let config = config.retry(RetryPolicy::attempts(50));
-    let pool = config.connect_async(kit::store([server]), "test.db");
+    let pool = config.connect_async(testutil::store([server]), "test.db");
     pool.await.expect("connects")
 }
 
 #[tokio::test]
 async fn endless_queries_end_with_their_futures() {
-    let server = or_return!(kit::node(Kind::Ours));
+    let server = or_return!(testutil::node(Kind::Dq));
     let pool = pool(&server, 1).await;
     for sql in ["SELECT i FROM n", "SELECT count(*) FROM n"] {
         let sql = format!("{NUMBERS} {sql}");
@@ -40,7 +40,7 @@ async fn endless_queries_end_with_their_futures() {
 async fn cancelled_transactions_are_atomic() {
     const TASKS: u64 = 8;
     const TRANSFERS: u64 = 25;
-    let server = or_return!(kit::node(Kind::Ours));
+    let server = or_return!(testutil::node(Kind::Dq));
     let pool = pool(&server, 4).await;
     for sql in [
         "CREATE TABLE account (id INTEGER PRIMARY KEY, amount, moves)",
@@ -63,11 +63,11 @@ async fn cancelled_transactions_are_atomic() {
                     Ok::<_, Error>(())
                 });
                 // From much too short to long enough on a loaded machine.
-                let patience = match number + 1 {
+                let time_limit = match number + 1 {
                     TRANSFERS => Duration::from_secs(20),
                     _ => Duration::from_micros((task * TRANSFERS + number) * 200),
                 };
-                if let Ok(result) = timeout(patience, transfer).await {
+                if let Ok(result) = timeout(time_limit, transfer).await {
                     result.expect("committed");
                     done += 1;
                 }

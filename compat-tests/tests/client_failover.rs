@@ -5,17 +5,17 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use compat_tests::http::{self, post};
-use compat_tests::kit::{self, PATIENCE, failure, leader_of, wait_for};
 use compat_tests::needs;
 use compat_tests::program::dq_server;
 use compat_tests::servers::{Kind, Server};
+use compat_tests::testutil::{self, TIMEOUT, failure, leader_of, wait_for};
 use dq_client::{ErrorKind, Outcome};
 
 #[test]
 fn pool_follows_a_new_leader() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (servers, _) = http::start_three();
-    let pool = kit::pool(&servers, "db");
+    let pool = testutil::pool(&servers, "db");
     let mut session = pool.get().expect("a connection");
     session.execute("CREATE TABLE t (n)", ()).expect("created");
     servers[leader_of(&servers)].pause().expect("paused");
@@ -28,7 +28,7 @@ fn pool_follows_a_new_leader() {
 
 #[test]
 fn http_follows_a_new_leader() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (servers, addresses) = http::start_three();
     let leader = leader_of(&servers);
     let survivor = &addresses[(leader + 1) % 3];
@@ -56,9 +56,9 @@ fn insert_after_silence(silence: Duration) -> (String, Option<i64>) {
     let mut shell = command.stderr(Stdio::piped()).spawn().expect("it starts");
     let mut input = shell.stdin.take().expect("piped");
     writeln!(input, "CREATE TABLE t (n);").expect("typed");
-    let pool = kit::pool(&servers, "db");
+    let pool = testutil::pool(&servers, "db");
     let count = || pool.query_one::<i64>("SELECT count(*) FROM t", ());
-    wait_for(PATIENCE, "the table exists", || count().is_ok());
+    wait_for(TIMEOUT, "the table exists", || count().is_ok());
     servers[leader_of(&servers)].pause().expect("paused");
     std::thread::sleep(silence);
 
@@ -70,7 +70,7 @@ fn insert_after_silence(silence: Duration) -> (String, Option<i64>) {
 
 #[test]
 fn shell_follows_a_new_leader() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (errors, count) = insert_after_silence(Duration::ZERO);
     // On a busy machine, the shell may have been idle for long enough to check its session first.
     let is_in_doubt =
@@ -81,7 +81,7 @@ fn shell_follows_a_new_leader() {
 
 #[test]
 fn idle_shell_writes_to_the_new_leader() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let written = insert_after_silence(Duration::from_secs(2));
     assert_eq!(written, (String::new(), Some(1)));
 }

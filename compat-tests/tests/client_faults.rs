@@ -11,12 +11,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use compat_tests::kit::{
-    PATIENCE, Sql, StopOnDrop, cluster, retry, setting, store, voters, wait_for, within,
-};
 use compat_tests::needs;
 use compat_tests::rng::Rng;
 use compat_tests::servers::{Kind, Options, Server};
+use compat_tests::testutil::{
+    Sql, StopOnDrop, TIMEOUT, cluster, retry, setting, store, voters, wait_for, within,
+};
 use dq_client::{Error, ErrorKind, Outcome, Pool, RetryPolicy, TxMode};
 
 /// Number of clients, each with a pool.
@@ -133,7 +133,7 @@ impl Between {
 
 /// Writes a token, retrying after transient errors that guarantee the write was not applied.
 fn write(pool: &Pool, write: Write, token: u64, policy: RetryPolicy) -> Outcome {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let Err(error) = write.attempt(pool, token, policy) else {
             return Outcome::Done;
@@ -161,7 +161,7 @@ fn write(pool: &Pool, write: Write, token: u64, policy: RetryPolicy) -> Outcome 
 
 /// Injects a fault into one node, and lets the clients make progress during and after it.
 fn disturb(servers: &mut [Server], rng: &mut Rng, round: usize, progress: &dyn Fn()) {
-    let leader = retry(PATIENCE, || cluster(&*servers).leader()).address;
+    let leader = retry(TIMEOUT, || cluster(&*servers).leader()).address;
     let is_leader = |server: &Server| server.address() == leader;
     // Two thirds of the faults hit the leader.
     let wants_leader = rng.percent(67);
@@ -184,10 +184,10 @@ fn disturb(servers: &mut [Server], rng: &mut Rng, round: usize, progress: &dyn F
 
 #[test]
 fn write_outcomes_are_accurate_under_faults() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let seconds = setting("DQ_FAULTS_SECONDS").unwrap_or(8);
     let seed = setting("DQ_FAULTS_SEED").unwrap_or(1);
-    let mut servers = voters(&[Kind::Ours; 3], &Options::quick(1));
+    let mut servers = voters(&[Kind::Dq; 3], &Options::quick(1));
     let connect = |size| {
         within(20)
             .pool_size(size)
@@ -225,7 +225,7 @@ fn write_outcomes_are_accurate_under_faults() {
             .collect();
         let progress = || {
             let until = done.load(Ordering::Relaxed) + 4 * CLIENTS;
-            wait_for(PATIENCE, "writes", || {
+            wait_for(TIMEOUT, "writes", || {
                 done.load(Ordering::Relaxed) >= until
                     || clients.iter().any(|client| client.is_finished())
             });

@@ -4,8 +4,8 @@
 use std::thread;
 use std::time::Duration;
 
-use compat_tests::kit::{self, Sql, fails_with, failure, pool, repeat_during, sort};
 use compat_tests::servers::{Kind, Server};
+use compat_tests::testutil::{self, Sql, fails_with, failure, pool, repeat_during, sort};
 use compat_tests::{on_both, or_return};
 use dq_client::{
     AsyncPool, ErrorKind, FromRow, MigrateError, Migration, Outcome, Pool, RetryPolicy, Row, TxMode,
@@ -49,7 +49,7 @@ fn check_enforced(pool: &Pool) {
 }
 
 fn rebuilding_a_table_keeps_the_rows_that_refer_to_it(kind: Kind) {
-    let server = or_return!(kit::node(kind));
+    let server = or_return!(testutil::node(kind));
     // The recipe as people adapt it for migrations, which may not contain transaction statements.
     let bare = REBUILD
         .replace("BEGIN TRANSACTION;\n", "")
@@ -87,7 +87,7 @@ fn rebuilding_a_table_keeps_the_rows_that_refer_to_it(kind: Kind) {
 
 #[test]
 fn migration_with_collateral_damage_is_rejected() {
-    let server = or_return!(kit::node(Kind::Ours));
+    let server = or_return!(testutil::node(Kind::Dq));
     let pool = teams(&server, "game");
     let first = migration("1_coach", "CREATE TABLE coach (name)");
     for (sql, why) in [
@@ -116,7 +116,7 @@ fn migration_with_collateral_damage_is_rejected() {
 
 /// Each migration either is refused with the line to add, or leaves this number of players.
 fn migrations_neither_lose_children_nor_skip_cascades(kind: Kind) {
-    let server = or_return!(kit::node(kind));
+    let server = or_return!(testutil::node(kind));
     let cache = "DROP TABLE IF EXISTS cache; CREATE TABLE cache (key);";
     let copy = "CREATE TABLE new (id INTEGER PRIMARY KEY, name); INSERT INTO new SELECT id, name FROM team;";
     let swap = "DROP TABLE main.\"TEAM\"; ALTER TABLE new RENAME TO [team];";
@@ -243,7 +243,7 @@ fn migrations_neither_lose_children_nor_skip_cascades(kind: Kind) {
 
 #[test]
 fn rollback_to_is_refused_for_keys_of_the_same_migration() {
-    let server = or_return!(kit::node(Kind::Ours));
+    let server = or_return!(testutil::node(Kind::Dq));
     let sql = "CREATE TABLE team (id INTEGER PRIMARY KEY); CREATE TABLE player (team REFERENCES team ON DELETE CASCADE); \
                SAVEPOINT a; DROP TABLE player; ROLLBACK TO a; \
                CREATE TABLE new AS SELECT * FROM team; DROP TABLE team; ALTER TABLE new RENAME TO team";
@@ -254,7 +254,7 @@ fn rollback_to_is_refused_for_keys_of_the_same_migration() {
 
 #[test]
 fn migration_waits_for_a_concurrent_one() {
-    let server = or_return!(kit::node(Kind::Ours));
+    let server = or_return!(testutil::node(Kind::Dq));
     let pool = teams(&server, "game");
     let mut other = pool.get().expect("a connection");
     let transaction = other.begin(TxMode::Immediate).expect("begun");
@@ -270,7 +270,7 @@ fn migration_waits_for_a_concurrent_one() {
 
 #[test]
 fn pool_rejects_a_script_that_would_not_commit() {
-    let server = or_return!(kit::node(Kind::Ours));
+    let server = or_return!(testutil::node(Kind::Dq));
     let pool = teams(&server, "game");
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     for sql in [
@@ -296,7 +296,7 @@ const NUMBERS: &str = "WITH n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHE
 /// (C dqlite does not undo such a statement if its client has got rows.)
 #[test]
 fn write_failure_after_first_rows_is_reported() {
-    let server = or_return!(kit::node(Kind::Ours));
+    let server = or_return!(testutil::node(Kind::Dq));
     let pool = teams(&server, "game");
     pool.run("CREATE TABLE match (team INTEGER REFERENCES team DEFERRABLE INITIALLY DEFERRED)");
     let insert = format!("{NUMBERS} INSERT INTO match SELECT i FROM n RETURNING team");
@@ -333,7 +333,7 @@ fn write_failure_after_first_rows_is_reported() {
 }
 
 fn a_transaction_that_sqlite_has_rolled_back_does_not_go_on(kind: Kind) {
-    let server = or_return!(kit::node(kind));
+    let server = or_return!(testutil::node(kind));
     let pool = pool([&server], "app");
     pool.run("CREATE TABLE t (a UNIQUE)");
     pool.run("INSERT INTO t VALUES (1)");
@@ -374,7 +374,7 @@ fn a_transaction_that_sqlite_has_rolled_back_does_not_go_on(kind: Kind) {
 /// (C dqlite notices an INTERRUPT only afterwards.)
 #[test]
 fn query_can_be_interrupted_before_its_first_row() {
-    let server = or_return!(kit::node(Kind::Ours));
+    let server = or_return!(testutil::node(Kind::Dq));
     let pool = pool([&server], "app");
     let mut connection = pool.get().expect("a connection");
     let handle = connection.interrupt_handle();
@@ -393,7 +393,7 @@ fn query_can_be_interrupted_before_its_first_row() {
 /// (C dqlite sends the part before the NUL.)
 #[test]
 fn text_with_nul_is_readable_only_as_bytes() {
-    let server = or_return!(kit::node(Kind::Ours));
+    let server = or_return!(testutil::node(Kind::Dq));
     let pool = pool([&server], "app");
     pool.run("CREATE TABLE t (a TEXT, d DATE)");
     pool.run("INSERT INTO t VALUES ('a' || char(0) || 'b', 'a' || char(0))");

@@ -5,13 +5,13 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use compat_tests::kit::{
-    PATIENCE, Sql, add_voters, cluster, fails_with, kill_all, leader_of, pool_with, repeat_during,
-    retry, start, start_all, start_as, voters, wait_for, wait_until, within,
-};
 use compat_tests::needs;
 use compat_tests::program::Run;
 use compat_tests::servers::{Kind, Options, Server, find_in_path_or_skip, probe_leader};
+use compat_tests::testutil::{
+    Sql, TIMEOUT, add_voters, cluster, fails_with, kill_all, leader_of, pool_with, repeat_during,
+    retry, start, start_all, start_as, voters, wait_for, wait_until, within,
+};
 use dq_client::{Cluster, Config, Member, Outcome, Pool, Role};
 
 fn pool(servers: &[Server]) -> Pool {
@@ -20,7 +20,7 @@ fn pool(servers: &[Server]) -> Pool {
 
 /// Writes a row, retrying until it is acknowledged or its outcome is unknown. Returns its token if it was acknowledged.
 fn write(pool: &Pool, token: i64) -> Option<i64> {
-    retry(PATIENCE, || {
+    retry(TIMEOUT, || {
         match pool.execute("INSERT INTO t VALUES (?)", (token,)) {
             Ok(_) => Ok(Some(token)),
             Err(error) if error.outcome() == Outcome::Unknown => Ok(None),
@@ -58,25 +58,25 @@ fn leaders_die(kinds: &[Kind], rounds: usize) {
     );
     // C dqlite 1.11.1 dumps its last checkpoint plus a WAL, which cannot be compared byte by byte. Those nodes keep
     // running, because a restarted node needs a leader to learn the commit index.
-    let is_ours = |server: &Server| server.kind() == Kind::Ours;
-    let (ours, _others): (Vec<_>, Vec<_>) = servers.into_iter().partition(is_ours);
+    let is_dq = |server: &Server| server.kind() == Kind::Dq;
+    let (ours, _others): (Vec<_>, Vec<_>) = servers.into_iter().partition(is_dq);
     wait_equal(&ours);
 }
 
 #[test]
 fn failover_loses_no_writes_with_three_nodes() {
-    leaders_die(&[Kind::Ours; 3], 4);
+    leaders_die(&[Kind::Dq; 3], 4);
 }
 
 #[test]
 fn failover_loses_no_writes_with_five_nodes() {
-    leaders_die(&[Kind::Ours; 5], 2);
+    leaders_die(&[Kind::Dq; 5], 2);
 }
 
 #[test]
 fn each_node_serves_clients_that_only_read() {
-    needs!(Kind::Ours);
-    let mut servers = voters(&[Kind::Ours; 3], &Options::quick(1));
+    needs!(Kind::Dq);
+    let mut servers = voters(&[Kind::Dq; 3], &Options::quick(1));
     let writer = pool(&servers);
     writer.run("CREATE TABLE t (token INTEGER PRIMARY KEY)");
     // Each has one connection, to one node.
@@ -108,7 +108,7 @@ fn each_node_serves_clients_that_only_read() {
     let mut session = nearby[other].get().expect("it is there");
     servers[leader].kill().expect("killed");
     acked.extend(write(&writer, 2000));
-    let count = retry(PATIENCE, || {
+    let count = retry(TIMEOUT, || {
         session.query_one::<i64>("SELECT count(*) FROM t", ())
     });
     assert_eq!(count, acked.len() as i64);
@@ -116,16 +116,16 @@ fn each_node_serves_clients_that_only_read() {
 
 #[test]
 fn failover_loses_no_writes_in_mixed_clusters() {
-    leaders_die(&[Kind::Ours, Kind::C, Kind::C], 3);
-    leaders_die(&[Kind::C, Kind::Ours, Kind::Ours], 3);
+    leaders_die(&[Kind::Dq, Kind::C, Kind::C], 3);
+    leaders_die(&[Kind::C, Kind::Dq, Kind::Dq], 3);
 }
 
 /// A client that is told there is no leader backs off for much longer than a transfer takes.
 #[test]
 fn clients_learn_the_next_leader_during_a_transfer() {
     const ENOUGH: Duration = Duration::from_millis(200);
-    needs!(Kind::Ours);
-    let servers = voters(&[Kind::Ours; 3], &Options::quick(1));
+    needs!(Kind::Dq);
+    let servers = voters(&[Kind::Dq; 3], &Options::quick(1));
     for _ in 0..10 {
         let before = leader_of(&servers);
         let after = &servers[(before + 1) % servers.len()];
@@ -156,23 +156,23 @@ fn clients_learn_the_next_leader_during_a_transfer() {
 /// Waits until the members from 1 on have these roles.
 fn wait_roles(cluster: &Cluster<'_>, roles: [Role; 4]) {
     let members = || cluster.members().unwrap_or_default();
-    wait_until(PATIENCE, members, |members| {
+    wait_until(TIMEOUT, members, |members| {
         members.iter().map(|m| (m.id, m.role)).eq((1..).zip(roles))
     });
 }
 
 #[test]
 fn roles_are_assigned_and_a_dead_voter_is_replaced() {
-    needs!(Kind::Ours);
-    let mut servers = vec![start(Kind::Ours, Options::with_roles(1))];
+    needs!(Kind::Dq);
+    let mut servers = vec![start(Kind::Dq, Options::with_roles(1))];
     let first = servers[0].address().to_owned();
     for id in 2..=4 {
         let options = Options::with_roles(id).with(&["--join", &first]);
-        servers.push(start(Kind::Ours, options));
+        servers.push(start(Kind::Dq, options));
         // One after the other, so that the roles do not depend on the order of arrival.
         let cluster = cluster(&servers);
         let count = || cluster.members().unwrap_or_default().len();
-        wait_for(PATIENCE, "the node joins", || count() >= servers.len());
+        wait_for(TIMEOUT, "the node joins", || count() >= servers.len());
     }
     let cluster = cluster(&servers);
     let (voter, standby) = (Role::Voter, Role::Standby);
@@ -188,7 +188,7 @@ fn roles_are_assigned_and_a_dead_voter_is_replaced() {
 
 #[test]
 fn lagging_members_get_a_snapshot() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let options = Options::quick(1).with(&["--snapshot-threshold=20", "--snapshot-trailing=20"]);
     let start = |id| start_as(id, &options);
     let mut servers: Vec<Server> = (1..=3).map(start).collect();
@@ -216,9 +216,9 @@ fn lagging_members_get_a_snapshot() {
 
 #[test]
 fn returning_member_catches_up_from_the_log_on_disk() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let options = Options::quick(1).with(&["--log-memory-kib", "256"]);
-    let mut servers = voters(&[Kind::Ours; 3], &options);
+    let mut servers = voters(&[Kind::Dq; 3], &options);
     let pool = pool(&servers);
     pool.run("CREATE TABLE t (token INTEGER PRIMARY KEY, body BLOB)");
     let away = (leader_of(&servers) + 1) % 3;
@@ -239,7 +239,7 @@ fn returning_member_catches_up_from_the_log_on_disk() {
 /// Waits until all these nodes have the same pages.
 fn wait_equal(servers: &[Server]) {
     let cluster = cluster(servers);
-    wait_for(PATIENCE, "the nodes have the same pages", || {
+    wait_for(TIMEOUT, "the nodes have the same pages", || {
         // A node that has just been started may not have the database yet.
         let dump = |server: &Server| cluster.dump_from(server.address(), "cluster").ok();
         let dumps = servers
@@ -284,15 +284,15 @@ fn under_writers(servers: &mut Vec<Server>, act: impl FnOnce(&mut Vec<Server>)) 
 
 #[test]
 fn a_cluster_grows_to_seven_and_shrinks_to_one_under_writers() {
-    needs!(Kind::Ours);
-    let start = |id| start(Kind::Ours, Options::quick(id));
+    needs!(Kind::Dq);
+    let start = |id| start(Kind::Dq, Options::quick(id));
     let mut servers: Vec<Server> = (1..=7).map(start).collect();
     under_writers(&mut servers, |servers| {
         let cluster = cluster(&*servers);
         add_voters(&cluster, &servers[1..]);
         // The first ones are removed, so that leaders are among them.
         for server in &servers[..6] {
-            retry(PATIENCE, || {
+            retry(TIMEOUT, || {
                 cluster.remove(server.id()).or_else(|error| {
                     let is_gone = |m: Vec<Member>| m.iter().all(|m| m.id != server.id());
                     let gone = cluster.members().is_ok_and(is_gone);
@@ -307,8 +307,8 @@ fn a_cluster_grows_to_seven_and_shrinks_to_one_under_writers() {
 
 #[test]
 fn paused_leaders_and_followers_lose_no_acknowledged_write() {
-    needs!(Kind::Ours);
-    let mut servers = voters(&[Kind::Ours; 3], &Options::quick(1));
+    needs!(Kind::Dq);
+    let mut servers = voters(&[Kind::Dq; 3], &Options::quick(1));
     under_writers(&mut servers, |servers| {
         for round in 0..4 {
             // The leader and a follower in turn.

@@ -87,5 +87,5 @@ fn c_dqlite_matches_recorded_responses() {
 
 #[test]
 fn dq_matches_recorded_responses() {
-    run_all(Kind::Ours, "dq");
+    run_all(Kind::Dq, "dq");
 }

@@ -1,15 +1,15 @@
 //! A database corrupted by its own client: other databases keep working, nodes can join, and an operator can delete it.
 
-use compat_tests::kit::{self, PATIENCE, Sql, check_log_is_cut, fails_with, lead_again};
 use compat_tests::program::{Run, dq_server};
 use compat_tests::servers::{Kind, Options, Server};
+use compat_tests::testutil::{self, Sql, TIMEOUT, check_log_is_cut, fails_with, lead_again};
 use compat_tests::{assert_contains, directory, needs};
 use dq_client::{Cluster, Config, MemStore, Pool};
 
 const DELETE: &str = "BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT";
 
 fn pool(server: &Server, database: &str) -> Pool {
-    kit::pool_with(kit::within(PATIENCE.as_secs()), [server], database)
+    testutil::pool_with(testutil::within(TIMEOUT.as_secs()), [server], database)
 }
 
 fn options(id: u64) -> Options {
@@ -21,7 +21,7 @@ fn options(id: u64) -> Options {
 fn write_until_cut(server: &Server) {
     let pool = pool(server, "sound");
     pool.run("CREATE TABLE IF NOT EXISTS t (a)");
-    kit::retry(PATIENCE, || {
+    testutil::retry(TIMEOUT, || {
         for _ in 0..20 {
             pool.run("INSERT INTO t VALUES (randomblob(20000))");
         }
@@ -31,10 +31,10 @@ fn write_until_cut(server: &Server) {
 
 /// Makes another node a voter, from a snapshot, and the leader.
 fn join_and_lead(leader: &Server, id: u64) -> Server {
-    let joiner = kit::start(Kind::Ours, options(id));
-    let config = Config::new().request_timeout(Some(PATIENCE));
+    let joiner = testutil::start(Kind::Dq, options(id));
+    let config = Config::new().request_timeout(Some(TIMEOUT));
     let cluster = Cluster::new(config, MemStore::new([leader.address()]));
-    kit::add_voters(&cluster, std::slice::from_ref(&joiner));
+    testutil::add_voters(&cluster, std::slice::from_ref(&joiner));
     assert_contains!(joiner.log(), "arrived");
     cluster.transfer(Some(id)).expect("transferred");
     joiner.wait_leader(joiner.address()).expect("it leads");
@@ -43,11 +43,11 @@ fn join_and_lead(leader: &Server, id: u64) -> Server {
 
 #[test]
 fn nodes_join_despite_constraint_violations() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let backups = tempfile::tempdir().expect("a directory");
     let to = backups.path().to_str().expect("text");
     let options = options(1).with(&["--backup-to", to, "--backup-every", "1s"]);
-    let first = kit::start(Kind::Ours, options);
+    let first = testutil::start(Kind::Dq, options);
     let mine = pool(&first, "mine");
     mine.run(
         "CREATE TABLE t (a CHECK (a > 0)); PRAGMA ignore_check_constraints = ON; \
@@ -57,7 +57,7 @@ fn nodes_join_despite_constraint_violations() {
     fails_with(23, mine.execute("PRAGMA writable_schema = ON", ()));
     write_until_cut(&first);
     // A backup that contains the corruption does not count as a good one.
-    kit::wait_for_log(PATIENCE, &first, "these are damaged: \"mine\"");
+    testutil::wait_for_log(TIMEOUT, &first, "these are damaged: \"mine\"");
     let saved = directory::names(backups.path());
     assert!(saved.iter().any(|name| name.ends_with(".damaged")));
     let second = join_and_lead(&first, 2);
@@ -66,17 +66,17 @@ fn nodes_join_despite_constraint_violations() {
 
 #[test]
 fn corrupt_schema_is_reported_replicated_exported_and_deleted() {
-    needs!(Kind::Ours, Kind::C);
+    needs!(Kind::Dq, Kind::C);
     // A C dqlite node lets its client corrupt a database.
-    let mut first = kit::start(Kind::C, options(1));
+    let mut first = testutil::start(Kind::C, options(1));
     let mine = pool(&first, "mine");
     mine.run("CREATE TABLE t (a)");
-    let damage = "PRAGMA writable_schema = ON; UPDATE sqlite_schema SET rootpage = 1";
-    mine.run(damage);
+    let corrupting_sql = "PRAGMA writable_schema = ON; UPDATE sqlite_schema SET rootpage = 1";
+    mine.run(corrupting_sql);
     drop(mine);
     // Its next step would end in a failed assertion.
     first.kill().expect("it is ended");
-    first.change_kind(Kind::Ours).expect("it does not run");
+    first.change_kind(Kind::Dq).expect("it does not run");
     for _ in 0..2 {
         lead_again(&mut first);
         write_until_cut(&first);
@@ -101,6 +101,6 @@ fn corrupt_schema_is_reported_replicated_exported_and_deleted() {
 
     mine.execute(DELETE, ()).expect("deleted");
     mine.run("CREATE TABLE again (a)");
-    let sound = pool(&second, "sound");
-    assert!(sound.number("SELECT count(*) FROM t") > 0);
+    let intact = pool(&second, "sound");
+    assert!(intact.number("SELECT count(*) FROM t") > 0);
 }

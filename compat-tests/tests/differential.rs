@@ -12,11 +12,11 @@ use std::time::Duration;
 use compat_tests::conformance::memory_dir;
 use compat_tests::differential::{Budget, run, sessions};
 use compat_tests::servers::{Kind, Options, Server};
-use compat_tests::{kit, needs, restored};
+use compat_tests::{needs, restored, testutil};
 
 /// Returns `DQ_SEED`, or 1, so that runs of the same commit are the same on every machine.
 fn first_seed() -> u64 {
-    let seed = kit::setting("DQ_SEED").unwrap_or(1);
+    let seed = testutil::setting("DQ_SEED").unwrap_or(1);
     println!("the first seed is {seed}");
     seed
 }
@@ -26,19 +26,19 @@ fn start(kind: Kind) -> Server {
         parent_dir: memory_dir(),
         ..Options::default()
     };
-    kit::start(kind, options)
+    testutil::start(kind, options)
 }
 
 #[test]
 fn random_requests_match_c_dqlite() {
-    needs!(Kind::C, Kind::Ours);
+    needs!(Kind::C, Kind::Dq);
     let target = std::env::var("DQ_C_TARGET").unwrap_or("c-1.11.1".to_owned());
     let budget = Budget {
         seed: first_seed(),
-        requests: kit::setting("DQ_DIFF_REQUESTS").unwrap_or(100_000) as usize,
-        time: Duration::from_secs(kit::setting("DQ_DIFF_SECONDS").unwrap_or(90)),
+        requests: testutil::setting("DQ_DIFF_REQUESTS").unwrap_or(100_000) as usize,
+        time: Duration::from_secs(testutil::setting("DQ_DIFF_SECONDS").unwrap_or(90)),
     };
-    let (mut c, mut ours) = (start(Kind::C), start(Kind::Ours));
+    let (mut c, mut ours) = (start(Kind::C), start(Kind::Dq));
     let summary = run(&mut c, &target, &mut ours, budget).unwrap_or_else(|how| panic!("{how}"));
     println!("seed {}: {summary}", budget.seed);
     assert!(summary.requests > 0, "something was compared");
@@ -55,10 +55,10 @@ fn random_requests_match_c_dqlite() {
 
 #[test]
 fn connection_state_matches_sqlite() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let first = first_seed();
-    let count = kit::setting("DQ_SESSIONS").unwrap_or(24);
-    let ours = start(Kind::Ours);
+    let count = testutil::setting("DQ_SESSIONS").unwrap_or(24);
+    let ours = start(Kind::Dq);
     let next = AtomicU64::new(0);
     // Run several sessions concurrently, so that one's statements move to other threads while another's start.
     let play = || {

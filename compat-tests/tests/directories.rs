@@ -6,9 +6,9 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use compat_tests::directory::{self, Files, check_as, files, restore};
-use compat_tests::kit::{Sql, cluster, lead_again, pool, single, voters};
 use compat_tests::program::dq_server;
 use compat_tests::servers::{DEADLINE, Kind, Options, Server, free_address};
+use compat_tests::testutil::{Sql, cluster, lead_again, pool, single, voters};
 use compat_tests::{assert_contains, needs};
 
 const ROWS: i64 = 300;
@@ -66,7 +66,7 @@ fn is_refused_as(server: &Server, id: u64, address: &str, words: &[&str]) {
 
 #[test]
 fn foreign_directory_is_rejected_unmodified() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let mut server = single(&[]);
     fill(&server);
     server.stop().expect("stops");
@@ -89,11 +89,11 @@ fn foreign_directory_is_rejected_unmodified() {
 
 #[test]
 fn foreign_c_directory_is_rejected() {
-    needs!(Kind::Ours, Kind::C);
+    needs!(Kind::Dq, Kind::C);
     let mut server = Server::start_single(Kind::C).expect("starts");
     fill(&server);
     server.kill().expect("killed");
-    server.change_kind(Kind::Ours).expect("it is down");
+    server.change_kind(Kind::Dq).expect("it is down");
     // C dqlite writes no id, but no other server has this address.
     let words = ["dq-node: ", "another node", "node 1 at ", "write 5 into"];
     is_refused_as(&server, 5, server.address(), &words);
@@ -103,8 +103,8 @@ fn foreign_c_directory_is_rejected() {
 
 #[test]
 fn removed_node_still_starts() {
-    needs!(Kind::Ours);
-    let mut servers = voters(&[Kind::Ours; 2], &Options::quick(1));
+    needs!(Kind::Dq);
+    let mut servers = voters(&[Kind::Dq; 2], &Options::quick(1));
     fill(&servers[0]);
     cluster(&servers[..1]).remove(2).expect("leaves");
     let removed = &mut servers[1];
@@ -118,7 +118,7 @@ fn removed_node_still_starts() {
 
 #[test]
 fn locked_directory_is_rejected_and_its_node_continues() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let server = single(&[]);
     fill(&server);
     let process = format!("process {}", server.pid().expect("it runs"));
@@ -138,7 +138,7 @@ fn locked_directory_is_rejected_and_its_node_continues() {
 
 #[test]
 fn corrupt_snapshots_are_reported_unmodified() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     // Two snapshots, and a log that begins after the first entries.
     let mut server = single(&["--snapshot-threshold=50", "--snapshot-trailing=50"]);
     fill(&server);

@@ -4,11 +4,13 @@
 use std::process::Command;
 use std::time::Instant;
 
-use compat_tests::kit::{PATIENCE, Sql, fails_with, lead_again, pool_with, retry, start, within};
 use compat_tests::or_return;
 use compat_tests::program::{Run, dq_server};
 use compat_tests::servers::{Kind, Options, Server};
 use compat_tests::small_disk::{SmallDisk, fill};
+use compat_tests::testutil::{
+    Sql, TIMEOUT, fails_with, lead_again, pool_with, retry, start, within,
+};
 use dq_client::{Pool, RetryPolicy};
 
 fn pool(server: &Server) -> Pool {
@@ -17,12 +19,12 @@ fn pool(server: &Server) -> Pool {
 
 /// Starts a node on a file system of its own; `None` if none can be mounted.
 fn on_small_disk(arguments: &[&str]) -> Option<(SmallDisk, Server)> {
-    if !Kind::Ours.available_or_skip() {
+    if !Kind::Dq.available_or_skip() {
         return None;
     }
     let small = SmallDisk::mount_or_skip("64m")?;
     let options = Options::default().with(arguments).parent_dir(small.path());
-    let server = start(Kind::Ours, options);
+    let server = start(Kind::Dq, options);
     pool(&server).run("CREATE TABLE t (a)");
     Some((small, server))
 }
@@ -50,7 +52,7 @@ fn node_starts_and_serves_reads_on_a_full_disk() {
     for start in 0..4 {
         std::fs::remove_file(ballast(&start.to_string())).expect("it can be removed");
     }
-    retry(PATIENCE, || {
+    retry(TIMEOUT, || {
         let done = pool(&server).execute("INSERT INTO t VALUES (8)", ());
         done.map_err(|error| (error, server.log()))
     });
@@ -96,7 +98,7 @@ fn a_full_disk_refuses_writes_and_serves_reads() {
     let ballast = small.path().join("ballast");
     fill(&ballast);
 
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     let mut written = 0i64;
     let refusal = loop {
         assert!(Instant::now() < deadline, "it never became full");
@@ -111,7 +113,7 @@ fn a_full_disk_refuses_writes_and_serves_reads() {
     assert_eq!(count(), written);
 
     std::fs::remove_file(&ballast).expect("it can be removed");
-    retry(PATIENCE, || {
+    retry(TIMEOUT, || {
         let done = pool.execute("INSERT INTO t VALUES ('after')", ());
         done.map_err(|error| {
             assert_eq!(error.sqlite_code(), Some(13), "{error}");

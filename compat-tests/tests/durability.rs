@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use compat_tests::kit::{Sql, lead_again, pool_with, repeat_during, single};
 use compat_tests::needs;
 use compat_tests::servers::{Kind, Server};
+use compat_tests::testutil::{Sql, lead_again, pool_with, repeat_during, single};
 use dq_client::{Config, Outcome, Pool, RetryPolicy};
 
 const WRITERS: i64 = 6;
@@ -42,7 +42,7 @@ fn write(pool: &Pool, token: i64, acked: &Mutex<BTreeSet<i64>>) {
 
 #[test]
 fn crash_under_load_loses_no_acknowledged_write() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let mut server = single(&[]);
     let setup = pool(&server);
     setup.run("CREATE TABLE left_half (token INTEGER PRIMARY KEY)");
@@ -129,17 +129,17 @@ fn exchange(first: Kind, second: Kind, writes: i64) {
 
 #[test]
 fn dq_directory_round_trips_through_c() {
-    exchange(Kind::Ours, Kind::C, 60);
+    exchange(Kind::Dq, Kind::C, 60);
 }
 
 #[test]
 fn c_directory_round_trips_through_dq() {
-    exchange(Kind::C, Kind::Ours, 60);
+    exchange(Kind::C, Kind::Dq, 60);
 }
 
 /// More than the 1024 entries after which both kinds take a snapshot.
 #[test]
 fn directories_with_snapshots_round_trip() {
-    exchange(Kind::Ours, Kind::C, 1100);
-    exchange(Kind::C, Kind::Ours, 1100);
+    exchange(Kind::Dq, Kind::C, 1100);
+    exchange(Kind::C, Kind::Dq, 1100);
 }

@@ -11,9 +11,9 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use compat_tests::kit::{PATIENCE, Sql, lead_again, pool_with, retry, start, wait_for, within};
 use compat_tests::program::Run;
 use compat_tests::servers::{Kind, Options, Server};
+use compat_tests::testutil::{Sql, TIMEOUT, lead_again, pool_with, retry, start, wait_for, within};
 use compat_tests::{assert_contains, needs, or_return};
 use dq_client::{Pool, RetryPolicy};
 use dq_vfs::{Access, Db, Page, Step, TempStore, Version, Vfs, Write, limit_page_memory};
@@ -76,7 +76,7 @@ impl ThinDisk {
             "-q", "-b", "4096", "-N", "256", "-J", "size=4", "-E", extended,
         ];
         run("mkfs.ext4", &[&options[..], &[path(&image)]].concat())?;
-        take_room_for_metadata(&image)?;
+        reserve_metadata_space(&image)?;
         disk.device = run("losetup", &["--find", "--show", path(&image)])?;
         // A loop device reports a partial write as successful, so limit each write to one page.
         let name = disk.device.trim_start_matches("/dev/");
@@ -91,7 +91,7 @@ impl ThinDisk {
 
     /// Remounts the disk, which drops its page cache.
     fn mount_again(&self) {
-        retry(PATIENCE, || run("umount", &[path(&self.data)]));
+        retry(TIMEOUT, || run("umount", &[path(&self.data)]));
         self.mount().expect("it can be mounted again");
     }
 
@@ -122,7 +122,7 @@ impl Drop for ThinDisk {
 }
 
 /// Writes the blocks that the file system uses itself, so that only contents of files can lack space.
-fn take_room_for_metadata(image: &Path) -> io::Result<()> {
+fn reserve_metadata_space(image: &Path) -> io::Result<()> {
     let mut free = BTreeSet::new();
     for line in run("dumpe2fs", &[path(image)])?.lines() {
         let Some(ranges) = line.strip_prefix("  Free blocks: ") else {
@@ -162,9 +162,9 @@ fn insert(server: &Server, acknowledged: &mut Vec<i64>, count: usize, size: u32)
 
 #[test]
 fn writes_after_a_failed_fsync_and_restart_are_durable() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let disk = or_return!(ThinDisk::new_or_skip());
-    let mut server = start(Kind::Ours, Options::default().parent_dir(&disk.data));
+    let mut server = start(Kind::Dq, Options::default().parent_dir(&disk.data));
     pool(&server).run("CREATE TABLE t (n, content)");
     let mut acknowledged = Vec::new();
     insert(&server, &mut acknowledged, 5, 100);
@@ -172,7 +172,7 @@ fn writes_after_a_failed_fsync_and_restart_are_durable() {
 
     disk.exhaust();
     insert(&server, &mut acknowledged, usize::MAX, 300_000);
-    wait_for(PATIENCE, "the node ends", || {
+    wait_for(TIMEOUT, "the node ends", || {
         server.exit_status().is_ok_and(|status| status.is_some())
     });
     server.kill().expect("it has ended");
@@ -216,7 +216,7 @@ fn keep_pages(dir: &Path) {
     let pages: Vec<Page> = (0..1000).map(page).collect();
     // The kernel does this by itself some seconds later.
     let _ = run("sync", &["-f", path(dir)]);
-    std::thread::sleep(PATIENCE);
+    std::thread::sleep(TIMEOUT);
     drop(pages);
 }
 

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use compat_tests::kit::{Sql, leader_of, pool_with, voters, within};
 use compat_tests::needs;
 use compat_tests::servers::{Kind, Options};
+use compat_tests::testutil::{Sql, leader_of, pool_with, voters, within};
 
 /// Kills the leader of three, and returns whether a survivor has noticed that before its election timeout.
 fn crash_is_detected(options: &Options, restarts_followers: bool) -> bool {
-    let mut servers = voters(&[Kind::Ours; 3], options);
+    let mut servers = voters(&[Kind::Dq; 3], options);
     pool_with(within(30), &servers, "db").run("CREATE TABLE t (n)");
     let leader = leader_of(&servers);
     if restarts_followers {
@@ -29,19 +29,19 @@ fn crash_is_detected(options: &Options, restarts_followers: bool) -> bool {
 
 #[test]
 fn crash_is_detected_by_default() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     assert!(crash_is_detected(&Options::default(), false));
 }
 
 #[test]
 fn crash_is_detected_after_idle_followers_restart() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     assert!(crash_is_detected(&Options::default(), true));
 }
 
 #[test]
 fn latency_setting_turns_the_detector_off() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     assert!(!crash_is_detected(
         &Options::default().latency_ms(50),
         false

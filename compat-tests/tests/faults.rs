@@ -11,30 +11,30 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use compat_tests::faults::checked::{SCRATCH, check, checker, in_networks, under_faults};
-use compat_tests::faults::history::{Action, History, Operation, Told};
-use compat_tests::faults::{self, Bed};
-use compat_tests::kit::{Sql, build_go};
+use compat_tests::faults::history::{Action, History, OpOutcome, Operation};
+use compat_tests::faults::{self, Testbed};
 use compat_tests::servers::{Kind, find_in_path_or_skip};
+use compat_tests::testutil::{Sql, build_go};
 use compat_tests::{assert_contains, or_return};
 use dq_client::{Connection, MemStore, Member, NodeStore};
 
-fn of_ours(nodes: usize, reads: &str, seconds: u64, seed: u64) {
-    under_faults(&vec![Kind::Ours; nodes], false, reads, seconds, seed);
+fn on_dq(nodes: usize, reads: &str, seconds: u64, seed: u64) {
+    under_faults(&vec![Kind::Dq; nodes], false, reads, seconds, seed);
 }
 
 #[test]
 fn three_nodes_under_faults_are_linearizable_with_quorum_reads() {
-    of_ours(3, "quorum", 45, 1);
+    on_dq(3, "quorum", 45, 1);
 }
 
 #[test]
 fn three_nodes_under_faults_are_linearizable_with_lease_reads() {
-    of_ours(3, "lease", 45, 2);
+    on_dq(3, "lease", 45, 2);
 }
 
 #[test]
 fn five_nodes_under_faults_are_linearizable_with_quorum_reads() {
-    of_ours(5, "quorum", 30, 3);
+    on_dq(5, "quorum", 30, 3);
 }
 
 /// Keeps a client from learning of other members. It would otherwise find the successor, and give up on its request.
@@ -56,7 +56,7 @@ fn deposed_in_its_sleep(reads: &str, explained: bool) {
     let checker = or_return!(checker());
     let path = Path::new(SCRATCH).join(format!("deposed-{reads}.jsonl"));
     let history = History::create(&path).expect("the history can be made");
-    if !in_networks(&[Kind::Ours], || ask_the_deposed(reads, &history)) {
+    if !in_networks(&[Kind::Dq], || ask_the_deposed(reads, &history)) {
         return;
     }
     history.finish().expect("the history can be written");
@@ -66,41 +66,41 @@ fn deposed_in_its_sleep(reads: &str, explained: bool) {
 }
 
 fn ask_the_deposed(reads: &str, history: &History) {
-    let bed = Bed::start(3, 0, &["--roles", "off", "--reads", reads], 1);
-    let leader = bed.leader(Duration::from_secs(20)).expect("one leads");
+    let testbed = Testbed::start(3, 0, &["--roles", "off", "--reads", reads], 1);
+    let leader = testbed.leader(Duration::from_secs(20)).expect("one leads");
     let record = |process, action, invoked| {
         history.record(&Operation {
             process,
             action,
             key: 1,
-            told: Told::Ok,
+            outcome: OpOutcome::Ok,
             old: false,
             invoked,
             returned: history.now(),
         });
     };
     let sql = "INSERT OR REPLACE INTO registers VALUES (1, ?)";
-    let addresses = bed.addresses();
-    let pool = faults::connect(&faults::impatient(), &addresses, "deposed");
+    let addresses = testbed.addresses();
+    let pool = faults::connect(&faults::short_timeouts(), &addresses, "deposed");
     pool.run("CREATE TABLE registers (id INTEGER PRIMARY KEY, value)");
     let invoked = history.now();
     pool.run_with(sql, (1,));
     record(0, Action::Write(1), invoked);
 
-    let patient = faults::impatient().request_timeout(Some(Duration::from_secs(10)));
+    let long_timeout = faults::short_timeouts().request_timeout(Some(Duration::from_secs(10)));
     let one = &addresses[leader..=leader];
     let ask = |connection: &mut Connection| {
         connection.query_row("SELECT value FROM registers", (), |row| row.get::<i64>(0))
     };
     let only = OnlyNode(MemStore::new(one));
-    let readers = patient.connect(only, "deposed").expect("it leads");
+    let readers = long_timeout.connect(only, "deposed").expect("it leads");
     let mut reader = readers.get().expect("a connection");
     assert_eq!(ask(&mut reader).expect("read"), Some(1));
 
-    bed.cut_from_nodes(leader, true, true);
-    bed.servers[leader].pause().expect("it can be frozen");
-    let others = bed.addresses_without(leader);
-    let successor = faults::connect(&faults::impatient(), &others, "deposed");
+    testbed.cut_from_nodes(leader, true, true);
+    testbed.servers[leader].pause().expect("it can be frozen");
+    let others = testbed.addresses_without(leader);
+    let successor = faults::connect(&faults::short_timeouts(), &others, "deposed");
     let deadline = Instant::now() + Duration::from_secs(30);
     let written = loop {
         let invoked = history.now();
@@ -113,11 +113,11 @@ fn ask_the_deposed(reads: &str, history: &History) {
 
     std::thread::scope(|scope| {
         let invoked = history.now();
-        let answer = scope.spawn(|| ask(&mut reader));
+        let response = scope.spawn(|| ask(&mut reader));
         // Long enough for the read to have arrived when the node wakes up.
         std::thread::sleep(Duration::from_millis(200));
-        bed.servers[leader].resume().expect("it goes on");
-        if let Ok(value) = answer.join().expect("no panic") {
+        testbed.servers[leader].resume().expect("it goes on");
+        if let Ok(value) = response.join().expect("no panic") {
             record(1, Action::Read(value), invoked);
         }
     });

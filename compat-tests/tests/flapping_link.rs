@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use compat_tests::kit::{self, PATIENCE, add_voters, cluster, wait_for};
 use compat_tests::servers::{Kind, Options, Server, free_address};
+use compat_tests::testutil::{self, TIMEOUT, add_voters, cluster, wait_for};
 use compat_tests::{http, needs};
 use socket2::SockRef;
 
@@ -104,7 +104,7 @@ fn term(http: &str) -> u64 {
 
 #[test]
 fn flapping_link_of_one_follower_causes_no_election() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let mut proxies = [(); 3].map(|()| Proxy::start());
     let start = |(id, proxy): (u64, &Proxy)| {
         let mut options = Options::default().id(id).with(&["--bind", &proxy.node]);
@@ -113,7 +113,7 @@ fn flapping_link_of_one_follower_causes_no_election() {
     };
     let (servers, http): (Vec<Server>, Vec<String>) = (1..).zip(&proxies).map(start).unzip();
     add_voters(&cluster(&servers[..1]), &servers[1..]);
-    let pool = kit::pool(&servers[..1], "db");
+    let pool = testutil::pool(&servers[..1], "db");
     let mut session = pool.get().expect("a connection");
     session.execute("CREATE TABLE t (n)", ()).expect("created");
     let before = term(&http[0]);
@@ -122,7 +122,7 @@ fn flapping_link_of_one_follower_causes_no_election() {
     for round in 0..12 {
         // With both, the follower sees exactly what a crash of the leader looks like.
         let is_refused = round % 3 != 0;
-        wait_for(PATIENCE, "the link is up", || {
+        wait_for(TIMEOUT, "the link is up", || {
             let accepted = follower.accepted.lock().expect("not poisoned");
             accepted.iter().any(|(_, it)| it.contains(&leader.address))
         });

@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 
 use compat_tests::hostile::{HANDSHAKE, Wire, connect_from, exec, open, query};
 use compat_tests::http::{JSON, begin, get, post, request, start_with};
-use compat_tests::kit::{PATIENCE, pool, setting, wait_for};
 use compat_tests::program::{Run, dq_server};
 use compat_tests::rng::Rng;
 use compat_tests::servers::{Kind, Options, Server};
+use compat_tests::testutil::{TIMEOUT, pool, setting, wait_for};
 use compat_tests::{assert_contains, needs};
 
 const HERE: Ipv4Addr = Ipv4Addr::LOCALHOST;
@@ -54,18 +54,18 @@ enum Access {
 }
 
 /// A node, and its ordinary client.
-struct Judge {
+struct Checker {
     server: Server,
     http: String,
     ordinary: Wire,
 }
 
-impl Judge {
-    fn start() -> Judge {
+impl Checker {
+    fn start() -> Checker {
         let (server, http) = start_with(Options::default());
         let mut ordinary = Wire::open(&server).expect("opens");
         ordinary.exec("CREATE TABLE t AS SELECT 1 AS a");
-        Judge {
+        Checker {
             server,
             http,
             ordinary,
@@ -89,7 +89,7 @@ impl Judge {
             stream.write_all(request).expect("sent");
         }
         let mut longest = [Duration::ZERO; 6];
-        wait_for(PATIENCE, "a statement runs", || {
+        wait_for(TIMEOUT, "a statement runs", || {
             self.is_served(&mut longest);
             long_statements(&self.server) > 0
         });
@@ -101,18 +101,22 @@ impl Judge {
         }
         for (stream, _) in greedy {
             stream.set_nonblocking(true).expect("set");
-            let mut answer = Vec::new();
-            let end = (&stream).read_to_end(&mut answer).map_err(|it| it.kind());
-            let answer = String::from_utf8_lossy(&answer);
+            let mut response = Vec::new();
+            let end = (&stream).read_to_end(&mut response).map_err(|it| it.kind());
+            let response = String::from_utf8_lossy(&response);
             let still_runs = (Err(ErrorKind::WouldBlock), "");
-            assert_eq!((end, &*answer), still_runs, "a greedy statement has ended");
+            assert_eq!(
+                (end, &*response),
+                still_runs,
+                "a greedy statement has ended"
+            );
         }
         // The writes of clients that have left go on for 2 s: only long runs wait for that.
         if accesses == [Access::Read] || setting("DQ_GREEDY_SECONDS").is_some() {
             let has_ended = || long_statements(&self.server) == 0;
-            wait_for(PATIENCE, "the work ends with its clients", has_ended);
+            wait_for(TIMEOUT, "the work ends with its clients", has_ended);
         } else {
-            *self = Judge::start();
+            *self = Checker::start();
         }
         longest
     }
@@ -171,8 +175,8 @@ impl Judge {
         };
         let over_http = |path: &str, sql: &str, wanted: &str| {
             let path = format!("/db/{path}?db=hostile.db");
-            let answer = post(&self.http, &path, &format!(r#"["{sql}"]"#)).body;
-            assert!(answer.contains(wanted), "{answer}");
+            let response = post(&self.http, &path, &format!(r#"["{sql}"]"#)).body;
+            assert!(response.contains(wanted), "{response}");
         };
         for (number, longest) in longest.iter_mut().enumerate() {
             let began = Instant::now();
@@ -205,9 +209,9 @@ fn long_statements(server: &Server) -> usize {
 
 #[test]
 fn ordinary_client_is_not_starved() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let end = Instant::now() + Duration::from_secs(setting("DQ_GREEDY_SECONDS").unwrap_or(0));
-    let mut judge = Judge::start();
+    let mut checker = Checker::start();
     let mut slowest = 0;
     println!("longest times in ms: {SMALL:?}");
     for seed in setting("DQ_GREEDY_SEED").unwrap_or(1).. {
@@ -215,7 +219,7 @@ fn ordinary_client_is_not_starved() {
         for via in [Via::Wire, Via::Http] {
             for (count, from) in [(1, HERE), (1, ELSEWHERE), (40, HERE), (40, ELSEWHERE)] {
                 print!("seed {seed}, {count} at {from} by {via:?}: ");
-                let times = judge.round(&mut rng, via, count, from);
+                let times = checker.round(&mut rng, via, count, from);
                 let times = times.map(|time| time.as_millis() as u64);
                 println!("{times:?}");
                 slowest = times.into_iter().fold(slowest, u64::max);
@@ -233,14 +237,14 @@ fn ordinary_client_is_not_starved() {
 #[track_caller]
 fn wait_for_writers(http: &str, count: usize) {
     let line = format!("dq_waiting{{for=\"write\"}} {count}");
-    wait_for(PATIENCE, &line, || {
+    wait_for(TIMEOUT, &line, || {
         get(http, "/metrics").body.contains(&line)
     });
 }
 
 #[test]
 fn http_writes_blocked_on_one_database_do_not_starve_another() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (server, http) = start_with(Options::quick(1).with(&["--busy-timeout-ms", "600000"]));
     let locked = "/db/execute?db=hostile.db";
     let other = "/db/execute?db=other&timeout=10s";
@@ -259,7 +263,7 @@ fn http_writes_blocked_on_one_database_do_not_starve_another() {
 
 #[test]
 fn http_writes_blocked_on_many_databases_do_not_starve_another() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (server, http) = start_with(Options::quick(1).with(&["--busy-timeout-ms", "600000"]));
     let single = r#"["CREATE TABLE t (a)"]"#;
     let several = r#"["CREATE TABLE u (a)", "CREATE TABLE v (a)"]"#;

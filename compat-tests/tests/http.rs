@@ -2,11 +2,11 @@
 //! `http_rqlite.rs`.
 
 use compat_tests::http::{
-    Answer, JSON, ask, begin, crowd, get, parse, post, request, send, start, start_three,
+    JSON, Response, ask, begin, crowd, get, parse, post, request, send, start, start_three,
     start_with, talk,
 };
-use compat_tests::kit::{self, PATIENCE, Sql, add_voters, cluster, pool, retry, wait_until};
 use compat_tests::servers::{Kind, Options, free_address};
+use compat_tests::testutil::{self, Sql, TIMEOUT, add_voters, cluster, pool, retry, wait_until};
 use compat_tests::tls::{Authority, Flaw};
 use compat_tests::{assert_contains, needs};
 use dq_client::Role;
@@ -18,19 +18,19 @@ const READY: &str = "[+]node ok\n[+]leader ok\n";
 
 /// Checks that a request has succeeded with this content.
 #[track_caller]
-fn check(answer: &Answer, body: &str) {
-    assert_eq!((answer.status, answer.body.as_str()), (200, body));
+fn check(response: &Response, body: &str) {
+    assert_eq!((response.status, response.body.as_str()), (200, body));
 }
 
 #[track_caller]
 fn create_table(http: &str) {
-    let answer = post(http, "/db/execute", r#"["CREATE TABLE t (a)"]"#);
-    check(&answer, DONE);
+    let response = post(http, "/db/execute", r#"["CREATE TABLE t (a)"]"#);
+    check(&response, DONE);
 }
 
 #[test]
 fn every_node_accepts_rqlite_requests() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (servers, http) = start_three();
     let follower = &http[1];
     let execute = |path: &str, json: &str| post(follower, &format!("/db/execute{path}"), json);
@@ -57,7 +57,7 @@ fn every_node_accepts_rqlite_requests() {
             check(&get(address, &path), &rows);
         }
         let ask = || get(address, "/db/query?level=none&q=SELECT%20*%20FROM%20t");
-        wait_until(PATIENCE, ask, |answer| answer.body == rows);
+        wait_until(TIMEOUT, ask, |response| response.body == rows);
     }
     let by_name = r#"[["SELECT id FROM t WHERE name = :name", {"name": "second"}], ["SELECT id FROM t WHERE id > ?", 9]]"#;
     check(
@@ -70,8 +70,11 @@ fn every_node_accepts_rqlite_requests() {
     let want = format!(r#"{{"results":[{{"last_insert_id":3,"rows_affected":1}},{unique}]}}"#);
     check(&execute("?transaction", failing), &want);
     for text in ["COMMIT", "DELETE FROM t; END; DELETE FROM t"] {
-        let answer = execute("?transaction", &format!("[{text:?}]"));
-        assert!(answer.body.contains("a transaction already"), "{answer:?}");
+        let response = execute("?transaction", &format!("[{text:?}]"));
+        assert!(
+            response.body.contains("a transaction already"),
+            "{response:?}"
+        );
     }
     // Reads and writes together.
     let both =
@@ -100,8 +103,8 @@ fn every_node_accepts_rqlite_requests() {
 
 #[test]
 fn follower_reads_are_fresh_under_a_c_leader() {
-    needs!(Kind::C, Kind::Ours);
-    let first = kit::start(Kind::C, Options::quick(1));
+    needs!(Kind::C, Kind::Dq);
+    let first = testutil::start(Kind::C, Options::quick(1));
     let (member, http) = start(2);
     add_voters(&cluster([&first]), std::slice::from_ref(&member));
     let pool = pool([&first], "app");
@@ -114,15 +117,15 @@ fn follower_reads_are_fresh_under_a_c_leader() {
         check(&query("SELECT+n+FROM+t"), &rows);
     }
     pool.run("CREATE TABLE u (n)");
-    let answer = query("SELECT+n+FROM+u");
-    assert!(!answer.body.contains("error"), "{answer:?}");
+    let response = query("SELECT+n+FROM+u");
+    assert!(!response.body.contains("error"), "{response:?}");
     for sql in [
         "WITH+x+AS+(SELECT+1)+DELETE+FROM+t+RETURNING+n",
         "SELECT+n+FROM+none;DELETE+FROM+t",
         "PRAGMA+user_version=7",
     ] {
-        let answer = query(sql);
-        assert!(answer.body.contains("error"), "{sql}: {answer:?}");
+        let response = query(sql);
+        assert!(response.body.contains("error"), "{sql}: {response:?}");
     }
     assert_eq!(pool.number("SELECT n FROM t"), 49);
     assert_eq!(pool.number("PRAGMA user_version"), 0);
@@ -130,7 +133,7 @@ fn follower_reads_are_fresh_under_a_c_leader() {
 
 #[test]
 fn queries_cannot_write_and_leave_nothing_behind() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (server, http) = start(1);
     let pool = pool([&server], "app");
     pool.run("CREATE TABLE t (a); INSERT INTO t VALUES (1)");
@@ -156,8 +159,8 @@ fn queries_cannot_write_and_leave_nothing_behind() {
         "COMMIT",
     ] {
         let twice = format!("[{sql:?}, {sql:?}]");
-        let answer = post(&http, "/db/query?transaction", &twice);
-        assert!(answer.body.contains("error"), "{sql}: {answer:?}");
+        let response = post(&http, "/db/query?transaction", &twice);
+        assert!(response.body.contains("error"), "{sql}: {response:?}");
     }
     assert_eq!(pool.number("SELECT count(*) FROM t"), 1);
     assert_eq!(pool.number("PRAGMA user_version"), 0);
@@ -168,13 +171,13 @@ fn queries_cannot_write_and_leave_nothing_behind() {
         assert!(!done.body.contains("error"), "{done:?}");
     }
     let both = r#"["PRAGMA foreign_keys", "SELECT * FROM mine"]"#;
-    let answer = post(&http, "/db/request", both).body;
-    assert_contains!(answer, r#""values":[[1]]"#, "no such table: mine");
+    let response = post(&http, "/db/request", both).body;
+    assert_contains!(response, r#""values":[[1]]"#, "no such table: mine");
 }
 
 #[test]
 fn status_works_with_and_without_a_leader() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (mut servers, http) = start_three();
     let status = get(&http[2], "/status");
     assert!(
@@ -200,15 +203,19 @@ fn status_works_with_and_without_a_leader() {
     post(&http[1], "/db/execute", fill);
     // The data of this node can be read without the others.
     let has_row = || {
-        let answer = get(&http[1], "/db/query?level=none&q=SELECT+a+FROM+t");
-        answer.body.contains("[[7]]").then_some(()).ok_or(answer)
+        let response = get(&http[1], "/db/query?level=none&q=SELECT+a+FROM+t");
+        response
+            .body
+            .contains("[[7]]")
+            .then_some(())
+            .ok_or(response)
     };
-    retry(PATIENCE, has_row);
+    retry(TIMEOUT, has_row);
 
     servers[0].kill().expect("killed");
     servers[2].kill().expect("killed");
     let ready = || get(&http[1], "/readyz");
-    let waiting = wait_until(PATIENCE, ready, |answer| answer.status == 503);
+    let waiting = wait_until(TIMEOUT, ready, |response| response.status == 503);
     let reason = "[+]node ok\n[-]leader does not exist";
     assert!(waiting.body.starts_with(reason), "{waiting:?}");
     assert_eq!(get(&http[1], "/readyz?noleader").status, 200);
@@ -225,7 +232,7 @@ fn status_works_with_and_without_a_leader() {
 
 #[test]
 fn bad_requests_get_a_status_and_a_reason() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (_server, http) = start(1);
     let with = |headers: &[&str], body: &str| ask(&http, "POST", "/db/execute", headers, body);
     let query = |parameters: &str| get(&http, &format!("/db/query?{parameters}"));
@@ -234,7 +241,7 @@ fn bad_requests_get_a_status_and_a_reason() {
     let other_page = [JSON, "Host: localhost", "Origin: http://evil.example"];
     let endless =
         "q=WITH+RECURSIVE+n(i)+AS+(SELECT+1+UNION+ALL+SELECT+i%2B1+FROM+n)+SELECT+max(i)+FROM+n";
-    for (answer, status, part) in [
+    for (response, status, part) in [
         (execute("[1"), 400, "JSON array of statements"),
         (execute("[]"), 400, "no statements"),
         (get(&http, "/db/query"), 400, "q is missing"),
@@ -253,9 +260,9 @@ fn bad_requests_get_a_status_and_a_reason() {
         (with(&other_page, "[]"), 403, "evil.example"),
         (query(&format!("timeout=200ms&{endless}")), 504, "200ms"),
     ] {
-        assert_eq!(answer.status, status, "{answer:?}");
-        assert!(answer.body.starts_with("{\"error\":\""), "{answer:?}");
-        assert_contains!(answer.body, part);
+        assert_eq!(response.status, status, "{response:?}");
+        assert!(response.body.starts_with("{\"error\":\""), "{response:?}");
+        assert_contains!(response.body, part);
     }
     let large = "POST /db/execute HTTP/1.1\r\nContent-Type: application/json\r\nContent-Length: 99999999\r\n\r\n";
     assert!(send(&http, large.as_bytes()).starts_with("HTTP/1.1 413 "));
@@ -269,12 +276,12 @@ fn bad_requests_get_a_status_and_a_reason() {
 
 #[test]
 fn disconnect_cancels_the_query() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (server, http) = start(1);
     let statements = |count: usize| {
         let list = || cluster([&server]).statements_at(server.address());
         let list = || list().expect("it answers").expect("it runs dq");
-        wait_until(PATIENCE, list, |all| all.len() == count);
+        wait_until(TIMEOUT, list, |all| all.len() == count);
     };
     let body = format!("[{ENDLESS:?}]");
     for path in ["/db/query", "/db/query?level=none"] {
@@ -287,7 +294,7 @@ fn disconnect_cancels_the_query() {
 
 #[test]
 fn dashboard_lists_slow_statements_without_values() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (server, http) = start_with(Options::quick(1).with(&["--slow-statement-ms", "20"]));
     let page = get(&http, "/");
     assert_contains!(page.head, "Content-Security-Policy: default-src 'none'");
@@ -323,7 +330,7 @@ fn dashboard_lists_slow_statements_without_values() {
 
 #[test]
 fn http_uses_tls_when_the_node_does() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let dir = tempfile::tempdir().expect("a directory");
     let authority = Authority::new();
     let path = |name: &str| dir.path().join(name);
@@ -335,8 +342,8 @@ fn http_uses_tls_when_the_node_does() {
     let headers = ["Host: db.example", JSON];
     let create = request("POST", "/db/execute", &headers, r#"["CREATE TABLE t (a)"]"#);
     let mut secured = client.connect(&http).expect("the certificate is good");
-    let answer = parse(&talk(&mut secured, create.as_bytes()));
-    check(&answer, DONE);
+    let response = parse(&talk(&mut secured, create.as_bytes()));
+    check(&response, DONE);
     // In TLS 1.3 the client learns of the refusal afterwards.
     if let Ok(mut refused) = stranger.connect(&http) {
         assert_eq!(talk(&mut refused, create.as_bytes()), "");
@@ -347,13 +354,13 @@ fn http_uses_tls_when_the_node_does() {
 
 #[test]
 fn sql_is_off_by_default_on_public_addresses() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     for (arguments, status) in [(&[][..], 403), (&["--http-sql", "on"], 200)] {
         let http = free_address()
             .expect("a port")
             .replace("127.0.0.1", "0.0.0.0");
         let options = Options::quick(1).with(&["--http", &http]).with(arguments);
-        let _server = kit::start(Kind::Ours, options);
+        let _server = testutil::start(Kind::Dq, options);
         assert_eq!(get(&http, "/db/query?q=SELECT+1").status, status);
         assert_eq!(post(&http, "/db/execute", r#"["SELECT 1"]"#).status, status);
         assert_eq!(get(&http, "/status").status, 200);
@@ -370,7 +377,7 @@ const ENDLESS: &str =
 
 #[test]
 fn greedy_clients_do_not_starve_others() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (_server, http) = start(1);
     create_table(&http);
     // They share one address, like clients behind a proxy, and use every available connection.
@@ -396,13 +403,13 @@ fn greedy_clients_do_not_starve_others() {
 
 #[test]
 fn non_voters_find_the_leader() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (first, http) = start(1);
     create_table(&http);
     let (member, http) = start_with(Options::quick(2).with(&["--join", first.address()]));
     let cluster = cluster([&first]);
     for role in [Role::Standby, Role::Spare] {
-        retry(PATIENCE, || {
+        retry(TIMEOUT, || {
             let members = cluster.members().expect("it leads");
             let found = members.iter().find(|known| known.id == member.id());
             match found.map(|found| found.role) {

@@ -5,21 +5,21 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use compat_tests::http::{ask, begin, get, parse, post, send, start, start_three};
-use compat_tests::kit::{self, PATIENCE, Sql, build_go, pool, wait_until};
 use compat_tests::program::Run;
 use compat_tests::servers::{Kind, find_in_path, find_in_path_or_skip};
+use compat_tests::testutil::{self, Sql, TIMEOUT, build_go, pool, wait_until};
 use compat_tests::{assert_contains, needs, or_return};
 
 /// Runs statements and returns the response body.
 fn run(http: &str, path: &str, json: &str) -> String {
-    let answer = post(http, path, json);
-    assert_eq!(answer.status, 200, "{answer:?}");
-    answer.body
+    let response = post(http, path, json);
+    assert_eq!(response.status, 200, "{response:?}");
+    response.body
 }
 
 #[test]
 fn columns_report_declared_types() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (_servers, http) = start_three();
     let create = r#"["CREATE TABLE t (at DATETIME, day DATE, name VARCHAR(9), price DECIMAL(5, 2), a)",
         "INSERT INTO t VALUES ('2026-01-02 03:04:05', 1767323045, x'6162', 1.5, 'x'), ('soon', NULL, 'b', 2, x'00')"]"#;
@@ -34,7 +34,7 @@ fn columns_report_declared_types() {
             assert_eq!(run(http, path, r#"["SELECT * FROM t"]"#), want, "{path}");
         }
         let local = || get(http, "/db/query?level=NONE&q=SELECT+*+FROM+t").body;
-        wait_until(PATIENCE, local, |found| *found == want);
+        wait_until(TIMEOUT, local, |found| *found == want);
     }
     // In the transaction that declares them, too.
     let both = r#"["CREATE TABLE u (at DATE)", "INSERT INTO u VALUES ('x') RETURNING at, 1 AS n", "SELECT at FROM u WHERE 0"]"#;
@@ -46,31 +46,31 @@ fn columns_report_declared_types() {
 
 #[test]
 fn content_type_is_optional_and_other_levels_are_weak() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (_server, http) = start(1);
     let send = |path: &str, headers: &[&str], body: &str| ask(&http, "POST", path, headers, body);
-    let answer = send("/db/request", &[], r#"["SELECT 1 AS n"]"#);
+    let response = send("/db/request", &[], r#"["SELECT 1 AS n"]"#);
     let one = r#"{"results":[{"columns":["n"],"types":["integer"],"values":[[1]]}]}"#;
-    assert_eq!((answer.status, answer.body.as_str()), (200, one));
-    assert_contains!(answer.head, "\r\nX-Rqlite-Version: v");
-    let answer = send("/db/query", &["Content-Type: text/plain"], "SELECT 1 AS n");
-    assert_eq!(answer.body, one);
+    assert_eq!((response.status, response.body.as_str()), (200, one));
+    assert_contains!(response.head, "\r\nX-Rqlite-Version: v");
+    let response = send("/db/query", &["Content-Type: text/plain"], "SELECT 1 AS n");
+    assert_eq!(response.body, one);
     for parameters in [
         "level=Strong&timeout=1.5s",
         "level=best&db_timeout=0&timeout=0",
         "timeout=20000000us",
     ] {
-        let answer = get(&http, &format!("/db/query?q=SELECT+1+AS+n&{parameters}"));
-        assert_eq!(answer.body, one, "{parameters}");
+        let response = get(&http, &format!("/db/query?q=SELECT+1+AS+n&{parameters}"));
+        assert_eq!(response.body, one, "{parameters}");
     }
     // SQLAlchemy's first query.
-    let answer = get(&http, "/db/query?q=PRAGMA+read_uncommitted");
-    assert!(answer.body.contains(r#""values":[[0]]"#), "{answer:?}");
+    let response = get(&http, "/db/query?q=PRAGMA+read_uncommitted");
+    assert!(response.body.contains(r#""values":[[0]]"#), "{response:?}");
 }
 
 #[test]
 fn changes_of_one_request_share_log_entries() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (server, http) = start(1);
     let commits = || {
         let metrics = get(&http, "/metrics").body;
@@ -89,9 +89,9 @@ fn changes_of_one_request_share_log_entries() {
         format!("\"INSERT INTO t (b) VALUES ({b})\"")
     };
     let inserts: Vec<String> = (0..500).map(insert).collect();
-    let answer = run(&http, "/db/execute", &format!("[{}]", inserts.join(",")));
+    let response = run(&http, "/db/execute", &format!("[{}]", inserts.join(",")));
     let failed = r#"{"error":"UNIQUE constraint failed: t.b (code 2067)"},{"last_insert_id":251,"rows_affected":1}"#;
-    assert!(answer.contains(failed), "the others stay: {answer}");
+    assert!(response.contains(failed), "the others stay: {response}");
     let pool = pool([&server], "app");
     assert_eq!(pool.number("SELECT count(*) FROM t"), 499);
     // How many fit into one depends on the machine's speed.
@@ -112,9 +112,13 @@ fn changes_of_one_request_share_log_entries() {
         let body = format!(
             r#"["INSERT INTO t (b) VALUES ('a{count}')", "{wrong}", "INSERT INTO t (b) VALUES ('b{count}')"]"#
         );
-        let answer = run(&http, "/db/execute", &body);
-        assert_eq!(answer.matches("\"rows_affected\":1").count(), 2, "{answer}");
-        assert!(answer.contains(error), "{answer}");
+        let response = run(&http, "/db/execute", &body);
+        assert_eq!(
+            response.matches("\"rows_affected\":1").count(),
+            2,
+            "{response}"
+        );
+        assert!(response.contains(error), "{response}");
         assert_eq!(pool.number("SELECT count(*) FROM t"), count + 2);
     }
     assert_eq!(pool.number("SELECT count(*) FROM child"), 0);
@@ -123,11 +127,11 @@ fn changes_of_one_request_share_log_entries() {
 /// Gets a file. HTTP/1.0 has no chunks, so the content is all that follows the head.
 fn download(http: &str, path: &str) -> (String, Vec<u8>) {
     let mut stream = begin(http, &format!("GET {path} HTTP/1.0\r\n\r\n"));
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).expect("read");
-    let end = answer.windows(4).position(|part| part == b"\r\n\r\n");
-    let content = answer.split_off(end.expect("a head") + 4);
-    (String::from_utf8(answer).expect("text"), content)
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).expect("read");
+    let end = response.windows(4).position(|part| part == b"\r\n\r\n");
+    let content = response.split_off(end.expect("a head") + 4);
+    (String::from_utf8(response).expect("text"), content)
 }
 
 const BINARY: &str = "application/octet-stream";
@@ -143,7 +147,7 @@ fn upload(http: &str, path: &str, kind: &str, content: &[u8]) -> String {
 
 #[test]
 fn backup_and_load_support_files_and_sql() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (servers, http) = start_three();
     let create = r#"["CREATE TABLE t (a INTEGER PRIMARY KEY, b)", "CREATE TABLE u (a REFERENCES t)",
         "INSERT INTO t VALUES (1, 'it''s'), (2, randomblob(900000))", "INSERT INTO u VALUES (1)"]"#;
@@ -191,7 +195,7 @@ fn backup_and_load_support_files_and_sql() {
 
 #[test]
 fn stepdown_and_member_removal_work() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (_servers, http) = start_three();
     let leader = |http: &str| get(http, "/leader").body;
     let first = leader(&http[2]);
@@ -201,7 +205,7 @@ fn stepdown_and_member_removal_work() {
     );
     assert_eq!(run(&http[2], "/leader", r#"{"id": "2"}"#), "{}");
     let is_second = |found: &String| found.starts_with(r#"{"id":"2","#);
-    wait_until(PATIENCE, || leader(&http[0]), is_second);
+    wait_until(TIMEOUT, || leader(&http[0]), is_second);
     let remove = |body: &str| ask(&http[0], "DELETE", "/remove", &[], body);
     for wrong in [
         "",
@@ -215,7 +219,7 @@ fn stepdown_and_member_removal_work() {
     assert_eq!(remove(r#"{"id": "3"}"#).status, 200);
     // All members are asked twice a second at most.
     let nodes = || get(&http[0], "/nodes?ver=2&nonvoters").body;
-    wait_until(PATIENCE, nodes, |all| all.matches("\"addr\"").count() == 2);
+    wait_until(TIMEOUT, nodes, |all| all.matches("\"addr\"").count() == 2);
 }
 
 /// Runs a client on the HTTP of a follower.
@@ -226,23 +230,23 @@ fn smoke(mut client: Command) {
 
 #[test]
 fn rqlite_python_client_works() {
-    needs!(Kind::Ours);
-    let mut client = or_return!(kit::python("pyrqlite"));
+    needs!(Kind::Dq);
+    let mut client = or_return!(testutil::python("pyrqlite"));
     client.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("python/rqlite.py"));
     smoke(client);
 }
 
 #[test]
 fn rqlite_sqlalchemy_dialect_works() {
-    needs!(Kind::Ours);
-    let mut client = or_return!(kit::python("sqlalchemy-rqlite"));
+    needs!(Kind::Dq);
+    let mut client = or_return!(testutil::python("sqlalchemy-rqlite"));
     client.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("python/rqlite_sqlalchemy.py"));
     smoke(client);
 }
 
 #[test]
 fn rqlite_go_client_and_golang_migrate_work() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let go = or_return!(find_in_path_or_skip("go"));
     let directory = PathBuf::from(env!("CARGO_TARGET_TMPDIR"));
     let program = build_go(&go, "rqlite", &directory).unwrap_or_else(|error| panic!("{error}"));
@@ -251,7 +255,7 @@ fn rqlite_go_client_and_golang_migrate_work() {
 
 #[test]
 fn rqlite_javascript_client_works() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (Some(node), Some(npm)) = (find_in_path("node"), find_in_path("npm")) else {
         eprintln!("SKIPPED: no node and npm in PATH");
         return;

@@ -4,9 +4,9 @@ use std::io::{BufRead, BufReader};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use compat_tests::http::{Answer, ask, begin, get, post, request, send, start, start_three};
-use compat_tests::kit::{self, PATIENCE};
+use compat_tests::http::{Response, ask, begin, get, post, request, send, start, start_three};
 use compat_tests::servers::Kind;
+use compat_tests::testutil::{self, TIMEOUT};
 use compat_tests::{assert_contains, needs};
 
 /// An open stream of events.
@@ -60,10 +60,10 @@ impl Events {
 }
 
 fn execute(http: &str, sql: &str) {
-    let answer = post(http, "/db/execute", &format!("[{sql:?}]"));
+    let response = post(http, "/db/execute", &format!("[{sql:?}]"));
     assert!(
-        answer.status == 200 && !answer.body.contains("error"),
-        "{answer:?}"
+        response.status == 200 && !response.body.contains("error"),
+        "{response:?}"
     );
 }
 
@@ -76,7 +76,7 @@ fn rows(query: usize, column: &str, values: &str) -> String {
 
 #[test]
 fn watch_streams_changes_and_resumes_on_another_node() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (mut servers, http) = start_three();
     for sql in [
         "CREATE TABLE a (n INTEGER); INSERT INTO a VALUES (1)",
@@ -114,11 +114,11 @@ fn watch_streams_changes_and_resumes_on_another_node() {
 
 #[test]
 fn watch_rejects_bad_requests_and_waits_for_missing_tables() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (_server, http) = start(1);
-    let check = |answer: &Answer, status: u16, part: &str| {
-        assert_eq!(answer.status, status, "{answer:?}");
-        assert_contains!(answer.body, part);
+    let check = |response: &Response, status: u16, part: &str| {
+        assert_eq!(response.status, status, "{response:?}");
+        assert_contains!(response.body, part);
     };
     let many = "&q=SELECT+1".repeat(17);
     for (query, part) in [
@@ -152,7 +152,7 @@ fn watch_rejects_bad_requests_and_waits_for_missing_tables() {
 
 #[test]
 fn watches_do_not_starve_other_requests() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (_server, http) = start(1);
     let endless =
         "q=WITH+RECURSIVE+c(n)+AS+(SELECT+1+UNION+ALL+SELECT+n%2B1+FROM+c)+SELECT+max(n)+FROM+c";
@@ -173,7 +173,7 @@ fn watches_do_not_starve_other_requests() {
     assert_eq!(get(&http, "/db/query?q=SELECT+1").status, 200);
     drop(open);
     // Disconnecting clients free their slots.
-    kit::wait_for(PATIENCE, "a place", || {
+    testutil::wait_for(TIMEOUT, "a place", || {
         std::thread::sleep(Duration::from_millis(20));
         let stream = request("HEAD", "/db/watch?q=SELECT+1", &["Host: localhost"], "");
         send(&http, stream.as_bytes()).starts_with("HTTP/1.1 200")

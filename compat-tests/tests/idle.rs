@@ -4,9 +4,9 @@
 use std::net::Ipv4Addr;
 
 use compat_tests::hostile::{Vitals, Wire, exec, query, serves};
-use compat_tests::kit::single;
 use compat_tests::needs;
 use compat_tests::servers::{Kind, Server, skip};
+use compat_tests::testutil::single;
 use dq_wire::header::response_type::{RESULT, ROWS};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
@@ -54,7 +54,7 @@ fn each(server: &Server, before: Vitals, what: &str, count: usize, most: u64) {
 
 #[test]
 fn idle_connections_cost_little_and_delay_no_client() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let count = CONNECTIONS.min(raise_file_limit().saturating_sub(OTHER_FILES));
     if count < FEWEST {
         return skip("too few files may be open here");
@@ -84,7 +84,7 @@ fn idle_connections_cost_little_and_delay_no_client() {
             scope.spawn(move || {
                 for (number, wire) in wires.iter_mut().enumerate() {
                     let mut expect = |request: &[u8], kind| match wire.ask(request) {
-                        Ok(answer) => assert_eq!(answer.kind, kind, "{answer:?}"),
+                        Ok(response) => assert_eq!(response.kind, kind, "{response:?}"),
                         Err(error) => panic!(
                             "connection {number} of part {part}: {error}; the server's log:\n{}",
                             server.log()

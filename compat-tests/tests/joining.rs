@@ -5,11 +5,11 @@
 
 use std::time::Duration;
 
-use compat_tests::kit::{
+use compat_tests::servers::{Kind, Options, Server};
+use compat_tests::testutil::{
     self, Sql, check_log_is_cut, pool_with, repeat_during, retry, setting, start_as, store, time,
     within,
 };
-use compat_tests::servers::{Kind, Options, Server};
 use compat_tests::{assert_contains, needs};
 use dq_client::{Cluster, Pool};
 
@@ -34,7 +34,7 @@ fn elections(servers: &[Server]) -> usize {
 
 #[test]
 fn nodes_that_join_a_cluster_with_data_delay_no_client() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let mib = setting("DQ_JOIN_MIB").unwrap_or(128);
     let arguments = ["--snapshot-threshold=64", "--snapshot-trailing=64"];
     let options = Options::default().with(&arguments);
@@ -68,7 +68,7 @@ fn nodes_that_join_a_cluster_with_data_delay_no_client() {
         for id in 2..=3 {
             let server = start(id);
             let cluster = Cluster::new(within(600), store(&servers[..1]));
-            let took = time(|| kit::add_voters(&cluster, std::slice::from_ref(&server)));
+            let took = time(|| testutil::add_voters(&cluster, std::slice::from_ref(&server)));
             joined.push((took, peak_mib(&server)));
             servers.push(server);
         }

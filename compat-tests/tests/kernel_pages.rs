@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::process::Command;
 
-use compat_tests::kit::{self, PATIENCE, Sql};
 use compat_tests::needs;
 use compat_tests::program::Run;
 use compat_tests::servers::{Kind, Options, Server};
+use compat_tests::testutil::{self, Sql, TIMEOUT};
 
 const ROWS: i64 = 6000;
 
@@ -22,13 +22,13 @@ fn start(kernel_page: usize, dir: &Path, arguments: &[&str]) -> Server {
     let mut options = Options::default().with(arguments);
     let preload = ("LD_PRELOAD".into(), library.into());
     options.environment.push(preload);
-    kit::start(Kind::Ours, options)
+    testutil::start(Kind::Dq, options)
 }
 
 /// Writes one row per database page, then frees every third page, so that each freed page has live neighbours.
 #[track_caller]
 fn check_scattered_updates(server: &mut Server) {
-    let pool = kit::pool([&*server], "app");
+    let pool = testutil::pool([&*server], "app");
     pool.run("CREATE TABLE t (id INTEGER PRIMARY KEY, v)");
     pool.run(&format!(
         "WITH RECURSIVE n(id) AS (SELECT 1 UNION ALL SELECT id + 1 FROM n LIMIT {ROWS})
@@ -44,13 +44,13 @@ fn check_scattered_updates(server: &mut Server) {
         pool.check_integrity();
     }
     server.kill().expect("killed");
-    kit::lead_again(server);
-    assert_eq!(kit::pool([&*server], "app").number(intact), ROWS);
+    testutil::lead_again(server);
+    assert_eq!(testutil::pool([&*server], "app").number(intact), ROWS);
 }
 
 #[test]
 fn freed_pages_leave_neighbours_intact_and_return_memory() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let dir = tempfile::tempdir().expect("created");
     for kernel_page in [4 << 10, 16 << 10, 64 << 10] {
         let mut server = start(kernel_page, dir.path(), &["--log-memory-kib", "64"]);
@@ -58,10 +58,10 @@ fn freed_pages_leave_neighbours_intact_and_return_memory() {
 
         let resident_kib = || server.memory_kib("RssAnon").expect("it runs");
         let full = resident_kib();
-        let pool = kit::pool([&server], "app");
+        let pool = testutil::pool([&server], "app");
         pool.run("DROP TABLE t");
         pool.run("VACUUM");
-        kit::wait_for(PATIENCE, "half of the pages' memory is returned", || {
+        testutil::wait_for(TIMEOUT, "half of the pages' memory is returned", || {
             resident_kib() + ROWS as u64 * 2 < full
         });
     }
@@ -69,7 +69,7 @@ fn freed_pages_leave_neighbours_intact_and_return_memory() {
 
 #[test]
 fn page_file_works_with_any_kernel_page_size() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let dir = tempfile::tempdir().expect("created");
     for kernel_page in [4 << 10, 16 << 10, 64 << 10] {
         check_scattered_updates(&mut start(kernel_page, dir.path(), &["--memory", "4M"]));

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use compat_tests::kit::{
+use compat_tests::servers::{Kind, Options, Server};
+use compat_tests::testutil::{
     Sql, cluster, fails_with, pool, pool_with, repeat_during, retry, time, voters, within,
 };
-use compat_tests::servers::{Kind, Options, Server};
 use compat_tests::{assert_contains, needs};
 use dq_client::Pool;
 
@@ -15,7 +15,7 @@ const ROWS: i64 = 66_000;
 /// Longest time in which another database answers a write meanwhile.
 const OTHER_WRITE_MAX: Duration = Duration::from_secs(10);
 
-fn patient_pool(servers: &[Server]) -> Pool {
+fn long_timeout_pool(servers: &[Server]) -> Pool {
     pool_with(within(300), servers, "large")
 }
 
@@ -27,7 +27,7 @@ fn insert() -> String {
 }
 
 /// Writes to another database until the statements are done. Returns the longest time that a write took.
-fn write_beside(servers: &[Server], statements: impl FnOnce()) -> Duration {
+fn write_concurrently(servers: &[Server], statements: impl FnOnce()) -> Duration {
     let other = pool(servers, "other");
     other.run("CREATE TABLE IF NOT EXISTS t (a)");
     let write = || time(|| other.run("INSERT INTO t VALUES (1)"));
@@ -38,9 +38,9 @@ fn write_beside(servers: &[Server], statements: impl FnOnce()) -> Duration {
 /// Heartbeats queue behind the entry, which is larger than the limit of a stream's queue.
 #[test]
 fn largest_single_entry_replicates_on_one_stream() {
-    needs!(Kind::Ours);
-    let servers = voters(&[Kind::Ours; 2], &Options::default());
-    let large = patient_pool(&servers);
+    needs!(Kind::Dq);
+    let servers = voters(&[Kind::Dq; 2], &Options::default());
+    let large = long_timeout_pool(&servers);
     large.run("CREATE TABLE t (data)");
     large.run("INSERT INTO t VALUES (zeroblob(200000000))");
     assert_eq!(large.number("SELECT length(data) FROM t"), 200_000_000);
@@ -52,11 +52,11 @@ fn largest_single_entry_replicates_on_one_stream() {
 
 #[test]
 fn huge_transaction_replicates_and_vacuum_shrinks() {
-    needs!(Kind::Ours);
-    let servers = voters(&[Kind::Ours; 2], &Options::default());
-    let large = patient_pool(&servers);
+    needs!(Kind::Dq);
+    let servers = voters(&[Kind::Dq; 2], &Options::default());
+    let large = long_timeout_pool(&servers);
     large.run("CREATE TABLE t (id INTEGER PRIMARY KEY, digits TEXT)");
-    let slowest = write_beside(&servers, || {
+    let slowest = write_concurrently(&servers, || {
         assert_eq!(large.run(&insert()).rows_affected, ROWS.cast_unsigned());
         large.run("DELETE FROM t WHERE id % 200 = 0");
         large.run("VACUUM");
@@ -81,9 +81,9 @@ fn huge_transaction_replicates_and_vacuum_shrinks() {
 
 #[test]
 fn huge_transaction_fails_cleanly_with_a_c_member() {
-    needs!(Kind::Ours, Kind::C);
-    let servers = voters(&[Kind::Ours, Kind::C], &Options::default());
-    let large = patient_pool(&servers[..1]);
+    needs!(Kind::Dq, Kind::C);
+    let servers = voters(&[Kind::Dq, Kind::C], &Options::default());
+    let large = long_timeout_pool(&servers[..1]);
     large.run("CREATE TABLE t (id INTEGER PRIMARY KEY, digits TEXT)");
     let error = fails_with(13, large.execute(&insert(), ()));
     assert_contains!(error, "which node 2 cannot take");

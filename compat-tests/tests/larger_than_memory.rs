@@ -5,9 +5,9 @@
 
 use std::time::{Duration, Instant};
 
-use compat_tests::kit::{Sql, pool_with, repeat_during, setting, store, time, within};
 use compat_tests::memory_group::MemoryGroup;
 use compat_tests::servers::{DEADLINE, Kind, Options, Server};
+use compat_tests::testutil::{Sql, pool_with, repeat_during, setting, store, time, within};
 use compat_tests::{needs, or_return};
 use dq_client::{Cluster, Pool, Role};
 
@@ -46,7 +46,7 @@ fn node(id: u64, group: &MemoryGroup) -> Server {
         deadline: Duration::from_secs(600),
         ..Options::default()
     };
-    Server::start(Kind::Ours, options.with(&memory).with(&few_entries)).expect("it starts")
+    Server::start(Kind::Dq, options.with(&memory).with(&few_entries)).expect("it starts")
 }
 
 /// Reads rows from all over the table, and meanwhile one that is always in memory. Returns the longest time that a read
@@ -105,7 +105,7 @@ fn lead(cluster: &Cluster<'_>, server: &Server) {
 
 #[test]
 fn node_loads_joins_and_restarts_with_more_data_than_memory() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let allowed = setting("DQ_MEMORY_MIB").unwrap_or(80);
     let data = setting("DQ_DATA_MIB").unwrap_or(allowed * 3 / 2);
     let group = or_return!(MemoryGroup::new_or_skip(allowed << 20));

@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use compat_tests::hostile::{HANDSHAKE, Vitals, Wire, connect_from, exec, open, prepare, query};
 use compat_tests::http::{JSON, get, post, request, send, start_with, talk};
-use compat_tests::kit::{self, PATIENCE, Sql, fails_with, single};
 use compat_tests::servers::{Kind, Options, Server, free_address};
 use compat_tests::small_disk::SmallDisk;
+use compat_tests::testutil::{self, Sql, TIMEOUT, fails_with, single};
 use compat_tests::tls::{Authority, Flaw};
 use compat_tests::{assert_contains, needs, or_return};
 use dq_client::{Config, Role};
@@ -33,8 +33,8 @@ fn query_of(size: u64) -> String {
 
 #[test]
 fn limits_match_the_manual() {
-    let server = or_return!(kit::node(Kind::Ours));
-    let pool = kit::pool([&server], "app");
+    let server = or_return!(testutil::node(Kind::Dq));
+    let pool = testutil::pool([&server], "app");
     let mut wire = Wire::open(&server).expect("opens");
     let sevens = |count: usize, between: &str| vec!["7"; count].join(between);
     let body = |more: u64| query_of(BODY_SIZE_DEFAULT_MAX + more);
@@ -62,7 +62,8 @@ fn limits_match_the_manual() {
         assert_contains!(error, reason);
         assert_eq!(pool.number("SELECT 5"), 5);
     }
-    let open = |length: usize| Config::new().connect(kit::store([&server]), &"n".repeat(length));
+    let open =
+        |length: usize| Config::new().connect(testutil::store([&server]), &"n".repeat(length));
     assert!(open(504).is_ok());
     assert_contains!(fails_with(14, open(505)), "505 bytes");
 }
@@ -76,17 +77,17 @@ fn open_from(server: &Server, host: u8) -> io::Result<Wire> {
 /// Checks that a node with this open file limit accepts exactly `count` connections.
 fn check_connections(open_files: u32, arguments: &[&str], count: usize) {
     let options = Options::default().open_files_max(open_files);
-    let server = kit::start(Kind::Ours, options.with(arguments));
+    let server = testutil::start(Kind::Dq, options.with(arguments));
     // The connection that has waited for the start may still count.
     let open = |number: usize| {
         // One address has too few ports for all.
         let from = 1 + (number / 10_000) as u8;
-        kit::retry(PATIENCE, || open_from(&server, from))
+        testutil::retry(TIMEOUT, || open_from(&server, from))
     };
     let mut clients: Vec<Wire> = (0..count).map(open).collect();
     Wire::open(&server).expect_err("one too many");
     let reached = format!("limit of {count} connections reached");
-    kit::wait_for_log(PATIENCE, &server, &reached);
+    testutil::wait_for_log(TIMEOUT, &server, &reached);
     for client in &mut clients {
         client.query("SELECT 1");
     }
@@ -96,14 +97,14 @@ fn check_connections(open_files: u32, arguments: &[&str], count: usize) {
 
 #[test]
 fn connections_are_limited_by_open_files() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     check_connections(64 + 100, &[], 100);
 }
 
 #[test]
 #[ignore = "needs more than 1,024 open files"]
 fn http_keeps_its_share_of_the_open_files() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let http = free_address().expect("a port");
     check_connections(768 + 800, &["--http", &http], 800);
 }
@@ -111,7 +112,7 @@ fn http_keeps_its_share_of_the_open_files() {
 #[test]
 #[ignore = "takes up to 5 GB; reaches the limit of 65,536 where a process may open more files than that"]
 fn connections_are_limited_to_65536() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (_, most) = getrlimit(Resource::RLIMIT_NOFILE).expect("has a limit");
     let files = most.min(70_000);
     setrlimit(Resource::RLIMIT_NOFILE, files, most).expect("may be raised");
@@ -120,8 +121,8 @@ fn connections_are_limited_to_65536() {
 
 #[test]
 fn member_list_is_limited_to_1_mib() {
-    let server = or_return!(kit::node(Kind::Ours));
-    let cluster = kit::cluster([&server]);
+    let server = or_return!(testutil::node(Kind::Dq));
+    let cluster = testutil::cluster([&server]);
     // Abstract sockets with names that are too long for one: nothing is connected to.
     let address = |id: u64, length: usize| format!("@{id:0width$}", width = length - 1);
     let add = |id: u64, length: usize| cluster.add(id, &address(id, length), Role::Spare);
@@ -159,16 +160,16 @@ fn check_long_statements(hosts: impl Iterator<Item = u8>, writes: bool) {
     let mut clients: Vec<Wire> = hosts.enumerate().map(begin).collect();
     let waiting = || metric(&http, "dq_waiting{for=\"thread\"}");
     let threads = || Vitals::of(&server).expect("runs").threads;
-    kit::wait_for(PATIENCE, "one keeps waiting", || {
+    testutil::wait_for(TIMEOUT, "one keeps waiting", || {
         threads() >= clients.len() && (0..30).all(|_| waiting() == 1)
     });
     clients.drain(..2);
-    kit::wait_for(PATIENCE, "it gets a place", || waiting() == 0);
+    testutil::wait_for(TIMEOUT, "it gets a place", || waiting() == 0);
 }
 
 #[test]
 fn long_statements_are_limited_per_kind_and_address() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     for writes in [false, true] {
         check_long_statements(1..=128 + 1, writes);
         check_long_statements(std::iter::repeat_n(1, 64 + 1), writes);
@@ -191,9 +192,9 @@ fn metric(http: &str, name: &str) -> u64 {
 
 #[test]
 fn pages_over_the_memory_limit_spill_to_disk() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (server, http) = with_http(&["--memory", "4M"]);
-    let pool = kit::pool([&server], "app");
+    let pool = testutil::pool([&server], "app");
     pool.run("CREATE TABLE t (a)");
     // The log keeps a few replaced pages.
     pool.run("INSERT INTO t VALUES (zeroblob(1000 * 4092))");
@@ -206,10 +207,10 @@ fn pages_over_the_memory_limit_spill_to_disk() {
 
 #[test]
 fn log_entries_over_the_cache_limit_are_read_from_disk() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     const LIMIT: u64 = 1 << 20;
     let (server, http) = with_http(&["--log-memory-kib", "1024"]);
-    let pool = kit::pool([&server], "app");
+    let pool = testutil::pool([&server], "app");
     pool.run("CREATE TABLE t (a)");
     let held = || metric(&http, "dq_memory_bytes{part=\"log\"} ");
     let write = || pool.run("INSERT INTO t VALUES (zeroblob(10 * 4092))");
@@ -226,18 +227,18 @@ fn log_entries_over_the_cache_limit_are_read_from_disk() {
         write();
     }
     // The metric counts the positions of the entries too.
-    kit::wait_for(PATIENCE, "the oldest entries go", || held() <= LIMIT + 4096);
-    let servers = [server, kit::start_as(2, &Options::default())];
-    kit::add_voters(&kit::cluster(&servers), &servers[1..]);
-    kit::retry(PATIENCE, || kit::cluster(&servers).transfer(Some(2)));
-    let count = kit::pool(&servers[1..], "app").number("SELECT count(*) FROM t");
+    testutil::wait_for(TIMEOUT, "the oldest entries go", || held() <= LIMIT + 4096);
+    let servers = [server, testutil::start_as(2, &Options::default())];
+    testutil::add_voters(&testutil::cluster(&servers), &servers[1..]);
+    testutil::retry(TIMEOUT, || testutil::cluster(&servers).transfer(Some(2)));
+    let count = testutil::pool(&servers[1..], "app").number("SELECT count(*) FROM t");
     assert_eq!(count, rows as i64 + 3);
     assert_eq!(metric(&http, "dq_snapshot_index "), 0);
 }
 
 #[test]
 fn sqlite_memory_limit_closes_the_largest_client() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (server, http) = with_http(&["--client-memory-mib", "8"]);
     let held = || metric(&http, "dq_memory_bytes{part=\"sqlite\"} ");
     // Half a MiB of parameters.
@@ -259,15 +260,15 @@ fn sqlite_memory_limit_closes_the_largest_client() {
 
 #[test]
 fn temp_tables_over_the_memory_limit_need_disk_space() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let disk = or_return!(SmallDisk::mount_or_skip("512m"));
-    let server = kit::start(Kind::Ours, Options::default().parent_dir(disk.path()));
+    let server = testutil::start(Kind::Dq, Options::default().parent_dir(disk.path()));
     let mut wire = Wire::open(&server).expect("opens");
     let mut failure = |mib: u32| {
         // SQLite's cache has 2 MB of the table.
         let sql = format!("CREATE TEMP TABLE t AS SELECT zeroblob({mib} << 20); DROP TABLE t");
-        let answer = wire.ask(&exec(&sql)).expect("answered");
-        answer.failure().map(|(code, _)| code)
+        let response = wire.ask(&exec(&sql)).expect("answered");
+        response.failure().map(|(code, _)| code)
     };
     assert_eq!([63, 67].map(&mut failure), [None, Some(13)]);
     disk.resize("640m");
@@ -277,7 +278,7 @@ fn temp_tables_over_the_memory_limit_need_disk_space() {
 #[test]
 #[ignore = "takes 6 GB"]
 fn row_is_limited_to_2_gib() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let server = single(&[]);
     let mut wire = Wire::open(&server).expect("opens");
     let row = |bytes: u64| {
@@ -293,10 +294,10 @@ fn row_is_limited_to_2_gib() {
 #[test]
 #[ignore = "takes 1 GB"]
 fn transaction_is_limited_to_256_mib_while_a_member_is_down() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let server = single(&[]);
     let silent = free_address().expect("a port");
-    let added = kit::cluster([&server]).add(2, &silent, Role::Standby);
+    let added = testutil::cluster([&server]).add(2, &silent, Role::Standby);
     added.expect("a standby need not answer");
     let mut wire = Wire::open(&server).expect("opens");
     wire.exec("CREATE TABLE t (a)");
@@ -308,17 +309,17 @@ fn transaction_is_limited_to_256_mib_while_a_member_is_down() {
     let (code, message) = wire.refusal(&insert(65_537));
     assert!(code == 13 && message.contains("node 2"), "{code} {message}");
     wire.expect(&insert(65_536), RESULT);
-    let pool = kit::pool([&server], "hostile.db");
+    let pool = testutil::pool([&server], "hostile.db");
     assert_eq!(pool.number("PRAGMA page_count"), 65_536);
 }
 
 #[test]
 #[ignore = "writes 2 GiB"]
 fn http_upload_is_limited_to_1_gib() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (server, http) = with_http(&[]);
-    let folder = tempfile::tempdir().expect("a directory");
-    let path = folder.path().join("small.db");
+    let directory = tempfile::tempdir().expect("a directory");
+    let path = directory.path().join("small.db");
     let made = rusqlite::Connection::open(&path).expect("opens");
     (made.execute_batch("CREATE TABLE t AS SELECT 7")).expect("written");
     let file = std::fs::read(&path).expect("it is there");
@@ -333,13 +334,16 @@ fn http_upload_is_limited_to_1_gib() {
         talk(&mut stream, b"")[9..12].to_owned()
     };
     assert_eq!([(1 << 30) + 1, 1 << 30].map(status), ["413", "200"]);
-    assert_eq!(kit::pool([&server], "app").number("SELECT * FROM t"), 7);
+    assert_eq!(
+        testutil::pool([&server], "app").number("SELECT * FROM t"),
+        7
+    );
 }
 
 #[test]
 #[ignore = "depends on the clock"]
 fn http_head_and_body_time_out_after_30_s_each() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (_server, http) = with_http(&[]);
     let text = request("POST", "/db/query", &[JSON], r#"["SELECT 1"]"#);
     // The status of the answer, if the request pauses at the end of its head and at the end of its body.
@@ -366,18 +370,18 @@ fn http_head_and_body_time_out_after_30_s_each() {
 #[test]
 #[ignore = "depends on the clock, and needs more than 2,048 open files"]
 fn tls_handshakes_are_limited_in_time_and_number() {
-    needs!(Kind::Ours);
-    let folder = tempfile::tempdir().expect("a directory");
-    let files = Authority::new().issue(folder.path(), &["127.0.0.1"], Flaw::None);
+    needs!(Kind::Dq);
+    let directory = tempfile::tempdir().expect("a directory");
+    let files = Authority::new().issue(directory.path(), &["127.0.0.1"], Flaw::None);
     let options = Options::default().tls(&files).open_files_max(4096);
-    let server = kit::start(Kind::Ours, options);
+    let server = testutil::start(Kind::Dq, options);
     let connect = || TcpStream::connect(server.address()).expect("it listens");
     let [early, late] = [connect(), connect()];
     let shakes_hands = |stream: &TcpStream, seconds| {
         thread::sleep(Duration::from_secs(seconds));
         let limit = |left| stream.set_read_timeout(Some(left));
         let config = files.config();
-        (config.connect(server.address(), stream, limit, PATIENCE)).is_ok()
+        (config.connect(server.address(), stream, limit, TIMEOUT)).is_ok()
     };
     assert!(shakes_hands(&early, 9));
     assert!(!shakes_hands(&late, 2));
@@ -396,7 +400,7 @@ fn tls_handshakes_are_limited_in_time_and_number() {
 
 #[test]
 fn http_requests_and_responses_are_limited_in_size() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (_server, http) = with_http(&[]);
     let status = |request: String| send(&http, request.as_bytes())[9..12].to_owned();
     let head = |size: usize| {
@@ -430,7 +434,7 @@ fn http_requests_and_responses_are_limited_in_size() {
 
 #[test]
 fn http_streams_and_their_queries_are_limited_in_number() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (_server, http) = with_http(&[]);
     let mut open = Vec::new();
     let mut watch = |from: u8, queries: usize| {

@@ -5,8 +5,8 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use compat_tests::hostile::{HANDSHAKE, Wire, exec, open, query, serves};
-use compat_tests::kit::{self, Sql, single};
 use compat_tests::servers::{Kind, Server};
+use compat_tests::testutil::{self, Sql, single};
 use compat_tests::{assert_contains, needs};
 
 /// A statement that never ends, in many steps.
@@ -28,15 +28,15 @@ fn queries() -> [String; 4] {
     ]
 }
 
-fn is_answered(wire: &Wire) -> bool {
+fn has_responded(wire: &Wire) -> bool {
     let moment = Duration::from_millis(1);
-    wire.set_patience(moment).expect("it is not zero");
+    wire.set_timeout(moment).expect("it is not zero");
     wire.is_readable()
 }
 
 #[test]
 fn endless_statements_block_neither_clients_nor_shutdown() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     for sql in queries() {
         let mut server = single(&[]);
         let mut busy = Wire::open(&server).expect("opens");
@@ -44,7 +44,7 @@ fn endless_statements_block_neither_clients_nor_shutdown() {
         for _ in 0..3 {
             serves(&server).unwrap_or_else(|error| panic!("{sql}: {error}"));
         }
-        assert!(!is_answered(&busy), "{sql} is not long enough");
+        assert!(!has_responded(&busy), "{sql} is not long enough");
         server
             .stop()
             .unwrap_or_else(|error| panic!("{sql}: {error}"));
@@ -55,7 +55,7 @@ fn endless_statements_block_neither_clients_nor_shutdown() {
 
 #[test]
 fn endless_triggers_in_a_transaction_block_their_database_only() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let mut server = single(&[]);
     let mut busy = Wire::open(&server).expect("opens");
     for sql in [
@@ -71,13 +71,13 @@ fn endless_triggers_in_a_transaction_block_their_database_only() {
     busy.send(&exec("INSERT INTO r VALUES (0)")).expect("sent");
     let mut reader = Wire::open(&server).expect("opens");
     reader.query("SELECT count(*) FROM r");
-    assert!(!is_answered(&busy), "it is not long enough");
+    assert!(!has_responded(&busy), "it is not long enough");
     server.stop().expect("ends with status 0");
 }
 
 #[test]
 fn endless_readers_leave_workers_for_other_clients() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let server = single(&[]);
     let mut writer = Wire::open(&server).expect("opens");
     writer.exec("CREATE TABLE t (a)");
@@ -101,7 +101,7 @@ fn endless_readers_leave_workers_for_other_clients() {
 
 #[test]
 fn timeout_error_names_the_timeout() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let server = single(&["--statement-timeout", "300"]);
     let mut wire = Wire::open(&server).expect("opens");
     wire.exec("CREATE TABLE t (a)");
@@ -111,13 +111,13 @@ fn timeout_error_names_the_timeout() {
         assert_eq!(code, 9, "{text}");
         assert_contains!(text, "statement timeout of 300 ms");
     }
-    let answer = wire.query("SELECT count(*) FROM t");
-    assert_eq!(answer.body[32..40], 0u64.to_le_bytes(), "{answer:?}");
+    let response = wire.query("SELECT count(*) FROM t");
+    assert_eq!(response.body[32..40], 0u64.to_le_bytes(), "{response:?}");
 }
 
 #[test]
 fn timeout_leaves_a_transaction_that_can_be_rolled_back() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let server = single(&["--statement-timeout", "300"]);
     let mut other = Wire::open(&server).expect("opens");
     other.exec("CREATE TABLE plain (id, west, east); CREATE VIRTUAL TABLE tree USING rtree (id, west, east)");
@@ -152,7 +152,7 @@ fn timeout_leaves_a_transaction_that_can_be_rolled_back() {
 
 #[test]
 fn long_temp_write_leaves_the_write_lock_free() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let server = single(&[]);
     let mut busy = Wire::open(&server).expect("opens");
     busy.send(&exec(format!("CREATE TEMP TABLE t AS {ENDLESS}")))
@@ -160,7 +160,7 @@ fn long_temp_write_leaves_the_write_lock_free() {
     for _ in 0..3 {
         serves(&server).expect("reads and writes");
     }
-    assert!(!is_answered(&busy), "it is not long enough");
+    assert!(!has_responded(&busy), "it is not long enough");
 }
 
 /// Returns the nice value and the CPU time in ticks of the server's busiest thread.
@@ -176,7 +176,7 @@ fn busiest_thread(server: &Server) -> (i64, i64) {
 
 #[test]
 fn priority_drops_for_long_reads_but_not_lock_holders() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let padding = "x".repeat(70_000);
     for (request, is_lowered) in [
         (query(ENDLESS), true),
@@ -192,7 +192,7 @@ fn priority_drops_for_long_reads_but_not_lock_holders() {
         let (usual, _) = busiest_thread(&server);
         let mut busy = Wire::open(&server).expect("opens");
         busy.send(&request).expect("sent");
-        kit::wait_for(kit::PATIENCE, "it has run for 300 ms", || {
+        testutil::wait_for(testutil::TIMEOUT, "it has run for 300 ms", || {
             busiest_thread(&server).1 >= 30
         });
         assert_eq!(busiest_thread(&server).0 > usual, is_lowered);
@@ -201,9 +201,9 @@ fn priority_drops_for_long_reads_but_not_lock_holders() {
 
 #[test]
 fn repeated_text_follows_a_replaced_view() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let server = single(&[]);
-    let [own, other] = [(); 2].map(|()| kit::pool([&server], "app"));
+    let [own, other] = [(); 2].map(|()| testutil::pool([&server], "app"));
     for percent in [16, 19, 7] {
         own.run(&format!(
             "DROP VIEW IF EXISTS tax; CREATE VIEW tax AS WITH rates(percent) AS (VALUES ({percent})) SELECT * FROM rates"
@@ -216,7 +216,7 @@ fn repeated_text_follows_a_replaced_view() {
 
 #[test]
 fn memory_budget_does_not_let_the_rest_of_a_transaction_commit() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let server = single(&["--client-memory-mib", "16"]);
     // Two long writes with large values take both permits of writers.
     let _hogs = ["one", "two"].map(|database| {
@@ -229,7 +229,7 @@ fn memory_budget_does_not_let_the_rest_of_a_transaction_commit() {
     });
     let mut wire = Wire::open(&server).expect("opens");
     wire.exec("CREATE TABLE t (a)");
-    kit::wait_for(kit::PATIENCE, "both values are allocated", || {
+    testutil::wait_for(testutil::TIMEOUT, "both values are allocated", || {
         server.memory_kib("RssAnon").expect("it runs") > 40_000
     });
     wire.exec("BEGIN; INSERT INTO t VALUES (1)");
@@ -242,7 +242,7 @@ fn memory_budget_does_not_let_the_rest_of_a_transaction_commit() {
     assert_eq!(wire.refusal(&exec("INSERT INTO t VALUES (2)")).0, 516);
     wire.exec("ROLLBACK");
     assert_eq!(
-        kit::pool([&server], "hostile.db").number("SELECT count(*) FROM t"),
+        testutil::pool([&server], "hostile.db").number("SELECT count(*) FROM t"),
         0
     );
 }

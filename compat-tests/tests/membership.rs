@@ -10,9 +10,9 @@ use std::thread;
 use std::time::Duration;
 
 use compat_tests::directory::{self, content};
-use compat_tests::kit::{PATIENCE, Sql, retry, wait_for, wait_until};
 use compat_tests::program::{Run, dq_server};
 use compat_tests::servers::{Kind, free_address};
+use compat_tests::testutil::{Sql, TIMEOUT, retry, wait_for, wait_until};
 use compat_tests::{assert_contains, http, needs};
 use dq_client::{Cluster, Config, MemStore, Member, Pool, Role};
 use dq_wire::raft_rpc::Greeting;
@@ -86,7 +86,7 @@ impl Machine {
     /// Waits until the process ends, and returns its log.
     fn refusal(&mut self) -> String {
         let mut child = self.child.take().expect("it was started");
-        let status = retry(PATIENCE, || {
+        let status = retry(TIMEOUT, || {
             let status = child.try_wait().expect("our own child");
             status.ok_or_else(|| self.log())
         });
@@ -96,7 +96,7 @@ impl Machine {
 
     #[track_caller]
     fn waits_for(&self, part: &str) {
-        wait_until(PATIENCE, || self.log(), |log| log.contains(part));
+        wait_until(TIMEOUT, || self.log(), |log| log.contains(part));
     }
 }
 
@@ -131,7 +131,7 @@ fn member_at(machines: &[Machine], node: usize) -> Member {
 /// Waits until there are three members, which all vote.
 fn wait_for_voters(machines: &[Machine]) -> Vec<Member> {
     let vote = |all: &Vec<Member>| all.iter().map(|m| m.role).eq([Role::Voter; 3]);
-    wait_until(PATIENCE, || members(machines), vote)
+    wait_until(TIMEOUT, || members(machines), vote)
 }
 
 fn pool(machines: &[Machine]) -> Pool {
@@ -164,7 +164,7 @@ fn three() -> Vec<Machine> {
 
 #[test]
 fn peers_bootstrap_and_replace_a_lost_directory() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let mut machines = three();
     for lost in 0..3 {
         let before = members(&machines);
@@ -177,7 +177,7 @@ fn peers_bootstrap_and_replace_a_lost_directory() {
             member.map(|member| (member.id, member.role))
         };
         let former = id(&before).expect("it was a member").0;
-        wait_for(PATIENCE, "the node is replaced", || {
+        wait_for(TIMEOUT, "the node is replaced", || {
             let now = wait_for_voters(&machines);
             id(&now).is_some_and(|(id, role)| id != former && role == Role::Voter)
         });
@@ -187,7 +187,7 @@ fn peers_bootstrap_and_replace_a_lost_directory() {
 
 #[test]
 fn peers_alias_of_own_address_is_reported() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let peer = free_address().expect("a port");
     let address = peer.replace("127.0.0.1", "localhost");
     let mut machine = Machine::new(&address, &["--peers", &peer]);
@@ -197,7 +197,7 @@ fn peers_alias_of_own_address_is_reported() {
 
 #[test]
 fn wiped_first_node_does_not_bootstrap_again() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let first = free_address().expect("a port");
     let mut machines = vec![Machine::new(&first, &["--id", "1"])];
     for id in ["2", "3"] {
@@ -214,7 +214,7 @@ fn wiped_first_node_does_not_bootstrap_again() {
         // Written through any node, read through the first one alone.
         pool(&machines[1..]).run("INSERT INTO t VALUES (1)");
         let alone = cluster(&machines[..1]);
-        let leader = retry(PATIENCE, || alone.leader()).address;
+        let leader = retry(TIMEOUT, || alone.leader()).address;
         let others = cluster(&machines[1..]);
         assert_eq!(leader, others.leader().expect("a leader").address);
         assert_eq!(count(&machines[..1]), round + 1);
@@ -223,7 +223,7 @@ fn wiped_first_node_does_not_bootstrap_again() {
 
 #[test]
 fn duplicate_id_exits_and_names_the_owner() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let machines = three();
     let member = members(&machines)[1].clone();
     let address = free_address().expect("a port");
@@ -247,7 +247,7 @@ fn duplicate_id_exits_and_names_the_owner() {
 
 #[test]
 fn live_member_keeps_its_address() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let machines = three();
     let before = members(&machines);
     let member = &before[1];
@@ -275,10 +275,10 @@ fn left_out_members_end(are_first: bool) {
     if are_first {
         others.iter_mut().for_each(Machine::start);
         let cluster = cluster(others);
-        retry(PATIENCE, || cluster.leader());
+        retry(TIMEOUT, || cluster.leader());
     }
     survivor[0].start();
-    retry(PATIENCE, || cluster(survivor).leader());
+    retry(TIMEOUT, || cluster(survivor).leader());
     if !are_first {
         others.iter_mut().for_each(Machine::start);
     }
@@ -302,19 +302,19 @@ fn left_out_members_end(are_first: bool) {
 
 #[test]
 fn excluded_members_exit_when_they_return() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     left_out_members_end(false);
 }
 
 #[test]
 fn excluded_members_exit_when_the_recovered_node_starts() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     left_out_members_end(true);
 }
 
 #[test]
 fn excluded_members_exit_after_the_recovered_node_was_replaced() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let mut old = three();
     let id = member_at(&old, 0).id;
     old.iter_mut().for_each(Machine::kill);
@@ -330,7 +330,7 @@ fn excluded_members_exit_after_the_recovered_node_was_replaced() {
     new[0].lose_directory();
     new[0].arguments = vec!["--join".to_owned(), new[1].address.clone()];
     new[0].start();
-    wait_for(PATIENCE, "the node is replaced", || {
+    wait_for(TIMEOUT, "the node is replaced", || {
         wait_for_voters(&new).iter().all(|member| member.id != id)
     });
     old.iter_mut().for_each(Machine::start);
@@ -356,7 +356,7 @@ fn status(machines: &[Machine]) -> Command {
 
 #[test]
 fn recovering_a_former_member_does_not_end_the_cluster() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let mut machines = three();
     let id = member_at(&machines, 2).id;
     machines[2].kill();
@@ -364,7 +364,7 @@ fn recovering_a_former_member_does_not_end_the_cluster() {
     recover_alone(&machines[2], id).fails_with(&format!("member remove {id}"));
     assert!(content(&machines[2].dir()) == before, "nothing was changed");
     let (healthy, staging) = machines.split_at_mut(2);
-    retry(PATIENCE, || cluster(healthy).remove(id));
+    retry(TIMEOUT, || cluster(healthy).remove(id));
     recover_alone(&staging[0], id).succeeds();
     staging[0].start();
     pool(staging).run("DELETE FROM t");
@@ -372,18 +372,18 @@ fn recovering_a_former_member_does_not_end_the_cluster() {
     for node in 0..2 {
         healthy[node].kill();
         healthy[node].start();
-        wait_until(PATIENCE, || status(healthy).outcome(), |(fine, _)| *fine);
+        wait_until(TIMEOUT, || status(healthy).outcome(), |(fine, _)| *fine);
     }
     assert_eq!((count(healthy), count(staging)), (1, 0));
 }
 
 #[test]
 fn mistaken_recovery_is_undone_by_deleting_the_marker() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let mut machines = three();
     let id = member_at(&machines, 2).id;
     machines[2].kill();
-    retry(PATIENCE, || {
+    retry(TIMEOUT, || {
         pool(&machines[..2]).execute("INSERT OR IGNORE INTO t (rowid) VALUES (2)", ())
     });
     recover_alone(&machines[2], id).arg("--force").succeeds();
@@ -401,7 +401,7 @@ fn mistaken_recovery_is_undone_by_deleting_the_marker() {
 
 #[test]
 fn excluded_id_can_be_reused_and_lead() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let mut machines = three();
     let [kept, left_out] = [0, 1].map(|node| member_at(&machines, node).id);
     machines.iter_mut().for_each(Machine::kill);
@@ -421,14 +421,12 @@ fn excluded_id_can_be_reused_and_lead() {
     wait_for_voters(&machines);
     machines[0].kill();
     machines.push(joining(&machines[1], &["--id", &left_out.to_string()]));
-    retry(PATIENCE, || {
-        cluster(&machines[1..]).transfer(Some(left_out))
-    });
+    retry(TIMEOUT, || cluster(&machines[1..]).transfer(Some(left_out)));
     // The others forget the messages that they have kept for the first node.
     for node in 1..3 {
         machines[node].kill();
         machines[node].start();
-        wait_for(PATIENCE, "it follows again", || {
+        wait_for(TIMEOUT, "it follows again", || {
             cluster(&machines)
                 .leader_at(&machines[node].address)
                 .is_ok_and(|leader| leader.is_some())
@@ -437,7 +435,7 @@ fn excluded_id_can_be_reused_and_lead() {
     // The first node has not heard of the new member, and gets the log from it alone.
     machines[0].start();
     let (client, address) = (cluster(&machines), &machines[0].address);
-    wait_for(PATIENCE, "the first node catches up", || {
+    wait_for(TIMEOUT, "the first node catches up", || {
         let members = client.members_at(address).unwrap_or_default();
         members.iter().any(|member| member.id == left_out)
     });
@@ -445,7 +443,7 @@ fn excluded_id_can_be_reused_and_lead() {
 
 #[test]
 fn recovered_member_is_rejected_at_its_old_address() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let mut machines = three();
     let id = member_at(&machines, 2).id;
     machines[2].kill();
@@ -462,13 +460,13 @@ fn recovered_member_is_rejected_at_its_old_address() {
     staging[0].start();
     let mut added = Machine::new(&old, &["--join", &new]);
     added.start();
-    wait_for(PATIENCE, "it has the log", || {
+    wait_for(TIMEOUT, "it has the log", || {
         let members = cluster(staging).members_at(&old);
         members.is_ok_and(|members| members.len() == 2)
     });
     healthy[0].kill();
     healthy[0].start();
-    wait_for(PATIENCE, "both voters serve", || {
+    wait_for(TIMEOUT, "both voters serve", || {
         pool(healthy)
             .execute("INSERT INTO t VALUES (2)", ())
             .is_ok()
@@ -477,12 +475,12 @@ fn recovered_member_is_rejected_at_its_old_address() {
 
 #[test]
 fn recovery_is_allowed_when_live_voters_lost_their_logs() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let mut machines = three();
     let id = member_at(&machines, 0).id;
     let client = cluster(&machines);
     for machine in &machines {
-        wait_for(PATIENCE, "it has the members", || {
+        wait_for(TIMEOUT, "it has the members", || {
             client
                 .members_at(&machine.address)
                 .is_ok_and(|members| members.len() == 3)
@@ -492,7 +490,7 @@ fn recovery_is_allowed_when_live_voters_lost_their_logs() {
     for machine in &mut machines[1..] {
         fs::write(machine.dir().join("dq-lost-log"), "0 0 0 0\n").expect("written");
         machine.start();
-        retry(PATIENCE, || client.members_at(&machine.address));
+        retry(TIMEOUT, || client.members_at(&machine.address));
     }
     recover_alone(&machines[0], id).succeeds();
     machines[0].start();
@@ -511,7 +509,7 @@ fn voter_and_standby() -> Vec<Machine> {
             .map(|m| m.role)
             .collect::<Vec<_>>()
     };
-    wait_until(PATIENCE, roles, |roles| {
+    wait_until(TIMEOUT, roles, |roles| {
         *roles == [Role::Voter, Role::Standby]
     });
     pool(&machines).run("CREATE TABLE t (a)");
@@ -529,7 +527,7 @@ fn stop_and_copy(original: &mut Machine) -> Machine {
 
 #[test]
 fn sole_voter_stale_copy_catches_up_instead_of_leading() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let mut machines = voter_and_standby();
     let mut old = stop_and_copy(&mut machines[0]);
     old.address.clone_from(&machines[0].address);
@@ -552,7 +550,7 @@ fn sole_voter_stale_copy_catches_up_instead_of_leading() {
 
 #[test]
 fn sole_voter_copy_waits_for_its_original() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let mut machines = voter_and_standby();
     let mut copy = stop_and_copy(&mut machines[0]);
     copy.start();
@@ -572,7 +570,7 @@ fn sole_voter_copy_waits_for_its_original() {
 
 #[test]
 fn sole_voter_copy_is_rejected_before_it_leads() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let mut machines = voter_and_standby();
     let first = machines[0].address.clone();
     let mut copy = stop_and_copy(&mut machines[0]);
@@ -591,19 +589,19 @@ fn sole_voter_copy_is_rejected_before_it_leads() {
 
 #[test]
 fn status_names_recover_when_a_majority_has_lost_its_data() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let mut machines = three();
     machines.iter_mut().for_each(Machine::kill);
     machines[1..].iter_mut().for_each(Machine::lose_directory);
     machines.iter_mut().for_each(Machine::start);
     let is_up = |text: &String| text.matches("in an empty directory").count() == 2;
-    let text = wait_until(PATIENCE, || status(&machines).outcome().1, is_up);
+    let text = wait_until(TIMEOUT, || status(&machines).outcome().1, is_up);
     assert_contains!(text, "no majority", "`dq-server recover`");
 }
 
 #[test]
 fn readyz_sync_waits_until_the_node_has_the_data() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let mut machines = three();
     let sql = "INSERT INTO t WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 5000) \
                SELECT randomblob(1000) FROM n";
@@ -615,10 +613,10 @@ fn readyz_sync_waits_until_the_node_has_the_data() {
         .arguments
         .extend(["--http".to_owned(), address.clone()]);
     machines[2].start();
-    retry(PATIENCE, || TcpStream::connect(&address));
+    retry(TIMEOUT, || TcpStream::connect(&address));
     let ready = || http::get(&address, "/readyz?sync&timeout=0");
     assert_contains!(
-        wait_until(PATIENCE, ready, |ready| ready.status == 200).body,
+        wait_until(TIMEOUT, ready, |ready| ready.status == 200).body,
         "[+]sync ok"
     );
     let rows = http::get(
@@ -630,17 +628,17 @@ fn readyz_sync_waits_until_the_node_has_the_data() {
 
 #[test]
 fn readyz_sync_fails_without_data_or_a_responsive_leader() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let [first, second, address] = [(); 3].map(|()| free_address().expect("a port"));
     let mut standby = Machine::new(&second, &["--join", &first, "--http", &address]);
     standby.start();
-    retry(PATIENCE, || TcpStream::connect(&address));
+    retry(TIMEOUT, || TcpStream::connect(&address));
     let get = |query: &str| http::get(&address, &format!("/readyz?{query}"));
     assert_eq!(get("noleader").status, 200);
     assert_eq!(get("noleader&sync").status, 503);
     let mut leader = Machine::new(&first, &[]);
     leader.start();
-    wait_for(PATIENCE, "it has the data", || {
+    wait_for(TIMEOUT, "it has the data", || {
         get("noleader&sync").status == 200
     });
     leader.kill();
@@ -652,7 +650,7 @@ fn readyz_sync_fails_without_data_or_a_responsive_leader() {
 
 #[test]
 fn stream_for_another_node_or_cluster_is_closed() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let machines = three();
     let [sender, receiver] = [0, 1].map(|node| member_at(&machines, node));
     let identity = || {
@@ -660,7 +658,7 @@ fn stream_for_another_node_or_cluster_is_closed() {
             .identity_at(&receiver.address)
             .expect("it answers")
     };
-    let ours = wait_until(PATIENCE, identity, Option::is_some);
+    let ours = wait_until(TIMEOUT, identity, Option::is_some);
     let other = ours.map(|[high, low]| [high, !low]);
     for (cluster, to, is_closed) in [
         (ours, receiver.id, false),
@@ -678,7 +676,7 @@ fn stream_for_another_node_or_cluster_is_closed() {
         let mut stream = TcpStream::connect(&receiver.address).expect("it listens");
         stream.write_all(&hello).expect("sent");
         let wait = if is_closed {
-            PATIENCE
+            TIMEOUT
         } else {
             Duration::from_millis(300)
         };
@@ -709,7 +707,7 @@ fn with_hosts(hosts: &Path, command: &Command) -> Command {
 
 #[test]
 fn multi_address_name_works_except_in_peers() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let root = TempDir::new().expect("there is room");
     let hosts = root.path().join("hosts");
     fs::write(&hosts, "127.0.0.1 db\n127.0.0.2 db\n127.0.0.3 db\n").expect("written");
@@ -736,7 +734,7 @@ fn multi_address_name_works_except_in_peers() {
     let _idle = machine("127.0.0.2", &["--id", "7"]);
     let founder = [machine("127.0.0.3", &[])];
     let _joining = machine("127.0.0.1", &["--join", &all]);
-    wait_until(PATIENCE, || members(&founder), |members| members.len() == 2);
+    wait_until(TIMEOUT, || members(&founder), |members| members.len() == 2);
     let sql = dq_server([
         "sql",
         "--server",
@@ -764,7 +762,7 @@ fn first_node_gives_way(writes: bool) {
     machines[0].lose_directory();
     machines[0].start();
     let alone = cluster(&machines[..1]);
-    retry(PATIENCE, || alone.leader());
+    retry(TIMEOUT, || alone.leader());
     if writes {
         pool(&machines[..1]).run("CREATE TABLE other (a)");
     }
@@ -776,7 +774,7 @@ fn first_node_gives_way(writes: bool) {
         machines[0].lose_directory();
     }
     machines[0].start();
-    wait_for(PATIENCE, "the first node is a member again", || {
+    wait_for(TIMEOUT, "the first node is a member again", || {
         members(&machines[1..]).len() == 3 && alone.leader().is_ok()
     });
     wait_for_voters(&machines);
@@ -790,19 +788,19 @@ fn first_node_gives_way(writes: bool) {
 
 #[test]
 fn empty_second_cluster_rejoins_on_restart() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     first_node_gives_way(false);
 }
 
 #[test]
 fn second_cluster_with_writes_exits_permanently() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     first_node_gives_way(true);
 }
 
 #[test]
 fn standalone_cluster_refuses_to_join_another() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let machines = three();
     let mut own = Machine::new(&free_address().expect("a port"), &[]);
     own.start();
@@ -821,13 +819,13 @@ fn standalone_cluster_refuses_to_join_another() {
 
 #[test]
 fn moved_member_is_found_at_its_new_address() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let mut machines = three();
     machines[2].kill();
     let former = machines[2].address.clone();
     machines[2].address = free_address().expect("a port");
     machines[2].start();
-    wait_for(PATIENCE, "its former address is forgotten", || {
+    wait_for(TIMEOUT, "its former address is forgotten", || {
         members(&machines).iter().all(|m| m.address != former)
     });
     wait_for_voters(&machines);
@@ -838,7 +836,7 @@ fn moved_member_is_found_at_its_new_address() {
 
 #[test]
 fn removed_node_does_not_rejoin_unasked() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let mut machines = three();
     let cluster = cluster(&machines[..2]);
     let member = member_at(&machines, 2);
@@ -856,7 +854,7 @@ fn removed_node_does_not_rejoin_unasked() {
 
 #[test]
 fn membership_changes_are_serialised() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let machines = three();
     let added: Vec<u64> = (100..120).collect();
     thread::scope(|scope| {

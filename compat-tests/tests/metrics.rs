@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 use std::net::TcpStream;
 
-use compat_tests::http::{Answer, crowd, get, parse, post, send};
-use compat_tests::kit::{self, Sql, add_voters, cluster, pool, retry, wait_until};
+use compat_tests::http::{Response, crowd, get, parse, post, send};
 use compat_tests::servers::{DEADLINE, Kind, Options, Server, free_address};
+use compat_tests::testutil::{self, Sql, add_voters, cluster, pool, retry, wait_until};
 use compat_tests::{assert_contains, needs};
 use dq_client::Pool;
 
@@ -14,12 +14,12 @@ use dq_client::Pool;
 fn start(id: u64) -> (Server, String) {
     let metrics = free_address().expect("a port");
     let options = Options::quick(id).with(&["--metrics", &metrics]);
-    (kit::start(Kind::Ours, options), metrics)
+    (testutil::start(Kind::Dq, options), metrics)
 }
 
 /// Returns all samples by name and labels. Malformed text fails the test.
 fn scrape(address: &str) -> BTreeMap<String, f64> {
-    let Answer { status, head, body } = get(address, "/metrics");
+    let Response { status, head, body } = get(address, "/metrics");
     assert_eq!(status, 200, "{head}");
     assert_contains!(head, "text/plain; version=0.0.4");
     let (mut families, mut samples) = (BTreeMap::new(), BTreeMap::new());
@@ -73,7 +73,7 @@ fn wait(address: &str, what: &str, holds: impl Fn(&BTreeMap<String, f64>) -> boo
 
 #[test]
 fn metrics_track_node_activity() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (server, metrics) = start(1);
     let pool = pool([&server], "db");
     pool.run("CREATE TABLE t (a UNIQUE)");
@@ -149,44 +149,44 @@ fn metrics_track_node_activity() {
         .map(|word| word.split('{').next().expect("a name"))
         .collect();
     let body = get(&metrics, "/metrics").body;
-    let told = body.lines().filter_map(|line| line.strip_prefix("# TYPE "));
-    let told: BTreeSet<&str> = told.filter_map(|line| line.split(' ').next()).collect();
-    assert_eq!(told, documented);
-    check_dashboard(&pool, &told);
+    let exported = body.lines().filter_map(|line| line.strip_prefix("# TYPE "));
+    let exported: BTreeSet<&str> = exported.filter_map(|line| line.split(' ').next()).collect();
+    assert_eq!(exported, documented);
+    check_dashboard(&pool, &exported);
     let alerts = include_str!("../../scripts/package/alerts.yml");
     let conditions: Vec<&str> = alerts
         .lines()
         .filter(|line| line.contains("expr:"))
         .collect();
     assert!(conditions.len() >= 9);
-    check_names(&conditions, &told);
+    check_names(&conditions, &exported);
 }
 
 /// Checks that the metrics in these expressions exist.
-fn check_names(expressions: &[impl AsRef<str>], told: &BTreeSet<&str>) {
+fn check_names(expressions: &[impl AsRef<str>], exported: &BTreeSet<&str>) {
     let words = expressions.iter().flat_map(|text| {
         text.as_ref()
             .split(|c: char| !(c.is_ascii_alphanumeric() || c == '_'))
     });
     for name in words.filter(|word| word.starts_with("dq_")) {
         let family = name.strip_suffix("_bucket").unwrap_or(name);
-        assert!(told.contains(family), "{name}");
+        assert!(exported.contains(family), "{name}");
     }
 }
 
 /// Checks that the dashboard is valid JSON, and shows metrics that exist. The database reads the JSON.
-fn check_dashboard(pool: &Pool, told: &BTreeSet<&str>) {
+fn check_dashboard(pool: &Pool, exported: &BTreeSet<&str>) {
     let dashboard = include_str!("../../scripts/package/grafana.json");
     let queries = "SELECT value FROM json_tree(?) WHERE key IN ('expr', 'query')";
     let queries = pool.query(queries, (dashboard,), |row| row.get::<String>(0));
     let queries = queries.expect("valid JSON");
     assert!(queries.len() > 20);
-    check_names(&queries, told);
+    check_names(&queries, exported);
 }
 
 #[test]
 fn metrics_show_replication_lag_and_elections() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (mut servers, metrics): (Vec<Server>, Vec<String>) = (1..=3).map(start).unzip();
     add_voters(&cluster(&servers[..1]), &servers[1..]);
     let pool = pool(&servers[..1], "db");
@@ -231,7 +231,7 @@ fn metrics_show_replication_lag_and_elections() {
 
 #[test]
 fn slow_and_hostile_scrapers_do_not_block_others() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (server, metrics) = start(1);
     let pool = pool([&server], "db");
     pool.run("CREATE TABLE t (a)");

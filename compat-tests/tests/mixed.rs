@@ -12,10 +12,10 @@ use std::io::{self, Read, Write};
 use std::net::{TcpListener, TcpStream};
 
 use compat_tests::faults::checked::{in_networks, under_faults};
-use compat_tests::faults::wire::Rule;
-use compat_tests::faults::{self, Bed};
-use compat_tests::kit::{PATIENCE, Sql, repeat_during, retry, voters};
+use compat_tests::faults::network::Rule;
+use compat_tests::faults::{self, Testbed};
 use compat_tests::servers::{Kind, Options};
+use compat_tests::testutil::{Sql, TIMEOUT, repeat_during, retry, voters};
 use compat_tests::{directory, needs};
 use dq_client::Pool;
 use dq_wire::Response;
@@ -23,16 +23,16 @@ use dq_wire::header::request_type;
 use dq_wire::raft_rpc::{Message, MessageKind, Preamble};
 
 const C: Kind = Kind::C;
-const OURS: Kind = Kind::Ours;
+const DQ: Kind = Kind::Dq;
 
 #[test]
 fn one_node_of_c_and_two_of_dq_lose_nothing_under_faults() {
-    under_faults(&[C, OURS, OURS], false, "quorum", 5, 11);
+    under_faults(&[C, DQ, DQ], false, "quorum", 5, 11);
 }
 
 #[test]
 fn two_nodes_of_c_and_one_of_dq_lose_nothing_under_faults() {
-    under_faults(&[C, C, OURS], false, "quorum", 5, 12);
+    under_faults(&[C, C, DQ], false, "quorum", 5, 12);
 }
 
 #[test]
@@ -48,9 +48,9 @@ fn a_tail_gives_way(leader: Kind, others: Kind) {
     in_networks(&[leader, others], || {
         let arguments: (&[&str], &[&str]) = (&["--roles", "off"], &[]);
         // The election timeout must be longer than it takes to reconnect to a peer.
-        let mut bed = Bed::start_kinds(&[leader, others, others], 0, arguments, 100, 1);
-        give_way(&mut bed);
-        println!("C dqlite ended by itself: {:?}", bed.c_ended);
+        let mut testbed = Testbed::start_kinds(&[leader, others, others], 0, arguments, 100, 1);
+        give_way(&mut testbed);
+        println!("C dqlite ended by itself: {:?}", testbed.c_ended);
     });
 }
 
@@ -60,62 +60,62 @@ const DATABASES: usize = 2;
 /// becomes longer than that of the successor at first.
 const READERS: usize = 12;
 
-fn give_way(bed: &mut Bed) {
-    bed.lead(0);
-    let addresses = bed.addresses();
+fn give_way(testbed: &mut Testbed) {
+    testbed.lead(0);
+    let addresses = testbed.addresses();
     let databases: Vec<String> = (0..DATABASES)
         .map(|database| format!("tail-{database}"))
         .collect();
     for name in &databases {
-        let pool = faults::connect(&faults::impatient(), &addresses, name);
+        let pool = faults::connect(&faults::short_timeouts(), &addresses, name);
         pool.run_until_done("CREATE TABLE IF NOT EXISTS t (token TEXT PRIMARY KEY)");
         pool.run_until_done(&insert("before"));
     }
-    leave_a_tail(bed, &databases);
+    leave_a_tail(testbed, &databases);
 
-    let successor = leader_after(bed, 0);
+    let successor = leader_after(testbed, 0);
     let fellow = 3 - successor;
-    bed.cut_from_nodes(fellow, true, true);
-    connect_nodes(bed, 0, successor);
+    testbed.cut_from_nodes(fellow, true, true);
+    connect_nodes(testbed, 0, successor);
     std::thread::scope(|scope| {
         for name in &databases {
             let address = &addresses[successor..=successor];
             scope.spawn(move || {
-                let pool = faults::connect(&faults::impatient(), address, name);
+                let pool = faults::connect(&faults::short_timeouts(), address, name);
                 pool.run_until_done(&insert("kept"));
             });
         }
         // The clients may connect before or after this; mostly they are there already.
-        bed.start_again(0);
+        testbed.start_again(0);
     });
 
     // Its kernel still has the data for the third node, and must not send it.
-    bed.cut_from_all(successor);
-    bed.kill(successor);
-    connect_nodes(bed, 0, fellow);
-    leader_after(bed, successor);
+    testbed.cut_from_all(successor);
+    testbed.kill(successor);
+    connect_nodes(testbed, 0, fellow);
+    leader_after(testbed, successor);
     for name in &databases {
-        let pool = faults::connect(&faults::impatient(), &addresses, name);
+        let pool = faults::connect(&faults::short_timeouts(), &addresses, name);
         let acknowledged = ["before", "kept"].map(str::to_owned);
         assert_eq!(tokens(&pool), BTreeSet::from(acknowledged), "{name}");
     }
-    bed.heal();
-    bed.start_again(successor);
+    testbed.heal();
+    testbed.start_again(successor);
     for name in &databases {
-        bed.check_equal(name).expect("all have the same");
+        testbed.check_equal(name).expect("all have the same");
     }
 }
 
 /// Reconnects two nodes.
-fn connect_nodes(bed: &Bed, a: usize, b: usize) {
-    bed.wire.set(a + 1, b + 1, Rule::default());
-    bed.wire.set(b + 1, a + 1, Rule::default());
+fn connect_nodes(testbed: &Testbed, a: usize, b: usize) {
+    testbed.network.set(a + 1, b + 1, Rule::default());
+    testbed.network.set(b + 1, a + 1, Rule::default());
 }
 
 /// Cuts node 0 off while it leads, sends it writes, and kills it when it has at least one of them on its disk.
-fn leave_a_tail(bed: &mut Bed, databases: &[String]) {
-    let address = &bed.addresses()[..1];
-    let config = faults::impatient().pool_size(1 + READERS);
+fn leave_a_tail(testbed: &mut Testbed, databases: &[String]) {
+    let address = &testbed.addresses()[..1];
+    let config = faults::short_timeouts().pool_size(1 + READERS);
     let pool = |name: &String| faults::connect(&config, address, name);
     let pools: Vec<Pool> = databases.iter().map(pool).collect();
     let connect = |count: usize| -> Vec<_> {
@@ -126,7 +126,7 @@ fn leave_a_tail(bed: &mut Bed, databases: &[String]) {
             .collect()
     };
     let (mut writers, mut readers) = (connect(1), connect(READERS));
-    bed.cut_from_nodes(0, true, true);
+    testbed.cut_from_nodes(0, true, true);
     std::thread::scope(|scope| {
         for (number, writer) in writers.iter_mut().enumerate() {
             let sql = insert(&format!("lost-{number}"));
@@ -140,9 +140,9 @@ fn leave_a_tail(bed: &mut Bed, databases: &[String]) {
         }
     });
     drop((writers, readers));
-    bed.kill(0);
+    testbed.kill(0);
     let there = (0..DATABASES)
-        .filter(|&number| on_disk(bed, format!("lost-{number}").as_bytes()))
+        .filter(|&number| on_disk(testbed, format!("lost-{number}").as_bytes()))
         .count();
     println!("  {there} writes in the tail");
     assert!(there > 0, "there is no tail");
@@ -154,51 +154,51 @@ fn insert(token: &str) -> String {
 
 fn tokens(pool: &Pool) -> BTreeSet<String> {
     let read = || pool.query("SELECT token FROM t", (), |row| row.get(0));
-    retry(PATIENCE, read).into_iter().collect()
+    retry(TIMEOUT, read).into_iter().collect()
 }
 
 /// Returns whether node 0 has these bytes on its disk.
-fn on_disk(bed: &Bed, bytes: &[u8]) -> bool {
-    let files = directory::files(&bed.servers[0].data_dir());
+fn on_disk(testbed: &Testbed, bytes: &[u8]) -> bool {
+    let files = directory::files(&testbed.servers[0].data_dir());
     files
         .values()
         .any(|file| file.windows(bytes.len()).any(|window| window == bytes))
 }
 
 /// Waits for the next leader after this one, which other nodes may name a little longer.
-fn leader_after(bed: &Bed, old: usize) -> usize {
-    retry(PATIENCE, || {
-        let leader = bed.leader(PATIENCE).expect("two of three elect one");
+fn leader_after(testbed: &Testbed, old: usize) -> usize {
+    retry(TIMEOUT, || {
+        let leader = testbed.leader(TIMEOUT).expect("two of three elect one");
         (leader != old).then_some(leader).ok_or("it still leads")
     })
 }
 
 #[test]
 fn only_unacknowledged_writes_of_a_c_leader_vanish() {
-    a_tail_gives_way(C, OURS);
+    a_tail_gives_way(C, DQ);
 }
 
 #[test]
 fn only_unacknowledged_writes_of_a_dq_leader_vanish() {
-    a_tail_gives_way(OURS, C);
+    a_tail_gives_way(DQ, C);
 }
 
 /// C dqlite 1.11.1 crashes on a message that only dq understands. So a process that takes over a dq node's address is
 /// sent none until it has shown that it is dq too.
 #[test]
 fn replacement_peer_gets_no_dq_only_messages() {
-    needs!(OURS);
-    let mut servers = voters(&[OURS; 3], &Options::quick(1));
+    needs!(DQ);
+    let mut servers = voters(&[DQ; 3], &Options::quick(1));
     let first = servers[0].address().to_owned();
-    let pool = faults::connect(&faults::impatient(), &[first], "kinds");
+    let pool = faults::connect(&faults::short_timeouts(), &[first], "kinds");
     pool.run_until_done("CREATE TABLE t (id INTEGER PRIMARY KEY)");
     // Reads make the leader send numbered heartbeats.
     let read = || drop(pool.query("SELECT id FROM t", (), |row| row.get::<i64>(0)));
     repeat_during([read], || {
         servers[2].kill().expect("it can be killed");
-        let place = TcpListener::bind(servers[2].address()).expect("the address is free");
+        let listener = TcpListener::bind(servers[2].address()).expect("the address is free");
         let numbers = loop {
-            let (stream, _) = place.accept().expect("the leader comes back");
+            let (stream, _) = listener.accept().expect("the leader comes back");
             if let Some(numbers) = numbers_of_appends(stream, 20).transpose() {
                 break numbers;
             }

@@ -5,10 +5,12 @@ use std::fs;
 use std::process::Command;
 use std::time::Duration;
 
-use compat_tests::kit::{self, PATIENCE, Sql, kill_all, pool, retry, start, start_all, wait_until};
 use compat_tests::program::{Run, dq_server};
 use compat_tests::servers::{DEADLINE, Kind, Options, Server, find_in_path_or_skip, free_address};
 use compat_tests::small_disk::{SmallDisk, fill};
+use compat_tests::testutil::{
+    self, Sql, TIMEOUT, kill_all, pool, retry, start, start_all, wait_until,
+};
 use compat_tests::tls::{Authority, Files, Flaw};
 use compat_tests::{assert_contains, needs, on_both, or_return};
 use dq_client::Config;
@@ -26,7 +28,7 @@ fn expect(arguments: &str, server: &Server, status: i32, words: &[&str]) {
 
 #[test]
 fn status_waits_until_a_new_cluster_has_its_voters() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let addresses = [(); 3].map(|()| free_address().expect("a port"));
     let peers = addresses.join(",");
     let node = |(id, address)| {
@@ -35,7 +37,7 @@ fn status_waits_until_a_new_cluster_has_its_voters() {
             arguments: vec!["--peers".to_owned(), peers.clone()],
             ..Options::quick(id)
         };
-        Server::start(Kind::Ours, options).expect("it starts")
+        Server::start(Kind::Dq, options).expect("it starts")
     };
     let mut servers: Vec<Server> = (1..).zip(addresses).map(node).collect();
     let complete = ["1 more voter may fail."];
@@ -46,7 +48,7 @@ fn status_waits_until_a_new_cluster_has_its_voters() {
 }
 
 fn status_and_member_commands_work(kind: Kind) {
-    needs!(Kind::Ours, kind);
+    needs!(Kind::Dq, kind);
     let start = |id| start(kind, Options::quick(id));
     let mut servers: Vec<Server> = (1..=3).map(start).collect();
     let first = ["leads", "No further voter may fail."];
@@ -90,8 +92,8 @@ on_both! {
 
 #[test]
 fn members_are_replaced_and_moved() {
-    needs!(Kind::Ours);
-    let start = |id| start(Kind::Ours, Options::quick(id));
+    needs!(Kind::Dq);
+    let start = |id| start(Kind::Dq, Options::quick(id));
     let mut servers: Vec<Server> = (1..=3).map(start).collect();
     let add = format!("member add 2 {} --role voter", servers[1].address());
     expect(&add, &servers[0], 0, &["node 2"]);
@@ -124,14 +126,14 @@ fn members_are_replaced_and_moved() {
 
 #[test]
 fn a_node_that_fails_logs_its_last_events_as_json() {
-    needs!(Kind::Ours);
-    let first = start(Kind::Ours, Options::quick(1));
+    needs!(Kind::Dq);
+    let first = start(Kind::Dq, Options::quick(1));
     // Another node has this id.
     let options = Options::quick(1).with(&["--log-format", "json", "--join", first.address()]);
-    let second = Server::start(Kind::Ours, options);
+    let second = Server::start(Kind::Dq, options);
     let log = match &second {
         Ok(second) => {
-            kit::wait_for_log(DEADLINE, second, "before_failure");
+            testutil::wait_for_log(DEADLINE, second, "before_failure");
             second.log()
         }
         // It has ended before it answered.
@@ -140,13 +142,13 @@ fn a_node_that_fails_logs_its_last_events_as_json() {
     let events: Vec<&str> = log.lines().filter(|line| line.starts_with('{')).collect();
     assert_contains!(events.join("\n"), r#""level":"debug""#);
     let pool = pool([&first], "db");
-    let sound = "SELECT min(json_valid(value) AND value ->> 'time' > '2026' AND value ->> 'message' <> '') \
+    let valid = "SELECT min(json_valid(value) AND value ->> 'time' > '2026' AND value ->> 'message' <> '') \
                  FROM json_each(?)";
     let lines = format!("[{}]", events.join(","));
-    let sound: Vec<i64> = pool
-        .query(sound, (lines,), |row| row.get(0))
+    let valid: Vec<i64> = pool
+        .query(valid, (lines,), |row| row.get(0))
         .expect("valid JSON");
-    assert_eq!(sound, [1], "{log}");
+    assert_eq!(valid, [1], "{log}");
     let last = events.last().expect("some");
     assert_contains!(last, r#""level":"error""#, "is that of the member");
 }
@@ -158,7 +160,7 @@ fn output(arguments: &[&str]) -> String {
 
 #[test]
 fn packaged_and_documented_settings_are_options_of_the_program() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let packaged = include_str!("../../scripts/package/dq-server.toml");
     let packaged: Vec<&str> = packaged
         .lines()
@@ -203,7 +205,7 @@ fn packaged_and_documented_settings_are_options_of_the_program() {
 
 #[test]
 fn settings_that_cannot_work_are_named_with_their_value() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let dir = tempfile::tempdir().expect("a directory");
     let dir = dir.path().to_str().expect("text");
     let taken = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
@@ -225,13 +227,13 @@ fn settings_that_cannot_work_are_named_with_their_value() {
 
 #[test]
 fn the_guide_is_a_valid_manual_page() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let groff = or_return!(find_in_path_or_skip("groff"));
     let dir = tempfile::tempdir().expect("a directory");
-    let folder = dir.path().to_str().expect("text");
+    let directory = dir.path().to_str().expect("text");
     let tasks = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/OPERATING.md");
     let reference = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/REFERENCE.md");
-    let guides = ["manual", "--guide", tasks, "--guide", reference, folder];
+    let guides = ["manual", "--guide", tasks, "--guide", reference, directory];
     assert_eq!(output(&guides), "");
     let (_, text, complaints) = Command::new(groff)
         .args(["-man", "-Kutf8", "-Tutf8"])
@@ -286,7 +288,7 @@ impl Operator {
     fn reads(&mut self, symptom: &str) {
         let documented = self.symptoms.get(symptom);
         self.seen.insert(documented.expect("it is in the manual"));
-        retry(PATIENCE, || {
+        retry(TIMEOUT, || {
             let text = self.status();
             let mut rest = &*text;
             let says = symptom.split('…').all(|part| {
@@ -302,20 +304,20 @@ impl Operator {
     #[track_caller]
     fn is_content(&self) {
         let is_well = |text: &String| text.ends_with("\n1 more voter may fail.\n");
-        wait_until(PATIENCE, || self.status(), is_well);
+        wait_until(TIMEOUT, || self.status(), is_well);
     }
 }
 
 #[test]
 fn each_symptom_in_the_manual_has_a_way_out() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let disk = or_return!(SmallDisk::mount_or_skip("30g"));
-    let folder = tempfile::tempdir().expect("a directory");
-    let backups = folder.path().join("backups");
+    let directory = tempfile::tempdir().expect("a directory");
+    let backups = directory.path().join("backups");
     fs::create_dir(&backups).expect("created");
     let authority = Authority::new();
     let issue = |id: u64, flaw| {
-        let own = folder.path().join(id.to_string());
+        let own = directory.path().join(id.to_string());
         authority.issue(&own, &["dq"], flaw)
     };
     let node = |id: u64, join: &[&str]| {
@@ -325,7 +327,7 @@ fn each_symptom_in_the_manual_has_a_way_out() {
             ..Options::with_roles(id).tls(&issue(id, Flaw::None))
         };
         let options = options.with(&["--backup-every", "1s", "--backup-to", backups]);
-        start(Kind::Ours, options.with(join))
+        start(Kind::Dq, options.with(join))
     };
     let first = node(1, &[]);
     let join = ["--join", first.address()];
@@ -341,7 +343,7 @@ fn each_symptom_in_the_manual_has_a_way_out() {
         address: Some(operator.servers[1].address().to_owned()),
         ..Options::with_roles(1).tls(&issue(9, Flaw::None))
     };
-    let stranger = start(Kind::Ours, stranger);
+    let stranger = start(Kind::Dq, stranger);
     operator.reads("its address leads to node …");
     drop(stranger);
     start_all(&mut operator.servers[1..2]);
@@ -375,7 +377,7 @@ fn a_disk_becomes_full(operator: &mut Operator, disk: &SmallDisk) {
     let ballast = disk.path().join("ballast");
     fill(&ballast);
     let config = Config::new().tls(operator.certificate.config());
-    let pool = kit::pool_with(config, &operator.servers, "db");
+    let pool = testutil::pool_with(config, &operator.servers, "db");
     pool.run("CREATE TABLE t (a)");
     // Space that the node has set aside is used first.
     for _ in 0..20 {

@@ -7,9 +7,9 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use compat_tests::kit::{self, Sql, kill_all, pool, voters, wait_for, wait_until};
 use compat_tests::needs;
 use compat_tests::servers::{DEADLINE, Kind, Options, Server, probe_leader};
+use compat_tests::testutil::{self, Sql, kill_all, pool, voters, wait_for, wait_until};
 
 /// Three heartbeats of 1.5 times the latency.
 const LATENCY_MS: u32 = 400;
@@ -38,8 +38,8 @@ fn wait_for_promises(followers: &[Server]) {
 
 #[test]
 fn leases_survive_a_restart_with_a_shorter_timeout() {
-    needs!(Kind::Ours);
-    let mut servers = voters(&[Kind::Ours; 3], &options());
+    needs!(Kind::Dq);
+    let mut servers = voters(&[Kind::Dq; 3], &options());
     wait_for_promises(&servers[1..]);
     assert_eq!(
         promised(&servers[0]),
@@ -70,21 +70,21 @@ fn leases_survive_a_restart_with_a_shorter_timeout() {
 
 #[test]
 fn lease_file_write_is_retried() {
-    needs!(Kind::Ours);
-    let servers = [1, 2].map(|id| kit::start_as(id, &options()));
+    needs!(Kind::Dq);
+    let servers = [1, 2].map(|id| testutil::start_as(id, &options()));
     // A file cannot replace a non-empty directory.
     let obstacle = promise_file(&servers[1]);
     fs::create_dir_all(obstacle.join("content")).expect("created");
-    kit::add_voters(&kit::cluster(&servers), &servers[1..]);
-    kit::wait_for_log(DEADLINE, &servers[1], "cannot save the lease duration");
+    testutil::add_voters(&testutil::cluster(&servers), &servers[1..]);
+    testutil::wait_for_log(DEADLINE, &servers[1], "cannot save the lease duration");
     fs::remove_dir_all(&obstacle).expect("removed");
     wait_for_promises(&servers[1..]);
 }
 
 #[test]
 fn lease_keeps_a_stopped_nodes_directory_locked() {
-    needs!(Kind::Ours);
-    let mut servers = voters(&[Kind::Ours; 3], &options());
+    needs!(Kind::Dq);
+    let mut servers = voters(&[Kind::Dq; 3], &options());
     wait_for_promises(&servers[1..]);
     let pool = pool(&servers[..1], "promises");
     pool.run("CREATE TABLE t (a)");
@@ -111,9 +111,9 @@ fn lease_keeps_a_stopped_nodes_directory_locked() {
 
 #[test]
 fn single_node_grants_no_lease_and_drops_earlier_ones() {
-    needs!(Kind::Ours);
-    let mut servers = voters(&[Kind::Ours; 3], &options());
-    let cluster = kit::cluster(&servers);
+    needs!(Kind::Dq);
+    let mut servers = voters(&[Kind::Dq; 3], &options());
+    let cluster = testutil::cluster(&servers);
     wait_for_promises(&servers[1..]);
     let remaining = servers.remove(1);
     cluster.transfer(Some(remaining.id())).expect("leads now");
@@ -127,7 +127,7 @@ fn single_node_grants_no_lease_and_drops_earlier_ones() {
     });
     pool([&remaining], "promises").run("CREATE TABLE t (a)");
 
-    let mut alone = kit::start(Kind::Ours, options());
+    let mut alone = testutil::start(Kind::Dq, options());
     for _ in 0..2 {
         alone.wait_leader(alone.address()).expect("leads");
         assert_eq!(promised(&alone), None);

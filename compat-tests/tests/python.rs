@@ -8,10 +8,10 @@ use std::path::Path;
 
 use compat_tests::program::Run;
 use compat_tests::servers::{Kind, Server};
-use compat_tests::{kit, needs, on_both, or_return};
+use compat_tests::{needs, on_both, or_return, testutil};
 
 fn smoke(kind: Kind) {
-    let mut command = or_return!(kit::python("dqlite-client"));
+    let mut command = or_return!(testutil::python("dqlite-client"));
     needs!(kind);
     let server = Server::start_single(kind).expect("starts");
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("python/smoke.py");

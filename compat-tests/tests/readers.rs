@@ -1,9 +1,9 @@
 //! Long-running readers while all their data is overwritten: the old page versions that MVCC keeps are bounded, the
 //! oldest readers are aborted with an error, and no other client is affected.
 
-use compat_tests::hostile::{Answer, DATABASE, MORE, Vitals, Wire, encoded, exec, query, serves};
-use compat_tests::kit::single;
+use compat_tests::hostile::{DATABASE, MORE, Response, Vitals, Wire, encoded, exec, query, serves};
 use compat_tests::servers::{Kind, Server};
+use compat_tests::testutil::single;
 use compat_tests::{assert_contains, needs};
 use dq_wire::Request;
 use dq_wire::header::response_type::{FAILURE, RESULT, ROWS};
@@ -44,22 +44,22 @@ fn rewrite(wire: &mut Wire) {
 }
 
 /// Reads rows up to their end, or to a failure.
-fn read_on(wire: &mut Wire, mut answer: Answer) -> Answer {
-    while answer.kind == ROWS && answer.body.ends_with(&MORE) {
-        answer = wire.answer().expect("answered");
+fn read_on(wire: &mut Wire, mut response: Response) -> Response {
+    while response.kind == ROWS && response.body.ends_with(&MORE) {
+        response = wire.response().expect("answered");
     }
-    answer
+    response
 }
 
-fn is_told(answer: &Answer) {
-    let (code, text) = answer.failure().expect("a failure");
+fn assert_evicted(response: &Response) {
+    let (code, text) = response.failure().expect("a failure");
     assert_eq!(code, 10, "{text}");
     assert_contains!(text, "too old");
 }
 
 #[test]
 fn old_page_limit_aborts_the_oldest_readers() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let server = server();
     let mut writer = Wire::open(&server).expect("opens");
     writer.exec("CREATE TABLE t (a INTEGER PRIMARY KEY, b BLOB)");
@@ -103,10 +103,10 @@ fn old_page_limit_aborts_the_oldest_readers() {
         serves(&server).expect("serves others");
     }
 
-    is_told(&read_on(&mut stream, first));
-    is_told(&read_on(&mut both, begun));
-    is_told(&busy.answer().expect("answered"));
-    is_told(&idle.expect(&query("SELECT count(*) FROM t"), FAILURE));
+    assert_evicted(&read_on(&mut stream, first));
+    assert_evicted(&read_on(&mut both, begun));
+    assert_evicted(&busy.response().expect("answered"));
+    assert_evicted(&idle.expect(&query("SELECT count(*) FROM t"), FAILURE));
     assert!(dump.is_hung_up(), "a dump has no place for a failure");
     // Their transactions have ended, their connections have not.
     for wire in [&mut idle, &mut both] {
@@ -116,8 +116,8 @@ fn old_page_limit_aborts_the_oldest_readers() {
         assert_eq!(again, counted, "as many rows of the same size");
     }
     for wire in [&mut stream, &mut busy] {
-        let answer = wire.query(ALL);
-        assert_ne!(read_on(wire, answer).kind, FAILURE, "all rows");
+        let response = wire.query(ALL);
+        assert_ne!(read_on(wire, response).kind, FAILURE, "all rows");
     }
     drop((stream, idle, both, busy, dump));
     before.returns(&server, SLACK).expect("nothing remains");
@@ -125,7 +125,7 @@ fn old_page_limit_aborts_the_oldest_readers() {
 
 #[test]
 fn old_page_limit_spares_readers_that_pin_few_pages() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let server = server();
     let mut writer = Wire::open(&server).expect("opens");
     for sql in [

@@ -7,18 +7,18 @@ use std::path::Path;
 use std::process::Command;
 
 use compat_tests::directory::{self, content, files};
-use compat_tests::kit::{
-    self, Sql, add_voters, cluster, kill_all, lead_again, single, start, start_all, voters,
-};
 use compat_tests::program::{Run, dq_server};
 use compat_tests::servers::{Kind, Options, Server};
+use compat_tests::testutil::{
+    self, Sql, add_voters, cluster, kill_all, lead_again, single, start, start_all, voters,
+};
 use compat_tests::{assert_contains, needs};
 use dq_client::{NodeStore, Pool, Role, YamlStore};
 
 const ROWS: i64 = 20;
 
 fn pool(server: &Server) -> Pool {
-    kit::pool([server], "kept")
+    testutil::pool([server], "kept")
 }
 
 /// Starts three voters that all have each row.
@@ -112,28 +112,28 @@ fn majority_is_lost(before: Kind, after: Kind) {
     add_voters(&cluster([&survivor]), &more);
     pool(&survivor).run("INSERT INTO t VALUES (1000)");
     survivor.kill().expect("killed");
-    assert_eq!(rows(&kit::pool(&more, "kept")), ROWS + 1);
+    assert_eq!(rows(&testutil::pool(&more, "kept")), ROWS + 1);
 }
 
 #[test]
 fn a_survivor_of_a_lost_majority_goes_on_and_takes_new_members() {
-    majority_is_lost(Kind::Ours, Kind::Ours);
+    majority_is_lost(Kind::Dq, Kind::Dq);
 }
 
 #[test]
 fn c_survivor_continues_as_dq() {
-    majority_is_lost(Kind::C, Kind::Ours);
+    majority_is_lost(Kind::C, Kind::Dq);
 }
 
 #[test]
 fn c_runs_a_directory_recovered_by_dq() {
-    majority_is_lost(Kind::Ours, Kind::C);
+    majority_is_lost(Kind::Dq, Kind::C);
 }
 
 #[test]
 fn two_survivors_continue_on_copies_of_the_longer_log() {
-    needs!(Kind::Ours);
-    let mut servers = three(Kind::Ours);
+    needs!(Kind::Dq);
+    let mut servers = three(Kind::Dq);
     kill_all(&mut servers);
     let rank = |at: &usize| last_entry(&servers[*at]);
     let best = (0..2).max_by_key(rank).expect("two");
@@ -154,14 +154,14 @@ fn two_survivors_continue_on_copies_of_the_longer_log() {
     );
     directory::restore(&servers[1 - best].data_dir(), &files(&dir));
     start_all(&mut servers[..2]);
-    let pool = kit::pool(&servers[..2], "kept");
+    let pool = testutil::pool(&servers[..2], "kept");
     pool.run("INSERT INTO t VALUES (1000)");
     assert_eq!(rows(&pool), ROWS + 1);
 }
 
 #[test]
 fn recovery_refuses_directories_that_it_would_damage() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let mut server = single(&[]);
     let dir = server.data_dir();
     let member = format!("--member=1={}", server.address());
@@ -190,7 +190,7 @@ fn recovery_refuses_directories_that_it_would_damage() {
 
 #[test]
 fn recovery_by_root_keeps_the_owner_of_the_files() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (server, member) = stopped_with_table();
     let dir = server.data_dir();
     fs::remove_file(dir.join("dqlite-lock")).expect("removed");
@@ -208,7 +208,7 @@ fn recovery_by_root_keeps_the_owner_of_the_files() {
 
 #[test]
 fn recovery_rejects_a_corrupt_latest_snapshot() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let mut server = single(&["--snapshot-threshold=4", "--snapshot-trailing=4"]);
     let pool = pool(&server);
     pool.run("CREATE TABLE t (a)");
@@ -228,7 +228,7 @@ fn recovery_rejects_a_corrupt_latest_snapshot() {
 
 #[test]
 fn incomplete_log_is_reported() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (server, member) = stopped_with_table();
     let dir = server.data_dir();
     let files = tempfile::tempdir().expect("a directory");
@@ -258,7 +258,7 @@ fn incomplete_log_is_reported() {
 /// Compares with C dqlite's own tool, `.reconfigure` of the stock shell, on the same directory.
 #[test]
 fn recovery_matches_the_stock_shell() {
-    needs!("dqlite", Kind::Ours);
+    needs!("dqlite", Kind::Dq);
     let (mut server, member) = stopped_with_table();
     let members = [&member, "--member=9=127.0.0.1:9=spare"];
     recover(&server.data_dir(), &members).succeeds();

@@ -9,9 +9,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use compat_tests::kit::{Sql, lead_again, pool, single};
 use compat_tests::program::{Run, dq_server, sqlite3};
 use compat_tests::servers::{Kind, Server};
+use compat_tests::testutil::{Sql, lead_again, pool, single};
 use compat_tests::{assert_contains, needs};
 
 /// The databases of each directory, in the order of the dump.
@@ -75,7 +75,7 @@ fn open(archive: &Path, expected: &str) {
 
 #[test]
 fn directories_from_earlier_releases_open_intact() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let packed = releases().join("dump.sql.gz");
     let expected = Command::new("gunzip").arg("-c").arg(packed).succeeds();
     let mut opened = 0;

@@ -6,9 +6,9 @@
 use std::hash::{DefaultHasher, Hasher};
 
 use compat_tests::directory::names;
-use compat_tests::kit::{Sql, lead_again, pool, setting, single, time};
 use compat_tests::needs;
 use compat_tests::servers::{Kind, Server};
+use compat_tests::testutil::{Sql, lead_again, pool, setting, single, time};
 
 /// Amount of data, in MiB, unless `DQ_RESTART_MIB` is set.
 const DEFAULT_MIB: u64 = 64;
@@ -80,7 +80,7 @@ fn large_snapshot_survives_stop_and_kill() {
 }
 
 fn fill_and_restart(arguments: &[&str]) {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let mib = setting("DQ_RESTART_MIB").unwrap_or(DEFAULT_MIB);
     let mut server = single(arguments);
     let rows = i64::try_from(mib << 20).expect("not that much") / ROW_BYTES;

@@ -6,9 +6,9 @@ use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use compat_tests::kit::{self, Sql, single};
 use compat_tests::program::{Run, dq_server};
 use compat_tests::servers::{Kind, Server};
+use compat_tests::testutil::{self, Sql, single};
 use compat_tests::{needs, restored, schemas};
 use dq_client::Config;
 
@@ -32,9 +32,9 @@ fn make(file: &Path, sql: &str) {
 
 #[test]
 fn random_databases_round_trip() {
-    needs!(Kind::Ours, "sqlite3");
-    let first = kit::setting("DQ_SEED").unwrap_or(1);
-    let count = kit::setting("DQ_SEEDS").unwrap_or(2 * AT_ONCE);
+    needs!(Kind::Dq, "sqlite3");
+    let first = testutil::setting("DQ_SEED").unwrap_or(1);
+    let count = testutil::setting("DQ_SEEDS").unwrap_or(2 * AT_ONCE);
     for begin in (first..first + count).step_by(AT_ONCE as usize) {
         let dir = tempfile::tempdir().expect("a directory");
         for seed in begin..(begin + AT_ONCE).min(first + count) {
@@ -47,7 +47,7 @@ fn random_databases_round_trip() {
 
 #[test]
 fn extreme_database_names_round_trip() {
-    needs!(Kind::Ours, "sqlite3");
+    needs!(Kind::Dq, "sqlite3");
     let server = single(&[]);
     let names: [Vec<u8>; 15] = [
         b"app".to_vec(),
@@ -68,7 +68,7 @@ fn extreme_database_names_round_trip() {
         b"\xff".repeat(504),
     ];
     let pool = |server: &Server, name: &[u8]| {
-        let pool = Config::new().connect_named(kit::store([server]), name);
+        let pool = Config::new().connect_named(testutil::store([server]), name);
         pool.expect("a leader answers")
     };
     for (number, name) in names.iter().enumerate() {

@@ -2,8 +2,8 @@
 
 use std::net::TcpStream;
 
-use compat_tests::kit::lead_again;
 use compat_tests::servers::{self, Kind, Options, Server};
+use compat_tests::testutil::lead_again;
 use compat_tests::{assert_contains, needs, on_both};
 
 fn lives_restarts_and_dies(kind: Kind) {

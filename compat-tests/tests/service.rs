@@ -4,9 +4,9 @@ use std::fs;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use compat_tests::kit::{PATIENCE, Sql, wait_for};
 use compat_tests::needs;
 use compat_tests::servers::{Kind, free_address};
+use compat_tests::testutil::{Sql, TIMEOUT, wait_for};
 use dq_client::{Config, MemStore};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -29,7 +29,7 @@ impl Drop for Running {
 
 #[test]
 fn systemd_syscall_filter_allows_a_node_to_run() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     if cfg!(not(target_arch = "x86_64")) || !Path::new("/usr/include/x86_64-linux-gnu").exists() {
         return println!("SKIPPED: the numbers of system calls are those of x86-64");
     }
@@ -42,7 +42,7 @@ fn systemd_syscall_filter_allows_a_node_to_run() {
     // The databases do not fit into memory, so that pages are read from the disk.
     let child = Command::new("python3")
         .args([UNDER_FILTER, UNIT])
-        .arg(Kind::Ours.program().expect("it is built"))
+        .arg(Kind::Dq.program().expect("it is built"))
         .args(["run", "--memory", "8M", "--backup-every", "1s"])
         .args(["--address", &address])
         .arg("--dir")
@@ -54,7 +54,7 @@ fn systemd_syscall_filter_allows_a_node_to_run() {
         .spawn()
         .expect("it starts");
     let mut node = Running(child);
-    let config = Config::new().acquire_timeout(PATIENCE);
+    let config = Config::new().acquire_timeout(TIMEOUT);
     let pool = config
         .connect(MemStore::new([address]), "db")
         .expect("connects");
@@ -73,7 +73,7 @@ fn systemd_syscall_filter_allows_a_node_to_run() {
         sum.unwrap_or_else(|error| panic!("{error}: {}", log())),
         [32_000_000]
     );
-    wait_for(PATIENCE, "a backup", || log().contains("is in"));
+    wait_for(TIMEOUT, "a backup", || log().contains("is in"));
 
     let id = Pid::from_raw(node.0.id().try_into().expect("a process id"));
     kill(id, Signal::SIGTERM).expect("it runs");

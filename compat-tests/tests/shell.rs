@@ -8,9 +8,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use compat_tests::kit::lead_again;
 use compat_tests::program::{Run, sqlite3};
 use compat_tests::servers::{self, Kind, Server};
+use compat_tests::testutil::lead_again;
 use compat_tests::{needs, on_both};
 
 struct Shell {

@@ -1,16 +1,16 @@
 //! Large sorts and temporary tables take disk space, not memory, and leave no files.
 
 use compat_tests::directory::names;
-use compat_tests::kit::{Sql, pool_with, single, within};
 use compat_tests::needs;
 use compat_tests::servers::Kind;
+use compat_tests::testutil::{Sql, pool_with, single, within};
 
 /// Memory limit of the node: 64 MiB of temporary files, SQLite's caches, the program.
 const PEAK_KIB: u64 = 200 << 10;
 
 #[test]
 fn large_sorts_use_temporary_files_instead_of_memory() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let server = single(&[]);
     let pool = pool_with(within(120), [&server], "sorts");
     let rows = |count: u64| {

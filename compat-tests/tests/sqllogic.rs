@@ -21,8 +21,8 @@ use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
 use common::Value;
-use compat_tests::kit::{pool, single};
 use compat_tests::servers::Kind;
+use compat_tests::testutil::{pool, single};
 use compat_tests::{needs, restored};
 use dq_client::{Connection, ValueRef};
 use sqllogictest::{Condition, DB, DBOutput, DefaultColumnType, Record, Runner};
@@ -88,25 +88,25 @@ fn literal(value: ValueRef<'_>) -> String {
 }
 
 /// A connection to a dq server.
-struct Ours(Connection);
+struct Dq(Connection);
 
-impl DB for Ours {
+impl DB for Dq {
     type Error = SqlError;
     type ColumnType = DefaultColumnType;
 
     fn run(&mut self, sql: &str) -> Output {
-        let told = |error: dq_client::Error| SqlError {
+        let to_sql_error = |error: dq_client::Error| SqlError {
             code: error.sqlite_code().unwrap_or(-1),
             message: error.message().to_owned(),
         };
         if !yields_rows(sql) {
-            let done = self.0.execute(sql, ()).map_err(told)?;
+            let done = self.0.execute(sql, ()).map_err(to_sql_error)?;
             return Ok(DBOutput::StatementComplete(done.rows_affected));
         }
-        let mut rows = self.0.query(sql, ()).map_err(told)?;
+        let mut rows = self.0.query(sql, ()).map_err(to_sql_error)?;
         let columns = rows.columns().len();
         let mut lines = Vec::new();
-        while let Some(row) = rows.next().map_err(told)? {
+        while let Some(row) = rows.next().map_err(to_sql_error)? {
             let value = |i| literal(row.get_ref(i).expect("the column is there"));
             lines.push((0..columns).map(value).collect());
         }
@@ -194,13 +194,12 @@ fn plain_sqlite_has_the_recorded_results() {
 
 #[test]
 fn dq_has_the_same_results_as_plain_sqlite() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let server = single(&[]);
     let mut failures = Vec::new();
     for file in files() {
         let pool = pool([&server], &name_of(&file));
-        let mut runner =
-            Runner::new(|| async { Ok(Ours(pool.get().expect("the database opens"))) });
+        let mut runner = Runner::new(|| async { Ok(Dq(pool.get().expect("the database opens"))) });
         if let Err(error) = runner.run_file(&file) {
             failures.push(error.to_string());
         }
@@ -210,12 +209,12 @@ fn dq_has_the_same_results_as_plain_sqlite() {
 }
 
 /// Returns the test files under a directory, recursively.
-fn files_below(folder: &Path) -> Vec<PathBuf> {
+fn files_below(directory: &Path) -> Vec<PathBuf> {
     let is_test = |path: &PathBuf| {
         path.extension()
             .is_some_and(|end| end == "test" || end == "slt")
     };
-    let files = restored::files(folder).into_values();
+    let files = restored::files(directory).into_values();
     files.filter(is_test).collect()
 }
 
@@ -251,20 +250,20 @@ fn statements_of(file: &Path) -> Vec<(String, String)> {
 
 #[test]
 fn dq_matches_plain_sqlite_on_an_external_corpus() {
-    let Some(folder) = std::env::var_os("DQ_SLT_DIR") else {
+    let Some(directory) = std::env::var_os("DQ_SLT_DIR") else {
         return eprintln!("SKIPPED: DQ_SLT_DIR names no folder");
     };
-    needs!(Kind::Ours);
-    let files = files_below(Path::new(&folder));
-    assert!(!files.is_empty(), "no files in {}", folder.display());
+    needs!(Kind::Dq);
+    let files = files_below(Path::new(&directory));
+    assert!(!files.is_empty(), "no files in {}", directory.display());
     let server = single(&[]);
     let mut count = 0;
     for (number, file) in files.iter().enumerate() {
         let dir = tempfile::tempdir().expect("a folder can be made");
         let mut plain = OnFile(Stock::open(&dir.path().join("stock.db")));
         let connection = pool([&server], &format!("slt-{number}")).get();
-        let mut ours = Ours(connection.expect("the database opens"));
-        for (place, sql) in statements_of(file) {
+        let mut ours = Dq(connection.expect("the database opens"));
+        for (location, sql) in statements_of(file) {
             let text = |output: Output| match output {
                 Ok(DBOutput::Rows { rows, .. }) => format!("{rows:?}"),
                 Ok(DBOutput::StatementComplete(count)) => format!("{count} rows changed"),
@@ -272,7 +271,7 @@ fn dq_matches_plain_sqlite_on_an_external_corpus() {
                 Err(error) => error.to_string(),
             };
             let (want, got) = (text(plain.run(&sql)), text(ours.run(&sql)));
-            assert_eq!(got, want, "{place}: {sql}");
+            assert_eq!(got, want, "{location}: {sql}");
             count += 1;
         }
     }

@@ -4,9 +4,9 @@ use std::process::Command;
 use std::thread;
 
 use compat_tests::http::{get, start_with};
-use compat_tests::kit::{self, Sql, fails_with, retry};
 use compat_tests::program::{Run, dq_server};
 use compat_tests::servers::{DEADLINE, Kind, Options, Server};
+use compat_tests::testutil::{self, Sql, fails_with, retry};
 use compat_tests::{assert_contains, needs};
 
 const ENDLESS: &str =
@@ -37,9 +37,9 @@ fn end(server: &Server, id: &str) -> Command {
 
 #[test]
 fn statements_can_be_listed_and_cancelled() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (server, http) = start_with(Options::quick(1).with(&["--busy-timeout-ms", "600000"]));
-    let pool = kit::pool([&server], "app");
+    let pool = testutil::pool([&server], "app");
     pool.run("CREATE TABLE t (a)");
     assert!(list(&server, &[]).starts_with("No client has"));
 

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
-use compat_tests::kit::{
-    Sql, cluster, leader_of, pool_with, repeat_during, single, voters, within,
-};
 use compat_tests::needs;
 use compat_tests::servers::{Kind, Options, Server};
+use compat_tests::testutil::{
+    Sql, cluster, leader_of, pool_with, repeat_during, single, voters, within,
+};
 use dq_client::{Outcome, Pool};
 
 fn pool(servers: &[Server]) -> Pool {
@@ -32,7 +32,7 @@ fn doubts(
             (number, pool.execute(sql, (number,)))
         }
     });
-    let told = repeat_during(writes, || {
+    let outcomes = repeat_during(writes, || {
         // Every client has written something.
         let wait = || {
             let until = next.load(Ordering::Relaxed) + 4 * writers as i64;
@@ -47,7 +47,7 @@ fn doubts(
     let found: BTreeSet<i64> = rows.iter().copied().collect();
     assert_eq!(rows.len(), found.len(), "a write was carried out twice");
     let mut doubts = 0;
-    for (number, result) in told {
+    for (number, result) in outcomes {
         let is_done = found.contains(&number);
         match result {
             Ok(_) => assert!(is_done, "an acknowledged write is lost"),
@@ -64,7 +64,7 @@ fn doubts(
 
 #[test]
 fn shutdown_under_load_acknowledges_committed_writes() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let mut servers = [single(&[])];
     let doubts = doubts(&mut servers, 20, |servers, wait| {
         for _ in 0..5 {
@@ -78,8 +78,8 @@ fn shutdown_under_load_acknowledges_committed_writes() {
 
 #[test]
 fn transfer_under_load_acknowledges_committed_writes() {
-    needs!(Kind::Ours);
-    let mut servers = voters(&[Kind::Ours; 3], &Options::default());
+    needs!(Kind::Dq);
+    let mut servers = voters(&[Kind::Dq; 3], &Options::default());
     let doubts = doubts(&mut servers, 8, |servers, wait| {
         for round in 0..16 {
             wait();

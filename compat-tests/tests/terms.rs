@@ -2,25 +2,25 @@
 //! writes, even after all nodes restart, and new nodes must be able to join.
 
 use compat_tests::hostile::Wire;
-use compat_tests::kit::{
-    self, PATIENCE, add_voters, kill_all, retry, start_all, store, voters, within,
-};
 use compat_tests::needs;
 use compat_tests::servers::{Kind, Options, Server};
+use compat_tests::testutil::{
+    self, TIMEOUT, add_voters, kill_all, retry, start_all, store, voters, within,
+};
 use dq_client::{Cluster, Config};
 use dq_wire::raft_rpc::{self, Message, RequestVote};
 
 const C: Kind = Kind::C;
-const OURS: Kind = Kind::Ours;
+const DQ: Kind = Kind::Dq;
 
 /// An id that no node has.
 const STRANGER: u64 = 99;
 
 /// Starts a node of dq, which becomes a voter.
 fn join(servers: &mut Vec<Server>) {
-    let patient = Config::new().request_timeout(Some(PATIENCE));
-    let cluster = Cluster::new(patient, store(&*servers));
-    servers.push(kit::start(OURS, Options::quick(4)));
+    let long_timeout = Config::new().request_timeout(Some(TIMEOUT));
+    let cluster = Cluster::new(long_timeout, store(&*servers));
+    servers.push(testutil::start(DQ, Options::quick(4)));
     add_voters(&cluster, &servers[servers.len() - 1..]);
 }
 
@@ -32,7 +32,7 @@ fn cluster(kinds: &[Kind]) -> Vec<Server> {
 
 /// Waits until a transaction succeeds.
 fn writes(servers: &[Server], when: &str) {
-    retry(PATIENCE, || {
+    retry(TIMEOUT, || {
         let pool = within(5).connect(store(servers), "terms");
         let done = pool.and_then(|pool| {
             pool.execute("CREATE TABLE IF NOT EXISTS t (a)", ())?;
@@ -69,8 +69,8 @@ fn ask_for_vote(server: &Server, from: u64, term: u64) {
 
 #[test]
 fn vote_request_with_any_term_leaves_the_cluster_available() {
-    needs!(OURS);
-    let mut servers = cluster(&[OURS; 3]);
+    needs!(DQ);
+    let mut servers = cluster(&[DQ; 3]);
     for from in [STRANGER, 3] {
         for term in [(1 << 62) - 1, u64::MAX >> 1, u64::MAX - 1, u64::MAX] {
             ask_for_vote(&servers[0], from, term);
@@ -103,10 +103,10 @@ fn follows_c_dqlite(kinds: &[Kind]) {
 
 #[test]
 fn dq_follows_one_node_of_c_dqlite_to_a_far_term() {
-    follows_c_dqlite(&[C, OURS, OURS]);
+    follows_c_dqlite(&[C, DQ, DQ]);
 }
 
 #[test]
 fn dq_follows_two_nodes_of_c_dqlite_to_a_far_term() {
-    follows_c_dqlite(&[C, C, OURS]);
+    follows_c_dqlite(&[C, C, DQ]);
 }

@@ -2,8 +2,8 @@
 //! the write lock, and eventually get it.
 
 use compat_tests::hostile::{Wire, exec};
-use compat_tests::kit::{PATIENCE, Sql, pool, single, start, wait_for_log};
 use compat_tests::servers::{Kind, Options, Server};
+use compat_tests::testutil::{Sql, TIMEOUT, pool, single, start, wait_for_log};
 use compat_tests::{assert_contains, needs};
 use dq_client::{Connection, ErrorKind};
 
@@ -12,7 +12,7 @@ fn with_open_transaction(busy: u32, idle: u32) -> (Server, Connection) {
     let idle = idle.to_string();
     let mut options = Options::default().with(&["--idle-transaction-timeout-ms", &idle]);
     options.busy_timeout_ms = Some(busy);
-    let server = start(Kind::Ours, options);
+    let server = start(Kind::Dq, options);
     let mut holder = pool([&server], "app").get().expect("a connection");
     for sql in [
         "CREATE TABLE t (a)",
@@ -26,7 +26,7 @@ fn with_open_transaction(busy: u32, idle: u32) -> (Server, Connection) {
 
 #[test]
 fn idle_transaction_yields_to_another_writer() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     // Without a busy timeout, the writer is refused until the transaction has been idle for long enough.
     for busy in [0, 60_000] {
         let (server, mut holder) = with_open_transaction(busy, 300);
@@ -47,21 +47,21 @@ fn idle_transaction_yields_to_another_writer() {
 
 #[test]
 fn log_names_the_write_lock_holder() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (server, mut holder) = with_open_transaction(60_000, 0);
     let other = pool([&server], "app");
     let writer = std::thread::spawn(move || other.run("INSERT INTO t VALUES ('other')"));
     let waits = "writes to \"app\" have waited 10 s for the client 127.0.0.1:";
-    wait_for_log(PATIENCE, &server, waits);
+    wait_for_log(TIMEOUT, &server, waits);
     holder.execute("COMMIT", ()).expect("it is still open");
     writer.join().expect("it has written");
-    wait_for_log(PATIENCE, &server, "the wait of writes to \"app\" has ended");
+    wait_for_log(TIMEOUT, &server, "the wait of writes to \"app\" has ended");
     assert_eq!(server.log().matches(waits).count(), 1);
 }
 
 #[test]
 fn busy_error_names_the_write_lock_holder() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (server, mut holder) = with_open_transaction(1100, 60_000);
     let mut other = pool([&server], "app").get().expect("a connection");
     let refused = other.execute("INSERT INTO t VALUES ('other')", ());
@@ -78,12 +78,12 @@ fn busy_error_names_the_write_lock_holder() {
 
 #[test]
 fn unread_rows_yield_to_another_writer() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     // The other writer is refused after its timeout, or gets its turn after the first one's.
     for (busy, idle) in [(300, "60000"), (60_000, "300")] {
         let mut options = Options::default().with(&["--idle-transaction-timeout-ms", idle]);
         options.busy_timeout_ms = Some(busy);
-        let server = start(Kind::Ours, options);
+        let server = start(Kind::Dq, options);
         let mut reader = Wire::open(&server).expect("opens");
         reader.exec("CREATE TABLE t (a)");
         // More rows than sockets hold.
@@ -91,9 +91,9 @@ fn unread_rows_yield_to_another_writer() {
             INSERT INTO t SELECT hex(zeroblob(500)) FROM n RETURNING a";
         reader.query(rows);
         let mut other = Wire::open(&server).expect("opens");
-        let answer = other.ask(&exec("INSERT INTO t VALUES ('other')"));
-        let answer = answer.expect("answered");
-        let message = answer.failure().map(|(_, message)| message);
+        let response = other.ask(&exec("INSERT INTO t VALUES ('other')"));
+        let response = response.expect("answered");
+        let message = response.failure().map(|(_, message)| message);
         if busy == 300 {
             let message = message.expect("the first one keeps the lock");
             let why = "does not read the rows of its statement";
@@ -108,7 +108,7 @@ fn unread_rows_yield_to_another_writer() {
 
 #[test]
 fn failed_commit_leaves_no_transaction_open() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let server = single(&[]);
     let pool = pool([&server], "hostile.db");
     pool.run(
@@ -128,7 +128,7 @@ fn failed_commit_leaves_no_transaction_open() {
 
 #[test]
 fn full_socket_buffers_do_not_abort_a_transaction() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (_server, mut holder) = with_open_transaction(0, 0);
     // As much as the kernel may hold for a client that reads slowly.
     let sql = "SELECT zeroblob(100000) UNION ALL SELECT zeroblob(36 << 20)";

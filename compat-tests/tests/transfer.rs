@@ -4,9 +4,9 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use compat_tests::kit::{Sql, pool, single};
 use compat_tests::program::{Run, dq_server, sqlite3};
 use compat_tests::servers::{Kind, Server, find_in_path_or_skip};
+use compat_tests::testutil::{Sql, pool, single};
 use compat_tests::{directory, needs, or_return};
 use tempfile::TempDir;
 
@@ -82,7 +82,7 @@ impl Files {
 fn files() -> Option<Files> {
     find_in_path_or_skip("sqlite3")?;
     let dir = tempfile::tempdir().expect("a directory");
-    Kind::Ours.available_or_skip().then_some(Files { dir })
+    Kind::Dq.available_or_skip().then_some(Files { dir })
 }
 
 #[test]

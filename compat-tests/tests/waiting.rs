@@ -1,13 +1,13 @@
 //! Nodes without a leader: their logs name the reason, and what is missing.
 
-use compat_tests::kit::{self, kill_all, voters, wait_for, wait_for_log};
 use compat_tests::needs;
 use compat_tests::servers::{DEADLINE, Kind, Options};
+use compat_tests::testutil::{self, kill_all, voters, wait_for, wait_for_log};
 
 #[test]
 fn node_without_quorum_logs_the_missing_voters() {
-    needs!(Kind::Ours);
-    let mut servers = voters(&[Kind::Ours; 3], &Options::quick(1));
+    needs!(Kind::Dq);
+    let mut servers = voters(&[Kind::Dq; 3], &Options::quick(1));
     kill_all(&mut servers[1..]);
     let (second, third) = (servers[1].address(), servers[2].address());
     let want = format!(
@@ -23,16 +23,16 @@ fn node_without_quorum_logs_the_missing_voters() {
 
 #[test]
 fn removed_node_logs_its_removal() {
-    needs!(Kind::Ours);
-    let servers = voters(&[Kind::Ours; 3], &Options::quick(1));
-    kit::cluster(&servers[..2]).remove(3).expect("removed");
+    needs!(Kind::Dq);
+    let servers = voters(&[Kind::Dq; 3], &Options::quick(1));
+    testutil::cluster(&servers[..2]).remove(3).expect("removed");
     let want = "removed from its cluster: node 1 at ";
     wait_for_log(DEADLINE, &servers[2], want);
 }
 
 #[test]
 fn unjoined_node_logs_that_it_was_never_added() {
-    needs!(Kind::Ours);
-    let server = kit::start_as(2, &Options::default());
+    needs!(Kind::Dq);
+    let server = testutil::start_as(2, &Options::default());
     wait_for_log(DEADLINE, &server, "no cluster yet: waiting to be added");
 }

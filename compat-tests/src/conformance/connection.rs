@@ -67,19 +67,19 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Connects and sends the protocol version. `patience` is the read timeout, which is reported as `WouldBlock`.
-    pub fn open(address: &str, patience: Duration) -> io::Result<Connection> {
-        let mut connection = Connection::bare(address, patience)?;
+    /// Connects and sends the protocol version. `time_limit` is the read timeout, which is reported as `WouldBlock`.
+    pub fn open(address: &str, time_limit: Duration) -> io::Result<Connection> {
+        let mut connection = Connection::bare(address, time_limit)?;
         connection.queued.extend(PROTOCOL_V1.to_le_bytes());
         connection.flush();
         Ok(connection)
     }
 
     /// Connects and sends nothing.
-    pub(super) fn bare(address: &str, patience: Duration) -> io::Result<Connection> {
+    pub(super) fn bare(address: &str, time_limit: Duration) -> io::Result<Connection> {
         let stream = TcpStream::connect(address)?;
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(patience))?;
+        stream.set_read_timeout(Some(time_limit))?;
         Ok(Connection {
             stream: BufReader::new(stream),
             queued: Vec::new(),
@@ -123,7 +123,7 @@ impl Connection {
     }
 
     /// Reads all messages of the next response.
-    pub fn answer(&mut self) -> io::Result<Vec<Frame>> {
+    pub fn response(&mut self) -> io::Result<Vec<Frame>> {
         let mut frames = Vec::new();
         while frames.last().is_none_or(Frame::is_part) {
             frames.push(self.read()?.ok_or(ErrorKind::UnexpectedEof)?);
@@ -134,6 +134,6 @@ impl Connection {
     /// Sends a request, written in the syntax of the case files, and reads its response.
     pub fn ask(&mut self, request: &str) -> io::Result<Vec<Frame>> {
         self.queue(request)?;
-        self.answer()
+        self.response()
     }
 }

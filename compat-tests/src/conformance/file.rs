@@ -29,10 +29,10 @@ pub struct Case {
 #[derive(Debug)]
 pub(super) struct Block {
     /// Its first line, as `file:line`.
-    pub(super) place: String,
+    pub(super) location: String,
     pub(super) commands: String,
     /// Server names and their responses. The first has no name and is the default for all other servers.
-    answers: Vec<(String, String)>,
+    responses: Vec<(String, String)>,
 }
 
 impl File {
@@ -46,7 +46,7 @@ impl File {
         }
         let (mut cases, mut line) = (Vec::new(), comment.lines().count() + 2);
         for paragraph in paragraphs {
-            let place = format!("{name}:{line}");
+            let location = format!("{name}:{line}");
             line += paragraph.lines().count() + 1;
             if let Some(title) = paragraph.trim_start().strip_prefix("case ") {
                 let id = title.split(' ').next().unwrap_or_default().to_owned();
@@ -55,18 +55,19 @@ impl File {
             }
             let mut sections = paragraph.split("\n----");
             let commands = sections.next().unwrap_or_default().to_owned();
-            let answers = sections.map(|section| section.split_once('\n').unwrap_or((section, "")));
+            let responses =
+                sections.map(|section| section.split_once('\n').unwrap_or((section, "")));
             let own =
-                |(server, answer): (&str, &str)| (server.trim().to_owned(), answer.to_owned());
-            let answers: Vec<_> = answers.map(own).collect();
-            let has_answer = answers.first().is_some_and(|first| first.0.is_empty());
-            let Some(case) = cases.last_mut().filter(|_| has_answer) else {
-                return Err(format!("{place}: `case` or `----` is missing").into());
+                |(server, response): (&str, &str)| (server.trim().to_owned(), response.to_owned());
+            let responses: Vec<_> = responses.map(own).collect();
+            let has_response = responses.first().is_some_and(|first| first.0.is_empty());
+            let Some(case) = cases.last_mut().filter(|_| has_response) else {
+                return Err(format!("{location}: `case` or `----` is missing").into());
             };
             case.blocks.push(Block {
-                place,
+                location,
                 commands,
-                answers,
+                responses,
             });
         }
         Ok(File { comment, cases })
@@ -78,9 +79,11 @@ impl fmt::Display for File {
         writeln!(f, "{}", self.comment)?;
         for block in self.cases.iter().flat_map(|case| &case.blocks) {
             writeln!(f, "\n{}", block.commands)?;
-            for (server, answer) in &block.answers {
+            for (server, response) in &block.responses {
                 writeln!(f, "{}", format!("---- {server}").trim_end())?;
-                answer.lines().try_for_each(|line| writeln!(f, "{line}"))?;
+                response
+                    .lines()
+                    .try_for_each(|line| writeln!(f, "{line}"))?;
             }
         }
         Ok(())
@@ -89,18 +92,21 @@ impl fmt::Display for File {
 
 impl Block {
     /// Returns the recorded answer of a server.
-    pub(super) fn answer(&self, server: &str) -> &str {
-        let own = self.answers.iter().rfind(|(name, _)| covers(name, server));
-        &own.unwrap_or(&self.answers[0]).1
+    pub(super) fn response(&self, server: &str) -> &str {
+        let own = self
+            .responses
+            .iter()
+            .rfind(|(name, _)| covers(name, server));
+        &own.unwrap_or(&self.responses[0]).1
     }
 
     /// Records a server's response. dq's becomes the default; others are stored only if they differ.
-    pub(super) fn record(&mut self, server: &str, answer: String) {
-        self.answers.retain(|(name, _)| name != server);
+    pub(super) fn record(&mut self, server: &str, response: String) {
+        self.responses.retain(|(name, _)| name != server);
         if server == "dq" {
-            self.answers[0].1 = answer;
-        } else if self.answer(server) != answer {
-            self.answers.push((server.to_owned(), answer));
+            self.responses[0].1 = response;
+        } else if self.response(server) != response {
+            self.responses.push((server.to_owned(), response));
         }
     }
 }
@@ -109,8 +115,8 @@ impl Block {
 fn record_keeps_only_responses_that_differ() {
     let source = "# c\n\ncase 1 t\nLEADER\n----\n";
     let mut file = File::parse("f", source).expect("it is a case");
-    let mut record = |server, answer: &str| {
-        file.cases[0].blocks[0].record(server, answer.to_owned());
+    let mut record = |server, response: &str| {
+        file.cases[0].blocks[0].record(server, response.to_owned());
         file.to_string().replace(source, "")
     };
     assert_eq!(record("dq", "a\nb"), "a\nb\n");

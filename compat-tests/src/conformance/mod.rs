@@ -2,11 +2,11 @@
 //!
 //! Only requests are parsed. Responses are formatted as text and compared with the recorded text.
 
-pub mod answer;
 mod connection;
 mod file;
 mod nodes;
 pub mod request;
+pub mod response;
 mod run;
 pub mod text;
 

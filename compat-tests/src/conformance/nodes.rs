@@ -5,10 +5,10 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::answer::show;
+use super::response::show;
 use super::{Connection, Result};
-use crate::kit::wait_for;
 use crate::servers::{DEADLINE, Kind, Options, Server};
+use crate::testutil::wait_for;
 
 /// The latency setting for clusters. Elections take about a second, so a busy machine does not trigger them.
 const CLUSTER_LATENCY_MS: u32 = 50;
@@ -49,9 +49,9 @@ impl Nodes {
             let add = format!("ADD {} \"{}\"", node.id(), node.address());
             let vote = (*letter != "S").then(|| format!("ASSIGN {} 0", node.id()));
             for request in [add].into_iter().chain(vote) {
-                let answer = show(&connection.ask(&request)?[0]);
-                if answer != "EMPTY" {
-                    return Err(format!("{request}: {answer}").into());
+                let response = show(&connection.ask(&request)?[0]);
+                if response != "EMPTY" {
+                    return Err(format!("{request}: {response}").into());
                 }
             }
         }

@@ -5,14 +5,14 @@ use std::time::{Duration, Instant};
 
 use dq_wire::header::response_type::{RESULT, ROWS};
 
-use super::answer::{show, show_files, show_sizes};
 use super::nodes::Nodes;
+use super::response::{show, show_files, show_sizes};
 use super::text::{abbreviate, expand, hex, unquote, words};
 use super::{Case, Connection, Frame, Result, covers};
 use crate::servers::Kind;
 
 /// The timeout for one response.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs cases one after another. Those without a `nodes` command share one node, each with a database of its own.
 #[derive(Debug)]
@@ -92,24 +92,24 @@ impl Play<'_> {
     fn blocks(&mut self, case: &mut Case) -> Result<()> {
         let server = self.runner.server;
         for block in &mut case.blocks {
-            let (place, recorded) = (&block.place, block.answer(server));
+            let (location, recorded) = (&block.location, block.response(server));
             let repeats = block.commands.starts_with("eventually\n");
-            let deadline = Instant::now() + PATIENCE;
-            let answer = loop {
-                let answer = self.commands(&block.commands);
-                let answer = answer.map_err(|error| format!("{place}: {error}"))?;
-                if answer == recorded || !repeats || Instant::now() > deadline {
-                    break answer;
+            let deadline = Instant::now() + TIMEOUT;
+            let response = loop {
+                let response = self.commands(&block.commands);
+                let response = response.map_err(|error| format!("{location}: {error}"))?;
+                if response == recorded || !repeats || Instant::now() > deadline {
+                    break response;
                 }
                 std::thread::sleep(Duration::from_millis(10));
             };
             if self.skipped.is_some() {
                 break;
             } else if self.runner.rewrite {
-                block.record(server, answer);
-            } else if answer != recorded {
-                let both = format!("---- recorded\n{recorded}\n---- {server}\n{answer:.4000}");
-                return Err(format!("{place}:\n{}\n{both}", block.commands).into());
+                block.record(server, response);
+            } else if response != recorded {
+                let both = format!("---- recorded\n{recorded}\n---- {server}\n{response:.4000}");
+                return Err(format!("{location}:\n{}\n{both}", block.commands).into());
             }
         }
         Ok(())
@@ -125,9 +125,9 @@ impl Play<'_> {
             for (letter, node) in &self.nodes().servers {
                 names.push((format!("${letter}"), node.address().to_owned()));
             }
-            let answers = expand(command, &names).and_then(|full| self.command(prefix, &full));
-            for answer in answers.map_err(|error| format!("{line}: {error}"))? {
-                lines.push(format!("{prefix}{}", abbreviate(&answer, &names)));
+            let responses = expand(command, &names).and_then(|full| self.command(prefix, &full));
+            for response in responses.map_err(|error| format!("{line}: {error}"))? {
+                lines.push(format!("{prefix}{}", abbreviate(&response, &names)));
             }
             if self.skipped.is_some() {
                 break;
@@ -151,17 +151,17 @@ impl Play<'_> {
             }
             [verb @ ("connect" | "open"), ref node @ ..] if node.len() < 2 => {
                 let address = self.nodes().address(node.first().unwrap_or(&"L"))?;
-                let connection = Connection::open(address, PATIENCE)?;
+                let connection = Connection::open(address, TIMEOUT)?;
                 self.connections.insert(prefix.to_owned(), connection);
                 if verb == "open" {
                     let open = format!("OPEN \"{}\" 0 \"\"", self.database);
-                    let mut answer = self.command(prefix, &open)?;
-                    answer.retain(|line| line != "DB 0");
-                    return Ok(answer);
+                    let mut response = self.command(prefix, &open)?;
+                    response.retain(|line| line != "DB 0");
+                    return Ok(response);
                 }
             }
             ["dial"] => {
-                let connection = Connection::bare(self.nodes().address("L")?, PATIENCE)?;
+                let connection = Connection::bare(self.nodes().address("L")?, TIMEOUT)?;
                 self.connections.insert(prefix.to_owned(), connection);
             }
             ["close"] => drop(
@@ -197,8 +197,12 @@ fn talk(to: &mut Connection, words: &[&str], busy_timeout: Duration) -> Result<V
         ["queue", request @ ..] => to.queue(&request.join(" "))?,
         ["send", request @ ..] => to.queue(&request.join(" ")).map(|()| to.flush())?,
         ["do", rest @ ..] => {
-            let answer = to.ask(&format!("EXEC_SQL {}", rest.join(" ")))?.into_iter();
-            frames.extend(answer.filter(|frame| frame.header.kind != RESULT).map(Some));
+            let response = to.ask(&format!("EXEC_SQL {}", rest.join(" ")))?.into_iter();
+            frames.extend(
+                response
+                    .filter(|frame| frame.header.kind != RESULT)
+                    .map(Some),
+            );
         }
         ["read"] => frames.push(to.read()?),
         ["drain"] => {
@@ -243,14 +247,14 @@ fn talk(to: &mut Connection, words: &[&str], busy_timeout: Duration) -> Result<V
 
 /// Opens many connections, then sends LEADER on each. Returns the responses without consecutive duplicates.
 fn crowd(address: &str, count: usize) -> Result<Vec<String>> {
-    let connect = |_| Ok(Connection::open(address, PATIENCE)?);
+    let connect = |_| Ok(Connection::open(address, TIMEOUT)?);
     let mut crowd: Vec<_> = (0..count).map(connect).collect::<Result<_>>()?;
     for connection in &mut crowd {
         connection.queue("LEADER")?;
         connection.flush();
     }
-    let answer = |connection: &mut Connection| Ok(show(&connection.answer()?[0]));
-    let mut answers: Vec<_> = crowd.iter_mut().map(answer).collect::<Result<_>>()?;
-    answers.dedup();
-    Ok(answers)
+    let response = |connection: &mut Connection| Ok(show(&connection.response()?[0]));
+    let mut responses: Vec<_> = crowd.iter_mut().map(response).collect::<Result<_>>()?;
+    responses.dedup();
+    Ok(responses)
 }

@@ -4,7 +4,7 @@ use dq_wire::Response;
 use dq_wire::header::response_type;
 
 use super::drive::Exchange;
-use crate::conformance::answer::masked;
+use crate::conformance::response::masked;
 use crate::conformance::{Frame, covers};
 
 /// A known difference.
@@ -27,7 +27,7 @@ pub(super) struct Past {
 impl Past {
     /// Updates the state from C dqlite's response.
     pub(super) fn note(&mut self, c: &Exchange) {
-        let [frame] = c.answer.as_slice() else {
+        let [frame] = c.response.as_slice() else {
             return;
         };
         match frame.response() {
@@ -103,7 +103,7 @@ pub(super) enum Comparison {
 
 /// Compares the answers of C and dq to one request.
 pub(super) fn compare(target: &str, past: &Past, c: &Exchange, ours: &Exchange) -> Comparison {
-    let [c, ours] = [c, ours].map(|it| it.answer.iter().map(masked).collect::<Vec<_>>());
+    let [c, ours] = [c, ours].map(|it| it.response.iter().map(masked).collect::<Vec<_>>());
     if c == ours {
         return Comparison::Same;
     }
@@ -118,16 +118,17 @@ pub(super) fn compare(target: &str, past: &Past, c: &Exchange, ours: &Exchange) 
 /// take a lock before it notices, and the transaction keeps that lock. dq notices first (see "SQL" in
 /// docs/REFERENCE.md).
 pub(super) fn may_leave_lock(exchange: &Exchange) -> bool {
-    failure(&exchange.answer).is_some_and(|(code, text)| code == 1 && text.starts_with("no such "))
+    failure(&exchange.response)
+        .is_some_and(|(code, text)| code == 1 && text.starts_with("no such "))
 }
 
 /// Returns whether a statement was refused because of a lock.
 pub(super) fn is_locked(exchange: &Exchange) -> bool {
-    matches!(failure(&exchange.answer), Some((5 | 517, _)))
+    matches!(failure(&exchange.response), Some((5 | 517, _)))
 }
 
-fn failure(answer: &[Frame]) -> Option<(u64, String)> {
-    let [frame] = answer else {
+fn failure(response: &[Frame]) -> Option<(u64, String)> {
+    let [frame] = response else {
         return None;
     };
     match frame.response() {
@@ -138,8 +139,8 @@ fn failure(answer: &[Frame]) -> Option<(u64, String)> {
     }
 }
 
-fn result(answer: &[Frame]) -> Option<(u64, u64)> {
-    let [frame] = answer else {
+fn result(response: &[Frame]) -> Option<(u64, u64)> {
+    let [frame] = response else {
         return None;
     };
     match frame.response() {
@@ -151,8 +152,8 @@ fn result(answer: &[Frame]) -> Option<(u64, u64)> {
     }
 }
 
-fn is_failure(answer: &[Frame], code: u64, text: &str) -> bool {
-    failure(answer) == Some((code, text.to_owned()))
+fn is_failure(response: &[Frame], code: u64, text: &str) -> bool {
+    failure(response) == Some((code, text.to_owned()))
 }
 
 /// Returns whether C's last message is a FAILURE whose body holds the rows so far, and then the
@@ -177,7 +178,7 @@ mod tests {
         Exchange {
             connection: 0,
             request: String::new(),
-            answer: responses.iter().map(Frame::from).collect(),
+            response: responses.iter().map(Frame::from).collect(),
         }
     }
 

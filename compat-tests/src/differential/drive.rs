@@ -21,7 +21,7 @@ pub(super) struct Exchange {
     pub(super) connection: usize,
     /// As a line of a conformance case.
     pub(super) request: String,
-    pub(super) answer: Vec<Frame>,
+    pub(super) response: Vec<Frame>,
 }
 
 /// The responses to a program, and the error that cut it short, if any: a closed connection or a timeout.
@@ -90,10 +90,10 @@ impl Player {
     /// Reads the answers to all requests.
     fn settle(&mut self) -> io::Result<()> {
         for (connection, request, name) in std::mem::take(&mut self.pending) {
-            let answer = self.connections[connection].answer().map_err(|error| {
+            let response = self.connections[connection].response().map_err(|error| {
                 io::Error::new(error.kind(), format!("{request} is not answered: {error}"))
             })?;
-            if let (Some(name), [frame]) = (name, answer.as_slice())
+            if let (Some(name), [frame]) = (name, response.as_slice())
                 && let Ok(Response::Stmt { id, .. }) = frame.response()
             {
                 self.statements.insert(name, id);
@@ -101,7 +101,7 @@ impl Player {
             self.done.push(Exchange {
                 connection,
                 request,
-                answer,
+                response,
             });
         }
         Ok(())

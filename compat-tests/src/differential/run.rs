@@ -9,7 +9,7 @@ use super::differences::{Comparison, DIFFERENCES, Past, compare, is_locked, may_
 use super::drive::{Exchange, Played, play};
 use super::program::{CONNECTIONS, Op, generate};
 use super::shrink::shrink;
-use crate::conformance::answer::show;
+use crate::conformance::response::show;
 use crate::servers::Server;
 
 /// Requests per program: enough to build up state, few enough to shrink quickly.
@@ -225,7 +225,7 @@ impl Bench<'_> {
             }
             past.note(theirs);
             locks_may_differ |= may_leave_lock(theirs) || may_leave_lock(mine);
-            if let (Some(summary), [frame]) = (&mut summary, mine.answer.as_slice())
+            if let (Some(summary), [frame]) = (&mut summary, mine.response.as_slice())
                 && frame.header.kind == dq_wire::header::response_type::FAILURE
             {
                 summary.failures += 1;
@@ -284,20 +284,20 @@ fn restart(server: &mut Server) -> Result<(), String> {
 fn report(seed: u64, length: usize, target: &str, finding: &Finding) -> String {
     let mut out = format!("answers differ; {length} requests are left:\n\ncase 0 Seed {seed}");
     let prefix = |exchange: &Exchange| char::from(b'A' + exchange.connection as u8);
-    let answer = |exchange: &Exchange| {
+    let response = |exchange: &Exchange| {
         let line = |frame| format!("{}: {}\n", prefix(exchange), show(frame));
-        exchange.answer.iter().map(line).collect::<String>()
+        exchange.response.iter().map(line).collect::<String>()
     };
     for exchange in &finding.ours {
         let (prefix, request) = (prefix(exchange), &exchange.request);
         if request.starts_with("OPEN") {
             out += &format!("\n{prefix}: connect");
         }
-        out += &format!("\n{prefix}: {request}\n----\n{}", answer(exchange));
+        out += &format!("\n{prefix}: {request}\n----\n{}", response(exchange));
     }
     if let Some(error) = &finding.our_error {
         out += &format!("then: {error}\n");
     }
-    let theirs = finding.c.as_ref().map_or_else(String::clone, answer);
+    let theirs = finding.c.as_ref().map_or_else(String::clone, response);
     format!("{out}---- {target}\n{theirs}")
 }

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use super::namespace::on_own_thread;
 use super::run::{Report, Settings, possible, run};
-use crate::kit::{Need, build_go, setting};
 use crate::program::Run;
 use crate::servers::{Kind, find_in_path_or_skip};
+use crate::testutil::{Need, build_go, setting};
 use crate::{needs, or_return};
 
 /// Directory for histories and the checker.
@@ -20,7 +20,7 @@ fn kinds_from_environment() -> Option<Vec<Kind>> {
     let text = std::env::var("DQ_FAULTS_NODES").ok()?;
     let kind = |letter| match letter {
         'c' => Kind::C,
-        'o' => Kind::Ours,
+        'o' => Kind::Dq,
         _ => panic!("{letter} is no kind of node"),
     };
     Some(text.chars().map(kind).collect())
@@ -58,11 +58,11 @@ pub fn in_networks(kinds: &[Kind], act: impl FnOnce() + Send) -> bool {
     let lock = std::fs::File::create(Path::new(SCRATCH).join("networks.lock"));
     let lock = lock.expect("the lock file can be created");
     lock.lock().expect("the lock file can be locked");
-    in_networks_beside_others(kinds, act)
+    in_networks_concurrently(kinds, act)
 }
 
 /// Like [`in_networks`] but without the lock, for scenarios that use little CPU.
-pub fn in_networks_beside_others(kinds: &[Kind], act: impl FnOnce() + Send) -> bool {
+pub fn in_networks_concurrently(kinds: &[Kind], act: impl FnOnce() + Send) -> bool {
     if let Err(why) = possible() {
         // Not a failure even in CI: some machines forbid namespaces, whatever software is installed.
         eprintln!("SKIPPED: {why}");

@@ -50,7 +50,7 @@ pub enum Action {
 
 /// The outcome of an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Told {
+pub enum OpOutcome {
     /// Applied.
     Ok,
     /// Definitely not applied.
@@ -66,7 +66,7 @@ pub struct Operation {
     pub action: Action,
     /// The register, element or bank.
     pub key: i64,
-    pub told: Told,
+    pub outcome: OpOutcome,
     /// True if the read may be stale.
     pub old: bool,
     /// Time of the request, in nanoseconds of [`History::now`].
@@ -118,10 +118,10 @@ impl History {
         let line = line(operation);
         let mut guard = self.file.lock().unwrap_or_else(PoisonError::into_inner);
         let (file, counts) = &mut *guard;
-        match operation.told {
-            Told::Ok => counts.ok += 1,
-            Told::Fail => counts.fail += 1,
-            Told::Unknown => counts.unknown += 1,
+        match operation.outcome {
+            OpOutcome::Ok => counts.ok += 1,
+            OpOutcome::Fail => counts.fail += 1,
+            OpOutcome::Unknown => counts.unknown += 1,
         }
         file.write_all(line.as_bytes())
             .expect("the history can be written");
@@ -151,10 +151,10 @@ fn line(operation: &Operation) -> String {
         Action::Transfer => ("transfer", 'b', None),
         Action::Sum(sum) => ("sum", 'b', Some(sum)),
     };
-    let outcome = match operation.told {
-        Told::Ok => "ok",
-        Told::Fail => "fail",
-        Told::Unknown => "unknown",
+    let outcome = match operation.outcome {
+        OpOutcome::Ok => "ok",
+        OpOutcome::Fail => "fail",
+        OpOutcome::Unknown => "unknown",
     };
     let mut line = format!(
         r#"{{"process":{},"kind":"{kind}","key":"{prefix}{}","#,
@@ -196,7 +196,7 @@ mod tests {
                 swapped: true,
             },
             key: 17,
-            told: Told::Ok,
+            outcome: OpOutcome::Ok,
             old: false,
             invoked: 812,
             returned: 1044,

@@ -20,10 +20,10 @@ use std::time::{Duration, Instant};
 
 use dq_client::{Config, Connection, Error, Outcome, Pool, RetryPolicy};
 
-use super::bed::{connect, impatient};
-use super::history::{Action, History, Operation, Told};
+use super::history::{Action, History, OpOutcome, Operation};
+use super::observations::Observations;
 use super::pauses::Pauses;
-use super::seen::Seen;
+use super::testbed::{connect, short_timeouts};
 use crate::rng::Rng;
 use crate::servers::Kind;
 
@@ -58,7 +58,7 @@ pub(crate) struct Load {
 }
 
 /// A response, and whether it may be stale.
-struct Answer<T> {
+struct Response<T> {
     result: Result<T, Error>,
     old: bool,
     /// The address of the node that was asked; empty if no connection could be made.
@@ -71,7 +71,7 @@ pub(crate) fn pool(addresses: &[String]) -> Pool {
 }
 
 fn config() -> Config {
-    impatient().pool_size(1)
+    short_timeouts().pool_size(1)
 }
 
 /// Creates the tables.
@@ -91,18 +91,18 @@ pub(crate) fn set_up(pool: &Pool) -> Result<(), Error> {
     Ok(())
 }
 
-fn told<T>(result: &Result<T, Error>) -> Told {
+fn outcome<T>(result: &Result<T, Error>) -> OpOutcome {
     match result {
-        Ok(_) => Told::Ok,
-        Err(error) if error.outcome() == Outcome::NotDone => Told::Fail,
-        Err(_) => Told::Unknown,
+        Ok(_) => OpOutcome::Ok,
+        Err(error) if error.outcome() == Outcome::NotDone => OpOutcome::Fail,
+        Err(_) => OpOutcome::Unknown,
     }
 }
 
 impl Load {
     /// Sets the kind of a node; `None` while it changes.
     pub(crate) fn set_kind(&self, address: &str, kind: Option<Kind>) {
-        self.proves[address].store(kind == Some(Kind::Ours), Ordering::SeqCst);
+        self.proves[address].store(kind == Some(Kind::Dq), Ordering::SeqCst);
     }
 
     pub(super) fn proves(&self, address: &str) -> bool {
@@ -114,11 +114,11 @@ impl Load {
         &self,
         pool: &Pool,
         act: impl FnOnce(&mut Connection) -> Result<T, Error>,
-    ) -> Answer<T> {
+    ) -> Response<T> {
         let mut connection = match pool.get() {
             Ok(connection) => connection,
             Err(error) => {
-                return Answer {
+                return Response {
                     result: Err(error),
                     old: false,
                     from: String::new(),
@@ -129,7 +129,7 @@ impl Load {
         // A node is stopped before its kind changes, so the kind is known if it is the same before and after.
         let before = self.proves(&from);
         let result = act(&mut connection);
-        Answer {
+        Response {
             result,
             old: !(before && self.proves(&from)),
             from,
@@ -151,12 +151,12 @@ impl Load {
     }
 
     /// Runs one client with `dq-client` until the load stops.
-    pub(crate) fn client(&self, process: usize, seed: u64) -> Seen {
+    pub(crate) fn client(&self, process: usize, seed: u64) -> Observations {
         let mut client = Client {
             load: self,
             pool: self.pool_of(process),
             rng: Rng::new(seed),
-            seen: Seen::default(),
+            observations: Observations::default(),
             last: None,
             counts: BTreeMap::new(),
         };
@@ -182,25 +182,25 @@ impl Load {
                 40..75 | 90..95 if only_reads => 0,
                 choice => choice,
             };
-            let Some((action, key, told, old)) = client.request(choice, register) else {
+            let Some((action, key, outcome, old)) = client.request(choice, register) else {
                 continue;
             };
             self.history.record(&Operation {
                 process,
                 action,
                 key,
-                told,
+                outcome,
                 old,
                 invoked,
                 returned: self.history.now(),
             });
         }
-        client.seen
+        client.observations
     }
 
-    pub(super) fn note(&self, element: i64, told: Told, seen: &mut Seen) {
-        seen.elements.push((element, told));
-        if told == Told::Ok {
+    pub(super) fn note(&self, element: i64, outcome: OpOutcome, observations: &mut Observations) {
+        observations.elements.push((element, outcome));
+        if outcome == OpOutcome::Ok {
             self.pauses.note_write();
             let mut lately = self.lately.lock().unwrap_or_else(PoisonError::into_inner);
             if lately.len() >= 32 {
@@ -227,7 +227,7 @@ struct Client<'a> {
     load: &'a Load,
     pool: Pool,
     rng: Rng,
-    seen: Seen,
+    observations: Observations,
     /// The last register in which it has seen a value, and the value.
     last: Option<(i64, i64)>,
     /// The transfer count in the last response from each address.
@@ -235,7 +235,7 @@ struct Client<'a> {
 }
 
 /// The action, its key, its outcome, and whether the result may be stale.
-type Done = (Action, i64, Told, bool);
+type Done = (Action, i64, OpOutcome, bool);
 
 impl Client<'_> {
     /// Makes the request selected by `choice`, a number below 100. Returns `None` if there is no element to look up
@@ -244,44 +244,45 @@ impl Client<'_> {
         let load = self.load;
         Some(match choice {
             0..40 => {
-                let answer = load.ask(&self.pool, |at| read(at, "registers", "value", register));
-                let told = told(&answer.result);
-                let value = answer.result.unwrap_or(None);
+                let response = load.ask(&self.pool, |at| read(at, "registers", "value", register));
+                let outcome = outcome(&response.result);
+                let value = response.result.unwrap_or(None);
                 self.last = value.map(|value| (register, value));
-                (Action::Read(value), register, told, answer.old)
+                (Action::Read(value), register, outcome, response.old)
             }
             40..55 => {
                 let value = load.next.fetch_add(1, Ordering::Relaxed);
                 let sql = "INSERT OR REPLACE INTO registers VALUES (?, ?)";
                 let result = self.pool.execute(sql, (register, value));
-                (Action::Write(value), register, told(&result), false)
+                (Action::Write(value), register, outcome(&result), false)
             }
             55..65 => self.compare_and_swap(register),
             65..75 => {
                 let element = load.next.fetch_add(1, Ordering::Relaxed);
                 let sql = "INSERT INTO elements VALUES (?)";
-                let told = told(&self.pool.execute(sql, (element,)));
-                load.note(element, told, &mut self.seen);
-                (Action::Add, element, told, false)
+                let outcome = outcome(&self.pool.execute(sql, (element,)));
+                load.note(element, outcome, &mut self.observations);
+                (Action::Add, element, outcome, false)
             }
             75..90 => {
                 let element = load.one_of_lately(&mut self.rng)?;
-                let answer = load.ask(&self.pool, |at| read(at, "elements", "id", element));
-                let told = told(&answer.result);
-                let there = matches!(answer.result, Ok(Some(_)));
-                if told == Told::Ok && !there {
-                    self.seen.missing(element, &answer.from, answer.old);
+                let response = load.ask(&self.pool, |at| read(at, "elements", "id", element));
+                let outcome = outcome(&response.result);
+                let there = matches!(response.result, Ok(Some(_)));
+                if outcome == OpOutcome::Ok && !there {
+                    self.observations
+                        .missing(element, &response.from, response.old);
                 }
-                (Action::Has(there), element, told, answer.old)
+                (Action::Has(there), element, outcome, response.old)
             }
             90..95 => {
-                let told = told(&transfer(&self.pool, &mut self.rng));
-                match told {
-                    Told::Ok => drop(load.transfers_done.fetch_add(1, Ordering::SeqCst)),
-                    Told::Fail => {}
-                    Told::Unknown => self.seen.transfers_unknown += 1,
+                let outcome = outcome(&transfer(&self.pool, &mut self.rng));
+                match outcome {
+                    OpOutcome::Ok => drop(load.transfers_done.fetch_add(1, Ordering::SeqCst)),
+                    OpOutcome::Fail => {}
+                    OpOutcome::Unknown => self.observations.transfers_unknown += 1,
                 }
-                (Action::Transfer, 0, told, false)
+                (Action::Transfer, 0, outcome, false)
             }
             _ => self.sum(),
         })
@@ -294,9 +295,9 @@ impl Client<'_> {
         let value = self.load.next.fetch_add(1, Ordering::Relaxed);
         let sql = "UPDATE registers SET value = ? WHERE id = ? AND value = ?";
         let values = (value, register, expected);
-        let answer = self.load.ask(&self.pool, |at| at.execute(sql, values));
-        let told = told(&answer.result);
-        let swapped = answer.result.is_ok_and(|done| done.rows_affected == 1);
+        let response = self.load.ask(&self.pool, |at| at.execute(sql, values));
+        let outcome = outcome(&response.result);
+        let swapped = response.result.is_ok_and(|done| done.rows_affected == 1);
         if swapped {
             self.last = Some((register, value));
         }
@@ -306,26 +307,28 @@ impl Client<'_> {
             swapped,
         };
         // If the outcome is unknown, it counts as a write that may still be applied.
-        let old = answer.old && told == Told::Ok && !swapped;
-        (action, register, told, old)
+        let old = response.old && outcome == OpOutcome::Ok && !swapped;
+        (action, register, outcome, old)
     }
 
     /// Reads and checks the total balance and the transfer count.
     fn sum(&mut self) -> Done {
         let at_least = self.load.transfers_known();
-        let answer = self.load.ask(&self.pool, bank);
-        let told = told(&answer.result);
+        let response = self.load.ask(&self.pool, bank);
+        let outcome = outcome(&response.result);
         let mut sum = 0;
-        if let Ok((balances, count)) = answer.result {
+        if let Ok((balances, count)) = response.result {
             sum = balances;
             self.load.transfers_seen.fetch_max(count, Ordering::SeqCst);
-            let before = self.counts.insert(answer.from.clone(), count);
-            self.seen.check_bank(sum, count, before, &answer.from);
+            let before = self.counts.insert(response.from.clone(), count);
+            self.observations
+                .check_bank(sum, count, before, &response.from);
             if count < at_least {
-                self.seen.behind(count, at_least, &answer.from, answer.old);
+                self.observations
+                    .behind(count, at_least, &response.from, response.old);
             }
         }
-        (Action::Sum(sum), 0, told, answer.old)
+        (Action::Sum(sum), 0, outcome, response.old)
     }
 }
 

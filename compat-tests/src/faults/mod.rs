@@ -4,9 +4,9 @@
 //!
 //! ```text
 //!   dq-client, HTTP, the `dqlite` shell       (one namespace)
-//!        │  every request and answer ──> history (JSON lines) ──> linearize, in Go
+//!        │  every request and result ──> history (JSON lines) ──> linearize, in Go
 //!        │
-//!       wire   a thread that carries packets between the namespaces, or not
+//!     network  a thread that carries packets between the namespaces, or not
 //!      ╱  │  ╲
 //!   node node node                            (a namespace each; one on a small file system)
 //!        ▲
@@ -27,19 +27,19 @@
 //! A seed fixes the schedule of faults and requests, but runs are not deterministic, since they depend on OS
 //! scheduling. The simulator is deterministic; these tests cover the parts that it leaves out.
 
-mod bed;
 pub mod checked;
 pub mod content;
 pub mod history;
 mod http;
 mod load;
 pub mod namespace;
+pub mod network;
+mod observations;
 mod pauses;
 pub mod plan;
 mod run;
-mod seen;
 mod shell;
-pub mod wire;
+mod testbed;
 
-pub use bed::{Bed, CUT, connect, impatient};
 pub use run::possible;
+pub use testbed::{CUT, Testbed, connect, short_timeouts};

@@ -2,7 +2,7 @@
 //!
 //! The namespaces are anonymous: one lives only as long as a file descriptor or process refers to it, so a killed test
 //! leaves nothing behind. Its only link is a TUN device, whose other end is a file descriptor in this process.
-//! [`wire`](super::wire) forwards raw IP packets between these descriptors.
+//! [`network`](super::network) forwards raw IP packets between these descriptors.
 
 use std::fs::{File, OpenOptions};
 use std::io;

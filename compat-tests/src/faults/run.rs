@@ -8,18 +8,18 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::{Duration, Instant};
 
-use super::bed::{Bed, CUT, LATENCY_MS};
-use super::history::{Counts, History, Told};
+use super::history::{Counts, History, OpOutcome};
 use super::http;
 use super::load::{self, DATABASE, Load, MONEY};
 use super::namespace::Namespace;
+use super::network::Rule;
+use super::observations::Observations;
 use super::pauses::{PAUSE_MAX, Pauses};
 use super::plan::{Fault, Step, Target, plan};
-use super::seen::Seen;
-use super::wire::Rule;
-use crate::kit::{PATIENCE, StopOnDrop, kill_all, retry};
+use super::testbed::{CUT, LATENCY_MS, Testbed};
 use crate::rng::Rng;
 use crate::servers::Kind;
+use crate::testutil::{StopOnDrop, TIMEOUT, kill_all, retry};
 
 /// Number of clients with `dq-client`.
 const CLIENTS: usize = 32;
@@ -102,14 +102,14 @@ pub(super) fn run(settings: &Settings) -> Report {
     let is_all_dq = !settings.replacing && !settings.nodes.contains(&Kind::C);
     let (mut longest_pause, mut pauses) = (Duration::ZERO, Vec::new());
     let arguments = (&arguments[..], &c_arguments[..]);
-    let mut bed = Bed::start_kinds(&settings.nodes, 0, arguments, LATENCY_MS, rng.word());
-    let addresses = bed.addresses();
+    let mut testbed = Testbed::start_kinds(&settings.nodes, 0, arguments, LATENCY_MS, rng.word());
+    let addresses = testbed.addresses();
     load::set_up(&load::pool(&addresses)).expect("the tables can be made");
     let load = load_of(settings, addresses);
     let start = Instant::now();
     let mut faults = Vec::new();
     let mut replaced = 0;
-    let seen = std::thread::scope(|scope| {
+    let observations = std::thread::scope(|scope| {
         let mut threads = Vec::new();
         for process in 0..CLIENTS {
             let (load, seed) = (&load, rng.word());
@@ -126,14 +126,14 @@ pub(super) fn run(settings: &Settings) -> Report {
         let count = settings.nodes.len();
         for step in plan(settings.seed, count, settings.length, settings.pace) {
             std::thread::sleep(step.quiet);
-            bed.revive();
+            testbed.revive();
             let (cleanly, sooner) = (rng.percent(50), rng.percent(50));
-            let mut replace = |bed: &mut Bed| {
-                let node = replaced % bed.servers.len();
-                let address = bed.servers[node].address().to_owned();
+            let mut replace = |testbed: &mut Testbed| {
+                let node = replaced % testbed.servers.len();
+                let address = testbed.servers[node].address().to_owned();
                 load.set_kind(&address, None);
-                bed.replace(node, cleanly);
-                let kind = bed.servers[node].kind();
+                testbed.replace(node, cleanly);
+                let kind = testbed.servers[node].kind();
                 load.set_kind(&address, Some(kind));
                 println!("           node {} is {kind:?}", node + 1);
                 replaced += 1;
@@ -141,9 +141,9 @@ pub(super) fn run(settings: &Settings) -> Report {
             let during = settings.replacing && step.fault.lets_nodes_start() && sooner;
             let after = settings.replacing && !during;
             let must_write = is_all_dq && step.fault.spares_majority();
-            if inflict(&mut bed, &step, start.elapsed(), |bed| {
+            if inflict(&mut testbed, &step, start.elapsed(), |testbed| {
                 if during {
-                    replace(bed);
+                    replace(testbed);
                 }
                 if must_write {
                     // Wait for a write before healing, which would otherwise hide a failover that never happened.
@@ -161,14 +161,14 @@ pub(super) fn run(settings: &Settings) -> Report {
             } else {
                 load.pauses.restart();
             }
-            bed.revive();
+            testbed.revive();
             if after {
-                replace(&mut bed);
+                replace(&mut testbed);
             }
         }
-        wait_for_writes(&mut bed);
+        wait_for_writes(&mut testbed);
         drop(stop);
-        let mut all = Seen::default();
+        let mut all = Observations::default();
         for thread in threads {
             all.add(thread.join().expect("no client panics"));
         }
@@ -176,15 +176,15 @@ pub(super) fn run(settings: &Settings) -> Report {
     });
     let lasted = start.elapsed();
 
-    let mut violations = [seen.violations, pauses].concat();
-    check_content(&load.addresses, &seen.elements, &mut violations);
+    let mut violations = [observations.violations, pauses].concat();
+    check_content(&load.addresses, &observations.elements, &mut violations);
     let done = load.transfers_done.load(Ordering::SeqCst);
-    let possible = done..=done + seen.transfers_unknown;
+    let possible = done..=done + observations.transfers_unknown;
     check_transfers(&load.addresses, possible, &mut violations);
-    bed.revive();
-    violations.extend(bed.check_equal(DATABASE).err());
-    check_logs(&mut bed, &mut violations);
-    let ends = bed.c_ended.iter().filter(|end| !is_its_own(end));
+    testbed.revive();
+    violations.extend(testbed.check_equal(DATABASE).err());
+    check_logs(&mut testbed, &mut violations);
+    let ends = testbed.c_ended.iter().filter(|end| !is_its_own(end));
     violations.extend(ends.map(|end| format!("C dqlite ended: {end}")));
     Report {
         violations,
@@ -193,16 +193,16 @@ pub(super) fn run(settings: &Settings) -> Report {
         longest_pause,
         faults,
         replaced,
-        c_ended: bed.c_ended,
-        stale: seen.stale,
-        packets: bed.wire.counts(),
+        c_ended: testbed.c_ended,
+        stale: observations.stale,
+        packets: testbed.network.counts(),
     }
 }
 
 fn load_of(settings: &Settings, addresses: Vec<String>) -> Load {
     let nodes = addresses.iter().zip(&settings.nodes);
     let proves = nodes.map(|(address, kind)| {
-        let proves = AtomicBool::new(*kind == Kind::Ours);
+        let proves = AtomicBool::new(*kind == Kind::Dq);
         (address.clone(), proves)
     });
     Load {
@@ -220,9 +220,14 @@ fn load_of(settings: &Settings, addresses: Vec<String>) -> Load {
 }
 
 /// Injects a fault, waits, and heals it. Returns false if the fault cannot be injected here.
-fn inflict(bed: &mut Bed, step: &Step, at: Duration, meanwhile: impl FnOnce(&mut Bed)) -> bool {
-    let count = bed.servers.len();
-    let leader = bed.leader(Duration::from_secs(5)).unwrap_or(0);
+fn inflict(
+    testbed: &mut Testbed,
+    step: &Step,
+    at: Duration,
+    meanwhile: impl FnOnce(&mut Testbed),
+) -> bool {
+    let count = testbed.servers.len();
+    let leader = testbed.leader(Duration::from_secs(5)).unwrap_or(0);
     let number = |target| match target {
         Target::Leader => leader,
         Target::Follower(after) => (leader + after) % count,
@@ -233,56 +238,58 @@ fn inflict(bed: &mut Bed, step: &Step, at: Duration, meanwhile: impl FnOnce(&mut
         leader + 1
     );
     match step.fault {
-        Fault::Kill(target) => bed.kill(number(target)),
-        Fault::KillAll => kill_all(&mut bed.servers),
-        Fault::Freeze(target) => bed.servers[number(target)]
+        Fault::Kill(target) => testbed.kill(number(target)),
+        Fault::KillAll => kill_all(&mut testbed.servers),
+        Fault::Freeze(target) => testbed.servers[number(target)]
             .pause()
             .expect("it can be frozen"),
         Fault::DiskFull => {
             // Only the last node has a small disk. C dqlite may crash when its disk is full.
-            if bed.servers[count - 1].kind() == Kind::C || !bed.fill_disk() {
+            if testbed.servers[count - 1].kind() == Kind::C || !testbed.fill_disk() {
                 return false;
             }
         }
-        Fault::CutFromNodes(target) => bed.cut_from_nodes(number(target), true, true),
-        Fault::CutFromAll(target) => bed.cut_from_all(number(target)),
-        Fault::Mute(target) => bed.cut_from_nodes(number(target), true, false),
-        Fault::Deaf(target) => bed.cut_from_nodes(number(target), false, true),
+        Fault::CutFromNodes(target) => testbed.cut_from_nodes(number(target), true, true),
+        Fault::CutFromAll(target) => testbed.cut_from_all(number(target)),
+        Fault::Mute(target) => testbed.cut_from_nodes(number(target), true, false),
+        Fault::Deaf(target) => testbed.cut_from_nodes(number(target), false, true),
         Fault::Split(with) => {
             let side = |node: usize| (node + count - leader) % count <= with;
             for a in 0..count {
                 for b in (0..count).filter(|&b| side(a) != side(b)) {
-                    bed.wire.set(a + 1, b + 1, CUT);
+                    testbed.network.set(a + 1, b + 1, CUT);
                 }
             }
         }
         Fault::CutPair => {
             let (a, b) = ((leader + 1) % count, (leader + 2) % count);
-            bed.wire.set(a + 1, b + 1, CUT);
-            bed.wire.set(b + 1, a + 1, CUT);
+            testbed.network.set(a + 1, b + 1, CUT);
+            testbed.network.set(b + 1, a + 1, CUT);
         }
         Fault::Slow {
             delay_ms,
             jitter_ms,
-        } => bed.wire.set_all(Rule {
+        } => testbed.network.set_all(Rule {
             delay_us: delay_ms * 1000,
             jitter_us: jitter_ms * 1000,
             ..Rule::default()
         }),
-        Fault::Lossy(loss_percent) => bed.wire.set_all(Rule {
+        Fault::Lossy(loss_percent) => testbed.network.set_all(Rule {
             loss_percent,
             ..Rule::default()
         }),
     }
     let end = Instant::now() + step.lasting;
-    meanwhile(bed);
+    meanwhile(testbed);
     std::thread::sleep(end.saturating_duration_since(Instant::now()));
     match step.fault {
-        Fault::Kill(target) => bed.start_again(number(target)),
-        Fault::KillAll => (0..count).for_each(|node| bed.start_again(node)),
-        Fault::Freeze(target) => bed.servers[number(target)].resume().expect("it goes on"),
-        Fault::DiskFull => bed.empty_disk(),
-        _ => bed.heal(),
+        Fault::Kill(target) => testbed.start_again(number(target)),
+        Fault::KillAll => (0..count).for_each(|node| testbed.start_again(node)),
+        Fault::Freeze(target) => testbed.servers[number(target)]
+            .resume()
+            .expect("it goes on"),
+        Fault::DiskFull => testbed.empty_disk(),
+        _ => testbed.heal(),
     }
     true
 }
@@ -294,9 +301,9 @@ fn is_its_own(end: &str) -> bool {
 }
 
 /// Checks that no dq process has crashed.
-fn check_logs(bed: &mut Bed, violations: &mut Vec<String>) {
-    bed.revive();
-    for server in &mut bed.servers {
+fn check_logs(testbed: &mut Testbed, violations: &mut Vec<String>) {
+    testbed.revive();
+    for server in &mut testbed.servers {
         let ended = server.exit_status().expect("it is our child");
         let log = server.log();
         if ended.is_some() || log.contains("panicked") {
@@ -307,15 +314,15 @@ fn check_logs(bed: &mut Bed, violations: &mut Vec<String>) {
 }
 
 /// Waits until the cluster accepts writes again.
-fn wait_for_writes(bed: &mut Bed) {
-    let deadline = Instant::now() + PATIENCE;
-    let pool = load::pool(&bed.addresses());
+fn wait_for_writes(testbed: &mut Testbed) {
+    let deadline = Instant::now() + TIMEOUT;
+    let pool = load::pool(&testbed.addresses());
     while let Err(error) = pool.execute("CREATE TABLE IF NOT EXISTS healed (id)", ()) {
         assert!(
             Instant::now() < deadline,
             "no writes although all is well: {error}"
         );
-        bed.revive();
+        testbed.revive();
     }
 }
 
@@ -334,24 +341,28 @@ fn check_transfers(
 /// Retries a query until it succeeds.
 fn query(addresses: &[String], sql: &str) -> Vec<i64> {
     let pool = load::pool(addresses);
-    retry(PATIENCE, || pool.query(sql, (), |row| row.get(0)))
+    retry(TIMEOUT, || pool.query(sql, (), |row| row.get(0)))
 }
 
 /// Checks that acknowledged elements are there and refused ones are not, and the sum of the accounts.
-fn check_content(addresses: &[String], elements: &[(i64, Told)], violations: &mut Vec<String>) {
+fn check_content(
+    addresses: &[String],
+    elements: &[(i64, OpOutcome)],
+    violations: &mut Vec<String>,
+) {
     let there = BTreeSet::from_iter(query(addresses, "SELECT id FROM elements"));
-    let wrong = |told: Told, want: bool| -> Vec<i64> {
-        let of_kind = elements.iter().filter(|(_, t)| *t == told);
+    let wrong = |outcome: OpOutcome, want: bool| -> Vec<i64> {
+        let of_kind = elements.iter().filter(|(_, t)| *t == outcome);
         of_kind
             .map(|(element, _)| *element)
             .filter(|element| there.contains(element) != want)
             .collect()
     };
-    let lost = wrong(Told::Ok, true);
+    let lost = wrong(OpOutcome::Ok, true);
     if !lost.is_empty() {
         violations.push(format!("acknowledged and lost: {lost:?}"));
     }
-    let undead = wrong(Told::Fail, false);
+    let undead = wrong(OpOutcome::Fail, false);
     if !undead.is_empty() {
         violations.push(format!("refused, but there: {undead:?}"));
     }

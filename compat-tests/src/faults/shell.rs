@@ -6,30 +6,32 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use super::history::{Action, Operation, Told};
+use super::history::{Action, OpOutcome, Operation};
 use super::load::{DATABASE, Load};
-use super::seen::Seen;
+use super::observations::Observations;
 use crate::rng::Rng;
 
 /// Time limit for a call of the shell.
-const SHELL_PATIENCE: Duration = Duration::from_secs(5);
+const SHELL_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Load {
     /// Runs the stock shell as a client until the load stops: adds an element, looks for one.
-    pub(crate) fn shell(&self, process: usize, program: &Path, seed: u64) -> Seen {
+    pub(crate) fn shell(&self, process: usize, program: &Path, seed: u64) -> Observations {
         let mut rng = Rng::new(seed);
-        let mut seen = Seen::default();
+        let mut observations = Observations::default();
         while !self.stop.load(Ordering::Relaxed) {
             let element = self.next.fetch_add(1, Ordering::Relaxed);
             let invoked = self.history.now();
             let sql = format!("INSERT INTO elements VALUES ({element})");
-            let told = self.call(program, &sql).map_or(Told::Unknown, |_| Told::Ok);
-            self.note(element, told, &mut seen);
+            let outcome = self
+                .call(program, &sql)
+                .map_or(OpOutcome::Unknown, |_| OpOutcome::Ok);
+            self.note(element, outcome, &mut observations);
             let mut operation = Operation {
                 process,
                 action: Action::Add,
                 key: element,
-                told,
+                outcome,
                 old: false,
                 invoked,
                 returned: self.history.now(),
@@ -43,19 +45,19 @@ impl Load {
             operation.old = !self.addresses.iter().all(|address| self.proves(address));
             operation.invoked = self.history.now();
             let sql = format!("SELECT id FROM elements WHERE id = {element}");
-            let answer = self.call(program, &sql);
+            let response = self.call(program, &sql);
             operation.returned = self.history.now();
             operation.key = element;
-            operation.told = answer.as_ref().map_or(Told::Fail, |_| Told::Ok);
-            let there = answer.is_some_and(|text| text.trim() == element.to_string());
+            operation.outcome = response.as_ref().map_or(OpOutcome::Fail, |_| OpOutcome::Ok);
+            let there = response.is_some_and(|text| text.trim() == element.to_string());
             operation.action = Action::Has(there);
             operation.old |= !self.addresses.iter().all(|address| self.proves(address));
-            if operation.told == Told::Ok && !there {
-                seen.missing(element, "the shell", operation.old);
+            if operation.outcome == OpOutcome::Ok && !there {
+                observations.missing(element, "the shell", operation.old);
             }
             self.history.record(&operation);
         }
-        seen
+        observations
     }
 
     /// Returns the shell's output, if it exits successfully before the timeout.
@@ -67,7 +69,7 @@ impl Load {
             .stderr(Stdio::null())
             .spawn()
             .expect("the shell can be started");
-        let deadline = Instant::now() + SHELL_PATIENCE;
+        let deadline = Instant::now() + SHELL_TIMEOUT;
         let status = loop {
             if let Some(status) = child.try_wait().expect("it is our child") {
                 break status;

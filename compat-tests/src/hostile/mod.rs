@@ -15,8 +15,8 @@ use dq_wire::{ParamsBuf, ValueRef};
 use socket2::{Domain, Socket, Type};
 
 use crate::conformance::Frame;
-use crate::kit::PATIENCE;
 use crate::servers::Server;
+use crate::testutil::TIMEOUT;
 
 /// The polling interval.
 const POLL: Duration = Duration::from_millis(20);
@@ -32,14 +32,14 @@ pub const MORE: [u8; 8] = [0xee; 8];
 
 /// A response.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Answer {
+pub struct Response {
     /// The response's type.
     pub kind: u8,
     /// Everything after the header.
     pub body: Vec<u8>,
 }
 
-impl Answer {
+impl Response {
     /// Returns code and text of a FAILURE.
     pub fn failure(&self) -> Option<(u64, String)> {
         if self.kind != 0 {
@@ -77,8 +77,8 @@ impl Wire {
 
     fn over(stream: TcpStream) -> io::Result<Wire> {
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
-        stream.set_write_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
+        stream.set_write_timeout(Some(TIMEOUT))?;
         Ok(Wire { stream })
     }
 
@@ -99,8 +99,8 @@ impl Wire {
     pub fn shake_hands(&mut self) -> io::Result<()> {
         self.send(&HANDSHAKE)?;
         self.send(&open(DATABASE))?;
-        match self.answer()? {
-            Answer { kind: 4, .. } => Ok(()),
+        match self.response()? {
+            Response { kind: 4, .. } => Ok(()),
             other => Err(io::Error::other(format!("OPEN: {other:?}"))),
         }
     }
@@ -127,16 +127,16 @@ impl Wire {
                 Ok(count) => sent += count,
             }
         }
-        self.stream.set_write_timeout(Some(PATIENCE))?;
+        self.stream.set_write_timeout(Some(TIMEOUT))?;
         Ok(sent)
     }
 
-    /// Sets the read timeout, which is initially [`PATIENCE`].
+    /// Sets the read timeout, which is initially [`TIMEOUT`].
     ///
     /// # Errors
     /// It is zero.
-    pub fn set_patience(&self, patience: Duration) -> io::Result<()> {
-        self.stream.set_read_timeout(Some(patience))
+    pub fn set_timeout(&self, time_limit: Duration) -> io::Result<()> {
+        self.stream.set_read_timeout(Some(time_limit))
     }
 
     /// Returns whether there is something to read.
@@ -160,38 +160,38 @@ impl Wire {
     ///
     /// # Errors
     /// The server has closed, or does not answer in time.
-    pub fn answer(&mut self) -> io::Result<Answer> {
+    pub fn response(&mut self) -> io::Result<Response> {
         let Frame { header, body } = Frame::read(&self.stream)?;
         let kind = header.kind;
-        Ok(Answer { kind, body })
+        Ok(Response { kind, body })
     }
 
     /// Sends one request and reads one answer.
     ///
     /// # Errors
-    /// As [`Wire::answer`].
-    pub fn ask(&mut self, request: &[u8]) -> io::Result<Answer> {
+    /// As [`Wire::response`].
+    pub fn ask(&mut self, request: &[u8]) -> io::Result<Response> {
         self.send(request)?;
-        self.answer()
+        self.response()
     }
 
     /// Sends one request, and returns the answer, which has to be of this type.
     #[track_caller]
-    pub fn expect(&mut self, request: &[u8], kind: u8) -> Answer {
-        let answer = self.ask(request).expect("answered");
-        assert_eq!(answer.kind, kind, "{:?}", answer.failure());
-        answer
+    pub fn expect(&mut self, request: &[u8], kind: u8) -> Response {
+        let response = self.ask(request).expect("answered");
+        assert_eq!(response.kind, kind, "{:?}", response.failure());
+        response
     }
 
     /// Runs statements, which have to succeed.
     #[track_caller]
-    pub fn exec(&mut self, sql: impl AsRef<[u8]>) -> Answer {
+    pub fn exec(&mut self, sql: impl AsRef<[u8]>) -> Response {
         self.expect(&exec(sql), RESULT)
     }
 
     /// Runs a query, which has to succeed, and returns its first rows.
     #[track_caller]
-    pub fn query(&mut self, sql: impl AsRef<[u8]>) -> Answer {
+    pub fn query(&mut self, sql: impl AsRef<[u8]>) -> Response {
         self.expect(&query(sql), ROWS)
     }
 
@@ -310,9 +310,9 @@ impl Vitals {
     /// Waits until the server serves other clients and its usage is back to this baseline, give or take `slack` bytes.
     ///
     /// # Errors
-    /// That does not happen within [`PATIENCE`].
+    /// That does not happen within [`TIMEOUT`].
     pub fn returns(self, server: &Server, slack: u64) -> io::Result<()> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         // A server at its connection limit must first notice that the clients have left.
         while let Err(error) = serves(server) {
             if Instant::now() > deadline {
@@ -353,9 +353,9 @@ pub fn serves(server: &Server) -> io::Result<()> {
         query("SELECT count(*) FROM alive"),
         exec("DELETE FROM alive"),
     ] {
-        let answer = wire.ask(&request)?;
-        if !matches!(answer.kind, 6 | 7) {
-            return Err(io::Error::other(format!("{answer:?}")));
+        let response = wire.ask(&request)?;
+        if !matches!(response.kind, 6 | 7) {
+            return Err(io::Error::other(format!("{response:?}")));
         }
     }
     Ok(())

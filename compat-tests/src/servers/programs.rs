@@ -9,7 +9,7 @@ pub enum Kind {
     /// A C library: Debian's `libdqlite.so.0`, or the one that `DQLITE_LIB` names.
     C,
     /// dq: the program `dq-server`, found by [`Kind::program`].
-    Ours,
+    Dq,
 }
 
 impl Kind {
@@ -20,7 +20,7 @@ impl Kind {
     pub fn program(self) -> Option<PathBuf> {
         match self {
             Kind::C => built_program("c-node"),
-            Kind::Ours => match std::env::var_os("DQ_SERVER") {
+            Kind::Dq => match std::env::var_os("DQ_SERVER") {
                 Some(path) => Some(PathBuf::from(path)),
                 None => built_program("dq-server"),
             },

@@ -11,7 +11,7 @@ use crate::stock::{Demo, Library, Programs, command};
 
 #[test]
 fn stock_programs_run_on_one_node() {
-    let programs = or_return!(Programs::find_or_skip(Library::Ours));
+    let programs = or_return!(Programs::find_or_skip(Library::Dq));
     let benchmark = or_return!(find_in_path_or_skip("dqlite-benchmark"));
     let scratch = tempfile::tempdir().expect("a directory");
     let mut node = Demo::start(&programs, scratch.path().join("1"), None);
@@ -28,7 +28,7 @@ fn stock_programs_run_on_one_node() {
     let dir = scratch.path().join("benchmark");
     fs::create_dir(&dir).expect("a new directory");
     let address = free_address().expect("a free port");
-    command(&benchmark, Library::Ours)
+    command(&benchmark, Library::Dq)
         .args(["--db", &address, "--cluster", &address])
         .args(["--driver", "--duration", "2", "-w", "kvreadwrite", "--dir"])
         .arg(&dir)
@@ -40,7 +40,7 @@ fn stock_programs_run_on_one_node() {
 
 #[test]
 fn stock_demo_cluster_survives_leader_loss() {
-    let programs = or_return!(Programs::find_or_skip(Library::Ours));
+    let programs = or_return!(Programs::find_or_skip(Library::Dq));
     let scratch = tempfile::tempdir().expect("a directory");
     let dir = |n: usize| scratch.path().join(n.to_string());
     let mut nodes = vec![Demo::start(&programs, dir(1), None)];

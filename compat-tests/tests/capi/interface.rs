@@ -222,11 +222,11 @@ fn documented_example_serves_clients() {
     let (_, rest) = manual.split_once("```c\n").expect("it is there");
     let (text, _) = rest.split_once("```\n").expect("it ends");
     let scratch = tempfile::tempdir().expect("a directory");
-    let place = scratch.path().to_str().expect("text");
+    let location = scratch.path().to_str().expect("text");
     let address = format!("127.{}.7.1:9001", 1 + std::process::id() % 250);
     let text = text
         .replace("127.0.0.1:9001", &address)
-        .replace("/tmp/dq-c", place);
+        .replace("/tmp/dq-c", location);
     let source = scratch.path().join("program.c");
     fs::write(&source, text).expect("written");
     let source = source.to_str().expect("text");

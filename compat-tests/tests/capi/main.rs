@@ -43,7 +43,7 @@ fn build(script: &str, options: &[&str], name: &str) -> PathBuf {
     if cfg!(debug_assertions) {
         command.arg("--dev");
     }
-    if let Some(program) = Kind::Ours.program() {
+    if let Some(program) = Kind::Dq.program() {
         command.env("DQ_SERVER", program);
     }
     let status = command.args(options).arg(&out).status();

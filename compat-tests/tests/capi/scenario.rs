@@ -27,7 +27,7 @@ fn demo_and_shell_output_matches_c_dqlite() {
         Some(Session::new(programs).play())
     };
     let (ours, debians) = thread::scope(|scope| {
-        let ours = scope.spawn(|| play(Library::Ours));
+        let ours = scope.spawn(|| play(Library::Dq));
         let debians = play(Library::Debians);
         (ours.join(), debians)
     });

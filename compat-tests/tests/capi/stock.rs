@@ -8,9 +8,9 @@ use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use compat_tests::kit::{PATIENCE, wait_for};
 use compat_tests::program::Run;
 use compat_tests::servers::{find_in_path_or_skip, free_address};
+use compat_tests::testutil::{TIMEOUT, wait_for};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -22,7 +22,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// The `libdqlite.so.0` that a program uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Library {
-    Ours,
+    Dq,
     /// The installed one.
     Debians,
 }
@@ -31,7 +31,7 @@ pub(crate) enum Library {
 pub(crate) fn command(program: &Path, library_of: Library) -> Command {
     let mut command = Command::new(program);
     match library_of {
-        Library::Ours => command.env("LD_LIBRARY_PATH", library().join("lib")),
+        Library::Dq => command.env("LD_LIBRARY_PATH", library().join("lib")),
         Library::Debians => command.env_remove("LD_LIBRARY_PATH"),
     };
     command
@@ -40,13 +40,13 @@ pub(crate) fn command(program: &Path, library_of: Library) -> Command {
 /// Polls `ask` until its result satisfies `wanted`, and returns that result.
 #[track_caller]
 fn wait(what: &str, ask: impl Fn() -> String, wanted: impl Fn(&str) -> bool) -> String {
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + TIMEOUT;
     loop {
-        let answer = ask();
-        if wanted(&answer) {
-            return answer;
+        let response = ask();
+        if wanted(&response) {
+            return response;
         }
-        assert!(Instant::now() < end, "{what}: {answer:?}");
+        assert!(Instant::now() < end, "{what}: {response:?}");
         thread::sleep(PAUSE);
     }
 }
@@ -143,7 +143,7 @@ impl Demo {
         let pid = Pid::from_raw(self.child.id().try_into().expect("a pid"));
         kill(pid, signal).expect("it runs");
         let has_ended = || self.child.try_wait().expect("our child").is_some();
-        wait_for(PATIENCE, "the demo ends", has_ended);
+        wait_for(TIMEOUT, "the demo ends", has_ended);
     }
 
     /// Kills it, unless it has ended already.
@@ -157,15 +157,15 @@ impl Demo {
     pub(crate) fn request(&self, method: &str, key: &str, body: &str) -> String {
         let ask = || -> std::io::Result<String> {
             let mut stream = TcpStream::connect(&self.api)?;
-            stream.set_read_timeout(Some(PATIENCE))?;
+            stream.set_read_timeout(Some(TIMEOUT))?;
             let size = body.len();
             write!(
                 stream,
                 "{method} /{key} HTTP/1.0\r\nContent-Length: {size}\r\n\r\n{body}"
             )?;
-            let mut answer = String::new();
-            stream.read_to_string(&mut answer)?;
-            let body = answer.split_once("\r\n\r\n").map(|(_, body)| body);
+            let mut response = String::new();
+            stream.read_to_string(&mut response)?;
+            let body = response.split_once("\r\n\r\n").map(|(_, body)| body);
             Ok(body.unwrap_or_default().trim_end().to_owned())
         };
         ask().unwrap_or_default()

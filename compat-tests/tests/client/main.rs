@@ -8,8 +8,8 @@ use std::thread;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
-use compat_tests::kit::{self, Sql, fails_with, failure, sort};
 use compat_tests::servers::{Kind, Server};
+use compat_tests::testutil::{self, Sql, fails_with, failure, sort};
 use compat_tests::{on_both, or_return};
 use dq_client::{
     Config, ErrorKind, MigrateError, Migration, Outcome, Pool, RetryPolicy, Session, TxMode, Value,
@@ -19,13 +19,13 @@ use serde::Deserialize;
 
 /// Starts a node, and connects to a database; `None` if it cannot run here.
 fn connected(kind: Kind) -> Option<(Server, Pool)> {
-    let server = kit::node(kind)?;
+    let server = testutil::node(kind)?;
     let pool = pool(&server);
     Some((server, pool))
 }
 
 fn pool(server: &Server) -> Pool {
-    kit::pool_with(config(), [server], "test.db")
+    testutil::pool_with(config(), [server], "test.db")
 }
 
 fn config() -> Config {
@@ -154,10 +154,10 @@ fn rows_become_structs(kind: Kind) {
 }
 
 fn migrations_are_applied_once(kind: Kind) {
-    let server = or_return!(kit::node(kind));
+    let server = or_return!(testutil::node(kind));
     // The client crate's example migrations. Applying one twice would fail.
-    let folder = "../crates/dq-client/tests/migrations";
-    let mut migrations = Migration::read_dir(folder).expect("read");
+    let directory = "../crates/dq-client/tests/migrations";
+    let mut migrations = Migration::read_dir(directory).expect("read");
     let start = Barrier::new(3);
     let counts: Vec<usize> = thread::scope(|scope| {
         let program = || {
@@ -371,7 +371,7 @@ fn prepared_statements_are_kept(kind: Kind) {
 /// (Old nodes of C dqlite do not replicate such a change.)
 #[test]
 fn returning_write_is_committed() {
-    let (_server, pool) = or_return!(connected(Kind::Ours));
+    let (_server, pool) = or_return!(connected(Kind::Dq));
     pool.run("CREATE TABLE t (a INTEGER PRIMARY KEY)");
     let sql = "INSERT INTO t VALUES (?) RETURNING a, typeof(a)";
     let row: (i64, String) = pool.query_one(sql, [5]).expect("inserted");
@@ -384,7 +384,7 @@ fn returning_write_is_committed() {
 /// often too old for this argument.)
 #[test]
 fn read_only_statement_that_writes_terminates() {
-    let (_server, pool) = or_return!(connected(Kind::Ours));
+    let (_server, pool) = or_return!(connected(Kind::Dq));
     for sql in [
         "CREATE TABLE t (a INTEGER PRIMARY KEY, b)",
         "CREATE INDEX i ON t (b)",

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use compat_tests::kit::{self, Sql, failure, voters};
 use compat_tests::servers::{Kind, Options};
+use compat_tests::testutil::{self, Sql, failure, voters};
 use compat_tests::{needs, on_both, or_return};
 use dq_client::{
     Cluster, ErrorKind, FileStore, MemStore, NodeStore, Outcome, RetryPolicy, Role, YamlStore,
@@ -34,7 +34,7 @@ fn the_pool_survives_a_restart(kind: Kind) {
 }
 
 fn the_cluster_is_told_and_changed(kind: Kind) {
-    let server = or_return!(kit::node(kind));
+    let server = or_return!(testutil::node(kind));
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("cluster.yaml");
     MemStore::new([server.address()])

@@ -14,7 +14,7 @@ const STATUS: &str = "dq-server status --server 10.0.0.1:9000 --tls-cert app1.cr
 
 #[test]
 fn the_certificates_of_the_manual_admit_nodes_and_clients() {
-    needs!(Kind::Ours, "openssl", "dqlite", "curl");
+    needs!(Kind::Dq, "openssl", "dqlite", "curl");
     let mut site = Site::new(shares::certificates());
     one_for_all(&mut site);
     one_for_each(&mut site);

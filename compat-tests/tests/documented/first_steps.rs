@@ -6,7 +6,7 @@ use std::process::Command;
 
 use compat_tests::program::Run;
 use compat_tests::servers::{Kind, find_in_path_or_skip, skip};
-use compat_tests::{kit, needs, or_return};
+use compat_tests::{needs, or_return, testutil};
 
 use crate::pages::{CLIENTS, README, program};
 use crate::shares;
@@ -14,7 +14,7 @@ use crate::site::Site;
 
 #[test]
 fn the_first_steps_and_a_program_in_each_language() {
-    needs!(Kind::Ours, "dqlite", "curl");
+    needs!(Kind::Dq, "dqlite", "curl");
     let mut site = Site::new(shares::first_steps());
     let first = "dq-server run --address 127.0.0.1:9001 --dir /tmp/dq-1 --http 127.0.0.1:4001";
     site.start(1, first, &[]);
@@ -92,7 +92,7 @@ fn go_program(site: &Site) {
 }
 
 fn python_program(site: &Site) {
-    let mut python = or_return!(kit::python("dqlite-client"));
+    let mut python = or_return!(testutil::python("dqlite-client"));
     let text = site.here(1, program(CLIENTS, "python"));
     python.args(["-c", &text]).succeeds_with("from Python");
 }

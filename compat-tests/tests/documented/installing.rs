@@ -19,7 +19,7 @@ pub(crate) const ALL: &[&[Step]] = &[
 ];
 
 /// The end of a command that goes on until the copy ends.
-const BESIDE: &str = ">/tmp/beside.log 2>&1 &";
+const IN_BACKGROUND: &str = ">/tmp/beside.log 2>&1 &";
 
 fn follow(steps: &[Step]) {
     // Different builds have the same names in `target`.
@@ -41,7 +41,8 @@ fn follow(steps: &[Step]) {
 const PROGRAM: &[Step] = &[
     aside("rm -f target/release/dq-server"),
     documented("cargo build --release -p dq-program").online(),
-    aside("target/release/dq-server run --address 127.0.0.1:9001 --dir /tmp/dq-1").after(BESIDE),
+    aside("target/release/dq-server run --address 127.0.0.1:9001 --dir /tmp/dq-1")
+        .after(IN_BACKGROUND),
     aside("target/release/dq-server status --server 127.0.0.1:9001 --wait 60"),
     aside("${DQ_PYTHON:-python3.13} -m venv /opt/python"),
     documented("pip install dqlite-client")
@@ -61,7 +62,8 @@ const STATIC: &[Step] = &[
     documented("cargo build --release -p dq-program --target x86_64-unknown-linux-musl").online(),
     // A system without any library.
     aside("mkdir /opt/bare; cp target/x86_64-unknown-linux-musl/release/dq-server /opt/bare"),
-    aside("chroot /opt/bare /dq-server run --address 10.0.0.1:9000 --dir /data").after(BESIDE),
+    aside("chroot /opt/bare /dq-server run --address 10.0.0.1:9000 --dir /data")
+        .after(IN_BACKGROUND),
     aside("chroot /opt/bare /dq-server sql --server 10.0.0.1:9000 --database app")
         .after("'CREATE TABLE t (a); INSERT INTO t VALUES (6); SELECT a * 7 FROM t'")
         .prints("42"),
@@ -134,7 +136,7 @@ const CRATES: &[Step] = &[
     aside("cargo build; sed -i '/.peers(/d' src/main.rs; cargo build")
         .before(IN_NODE)
         .online(),
-    aside("target/reader/debug/node").after(BESIDE),
+    aside("target/reader/debug/node").after(IN_BACKGROUND),
     aside(r#"timeout 60 sh -c 'until grep "Ok(..first" /tmp/beside.log; do sleep 0.1; done'"#),
     aside(r#"cargo new /opt/client; printf %s "$CLIENT_IN_RUST" >/opt/client/src/main.rs"#),
     documented("cargo add --git URL dq-client")
@@ -218,7 +220,7 @@ const LIBRARY: &[Step] = &[
         .before("apt update; yes |")
         .online(),
     aside("dpkg -S /usr/lib/*/libdqlite.so.0").prints("libdqlite0:"),
-    aside("dqlite-demo --db 127.0.0.1:9001 --api 127.0.0.1:8001").after(BESIDE),
+    aside("dqlite-demo --db 127.0.0.1:9001 --api 127.0.0.1:8001").after(IN_BACKGROUND),
     aside("curl --retry 60 --retry-delay 1 --retry-connrefused http://127.0.0.1:8001/key")
         .prints("kept"),
 ];

@@ -38,12 +38,12 @@ fn each_link_of_the_manual_leads_somewhere() {
                 "" => page.clone(),
                 _ => page.parent().expect("a folder").join(file),
             };
-            let place = page.display();
-            assert!(target.exists(), "{place}: {link}");
+            let location = page.display();
+            assert!(target.exists(), "{location}: {link}");
             let target = target.canonicalize().expect("it exists");
             let has_anchor = |text: &String| anchors(text).contains(anchor);
             let is_there = anchor.is_empty() || pages.get(&target).is_some_and(has_anchor);
-            assert!(is_there, "{place}: {link}");
+            assert!(is_there, "{location}: {link}");
             count += 1;
         }
     }
@@ -70,7 +70,7 @@ fn scripts_and_tests_that_the_manual_names_exist() {
             .split(|c: char| c.is_whitespace() || "`()|,;".contains(c))
             .collect();
         for pair in words.windows(2) {
-            let place = match pair {
+            let location = match pair {
                 ["--test", name] => PACKAGES
                     .map(|package| format!("{package}/tests/{name}"))
                     .to_vec(),
@@ -78,11 +78,11 @@ fn scripts_and_tests_that_the_manual_names_exist() {
                 [_, script] if script.starts_with("scripts/") => vec![(*script).to_owned()],
                 _ => continue,
             };
-            let exists = |place: &String| {
-                root.join(place).exists() || root.join(format!("{place}.rs")).exists()
+            let exists = |location: &String| {
+                root.join(location).exists() || root.join(format!("{location}.rs")).exists()
             };
             let page = page.display();
-            assert!(place.iter().any(exists), "{page}: {pair:?}");
+            assert!(location.iter().any(exists), "{page}: {pair:?}");
             count += 1;
         }
     }

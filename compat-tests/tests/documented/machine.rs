@@ -4,8 +4,8 @@ use std::fs;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use compat_tests::kit::{PATIENCE, retry};
 use compat_tests::servers::{find_in_path_or_skip, skip};
+use compat_tests::testutil::{TIMEOUT, retry};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tempfile::TempDir;
@@ -48,7 +48,7 @@ impl Machine {
             .stderr(log.reopen().expect("it is there"))
             .spawn()
             .expect("there is a shell");
-        let init = retry(PATIENCE, || {
+        let init = retry(TIMEOUT, || {
             booted(script.id()).ok_or_else(|| fs::read_to_string(&log))
         });
         Some(Machine {

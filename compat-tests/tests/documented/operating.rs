@@ -3,9 +3,9 @@
 use std::fs;
 
 use compat_tests::directory::names;
-use compat_tests::kit::{PATIENCE, wait_until};
 use compat_tests::needs;
 use compat_tests::servers::Kind;
+use compat_tests::testutil::{TIMEOUT, wait_until};
 use dq_client::{MemStore, Pool};
 
 use crate::pages::{CLIENTS, REFERENCE, program, section};
@@ -16,7 +16,7 @@ const CUSTOMERS: &str = r#"dq-server sql --server 10.0.0.1:9000 --database app -
 
 #[test]
 fn the_tasks_of_an_operator() {
-    needs!(Kind::Ours, "curl", "sqlite3");
+    needs!(Kind::Dq, "curl", "sqlite3");
     let mut site = Site::new(shares::operating());
     let settings = section(REFERENCE, "Configuration file");
     let settings = settings
@@ -196,7 +196,7 @@ fn regular_backups(site: &mut Site) {
     }
     let made = || names(&site.root.path().join("mnt"));
     let is_complete = |name: &String| !name.contains('.');
-    wait_until(PATIENCE, made, |names| names.iter().any(is_complete));
+    wait_until(TIMEOUT, made, |names| names.iter().any(is_complete));
 }
 
 /// Makes a cluster of one node out of a directory.

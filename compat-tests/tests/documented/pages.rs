@@ -17,15 +17,15 @@ pub(crate) fn repository() -> PathBuf {
 
 /// Returns all pages of the repository, by their paths.
 pub(crate) fn pages() -> BTreeMap<PathBuf, String> {
-    let mut folders = vec![repository()];
+    let mut directories = vec![repository()];
     let mut pages = BTreeMap::new();
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(folder).expect("it can be listed") {
+    while let Some(directory) = directories.pop() {
+        for entry in fs::read_dir(directory).expect("it can be listed") {
             let path = entry.expect("it can be read").path();
             let name = path.file_name().unwrap_or_default().to_string_lossy();
             let is_source = !name.starts_with('.') && name != "target";
             if path.is_dir() && is_source {
-                folders.push(path);
+                directories.push(path);
             } else if name.ends_with(".md") {
                 let text = fs::read_to_string(&path).expect("it can be read");
                 pages.insert(path, text);
@@ -37,8 +37,12 @@ pub(crate) fn pages() -> BTreeMap<PathBuf, String> {
 
 /// Returns the texts of the manual: the pages at the root of the repository, and in docs/.
 pub(crate) fn manual() -> Vec<String> {
-    let folders = [repository(), repository().join("docs")];
-    let is_part = |path: &Path| folders.iter().any(|folder| path.parent() == Some(folder));
+    let directories = [repository(), repository().join("docs")];
+    let is_part = |path: &Path| {
+        directories
+            .iter()
+            .any(|directory| path.parent() == Some(directory))
+    };
     let pages = pages().into_iter().filter(|(path, _)| is_part(path));
     pages.map(|(_, text)| text).collect()
 }

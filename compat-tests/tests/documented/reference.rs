@@ -20,7 +20,7 @@ fn options() -> &'static str {
 
 #[test]
 fn the_options_of_the_reference_are_those_of_the_program() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let printed = dq_server(["manual", "--options"]).succeeds();
     assert!(
         options() == printed.trim(),
@@ -87,7 +87,7 @@ fn the_messages_of_the_reference_are_in_the_source() {
 
 #[test]
 fn commands_that_the_manual_names_have_the_named_options() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let names: BTreeSet<String> = manual().iter().flat_map(|text| names(text)).collect();
     assert!(names.len() > 20, "{names:?}");
     for name in &names {

@@ -9,9 +9,9 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use compat_tests::kit::{PATIENCE, retry, wait_until};
 use compat_tests::program::Run;
 use compat_tests::servers::Kind;
+use compat_tests::testutil::{TIMEOUT, retry, wait_until};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tempfile::TempDir;
@@ -72,7 +72,7 @@ impl Site {
     }
 
     fn shell(&self, text: &str) -> Command {
-        let program = Kind::Ours.program().expect("it is built");
+        let program = Kind::Dq.program().expect("it is built");
         let programs = program.parent().unwrap_or(Path::new(".")).display();
         let path = std::env::var("PATH").unwrap_or_default();
         let mut command = Command::new("sh");
@@ -90,7 +90,7 @@ impl Site {
     #[track_caller]
     pub(crate) fn expect(&self, command: &str, values: &[(&str, &str)], words: &[&str]) -> String {
         let words: Vec<String> = words.iter().map(|word| self.here(1, word)).collect();
-        retry(PATIENCE, || {
+        retry(TIMEOUT, || {
             let (code, text) = self.shell(&self.command(1, command, values)).ends();
             if code == Some(0) && words.iter().all(|word| text.contains(word)) {
                 Ok(text)
@@ -104,7 +104,7 @@ impl Site {
     #[track_caller]
     pub(crate) fn aside(&self, command: &str, words: &str) -> String {
         let run = || self.shell(&self.here(1, command)).streams();
-        let (_, text, _) = wait_until(PATIENCE, run, |(code, text, _)| {
+        let (_, text, _) = wait_until(TIMEOUT, run, |(code, text, _)| {
             *code == Some(0) && text.contains(words)
         });
         text

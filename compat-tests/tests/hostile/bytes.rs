@@ -1,7 +1,9 @@
 //! Random bytes, truncated or slow sessions, fake peers and malformed SQL.
 
 use compat_tests::conformance::request::encode;
-use compat_tests::hostile::{Answer, HANDSHAKE, MORE, Wire, encoded, exec, prepare, query, serves};
+use compat_tests::hostile::{
+    HANDSHAKE, MORE, Response, Wire, encoded, exec, prepare, query, serves,
+};
 use compat_tests::rng::Rng;
 use compat_tests::servers::Server;
 use dq_wire::header::response_type::{EMPTY, ROWS};
@@ -48,8 +50,8 @@ fn invalid_body_size_closes_the_connection() {
             }
             // Above the limit, it is refused before it has arrived.
             for words in [0x0080_0001, 0x0fff_ffff] {
-                let answer = announce(words).answer().expect("an answer");
-                assert_eq!(answer.failure().map(|(code, _)| code), Some(18));
+                let response = announce(words).response().expect("an answer");
+                assert_eq!(response.failure().map(|(code, _)| code), Some(18));
             }
         }
         // The largest allowed body, of which nothing is sent.
@@ -107,7 +109,7 @@ fn session_may_arrive_byte_by_byte() {
             wire.send(&[byte]).expect("sent");
         }
         for kind in [1, 2, 4, 5, 6, 5, 7, 8, 8, 3, 10, 8, 9, 6, 7] {
-            assert_eq!(wire.answer().expect("answered").kind, kind);
+            assert_eq!(wire.response().expect("answered").kind, kind);
         }
     });
 }
@@ -160,11 +162,12 @@ fn interrupt_storm_cancels_the_query_and_gets_all_responses() {
             wire.send(&interrupt.repeat(1000)).expect("sent");
             let mut empties = 0;
             while empties < 1000 {
-                match wire.answer().expect("answered") {
-                    Answer { kind: EMPTY, .. } => empties += 1,
-                    Answer { kind: ROWS, .. } if empties == 0 => {}
-                    answer
-                        if empties == 0 && answer.failure().is_some_and(|(code, _)| code == 9) => {}
+                match wire.response().expect("answered") {
+                    Response { kind: EMPTY, .. } => empties += 1,
+                    Response { kind: ROWS, .. } if empties == 0 => {}
+                    response
+                        if empties == 0
+                            && response.failure().is_some_and(|(code, _)| code == 9) => {}
                     other => panic!("round {round}: {other:?} after {empties}"),
                 }
             }
@@ -217,21 +220,24 @@ fn every_malformed_text_is_answered_and_the_connection_goes_on() {
         for text in &texts {
             let shown = String::from_utf8_lossy(&text[..text.len().min(40)]).into_owned();
             for request in [prepare(0, text), prepare(1, text), exec(text), query(text)] {
-                let mut answer = wire.ask(&request).expect(&shown);
-                while answer.kind == ROWS && answer.body.ends_with(&MORE) {
-                    answer = wire.answer().expect(&shown);
+                let mut response = wire.ask(&request).expect(&shown);
+                while response.kind == ROWS && response.body.ends_with(&MORE) {
+                    response = wire.response().expect(&shown);
                 }
-                assert!(matches!(answer.kind, 0 | 5 | 6 | 7), "{shown}: {answer:?}");
+                assert!(
+                    matches!(response.kind, 0 | 5 | 6 | 7),
+                    "{shown}: {response:?}"
+                );
             }
         }
         // A zero byte ends the text; the rest is read as the next field, and refused.
         let mut zeros = query("SELECT 1, 2, 3, 4, 5, 6");
         zeros[8 + 8 + 10] = 0;
         wire.send(&zeros).expect("sent");
-        match wire.answer() {
-            Ok(answer) => assert!(
-                answer.failure().is_some() || answer.kind == ROWS,
-                "{answer:?}"
+        match wire.response() {
+            Ok(response) => assert!(
+                response.failure().is_some() || response.kind == ROWS,
+                "{response:?}"
             ),
             Err(_) => wire = Wire::open(server).expect("opens"),
         }

@@ -4,22 +4,22 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use compat_tests::hostile::{Vitals, Wire, exec, serves};
-use compat_tests::kit::start;
 use compat_tests::load::process::Usage;
 use compat_tests::needs;
 use compat_tests::servers::{Kind, Options, Server};
+use compat_tests::testutil::start;
 use dq_wire::header::response_type::RESULT;
 
 use crate::SLACK;
 
 /// Starts a server that can open few files.
 fn with_few_files() -> Server {
-    start(Kind::Ours, Options::default().open_files_max(128))
+    start(Kind::Dq, Options::default().open_files_max(128))
 }
 
 #[test]
 fn descriptor_exhaustion_neither_stops_clients_nor_spins() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let server = with_few_files();
     serves(&server).expect("serves");
     let before = Vitals::of(&server).expect("runs");
@@ -44,7 +44,7 @@ fn descriptor_exhaustion_neither_stops_clients_nor_spins() {
 
 #[test]
 fn silent_connections_are_evicted_for_clients() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let server = with_few_files();
     let mut inside = Wire::open(&server).expect("opens");
     let early = Wire::connect(&server).expect("connects");

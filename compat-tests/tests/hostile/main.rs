@@ -7,9 +7,9 @@ mod memory;
 mod time;
 
 use compat_tests::hostile::{Vitals, Wire, serves};
-use compat_tests::kit::single;
 use compat_tests::needs;
 use compat_tests::servers::{Kind, Server};
+use compat_tests::testutil::single;
 
 const MIB: u64 = 1 << 20;
 
@@ -31,7 +31,7 @@ const STREAM: &[u8] = b"WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n+1 FR
 /// Runs `attack` on a warmed-up server, passing it the baseline resource usage. Afterwards the server must return to
 /// that baseline, give or take `slack` bytes.
 fn under_attack(arguments: &[&str], slack: u64, attack: impl FnOnce(&Server, Vitals)) {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let server = single(arguments);
     serves(&server).expect("serves");
     let before = Vitals::of(&server).expect("runs");

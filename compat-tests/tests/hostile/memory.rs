@@ -5,8 +5,8 @@ use std::time::Duration;
 use compat_tests::hostile::{
     DATABASE, HANDSHAKE, Vitals, Wire, encoded, exec, prepare, query, query_with, serves,
 };
-use compat_tests::kit::{PATIENCE, wait_for};
 use compat_tests::servers::Server;
+use compat_tests::testutil::{TIMEOUT, wait_for};
 use dq_wire::header::response_type::{DB, ROWS, STMT};
 use dq_wire::{Request, ValueRef};
 
@@ -18,8 +18,8 @@ fn a_closed_connection_frees_thousands_of_statements() {
         let mut wire = Wire::open(server).expect("opens");
         let prepare = prepare(0, b"SELECT n FROM alive WHERE n = ?");
         for id in 0..5000u32 {
-            let answer = wire.ask(&prepare).expect("answered");
-            assert_eq!(answer.body[4..8], id.to_le_bytes());
+            let response = wire.ask(&prepare).expect("answered");
+            assert_eq!(response.body[4..8], id.to_le_bytes());
         }
     });
 }
@@ -29,16 +29,17 @@ fn prepared_statements_are_limited_by_memory() {
     under_attack(&["--client-memory-mib=32"], SLACK, |server, _| {
         // A few bytes of text, and half a MiB of parameters.
         let prepare = prepare(0, b"SELECT ?9999");
-        let mut patient = Wire::open(server).expect("opens");
-        patient.expect(&prepare, STMT);
+        let mut well_behaved = Wire::open(server).expect("opens");
+        well_behaved.expect(&prepare, STMT);
         let mut hoarder = Wire::open(server).expect("opens");
         let mut prepared = 0;
-        while prepared < 1000 && matches!(hoarder.ask(&prepare), Ok(answer) if answer.kind == STMT)
+        while prepared < 1000
+            && matches!(hoarder.ask(&prepare), Ok(response) if response.kind == STMT)
         {
             prepared += 1;
         }
         assert!((20..100).contains(&prepared), "{prepared} are prepared");
-        patient.expect(&prepare, STMT);
+        well_behaved.expect(&prepare, STMT);
     });
 }
 
@@ -70,7 +71,7 @@ fn huge_value_is_freed_without_a_disconnect() {
             wire.expect(&request, ROWS);
         }
         serves(server).expect("serves");
-        wait_for(PATIENCE, "its memory is freed", || {
+        wait_for(TIMEOUT, "its memory is freed", || {
             Vitals::of(server).expect("runs").rss <= before.rss + SLACK
         });
     });
@@ -102,7 +103,7 @@ fn stalled_readers_hold_little_memory_and_can_resume() {
         // A client that begins to read late gets its rows.
         let first = &mut lazy[0];
         for _ in 0..200 {
-            assert_eq!(first.answer().expect("answered").kind, ROWS);
+            assert_eq!(first.response().expect("answered").kind, ROWS);
         }
     });
 }
@@ -131,7 +132,7 @@ fn unread_responses_cause_backpressure() {
         before.bounds(server, SLACK);
         // Answers to all requests, in order, as soon as they are read.
         for _ in 0..2000 {
-            assert_eq!(clients[0].answer().expect("answered").kind, ROWS);
+            assert_eq!(clients[0].response().expect("answered").kind, ROWS);
         }
     });
 }
@@ -144,25 +145,25 @@ fn half_sent_requests_over_the_bound_are_refused_largest_first() {
         let (most, rest) = request.split_at(request.len() - 1000);
         // A small one that is sent in part before all others, and completed after them.
         let small = query("SELECT 1");
-        let mut patient = Wire::open(server).expect("opens");
-        patient.send(&small[..20]).expect("sent");
+        let mut well_behaved = Wire::open(server).expect("opens");
+        well_behaved.send(&small[..20]).expect("sent");
         let mut senders = senders(server, 20, most);
         serves(server).expect("serves");
         before.bounds(server, 32 * MIB + SLACK);
         let mut refused = 0;
         for wire in &mut senders {
-            let answer = wire.ask(rest).expect("answered");
-            match answer.failure() {
+            let response = wire.ask(rest).expect("answered");
+            match response.failure() {
                 Some((7, text)) => {
                     assert_eq!(text, "too many large requests at the same time");
                     refused += 1;
                 }
-                other => assert_eq!((other, answer.kind), (None, ROWS)),
+                other => assert_eq!((other, response.kind), (None, ROWS)),
             }
             wire.expect(&small, ROWS);
         }
         assert!((18..20).contains(&refused), "{refused} of 20 refused");
-        patient.expect(&small[20..], ROWS);
+        well_behaved.expect(&small[20..], ROWS);
     });
 }
 
@@ -185,9 +186,14 @@ fn large_answers_are_bounded_together(sql: &[u8]) {
         let large = query(sql);
         // A single response may exceed the total limit.
         let mut reader = Wire::open(server).expect("opens");
-        let answer = reader.ask(&large).expect("answered");
-        assert!(answer.body.len() > 40_000_000);
-        while !reader.answer().expect("the end").body.ends_with(&[0xff; 8]) {}
+        let response = reader.ask(&large).expect("answered");
+        assert!(response.body.len() > 40_000_000);
+        while !reader
+            .response()
+            .expect("the end")
+            .body
+            .ends_with(&[0xff; 8])
+        {}
         let mut idle = senders(server, 20, &large);
         for _ in 0..20 {
             serves(server).expect("serves");

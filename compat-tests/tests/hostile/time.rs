@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use compat_tests::hostile::{Vitals, Wire, exec, query, serves};
-use compat_tests::kit::{PATIENCE, single, voters};
 use compat_tests::needs;
 use compat_tests::servers::{Kind, Options};
+use compat_tests::testutil::{TIMEOUT, single, voters};
 use dq_wire::header::response_type::{RESULT, ROWS};
 
 use crate::{ENDLESS, SLACK, SLOW, senders, under_attack};
@@ -31,15 +31,15 @@ fn half_closed_client_gets_its_response() {
         let mut wire = Wire::open(server).expect("opens");
         wire.send(&query(SLOW)).expect("sent");
         wire.end_sending().expect("connected");
-        let answer = wire.answer().expect("answered");
-        assert_eq!(answer.kind, ROWS, "{answer:?}");
+        let response = wire.response().expect("answered");
+        assert_eq!(response.kind, ROWS, "{response:?}");
         assert!(wire.is_hung_up());
     });
 }
 
 #[test]
 fn shutdown_does_not_wait_for_an_endless_read() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let mut server = single(&[]);
     let mut wire = Wire::open(&server).expect("opens");
     wire.send(&query(ENDLESS)).expect("sent");
@@ -65,8 +65,8 @@ fn huge_script_runs_to_completion() {
 
 #[test]
 fn long_statements_neither_depose_a_leader_nor_delay_clients() {
-    needs!(Kind::Ours);
-    let mut servers = voters(&[Kind::Ours; 3], &Options::default().latency_ms(100));
+    needs!(Kind::Dq);
+    let mut servers = voters(&[Kind::Dq; 3], &Options::default().latency_ms(100));
     let leader = &servers[0];
     serves(leader).expect("serves");
     let before = Vitals::of(leader).expect("runs");
@@ -85,16 +85,16 @@ fn long_statements_neither_depose_a_leader_nor_delay_clients() {
     writes.send(&exec(&insert)).expect("sent");
     let mut others = Wire::open(leader).expect("opens");
     let mut served = 0;
-    reads.set_patience(Duration::from_millis(1)).expect("set");
+    reads.set_timeout(Duration::from_millis(1)).expect("set");
     while !reads.is_readable() {
         others.query("SELECT count(*) FROM alive");
         served += 1;
     }
     assert!(served > 10, "{served} others were served");
-    reads.set_patience(PATIENCE).expect("set");
+    reads.set_timeout(TIMEOUT).expect("set");
     for (wire, kind) in [(&mut reads, ROWS), (&mut writes, RESULT)] {
-        let answer = wire.answer().expect("answered");
-        assert_eq!(answer.kind, kind, "{answer:?}");
+        let response = wire.response().expect("answered");
+        assert_eq!(response.kind, kind, "{response:?}");
     }
     // The leader is still in its first term.
     for server in &servers {

@@ -6,11 +6,11 @@
 use std::path::Path;
 
 use compat_tests::http::start_three;
-use compat_tests::kit::{self, Sql, pool};
 use compat_tests::needs;
 use compat_tests::program::{Run, dq_server};
 use compat_tests::rng::Rng;
 use compat_tests::servers::Kind;
+use compat_tests::testutil::{self, Sql, pool};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OpenFlags};
 use serde_json::{Value, json};
@@ -342,10 +342,10 @@ fn random_script(rng: &mut Rng, client: usize, server: &str, file: &Path, databa
 
 #[test]
 fn random_requests_and_scripts_match_sqlite() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (servers, http) = start_three();
-    let first = kit::setting("DQ_SEED").unwrap_or(1);
-    for seed in first..first + kit::setting("DQ_SEEDS").unwrap_or(2) {
+    let first = testutil::setting("DQ_SEED").unwrap_or(1);
+    for seed in first..first + testutil::setting("DQ_SEEDS").unwrap_or(2) {
         println!("seed {seed}");
         let (dir, database) = (
             tempfile::tempdir().expect("a directory"),

@@ -4,10 +4,10 @@ use std::io::Read;
 use std::process::Command;
 use std::time::Duration;
 
-use compat_tests::http::{Answer, begin, get, parse, send, start, start_three};
-use compat_tests::kit::{self, PATIENCE, Sql, pool, wait_for, wait_until};
+use compat_tests::http::{Response, begin, get, parse, send, start, start_three};
 use compat_tests::program::{Run, sqlite3};
 use compat_tests::servers::Kind;
+use compat_tests::testutil::{self, Sql, TIMEOUT, pool, wait_for, wait_until};
 use compat_tests::{assert_contains, needs, schemas};
 use serde_json::json;
 
@@ -17,7 +17,7 @@ use super::{FAMILY, errors, results};
 const DEFERS: &str =
     "PRAGMA foreign_keys=ON; BEGIN; PRAGMA defer_foreign_keys=ON; INSERT INTO c VALUES (2);";
 
-fn load(http: &str, database: &str, content: &[u8]) -> Answer {
+fn load(http: &str, database: &str, content: &[u8]) -> Response {
     let head = format!(
         "POST /db/load?db={database} HTTP/1.1\r\nConnection: close\r\nContent-Length: {}\r\n\r\n",
         content.len()
@@ -32,11 +32,11 @@ fn download(http: &str, parameters: &str) -> Vec<u8> {
         http,
         &format!("GET /db/backup?{parameters} HTTP/1.0\r\n\r\n"),
     );
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).expect("read");
-    let end = answer.windows(4).position(|part| part == b"\r\n\r\n");
-    let content = answer.split_off(end.expect("a head") + 4);
-    let head = String::from_utf8_lossy(&answer);
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).expect("read");
+    let end = response.windows(4).position(|part| part == b"\r\n\r\n");
+    let content = response.split_off(end.expect("a head") + 4);
+    let head = String::from_utf8_lossy(&response);
     assert_contains!(
         head,
         " 200 ",
@@ -47,7 +47,7 @@ fn download(http: &str, parameters: &str) -> Vec<u8> {
 
 #[test]
 fn load_honours_or_refuses_transactions_and_pragmas() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (server, http) = start(1);
     let check = "SELECT (SELECT count(*) FROM p) * 10 + (SELECT count(*) FROM c)";
     for (number, (script, want)) in [
@@ -80,10 +80,10 @@ fn load_honours_or_refuses_transactions_and_pragmas() {
     {
         let pool = pool([&server], &number.to_string());
         pool.run(FAMILY);
-        let answer = load(&http, &number.to_string(), script.as_bytes());
-        assert_eq!(answer.status == 200, want.is_ok(), "{script}: {answer:?}");
+        let response = load(&http, &number.to_string(), script.as_bytes());
+        assert_eq!(response.status == 200, want.is_ok(), "{script}: {response:?}");
         if let Err(reason) = want {
-            assert_contains!(answer.body, reason, "nothing was loaded");
+            assert_contains!(response.body, reason, "nothing was loaded");
         }
         assert_eq!(pool.number(check), want.unwrap_or(11), "{script}");
     }
@@ -91,7 +91,7 @@ fn load_honours_or_refuses_transactions_and_pragmas() {
 
 #[test]
 fn load_on_a_silent_follower_gives_way_to_writers() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (servers, http) = start_three();
     let pool = pool(&servers[..1], "app");
     pool.run("CREATE TABLE t (a)");
@@ -100,15 +100,15 @@ fn load_on_a_silent_follower_gives_way_to_writers() {
     std::thread::scope(|scope| {
         let loading = scope.spawn(|| load(&http[1], "app", script.as_bytes()));
         let write = || pool.execute("DELETE FROM t WHERE 0", ());
-        wait_for(PATIENCE, "the load has the lock", || write().is_err());
+        wait_for(TIMEOUT, "the load has the lock", || write().is_err());
         servers[1].pause().expect("it runs");
         // The node's own idle transaction timeout is a minute.
         let limit = Duration::from_secs(30);
-        let written = kit::time(|| drop(wait_until(4 * limit, write, Result::is_ok)));
+        let written = testutil::time(|| drop(wait_until(4 * limit, write, Result::is_ok)));
         servers[1].resume().expect("it runs");
         assert!(written < limit, "{written:?}");
-        let answer = loading.join().expect("no panic");
-        assert_contains!(answer.body, "nothing was loaded");
+        let response = loading.join().expect("no panic");
+        assert_contains!(response.body, "nothing was loaded");
     });
     assert_contains!(servers[0].log(), "without a request for 5000 ms");
     assert_eq!(pool.number("SELECT count(*) FROM t"), 0);
@@ -116,14 +116,14 @@ fn load_on_a_silent_follower_gives_way_to_writers() {
 
 #[test]
 fn dump_of_a_missing_name_is_not_found() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (server, http) = start(1);
     pool([&server], "app").run(FAMILY);
     for names in ["db=absent", "tables=absent", "tables=p,absent"] {
-        let answer = get(&http, &format!("/db/backup?fmt=sql&{names}"));
+        let response = get(&http, &format!("/db/backup?fmt=sql&{names}"));
         assert!(
-            answer.status == 404 && answer.body.contains("absent"),
-            "{answer:?}"
+            response.status == 404 && response.body.contains("absent"),
+            "{response:?}"
         );
     }
     assert!(download(&http, "fmt=sql&tables=P").ends_with(b"COMMIT;\n"));
@@ -131,7 +131,7 @@ fn dump_of_a_missing_name_is_not_found() {
 
 #[test]
 fn sessions_survive_a_load_with_another_encoding() {
-    needs!(Kind::Ours, "sqlite3");
+    needs!(Kind::Dq, "sqlite3");
     let (_server, http) = start(1);
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("file");
@@ -154,11 +154,12 @@ fn sessions_survive_a_load_with_another_encoding() {
 /// `DQ_SEED` chooses the first database, `DQ_SEEDS` their number.
 #[test]
 fn dumps_of_random_databases_load() {
-    needs!(Kind::Ours, "sqlite3");
+    needs!(Kind::Dq, "sqlite3");
     let (_server, http) = start(1);
     let dir = tempfile::tempdir().expect("a directory");
-    let first = kit::setting("DQ_SEED").unwrap_or(1);
-    let random = (first..first + kit::setting("DQ_SEEDS").unwrap_or(40)).map(schemas::database);
+    let first = testutil::setting("DQ_SEED").unwrap_or(1);
+    let random =
+        (first..first + testutil::setting("DQ_SEEDS").unwrap_or(40)).map(schemas::database);
     let external = "CREATE TABLE note_content (id INTEGER PRIMARY KEY, a); INSERT INTO note_content VALUES (1, 'b');
         CREATE VIRTUAL TABLE note USING fts5(a, content=note_content, content_rowid=id);
         CREATE TABLE docs_stat (mine); INSERT INTO docs_stat VALUES (1); CREATE VIRTUAL TABLE docs USING fts4(a);";

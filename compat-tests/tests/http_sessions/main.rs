@@ -1,8 +1,8 @@
 //! A request over HTTP, or a script in the shell, behaves as it would on one new SQLite connection.
 
 use compat_tests::http::{JSON, begin, get, post, request, start, start_three, start_with};
-use compat_tests::kit::{self, PATIENCE, Sql, add_voters, cluster, pool, wait_for, wait_until};
 use compat_tests::servers::{Kind, Options, Server};
+use compat_tests::testutil::{self, Sql, TIMEOUT, add_voters, cluster, pool, wait_for, wait_until};
 use compat_tests::{assert_contains, needs};
 use serde_json::{Value, json};
 
@@ -25,9 +25,9 @@ const ENDLESS: &str =
 /// Sends statements, and returns their results.
 #[track_caller]
 fn results(http: &str, path: &str, statements: &Value) -> Vec<Value> {
-    let answer = post(http, &format!("/db/{path}"), &statements.to_string());
-    assert_eq!(answer.status, 200, "{answer:?}");
-    let mut body: Value = serde_json::from_str(&answer.body).expect("JSON");
+    let response = post(http, &format!("/db/{path}"), &statements.to_string());
+    assert_eq!(response.status, 200, "{response:?}");
+    let mut body: Value = serde_json::from_str(&response.body).expect("JSON");
     serde_json::from_value(body["results"].take()).expect("an array")
 }
 
@@ -42,7 +42,7 @@ fn errors(results: &[Value]) -> Vec<&str> {
 fn wait_for_statements(server: &Server, count: usize) -> Vec<dq_client::ActiveStatement> {
     let list = || cluster([server]).statements_at(server.address());
     let list = || list().expect("it answers").expect("it runs dq");
-    wait_until(PATIENCE, list, |all| all.len() == count)
+    wait_until(TIMEOUT, list, |all| all.len() == count)
 }
 
 fn check_sessions(http: &str, leader: &Server) {
@@ -91,15 +91,15 @@ fn check_sessions(http: &str, leader: &Server) {
 
 #[test]
 fn request_has_one_session_of_its_own() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (servers, http) = start_three();
     check_sessions(&http[1], &servers[0]);
 }
 
 #[test]
 fn request_has_one_session_when_c_dqlite_leads() {
-    needs!(Kind::C, Kind::Ours);
-    let leader = kit::start(Kind::C, Options::quick(1));
+    needs!(Kind::C, Kind::Dq);
+    let leader = testutil::start(Kind::C, Options::quick(1));
     let (member, http) = start(2);
     add_voters(&cluster([&leader]), std::slice::from_ref(&member));
     check_sessions(&http, &leader);
@@ -107,7 +107,7 @@ fn request_has_one_session_when_c_dqlite_leads() {
 
 #[test]
 fn explicit_transaction_must_end_in_its_request() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (server, http) = start(1);
     let pool = pool([&server], "app");
     pool.run(FAMILY);
@@ -128,7 +128,7 @@ fn explicit_transaction_must_end_in_its_request() {
 
 #[test]
 fn error_in_explicit_transaction_is_reported() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (server, http) = start(1);
     let pool = pool([&server], "app");
     pool.run("CREATE TABLE t (a UNIQUE)");
@@ -148,7 +148,7 @@ fn error_in_explicit_transaction_is_reported() {
 
 #[test]
 fn oversized_result_tells_the_outcome_of_its_transaction() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (server, http) = start(1);
     let pool = pool([&server], "app");
     pool.run("CREATE TABLE t (a)");
@@ -188,7 +188,7 @@ fn check_repeated_names(http: &str, leader: &Server) {
 
 #[test]
 fn request_runs_each_query_once() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (server, http) = start_with(Options::quick(1).with(&["--statement-timeout", "300"]));
     let pool = pool([&server], "app");
     pool.run("CREATE TABLE t (a)");
@@ -220,7 +220,7 @@ fn request_runs_each_query_once() {
 
 #[test]
 fn request_on_a_stale_node_sends_conditional_ddl_to_the_leader() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (leader, _) = start(1);
     let (_spare, http) = start_with(Options::quick(2).with(&["--join", leader.address()]));
     let pool = pool([&leader], "app");
@@ -237,7 +237,7 @@ fn request_on_a_stale_node_sends_conditional_ddl_to_the_leader() {
 
 #[test]
 fn transaction_keeps_the_write_lock_across_temp_writes() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (server, http) = start(1);
     let pool = pool([&server], "app");
     pool.run("CREATE TABLE t (a); INSERT INTO t VALUES (0)");
@@ -259,8 +259,8 @@ fn transaction_keeps_the_write_lock_across_temp_writes() {
 
 #[test]
 fn every_statement_has_a_result_when_c_dqlite_is_lost() {
-    needs!(Kind::C, Kind::Ours);
-    let mut leader = kit::start(Kind::C, Options::quick(1));
+    needs!(Kind::C, Kind::Dq);
+    let mut leader = testutil::start(Kind::C, Options::quick(1));
     let (member, http) = start(2);
     add_voters(&cluster([&leader]), std::slice::from_ref(&member));
     let pool = pool([&leader], "app");
@@ -270,7 +270,7 @@ fn every_statement_has_a_result_when_c_dqlite_is_lost() {
     std::thread::scope(|scope| {
         let sent = scope.spawn(|| results(&http, "execute", &body));
         let count = || pool.number("SELECT count(*) FROM t");
-        wait_until(PATIENCE, count, |count| *count > 1);
+        wait_until(TIMEOUT, count, |count| *count > 1);
         leader.kill().expect("killed");
         let results = sent.join().expect("no panic");
         let errors = errors(&results);
@@ -281,7 +281,7 @@ fn every_statement_has_a_result_when_c_dqlite_is_lost() {
 
 #[test]
 fn query_reads_the_journal_mode() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (_server, http) = start(1);
     let body = json!([
         "PRAGMA journal_mode",
@@ -296,7 +296,7 @@ fn query_reads_the_journal_mode() {
 
 #[test]
 fn parameters_must_match() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (_server, http) = start(1);
     let wrong = json!([
         ["SELECT ?"],
@@ -319,7 +319,7 @@ fn parameters_must_match() {
 
 #[test]
 fn statement_timeout_fails_one_statement_once() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (server, http) = start_with(Options::quick(1).with(&["--statement-timeout", "1000"]));
     let create = format!("CREATE TABLE u AS {ENDLESS}");
     let results = results(&http, "execute", &json!([create, "CREATE TABLE t (a)"]));
@@ -342,7 +342,7 @@ fn statement_timeout_fails_one_statement_once() {
 
 #[test]
 fn batch_stops_when_its_client_leaves() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (servers, http) = start_three();
     let pool = pool(&servers, "app");
     pool.run("CREATE TABLE t (a)");
@@ -354,7 +354,7 @@ fn batch_stops_when_its_client_leaves() {
     let text = request("POST", "/db/request", &[JSON], &body.to_string());
     for http in &http[..2] {
         let stream = begin(http, &text);
-        wait_for(PATIENCE, "the query runs", || {
+        wait_for(TIMEOUT, "the query runs", || {
             let listed = wait_for_statements(&servers[0], 1).remove(0);
             assert_eq!(
                 listed.client, "127.0.0.1",
@@ -375,7 +375,7 @@ fn batch_stops_when_its_client_leaves() {
 
 #[test]
 fn write_waits_for_another_transaction() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (server, http) = start(1);
     let pool = pool([&server], "app");
     pool.run("CREATE TABLE t (a)");
@@ -402,7 +402,7 @@ fn write_waits_for_another_transaction() {
 
 #[test]
 fn response_stays_within_its_limit() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (server, http) = start(1);
     let pool = pool([&server], "app");
     pool.run(&format!("CREATE TABLE t ({})", "x".repeat(100_000)));
@@ -428,7 +428,7 @@ fn response_stays_within_its_limit() {
 
 #[test]
 fn freshness_without_a_leader_is_a_stale_read() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (mut servers, http) = start_three();
     let query = |age: &str| {
         get(
@@ -436,13 +436,13 @@ fn freshness_without_a_leader_is_a_stale_read() {
             &format!("/db/query?q=SELECT+1&level=none&freshness={age}"),
         )
     };
-    wait_until(PATIENCE, || query("1ms"), |answer| answer.status == 200);
+    wait_until(TIMEOUT, || query("1ms"), |response| response.status == 200);
     servers[0].kill().expect("killed");
     servers[2].kill().expect("killed");
     wait_until(
-        PATIENCE,
+        TIMEOUT,
         || get(&http[1], "/readyz"),
-        |answer| answer.status == 503,
+        |response| response.status == 503,
     );
     let stale = query("1ms");
     assert!(

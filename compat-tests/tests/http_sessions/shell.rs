@@ -3,9 +3,9 @@
 use std::io::{BufRead, BufReader, Write};
 use std::process::Stdio;
 
-use compat_tests::kit::{Sql, lead_again, pool, single};
 use compat_tests::program::{Run, dq_server};
 use compat_tests::servers::{Kind, Server};
+use compat_tests::testutil::{Sql, lead_again, pool, single};
 use compat_tests::{assert_contains, needs};
 
 use super::{FAMILY, REBUILD};
@@ -30,7 +30,7 @@ fn across_restart(server: &mut Server, before: &str, after: &str) -> String {
 
 #[test]
 fn reconnect_restores_settings_or_stops() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let mut server = single(&[]);
     pool([&server], "app").run(FAMILY);
     // The second PRAGMA has no effect, and must have none afterwards either.
@@ -75,7 +75,7 @@ fn reconnect_restores_settings_or_stops() {
 
 #[test]
 fn batched_statements_run_once() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let server = single(&[]);
     let script = "CREATE TABLE p (id INTEGER PRIMARY KEY, name UNIQUE); CREATE TABLE c (id INTEGER PRIMARY KEY, p);
         INSERT INTO p VALUES (7, 'x'); BEGIN;

@@ -15,7 +15,7 @@ pub(crate) fn of(source: &Source) -> String {
     let mut listing = Listing {
         source,
         modules: BTreeMap::new(),
-        places: BTreeMap::new(),
+        locations: BTreeMap::new(),
     };
     listing.add_module(&Names::new(), &Names::new());
     for (module, items) in &source.modules {
@@ -44,7 +44,7 @@ struct Listing<'a> {
     /// The public modules.
     modules: BTreeMap<Names, BTreeMap<Key, Item>>,
     /// The public module in which each item appears; the outermost if there are several.
-    places: BTreeMap<Target, Names>,
+    locations: BTreeMap<Target, Names>,
 }
 
 impl Listing<'_> {
@@ -105,12 +105,12 @@ impl Listing<'_> {
         };
         self.module(to)
             .insert((name.clone(), 0, String::new()), item);
-        let place = self
-            .places
+        let location = self
+            .locations
             .entry(Target::Item(from.clone(), name))
             .or_insert_with(|| to.clone());
-        if to.len() < place.len() {
-            place.clone_from(to);
+        if to.len() < location.len() {
+            location.clone_from(to);
         }
     }
 
@@ -139,14 +139,17 @@ impl Listing<'_> {
             .flatten()
             .filter_map(of_this_crate)
             .collect();
-        let places: Option<Vec<&Names>> = own
+        let locations: Option<Vec<&Names>> = own
             .iter()
-            .map(|(_, target)| self.places.get(target))
+            .map(|(_, target)| self.locations.get(target))
             .collect();
-        let (Some(places), Some((name, _))) = (places, own.first()) else {
+        let (Some(locations), Some((name, _))) = (locations, own.first()) else {
             return;
         };
-        let (place, name) = (places[0].clone(), name.last().cloned().unwrap_or_default());
+        let (location, name) = (
+            locations[0].clone(),
+            name.last().cloned().unwrap_or_default(),
+        );
 
         item.attrs = of_interest(&item.attrs);
         let members = std::mem::take(&mut item.items);
@@ -159,7 +162,10 @@ impl Listing<'_> {
             return;
         }
         // Merge the `impl` blocks of a type, since how they are split is not part of the API.
-        let entry = self.module(&place).entry(key).or_insert(Item::Impl(item));
+        let entry = self
+            .module(&location)
+            .entry(key)
+            .or_insert(Item::Impl(item));
         if let Item::Impl(item) = entry {
             item.items.append(&mut members);
             item.items.sort_by_key(member_name);

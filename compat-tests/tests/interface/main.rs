@@ -16,11 +16,11 @@ use source::Source;
 const UPDATE: &str = "DQ_API_UPDATE";
 
 fn check(name: &str) {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR"))
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("../crates")
         .join(name);
-    let listing = listing::of(&Source::read(&folder.join("src/lib.rs")));
-    let record = folder.join("api.txt");
+    let listing = listing::of(&Source::read(&directory.join("src/lib.rs")));
+    let record = directory.join("api.txt");
     if std::env::var_os(UPDATE).is_some() {
         fs::write(&record, listing).expect("written");
         return;

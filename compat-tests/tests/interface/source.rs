@@ -33,33 +33,33 @@ impl Source {
         source
     }
 
-    /// Reads a module's file, and the modules below it from `folder`.
-    fn read_file(&mut self, file: &Path, folder: &Path, names: Names) {
+    /// Reads a module's file, and the modules below it from `directory`.
+    fn read_file(&mut self, file: &Path, directory: &Path, names: Names) {
         let text =
             fs::read_to_string(file).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
         let parsed =
             syn::parse_file(&text).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
-        self.add(parsed.items, folder, names);
+        self.add(parsed.items, directory, names);
     }
 
-    fn add(&mut self, mut items: Vec<Item>, folder: &Path, names: Names) {
+    fn add(&mut self, mut items: Vec<Item>, directory: &Path, names: Names) {
         items.retain(|item| !is_test(attributes(item)));
         for item in &mut items {
             if let Item::Mod(module) = item {
-                self.add_module(module, folder, &names);
+                self.add_module(module, directory, &names);
             }
         }
         self.modules.insert(names, items);
     }
 
-    fn add_module(&mut self, module: &mut ItemMod, folder: &Path, parent: &Names) {
+    fn add_module(&mut self, module: &mut ItemMod, directory: &Path, parent: &Names) {
         let name = module.ident.to_string();
         let names = [&parent[..], std::slice::from_ref(&name)].concat();
-        let below = folder.join(&name);
+        let below = directory.join(&name);
         if let Some((_, items)) = module.content.take() {
             return self.add(items, &below, names);
         }
-        let flat = folder.join(format!("{name}.rs"));
+        let flat = directory.join(format!("{name}.rs"));
         let file = if flat.exists() {
             flat
         } else {

@@ -3,9 +3,9 @@
 use std::process::Command;
 
 use compat_tests::servers::Kind;
-use compat_tests::{assert_contains, kit, or_return};
+use compat_tests::{assert_contains, or_return, testutil};
 
-use crate::{Outcome, beside_sqlite3, run, shell};
+use crate::{Outcome, run, shell, start_with_sqlite3};
 
 const SETTINGS: &str = "\
 CREATE TABLE item(id INTEGER PRIMARY KEY, name TEXT, price REAL, data BLOB);
@@ -72,7 +72,7 @@ SELECT 'the end';
 
 #[test]
 fn settings_work_as_in_sqlite3() {
-    let (sqlite3, server) = or_return!(beside_sqlite3(Kind::Ours));
+    let (sqlite3, server) = or_return!(start_with_sqlite3(Kind::Dq));
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("out put");
     let script = SETTINGS.replace("FILE", &format!("'{}'", file.display()));
@@ -92,7 +92,7 @@ fn settings_work_as_in_sqlite3() {
 
 #[test]
 fn shell_switches_databases_and_stops_on_request() {
-    let server = or_return!(kit::node(Kind::Ours));
+    let server = or_return!(testutil::node(Kind::Dq));
     let script = "CREATE TABLE first(a);\n.open other\nCREATE TABLE second(a);\n.tables\nBEGIN;\n.open first\nCOMMIT;\n\
                   .bail on\nnothing;\nSELECT 'never';\n";
     let (code, printed, said) = run(&mut shell(&server, "app"), script);
@@ -110,7 +110,7 @@ fn shell_switches_databases_and_stops_on_request() {
 
 #[test]
 fn dump_loads_in_both_shells() {
-    let (sqlite3, server) = or_return!(beside_sqlite3(Kind::Ours));
+    let (sqlite3, server) = or_return!(start_with_sqlite3(Kind::Dq));
     let silent: Outcome = (0, String::new(), String::new());
     let make = "CREATE TABLE user1(x); CREATE TABLE user2(x); CREATE INDEX i2 ON user2(x); CREATE TABLE item(x);
         INSERT INTO user1 VALUES('a'||char(13,10)||'b'),(char(13)),('it''s \\r'||char(13)),('x'||char(10)||'.quit'),
@@ -144,7 +144,7 @@ fn dump_loads_in_both_shells() {
 
 #[test]
 fn dump_includes_virtual_table_rows_and_terminates_comments() {
-    let (sqlite3, server) = or_return!(beside_sqlite3(Kind::Ours));
+    let (sqlite3, server) = or_return!(start_with_sqlite3(Kind::Dq));
     let make = "CREATE VIRTUAL TABLE note USING fts5(text); INSERT INTO note VALUES('hello world');
         CREATE VIRTUAL TABLE note_old USING fts5(text); CREATE TABLE note_tag(a);
         CREATE VIEW v AS SELECT 1 -- comment\n; CREATE INDEX i ON note_tag(a) /* not closed";
@@ -160,7 +160,7 @@ fn dump_includes_virtual_table_rows_and_terminates_comments() {
 
 #[test]
 fn errors_in_a_long_transaction_report_their_lines() {
-    let server = or_return!(kit::node(Kind::Ours));
+    let server = or_return!(testutil::node(Kind::Dq));
     let mut script = "CREATE TABLE t(a UNIQUE);\nBEGIN;\n".to_owned();
     for number in 3..=5000 {
         // Two lines are the same as the ones before.
@@ -170,9 +170,9 @@ fn errors_in_a_long_transaction_report_their_lines() {
     script += "COMMIT;\nSELECT count(*) FROM t;\n";
     let (code, printed, said) = run(&mut shell(&server, "long"), &script);
     assert_eq!((code, printed.as_str()), (1, "4996\n"), "{said}");
-    let places: Vec<&str> = said
+    let locations: Vec<&str> = said
         .lines()
         .filter_map(|line| line.split(": ").next())
         .collect();
-    assert_eq!(places, ["stdin:777", "stdin:4000"], "{said}");
+    assert_eq!(locations, ["stdin:777", "stdin:4000"], "{said}");
 }

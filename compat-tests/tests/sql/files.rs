@@ -5,9 +5,9 @@ use std::path::Path;
 use std::process::Command;
 
 use compat_tests::servers::Kind;
-use compat_tests::{assert_contains, kit, or_return};
+use compat_tests::{assert_contains, or_return, testutil};
 
-use crate::{beside_sqlite3, run, shell};
+use crate::{run, shell, start_with_sqlite3};
 
 /// A table as `sqlite3` reads it from a file that is clean.
 const CLEAN: &str = "id,name,note\n1,Müller,\"a, b\"\n2,Ann,\n3,\"5\"\" pipe\",x\n";
@@ -57,7 +57,7 @@ fn forms() -> Vec<(&'static str, Vec<u8>, &'static str)> {
 }
 
 /// Returns what `sqlite3` prints for a file that it imports and a query.
-fn judge(sqlite3: &Path, file: &Path, query: &str) -> String {
+fn sqlite3_output(sqlite3: &Path, file: &Path, query: &str) -> String {
     let import = format!(".import --csv '{}' t", file.display());
     let mut command = Command::new(sqlite3);
     command.args([":memory:", &import, ".mode quote", query]);
@@ -66,12 +66,12 @@ fn judge(sqlite3: &Path, file: &Path, query: &str) -> String {
 
 #[test]
 fn import_handles_encodings_and_dialects() {
-    let (sqlite3, server) = or_return!(beside_sqlite3(Kind::Ours));
+    let (sqlite3, server) = or_return!(start_with_sqlite3(Kind::Dq));
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("a table.csv");
     fs::write(&file, CLEAN).expect("written");
     let query = "SELECT id, name, note FROM t";
-    let want = judge(&sqlite3, &file, query);
+    let want = sqlite3_output(&sqlite3, &file, query);
     assert_eq!(want.lines().count(), 3, "{want}");
     for (form, content, options) in forms() {
         fs::write(&file, content).expect("written");
@@ -84,7 +84,7 @@ fn import_handles_encodings_and_dialects() {
 
 #[test]
 fn import_columns_match_sqlite3() {
-    let (sqlite3, server) = or_return!(beside_sqlite3(Kind::Ours));
+    let (sqlite3, server) = or_return!(start_with_sqlite3(Kind::Dq));
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("names.csv");
     let query = "SELECT group_concat(name) FROM pragma_table_info('t'); SELECT * FROM t";
@@ -95,7 +95,7 @@ fn import_columns_match_sqlite3() {
         "\"a b\",\"it's\"\n\"x\ny\",\"\"\n",
     ] {
         fs::write(&file, content).expect("written");
-        let want = judge(&sqlite3, &file, query);
+        let want = sqlite3_output(&sqlite3, &file, query);
         let import = format!(".import '{}' t", file.display());
         let script = format!("{import}\n.mode quote\n{query};\nDROP TABLE t;\n");
         let (code, printed, said) = run(&mut shell(&server, "names"), &script);
@@ -105,7 +105,7 @@ fn import_columns_match_sqlite3() {
 
 #[test]
 fn import_rejects_ambiguous_files_and_suggests_an_option() {
-    let server = or_return!(kit::node(Kind::Ours));
+    let server = or_return!(testutil::node(Kind::Dq));
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("doubtful.csv");
     let (semicolon, comma, tab) = ("--separator ';'", "--separator ','", "--separator '\\t'");
@@ -177,7 +177,7 @@ fn import_rejects_ambiguous_files_and_suggests_an_option() {
 
 #[test]
 fn import_reports_the_line_of_a_rejected_row() {
-    let server = or_return!(kit::node(Kind::Ours));
+    let server = or_return!(testutil::node(Kind::Dq));
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("twice.csv");
     // Rows are sent in several parts, of which the last one is not full.
@@ -207,7 +207,7 @@ fn import_reports_the_line_of_a_rejected_row() {
 
 #[test]
 fn import_honours_the_row_separator() {
-    let server = or_return!(kit::node(Kind::Ours));
+    let server = or_return!(testutil::node(Kind::Dq));
     let file = tempfile::NamedTempFile::new().expect("a file");
     fs::write(&file, "a,b;1,2;3,4;\n").expect("written");
     let path = file.path().display();
@@ -221,7 +221,7 @@ fn import_honours_the_row_separator() {
 
 #[test]
 fn errors_name_causes_that_sqlite_does_not() {
-    let server = or_return!(kit::node(Kind::Ours));
+    let server = or_return!(testutil::node(Kind::Dq));
     for (sql, cause) in [
         ("-- From a web page.\nSELECT\u{a0}1", "a no-break space"),
         ("SELECT \u{2018}a\u{2019}", "a typographic quote"),
@@ -234,7 +234,7 @@ fn errors_name_causes_that_sqlite_does_not() {
 
 #[test]
 fn sql_files_are_read_in_any_saved_form() {
-    let server = or_return!(kit::node(Kind::Ours));
+    let server = or_return!(testutil::node(Kind::Dq));
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("a.sql");
     let text = "-- Größe\nCREATE TABLE t(a);\nCREATE TRIGGER r AFTER INSERT ON t BEGIN SELECT 1; SELECT 2; END;\n\
@@ -267,7 +267,7 @@ fn sql_files_are_read_in_any_saved_form() {
 
 #[test]
 fn failed_import_keeps_the_transaction_or_reports_its_loss() {
-    let server = or_return!(kit::node(Kind::Ours));
+    let server = or_return!(testutil::node(Kind::Dq));
     let dir = tempfile::tempdir().expect("a directory");
     fs::write(dir.path().join("f"), "1\n2\n").expect("written");
     // Returns the messages of a script, and the rows of `mark` that it has committed.

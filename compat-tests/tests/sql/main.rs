@@ -4,9 +4,9 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
-use compat_tests::kit::{self, Sql, pool, single, voters};
 use compat_tests::program::{Run, dq_server};
 use compat_tests::servers::{self, Kind, Options, Server};
+use compat_tests::testutil::{self, Sql, pool, single, voters};
 use compat_tests::{assert_contains, needs, on_both, or_return};
 use dq_client::TxMode;
 
@@ -34,8 +34,8 @@ fn run(command: &mut Command, input: &str) -> Outcome {
 }
 
 /// Starts a node, and returns it with the path of `sqlite3`; `None` if one of them cannot run here.
-fn beside_sqlite3(kind: Kind) -> Option<(PathBuf, Server)> {
-    servers::find_in_path_or_skip("sqlite3").zip(kit::node(kind))
+fn start_with_sqlite3(kind: Kind) -> Option<(PathBuf, Server)> {
+    servers::find_in_path_or_skip("sqlite3").zip(testutil::node(kind))
 }
 
 /// Returns the command `dq-server sql` for a database.
@@ -86,8 +86,8 @@ SELECT count(*)
   FROM item";
 
 fn the_same_is_printed(kind: Kind) {
-    needs!(Kind::Ours);
-    let (sqlite3, server) = or_return!(beside_sqlite3(kind));
+    needs!(Kind::Dq);
+    let (sqlite3, server) = or_return!(start_with_sqlite3(kind));
     let want = run(Command::new(&sqlite3).arg(":memory:"), SCRIPT);
     let got = run(&mut shell(&server, "same"), SCRIPT);
     assert_eq!(got, (0, want.1, String::new()));
@@ -96,9 +96,9 @@ fn the_same_is_printed(kind: Kind) {
     let script = "SELECT 1;\n.nothing\nSELECT 2,\n nope; SELECT 3;\n\nINSERT INTO item VALUES (1);";
     let (code, printed, said) = run(&mut shell(&server, "same"), script);
     assert_eq!((code, printed.as_str()), (1, "1\n3\n"));
-    let places = said.lines().filter_map(|line| line.split(": ").next());
-    let places: Vec<&str> = places.collect();
-    assert_eq!(places, ["stdin:2", "stdin:3", "stdin:6"], "{said}");
+    let locations = said.lines().filter_map(|line| line.split(": ").next());
+    let locations: Vec<&str> = locations.collect();
+    assert_eq!(locations, ["stdin:2", "stdin:3", "stdin:6"], "{said}");
     assert_contains!(said, "no such column: nope");
     let once = ["--bail", "-c", "BEGIN; DELETE FROM item; x; SELECT 1"];
     let (code, printed, said) = run(shell(&server, "same").args(once), "");
@@ -110,7 +110,7 @@ fn the_same_is_printed(kind: Kind) {
 
 #[test]
 fn transaction_is_skipped_if_begin_fails() {
-    let server = or_return!(kit::node(Kind::Ours));
+    let server = or_return!(testutil::node(Kind::Dq));
     let pool = pool([&server], "busy");
     pool.run("CREATE TABLE t (a)");
     let mut session = pool.get().expect("a session");
@@ -137,7 +137,7 @@ on_both! {
 
 #[test]
 fn dump_and_import_preserve_everything() {
-    let (sqlite3, server) = or_return!(beside_sqlite3(Kind::Ours));
+    let (sqlite3, server) = or_return!(start_with_sqlite3(Kind::Dq));
     let dir = tempfile::tempdir().expect("a directory");
     let csv = dir.path().join("a file.csv");
     std::fs::write(&csv, "id,\"the name\"\n1,\"a\nb\"\n2,c\n").expect("written");
@@ -182,8 +182,8 @@ fn dump_and_import_preserve_everything() {
 
 #[test]
 fn shell_follows_the_leader_only_between_transactions() {
-    needs!(Kind::Ours);
-    let servers = voters(&[Kind::Ours; 3], &Options::quick(1));
+    needs!(Kind::Dq);
+    let servers = voters(&[Kind::Dq; 3], &Options::quick(1));
     let first = servers[0].address();
     let lead = |id: &str| dq_server(["member", "lead", id, "--server", first]).succeeds();
     let mut child = spawn(&mut shell(&servers[0], "followed"));
@@ -215,9 +215,9 @@ fn shell_follows_the_leader_only_between_transactions() {
 
 #[test]
 fn multiline_statement_prompts_for_each_line() {
-    needs!(Kind::Ours, "script");
+    needs!(Kind::Dq, "script");
     let server = single(&[]);
-    let program = Kind::Ours.program().expect("it is built");
+    let program = Kind::Dq.program().expect("it is built");
     let shell = format!(
         "stty columns 30; {} sql --server {} --database lines",
         program.display(),

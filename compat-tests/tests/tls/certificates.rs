@@ -4,9 +4,9 @@ use std::io::Write;
 use std::path::Path;
 use std::process::Command;
 
-use compat_tests::kit::{self, PATIENCE, Sql};
 use compat_tests::program::Run;
 use compat_tests::servers::{Kind, Options, Server, find_in_path_or_skip};
+use compat_tests::testutil::{self, Sql, TIMEOUT};
 use compat_tests::tls::{Authority, Files, Flaw};
 use compat_tests::{assert_contains, needs};
 use dq_client::{Cluster, Config, MemStore, Role};
@@ -21,7 +21,7 @@ const DISTRUSTED: &str = "does not trust our certificate";
 /// Checks that a node refuses a certificate as its own.
 #[track_caller]
 fn does_not_start(files: &Files, arguments: &[&str]) {
-    let started = Server::start(Kind::Ours, Options::default().tls(files).with(arguments));
+    let started = Server::start(Kind::Dq, Options::default().tls(files).with(arguments));
     assert_contains!(
         started.expect_err("it is of no use"),
         "not accepted as a node certificate"
@@ -30,7 +30,7 @@ fn does_not_start(files: &Files, arguments: &[&str]) {
 
 #[test]
 fn client_certificate_cannot_act_as_a_node() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let dir = TempDir::new().expect("a directory");
     let path = |name: &str| dir.path().join(name);
     let authority = Authority::new();
@@ -66,7 +66,7 @@ fn client_certificate_cannot_act_as_a_node() {
 
 #[test]
 fn clients_without_a_trusted_certificate_are_refused() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let dir = TempDir::new().expect("a directory");
     let path = |name: &str| dir.path().join(name);
     let (ours, other) = (Authority::new(), Authority::new());
@@ -101,7 +101,7 @@ fn clients_without_a_trusted_certificate_are_refused() {
     // But sides that share a certificate need no host names.
     is_alive(&elsewhere, &misplaced);
 
-    let plain = Server::start_single(Kind::Ours).expect("starts");
+    let plain = Server::start_single(Kind::Dq).expect("starts");
     is_refused(trusting(&good), &plain, "does the other side use TLS?");
 
     is_alive(&good, &server);
@@ -114,7 +114,7 @@ fn clients_without_a_trusted_certificate_are_refused() {
 
 #[test]
 fn running_node_reloads_valid_certificates() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let dir = TempDir::new().expect("a directory");
     let (old, new) = (Authority::new(), Authority::new());
     let names = ["127.0.0.1"];
@@ -164,7 +164,7 @@ fn running_node_reloads_valid_certificates() {
 
 #[test]
 fn sighup_reloads_certificates_without_exiting() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (_dir, files) = certificate();
     let mut server = single(&files);
     let logs = |server: &Server, text: &str, count: usize| {
@@ -185,7 +185,7 @@ fn sighup_reloads_certificates_without_exiting() {
     is_alive(&files, &server);
     server.stop().expect("it stops");
 
-    let plain = Server::start_single(Kind::Ours).expect("starts");
+    let plain = Server::start_single(Kind::Dq).expect("starts");
     plain.reload().expect("it runs");
     logs(&plain, "there are no certificates to reload", 1);
     plain.wait_leader(plain.address()).expect("it still leads");
@@ -193,7 +193,7 @@ fn sighup_reloads_certificates_without_exiting() {
 
 #[test]
 fn shared_self_signed_certificate_works_until_it_expires() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let dir = TempDir::new().expect("a directory");
     let files = Files::self_signed(&dir.path().join("one"), "cluster", Flaw::None);
     let server = single(&files);
@@ -242,13 +242,13 @@ fn documented_steps(section: &str) -> Vec<String> {
 
 #[test]
 fn documented_steps_produce_working_certificates() {
-    needs!(Kind::Ours, "dqlite");
+    needs!(Kind::Dq, "dqlite");
     let dir = TempDir::new().expect("a directory");
     let steps = documented_steps("Issue certificates");
     let [authority, node, client, start, connect] = &steps[..] else {
         panic!("{steps:?}");
     };
-    let program = Kind::Ours.program().expect("it is built");
+    let program = Kind::Dq.program().expect("it is built");
     let run = |commands: &str, address: &str| {
         let commands = commands
             .replace("10.0.0.1:9000", address)
@@ -276,5 +276,5 @@ fn documented_steps_produce_working_certificates() {
     let text = run(connect, server.address());
     assert!(text.contains("leads") && text.contains("42"), "{text}");
     let warning = "node1.crt: a certificate expires in 5 days";
-    kit::wait_for_log(PATIENCE, &server, warning);
+    testutil::wait_for_log(TIMEOUT, &server, warning);
 }

@@ -4,8 +4,8 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, TcpStream};
 
 use compat_tests::hostile::Wire;
-use compat_tests::kit::{PATIENCE, start};
 use compat_tests::servers::{Kind, Options, Server};
+use compat_tests::testutil::{TIMEOUT, start};
 use compat_tests::tls::{Files, Secured};
 use compat_tests::{assert_contains, needs};
 use dq_wire::header::PROTOCOL_V1;
@@ -14,7 +14,7 @@ use crate::{certificate, count_voters, is_alive, single, voters, wait_for};
 
 fn raw(server: &Server) -> TcpStream {
     let stream = TcpStream::connect(server.address()).expect("connects");
-    stream.set_read_timeout(Some(PATIENCE)).expect("set");
+    stream.set_read_timeout(Some(TIMEOUT)).expect("set");
     stream
 }
 
@@ -28,7 +28,7 @@ pub(crate) fn ends(mut stream: TcpStream) {
 
 #[test]
 fn unfinished_handshakes_time_out_and_free_their_slots() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (_dir, files) = certificate();
     let server = small(&files);
     let half: Vec<TcpStream> = (0..100)
@@ -46,7 +46,7 @@ fn unfinished_handshakes_time_out_and_free_their_slots() {
 /// Starts a server limited to 64 connections, of which 32 may be in the TLS handshake.
 fn small(files: &Files) -> Server {
     let options = Options::default().tls(files).open_files_max(128);
-    start(Kind::Ours, options)
+    start(Kind::Dq, options)
 }
 
 /// Source of silent connections; other clients are at 127.0.0.1.
@@ -92,7 +92,7 @@ impl<F> Write for Interrupted<'_, F> {
 
 #[test]
 fn silent_handshakes_from_one_address_evict_no_others() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (_dir, files) = certificate();
     let server = small(&files);
     let stream = raw(&server);
@@ -105,7 +105,7 @@ fn silent_handshakes_from_one_address_evict_no_others() {
     let limit = |left| stream.set_read_timeout(Some(left));
     let session = files
         .config()
-        .connect(server.address(), interrupted, limit, PATIENCE)
+        .connect(server.address(), interrupted, limit, TIMEOUT)
         .expect("the oldest connection is still there");
     let oldest = Secured { stream, session };
     assert_eq!(count_voters(oldest).expect("served"), 1);
@@ -113,7 +113,7 @@ fn silent_handshakes_from_one_address_evict_no_others() {
 
 #[test]
 fn silent_handshakes_are_evicted_at_the_connection_limit() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (_dir, files) = certificate();
     let server = small(&files);
     let mut clients: Vec<Secured> = (0..48)
@@ -128,7 +128,7 @@ fn silent_handshakes_are_evicted_at_the_connection_limit() {
 
 #[test]
 fn hostile_tls_connections_harm_no_other_client() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let (_dir, files) = certificate();
     let server = single(&files);
     // Garbage: from the first byte, behind a record's header, and a record of zeros.

@@ -7,8 +7,8 @@ mod handshakes;
 use std::io::{self, Read, Write};
 
 use compat_tests::conformance::Frame;
-use compat_tests::kit::{self, PATIENCE, Sql, start};
 use compat_tests::servers::{Kind, Options, Server, free_address};
+use compat_tests::testutil::{self, Sql, TIMEOUT, start};
 use compat_tests::tls::{Authority, Files, Flaw};
 use compat_tests::{assert_contains, needs};
 use dq_client::{Cluster, Config, Pool, Role};
@@ -19,17 +19,17 @@ use tempfile::TempDir;
 fn config(files: &Files) -> Config {
     Config::new()
         .tls(files.config())
-        .acquire_timeout(PATIENCE)
-        .request_timeout(Some(PATIENCE))
+        .acquire_timeout(TIMEOUT)
+        .request_timeout(Some(TIMEOUT))
 }
 
 fn pool<'s>(files: &Files, servers: impl IntoIterator<Item = &'s Server>) -> Pool {
-    kit::pool_with(config(files), servers, "db")
+    testutil::pool_with(config(files), servers, "db")
 }
 
 /// Starts node 1, which leads.
 fn single(files: &Files) -> Server {
-    start(Kind::Ours, Options::default().tls(files))
+    start(Kind::Dq, Options::default().tls(files))
 }
 
 /// Returns a certificate for this machine from an authority of its own, with its directory.
@@ -60,19 +60,19 @@ fn is_alive(files: &Files, server: &Server) {
 }
 
 fn wait_for(what: &str, holds: impl FnMut() -> bool) {
-    kit::wait_for(PATIENCE, what, holds);
+    testutil::wait_for(TIMEOUT, what, holds);
 }
 
 /// Checks that a client with these settings is rejected with the reason.
 #[track_caller]
 fn is_refused(config: Config, server: &Server, why: &str) {
-    let answer = Cluster::new(config, kit::store([server])).describe(server.address());
-    assert_contains!(answer.expect_err("it is not let in"), why);
+    let response = Cluster::new(config, testutil::store([server])).describe(server.address());
+    assert_contains!(response.expect_err("it is not let in"), why);
 }
 
 #[test]
 fn tls_cluster_fails_over_and_sends_snapshots() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let dir = TempDir::new().expect("a directory");
     let authority = Authority::new();
     let names = ["127.0.0.1", "node.example"];
@@ -83,7 +83,7 @@ fn tls_cluster_fails_over_and_sends_snapshots() {
             .tls(&files(&format!("node{id}")))
             .with(&["--snapshot-threshold=16", "--snapshot-trailing=16"])
             .with(&["--tls-node-name=node.example"]);
-        start(Kind::Ours, options.with(join))
+        start(Kind::Dq, options.with(join))
     };
     let mut servers = vec![node(1, &[])];
     let filler = pool(&client, &servers);
@@ -130,7 +130,7 @@ fn tls_cluster_fails_over_and_sends_snapshots() {
 
 #[test]
 fn public_address_without_tls_logs_a_warning() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     for (host, warns) in [("127.0.0.1", false), ("0.0.0.0", true)] {
         let address = free_address().expect("one is free");
         let (_, port) = address.rsplit_once(':').expect("a port");
@@ -139,8 +139,8 @@ fn public_address_without_tls_logs_a_warning() {
             address: Some(address.clone()),
             ..Options::default()
         };
-        let server = Server::start(Kind::Ours, options).expect("starts");
-        kit::wait_for_log(PATIENCE, &server, "listening on");
+        let server = Server::start(Kind::Dq, options).expect("starts");
+        testutil::wait_for_log(TIMEOUT, &server, "listening on");
         let log = server.log();
         let has_warned = log.contains("can read and erase all databases");
         assert_eq!(has_warned, warns, "{log}");

@@ -8,10 +8,10 @@ mod statements;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::{Duration, Instant};
 
-use compat_tests::faults::{self, Bed};
-use compat_tests::kit::{self, PATIENCE, Sql, StopOnDrop, kill_all, repeat_during, retry};
+use compat_tests::faults::{self, Testbed};
 use compat_tests::needs;
 use compat_tests::servers::{Kind, Server};
+use compat_tests::testutil::{self, Sql, StopOnDrop, TIMEOUT, kill_all, repeat_during, retry};
 use dq_client::{MemStore, Member, Pool, Role, TxMode};
 
 const DATABASE: &str = "app";
@@ -19,40 +19,43 @@ const DATABASE: &str = "app";
 /// Runs a scenario on a separate thread, which stays in another network namespace, or reports that it is skipped.
 fn in_networks(scenario: impl FnOnce() + Send) {
     needs!("sqlite3");
-    faults::checked::in_networks_beside_others(&[Kind::Ours], scenario);
+    faults::checked::in_networks_concurrently(&[Kind::Dq], scenario);
 }
 
-fn bed(voters: usize, others: usize) -> Bed {
-    Bed::start(voters, others, &["--roles", "off"], 1)
+fn testbed(voters: usize, others: usize) -> Testbed {
+    Testbed::start(voters, others, &["--roles", "off"], 1)
 }
 
 fn pool_of(addresses: &[String]) -> Pool {
-    faults::connect(&faults::impatient(), addresses, DATABASE)
+    faults::connect(&faults::short_timeouts(), addresses, DATABASE)
 }
 
 /// Starts a cluster of voters with a table of ids.
-fn bed_with_table(voters: usize, others: usize) -> (Bed, Pool) {
-    let bed = bed(voters, others);
-    let pool = pool_of(&bed.addresses());
+fn testbed_with_table(voters: usize, others: usize) -> (Testbed, Pool) {
+    let testbed = testbed(voters, others);
+    let pool = pool_of(&testbed.addresses());
     pool.run_until_done("CREATE TABLE IF NOT EXISTS t (id INTEGER PRIMARY KEY)");
-    (bed, pool)
+    (testbed, pool)
 }
 
 /// Repeats a query until it is answered with a number.
 #[track_caller]
 fn ask(pool: &Pool, sql: &str) -> i64 {
-    retry(PATIENCE, || pool.query(sql, (), |row| row.get(0)))[0]
+    retry(TIMEOUT, || pool.query(sql, (), |row| row.get(0)))[0]
 }
 
 #[track_caller]
-fn leader(bed: &Bed) -> usize {
-    bed.leader(PATIENCE).expect("there is a leader")
+fn leader(testbed: &Testbed) -> usize {
+    testbed.leader(TIMEOUT).expect("there is a leader")
 }
 
 #[track_caller]
-fn wait_for_members(bed: &Bed, want: &[u64]) {
-    retry(PATIENCE, || {
-        let members = bed.cluster().members().map_err(|error| error.to_string())?;
+fn wait_for_members(testbed: &Testbed, want: &[u64]) {
+    retry(TIMEOUT, || {
+        let members = testbed
+            .cluster()
+            .members()
+            .map_err(|error| error.to_string())?;
         let ids: Vec<u64> = members.iter().map(|member| member.id).collect();
         let other = format!("{ids:?}, not {want:?}");
         (ids == want).then_some(()).ok_or(other)
@@ -66,27 +69,27 @@ fn wait_for_members(bed: &Bed, want: &[u64]) {
 #[test]
 fn a_node_without_power_stops_neither_writes_nor_reads_of_two() {
     in_networks(|| {
-        let (bed, pool) = bed_with_table(3, 0);
+        let (testbed, pool) = testbed_with_table(3, 0);
         // First a follower, which no client needs to notice.
-        let follower = (leader(&bed) + 1) % 3;
-        bed.cut_from_all(follower);
+        let follower = (leader(&testbed) + 1) % 3;
+        testbed.cut_from_all(follower);
         for id in 0..200 {
             pool.run_with("INSERT INTO t VALUES (?)", (id,));
             assert_eq!(ask(&pool, "SELECT count(*) FROM t"), id + 1);
         }
-        bed.heal();
-        bed.check_equal(DATABASE).expect("it catches up");
+        testbed.heal();
+        testbed.check_equal(DATABASE).expect("it catches up");
         // Then the leader, with open connections, which clients have to give up in time.
-        let old = leader(&bed);
-        bed.cut_from_all(old);
+        let old = leader(&testbed);
+        testbed.cut_from_all(old);
         pool.run_until_done("INSERT OR REPLACE INTO t VALUES (1000)");
         for id in 1001..1200 {
             pool.run_with("INSERT INTO t VALUES (?)", (id,));
         }
         assert_eq!(ask(&pool, "SELECT count(*) FROM t"), 400);
-        bed.heal();
-        bed.check_equal(DATABASE).expect("it catches up");
-        assert_ne!(leader(&bed), old);
+        testbed.heal();
+        testbed.check_equal(DATABASE).expect("it catches up");
+        assert_ne!(leader(&testbed), old);
     });
 }
 
@@ -96,17 +99,17 @@ fn a_node_without_power_stops_neither_writes_nor_reads_of_two() {
 fn a_deposed_leader_gives_no_stale_reads() {
     for reads in ["quorum", "lease"] {
         in_networks(|| {
-            let bed = Bed::start(3, 0, &["--roles", "off", "--reads", reads], 1);
-            let pool = pool_of(&bed.addresses());
+            let testbed = Testbed::start(3, 0, &["--roles", "off", "--reads", reads], 1);
+            let pool = pool_of(&testbed.addresses());
             pool.run_until_done("CREATE TABLE IF NOT EXISTS t (value INTEGER)");
             pool.run_until_done("INSERT INTO t VALUES (0)");
             for round in 1..=5 {
-                let old = leader(&bed);
+                let old = leader(&testbed);
                 // Clients that stay with the old leader in any case.
-                let stay = [(); 4].map(|()| pool_of(&bed.addresses()[old..=old]));
+                let stay = [(); 4].map(|()| pool_of(&testbed.addresses()[old..=old]));
                 let mut stay = stay.each_ref().map(|pool| pool.get().expect("it leads"));
-                bed.cut_from_nodes(old, true, round % 2 == 0);
-                let pool = pool_of(&bed.addresses_without(old));
+                testbed.cut_from_nodes(old, true, round % 2 == 0);
+                let pool = pool_of(&testbed.addresses_without(old));
                 let done = AtomicI64::new(round - 1);
                 let stop = AtomicBool::new(false);
                 std::thread::scope(|scope| {
@@ -129,8 +132,8 @@ fn a_deposed_leader_gives_no_stale_reads() {
                     // A few more reads of the old leader's clients after that.
                     std::thread::sleep(Duration::from_millis(300));
                 });
-                bed.heal();
-                let value = ask(&pool_of(&bed.addresses()), "SELECT value FROM t");
+                testbed.heal();
+                let value = ask(&pool_of(&testbed.addresses()), "SELECT value FROM t");
                 assert_eq!(value, round);
             }
         });
@@ -149,44 +152,44 @@ fn a_snapshot_takes_a_failed_membership_change_back() {
             "--snapshot-threshold=20",
             "--snapshot-trailing=20",
         ];
-        let mut bed = Bed::start(3, 1, &arguments, 1);
-        let fourth = bed.start_another();
-        let pool = pool_of(&bed.addresses()[..3]);
+        let mut testbed = Testbed::start(3, 1, &arguments, 1);
+        let fourth = testbed.start_another();
+        let pool = pool_of(&testbed.addresses()[..3]);
         pool.run_until_done("CREATE TABLE IF NOT EXISTS t (id INTEGER PRIMARY KEY, body BLOB)");
-        let old = leader(&bed);
-        let there = pool_of(&[bed.servers[old].address().to_owned()]);
+        let old = leader(&testbed);
+        let there = pool_of(&[testbed.servers[old].address().to_owned()]);
         let mut session = there.get().expect("it leads");
         let mut transaction = session.begin(TxMode::Immediate).expect("it leads");
         transaction
             .execute("INSERT INTO t VALUES (-1, NULL)", ())
             .expect("not yet committed");
 
-        bed.cut_from_nodes(old, true, true);
+        testbed.cut_from_nodes(old, true, true);
         // It still believes that it is the leader, and appends the change, which can never commit.
-        let fourth = &bed.servers[fourth];
+        let fourth = &testbed.servers[fourth];
         let alone = there.cluster().timeout(Some(Duration::from_secs(2)));
         let result = alone.add(fourth.id(), fourth.address(), Role::Spare);
         assert!(result.is_err(), "no other node has agreed");
 
-        let pool = pool_of(&bed.addresses_without(old)[..2]);
+        let pool = pool_of(&testbed.addresses_without(old)[..2]);
         for id in 0..200 {
             pool.run_until_done(&format!(
                 "INSERT OR REPLACE INTO t VALUES ({id}, randomblob(3000))"
             ));
         }
-        bed.heal();
+        testbed.heal();
         transaction
             .commit()
             .expect_err("its leader was deposed long ago");
-        wait_for_members(&bed, &[1, 2, 3]);
+        wait_for_members(&testbed, &[1, 2, 3]);
         // The fourth is no member and has no such database.
-        bed.servers.truncate(3);
-        bed.check_equal(DATABASE).expect("it catches up");
+        testbed.servers.truncate(3);
+        testbed.check_equal(DATABASE).expect("it catches up");
         // The state on its disk is the same.
-        bed.kill(old);
-        bed.start_again(old);
-        bed.check_equal(DATABASE).expect("it catches up");
-        wait_for_members(&bed, &[1, 2, 3]);
+        testbed.kill(old);
+        testbed.start_again(old);
+        testbed.check_equal(DATABASE).expect("it catches up");
+        wait_for_members(&testbed, &[1, 2, 3]);
         assert_eq!(ask(&pool, "SELECT count(*) FROM t WHERE id < 0"), 0);
     });
 }
@@ -196,21 +199,21 @@ fn a_snapshot_takes_a_failed_membership_change_back() {
 #[test]
 fn nodes_are_added_and_removed_while_another_is_down() {
     in_networks(|| {
-        let (mut bed, pool) = bed_with_table(3, 1);
-        let dead = (leader(&bed) + 1) % 3;
-        bed.kill(dead);
-        let fourth = bed.start_another();
-        bed.add(fourth);
+        let (mut testbed, pool) = testbed_with_table(3, 1);
+        let dead = (leader(&testbed) + 1) % 3;
+        testbed.kill(dead);
+        let fourth = testbed.start_another();
+        testbed.add(fourth);
         pool.run("INSERT INTO t VALUES (1)");
-        let id = bed.servers[dead].id();
-        bed.cluster().remove(id).expect("it is removed");
+        let id = testbed.servers[dead].id();
+        testbed.cluster().remove(id).expect("it is removed");
         pool.run("INSERT INTO t VALUES (2)");
-        let mut left: Vec<u64> = bed.servers.iter().map(Server::id).collect();
+        let mut left: Vec<u64> = testbed.servers.iter().map(Server::id).collect();
         left.retain(|&other| other != id);
-        wait_for_members(&bed, &left);
+        wait_for_members(&testbed, &left);
         // The new one counts: without one of the old ones it is needed.
-        let old = (0..3).find(|&node| node != dead && node != leader(&bed));
-        bed.kill(old.expect("one is left"));
+        let old = (0..3).find(|&node| node != dead && node != leader(&testbed));
+        testbed.kill(old.expect("one is left"));
         pool.run_until_done("INSERT OR REPLACE INTO t VALUES (3)");
         assert_eq!(ask(&pool, "SELECT count(*) FROM t"), 3);
     });
@@ -221,14 +224,14 @@ fn nodes_are_added_and_removed_while_another_is_down() {
 #[test]
 fn a_member_removed_while_it_was_off_harms_no_cluster() {
     in_networks(|| {
-        let (mut bed, pool) = bed_with_table(3, 0);
-        let old = leader(&bed);
-        bed.kill(old);
+        let (mut testbed, pool) = testbed_with_table(3, 0);
+        let old = leader(&testbed);
+        testbed.kill(old);
         pool.run_until_done("INSERT OR REPLACE INTO t VALUES (1)");
-        let id = bed.servers[old].id();
-        retry(PATIENCE, || bed.cluster().remove(id));
-        let now = leader(&bed);
-        bed.start_again(old);
+        let id = testbed.servers[old].id();
+        retry(TIMEOUT, || testbed.cluster().remove(id));
+        let now = leader(&testbed);
+        testbed.start_again(old);
         // It asks for votes again and again, for several election timeouts; the leader stays, and
         // writes succeed.
         let end = Instant::now() + Duration::from_secs(2);
@@ -237,10 +240,10 @@ fn a_member_removed_while_it_was_off_harms_no_cluster() {
             count += 1;
             pool.run_with("INSERT INTO t VALUES (?)", (count,));
         }
-        assert_eq!(leader(&bed), now);
+        assert_eq!(leader(&testbed), now);
         // It does not lead and knows no leader, so no client gets anything from it.
-        let there =
-            faults::impatient().connect(MemStore::new([bed.servers[old].address()]), DATABASE);
+        let there = faults::short_timeouts()
+            .connect(MemStore::new([testbed.servers[old].address()]), DATABASE);
         if let Ok(there) = there {
             let rows = there.query("SELECT count(*) FROM t", (), |row| row.get::<i64>(0));
             assert_eq!(rows.expect("it was led to the leader"), [count]);
@@ -254,16 +257,16 @@ fn a_member_removed_while_it_was_off_harms_no_cluster() {
 #[test]
 fn a_cluster_that_shrinks_to_one_goes_on_alone() {
     in_networks(|| {
-        let (mut bed, pool) = bed_with_table(3, 0);
-        let last = leader(&bed);
+        let (mut testbed, pool) = testbed_with_table(3, 0);
+        let last = leader(&testbed);
         for node in (0..3).filter(|&node| node != last) {
-            let id = bed.servers[node].id();
-            bed.cluster().remove(id).expect("it is removed");
-            bed.kill(node);
+            let id = testbed.servers[node].id();
+            testbed.cluster().remove(id).expect("it is removed");
+            testbed.kill(node);
             pool.run_with("INSERT INTO t VALUES (?)", (id as i64,));
         }
-        bed.kill(last);
-        bed.start_again(last);
+        testbed.kill(last);
+        testbed.start_again(last);
         pool.run_until_done("INSERT OR REPLACE INTO t VALUES (100)");
         assert_eq!(ask(&pool, "SELECT count(*) FROM t"), 3);
     });
@@ -274,17 +277,17 @@ fn a_cluster_that_shrinks_to_one_goes_on_alone() {
 #[test]
 fn two_of_three_nodes_find_a_leader_after_all_went_down() {
     in_networks(|| {
-        let (mut bed, pool) = bed_with_table(3, 0);
+        let (mut testbed, pool) = testbed_with_table(3, 0);
         for id in 1..=3 {
-            let old = leader(&bed);
-            kill_all(&mut bed.servers);
+            let old = leader(&testbed);
+            kill_all(&mut testbed.servers);
             for node in (0..3).filter(|&node| node != old) {
-                bed.start_again(node);
+                testbed.start_again(node);
             }
             pool.run_until_done(&format!("INSERT OR REPLACE INTO t VALUES ({id})"));
             assert_eq!(ask(&pool, "SELECT count(*) FROM t"), id);
-            bed.start_again(old);
-            bed.check_equal(DATABASE).expect("it catches up");
+            testbed.start_again(old);
+            testbed.check_equal(DATABASE).expect("it catches up");
         }
     });
 }
@@ -294,16 +297,16 @@ fn two_of_three_nodes_find_a_leader_after_all_went_down() {
 #[test]
 fn a_node_that_comes_back_with_an_older_term_helps_to_elect() {
     in_networks(|| {
-        let (mut bed, pool) = bed_with_table(4, 0);
-        let first = leader(&bed);
+        let (mut testbed, pool) = testbed_with_table(4, 0);
+        let first = leader(&testbed);
         let follower = (first + 1) % 4;
-        bed.kill(follower);
+        testbed.kill(follower);
         pool.run("INSERT INTO t VALUES (1)");
-        bed.kill(first);
+        testbed.kill(first);
         // Several election timeouts, in which two of four cannot elect a leader.
         std::thread::sleep(Duration::from_secs(2));
-        assert_eq!(bed.leader(Duration::ZERO), None);
-        bed.start_again(follower);
+        assert_eq!(testbed.leader(Duration::ZERO), None);
+        testbed.start_again(follower);
         pool.run_until_done("INSERT OR REPLACE INTO t VALUES (2)");
         assert_eq!(ask(&pool, "SELECT count(*) FROM t"), 2);
     });
@@ -316,14 +319,14 @@ fn a_node_that_comes_back_with_an_older_term_helps_to_elect() {
 #[test]
 fn transfers_under_writers_keep_every_acknowledged_row() {
     in_networks(|| {
-        let bed = bed(3, 0);
-        let pool = pool_of(&bed.addresses());
+        let testbed = testbed(3, 0);
+        let pool = pool_of(&testbed.addresses());
         pool.run_until_done(
             "CREATE TABLE IF NOT EXISTS t (id INTEGER PRIMARY KEY AUTOINCREMENT, token INTEGER)",
         );
         let next = &AtomicI64::new(1);
         let writers = [(); 4].map(|()| {
-            let pool = pool_of(&bed.addresses());
+            let pool = pool_of(&testbed.addresses());
             move || {
                 let token = next.fetch_add(1, Ordering::SeqCst);
                 let done = pool.execute("INSERT INTO t (token) VALUES (?)", (token,));
@@ -331,22 +334,22 @@ fn transfers_under_writers_keep_every_acknowledged_row() {
             }
         });
         let mut moved = 0;
-        let told = repeat_during(writers, || {
+        let outcomes = repeat_during(writers, || {
             for _ in 0..20 {
-                let Some(now) = bed.leader(PATIENCE) else {
+                let Some(now) = testbed.leader(TIMEOUT) else {
                     break;
                 };
-                let to = &bed.servers[(now + 1) % 3];
+                let to = &testbed.servers[(now + 1) % 3];
                 // The promotion that must not be left hanging by the transfer after it.
-                let third = bed.servers[(now + 2) % 3].id();
-                let cluster = bed.cluster();
+                let third = testbed.servers[(now + 2) % 3].id();
+                let cluster = testbed.cluster();
                 // It may be applied even though the client gets an error.
                 let _ = cluster.assign(third, Role::Standby);
                 let is_voter = |members: Vec<Member>| {
                     let mut voters = members.iter().filter(|m| m.role == Role::Voter);
                     voters.any(|m| m.id == third)
                 };
-                retry(PATIENCE, || match cluster.assign(third, Role::Voter) {
+                retry(TIMEOUT, || match cluster.assign(third, Role::Voter) {
                     Err(_) if cluster.members().is_ok_and(is_voter) => Ok(()),
                     promoted => promoted,
                 });
@@ -356,17 +359,17 @@ fn transfers_under_writers_keep_every_acknowledged_row() {
             }
         });
         assert!(moved >= 15, "only {moved} of 20 transfers were done");
-        let members = bed.cluster().members().expect("there is a leader");
+        let members = testbed.cluster().members().expect("there is a leader");
         assert!(members.iter().all(|member| member.role == Role::Voter));
         // Use a pool that retries, since the other one is connected to a node that may no longer be the leader.
-        let patient = kit::pool(&bed.servers, DATABASE);
-        let rows: Vec<(i64, i64)> = patient.rows("SELECT id, token FROM t ORDER BY id");
-        let told: Vec<(i64, i64)> = told.into_iter().flatten().collect();
-        assert!(!told.is_empty());
-        for pair in told {
+        let long_timeout_pool = testutil::pool(&testbed.servers, DATABASE);
+        let rows: Vec<(i64, i64)> = long_timeout_pool.rows("SELECT id, token FROM t ORDER BY id");
+        let outcomes: Vec<(i64, i64)> = outcomes.into_iter().flatten().collect();
+        assert!(!outcomes.is_empty());
+        for pair in outcomes {
             assert!(rows.binary_search(&pair).is_ok(), "{pair:?} is not there");
         }
-        bed.check_equal(DATABASE).expect("they agree");
+        testbed.check_equal(DATABASE).expect("they agree");
     });
 }
 
@@ -375,16 +378,16 @@ fn transfers_under_writers_keep_every_acknowledged_row() {
 #[test]
 fn a_node_that_was_cut_off_for_a_while_serves_as_before() {
     in_networks(|| {
-        let (bed, pool) = bed_with_table(3, 0);
-        let node = (leader(&bed) + 1) % 3;
-        bed.cut_from_nodes(node, false, true);
-        bed.wire.set(0, node + 1, faults::CUT);
+        let (testbed, pool) = testbed_with_table(3, 0);
+        let node = (leader(&testbed) + 1) % 3;
+        testbed.cut_from_nodes(node, false, true);
+        testbed.network.set(0, node + 1, faults::CUT);
         for id in 0..100 {
             pool.run_until_done(&format!("INSERT OR REPLACE INTO t VALUES ({id})"));
         }
-        bed.heal();
-        bed.check_equal(DATABASE).expect("it catches up");
-        bed.lead(node);
+        testbed.heal();
+        testbed.check_equal(DATABASE).expect("it catches up");
+        testbed.lead(node);
         for id in 100..200 {
             pool.run_until_done(&format!("INSERT OR REPLACE INTO t VALUES ({id})"));
         }
@@ -399,7 +402,7 @@ fn each_test_that_the_table_names_exists() {
     let table =
         std::fs::read_to_string(root.join("compat-tests/UPSTREAM-BUGS.md")).expect("it is there");
     let files = ["compat-tests/tests", "crates"]
-        .map(|place| compat_tests::restored::files(&root.join(place)));
+        .map(|location| compat_tests::restored::files(&root.join(location)));
     let files = files.iter().flat_map(|files| files.values());
     let sources = files.filter(|path| path.extension().is_some_and(|end| end == "rs"));
     let read = |path| std::fs::read_to_string(path).expect("it can be read");

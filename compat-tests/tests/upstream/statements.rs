@@ -1,29 +1,29 @@
 //! Reports about writers, readers and large values.
 
-use compat_tests::kit::{PATIENCE, Sql, pool_with, single};
 use compat_tests::servers::Kind;
+use compat_tests::testutil::{Sql, TIMEOUT, pool_with, single};
 use compat_tests::{faults, needs};
 use dq_client::{Config, Outcome, TxMode};
 
 use crate::{DATABASE, ask, pool_of};
 
 /// Returns a client configuration with long timeouts and no retries.
-fn patient() -> Config {
-    faults::impatient().request_timeout(Some(PATIENCE))
+fn long_timeout() -> Config {
+    faults::short_timeouts().request_timeout(Some(TIMEOUT))
 }
 
 /// canonical/dqlite#321: many writers at once, and some never got their turn: "context deadline
 /// exceeded", "database is locked".
 #[test]
 fn each_of_many_concurrent_writers_gets_its_turn() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let server = single(&[]);
     let addresses = [server.address().to_owned()];
     let setup = pool_of(&addresses);
     setup.run("CREATE TABLE t (writer INTEGER, n INTEGER)");
     std::thread::scope(|scope| {
         for writer in 0..100 {
-            let pool = pool_with(patient().pool_size(1), [&server], DATABASE);
+            let pool = pool_with(long_timeout().pool_size(1), [&server], DATABASE);
             scope.spawn(move || {
                 for n in 0..20 {
                     pool.run_with("INSERT INTO t VALUES (?, ?)", (writer, n));
@@ -39,7 +39,7 @@ fn each_of_many_concurrent_writers_gets_its_turn() {
 /// prevent that forever.
 #[test]
 fn a_long_reader_delays_no_writer_and_keeps_its_snapshot() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let server = single(&["--snapshot-threshold", "50"]);
     let addresses = [server.address().to_owned()];
     let (writer, reader) = (pool_of(&addresses), pool_of(&addresses));
@@ -67,7 +67,7 @@ fn a_long_reader_delays_no_writer_and_keeps_its_snapshot() {
 /// canonical/dqlite#349: an empty or comment-only SQL string crashed the server.
 #[test]
 fn an_empty_text_ends_nothing() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let mut server = single(&[]);
     let pool = pool_of(&[server.address().to_owned()]);
     for text in [
@@ -95,9 +95,9 @@ fn an_empty_text_ends_nothing() {
 /// canonical/dqlite#432: a 20 MB value gave "disk I/O error" and left the connection unusable.
 #[test]
 fn values_of_twenty_megabytes_are_stored() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let server = single(&[]);
-    let pool = pool_with(patient(), [&server], DATABASE);
+    let pool = pool_with(long_timeout(), [&server], DATABASE);
     pool.run("CREATE TABLE t (body BLOB)");
     pool.run_with("INSERT INTO t VALUES (?)", (vec![7u8; 20 << 20],));
     assert_eq!(ask(&pool, "SELECT length(body) FROM t"), 20 << 20);
@@ -112,7 +112,7 @@ fn values_of_twenty_megabytes_are_stored() {
 /// canonical/dqlite#377, canonical/go-dqlite#210: with more than 255 parameters rows went missing.
 #[test]
 fn more_than_255_parameters_all_count() {
-    needs!(Kind::Ours);
+    needs!(Kind::Dq);
     let server = single(&[]);
     let pool = pool_of(&[server.address().to_owned()]);
     pool.run("CREATE TABLE t (id INTEGER PRIMARY KEY)");

@@ -51,7 +51,7 @@ pub(crate) struct Cluster {
 pub(crate) struct Member {
     child: Child,
     commands: ChildStdin,
-    answers: BufReader<ChildStdout>,
+    responses: BufReader<ChildStdout>,
     address: String,
 }
 
@@ -78,9 +78,9 @@ impl Member {
     }
 
     /// Returns the next line of the process.
-    pub(crate) fn answer(&mut self) -> io::Result<String> {
+    pub(crate) fn response(&mut self) -> io::Result<String> {
         let mut line = String::new();
-        match self.answers.read_line(&mut line)? {
+        match self.responses.read_line(&mut line)? {
             0 => Err(io::Error::other(format!(
                 "the process at {} has ended",
                 self.address
@@ -135,17 +135,17 @@ impl Cluster {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()?;
-        let (Some(commands), Some(answers)) = (child.stdin.take(), child.stdout.take()) else {
+        let (Some(commands), Some(responses)) = (child.stdin.take(), child.stdout.take()) else {
             return Err(io::Error::other("a process without pipes"));
         };
-        let answers = BufReader::new(answers);
+        let responses = BufReader::new(responses);
         let mut member = Member {
             child,
             commands,
-            answers,
+            responses,
             address,
         };
-        member.answer()?;
+        member.response()?;
         Ok(member)
     }
 

@@ -16,14 +16,14 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use compat_tests::kit;
 use compat_tests::servers::{self, Kind, Server, probe_leader};
+use compat_tests::testutil;
 use dq_client::{Config, Pool, RetryPolicy};
 use nix::sys::signal::Signal;
 
 use crate::document;
-use crate::figures::{median, short};
-use crate::load::{C, OURS, OURS_LEASE, Variant, start_cluster};
+use crate::load::{C, DQ_DEFAULT, DQ_LEASE, Variant, start_cluster};
+use crate::measurements::{median, short};
 use crate::peers::product::{Cluster, DQ, ETCD, Product, Setup};
 
 /// Rounds, timeouts, and places of the data.
@@ -48,7 +48,7 @@ pub(crate) struct Options {
 }
 
 /// Longest wait for a leader, and for a row.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Pause between two checks, and between two attempts to write.
 const LOOK: Duration = Duration::from_millis(1);
@@ -71,9 +71,9 @@ struct Round {
     idle_ms: f64,
 }
 
-type Figure = fn(&Round) -> Option<f64>;
+type Metric = fn(&Round) -> Option<f64>;
 
-const ROWS: [(&str, Figure); 5] = [
+const ROWS: [(&str, Metric); 5] = [
     ("the process crashes, ms", |round| Some(round.crash_ms)),
     ("the machine goes silent, ms", |round| {
         Some(round.silence_ms)
@@ -95,7 +95,7 @@ impl Subject {
     fn all() -> Vec<Subject> {
         let http = [DQ, ETCD].into_iter().filter(|product| product.is_there());
         let is_built = |variant: &Variant| variant.kind.program().is_some();
-        let pools = [OURS, OURS_LEASE, C].into_iter().filter(is_built);
+        let pools = [DQ_DEFAULT, DQ_LEASE, C].into_iter().filter(is_built);
         http.map(Subject::Http)
             .chain(pools.map(Subject::Pool))
             .collect()
@@ -105,7 +105,7 @@ impl Subject {
         Ok(match self {
             Subject::Http(product) => format!("{}, HTTP", product.version()),
             Subject::Pool(C) => format!("C dqlite {}, pool", c_version()?),
-            Subject::Pool(OURS_LEASE) => "dq `--reads lease`, pool".to_owned(),
+            Subject::Pool(DQ_LEASE) => "dq `--reads lease`, pool".to_owned(),
             Subject::Pool(variant) => format!("{}, pool", variant.name),
         })
     }
@@ -166,7 +166,7 @@ pub(crate) fn run(options: &Options) -> io::Result<()> {
             names.join(" | "),
             "---:|".repeat(names.len())
         );
-        text.extend(ROWS.map(|(name, figure)| row(name, figure, &seen)));
+        text.extend(ROWS.map(|(name, metric)| row(name, metric, &seen)));
         text.push('\n');
     }
     if !ETCD.is_there() {
@@ -176,11 +176,11 @@ pub(crate) fn run(options: &Options) -> io::Result<()> {
 }
 
 /// Returns a line of the table, from the rounds of each subject.
-fn row(name: &str, figure: Figure, subjects: &[Vec<Round>]) -> String {
+fn row(name: &str, metric: Metric, subjects: &[Vec<Round>]) -> String {
     let cell = |rounds: &Vec<Round>| {
-        let figures: Vec<f64> = rounds.iter().filter_map(figure).collect();
-        match figures.iter().copied().reduce(f64::max) {
-            Some(worst) => format!("{} ({})", short(median(figures)), short(worst)),
+        let values: Vec<f64> = rounds.iter().filter_map(metric).collect();
+        match values.iter().copied().reduce(f64::max) {
+            Some(worst) => format!("{} ({})", short(median(values)), short(worst)),
             None => "–".to_owned(),
         }
     };
@@ -203,7 +203,7 @@ fn measure_http(
         // Each node has served a client before, as in real use.
         let (path, body) = product.write(0);
         for at in 0..3 {
-            cluster.connect(at, PATIENCE)?.post(path, &body)?;
+            cluster.connect(at, TIMEOUT)?.post(path, &body)?;
         }
         thread::sleep(Duration::from_secs(1));
         io::Result::Ok(cluster)
@@ -237,7 +237,7 @@ fn http_gap(cluster: Cluster, signal: Signal) -> io::Result<f64> {
         for number in 1.. {
             // Before the first request too, so that the signal has taken effect.
             thread::sleep(REQUEST_INTERVAL);
-            if acknowledged.get().is_some() || failed.elapsed() > PATIENCE {
+            if acknowledged.get().is_some() || failed.elapsed() > TIMEOUT {
                 break;
             }
             scope.spawn(move || write(number));
@@ -265,7 +265,7 @@ fn measure_pool(options: &Options, variant: Variant, latency_ms: Option<u32>) ->
     let pids: Vec<u32> = servers.iter().filter_map(Server::pid).collect();
     let idle_ms = idle(&pids, options.idle.max(1));
     let to = servers[(settle(&servers)? + 1) % servers.len()].id();
-    let transfer = || kit::cluster(&servers).transfer(Some(to));
+    let transfer = || testutil::cluster(&servers).transfer(Some(to));
     let transfer_ms = gap(&pool, || transfer().map_err(io::Error::other))?;
     let at = settle(&servers)?;
     let stop_ms = gap(&pool, || servers[at].stop())?;
@@ -288,14 +288,14 @@ fn measure_pool(options: &Options, variant: Variant, latency_ms: Option<u32>) ->
 fn writer(servers: &[Server]) -> io::Result<Pool> {
     Config::new()
         .retry(RetryPolicy::never())
-        .request_timeout(Some(PATIENCE))
-        .connect(kit::store(servers), "failover")
+        .request_timeout(Some(TIMEOUT))
+        .connect(testutil::store(servers), "failover")
         .map_err(io::Error::other)
 }
 
 /// Waits until all nodes that answer name the same leader, twice in a row a while apart. Returns its position.
 fn settle(servers: &[Server]) -> io::Result<usize> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     let mut since: Option<(usize, Instant)> = None;
     while Instant::now() < deadline {
         let named: Vec<String> = servers
@@ -342,7 +342,7 @@ fn gap(pool: &Pool, happens: impl FnOnce() -> io::Result<()>) -> io::Result<f64>
     let rows = Mutex::new(Vec::new());
     let count = || rows.lock().map_or(0, |rows| Vec::len(&rows));
     let wait = |rows: usize| {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while count() < rows {
             if Instant::now() > deadline {
                 return Err(io::Error::other("rows are not acknowledged"));

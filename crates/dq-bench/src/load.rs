@@ -4,11 +4,11 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use compat_tests::kit::voters;
 use compat_tests::load::{self, Plan, Report, Workload};
 use compat_tests::servers::{Kind, Options as ServerOptions, Server};
+use compat_tests::testutil::voters;
 
-use crate::figures::{Figures, Load, Table};
+use crate::measurements::{Load, Measurements, Table};
 use crate::{Compare, nodelay};
 
 /// A server under measurement: a library with its settings.
@@ -30,18 +30,18 @@ const fn variant(name: &'static str, kind: Kind, arguments: &'static [&'static s
 }
 
 pub(crate) const C: Variant = variant("C", Kind::C, &[]);
-pub(crate) const OURS: Variant = variant("dq", Kind::Ours, &[]);
-pub(crate) const OURS_LEASE: Variant = variant("dq lease", Kind::Ours, &["--reads", "lease"]);
+pub(crate) const DQ_DEFAULT: Variant = variant("dq", Kind::Dq, &[]);
+pub(crate) const DQ_LEASE: Variant = variant("dq lease", Kind::Dq, &["--reads", "lease"]);
 
 /// C dqlite with TCP_NODELAY on its sockets, from a preloaded library.
 const C_NODELAY: Variant = variant("C nodelay", Kind::C, &[]);
 
 /// Writers wait for others' open transactions, which C 1.11.1 has no setting for.
-const OURS_QUEUE: Variant = variant("dq queue", Kind::Ours, &["--busy-timeout-ms", "5000"]);
+const DQ_QUEUE: Variant = variant("dq queue", Kind::Dq, &["--busy-timeout-ms", "5000"]);
 
 /// Returns those of the two servers that are installed.
 pub(crate) fn variants() -> io::Result<Vec<Variant>> {
-    let found: Vec<Variant> = [C, OURS]
+    let found: Vec<Variant> = [C, DQ_DEFAULT]
         .into_iter()
         .filter(|variant| variant.kind.program().is_some())
         .collect();
@@ -64,22 +64,22 @@ pub(crate) fn measure(options: &Compare, nodes: u64) -> io::Result<Table> {
     };
     let mut table = Table::default();
     for round in 0..options.rounds.max(1) {
-        for (place, dir) in options.places() {
+        for (storage, dir) in options.storages() {
             for workload in workloads(options, nodes) {
                 let mut these = both.clone();
                 let more = match workload {
                     // One voter is always confirmed as the leader, in each mode of reads.
-                    Workload::Read if nodes > 1 => Some(OURS_LEASE),
-                    Workload::BatchTx if options.busy_timeout.is_none() => Some(OURS_QUEUE),
+                    Workload::Read if nodes > 1 => Some(DQ_LEASE),
+                    Workload::BatchTx if options.busy_timeout.is_none() => Some(DQ_QUEUE),
                     _ => None,
                 };
-                these.extend(more.filter(|_| both.contains(&OURS)));
+                these.extend(more.filter(|_| both.contains(&DQ_DEFAULT)));
                 if round % 2 == 1 {
                     these.reverse();
                 }
                 for connections in connections(options, nodes) {
                     let load = Load {
-                        place,
+                        storage,
                         workload: workload.name(),
                         connections,
                     };
@@ -95,8 +95,8 @@ pub(crate) fn measure(options: &Compare, nodes: u64) -> io::Result<Table> {
                         };
                         let servers = start_cluster(variant, nodes as usize, dir, setup);
                         let report = run(options, &servers, dir, workload, connections)?;
-                        eprintln!("round {}, {}: {place}, {report}", round + 1, variant.name);
-                        table.add(load, variant.name, Figures::from(&report));
+                        eprintln!("round {}, {}: {storage}, {report}", round + 1, variant.name);
+                        table.add(load, variant.name, Measurements::from(&report));
                     }
                 }
             }

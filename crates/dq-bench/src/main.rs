@@ -1,7 +1,7 @@
 //! `dq-bench`: C dqlite and dq, measured in turn on one machine.
 //!
 //! ```text
-//!   dq-bench         load.rs    ─▶ Figures ─┬▶ Markdown   stdout
+//!   dq-bench         load.rs    ─▶ results ─┬▶ Markdown   stdout
 //!                    size.rs    ─▶ Figures ─┴▶ CSV        docs/performance-*.csv
 //!   dq-bench stall   stall.rs   ─▶ Markdown   stdout, or docs/FIGURES.md
 //!   dq-bench service service.rs ─┬▶ cluster.rs ─▶ Markdown
@@ -28,8 +28,8 @@
 mod cluster;
 mod document;
 mod failover;
-mod figures;
 mod load;
+mod measurements;
 mod memory;
 mod nodelay;
 mod peers;
@@ -133,7 +133,7 @@ struct Compare {
 
 impl Compare {
     /// Returns the places of the data: a name for the tables, and a directory.
-    fn places(&self) -> Vec<(&'static str, &Path)> {
+    fn storages(&self) -> Vec<(&'static str, &Path)> {
         [("disk", &self.disk), ("memory", &self.memory)]
             .into_iter()
             .filter(|(name, _)| self.only.as_deref().is_none_or(|only| only == *name))
@@ -167,16 +167,16 @@ fn main() -> ExitCode {
 }
 
 fn compare(options: &Compare) -> io::Result<()> {
-    if options.places().is_empty() {
+    if options.storages().is_empty() {
         return Err(io::Error::other("--only is disk or memory"));
     }
     for &nodes in &options.nodes {
-        let figures = load::measure(options, nodes.max(1))?;
-        let text = figures.markdown(&load::caption(options, nodes.max(1)));
+        let values = load::measure(options, nodes.max(1))?;
+        let text = values.markdown(&load::caption(options, nodes.max(1)));
         println!("{text}");
         if let Some(docs) = &options.update {
             let stem = format!("performance-{}", plural(nodes.max(1)));
-            std::fs::write(docs.join(format!("{stem}.csv")), figures.csv())?;
+            std::fs::write(docs.join(format!("{stem}.csv")), values.csv())?;
         }
     }
     if options.size > 0 && options.nodes.contains(&1) {

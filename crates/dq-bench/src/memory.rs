@@ -10,14 +10,14 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use compat_tests::kit::start;
 use compat_tests::memory_group::MemoryGroup;
 use compat_tests::rng::Rng;
 use compat_tests::servers::{self, Kind, Server};
+use compat_tests::testutil::start;
 use dq_client::Connection;
 
 use crate::document;
-use crate::figures::short;
+use crate::measurements::short;
 use crate::size::{ROWS_PER_MIB, connect, fill, restart};
 use crate::stall::snapshot_under_way;
 
@@ -94,21 +94,21 @@ fn measure(options: &Options, factor: f64) -> io::Result<[f64; MEASUREMENTS.len(
         memory_group: Some(group.members()),
         ..servers::Options::default()
     };
-    let mut server = start(Kind::Ours, setup);
+    let mut server = start(Kind::Dq, setup);
     let rows = (mib * ROWS_PER_MIB) as usize;
     let period = Duration::from_secs(options.duration.max(1));
     let done = AtomicBool::new(false);
-    let (figures, watched) = thread::scope(|scope| {
+    let (values, watched) = thread::scope(|scope| {
         let watcher = scope.spawn(|| watch(&server, &done));
-        let figures = loads(&server, mib, rows, period);
+        let values = loads(&server, mib, rows, period);
         done.store(true, Ordering::Relaxed);
         let watched = watcher.join().expect("the watcher does not panic");
-        (figures, watched)
+        (values, watched)
     });
-    let (figures, (slowest, snapshot)) = (figures?, watched?);
+    let (values, (slowest, snapshot)) = (values?, watched?);
     server.kill()?;
     let restart_s = restart(&mut server)?;
-    let [fill, inserts, uniform, mostly, hot, scan] = figures;
+    let [fill, inserts, uniform, mostly, hot, scan] = values;
     let (snapshot_s, slowest_ms) = (snapshot.as_secs_f64(), slowest.as_secs_f64() * 1000.0);
     Ok([
         fill, inserts, uniform, mostly, hot, scan, restart_s, snapshot_s, slowest_ms,

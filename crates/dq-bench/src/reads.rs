@@ -7,14 +7,14 @@ use std::process::Command;
 use std::time::Duration;
 
 use clap::Args;
-use compat_tests::kit::start;
 use compat_tests::rng::Rng;
 use compat_tests::servers::{self, Kind};
+use compat_tests::testutil::start;
 use dq_client::Connection;
 
 use crate::document;
 use crate::failover::c_version;
-use crate::figures::short;
+use crate::measurements::short;
 use crate::memory::rate;
 use crate::size::connect;
 

@@ -15,7 +15,7 @@ use compat_tests::load::process::Usage;
 use crate::cluster::{Cluster, Member, build, build_library};
 use crate::document;
 use crate::failover::c_version;
-use crate::figures::{median, short};
+use crate::measurements::{median, short};
 
 /// The loads, and their number.
 #[derive(Args)]
@@ -62,7 +62,7 @@ const STEADY_SECONDS: f64 = 10.0;
 
 /// The results of a load.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Figures {
+pub(crate) struct Measurements {
     pub(crate) rate: f64,
     pub(crate) p50_ms: f64,
     pub(crate) p99_ms: f64,
@@ -74,7 +74,7 @@ pub(crate) struct Figures {
 }
 
 /// A load on a number of nodes: its position among [`LOADS`].
-type Rows = BTreeMap<(usize, usize), Vec<[Figures; 2]>>;
+type Rows = BTreeMap<(usize, usize), Vec<[Measurements; 2]>>;
 
 pub(crate) fn run(options: &Options) -> io::Result<()> {
     let program = build(&options.dir)?;
@@ -82,7 +82,7 @@ pub(crate) fn run(options: &Options) -> io::Result<()> {
     let mut rows = Rows::new();
     for &nodes in &options.nodes {
         for round in 0..options.rounds.max(1) {
-            let mut pair: [BTreeMap<usize, Figures>; 2] = Default::default();
+            let mut pair: [BTreeMap<usize, Measurements>; 2] = Default::default();
             // The first one alternates.
             for which in [round % 2, 1 - round % 2] {
                 let library = [None, Some(dq.as_path())][which];
@@ -96,12 +96,12 @@ pub(crate) fn run(options: &Options) -> io::Result<()> {
                     } else {
                         options.duration
                     };
-                    let figures = measure(&mut cluster, load, workers, seconds)?;
+                    let values = measure(&mut cluster, load, workers, seconds)?;
                     eprintln!(
-                        "{nodes} nodes, {}, {load} {workers}: {figures:?}",
+                        "{nodes} nodes, {}, {load} {workers}: {values:?}",
                         ["C", "dq"][which]
                     );
-                    pair[which].insert(index, figures);
+                    pair[which].insert(index, values);
                 }
             }
             let [c, dq] = pair;
@@ -130,12 +130,12 @@ fn markdown(options: &Options, rows: &Rows, c_version: &str) -> String {
                     | dq rejections | C rejections |\n|---:|---|---:|---:|---:|---:|---:|---:|---:|\n"
         .to_owned();
     for (&(nodes, index), rounds) in rows {
-        let middle = |which: usize, figure: fn(&Figures) -> f64| {
+        let middle = |which: usize, metric: fn(&Measurements) -> f64| {
             short(median(
-                rounds.iter().map(|pair| figure(&pair[which])).collect(),
+                rounds.iter().map(|pair| metric(&pair[which])).collect(),
             ))
         };
-        let both = |figure| [middle(1, figure), middle(0, figure)].join(" | ");
+        let both = |metric| [middle(1, metric), middle(0, metric)].join(" | ");
         let ratio = median(
             rounds
                 .iter()
@@ -164,7 +164,12 @@ fn markdown(options: &Options, rows: &Rows, c_version: &str) -> String {
 }
 
 /// Runs a load with this many workers, spread over the processes; a single one is not beside the first leader.
-fn measure(cluster: &mut Cluster, load: &str, workers: usize, seconds: f64) -> io::Result<Figures> {
+fn measure(
+    cluster: &mut Cluster,
+    load: &str,
+    workers: usize,
+    seconds: f64,
+) -> io::Result<Measurements> {
     let pids: Vec<u32> = cluster.members.iter().map(Member::pid).collect();
     let count = pids.len();
     let of = |n: usize| (workers + n) / count;
@@ -173,26 +178,31 @@ fn measure(cluster: &mut Cluster, load: &str, workers: usize, seconds: f64) -> i
         cluster.members[n].prepare(load, of(n), seconds)?;
     }
     for n in busy() {
-        cluster.members[n].answer()?;
+        cluster.members[n].response()?;
     }
     let (usage, device) = (Usage::of(&pids), cluster.device_bytes());
     for n in busy() {
         cluster.members[n].go()?;
     }
-    let answers: Vec<String> = busy()
-        .map(|n| cluster.members[n].answer())
+    let responses: Vec<String> = busy()
+        .map(|n| cluster.members[n].response())
         .collect::<io::Result<_>>()?;
     let usage = Usage::of(&pids).since(&usage);
     let device = cluster.device_bytes().saturating_sub(device);
-    Ok(Figures::of(&answers, seconds, usage.cpu_us, device))
+    Ok(Measurements::of(&responses, seconds, usage.cpu_us, device))
 }
 
-impl Figures {
+impl Measurements {
     /// Returns the figures of all processes together.
-    pub(crate) fn of(answers: &[String], seconds: f64, cpu_us: u64, device_bytes: u64) -> Figures {
+    pub(crate) fn of(
+        responses: &[String],
+        seconds: f64,
+        cpu_us: u64,
+        device_bytes: u64,
+    ) -> Measurements {
         let (mut refused, mut failed, mut times) = (0, 0, Vec::new());
-        for answer in answers {
-            let mut numbers = answer
+        for response in responses {
+            let mut numbers = response
                 .split_whitespace()
                 .filter_map(|word| word.parse::<u64>().ok());
             refused += numbers.next().unwrap_or_default();
@@ -205,7 +215,7 @@ impl Figures {
             let index = (share * (operations - 1.0)) as usize;
             times.get(index).map_or(0.0, |&us| us as f64 / 1000.0)
         };
-        Figures {
+        Measurements {
             rate: times.len() as f64 / seconds,
             p50_ms: at(0.5),
             p99_ms: at(0.99),
@@ -224,12 +234,12 @@ mod tests {
 
     #[test]
     fn figures_of_several_processes_are_taken_together() {
-        let answers = ["2 1 1000 3000\n", "0 0 2000 9000\n"].map(str::to_owned);
-        let figures = Figures::of(&answers, 2.0, 400, 8192);
-        assert_eq!((figures.rate, figures.failed), (2.0, 1.0));
-        assert_eq!((figures.p50_ms, figures.max_ms), (2.0, 9.0));
+        let responses = ["2 1 1000 3000\n", "0 0 2000 9000\n"].map(str::to_owned);
+        let values = Measurements::of(&responses, 2.0, 400, 8192);
+        assert_eq!((values.rate, values.failed), (2.0, 1.0));
+        assert_eq!((values.p50_ms, values.max_ms), (2.0, 9.0));
         assert_eq!(
-            (figures.cpu_us, figures.device_kib, figures.refused),
+            (values.cpu_us, values.device_kib, values.refused),
             (100.0, 2.0, 0.5)
         );
     }

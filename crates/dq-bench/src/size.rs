@@ -11,13 +11,13 @@ use compat_tests::servers::{Options, Server};
 use dq_client::{Config, MemStore, Pool, RetryPolicy};
 
 use crate::Compare;
-use crate::figures::{median, short};
 use crate::load::{Variant, start_cluster, variants};
+use crate::measurements::{median, short};
 
 /// The results of one server in one round. Sizes in MiB, times in seconds.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Size {
-    place: &'static str,
+    storage: &'static str,
     server: &'static str,
     /// Pages of the databases.
     data: f64,
@@ -44,9 +44,9 @@ pub(crate) fn measure(options: &Compare) -> io::Result<Vec<Size>> {
     let mut sizes = Vec::new();
     let rounds = if options.quick { 1 } else { options.rounds };
     for _ in 0..rounds.max(1) {
-        for (place, dir) in options.places() {
+        for (storage, dir) in options.storages() {
             for &variant in &both {
-                let size = measure_one(variant, place, dir, options.size)?;
+                let size = measure_one(variant, storage, dir, options.size)?;
                 eprintln!("{size:?}");
                 sizes.push(size);
             }
@@ -55,7 +55,7 @@ pub(crate) fn measure(options: &Compare) -> io::Result<Vec<Size>> {
     Ok(sizes)
 }
 
-fn measure_one(variant: Variant, place: &'static str, dir: &Path, mib: u64) -> io::Result<Size> {
+fn measure_one(variant: Variant, storage: &'static str, dir: &Path, mib: u64) -> io::Result<Size> {
     let mut servers = start_cluster(variant, 1, dir, Options::default());
     let server = &mut servers[0];
     let start = Instant::now();
@@ -70,7 +70,7 @@ fn measure_one(variant: Variant, place: &'static str, dir: &Path, mib: u64) -> i
     let restart_killed_s = restart(server)?;
     let restarted = Usage::of(server.pid().as_slice());
     Ok(Size {
-        place,
+        storage,
         server: variant.name,
         data,
         fill_s,
@@ -160,8 +160,8 @@ pub(crate) fn csv(sizes: &[Size]) -> String {
     let names = COLUMNS.map(|(name, _)| name).join(",");
     let mut text = format!("data_on,server,{names}\n");
     for size in sizes {
-        let figures = COLUMNS.map(|(_, figure)| format!("{:.3}", figure(size)));
-        text += &format!("{},{},{}\n", size.place, size.server, figures.join(","));
+        let values = COLUMNS.map(|(_, metric)| format!("{:.3}", metric(size)));
+        text += &format!("{},{},{}\n", size.storage, size.server, values.join(","));
     }
     text
 }
@@ -175,20 +175,20 @@ pub(crate) fn markdown(mib: u64, sizes: &[Size]) -> String {
     );
     let mut seen = Vec::new();
     for row in sizes {
-        if seen.contains(&(row.place, row.server)) {
+        if seen.contains(&(row.storage, row.server)) {
             continue;
         }
-        seen.push((row.place, row.server));
-        let of = |figure: fn(&Size) -> f64| {
+        seen.push((row.storage, row.server));
+        let of = |metric: fn(&Size) -> f64| {
             let same = sizes
                 .iter()
-                .filter(|s| (s.place, s.server) == (row.place, row.server));
-            median(same.map(figure).collect())
+                .filter(|s| (s.storage, s.server) == (row.storage, row.server));
+            median(same.map(metric).collect())
         };
         let _ = writeln!(
             text,
             "| {} | {} | {:.0} | {} | {:.2} | {:.2} | {:.0} | {} | {} | {:.2} |",
-            row.place,
+            row.storage,
             row.server,
             of(|s| s.data),
             short(of(|s| s.fill_s)),
@@ -210,7 +210,7 @@ mod tests {
     #[test]
     fn a_row_is_the_median_of_the_rounds_of_its_place_and_server() {
         let size = |server, rss| Size {
-            place: "disk",
+            storage: "disk",
             server,
             data: 100.0,
             fill_s: 1.0,

@@ -17,8 +17,8 @@ use nix::unistd::Pid;
 
 use crate::cluster::{Cluster, build, build_library};
 use crate::document;
-use crate::figures::{median, short};
-use crate::service::{Figures, STEADY};
+use crate::measurements::{median, short};
+use crate::service::{Measurements, STEADY};
 
 /// How long, and how often.
 #[derive(Args)]
@@ -49,7 +49,7 @@ const ROWS: usize = 8;
 /// The time from one fault to the next.
 struct Interval {
     /// Of the clients of the processes that were not killed.
-    figures: Figures,
+    values: Measurements,
     /// Of the first process, before the fault.
     usage: Usage,
 }
@@ -62,9 +62,9 @@ pub(crate) fn run(options: &Options) -> io::Result<()> {
     while began.elapsed().as_secs_f64() < options.minutes * 60.0 {
         let victim = intervals.len() % cluster.members.len();
         let interval = interval(&mut cluster, victim, options.interval)?;
-        let Interval { figures, usage } = &interval;
+        let Interval { values, usage } = &interval;
         eprintln!(
-            "{:.0} s: {figures:?}, {usage:?}",
+            "{:.0} s: {values:?}, {usage:?}",
             began.elapsed().as_secs_f64()
         );
         intervals.push(interval);
@@ -79,7 +79,7 @@ fn interval(cluster: &mut Cluster, victim: usize, seconds: f64) -> io::Result<In
         member.prepare(STEADY, CLIENTS, seconds)?;
     }
     for member in &mut cluster.members {
-        member.answer()?;
+        member.response()?;
     }
     for member in &mut cluster.members {
         member.go()?;
@@ -97,11 +97,11 @@ fn interval(cluster: &mut Cluster, victim: usize, seconds: f64) -> io::Result<In
     }
     let others = cluster.members.iter_mut().enumerate();
     let others = others.filter(|(index, _)| victim == 0 || *index != victim);
-    let answers: Vec<String> = others
-        .map(|(_, member)| member.answer())
+    let responses: Vec<String> = others
+        .map(|(_, member)| member.response())
         .collect::<io::Result<_>>()?;
-    let figures = Figures::of(&answers, seconds, 0, 0);
-    Ok(Interval { figures, usage })
+    let values = Measurements::of(&responses, seconds, 0, 0);
+    Ok(Interval { values, usage })
 }
 
 fn markdown(options: &Options, intervals: &[Interval]) -> String {
@@ -114,7 +114,8 @@ fn markdown(options: &Options, intervals: &[Interval]) -> String {
     );
     let size = intervals.len().div_ceil(ROWS).max(1);
     for (row, part) in intervals.chunks(size).enumerate() {
-        let all = |figure: fn(&Figures) -> f64| part.iter().map(move |one| figure(&one.figures));
+        let all =
+            |metric: fn(&Measurements) -> f64| part.iter().map(move |one| metric(&one.values));
         let most = |of: fn(&Usage) -> u64| part.iter().map(|one| of(&one.usage)).max().unwrap_or(0);
         // Writing to a string does not fail.
         let _ = writeln!(

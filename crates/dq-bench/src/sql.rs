@@ -6,13 +6,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use compat_tests::kit;
 use compat_tests::servers::{Kind, Server};
+use compat_tests::testutil;
 use nix::time::{ClockId, clock_getcpuclockid};
 use nix::unistd::Pid;
 
 use crate::document;
-use crate::figures::{median, short};
+use crate::measurements::{median, short};
 
 const DATA: &str = "
     CREATE TABLE customer (id INTEGER PRIMARY KEY, mail, region, profile);
@@ -68,12 +68,12 @@ where
 }
 
 pub(crate) fn run(options: &Options) -> io::Result<()> {
-    let server = Server::start_single(Kind::Ours)?;
+    let server = Server::start_single(Kind::Dq)?;
     let pid = server
         .pid()
         .ok_or_else(|| io::Error::other("the node has exited"))?;
     let server_clock = clock_getcpuclockid(Pid::from_raw(pid.cast_signed()))?;
-    let pool = kit::pool([&server], "sql");
+    let pool = testutil::pool([&server], "sql");
     pool.execute(DATA, ()).map_err(io::Error::other)?;
 
     // Mapped and checkpointed, which is the fastest way for SQLite to read a file.

@@ -4,7 +4,7 @@
 //! own, under the same write load. The run fails if dq changes its leader more often than etcd in any situation.
 //!
 //! Disks are slowed by strace, since a preloaded library does not reach the system calls of a Go program. Packets are
-//! delayed by [`Wire`], which needs no netem in the kernel.
+//! delayed by [`Network`], which needs no netem in the kernel.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,12 +14,12 @@ use std::{hint, io, panic};
 
 use clap::{Args, ValueEnum};
 use compat_tests::faults::namespace::Namespace;
-use compat_tests::faults::wire::{Rule, Wire};
-use compat_tests::kit::StopOnDrop;
+use compat_tests::faults::network::{Network, Rule};
 use compat_tests::servers::find_in_path;
+use compat_tests::testutil::StopOnDrop;
 use nix::sys::signal::Signal;
 
-use crate::figures::{median, short};
+use crate::measurements::{median, short};
 use crate::peers::product::{Cluster, DQ, ETCD, Product, Setup};
 
 /// Situations, duration and load.
@@ -78,7 +78,7 @@ const DELAY_US: u64 = 100_000;
 struct Testbed {
     situation: Situation,
     cluster: Cluster,
-    wire: Wire,
+    network: Network,
 }
 
 /// What a cluster did.
@@ -195,7 +195,7 @@ impl Testbed {
     ) -> io::Result<Testbed> {
         let created = (0..3).map(Namespace::new).collect::<io::Result<Vec<_>>>()?;
         let (namespaces, devices) = created.into_iter().unzip();
-        let wire = Wire::new(devices, 0);
+        let network = Network::new(devices, 0);
         let mut setup = Setup {
             namespaces,
             ..Setup::default()
@@ -214,7 +214,7 @@ impl Testbed {
         Ok(Testbed {
             situation,
             cluster,
-            wire,
+            network,
         })
     }
 
@@ -222,7 +222,7 @@ impl Testbed {
         let before = self.cluster.leaderships()?;
         if self.situation == Situation::Delay {
             // It begins suddenly, so timeouts that adapt get no warning.
-            self.wire.set_all(Rule {
+            self.network.set_all(Rule {
                 delay_us: DELAY_US,
                 ..Rule::default()
             });

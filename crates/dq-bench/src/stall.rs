@@ -78,7 +78,7 @@ pub(crate) fn run(options: &Options) -> io::Result<()> {
 fn measure(options: &Options, variant: Variant) -> io::Result<String> {
     let label = match variant.kind {
         servers::Kind::C => format!("C dqlite {}", c_version()?),
-        servers::Kind::Ours => variant.name.to_owned(),
+        servers::Kind::Dq => variant.name.to_owned(),
     };
     let servers = start_cluster(variant, 1, &options.dir, servers::Options::default());
     let server = &servers[0];
@@ -180,7 +180,7 @@ fn write_steadily(
 }
 
 /// The observed times of one snapshot.
-struct Seen {
+struct Observations {
     start: Instant,
     begin: Instant,
     end: Instant,
@@ -190,7 +190,7 @@ struct Seen {
     rss_after: u64,
 }
 
-fn observe(options: &Options, server: &Server) -> io::Result<Seen> {
+fn observe(options: &Options, server: &Server) -> io::Result<Observations> {
     let dir = server.data_dir();
     let pids = server.pid();
     let known = snapshots(&dir)?;
@@ -216,7 +216,7 @@ fn observe(options: &Options, server: &Server) -> io::Result<Seen> {
     })?;
     let end = Instant::now();
     let rss_after = watch(&mut || Ok(end.elapsed() >= QUIET))?;
-    Ok(Seen {
+    Ok(Observations {
         start,
         begin,
         end,

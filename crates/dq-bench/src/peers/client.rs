@@ -12,7 +12,7 @@ use super::product::Cluster;
 const WARM_UP: Duration = Duration::from_millis(500);
 
 /// Longest wait for an answer.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An open connection.
 pub(crate) struct Connection {
@@ -82,7 +82,7 @@ pub(super) fn measure(
 ) -> io::Result<f64> {
     let (count, ended) = (AtomicU64::new(0), AtomicBool::new(false));
     let client = |first: u64| -> io::Result<()> {
-        let mut connection = cluster.connect(cluster.first_leader, PATIENCE)?;
+        let mut connection = cluster.connect(cluster.first_leader, TIMEOUT)?;
         let mut number = first << 32;
         while !ended.load(Ordering::Relaxed) {
             number += 1;

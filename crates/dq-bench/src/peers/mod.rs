@@ -15,7 +15,7 @@ use clap::Args;
 use compat_tests::servers::find_in_path;
 
 use crate::document;
-use crate::figures::{median, short};
+use crate::measurements::{median, short};
 use product::{Cluster, PRODUCTS, Product, Setup};
 
 /// Rounds, duration, and place of the data.

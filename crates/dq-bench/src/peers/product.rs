@@ -14,7 +14,7 @@ use nix::unistd::Pid;
 use super::client::{self, Connection};
 
 /// Longest time for a cluster to form.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The stores in the order of the table.
 pub(super) const PRODUCTS: [Product; 3] = [
@@ -98,7 +98,7 @@ impl Drop for Cluster {
 impl Product {
     fn path(&self) -> Option<PathBuf> {
         match self.name {
-            "dq" => Kind::Ours.program(),
+            "dq" => Kind::Dq.program(),
             _ => find_in_path(self.program),
         }
     }
@@ -206,7 +206,7 @@ impl Product {
 
     /// Returns whether this node leads, and serves clients.
     fn leads(&self, node: &Node) -> io::Result<bool> {
-        let mut connection = Connection::open(&node.http, client::PATIENCE)?;
+        let mut connection = Connection::open(&node.http, client::TIMEOUT)?;
         if self.name == "etcd" {
             let status = connection.post("/v3/maintenance/status", "{}")?;
             let status = String::from_utf8_lossy(&status).into_owned();
@@ -265,7 +265,7 @@ impl Cluster {
         let leads = |node: &Node| node.within(|| product.leads(node).unwrap_or(false));
         let began = Instant::now();
         cluster.first_leader = loop {
-            if began.elapsed() > PATIENCE {
+            if began.elapsed() > TIMEOUT {
                 return Err(io::Error::other(format!("{} has no leader", product.name)));
             }
             thread::sleep(Duration::from_millis(200));
@@ -304,7 +304,7 @@ impl Cluster {
         let store = dq_client::MemStore::new(self.nodes.iter().map(|node| &node.peers));
         let client = dq_client::Cluster::new(dq_client::Config::new(), store);
         let votes = |member: &&dq_client::Member| member.role == dq_client::Role::Voter;
-        while began.elapsed() < PATIENCE {
+        while began.elapsed() < TIMEOUT {
             let members = node.within(|| client.members()).unwrap_or_default();
             if members.iter().filter(votes).count() == self.nodes.len() {
                 return Ok(());
@@ -337,7 +337,7 @@ impl Cluster {
     /// Returns each node's value of a metric without labels.
     fn metric(&self, name: &str) -> io::Result<Vec<u64>> {
         let of = |at| {
-            let text = self.connect(at, client::PATIENCE)?.get("/metrics")?;
+            let text = self.connect(at, client::TIMEOUT)?.get("/metrics")?;
             let value = |line: &str| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok();
             let missing =
                 || io::Error::other(format!("{} has no metric {name}", self.product.name));

@@ -8,14 +8,14 @@ use compat_tests::load::Report;
 /// A row: the place of the data, the workload, the number of connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Load {
-    pub(crate) place: &'static str,
+    pub(crate) storage: &'static str,
     pub(crate) workload: &'static str,
     pub(crate) connections: usize,
 }
 
 /// One run of a load on a server.
 #[derive(Debug, Clone, Copy, PartialEq, Default)]
-pub(crate) struct Figures {
+pub(crate) struct Measurements {
     pub(crate) rate: f64,
     pub(crate) p50_ms: f64,
     pub(crate) p99_ms: f64,
@@ -32,11 +32,11 @@ pub(crate) struct Figures {
     pub(crate) refusals: f64,
 }
 
-impl From<&Report> for Figures {
-    fn from(report: &Report) -> Figures {
+impl From<&Report> for Measurements {
+    fn from(report: &Report) -> Measurements {
         const MIB: f64 = (1 << 20) as f64;
         let operations = report.operations().max(1) as f64;
-        Figures {
+        Measurements {
             rate: report.rate(),
             p50_ms: report.latency_ms(0.5),
             p99_ms: report.latency_ms(0.99),
@@ -53,7 +53,7 @@ impl From<&Report> for Figures {
 }
 
 /// A column's name and its figure.
-type Column = (&'static str, fn(&Figures) -> f64);
+type Column = (&'static str, fn(&Measurements) -> f64);
 
 /// The columns of the CSV behind those that identify the run.
 const COLUMNS: [Column; 11] = [
@@ -74,16 +74,16 @@ const COLUMNS: [Column; 11] = [
 #[derive(Debug, Default)]
 pub(crate) struct Table {
     order: Vec<Load>,
-    runs: BTreeMap<(Load, &'static str), Vec<Figures>>,
+    runs: BTreeMap<(Load, &'static str), Vec<Measurements>>,
 }
 
 impl Table {
     /// Adds a round.
-    pub(crate) fn add(&mut self, load: Load, server: &'static str, figures: Figures) {
+    pub(crate) fn add(&mut self, load: Load, server: &'static str, values: Measurements) {
         if !self.order.contains(&load) {
             self.order.push(load);
         }
-        self.runs.entry((load, server)).or_default().push(figures);
+        self.runs.entry((load, server)).or_default().push(values);
     }
 
     /// Returns a figure's median over the rounds; `None` if this server was not measured.
@@ -91,11 +91,11 @@ impl Table {
         &self,
         load: Load,
         server: &'static str,
-        figure: impl Fn(&Figures) -> f64,
+        metric: impl Fn(&Measurements) -> f64,
     ) -> Option<f64> {
         self.runs
             .get(&(load, server))
-            .map(|rounds| median(rounds.iter().map(figure).collect()))
+            .map(|rounds| median(rounds.iter().map(metric).collect()))
     }
 
     /// Returns how much faster `server` is than `base`: lowest, median and highest of the rounds'
@@ -142,7 +142,7 @@ impl Table {
         remark: &str,
     ) {
         let speed = |server| {
-            let median = |figure: fn(&Figures) -> f64| self.median(load, server, figure);
+            let median = |metric: fn(&Measurements) -> f64| self.median(load, server, metric);
             match (
                 median(|f| f.rate),
                 median(|f| f.p50_ms),
@@ -154,9 +154,9 @@ impl Table {
                 _ => "–".to_owned(),
             }
         };
-        let pair = |figure: fn(&Figures) -> f64, unit: f64| {
+        let pair = |metric: fn(&Measurements) -> f64, unit: f64| {
             let one = |server| {
-                self.median(load, server, figure)
+                self.median(load, server, metric)
                     .map_or_else(|| "–".to_owned(), |value| short(value / unit))
             };
             format!("{} / {}", one(base), one(server))
@@ -166,7 +166,7 @@ impl Table {
             .map_or_else(String::new, |[low, middle, high]| {
                 format!("{} ({}–{})", short(middle), short(low), short(high))
             });
-        let written = match load.place {
+        let written = match load.storage {
             "memory" => String::new(),
             _ => pair(|f| f.device_bytes, 1024.0),
         };
@@ -174,7 +174,7 @@ impl Table {
         let _ = writeln!(
             text,
             "| {} | {}{remark} | {} | {} | {} | {ratio} | {} | {written} |",
-            load.place,
+            load.storage,
             load.workload,
             load.connections,
             speed(base),
@@ -188,11 +188,11 @@ impl Table {
         let names = COLUMNS.map(|(name, _)| name).join(",");
         let mut text = format!("data_on,workload,connections,server,round,{names}\n");
         for load in &self.order {
-            let row = format!("{},{},{}", load.place, load.workload, load.connections);
+            let row = format!("{},{},{}", load.storage, load.workload, load.connections);
             for ((_, server), rounds) in self.runs.iter().filter(|((of, _), _)| of == load) {
-                for (round, figures) in (1..).zip(rounds) {
-                    let figures = COLUMNS.map(|(_, figure)| format!("{:.3}", figure(figures)));
-                    text += &format!("{row},{server},{round},{}\n", figures.join(","));
+                for (round, values) in (1..).zip(rounds) {
+                    let values = COLUMNS.map(|(_, metric)| format!("{:.3}", metric(values)));
+                    text += &format!("{row},{server},{round},{}\n", values.join(","));
                 }
             }
         }
@@ -201,9 +201,9 @@ impl Table {
 }
 
 /// Returns the median of some figures; 0 of none.
-pub(crate) fn median(mut figures: Vec<f64>) -> f64 {
-    figures.sort_by(f64::total_cmp);
-    figures.get(figures.len() / 2).copied().unwrap_or(0.0)
+pub(crate) fn median(mut values: Vec<f64>) -> f64 {
+    values.sort_by(f64::total_cmp);
+    values.get(values.len() / 2).copied().unwrap_or(0.0)
 }
 
 /// Returns a figure with two significant digits.
@@ -234,15 +234,15 @@ mod tests {
     use super::*;
 
     const LOAD: Load = Load {
-        place: "disk",
+        storage: "disk",
         workload: "insert",
         connections: 64,
     };
 
-    fn rate(rate: f64) -> Figures {
-        Figures {
+    fn rate(rate: f64) -> Measurements {
+        Measurements {
             rate,
-            ..Figures::default()
+            ..Measurements::default()
         }
     }
 
@@ -264,8 +264,8 @@ mod tests {
     #[test]
     fn c_with_nodelay_is_a_row_of_its_own() {
         let mut table = Table::default();
-        for (server, figure) in [("C", 100.0), ("C nodelay", 400.0), ("dq", 800.0)] {
-            table.add(LOAD, server, rate(figure));
+        for (server, metric) in [("C", 100.0), ("C nodelay", 400.0), ("dq", 800.0)] {
+            table.add(LOAD, server, rate(metric));
         }
         let text = table.markdown("caption");
         let rows: Vec<&str> = text

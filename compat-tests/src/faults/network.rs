@@ -54,14 +54,14 @@ struct Shared {
 
 /// The emulated network. It forwards packets until it is dropped.
 #[derive(Debug)]
-pub struct Wire {
+pub struct Network {
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Wire {
+impl Network {
     /// Connects these devices, that of namespace 0 first.
-    pub fn new(devices: Vec<File>, seed: u64) -> Wire {
+    pub fn new(devices: Vec<File>, seed: u64) -> Network {
         let count = devices.len();
         let shared = Arc::new(Shared {
             rules: Mutex::new(vec![vec![Rule::default(); count]; count]),
@@ -70,8 +70,8 @@ impl Wire {
             dropped: AtomicU64::new(0),
         });
         let theirs = Arc::clone(&shared);
-        let thread = std::thread::spawn(move || carry(&devices, &theirs, Rng::new(seed)));
-        Wire {
+        let thread = std::thread::spawn(move || forward(&devices, &theirs, Rng::new(seed)));
+        Network {
             shared,
             thread: Some(thread),
         }
@@ -103,7 +103,7 @@ impl Wire {
     }
 }
 
-impl Drop for Wire {
+impl Drop for Network {
     fn drop(&mut self) {
         self.shared.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
@@ -120,7 +120,7 @@ fn lock(shared: &Shared) -> MutexGuard<'_, Vec<Vec<Rule>>> {
 /// Ordered by due time, then by arrival.
 type UnderWay = BinaryHeap<Reverse<(Instant, u64, usize, Vec<u8>)>>;
 
-fn carry(devices: &[File], shared: &Shared, mut rng: Rng) {
+fn forward(devices: &[File], shared: &Shared, mut rng: Rng) {
     let mut under_way = UnderWay::new();
     let mut arrivals = 0u64;
     let mut buffer = vec![0; MTU + 100];

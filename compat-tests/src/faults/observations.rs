@@ -1,12 +1,12 @@
 //! The observations of a client, and violated invariants.
 
-use super::history::Told;
+use super::history::OpOutcome;
 use super::load::MONEY;
 
 #[derive(Debug, Default)]
-pub(crate) struct Seen {
+pub(crate) struct Observations {
     /// The elements that it added, with the outcomes.
-    pub(crate) elements: Vec<(i64, Told)>,
+    pub(crate) elements: Vec<(i64, OpOutcome)>,
     /// Its transfers with an unknown outcome.
     pub(crate) transfers_unknown: i64,
     /// Stale reads from nodes that are allowed to serve them.
@@ -14,9 +14,9 @@ pub(crate) struct Seen {
     pub(crate) violations: Vec<String>,
 }
 
-impl Seen {
+impl Observations {
     /// Adds the observations of another client.
-    pub(super) fn add(&mut self, mut other: Seen) {
+    pub(super) fn add(&mut self, mut other: Observations) {
         self.elements.append(&mut other.elements);
         self.transfers_unknown += other.transfers_unknown;
         self.stale += other.stale;

@@ -20,7 +20,7 @@ use crate::program::Run;
 use crate::servers::{Kind, Options, Server, find_in_path_or_skip};
 
 /// The timeout for any single step, far above what it normally takes.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A prerequisite of a test: one or more kinds of server, or a program given by name.
 pub trait Need {
@@ -50,7 +50,7 @@ impl Need for str {
 #[macro_export]
 macro_rules! needs {
     ($($need:expr),+) => {{
-        use $crate::kit::Need as _;
+        use $crate::testutil::Need as _;
         if !($($need.is_met())&&+) {
             return;
         }
@@ -88,7 +88,7 @@ macro_rules! on_both {
 
         #[test]
         fn $ours() {
-            $scenario($crate::servers::Kind::Ours);
+            $scenario($crate::servers::Kind::Dq);
         }
     )*};
 }
@@ -120,8 +120,8 @@ pub fn wait_until<T: Debug>(
     is_wanted: impl Fn(&T) -> bool,
 ) -> T {
     retry(limit, || match ask() {
-        answer if is_wanted(&answer) => Ok(answer),
-        answer => Err(answer),
+        response if is_wanted(&response) => Ok(response),
+        response => Err(response),
     })
 }
 
@@ -203,13 +203,13 @@ pub fn start(kind: Kind, options: Options) -> Server {
 /// Starts a single-node dq cluster with these arguments.
 #[track_caller]
 pub fn single(arguments: &[&str]) -> Server {
-    start(Kind::Ours, Options::default().with(arguments))
+    start(Kind::Dq, Options::default().with(arguments))
 }
 
 /// Starts a dq node with this id.
 #[track_caller]
 pub fn start_as(id: u64, options: &Options) -> Server {
-    start(Kind::Ours, options.clone().id(id))
+    start(Kind::Dq, options.clone().id(id))
 }
 
 /// Restarts the only voter of a cluster and waits until it is the leader.
@@ -369,7 +369,7 @@ impl Sql for Pool {
     }
 
     fn run_until_done(&self, sql: &str) {
-        retry(PATIENCE, || self.execute(sql, ()));
+        retry(TIMEOUT, || self.execute(sql, ()));
     }
 
     fn rows<T: FromRow>(&self, sql: &str) -> Vec<T> {

@@ -10,17 +10,17 @@ use dq_client::{Cluster, Config, MemStore, Pool, RetryPolicy, Role};
 
 use super::content;
 use super::namespace::{self, Namespace};
-use super::wire::{Rule, Wire};
-use crate::kit::{PATIENCE, retry, wait_for};
+use super::network::{Network, Rule};
 use crate::servers::{Kind, Options, Server, probe_leader};
 use crate::small_disk::{self, SmallDisk};
+use crate::testutil::{TIMEOUT, retry, wait_for};
 
 const PORT: u16 = 9000;
 /// The nodes' default latency setting, which gives an election timeout of 300 ms.
 pub(super) const LATENCY_MS: u32 = 20;
 
 /// Returns a client configuration with short timeouts and no retries.
-pub fn impatient() -> Config {
+pub fn short_timeouts() -> Config {
     Config::new()
         .dial_timeout(Duration::from_millis(500))
         .attempt_timeout(Duration::from_secs(2))
@@ -35,17 +35,17 @@ pub fn impatient() -> Config {
 /// # Panics
 /// If there is none for a minute.
 pub fn connect(config: &Config, addresses: &[String], database: &str) -> Pool {
-    retry(PATIENCE, || {
+    retry(TIMEOUT, || {
         config.clone().connect(MemStore::new(addresses), database)
     })
 }
 
 /// A cluster of dq nodes, C dqlite nodes or both. Nodes are indexed from 0, and a node's id is its index plus one.
 #[derive(Debug)]
-pub struct Bed {
+pub struct Testbed {
     pub servers: Vec<Server>,
     /// The network. The clients are in namespace 0, and each node is in the namespace of its index plus one.
-    pub wire: Wire,
+    pub network: Network,
     /// Crashes of C dqlite nodes, which were then restarted.
     pub c_ended: Vec<String>,
     namespaces: Vec<Namespace>,
@@ -55,14 +55,14 @@ pub struct Bed {
     small: Option<SmallDisk>,
 }
 
-impl Bed {
+impl Testbed {
     /// Starts `voters` dq nodes with these arguments, and creates namespaces for `others` more.
     ///
     /// # Panics
-    /// As [`Bed::start_kinds`].
-    pub fn start(voters: usize, others: usize, arguments: &[&str], seed: u64) -> Bed {
-        let kinds = vec![Kind::Ours; voters];
-        Bed::start_kinds(&kinds, others, (arguments, &[]), LATENCY_MS, seed)
+    /// As [`Testbed::start_kinds`].
+    pub fn start(voters: usize, others: usize, arguments: &[&str], seed: u64) -> Testbed {
+        let kinds = vec![Kind::Dq; voters];
+        Testbed::start_kinds(&kinds, others, (arguments, &[]), LATENCY_MS, seed)
     }
 
     /// Starts voters of these kinds, and creates namespaces for `others` more dq nodes. `arguments` holds the arguments
@@ -78,7 +78,7 @@ impl Bed {
         arguments: (&[&str], &[&str]),
         latency_ms: u32,
         seed: u64,
-    ) -> Bed {
+    ) -> Testbed {
         let owned = |texts: &[&str]| texts.iter().map(|&text| text.to_owned()).collect();
         let (clients, device) = Namespace::new(0).expect("a namespace can be made");
         let mut devices = vec![device];
@@ -89,11 +89,11 @@ impl Bed {
             namespaces.push(namespace);
             devices.push(device);
         }
-        let wire = Wire::new(devices, seed);
+        let network = Network::new(devices, seed);
         clients.enter().expect("a namespace of ours can be entered");
-        let mut bed = Bed {
+        let mut testbed = Testbed {
             servers: Vec::new(),
-            wire,
+            network,
             c_ended: Vec::new(),
             namespaces,
             latency_ms,
@@ -102,21 +102,22 @@ impl Bed {
             small: None,
         };
         // C dqlite 1.11.1 has no such setting.
-        bed.arguments
+        testbed
+            .arguments
             .extend(["--busy-timeout-ms", "1000"].map(str::to_owned));
-        bed.start_node(voters[0], None);
-        let first = &bed.servers[0];
+        testbed.start_node(voters[0], None);
+        let first = &testbed.servers[0];
         first.wait_leader(first.address()).expect("it leads");
         for (voter, kind) in voters.iter().enumerate().skip(1) {
             // The last one gets a small disk, which can be filled.
             if voter == voters.len() - 1 {
-                bed.small = SmallDisk::mount("384m");
+                testbed.small = SmallDisk::mount("384m");
             }
-            let parent = bed.small.as_ref().map(|small| small.path().to_owned());
-            bed.start_node(*kind, parent);
-            bed.add(voter);
+            let parent = testbed.small.as_ref().map(|small| small.path().to_owned());
+            testbed.start_node(*kind, parent);
+            testbed.add(voter);
         }
-        bed
+        testbed
     }
 
     /// Starts another node on an empty directory, without adding it to the cluster.
@@ -124,7 +125,7 @@ impl Bed {
     /// # Panics
     /// If it does not start, or no namespace is left.
     pub fn start_another(&mut self) -> usize {
-        self.start_node(Kind::Ours, None);
+        self.start_node(Kind::Dq, None);
         self.servers.len() - 1
     }
 
@@ -165,7 +166,7 @@ impl Bed {
     /// # Panics
     /// If it does not start. A C dqlite node that crashes during startup is retried for a while.
     pub fn start_again(&mut self, node: usize) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let server = &mut self.servers[node];
             match self.namespaces[node].within(|| server.start_again()) {
@@ -181,7 +182,7 @@ impl Bed {
     /// Restarts any C dqlite nodes that have crashed.
     ///
     /// # Panics
-    /// As [`Bed::start_again`].
+    /// As [`Testbed::start_again`].
     pub fn revive(&mut self) {
         for node in 0..self.servers.len() {
             let server = &mut self.servers[node];
@@ -200,8 +201,8 @@ impl Bed {
     pub fn replace(&mut self, node: usize, cleanly: bool) {
         let server = &mut self.servers[node];
         let (old, new) = match server.kind() {
-            Kind::C => (Kind::C, Kind::Ours),
-            Kind::Ours => (Kind::Ours, Kind::C),
+            Kind::C => (Kind::C, Kind::Dq),
+            Kind::Dq => (Kind::Dq, Kind::C),
         };
         let ended: io::Result<()> = if cleanly {
             server.stop()
@@ -253,10 +254,10 @@ impl Bed {
     pub fn cut_from_nodes(&self, node: usize, sends: bool, receives: bool) {
         for other in (0..self.namespaces.len()).filter(|&other| other != node) {
             if sends {
-                self.wire.set(node + 1, other + 1, CUT);
+                self.network.set(node + 1, other + 1, CUT);
             }
             if receives {
-                self.wire.set(other + 1, node + 1, CUT);
+                self.network.set(other + 1, node + 1, CUT);
             }
         }
     }
@@ -264,13 +265,13 @@ impl Bed {
     /// Partitions a node from all other nodes and the clients, as if its machine had lost power.
     pub fn cut_from_all(&self, node: usize) {
         self.cut_from_nodes(node, true, true);
-        self.wire.set(node + 1, 0, CUT);
-        self.wire.set(0, node + 1, CUT);
+        self.network.set(node + 1, 0, CUT);
+        self.network.set(0, node + 1, CUT);
     }
 
     /// Removes all partitions, delays and packet loss.
     pub fn heal(&self) {
-        self.wire.set_all(Rule::default());
+        self.network.set_all(Rule::default());
     }
 
     /// Returns the node that a majority reports as the leader, or `None` on timeout.
@@ -295,8 +296,8 @@ impl Bed {
 
     /// Makes a node the leader.
     pub fn lead(&self, node: usize) {
-        wait_for(PATIENCE, "the node leads", || {
-            let leads = self.leader(PATIENCE).expect("there is a leader") == node;
+        wait_for(TIMEOUT, "the node leads", || {
+            let leads = self.leader(TIMEOUT).expect("there is a leader") == node;
             if !leads {
                 // The transfer can fail if another node is elected meanwhile. The next attempt goes to that node.
                 let _ = self.cluster().transfer(Some(self.servers[node].id()));
@@ -310,7 +311,7 @@ impl Bed {
     /// # Errors
     /// The pages do not converge within a minute, or are corrupt.
     pub fn check_equal(&self, database: &str) -> Result<(), String> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         let cluster = self.cluster();
         loop {
             let dumps: Vec<Option<Vec<u8>>> = self
