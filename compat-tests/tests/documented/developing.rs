@@ -43,7 +43,7 @@ const SIMULATOR: &[Step] = &[
         .with(&[("SEED", "7")]),
     documented("cargo run --release -p dq-sim -- --proofs --fresh --seeds 1000000 --seconds 60")
         .with(&[("60", "1")]),
-    documented("cargo run --release -p dq-sim -- --people all").after("--seeds 1"),
+    documented("cargo run --release -p dq-sim -- --operator-errors all").after("--seeds 1"),
 ];
 
 #[test]

@@ -240,12 +240,12 @@ impl Span {
 }
 
 impl Cell {
-    /// Returns the cell of a value. `place` returns the position of its bytes.
-    fn of(value: ValueRef<'_>, place: impl FnOnce(&[u8]) -> Span) -> Cell {
+    /// Returns the cell of a value. `locate` returns the position of its bytes.
+    fn of(value: ValueRef<'_>, locate: impl FnOnce(&[u8]) -> Span) -> Cell {
         match value {
-            ValueRef::Text(text) => Cell::Text(place(text)),
-            ValueRef::Blob(blob) => Cell::Blob(place(blob)),
-            ValueRef::Iso8601(text) => Cell::Iso8601(place(text)),
+            ValueRef::Text(text) => Cell::Text(locate(text)),
+            ValueRef::Blob(blob) => Cell::Blob(locate(blob)),
+            ValueRef::Iso8601(text) => Cell::Iso8601(locate(text)),
             ValueRef::Integer(n) => Cell::Plain(ValueRef::Integer(n)),
             ValueRef::Float(x) => Cell::Plain(ValueRef::Float(x)),
             ValueRef::Null => Cell::Plain(ValueRef::Null),

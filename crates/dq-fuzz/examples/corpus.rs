@@ -58,7 +58,7 @@ fn pack(target: &str, directory: &Path) -> std::io::Result<usize> {
 
 fn run(target: &str, file: &Path) -> std::io::Result<usize> {
     let input = std::fs::read(file)?;
-    let reached = match target {
+    let coverage = match target {
         "session" => session::run(&input),
         "peer" => peer::run(&input),
         "data_dir" => data_dir::run(&input),
@@ -70,6 +70,6 @@ fn run(target: &str, file: &Path) -> std::io::Result<usize> {
             return Ok(1);
         }
     };
-    print!("{reached}");
+    print!("{coverage}");
     Ok(1)
 }

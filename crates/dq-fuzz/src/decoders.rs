@@ -150,16 +150,16 @@ pub fn report(input: &[u8]) {
 
 /// Checks that a command's pages lie within the entry, and that FRAMES and PIECE round-trip.
 pub fn command(entry: &[u8]) {
-    let (frames, piece) = match Command::decode(entry) {
+    let (frames, chunk) = match Command::decode(entry) {
         Ok(Command::Frames(frames)) => (frames, None),
-        Ok(Command::Piece(piece)) => (piece.frames, Some((piece.number, piece.last))),
+        Ok(Command::Piece(chunk)) => (chunk.frames, Some((chunk.number, chunk.last))),
         _ => return,
     };
     assert_eq!(frames.pages().len(), frames.len());
     let numbers: Vec<u32> = frames.pages().map(|(number, _)| number).collect();
-    let mut out = match piece {
+    let mut out = match chunk {
         None => encode_frames_header(frames.name, frames.tx_id, numbers),
-        Some(piece) => encode_piece_header(frames.name, frames.tx_id, piece, numbers),
+        Some(chunk) => encode_piece_header(frames.name, frames.tx_id, chunk, numbers),
     };
     for (number, page) in frames.pages() {
         assert!((1..1 << 31).contains(&number));
@@ -167,8 +167,8 @@ pub fn command(entry: &[u8]) {
         out.extend_from_slice(page);
     }
     let back = match Command::decode(&out) {
-        Ok(Command::Frames(back)) if piece.is_none() => back,
-        Ok(Command::Piece(back)) if piece == Some((back.number, back.last)) => back.frames,
+        Ok(Command::Frames(back)) if chunk.is_none() => back,
+        Ok(Command::Piece(back)) if chunk == Some((back.number, back.last)) => back.frames,
         other => panic!("encoded pages became {other:?}"),
     };
     assert_eq!((back.name, back.tx_id), (frames.name, frames.tx_id));

@@ -32,4 +32,4 @@ pub mod session;
 mod shutdown;
 mod sql;
 
-pub use dq_raft::reached;
+pub use dq_raft::coverage;

@@ -6,8 +6,8 @@ use dq_wire::header::PROTOCOL_V1;
 use dq_wire::request::Request;
 use dq_wire::{ParamsBuf, ValueRef};
 
-use crate::harness::{Answer, Harness, Setup, exec, open, opening, probe_response, query};
-use crate::reached::Reached;
+use crate::coverage::Coverage;
+use crate::harness::{Harness, PeerResponse, Setup, exec, open, opening, probe_response, query};
 use crate::{shutdown, sql};
 
 /// The maximum number of events per input.
@@ -52,7 +52,7 @@ pub const REQUIRED_EVENTS: &[&str] = &[
 ///
 /// # Panics
 /// If the node panics or violates a guarantee.
-pub fn run(bytes: &[u8]) -> Reached {
+pub fn run(bytes: &[u8]) -> Coverage {
     run_after(&[], bytes)
 }
 
@@ -61,7 +61,7 @@ pub fn run(bytes: &[u8]) -> Reached {
 ///
 /// # Panics
 /// See [`run`].
-pub fn run_after(greedy: &[&str], bytes: &[u8]) -> Reached {
+pub fn run_after(greedy: &[&str], bytes: &[u8]) -> Coverage {
     let mut u = Unstructured::new(bytes);
     let choice: u8 = u.arbitrary().unwrap_or_default();
     let mut harness = Harness::start(Setup::of(choice, true));
@@ -91,7 +91,7 @@ pub fn run_after(greedy: &[&str], bytes: &[u8]) -> Reached {
     if shutdown && !members {
         let last = bytes.len().saturating_sub(STOP_BYTES);
         shutdown::run(&mut Unstructured::new(&bytes[last..]), &mut harness);
-        return harness.reached;
+        return harness.coverage;
     }
     for id in harness.connections() {
         harness.close(id);
@@ -114,7 +114,7 @@ pub fn run_after(greedy: &[&str], bytes: &[u8]) -> Reached {
         harness.check_restart();
     }
     assert_eq!(harness.fatal, None, "clients have stopped the node");
-    harness.reached
+    harness.coverage
 }
 
 /// Picks a connection's database. There are two, so that entries for different databases get applied together.
@@ -181,7 +181,7 @@ impl Bystander {
         let results = harness.results(id);
         let kinds: Vec<u8> = results.iter().map(|(kind, _)| *kind).collect();
         assert_eq!(kinds, want, "the bystander was blocked: {results:?}");
-        harness.reached.note("bystander served");
+        harness.coverage.note("bystander served");
     }
 
     fn leave(self, harness: &mut Harness) {
@@ -276,12 +276,12 @@ fn members_respond(u: &mut Unstructured<'_>, harness: &mut Harness) -> Result<()
     harness.answer_poll(|id| alive.then(|| probe_response(id % 2, weight)));
     for _ in 0..u.int_in_range(1..=4)? {
         let responses = [
-            Answer::Yes,
-            Answer::Yes,
-            Answer::Yes,
-            Answer::No,
-            Answer::YesLikeC,
-            Answer::Nothing,
+            PeerResponse::Yes,
+            PeerResponse::Yes,
+            PeerResponse::Yes,
+            PeerResponse::No,
+            PeerResponse::YesLikeC,
+            PeerResponse::Nothing,
         ];
         if !harness.respond_to_oldest(*u.choose(&responses)?) {
             break;
@@ -310,8 +310,8 @@ fn connect(u: &mut Unstructured<'_>, harness: &mut Harness) -> Result<()> {
 fn send(u: &mut Unstructured<'_>, harness: &mut Harness, id: u64, bytes: &[u8]) -> Result<()> {
     let mut rest = bytes;
     for _ in 0..u.int_in_range(0..=3)? {
-        let (piece, later) = rest.split_at(u.int_in_range(0..=rest.len())?);
-        harness.send(id, piece);
+        let (chunk, later) = rest.split_at(u.int_in_range(0..=rest.len())?);
+        harness.send(id, chunk);
         rest = later;
         if u.ratio(1, 4)? {
             harness.turn();

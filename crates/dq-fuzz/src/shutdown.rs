@@ -103,7 +103,7 @@ fn check(harness: &mut Harness, clients: &[u64], writes: &[Write]) {
     for &client in clients {
         let connected = harness.connections().contains(&client);
         // Skip the response to OPEN.
-        let mut told = harness.results(client).into_iter().skip(1);
+        let mut reported = harness.results(client).into_iter().skip(1);
         for (number, write) in writes.iter().enumerate() {
             if write.client != client {
                 continue;
@@ -112,15 +112,18 @@ fn check(harness: &mut Harness, clients: &[u64], writes: &[Write]) {
             again.settle();
             let (kind, found) = again.results(reader)[0];
             assert_eq!(kind, RESULT, "the table is there");
-            let told = told.next();
-            let is_true = match told {
+            let reported = reported.next();
+            let is_true = match reported {
                 Some((RESULT, _)) => found == write.rows,
                 Some((FAILURE, 10250)) => found == 0,
                 Some(_) => true,
                 // A client that uses too much memory is disconnected.
                 None => found == 0 || !connected,
             };
-            assert!(is_true, "write {number} made {found} rows, told: {told:?}");
+            assert!(
+                is_true,
+                "write {number} made {found} rows, told: {reported:?}"
+            );
         }
     }
 }

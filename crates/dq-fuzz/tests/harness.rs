@@ -6,11 +6,11 @@
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::{Duration, Instant};
 
-use dq_fuzz::reached::Reached;
+use dq_fuzz::coverage::Coverage;
 use dq_fuzz::{corpus, data_dir, decoders, peer, random, session};
 
 /// A whole-node target, with the events that its corpus must cover.
-type Node = (&'static str, fn(&[u8]) -> Reached, &'static [&'static str]);
+type Node = (&'static str, fn(&[u8]) -> Coverage, &'static [&'static str]);
 
 const NODES: [Node; 3] = [
     ("session", session::run, session::REQUIRED_EVENTS),
@@ -48,12 +48,12 @@ fn inputs(target: &str) -> Vec<Vec<u8>> {
 fn replay(target: &str) {
     let node = NODES.iter().find(|node| node.0 == target);
     let (_, run, wanted) = node.expect("a known target");
-    let mut reached = Reached::default();
+    let mut coverage = Coverage::default();
     for (name, input) in read_corpus(target) {
-        reached.add(&named(&name, || run(&input)));
+        coverage.add(&named(&name, || run(&input)));
     }
-    println!("{target} has reached\n{reached}");
-    let missing = reached.missing(wanted);
+    println!("{target} has reached\n{coverage}");
+    let missing = coverage.missing(wanted);
     assert!(missing.is_empty(), "{target} does not reach {missing:?}");
 }
 
@@ -126,7 +126,7 @@ fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
-fn run_random(target: &str, run: fn(&[u8]) -> Reached, first: u64, time: Option<Duration>) {
+fn run_random(target: &str, run: fn(&[u8]) -> Coverage, first: u64, time: Option<Duration>) {
     let corpus = inputs(target);
     let begun = Instant::now();
     let mut seed = first;

@@ -1,15 +1,15 @@
 //! A leaderless node diagnoses and reports the reason.
 
 use dq_fuzz::harness::{Harness, Setup, voters};
-use dq_raft::{AppendEntries, LogEntry, Message, Stamp, kit};
-use dq_server::internals::node::Answer;
+use dq_raft::{AppendEntries, HeartbeatSeq, LogEntry, Message, testutil};
+use dq_server::internals::node::ProbeResponse;
 
 /// Returns the probe response of a member that knows this leader and these voters.
-fn answer(leader: u64, ids: &[u64]) -> Answer {
-    Answer {
+fn response(leader: u64, ids: &[u64]) -> ProbeResponse {
+    ProbeResponse {
         leader,
         members: voters(ids),
-        ..Answer::default()
+        ..ProbeResponse::default()
     }
 }
 
@@ -22,7 +22,7 @@ fn append_from_leader(harness: &mut Harness, term: u64, entries: Vec<LogEntry>) 
         prev_term: prev_index.min(1),
         leader_commit: 2,
         entries,
-        stamp: Stamp::default(),
+        stamp: HeartbeatSeq::default(),
     };
     harness.send_from_peer(2, &Message::AppendEntries(message));
     harness.turn();
@@ -38,7 +38,7 @@ fn follower() -> Harness {
 }
 
 fn change(index: u64, ids: &[u64]) -> LogEntry {
-    kit::change(index, 1, &voters(ids))
+    testutil::change(index, 1, &voters(ids))
 }
 
 fn reason(harness: &Harness) -> String {
@@ -64,7 +64,7 @@ fn follower_names_missing_voters() {
     let want = "no leader: 2 of 3 voters are needed; node 2 at 2 and node 3 at 3 do not answer";
     assert_eq!(reason(&harness), want);
     harness.pass(10_000);
-    let waits = |id| (id == 3).then(|| answer(0, &[1, 2, 3]));
+    let waits = |id| (id == 3).then(|| response(0, &[1, 2, 3]));
     assert!(harness.answer_poll(waits), "it asks again");
     assert_eq!(reason(&harness), "", "there can be an election");
     append_from_leader(&mut harness, 9, Vec::new());
@@ -76,7 +76,7 @@ fn follower_names_missing_voters() {
 fn removed_node_learns_of_removal_from_peers() {
     let mut harness = follower();
     harness.pass(2_500);
-    assert!(harness.answer_poll(|_| Some(answer(2, &[2, 3]))));
+    assert!(harness.answer_poll(|_| Some(response(2, &[2, 3]))));
     let text = reason(&harness);
     assert!(
         text.starts_with("removed from its cluster: node 2 at 2"),
@@ -90,10 +90,10 @@ fn removed_node_confirms_logged_removal() {
     append_from_leader(&mut harness, 1, vec![change(3, &[2, 3])]);
     harness.pass(2_500);
     // A leader may have added it meanwhile.
-    assert!(harness.answer_poll(|_| Some(answer(2, &[1, 2, 3]))));
+    assert!(harness.answer_poll(|_| Some(response(2, &[1, 2, 3]))));
     assert_eq!(reason(&harness), "");
     harness.pass(10_000);
-    assert!(harness.answer_poll(|_| Some(answer(2, &[2, 3]))));
+    assert!(harness.answer_poll(|_| Some(response(2, &[2, 3]))));
     let text = reason(&harness);
     assert!(text.starts_with("removed from its cluster"), "{text}");
 }

@@ -4,7 +4,7 @@
 use std::thread;
 
 use dq_fuzz::harness::{self, Harness, MEMORY_MAX, Setup};
-use dq_raft::{AppendEntries, EntryKind, Message, Stamp, kit};
+use dq_raft::{AppendEntries, EntryKind, HeartbeatSeq, Message, testutil};
 use dq_server::internals::exec::Outcome;
 use dq_wire::BARRIER_PAYLOAD;
 use dq_wire::header::response_type;
@@ -24,14 +24,14 @@ fn databases(harness: &Harness) -> Vec<String> {
 /// Sends `count` barriers after the given index, from node 2 as leader of term 9.
 fn barriers(harness: &mut Harness, behind: u64, count: u64) {
     let payload = bytes::Bytes::from_static(&BARRIER_PAYLOAD);
-    let barrier = |index| kit::entry(index, 9, EntryKind::Barrier, payload.clone().into());
+    let barrier = |index| testutil::entry(index, 9, EntryKind::Barrier, payload.clone().into());
     let append = AppendEntries {
         term: 9,
         prev_index: behind,
         prev_term: harness.machine.driver().term_at(behind).expect("it exists"),
         leader_commit: behind + count,
         entries: (behind + 1..=behind + count).map(barrier).collect(),
-        stamp: Stamp::default(),
+        stamp: HeartbeatSeq::default(),
     };
     harness.send_from_peer(2, &Message::AppendEntries(append));
 }

@@ -2,8 +2,8 @@
 //! changes.
 
 use bytes::Bytes;
-use dq_fuzz::harness::{self, Answer, Harness, MEMORY_MAX, Setup};
-use dq_raft::{AppendEntries, EntryKind, Message, Payload, RequestVote, Stamp, kit};
+use dq_fuzz::harness::{self, Harness, MEMORY_MAX, PeerResponse, Setup};
+use dq_raft::{AppendEntries, EntryKind, HeartbeatSeq, Message, Payload, RequestVote, testutil};
 use dq_server::internals::exec::Outcome;
 use dq_wire::header::response_type;
 use dq_wire::request::Request;
@@ -144,8 +144,8 @@ fn append(harness: &mut Harness, index: u64, kind: EntryKind, payload: Payload) 
         prev_index: index - 1,
         prev_term: (index - 1).min(1),
         leader_commit: index,
-        entries: vec![kit::entry(index, 1, kind, payload)],
-        stamp: Stamp::default(),
+        entries: vec![testutil::entry(index, 1, kind, payload)],
+        stamp: HeartbeatSeq::default(),
     };
     harness.send_from_peer(2, &Message::AppendEntries(append));
     harness.settle();
@@ -156,7 +156,7 @@ fn append(harness: &mut Harness, index: u64, kind: EntryKind, payload: Payload) 
 fn follower() -> Harness {
     let mut harness = Harness::start(Setup::of(0, false));
     for (index, ids) in [(1, &[2, 3][..]), (2, &[1, 2, 3])] {
-        let change = kit::change(index, 1, &harness::voters(ids));
+        let change = testutil::change(index, 1, &harness::voters(ids));
         append(&mut harness, index, change.kind, change.payload);
     }
     harness
@@ -219,7 +219,7 @@ fn snapshot_matches_its_index() {
 fn is_elected(harness: &mut Harness) -> bool {
     (0..40).any(|_| {
         harness.pass(250);
-        while harness.respond_to_oldest(Answer::Yes) {
+        while harness.respond_to_oldest(PeerResponse::Yes) {
             harness.settle();
         }
         harness.machine.status().leading

@@ -1,6 +1,6 @@
 //! Graceful shutdown and leadership transfer, step by step, and what clients are told.
 
-use dq_fuzz::harness::{Answer, Harness, Setup, exec, query, request};
+use dq_fuzz::harness::{Harness, PeerResponse, Setup, exec, query, request};
 use dq_raft::Message;
 use dq_wire::header::response_type::{EMPTY, FAILURE, RESULT};
 use dq_wire::request::Request;
@@ -140,7 +140,7 @@ fn transfer_waits_for_executed_writes() {
     harness.send(second, &bytes);
     for _ in 0..100 {
         harness.pass(10);
-        while harness.respond_to_oldest(Answer::Yes) {}
+        while harness.respond_to_oldest(PeerResponse::Yes) {}
     }
     assert_eq!(harness.responses(second), [EMPTY, EMPTY], "two voters");
 
@@ -155,7 +155,7 @@ fn transfer_waits_for_executed_writes() {
         if has_transferred(&harness) {
             break;
         }
-        harness.respond_to_oldest(Answer::Yes);
+        harness.respond_to_oldest(PeerResponse::Yes);
         harness.pass(1);
     }
     assert!(has_transferred(&harness));

@@ -116,20 +116,20 @@
 pub mod c_node;
 #[cfg(feature = "test-util")]
 pub mod cluster;
+#[cfg(feature = "test-util")]
+pub mod coverage;
 pub mod disk;
 mod driver;
 pub mod fs;
-#[cfg(feature = "test-util")]
-pub mod kit;
 pub mod log;
 mod membership;
 mod message;
 #[cfg(feature = "test-util")]
-pub mod reached;
-#[cfg(feature = "test-util")]
 pub mod rng;
 #[cfg(feature = "test-util")]
 pub mod sim_disk;
+#[cfg(feature = "test-util")]
+pub mod testutil;
 mod translate;
 mod types;
 
@@ -149,7 +149,30 @@ pub use driver::{
     ReadRequest, ReadState, ReceiveError, Usage,
 };
 pub use message::{
-    AppendEntries, AppendEntriesResult, Echo, Features, Message, PeerId, RequestVote,
-    RequestVoteResult, Stamp,
+    AppendEntries, AppendEntriesResult, Features, HeartbeatAck, HeartbeatSeq, Message, PeerId,
+    RequestVote, RequestVoteResult,
 };
 pub use types::{DiskOp, EntryKind, LogEntry, LogRange, Payload, Persist, Recovered, SnapshotMeta};
+
+/// The earlier name of [`HeartbeatSeq`].
+#[deprecated(note = "renamed to HeartbeatSeq")]
+pub type Stamp = HeartbeatSeq;
+
+/// The earlier name of [`HeartbeatAck`].
+#[deprecated(note = "renamed to HeartbeatAck")]
+pub type Echo = HeartbeatAck;
+
+/// The earlier name of [`testutil`].
+#[cfg(feature = "test-util")]
+#[deprecated(note = "renamed to testutil")]
+pub mod kit {
+    pub use crate::testutil::*;
+}
+
+/// The earlier name of [`coverage`].
+#[cfg(feature = "test-util")]
+#[deprecated(note = "renamed to coverage")]
+pub mod reached {
+    /// The earlier name of [`Coverage`](crate::coverage::Coverage).
+    pub type Reached = crate::coverage::Coverage;
+}

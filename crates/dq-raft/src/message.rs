@@ -67,7 +67,7 @@ pub struct AppendEntries {
     /// The entries, from `prev_index + 1` on.
     pub entries: Vec<LogEntry>,
     /// The heartbeat sequence number and lease release bit, used between dq nodes.
-    pub stamp: Stamp,
+    pub stamp: HeartbeatSeq,
 }
 
 impl AppendEntries {
@@ -90,16 +90,16 @@ impl AppendEntries {
 
 /// A heartbeat sequence number and lease release bit, carried in the upper half of an AppendEntries' type word.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Stamp {
+pub struct HeartbeatSeq {
     /// A 31-bit number that increases within a term, or 0 for none.
     pub seq: u32,
     /// The leader releases the leases of its followers, for the rest of the term.
     pub release: bool,
 }
 
-impl Stamp {
+impl HeartbeatSeq {
     /// The mark of a fast heartbeat: the release bit without a number, which means nothing otherwise.
-    pub const FAST_HEARTBEAT: Stamp = Stamp {
+    pub const FAST_HEARTBEAT: HeartbeatSeq = HeartbeatSeq {
         seq: 0,
         release: true,
     };
@@ -116,12 +116,12 @@ pub struct AppendEntriesResult {
     /// The follower's last index. C dqlite and dq mean different things by it.
     pub last_index: u64,
     /// dq's extension, which C dqlite does not send.
-    pub echo: Option<Echo>,
+    pub echo: Option<HeartbeatAck>,
 }
 
 /// A heartbeat acknowledgement. dq nodes attach one to every response, and mark it with bit 63 of `features`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Echo {
+pub struct HeartbeatAck {
     /// The request's sequence number, or 0 if it had none or is not being acknowledged.
     pub seq: u32,
     /// The length of the lease granted, counted from receipt of the request.
@@ -210,7 +210,7 @@ impl Message {
     /// Returns whether the preamble carries a sequence number, which not all nodes can read.
     pub fn is_numbered(&self) -> bool {
         match self {
-            Message::AppendEntries(m) => m.stamp != Stamp::default(),
+            Message::AppendEntries(m) => m.stamp != HeartbeatSeq::default(),
             Message::AppendEntriesResult(m) => m.echo.is_some_and(|echo| echo.seq > 0),
             _ => false,
         }
@@ -321,7 +321,7 @@ impl Message {
                     prev_term: m.prev_log_term,
                     leader_commit: m.leader_commit,
                     entries,
-                    stamp: Stamp {
+                    stamp: HeartbeatSeq {
                         seq: seq & !RELEASE,
                         release: seq & RELEASE != 0,
                     },
@@ -333,7 +333,7 @@ impl Message {
                     term: m.term,
                     rejected: m.rejected,
                     last_index: m.last_log_index,
-                    echo: ours.then_some(Echo {
+                    echo: ours.then_some(HeartbeatAck {
                         seq: seq & !RELEASE,
                         lease_ms: m.features as u32, // the low half is the lease
                         features: Features::from_bits(m.features),
@@ -380,7 +380,7 @@ mod tests {
     use dq_wire::EntryKind;
 
     use super::*;
-    use crate::kit::{ask, entry, install, result, snapshot, timeout_now, voters};
+    use crate::testutil::{ask, entry, install, result, snapshot, timeout_now, voters};
 
     #[track_caller]
     fn check(message: Message, want_seq: u32) -> raft_rpc::Message {
@@ -409,7 +409,7 @@ mod tests {
                 entry(8, EntryKind::Barrier, &[0; 8]),
                 entry(9, EntryKind::Command, &[1; 24]),
             ],
-            stamp: Stamp {
+            stamp: HeartbeatSeq {
                 seq: 12,
                 release: true,
             },
@@ -420,7 +420,7 @@ mod tests {
     fn append_carries_sequence_and_release_bit() {
         check(Message::AppendEntries(append()), 12 | 1 << 31);
         let plain = AppendEntries {
-            stamp: Stamp::default(),
+            stamp: HeartbeatSeq::default(),
             ..append()
         };
         check(Message::AppendEntries(plain), 0);
@@ -438,12 +438,12 @@ mod tests {
 
     #[test]
     fn result_identifies_dq_in_features() {
-        let plain = Echo {
+        let plain = HeartbeatAck {
             seq: 12,
             lease_ms: 1500,
-            ..Echo::default()
+            ..HeartbeatAck::default()
         };
-        let with = |pieces, disk_unfit| Echo {
+        let with = |pieces, disk_unfit| HeartbeatAck {
             features: Features {
                 pieces,
                 disk_unfit,

@@ -25,8 +25,8 @@ use raft::{Progress, ProgressState, StateRole};
 
 use crate::log::cache::{EntryId, LogCache, handle};
 use crate::message::{
-    AppendEntries, AppendEntriesResult, Echo, Features, Message, RequestVote, RequestVoteResult,
-    Stamp,
+    AppendEntries, AppendEntriesResult, Features, HeartbeatAck, HeartbeatSeq, Message, RequestVote,
+    RequestVoteResult,
 };
 use crate::types::LogEntry;
 
@@ -67,7 +67,7 @@ pub(crate) struct PeerState {
 
 impl PeerState {
     /// Returns whether the peer reads multi-entry transactions, or `None` if that is unknown.
-    pub(crate) fn reads_pieces(&self) -> Option<bool> {
+    pub(crate) fn reads_chunks(&self) -> Option<bool> {
         match self.runs_dq {
             Some(true) if self.features.pieces => Some(true),
             Some(true) => self.found_pieces,
@@ -159,7 +159,7 @@ pub(crate) fn append_out(
         prev_term: message.log_term,
         leader_commit: message.commit,
         entries,
-        stamp: Stamp::default(),
+        stamp: HeartbeatSeq::default(),
     };
     enforce_append_rules(view, peer, append)
 }
@@ -200,7 +200,7 @@ pub(crate) fn heartbeat_out(
         prev_term: prev.term,
         leader_commit: view.committed,
         entries: Vec::new(),
-        stamp: Stamp::default(),
+        stamp: HeartbeatSeq::default(),
     };
     enforce_append_rules(view, peer, append)
 }
@@ -213,13 +213,13 @@ fn enforce_append_rules(
     mut append: AppendEntries,
 ) -> Option<AppendEntries> {
     let ends_short = append.end() < view.first_of_term?;
-    let has_pieces = append.entries.iter().any(LogEntry::is_piece);
-    let reads = if has_pieces {
-        peer.reads_pieces().filter(|_| !peer.is_new)
+    let has_chunks = append.entries.iter().any(LogEntry::is_piece);
+    let reads = if has_chunks {
+        peer.reads_chunks().filter(|_| !peer.is_new)
     } else {
         peer.runs_dq
     };
-    if (ends_short || has_pieces) && reads != Some(true) {
+    if (ends_short || has_chunks) && reads != Some(true) {
         // A node that cannot read a transaction piece would get stuck on it, so it is sent a snapshot instead, once
         // there is one.
         if reads == Some(false) {
@@ -235,7 +235,7 @@ fn enforce_append_rules(
 }
 
 /// Translates an outgoing response to the current leader.
-pub(crate) fn result_out(message: &eraftpb::Message, echo: Echo) -> AppendEntriesResult {
+pub(crate) fn result_out(message: &eraftpb::Message, echo: HeartbeatAck) -> AppendEntriesResult {
     AppendEntriesResult {
         term: message.term,
         rejected: if message.reject { message.index } else { 0 },

@@ -40,9 +40,9 @@ pub struct Settings {
     /// The maximum transaction size while any member might be running C dqlite, which needs it to fit in one entry.
     pub entry_bytes_max: usize,
     /// If all members run dq, transactions above this many bytes of distinct pages are split into chunks.
-    pub pieces_above: usize,
+    pub chunks_above: usize,
     /// The size of each chunk in bytes. A chunk holds at least one page.
-    pub piece_bytes: usize,
+    pub chunk_bytes: usize,
     /// How many voters and standbys the leader maintains. `None` leaves roles to clients.
     pub roles: Option<RoleTargets>,
     /// Cluster discovery is running, and does its own logging of why the node has not joined.
@@ -85,9 +85,9 @@ impl Settings {
             uncommitted_bytes_max: 64 << 20,
             transaction_bytes_max: usize::MAX,
             entry_bytes_max: 256 << 20,
-            pieces_above: 256 << 20,
+            chunks_above: 256 << 20,
             // Two chunks fit in one preallocated 8 MiB log segment.
-            piece_bytes: 1020 * dq_vfs::PAGE_SIZE,
+            chunk_bytes: 1020 * dq_vfs::PAGE_SIZE,
             roles: None,
             searches: false,
             first_members: 0,

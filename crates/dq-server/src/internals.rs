@@ -23,10 +23,10 @@ pub mod node {
     /// The earlier name of [`Replica`].
     pub use crate::node::Replica as Node;
     pub use crate::node::databases::{
-        self as database, apply as change, apply as pieces, apply as replay,
+        self as database, apply as change, apply as chunks, apply as replay,
     };
     pub use crate::node::raft::codec as messages;
     pub use crate::node::request::read_confirmation as reads;
     pub use crate::node::sessions::connection as session;
-    pub use crate::node::{Answer, Input, Output, Polled, Replica};
+    pub use crate::node::{Input, Output, Polled, ProbeResponse, Replica};
 }

@@ -53,7 +53,7 @@ pub(crate) fn is_blank(text: &[u8]) -> bool {
 pub(crate) fn is_pragma_with_tail(text: &[u8]) -> bool {
     let rest = after_pragma(text).unwrap_or_default();
     let semicolon = lexemes(rest).find(|(lexeme, _)| *lexeme == Lexeme::Other(b';'));
-    semicolon.is_some_and(|(_, place)| !is_blank(&rest[place.end..]))
+    semicolon.is_some_and(|(_, span)| !is_blank(&rest[span.end..]))
 }
 
 /// If the statement is a PRAGMA, returns what follows the keyword. SQLite executes some pragmas even under EXPLAIN.
@@ -71,7 +71,7 @@ fn after_pragma(text: &[u8]) -> Option<&[u8]> {
 fn skip_blank(text: &[u8]) -> &[u8] {
     let mut lexemes = lexemes(text);
     let found = lexemes.find(|(lexeme, _)| !lexeme.is_blank() && *lexeme != Lexeme::Other(b';'));
-    found.map_or(&[], |(_, place)| &text[place.start..])
+    found.map_or(&[], |(_, span)| &text[span.start..])
 }
 
 /// Guesses from the first keyword whether a statement is read-only.

@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::{Bytes, BytesMut};
 use dq_raft::c_node::{CNode, Options, Program};
 use dq_raft::rng::Rng;
-use dq_raft::{DiskOp, LogEntry, Message, PeerId, Persist, Recovered, SnapshotMeta, kit};
+use dq_raft::{DiskOp, LogEntry, Message, PeerId, Persist, Recovered, SnapshotMeta, testutil};
 use dq_server::internals::node::change::{self, Change};
-use dq_server::internals::node::pieces::Unfinished;
+use dq_server::internals::node::chunks::Unfinished;
 use dq_server::internals::snapshot;
 use dq_vfs::{PAGE_SIZE, Page, PageNo, Version};
 use dq_wire::EntryKind;
@@ -52,13 +52,13 @@ impl CDisk {
     /// Returns the disk of a node that has bootstrapped a cluster.
     pub(crate) fn of_sole_voter() -> CDisk {
         CDisk {
-            durable: kit::bootstrapped(&kit::voters(1)),
+            durable: testutil::bootstrapped(&testutil::voters(1)),
             ..CDisk::default()
         }
     }
 
     pub(crate) fn last(&self) -> u64 {
-        kit::last_index(&self.durable)
+        testutil::last_index(&self.durable)
     }
 
     /// Returns whether the next write needs free space.
@@ -71,7 +71,7 @@ impl CDisk {
         if matches!(op, DiskOp::InstallSnapshot { .. }) {
             self.databases = std::mem::take(&mut self.arrived);
         }
-        kit::perform(&mut self.durable, op);
+        testutil::perform(&mut self.durable, op);
     }
 
     /// Starts the next batch of writes. Returns false if there is none.
@@ -185,7 +185,7 @@ pub(crate) struct CProcess {
     pub(crate) node: CNode,
     /// The applied databases.
     pub(crate) databases: Databases,
-    reads_pieces: bool,
+    reads_chunks: bool,
     /// A chunked transaction that is partly applied.
     unfinished: Unfinished,
     /// The input queue.
@@ -223,7 +223,7 @@ impl CProcess {
         CProcess {
             node: CNode::new(options, &disk.durable, local),
             databases: disk.databases.clone(),
-            reads_pieces: program == Program::DqWithPieces,
+            reads_chunks: program == Program::DqWithPieces,
             unfinished: Unfinished::default(),
             mail: VecDeque::new(),
             conns: BTreeMap::new(),
@@ -242,8 +242,8 @@ impl CProcess {
         if entry.kind != EntryKind::Command {
             return Ok(());
         }
-        if entry.is_piece() && self.reads_pieces {
-            return self.apply_piece(entry);
+        if entry.is_piece() && self.reads_chunks {
+            return self.apply_chunk(entry);
         }
         let bytes = entry.payload.to_bytes();
         let command = Command::decode(&bytes).map_err(|error| error.to_string())?;
@@ -274,7 +274,7 @@ impl CProcess {
         found.unwrap_or_else(|| Version::empty(0))
     }
 
-    fn apply_piece(&mut self, entry: &LogEntry) -> Result<(), String> {
+    fn apply_chunk(&mut self, entry: &LogEntry) -> Result<(), String> {
         let Change::Frames(frames) = change::change(&entry.payload)? else {
             return Err("a piece without pages".to_owned());
         };

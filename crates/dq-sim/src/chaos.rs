@@ -364,7 +364,7 @@ impl World {
 
     fn ask_for_transfer(&mut self, leader: Option<usize>) -> bool {
         let Some(leader) = leader else { return false };
-        let address = self.nodes[leader].us.address.clone();
+        let address = self.nodes[leader].local_node.address.clone();
         let id = self.rng.below(self.plan.nodes as u64 + 1);
         self.spawn("", SECOND, |client| async move {
             if client.connect(&address).await {
@@ -386,7 +386,7 @@ impl World {
         // A slow reader would be disconnected every time when memory is tight, and never make progress.
         self.plan.slow_reading = 0;
         self.end_guest();
-        self.end_recovery_beside();
+        self.end_concurrent_recovery();
         self.scenarios = Default::default();
         for node in 0..self.plan.nodes {
             let slot = &mut self.nodes[node];
@@ -403,7 +403,7 @@ impl World {
             slot.disk.set_space(None);
             slot.disk.clear_faults();
             (slot.c_disk.full, slot.c_disk.fails, slot.c_disk.cut_in) = (false, false, None);
-            self.start_damaged_again(node);
+            self.restart_corrupt(node);
             if !self.nodes[node].runs() {
                 self.boot_in(node, MS);
             }

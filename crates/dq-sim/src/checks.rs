@@ -49,11 +49,11 @@ pub(crate) struct Checks {
     /// Per node: the committed entries checked, and the last index applied.
     checked: BTreeMap<usize, (u64, u64)>,
     /// Peak use of each memory limit, in thousandths.
-    pub(crate) reached: Vec<(&'static str, u64)>,
+    pub(crate) peaks: Vec<(&'static str, u64)>,
     /// Number of database comparisons between nodes.
     pub(crate) compared: u64,
     /// Number of chunked transactions whose first chunk, and whose last chunk, was committed.
-    pub(crate) in_pieces: [u64; 2],
+    pub(crate) in_chunks: [u64; 2],
 }
 
 /// A run of identical empty appends from a leader to a follower.
@@ -164,11 +164,11 @@ impl Checks {
                 beyond.get_or_insert((what, held, bound));
             }
             let permille = |held: u64| (held * 1000).checked_div(bound).unwrap_or(0);
-            match self.reached.get_mut(at) {
+            match self.peaks.get_mut(at) {
                 // Skip the division in the common case, where this is not a new peak.
                 Some((_, most)) if held * 1000 <= bound.saturating_mul(*most) => {}
                 Some((_, most)) => *most = permille(held).max(*most),
-                None => self.reached.push((what, permille(held))),
+                None => self.peaks.push((what, permille(held))),
             }
             at += 1;
         });
@@ -244,9 +244,9 @@ impl Checks {
             if entry.kind == EntryKind::Command && !self.committed.contains_key(&index) {
                 let bytes = entry.payload.to_bytes();
                 ends_with_database(index, &bytes)?;
-                if let Ok(Command::Piece(piece)) = Command::decode(&bytes) {
-                    self.in_pieces[0] += u64::from(piece.number == 0);
-                    self.in_pieces[1] += u64::from(piece.last);
+                if let Ok(Command::Piece(chunk)) = Command::decode(&bytes) {
+                    self.in_chunks[0] += u64::from(chunk.number == 0);
+                    self.in_chunks[1] += u64::from(chunk.last);
                 }
             }
             let known = *self.committed.entry(index).or_insert((entry.term, content));

@@ -1,7 +1,7 @@
 //! A single-threaded storage layer for a node, used by the simulator and the fuzzers. It runs the same code as the
 //! server's I/O threads: [`storage`] and [`receiver`].
 //!
-//! [`Host::carry_out`] handles the storage side of each node output. The caller remains responsible for connections,
+//! [`Host::execute`] handles the storage side of each node output. The caller remains responsible for connections,
 //! and decides when writes happen and are reported.
 
 use std::collections::BTreeMap;
@@ -84,7 +84,7 @@ impl Host {
         self.dir.disk()
     }
 
-    pub fn carry_out(&mut self, output: Output) -> Left {
+    pub fn execute(&mut self, output: Output) -> Left {
         let mut inputs = Vec::new();
         match output {
             Output::Persist(persist) => return Left::Write(DiskWork::Persist(persist)),

@@ -45,7 +45,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use dq_raft::rng::Rng;
 use dq_vfs::{Vfs, World as SqlWorld};
 
-pub use plan::{Fault, Limits, PEOPLE, Plan};
+pub use plan::{Fault, Limits, OPERATOR_ERRORS, Plan};
 pub use trace::print_log;
 
 /// The result of a seed.
@@ -79,7 +79,7 @@ pub struct Report {
     /// The time that each liveness check took, in thousandths of its limit.
     pub shares: BTreeMap<&'static str, u64>,
     /// Peak use of each memory limit, in thousandths.
-    pub reached: BTreeMap<&'static str, u64>,
+    pub peaks: BTreeMap<&'static str, u64>,
 }
 
 /// A constant clock and entropy source for SQLite.
@@ -117,9 +117,9 @@ pub fn run(seed: u64, verbose: bool) -> Report {
 }
 
 /// Runs a seed in which one operator error is injected repeatedly.
-pub fn run_with_people(seed: u64, mistake: Fault, verbose: bool) -> Report {
+pub fn run_with_operator_error(seed: u64, mistake: Fault, verbose: bool) -> Report {
     let mut rng = seeded(seed);
-    let plan = Plan::with_people(&mut rng, mistake);
+    let plan = Plan::with_operator_error(&mut rng, mistake);
     run_plan(seed, plan, rng, verbose)
 }
 
@@ -146,7 +146,7 @@ pub fn run_plan(seed: u64, plan: Plan, rng: Rng, verbose: bool) -> Report {
         world.run();
         world.count_hits();
         let moments = world.moments();
-        let [begun, ended] = world.checks[0].in_pieces;
+        let [begun, ended] = world.checks[0].in_chunks;
         let unfinished = begun.saturating_sub(ended);
         for (what, count) in [
             ("transaction-in-pieces", ended),
@@ -171,7 +171,7 @@ pub fn run_plan(seed: u64, plan: Plan, rng: Rng, verbose: bool) -> Report {
             leaderless: world.leaderless,
             nodes: world.plan.nodes,
             shares: std::mem::take(&mut world.shares),
-            reached: world.checks[0].reached.iter().copied().collect(),
+            peaks: world.checks[0].peaks.iter().copied().collect(),
         }
     }));
     outcome.unwrap_or_else(|panic| failed(format!("panic: {}", panic_text(&*panic))))

@@ -32,7 +32,7 @@ struct Arguments {
     /// Number of processes to run in parallel.
     #[arg(long, default_value_t = 1)]
     jobs: u64,
-    /// Stop starting new seeds after this many seconds. With `--people`, the limit is per scenario.
+    /// Stop starting new seeds after this many seconds. With `--operator-errors`, the limit is per scenario.
     #[arg(long)]
     seconds: Option<u64>,
     /// Run only every Nth seed.
@@ -49,8 +49,8 @@ struct Arguments {
     twice: bool,
     /// Inject this operator error repeatedly, or "all" for each in turn. Names include LostDirectory, OldDirectory,
     /// ExchangedDirectories, SameIdTwice, OtherCluster, OtherOptions, LongAbsence, SameAddress, FirstAlone and LeftOut.
-    #[arg(long, conflicts_with_all = ["hashes", "jobs", "twice", "proofs"])]
-    people: Option<String>,
+    #[arg(long, visible_alias = "people", conflicts_with_all = ["hashes", "jobs", "twice", "proofs"])]
+    operator_errors: Option<String>,
     /// Test only read confirmation (read index and leases), on Raft drivers without databases. Runs thousands of seeds
     /// per second.
     #[arg(long)]
@@ -91,7 +91,7 @@ fn passes() -> bool {
     if arguments.proofs {
         return run_proofs(&arguments, began);
     }
-    if let Some(mistake) = &arguments.people {
+    if let Some(mistake) = &arguments.operator_errors {
         return run_operator_errors(mistake, &arguments);
     }
     let total = match arguments.jobs {
@@ -126,19 +126,19 @@ fn run_proofs(arguments: &Arguments, began: Instant) -> bool {
     let end = arguments
         .seconds
         .and_then(|most| began.checked_add(Duration::from_secs(most)));
-    let (reached, failed) = proofs::many(arguments.seeds(), arguments.jobs as usize, end);
+    let (coverage, failed) = proofs::many(arguments.seeds(), arguments.jobs as usize, end);
     for (seed, why) in &failed {
         print_failure("--proofs ", *seed, std::slice::from_ref(why));
     }
     let seconds = began.elapsed().as_secs();
-    println!("{reached}proofs: {seconds} s; failures {}", failed.len());
-    failed.is_empty() && reached.get("reads") > 0
+    println!("{coverage}proofs: {seconds} s; failures {}", failed.len());
+    failed.is_empty() && coverage.get("reads") > 0
 }
 
 /// Runs the seeds with an operator error, and lists those that fail.
 fn run_operator_errors(name: &str, arguments: &Arguments) -> bool {
     let (mut failed, mut made) = (0, 0);
-    for mistake in dq_sim::PEOPLE {
+    for mistake in dq_sim::OPERATOR_ERRORS {
         if name != "all" && format!("{mistake:?}") != name {
             continue;
         }
@@ -146,11 +146,15 @@ fn run_operator_errors(name: &str, arguments: &Arguments) -> bool {
         let (mut list, mut faults) = (Vec::new(), 0);
         let mut seeds = 0;
         for seed in arguments.seeds().take_while(|_| arguments.has_time(began)) {
-            let report = dq_sim::run_with_people(seed, mistake, arguments.verbose);
+            let report = dq_sim::run_with_operator_error(seed, mistake, arguments.verbose);
             seeds += 1;
             faults += report.faults.get(&mistake).copied().unwrap_or(0);
             if !report.failures.is_empty() {
-                print_failure(&format!("--people {mistake:?} "), seed, &report.failures);
+                print_failure(
+                    &format!("--operator-errors {mistake:?} "),
+                    seed,
+                    &report.failures,
+                );
                 list.push(seed);
             }
         }

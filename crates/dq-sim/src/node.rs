@@ -17,7 +17,7 @@ use dq_raft::{
 use dq_server::internals::node::reads::NoReadIndex;
 use dq_server::internals::node::{self, Input};
 use dq_server::internals::outbound::Outbound;
-use dq_server::internals::plan::Us;
+use dq_server::internals::plan::LocalNode;
 use dq_server::internals::{Boot, Settings};
 use dq_server::{RoleTargets, StartError};
 use dq_vfs::Vfs;
@@ -100,7 +100,7 @@ pub(crate) enum BootError {
 #[derive(Debug)]
 pub(crate) struct Discovery {
     /// The node, according to its directory at the start.
-    pub(crate) us: Us,
+    pub(crate) local_node: LocalNode,
     /// The addresses to probe.
     pub(crate) targets: Vec<String>,
     /// Bootstrap a cluster if none is found.
@@ -119,7 +119,7 @@ pub(crate) struct CommandLine {
 
 /// The arguments for starting a process.
 pub(crate) struct StartArgs<'a> {
-    pub(crate) us: &'a Identity,
+    pub(crate) local_node: &'a Identity,
     pub(crate) plan: &'a Plan,
     pub(crate) options: CommandLine,
     /// The identity for a cluster that has none.
@@ -137,7 +137,7 @@ pub(crate) struct StartArgs<'a> {
 impl StartArgs<'_> {
     fn settings(&self) -> Settings {
         let plan = self.plan;
-        let mut settings = Settings::new(self.us.id, self.us.address.clone());
+        let mut settings = Settings::new(self.local_node.id, self.local_node.address.clone());
         settings.busy_timeout_ms = self.options.busy_timeout_ms;
         settings.idle_transaction_timeout_ms = plan.idle_transaction_timeout_ms;
         settings.roles = plan.roles.then(RoleTargets::default);
@@ -145,8 +145,8 @@ impl StartArgs<'_> {
         settings.client_memory_max = plan.limits.clients;
         settings.peer_memory_max = plan.limits.peers;
         settings.old_pages_max = plan.limits.old_pages;
-        settings.pieces_above = plan.limits.pieces;
-        settings.piece_bytes = plan.limits.pieces / 2;
+        settings.chunks_above = plan.limits.chunks;
+        settings.chunk_bytes = plan.limits.chunks / 2;
         settings.snapshot_threshold = plan.snapshot_threshold;
         settings.snapshot_trailing = plan.snapshot_trailing;
         settings
@@ -161,13 +161,13 @@ impl StartArgs<'_> {
     ) -> Option<Discovery> {
         let known = members.servers.iter().map(|server| server.address.clone());
         let mut targets: Vec<String> = self.asks?.into_iter().chain(known).collect();
-        targets.retain(|address| *address != self.us.address);
+        targets.retain(|address| *address != self.local_node.address);
         targets.sort();
         targets.dedup();
         Some(Discovery {
-            us: Us {
-                id: self.us.id,
-                address: self.us.address.clone(),
+            local_node: LocalNode {
+                id: self.local_node.id,
+                address: self.local_node.address.clone(),
                 members,
                 cluster,
                 rejoin: false,
@@ -193,20 +193,22 @@ impl Process {
         disk: &SimDisk,
         vfs: &Arc<Vfs>,
     ) -> Result<Process, BootError> {
-        let StartArgs { us, plan, .. } = command;
+        let StartArgs {
+            local_node, plan, ..
+        } = command;
         let dir = DataDir::with_disk(disk.clone()).map_err(StartError::Directory)?;
         let heartbeat_ms = plan.heartbeat_ms / command.options.divisor;
         let boot = Boot {
             raft: Options {
-                id: us.id,
+                id: local_node.id,
                 election_timeout_ms: plan.election_ms / command.options.divisor,
                 heartbeat_ms,
                 seed: command.seed,
                 log_bytes_max: plan.limits.log,
             },
-            address: &us.address,
+            address: &local_node.address,
             read_mode: command.options.mode,
-            bootstrap: plan.c_library && us.id == 1,
+            bootstrap: plan.c_library && local_node.id == 1,
             recover: RecoverOptions {
                 auto_recovery: plan.c_library,
                 ..recover_options(plan.segment_size)
@@ -302,7 +304,7 @@ impl Process {
             _ => &[],
         };
         let ops = ahead.iter().chain(&self.disk_queue).flat_map(DiskWork::ops);
-        dq_raft::kit::untouched(self.host.log.writer.last_index(), ops)
+        dq_raft::testutil::untouched(self.host.log.writer.last_index(), ops)
     }
 }
 

@@ -8,7 +8,7 @@ use dq_raft::c_node::Program;
 use dq_raft::rng::Rng;
 
 pub(crate) use faults::FAULTS;
-pub use faults::{Fault, PEOPLE};
+pub use faults::{Fault, OPERATOR_ERRORS};
 
 mod faults;
 
@@ -132,7 +132,7 @@ pub struct Limits {
     /// Bytes of old pages that readers need.
     pub old_pages: usize,
     /// A transaction larger than this is split into chunks of half this size, but at least a page.
-    pub pieces: usize,
+    pub chunks: usize,
 }
 
 impl Default for Limits {
@@ -145,7 +145,7 @@ impl Default for Limits {
             clients: 256 << 20,
             peers: 64 << 20,
             old_pages: 256 << 20,
-            pieces: 256 << 20,
+            chunks: 256 << 20,
         }
     }
 }
@@ -161,7 +161,7 @@ impl Limits {
             clients: *rng.pick(&[16 << 10, 256 << 10, all.clients, all.clients]),
             peers: *rng.pick(&[8 << 10, 64 << 10, all.peers]),
             old_pages: *rng.pick(&[128 << 10, 1 << 20, all.old_pages]),
-            pieces: *rng.pick(&[4 << 10, 16 << 10, all.pieces, all.pieces]),
+            chunks: *rng.pick(&[4 << 10, 16 << 10, all.chunks, all.chunks]),
         }
     }
 }
@@ -309,7 +309,7 @@ impl Plan {
     }
 
     /// Returns a plan that injects one operator error repeatedly, among other faults.
-    pub fn with_people(rng: &mut Rng, mistake: Fault) -> Plan {
+    pub fn with_operator_error(rng: &mut Rng, mistake: Fault) -> Plan {
         let mut plan = Plan::new(rng);
         plan.nodes = plan.nodes.max(3);
         (plan.churn, plan.alone, plan.standbys) = (false, false, false);

@@ -5,11 +5,11 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Instant;
 
 use dq_raft::cluster::{self, Plan};
-use dq_raft::reached::Reached;
+use dq_raft::coverage::Coverage;
 use dq_raft::rng::Rng;
 
 /// Runs a seed with the plan that `plan` generates. Returns its coverage counters, or the failed check.
-pub fn run(seed: u64, plan: impl FnOnce(&mut Rng) -> Plan) -> Result<Reached, String> {
+pub fn run(seed: u64, plan: impl FnOnce(&mut Rng) -> Plan) -> Result<Coverage, String> {
     let mut rng = crate::seeded(seed);
     let plan = plan(&mut rng);
     let outcome = catch_unwind(AssertUnwindSafe(|| cluster::run(plan, rng)));
@@ -22,17 +22,17 @@ pub fn many(
     seeds: std::ops::Range<u64>,
     jobs: usize,
     end: Option<Instant>,
-) -> (Reached, Vec<(u64, String)>) {
+) -> (Coverage, Vec<(u64, String)>) {
     let jobs = jobs.max(1);
-    let total = std::sync::Mutex::new((Reached::default(), Vec::new()));
+    let total = std::sync::Mutex::new((Coverage::default(), Vec::new()));
     let part = |job| {
         let seeds = seeds.clone().skip(job).step_by(jobs);
         for seed in seeds.take_while(|_| end.is_none_or(|end| Instant::now() < end)) {
             let outcome = run(seed, Plan::new);
-            let (reached, failed) = &mut *total.lock().expect("a run catches its own panics");
-            reached.note("seeds");
+            let (coverage, failed) = &mut *total.lock().expect("a run catches its own panics");
+            coverage.note("seeds");
             match outcome {
-                Ok(more) => reached.add(&more),
+                Ok(more) => coverage.add(&more),
                 Err(why) => failed.push((seed, why)),
             }
         }

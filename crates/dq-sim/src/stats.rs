@@ -63,7 +63,7 @@ impl Stats {
         for (site, count) in &report.sites {
             self.add("sites", site.replace('-', " "), *count);
         }
-        for (what, permille) in &report.reached {
+        for (what, permille) in &report.peaks {
             self.add("memory", what, u64::from(*permille > 900));
         }
     }

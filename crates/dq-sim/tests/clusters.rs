@@ -78,12 +78,12 @@ fn chunked_transactions_respect_older_members() {
         plan.mode = ReadMode::Quorum;
         plan.c_nodes = vec![2];
         plan.early_nodes = vec![(2, early[seed as usize % 2])];
-        plan.limits.pieces = 4 << 10;
+        plan.limits.chunks = 4 << 10;
         plan.faults = vec![Fault::Kill, Fault::Isolate];
     });
-    let in_pieces = |report: &Report| report.sites.contains_key("transaction-in-pieces");
+    let in_chunks = |report: &Report| report.sites.contains_key("transaction-in-pieces");
     assert!(
-        reports.iter().any(in_pieces),
+        reports.iter().any(in_chunks),
         "none is sent to those that can"
     );
 }

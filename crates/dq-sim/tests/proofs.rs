@@ -4,7 +4,7 @@
 
 use dq_raft::ReadMode;
 use dq_raft::cluster::{Fault, Plan, Rule};
-use dq_raft::reached::Reached;
+use dq_raft::coverage::Coverage;
 use dq_sim::proofs;
 
 /// Machines that stop together with their clocks, as a virtual machine may.
@@ -34,13 +34,13 @@ fn assert_only_leases_break(change: fn(&mut Plan)) {
     };
     let stale = |seed| run(seed, ReadMode::Lease).is_err_and(|why| why.starts_with("stale"));
     assert!((1..=2000).any(stale), "no seed produced a stale lease read");
-    let mut reached = Reached::default();
+    let mut coverage = Coverage::default();
     for seed in 1..=500 {
-        reached
+        coverage
             .add(&run(seed, ReadMode::Quorum).unwrap_or_else(|why| panic!("seed {seed}: {why}")));
     }
-    let enough = reached.get("reads") > 5000 && reached.get("reads at a deposed leader") > 50;
-    assert!(enough, "too little coverage:\n{reached}");
+    let enough = coverage.get("reads") > 5000 && coverage.get("reads at a deposed leader") > 50;
+    assert!(enough, "too little coverage:\n{coverage}");
 }
 
 #[test]
@@ -58,7 +58,7 @@ fn cached_clock_breaks_lease_reads() {
     let run = |seed, clock_per_turn| {
         let plan = |rng: &mut _| Plan {
             clock_per_turn,
-            ..Plan::aimed(rng, Rule::ClockPerTurn)
+            ..Plan::targeted(rng, Rule::ClockPerTurn)
         };
         proofs::run(seed, plan).err()
     };

@@ -30,7 +30,8 @@ fn clusters_survive_a_few_fixed_seeds() {
 
 #[test]
 fn excluded_member_without_cluster_id_exits() {
-    let report = dq_sim::run_with_people(1_798_257_621_844_387, dq_sim::Fault::LeftOut, false);
+    let report =
+        dq_sim::run_with_operator_error(1_798_257_621_844_387, dq_sim::Fault::LeftOut, false);
     assert!(report.failures.is_empty(), "{:?}", report.failures);
 }
 
@@ -43,7 +44,7 @@ fn cluster_runs_are_deterministic() {
 
 #[test]
 fn reads_are_never_stale_across_leader_changes() {
-    let (reached, failed) = dq_sim::proofs::many(1..2001, 1, None);
+    let (coverage, failed) = dq_sim::proofs::many(1..2001, 1, None);
     assert!(
         failed.is_empty(),
         "{failed:?}; run `cargo run --release -p dq-sim -- --proofs --first SEED --seeds 1 --verbose`"
@@ -53,8 +54,10 @@ fn reads_are_never_stale_across_leader_changes() {
         ("reads", 50_000),
         ("reads at a deposed leader", 200),
     ];
-    let enough = least.iter().all(|(what, least)| reached.get(what) > *least);
-    assert!(enough, "too little coverage:\n{reached}");
+    let enough = least
+        .iter()
+        .all(|(what, least)| coverage.get(what) > *least);
+    assert!(enough, "too little coverage:\n{coverage}");
 }
 
 #[test]

@@ -11,8 +11,8 @@ use dq_server::BOOTSTRAP_ID;
 use dq_wire::header::response_type;
 use dq_wire::request::Request;
 
+use crate::coverage::Coverage;
 use crate::harness::{Harness, Setup, exec, query, request};
-use crate::reached::Reached;
 use initial::Files;
 
 mod initial;
@@ -47,21 +47,21 @@ pub const REQUIRED_EVENTS: &[&str] = &[
 /// # Panics
 /// If startup panics, fails without naming the corruption, modifies a directory that it rejects, or disagrees with
 /// `check`; or if the started node does not respond or cannot be restarted.
-pub fn run(bytes: &[u8]) -> Reached {
+pub fn run(bytes: &[u8]) -> Coverage {
     let mut u = Unstructured::new(bytes);
-    let mut reached = Reached::default();
+    let mut coverage = Coverage::default();
     let choice: u8 = u.arbitrary().unwrap_or_default();
     let Ok(files) = directory(&mut u) else {
-        return reached;
+        return coverage;
     };
     let recovery = choice & 1 != 0;
     if choice.is_multiple_of(16) {
-        real::start(&files, u.ratio(1, 4).unwrap_or(false), &mut reached);
+        real::start(&files, u.ratio(1, 4).unwrap_or(false), &mut coverage);
     } else {
-        check_prediction(&files, recovery, &mut reached);
-        in_memory(&files, choice >> 4, &mut reached);
+        check_prediction(&files, recovery, &mut coverage);
+        in_memory(&files, choice >> 4, &mut coverage);
     }
-    reached
+    coverage
 }
 
 fn disk(files: &Files) -> SimDisk {
@@ -70,7 +70,7 @@ fn disk(files: &Files) -> SimDisk {
 }
 
 /// Checks that recovery does what `check` predicts, and leaves a rejected directory unchanged.
-fn check_prediction(files: &Files, auto_recovery: bool, reached: &mut Reached) {
+fn check_prediction(files: &Files, auto_recovery: bool, coverage: &mut Coverage) {
     let disk = disk(files);
     let options = RecoverOptions {
         auto_recovery,
@@ -95,9 +95,9 @@ fn check_prediction(files: &Files, auto_recovery: bool, reached: &mut Reached) {
             },
             Ok(recovered),
         ) => {
-            reached.note("check: starts");
+            coverage.note("check: starts");
             for repair in &repairs {
-                reached.note(initial::name_of(repair));
+                coverage.note(initial::name_of(repair));
             }
             assert_eq!((recovered.term, recovered.vote), (term, vote));
             let first = recovered.entries.first().map(|entry| entry.index);
@@ -110,9 +110,9 @@ fn check_prediction(files: &Files, auto_recovery: bool, reached: &mut Reached) {
                 ..
             },
             Ok(_),
-        ) if auto_recovery => reached.note("recovered automatically"),
+        ) if auto_recovery => coverage.note("recovered automatically"),
         (StartReport::Refuses { detail, .. }, Err(error)) => {
-            reached.note("check: refuses");
+            coverage.note("check: refuses");
             assert!(!detail.is_empty() && !error.is_empty());
             let mut now = disk.files();
             now.retain(|name, _| files.contains_key(name));
@@ -138,7 +138,7 @@ fn verify_snapshot(disk: &SimDisk, recovered: Recovered) -> std::result::Result<
 }
 
 /// If the node starts, checks that it serves a client and restarts in the same state.
-fn in_memory(files: &Files, setup: u8, reached: &mut Reached) {
+fn in_memory(files: &Files, setup: u8, coverage: &mut Coverage) {
     let setup = Setup {
         id: BOOTSTRAP_ID,
         ..Setup::of(setup, true)
@@ -147,7 +147,7 @@ fn in_memory(files: &Files, setup: u8, reached: &mut Reached) {
         Ok(harness) => harness,
         Err(why) => {
             assert!(!why.is_empty());
-            reached.note(
+            coverage.note(
                 if why.contains("snapshot") || why.contains("configuration") {
                     "refused: snapshot or configuration"
                 } else {
@@ -157,11 +157,11 @@ fn in_memory(files: &Files, setup: u8, reached: &mut Reached) {
             return;
         }
     };
-    harness.reached.note("started");
+    harness.coverage.note("started");
     harness.pass(5_000);
     harness.settle();
     if harness.machine.status().leading {
-        harness.reached.note("leads");
+        harness.coverage.note("leads");
         exercise(&mut harness);
         harness.settle();
     }
@@ -170,7 +170,7 @@ fn in_memory(files: &Files, setup: u8, reached: &mut Reached) {
     } else {
         harness.reopened();
     }
-    reached.add(&harness.reached);
+    coverage.add(&harness.coverage);
 }
 
 /// Reads from and writes to every database.

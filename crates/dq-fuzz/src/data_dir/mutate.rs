@@ -26,8 +26,8 @@ pub(super) fn mutate(u: &mut Unstructured<'_>, files: &mut Files) -> Result<()> 
         1 => {
             let at = u.int_in_range(0..=content.len() / 8)? * 8;
             let word = number(u)?.to_le_bytes();
-            if let Some(place) = content.get_mut(at..at + 8) {
-                place.copy_from_slice(&word);
+            if let Some(target) = content.get_mut(at..at + 8) {
+                target.copy_from_slice(&word);
             }
         }
         2 => {
@@ -177,8 +177,8 @@ fn mutate_content(u: &mut Unstructured<'_>, name: &str, content: &mut Vec<u8>) -
                     entries.push(EntryHeader { term, kind, size });
                     data.push(bytes);
                 }
-                let pieces = data.iter().map(Vec::as_slice);
-                encode_batch_head(&mut segment, &entries, pieces);
+                let chunks = data.iter().map(Vec::as_slice);
+                encode_batch_head(&mut segment, &entries, chunks);
                 segment.extend(data.concat());
             }
         }

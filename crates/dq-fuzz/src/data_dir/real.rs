@@ -13,8 +13,8 @@ use dq_wire::request::Request;
 use dq_wire::response::Response;
 
 use super::initial::Files;
+use crate::coverage::Coverage;
 use crate::harness::{open, query, request};
-use crate::reached::Reached;
 
 /// How long to wait for a response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -30,7 +30,7 @@ impl Dial for RefusingDialer {
 }
 
 /// Starts a node on files, and sends it requests.
-pub(super) fn start(files: &Files, recovery: bool, reached: &mut Reached) {
+pub(super) fn start(files: &Files, recovery: bool, coverage: &mut Coverage) {
     let memory = Path::new("/dev/shm");
     let dir = if memory.is_dir() {
         tempfile::tempdir_in(memory)
@@ -52,13 +52,13 @@ pub(super) fn start(files: &Files, recovery: bool, reached: &mut Reached) {
         .start();
     match started {
         Ok(node) => {
-            reached.note("a real start");
+            coverage.note("a real start");
             exercise(&node);
             // The node may already have stopped on an entry that cannot be applied.
             let _ = node.stop();
         }
         Err(error) => {
-            reached.note("a real start is refused");
+            coverage.note("a real start is refused");
             assert!(!error.to_string().is_empty());
             if matches!(error, StartError::Directory(_) | StartError::Recover(_)) && !recovery {
                 for (name, content) in files {

@@ -7,7 +7,7 @@ use dq_wire::batch::Results;
 use dq_wire::header::{Header, response_type};
 use dq_wire::response::Response;
 
-use crate::reached::Reached;
+use crate::coverage::Coverage;
 
 #[derive(Debug, Default)]
 pub(super) struct Connection {
@@ -36,12 +36,12 @@ impl Connection {
     }
 
     /// Receives response bytes, and checks that each complete message decodes.
-    pub(super) fn take(&mut self, pieces: &[Bytes], reached: &mut Reached) {
+    pub(super) fn take(&mut self, chunks: &[Bytes], coverage: &mut Coverage) {
         if self.peer.is_some() {
             return;
         }
-        for piece in pieces {
-            self.partial.extend_from_slice(piece);
+        for chunk in chunks {
+            self.partial.extend_from_slice(chunk);
         }
         let mut at = 0;
         while let Ok(header) = Header::decode(&self.partial[at..]) {
@@ -62,7 +62,7 @@ impl Connection {
                 Err(error) if plain => {
                     panic!("a response of type {kind} cannot be decoded: {error}")
                 }
-                response => response.inspect(|response| reached.note(name(response))),
+                response => response.inspect(|response| coverage.note(name(response))),
             };
             let value = match response {
                 Ok(Response::Failure { code, .. }) => code,
@@ -76,7 +76,7 @@ impl Connection {
     }
 }
 
-/// Returns the event name of a response, for [`Reached`].
+/// Returns the event name of a response, for [`Coverage`].
 fn name(response: &Response<'_>) -> &'static str {
     match response {
         Response::Failure { code, .. } => match code {

@@ -14,13 +14,13 @@ use dq_server::internals::{Boot, lease, offline};
 use dq_sim::host::{Host, recover_options};
 use dq_vfs::{Version, Vfs};
 
-use crate::reached::Reached;
+use crate::coverage::Coverage;
 pub(crate) use client::open;
 pub use client::{exec, opening, prepare, query, request};
 use connection::Connection;
 pub use jobs::Deferred;
 pub(crate) use peers::echo;
-pub use peers::{Answer, encoded, hello, voters};
+pub use peers::{PeerResponse, encoded, hello, voters};
 use setup::settings;
 pub use setup::{MEMORY_MAX, Setup};
 
@@ -47,7 +47,7 @@ pub struct Harness {
     /// Whether the node has completed a requested shutdown.
     pub stopped: bool,
     /// The events covered so far.
-    pub reached: Reached,
+    pub coverage: Coverage,
     /// Messages sent to peers that have not been answered.
     pub sent: VecDeque<(u64, Message)>,
     setup: Setup,
@@ -63,12 +63,12 @@ pub struct Harness {
 }
 
 /// Returns the probe response of a member that knows a leader but not the membership.
-pub fn probe_response(failure_domain: u64, weight: u64) -> node::Answer {
-    node::Answer {
+pub fn probe_response(failure_domain: u64, weight: u64) -> node::ProbeResponse {
+    node::ProbeResponse {
         failure_domain,
         weight,
         leader: weight,
-        ..node::Answer::default()
+        ..node::ProbeResponse::default()
     }
 }
 
@@ -121,7 +121,7 @@ impl Harness {
             defer_disk: false,
             fatal: None,
             stopped: false,
-            reached: Reached::default(),
+            coverage: Coverage::default(),
             sent: VecDeque::new(),
             setup,
             host: Host::new(dir, writer, vfs(), setup.compression()),
@@ -211,8 +211,8 @@ impl Harness {
     /// Cuts the power and restarts the node, dropping all connections.
     pub fn restart(&mut self) {
         let mut again = self.reopened();
-        again.reached.add(&self.reached);
-        again.reached.note("restart");
+        again.coverage.add(&self.coverage);
+        again.coverage.note("restart");
         *self = again;
     }
 
@@ -337,15 +337,18 @@ impl Harness {
         });
     }
 
-    /// Completes the node's oldest probe of other members, calling `answer` for each one. Returns false if no probe is
+    /// Completes the node's oldest probe of other members, calling `response` for each one. Returns false if no probe is
     /// pending.
-    pub fn answer_poll(&mut self, mut answer: impl FnMut(u64) -> Option<node::Answer>) -> bool {
+    pub fn answer_poll(
+        &mut self,
+        mut response: impl FnMut(u64) -> Option<node::ProbeResponse>,
+    ) -> bool {
         let Some(members) = self.polls.pop_front() else {
             return false;
         };
         let polled = |(id, _)| Polled {
             id,
-            answer: answer(id),
+            response: response(id),
         };
         let responses = members.into_iter().map(polled).collect();
         self.step(Input::Polled(responses));

@@ -14,9 +14,9 @@ impl Harness {
     pub(super) fn execute_outputs(&mut self) {
         while let Some(output) = self.machine.poll_output() {
             if matches!(output, Output::Discard(_)) {
-                self.reached.note("snapshot discarded");
+                self.coverage.note("snapshot discarded");
             }
-            match self.host.carry_out(output) {
+            match self.host.execute(output) {
                 Left::Write(work) => self.persist(work),
                 Left::Report(inputs) => inputs.into_iter().for_each(|input| self.report(input)),
                 Left::Output(output) => self.output(output),
@@ -26,9 +26,9 @@ impl Harness {
 
     fn report(&mut self, input: Input<'_>) {
         match &input {
-            Input::LogRead(..) => self.reached.note("log read back"),
-            Input::SnapshotReceived(_, it) if it.is_ok() => self.reached.note("snapshot arrived"),
-            Input::SnapshotReceived(..) => self.reached.note("snapshot refused"),
+            Input::LogRead(..) => self.coverage.note("log read back"),
+            Input::SnapshotReceived(_, it) if it.is_ok() => self.coverage.note("snapshot arrived"),
+            Input::SnapshotReceived(..) => self.coverage.note("snapshot refused"),
             _ => {}
         }
         self.feed(input);
@@ -42,13 +42,13 @@ impl Harness {
         match output {
             Output::Send {
                 conn,
-                pieces,
+                chunks,
                 notify,
             } => {
                 let Some(connection) = self.connections.get_mut(&conn) else {
                     return;
                 };
-                connection.take(&pieces, &mut self.reached);
+                connection.take(&chunks, &mut self.coverage);
                 if notify && connection.reading {
                     self.feed(Input::Drained(conn));
                 } else {
@@ -57,13 +57,13 @@ impl Harness {
             }
             Output::Close(conn) | Output::Cut(conn) => _ = self.connections.remove(&conn),
             Output::Pause(conn) => {
-                self.reached.note("connection paused");
+                self.coverage.note("connection paused");
                 self.pause(conn, true);
             }
             Output::Resume(conn) => self.pause(conn, false),
             Output::Execute(conn, job) => self.execute(conn, job),
             Output::Snapshot(meta, databases) => {
-                self.reached.note("snapshot taken");
+                self.coverage.note("snapshot taken");
                 let work = self.host.write_snapshot(meta, databases);
                 let written = expect_disk(self.host.write(vec![work.expect("the disk works")]));
                 self.written.extend(written);
@@ -75,24 +75,24 @@ impl Harness {
             }
             Output::SendPeer { to, message, .. } => self.send_to_peer(to, message),
             Output::Poll(members) => {
-                self.reached.note("members probed");
+                self.coverage.note("members probed");
                 if self.machine.driver().last_index() > 0 {
                     return self.polls.push_back(members);
                 }
                 // The leader does not say whether the node used to be a voter, so it is treated as a voter that has
                 // lost its log.
-                let silent = |(id, _)| Polled { id, answer: None };
+                let silent = |(id, _)| Polled { id, response: None };
                 self.feed(Input::Polled(members.into_iter().map(silent).collect()));
             }
             Output::Fatal(why) => {
-                self.reached.note("fatal error");
+                self.coverage.note("fatal error");
                 self.fatal = Some(why);
             }
             Output::Stopped => {
-                self.reached.note("stopped");
+                self.coverage.note("stopped");
                 self.stopped = true;
             }
-            Output::Transferred(done) => self.reached.note(if done {
+            Output::Transferred(done) => self.coverage.note(if done {
                 "leadership transferred"
             } else {
                 "leadership not transferred"
@@ -120,7 +120,7 @@ impl Harness {
         } else {
             return self.finish(conn, jobs::run(*job));
         };
-        self.reached.note("job for a worker");
+        self.coverage.note("job for a worker");
         if was_inline {
             self.feed(Input::Moved(conn));
         }
@@ -138,7 +138,7 @@ impl Harness {
 
     fn persist(&mut self, work: DiskWork) {
         for op in work.ops() {
-            self.reached.note(match op {
+            self.coverage.note(match op {
                 DiskOp::HardState { .. } => "disk: term and vote",
                 DiskOp::Truncate { .. } => "disk: truncate",
                 DiskOp::Append { .. } => "disk: append",
@@ -160,7 +160,7 @@ impl Harness {
     /// Sends a message to a peer, checking that it decodes and that any snapshot is readable.
     fn send_to_peer(&mut self, to: u64, message: Message) {
         let mut size = 0;
-        self.reached.note(match &message {
+        self.coverage.note(match &message {
             Message::AppendEntries(m) if m.entries.is_empty() => "sent: heartbeat",
             Message::AppendEntries(_) => "sent: entries",
             Message::AppendEntriesResult(m) if m.rejected == 0 => "sent: entries accepted",
@@ -173,7 +173,7 @@ impl Harness {
             Message::TimeoutNow { .. } => "sent: TimeoutNow",
         });
         if self.machine.driver().role() == RaftRole::Leader {
-            self.reached.note("led others");
+            self.coverage.note("led others");
         }
         if let Message::InstallSnapshot { meta, .. } = &message {
             // It may have been replaced by a newer one since.
@@ -182,8 +182,8 @@ impl Harness {
                 snapshot::read_snapshot(&mut reader).expect("a snapshot on disk is intact");
             }
         }
-        let pieces = messages::encode(&message, size).expect("peers accept what is sent");
-        let mut bytes = BytesMut::from(&pieces.concat()[..]);
+        let chunks = messages::encode(&message, size).expect("peers accept what is sent");
+        let mut bytes = BytesMut::from(&chunks.concat()[..]);
         let taken = messages::take(&mut bytes).expect("peers can read it");
         match (taken, &message) {
             (Some(Received::Message(taken)), sent) => assert_eq!(taken, *sent),

@@ -1,7 +1,7 @@
 //! Well-behaved peers, for tests that need a quorum.
 
 use bytes::Bytes;
-use dq_raft::{AppendEntriesResult, Echo, Features, Message, RequestVoteResult};
+use dq_raft::{AppendEntriesResult, Features, HeartbeatAck, Message, RequestVoteResult};
 use dq_server::internals::node::messages;
 use dq_wire::{Configuration, Role, Server, raft_rpc};
 
@@ -9,7 +9,7 @@ use super::Harness;
 
 /// How a peer responds to a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Answer {
+pub enum PeerResponse {
     /// It accepts, as a dq node.
     Yes,
     /// It accepts, as a C dqlite node.
@@ -41,13 +41,13 @@ pub fn hello(id: u64) -> Vec<u8> {
 
 /// Encodes a message, excluding any snapshot data. The result is empty if peers would not accept the message.
 pub fn encoded(message: &Message, data_size: u64) -> Vec<u8> {
-    let pieces: Vec<Bytes> = messages::encode(message, data_size).unwrap_or_default();
-    pieces.concat()
+    let chunks: Vec<Bytes> = messages::encode(message, data_size).unwrap_or_default();
+    chunks.concat()
 }
 
 /// Returns a dq node's heartbeat acknowledgement.
-pub(crate) fn echo(seq: u32, lease_ms: u32) -> Echo {
-    Echo {
+pub(crate) fn echo(seq: u32, lease_ms: u32) -> HeartbeatAck {
+    HeartbeatAck {
         seq,
         lease_ms,
         features: Features {
@@ -69,21 +69,21 @@ impl Harness {
     }
 
     /// Responds to the oldest unanswered message. Returns false if there is none.
-    pub fn respond_to_oldest(&mut self, answer: Answer) -> bool {
+    pub fn respond_to_oldest(&mut self, response: PeerResponse) -> bool {
         let Some((peer, message)) = self.sent.pop_front() else {
             return false;
         };
-        let yes = matches!(answer, Answer::Yes | Answer::YesLikeC);
+        let yes = matches!(response, PeerResponse::Yes | PeerResponse::YesLikeC);
         let taken = |term, index, seq| {
             Message::AppendEntriesResult(AppendEntriesResult {
                 term,
                 rejected: if yes { 0 } else { index },
                 last_index: if yes { index } else { index.saturating_sub(1) },
-                echo: (answer == Answer::Yes).then(|| echo(seq, 1000)),
+                echo: (response == PeerResponse::Yes).then(|| echo(seq, 1000)),
             })
         };
         let reply = match message {
-            _ if answer == Answer::Nothing => return true,
+            _ if response == PeerResponse::Nothing => return true,
             Message::AppendEntries(append) => taken(append.term, append.end(), append.stamp.seq),
             Message::InstallSnapshot { term, meta } => {
                 self.snapshot_sent(peer, None);
@@ -93,7 +93,7 @@ impl Harness {
             Message::RequestVote(request) => Message::RequestVoteResult(RequestVoteResult {
                 term: request.term,
                 granted: yes,
-                pre_vote: (answer != Answer::YesLikeC).then_some(request.pre_vote),
+                pre_vote: (response != PeerResponse::YesLikeC).then_some(request.pre_vote),
                 own_term: false,
             }),
             Message::AppendEntriesResult(_)

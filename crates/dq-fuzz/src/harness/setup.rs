@@ -64,7 +64,7 @@ pub(super) fn settings(setup: Setup) -> Settings {
     settings.client_memory_max = MEMORY_MAX;
     settings.request_bytes_max = REQUEST_MAX;
     settings.transaction_bytes_max = 4 << 20;
-    settings.pieces_above = 1 << 20;
+    settings.chunks_above = 1 << 20;
     settings.uncommitted_bytes_max = 2 << 20;
     settings.old_pages_max = 4 << 20;
     let entries = if setup.short_log { 3 } else { 16 };

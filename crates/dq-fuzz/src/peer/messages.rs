@@ -3,8 +3,8 @@
 use arbitrary::{Result, Unstructured};
 use bytes::Bytes;
 use dq_raft::{
-    AppendEntries, AppendEntriesResult, EntryKind, LogEntry, Message, RequestVote,
-    RequestVoteResult, SnapshotMeta, Stamp, kit,
+    AppendEntries, AppendEntriesResult, EntryKind, HeartbeatSeq, LogEntry, Message, RequestVote,
+    RequestVoteResult, SnapshotMeta, testutil,
 };
 use dq_wire::BARRIER_PAYLOAD;
 
@@ -52,7 +52,7 @@ pub(super) fn message(
                 prev_term: at,
                 leader_commit,
                 entries,
-                stamp: Stamp {
+                stamp: HeartbeatSeq {
                     seq: u.int_in_range(0..=3)?,
                     release: u.arbitrary()?,
                 },
@@ -145,5 +145,5 @@ fn entry(u: &mut Unstructured<'_>, harness: &Harness, index: u64, term: u64) -> 
         }
     };
     let term = if u.ratio(7, 8)? { term } else { number(u)? };
-    Ok(kit::entry(index, term, kind, payload))
+    Ok(testutil::entry(index, term, kind, payload))
 }

@@ -6,14 +6,14 @@
 //! write afterwards.
 
 use arbitrary::{Result, Unstructured};
-use dq_raft::{AppendEntries, EntryKind, Message, Stamp, kit};
+use dq_raft::{AppendEntries, EntryKind, HeartbeatSeq, Message, testutil};
 use dq_vfs::PAGE_SIZE;
 use dq_wire::header::{PROTOCOL_V1, response_type};
 use dq_wire::request::Request;
 use dq_wire::{ParamsBuf, Role};
 
-use crate::harness::{Answer, Harness, Setup, encoded, exec, hello, opening, probe_response};
-use crate::reached::Reached;
+use crate::coverage::Coverage;
+use crate::harness::{Harness, PeerResponse, Setup, encoded, exec, hello, opening, probe_response};
 use crate::session::corrupt;
 
 pub(crate) mod data;
@@ -65,7 +65,7 @@ pub const REQUIRED_EVENTS: &[&str] = &[
 ///
 /// # Panics
 /// If the node panics or violates a guarantee.
-pub fn run(bytes: &[u8]) -> Reached {
+pub fn run(bytes: &[u8]) -> Coverage {
     let mut u = Unstructured::new(bytes);
     let setup = Setup::of(u.arbitrary().unwrap_or_default(), false);
     let mut harness = Harness::start(setup);
@@ -98,7 +98,7 @@ pub fn run(bytes: &[u8]) -> Reached {
         check_responds(&mut harness);
         leads_and_writes(&mut harness);
     }
-    harness.reached
+    harness.coverage
 }
 
 /// Checks that with cooperative peers the node is elected and commits a write. This is skipped if it is not a voter, or
@@ -119,7 +119,7 @@ fn leads_and_writes(harness: &mut Harness) {
         }
         let id = harness.connect_to(b"afterwards", &[exec("CREATE TABLE IF NOT EXISTS t (a)")]);
         harness.turn();
-        while harness.respond_to_oldest(Answer::Yes) {
+        while harness.respond_to_oldest(PeerResponse::Yes) {
             harness.settle();
         }
         let responses = harness.responses(id);
@@ -151,10 +151,10 @@ fn first_append() -> Message {
         prev_term: 0,
         leader_commit: 2,
         entries: vec![
-            kit::entry(1, 1, EntryKind::Change, data::configuration(&voters)),
-            kit::entry(2, 1, EntryKind::Command, data::command(1, pages)),
+            testutil::entry(1, 1, EntryKind::Change, data::configuration(&voters)),
+            testutil::entry(2, 1, EntryKind::Command, data::command(1, pages)),
         ],
-        stamp: Stamp::default(),
+        stamp: HeartbeatSeq::default(),
     })
 }
 
@@ -205,7 +205,7 @@ fn event(u: &mut Unstructured<'_>, harness: &mut Harness) -> Result<()> {
         19 | 20 => client(u, harness)?,
         21..=23 => {
             for _ in 0..u.int_in_range(1..=4)? {
-                if !harness.respond_to_oldest(some_answer(u)?) {
+                if !harness.respond_to_oldest(some_response(u)?) {
                     break;
                 }
             }
@@ -229,14 +229,14 @@ fn event(u: &mut Unstructured<'_>, harness: &mut Harness) -> Result<()> {
     Ok(())
 }
 
-fn some_answer(u: &mut Unstructured<'_>) -> Result<Answer> {
+fn some_response(u: &mut Unstructured<'_>) -> Result<PeerResponse> {
     let responses = [
-        Answer::Yes,
-        Answer::Yes,
-        Answer::Yes,
-        Answer::YesLikeC,
-        Answer::No,
-        Answer::Nothing,
+        PeerResponse::Yes,
+        PeerResponse::Yes,
+        PeerResponse::Yes,
+        PeerResponse::YesLikeC,
+        PeerResponse::No,
+        PeerResponse::Nothing,
     ];
     Ok(*u.choose(&responses)?)
 }
@@ -246,7 +246,7 @@ fn elect(harness: &mut Harness) {
     harness.sent.clear();
     for _ in 0..8 {
         harness.pass(500);
-        while harness.respond_to_oldest(Answer::Yes) {
+        while harness.respond_to_oldest(PeerResponse::Yes) {
             harness.finish_disk();
         }
         if harness.machine.status().leading || harness.fatal.is_some() {

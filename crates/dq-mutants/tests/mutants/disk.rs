@@ -4,7 +4,7 @@ use bytes::Bytes;
 use dq_raft::log::recover::recover;
 use dq_raft::log::snapshot::{Compression, SnapshotWriter};
 use dq_raft::sim_disk::{Fault, Loss, SimDisk};
-use dq_raft::{DiskOp, EntryKind, LogEntry, Persist, SnapshotMeta, kit};
+use dq_raft::{DiskOp, EntryKind, LogEntry, Persist, SnapshotMeta, testutil};
 use dq_sim::host::recover_options;
 
 use crate::{cases, is_found};
@@ -33,7 +33,7 @@ fn install_and_cut_power(operation: u64) -> Option<String> {
         index: ENTRIES / 2,
         term: 2,
         timestamp: 1,
-        configuration: kit::voters(1),
+        configuration: testutil::voters(1),
         configuration_index: 1,
     };
     let received = SnapshotWriter::create(disk.clone(), meta, 0, Compression::Raw);
@@ -53,7 +53,7 @@ fn install_and_cut_power(operation: u64) -> Option<String> {
 fn entry(index: u64) -> LogEntry {
     let payload = Bytes::from(vec![0; 3000]).into();
     match index {
-        1 => kit::change(1, 1, &kit::voters(1)),
-        _ => kit::entry(index, 1, EntryKind::Command, payload),
+        1 => testutil::change(1, 1, &testutil::voters(1)),
+        _ => testutil::entry(index, 1, EntryKind::Command, payload),
     }
 }

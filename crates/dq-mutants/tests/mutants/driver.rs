@@ -1,7 +1,7 @@
 //! Mutants that can be caught with a single driver.
 
-use dq_raft::kit::{bootstrapped, options, peer, voters};
-use dq_raft::{AppendEntries, Driver, Effect, Message, RaftRole, Recovered, Stamp};
+use dq_raft::testutil::{bootstrapped, options, peer, voters};
+use dq_raft::{AppendEntries, Driver, Effect, HeartbeatSeq, Message, RaftRole, Recovered};
 
 use crate::{cases, is_found};
 
@@ -28,7 +28,7 @@ fn hear_leader(driver: &mut Driver) {
         prev_term: 4,
         leader_commit: 9,
         entries: Vec::new(),
-        stamp: Stamp::default(),
+        stamp: HeartbeatSeq::default(),
     };
     let heard = driver.receive(1, &peer(2), Message::AppendEntries(heartbeat));
     heard.expect("a heartbeat");
@@ -49,7 +49,7 @@ fn stands_after_crash(lost_log: Option<(u64, u64)>, disk_works: bool) -> bool {
         prev_term: 5,
         leader_commit: 9,
         entries: Vec::new(),
-        stamp: Stamp::FAST_HEARTBEAT,
+        stamp: HeartbeatSeq::FAST_HEARTBEAT,
     });
     // A node that has lost its log ignores leaders at first.
     for now in (0..=1000).step_by(100) {

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use dq_fuzz::harness::{Harness, Setup};
-use dq_raft::kit::{bootstrapped, configuration, options};
 use dq_raft::log::identity::ClusterId;
+use dq_raft::testutil::{bootstrapped, configuration, options};
 use dq_raft::{ChangeError, ChangeToken, Driver, Effect};
 use dq_wire::Role;
 use dq_wire::raft_rpc::Greeting;

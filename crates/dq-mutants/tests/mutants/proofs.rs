@@ -12,7 +12,7 @@ const SEEDS: u64 = 2000;
 
 /// Returns a seed's failure, and checks that it is the kind that this broken rule should cause.
 fn failure(seed: u64, rule: Rule) -> Option<String> {
-    let why = dq_sim::proofs::run(seed, |rng| Plan::aimed(rng, rule)).err()?;
+    let why = dq_sim::proofs::run(seed, |rng| Plan::targeted(rng, rule)).err()?;
     let is_stale = why.starts_with("stale");
     // Split brain: two quorums decide independently.
     let is_decided_twice = why.contains(" of term ");

@@ -192,7 +192,7 @@ found! {
     pieces_sent_to_unsupporting_node: PiecesForAll within 20, |plan| {
         plan.c_nodes = vec![2];
         plan.early_nodes = vec![(2, Program::DqWithoutPieces)];
-        plan.limits.pieces = 4 << 10;
+        plan.limits.chunks = 4 << 10;
         plan.faults = vec![Fault::Kill];
     };
     append_commits_beyond_its_end: CommitBeyondEnd within 10, |plan| {

@@ -59,15 +59,15 @@ impl Image {
                 _copy: None,
             });
         }
-        let folder = StagingDir::temporary("copy")?;
-        let path = folder.path().join("copy");
+        let directory = StagingDir::temporary("copy")?;
+        let path = directory.path().join("copy");
         let name = path.to_str().ok_or("TMPDIR is not valid UTF-8")?;
         file.run(&format!("PRAGMA page_size = {PAGE_SIZE}"))?;
         file.run(&format!("VACUUM INTO {}", literal(name)))?;
         Ok(Image {
             bytes: fs::metadata(&path)?.len(),
             path,
-            _copy: Some(folder),
+            _copy: Some(directory),
         })
     }
 

@@ -63,8 +63,8 @@ pub(crate) fn load(
 ) -> Result<Counts> {
     // Copying corrupt pages would copy the corruption, whereas SQL rebuilds the indexes. SQL also needs no space for a
     // temporary copy.
-    let is_sound = |file: &mut SqliteFile| options.replace || file.check().is_ok();
-    let image = if !options.in_parts && by_pages::are_supported(session) && is_sound(file) {
+    let is_intact = |file: &mut SqliteFile| options.replace || file.check().is_ok();
+    let image = if !options.in_parts && by_pages::are_supported(session) && is_intact(file) {
         Image::of(file, path).ok()
     } else {
         None

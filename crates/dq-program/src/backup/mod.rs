@@ -80,7 +80,7 @@ impl Backup {
             bail!("{path}: this suffix marks an interrupted backup: choose another name");
         }
         let source = self.source.open(&vfs, &self.path)?;
-        let (damaged, unread) = match &self.database[..] {
+        let (corrupt, unread) = match &self.database[..] {
             [name] => {
                 let version = source.required(name)?;
                 let bar = progress::bytes(name);
@@ -95,7 +95,7 @@ impl Backup {
             let unread = unread.join(", ");
             bail!("{path}: written, but without {unread}");
         }
-        match (damaged, source.missing()) {
+        match (corrupt, source.missing()) {
             (0, None) => Ok(()),
             (0, Some(missing)) => {
                 bail!("{path}: written, but {missing}: back up another node, if there is one")
@@ -118,8 +118,8 @@ impl Backup {
             [] => source.names()?,
             names => names.iter().map(|name| name.clone().into_bytes()).collect(),
         };
-        let folder = StagingDir::create(&self.path)?;
-        let (mut written, mut damaged, mut unread) = (0, 0, Vec::new());
+        let directory = StagingDir::create(&self.path)?;
+        let (mut written, mut corrupt, mut unread) = (0, 0, Vec::new());
         for name in &listed {
             let text = String::from_utf8_lossy(name);
             let version = match source.version(name) {
@@ -136,17 +136,17 @@ impl Backup {
                 }
             };
             let bar = progress::bytes(&text);
-            let file = folder.write(vfs, name, &version, &bar)?;
+            let file = directory.write(vfs, name, &version, &bar)?;
             bar.finish_and_clear();
             written += 1;
-            damaged += usize::from(!report(&text, &file)?);
+            corrupt += usize::from(!report(&text, &file)?);
         }
         match (written, &unread[..]) {
             (0, []) => bail!("there are no databases"),
             (0, unread) => bail!("cannot read {}", unread.join(", ")),
-            _ => folder.finish(&self.path)?,
+            _ => directory.finish(&self.path)?,
         }
-        Ok((damaged, unread))
+        Ok((corrupt, unread))
     }
 }
 
@@ -283,11 +283,11 @@ fn report(name: &str, written: &Written) -> Result<bool> {
             "warning: database {name:?} is whole, but SQLite's check reports: {warning}"
         )?;
     }
-    if let Some(damage) = &written.damage {
+    if let Some(corruption) = &written.corruption {
         writeln!(
             io::stderr(),
-            "warning: database {name:?} is damaged, and written as it is: {damage}"
+            "warning: database {name:?} is damaged, and written as it is: {corruption}"
         )?;
     }
-    Ok(written.damage.is_none())
+    Ok(written.corruption.is_none())
 }

@@ -74,11 +74,11 @@ impl Restore {
         }
         #[cfg(feature = "s3")]
         if let Some(url) = self.path.to_str().filter(|path| path.starts_with("s3://")) {
-            let folder = super::scheduled::s3::fetch(url)?;
-            return self.restore(&vfs, self.folder(folder.path())?);
+            let directory = super::scheduled::s3::fetch(url)?;
+            return self.restore(&vfs, self.directory(directory.path())?);
         }
         let files = if self.path.is_dir() {
-            self.folder(&self.path)?
+            self.directory(&self.path)?
         } else {
             vec![(self.name_of_file()?, self.path.clone())]
         };
@@ -106,8 +106,8 @@ impl Restore {
     }
 
     /// Returns the selected files of a backup directory, with their database names.
-    fn folder(&self, path: &Path) -> Result<Files> {
-        let folder = self.path.display();
+    fn directory(&self, path: &Path) -> Result<Files> {
+        let directory = self.path.display();
         let mut found = Vec::new();
         find(path, "", &mut found)?;
         found.sort();
@@ -120,12 +120,12 @@ impl Restore {
         }
         let is_missing = |name: &&String| !found.iter().any(|(found, _)| found == name.as_bytes());
         if let Some(name) = self.database.iter().find(is_missing) {
-            bail!("{folder} has no database {name:?}");
+            bail!("{directory} has no database {name:?}");
         }
         let is_selected = |name: &[u8]| self.database.iter().any(|one| one.as_bytes() == name);
         found.retain(|(name, _)| self.database.is_empty() || is_selected(name));
         if found.is_empty() {
-            bail!("{folder} has no files");
+            bail!("{directory} has no files");
         }
         Ok(found)
     }
@@ -150,19 +150,19 @@ fn file_name(path: &Path) -> Result<&str> {
 }
 
 /// Finds the databases in a directory. `begin` is the part of a long name that the parent directories hold.
-fn find(folder: &Path, begin: &str, found: &mut Files) -> Result<()> {
-    for entry in fs::read_dir(folder).map_err(|error| at(folder, &error))? {
-        let path = entry.map_err(|error| at(folder, &error))?.path();
+fn find(directory: &Path, begin: &str, found: &mut Files) -> Result<()> {
+    for entry in fs::read_dir(directory).map_err(|error| at(directory, &error))? {
+        let path = entry.map_err(|error| at(directory, &error))?.path();
         let name = file_name(&path)?;
         if path.is_dir() {
             let part = name.strip_suffix('%').ok_or_else(|| {
-                let (folder, name) = (folder.display(), path.display());
-                format!("{folder} is not a backup, since it has subdirectories: if {name} is one, give that path")
+                let (directory, name) = (directory.display(), path.display());
+                format!("{directory} is not a backup, since it has subdirectories: if {name} is one, give that path")
             })?;
             find(&path, &format!("{begin}{part}"), found)?;
         } else if name == UNFINISHED {
-            let folder = folder.display();
-            bail!("{folder} is not complete: restore another backup");
+            let directory = directory.display();
+            bail!("{directory} is not complete: restore another backup");
         } else if !COMPANIONS.iter().any(|end| name.ends_with(end)) || is_database(&path)? {
             found.push((file_names::database(&format!("{begin}{name}")), path));
         }
@@ -231,11 +231,11 @@ fn shorten(files: &mut [(Vec<u8>, PathBuf)]) -> Result<Option<StagingDir>> {
         if full.is_ok_and(|path| path.as_os_str().len() <= PATH_MAX) || !path.exists() {
             continue;
         }
-        let folder = match &copies {
-            Some(folder) => folder,
+        let directory = match &copies {
+            Some(directory) => directory,
             None => copies.insert(StagingDir::temporary("long")?),
         };
-        let copy = folder.path().join(index.to_string());
+        let copy = directory.path().join(index.to_string());
         let made = fs::hard_link(&*path, &copy).or_else(|_| fs::copy(&*path, &copy).map(drop));
         made.map_err(|error| at(&copy, &error))?;
         *path = copy;

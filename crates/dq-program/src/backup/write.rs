@@ -38,7 +38,7 @@ pub(crate) struct StagingDir {
 pub(crate) struct Written {
     pub(crate) bytes: u64,
     /// The first corruption that SQLite found in the file.
-    pub(crate) damage: Option<String>,
+    pub(crate) corruption: Option<String>,
     /// A finding of SQLite's check that does not mean corruption.
     pub(crate) warning: Option<String>,
 }
@@ -74,13 +74,13 @@ impl StagingDir {
         version: &Version,
         bar: &ProgressBar,
     ) -> Result<Written> {
-        let path = self.place(name)?;
+        let path = self.path_for(name)?;
         // A suffix could make the name too long.
         write_through(vfs, version, &self.path.join(UNFINISHED), &path, bar)
     }
 
     /// Chooses the path for a database. Some file systems reject certain characters, or are case-insensitive.
-    fn place(&self, name: &[u8]) -> Result<PathBuf> {
+    fn path_for(&self, name: &[u8]) -> Result<PathBuf> {
         let usual = self.path.join(file_names::file(name));
         if self.check_is_free(&usual).is_ok() {
             return Ok(usual);
@@ -100,12 +100,12 @@ impl StagingDir {
     fn create_parents(&self, path: &Path) -> Result<()> {
         let between = path.ancestors().skip(1);
         let between: Vec<&Path> = between.take_while(|path| *path != self.path).collect();
-        for folder in between.into_iter().rev() {
-            let made = match DirBuilder::new().mode(0o700).create(folder) {
+        for directory in between.into_iter().rev() {
+            let made = match DirBuilder::new().mode(0o700).create(directory) {
                 Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
-                _ => File::open(parent(folder)).and_then(|parent| parent.sync_all()),
+                _ => File::open(parent(directory)).and_then(|parent| parent.sync_all()),
             };
-            made.map_err(|error| at(folder, &error))?;
+            made.map_err(|error| at(directory, &error))?;
         }
         Ok(())
     }
@@ -159,7 +159,7 @@ fn write_through(
             rename(unfinished, path)?;
             Ok(Written {
                 bytes,
-                damage: checked.as_ref().err().map(ToString::to_string),
+                corruption: checked.as_ref().err().map(ToString::to_string),
                 warning: checked.unwrap_or_default(),
             })
         });
@@ -269,17 +269,17 @@ mod tests {
     #[test]
     fn colliding_names_get_separate_files() {
         let dir = tempfile::tempdir().expect("a folder");
-        let folder = StagingDir::create(&dir.path().join("all")).expect("created");
-        let first = folder.place(b"app").expect("free");
+        let directory = StagingDir::create(&dir.path().join("all")).expect("created");
+        let first = directory.path_for(b"app").expect("free");
         assert!(first.ends_with("app"));
         // As if it were that of `App`.
         fs::write(&first, "").expect("written");
-        let second = folder.place(b"app").expect("free");
+        let second = directory.path_for(b"app").expect("free");
         let name = second.file_name().and_then(|name| name.to_str());
         assert_eq!(name.map(file_names::database).as_deref(), Some(&b"app"[..]));
         fs::write(&second, "").expect("written");
-        assert!(folder.place(b"app").is_err());
-        drop(folder);
+        assert!(directory.path_for(b"app").is_err());
+        drop(directory);
         assert!(fs::read_dir(dir.path()).expect("there").next().is_none());
     }
 }

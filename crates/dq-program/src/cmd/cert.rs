@@ -173,12 +173,12 @@ struct Files {
 }
 
 impl Files {
-    fn new(folder: &Path, name: &str) -> Files {
+    fn new(directory: &Path, name: &str) -> Files {
         // Without "./", the paths can be copied from the output.
-        let folder = folder.strip_prefix(".").unwrap_or(folder);
+        let directory = directory.strip_prefix(".").unwrap_or(directory);
         Files {
-            cert: folder.join(format!("{name}.crt")),
-            key: folder.join(format!("{name}.key")),
+            cert: directory.join(format!("{name}.crt")),
+            key: directory.join(format!("{name}.key")),
         }
     }
 

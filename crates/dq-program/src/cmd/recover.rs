@@ -13,7 +13,7 @@ use dq_raft::log::identity::{self, ClusterId};
 use dq_raft::log::{recover::analyze, succession};
 use dq_raft::{DataDir, OpenError, RecoverError, RecoverOptions};
 use dq_server::internals::clock;
-use dq_server::internals::plan::{Heard, objection_to_recovery};
+use dq_server::internals::plan::{NodeView, objection_to_recovery};
 use dq_server::internals::snapshot;
 use dq_wire::disk::names::LOCK_FILE;
 use dq_wire::{Configuration, Role, Server};
@@ -78,14 +78,14 @@ impl Recover {
             DataDir::look(&self.dir).and_then(|disk| DataDir::with_disk(disk.keeping_owner()));
         let dir = dir.map_err(|error| locked(&error, &self.dir))?;
         let options = RecoverOptions::default();
-        let analysis = analyze(dir.disk(), &options).map_err(|error| damaged(&error, &self.dir))?;
+        let analysis = analyze(dir.disk(), &options).map_err(|error| corrupt(&error, &self.dir))?;
         if analysis.recovered.term == 0 {
             bail!("{path}: {}", RecoverError::NeverStarted);
         }
         // A node starts from the newest snapshot.
         if let Some(name) = analysis.snapshots().last() {
             let examined = snapshot::examine_snapshot(dir.disk(), *name);
-            examined.map_err(|error| damaged(&error, &self.dir))?;
+            examined.map_err(|error| corrupt(&error, &self.dir))?;
         }
         let node = identity::read(dir.disk())?;
         if let Some(id) = node
@@ -123,7 +123,7 @@ impl Recover {
             return Ok(writeln!(io::stdout(), "nothing was changed")?);
         }
         let (index, term) = succession::replace_members(&dir, &wanted, clock::seed(), &options)
-            .map_err(|error| damaged(&error, &self.dir))?;
+            .map_err(|error| corrupt(&error, &self.dir))?;
         // A voter without the log would wait for a leader, which needs its vote.
         let next = match wanted.servers.len() {
             1 => "start this node, and then add others with --join",
@@ -152,8 +152,8 @@ impl Recover {
                 .any(|server| server.address == address)
         };
         let keeps_address = old.servers.iter().any(|server| is_wanted(&server.address));
-        let ask = |address: &str| match Heard::ask(&client, address) {
-            Ok(heard) => Ok(Some(heard)),
+        let ask = |address: &str| match NodeView::ask(&client, address) {
+            Ok(view) => Ok(Some(view)),
             // A node that accepts connections may be the leader, even if it does not respond.
             Err(error)
                 if keeps_address
@@ -167,7 +167,7 @@ impl Recover {
             }
             Err(_) => Ok(None),
         };
-        let heard: Result<Vec<Heard>, String> = std::thread::scope(|scope| {
+        let views: Result<Vec<NodeView>, String> = std::thread::scope(|scope| {
             let asked: Vec<_> = (old.servers.iter())
                 .map(|server| scope.spawn(|| ask(&server.address)))
                 .collect();
@@ -176,8 +176,8 @@ impl Recover {
                 .filter_map(|one| one.join().ok()?.transpose())
                 .collect()
         });
-        let objection = heard.map_or_else(Some, |heard| {
-            objection_to_recovery(identity, wanted, &heard)
+        let objection = views.map_or_else(Some, |views| {
+            objection_to_recovery(identity, wanted, &views)
         });
         match objection {
             Some(why) => bail!("{why}; --force recovers anyway (nothing was changed)"),
@@ -219,7 +219,7 @@ pub(crate) fn locked(error: &OpenError, dir: &Path) -> String {
     }
 }
 
-fn damaged(error: &dyn std::fmt::Display, dir: &Path) -> String {
+fn corrupt(error: &dyn std::fmt::Display, dir: &Path) -> String {
     format!(
         "{error} (in {}); nothing was changed; use another survivor, or see `dq-server check`",
         dir.display()

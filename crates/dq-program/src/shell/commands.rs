@@ -352,9 +352,9 @@ impl<W: Write> Shell<'_, W> {
         let columns = (LINE_WIDTH / (width + 2)).max(1);
         let lines = names.len().div_ceil(columns);
         for line in 0..lines {
-            let beside = names.iter().skip(line).step_by(lines);
-            let beside: Vec<String> = beside.map(|name| format!("{name:width$}")).collect();
-            writeln!(self.output.out, "{}", beside.join("  "))?;
+            let row = names.iter().skip(line).step_by(lines);
+            let row: Vec<String> = row.map(|name| format!("{name:width$}")).collect();
+            writeln!(self.output.out, "{}", row.join("  "))?;
         }
         Ok(())
     }

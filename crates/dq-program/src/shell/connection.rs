@@ -191,8 +191,8 @@ impl Link {
             if let Some(function) = self.settings.lost_function(sql) {
                 bail!("the connection has ended, and the value of {function}() with it");
             }
-            let is_query =
-                kind != StatementKind::NoRows || effect == Effect::None && self.may_answer(sql);
+            let is_query = kind != StatementKind::NoRows
+                || effect == Effect::None && self.may_return_rows(sql);
             let error = match send(self.session()?, sql, is_query, &mut f) {
                 Ok(done) => {
                     let in_transaction = self.is_in_transaction();
@@ -238,7 +238,7 @@ impl Link {
     /// Returns whether to send a statement as a query although its keywords suggest no rows, so that SQLite decides.
     /// Nodes count queries as reads, so writes are not sent this way unless a PRAGMA such as `count_changes` may have
     /// given them rows.
-    fn may_answer(&self, sql: &str) -> bool {
+    fn may_return_rows(&self, sql: &str) -> bool {
         const CHANGES: [&str; 5] = ["DELETE", "INSERT", "REPLACE", "UPDATE", "WITH"];
         self.queries_all && (self.has_settings || !begins_with(sql, &CHANGES))
     }

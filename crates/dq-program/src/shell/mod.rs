@@ -289,7 +289,7 @@ impl<'s, W: Write> Shell<'s, W> {
                 Ok(Some(line)) => line,
                 Ok(None) => break,
                 Err(error) => {
-                    self.conclude(&place(name, number), Err(error.to_string().into()))?;
+                    self.conclude(&location(name, number), Err(error.to_string().into()))?;
                     return Ok(Next::End);
                 }
             };
@@ -321,7 +321,7 @@ impl<'s, W: Write> Shell<'s, W> {
                 return Ok(Next::End);
             }
             let done = self.command(line);
-            return self.conclude(&place(name, number), done);
+            return self.conclude(&location(name, number), done);
         }
         splitter.push(number, line);
         while let Some(statement) = splitter.next() {
@@ -357,7 +357,7 @@ impl<'s, W: Write> Shell<'s, W> {
             self.output.out.flush()?;
         }
         self.output.out.step()?;
-        self.conclude(&place(name, statement.line), done.map(|()| Next::Line))
+        self.conclude(&location(name, statement.line), done.map(|()| Next::Line))
     }
 
     fn write_changes(&mut self) -> Result<(), ShellError> {
@@ -371,14 +371,14 @@ impl<'s, W: Write> Shell<'s, W> {
     }
 
     /// Reports any error, and returns whether to continue.
-    fn conclude(&mut self, place: &str, done: Result<Next, ShellError>) -> io::Result<Next> {
+    fn conclude(&mut self, location: &str, done: Result<Next, ShellError>) -> io::Result<Next> {
         match done {
             Ok(next) => Ok(next),
             Err(ShellError::Output(error)) => Err(error),
             Err(ShellError::Statement(text)) => {
                 // Keeps results and errors in order when both go to one terminal.
                 self.output.out.flush()?;
-                complain(place, &text);
+                complain(location, &text);
                 self.failed = true;
                 // An interactive user can decide how to continue.
                 let is_stranded = self.link.is_stranded() && !self.link.announces_waits;
@@ -413,7 +413,7 @@ fn with_hint(done: Result<(), ShellError>, sql: &str) -> Result<(), ShellError> 
 }
 
 /// Formats a location for messages. Interactive input needs none.
-fn place(name: &str, line: usize) -> String {
+fn location(name: &str, line: usize) -> String {
     match name {
         "" => "error".to_owned(),
         name => format!("{name}:{line}"),
@@ -421,8 +421,8 @@ fn place(name: &str, line: usize) -> String {
 }
 
 /// Writes to standard error, ignoring errors.
-fn complain(place: &str, problem: &dyn fmt::Display) {
-    let _ = writeln!(io::stderr(), "{place}: {problem}");
+fn complain(location: &str, problem: &dyn fmt::Display) {
+    let _ = writeln!(io::stderr(), "{location}: {problem}");
 }
 
 impl fmt::Display for ShellError {

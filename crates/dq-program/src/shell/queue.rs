@@ -5,7 +5,7 @@
 
 use std::io::{self, Write};
 
-use super::{Next, Shell, place, with_hint};
+use super::{Next, Shell, location, with_hint};
 use crate::sql::splitter::{Statement, begins_with};
 
 /// Maximum bytes per batch.
@@ -47,7 +47,7 @@ impl<W: Write> Shell<'_, W> {
             && let Some(statement) = rest.next()
         {
             let done = with_hint(done, &statement.sql).map(|()| Next::Line);
-            if self.conclude(&place(name, statement.line), done)? == Next::End {
+            if self.conclude(&location(name, statement.line), done)? == Next::End {
                 return Ok(Next::End);
             }
         }

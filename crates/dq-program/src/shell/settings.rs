@@ -162,7 +162,7 @@ impl Settings {
         let is_called = |name: &str| {
             let tokens = lexemes(sql.as_bytes()).filter(|(lexeme, _)| !lexeme.is_blank());
             let mut before = ["", ""];
-            tokens.map(|(_, place)| &sql[place]).any(|token| {
+            tokens.map(|(_, span)| &sql[span]).any(|token| {
                 let [keyword, word] = before;
                 before = [word, token];
                 token == "("

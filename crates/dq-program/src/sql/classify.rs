@@ -64,7 +64,7 @@ pub(crate) fn controls_transaction(sql: &str) -> bool {
 /// Returns a PRAGMA's name in lower case, and its argument. SQLite executes some PRAGMAs even under EXPLAIN.
 pub(crate) fn pragma(sql: &str) -> Option<(String, Option<&str>)> {
     let tokens = lexemes(sql.as_bytes()).filter(|(lexeme, _)| !lexeme.is_blank());
-    let mut tokens = tokens.map(|(_, place)| &sql[place]);
+    let mut tokens = tokens.map(|(_, span)| &sql[span]);
     let first = tokens.find(|token| !is_in(&["EXPLAIN", "QUERY", "PLAN"], token))?;
     if !first.eq_ignore_ascii_case("PRAGMA") {
         return None;
@@ -132,8 +132,8 @@ impl Effect {
 fn last_name(sql: &str) -> String {
     let mut name = String::new();
     let mut before = Lexeme::Space;
-    for (lexeme, place) in lexemes(sql.as_bytes()) {
-        let text = &sql[place];
+    for (lexeme, span) in lexemes(sql.as_bytes()) {
+        let text = &sql[span];
         match lexeme {
             Lexeme::Word => text.clone_into(&mut name),
             Lexeme::Quote(end) => {

@@ -30,7 +30,7 @@ pub(crate) struct Splitter {
     begins: Option<(usize, usize)>,
     /// The delimiter that closes the quote or comment around `at`.
     until: Option<&'static str>,
-    place: ScanState,
+    state: ScanState,
     /// The input's line terminator, if known.
     pub(crate) line_end: Option<u8>,
 }
@@ -91,17 +91,17 @@ impl Splitter {
             if let Lexeme::Comment(end) | Lexeme::Quote(end) = lexeme {
                 self.until = Some(end);
             }
-            let place = if lexeme.is_blank() {
-                self.place
+            let state = if lexeme.is_blank() {
+                self.state
             } else {
-                self.place.after(&rest[..length])
+                self.state.after(&rest[..length])
             };
-            if place != ScanState::Start && self.begins.is_none() {
+            if state != ScanState::Start && self.begins.is_none() {
                 self.begins = Some((self.at, self.line));
             }
             self.at += length;
-            self.place = place;
-            if place == ScanState::Start
+            self.state = state;
+            if state == ScanState::Start
                 && let Some(statement) = self.take()
             {
                 return Some(statement);
@@ -112,7 +112,7 @@ impl Splitter {
 
     /// At the end of the input, returns a last statement that has no semicolon.
     pub(crate) fn rest(&mut self) -> Option<Statement> {
-        self.place = ScanState::Start;
+        self.state = ScanState::Start;
         self.until = None;
         self.take()
     }
@@ -181,7 +181,7 @@ pub(crate) fn ended(sql: &str) -> String {
 /// Returns the words of SQL that are outside quotes and comments.
 pub(crate) fn words(text: &str) -> impl Iterator<Item = &str> {
     let words = sql::lexemes(text.as_bytes()).filter(|(lexeme, _)| *lexeme == Lexeme::Word);
-    words.map(|(_, place)| &text[place])
+    words.map(|(_, state)| &text[state])
 }
 
 /// Returns whether a word is in the list, ignoring case.

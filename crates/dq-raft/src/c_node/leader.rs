@@ -4,7 +4,7 @@ use bytes::Bytes;
 use dq_wire::BARRIER_PAYLOAD;
 
 use super::*;
-use crate::message::{AppendEntries, Stamp};
+use crate::message::{AppendEntries, HeartbeatSeq};
 use crate::types::Payload;
 
 /// The number of entries in a dq leader's append, unless more are needed to reach the first entry of the term.
@@ -174,7 +174,7 @@ impl CNode {
         let unreadable = if progress.runs_dq {
             None
         } else {
-            self.log.last_piece().filter(|piece| *piece > prev)
+            self.log.last_chunk().filter(|chunk| *chunk > prev)
         };
         let known = match prev {
             _ if unreadable.is_some() => None,
@@ -215,7 +215,7 @@ impl CNode {
             prev_term,
             leader_commit,
             entries,
-            stamp: Stamp::default(),
+            stamp: HeartbeatSeq::default(),
         });
         if let Some(progress) = self.progress.get_mut(&id) {
             progress.sent_at = Some(self.now);

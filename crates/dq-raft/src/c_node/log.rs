@@ -62,9 +62,9 @@ impl Log {
     }
 
     /// Returns the index of the last transaction piece, if any.
-    pub(super) fn last_piece(&self) -> Option<u64> {
-        let piece = self.entries.iter().rfind(|entry| entry.is_piece());
-        piece.map(|entry| entry.index)
+    pub(super) fn last_chunk(&self) -> Option<u64> {
+        let chunk = self.entries.iter().rfind(|entry| entry.is_piece());
+        chunk.map(|entry| entry.index)
     }
 
     /// Compacts the log after a snapshot, keeping `trailing` entries.

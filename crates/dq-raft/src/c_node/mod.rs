@@ -57,7 +57,7 @@ use dq_wire::{Configuration, EntryKind, Role, Server};
 
 use crate::driver::{Effect, Leadership, RaftRole};
 use crate::membership::{is_voter, voters};
-use crate::message::{AppendEntriesResult, Echo, Message, PeerId};
+use crate::message::{AppendEntriesResult, HeartbeatAck, Message, PeerId};
 use crate::rng::Rng;
 use crate::types::{DiskOp, LogEntry, Persist, Recovered, SnapshotMeta};
 use leader::{Progress, Transfer};
@@ -424,9 +424,9 @@ impl CNode {
             term: self.term,
             rejected,
             last_index,
-            echo: self.runs_dq().then_some(Echo {
+            echo: self.runs_dq().then_some(HeartbeatAck {
                 seq: std::mem::take(&mut self.sequence),
-                ..Echo::default()
+                ..HeartbeatAck::default()
             }),
         };
         self.send(to, Message::AppendEntriesResult(result));

@@ -23,7 +23,7 @@ impl Cluster {
         }
         let inquiry = node.driver_mut().and_then(Driver::inquiry);
         if let Some(leader) = inquiry {
-            self.begin(id, (0, 2 * self.plan.delay.1), Work::Inquiry(leader.id));
+            self.begin(id, (0, 2 * self.plan.delay.1), Work::VoterCheck(leader.id));
         }
         self.work_disk(id);
         self.store_bound(id);

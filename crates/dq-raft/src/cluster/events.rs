@@ -27,7 +27,7 @@ pub(super) enum Work {
     Bound(u64),
     ReadLog(LogRange),
     /// Asking this leader for its members.
-    Inquiry(u64),
+    VoterCheck(u64),
 }
 
 impl Event {
@@ -134,9 +134,9 @@ impl Cluster {
                 let found = (!fails).then_some(found);
                 self.with(id, |driver, now| driver.log_read(now, range, found));
             }
-            Work::Inquiry(leader) => {
-                let answers = self.ids().contains(&leader) && self.are_plugged(id, leader);
-                let members = answers.then(|| self.node(leader).configuration().cloned());
+            Work::VoterCheck(leader) => {
+                let responses = self.ids().contains(&leader) && self.are_plugged(id, leader);
+                let members = responses.then(|| self.node(leader).configuration().cloned());
                 let members = members.flatten();
                 self.with(id, |driver, now| {
                     driver.answered(now, leader, members.as_ref())

@@ -7,7 +7,7 @@ use super::events::Event;
 use super::node::Node;
 use super::plan::{Fault, MS};
 use crate::Recovered;
-use crate::kit::address;
+use crate::testutil::address;
 
 impl Cluster {
     /// Injects one fault. Returns the delay until the next, which is often short.
@@ -92,8 +92,8 @@ impl Cluster {
     /// since what matters is the state that followers lose.
     fn target(&mut self, fault: Fault) -> u64 {
         let any = 1 + self.rng.below(self.nodes.len() as u64);
-        let aimed = self.rng.chance(self.plan.at_leader);
-        match self.leader().filter(|_| aimed) {
+        let targeted = self.rng.chance(self.plan.at_leader);
+        match self.leader().filter(|_| targeted) {
             Some(leader) if matches!(fault, Fault::Crash | Fault::Lose) => self.other(leader),
             Some(leader) => leader,
             None => any,

@@ -19,7 +19,6 @@
 
 #![allow(missing_docs, reason = "for tests")]
 
-mod aimed;
 mod effects;
 mod events;
 mod faults;
@@ -27,21 +26,22 @@ mod links;
 mod node;
 mod plan;
 mod reads;
+mod targeted;
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use dq_wire::{EntryKind, Role};
 
-use crate::kit::{bootstrapped, command, peer};
-use crate::reached::Reached;
+use crate::coverage::Coverage;
 use crate::rng::Rng;
+use crate::testutil::{bootstrapped, command, peer};
 use crate::{Driver, Effect, LogEntry, Message, Payload, ReadMode, ReceiveError, Recovered};
-pub use aimed::Rule;
 use events::Event;
 use links::Link;
 use node::{Clock, Node, Process};
 pub use plan::{Fault, MS, Plan};
+pub use targeted::Rule;
 
 /// The maximum number of nodes.
 const NODES_MAX: usize = 8;
@@ -52,7 +52,7 @@ pub struct Cluster {
     pub rng: Rng,
     /// The current time in microseconds.
     pub now: u64,
-    pub reached: Reached,
+    pub reached: Coverage,
     /// Messages to and from these nodes are silently dropped.
     pub unplugged: Vec<u64>,
     nodes: Vec<Node>,
@@ -75,7 +75,7 @@ pub struct Cluster {
 }
 
 /// Runs a cluster with the clients and faults of its plan, and returns the event counts.
-pub fn run(plan: Plan, rng: Rng) -> Reached {
+pub fn run(plan: Plan, rng: Rng) -> Coverage {
     let mut cluster = Cluster::new(plan, rng);
     cluster.schedule(cluster.plan.read_interval, Event::Read);
     cluster.schedule(cluster.plan.write_interval, Event::Write);
@@ -98,7 +98,7 @@ impl Cluster {
             plan,
             rng,
             now: 0,
-            reached: Reached::default(),
+            reached: Coverage::default(),
             unplugged: Vec::new(),
             nodes: Vec::new(),
             links: Default::default(),

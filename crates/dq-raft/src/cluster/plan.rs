@@ -2,7 +2,7 @@
 
 use dq_wire::{Configuration, Role};
 
-use super::aimed::{AIMED, Rule, aim};
+use super::targeted::{Rule, TARGETED, aim};
 use crate::ReadMode;
 use crate::c_node::Program;
 use crate::rng::Rng;
@@ -174,18 +174,24 @@ impl Plan {
     /// Returns the plan for a seed: either a random one or one that targets some rule.
     pub fn new(rng: &mut Rng) -> Plan {
         if rng.chance(500) {
-            let rule = *rng.pick(&AIMED);
-            Plan::aimed(rng, rule)
+            let rule = *rng.pick(&TARGETED);
+            Plan::targeted(rng, rule)
         } else {
             Plan::any(rng)
         }
     }
 
     /// Returns a plan whose faults target a rule.
-    pub fn aimed(rng: &mut Rng, rule: Rule) -> Plan {
+    pub fn targeted(rng: &mut Rng, rule: Rule) -> Plan {
         let mut plan = Plan::quick(rng);
         aim(&mut plan, rule);
         plan
+    }
+
+    /// The earlier name of [`Plan::targeted`].
+    #[deprecated(note = "renamed to targeted")]
+    pub fn aimed(rng: &mut Rng, rule: Rule) -> Plan {
+        Plan::targeted(rng, rule)
     }
 
     /// Returns the default plan, with random faults.
@@ -227,7 +233,7 @@ impl Plan {
         let roles = roles
             .into_iter()
             .flat_map(|(role, count)| (0..count).map(move |_| role));
-        crate::kit::configuration(&(1..).zip(roles).collect::<Vec<_>>())
+        crate::testutil::configuration(&(1..).zip(roles).collect::<Vec<_>>())
     }
 
     /// Returns a random plan.

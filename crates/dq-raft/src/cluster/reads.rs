@@ -4,7 +4,7 @@ use dq_wire::EntryKind;
 
 use super::Cluster;
 use super::events::Event;
-use crate::kit::command;
+use crate::testutil::command;
 use crate::{Driver, ReadState};
 
 /// The maximum number of reads waiting at one node. Beyond that, the oldest client gives up.

@@ -5,7 +5,7 @@
 //! | log payloads | [`Options::log_bytes_max`](super::Options), or whatever is not yet durable and applied |
 //! | received entries that are not durable | [`Bounds::unstored_bytes_max`], or a single message |
 //! | messages waiting for the disk | [`HELD_MAX`]; the oldest are dropped |
-//! | unacknowledged heartbeat sequence numbers | [`STAMPS_MAX`]; the oldest are forgotten |
+//! | unacknowledged heartbeat sequence numbers | [`HEARTBEAT_SEQS_MAX`]; the oldest are forgotten |
 //! | known non-members | [`NON_MEMBERS_MAX`](super::receive::NON_MEMBERS_MAX) |
 //!
 //! The caller limits a leader's own proposals. Dropping a message is like losing it on the network: Raft retransmits it
@@ -18,7 +18,7 @@ use crate::message::AppendEntries;
 pub(super) const HELD_MAX: usize = 1024;
 
 /// The maximum number of heartbeat sequence numbers to remember.
-pub(super) const STAMPS_MAX: usize = 1 << 16;
+pub(super) const HEARTBEAT_SEQS_MAX: usize = 1 << 16;
 
 /// The memory charged per entry on top of its payload, so that many tiny entries still count.
 const ENTRY_COST: u64 = 64;
@@ -83,7 +83,7 @@ impl Driver {
             Usage {
                 what: "questions to peers",
                 held: self.read_index.heartbeats.remembered() as u64,
-                bound: STAMPS_MAX as u64,
+                bound: HEARTBEAT_SEQS_MAX as u64,
             },
             Usage {
                 what: "peers remembered",

@@ -340,8 +340,8 @@ impl Driver {
         // If a server that cannot read transaction pieces became a voter before getting past them, nothing could commit
         // until it had been sent a snapshot.
         let peer = self.peers.get(&catch_up.id);
-        let reads_pieces = peer.and_then(PeerState::reads_pieces) == Some(true);
-        let can_continue = reads_pieces || Some(matched) >= self.raw.store().last_piece();
+        let reads_chunks = peer.and_then(PeerState::reads_chunks) == Some(true);
+        let can_continue = reads_chunks || Some(matched) >= self.raw.store().last_chunk();
         let is_close = matched >= catch_up.target && took < self.options.election_timeout_ms;
         let has_reached_goal = peer.and_then(|peer| peer.initial_end) <= Some(matched);
         let done = has_reached_goal && (matched == last || (is_close && can_continue));

@@ -23,7 +23,7 @@ use super::Driver;
 use super::lost_log::rank;
 use crate::log::cache::EntryId;
 use crate::membership::voters;
-use crate::message::{AppendEntries, Message, RequestVote, Stamp};
+use crate::message::{AppendEntries, HeartbeatSeq, Message, RequestVote};
 use crate::translate::{self, PeerState};
 
 /// Interval of fast heartbeats.
@@ -202,7 +202,7 @@ impl Driver {
         let detector = &mut self.detector;
         detector.retry = None;
         (detector.watch).take_if(|watch| !is_sender(watch) || watch.marked_at + MARK_MS < now);
-        if append.stamp == Stamp::FAST_HEARTBEAT {
+        if append.stamp == HeartbeatSeq::FAST_HEARTBEAT {
             let watch = detector.watch.get_or_insert(Watch {
                 leader: from,
                 term: append.term,
@@ -344,7 +344,7 @@ impl Driver {
     }
 
     /// Returns the other voters that have answered this leader.
-    fn answering_voters(&self) -> impl Iterator<Item = (u64, &PeerState)> {
+    fn responsive_voters(&self) -> impl Iterator<Item = (u64, &PeerState)> {
         let peers = voters(self.configuration()).filter_map(|id| Some((id, self.peers.get(&id)?)));
         peers.filter(|(_, peer)| peer.runs_dq.is_some())
     }
@@ -352,7 +352,7 @@ impl Driver {
     /// Returns the voters that get fast heartbeats. One that is being sent a snapshot would refuse them, which looks like
     /// refusing the snapshot.
     fn watching_voters(&self) -> impl Iterator<Item = u64> {
-        let voters = self.answering_voters();
+        let voters = self.responsive_voters();
         voters
             .filter(|(_, peer)| peer.features.failure_detector && peer.snapshot.is_none())
             .map(|(id, _)| id)
@@ -375,12 +375,12 @@ impl Driver {
 
     fn send_fast_heartbeats(&mut self) {
         self.detector.next_heartbeat = self.clock.now() + HEARTBEAT_MS;
-        let all_detect = (self.answering_voters()).all(|(_, peer)| peer.features.failure_detector);
+        let all_detect = (self.responsive_voters()).all(|(_, peer)| peer.features.failure_detector);
         for id in self.watching_voters().collect::<Vec<_>>() {
             if let Some(mut append) = self.heartbeat_for(id) {
                 // Like a sequence number, the mark must not reach C dqlite.
                 if all_detect && self.numbers_heartbeats(id) {
-                    append.stamp = Stamp::FAST_HEARTBEAT;
+                    append.stamp = HeartbeatSeq::FAST_HEARTBEAT;
                 }
                 self.send_when_durable(id, Message::AppendEntries(append));
             }

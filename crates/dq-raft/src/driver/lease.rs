@@ -25,7 +25,7 @@ use std::collections::BTreeMap;
 
 use super::read_index::ReadMode;
 use super::{Driver, Options};
-use crate::message::{AppendEntries, AppendEntriesResult, Echo, Message};
+use crate::message::{AppendEntries, AppendEntriesResult, HeartbeatAck, Message};
 
 /// Settings for reads and leases.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -67,7 +67,7 @@ pub(super) struct Granted {
     /// A lease length that could not be granted because it exceeds the durable bound, in ms.
     wanted: u64,
     /// The acknowledgement to attach to the next response to this leader.
-    acknowledgement: Option<(u64, Echo)>,
+    acknowledgement: Option<(u64, HeartbeatAck)>,
 }
 
 /// The state of leases.
@@ -175,12 +175,12 @@ impl Driver {
         let raft = &self.raw.raft;
         let accepted = raft.term == append.term && raft.leader_id == from;
         let numbered = append.stamp.seq != 0 && self.may_acknowledge();
-        let mut echo = Echo::default();
+        let mut echo = HeartbeatAck::default();
         if accepted && numbered {
-            echo = Echo {
+            echo = HeartbeatAck {
                 seq: append.stamp.seq,
                 lease_ms: self.grant_lease(append),
-                ..Echo::default()
+                ..HeartbeatAck::default()
             };
             self.lease.granted.acknowledgement = Some((from, echo));
         }
@@ -233,11 +233,11 @@ impl Driver {
     }
 
     /// Takes the acknowledgement to attach to the next response to this leader.
-    pub(super) fn take_heartbeat_ack(&mut self, to: u64) -> Echo {
+    pub(super) fn take_heartbeat_ack(&mut self, to: u64) -> HeartbeatAck {
         let due = &mut self.lease.granted.acknowledgement;
         match due.take_if(|(leader, _)| *leader == to) {
             Some((_, echo)) => echo,
-            None => Echo::default(),
+            None => HeartbeatAck::default(),
         }
     }
 

@@ -20,7 +20,7 @@
 //! listed, it asks for entries but acknowledges no heartbeats, which could confirm the deposed leader.
 //!
 //! A joining node also has an empty log, but has lost nothing. Only the leader knows which case applies, from whether
-//! the node is a voter in its configuration. So the first leader that makes contact is [asked](super::inquiry) before
+//! the node is a voter in its configuration. So the first leader that makes contact is [asked](super::voter_check) before
 //! it gets a response, and a non-voter leaves this state immediately. The log cannot answer the question: a C dqlite
 //! leader promotes a node as soon as it has received a snapshot, which may be before the goal.
 //!

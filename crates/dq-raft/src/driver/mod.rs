@@ -39,7 +39,6 @@ mod bounds;
 mod change;
 mod disk;
 mod failure_detector;
-mod inquiry;
 mod lease;
 mod log;
 mod log_catchup;
@@ -53,6 +52,7 @@ mod start;
 mod status;
 mod time;
 mod transfer;
+mod voter_check;
 
 #[cfg(test)]
 mod tests;
@@ -244,7 +244,7 @@ pub struct Driver {
     reads_max: usize,
     /// Set while this node may have lost its log and is catching up.
     lost_log: Option<lost_log::LostLog>,
-    inquiry: inquiry::Inquiry,
+    voter_check: voter_check::VoterCheck,
     /// Where the leader's log ended when it told this node, then without a log, that it is not a voter.
     joined_at: Option<EntryId>,
 }

@@ -33,10 +33,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use dq_wire::Configuration;
 
 use super::Driver;
-use super::bounds::STAMPS_MAX;
+use super::bounds::HEARTBEAT_SEQS_MAX;
 use super::failure_detector::Connection;
 use crate::membership::voters;
-use crate::message::{AppendEntriesResult, Message, Stamp};
+use crate::message::{AppendEntriesResult, HeartbeatSeq, Message};
 
 /// The largest sequence number, which has 31 bits. A leader that reaches it sends unnumbered heartbeats for the rest of
 /// its term.
@@ -115,7 +115,7 @@ impl Heartbeats {
     /// Allocates a new sequence number.
     fn next(&mut self, now: u64) {
         self.sequence += 1;
-        if self.sent.len() >= STAMPS_MAX {
+        if self.sent.len() >= HEARTBEAT_SEQS_MAX {
             self.sent.pop_front();
         }
         self.sent.push_back((self.sequence, now));
@@ -279,18 +279,18 @@ impl Driver {
     }
 
     /// Returns the sequence number for an append to this peer that is sent now.
-    pub(super) fn stamp(&mut self, to: u64) -> Stamp {
+    pub(super) fn stamp(&mut self, to: u64) -> HeartbeatSeq {
         let now = self.clock.now();
         let heartbeats = &mut self.read_index.heartbeats;
         let useful = self.lease.options.mode == ReadMode::Lease
             || heartbeats.wanted.is_some()
             || self.lease.held.released;
         if !useful || !self.read_index.numbering.contains(&to) {
-            return Stamp::default();
+            return HeartbeatSeq::default();
         }
         match heartbeats.number(now, 2 * self.options.election_timeout_ms) {
-            None => Stamp::default(),
-            Some(seq) => Stamp {
+            None => HeartbeatSeq::default(),
+            Some(seq) => HeartbeatSeq {
                 seq,
                 release: self.lease.held.released,
             },

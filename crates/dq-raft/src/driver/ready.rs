@@ -328,7 +328,7 @@ impl Driver {
                 failure_detector: self.detector.is_enabled,
             };
         }
-        let answer = matches!(
+        let response = matches!(
             message,
             Message::AppendEntriesResult(_) | Message::RequestVoteResult(_)
         );
@@ -337,7 +337,7 @@ impl Driver {
             .configuration()
             .server(to)
             .map(|server| &server.address);
-        let address = if answer {
+        let address = if response {
             connected.or(configured)
         } else {
             configured.or(connected)

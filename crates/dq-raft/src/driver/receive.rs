@@ -14,7 +14,8 @@ use crate::log::cache::EntryId;
 use crate::log::format::INDEX_END;
 use crate::membership::{TrackerTarget, voters};
 use crate::message::{
-    AppendEntries, AppendEntriesResult, Echo, Message, PeerId, RequestVote, RequestVoteResult,
+    AppendEntries, AppendEntriesResult, HeartbeatAck, Message, PeerId, RequestVote,
+    RequestVoteResult,
 };
 use crate::translate::{self, Follower, Step};
 use crate::types::SnapshotMeta;
@@ -168,7 +169,7 @@ impl Driver {
             term: self.raw.raft.term,
             rejected: position.max(1),
             last_index,
-            echo: Some(Echo::default()),
+            echo: Some(HeartbeatAck::default()),
         };
         self.send_when_durable(from, Message::AppendEntriesResult(result));
     }

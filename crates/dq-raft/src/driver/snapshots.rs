@@ -17,9 +17,9 @@ impl Driver {
         let mut needed = self.needed_by_followers();
         // Transaction pieces are dropped as soon as no node that can read them needs them, and immediately if any peer
         // cannot read them.
-        if let Some(last) = self.raw.store().last_piece() {
+        if let Some(last) = self.raw.store().last_chunk() {
             trailing.entries = trailing.entries.min(snapshot_index.saturating_sub(last));
-            let reads = |peer: &PeerState| peer.reads_pieces() != Some(false);
+            let reads = |peer: &PeerState| peer.reads_chunks() != Some(false);
             needed = needed.filter(|_| self.peers.values().all(reads));
         }
         let kept = self.raw.mut_store().compact(meta, trailing, needed);

@@ -7,7 +7,7 @@
 //! There are two signs of such a configuration. After either, the node is durably marked as having [lost its
 //! log](super::lost_log), so it neither campaigns nor votes until it has caught up.
 //!
-//! - It is not a voter [now](super::inquiry), but is one in the history that it is being sent. So its id has been used
+//! - It is not a voter [now](super::voter_check), but is one in the history that it is being sent. So its id has been used
 //!   before.
 //! - It is the only voter in a committed configuration, yet another node leads a later term. Only this node could have
 //!   promoted that leader, in an entry that it no longer has. This does not depend on having started empty, so it also

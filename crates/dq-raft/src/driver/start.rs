@@ -8,11 +8,12 @@ use raft::eraftpb::HardState;
 use raft::{Config, RaftState, RawNode};
 
 use super::{
-    Bounds, Driver, Options, decode_change, disk, inquiry, lease, log, lost_log, read_index, time,
+    Bounds, Driver, Options, decode_change, disk, lease, log, lost_log, read_index, time,
+    voter_check,
 };
 use crate::log::cache::LogCache;
 use crate::membership::{Membership, TrackerTarget, sole_voter};
-use crate::message::{AppendEntries, Stamp};
+use crate::message::{AppendEntries, HeartbeatSeq};
 use crate::translate;
 use crate::types::{LogEntry, Recovered, SnapshotMeta};
 
@@ -106,7 +107,7 @@ impl Driver {
             reads: BTreeMap::new(),
             reads_max: 0,
             lost_log: lost_log::LostLog::at_start(lost_log, has_log),
-            inquiry: inquiry::Inquiry::default(),
+            voter_check: voter_check::VoterCheck::default(),
             joined_at: None,
         };
         driver.pin_timeout();
@@ -141,7 +142,7 @@ impl Driver {
             prev_term: 0,
             leader_commit: 1,
             entries: vec![entry],
-            stamp: Stamp::default(),
+            stamp: HeartbeatSeq::default(),
         };
         let message = translate::append_in(id, id, &append);
         self.call(|raw| {
@@ -154,7 +155,7 @@ impl Driver {
         })
         .expect("raft-rs takes the first entry of a log");
         self.clear_lost_log();
-        self.inquiry = inquiry::Inquiry::Closed;
+        self.voter_check = voter_check::VoterCheck::Closed;
         self.drain();
         true
     }

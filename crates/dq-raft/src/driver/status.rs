@@ -149,7 +149,7 @@ impl Driver {
     /// A spare that cannot read them also counts while it is being promoted, because it would need another snapshot for
     /// each such transaction.
     pub fn not_known_to_read_pieces(&self) -> Option<u64> {
-        let reads = |id| self.peers.get(&id).and_then(PeerState::reads_pieces);
+        let reads = |id| self.peers.get(&id).and_then(PeerState::reads_chunks);
         let mut servers = self.configuration().servers.iter();
         let found = servers.find(|server| match server.role {
             _ if server.id == self.options.id => false,
@@ -162,7 +162,7 @@ impl Driver {
     /// Returns whether some dq peer has responded without advertising whether it reads multi-entry transactions. The
     /// caller has to find out and call [`Driver::found_pieces`].
     pub fn is_unsure_of_pieces(&self) -> bool {
-        let unsure = |peer: &PeerState| peer.runs_dq == Some(true) && peer.reads_pieces().is_none();
+        let unsure = |peer: &PeerState| peer.runs_dq == Some(true) && peer.reads_chunks().is_none();
         self.peers.values().any(unsure)
     }
 

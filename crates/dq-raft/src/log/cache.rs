@@ -98,7 +98,7 @@ pub(crate) struct LogCache {
     /// The total size of resident payloads, excluding lent ones.
     payload_bytes: u64,
     /// The number of entries that are transaction pieces.
-    pieces: usize,
+    chunks: usize,
     staged: BTreeMap<EntryId, (EntryKind, Payload)>,
     snapshot: Option<SnapshotMeta>,
     initial: RaftState,
@@ -136,7 +136,7 @@ impl LogCache {
             base_end: 0,
             resident: base.index + 1,
             payload_bytes: 0,
-            pieces: 0,
+            chunks: 0,
             staged: BTreeMap::new(),
             snapshot,
             initial: RaftState::default(),
@@ -164,15 +164,15 @@ impl LogCache {
 
     /// Returns the index that every append must reach.
     fn floor(&self) -> u64 {
-        match self.pieces {
+        match self.chunks {
             0 => self.send_floor,
             _ => 0,
         }
     }
 
     /// Returns the index of the last transaction piece, if any.
-    pub(crate) fn last_piece(&self) -> Option<u64> {
-        if self.pieces == 0 {
+    pub(crate) fn last_chunk(&self) -> Option<u64> {
+        if self.chunks == 0 {
             return None;
         }
         let position = self.entries.iter().rposition(|slot| slot.is_piece)?;
@@ -304,7 +304,7 @@ impl LogCache {
         while self.last() >= first {
             let old = self.entries.pop_back().expect("last() counts it");
             self.payload_bytes -= old.size;
-            self.pieces -= usize::from(old.is_piece);
+            self.chunks -= usize::from(old.is_piece);
         }
         for entry in new {
             debug_assert_eq!(entry.index, self.last() + 1);
@@ -318,7 +318,7 @@ impl LogCache {
         let before = self.entries.back().map_or(self.base_end, |slot| slot.end);
         self.payload_bytes += size;
         let is_piece = entry.is_piece();
-        self.pieces += usize::from(is_piece);
+        self.chunks += usize::from(is_piece);
         self.entries.push_back(Slot {
             term: entry.term,
             kind: entry.kind,
@@ -336,7 +336,7 @@ impl LogCache {
         self.base_end = 0;
         self.resident = self.base.index + 1;
         self.payload_bytes = 0;
-        self.pieces = 0;
+        self.chunks = 0;
         self.snapshot = Some(meta);
     }
 
@@ -375,7 +375,7 @@ impl LogCache {
             term: first.term,
         };
         self.base_end = first.end;
-        self.pieces -= usize::from(first.is_piece);
+        self.chunks -= usize::from(first.is_piece);
         if self.resident <= self.base.index {
             self.payload_bytes -= first.size;
             self.resident = self.base.index + 1;

@@ -229,7 +229,7 @@ mod tests {
         for (stored, read) in [(7, 7), (9, 9), (u64::MAX, 9)] {
             let file = SnapshotMetaFile {
                 configuration_index: stored,
-                configuration: crate::kit::voters(1),
+                configuration: crate::testutil::voters(1),
             };
             let name = SnapshotName {
                 term: 1,

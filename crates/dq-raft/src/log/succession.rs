@@ -131,8 +131,8 @@ mod tests {
     use dq_wire::Role;
 
     use super::*;
-    use crate::kit::configuration;
     use crate::sim_disk::SimDisk;
+    use crate::testutil::configuration;
 
     #[test]
     fn recovery_records_left_out_members_and_new_id() {

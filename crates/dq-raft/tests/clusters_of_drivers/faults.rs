@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use dq_raft::cluster::*;
-use dq_raft::reached::Reached;
+use dq_raft::coverage::Coverage;
 use dq_raft::rng::Rng;
 use dq_raft::{ChangeError, ReadMode};
 use dq_wire::Role;
@@ -40,7 +40,7 @@ fn must_recover(cluster: &mut Cluster) -> u64 {
 
 /// Runs random faults, proposals, transfers and membership changes. The cluster checks safety at every step. Only dq
 /// nodes transfer leadership and change roles.
-fn run_with_faults(plan: Plan, seed: u64) -> Reached {
+fn run_with_faults(plan: Plan, seed: u64) -> Coverage {
     let mut cluster = Cluster::new(plan, Rng::new(seed));
     let servers = *cluster.ids().end();
     for number in 0..120 {
@@ -94,7 +94,7 @@ fn faulty_plan(voters: u64) -> Plan {
 
 /// Runs a cluster with all faults once per seed, and requires that these events occur.
 fn drivers_with_faults(plan: &Plan, seeds: Range<u64>, events: &[&str]) {
-    let mut reached = Reached::default();
+    let mut coverage = Coverage::default();
     for seed in seeds {
         let mut plan = plan.clone();
         plan.modes = vec![[ReadMode::Quorum, ReadMode::Lease][seed as usize % 2]];
@@ -102,9 +102,9 @@ fn drivers_with_faults(plan: &Plan, seeds: Range<u64>, events: &[&str]) {
         if seed.is_multiple_of(3) {
             (plan.delay, plan.disk) = ((0, 4 * MS), (0, 120 * MS));
         }
-        reached.add(&run_with_faults(plan, seed));
+        coverage.add(&run_with_faults(plan, seed));
     }
-    assert_eq!(reached.missing(events), [""; 0], "{reached}");
+    assert_eq!(coverage.missing(events), [""; 0], "{coverage}");
 }
 
 #[test]
@@ -164,12 +164,12 @@ fn growing_cluster_keeps_acknowledged_entries() {
 
 #[test]
 fn mixed_clusters_keep_acknowledged_entries_under_faults() {
-    let mut reached = Reached::default();
+    let mut coverage = Coverage::default();
     for seed in 0..30 {
         for (voters, c_nodes) in [(3, &[2][..]), (3, &[1, 3]), (5, &[2, 4])] {
             let mut plan = faulty_plan(voters).with_c_nodes(c_nodes);
             plan.skew = 20;
-            reached.add(&run_with_faults(plan, seed));
+            coverage.add(&run_with_faults(plan, seed));
         }
     }
     let events = [
@@ -180,7 +180,7 @@ fn mixed_clusters_keep_acknowledged_entries_under_faults() {
         "changes",
         "entries for reads",
     ];
-    assert_eq!(reached.missing(&events), [""; 0], "{reached}");
+    assert_eq!(coverage.missing(&events), [""; 0], "{coverage}");
 }
 
 #[test]

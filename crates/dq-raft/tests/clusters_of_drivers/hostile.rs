@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use dq_raft::kit::*;
 use dq_raft::rng::Rng;
+use dq_raft::testutil::*;
 use dq_raft::*;
 use dq_wire::Role;
 
@@ -46,7 +46,7 @@ fn message(random: &mut Rng, driver: &Driver) -> Message {
                 prev_term,
                 entries: entries.collect(),
                 leader_commit: mostly(random, 50, |_| 0),
-                stamp: Stamp {
+                stamp: HeartbeatSeq {
                     seq: random.below(3) as u32,
                     release: random.percent(20),
                 },

@@ -2,8 +2,8 @@
 //! still elect a leader and commit, including after a restart.
 
 use dq_raft::cluster::*;
-use dq_raft::kit::*;
 use dq_raft::rng::Rng;
+use dq_raft::testutil::*;
 use dq_raft::*;
 
 const LIMITS: [u64; 17] = [
@@ -49,7 +49,7 @@ fn numbers(message: &mut Message) -> Vec<Number<'_>> {
             prev_term,
             leader_commit,
             entries,
-            stamp: Stamp { seq, release: _ },
+            stamp: HeartbeatSeq { seq, release: _ },
         }) => {
             let mut all = vec![Long(term), Long(prev_index), Long(prev_term)];
             all.extend([Long(leader_commit), Sequence(seq)]);
@@ -71,7 +71,7 @@ fn numbers(message: &mut Message) -> Vec<Number<'_>> {
             echo,
         }) => {
             let mut all = vec![Long(term), Long(rejected), Long(last_index)];
-            if let Some(Echo { seq, lease_ms, .. }) = echo {
+            if let Some(HeartbeatAck { seq, lease_ms, .. }) = echo {
                 all.extend([Sequence(seq), Short(lease_ms)]);
             }
             all

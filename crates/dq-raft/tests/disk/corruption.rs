@@ -7,7 +7,7 @@ use dq_raft::log::check::{StartReport, check};
 use dq_raft::log::recover::{RecoverError, recover};
 use dq_raft::log::writer::LogWriter;
 use dq_raft::sim_disk::SimDisk;
-use dq_raft::{LogEntry, Recovered, kit};
+use dq_raft::{LogEntry, Recovered, testutil};
 
 use crate::fixtures::*;
 
@@ -480,5 +480,8 @@ fn snapshot_provides_configuration() {
     let mut files = log(&[1; 4], &[4]);
     add_snapshot(&mut files, 3, 1);
     let recovered = start(&files).unwrap().0;
-    assert_eq!(recovered.snapshot.unwrap().configuration, kit::voters(3));
+    assert_eq!(
+        recovered.snapshot.unwrap().configuration,
+        testutil::voters(3)
+    );
 }

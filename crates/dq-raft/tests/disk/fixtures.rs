@@ -10,7 +10,7 @@ use dq_raft::log::recover::{RecoverError, RecoverOptions, recover};
 use dq_raft::log::snapshot::{Compression, SnapshotError, SnapshotWriter};
 use dq_raft::log::writer::{LogWriter, WriterOptions};
 use dq_raft::sim_disk::SimDisk;
-use dq_raft::{DiskOp, EntryKind, LogEntry, Persist, Recovered, SnapshotMeta, kit};
+use dq_raft::{DiskOp, EntryKind, LogEntry, Persist, Recovered, SnapshotMeta, testutil};
 
 pub(crate) type Files = BTreeMap<String, Vec<u8>>;
 
@@ -84,20 +84,20 @@ pub(crate) fn empty() -> (SimDisk, LogWriter<SimDisk>) {
 /// Returns an entry with a payload of `words` words derived from its index and term. Entry 1 is a configuration.
 pub(crate) fn entry(index: u64, term: u64, words: usize) -> LogEntry {
     if index == 1 {
-        return kit::change(index, term, &kit::voters(3));
+        return testutil::change(index, term, &testutil::voters(3));
     }
     let mut payload = Vec::with_capacity(8 * words);
     for word in 0..words as u64 {
         let word = index.wrapping_mul(0x1_0000_0001) ^ term << 48 ^ word << 20 ^ 0x5555;
         payload.extend_from_slice(&word.to_le_bytes());
     }
-    kit::entry(index, term, EntryKind::Command, Bytes::from(payload).into())
+    testutil::entry(index, term, EntryKind::Command, Bytes::from(payload).into())
 }
 
 pub(crate) fn snapshot_meta(index: u64, term: u64) -> SnapshotMeta {
     SnapshotMeta {
         timestamp: 1,
-        ..kit::snapshot(index, term, &kit::voters(3))
+        ..testutil::snapshot(index, term, &testutil::voters(3))
     }
 }
 

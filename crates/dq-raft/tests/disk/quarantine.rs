@@ -3,18 +3,18 @@
 use dq_raft::log::lost;
 use dq_raft::log::recover::recover;
 use dq_raft::sim_disk::{Fault, Loss, SimDisk};
-use dq_raft::{LogEntry, Recovered, kit};
+use dq_raft::{LogEntry, Recovered, testutil};
 use dq_wire::Role;
 
 use crate::fixtures::*;
 
 /// Returns a configuration entry with this many voters. The other members are standbys.
 fn change(index: u64, voters: usize) -> LogEntry {
-    let mut members = kit::voters(3);
+    let mut members = testutil::voters(3);
     for server in members.servers.iter_mut().skip(voters) {
         server.role = Role::Standby;
     }
-    kit::change(index, 1, &members)
+    testutil::change(index, 1, &members)
 }
 
 /// Returns the files of a log with one closed segment for `first` and another for `second`.

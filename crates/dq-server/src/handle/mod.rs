@@ -96,8 +96,8 @@ impl Node {
 
     /// Returns the node's status, or `None` if it has stopped.
     pub fn status(&self) -> Option<Status> {
-        let answer = self.0.mailbox.ask(Mail::Status);
-        answer.recv_timeout(Duration::from_secs(10)).ok()
+        let response = self.0.mailbox.ask(Mail::Status);
+        response.recv_timeout(Duration::from_secs(10)).ok()
     }
 
     /// Returns the node's metrics, or `None` if it has stopped. Costs the node about as much as a small request.
@@ -158,8 +158,8 @@ impl Node {
     /// milliseconds. Writes in flight are committed and acknowledged first, and new ones are rejected with code 10250
     /// (not executed). Returns whether this node no longer leads, which is false if no other voter could take over.
     pub fn hand_over(&self, timeout: Duration) -> bool {
-        let answer = self.0.mailbox.ask(Mail::Transfer);
-        answer.recv_timeout(timeout).unwrap_or(false)
+        let response = self.0.mailbox.ask(Mail::Transfer);
+        response.recv_timeout(timeout).unwrap_or(false)
     }
 
     /// Stops the node gracefully, for all clones of this handle. If it leads, it first transfers leadership to another

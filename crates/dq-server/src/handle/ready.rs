@@ -94,9 +94,9 @@ impl Node {
         if awaited == 0 {
             return Ok(0);
         }
-        let answer = self.0.mailbox.ask(Mail::Membership).recv();
-        let answer = answer.map_err(|_| self.readers().shared().stopped())?;
-        let voters = answer.members.servers.iter();
+        let response = self.0.mailbox.ask(Mail::Membership).recv();
+        let response = response.map_err(|_| self.readers().shared().stopped())?;
+        let voters = response.members.servers.iter();
         let voters = voters.filter(|server| server.role == Role::Voter).count();
         if voters >= awaited {
             founding.end();

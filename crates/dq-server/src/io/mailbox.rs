@@ -124,9 +124,9 @@ impl Mailbox {
 
     /// Sends a request, and returns the channel for its reply.
     pub(crate) fn ask<T>(&self, request: impl FnOnce(Sender<T>) -> Mail) -> Receiver<T> {
-        let (reply, answer) = bounded(1);
+        let (reply, response) = bounded(1);
         self.send(request(reply));
-        answer
+        response
     }
 
     /// Sends mail, and returns whether the loop is still running.

@@ -34,7 +34,7 @@ use dq_wire::Configuration;
 use crate::handle::ready::Bootstrap;
 use crate::io::mailbox::{Mail, Mailbox};
 use crate::io::sys::threads;
-use plan::{Heard, Step, Us, next_step};
+use plan::{LocalNode, NodeView, Step, next_step};
 pub(crate) use probe::check_before_start;
 use probe::{Probe, TIMEOUT};
 
@@ -97,8 +97,8 @@ pub(crate) struct Candidate {
 }
 
 impl Candidate {
-    fn describe(&self, rejoin: bool) -> Us {
-        Us {
+    fn describe(&self, rejoin: bool) -> LocalNode {
+        LocalNode {
             id: self.id,
             address: self.address.clone(),
             members: self.members.clone(),
@@ -135,21 +135,23 @@ pub(crate) fn start(
     doubts: Receiver<String>,
 ) -> std::io::Result<Sender<()>> {
     let events = mailbox.clone();
-    let us = node.describe(search.rejoin);
-    let known = us.other_members().cloned();
+    let local_node = node.describe(search.rejoin);
+    let known = local_node.other_members().cloned();
     let others = |addresses: Vec<String>| {
-        let others = addresses.into_iter().filter(|other| *other != us.address);
+        let others = addresses
+            .into_iter()
+            .filter(|other| *other != local_node.address);
         others.collect::<Vec<_>>()
     };
     let mut peers = search.peers.iter().flatten();
-    let is_peer = peers.any(|peer| *peer == us.address);
+    let is_peer = peers.any(|peer| *peer == local_node.address);
     let joiner = Joiner {
         targets: others(search.join.iter().cloned().chain(known).collect()),
         founding: search.founding,
         is_peer,
         peers: search.peers.map(others),
         probe: Probe::new(client, &node),
-        us,
+        local_node,
         node,
         claimant: None,
         mailbox,
@@ -176,7 +178,7 @@ fn loopback_name(address: &str) -> Option<IpAddr> {
 }
 
 struct Joiner {
-    us: Us,
+    local_node: LocalNode,
     node: Candidate,
     /// The addresses of possible members, excluding this node.
     targets: Vec<String>,
@@ -238,18 +240,18 @@ impl Joiner {
             .collect();
         let asked = Vec::from_iter(asked);
         // If no thread can be spawned to probe a node, it counts as unresponsive for this round.
-        let answers = threads::map("dq-join", &asked, |name| {
-            let heard = threads::map("dq-join", &endpoints(name), |address| {
+        let responses = threads::map("dq-join", &asked, |name| {
+            let views = threads::map("dq-join", &endpoints(name), |address| {
                 self.probe.cluster_view(address)
             });
-            let heard: Vec<Heard> = heard.into_iter().flatten().collect();
-            (!heard.is_empty()).then_some(heard)
+            let views: Vec<NodeView> = views.into_iter().flatten().collect();
+            (!views.is_empty()).then_some(views)
         });
-        let mut silent: Vec<&str> = (asked.iter().zip(&answers))
-            .filter(|(_, answer)| answer.is_none())
+        let mut silent: Vec<&str> = (asked.iter().zip(&responses))
+            .filter(|(_, response)| response.is_none())
             .map(|(address, _)| *address)
             .collect();
-        let mut heard: Vec<Heard> = answers.into_iter().flatten().flatten().collect();
+        let mut views: Vec<NodeView> = responses.into_iter().flatten().flatten().collect();
         if let Some(claimant) = self
             .claimant
             .as_deref()
@@ -257,15 +259,17 @@ impl Joiner {
         {
             match self.probe.cluster_view(claimant) {
                 // This node was not told to join that cluster, so ignore it unless it lists our address.
-                Some(answer) => heard.extend(answer.lists(&self.us.address).then_some(answer)),
+                Some(response) => {
+                    views.extend(response.lists(&self.local_node.address).then_some(response))
+                }
                 None => silent.push(claimant),
             }
         }
-        let members = plan::members_to_ask(&self.us, &heard);
+        let members = plan::members_to_ask(&self.local_node, &views);
         if !members.is_empty() {
             return self.approach(members);
         }
-        if !self.us.members.servers.is_empty() {
+        if !self.local_node.members.servers.is_empty() {
             // No other member responds. Raft waits for them, and the state machine logs that.
             return Ok(self.targets.is_empty());
         }
@@ -274,11 +278,11 @@ impl Joiner {
             return Ok(true);
         }
         if !silent.is_empty() {
-            let here = loopback_name(&self.us.address).map(|ip| {
+            let here = loopback_name(&self.local_node.address).map(|ip| {
                 format!(
                     "; {} is {ip} here, a loopback address that no other machine reaches: correct /etc/hosts, or give \
                      --address the address of this machine",
-                    self.us.address
+                    self.local_node.address
                 )
             });
             return Err(format!(
@@ -297,7 +301,7 @@ impl Joiner {
     /// Returns an error if a name in `--peers` resolves to several nodes. The nodes could then neither agree on which
     /// one bootstraps nor tell whether all have responded.
     fn ambiguous_peer(&self) -> Option<String> {
-        let own = self.is_peer.then_some(&self.us.address);
+        let own = self.is_peer.then_some(&self.local_node.address);
         let name = self.peers.as_ref()?.iter().chain(own).find(|name| {
             let endpoints = endpoints(name);
             // A single machine may also have several addresses.
@@ -321,7 +325,7 @@ impl Joiner {
     /// Checks whether this node should bootstrap the cluster, given that none of the probed nodes has one.
     fn check_may_bootstrap(&self, asked: &[&str]) -> Result<(), String> {
         let Some(peers) = &self.peers else {
-            let address = &self.us.address;
+            let address = &self.local_node.address;
             return Err(match asked {
                 [] => format!(
                     "--join {address} is this node: name a member, or leave it out to begin a cluster"
@@ -335,7 +339,7 @@ impl Joiner {
             let status = self.probe.status(peer);
             status.is_some_and(|status| status.report.address.is_none_or(|own| own == *peer))
         };
-        if !plan::begins(&self.us.address, peers)
+        if !plan::begins(&self.local_node.address, peers)
             || !self.is_peer && !peers.iter().all(is_own_address)
         {
             return Err(if self.is_peer {
@@ -344,7 +348,7 @@ impl Joiner {
                 format!(
                     "--address {} is none of --peers {}: waits for them to begin a cluster; if it is one of them, write \
                  it in the same way",
-                    self.us.address,
+                    self.local_node.address,
                     peers.join(",")
                 )
             });
@@ -357,9 +361,9 @@ impl Joiner {
         let cluster = self.probe.cluster(members);
         let text = |error: dq_client::Error| error.to_string();
         let found = probe::find(&cluster).map_err(text)?;
-        let Us { id, address, .. } = &self.us;
+        let LocalNode { id, address, .. } = &self.local_node;
         let has_waited = self.began.elapsed() >= LINGER;
-        match next_step(&self.us, &found, has_waited, |address| {
+        match next_step(&self.local_node, &found, has_waited, |address| {
             self.probe.at(address)
         }) {
             Step::Done => {
@@ -391,8 +395,8 @@ impl Joiner {
 
     fn begin(&self) -> Result<bool, String> {
         self.founding.begin();
-        let answer = self.mailbox.ask(Mail::Begin);
-        let begun = answer
+        let response = self.mailbox.ask(Mail::Begin);
+        let begun = response
             .recv_timeout(Duration::from_secs(30))
             .unwrap_or_else(|_| Err("the node does not answer".to_owned()));
         if begun.is_err() {
@@ -414,25 +418,30 @@ impl Joiner {
             self.claimant = Some(address);
             return;
         }
-        let us = Us {
+        let local_node = LocalNode {
             members: known.members,
             cluster: known.cluster,
             is_catching_up: known.is_catching_up,
-            ..self.us.clone()
+            ..self.local_node.clone()
         };
-        let Some(heard) = self.probe.cluster_view(&address) else {
+        let Some(view) = self.probe.cluster_view(&address) else {
             return;
         };
-        let why = if us.is_alone() {
-            let is_other = |member: &Member| member.address != us.address;
-            let others = heard.members.into_iter().filter(is_other).collect();
+        let why = if local_node.is_alone() {
+            let is_other = |member: &Member| member.address != local_node.address;
+            let others = view.members.into_iter().filter(is_other).collect();
             // Without a leader, that cluster accepts no writes and can be ignored.
             let found = probe::find(&self.probe.cluster(others)).ok();
-            found.and_then(|found| plan::claimed(&us, known.is_empty, &found))
+            found.and_then(|found| plan::claimed(&local_node, known.is_empty, &found))
         } else {
             // The other members may have newer information, so ask them before stopping the node.
-            plan::left_behind(&us, known.log_end, &[heard])
-                .and_then(|_| plan::left_behind(&us, known.log_end, &self.probe.member_views(&us)))
+            plan::left_behind(&local_node, known.log_end, &[view]).and_then(|_| {
+                plan::left_behind(
+                    &local_node,
+                    known.log_end,
+                    &self.probe.member_views(&local_node),
+                )
+            })
         };
         if let Some(why) = why {
             self.mailbox.send(Mail::Refused(self.node.end(&why)));
@@ -441,12 +450,14 @@ impl Joiner {
 
     /// Learns the identity of the cluster that added this node while it was waiting to be added.
     fn learn(&self, address: &str) {
-        let us = |member: &Member| member.id == self.us.id && member.address == self.us.address;
-        let heard = self
+        let is_local = |member: &Member| {
+            member.id == self.local_node.id && member.address == self.local_node.address
+        };
+        let view = self
             .probe
             .cluster_view(address)
-            .filter(|heard| heard.members.iter().any(us));
-        if let Some(id) = heard.and_then(|heard| heard.cluster) {
+            .filter(|view| view.members.iter().any(is_local));
+        if let Some(id) = view.and_then(|view| view.cluster) {
             self.mailbox.send(Mail::Cluster(id));
         }
     }
@@ -459,7 +470,7 @@ impl Joiner {
         if repeated || self.began.elapsed() < ROUND {
             return;
         }
-        log::warn!("node {}: {why}", self.us.id);
+        log::warn!("node {}: {why}", self.local_node.id);
         self.last_logged = Some((why, Instant::now()));
     }
 }

@@ -10,7 +10,7 @@ use dq_wire::Configuration;
 
 /// The node that wants to be a member.
 #[derive(Debug, Clone)]
-pub struct Us {
+pub struct LocalNode {
     /// The node's id.
     pub id: u64,
     /// The address that the node advertises.
@@ -25,7 +25,7 @@ pub struct Us {
     pub is_catching_up: bool,
 }
 
-impl Us {
+impl LocalNode {
     /// Returns whether this node is known to be the only member of its cluster.
     pub fn is_alone(&self) -> bool {
         let ids = self.members.servers.iter().map(|server| server.id);
@@ -65,7 +65,7 @@ pub struct Found {
 
 /// A node, as it describes itself.
 #[derive(Debug, Clone, Default)]
-pub struct Heard {
+pub struct NodeView {
     /// The address at which it was probed.
     pub address: String,
     /// The members that it knows.
@@ -82,7 +82,7 @@ pub struct Heard {
     pub last_term: Option<u64>,
 }
 
-impl Heard {
+impl NodeView {
     /// Returns whether one of the members that it knows has this address.
     pub fn lists(&self, address: &str) -> bool {
         self.members.iter().any(|member| member.address == address)
@@ -103,8 +103,8 @@ impl Heard {
 
 /// Who responds at an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Answers {
-    NoAnswer,
+pub enum Responder {
+    Nobody,
     ThisNode,
     /// Another process with this node's id, or one that does not report its id.
     AnotherNode,
@@ -151,8 +151,13 @@ pub enum Step {
 
 /// Returns the next step towards joining the cluster that was found. `at` probes an address. `has_waited` says whether
 /// enough time has passed for a stopping process to have exited.
-pub fn next_step(us: &Us, found: &Found, has_waited: bool, at: impl Fn(&str) -> Answers) -> Step {
-    if let (Some(ours), Some(theirs)) = (us.cluster, found.cluster)
+pub fn next_step(
+    local_node: &LocalNode,
+    found: &Found,
+    has_waited: bool,
+    at: impl Fn(&str) -> Responder,
+) -> Step {
+    if let (Some(ours), Some(theirs)) = (local_node.cluster, found.cluster)
         && ours.succeeds(theirs)
     {
         return Step::Wait(format!(
@@ -161,27 +166,27 @@ pub fn next_step(us: &Us, found: &Found, has_waited: bool, at: impl Fn(&str) -> 
             list(&found.members)
         ));
     }
-    if let Some(why) = foreign(us, found) {
+    if let Some(why) = foreign(local_node, found) {
         // A member of a multi-node cluster stays in it, even if another cluster responds. So does a node whose former
         // member was recovered on its own and is still in its --peers.
-        let is_offshoot =
-            (us.cluster.zip(found.cluster)).is_some_and(|(ours, theirs)| theirs.succeeds(ours));
-        return if us.is_alone() && !is_offshoot {
+        let is_offshoot = (local_node.cluster.zip(found.cluster))
+            .is_some_and(|(ours, theirs)| theirs.succeeds(ours));
+        return if local_node.is_alone() && !is_offshoot {
             Step::Refuse(why)
         } else {
             Step::Wait(why)
         };
     }
-    let Us { id, address, .. } = us;
+    let LocalNode { id, address, .. } = local_node;
     let here = at(address);
     let neighbour = found.members.iter().find(|m| m.address == *address);
-    if here == Answers::AnotherId && neighbour.is_some_and(|member| member.id == *id) {
+    if here == Responder::AnotherId && neighbour.is_some_and(|member| member.id == *id) {
         // DNS can lag after a restart with new IP addresses, which is no reason for a member to stop.
         return Step::Wait(format!(
             "{address} leads to another node, so the members cannot reach this one: if that lasts, correct the name"
         ));
     }
-    if matches!(here, Answers::AnotherNode | Answers::AnotherId) {
+    if matches!(here, Responder::AnotherNode | Responder::AnotherId) {
         let why = occupied(address, neighbour);
         return if has_waited {
             Step::Refuse(why)
@@ -189,19 +194,19 @@ pub fn next_step(us: &Us, found: &Found, has_waited: bool, at: impl Fn(&str) -> 
             Step::Wait(why)
         };
     }
-    let has_log = !us.members.servers.is_empty();
+    let has_log = !local_node.members.servers.is_empty();
     let by_id = found.members.iter().find(|member| member.id == *id);
     if let Some(member) = by_id {
         return if member.address == *address {
             Step::Done
         } else {
-            elsewhere(us, &member.address, at(&member.address))
+            elsewhere(local_node, &member.address, at(&member.address))
         };
     }
-    if let Some(why) = unreachable(us, found) {
+    if let Some(why) = unreachable(local_node, found) {
         return Step::Refuse(why);
     }
-    if has_log && !us.rejoin {
+    if has_log && !local_node.rejoin {
         return Step::Wait(format!(
             "node {id} was removed from the cluster: it stays out until it is started with --rejoin, or in an empty \
              directory"
@@ -209,7 +214,7 @@ pub fn next_step(us: &Us, found: &Found, has_waited: bool, at: impl Fn(&str) -> 
     }
     match neighbour {
         // The member may be running and merely unreachable from this node.
-        Some(member) if here == Answers::NoAnswer && !has_waited => Step::Wait(format!(
+        Some(member) if here == Responder::Nobody && !has_waited => Step::Wait(format!(
             "{address} is the address of member {}, and no node answers there, this one included: takes its place in a \
              moment",
             member.id
@@ -235,11 +240,11 @@ fn occupied(address: &str, neighbour: Option<&Member>) -> String {
 }
 
 /// Returns the step for a node whose id the cluster has at a different address.
-fn elsewhere(us: &Us, former: &str, there: Answers) -> Step {
-    let id = us.id;
-    let has_log = !us.members.servers.is_empty();
+fn elsewhere(local_node: &LocalNode, former: &str, there: Responder) -> Step {
+    let id = local_node.id;
+    let has_log = !local_node.members.servers.is_empty();
     match (has_log, there) {
-        (false, Answers::AnotherNode) => Step::Refuse(format!(
+        (false, Responder::AnotherNode) => Step::Refuse(format!(
             "id {id} is that of the member at {former}, which runs: give this node another --id, or none, and one is \
              drawn"
         )),
@@ -247,7 +252,7 @@ fn elsewhere(us: &Us, former: &str, there: Answers) -> Step {
             "id {id} is that of the member at {former}, which does not answer: give this node another --id; if it \
              takes that member's place, remove the member first"
         )),
-        (true, Answers::AnotherNode) => Step::Refuse(copied(id, former)),
+        (true, Responder::AnotherNode) => Step::Refuse(copied(id, former)),
         (true, _) => Step::Move,
     }
 }
@@ -262,13 +267,15 @@ fn copied(id: u64, address: &str) -> String {
 /// Returns the addresses to probe before Raft starts: those of the other members. A recovered node at a new address
 /// also probes the `earlier` ones from its log and command line.
 pub fn addresses_to_hear<'a>(
-    us: &'a Us,
+    local_node: &'a LocalNode,
     earlier: impl Iterator<Item = &'a String>,
 ) -> BTreeSet<String> {
-    let is_recovered = us.cluster.is_some_and(ClusterId::is_after_recovery);
-    let earlier = earlier.filter(|_| is_recovered && us.moved_from().is_some());
-    let all = us.other_members().chain(earlier);
-    all.filter(|other| **other != us.address).cloned().collect()
+    let is_recovered = local_node.cluster.is_some_and(ClusterId::is_after_recovery);
+    let earlier = earlier.filter(|_| is_recovered && local_node.moved_from().is_some());
+    let all = local_node.other_members().chain(earlier);
+    all.filter(|other| **other != local_node.address)
+        .cloned()
+        .collect()
 }
 
 /// Returns the addresses to check before Raft starts, in case this directory is a copy and the original is still
@@ -276,51 +283,53 @@ pub fn addresses_to_hear<'a>(
 ///
 /// Only a sole voter needs this check, because it becomes leader immediately, in a term that the original also uses.
 /// Any other copy would need votes, and would not get them.
-pub fn addresses_of_original(us: &Us, heard: &[Heard]) -> BTreeSet<String> {
-    if !us.is_sole_voter_of_several() {
+pub fn addresses_of_original(local_node: &LocalNode, views: &[NodeView]) -> BTreeSet<String> {
+    if !local_node.is_sole_voter_of_several() {
         return BTreeSet::new();
     }
-    let ours = heard.iter().filter(|heard| heard.cluster == us.cluster);
+    let ours = views
+        .iter()
+        .filter(|view| view.cluster == local_node.cluster);
     let told = ours
-        .flat_map(|heard| &heard.members)
-        .filter(|member| member.id == us.id);
+        .flat_map(|view| &view.members)
+        .filter(|member| member.id == local_node.id);
     let all = told
         .map(|member| &member.address)
-        .chain(us.moved_from())
-        .chain([&us.address]);
+        .chain(local_node.moved_from())
+        .chain([&local_node.address]);
     all.cloned().collect()
 }
 
-/// Decides whether a node may take part in Raft, given the views (`heard`) from [`addresses_to_hear`] and the `answers`
+/// Decides whether a node may take part in Raft, given the views (`views`) from [`addresses_to_hear`] and the `responses`
 /// from [`addresses_of_original`]. `has_waited` says whether a node that started at the same time would be listening by
 /// now. `log_end` is the term and index of this node's last entry.
 pub fn verdict(
-    us: &Us,
+    local_node: &LocalNode,
     log_end: (u64, u64),
-    heard: &[Heard],
-    answers: &[(String, Answers)],
+    views: &[NodeView],
+    responses: &[(String, Responder)],
     has_waited: bool,
 ) -> Verdict {
-    if let Some(why) = left_behind(us, log_end, heard) {
+    if let Some(why) = left_behind(local_node, log_end, views) {
         return Verdict::End(why);
     }
-    if let Some(why) = objection_to_move(us, heard) {
+    if let Some(why) = objection_to_move(local_node, views) {
         return Verdict::Refuse(why);
     }
-    if !us.is_sole_voter_of_several() {
+    if !local_node.is_sole_voter_of_several() {
         return Verdict::Start;
     }
-    let find = |wanted| answers.iter().find(|(_, there)| *there == wanted);
-    if let Some((address, _)) = find(Answers::AnotherNode) {
-        return Verdict::Refuse(copied(us.id, address));
+    let find = |wanted| responses.iter().find(|(_, there)| *there == wanted);
+    if let Some((address, _)) = find(Responder::AnotherNode) {
+        return Verdict::Refuse(copied(local_node.id, address));
     }
-    if heard
+    if views
         .iter()
-        .any(|other| other.is_ahead_of(log_end) && has_other_voter(us, other))
+        .any(|other| other.is_ahead_of(log_end) && has_other_voter(local_node, other))
     {
         return Verdict::CatchUp;
     }
-    match (us.moved_from(), find(Answers::Stalled)) {
+    match (local_node.moved_from(), find(Responder::Stalled)) {
         (Some(former), _) if !has_waited => Verdict::Wait(format!(
             "has moved from {former}: waits a moment in case this is a copy, and the original starts there"
         )),
@@ -328,7 +337,7 @@ pub fn verdict(
             "{address}, the other address of node {}, accepts connections but does not respond, so this directory may \
              be a copy of a running node's: stop that process, and start this node again. Another service, or --http, can \
              have that address once the move is complete",
-            us.id
+            local_node.id
         )),
         _ => Verdict::Start,
     }
@@ -337,14 +346,14 @@ pub fn verdict(
 /// Returns whether a node of this cluster knows another voter. If its log is more up to date, that proves that a sole
 /// voter's directory is an old copy: only the sole voter can have promoted that member, and it stores a change before
 /// sending it.
-fn has_other_voter(us: &Us, other: &Heard) -> bool {
-    let is_ours = match (us.cluster, other.cluster) {
+fn has_other_voter(local_node: &LocalNode, other: &NodeView) -> bool {
+    let is_ours = match (local_node.cluster, other.cluster) {
         (Some(ours), Some(theirs)) => ours == theirs,
         // A recovery's entry is not necessarily ahead of the logs of the members that it excluded.
         (Some(ours), None) if ours.is_after_recovery() => false,
-        _ => other.has_member(us.id, &us.address),
+        _ => other.has_member(local_node.id, &local_node.address),
     };
-    let is_other_voter = |member: &Member| member.role == Role::Voter && member.id != us.id;
+    let is_other_voter = |member: &Member| member.role == Role::Voter && member.id != local_node.id;
     is_ours && other.members.iter().any(is_other_voter)
 }
 
@@ -375,50 +384,57 @@ pub fn meet(ours: Option<ClusterId>, theirs: Option<ClusterId>) -> Meeting {
 /// It did not respond. Its identity is then unknown, so no stream is opened.
 pub fn meet_asked<E>(
     ours: Option<ClusterId>,
-    answer: Result<Option<ClusterId>, E>,
+    response: Result<Option<ClusterId>, E>,
 ) -> Result<Meeting, E> {
-    answer.map(|theirs| meet(ours, theirs))
+    response.map(|theirs| meet(ours, theirs))
 }
 
-/// Returns an error if an operator recovered the cluster without `us` after it lost its quorum. Raft cannot detect
+/// Returns an error if an operator recovered the cluster without `local_node` after it lost its quorum. Raft cannot detect
 /// this, and the excluded members could still form a majority among themselves (split brain).
 ///
 /// Recovering any copy of a directory produces a later identity, so only a current member is believed. `log_end` is the
 /// term and index of this node's last entry.
-pub fn left_behind(us: &Us, log_end: (u64, u64), heard: &[Heard]) -> Option<String> {
-    let is_member = |other: &Heard| {
+pub fn left_behind(
+    local_node: &LocalNode,
+    log_end: (u64, u64),
+    views: &[NodeView],
+) -> Option<String> {
+    let is_member = |other: &NodeView| {
         let address = &other.address;
-        let mut known = us.members.servers.iter();
-        let Some(member) = known.find(|server| server.id != us.id && server.address == *address)
+        let mut known = local_node.members.servers.iter();
+        let Some(member) =
+            known.find(|server| server.id != local_node.id && server.address == *address)
         else {
             return false;
         };
         // This node may have missed the member's removal.
-        let knows_better = |third: &Heard| {
+        let knows_better = |third: &NodeView| {
             let is_informed = third.leader != 0 || third.is_ahead_of(log_end);
-            third.cluster == us.cluster && is_informed && !third.has_member(member.id, address)
+            third.cluster == local_node.cluster
+                && is_informed
+                && !third.has_member(member.id, address)
         };
         // The address may lead to a different node, through a stale DNS name or because a copy of the cluster has reused
         // the machine. But a cluster that took this one's place may since have replaced the member, under a new id.
-        let is_in_place = (us.cluster.zip(other.cluster))
+        let is_in_place = (local_node.cluster.zip(other.cluster))
             .is_some_and(|(ours, theirs)| theirs.succeeds_in_place(ours));
         let is_same = other.has_member(member.id, address) || is_in_place && other.lists(address);
-        is_same && !heard.iter().any(knows_better)
+        is_same && !views.iter().any(knows_better)
     };
-    let mut witnesses = heard
+    let mut witnesses = views
         .iter()
-        .filter(|other| !us.is_catching_up && is_member(other));
-    let witness = witnesses.find(|other| has_later_identity(us, other))?;
+        .filter(|other| !local_node.is_catching_up && is_member(other));
+    let witness = witnesses.find(|other| has_later_identity(local_node, other))?;
     Some(format!(
         "the cluster was recovered, and goes on without the data in this directory, as {}: move the directory aside, and \
          start node {} in an empty one; if that recovery was a mistake, stop those nodes and delete this file",
         list(&witness.members),
-        us.id
+        local_node.id
     ))
 }
 
 /// Returns whether another node's cluster is a recovery of this node's.
-fn has_later_identity(us: &Us, other: &Heard) -> bool {
+fn has_later_identity(local_node: &LocalNode, other: &NodeView) -> bool {
     let Some(theirs) = other.cluster else {
         return false;
     };
@@ -426,19 +442,28 @@ fn has_later_identity(us: &Us, other: &Heard) -> bool {
     // it yet. A shared member has to show it, and there must be a leader, because a lagging member has an outdated
     // list.
     let may_be_ours = theirs.is_after_recovery() && other.leader != 0 && {
-        let mut members = other.members.iter().filter(|member| member.id != us.id);
+        let mut members = other
+            .members
+            .iter()
+            .filter(|member| member.id != local_node.id);
         members.any(|member| {
-            let known = us.members.server(member.id);
+            let known = local_node.members.server(member.id);
             known.is_some_and(|known| known.address == member.address)
         })
     };
-    match us.cluster {
+    match local_node.cluster {
         Some(ours) if theirs.is_first_after_recovery() && !ours.is_first_after_recovery() => {
             may_be_ours
         }
         Some(ours) => theirs.succeeds(ours),
         // A node that joined after the recovery may not know the identity yet.
-        None => may_be_ours && other.members.iter().all(|member| member.id != us.id),
+        None => {
+            may_be_ours
+                && other
+                    .members
+                    .iter()
+                    .all(|member| member.id != local_node.id)
+        }
     }
 }
 
@@ -448,23 +473,23 @@ fn has_later_identity(us: &Us, other: &Heard) -> bool {
 ///
 /// A cluster that lists this node as a spare never had its log. If this node has data, the mistake is on that cluster's
 /// side.
-pub fn claimed(us: &Us, is_empty: bool, found: &Found) -> Option<String> {
+pub fn claimed(local_node: &LocalNode, is_empty: bool, found: &Found) -> Option<String> {
     // Ids prove nothing, since most clusters have a node 1.
     let listed = found
         .members
         .iter()
-        .find(|member| member.address == us.address)?;
+        .find(|member| member.address == local_node.address)?;
     // This is empty if the leader has just removed itself and left the cluster to this node.
     let others = list(found.members.iter().filter(|member| *member != listed));
     let replaces =
-        (us.cluster.zip(found.cluster)).is_some_and(|(ours, theirs)| ours.succeeds(theirs));
+        (local_node.cluster.zip(found.cluster)).is_some_and(|(ours, theirs)| ours.succeeds(theirs));
     let is_mistaken = replaces || listed.role == Role::Spare && !is_empty;
-    (us.is_alone() && !others.is_empty() && !is_mistaken).then(|| {
+    (local_node.is_alone() && !others.is_empty() && !is_mistaken).then(|| {
         format!(
             "{others} have {} as member {id} of their cluster, and this directory has another one, or an old copy. If it \
              has no databases, start the node again, and it joins them. Otherwise export them if they are needed, and \
              start it in an empty directory; or remove member {id} there, and delete this file",
-            us.address,
+            local_node.address,
             id = listed.id
         )
     })
@@ -476,11 +501,11 @@ pub fn claimed(us: &Us, is_empty: bool, found: &Found) -> Option<String> {
 pub fn objection_to_recovery(
     cluster: Option<ClusterId>,
     wanted: &Configuration,
-    heard: &[Heard],
+    views: &[NodeView],
 ) -> Option<String> {
-    let ours = heard
+    let ours = views
         .iter()
-        .filter(|heard| meet(cluster, heard.cluster) != Meeting::Foreign);
+        .filter(|view| meet(cluster, view.cluster) != Meeting::Foreign);
     let working = with_majority(ours)?;
     let is_wanted = |member: &&Member| {
         wanted
@@ -495,14 +520,15 @@ pub fn objection_to_recovery(
 }
 
 /// Returns an error if a recovered node has moved to an address that `recover` would have refused.
-fn objection_to_move(us: &Us, heard: &[Heard]) -> Option<String> {
-    let (recovered_at, ours) = us.moved_from().zip(us.cluster)?;
-    let is_predecessor = |heard: &&Heard| match heard.cluster {
+fn objection_to_move(local_node: &LocalNode, views: &[NodeView]) -> Option<String> {
+    let (recovered_at, ours) = local_node.moved_from().zip(local_node.cluster)?;
+    let is_predecessor = |view: &&NodeView| match view.cluster {
         Some(theirs) => ours.succeeds(theirs),
         None => ours.is_first_after_recovery(),
     };
-    let working = with_majority(heard.iter().filter(is_predecessor))?;
-    let is_us = |member: &&Member| member.id == us.id && member.address == us.address;
+    let working = with_majority(views.iter().filter(is_predecessor))?;
+    let is_us =
+        |member: &&Member| member.id == local_node.id && member.address == local_node.address;
     let why = still_dialled(working, working.members.iter().find(is_us)?);
     Some(format!(
         "this directory was recovered, and has the address {recovered_at}; {why}"
@@ -511,12 +537,12 @@ fn objection_to_move(us: &Us, heard: &[Heard]) -> Option<String> {
 
 /// Returns the best-informed of these nodes of one cluster, provided that the cluster has a leader or enough voters to
 /// elect one.
-fn with_majority<'a>(nodes: impl Iterator<Item = &'a Heard>) -> Option<&'a Heard> {
-    let has_log = |heard: &&Heard| !heard.members.is_empty() && !heard.is_catching_up;
-    let nodes: Vec<&Heard> = nodes.filter(has_log).collect();
-    let leads = |heard: &&Heard| heard.has_member(heard.leader, &heard.address);
-    let has_majority = |heard: &&Heard| {
-        let voters = heard
+fn with_majority<'a>(nodes: impl Iterator<Item = &'a NodeView>) -> Option<&'a NodeView> {
+    let has_log = |view: &&NodeView| !view.members.is_empty() && !view.is_catching_up;
+    let nodes: Vec<&NodeView> = nodes.filter(has_log).collect();
+    let leads = |view: &&NodeView| view.has_member(view.leader, &view.address);
+    let has_majority = |view: &&NodeView| {
+        let voters = view
             .members
             .iter()
             .filter(|member| member.role == Role::Voter);
@@ -527,11 +553,11 @@ fn with_majority<'a>(nodes: impl Iterator<Item = &'a Heard>) -> Option<&'a Heard
     };
     let all = || nodes.iter().copied();
     (all().find(leads))
-        .or_else(|| all().find(|heard| heard.leader != 0))
+        .or_else(|| all().find(|view| view.leader != 0))
         .or_else(|| all().find(has_majority))
 }
 
-fn still_dialled(working: &Heard, Member { id, address, .. }: &Member) -> String {
+fn still_dialled(working: &NodeView, Member { id, address, .. }: &Member) -> String {
     format!(
         "the cluster at {} still has a majority, and {address} as member {id}; its nodes would stop for good: use another \
          address, or run `dq-server member remove {id}` there first",
@@ -541,11 +567,12 @@ fn still_dialled(working: &Heard, Member { id, address, .. }: &Member) -> String
 
 /// Returns the members that these nodes know. If any node is in our cluster, the others are ignored, because `--peers`
 /// may name machines that have long since been repurposed.
-pub fn members_to_ask(us: &Us, heard: &[Heard]) -> Vec<Member> {
-    let is_ours = |heard: &Heard| us.cluster.is_some() && heard.cluster == us.cluster;
-    let has_ours = heard.iter().any(is_ours);
-    let heard = heard.iter().filter(|heard| !has_ours || is_ours(heard));
-    heard.flat_map(|heard| heard.members.clone()).collect()
+pub fn members_to_ask(local_node: &LocalNode, views: &[NodeView]) -> Vec<Member> {
+    let is_ours =
+        |view: &NodeView| local_node.cluster.is_some() && view.cluster == local_node.cluster;
+    let has_ours = views.iter().any(is_ours);
+    let views = views.iter().filter(|view| !has_ours || is_ours(view));
+    views.flat_map(|view| view.members.clone()).collect()
 }
 
 /// Formats a list of members.
@@ -555,18 +582,18 @@ fn list<'a>(members: impl IntoIterator<Item = &'a Member>) -> String {
     names.join(", ")
 }
 
-/// Returns why the directory of `us` does not belong to the cluster that was found.
-fn foreign(us: &Us, found: &Found) -> Option<String> {
-    if us.members.servers.is_empty() {
+/// Returns why the directory of `local_node` does not belong to the cluster that was found.
+fn foreign(local_node: &LocalNode, found: &Found) -> Option<String> {
+    if local_node.members.servers.is_empty() {
         return None;
     }
-    let same = match (us.cluster, found.cluster) {
+    let same = match (local_node.cluster, found.cluster) {
         (Some(ours), Some(theirs)) => ours == theirs,
         // Without identities, compare members: clusters that share one are the same. So is a cluster whose members have
         // all been replaced, unless this node is alone in its own.
         _ => {
-            !us.is_alone()
-                || us.members.servers.iter().any(|server| {
+            !local_node.is_alone()
+                || local_node.members.servers.iter().any(|server| {
                     let mut members = found.members.iter();
                     members.any(|member| member.id == server.id && member.address == server.address)
                 })
@@ -575,7 +602,11 @@ fn foreign(us: &Us, found: &Found) -> Option<String> {
     if same {
         return None;
     }
-    let Some(alone) = us.members.server(us.id).filter(|_| us.is_alone()) else {
+    let Some(alone) = local_node
+        .members
+        .server(local_node.id)
+        .filter(|_| local_node.is_alone())
+    else {
         return Some(format!(
             "{} belong to another cluster than this node: if they should belong to this one, start them in empty \
              directories",
@@ -590,16 +621,16 @@ fn foreign(us: &Us, found: &Found) -> Option<String> {
 }
 
 /// Returns an error if this node advertises a loopback address that members on other machines cannot reach.
-fn unreachable(us: &Us, found: &Found) -> Option<String> {
+fn unreachable(local_node: &LocalNode, found: &Found) -> Option<String> {
     let elsewhere = found
         .members
         .iter()
         .find(|member| is_loopback(&member.address) == Some(false))?;
-    (is_loopback(&us.address) == Some(true)).then(|| {
+    (is_loopback(&local_node.address) == Some(true)).then(|| {
         format!(
             "{} is a loopback address, and the member at {} cannot reach it: give --address the address of this \
              machine",
-            us.address, elsewhere.address
+            local_node.address, elsewhere.address
         )
     })
 }
@@ -616,8 +647,8 @@ fn is_loopback(address: &str) -> Option<bool> {
 
 /// Returns whether this node bootstraps the cluster, once all `peers` have responded and none has one. The node with
 /// the lowest address does, which each node can work out by itself.
-pub fn begins(us: &str, peers: &[String]) -> bool {
-    peers.iter().all(|peer| us <= peer.as_str())
+pub fn begins(local_node: &str, peers: &[String]) -> bool {
+    peers.iter().all(|peer| local_node <= peer.as_str())
 }
 
 #[cfg(test)]

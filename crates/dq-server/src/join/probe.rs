@@ -8,7 +8,7 @@ use crossbeam_channel::unbounded;
 use dq_client::{Cluster, Config, ErrorKind, MemStore, Member, NodeStatus};
 use dq_raft::log::identity::ClusterId;
 
-use super::plan::{self, Answers, Found, Heard, Verdict};
+use super::plan::{self, Found, NodeView, Responder, Verdict};
 use super::{Candidate, LINGER};
 use crate::io::net::dial::Dial;
 use crate::io::sys::threads;
@@ -52,13 +52,17 @@ impl Probe {
     }
 
     /// Asks a node for its view of the cluster. Returns `None` if it does not respond.
-    pub(super) fn cluster_view(&self, address: &str) -> Option<Heard> {
-        Heard::ask(&self.quick(), address).ok()
+    pub(super) fn cluster_view(&self, address: &str) -> Option<NodeView> {
+        NodeView::ask(&self.quick(), address).ok()
     }
 
     /// Returns the views of the other members that respond in time.
-    pub(super) fn member_views(&self, us: &plan::Us) -> Vec<Heard> {
-        self.ask_all(us.other_members().cloned(), TIMEOUT, Probe::cluster_view)
+    pub(super) fn member_views(&self, local_node: &plan::LocalNode) -> Vec<NodeView> {
+        self.ask_all(
+            local_node.other_members().cloned(),
+            TIMEOUT,
+            Probe::cluster_view,
+        )
     }
 
     /// Returns a node's status (all defaults for C dqlite), or `None` if it does not respond.
@@ -68,30 +72,30 @@ impl Probe {
     }
 
     /// Returns who responds at an address.
-    pub(super) fn at(&self, address: &str) -> Answers {
+    pub(super) fn at(&self, address: &str) -> Responder {
         self.status(address)
-            .map_or(Answers::NoAnswer, |status| self.identify(&status))
+            .map_or(Responder::Nobody, |status| self.identify(&status))
     }
 
     /// Like [`Probe::at`], but distinguishes an unresponsive process from an unreachable address.
-    fn at_or_stalled(&self, address: &str, dialer: &dyn Dial) -> Answers {
+    fn at_or_stalled(&self, address: &str, dialer: &dyn Dial) -> Responder {
         if dialer.dial(address, TIMEOUT).is_err() {
-            return Answers::NoAnswer;
+            return Responder::Nobody;
         }
         match self.quick().status_at(address) {
             Ok(status) => self.identify(&status.unwrap_or_default()),
-            Err(error) if error.kind() == ErrorKind::Timeout => Answers::Stalled,
-            Err(_) => Answers::NoAnswer,
+            Err(error) if error.kind() == ErrorKind::Timeout => Responder::Stalled,
+            Err(_) => Responder::Nobody,
         }
     }
 
-    fn identify(&self, status: &NodeStatus) -> Answers {
+    fn identify(&self, status: &NodeStatus) -> Responder {
         if status.process == Some(self.process) {
-            Answers::ThisNode
+            Responder::ThisNode
         } else if status.report.id.is_some_and(|id| id != self.id) {
-            Answers::AnotherId
+            Responder::AnotherId
         } else {
-            Answers::AnotherNode
+            Responder::AnotherNode
         }
     }
 
@@ -117,25 +121,25 @@ impl Probe {
     }
 }
 
-impl Heard {
+impl NodeView {
     /// Asks the node at `address` for its view of the cluster.
     ///
     /// # Errors
     /// It does not respond.
-    pub fn ask(client: &Cluster<'_>, address: &str) -> dq_client::Result<Heard> {
-        let mut heard = Heard {
+    pub fn ask(client: &Cluster<'_>, address: &str) -> dq_client::Result<NodeView> {
+        let mut view = NodeView {
             address: address.to_owned(),
             members: client.members_at(address)?,
-            ..Heard::default()
+            ..NodeView::default()
         };
-        if !heard.members.is_empty() {
-            heard.cluster = client.identity_at(address)?.map(ClusterId);
-            heard.leader = client.leader_at(address)?.map_or(0, |leader| leader.id);
+        if !view.members.is_empty() {
+            view.cluster = client.identity_at(address)?.map(ClusterId);
+            view.leader = client.leader_at(address)?.map_or(0, |leader| leader.id);
             let status = client.status_at(address)?.unwrap_or_default();
-            heard.is_catching_up = status.has_no_vote;
-            (heard.last_index, heard.last_term) = (status.last_index, status.report.last_term);
+            view.is_catching_up = status.has_no_vote;
+            (view.last_index, view.last_term) = (status.last_index, status.report.last_term);
         }
-        Ok(heard)
+        Ok(view)
     }
 }
 
@@ -159,14 +163,14 @@ pub(crate) fn check_before_start<'a>(
     client: Config,
     dialer: &Arc<dyn Dial>,
 ) -> Result<bool, String> {
-    let (probe, us) = (Probe::new(client, node), node.describe(false));
+    let (probe, local_node) = (Probe::new(client, node), node.describe(false));
     let earlier: Vec<&String> = given.chain(&node.earlier_addresses).collect();
-    let asked = plan::addresses_to_hear(&us, earlier.into_iter());
+    let asked = plan::addresses_to_hear(&local_node, earlier.into_iter());
     let (began, mut is_logged) = (Instant::now(), false);
     loop {
         let has_waited = began.elapsed() >= LINGER;
-        let heard = probe.ask_all(asked.iter().cloned(), TIMEOUT, Probe::cluster_view);
-        let (former, dialer) = (us.moved_from().cloned(), dialer.clone());
+        let views = probe.ask_all(asked.iter().cloned(), TIMEOUT, Probe::cluster_view);
+        let (former, dialer) = (local_node.moved_from().cloned(), dialer.clone());
         let look = move |probe: &Probe, address: &str| {
             // At its present address, a proxy may be waiting for this very node.
             let there = if former.as_deref() == Some(address) {
@@ -176,15 +180,19 @@ pub(crate) fn check_before_start<'a>(
             };
             Some((address.to_owned(), there))
         };
-        let answers = probe.ask_all(plan::addresses_of_original(&us, &heard), 2 * TIMEOUT, look);
-        match plan::verdict(&us, node.log_end, &heard, &answers, has_waited) {
+        let responses = probe.ask_all(
+            plan::addresses_of_original(&local_node, &views),
+            2 * TIMEOUT,
+            look,
+        );
+        match plan::verdict(&local_node, node.log_end, &views, &responses, has_waited) {
             Verdict::Start => return Ok(false),
             Verdict::CatchUp => return Ok(true),
             Verdict::Refuse(why) => return Err(why),
             Verdict::End(why) => return Err(node.end(&why)),
             Verdict::Wait(why) => {
                 if !std::mem::replace(&mut is_logged, true) {
-                    log::info!("node {}: {why}", us.id);
+                    log::info!("node {}: {why}", local_node.id);
                 }
                 thread::sleep(PAUSE);
             }

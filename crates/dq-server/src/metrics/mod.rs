@@ -98,7 +98,7 @@ impl Counters {
     }
 
     /// Records the latency of a request of type `kind` that was fully received at `since`.
-    pub(crate) fn answered(&mut self, (kind, since): (u8, u64), now: u64) {
+    pub(crate) fn record_response(&mut self, (kind, since): (u8, u64), now: u64) {
         let micros = now.saturating_sub(since);
         match kind {
             request_type::PREPARE => self.prepare.record(micros),

@@ -85,7 +85,7 @@ pub enum Output {
         /// The receiver.
         conn: ConnId,
         /// The bytes, in order.
-        pieces: Vec<Bytes>,
+        chunks: Vec<Bytes>,
         /// Reply with [`Input::Drained`].
         notify: bool,
     },

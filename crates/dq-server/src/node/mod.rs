@@ -48,7 +48,7 @@ use leader::election::Leadership;
 use raft::Raft;
 pub(crate) use raft::cluster_identity::Membership;
 use raft::membership::Members;
-pub use raft::roles::{Answer, Polled};
+pub use raft::roles::{Polled, ProbeResponse};
 pub(crate) use request::interrupt::RunTime;
 use sessions::Sessions;
 use sessions::connection::{Conn, ConnId};
@@ -160,7 +160,7 @@ impl Replica {
                 self.leadership.reads.forget(id);
                 self.databases.pins.unpin(id);
             }
-            Input::ReadIndex(answer) => self.read_index_received(answer),
+            Input::ReadIndex(response) => self.read_index_received(response),
             Input::Transfer => self.transfer_away(),
             Input::Stop => self.stop(),
             Input::PeerConnected(id) => self.raft.driver.connected(id),

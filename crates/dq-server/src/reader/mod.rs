@@ -153,8 +153,8 @@ impl Readers {
     /// The name is not valid for a database, or the node has stopped.
     pub fn open(&self, database: &str) -> Result<Reader> {
         let name = database.as_bytes().to_vec().into();
-        let answer = self.shared.mailbox.ask(|reply| Mail::Reader(name, reply));
-        let found = answer.recv().map_err(|_| self.shared.stopped())?;
+        let response = self.shared.mailbox.ask(|reply| Mail::Reader(name, reply));
+        let found = response.recv().map_err(|_| self.shared.stopped())?;
         Reader::open(self.shared.clone(), found, self.pool(database))
     }
 }

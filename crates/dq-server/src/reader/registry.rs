@@ -21,7 +21,7 @@ use crate::node::request::read_confirmation::{NoReadIndex, ReadId};
 pub struct ConfirmationSender {
     // Declared first so that it is dropped before the waker fires. The task then sees either the result or a closed
     // channel.
-    answer: Sender<Result<(), NoReadIndex>>,
+    response: Sender<Result<(), NoReadIndex>>,
     _waker: WakeOnDrop,
 }
 
@@ -31,7 +31,7 @@ struct WakeOnDrop(Arc<AtomicWaker>);
 /// The receiving half for a [`ConfirmationSender`]. It can be awaited on a thread or in a task.
 #[derive(Debug)]
 pub struct ConfirmationReceiver {
-    answer: Receiver<Result<(), NoReadIndex>>,
+    response: Receiver<Result<(), NoReadIndex>>,
     #[cfg_attr(
         not(feature = "tokio"),
         expect(dead_code, reason = "only tasks use it")
@@ -42,13 +42,13 @@ pub struct ConfirmationReceiver {
 impl ConfirmationSender {
     /// Returns both halves of a new channel.
     pub fn new() -> (ConfirmationSender, ConfirmationReceiver) {
-        let (sender, answer) = bounded(1);
+        let (sender, response) = bounded(1);
         let waker = Arc::new(AtomicWaker::new());
         let reply = ConfirmationSender {
-            answer: sender,
+            response: sender,
             _waker: WakeOnDrop(waker.clone()),
         };
-        (reply, ConfirmationReceiver { answer, waker })
+        (reply, ConfirmationReceiver { response, waker })
     }
 }
 
@@ -61,7 +61,7 @@ impl Drop for WakeOnDrop {
 impl ConfirmationReceiver {
     /// Blocks until the result arrives. `Disconnected` means that the node has stopped.
     pub fn wait(&self, timeout: Duration) -> Result<Result<(), NoReadIndex>, RecvTimeoutError> {
-        self.answer.recv_timeout(timeout)
+        self.response.recv_timeout(timeout)
     }
 
     /// Waits asynchronously, without a timeout.
@@ -73,8 +73,8 @@ impl ConfirmationReceiver {
         std::future::poll_fn(|context| {
             // Register before checking, so that no wakeup is lost.
             self.waker.register(context.waker());
-            match self.answer.try_recv() {
-                Ok(answer) => Poll::Ready(Ok(answer)),
+            match self.response.try_recv() {
+                Ok(response) => Poll::Ready(Ok(response)),
                 Err(TryRecvError::Empty) => Poll::Pending,
                 Err(TryRecvError::Disconnected) => Poll::Ready(Err(RecvTimeoutError::Disconnected)),
             }
@@ -246,12 +246,12 @@ impl ReaderRegistry {
     }
 
     /// Delivers the result of a read confirmation.
-    pub(crate) fn ready(&mut self, id: ReadId, answer: Result<(), NoReadIndex>) {
+    pub(crate) fn ready(&mut self, id: ReadId, response: Result<(), NoReadIndex>) {
         if let Some((at, _woken)) = self.confirmation.end(id) {
-            self.shared.watches_confirmed(at, answer);
+            self.shared.watches_confirmed(at, response);
         } else if let Some(reply) = self.waiting.remove(&id) {
             // The reader may have given up.
-            let _ = reply.answer.send(answer);
+            let _ = reply.response.send(response);
         }
     }
 

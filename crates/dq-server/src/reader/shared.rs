@@ -168,8 +168,8 @@ impl Shared {
     }
 
     /// Records the result of a confirmation for watches that was requested at `at`, in microseconds.
-    pub fn watches_confirmed(&self, at: u64, answer: std::result::Result<(), NoReadIndex>) {
-        let timestamp = match answer {
+    pub fn watches_confirmed(&self, at: u64, response: std::result::Result<(), NoReadIndex>) {
+        let timestamp = match response {
             Ok(()) => &self.confirmed_at,
             Err(NoReadIndex::Unsupported) => &self.unsupported_at,
             Err(NoReadIndex::Later) => return,
@@ -215,8 +215,8 @@ impl Shared {
         match self.request(age) {
             None => Ok(()),
             Some(request) => {
-                let answer = request.answer.wait(timeout);
-                request.settle(answer, timeout)
+                let response = request.response.wait(timeout);
+                request.settle(response, timeout)
             }
         }
     }
@@ -227,8 +227,8 @@ impl Shared {
         let Some(mut request) = self.request(age) else {
             return Ok(());
         };
-        let answer = tokio::time::timeout(timeout, request.answer.ready()).await;
-        request.settle(answer.unwrap_or(Err(RecvTimeoutError::Timeout)), timeout)
+        let response = tokio::time::timeout(timeout, request.response.ready()).await;
+        request.settle(response.unwrap_or(Err(RecvTimeoutError::Timeout)), timeout)
     }
 
     /// Asks the event loop to confirm that every write acknowledged more than `age` ago is applied here. Returns `None`
@@ -243,13 +243,13 @@ impl Shared {
             return None;
         }
         let id = self.next_read();
-        let (reply, answer) = ConfirmationSender::new();
+        let (reply, response) = ConfirmationSender::new();
         self.mailbox.send(Mail::Read(id, reply));
         Some(Request {
             shared: self,
             id,
             at: now,
-            answer,
+            response,
             is_settled: false,
         })
     }
@@ -276,18 +276,18 @@ struct Request<'s> {
     id: ReadId,
     /// When it was requested, in microseconds.
     at: u64,
-    answer: ConfirmationReceiver,
+    response: ConfirmationReceiver,
     is_settled: bool,
 }
 
 impl Request<'_> {
     fn settle(
         mut self,
-        answer: Result<Result<(), NoReadIndex>, RecvTimeoutError>,
+        response: Result<Result<(), NoReadIndex>, RecvTimeoutError>,
         timeout: Duration,
     ) -> Result<()> {
-        self.is_settled = matches!(answer, Ok(Ok(()) | Err(NoReadIndex::Unsupported)));
-        match answer {
+        self.is_settled = matches!(response, Ok(Ok(()) | Err(NoReadIndex::Unsupported)));
+        match response {
             Ok(Ok(())) => {
                 self.shared
                     .confirmed_at

@@ -110,7 +110,7 @@ pub enum Fault {
 }
 
 /// Operator errors, and other scenarios that need a dedicated plan.
-pub const PEOPLE: [Fault; 16] = [
+pub const OPERATOR_ERRORS: [Fault; 16] = [
     Fault::LostDirectory,
     Fault::OldDirectory,
     Fault::ExchangedDirectories,

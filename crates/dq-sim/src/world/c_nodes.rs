@@ -49,8 +49,14 @@ impl World {
         let seed = self.rng.word();
         let slot = &self.nodes[node];
         let local = slot.clock.millis(self.now);
-        let us = (slot.us.id, slot.program);
-        let mut process = Box::new(CProcess::boot(us, &self.plan, seed, &slot.c_disk, local));
+        let local_node = (slot.local_node.id, slot.program);
+        let mut process = Box::new(CProcess::boot(
+            local_node,
+            &self.plan,
+            seed,
+            &slot.c_disk,
+            local,
+        ));
         let incarnation = slot.incarnation;
         self.trace(|| {
             format!(
@@ -148,10 +154,14 @@ impl World {
         }
         process.leads_until = Some(local + election / 2);
         let ours = self.nodes.iter().filter(|slot| !slot.is_c);
-        let ours: Vec<&Identity> = ours.map(|slot| &slot.us).collect();
+        let ours: Vec<&Identity> = ours.map(|slot| &slot.local_node).collect();
         let members = process.node.configuration();
         let votes = |id: &u64| members.server(*id).is_some_and(|s| s.role == Role::Voter);
-        let voters: Vec<u64> = ours.iter().map(|us| us.id).filter(votes).collect();
+        let voters: Vec<u64> = ours
+            .iter()
+            .map(|identity| identity.id)
+            .filter(votes)
+            .collect();
         let any = self.rng.below(ours.len());
         if let Some(to) = voters.get(any % voters.len().max(1)) {
             process.node.transfer(local, *to);
@@ -400,13 +410,13 @@ impl World {
                 Ok(Request::Leader) => {
                     let link = conn.link;
                     let leader = process.node.leader();
-                    let mut answer = Vec::new();
+                    let mut response = Vec::new();
                     Response::Server {
                         id: leader.map_or(0, |peer| peer.id),
                         address: leader.map_or(b"", |peer| peer.address.as_bytes()),
                     }
-                    .encode(&mut answer);
-                    self.send(link, 1, Item::Bytes(answer.into()));
+                    .encode(&mut response);
+                    self.send(link, 1, Item::Bytes(response.into()));
                     return true;
                 }
                 _ => {}

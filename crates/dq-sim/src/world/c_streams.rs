@@ -30,7 +30,7 @@ impl World {
             && last_index > slot.c_disk.last()
             && self.checks[0]
                 .leader(term)
-                .is_none_or(|leader| self.nodes[leader].us.id == to)
+                .is_none_or(|leader| self.nodes[leader].local_node.id == to)
         {
             let last = slot.c_disk.last();
             self.fail(format!(
@@ -45,7 +45,7 @@ impl World {
                 self.defer(later, node, Deferred::CSendSnapshot(to, address, term));
             }
             message => match messages::encode(&message, 0) {
-                Some(pieces) => self.c_write(node, process, to, address, message, pieces),
+                Some(chunks) => self.c_write(node, process, to, address, message, chunks),
                 None => self.fail_at(node, "a message is too large"),
             },
         }
@@ -60,9 +60,9 @@ impl World {
         if let Some(meta) = disk.durable.snapshot.clone() {
             let data = Bytes::from(encode_snapshot(&disk.databases, &mut self.rng));
             let message = Message::InstallSnapshot { term, meta };
-            if let Some(mut pieces) = messages::encode(&message, data.len() as u64) {
-                pieces.extend(chunks(&data));
-                self.c_write(node, &mut process, to, address, message, pieces);
+            if let Some(mut encoded) = messages::encode(&message, data.len() as u64) {
+                encoded.extend(chunks(&data));
+                self.c_write(node, &mut process, to, address, message, encoded);
             }
         }
         self.nodes[node].c = Some(process);
@@ -75,7 +75,7 @@ impl World {
         to: u64,
         address: &str,
         message: Message,
-        pieces: Vec<Bytes>,
+        chunks: Vec<Bytes>,
     ) {
         let has_moved = |peer: &CPeer| peer.address != address;
         if process.peers.get(&to).is_some_and(has_moved)
@@ -95,8 +95,8 @@ impl World {
         });
         match peer.stream {
             Stream::Connected(link) => {
-                for piece in pieces {
-                    self.send(link, 0, Item::Bytes(piece));
+                for chunk in chunks {
+                    self.send(link, 0, Item::Bytes(chunk));
                 }
                 return;
             }
@@ -104,7 +104,7 @@ impl World {
                 peer.stream = Stream::Idle;
                 process.node.send_failed(to, &message);
             }
-            _ => peer.waiting.push_back((message, pieces)),
+            _ => peer.waiting.push_back((message, chunks)),
         }
         if peer.stream == Stream::Idle {
             self.c_dial(node, process, to);
@@ -136,8 +136,8 @@ impl World {
         {
             if let Some(there) = self.reachable_at(node, &peer.address) {
                 let link = self.open_stream(node, Some(to), there);
-                for piece in peer.waiting.drain(..).flat_map(|(_, pieces)| pieces) {
-                    self.send(link, 0, Item::Bytes(piece));
+                for chunk in peer.waiting.drain(..).flat_map(|(_, chunks)| chunks) {
+                    self.send(link, 0, Item::Bytes(chunk));
                 }
                 peer.stream = Stream::Connected(link);
             } else {

@@ -71,20 +71,20 @@ impl Slot {
 
 impl World {
     /// Returns whether this node's disk may be corrupted now. Replacing the node requires another dq node to lead.
-    fn may_be_damaged(&self, node: usize) -> bool {
+    fn may_be_corrupt(&self, node: usize) -> bool {
         let ours = self.members().iter().filter(|slot| !slot.is_c).count();
         let may_lead = ours > 1 || self.plan.nodes == 1;
-        self.nodes[node].process.is_some() && may_lead && self.is_undamaged()
+        self.nodes[node].process.is_some() && may_lead && self.is_intact()
     }
 
     /// Returns whether all disks are intact and all nodes are members.
-    pub(super) fn is_undamaged(&self) -> bool {
+    pub(super) fn is_intact(&self) -> bool {
         self.members().iter().all(|slot| slot.damage.is_none())
     }
 
     /// Flips bits in a file.
     pub(crate) fn rot(&mut self, node: usize) -> bool {
-        if !self.may_be_damaged(node) {
+        if !self.may_be_corrupt(node) {
             return false;
         }
         let disk = self.nodes[node].disk.clone();
@@ -176,7 +176,7 @@ impl World {
 
     /// Misdirects a node's next write of some kind.
     pub(crate) fn misdirect(&mut self, node: usize) -> bool {
-        if self.plan.nodes == 1 || !self.may_be_damaged(node) {
+        if self.plan.nodes == 1 || !self.may_be_corrupt(node) {
             return false;
         }
         let aim = *self.rng.pick(&WRITES);
@@ -266,11 +266,11 @@ impl World {
     pub(super) fn replace(&mut self, node: usize) {
         self.count_hits();
         let slot = &mut self.nodes[node];
-        slot.us.id += NEXT_ID;
+        slot.local_node.id += NEXT_ID;
         slot.disk = SimDisk::new();
         slot.claims = Claims::default();
         slot.damage = Some(Damage::Replaced);
-        let id = slot.us.id;
+        let id = slot.local_node.id;
         self.trace(|| format!("n{} is to be replaced by node {id}", node + 1));
         let mut shared = self.shared.borrow_mut();
         shared.ids[node] = id;
@@ -280,7 +280,7 @@ impl World {
 
     /// Returns whether a node must not start yet, because it has not been added.
     pub(super) fn is_outside(&self, node: usize) -> bool {
-        let id = self.nodes[node].us.id;
+        let id = self.nodes[node].local_node.id;
         self.shared.borrow().outside.contains(&id)
     }
 
@@ -305,7 +305,7 @@ impl World {
     }
 
     /// Restarts a node with a corrupt disk when the faults end, to expose latent corruption.
-    pub(crate) fn start_damaged_again(&mut self, node: usize) {
+    pub(crate) fn restart_corrupt(&mut self, node: usize) {
         if self.nodes[node].damage == Some(Damage::Ahead) {
             self.classify_misdirected_write(node);
         }

@@ -7,8 +7,8 @@ use dq_client::Member;
 use dq_raft::log::{lost, succession};
 use dq_server::internals::offline;
 use dq_server::internals::plan::{
-    Answers, Found, Heard, Step, Us, Verdict, addresses_of_original, addresses_to_hear, begins,
-    claimed, left_behind, members_to_ask, next_step, verdict,
+    Found, LocalNode, NodeView, Responder, Step, Verdict, addresses_of_original, addresses_to_hear,
+    begins, claimed, left_behind, members_to_ask, next_step, verdict,
 };
 
 use super::*;
@@ -73,8 +73,10 @@ impl World {
             Decision::Wait => self.defer(ROUND, node, Deferred::Discovery),
             Decision::Refuse(why) => self.rejected(node, &why),
             Decision::Replace(former) => {
-                let runs = |(place, slot): (usize, &Slot)| {
-                    place != node && slot.us.id == former && self.is_reachable(node, place)
+                let runs = |(position, slot): (usize, &Slot)| {
+                    position != node
+                        && slot.local_node.id == former
+                        && self.is_reachable(node, position)
                 };
                 if self.nodes.iter().enumerate().any(runs) {
                     let node = node + 1;
@@ -93,56 +95,57 @@ impl World {
     }
 
     /// Returns whether a reachable node responds to a probe in time.
-    pub(super) fn gets_answer(&self, node: usize, there: usize) -> bool {
+    pub(super) fn gets_response(&self, node: usize, there: usize) -> bool {
         let is_paused = self.plan.lost_questions > 0 && self.nodes[there].paused_until > self.now;
         !is_paused && !self.is_probe_disrupted(node, !(there as u64))
     }
 
     /// Probes the node at this address.
-    fn probe(&self, node: usize, address: &str) -> Option<Heard> {
+    fn probe(&self, node: usize, address: &str) -> Option<NodeView> {
         let there = self.reachable_at(node, address)?;
-        self.gets_answer(node, there)
+        self.gets_response(node, there)
             .then(|| self.probe_response(there))?
     }
 
-    fn probe_members(&self, node: usize, us: &Us) -> Vec<Heard> {
-        us.other_members()
+    fn probe_members(&self, node: usize, local_node: &LocalNode) -> Vec<NodeView> {
+        local_node
+            .other_members()
             .filter_map(|address| self.probe(node, address))
             .collect()
     }
 
     /// Makes the checks before raft starts. Returns false if the node does not start now.
     pub(super) fn passes_start_checks(&mut self, node: usize, process: &Process) -> bool {
-        let Some(Discovery { us, .. }) = &process.search else {
+        let Some(Discovery { local_node, .. }) = &process.search else {
             return true;
         };
         let earlier = self.shared.borrow().addresses.clone();
-        let asked = addresses_to_hear(us, earlier.iter());
-        let heard = asked.iter().filter_map(|address| self.probe(node, address));
-        let heard: Vec<Heard> = heard.collect();
-        let check_node = |address: String| (address.clone(), self.answers_at(node, &address));
-        let answers: Vec<_> = addresses_of_original(us, &heard)
+        let asked = addresses_to_hear(local_node, earlier.iter());
+        let views = asked.iter().filter_map(|address| self.probe(node, address));
+        let views: Vec<NodeView> = views.collect();
+        let check_node = |address: String| (address.clone(), self.responder_at(node, &address));
+        let answers: Vec<_> = addresses_of_original(local_node, &views)
             .into_iter()
             .map(check_node)
             .collect();
         // No original is gone for good here, so a copy never has waited long enough.
         match verdict(
-            us,
+            local_node,
             process.machine.driver().log_end(),
-            &heard,
+            &views,
             &answers,
             false,
         ) {
             Verdict::Start => return true,
-            Verdict::CatchUp if us.is_catching_up => return true,
+            Verdict::CatchUp if local_node.is_catching_up => return true,
             Verdict::CatchUp => {
                 // The same state as that of `Node::mark_as_old_copy`. If the disk fails, the next start tries again.
                 let _ = lost::store(&self.nodes[node].disk, Some((0, 0)));
                 self.boot_in(node, MS);
             }
             Verdict::Wait(_) => self.boot_in(node, ROUND),
-            Verdict::Refuse(_) if node < self.plan.nodes && us.moved_from().is_some() => {
-                self.end_recovery_beside()
+            Verdict::Refuse(_) if node < self.plan.nodes && local_node.moved_from().is_some() => {
+                self.end_concurrent_recovery()
             }
             Verdict::Refuse(why) => self.rejected(node, &why),
             Verdict::End(why) => self.stop_permanently(node, &why),
@@ -151,7 +154,7 @@ impl World {
     }
 
     /// Returns a node's description of its cluster, if it is running.
-    pub(super) fn probe_response(&self, node: usize) -> Option<Heard> {
+    pub(super) fn probe_response(&self, node: usize) -> Option<NodeView> {
         let slot = &self.nodes[node];
         let (configuration, cluster, leader) = match (&slot.process, &slot.c) {
             (Some(process), _) => {
@@ -171,11 +174,11 @@ impl World {
             .process
             .as_ref()
             .map(|process| process.machine.driver());
-        Some(Heard {
+        Some(NodeView {
             is_catching_up: driver.is_some_and(|driver| driver.has_lost_log()),
             last_index: driver.map_or(0, |driver| driver.last_index()),
             last_term: driver.map(|driver| driver.log_end().0),
-            address: slot.us.address.clone(),
+            address: slot.local_node.address.clone(),
             members: members.collect(),
             cluster,
             leader,
@@ -183,13 +186,15 @@ impl World {
     }
 
     /// Returns who responds when a node dials this address.
-    fn answers_at(&self, node: usize, address: &str) -> Answers {
+    fn responder_at(&self, node: usize, address: &str) -> Responder {
         match self.node_at(address) {
-            Some(there) if there == node => Answers::ThisNode,
-            Some(there) if !self.is_reachable(node, there) => Answers::NoAnswer,
-            Some(there) if self.nodes[there].us.id != self.nodes[node].us.id => Answers::AnotherId,
-            Some(_) => Answers::AnotherNode,
-            None => Answers::NoAnswer,
+            Some(there) if there == node => Responder::ThisNode,
+            Some(there) if !self.is_reachable(node, there) => Responder::Nobody,
+            Some(there) if self.nodes[there].local_node.id != self.nodes[node].local_node.id => {
+                Responder::AnotherId
+            }
+            Some(_) => Responder::AnotherNode,
+            None => Responder::Nobody,
         }
     }
 
@@ -198,10 +203,10 @@ impl World {
         members.iter().find_map(|member| {
             let there = self.reachable_at(node, &member.address)?;
             let leader = &self.nodes[there].process.as_ref()?.machine;
-            let heard = self.probe(node, &member.address)?;
+            let view = self.probe(node, &member.address)?;
             leader.is_serving().then_some(Found {
-                members: heard.members,
-                cluster: heard.cluster,
+                members: view.members,
+                cluster: view.cluster,
             })
         })
     }
@@ -212,15 +217,15 @@ impl World {
             return;
         };
         let membership = process.machine.known_cluster();
-        let us = Us {
-            id: self.nodes[node].us.id,
-            address: self.nodes[node].us.address.clone(),
+        let local_node = LocalNode {
+            id: self.nodes[node].local_node.id,
+            address: self.nodes[node].local_node.address.clone(),
             members: membership.members,
             cluster: membership.cluster,
             rejoin: false,
             is_catching_up: membership.is_catching_up,
         };
-        if us.members.servers.is_empty() {
+        if local_node.members.servers.is_empty() {
             let process = self.nodes[node].process.as_mut();
             if let Some(search) = process.and_then(|process| process.search.as_mut())
                 && !search.targets.iter().any(|target| target == address)
@@ -229,17 +234,22 @@ impl World {
             }
             return;
         }
-        let Some(heard) = self.probe(node, address) else {
+        let Some(view) = self.probe(node, address) else {
             return;
         };
-        let why = if us.is_alone() {
-            let is_other = |member: &Member| member.address != us.address;
-            let others: Vec<Member> = heard.members.into_iter().filter(is_other).collect();
+        let why = if local_node.is_alone() {
+            let is_other = |member: &Member| member.address != local_node.address;
+            let others: Vec<Member> = view.members.into_iter().filter(is_other).collect();
             let found = self.find(node, &others);
-            found.and_then(|found| claimed(&us, membership.is_empty, &found))
+            found.and_then(|found| claimed(&local_node, membership.is_empty, &found))
         } else {
-            left_behind(&us, membership.log_end, &[heard])
-                .and_then(|_| left_behind(&us, membership.log_end, &self.probe_members(node, &us)))
+            left_behind(&local_node, membership.log_end, &[view]).and_then(|_| {
+                left_behind(
+                    &local_node,
+                    membership.log_end,
+                    &self.probe_members(node, &local_node),
+                )
+            })
         };
         if let Some(why) = why {
             self.stop_permanently(node, &why);
@@ -259,7 +269,7 @@ impl World {
         drop(databases);
         // Predict what its next start will do.
         if node < self.plan.nodes
-            && offline::set_aside_if_unused(&slot.disk.fork(), slot.us.id, 0) == Ok(true)
+            && offline::set_aside_if_unused(&slot.disk.fork(), slot.local_node.id, 0) == Ok(true)
         {
             self.trace(|| format!("n{} begins anew: {why}", node + 1));
             if has_data {
@@ -283,18 +293,18 @@ impl World {
         let Some(search) = &process.search else {
             return Decision::Member(None);
         };
-        let us = &search.us;
+        let local_node = &search.local_node;
         let targets = search.targets.iter();
         let answers: Vec<_> = targets.map(|address| self.probe(node, address)).collect();
-        let heard: Vec<Heard> = answers.iter().flatten().cloned().collect();
-        let told = members_to_ask(us, &heard);
+        let views: Vec<NodeView> = answers.iter().flatten().cloned().collect();
+        let told = members_to_ask(local_node, &views);
         if !told.is_empty() {
             let Some(found) = self.find(node, &told) else {
                 return Decision::Wait;
             };
             let has_waited = self.now >= search.began + LINGER;
-            return match next_step(us, &found, has_waited, |address| {
-                self.answers_at(node, address)
+            return match next_step(local_node, &found, has_waited, |address| {
+                self.responder_at(node, address)
             }) {
                 Step::Done => Decision::Member(found.cluster),
                 Step::Refuse(why) => Decision::Refuse(why),
@@ -302,16 +312,20 @@ impl World {
                 Step::Add | Step::Move | Step::Wait(_) => Decision::Wait,
             };
         }
-        if !us.members.servers.is_empty() {
+        if !local_node.members.servers.is_empty() {
             return if search.targets.is_empty() {
                 Decision::Member(None)
             } else {
                 Decision::Wait
             };
         }
-        let all_answer = answers.iter().all(Option::is_some);
+        let all_respond = answers.iter().all(Option::is_some);
         let is_quiet = !search.targets.is_empty() || self.now >= search.began + QUIET;
-        if all_answer && search.may_begin && is_quiet && begins(&us.address, &search.targets) {
+        if all_respond
+            && search.may_begin
+            && is_quiet
+            && begins(&local_node.address, &search.targets)
+        {
             Decision::Begin
         } else {
             Decision::Wait

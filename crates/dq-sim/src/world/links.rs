@@ -7,7 +7,7 @@ impl World {
     pub(super) fn node_at(&self, address: &str) -> Option<usize> {
         self.nodes
             .iter()
-            .position(|slot| slot.us.address == address)
+            .position(|slot| slot.local_node.address == address)
     }
 
     pub(super) fn is_reachable(&self, from: Site, to: usize) -> bool {

@@ -21,7 +21,7 @@
 //! machines come and go, as long as a majority is up.
 
 use super::*;
-use crate::plan::{FAULTS, PEOPLE};
+use crate::plan::{FAULTS, OPERATOR_ERRORS};
 
 /// Time to re-establish a stream.
 const RECONNECT: u64 = 4 * SECOND;
@@ -49,7 +49,7 @@ impl World {
     }
 
     /// Returns the limit until every client has had a response and all members have their roles.
-    pub(super) fn until_answered(&self) -> u64 {
+    pub(super) fn until_responses(&self) -> u64 {
         self.until_led() + self.client_timeout() + self.elections(4) + 2 * SECOND
     }
 
@@ -67,7 +67,7 @@ impl World {
     pub(super) fn within_limit(&mut self, what: &'static str, time: u64, most: u64) -> bool {
         let is_stated = |fault: &Fault| {
             FAULTS.contains(fault)
-                || PEOPLE.contains(fault)
+                || OPERATOR_ERRORS.contains(fault)
                 || [Fault::HungDisk, Fault::NonMember].contains(fault)
         };
         let damage = !self.plan.faults.iter().all(is_stated);

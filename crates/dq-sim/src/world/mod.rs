@@ -116,7 +116,7 @@ pub(crate) enum Deferred {
     Dialled(u64, u64),
     /// A delayed response to the probe that precedes a stream: the peer, the attempt, and the peer's cluster at that
     /// time.
-    Answered(u64, u64, Option<ClusterId>),
+    Responded(u64, u64, Option<ClusterId>),
     /// A bound on leases is stored.
     Lease(u64),
     /// Runs a round of cluster discovery.
@@ -151,7 +151,7 @@ pub(crate) enum Crash {
 /// A node's machine: its disk, clock and address, and its process if one is running.
 #[derive(Default)]
 pub(crate) struct Slot {
-    pub(crate) us: Identity,
+    pub(crate) local_node: Identity,
     pub(crate) disk: SimDisk,
     pub(crate) process: Option<Box<Process>>,
     /// It runs a model: of C dqlite, or of an early release of dq.
@@ -194,9 +194,9 @@ pub(crate) struct Slot {
 
 impl Slot {
     /// Returns a node that has never run, on an empty disk.
-    fn new(us: Identity, clock: Clock, plan: &Plan) -> Slot {
+    fn new(local_node: Identity, clock: Clock, plan: &Plan) -> Slot {
         Slot {
-            us,
+            local_node,
             clock,
             command: CommandLine {
                 divisor: 1,
@@ -264,8 +264,8 @@ pub(crate) struct World {
     pub(crate) failures: Vec<String>,
 }
 
-fn joined(pieces: &[Bytes]) -> Bytes {
-    match pieces {
+fn joined(chunks: &[Bytes]) -> Bytes {
+    match chunks {
         [one] => one.clone(),
         many => many.concat().into(),
     }
@@ -279,7 +279,7 @@ impl World {
         for (i, address) in addresses.iter().enumerate() {
             let skew = rng.between(0, 2 * plan.skew);
             let clock = Clock::new(rng.below(1000 * SECOND), 1_000_000 + skew - plan.skew);
-            let us = Identity {
+            let local_node = Identity {
                 id: i as u64 + 1,
                 address: address.clone(),
             };
@@ -287,7 +287,7 @@ impl World {
             let mut slot = Slot {
                 is_c: program.is_some(),
                 program: program.unwrap_or_default(),
-                ..Slot::new(us, clock, &plan)
+                ..Slot::new(local_node, clock, &plan)
             };
             if i == 0 && slot.is_c {
                 slot.c_disk = CDisk::of_sole_voter();
@@ -469,7 +469,7 @@ impl World {
                 self.send_snapshot(node, to, &address, term, meta);
             }
             Deferred::Dialled(to, attempt) => self.dialled(node, to, attempt),
-            Deferred::Answered(to, attempt, theirs) => {
+            Deferred::Responded(to, attempt, theirs) => {
                 self.connect(node, to, attempt, Some(theirs))
             }
             Deferred::Lease(bound_ms) => self.lease_due(node, bound_ms),

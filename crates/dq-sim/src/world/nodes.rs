@@ -35,7 +35,7 @@ impl World {
         let slot = &mut self.nodes[node];
         let before = slot.is_damaged().then(|| slot.disk.files());
         slot.next_incarnation();
-        let is_first = slot.us.id == 1;
+        let is_first = slot.local_node.id == 1;
         let asked = if is_first && !self.plan.peers {
             0
         } else {
@@ -43,10 +43,10 @@ impl World {
         };
         let asks = self.shared.borrow().addresses[..asked].to_vec();
         let command = StartArgs {
-            us: &slot.us,
+            local_node: &slot.local_node,
             plan: &self.plan,
             options: slot.command,
-            fresh: ClusterId([self.seed, slot.us.id << 32 | slot.incarnation]),
+            fresh: ClusterId([self.seed, slot.local_node.id << 32 | slot.incarnation]),
             asks: (slot.searches && !self.plan.c_library).then_some(asks),
             may_begin: self.plan.peers || is_first,
             seed: self.seed,
@@ -297,8 +297,8 @@ impl World {
             }
             Mail::Input(input) => input,
             Mail::ReadIndexAsked(request) => return self.read_index_asked(node, process, request),
-            Mail::ReadIndex(question, answer) => {
-                return self.read_index_answered(node, process, question, answer);
+            Mail::ReadIndex(question, response) => {
+                return self.read_index_received(node, process, question, response);
             }
         };
         self.step(node, process, input)
@@ -334,7 +334,7 @@ impl World {
                 *left -= 1;
             }
             process.files_changed |= matches!(output, Output::Discard(_));
-            match process.host.carry_out(output) {
+            match process.host.execute(output) {
                 Left::Write(work) => {
                     process.disk_queue.push_back(work);
                     self.start_disk(node, process)?;
@@ -392,14 +392,14 @@ impl World {
         match output {
             Output::Send {
                 conn,
-                pieces,
+                chunks,
                 notify,
             } => {
-                if self.answers_read_index(node, process, conn, &pieces) {
+                if self.serves_read_index(node, process, conn, &chunks) {
                     return ControlFlow::Continue(());
                 }
                 if let Some(link) = process.accepted.get(&conn) {
-                    self.send(*link, 1, Item::Bytes(joined(&pieces)));
+                    self.send(*link, 1, Item::Bytes(joined(&chunks)));
                     if notify {
                         let mut later = self.delay();
                         let slow = self.plan.slow_reading;
@@ -443,7 +443,7 @@ impl World {
             }
             Output::Poll(members) => self.ask_members(node, &members),
             Output::Applied(name, version) => process.readers.applied(name, version),
-            Output::ReadReady(id, answer) => self.read_ready(node, process, id, answer),
+            Output::ReadReady(id, response) => self.read_ready(node, process, id, response),
             Output::AskReadIndex(address) => self.ask_read_index(node, process, &address),
             Output::Transferred(_) => process.mail.push_back(Mail::Input(Input::Stop)),
             Output::Stopped => return ControlFlow::Break(Crash::Kill),

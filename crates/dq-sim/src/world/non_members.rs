@@ -15,7 +15,7 @@ impl World {
             return false;
         };
         let near = process.machine.driver().term();
-        let us = Identity {
+        let local_node = Identity {
             id: ID,
             address: "non-member".to_owned(),
         };
@@ -33,12 +33,12 @@ impl World {
         if !self.plan.spares_majority {
             self.checks[0].is_in_term(term - u64::from(pre_vote));
         }
-        let Some(pieces) = messages::encode(&request, 0) else {
+        let Some(chunks) = messages::encode(&request, 0) else {
             return false;
         };
         let link = self.open_link(End::Gone, node, node);
-        self.send(link, 0, Item::Bytes(legacy_greeting(&us)));
-        self.send(link, 0, Item::Bytes(joined(&pieces)));
+        self.send(link, 0, Item::Bytes(legacy_greeting(&local_node)));
+        self.send(link, 0, Item::Bytes(joined(&chunks)));
         self.hang_up(link, 0);
         true
     }

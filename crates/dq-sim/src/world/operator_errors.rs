@@ -33,10 +33,10 @@ impl World {
     fn end_if_lost(&self, node: usize) -> Option<u64> {
         let process = self.nodes[node].process.as_ref()?;
         let mut lost = 0;
-        for (place, slot) in self.members().iter().enumerate() {
+        for (position, slot) in self.members().iter().enumerate() {
             match slot.damage {
                 None => {}
-                Some(Damage::Lost(_)) => lost += usize::from(place != node),
+                Some(Damage::Lost(_)) => lost += usize::from(position != node),
                 Some(_) => return None,
             }
         }
@@ -102,8 +102,9 @@ impl World {
             let same = driver.term_at(last) == last_term || last_term.is_none();
             driver.term() == term && !stands && other.on_disk().certain >= last && same
         };
-        self.members().iter().enumerate().all(|(place, slot)| {
-            place == node || slot.damage.is_none() && slot.process.as_deref().is_some_and(has_all)
+        self.members().iter().enumerate().all(|(position, slot)| {
+            position == node
+                || slot.damage.is_none() && slot.process.as_deref().is_some_and(has_all)
         })
     }
 
@@ -126,7 +127,7 @@ impl World {
         let count = self.plan.nodes;
         let other = (node + 1 + self.rng.below(count as u64 - 1) as usize) % count;
         let has_begun = |slot: &Slot| slot.process.is_some();
-        if !self.is_undamaged() || ![node, other].iter().all(|n| has_begun(&self.nodes[*n])) {
+        if !self.is_intact() || ![node, other].iter().all(|n| has_begun(&self.nodes[*n])) {
             return false;
         }
         self.crash(node, Crash::Kill);
@@ -152,7 +153,7 @@ impl World {
         let Some(Damage::Exchanged(other)) = self.nodes[node].damage else {
             return self.fail(format!("node {} does not start: {why}", node + 1));
         };
-        if !why.contains(&format!("node {}", self.nodes[other].us.id)) {
+        if !why.contains(&format!("node {}", self.nodes[other].local_node.id)) {
             return self.fail(format!(
                 "a refusal does not say whose directory it is: {why}"
             ));
@@ -172,21 +173,21 @@ impl World {
         cluster: usize,
         searches: bool,
     ) -> bool {
-        let place = self.plan.nodes;
+        let position = self.plan.nodes;
         let is_there = |guest: &Slot| guest.runs() || guest.booting;
-        if self.nodes.get(place).is_some_and(is_there) {
+        if self.nodes.get(position).is_some_and(is_there) {
             return false;
         }
-        let us = Identity {
+        let local_node = Identity {
             id,
             address: address.to_owned(),
         };
         let clock = Clock::new(self.rng.below(1000 * SECOND), 1_000_000);
-        let mut guest = Slot::new(us, clock, &self.plan);
+        let mut guest = Slot::new(local_node, clock, &self.plan);
         guest.disk = disk;
         guest.cluster = cluster;
         guest.searches = searches;
-        match self.nodes.get_mut(place) {
+        match self.nodes.get_mut(position) {
             Some(before) => {
                 // Invalidate the previous guest's pending events.
                 guest.incarnation = before.incarnation + 1;
@@ -196,17 +197,17 @@ impl World {
             None => self.nodes.push(guest),
         }
         self.checks[1] = Checks::default();
-        self.boot_in(place, MS);
+        self.boot_in(position, MS);
         true
     }
 
     /// Stops the guest permanently.
     pub(crate) fn end_guest(&mut self) {
-        let place = self.plan.nodes;
-        if place < self.nodes.len() {
-            self.nodes[place].away_until = FOREVER;
-            if self.nodes[place].runs() {
-                self.crash(place, Crash::Kill);
+        let position = self.plan.nodes;
+        if position < self.nodes.len() {
+            self.nodes[position].away_until = FOREVER;
+            if self.nodes[position].runs() {
+                self.crash(position, Crash::Kill);
             }
         }
     }
@@ -231,8 +232,12 @@ impl World {
     }
 
     fn start_with_id_of(&mut self, node: usize, disk: SimDisk, cluster: usize) -> bool {
-        let invited =
-            self.start_guest((self.nodes[node].us.id, GUEST_ADDRESS), disk, cluster, true);
+        let invited = self.start_guest(
+            (self.nodes[node].local_node.id, GUEST_ADDRESS),
+            disk,
+            cluster,
+            true,
+        );
         if invited {
             let later = self.rng.between(1, 20 * self.plan.election_ms) * MS;
             self.after(later, Event::FollowUp(FollowUp::Guest));
@@ -242,7 +247,7 @@ impl World {
 
     /// Starts a new node with the command line of a member, and another address to listen on.
     pub(crate) fn start_at_address_of(&mut self, node: usize) -> bool {
-        let member = self.nodes[node].us.clone();
+        let member = self.nodes[node].local_node.clone();
         let id = *self.rng.pick(&[member.id, FOREIGN_ID]);
         self.start_guest((id, &member.address), SimDisk::new(), 1, true)
     }
@@ -316,27 +321,27 @@ impl World {
     }
 
     /// Returns a node's description of itself and its cluster.
-    fn describe(&self, node: usize) -> node::Answer {
+    fn describe(&self, node: usize) -> node::ProbeResponse {
         let slot = &self.nodes[node];
         match (&slot.process, &slot.c) {
             (Some(process), _) => {
                 let driver = process.machine.driver();
-                node::Answer {
-                    id: Some(slot.us.id),
+                node::ProbeResponse {
+                    id: Some(slot.local_node.id),
                     cluster: process.machine.cluster_id(),
                     leader: driver.leader_id(),
                     members: driver.configuration().clone(),
-                    reads_pieces: true,
-                    ..node::Answer::default()
+                    reads_chunks: true,
+                    ..node::ProbeResponse::default()
                 }
             }
-            (None, Some(c)) => node::Answer {
+            (None, Some(c)) => node::ProbeResponse {
                 leader: c.node.leader().map_or(0, |leader| leader.id),
                 members: c.node.configuration().clone(),
-                reads_pieces: slot.program == Program::DqWithPieces,
-                ..node::Answer::default()
+                reads_chunks: slot.program == Program::DqWithPieces,
+                ..node::ProbeResponse::default()
             },
-            (None, None) => node::Answer::default(),
+            (None, None) => node::ProbeResponse::default(),
         }
     }
 
@@ -345,13 +350,13 @@ impl World {
         let mut answers = Vec::new();
         for (id, address) in members {
             let there = self.resolve(node, address);
-            let answer = there.filter(|there| self.nodes[*there].paused_until <= self.now);
+            let response = there.filter(|there| self.nodes[*there].paused_until <= self.now);
             answers.push(Polled {
                 id: *id,
-                answer: answer.map(|there| self.describe(there)),
+                response: response.map(|there| self.describe(there)),
             });
         }
-        let later = if answers.iter().all(|polled| polled.answer.is_some()) {
+        let later = if answers.iter().all(|polled| polled.response.is_some()) {
             2 * self.delay()
         } else {
             POLL_TIMEOUT

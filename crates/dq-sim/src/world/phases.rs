@@ -33,7 +33,7 @@ impl World {
                 self.measure_leadership(10 * MS);
                 self.check_progress();
                 self.check_scenarios();
-                self.continue_recovery_beside();
+                self.continue_concurrent_recovery();
                 if age >= self.plan.chaos {
                     self.heal();
                     self.enter(Phase::Healing);
@@ -42,18 +42,18 @@ impl World {
             }
             Phase::Healing => {
                 self.check_leader_liveness();
-                let timely = self.within_limit("answers for all", age, self.until_answered());
+                let timely = self.within_limit("answers for all", age, self.until_responses());
                 let restored = self.shared.borrow().restored;
                 // The first client is the administrator.
                 let idle = (self.shared.borrow().answered[1..self.workers].iter())
                     .position(|count| *count == 0);
-                if restored && idle.is_none() && self.led && self.is_undamaged() {
+                if restored && idle.is_none() && self.led && self.is_intact() {
                     self.enter(Phase::Stopping);
                 } else if !timely {
                     self.fail(format!(
                         "no progress after all faults had ended: restored {restored}, idle client {idle:?}, all disks \
                          in order {}",
-                        self.is_undamaged()
+                        self.is_intact()
                     ));
                 }
             }

@@ -119,10 +119,10 @@ impl World {
         node: usize,
         process: &mut Process,
         id: ReadId,
-        answer: Result<(), NoReadIndex>,
+        response: Result<(), NoReadIndex>,
     ) {
         let waiting = process.readers.waiting.remove(&id);
-        if let (Some((list, began)), Ok(())) = (waiting, answer) {
+        if let (Some((list, began)), Ok(())) = (waiting, response) {
             let read = read_list(process, list, &self.vfs);
             self.note_read(node, list, began, read);
         }
@@ -155,8 +155,8 @@ impl World {
         };
         let later = self.delay();
         if self.nodes[there].is_c {
-            let answer = Mail::ReadIndex(question, Err(NoReadIndex::Unsupported));
-            return self.mail_after(2 * later, node, answer);
+            let response = Mail::ReadIndex(question, Err(NoReadIndex::Unsupported));
+            return self.mail_after(2 * later, node, response);
         }
         let request = ReadIndexRequest {
             node,
@@ -183,41 +183,41 @@ impl World {
     }
 
     /// Routes the response back if this connection belongs to a read index request. Returns false otherwise.
-    pub(super) fn answers_read_index(
+    pub(super) fn serves_read_index(
         &mut self,
         node: usize,
         process: &mut Process,
         conn: u64,
-        pieces: &[Bytes],
+        chunks: &[Bytes],
     ) -> bool {
         let Some(request) = process.readers.asked.remove(&conn) else {
             return false;
         };
         process.mail.push_back(Mail::Closed(conn));
-        let bytes = joined(pieces);
+        let bytes = joined(chunks);
         let header = Header::decode(&bytes).expect("an answer has a header");
-        let answer = match Response::decode(&header, &bytes[Header::SIZE..]) {
+        let response = match Response::decode(&header, &bytes[Header::SIZE..]) {
             Ok(Response::Metadata { failure_domain, .. }) => Ok(failure_domain),
             _ => Err(NoReadIndex::Later),
         };
         if self.is_reachable(node, request.node) {
             let later = self.delay();
-            let mail = Box::new(Mail::ReadIndex(request.question, answer));
+            let mail = Box::new(Mail::ReadIndex(request.question, response));
             self.after(later, Event::Mail(request.node, request.incarnation, mail));
         }
         true
     }
 
     /// Handles the leader's response to a read index request, or its timeout.
-    pub(super) fn read_index_answered(
+    pub(super) fn read_index_received(
         &mut self,
         node: usize,
         process: &mut Process,
         question: u64,
-        answer: Result<u64, NoReadIndex>,
+        response: Result<u64, NoReadIndex>,
     ) -> ControlFlow<Crash> {
         match process.readers.question.take_if(|open| *open == question) {
-            Some(_) => self.step(node, process, Input::ReadIndex(answer)),
+            Some(_) => self.step(node, process, Input::ReadIndex(response)),
             None => ControlFlow::Continue(()),
         }
     }

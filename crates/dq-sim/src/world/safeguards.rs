@@ -54,10 +54,10 @@ impl World {
             self.nodes[0].copy = Some(again);
             return is_restored;
         }
-        let Some(leader) = self.serving().filter(|_| self.is_undamaged()) else {
+        let Some(leader) = self.serving().filter(|_| self.is_intact()) else {
             return false;
         };
-        let id = self.nodes[0].us.id;
+        let id = self.nodes[0].local_node.id;
         let (members, _) = leader.machine.driver().committed_configuration();
         let votes = members
             .server(id)
@@ -131,8 +131,8 @@ impl World {
         else {
             return false;
         };
-        let patience = (2 * self.plan.election_ms * MS).max(2 * SECOND);
-        let each = self.rng.between(patience + patience / 8, 2 * patience);
+        let timeout = (2 * self.plan.election_ms * MS).max(2 * SECOND);
+        let each = self.rng.between(timeout + timeout / 8, 2 * timeout);
         let until = self.now + 3 * each;
         let election = self.plan.election_ms * MS;
         // The last slow write must complete before the fault phase ends.

@@ -30,7 +30,7 @@ impl World {
     /// addresses either.
     pub(crate) fn start_first_alone(&mut self) -> bool {
         let all_run = self.members().iter().all(|slot| slot.process.is_some());
-        if !self.is_undamaged() || !all_run {
+        if !self.is_intact() || !all_run {
             return false;
         }
         for node in 1..self.plan.nodes {
@@ -46,7 +46,7 @@ impl World {
 
     /// Has a client create a table on the first node alone.
     fn write_to_first(&mut self) {
-        let address = self.nodes[0].us.address.clone();
+        let address = self.nodes[0].local_node.address.clone();
         self.spawn(OWN, SECOND, |client| async move {
             while client.phase() <= Phase::Chaos {
                 // Refused until the node leads; the others may be back by then.
@@ -95,7 +95,7 @@ impl World {
         // The others must not return before this node is up, since nothing could tell them of the recovery. All nodes
         // return when the faults end.
         let up = self.now + 4 * self.plan.election_ms * MS;
-        if !self.is_undamaged() || !all_run || up > self.phase_since + self.plan.chaos {
+        if !self.is_intact() || !all_run || up > self.phase_since + self.plan.chaos {
             return false;
         }
         for node in 0..self.plan.nodes {
@@ -113,7 +113,7 @@ impl World {
         self.recover(best, &self.only(best));
         for node in (0..self.plan.nodes).filter(|node| *node != best) {
             let away = self.rng.below(10 * SECOND);
-            let id = self.nodes[node].us.id;
+            let id = self.nodes[node].local_node.id;
             self.shared.borrow_mut().left_out.insert(id);
             let slot = &mut self.nodes[node];
             (slot.damage, slot.away_until) = (Some(Damage::LeftOut), up + away);
@@ -150,16 +150,16 @@ impl World {
     }
 
     fn objection_to_recovering(&self, node: usize) -> Option<String> {
-        let heard: Vec<_> = (0..self.plan.nodes)
+        let views: Vec<_> = (0..self.plan.nodes)
             .filter_map(|other| self.probe_response(other))
             .collect();
         let cluster = ClusterId::read(&self.nodes[node].disk).ok().flatten();
-        objection_to_recovery(cluster, &self.only(node), &heard)
+        objection_to_recovery(cluster, &self.only(node), &views)
     }
 
     /// Returns the members of a cluster that has only this node.
     fn only(&self, node: usize) -> Configuration {
-        let Identity { id, address } = self.nodes[node].us.clone();
+        let Identity { id, address } = self.nodes[node].local_node.clone();
         let role = Role::Voter;
         Configuration {
             servers: vec![Server { id, address, role }],
@@ -181,7 +181,7 @@ impl World {
     /// meanwhile.
     pub(crate) fn stop_for_recovery(&mut self, node: usize) -> bool {
         let all_run = self.members().iter().all(|slot| slot.process.is_some());
-        if !self.is_undamaged() || !all_run {
+        if !self.is_intact() || !all_run {
             return false;
         }
         self.crash(node, Crash::Kill);
@@ -198,10 +198,12 @@ impl World {
     }
 
     /// Runs `recover` on the stopped member, and removes the member if it is refused.
-    pub(super) fn continue_recovery_beside(&mut self) {
+    pub(super) fn continue_concurrent_recovery(&mut self) {
         for node in 0..self.plan.nodes {
             match self.nodes[node].damage {
-                Some(Damage::Recovered(until)) if until <= self.now => self.end_recovery_beside(),
+                Some(Damage::Recovered(until)) if until <= self.now => {
+                    self.end_concurrent_recovery()
+                }
                 Some(Damage::ToBeRecovered) => self.try_to_recover(node),
                 _ => {}
             }
@@ -209,7 +211,7 @@ impl World {
     }
 
     fn try_to_recover(&mut self, node: usize) {
-        let id = self.nodes[node].us.id;
+        let id = self.nodes[node].local_node.id;
         let is_committed = |process: &Process| {
             process
                 .machine
@@ -232,8 +234,8 @@ impl World {
         } else if is_member && self.seed % 4 == 2 {
             // The same state as when a new node joins the recovered cluster at this address, and is left alone in it.
             let slot = &mut self.nodes[node];
-            (slot.us.id, slot.claims) = (id + NEXT_ID, Claims::default());
-            identity::write(&slot.disk, slot.us.id).expect("the disk is intact");
+            (slot.local_node.id, slot.claims) = (id + NEXT_ID, Claims::default());
+            identity::write(&slot.disk, slot.local_node.id).expect("the disk is intact");
             members = self.only(node);
         } else if is_refused {
             // The administrator removes the member, and does not add its successor yet.
@@ -271,7 +273,7 @@ impl World {
     }
 
     /// Gives the machine of the recovered member back to the cluster, with an empty directory.
-    pub(crate) fn end_recovery_beside(&mut self) {
+    pub(crate) fn end_concurrent_recovery(&mut self) {
         for node in 0..self.plan.nodes {
             let slot = &mut self.nodes[node];
             if matches!(
@@ -283,7 +285,7 @@ impl World {
                 self.shared
                     .borrow_mut()
                     .left_out
-                    .remove(&(slot.us.id + NEXT_ID));
+                    .remove(&(slot.local_node.id + NEXT_ID));
                 self.crash(node, Crash::Kill);
                 self.replace(node);
             }
@@ -301,7 +303,10 @@ impl World {
         };
         if is_right {
             slot.cluster = 0;
-            self.shared.borrow_mut().left_out.remove(&slot.us.id);
+            self.shared
+                .borrow_mut()
+                .left_out
+                .remove(&slot.local_node.id);
             self.crash(node, Crash::Kill);
             self.replace(node);
         }

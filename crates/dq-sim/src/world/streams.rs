@@ -41,7 +41,7 @@ impl World {
             return self.defer(later, node, send);
         }
         let numbered = message.is_numbered();
-        let Some(pieces) = messages::encode(&message, 0) else {
+        let Some(chunks) = messages::encode(&message, 0) else {
             return self.fail_at(node, "a message is too large");
         };
         if let Some(link) = process.outbound.moved(to, address) {
@@ -49,9 +49,9 @@ impl World {
         }
         let local = self.nodes[node].clock.millis(self.now);
         if let Some(link) = process.outbound.stream(to) {
-            self.send(*link, 0, Item::Bytes(joined(&pieces)));
+            self.send(*link, 0, Item::Bytes(joined(&chunks)));
         } else if !numbered {
-            process.outbound.wait(local, to, address, pieces);
+            process.outbound.wait(local, to, address, chunks);
             self.dial(node, process);
         }
     }
@@ -59,7 +59,7 @@ impl World {
     /// Returns the program of a node that runs a model.
     fn model(&self, id: u64) -> Option<Program> {
         let mut models = self.nodes.iter().filter(|slot| slot.is_c);
-        let slot = models.find(|slot| slot.us.id == id)?;
+        let slot = models.find(|slot| slot.local_node.id == id)?;
         Some(slot.program)
     }
 
@@ -125,7 +125,12 @@ impl World {
     /// Opens a link with a node's handshake. With a `peer`, it is the node's stream to that peer. Otherwise the node
     /// does not notice when it closes.
     pub(super) fn open_stream(&mut self, node: usize, peer: Option<u64>, there: usize) -> LinkId {
-        self.open_stream_with(node, peer, there, legacy_greeting(&self.nodes[node].us))
+        self.open_stream_with(
+            node,
+            peer,
+            there,
+            legacy_greeting(&self.nodes[node].local_node),
+        )
     }
 
     fn open_stream_with(
@@ -156,18 +161,18 @@ impl World {
         };
         let there = self.resolve(node, process.outbound.address(to));
         let there = there.filter(|there| !self.is_rejected(node, *there));
-        let answer = there
-            .filter(|there| self.gets_answer(node, *there))
+        let response = there
+            .filter(|there| self.gets_response(node, *there))
             .map(|there| {
                 let process = self.nodes[there].process.as_ref();
                 process.and_then(|process| process.machine.cluster_id())
             });
-        match answer {
+        match response {
             Some(theirs) if self.is_probe_disrupted(node, to) => {
                 let later = self.rng.between(1, 2000) * MS;
-                self.defer(later, node, Deferred::Answered(to, attempt, theirs));
+                self.defer(later, node, Deferred::Responded(to, attempt, theirs));
             }
-            _ => self.connect(node, to, attempt, answer),
+            _ => self.connect(node, to, attempt, response),
         }
     }
 
@@ -177,7 +182,7 @@ impl World {
         node: usize,
         to: u64,
         attempt: u64,
-        answer: Option<Option<ClusterId>>,
+        response: Option<Option<ClusterId>>,
     ) {
         let Some(mut process) = self.nodes[node].process.take() else {
             return;
@@ -186,20 +191,20 @@ impl World {
         if process.outbound.is_dialling(to, attempt) {
             let address = process.outbound.address(to).to_owned();
             let ours = process.machine.cluster_id();
-            let meeting = meet_asked(ours, answer.ok_or("no answer")).ok();
+            let meeting = meet_asked(ours, response.ok_or("no answer")).ok();
             if meeting.is_some_and(|meeting| meeting != Meeting::Same) {
                 let later = 2 * self.delay();
                 self.defer(later, node, Deferred::RecheckCluster(address.clone()));
             }
-            let hello = greeting(&self.nodes[node].us, ours, to, &address);
+            let hello = greeting(&self.nodes[node].local_node, ours, to, &address);
             // A stale name may resolve to this node itself.
             self.nodes[node].process = Some(process);
             let there = meeting.and_then(|_| self.resolve(node, &address));
             process = self.nodes[node].process.take().expect("just put back");
             match there.map(|there| self.open_stream_with(node, Some(to), there, hello)) {
                 Some(link) if meeting != Some(Meeting::Foreign) => {
-                    for pieces in process.outbound.connected(local, to, link) {
-                        self.send(link, 0, Item::Bytes(joined(&pieces)));
+                    for chunks in process.outbound.connected(local, to, link) {
+                        self.send(link, 0, Item::Bytes(joined(&chunks)));
                     }
                     let connected = Mail::Input(Input::PeerConnected(to));
                     process.mail.push_back(connected);
@@ -229,7 +234,7 @@ impl World {
         let there = self.resolve(node, address);
         let process = self.nodes[node].process.as_ref();
         let cluster = process.and_then(|process| process.machine.cluster_id());
-        let hello = greeting(&self.nodes[node].us, cluster, to, address);
+        let hello = greeting(&self.nodes[node].local_node, cluster, to, address);
         let index = meta.index;
         let reader = snapshot::open_to_send(&self.nodes[node].disk, &meta).ok();
         if reader.is_none() {
@@ -242,8 +247,8 @@ impl World {
             return self.post(node, Mail::Input(Input::SnapshotSent(to, false)));
         };
         let mut data = Vec::new();
-        let whole = snapshot::hand_on_snapshot(&mut reader, SNAPSHOT_CHUNK, |piece| {
-            data.extend_from_slice(piece);
+        let whole = snapshot::hand_on_snapshot(&mut reader, SNAPSHOT_CHUNK, |chunk| {
+            data.extend_from_slice(chunk);
             Ok(())
         });
         let link = self.open_stream_with(node, None, there, hello);
@@ -271,21 +276,21 @@ pub(super) fn chunks(data: &Bytes) -> impl Iterator<Item = Bytes> {
 }
 
 /// Returns a dq node's handshake on a stream to node `to`.
-fn greeting(us: &Identity, cluster: Option<ClusterId>, to: u64, address: &str) -> Bytes {
+fn greeting(local_node: &Identity, cluster: Option<ClusterId>, to: u64, address: &str) -> Bytes {
     let greeting = Greeting {
         cluster: cluster.map(|cluster| cluster.0),
         to,
         dialled: address.as_bytes(),
     };
     let mut bytes = Vec::new();
-    greeting.encode_connect(&mut bytes, us.id, us.address.as_bytes());
+    greeting.encode_connect(&mut bytes, local_node.id, local_node.address.as_bytes());
     bytes.into()
 }
 
 /// Returns the handshake of C dqlite or an earlier dq release.
-pub(super) fn legacy_greeting(us: &Identity) -> Bytes {
+pub(super) fn legacy_greeting(local_node: &Identity) -> Bytes {
     let mut bytes = PROTOCOL_V1.to_le_bytes().to_vec();
-    let (id, address) = (us.id, us.address.as_bytes());
+    let (id, address) = (local_node.id, local_node.address.as_bytes());
     Request::Connect { id, address }.encode(&mut bytes);
     bytes.into()
 }

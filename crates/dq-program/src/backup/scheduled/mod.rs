@@ -89,11 +89,11 @@ impl Schedule {
     /// The S3 settings are incomplete, or the thread cannot be started. A problem with the target is only logged, since
     /// the node can serve without backups.
     pub(crate) fn start(&self, node: &Node, dir: &Path) -> Result<Option<Backups>> {
-        let Some(place) = &self.backup_to else {
+        let Some(location) = &self.backup_to else {
             return Ok(None);
         };
         let worker = Worker {
-            target: Target::open(place, dir)?,
+            target: Target::open(location, dir)?,
             every: self.backup_every,
             keep: self.backup_keep as usize,
             vfs: Vfs::register()?,
@@ -278,16 +278,16 @@ impl Worker {
         let time = retention::free_time(now, &self.target.list()?);
         let stage = self.target.stage(time);
         check_free_space(parent(&stage), &self.dir, bytes)?;
-        let folder = StagingDir::create(&stage)?;
-        let damaged = self.write(&folder, databases)?;
-        let state = if damaged.is_empty() {
+        let directory = StagingDir::create(&stage)?;
+        let corrupt = self.write(&directory, databases)?;
+        let state = if corrupt.is_empty() {
             State::Good
         } else {
-            State::Damaged
+            State::Corrupt
         };
         let entry = Entry { time, state };
         let is_wanted = || Ok(self.leads() && self.newest()? == before);
-        if !self.target.publish(folder, &entry, is_wanted)? {
+        if !self.target.publish(directory, &entry, is_wanted)? {
             log::info!("backup abandoned: another node leads, and will take the next one");
             return Ok(false);
         }
@@ -299,11 +299,11 @@ impl Worker {
                 "{name} was complete, and has vanished: does another program delete files there?"
             );
         }
-        if !damaged.is_empty() {
+        if !corrupt.is_empty() {
             bail!(
                 "{name} has all databases, but these are damaged: {}; repair them, see \"Repair a corrupt database\" in \
                  docs/OPERATING.md",
-                damaged.join(", ")
+                corrupt.join(", ")
             );
         }
         let took = now.elapsed().unwrap_or_default().as_secs_f32();
@@ -313,19 +313,19 @@ impl Worker {
     }
 
     /// Writes the databases and returns the corrupt ones.
-    fn write(&self, folder: &StagingDir, databases: Databases) -> Result<Vec<String>> {
-        let mut damaged = Vec::new();
+    fn write(&self, directory: &StagingDir, databases: Databases) -> Result<Vec<String>> {
+        let mut corrupt = Vec::new();
         for (name, version) in databases {
-            let written = folder.write(&self.vfs, &name, &version, &ProgressBar::hidden())?;
+            let written = directory.write(&self.vfs, &name, &version, &ProgressBar::hidden())?;
             let name = String::from_utf8_lossy(&name);
             if let Some(warning) = written.warning {
                 log::warn!("database {name:?} is whole, but SQLite's check reports: {warning}");
             }
-            if let Some(damage) = written.damage {
-                damaged.push(format!("{name:?} ({damage})"));
+            if let Some(corruption) = written.corruption {
+                corrupt.push(format!("{name:?} ({corruption})"));
             }
         }
-        Ok(damaged)
+        Ok(corrupt)
     }
 
     fn delete_old(&self, newest: &Entry) {
@@ -355,19 +355,20 @@ fn size(databases: &Databases) -> u64 {
 }
 
 /// Checks for free space, so that a backup does not fill a disk, least of all the node's own.
-fn check_free_space(folder: &Path, data: &Path, bytes: u64) -> Result<()> {
+fn check_free_space(directory: &Path, data: &Path, bytes: u64) -> Result<()> {
     let device = |path: &Path| Some(path.metadata().ok()?.dev());
-    let system = nix::sys::statvfs::statvfs(folder).map_err(|error| at(folder, &error.into()))?;
+    let system =
+        nix::sys::statvfs::statvfs(directory).map_err(|error| at(directory, &error.into()))?;
     let free = system.blocks_available() as u64 * system.fragment_size() as u64;
-    let needed = if device(folder) == device(data) {
+    let needed = if device(directory) == device(data) {
         bytes + FREE_MIN
     } else {
         bytes
     };
     if free < needed {
-        let (folder, free, needed) = (folder.display(), HumanBytes(free), HumanBytes(needed));
+        let (directory, free, needed) = (directory.display(), HumanBytes(free), HumanBytes(needed));
         bail!(
-            "{folder} has {free} free, and a backup needs {needed}: free some space there, or keep fewer backups (--backup-keep)"
+            "{directory} has {free} free, and a backup needs {needed}: free some space there, or keep fewer backups (--backup-keep)"
         );
     }
     Ok(())

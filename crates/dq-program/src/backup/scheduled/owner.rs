@@ -82,8 +82,8 @@ mod tests {
             assert!(owner.had(&[member(3), member(2)]));
             assert!(!owner.had(&[member(3), "1 10.0.0.2:9000".to_owned()]));
         }
-        for damaged in ["", "x", "1 2\n"] {
-            assert_eq!(Owner::decode(damaged.as_bytes()), None, "{damaged:?}");
+        for corrupt in ["", "x", "1 2\n"] {
+            assert_eq!(Owner::decode(corrupt.as_bytes()), None, "{corrupt:?}");
         }
     }
 }

@@ -24,7 +24,7 @@ pub(super) fn obsolete(mut entries: Vec<Entry>, made: &Entry, keep: usize) -> Ve
                 good += 1;
                 good > keep
             }
-            State::Damaged => {
+            State::Corrupt => {
                 complete += 1;
                 !is_newest
             }
@@ -46,7 +46,7 @@ pub(super) fn free_time(now: SystemTime, entries: &[Entry]) -> SystemTime {
 
 #[cfg(test)]
 mod tests {
-    use super::State::{Damaged, Good, Unfinished};
+    use super::State::{Corrupt, Good, Unfinished};
     use super::*;
 
     fn at(hour: u64) -> SystemTime {
@@ -66,13 +66,13 @@ mod tests {
         // The last one is the newest.
         for (list, keep, hours) in [
             (&[(1, Good), (2, Good), (3, Good)][..], 2, &[1][..]),
-            (&[(1, Good), (3, Unfinished), (2, Damaged)], 1, &[3]),
+            (&[(1, Good), (3, Unfinished), (2, Corrupt)], 1, &[3]),
             (
-                &[(1, Good), (2, Damaged), (3, Unfinished), (4, Good)],
+                &[(1, Good), (2, Corrupt), (3, Unfinished), (4, Good)],
                 2,
                 &[3, 2],
             ),
-            (&[(1, Good), (2, Damaged), (3, Damaged)], 1, &[2]),
+            (&[(1, Good), (2, Corrupt), (3, Corrupt)], 1, &[2]),
             // A clock was wrong, and is right again: the newest stays.
             (&[(80, Good), (90, Good), (3, Good)], 2, &[80]),
             (
@@ -80,7 +80,7 @@ mod tests {
                 2,
                 &[90, 80],
             ),
-            (&[(90, Good), (91, Damaged), (3, Good), (4, Good)], 3, &[91]),
+            (&[(90, Good), (91, Corrupt), (3, Good), (4, Good)], 3, &[91]),
             // The clock is wrong now, and has been for a while.
             (&[(80, Good), (90, Good), (1, Good), (2, Good)], 3, &[80]),
         ] {

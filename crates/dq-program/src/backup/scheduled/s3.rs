@@ -47,8 +47,8 @@ pub(crate) struct Bucket {
 impl Bucket {
     /// Opens `s3://BUCKET/PREFIX`, without connecting.
     pub(crate) fn open(url: &str) -> Result<Bucket> {
-        let place = url.strip_prefix("s3://").unwrap_or(url);
-        let (bucket, prefix) = place.split_once('/').unwrap_or((place, ""));
+        let location = url.strip_prefix("s3://").unwrap_or(url);
+        let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
         let mut settings = AmazonS3Builder::from_env();
         if std::env::var_os("AWS_TIMEOUT").is_none() {
             let key = AmazonS3ConfigKey::Client(ClientConfigKey::Timeout);
@@ -100,14 +100,14 @@ impl Bucket {
     }
 
     /// Uploads a directory of files, and verifies them by reading them back.
-    pub(crate) fn upload(&self, folder: &Path, name: &str) -> Result<()> {
-        let mut folders = vec![(folder.to_owned(), name.to_owned())];
-        while let Some((folder, name)) = folders.pop() {
-            for entry in fs::read_dir(&folder).map_err(|error| at(&folder, &error))? {
-                let path = entry.map_err(|error| at(&folder, &error))?.path();
+    pub(crate) fn upload(&self, directory: &Path, name: &str) -> Result<()> {
+        let mut directories = vec![(directory.to_owned(), name.to_owned())];
+        while let Some((directory, name)) = directories.pop() {
+            for entry in fs::read_dir(&directory).map_err(|error| at(&directory, &error))? {
+                let path = entry.map_err(|error| at(&directory, &error))?.path();
                 let file = path.file_name().unwrap_or_default().to_string_lossy();
                 if path.is_dir() {
-                    folders.push((path.clone(), format!("{name}/{file}")));
+                    directories.push((path.clone(), format!("{name}/{file}")));
                     continue;
                 }
                 let key = self.key(&name, &file)?;
@@ -145,7 +145,7 @@ impl Bucket {
     }
 
     /// Downloads a backup into a new directory.
-    pub(crate) fn download(&self, name: &str, folder: &Path) -> Result<()> {
+    pub(crate) fn download(&self, name: &str, directory: &Path) -> Result<()> {
         let is_complete = |found: &String| found == name && !name.ends_with(UNFINISHED);
         if !self.list()?.iter().any(is_complete) {
             bail!("{self} has no complete backup {name}");
@@ -155,8 +155,8 @@ impl Bucket {
             for key in self.files(name).await? {
                 let below = key.to_string();
                 let below = below.strip_prefix(&parent.to_string());
-                let file = folder.join(below.unwrap_or_default().trim_start_matches('/'));
-                let made = fs::create_dir_all(file.parent().unwrap_or(folder));
+                let file = directory.join(below.unwrap_or_default().trim_start_matches('/'));
+                let made = fs::create_dir_all(file.parent().unwrap_or(directory));
                 made.map_err(|error| at(&file, &error))?;
                 let mut out = File::create_new(&file).map_err(|error| at(&file, &error))?;
                 let head = self.store.head(&key).await;
@@ -192,17 +192,17 @@ impl Bucket {
     /// Returns the keys of a backup's files.
     async fn files(&self, name: &str) -> Result<Vec<Key>> {
         let mut files = Vec::new();
-        let mut folders = vec![self.key("", name)?];
-        while let Some(folder) = folders.pop() {
-            let found = self.below(&folder).await?;
+        let mut directories = vec![self.key("", name)?];
+        while let Some(directory) = directories.pop() {
+            let found = self.below(&directory).await?;
             files.extend(found.objects.into_iter().map(|object| object.location));
-            folders.extend(found.common_prefixes);
+            directories.extend(found.common_prefixes);
         }
         Ok(files)
     }
 
-    async fn below(&self, folder: &Key) -> Result<ListResult, String> {
-        let found = self.store.list_with_delimiter(Some(folder)).await;
+    async fn below(&self, directory: &Key) -> Result<ListResult, String> {
+        let found = self.store.list_with_delimiter(Some(directory)).await;
         found.map_err(|error| self.failed("list", &error))
     }
 
@@ -260,9 +260,9 @@ impl Bucket {
         part.map_err(|error| self.failed("read", &error).into())
     }
 
-    /// Returns the key of a file in a backup, or directly under the prefix if `folder` is empty.
-    fn key(&self, folder: &str, file: &str) -> Result<Key> {
-        let parts = [self.prefix.as_ref(), folder, file];
+    /// Returns the key of a file in a backup, or directly under the prefix if `directory` is empty.
+    fn key(&self, directory: &str, file: &str) -> Result<Key> {
+        let parts = [self.prefix.as_ref(), directory, file];
         let parts: Vec<&str> = parts.into_iter().filter(|part| !part.is_empty()).collect();
         Ok(Key::parse(parts.join("/"))?)
     }
@@ -304,10 +304,10 @@ impl fmt::Display for Bucket {
 /// Downloads `s3://BUCKET/PREFIX/NAME` into a temporary directory, which lives as long as the result.
 pub(crate) fn fetch(url: &str) -> Result<StagingDir> {
     let parts = url.trim_end_matches('/').rsplit_once('/');
-    let (place, name) = parts.unwrap_or((url, ""));
-    let folder = StagingDir::temporary("restore")?;
-    Bucket::open(place)?.download(name, folder.path())?;
-    Ok(folder)
+    let (location, name) = parts.unwrap_or((url, ""));
+    let directory = StagingDir::temporary("restore")?;
+    Bucket::open(location)?.download(name, directory.path())?;
+    Ok(directory)
 }
 
 #[cfg(test)]
@@ -324,11 +324,11 @@ mod tests {
     fn each_request_may_fail_once() {
         let store = Store::start();
         let bucket = Bucket::with(store.settings(), "x", "a/b", "s3://x/a/b").expect("good");
-        let folder = tempfile::tempdir().expect("a folder");
-        fs::write(folder.path().join("large"), vec![7; 9 << 20]).expect("written");
-        fs::write(folder.path().join("small"), "content").expect("written");
+        let directory = tempfile::tempdir().expect("a folder");
+        fs::write(directory.path().join("large"), vec![7; 9 << 20]).expect("written");
+        fs::write(directory.path().join("small"), "content").expect("written");
         let back_up = |name: &str| {
-            bucket.upload(folder.path(), name)?;
+            bucket.upload(directory.path(), name)?;
             bucket.complete(name)
         };
         back_up("first").expect("sent");
@@ -368,21 +368,21 @@ mod tests {
         let store: Arc<dyn ObjectStore> = Arc::new(InMemory::new());
         for prefix in ["", "a/b"] {
             let bucket = Bucket::new(Arc::clone(&store), prefix, "s3://x/").expect("good");
-            let folder = tempfile::tempdir().expect("a folder");
-            fs::write(folder.path().join("odd%2Fname"), vec![7; 20 << 20]).expect("written");
-            fs::write(folder.path().join("small"), "content").expect("written");
-            fs::create_dir(folder.path().join("long%")).expect("created");
-            fs::write(folder.path().join("long%/name"), "more").expect("written");
-            bucket.upload(folder.path(), "one").expect("sent");
+            let directory = tempfile::tempdir().expect("a folder");
+            fs::write(directory.path().join("odd%2Fname"), vec![7; 20 << 20]).expect("written");
+            fs::write(directory.path().join("small"), "content").expect("written");
+            fs::create_dir(directory.path().join("long%")).expect("created");
+            fs::write(directory.path().join("long%/name"), "more").expect("written");
+            bucket.upload(directory.path(), "one").expect("sent");
             bucket.complete("one").expect("sent");
-            bucket.upload(folder.path(), "two").expect("sent");
+            bucket.upload(directory.path(), "two").expect("sent");
             assert_eq!(bucket.list().expect("listed"), ["one", "two.unfinished"]);
 
             let copy = tempfile::tempdir().expect("a folder");
             bucket.download("one", copy.path()).expect("read");
             for name in ["odd%2Fname", "small", "long%/name"] {
-                let read = |folder: &Path| fs::read(folder.join(name)).expect("it is there");
-                assert!(read(copy.path()) == read(folder.path()), "{name}");
+                let read = |directory: &Path| fs::read(directory.join(name)).expect("it is there");
+                assert!(read(copy.path()) == read(directory.path()), "{name}");
             }
             for unfinished in ["two", "two.unfinished"] {
                 assert!(bucket.download(unfinished, copy.path()).is_err());

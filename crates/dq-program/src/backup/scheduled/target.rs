@@ -24,7 +24,7 @@ use crate::Result;
 use crate::backup::write::{StagingDir, UNFINISHED, at};
 
 /// Suffix of a backup that contains a corrupt database.
-const DAMAGED: &str = ".damaged";
+const CORRUPT: &str = ".damaged";
 
 /// Length of the timestamp in a name.
 const TIME: usize = "2026-12-19T18-00-05Z".len();
@@ -74,7 +74,7 @@ pub(crate) struct Entry {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum State {
     Good,
-    Damaged,
+    Corrupt,
     Unfinished,
 }
 
@@ -84,7 +84,7 @@ impl Entry {
         let time = humantime::format_rfc3339_seconds(self.time).to_string();
         let end = match self.state {
             State::Good => "",
-            State::Damaged => DAMAGED,
+            State::Corrupt => CORRUPT,
             State::Unfinished => UNFINISHED,
         };
         // Colons are special in some file systems and commands.
@@ -96,7 +96,7 @@ impl Entry {
         let (time, end) = name.split_at_checked(TIME)?;
         let state = match end {
             "" => State::Good,
-            DAMAGED => State::Damaged,
+            CORRUPT => State::Corrupt,
             UNFINISHED => State::Unfinished,
             _ => return None,
         };
@@ -110,11 +110,11 @@ impl Entry {
 
 impl Target {
     /// Opens the target for a node with this data directory.
-    pub(crate) fn open(place: &Location, dir: &Path) -> Result<Target> {
+    pub(crate) fn open(location: &Location, dir: &Path) -> Result<Target> {
         // Only files for S3 are staged there.
         let _ = dir;
-        Ok(match place {
-            Location::Directory(folder) => Target::Directory(folder.clone()),
+        Ok(match location {
+            Location::Directory(directory) => Target::Directory(directory.clone()),
             #[cfg(feature = "s3")]
             Location::Bucket(url) => Target::Bucket {
                 bucket: Bucket::open(url)?,
@@ -143,10 +143,10 @@ impl Target {
     /// Returns the cluster that owns the target, if one is recorded.
     pub(super) fn owner(&self) -> Result<Option<Owner>> {
         let content = match self {
-            Target::Directory(folder) => match fs::read(folder.join(CLUSTER_FILE)) {
+            Target::Directory(directory) => match fs::read(directory.join(CLUSTER_FILE)) {
                 Ok(content) => Some(content.into()),
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
-                Err(error) => return Err(at(folder, &error).into()),
+                Err(error) => return Err(at(directory, &error).into()),
             },
             #[cfg(feature = "s3")]
             Target::Bucket { bucket, .. } => bucket.get_object(CLUSTER_FILE)?,
@@ -157,8 +157,8 @@ impl Target {
     /// Records the owning cluster.
     pub(super) fn set_owner(&self, owner: &Owner) -> Result<()> {
         match self {
-            Target::Directory(folder) => {
-                let disk = FsDisk::new(folder).map_err(|error| at(folder, &error))?;
+            Target::Directory(directory) => {
+                let disk = FsDisk::new(directory).map_err(|error| at(directory, &error))?;
                 Ok(replace(&disk, CLUSTER_FILE, owner.encode().as_bytes())?)
             }
             #[cfg(feature = "s3")]
@@ -169,10 +169,10 @@ impl Target {
     /// Returns all backups.
     pub(crate) fn list(&self) -> Result<Vec<Entry>> {
         match self {
-            Target::Directory(folder) => {
+            Target::Directory(directory) => {
                 let mut entries = Vec::new();
-                for file in fs::read_dir(folder).map_err(|error| at(folder, &error))? {
-                    let name = file.map_err(|error| at(folder, &error))?.file_name();
+                for file in fs::read_dir(directory).map_err(|error| at(directory, &error))? {
+                    let name = file.map_err(|error| at(directory, &error))?.file_name();
                     entries.extend(name.to_str().and_then(Entry::parse));
                 }
                 Ok(entries)
@@ -188,9 +188,9 @@ impl Target {
     /// Returns the path where the files of a new backup are written.
     pub(crate) fn stage(&self, time: SystemTime) -> PathBuf {
         match self {
-            Target::Directory(folder) => {
+            Target::Directory(directory) => {
                 let state = State::Good;
-                folder.join(Entry { time, state }.name())
+                directory.join(Entry { time, state }.name())
             }
             #[cfg(feature = "s3")]
             Target::Bucket { stage, .. } => stage.clone(),
@@ -207,9 +207,9 @@ impl Target {
     ) -> Result<bool> {
         let name = entry.name();
         match self {
-            Target::Directory(folder) => {
+            Target::Directory(directory) => {
                 if is_wanted()? {
-                    files.finish(&folder.join(name)).map(|()| true)
+                    files.finish(&directory.join(name)).map(|()| true)
                 } else {
                     Ok(false)
                 }
@@ -229,10 +229,10 @@ impl Target {
     /// Deletes a backup. If this is interrupted, what remains counts as unfinished.
     pub(crate) fn delete(&self, entry: &Entry) -> Result<()> {
         match self {
-            Target::Directory(folder) => {
+            Target::Directory(directory) => {
                 let state = State::Unfinished;
-                let unfinished = folder.join(Entry { state, ..*entry }.name());
-                let path = folder.join(entry.name());
+                let unfinished = directory.join(Entry { state, ..*entry }.name());
+                let path = directory.join(entry.name());
                 fs::rename(&path, &unfinished).map_err(|error| at(&path, &error))?;
                 fs::remove_dir_all(&unfinished).map_err(|error| at(&unfinished, &error).into())
             }
@@ -245,7 +245,7 @@ impl Target {
 impl fmt::Display for Target {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Target::Directory(folder) => write!(f, "{}", folder.display()),
+            Target::Directory(directory) => write!(f, "{}", directory.display()),
             #[cfg(feature = "s3")]
             Target::Bucket { bucket, .. } => write!(f, "{bucket}"),
         }
@@ -263,7 +263,7 @@ mod tests {
         let time = SystemTime::UNIX_EPOCH + Duration::from_secs(1_797_703_205);
         for (state, name) in [
             (State::Good, "2026-12-19T18-00-05Z"),
-            (State::Damaged, "2026-12-19T18-00-05Z.damaged"),
+            (State::Corrupt, "2026-12-19T18-00-05Z.damaged"),
             (State::Unfinished, "2026-12-19T18-00-05Z.unfinished"),
         ] {
             let entry = Entry { time, state };

@@ -17,7 +17,7 @@ use dq_wire::disk::names::LOCK_FILE;
 mod json;
 
 /// Exit status if something is corrupt.
-const DAMAGED: u8 = 1;
+const CORRUPT: u8 = 1;
 
 /// Exit status if the directory cannot be read.
 const UNREADABLE: u8 = 2;
@@ -64,7 +64,7 @@ impl Check {
         match io::stdout().write_all(text.as_bytes()) {
             Err(error) => self.unreadable(&error),
             Ok(()) if report.is_sound() => ExitCode::SUCCESS,
-            Ok(()) => ExitCode::from(DAMAGED),
+            Ok(()) => ExitCode::from(CORRUPT),
         }
     }
 

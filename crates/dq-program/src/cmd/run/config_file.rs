@@ -160,12 +160,12 @@ fn read(run: &Command, given: &ArgMatches, path: &Path) -> Result<Settings, Stri
     let text = text(path)?;
     let mut settings = Settings::default();
     for (key, value) in &table(path, &text)? {
-        let place = format!("{file}:{}", line(&text, key.span().start));
+        let location = format!("{file}:{}", line(&text, key.span().start));
         let name = key.get_ref().as_ref();
-        let option = option(run, name).map_err(|error| format!("{place}: {error}"))?;
+        let option = option(run, name).map_err(|error| format!("{location}: {error}"))?;
         let argument = argument(option, name, value.get_ref())
-            .map_err(|error| format!("{place}: {name}: {error}"))?;
-        settings.locations.push((name.to_owned(), place));
+            .map_err(|error| format!("{location}: {name}: {error}"))?;
+        settings.locations.push((name.to_owned(), location));
         let source = given.value_source(option.get_id().as_str());
         let is_given = matches!(source, Some(CommandLine | EnvVariable));
         if !is_given {
@@ -242,7 +242,7 @@ fn with_locations(error: clap::Error, locations: &[(String, String)]) -> clap::E
     let notes: Vec<String> = locations
         .iter()
         .filter(|(name, _)| about.contains(&name.as_str()))
-        .map(|(name, place)| format!("{name} is set at {place}"))
+        .map(|(name, location)| format!("{name} is set at {location}"))
         .collect();
     if notes.is_empty() {
         return error;

@@ -32,9 +32,9 @@ pub(crate) struct Status {
 impl Status {
     pub(crate) fn run(&self) -> ExitCode {
         let began = Instant::now();
-        let patience = Duration::from_secs(self.wait.unwrap_or(0));
+        let wait_limit = Duration::from_secs(self.wait.unwrap_or(0));
         let is_settled = || self.target.report().is_ok_and(|report| report.is_settled());
-        while began.elapsed() < patience && !is_settled() {
+        while began.elapsed() < wait_limit && !is_settled() {
             std::thread::sleep(WAIT_INTERVAL);
         }
         loop {

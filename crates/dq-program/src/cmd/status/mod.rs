@@ -176,14 +176,14 @@ impl Report {
     }
 
     /// Returns what the leader says about another member; nothing if it runs an earlier release.
-    fn told_by_leader(&self, seen: &MemberState) -> Option<&MemberReport> {
+    fn leader_report(&self, seen: &MemberState) -> Option<&MemberReport> {
         let mut members = self.leader_status()?.report.members.iter();
         members.find(|member| member.id == seen.member.id)
     }
 
     /// Returns how many entries of the leader's log a member is missing or has not acknowledged.
     fn lag(&self, seen: &MemberState) -> Option<u64> {
-        let has = match self.told_by_leader(seen) {
+        let has = match self.leader_report(seen) {
             Some(member) => member.acknowledged_index,
             None => seen.node.as_ref()?.last_index,
         };
@@ -192,7 +192,7 @@ impl Report {
 
     /// Returns how long the leader has not heard from a member, if that is abnormally long.
     fn silent_for(&self, seen: &MemberState) -> Option<Duration> {
-        let ms = self.told_by_leader(seen)?.silent_ms?;
+        let ms = self.leader_report(seen)?.silent_ms?;
         Some(Duration::from_millis(ms))
     }
 
@@ -212,18 +212,18 @@ impl Report {
     /// Returns whether a member is down, or is running but cannot do its job.
     fn is_unhealthy(&self, seen: &MemberState) -> bool {
         let is_unheard = |leader: &NodeStatus| leader.silent.contains(&seen.member.id);
-        let has_trouble = |own: &NodeStatus| {
+        let has_problem = |own: &NodeStatus| {
             own.disk.is_some() || own.has_no_vote && seen.member.role == Role::Voter
         };
         seen.silence().is_some()
             || self.leader_status().is_some_and(is_unheard)
             || self.is_behind(seen)
-            || seen.node.as_ref().is_some_and(has_trouble)
+            || seen.node.as_ref().is_some_and(has_problem)
     }
 
     /// Returns whether a member responds to the leader but is not catching up.
     fn is_behind(&self, seen: &MemberState) -> bool {
-        self.told_by_leader(seen)
+        self.leader_report(seen)
             .is_some_and(|told| told.is_behind && told.silent_ms.is_none())
     }
 

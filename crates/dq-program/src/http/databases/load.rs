@@ -43,7 +43,7 @@ const PART_TIME: Duration = Duration::from_secs(30);
 /// A temporary file, deleted with its directory on drop.
 pub(super) struct TempFile {
     path: PathBuf,
-    _folder: StagingDir,
+    _directory: StagingDir,
 }
 
 impl Databases {
@@ -94,8 +94,8 @@ async fn connect(pool: &Pool) -> dq_client::Result<Connection> {
 /// Writes a body to a temporary file.
 async fn receive(mut body: Incoming) -> Result<TempFile, Failure> {
     let of_disk = |error: io::Error| {
-        let folder = std::env::temp_dir();
-        Failure::unavailable(format!("cannot write to {}: {error}", folder.display()))
+        let directory = std::env::temp_dir();
+        Failure::unavailable(format!("cannot write to {}: {error}", directory.display()))
     };
     let (received, mut file) = temporary().map_err(of_disk)?;
     let mut left = BYTES_MAX;
@@ -132,13 +132,13 @@ pub(super) fn temporary() -> io::Result<(TempFile, File)> {
     // In a container, a restarted process has the same pid as the one that crashed.
     let (process, now) = (std::process::id(), jiff::Timestamp::now().as_nanosecond());
     let name = format!("dq-load-{process}-{now}");
-    let folder = StagingDir::create(&std::env::temp_dir().join(name));
-    let folder = folder.map_err(|error| io::Error::other(error.to_string()))?;
-    let path = folder.path().join("received");
+    let directory = StagingDir::create(&std::env::temp_dir().join(name));
+    let directory = directory.map_err(|error| io::Error::other(error.to_string()))?;
+    let path = directory.path().join("received");
     let file = File::create_new(&path)?;
     let received = TempFile {
         path,
-        _folder: folder,
+        _directory: directory,
     };
     Ok((received, file))
 }

@@ -66,7 +66,7 @@ impl Statement {
 
 fn asks_journal_mode(sql: &str) -> bool {
     let tokens = lexemes(sql.as_bytes()).filter(|(lexeme, _)| !lexeme.is_blank());
-    let mut tokens = tokens.map(|(_, place)| &sql[place]).peekable();
+    let mut tokens = tokens.map(|(_, span)| &sql[span]).peekable();
     let mut take = |word| tokens.next_if(|token| is_in(&[word], token)).is_some();
     let begins_so = take("PRAGMA") && (!take("main") || take(".")) && take("journal_mode");
     begins_so && tokens.all(|token| token == ";")

@@ -256,11 +256,14 @@ impl EventStream {
         let mut event = format!("id: {id}\ndata: {{\"query\":{number},").into_bytes();
         event.extend_from_slice(&content[1..]);
         event.extend_from_slice(b"\n\n");
-        let room = self.memory.try_acquire(self.address, event.len());
-        if room.is_none() {
+        let permit = self.memory.try_acquire(self.address, event.len());
+        if permit.is_none() {
             return Err("too many large requests at the same time".to_owned());
         }
-        let sent = self.out.send(Bytes::from_owner(Buffer(event, room))).await;
+        let sent = self
+            .out
+            .send(Bytes::from_owner(Buffer(event, permit)))
+            .await;
         sent.map_err(str::to_owned)
     }
 }

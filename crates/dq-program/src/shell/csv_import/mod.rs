@@ -250,11 +250,11 @@ impl Inserter<'_> {
             return error.into();
         }
         let refused = self.batch.find_refused(self.session, self.columns);
-        let place = match refused.and_then(|index| self.lines.get(index)) {
+        let location = match refused.and_then(|index| self.lines.get(index)) {
             Some(line) => format!("line {line}"),
             None => format!("from line {} on", self.lines.front().unwrap_or(&1)),
         };
-        wrong(format!("{place}: {}", ShellError::from(error))).into()
+        wrong(format!("{location}: {}", ShellError::from(error))).into()
     }
 }
 

@@ -125,7 +125,7 @@ impl<R: BufRead> Reader<R> {
                 column: 0,
                 returned: false,
                 returned_within: false,
-                place: ScanState::Start,
+                state: ScanState::Start,
                 opened: (0, 0),
             },
         }
@@ -178,7 +178,7 @@ impl<R: BufRead> Reader<R> {
     /// Reads the next row; returns false at the end.
     pub(crate) fn read(&mut self, row: &mut Row) -> Result<bool, Failure> {
         let scanner = &mut self.scanner;
-        scanner.place = ScanState::Start;
+        scanner.state = ScanState::Start;
         row.clear(scanner.line);
         let mut begun = false;
         loop {
@@ -188,7 +188,7 @@ impl<R: BufRead> Reader<R> {
                 Err(error) => return Err(Failure::Input(scanner.line, scanner.column, error)),
             };
             if chunk.is_empty() {
-                if scanner.place == ScanState::Quoted {
+                if scanner.state == ScanState::Quoted {
                     return Err(scanner.open_quote());
                 }
                 if begun {
@@ -214,7 +214,7 @@ impl<R: BufRead> Reader<R> {
                 return Ok(true);
             }
             if row.size() > self.size_max {
-                return Err(match scanner.place {
+                return Err(match scanner.state {
                     ScanState::Quoted => scanner.open_quote(),
                     _ => Failure::Large(row.line),
                 });
@@ -233,7 +233,7 @@ struct Scanner {
     returned: bool,
     /// The same within quotes.
     returned_within: bool,
-    place: ScanState,
+    state: ScanState,
     /// Line and column of the last opening quote.
     opened: (usize, usize),
 }
@@ -258,7 +258,7 @@ impl Scanner {
     }
 
     fn end_value(&self, row: &mut Row) {
-        if self.format.trim && self.place == ScanState::Plain {
+        if self.format.trim && self.state == ScanState::Plain {
             let kept = row.bytes.trim_ascii_end().len();
             row.bytes.truncate(kept);
         }
@@ -272,7 +272,7 @@ impl Scanner {
             Some(end) => byte == end,
             None => matches!(byte, b'\r' | b'\n'),
         };
-        self.place = match (self.place, byte) {
+        self.state = match (self.state, byte) {
             (ScanState::Quoted, b'"') => ScanState::Quote,
             (ScanState::Quoted, _) | (ScanState::Quote, b'"') => {
                 row.bytes.push(byte);
@@ -305,7 +305,7 @@ impl Scanner {
             }
             _ => {
                 // A leading tab may only be there for alignment.
-                let is_padding = self.place == ScanState::Start && byte == b'\t';
+                let is_padding = self.state == ScanState::Start && byte == b'\t';
                 for (count, other) in row.others.iter_mut().zip(OTHER_SEPARATORS) {
                     *count += usize::from(byte == other && !is_padding);
                 }
@@ -314,12 +314,12 @@ impl Scanner {
             }
         };
         self.count_line(byte);
-        Ok(is_end && self.place == ScanState::Start)
+        Ok(is_end && self.state == ScanState::Start)
     }
 
     /// Counts lines as editors do, with CRLF as a single line ending.
     fn count_line(&mut self, byte: u8) {
-        let is_within = byte == b'\r' && self.place == ScanState::Quoted;
+        let is_within = byte == b'\r' && self.state == ScanState::Quoted;
         let is_counted = std::mem::replace(&mut self.returned_within, is_within);
         if byte == b'\n' || self.returned || is_within {
             self.line += usize::from(!(is_counted && byte == b'\n'));
@@ -435,9 +435,9 @@ mod tests {
         let (found, failure) = rows("a,b\n1,ü\n2,\"ü\n3,4\n", CSV);
         assert_eq!(found.len(), 2);
         assert!(matches!(failure, Some(Failure::Open(3, 3))), "{failure:?}");
-        for (text, place) in [("a,\"b\" c\n", 6), ("a, \"b\"\n", 4)] {
+        for (text, state) in [("a,\"b\" c\n", 6), ("a, \"b\"\n", 4)] {
             let (_, failure) = rows(text, CSV);
-            let is_there = matches!(failure, Some(Failure::TextOutsideQuotes { line: 1, column, .. }) if column == place);
+            let is_there = matches!(failure, Some(Failure::TextOutsideQuotes { line: 1, column, .. }) if column == state);
             assert!(is_there, "{text}: {failure:?}");
         }
         let (_, failure) = rows(&"x".repeat(2000), CSV);

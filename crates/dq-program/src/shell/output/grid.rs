@@ -86,7 +86,7 @@ impl Grid {
     pub(crate) fn fit(&self, widths: &mut [Width], line: usize) {
         let [left, between, right] = self.bars.map(UnicodeWidthStr::width);
         let bars = left + between * widths.len().saturating_sub(1) + right;
-        let room = line.saturating_sub(bars);
+        let available = line.saturating_sub(bars);
         // Widths that the user chose are kept.
         let narrowed = |column: &Width, most: usize| {
             if column.wraps {
@@ -99,10 +99,10 @@ impl Grid {
             let widths = widths.iter().map(|column| narrowed(column, most));
             widths.fold(0, usize::saturating_add)
         };
-        if all(usize::MAX) <= room {
+        if all(usize::MAX) <= available {
             return;
         }
-        let most = (NARROW..=room).rfind(|most| all(*most) <= room);
+        let most = (NARROW..=available).rfind(|most| all(*most) <= available);
         let most = most.unwrap_or(NARROW);
         for column in widths {
             let width = narrowed(column, most);

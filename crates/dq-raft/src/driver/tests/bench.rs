@@ -3,9 +3,9 @@
 use dq_wire::{Configuration, EntryKind};
 
 use crate::driver::{ChangeError, Driver, Effect, ProposeError, RaftRole, ReadOptions};
-use crate::kit::*;
 use crate::log::cache::Trailing;
 use crate::message::*;
+use crate::testutil::*;
 use crate::types::{DiskOp, LogEntry, Payload, Persist, Recovered, SnapshotMeta};
 
 /// More than any log in these tests holds.

@@ -5,8 +5,8 @@ use dq_wire::Role;
 use super::bench::*;
 use super::reads::{echo, leader, lease, stamps};
 use crate::driver::{Driver, ReadOptions};
-use crate::kit::*;
 use crate::message::*;
+use crate::testutil::*;
 
 #[test]
 fn sequence_numbers_go_only_to_known_dq_peers() {

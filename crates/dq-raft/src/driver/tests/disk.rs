@@ -4,14 +4,14 @@ use std::collections::VecDeque;
 
 use super::bench::*;
 use crate::driver::{DiskTrouble, RaftRole};
-use crate::kit::*;
 use crate::message::*;
+use crate::testutil::*;
 
 /// Longer than the grace period for disk trouble, in ms.
 const LONG: u64 = 2100;
 
 /// Returns the acknowledgement of a voter with a healthy or unhealthy disk.
-fn of_disk(fit: bool) -> Option<Echo> {
+fn of_disk(fit: bool) -> Option<HeartbeatAck> {
     let mut echo = dq()?;
     echo.features.disk_unfit = !fit;
     Some(echo)
@@ -24,7 +24,7 @@ fn pass(bench: &mut Bench, ms: u64, fit: [bool; 2]) -> Option<u64> {
     for _ in 0..ms / 20 {
         bench.pass(20);
         for (to, message) in bench.sent() {
-            let answer = match message {
+            let response = match message {
                 Message::AppendEntries(append) => {
                     let echo = of_disk(fit[to as usize - 2]);
                     result(append.term, 0, append.end(), echo)
@@ -35,7 +35,7 @@ fn pass(bench: &mut Bench, ms: u64, fit: [bool; 2]) -> Option<u64> {
                 }
                 _ => continue,
             };
-            bench.receive(to, answer);
+            bench.receive(to, response);
         }
     }
     asked

@@ -2,8 +2,8 @@
 
 use super::bench::Bench;
 use crate::driver::{Driver, Options, RaftRole};
-use crate::kit::*;
 use crate::message::*;
+use crate::testutil::*;
 
 /// Returns node `id` of three voters, with a log that ends at 2 in term 1.
 fn node(id: u64) -> Bench {
@@ -17,7 +17,7 @@ fn node(id: u64) -> Bench {
 }
 
 /// Delivers a heartbeat of node 3.
-fn hear(bench: &mut Bench, stamp: Stamp) {
+fn hear(bench: &mut Bench, stamp: HeartbeatSeq) {
     let heartbeat = AppendEntries {
         term: 1,
         prev_index: 2,
@@ -32,7 +32,7 @@ fn hear(bench: &mut Bench, stamp: Stamp) {
 
 fn follower(id: u64) -> Bench {
     let mut bench = node(id);
-    hear(&mut bench, Stamp::FAST_HEARTBEAT);
+    hear(&mut bench, HeartbeatSeq::FAST_HEARTBEAT);
     bench
 }
 
@@ -88,7 +88,7 @@ fn silence_adapts_to_recent_gaps() {
         let mut bench = follower(1);
         bench.pass(400);
         for _ in 0..=calm_ms / 100 {
-            hear(&mut bench, Stamp::FAST_HEARTBEAT);
+            hear(&mut bench, HeartbeatSeq::FAST_HEARTBEAT);
             bench.pass(100);
         }
         assert_eq!(100 + time_to_stand(&mut bench), expected);
@@ -117,7 +117,7 @@ fn unmarked_heartbeats_keep_the_election_timeout() {
     for mut bench in [node(1), follower(1)] {
         for _ in 0..11 {
             bench.pass(100);
-            hear(&mut bench, Stamp::default());
+            hear(&mut bench, HeartbeatSeq::default());
         }
         see_crash(&mut bench);
         assert!(time_to_stand(&mut bench) >= 2900);
@@ -129,7 +129,7 @@ fn false_alarm_is_not_repeated() {
     let mut bench = follower(1);
     see_crash(&mut bench);
     assert_eq!(time_to_stand(&mut bench), 0);
-    hear(&mut bench, Stamp::FAST_HEARTBEAT);
+    hear(&mut bench, HeartbeatSeq::FAST_HEARTBEAT);
     see_crash(&mut bench);
     assert!(time_to_stand(&mut bench) >= 2900);
 }
@@ -155,7 +155,7 @@ fn crossing_pre_votes_leave_one_candidate() {
 
 #[test]
 fn heartbeats_are_marked_unless_a_voter_lacks_the_detector() {
-    let mut detects = Echo::default();
+    let mut detects = HeartbeatAck::default();
     detects.features.failure_detector = true;
     for (third, marked) in [(Some(detects), true), (dq(), false), (None, false)] {
         let mut bench = node(1);

@@ -6,8 +6,8 @@ use raft::StateRole;
 use super::bench::*;
 use crate::driver::RaftRole::*;
 use crate::driver::{Bounds, Driver, Effect, Options};
-use crate::kit::*;
 use crate::message::*;
+use crate::testutil::*;
 use crate::types::{DiskOp, Recovered};
 
 fn last_indexes(bench: &mut Bench) -> Vec<u64> {
@@ -192,11 +192,11 @@ fn pre_vote_is_granted_to_node_one_term_behind() {
     assert_eq!((bench.driver.term(), bench.driver.raw.raft.vote), (3, 2));
     let mut asked = |log, pre_vote| {
         bench.receive(3, ask(3, 3, log, pre_vote, false));
-        let answers = bench.sent().into_iter().filter_map(|sent| match sent {
+        let responses = bench.sent().into_iter().filter_map(|sent| match sent {
             (3, Message::RequestVoteResult(result)) => Some((result.granted, result.term)),
             _ => None,
         });
-        answers.collect::<Vec<_>>()
+        responses.collect::<Vec<_>>()
     };
     assert_eq!(asked((3, 1), true), [(true, 3)], "which promises nothing");
     assert_eq!(asked((2, 1), true), [(false, 3)], "its log is too short");

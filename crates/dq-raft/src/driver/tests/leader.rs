@@ -6,9 +6,9 @@ use super::bench::*;
 use crate::c_node::{self, CNode};
 use crate::driver::RaftRole::*;
 use crate::driver::{Driver, Effect, Leadership, ProposeError};
-use crate::kit::*;
 use crate::log::cache::Trailing;
 use crate::message::*;
+use crate::testutil::*;
 use crate::types::DiskOp;
 
 #[test]

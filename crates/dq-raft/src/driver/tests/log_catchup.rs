@@ -4,9 +4,9 @@ use dq_wire::Role;
 
 use super::bench::*;
 use crate::driver::{Driver, Effect};
-use crate::kit::*;
 use crate::log::cache::Trailing;
 use crate::message::*;
+use crate::testutil::*;
 use crate::types::{DiskOp, LogEntry, LogRange};
 
 /// The size of a command in these tests, in bytes.
@@ -344,7 +344,7 @@ fn snapshot_without_progress_is_resent() {
 fn snapshot_is_resent_soon_after_rejection() {
     let mut bench = sending();
     // A rejection, as after a full disk. A numbered response with the same index would be to a heartbeat.
-    bench.receive(2, result(2, 22, 2, Some(Echo::default())));
+    bench.receive(2, result(2, 22, 2, Some(HeartbeatAck::default())));
     bench.driver.snapshot_sent(2, true);
     let heartbeat = result(2, 22, 2, plain_echo(1, 0));
     bench.pass(60);

@@ -2,8 +2,8 @@
 
 use super::bench::*;
 use crate::driver::{Driver, RaftRole};
-use crate::kit::*;
 use crate::message::Message;
+use crate::testutil::*;
 use crate::types::{DiskOp, LogEntry, Recovered};
 use dq_wire::Role;
 

@@ -2,6 +2,7 @@
 
 mod bench;
 mod change;
+mod chunks;
 mod connections;
 mod disk;
 mod failure_detector;
@@ -9,6 +10,5 @@ mod follower;
 mod leader;
 mod log_catchup;
 mod lost_log;
-mod pieces;
 mod reads;
 mod single;

@@ -6,10 +6,10 @@ use super::bench::*;
 use crate::cluster::*;
 use crate::driver::RaftRole::*;
 use crate::driver::ReadState::*;
-use crate::driver::bounds::STAMPS_MAX;
+use crate::driver::bounds::HEARTBEAT_SEQS_MAX;
 use crate::driver::{Driver, ReadMode, ReadOptions, ReadState};
-use crate::kit::*;
 use crate::message::*;
+use crate::testutil::*;
 
 pub(super) fn lease(found: u64) -> ReadOptions {
     let bound = ReadOptions::lease_ms(&options(1));
@@ -54,15 +54,15 @@ fn leader_with_lease() -> (Bench, u64, u32) {
     (bench, asked, seq)
 }
 
-pub(super) fn echo(seq: u32, lease_ms: u32) -> Option<Echo> {
-    Some(Echo {
+pub(super) fn echo(seq: u32, lease_ms: u32) -> Option<HeartbeatAck> {
+    Some(HeartbeatAck {
         seq,
         lease_ms,
         ..dq().unwrap_or_default()
     })
 }
 
-pub(super) fn stamps(bench: &mut Bench, to: u64) -> Vec<Stamp> {
+pub(super) fn stamps(bench: &mut Bench, to: u64) -> Vec<HeartbeatSeq> {
     let appends = bench.appends_to(to);
     appends.iter().map(|append| append.stamp).collect()
 }
@@ -72,7 +72,7 @@ fn stamped(term: u64, prev: (u64, u64), seq: u32, release: bool) -> Message {
         unreachable!("made so")
     };
     Message::AppendEntries(AppendEntries {
-        stamp: Stamp { seq, release },
+        stamp: HeartbeatSeq { seq, release },
         ..message
     })
 }
@@ -86,7 +86,7 @@ fn read_waits_for_later_heartbeat() {
     assert_eq!(bench.driver.read_state(&first), Waiting);
     bench.take();
     let (seq, release) = (1, false);
-    assert_eq!(stamps(&mut bench, 2), [Stamp { seq, release }]);
+    assert_eq!(stamps(&mut bench, 2), [HeartbeatSeq { seq, release }]);
     let second = read_request(&bench);
     bench.echo(2, 4, 1, 0);
     assert_eq!(bench.driver.read_state(&first), Confirmed);
@@ -100,7 +100,7 @@ fn read_waits_for_later_heartbeat() {
 #[test]
 fn unacknowledged_heartbeats_are_bounded() {
     let mut bench = leader(ReadOptions::default());
-    for _ in 0..STAMPS_MAX + 10 {
+    for _ in 0..HEARTBEAT_SEQS_MAX + 10 {
         bench.driver.confirm(bench.now);
         bench.driver.ready(&mut Vec::new());
     }
@@ -111,7 +111,7 @@ fn unacknowledged_heartbeats_are_bounded() {
     // The oldest numbers are forgotten, and the newest count.
     bench.echo(2, 4, 3, 0);
     bench.driver.confirm(bench.now);
-    bench.echo(3, 4, STAMPS_MAX as u32 + 11, 0);
+    bench.echo(3, 4, HEARTBEAT_SEQS_MAX as u32 + 11, 0);
     assert_eq!(bench.driver.read_state(&first), Confirmed);
 }
 
@@ -156,7 +156,11 @@ fn lost_read_heartbeat_is_retried() {
     bench.echo(3, 4, seq, 0);
     assert_eq!(bench.driver.read_state(&read_request), Confirmed);
     bench.pass(60);
-    assert_eq!(stamps(&mut bench, 3), [Stamp::default()], "no read waits");
+    assert_eq!(
+        stamps(&mut bench, 3),
+        [HeartbeatSeq::default()],
+        "no read waits"
+    );
 }
 
 #[test]
@@ -321,7 +325,7 @@ fn transfer_releases_leases_first() {
     bench.sent();
     bench.begin(|driver, now| driver.transfer(now, 2));
     let (seq, release) = (seq + 1, true);
-    assert_eq!(stamps(&mut bench, 2), [Stamp { seq, release }]);
+    assert_eq!(stamps(&mut bench, 2), [HeartbeatSeq { seq, release }]);
     bench.echo(2, 5, seq, 0);
     let asked = |(_, message): &(u64, Message)| matches!(message, Message::TimeoutNow { .. });
     assert!(bench.sent().iter().any(asked));

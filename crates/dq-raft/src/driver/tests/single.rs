@@ -4,7 +4,7 @@ use dq_wire::EntryKind;
 
 use crate::cluster::*;
 use crate::driver::{Driver, Effect, Leadership, ProposeError, RaftRole};
-use crate::kit::*;
+use crate::testutil::*;
 use crate::types::{DiskOp, Recovered};
 
 fn effects(driver: &mut Driver) -> Vec<Effect> {

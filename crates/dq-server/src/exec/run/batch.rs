@@ -496,11 +496,11 @@ fn statement_size_max(sql: &[u8]) -> usize {
         return sql.len();
     };
     let is_empty = |lexeme: &Lexeme| lexeme.is_blank() || *lexeme == Lexeme::Other(b';');
-    for (lexeme, place) in lexemes(head).skip_while(|(lexeme, _)| is_empty(lexeme)) {
+    for (lexeme, span) in lexemes(head).skip_while(|(lexeme, _)| is_empty(lexeme)) {
         match lexeme {
-            Lexeme::Other(b';') => return place.end,
+            Lexeme::Other(b';') => return span.end,
             // Only the body of a trigger continues after a semicolon.
-            Lexeme::Word if head[place].eq_ignore_ascii_case(b"TRIGGER") => break,
+            Lexeme::Word if head[span].eq_ignore_ascii_case(b"TRIGGER") => break,
             _ => {}
         }
     }

@@ -259,10 +259,10 @@ mod tests {
 
     #[test]
     fn c_dqlite_limit_is_named_only_for_large_snapshots() {
-        let told = |kind: io::ErrorKind, size| add_size_hint(kind.into(), size).to_string();
+        let message = |kind: io::ErrorKind, size| add_size_hint(kind.into(), size).to_string();
         let large = C_SNAPSHOT_BYTES_MAX + 1;
-        assert!(told(io::ErrorKind::BrokenPipe, large).contains("500 MiB"));
-        assert!(!told(io::ErrorKind::BrokenPipe, large - 1).contains("MiB"));
-        assert!(!told(io::ErrorKind::TimedOut, large).contains("MiB"));
+        assert!(message(io::ErrorKind::BrokenPipe, large).contains("500 MiB"));
+        assert!(!message(io::ErrorKind::BrokenPipe, large - 1).contains("MiB"));
+        assert!(!message(io::ErrorKind::TimedOut, large).contains("MiB"));
     }
 }

@@ -1,6 +1,6 @@
 //! Dispatches the node's outputs to sockets and threads.
 
-use dq_raft::{DiskOp, Message, Persist, Stamp};
+use dq_raft::{DiskOp, HeartbeatSeq, Message, Persist};
 
 use super::EventLoop;
 use crate::exec::Job;
@@ -19,12 +19,12 @@ impl EventLoop {
             match output {
                 Output::Send {
                     conn,
-                    pieces,
+                    chunks,
                     notify,
                 } => {
                     if let Some(socket) = self.sockets.get_mut(&conn) {
-                        for piece in pieces {
-                            socket.push(piece);
+                        for chunk in chunks {
+                            socket.push(chunk);
                         }
                         socket.notify |= notify;
                         self.to_flush.push_back(conn);
@@ -81,7 +81,7 @@ impl EventLoop {
                     let old = self.parts.reads.applied(&name, version);
                     self.hold(old);
                 }
-                Output::ReadReady(id, answer) => self.parts.reads.ready(id, answer),
+                Output::ReadReady(id, response) => self.parts.reads.ready(id, response),
                 Output::AskReadIndex(address) => {
                     self.parts
                         .read_index
@@ -133,18 +133,19 @@ impl EventLoop {
                 .background
                 .send_snapshot(&self.parts.peers, to, address, term, meta);
         }
-        let Some(pieces) = codec::encode(&message, 0) else {
+        let Some(chunks) = codec::encode(&message, 0) else {
             log::error!("message to node {to} dropped: larger than nodes accept");
             return;
         };
-        if matches!(&message, Message::AppendEntries(m) if m.stamp == Stamp::FAST_HEARTBEAT) {
+        if matches!(&message, Message::AppendEntries(m) if m.stamp == HeartbeatSeq::FAST_HEARTBEAT)
+        {
             self.parts.peers.keep_alive(to, address);
         }
         let numbered = message.is_numbered();
         if !self
             .parts
             .peers
-            .send(now_ms(), to, address, pieces, numbered)
+            .send(now_ms(), to, address, chunks, numbered)
         {
             self.feed(Input::PeerLost(to));
         }

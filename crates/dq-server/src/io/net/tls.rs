@@ -483,9 +483,9 @@ impl Handshake {
                         code: 1,
                         message: b"this node takes connections with TLS only",
                     };
-                    let mut answer = Vec::new();
-                    failure.encode(&mut answer);
-                    let _ = self.stream.write(&answer);
+                    let mut response = Vec::new();
+                    failure.encode(&mut response);
+                    let _ = self.stream.write(&response);
                     return Err(HandshakeError::NotTls);
                 }
                 let connection = ServerConnection::new(tls.server())

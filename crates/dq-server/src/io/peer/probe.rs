@@ -10,25 +10,25 @@ use dq_wire::{NodeReport, Request, Response, Rows, Server, ValueRef};
 use crate::io::mailbox::Mailbox;
 use crate::io::net::dial::{Connector, Link};
 use crate::io::sys::threads;
-use crate::node::{Answer, Input, Polled};
+use crate::node::{Input, Polled, ProbeResponse};
 
 /// The timeout for connecting to a member, and for each response.
 const TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// The maximum response size, which is enough for several thousand members.
-const ANSWER_BYTES_MAX: u64 = 1 << 20;
+const RESPONSE_BYTES_MAX: u64 = 1 << 20;
 
 /// Starts probing the members. All responses are delivered in a single message.
 pub(crate) fn start(connector: Connector, mailbox: Mailbox, members: Vec<(u64, String)>) {
-    let silent = |&(id, _): &(u64, String)| Polled { id, answer: None };
+    let silent = |&(id, _): &(u64, String)| Polled { id, response: None };
     let silent = members.iter().map(silent).collect();
     let failed = mailbox.clone();
     let round = move || {
-        let answers = threads::map("dq-poll", &members, |(_, address)| {
+        let responses = threads::map("dq-poll", &members, |(_, address)| {
             ask(&connector, address).ok()
         });
-        let answers = members.iter().zip(answers);
-        let polled = answers.map(|(&(id, _), answer)| Polled { id, answer });
+        let responses = members.iter().zip(responses);
+        let polled = responses.map(|(&(id, _), response)| Polled { id, response });
         mailbox.report(Input::Polled(polled.collect()));
     };
     if threads::spawn("dq-poll", &failed, round).is_err() {
@@ -64,8 +64,8 @@ pub(crate) fn foreign() -> io::Error {
 }
 
 /// Asks the node at `address` for its metadata, its leader, its members, its cluster and its id.
-fn ask(connector: &Connector, address: &str) -> io::Result<Answer> {
-    let mut answer = Answer::default();
+fn ask(connector: &Connector, address: &str) -> io::Result<ProbeResponse> {
+    let mut probed = ProbeResponse::default();
     let mut stream = connector.open_as_client(address, TIMEOUT)?;
     let requests = [
         Request::Describe { format: 0 },
@@ -77,15 +77,15 @@ fn ask(connector: &Connector, address: &str) -> io::Result<Answer> {
             Response::Metadata {
                 failure_domain,
                 weight,
-            } => (answer.failure_domain, answer.weight) = (failure_domain, weight),
-            Response::Server { id, .. } => answer.leader = id,
+            } => (probed.failure_domain, probed.weight) = (failure_domain, weight),
+            Response::Server { id, .. } => probed.leader = id,
             Response::Servers { list } => {
                 let servers = list.iter().map(|entry| Server {
                     id: entry.id,
                     address: String::from_utf8_lossy(entry.address).into_owned(),
                     role: entry.role,
                 });
-                answer.members.servers = servers.collect();
+                probed.members.servers = servers.collect();
             }
             _ => {
                 return Err(io::Error::other("unexpected response to a probe"));
@@ -93,17 +93,17 @@ fn ask(connector: &Connector, address: &str) -> io::Result<Answer> {
         }
         Ok(())
     })?;
-    answer.cluster = cluster_of(&mut stream)?;
+    probed.cluster = cluster_of(&mut stream)?;
     // C dqlite and earlier releases reject STATUS, each in their own way.
     let known = exchange(&mut stream, &[Request::Status], |response| {
         if let Response::Rows(rows) = response {
-            answer.reads_pieces = true;
-            answer.id = report_in(rows).and_then(|report| report.id);
+            probed.reads_chunks = true;
+            probed.id = report_in(rows).and_then(|report| report.id);
         }
         Ok(())
     });
-    answer.reads_pieces &= known.is_ok();
-    Ok(answer)
+    probed.reads_chunks &= known.is_ok();
+    Ok(probed)
 }
 
 /// Extracts the report from a STATUS response. Early releases do not include one.
@@ -133,7 +133,7 @@ pub(crate) fn exchange(
         stream.read_exact(&mut head)?;
         let header = Header::decode(&head).map_err(io::Error::other)?;
         let size = header
-            .checked_body_size(ANSWER_BYTES_MAX)
+            .checked_body_size(RESPONSE_BYTES_MAX)
             .map_err(io::Error::other)?;
         let mut body = vec![0; size];
         stream.read_exact(&mut body)?;

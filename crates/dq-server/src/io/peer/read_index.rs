@@ -99,7 +99,7 @@ impl ReadIndexClient {
         let (read_index, queue) = unbounded();
         let (connector, timeout, mailbox) =
             (self.connector.clone(), self.timeout, self.mailbox.clone());
-        let work = move || answer(&queue, &connector, timeout, &mailbox);
+        let work = move || serve(&queue, &connector, timeout, &mailbox);
         match threads::spawn("dq-read-index", &self.mailbox, work) {
             Ok(_) => Some(read_index),
             Err(error) => {
@@ -113,18 +113,18 @@ impl ReadIndexClient {
 }
 
 /// The thread's main loop, which runs until the channel closes.
-fn answer(queue: &Receiver<Target>, connector: &Connector, timeout: Duration, mailbox: &Mailbox) {
+fn serve(queue: &Receiver<Target>, connector: &Connector, timeout: Duration, mailbox: &Mailbox) {
     let mut open: Option<LeaderConnection> = None;
     for (address, cluster, is_pending) in queue {
         let kept = open.take_if(|connection| connection.address == address);
         // The leader may have closed an idle connection.
-        let answer = kept.and_then(|mut connection| Some((connection.ask().ok()?, connection)));
-        let answer = match answer {
-            Some(answer) => Ok(answer),
+        let serve = kept.and_then(|mut connection| Some((connection.ask().ok()?, connection)));
+        let serve = match serve {
+            Some(serve) => Ok(serve),
             None => LeaderConnection::open(connector, address, cluster, timeout)
                 .and_then(|mut connection| Ok((connection.ask()?, connection))),
         };
-        let index = match answer {
+        let index = match serve {
             Ok((index, connection)) => {
                 // Reconnect after "not leader", because the leader's host name may have resolved to another node.
                 open = (index != Err(NoReadIndex::Later)).then_some(connection);
@@ -157,9 +157,9 @@ impl LeaderConnection {
     }
 
     fn ask(&mut self) -> io::Result<Result<u64, NoReadIndex>> {
-        let mut answer = Err(NoReadIndex::Unsupported);
+        let mut serve = Err(NoReadIndex::Unsupported);
         probe::exchange(&mut self.link, &[Request::ReadIndex], |response| {
-            answer = match response {
+            serve = match response {
                 Response::Metadata { failure_domain, .. } => Ok(failure_domain),
                 Response::Failure { code, .. } if code == NOT_LEADER.code => {
                     Err(NoReadIndex::Later)
@@ -169,7 +169,7 @@ impl LeaderConnection {
             };
             Ok(())
         })?;
-        Ok(answer)
+        Ok(serve)
     }
 }
 
@@ -185,7 +185,7 @@ mod tests {
     use crate::io::net::dial::PlainDialer;
 
     /// Reads a request and sends `response`.
-    fn answer_one(stream: &mut TcpStream, response: &Response<'_>) {
+    fn serve_one(stream: &mut TcpStream, response: &Response<'_>) {
         let mut request = [0; Header::SIZE + 8];
         stream.read_exact(&mut request).expect("a request");
         let header = Header::decode(&request).expect("a header");
@@ -213,11 +213,11 @@ mod tests {
                 weight: 1,
             };
             let mut stream = accept(&listener);
-            answer_one(&mut stream, &index);
-            answer_one(&mut stream, &failure(NOT_LEADER.code));
+            serve_one(&mut stream, &index);
+            serve_one(&mut stream, &failure(NOT_LEADER.code));
             drop(stream);
             // C dqlite's response to an unknown schema.
-            answer_one(&mut accept(&listener), &failure(1005));
+            serve_one(&mut accept(&listener), &failure(1005));
         });
         let (mailbox, mail) = Mailbox::detached();
         let connector = Connector::new(1, "127.0.0.1:1", Arc::new(PlainDialer), None);
@@ -225,7 +225,7 @@ mod tests {
         let mut ask = || {
             read_index.ask(address.clone(), None);
             match mail.recv() {
-                Ok(Mail::Input(Input::ReadIndex(answer))) => answer,
+                Ok(Mail::Input(Input::ReadIndex(serve))) => serve,
                 other => panic!("{other:?}"),
             }
         };
@@ -259,9 +259,9 @@ mod tests {
         assert!(matches!(failed, Ok(Mail::Input(Input::ReadIndex(Err(_))))));
 
         read_index.ask(address(&new), None);
-        answer_one(&mut late, &index(7));
+        serve_one(&mut late, &index(7));
         assert_eq!(late.read(&mut [0]).expect("the thread ends"), 0);
-        answer_one(&mut accept(&new), &index(9));
+        serve_one(&mut accept(&new), &index(9));
         assert!(matches!(
             mail.recv(),
             Ok(Mail::Input(Input::ReadIndex(Ok(9))))

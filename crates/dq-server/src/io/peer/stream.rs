@@ -311,8 +311,8 @@ fn open(
 ) -> io::Result<Link> {
     let mut meeting = Meeting::Same;
     if connector.cluster.is_some() || doubts.is_some() {
-        let answer = probe::cluster_of(&mut connector.open_as_client(address, DIAL_TIMEOUT)?);
-        meeting = plan::meet_asked(connector.cluster, answer)?;
+        let response = probe::cluster_of(&mut connector.open_as_client(address, DIAL_TIMEOUT)?);
+        meeting = plan::meet_asked(connector.cluster, response)?;
     }
     if let Some(doubts) = doubts.filter(|_| meeting != Meeting::Same) {
         // Dropping the report is fine, because we will encounter the node again.

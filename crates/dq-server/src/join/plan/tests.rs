@@ -11,13 +11,13 @@ const C: &str = "10.0.0.3:9000";
 /// The end of the log of the node under test.
 const END: (u64, u64) = (2, 10);
 
-fn us(id: u64, address: &str, members: &[(u64, &str)]) -> Us {
+fn local_node(id: u64, address: &str, members: &[(u64, &str)]) -> LocalNode {
     let servers = members.iter().map(|(id, address)| Server {
         id: *id,
         address: (*address).to_owned(),
         role: Role::Voter,
     });
-    Us {
+    LocalNode {
         id,
         address: address.to_owned(),
         members: Configuration {
@@ -41,18 +41,18 @@ fn found(members: &[(u64, &str)]) -> Found {
     }
 }
 
-fn heard_at(
+fn view_at(
     address: &str,
     members: &[(u64, &str)],
     cluster: Option<ClusterId>,
     leader: u64,
-) -> Heard {
-    Heard {
+) -> NodeView {
+    NodeView {
         address: address.to_owned(),
         members: found(members).members,
         cluster,
         leader,
-        ..Heard::default()
+        ..NodeView::default()
     }
 }
 
@@ -64,30 +64,30 @@ fn refusal(step: Step) -> String {
 }
 
 /// Returns the step for a node that responds at its own address while other nodes run at `others`.
-fn step(us: &Us, found: &Found, others: &[&str]) -> Step {
-    next_step(us, found, false, |address| match address {
-        _ if others.contains(&address) => Answers::AnotherNode,
-        _ if address == us.address => Answers::ThisNode,
-        _ => Answers::NoAnswer,
+fn step(local_node: &LocalNode, found: &Found, others: &[&str]) -> Step {
+    next_step(local_node, found, false, |address| match address {
+        _ if others.contains(&address) => Responder::AnotherNode,
+        _ if address == local_node.address => Responder::ThisNode,
+        _ => Responder::Nobody,
     })
 }
 
 #[test]
 fn new_node_is_added_and_member_resumes() {
     let cluster = found(&[(1, A), (2, B)]);
-    assert_eq!(step(&us(3, C, &[]), &cluster, &[A, B]), Step::Add);
-    assert_eq!(step(&us(2, B, &[]), &cluster, &[A]), Step::Done);
-    let member = us(2, B, &[(1, A), (2, B)]);
+    assert_eq!(step(&local_node(3, C, &[]), &cluster, &[A, B]), Step::Add);
+    assert_eq!(step(&local_node(2, B, &[]), &cluster, &[A]), Step::Done);
+    let member = local_node(2, B, &[(1, A), (2, B)]);
     assert_eq!(step(&member, &cluster, &[A]), Step::Done);
 }
 
 #[test]
 fn new_id_at_member_address_replaces_it() {
     let cluster = found(&[(1, A), (2, B)]);
-    let new = us(77, B, &[]);
+    let new = local_node(77, B, &[]);
     assert_eq!(step(&new, &cluster, &[A]), Step::Replace { former: 2 });
     // Behind some routers a node cannot reach its own address. The member may be running, so it gets time to show that.
-    let step = |has_waited| next_step(&new, &cluster, has_waited, |_| Answers::NoAnswer);
+    let step = |has_waited| next_step(&new, &cluster, has_waited, |_| Responder::Nobody);
     assert!(matches!(step(false), Step::Wait(_)));
     assert_eq!(step(true), Step::Replace { former: 2 });
 }
@@ -95,18 +95,23 @@ fn new_id_at_member_address_replaces_it() {
 #[test]
 fn occupied_address_is_refused_after_grace_period() {
     let cluster = found(&[(1, A), (2, B)]);
-    let copies = [us(77, B, &[]), us(2, B, &[]), us(2, B, &[(1, A), (2, B)])];
-    for us in &copies {
-        let step = |has_waited| next_step(us, &cluster, has_waited, |_| Answers::AnotherNode);
+    let copies = [
+        local_node(77, B, &[]),
+        local_node(2, B, &[]),
+        local_node(2, B, &[(1, A), (2, B)]),
+    ];
+    for local_node in &copies {
+        let step =
+            |has_waited| next_step(local_node, &cluster, has_waited, |_| Responder::AnotherNode);
         assert!(matches!(step(false), Step::Wait(_)));
         let Step::Refuse(why) = step(true) else {
-            panic!("{us:?} goes on");
+            panic!("{local_node:?} goes on");
         };
         for part in [B, "member 2", "--address", "stop it first"] {
             assert!(why.contains(part), "{part}: {why}");
         }
     }
-    let why = refusal(step(&us(3, C, &[]), &cluster, &[C]));
+    let why = refusal(step(&local_node(3, C, &[]), &cluster, &[C]));
     assert!(why.contains(C) && why.contains("--address"), "{why}");
 }
 
@@ -114,7 +119,7 @@ fn occupied_address_is_refused_after_grace_period() {
 fn duplicate_id_is_refused_with_its_address() {
     let cluster = found(&[(1, A), (2, B)]);
     for others in [&[B][..], &[]] {
-        let why = refusal(step(&us(2, C, &[]), &cluster, others));
+        let why = refusal(step(&local_node(2, C, &[]), &cluster, others));
         assert!(why.contains(B) && why.contains("--id"), "{why}");
     }
 }
@@ -122,10 +127,10 @@ fn duplicate_id_is_refused_with_its_address() {
 #[test]
 fn moved_member_is_distinguished_from_copy() {
     let cluster = found(&[(1, A), (2, B)]);
-    let moved = us(2, C, &[(1, A), (2, B)]);
+    let moved = local_node(2, C, &[(1, A), (2, B)]);
     assert_eq!(step(&moved, &cluster, &[A]), Step::Move);
     // Both names resolve to this node.
-    let both = next_step(&moved, &cluster, false, |_| Answers::ThisNode);
+    let both = next_step(&moved, &cluster, false, |_| Responder::ThisNode);
     assert_eq!(both, Step::Move);
     let why = refusal(step(&moved, &cluster, &[A, B]));
     assert!(why.contains("copy"), "{why}");
@@ -135,21 +140,21 @@ fn moved_member_is_distinguished_from_copy() {
 fn recovery_is_detected_by_excluded_members() {
     let all = [(1, A), (2, B), (3, C)];
     let former = ClusterId::new([7 << 16, 9]);
-    let heard = |members: &[(u64, &str)], cluster, leader| [heard_at(A, members, cluster, leader)];
-    let mut node = us(2, B, &all);
+    let views = |members: &[(u64, &str)], cluster, leader| [view_at(A, members, cluster, leader)];
+    let mut node = local_node(2, B, &all);
     for (ours, unrelated) in [(Some(former), ClusterId::new([5 << 16, 9])), (None, former)] {
         node.cluster = ours;
         let recovered = Some(ClusterId::after_recovery(ours, 5));
-        let why = left_behind(&node, END, &heard(&[(1, A)], recovered, 1)).expect("a reason");
+        let why = left_behind(&node, END, &views(&[(1, A)], recovered, 1)).expect("a reason");
         assert!(
             why.contains("node 1 at 10.0.0.1:9000") && why.contains("empty"),
             "{why}"
         );
         for same in [ours, None, Some(unrelated)] {
-            assert_eq!(left_behind(&node, END, &heard(&all, same, 1)), None);
+            assert_eq!(left_behind(&node, END, &views(&all, same, 1)), None);
         }
         assert_eq!(
-            left_behind(&us(2, B, &[]), END, &heard(&[(1, A)], recovered, 1)),
+            left_behind(&local_node(2, B, &[]), END, &views(&[(1, A)], recovered, 1)),
             None
         );
     }
@@ -157,10 +162,10 @@ fn recovery_is_detected_by_excluded_members() {
         // A node without an identity was either excluded before it learnt it, or added after the recovery.
         let recovered = Some(ClusterId::after_recovery(former, 5));
         assert_eq!(meet(None, recovered), Meeting::Doubtful);
-        assert!(left_behind(&node, END, &heard(&[(1, A)], recovered, 1)).is_some());
-        assert_eq!(left_behind(&node, END, &heard(&all, recovered, 1)), None);
+        assert!(left_behind(&node, END, &views(&[(1, A)], recovered, 1)).is_some());
+        assert_eq!(left_behind(&node, END, &views(&all, recovered, 1)), None);
     }
-    let removed = heard(&[(1, A)], Some(former), 1);
+    let removed = views(&[(1, A)], Some(former), 1);
     assert_eq!(left_behind(&node, END, &removed), None);
 }
 
@@ -169,30 +174,30 @@ fn recovery_is_believed_only_from_current_member() {
     const D: &str = "10.0.0.4:9000";
     let ours = Some(ClusterId::new([7 << 16, 9]));
     let later = Some(ClusterId::after_recovery(ours, 5));
-    let mut node = us(1, A, &[(1, A), (2, B), (3, C)]);
+    let mut node = local_node(1, A, &[(1, A), (2, B), (3, C)]);
     node.cluster = ours;
-    let recovered = heard_at(C, &[(3, C)], later, 3);
+    let recovered = view_at(C, &[(3, C)], later, 3);
     assert!(left_behind(&node, END, std::slice::from_ref(&recovered)).is_some());
-    let former_peer = heard_at(D, &[(4, D)], later, 4);
+    let former_peer = view_at(D, &[(4, D)], later, 4);
     assert_eq!(
         left_behind(&node, END, std::slice::from_ref(&former_peer)),
         None
     );
-    let stale_name = heard_at(C, &[(3, D)], later, 3);
+    let stale_name = view_at(C, &[(3, D)], later, 3);
     assert_eq!(left_behind(&node, END, &[stale_name]), None);
-    let knows_removal = heard_at(B, &[(1, A), (2, B)], ours, 2);
+    let knows_removal = view_at(B, &[(1, A), (2, B)], ours, 2);
     assert_eq!(
         left_behind(&node, END, &[recovered.clone(), knows_removal.clone()]),
         None
     );
-    let new_id = |cluster| [heard_at(C, &[(3, D), (77, C)], cluster, 3)];
+    let new_id = |cluster| [view_at(C, &[(3, D), (77, C)], cluster, 3)];
     assert!(left_behind(&node, END, &new_id(later)).is_some());
     let relocated = later.map(|ClusterId([high, low])| ClusterId([high, low + (255 << 48)]));
     assert_eq!(left_behind(&node, END, &new_id(relocated)), None);
     for (last_term, last_index, ends) in
         [(2, 11, false), (3, 5, false), (2, 9, true), (1, 99, true)]
     {
-        let leaderless = Heard {
+        let leaderless = NodeView {
             leader: 0,
             last_index,
             last_term: Some(last_term),
@@ -213,16 +218,16 @@ fn recovery_is_believed_only_from_current_member() {
 
 #[test]
 fn stale_name_does_not_stop_member() {
-    let member = us(2, B, &[(1, A), (2, B)]);
+    let member = local_node(2, B, &[(1, A), (2, B)]);
     let cluster = found(&[(1, A), (2, B)]);
-    let step = |us| next_step(us, &cluster, true, |_| Answers::AnotherId);
+    let step = |local_node| next_step(local_node, &cluster, true, |_| Responder::AnotherId);
     assert!(matches!(step(&member), Step::Wait(_)));
-    assert!(matches!(step(&us(77, B, &[])), Step::Refuse(_)));
+    assert!(matches!(step(&local_node(77, B, &[])), Step::Refuse(_)));
 }
 
 #[test]
 fn sole_voter_checks_for_its_original() {
-    let mut copy = us(1, C, &[(1, A), (2, B)]);
+    let mut copy = local_node(1, C, &[(1, A), (2, B)]);
     assert!(
         addresses_of_original(&copy, &[]).is_empty(),
         "it needs a vote"
@@ -231,17 +236,20 @@ fn sole_voter_checks_for_its_original() {
     assert!(addresses_of_original(&copy, &[]).iter().eq([A, C]));
     let decide = |there, has_waited| verdict(&copy, END, &[], &[(A.to_owned(), there)], has_waited);
     assert!(matches!(
-        decide(Answers::AnotherNode, false),
+        decide(Responder::AnotherNode, false),
         Verdict::Refuse(_)
     ));
-    for there in [Answers::NoAnswer, Answers::AnotherId, Answers::Stalled] {
+    for there in [Responder::Nobody, Responder::AnotherId, Responder::Stalled] {
         assert!(matches!(decide(there, false), Verdict::Wait(_)));
     }
-    assert!(matches!(decide(Answers::Stalled, true), Verdict::Refuse(_)));
-    assert_eq!(decide(Answers::NoAnswer, true), Verdict::Start);
-    assert_eq!(decide(Answers::AnotherId, true), Verdict::Start);
+    assert!(matches!(
+        decide(Responder::Stalled, true),
+        Verdict::Refuse(_)
+    ));
+    assert_eq!(decide(Responder::Nobody, true), Verdict::Start);
+    assert_eq!(decide(Responder::AnotherId, true), Verdict::Start);
     assert!(
-        addresses_of_original(&us(1, C, &[(1, A)]), &[]).is_empty(),
+        addresses_of_original(&local_node(1, C, &[(1, A)]), &[]).is_empty(),
         "it can harm nobody"
     );
 }
@@ -249,14 +257,14 @@ fn sole_voter_checks_for_its_original() {
 #[test]
 fn sole_voter_catches_up_if_later_log_has_other_voters() {
     let ours = Some(ClusterId([1, 1]));
-    let mut node = us(1, A, &[(1, A), (2, B)]);
+    let mut node = local_node(1, A, &[(1, A), (2, B)]);
     (node.cluster, node.members.servers[1].role) = (ours, Role::Standby);
-    let member = |last_term, last_index| Heard {
+    let member = |last_term, last_index| NodeView {
         last_term,
         last_index,
-        ..heard_at(B, &[(1, A), (2, B), (3, C)], ours, 0)
+        ..view_at(B, &[(1, A), (2, B), (3, C)], ours, 0)
     };
-    let decide = |heard| verdict(&node, END, &[heard], &[], false);
+    let decide = |view| verdict(&node, END, &[view], &[], false);
     assert_eq!(decide(member(Some(2), 11)), Verdict::CatchUp);
     // A deposed leader, from before the cluster shrank.
     assert_eq!(decide(member(None, 99)), Verdict::Start);
@@ -277,16 +285,16 @@ fn recovered_node_cannot_take_address_in_working_cluster() {
     let all = [(1, A), (2, B), (3, C)];
     let earlier = [A, B, C].map(str::to_owned);
     for former in [Some(ClusterId::new([7 << 16, 9])), None] {
-        let mut node = us(3, C, &[(3, "10.0.0.5:9000")]);
+        let mut node = local_node(3, C, &[(3, "10.0.0.5:9000")]);
         node.cluster = Some(ClusterId::after_recovery(former, 5));
         assert!(addresses_to_hear(&node, earlier.iter()).iter().eq([A, B]));
-        let decide = |heard| verdict(&node, END, &[heard], &[], false);
+        let decide = |view| verdict(&node, END, &[view], &[], false);
         assert!(matches!(
-            decide(heard_at(A, &all, former, 1)),
+            decide(view_at(A, &all, former, 1)),
             Verdict::Refuse(_)
         ));
-        assert_eq!(decide(heard_at(A, &all, former, 0)), Verdict::Start);
-        assert_eq!(decide(heard_at(A, &all[..2], former, 1)), Verdict::Start);
+        assert_eq!(decide(view_at(A, &all, former, 0)), Verdict::Start);
+        assert_eq!(decide(view_at(A, &all[..2], former, 1)), Verdict::Start);
         node.members.servers[0].address = C.to_owned();
         assert!(addresses_to_hear(&node, earlier.iter()).is_empty());
     }
@@ -294,7 +302,7 @@ fn recovered_node_cannot_take_address_in_working_cluster() {
 
 #[test]
 fn lone_node_yields_to_cluster_that_lists_it() {
-    let mut alone = us(9, A, &[(9, A)]);
+    let mut alone = local_node(9, A, &[(9, A)]);
     let mut cluster = found(&[(1, A), (2, B), (3, C)]);
     cluster.cluster = Some(ClusterId([2, 2]));
     let why = claimed(&alone, true, &cluster).expect("it gives up an empty cluster");
@@ -302,7 +310,7 @@ fn lone_node_yields_to_cluster_that_lists_it() {
     alone.cluster = Some(ClusterId([1, 1]));
     let why = claimed(&alone, false, &cluster).expect("both would take writes");
     assert!(why.contains("member 1") && why.contains("export"), "{why}");
-    let mut early_log = us(1, A, &[(1, A)]);
+    let mut early_log = local_node(1, A, &[(1, A)]);
     early_log.is_catching_up = true;
     assert_eq!(claimed(&early_log, false, &cluster), None);
     // A client has added it by mistake.
@@ -310,7 +318,7 @@ fn lone_node_yields_to_cluster_that_lists_it() {
     assert_eq!(claimed(&alone, false, &cluster), None);
     let same_id = found(&[(9, B), (3, C)]);
     assert_eq!(claimed(&alone, true, &same_id), None);
-    let member = us(1, A, &[(1, A), (4, C)]);
+    let member = local_node(1, A, &[(1, A), (4, C)]);
     assert_eq!(claimed(&member, true, &cluster), None);
     let own = found(&[(1, A)]);
     assert_eq!(claimed(&alone, false, &own), None);
@@ -321,7 +329,7 @@ fn removed_node_needs_rejoin() {
     let cluster = found(&[(1, A), (2, B)]);
     // Its log may end before or with its removal entry, and members may have been replaced since.
     for members in [&[(1, A), (2, B), (3, C)][..], &[(1, A), (2, B)], &[(9, A)]] {
-        let mut removed = us(3, C, members);
+        let mut removed = local_node(3, C, members);
         let why = refusal(step(&removed, &cluster, &[A, B]));
         assert!(why.contains("--rejoin"), "{why}");
         removed.rejoin = true;
@@ -332,12 +340,12 @@ fn removed_node_needs_rejoin() {
 #[test]
 fn directory_with_own_cluster_joins_no_other() {
     let cluster = found(&[(1, A), (2, B)]);
-    let own = step(&us(3, C, &[(3, C)]), &cluster, &[A, B]);
+    let own = step(&local_node(3, C, &[(3, C)]), &cluster, &[A, B]);
     assert!(matches!(own, Step::Refuse(_)));
     let why = refusal(own);
     assert!(why.contains("node 3 at 10.0.0.3:9000"), "{why}");
     // With the same id at another address, only the identities tell the clusters apart.
-    let mut other = us(1, C, &[(1, C), (2, B)]);
+    let mut other = local_node(1, C, &[(1, C), (2, B)]);
     other.cluster = Some(ClusterId([1, 1]));
     let mut cluster = cluster;
     cluster.cluster = Some(ClusterId([2, 2]));
@@ -350,7 +358,7 @@ fn directory_with_own_cluster_joins_no_other() {
 
 #[test]
 fn loopback_address_is_refused_for_remote_cluster() {
-    let local = us(3, "127.0.0.1:9003", &[]);
+    let local = local_node(3, "127.0.0.1:9003", &[]);
     let why = refusal(step(&local, &found(&[(1, A)]), &[A]));
     assert!(why.contains("--address"), "{why}");
     let beside = found(&[(1, "127.0.0.1:9001")]);
@@ -362,7 +370,10 @@ fn loopback_address_is_refused_for_remote_cluster() {
 #[test]
 fn lowest_address_bootstraps() {
     let all = [B, A, C].map(str::to_owned);
-    let first: Vec<bool> = all.iter().map(|us| begins(us, &all)).collect();
+    let first: Vec<bool> = all
+        .iter()
+        .map(|local_node| begins(local_node, &all))
+        .collect();
     assert_eq!(first, [false, true, false]);
     assert!(begins(A, &[]));
 }
@@ -371,26 +382,26 @@ fn lowest_address_bootstraps() {
 fn recovery_keeps_no_address_of_a_cluster_with_a_majority() {
     let all = [(1, A), (2, B), (3, C)];
     let ours = Some(ClusterId([1, 1]));
-    let wanted = us(3, C, &[(3, C)]).members;
-    let refuses = |heard: &[Heard]| objection_to_recovery(ours, &wanted, heard).is_some();
-    assert!(refuses(&[heard_at(A, &all, ours, 2)]));
+    let wanted = local_node(3, C, &[(3, C)]).members;
+    let refuses = |views: &[NodeView]| objection_to_recovery(ours, &wanted, views).is_some();
+    assert!(refuses(&[view_at(A, &all, ours, 2)]));
     assert!(
-        refuses(&[heard_at(A, &all, ours, 0), heard_at(B, &all, ours, 0)]),
+        refuses(&[view_at(A, &all, ours, 0), view_at(B, &all, ours, 0)]),
         "an election is under way"
     );
     assert!(!refuses(&[
-        heard_at(A, &all, ours, 0),
-        heard_at(B, &[], None, 0)
+        view_at(A, &all, ours, 0),
+        view_at(B, &[], None, 0)
     ]));
     assert!(
-        !refuses(&[heard_at(A, &all, ours, 2), heard_at(B, &all[..2], ours, 2)]),
+        !refuses(&[view_at(A, &all, ours, 2), view_at(B, &all[..2], ours, 2)]),
         "it was removed"
     );
-    assert!(!refuses(&[heard_at(A, &all, Some(ClusterId([2, 2])), 1)]));
+    assert!(!refuses(&[view_at(A, &all, Some(ClusterId([2, 2])), 1)]));
     for leader in [0, 3] {
-        let without_vote = |address| Heard {
+        let without_vote = |address| NodeView {
             is_catching_up: true,
-            ..heard_at(address, &all, ours, leader)
+            ..view_at(address, &all, ours, leader)
         };
         assert!(!refuses(&[without_vote(A), without_vote(B)]));
     }

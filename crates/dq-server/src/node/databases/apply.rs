@@ -29,7 +29,7 @@ pub struct Frames {
     /// The fingerprint of the version they apply to, if known.
     pub tx_id: u64,
     /// For a chunk of a large transaction: its zero-based number, and whether it is the last.
-    pub piece: Option<(u32, bool)>,
+    pub chunk: Option<(u32, bool)>,
     /// The pages.
     pub pages: Vec<(PageNo, Page)>,
 }
@@ -38,9 +38,9 @@ pub struct Frames {
 pub fn change(payload: &Payload) -> Result<Change, String> {
     let bytes = payload.to_bytes();
     let command = Command::decode(&bytes).map_err(|error| format!("bad command: {error}"))?;
-    let (frames, piece) = match command {
+    let (frames, chunk) = match command {
         Command::Frames(frames) => (frames, None),
-        Command::Piece(piece) => (piece.frames, Some((piece.number, piece.last))),
+        Command::Piece(chunk) => (chunk.frames, Some((chunk.number, chunk.last))),
         Command::Undo { .. } => return Ok(Change::Undo),
         Command::Open { .. } | Command::Checkpoint { .. } => return Ok(Change::Nothing),
     };
@@ -55,7 +55,7 @@ pub fn change(payload: &Payload) -> Result<Change, String> {
     Ok(Change::Frames(Frames {
         database: bytes.slice_ref(frames.name),
         tx_id: frames.tx_id,
-        piece,
+        chunk,
         pages,
     }))
 }
@@ -135,19 +135,19 @@ impl Unfinished {
         number: u64,
     ) -> Result<Option<Version>, String> {
         frames.check_base(base)?;
-        let Some((piece, last)) = frames.piece else {
+        let Some((chunk, last)) = frames.chunk else {
             return Err("not a chunk of a transaction".to_owned());
         };
         let mut transaction = match self.0.take() {
-            _ if piece == 0 => Transaction {
+            _ if chunk == 0 => Transaction {
                 database: frames.database.clone(),
                 term,
                 chunks: 0,
                 version: PartialVersion::new(base),
             },
-            Some(begun) if begun.database == frames.database && begun.chunks == piece => begun,
+            Some(begun) if begun.database == frames.database && begun.chunks == chunk => begun,
             _ => {
-                return Err(format!("chunk {piece} of a transaction is out of sequence"));
+                return Err(format!("chunk {chunk} of a transaction is out of sequence"));
             }
         };
         let cannot = |error| format!("cannot be applied: {error}");
@@ -205,7 +205,7 @@ pub fn replay(
         };
         // Version numbers only need to increase.
         let number = base.number() + 1;
-        let next = match frames.piece {
+        let next = match frames.chunk {
             None => frames.apply_to(&base, number).map(Some),
             Some(_) => unfinished.apply(entry.term, frames, &base, number),
         };
@@ -224,14 +224,14 @@ mod tests {
 
     use super::*;
 
-    /// Returns a chunk with a single page, numbered `piece + 2`.
-    fn frames(database: &'static str, piece: u32, last: bool) -> Frames {
-        let fill = piece as u8 + 1;
+    /// Returns a chunk with a single page, numbered `chunk + 2`.
+    fn frames(database: &'static str, chunk: u32, last: bool) -> Frames {
+        let fill = chunk as u8 + 1;
         Frames {
             database: Bytes::from_static(database.as_bytes()),
             tx_id: 0,
-            piece: Some((piece, last)),
-            pages: vec![(PageNo(piece + 2), Page::copy_from(&[fill; PAGE_SIZE]))],
+            chunk: Some((chunk, last)),
+            pages: vec![(PageNo(chunk + 2), Page::copy_from(&[fill; PAGE_SIZE]))],
         }
     }
 
@@ -246,8 +246,8 @@ mod tests {
     #[test]
     fn last_chunk_produces_the_version() {
         let (base, mut unfinished) = (base(), Unfinished::default());
-        for piece in 0..3 {
-            let applied = unfinished.apply(4, frames("a", piece, false), &base, 2);
+        for chunk in 0..3 {
+            let applied = unfinished.apply(4, frames("a", chunk, false), &base, 2);
             assert!(applied.expect("it follows").is_none());
             assert!(!unfinished.is_none());
         }
@@ -302,7 +302,7 @@ mod tests {
             let mut unfinished = Unfinished::default();
             let applied = unfinished.apply(4, frames("a", 0, false), &base, 2);
             assert!(applied.expect("it begins").is_none());
-            let fits = wrong.database == "a" && wrong.piece == Some((1, true));
+            let fits = wrong.database == "a" && wrong.chunk == Some((1, true));
             assert_eq!(unfinished.apply(4, wrong, &base, 2).is_ok(), fits);
         }
         let mut other_data = frames("a", 0, false);

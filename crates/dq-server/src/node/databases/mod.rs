@@ -103,7 +103,7 @@ impl DatabaseRegistry {
             Some(database) => database.committed.clone(),
             None => Version::empty(self.next_version()),
         };
-        let version = match frames.piece {
+        let version = match frames.chunk {
             None => Some(frames.apply_to(&base, number)?),
             Some(_) => self.unfinished.apply(term, frames, &base, number)?,
         };
@@ -286,7 +286,7 @@ mod tests {
         let entry = |tx_id| Frames {
             database: name("db"),
             tx_id,
-            piece: None,
+            chunk: None,
             pages: vec![(PageNo(2), Page::copy_from(&[2; PAGE_SIZE]))],
         };
         let applied = databases.apply(1, entry(base_id(&base)));

@@ -133,7 +133,7 @@ impl Replica {
             self.leadership.transfer.quiesce = None;
             self.leadership.transfer.successor_by = Some(self.now + SUCCESSOR_MS);
         }
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for conn in self.sessions.iter_mut() {
             let proposed = conn
                 .session
@@ -152,12 +152,12 @@ impl Replica {
                 )
                 && !(reads_on && request.state.is_sql())
             {
-                answers.push((conn.id, Replica::abort_error(request, proposed)));
+                responses.push((conn.id, Replica::abort_error(request, proposed)));
             }
         }
         self.databases.end_leadership(leader);
-        answers.sort_unstable_by_key(|(id, _)| *id);
-        for (id, why) in answers {
+        responses.sort_unstable_by_key(|(id, _)| *id);
+        for (id, why) in responses {
             self.with(id, |node, conn| node.finish_refused(conn, why));
         }
     }

@@ -46,7 +46,7 @@ impl LargeTransaction {
         Frames {
             database: self.database.clone(),
             tx_id: base_id(base),
-            piece: Some((self.chunks, end == self.write_set.pages.len())),
+            chunk: Some((self.chunks, end == self.write_set.pages.len())),
             pages: self.write_set.pages[self.applied..end].to_vec(),
         }
     }
@@ -55,8 +55,8 @@ impl LargeTransaction {
 /// Returns the header of a chunk's log entry.
 fn header(frames: &Frames) -> Vec<u8> {
     let numbers: Vec<u32> = frames.pages.iter().map(|(no, _)| no.0).collect();
-    let piece = frames.piece.unwrap_or_default();
-    encode_piece_header(&frames.database, frames.tx_id, piece, numbers)
+    let chunk = frames.chunk.unwrap_or_default();
+    encode_piece_header(&frames.database, frames.tx_id, chunk, numbers)
 }
 
 impl Leadership {
@@ -92,7 +92,7 @@ impl Replica {
                     .check_size(&write_set.pages, write_set.page_count)
         };
         let head = leader.heads.get(&session.database).filter(is_valid);
-        let fits = size <= self.settings.pieces_above
+        let fits = size <= self.settings.chunks_above
             || size <= self.settings.entry_bytes_max
                 && self.raft.driver.not_known_to_read_pieces().is_some();
         if fits || head.is_none() {
@@ -149,7 +149,7 @@ impl Replica {
         }
         let base = head.version.clone();
         let left = large.write_set.pages.len() - large.applied;
-        let count = left.min((self.settings.piece_bytes / PAGE_SIZE).max(1));
+        let count = left.min((self.settings.chunk_bytes / PAGE_SIZE).max(1));
         let frames = large.chunk(count, &base);
         if count == left {
             return self.publish_large(frames, &base);

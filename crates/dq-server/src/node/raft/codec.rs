@@ -96,7 +96,10 @@ pub fn encode(message: &Message, data_size: u64) -> Option<Vec<Bytes>> {
 
 #[cfg(test)]
 mod tests {
-    use dq_raft::{AppendEntries, AppendEntriesResult, Echo, EntryKind, LogEntry, Payload, Stamp};
+    use dq_raft::{
+        AppendEntries, AppendEntriesResult, EntryKind, HeartbeatAck, HeartbeatSeq, LogEntry,
+        Payload,
+    };
 
     use super::*;
 
@@ -131,7 +134,7 @@ mod tests {
             prev_term: 2,
             leader_commit: 7,
             entries,
-            stamp: Stamp {
+            stamp: HeartbeatSeq {
                 seq: 77,
                 release: true,
             },
@@ -140,10 +143,10 @@ mod tests {
             term: 3,
             rejected: 0,
             last_index: 8,
-            echo: Some(Echo {
+            echo: Some(HeartbeatAck {
                 seq: 77,
                 lease_ms: 2400,
-                ..Echo::default()
+                ..HeartbeatAck::default()
             }),
         }));
         check(Message::AppendEntriesResult(AppendEntriesResult {

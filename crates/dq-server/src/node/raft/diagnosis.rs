@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use dq_wire::{Configuration, Role, Server};
 
 use crate::config::Settings;
-use crate::node::{Answer, Output, Polled, Raft, Replica};
+use crate::node::{Output, Polled, ProbeResponse, Raft, Replica};
 
 /// How long a node is without a leader before it polls the members. The diagnosis is due within two seconds.
 const FIRST_POLL_MS: u64 = 300;
@@ -170,9 +170,9 @@ struct Evidence<'a> {
 impl<'a> Evidence<'a> {
     /// Returns the reason if none of the responding members lists this node.
     fn removed(&self) -> Option<String> {
-        let is_member = |answer: &Answer| answer.members.server(self.id).is_some();
-        let informed: Vec<(&Server, &Answer)> = self.informed().collect();
-        if informed.is_empty() || informed.iter().any(|(_, answer)| is_member(answer)) {
+        let is_member = |response: &ProbeResponse| response.members.server(self.id).is_some();
+        let informed: Vec<(&Server, &ProbeResponse)> = self.informed().collect();
+        if informed.is_empty() || informed.iter().any(|(_, response)| is_member(response)) {
             return None;
         }
         let others: Vec<&Server> = informed.into_iter().map(|(server, _)| server).collect();
@@ -185,24 +185,24 @@ impl<'a> Evidence<'a> {
 
     /// Returns why there is no leader, or `None` if nothing is wrong or it is too early to tell.
     fn reason(&self) -> Option<String> {
-        match self.informed().find(|(_, answer)| answer.leader != 0) {
-            Some((_, answer)) => self.unreached(answer),
+        match self.informed().find(|(_, response)| response.leader != 0) {
+            Some((_, response)) => self.unreached(response),
             None => self.leaderless(),
         }
     }
 
     /// Returns the members that responded and have a log.
-    fn informed(&self) -> impl Iterator<Item = (&'a Server, &'a Answer)> {
+    fn informed(&self) -> impl Iterator<Item = (&'a Server, &'a ProbeResponse)> {
         let servers = self.configuration.servers.iter();
         servers
-            .filter_map(|server| Some((server, self.answer(server)?)))
-            .filter(|(_, answer)| !answer.members.servers.is_empty())
+            .filter_map(|server| Some((server, self.response(server)?)))
+            .filter(|(_, response)| !response.members.servers.is_empty())
     }
 
     /// Returns the reason when another member knows a leader that has not reached this node.
-    fn unreached(&self, answer: &Answer) -> Option<String> {
-        let us = answer.members.server(self.id)?;
-        let leader = answer.members.server(answer.leader)?;
+    fn unreached(&self, response: &ProbeResponse) -> Option<String> {
+        let us = response.members.server(self.id)?;
+        let leader = response.members.server(response.leader)?;
         // Give the leader time: it connects at the next heartbeat, or a second after its last attempt.
         if us.role == Role::Spare || self.waited_ms < POLL_MS {
             return None;
@@ -218,10 +218,10 @@ impl<'a> Evidence<'a> {
     fn leaderless(&self) -> Option<String> {
         let is_voter = |server: &&Server| server.role == Role::Voter;
         let voters: Vec<&Server> = self.configuration.servers.iter().filter(is_voter).collect();
-        let absent = |server: &&&Server| server.id != self.id && self.answer(server).is_none();
+        let absent = |server: &&&Server| server.id != self.id && self.response(server).is_none();
         let empty = |server: &&&Server| {
-            let answer = self.answer(server);
-            answer.is_some_and(|answer| answer.members.servers.is_empty())
+            let response = self.response(server);
+            response.is_some_and(|response| response.members.servers.is_empty())
         };
         let absent: Vec<&Server> = voters.iter().filter(absent).copied().collect();
         let empty: Vec<&Server> = voters.iter().filter(empty).copied().collect();
@@ -249,11 +249,11 @@ impl<'a> Evidence<'a> {
         Some(reason)
     }
 
-    fn answer(&self, server: &Server) -> Option<&'a Answer> {
+    fn response(&self, server: &Server) -> Option<&'a ProbeResponse> {
         let mut responses = self.responses.iter();
         responses
             .find(|polled| polled.id == server.id)?
-            .answer
+            .response
             .as_ref()
     }
 }
@@ -431,15 +431,15 @@ mod tests {
         }
     }
 
-    fn answer(id: u64, leader: u64, roles: &str) -> Polled {
-        let answer = Answer {
+    fn response(id: u64, leader: u64, roles: &str) -> Polled {
+        let response = ProbeResponse {
             leader,
             members: members(roles),
-            ..Answer::default()
+            ..ProbeResponse::default()
         };
         Polled {
             id,
-            answer: Some(answer),
+            response: Some(response),
         }
     }
 
@@ -457,12 +457,12 @@ mod tests {
 
     #[test]
     fn missing_voters_are_named() {
-        let silent = |id| Polled { id, answer: None };
+        let silent = |id| Polled { id, response: None };
         let text = reason("vvv", &[silent(2), silent(3)], 0);
         let want = "no leader: 2 of 3 voters are needed; node 2 at 10.0.0.2:9000 and node 3 at \
                     10.0.0.3:9000 do not answer";
         assert_eq!(text.as_deref(), Some(want));
-        let text = reason("vvvbb", &[silent(2), answer(3, 0, ""), silent(4)], 0);
+        let text = reason("vvvbb", &[silent(2), response(3, 0, ""), silent(4)], 0);
         let want = "no leader: 2 of 3 voters are needed; node 2 at 10.0.0.2:9000 does not answer; node 3 \
                     at 10.0.0.3:9000 has an empty log";
         assert_eq!(text.as_deref(), Some(want));
@@ -472,9 +472,9 @@ mod tests {
     fn node_that_cannot_vote_counts_as_missing() {
         let silent = Polled {
             id: 3,
-            answer: None,
+            response: None,
         };
-        let responses = [answer(2, 0, "vvv"), silent];
+        let responses = [response(2, 0, "vvv"), silent];
         let configuration = members("vvv");
         let mut seen = Evidence {
             id: 1,
@@ -498,10 +498,10 @@ mod tests {
     #[test]
     fn election_with_quorum_gets_grace_period() {
         let responses = [
-            answer(2, 0, "vvv"),
+            response(2, 0, "vvv"),
             Polled {
                 id: 3,
-                answer: None,
+                response: None,
             },
         ];
         assert_eq!(reason("vvv", &responses, ELECTION_MS - 1), None);
@@ -511,26 +511,26 @@ mod tests {
 
     #[test]
     fn removal_is_diagnosed() {
-        let responses = [answer(2, 2, "-vv"), answer(3, 0, "-vv")];
+        let responses = [response(2, 2, "-vv"), response(3, 0, "-vv")];
         let text = reason("vvv", &responses, 0).expect("a reason");
         let want = "removed from its cluster: node 2 at 10.0.0.2:9000 and node 3 at 10.0.0.3:9000 do \
                     not list it";
         assert!(text.starts_with(want), "{text}");
         // A member that lags may not know of the addition yet.
-        let responses = [answer(2, 2, "vvv"), answer(3, 0, "-vv")];
+        let responses = [response(2, 2, "vvv"), response(3, 0, "-vv")];
         assert_eq!(reason("vvv", &responses, 0), None);
     }
 
     #[test]
     fn unreached_voter_names_leader_and_own_address() {
-        let responses = [answer(2, 3, "vvv"), answer(3, 3, "vvv")];
+        let responses = [response(2, 3, "vvv"), response(3, 3, "vvv")];
         assert_eq!(reason("vvv", &responses, 300), None);
         let text = reason("vvv", &responses, POLL_MS).expect("a reason");
         for part in ["node 3 at 10.0.0.3:9000 leads", "at 10.0.0.1:9000"] {
             assert!(text.contains(part), "{part}: {text}");
         }
         // A spare gets no messages from its leader.
-        assert_eq!(reason("vvv", &[answer(2, 3, "svv")], POLL_MS), None);
+        assert_eq!(reason("vvv", &[response(2, 3, "svv")], POLL_MS), None);
     }
 
     #[test]

@@ -74,9 +74,9 @@ impl Replica {
     /// Handles the members' responses to a poll.
     pub(crate) fn polled(&mut self, responses: &[Polled]) {
         let mut genuine = responses.to_vec();
-        for Polled { id, answer } in &mut genuine {
+        for Polled { id, response } in &mut genuine {
             // A host name may resolve to a different node, and an address may now belong to another cluster.
-            let theirs = answer.as_ref().and_then(|answer| answer.cluster);
+            let theirs = response.as_ref().and_then(|response| response.cluster);
             let meeting = meet(self.cluster_id(), theirs);
             if meeting != Meeting::Same {
                 let member = self.raft.driver.configuration().server(*id);
@@ -84,27 +84,29 @@ impl Replica {
                     self.raft.members.cluster.claimant = Some(member.address.clone());
                 }
             }
-            answer.take_if(|answer| {
-                meeting == Meeting::Foreign || answer.id.is_some_and(|own| own != *id)
+            response.take_if(|response| {
+                meeting == Meeting::Foreign || response.id.is_some_and(|own| own != *id)
             });
         }
-        if let [Polled { id, answer }] = &genuine[..] {
-            let members = answer.as_ref().map(|answer| &answer.members);
+        if let [Polled { id, response }] = &genuine[..] {
+            let members = response.as_ref().map(|response| &response.members);
             // A node without a log sends no other kind of poll.
             if self.raft.driver.answered(self.now, *id, members) {
                 return self.drive();
             }
         }
-        for Polled { id, answer } in &genuine {
-            if let Some(answer) = answer {
-                self.raft.driver.found_pieces(*id, answer.reads_pieces);
+        for Polled { id, response } in &genuine {
+            if let Some(response) = response {
+                self.raft.driver.found_pieces(*id, response.reads_chunks);
             }
         }
         self.raft.members.roles.polled(&genuine);
         self.adjust_roles();
         // A member that lost its directory responds with a new id, which is worth reporting.
         for (genuine, polled) in genuine.iter_mut().zip(responses) {
-            if (polled.answer.as_ref()).is_some_and(|answer| answer.members.servers.is_empty()) {
+            if (polled.response.as_ref())
+                .is_some_and(|response| response.members.servers.is_empty())
+            {
                 genuine.clone_from(polled);
             }
         }

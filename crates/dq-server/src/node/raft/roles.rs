@@ -51,12 +51,12 @@ pub struct Polled {
     /// The member's id.
     pub id: u64,
     /// The member's response, or `None` if it timed out.
-    pub answer: Option<Answer>,
+    pub response: Option<ProbeResponse>,
 }
 
 /// A member's view of itself and its cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Answer {
+pub struct ProbeResponse {
     /// The id of the node that responded. C dqlite and earlier releases do not report it.
     pub id: Option<u64>,
     /// The identity of its cluster, if it has one.
@@ -71,7 +71,7 @@ pub struct Answer {
     pub members: Configuration,
     /// The member supports chunked transactions. This is inferred from its support for STATUS, which was added with
     /// them.
-    pub reads_pieces: bool,
+    pub reads_chunks: bool,
 }
 
 /// The leader's view of the members.
@@ -137,13 +137,13 @@ impl RoleManager {
 
     pub(crate) fn polled(&mut self, responses: &[Polled]) {
         self.polling = false;
-        for Polled { id, answer } in responses {
+        for Polled { id, response } in responses {
             let known = self.members.entry(*id).or_default();
-            match answer {
-                Some(answer) => {
+            match response {
+                Some(response) => {
                     *known = MemberState {
-                        domain: answer.failure_domain,
-                        weight: answer.weight,
+                        domain: response.failure_domain,
+                        weight: response.weight,
                         misses: 0,
                         ..*known
                     };
@@ -152,7 +152,7 @@ impl RoleManager {
             }
         }
         self.members
-            .retain(|id, _| responses.iter().any(|answer| answer.id == *id));
+            .retain(|id, _| responses.iter().any(|response| response.id == *id));
     }
 }
 

@@ -236,11 +236,11 @@ impl Replica {
     }
 
     /// Handles the result of a read index request.
-    pub(crate) fn read_index_received(&mut self, answer: Result<u64, NoReadIndex>) {
+    pub(crate) fn read_index_received(&mut self, response: Result<u64, NoReadIndex>) {
         self.leadership.reads.is_asking = false;
         self.leadership.reads.ask_at = 0;
         let asked = std::mem::take(&mut self.leadership.reads.asked);
-        match answer {
+        match response {
             Ok(index) => {
                 let asked = asked.into_iter().map(|id| (index, id));
                 self.leadership.reads.applying.extend(asked);

@@ -63,10 +63,10 @@ impl Replica {
     }
 
     /// Sends a response that is ready. `then` is the work that produces further rows.
-    fn deliver(&mut self, conn: &mut Conn, pieces: Vec<Bytes>, then: Option<Work>) {
+    fn deliver(&mut self, conn: &mut Conn, chunks: Vec<Bytes>, then: Option<Work>) {
         if !conn.gone {
             self.sessions.last_response_at = self.now;
-            self.send(conn, pieces, then.is_some());
+            self.send(conn, chunks, then.is_some());
         }
         let Some(work) = then else {
             return self.sessions.finish_request(&self.settings, conn);
@@ -129,25 +129,25 @@ impl Replica {
 
     /// Queues buffers for a connection. With `notify`, or if a lot is queued, the I/O layer reports when they have been
     /// sent.
-    pub(crate) fn send(&mut self, conn: &mut Conn, pieces: Vec<Bytes>, notify: bool) {
-        let owed = pieces.iter().map(Bytes::len).sum();
-        self.send_shared(conn, pieces, owed, notify);
+    pub(crate) fn send(&mut self, conn: &mut Conn, chunks: Vec<Bytes>, notify: bool) {
+        let owed = chunks.iter().map(Bytes::len).sum();
+        self.send_shared(conn, chunks, owed, notify);
     }
 
     /// Like [`Replica::send`], for shared buffers: only `owed` bytes are charged to this connection.
     pub(crate) fn send_shared(
         &mut self,
         conn: &mut Conn,
-        pieces: Vec<Bytes>,
+        chunks: Vec<Bytes>,
         owed: usize,
         notify: bool,
     ) {
-        conn.unsent += pieces.iter().map(Bytes::len).sum::<usize>();
+        conn.unsent += chunks.iter().map(Bytes::len).sum::<usize>();
         conn.owed += owed;
         let notify = notify || conn.is_backed_up() || conn.owed > UNASKED_BYTES;
         self.out.push_back(Output::Send {
             conn: conn.id,
-            pieces,
+            chunks,
             notify,
         });
     }

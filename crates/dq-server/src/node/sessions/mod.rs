@@ -245,7 +245,7 @@ impl Sessions {
     pub(crate) fn record_completion(&mut self, settings: &Settings, conn: &mut Conn) {
         let source = conn.request.take().and_then(|request| request.source);
         let slow_ms = settings.slow_statement_ms;
-        self.stats.answered(slow_ms, conn, source);
+        self.stats.record_response(slow_ms, conn, source);
     }
 
     /// Completes a request, so that the session can move on to the next.

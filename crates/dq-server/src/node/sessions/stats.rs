@@ -30,9 +30,14 @@ pub(crate) struct Stats {
 
 impl Stats {
     /// Records the latency of a connection's request, and logs the statement if it took at least `slow_ms`.
-    pub(crate) fn answered(&mut self, slow_ms: Option<u64>, conn: &Conn, source: Option<Source>) {
+    pub(crate) fn record_response(
+        &mut self,
+        slow_ms: Option<u64>,
+        conn: &Conn,
+        source: Option<Source>,
+    ) {
         let now = self.micros;
-        self.counters.answered(conn.asked, now);
+        self.counters.record_response(conn.asked, now);
         let duration_us = now.saturating_sub(conn.asked.1);
         let (Some(slow_ms), Some(source), Some(session)) = (slow_ms, source, &conn.session) else {
             return;

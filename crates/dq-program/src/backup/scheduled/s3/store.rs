@@ -182,18 +182,18 @@ impl Content {
 
     fn list(&self, prefix: &str) -> String {
         let mut out = "<ListBucketResult>".to_owned();
-        let mut folders: Vec<&str> = Vec::new();
+        let mut directories: Vec<&str> = Vec::new();
         for (key, object) in &self.objects {
             let Some(rest) = key.strip_prefix(prefix) else {
                 continue;
             };
             let _ = match rest.split_once('/') {
-                Some((folder, _)) if folders.last() == Some(&folder) => Ok(()),
-                Some((folder, _)) => {
-                    folders.push(folder);
+                Some((directory, _)) if directories.last() == Some(&directory) => Ok(()),
+                Some((directory, _)) => {
+                    directories.push(directory);
                     write!(
                         out,
-                        "<CommonPrefixes><Prefix>{prefix}{folder}/</Prefix></CommonPrefixes>"
+                        "<CommonPrefixes><Prefix>{prefix}{directory}/</Prefix></CommonPrefixes>"
                     )
                 }
                 None => write!(

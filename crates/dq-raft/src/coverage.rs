@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 
 /// Event counts by name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Reached(BTreeMap<&'static str, u64>);
+pub struct Coverage(BTreeMap<&'static str, u64>);
 
-impl Reached {
+impl Coverage {
     /// Counts an event.
     pub fn note(&mut self, what: &'static str) {
         self.note_many(what, 1);
@@ -24,7 +24,7 @@ impl Reached {
     }
 
     /// Adds the events of another run.
-    pub fn add(&mut self, other: &Reached) {
+    pub fn add(&mut self, other: &Coverage) {
         for (what, count) in &other.0 {
             self.note_many(what, *count);
         }
@@ -37,7 +37,7 @@ impl Reached {
     }
 }
 
-impl std::fmt::Display for Reached {
+impl std::fmt::Display for Coverage {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         for (what, count) in &self.0 {
             writeln!(f, "  {count:9} {what}")?;

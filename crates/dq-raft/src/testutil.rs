@@ -97,22 +97,22 @@ pub fn log(configuration: &Configuration, terms: &[u64]) -> Recovered {
 }
 
 /// Returns the heartbeat acknowledgement of a dq node, with no sequence number and this release's features.
-pub fn dq() -> Option<Echo> {
-    Some(Echo {
+pub fn dq() -> Option<HeartbeatAck> {
+    Some(HeartbeatAck {
         features: Features {
             pieces: true,
             ..Features::default()
         },
-        ..Echo::default()
+        ..HeartbeatAck::default()
     })
 }
 
 /// Returns a heartbeat acknowledgement that advertises no features.
-pub fn plain_echo(seq: u32, lease_ms: u32) -> Option<Echo> {
-    Some(Echo {
+pub fn plain_echo(seq: u32, lease_ms: u32) -> Option<HeartbeatAck> {
+    Some(HeartbeatAck {
         seq,
         lease_ms,
-        ..Echo::default()
+        ..HeartbeatAck::default()
     })
 }
 
@@ -136,7 +136,7 @@ pub fn refusal(term: u64, pre_vote: bool) -> Message {
     })
 }
 
-pub fn result(term: u64, rejected: u64, last_index: u64, echo: Option<Echo>) -> Message {
+pub fn result(term: u64, rejected: u64, last_index: u64, echo: Option<HeartbeatAck>) -> Message {
     Message::AppendEntriesResult(AppendEntriesResult {
         term,
         rejected,
@@ -170,7 +170,7 @@ pub fn append_entries(
         prev_term,
         leader_commit,
         entries,
-        stamp: Stamp::default(),
+        stamp: HeartbeatSeq::default(),
     })
 }
 

@@ -20,7 +20,7 @@ use crate::message::{Message, PeerId};
 
 /// The state of the inquiry.
 #[derive(Debug, Default)]
-pub(super) enum Inquiry {
+pub(super) enum VoterCheck {
     /// Inquiries are disabled, or this one has finished.
     #[default]
     Closed,
@@ -42,7 +42,7 @@ impl Driver {
     /// poll [`inquiry`](Driver::inquiry) after each input.
     pub fn with_inquiry(mut self) -> Driver {
         if self.lost_log.is_some() && self.last_index() == 0 {
-            self.inquiry = Inquiry::Open;
+            self.voter_check = VoterCheck::Open;
         }
         self
     }
@@ -50,7 +50,7 @@ impl Driver {
     /// Returns, once, a leader whose member list the caller should fetch. Pass the result to [`Driver::answered`], even
     /// on failure.
     pub fn inquiry(&mut self) -> Option<PeerId> {
-        let Inquiry::Asked { leader, taken, .. } = &mut self.inquiry else {
+        let VoterCheck::Asked { leader, taken, .. } = &mut self.voter_check else {
             return None;
         };
         let is_new = !std::mem::replace(taken, true);
@@ -60,8 +60,8 @@ impl Driver {
     /// Reports the members that a leader listed, or `None` if it did not respond. Returns false if no
     /// [`inquiry`](Driver::inquiry) to that leader was pending.
     pub fn answered(&mut self, now_ms: u64, from: u64, members: Option<&Configuration>) -> bool {
-        let is_asked = |inquiry: &Inquiry| matches!(inquiry, Inquiry::Asked { leader, taken: true, .. } if leader.id == from);
-        if self.failed || !is_asked(&self.inquiry) {
+        let is_asked = |voter_check: &VoterCheck| matches!(voter_check, VoterCheck::Asked { leader, taken: true, .. } if leader.id == from);
+        if self.failed || !is_asked(&self.voter_check) {
             return false;
         }
         self.advance_to(now_ms);
@@ -80,9 +80,9 @@ impl Driver {
             return Some(message);
         }
         let now = self.clock.now();
-        match &mut self.inquiry {
-            Inquiry::Closed => return Some(message),
-            Inquiry::Asked {
+        match &mut self.voter_check {
+            VoterCheck::Closed => return Some(message),
+            VoterCheck::Asked {
                 leader,
                 term,
                 since,
@@ -101,16 +101,16 @@ impl Driver {
                 }
                 return None;
             }
-            Inquiry::Open | Inquiry::Asked { .. } => {}
+            VoterCheck::Open | VoterCheck::Asked { .. } => {}
         }
-        let asked = Inquiry::Asked {
+        let asked = VoterCheck::Asked {
             leader: from.clone(),
             term: message.term(),
             since: now,
             taken: false,
             held: Box::new(message),
         };
-        if let Inquiry::Asked { held, .. } = std::mem::replace(&mut self.inquiry, asked)
+        if let VoterCheck::Asked { held, .. } = std::mem::replace(&mut self.voter_check, asked)
             && let Message::InstallSnapshot { meta, .. } = *held
         {
             self.effects.push(Effect::Discard(meta));
@@ -120,7 +120,7 @@ impl Driver {
 
     /// Finishes the inquiry and handles the message that was held back.
     fn conclude(&mut self, members: Option<&Configuration>) {
-        let Inquiry::Asked { leader, held, .. } = std::mem::take(&mut self.inquiry) else {
+        let VoterCheck::Asked { leader, held, .. } = std::mem::take(&mut self.voter_check) else {
             return;
         };
         let members = members.filter(|members| !members.servers.is_empty());

@@ -3,7 +3,7 @@
 use dq_wire::{Role, encode_piece_header};
 
 use super::bench::*;
-use crate::kit::*;
+use crate::testutil::*;
 
 use crate::message::*;
 
@@ -42,7 +42,7 @@ fn c_follower_gets_snapshot_instead_of_pieces() {
     assert!(bench.wants_snapshot());
     let meta = snapshot(72, 2, &voters(3));
     bench.snapshot_taken(&meta, ALL_TRAILING);
-    assert_eq!(bench.driver.raw.store().last_piece(), None);
+    assert_eq!(bench.driver.raw.store().last_chunk(), None);
     for _ in 0..5 {
         bench.pass(60);
         bench.receive(2, rejected(2, 72, 1));
@@ -67,18 +67,18 @@ fn reconnected_peer_gets_no_pieces_until_identified() {
         bench.driver.unreachable(2);
         bench.driver.connected(2);
         bench.sent();
-        let piece = encode_piece_header(b"db", 0, (0, false), []);
-        bench.propose_payload(payload(piece));
-        let pieces = |bench: &mut Bench| {
+        let chunk = encode_piece_header(b"db", 0, (0, false), []);
+        bench.propose_payload(payload(chunk));
+        let chunks = |bench: &mut Bench| {
             bench.pass(60);
             let sent = bench.appends_to(2);
             assert!(!sent.is_empty(), "heartbeats ask for an answer");
             let entries = sent.iter().flat_map(|append| &append.entries);
             entries.filter(|entry| entry.is_piece()).count()
         };
-        assert_eq!(pieces(&mut bench), 0);
+        assert_eq!(chunks(&mut bench), 0);
         bench.receive(2, result(2, 0, 72, echo));
-        assert_eq!(pieces(&mut bench) > 0, echo.is_some());
+        assert_eq!(chunks(&mut bench) > 0, echo.is_some());
         assert_eq!(bench.wants_snapshot(), echo.is_none());
     }
 }
@@ -104,7 +104,7 @@ fn early_release_gets_pieces_only_if_supported() {
         bench.durable();
         bench.sent();
         // It advertises no features.
-        let early = || Some(Echo::default());
+        let early = || Some(HeartbeatAck::default());
         bench.receive(2, result(2, 71, 1, early()));
         assert!(bench.driver.is_unsure_of_pieces());
         assert_eq!(obstacle(&bench), Some(2));
@@ -117,8 +117,8 @@ fn early_release_gets_pieces_only_if_supported() {
             bench.receive(2, result(2, 72, 1, early()));
         }
         let sent = bench.appends_to(2);
-        let pieces = sent.iter().flat_map(|append| &append.entries);
-        assert_eq!(pieces.filter(|entry| entry.is_piece()).count() > 0, reads);
+        let chunks = sent.iter().flat_map(|append| &append.entries);
+        assert_eq!(chunks.filter(|entry| entry.is_piece()).count() > 0, reads);
         assert_eq!(bench.wants_snapshot(), !reads);
         // The next process at that address may run a different release.
         bench.driver.unreachable(2);

@@ -37,7 +37,7 @@ pub enum Rule {
 }
 
 /// The rules that plans can target.
-pub(super) const AIMED: [Rule; 23] = [
+pub(super) const TARGETED: [Rule; 23] = [
     Rule::NoProof,
     Rule::ForgetPromise,
     Rule::WaitNewPromise,
