@@ -28,5 +28,7 @@ pub mod node {
     pub use crate::node::raft::codec as messages;
     pub use crate::node::request::read_confirmation as reads;
     pub use crate::node::sessions::connection as session;
-    pub use crate::node::{Input, Output, Polled, ProbeResponse, Replica};
+    pub use crate::node::{
+        IncomingSnapshotError, Input, Output, Polled, ProbeResponse, ReceivedSnapshot, Replica,
+    };
 }

@@ -124,7 +124,8 @@ fn read_at<D: Disk>(disk: &D, last: u64, vfs: &Arc<Vfs>) -> Result<Contents, Rea
     let snapshot_index = recovered.snapshot.as_ref().map_or(0, |meta| meta.index);
     let entries = recovered.entries.iter();
     let entries = entries.filter(|entry| (snapshot_index + 1..=last).contains(&entry.index));
-    apply::replay(entries, &mut databases).map_err(ReadError::Corrupt)?;
+    apply::replay(entries, &mut databases)
+        .map_err(|error| ReadError::Corrupt(error.to_string()))?;
     databases.retain(|(_, version)| !version.is_empty_database());
     Ok(Contents { databases, missing })
 }

@@ -275,12 +275,15 @@ impl CProcess {
     }
 
     fn apply_chunk(&mut self, entry: &LogEntry) -> Result<(), String> {
-        let Change::Frames(frames) = change::change(&entry.payload)? else {
+        let Change::Frames(frames) =
+            change::change(&entry.payload).map_err(|error| error.to_string())?
+        else {
             return Err("a piece without pages".to_owned());
         };
         let name = frames.database.clone();
         let base = self.version(&name);
-        if let Some(version) = self.unfinished.apply(entry.term, frames, &base, 0)? {
+        let applied = self.unfinished.apply(entry.term, frames, &base, 0);
+        if let Some(version) = applied.map_err(|error| error.to_string())? {
             self.databases.insert(name, version);
         }
         Ok(())

@@ -14,7 +14,7 @@ use dq_raft::{
     Compression, DataDir, DiskError, LogReader, LogWriter, RecoverOptions, SnapshotMeta,
     SnapshotWriter,
 };
-use dq_server::internals::node::{Input, Output};
+use dq_server::internals::node::{IncomingSnapshotError, Input, Output};
 use dq_server::internals::receiver;
 pub use dq_server::internals::storage::DiskWork;
 use dq_server::internals::storage::{self, Log};
@@ -144,7 +144,7 @@ impl Host {
         }
         let Arriving { meta, size, chunks } = self.arriving.remove(&conn)?;
         let received = SnapshotWriter::create(self.disk().clone(), meta, size, self.compression)
-            .map_err(|error| error.to_string())
+            .map_err(IncomingSnapshotError::Store)
             .and_then(|writer| {
                 receiver::receive(writer, size, &self.vfs, chunks.into_iter(), |_| ())
             });

@@ -6,7 +6,6 @@ use atomic_waker::AtomicWaker;
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
 use dq_client::pipe::NodeEnd;
-use dq_raft::SnapshotMeta;
 use dq_raft::log::identity::ClusterId;
 use dq_wire::HostReport;
 use mio::Waker;
@@ -18,7 +17,7 @@ use crate::metrics::Metrics;
 use crate::node::databases::apply::Databases;
 use crate::node::request::read_confirmation::ReadId;
 use crate::node::sessions::connection::ConnId;
-use crate::node::{Input, Membership, Status};
+use crate::node::{Input, Membership, ReceivedSnapshot, Status};
 use crate::reader::invalidation::{Bell, WatchId, Watched};
 use crate::reader::registry::ConfirmationSender;
 use crate::reader::shared::{Database, ReaderPin};
@@ -47,7 +46,7 @@ pub enum Mail {
     /// A pipe is readable, writable or closed.
     PipeReady(ConnId),
     /// An incoming snapshot has been stored and loaded, or is unusable.
-    SnapshotReceived(ConnId, Box<Result<(SnapshotMeta, Databases), String>>),
+    SnapshotReceived(ConnId, Box<ReceivedSnapshot>),
     /// The host application is opening a reader on this database.
     Reader(Bytes, Sender<Arc<Database>>),
     /// Wake this when the database changes.

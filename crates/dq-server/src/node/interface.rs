@@ -5,10 +5,9 @@ use dq_raft::log::identity::ClusterId;
 use dq_raft::{LogEntry, LogRange, Persist, SnapshotMeta};
 use dq_vfs::Version;
 
-use super::Polled;
-use super::databases::apply;
 use super::request::read_confirmation::{NoReadIndex, ReadId};
 use super::sessions::connection::{ConnId, Origin};
+use super::{Polled, ReceivedSnapshot};
 use crate::exec::{Finished, Job};
 
 /// Something that happened outside the node.
@@ -44,10 +43,7 @@ pub enum Input<'a> {
     /// This many more bytes of an incoming snapshot have been stored.
     SnapshotStored(ConnId, usize),
     /// An incoming snapshot has been stored and loaded, or is unusable.
-    SnapshotReceived(
-        ConnId,
-        Box<Result<(SnapshotMeta, apply::Databases), String>>,
-    ),
+    SnapshotReceived(ConnId, Box<ReceivedSnapshot>),
     /// The members' responses to [`Output::Poll`].
     Polled(Vec<Polled>),
     /// The host application wants to read, and waits for [`Output::ReadReady`]. Its read ids start at

@@ -47,6 +47,7 @@ pub use interface::{Input, Output, Status};
 use leader::election::Leadership;
 use raft::Raft;
 pub(crate) use raft::cluster_identity::Membership;
+pub use raft::inbound::{IncomingSnapshotError, ReceivedSnapshot};
 use raft::membership::Members;
 pub use raft::roles::{Polled, ProbeResponse};
 pub(crate) use request::interrupt::RunTime;

@@ -18,10 +18,9 @@ use super::snapshot;
 use crate::io::mailbox::{Mail, Mailbox};
 use crate::io::net::dial::Connector;
 use crate::io::sys::threads;
-use crate::node::databases::apply::Databases;
 use crate::node::raft::codec;
 use crate::node::sessions::connection::ConnId;
-use crate::node::{Input, databases};
+use crate::node::{IncomingSnapshotError, Input, ReceivedSnapshot, databases};
 
 /// The chunk size for sending a snapshot.
 const CHUNK_BYTES: usize = 256 * 1024;
@@ -68,7 +67,7 @@ impl Receiver {
             let stored = |size| mailbox.report(Input::SnapshotStored(conn, size));
             let writer = SnapshotWriter::create(disk, meta, size, compression);
             let received = writer
-                .map_err(|error| error.to_string())
+                .map_err(IncomingSnapshotError::Store)
                 .and_then(|writer| receive(writer, size, &vfs, chunks.iter(), stored));
             mailbox.send(Mail::SnapshotReceived(conn, Box::new(received)));
         };
@@ -77,7 +76,7 @@ impl Receiver {
                 self.arriving.insert(conn, sender);
             }
             Err(error) => {
-                let failed = Box::new(Err(format!("cannot start a thread: {error}")));
+                let failed = Box::new(Err(IncomingSnapshotError::Spawn(error)));
                 self.mailbox.send(Mail::SnapshotReceived(conn, failed));
             }
         }
@@ -113,7 +112,7 @@ pub fn receive<D: Disk>(
     vfs: &Arc<Vfs>,
     chunks: impl Iterator<Item = Bytes>,
     stored: impl FnMut(usize),
-) -> Result<(SnapshotMeta, Databases), String> {
+) -> ReceivedSnapshot {
     let mut stream = Stream {
         chunks,
         current: Bytes::new(),
@@ -124,12 +123,15 @@ pub fn receive<D: Disk>(
     match snapshot::read_snapshot(&mut stream) {
         Ok(databases) => {
             databases::log_damages(&databases, vfs);
-            let meta = stream.writer.finish().map_err(|error| error.to_string())?;
+            let meta = stream
+                .writer
+                .finish()
+                .map_err(IncomingSnapshotError::Store)?;
             Ok((meta, databases))
         }
         Err(error) => {
             stream.writer.abort();
-            Err(error.to_string())
+            Err(IncomingSnapshotError::Load(error))
         }
     }
 }

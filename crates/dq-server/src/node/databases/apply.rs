@@ -1,14 +1,73 @@
 //! Applies log entries to database versions: decoding commands, assembling chunked transactions, and replaying a log.
 
 use std::borrow::Borrow;
+use std::fmt;
 
 use bytes::Bytes;
 use dq_raft::{EntryKind, LogEntry, Payload};
-use dq_vfs::{Page, PageNo, PartialVersion, Version};
+use dq_vfs::{ApplyError, Page, PageNo, PartialVersion, Version};
+use dq_wire::DecodeError;
 use dq_wire::command::Command;
 use dq_wire::disk::fsm_snapshot::NAME_SIZE_MAX;
 
 use super::FINGERPRINT_TAG;
+
+/// Why a log entry cannot be applied.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EntryError {
+    /// The command cannot be decoded.
+    Malformed(DecodeError),
+    /// The database's name would not fit in a snapshot.
+    NameTooLong,
+    /// The local database is not the version on which the leader made the entry.
+    Diverged,
+    /// The pages of a transaction do not fit the database.
+    BadPages(ApplyError),
+    /// The pages of a chunked transaction do not fit the database.
+    BadChunk(ApplyError),
+    /// A chunk was expected.
+    NotAChunk,
+    /// The last chunk of a transaction was expected.
+    NotLastChunk,
+    /// The chunk with this number does not follow the ones applied so far.
+    OutOfSequence(u32),
+}
+
+impl fmt::Display for EntryError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Malformed(error) => write!(f, "bad command: {error}"),
+            Self::NameTooLong => f.write_str("bad command: the database name is too long"),
+            Self::Diverged => f.write_str("the database differs from the leader's"),
+            Self::BadPages(error) => write!(f, "cannot be applied: {error:?}"),
+            Self::BadChunk(error) => write!(f, "cannot be applied: {error}"),
+            Self::NotAChunk => f.write_str("not a chunk of a transaction"),
+            Self::NotLastChunk => f.write_str("not the last chunk of a transaction"),
+            Self::OutOfSequence(chunk) => {
+                write!(f, "chunk {chunk} of a transaction is out of sequence")
+            }
+        }
+    }
+}
+
+impl std::error::Error for EntryError {}
+
+/// The entry at which [`replay`] stopped.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ReplayError {
+    /// The entry's index.
+    pub index: u64,
+    /// Why it cannot be applied.
+    pub cause: EntryError,
+}
+
+impl fmt::Display for ReplayError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "entry {}: {}", self.index, self.cause)
+    }
+}
+
+impl std::error::Error for ReplayError {}
 
 /// The effect of a command.
 #[derive(Debug)]
@@ -35,9 +94,9 @@ pub struct Frames {
 }
 
 /// Decodes a command, copying its pages out of the log.
-pub fn change(payload: &Payload) -> Result<Change, String> {
+pub fn change(payload: &Payload) -> Result<Change, EntryError> {
     let bytes = payload.to_bytes();
-    let command = Command::decode(&bytes).map_err(|error| format!("bad command: {error}"))?;
+    let command = Command::decode(&bytes).map_err(EntryError::Malformed)?;
     let (frames, chunk) = match command {
         Command::Frames(frames) => (frames, None),
         Command::Piece(chunk) => (chunk.frames, Some((chunk.number, chunk.last))),
@@ -46,7 +105,7 @@ pub fn change(payload: &Payload) -> Result<Change, String> {
     };
     // A snapshot containing such a name could be written but never read back.
     if frames.name.len() > NAME_SIZE_MAX {
-        return Err("bad command: the database name is too long".to_owned());
+        return Err(EntryError::NameTooLong);
     }
     let mut pages = Vec::with_capacity(frames.len());
     for (number, page) in frames.pages() {
@@ -63,20 +122,20 @@ pub fn change(payload: &Payload) -> Result<Change, String> {
 impl Frames {
     /// Checks `base` against the fingerprint that a dq leader includes in the entry. A mismatch means that the replicas
     /// have diverged, and no local data can be trusted.
-    pub fn check_base(&self, base: &Version) -> Result<(), String> {
+    pub fn check_base(&self, base: &Version) -> Result<(), EntryError> {
         let stated = self.tx_id;
         if stated & FINGERPRINT_TAG != 0 && stated != FINGERPRINT_TAG | base.fingerprint() {
-            Err("the database differs from the leader's".to_owned())
+            Err(EntryError::Diverged)
         } else {
             Ok(())
         }
     }
 
     /// Returns the version that results from applying the pages to `base`.
-    pub fn apply_to(self, base: &Version, number: u64) -> Result<Version, String> {
+    pub fn apply_to(self, base: &Version, number: u64) -> Result<Version, EntryError> {
         self.check_base(base)?;
         base.apply(number, &self.pages)
-            .map_err(|error| format!("cannot be applied: {error:?}"))
+            .map_err(EntryError::BadPages)
     }
 }
 
@@ -133,10 +192,10 @@ impl Unfinished {
         frames: Frames,
         base: &Version,
         number: u64,
-    ) -> Result<Option<Version>, String> {
+    ) -> Result<Option<Version>, EntryError> {
         frames.check_base(base)?;
         let Some((chunk, last)) = frames.chunk else {
-            return Err("not a chunk of a transaction".to_owned());
+            return Err(EntryError::NotAChunk);
         };
         let mut transaction = match self.0.take() {
             _ if chunk == 0 => Transaction {
@@ -147,14 +206,20 @@ impl Unfinished {
             },
             Some(begun) if begun.database == frames.database && begun.chunks == chunk => begun,
             _ => {
-                return Err(format!("chunk {chunk} of a transaction is out of sequence"));
+                return Err(EntryError::OutOfSequence(chunk));
             }
         };
-        let cannot = |error| format!("cannot be applied: {error}");
-        transaction.version.add(&frames.pages).map_err(cannot)?;
+        transaction
+            .version
+            .add(&frames.pages)
+            .map_err(EntryError::BadChunk)?;
         transaction.chunks += 1;
         if last {
-            return transaction.version.finish(number).map(Some).map_err(cannot);
+            return transaction
+                .version
+                .finish(number)
+                .map(Some)
+                .map_err(EntryError::BadChunk);
         }
         self.0 = Some(transaction);
         Ok(None)
@@ -164,9 +229,14 @@ impl Unfinished {
     ///
     /// # Errors
     /// See [`Unfinished::apply`].
-    pub fn foresee(&self, frames: Frames, base: &Version, number: u64) -> Result<Version, String> {
+    pub fn foresee(
+        &self,
+        frames: Frames,
+        base: &Version,
+        number: u64,
+    ) -> Result<Version, EntryError> {
         let version = self.clone().apply(0, frames, base, number)?;
-        version.ok_or_else(|| "not the last chunk of a transaction".to_owned())
+        version.ok_or(EntryError::NotLastChunk)
     }
 }
 
@@ -180,7 +250,7 @@ pub type Databases = Vec<(Bytes, Version)>;
 pub fn replay(
     entries: impl IntoIterator<Item: Borrow<LogEntry>>,
     databases: &mut Databases,
-) -> Result<(), String> {
+) -> Result<(), ReplayError> {
     let mut unfinished = Unfinished::default();
     for entry in entries {
         let entry = entry.borrow();
@@ -188,7 +258,10 @@ pub fn replay(
         if entry.kind != EntryKind::Command {
             continue;
         }
-        let at = |why| format!("entry {}: {why}", entry.index);
+        let at = |cause| ReplayError {
+            index: entry.index,
+            cause,
+        };
         let frames = match change(&entry.payload).map_err(at)? {
             Change::Frames(frames) => frames,
             Change::Undo => {

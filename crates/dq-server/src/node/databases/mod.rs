@@ -12,7 +12,7 @@ use dq_vfs::{Version, Vfs};
 use super::leader::Leader;
 use super::leader::head::Head;
 use super::sessions::connection::ConnId;
-use apply::{Databases, Frames, Unfinished};
+use apply::{Databases, EntryError, Frames, Unfinished};
 use pins::PinTracker;
 use snapshots::Snapshots;
 
@@ -96,7 +96,7 @@ impl DatabaseRegistry {
         &mut self,
         term: u64,
         frames: Frames,
-    ) -> Result<Option<(Bytes, Version)>, String> {
+    ) -> Result<Option<(Bytes, Version)>, EntryError> {
         let number = self.next_version();
         let name = frames.database.clone();
         let base = match self.by_name.get(&name) {

@@ -9,7 +9,7 @@ use dq_raft::{EntryKind, LogEntry, Payload};
 use dq_vfs::Version;
 
 use super::head::{BatchEffect, Head};
-use crate::node::databases::apply::{self, Change};
+use crate::node::databases::apply::{self, Change, EntryError};
 use crate::node::databases::snapshots::ENTRY_BYTES;
 use crate::node::{Output, Replica};
 
@@ -194,7 +194,7 @@ impl Replica {
     }
 
     /// Applies an entry by decoding its pages. Returns the name of the database if it changed.
-    fn apply_bytes(&mut self, entry: &LogEntry) -> Result<Option<Bytes>, String> {
+    fn apply_bytes(&mut self, entry: &LogEntry) -> Result<Option<Bytes>, EntryError> {
         let change = match self.own_chunk(entry.index) {
             Some(frames) => Change::Frames(frames),
             None => apply::change(&entry.payload)?,

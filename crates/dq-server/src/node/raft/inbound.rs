@@ -4,10 +4,12 @@
 //! disk under a temporary name and its databases are in memory. When Raft installs it, those databases atomically
 //! replace all others.
 
-use dq_raft::{Message, PeerId, SnapshotMeta};
+use std::{fmt, io};
+
+use dq_raft::{Message, PeerId, ReceiveError, SnapshotError, SnapshotMeta};
 use dq_wire::raft_rpc::Greeting;
 
-use super::codec::{self, Received};
+use super::codec::{self, BadMessage, Received};
 use crate::node::databases::apply::Databases;
 use crate::node::sessions::connection::{Conn, ConnId, Stage};
 use crate::node::{Output, Replica};
@@ -20,6 +22,55 @@ pub(crate) const SNAPSHOT_PENDING_BYTES: usize = 4 << 20;
 
 /// The maximum number of concurrent incoming snapshots. Each needs a thread and a file.
 pub(crate) const INCOMING_SNAPSHOTS_MAX: usize = 4;
+
+/// Why a peer's stream is closed.
+#[derive(Debug)]
+enum StreamError {
+    /// A message cannot be decoded.
+    Malformed(BadMessage),
+    /// Raft rejected a message.
+    Rejected(ReceiveError),
+}
+
+impl fmt::Display for StreamError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Malformed(error) => error.fmt(f),
+            Self::Rejected(error) => error.fmt(f),
+        }
+    }
+}
+
+impl std::error::Error for StreamError {}
+
+/// Why a snapshot from a leader is not installed.
+#[derive(Debug)]
+pub enum IncomingSnapshotError {
+    /// The thread that would store it cannot be started.
+    Spawn(io::Error),
+    /// Its files cannot be created or completed.
+    Store(SnapshotError),
+    /// Its data is malformed, ends early, or cannot be written as it arrives.
+    Load(io::Error),
+    /// Raft rejected it.
+    Rejected(ReceiveError),
+}
+
+impl fmt::Display for IncomingSnapshotError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Spawn(error) => write!(f, "cannot start a thread: {error}"),
+            Self::Store(error) => error.fmt(f),
+            Self::Load(error) => error.fmt(f),
+            Self::Rejected(error) => error.fmt(f),
+        }
+    }
+}
+
+impl std::error::Error for IncomingSnapshotError {}
+
+/// A snapshot that is on disk under a temporary name, with its databases, or the reason why it is unusable.
+pub type ReceivedSnapshot = Result<(SnapshotMeta, Databases), IncomingSnapshotError>;
 
 /// A snapshot being received from a leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -65,7 +116,7 @@ impl Replica {
         self.drive();
     }
 
-    fn take_messages(&mut self, conn: &mut Conn) -> Result<(), String> {
+    fn take_messages(&mut self, conn: &mut Conn) -> Result<(), StreamError> {
         let id = conn.id;
         while !conn.forgotten {
             let Conn {
@@ -102,14 +153,17 @@ impl Replica {
                 self.out.push_back(Output::SnapshotData(id, bytes));
                 continue;
             }
-            match codec::take(buffer).map_err(|error| error.to_string())? {
+            match codec::take(buffer).map_err(StreamError::Malformed)? {
                 None => return Ok(()),
                 Some(Received::Message(message)) => {
                     let from = PeerId {
                         id: *from,
                         address: address.clone(),
                     };
-                    self.raft.receive(self.now, &from, message)?;
+                    self.raft
+                        .driver
+                        .receive(self.now, &from, message)
+                        .map_err(StreamError::Rejected)?;
                 }
                 Some(Received::Snapshot {
                     term,
@@ -173,11 +227,7 @@ impl Replica {
     }
 
     /// Handles a snapshot that has been received and verified, or found unusable.
-    pub(crate) fn snapshot_received(
-        &mut self,
-        id: ConnId,
-        received: Result<(SnapshotMeta, Databases), String>,
-    ) {
+    pub(crate) fn snapshot_received(&mut self, id: ConnId, received: ReceivedSnapshot) {
         let stage = self.sessions.get_mut(id).map(|conn| &mut conn.stage);
         let Some(Stage::Peer {
             id: from,
@@ -207,11 +257,13 @@ impl Replica {
                 term,
                 meta: meta.clone(),
             };
-            let taken = self.raft.receive(self.now, &from, message);
-            taken.inspect_err(|_| {
-                arrived.retain(|(arrived, _)| *arrived != meta);
-                self.out.push_back(Output::Discard(Box::new(meta)));
-            })
+            let taken = self.raft.driver.receive(self.now, &from, message);
+            taken
+                .map_err(IncomingSnapshotError::Rejected)
+                .inspect_err(|_| {
+                    arrived.retain(|(arrived, _)| *arrived != meta);
+                    self.out.push_back(Output::Discard(Box::new(meta)));
+                })
         });
         if let Err(why) = outcome {
             log::warn!(
@@ -227,7 +279,7 @@ impl Replica {
     }
 
     /// Deletes the temporary files of a snapshot whose sender has gone.
-    fn discard(&mut self, received: Result<(SnapshotMeta, Databases), String>) {
+    fn discard(&mut self, received: ReceivedSnapshot) {
         if let Ok((meta, _)) = received {
             self.out.push_back(Output::Discard(Box::new(meta)));
         }

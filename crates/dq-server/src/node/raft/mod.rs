@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use dq_raft::{Driver, Effect, Message, PeerId};
+use dq_raft::{Driver, Effect};
 
 use super::leader::Leader;
 use super::leader::transfer::SUCCESSOR_MS;
@@ -82,17 +82,6 @@ impl Raft {
             .filter(|server| server.id != node)
             .map(|server| (server.id, server.address.clone()))
             .collect()
-    }
-
-    pub(crate) fn receive(
-        &mut self,
-        now: u64,
-        from: &PeerId,
-        message: Message,
-    ) -> Result<(), String> {
-        self.driver
-            .receive(now, from, message)
-            .map_err(|error| error.to_string())
     }
 
     /// Returns the size of the largest transaction that can currently be replicated, in bytes.
