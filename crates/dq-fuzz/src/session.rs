@@ -273,7 +273,7 @@ fn event(
 fn members_respond(u: &mut Unstructured<'_>, harness: &mut Harness) -> Result<()> {
     let weight = u.int_in_range(0..=3)?;
     let alive = u.ratio(3, 4)?;
-    harness.answer_poll(|id| alive.then(|| probe_response(id % 2, weight)));
+    harness.respond_to_poll(|id| alive.then(|| probe_response(id % 2, weight)));
     for _ in 0..u.int_in_range(1..=4)? {
         let responses = [
             PeerResponse::Yes,

@@ -57,15 +57,15 @@ fn new_node_reports_waiting_to_be_added() {
 #[test]
 fn follower_names_missing_voters() {
     let mut harness = follower();
-    assert!(!harness.answer_poll(|_| None), "it has a leader");
+    assert!(!harness.respond_to_poll(|_| None), "it has a leader");
     // Two election timeouts, plus the delay before it probes.
     harness.pass(2_500);
-    assert!(harness.answer_poll(|_| None), "it asks the others");
+    assert!(harness.respond_to_poll(|_| None), "it asks the others");
     let want = "no leader: 2 of 3 voters are needed; node 2 at 2 and node 3 at 3 do not answer";
     assert_eq!(reason(&harness), want);
     harness.pass(10_000);
     let waits = |id| (id == 3).then(|| response(0, &[1, 2, 3]));
-    assert!(harness.answer_poll(waits), "it asks again");
+    assert!(harness.respond_to_poll(waits), "it asks again");
     assert_eq!(reason(&harness), "", "there can be an election");
     append_from_leader(&mut harness, 9, Vec::new());
     assert_eq!(harness.machine.status().leader.map(|(id, _)| id), Some(2));
@@ -76,7 +76,7 @@ fn follower_names_missing_voters() {
 fn removed_node_learns_of_removal_from_peers() {
     let mut harness = follower();
     harness.pass(2_500);
-    assert!(harness.answer_poll(|_| Some(response(2, &[2, 3]))));
+    assert!(harness.respond_to_poll(|_| Some(response(2, &[2, 3]))));
     let text = reason(&harness);
     assert!(
         text.starts_with("removed from its cluster: node 2 at 2"),
@@ -90,10 +90,10 @@ fn removed_node_confirms_logged_removal() {
     append_from_leader(&mut harness, 1, vec![change(3, &[2, 3])]);
     harness.pass(2_500);
     // A leader may have added it meanwhile.
-    assert!(harness.answer_poll(|_| Some(response(2, &[1, 2, 3]))));
+    assert!(harness.respond_to_poll(|_| Some(response(2, &[1, 2, 3]))));
     assert_eq!(reason(&harness), "");
     harness.pass(10_000);
-    assert!(harness.answer_poll(|_| Some(response(2, &[2, 3]))));
+    assert!(harness.respond_to_poll(|_| Some(response(2, &[2, 3]))));
     let text = reason(&harness);
     assert!(text.starts_with("removed from its cluster"), "{text}");
 }

@@ -71,7 +71,7 @@ impl World {
     fn has_unhealthy_disk(&self) -> bool {
         let now = self.now;
         let mut members = self.members().iter();
-        members.any(|slot| slot.unhealthy_until > now || slot.damage.is_some())
+        members.any(|slot| slot.unhealthy_until > now || slot.disk_problem.is_some())
     }
 
     /// Picks the duration of a disk fault, and marks the disk unhealthy for that long.

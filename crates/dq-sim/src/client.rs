@@ -81,7 +81,7 @@ pub(crate) struct Shared {
     /// The final reads are complete.
     pub(crate) verified: bool,
     /// Operations completed since the faults ended, by client.
-    pub(crate) answered: Vec<u64>,
+    pub(crate) response_counts: Vec<u64>,
     /// Clients that have finished.
     pub(crate) ended: usize,
     /// Number of acknowledged database deletions.
@@ -228,7 +228,7 @@ impl Client {
 
     /// Counts a completed operation, for the liveness check.
     pub(crate) fn progress(&self) {
-        self.shared.borrow_mut().answered[self.index] += 1;
+        self.shared.borrow_mut().response_counts[self.index] += 1;
     }
 
     pub(crate) async fn sleep(&self, micros: u64) {

@@ -339,7 +339,7 @@ impl Harness {
 
     /// Completes the node's oldest probe of other members, calling `response` for each one. Returns false if no probe is
     /// pending.
-    pub fn answer_poll(
+    pub fn respond_to_poll(
         &mut self,
         mut response: impl FnMut(u64) -> Option<node::ProbeResponse>,
     ) -> bool {

@@ -213,7 +213,7 @@ fn event(u: &mut Unstructured<'_>, harness: &mut Harness) -> Result<()> {
         24 => elect(harness),
         25 => {
             let alive = u.ratio(3, 4)?;
-            harness.answer_poll(|id| alive.then(|| probe_response(id, 1)));
+            harness.respond_to_poll(|id| alive.then(|| probe_response(id, 1)));
         }
         26 if u.ratio(1, 4)? => harness.restart(),
         26 if u.ratio(1, 3)? => harness.transfer_leadership(),

@@ -119,7 +119,7 @@ mod tests {
         }
         let (parts, ()) = parts.body(()).expect("valid").into_parts();
         let refusal = guard.check(&parts).err().map(HttpResponse::from);
-        refusal.map_or(200, |answer| answer.status().as_u16())
+        refusal.map_or(200, |response| response.status().as_u16())
     }
 
     #[test]

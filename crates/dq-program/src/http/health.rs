@@ -13,7 +13,7 @@ use tokio::task::spawn_blocking;
 use super::cached::Cached;
 use super::dashboard::history::Counters;
 use super::parameters::Parameters;
-use super::response::{Failure, HttpResponse, METRICS, answer, indented, json, text};
+use super::response::{Failure, HttpResponse, METRICS, indented, json, text, with_content};
 use crate::cmd::status::{MemberState, Report, ReportJson};
 
 /// How long metrics are cached. Collecting them costs the node as much as a small request.
@@ -94,7 +94,7 @@ impl Health {
     }
 
     pub(super) async fn metrics(&self) -> Result<HttpResponse, Failure> {
-        Ok(answer(METRICS, self.read().await?.to_string()))
+        Ok(with_content(METRICS, self.read().await?.to_string()))
     }
 
     /// Tells a supervisor whether to restart the node: only if its event loop hangs.

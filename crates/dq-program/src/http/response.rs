@@ -78,37 +78,37 @@ impl Failure {
 
 impl From<Failure> for HttpResponse {
     fn from(failure: Failure) -> HttpResponse {
-        let mut answer = json(format!(
+        let mut response = json(format!(
             "{}\n",
             serde_json::json!({ "error": failure.message })
         ));
-        *answer.status_mut() = failure.status;
+        *response.status_mut() = failure.status;
         if let Some(allow) = failure.allow {
-            let headers = answer.headers_mut();
+            let headers = response.headers_mut();
             headers.insert(ALLOW, HeaderValue::from_static(allow));
         }
-        answer
+        response
     }
 }
 
 /// Returns an uncacheable response with this content type.
-pub(super) fn answer(content_type: &'static str, content: impl Into<Bytes>) -> HttpResponse {
-    let mut answer = Response::new(Either::Left(Full::new(content.into())));
-    let headers = answer.headers_mut();
+pub(super) fn with_content(content_type: &'static str, content: impl Into<Bytes>) -> HttpResponse {
+    let mut response = Response::new(Either::Left(Full::new(content.into())));
+    let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-    answer
+    response
 }
 
 pub(super) fn json(content: impl Into<Bytes>) -> HttpResponse {
-    answer(JSON, content)
+    with_content(JSON, content)
 }
 
 pub(super) fn text(status: StatusCode, content: impl Into<Bytes>) -> HttpResponse {
-    let mut answer = answer(TEXT, content);
-    *answer.status_mut() = status;
-    answer
+    let mut response = with_content(TEXT, content);
+    *response.status_mut() = status;
+    response
 }
 
 /// Maximum bytes of an SQL response, and of one that is pretty-printed.

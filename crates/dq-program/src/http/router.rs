@@ -47,20 +47,20 @@ impl Router {
         self.page.record(self.health.counters().await);
     }
 
-    pub(super) async fn answer(
+    pub(super) async fn handle(
         &self,
         request: Request<Incoming>,
         scope: Scope,
         client: &Client,
     ) -> HttpResponse {
         let served = self.serve(request, scope, client).await;
-        let mut answer = served.unwrap_or_else(HttpResponse::from);
-        let headers = answer.headers_mut();
+        let mut response = served.unwrap_or_else(HttpResponse::from);
+        let headers = response.headers_mut();
         headers.insert(VERSION, HeaderValue::from_static(RQLITE));
         if scope == Scope::Probes {
             headers.insert(CONNECTION, HeaderValue::from_static("close"));
         }
-        answer
+        response
     }
 
     async fn serve(

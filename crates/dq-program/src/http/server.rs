@@ -230,11 +230,11 @@ impl Connection {
         #[cfg(target_os = "linux")]
         let _ = socket2::SockRef::from(&stream).set_tcp_user_timeout(Some(UNREAD));
         let served = match tls {
-            None => self.answer(stream).await,
+            None => self.serve_stream(stream).await,
             Some(tls) => {
                 let handshake = TlsAcceptor::from(tls.server()).accept(stream);
                 match timeout(HANDSHAKE, handshake).await {
-                    Ok(Ok(stream)) => self.answer(stream).await,
+                    Ok(Ok(stream)) => self.serve_stream(stream).await,
                     Ok(Err(error)) => Err(error.to_string()),
                     Err(_) => Err("the TLS handshake has taken too long".to_owned()),
                 }
@@ -245,14 +245,17 @@ impl Connection {
         }
     }
 
-    async fn answer(mut self, stream: impl AsyncRead + AsyncWrite + Unpin) -> Result<(), String> {
+    async fn serve_stream(
+        mut self,
+        stream: impl AsyncRead + AsyncWrite + Unpin,
+    ) -> Result<(), String> {
         let (site, scope, client) = (&self.site, self.scope, &self.client);
         let service = service_fn(|request: Request<Incoming>| async move {
             let _served = client.serve();
             if request.body().is_end_stream() {
                 client.request_received();
             }
-            Ok::<_, Infallible>(site.answer(request, scope, client).await)
+            Ok::<_, Infallible>(site.handle(request, scope, client).await)
         });
         let connection = http1::Builder::new()
             .timer(TokioTimer::new())

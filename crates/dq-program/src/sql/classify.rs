@@ -258,13 +258,13 @@ mod tests {
             "WITH a AS (SELECT replace('', 'into', '')) SELECT * FROM a",
         ];
         check(StatementKind::Query, &reads);
-        let answers = [
+        let with_rows = [
             "PRAGMA table_info(t)",
             "PRAGMA analysis_limit=400",
             "WITH a AS (SELECT 1) DELETE FROM t RETURNING a",
             "INSERT INTO t VALUES (1) returning *",
         ];
-        check(StatementKind::WriteWithRows, &answers);
+        check(StatementKind::WriteWithRows, &with_rows);
         let acts = [
             "WITH a AS (SELECT 1) REPLACE INTO t SELECT * FROM a",
             "INSERT INTO t VALUES ('returning')",

@@ -290,10 +290,10 @@ pub fn addresses_of_original(local_node: &LocalNode, views: &[NodeView]) -> BTre
     let ours = views
         .iter()
         .filter(|view| view.cluster == local_node.cluster);
-    let told = ours
+    let listed = ours
         .flat_map(|view| &view.members)
         .filter(|member| member.id == local_node.id);
-    let all = told
+    let all = listed
         .map(|member| &member.address)
         .chain(local_node.moved_from())
         .chain([&local_node.address]);

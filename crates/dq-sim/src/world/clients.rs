@@ -13,7 +13,7 @@ impl World {
         make: impl FnOnce(Client) -> F,
     ) {
         let index = self.tasks.len();
-        self.shared.borrow_mut().answered.push(0);
+        self.shared.borrow_mut().response_counts.push(0);
         let client = Client {
             index,
             database,

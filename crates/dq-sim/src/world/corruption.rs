@@ -26,7 +26,7 @@ use super::*;
 
 /// What is wrong with a node's disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Damage {
+pub(crate) enum DiskProblem {
     /// Startup detects the corruption or loses nothing, except possibly the entries from this index on.
     Noticed(Option<u64>),
     /// Reads may return wrong data.
@@ -64,8 +64,11 @@ fn is_log(name: &str) -> bool {
 
 impl Slot {
     /// Returns whether the node's disk is corrupt.
-    pub(super) fn is_damaged(&self) -> bool {
-        matches!(self.damage, Some(Damage::Noticed(_) | Damage::Unnoticed))
+    pub(super) fn has_disk_problem(&self) -> bool {
+        matches!(
+            self.disk_problem,
+            Some(DiskProblem::Noticed(_) | DiskProblem::Unnoticed)
+        )
     }
 }
 
@@ -79,7 +82,9 @@ impl World {
 
     /// Returns whether all disks are intact and all nodes are members.
     pub(super) fn is_intact(&self) -> bool {
-        self.members().iter().all(|slot| slot.damage.is_none())
+        self.members()
+            .iter()
+            .all(|slot| slot.disk_problem.is_none())
     }
 
     /// Flips bits in a file.
@@ -106,13 +111,15 @@ impl World {
         // One bit, one in each of four bytes, or one in each sector.
         let step = *self.rng.pick(&[content.len(), content.len(), 1, 512]);
         let count = if step == 512 { usize::MAX } else { 4 };
-        let damage = self.consequence(node, name, at);
+        let disk_problem = self.consequence(node, name, at);
         // A single-node cluster cannot recover acknowledged entries from anywhere else.
-        if self.plan.nodes == 1 && (damage != Damage::Noticed(None) || self.plan.c_library) {
+        if self.plan.nodes == 1
+            && (disk_problem != DiskProblem::Noticed(None) || self.plan.c_library)
+        {
             return false;
         }
         // If the position of the byte matters, only that one is hit.
-        let is_many = damage == Damage::Noticed(None) && !is_log(name);
+        let is_many = disk_problem == DiskProblem::Noticed(None) && !is_log(name);
         let count = if is_many { count } else { 1 };
         let places: Vec<usize> = (at..content.len()).step_by(step).take(count).collect();
         for at in &places {
@@ -120,14 +127,14 @@ impl World {
         }
         self.trace(|| {
             let (node, bytes) = (node + 1, places.len());
-            format!("n{node}: {bytes} bytes of {name} from {at} on decay: {damage:?}")
+            format!("n{node}: {bytes} bytes of {name} from {at} on decay: {disk_problem:?}")
         });
-        self.nodes[node].damage = Some(damage);
+        self.nodes[node].disk_problem = Some(disk_problem);
         true
     }
 
     /// Classifies the corruption of one byte.
-    fn consequence(&self, node: usize, name: &str, at: usize) -> Damage {
+    fn consequence(&self, node: usize, name: &str, at: usize) -> DiskProblem {
         let disk = &self.nodes[node].disk;
         match FileName::parse(name) {
             Some(FileName::Metadata1 | FileName::Metadata2) => {
@@ -135,9 +142,9 @@ impl World {
                 let newest = version("metadata1").max(version("metadata2"));
                 // The first 16 bytes (format and version) can be inferred from the other metadata file.
                 if version(name) == newest && at >= 16 {
-                    Damage::Unnoticed
+                    DiskProblem::Unnoticed
                 } else {
-                    Damage::Noticed(None)
+                    DiskProblem::Noticed(None)
                 }
             }
             Some(FileName::OpenSegment { .. }) => {
@@ -146,17 +153,17 @@ impl World {
                 let last = batches.map_while(Result::ok).last();
                 match last.filter(|last| last.range.contains(&at)) {
                     Some(last) => self.loss_of_last(node, last.entries.len() as u64),
-                    None => Damage::Noticed(None),
+                    None => DiskProblem::Noticed(None),
                 }
             }
-            _ => Damage::Noticed(None),
+            _ => DiskProblem::Noticed(None),
         }
     }
 
     /// Classifies corruption that makes a node's last `count` entries look like a torn write.
-    fn loss_of_last(&self, node: usize, count: u64) -> Damage {
+    fn loss_of_last(&self, node: usize, count: u64) -> DiskProblem {
         let Some(process) = &self.nodes[node].process else {
-            return Damage::Unnoticed;
+            return DiskProblem::Unnoticed;
         };
         let last = process.host.log.writer.last_index();
         let term = process.machine.driver().term_at(last);
@@ -168,9 +175,9 @@ impl World {
         };
         let certain = self.nodes[node].disk.pending() == 0 && process.on_disk().certain == last;
         if certain && term.is_some() && self.members().iter().all(have) {
-            Damage::Noticed(Some(last + 1 - count))
+            DiskProblem::Noticed(Some(last + 1 - count))
         } else {
-            Damage::Unnoticed
+            DiskProblem::Unnoticed
         }
     }
 
@@ -183,14 +190,14 @@ impl World {
         let choice = self.rng.word();
         let slot = &mut self.nodes[node];
         slot.disk.fail_when(aim, DiskFault::Misdirected(choice));
-        slot.damage = Some(Damage::Ahead);
+        slot.disk_problem = Some(DiskProblem::Ahead);
         true
     }
 
     /// Determines before a start whether a misdirected write has happened, and its consequence.
     pub(super) fn classify_misdirected_write(&mut self, node: usize) {
         let slot = &mut self.nodes[node];
-        if slot.damage != Some(Damage::Ahead) {
+        if slot.disk_problem != Some(DiskProblem::Ahead) {
             return;
         }
         // Disarm it if it has not happened yet.
@@ -200,13 +207,13 @@ impl World {
             let lost = is_log(&write.meant_for) || write.meant_for.ends_with(".meta");
             (write.is_no_loss || !lost) && !is_log(&write.landed_in)
         });
-        slot.damage = match is_noticed {
+        slot.disk_problem = match is_noticed {
             _ if misdirected.is_empty() => None,
-            true => Some(Damage::Noticed(None)),
-            false => Some(Damage::Unnoticed),
+            true => Some(DiskProblem::Noticed(None)),
+            false => Some(DiskProblem::Unnoticed),
         };
-        let damage = self.nodes[node].damage;
-        self.trace(|| format!("n{}: {misdirected:?}: {damage:?}", node + 1));
+        let disk_problem = self.nodes[node].disk_problem;
+        self.trace(|| format!("n{}: {misdirected:?}: {disk_problem:?}", node + 1));
     }
 
     /// Checks and handles a node's refusal to start on a corrupt disk.
@@ -219,7 +226,7 @@ impl World {
         }
         let damaged = slot.disk.damaged();
         let is_named = damaged.iter().any(|name| why.contains(name.as_str()));
-        if matches!(slot.damage, Some(Damage::Noticed(_))) && !is_named {
+        if matches!(slot.disk_problem, Some(DiskProblem::Noticed(_))) && !is_named {
             let why = format!("{damaged:?} damaged, a start is refused for another reason: {why}");
             return self.fail_at(node, &why);
         }
@@ -234,27 +241,27 @@ impl World {
 
     /// Handles a successful start on a corrupt disk, with the log ending at `last`. Returns false if the operator does
     /// not let the node run.
-    pub(super) fn started_despite_damage(&mut self, node: usize, last: u64) -> bool {
+    pub(super) fn started_despite_disk_problem(&mut self, node: usize, last: u64) -> bool {
         let slot = &mut self.nodes[node];
         let damaged = slot.disk.damaged();
         let is_set_aside = damaged.iter().any(|name| name.starts_with("corrupt-"));
-        match slot.damage {
+        match slot.disk_problem {
             // Automatic recovery may have lost entries. The disk counts as damaged until the node has them again.
-            Some(Damage::Noticed(_)) if is_set_aside && self.plan.c_library => {
-                slot.damage = Some(Damage::Lost(slot.claims.last()));
+            Some(DiskProblem::Noticed(_)) if is_set_aside && self.plan.c_library => {
+                slot.disk_problem = Some(DiskProblem::Lost(slot.claims.last()));
                 slot.claims.excuse(last + 1);
                 slot.disk.forget_damage();
                 true
             }
-            Some(Damage::Noticed(missing)) => {
+            Some(DiskProblem::Noticed(missing)) => {
                 if let Some(from) = missing {
                     slot.claims.excuse(from);
                 }
-                slot.damage = None;
+                slot.disk_problem = None;
                 slot.disk.forget_damage();
                 true
             }
-            Some(Damage::Unnoticed) => {
+            Some(DiskProblem::Unnoticed) => {
                 self.replace(node);
                 false
             }
@@ -269,7 +276,7 @@ impl World {
         slot.local_node.id += NEXT_ID;
         slot.disk = SimDisk::new();
         slot.claims = Claims::default();
-        slot.damage = Some(Damage::Replaced);
+        slot.disk_problem = Some(DiskProblem::Replaced);
         let id = slot.local_node.id;
         self.trace(|| format!("n{} is to be replaced by node {id}", node + 1));
         let mut shared = self.shared.borrow_mut();
@@ -288,14 +295,15 @@ impl World {
     pub(super) fn continue_replacements(&mut self) {
         self.clear_caught_up();
         for node in 0..self.plan.nodes {
-            if self.nodes[node].damage != Some(Damage::Replaced) || self.is_outside(node) {
+            if self.nodes[node].disk_problem != Some(DiskProblem::Replaced) || self.is_outside(node)
+            {
                 continue;
             }
             if self.nodes[node].process.is_none() {
                 self.boot_in(node, MS);
             }
             if !self.shared.borrow().needs_reconfiguration {
-                self.nodes[node].damage = None;
+                self.nodes[node].disk_problem = None;
                 if self.shared.borrow().phase == Phase::Healing {
                     // The last fault ends only now.
                     self.phase_since = self.now;
@@ -306,11 +314,11 @@ impl World {
 
     /// Restarts a node with a corrupt disk when the faults end, to expose latent corruption.
     pub(crate) fn restart_corrupt(&mut self, node: usize) {
-        if self.nodes[node].damage == Some(Damage::Ahead) {
+        if self.nodes[node].disk_problem == Some(DiskProblem::Ahead) {
             self.classify_misdirected_write(node);
         }
         let slot = &self.nodes[node];
-        if slot.is_damaged() && slot.process.is_some() {
+        if slot.has_disk_problem() && slot.process.is_some() {
             self.crash(node, Crash::Kill);
         }
     }

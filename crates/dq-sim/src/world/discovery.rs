@@ -124,7 +124,7 @@ impl World {
         let views = asked.iter().filter_map(|address| self.probe(node, address));
         let views: Vec<NodeView> = views.collect();
         let check_node = |address: String| (address.clone(), self.responder_at(node, &address));
-        let answers: Vec<_> = addresses_of_original(local_node, &views)
+        let responses: Vec<_> = addresses_of_original(local_node, &views)
             .into_iter()
             .map(check_node)
             .collect();
@@ -133,7 +133,7 @@ impl World {
             local_node,
             process.machine.driver().log_end(),
             &views,
-            &answers,
+            &responses,
             false,
         ) {
             Verdict::Start => return true,
@@ -295,11 +295,11 @@ impl World {
         };
         let local_node = &search.local_node;
         let targets = search.targets.iter();
-        let answers: Vec<_> = targets.map(|address| self.probe(node, address)).collect();
-        let views: Vec<NodeView> = answers.iter().flatten().cloned().collect();
-        let told = members_to_ask(local_node, &views);
-        if !told.is_empty() {
-            let Some(found) = self.find(node, &told) else {
+        let responses: Vec<_> = targets.map(|address| self.probe(node, address)).collect();
+        let views: Vec<NodeView> = responses.iter().flatten().cloned().collect();
+        let listed = members_to_ask(local_node, &views);
+        if !listed.is_empty() {
+            let Some(found) = self.find(node, &listed) else {
                 return Decision::Wait;
             };
             let has_waited = self.now >= search.began + LINGER;
@@ -319,7 +319,7 @@ impl World {
                 Decision::Wait
             };
         }
-        let all_respond = answers.iter().all(Option::is_some);
+        let all_respond = responses.iter().all(Option::is_some);
         let is_quiet = !search.targets.is_empty() || self.now >= search.began + QUIET;
         if all_respond
             && search.may_begin

@@ -70,8 +70,8 @@ impl World {
                 || OPERATOR_ERRORS.contains(fault)
                 || [Fault::HungDisk, Fault::NonMember].contains(fault)
         };
-        let damage = !self.plan.faults.iter().all(is_stated);
-        if damage || !self.plan.c_nodes.is_empty() {
+        let disk_problem = !self.plan.faults.iter().all(is_stated);
+        if disk_problem || !self.plan.c_nodes.is_empty() {
             // No tight limits are defined for replaced nodes or for nodes with different timeouts.
             return time <= 60 * SECOND + self.elections(100);
         }
@@ -107,11 +107,11 @@ impl World {
         if running <= self.plan.nodes / 2 {
             self.majority_since = self.now;
         }
-        let answers = self.shared.borrow().answered.iter().sum();
+        let responses = self.shared.borrow().response_counts.iter().sum();
         let processes = self.processes();
         let committed = processes.map(|process| process.machine.driver().commit_index());
         let committed = committed.max().unwrap_or(0).max(self.progress[1].0);
-        for (at, value) in [answers, committed].into_iter().enumerate() {
+        for (at, value) in [responses, committed].into_iter().enumerate() {
             if self.progress[at].0 != value {
                 self.progress[at] = (value, self.now);
             }

@@ -66,7 +66,7 @@ use crate::net::{End, Item, LinkId, Net, Site};
 use crate::node::{BootError, Clock, CommandLine, Identity, Mail, Process, Running, StartArgs};
 use crate::plan::{Fault, MS, Plan, SECOND};
 use crate::workload;
-use corruption::Damage;
+use corruption::DiskProblem;
 use events::{Alarm, Events};
 
 /// A C dqlite node's delay between dials to a peer, ms.
@@ -177,13 +177,13 @@ pub(crate) struct Slot {
     pub(crate) restarts_quickly: bool,
     pub(crate) booting: bool,
     /// The damage of its disk, until a start has succeeded despite it or the node is replaced.
-    pub(crate) damage: Option<Damage>,
+    pub(crate) disk_problem: Option<DiskProblem>,
     /// The claims of its messages.
     claims: Claims,
     command: CommandLine,
     pub(crate) away_until: u64,
     /// Its machine has power, so connections to a process that does not run are refused at once.
-    answers: bool,
+    is_host_up: bool,
     /// It runs cluster discovery at startup.
     searches: bool,
     /// An older copy of its directory.
@@ -203,7 +203,7 @@ impl Slot {
                 mode: plan.mode,
                 busy_timeout_ms: plan.busy_timeout_ms,
             },
-            answers: true,
+            is_host_up: true,
             searches: true,
             ..Slot::default()
         }

@@ -33,7 +33,7 @@ impl World {
             self.nodes[node].command.divisor = *self.rng.pick(&[1, 1, 4, 10]);
         }
         let slot = &mut self.nodes[node];
-        let before = slot.is_damaged().then(|| slot.disk.files());
+        let before = slot.has_disk_problem().then(|| slot.disk.files());
         slot.next_incarnation();
         let is_first = slot.local_node.id == 1;
         let asked = if is_first && !self.plan.peers {
@@ -80,10 +80,10 @@ impl World {
             )
         });
         let last = process.machine.driver().last_index();
-        if before.is_some() && !self.started_despite_damage(node, last) {
+        if before.is_some() && !self.started_despite_disk_problem(node, last) {
             return;
         }
-        if let Some(Damage::Exchanged(other)) = self.nodes[node].damage {
+        if let Some(DiskProblem::Exchanged(other)) = self.nodes[node].disk_problem {
             let (node, other) = (node + 1, other + 1);
             return self.fail(format!(
                 "node {node} starts on the directory of node {other}"
@@ -131,7 +131,7 @@ impl World {
         if slot.c.take().is_some() {
             slot.c_disk.crash(&mut self.rng);
         }
-        slot.answers = crash_kind == Crash::Kill;
+        slot.is_host_up = crash_kind == Crash::Kill;
         let ended = (node, slot.incarnation);
         slot.next_incarnation();
         if crash_kind != Crash::Kill {

@@ -34,9 +34,9 @@ impl World {
         let process = self.nodes[node].process.as_ref()?;
         let mut lost = 0;
         for (position, slot) in self.members().iter().enumerate() {
-            match slot.damage {
+            match slot.disk_problem {
                 None => {}
-                Some(Damage::Lost(_)) => lost += usize::from(position != node),
+                Some(DiskProblem::Lost(_)) => lost += usize::from(position != node),
                 Some(_) => return None,
             }
         }
@@ -50,13 +50,13 @@ impl World {
         self.crash(node, Crash::Kill);
         self.count_hits();
         let slot = &mut self.nodes[node];
-        let until = match slot.damage {
-            Some(Damage::Lost(before)) => until.max(before),
+        let until = match slot.disk_problem {
+            Some(DiskProblem::Lost(before)) => until.max(before),
             _ => until,
         };
         slot.disk = disk;
         slot.claims = Claims::default();
-        slot.damage = Some(Damage::Lost(until));
+        slot.disk_problem = Some(DiskProblem::Lost(until));
     }
 
     /// Loses a directory. The node restarts with its id and its usual command.
@@ -104,7 +104,7 @@ impl World {
         };
         self.members().iter().enumerate().all(|(position, slot)| {
             position == node
-                || slot.damage.is_none() && slot.process.as_deref().is_some_and(has_all)
+                || slot.disk_problem.is_none() && slot.process.as_deref().is_some_and(has_all)
         })
     }
 
@@ -112,11 +112,12 @@ impl World {
     pub(super) fn clear_caught_up(&mut self) {
         for node in 0..self.plan.nodes {
             let slot = &mut self.nodes[node];
-            if let (Some(Damage::Lost(until)), Some(process)) = (slot.damage, &slot.process)
+            if let (Some(DiskProblem::Lost(until)), Some(process)) =
+                (slot.disk_problem, &slot.process)
                 && process.machine.status().applied_index >= until
                 && !process.machine.driver().has_lost_log()
             {
-                slot.damage = None;
+                slot.disk_problem = None;
                 self.trace(|| format!("n{} has caught up", node + 1));
             }
         }
@@ -133,8 +134,8 @@ impl World {
         self.crash(node, Crash::Kill);
         self.crash(other, Crash::Kill);
         self.swap_disks(node, other);
-        self.nodes[node].damage = Some(Damage::Exchanged(other));
-        self.nodes[other].damage = Some(Damage::Exchanged(node));
+        self.nodes[node].disk_problem = Some(DiskProblem::Exchanged(other));
+        self.nodes[other].disk_problem = Some(DiskProblem::Exchanged(node));
         true
     }
 
@@ -150,7 +151,7 @@ impl World {
         if node == self.plan.nodes {
             return;
         }
-        let Some(Damage::Exchanged(other)) = self.nodes[node].damage else {
+        let Some(DiskProblem::Exchanged(other)) = self.nodes[node].disk_problem else {
             return self.fail(format!("node {} does not start: {why}", node + 1));
         };
         if !why.contains(&format!("node {}", self.nodes[other].local_node.id)) {
@@ -160,7 +161,7 @@ impl World {
         }
         self.swap_disks(node, other);
         for node in [node, other] {
-            self.nodes[node].damage = None;
+            self.nodes[node].disk_problem = None;
             self.boot_in(node, MS);
         }
     }
@@ -347,21 +348,21 @@ impl World {
 
     /// Responds to the leader's poll of the members.
     pub(super) fn ask_members(&mut self, node: usize, members: &[(u64, String)]) {
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for (id, address) in members {
             let there = self.resolve(node, address);
             let response = there.filter(|there| self.nodes[*there].paused_until <= self.now);
-            answers.push(Polled {
+            responses.push(Polled {
                 id: *id,
                 response: response.map(|there| self.describe(there)),
             });
         }
-        let later = if answers.iter().all(|polled| polled.response.is_some()) {
+        let later = if responses.iter().all(|polled| polled.response.is_some()) {
             2 * self.delay()
         } else {
             POLL_TIMEOUT
         };
-        self.mail_after(later, node, Mail::Input(Input::Polled(answers)));
+        self.mail_after(later, node, Mail::Input(Input::Polled(responses)));
     }
 }
 

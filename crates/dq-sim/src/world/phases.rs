@@ -37,7 +37,7 @@ impl World {
                 if age >= self.plan.chaos {
                     self.heal();
                     self.enter(Phase::Healing);
-                    self.shared.borrow_mut().answered.fill(0);
+                    self.shared.borrow_mut().response_counts.fill(0);
                 }
             }
             Phase::Healing => {
@@ -45,7 +45,7 @@ impl World {
                 let timely = self.within_limit("answers for all", age, self.until_responses());
                 let restored = self.shared.borrow().restored;
                 // The first client is the administrator.
-                let idle = (self.shared.borrow().answered[1..self.workers].iter())
+                let idle = (self.shared.borrow().response_counts[1..self.workers].iter())
                     .position(|count| *count == 0);
                 if restored && idle.is_none() && self.led && self.is_intact() {
                     self.enter(Phase::Stopping);

@@ -116,7 +116,7 @@ impl World {
             let id = self.nodes[node].local_node.id;
             self.shared.borrow_mut().left_out.insert(id);
             let slot = &mut self.nodes[node];
-            (slot.damage, slot.away_until) = (Some(Damage::LeftOut), up + away);
+            (slot.disk_problem, slot.away_until) = (Some(DiskProblem::LeftOut), up + away);
             // If probes are lost, they may elect their own leader before learning that they were excluded.
             if self.plan.lost_questions > 0 {
                 slot.cluster = ACCIDENTAL;
@@ -186,7 +186,7 @@ impl World {
         }
         self.crash(node, Crash::Kill);
         let slot = &mut self.nodes[node];
-        (slot.damage, slot.away_until) = (Some(Damage::ToBeRecovered), FOREVER);
+        (slot.disk_problem, slot.away_until) = (Some(DiskProblem::ToBeRecovered), FOREVER);
         // That member relies on the others' responses when it returns.
         if self.plan.nodes == 5 && self.plan.lost_questions == 0 {
             let other = (node + 1) % 5;
@@ -200,11 +200,11 @@ impl World {
     /// Runs `recover` on the stopped member, and removes the member if it is refused.
     pub(super) fn continue_concurrent_recovery(&mut self) {
         for node in 0..self.plan.nodes {
-            match self.nodes[node].damage {
-                Some(Damage::Recovered(until)) if until <= self.now => {
+            match self.nodes[node].disk_problem {
+                Some(DiskProblem::Recovered(until)) if until <= self.now => {
                     self.end_concurrent_recovery()
                 }
-                Some(Damage::ToBeRecovered) => self.try_to_recover(node),
+                Some(DiskProblem::ToBeRecovered) => self.try_to_recover(node),
                 _ => {}
             }
         }
@@ -255,7 +255,7 @@ impl World {
                 .rng
                 .between(2 * SECOND, 30 * self.plan.election_ms * MS);
         let slot = &mut self.nodes[node];
-        (slot.damage, slot.cluster) = (Some(Damage::Recovered(until)), ACCIDENTAL);
+        (slot.disk_problem, slot.cluster) = (Some(DiskProblem::Recovered(until)), ACCIDENTAL);
         // Otherwise it is started without --peers, as the manual says.
         (slot.away_until, slot.booting, slot.searches) = (0, false, is_moved);
         self.boot_in(node, MS);
@@ -277,8 +277,8 @@ impl World {
         for node in 0..self.plan.nodes {
             let slot = &mut self.nodes[node];
             if matches!(
-                slot.damage,
-                Some(Damage::ToBeRecovered | Damage::Recovered(_))
+                slot.disk_problem,
+                Some(DiskProblem::ToBeRecovered | DiskProblem::Recovered(_))
             ) {
                 (slot.cluster, slot.away_until) = (0, 0);
                 (slot.booting, slot.searches) = (false, true);
@@ -296,9 +296,9 @@ impl World {
     /// wrong.
     pub(super) fn is_right_to_end(&mut self, node: usize) -> bool {
         let slot = &mut self.nodes[node];
-        let is_right = match slot.damage {
-            Some(Damage::LeftOut) => true,
-            Some(Damage::Recovered(_)) => false,
+        let is_right = match slot.disk_problem {
+            Some(DiskProblem::LeftOut) => true,
+            Some(DiskProblem::Recovered(_)) => false,
             _ => slot.cluster == ACCIDENTAL,
         };
         if is_right {

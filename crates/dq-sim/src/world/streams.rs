@@ -94,7 +94,7 @@ impl World {
             let later = match there {
                 Some(there) if self.is_reachable(node, there) => 2 * self.delay(),
                 // The kernel refuses the connection.
-                Some(there) if self.nodes[there].answers && self.net.reaches(node, there) => {
+                Some(there) if self.nodes[there].is_host_up && self.net.reaches(node, there) => {
                     2 * self.delay()
                 }
                 _ => self.rng.between(1, 3000) * MS,

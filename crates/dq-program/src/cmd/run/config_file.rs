@@ -132,8 +132,8 @@ fn text(path: &Path) -> Result<String, String> {
     let file = path.display();
     let bytes = std::fs::read(path)
         .map_err(|error| format!("cannot read the configuration file {file}: {error}"))?;
-    let (text, encoding, is_damaged) = encoding_rs::UTF_8.decode(&bytes);
-    if is_damaged {
+    let (text, encoding, is_malformed) = encoding_rs::UTF_8.decode(&bytes);
+    if is_malformed {
         let at = text.find(char::REPLACEMENT_CHARACTER).unwrap_or(0);
         let (line, encoding) = (line(&text, at), encoding.name());
         bail!("{file}:{line}: this is not {encoding}: save the file as UTF-8");

@@ -13,10 +13,10 @@ impl Report {
                 self.recovery_advice()
             ));
         }
-        let (all, answer) = self.voters_without(Some(id));
-        (answer < all / 2 + 1).then(|| {
+        let (all, responding) = self.voters_without(Some(id));
+        (responding < all / 2 + 1).then(|| {
             format!(
-                "without node {id}, {answer} of {all} voters answer, and the cluster would have no majority: start the \
+                "without node {id}, {responding} of {all} voters answer, and the cluster would have no majority: start the \
                  others first, or remove those that are gone for good; `member remove --force` removes it anyway"
             )
         })

@@ -146,8 +146,8 @@ impl Report {
         Ok(Report(std::thread::scope(|scope| {
             let ask = |member| scope.spawn(move || MemberState::ask(cluster, member));
             let asked: Vec<_> = members.into_iter().map(ask).collect();
-            let answers = asked.into_iter().filter_map(|one| one.join().ok());
-            answers.collect()
+            let responses = asked.into_iter().filter_map(|one| one.join().ok());
+            responses.collect()
         })))
     }
 
@@ -224,7 +224,7 @@ impl Report {
     /// Returns whether a member responds to the leader but is not catching up.
     fn is_behind(&self, seen: &MemberState) -> bool {
         self.leader_report(seen)
-            .is_some_and(|told| told.is_behind && told.silent_ms.is_none())
+            .is_some_and(|reported| reported.is_behind && reported.silent_ms.is_none())
     }
 
     /// Returns whether the cluster is healthy, has finished forming, and every member with data follows the leader.
@@ -246,8 +246,8 @@ impl Report {
 
     /// Returns how many more voters can fail, or `None` if the majority is already lost.
     fn failure_tolerance(&self) -> Option<usize> {
-        let (all, answer) = self.voters_without(None);
-        answer.checked_sub(all / 2 + 1)
+        let (all, responding) = self.voters_without(None);
+        responding.checked_sub(all / 2 + 1)
     }
 
     fn exit_code(&self) -> u8 {
@@ -431,7 +431,7 @@ pub(crate) mod tests {
     }
 
     /// Replaces a member's responses: it names no leader to clients, and has this status.
-    fn answers(seen: &mut MemberState, change: impl Fn(&mut NodeStatus)) {
+    fn responds_with(seen: &mut MemberState, change: impl Fn(&mut NodeStatus)) {
         let mut node = seen.node.take().expect("it answers");
         change(&mut node);
         (seen.state, seen.node) = MemberState::interpret(&seen.member, None, Some(node));
@@ -445,7 +445,7 @@ pub(crate) mod tests {
             (None, true, "answers"),
         ] {
             let mut report = report("vvvb", Some(1));
-            answers(&mut report.0[3], |node| node.report.follows = follows);
+            responds_with(&mut report.0[3], |node| node.report.follows = follows);
             assert_eq!(report.is_settled(), is_settled, "{follows:?}");
             assert_has(&report.to_string(), &format!("3  {text}\n"));
         }
@@ -457,7 +457,7 @@ pub(crate) mod tests {
             let mut report = report("vvv", None);
             for seen in &mut report.0[1..] {
                 let id = if keeps_id { seen.member.id } else { 77 };
-                answers(seen, |node| {
+                responds_with(seen, |node| {
                     (node.report.id, node.last_index, node.has_no_vote) = (Some(id), 0, true)
                 });
             }

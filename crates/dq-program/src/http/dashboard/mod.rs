@@ -18,7 +18,7 @@ use serde::Serialize;
 
 use self::history::{Counters, History, Point};
 use super::cached::Cached;
-use super::response::{HTML, HttpResponse, answer, json};
+use super::response::{HTML, HttpResponse, json, with_content};
 use crate::cmd::statements;
 use crate::cmd::statements::StatementJson;
 
@@ -61,11 +61,11 @@ impl Dashboard {
     }
 
     pub(crate) fn html(&self) -> HttpResponse {
-        let mut answer = answer(HTML, PAGE);
-        let headers = answer.headers_mut();
+        let mut response = with_content(HTML, PAGE);
+        let headers = response.headers_mut();
         headers.insert(CONTENT_SECURITY_POLICY, self.policy.clone());
         headers.insert(REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
-        answer
+        response
     }
 
     pub(crate) async fn facts(&self, metrics: &Metrics) -> HttpResponse {

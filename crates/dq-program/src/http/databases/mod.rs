@@ -30,7 +30,7 @@ use super::client::Client;
 use super::members::KnownNodes;
 use super::parameters::Parameters;
 use super::quota::Quota;
-use super::response::{Failure, HttpResponse, answer};
+use super::response::{Failure, HttpResponse, with_content};
 use super::stream::Stream;
 use crate::backup::write::file_pages;
 use crate::backup::{self, dump};
@@ -145,11 +145,11 @@ impl Databases {
         } else {
             "application/octet-stream"
         };
-        let mut answer = answer(content_type, "");
+        let mut response = with_content(content_type, "");
         if let Some(size) = size {
-            answer.headers_mut().insert(CONTENT_LENGTH, size.into());
+            response.headers_mut().insert(CONTENT_LENGTH, size.into());
         }
-        Ok(answer.map(|_| Either::Right(content)))
+        Ok(response.map(|_| Either::Right(content)))
     }
 }
 

@@ -23,8 +23,8 @@ pub(super) fn of_reader(reader: &Reader, sql: &str) -> Vec<String> {
     parse(reader.query_one(ASK, (sql.trim(),))).unwrap_or_default()
 }
 
-fn parse(answer: Result<(Option<Vec<u8>>, Option<i64>)>) -> Option<Vec<String>> {
-    let (types, _) = answer.ok()?;
+fn parse(response: Result<(Option<Vec<u8>>, Option<i64>)>) -> Option<Vec<String>> {
+    let (types, _) = response.ok()?;
     let types = String::from_utf8_lossy(&types?).to_lowercase();
     let types = types.strip_suffix('\0')?;
     Some(types.split('\0').map(str::to_owned).collect())

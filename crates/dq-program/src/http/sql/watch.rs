@@ -25,7 +25,7 @@ use super::{Buffer, Sql, TIME, types};
 use crate::http::client::Client;
 use crate::http::parameters::Parameters;
 use crate::http::quota::Quota;
-use crate::http::response::{Failure, HttpResponse, RESPONSE_MAX, answer};
+use crate::http::response::{Failure, HttpResponse, RESPONSE_MAX, with_content};
 use crate::http::stream::{Stream, StreamWriter};
 use crate::lock;
 
@@ -132,7 +132,7 @@ impl Sql {
                 () = stopping => {}
             }
         });
-        Ok(answer("text/event-stream", "").map(|_| Either::Right(content)))
+        Ok(with_content("text/event-stream", "").map(|_| Either::Right(content)))
     }
 }
 

@@ -244,7 +244,7 @@ impl Scanner {
         std::mem::take(&mut self.returned) && byte == b'\n'
     }
 
-    fn beside(&self, byte: u8, opened: usize) -> Failure {
+    fn stray_byte(&self, byte: u8, opened: usize) -> Failure {
         Failure::TextOutsideQuotes {
             line: self.line,
             column: self.column,
@@ -292,12 +292,12 @@ impl Scanner {
                 ScanState::Closed
             }
             (ScanState::Quote | ScanState::Closed, _) => {
-                return Err(self.beside(byte, self.opened.0));
+                return Err(self.stray_byte(byte, self.opened.0));
             }
             (ScanState::Plain, b'"')
                 if self.format.quotes && row.unfinished().trim_ascii().is_empty() =>
             {
-                return Err(self.beside(byte, self.line));
+                return Err(self.stray_byte(byte, self.line));
             }
             (ScanState::Start, b'"') if self.format.quotes => {
                 self.opened = (self.line, self.column);

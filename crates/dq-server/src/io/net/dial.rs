@@ -52,7 +52,7 @@ pub(crate) struct Connector {
     dialer: Arc<dyn Dial>,
     tls: Option<TlsConfig>,
     /// This node's id and address.
-    us: (u64, String),
+    identity: (u64, String),
     /// The identity of this node's cluster, once known.
     pub(crate) cluster: Option<ClusterId>,
 }
@@ -68,7 +68,7 @@ impl Connector {
         Connector {
             dialer,
             tls,
-            us: (id, address.to_owned()),
+            identity: (id, address.to_owned()),
             cluster: None,
         }
     }
@@ -112,7 +112,7 @@ impl Connector {
             dialled: address.as_bytes(),
         };
         let mut hello = Vec::new();
-        greeting.encode_connect(&mut hello, self.us.0, self.us.1.as_bytes());
+        greeting.encode_connect(&mut hello, self.identity.0, self.identity.1.as_bytes());
         link.write_all(&hello)?;
         Ok(link)
     }

@@ -361,8 +361,8 @@ fn loopback_address_is_refused_for_remote_cluster() {
     let local = local_node(3, "127.0.0.1:9003", &[]);
     let why = refusal(step(&local, &found(&[(1, A)]), &[A]));
     assert!(why.contains("--address"), "{why}");
-    let beside = found(&[(1, "127.0.0.1:9001")]);
-    assert_eq!(step(&local, &beside, &[]), Step::Add);
+    let same_host = found(&[(1, "127.0.0.1:9001")]);
+    assert_eq!(step(&local, &same_host, &[]), Step::Add);
     assert_eq!(is_loopback("[::1]:9000"), Some(true));
     assert_eq!(is_loopback("db1.example:9000"), None);
 }

@@ -163,12 +163,16 @@ impl Replica {
         address: &str,
         greeting: Option<Greeting<'_>>,
     ) -> bool {
-        let (us, driver) = (&self.settings, &self.raft.driver);
+        let (local, driver) = (&self.settings, &self.raft.driver);
         let members = driver.configuration();
         let member = members.server(id);
         // While a cluster's first node catches up, its early entries also list it as the only member.
-        let is_alone =
-            members.servers.iter().map(|server| server.id).eq([us.id]) && !driver.has_lost_log();
+        let is_alone = members
+            .servers
+            .iter()
+            .map(|server| server.id)
+            .eq([local.id])
+            && !driver.has_lost_log();
         let cluster = &mut self.raft.members.cluster;
         let theirs = greeting
             .and_then(|greeting| greeting.cluster)
@@ -178,7 +182,8 @@ impl Replica {
         let is_left_out = cluster.left_out.contains(&id)
             && (theirs.is_none() || theirs != cluster.known)
             && member.is_none_or(|member| member.address != address);
-        let means_us = greeting.is_none_or(|g| g.to == us.id || g.dialled == us.address.as_bytes());
+        let means_us =
+            greeting.is_none_or(|g| g.to == local.id || g.dialled == local.address.as_bytes());
         if member.is_none() && means_us && !is_left_out {
             if members.servers.is_empty() || is_alone {
                 cluster.claimant = Some(address.to_owned());
@@ -187,7 +192,8 @@ impl Replica {
                 cluster.claimed_by = Some((id, address.to_owned()));
             }
         }
-        let why = if let Some(Greeting { to, dialled, .. }) = greeting.filter(|g| g.to != us.id) {
+        let why = if let Some(Greeting { to, dialled, .. }) = greeting.filter(|g| g.to != local.id)
+        {
             format!(
                 "it expects node {to} at {:?}, and has reached this one; if that lasts, correct the name or replace node {to}",
                 String::from_utf8_lossy(dialled)
@@ -218,7 +224,7 @@ impl Replica {
         log::log!(
             level,
             "node {}: refused node {id} at {address}: {why}",
-            us.id
+            local.id
         );
         false
     }

@@ -201,16 +201,16 @@ impl<'a> Evidence<'a> {
 
     /// Returns the reason when another member knows a leader that has not reached this node.
     fn unreached(&self, response: &ProbeResponse) -> Option<String> {
-        let us = response.members.server(self.id)?;
+        let local = response.members.server(self.id)?;
         let leader = response.members.server(response.leader)?;
         // Give the leader time: it connects at the next heartbeat, or a second after its last attempt.
-        if us.role == Role::Spare || self.waited_ms < POLL_MS {
+        if local.role == Role::Spare || self.waited_ms < POLL_MS {
             return None;
         }
         Some(format!(
             "{}, but does not reach this node, which the members know at {}",
             format_servers(&[leader], ["leads", "lead"]),
-            us.address
+            local.address
         ))
     }
 
@@ -390,16 +390,16 @@ impl Replica {
             let news = leader
                 .liveness
                 .heard(now, silence_ms, peer.id, peer.last_contact_ms);
-            let (us, id, address) = (self.settings.id, member.id, &member.address);
+            let (local, id, address) = (self.settings.id, member.id, &member.address);
             match news {
                 Some(LivenessChange::Silent { seconds }) => {
                     log::warn!(
-                        "node {us}: node {id} at {address} has not responded for {seconds} s"
+                        "node {local}: node {id} at {address} has not responded for {seconds} s"
                     );
                 }
                 Some(LivenessChange::Back { seconds }) => {
                     log::info!(
-                        "node {us}: node {id} at {address} answers again, after {seconds} s"
+                        "node {local}: node {id} at {address} answers again, after {seconds} s"
                     );
                 }
                 None => {}

@@ -65,7 +65,7 @@ impl Store {
 /// Serves one request. The client opens a new connection for each.
 fn serve(stream: TcpStream, content: &Mutex<Content>) -> io::Result<()> {
     let request = read(&mut BufReader::new(&stream))?;
-    let (status, headers, body) = content.lock().expect("not poisoned").answer(&request);
+    let (status, headers, body) = content.lock().expect("not poisoned").respond(&request);
     let mut head = format!(
         "HTTP/1.1 {status} x\r\nContent-Length: {}\r\nConnection: close\r\nETag: \"x\"\r\n\
          Last-Modified: Tue, 22 Dec 2026 10:00:00 GMT\r\n{headers}\r\n",
@@ -121,7 +121,7 @@ fn read(stream: &mut impl BufRead) -> io::Result<Request> {
 
 impl Content {
     /// Returns status, headers and body.
-    fn answer(&mut self, request: &Request) -> (u16, String, Vec<u8>) {
+    fn respond(&mut self, request: &Request) -> (u16, String, Vec<u8>) {
         let number = self.requests;
         self.requests += 1;
         if self.refused == Some(number) {
