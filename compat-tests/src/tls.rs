@@ -12,7 +12,7 @@ use rcgen::{
     date_time_ymd,
 };
 
-/// Longest time for a handshake and an answer.
+/// Longest time for a handshake and a response.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A certificate authority (CA).

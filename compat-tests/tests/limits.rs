@@ -182,7 +182,7 @@ fn with_http(arguments: &[&str]) -> (Server, String) {
 
 #[track_caller]
 fn metric(http: &str, name: &str) -> u64 {
-    // The node may be collecting older values at this moment, and answers with them for 10 ms after that has ended.
+    // The node may be collecting older values at this moment, and responds with them for 10 ms after that has ended.
     get(http, "/metrics");
     thread::sleep(Duration::from_millis(10));
     let metrics = get(http, "/metrics").body;
@@ -346,7 +346,7 @@ fn http_head_and_body_time_out_after_30_s_each() {
     needs!(Kind::Dq);
     let (_server, http) = with_http(&[]);
     let text = request("POST", "/db/query", &[JSON], r#"["SELECT 1"]"#);
-    // The status of the answer, if the request pauses at the end of its head and at the end of its body.
+    // The status of the response, if the request pauses at the end of its head and at the end of its body.
     let status = |pauses: [u64; 2]| {
         let mut stream = TcpStream::connect(&http).expect("it listens");
         let (head, rest) = text

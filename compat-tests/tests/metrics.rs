@@ -255,7 +255,7 @@ fn slow_and_hostile_scrapers_do_not_block_others() {
     let endless = send(&metrics, &vec![b'x'; 1 << 20]);
     assert!(endless.is_empty() || endless.contains(" 431 "), "{endless}");
 
-    // Many that send nothing, or only the beginning, or do not read the answer.
+    // Many that send nothing, or only the beginning, or do not read the response.
     let mut silent: Vec<TcpStream> = Vec::new();
     for round in 0..20 {
         for begins in ["", "GET /metr", "GET /metrics HTTP/1.1\r\n\r\n"] {

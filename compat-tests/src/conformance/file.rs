@@ -37,7 +37,7 @@ pub(super) struct Block {
 
 impl File {
     /// # Errors
-    /// A paragraph belongs to no case or has no answer.
+    /// A paragraph belongs to no case or has no response.
     pub fn parse(name: &str, source: &str) -> Result<File> {
         let mut paragraphs = source.trim_end().split("\n\n");
         let comment = paragraphs.next().unwrap_or_default().to_owned();
@@ -91,7 +91,7 @@ impl fmt::Display for File {
 }
 
 impl Block {
-    /// Returns the recorded answer of a server.
+    /// Returns the recorded response of a server.
     pub(super) fn response(&self, server: &str) -> &str {
         let own = self
             .responses

@@ -77,7 +77,7 @@ impl Nodes {
             "resume" => node.resume()?,
             "pause" => {
                 node.pause()?;
-                // Right after the signal it may still answer.
+                // Right after the signal it may still respond.
                 let pid = node.pid().ok_or("the node does not run")?;
                 wait_for(DEADLINE, "the node freezes", || is_frozen(pid));
             }

@@ -39,7 +39,7 @@ impl<'a> Runner<'a> {
     /// Runs a case, and returns the reason if it is skipped.
     ///
     /// # Errors
-    /// An answer is not the recorded one, a command is wrong, or a node has died.
+    /// A response is not the recorded one, a command is wrong, or a node has died.
     pub fn run(&mut self, case: &mut Case) -> Result<Option<String>> {
         let is_cluster = case.blocks[0].commands.contains("\nnodes cluster");
         match self.run_once(case) {
@@ -115,7 +115,7 @@ impl Play<'_> {
         Ok(())
     }
 
-    /// Runs the commands of a block, and returns the lines of their answers.
+    /// Runs the commands of a block, and returns the lines of their responses.
     fn commands(&mut self, commands: &str) -> Result<String> {
         let mut lines = Vec::new();
         for line in commands.lines().filter(|line| !line.starts_with('#')) {

@@ -90,7 +90,7 @@ pub(super) const DIFFERENCES: &[Difference] = &[
     },
 ];
 
-/// The relation between two answers.
+/// The relation between two responses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Comparison {
     /// The same bytes, except for padding.
@@ -101,7 +101,7 @@ pub(super) enum Comparison {
     Different,
 }
 
-/// Compares the answers of C and dq to one request.
+/// Compares the responses of C and dq to one request.
 pub(super) fn compare(target: &str, past: &Past, c: &Exchange, ours: &Exchange) -> Comparison {
     let [c, ours] = [c, ours].map(|it| it.response.iter().map(masked).collect::<Vec<_>>());
     if c == ours {

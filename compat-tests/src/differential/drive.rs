@@ -15,7 +15,7 @@ const DEADLINE: Duration = Duration::from_secs(20);
 /// The id of a statement that does not exist.
 const NO_STATEMENT: u32 = 999_999;
 
-/// A request, and its answer.
+/// A request, and its response.
 #[derive(Debug, Clone)]
 pub(super) struct Exchange {
     pub(super) connection: usize,
@@ -27,7 +27,7 @@ pub(super) struct Exchange {
 /// The responses to a program, and the error that cut it short, if any: a closed connection or a timeout.
 pub(super) type Played = (Vec<Exchange>, Option<io::Error>);
 
-/// Runs a program on a fresh database, with up to `pipeline` requests sent before their answers are
+/// Runs a program on a fresh database, with up to `pipeline` requests sent before their responses are
 /// read.
 pub(super) fn play(address: &str, database: &str, ops: &[Op], pipeline: usize) -> Played {
     let mut player = Player {
@@ -87,7 +87,7 @@ impl Player {
         Ok(())
     }
 
-    /// Reads the answers to all requests.
+    /// Reads the responses to all requests.
     fn settle(&mut self) -> io::Result<()> {
         for (connection, request, name) in std::mem::take(&mut self.pending) {
             let response = self.connections[connection].response().map_err(|error| {

@@ -1,8 +1,8 @@
 //! Differential fuzzing: sends the same random requests to C dqlite and dq, and compares the responses.
 //!
 //! ```text
-//!   seed ──> program ──┬─ drive ──> c-node     ──> answers ─┐
-//!            (Ops)     └─ drive ──> dq-server  ──> answers ─┴─ compare ──> shrink ──> reproducer
+//!   seed ──> program ──┬─ drive ──> c-node     ─> responses ┐
+//!            (Ops)     └─ drive ──> dq-server  ─> responses ┴─ compare ──> shrink ──> reproducer
 //! ```
 //!
 //! A program is a sequence of requests from three connections to a fresh database: DDL, writes and queries with

@@ -144,13 +144,13 @@ pub fn run(
 struct Finding {
     /// The exchanges with dq up to the difference.
     ours: Vec<Exchange>,
-    /// C's answer to the last request, or an error.
+    /// C's response to the last request, or an error.
     c: Result<Exchange, String>,
     /// C dqlite crashed, during this program or earlier.
     c_died: bool,
     /// C dqlite timed out and dq did not.
     c_stalled: bool,
-    /// The error in place of dq's last answer.
+    /// The error in place of dq's last response.
     our_error: Option<io::Error>,
 }
 
@@ -189,7 +189,7 @@ impl Bench<'_> {
         })
     }
 
-    /// Compares the answers. The outer error is about the servers, the inner one a difference.
+    /// Compares the responses. The outer error is about the servers, the inner one a difference.
     fn compare(
         &mut self,
         ((c, c_error), (ours, our_error)): (Played, Played),
@@ -280,7 +280,7 @@ fn restart(server: &mut Server) -> Result<(), String> {
     leads.map_err(|error| error.to_string())
 }
 
-/// Returns a finding as a conformance case with dq's answers, and C's answer to the last request.
+/// Returns a finding as a conformance case with dq's responses, and C's response to the last request.
 fn report(seed: u64, length: usize, target: &str, finding: &Finding) -> String {
     let mut out = format!("answers differ; {length} requests are left:\n\ncase 0 Seed {seed}");
     let prefix = |exchange: &Exchange| char::from(b'A' + exchange.connection as u8);

@@ -85,7 +85,7 @@ impl Wire {
     /// Connects, sends the protocol word and opens [`DATABASE`].
     ///
     /// # Errors
-    /// The server does not answer with DB.
+    /// The server does not respond with DB.
     pub fn open(server: &Server) -> io::Result<Wire> {
         let mut wire = Wire::connect(server)?;
         wire.shake_hands()?;
@@ -95,7 +95,7 @@ impl Wire {
     /// Sends the protocol word and opens [`DATABASE`].
     ///
     /// # Errors
-    /// The server does not answer with DB.
+    /// The server does not respond with DB.
     pub fn shake_hands(&mut self) -> io::Result<()> {
         self.send(&HANDSHAKE)?;
         self.send(&open(DATABASE))?;
@@ -156,17 +156,17 @@ impl Wire {
         Ok(!seen.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock))
     }
 
-    /// Reads one answer.
+    /// Reads one response.
     ///
     /// # Errors
-    /// The server has closed, or does not answer in time.
+    /// The server has closed, or does not respond in time.
     pub fn response(&mut self) -> io::Result<Response> {
         let Frame { header, body } = Frame::read(&self.stream)?;
         let kind = header.kind;
         Ok(Response { kind, body })
     }
 
-    /// Sends one request and reads one answer.
+    /// Sends one request and reads one response.
     ///
     /// # Errors
     /// As [`Wire::response`].
@@ -175,7 +175,7 @@ impl Wire {
         self.response()
     }
 
-    /// Sends one request, and returns the answer, which has to be of this type.
+    /// Sends one request, and returns the response, which has to be of this type.
     #[track_caller]
     pub fn expect(&mut self, request: &[u8], kind: u8) -> Response {
         let response = self.ask(request).expect("answered");

@@ -176,7 +176,7 @@ const SERVICE: &[Step] = &[
     aside(r#"test "$before" != "$(systemctl show -P MainPID dq-server)""#)
         .before("before=$(systemctl show -P MainPID dq-server); apt reinstall -y ./target/deb/dq-server_*.deb;"),
     HAS_ITS_ROW,
-    // TLS and backups, with a key and a folder that its user owns.
+    // TLS and backups, with a key and a directory that its user owns.
     aside("cd /etc/dq; dq-server cert ca; dq-server cert node node 10.0.0.1; chown dq node.key"),
     aside("install -d -o dq /mnt/backup; sed -i -E 's/^#(tls|backup)-/\\1-/' /etc/dq/dq-server.toml"),
     aside("systemctl restart dq-server"),

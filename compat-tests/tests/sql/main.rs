@@ -1,4 +1,4 @@
-//! `dq-server sql` on clusters of both kinds, beside `sqlite3`.
+//! `dq-server sql` on clusters of both kinds, compared with `sqlite3`.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::PathBuf;

@@ -110,7 +110,7 @@ impl Table {
         Some([*ratios.first()?, ratios[ratios.len() / 2], *ratios.last()?])
     }
 
-    /// Returns a Markdown table with a line for each row and each server of dq beside C.
+    /// Returns a Markdown table with a line for each row and each server of dq compared with C.
     pub(crate) fn markdown(&self, caption: &str) -> String {
         let mut text = format!(
             "{caption}\n\n| data on | workload | connections | C ops/s (p50 / p99) | dq ops/s (p50 / p99) \

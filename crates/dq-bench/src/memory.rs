@@ -1,6 +1,6 @@
 //! Speed of dq with more data than memory: a node in a control group, and databases of several times its limit.
 //!
-//! Another client asks for a value that needs no page, every few milliseconds. Its slowest answer shows how long the event
+//! Another client asks for a value that needs no page, every few milliseconds. Its slowest response shows how long the event
 //! loop was held up at most, and with it heartbeats.
 
 use std::io;
@@ -181,7 +181,7 @@ pub(crate) fn rate(
     })
 }
 
-/// Returns the longest time of an answer that needs no page, and of a snapshot.
+/// Returns the longest time of a response that needs no page, and of a snapshot.
 fn watch(server: &Server, done: &AtomicBool) -> io::Result<(Duration, Duration)> {
     let pool = connect(server)?;
     let (mut slowest, mut longest) = (Duration::ZERO, Duration::ZERO);

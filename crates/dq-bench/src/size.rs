@@ -26,7 +26,7 @@ pub(crate) struct Size {
     rss_peak: f64,
     /// Files of the data directory.
     dir: f64,
-    /// From the start of the process to the first answer about the data, after a clean stop.
+    /// From the start of the process to the first response about the data, after a clean stop.
     restart_s: f64,
     /// The same after SIGKILL.
     restart_killed_s: f64,

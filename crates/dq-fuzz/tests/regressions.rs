@@ -44,7 +44,7 @@ fn temp_tables_do_not_outlive_failed_large_transaction() {
     harness.exec(id, large);
     while let Some((conn, job)) = harness.take_job() {
         let finished = job.run();
-        // The disk fills up after SQLite has committed, but before the first piece is proposed.
+        // The disk fills up after SQLite has committed, but before the first chunk is proposed.
         harness.disk_full(!finished.write_sets.is_empty());
         harness.finish_job(conn, finished);
     }

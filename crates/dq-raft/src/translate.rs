@@ -220,7 +220,7 @@ fn enforce_append_rules(
         peer.runs_dq
     };
     if (ends_short || has_chunks) && reads != Some(true) {
-        // A node that cannot read a transaction piece would get stuck on it, so it is sent a snapshot instead, once
+        // A node that cannot read a transaction chunk would get stuck on it, so it is sent a snapshot instead, once
         // there is one.
         if reads == Some(false) {
             view.cache.want_snapshot();

@@ -98,7 +98,7 @@ impl LogEntry {
         }
     }
 
-    /// Returns whether the entry is one piece of a multi-entry transaction, which C dqlite cannot apply.
+    /// Returns whether the entry is one chunk of a multi-entry transaction, which C dqlite cannot apply.
     pub fn is_piece(&self) -> bool {
         let first = self.payload.chunks().first();
         self.kind == EntryKind::Command && first.is_some_and(|chunk| begins_piece(chunk))

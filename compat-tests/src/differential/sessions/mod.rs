@@ -81,7 +81,7 @@ impl Add for Counts {
 /// Runs a random session on the server at `address` and on SQLite, and compares the outcomes.
 ///
 /// # Errors
-/// The first difference, with the steps that lead to it; or the server does not answer.
+/// The first difference, with the steps that lead to it; or the server does not respond.
 pub fn compare(address: &str, seed: u64) -> Result<Counts, String> {
     let Program { connections, steps } = Program::new(seed);
     let mut runs = 0;

@@ -11,7 +11,7 @@ use super::{Cell, Outcome};
 use crate::conformance::text::quote;
 use crate::conformance::{Connection, Frame};
 
-/// Longest wait for one answer.
+/// Longest wait for one response.
 const DEADLINE: Duration = Duration::from_secs(120);
 
 /// Plays a program, without the steps that SQLite has skipped.

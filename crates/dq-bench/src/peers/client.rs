@@ -1,4 +1,4 @@
-//! A client over HTTP that does little itself: fixed requests, and answers of which it reads the status and the length.
+//! A client over HTTP that does little itself: fixed requests, and responses of which it reads the status and the length.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -11,7 +11,7 @@ use super::product::Cluster;
 /// Time before the measurement.
 const WARM_UP: Duration = Duration::from_millis(500);
 
-/// Longest wait for an answer.
+/// Longest wait for a response.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An open connection.
@@ -38,10 +38,10 @@ impl Connection {
         io::read_to_string(self.stream)
     }
 
-    /// Posts JSON, and returns the content of the answer.
+    /// Posts JSON, and returns the content of the response.
     ///
     /// # Errors
-    /// The answer has another status than 200, or names an error.
+    /// The response has another status than 200, or names an error.
     pub(crate) fn post(&mut self, path: &str, body: &str) -> io::Result<Vec<u8>> {
         let request = format!(
             "POST {path} HTTP/1.1\r\nHost: {}\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
@@ -73,7 +73,7 @@ impl Connection {
     }
 }
 
-/// Returns the requests per second of so many connections, each of which waits for its answers.
+/// Returns the requests per second of so many connections, each of which waits for its responses.
 pub(super) fn measure(
     cluster: &Cluster,
     writes: bool,

@@ -1,4 +1,4 @@
-//! dq beside other replicated stores: rqlite and etcd over HTTP, hiqlite as part of a program.
+//! dq compared with other replicated stores: rqlite and etcd over HTTP, hiqlite as part of a program.
 //!
 //! Three nodes of each on this machine, which make every write durable. Over HTTP the same client (`client.rs`) talks to
 //! the leader, on connections that stay open. A store whose program is missing is left out.

@@ -61,7 +61,7 @@ fn written_by_dq(writes: usize, setup: u8) -> Files {
     harness.files()
 }
 
-/// Returns the event name of a repair, for [`Coverage`](crate::reached::Reached).
+/// Returns the event name of a repair, for [`Coverage`](crate::coverage::Coverage).
 pub(super) fn name_of(repair: &FileOp) -> &'static str {
     match repair {
         FileOp::Remove { .. } => "repaired: removed",

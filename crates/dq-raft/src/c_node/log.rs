@@ -61,7 +61,7 @@ impl Log {
             .collect()
     }
 
-    /// Returns the index of the last transaction piece, if any.
+    /// Returns the index of the last transaction chunk, if any.
     pub(super) fn last_chunk(&self) -> Option<u64> {
         let chunk = self.entries.iter().rfind(|entry| entry.is_piece());
         chunk.map(|entry| entry.index)

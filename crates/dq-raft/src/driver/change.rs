@@ -337,7 +337,7 @@ impl Driver {
         let took = now.saturating_sub(catch_up.started);
         let matched = self.matched(catch_up.id).unwrap_or(0);
         let last = self.last_index();
-        // If a server that cannot read transaction pieces became a voter before getting past them, nothing could commit
+        // If a server that cannot read transaction chunks became a voter before getting past them, nothing could commit
         // until it had been sent a snapshot.
         let peer = self.peers.get(&catch_up.id);
         let reads_chunks = peer.and_then(PeerState::reads_chunks) == Some(true);

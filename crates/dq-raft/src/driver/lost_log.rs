@@ -24,7 +24,7 @@
 //! it gets a response, and a non-voter leaves this state immediately. The log cannot answer the question: a C dqlite
 //! leader promotes a node as soon as it has received a snapshot, which may be before the goal.
 //!
-//! If the inquiry fails, a dq leader helps by not promoting the node before it has reached the goal
+//! If that check fails, a dq leader helps by not promoting the node before it has reached the goal
 //! (`PeerState::initial_end`).
 
 use dq_wire::EntryKind;

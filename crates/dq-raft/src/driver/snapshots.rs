@@ -15,7 +15,7 @@ impl Driver {
         let snapshot_index = meta.index;
         let mut trailing = trailing;
         let mut needed = self.needed_by_followers();
-        // Transaction pieces are dropped as soon as no node that can read them needs them, and immediately if any peer
+        // Transaction chunks are dropped as soon as no node that can read them needs them, and immediately if any peer
         // cannot read them.
         if let Some(last) = self.raw.store().last_chunk() {
             trailing.entries = trailing.entries.min(snapshot_index.saturating_sub(last));

@@ -145,7 +145,7 @@ impl Driver {
     }
 
     /// Returns a voter or standby that is not known, in this leadership, to read multi-entry transactions: it runs C
-    /// dqlite or an early dq release, or has not responded. Transaction pieces must not be proposed while there is one.
+    /// dqlite or an early dq release, or has not responded. Transaction chunks must not be proposed while there is one.
     /// A spare that cannot read them also counts while it is being promoted, because it would need another snapshot for
     /// each such transaction.
     pub fn not_known_to_read_pieces(&self) -> Option<u64> {

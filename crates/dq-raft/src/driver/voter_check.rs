@@ -18,10 +18,10 @@ use super::{Driver, Effect};
 use crate::log::cache::EntryId;
 use crate::message::{Message, PeerId};
 
-/// The state of the inquiry.
+/// The state of the check.
 #[derive(Debug, Default)]
 pub(super) enum VoterCheck {
-    /// Inquiries are disabled, or this one has finished.
+    /// The check is disabled or has finished.
     #[default]
     Closed,
     /// No leader has contacted this node yet.
@@ -31,7 +31,7 @@ pub(super) enum VoterCheck {
         leader: PeerId,
         term: u64,
         since: u64,
-        /// Whether the caller has picked up the inquiry.
+        /// Whether the caller has picked up the check.
         taken: bool,
         held: Box<Message>,
     },
@@ -70,7 +70,7 @@ impl Driver {
         true
     }
 
-    /// Holds back a leader's message until the inquiry finishes. Any other message is returned.
+    /// Holds back a leader's message until the check finishes. Any other message is returned.
     pub(super) fn hold(&mut self, from: &PeerId, message: Message) -> Option<Message> {
         let is_leaders = matches!(
             message,
@@ -118,7 +118,7 @@ impl Driver {
         None
     }
 
-    /// Finishes the inquiry and handles the message that was held back.
+    /// Finishes the check and handles the message that was held back.
     fn conclude(&mut self, members: Option<&Configuration>) {
         let VoterCheck::Asked { leader, held, .. } = std::mem::take(&mut self.voter_check) else {
             return;

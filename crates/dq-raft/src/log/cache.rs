@@ -28,7 +28,7 @@
 //! - An append to a C dqlite node extends at least to the first entry of the leader's term (`send_floor`). A follower
 //!   that accepts such a message has no entries from another leader after it, so whatever last index it reports is a
 //!   true match. dq nodes report only what they have checked, so their appends can be any size. The floor is also
-//!   lifted while the log contains transaction pieces, which are only sent to dq nodes.
+//!   lifted while the log contains transaction chunks, which are only sent to dq nodes.
 //!
 //! This module does no I/O. The log writer gets its entries from the driver's effects, and the log reader gets an index
 //! range.
@@ -77,7 +77,7 @@ pub struct Trailing {
 struct Slot {
     term: u64,
     kind: EntryKind,
-    /// Whether the entry is one piece of a multi-entry transaction.
+    /// Whether the entry is one chunk of a multi-entry transaction.
     is_piece: bool,
     /// Length of the payload in bytes.
     size: u64,
@@ -97,7 +97,7 @@ pub(crate) struct LogCache {
     resident: u64,
     /// The total size of resident payloads, excluding lent ones.
     payload_bytes: u64,
-    /// The number of entries that are transaction pieces.
+    /// The number of entries that are transaction chunks.
     chunks: usize,
     staged: BTreeMap<EntryId, (EntryKind, Payload)>,
     snapshot: Option<SnapshotMeta>,
@@ -170,7 +170,7 @@ impl LogCache {
         }
     }
 
-    /// Returns the index of the last transaction piece, if any.
+    /// Returns the index of the last transaction chunk, if any.
     pub(crate) fn last_chunk(&self) -> Option<u64> {
         if self.chunks == 0 {
             return None;

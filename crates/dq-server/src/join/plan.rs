@@ -300,7 +300,7 @@ pub fn addresses_of_original(local_node: &LocalNode, views: &[NodeView]) -> BTre
     all.cloned().collect()
 }
 
-/// Decides whether a node may take part in Raft, given the views (`views`) from [`addresses_to_hear`] and the `responses`
+/// Decides whether a node may take part in Raft, given the `views` from [`addresses_to_hear`] and the `responses`
 /// from [`addresses_of_original`]. `has_waited` says whether a node that started at the same time would be listening by
 /// now. `log_end` is the term and index of this node's last entry.
 pub fn verdict(

@@ -7,12 +7,12 @@ use crate::testutil::*;
 
 use crate::message::*;
 
-/// Returns a leader whose long log consists of pieces.
+/// Returns a leader whose long log consists of chunks.
 fn leader() -> Bench {
     Bench::leader_of_a_long_log(|number| encode_piece_header(b"db", 0, (number, false), []))
 }
 
-/// Returns a member that prevents the leader from proposing pieces.
+/// Returns a member that prevents the leader from proposing chunks.
 fn obstacle(bench: &Bench) -> Option<u64> {
     bench.driver.not_known_to_read_pieces()
 }
