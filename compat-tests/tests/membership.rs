@@ -335,7 +335,11 @@ fn excluded_members_exit_after_the_recovered_node_was_replaced() {
     });
     old.iter_mut().for_each(Machine::start);
     for machine in &mut old {
-        assert_contains!(machine.refusal(), "data/dq-ended: ");
+        assert_contains!(
+            machine.refusal(),
+            &new[0].address,
+            "was recovered from this one"
+        );
     }
 }
 

@@ -52,8 +52,7 @@ pub const CLUSTER_FILE: &str = "dq-cluster";
 ///
 /// A forced recovery assigns a new id, because the members it leaves out may still be running. The new id keeps the
 /// lineage and increments the recovery counter, so those members can tell that theirs is stale. The recovery mark tells
-/// the same to members that had not yet learned any id. The counter advances by 1 if the recovery keeps a member's
-/// address, and by 256 if it keeps none.
+/// the same to members that had not yet learned any id.
 ///
 /// ```text
 /// | 16 bits: "dq" | 48 bits: lineage, 0 if there was no id before the recovery |
@@ -64,9 +63,6 @@ pub struct ClusterId(pub [u64; 2]);
 
 /// The mark in an id that a recovery produced: "rc".
 const RECOVERED: u64 = 0x7263;
-
-/// How far the recovery counter advances if a recovery keeps none of the members' addresses.
-const RELOCATED_STEP: u64 = 256;
 
 impl fmt::Display for ClusterId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -91,26 +87,10 @@ impl ClusterId {
         ])
     }
 
-    /// Marks the result of [`ClusterId::after_recovery`] as that of a recovery which kept no member's address.
-    pub(crate) fn relocated(self) -> ClusterId {
-        let [lineage, low] = self.0;
-        ClusterId([lineage, low.wrapping_add((RELOCATED_STEP - 1) << 48)])
-    }
-
     /// Returns whether this id descends from `former` through one or more recoveries.
     pub fn succeeds(self, former: ClusterId) -> bool {
-        self.is_ahead_by_less_than(former, 1 << 15)
-    }
-
-    /// Returns whether this id descends from `former` through recoveries that each kept a member's address. Such a
-    /// cluster has taken the place of the former one. Any other may be a copy for testing, next to the original.
-    pub fn succeeds_in_place(self, former: ClusterId) -> bool {
-        self.is_ahead_by_less_than(former, RELOCATED_STEP)
-    }
-
-    fn is_ahead_by_less_than(self, former: ClusterId, limit: u64) -> bool {
-        let steps = (self.0[1] >> 48).wrapping_sub(former.0[1] >> 48) & 0xffff;
-        self.0[0] == former.0[0] && (1..limit).contains(&steps)
+        let recoveries = (self.0[1] >> 48).wrapping_sub(former.0[1] >> 48) & 0xffff;
+        self.0[0] == former.0[0] && (1..1 << 15).contains(&recoveries)
     }
 
     /// Returns whether a recovery produced this id.
@@ -322,11 +302,6 @@ mod tests {
         assert!(other != second && !other.succeeds(second) && !second.succeeds(other));
         assert!(!first.succeeds(first));
         assert!(!ClusterId::new([8 << 16, 0]).succeeds(first));
-        let copy = other.relocated();
-        assert!(copy.succeeds(first) && copy.is_after_recovery());
-        assert!(third.succeeds_in_place(first) && !copy.succeeds_in_place(first));
-        let copy_again = ClusterId::after_recovery(Some(copy), 4 << 20);
-        assert!(copy_again.succeeds_in_place(copy) && !copy_again.succeeds_in_place(first));
         let named = ClusterId::after_recovery(None, 5);
         assert!(named.is_first_after_recovery() && !second.is_first_after_recovery());
         assert!(named.is_after_recovery() && second.is_after_recovery());

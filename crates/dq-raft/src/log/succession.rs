@@ -108,18 +108,12 @@ pub fn replace_members<D: Disk>(
     let mut out = left_out(disk)?;
     let former = identity::configuration(&analyze(disk, options)?.recovered);
     let former = former.iter().flat_map(|former| &former.servers);
-    let is_in_place = former
-        .clone()
-        .any(|old| members.servers.iter().any(|new| new.address == old.address));
     out.extend(former.map(|server| server.id));
     out.retain(|id| members.server(*id).is_none());
     let lines: String = out.iter().map(|id| format!("{id}\n")).collect();
     disk::replace(disk, LEFT_OUT_FILE, lines.as_bytes())?;
     let entry = dir.force_configuration(members, options)?;
-    let mut cluster = ClusterId::after_recovery(ClusterId::read(disk)?, random);
-    if !is_in_place {
-        cluster = cluster.relocated();
-    }
+    let cluster = ClusterId::after_recovery(ClusterId::read(disk)?, random);
     cluster.write(disk)?;
     disk::remove_durably(disk, RENEW_FILE)?;
     disk::remove_durably(disk, ENDED_FILE)?;

@@ -95,9 +95,7 @@ impl NodeView {
 
     /// Returns whether its log is more up to date than one with this last term and index, so that it knows the members better.
     fn is_ahead_of(&self, log_end: (u64, u64)) -> bool {
-        // Without the term, a longer log may merely end in entries that a deposed leader never committed.
-        self.last_term
-            .is_some_and(|term| (term, self.last_index) > log_end)
+        (self.last_term.unwrap_or(log_end.0), self.last_index) > log_end
     }
 }
 
@@ -313,6 +311,9 @@ pub fn verdict(
     if let Some(why) = left_behind(local_node, log_end, views) {
         return Verdict::End(why);
     }
+    if let Some(why) = maybe_left_behind(local_node, views) {
+        return Verdict::Refuse(why);
+    }
     if let Some(why) = objection_to_move(local_node, views) {
         return Verdict::Refuse(why);
     }
@@ -323,10 +324,13 @@ pub fn verdict(
     if let Some((address, _)) = find(Responder::AnotherNode) {
         return Verdict::Refuse(copied(local_node.id, address));
     }
-    if views
-        .iter()
-        .any(|other| other.is_ahead_of(log_end) && has_other_voter(local_node, other))
-    {
+    let is_later = |other: &&NodeView| {
+        // Without its term, a longer log may merely end in entries that a deposed leader never committed.
+        let follows_another = other.leader != 0 && other.leader != local_node.id;
+        other.is_ahead_of(log_end) && (other.last_term.is_some() || follows_another)
+    };
+    let mut later = views.iter().filter(is_later);
+    if later.any(|other| has_other_voter(local_node, other)) {
         return Verdict::CatchUp;
     }
     match (local_node.moved_from(), find(Responder::Stalled)) {
@@ -414,12 +418,8 @@ pub fn left_behind(
                 && is_informed
                 && !third.has_member(member.id, address)
         };
-        // The address may lead to a different node, through a stale DNS name or because a copy of the cluster has reused
-        // the machine. But a cluster that took this one's place may since have replaced the member, under a new id.
-        let is_in_place = (local_node.cluster.zip(other.cluster))
-            .is_some_and(|(ours, theirs)| theirs.succeeds_in_place(ours));
-        let is_same = other.has_member(member.id, address) || is_in_place && other.lists(address);
-        is_same && !views.iter().any(knows_better)
+        // The address may lead to a different node, through a stale DNS name or because the machine has been reused.
+        other.has_member(member.id, address) && !views.iter().any(knows_better)
     };
     let mut witnesses = views
         .iter()
@@ -430,6 +430,41 @@ pub fn left_behind(
          start node {} in an empty one; if that recovery was a mistake, stop those nodes and delete this file",
         list(&witness.members),
         local_node.id
+    ))
+}
+
+/// Returns an error if a recovery of this cluster has a node with a new id at a member's address, and no member is running.
+///
+/// That is either the real cluster, which has replaced the recovered node since, or a copy for testing that has reused
+/// a machine. Nothing tells them apart. So this node does not start, but neither does it stop a cluster that is running.
+fn maybe_left_behind(local_node: &LocalNode, views: &[NodeView]) -> Option<String> {
+    let is_ours = |view: &NodeView| view.cluster == local_node.cluster && !view.members.is_empty();
+    if local_node.is_catching_up || views.iter().any(is_ours) {
+        return None;
+    }
+    let is_later = |theirs: ClusterId| match local_node.cluster {
+        Some(ours) => theirs.succeeds(ours),
+        None => theirs.is_after_recovery(),
+    };
+    let is_replacement = |view: &NodeView| {
+        let mut known = local_node.members.servers.iter();
+        let member =
+            known.find(|server| server.id != local_node.id && server.address == view.address);
+        view.lists(&view.address)
+            && member.is_some_and(|member| !view.has_member(member.id, &view.address))
+    };
+    let other = views.iter().find(|view| {
+        view.cluster.is_some_and(is_later)
+            && is_replacement(view)
+            && !view.lists(&local_node.address)
+    })?;
+    Some(format!(
+        "{address}, the address of a member, now belongs to a cluster that was recovered from this one: {}. If that is \
+         the real cluster, move this directory aside, and start node {} in an empty one. If it is a copy, stop its node \
+         at {address}, and start this one again",
+        list(&other.members),
+        local_node.id,
+        address = other.address
     ))
 }
 

@@ -147,6 +147,11 @@ impl World {
             Verdict::Refuse(_) if node < self.plan.nodes && local_node.moved_from().is_some() => {
                 self.end_concurrent_recovery()
             }
+            // The operator follows the advice for a copy.
+            Verdict::Refuse(_) if node < self.plan.nodes && self.has_concurrent_recovery() => {
+                self.end_concurrent_recovery();
+                self.boot_in(node, ROUND);
+            }
             Verdict::Refuse(why) => self.rejected(node, &why),
             Verdict::End(why) => self.stop_permanently(node, &why),
         }

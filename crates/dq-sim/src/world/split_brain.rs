@@ -272,6 +272,12 @@ impl World {
         }
     }
 
+    /// Returns whether a recovered member runs as a cluster of its own.
+    pub(crate) fn has_concurrent_recovery(&self) -> bool {
+        let mut nodes = self.nodes.iter();
+        nodes.any(|slot| matches!(slot.disk_problem, Some(DiskProblem::Recovered(_))))
+    }
+
     /// Gives the machine of the recovered member back to the cluster, with an empty directory.
     pub(crate) fn end_concurrent_recovery(&mut self) {
         for node in 0..self.plan.nodes {

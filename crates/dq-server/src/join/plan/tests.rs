@@ -190,10 +190,12 @@ fn recovery_is_believed_only_from_current_member() {
         left_behind(&node, END, &[recovered.clone(), knows_removal.clone()]),
         None
     );
-    let new_id = |cluster| [view_at(C, &[(3, D), (77, C)], cluster, 3)];
-    assert!(left_behind(&node, END, &new_id(later)).is_some());
-    let relocated = later.map(|ClusterId([high, low])| ClusterId([high, low + (255 << 48)]));
-    assert_eq!(left_behind(&node, END, &new_id(relocated)), None);
+    let new_id = [view_at(C, &[(3, D), (77, C)], later, 3)];
+    assert_eq!(left_behind(&node, END, &new_id), None);
+    let decide = |views: &[NodeView]| verdict(&node, END, views, &[], false);
+    assert!(matches!(decide(&new_id), Verdict::Refuse(_)));
+    let running = view_at(B, &[(1, A), (2, B), (3, C)], ours, 0);
+    assert_eq!(decide(&[new_id[0].clone(), running]), Verdict::Start);
     for (last_term, last_index, ends) in
         [(2, 11, false), (3, 5, false), (2, 9, true), (1, 99, true)]
     {
@@ -266,6 +268,11 @@ fn sole_voter_catches_up_if_later_log_has_other_voters() {
     };
     let decide = |view| verdict(&node, END, &[view], &[], false);
     assert_eq!(decide(member(Some(2), 11)), Verdict::CatchUp);
+    let of_earlier_release = NodeView {
+        leader: 3,
+        ..member(None, 11)
+    };
+    assert_eq!(decide(of_earlier_release), Verdict::CatchUp);
     // A deposed leader, from before the cluster shrank.
     assert_eq!(decide(member(None, 99)), Verdict::Start);
     assert_eq!(decide(member(Some(1), 99)), Verdict::Start);
