@@ -71,7 +71,9 @@ fn load_honours_or_refuses_transactions_and_pragmas() {
         (&format!("{DEFERS} INSERT INTO p VALUES (2); COMMIT; INSERT INTO p VALUES (3);"), Ok(32)),
         (&format!("{DEFERS} ROLLBACK; INSERT INTO p VALUES (3);"), Ok(21)),
         (&format!("{DEFERS} COMMIT;"), Err("FOREIGN KEY")),
-        (&format!("{DEFERS} COMMIT; INSERT INTO p VALUES (2);"), Ok(22)),
+        (&format!("{DEFERS} COMMIT; INSERT INTO p VALUES (2);"), Err("FOREIGN KEY")),
+        (&format!("{DEFERS} INSERT INTO p VALUES (2); PRAGMA defer_foreign_keys=OFF; COMMIT;"), Ok(22)),
+        (&format!("{DEFERS} DELETE FROM c; COMMIT; BEGIN; INSERT INTO c VALUES (2); INSERT INTO p VALUES (2); END;"), Err("FOREIGN KEY")),
         (&format!("{DEFERS} COMMIT; PRAGMA defer_foreign_keys=OFF;"), Err("FOREIGN KEY")),
         (&format!("{DEFERS} ROLLBACK; INSERT INTO c VALUES (3);"), Err("FOREIGN KEY")),
     ]

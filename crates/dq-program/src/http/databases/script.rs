@@ -33,6 +33,7 @@ pub(super) fn run(input: impl Read, session: &mut Session) -> Result<(), String>
         // As in `sqlite3`: in a dump, rows may come before those that they refer to.
         wants_foreign_keys: false,
         has_foreign_keys: None,
+        deferral: Deferral::Off,
     };
     statements(input, |statement| script.add(&statement))?;
     script.finish()
@@ -52,12 +53,22 @@ struct Script<'s> {
     wants_foreign_keys: bool,
     /// The setting with which the transaction of the load has begun, if it has.
     has_foreign_keys: Option<bool>,
+    deferral: Deferral,
 }
 
-/// Returns whether a statement switches `PRAGMA defer_foreign_keys` off.
-fn ends_deferral(sql: &str) -> bool {
-    matches!(pragma(sql), Some((name, Some(value)))
-        if name == "defer_foreign_keys" && !dq_vfs::is_true(value.as_bytes()))
+/// The state of `PRAGMA defer_foreign_keys`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Deferral {
+    Off,
+    On,
+    /// It is still on in the load's transaction, but the script has turned it off or ended its own.
+    Expired,
+}
+
+/// Returns the value that a statement gives `PRAGMA defer_foreign_keys`.
+fn defers(sql: &str) -> Option<bool> {
+    let (name, value) = pragma(sql)?;
+    (name == "defer_foreign_keys").then_some(dq_vfs::is_true(value?.as_bytes()))
 }
 
 impl Script<'_> {
@@ -66,7 +77,7 @@ impl Script<'_> {
         let was_open = self.transaction != Transaction::None;
         let effect = Effect::of(sql);
         let is_replaced = matches!(effect, Effect::Begins | Effect::Commits | Effect::RollsBack);
-        if (is_replaced || foreign_keys(sql).is_some() || ends_deferral(sql))
+        if (is_replaced || foreign_keys(sql).is_some() || defers(sql) == Some(false))
             && let Err(error) = self.parser.prepare(sql.as_bytes())
         {
             return refuse(&error.to_string());
@@ -81,6 +92,9 @@ impl Script<'_> {
                 "PRAGMA foreign_keys has changed before this statement, but a load is one transaction: \
                  load the parts one after the other",
             );
+        }
+        if self.deferral == Deferral::Expired {
+            self.end_deferral(*line)?;
         }
         match (&effect, was_open) {
             (Effect::Begins, true) => {
@@ -98,8 +112,8 @@ impl Script<'_> {
         match effect {
             Effect::Begins | Effect::Commits => {}
             Effect::RollsBack => self.push(&format!("ROLLBACK TO {SAVEPOINT};"), *line)?,
-            // SQLite would forget the violations that it has counted, which only the load's own COMMIT checks.
-            _ if ends_deferral(sql) => {}
+            // It takes effect before the next statement.
+            _ if defers(sql) == Some(false) => {}
             // Earlier nodes take a PRAGMA only alone.
             _ if pragma(sql).is_some() => {
                 self.send()?;
@@ -115,7 +129,32 @@ impl Script<'_> {
         if was_open && self.transaction == Transaction::None {
             self.push(&format!("RELEASE {SAVEPOINT};"), *line)?;
         }
+        let has_committed = self.transaction == Transaction::None && pragma(sql).is_none();
+        self.deferral = match (self.deferral, defers(sql)) {
+            (_, Some(true)) => Deferral::On,
+            (Deferral::On, off) if off.is_some() || has_committed => Deferral::Expired,
+            (unchanged, _) => unchanged,
+        };
         Ok(())
+    }
+
+    /// Turns `PRAGMA defer_foreign_keys` off. SQLite then forgets the violations that it has counted, so they are checked
+    /// first.
+    fn end_deferral(&mut self, line: usize) -> Result<(), String> {
+        self.deferral = Deferral::Off;
+        self.send()?;
+        if self.has_foreign_keys == Some(true) {
+            let check = "SELECT \"table\" FROM pragma_foreign_key_check LIMIT 1";
+            match self.session.query_optional::<String>(check, ()) {
+                Ok(None) => {}
+                Ok(Some(table)) => bail!(
+                    "before line {line}: FOREIGN KEY constraint failed in table {table}; nothing was loaded"
+                ),
+                Err(error) => bail!("before line {line}: {error}; nothing was loaded"),
+            }
+        }
+        self.push("PRAGMA defer_foreign_keys=OFF;", line)?;
+        self.send()
     }
 
     /// Begins the transaction of the load, unless it has begun. Returns whether foreign keys are on in it.

@@ -482,7 +482,8 @@ fn json_growth(stmt: &Stmt) -> usize {
         ColumnRef::Integer(number) => {
             number.unsigned_abs().checked_ilog10().unwrap_or(0) as usize + 1
         }
-        ColumnRef::Float(_) => 23,
+        ColumnRef::Float(number) if number.is_infinite() => "1e999".len(),
+        ColumnRef::Float(number) => format!("{number:?}").len() - 1,
         ColumnRef::Text(text) => text.utf8_chunks().map(escapes).sum(),
         ColumnRef::Blob(blob) => blob.len() / 3 + 3,
     };
