@@ -145,7 +145,7 @@ fn imported_databases_are_exported_unchanged() {
     server.stop().expect("stops");
     files
         .export(&offline, "other", "none")
-        .fails_with("there are: db");
+        .fails_with("the databases are: db");
 }
 
 #[test]

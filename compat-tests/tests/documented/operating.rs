@@ -222,7 +222,7 @@ fn recovery(site: &mut Site) {
     site.stop(1);
     site.expect("rm /var/lib/dq/dq-ended", &[("/var/lib/dq", &dir)], &[]);
     site.start(2, PEERS, &[]);
-    site.aside("dq-server health --address 10.0.0.2:9000", "answers");
+    site.aside("dq-server health --address 10.0.0.2:9000", "the node is up");
     site.stop(2);
     site.start(1, run, &[]);
 }

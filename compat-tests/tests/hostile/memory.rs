@@ -81,6 +81,8 @@ fn huge_value_is_freed_without_a_disconnect() {
 fn oversized_row_is_rejected_without_effect() {
     under_attack(&[], SLACK, |server, _| {
         let mut wire = Wire::open(server).expect("opens");
+        // SQLite fills gigabytes first, which is slow on a busy machine.
+        wire.set_timeout(5 * TIMEOUT).expect("set");
         let huge = "zeroblob(900000000), zeroblob(900000000), zeroblob(900000000)";
         let refused = (18, "string or blob too big".to_owned());
         assert_eq!(wire.refusal(&query(format!("SELECT {huge}"))), refused);
