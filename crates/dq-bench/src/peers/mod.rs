@@ -37,10 +37,10 @@ pub(crate) struct Options {
 
 /// The loads: the name, whether the clients write, and their number.
 const LOADS: [(&str, bool, usize); 4] = [
-    ("writes of a small row or value, 64 clients", true, 64),
-    ("the same, one client", true, 1),
-    ("reads by key, 64 clients", false, 64),
-    ("the same, one client", false, 1),
+    ("Small writes, 64 clients", true, 64),
+    ("Small writes, 1 client", true, 1),
+    ("Reads by key, 64 clients", false, 64),
+    ("Reads by key, 1 client", false, 1),
 ];
 
 /// A column of the table.
@@ -67,7 +67,7 @@ impl Store {
     fn name(&self) -> String {
         match self {
             Store::Http(product) => format!("{}, HTTP", product.version()),
-            Store::Embedded(name, _) => format!("{name}, in the program"),
+            Store::Embedded(name, _) => format!("{name}, embedded"),
         }
     }
 
