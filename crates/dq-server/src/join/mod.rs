@@ -436,6 +436,9 @@ impl Joiner {
             let found = probe::find(&self.probe.cluster(others)).ok();
             found.and_then(|found| plan::claimed(&local_node, known.is_empty, &found))
         } else {
+            if let Some(why) = plan::maybe_left_behind(&local_node, std::slice::from_ref(&view)) {
+                self.log_reason(why);
+            }
             // The other members may have newer information, so ask them before stopping the node.
             plan::left_behind(&local_node, known.log_end, &[view]).and_then(|_| {
                 plan::left_behind(

@@ -437,7 +437,7 @@ pub fn left_behind(
 ///
 /// That is either the real cluster, which has replaced the recovered node since, or a copy for testing that has reused
 /// a machine. Nothing tells them apart. So this node does not start, but neither does it stop a cluster that is running.
-fn maybe_left_behind(local_node: &LocalNode, views: &[NodeView]) -> Option<String> {
+pub(super) fn maybe_left_behind(local_node: &LocalNode, views: &[NodeView]) -> Option<String> {
     let is_ours = |view: &NodeView| view.cluster == local_node.cluster && !view.members.is_empty();
     if local_node.is_catching_up || views.iter().any(is_ours) {
         return None;
@@ -456,12 +456,12 @@ fn maybe_left_behind(local_node: &LocalNode, views: &[NodeView]) -> Option<Strin
     let other = views.iter().find(|view| {
         view.cluster.is_some_and(is_later)
             && is_replacement(view)
-            && !view.lists(&local_node.address)
+            && !view.has_member(local_node.id, &local_node.address)
     })?;
     Some(format!(
         "{address}, the address of a member, now belongs to a cluster that was recovered from this one: {}. If that is \
-         the real cluster, move this directory aside, and start node {} in an empty one. If it is a copy, stop its node \
-         at {address}, and start this one again",
+         the real cluster, node {} must not run: move its directory aside, and start it in an empty one. If it is a \
+         copy, stop its node at {address}",
         list(&other.members),
         local_node.id,
         address = other.address

@@ -194,6 +194,8 @@ fn recovery_is_believed_only_from_current_member() {
     assert_eq!(left_behind(&node, END, &new_id), None);
     let decide = |views: &[NodeView]| verdict(&node, END, views, &[], false);
     assert!(matches!(decide(&new_id), Verdict::Refuse(_)));
+    let rejoined = view_at(C, &[(77, C), (78, A)], later, 77);
+    assert!(matches!(decide(&[rejoined]), Verdict::Refuse(_)));
     let running = view_at(B, &[(1, A), (2, B), (3, C)], ours, 0);
     assert_eq!(decide(&[new_id[0].clone(), running]), Verdict::Start);
     for (last_term, last_index, ends) in
