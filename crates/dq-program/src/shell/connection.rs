@@ -174,7 +174,7 @@ impl Link {
         mut f: impl FnMut(&mut Rows<'_>) -> Result<(), ShellError>,
     ) -> Result<(), ShellError> {
         let (effect, kind) = (Effect::of(sql), StatementKind::of(sql));
-        self.check_idle_session();
+        self.check_idle_session()?;
         self.look();
         if self.transaction == Transaction::Lost {
             return self.skip(&effect);
@@ -305,14 +305,18 @@ impl Link {
 
     /// Sends a harmless request on an idle session. If its leader has been replaced meanwhile, that ends the session,
     /// where a write would fail with an unknown outcome.
-    fn check_idle_session(&mut self) {
+    fn check_idle_session(&mut self) -> Result<(), ShellError> {
         let idle = std::mem::replace(&mut self.last_run, Instant::now()).elapsed();
         if idle >= CHECK_AFTER
             && !self.is_in_transaction()
             && let Some(session) = &mut self.connection
         {
             let _ = session.prepare("SELECT 1");
+            if lock(&self.interrupt).state == Activity::Interrupted {
+                bail!("interrupted");
+            }
         }
+        Ok(())
     }
 
     /// Drops a session that has ended, and the transaction with it.
