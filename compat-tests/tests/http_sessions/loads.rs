@@ -75,6 +75,7 @@ fn load_honours_or_refuses_transactions_and_pragmas() {
         (&format!("{DEFERS} INSERT INTO p VALUES (2); PRAGMA defer_foreign_keys=OFF; COMMIT;"), Ok(22)),
         (&format!("{DEFERS} DELETE FROM c; COMMIT; BEGIN; INSERT INTO c VALUES (2); INSERT INTO p VALUES (2); END;"), Err("FOREIGN KEY")),
         (&format!("{DEFERS} COMMIT; PRAGMA defer_foreign_keys=OFF;"), Err("FOREIGN KEY")),
+        ("PRAGMA foreign_keys=ON; PRAGMA defer_foreign_keys=ON; PRAGMA user_version=1; INSERT INTO c VALUES (2);", Err("line 1 on: FOREIGN KEY")),
         (&format!("{DEFERS} ROLLBACK; INSERT INTO c VALUES (3);"), Err("FOREIGN KEY")),
     ]
     .into_iter()

@@ -93,7 +93,8 @@ impl Script<'_> {
                  load the parts one after the other",
             );
         }
-        if self.deferral == Deferral::Expired {
+        // The check reads the whole database, so it is put off in case the script defers again.
+        if self.deferral == Deferral::Expired && !is_replaced && defers(sql).is_none() {
             self.end_deferral(*line)?;
         }
         match (&effect, was_open) {
@@ -129,7 +130,9 @@ impl Script<'_> {
         if was_open && self.transaction == Transaction::None {
             self.push(&format!("RELEASE {SAVEPOINT};"), *line)?;
         }
-        let has_committed = self.transaction == Transaction::None && pragma(sql).is_none();
+        let is_setting =
+            pragma(sql).is_some_and(|(name, _)| name != "user_version" && name != "application_id");
+        let has_committed = self.transaction == Transaction::None && !is_setting;
         self.deferral = match (self.deferral, defers(sql)) {
             (_, Some(true)) => Deferral::On,
             (Deferral::On, off) if off.is_some() || has_committed => Deferral::Expired,
