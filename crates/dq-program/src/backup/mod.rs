@@ -217,7 +217,14 @@ impl Opened {
 
     /// Returns the version of a database that has to exist.
     fn required(&self, name: &str) -> Result<Version> {
+        // A leader also dumps a database that clients have only opened.
+        let is_listed = || {
+            self.names().map_or(true, |names| {
+                names.iter().any(|listed| listed == name.as_bytes())
+            })
+        };
         let version = self.version(name.as_bytes())?;
+        let version = version.filter(|version| version.page_count() > 1 || is_listed());
         version.ok_or_else(|| self.without(name).into())
     }
 
