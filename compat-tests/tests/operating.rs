@@ -63,6 +63,9 @@ fn status_and_member_commands_work(kind: Kind) {
     let twice = "member add 2 127.0.0.1:1";
     expect(twice, &servers[0], 1, &["already in use"]);
     expect("member lead 2", &servers[0], 0, &["follows node 2"]);
+    for unknown in ["member remove 77", "member role 77 voter", "member lead 77"] {
+        expect(unknown, &servers[0], 1, &["node 77 is not a member"]);
+    }
 
     servers[2].kill().expect("killed");
     let gone = [

@@ -97,7 +97,11 @@ impl From<RoleName> for Role {
 impl Member {
     pub(crate) fn run(&self) -> Result<()> {
         let target = self.target();
-        let done = self.change().map_err(|error| target.with_advice(error))?;
+        let done = self.change().map_err(|error| {
+            let refusal = error.downcast_ref().and_then(dq_client::Error::sqlite_code);
+            let reason = refusal.and_then(|_| self.explain_refusal());
+            reason.map_or_else(|| target.with_advice(error), Into::into)
+        })?;
         writeln!(std::io::stdout(), "{done}\n\n{}", target.report()?)?;
         Ok(())
     }
@@ -110,6 +114,29 @@ impl Member {
             | Member::Move { target, .. }
             | Member::Role { target, .. }
             | Member::Lead { target, .. } => target,
+        }
+    }
+
+    /// Returns why the leader has refused the change, if the membership shows it. The protocol's own messages name no node.
+    fn explain_refusal(&self) -> Option<String> {
+        let id = match self {
+            Member::Remove { id, .. } | Member::Move { id, .. } | Member::Role { id, .. } => *id,
+            Member::Lead { id, .. } => (*id)?,
+            Member::Add { .. } | Member::Replace { .. } => return None,
+        };
+        let report = self.target().report().ok()?;
+        let Some(member) = report.member(id) else {
+            return Some(not_a_member(id));
+        };
+        match self {
+            Member::Lead { .. } if member.role != Role::Voter => Some(format!(
+                "node {id} is a {}, and only a voter can lead: run `dq-server member role {id} voter` first",
+                member.role
+            )),
+            Member::Lead { .. } if report.leader() == Some(id) => {
+                Some(format!("node {id} is already the leader"))
+            }
+            _ => None,
         }
     }
 
@@ -164,11 +191,15 @@ impl Member {
     }
 }
 
+fn not_a_member(id: u64) -> String {
+    format!("node {id} is not a member: `dq-server status` lists the ids")
+}
+
 /// Gives `new` the role of `old`, and removes `old`.
 fn replace(target: &Target, old: u64, new: u64, address: Option<&str>) -> Result<()> {
     let report = target.report()?;
     let role = report.member(old).map(|member| member.role);
-    let role = role.ok_or_else(|| format!("node {old} is not a member"))?;
+    let role = role.ok_or_else(|| not_a_member(old))?;
     // For a new voter, the response comes only once it has caught up.
     let cluster = target.cluster()?.timeout(None);
     match (report.member(new), address) {

@@ -144,7 +144,10 @@ impl Recover {
         identity: Option<ClusterId>,
         wanted: &Configuration,
     ) -> Result<()> {
-        let client = Cluster::new(quick(self.tls.client()?), MemStore::new([""; 0]));
+        let config = self.tls.client().map_err(|error| {
+            format!("{error}: correct the --tls options or DQ_TLS_* variables, which are used to contact the old members")
+        })?;
+        let client = Cluster::new(quick(config), MemStore::new([""; 0]));
         let is_wanted = |address: &str| {
             wanted
                 .servers

@@ -594,7 +594,7 @@ fn with_majority<'a>(nodes: impl Iterator<Item = &'a NodeView>) -> Option<&'a No
 
 fn still_dialled(working: &NodeView, Member { id, address, .. }: &Member) -> String {
     format!(
-        "the cluster at {} still has a majority, and {address} as member {id}; its nodes would stop for good: use another \
+        "the cluster at {} still has a majority (or had one seconds ago), and lists {address} as member {id}; its nodes would stop for good: use another \
          address, or run `dq-server member remove {id}` there first",
         working.address
     )

@@ -141,7 +141,13 @@ impl Report {
             }
         }
         if members.is_empty() {
-            bail!("cannot list the members: {}", reasons.join("; "));
+            let reasons = reasons.join("; ");
+            let advice = if reasons.contains("with TLS only") {
+                ": pass --tls-cert, --tls-key and --tls-ca"
+            } else {
+                ""
+            };
+            bail!("cannot list the members: {reasons}{advice}");
         }
         Ok(Report(std::thread::scope(|scope| {
             let ask = |member| scope.spawn(move || MemberState::ask(cluster, member));
