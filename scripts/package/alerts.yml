@@ -1,47 +1,74 @@
-# Alerts for Prometheus about a cluster of dq. In prometheus.yml: rule_files: [alerts.yml]
-# The next step is always: dq-server status
+# Prometheus alert rules for dq. Load them in prometheus.yml with: rule_files: [alerts.yml]
+#
+# Scrape every node, and use one job per cluster. Name the job "dq" or "dq-SOMETHING": under any other name, a target counts
+# as a dq node only for a day after it last responded. When an alert fires, start with `dq-server status`.
 groups:
   - name: dq
     rules:
+      # A dead node exports nothing, so its alerts rely on what it exported earlier, and on Prometheus's own `up`.
+      - record: dq:seen
+        expr: max by (job, instance, id) (last_over_time(dq_info[1d]))
+      - record: dq:up
+        expr: up{job=~"(.*/)?dq([-_].*)?"} or (up and on (job, instance) dq:seen)
+
+      - alert: DqClusterDown
+        # The second part covers service discovery, which drops the targets of deleted pods.
+        expr: max by (job) (dq:up) == 0 or (max by (job) (dq:seen) unless on (job) dq:up)
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: "Prometheus cannot reach any node of {{ $labels.job }}"}
+      - alert: DqNodeDown
+        expr: dq:up == 0
+        for: 1m
+        labels: {severity: warning}
+        annotations: {summary: "The node at {{ $labels.instance }} is down or unreachable"}
+      - alert: DqMemberMissing
+        expr: (max by (job, id) (dq_member) and on (job, id) dq:seen) unless on (job, id) (dq:seen and on (job, instance) dq:up)
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "Node {{ $labels.id }} is still a member, but has disappeared from Prometheus's targets"}
       - alert: DqNoLeader
         expr: max by (job) (dq_leading) == 0
         for: 1m
         labels: {severity: critical}
-        annotations: {summary: "No node leads: writes fail"}
+        annotations: {summary: "The cluster has no leader, so writes are failing"}
       - alert: DqMemberSilent
         expr: max by (job, id) (dq_member_silent_seconds) > 30
         for: 1m
         labels: {severity: warning}
-        annotations: {summary: "Node {{ $labels.id }} does not answer the leader"}
+        annotations: {summary: "Node {{ $labels.id }} is not responding to the leader"}
       - alert: DqMemberLags
         expr: max by (job, id) (dq_member_lag_entries) > 1000
         for: 10m
         labels: {severity: warning}
-        annotations: {summary: "Node {{ $labels.id }} lacks {{ $value }} entries of the log"}
+        annotations: {summary: "Node {{ $labels.id }} is {{ $value }} log entries behind the leader"}
       - alert: DqDiskFull
         expr: dq_disk_full == 1
         labels: {severity: critical}
-        annotations: {summary: "The disk of {{ $labels.instance }} is full"}
+        annotations: {summary: "The disk on {{ $labels.instance }} is full"}
       - alert: DqDiskLow
         # A snapshot needs as much space as the databases.
         expr: dq_disk_free_bytes < 1073741824 or dq_disk_free_bytes < dq_database_bytes
         for: 5m
         labels: {severity: warning}
-        annotations: {summary: "The disk of {{ $labels.instance }} has {{ $value | humanize1024 }}B free"}
+        annotations: {summary: "The disk on {{ $labels.instance }} has only {{ $value | humanize1024 }}B free"}
       - alert: DqCertificateExpires
         expr: dq_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         labels: {severity: warning}
-        annotations: {summary: "A certificate in {{ $labels.file }} on {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"}
+        annotations:
+          summary: >-
+            A certificate in {{ $labels.file }} on {{ $labels.instance }}
+            {{ if gt $value 0.0 }}expires in {{ $value | humanizeDuration }}{{ else }}has expired{{ end }}
       - alert: DqBackupFails
         expr: increase(dq_backup_failures_total[1h]) > 0
         labels: {severity: warning}
-        annotations: {summary: "{{ $labels.instance }} could not make a backup: its log has the cause"}
+        annotations: {summary: "A backup failed on {{ $labels.instance }}; see its log for the cause"}
       - alert: DqBackupOld
-        # Twice --backup-every.
+        # Set this to twice --backup-every.
         expr: time() - max by (job) (dq_backup_last_success_timestamp_seconds) > 2 * 86400
         labels: {severity: warning}
-        annotations: {summary: "The last good backup is {{ $value | humanizeDuration }} old"}
+        annotations: {summary: "The last successful backup was {{ $value | humanizeDuration }} ago"}
       - alert: DqLeaderChanges
         expr: increase(dq_leader_changes_total[1h]) > 5
         labels: {severity: warning}
-        annotations: {summary: "The leader changes often: disks or processors are too slow, or --network-latency-ms too low"}
+        annotations: {summary: "The leader keeps changing; check for slow disks or overloaded CPUs, or raise --network-latency-ms"}

@@ -1,0 +1,32 @@
+//! The packaged alert rules, evaluated by Prometheus's `promtool` on the scenarios in `alerts.yml`.
+
+use std::process::Command;
+
+use compat_tests::needs;
+use compat_tests::program::Run;
+
+#[test]
+fn alerts_fire_in_their_scenarios() {
+    needs!("promtool");
+    let scenarios = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/alerts.yml");
+    Command::new("promtool")
+        .args(["test", "rules", scenarios])
+        .succeeds_with("SUCCESS");
+}
+
+#[test]
+fn alerts_all_have_a_scenario() {
+    let rules = include_str!("../../scripts/package/alerts.yml");
+    let scenarios = include_str!("alerts.yml");
+    let names = rules
+        .lines()
+        .filter_map(|line| line.trim().strip_prefix("- alert: "));
+    let names: Vec<&str> = names.collect();
+    assert!(!names.is_empty());
+    for name in names {
+        assert!(
+            scenarios.contains(&format!("alertname: {name}\n")),
+            "{name}"
+        );
+    }
+}
