@@ -1,0 +1,85 @@
+//! The Kubernetes manifests, and the health check that their probes run.
+//!
+//! The manifest tests need `DQ_PYTHON`, a Python with the packages in `python/requirements.txt`.
+
+use std::process::Command;
+
+use compat_tests::program::{Run, dq_server};
+use compat_tests::servers::{Kind, free_address};
+use compat_tests::testutil::{self, TIMEOUT, wait_for};
+use compat_tests::{needs, or_return};
+
+const MANIFEST: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/../scripts/package/kubernetes.yaml"
+);
+const STATEFUL_SET: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/python/statefulset.py");
+
+/// Validates each object against the newest schema that the package bundles. Unknown fields are errors.
+const VALIDATE: &str = "
+import sys, yaml
+from kubernetes_validate import utils
+for item in yaml.safe_load_all(open(sys.argv[1])):
+    utils.validate(item, utils.latest_version(), strict=True)
+    print(item['kind'])
+";
+
+#[test]
+fn manifests_match_the_kubernetes_schemas() {
+    let mut python = or_return!(testutil::python("kubernetes-validate"));
+    let kinds = python.args(["-c", VALIDATE, MANIFEST]).succeeds();
+    assert_eq!(
+        kinds,
+        "Service\nStatefulSet\nPodDisruptionBudget\nNetworkPolicy\n"
+    );
+}
+
+#[test]
+fn pods_survive_restarts_with_new_addresses() {
+    let python = or_return!(testutil::python("PyYAML"));
+    needs!(Kind::Dq, "unshare", "nsenter", "ip", "curl");
+    let unshare = || {
+        let mut command = Command::new("unshare");
+        command.args([
+            "--mount",
+            "--net",
+            "--pid",
+            "--fork",
+            "--kill-child",
+            "--mount-proc",
+        ]);
+        command
+    };
+    if !unshare()
+        .args(["ip", "link", "add", "pods", "type", "bridge"])
+        .outcome()
+        .0
+    {
+        return eprintln!("SKIPPED: namespaces and a bridge need root");
+    }
+    let dir = tempfile::tempdir().expect("a directory");
+    unshare()
+        .arg(python.get_program())
+        .args([STATEFUL_SET, MANIFEST])
+        .arg(Kind::Dq.program().expect("it is built"))
+        .arg(dir.path())
+        .succeeds_with("all steps passed");
+}
+
+#[test]
+fn health_uses_the_bind_address_only_for_its_own_node() {
+    needs!(Kind::Dq);
+    let server = testutil::single(&[]);
+    let (up, down) = (server.address(), &*free_address().expect("a free port"));
+    let health = |address: &str, bind: &str| {
+        let mut command = dq_server(["health"]);
+        command.env("DQ_ADDRESS", address).env("DQ_BIND", bind);
+        command
+    };
+    wait_for(TIMEOUT, "the bind address", || health(down, up).outcome().0);
+    wait_for(TIMEOUT, "the advertised address", || {
+        health(up, down).outcome().0
+    });
+    health(down, down).fails_with(down);
+    health(up, up).args(["--address", down]).fails_with(down);
+}

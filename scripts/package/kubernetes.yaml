@@ -1,0 +1,145 @@
+# A three-node cluster on Kubernetes. Build the image from the Containerfile, push it to your registry, and set `image` below.
+# Then, in any namespace:
+#
+#   kubectl apply -f scripts/package/kubernetes.yaml
+#   kubectl exec dq-0 -- dq-server status --wait 60
+#
+# Applications in the same namespace need the label dq-client: "true", and connect to dq:9000.
+apiVersion: v1
+kind: Service
+metadata:
+  name: dq
+  labels: {app.kubernetes.io/name: dq}
+spec:
+  clusterIP: None
+  # A pod is not ready until there is a leader, and the pods need each other's names to elect one.
+  publishNotReadyAddresses: true
+  selector: {app.kubernetes.io/name: dq}
+  ports:
+    - {name: dq, port: 9000}
+    - {name: metrics, port: 9100}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: dq
+  labels: {app.kubernetes.io/name: dq}
+spec:
+  serviceName: dq
+  replicas: 3
+  # The default starts a pod only after the previous one is ready, but no pod becomes ready on its own.
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels: {app.kubernetes.io/name: dq}
+  template:
+    metadata:
+      labels: {app.kubernetes.io/name: dq}
+    spec:
+      automountServiceAccountToken: false
+      # Variables for other Services could be mistaken for options, which also start with DQ_.
+      enableServiceLinks: false
+      terminationGracePeriodSeconds: 30
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 65532
+        runAsGroup: 65532
+        fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
+      affinity:
+        podAntiAffinity:
+          # Only a preference, so that this also runs on one machine. In production, make it a requirement.
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector:
+                  matchLabels: {app.kubernetes.io/name: dq}
+      containers:
+        - name: dq
+          image: registry.example/dq:0.1.0
+          args: [run]
+          env:
+            - name: POD
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - name: NAMESPACE
+              valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+            - {name: DQ_ADDRESS, value: "$(POD).dq.$(NAMESPACE).svc:9000"}
+            - name: DQ_PEERS
+              value: dq-0.dq.$(NAMESPACE).svc:9000,dq-1.dq.$(NAMESPACE).svc:9000,dq-2.dq.$(NAMESPACE).svc:9000
+            # With IPv6, use [::] in both.
+            - {name: DQ_BIND, value: "0.0.0.0:9000"}
+            - {name: DQ_METRICS, value: "0.0.0.0:9100"}
+            # A subdirectory, because the root of a volume may contain lost+found.
+            - {name: DQ_DIR, value: /data/dq}
+            - {name: DQ_LOG_FORMAT, value: json}
+            # For commands run with `kubectl exec`.
+            - {name: DQ_SERVER, value: "dq.$(NAMESPACE).svc:9000"}
+          ports:
+            - {name: dq, containerPort: 9000}
+            - {name: metrics, containerPort: 9100}
+          # Allows an hour to load a large snapshot.
+          startupProbe:
+            exec: {command: [/usr/bin/dq-server, health]}
+            periodSeconds: 5
+            timeoutSeconds: 5
+            failureThreshold: 720
+          # Passes without a leader, because a restart would not bring one back.
+          livenessProbe:
+            exec: {command: [/usr/bin/dq-server, health]}
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
+          # Passes once the node has caught up, so a rolling update or a drain waits for that before it stops the next pod.
+          readinessProbe:
+            httpGet: {port: metrics, path: "/readyz?sync&timeout=3s"}
+            periodSeconds: 5
+            timeoutSeconds: 5
+          # By default, database pages use up to half of the memory limit.
+          resources:
+            requests: {cpu: 500m, memory: 2Gi}
+            limits: {memory: 2Gi}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: data, mountPath: /data}
+            - {name: tmp, mountPath: /tmp}
+      volumes:
+        - {name: tmp, emptyDir: {}}
+  volumeClaimTemplates:
+    - metadata: {name: data}
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests: {storage: 10Gi}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: dq
+  labels: {app.kubernetes.io/name: dq}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {app.kubernetes.io/name: dq}
+---
+# Without TLS, any pod that can reach port 9000 can read and erase every database. Not every network plugin enforces this.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: dq
+  labels: {app.kubernetes.io/name: dq}
+spec:
+  podSelector:
+    matchLabels: {app.kubernetes.io/name: dq}
+  policyTypes: [Ingress]
+  ingress:
+    - ports: [{port: 9000}]
+      from:
+        - podSelector:
+            matchLabels: {app.kubernetes.io/name: dq}
+        - podSelector:
+            matchLabels: {dq-client: "true"}
+    - ports: [{port: 9100}]
