@@ -14,7 +14,7 @@ use rustls::server::NoServerSessionStorage;
 use rustls::{ClientConfig, CommonState, RootCertStore, ServerConfig};
 
 use crate::expiry::{Expiry, ExpiryTracker};
-use crate::explain::explain;
+use crate::explain::{SUPPORTED_KEYS, explain};
 use crate::verify::Verifier;
 
 /// Minimum interval between checks for changed files.
@@ -261,9 +261,15 @@ impl Files {
             roots.add(authority.clone()).map_err(authorities_error)?;
         }
         let provider = Arc::new(ring::default_provider());
-        if let Err(error) = provider.key_provider.load_private_key(key.clone_key()) {
-            return Err(at(&self.key, &explain(&error)));
-        }
+        // rustls gives the same error whatever is wrong with the key.
+        provider
+            .key_provider
+            .load_private_key(key.clone_key())
+            .map_err(|_| {
+                let why =
+                    format!("the private key is unsupported or corrupt: use {SUPPORTED_KEYS}");
+                at(&self.key, &why)
+            })?;
         let verifier = Verifier::new(roots, trusted, &chain, self.node_name.clone(), &provider)
             .map_err(|error| at(&self.certificate, &error))?;
         let verifier = Arc::new(verifier);
@@ -319,10 +325,13 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
 
 fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     let bytes = read(path)?;
-    let label = b"BEGIN ENCRYPTED PRIVATE KEY";
-    let is_encrypted = || bytes.windows(label.len()).any(|part| part == label);
+    // PKCS #8 says so in its label, and OpenSSL's traditional format in a header.
+    let is_encrypted = || {
+        let text = String::from_utf8_lossy(&bytes);
+        text.contains("BEGIN ENCRYPTED PRIVATE KEY") || text.contains("Proc-Type: 4,ENCRYPTED")
+    };
     PrivateKeyDer::from_pem_slice(&bytes).map_err(|error| match error {
-        pem::Error::NoItemsFound if is_encrypted() => {
+        _ if is_encrypted() => {
             let why = "the key is encrypted: store it without a passphrase";
             at(path, &why)
         }

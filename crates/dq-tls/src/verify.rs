@@ -27,6 +27,8 @@ use rustls::{
     SignatureScheme,
 };
 
+use crate::explain;
+
 /// Verifies client and server certificates.
 #[derive(Debug)]
 pub(crate) struct Verifier {
@@ -53,7 +55,7 @@ impl fmt::Display for SetupError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             SetupError::EmptyChain => f.write_str("holds no certificate"),
-            SetupError::Certificate(error) => write!(f, "{error}"),
+            SetupError::Certificate(error) => f.write_str(&explain::pki(error)),
             SetupError::Builder(error) => write!(f, "{error}"),
         }
     }
