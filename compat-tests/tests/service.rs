@@ -1,10 +1,13 @@
-//! The packaged service: the program runs with the system calls that the unit allows.
+//! The packaged service: the program notifies systemd, and runs with the system calls that the unit allows.
 
 use std::fs;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use compat_tests::needs;
+use compat_tests::program::dq_server;
 use compat_tests::servers::{Kind, free_address};
 use compat_tests::testutil::{Sql, TIMEOUT, wait_for};
 use dq_client::{Config, MemStore};
@@ -24,6 +27,35 @@ impl Drop for Running {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
+    }
+}
+
+#[test]
+fn systemd_is_notified_on_path_and_abstract_sockets() {
+    needs!(Kind::Dq);
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = dir.path().join("notify").display().to_string();
+    for (variable, socket) in [
+        (path.clone(), SocketAddr::from_pathname(&path)),
+        (format!("@{path}"), SocketAddr::from_abstract_name(&path)),
+    ] {
+        let socket = UnixDatagram::bind_addr(&socket.expect("an address")).expect("bound");
+        socket.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
+        let receive = || {
+            let mut message = [0; 64];
+            let size = socket.recv(&mut message).expect("a notification");
+            String::from_utf8_lossy(&message[..size]).into_owned()
+        };
+        let data = tempfile::tempdir().expect("a directory");
+        let child = dq_server(["run", "--address", &free_address().expect("a free port")])
+            .arg("--dir")
+            .arg(data.path())
+            .env("NOTIFY_SOCKET", &variable)
+            .spawn();
+        let node = Running(child.expect("it starts"));
+        assert_eq!(receive(), "READY=1\n", "{variable}");
+        kill(Pid::from_raw(node.0.id().cast_signed()), Signal::SIGTERM).expect("it runs");
+        assert_eq!(receive(), "STOPPING=1\n", "{variable}");
     }
 }
 

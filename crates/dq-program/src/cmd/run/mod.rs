@@ -2,6 +2,7 @@
 
 pub(crate) mod config_file;
 pub(crate) mod logs;
+mod systemd;
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -16,7 +17,6 @@ use dq_server::{
 };
 use dq_wire::disk::names::LOCK_FILE;
 use nix::sys::signal::{SigSet, Signal};
-use sd_notify::NotifyState;
 
 use super::check;
 use crate::backup::scheduled::Schedule;
@@ -248,7 +248,7 @@ pub(crate) fn serve(run: &Run) -> Result<()> {
         // Standard output may be a file on a full disk, which should not stop the node from serving reads.
         log::warn!("cannot write to standard output: {error}");
     }
-    notify_systemd(NotifyState::Ready);
+    systemd::notify("READY=1");
     let _backups = run.backups.start(&node, &run.dir)?;
 
     loop {
@@ -260,7 +260,7 @@ pub(crate) fn serve(run: &Run) -> Result<()> {
             },
             Some(signal) => {
                 log::info!("{signal}: stopping");
-                notify_systemd(NotifyState::Stopping);
+                systemd::notify("STOPPING=1");
                 drop(http);
                 let id = node.id();
                 node.stop()?;
@@ -274,13 +274,6 @@ pub(crate) fn serve(run: &Run) -> Result<()> {
             // Expiry is otherwise checked only when someone connects.
             None => drop(tls.as_ref().map(TlsConfig::expiries)),
         }
-    }
-}
-
-/// Notifies systemd, if it started this process as a service of type `notify`.
-fn notify_systemd(state: NotifyState<'_>) {
-    if let Err(error) = sd_notify::notify(false, &[state]) {
-        log::warn!("cannot tell systemd that the node is ready or stopping: {error}");
     }
 }
 
