@@ -7,9 +7,6 @@
 # reach, and certificates.
 x-node: &node
   image: dq
-  build:
-    context: ../..
-    dockerfile: scripts/package/Containerfile
   restart: unless-stopped
   stop_grace_period: 30s
 
@@ -21,16 +18,24 @@ x-options: &options
 services:
   dq1:
     <<: *node
+    # The other services use the image that this one builds.
+    build:
+      context: ../..
+      dockerfile: scripts/package/Containerfile
     hostname: dq1
     environment: { <<: *options, DQ_ADDRESS: "dq1:9000" }
     volumes: ["dq1:/data"]
   dq2:
     <<: *node
+    pull_policy: never
+    depends_on: [dq1]
     hostname: dq2
     environment: { <<: *options, DQ_ADDRESS: "dq2:9000" }
     volumes: ["dq2:/data"]
   dq3:
     <<: *node
+    pull_policy: never
+    depends_on: [dq1]
     hostname: dq3
     environment: { <<: *options, DQ_ADDRESS: "dq3:9000" }
     volumes: ["dq3:/data"]
