@@ -14,6 +14,9 @@ use crate::program::{Run, dq_server};
 use crate::servers::{Server, find_in_path};
 use crate::testutil;
 
+/// The name of a backup's manifest.
+pub const MANIFEST: &str = ".manifest-journal";
+
 /// The settings in a database's header that programs see.
 const SETTINGS: &str = "SELECT * FROM pragma_user_version, pragma_application_id";
 
@@ -27,7 +30,7 @@ pub fn back_up(server: &Server, to: &Path) {
     backup.arg(to).succeeds();
 }
 
-/// Returns all files under a directory, keyed by relative path.
+/// Returns all files under a directory, keyed by relative path, except for a backup's manifest.
 pub fn files(directory: &Path) -> BTreeMap<PathBuf, PathBuf> {
     let mut found = BTreeMap::new();
     let mut directories = vec![directory.to_owned()];
@@ -36,7 +39,7 @@ pub fn files(directory: &Path) -> BTreeMap<PathBuf, PathBuf> {
             let path = entry.expect("it can be listed").path();
             if path.is_dir() {
                 directories.push(path)
-            } else {
+            } else if !path.ends_with(MANIFEST) {
                 let below = path
                     .strip_prefix(directory)
                     .expect("it is below")

@@ -8,6 +8,7 @@ use std::process::Command;
 
 use compat_tests::directory::names;
 use compat_tests::program::{Run, dq_server, sqlite3};
+use compat_tests::restored::MANIFEST;
 use compat_tests::servers::{DEADLINE, Kind, Options, Server};
 use compat_tests::testutil::{self, Sql, pool, single, voters, wait_for, wait_for_log};
 use compat_tests::{assert_contains, needs, or_return};
@@ -80,7 +81,7 @@ fn backup_and_restore_cover_all_databases() {
     cluster.execute("deleted", "CREATE TABLE t (a)");
     cluster.delete("deleted");
     cluster.run("backup", &directory);
-    assert_eq!(names(&directory), ["app.db", "odd%2Fname"]);
+    assert_eq!(names(&directory), [MANIFEST, "app.db", "odd%2Fname"]);
     assert_eq!(names(cluster.dir.path()), ["all"]);
     cluster.refuses("backup", &directory, "already exists");
     let file = cluster.path("one file");
@@ -303,7 +304,8 @@ fn restore_rejects_incomplete_backups() {
     );
     fs::rename(&unfinished, &all).expect("renamed");
 
-    // Truncated copies.
+    // Truncated copies, which are noticed even without a manifest.
+    fs::remove_file(all.join(MANIFEST)).expect("removed");
     let file = all.join("b");
     let bytes = fs::read(&file).expect("it is there");
     for size in [0, 100, 4096, bytes.len() - 4096] {
@@ -313,6 +315,98 @@ fn restore_rejects_incomplete_backups() {
     }
     fs::write(&file, &bytes).expect("written");
     cluster.run("restore --replace", &all);
+}
+
+#[test]
+fn restore_checks_the_manifest_first() {
+    let cluster = or_return!(Setting::new());
+    for database in ["a", "b"] {
+        cluster.execute(database, "CREATE TABLE t (a); INSERT INTO t VALUES ('x')");
+    }
+    let all = cluster.path("all");
+    cluster.run("backup", &all);
+    cluster.execute("a", "DELETE FROM t");
+
+    // SQLite's own check accepts a changed value.
+    let (file, manifest) = (all.join("b"), all.join(MANIFEST));
+    let mut bytes = fs::read(&file).expect("it is there");
+    *bytes.last_mut().expect("not empty") = b'y';
+    fs::write(&file, &bytes).expect("written");
+    cluster.refuses("restore --replace", &all, "\"b\" has a wrong checksum");
+    cluster.run("restore --replace", &file);
+    fs::write(&file, &bytes[..4096]).expect("written");
+    cluster.refuses("restore --replace", &all, "\"b\" has 4096 bytes");
+    fs::remove_file(&file).expect("removed");
+    cluster.refuses("restore --replace", &all, "\"b\" is missing");
+    assert_eq!(cluster.count("a", "t"), 0);
+    cluster.run("restore --replace --database a", &all);
+    assert_eq!(cluster.count("a", "t"), 1);
+    fs::write(&manifest, "").expect("written");
+    cluster.refuses("restore --replace", &all, "cannot read its manifest");
+}
+
+#[test]
+fn restore_ignores_foreign_files_with_or_without_a_manifest() {
+    let cluster = or_return!(Setting::new());
+    cluster.execute("a", "CREATE TABLE t (a)");
+    let all = cluster.path("all");
+    cluster.run("backup", &all);
+    for name in [".DS_Store", "._a", "Thumbs.db", "notes"] {
+        fs::write(all.join(name), "foreign").expect("written");
+    }
+    fs::create_dir(all.join(".snapshot")).expect("created");
+    fs::copy(all.join("a"), all.join("added")).expect("copied");
+    let mut restore = cluster.command("restore --replace", &all);
+    restore.succeeds_with("added, which is not in the manifest");
+
+    // Without a manifest, any other file may be a damaged database.
+    fs::remove_file(all.join(MANIFEST)).expect("removed");
+    restore.fails_with("notes");
+    fs::remove_file(all.join("notes")).expect("removed");
+    let restored = "a: 1 tables, 0 rows\nadded: 1 tables, 0 rows\n";
+    assert_eq!(restore.succeeds(), restored);
+}
+
+#[test]
+fn latest_is_the_newest_good_backup() {
+    let cluster = or_return!(Setting::new());
+    let location = cluster.dir.path();
+    let list = || dq_server([OsStr::new("list-backups"), location.as_os_str()]);
+    list().fails_with("has no scheduled backups");
+    cluster.execute("app", "CREATE TABLE t (a)");
+    let day = |day: u32| cluster.path(&format!("2020-01-0{day}T00-00-00Z"));
+    for path in [day(1), day(2), day(3), day(4).with_extension("damaged")] {
+        cluster.execute("app", "INSERT INTO t VALUES (1)");
+        cluster.run("backup", &path);
+    }
+    fs::remove_file(day(1).join(MANIFEST)).expect("removed");
+    fs::remove_file(day(2).join("app")).expect("removed");
+    fs::create_dir(day(5).with_extension("unfinished")).expect("created");
+    fs::write(cluster.path(".DS_Store"), "").expect("written");
+    let listed = list().succeeds();
+    let words = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
+    assert_eq!(
+        listed.lines().map(words).collect::<Vec<_>>(),
+        [
+            "NAME STATE DATABASES BYTES",
+            "2020-01-01T00-00-00Z unverified - -",
+            "2020-01-02T00-00-00Z incomplete 1 8192",
+            "2020-01-03T00-00-00Z complete 1 8192",
+            "2020-01-04T00-00-00Z.damaged damaged 1 8192",
+            "2020-01-05T00-00-00Z.unfinished unfinished - -",
+        ]
+    );
+    cluster.refuses("restore --replace", location, "add --latest");
+    let mut latest = cluster.command("restore --replace --latest", location);
+    latest.succeeds_with("2020-01-03T00-00-00Z");
+    assert_eq!(cluster.count("app", "t"), 3);
+
+    // It never falls back to older data, and does not guess which clock is wrong.
+    fs::rename(day(3), cluster.path("2091-01-01T00-00-00Z")).expect("renamed");
+    latest.fails_with("dated in the future");
+    fs::remove_dir_all(cluster.path("2091-01-01T00-00-00Z")).expect("removed");
+    latest.fails_with("is missing");
+    assert_eq!(cluster.count("app", "t"), 3);
 }
 
 #[test]
@@ -330,7 +424,7 @@ fn backup_survives_a_concurrent_database_deletion() {
     });
     cluster.delete("z");
     assert!(backup.wait().expect("it ends").success());
-    assert_eq!(names(&all)[..3], ["a", "b", "c"]);
+    assert_eq!(names(&all)[..4], [MANIFEST, "a", "b", "c"]);
 }
 
 /// Databases that are intact even though SQLite's integrity check complains or their schema is not valid text.

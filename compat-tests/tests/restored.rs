@@ -49,7 +49,7 @@ fn random_databases_round_trip() {
 fn extreme_database_names_round_trip() {
     needs!(Kind::Dq, "sqlite3");
     let server = single(&[]);
-    let names: [Vec<u8>; 15] = [
+    let names: [Vec<u8>; 19] = [
         b"app".to_vec(),
         b"App".to_vec(),
         b"n".repeat(246),
@@ -59,6 +59,10 @@ fn extreme_database_names_round_trip() {
         "ü".repeat(252).into_bytes(),
         b"../".repeat(168),
         b"%".repeat(200),
+        b"app-shm".to_vec(),
+        b"back\\slash".to_vec(),
+        b".DS_Store".to_vec(),
+        b"Thumbs.db".to_vec(),
         b"index-shm".to_vec(),
         b"x.unfinished".to_vec(),
         b".unfinished".to_vec(),

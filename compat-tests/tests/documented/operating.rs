@@ -197,6 +197,11 @@ fn regular_backups(site: &mut Site) {
     let made = || names(&site.root.path().join("mnt"));
     let is_complete = |name: &String| !name.contains('.');
     wait_until(TIMEOUT, made, |names| names.iter().any(is_complete));
+    site.expect("dq-server list-backups /mnt/backup", &[], &["complete"]);
+    let latest =
+        "dq-server restore --server 10.0.0.1:9000,10.0.0.2:9000 --replace --latest /mnt/backup";
+    site.expect(latest, &[], &["restoring"]);
+    site.expect(CUSTOMERS, &[], &["first"]);
 }
 
 /// Makes a cluster of one node out of a directory.

@@ -78,6 +78,11 @@ enum Command {
     ///
     /// The exit status is 0 if all files were loaded, 1 if not, and 2 if an option is invalid.
     Restore(restore::Restore),
+    /// List the scheduled backups in a directory or in S3, oldest first.
+    ///
+    /// The exit status is 0 if there are backups, 1 if there are none or they cannot be listed, and 2 if an option is
+    /// invalid.
+    ListBackups(backup::list::ListBackups),
     /// Write one database to an SQLite file, even if it is corrupt.
     Export(backup::Export),
     /// Load one SQLite file into a new database, in one transaction.
@@ -114,6 +119,7 @@ fn main() -> ExitCode {
         Command::Recover(recover) => recover.run(),
         Command::Backup(backup) => backup.run(),
         Command::Restore(restore) => restore.run(),
+        Command::ListBackups(list) => list.run(),
         Command::Export(export) => export.run(),
         Command::Import(import) => import.run(),
         Command::Cert(cert) => cert.run(),

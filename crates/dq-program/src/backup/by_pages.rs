@@ -59,7 +59,7 @@ impl Image {
                 _copy: None,
             });
         }
-        let directory = StagingDir::temporary("copy")?;
+        let directory = super::temporary::directory("copy")?;
         let path = directory.path().join("copy");
         let name = path.to_str().ok_or("TMPDIR is not valid UTF-8")?;
         file.run(&format!("PRAGMA page_size = {PAGE_SIZE}"))?;

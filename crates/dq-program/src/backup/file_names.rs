@@ -5,13 +5,43 @@
 
 use std::path::PathBuf;
 
+use ring::digest::{SHA256, digest};
+
+use super::manifest::hex;
+
 /// Maximum length of a file name in bytes.
 const FILE_NAME_MAX: usize = 255;
 
+/// Maximum length in bytes of a file's path in an object store. S3 allows 1024 for the whole key, prefix included.
+const OBJECT_PATH_MAX: usize = 600;
+
 /// Returns the relative path of a database's file in a backup.
 pub(crate) fn file(database: &[u8]) -> PathBuf {
-    let is_special = |c: char| c == '/' || c == '%' || c.is_ascii_control();
-    let name = encoded(database, is_special);
+    visible(encoded(database, is_special))
+}
+
+/// Like [`file`], for an object store. Some stores turn a backslash into a slash, and their listings are XML, which
+/// loses white space at the end and cannot hold all characters. A name that is too long is replaced by its hash, so
+/// only the manifest has it.
+pub(crate) fn object(database: &[u8]) -> PathBuf {
+    let is_special = |c| is_special(c) || matches!(c, '\\' | '\u{fffe}' | '\u{ffff}');
+    let mut name = encoded(database, is_special);
+    if let Some(rest) = name.strip_suffix(' ') {
+        name = format!("{rest}%20");
+    }
+    let path = visible(name);
+    if path.as_os_str().len() <= OBJECT_PATH_MAX {
+        return path;
+    }
+    // No encoded name has a `%` without hex digits.
+    PathBuf::from(format!("%sha256-{}", hex(&digest(&SHA256, database))))
+}
+
+fn is_special(c: char) -> bool {
+    c == '/' || c == '%' || c.is_ascii_control()
+}
+
+fn visible(name: String) -> PathBuf {
     match name.strip_prefix('.') {
         Some(rest) => parts(format!("%2E{rest}")),
         None => parts(name),
@@ -23,13 +53,15 @@ pub(crate) fn other_file(database: &[u8]) -> PathBuf {
     parts(encoded(database, |c| c.is_ascii()))
 }
 
-/// Percent-encodes the selected ASCII characters, and bytes that are not UTF-8.
-fn encoded(database: &[u8], is_special: impl Fn(char) -> bool) -> String {
+/// Percent-encodes the selected characters, and bytes that are not UTF-8.
+pub(crate) fn encoded(database: &[u8], is_special: impl Fn(char) -> bool) -> String {
     let mut name = String::with_capacity(database.len());
     for chunk in database.utf8_chunks() {
         for c in chunk.valid().chars() {
             if is_special(c) {
-                name.push_str(&format!("%{:02X}", c as u8))
+                for byte in c.encode_utf8(&mut [0; 4]).bytes() {
+                    name.push_str(&format!("%{byte:02X}"));
+                }
             } else {
                 name.push(c)
             }
@@ -116,6 +148,20 @@ mod tests {
         assert_eq!(database("a%2F%FC%FF"), latin);
         assert_eq!(read(&other_file(latin)), latin);
         assert_ne!(other_file(b"App"), other_file(b"app"));
+    }
+
+    #[test]
+    fn object_names_are_portable() {
+        for (name, want) in [
+            ("ü x.db", "ü x.db"),
+            ("a\\b ", "a%5Cb%20"),
+            (".\u{ffff}", "%2E%EF%BF%BF"),
+        ] {
+            assert_eq!(object(name.as_bytes()), PathBuf::from(want));
+            assert_eq!(database(want), name.as_bytes());
+        }
+        let (one, other) = (object(&[0xff; 504]), object(&[0xff; 503]));
+        assert!(one != other && one.as_os_str().len() <= FILE_NAME_MAX);
     }
 
     #[test]

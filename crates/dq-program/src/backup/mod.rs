@@ -4,9 +4,13 @@ mod by_pages;
 pub(crate) mod by_sql;
 pub(crate) mod dump;
 mod file_names;
+pub(crate) mod list;
+mod manifest;
 pub(crate) mod restore;
 pub(crate) mod scheduled;
 pub(crate) mod sqlite_file;
+mod stored;
+mod temporary;
 pub(crate) mod write;
 
 use std::error::Error;
@@ -118,7 +122,7 @@ impl Backup {
             [] => source.names()?,
             names => names.iter().map(|name| name.clone().into_bytes()).collect(),
         };
-        let directory = StagingDir::create(&self.path)?;
+        let mut directory = StagingDir::create(&self.path)?;
         let (mut written, mut corrupt, mut unread) = (0, 0, Vec::new());
         for name in &listed {
             let text = String::from_utf8_lossy(name);
@@ -144,7 +148,10 @@ impl Backup {
         match (written, &unread[..]) {
             (0, []) => bail!("there are no databases"),
             (0, unread) => bail!("cannot read {}", unread.join(", ")),
-            _ => directory.finish(&self.path)?,
+            _ => {
+                directory.write_manifest()?;
+                directory.finish(&self.path)?;
+            }
         }
         Ok((corrupt, unread))
     }

@@ -10,17 +10,16 @@ use clap::Args;
 use dq_vfs::Vfs;
 
 use super::by_sql::Options;
+use super::scheduled::target;
 use super::sqlite_file::{Counts, SqliteFile};
-use super::write::{StagingDir, UNFINISHED, at, is_unfinished};
-use super::{by_sql, file_names};
+use super::stored::Stored;
+use super::write::{StagingDir, at, is_unfinished};
+use super::{by_sql, file_names, list, temporary};
 use crate::connect::Target;
 use crate::{Result, progress};
 
 /// Request timeout. Committing a large database takes a while.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(600);
-
-/// Suffixes of the auxiliary files that SQLite keeps next to a database.
-const COMPANIONS: [&str; 3] = ["-journal", "-shm", "-wal"];
 
 /// The first bytes of a database file.
 const MAGIC: &[u8] = b"SQLite format 3\0";
@@ -29,7 +28,7 @@ const MAGIC: &[u8] = b"SQLite format 3\0";
 const PATH_MAX: usize = 511;
 
 /// Files, with the names of their databases, which need not be UTF-8.
-type Files = Vec<(Vec<u8>, PathBuf)>;
+pub(super) type Files = Vec<(Vec<u8>, PathBuf)>;
 
 #[derive(Debug, Args)]
 pub(crate) struct Restore {
@@ -45,6 +44,9 @@ pub(crate) struct Restore {
     /// incomplete data meanwhile, and an error leaves the database partly loaded.
     #[arg(long)]
     in_parts: bool,
+    /// Restore the newest good scheduled backup. PATH is then the value of --backup-to.
+    #[arg(long)]
+    latest: bool,
     /// Backup directory, backup in S3 (s3://BUCKET/PREFIX/NAME), or SQLite file. Nothing may write to it meanwhile.
     path: PathBuf,
 }
@@ -62,6 +64,7 @@ pub(crate) struct Import {
 
 impl Restore {
     pub(crate) fn run(&self) -> Result<()> {
+        temporary::delete_on_signal()?;
         let vfs = Vfs::register()?;
         // The path may be a symbolic link or `.`.
         let real = self.path.canonicalize();
@@ -72,17 +75,20 @@ impl Restore {
             let path = self.path.display();
             bail!("{path}: this backup was interrupted, and is not complete: restore another one");
         }
-        #[cfg(feature = "s3")]
-        if let Some(url) = self.path.to_str().filter(|path| path.starts_with("s3://")) {
-            let directory = super::scheduled::s3::fetch(url)?;
-            return self.restore(&vfs, self.directory(directory.path())?);
-        }
-        let files = if self.path.is_dir() {
-            self.directory(&self.path)?
+        let text = self.path.to_string_lossy();
+        let backup = if self.latest {
+            let backup = list::latest(&list::open(&target::parse(&text)?)?)?;
+            writeln!(io::stderr(), "restoring {backup}")?;
+            backup
+        } else if text.starts_with("s3://") {
+            Stored::at_url(&text)?
+        } else if self.path.is_dir() {
+            Stored::Directory(self.path.clone())
         } else {
-            vec![(self.name_of_file()?, self.path.clone())]
+            return self.restore(&vfs, vec![(self.name_of_file()?, self.path.clone())]);
         };
-        self.restore(&vfs, files)
+        let fetched = backup.fetch(&self.database)?;
+        self.restore(&vfs, fetched.files.clone())
     }
 
     fn restore(&self, vfs: &Arc<Vfs>, files: Files) -> Result<()> {
@@ -104,41 +110,17 @@ impl Restore {
             .into()),
         }
     }
-
-    /// Returns the selected files of a backup directory, with their database names.
-    fn directory(&self, path: &Path) -> Result<Files> {
-        let directory = self.path.display();
-        let mut found = Vec::new();
-        find(path, "", &mut found)?;
-        found.sort();
-        if let Some([(name, one), (_, other)]) =
-            found.windows(2).find(|pair| pair[0].0 == pair[1].0)
-        {
-            let (one, other) = (one.display(), other.display());
-            let name = String::from_utf8_lossy(name);
-            bail!("{one} and {other} are both named for database {name:?}");
-        }
-        let is_missing = |name: &&String| !found.iter().any(|(found, _)| found == name.as_bytes());
-        if let Some(name) = self.database.iter().find(is_missing) {
-            bail!("{directory} has no database {name:?}");
-        }
-        let is_selected = |name: &[u8]| self.database.iter().any(|one| one.as_bytes() == name);
-        found.retain(|(name, _)| self.database.is_empty() || is_selected(name));
-        if found.is_empty() {
-            bail!("{directory} has no files");
-        }
-        Ok(found)
-    }
 }
 
 impl Import {
     pub(crate) fn run(&self) -> Result<()> {
+        temporary::delete_on_signal()?;
         let files = vec![(self.database.clone().into_bytes(), self.file.clone())];
         restore(&Vfs::register()?, &self.target, files, Options::default())
     }
 }
 
-fn file_name(path: &Path) -> Result<&str> {
+pub(super) fn file_name(path: &Path) -> Result<&str> {
     let name = path.file_name().and_then(|name| name.to_str());
     name.ok_or_else(|| {
         format!(
@@ -147,27 +129,6 @@ fn file_name(path: &Path) -> Result<&str> {
         )
         .into()
     })
-}
-
-/// Finds the databases in a directory. `begin` is the part of a long name that the parent directories hold.
-fn find(directory: &Path, begin: &str, found: &mut Files) -> Result<()> {
-    for entry in fs::read_dir(directory).map_err(|error| at(directory, &error))? {
-        let path = entry.map_err(|error| at(directory, &error))?.path();
-        let name = file_name(&path)?;
-        if path.is_dir() {
-            let part = name.strip_suffix('%').ok_or_else(|| {
-                let (directory, name) = (directory.display(), path.display());
-                format!("{directory} is not a backup, since it has subdirectories: if {name} is one, give that path")
-            })?;
-            find(&path, &format!("{begin}{part}"), found)?;
-        } else if name == UNFINISHED {
-            let directory = directory.display();
-            bail!("{directory} is not complete: restore another backup");
-        } else if !COMPANIONS.iter().any(|end| name.ends_with(end)) || is_database(&path)? {
-            found.push((file_names::database(&format!("{begin}{name}")), path));
-        }
-    }
-    Ok(())
 }
 
 /// Returns whether a file starts with SQLite's magic string.
@@ -188,10 +149,11 @@ fn restore(vfs: &Arc<Vfs>, target: &Target, mut files: Files, options: Options) 
     let connect = |name: &[u8]| config.clone().connect_named(target.store(), name);
     let _copies = shorten(&mut files)?;
     for (name, path) in &files {
-        open(vfs, path, options).map_err(|error| format!("{}: {error}", path.display()))?;
+        let text = String::from_utf8_lossy(name);
+        open(vfs, path, options)
+            .map_err(|error| format!("{}: {error} (database {text:?})", path.display()))?;
         if !options.replace && by_sql::size_of_schema(&mut *connect(name)?.get()?)? > 0 {
-            let name = String::from_utf8_lossy(name);
-            bail!("database {name:?} is not empty: `restore --replace` replaces its content");
+            bail!("database {text:?} is not empty: `restore --replace` replaces its content");
         }
     }
     let mut failed = Vec::new();
@@ -233,7 +195,7 @@ fn shorten(files: &mut [(Vec<u8>, PathBuf)]) -> Result<Option<StagingDir>> {
         }
         let directory = match &copies {
             Some(directory) => directory,
-            None => copies.insert(StagingDir::temporary("long")?),
+            None => copies.insert(temporary::directory("long")?),
         };
         let copy = directory.path().join(index.to_string());
         let made = fs::hard_link(&*path, &copy).or_else(|_| fs::copy(&*path, &copy).map(drop));

@@ -15,8 +15,10 @@ use std::sync::Arc;
 
 use dq_vfs::{PAGE_SIZE, Version, Vfs};
 use indicatif::ProgressBar;
+use ring::digest::{Context, SHA256};
 
 use super::file_names;
+use super::manifest::{MANIFEST, Manifest, hex};
 use super::sqlite_file::SqliteFile;
 use crate::Result;
 
@@ -31,12 +33,16 @@ const SYNC_INTERVAL: usize = 16 << 20;
 pub(crate) struct StagingDir {
     path: PathBuf,
     is_finished: bool,
+    manifest: Manifest,
+    /// Maps a database's name to its file.
+    naming: fn(&[u8]) -> PathBuf,
 }
 
 /// A database that was written.
 #[derive(Debug)]
 pub(crate) struct Written {
     pub(crate) bytes: u64,
+    sha256: String,
     /// The first corruption that SQLite found in the file.
     pub(crate) corruption: Option<String>,
     /// A finding of SQLite's check that does not mean corruption.
@@ -52,13 +58,15 @@ impl StagingDir {
         Ok(StagingDir {
             path,
             is_finished: false,
+            manifest: Manifest::new(),
+            naming: file_names::file,
         })
     }
 
-    /// Creates a directory for this process in the system's temporary directory.
-    pub(crate) fn temporary(purpose: &str) -> Result<StagingDir> {
-        let name = format!("dq-{purpose}-{}", std::process::id());
-        StagingDir::create(&std::env::temp_dir().join(name))
+    /// Gives the files names that object stores can hold.
+    pub(crate) fn for_object_store(mut self) -> StagingDir {
+        self.naming = file_names::object;
+        self
     }
 
     /// Returns the temporary path.
@@ -68,7 +76,7 @@ impl StagingDir {
 
     /// Writes a database.
     pub(crate) fn write(
-        &self,
+        &mut self,
         vfs: &Arc<Vfs>,
         name: &[u8],
         version: &Version,
@@ -76,12 +84,29 @@ impl StagingDir {
     ) -> Result<Written> {
         let path = self.path_for(name)?;
         // A suffix could make the name too long.
-        write_through(vfs, version, &self.path.join(UNFINISHED), &path, bar)
+        let written = write_through(vfs, version, &self.path.join(UNFINISHED), &path, bar)?;
+        let relative = path
+            .strip_prefix(&self.path)?
+            .to_string_lossy()
+            .into_owned();
+        self.manifest
+            .add(name, relative, written.bytes, written.sha256.clone());
+        Ok(written)
+    }
+
+    /// Durably writes the manifest, after the last database.
+    pub(crate) fn write_manifest(&self) -> Result<()> {
+        let (path, content) = (self.path.join(MANIFEST), self.manifest.encode()?);
+        let written = create_private(&path).and_then(|mut file| {
+            file.write_all(content.as_bytes())?;
+            file.sync_all()
+        });
+        written.map_err(|error| at(&path, &error).into())
     }
 
     /// Chooses the path for a database. Some file systems reject certain characters, or are case-insensitive.
     fn path_for(&self, name: &[u8]) -> Result<PathBuf> {
-        let usual = self.path.join(file_names::file(name));
+        let usual = self.path.join((self.naming)(name));
         if self.check_is_free(&usual).is_ok() {
             return Ok(usual);
         }
@@ -145,20 +170,16 @@ fn write_through(
     path: &Path,
     bar: &ProgressBar,
 ) -> Result<Written> {
-    let file = OpenOptions::new()
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(unfinished);
-    let file = file.map_err(|error| create_error(unfinished, &error))?;
+    let file = create_private(unfinished).map_err(|error| create_error(unfinished, &error))?;
     let written: Result<Written> = write_pages(version, file, bar)
         .map_err(|error| at(path, &error).into())
-        .and_then(|bytes| {
+        .and_then(|(bytes, sha256)| {
             bar.set_message("checking");
             let checked = SqliteFile::open(vfs, unfinished).and_then(|mut file| file.check());
             rename(unfinished, path)?;
             Ok(Written {
                 bytes,
+                sha256,
                 corruption: checked.as_ref().err().map(ToString::to_string),
                 warning: checked.unwrap_or_default(),
             })
@@ -170,12 +191,20 @@ fn write_through(
     written
 }
 
-fn write_pages(version: &Version, file: File, bar: &ProgressBar) -> io::Result<u64> {
+fn create_private(path: &Path) -> io::Result<File> {
+    let mut options = OpenOptions::new();
+    options.write(true).create_new(true).mode(0o600).open(path)
+}
+
+/// Returns the size and the checksum of what it wrote.
+fn write_pages(version: &Version, file: File, bar: &ProgressBar) -> io::Result<(u64, String)> {
     bar.set_length(u64::from(version.page_count()) * PAGE_SIZE as u64);
     bar.set_message("");
     let mut out = BufWriter::with_capacity(1 << 20, file);
     let (mut bytes, mut unsynced) = (0, 0);
+    let mut checksum = Context::new(&SHA256);
     for page in file_pages(version) {
+        checksum.update(&page);
         out.write_all(&page)?;
         bytes += page.len() as u64;
         unsynced += page.len();
@@ -187,7 +216,7 @@ fn write_pages(version: &Version, file: File, bar: &ProgressBar) -> io::Result<u
         }
     }
     out.into_inner()?.sync_all()?;
-    Ok(bytes)
+    Ok((bytes, hex(&checksum.finish())))
 }
 
 /// Returns a database's pages as they appear in a standalone file.

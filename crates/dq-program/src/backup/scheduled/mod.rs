@@ -40,7 +40,7 @@ mod owner;
 mod retention;
 #[cfg(feature = "s3")]
 pub(crate) mod s3;
-mod target;
+pub(super) mod target;
 
 /// Maximum interval between checks of whether this node leads.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -50,7 +50,7 @@ const INTERVAL_MIN: Duration = Duration::from_secs(1);
 const INTERVAL_MAX: Duration = Duration::from_secs(366 * 24 * 60 * 60);
 
 /// Maximum delay before retrying a failed backup. Also the clock skew tolerated between nodes.
-const RETRY: Duration = Duration::from_secs(5 * 60);
+pub(super) const RETRY: Duration = Duration::from_secs(5 * 60);
 
 /// Bytes that a backup leaves free on the data directory's disk.
 const FREE_MIN: u64 = 512 << 20;
@@ -79,21 +79,45 @@ fn interval(text: &str) -> Result<Duration, String> {
 }
 
 /// A handle to the backup thread. Dropping it stops the thread, and a backup in progress stays unfinished.
-#[derive(Debug)]
-pub(crate) struct Backups(#[expect(dead_code, reason = "dropping it ends the thread")] Sender<()>);
+pub(crate) struct Backups {
+    _stop: Sender<()>,
+    cancel_uploads: Box<dyn Fn()>,
+}
+
+impl Drop for Backups {
+    fn drop(&mut self) {
+        (self.cancel_uploads)();
+    }
+}
 
 impl Schedule {
-    /// Starts the backup thread if `--backup-to` is set.
+    /// Opens the target if `--backup-to` is set, without connecting.
     ///
     /// # Errors
-    /// The S3 settings are incomplete, or the thread cannot be started. A problem with the target is only logged, since
-    /// the node can serve without backups.
-    pub(crate) fn start(&self, node: &Node, dir: &Path) -> Result<Option<Backups>> {
-        let Some(location) = &self.backup_to else {
+    /// The S3 settings are invalid or incomplete.
+    pub(crate) fn target(&self, dir: &Path) -> Result<Option<Target>> {
+        let location = self.backup_to.as_ref();
+        location
+            .map(|location| Target::open(location, dir))
+            .transpose()
+    }
+
+    /// Starts the backup thread if there is a target.
+    ///
+    /// # Errors
+    /// The thread cannot be started. A problem with the target is only logged, since the node can serve without backups.
+    pub(crate) fn start(
+        &self,
+        target: Option<Target>,
+        node: &Node,
+        dir: &Path,
+    ) -> Result<Option<Backups>> {
+        let Some(target) = target else {
             return Ok(None);
         };
+        let cancel_uploads = target.canceller();
         let worker = Worker {
-            target: Target::open(location, dir)?,
+            target,
             every: self.backup_every,
             keep: self.backup_keep as usize,
             vfs: Vfs::register()?,
@@ -107,7 +131,10 @@ impl Schedule {
         std::thread::Builder::new()
             .name("dq-backup".to_owned())
             .spawn(move || worker.run(&stop))?;
-        Ok(Some(Backups(sender)))
+        Ok(Some(Backups {
+            _stop: sender,
+            cancel_uploads,
+        }))
     }
 }
 
@@ -175,7 +202,7 @@ impl Worker {
             }
             Err(error) if !self.leads() => {
                 // The next leader deletes unfinished files.
-                log::info!("backup abandoned, since another node leads: {error}");
+                log::info!("backup abandoned, since this node no longer leads: {error}");
                 now + POLL_INTERVAL
             }
             Err(error) => {
@@ -278,8 +305,8 @@ impl Worker {
         let time = retention::free_time(now, &self.target.list()?);
         let stage = self.target.stage(time);
         check_free_space(parent(&stage), &self.dir, bytes)?;
-        let directory = StagingDir::create(&stage)?;
-        let corrupt = self.write(&directory, databases)?;
+        let mut directory = self.target.create_stage(time)?;
+        let corrupt = self.write(&mut directory, databases)?;
         let state = if corrupt.is_empty() {
             State::Good
         } else {
@@ -313,7 +340,7 @@ impl Worker {
     }
 
     /// Writes the databases and returns the corrupt ones.
-    fn write(&self, directory: &StagingDir, databases: Databases) -> Result<Vec<String>> {
+    fn write(&self, directory: &mut StagingDir, databases: Databases) -> Result<Vec<String>> {
         let mut corrupt = Vec::new();
         for (name, version) in databases {
             let written = directory.write(&self.vfs, &name, &version, &ProgressBar::hidden())?;
@@ -330,11 +357,15 @@ impl Worker {
 
     fn delete_old(&self, newest: &Entry) {
         let deleted = self.target.list().and_then(|entries| {
+            // One backup that cannot be deleted must not keep the older ones.
+            let mut result = Ok(());
             for entry in obsolete(entries, newest, self.keep) {
-                self.target.delete(&entry)?;
-                log::debug!("backup {} is deleted", entry.name());
+                match self.target.delete(&entry) {
+                    Ok(()) => log::debug!("backup {} is deleted", entry.name()),
+                    Err(error) => result = Err(error),
+                }
             }
-            Ok(())
+            result
         });
         if let Err(error) = deleted {
             log::warn!("old backups in {} cannot be deleted: {error}", self.target);

@@ -123,6 +123,28 @@ impl Target {
         })
     }
 
+    /// Creates the directory in which the files of a new backup are written.
+    pub(crate) fn create_stage(&self, time: SystemTime) -> Result<StagingDir> {
+        let directory = StagingDir::create(&self.stage(time))?;
+        if matches!(self, Target::Directory(_)) {
+            Ok(directory)
+        } else {
+            Ok(directory.for_object_store())
+        }
+    }
+
+    /// Returns a function that aborts any multipart upload in flight, and prevents further ones.
+    pub(crate) fn canceller(&self) -> Box<dyn Fn()> {
+        match self {
+            Target::Directory(_) => Box::new(|| ()),
+            #[cfg(feature = "s3")]
+            Target::Bucket { bucket, .. } => {
+                let bucket = bucket.clone();
+                Box::new(move || bucket.cancel_uploads())
+            }
+        }
+    }
+
     /// Deletes staged files that an earlier run of this node left behind.
     pub(crate) fn prepare(&self) -> Result<()> {
         match self {
@@ -206,6 +228,7 @@ impl Target {
         is_wanted: impl FnOnce() -> Result<bool>,
     ) -> Result<bool> {
         let name = entry.name();
+        files.write_manifest()?;
         match self {
             Target::Directory(directory) => {
                 if is_wanted()? {
@@ -218,7 +241,7 @@ impl Target {
             Target::Bucket { bucket, .. } => {
                 bucket.upload(files.path(), &name)?;
                 if is_wanted()? {
-                    bucket.complete(&name).map(|()| true)
+                    bucket.complete(files.path(), &name).map(|()| true)
                 } else {
                     bucket.delete(&name).map(|()| false)
                 }

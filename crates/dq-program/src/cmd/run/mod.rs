@@ -221,6 +221,7 @@ pub(crate) fn serve(run: &Run) -> Result<()> {
         (Some(tls), Some(name)) => Some(tls.node_name(name)?),
         (tls, _) => tls,
     };
+    let backup_target = run.backups.target(&run.dir)?;
     let mut builder = settings(run, tls.as_ref())?;
     let http = run.http.bind(tls.as_ref())?;
     if let Some(url) = http.url(&run.address) {
@@ -249,7 +250,7 @@ pub(crate) fn serve(run: &Run) -> Result<()> {
         log::warn!("cannot write to standard output: {error}");
     }
     notify_systemd(NotifyState::Ready);
-    let _backups = run.backups.start(&node, &run.dir)?;
+    let _backups = run.backups.start(backup_target, &node, &run.dir)?;
 
     loop {
         // Poll, so that the process exits if the node fails.

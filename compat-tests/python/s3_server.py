@@ -1,0 +1,90 @@
+"""Runs moto, an implementation of S3, on loopback for tests/s3.rs, with one bucket named "bucket".
+
+Usage: s3_server.py [CERT KEY CA]. Prints its URL, then evaluates each line of standard input as a Python expression and
+prints the result on one line. It exits at the end of the input.
+"""
+
+import io
+import logging
+import os
+import sys
+import threading
+
+for name in [name for name in os.environ if name.startswith("AWS_") or name.lower().endswith("_proxy")]:
+    del os.environ[name]
+os.environ.update(AWS_EC2_METADATA_DISABLED="true", AWS_CONFIG_FILE=os.devnull, AWS_SHARED_CREDENTIALS_FILE=os.devnull)
+
+import boto3
+from moto.server import create_backend_app
+from werkzeug.serving import make_server
+
+moto = create_backend_app("s3")
+requests = []
+# "hold parts" and "hold downloads": those requests get no response. "refuse": the Nth request of the Nth backup fails.
+# "read only": all writes fail.
+faults = set()
+held = []
+requests_by_backup = {}
+
+
+def is_refused(path):
+    if not path.startswith("/bucket/p/2"):
+        return False
+    backup = path.split("/")[3].removesuffix(".complete")
+    number = requests_by_backup[backup] = requests_by_backup.get(backup, -1) + 1
+    return number == list(requests_by_backup).index(backup)
+
+
+def application(environ, start_response):
+    method, path = environ["REQUEST_METHOD"], environ["PATH_INFO"]
+    requests.append(f"{method} {path}")
+    body = environ["wsgi.input"].read(int(environ.get("CONTENT_LENGTH") or 0))
+    environ["wsgi.input"] = io.BytesIO(body)
+    is_part, is_download = "partNumber" in environ["QUERY_STRING"], "HTTP_RANGE" in environ
+    if (is_part and "hold parts" in faults) or (is_download and "hold downloads" in faults):
+        held.append(path)
+        threading.Event().wait()
+    is_write = method in ("PUT", "POST")
+    if (is_write and "read only" in faults) or ("refuse" in faults and method != "DELETE" and is_refused(path)):
+        start_response("403 Forbidden", [])
+        return [b"refused by the test"]
+    return moto(environ, start_response)
+
+
+def keys_of(prefix):
+    return [item["Key"] for item in s3.list_objects_v2(Bucket="bucket", Prefix=prefix).get("Contents", [])]
+
+
+def get(key):
+    return s3.get_object(Bucket="bucket", Key=key)["Body"].read()
+
+
+def put(key, body=b""):
+    s3.put_object(Bucket="bucket", Key=key, Body=body)
+
+
+def delete(key):
+    s3.delete_object(Bucket="bucket", Key=key)
+
+
+def uploads():
+    return len(s3.list_multipart_uploads(Bucket="bucket").get("Uploads", []))
+
+
+logging.getLogger("werkzeug").setLevel(logging.ERROR)
+tls = sys.argv[1:]
+server = make_server("127.0.0.1", 0, application, threaded=True, ssl_context=tuple(tls[:2]) or None)
+threading.Thread(target=server.serve_forever, daemon=True).start()
+url = f"{'https' if tls else 'http'}://127.0.0.1:{server.port}"
+s3 = boto3.client(
+    "s3",
+    endpoint_url=url,
+    region_name="us-east-1",
+    aws_access_key_id="dummy",
+    aws_secret_access_key="dummy",
+    verify=tls[2] if tls else None,
+)
+s3.create_bucket(Bucket="bucket")
+print(url, flush=True)
+for line in sys.stdin:
+    print(eval(line), flush=True)

@@ -1,0 +1,349 @@
+//! Backups in S3, against moto on loopback (`python/s3_server.py`). The tests are skipped without `DQ_PYTHON`.
+
+use std::ffi::OsString;
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpListener;
+use std::os::unix::process::ExitStatusExt;
+use std::path::Path;
+use std::process::{Child, ChildStdout, Command, Stdio};
+use std::time::Duration;
+
+use compat_tests::directory::names;
+use compat_tests::program::{Run, dq_server};
+use compat_tests::servers::{Kind, Options, Server};
+use compat_tests::testutil::{self, Sql, pool, single, wait_for, wait_for_log};
+use compat_tests::{assert_contains, or_return};
+use dq_client::{Config, Pool};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+/// moto is slow on a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(240);
+
+const LOCATION: &str = "s3://bucket/p";
+
+/// A database that needs a multipart upload.
+const LARGE: &str = "CREATE TABLE t (a); INSERT INTO t VALUES (zeroblob(9 << 20))";
+
+struct Store {
+    process: Child,
+    output: BufReader<ChildStdout>,
+    /// The environment of dq's processes.
+    variables: Vec<(OsString, OsString)>,
+}
+
+impl Store {
+    fn start(tls: &[&Path]) -> Option<Store> {
+        let python = testutil::python("moto");
+        let mut python = python.filter(|_| Kind::Dq.available_or_skip())?;
+        let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("python/s3_server.py");
+        python.arg(script).args(tls);
+        let spawned = python.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
+        let mut process = spawned.expect("Python starts");
+        let output = BufReader::new(process.stdout.take().expect("piped"));
+        // An empty variable counts as unset.
+        let inherited = std::env::vars_os().map(|(name, _)| (name, OsString::new()));
+        let inherited = inherited.filter(|(name, _)| name.to_string_lossy().starts_with("AWS_"));
+        let mut store = Store {
+            process,
+            output,
+            variables: inherited.collect(),
+        };
+        let url = store.read_line();
+        store.set("AWS_ENDPOINT_URL_S3", url);
+        store.set("AWS_REGION", "us-east-1");
+        store.set("AWS_ACCESS_KEY_ID", "dummy");
+        store.set("AWS_SECRET_ACCESS_KEY", "dummy");
+        store.set("AWS_EC2_METADATA_DISABLED", "true");
+        store.set("NO_PROXY", "127.0.0.1");
+        Some(store)
+    }
+
+    fn set(&mut self, name: &str, value: impl Into<OsString>) {
+        self.variables.push((name.into(), value.into()));
+    }
+
+    fn read_line(&mut self) -> String {
+        let mut line = String::new();
+        let count = self.output.read_line(&mut line).expect("readable");
+        assert!(count > 0, "moto has exited");
+        line.trim_end().to_owned()
+    }
+
+    /// Evaluates a Python expression in the store's process.
+    fn eval(&mut self, expression: &str) -> String {
+        let input = self.process.stdin.as_mut().expect("piped");
+        writeln!(input, "{expression}").expect("moto runs");
+        self.read_line()
+    }
+
+    fn command(&self, arguments: &str) -> Command {
+        let mut command = dq_server(arguments.split(' '));
+        command.envs(self.variables.iter().cloned());
+        command
+    }
+
+    fn list(&self) -> Command {
+        self.command(&format!("list-backups {LOCATION}"))
+    }
+
+    fn restore(&self, server: &Server, arguments: &str) -> Command {
+        let address = server.address();
+        self.command(&format!("restore --replace --server {address} {arguments}"))
+    }
+
+    /// Starts a node that makes backups.
+    fn node(&self) -> Server {
+        let mut options = Options::quick(1).with(&["--backup-to", LOCATION]);
+        options.environment.clone_from(&self.variables);
+        testutil::start(Kind::Dq, options.with(&["--backup-every", "1s"]))
+    }
+
+    /// Puts one backup into `s3://bucket/q`, of databases that each hold their index. Returns its name.
+    fn back_up(&mut self, databases: &[&[u8]]) -> String {
+        let mut node = self.node();
+        for (index, name) in databases.iter().enumerate() {
+            let sql = format!("CREATE TABLE t (a); INSERT INTO t VALUES ({index})");
+            named(&node, name).run(&sql);
+        }
+        // The next backup may have begun before the last write.
+        let before = made(&node).len();
+        wait_for(TIMEOUT, "a backup", || made(&node).len() >= before + 2);
+        node.stop().expect("it stops");
+        let name = made(&node).pop().expect("a backup");
+        // The copy has no other backups next to it.
+        self.eval(&format!(
+            "[put('q' + key[1:], get(key)) for key in keys_of('p/{name}')]"
+        ));
+        name
+    }
+}
+
+impl Drop for Store {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+fn named(server: &Server, database: &[u8]) -> Pool {
+    let pool = Config::new().connect_named(testutil::store([server]), database);
+    pool.expect("a leader responds")
+}
+
+/// Returns the names of the backups that a node has logged.
+fn made(node: &Server) -> Vec<String> {
+    let name = |line: &str| {
+        let (start, _) = line.split_once(" is in s3://")?;
+        start.rsplit(' ').next().map(str::to_owned)
+    };
+    node.log().lines().filter_map(name).collect()
+}
+
+fn tables(server: &Server, database: &str) -> i64 {
+    pool([server], database).number("SELECT count(*) FROM sqlite_schema")
+}
+
+#[test]
+fn restore_verifies_the_backup_and_reads_only_what_it_needs() {
+    let mut store = or_return!(Store::start(&[]));
+    let name = store.back_up(&[b"app", b"other"]);
+    let (target, latest) = (single(&[]), "--latest s3://bucket/q");
+    let list = |store: &Store| store.command("list-backups s3://bucket/q").succeeds();
+    assert_contains!(list(&store), &name, " complete ");
+    store.restore(&target, "s3://bucket/q").fails_with(&name);
+
+    let (key, copy) = (format!("'q/{name}/other'"), format!("'q/{name}/copy'"));
+    store.eval(&format!("put({copy}, get({key}))"));
+    for (damage, message) in [
+        (
+            format!("put({key}, get({copy})[:-1] + b'x')"),
+            "has a wrong checksum",
+        ),
+        (format!("put({key}, get({copy})[:4096])"), "has 4096 bytes"),
+        (format!("delete({key})"), "is missing"),
+    ] {
+        store.eval(&damage);
+        let message = format!("\"other\" {message}");
+        store.restore(&target, latest).fails_with(&message);
+        assert_eq!(tables(&target, "app"), 0);
+    }
+    assert_contains!(list(&store), "incomplete");
+
+    store.eval(&format!("put({key}, get({copy})), requests.clear()"));
+    let one = format!("--database app {latest}");
+    store.restore(&target, &one).succeeds_with(&name);
+    let requests = store.eval("[one for one in requests if '/q/' in one]");
+    assert!(requests.contains("/app") && !requests.contains("/other"));
+    assert_eq!((tables(&target, "app"), tables(&target, "other")), (1, 0));
+    store.restore(&target, latest).succeeds();
+    assert_eq!(tables(&target, "other"), 1);
+
+    // A backup that has lost all its files is still the latest.
+    store.eval(&format!("[delete(key) for key in keys_of('q/{name}/')]"));
+    store.restore(&target, latest).fails_with("is missing");
+    store.eval(&format!("delete('q/{name}.complete')"));
+    let url = format!("s3://bucket/q/{name}");
+    store
+        .restore(&target, &url)
+        .fails_with("no complete backup");
+}
+
+#[test]
+fn restore_ignores_foreign_objects_with_or_without_a_manifest() {
+    let mut store = or_return!(Store::start(&[]));
+    let name = store.back_up(&[b"app", &[b'n'; 300]]);
+    store.eval(&format!(
+        "put('q/'), put('q//notes'), put('q/{name}/'), put('q/{name}/.DS_Store', b'x'), put('q/{name}/Thumbs.db', b'x')"
+    ));
+    let restores = |store: &Store, message: &str| {
+        let target = single(&[]);
+        let mut restore = store.restore(&target, "--latest s3://bucket/q");
+        restore.succeeds_with(message);
+        assert_eq!(tables(&target, "app"), 1);
+        assert_eq!(tables(&target, &"n".repeat(300)), 1);
+    };
+    restores(&store, &name);
+    // The layout of earlier releases.
+    store.eval(&format!(
+        "put('q/{name}.complete', '{name}'), delete('q/{name}/.manifest-journal')"
+    ));
+    restores(&store, "has no manifest");
+}
+
+#[test]
+fn extreme_database_names_round_trip() {
+    let mut store = or_return!(Store::start(&[]));
+    let databases: [&[u8]; 7] = [
+        b"sales\\europe",
+        b"space ",
+        b"a+b&c?d#e<f>%41",
+        b".manifest-journal.x",
+        "\u{ffff}".as_bytes(),
+        &[b'n'; 504],
+        &[0xff; 504],
+    ];
+    let name = store.back_up(&databases);
+    // moto accepts these, but other stores do not.
+    let is_portable = "all(len(key) < 1024 and chr(92) not in key for key in keys_of(''))";
+    assert_eq!(store.eval(is_portable), "True");
+    let target = single(&[]);
+    let url = format!("s3://bucket/q/{name}/");
+    store.restore(&target, &url).succeeds();
+    for (index, name) in databases.iter().enumerate() {
+        let found = named(&target, name).number("SELECT a FROM t");
+        assert_eq!(found, index as i64);
+    }
+}
+
+#[test]
+fn signal_removes_the_downloads() {
+    let mut store = or_return!(Store::start(&[]));
+    store.back_up(&[b"app"]);
+    store.eval("faults.add('hold downloads')");
+    let dir = tempfile::tempdir().expect("a directory");
+    let target = single(&[]);
+    let mut restore = store.restore(&target, "--latest s3://bucket/q");
+    let mut restore = restore.env("TMPDIR", dir.path()).spawn().expect("started");
+    wait_for(TIMEOUT, "a download", || {
+        let has_file = |name: &String| !names(&dir.path().join(name)).is_empty();
+        names(dir.path()).iter().any(has_file)
+    });
+    kill(Pid::from_raw(restore.id() as i32), Signal::SIGTERM).expect("sent");
+    let status = restore.wait().expect("it ends");
+    assert_eq!(status.signal(), Some(Signal::SIGTERM as i32));
+    assert!(names(dir.path()).is_empty());
+}
+
+#[test]
+fn stopping_node_aborts_its_upload() {
+    let mut store = or_return!(Store::start(&[]));
+    store.eval("faults.add('hold parts')");
+    let mut node = store.node();
+    pool([&node], "app").run(LARGE);
+    wait_for(TIMEOUT, "a part", || store.eval("len(held)") != "0");
+    assert_eq!(store.eval("uploads()"), "1");
+    node.stop().expect("it stops");
+    wait_for(TIMEOUT, "no upload", || store.eval("uploads()") == "0");
+}
+
+#[test]
+fn each_request_of_a_backup_may_fail() {
+    let mut store = or_return!(Store::start(&[]));
+    store.eval("faults.update(['refuse', 'read only'])");
+    let mut node = store.node();
+    pool([&node], "app").run(LARGE);
+    store.eval("faults.remove('read only')");
+    wait_for_log(TIMEOUT, &node, " is in s3://");
+    let attempts: usize = store
+        .eval("len(requests_by_backup)")
+        .parse()
+        .expect("a number");
+    assert!(attempts > 8, "{attempts}");
+    assert_contains!(node.log(), "refused by the test");
+    store.eval("faults.clear()");
+    let first = made(&node).remove(0);
+    let before = |marker: &str| {
+        format!("[key for key in keys_of('p/2') if key < 'p/{first}' and '{marker}' in key]")
+    };
+    // No failed attempt counts as a backup, and the first good one has deleted what they left.
+    assert_eq!(store.eval(&before(".complete")), "[]");
+    assert_eq!(store.eval(&before("/")), "[]");
+    let left = "[one for one in s3.list_multipart_uploads(Bucket='bucket').get('Uploads', []) if one['Key'] < ";
+    assert_eq!(store.eval(&format!("{left}'p/{first}']")), "[]");
+    node.stop().expect("it stops");
+    let target = single(&[]);
+    let latest = format!("--latest {LOCATION}");
+    store.restore(&target, &latest).succeeds();
+    let size = pool([&target], "app").number("SELECT length(a) FROM t");
+    assert_eq!(size, 9 << 20);
+}
+
+#[test]
+fn settings_are_trimmed_and_checked_before_the_node_starts() {
+    let mut store = or_return!(Store::start(&[]));
+    store.set("AWS_ACCESS_KEY_ID", "dummy\n");
+    // Plain HTTP needs no CA certificates.
+    let dir = tempfile::tempdir().expect("a directory");
+    store.set("SSL_CERT_FILE", "/dev/null");
+    store.set("SSL_CERT_DIR", dir.path());
+    store.list().fails_with("has no scheduled backups");
+
+    // The port stays taken, so a node that accepted its settings would fail with another message.
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let address = listener.local_addr().expect("bound").to_string();
+    let run = format!("run --address {address} --backup-to {LOCATION} --dir");
+    for (endpoint, message) in [
+        (address.clone(), "AWS_ENDPOINT_URL_S3 is not a URL"),
+        (format!("https://{address}"), "install ca-certificates"),
+    ] {
+        store.set("AWS_ENDPOINT_URL_S3", endpoint);
+        let data = dir.path().join("data");
+        store.command(&run).arg(&data).fails_with(message);
+        assert!(!data.exists());
+    }
+}
+
+#[test]
+fn private_ca_is_trusted_through_the_bundle() {
+    compat_tests::needs!("openssl");
+    let dir = tempfile::tempdir().expect("a directory");
+    let new = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2";
+    for arguments in [
+        "-subj /CN=ca -keyout ca.key -out ca.crt -addext keyUsage=keyCertSign",
+        "-subj /CN=other -keyout other.key -out other.crt",
+        "-subj /CN=store -keyout store.key -out store.crt -CA ca.crt -CAkey ca.key \
+         -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE",
+    ] {
+        let mut openssl = Command::new("openssl");
+        openssl.args(new.split(' ')).args(arguments.split(' '));
+        openssl.current_dir(dir.path()).succeeds();
+    }
+    let [cert, key, ca] = ["store.crt", "store.key", "ca.crt"].map(|name| dir.path().join(name));
+    let mut store = or_return!(Store::start(&[&cert, &key, &ca]));
+    store.set("AWS_CA_BUNDLE", dir.path().join("other.crt"));
+    store.list().fails_with("set AWS_CA_BUNDLE");
+    store.set("AWS_CA_BUNDLE", ca);
+    let name = store.back_up(&[b"app"]);
+    store.list().succeeds_with(&name);
+}

@@ -1,0 +1,116 @@
+//! `dq-server list-backups`, and the choice of the latest scheduled backup.
+
+use std::io::{self, Write};
+use std::path::Path;
+use std::time::SystemTime;
+
+use clap::Args;
+
+use super::scheduled::RETRY;
+use super::scheduled::target::{self, Entry, Location, State, Target};
+use super::stored::Stored;
+use crate::Result;
+
+#[derive(Debug, Args)]
+pub(crate) struct ListBackups {
+    /// The value of --backup-to: a directory, or s3://BUCKET/PREFIX.
+    #[arg(value_name = "DIR|URL", value_parser = target::parse)]
+    location: Location,
+}
+
+impl ListBackups {
+    pub(crate) fn run(&self) -> Result<()> {
+        let target = open(&self.location)?;
+        let entries = entries(&target)?;
+        let mut out = io::stdout();
+        let mut row = |name: &str, state: &str, databases: &str, bytes: &str| {
+            writeln!(out, "{name:<31}  {state:<10}  {databases:>9}  {bytes:>13}")
+        };
+        row("NAME", "STATE", "DATABASES", "BYTES")?;
+        for entry in entries {
+            let name = entry.name();
+            if entry.state == State::Unfinished {
+                row(&name, "unfinished", "-", "-")?;
+                continue;
+            }
+            let backup = Stored::of(&target, &name);
+            match describe(&backup, entry.state) {
+                Ok((state, Some((count, bytes)))) => {
+                    row(&name, state, &count.to_string(), &bytes.to_string())?;
+                }
+                Ok((state, None)) => row(&name, state, "-", "-")?,
+                Err(error) => {
+                    log::warn!("{error}");
+                    row(&name, "unreadable", "-", "-")?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns a backup's state, and the number and total size of its databases. No database is read.
+fn describe(backup: &Stored, state: State) -> Result<(&'static str, Option<(usize, u64)>)> {
+    let unless_corrupt = |word| match state {
+        State::Corrupt => "damaged",
+        _ => word,
+    };
+    let Some(manifest) = backup.manifest()? else {
+        return Ok((unless_corrupt("unverified"), None));
+    };
+    let state = match backup.missing(&manifest.files)?[..] {
+        [] => unless_corrupt("complete"),
+        _ => "incomplete",
+    };
+    let sizes = manifest.files.iter().map(|file| file.size);
+    let bytes = sizes.fold(0, u64::saturating_add);
+    Ok((state, Some((manifest.files.len(), bytes))))
+}
+
+/// Opens a target for reading, which needs no data directory.
+pub(super) fn open(location: &Location) -> Result<Target> {
+    Target::open(location, Path::new(""))
+}
+
+/// Returns the backups of a target, oldest first. There is at least one.
+fn entries(target: &Target) -> Result<Vec<Entry>> {
+    let mut entries = target.list()?;
+    if entries.is_empty() {
+        bail!("{target} has no scheduled backups: give the value of --backup-to");
+    }
+    entries.sort_by_key(|entry| entry.time);
+    Ok(entries)
+}
+
+/// Returns the newest backup that was finished and intact when it was made.
+pub(super) fn latest(target: &Target) -> Result<Stored> {
+    let entries = entries(target)?;
+    let advice = format!("`dq-server list-backups {target}` shows all; restore one by its name");
+    for entry in entries.iter().rev() {
+        let name = entry.name();
+        match entry.state {
+            State::Unfinished => log::warn!("skipping {name}, which is not complete"),
+            State::Corrupt => log::warn!("skipping {name}, which has a corrupt database"),
+            // Either clock may be the wrong one, so the order of the backups is unknown.
+            State::Good if entry.time > SystemTime::now() + RETRY => {
+                bail!("{name} is dated in the future, so it may not be the latest: {advice}")
+            }
+            State::Good => return Ok(Stored::of(target, &name)),
+        }
+    }
+    bail!("{target} has no good backup: {advice}")
+}
+
+/// Fails if a location that was given as one backup holds scheduled backups instead.
+pub(super) fn refuse_schedule(target: &Target) -> Result<()> {
+    let mut entries = target.list()?;
+    entries.retain(|entry| entry.state != State::Unfinished);
+    match entries.iter().max_by_key(|entry| entry.time) {
+        None => Ok(()),
+        Some(newest) => bail!(
+            "{target} is not a backup, but holds scheduled backups, of which {} is the newest: add --latest, or \
+             append a name from `dq-server list-backups {target}`",
+            newest.name()
+        ),
+    }
+}
