@@ -2,12 +2,17 @@
 
 use std::io::{BufRead, BufReader};
 use std::net::TcpStream;
+use std::process::{Child, Command};
 use std::time::Duration;
 
-use compat_tests::http::{Response, ask, begin, get, post, request, send, start, start_three};
-use compat_tests::servers::Kind;
+use compat_tests::http::{
+    Response, ask, begin, get, post, request, send, start, start_three, start_with,
+};
+use compat_tests::load::process::Usage;
+use compat_tests::servers::{Kind, Options, free_address};
 use compat_tests::testutil::{self, TIMEOUT};
 use compat_tests::{assert_contains, needs};
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 /// An open stream of events.
 struct Events(BufReader<TcpStream>);
@@ -21,7 +26,12 @@ impl Events {
         let request = format!(
             "GET /db/watch?{queries} HTTP/1.0\r\nHost: {http}\r\nLast-Event-ID: {last}\r\n\r\n"
         );
-        let mut events = Events(BufReader::new(begin(http, &request)));
+        Events::accept(begin(http, &request))
+    }
+
+    /// Reads the head of the response to a request that has been sent.
+    fn accept(stream: TcpStream) -> Events {
+        let mut events = Events(BufReader::new(stream));
         let head: Vec<String> = std::iter::from_fn(|| events.line())
             .take_while(|line| !line.is_empty())
             .collect();
@@ -153,7 +163,7 @@ fn watch_rejects_bad_requests_and_waits_for_missing_tables() {
 #[test]
 fn watches_do_not_starve_other_requests() {
     needs!(Kind::Dq);
-    let (_server, http) = start(1);
+    let (_server, http) = start_with(Options::quick(1).with(&["--http-streams", "200"]));
     let endless =
         "q=WITH+RECURSIVE+c(n)+AS+(SELECT+1+UNION+ALL+SELECT+n%2B1+FROM+c)+SELECT+max(n)+FROM+c";
     let mut open = Vec::new();
@@ -169,7 +179,7 @@ fn watches_do_not_starve_other_requests() {
         }
     };
     assert_contains!(refused, " 503 ");
-    assert!(open.len() > 40, "{}", open.len());
+    assert_eq!(open.len(), 150 + 1, "three quarters, and the refused one");
     assert_eq!(get(&http, "/db/query?q=SELECT+1").status, 200);
     drop(open);
     // Disconnecting clients free their slots.
@@ -178,4 +188,201 @@ fn watches_do_not_starve_other_requests() {
         let stream = request("HEAD", "/db/watch?q=SELECT+1", &["Host: localhost"], "");
         send(&http, stream.as_bytes()).starts_with("HTTP/1.1 200")
     });
+}
+
+/// Lets this process open `count` streams, and returns whether a node may as well.
+fn allow_streams(count: u64) -> bool {
+    let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).expect("a limit");
+    setrlimit(Resource::RLIMIT_NOFILE, hard, hard).expect("may be raised");
+    let is_enough = hard >= 4 * count;
+    if !is_enough {
+        eprintln!("SKIPPED: {count} streams need more than {hard} open files");
+    }
+    is_enough
+}
+
+/// Opens streams of table `a` in bursts, as browsers do after a restart, and reads their first results.
+fn open_many(http: &str, count: usize, values: &str) -> Vec<Events> {
+    let request = format!("GET /db/watch?q=SELECT+n+FROM+a HTTP/1.0\r\nHost: {http}\r\n\r\n");
+    let mut all = Vec::new();
+    while all.len() < count {
+        let burst: Vec<TcpStream> = (0..250).map(|_| begin(http, &request)).collect();
+        all.extend(burst.into_iter().map(Events::accept));
+    }
+    for events in &mut all {
+        events.expect(&rows(0, "n", values));
+    }
+    all
+}
+
+fn metric(http: &str, name: &str) -> u64 {
+    let text = get(http, "/metrics").body;
+    let value = |line: &str| line.strip_prefix(name)?.trim().parse().ok();
+    text.lines().find_map(value).expect("the metric")
+}
+
+const TWO_TABLES: &str = "CREATE TABLE a (n INTEGER); INSERT INTO a VALUES (1); CREATE TABLE b (m INTEGER); INSERT INTO b VALUES (1)";
+
+#[test]
+fn streams_by_the_thousand_ignore_other_tables_and_all_get_changes() {
+    needs!(Kind::Dq);
+    if !allow_streams(2000) {
+        return;
+    }
+    // Default timeouts, so that a slow machine does not end the streams.
+    let (_server, http) = start_with(Options::default());
+    execute(&http, TWO_TABLES);
+    let mut all = open_many(&http, 2000, "[[1]]");
+    let runs = || metric(&http, "dq_watch_runs_total");
+    testutil::wait_for(TIMEOUT, "the first runs", || runs() >= 2000);
+    for _ in 0..20 {
+        execute(&http, "UPDATE b SET m = m + 1");
+    }
+    execute(&http, "UPDATE a SET n = 2");
+    for events in &mut all {
+        events.expect(&rows(0, "n", "[[2]]"));
+    }
+    assert!(
+        runs() <= 2 * 2000,
+        "only the write to their table reruns them"
+    );
+    drop(all);
+    testutil::wait_for(TIMEOUT, "no watches", || metric(&http, "dq_watches") == 0);
+}
+
+#[test]
+fn streams_stay_within_the_open_file_limit() {
+    needs!(Kind::Dq);
+    let (server, http) = start_with(Options::quick(1).open_files_max(1024));
+    assert_contains!(server.log(), "allows 64 watch streams", "from 1024 to 9536");
+    let _open: Vec<Events> = (0..48)
+        .map(|_| Events::open(&http, "q=SELECT+1", ""))
+        .collect();
+    let refused = get(&http, "/db/watch?q=SELECT+1");
+    assert_eq!(refused.status, 503);
+    assert_contains!(refused.body, "--http-streams");
+}
+
+/// Prints the figures on idle streams in docs/FIGURES.md.
+#[test]
+#[ignore = "a benchmark"]
+fn idle_streams_benchmark() {
+    const WRITES: u32 = 2000;
+    needs!(Kind::Dq);
+    if !allow_streams(2000) {
+        return;
+    }
+    // Two nodes take turns, so that other load on the machine affects both alike.
+    let nodes = [0, 2000].map(|count| {
+        let (server, http) = start_with(Options::default());
+        execute(&http, TWO_TABLES);
+        let streams = open_many(&http, count, "[[1]]");
+        (server, http, streams)
+    });
+    for round in 1..=5 {
+        for (server, http, streams) in &nodes {
+            let cpu_us = || Usage::of(&[server.pid().expect("it runs")]).cpu_us;
+            let start = cpu_us();
+            std::thread::sleep(Duration::from_secs(if round == 1 { 15 } else { 0 }));
+            let before = cpu_us();
+            let time = testutil::time(|| {
+                (0..WRITES).for_each(|_| execute(http, "UPDATE b SET m = m + 1"));
+            });
+            println!(
+                "round {round}, {} streams: {} KiB, {} us of CPU in the pause; per write {:?}, {} us of CPU",
+                streams.len(),
+                server.memory_kib("VmRSS").expect("it runs"),
+                before - start,
+                time / WRITES,
+                (cpu_us() - before) / u64::from(WRITES),
+            );
+        }
+    }
+}
+
+/// nginx with default settings, which serves a node below `/dq/`.
+struct Nginx {
+    process: Child,
+    address: String,
+    _directory: tempfile::TempDir,
+}
+
+impl Nginx {
+    fn start(http: &str) -> Nginx {
+        let directory = tempfile::tempdir().expect("a directory");
+        let address = free_address().expect("a port");
+        let config = format!(
+            "daemon off; master_process off; pid nginx.pid; events {{}}
+            http {{
+                access_log off;
+                client_body_temp_path b; proxy_temp_path p; fastcgi_temp_path f; uwsgi_temp_path u; scgi_temp_path s;
+                server {{ listen {address}; location /dq/ {{ proxy_pass http://{http}/; }} }}
+            }}"
+        );
+        std::fs::write(directory.path().join("nginx.conf"), config).expect("written");
+        let mut command = Command::new("nginx");
+        command
+            .args(["-e", "stderr", "-c", "nginx.conf", "-p"])
+            .arg(directory.path());
+        let nginx = Nginx {
+            process: command.spawn().expect("nginx starts"),
+            address,
+            _directory: directory,
+        };
+        testutil::retry(TIMEOUT, || TcpStream::connect(&nginx.address));
+        nginx
+    }
+}
+
+impl Drop for Nginx {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+#[test]
+fn nginx_passes_events_on_at_once() {
+    needs!(Kind::Dq, "nginx");
+    let (_server, http) = start(1);
+    let nginx = Nginx::start(&http);
+    execute(&http, TWO_TABLES);
+    let request = "GET /dq/db/watch?q=SELECT+n+FROM+a HTTP/1.0\r\nHost: notes.example\r\n\r\n";
+    let mut events = Events::accept(begin(&nginx.address, request));
+    events.expect(&rows(0, "n", "[[1]]"));
+    execute(&http, "UPDATE a SET n = 2");
+    events.expect(&rows(0, "n", "[[2]]"));
+}
+
+#[test]
+fn nginx_serves_the_dashboard_below_a_path() {
+    needs!(Kind::Dq, "nginx");
+    let (_server, http) = start(1);
+    let nginx = Nginx::start(&http);
+    let page = get(&nginx.address, "/dq/").body;
+    for path in ["page.json", "status"] {
+        assert_contains!(page, &format!("get(\"{path}\")"));
+        assert_eq!(get(&nginx.address, &format!("/dq/{path}")).status, 200);
+    }
+    assert!(page.contains("`db/request") && !page.contains("`/db/"));
+    for (site, status) in [
+        ("same-origin", 200),
+        ("same-site", 403),
+        ("cross-site", 403),
+    ] {
+        let headers = [
+            "Host: notes.example",
+            "Origin: https://notes.example",
+            &format!("Sec-Fetch-Site: {site}"),
+            "Content-Type: application/json",
+        ];
+        let response = ask(
+            &nginx.address,
+            "POST",
+            "/dq/db/request",
+            &headers,
+            r#"["SELECT 1"]"#,
+        );
+        assert_eq!(response.status, status, "{response:?}");
+    }
 }

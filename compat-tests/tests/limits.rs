@@ -106,7 +106,8 @@ fn connections_are_limited_by_open_files() {
 fn http_keeps_its_share_of_the_open_files() {
     needs!(Kind::Dq);
     let http = free_address().expect("a port");
-    check_connections(768 + 800, &["--http", &http], 800);
+    let arguments = ["--http", &http, "--http-streams", "100"];
+    check_connections(768 + 100 + 900, &arguments, 900);
 }
 
 #[test]
@@ -435,7 +436,7 @@ fn http_requests_and_responses_are_limited_in_size() {
 #[test]
 fn http_streams_and_their_queries_are_limited_in_number() {
     needs!(Kind::Dq);
-    let (_server, http) = with_http(&[]);
+    let (_server, http) = with_http(&["--http-streams", "64"]);
     let mut open = Vec::new();
     let mut watch = |from: u8, queries: usize| {
         let socket = connect_from(&http, Ipv4Addr::new(127, 0, 0, from));

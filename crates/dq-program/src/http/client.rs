@@ -1,10 +1,13 @@
 //! Per-connection state of an HTTP client.
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 
 use tokio::sync::watch;
+
+use super::quota::Permit;
+use crate::lock;
 
 /// What the server needs to know about a client to choose which connection to evict, and to enforce per-client limits.
 #[derive(Debug)]
@@ -14,6 +17,8 @@ pub(super) struct Client {
     is_waiting: AtomicBool,
     /// Cloned by long responses, which keep the connection busy after their handler returns.
     kept: Arc<()>,
+    /// Set once the connection counts as a watch stream.
+    stream: Mutex<Option<Permit>>,
     stopping: watch::Receiver<bool>,
 }
 
@@ -24,6 +29,7 @@ impl Client {
             address: peer.ip().to_canonical(),
             is_waiting: AtomicBool::new(false),
             kept: Arc::default(),
+            stream: Mutex::default(),
             stopping,
         }
     }
@@ -50,6 +56,20 @@ impl Client {
     /// Marks the connection as busy until the returned guard is dropped.
     pub(super) fn keep(&self) -> Arc<()> {
         self.kept.clone()
+    }
+
+    /// Counts the connection against the stream limit instead of the connection limit. It closes after this response.
+    pub(super) fn begin_stream(&self, permit: Permit) {
+        *lock(&self.stream) = Some(permit);
+    }
+
+    pub(super) fn is_stream(&self) -> bool {
+        lock(&self.stream).is_some()
+    }
+
+    /// Records that the connection has closed.
+    pub(super) fn closed(&self) {
+        *lock(&self.stream) = None;
     }
 
     /// Records that a request has arrived completely.

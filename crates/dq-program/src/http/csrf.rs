@@ -1,7 +1,7 @@
 //! Protection against cross-site request forgery and DNS rebinding: a user's browser may reach the node where an
 //! attacker cannot.
 //!
-//! Browsers state where a request comes from, in `Sec-Fetch-Router` or `Origin`. Old ones do not, but they send a CORS
+//! Browsers state where a request comes from, in `Sec-Fetch-Site` or `Origin`. Old ones do not, but they send a CORS
 //! preflight before posting JSON cross-site, which the node refuses. With DNS rebinding, a site points its own name at
 //! the node, so the browser treats the request as same-origin. Its `Host` header then still has the site's name, which
 //! is not one of the node's.
@@ -41,10 +41,17 @@ impl CsrfGuard {
         if !is_link && !matches!(site, "none" | "same-origin") {
             return refuse("this request comes from a page of another site".to_owned());
         }
-        if let Some(origin) = text(headers, &ORIGIN) {
+        // A reverse proxy may replace `Host`, so the browser's own verdict comes first. Browsers give it only to HTTPS
+        // and loopback origins, which DNS rebinding cannot produce.
+        if site != "same-origin"
+            && let Some(origin) = text(headers, &ORIGIN)
+        {
             let from = origin.split_once("://").map(|(_, host)| host);
             if from.is_none() || from != host {
-                return refuse(format!("this request comes from a page of {origin}"));
+                return refuse(format!(
+                    "this request comes from a page of {origin}; if that is a proxy for this node, \
+                     give it HTTPS, or have it forward the Host header"
+                ));
             }
         }
         // Browsers identify themselves, and a page cannot change that.
@@ -132,6 +139,9 @@ mod tests {
             "POST /db/execute\nHost: 10.0.0.1:4001\nContent-Type: application/json",
             "POST /db/execute\nHost: 127.0.0.1:4001\nOrigin: http://127.0.0.1:4001\nSec-Fetch-Site: same-origin\n\
              Content-Type: application/json; charset=utf-8",
+            // A proxy that replaces `Host`, and one that forwards it.
+            "POST /db/request\nHost: 127.0.0.1:4001\nOrigin: https://notes.example\nSec-Fetch-Site: same-origin",
+            "POST /db/request\nHost: db1.example:8080\nOrigin: http://db1.example:8080",
             // The shell of rqlite, and curl.
             "POST /db/request\nHost: 127.0.0.1:4001\nUser-Agent: Go-http-client/1.1",
             "POST /db/execute\nHost: 127.0.0.1:4001\nUser-Agent: curl/8.5.0\n\
@@ -157,6 +167,10 @@ mod tests {
             // Another port of the same host is another site.
             (
                 "POST /db/execute\nHost: 127.0.0.1:4001\nOrigin: http://127.0.0.1:8000\nContent-Type: application/json",
+                403,
+            ),
+            (
+                "POST /db/execute\nHost: 127.0.0.1:4001\nOrigin: https://other.example\nSec-Fetch-Site: same-site",
                 403,
             ),
             // An image.

@@ -34,7 +34,8 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use dq_client::{Cluster, Config};
 use dq_server::internals::listener;
-use dq_server::{Node, TlsConfig};
+use dq_server::{FILES_RESERVED, Node, TlsConfig};
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 use self::csrf::{CsrfGuard, host_of};
 use self::dashboard::Dashboard;
@@ -50,11 +51,14 @@ use crate::connect::quick;
 /// Maximum concurrent connections on the metrics port.
 const HEALTH_CONNECTIONS_MAX: usize = 16;
 
-/// Maximum concurrent connections on the HTTP port.
+/// Maximum concurrent connections on the HTTP port, besides watch streams.
 const CONNECTIONS_MAX: usize = 128;
 
-/// File descriptors that HTTP may use: for clients, and for connections to the leader.
-pub(crate) const FILES_MAX: u64 = (CONNECTIONS_MAX + sql::SESSIONS_MAX) as u64;
+/// Watch streams that are allowed however low the open file limit is.
+const STREAMS_MIN: u64 = 64;
+
+/// File descriptors that HTTP may use besides watch streams: for clients, and for connections to the leader.
+const FILES_MAX: u64 = (CONNECTIONS_MAX + sql::SESSIONS_MAX) as u64;
 
 /// How long SQL requests look for a leader; any election is over by then. It scales with the configured network
 /// latency.
@@ -78,6 +82,10 @@ pub(crate) struct Options {
     /// Comma-separated host names by which plain HTTP may be reached, besides those in --http and --address.
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     http_name: Vec<String>,
+    /// Maximum number of /db/watch streams, up to 10000. One client address, such as a proxy, may use three quarters of
+    /// them.
+    #[arg(long, value_name = "N", default_value_t = 4000, value_parser = clap::value_parser!(u64).range(1..=10_000))]
+    http_streams: u64,
     /// Serve only /metrics, /livez and /readyz at this HOST:PORT, without TLS.
     #[arg(long, value_name = "HOST:PORT")]
     metrics: Option<String>,
@@ -99,6 +107,8 @@ pub(crate) struct Sockets<'o> {
     tls: Option<TlsConfig>,
     http: Option<(TcpListener, SocketAddr)>,
     metrics: Option<(TcpListener, SocketAddr)>,
+    /// The limit on watch streams.
+    streams: u64,
 }
 
 impl Options {
@@ -122,7 +132,30 @@ impl Options {
             tls: tls.cloned(),
             http: open("http", &self.http)?,
             metrics: open("metrics", &self.metrics)?,
+            streams: self
+                .http
+                .as_ref()
+                .map_or(0, |_| self.make_room_for_streams()),
         })
+    }
+
+    /// Raises the soft limit on open files as far as the watch streams need, and returns how many of them fit. They
+    /// must never take the descriptors that the node needs for its log.
+    fn make_room_for_streams(&self) -> u64 {
+        // The node reserves at most half of the limit for itself and HTTP.
+        let others = FILES_RESERVED + FILES_MAX;
+        let needed = 2 * (others + self.http_streams);
+        let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap_or_default();
+        let raised = needed.min(hard).max(soft);
+        let files = setrlimit(Resource::RLIMIT_NOFILE, raised, hard).map_or(soft, |()| raised);
+        let streams = (files / 2).saturating_sub(others).max(STREAMS_MIN);
+        if streams < self.http_streams {
+            log::info!(
+                "HTTP allows {streams} watch streams: for {}, raise the open file limit from {files} to {needed}",
+                self.http_streams
+            );
+        }
+        streams.min(self.http_streams)
     }
 
     /// Returns whether SQL is served on this address, and logs what an operator should know about that.
@@ -155,6 +188,11 @@ impl Options {
 }
 
 impl Sockets<'_> {
+    /// Returns how many file descriptors HTTP may use.
+    pub(crate) fn files_max(&self) -> u64 {
+        FILES_MAX + self.streams
+    }
+
     /// Returns the URL that others should use for the node with this address.
     pub(crate) fn url(&self, node: &str) -> Option<String> {
         let (_, local) = self.http.as_ref()?;
@@ -208,7 +246,7 @@ impl Sockets<'_> {
                     .acquire_timeout(search)
                     .attempt_timeout(search);
                 databases = Some(Databases::new(config.clone(), node, database.clone()));
-                sql = Some(Sql::new(config, node, database));
+                sql = Some(Sql::new(config, node, database, self.streams as usize));
             }
             if tls.is_none() {
                 names = Some(options.names(node.address()));

@@ -1,13 +1,17 @@
-//! A semaphore with a per-client cap, for resources such as bytes or streams.
+//! Limits with a per-client cap: a [`Quota`] refuses what exceeds it, and a [`FairSemaphore`] makes it wait.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::pin::pin;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 
-use tokio::sync::Notify;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::lock;
+
+/// Returns how much of a total one client may hold.
+fn share_of(total: usize) -> usize {
+    total - total / 4
+}
 
 /// A total of which one client may hold three quarters. Clones share it.
 #[derive(Debug, Clone)]
@@ -17,7 +21,6 @@ pub(super) struct Quota(Arc<Shared>);
 struct Shared {
     total: usize,
     usage: Mutex<Usage>,
-    released: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -39,7 +42,6 @@ impl Quota {
         Quota(Arc::new(Shared {
             total,
             usage: Mutex::default(),
-            released: Notify::new(),
         }))
     }
 
@@ -51,18 +53,6 @@ impl Quota {
             amount: 0,
         };
         permit.grow(amount).then_some(permit)
-    }
-
-    /// Waits for a permit for one unit.
-    pub(super) async fn acquire(&self, client: IpAddr) -> Permit {
-        loop {
-            let mut released = pin!(self.0.released.notified());
-            released.as_mut().enable();
-            if let Some(permit) = self.try_acquire(client, 1) {
-                return permit;
-            }
-            released.await;
-        }
     }
 }
 
@@ -76,7 +66,7 @@ impl Permit {
         let limit = self.quota.0.total;
         let mut usage = lock(&self.quota.0.usage);
         let own = usage.by_client.get(&self.client).unwrap_or(&0) + more;
-        let fits = usage.total + more <= limit && own <= limit - limit / 4;
+        let fits = usage.total + more <= limit && own <= share_of(limit);
         if fits && more > 0 {
             usage.by_client.insert(self.client, own);
             usage.total += more;
@@ -97,15 +87,53 @@ impl Drop for Permit {
             Some(own) if *own > self.amount => *own -= self.amount,
             _ => drop(usage.by_client.remove(&self.client)),
         }
-        drop(usage);
-        self.quota.0.released.notify_waiters();
+    }
+}
+
+/// A semaphore of which one client may hold three quarters. Waiters queue, so a release wakes only one of them.
+#[derive(Debug)]
+pub(super) struct FairSemaphore {
+    share: usize,
+    total: Arc<Semaphore>,
+    by_client: Mutex<HashMap<IpAddr, Weak<Semaphore>>>,
+}
+
+impl FairSemaphore {
+    pub(super) fn new(total: usize) -> FairSemaphore {
+        FairSemaphore {
+            share: share_of(total),
+            total: Arc::new(Semaphore::new(total)),
+            by_client: Mutex::default(),
+        }
+    }
+
+    /// Waits for one unit of the client's share and one of the total. Dropping them releases them.
+    pub(super) async fn acquire(&self, client: IpAddr) -> [OwnedSemaphorePermit; 2] {
+        let own = self.of_client(client).acquire_owned().await;
+        let total = self.total.clone().acquire_owned().await;
+        [own, total].map(|permit| permit.expect("the semaphores are never closed"))
+    }
+
+    fn of_client(&self, client: IpAddr) -> Arc<Semaphore> {
+        let mut by_client = lock(&self.by_client);
+        if let Some(own) = by_client.get(&client).and_then(Weak::upgrade) {
+            return own;
+        }
+        // Forget past clients before the map grows.
+        if by_client.len() == by_client.capacity() {
+            by_client.retain(|_, own| own.strong_count() > 0);
+        }
+        let own = Arc::new(Semaphore::new(self.share));
+        by_client.insert(client, Arc::downgrade(&own));
+        own
     }
 }
 
 #[cfg(test)]
 mod tests {
     use std::net::Ipv4Addr;
-    use std::task::{Context, Waker};
+    use std::pin::pin;
+    use std::task::{Context, Poll, Waker};
 
     use super::*;
 
@@ -126,14 +154,32 @@ mod tests {
         assert!(lock(&quota.0.usage).by_client.is_empty());
     }
 
+    fn acquire_now(semaphore: &FairSemaphore, client: IpAddr) -> Option<[OwnedSemaphorePermit; 2]> {
+        match pin!(semaphore.acquire(client)).poll(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(permits) => Some(permits),
+            Poll::Pending => None,
+        }
+    }
+
+    #[test]
+    fn semaphore_forgets_past_clients() {
+        let semaphore = FairSemaphore::new(4);
+        for client in 0..1000 {
+            assert!(acquire_now(&semaphore, Ipv4Addr::from_bits(client).into()).is_some());
+        }
+        assert!(lock(&semaphore.by_client).len() < 100);
+    }
+
     #[test]
     fn acquire_waits_for_a_release() {
-        let quota = Quota::new(4);
+        let semaphore = FairSemaphore::new(4);
         let mut context = Context::from_waker(Waker::noop());
-        let share = quota.try_acquire(GREEDY, 3).expect("free");
-        let mut more = pin!(quota.acquire(GREEDY));
+        let share = [GREEDY; 3].map(|client| acquire_now(&semaphore, client).expect("free"));
+        let mut more = pin!(semaphore.acquire(GREEDY));
         assert!(more.as_mut().poll(&mut context).is_pending());
-        drop(quota.try_acquire(OTHER, 1).expect("the last one"));
+        let last = acquire_now(&semaphore, OTHER).expect("the last one");
+        assert!(acquire_now(&semaphore, OTHER).is_none());
+        drop(last);
         assert!(more.as_mut().poll(&mut context).is_pending());
         drop(share);
         assert!(more.as_mut().poll(&mut context).is_ready());

@@ -57,7 +57,7 @@ impl Router {
         let mut response = served.unwrap_or_else(HttpResponse::from);
         let headers = response.headers_mut();
         headers.insert(VERSION, HeaderValue::from_static(RQLITE));
-        if scope == Scope::Probes {
+        if scope == Scope::Probes || client.is_stream() {
             headers.insert(CONNECTION, HeaderValue::from_static("close"));
         }
         response

@@ -3,7 +3,7 @@
 //! One thread serves all connections, and blocking work goes to its runtime's thread pool. At the connection limit, a
 //! new connection evicts an idle one, so idle connections never lock a client out. If none is idle, the new one may
 //! serve only probes. There are timeouts for the handshake, the request head, the body, and for a client that does not
-//! read its response.
+//! read its response. Watch streams have a limit of their own, and do not count as connections here.
 
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
@@ -23,7 +23,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
-use tokio::task::{JoinHandle as Task, JoinSet};
+use tokio::task::{JoinHandle as Task, JoinSet, yield_now};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
@@ -158,6 +158,8 @@ async fn listen(
     port.listener.set_nonblocking(true)?;
     let listener = TcpListener::from_std(port.listener)?;
     let mut open: Vec<Open> = Vec::new();
+    // Kept apart, so that accepting a connection does not scan thousands of them.
+    let mut streams: Vec<Task<()>> = Vec::new();
     let reserve = match port.scope {
         Scope::All => RESERVE,
         Scope::Health | Scope::Probes => 0,
@@ -176,6 +178,13 @@ async fn listen(
             }
         };
         open.retain(|one| !one.task.is_finished());
+        for one in open.extract_if(.., |one| one.client.is_stream()) {
+            if streams.len() == streams.capacity() {
+                streams.retain(|task| !task.is_finished());
+                streams.reserve(streams.len());
+            }
+            streams.push(one.task);
+        }
         if open.len() + reserve >= port.connections_max {
             close_idle(&mut open);
         }
@@ -202,12 +211,14 @@ async fn listen(
             client,
             scope,
         });
+        // Let it read its request. Otherwise a burst of connections would look idle, and evict each other.
+        yield_now().await;
     }
     drop(listener);
     let all = async {
-        for one in &mut open {
+        for task in open.into_iter().map(|one| one.task).chain(streams) {
             // The connection has logged its own errors.
-            let _ = (&mut one.task).await;
+            let _ = task.await;
         }
     };
     let _ = timeout(STOP, all).await;
@@ -224,7 +235,7 @@ struct Connection {
 
 impl Connection {
     async fn serve(self, stream: TcpStream, tls: Option<TlsConfig>) {
-        let peer = self.peer;
+        let (peer, client) = (self.peer, self.client.clone());
         // A socket without these options is slower, but still correct.
         let _ = stream.set_nodelay(true);
         #[cfg(target_os = "linux")]
@@ -240,6 +251,7 @@ impl Connection {
                 }
             }
         };
+        client.closed();
         if let Err(error) = served {
             log::debug!("HTTP from {peer}: {error}");
         }

@@ -224,7 +224,7 @@ pub(crate) fn serve(run: &Run) -> Result<()> {
     let mut builder = settings(run, tls.as_ref())?;
     let http = run.http.bind(tls.as_ref())?;
     if let Some(url) = http.url(&run.address) {
-        builder = builder.http_url(url).reserve_files(http::FILES_MAX);
+        builder = builder.http_url(url).reserve_files(http.files_max());
     }
     let node = builder.start().map_err(|error| explain(&error, run))?;
     log::info!(

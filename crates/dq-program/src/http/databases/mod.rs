@@ -29,7 +29,7 @@ use tokio::task::spawn_blocking;
 use super::client::Client;
 use super::members::KnownNodes;
 use super::parameters::Parameters;
-use super::quota::Quota;
+use super::quota::FairSemaphore;
 use super::response::{Failure, HttpResponse, with_content};
 use super::stream::Stream;
 use crate::backup::write::file_pages;
@@ -56,7 +56,7 @@ pub(super) struct Databases {
     source: Source,
     /// The default database.
     database: String,
-    sent: Quota,
+    sent: FairSemaphore,
     /// One database is loaded at a time.
     loaded: Arc<Semaphore>,
 }
@@ -90,7 +90,7 @@ impl Databases {
         Databases {
             source,
             database,
-            sent: Quota::new(SENT_MAX),
+            sent: FairSemaphore::new(SENT_MAX),
             loaded: Arc::new(Semaphore::new(1)),
         }
     }

@@ -33,6 +33,7 @@ use dq_wire::batch::Options;
 use http_body_util::BodyExt;
 use hyper::StatusCode;
 use hyper::body::{Body as _, Incoming};
+use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
@@ -43,14 +44,14 @@ use super::CONNECTIONS_MAX;
 use super::client::Client;
 use super::members::KnownNodes;
 use super::parameters::Parameters;
-use super::quota::{Permit, Quota};
+use super::quota::{FairSemaphore, Permit, Quota};
 use super::response::{Failure, HttpResponse, RESPONSE_MAX, indented, json};
 use crate::sql::classify::{StatementKind, controls_transaction};
 use crate::sql::errors::explain;
 use crate::sql::splitter;
 
 /// Maximum blocking threads. Each connection may need one, to find the leader or to send a large request.
-pub(super) const THREADS_MAX: usize = CONNECTIONS_MAX + watch::THREADS_MAX;
+pub(super) const THREADS_MAX: usize = CONNECTIONS_MAX + watch::THREADS_MAX + watch::OPENING_MAX;
 
 /// Maximum connections to the leader.
 pub(super) const SESSIONS_MAX: usize = sessions::POOL_SIZE * sessions::DATABASES_MAX;
@@ -95,23 +96,26 @@ pub(super) struct Sql {
     database: String,
     streams: Quota,
     /// Limits how many watched queries run at once.
-    watched: Quota,
+    watched: Arc<FairSemaphore>,
+    /// Limits how many streams are being opened at once.
+    opening: Arc<Semaphore>,
     memory: Quota,
     /// The sequence number of the last `?queue` request.
     sequence: AtomicU64,
 }
 
 impl Sql {
-    /// `config` is that of a client of the cluster.
-    pub(super) fn new(config: Config, node: &Node, database: String) -> Sql {
+    /// `config` is that of a client of the cluster. `streams` limits the watch streams.
+    pub(super) fn new(config: Config, node: &Node, database: String, streams: usize) -> Sql {
         // Requests have a timeout of their own.
         let config = config.request_timeout(None);
         Sql {
             sessions: Sessions::new(config, KnownNodes::new(node), node.address().to_owned()),
             readers: node.readers().clone(),
             database,
-            streams: Quota::new(watch::STREAMS_MAX),
-            watched: Quota::new(watch::THREADS_MAX),
+            streams: Quota::new(streams),
+            watched: Arc::new(FairSemaphore::new(watch::THREADS_MAX)),
+            opening: Arc::new(Semaphore::new(watch::OPENING_MAX)),
             memory: Quota::new(MEMORY),
             sequence: AtomicU64::new(0),
         }

@@ -12,7 +12,7 @@ use dq_wire::batch::{NO_LEADER, Options};
 
 use super::fallback;
 use crate::http::members::KnownNodes;
-use crate::http::quota::Quota;
+use crate::http::quota::FairSemaphore;
 use crate::lock;
 
 /// The number of databases whose sessions are kept.
@@ -49,7 +49,7 @@ pub(super) struct Sessions {
 struct Database {
     name: String,
     leader: Pool,
-    in_flight: Quota,
+    in_flight: FairSemaphore,
     /// Idle read-only sessions on this node, the most recently used one last.
     local: Mutex<Vec<(Session, Instant)>>,
 }
@@ -162,7 +162,7 @@ impl Sessions {
             None => Arc::new(Database {
                 name: name.to_owned(),
                 leader: self.config.clone().connect_lazy(self.members.store(), name),
-                in_flight: Quota::new(POOL_SIZE),
+                in_flight: FairSemaphore::new(POOL_SIZE),
                 local: Mutex::default(),
             }),
         };

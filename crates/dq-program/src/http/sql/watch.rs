@@ -17,6 +17,7 @@ use dq_client::{Error, ErrorKind, ValueRef};
 use dq_server::{Interrupter, Reader, Watch};
 use dq_wire::batch::too_large;
 use http_body_util::Either;
+use hyper::header::{HeaderName, HeaderValue};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
@@ -24,13 +25,13 @@ use super::results::{ResultFormat, Results, describe};
 use super::{Buffer, Sql, TIME, types};
 use crate::http::client::Client;
 use crate::http::parameters::Parameters;
-use crate::http::quota::Quota;
+use crate::http::quota::{FairSemaphore, Quota};
 use crate::http::response::{Failure, HttpResponse, RESPONSE_MAX, with_content};
 use crate::http::stream::{Stream, StreamWriter};
 use crate::lock;
 
-/// Maximum concurrent streams.
-pub(super) const STREAMS_MAX: usize = 64;
+/// Maximum streams being opened at once. After a restart, all browsers reconnect together.
+pub(super) const OPENING_MAX: usize = 4;
 
 /// Maximum queries per stream.
 const QUERIES_MAX: usize = 16;
@@ -40,6 +41,9 @@ pub(super) const THREADS_MAX: usize = 4;
 
 /// Keep-alive interval, for proxies that close idle connections.
 const HEARTBEAT: Duration = Duration::from_secs(15);
+
+/// Tells nginx whether to buffer a response. By default it holds events back until its buffer is full.
+const BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
 
 /// One query of a stream.
 struct Query {
@@ -55,7 +59,7 @@ struct EventStream {
     out: StreamWriter,
     /// The hash of the last result of each query, 0 before the first.
     seen: Mutex<Vec<u64>>,
-    threads: Quota,
+    threads: Arc<FairSemaphore>,
     memory: Quota,
     address: std::net::IpAddr,
 }
@@ -86,18 +90,20 @@ impl Sql {
             let message = format!("a stream has {QUERIES_MAX} queries at most");
             return Err(Failure::bad(message));
         }
-        let held = (self.streams.try_acquire(client.address(), 1), client.keep());
-        if held.0.is_none() {
-            let message = "too many streams: put several queries into one, or use another node";
+        let Some(permit) = self.streams.try_acquire(client.address(), 1) else {
+            let message = "too many streams: put several queries into one, use another node, or raise --http-streams";
             return Err(Failure::unavailable(message));
-        }
+        };
+        client.begin_stream(permit);
         let end = CancelOnDrop::default();
         let readers = self.readers.clone();
         let database = parameters.get("db").unwrap_or(&self.database).to_owned();
         let (interrupter, max_age) = (end.0.clone(), super::max_age(parameters)?);
         let seen = parse_id(last, texts.len());
         let (form, known) = (ResultFormat::of(parameters), seen.clone());
+        let opening = self.opening.clone().acquire_owned().await;
         let begin = move || {
+            let _opening = opening;
             let reader =
                 (readers.open(&database)).map_err(|error| super::refused(&database, &error))?;
             let reader = reader.interrupter(&interrupter);
@@ -121,7 +127,7 @@ impl Sql {
         });
         let stopping = client.stopping();
         tokio::spawn(async move {
-            let _held = (held, end);
+            let _end = end;
             tokio::select! {
                 why = follow(queries, &stream) => {
                     log::debug!("HTTP: a stream has ended: {why}");
@@ -132,7 +138,10 @@ impl Sql {
                 () = stopping => {}
             }
         });
-        Ok(with_content("text/event-stream", "").map(|_| Either::Right(content)))
+        let mut response = with_content("text/event-stream", "");
+        let headers = response.headers_mut();
+        headers.insert(BUFFERING, HeaderValue::from_static("no"));
+        Ok(response.map(|_| Either::Right(content)))
     }
 }
 
