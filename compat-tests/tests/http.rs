@@ -320,6 +320,7 @@ fn dashboard_lists_slow_statements_without_values() {
     let query = format!(r#"[["{}", "secret"]]"#, slow("reader"));
     assert_contains!(post(&http, "/db/query?level=none", &query).body, "1000000");
     let facts = get(&http, "/page.json").body;
+    assert_contains!(facts, r#""pattern":"WITH RECURSIVE reader"#);
     for text in [facts, server.log()] {
         for name in ["reader", "text", "prepared"] {
             assert_contains!(text, &format!("RECURSIVE {name}"));

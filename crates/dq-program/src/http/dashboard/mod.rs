@@ -4,6 +4,7 @@
 //! this node, and nothing else.
 
 pub(super) mod history;
+mod pattern;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -121,6 +122,8 @@ struct SlowStatement<'m> {
     ms: f64,
     database: &'m str,
     sql: &'m str,
+    /// The SQL without its literals.
+    pattern: String,
 }
 
 /// Returns the slow statements, the newest first.
@@ -133,6 +136,7 @@ fn slow_statements(metrics: &Metrics) -> Vec<SlowStatement<'_>> {
             ms: one.duration_us as f64 / 1000.0,
             database: &one.database,
             sql: &one.sql,
+            pattern: pattern::pattern(&one.sql),
         }
     });
     statements.collect()
