@@ -37,6 +37,10 @@ const THREADS_MAX: usize = super::sql::THREADS_MAX + super::databases::THREADS_M
 /// Connections reserved for probes while all others have requests in flight.
 const RESERVE: usize = 16;
 
+/// Connections that may wait to be accepted. With the default of 128, the kernel drops many when browsers reconnect
+/// together.
+const BACKLOG: i32 = 4096;
+
 /// Timeout for a TLS handshake.
 const HANDSHAKE: Duration = Duration::from_secs(10);
 
@@ -156,6 +160,7 @@ async fn listen(
     mut stopping: watch::Receiver<bool>,
 ) -> io::Result<()> {
     port.listener.set_nonblocking(true)?;
+    socket2::SockRef::from(&port.listener).listen(BACKLOG)?;
     let listener = TcpListener::from_std(port.listener)?;
     let mut open: Vec<Open> = Vec::new();
     // Kept apart, so that accepting a connection does not scan thousands of them.
