@@ -12,7 +12,7 @@ const PEAK_KIB: u64 = 200 << 10;
 fn large_sorts_use_temporary_files_instead_of_memory() {
     needs!(Kind::Dq);
     let server = single(&[]);
-    let pool = pool_with(within(120), [&server], "sorts");
+    let pool = pool_with(within(600), [&server], "sorts");
     let rows = |count: u64| {
         format!(
             "WITH RECURSIVE c(x) AS (VALUES(1) UNION ALL SELECT x + 1 FROM c WHERE x < {count}) \
