@@ -327,6 +327,10 @@ fn restore_checks_the_manifest_first() {
     cluster.run("backup", &all);
     cluster.execute("a", "DELETE FROM t");
 
+    fs::write(all.join("b-wal"), "of another copy").expect("written");
+    cluster.refuses("restore --replace", &all, "\"b\" has a stray -wal file");
+    fs::remove_file(all.join("b-wal")).expect("removed");
+
     // SQLite's own check accepts a changed value.
     let (file, manifest) = (all.join("b"), all.join(MANIFEST));
     let mut bytes = fs::read(&file).expect("it is there");
@@ -402,11 +406,30 @@ fn latest_is_the_newest_good_backup() {
     assert_eq!(cluster.count("app", "t"), 3);
 
     // It never falls back to older data, and does not guess which clock is wrong.
+    fs::remove_file(day(3).join(MANIFEST)).expect("removed");
+    latest.fails_with("has no manifest, unlike older backups");
     fs::rename(day(3), cluster.path("2091-01-01T00-00-00Z")).expect("renamed");
     latest.fails_with("dated in the future");
     fs::remove_dir_all(cluster.path("2091-01-01T00-00-00Z")).expect("removed");
     latest.fails_with("is missing");
     assert_eq!(cluster.count("app", "t"), 3);
+}
+
+#[test]
+fn retention_does_not_count_a_backup_that_has_lost_files() {
+    let cluster = or_return!(Setting::new());
+    cluster.execute("app", "CREATE TABLE t (a)");
+    let day = |day: u32| cluster.path(&format!("2020-01-0{day}T00-00-00Z"));
+    for path in [day(1), day(2), day(3)] {
+        cluster.run("backup", &path);
+    }
+    fs::remove_file(day(3).join("app")).expect("removed");
+    let location = cluster.dir.path().to_str().expect("UTF-8");
+    let schedule = ["--backup-to", location, "--backup-keep", "2"];
+    let node = testutil::start(Kind::Dq, Options::quick(1).with(&schedule));
+    pool([&node], "app").run("CREATE TABLE t (a)");
+    wait_for(DEADLINE, "the oldest is deleted", || !day(1).exists());
+    assert!(day(2).join("app").exists());
 }
 
 #[test]

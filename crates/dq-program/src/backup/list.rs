@@ -95,7 +95,18 @@ pub(super) fn latest(target: &Target) -> Result<Stored> {
             State::Good if entry.time > SystemTime::now() + RETRY => {
                 bail!("{name} is dated in the future, so it may not be the latest: {advice}")
             }
-            State::Good => return Ok(Stored::of(target, &name)),
+            State::Good => {
+                let backup = Stored::of(target, &name);
+                let has_manifest = |entry: &Entry| {
+                    matches!(Stored::of(target, &entry.name()).manifest(), Ok(Some(_)))
+                };
+                if backup.manifest()?.is_none() && entries.iter().any(has_manifest) {
+                    bail!(
+                        "{name} has no manifest, unlike older backups, so it may be incomplete: {advice}"
+                    );
+                }
+                return Ok(backup);
+            }
         }
     }
     bail!("{target} has no good backup: {advice}")

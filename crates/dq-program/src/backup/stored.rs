@@ -100,6 +100,21 @@ impl Stored {
         Ok(missing)
     }
 
+    /// Returns whether the backup is known to have all its files. Without a manifest, any file will do.
+    pub(super) fn has_its_files(&self) -> bool {
+        match (self.manifest(), self) {
+            (Ok(Some(manifest)), _) => self
+                .missing(&manifest.files)
+                .is_ok_and(|missing| missing.is_empty()),
+            (Ok(None), Stored::Directory(_)) => true,
+            #[cfg(feature = "s3")]
+            (Ok(None), Stored::Bucket(bucket, name)) => {
+                bucket.files(name).is_ok_and(|files| !files.is_empty())
+            }
+            (Err(_), _) => false,
+        }
+    }
+
     /// Returns the selected databases, or all if none is selected, once each of them has been verified.
     pub(super) fn fetch(&self, selected: &[String]) -> Result<Fetched> {
         let Some(Manifest { files, .. }) = self.manifest()? else {
@@ -115,6 +130,17 @@ impl Stored {
         for ((name, path), record) in fetched.files.iter().zip(&records) {
             if manifest::checksum(path).map_err(|error| at(path, &error))? != record.sha256 {
                 changed.push(format!("database {} has a wrong checksum", quoted(name)));
+            }
+            // SQLite would apply these to the verified file.
+            for suffix in ["-wal", "-journal"] {
+                let mut companion = path.clone().into_os_string();
+                companion.push(suffix);
+                if fs::metadata(companion).is_ok_and(|file| file.len() > 0) {
+                    changed.push(format!(
+                        "database {} has a stray {suffix} file",
+                        quoted(name)
+                    ));
+                }
             }
         }
         self.refuse(&changed)?;

@@ -30,6 +30,7 @@ use dq_server::{Meter, Node};
 use dq_vfs::{PAGE_SIZE, Vfs};
 use indicatif::{HumanBytes, ProgressBar};
 
+use super::stored::Stored;
 use super::write::{StagingDir, at, parent};
 use crate::Result;
 use owner::Owner;
@@ -225,16 +226,24 @@ impl Worker {
             self.report(|metrics| metrics.last_good = None);
             return Err(error);
         }
-        let entries = self.target.list()?;
+        let mut entries = self.target.list()?;
+        entries.sort_by_key(|entry| std::cmp::Reverse(entry.time));
         // A backup dated in the future, by a wrong clock, would stall the schedule.
         let limit = SystemTime::now() + self.every.min(RETRY);
         let newest = |is_counted: fn(State) -> bool| {
-            let counted = entries.iter().filter(|entry| is_counted(entry.state));
-            let times = counted.map(|entry| entry.time);
-            times.filter(|time| *time <= limit).max()
+            let mut counted = entries
+                .iter()
+                .filter(|entry| is_counted(entry.state) && entry.time <= limit);
+            counted
+                .find(|entry| self.has_its_files(entry))
+                .map(|entry| entry.time)
         };
         self.report(|metrics| metrics.last_good = newest(|state| state == State::Good));
         Ok(newest(|state| state != State::Unfinished))
+    }
+
+    fn has_its_files(&self, entry: &Entry) -> bool {
+        Stored::of(&self.target, &entry.name()).has_its_files()
     }
 
     /// Checks that the target does not hold another cluster's backups.
@@ -250,7 +259,7 @@ impl Worker {
         if !is_ours {
             bail!(
                 "the backups there are those of another cluster: give this one its own location, or, if the other one \
-                 is gone, delete {CLUSTER_FILE} there"
+                 is gone, first restore what you need, and then delete {CLUSTER_FILE} there"
             );
         }
         Ok(())
@@ -356,7 +365,11 @@ impl Worker {
     }
 
     fn delete_old(&self, newest: &Entry) {
-        let deleted = self.target.list().and_then(|entries| {
+        let deleted = self.target.list().and_then(|mut entries| {
+            // A backup that has lost files must not displace an intact one. It is left for the operator to look at.
+            entries.retain(|entry| {
+                entry.state != State::Good || entry == newest || self.has_its_files(entry)
+            });
             // One backup that cannot be deleted must not keep the older ones.
             let mut result = Ok(());
             for entry in obsolete(entries, newest, self.keep) {
