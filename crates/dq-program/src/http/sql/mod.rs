@@ -33,7 +33,6 @@ use dq_wire::batch::Options;
 use http_body_util::BodyExt;
 use hyper::StatusCode;
 use hyper::body::{Body as _, Incoming};
-use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
@@ -95,10 +94,12 @@ pub(super) struct Sql {
     /// The default database.
     database: String,
     streams: Quota,
+    /// Keeps one client from using up the node's watches.
+    queries: Quota,
     /// Limits how many watched queries run at once.
     watched: Arc<FairSemaphore>,
     /// Limits how many streams are being opened at once.
-    opening: Arc<Semaphore>,
+    opening: FairSemaphore,
     memory: Quota,
     /// The sequence number of the last `?queue` request.
     sequence: AtomicU64,
@@ -114,8 +115,9 @@ impl Sql {
             readers: node.readers().clone(),
             database,
             streams: Quota::new(streams),
+            queries: Quota::new(watch::WATCHES_MAX),
             watched: Arc::new(FairSemaphore::new(watch::THREADS_MAX)),
-            opening: Arc::new(Semaphore::new(watch::OPENING_MAX)),
+            opening: FairSemaphore::new(watch::OPENING_MAX),
             memory: Quota::new(MEMORY),
             sequence: AtomicU64::new(0),
         }

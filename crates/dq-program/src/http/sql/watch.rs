@@ -33,6 +33,9 @@ use crate::lock;
 /// Maximum streams being opened at once. After a restart, all browsers reconnect together.
 pub(super) const OPENING_MAX: usize = 4;
 
+/// The node's limit on watches.
+pub(super) const WATCHES_MAX: usize = 10_000;
+
 /// Maximum queries per stream.
 const QUERIES_MAX: usize = 16;
 
@@ -94,6 +97,11 @@ impl Sql {
             let message = "too many streams: put several queries into one, use another node, or raise --http-streams";
             return Err(Failure::unavailable(message));
         };
+        let Some(watches) = self.queries.try_acquire(client.address(), texts.len()) else {
+            return Err(Failure::unavailable(
+                "too many watched queries: use another node",
+            ));
+        };
         client.begin_stream(permit);
         let end = CancelOnDrop::default();
         let readers = self.readers.clone();
@@ -101,7 +109,7 @@ impl Sql {
         let (interrupter, max_age) = (end.0.clone(), super::max_age(parameters)?);
         let seen = parse_id(last, texts.len());
         let (form, known) = (ResultFormat::of(parameters), seen.clone());
-        let opening = self.opening.clone().acquire_owned().await;
+        let opening = self.opening.acquire(client.address()).await;
         let begin = move || {
             let _opening = opening;
             let reader =
@@ -127,7 +135,7 @@ impl Sql {
         });
         let stopping = client.stopping();
         tokio::spawn(async move {
-            let _end = end;
+            let _held = (end, watches);
             tokio::select! {
                 why = follow(queries, &stream) => {
                     log::debug!("HTTP: a stream has ended: {why}");
