@@ -42,8 +42,11 @@ fn largest_single_entry_replicates_on_one_stream() {
     let servers = voters(&[Kind::Dq; 2], &Options::default());
     let large = long_timeout_pool(&servers);
     large.run("CREATE TABLE t (data)");
-    large.run("INSERT INTO t VALUES (zeroblob(200000000))");
-    assert_eq!(large.number("SELECT length(data) FROM t"), 200_000_000);
+    large.run(
+        "WITH RECURSIVE c(x) AS (VALUES(1) UNION ALL SELECT x + 1 FROM c WHERE x < 200) \
+         INSERT INTO t SELECT zeroblob(1000000) FROM c",
+    );
+    assert_eq!(large.number("SELECT sum(length(data)) FROM t"), 200_000_000);
     for server in &servers {
         let log = server.log();
         assert!(!log.contains("has stopped reading"), "{log}");
