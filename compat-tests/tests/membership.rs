@@ -131,7 +131,18 @@ fn member_at(machines: &[Machine], node: usize) -> Member {
 /// Waits until there are three members, which all vote.
 fn wait_for_voters(machines: &[Machine]) -> Vec<Member> {
     let vote = |all: &Vec<Member>| all.iter().map(|m| m.role).eq([Role::Voter; 3]);
-    wait_until(TIMEOUT, || members(machines), vote)
+    // The leader lists a promotion before it has replicated it, and killing the leader then would undo it.
+    let is_replicated = |all: &Vec<Member>| {
+        let mut views = all
+            .iter()
+            .map(|member| cluster(machines).members_at(&member.address));
+        views.all(|view| view.map_or(true, |view| view == *all))
+    };
+    wait_until(
+        TIMEOUT,
+        || members(machines),
+        |all| vote(all) && is_replicated(all),
+    )
 }
 
 fn pool(machines: &[Machine]) -> Pool {
