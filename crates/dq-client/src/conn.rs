@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use dq_wire::batch::{Batch, Results};
 use dq_wire::header::response_type;
+use dq_wire::pages::{Notification, PageRequest, PageResponse};
 use dq_wire::{DecodeError, Request, Response};
 
 use crate::config::Config;
@@ -90,6 +91,25 @@ impl Interrupt {
         }
     }
 
+    /// Sends a notification of a page session.
+    pub(crate) fn notify(&self, notification: Notification) -> io::Result<()> {
+        self.lock().notify(notification)
+    }
+
+    /// Sends a keepalive for a page session, unless a request is being sent, which could block for a long time.
+    pub(crate) fn keep_alive(&self, has_worked: bool) {
+        let notification = if has_worked {
+            Notification::Progress
+        } else {
+            Notification::Keepalive
+        };
+        if let Ok(state) = self.0.try_lock()
+            && state.notify(notification).is_err()
+        {
+            state.stream.shut_down();
+        }
+    }
+
     /// Closes the connection if an interrupted request of this generation is still in flight.
     pub(crate) fn give_up(&self, generation: u64) {
         let state = self.lock();
@@ -108,6 +128,12 @@ impl Interrupt {
 }
 
 impl InterruptState {
+    fn notify(&self, notification: Notification) -> io::Result<()> {
+        let mut out = Vec::new();
+        PageRequest::Notify(notification).encode(&mut out);
+        (&*self.stream).write_all(&out)
+    }
+
     fn interrupt(&mut self) -> io::Result<()> {
         if !self.busy || self.sent {
             return Ok(());
@@ -414,6 +440,12 @@ impl Conn {
     pub(crate) fn call(&mut self, request: &Request<'_>) -> Result<Reply<'_>> {
         self.send(request)?;
         self.receive()
+    }
+
+    /// Like [`Conn::call`], for a page request.
+    pub(crate) fn call_pages(&mut self, request: &PageRequest<'_>) -> Result<PageResponse<'_>> {
+        self.send_with(|protocol, out| protocol.send_pages(request, out))?;
+        self.receive_with(|reply| PageResponse::decode(reply.body))
     }
 
     /// Abandons all outstanding requests: sends INTERRUPT and skips up to `limit` bytes of their responses. If

@@ -141,6 +141,8 @@ mod deserialize;
 mod error;
 mod leader;
 mod migrate;
+#[doc(hidden)]
+pub mod pages;
 mod params;
 #[doc(hidden)]
 pub mod pipe;

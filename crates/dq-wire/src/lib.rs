@@ -65,6 +65,7 @@ pub mod configuration;
 pub mod disk;
 pub mod entry;
 pub mod header;
+pub mod pages;
 pub mod raft_rpc;
 pub mod report;
 pub mod request;

@@ -20,9 +20,10 @@
 //! Readers cannot write, and have no multi-statement transactions.
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use dq_client::pages::PageClient;
 use dq_client::{Column, Config, ErrorKind, FromRow, MemStore, Params, Pool, Result, Row, local};
 
 pub use changes::Changes;
@@ -48,6 +49,7 @@ pub mod invalidation;
 mod leader;
 #[cfg(feature = "tokio")]
 mod long_run;
+pub mod pages;
 mod point_read;
 pub(crate) mod registry;
 mod result_hash;
@@ -117,6 +119,7 @@ pub struct Readers {
     /// Settings of the connections to the leader.
     config: Arc<Config>,
     known: Arc<[String]>,
+    page_client: Arc<OnceLock<PageClient>>,
 }
 
 impl Readers {
@@ -125,16 +128,25 @@ impl Readers {
             shared,
             config: Arc::new(config),
             known: known.into(),
+            page_client: Arc::default(),
         }
     }
 
     /// See [`Node::pool`](crate::Node::pool).
     pub(crate) fn pool(&self, database: &str) -> Pool {
-        let store = Members {
+        Config::clone(&self.config).connect_lazy(self.members(), database)
+    }
+
+    fn page_client(&self) -> &PageClient {
+        let new = || PageClient::new(Config::clone(&self.config), self.members());
+        self.page_client.get_or_init(new)
+    }
+
+    fn members(&self) -> Members {
+        Members {
             store: MemStore::new(self.known.iter().cloned()),
             shared: self.shared.clone(),
-        };
-        Config::clone(&self.config).connect_lazy(store, database)
+        }
     }
 
     pub(crate) fn shared(&self) -> &Shared {
@@ -152,10 +164,14 @@ impl Readers {
     /// # Errors
     /// The name is not valid for a database, or the node has stopped.
     pub fn open(&self, database: &str) -> Result<Reader> {
-        let name = database.as_bytes().to_vec().into();
-        let response = self.shared.mailbox.ask(|reply| Mail::Reader(name, reply));
-        let found = response.recv().map_err(|_| self.shared.stopped())?;
+        let found = self.database(database)?;
         Reader::open(self.shared.clone(), found, self.pool(database))
+    }
+
+    fn database(&self, name: &str) -> Result<Arc<Database>> {
+        let name = name.as_bytes().to_vec().into();
+        let response = self.shared.mailbox.ask(|reply| Mail::Reader(name, reply));
+        response.recv().map_err(|_| self.shared.stopped())
     }
 }
 

@@ -86,7 +86,10 @@ pub struct Database {
 pub struct ReaderPin {
     database: Bytes,
     reading: Mutex<Option<Reading>>,
-    interrupt: InterruptHandle,
+    /// `None` for a [`PageReader`](super::pages::PageReader), whose SQLite is not ours.
+    interrupt: Option<InterruptHandle>,
+    /// The last read that the event loop has aborted, or 0.
+    aborted: AtomicU64,
     outdated: AtomicBool,
 }
 
@@ -352,11 +355,26 @@ impl Database {
 impl ReaderPin {
     pub(super) fn new(database: Bytes, interrupt: InterruptHandle) -> ReaderPin {
         ReaderPin {
+            interrupt: Some(interrupt),
+            ..ReaderPin::without_sqlite(database)
+        }
+    }
+
+    pub(super) fn without_sqlite(database: Bytes) -> ReaderPin {
+        ReaderPin {
             database,
             reading: Mutex::default(),
-            interrupt,
+            interrupt: None,
+            aborted: AtomicU64::new(0),
             outdated: AtomicBool::new(false),
         }
+    }
+
+    /// Returns the pinned version, unless the read has been aborted.
+    pub(super) fn version(&self) -> Option<Version> {
+        let mut reading = lock(&self.reading);
+        reading.take_if(|it| it.known == Some(self.aborted.load(Ordering::Acquire)));
+        reading.as_ref().map(|reading| reading.version.clone())
     }
 
     /// Returns the name of the connection's database.
@@ -409,13 +427,18 @@ impl ReaderPin {
 
     /// Aborts this read if it is still in progress.
     pub fn interrupt(&self, id: ReadId) {
-        // If the lock is held, a read is starting or finishing, so this one is already over or about to be.
-        if let Ok(reading) = self.reading.try_lock()
+        self.aborted.store(id, Ordering::Release);
+        // If the lock is held, a read is starting or finishing, so this one is already over or about to be. Or a page is
+        // being read, and the next one fails.
+        if let Ok(mut reading) = self.reading.try_lock()
             && (reading.as_ref()).is_some_and(|reading| reading.known == Some(id))
         {
             self.outdated.store(true, Ordering::Relaxed);
-            // Interrupt permanently, because a plain interrupt is lost on a statement that is about to start.
-            self.interrupt.end();
+            match &self.interrupt {
+                // Interrupt permanently, because a plain interrupt is lost on a statement that is about to start.
+                Some(interrupt) => interrupt.end(),
+                None => *reading = None,
+            }
         }
     }
 }

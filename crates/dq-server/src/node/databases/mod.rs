@@ -13,10 +13,12 @@ use super::leader::Leader;
 use super::leader::head::Head;
 use super::sessions::connection::ConnId;
 use apply::{Databases, EntryError, Frames, Unfinished};
+use change_log::ChangeLog;
 use pins::PinTracker;
 use snapshots::Snapshots;
 
 pub mod apply;
+pub(crate) mod change_log;
 pub(crate) mod pins;
 pub(crate) mod snapshots;
 
@@ -86,6 +88,9 @@ impl DatabaseRegistry {
             return false;
         };
         self.pins.moved(&database.committed, version);
+        if let Some(changes) = &mut database.changes {
+            changes.record(&database.committed, version);
+        }
         database.committed = version.clone();
         true
     }
@@ -168,6 +173,8 @@ pub struct Database {
     pub damage_logged: bool,
     /// The number of client connections that have the database open.
     pub opens: usize,
+    /// Its recent changes, once a page client has read it.
+    pub(crate) changes: Option<ChangeLog>,
 }
 
 impl Database {
@@ -177,6 +184,7 @@ impl Database {
             committed: version,
             damage_logged: false,
             opens: 0,
+            changes: None,
         }
     }
 

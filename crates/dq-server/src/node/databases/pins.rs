@@ -135,7 +135,7 @@ impl DatabaseRegistry {
             return pins.unpin(id);
         };
         let Some(handle) = &mut session.handle else {
-            return; // a job has it
+            return; // a job has it, or this is a page session
         };
         handle.db().release();
         session.sqlite = handle.memory();
@@ -186,6 +186,10 @@ impl Replica {
         if conn.dumped.is_some() {
             // The response to a dump cannot report a failure.
             return self.abort_connection(conn);
+        }
+        if let Some(pages) = conn.pages() {
+            pages.pin = None;
+            return;
         }
         let Some(session) = &mut conn.session else {
             return;

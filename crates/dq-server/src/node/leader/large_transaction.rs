@@ -28,8 +28,10 @@ use crate::node::{Leadership, Replica};
 pub(crate) struct LargeTransaction {
     conn: ConnId,
     database: Bytes,
-    /// The job that ran it, minus its write set.
-    finished: Finished,
+    /// The serial number of its session.
+    session: u64,
+    /// The job that ran it, minus its write set. `None` if a page client has sent it.
+    finished: Option<Finished>,
     write_set: WriteSet,
     /// The number of chunks applied so far.
     chunks: u32,
@@ -75,7 +77,7 @@ impl Replica {
         let [write_set] = &finished.write_sets[..] else {
             return Some(finished);
         };
-        let size = write_set.pages.len() * PAGE_SIZE;
+        let needs_chunks = self.needs_chunks(write_set);
         let session = conn.session.as_mut();
         let session = session.filter(|session| session.serial == finished.session);
         let (Some(session), Some(request), Some(leader)) =
@@ -92,10 +94,7 @@ impl Replica {
                     .check_size(&write_set.pages, write_set.page_count)
         };
         let head = leader.heads.get(&session.database).filter(is_valid);
-        let fits = size <= self.settings.chunks_above
-            || size <= self.settings.entry_bytes_max
-                && self.raft.driver.not_known_to_read_pieces().is_some();
-        if fits || head.is_none() {
+        if !needs_chunks || head.is_none() {
             return Some(finished);
         }
         // The job no longer reads its version, so neither the timeout nor the old-page limit may abort it.
@@ -106,13 +105,47 @@ impl Replica {
         leader.large.push_back(LargeTransaction {
             conn: conn.id,
             database: session.database.clone(),
-            finished,
+            session: finished.session,
+            finished: Some(finished),
             write_set,
             chunks: 0,
             applied: 0,
             proposed: None,
         });
         None
+    }
+
+    /// Like [`Replica::take_large`], for the checked commit of a page client.
+    pub(crate) fn take_large_pages(
+        &mut self,
+        conn: &Conn,
+        write_set: WriteSet,
+    ) -> Option<WriteSet> {
+        let needs_chunks = self.needs_chunks(&write_set);
+        let (true, Some(session), Some(leader)) =
+            (needs_chunks, &conn.session, &mut self.leadership.leader)
+        else {
+            return Some(write_set);
+        };
+        leader.large.push_back(LargeTransaction {
+            conn: conn.id,
+            database: session.database.clone(),
+            session: session.serial,
+            finished: None,
+            write_set,
+            chunks: 0,
+            applied: 0,
+            proposed: None,
+        });
+        None
+    }
+
+    fn needs_chunks(&self, write_set: &WriteSet) -> bool {
+        let size = write_set.pages.len() * PAGE_SIZE;
+        let fits = size <= self.settings.chunks_above
+            || size <= self.settings.entry_bytes_max
+                && self.raft.driver.not_known_to_read_pieces().is_some();
+        !fits
     }
 
     /// Proposes the next chunk of the first large transaction, once the previous chunk is applied.
@@ -126,7 +159,7 @@ impl Replica {
         }
         let conn = self.sessions.get(large.conn);
         let session = conn.and_then(|conn| conn.session.as_ref());
-        let is_open = session.is_some_and(|session| session.serial == large.finished.session);
+        let is_open = session.is_some_and(|session| session.serial == large.session);
         let leader = serving.filter(|_| is_open);
         let head = leader.and_then(|leader| leader.heads.get(&large.database));
         let Some(head) = head else {
@@ -199,12 +232,16 @@ impl Replica {
             return;
         };
         head.publish_last_chunk(begin, &pages, version.clone());
-        let mut finished = large.finished;
-        finished.handle.db().published(&version);
         self.with(large.conn, |node, conn| {
             node.leadership
                 .record_published(conn, &name, pages.len(), number);
-            node.finished(conn, finished);
+            match large.finished {
+                Some(mut finished) => {
+                    finished.handle.db().published(&version);
+                    node.finished(conn, finished);
+                }
+                None => node.pages_published(conn, &name, &version),
+            }
         });
     }
 
@@ -218,9 +255,13 @@ impl Replica {
         let Some(large) = leader.and_then(|leader| leader.large.pop_front()) else {
             return self.abort_large();
         };
-        let mut finished = large.finished;
-        finished.write_sets.push(large.write_set);
-        self.with(large.conn, |node, conn| node.finished(conn, finished));
+        self.with(large.conn, |node, conn| match large.finished {
+            Some(mut finished) => {
+                finished.write_sets.push(large.write_set);
+                node.finished(conn, finished);
+            }
+            None => node.publish_pages(conn, &large.database, &large.write_set),
+        });
     }
 
     /// Fails the first large transaction, and tells all nodes to discard its chunks.
@@ -228,23 +269,16 @@ impl Replica {
         let Some(large) = self.leadership.pop_large() else {
             return;
         };
-        let mut finished = large.finished;
-        // The connection still references the pages, and frees them on a thread that can afford the time.
+        // A job's connection still references the pages, and frees them on a thread that can afford the time.
         drop(large.write_set);
-        if let Some(head) = self.leadership.head(&large.database) {
-            // SQLite believes it has committed. Granting the head again reverts that.
-            finished.handle.db().grant(Access {
-                pin: head.version.clone(),
-                write: Write::None,
-            });
+        match large.finished {
+            Some(finished) => self.abort_large_job(large.conn, &large.database, finished),
+            None => self.with(large.conn, |node, conn| {
+                if (conn.session.as_ref()).is_some_and(|session| session.serial == large.session) {
+                    node.abort_page_commit(conn, &large.database, &FULL);
+                }
+            }),
         }
-        finished.outcome = Outcome::failed(FULL.code, FULL.message);
-        self.with(large.conn, |node, conn| {
-            if let Some(session) = &mut conn.session {
-                session.is_void |= session.serial == finished.session;
-            }
-            node.finished(conn, finished);
-        });
         if large.chunks > 0 {
             let undo = (EntryKind::Command, Bytes::from(encode_undo(0)).into());
             let outcome = self.raft.driver.propose(self.now, vec![undo]);
@@ -252,5 +286,22 @@ impl Replica {
                 self.proposal_refused(&outcome);
             }
         }
+    }
+
+    fn abort_large_job(&mut self, id: ConnId, database: &Bytes, mut finished: Finished) {
+        if let Some(head) = self.leadership.head(database) {
+            // SQLite believes it has committed. Granting the head again reverts that.
+            finished.handle.db().grant(Access {
+                pin: head.version.clone(),
+                write: Write::None,
+            });
+        }
+        finished.outcome = Outcome::failed(FULL.code, FULL.message);
+        self.with(id, |node, conn| {
+            if let Some(session) = &mut conn.session {
+                session.is_void |= session.serial == finished.session;
+            }
+            node.finished(conn, finished);
+        });
     }
 }

@@ -241,7 +241,8 @@ impl Replica {
                 State::AwaitingLeader(_)
                 | State::AwaitingChange(..)
                 | State::AwaitingIndex { .. }
-                | State::Sending(_),
+                | State::Sending(_)
+                | State::Pages(_),
             )
             | None => false,
         }

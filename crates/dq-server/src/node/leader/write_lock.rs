@@ -2,12 +2,13 @@
 //!
 //! One session at a time holds the lock, either for a writing statement or for an open transaction. The busy timeout
 //! only counts time spent waiting for the holder's client: while it is idle in a transaction, or is not reading its
-//! statement's rows.
+//! statement's rows. A page client runs its transaction out of the node's sight, so it gets a grace period instead.
 
 use std::collections::VecDeque;
 
 use bytes::Bytes;
 use dq_wire::batch::SHORT_IDLE_TIMEOUT_MS;
+use dq_wire::pages::SILENCE_MS;
 
 use super::head::Head;
 use crate::config::Settings;
@@ -23,8 +24,12 @@ const IDLE_HOLDER_MS: u64 = 1000;
 /// How long a writing statement's rows may go unread before the waiters' busy timeouts start to run.
 const UNREAD_MS: u64 = 1000;
 
+/// How long a page client may hold the lock before the waiters' busy timeouts start to run. This is longer than
+/// [`SILENCE_MS`], so a holder that dies causes no busy errors.
+const PAGE_CLIENT_GRACE_MS: u64 = 5000;
+
 /// SQLITE_BUSY_SNAPSHOT.
-const BUSY_SNAPSHOT: u64 = 517;
+pub(crate) const BUSY_SNAPSHOT: u64 = 517;
 
 /// The write lock of a database.
 #[derive(Debug, Default)]
@@ -35,8 +40,17 @@ pub(crate) struct WriteLock {
     held_since: Option<u64>,
     /// The holder has asked for a short idle transaction timeout.
     has_short_idle_timeout: bool,
+    /// Set while the holder is a page client that has not sent its commit yet.
+    page_client: Option<PageHolder>,
     /// The waiting requests, in FIFO order.
     waiters: VecDeque<Waiter>,
+}
+
+/// When a page client that holds the lock last gave signs of life, in milliseconds.
+#[derive(Debug, Clone, Copy)]
+struct PageHolder {
+    heard_at: u64,
+    worked_at: u64,
 }
 
 /// A request in the queue for the write lock.
@@ -50,6 +64,8 @@ struct Waiter {
     since: u64,
     /// The request's own busy timeout, which applies if it is longer than the node's.
     timeout_ms: u64,
+    /// It is a page client, which keeps its place between requests and runs its own busy timeout.
+    is_page_client: bool,
 }
 
 impl Waiter {
@@ -95,7 +111,51 @@ impl WriteLock {
             waited_ms: 0,
             since: now,
             timeout_ms,
+            is_page_client: false,
         });
+    }
+
+    /// Acquires the lock for a page client, or queues the client unless it is already queued. Returns whether it holds
+    /// the lock.
+    pub(crate) fn take_or_queue_page_client(&mut self, now: u64, id: ConnId) -> bool {
+        if self.take_if_free(id) {
+            self.grant_to_page_client(now);
+        } else if self.is_held_by(id) {
+            self.heard_from(now, id, false);
+        } else if !self.waiters.iter().any(|waiter| waiter.conn == id) {
+            self.waiters.push_back(Waiter {
+                conn: id,
+                waited_ms: 0,
+                since: now,
+                timeout_ms: u64::MAX,
+                is_page_client: true,
+            });
+        }
+        self.is_held_by(id)
+    }
+
+    fn grant_to_page_client(&mut self, now: u64) {
+        self.held_since = Some(now + PAGE_CLIENT_GRACE_MS);
+        self.page_client = Some(PageHolder {
+            heard_at: now,
+            worked_at: now,
+        });
+    }
+
+    /// Records a message from a page client, if it holds the lock.
+    pub(crate) fn heard_from(&mut self, now: u64, id: ConnId, has_worked: bool) {
+        if let (true, Some(holder)) = (self.is_held_by(id), &mut self.page_client) {
+            holder.heard_at = now;
+            if has_worked {
+                holder.worked_at = now;
+            }
+        }
+    }
+
+    /// Records that the holder's commit has arrived, so the lock no longer depends on that client.
+    pub(crate) fn begin_page_commit(&mut self, now: u64) {
+        self.charge_waiters(now);
+        self.page_client = None;
     }
 
     /// Removes a connection from the queue. Returns whether it was there.
@@ -111,9 +171,14 @@ impl WriteLock {
     }
 
     /// Hands the lock to the first waiter if it is free.
-    fn grant_next(&mut self) {
-        if self.holder.is_none() {
-            self.holder = self.waiters.pop_front().map(|waiter| waiter.conn);
+    fn grant_next(&mut self, now: u64) {
+        if self.holder.is_none()
+            && let Some(waiter) = self.waiters.pop_front()
+        {
+            self.holder = Some(waiter.conn);
+            if waiter.is_page_client {
+                self.grant_to_page_client(now);
+            }
         }
     }
 
@@ -124,6 +189,7 @@ impl WriteLock {
             self.charge_waiters(now);
             self.holder = None;
             self.has_short_idle_timeout = false;
+            self.page_client = None;
         }
         is_held
     }
@@ -155,8 +221,12 @@ impl WriteLock {
     }
 
     /// Returns when the holder's idle transaction may be aborted in favour of other writers. A timeout of 0 means
-    /// never.
+    /// never, unless the holder is a page client that goes silent.
     pub(crate) fn idle_deadline(&self, timeout_ms: u64) -> Option<u64> {
+        if let Some(holder) = self.page_client {
+            let idle = (timeout_ms > 0).then(|| holder.worked_at.saturating_add(timeout_ms));
+            return Some(idle.unwrap_or(u64::MAX).min(holder.heard_at + SILENCE_MS));
+        }
         let timeout_ms = self.idle_timeout(timeout_ms);
         let held = self.held_since.filter(|_| timeout_ms > 0)?;
         Some(held.saturating_add(timeout_ms))
@@ -182,7 +252,10 @@ impl WriteLock {
             return None;
         }
         // If a request has arrived in the meantime, the timer restarts when it completes.
-        self.charge_waiters(now);
+        match (self.holder, self.page_client) {
+            (Some(id), Some(_)) => self.heard_from(now, id, true),
+            _ => self.charge_waiters(now),
+        }
         self.holder
     }
 }
@@ -328,7 +401,7 @@ impl Replica {
         if !has_capacity && lock.holder.is_none() && lock.waiting() > 0 {
             return self.leadership.record_backpressure(name.clone());
         }
-        lock.grant_next();
+        lock.grant_next(self.now);
         if let Some(id) = lock.holder {
             self.sessions.wake_by_id(id);
         }
@@ -379,6 +452,10 @@ impl Replica {
                 _ => self.sessions.get(id),
             });
             let message = match (holder, lock.held_since) {
+                (Some(holder), Some(_)) if lock.page_client.is_some() => format!(
+                    "{}: {} has had a transaction open for more than {PAGE_CLIENT_GRACE_MS} ms",
+                    BUSY.message, holder.origin
+                ),
                 (Some(holder), Some(_)) if holder.request.is_some() => format!(
                     "{}: {} does not read the rows of its statement",
                     BUSY.message, holder.origin
@@ -412,14 +489,18 @@ impl Replica {
         };
         let idle = leader.contended.iter().filter_map(|name| {
             let head = leader.heads.get_mut(name)?;
+            let is_silent =
+                (head.lock.page_client).is_some_and(|it| it.heard_at + SILENCE_MS <= now);
             let holder = head.lock.take_idle_holder(now, timeout_ms)?;
-            Some((holder, head.lock.idle_timeout(timeout_ms)))
+            Some((holder, head.lock.idle_timeout(timeout_ms), is_silent))
         });
-        for (id, timeout_ms) in idle.collect::<Vec<_>>() {
+        for (id, timeout_ms, is_silent) in idle.collect::<Vec<_>>() {
             let Some(conn) = self.sessions.get(id) else {
                 continue;
             };
+            let timeout_ms = if is_silent { SILENCE_MS } else { timeout_ms };
             let why = match conn.state() {
+                None if is_silent => "it held the write lock and was silent",
                 None => "its transaction was open without a request",
                 Some(State::Sending(_)) => "it did not read the rows of its statement",
                 Some(_) => continue,
@@ -449,8 +530,8 @@ mod tests {
         assert!(!lock.release(0, 2), "another one holds it");
         assert!(lock.release(0, 1));
         assert!(!lock.take_if_free(5), "others wait");
-        lock.grant_next();
-        lock.grant_next();
+        lock.grant_next(0);
+        lock.grant_next(0);
         assert_eq!((lock.holder(), lock.waiting()), (Some(2), 1));
     }
 
@@ -480,6 +561,32 @@ mod tests {
         assert_eq!(lock.busy_deadline(50), Some(60));
         assert_eq!(lock.take_expired(499, 50), [3]);
         assert_eq!(lock.take_expired(500, 50), [2]);
+    }
+
+    #[test]
+    fn page_client_keeps_the_lock_while_it_is_alive_and_working() {
+        let mut lock = WriteLock::default();
+        assert!(lock.take_or_queue_page_client(0, 1));
+        for _ in 0..2 {
+            assert!(!lock.take_or_queue_page_client(10, 2));
+        }
+        lock.queue(20, 3, 0);
+        assert_eq!(lock.waiting(), 2);
+        assert_eq!(lock.busy_deadline(0), Some(PAGE_CLIENT_GRACE_MS));
+        assert_eq!(lock.idle_deadline(0), Some(SILENCE_MS));
+        lock.heard_from(9000, 1, false);
+        lock.heard_from(9500, 2, true);
+        assert_eq!(lock.idle_deadline(0), Some(9000 + SILENCE_MS));
+        assert_eq!(lock.idle_deadline(10_000), Some(10_000));
+        lock.heard_from(9900, 1, true);
+        assert_eq!(lock.idle_deadline(10_000), Some(9900 + SILENCE_MS));
+        assert_eq!(lock.take_expired(9900, 0), [3]);
+
+        lock.release(10_000, 1);
+        lock.grant_next(10_000);
+        assert_eq!(lock.idle_deadline(0), Some(10_000 + SILENCE_MS));
+        lock.begin_page_commit(10_001);
+        assert_eq!((lock.holder(), lock.idle_deadline(50)), (Some(2), None));
     }
 
     #[test]

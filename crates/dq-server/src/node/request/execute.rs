@@ -406,7 +406,7 @@ impl Replica {
             self.close_session(conn);
         }
         let session = match &mut conn.session {
-            Some(session) if db == 0 => session,
+            Some(session) if db == 0 && session.pages.is_none() => session,
             _ => return self.refuse(conn, 12, "no database opened"),
         };
         if let (Some(stmt), Some(handle)) = (stmt, &session.handle)

@@ -95,6 +95,9 @@ impl Replica {
         let Some(request) = &mut conn.request else {
             return;
         };
+        if let State::Pages(wait) = request.state {
+            return self.check_page_request(conn, wait);
+        }
         if let State::AwaitingIndex { until, .. } = request.state {
             return if until <= self.now {
                 self.read_is_refused(conn)

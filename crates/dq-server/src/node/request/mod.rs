@@ -6,6 +6,7 @@
 use bytes::Bytes;
 use dq_raft::{ChangeToken, ReadRequest};
 use dq_wire::header::{Header, request_type};
+use dq_wire::pages::PageRequest;
 use dq_wire::request::Request as WireRequest;
 use dq_wire::response::Response;
 use dq_wire::{Params, ParamsBuf};
@@ -17,12 +18,14 @@ use crate::sql::SqlText;
 use batch::BatchState;
 use interrupt::{DISCONNECT_GRACE_MS, RunTime};
 use open::OpenRequest;
+use pages::PageWait;
 
 pub(crate) mod admin;
 pub(crate) mod batch;
 pub(crate) mod execute;
 pub(crate) mod interrupt;
 pub(crate) mod open;
+pub(crate) mod pages;
 pub mod read_confirmation;
 pub(crate) mod response;
 
@@ -108,6 +111,8 @@ pub enum State {
     Sending(Work),
     /// Waiting for Raft.
     AwaitingRaft(RaftRequest),
+    /// A page request, waiting for a version or for the write lock.
+    Pages(PageWait),
 }
 
 /// Where a job runs.
@@ -176,7 +181,7 @@ impl State {
             | State::Running
             | State::AwaitingCommit { .. }
             | State::Sending(_) => true,
-            State::AwaitingChange(..) | State::AwaitingRaft(_) => false,
+            State::AwaitingChange(..) | State::AwaitingRaft(_) | State::Pages(_) => false,
         }
     }
 
@@ -263,6 +268,7 @@ impl Replica {
                 false
             }
             Some(State::AwaitingLock(_)) => self.use_write_lock(conn),
+            Some(&State::Pages(wait)) => self.advance_page_request(conn, wait),
             Some(State::AwaitingCommit { .. }) => {
                 self.try_respond(conn);
                 false
@@ -340,6 +346,13 @@ impl Replica {
             conn.used = true;
             return match batch {
                 Ok(batch) => self.batch(conn, body, &batch),
+                Err(_) => self.close_connection(conn),
+            };
+        }
+        if let Some(request) = PageRequest::from_message(&header, body) {
+            conn.used = true;
+            return match request {
+                Ok(request) => self.page_request(conn, request),
                 Err(_) => self.close_connection(conn),
             };
         }

@@ -6,6 +6,7 @@ use std::fmt;
 use bytes::Bytes;
 use dq_vfs::Db;
 use dq_wire::header::VFS_PLAIN_NULL;
+use dq_wire::pages::VFS_PAGES;
 use dq_wire::response::Response;
 
 use super::interrupt::DISCONNECT_GRACE_MS;
@@ -37,11 +38,13 @@ pub struct OpenRequest {
     pub typed_null: TypedNull,
     /// The database is opened read-only.
     pub read_only: bool,
+    /// It is opened for page requests instead of SQL.
+    pub for_pages: bool,
 }
 
 /// Why a database name cannot be opened.
 #[derive(Debug, PartialEq, Eq)]
-enum BadName {
+pub(crate) enum BadName {
     /// It has this many bytes.
     TooLong(usize),
     /// SQLite does not accept it for a main database file.
@@ -63,6 +66,18 @@ impl fmt::Display for BadName {
     }
 }
 
+/// Checks that a database can have this name.
+pub(crate) fn check_name(name: &[u8]) -> Result<(), BadName> {
+    if name.len() > NAME_BYTES_MAX {
+        return Err(BadName::TooLong(name.len()));
+    }
+    let special = name.is_empty() || name == b":memory:";
+    if special || name.ends_with(b"-wal") || name.ends_with(b"-journal") {
+        return Err(BadName::Reserved);
+    }
+    Ok(())
+}
+
 impl OpenRequest {
     /// Validates a request.
     fn new(
@@ -71,13 +86,7 @@ impl OpenRequest {
         vfs: &[u8],
         null_in_typed_columns: bool,
     ) -> Result<OpenRequest, BadName> {
-        if name.len() > NAME_BYTES_MAX {
-            return Err(BadName::TooLong(name.len()));
-        }
-        let special = name.is_empty() || name == b":memory:";
-        if special || name.ends_with(b"-wal") || name.ends_with(b"-journal") {
-            return Err(BadName::Reserved);
-        }
+        check_name(name)?;
         let typed_null = if vfs == VFS_PLAIN_NULL {
             TypedNull::Exact
         } else if null_in_typed_columns {
@@ -90,6 +99,7 @@ impl OpenRequest {
             name: Bytes::copy_from_slice(name),
             typed_null,
             read_only: only_reads(flags),
+            for_pages: vfs == VFS_PAGES,
         })
     }
 }
@@ -158,7 +168,8 @@ impl Replica {
             database: name,
             typed_null: opening.typed_null,
             interrupt: db.interrupt_handle(),
-            handle: Some(Box::new(Handle::new(db))),
+            handle: (!opening.for_pages).then(|| Box::new(Handle::new(db))),
+            pages: opening.for_pages.then(Box::default),
             sqlite: 0,
             seen: 0,
             proven: false,

@@ -30,6 +30,7 @@ use dq_vfs::{TxnState, Version};
 use dq_wire::BARRIER_PAYLOAD;
 use dq_wire::response::Response;
 
+use super::pages::{LEADER_UNSUPPORTED, PageWait};
 use super::{RaftRequest, Request, State};
 use crate::error::NOT_LEADER;
 use crate::node::sessions::connection::{Conn, ConnId};
@@ -39,7 +40,7 @@ use crate::node::{Output, Replica};
 const READ_INDEX_RETRY_MS: u64 = 50;
 
 /// A statement is rejected if the local data cannot be confirmed as current within this time.
-const READ_TIMEOUT_MS: u64 = 3000;
+pub(super) const READ_TIMEOUT_MS: u64 = 3000;
 
 /// Identifies a read. A read from another node uses its connection id, a session's read adds [`SESSION_READS`] to its
 /// connection id, and the host application's reads start at [`PROGRAM_READS`].
@@ -254,7 +255,7 @@ impl Replica {
                     if id >= PROGRAM_READS {
                         self.out.push_back(Output::ReadReady(id, Err(why)));
                     } else if id >= SESSION_READS {
-                        self.with(id - SESSION_READS, Replica::read_is_refused);
+                        self.with(id - SESSION_READS, Replica::read_is_unsupported);
                     }
                 }
             }
@@ -362,8 +363,18 @@ impl Replica {
     /// Rejects a statement whose read could not be confirmed, so that the client can try another node.
     pub(crate) fn read_is_refused(&mut self, conn: &mut Conn) {
         self.leadership.reads.forget(SESSION_READS + conn.id);
-        if matches!(conn.state(), Some(State::AwaitingIndex { .. })) {
+        if let Some(State::AwaitingIndex { .. } | State::Pages(PageWait::Index { .. })) =
+            conn.state()
+        {
             self.finish_refused(conn, &NOT_LEADER);
         }
+    }
+
+    /// Rejects a read because the leader has no read index. A client can send SQL to that leader, but not page requests.
+    fn read_is_unsupported(&mut self, conn: &mut Conn) {
+        if let Some(State::Pages(PageWait::Index { .. })) = conn.state() {
+            self.finish_refused(conn, &LEADER_UNSUPPORTED);
+        }
+        self.read_is_refused(conn);
     }
 }

@@ -12,6 +12,7 @@ use crate::exec::Source;
 use crate::node::Replica;
 use crate::node::leader::head::Head;
 use crate::node::request::open::OpenRequest;
+use crate::node::request::pages::PageWait;
 use crate::node::request::{State, Task};
 use crate::sql::until_nul;
 
@@ -69,6 +70,12 @@ impl Replica {
         let state = match &conn.request {
             Some(request) => self.describe_state(&request.state, database),
             None if has_transaction(conn.session.as_ref()?) => "has a transaction open".to_owned(),
+            None if self
+                .leadership
+                .holds_write_lock(conn.id, &conn.session.as_ref()?.database) =>
+            {
+                "has a transaction open".to_owned()
+            }
             None => return None,
         };
         Some(Activity {
@@ -85,8 +92,10 @@ impl Replica {
             State::AwaitingLeader(_) | State::AwaitingChange(..) | State::AwaitingRaft(_) => {
                 "waits for the cluster"
             }
-            State::AwaitingIndex { .. } => "waits for newer data",
-            State::AwaitingLock(_) => {
+            State::AwaitingIndex { .. } | State::Pages(PageWait::Index { .. }) => {
+                "waits for newer data"
+            }
+            State::AwaitingLock(_) | State::Pages(PageWait::Lock { .. }) => {
                 return match self.leadership.lock_holder(database) {
                     Some(holder) => format!("waits to write, after {holder}"),
                     None => "waits to write".to_owned(),
@@ -131,7 +140,8 @@ impl Replica {
 
 fn has_transaction(session: &Session) -> bool {
     let handle = session.handle.as_ref();
-    handle.is_some_and(|handle| !handle.autocommit())
+    let has_pin = (session.pages.as_ref()).is_some_and(|pages| pages.pin.is_some());
+    has_pin || handle.is_some_and(|handle| !handle.autocommit())
 }
 
 /// Returns the beginning of the current statement's SQL.

@@ -20,6 +20,7 @@ use super::memory::MemoryUse;
 use crate::exec::{Handle, TypedNull};
 use crate::node::raft::inbound::Receiving;
 use crate::node::request::admin::Dump;
+use crate::node::request::pages::PageSession;
 use crate::node::request::{Request, State};
 
 /// Identifies a connection; never reused in the life of a node.
@@ -139,8 +140,10 @@ pub struct Session {
     pub serial: u64,
     /// Name of the database.
     pub database: Bytes,
-    /// The SQLite connection; `None` while a job has it.
+    /// The SQLite connection; `None` while a job has it, and in a page session.
     pub handle: Option<Box<Handle>>,
+    /// Set if it was opened for page requests instead of SQL.
+    pub pages: Option<Box<PageSession>>,
     /// How NULL is encoded in boolean and date columns.
     pub typed_null: TypedNull,
     /// Interrupts the running statement.

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use dq_raft::ReadRequest;
 
 use super::request::interrupt::DISCONNECT_GRACE_MS;
+use super::request::pages::PageWait;
 use super::request::{Executor, State};
 use crate::config::Settings;
 use connection::{Conn, ConnId, Origin};
@@ -195,13 +196,14 @@ impl Sessions {
     /// Schedules a statement now that the local data is confirmed to be recent enough.
     pub(crate) fn read_is_confirmed(&mut self, id: ConnId) {
         let request = self.get_mut(id).and_then(|conn| conn.request.as_mut());
-        if let Some(request) = request
-            && matches!(request.state, State::AwaitingIndex { .. })
-        {
-            let ready = |work| State::Ready(work, Executor::EventLoop);
-            request.state.advance(ready);
-            self.wake_by_id(id);
+        match request.map(|request| &mut request.state) {
+            Some(state @ State::AwaitingIndex { .. }) => {
+                state.advance(|work| State::Ready(work, Executor::EventLoop));
+            }
+            Some(State::Pages(PageWait::Index { is_ready, .. })) => *is_ready = true,
+            _ => return,
         }
+        self.wake_by_id(id);
     }
 
     /// Releases a response that was waiting for the leader to be confirmed, unless the session has moved on to another

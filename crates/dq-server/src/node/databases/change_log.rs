@@ -1,0 +1,120 @@
+//! Versions as page clients see them, and the log of recent changes with which they keep their caches valid.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use dq_vfs::{PageNo, Version};
+use dq_wire::pages::VersionId;
+
+/// The most changes, and the most page numbers in them, that a log keeps.
+const CHANGES_MAX: usize = 1024;
+const PAGES_MAX: usize = 16 * 1024;
+
+/// Returns a version as it is shown to page clients. A database without content has different bytes on different nodes,
+/// depending on whether they remember its deletion, so it is always shown as a new one.
+pub(crate) fn canonical(version: Version) -> Version {
+    if version.holds_nothing() {
+        Version::empty(version.number())
+    } else {
+        version
+    }
+}
+
+/// Returns the id of a version, which is the same on every node.
+pub(crate) fn version_id(version: &Version) -> VersionId {
+    let id = |version: &Version| VersionId {
+        fingerprint: version.fingerprint(),
+        page_count: version.page_count(),
+    };
+    if version.holds_nothing() {
+        id(&Version::empty(0))
+    } else {
+        id(version)
+    }
+}
+
+/// The pages that a database's most recent commits have replaced or removed.
+#[derive(Debug, Default)]
+pub(crate) struct ChangeLog {
+    /// Each commit's base and pages, oldest first.
+    changes: VecDeque<(VersionId, Vec<PageNo>)>,
+    pages: usize,
+}
+
+impl ChangeLog {
+    /// Records a commit.
+    pub(crate) fn record(&mut self, old: &Version, new: &Version) {
+        // A client that finds its version in the log also keeps its parsed schema, so the log must not reach back
+        // across a deletion.
+        let is_related = old.schema_id().0 == new.schema_id().0 && !new.holds_nothing();
+        if !is_related || new.replaced_since(old) > PAGES_MAX as u64 {
+            *self = ChangeLog::default();
+            return;
+        }
+        let mut pages = old.changes_to(new);
+        // That leaves out the first page if only its counters have changed.
+        if pages.first() != Some(&PageNo(1)) && old.page(PageNo(1)) != new.page(PageNo(1)) {
+            pages.push(PageNo(1));
+        }
+        self.pages += pages.len();
+        self.changes.push_back((version_id(old), pages));
+        while self.changes.len() > CHANGES_MAX || self.pages > PAGES_MAX {
+            let oldest = self.changes.pop_front();
+            self.pages -= oldest.map_or(0, |(_, pages)| pages.len());
+        }
+    }
+
+    /// Returns the pages of an earlier version that have changed since, if the log reaches back that far.
+    pub(crate) fn since(&self, earlier: VersionId) -> Option<BTreeSet<PageNo>> {
+        let first = self.changes.iter().rposition(|(id, _)| *id == earlier)?;
+        let later = self.changes.range(first..);
+        Some(later.flat_map(|(_, pages)| pages).copied().collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dq_vfs::{PAGE_SIZE, Page};
+
+    use super::*;
+
+    fn page(fill: u32) -> Page {
+        Page::copy_from(&fill.to_be_bytes().repeat(PAGE_SIZE / 4))
+    }
+
+    #[test]
+    fn change_log_names_every_page_that_differs() {
+        let mut versions = vec![Version::from_pages(1, (0..20).map(page))];
+        let mut log = ChangeLog::default();
+        for n in 2..CHANGES_MAX as u32 + 100 {
+            let old = versions.last().expect("there is one");
+            let size = 15 + n * 7 % 6;
+            let numbers = (old.page_count() + 1..=size).chain([1 + n * 11 % 15]);
+            let pages: Vec<_> = numbers.map(|no| (PageNo(no), page(n + 100))).collect();
+            let new = old.successor(n.into(), &pages, size);
+            log.record(old, &new);
+            versions.push(new);
+        }
+        let latest = versions.pop().expect("there is one");
+        for (age, old) in versions.iter().rev().enumerate() {
+            let changed = log.since(version_id(old));
+            assert_eq!(changed.is_some(), age < CHANGES_MAX);
+            for no in (1..=old.page_count()).map(PageNo) {
+                let is_listed = changed.as_ref().is_none_or(|pages| pages.contains(&no));
+                assert!(is_listed || old.page(no) == latest.page(no));
+            }
+        }
+    }
+
+    #[test]
+    fn change_log_ends_at_a_deletion() {
+        let first = Version::from_pages(1, (1..4).map(page));
+        let second = first.successor(2, &[(PageNo(2), page(9))], 3);
+        let deleted = second.successor(3, &[(PageNo(1), page(0))], 1);
+        let mut log = ChangeLog::default();
+        log.record(&first, &second);
+        assert!(log.since(version_id(&first)).is_some());
+        log.record(&second, &deleted);
+        assert_eq!(log.since(version_id(&first)), None);
+        assert_eq!(version_id(&deleted), version_id(&Version::empty(7)));
+    }
+}

@@ -1,0 +1,538 @@
+//! Page requests, from clients that run their own SQLite on a replicated database.
+//!
+//! ```text
+//!   PIN ────▶ read index ─────────────────────────────────────────────────▶ version
+//!   LOCK ───▶ queue ─▶ lock held ─▶ head is committed ─▶ leader confirmed ─▶ version
+//!   COMMIT ─▶ checks ─▶ new head, lock released ─▶ committed ──────────────▶ version
+//! ```
+//!
+//! The node cannot hold back the rows and errors that such a client computes. Unlike a session that runs SQL, it
+//! therefore only ever sees committed versions, and its writes are not pipelined.
+
+use std::fmt;
+
+use bytes::Bytes;
+use dq_vfs::{PAGE_SIZE, PENDING_BYTE_PAGE, Page, PageNo, Version, WriteSet};
+use dq_wire::pages::{
+    LockMode, Notification, NumberedPage, PageRequest, PageResponse, READ_PAGES_MAX, VersionId,
+};
+
+use super::read_confirmation::{READ_TIMEOUT_MS, SESSION_READS};
+use super::{Request, State};
+use crate::error::{BUSY, FULL, INTERRUPTED, NOT_LEADER, READ_ONLY, Refusal, SNAPSHOT_TOO_OLD};
+use crate::node::Replica;
+use crate::node::databases::change_log::{canonical, version_id};
+use crate::node::leader::write_lock::BUSY_SNAPSHOT;
+use crate::node::sessions::activity::CANCELLED_BY_OPERATOR;
+use crate::node::sessions::connection::Conn;
+
+/// A pin includes the contents of the changed pages if there are at most this many.
+const INLINE_PAGES_MAX: usize = 32;
+
+/// SQLITE_CORRUPT.
+const CORRUPT: u64 = 11;
+
+/// The client has lost the lock, or never had it.
+const NOT_LOCKED: Refusal = Refusal {
+    code: NOT_LEADER.code,
+    message: "the transaction does not hold the write lock",
+};
+
+/// SQLITE_CANTOPEN, because the leader has no read index.
+pub(crate) const LEADER_UNSUPPORTED: Refusal = Refusal {
+    code: 14,
+    message: "the leader runs C dqlite, which cannot serve pages: transfer the leadership to a dq node",
+};
+
+/// The state of a session that was opened for page requests.
+#[derive(Debug, Default)]
+pub struct PageSession {
+    /// The version that READ is served from.
+    pub(crate) pin: Option<Version>,
+    /// The pages of the next commit that have arrived so far.
+    written: Vec<(PageNo, Page)>,
+}
+
+/// What a page request is waiting for.
+#[derive(Debug, Clone, Copy)]
+pub enum PageWait {
+    /// PIN is waiting until all acknowledged writes are applied here.
+    Index {
+        cached: Option<VersionId>,
+        /// When it times out, in milliseconds.
+        until: u64,
+        is_ready: bool,
+    },
+    /// LOCK is waiting for the lock, and then for the head to commit.
+    Lock {
+        mode: LockMode,
+        /// When it fails if it is still in the queue, in milliseconds.
+        until: u64,
+    },
+}
+
+/// Why a client's pages were rejected.
+#[derive(Debug, PartialEq, Eq)]
+enum BadPages {
+    Order,
+    Count { stated: u32, sent: usize },
+    Base,
+    Size,
+    Header,
+}
+
+impl fmt::Display for BadPages {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("the commit was rejected: ")?;
+        match self {
+            BadPages::Order => f.write_str("its page numbers do not ascend from 1"),
+            BadPages::Count { stated, sent } => write!(f, "it has {sent} of its {stated} pages"),
+            BadPages::Base => f.write_str("it is not based on the latest version"),
+            BadPages::Size => f.write_str("its pages do not match the size of the database"),
+            BadPages::Header => {
+                f.write_str("page 1 is not that of a database in WAL mode with 4096-byte pages")
+            }
+        }
+    }
+}
+
+/// Checks that pages in ascending order turn `base` into a database of `page_count` pages on every node.
+fn check_pages(base: &Version, pages: &[(PageNo, Page)], page_count: u32) -> Result<(), BadPages> {
+    let (Some((first, page_one)), Some((last, _))) = (pages.first(), pages.last()) else {
+        return Err(BadPages::Size);
+    };
+    if *first == PageNo(1) {
+        let empty = Version::empty(0);
+        let expected = empty.page(PageNo(1)).expect("it has a page").bytes();
+        let header = page_one.bytes();
+        // Byte 20 is the reserved space of each page. A size of 0 would delete the database.
+        let is_valid = header[..20] == expected[..20] && header[21..24] == expected[21..24];
+        if !is_valid || header[28..32] == [0; 4] {
+            return Err(BadPages::Header);
+        }
+    } else if base.page_count() == 1 {
+        // Nodes may disagree on the only page of a database.
+        return Err(BadPages::Header);
+    }
+    // Every new page must be sent. Otherwise a small request could make the database, and each snapshot, 16 TiB large.
+    let added = base.page_count().saturating_add(1)..=page_count;
+    let is_added = |no: PageNo| added.contains(&no.0) && no != PENDING_BYTE_PAGE;
+    let sent = pages.iter().filter(|(no, _)| is_added(*no)).count();
+    let needed = page_count.saturating_sub(base.page_count()) as usize
+        - usize::from(added.contains(&PENDING_BYTE_PAGE.0));
+    if sent != needed || last.0 > page_count || !base.check_size(pages, page_count) {
+        return Err(BadPages::Size);
+    }
+    Ok(())
+}
+
+fn encode(response: &PageResponse<'_>) -> Vec<Bytes> {
+    let mut bytes = Vec::new();
+    response.encode(&mut bytes);
+    vec![bytes.into()]
+}
+
+fn pages_of(version: &Version, numbers: impl Iterator<Item = u32>) -> Vec<NumberedPage<'_>> {
+    let page = |number| Some((number, version.page(PageNo(number))?.bytes()));
+    numbers.filter_map(page).collect()
+}
+
+impl Conn {
+    /// Returns the state of the session, if it was opened for page requests.
+    pub(crate) fn pages(&mut self) -> Option<&mut PageSession> {
+        self.session.as_mut()?.pages.as_deref_mut()
+    }
+}
+
+impl Replica {
+    /// Handles a page request.
+    pub(crate) fn page_request(&mut self, conn: &mut Conn, request: PageRequest<'_>) {
+        let session = conn.session.as_ref().filter(|it| it.pages.is_some());
+        let name = session.map(|session| session.database.clone());
+        match (request, name) {
+            (PageRequest::Notify(what), Some(name)) => self.notified(conn, &name, what),
+            (PageRequest::Notify(_), None) => {}
+            _ if self.leadership.is_stopping() => self.refuse_with(conn, &NOT_LEADER),
+            // The end of a leadership closes its sessions.
+            (_, None) if conn.session.is_none() => self.refuse_with(conn, &NOT_LEADER),
+            (_, None) => self.refuse(conn, 12, "the database was not opened for page requests"),
+            (PageRequest::Pin { cached }, Some(_)) => self.begin_pin(conn, cached),
+            (PageRequest::Read { first, count }, Some(_)) => self.read_pages(conn, first, count),
+            (PageRequest::Lock { mode, wait_ms }, Some(name)) => {
+                self.begin_lock(conn, &name, mode, wait_ms);
+            }
+            (PageRequest::Write { pages }, Some(name)) => {
+                if let Some(head) = self.add_pages(conn, &name, &pages) {
+                    let response = encode(&PageResponse::of(version_id(&head)));
+                    self.send(conn, response, false);
+                }
+            }
+            (
+                PageRequest::Commit {
+                    base,
+                    page_count,
+                    total,
+                    pages,
+                },
+                Some(name),
+            ) => {
+                if let Some(head) = self.add_pages(conn, &name, &pages) {
+                    self.commit_pages(conn, &name, &head, (base, page_count, total));
+                }
+            }
+        }
+    }
+
+    fn notified(&mut self, conn: &mut Conn, name: &Bytes, notification: Notification) {
+        match notification {
+            Notification::Keepalive | Notification::Progress => {
+                if let Some(head) = self.leadership.head(name) {
+                    let has_worked = notification == Notification::Progress;
+                    head.lock.heard_from(self.now, conn.id, has_worked);
+                }
+            }
+            Notification::Unlock => self.unlock_pages(conn, name),
+            Notification::Release => {
+                self.unlock_pages(conn, name);
+                if let Some(session) = conn.pages() {
+                    session.pin = None;
+                }
+                self.databases.pins.unpin(conn.id);
+            }
+        }
+    }
+
+    /// Gives up a page session's lock or its place in the queue, and drops the pages that it has sent.
+    fn unlock_pages(&mut self, conn: &mut Conn, name: &Bytes) {
+        if let Some(session) = conn.pages() {
+            session.written = Vec::new();
+        }
+        if let Some(head) = self.leadership.head(name) {
+            head.lock.leave(conn.id);
+        }
+        self.release_write_lock(conn, name, false);
+    }
+
+    fn begin_pin(&mut self, conn: &mut Conn, cached: Option<VersionId>) {
+        let until = self.now + READ_TIMEOUT_MS;
+        let wait = PageWait::Index {
+            cached,
+            until,
+            is_ready: false,
+        };
+        conn.request = Some(Request::new(State::Pages(wait), 0));
+        self.sessions.schedule_check(conn, until);
+        // A confirmation requested for an earlier pin does not cover this one.
+        self.leadership.reads.forget(SESSION_READS + conn.id);
+        self.read_arrived(SESSION_READS + conn.id);
+    }
+
+    /// Pins the committed version, and returns the response that brings a cache of `cached` up to date.
+    fn pin(&mut self, conn: &mut Conn, name: &Bytes, cached: Option<VersionId>) -> Vec<Bytes> {
+        let version = canonical(self.committed(name));
+        let mut response = PageResponse::of(version_id(&version));
+        // Only databases that have had page clients pay for a change log.
+        let database = self.databases.by_name.get_mut(name);
+        let log = database.map(|database| database.changes.get_or_insert_default());
+        response.outdated = match (cached, log) {
+            (Some(cached), _) if cached == response.version => Some(Vec::new()),
+            (Some(cached), Some(log)) => {
+                let changed = log.since(cached);
+                changed.map(|pages| pages.into_iter().map(|no| no.0).collect())
+            }
+            _ => None,
+        };
+        if let Some(outdated) = &response.outdated
+            && outdated.len() <= INLINE_PAGES_MAX
+        {
+            response.pages = pages_of(&version, outdated.iter().copied());
+        }
+        let response = encode(&response);
+        self.databases.pins.pin(conn.id, name, version.clone());
+        if let Some(session) = conn.pages() {
+            session.pin = Some(version);
+        }
+        response
+    }
+
+    fn read_pages(&mut self, conn: &mut Conn, first: u32, count: u32) {
+        let Some(version) = conn.pages().and_then(|session| session.pin.clone()) else {
+            return self.refuse_with(conn, &SNAPSHOT_TOO_OLD);
+        };
+        let mut response = PageResponse::of(version_id(&version));
+        let end = first.saturating_add(count.min(READ_PAGES_MAX));
+        response.pages = pages_of(&version, first..end);
+        self.send(conn, encode(&response), false);
+    }
+
+    fn begin_lock(&mut self, conn: &mut Conn, name: &Bytes, mode: LockMode, wait_ms: u32) {
+        if conn.is_read_only() {
+            return self.refuse_with(conn, &READ_ONLY);
+        }
+        if self.leadership.transfer.quiesce.is_some() || self.raft.driver.transferring() {
+            return self.reject_write(conn, name, NOT_LEADER.code, NOT_LEADER.message);
+        }
+        if self.raft.driver.is_disk_full() {
+            return self.reject_write(conn, name, FULL.code, FULL.message);
+        }
+        let Some(leader) = &mut self.leadership.leader else {
+            return self.refuse_with(conn, &NOT_LEADER);
+        };
+        let Some(head) = leader.heads.get_mut(name) else {
+            return self.refuse_with(conn, &NOT_LEADER);
+        };
+        let is_upgrade = matches!(mode, LockMode::Upgrade(_));
+        if is_upgrade && mode != LockMode::Upgrade(version_id(&head.version)) {
+            return self.reject_write(conn, name, BUSY_SNAPSHOT, BUSY.message);
+        }
+        let until = self.now + u64::from(wait_ms);
+        if !head.lock.take_or_queue_page_client(self.now, conn.id) {
+            if is_upgrade {
+                return self.reject_write(conn, name, BUSY.code, BUSY.message);
+            }
+            leader.contended.insert(name.clone());
+            self.sessions.schedule_check(conn, until);
+        }
+        let mut request = Request::new(State::Pages(PageWait::Lock { mode, until }), 0);
+        // The client may return what it reads without ever committing. For an upgrade, its pin was confirmed.
+        if !is_upgrade {
+            request.ticket = self.raft.driver.read_request(self.now);
+        }
+        conn.request = Some(request);
+    }
+
+    /// Advances a page request. Returns whether it has a response to send.
+    pub(crate) fn advance_page_request(&mut self, conn: &mut Conn, wait: PageWait) -> bool {
+        let Some(name) = conn.session.as_ref().map(|it| it.database.clone()) else {
+            return false;
+        };
+        let response = match wait {
+            PageWait::Index { is_ready, .. } if !is_ready => return false,
+            PageWait::Index { cached, .. } => self.pin(conn, &name, cached),
+            PageWait::Lock { .. } if !self.is_lock_usable(conn, &name) => return false,
+            PageWait::Lock {
+                mode: LockMode::Pin(cached),
+                ..
+            } => self.pin(conn, &name, cached),
+            PageWait::Lock { .. } => encode(&PageResponse::of(version_id(&self.committed(&name)))),
+        };
+        hold(conn, 0, response);
+        true
+    }
+
+    /// Returns whether a session holds the lock and may start its transaction. If it has to wait, it will be woken.
+    fn is_lock_usable(&mut self, conn: &Conn, name: &Bytes) -> bool {
+        if !self.leadership.holds_write_lock(conn.id, name) {
+            return false;
+        }
+        if self.leadership.is_backpressured(&self.settings) {
+            self.leadership.record_backpressure(name.clone());
+            return false;
+        }
+        let committed = self.committed(name).number();
+        let Some(head) = self.leadership.head(name) else {
+            return false;
+        };
+        let is_committed = head.version.number() <= committed;
+        if !is_committed {
+            head.awaiting.insert((head.version.number(), conn.id));
+        }
+        is_committed
+    }
+
+    /// Fails a waiting page request if it has timed out or is no longer wanted.
+    pub(crate) fn check_page_request(&mut self, conn: &mut Conn, wait: PageWait) {
+        let Some(name) = conn.session.as_ref().map(|it| it.database.clone()) else {
+            return;
+        };
+        let is_cancelled = conn.request.as_ref().is_some_and(|it| it.is_cancelled);
+        if is_cancelled || conn.eof || conn.gone {
+            self.unlock_pages(conn, &name);
+            return self.finish_failed(conn, INTERRUPTED, CANCELLED_BY_OPERATOR);
+        }
+        match wait {
+            PageWait::Index { until, .. } | PageWait::Lock { until, .. } if until > self.now => {
+                self.sessions.schedule_check(conn, until);
+            }
+            PageWait::Index { .. } => self.read_is_refused(conn),
+            PageWait::Lock { .. } if self.leadership.holds_write_lock(conn.id, &name) => {}
+            PageWait::Lock { .. } => {
+                // This is a poll, not a failure to count. The client keeps its place in the queue.
+                let (code, message) = (BUSY.code, BUSY.message.as_bytes());
+                self.finish(conn, &dq_wire::Response::Failure { code, message });
+            }
+        }
+    }
+
+    /// Fails a request of a writer, and ends its transaction.
+    fn reject_write(&mut self, conn: &mut Conn, name: &Bytes, code: u64, message: &str) {
+        self.unlock_pages(conn, name);
+        self.refuse(conn, code, message);
+    }
+
+    fn reject_pages(&mut self, conn: &mut Conn, name: &Bytes, why: &BadPages) {
+        self.reject_write(conn, name, CORRUPT, &why.to_string());
+    }
+
+    /// Adds pages to the lock holder's transaction and returns the head, or fails the request.
+    fn add_pages(
+        &mut self,
+        conn: &mut Conn,
+        name: &Bytes,
+        pages: &[NumberedPage<'_>],
+    ) -> Option<Version> {
+        let head = self.leadership.head(name);
+        let Some(head) = head.filter(|head| head.lock.is_held_by(conn.id)) else {
+            self.reject_write(conn, name, NOT_LOCKED.code, NOT_LOCKED.message);
+            return None;
+        };
+        head.lock.heard_from(self.now, conn.id, true);
+        let head = head.version.clone();
+        let written = &mut conn.pages()?.written;
+        if (written.len() + pages.len()) * PAGE_SIZE > self.raft.transaction_limit(&self.settings) {
+            let message = self.raft.too_large_message(&self.settings);
+            self.reject_write(conn, name, FULL.code, &String::from_utf8_lossy(&message));
+            return None;
+        }
+        for (number, page) in pages {
+            if *number <= written.last().map_or(0, |(last, _)| last.0) {
+                self.reject_pages(conn, name, &BadPages::Order);
+                return None;
+            }
+            written.push((PageNo(*number), Page::copy_from(*page)));
+        }
+        Some(head)
+    }
+
+    fn commit_pages(
+        &mut self,
+        conn: &mut Conn,
+        name: &Bytes,
+        head: &Version,
+        (base, page_count, total): (VersionId, u32, u32),
+    ) {
+        let pages = conn.pages().map(|it| std::mem::take(&mut it.written));
+        let pages = pages.unwrap_or_default();
+        let checked = if pages.len() != total as usize {
+            let (stated, sent) = (total, pages.len());
+            Err(BadPages::Count { stated, sent })
+        } else if base != version_id(head) {
+            Err(BadPages::Base)
+        } else {
+            check_pages(head, &pages, page_count)
+        };
+        if let Err(why) = checked {
+            return self.reject_pages(conn, name, &why);
+        }
+        if self.raft.driver.transferring() {
+            return self.reject_write(conn, name, NOT_LEADER.code, NOT_LEADER.message);
+        }
+        if self.raft.driver.is_disk_full() {
+            return self.reject_write(conn, name, FULL.code, FULL.message);
+        }
+        if let Some(head) = self.leadership.head(name) {
+            head.lock.begin_page_commit(self.now);
+        }
+        conn.request = Some(Request::new(State::Running, 0));
+        let write_set = WriteSet {
+            base: head.number(),
+            page_count,
+            pages,
+            delete_database: false,
+        };
+        if let Some(write_set) = self.take_large_pages(conn, write_set) {
+            self.publish_pages(conn, name, &write_set);
+        }
+    }
+
+    /// Publishes a checked commit that fits into one log entry.
+    pub(crate) fn publish_pages(&mut self, conn: &mut Conn, name: &Bytes, write_set: &WriteSet) {
+        let number = self.databases.next_version();
+        let head = self.leadership.head(name);
+        let head = head.filter(|head| head.lock.is_held_by(conn.id));
+        let published = head.and_then(|head| {
+            head.largest = head.largest.max(write_set.pages.len() * PAGE_SIZE);
+            head.publish(write_set, number).ok()
+        });
+        let Some(version) = published else {
+            return self.abort_page_commit(conn, name, &NOT_LOCKED);
+        };
+        let pages = write_set.pages.len();
+        self.leadership.record_published(conn, name, pages, number);
+        self.pages_published(conn, name, &version);
+    }
+
+    /// Passes the lock on, and responds to a commit once its version is committed.
+    pub(crate) fn pages_published(&mut self, conn: &mut Conn, name: &Bytes, version: &Version) {
+        self.release_write_lock(conn, name, false);
+        let response = encode(&PageResponse::of(version_id(version)));
+        hold(conn, version.number(), response);
+        self.sessions.wake(conn);
+    }
+
+    /// Fails a commit that is in flight, but has not been published.
+    pub(crate) fn abort_page_commit(&mut self, conn: &mut Conn, name: &Bytes, why: &Refusal) {
+        self.unlock_pages(conn, name);
+        self.finish_refused(conn, why);
+    }
+}
+
+/// Holds a response back until `version` is committed and, if the request needs it, the leader is confirmed.
+fn hold(conn: &mut Conn, version: u64, response: Vec<Bytes>) {
+    if let Some(request) = &mut conn.request {
+        request.state = State::AwaitingCommit {
+            version,
+            response,
+            then: None,
+        };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns a first page that states this size, after `edit` has changed it.
+    fn page_one(size: u32, edit: impl Fn(&mut [u8])) -> (PageNo, Page) {
+        let mut bytes = *Version::empty(0)
+            .page(PageNo(1))
+            .expect("it has one")
+            .bytes();
+        bytes[28..32].copy_from_slice(&size.to_be_bytes());
+        edit(&mut bytes);
+        (PageNo(1), Page::copy_from(&bytes))
+    }
+
+    fn page(number: u32) -> (PageNo, Page) {
+        (PageNo(number), Page::copy_from(&[7]))
+    }
+
+    #[test]
+    fn page_check_rejects_what_sqlite_never_writes() {
+        let sized = |size| page_one(size, |_| ());
+        let empty = Version::empty(1);
+        let base = empty.successor(2, &[sized(3), page(2), page(3)], 3);
+        assert_eq!(check_pages(&base, &[page(2)], 3), Ok(()));
+        assert_eq!(check_pages(&base, &[sized(2)], 2), Ok(()));
+        assert_eq!(check_pages(&base, &[sized(5), page(4), page(5)], 5), Ok(()));
+        for (pages, size, why) in [
+            (vec![], 3, BadPages::Size),
+            (vec![page(4)], 3, BadPages::Size),
+            (vec![page(4)], 4, BadPages::Size),
+            (vec![sized(2)], 3, BadPages::Size),
+            (vec![sized(5), page(5)], 5, BadPages::Size),
+            (
+                vec![sized(u32::MAX), page(u32::MAX)],
+                u32::MAX,
+                BadPages::Size,
+            ),
+            (vec![sized(0)], 1, BadPages::Header),
+            (vec![page_one(3, |it| it[16] = 0x20)], 3, BadPages::Header),
+            (vec![page_one(3, |it| it[18] = 1)], 3, BadPages::Header),
+            (vec![page(1)], 3, BadPages::Header),
+        ] {
+            assert_eq!(check_pages(&base, &pages, size), Err(why), "{pages:?}");
+        }
+        assert_eq!(check_pages(&empty, &[page(2)], 2), Err(BadPages::Header));
+    }
+}

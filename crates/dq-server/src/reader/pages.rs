@@ -1,0 +1,139 @@
+//! Page access for `dq-sqlite`, which runs the host application's own SQLite on a database's versions.
+//!
+//! Pages are read from this node's memory, and confirmed like the queries of a [`Reader`](super::Reader). The write lock
+//! and commits go through a session with the leader, wherever it is.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use dq_client::pages::{PageError, PageSession, VersionId};
+use dq_vfs::{PAGE_SIZE, PageNo};
+
+use super::Readers;
+use super::shared::{Database, ReaderPin, Shared};
+use crate::error::{NOT_LEADER, Refusal, SNAPSHOT_TOO_OLD};
+use crate::io::mailbox::Mail;
+use crate::node::databases::change_log::{canonical, version_id};
+
+/// How long a transaction waits for a leader before it starts.
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Reads pages of one database for one SQLite connection.
+#[derive(Debug)]
+pub struct PageReader {
+    shared: Arc<Shared>,
+    database: Arc<Database>,
+    pin: Arc<ReaderPin>,
+}
+
+/// A version that a [`PageReader`] has pinned.
+#[derive(Debug, Clone, Copy)]
+pub struct PinnedVersion {
+    /// Its id.
+    pub id: VersionId,
+    /// Two versions share this number only if one descends from the other.
+    pub history: u64,
+}
+
+impl From<&Refusal> for PageError {
+    fn from(refusal: &Refusal) -> PageError {
+        PageError {
+            code: refusal.code as i32,
+            message: refusal.message.to_owned(),
+        }
+    }
+}
+
+impl Readers {
+    /// Opens a database for page access, and returns its local reader and a session with the leader.
+    ///
+    /// # Errors
+    /// The name is not valid for a database, or the node has stopped.
+    #[doc(hidden)]
+    pub fn open_pages(&self, name: &str) -> Result<(PageReader, PageSession), PageError> {
+        if let Err(message) = crate::node::request::open::check_name(name.as_bytes()) {
+            let message = message.to_string();
+            return Err(PageError { code: 14, message });
+        }
+        let database = self.database(name)?;
+        let pin = Arc::new(ReaderPin::without_sqlite(database.name.clone()));
+        self.shared.mailbox.send(Mail::ReaderPin(pin.clone()));
+        let reader = PageReader {
+            shared: self.shared.clone(),
+            database,
+            pin,
+        };
+        Ok((reader, self.page_client().writer(name)))
+    }
+}
+
+impl PageReader {
+    /// Pins a version that includes every write acknowledged so far.
+    ///
+    /// # Errors
+    /// No leader confirms the version in time, the leader runs C dqlite, or the node has stopped.
+    pub fn pin(&mut self) -> Result<PinnedVersion, PageError> {
+        self.shared.check_running()?;
+        let confirmed = self.shared.confirm(Duration::ZERO, TIMEOUT);
+        confirmed.map_err(|error| match error.kind() {
+            dq_client::ErrorKind::NoLeader => PageError {
+                code: NOT_LEADER.code as i32,
+                message: format!(
+                    "no leader has confirmed within {TIMEOUT:?} that this node's data is current: check that a \
+                     majority is running, and that this node is not a spare"
+                ),
+            },
+            _ => error.into(),
+        })?;
+        Ok(self.pin_local())
+    }
+
+    /// Pins the version that the leader has granted the write lock on.
+    ///
+    /// # Errors
+    /// As [`PageReader::pin`], or the database has moved on, which means that the lock is lost.
+    pub fn pin_locked(&mut self, locked: VersionId) -> Result<PinnedVersion, PageError> {
+        let mut pinned = self.pin_local();
+        if pinned.id != locked {
+            pinned = self.pin()?;
+        }
+        if pinned.id != locked {
+            self.release();
+            return Err((&NOT_LEADER).into());
+        }
+        Ok(pinned)
+    }
+
+    fn pin_local(&mut self) -> PinnedVersion {
+        self.release();
+        let version = self.pin.begin(&self.database);
+        PinnedVersion {
+            id: version_id(&version),
+            history: version.schema_id().0,
+        }
+    }
+
+    /// Copies a page of the pinned version. Pages beyond its end are zeros.
+    ///
+    /// # Errors
+    /// The node has taken the pin away because it kept too many old pages.
+    pub fn read(&self, number: u32, into: &mut [u8; PAGE_SIZE]) -> Result<(), PageError> {
+        let version = self.pin.version().ok_or(&SNAPSHOT_TOO_OLD)?;
+        match canonical(version).page(PageNo(number)) {
+            Some(page) => into.copy_from_slice(page.bytes()),
+            None => into.fill(0),
+        }
+        Ok(())
+    }
+
+    /// Gives up the pin, if there is one.
+    pub fn release(&mut self) {
+        self.pin.end(&self.shared);
+    }
+}
+
+impl Drop for PageReader {
+    fn drop(&mut self) {
+        self.release();
+    }
+}

@@ -1,0 +1,371 @@
+//! Page requests, with which a client runs its own SQLite on a replicated database. Only dq nodes support them.
+//!
+//! The client opens the database with the VFS name [`VFS_PAGES`]. It pins a version and reads its pages. To write, it
+//! takes the database's write lock and commits the pages that it changed.
+
+use crate::codec::{DecodeError, Reader, put_u32, put_u64};
+use crate::command::PAGE_SIZE;
+use crate::header::{Header, begin_message, finish_message};
+
+/// The VFS name in [`Request::Open`](crate::Request::Open) that opens a session for page requests instead of SQL.
+pub const VFS_PAGES: &[u8] = b"pages";
+
+/// The most pages that one READ returns.
+pub const READ_PAGES_MAX: u32 = 64;
+
+/// A lock holder that sends nothing for this long loses the lock if another writer is waiting, in milliseconds.
+pub const SILENCE_MS: u64 = 3000;
+
+/// Message types.
+pub mod message_type {
+    /// [`PageRequest::Pin`](super::PageRequest::Pin).
+    pub const PIN: u8 = 64;
+    /// [`PageRequest::Read`](super::PageRequest::Read).
+    pub const READ: u8 = 65;
+    /// [`PageRequest::Lock`](super::PageRequest::Lock).
+    pub const LOCK: u8 = 66;
+    /// [`PageRequest::Write`](super::PageRequest::Write).
+    pub const WRITE: u8 = 67;
+    /// [`PageRequest::Commit`](super::PageRequest::Commit).
+    pub const COMMIT: u8 = 68;
+    /// [`PageRequest::Notify`](super::PageRequest::Notify).
+    pub const NOTIFY: u8 = 69;
+    /// The response, [`PageResponse`](super::PageResponse).
+    pub const PAGES: u8 = 114;
+}
+
+/// Identifies a version of a database by its content, so it is the same on every node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct VersionId {
+    /// The fingerprint of all pages.
+    pub fingerprint: u64,
+    /// The size of the database in pages.
+    pub page_count: u32,
+}
+
+/// A page with its number.
+pub type NumberedPage<'a> = (u32, &'a [u8; PAGE_SIZE]);
+
+/// What a lock is granted with.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LockMode {
+    /// Nothing. The client has the pages from elsewhere.
+    Plain,
+    /// A pin, as by [`PageRequest::Pin`] with this cached version.
+    Pin(Option<VersionId>),
+    /// The client has already read this version. The request fails unless that is the latest and the lock is free.
+    Upgrade(VersionId),
+}
+
+/// A message that gets no response.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Notification {
+    /// The client is alive.
+    Keepalive,
+    /// The client is alive, and its transaction has made progress.
+    Progress,
+    /// Gives up the lock or the place in its queue.
+    Unlock,
+    /// Gives up the pin as well.
+    Release,
+}
+
+/// A page request, borrowed from its body.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum PageRequest<'a> {
+    /// Pins the latest committed version.
+    Pin {
+        /// The version whose pages the client has cached.
+        cached: Option<VersionId>,
+    },
+    /// Reads consecutive pages of the pinned version.
+    Read {
+        /// The number of the first page.
+        first: u32,
+        /// How many pages to read.
+        count: u32,
+    },
+    /// Takes the write lock, or waits in its queue.
+    Lock {
+        /// What the lock is granted with.
+        mode: LockMode,
+        /// After this time in the queue the request fails with code 5, but the client keeps its place.
+        wait_ms: u32,
+    },
+    /// Sends some pages of a large transaction ahead of its commit.
+    Write {
+        /// The pages, in ascending order.
+        pages: Vec<NumberedPage<'a>>,
+    },
+    /// Commits a transaction, and gives up the lock.
+    Commit {
+        /// The version that the transaction has read.
+        base: VersionId,
+        /// The new size of the database in pages.
+        page_count: u32,
+        /// The number of pages in the transaction, including those sent ahead.
+        total: u32,
+        /// Its last pages, in ascending order.
+        pages: Vec<NumberedPage<'a>>,
+    },
+    /// A message that gets no response.
+    Notify(Notification),
+}
+
+/// The response to every page request that succeeds.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PageResponse<'a> {
+    /// The version that was pinned, read, locked or committed.
+    pub version: VersionId,
+    /// After a pin, the pages of the cached version that have changed since. `None` if that is not known.
+    pub outdated: Option<Vec<u32>>,
+    /// Pages of the version.
+    pub pages: Vec<NumberedPage<'a>>,
+}
+
+impl<'a> PageRequest<'a> {
+    /// Decodes a message, or returns `None` if it is not a page request.
+    pub fn from_message(
+        header: &Header,
+        body: &'a [u8],
+    ) -> Option<Result<PageRequest<'a>, DecodeError>> {
+        let is_page_request = (message_type::PIN..=message_type::NOTIFY).contains(&header.kind);
+        (is_page_request && header.schema == 0)
+            .then(|| PageRequest::decode(header.kind, &mut Reader::new(body)))
+    }
+
+    fn decode(kind: u8, r: &mut Reader<'a>) -> Result<PageRequest<'a>, DecodeError> {
+        Ok(match kind {
+            message_type::PIN => PageRequest::Pin {
+                cached: read_version(r)?.0.if_set(),
+            },
+            message_type::READ => PageRequest::Read {
+                first: r.u32()?,
+                count: r.u32()?,
+            },
+            message_type::LOCK => {
+                let mode = match read_version(r)? {
+                    (_, 0) => LockMode::Plain,
+                    (cached, 1) => LockMode::Pin(cached.if_set()),
+                    (base, 2) => LockMode::Upgrade(base),
+                    _ => return Err(r.malformed("lock mode", 4)),
+                };
+                let wait_ms = u32::try_from(r.u64()?).unwrap_or(u32::MAX);
+                PageRequest::Lock { mode, wait_ms }
+            }
+            message_type::WRITE => PageRequest::Write {
+                pages: read_pages(r)?,
+            },
+            message_type::COMMIT => PageRequest::Commit {
+                base: read_version(r)?.0,
+                page_count: r.u32()?,
+                total: r.u32()?,
+                pages: read_pages(r)?,
+            },
+            _ => PageRequest::Notify(match r.u64()? {
+                0 => Notification::Keepalive,
+                1 => Notification::Progress,
+                2 => Notification::Unlock,
+                3 => Notification::Release,
+                _ => return Err(r.malformed("notification", 8)),
+            }),
+        })
+    }
+
+    /// Appends the message, header included.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        let start = begin_message(out);
+        let kind = match self {
+            PageRequest::Pin { cached } => {
+                put_version(out, *cached, 0);
+                message_type::PIN
+            }
+            PageRequest::Read { first, count } => {
+                put_u32(out, *first);
+                put_u32(out, *count);
+                message_type::READ
+            }
+            PageRequest::Lock { mode, wait_ms } => {
+                match *mode {
+                    LockMode::Plain => put_version(out, None, 0),
+                    LockMode::Pin(cached) => put_version(out, cached, 1),
+                    LockMode::Upgrade(base) => put_version(out, Some(base), 2),
+                }
+                put_u64(out, u64::from(*wait_ms));
+                message_type::LOCK
+            }
+            PageRequest::Write { pages } => {
+                put_pages(out, pages);
+                message_type::WRITE
+            }
+            PageRequest::Commit {
+                base,
+                page_count,
+                total,
+                pages,
+            } => {
+                put_version(out, Some(*base), 0);
+                put_u32(out, *page_count);
+                put_u32(out, *total);
+                put_pages(out, pages);
+                message_type::COMMIT
+            }
+            PageRequest::Notify(notification) => {
+                put_u64(out, *notification as u64);
+                message_type::NOTIFY
+            }
+        };
+        finish_message(out, start, kind, 0);
+    }
+}
+
+impl<'a> PageResponse<'a> {
+    /// Returns a response that only names a version.
+    pub fn of(version: VersionId) -> PageResponse<'a> {
+        PageResponse {
+            version,
+            outdated: None,
+            pages: Vec::new(),
+        }
+    }
+
+    /// Decodes the body of a response.
+    ///
+    /// # Errors
+    /// The body is incomplete or malformed.
+    pub fn decode(body: &'a [u8]) -> Result<PageResponse<'a>, DecodeError> {
+        let r = &mut Reader::new(body);
+        let (version, is_known) = read_version(r)?;
+        let outdated = (0..r.count(8)?).map(|_| read_number(r));
+        let outdated = outdated.collect::<Result<_, _>>()?;
+        Ok(PageResponse {
+            version,
+            outdated: (is_known != 0).then_some(outdated),
+            pages: read_pages(r)?,
+        })
+    }
+
+    /// Appends the message, header included.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        let start = begin_message(out);
+        put_version(out, Some(self.version), self.outdated.is_some().into());
+        let outdated = self.outdated.as_deref().unwrap_or_default();
+        put_u64(out, outdated.len() as u64);
+        for number in outdated {
+            put_u64(out, u64::from(*number));
+        }
+        put_pages(out, &self.pages);
+        finish_message(out, start, message_type::PAGES, 0);
+    }
+}
+
+impl VersionId {
+    /// Every database has at least one page, so a size of 0 stands for no version.
+    fn if_set(self) -> Option<VersionId> {
+        (self.page_count > 0).then_some(self)
+    }
+}
+
+/// Reads a version, and the field that shares its second word.
+fn read_version(r: &mut Reader<'_>) -> Result<(VersionId, u32), DecodeError> {
+    let version = VersionId {
+        fingerprint: r.u64()?,
+        page_count: r.u32()?,
+    };
+    Ok((version, r.u32()?))
+}
+
+fn put_version(out: &mut Vec<u8>, version: Option<VersionId>, field: u32) {
+    put_u64(out, version.map_or(0, |version| version.fingerprint));
+    put_u32(out, version.map_or(0, |version| version.page_count));
+    put_u32(out, field);
+}
+
+fn read_number(r: &mut Reader<'_>) -> Result<u32, DecodeError> {
+    let number = r.u64()?;
+    u32::try_from(number).map_err(|_| r.malformed("page number", 8))
+}
+
+fn read_pages<'a>(r: &mut Reader<'a>) -> Result<Vec<NumberedPage<'a>>, DecodeError> {
+    let pages = (0..r.count(8 + PAGE_SIZE)?).map(|_| {
+        let number = read_number(r)?;
+        let page = r.bytes(PAGE_SIZE)?.try_into();
+        Ok((number, page.expect("it has the size that was asked for")))
+    });
+    pages.collect()
+}
+
+fn put_pages(out: &mut Vec<u8>, pages: &[NumberedPage<'_>]) {
+    out.reserve(8 + pages.len() * (8 + PAGE_SIZE));
+    put_u64(out, pages.len() as u64);
+    for (number, page) in pages {
+        put_u64(out, u64::from(*number));
+        out.extend_from_slice(*page);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const VERSION: VersionId = VersionId {
+        fingerprint: 0x00ab_cdef_0123_4567,
+        page_count: 9,
+    };
+
+    fn split(message: &[u8]) -> (Header, &[u8]) {
+        let header = Header::decode(message).expect("it has a header");
+        assert_eq!(header.body_size() as usize, message.len() - Header::SIZE);
+        (header, &message[Header::SIZE..])
+    }
+
+    #[test]
+    fn requests_round_trip_and_truncations_fail() {
+        let pages = vec![(1, &[1; PAGE_SIZE]), (7, &[7; PAGE_SIZE])];
+        let lock = |mode| PageRequest::Lock { mode, wait_ms: 25 };
+        let cached = Some(VERSION);
+        for request in [
+            PageRequest::Pin { cached: None },
+            PageRequest::Pin { cached },
+            PageRequest::Read { first: 3, count: 8 },
+            lock(LockMode::Plain),
+            lock(LockMode::Pin(None)),
+            lock(LockMode::Pin(cached)),
+            lock(LockMode::Upgrade(VERSION)),
+            PageRequest::Commit {
+                base: VERSION,
+                page_count: 10,
+                total: 4,
+                pages: pages.clone(),
+            },
+            PageRequest::Write { pages },
+            PageRequest::Notify(Notification::Keepalive),
+            PageRequest::Notify(Notification::Progress),
+            PageRequest::Notify(Notification::Unlock),
+            PageRequest::Notify(Notification::Release),
+        ] {
+            let mut message = Vec::new();
+            request.encode(&mut message);
+            let (header, body) = split(&message);
+            assert_eq!(PageRequest::from_message(&header, body), Some(Ok(request)));
+            for end in 0..body.len() {
+                let cut = PageRequest::from_message(&header, &body[..end]);
+                assert!(matches!(cut, Some(Err(_))));
+            }
+        }
+    }
+
+    #[test]
+    fn responses_round_trip() {
+        for outdated in [None, Some(Vec::new()), Some(vec![1, 5])] {
+            let response = PageResponse {
+                version: VERSION,
+                outdated,
+                pages: vec![(5, &[5; PAGE_SIZE])],
+            };
+            let mut message = Vec::new();
+            response.encode(&mut message);
+            assert_eq!(PageResponse::decode(split(&message).1), Ok(response));
+        }
+    }
+}
