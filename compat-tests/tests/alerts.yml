@@ -91,6 +91,21 @@ tests:
             exp_annotations: {summary: "Node 2 is still a member, but has disappeared from Prometheus's targets"}
       - {alertname: DqNodeDown, eval_time: 15m, exp_alerts: []}
 
+  - name: the pod of node 3 is deleted, and that of node 2 gets its address
+    interval: 1m
+    input_series:
+      - {series: 'dq_member{job="dq",instance="a",id="2"}', values: 1x15}
+      - {series: 'dq_member{job="dq",instance="a",id="3"}', values: 1x15}
+      - {series: 'up{job="dq",instance="c"}', values: 1x15}
+      - {series: 'dq_info{job="dq",instance="c",id="3"}', values: 1 1 stale}
+      - {series: 'dq_info{job="dq",instance="c",id="2"}', values: _ _ _ 1x12}
+    alert_rule_test:
+      - alertname: DqMemberMissing
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {job: dq, id: "3", severity: warning}
+            exp_annotations: {summary: "Node 3 is still a member, but has disappeared from Prometheus's targets"}
+
   - name: problems that a running node reports
     interval: 1m
     input_series:

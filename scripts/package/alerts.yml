@@ -1,7 +1,8 @@
 # Prometheus alert rules for dq. Load them in prometheus.yml with: rule_files: [alerts.yml]
 #
 # Scrape every node, and use one job per cluster. Name the job "dq" or "dq-SOMETHING": under any other name, a target counts
-# as a dq node only for a day after it last responded. When an alert fires, start with `dq-server status`.
+# as a dq node only for a day after it last responded. A ServiceMonitor names the job after the Service, so give clusters in
+# different namespaces different names with its jobLabel. When an alert fires, start with `dq-server status`.
 groups:
   - name: dq
     rules:
@@ -23,7 +24,10 @@ groups:
         labels: {severity: warning}
         annotations: {summary: "The node at {{ $labels.instance }} is down or unreachable"}
       - alert: DqMemberMissing
-        expr: (max by (job, id) (dq_member) and on (job, id) dq:seen) unless on (job, id) (dq:seen and on (job, instance) dq:up)
+        # Another node may have taken over the address of the missing one.
+        expr: >-
+          (max by (job, id) (dq_member) and on (job, id) dq:seen)
+          unless on (job, id) (dq_info or ((dq:seen and on (job, instance) dq:up) unless on (job, instance) dq_info))
         for: 5m
         labels: {severity: warning}
         annotations: {summary: "Node {{ $labels.id }} is still a member, but has disappeared from Prometheus's targets"}

@@ -84,9 +84,9 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 5
             failureThreshold: 720
-          # Passes without a leader, because a restart would not bring one back.
+          # Passes without a leader, because a restart would not bring one back, and when clients hold every connection.
           livenessProbe:
-            exec: {command: [/usr/bin/dq-server, health]}
+            httpGet: {port: metrics, path: /livez}
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
