@@ -17,6 +17,7 @@ use dq_wire::pages::{LockMode, Notification, PageRequest, PageResponse, SILENCE_
 pub use dq_wire::pages::{NumberedPage, READ_PAGES_MAX, VersionId};
 use dq_wire::{PAGE_SIZE, Request};
 
+use crate::cluster::members;
 use crate::config::Config;
 use crate::conn::{Conn, Interrupt};
 use crate::error::{Error, ErrorKind};
@@ -32,6 +33,12 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(SILENCE_MS / 6);
 
 /// The longest wait of one LOCK request, which must stay below the request timeout.
 const LOCK_WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// A node answers a reader within 3 s even if it has no leader, so one that takes this long has stopped.
+const READ_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// How long readers prefer other nodes to one that has failed.
+const AVOID_FOR: Duration = Duration::from_secs(20);
 
 const BUSY: i32 = 5;
 const CANNOT_OPEN: i32 = 14;
@@ -107,55 +114,112 @@ impl Update {
 /// Opens page sessions. Clones share leader discovery and the keepalive thread.
 #[derive(Clone)]
 pub struct PageClient {
-    any_node: Arc<Connector>,
+    nodes: Arc<Nodes>,
     leader: Arc<Connector>,
     keepalives: Arc<Keepalives>,
 }
 
-/// One store for both connectors.
-struct SharedStore(Arc<dyn NodeStore>);
+/// The nodes that the application has named, and the members that they have reported.
+struct Nodes {
+    named: Box<dyn NodeStore>,
+    reported: Mutex<Vec<Member>>,
+    /// The nodes that have failed recently, and when.
+    failed: Mutex<Vec<(String, Instant)>>,
+}
 
-impl NodeStore for SharedStore {
+impl NodeStore for Arc<Nodes> {
     fn get(&self) -> crate::Result<Vec<Member>> {
-        self.0.get()
+        let mut all = self.named.get()?;
+        all.extend(lock(&self.reported).iter().cloned());
+        Ok(all)
     }
 
     fn set(&self, members: &[Member]) -> crate::Result<()> {
-        self.0.set(members)
+        *lock(&self.reported) = members.to_vec();
+        Ok(())
     }
 }
 
 impl PageClient {
-    /// Returns a client of the cluster that the nodes in `store` belong to.
+    /// Returns a client of the cluster that the nodes in `store` belong to. It learns of the other members from them.
     pub fn new(config: Config, store: impl NodeStore + 'static) -> PageClient {
-        let store: Arc<dyn NodeStore> = Arc::new(store);
-        let connector = |config| Connector::new(config, Box::new(SharedStore(store.clone())));
+        let nodes = Arc::new(Nodes {
+            named: Box::new(store),
+            reported: Mutex::default(),
+            failed: Mutex::default(),
+        });
         PageClient {
-            any_node: connector(config.clone().read_only()),
-            leader: connector(config),
+            leader: Connector::new(config, Box::new(nodes.clone())),
+            nodes,
             keepalives: Arc::default(),
         }
     }
 
-    /// Returns a session with any node that knows a leader.
+    /// Returns a session with the first node of the store, or with another member if that one fails.
     pub fn reader(&self, database: &str) -> PageSession {
-        self.session(&self.any_node, database)
+        self.session(database, false)
     }
 
     /// Returns a session with the leader.
     pub fn writer(&self, database: &str) -> PageSession {
-        self.session(&self.leader, database)
+        self.session(database, true)
     }
 
-    fn session(&self, connector: &Arc<Connector>, database: &str) -> PageSession {
+    fn session(&self, database: &str, is_writer: bool) -> PageSession {
         PageSession {
-            connector: connector.clone(),
-            keepalives: self.keepalives.clone(),
+            client: self.clone(),
             database: database.to_owned(),
+            is_writer,
             conn: None,
             holder: None,
             has_pin: false,
         }
+    }
+
+    fn config(&self) -> &Config {
+        &self.leader.config
+    }
+
+    /// Connects to the first node that responds, starting with those that have not failed recently.
+    fn connect_to_any(&self) -> crate::Result<Conn> {
+        let mut all = self.nodes.get()?;
+        let failed = lock(&self.nodes.failed).clone();
+        all.sort_by_key(|member| {
+            let mut recent = failed.iter().filter(|(_, at)| at.elapsed() < AVOID_FOR);
+            recent.find_map(|(address, at)| (*address == member.address).then_some(*at))
+        });
+        let config = self.config();
+        let mut last = Error::new(ErrorKind::Closed, "the node store is empty");
+        for Member { address, .. } in all {
+            let conn = Conn::connect(config, &address, config.dial_timeout, Some(READ_TIMEOUT));
+            match conn.and_then(|conn| self.learn_members(conn)) {
+                Ok(conn) => return Ok(conn),
+                Err(error) => last = error,
+            }
+            self.record_failure(&address);
+        }
+        Err(last)
+    }
+
+    fn connect_to_leader(&self, until: Instant) -> crate::Result<Conn> {
+        // Only voters name the leader, and the application may have named none.
+        if lock(&self.nodes.reported).is_empty() {
+            self.connect_to_any()?;
+        }
+        let conn = self.leader.connect(until);
+        self.learn_members(conn.inspect_err(|_| lock(&self.nodes.reported).clear())?)
+    }
+
+    fn learn_members(&self, mut conn: Conn) -> crate::Result<Conn> {
+        self.nodes.set(&members(&mut conn)?)?;
+        Ok(conn)
+    }
+
+    fn record_failure(&self, address: &str) {
+        self.leader.forget_leader(address);
+        let mut failed = lock(&self.nodes.failed);
+        failed.retain(|(other, at)| other != address && at.elapsed() < AVOID_FOR);
+        failed.push((address.to_owned(), Instant::now()));
     }
 }
 
@@ -167,9 +231,9 @@ impl fmt::Debug for PageClient {
 
 /// A session for page requests on one database.
 pub struct PageSession {
-    connector: Arc<Connector>,
-    keepalives: Arc<Keepalives>,
+    client: PageClient,
     database: String,
+    is_writer: bool,
     conn: Option<Conn>,
     /// Set while the session holds the lock or a place in its queue.
     holder: Option<Arc<Holder>>,
@@ -332,7 +396,7 @@ impl PageSession {
 
     /// Sends the request that starts a transaction, and follows the cluster through a failover if necessary.
     fn begin(&mut self, request: &PageRequest<'_>) -> Result<Update, PageError> {
-        let until = deadline(self.connector.config.acquire_timeout);
+        let until = deadline(self.client.config().acquire_timeout);
         loop {
             let is_new = self.conn.is_none();
             let result = self.connect(until).and_then(|()| {
@@ -344,7 +408,7 @@ impl PageSession {
             match result {
                 Err(error) if error.ends_connection() && is_transient(&error, until) => {
                     if is_new {
-                        thread::sleep(self.connector.config.backoff_min);
+                        thread::sleep(self.client.config().backoff_min);
                     }
                 }
                 result => return Ok(result?),
@@ -356,15 +420,19 @@ impl PageSession {
         if self.conn.is_some() {
             return Ok(());
         }
-        let mut conn = self.connector.connect(until)?;
+        let mut conn = if self.is_writer {
+            self.client.connect_to_leader(until)?
+        } else {
+            self.client.connect_to_any()?
+        };
         let open = Request::Open {
             name: crate::value::without_nul(self.database.as_bytes())?,
-            flags: u64::from(self.connector.config.read_only),
+            flags: u64::from(!self.is_writer),
             vfs: VFS_PAGES,
         };
         if let Err(error) = conn.call(&open) {
             if error.ends_connection() {
-                self.connector.forget_leader(conn.address());
+                self.client.record_failure(conn.address());
             }
             return Err(error);
         }
@@ -374,7 +442,7 @@ impl PageSession {
 
     fn start_keepalives(&mut self) -> crate::Result<()> {
         if let (Some(conn), None) = (&self.conn, &self.holder) {
-            self.holder = Some(self.keepalives.add(conn.interrupt())?);
+            self.holder = Some(self.client.keepalives.add(conn.interrupt())?);
         }
         Ok(())
     }
@@ -388,7 +456,7 @@ impl PageSession {
         let result = conn.call_pages(request).map(take);
         let is_rejection = |error: &Error| REJECTIONS.contains(&error.sqlite_code().unwrap_or(0));
         if result.as_ref().is_err_and(|error| !is_rejection(error)) {
-            self.connector.forget_leader(conn.address());
+            self.client.record_failure(conn.address());
             self.disconnect();
         }
         result

@@ -8,7 +8,7 @@ use crate::command::PAGE_SIZE;
 use crate::header::{Header, begin_message, finish_message};
 
 /// The VFS name in [`Request::Open`](crate::Request::Open) that opens a session for page requests instead of SQL.
-pub const VFS_PAGES: &[u8] = b"pages";
+pub const VFS_PAGES: &[u8] = b"dq pages";
 
 /// The most pages that one READ returns.
 pub const READ_PAGES_MAX: u32 = 64;

@@ -5,6 +5,7 @@
 
 mod batch;
 mod disk;
+mod pages;
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
