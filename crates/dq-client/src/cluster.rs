@@ -354,7 +354,7 @@ impl<'c> Cluster<'c> {
 
     fn connect_to(&self, address: &str) -> Result<Conn> {
         let config = &self.connector().config;
-        Conn::connect(config, address, config.dial_timeout, self.timeout)
+        Conn::connect(config, address, config.dial_timeout, self.timeout)?.restricted(config)
     }
 }
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dq_tls::TlsConfig;
+use dq_wire::rights::{Restrict, Rights};
 
 use crate::error::Result;
 use crate::pipe::{Entrance, Tunnel};
@@ -30,6 +31,7 @@ pub struct Config {
     pub(crate) tls: Option<TlsConfig>,
     pub(crate) setup: Option<Arc<str>>,
     pub(crate) read_only: bool,
+    pub(crate) restriction: Option<Arc<Restrict>>,
     pub(crate) entrance: Option<Arc<dyn Entrance>>,
     pub(crate) tunnel: Option<Arc<dyn Tunnel>>,
 }
@@ -52,6 +54,7 @@ impl Default for Config {
             tls: None,
             setup: None,
             read_only: false,
+            restriction: None,
             entrance: None,
             tunnel: None,
         }
@@ -165,6 +168,22 @@ impl Config {
     /// default. Connections over abstract Unix sockets are never encrypted.
     pub fn tls(mut self, tls: TlsConfig) -> Config {
         self.tls = Some(tls);
+        self
+    }
+
+    /// Narrows every connection to these rights, for a service that acts on behalf of a user. The node enforces them,
+    /// and refers to the user by `name` in its log. This never adds to the rights of the certificate, or to those of an
+    /// earlier call.
+    ///
+    /// C dqlite and earlier releases of dq cannot enforce rights. Calls that would reach such a node fail with
+    /// [`ErrorKind::Unsupported`](crate::ErrorKind::Unsupported), unless `rights` allows everything.
+    pub fn restrict(mut self, name: &str, rights: Rights) -> Config {
+        let rights = match &self.restriction {
+            Some(earlier) => earlier.rights.intersection(&rights),
+            None => rights,
+        };
+        let name = name.to_owned();
+        self.restriction = (!rights.is_all()).then(|| Arc::new(Restrict { name, rights }));
         self
     }
 

@@ -154,6 +154,25 @@ impl Conn {
         })
     }
 
+    /// Applies [`Config::restrict`]. Leader discovery leaves this out, so that any member can name the leader.
+    pub(crate) fn restricted(mut self, config: &Config) -> Result<Conn> {
+        let Some(request) = &config.restriction else {
+            return Ok(self);
+        };
+        let sent = self.send_with(|protocol, out| protocol.send_restrict(request, out));
+        match sent.and_then(|()| self.receive().map(drop)) {
+            Ok(()) => Ok(self),
+            Err(error) if error.kind() == ErrorKind::Protocol && error.sqlite_code().is_some() => {
+                let message = format!(
+                    "{} cannot enforce access rights: it runs C dqlite or an earlier release of dq",
+                    self.address
+                );
+                Err(Error::new(ErrorKind::Unsupported, message))
+            }
+            Err(error) => Err(error.with_outcome(Outcome::NotDone)),
+        }
+    }
+
     /// Returns the stream, for another thread to shut it down.
     pub(crate) fn shared_stream(&self) -> Arc<Stream> {
         Arc::clone(&self.stream)

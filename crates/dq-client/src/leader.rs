@@ -127,7 +127,7 @@ impl Connector {
     /// Returns [`ErrorKind::NoLeader`], with the last error from each address, if no leader is found before `deadline`.
     /// Also fails if the store cannot be read.
     pub(crate) fn connect(self: &Arc<Self>, deadline: Instant) -> Result<Conn> {
-        let mut conn = self.find(deadline)?;
+        let mut conn = self.find(deadline)?.restricted(&self.config)?;
         conn.set_timeout(self.config.request_timeout)?;
         // A read-only session is not tied to the leader.
         if !self.config.read_only {

@@ -173,7 +173,8 @@ pub use cluster::Cluster;
 pub use config::Config;
 #[cfg(feature = "serde")]
 pub use deserialize::column;
-pub use dq_tls::{TlsConfig, TlsError};
+pub use dq_tls::{Peer, TlsConfig, TlsError};
+pub use dq_wire::rights::{Right, Rights};
 pub use dq_wire::{HostReport, MemberReport, NodeReport, RequestReport, Role};
 pub use error::{Error, ErrorKind, Outcome, Result};
 pub use leader::Leader;

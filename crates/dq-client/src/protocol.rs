@@ -22,6 +22,7 @@ use std::ops::Range;
 
 use dq_wire::batch::Batch;
 use dq_wire::header::response_type;
+use dq_wire::rights::Restrict;
 use dq_wire::{DecodeError, Header, PROTOCOL_V1, Request, Response, WORD};
 
 /// Maximum size of a response body in bytes: the largest that C dqlite can send.
@@ -118,6 +119,12 @@ impl Protocol {
     pub(crate) fn send_batch(&mut self, batch: &Batch<'_>, out: &mut Vec<u8>) {
         self.expect(Expected::One(response_type::RESULTS), true);
         batch.encode(out);
+    }
+
+    /// Like [`Protocol::send`], for RESTRICT.
+    pub(crate) fn send_restrict(&mut self, request: &Restrict, out: &mut Vec<u8>) {
+        self.expect(Expected::One(response_type::EMPTY), true);
+        request.encode(out);
     }
 
     /// Encodes a request into `out`. Its response will be discarded.

@@ -101,7 +101,7 @@ pub use asynchronous::{AsyncReader, Database};
 /// Errors, parameters, rows and migrations.
 pub use dq_client;
 pub use dq_raft::ReadMode;
-pub use dq_tls::{TlsConfig, TlsError};
+pub use dq_tls::{Peer, TlsConfig, TlsError};
 pub use dq_vfs::{Extension, ExtensionInit, use_sqlite_exclusively};
 #[doc(hidden)]
 pub use handle::page_memory;

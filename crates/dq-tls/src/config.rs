@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
+use dq_wire::rights::Rights;
 use rustls::client::Resumption;
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::pem::{self, PemObject};
@@ -15,7 +16,9 @@ use rustls::{ClientConfig, CommonState, RootCertStore, ServerConfig};
 
 use crate::expiry::{Expiry, ExpiryTracker};
 use crate::explain::{SUPPORTED_KEYS, explain};
-use crate::verify::Verifier;
+use crate::peer::{self, Peer};
+use crate::revocation::{CertificateId, Revocations};
+use crate::verify::{OptionalCertificate, Verifier};
 
 /// Minimum interval between checks for changed files.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -51,26 +54,32 @@ struct Files {
     authorities: PathBuf,
     /// The DNS name that every node's certificate must contain.
     node_name: Option<ServerName<'static>>,
+    revocation_list: Option<PathBuf>,
+    /// Client certificates that state no rights are rejected.
+    requires_rights: bool,
 }
 
 /// The inode and ctime of each file, or `None` if it is missing. Size and mtime are not enough, because packages and
 /// container images can give a new file the same ones as the old.
-type Fingerprint = [Option<(u64, i64, i64)>; 3];
+type Fingerprint = [Option<(u64, i64, i64)>; 4];
 
 /// The parsed files.
 struct Loaded {
     server: Arc<ServerConfig>,
+    server_with_optional_certificate: Arc<ServerConfig>,
     client: Arc<ClientConfig>,
     verifier: Arc<Verifier>,
     /// When the certificate expires, and the CAs too if they are in a separate file.
     expiries: Vec<Expiry>,
     /// Why our own CAs reject this certificate as a node certificate, if they do.
     rejection: Option<String>,
+    /// Our own certificate has been revoked. That does not prevent a reload: the rest of the list must take effect.
+    is_revoked: bool,
 }
 
 /// Why the certificates cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TlsError(String);
+pub struct TlsError(pub(crate) String);
 
 impl TlsConfig {
     /// Loads three PEM files: the certificate followed by any intermediates, its private key, and the CA certificates.
@@ -88,6 +97,8 @@ impl TlsConfig {
             key: key.into(),
             authorities: authorities.into(),
             node_name: None,
+            revocation_list: None,
+            requires_rights: false,
         })
     }
 
@@ -101,6 +112,29 @@ impl TlsConfig {
             .map_err(|error| TlsError(format!("invalid node name {name:?}: {error}")))?;
         TlsConfig::load(Files {
             node_name: Some(ServerName::DnsName(dns_name)),
+            ..self.0.files.clone()
+        })
+    }
+
+    /// Rejects the certificates that are listed in this file, which holds one or more certificate revocation lists
+    /// (CRLs) in PEM, or one in DER. It is reloaded like the other files. A list does not expire.
+    ///
+    /// # Errors
+    /// The file cannot be read, or a list is malformed or not signed by a trusted CA.
+    pub fn revocation_list(&self, file: impl Into<PathBuf>) -> Result<TlsConfig, TlsError> {
+        TlsConfig::load(Files {
+            revocation_list: Some(file.into()),
+            ..self.0.files.clone()
+        })
+    }
+
+    /// Rejects client certificates that state no rights. By default they have all rights.
+    ///
+    /// # Errors
+    /// The files have changed and cannot be used.
+    pub fn require_rights(&self) -> Result<TlsConfig, TlsError> {
+        TlsConfig::load(Files {
+            requires_rights: true,
             ..self.0.files.clone()
         })
     }
@@ -126,9 +160,11 @@ impl TlsConfig {
     /// servers and clients. Once this has succeeded, reloaded files must pass the same check.
     ///
     /// # Errors
-    /// The certificate is from another CA, has expired, or lacks the required usage.
+    /// The certificate is from another CA, has expired or been revoked, lacks the required usage, or states rights.
     pub fn check_node(&self) -> Result<(), TlsError> {
-        match &self.loaded().rejection {
+        let loaded = self.loaded();
+        match &loaded.rejection {
+            None if loaded.is_revoked => Err(self.0.files.rejection_error("it has been revoked")),
             None => Ok(()),
             Some(why) => Err(self.0.files.rejection_error(why)),
         }
@@ -149,6 +185,43 @@ impl TlsConfig {
     /// Returns the configuration for accepting connections.
     pub fn server(&self) -> Arc<ServerConfig> {
         Arc::clone(&self.loaded().server)
+    }
+
+    /// Like [`TlsConfig::server`], but clients may connect without a certificate. One that is presented must be valid.
+    pub fn server_with_optional_certificate(&self) -> Arc<ServerConfig> {
+        Arc::clone(&self.loaded().server_with_optional_certificate)
+    }
+
+    /// Returns the peer of an established connection, or `None` if it presented no certificate.
+    ///
+    /// # Errors
+    /// Its certificate has been revoked since the handshake began.
+    pub fn peer(&self, connection: &CommonState) -> Result<Option<Peer>, TlsError> {
+        let Some(chain @ [own, ..]) = connection.peer_certificates() else {
+            return Ok(None);
+        };
+        let (verifier, name) = (self.verifier(), peer::name(own));
+        if verifier.revocations.includes_chain(chain) {
+            let why = format!("the certificate of {name:?} has been revoked");
+            return Err(TlsError(why));
+        }
+        Ok(Some(Peer {
+            name: name.into(),
+            rights: Arc::new(peer::stated_rights(own)?.unwrap_or_else(Rights::all)),
+            is_node: verifier.check_node(chain, UnixTime::now()).is_ok(),
+            chain: CertificateId::of_chain(chain).into(),
+        }))
+    }
+
+    /// Returns whether a peer's certificate is in the current revocation list.
+    pub fn is_revoked(&self, peer: &Peer) -> bool {
+        self.verifier().revocations.includes_any(&peer.chain)
+    }
+
+    /// Returns the current revocation list, or `None` if there is no such file. Each reload creates a new one.
+    pub fn revocations(&self) -> Option<Arc<Revocations>> {
+        self.0.files.revocation_list.as_ref()?;
+        Some(Arc::clone(&self.verifier().revocations))
     }
 
     /// Returns the configuration for opening connections.
@@ -209,6 +282,10 @@ impl State {
         match usable {
             Ok(loaded) => {
                 log::info!("{}: read again", files.certificate.display());
+                if loaded.is_revoked {
+                    let file = files.certificate.display();
+                    log::error!("{file}: the certificate has been revoked: replace the file");
+                }
                 self.expiry = ExpiryTracker::new(loaded.expiries.clone());
                 self.loaded = Arc::new(loaded);
                 self.fingerprint = fingerprint;
@@ -228,8 +305,10 @@ impl State {
 
 impl Files {
     fn fingerprint(&self) -> Fingerprint {
-        [&self.certificate, &self.key, &self.authorities].map(|path| {
-            let file = path.metadata().ok()?;
+        let [certificate, key, authorities] =
+            [&self.certificate, &self.key, &self.authorities].map(Some);
+        [certificate, key, authorities, self.revocation_list.as_ref()].map(|path| {
+            let file = path?.metadata().ok()?;
             Some((file.ino(), file.ctime(), file.ctime_nsec()))
         })
     }
@@ -270,22 +349,39 @@ impl Files {
                     format!("the private key is unsupported or corrupt: use {SUPPORTED_KEYS}");
                 at(&self.key, &why)
             })?;
-        let verifier = Verifier::new(roots, trusted, &chain, self.node_name.clone(), &provider)
+        let revocations = match &self.revocation_list {
+            // A list may also come from the intermediate CA that issued our own certificate.
+            Some(path) => Revocations::load(path, &[&trusted[..], &chain[1..]].concat())?,
+            None => Revocations::default(),
+        };
+        let is_revoked = revocations.includes_chain(&chain);
+        let mut verifier = Verifier::new(roots, trusted, &chain, self.node_name.clone(), &provider)
             .map_err(|error| at(&self.certificate, &error))?;
+        peer::stated_rights(&chain[0]).map_err(|error| at(&self.certificate, &error))?;
+        verifier.revocations = Arc::new(revocations);
+        verifier.requires_rights = self.requires_rights;
         let verifier = Arc::new(verifier);
         let rejection = verifier
             .check_own(&chain, UnixTime::now())
             .err()
             .map(|error| explain(&error));
 
-        let mut server = ServerConfig::builder_with_provider(Arc::clone(&provider))
-            .with_safe_default_protocol_versions()
-            .map_err(certificate_error)?
-            .with_client_cert_verifier(Arc::clone(&verifier) as _)
-            .with_single_cert(chain.clone(), key.clone_key())
-            .map_err(certificate_error)?;
-        server.session_storage = Arc::new(NoServerSessionStorage {});
-        server.send_tls13_tickets = 0;
+        let server = |clients| {
+            let mut server = ServerConfig::builder_with_provider(Arc::clone(&provider))
+                .with_safe_default_protocol_versions()
+                .map_err(certificate_error)?
+                .with_client_cert_verifier(clients)
+                .with_single_cert(chain.clone(), key.clone_key())
+                .map_err(certificate_error)?;
+            server.session_storage = Arc::new(NoServerSessionStorage {});
+            server.send_tls13_tickets = 0;
+            Ok(Arc::new(server))
+        };
+        let optional = OptionalCertificate {
+            verifier: Arc::clone(&verifier),
+        };
+        let server_with_optional_certificate = server(Arc::new(optional) as _)?;
+        let server = server(Arc::clone(&verifier) as _)?;
         let mut client = ClientConfig::builder_with_provider(provider as Arc<CryptoProvider>)
             .with_safe_default_protocol_versions()
             .map_err(certificate_error)?
@@ -296,23 +392,25 @@ impl Files {
         client.resumption = Resumption::disabled();
         Ok(Loaded {
             expiries,
-            server: Arc::new(server),
+            server,
+            server_with_optional_certificate,
             client: Arc::new(client),
             verifier,
             rejection,
+            is_revoked,
         })
     }
 }
 
-fn at(path: &Path, what: &dyn fmt::Display) -> TlsError {
+pub(crate) fn at(path: &Path, what: &dyn fmt::Display) -> TlsError {
     TlsError(format!("{}: {what}", path.display()))
 }
 
-fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
+pub(crate) fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
     std::fs::read(path).map_err(|error| at(path, &error))
 }
 
-fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+pub(crate) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let certificates: Vec<_> = CertificateDer::pem_slice_iter(&read(path)?)
         .collect::<Result<_, _>>()
         .map_err(|error| at(path, &error))?;
@@ -348,6 +446,8 @@ impl fmt::Debug for TlsConfig {
             .field("key", &files.key)
             .field("authorities", &files.authorities)
             .field("node_name", &files.node_name)
+            .field("revocation_list", &files.revocation_list)
+            .field("requires_rights", &files.requires_rights)
             .finish()
     }
 }

@@ -4,6 +4,8 @@ use std::io;
 
 use rustls::{AlertDescription, CertificateError, Error, InconsistentKeys};
 
+use crate::config::TlsError;
+
 /// The private keys that ring can sign with.
 pub(crate) const SUPPORTED_KEYS: &str =
     "ECDSA with P-256 or P-384, Ed25519, or RSA with 2048, 3072 or 4096 bits";
@@ -82,8 +84,10 @@ fn certificate(why: &CertificateError, error: &Error) -> String {
         CertificateError::BadEncoding => MALFORMED.to_owned(),
         CertificateError::Other(other) => match other.0.downcast_ref() {
             Some(error) => pki(error),
+            None if other.0.is::<TlsError>() => other.0.to_string(),
             None => error.to_string(),
         },
+        CertificateError::Revoked => "its certificate has been revoked".to_owned(),
         // Leave out rustls's message: it includes timestamps, which would defeat log deduplication.
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
             "its certificate is not valid now: it has expired".to_owned()
@@ -102,7 +106,7 @@ fn certificate(why: &CertificateError, error: &Error) -> String {
     }
 }
 
-const MALFORMED: &str = "the certificate is not well-formed X.509: issue it again";
+pub(crate) const MALFORMED: &str = "the certificate is not well-formed X.509: issue it again";
 
 fn unsupported_signature(algorithm: &[u8]) -> String {
     let contains = |id: &[u8]| algorithm.windows(id.len()).any(|part| part == id);
@@ -155,6 +159,9 @@ fn received(alert: AlertDescription, error: &Error) -> String {
         }
         AlertDescription::CertificateExpired => {
             format!("the other side finds our certificate expired ({error})")
+        }
+        AlertDescription::CertificateRevoked => {
+            format!("the other side says that our certificate has been revoked ({error})")
         }
         AlertDescription::CertificateRequired => {
             format!("the other side requires a certificate ({error})")

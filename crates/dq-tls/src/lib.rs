@@ -19,18 +19,24 @@
 //!   certificate verification: verify.rs     error messages: explain.rs     expiry warnings: expiry.rs
 //! ```
 //!
-//! Revocation lists are not supported. To lock out a client, let its certificate expire or replace the CA.
+//! A client certificate may state its holder's rights ([`Peer`]), and a [revocation list](TlsConfig::revocation_list)
+//! withdraws certificates.
 
 #![forbid(unsafe_code)]
 
 mod config;
+mod der;
 mod expiry;
 mod explain;
+mod peer;
+mod revocation;
 mod session;
 mod verify;
 
 pub use config::{TlsConfig, TlsError};
 pub use expiry::Expiry;
 pub use explain::{explain, is_tls};
-pub use rustls::{ClientConnection, Connection, ServerConnection};
+pub use peer::Peer;
+pub use revocation::Revocations;
+pub use rustls::{ClientConnection, Connection, Error, ServerConnection};
 pub use session::Session;

@@ -9,10 +9,12 @@
 //!
 //! Node and client certificates are told apart by their extended key usage. Nodes are servers, so a certificate limited
 //! to `clientAuth` is not a node certificate. If a CA sets no usages, a DNS name that only nodes have can be required
-//! as well. A CA's own certificate is not restricted, since it can sign others anyway.
+//! as well. A CA's own certificate is not restricted, since it can sign others anyway. A certificate that
+//! states rights is never a node certificate, whatever its usages.
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{
@@ -23,11 +25,16 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ParsedCertificate, VerifierBuilderError, WebPkiClientVerifier};
 use rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore,
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, RootCertStore,
     SignatureScheme,
 };
 
-use crate::explain;
+use crate::config::TlsError;
+use crate::revocation::Revocations;
+use crate::{explain, peer};
+
+/// The minimum interval between log messages about revoked certificates.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Verifies client and server certificates.
 #[derive(Debug)]
@@ -41,6 +48,17 @@ pub(crate) struct Verifier {
     /// The DNS name that node certificates must contain.
     node_name: Option<ServerName<'static>>,
     provider: Arc<CryptoProvider>,
+    pub(crate) revocations: Arc<Revocations>,
+    /// Client certificates that state no rights are rejected.
+    pub(crate) requires_rights: bool,
+    /// When a revoked certificate was last logged.
+    logged_at: Mutex<Option<Instant>>,
+}
+
+/// Verifies client certificates, but also accepts clients that have none.
+#[derive(Debug)]
+pub(crate) struct OptionalCertificate {
+    pub(crate) verifier: Arc<Verifier>,
 }
 
 /// Why a [`Verifier`] cannot be built.
@@ -93,6 +111,9 @@ impl Verifier {
             own_name,
             node_name,
             provider: Arc::clone(provider),
+            revocations: Arc::default(),
+            requires_rights: false,
+            logged_at: Mutex::default(),
         })
     }
 
@@ -108,7 +129,7 @@ impl Verifier {
         now: UnixTime,
     ) -> Result<(), Error> {
         let (own, intermediates) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
-        self.verify_client_cert(own, intermediates, now)?;
+        self.check_client_chain(own, intermediates, now)?;
         self.check_node(chain, now)
     }
 
@@ -129,10 +150,43 @@ impl Verifier {
             algorithms,
         )
         .or_else(|error| self.allow_trusted_ca(own, error))?;
+        check_states_no_rights(own)?;
         match &self.node_name {
             Some(name) => verify_server_name(&parsed, name),
             None => Ok(()),
         }
+    }
+
+    /// Checks that a trusted CA has issued this certificate for a client.
+    fn check_client_chain(
+        &self,
+        cert: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<(), Error> {
+        match self.clients.verify_client_cert(cert, intermediates, now) {
+            Ok(_) => Ok(()),
+            Err(error) => self.allow_trusted_ca(cert, error),
+        }
+    }
+
+    fn check_not_revoked(&self, chain: &[CertificateDer<'_>]) -> Result<(), Error> {
+        if !self.revocations.includes_chain(chain) {
+            return Ok(());
+        }
+        // The name is logged here because the error that sends the right alert cannot carry it.
+        let mut logged_at = self
+            .logged_at
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        if logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
+            *logged_at = Some(Instant::now());
+            log::warn!(
+                "refused the revoked certificate of {:?}",
+                peer::name(&chain[0])
+            );
+        }
+        Err(CertificateError::Revoked.into())
     }
 
     /// Suppresses the error that a CA certificate was used as an end entity, if that certificate is itself in the CA
@@ -168,6 +222,21 @@ impl Verifier {
     }
 }
 
+/// Returns the error for a certificate that is valid, but cannot be accepted because of its rights.
+fn rejected(cert: &CertificateDer<'_>, why: &dyn fmt::Display) -> Error {
+    let why = TlsError(format!("the certificate of {:?}: {why}", peer::name(cert)));
+    CertificateError::Other(OtherError(Arc::new(why))).into()
+}
+
+/// Keeps a restricted client from acting as a node, even if its CA allows every certificate to be a server.
+fn check_states_no_rights(cert: &CertificateDer<'_>) -> Result<(), Error> {
+    match peer::stated_rights(cert) {
+        Ok(None) => Ok(()),
+        Ok(Some(_)) => Err(rejected(cert, &"it states rights, so it is for a client")),
+        Err(error) => Err(rejected(cert, &error)),
+    }
+}
+
 fn is_name_mismatch(error: &Error) -> bool {
     matches!(
         error,
@@ -179,14 +248,14 @@ fn is_name_mismatch(error: &Error) -> bool {
 
 /// Implements the signature methods, which both traits share, by delegating to one of the verifiers.
 macro_rules! delegate_signatures {
-    ($verifier:ident) => {
+    ($($field:ident).+) => {
         fn verify_tls12_signature(
             &self,
             message: &[u8],
             cert: &CertificateDer<'_>,
             dss: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            self.$verifier.verify_tls12_signature(message, cert, dss)
+            self$(.$field)+.verify_tls12_signature(message, cert, dss)
         }
 
         fn verify_tls13_signature(
@@ -195,11 +264,11 @@ macro_rules! delegate_signatures {
             cert: &CertificateDer<'_>,
             dss: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            self.$verifier.verify_tls13_signature(message, cert, dss)
+            self$(.$field)+.verify_tls13_signature(message, cert, dss)
         }
 
         fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-            self.$verifier.supported_verify_schemes()
+            self$(.$field)+.supported_verify_schemes()
         }
     };
 }
@@ -225,6 +294,8 @@ impl ServerCertVerifier for Verifier {
             }
             (Err(error), _) => return Err(error),
         }
+        check_states_no_rights(cert)?;
+        self.check_not_revoked(&[std::slice::from_ref(cert), intermediates].concat())?;
         Ok(ServerCertVerified::assertion())
     }
 
@@ -242,16 +313,39 @@ impl ClientCertVerifier for Verifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        match self.clients.verify_client_cert(cert, intermediates, now) {
-            Ok(verified) => Ok(verified),
-            Err(error) => {
-                self.allow_trusted_ca(cert, error)?;
-                Ok(ClientCertVerified::assertion())
-            }
+        self.check_client_chain(cert, intermediates, now)?;
+        let chain = [std::slice::from_ref(cert), intermediates].concat();
+        self.check_not_revoked(&chain)?;
+        let rights = peer::stated_rights(cert).map_err(|error| rejected(cert, &error))?;
+        if self.requires_rights && rights.is_none() && self.check_node(&chain, now).is_err() {
+            let why = "it states no rights, which this node requires";
+            return Err(rejected(cert, &why));
         }
+        Ok(ClientCertVerified::assertion())
     }
 
     delegate_signatures!(clients);
+}
+
+impl ClientCertVerifier for OptionalCertificate {
+    fn client_auth_mandatory(&self) -> bool {
+        false
+    }
+
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        self.verifier.clients.root_hint_subjects()
+    }
+
+    fn verify_client_cert(
+        &self,
+        cert: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        self.verifier.verify_client_cert(cert, intermediates, now)
+    }
+
+    delegate_signatures!(verifier.clients);
 }
 
 #[cfg(test)]

@@ -69,6 +69,7 @@ pub mod raft_rpc;
 pub mod report;
 pub mod request;
 pub mod response;
+pub mod rights;
 pub mod rows;
 pub mod sql;
 pub mod tuple;

@@ -44,6 +44,9 @@ pub struct NodeReport {
     /// The term of the last entry in the node's log; absent from earlier releases.
     #[prost(uint64, optional, tag = "10")]
     pub last_term: Option<u64>,
+    /// The node enforces the rights in client certificates. Earlier releases do not.
+    #[prost(bool, tag = "11")]
+    pub checks_rights: bool,
 }
 
 /// Latency histograms of client requests. The buckets end at 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 25, 50, 100, 250, 500, 1000

@@ -41,7 +41,7 @@ pub async fn open_read_only(config: &Config, address: &str, database: &str) -> R
     let (config, address, database) = (config.clone(), address.to_owned(), database.to_owned());
     blocking(move || {
         let conn = Conn::connect(&config, &address, config.dial_timeout, None)?;
-        Session::open(conn, database.as_bytes(), true)
+        Session::open(conn.restricted(&config)?, database.as_bytes(), true)
     })
     .await
 }

@@ -41,6 +41,10 @@ pub enum Mail {
     Dialled(u64, u64, std::io::Result<Link>),
     /// A connection's TLS handshake has finished, or `None` if it failed.
     Secured(Option<Box<Secured>>),
+    /// A TLS handshake has failed because of the certificate that was presented.
+    CertificateRefused,
+    /// The revocation list has been reloaded.
+    Revocations(Arc<dq_tls::Revocations>),
     /// The host application has connected through an in-memory pipe, which reports to this mailbox.
     Piped(NodeEnd, Mailbox),
     /// A pipe is readable, writable or closed.

@@ -8,12 +8,13 @@ use crossbeam_channel::Sender;
 use dq_raft::log::identity::ClusterId;
 use dq_raft::log::reserve::RESERVE_FILE;
 use dq_wire::disk::names::FileName;
+use dq_wire::rights::{Right, Rights};
 
 use super::{BackupMetrics, DiskMetrics, Metrics};
 use crate::io::mailbox::{Mail, Mailbox};
 use crate::io::sys::host::Host;
-use crate::node::Status;
 use crate::node::databases::apply::Databases;
+use crate::node::{Input, Status};
 
 /// How long to wait for the event loop to respond.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -69,6 +70,27 @@ impl Meter {
     pub fn set_backup_failure(&self, why: Option<String>) {
         self.host.backups().failure = why;
         self.mailbox.send(Mail::Host(self.host.report()));
+    }
+
+    /// Checks a right on behalf of a client that the application serves itself, for example from a
+    /// [`Reader`](crate::Reader).
+    ///
+    /// # Errors
+    /// The right is missing. The refusal is [recorded](Meter::record_refusal), and the error is the message for the
+    /// client.
+    pub fn require(&self, client: &str, rights: &Rights, right: Right<'_>) -> Result<(), String> {
+        if rights.allows(right) {
+            return Ok(());
+        }
+        let message = right.refusal();
+        self.record_refusal(client, &message);
+        Err(message)
+    }
+
+    /// Counts a refusal in the node's metrics, and logs it at a limited rate. Neither argument may contain a secret.
+    pub fn record_refusal(&self, client: &str, why: &str) {
+        let refusal = Input::Refusal(client.to_owned(), why.to_owned());
+        self.mailbox.report(refusal);
     }
 
     fn ask<T>(&self, mail: impl FnOnce(Sender<T>) -> Mail) -> Option<T> {

@@ -61,6 +61,8 @@ pub struct Counters {
     pub requests: [u64; REQUEST_TYPES],
     /// Failures sent to clients, by code.
     pub failures: BTreeMap<u64, u64>,
+    /// Requests refused for a missing right or wrong password, and connections refused or closed for their certificate.
+    pub access_refusals: u64,
     /// The latency of PREPARE requests, from being fully received to the response.
     pub prepare: Histogram,
     /// The latency of EXEC and EXEC_SQL requests, including waits for other writers, the disk and the network.

@@ -100,6 +100,11 @@ impl Metrics {
             .by("type", requests);
         out.counter("dq_failures_total", "Failures returned to clients.")
             .by("code", &counters.failures);
+        out.counter(
+            "dq_access_refusals_total",
+            "Requests and connections refused by access control.",
+        )
+        .is(counters.access_refusals);
         out.histogram("dq_request_seconds", "Time from a request to its response.");
         out.buckets("type=\"prepare\"", &counters.prepare);
         out.buckets("type=\"exec\"", &counters.exec);

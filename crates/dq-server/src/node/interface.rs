@@ -5,6 +5,7 @@ use dq_raft::log::identity::ClusterId;
 use dq_raft::{LogEntry, LogRange, Persist, SnapshotMeta};
 use dq_vfs::Version;
 
+use super::request::access::Access;
 use super::request::read_confirmation::{NoReadIndex, ReadId};
 use super::sessions::connection::{ConnId, Origin};
 use super::{Polled, ReceivedSnapshot};
@@ -15,6 +16,12 @@ use crate::exec::{Finished, Job};
 pub enum Input<'a> {
     /// A connection was accepted. Ids are never reused.
     Accepted(ConnId, Origin),
+    /// Like [`Input::Accepted`], for a connection that has presented a certificate.
+    Authenticated(ConnId, Origin, Box<Access>),
+    /// The certificate of a connection has been revoked.
+    Revoked(ConnId),
+    /// The host application has refused this client for this reason.
+    Refusal(String, String),
     /// Bytes arrived on a connection.
     Bytes(ConnId, &'a [u8]),
     /// The other end of a connection has shut down its sending side.

@@ -128,6 +128,11 @@ impl Replica {
         }
         match input {
             Input::Accepted(id, origin) => self.sessions.accept(id, origin),
+            Input::Authenticated(id, origin, access) => {
+                self.sessions.accept_with(id, origin, *access)
+            }
+            Input::Revoked(id) => self.with(id, Replica::revoke),
+            Input::Refusal(client, why) => self.record_refusal(&client, &why),
             Input::Bytes(id, bytes) => self.with(id, |node, conn| node.received(conn, bytes)),
             Input::Eof(id) => self.with(id, Replica::half_closed),
             Input::Closed(id) => self.with(id, Replica::closed),

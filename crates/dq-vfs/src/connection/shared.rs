@@ -34,6 +34,10 @@ pub(crate) struct Shared {
     /// Whether the open transaction is a placeholder for one that was rolled back; see
     /// [`Db::abort_transaction`](crate::Db::abort_transaction).
     pub(crate) is_aborted: Cell<bool>,
+    /// Whether `PRAGMA delete_database` and `dq_put_pages` are forbidden.
+    pub(crate) forbids_replacement: Cell<bool>,
+    /// Whether one of them has failed for that reason.
+    pub(crate) wanted_replacement: Cell<bool>,
     /// Whether an extension may have added functions.
     pub(crate) is_extended: bool,
     pub(crate) temp: Arc<TempStore>,
@@ -53,11 +57,22 @@ impl Shared {
             has_syncs: Cell::new(false),
             is_internal: Cell::new(false),
             is_aborted: Cell::new(false),
+            forbids_replacement: Cell::new(false),
+            wanted_replacement: Cell::new(false),
             is_extended: false,
             temp,
             reads: ReadSet::default(),
             effects: StatementEffects::default(),
         }
+    }
+
+    /// Returns whether an attempt to delete or replace the database must fail, and records it if so.
+    ///
+    /// This is checked when it happens and not by the authorizer, which does not see the functions in a column's
+    /// DEFAULT.
+    pub(crate) fn refuses_replacement(&self) -> bool {
+        self.wanted_replacement.set(self.forbids_replacement.get());
+        self.forbids_replacement.get()
     }
 }
 

@@ -148,11 +148,11 @@ unsafe fn pragma(file: *mut sqlite3_file, args: *mut *mut c_char) -> c_int {
             return sqlite::SQLITE_NOTFOUND;
         }
         // SAFETY: guaranteed by the caller.
-        match unsafe { shared(file) }
-            .connection
-            .borrow_mut()
-            .request_delete()
-        {
+        let shared = unsafe { shared(file) };
+        if shared.refuses_replacement() {
+            return sqlite::SQLITE_AUTH;
+        }
+        match shared.connection.borrow_mut().request_delete() {
             Ok(()) => return sqlite::SQLITE_OK,
             Err(message) => message,
         }

@@ -41,6 +41,10 @@ unsafe extern "C" fn put_pages(
         let bytes = blob_of(*values.add(1));
         (shared, sqlite::sqlite3_value_int64(*values), bytes)
     };
+    if shared.refuses_replacement() {
+        // SAFETY: the context is valid during this call.
+        return unsafe { sqlite::sqlite3_result_error_code(context, sqlite::SQLITE_AUTH) };
+    }
     let mut connection = shared.connection.borrow_mut();
     let pages = connection.replacement_pages();
     let has_space = pages < LARGE_FRAMES || shared.temp.has_space((pages * PAGE_SIZE) as u64);

@@ -313,6 +313,16 @@ impl Db {
         self.handle.enter().connection().take_wanted_write()
     }
 
+    /// Makes `PRAGMA delete_database` and `dq_put_pages` fail with SQLITE_AUTH (23) from now on.
+    pub fn forbid_replacement(&mut self) {
+        self.handle.enter().shared().forbids_replacement.set(true);
+    }
+
+    /// Returns whether, since the last call, a statement has failed because of [`Db::forbid_replacement`].
+    pub fn wanted_replacement(&mut self) -> bool {
+        self.handle.enter().shared().wanted_replacement.take()
+    }
+
     /// Returns whether the connection can be reused for another client: it has no open transaction, and no statement
     /// that [configures](crate::Actions::configures) it has been prepared. Always false with an extension, whose
     /// effects are unknown.

@@ -15,6 +15,7 @@ use dq_wire::raft_rpc::{
     RequestVoteResult, TimeoutNow, encode_connect,
 };
 use dq_wire::response::{Dialect, File, FileHead, ServerAddress, ServerEntry, encode_files};
+use dq_wire::rights::{Restrict, Right, Rights};
 use dq_wire::{
     BARRIER_PAYLOAD, Command, Configuration, EntryHeader, EntryKind, Header, HostReport,
     MemberReport, NodeReport, PAGE_SIZE, PROTOCOL_LEGACY, PROTOCOL_V1, Params, ParamsBuf, Request,
@@ -267,6 +268,15 @@ fn requests_match_the_spec() {
     examples.request("identity", &Request::Identity);
     examples.request("read-index", &Request::ReadIndex);
     examples.request("weight", &Request::Weight { weight: 5 });
+    let restrict = Restrict {
+        name: "bob".to_owned(),
+        rights: Rights::none().with(Right::Read(b"sales")),
+    };
+    let (bytes, mut out) = (examples.take("request-restrict"), Vec::new());
+    restrict.encode(&mut out);
+    assert_eq!(out, bytes);
+    let (header, body) = (Header::decode(&bytes).unwrap(), &bytes[Header::SIZE..]);
+    assert_eq!(Restrict::from_message(&header, body), Some(Ok(restrict)));
     examples.finish();
 }
 

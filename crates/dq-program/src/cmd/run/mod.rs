@@ -121,6 +121,13 @@ pub(crate) struct Run {
     /// too, since any of those could otherwise act as a node. Use the same value on all nodes.
     #[arg(long, value_name = "NAME", requires = "tls_cert")]
     tls_node_name: Option<String>,
+    /// Certificate revocation list, as `cert revoke` writes it. The file is reloaded when it changes, and connections
+    /// with a revoked certificate are closed.
+    #[arg(long, value_name = "FILE", requires = "tls_cert")]
+    tls_crl: Option<PathBuf>,
+    /// Refuse client certificates that state no rights. By default they have all rights.
+    #[arg(long, requires = "tls_cert")]
+    tls_require_rights: bool,
 }
 
 /// Whether the leader manages the members' roles.
@@ -217,10 +224,7 @@ pub(crate) fn serve(run: &Run) -> Result<()> {
     signals.thread_block()?;
     let signals = signal_channel(signals)?;
 
-    let tls = match (run.tls.config()?, &run.tls_node_name) {
-        (Some(tls), Some(name)) => Some(tls.node_name(name)?),
-        (tls, _) => tls,
-    };
+    let tls = tls_config(run)?;
     let backup_target = run.backups.target(&run.dir)?;
     let mut builder = settings(run, tls.as_ref())?;
     let http = run.http.bind(tls.as_ref())?;
@@ -276,6 +280,23 @@ pub(crate) fn serve(run: &Run) -> Result<()> {
             None => drop(tls.as_ref().map(TlsConfig::expiries)),
         }
     }
+}
+
+/// Reads the certificates and the revocation list, if TLS is in use.
+fn tls_config(run: &Run) -> Result<Option<TlsConfig>> {
+    let Some(mut tls) = run.tls.config()? else {
+        return Ok(None);
+    };
+    if let Some(name) = &run.tls_node_name {
+        tls = tls.node_name(name)?;
+    }
+    if let Some(file) = &run.tls_crl {
+        tls = tls.revocation_list(file)?;
+    }
+    if run.tls_require_rights {
+        tls = tls.require_rights()?;
+    }
+    Ok(Some(tls))
 }
 
 /// Returns whether other machines may reach this address.

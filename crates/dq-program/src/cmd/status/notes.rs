@@ -31,6 +31,7 @@ impl Report {
                 host.filter(|_| self.leader() == Some(seen.member.id))
                     .and_then(|host| self.failed_backup(host, now)),
                 self.long_lag(seen),
+                self.unchecked_rights(seen),
             ];
             for note in of_member.into_iter().flatten() {
                 notes.push(format!("{}: {note}", name(seen)));
@@ -68,6 +69,24 @@ impl Report {
             .filter(|lag| *lag > LAG_MAX && !is_expected)?;
         Some(format!(
             "it lacks {lag} entries of the log; if that number grows, its disk or network is too slow"
+        ))
+    }
+
+    /// Reports a member that gives every client all rights. Any member serves dumps, so followers matter too, but only
+    /// where certificates are known to be in use.
+    fn unchecked_rights(&self, seen: &MemberState) -> Option<String> {
+        let mut hosts = self.0.iter().filter_map(MemberState::host);
+        let has_tls = hosts.any(|host| host.certificate.is_some());
+        let leads = self.leader() == Some(seen.member.id);
+        let software = match &seen.node {
+            _ if seen.silence().is_some() => return None,
+            None if leads || has_tls => "C dqlite",
+            Some(node) if has_tls && !node.report.checks_rights => "an earlier release of dq",
+            _ => return None,
+        };
+        let verb = if leads { "leads and runs" } else { "runs" };
+        Some(format!(
+            "it {verb} {software}, which checks no access rights: every client may do everything there"
         ))
     }
 
@@ -152,6 +171,7 @@ mod tests {
             host.certificate_expires = Some(1000 * DAY);
             host.last_backup = Some(700 * DAY);
             node.report.voters_wanted = Some(3);
+            node.report.checks_rights = true;
             change(seen.member.id, node, &mut host);
             node.report.host = Some(host);
         }
@@ -182,6 +202,25 @@ mod tests {
         assert!(found.contains(&want[1].to_owned()), "{found:?}");
         assert!(found.contains(&want[2].to_owned()), "{found:?}");
         assert!(found.contains(&want[3].to_owned()), "{found:?}");
+    }
+
+    #[test]
+    fn members_that_check_no_rights_are_named() {
+        let earlier = notes("vvv", |id, node, _| node.report.checks_rights = id != 2);
+        assert_eq!(earlier.len(), 1);
+        assert!(earlier[0].starts_with(
+            "node 2 at 10.0.0.2:9000: it runs an earlier release of dq, which checks no"
+        ));
+
+        let mut all_c = report("vvv", Some(1));
+        all_c.0.iter_mut().for_each(|seen| seen.node = None);
+        let found = all_c.notes(UNIX_EPOCH);
+        assert_eq!(found.len(), 1);
+        assert!(
+            found[0].starts_with(
+                "node 1 at 10.0.0.1:9000: it leads and runs C dqlite, which checks no"
+            )
+        );
     }
 
     #[test]

@@ -37,9 +37,11 @@ impl EventLoop {
                 if let Some(secured) = secured {
                     let stream = Stream::Tcp(secured.stream);
                     let socket = Socket::new(stream, Some(secured.connection));
-                    self.adopt(socket, secured.is_node);
+                    self.adopt(socket, secured.peer.is_node(), Some(&secured.peer));
                 }
             }
+            Mail::CertificateRefused => self.parts.node.count_refusal(),
+            Mail::Revocations(revoked) => self.close_revoked(&revoked),
             Mail::Piped(pipe, mailbox) => self.adopt_pipe(pipe, mailbox),
             Mail::PipeReady(id) => self.pipe_event(id),
             Mail::Dialled(id, attempt, stream) => self.dialled(id, attempt, stream),

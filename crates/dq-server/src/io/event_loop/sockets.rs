@@ -1,8 +1,10 @@
 //! Accepts, reads, writes and closes the event loop's connections.
 
 use std::io;
+use std::sync::Arc;
 
 use dq_client::pipe::NodeEnd;
+use dq_tls::{Peer, Revocations};
 use mio::Token;
 use mio::event::Event;
 
@@ -14,6 +16,7 @@ use crate::io::net::socket::{self, Socket};
 use crate::io::net::tls::Handshakes;
 use crate::io::sys::clock::{now_micros, now_ms};
 use crate::node::Input;
+use crate::node::request::access::Access;
 use crate::node::sessions::connection::{ConnId, Origin};
 
 impl EventLoop {
@@ -69,7 +72,7 @@ impl EventLoop {
                                 return;
                             }
                         }
-                        (_, stream) => self.adopt(Socket::new(stream, None), true),
+                        (_, stream) => self.adopt(Socket::new(stream, None), true, None),
                     }
                 }
                 Ok(None) => {}
@@ -98,8 +101,9 @@ impl EventLoop {
         id.is_some()
     }
 
-    /// Adds a connection. `may_be_node` says whether the remote end is allowed to act as a peer.
-    pub(super) fn adopt(&mut self, mut socket: Socket, may_be_node: bool) {
+    /// Adds a connection. `may_be_node` says whether the remote end is allowed to act as a peer. Without a
+    /// certificate, it has all rights.
+    pub(super) fn adopt(&mut self, mut socket: Socket, may_be_node: bool, peer: Option<&Peer>) {
         let id = self.next_conn;
         let Ok(token) = usize::try_from(id) else {
             return;
@@ -124,7 +128,25 @@ impl EventLoop {
         socket.pending = Some(network);
         self.pending.insert(network, id);
         self.sockets.insert(id, socket);
-        self.feed(Input::Accepted(id, origin));
+        self.feed(match peer {
+            Some(peer) => {
+                let access = Access::new(peer.name(), peer.rights().clone());
+                Input::Authenticated(id, origin, Box::new(access))
+            }
+            None => Input::Accepted(id, origin),
+        });
+    }
+
+    /// Closes the connections from and to the holders of revoked certificates.
+    pub(super) fn close_revoked(&mut self, revoked: &Arc<Revocations>) {
+        let sockets = self.sockets.iter();
+        let closed = sockets.filter(|(_, socket)| socket.is_revoked(revoked));
+        for id in closed.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.feed(Input::Revoked(id));
+        }
+        for id in self.parts.peers.close_revoked(now_ms(), revoked) {
+            self.feed(Input::PeerLost(id));
+        }
     }
 
     /// Adds an in-memory connection from the host application. It needs no descriptor, so it is never rejected.
@@ -132,7 +154,7 @@ impl EventLoop {
         let id = self.next_conn;
         pipe.watch(socket::pipe_waker(id, mailbox));
         self.metrics.accepted += 1;
-        self.adopt(Socket::new(Stream::Pipe(pipe), None), false);
+        self.adopt(Socket::new(Stream::Pipe(pipe), None), false, None);
         self.pipe_event(id);
     }
 

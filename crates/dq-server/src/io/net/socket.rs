@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use dq_client::pipe::{self, ClientEnd, Entrance};
-use dq_tls::Connection;
+use dq_tls::{Connection, Revocations};
 use mio::event::Source;
 use mio::{Events, Interest, Poll, Registry, Token};
 use nix::sys::socket::{MsgFlags, send, sendmsg};
@@ -130,6 +130,11 @@ impl Socket {
     /// Returns the network of the remote end.
     pub(crate) fn network(&self) -> Network {
         self.client().map_or(Network::LOCAL, Network::from)
+    }
+
+    /// Returns whether the remote end has presented one of these certificates.
+    pub(crate) fn is_revoked(&self, revoked: &Revocations) -> bool {
+        self.tls.as_ref().is_some_and(|tls| tls.is_revoked(revoked))
     }
 
     /// Returns whether the connection uses TLS.

@@ -14,6 +14,9 @@
 //!
 //! Each handshake has an overall deadline, and their number is limited. At the limit, a connection from the network
 //! with the most handshakes is evicted: the oldest one, preferring those that have sent nothing.
+//!
+//! The same thread tells the event loop about a new revocation list. A connection is therefore either checked against
+//! that list, or reaches the event loop before it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -24,7 +27,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
-use dq_tls::{Connection, ServerConnection, TlsConfig, explain, is_tls};
+use dq_tls::{Connection, Peer, Revocations, ServerConnection, TlsConfig, explain, is_tls};
 use dq_wire::Response;
 use mio::net::TcpStream;
 use mio::{Events, Interest, Poll, Token, Waker};
@@ -104,6 +107,11 @@ impl Layer {
         self.connection.writer().write_vectored(slices)
     }
 
+    /// Returns whether the remote end has presented one of these certificates.
+    pub(crate) fn is_revoked(&self, revoked: &Revocations) -> bool {
+        revoked.includes_peer(&self.connection)
+    }
+
     /// Returns whether ciphertext is waiting to be sent.
     pub(crate) fn wants_write(&self) -> bool {
         self.connection.wants_write()
@@ -156,6 +164,9 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// as it runs.
 const REPEAT_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
+/// The interval between checks for a new revocation list.
+const REVOCATION_INTERVAL: Duration = Duration::from_millis(500);
+
 const WAKER: usize = 0;
 
 /// A connection that has completed its handshake.
@@ -164,8 +175,8 @@ pub struct Secured {
     pub stream: TcpStream,
     /// The TLS state.
     pub connection: Connection,
-    /// Whether the remote end presented a valid node certificate.
-    pub is_node: bool,
+    /// The name and rights of the remote end.
+    pub peer: Peer,
 }
 
 /// An accepted connection, and whether another handshake has to be evicted to make space for it.
@@ -191,6 +202,7 @@ impl Handshakes {
             poll,
             begun,
             max: max.clamp(1, CONCURRENT_MAX),
+            revocations: tls.revocations(),
             tls,
             mailbox,
             handshakes: BTreeMap::new(),
@@ -246,6 +258,8 @@ struct Acceptor {
     begun: Receiver<Begun>,
     max: usize,
     tls: TlsConfig,
+    /// The revocation list that the event loop knows.
+    revocations: Option<Arc<Revocations>>,
     mailbox: Mailbox,
     /// In arrival order, which is also deadline order.
     handshakes: BTreeMap<usize, Handshake>,
@@ -294,6 +308,8 @@ enum HandshakeError {
     Io(io::Error),
     /// A TLS error, as [`explain`] describes it.
     Tls(String),
+    /// The same, for a certificate that is not accepted.
+    Certificate(String),
 }
 
 impl fmt::Display for HandshakeError {
@@ -302,7 +318,9 @@ impl fmt::Display for HandshakeError {
             HandshakeError::NotTls => f.write_str("a connection without TLS"),
             HandshakeError::Closed => f.write_str("connection closed during the handshake"),
             HandshakeError::Io(error) => error.fmt(f),
-            HandshakeError::Tls(message) => f.write_str(message),
+            HandshakeError::Tls(message) | HandshakeError::Certificate(message) => {
+                f.write_str(message)
+            }
         }
     }
 }
@@ -314,6 +332,8 @@ impl Acceptor {
             let first = self.handshakes.values().next();
             let timeout =
                 first.map(|handshake| handshake.until.saturating_duration_since(Instant::now()));
+            let check = self.revocations.as_ref().map(|_| REVOCATION_INTERVAL);
+            let timeout = timeout.into_iter().chain(check).min();
             match self.poll.poll(&mut events, timeout) {
                 Ok(()) => {}
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
@@ -334,6 +354,16 @@ impl Acceptor {
                 }
             }
             self.evict_expired();
+            self.report_revocations();
+        }
+    }
+
+    fn report_revocations(&mut self) {
+        if let (Some(known), Some(current)) = (&mut self.revocations, self.tls.revocations())
+            && !Arc::ptr_eq(known, &current)
+        {
+            *known = Arc::clone(&current);
+            self.mailbox.send(Mail::Revocations(current));
         }
     }
 
@@ -399,6 +429,9 @@ impl Acceptor {
             Ok(progress) => progress,
             Err(why) => {
                 self.log_rejection(&handshake.stream, &why.to_string());
+                if matches!(why, HandshakeError::Certificate(_)) {
+                    self.mailbox.send(Mail::CertificateRefused);
+                }
                 // Lingering close: the client must see the reason first, so data it sends meanwhile must not hit a
                 // closed socket.
                 handshake.state = State::Refused(0);
@@ -418,11 +451,17 @@ impl Acceptor {
     fn hand_over(&self, mut handshake: Handshake) {
         let released = self.poll.registry().deregister(&mut handshake.stream);
         let secured = match (released, handshake.state) {
-            (Ok(()), State::Handshaking(connection)) => Some(Box::new(Secured {
-                stream: handshake.stream,
-                is_node: self.tls.check_peer_node(&connection).is_ok(),
-                connection: Connection::Server(*connection),
-            })),
+            (Ok(()), State::Handshaking(connection)) => {
+                // This fails if the certificate was revoked during the handshake.
+                let peer = self.tls.peer(&connection).ok().flatten();
+                peer.map(|peer| {
+                    Box::new(Secured {
+                        stream: handshake.stream,
+                        peer,
+                        connection: Connection::Server(*connection),
+                    })
+                })
+            }
             _ => None,
         };
         self.mailbox.send(Mail::Secured(secured));
@@ -527,7 +566,12 @@ impl Handshake {
             if let Err(error) = connection.process_new_packets() {
                 // Send the TLS alert, which tells the remote end the reason.
                 let _ = connection.write_tls(&mut self.stream);
-                return Err(HandshakeError::Tls(explain(&error)));
+                return Err(match error {
+                    dq_tls::Error::InvalidCertificate(_) => {
+                        HandshakeError::Certificate(explain(&error))
+                    }
+                    _ => HandshakeError::Tls(explain(&error)),
+                });
             }
         }
     }

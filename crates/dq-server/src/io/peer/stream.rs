@@ -7,11 +7,13 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use crossbeam_channel::Sender;
 use dq_raft::log::identity::ClusterId;
+use dq_tls::Revocations;
 use mio::event::Event;
 use mio::{Registry, Token};
 
@@ -46,6 +48,8 @@ pub(crate) struct Peers {
     /// The last TLS error logged for each peer.
     logged_errors: BTreeMap<u64, String>,
     keepalive: Option<Keepalive>,
+    /// The newest revocation list, for streams whose handshake came before it.
+    revoked: Arc<Revocations>,
 }
 
 #[derive(Debug)]
@@ -68,6 +72,7 @@ impl Peers {
             doubts: None,
             logged_errors: BTreeMap::new(),
             keepalive: None,
+            revoked: Arc::default(),
         }
     }
 
@@ -198,6 +203,9 @@ impl Peers {
             let (stream, tls) = link.into_parts()?;
             let stream = mio::net::TcpStream::from_std(stream);
             let mut socket = Socket::new(Stream::Tcp(stream), tls);
+            if socket.is_revoked(&self.revoked) {
+                return Err(io::Error::other("its certificate has been revoked"));
+            }
             let token = usize::try_from(token).map_err(io::Error::other)?;
             socket.register(registry, Token(token))?;
             Ok(socket)
@@ -259,6 +267,18 @@ impl Peers {
             self.disconnect(id, now);
         }
         lost
+    }
+
+    /// Closes the streams to nodes whose certificates have been revoked, and returns those nodes.
+    pub(crate) fn close_revoked(&mut self, now: u64, revoked: &Arc<Revocations>) -> Vec<u64> {
+        self.revoked = Arc::clone(revoked);
+        let streams = self.streams.streams();
+        let closed = streams.filter(|(_, connection)| connection.socket.is_revoked(revoked));
+        let closed: Vec<u64> = closed.map(|(id, _)| id).collect();
+        for &id in &closed {
+            self.disconnect(id, now);
+        }
+        closed
     }
 
     /// Returns whether a token belongs to a peer stream.
@@ -332,7 +352,6 @@ fn open(
 mod tests {
     use std::io::Read;
     use std::net::TcpListener;
-    use std::sync::Arc;
 
     use super::*;
     use crate::io::net::dial::PlainDialer;

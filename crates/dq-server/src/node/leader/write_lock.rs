@@ -213,6 +213,7 @@ impl Replica {
         let has_capacity = self.has_write_capacity() && self.leadership.transfer.quiesce.is_none();
         if let Some(head) = self.leadership.head_of(conn)
             && has_capacity
+            && conn.may_write()
         {
             head.lock.take_if_free(conn.id);
         }
@@ -224,6 +225,9 @@ impl Replica {
 
     /// Acquires the write lock for a request, or queues the request.
     pub(crate) fn want_write_lock(&mut self, conn: &mut Conn, stale: bool) {
+        if !conn.may_write() {
+            return self.deny_write(conn);
+        }
         if conn.is_read_only() {
             return self.refuse_write(conn, READ_ONLY.code, READ_ONLY.message);
         }

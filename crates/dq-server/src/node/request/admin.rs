@@ -5,6 +5,7 @@ use dq_raft::{DiskTrouble, PeerProgress};
 use dq_vfs::Version;
 use dq_wire::header::BODY_SIZE_HARD_MAX;
 use dq_wire::response::{FileHead, Response, encode_files};
+use dq_wire::rights::Right;
 use dq_wire::{MemberReport, NodeReport, RequestReport, RowsEncoder, RowsEnd, ValueRef};
 
 use crate::node::Replica;
@@ -93,16 +94,23 @@ impl Replica {
         self.respond(conn, &identity);
     }
 
-    /// Handles DATABASES: lists the name and committed size of each non-empty database.
+    /// Returns the name and committed size of each non-empty database that a client may read.
+    fn readable_databases<'a>(&'a self, conn: &'a Conn) -> impl Iterator<Item = (&'a Bytes, i64)> {
+        let databases = self.databases.by_name.iter();
+        databases.filter_map(|(name, database)| {
+            let version = &database.committed;
+            let bytes = i64::from(version.page_count()) * dq_vfs::PAGE_SIZE as i64;
+            let is_listed = !version.holds_nothing() && conn.access.allows(Right::Read(name));
+            is_listed.then_some((name, bytes))
+        })
+    }
+
+    /// Handles DATABASES.
     pub(crate) fn list_databases(&mut self, conn: &mut Conn) {
         let names = [&b"name"[..], b"bytes"];
         let mut rows = RowsEncoder::begin(Vec::new(), names);
-        for (name, database) in &self.databases.by_name {
-            let version = &database.committed;
-            if !version.holds_nothing() {
-                let bytes = i64::from(version.page_count()) * dq_vfs::PAGE_SIZE as i64;
-                rows.push_row(&[ValueRef::Text(name), ValueRef::Integer(bytes)]);
-            }
+        for (name, bytes) in self.readable_databases(conn) {
+            rows.push_row(&[ValueRef::Text(name), ValueRef::Integer(bytes)]);
         }
         self.send(conn, vec![rows.finish(RowsEnd::Done).into()], false);
     }
@@ -114,6 +122,7 @@ impl Replica {
         report.address = Some(self.settings.address.clone());
         report.follows = Some(self.raft.driver.leader_id());
         report.last_term = Some(self.raft.driver.log_end().0);
+        report.checks_rights = true;
         report.host = self.settings.host.clone();
         let counters = self.counters();
         let mut requests = RequestReport::default();
@@ -159,11 +168,16 @@ impl Replica {
             let ids = leader.liveness.silent().map(|id| id.to_string());
             ids.collect::<Vec<_>>().join(" ")
         });
+        let database_bytes = if conn.access.allows(Right::Admin) {
+            self.databases.bytes() as i64
+        } else {
+            self.readable_databases(conn).map(|(_, bytes)| bytes).sum()
+        };
         let mut rows = RowsEncoder::begin(Vec::new(), names);
         rows.push_row(&[
             ValueRef::Text(env!("CARGO_PKG_VERSION").as_bytes()),
             ValueRef::Integer(self.raft.driver.last_index() as i64),
-            ValueRef::Integer(self.databases.bytes() as i64),
+            ValueRef::Integer(database_bytes),
             text_or_null(self.settings.http_url.as_deref()),
             match self.raft.driver.disk_trouble() {
                 Some(DiskTrouble::Full) => ValueRef::Text(b"full"),

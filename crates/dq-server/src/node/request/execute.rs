@@ -7,6 +7,7 @@
 
 use bytes::Bytes;
 use dq_vfs::{TxnState, Version, WriteSet};
+use dq_wire::rights::{NOT_AUTHORIZED, Right};
 
 use super::{Executor, Request, State, Task};
 use crate::error::{
@@ -117,6 +118,7 @@ impl Replica {
 
     /// Emits the request's work as a job, along with the SQLite connection and the versions it needs.
     fn send_job(&mut self, conn: &mut Conn, inline: bool) {
+        let may_write = conn.may_write();
         let (Some(session), Some(request)) = (&mut conn.session, &mut conn.request) else {
             return;
         };
@@ -129,6 +131,9 @@ impl Replica {
         let Some(mut handle) = session.handle.take() else {
             return;
         };
+        if !conn.access.allows(Right::Admin) {
+            handle.db().forbid_replacement();
+        }
         let locked = self.leadership.head(&session.database);
         let locked = locked.filter(|head| head.lock.is_held_by(conn.id));
         let has_write_lock = locked.is_some();
@@ -151,7 +156,7 @@ impl Replica {
             has_write_lock,
             // If another client's transaction got in between two writes, the script could be left half done.
             may_release_lock: has_write_lock && request.published == 0,
-            read_only: session.read_only,
+            read_only: session.read_only || !may_write,
             refuse,
             inline,
             typed_null: session.typed_null,
@@ -223,6 +228,15 @@ impl Replica {
             && handle.db().take_over_page_limit()
         {
             *message = self.raft.too_large_message(&self.settings);
+        }
+        if let Outcome::Failed {
+            code: NOT_AUTHORIZED,
+            message,
+            ..
+        } = &mut outcome
+            && handle.db().wanted_replacement()
+        {
+            *message = self.deny(conn, Right::Admin).into();
         }
         let Some(result) = self.reclaim_job(conn, handle, work, outcome) else {
             return;

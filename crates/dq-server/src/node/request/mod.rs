@@ -8,6 +8,7 @@ use dq_raft::{ChangeToken, ReadRequest};
 use dq_wire::header::{Header, request_type};
 use dq_wire::request::Request as WireRequest;
 use dq_wire::response::Response;
+use dq_wire::rights::Restrict;
 use dq_wire::{Params, ParamsBuf};
 
 use super::sessions::connection::{Conn, Frame, READ_AHEAD_BYTES, Stage, UNASKED_BYTES};
@@ -18,6 +19,7 @@ use batch::BatchState;
 use interrupt::{DISCONNECT_GRACE_MS, RunTime};
 use open::OpenRequest;
 
+pub(crate) mod access;
 pub(crate) mod admin;
 pub(crate) mod batch;
 pub(crate) mod execute;
@@ -343,6 +345,13 @@ impl Replica {
                 Err(_) => self.close_connection(conn),
             };
         }
+        if let Some(restrict) = Restrict::from_message(&header, body) {
+            conn.used = true;
+            return match restrict {
+                Ok(restrict) => self.restrict(conn, restrict),
+                Err(_) => self.close_connection(conn),
+            };
+        }
         let request = match WireRequest::decode(&header, body) {
             Ok(request) => request,
             Err(error) => {
@@ -353,6 +362,9 @@ impl Replica {
             }
         };
         let is_first = !std::mem::replace(&mut conn.used, true);
+        if access::required(&request).is_some_and(|right| !self.require(conn, right)) {
+            return;
+        }
         let size = body.len();
         match request {
             WireRequest::Leader => self.handle_leader_request(conn),

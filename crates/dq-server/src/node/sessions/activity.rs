@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use dq_wire::response::Response;
+use dq_wire::rights::Right;
 use dq_wire::{Role, RowsEncoder, RowsEnd, ValueRef};
 
 use super::connection::{Conn, ConnId, Session};
@@ -36,12 +37,14 @@ struct Activity<'c> {
 }
 
 impl Replica {
-    /// Handles STATEMENTS: lists connections with a statement or an open transaction, longest-running first.
+    /// Handles STATEMENTS: lists connections with a statement or an open transaction on a database that the client may
+    /// read, longest-running first.
     pub(crate) fn list_statements(&mut self, conn: &mut Conn) {
         let names = [&b"id"[..], b"client", b"database", b"state", b"ms", b"sql"];
         let mut rows = RowsEncoder::begin(Vec::new(), names);
         let conns = self.sessions.iter();
         let mut listed: Vec<Activity<'_>> = conns.filter_map(|conn| self.listed(conn)).collect();
+        listed.retain(|one| conn.access.allows(Right::Read(one.database)));
         listed.sort_by_key(|one| Reverse(one.ms));
         for one in listed {
             let client = match one.conn.on_behalf_of() {

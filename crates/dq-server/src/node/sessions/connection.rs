@@ -19,6 +19,7 @@ use dq_wire::header::{BODY_SIZE_HARD_MAX, Header, PROTOCOL_LEGACY, PROTOCOL_V1};
 use super::memory::MemoryUse;
 use crate::exec::{Handle, TypedNull};
 use crate::node::raft::inbound::Receiving;
+use crate::node::request::access::Access;
 use crate::node::request::admin::Dump;
 use crate::node::request::{Request, State};
 
@@ -72,6 +73,8 @@ pub struct Conn {
     pub id: ConnId,
     /// The remote end.
     pub origin: Origin,
+    /// Who the client is, and what it may do.
+    pub access: Access,
     /// Bytes received and not yet decoded.
     pub buffer: BytesMut,
     /// The protocol of the connection.

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use dq_raft::ReadRequest;
 
+use super::request::access::{Access, RefusalLog};
 use super::request::interrupt::DISCONNECT_GRACE_MS;
 use super::request::{Executor, State};
 use crate::config::Settings;
@@ -42,6 +43,7 @@ pub(crate) struct Sessions {
     pub(crate) confirmed_at: Option<u64>,
     /// When a peer with a client certificate was last logged, in milliseconds.
     as_node_logged: Option<u64>,
+    pub(crate) refusals: RefusalLog,
     pub(crate) stats: Stats,
 }
 
@@ -51,9 +53,15 @@ const LOG_INTERVAL_MS: u64 = 10_000;
 impl Sessions {
     /// Adds a connection that was accepted.
     pub(crate) fn accept(&mut self, id: ConnId, origin: Origin) {
+        self.accept_with(id, origin, Access::default());
+    }
+
+    /// Adds a connection that has presented a certificate.
+    pub(crate) fn accept_with(&mut self, id: ConnId, origin: Origin, access: Access) {
         let conn = Conn {
             id,
             origin,
+            access,
             ..Conn::default()
         };
         self.conns.insert(conn);

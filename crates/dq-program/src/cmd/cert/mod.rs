@@ -1,9 +1,9 @@
-//! `dq-server cert`: creates a CA, and certificates for nodes and clients.
+//! `dq-server cert`: creates a CA and certificates for nodes and clients, and revokes them.
 //!
 //! Every certificate has the same first DNS name, which clients accept for any host (see `dq_tls`), so a node can move
 //! without a new certificate. A client certificate cannot be used by a node.
 //!
-//! Signing requests for other CAs and revocation lists are not supported.
+//! Signing requests for other CAs are not supported.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -12,15 +12,18 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
+use dq_client::{Right, Rights};
 use dq_server::TlsConfig;
 use jiff::{Timestamp, ToSpan, civil::Date, tz::TimeZone};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, date_time_ymd,
+    KeyUsagePurpose, SanType, date_time_ymd,
 };
 
 use crate::Result;
 use crate::backup::write::at;
+
+mod revoke;
 
 /// The subject of every CA. Certificates name it as their issuer, so it has to be known without parsing ca.crt.
 const AUTHORITY: &str = "dq authority";
@@ -34,7 +37,13 @@ pub(crate) enum Cert {
     /// Create the certificate and key of a node: NAME.crt and NAME.key.
     Node(Leaf),
     /// Create the certificate and key of a client: NAME.crt and NAME.key.
-    Client(Leaf),
+    ///
+    /// Without --read, --write or --admin, the certificate states no rights and therefore has all of them.
+    Client(Client),
+    /// Revoke certificates: add them to the revocation list ca.crl, which is created if necessary.
+    ///
+    /// Copy the list to the file that --tls-crl names on every node.
+    Revoke(revoke::Revoke),
 }
 
 #[derive(Debug, Args)]
@@ -67,6 +76,56 @@ pub(crate) struct Leaf {
     days: i32,
 }
 
+#[derive(Debug, Args)]
+pub(crate) struct Client {
+    #[command(flatten)]
+    leaf: Leaf,
+    /// Allow reading these comma-separated databases, or * for all.
+    #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = database)]
+    read: Vec<String>,
+    /// Allow reading and writing these comma-separated databases, or * for all.
+    #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = database)]
+    write: Vec<String>,
+    /// Allow everything, including changing members, deleting and replacing databases, and cancelling other clients'
+    /// statements.
+    #[arg(long)]
+    admin: bool,
+}
+
+impl Client {
+    fn rights(&self) -> Rights {
+        let mut rights = if self.admin {
+            Rights::all()
+        } else {
+            Rights::none()
+        };
+        for name in &self.read {
+            rights = match name.as_str() {
+                "*" => rights.with_read_all(),
+                _ => rights.with(Right::Read(name.as_bytes())),
+            };
+        }
+        for name in &self.write {
+            rights = match name.as_str() {
+                "*" => rights.with_write_all(),
+                _ => rights.with(Right::Write(name.as_bytes())),
+            };
+        }
+        rights
+    }
+}
+
+/// Parses the argument of --read or --write. An empty one would give a certificate that states no rights.
+fn database(name: &str) -> Result<String, &'static str> {
+    match name.trim() {
+        "" => Err("give the name of a database, or * for all"),
+        name if name != "*" && name.contains('*') => {
+            Err("patterns are not supported: * must stand alone")
+        }
+        name => Ok(name.to_owned()),
+    }
+}
+
 impl Cert {
     pub(crate) fn run(&self) -> Result<()> {
         use ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
@@ -74,8 +133,9 @@ impl Cert {
         match self {
             Cert::Ca(authority) => authority.create(),
             // Nodes are clients of each other.
-            Cert::Node(leaf) => leaf.create(&[ServerAuth, ClientAuth]),
-            Cert::Client(leaf) => leaf.create(&[ClientAuth]),
+            Cert::Node(leaf) => leaf.create(&[ServerAuth, ClientAuth], &Rights::none()),
+            Cert::Client(client) => client.leaf.create(&[ClientAuth], &client.rights()),
+            Cert::Revoke(revoke) => revoke.run(),
         }
     }
 }
@@ -91,7 +151,7 @@ impl Authority {
 }
 
 impl Leaf {
-    fn create(&self, usages: &[ExtendedKeyUsagePurpose]) -> Result<()> {
+    fn create(&self, usages: &[ExtendedKeyUsagePurpose], rights: &Rights) -> Result<()> {
         if self.name.is_empty() || self.name.contains('/') {
             bail!("{:?} is not a valid file name", self.name);
         }
@@ -101,6 +161,9 @@ impl Leaf {
             check_host(name)?;
         }
         let mut params = CertificateParams::new(names)?;
+        for uri in rights.uris() {
+            params.subject_alt_names.push(SanType::URI(uri.try_into()?));
+        }
         params
             .distinguished_name
             .push(DnType::CommonName, &*self.name);
@@ -110,12 +173,8 @@ impl Leaf {
         set_validity(&mut params, self.days)?;
 
         let ca = Files::new(&self.ca, "ca");
-        let text = fs::read_to_string(&ca.key)
-            .map_err(|error| format!("{}: `dq-server cert ca` creates it", at(&ca.key, &error)))?;
-        let signs = KeyPair::from_pem(&text);
-        let signs = signs.map_err(|error| format!("{}: {error}", ca.key.display()))?;
         let key = KeyPair::generate()?;
-        let certificate = params.signed_by(&key, &Issuer::new(authority(), signs))?;
+        let certificate = params.signed_by(&key, &ca.issuer()?)?;
         let files = Files::new(&self.out, &self.name);
         files.write(&certificate.pem(), &key.serialize_pem())?;
         // ca.crt may belong to a different key, or have expired.
@@ -180,6 +239,16 @@ impl Files {
             cert: directory.join(format!("{name}.crt")),
             key: directory.join(format!("{name}.key")),
         }
+    }
+
+    /// Reads the key of a CA.
+    fn issuer(&self) -> Result<Issuer<'static, KeyPair>> {
+        let text = fs::read_to_string(&self.key).map_err(|error| {
+            format!("{}: `dq-server cert ca` creates it", at(&self.key, &error))
+        })?;
+        let key = KeyPair::from_pem(&text);
+        let key = key.map_err(|error| format!("{}: {error}", self.key.display()))?;
+        Ok(Issuer::new(authority(), key))
     }
 
     /// Writes both files or neither, and never overwrites.

@@ -1,0 +1,197 @@
+//! Certificate revocation lists (CRLs).
+//!
+//! A list is verified once, when it is loaded, and is then a set of serial numbers. rustls would verify it in each
+//! handshake instead, so a list with a wrong signature would lock out every client and node instead of being rejected.
+//! A list's dates are ignored for the same reason.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use rustls::CommonState;
+use rustls::crypto::ring;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
+use yasna::ASN1Result;
+
+use crate::config::{TlsError, at, certificates, read};
+use crate::der::{self, INTEGER, SEQUENCE};
+
+/// Identifies a certificate.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct CertificateId {
+    issuer: Vec<u8>,
+    serial: Vec<u8>,
+}
+
+impl CertificateId {
+    /// Returns the ids of a chain. A certificate that webpki cannot parse cannot be part of a valid path.
+    pub(crate) fn of_chain(chain: &[CertificateDer<'_>]) -> Vec<CertificateId> {
+        let id = |certificate| {
+            let parsed = webpki::EndEntityCert::try_from(certificate).ok()?;
+            Some(CertificateId {
+                issuer: parsed.issuer().to_vec(),
+                serial: parsed.serial().to_vec(),
+            })
+        };
+        chain.iter().filter_map(id).collect()
+    }
+}
+
+/// The certificates that have been revoked.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Revocations(BTreeSet<CertificateId>);
+
+impl Revocations {
+    /// Reads a file with one or more lists in PEM, or one in DER. Each must be signed by a CA in the PEM file
+    /// `authorities`.
+    ///
+    /// # Errors
+    /// A file cannot be read, or a list is malformed or signed by another CA.
+    pub fn from_files(lists: &Path, authorities: &Path) -> Result<Revocations, TlsError> {
+        Revocations::load(lists, &certificates(authorities)?)
+    }
+
+    pub(crate) fn load(
+        path: &Path,
+        authorities: &[CertificateDer<'_>],
+    ) -> Result<Revocations, TlsError> {
+        let bytes = read(path)?;
+        let mut lists = Vec::new();
+        for list in CertificateRevocationListDer::pem_slice_iter(&bytes) {
+            let number = lists.len() + 1;
+            let invalid = |_| {
+                at(
+                    path,
+                    &format!("list {number} is truncated or not valid PEM"),
+                )
+            };
+            lists.push(list.map_err(invalid)?);
+        }
+        if lists.is_empty() {
+            if !der::has_tag(&bytes, SEQUENCE) {
+                return Err(at(path, &"holds no revocation list (in PEM or DER)"));
+            }
+            lists.push(bytes.into());
+        }
+        let mut revoked = BTreeSet::new();
+        for (list, number) in lists.iter().zip(1..) {
+            let error = |what| at(path, &format!("list {number} {what}"));
+            let list = List::parse(list).map_err(|_| error("is not a well-formed X.509 CRL"))?;
+            if !authorities.iter().any(|ca| list.is_signed_by(ca)) {
+                return Err(error("is not signed by any of the trusted CAs"));
+            }
+            revoked.extend(list.serials.into_iter().map(|serial| CertificateId {
+                issuer: list.issuer.clone(),
+                serial,
+            }));
+        }
+        Ok(Revocations(revoked))
+    }
+
+    /// Adds the first certificate in a PEM file. Returns false if it was already revoked.
+    ///
+    /// # Errors
+    /// A file cannot be read, or the certificate was not issued by a CA in the PEM file `authorities`.
+    pub fn add(&mut self, certificate: &Path, authorities: &Path) -> Result<bool, TlsError> {
+        let (chain, trusted) = (certificates(certificate)?, certificates(authorities)?);
+        let is_issued = Signed::parse(&chain[0])
+            .is_ok_and(|signed| trusted.iter().any(|ca| signed.is_signed_by(ca)));
+        let problem = match CertificateId::of_chain(&chain[..1]).pop() {
+            _ if trusted.contains(&chain[0]) => "is the CA's own certificate in",
+            Some(id) if is_issued => return Ok(self.0.insert(id)),
+            _ => "was not issued by the CA in",
+        };
+        let authorities = authorities.display();
+        Err(at(certificate, &format!("{problem} {authorities}")))
+    }
+
+    /// Returns the serial numbers, as big-endian integers.
+    pub fn serials(&self) -> impl Iterator<Item = &[u8]> {
+        self.0.iter().map(|id| &id.serial[..])
+    }
+
+    /// Returns whether the peer of a connection has presented a revoked certificate.
+    pub fn includes_peer(&self, connection: &CommonState) -> bool {
+        self.includes_chain(connection.peer_certificates().unwrap_or_default())
+    }
+
+    pub(crate) fn includes_chain(&self, chain: &[CertificateDer<'_>]) -> bool {
+        !self.0.is_empty() && self.includes_any(&CertificateId::of_chain(chain))
+    }
+
+    pub(crate) fn includes_any(&self, ids: &[CertificateId]) -> bool {
+        ids.iter().any(|id| self.0.contains(id))
+    }
+}
+
+/// The envelope that certificates and lists share.
+struct Signed {
+    message: Vec<u8>,
+    algorithm: Vec<u8>,
+    signature: Vec<u8>,
+}
+
+impl Signed {
+    fn parse(encoded: &[u8]) -> ASN1Result<Signed> {
+        let [message, algorithm, signature] = &der::elements(encoded)?[..] else {
+            return der::invalid();
+        };
+        // A BIT STRING begins with the number of unused bits.
+        let [0, signature @ ..] = &der::content(signature)?[..] else {
+            return der::invalid();
+        };
+        Ok(Signed {
+            message: message.clone(),
+            algorithm: der::content(algorithm)?,
+            signature: signature.to_vec(),
+        })
+    }
+
+    fn is_signed_by(&self, authority: &CertificateDer<'_>) -> bool {
+        let Ok(authority) = webpki::EndEntityCert::try_from(authority) else {
+            return false;
+        };
+        let supported = ring::default_provider().signature_verification_algorithms;
+        supported.all.iter().any(|algorithm| {
+            *algorithm.signature_alg_id() == *self.algorithm
+                && authority
+                    .verify_signature(*algorithm, &self.message, &self.signature)
+                    .is_ok()
+        })
+    }
+}
+
+/// A list of version 1 or 2; see RFC 5280, section 5.1.
+struct List {
+    signed: Signed,
+    issuer: Vec<u8>,
+    serials: Vec<Vec<u8>>,
+}
+
+impl List {
+    fn parse(encoded: &[u8]) -> ASN1Result<List> {
+        let signed = Signed::parse(encoded)?;
+        let fields = der::elements(&signed.message)?;
+        // The version, the dates and the extensions have other tags.
+        let sequences = fields.iter().filter(|field| der::has_tag(field, SEQUENCE));
+        let (issuer, entries) = match sequences.collect::<Vec<_>>()[..] {
+            [_algorithm, issuer] => (issuer, Vec::new()),
+            [_algorithm, issuer, entries] => (issuer, der::elements(entries)?),
+            _ => return der::invalid(),
+        };
+        let serial = |entry: &Vec<u8>| match der::elements(entry)?.first() {
+            Some(serial) if der::has_tag(serial, INTEGER) => der::content(serial),
+            _ => der::invalid(),
+        };
+        Ok(List {
+            issuer: der::content(issuer)?,
+            serials: entries.iter().map(serial).collect::<ASN1Result<_>>()?,
+            signed,
+        })
+    }
+
+    fn is_signed_by(&self, authority: &CertificateDer<'_>) -> bool {
+        webpki::EndEntityCert::try_from(authority).is_ok_and(|ca| ca.subject() == self.issuer)
+            && self.signed.is_signed_by(authority)
+    }
+}
