@@ -9,6 +9,7 @@ use dq_wire::header::{Header, request_type};
 use dq_wire::pages::PageRequest;
 use dq_wire::request::Request as WireRequest;
 use dq_wire::response::Response;
+use dq_wire::rights::Restrict;
 use dq_wire::{Params, ParamsBuf};
 
 use super::sessions::connection::{Conn, Frame, READ_AHEAD_BYTES, Stage, UNASKED_BYTES};
@@ -20,6 +21,7 @@ use interrupt::{DISCONNECT_GRACE_MS, RunTime};
 use open::OpenRequest;
 use pages::PageWait;
 
+pub(crate) mod access;
 pub(crate) mod admin;
 pub(crate) mod batch;
 pub(crate) mod execute;
@@ -356,6 +358,13 @@ impl Replica {
                 Err(_) => self.close_connection(conn),
             };
         }
+        if let Some(restrict) = Restrict::from_message(&header, body) {
+            conn.used = true;
+            return match restrict {
+                Ok(restrict) => self.restrict(conn, restrict),
+                Err(_) => self.close_connection(conn),
+            };
+        }
         let request = match WireRequest::decode(&header, body) {
             Ok(request) => request,
             Err(error) => {
@@ -366,6 +375,9 @@ impl Replica {
             }
         };
         let is_first = !std::mem::replace(&mut conn.used, true);
+        if access::required(&request).is_some_and(|right| !self.require(conn, right)) {
+            return;
+        }
         let size = body.len();
         match request {
             WireRequest::Leader => self.handle_leader_request(conn),

@@ -17,6 +17,7 @@ use dq_wire::pages::{
     LockMode, Notification, NumberedPage, PageRequest, PageResponse, READ_PAGES_MAX, VersionId,
 };
 
+use super::access::required_for_pages;
 use super::read_confirmation::{READ_TIMEOUT_MS, SESSION_READS};
 use super::{Request, State};
 use crate::error::{BUSY, FULL, INTERRUPTED, NOT_LEADER, READ_ONLY, Refusal, SNAPSHOT_TOO_OLD};
@@ -149,6 +150,10 @@ impl Replica {
     pub(crate) fn page_request(&mut self, conn: &mut Conn, request: PageRequest<'_>) {
         let session = conn.session.as_ref().filter(|it| it.pages.is_some());
         let name = session.map(|session| session.database.clone());
+        let right = (name.as_ref()).and_then(|name| required_for_pages(&request, name));
+        if right.is_some_and(|right| !self.require(conn, right)) {
+            return;
+        }
         match (request, name) {
             (PageRequest::Notify(what), Some(name)) => self.notified(conn, &name, what),
             (PageRequest::Notify(_), None) => {}
