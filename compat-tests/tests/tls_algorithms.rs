@@ -127,3 +127,19 @@ fn unusable_extensions_and_encrypted_keys_are_explained() {
         assert_contains!(pki.check().expect_err(format), "without a passphrase");
     }
 }
+
+#[test]
+fn mangled_pem_is_not_quoted_in_the_error() {
+    needs!("openssl");
+    let pki = Pki::new(P256, P256, "");
+    for name in ["node.key", "node.crt"] {
+        let path = pki.0.path().join(name);
+        let intact = fs::read_to_string(&path).expect("read");
+        for line_break in [" ", "\\n"] {
+            fs::write(&path, intact.trim().replace('\n', line_break)).expect("written");
+            let error = pki.check().expect_err(name).to_string();
+            assert!(error.ends_with("still has its line breaks"), "{error}");
+        }
+        fs::write(&path, intact).expect("written");
+    }
+}

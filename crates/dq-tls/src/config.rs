@@ -20,6 +20,10 @@ use crate::peer::{self, Peer};
 use crate::revocation::{CertificateId, Revocations};
 use crate::verify::{OptionalCertificate, Verifier};
 
+/// The parser's own errors quote the file, which may contain a private key.
+const NOT_PEM: &str =
+    "is not valid PEM: check that it is complete, and that it still has its line breaks";
+
 /// Minimum interval between checks for changed files.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -413,7 +417,7 @@ pub(crate) fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
 pub(crate) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let certificates: Vec<_> = CertificateDer::pem_slice_iter(&read(path)?)
         .collect::<Result<_, _>>()
-        .map_err(|error| at(path, &error))?;
+        .map_err(|_| at(path, &NOT_PEM))?;
     if certificates.is_empty() {
         Err(at(path, &"holds no certificate (in PEM)"))
     } else {
@@ -434,7 +438,7 @@ fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
             at(path, &why)
         }
         pem::Error::NoItemsFound => at(path, &"holds no private key (in PEM)"),
-        error => at(path, &error),
+        _ => at(path, &NOT_PEM),
     })
 }
 
