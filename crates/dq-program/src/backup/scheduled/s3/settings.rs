@@ -8,6 +8,9 @@ use std::ffi::OsString;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Setting};
 use object_store::{Certificate, ClientConfigKey, ClientOptions};
 use reqwest::Url;
+use rustls::RootCertStore;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
 
 use super::with_causes;
 use crate::Result;
@@ -105,8 +108,11 @@ impl Settings {
         if has(Setting::AccessKeyId) != has(Setting::SecretAccessKey) {
             bail!("set both AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or neither");
         }
+        // The spellings that the library takes for true.
+        let is_true = |value: &str| ["1", "true", "on", "yes", "y"].contains(&&*value.to_lowercase());
+        let is_anonymous = self.get(Setting::SkipSignature).is_some_and(is_true);
         let has_credentials = has(Setting::AccessKeyId)
-            || has(Setting::SkipSignature)
+            || is_anonymous
             || has(Setting::ContainerCredentialsRelativeUri)
             || (has(Setting::WebIdentityTokenFile) && has(Setting::RoleArn))
             || (has(Setting::ContainerCredentialsFullUri)
@@ -127,7 +133,10 @@ impl Settings {
         };
         let pem = std::fs::read(path).map_err(|error| format!("{CA_BUNDLE}: {path}: {error}"))?;
         let certificates = Certificate::from_pem_bundle(&pem).unwrap_or_default();
-        if certificates.is_empty() {
+        let is_corrupt = |certificate: Result<_, _>| {
+            !certificate.is_ok_and(|it| RootCertStore::empty().add(it).is_ok())
+        };
+        if certificates.is_empty() || CertificateDer::pem_slice_iter(&pem).any(is_corrupt) {
             bail!("{CA_BUNDLE}: {path} is not a file of certificates in PEM format");
         }
         // As in AWS's tools, the bundle replaces the system's certificates.
@@ -175,6 +184,9 @@ fn check(name: &str, value: &mut String) -> Result<(), &'static str> {
         _ if value.contains(char::is_control) => {
             return Err("contains a line break or another control character");
         }
+        Some(Setting::AccessKeyId | Setting::SecretAccessKey | Setting::Token) if !value.is_ascii() => {
+            return Err("contains a character that is not ASCII, perhaps an invisible one");
+        }
         Some(Setting::Region | Setting::DefaultRegion) if !is_word(value, ".-_") => {
             return Err("is not a region, such as eu-west-1");
         }
@@ -182,6 +194,9 @@ fn check(name: &str, value: &mut String) -> Result<(), &'static str> {
             let url = url(value)?;
             if url.query().is_some() || url.fragment().is_some() {
                 return Err("must not have a query or a fragment");
+            }
+            if url.password().is_some() || !url.username().is_empty() {
+                return Err("must not contain credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY");
             }
             *value = url.as_str().trim_end_matches('/').to_owned();
         }
@@ -231,6 +246,9 @@ mod tests {
             ("AWS_ENDPOINT_URL_S3", "http://127.0.0.1:1?secret"),
             ("AWS_REGION", "us east"),
             ("AWS_ACCESS_KEY_ID", "secret\nsecret"),
+            ("AWS_ACCESS_KEY_ID", "\u{feff}secret"),
+            ("AWS_SESSION_TOKEN", "secret\u{200b}"),
+            ("AWS_ENDPOINT_URL_S3", "http://user:secret@127.0.0.1:1"),
             ("AWS_SECRET_ACCESS_KEY", ""),
             ("AWS_SESSION_TOKEN", "secret\rsecret"),
             ("AWS_TIMEOUT", "soon"),
