@@ -32,6 +32,8 @@ pub(crate) const DATABASE: &str = "faults";
 const ACCOUNTS: i64 = 8;
 /// Their constant sum.
 pub(crate) const MONEY: i64 = ACCOUNTS * 100;
+/// Reads the total balance and the transfer count.
+pub(super) const BANK: &str = "SELECT (SELECT sum(balance) FROM accounts), (SELECT count FROM transfers)";
 /// Registers in use at a time.
 const REGISTERS: usize = 8;
 /// How long each group of registers is used.
@@ -211,7 +213,7 @@ impl Load {
     }
 
     /// Returns the number of transfers known to have committed.
-    fn transfers_known(&self) -> i64 {
+    pub(super) fn transfers_known(&self) -> i64 {
         let done = self.transfers_done.load(Ordering::SeqCst);
         self.transfers_seen.load(Ordering::SeqCst).max(done)
     }
@@ -339,15 +341,19 @@ fn read(at: &mut Connection, table: &str, column: &str, id: i64) -> Result<Optio
 
 /// Returns the total balance and the transfer count from one snapshot.
 fn bank(at: &mut Connection) -> Result<(i64, i64), Error> {
-    let sql = "SELECT (SELECT sum(balance) FROM accounts), (SELECT count FROM transfers)";
-    let row = at.query_row(sql, (), |row| Ok((row.get(0)?, row.get(1)?)))?;
+    let row = at.query_row(BANK, (), |row| Ok((row.get(0)?, row.get(1)?)))?;
     Ok(row.unwrap_or_default())
 }
 
-fn transfer(pool: &Pool, rng: &mut Rng) -> Result<(), Error> {
+/// Returns two accounts and an amount.
+pub(super) fn choose_transfer(rng: &mut Rng) -> (i64, i64, i64) {
     let from = rng.below(ACCOUNTS as usize) as i64;
     let to = (from + 1 + rng.below(ACCOUNTS as usize - 1) as i64) % ACCOUNTS;
-    let amount = 1 + rng.below(20) as i64;
+    (from, to, 1 + rng.below(20) as i64)
+}
+
+fn transfer(pool: &Pool, rng: &mut Rng) -> Result<(), Error> {
+    let (from, to, amount) = choose_transfer(rng);
     pool.transaction(RetryPolicy::never(), |transaction| {
         let sql = "UPDATE accounts SET balance = balance - ? WHERE id = ?";
         transaction.execute(sql, (amount, from))?;

@@ -3,7 +3,7 @@
 //! disk fills up, and C dqlite and dq nodes replace each other in place.
 //!
 //! ```text
-//!   dq-client, HTTP, the `dqlite` shell       (one namespace)
+//!   dq-client, HTTP, the `dqlite` shell, libdq_sqlite.so       (one namespace)
 //!        │  every request and result ──> history (JSON lines) ──> linearize, in Go
 //!        │
 //!     network  a thread that carries packets between the namespaces, or not
@@ -39,6 +39,7 @@ mod pauses;
 pub mod plan;
 mod run;
 mod shell;
+mod sqlite_api;
 mod testbed;
 
 pub use run::possible;

@@ -16,6 +16,7 @@ use super::network::Rule;
 use super::observations::Observations;
 use super::pauses::{PAUSE_MAX, Pauses};
 use super::plan::{Fault, Step, Target, plan};
+use super::sqlite_api;
 use super::testbed::{CUT, LATENCY_MS, Testbed};
 use crate::rng::Rng;
 use crate::servers::Kind;
@@ -106,6 +107,7 @@ pub(super) fn run(settings: &Settings) -> Report {
     let addresses = testbed.addresses();
     load::set_up(&load::pool(&addresses)).expect("the tables can be made");
     let load = load_of(settings, addresses);
+    let library = is_all_dq.then(sqlite_api::library).flatten();
     let start = Instant::now();
     let mut faults = Vec::new();
     let mut replaced = 0;
@@ -120,6 +122,9 @@ pub(super) fn run(settings: &Settings) -> Report {
         for node in (0..settings.nodes.len()).filter(|_| is_all_dq) {
             let seed = rng.word();
             threads.push(scope.spawn(move || load.http_client(CLIENTS + 1 + node, node, seed)));
+            if let Some(library) = &library {
+                threads.push(scope.spawn(move || load.sqlite_client(library, node, !seed)));
+            }
         }
         // Stop the clients even on a panic, or the scope would wait for them forever.
         let stop = StopOnDrop(&load.stop);

@@ -112,6 +112,9 @@ const BENCHMARKS: &[Step] = &[
     aside(r#"ls "$SCRATCH""#).prints(".csv"),
     documented("scripts/bench reads").prints(TABLE),
     documented("scripts/bench sql").prints(TABLE),
+    documented("scripts/bench sqlite-api")
+        .after("--rounds 1 --duration 0.05")
+        .prints(TABLE),
     documented("scripts/bench watches").prints(TABLE),
     documented("scripts/bench memory")
         .after("--sizes 0.1 --duration 1")

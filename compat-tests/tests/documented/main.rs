@@ -17,4 +17,5 @@ mod pages;
 mod reference;
 mod shares;
 mod site;
+mod sqlite_api;
 mod steps;

@@ -8,7 +8,7 @@ use compat_tests::servers::Kind;
 use compat_tests::{needs, restored};
 
 use crate::commands::names;
-use crate::pages::{EMBEDDING, OPERATING, REFERENCE, manual, repository, section};
+use crate::pages::{EMBEDDING, OPERATING, REFERENCE, SQLITE_API, manual, repository, section};
 
 /// Returns the text between the markers of a generated part.
 fn options() -> &'static str {
@@ -42,6 +42,7 @@ fn the_options_of_the_reference_are_those_of_the_program() {
     for page in [
         OPERATING,
         EMBEDDING,
+        SQLITE_API,
         include_str!("../../../docs/GUARANTEES.md"),
         include_str!("../../../docs/SECURITY.md"),
         include_str!("../../../docs/COMPATIBILITY.md"),

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fs;
 
 use crate::commands::{commands, languages};
-use crate::pages::{CLIENTS, EMBEDDING, OPERATING, README, manual, repository, section};
+use crate::pages::{CLIENTS, EMBEDDING, OPERATING, README, SQLITE_API, manual, repository, section};
 use crate::{developing, installing};
 
 /// Scripts that run the tests, or beside them, and a file that calls each.
@@ -48,7 +48,7 @@ pub(crate) fn first_steps() -> BTreeSet<String> {
 
 pub(crate) fn operating() -> BTreeSet<String> {
     let taken = &(&certificates() | &first_steps()) | &listed();
-    &all() - &taken
+    &(&all() - &taken) - &commands(SQLITE_API)
 }
 
 #[test]
@@ -73,5 +73,7 @@ fn the_manual_has_no_program_without_a_test() {
     let mut found: Vec<&str> = found.filter(|language| *language != "text").collect();
     found.sort_unstable();
     // `installing` runs C, Python and both in Rust; `first_steps` Go and Python; `operating` the request of JavaScript.
-    assert_eq!(found, ["c", "go", "js", "python", "rust", "rust"]);
+    // dq-sqlite runs its example, which stands twice.
+    let rust = ["rust"; 4];
+    assert_eq!(found, [["c", "go", "js", "python"], rust].concat());
 }

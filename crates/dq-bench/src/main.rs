@@ -11,6 +11,7 @@
 //!   dq-bench memory  memory.rs  ─▶ Markdown
 //!   dq-bench reads   reads.rs   ─▶ Markdown
 //!   dq-bench sql     sql.rs     ─▶ Markdown
+//!   dq-bench sqlite-api sqlite_api.rs ─▶ Markdown
 //!   dq-bench watches watches.rs ─▶ Markdown
 //!   dq-bench peers   peers/     ─▶ Markdown
 //! ```
@@ -38,6 +39,7 @@ mod service;
 mod size;
 mod soak;
 mod sql;
+mod sqlite_api;
 mod stability;
 mod stall;
 mod watches;
@@ -77,6 +79,8 @@ enum What {
     Reads(reads::Options),
     /// Compares the CPU time of LIKE, JSON, FTS5 and a join with that of stock SQLite.
     Sql(sql::Options),
+    /// Runs transactions through SQLite's own API, over the wire protocol, and on a plain file.
+    SqliteApi(sqlite_api::Options),
     /// Writes to dq while a program watches no, a hundred and ten thousand queries.
     Watches(watches::Options),
     /// Measures dq beside rqlite, etcd and hiqlite, each with three nodes: those that are in PATH.
@@ -154,6 +158,7 @@ fn main() -> ExitCode {
         Some(What::Memory(options)) => memory::run(options),
         Some(What::Reads(options)) => reads::run(options),
         Some(What::Sql(options)) => sql::run(options),
+        Some(What::SqliteApi(options)) => sqlite_api::run(options),
         Some(What::Watches(options)) => watches::run(options),
         Some(What::Peers(options)) => peers::run(options),
     };

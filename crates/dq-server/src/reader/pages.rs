@@ -18,6 +18,9 @@ use crate::node::databases::change_log::{canonical, version_id};
 /// How long a transaction waits for a leader before it starts.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
+/// How long this node may take to catch up while it holds the write lock, and so blocks the other writers.
+const LOCKED_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Reads pages of one database for one SQLite connection.
 #[derive(Debug)]
 pub struct PageReader {
@@ -88,20 +91,17 @@ impl PageReader {
         Ok(self.pin_local())
     }
 
-    /// Pins the version that the leader has granted the write lock on.
-    ///
-    /// # Errors
-    /// As [`PageReader::pin`], or the database has moved on, which means that the lock is lost.
-    pub fn pin_locked(&mut self, locked: VersionId) -> Result<PinnedVersion, PageError> {
+    /// Pins the version that the leader has granted the write lock on. Returns `None` if this node does not have it soon.
+    pub fn pin_locked(&mut self, locked: VersionId) -> Option<PinnedVersion> {
         let mut pinned = self.pin_local();
-        if pinned.id != locked {
-            pinned = self.pin()?;
+        if pinned.id != locked && self.shared.confirm(Duration::ZERO, LOCKED_TIMEOUT).is_ok() {
+            pinned = self.pin_local();
         }
         if pinned.id != locked {
             self.release();
-            return Err((&NOT_LEADER).into());
+            return None;
         }
-        Ok(pinned)
+        Some(pinned)
     }
 
     fn pin_local(&mut self) -> PinnedVersion {

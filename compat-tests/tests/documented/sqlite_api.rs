@@ -1,0 +1,31 @@
+//! The commands of docs/SQLITE-API.md.
+
+use std::process::Command;
+
+use compat_tests::needs;
+use compat_tests::program::Run;
+use compat_tests::servers::{Kind, skip};
+use compat_tests::testutil::single;
+
+use crate::commands::in_order;
+use crate::pages::SQLITE_API;
+
+#[test]
+fn the_shell_writes_with_the_extension_loaded_and_reads_with_it_preloaded() {
+    needs!(Kind::Dq, "sqlite3");
+    let test = std::env::current_exe().expect("it is known");
+    let built = test.ancestors().nth(2).expect("the build directory");
+    if !built.join("libdq_sqlite.so").is_file() {
+        return skip("libdq_sqlite.so is not built: run cargo build --workspace");
+    }
+    let (server, dir) = (single(&[]), tempfile::tempdir().expect("a directory"));
+    let run = |command: &String| {
+        let command = command
+            .replace("127.0.0.1:9001", server.address())
+            .replace("/usr/lib/dq", &built.to_string_lossy())
+            .replace("/srv/dq", &dir.path().to_string_lossy());
+        Command::new("sh").args(["-ec", &command]).succeeds()
+    };
+    let printed: Vec<String> = in_order(SQLITE_API).iter().map(run).collect();
+    assert_eq!(printed, ["", "hello\n"]);
+}

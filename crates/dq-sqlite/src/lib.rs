@@ -1,0 +1,98 @@
+//! Runs your program's own SQLite on the replicated databases of an embedded node.
+//!
+//! [`register`] adds a VFS named `dq` to the SQLite that rusqlite, sqlx and diesel link. `file:NAME?vfs=dq` then opens
+//! the database `NAME`, on the leader or on a follower. Reads are linearizable and come from the node's memory. COMMIT
+//! returns once a quorum has the data on disk.
+//!
+//! ```
+//! # fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! # let dir = tempfile::tempdir()?;
+//! # let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
+//! let node = dq_server::Node::builder(dir.path()).address(address).start()?;
+//! dq_sqlite::register(&node)?;
+//!
+//! let db = rusqlite::Connection::open("file:notes?vfs=dq")?;
+//! db.execute("CREATE TABLE note (text TEXT)", ())?;
+//! db.execute("INSERT INTO note VALUES (?)", ("first",))?;
+//!
+//! // Other clients share the database.
+//! let text: String = node.reader("notes")?.query_one("SELECT text FROM note", ())?;
+//! assert_eq!(text, "first");
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! A commit that fails has the extended result code [`NOT_DONE`] or [`OUTCOME_UNKNOWN`], and `PRAGMA dq_error` gives the
+//! reason. The connection remains usable. `docs/SQLITE-API.md` in the repository lists the limits.
+
+mod source;
+
+use std::ffi::{c_char, c_int};
+use std::ptr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicPtr, Ordering};
+
+use dq_server::Node;
+pub use dq_sqlite_vfs::Error;
+use libsqlite3_sys as sqlite;
+
+use source::NodeProvider;
+
+/// The extended result code of a transaction that failed without any effect. It is safe to run it again.
+pub const NOT_DONE: i32 = dq_sqlite_vfs::NOT_COMMITTED;
+
+/// The extended result code of a commit that may or may not have taken effect.
+pub const OUTCOME_UNKNOWN: i32 = dq_sqlite_vfs::OUTCOME_UNKNOWN;
+
+/// Makes the node's databases available to this process's SQLite as `file:NAME?vfs=dq`.
+///
+/// The node does not have to be ready. Calling this again with another node, such as a restarted one, affects the
+/// connections that are opened from then on.
+///
+/// # Errors
+/// SQLite is older than 3.39, was compiled without extension support, or fails the VFS's self-test.
+pub fn register(node: &Node) -> Result<(), Error> {
+    register_as(node, "dq")
+}
+
+/// Like [`register`], with another name for the VFS. This lets one process use several nodes.
+///
+/// # Errors
+/// As [`register`], or the name contains a NUL.
+pub fn register_as(node: &Node, vfs: &str) -> Result<(), Error> {
+    let provider = Arc::new(NodeProvider(node.readers().clone()));
+    // SAFETY: the table is a static of the linked SQLite.
+    unsafe { dq_sqlite_vfs::register(api_routines()?.cast(), vfs, provider) }
+}
+
+/// Returns the function table of the linked SQLite, which it reveals only to extensions.
+fn api_routines() -> Result<*const sqlite::sqlite3_api_routines, Error> {
+    static API: AtomicPtr<sqlite::sqlite3_api_routines> = AtomicPtr::new(ptr::null_mut());
+
+    unsafe extern "C" fn remember(
+        _: *mut sqlite::sqlite3,
+        _: *mut *mut c_char,
+        api: *const sqlite::sqlite3_api_routines,
+    ) -> c_int {
+        API.store(api.cast_mut(), Ordering::Release);
+        sqlite::SQLITE_OK
+    }
+
+    if API.load(Ordering::Acquire).is_null() {
+        let mut db = ptr::null_mut();
+        // SAFETY: `remember` has the signature of an entry point. Even after an error, `db` is null or a connection that
+        // has to be closed.
+        unsafe {
+            sqlite::sqlite3_auto_extension(Some(remember));
+            sqlite::sqlite3_open(c":memory:".as_ptr(), &mut db);
+            sqlite::sqlite3_close(db);
+            sqlite::sqlite3_cancel_auto_extension(Some(remember));
+        }
+    }
+    let api = API.load(Ordering::Acquire);
+    if api.is_null() {
+        let message = "SQLite was compiled with SQLITE_OMIT_LOAD_EXTENSION: use the feature bundled-sqlite";
+        return Err(Error::new(sqlite::SQLITE_ERROR, message));
+    }
+    Ok(api)
+}

@@ -1,0 +1,94 @@
+//! The page source of a connection in a node's process: local versions for reading, and the leader for writing.
+
+use std::time::Duration;
+
+use dq_client::pages::{PageError, PageSession, VersionId};
+use dq_server::internals::Readers;
+use dq_server::reader::pages::{PageReader, PinnedVersion};
+use dq_sqlite_vfs::{Error, PAGE_SIZE, Pinned, Provider, Source};
+
+/// Opens the databases of a node.
+pub(crate) struct NodeProvider(pub(crate) Readers);
+
+impl Provider for NodeProvider {
+    fn open(&self, database: &str) -> Result<Box<dyn Source>, Error> {
+        let (local, leader) = self.0.open_pages(database).map_err(convert)?;
+        Ok(Box::new(NodeSource {
+            local,
+            leader,
+            history: None,
+        }))
+    }
+}
+
+struct NodeSource {
+    local: PageReader,
+    leader: PageSession,
+    /// The history of the last version that was pinned.
+    history: Option<u64>,
+}
+
+impl NodeSource {
+    fn adopt(&mut self, pinned: PinnedVersion) -> Pinned {
+        Pinned {
+            version: pinned.id,
+            is_descendant: self.history.replace(pinned.history) == Some(pinned.history),
+        }
+    }
+}
+
+impl Source for NodeSource {
+    fn pin(&mut self) -> Result<Pinned, Error> {
+        let pinned = self.local.pin().map_err(convert)?;
+        Ok(self.adopt(pinned))
+    }
+
+    fn lock(&mut self, wait: Duration) -> Result<Option<Pinned>, Error> {
+        let Some(locked) = self.leader.lock(wait).map_err(convert)? else {
+            return Ok(None);
+        };
+        if let Some(pinned) = self.local.pin_locked(locked) {
+            return Ok(Some(self.adopt(pinned)));
+        }
+        // This node lags. It catches up without the lock, and the busy handler decides whether to try again.
+        self.leader.unlock();
+        self.local.pin().map_err(convert)?;
+        self.local.release();
+        Ok(None)
+    }
+
+    fn upgrade(&mut self, base: VersionId) -> Result<(), Error> {
+        self.leader.upgrade(base).map_err(convert)
+    }
+
+    fn read(&mut self, number: u32, page: &mut [u8; PAGE_SIZE]) -> Result<(), Error> {
+        self.leader.progress();
+        self.local.read(number, page).map_err(convert)
+    }
+
+    fn progress(&mut self) {
+        self.leader.progress();
+    }
+
+    fn commit(
+        &mut self,
+        base: VersionId,
+        page_count: u32,
+        pages: &[(u32, &[u8; PAGE_SIZE])],
+    ) -> Result<VersionId, Error> {
+        self.leader.commit(base, page_count, pages).map_err(convert)
+    }
+
+    fn unlock(&mut self) {
+        self.leader.unlock();
+    }
+
+    fn release(&mut self) {
+        self.leader.release();
+        self.local.release();
+    }
+}
+
+fn convert(error: PageError) -> Error {
+    Error::new(error.code, error.message)
+}

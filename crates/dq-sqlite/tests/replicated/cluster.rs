@@ -1,0 +1,122 @@
+//! Clusters in this process, each node with a VFS of its own.
+
+use std::net::TcpListener;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use dq_client::{Config, MemStore, Role};
+use dq_server::{Node, NodeBuilder};
+use rusqlite::Connection;
+use tempfile::TempDir;
+
+/// A generous timeout for events that take milliseconds on an idle machine.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Voters, of which the first one leads.
+pub(crate) struct Cluster {
+    nodes: Vec<Option<Node>>,
+    _dir: TempDir,
+}
+
+impl Cluster {
+    pub(crate) fn start(size: u64, settings: impl Fn(NodeBuilder) -> NodeBuilder) -> Cluster {
+        Cluster::start_each(size, |_, node| settings(node))
+    }
+
+    pub(crate) fn start_each(
+        size: u64,
+        settings: impl Fn(u64, NodeBuilder) -> NodeBuilder,
+    ) -> Cluster {
+        let dir = tempfile::tempdir().unwrap();
+        let mut nodes: Vec<Node> = Vec::new();
+        for id in 1..=size {
+            let node = Node::builder(dir.path().join(id.to_string())).id(id);
+            // A busy machine must not cause elections.
+            let node = node.network_latency(Duration::from_millis(300));
+            let node = node.address(free_address()).bootstrap(id == 1);
+            let node = settings(id, node).start().unwrap();
+            if let Some(first) = nodes.first() {
+                let store = MemStore::new([first.address()]);
+                let cluster = dq_client::Cluster::new(Config::new(), store);
+                cluster.add(id, node.address(), Role::Voter).unwrap();
+            }
+            dq_sqlite::register_as(&node, &vfs(&node)).unwrap();
+            nodes.push(node);
+        }
+        Cluster {
+            nodes: nodes.into_iter().map(Some).collect(),
+            _dir: dir,
+        }
+    }
+
+    pub(crate) fn node(&self, index: usize) -> &Node {
+        self.nodes[index].as_ref().unwrap()
+    }
+
+    pub(crate) fn stop(&mut self, index: usize) {
+        self.nodes[index].take().unwrap().stop().unwrap();
+    }
+
+    pub(crate) fn open(&self, node: usize, database: &str) -> Connection {
+        let uri = format!("file:{database}?vfs={}", vfs(self.node(node)));
+        let db = Connection::open(uri).unwrap();
+        db.busy_timeout(TIMEOUT).unwrap();
+        db
+    }
+}
+
+fn vfs(node: &Node) -> String {
+    format!("dq-{}", node.address())
+}
+
+pub(crate) fn free_address() -> String {
+    let free = TcpListener::bind("127.0.0.1:0").unwrap();
+    free.local_addr().unwrap().to_string()
+}
+
+#[track_caller]
+pub(crate) fn run(db: &Connection, sql: &str) {
+    if let Err(error) = script(db, sql) {
+        panic!("{sql}: {error:?}: {}", reason(db));
+    }
+}
+
+/// Runs statements, and discards their rows.
+pub(crate) fn script(db: &Connection, sql: &str) -> rusqlite::Result<()> {
+    for sql in sql.split(';') {
+        let mut statement = db.prepare(sql)?;
+        let mut rows = statement.raw_query();
+        while rows.next()?.is_some() {}
+    }
+    Ok(())
+}
+
+#[track_caller]
+pub(crate) fn number(db: &Connection, sql: &str) -> i64 {
+    db.query_row(sql, (), |row| row.get(0)).expect(sql)
+}
+
+/// Returns the extended result code of a failure, or 0.
+pub(crate) fn code<T>(result: rusqlite::Result<T>) -> i32 {
+    result.map_or_else(|error| error.sqlite_error().unwrap().extended_code, |_| 0)
+}
+
+pub(crate) fn reason(db: &Connection) -> String {
+    let reason = db.query_row("PRAGMA dq_error", (), |row| row.get(0));
+    reason.unwrap_or_default()
+}
+
+#[track_caller]
+pub(crate) fn assert_intact(db: &Connection) {
+    let verdict = db.query_row("PRAGMA integrity_check", (), |row| row.get::<_, String>(0));
+    assert_eq!(verdict.unwrap(), "ok");
+}
+
+#[track_caller]
+pub(crate) fn wait_for(what: &str, mut holds: impl FnMut() -> bool) {
+    let began = Instant::now();
+    while !holds() {
+        assert!(began.elapsed() < TIMEOUT, "timed out: {what}");
+        thread::sleep(Duration::from_millis(10));
+    }
+}
