@@ -178,7 +178,7 @@ fn is_excused(data: &Path, backup: &Path, message: &str) -> bool {
     if message.contains("there are no databases") || message.contains("back up another node") {
         return true;
     }
-    if message.contains("damaged, and written as found") {
+    if message.contains("corrupt, and written as found") {
         let is_corrupt = |file: &PathBuf| {
             let mut sqlite = Command::new("sqlite3");
             sqlite.arg(file).arg("PRAGMA integrity_check").streams().1 != "ok\n"

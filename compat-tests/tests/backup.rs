@@ -84,6 +84,22 @@ fn backup_and_restore_cover_all_databases() {
     assert_eq!(names(&directory), [MANIFEST, "app.db", "odd%2Fname"]);
     assert_eq!(names(cluster.dir.path()), ["all"]);
     cluster.refuses("backup", &directory, "already exists");
+    cluster.refuses(
+        "backup",
+        &cluster.path("no/all"),
+        "/no does not exist: create it",
+    );
+    cluster.refuses(
+        "restore",
+        &cluster.path("nope"),
+        "nope does not exist: check the path",
+    );
+    cluster.refuses(
+        "restore --latest",
+        &cluster.path("nope"),
+        "nope does not exist",
+    );
+    cluster.refuses("import --database new", &directory, "all is a directory");
     let file = cluster.path("one file");
     cluster.run("backup --database app.db", &file);
     let read = |file: &Path| fs::read(file).expect("it is there");

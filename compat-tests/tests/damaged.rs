@@ -57,7 +57,7 @@ fn nodes_join_despite_constraint_violations() {
     fails_with(23, mine.execute("PRAGMA writable_schema = ON", ()));
     write_until_cut(&first);
     // A backup that contains the corruption does not count as a good one.
-    testutil::wait_for_log(TIMEOUT, &first, "these are damaged: \"mine\"");
+    testutil::wait_for_log(TIMEOUT, &first, "these are corrupt: \"mine\"");
     let saved = directory::names(backups.path());
     assert!(saved.iter().any(|name| name.ends_with(".damaged")));
     let second = join_and_lead(&first, 2);
@@ -96,7 +96,7 @@ fn corrupt_schema_is_reported_replicated_exported_and_deleted() {
     let file = dir.path().join("mine");
     let export = ["export", "--server", second.address(), "--database", "mine"];
     let mut export = dq_server(export);
-    export.arg("--out").arg(&file).succeeds_with("damaged");
+    export.arg("--out").arg(&file).succeeds_with("is corrupt");
     assert!(std::fs::read(&file).is_ok_and(|bytes| bytes.starts_with(b"SQLite format 3")));
 
     mine.execute(DELETE, ()).expect("deleted");

@@ -82,4 +82,19 @@ fn health_uses_the_bind_address_only_for_its_own_node() {
     });
     health(down, down).fails_with(down);
     health(up, up).args(["--address", down]).fails_with(down);
+
+    // As for `run`, the environment overrides the configuration file.
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    let configured = || {
+        let mut command = dq_server(["health"]);
+        command.env("DQ_CONFIG", file.path());
+        command
+    };
+    configured().fails_with("sets no address");
+    std::fs::write(&file, format!("address = '{down}'\nbind = '{up}'\n")).expect("written");
+    wait_for(TIMEOUT, "the file", || configured().outcome().0);
+    wait_for(TIMEOUT, "the file's bind address", || {
+        configured().env("DQ_ADDRESS", down).outcome().0
+    });
+    configured().env("DQ_BIND", down).fails_with(down);
 }

@@ -190,11 +190,56 @@ fn restore_verifies_the_backup_and_reads_only_what_it_needs() {
 }
 
 #[test]
+fn backup_without_its_marker_is_restored_by_name() {
+    let mut store = or_return!(Store::start(&[]));
+    let name = store.back_up(&[b"app", b"other"]);
+    store.eval(&format!("delete('q/{name}.complete')"));
+    let (target, url) = (single(&[]), format!("s3://bucket/q/{name}"));
+    let list = |store: &Store| store.command("list-backups s3://bucket/q").succeeds();
+    assert_contains!(list(&store), &format!("{name} "), " unmarked ");
+    let mut latest = store.restore(&target, "--latest s3://bucket/q");
+    latest.fails_with(&format!("restore {url}"));
+    store.restore(&target, &url).succeeds();
+    assert_eq!((tables(&target, "app"), tables(&target, "other")), (1, 1));
+
+    // An interrupted upload or deletion.
+    store.eval(&format!("delete('q/{name}/other')"));
+    assert_contains!(list(&store), " unfinished ");
+    store.restore(&target, &url).fails_with("is missing");
+}
+
+#[test]
+fn retention_ignores_folder_markers_and_invalid_keys() {
+    let mut store = or_return!(Store::start(&[]));
+    let old = "p/2020-01-01T00-00-00Z";
+    let foreign = ["/", "//notes", "/b//c", "/tab\\t"].map(|end| format!("'{old}{end}'"));
+    let foreign = foreign.join(", ");
+    store.eval(&format!(
+        "[put(key) for key in [{foreign}, 'p//x', 'p/2\\t/x', '{old}/a', '{old}/z']]"
+    ));
+    assert_contains!(store.list().succeeds(), "2020-01-01T00-00-00Z.unfinished");
+    let mut node = store.node();
+    pool([&node], "app").run("CREATE TABLE t (a)");
+    wait_for(TIMEOUT, "a backup", || !made(&node).is_empty());
+    node.stop().expect("it stops");
+    assert!(!node.log().contains("cannot be deleted"), "{}", node.log());
+    assert_eq!(
+        store.eval(&format!("keys_of('{old}')")),
+        format!("[{foreign}]")
+    );
+    let listed = store.list().succeeds();
+    assert!(
+        listed.contains(" complete ") && !listed.contains("2020-"),
+        "{listed}"
+    );
+}
+
+#[test]
 fn restore_ignores_foreign_objects_with_or_without_a_manifest() {
     let mut store = or_return!(Store::start(&[]));
     let name = store.back_up(&[b"app", &[b'n'; 300]]);
     store.eval(&format!(
-        "put('q/'), put('q//notes'), put('q/{name}/'), put('q/{name}/.DS_Store', b'x'), put('q/{name}/Thumbs.db', b'x')"
+        "put('q/'), put('q//notes'), put('q/{name}/'), put('q/{name}//notes'), put('q/{name}/.DS_Store', b'x'), put('q/{name}/Thumbs.db', b'x')"
     ));
     let restores = |store: &Store, message: &str| {
         let target = single(&[]);

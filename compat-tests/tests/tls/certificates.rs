@@ -4,7 +4,7 @@ use std::io::Write;
 use std::path::Path;
 use std::process::Command;
 
-use compat_tests::program::Run;
+use compat_tests::program::{Run, dq_server};
 use compat_tests::servers::{Kind, Options, Server, find_in_path_or_skip};
 use compat_tests::testutil::{self, Sql, TIMEOUT};
 use compat_tests::tls::{Authority, Files, Flaw};
@@ -74,6 +74,10 @@ fn clients_without_a_trusted_certificate_are_refused() {
     let server = single(&good);
 
     is_refused(Config::new(), &server, "with TLS only");
+    for command in ["health --address", "sql --database app --server"] {
+        let mut command = dq_server(command.split(' '));
+        command.arg(server.address()).fails_with("pass --tls-cert");
+    }
 
     let trusting = |files: &Files| Config::new().tls(files.config());
     let foreign = other.issue(&path("foreign"), &["127.0.0.1"], Flaw::None);

@@ -62,8 +62,21 @@ impl Target {
         {
             return format!("{error}. {}", report.verdict()).into();
         }
-        error
+        with_tls_advice(error)
     }
+}
+
+/// Names the TLS options in an error about a node that requires a certificate.
+pub(crate) fn with_tls_advice(error: Box<dyn Error>) -> Box<dyn Error> {
+    // The node's response has no code of its own.
+    let text = error.to_string();
+    if text.contains("with TLS only") && !text.contains("--tls-cert") {
+        return format!(
+            "{text}: pass --tls-cert, --tls-key and --tls-ca; `dq-server cert client` issues a certificate"
+        )
+        .into();
+    }
+    error
 }
 
 /// Sets all of a client's timeouts to [`REQUEST_TIMEOUT`].

@@ -68,8 +68,8 @@ fn corrupt_directory_exits_1_unchanged() {
     fs::write(&path, content).expect("it can be written");
     let before = state(copy.path());
     let shown = check(&[], copy.path(), 1);
-    let damaged = |line: &str| line.starts_with(segment) && line.contains("DAMAGED");
-    assert!(shown.lines().any(damaged), "{shown}");
+    let corrupt = |line: &str| line.starts_with(segment) && line.contains("CORRUPT");
+    assert!(shown.lines().any(corrupt), "{shown}");
     assert!(shown.contains("does not start: "), "{shown}");
     let shown = check(&["--json"], copy.path(), 1);
     assert!(shown.starts_with("{\"sound\":false,"), "{shown}");

@@ -40,7 +40,7 @@ pub(crate) fn are_supported(session: &mut Session) -> bool {
 }
 
 impl Image {
-    /// Returns the pages of a file: the file itself, or a copy with pages of the right size.
+    /// Returns the pages of a file: the file itself, or a copy that includes its WAL and has pages of the right size.
     pub(crate) fn of(file: &mut SqliteFile, path: &Path) -> Result<Image> {
         let mut begin = [0; 20];
         File::open(path)
@@ -61,9 +61,22 @@ impl Image {
         }
         let directory = super::temporary::directory("copy")?;
         let path = directory.path().join("copy");
-        let name = path.to_str().ok_or("TMPDIR is not valid UTF-8")?;
-        file.run(&format!("PRAGMA page_size = {PAGE_SIZE}"))?;
-        file.run(&format!("VACUUM INTO {}", literal(name)))?;
+        let page_size: usize = file.texts("PRAGMA page_size")?[0][0].parse()?;
+        if page_size == PAGE_SIZE {
+            let copied = file.copy_to(&path);
+            copied.map_err(|error| format!("cannot copy it to {}: {error}", path.display()))?;
+        } else {
+            let name = path.to_str().ok_or("TMPDIR is not valid UTF-8")?;
+            file.run(&format!("PRAGMA page_size = {PAGE_SIZE}"))?;
+            let vacuum = format!("VACUUM INTO {}", literal(name));
+            let rebuilt = file.refuse_stubs().and_then(|()| file.run(&vacuum));
+            rebuilt.map_err(|error| {
+                format!(
+                    "its {page_size}-byte pages cannot be converted: {error}: run `PRAGMA journal_mode=DELETE; \
+                     PRAGMA page_size={PAGE_SIZE}; VACUUM` on the file in its application"
+                )
+            })?;
+        }
         Ok(Image {
             bytes: fs::metadata(&path)?.len(),
             path,
@@ -89,6 +102,8 @@ impl Image {
             if next == 1 {
                 // Writers other than SQLite may leave the size unset.
                 pages[SIZE_OFFSET..SIZE_OFFSET + 4].copy_from_slice(&size.to_be_bytes());
+                // The copy of a file in WAL mode is still marked as one.
+                pages[16..20].copy_from_slice(&HEADER);
             }
             let count = (pages.len() / PAGE_SIZE) as i64;
             let sql = "SELECT dq_put_pages(?, ?)";

@@ -61,14 +61,23 @@ pub(crate) fn load(
     options: Options,
     bar: &ProgressBar,
 ) -> Result<Counts> {
-    // Copying corrupt pages would copy the corruption, whereas SQL rebuilds the indexes. SQL also needs no space for a
-    // temporary copy.
-    let is_intact = |file: &mut SqliteFile| options.replace || file.check().is_ok();
-    let image = if !options.in_parts && by_pages::are_supported(session) && is_intact(file) {
-        Image::of(file, path).ok()
+    let image = if options.in_parts {
+        Err("of --in-parts".into())
+    } else if !by_pages::are_supported(session) {
+        Err("the leader runs C dqlite or an earlier dq".into())
+    } else if !options.replace
+        && let Err(error) = file.check()
+    {
+        // Copying corrupt pages would copy the corruption, whereas SQL rebuilds the indexes.
+        let path = path.display();
+        log::warn!("{path} fails SQLite's check, so its tables and indexes are rebuilt: {error}");
+        Err(format!("it is corrupt: {error}").into())
     } else {
-        None
+        // If this fails for lack of space, SQL needs no temporary copy.
+        Image::of(file, path)
     };
+    let why_sql = image.as_ref().err().map(ToString::to_string);
+    let image = image.ok();
     file.run("BEGIN")?;
     for pragma in SETTINGS {
         session.execute(pragma, ())?;
@@ -90,7 +99,12 @@ pub(crate) fn load(
         bar,
     };
     let loaded = loader.fill(image, options.replace);
-    let loaded = loaded.map_err(|error| format!("{error}; {left}"))?;
+    let loaded = loaded.map_err(|error| match why_sql {
+        Some(why) if needs_extension(&error.to_string()) => format!(
+            "{error}; {left}: such a schema has to be copied page by page, which was not possible because {why}"
+        ),
+        _ => format!("{error}; {left}"),
+    })?;
     transaction
         .commit()
         .map_err(|error| match error.outcome() {
@@ -271,6 +285,14 @@ impl Loader<'_> {
         }
         Ok(())
     }
+}
+
+/// Returns whether an error message is about one of the application's collations, functions or modules.
+fn needs_extension(message: &str) -> bool {
+    ["collation sequence", "function", "module", "tokenizer"]
+        .iter()
+        .any(|kind| message.contains(&format!("no such {kind}: ")))
+        || message.contains("wrong number of arguments to function")
 }
 
 /// Returns the error message for a table.

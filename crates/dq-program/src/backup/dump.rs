@@ -159,9 +159,17 @@ impl Dump<'_> {
         Ok(tables.iter().any(|sql| has_word(sql, "AUTOINCREMENT")))
     }
 
-    /// Returns whether a table has rows that were written while its CHECK constraints were ignored.
+    /// Returns whether a table may have rows that were written while its CHECK constraints were ignored.
     fn violates_checks(&mut self, table: &str) -> Result<bool, Error> {
-        let found = self.list(&format!("PRAGMA quick_check({})", literal(table)))?;
+        let found = match self.list(&format!("PRAGMA quick_check({})", literal(table))) {
+            // The table needs a collation or function that the node lacks.
+            Err(Error::Query(error))
+                if error.sqlite_code().is_some_and(|code| code & 0xff == 1) =>
+            {
+                return Ok(true);
+            }
+            found => found?,
+        };
         Ok(found
             .iter()
             .any(|line| line.starts_with("CHECK constraint")))

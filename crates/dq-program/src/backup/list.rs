@@ -28,12 +28,14 @@ impl ListBackups {
         };
         row("NAME", "STATE", "DATABASES", "BYTES")?;
         for entry in entries {
-            let name = entry.name();
-            if entry.state == State::Unfinished {
-                row(&name, "unfinished", "-", "-")?;
-                continue;
-            }
-            let backup = Stored::of(&target, &name);
+            let (name, backup) = match Stored::unmarked(&target, &entry) {
+                Some(unmarked) => unmarked,
+                None if entry.state == State::Unfinished => {
+                    row(&entry.name(), "unfinished", "-", "-")?;
+                    continue;
+                }
+                None => (entry.name(), Stored::of(&target, &entry.name())),
+            };
             match describe(&backup, entry.state) {
                 Ok((state, Some((count, bytes)))) => {
                     row(&name, state, &count.to_string(), &bytes.to_string())?;
@@ -52,8 +54,10 @@ impl ListBackups {
 /// Returns a backup's state, and the number and total size of its databases. No database is read.
 fn describe(backup: &Stored, state: State) -> Result<(&'static str, Option<(usize, u64)>)> {
     let unless_corrupt = |word| match state {
+        // As in the backup's name.
         State::Corrupt => "damaged",
-        _ => word,
+        State::Unfinished => "unmarked",
+        State::Good => word,
     };
     let Some(manifest) = backup.manifest()? else {
         return Ok((unless_corrupt("unverified"), None));
@@ -69,6 +73,14 @@ fn describe(backup: &Stored, state: State) -> Result<(&'static str, Option<(usiz
 
 /// Opens a target for reading, which needs no data directory.
 pub(super) fn open(location: &Location) -> Result<Target> {
+    if let Location::Directory(directory) = location
+        && matches!(directory.try_exists(), Ok(false))
+    {
+        let directory = directory.display();
+        bail!(
+            "{directory} does not exist: give the value of --backup-to, and check that its disk is mounted"
+        );
+    }
     Target::open(location, Path::new(""))
 }
 
@@ -89,7 +101,12 @@ pub(super) fn latest(target: &Target) -> Result<Stored> {
     for entry in entries.iter().rev() {
         let name = entry.name();
         match entry.state {
-            State::Unfinished => log::warn!("skipping {name}, which is not complete"),
+            State::Unfinished => match Stored::unmarked(target, entry) {
+                Some((name, backup)) => log::warn!(
+                    "skipping {name}, which is not marked as complete, but has all its files: to load it, restore {backup}"
+                ),
+                None => log::warn!("skipping {name}, which is not complete"),
+            },
             State::Corrupt => log::warn!("skipping {name}, which has a corrupt database"),
             // Either clock may be the wrong one, so the order of the backups is unknown.
             State::Good if entry.time > SystemTime::now() + RETRY => {

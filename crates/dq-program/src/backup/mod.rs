@@ -25,7 +25,7 @@ use dq_server::internals::page_memory;
 use dq_server::internals::snapshot;
 use dq_vfs::{Version, Vfs};
 
-use self::write::{StagingDir, Written, is_unfinished, parent, write_file};
+use self::write::{StagingDir, Written, at, is_unfinished, parent, write_file};
 use crate::cmd::recover::locked;
 use crate::connect::{LEADER_TIMEOUT, Tls};
 use crate::{Result, progress};
@@ -78,7 +78,7 @@ pub(crate) struct Export {
 impl Backup {
     pub(crate) fn run(&self) -> Result<()> {
         let vfs = Vfs::register()?;
-        refuse_existing(&self.path)?;
+        check_new_path(&self.path)?;
         if self.database.len() != 1 && is_unfinished(&self.path) {
             let path = self.path.display();
             bail!("{path}: this suffix marks an interrupted backup: choose another name");
@@ -97,7 +97,9 @@ impl Backup {
         let path = self.path.display();
         if !unread.is_empty() {
             let unread = unread.join(", ");
-            bail!("{path}: written, but without {unread}");
+            bail!(
+                "{path}: written, but without {unread}: for a complete backup, stop a node and give its directory as --dir"
+            );
         }
         match (corrupt, source.missing()) {
             (0, None) => Ok(()),
@@ -105,7 +107,7 @@ impl Backup {
                 bail!("{path}: written, but {missing}: back up another node, if there is one")
             }
             (count, _) => bail!(
-                "{path}: {count} damaged, and written as found: `sqlite3 FILE .dump` prints what can be read"
+                "{path}: {count} corrupt, and written as found: `sqlite3 FILE .dump` prints what can be read"
             ),
         }
     }
@@ -130,6 +132,7 @@ impl Backup {
                 Ok(Some(version)) => version,
                 Err(error) if is_refusal(&*error) => {
                     unread.push(format!("{text:?} ({error})"));
+                    directory.record_missing(name);
                     continue;
                 }
                 Err(error) => return Err(error),
@@ -160,7 +163,7 @@ impl Backup {
 impl Export {
     /// Like a backup of one database, except that corruption is not a failure: a repair needs the file as it is.
     pub(crate) fn run(&self) -> Result<()> {
-        refuse_existing(&self.out)?;
+        check_new_path(&self.out)?;
         let vfs = Vfs::register()?;
         let source = self.source.open(&vfs, &self.out)?;
         let version = source.required(&self.database)?;
@@ -281,8 +284,17 @@ pub(crate) fn fetch(cluster: &Cluster<'_>, name: &[u8]) -> Result<Option<Version
     Ok(Some(version).filter(|version| version.page_count() > 0))
 }
 
-fn refuse_existing(path: &Path) -> Result<()> {
-    if path.try_exists()? {
+/// Checks that a path does not exist, and that its parent directory does.
+fn check_new_path(path: &Path) -> Result<()> {
+    if let Err(error) = parent(path).metadata()
+        && error.kind() == io::ErrorKind::NotFound
+    {
+        let (parent, path) = (parent(path).display(), path.display());
+        bail!(
+            "cannot write {path}: its parent directory {parent} does not exist: create it, or mount its disk"
+        );
+    }
+    if path.try_exists().map_err(|error| at(path, &error))? {
         bail!("{} already exists: choose another path", path.display());
     }
     Ok(())
@@ -294,13 +306,13 @@ fn report(name: &str, written: &Written) -> Result<bool> {
     if let Some(warning) = &written.warning {
         writeln!(
             io::stderr(),
-            "warning: database {name:?} is whole, but SQLite's check reports: {warning}"
+            "warning: database {name:?} is usable, but SQLite's check reports: {warning}"
         )?;
     }
     if let Some(corruption) = &written.corruption {
         writeln!(
             io::stderr(),
-            "warning: database {name:?} is damaged, and written as it is: {corruption}"
+            "warning: database {name:?} is corrupt, and written as it is: {corruption}"
         )?;
     }
     Ok(written.corruption.is_none())

@@ -85,6 +85,7 @@ impl Restore {
         } else if self.path.is_dir() {
             Stored::Directory(self.path.clone())
         } else {
+            check_is_file(&self.path)?;
             return self.restore(&vfs, vec![(self.name_of_file()?, self.path.clone())]);
         };
         let fetched = backup.fetch(&self.database)?;
@@ -115,8 +116,26 @@ impl Restore {
 impl Import {
     pub(crate) fn run(&self) -> Result<()> {
         temporary::delete_on_signal()?;
+        check_is_file(&self.file)?;
         let files = vec![(self.database.clone().into_bytes(), self.file.clone())];
         restore(&Vfs::register()?, &self.target, files, Options::default())
+    }
+}
+
+/// Explains why a file cannot be read. SQLite would only say that it is unable to open it.
+fn check_is_file(path: &Path) -> Result<()> {
+    let name = path.display();
+    match File::open(path) {
+        Ok(_) if path.is_dir() => {
+            bail!(
+                "{name} is a directory: give an SQLite file, or load a whole backup with `dq-server restore`"
+            )
+        }
+        Ok(_) => Ok(()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            bail!("{name} does not exist: check the path, and that its disk is mounted")
+        }
+        Err(error) => bail!("cannot read {name}: {error}: check the path and its permissions"),
     }
 }
 
@@ -220,8 +239,9 @@ fn open(vfs: &Arc<Vfs>, path: &Path, options: Options) -> Result<()> {
     }
     if options.replace {
         // Never replace existing tables with those of a corrupt file.
-        file.check()
-            .map_err(|error| format!("it is damaged, and nothing was replaced: {error}"))?;
+        file.check().map_err(|error| {
+            format!("it is corrupt, and nothing was replaced: {error}: restore another backup")
+        })?;
     }
     Ok(())
 }

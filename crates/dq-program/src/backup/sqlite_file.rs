@@ -1,6 +1,7 @@
 //! Reads an SQLite database file.
 
 use std::error::Error;
+use std::ffi::CString;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -11,6 +12,9 @@ use crate::sql::literal::{literal, quoted};
 
 /// SQLITE_ERROR, which SQLite returns for a statement that needs a missing function, collation or module.
 const ERROR: i32 = 1;
+
+/// How those findings of SQLite's checks begin that do not depend on any collation or function.
+const STRUCTURAL: [&str; 2] = ["*** in database ", "wrong # of entries in index "];
 
 /// Selects the application's tables from `sqlite_schema s` and `pragma_table_list l`.
 const TABLES: &str = "FROM sqlite_schema s \
@@ -45,16 +49,51 @@ pub(crate) struct SqliteFile {
     db: Db,
     vfs: Arc<Vfs>,
     path: PathBuf,
+    /// The functions that have been replaced by stubs, whose results are wrong.
+    stubs: Vec<CString>,
 }
 
 impl SqliteFile {
     /// Opens a file. If it is not a database, the first statement fails.
     pub(crate) fn open(vfs: &Arc<Vfs>, path: &Path) -> Result<SqliteFile> {
-        Ok(SqliteFile {
-            db: Db::open_file(vfs, path)?,
+        SqliteFile::with(Db::open_file(vfs, path)?, vfs, path)
+    }
+
+    /// Loads the schema. SQLite calls it malformed if it uses an overload of a built-in function, such as ICU's
+    /// `lower(text, locale)`, so these get stubs.
+    fn with(db: Db, vfs: &Arc<Vfs>, path: &Path) -> Result<SqliteFile> {
+        let mut file = SqliteFile {
+            db,
             vfs: Arc::clone(vfs),
             path: path.to_owned(),
-        })
+            stubs: Vec::new(),
+        };
+        while let Err(error) = file.db.prepare(b"SELECT 1 FROM sqlite_schema")
+            && file.add_stub(&error, " - wrong number of arguments to function ")?
+        {}
+        Ok(file)
+    }
+
+    /// Adds a stub for the function that an error names after `marker`. Returns false if there is none to add.
+    fn add_stub(&mut self, error: &dq_vfs::Error, marker: &str) -> Result<bool> {
+        let message = String::from_utf8_lossy(&error.message);
+        let name = message.split_once(marker).map(|(_, name)| name);
+        match name.and_then(|name| CString::new(name.strip_suffix("()")?).ok()) {
+            Some(name) if !self.stubs.contains(&name) => {
+                self.db.stub_function(&name)?;
+                self.stubs.push(name);
+                Ok(true)
+            }
+            _ => Ok(false),
+        }
+    }
+
+    /// Fails if the schema's expressions would give wrong results, so that nothing may be rebuilt from them.
+    pub(crate) fn refuse_stubs(&self) -> Result<()> {
+        match self.stubs.first() {
+            Some(name) => bail!("its schema needs another function {name:?} than SQLite's"),
+            None => Ok(()),
+        }
     }
 
     /// Runs SQLite's integrity check on the whole file. A finding that does not mean corruption is returned as a
@@ -63,17 +102,22 @@ impl SqliteFile {
     /// # Errors
     /// The first corruption found.
     pub(crate) fn check(&mut self) -> Result<Option<String>> {
+        if let Err(warning) = self.refuse_stubs() {
+            self.without_modules()?.check_structure()?;
+            return Ok(Some(format!(
+                "{warning}, so only its structure was checked"
+            )));
+        }
         let Err(warning) = self.verify(b"PRAGMA integrity_check(1)") else {
             return Ok(None);
         };
         let text = warning.to_string();
         if is_missing_extension(&*warning) {
-            let mut plain = SqliteFile {
-                db: Db::open_file_without_modules(&self.vfs, &self.path)?,
-                vfs: Arc::clone(&self.vfs),
-                path: self.path.clone(),
-            };
-            return plain.check_pages().map(|()| Some(text));
+            self.without_modules()?.check_structure()?;
+            self.without_modules()?.check_each_table()?;
+            return Ok(Some(format!(
+                "{text}, so only the structure of what depends on it was checked"
+            )));
         }
         if !self.is_about_external_content(&text)? {
             return Err(warning);
@@ -99,16 +143,36 @@ impl SqliteFile {
         Ok(self.rows(sql.as_bytes())?.is_empty())
     }
 
-    /// Runs the most thorough check that works without the missing extension.
-    fn check_pages(&mut self) -> Result<()> {
-        for sql in ["PRAGMA integrity_check(1)", "PRAGMA quick_check(1)"] {
-            if unless_missing_extension(self.verify(sql.as_bytes()))?.is_some() {
+    /// Opens the file again. Virtual tables are then not checked, but their shadow tables are.
+    fn without_modules(&self) -> Result<SqliteFile> {
+        let db = Db::open_file_without_modules(&self.vfs, &self.path)?;
+        SqliteFile::with(db, &self.vfs, &self.path)
+    }
+
+    /// Checks all B-trees and the freelist, with stubs for the missing collations and functions.
+    fn check_structure(&mut self) -> Result<()> {
+        self.db.stub_collations()?;
+        loop {
+            let Err(error) = self.verify(b"PRAGMA quick_check(1)") else {
                 return Ok(());
+            };
+            let Some(failure) = error.downcast_ref::<dq_vfs::Error>() else {
+                // SQLite reports these findings first. The others are about values, which the stubs get wrong.
+                let finding = error.to_string();
+                let is_structural = STRUCTURAL.iter().any(|start| finding.starts_with(start));
+                return if is_structural { Err(error) } else { Ok(()) };
+            };
+            if !self.add_stub(failure, "unknown function: ")? {
+                unless_missing_extension::<()>(Err(error))?;
+                // Checking `sqlite_schema` also covers the freelist.
+                return self.verify(b"PRAGMA quick_check(sqlite_schema)");
             }
         }
-        // Even the quick check needs the indexes' collations. Checking `sqlite_schema` also covers the freelist.
-        let each = "SELECT 'PRAGMA quick_check(' || quote(name) || ')' FROM sqlite_schema WHERE type = 'table'";
-        self.verify(b"PRAGMA quick_check(sqlite_schema)")?;
+    }
+
+    /// Runs the full check on each table that needs no missing collation or function.
+    fn check_each_table(&mut self) -> Result<()> {
+        let each = "SELECT 'PRAGMA integrity_check(' || quote(name) || ')' FROM sqlite_schema WHERE type = 'table'";
         for row in self.rows(each.as_bytes())? {
             unless_missing_extension(self.verify(&row[0]))?;
         }
@@ -124,6 +188,11 @@ impl SqliteFile {
             Some(text) => Err(String::from_utf8_lossy(text).into()),
             None => Err("SQLite gives no reason".into()),
         }
+    }
+
+    /// Writes an exact copy to a new file, including the transactions in the WAL.
+    pub(crate) fn copy_to(&mut self, path: &Path) -> Result<()> {
+        Ok(self.db.copy_to_file(&std::path::absolute(path)?)?)
     }
 
     pub(crate) fn prepare(&mut self, sql: impl AsRef<[u8]>) -> Result<Stmt> {
@@ -166,16 +235,19 @@ impl SqliteFile {
             .collect()
     }
 
-    /// Counts the tables, and the rows of those that can be read without an extension.
+    /// Counts the tables, and the rows that they store.
     pub(crate) fn count(&mut self) -> Result<Counts> {
         let sql = format!(
             "SELECT l.type, s.rootpage, format('SELECT count(*) FROM \"%w\" NOT INDEXED', s.name) {TABLES}"
         );
         let mut counts = Counts { tables: 0, rows: 0 };
+        // A table without rowids cannot even be opened without the collations of its key.
+        let mut stubbed = self.without_modules()?;
+        stubbed.db.stub_collations()?;
         for table in self.rows(sql.as_bytes())? {
             counts.tables += usize::from(table[0] != b"shadow");
             if table[1] != b"0"
-                && let Some(rows) = unless_missing_extension(self.rows(&table[2]))?
+                && let Some(rows) = unless_missing_extension(stubbed.rows(&table[2]))?
             {
                 counts.rows += str::from_utf8(&rows[0][0])?.parse::<u64>()?;
             }

@@ -10,7 +10,7 @@ use super::manifest::{self, MANIFEST, Manifest, Record};
 use super::restore::{Files, file_name, is_database};
 #[cfg(feature = "s3")]
 use super::scheduled::s3::Bucket;
-use super::scheduled::target::Target;
+use super::scheduled::target::{Entry, Target, parse};
 use super::write::{StagingDir, UNFINISHED, at};
 use super::{file_names, list};
 use crate::Result;
@@ -47,7 +47,6 @@ impl Stored {
 
     /// Opens `s3://BUCKET/PREFIX/NAME`.
     pub(super) fn at_url(url: &str) -> Result<Stored> {
-        use super::scheduled::target::{Entry, parse};
         let url = url.trim_end_matches('/');
         let parts = url.rsplit_once('/');
         let parts = parts.filter(|(parent, _)| parent.contains("://"));
@@ -113,6 +112,14 @@ impl Stored {
             }
             (Err(_), _) => false,
         }
+    }
+
+    /// Returns the backup that an unfinished entry stands for, if all it lacks is its marker in S3.
+    pub(super) fn unmarked(target: &Target, entry: &Entry) -> Option<(String, Stored)> {
+        let name = entry.name().strip_suffix(UNFINISHED)?.to_owned();
+        let backup = Stored::of(target, &name);
+        let is_whole = !matches!(backup, Stored::Directory(_)) && backup.has_its_files();
+        is_whole.then_some((name, backup))
     }
 
     /// Returns the selected databases, or all if none is selected, once each of them has been verified.
@@ -287,7 +294,7 @@ fn if_found<T>(path: &Path, result: io::Result<T>) -> Result<Option<T>> {
     }
 }
 
-/// Returns whether a name suggests another tool's file. Any other file that is not a database may be a damaged one.
+/// Returns whether a name suggests another tool's file. Any other file that is not a database may be a corrupt one.
 fn may_be_foreign(name: &str) -> bool {
     name.starts_with('.')
         || FOREIGN.contains(&name)

@@ -94,6 +94,12 @@ impl StagingDir {
         Ok(written)
     }
 
+    /// Lists a database in the manifest without writing it, so that the backup does not pass for complete.
+    pub(crate) fn record_missing(&mut self, name: &[u8]) {
+        let path = (self.naming)(name).to_string_lossy().into_owned();
+        self.manifest.add(name, path, 0, String::new());
+    }
+
     /// Durably writes the manifest, after the last database.
     pub(crate) fn write_manifest(&self) -> Result<()> {
         let (path, content) = (self.path.join(MANIFEST), self.manifest.encode()?);
@@ -294,6 +300,23 @@ fn rename(from: &Path, to: &Path) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn backup_without_a_database_is_incomplete() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (path, vfs) = (dir.path().join("all"), Vfs::register().expect("registered"));
+        let mut directory = StagingDir::create(&path).expect("created");
+        let written = directory.write(&vfs, b"read", &Version::empty(1), &ProgressBar::hidden());
+        written.expect("written");
+        directory.record_missing(b"unread");
+        directory.write_manifest().expect("written");
+        directory.finish(&path).expect("renamed");
+        let backup = crate::backup::stored::Stored::Directory(path);
+        assert!(!backup.has_its_files());
+        let error = backup.fetch(&[]).err().expect("incomplete").to_string();
+        assert!(error.contains("\"unread\" is missing"), "{error}");
+        assert!(backup.fetch(&["read".to_owned()]).is_ok());
+    }
 
     #[test]
     fn colliding_names_get_separate_files() {

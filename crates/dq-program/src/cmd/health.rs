@@ -3,19 +3,25 @@
 use std::env;
 use std::io::{self, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use dq_client::{Cluster, MemStore};
 
 use crate::Result;
+use crate::cmd::run::config_file::{self, SERVICE_FILE};
 use crate::connect::{Tls, quick};
 
 #[derive(Debug, Args)]
 pub(crate) struct Health {
-    /// Address of the node. If it equals DQ_ADDRESS and DQ_BIND is set, the listening address is tried first, so the name
-    /// does not have to resolve.
+    /// Address of the node. If the environment or the configuration file sets this address and a bind address, the
+    /// latter is tried first, so the name does not have to resolve.
     #[arg(long, value_name = "HOST:PORT")]
     address: String,
+    /// Configuration file of the node, for the addresses and certificates that are not set otherwise. Without
+    /// this option and --address, /etc/dq/dq-server.toml is used.
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
     #[command(flatten)]
     tls: Tls,
 }
@@ -39,13 +45,19 @@ impl Health {
         Ok(writeln!(io::stdout(), "{text}")?)
     }
 
-    /// Returns where the node listens, if it is the one that this environment configures. A pod's name may not resolve
+    /// Returns where the node listens, if it is the one that `run` would start here. A pod's name may not resolve
     /// until this check has passed.
     fn local_address(&self) -> Option<String> {
-        if env::var("DQ_ADDRESS").ok()? != self.address {
+        let file = self.config.as_deref().unwrap_or(Path::new(SERVICE_FILE));
+        let mut configured = config_file::strings(file).unwrap_or_default();
+        let mut setting = |variable: &str, key: &str| {
+            let value = env::var(variable).ok().or_else(|| configured.remove(key));
+            value.filter(|value| !value.is_empty())
+        };
+        if setting("DQ_ADDRESS", "address")? != self.address {
             return None;
         }
-        let bind = env::var("DQ_BIND").ok().filter(|bind| !bind.is_empty())?;
+        let bind = setting("DQ_BIND", "bind")?;
         Some(match bind.parse::<SocketAddr>() {
             Ok(wildcard) if wildcard.ip().is_unspecified() => {
                 let loopback: IpAddr = match wildcard {

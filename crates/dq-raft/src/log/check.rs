@@ -373,14 +373,14 @@ impl fmt::Display for Report {
         for metadata in &self.metadata {
             match &metadata.content {
                 Ok(content) => writeln!(f, "{}: {content}", metadata.file)?,
-                Err(problem) => writeln!(f, "{}: DAMAGED: {problem}", metadata.file)?,
+                Err(problem) => writeln!(f, "{}: CORRUPT: {problem}", metadata.file)?,
             }
         }
         for snapshot in &self.snapshots {
             write!(f, "{}: ", FileName::Snapshot(snapshot.name))?;
             match (&snapshot.members, &snapshot.data) {
                 (Ok(members), Ok(size)) => writeln!(f, "{size} bytes, {members} members")?,
-                (Err(problem), _) | (_, Err(problem)) => writeln!(f, "DAMAGED: {problem}")?,
+                (Err(problem), _) | (_, Err(problem)) => writeln!(f, "CORRUPT: {problem}")?,
             }
         }
         for segment in &self.segments {
@@ -389,7 +389,7 @@ impl fmt::Display for Report {
                 write!(f, " of terms {lowest} to {highest}")?;
             }
             match &segment.problem {
-                Some(problem) => writeln!(f, ", DAMAGED: {problem}")?,
+                Some(problem) => writeln!(f, ", CORRUPT: {problem}")?,
                 None => writeln!(f, ", {} bytes", segment.size)?,
             }
         }

@@ -46,7 +46,7 @@ pub(crate) fn analyze_or_quarantine<D: Disk>(
     };
     let left: Vec<Listed> = files.iter().filter(|file| is_left(file)).cloned().collect();
     let rest = analyze_files(disk, &left, options)?;
-    ::log::error!("setting damaged segments aside: {detail}");
+    ::log::error!("setting corrupt segments aside: {detail}");
 
     let mut configuration = identity::configuration(&rest.recovered);
     let mut is_newest = true;

@@ -27,7 +27,7 @@ pub const SCHEMA_STEPS: u64 = 4000;
 /// Its [`Access`] says which version it reads and whether it may write; see the crate documentation for the order of
 /// calls. Dropping it rolls back any open transaction. Its statements may be dropped after it, but not used.
 pub struct Db {
-    handle: Arc<Handle>,
+    pub(super) handle: Arc<Handle>,
 }
 
 /// The result of [`Db::prepare`].

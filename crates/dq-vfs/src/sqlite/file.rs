@@ -1,8 +1,9 @@
 //! Read access to ordinary database files.
 
-use std::ffi::CString;
+use std::ffi::{CStr, CString};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
+use std::ptr::{null, null_mut};
 use std::sync::Arc;
 
 use libsqlite3_sys as sqlite;
@@ -11,6 +12,7 @@ use super::db::Db;
 use super::handle::Handle;
 use crate::connection::shared::Shared;
 use crate::ffi::process;
+use crate::functions::stubs;
 use crate::{Error, Vfs};
 
 impl Db {
@@ -32,8 +34,74 @@ impl Db {
     pub fn open_file_without_modules(vfs: &Arc<Vfs>, path: &Path) -> Result<Db, Error> {
         Db::open_file_with(vfs, path, |db| {
             // SAFETY: the connection is open, and no other thread has it; null is the empty list of modules to keep.
-            unsafe { sqlite::sqlite3_drop_modules(db, std::ptr::null_mut()) };
+            unsafe { sqlite::sqlite3_drop_modules(db, null_mut()) };
         })
+    }
+
+    /// Defines every missing collation as one under which all texts are equal. Statements that never compare by it can
+    /// then be prepared. Others give wrong results, so this is only for inspecting a [file](Db::open_file).
+    ///
+    /// # Errors
+    /// SQLite's error.
+    pub fn stub_collations(&mut self) -> Result<(), Error> {
+        let entered = self.handle.enter();
+        // SAFETY: the connection is open, and this thread has entered it.
+        entered.check(unsafe { stubs::add_collations(entered.db()) })
+    }
+
+    /// Defines a function that takes any arguments and returns NULL, for the same purpose as [`Db::stub_collations`].
+    ///
+    /// # Errors
+    /// SQLite's error.
+    pub fn stub_function(&mut self, name: &CStr) -> Result<(), Error> {
+        let entered = self.handle.enter();
+        // SAFETY: the connection is open, and this thread has entered it.
+        entered.check(unsafe { stubs::add_function(entered.db(), name) })
+    }
+
+    /// Copies a [file](Db::open_file) page by page to a new one at this absolute path, including the transactions in its
+    /// WAL. Unlike `VACUUM INTO`, this needs none of the schema's collations and functions. The copy is not synced.
+    ///
+    /// # Errors
+    /// SQLite's error.
+    pub fn copy_to_file(&mut self, path: &Path) -> Result<(), Error> {
+        let name = CString::new(path.as_os_str().as_bytes());
+        let name = name.map_err(|_| Error::from_code(sqlite::SQLITE_CANTOPEN))?;
+        let flags = sqlite::SQLITE_OPEN_READWRITE
+            | sqlite::SQLITE_OPEN_CREATE
+            | sqlite::SQLITE_OPEN_PRIVATECACHE
+            | sqlite::SQLITE_OPEN_EXRESCODE;
+        let (entered, main) = (self.handle.enter(), c"main".as_ptr());
+        let mut copy = null_mut();
+        // SAFETY: the source is open, and this thread has entered it. Even after an error, `copy` is null or a
+        // connection that has to be closed, and the backup is finished before that.
+        unsafe {
+            let mut rc = sqlite::sqlite3_open_v2(name.as_ptr(), &mut copy, flags, null());
+            if rc == sqlite::SQLITE_OK {
+                let no_syncs = c"PRAGMA synchronous=OFF".as_ptr();
+                rc = sqlite::sqlite3_exec(copy, no_syncs, None, null_mut(), null_mut());
+            }
+            if rc == sqlite::SQLITE_OK {
+                let backup = sqlite::sqlite3_backup_init(copy, main, entered.db(), main);
+                rc = if backup.is_null() {
+                    sqlite::sqlite3_extended_errcode(copy)
+                } else {
+                    let stepped = sqlite::sqlite3_backup_step(backup, -1);
+                    let finished = sqlite::sqlite3_backup_finish(backup);
+                    // A busy source fails the step, but not the finish.
+                    if stepped == sqlite::SQLITE_DONE {
+                        finished
+                    } else {
+                        stepped
+                    }
+                };
+            }
+            sqlite::sqlite3_close(copy);
+            match rc {
+                sqlite::SQLITE_OK => Ok(()),
+                code => Err(Error::from_code(code)),
+            }
+        }
     }
 
     /// Opens a file, and passes the new connection to `adjust`.
@@ -47,15 +115,14 @@ impl Db {
         let path = path.canonicalize().map_err(|_| cannot_open())?;
         let name = CString::new(path.as_os_str().as_bytes()).map_err(|_| cannot_open())?;
         let shared = Box::new(Shared::new(false, vfs.temp.clone()));
-        let mut db = std::ptr::null_mut();
+        let mut db = null_mut();
         let flags = sqlite::SQLITE_OPEN_READONLY
             | sqlite::SQLITE_OPEN_NOMUTEX
             | sqlite::SQLITE_OPEN_PRIVATECACHE
             | sqlite::SQLITE_OPEN_EXRESCODE;
         let serial = process::serial();
         // SAFETY: all pointers are valid, and the name is copied. A null VFS is the process's default.
-        let rc =
-            unsafe { sqlite::sqlite3_open_v2(name.as_ptr(), &mut db, flags, std::ptr::null()) };
+        let rc = unsafe { sqlite::sqlite3_open_v2(name.as_ptr(), &mut db, flags, null()) };
         if rc != sqlite::SQLITE_OK {
             // SAFETY: SQLite may return a connection together with an error, to be closed.
             unsafe {

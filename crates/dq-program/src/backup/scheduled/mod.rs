@@ -337,7 +337,7 @@ impl Worker {
         }
         if !corrupt.is_empty() {
             bail!(
-                "{name} has all databases, but these are damaged: {}; repair them, see \"Repair a corrupt database\" in \
+                "{name} has all databases, but these are corrupt: {}; repair them, see \"Repair a corrupt database\" in \
                  docs/OPERATING.md",
                 corrupt.join(", ")
             );
@@ -355,7 +355,7 @@ impl Worker {
             let written = directory.write(&self.vfs, &name, &version, &ProgressBar::hidden())?;
             let name = String::from_utf8_lossy(&name);
             if let Some(warning) = written.warning {
-                log::warn!("database {name:?} is whole, but SQLite's check reports: {warning}");
+                log::warn!("database {name:?} is usable, but SQLite's check reports: {warning}");
             }
             if let Some(corruption) = written.corruption {
                 corrupt.push(format!("{name:?} ({corruption})"));

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   PREFIX/NAME/FILE      the database files and the manifest
-//!   PREFIX/NAME.complete  written last and deleted first: without it, the files are not a backup
+//!   PREFIX/NAME.complete  written last and deleted first: without it, the backup counts as unfinished
 //!   PREFIX/dq-cluster     the cluster that owns these backups
 //! ```
 //!
@@ -22,8 +22,8 @@ use std::time::{Duration, Instant};
 
 use object_store::aws::AmazonS3;
 use object_store::list::{PaginatedListOptions, PaginatedListStore};
-use object_store::path::Path as Key;
-use object_store::{ListResult, MultipartUpload, ObjectStore, ObjectStoreExt};
+use object_store::path::{Error as KeyError, Path as Key};
+use object_store::{ListResult, MultipartUpload, ObjectStoreExt};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
 
@@ -41,6 +41,9 @@ const PART_MIN: u64 = 8 << 20;
 
 /// Maximum number of parts in a multipart upload.
 const PARTS_MAX: u64 = 10_000;
+
+/// Maximum number of keys in one page of a listing.
+const PAGE_KEYS: usize = 1000;
 
 /// How long a stopping node waits for the store to abort an upload.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -78,50 +81,66 @@ impl Bucket {
 
     /// Returns the names of all backups, and possibly others. Those without a marker end in [`UNFINISHED`].
     pub(crate) fn list(&self) -> Result<Vec<String>> {
-        let pages = self.runtime.block_on(self.top_level());
-        let pages = pages.map_err(|error| self.failed("list", &error))?;
+        let pages = self.below(&self.prefix)?;
         let objects = pages.iter().flat_map(|page| &page.objects);
         // A marker counts even if all files are lost, so that nobody mistakes an older backup for the latest.
         let complete: BTreeSet<&str> = objects
             .filter_map(|object| object.location.filename()?.strip_suffix(COMPLETE))
             .collect();
         let directories = pages.iter().flat_map(|page| &page.common_prefixes);
-        let unfinished = directories
-            .filter_map(Key::filename)
-            .filter(|name| !complete.contains(name))
-            .map(|name| format!("{name}{UNFINISHED}"));
-        let names = complete.iter().map(|name| (*name).to_owned());
-        Ok(names.chain(unfinished).collect())
-    }
-
-    /// Lists what lies directly under the prefix.
-    async fn top_level(&self) -> object_store::Result<Vec<ListResult>> {
-        match self.store.list_with_delimiter(Some(&self.prefix)).await {
-            Err(object_store::Error::InvalidPath { .. }) => {}
-            listed => return listed.map(|page| vec![page]),
-        }
-        // The library rejects a whole listing for one key with `//` or a control character, so ask only for names that
-        // begin like a year. This is not the first choice, because some stores only list whole directories.
-        let mut pages = Vec::new();
-        for digit in ["1", "2"] {
-            let start = self.prefix.clone().join(digit);
-            let mut options = PaginatedListOptions {
-                delimiter: Some("/".into()),
-                ..PaginatedListOptions::default()
-            };
-            loop {
-                let page = self
-                    .store
-                    .list_paginated(Some(start.as_ref()), options.clone());
-                let page = page.await?;
-                pages.push(page.result);
-                options.page_token = page.page_token.filter(|token| !token.is_empty());
-                if options.page_token.is_none() {
-                    break;
-                }
+        let mut names: Vec<String> = complete.iter().map(|name| (*name).to_owned()).collect();
+        for name in directories.filter_map(Key::filename) {
+            // Folder markers and keys with `//` cannot be deleted through the library, so they outlive their backup.
+            if !complete.contains(name)
+                && Entry::parse(name).is_some()
+                && !self.files(name)?.is_empty()
+            {
+                names.push(format!("{name}{UNFINISHED}"));
             }
         }
-        Ok(pages)
+        Ok(names)
+    }
+
+    /// Lists what lies directly in a directory, except keys with `//` or a control character.
+    ///
+    /// dq writes no such key, but the library rejects a whole page for one. The page size is therefore reduced until
+    /// the key is alone on its page, and the listing resumes after it.
+    fn below(&self, directory: &Key) -> Result<Vec<ListResult>> {
+        let prefix = (!directory.as_ref().is_empty()).then(|| format!("{directory}/"));
+        let mut pages = Vec::new();
+        let mut options = PaginatedListOptions {
+            delimiter: Some("/".into()),
+            ..PaginatedListOptions::default()
+        };
+        let mut skipped = None;
+        loop {
+            let page = self
+                .store
+                .list_paginated(prefix.as_deref(), options.clone());
+            let error = match self.runtime.block_on(page) {
+                Ok(page) => {
+                    pages.push(page.result);
+                    options.offset = None;
+                    options.page_token = page.page_token.filter(|token| !token.is_empty());
+                    if options.page_token.is_none() {
+                        return Ok(pages);
+                    }
+                    continue;
+                }
+                Err(error) => error,
+            };
+            let page_keys = options.max_keys.unwrap_or(PAGE_KEYS);
+            match offset_after_invalid_key(&error) {
+                Some(_) if page_keys > 1 => options.max_keys = Some(page_keys / 10),
+                // A store that ignores the offset would return the same key for ever.
+                Some(offset) if skipped.as_ref() < Some(&offset) => {
+                    (options.max_keys, options.page_token) = (None, None);
+                    options.offset = Some(offset.clone());
+                    skipped = Some(offset);
+                }
+                _ => return Err(self.failed("list", &error).into()),
+            }
+        }
     }
 
     /// Aborts the multipart upload in flight, if any, and prevents further ones.
@@ -165,12 +184,16 @@ impl Bucket {
         self.put_object(&format!("{name}{COMPLETE}"), manifest)
     }
 
-    /// Returns the manifest of a complete backup, or `None` if an earlier release made it.
+    /// Returns the manifest of a backup, or `None` if an earlier release made it.
     pub(crate) fn manifest(&self, name: &str) -> Result<Option<Vec<u8>>> {
         let Some(marker) = self.get_object(&format!("{name}{COMPLETE}"))? else {
-            bail!(
-                "{self} has no complete backup {name}: `dq-server list-backups {self}` shows what is there"
-            );
+            // The manifest is written once all databases are, so files that match it are a whole backup.
+            let Some(manifest) = self.get_object(&format!("{name}/{MANIFEST}"))? else {
+                bail!(
+                    "{self} has no complete backup {name}: `dq-server list-backups {self}` shows what is there"
+                );
+            };
+            return Ok(Some(manifest.to_vec()));
         };
         let is_name = str::from_utf8(&marker).is_ok_and(|text| Entry::parse(text).is_some());
         if is_name || marker.is_empty() {
@@ -246,21 +269,17 @@ impl Bucket {
         let root = self.key("", name)?;
         let (start, mut files, mut directories) = (format!("{root}/"), Vec::new(), vec![root]);
         while let Some(directory) = directories.pop() {
-            let found = self.runtime.block_on(self.below(&directory))?;
-            // Consoles and mounts write an empty object, `DIRECTORY/`, for each directory.
-            let keys = found.objects.into_iter().map(|object| object.location);
-            for key in keys.filter(|key| *key != directory) {
-                files.extend(key.as_ref().strip_prefix(&start).map(str::to_owned));
+            for page in self.below(&directory)? {
+                // Consoles and mounts write an empty object, `DIRECTORY/`, for each directory.
+                let keys = page.objects.into_iter().map(|object| object.location);
+                for key in keys.filter(|key| *key != directory) {
+                    files.extend(key.as_ref().strip_prefix(&start).map(str::to_owned));
+                }
+                let below = page.common_prefixes.into_iter();
+                directories.extend(below.filter(|key| *key != directory));
             }
-            let below = found.common_prefixes.into_iter();
-            directories.extend(below.filter(|key| *key != directory));
         }
         Ok(files)
-    }
-
-    async fn below(&self, directory: &Key) -> Result<ListResult, String> {
-        let found = self.store.list_with_delimiter(Some(directory)).await;
-        found.map_err(|error| self.failed("list", &error))
     }
 
     async fn send(&self, path: &Path, key: &Key) -> Result<()> {
@@ -339,6 +358,21 @@ impl Bucket {
         let text = with_causes(error);
         format!("cannot {what} {self}: {text}: {}", advice(&text))
     }
+}
+
+/// If a listing failed because of a key or directory that the library cannot represent, returns the offset after it.
+fn offset_after_invalid_key(error: &object_store::Error) -> Option<String> {
+    let object_store::Error::InvalidPath {
+        source: KeyError::EmptySegment { path } | KeyError::BadSegment { path, .. },
+    } = error
+    else {
+        return None;
+    };
+    let mut offset = path.clone();
+    if path.ends_with('/') {
+        offset.push(char::MAX);
+    }
+    Some(offset)
 }
 
 /// Formats an error and its causes on one line.

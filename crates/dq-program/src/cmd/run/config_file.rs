@@ -9,6 +9,7 @@
 //! The keys, their types and their allowed values come from the definitions of the options, so the two cannot diverge.
 
 use std::any::TypeId;
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
@@ -22,7 +23,7 @@ const COMMAND: &str = "run";
 const OPTION: &str = "config";
 
 /// The packaged service's configuration, from which other commands learn the local node's address.
-const SERVICE_FILE: &str = "/etc/dq/dq-server.toml";
+pub(crate) const SERVICE_FILE: &str = "/etc/dq/dq-server.toml";
 
 /// The options that a file sets.
 #[derive(Debug, Default)]
@@ -56,13 +57,27 @@ fn parse_from(command: &Command, mut arguments: Vec<OsString>) -> Result<ArgMatc
         None => Settings::default(),
     };
     arguments.extend(settings.arguments);
+    let health = all
+        .as_ref()
+        .and_then(|all| all.subcommand_matches("health"));
+    let node_file = health.and_then(|given| given.get_one::<PathBuf>(OPTION));
+    if let Some((given, file)) = health.zip(node_file) {
+        // If the file is needed and cannot be read, that is reported below.
+        for (key, value) in strings(file).unwrap_or_default() {
+            let is_option = ["address", "tls-cert", "tls-key", "tls-ca"].contains(&key.as_str());
+            if is_option && given.value_source(&key.replace('-', "_")).is_none() {
+                arguments.push(format!("--{key}={value}").into());
+            }
+        }
+    }
     let mut parsed = command.clone().try_get_matches_from(arguments.clone());
     if let Err(error) = &parsed
         && let Some(option) = missing_address_option(error, &arguments)
     {
         let variable = std::env::var("DQ_SERVER").ok();
         let variable = variable.filter(|members| option == "server" && !members.is_empty());
-        let found = server(Path::new(SERVICE_FILE), variable, option, &arguments);
+        let file = node_file.map_or(Path::new(SERVICE_FILE), PathBuf::as_path);
+        let found = server(file, variable, option, &arguments);
         let found = found.map_err(|why| with_note(error, &why))?;
         // Nothing after `--` is an option.
         let end = arguments.iter().position(|argument| argument == "--");
@@ -101,15 +116,8 @@ fn server(
         return Ok(vec![format!("--{option}={server}").into()]);
     }
     let why = |why: String| format!("cannot find a node on this machine: {why}");
-    let text = text(file).map_err(why)?;
-    let table = table(file, &text).map_err(why)?;
-    let value = |key: &str| {
-        let mut entries = table.iter();
-        match entries.find(|(name, _)| name.get_ref() == key)?.1.get_ref() {
-            DeValue::String(text) => Some(text.to_string()),
-            _ => None,
-        }
-    };
+    let strings = strings(file).map_err(why)?;
+    let value = |key: &str| strings.get(key);
     let address =
         value("address").ok_or_else(|| why(format!("{} sets no address", file.display())))?;
     let mut arguments = vec![format!("--{option}={address}").into()];
@@ -125,6 +133,18 @@ fn server(
         }
     }
     Ok(arguments)
+}
+
+/// Returns those settings of a file whose values are strings.
+pub(crate) fn strings(file: &Path) -> Result<BTreeMap<String, String>, String> {
+    let text = text(file)?;
+    let mut strings = BTreeMap::new();
+    for (key, value) in &table(file, &text)? {
+        if let DeValue::String(value) = value.get_ref() {
+            strings.insert(key.get_ref().to_string(), value.to_string());
+        }
+    }
+    Ok(strings)
 }
 
 /// Reads a file as UTF-8, or in the encoding of its byte order mark.

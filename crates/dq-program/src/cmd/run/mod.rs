@@ -1,6 +1,7 @@
 //! `dq-server run`: the node's options, its start-up, and signal handling.
 
 pub(crate) mod config_file;
+mod extensions;
 pub(crate) mod logs;
 mod systemd;
 
@@ -8,6 +9,7 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::{Args, ValueEnum};
 use crossbeam_channel::{Receiver, unbounded};
 use dq_raft::{OpenError, RecoverError, SnapshotError};
@@ -105,6 +107,10 @@ pub(crate) struct Run {
     /// an empty date, as in C dqlite 1.18.6. Use the same setting on all nodes.
     #[arg(long)]
     null_in_typed_columns: bool,
+    /// SQLite extension to load into every connection, such as sqlite-vec's vec0.so; can be repeated or comma-separated.
+    /// Use the same ones on all nodes.
+    #[arg(long, value_name = "FILE", value_delimiter = ',', value_parser = OsStringValueParser::new().map(PathBuf::from))]
+    extension: Vec<PathBuf>,
     #[command(flatten)]
     http: http::Options,
     /// How a leader confirms its leadership before it serves a read. Use the same value on all nodes.
@@ -165,6 +171,7 @@ fn settings(run: &Run, tls: Option<&TlsConfig>) -> Result<NodeBuilder> {
             check_reachable(address).map_err(|why| format!("--{option} {why}"))?;
         }
     }
+    let extension = extensions::load(&run.extension)?;
     std::fs::create_dir_all(&run.dir)
         .map_err(|error| format!("data directory {}: {error}", run.dir.display()))?;
     let mut builder = Node::builder(&run.dir)
@@ -193,6 +200,9 @@ fn settings(run: &Run, tls: Option<&TlsConfig>) -> Result<NodeBuilder> {
     };
     if let Some(tls) = tls {
         builder = builder.tls(tls.clone());
+    }
+    if let Some(extension) = extension {
+        builder = builder.extension(extension);
     }
     if let Some(memory) = run.memory {
         builder = builder.memory(memory);
@@ -314,7 +324,7 @@ fn explain(error: &StartError, run: &Run) -> String {
             };
             format!(
                 "{error} (in {dir});{changed} in a cluster, move the directory aside and start again; a single \
-                 node needs a backup; `dq-server check {dir}` lists all damage"
+                 node needs a backup; `dq-server check {dir}` lists all corruption"
             )
         }
         other => other.to_string(),
