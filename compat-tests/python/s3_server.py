@@ -14,9 +14,9 @@ for name in [name for name in os.environ if name.startswith("AWS_") or name.lowe
     del os.environ[name]
 os.environ.update(AWS_EC2_METADATA_DISABLED="true", AWS_CONFIG_FILE=os.devnull, AWS_SHARED_CREDENTIALS_FILE=os.devnull)
 
-import boto3
-from moto.server import create_backend_app
-from werkzeug.serving import make_server
+import boto3  # noqa: E402
+from moto.server import create_backend_app  # noqa: E402
+from werkzeug.serving import make_server  # noqa: E402
 
 moto = create_backend_app("s3")
 requests = []

@@ -440,6 +440,8 @@ fn retention_does_not_count_a_backup_that_has_lost_files() {
         cluster.run("backup", &path);
     }
     fs::remove_file(day(3).join("app")).expect("removed");
+    // This one has lost its manifest too.
+    fs::create_dir(day(4)).expect("created");
     let location = cluster.dir.path().to_str().expect("UTF-8");
     let schedule = ["--backup-to", location, "--backup-keep", "2"];
     let node = testutil::start(Kind::Dq, Options::quick(1).with(&schedule));

@@ -83,7 +83,7 @@ fn corrupt_schema_is_reported_replicated_exported_and_deleted() {
         first.stop().expect("it stops");
     }
     lead_again(&mut first);
-    let named = |server: &Server| server.log().contains("database \"mine\" is damaged");
+    let named = |server: &Server| server.log().contains("database \"mine\" is corrupt");
     assert!(named(&first), "{}", first.log());
 
     let second = join_and_lead(&first, 2);

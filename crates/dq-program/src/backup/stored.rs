@@ -61,18 +61,22 @@ impl Stored {
 
     /// Returns the manifest, or `None` if the backup was made without one.
     pub(super) fn manifest(&self) -> Result<Option<Manifest>> {
-        let content = match self {
-            Stored::Directory(directory) => {
-                let path = directory.join(MANIFEST);
-                if_found(&path, fs::read(&path))?
-            }
-            #[cfg(feature = "s3")]
-            Stored::Bucket(bucket, name) => bucket.manifest(name)?,
-        };
+        let content = self.manifest_bytes()?;
         let decoded = content.map(|content| Manifest::decode(&content));
         decoded.transpose().map_err(|error| {
             format!("{self}: cannot read its manifest: {error}: restore another backup").into()
         })
+    }
+
+    fn manifest_bytes(&self) -> Result<Option<Vec<u8>>> {
+        match self {
+            Stored::Directory(directory) => {
+                let path = directory.join(MANIFEST);
+                if_found(&path, fs::read(&path))
+            }
+            #[cfg(feature = "s3")]
+            Stored::Bucket(bucket, name) => bucket.manifest(name),
+        }
     }
 
     /// Describes each of these files that is missing or has the wrong size.
@@ -99,26 +103,30 @@ impl Stored {
         Ok(missing)
     }
 
-    /// Returns whether the backup is known to have all its files. Without a manifest, any file will do.
-    pub(super) fn has_its_files(&self) -> bool {
-        match (self.manifest(), self) {
-            (Ok(Some(manifest)), _) => self
-                .missing(&manifest.files)
-                .is_ok_and(|missing| missing.is_empty()),
-            (Ok(None), Stored::Directory(_)) => true,
-            #[cfg(feature = "s3")]
-            (Ok(None), Stored::Bucket(bucket, name)) => {
-                bucket.files(name).is_ok_and(|files| !files.is_empty())
+    /// Returns whether the backup has all its files. Without a manifest, any database will do.
+    ///
+    /// # Errors
+    /// The store cannot be read, which says nothing about the backup.
+    pub(super) fn has_its_files(&self) -> Result<bool> {
+        let manifest = self.manifest_bytes()?;
+        Ok(match (manifest.map(|bytes| Manifest::decode(&bytes)), self) {
+            (Some(Ok(manifest)), _) => self.missing(&manifest.files)?.is_empty(),
+            (Some(Err(_)), _) => false,
+            (None, Stored::Directory(directory)) => {
+                let mut found = Vec::new();
+                find(directory, "", &mut found)?;
+                !found.is_empty()
             }
-            (Err(_), _) => false,
-        }
+            #[cfg(feature = "s3")]
+            (None, Stored::Bucket(bucket, name)) => !bucket.files(name)?.is_empty(),
+        })
     }
 
     /// Returns the backup that an unfinished entry stands for, if all it lacks is its marker in S3.
     pub(super) fn unmarked(target: &Target, entry: &Entry) -> Option<(String, Stored)> {
         let name = entry.name().strip_suffix(UNFINISHED)?.to_owned();
         let backup = Stored::of(target, &name);
-        let is_whole = !matches!(backup, Stored::Directory(_)) && backup.has_its_files();
+        let is_whole = !matches!(backup, Stored::Directory(_)) && backup.has_its_files().unwrap_or(false);
         is_whole.then_some((name, backup))
     }
 

@@ -235,14 +235,20 @@ impl Worker {
                 .iter()
                 .filter(|entry| is_counted(entry.state) && entry.time <= limit);
             counted
-                .find(|entry| self.has_its_files(entry))
+                .find(|entry| {
+                    // A store that cannot be read must not stop the backups, or hide their age.
+                    self.has_its_files(entry).unwrap_or_else(|error| {
+                        log::warn!("cannot check backup {}: {error}", entry.name());
+                        true
+                    })
+                })
                 .map(|entry| entry.time)
         };
         self.report(|metrics| metrics.last_good = newest(|state| state == State::Good));
         Ok(newest(|state| state != State::Unfinished))
     }
 
-    fn has_its_files(&self, entry: &Entry) -> bool {
+    fn has_its_files(&self, entry: &Entry) -> Result<bool> {
         Stored::of(&self.target, &entry.name()).has_its_files()
     }
 
@@ -365,11 +371,14 @@ impl Worker {
     }
 
     fn delete_old(&self, newest: &Entry) {
-        let deleted = self.target.list().and_then(|mut entries| {
+        let deleted = self.target.list().and_then(|listed| {
             // A backup that has lost files must not displace an intact one. It is left for the operator to look at.
-            entries.retain(|entry| {
-                entry.state != State::Good || entry == newest || self.has_its_files(entry)
-            });
+            let mut entries = Vec::new();
+            for entry in listed {
+                if entry.state != State::Good || entry == *newest || self.has_its_files(&entry)? {
+                    entries.push(entry);
+                }
+            }
             // One backup that cannot be deleted must not keep the older ones.
             let mut result = Ok(());
             for entry in obsolete(entries, newest, self.keep) {

@@ -234,7 +234,7 @@ pub(crate) fn log_if_corrupt(name: &[u8], version: &Version, vfs: &Arc<Vfs>) {
 /// Returns the log message for a corrupt database.
 pub(crate) fn corruption_message(name: &[u8], error: &str) -> String {
     let name = String::from_utf8_lossy(name);
-    format!("database {name:?} is damaged: {error}; export it, then delete it")
+    format!("database {name:?} is corrupt: {error}; export it, then delete it")
 }
 
 #[cfg(test)]
