@@ -33,7 +33,8 @@ const ACCOUNTS: i64 = 8;
 /// Their constant sum.
 pub(crate) const MONEY: i64 = ACCOUNTS * 100;
 /// Reads the total balance and the transfer count.
-pub(super) const BANK: &str = "SELECT (SELECT sum(balance) FROM accounts), (SELECT count FROM transfers)";
+pub(super) const BANK: &str =
+    "SELECT (SELECT sum(balance) FROM accounts), (SELECT count FROM transfers)";
 /// Registers in use at a time.
 const REGISTERS: usize = 8;
 /// How long each group of registers is used.

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::fs;
 
 use crate::commands::{commands, languages};
-use crate::pages::{CLIENTS, EMBEDDING, OPERATING, README, SQLITE_API, manual, repository, section};
+use crate::pages::{
+    CLIENTS, EMBEDDING, OPERATING, README, SQLITE_API, manual, repository, section,
+};
 use crate::{developing, installing};
 
 /// Scripts that run the tests, or beside them, and a file that calls each.

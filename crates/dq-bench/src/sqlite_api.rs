@@ -99,7 +99,10 @@ fn measure(options: &Options) -> Result<String> {
         let mut clients = connect(dir.path(), &nodes)?;
         let mut rates = vec![[const { Vec::new() }; 3]; clients.len()];
         for _ in 0..options.rounds {
-            for (at, load) in [Client::insert_many, Client::insert, Client::read].iter().enumerate() {
+            for (at, load) in [Client::insert_many, Client::insert, Client::read]
+                .iter()
+                .enumerate()
+            {
                 for ((_, client), rates) in clients.iter_mut().zip(&mut rates) {
                     rates[at].push(rate(options, |n| load(client, n))?);
                 }
@@ -154,7 +157,10 @@ fn connect(dir: &Path, nodes: &[Node]) -> Result<Vec<(&'static str, Client)>> {
     let wire = Pool::connect(MemStore::new([nodes[0].address()]), "wire")?;
     wire.execute(SETUP, ())?;
     Ok(vec![
-        ("Plain file in WAL mode, not replicated", sqlite(&dir.join("plain.db").to_string_lossy())?),
+        (
+            "Plain file in WAL mode, not replicated",
+            sqlite(&dir.join("plain.db").to_string_lossy())?,
+        ),
         ("Wire protocol", Client::Wire(Box::new(wire.get()?))),
         ("`dq-sqlite` on the leader", sqlite("file:a?vfs=leader")?),
         ("`dq-sqlite` on a follower", sqlite("file:b?vfs=follower")?),

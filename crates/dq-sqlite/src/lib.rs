@@ -91,7 +91,8 @@ fn api_routines() -> Result<*const sqlite::sqlite3_api_routines, Error> {
     }
     let api = API.load(Ordering::Acquire);
     if api.is_null() {
-        let message = "SQLite was compiled with SQLITE_OMIT_LOAD_EXTENSION: use the feature bundled-sqlite";
+        let message =
+            "SQLite was compiled with SQLITE_OMIT_LOAD_EXTENSION: use the feature bundled-sqlite";
         return Err(Error::new(sqlite::SQLITE_ERROR, message));
     }
     Ok(api)

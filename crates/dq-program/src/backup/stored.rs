@@ -109,24 +109,27 @@ impl Stored {
     /// The store cannot be read, which says nothing about the backup.
     pub(super) fn has_its_files(&self) -> Result<bool> {
         let manifest = self.manifest_bytes()?;
-        Ok(match (manifest.map(|bytes| Manifest::decode(&bytes)), self) {
-            (Some(Ok(manifest)), _) => self.missing(&manifest.files)?.is_empty(),
-            (Some(Err(_)), _) => false,
-            (None, Stored::Directory(directory)) => {
-                let mut found = Vec::new();
-                find(directory, "", &mut found)?;
-                !found.is_empty()
-            }
-            #[cfg(feature = "s3")]
-            (None, Stored::Bucket(bucket, name)) => !bucket.files(name)?.is_empty(),
-        })
+        Ok(
+            match (manifest.map(|bytes| Manifest::decode(&bytes)), self) {
+                (Some(Ok(manifest)), _) => self.missing(&manifest.files)?.is_empty(),
+                (Some(Err(_)), _) => false,
+                (None, Stored::Directory(directory)) => {
+                    let mut found = Vec::new();
+                    find(directory, "", &mut found)?;
+                    !found.is_empty()
+                }
+                #[cfg(feature = "s3")]
+                (None, Stored::Bucket(bucket, name)) => !bucket.files(name)?.is_empty(),
+            },
+        )
     }
 
     /// Returns the backup that an unfinished entry stands for, if all it lacks is its marker in S3.
     pub(super) fn unmarked(target: &Target, entry: &Entry) -> Option<(String, Stored)> {
         let name = entry.name().strip_suffix(UNFINISHED)?.to_owned();
         let backup = Stored::of(target, &name);
-        let is_whole = !matches!(backup, Stored::Directory(_)) && backup.has_its_files().unwrap_or(false);
+        let is_whole =
+            !matches!(backup, Stored::Directory(_)) && backup.has_its_files().unwrap_or(false);
         is_whole.then_some((name, backup))
     }
 

@@ -34,9 +34,14 @@ const SETUP: &str = "PRAGMA auto_vacuum = FULL; VACUUM;
 type Transaction = fn(&Connection) -> rusqlite::Result<()>;
 
 const TRANSACTIONS: [(&str, Transaction); 8] = [
-    ("autocommit", |db| script(db, "INSERT INTO t (text) VALUES ('new')")),
+    ("autocommit", |db| {
+        script(db, "INSERT INTO t (text) VALUES ('new')")
+    }),
     ("schema", |db| {
-        script(db, "BEGIN; CREATE TABLE u (a); CREATE INDEX i ON t (text); INSERT INTO u VALUES (1); COMMIT")
+        script(
+            db,
+            "BEGIN; CREATE TABLE u (a); CREATE INDEX i ON t (text); INSERT INTO u VALUES (1); COMMIT",
+        )
     }),
     ("spill", |db| {
         let sql = "PRAGMA cache_size = 5; BEGIN; UPDATE t SET text = text || text;
@@ -44,7 +49,8 @@ const TRANSACTIONS: [(&str, Transaction); 8] = [
         script(db, sql)
     }),
     ("savepoint", |db| {
-        let sql = "BEGIN; DELETE FROM t WHERE id < 5; SAVEPOINT s; UPDATE t SET text = text || text;
+        let sql =
+            "BEGIN; DELETE FROM t WHERE id < 5; SAVEPOINT s; UPDATE t SET text = text || text;
                    ROLLBACK TO s; UPDATE t SET text = 'y' WHERE id = 50; COMMIT";
         script(db, sql)
     }),
@@ -52,7 +58,10 @@ const TRANSACTIONS: [(&str, Transaction); 8] = [
     ("shrink", |db| script(db, "DELETE FROM t WHERE id > 3")),
     ("backup", |db| {
         let from = Connection::open_in_memory()?;
-        script(&from, "CREATE TABLE t (id, text); CREATE TABLE other (n); INSERT INTO t VALUES (1, 2)")?;
+        script(
+            &from,
+            "CREATE TABLE t (id, text); CREATE TABLE other (n); INSERT INTO t VALUES (1, 2)",
+        )?;
         // SAFETY: the handle outlives this second owner, which does not close it.
         let mut to = unsafe { Connection::from_handle(db.handle()) }?;
         let backup = Backup::new(&from, &mut to)?;

@@ -82,7 +82,7 @@ fn functions_collations_hooks_and_blobs_are_the_programs_own() {
     let open = |node| {
         let db = cluster.open(node, "d");
         let flags = FunctionFlags::SQLITE_DETERMINISTIC | FunctionFlags::SQLITE_INNOCUOUS;
-        let twice = |call: &rusqlite::functions::Context<'_>| Ok(2 * call.get::<i64>(0)?);
+        let twice = |call: &mut rusqlite::functions::Context<'_>| Ok(2 * call.get::<i64>(0)?);
         db.create_scalar_function("twice", 1, flags, twice).unwrap();
         db.create_collation("reverse", |a, b| b.cmp(a)).unwrap();
         db
@@ -119,7 +119,10 @@ fn busy_errors_are_those_of_a_wal_file() {
     let cluster = Cluster::start(3, |node| node);
     let (first, second) = (cluster.open(1, "d"), cluster.open(2, "d"));
     second.busy_timeout(Duration::from_millis(50)).unwrap();
-    run(&first, "CREATE TABLE t (n); BEGIN; INSERT INTO t VALUES (1)");
+    run(
+        &first,
+        "CREATE TABLE t (n); BEGIN; INSERT INTO t VALUES (1)",
+    );
     assert_eq!(code(second.execute_batch("INSERT INTO t VALUES (2)")), 5);
     run(&second, "BEGIN");
     assert_eq!(number(&second, "SELECT count(*) FROM t"), 0);
@@ -129,7 +132,10 @@ fn busy_errors_are_those_of_a_wal_file() {
     assert_eq!(code(second.execute_batch("INSERT INTO t VALUES (2)")), 517);
     run(&second, "ROLLBACK");
     second.busy_timeout(TIMEOUT).unwrap();
-    run(&second, "BEGIN; SELECT * FROM t; INSERT INTO t VALUES (2); COMMIT");
+    run(
+        &second,
+        "BEGIN; SELECT * FROM t; INSERT INTO t VALUES (2); COMMIT",
+    );
     assert_eq!(number(&first, "SELECT sum(n) FROM t"), 3);
 }
 
@@ -138,7 +144,10 @@ fn slow_transaction_keeps_its_lock_and_idle_one_loses_it() {
     let idle = Duration::from_secs(6);
     let cluster = Cluster::start(3, |node| node.idle_transaction_timeout(idle));
     let (holder, waiter) = (cluster.open(1, "d"), cluster.open(2, "d"));
-    run(&holder, "CREATE TABLE t (n); BEGIN; INSERT INTO t VALUES (1)");
+    run(
+        &holder,
+        "CREATE TABLE t (n); BEGIN; INSERT INTO t VALUES (1)",
+    );
     let waiting = thread::spawn(move || {
         run(&waiter, "INSERT INTO t SELECT count(*) * 10 FROM t");
         waiter
@@ -230,8 +239,14 @@ fn recreated_database_with_the_same_cookie_is_reloaded() {
 fn read_that_pins_too_many_old_pages_fails() {
     let cluster = Cluster::start(1, |node| node.old_pages_memory(1 << 20));
     let (reader, writer) = (cluster.open(0, "d"), cluster.open(0, "d"));
-    run(&writer, "CREATE TABLE t (data); INSERT INTO t VALUES (randomblob(4000000))");
-    run(&reader, "PRAGMA cache_size = 10; BEGIN; SELECT count(*) FROM t");
+    run(
+        &writer,
+        "CREATE TABLE t (data); INSERT INTO t VALUES (randomblob(4000000))",
+    );
+    run(
+        &reader,
+        "PRAGMA cache_size = 10; BEGIN; SELECT count(*) FROM t",
+    );
     let scan = "SELECT length(hex(data)) FROM t";
     wait_for("the read is aborted", || {
         run(&writer, "UPDATE t SET data = randomblob(4000000)");

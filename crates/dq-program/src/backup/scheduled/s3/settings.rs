@@ -109,7 +109,8 @@ impl Settings {
             bail!("set both AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or neither");
         }
         // The spellings that the library takes for true.
-        let is_true = |value: &str| ["1", "true", "on", "yes", "y"].contains(&&*value.to_lowercase());
+        let is_true =
+            |value: &str| ["1", "true", "on", "yes", "y"].contains(&&*value.to_lowercase());
         let is_anonymous = self.get(Setting::SkipSignature).is_some_and(is_true);
         let has_credentials = has(Setting::AccessKeyId)
             || is_anonymous
@@ -184,7 +185,9 @@ fn check(name: &str, value: &mut String) -> Result<(), &'static str> {
         _ if value.contains(char::is_control) => {
             return Err("contains a line break or another control character");
         }
-        Some(Setting::AccessKeyId | Setting::SecretAccessKey | Setting::Token) if !value.is_ascii() => {
+        Some(Setting::AccessKeyId | Setting::SecretAccessKey | Setting::Token)
+            if !value.is_ascii() =>
+        {
             return Err("contains a character that is not ASCII, perhaps an invisible one");
         }
         Some(Setting::Region | Setting::DefaultRegion) if !is_word(value, ".-_") => {
@@ -196,7 +199,9 @@ fn check(name: &str, value: &mut String) -> Result<(), &'static str> {
                 return Err("must not have a query or a fragment");
             }
             if url.password().is_some() || !url.username().is_empty() {
-                return Err("must not contain credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY");
+                return Err(
+                    "must not contain credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
+                );
             }
             *value = url.as_str().trim_end_matches('/').to_owned();
         }
