@@ -18,6 +18,7 @@ fn the_certificates_of_the_manual_admit_nodes_and_clients() {
     let mut site = Site::new(shares::certificates());
     one_for_all(&mut site);
     one_for_each(&mut site);
+    restricted(&mut site);
     https(&mut site);
     another_authority(&site);
     site.check_all_are_used();
@@ -48,6 +49,22 @@ fn one_for_each(site: &mut Site) {
     let shell =
         r#"dqlite --cert app1-chain.crt --key app1.key -s 10.0.0.1:9000 demo "SELECT 6 * 7""#;
     site.expect(shell, &[], &["42"]);
+}
+
+fn restricted(site: &mut Site) {
+    let cert = "dq-server cert client reports --read sales --write scratch";
+    site.expect(cert, &[], &[]);
+    let status = STATUS.replace("app1", "reports");
+    let sql = status.replace("status", "sql");
+    site.aside(&format!("{sql} --database sales 'SELECT 6 * 7'"), "42");
+    site.aside(
+        &format!("! {sql} --database sales 'CREATE TABLE t (a)' 2>&1"),
+        "missing write access",
+    );
+    site.expect("dq-server cert revoke reports.crt", &[], &["ca.crl"]);
+    site.stop(1);
+    site.start(1, &run(), &[("--dir", "--tls-crl ca.crl --dir")]);
+    site.aside(&format!("! {status} 2>&1"), "revoked");
 }
 
 fn run() -> String {

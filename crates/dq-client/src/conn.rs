@@ -162,7 +162,7 @@ impl Conn {
         let sent = self.send_with(|protocol, out| protocol.send_restrict(request, out));
         match sent.and_then(|()| self.receive().map(drop)) {
             Ok(()) => Ok(self),
-            Err(error) if error.kind() == ErrorKind::Protocol && error.sqlite_code().is_some() => {
+            Err(error) if error.kind() == ErrorKind::Protocol => {
                 let message = format!(
                     "{} cannot enforce access rights: it runs C dqlite or an earlier release of dq",
                     self.address

@@ -88,8 +88,6 @@ pub mod request_type {
     pub const DESCRIBE: u8 = 18;
     /// [`Request::Weight`].
     pub const WEIGHT: u8 = 19;
-    /// [`Restrict`](crate::rights::Restrict), which only dq nodes accept.
-    pub const RESTRICT: u8 = 63;
 }
 
 /// Response types.

@@ -26,6 +26,10 @@ pub const REFUSAL_PREFIX: &str = "not authorized: missing ";
 /// The URI scheme of rights, with its colon.
 const SCHEME: &[u8] = b"dq:";
 
+/// The first word of RESTRICT, which is a format of CLUSTER. It has no type of its own, because C dqlite 1.11 never
+/// responds to an unknown type.
+const FORMAT_RESTRICT: u64 = 116;
+
 /// Something that a client may be allowed to do. Database names are literal: `*` is not special here.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
@@ -276,7 +280,9 @@ impl Restrict {
 
     /// Decodes a message, or returns `None` if it is another request.
     pub fn from_message(header: &Header, body: &[u8]) -> Option<Result<Restrict, DecodeError>> {
-        let is_restrict = header.kind == request_type::RESTRICT && header.schema == SCHEMA_DQ;
+        let is_restrict = header.kind == request_type::CLUSTER
+            && header.schema == SCHEMA_DQ
+            && body.starts_with(&FORMAT_RESTRICT.to_le_bytes());
         is_restrict.then(|| Restrict::decode(body))
     }
 
@@ -285,6 +291,7 @@ impl Restrict {
             return Err(malformed_at("size of the rights", 0));
         }
         let mut reader = Reader::new(body);
+        reader.u64()?;
         let name = String::from_utf8_lossy(reader.text()?).into_owned();
         let mut rights = Rights::none();
         for _ in 0..reader.u64()? {
@@ -298,6 +305,7 @@ impl Restrict {
     /// Appends the whole message.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let start = begin_message(out);
+        put_u64(out, FORMAT_RESTRICT);
         // A NUL would end the text early, and the rest of the name would be read as rights.
         put_text(out, self.name.replace('\0', "\u{fffd}").as_bytes());
         let uris = self.rights.uris();
@@ -305,7 +313,7 @@ impl Restrict {
         for uri in uris {
             put_text(out, uri.as_bytes());
         }
-        finish_message(out, start, request_type::RESTRICT, SCHEMA_DQ);
+        finish_message(out, start, request_type::CLUSTER, SCHEMA_DQ);
     }
 }
 

@@ -1,0 +1,64 @@
+//! Published clients and dq's own commands work unchanged with restricted certificates.
+
+use std::fs;
+use std::path::Path;
+
+use compat_tests::servers::find_in_path_or_skip;
+use compat_tests::{needs, or_return};
+
+use super::*;
+
+#[test]
+fn go_dqlite_shell_works_with_restricted_certificates() {
+    needs!(Kind::Dq);
+    let program = or_return!(find_in_path_or_skip("dqlite"));
+    let ca = Ca::new();
+    let server = ca.single(&[]);
+    let shell = |name: &str, sql: &str| {
+        let (files, chain) = (ca.files(name), ca.path("chain.crt"));
+        let pem = [&files.cert, &files.ca].map(|path| fs::read(path).expect("it is there"));
+        fs::write(&chain, pem.concat()).expect("written");
+        let mut shell = Command::new(&program);
+        shell.arg("--cert").arg(chain).arg("--key").arg(files.key);
+        shell.args(["-s", server.address(), "sales", sql]);
+        shell
+    };
+    shell("writer", "UPDATE t SET a = 42").succeeds();
+    shell("reader", "SELECT a FROM t").succeeds_with("42");
+    shell("reader", ".cluster").succeeds_with(server.address());
+    shell("reader", "DELETE FROM t").fails_with(NO_WRITE);
+    shell("outsider", "SELECT a FROM t").fails_with(NO_READ);
+    shell("writer", &format!(".remove {}", server.address())).fails_with(NO_ADMIN);
+}
+
+#[test]
+fn python_clients_work_with_restricted_certificates() {
+    needs!(Kind::Dq);
+    let mut python = or_return!(testutil::python("dqlite-client"));
+    let ca = Ca::new();
+    let server = ca.single(&[]);
+    python.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("python/rights.py"));
+    python
+        .arg(server.address())
+        .current_dir(ca.0.path())
+        .succeeds_with("rights: ok");
+}
+
+#[test]
+fn commands_work_within_the_rights() {
+    needs!(Kind::Dq);
+    let ca = Ca::new();
+    let server = ca.single(&[]);
+    let command = |name, subcommand| ca.command(name, &server, subcommand);
+    let status = command("reader", "status").succeeds();
+    assert!(!status.contains("access rights"), "{status}");
+    command("reader", "sql")
+        .args(["--database=sales", "SELECT a + 41 FROM t"])
+        .succeeds_with("42");
+    command("reader", "sql")
+        .args(["--database=sales", "DELETE FROM t"])
+        .fails_with(NO_WRITE);
+    command("writer", "sql")
+        .args(["--database=sales", "INSERT INTO t VALUES (2)"])
+        .succeeds();
+}

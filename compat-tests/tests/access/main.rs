@@ -1,0 +1,230 @@
+//! Access control on the wire protocol: rights in certificates, and their revocation.
+
+mod certificates;
+mod clients;
+mod requests;
+mod revocation;
+mod sql;
+
+use std::io::{self, Write};
+use std::path::PathBuf;
+use std::process::Command;
+
+use compat_tests::conformance::Frame;
+use compat_tests::program::{Run, dq_server};
+use compat_tests::servers::{Kind, Options, Server};
+use compat_tests::testutil::{self, Sql, TIMEOUT, start};
+use compat_tests::tls::{Files, Secured};
+use dq_client::{Cluster, Config, Pool};
+use dq_wire::header::PROTOCOL_V1;
+use dq_wire::{Params, Request, Response};
+use tempfile::TempDir;
+
+const NO_READ: &str = "not authorized: missing read access to database \"sales\"";
+const NO_WRITE: &str = "not authorized: missing write access to database \"sales\"";
+const NO_ADMIN: &str = "not authorized: missing admin access";
+
+/// A CA made by `dq-server cert`, with an empty revocation list and a certificate for each kind of client.
+struct Ca(TempDir);
+
+impl Ca {
+    fn new() -> Ca {
+        let ca = Ca(TempDir::new().expect("a directory"));
+        for arguments in [
+            "ca",
+            "revoke",
+            "node node1 127.0.0.1",
+            "node node2 127.0.0.1",
+            "node node3 127.0.0.1",
+            "client outsider --write other",
+            "client reader --read sales",
+            "client writer --write sales",
+            "client admin --admin",
+            "client unstated",
+        ] {
+            ca.cert(arguments).succeeds();
+        }
+        ca
+    }
+
+    fn cert(&self, arguments: &str) -> Command {
+        let mut command = dq_server(["cert"]);
+        command
+            .args(arguments.split(' '))
+            .current_dir(self.0.path());
+        command
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.0.path().join(name)
+    }
+
+    fn files(&self, name: &str) -> Files {
+        Files {
+            cert: self.path(&format!("{name}.crt")),
+            key: self.path(&format!("{name}.key")),
+            ca: self.path("ca.crt"),
+        }
+    }
+
+    fn options(&self, id: u64) -> Options {
+        let list = format!("--tls-crl={}", self.path("ca.crl").display());
+        let files = self.files(&format!("node{id}"));
+        Options::with_roles(id).tls(&files).with(&[&list])
+    }
+
+    /// Starts node 1, with the databases `sales` and `other`.
+    fn single(&self, arguments: &[&str]) -> Server {
+        let server = start(Kind::Dq, self.options(1).with(arguments));
+        for database in ["sales", "other"] {
+            let pool = self.pool("admin", &server, database);
+            pool.run("CREATE TABLE t (a); INSERT INTO t VALUES (1)");
+        }
+        server
+    }
+
+    /// Like [`Ca::single`], with three voters.
+    fn three(&self) -> Vec<Server> {
+        let mut servers = vec![self.single(&[])];
+        let join = ["--join", servers[0].address()];
+        let others = [2, 3].map(|id| start(Kind::Dq, self.options(id).with(&join)));
+        servers.extend(others);
+        let cluster = self.cluster("admin", &servers[0]);
+        testutil::wait_for(TIMEOUT, "every node votes and has the data", || {
+            servers.iter().all(|server| {
+                let members = cluster.members_at(server.address()).unwrap_or_default();
+                let voters = members
+                    .iter()
+                    .filter(|it| it.role == dq_client::Role::Voter);
+                voters.count() == 3 && cluster.dump_from(server.address(), "other").is_ok()
+            })
+        });
+        servers
+    }
+
+    fn config(&self, name: &str) -> Config {
+        let config = Config::new().tls(self.files(name).config());
+        config.acquire_timeout(TIMEOUT)
+    }
+
+    fn pool(&self, name: &str, server: &Server, database: &str) -> Pool {
+        let config = self.config(name);
+        config.connect_lazy(testutil::store([server]), database)
+    }
+
+    fn cluster(&self, name: &str, server: &Server) -> Cluster<'static> {
+        Cluster::new(self.config(name), testutil::store([server]))
+    }
+
+    /// Returns a command for a subcommand of `dq-server` that connects with a certificate.
+    fn command(&self, name: &str, server: &Server, subcommand: &str) -> Command {
+        let mut command = dq_server([subcommand, "--server", server.address()]);
+        command.args(self.files(name).arguments());
+        command
+    }
+}
+
+/// The code and message of a FAILURE.
+type Failure = (u64, String);
+
+/// A connection that sends requests as they are given.
+struct Wire(Secured);
+
+impl Wire {
+    fn connect(files: &Files, server: &Server) -> io::Result<Wire> {
+        let mut stream = files.connect(server.address())?;
+        stream.stream.set_read_timeout(Some(TIMEOUT))?;
+        stream.stream.set_nodelay(true)?;
+        stream.write_all(&PROTOCOL_V1.to_le_bytes())?;
+        Ok(Wire(stream))
+    }
+
+    /// Connects, and opens `sales` as go-dqlite does.
+    fn open(files: &Files, server: &Server) -> Wire {
+        let mut wire = Wire::connect(files, server).expect("connected");
+        assert_eq!(wire.ask(&open(b"sales", 0)).expect("a response"), None);
+        wire
+    }
+
+    /// Sends a message, and returns the last message of its response.
+    fn exchange(&mut self, message: &[u8]) -> io::Result<Frame> {
+        self.0.write_all(message)?;
+        loop {
+            let frame = Frame::read(&mut self.0)?;
+            if !frame.is_part() {
+                return Ok(frame);
+            }
+        }
+    }
+
+    /// Sends a message, and returns its failure if there is one. For a batch, that includes those of its statements.
+    fn ask(&mut self, message: &[u8]) -> io::Result<Option<Failure>> {
+        use dq_wire::batch::{Results, ScriptResult};
+
+        let frame = self.exchange(message)?;
+        let failure = |code, message: &[u8]| (code, String::from_utf8_lossy(message).into_owned());
+        if frame.header.kind == dq_wire::header::response_type::RESULTS {
+            let mut results = Results::decode(&frame.body).expect("results");
+            return Ok(
+                results.find_map(|result| match result.expect("a result").0 {
+                    ScriptResult::Failed { code, message, .. } => Some(failure(code, message)),
+                    _ => None,
+                }),
+            );
+        }
+        Ok(match frame.response() {
+            Ok(Response::Failure { code, message }) => Some(failure(code, message)),
+            _ => None,
+        })
+    }
+
+    fn execute(&mut self, sql: &str) -> Option<Failure> {
+        self.ask(&exec_sql(sql)).expect("a response")
+    }
+}
+
+fn encode(request: &Request<'_>) -> Vec<u8> {
+    let mut message = Vec::new();
+    request.encode(&mut message);
+    message
+}
+
+fn no_params() -> Params<'static> {
+    Params::decode(&[], 0).expect("no parameters are valid")
+}
+
+fn open(name: &[u8], flags: u64) -> Vec<u8> {
+    let vfs = b"";
+    encode(&Request::Open { name, flags, vfs })
+}
+
+fn prepare(sql: &str) -> Vec<u8> {
+    let (schema, db, sql) = (0, 0, sql.as_bytes());
+    encode(&Request::Prepare { schema, db, sql })
+}
+
+fn exec_sql(sql: &str) -> Vec<u8> {
+    let (db, sql, params) = (0, sql.as_bytes(), no_params());
+    encode(&Request::ExecSql { db, sql, params })
+}
+
+fn query_sql(sql: &str) -> Vec<u8> {
+    let (db, sql, params) = (0, sql.as_bytes(), no_params());
+    encode(&Request::QuerySql { db, sql, params })
+}
+
+fn batch(sql: &str, read_only: bool) -> Vec<u8> {
+    let options = dq_wire::batch::Options {
+        rows_limit: 1 << 20,
+        ..Default::default()
+    };
+    let (mut body, mut message) = (options.begin(), Vec::new());
+    dq_wire::batch::put_script(&mut body, sql.as_bytes(), []);
+    let batch = dq_wire::batch::Batch::decode(&body, read_only).expect("a batch");
+    batch.encode(&mut message);
+    message
+}
+
+fn refused(message: &str) -> Option<Failure> {
+    Some((23, message.to_owned()))
+}

@@ -1,0 +1,395 @@
+//! Every request, from every kind of client, on the leader and on followers.
+
+use std::io::{self, Read, Write};
+use std::net::TcpStream;
+use std::time::Duration;
+
+use compat_tests::conformance::Frame;
+use compat_tests::servers::{Kind, Options, Server, free_address};
+use compat_tests::testutil::{self, Sql, TIMEOUT, fails_with, retry, wait_for_log};
+use compat_tests::tls::{Authority, Files, Flaw};
+use compat_tests::{assert_contains, http, needs};
+use dq_client::{Cluster, Config, ErrorKind, Right, Rights};
+use dq_wire::header::{PROTOCOL_V1, SCHEMA_DQ, request_type};
+use dq_wire::rights::Restrict;
+use dq_wire::{Header, Request, Response};
+
+use super::*;
+
+/// What a request needs, and what a client has, with respect to the database `sales`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Level {
+    Certificate,
+    Read,
+    Write,
+    Admin,
+    Node,
+}
+
+const CLIENTS: [(&str, Level); 6] = [
+    ("outsider", Level::Certificate),
+    ("reader", Level::Read),
+    ("writer", Level::Write),
+    ("admin", Level::Admin),
+    ("unstated", Level::Admin),
+    ("node3", Level::Node),
+];
+
+const SELECT: &str = "SELECT a FROM t";
+const INSERT: &str = "INSERT INTO t VALUES (2)";
+
+struct Row {
+    message: Vec<u8>,
+    needs: Level,
+    /// It is sent with `sales` open, and with [`SELECT`] and [`INSERT`] prepared as statements 0 and 1.
+    has_session: bool,
+}
+
+/// Returns the table. The administrative requests name no member, so they change nothing when they are allowed.
+fn table() -> Vec<Row> {
+    use Level::{Admin, Certificate, Node, Read, Write};
+    use Request as R;
+
+    let (id, address, db) = (99, &b"127.0.0.1:1"[..], 0);
+    let without_session = [
+        (encode(&R::Leader), Certificate),
+        (encode(&R::ReadIndex), Certificate),
+        (encode(&R::Client { id }), Certificate),
+        (encode(&R::Cluster { format: 1 }), Certificate),
+        (encode(&R::Databases), Certificate),
+        (encode(&R::Status), Certificate),
+        (encode(&R::Statements), Certificate),
+        (encode(&R::Describe { format: 0 }), Certificate),
+        (encode(&R::Identity), Certificate),
+        (encode(&R::Interrupt { db: 0 }), Certificate),
+        (restrict(Rights::all()), Certificate),
+        (open(b"sales", 0), Read),
+        (open(b"sales", 1), Read),
+        (encode(&R::Dump { name: b"sales" }), Read),
+        (encode(&R::EndStatement { id: u64::MAX }), Admin),
+        (encode(&R::Add { id: 1, address }), Admin),
+        (encode(&R::Move { id, address }), Admin),
+        (encode(&R::Assign { id, role: 0 }), Admin),
+        (encode(&R::Promote { id }), Admin),
+        (encode(&R::Remove { id }), Admin),
+        (encode(&R::Transfer { id }), Admin),
+        (encode(&R::Weight { weight: 0 }), Admin),
+        (encode(&R::Connect { id, address }), Node),
+    ];
+    let with_session = [
+        (prepare(SELECT), Read),
+        (
+            encode(&R::Query {
+                db,
+                stmt: 0,
+                params: no_params(),
+            }),
+            Read,
+        ),
+        (
+            encode(&R::Query {
+                db,
+                stmt: 1,
+                params: no_params(),
+            }),
+            Write,
+        ),
+        (
+            encode(&R::Exec {
+                db,
+                stmt: 1,
+                params: no_params(),
+            }),
+            Write,
+        ),
+        (encode(&R::Finalize { db, stmt: 0 }), Read),
+        (query_sql(SELECT), Read),
+        (query_sql(INSERT), Write),
+        (exec_sql("BEGIN; COMMIT"), Read),
+        (exec_sql(INSERT), Write),
+        (batch(SELECT, true), Read),
+        (batch(SELECT, false), Read),
+        (batch(INSERT, false), Write),
+    ];
+    let row = |has_session| {
+        move |(message, needs)| Row {
+            message,
+            needs,
+            has_session,
+        }
+    };
+    let rows = without_session.into_iter().map(row(false));
+    rows.chain(with_session.into_iter().map(row(true)))
+        .collect()
+}
+
+fn restrict(rights: Rights) -> Vec<u8> {
+    let (name, mut message) = ("user".to_owned(), Vec::new());
+    Restrict { name, rights }.encode(&mut message);
+    message
+}
+
+/// Checks one cell of the table. An error is worth another attempt, because leadership may move under load.
+fn check(row: &Row, mut wire: Wire, has: Level) -> Result<(), String> {
+    let mut ask = |message: &[u8]| wire.ask(message).map_err(|error| error.to_string());
+    let mut leads = false;
+    if row.has_session {
+        // A follower only opens a database read-only.
+        leads = ask(&open(b"sales", 0))?.is_none();
+        for message in [open(b"sales", 1), prepare(SELECT), prepare(INSERT)] {
+            ask(&message)?;
+        }
+    }
+    let got = ask(&row.message)?;
+    let code = got.as_ref().map(|(code, _)| *code);
+    let is_expected = match row.needs {
+        _ if row.has_session && has < Level::Read => matches!(code, Some(12 | 10250)),
+        Level::Read if has < row.needs => got == refused(NO_READ),
+        Level::Write if has < row.needs => got == refused(NO_WRITE),
+        Level::Admin | Level::Node if has < row.needs => got == refused(NO_ADMIN),
+        Level::Write if !leads => code == Some(8),
+        _ if row.has_session => got.is_none(),
+        Level::Admin => code != Some(23),
+        _ => matches!(code, None | Some(10250)),
+    };
+    assert!(
+        has >= row.needs || got.is_some(),
+        "allowed: {:?}",
+        row.message
+    );
+    is_expected.then_some(()).ok_or(format!("{got:?}"))
+}
+
+/// Returns whether a connection stays open after CONNECT, which has no response.
+fn is_taken_for_node(row: &Row, mut wire: Wire, patience: Duration) -> bool {
+    let stream = &mut wire.0;
+    stream.stream.set_read_timeout(Some(patience)).expect("set");
+    stream.write_all(&row.message).expect("sent");
+    let read = stream.read(&mut [0]);
+    read.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+}
+
+#[test]
+fn every_request_needs_its_right() {
+    needs!(Kind::Dq);
+    let ca = Ca::new();
+    let servers = ca.three();
+    for server in &servers {
+        for (name, has) in CLIENTS {
+            let connect = || Wire::connect(&ca.files(name), server).expect("connected");
+            for row in table() {
+                if row.needs == Level::Node && has >= Level::Admin {
+                    let is_node = has == Level::Node;
+                    let patience = if is_node {
+                        Duration::from_millis(200)
+                    } else {
+                        TIMEOUT
+                    };
+                    assert_eq!(
+                        is_taken_for_node(&row, connect(), patience),
+                        is_node,
+                        "{name}"
+                    );
+                    continue;
+                }
+                retry(TIMEOUT, || {
+                    let checked = check(&row, connect(), has);
+                    checked.map_err(|got| format!("{name}: {:?}: {got}", row.message))
+                });
+            }
+        }
+    }
+}
+
+#[test]
+fn no_request_passes_without_a_valid_certificate() {
+    needs!(Kind::Dq);
+    let ca = Ca::new();
+    ca.cert("client revoked --admin").succeeds();
+    ca.cert("revoke revoked").succeeds();
+    let stranger = Files {
+        ca: ca.path("ca.crt"),
+        ..Authority::new().issue(&ca.path("stranger"), &["dq"], Flaw::None)
+    };
+    for server in &ca.three() {
+        for row in table() {
+            for files in [&ca.files("revoked"), &stranger] {
+                let got = Wire::connect(files, server).and_then(|mut wire| wire.ask(&row.message));
+                assert!(got.is_err(), "{files:?}: {:?}: {got:?}", row.message);
+            }
+            let mut plain = TcpStream::connect(server.address()).expect("connected");
+            let bytes = [&PROTOCOL_V1.to_le_bytes()[..], &row.message].concat();
+            plain.write_all(&bytes).expect("sent");
+            let frame = Frame::read(plain).expect("a response");
+            let message = b"this node takes connections with TLS only";
+            assert_eq!(frame.response(), Ok(Response::Failure { code: 1, message }));
+        }
+    }
+}
+
+/// Asks the node itself which types it knows, so that this also covers those that are not variants of [`Request`].
+#[test]
+fn table_has_every_request_type() {
+    needs!(Kind::Dq);
+    let ca = Ca::new();
+    let server = ca.single(&[]);
+    let key = |kind, schema| (kind, schema == SCHEMA_DQ && kind != request_type::CONNECT);
+    let headers = table()
+        .into_iter()
+        .map(|row| Header::decode(&row.message).expect("a header"));
+    let listed: Vec<_> = headers.map(|it| key(it.kind, it.schema)).collect();
+
+    let connect = || Wire::connect(&ca.files("outsider"), &server).expect("connected");
+    let mut wire = connect();
+    for kind in 0..=u8::MAX {
+        for schema in [0, 1, SCHEMA_DQ] {
+            let message = [[1, 0, 0, 0, kind, schema, 0, 0], [0; 8]].concat();
+            let got = wire.ask(&message);
+            let is_unknown = matches!(&got, Ok(Some((_, why))) if why.starts_with("unrecognized"));
+            assert!(
+                is_unknown != listed.contains(&key(kind, schema)) || is_unknown && schema == 1,
+                "type {kind} with schema {schema} is missing from the table: {got:?}"
+            );
+            if got.is_err() {
+                wire = connect();
+            }
+        }
+    }
+    // Several of dq's requests are formats of CLUSTER.
+    let rows = table();
+    for format in 2..=u64::from(u8::MAX) {
+        let header = [1, 0, 0, 0, request_type::CLUSTER, SCHEMA_DQ, 0, 0];
+        let message = [header, format.to_le_bytes()].concat();
+        let got = wire.ask(&message);
+        let is_unknown = matches!(&got, Ok(Some((1005, _))));
+        let is_listed = rows.iter().any(|row| row.message[4..16] == message[4..]);
+        assert!(
+            is_unknown != is_listed,
+            "format {format} is missing from the table: {got:?}"
+        );
+        if got.is_err() {
+            wire = connect();
+        }
+    }
+}
+
+#[test]
+fn lists_show_only_readable_databases() {
+    needs!(Kind::Dq);
+    let ca = Ca::new();
+    ca.cert("client auditor --read *").succeeds();
+    let server = ca.single(&[]);
+    let _open = ["sales", "other"].map(|database| {
+        let mut connection = ca.pool("admin", &server, database).get().expect("open");
+        connection.execute("BEGIN", ()).expect("begun");
+        connection
+    });
+    for (name, expected) in [
+        ("reader", &["sales"][..]),
+        ("outsider", &["other"]),
+        ("auditor", &["other", "sales"]),
+        ("admin", &["other", "sales"]),
+    ] {
+        let cluster = ca.cluster(name, &server);
+        let databases = cluster.databases().expect("listed");
+        let names: Vec<_> = databases.iter().map(|it| &it.name).collect();
+        assert_eq!(names, expected, "{name}");
+
+        let statements = cluster.statements_at(server.address()).expect("listed");
+        let mut names: Vec<_> = statements.iter().flatten().map(|it| &it.database).collect();
+        names.sort();
+        assert_eq!(names, expected, "{name}");
+
+        let status = cluster.status_at(server.address()).expect("a status");
+        let bytes = databases.iter().map(|it| it.bytes).sum();
+        assert_eq!(status.map(|it| it.database_bytes), Some(bytes), "{name}");
+    }
+    // A refusal does not reveal whether the database exists.
+    fails_with(23, ca.cluster("reader", &server).dump("absent"));
+
+    let absent = ca.pool("auditor", &server, "absent");
+    assert_eq!(absent.number("SELECT count(*) FROM sqlite_master"), 0);
+    fails_with(23, absent.execute("CREATE TABLE t (a)", ()));
+    let names = ca.cluster("admin", &server).database_names();
+    assert_eq!(names.expect("listed"), [b"other", b"sales"]);
+}
+
+#[test]
+fn restrict_only_narrows() {
+    needs!(Kind::Dq);
+    let ca = Ca::new();
+    let server = ca.single(&[]);
+    let reads = || Rights::none().with(Right::Read(b"sales"));
+    let narrowed = ca.config("node1").restrict("bob", reads());
+    let pool = |database| {
+        narrowed
+            .clone()
+            .connect_lazy(testutil::store([&server]), database)
+    };
+    assert_eq!(pool("sales").number(SELECT), 1);
+    assert_eq!(
+        fails_with(23, pool("sales").execute(INSERT, ())).message(),
+        NO_WRITE
+    );
+    wait_for_log(
+        TIMEOUT,
+        &server,
+        "refused \"bob\" through \"node1\" at 127.0.0.1:",
+    );
+    fails_with(23, pool("other").query_one::<i64>(SELECT, ()));
+    let cluster = Cluster::new(narrowed.clone(), testutil::store([&server]));
+    fails_with(23, cluster.remove(99));
+    fails_with(23, cluster.dump_from(server.address(), "other"));
+
+    for (name, first) in [("reader", Rights::all()), ("node1", reads())] {
+        let mut wire = Wire::connect(&ca.files(name), &server).expect("connected");
+        for message in [restrict(first), restrict(Rights::all()), open(b"sales", 0)] {
+            assert_eq!(wire.ask(&message).expect("a response"), None);
+        }
+        assert_eq!(wire.execute(INSERT), refused(NO_WRITE));
+        let late = wire.ask(&restrict(Rights::none())).expect("a response");
+        assert_eq!(late.map(|(code, _)| code), Some(21));
+    }
+}
+
+#[test]
+fn c_leader_fails_restricted_sessions_and_is_reported() {
+    needs!(Kind::C, Kind::Dq);
+    let server = testutil::start(Kind::C, Options::default());
+    let config = Config::new().restrict("bob", Rights::none().with_read_all());
+    let error = config
+        .connect(testutil::store([&server]), "sales")
+        .expect_err("unsupported");
+    assert_eq!(error.kind(), ErrorKind::Unsupported, "{error}");
+    retry(TIMEOUT, || {
+        let (_, text) = dq_server(["status", "--server", server.address()]).outcome();
+        let is_reported = text.contains("runs C dqlite, which checks no access rights");
+        is_reported.then_some(()).ok_or(text)
+    });
+}
+
+#[test]
+fn refusals_are_counted_and_logged_at_a_limited_rate() {
+    needs!(Kind::Dq);
+    let ca = Ca::new();
+    let metrics = free_address().expect("an address");
+    let server: Server = ca.single(&["--metrics", &metrics]);
+    let mut wire = Wire::open(&ca.files("reader"), &server);
+    let took = testutil::time(|| {
+        for _ in 0..100 {
+            assert_eq!(
+                wire.execute("INSERT INTO t VALUES ('secret')"),
+                refused(NO_WRITE)
+            );
+        }
+    });
+    assert_contains!(
+        http::get(&metrics, "/metrics").body,
+        "\ndq_access_refusals_total 100\n"
+    );
+    wait_for_log(TIMEOUT, &server, NO_WRITE);
+    let log = server.log();
+    let lines = log.matches("refused \"reader\" at 127.0.0.1:").count() as u64;
+    assert!((1..=took.as_secs() + 2).contains(&lines), "{log}");
+    assert!(!log.contains("secret"), "{log}");
+}

@@ -1,0 +1,182 @@
+//! Revocation lists.
+
+use std::fs;
+
+use compat_tests::servers::{find_in_path_or_skip, free_address};
+use compat_tests::testutil::{retry, wait_for, wait_for_log};
+use compat_tests::{assert_contains, needs, or_return};
+
+use super::*;
+
+#[track_caller]
+fn is_revoked(ca: &Ca, name: &str, server: &Server) {
+    retry(TIMEOUT, || {
+        match ca.cluster(name, server).describe(server.address()) {
+            Err(error) if error.message().contains("our certificate has been revoked") => Ok(()),
+            other => Err(other),
+        }
+    });
+}
+
+#[test]
+fn revocation_closes_connections_and_rolls_back() {
+    needs!(Kind::Dq);
+    let ca = Ca::new();
+    let server = ca.single(&[]);
+    let mut reader = Wire::open(&ca.files("reader"), &server);
+    let mut writer = Wire::open(&ca.files("writer"), &server);
+    assert_eq!(writer.execute("BEGIN; DELETE FROM t"), None);
+
+    ca.cert("revoke writer.crt")
+        .succeeds_with("revoked writer.crt");
+    wait_for_log(TIMEOUT, &server, "refused \"writer\" at 127.0.0.1:");
+    assert!(writer.ask(&exec_sql("COMMIT")).is_err());
+    is_revoked(&ca, "writer", &server);
+    wait_for_log(
+        TIMEOUT,
+        &server,
+        "refused the revoked certificate of \"writer\"",
+    );
+    assert_eq!(
+        reader.ask(&query_sql("SELECT 1")).expect("still open"),
+        None
+    );
+    let admin = ca.pool("admin", &server, "sales");
+    assert_eq!(admin.run("UPDATE t SET a = 2").rows_affected, 1);
+
+    // Earlier entries stay in the list.
+    ca.cert("revoke reader").succeeds_with("with 2 revoked");
+    ca.cert("revoke reader").succeeds_with("already revoked");
+    is_revoked(&ca, "reader", &server);
+    is_revoked(&ca, "writer", &server);
+}
+
+#[test]
+fn revoked_node_receives_no_more_data() {
+    needs!(Kind::Dq);
+    let ca = Ca::new();
+    let servers = ca.three();
+    let cluster = ca.cluster("admin", &servers[0]);
+    let leader = retry(TIMEOUT, || cluster.leader()).id;
+    let (revoked, others): (Vec<_>, Vec<_>) =
+        servers.iter().partition(|it| it.id() == leader % 3 + 1);
+    ca.cert(&format!("revoke node{}", revoked[0].id()))
+        .succeeds();
+    // A node whose own certificate is listed still applies the list.
+    wait_for_log(TIMEOUT, revoked[0], "the certificate has been revoked");
+    for server in &others {
+        is_revoked(&ca, &format!("node{}", revoked[0].id()), server);
+    }
+    wait_for(TIMEOUT, "the leader has lost the node", || {
+        let status = |it: &&Server| cluster.status_at(it.address()).ok().flatten();
+        let mut statuses = others.iter().filter_map(status);
+        statuses.any(|it| it.silent.contains(&revoked[0].id()))
+    });
+    ca.pool("admin", others[0], "later")
+        .run_until_done("CREATE TABLE IF NOT EXISTS t (a)");
+    // This client has no revocation list, so it still talks to the node.
+    testutil::fails_with(1002, cluster.dump_from(revoked[0].address(), "later"));
+}
+
+/// Returns broken lists, each with a part of its error message.
+fn broken_lists(ca: &Ca) -> Vec<(Vec<u8>, &'static str)> {
+    let good = fs::read(ca.path("ca.crl")).expect("it is there");
+    // Its CA has the same name, but another key.
+    let foreign = fs::read(Ca::new().path("ca.crl")).expect("it is there");
+    let garbage = b"-----BEGIN X509 CRL-----\nMAA=\n-----END X509 CRL-----\n";
+    vec![
+        (Vec::new(), "holds no revocation list"),
+        (
+            fs::read(ca.path("ca.crt")).expect("it is there"),
+            "holds no revocation list",
+        ),
+        (good[..good.len() / 2].to_vec(), "list 1 is truncated"),
+        (
+            [&good, &garbage[..]].concat(),
+            "list 2 is not a well-formed",
+        ),
+        (foreign, "list 1 is not signed by any of the trusted CAs"),
+    ]
+}
+
+#[test]
+fn broken_list_fails_the_start_and_is_ignored_at_a_reload() {
+    needs!(Kind::Dq);
+    let ca = Ca::new();
+    ca.cert("revoke writer").succeeds();
+    let server = ca.single(&[]);
+    let list = ca.path("ca.crl");
+    let run = || {
+        let mut run = dq_server(["run", "--address", &free_address().expect("an address")]);
+        run.arg("--dir")
+            .arg(ca.path("data"))
+            .arg("--tls-crl")
+            .arg(&list);
+        run.args(ca.files("node2").arguments());
+        run
+    };
+    for (bytes, why) in broken_lists(&ca) {
+        fs::write(&list, &bytes).expect("written");
+        let why = format!("ca.crl: {why}");
+        run().fails_with(&why);
+        ca.cert("revoke reader").fails_with(&why);
+        assert!(fs::read(&list).expect("it is there") == bytes);
+        wait_for_log(TIMEOUT, &server, &why);
+        is_revoked(&ca, "writer", &server);
+        assert_eq!(
+            ca.pool("reader", &server, "sales")
+                .number("SELECT a FROM t"),
+            1
+        );
+    }
+    fs::remove_file(&list).expect("removed");
+    run().fails_with("ca.crl: No such file");
+    wait_for_log(TIMEOUT, &server, "ca.crl: No such file");
+    is_revoked(&ca, "writer", &server);
+
+    ca.cert("revoke node2").succeeds();
+    run().fails_with("it has been revoked");
+}
+
+#[test]
+fn revoke_takes_only_certificates_of_its_ca() {
+    needs!(Kind::Dq);
+    let (ca, other) = (Ca::new(), Ca::new());
+    let before = fs::read(ca.path("ca.crl")).expect("it is there");
+    let mut foreign = ca.cert("revoke reader");
+    foreign
+        .arg(other.path("reader.crt"))
+        .fails_with("was not issued by the CA");
+    ca.cert("revoke ca")
+        .fails_with("is the CA's own certificate");
+    ca.cert("revoke nobody").fails_with("nobody: No such file");
+    assert!(fs::read(ca.path("ca.crl")).expect("it is there") == before);
+}
+
+#[test]
+fn lists_are_interchangeable_with_openssl() {
+    needs!(Kind::Dq);
+    let program = or_return!(find_in_path_or_skip("openssl"));
+    let ca = Ca::new();
+    let openssl = |arguments: &str| {
+        let mut command = Command::new(&program);
+        command.args(arguments.split(' ')).current_dir(ca.0.path());
+        command
+    };
+    ca.cert("revoke writer").succeeds();
+    let verify = "verify -x509_strict -crl_check -CAfile ca.crt -CRLfile ca.crl";
+    openssl(&format!("{verify} reader.crt")).succeeds();
+    openssl(&format!("{verify} writer.crt")).fails_with("certificate revoked");
+
+    // Without a CRL number, openssl writes a list of version 1.
+    let config = "[ca]\ndefault_ca = own\n[own]\ndatabase = index\ndefault_md = sha256\ndefault_crl_days = 1\n";
+    fs::write(ca.path("config"), config).expect("written");
+    fs::write(ca.path("index"), "").expect("written");
+    let as_ca = "ca -config config -cert ca.crt -keyfile ca.key";
+    openssl(&format!("{as_ca} -revoke reader.crt")).succeeds();
+    openssl(&format!("{as_ca} -gencrl -out list.pem")).succeeds();
+    openssl("crl -in list.pem -outform DER -out ca.crl").succeeds();
+    let server = ca.single(&[]);
+    is_revoked(&ca, "reader", &server);
+    assert_contains!(ca.command("writer", &server, "status").succeeds(), "leads");
+}
