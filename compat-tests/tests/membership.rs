@@ -16,6 +16,8 @@ use compat_tests::testutil::{Sql, TIMEOUT, retry, wait_for, wait_until};
 use compat_tests::{assert_contains, http, needs};
 use dq_client::{Cluster, Config, MemStore, Member, Pool, Role};
 use dq_wire::raft_rpc::Greeting;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use tempfile::TempDir;
 
 /// A node as an operator runs it: a command line, and a directory.
@@ -83,14 +85,24 @@ impl Machine {
         fs::read_to_string(self.root.path().join("log")).unwrap_or_default()
     }
 
-    /// Waits until the process ends, and returns its log.
+    fn signal(&self, signal: Signal) {
+        let pid = self.child.as_ref().expect("it was started").id();
+        kill(Pid::from_raw(pid.cast_signed()), signal).expect("our own child");
+    }
+
+    /// Waits until the process fails, and returns its log.
     fn refusal(&mut self) -> String {
+        self.exits_with(1)
+    }
+
+    /// Waits until the process ends, and returns its log.
+    fn exits_with(&mut self, code: i32) -> String {
         let mut child = self.child.take().expect("it was started");
         let status = retry(TIMEOUT, || {
             let status = child.try_wait().expect("our own child");
             status.ok_or_else(|| self.log())
         });
-        assert_eq!(status.code(), Some(1));
+        assert_eq!(status.code(), Some(code));
         self.log()
     }
 
@@ -581,6 +593,24 @@ fn sole_voter_copy_waits_for_its_original() {
     drop(paused);
     copy.start();
     assert_eq!(count(std::slice::from_ref(&copy)), 0);
+}
+
+#[test]
+fn moved_sole_voter_stops_on_sigterm_while_it_waits() {
+    needs!(Kind::Dq);
+    let mut machines = voter_and_standby();
+    let mut moved = stop_and_copy(&mut machines[0]);
+    moved.start();
+    moved.waits_for("has moved from");
+    moved.signal(Signal::SIGHUP);
+    moved.signal(Signal::SIGTERM);
+    let log = moved.exits_with(0);
+    assert_contains!(log, "SIGTERM: stopping before the node has started");
+    assert!(!log.contains("leader of term"), "{log}");
+    // Its directory is still usable.
+    machines[0].root = std::mem::replace(&mut moved.root, TempDir::new().expect("there is room"));
+    machines[0].start();
+    assert_eq!(count(&machines), 0);
 }
 
 #[test]

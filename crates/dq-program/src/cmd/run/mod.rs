@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use crossbeam_channel::{Receiver, unbounded};
+use crossbeam_channel::{Receiver, bounded, select_biased, unbounded};
 use dq_raft::{OpenError, RecoverError, SnapshotError};
 use dq_server::internals::address::check_reachable;
 use dq_server::{
@@ -227,7 +227,8 @@ pub(crate) fn serve(run: &Run) -> Result<()> {
     if let Some(url) = http.url(&run.address) {
         builder = builder.http_url(url).reserve_files(http.files_max());
     }
-    let node = builder.start().map_err(|error| explain(&error, run))?;
+    let started = exit_on_signal(&signals, tls.as_ref(), || builder.start())?;
+    let node = started.map_err(|error| explain(&error, run))?;
     log::info!(
         "node {} starts at {}: dq {}, data in {}",
         node.id(),
@@ -319,6 +320,38 @@ fn explain(error: &StartError, run: &Run) -> String {
         }
         other => other.to_string(),
     }
+}
+
+/// Runs `start`, which can take many seconds, and exits the process if it is told to stop meanwhile. A node that is
+/// starting has nothing to hand over, and its directory is crash-safe.
+fn exit_on_signal<T>(
+    signals: &Receiver<Signal>,
+    tls: Option<&TlsConfig>,
+    start: impl FnOnce() -> T,
+) -> std::io::Result<T> {
+    let (starting, started) = bounded::<()>(0);
+    let watch = || {
+        loop {
+            select_biased! {
+                recv(started) -> _ => return,
+                recv(signals) -> signal => match signal {
+                    Ok(Signal::SIGHUP) => tls.map_or((), TlsConfig::reload),
+                    Ok(signal) => {
+                        log::info!("{signal}: stopping before the node has started");
+                        std::process::exit(0);
+                    }
+                    Err(_) => return,
+                },
+            }
+        }
+    };
+    std::thread::scope(|scope| {
+        // Dropping this ends the thread, even if `start` panics.
+        let _starting = starting;
+        let thread = std::thread::Builder::new().name("dq-starting".to_owned());
+        thread.spawn_scoped(scope, watch)?;
+        Ok(start())
+    })
 }
 
 /// Starts a thread that forwards these signals, which all threads must have blocked.
