@@ -863,6 +863,31 @@ fn standalone_cluster_refuses_to_join_another() {
 }
 
 #[test]
+fn joining_node_ignores_another_cluster_that_lists_its_address() {
+    needs!(Kind::Dq);
+    let (mut wanted, mut other) = (voter_and_standby(), voter_and_standby());
+    let before = members(&other);
+    wait_for(TIMEOUT, "the standby has the log", || {
+        let members = cluster(&wanted).members_at(&wanted[1].address);
+        members.is_ok_and(|members| members.len() == 2)
+    });
+    // Only the other cluster has a leader that could add the node.
+    wanted[0].kill();
+    other[1].kill();
+    let mut new = Machine::new(&other[1].address, &["--join", &wanted[1].address]);
+    new.start();
+    new.waits_for(&format!("at {}: it expects node", other[0].address));
+    // Leave time for two rounds of probes, in which nothing must happen.
+    thread::sleep(Duration::from_secs(7));
+    assert_eq!(members(&other[..1]), before);
+    wanted[0].start();
+    wait_for(TIMEOUT, "it has joined", || {
+        members(&wanted).iter().any(|m| m.address == new.address)
+    });
+    assert_eq!(members(&other[..1]), before);
+}
+
+#[test]
 fn moved_member_is_found_at_its_new_address() {
     needs!(Kind::Dq);
     let mut machines = three();

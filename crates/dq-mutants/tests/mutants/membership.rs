@@ -2,16 +2,21 @@
 
 use std::collections::BTreeSet;
 
+use dq_client::Member;
 use dq_fuzz::harness::{Harness, Setup};
 use dq_raft::log::identity::ClusterId;
 use dq_raft::testutil::{bootstrapped, configuration, options};
 use dq_raft::{ChangeError, ChangeToken, Driver, Effect};
+use dq_server::internals::plan::{NodeView, asks_claimant};
 use dq_wire::Role;
 use dq_wire::raft_rpc::Greeting;
 
 use crate::{cases, is_found};
 
 cases! {
+    claimant_overrides_join: JoinClaimant => |mutant| {
+        is_found(mutant, 1, |_| asks_claimant_despite_join().then(|| "it asks the other cluster".to_owned()));
+    };
     left_out_id_rejected_forever: LeftOutForEver => |mutant| {
         is_found(mutant, 1, |_| (!admits_left_out_id(true)).then(|| "it is refused".to_owned()));
     };
@@ -21,6 +26,22 @@ cases! {
     stuck_promotion_blocks_operator: PromotionLocksOut => |mutant| {
         is_found(mutant, 1, |_| remove_during_promotion().err().map(|error| error.to_string()));
     };
+}
+
+/// Returns whether a new node turns to a cluster that lists its address, although the one in `--join` responds. The
+/// simulator cannot show this, because its nodes never ask to be added.
+fn asks_claimant_despite_join() -> bool {
+    let (wanted, claimant) = ("10.0.0.1:9000", "10.0.1.1:9000");
+    let view = NodeView {
+        address: wanted.to_owned(),
+        members: vec![Member {
+            id: 1,
+            address: wanted.to_owned(),
+            role: Role::Voter,
+        }],
+        ..NodeView::default()
+    };
+    asks_claimant(claimant, &[wanted], &[view])
 }
 
 /// Returns whether a recovered node keeps a Raft stream from an id that the recovery has left out. The sender has joined

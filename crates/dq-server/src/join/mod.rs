@@ -252,12 +252,8 @@ impl Joiner {
             .map(|(address, _)| *address)
             .collect();
         let mut views: Vec<NodeView> = responses.into_iter().flatten().flatten().collect();
-        // A cluster that this node was told to join comes before one that merely lists its address.
-        let has_cluster = views.iter().any(|view| !view.members.is_empty());
-        if let Some(claimant) = self
-            .claimant
-            .as_deref()
-            .filter(|claimant| !has_cluster && !asked.contains(claimant))
+        if let Some(claimant) = self.claimant.as_deref()
+            && plan::asks_claimant(claimant, &asked, &views)
         {
             match self.probe.cluster_view(claimant) {
                 // This node was not told to join that cluster, so ignore it unless it lists our address.

@@ -600,6 +600,13 @@ fn still_dialled(working: &NodeView, Member { id, address, .. }: &Member) -> Str
     )
 }
 
+/// Returns whether to probe `claimant`, a node that lists this one as a member, given the `views` of the nodes that were
+/// `asked`. A cluster that this node was told to join comes before one that merely lists its address.
+pub fn asks_claimant(claimant: &str, asked: &[&str], views: &[NodeView]) -> bool {
+    let has_cluster = views.iter().any(|view| !view.members.is_empty());
+    !has_cluster && !asked.contains(&claimant)
+}
+
 /// Returns the members that these nodes know. If any node is in our cluster, the others are ignored, because `--peers`
 /// may name machines that have long since been repurposed.
 pub fn members_to_ask(local_node: &LocalNode, views: &[NodeView]) -> Vec<Member> {
