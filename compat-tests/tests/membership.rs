@@ -335,14 +335,9 @@ fn excluded_members_exit_when_the_recovered_node_starts() {
     left_out_members_end(true);
 }
 
-#[test]
-fn excluded_members_exit_after_the_recovered_node_was_replaced() {
-    needs!(Kind::Dq);
-    let mut old = three();
-    let id = member_at(&old, 0).id;
-    old.iter_mut().for_each(Machine::kill);
-    recover_alone(&old[0], id).succeeds();
-    let mut new = vec![old.remove(0)];
+/// Starts a recovered machine, adds two more, and replaces the first under a new id.
+fn grow_and_replace(survivor: Machine, id: u64) -> Vec<Machine> {
+    let mut new = vec![survivor];
     for _ in 0..2 {
         let address = free_address().expect("a port");
         new.push(Machine::new(&address, &["--join", &new[0].address]));
@@ -356,6 +351,17 @@ fn excluded_members_exit_after_the_recovered_node_was_replaced() {
     wait_for(TIMEOUT, "the node is replaced", || {
         wait_for_voters(&new).iter().all(|member| member.id != id)
     });
+    new
+}
+
+#[test]
+fn excluded_members_exit_after_the_recovered_node_was_replaced() {
+    needs!(Kind::Dq);
+    let mut old = three();
+    let id = member_at(&old, 0).id;
+    old.iter_mut().for_each(Machine::kill);
+    recover_alone(&old[0], id).succeeds();
+    let new = grow_and_replace(old.remove(0), id);
     old.iter_mut().for_each(Machine::start);
     for machine in &mut old {
         assert_contains!(
@@ -363,6 +369,32 @@ fn excluded_members_exit_after_the_recovered_node_was_replaced() {
             &new[0].address,
             "was recovered from this one"
         );
+    }
+}
+
+#[test]
+fn suspended_members_warn_after_the_recovered_node_was_replaced() {
+    needs!(Kind::Dq);
+    let mut old = three();
+    let id = member_at(&old, 0).id;
+    let mut survivor = old.remove(0);
+    old.iter().for_each(|m| m.signal(Signal::SIGSTOP));
+    survivor.kill();
+    // Unlike a suspended machine, a stopped process accepts connections, which makes `recover` refuse.
+    recover_alone(&survivor, id).arg("--force").succeeds();
+    let _new = grow_and_replace(survivor, id);
+    old.iter().for_each(|m| m.signal(Signal::SIGCONT));
+    wait_for(TIMEOUT, "one of them warns", || {
+        let mut logs = old.iter().map(Machine::log);
+        logs.any(|log| log.contains("was recovered from this one"))
+    });
+    // The documented remedy.
+    old.iter_mut().for_each(Machine::kill);
+    for machine in &mut old {
+        machine.start();
+        let log = machine.refusal();
+        let last = log.lines().last().expect("a reason");
+        assert_contains!(last, "was recovered from this one");
     }
 }
 
