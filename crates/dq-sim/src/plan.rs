@@ -114,6 +114,8 @@ pub struct Plan {
     pub early_log: bool,
     /// Per mille of cluster discovery probes that get no response. As many responses again are delayed.
     pub lost_questions: u64,
+    /// After [`Fault::LeftOut`], the recovered node has a new id by the time the others return.
+    pub new_id_after_recovery: bool,
 }
 
 /// Bounds on the memory of nodes.
@@ -259,6 +261,7 @@ impl Plan {
             peers,
             early_log: false,
             lost_questions,
+            new_id_after_recovery: false,
         };
         let mut others = rng.aside(6);
         plan.choose_programs(&mut others);

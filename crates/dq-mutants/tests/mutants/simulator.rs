@@ -425,6 +425,11 @@ found! {
         slow_operators(plan);
         plan.faults = vec![Fault::LeftOut];
     };
+    left_out_members_start_after_replacement: StartBesideSuccessor within 10, |plan| {
+        slow_operators(plan);
+        plan.new_id_after_recovery = true;
+        plan.faults = vec![Fault::LeftOut];
+    };
     second_cluster_keeps_running: AloneGoesOn within 10, |plan| {
         slow_operators(plan);
         plan.faults = vec![Fault::FirstAlone];

@@ -110,6 +110,10 @@ impl World {
         if self.seed.is_multiple_of(4) {
             self.ask_voters_without_logs(best);
         }
+        if self.plan.new_id_after_recovery {
+            self.give_new_id(best);
+            self.shared.borrow_mut().ids[best] = self.nodes[best].local_node.id;
+        }
         self.recover(best, &self.only(best));
         for node in (0..self.plan.nodes).filter(|node| *node != best) {
             let away = self.rng.below(10 * SECOND);
@@ -164,6 +168,15 @@ impl World {
         Configuration {
             servers: vec![Server { id, address, role }],
         }
+    }
+
+    /// Changes the id of a node that is about to be recovered. That gives the same state as when a new node joins the
+    /// recovered cluster at this address, and is left alone in it.
+    fn give_new_id(&mut self, node: usize) {
+        let slot = &mut self.nodes[node];
+        slot.local_node.id += NEXT_ID;
+        slot.claims = Claims::default();
+        identity::write(&slot.disk, slot.local_node.id).expect("the disk is intact");
     }
 
     /// Gives a stopped node new members.
@@ -232,10 +245,7 @@ impl World {
             // It gets another address, but is then started with its usual command.
             ELSEWHERE.clone_into(&mut members.servers[0].address);
         } else if is_member && self.seed % 4 == 2 {
-            // The same state as when a new node joins the recovered cluster at this address, and is left alone in it.
-            let slot = &mut self.nodes[node];
-            (slot.local_node.id, slot.claims) = (id + NEXT_ID, Claims::default());
-            identity::write(&slot.disk, slot.local_node.id).expect("the disk is intact");
+            self.give_new_id(node);
             members = self.only(node);
         } else if is_refused {
             // The administrator removes the member, and does not add its successor yet.
