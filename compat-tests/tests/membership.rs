@@ -16,6 +16,8 @@ use compat_tests::testutil::{Sql, TIMEOUT, retry, wait_for, wait_until};
 use compat_tests::{assert_contains, http, needs};
 use dq_client::{Cluster, Config, MemStore, Member, Pool, Role};
 use dq_wire::raft_rpc::Greeting;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use tempfile::TempDir;
 
 /// A node as an operator runs it: a command line, and a directory.
@@ -83,14 +85,24 @@ impl Machine {
         fs::read_to_string(self.root.path().join("log")).unwrap_or_default()
     }
 
-    /// Waits until the process ends, and returns its log.
+    fn signal(&self, signal: Signal) {
+        let pid = self.child.as_ref().expect("it was started").id();
+        kill(Pid::from_raw(pid.cast_signed()), signal).expect("our own child");
+    }
+
+    /// Waits until the process fails, and returns its log.
     fn refusal(&mut self) -> String {
+        self.exits_with(1)
+    }
+
+    /// Waits until the process ends, and returns its log.
+    fn exits_with(&mut self, code: i32) -> String {
         let mut child = self.child.take().expect("it was started");
         let status = retry(TIMEOUT, || {
             let status = child.try_wait().expect("our own child");
             status.ok_or_else(|| self.log())
         });
-        assert_eq!(status.code(), Some(1));
+        assert_eq!(status.code(), Some(code));
         self.log()
     }
 
@@ -323,14 +335,9 @@ fn excluded_members_exit_when_the_recovered_node_starts() {
     left_out_members_end(true);
 }
 
-#[test]
-fn excluded_members_exit_after_the_recovered_node_was_replaced() {
-    needs!(Kind::Dq);
-    let mut old = three();
-    let id = member_at(&old, 0).id;
-    old.iter_mut().for_each(Machine::kill);
-    recover_alone(&old[0], id).succeeds();
-    let mut new = vec![old.remove(0)];
+/// Starts a recovered machine, adds two more, and replaces the first under a new id.
+fn grow_and_replace(survivor: Machine, id: u64) -> Vec<Machine> {
+    let mut new = vec![survivor];
     for _ in 0..2 {
         let address = free_address().expect("a port");
         new.push(Machine::new(&address, &["--join", &new[0].address]));
@@ -344,6 +351,17 @@ fn excluded_members_exit_after_the_recovered_node_was_replaced() {
     wait_for(TIMEOUT, "the node is replaced", || {
         wait_for_voters(&new).iter().all(|member| member.id != id)
     });
+    new
+}
+
+#[test]
+fn excluded_members_exit_after_the_recovered_node_was_replaced() {
+    needs!(Kind::Dq);
+    let mut old = three();
+    let id = member_at(&old, 0).id;
+    old.iter_mut().for_each(Machine::kill);
+    recover_alone(&old[0], id).succeeds();
+    let new = grow_and_replace(old.remove(0), id);
     old.iter_mut().for_each(Machine::start);
     for machine in &mut old {
         assert_contains!(
@@ -351,6 +369,32 @@ fn excluded_members_exit_after_the_recovered_node_was_replaced() {
             &new[0].address,
             "was recovered from this one"
         );
+    }
+}
+
+#[test]
+fn suspended_members_warn_after_the_recovered_node_was_replaced() {
+    needs!(Kind::Dq);
+    let mut old = three();
+    let id = member_at(&old, 0).id;
+    let mut survivor = old.remove(0);
+    old.iter().for_each(|m| m.signal(Signal::SIGSTOP));
+    survivor.kill();
+    // Unlike a suspended machine, a stopped process accepts connections, which makes `recover` refuse.
+    recover_alone(&survivor, id).arg("--force").succeeds();
+    let _new = grow_and_replace(survivor, id);
+    old.iter().for_each(|m| m.signal(Signal::SIGCONT));
+    wait_for(TIMEOUT, "one of them warns", || {
+        let mut logs = old.iter().map(Machine::log);
+        logs.any(|log| log.contains("was recovered from this one"))
+    });
+    // The documented remedy.
+    old.iter_mut().for_each(Machine::kill);
+    for machine in &mut old {
+        machine.start();
+        let log = machine.refusal();
+        let last = log.lines().last().expect("a reason");
+        assert_contains!(last, "was recovered from this one");
     }
 }
 
@@ -581,6 +625,24 @@ fn sole_voter_copy_waits_for_its_original() {
     drop(paused);
     copy.start();
     assert_eq!(count(std::slice::from_ref(&copy)), 0);
+}
+
+#[test]
+fn moved_sole_voter_stops_on_sigterm_while_it_waits() {
+    needs!(Kind::Dq);
+    let mut machines = voter_and_standby();
+    let mut moved = stop_and_copy(&mut machines[0]);
+    moved.start();
+    moved.waits_for("has moved from");
+    moved.signal(Signal::SIGHUP);
+    moved.signal(Signal::SIGTERM);
+    let log = moved.exits_with(0);
+    assert_contains!(log, "SIGTERM: stopping before the node has started");
+    assert!(!log.contains("leader of term"), "{log}");
+    // Its directory is still usable.
+    machines[0].root = std::mem::replace(&mut moved.root, TempDir::new().expect("there is room"));
+    machines[0].start();
+    assert_eq!(count(&machines), 0);
 }
 
 #[test]
@@ -830,6 +892,31 @@ fn standalone_cluster_refuses_to_join_another() {
     own.arguments.clear();
     own.start();
     assert_eq!(count_in("mine", std::slice::from_ref(&own)), 0);
+}
+
+#[test]
+fn joining_node_ignores_another_cluster_that_lists_its_address() {
+    needs!(Kind::Dq);
+    let (mut wanted, mut other) = (voter_and_standby(), voter_and_standby());
+    let before = members(&other);
+    wait_for(TIMEOUT, "the standby has the log", || {
+        let members = cluster(&wanted).members_at(&wanted[1].address);
+        members.is_ok_and(|members| members.len() == 2)
+    });
+    // Only the other cluster has a leader that could add the node.
+    wanted[0].kill();
+    other[1].kill();
+    let mut new = Machine::new(&other[1].address, &["--join", &wanted[1].address]);
+    new.start();
+    new.waits_for(&format!("at {}: it expects node", other[0].address));
+    // Leave time for two rounds of probes, in which nothing must happen.
+    thread::sleep(Duration::from_secs(7));
+    assert_eq!(members(&other[..1]), before);
+    wanted[0].start();
+    wait_for(TIMEOUT, "it has joined", || {
+        members(&wanted).iter().any(|m| m.address == new.address)
+    });
+    assert_eq!(members(&other[..1]), before);
 }
 
 #[test]
