@@ -11,6 +11,7 @@ use compat_tests::tls::{Authority, Files, Flaw};
 use compat_tests::{assert_contains, http, needs};
 use dq_client::{Cluster, Config, ErrorKind, Right, Rights};
 use dq_wire::header::{PROTOCOL_V1, SCHEMA_DQ, request_type};
+use dq_wire::pages::{LockMode, Notification, PageRequest, VFS_PAGES, VersionId, message_type};
 use dq_wire::rights::Restrict;
 use dq_wire::{Header, Request, Response};
 
@@ -121,6 +122,76 @@ fn table() -> Vec<Row> {
     let rows = without_session.into_iter().map(row(false));
     rows.chain(with_session.into_iter().map(row(true)))
         .collect()
+}
+
+/// Returns the table's page requests, which are sent in a page session of `sales`. None of them commits anything.
+fn page_table() -> Vec<(Vec<u8>, Level)> {
+    let base = VersionId {
+        fingerprint: 0,
+        page_count: 1,
+    };
+    let commit = PageRequest::Commit {
+        base,
+        page_count: 1,
+        total: 0,
+        pages: Vec::new(),
+    };
+    let lock = |mode| PageRequest::Lock { mode, wait_ms: 0 };
+    let rows = [
+        (PageRequest::Pin { cached: None }, Level::Read),
+        (PageRequest::Read { first: 1, count: 1 }, Level::Read),
+        (PageRequest::Notify(Notification::Release), Level::Read),
+        (lock(LockMode::Plain), Level::Write),
+        (lock(LockMode::Pin(None)), Level::Write),
+        (lock(LockMode::Upgrade(base)), Level::Write),
+        (PageRequest::Write { pages: Vec::new() }, Level::Write),
+        (commit, Level::Write),
+    ];
+    let encoded = rows.into_iter().map(|(request, needs)| {
+        let mut message = Vec::new();
+        request.encode(&mut message);
+        (with_response(message), needs)
+    });
+    encoded.collect()
+}
+
+/// Appends a request to the only message that gets no response.
+fn with_response(mut message: Vec<u8>) -> Vec<u8> {
+    if message[4..6] == [message_type::NOTIFY, 0] {
+        Request::Leader.encode(&mut message);
+    }
+    message
+}
+
+#[test]
+fn every_page_request_needs_its_right() {
+    needs!(Kind::Dq);
+    let ca = Ca::new();
+    for server in &ca.three() {
+        for ((name, has), (message, needs)) in CLIENTS
+            .into_iter()
+            .flat_map(|client| page_table().into_iter().map(move |row| (client, row)))
+        {
+            retry(TIMEOUT, || {
+                let mut wire = Wire::connect(&ca.files(name), server).expect("connected");
+                let mut ask = |message: &[u8]| wire.ask(message).expect("a response");
+                let (name, vfs) = (b"sales", VFS_PAGES);
+                // A follower only opens a database read-only.
+                let opened = [0, 1].map(|flags| ask(&encode(&Request::Open { name, flags, vfs })));
+                let got = ask(&message);
+                let is_expected = match got.as_ref().map(|(code, _)| *code) {
+                    code if has < Level::Read => {
+                        let is_notification = message[4] == message_type::NOTIFY;
+                        opened[1] == refused(NO_READ) && (code.is_some() || is_notification)
+                    }
+                    _ if has < needs => got == refused(NO_WRITE),
+                    code => opened.contains(&None) && code != Some(23),
+                };
+                let kind = message[4];
+                (is_expected.then_some(())).ok_or(format!("{has:?}: {kind}: {opened:?} {got:?}"))
+            });
+        }
+    }
 }
 
 fn restrict(rights: Rights) -> Vec<u8> {
@@ -234,9 +305,9 @@ fn table_has_every_request_type() {
     let ca = Ca::new();
     let server = ca.single(&[]);
     let key = |kind, schema| (kind, schema == SCHEMA_DQ && kind != request_type::CONNECT);
-    let headers = table()
-        .into_iter()
-        .map(|row| Header::decode(&row.message).expect("a header"));
+    let messages = table().into_iter().map(|row| row.message);
+    let messages = messages.chain(page_table().into_iter().map(|(message, _)| message));
+    let headers = messages.map(|message| Header::decode(&message).expect("a header"));
     let listed: Vec<_> = headers.map(|it| key(it.kind, it.schema)).collect();
 
     let connect = || Wire::connect(&ca.files("outsider"), &server).expect("connected");
@@ -244,7 +315,7 @@ fn table_has_every_request_type() {
     for kind in 0..=u8::MAX {
         for schema in [0, 1, SCHEMA_DQ] {
             let message = [[1, 0, 0, 0, kind, schema, 0, 0], [0; 8]].concat();
-            let got = wire.ask(&message);
+            let got = wire.ask(&with_response(message));
             let is_unknown = matches!(&got, Ok(Some((_, why))) if why.starts_with("unrecognized"));
             assert!(
                 is_unknown != listed.contains(&key(kind, schema)) || is_unknown && schema == 1,

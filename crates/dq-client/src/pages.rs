@@ -13,9 +13,11 @@ use std::sync::{Arc, Mutex, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use dq_wire::pages::{LockMode, Notification, PageRequest, PageResponse, SILENCE_MS, VFS_PAGES};
+use dq_wire::pages::{
+    LockMode, Notification, PAGE_SESSION_ID, PageRequest, PageResponse, SILENCE_MS, VFS_PAGES,
+};
 pub use dq_wire::pages::{NumberedPage, READ_PAGES_MAX, VersionId};
-use dq_wire::{PAGE_SIZE, Request};
+use dq_wire::{PAGE_SIZE, Request, Response};
 
 use crate::cluster::members;
 use crate::config::Config;
@@ -23,6 +25,7 @@ use crate::conn::{Conn, Interrupt};
 use crate::error::{Error, ErrorKind};
 use crate::leader::{Connector, deadline};
 use crate::lock;
+use crate::protocol::Reply;
 use crate::store::{Member, NodeStore};
 
 /// The most pages in one request, which keeps it below the smallest request limit of a node.
@@ -42,7 +45,6 @@ const AVOID_FOR: Duration = Duration::from_secs(20);
 
 const BUSY: i32 = 5;
 const CANNOT_OPEN: i32 = 14;
-const UNKNOWN_REQUEST: i32 = 1005;
 const NOT_DONE: i32 = 10250;
 const OUTCOME_UNKNOWN: i32 = 10506;
 
@@ -74,7 +76,7 @@ impl From<Error> for PageError {
             Some(code) if code == CANNOT_OPEN || REJECTIONS.contains(&code) => {
                 (code, error.message().to_owned())
             }
-            code if code == Some(UNKNOWN_REQUEST) || error.kind() == ErrorKind::Unsupported => {
+            _ if error.kind() == ErrorKind::Unsupported => {
                 let message = "a node, or its leader, runs C dqlite or an older dq, which cannot serve pages: \
                                upgrade it, or transfer the leadership";
                 (CANNOT_OPEN, message.to_owned())
@@ -430,14 +432,24 @@ impl PageSession {
             flags: u64::from(!self.is_writer),
             vfs: VFS_PAGES,
         };
-        if let Err(error) = conn.call(&open) {
-            if error.ends_connection() {
-                self.client.record_failure(conn.address());
+        let is_supported = |reply: Reply<'_>| {
+            reply.response
+                == Response::Db {
+                    id: PAGE_SESSION_ID,
+                }
+        };
+        match conn.call(&open).map(is_supported) {
+            Ok(true) => {
+                self.conn = Some(conn);
+                Ok(())
             }
-            return Err(error);
+            Err(error) if !error.ends_connection() => Err(error),
+            failed => {
+                self.client.record_failure(conn.address());
+                failed?;
+                Err(Error::new(ErrorKind::Unsupported, "no page requests"))
+            }
         }
-        self.conn = Some(conn);
-        Ok(())
     }
 
     fn start_keepalives(&mut self) -> crate::Result<()> {

@@ -10,6 +10,10 @@ use crate::header::{Header, begin_message, finish_message};
 /// The VFS name in [`Request::Open`](crate::Request::Open) that opens a session for page requests instead of SQL.
 pub const VFS_PAGES: &[u8] = b"dq pages";
 
+/// The database id in the response to such an OPEN. Other servers respond with 0. The client has to check it, because
+/// C dqlite 1.11.1 never responds to a request that it does not know.
+pub const PAGE_SESSION_ID: u32 = 113;
+
 /// The most pages that one READ returns.
 pub const READ_PAGES_MAX: u32 = 64;
 

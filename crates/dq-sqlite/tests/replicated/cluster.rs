@@ -98,7 +98,10 @@ pub(crate) fn number(db: &Connection, sql: &str) -> i64 {
 
 /// Returns the extended result code of a failure, or 0.
 pub(crate) fn code<T>(result: rusqlite::Result<T>) -> i32 {
-    result.map_or_else(|error| error.sqlite_error().unwrap().extended_code.get(), |_| 0)
+    result.map_or_else(
+        |error| error.sqlite_error().unwrap().extended_code.get(),
+        |_| 0,
+    )
 }
 
 pub(crate) fn reason(db: &Connection) -> String {

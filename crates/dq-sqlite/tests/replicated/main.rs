@@ -87,7 +87,7 @@ fn functions_collations_hooks_and_blobs_are_the_programs_own() {
         db.create_collation("reverse", |a, b| b.cmp(a)).unwrap();
         db
     };
-    let db = open(1);
+    let mut db = open(1);
     let updates = Arc::new(AtomicUsize::new(0));
     let counter = updates.clone();
     let count = move |_, _: &str, _: &str, _| {

@@ -134,8 +134,14 @@ impl DatabaseRegistry {
         let Some(session) = &mut conn.session else {
             return pins.unpin(id);
         };
+        if let Some(pages) = &session.pages {
+            return match &pages.pin {
+                Some(version) => pins.pin(id, &session.database, version.clone()),
+                None => pins.unpin(id),
+            };
+        }
         let Some(handle) = &mut session.handle else {
-            return; // a job has it, or this is a page session
+            return; // a job has it
         };
         handle.db().release();
         session.sqlite = handle.memory();

@@ -6,7 +6,7 @@ use std::fmt;
 use bytes::Bytes;
 use dq_vfs::Db;
 use dq_wire::header::VFS_PLAIN_NULL;
-use dq_wire::pages::VFS_PAGES;
+use dq_wire::pages::{PAGE_SESSION_ID, VFS_PAGES};
 use dq_wire::response::Response;
 
 use super::interrupt::DISCONNECT_GRACE_MS;
@@ -180,7 +180,12 @@ impl Replica {
             encoding,
             texts: BTreeMap::new(),
         });
-        self.finish(conn, &Response::Db { id: 0 });
+        let id = if opening.for_pages {
+            PAGE_SESSION_ID
+        } else {
+            0
+        };
+        self.finish(conn, &Response::Db { id });
     }
 
     /// Handles FINALIZE: drops a prepared statement.
