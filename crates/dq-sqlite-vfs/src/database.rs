@@ -1,0 +1,465 @@
+//! One connection's replicated database: turns SQLite's WAL locks and writes into calls to a source.
+//!
+//! With `S` for a shared and `X` for an exclusive lock on a slot of the WAL index, and `-` for an
+//! unlock, SQLite makes these calls:
+//!
+//! ```text
+//! read    S3 (pin)  [new version: -S3 S3]  xRead..  -S3 (release)
+//! write   S3 (lock) X0  -S3 S4  xWrite.. (the last: commit)  -X0  -S4 (release)
+//! upgrade S3 (pin)  xRead..  X0 (upgrade)  then as a write
+//! retry   S3 (pin)  X0 (upgrade fails)  -S3 (release)  busy handler  then as a write
+//! ```
+
+use crate::first_page::{self, SchemaCookie};
+use crate::wal::{CommitFrame, Wal};
+use crate::wal_index::WalIndex;
+use crate::{Error, PAGE_SIZE, Pinned, Source, VersionId, codes};
+use std::time::Duration;
+
+/// The page at 1 GiB, which SQLite never uses.
+const LOCK_BYTE_PAGE: u32 = (1 << 30) / PAGE_SIZE as u32 + 1;
+/// After this many transactions without a write, a connection stops checking whether a statement will
+/// write. The check visits every prepared statement, which can take longer than a point read.
+const READS_UNTIL_READER: u32 = 32;
+
+/// The SQLite connection that is calling.
+pub(crate) trait Connection {
+    /// Whether a statement that is not read-only is running.
+    fn is_running_a_write(&self) -> bool;
+    /// Whether there is a temporary or an attached database.
+    fn has_several_databases(&self) -> bool;
+    fn is_in_explicit_transaction(&self) -> bool;
+    /// Whether a transaction on this database is already established, so that SQLite cannot retry.
+    fn has_read(&self) -> bool;
+    /// Calls the busy handler. Returns how much longer to wait, or `None` to give up.
+    fn busy_wait(&self) -> Option<Duration>;
+}
+
+/// When an explicit transaction takes the write lock.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Locking {
+    Never,
+    AtFirstWrite,
+    AtFirstRead,
+}
+
+/// A read transaction.
+struct Snapshot {
+    pinned: VersionId,
+    /// What the next commit builds on: the pinned version, or the last commit under this pin. `None`
+    /// if SQLite and the source disagree about whether a transaction committed.
+    base: Option<VersionId>,
+    holds_lock: bool,
+}
+
+/// The progress of a write transaction.
+#[derive(Clone, Copy)]
+enum Write {
+    Open,
+    Committed(CommitFrame, VersionId),
+    Failed,
+}
+
+pub(crate) struct Database {
+    source: Box<dyn Source>,
+    locking: Locking,
+    pub(crate) wal: Wal,
+    pub(crate) index: WalIndex,
+    cookie: SchemaCookie,
+    /// The version that SQLite's page cache belongs to.
+    cached: Option<VersionId>,
+    snapshot: Option<Snapshot>,
+    write: Option<Write>,
+    holds_read_lock: bool,
+    /// SQLite is about to notice a new WAL index header, unlock, and lock again.
+    expects_relock: bool,
+    /// A write found the lock taken before it had read anything, and SQLite may be retrying it.
+    expects_retry: bool,
+    upgrade_failed: bool,
+    reads_since_write: u32,
+    /// The failure of a commit that was only noticed at the unlock.
+    late_error: Option<Error>,
+}
+
+impl Database {
+    pub(crate) fn new(source: Box<dyn Source>, locking: Locking) -> Database {
+        Database {
+            source,
+            locking,
+            wal: Wal::default(),
+            index: WalIndex::new(),
+            cookie: SchemaCookie::default(),
+            cached: None,
+            snapshot: None,
+            write: None,
+            holds_read_lock: false,
+            expects_relock: false,
+            expects_retry: false,
+            upgrade_failed: false,
+            reads_since_write: 0,
+            late_error: None,
+        }
+    }
+
+    /// Takes a read lock, which starts a read transaction unless SQLite is only changing slots.
+    pub(crate) fn lock_read(&mut self, connection: &impl Connection) -> Result<(), Error> {
+        self.expects_relock = false;
+        if self.snapshot.is_none() {
+            self.begin(connection).map_err(|error| {
+                self.source.release();
+                // On SQLITE_BUSY, SQLite would try the other read locks, a hundred times.
+                not_busy(error, codes::NOT_COMMITTED)
+            })?;
+        }
+        self.holds_read_lock = true;
+        Ok(())
+    }
+
+    pub(crate) fn unlock_read(&mut self) {
+        self.holds_read_lock = false;
+        if self.write.is_none() && !self.expects_relock {
+            self.end();
+        }
+    }
+
+    fn begin(&mut self, connection: &impl Connection) -> Result<(), Error> {
+        let granted = if self.should_lock_first(connection) {
+            self.queue(connection)?
+        } else {
+            None
+        };
+        let Pinned {
+            version,
+            is_descendant,
+        } = match granted {
+            Some(pinned) => pinned,
+            None => self.source.pin()?,
+        };
+        if self.cached != Some(version) {
+            if !is_descendant {
+                self.cookie.invalidate();
+            }
+            self.index.reset(version.page_count.max(1));
+            self.cached = Some(version);
+            self.expects_relock = true;
+        }
+        self.snapshot = Some(Snapshot {
+            pinned: version,
+            base: Some(version),
+            holds_lock: granted.is_some(),
+        });
+        Ok(())
+    }
+
+    /// Whether the transaction that starts is going to write. If it pinned first, its version would be
+    /// outdated by the time it gets the lock. A wrong guess costs time, but never correctness.
+    fn should_lock_first(&mut self, connection: &impl Connection) -> bool {
+        if self.locking == Locking::Never {
+            return false;
+        }
+        if (self.upgrade_failed || self.locking == Locking::AtFirstRead)
+            && connection.is_in_explicit_transaction()
+        {
+            self.upgrade_failed = false;
+            return true;
+        }
+        if std::mem::take(&mut self.expects_retry) {
+            return connection.is_running_a_write();
+        }
+        self.reads_since_write = self.reads_since_write.saturating_add(1);
+        // With several databases, the statement may write to another one.
+        self.reads_since_write <= READS_UNTIL_READER
+            && connection.is_running_a_write()
+            && !connection.has_several_databases()
+    }
+
+    /// Waits for the lock as long as the busy handler allows. A read lock cannot report
+    /// `SQLITE_BUSY`, so after a timeout the transaction starts without the lock and fails later.
+    fn queue(&mut self, connection: &impl Connection) -> Result<Option<Pinned>, Error> {
+        let mut wait = Some(Duration::ZERO);
+        while let Some(duration) = wait {
+            if let Some(pinned) = self.source.lock(duration)? {
+                return Ok(Some(pinned));
+            }
+            wait = connection.busy_wait();
+        }
+        self.source.unlock();
+        Ok(None)
+    }
+
+    fn end(&mut self) {
+        if self.snapshot.take().is_some() {
+            self.index.mark_checkpointed();
+            self.wal.clear();
+            self.source.release();
+        }
+    }
+
+    pub(crate) fn lock_write(&mut self, connection: &impl Connection) -> Result<(), Error> {
+        // Without a read transaction this is a checkpoint, which has nothing to do.
+        let Some(snapshot) = &mut self.snapshot else {
+            return Ok(());
+        };
+        self.reads_since_write = 0;
+        if !snapshot.holds_lock {
+            let result = match snapshot.base {
+                Some(base) => self.source.upgrade(base),
+                None => Err(Error::new(
+                    codes::BUSY_SNAPSHOT,
+                    "the read transaction is outdated",
+                )),
+            };
+            if result
+                .as_ref()
+                .is_err_and(|error| codes::is_busy(error.code))
+            {
+                self.upgrade_failed = connection.has_read();
+                self.expects_retry = !self.upgrade_failed;
+            }
+            result?;
+            snapshot.holds_lock = true;
+        }
+        self.upgrade_failed = false;
+        self.late_error = None;
+        self.write = Some(Write::Open);
+        self.wal.begin(self.index.last_frame());
+        Ok(())
+    }
+
+    pub(crate) fn unlock_write(&mut self) {
+        let last_frame = self.index.last_frame();
+        let is_published = last_frame > self.wal.earlier_frames();
+        if is_published && matches!(self.write, Some(Write::Open)) {
+            // A safety net for a SQLite that writes its frames in an unknown way. It regards the
+            // transaction as committed, but can still report an error in the commit's second phase.
+            let frame = CommitFrame {
+                number: last_frame,
+                page_count: self.index.page_count(),
+            };
+            self.late_error = self.commit(frame).err().map(|error| {
+                Error::new(
+                    error.code,
+                    format!("{} (after the commit frame)", error.message),
+                )
+            });
+        }
+        let (Some(write), Some(snapshot)) = (self.write.take(), &mut self.snapshot) else {
+            return;
+        };
+        snapshot.base = match write {
+            Write::Committed(frame, version) => (frame.number == last_frame).then_some(version),
+            Write::Open | Write::Failed => snapshot.base.filter(|_| !is_published),
+        };
+        self.cached = snapshot.base;
+        if std::mem::take(&mut snapshot.holds_lock) {
+            self.source.unlock();
+        }
+        if !self.holds_read_lock {
+            self.end();
+        }
+    }
+
+    /// Whether SQLite is rolling back after a failed commit.
+    pub(crate) fn has_commit_failed(&self) -> bool {
+        matches!(self.write, Some(Write::Failed))
+    }
+
+    /// The second phase of a commit, which follows the unlock.
+    pub(crate) fn finish_commit(&mut self) -> Result<(), Error> {
+        self.late_error.take().map_or(Ok(()), Err)
+    }
+
+    pub(crate) fn write_wal(&mut self, offset: usize, data: &[u8]) -> Result<(), Error> {
+        match self.write {
+            Some(Write::Open) => match self.wal.write(offset, data)? {
+                Some(frame) => return self.commit(frame),
+                None => self.source.progress(),
+            },
+            // SQLite rewrites checksums after the commit frame.
+            Some(Write::Committed(..)) => drop(self.wal.write(offset, data)?),
+            Some(Write::Failed) | None => {
+                return Err(Error::new(
+                    codes::IOERR_WRITE,
+                    "SQLite wrote without the write lock",
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    fn commit(&mut self, frame: CommitFrame) -> Result<(), Error> {
+        static ZEROS: [u8; PAGE_SIZE] = [0; PAGE_SIZE];
+        self.write = Some(Write::Failed);
+        let (
+            Some(Snapshot {
+                base: Some(base),
+                holds_lock,
+                ..
+            }),
+            Some(mut pages),
+        ) = (&mut self.snapshot, self.wal.pages(frame))
+        else {
+            return Err(Error::new(
+                codes::NOT_COMMITTED,
+                "SQLite wrote an incomplete transaction",
+            ));
+        };
+        let mut first = pages.get(&1).map(|page| **page);
+        match &mut first {
+            Some(page) => self.cookie.store(page),
+            None if base.page_count == 0 => first = Some(first_page::empty()),
+            None => {}
+        }
+        pages.extend(first.as_ref().map(|page| (1, page)));
+        // SQLite need not write a new page that it has freed again.
+        for number in (base.page_count..frame.page_count).map(|index| index + 1) {
+            if number != LOCK_BYTE_PAGE {
+                pages.entry(number).or_insert(&ZEROS);
+            }
+        }
+        let result = self
+            .source
+            .commit(*base, frame.page_count, &Vec::from_iter(pages));
+        *holds_lock = false;
+        // On SQLITE_BUSY, SQLite would leave the transaction open although its lock is gone.
+        let version = result.map_err(|error| not_busy(error, codes::OUTCOME_UNKNOWN))?;
+        self.write = Some(Write::Committed(frame, version));
+        Ok(())
+    }
+
+    /// Reads from the database file into a zeroed buffer. Returns false beyond the end of the file.
+    pub(crate) fn read(&mut self, offset: u64, buffer: &mut [u8]) -> Result<bool, Error> {
+        let (index, start) = (
+            offset / PAGE_SIZE as u64,
+            (offset % PAGE_SIZE as u64) as usize,
+        );
+        let range = start..start + buffer.len();
+        let Some(snapshot) = &self.snapshot else {
+            // When it opens a file, SQLite reads the header without a lock, for the page size.
+            if index > 0 || range.end > first_page::HEADER_SIZE {
+                return Err(Error::new(
+                    codes::IOERR_READ,
+                    "SQLite read outside a transaction",
+                ));
+            }
+            buffer.copy_from_slice(&first_page::empty()[range]);
+            return Ok(true);
+        };
+        if range.end > PAGE_SIZE {
+            return Err(Error::new(
+                codes::IOERR_READ,
+                "the page size is not 4096 bytes",
+            ));
+        }
+        let page_count = snapshot.pinned.page_count;
+        if index >= page_count.max(1).into() {
+            return Ok(false);
+        }
+        if snapshot.holds_lock {
+            self.source.progress();
+        }
+        let mut read_page = |page: &mut [u8; PAGE_SIZE]| {
+            if page_count == 0 {
+                *page = first_page::empty();
+            } else {
+                self.source.read(index as u32 + 1, page)?;
+            }
+            if index == 0 {
+                self.cookie.show(page);
+            }
+            Ok::<(), Error>(())
+        };
+        if let Some(page) = buffer.first_chunk_mut() {
+            read_page(page)?;
+        } else {
+            let mut page = [0; PAGE_SIZE];
+            read_page(&mut page)?;
+            buffer.copy_from_slice(&page[range]);
+        }
+        Ok(true)
+    }
+
+    /// The size of the database file. It is never zero, or SQLite would leave WAL mode.
+    pub(crate) fn size(&self) -> i64 {
+        let page_count = self
+            .snapshot
+            .as_ref()
+            .map_or(0, |snapshot| snapshot.pinned.page_count);
+        i64::from(page_count.max(1)) * PAGE_SIZE as i64
+    }
+}
+
+impl Drop for Database {
+    fn drop(&mut self) {
+        self.end();
+    }
+}
+
+fn not_busy(error: Error, code: i32) -> Error {
+    if codes::is_busy(error.code) {
+        Error { code, ..error }
+    } else {
+        error
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Provider;
+    use crate::ffi::self_test::Memory;
+
+    struct Idle;
+
+    impl Connection for Idle {
+        fn is_running_a_write(&self) -> bool {
+            false
+        }
+        fn has_several_databases(&self) -> bool {
+            false
+        }
+        fn is_in_explicit_transaction(&self) -> bool {
+            false
+        }
+        fn has_read(&self) -> bool {
+            true
+        }
+        fn busy_wait(&self) -> Option<Duration> {
+            None
+        }
+    }
+
+    /// Commits page 2 as a SQLite would that writes a whole frame in one call.
+    fn commit_in_one_write(memory: &Memory) -> (Database, Result<(), Error>) {
+        let mut database = Database::new(memory.open("test").unwrap(), Locking::AtFirstWrite);
+        database.lock_read(&Idle).unwrap();
+        database.lock_write(&Idle).unwrap();
+        let frame = [&[0, 0, 0, 2, 0, 0, 0, 3][..], &[0; 16], &[7; PAGE_SIZE]].concat();
+        database.write_wal(32, &frame).unwrap();
+        assert!(memory.state().pages.is_empty());
+        database.index.publish(1, 3);
+        database.unlock_write();
+        let result = database.finish_commit();
+        (database, result)
+    }
+
+    #[test]
+    fn safety_net_commits_at_the_unlock() {
+        let memory = Memory::default();
+        commit_in_one_write(&memory).1.unwrap();
+        assert!(memory.state().pages == [first_page::empty(), [7; PAGE_SIZE], [0; PAGE_SIZE]]);
+    }
+
+    #[test]
+    fn safety_net_reports_failure_and_refuses_to_build_on_it() {
+        let memory = Memory::default();
+        memory.state().fails = true;
+        let (mut database, result) = commit_in_one_write(&memory);
+        assert_eq!(result.unwrap_err().code, codes::OUTCOME_UNKNOWN);
+        assert_eq!(
+            database.lock_write(&Idle).unwrap_err().code,
+            codes::BUSY_SNAPSHOT
+        );
+        assert_eq!(database.cached, None);
+    }
+}

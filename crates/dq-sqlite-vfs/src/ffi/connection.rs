@@ -1,0 +1,115 @@
+//! Queries about the connection that is calling the VFS, and its busy handler.
+
+use super::abi::{Api, Db, Text};
+use crate::database::Connection;
+use std::cell::Cell;
+use std::ffi::{c_int, c_void};
+use std::ptr;
+use std::time::Duration;
+
+thread_local! {
+    /// While the VFS runs a busy handler: how long that handler has asked to sleep.
+    static DEFERRED_SLEEP: Cell<Option<Duration>> = const { Cell::new(None) };
+}
+
+/// Records the sleep of a busy handler that the VFS is running, so that it can wait for the lock
+/// instead and wake up at the grant. Returns false for any other sleep.
+pub(super) fn defer_sleep(duration: Duration) -> bool {
+    let total = DEFERRED_SLEEP
+        .get()
+        .map(|total| total.saturating_add(duration));
+    DEFERRED_SLEEP.set(total);
+    total.is_some()
+}
+
+/// The argument of `SQLITE_FCNTL_BUSYHANDLER`.
+#[repr(C)]
+pub(super) struct BusyHandler {
+    call: Option<unsafe extern "C" fn(*mut c_void) -> c_int>,
+    argument: *mut c_void,
+}
+
+/// Pointers that SQLite provides when it opens a database file. They stay valid until it closes the
+/// file, and it holds the connection's mutex, which is recursive, whenever it calls the VFS.
+pub(super) struct Caller {
+    pub(super) api: &'static Api,
+    /// The pointer that `sqlite3_db_filename` returns for this file.
+    path: Text,
+    /// Indirect because connections with a shared cache take turns at one file.
+    pub(super) db: Cell<*const Db>,
+    pub(super) busy_handler: Cell<*const BusyHandler>,
+}
+
+impl Caller {
+    pub(super) fn new(api: &'static Api, path: Text) -> Caller {
+        Caller {
+            api,
+            path,
+            db: Cell::new(ptr::null()),
+            busy_handler: Cell::new(ptr::null()),
+        }
+    }
+
+    fn db(&self) -> Option<Db> {
+        // SAFETY: null, or valid as described at the type.
+        unsafe { self.db.get().as_ref() }
+            .copied()
+            .filter(|db| !db.is_null())
+    }
+}
+
+impl Connection for Caller {
+    fn is_running_a_write(&self) -> bool {
+        let Some(db) = self.db() else { return false };
+        let mut statement = ptr::null_mut();
+        // SAFETY: the connection is valid, and no statement is finalized during the loop.
+        unsafe {
+            loop {
+                statement = (self.api.next_stmt)(db, statement);
+                if statement.is_null() {
+                    return false;
+                }
+                if (self.api.stmt_busy)(statement) != 0 && (self.api.stmt_readonly)(statement) == 0
+                {
+                    return true;
+                }
+            }
+        }
+    }
+
+    fn has_several_databases(&self) -> bool {
+        // SAFETY: the connection is valid. Databases 0 and 1 are `main` and `temp`.
+        self.db().is_none_or(|db| unsafe {
+            !(self.api.db_name)(db, 2).is_null()
+                || !(self.api.db_filename)(db, c"temp".as_ptr()).is_null()
+        })
+    }
+
+    fn is_in_explicit_transaction(&self) -> bool {
+        // SAFETY: the connection is valid.
+        self.db()
+            .is_some_and(|db| unsafe { (self.api.get_autocommit)(db) == 0 })
+    }
+
+    fn has_read(&self) -> bool {
+        // SAFETY: the connection is valid, and so are the names that it returns.
+        self.db().is_some_and(|db| unsafe {
+            (0..)
+                .map(|index| (self.api.db_name)(db, index))
+                .take_while(|name| !name.is_null())
+                .find(|&name| (self.api.db_filename)(db, name) == self.path)
+                .is_some_and(|name| (self.api.txn_state)(db, name) != 0)
+        })
+    }
+
+    fn busy_wait(&self) -> Option<Duration> {
+        // SAFETY: null, or valid as described at the type.
+        let handler = unsafe { self.busy_handler.get().as_ref() }?;
+        let call = handler.call?;
+        let outer = DEFERRED_SLEEP.replace(Some(Duration::ZERO));
+        // SAFETY: SQLite provides the handler so that a VFS can call it while it waits for a lock.
+        let keeps_waiting = unsafe { call(handler.argument) } != 0;
+        // A handler that sleeps by other means has done its waiting, and leaves zero here.
+        DEFERRED_SLEEP.replace(outer).filter(|_| keeps_waiting)
+    }
+}

@@ -1,0 +1,216 @@
+//! Checks that a copy of SQLite commits in the way that the VFS expects.
+//!
+//! The VFS depends on the order of SQLite's calls, which is not a stable interface. A program may load
+//! it into a SQLite that is newer than any it was tested with, so it tries that copy first.
+
+use super::abi::{self, Api, Db, Text};
+use super::lock;
+use super::vfs::{Base, Vfs};
+use crate::names::Names;
+use crate::{Error, PAGE_SIZE, Pinned, Provider, Source, VersionId, codes};
+use std::ffi::{CStr, CString, c_int, c_void};
+use std::ptr;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+const INJECTED: &str = "a failure that the self-test injected";
+
+/// Spills pages, rewrites them in place, and reuses frames after a rollback to a savepoint.
+const TRANSACTION: &CStr = c"
+    PRAGMA synchronous = OFF; PRAGMA cache_size = 1;
+    BEGIN;
+    CREATE TABLE t(n, padding);
+    INSERT INTO t VALUES (1, zeroblob(3000)), (2, zeroblob(3000)), (3, zeroblob(3000));
+    INSERT INTO t SELECT * FROM t; INSERT INTO t SELECT * FROM t;
+    UPDATE t SET n = n + 10;
+    SAVEPOINT s; INSERT INTO t SELECT * FROM t; ROLLBACK TO s;
+    UPDATE t SET n = n + 100;
+    COMMIT";
+const SUM: &CStr = c"SELECT sum(n) FROM t";
+
+pub(super) fn run(mut api: Api) -> Result<(), Error> {
+    static RUNS: AtomicU32 = AtomicU32::new(0);
+    let name = format!(
+        "dq-self-test-{:p}-{}",
+        &RUNS,
+        RUNS.fetch_add(1, Ordering::Relaxed)
+    );
+    let name = CString::new(name).unwrap_or_default();
+    let memory = Memory::default();
+    api.is_quiet = true;
+    let vfs = Vfs::register(
+        api,
+        Base::default_of(&api)?,
+        name,
+        Names::Bare,
+        Arc::new(memory.clone()),
+    )?;
+    let result = check(vfs, &memory);
+    // SAFETY: the VFS is registered under this name, and its connections are closed.
+    unsafe { (api.vfs_unregister)((api.vfs_find)(vfs.name.as_ptr())) };
+    memory.state().pages = Vec::new();
+    result.map_err(|reason| {
+        Error::new(
+            codes::ERROR,
+            format!("dq does not work with this version of SQLite: {reason}"),
+        )
+    })
+}
+
+fn check(vfs: &Vfs, memory: &Memory) -> Result<(), String> {
+    let (writer, reader) = (Session::open(vfs)?, Session::open(vfs)?);
+    writer.expect(TRANSACTION, Ok(""))?;
+    reader.expect(SUM, Ok("1344"))?;
+    memory.state().fails = true;
+    writer.expect(c"DELETE FROM t", Err(codes::OUTCOME_UNKNOWN))?;
+    // The safety net would have added to the message.
+    writer.expect(c"PRAGMA dq_error", Ok(INJECTED))?;
+    writer.expect(SUM, Ok("1344"))?;
+    memory.state().fails = false;
+    writer.expect(c"UPDATE t SET n = 1", Ok(""))?;
+    reader.expect(SUM, Ok("12"))
+}
+
+struct Session<'a> {
+    api: &'a Api,
+    db: Db,
+}
+
+impl<'a> Session<'a> {
+    fn open(vfs: &'a Vfs) -> Result<Session<'a>, String> {
+        let mut session = Session {
+            api: &vfs.api,
+            db: ptr::null_mut(),
+        };
+        let flags = abi::OPEN_READWRITE | abi::OPEN_PRIVATECACHE;
+        // SAFETY: the strings are terminated, and the session closes the connection.
+        match unsafe {
+            (vfs.api.open_v2)(c"test".as_ptr(), &mut session.db, flags, vfs.name.as_ptr())
+        } {
+            codes::OK => Ok(session),
+            code => Err(format!("opening a database failed with code {code}")),
+        }
+    }
+
+    /// Runs a script, and compares its last value or its error code.
+    fn expect(&self, sql: &CStr, expected: Result<&str, c_int>) -> Result<(), String> {
+        unsafe extern "C" fn row(
+            value: *mut c_void,
+            _: c_int,
+            row: *const Text,
+            _: *const Text,
+        ) -> c_int {
+            // SAFETY: `value` is the string below, and a row has at least one column.
+            unsafe {
+                if !row.is_null() && !(*row).is_null() {
+                    *value.cast::<String>() = CStr::from_ptr(*row).to_string_lossy().into_owned();
+                }
+            }
+            codes::OK
+        }
+        let mut value = String::new();
+        // SAFETY: the connection is open, and `value` outlives the call.
+        let actual = unsafe {
+            match (self.api.exec)(
+                self.db,
+                sql.as_ptr(),
+                Some(row),
+                (&raw mut value).cast(),
+                ptr::null_mut(),
+            ) {
+                codes::OK => Ok(value.as_str()),
+                _ => Err((self.api.extended_errcode)(self.db)),
+            }
+        };
+        if actual == expected {
+            return Ok(());
+        }
+        Err(format!("{sql:?} gave {actual:?} instead of {expected:?}"))
+    }
+}
+
+impl Drop for Session<'_> {
+    fn drop(&mut self) {
+        // SAFETY: the connection is open or null, and has no statements.
+        unsafe { (self.api.close)(self.db) };
+    }
+}
+
+/// A database for transactions that never overlap.
+#[derive(Clone, Default)]
+pub(crate) struct Memory(Arc<Mutex<State>>);
+
+#[derive(Default)]
+pub(crate) struct State {
+    pub(crate) pages: Vec<[u8; PAGE_SIZE]>,
+    pub(crate) fails: bool,
+    commits: u64,
+}
+
+impl Memory {
+    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
+        lock(&self.0)
+    }
+}
+
+impl State {
+    fn version(&self) -> VersionId {
+        VersionId {
+            fingerprint: self.commits,
+            page_count: self.pages.len() as u32,
+        }
+    }
+}
+
+impl Provider for Memory {
+    fn open(&self, _: &str) -> Result<Box<dyn Source>, Error> {
+        Ok(Box::new(self.clone()))
+    }
+}
+
+impl Source for Memory {
+    fn pin(&mut self) -> Result<Pinned, Error> {
+        Ok(Pinned {
+            version: self.state().version(),
+            is_descendant: true,
+        })
+    }
+
+    fn lock(&mut self, _: Duration) -> Result<Option<Pinned>, Error> {
+        self.pin().map(Some)
+    }
+
+    fn upgrade(&mut self, _: VersionId) -> Result<(), Error> {
+        Ok(())
+    }
+
+    fn read(&mut self, number: u32, page: &mut [u8; PAGE_SIZE]) -> Result<(), Error> {
+        *page = self.state().pages[number as usize - 1];
+        Ok(())
+    }
+
+    fn commit(
+        &mut self,
+        _: VersionId,
+        page_count: u32,
+        pages: &[(u32, &[u8; PAGE_SIZE])],
+    ) -> Result<VersionId, Error> {
+        let mut state = self.state();
+        if state.fails {
+            return Err(Error::new(codes::OUTCOME_UNKNOWN, INJECTED));
+        }
+        state.pages.resize(page_count as usize, [0xff; PAGE_SIZE]);
+        for &(number, page) in pages {
+            state.pages[number as usize - 1] = *page;
+        }
+        state.commits += 1;
+        Ok(state.version())
+    }
+
+    fn progress(&mut self) {}
+
+    fn unlock(&mut self) {}
+
+    fn release(&mut self) {}
+}

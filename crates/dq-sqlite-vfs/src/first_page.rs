@@ -1,0 +1,75 @@
+//! Page 1: its content in an empty database, and its schema cookie.
+
+use crate::PAGE_SIZE;
+
+/// The size of the database header, at the start of page 1.
+pub(crate) const HEADER_SIZE: usize = 100;
+/// The first bytes of every SQLite database.
+pub(crate) const MAGIC: &[u8; 16] = b"SQLite format 3\0";
+const COOKIE: usize = 40;
+
+/// Page 1 of a database in WAL mode that has no tables.
+pub(crate) fn empty() -> [u8; PAGE_SIZE] {
+    let mut page = [0; PAGE_SIZE];
+    page[..16].copy_from_slice(MAGIC);
+    // The page size, WAL mode, no reserved bytes, and the fixed payload fractions.
+    page[16..24].copy_from_slice(&[0x10, 0, 2, 2, 0, 64, 32, 32]);
+    // The page count.
+    page[31] = 1;
+    // A table leaf without cells.
+    page[HEADER_SIZE..HEADER_SIZE + 8].copy_from_slice(&[13, 0, 0, 0, 0, 0x10, 0, 0]);
+    page
+}
+
+/// Makes SQLite reload its schema when the database may have been replaced.
+///
+/// SQLite keeps its parsed schema while the cookie is unchanged. A replacement with the same cookie
+/// would make it write to the wrong tables, so it sees the stored cookie plus an offset.
+#[derive(Default)]
+pub(crate) struct SchemaCookie {
+    offset: u32,
+    /// The latest cookie that SQLite has read or committed.
+    shown: Option<u32>,
+    is_suspect: bool,
+}
+
+impl SchemaCookie {
+    /// Makes the next cookie that SQLite reads differ from the earlier ones.
+    pub(crate) fn invalidate(&mut self) {
+        self.is_suspect = true;
+    }
+
+    /// Turns a stored page 1 into the one that SQLite sees.
+    pub(crate) fn show(&mut self, page: &mut [u8; PAGE_SIZE]) {
+        let stored = cookie(page);
+        if std::mem::take(&mut self.is_suspect)
+            && let Some(shown) = self.shown
+            && stored.wrapping_add(self.offset) <= shown
+        {
+            self.offset = shown.wrapping_add(1).wrapping_sub(stored);
+        }
+        let shown = stored.wrapping_add(self.offset);
+        self.shown = Some(shown);
+        set_cookie(page, shown);
+    }
+
+    /// Turns a page 1 that SQLite wrote into the one to store.
+    pub(crate) fn store(&mut self, page: &mut [u8; PAGE_SIZE]) {
+        let shown = cookie(page);
+        self.shown = Some(shown);
+        set_cookie(page, shown.wrapping_sub(self.offset));
+    }
+}
+
+fn cookie(page: &[u8; PAGE_SIZE]) -> u32 {
+    u32::from_be_bytes([
+        page[COOKIE],
+        page[COOKIE + 1],
+        page[COOKIE + 2],
+        page[COOKIE + 3],
+    ])
+}
+
+fn set_cookie(page: &mut [u8; PAGE_SIZE], cookie: u32) {
+    page[COOKIE..COOKIE + 4].copy_from_slice(&cookie.to_be_bytes());
+}

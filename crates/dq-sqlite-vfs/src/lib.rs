@@ -1,0 +1,66 @@
+//! A SQLite VFS that reads the pages of a replicated database and commits the changed ones.
+//!
+//! The pages come from a [`Source`]. The crate links no SQLite: it calls the copy that registers
+//! it, which must be 3.39 or newer.
+//!
+//! Every connection runs in WAL mode, with a WAL and a WAL index of its own in memory. A read
+//! transaction pins the latest version. A write transaction also holds the database's write lock,
+//! and the write that completes its commit frame commits the pages to the source. A transaction's
+//! changed pages must therefore fit into the program's memory.
+//!
+//! # Names
+//!
+//! With the VFS of [`register`], a name without a slash is a replicated database:
+//! `file:notes?vfs=dq`. `ATTACH` and `VACUUM INTO` inherit the VFS, so write `./copy.db` for an
+//! ordinary file. A URI that combines `vfs=dq` with a slash is refused, rather than opened as a
+//! file that is not replicated. With [`register_directory`], the files directly in one directory
+//! are replicated databases. Temporary files and all other paths go to the previous default VFS.
+//!
+//! # Locks
+//!
+//! Writers queue for the lock for as long as the connection's busy handler allows, and then get
+//! `SQLITE_BUSY`. As on a file, a transaction that reads and then writes does not wait: it gets
+//! `SQLITE_BUSY` if the lock is held and `SQLITE_BUSY_SNAPSHOT` if its version is outdated. So that
+//! a retry succeeds, the connection's next `BEGIN` then takes the lock at its first read. The URI
+//! parameter `dq_immediate=1` makes every `BEGIN` do so, at the price that read-only ones queue too.
+//!
+//! # Errors
+//!
+//! A failed commit rolls back, and reports [`NOT_COMMITTED`] or [`OUTCOME_UNKNOWN`]. The connection
+//! remains usable. A VFS cannot set SQLite's error message, so both read "disk I/O error";
+//! `PRAGMA dq_error` returns the reason for the connection's latest failure, or an empty string,
+//! and SQLite's error log receives it too.
+//!
+//! # Not supported
+//!
+//! | request | result |
+//! |---|---|
+//! | another `journal_mode` | the response `wal` |
+//! | `locking_mode=EXCLUSIVE` | the response `normal` |
+//! | either, through an ordinary main database with a replicated one attached | 3850 (`SQLITE_IOERR_LOCK`) for the pragma, the `ATTACH` or a write |
+//! | `page_size`, `mmap_size` | ignored; pages have 4096 bytes |
+//! | `auto_vacuum` | takes effect at the next `VACUUM`, even in a new database |
+//! | `wal_checkpoint` | succeeds, with nothing to do |
+//! | the URI parameters `immutable` and `nolock` | 14 (`SQLITE_CANTOPEN`) |
+//! | the backup API from a database with another page size | 8 (`SQLITE_READONLY`) |
+//! | `VACUUM INTO` a replicated database | "output file already exists" |
+//! | an atomic commit across attached databases | each commits separately, as in WAL mode |
+//! | one transaction on two ordinary files in rollback mode, attached to `file:NAME?vfs=dq` | 14: their super-journal has no directory |
+//!
+//! `PRAGMA schema_version` may be higher on one connection than on another: when a source cannot
+//! rule out that the database was replaced, the VFS raises it to make SQLite reload the schema.
+
+mod codes;
+mod database;
+mod ffi;
+mod first_page;
+mod names;
+mod source;
+mod wal;
+mod wal_index;
+
+pub use codes::{NOT_COMMITTED, OUTCOME_UNKNOWN};
+pub use dq_wire::PAGE_SIZE;
+pub use dq_wire::pages::VersionId;
+pub use ffi::{register, register_directory};
+pub use source::{Error, Pinned, Provider, Source};

@@ -1,0 +1,95 @@
+//! What the VFS needs from a cluster.
+
+use crate::{PAGE_SIZE, VersionId};
+use std::fmt;
+use std::time::Duration;
+
+/// The version that a read transaction sees.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Pinned {
+    /// The pinned version.
+    pub version: VersionId,
+    /// False if this version may not descend from the one that the source pinned or committed
+    /// before. The database may then have been replaced, so an equal schema cookie proves nothing.
+    pub is_descendant: bool,
+}
+
+/// A failure, with the code that SQLite reports for it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Error {
+    /// An extended SQLite result code.
+    pub code: i32,
+    /// The reason, for `PRAGMA dq_error` and SQLite's log.
+    pub message: String,
+}
+
+impl Error {
+    /// Creates an error.
+    pub fn new(code: i32, message: impl Into<String>) -> Error {
+        Error {
+            code,
+            message: message.into(),
+        }
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} (code {})", self.message, self.code)
+    }
+}
+
+impl std::error::Error for Error {}
+
+/// One SQLite connection's access to one replicated database.
+pub trait Source: Send {
+    /// Starts a read transaction on the latest committed version. Retries through a failover, up to
+    /// a timeout.
+    fn pin(&mut self) -> Result<Pinned, Error>;
+
+    /// Queues for the write lock, and once it is granted pins the latest version. Called without a
+    /// pin. Returns `None` if the lock was not granted within `wait`; the position in the queue is
+    /// then kept for the next call, until [`unlock`](Self::unlock) or [`release`](Self::release).
+    fn lock(&mut self, wait: Duration) -> Result<Option<Pinned>, Error>;
+
+    /// Takes the write lock without queueing. Called with a pin, which stays either way. `base` is
+    /// the pinned version, or the last commit under this pin. Fails with 5 if the lock is held, and
+    /// with 517 if `base` is not the latest version.
+    fn upgrade(&mut self, base: VersionId) -> Result<(), Error>;
+
+    /// Reads a page, numbered from 1, of the pinned version. A commit does not move the pin: SQLite
+    /// finds the committed pages in its WAL until the read transaction ends.
+    fn read(&mut self, number: u32, page: &mut [u8; PAGE_SIZE]) -> Result<(), Error>;
+
+    /// Reports that the lock holder is working, which restarts the idle transaction timeout. Called
+    /// often, so it must be cheap.
+    fn progress(&mut self);
+
+    /// Commits, and gives up the lock whatever the result. `pages` is ascending and not empty. It
+    /// holds every page above the size of `base` except the lock-byte page, and none above
+    /// `page_count`.
+    fn commit(
+        &mut self,
+        base: VersionId,
+        page_count: u32,
+        pages: &[(u32, &[u8; PAGE_SIZE])],
+    ) -> Result<VersionId, Error>;
+
+    /// Gives up the lock or the position in the queue, if any, and keeps the pin.
+    fn unlock(&mut self);
+
+    /// Gives up the pin, the lock and the position in the queue, if any.
+    fn release(&mut self);
+}
+
+/// Creates the sources of a VFS.
+pub trait Provider: Send + Sync + 'static {
+    /// Returns a source for a new connection to `database`. The source should connect lazily.
+    fn open(&self, database: &str) -> Result<Box<dyn Source>, Error>;
+
+    /// The default of the URI parameter `dq_immediate`: whether every explicit transaction takes the
+    /// write lock at its first read.
+    fn is_immediate(&self) -> bool {
+        false
+    }
+}
