@@ -12,7 +12,7 @@ use crate::{build, repository};
 
 #[test]
 fn packages_run_debian_programs() {
-    needs!("dpkg-deb", "apt-get", "dqlite-demo", "unshare");
+    needs!("dpkg-deb", "apt-get", "dqlite-demo", "sqlite3", "unshare");
     let namespaces = ["-m", "-n", "--pid", "--fork", "--kill-child"];
     let mut unshare = Command::new("unshare");
     if !unshare.args(namespaces).arg("true").outcome().0 {

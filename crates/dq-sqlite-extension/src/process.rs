@@ -1,0 +1,88 @@
+//! What the connections of one process share. A forked child starts afresh.
+
+use crate::session::Session;
+use crate::settings::Settings;
+use dq_client::pages::PageClient;
+use dq_sqlite_vfs::Error;
+use std::ptr;
+use std::sync::atomic::{AtomicPtr, Ordering};
+use std::sync::{Mutex, MutexGuard, Once, PoisonError};
+
+/// Web frameworks open a connection for each request, which would otherwise start with a cold cache.
+const IDLE_SESSIONS_MAX: usize = 8;
+
+/// Not behind a lock, which another thread could hold during a fork. The values are never freed, so a
+/// child's value cannot have the address of its parent's.
+static CURRENT: AtomicPtr<Process> = AtomicPtr::new(ptr::null_mut());
+
+pub(crate) fn watch_for_forks() {
+    extern "C" fn in_child() {
+        CURRENT.store(ptr::null_mut(), Ordering::Release);
+    }
+    static ONCE: Once = Once::new();
+    ONCE.call_once(|| {
+        // SAFETY: the handler is async-signal-safe, and the library is never unloaded.
+        let code = unsafe { libc::pthread_atfork(None, None, Some(in_child)) };
+        assert_eq!(code, 0, "out of memory");
+    });
+}
+
+pub(crate) struct Process {
+    client: PageClient,
+    cache_pages: usize,
+    /// The most recently used session is last.
+    idle: Mutex<Vec<Session>>,
+}
+
+impl Process {
+    pub(crate) fn current() -> Result<&'static Process, Error> {
+        loop {
+            // SAFETY: null, or a leaked box.
+            if let Some(process) = unsafe { CURRENT.load(Ordering::Acquire).as_ref() } {
+                return Ok(process);
+            }
+            let Settings {
+                config,
+                nodes,
+                cache_pages,
+            } = Settings::read()?;
+            let client = PageClient::new(config, nodes);
+            let new = Box::into_raw(Box::new(Process {
+                client,
+                cache_pages,
+                idle: Mutex::default(),
+            }));
+            // A thread that loses this race leaks a client without connections.
+            let _ =
+                CURRENT.compare_exchange(ptr::null_mut(), new, Ordering::AcqRel, Ordering::Acquire);
+        }
+    }
+
+    /// False in a forked child, whose copies of the parent's sockets must be neither used nor shut down.
+    pub(crate) fn is_current(&self) -> bool {
+        ptr::eq(self, CURRENT.load(Ordering::Acquire))
+    }
+
+    pub(crate) fn take_session(&self, database: &str) -> Session {
+        let mut idle = self.idle();
+        match idle
+            .iter()
+            .rposition(|session| session.database() == database)
+        {
+            Some(index) => idle.remove(index),
+            None => Session::new(&self.client, database, self.cache_pages),
+        }
+    }
+
+    pub(crate) fn return_session(&self, session: Session) {
+        let mut idle = self.idle();
+        idle.push(session);
+        let oldest = (idle.len() > IDLE_SESSIONS_MAX).then(|| idle.remove(0));
+        drop(idle);
+        drop(oldest);
+    }
+
+    fn idle(&self) -> MutexGuard<'_, Vec<Session>> {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,131 @@
+//! The source of a SQLite connection: borrows a session from the process, and another after a fork.
+
+use crate::process::Process;
+use crate::session::Session;
+use crate::settings;
+use dq_sqlite_vfs::{Error, NOT_COMMITTED, PAGE_SIZE, Pinned, Provider, Source, VersionId};
+use std::time::Duration;
+
+/// The cluster that the environment names.
+pub(crate) struct Cluster;
+
+impl Provider for Cluster {
+    fn open(&self, database: &str) -> Result<Box<dyn Source>, Error> {
+        Ok(Box::new(Remote {
+            database: database.to_owned(),
+            session: None,
+            has_pinned: false,
+        }))
+    }
+
+    fn is_immediate(&self) -> bool {
+        settings::is_immediate()
+    }
+}
+
+struct Remote {
+    database: String,
+    session: Option<(&'static Process, Session)>,
+    /// Whether the session's previous version is also this connection's.
+    has_pinned: bool,
+}
+
+impl Remote {
+    /// Takes the session out, unless it belongs to the parent process.
+    fn take_session(&mut self) -> Option<(&'static Process, Session)> {
+        let (process, session) = self.session.take()?;
+        if process.is_current() {
+            return Some((process, session));
+        }
+        std::mem::forget(session);
+        None
+    }
+
+    /// The session for a new transaction.
+    fn session(&mut self) -> Result<&mut Session, Error> {
+        let session = match self.take_session() {
+            Some(session) => session,
+            None => {
+                let process = Process::current()?;
+                self.has_pinned = false;
+                (process, process.take_session(&self.database))
+            }
+        };
+        Ok(&mut self.session.insert(session).1)
+    }
+
+    /// The session of the current transaction, unless that started in the parent process.
+    fn own_session(&mut self) -> Option<&mut Session> {
+        self.session
+            .as_mut()
+            .filter(|(process, _)| process.is_current())
+            .map(|(_, session)| session)
+    }
+
+    fn transaction(&mut self) -> Result<&mut Session, Error> {
+        let message = "the transaction started before fork(), and belongs to the parent process";
+        self.own_session()
+            .ok_or_else(|| Error::new(NOT_COMMITTED, message))
+    }
+
+    fn adopt(&mut self, mut pinned: Pinned) -> Pinned {
+        pinned.is_descendant &= std::mem::replace(&mut self.has_pinned, true);
+        pinned
+    }
+}
+
+impl Source for Remote {
+    fn pin(&mut self) -> Result<Pinned, Error> {
+        let pinned = self.session()?.pin()?;
+        Ok(self.adopt(pinned))
+    }
+
+    fn lock(&mut self, wait: Duration) -> Result<Option<Pinned>, Error> {
+        let granted = self.session()?.lock(wait)?;
+        Ok(granted.map(|pinned| self.adopt(pinned)))
+    }
+
+    fn upgrade(&mut self, base: VersionId) -> Result<(), Error> {
+        self.transaction()?.upgrade(base)
+    }
+
+    fn read(&mut self, number: u32, page: &mut [u8; PAGE_SIZE]) -> Result<(), Error> {
+        self.transaction()?.read(number, page)
+    }
+
+    fn commit(
+        &mut self,
+        base: VersionId,
+        page_count: u32,
+        pages: &[(u32, &[u8; PAGE_SIZE])],
+    ) -> Result<VersionId, Error> {
+        self.transaction()?.commit(base, page_count, pages)
+    }
+
+    fn progress(&mut self) {
+        if let Some(session) = self.own_session() {
+            session.progress();
+        }
+    }
+
+    fn unlock(&mut self) {
+        if let Some(session) = self.own_session() {
+            session.unlock();
+        }
+    }
+
+    fn release(&mut self) {
+        if let Some(session) = self.own_session() {
+            session.release();
+        }
+    }
+}
+
+impl Drop for Remote {
+    fn drop(&mut self) {
+        if let Some((process, mut session)) = self.take_session() {
+            session.release();
+            process.return_session(session);
+        }
+    }
+}

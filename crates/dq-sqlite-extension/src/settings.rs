@@ -1,0 +1,76 @@
+//! The environment variables. An empty one counts as unset.
+
+use crate::SQLITE_CANTOPEN;
+use dq_client::{Config, MemStore, TlsConfig};
+use dq_sqlite_vfs::{Error, PAGE_SIZE};
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::time::Duration;
+
+pub(crate) struct Settings {
+    pub(crate) config: Config,
+    pub(crate) nodes: MemStore,
+    pub(crate) cache_pages: usize,
+}
+
+impl Settings {
+    pub(crate) fn read() -> Result<Settings, Error> {
+        let list = variable("DQ_SERVER").unwrap_or_default();
+        let list = list.to_string_lossy();
+        let nodes: Vec<_> = list
+            .split(',')
+            .map(str::trim)
+            .filter(|node| !node.is_empty())
+            .collect();
+        if nodes.is_empty() {
+            return Err(invalid(
+                "set DQ_SERVER to the address of a node, as HOST:PORT",
+            ));
+        }
+        let timeout = Duration::from_millis(number("DQ_SQLITE_TIMEOUT_MS", 30_000)?.into());
+        let config = Config::new().acquire_timeout(timeout);
+        let config = match ["DQ_TLS_CERT", "DQ_TLS_KEY", "DQ_TLS_CA"].map(variable) {
+            [None, None, None] => config,
+            [Some(cert), Some(key), Some(ca)] => config.tls(
+                TlsConfig::from_pem(cert, key, ca)
+                    .map_err(|error| invalid(format!("DQ_TLS_* is invalid: {error}")))?,
+            ),
+            _ => {
+                return Err(invalid(
+                    "set all of DQ_TLS_CERT, DQ_TLS_KEY and DQ_TLS_CA, or none",
+                ));
+            }
+        };
+        let cache_mib = number("DQ_SQLITE_CACHE_MIB", 16)? as usize;
+        let cache_pages = cache_mib.saturating_mul((1 << 20) / PAGE_SIZE);
+        Ok(Settings {
+            config,
+            nodes: MemStore::new(nodes),
+            cache_pages,
+        })
+    }
+}
+
+pub(crate) fn directory() -> Option<PathBuf> {
+    variable("DQ_SQLITE_DIR").map(PathBuf::from)
+}
+
+pub(crate) fn is_immediate() -> bool {
+    variable("DQ_SQLITE_IMMEDIATE").is_some_and(|value| value == "1")
+}
+
+fn variable(name: &str) -> Option<OsString> {
+    std::env::var_os(name).filter(|value| !value.is_empty())
+}
+
+fn number(name: &str, default: u32) -> Result<u32, Error> {
+    let Some(value) = variable(name) else {
+        return Ok(default);
+    };
+    let number = value.to_str().and_then(|text| text.parse().ok());
+    number.ok_or_else(|| invalid(format!("{name} must be a whole number, not {value:?}")))
+}
+
+fn invalid(message: impl Into<String>) -> Error {
+    Error::new(SQLITE_CANTOPEN, message)
+}
