@@ -15,10 +15,12 @@ use dq_wire::{PROTOCOL_V1, ParamsBuf, Request, Value, ValueRef};
 
 use crate::checks::history::{History, Outcome};
 use crate::plan::MS;
+use crate::workload::pages::Observations;
 pub(crate) use replies::{Failure, Reply};
 use replies::{Frame, take_frame, take_reply};
 pub(crate) use sql::params;
 
+mod pages;
 mod replies;
 mod sql;
 
@@ -86,6 +88,8 @@ pub(crate) struct Shared {
     pub(crate) ended: usize,
     /// Number of acknowledged database deletions.
     pub(crate) deleted: u64,
+    /// What page clients are checked against, and what they have done.
+    pub(crate) pages: Observations,
     /// See [`Plan::bursts`](crate::Plan::bursts).
     pub(crate) bursts: (u64, u64),
     /// Print requests and responses.
@@ -158,6 +162,8 @@ pub(crate) struct Client {
     pub(crate) index: usize,
     /// The database that it opens.
     pub(crate) database: &'static str,
+    /// The VFS name with which it opens the database.
+    pub(crate) vfs: &'static [u8],
     pub(crate) port: Rc<RefCell<Port>>,
     pub(crate) shared: Rc<RefCell<Shared>>,
     /// The request timeout.
@@ -315,7 +321,7 @@ impl Client {
             };
             format!("sends {text:.150}")
         });
-        let reply = self.round_trip(request).await;
+        let reply = self.round_trip(encoded(request)).await;
         self.trace(|| format!("receives {:.150}", format!("{reply:?}")));
         reply
     }
@@ -328,8 +334,8 @@ impl Client {
         }
     }
 
-    async fn round_trip(&self, request: &Request<'_>) -> Result<Reply, Failure> {
-        self.send(encoded(request))?;
+    async fn round_trip(&self, request: Vec<u8>) -> Result<Reply, Failure> {
+        self.send(request)?;
         let reply = self.next_reply().await;
         if let Err(failure) = &reply
             && failure.ends_session()

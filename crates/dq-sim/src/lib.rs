@@ -116,6 +116,13 @@ pub fn run(seed: u64, verbose: bool) -> Report {
     run_plan(seed, plan, rng, verbose)
 }
 
+/// Runs a seed in which some clients run their own SQLite and send page requests.
+pub fn run_with_page_clients(seed: u64, verbose: bool) -> Report {
+    let mut rng = seeded(seed);
+    let plan = Plan::with_page_clients(&mut rng);
+    run_plan(seed, plan, rng, verbose)
+}
+
 /// Runs a seed in which one operator error is injected repeatedly.
 pub fn run_with_operator_error(seed: u64, mistake: Fault, verbose: bool) -> Report {
     let mut rng = seeded(seed);
@@ -128,7 +135,8 @@ pub fn run_plan(seed: u64, plan: Plan, rng: Rng, verbose: bool) -> Report {
     // SQLite's PRNG is process-wide, so runs must not overlap.
     static ALONE: Mutex<()> = Mutex::new(());
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
-    dq_vfs::seed_randomness(seed as u32 ^ (seed >> 32) as u32 | 1);
+    let seed_sqlite = || dq_vfs::seed_randomness(seed as u32 ^ (seed >> 32) as u32 | 1);
+    seed_sqlite();
     let failed = |why| Report {
         seed,
         failures: vec![why],
@@ -138,6 +146,11 @@ pub fn run_plan(seed: u64, plan: Plan, rng: Rng, verbose: bool) -> Report {
         Ok(vfs) => vfs,
         Err(why) => return failed(why),
     };
+    // A process's first run has just registered the VFS, which draws from that PRNG. Page clients choose their writes
+    // with it. Other plans keep the numbers with which the mutants' seeds were recorded.
+    if plan.page_clients > 0 {
+        seed_sqlite();
+    }
     if verbose {
         println!("{plan:#?}");
     }
@@ -148,10 +161,11 @@ pub fn run_plan(seed: u64, plan: Plan, rng: Rng, verbose: bool) -> Report {
         let moments = world.moments();
         let [begun, ended] = world.checks[0].in_chunks;
         let unfinished = begun.saturating_sub(ended);
-        for (what, count) in [
+        let of_pages = std::mem::take(&mut world.shared.borrow_mut().pages.counts);
+        for (what, count) in of_pages.into_iter().chain([
             ("transaction-in-pieces", ended),
             ("transaction-without-its-last-piece", unfinished),
-        ] {
+        ]) {
             if count > 0 {
                 world.sites.insert(what.to_owned(), count);
             }

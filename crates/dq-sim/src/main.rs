@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use clap::Parser;
 use dq_raft::cluster;
-use dq_sim::proofs;
+use dq_sim::{Report, proofs};
 
 use stats::Stats;
 
@@ -55,6 +55,9 @@ struct Arguments {
     /// per second.
     #[arg(long)]
     proofs: bool,
+    /// Add clients that run their own SQLite and send page requests.
+    #[arg(long, conflicts_with_all = ["operator_errors", "proofs"])]
+    pages: bool,
 }
 
 impl Arguments {
@@ -175,17 +178,22 @@ fn run_operator_errors(name: &str, arguments: &Arguments) -> bool {
 /// Runs the seeds one after the other, in this process.
 fn run_seeds(arguments: &Arguments, began: Instant) -> Stats {
     let mut total = Stats::default();
+    let (run, options): (fn(u64, bool) -> Report, _) = if arguments.pages {
+        (dq_sim::run_with_page_clients, "--pages ")
+    } else {
+        (dq_sim::run, "")
+    };
     let seeds = arguments.seeds().step_by(arguments.stride.max(1));
     for seed in seeds.take_while(|_| arguments.has_time(began)) {
         let before = cpu_micros();
-        let mut report = dq_sim::run(seed, arguments.verbose);
+        let mut report = run(seed, arguments.verbose);
         let micros = cpu_micros() - before;
-        if arguments.twice && dq_sim::run(seed, false).hash != report.hash {
+        if arguments.twice && run(seed, false).hash != report.hash {
             report.failures.push("two runs differ".to_owned());
         }
         total.add_report(&report, micros);
         if !report.failures.is_empty() {
-            print_failure("", seed, &report.failures);
+            print_failure(options, seed, &report.failures);
         }
     }
     total
@@ -208,6 +216,9 @@ fn run_jobs(arguments: &Arguments) -> Stats {
         }
         if arguments.twice {
             command.arg("--twice");
+        }
+        if arguments.pages {
+            command.arg("--pages");
         }
         children.push(command.spawn());
     }

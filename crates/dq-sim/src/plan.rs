@@ -93,6 +93,10 @@ pub struct Plan {
     pub interrupts: usize,
     /// Number of clients that pipeline their requests.
     pub pipelines: usize,
+    /// Number of clients that run their own SQLite and send page requests.
+    pub page_clients: usize,
+    /// Per mille of their transactions that hold the write lock for seconds, silently or with keepalives.
+    pub page_stalls: u64,
     /// Run in-process reads on the nodes.
     pub program_reads: bool,
     /// Bounds on the memory of nodes.
@@ -251,6 +255,8 @@ impl Plan {
             overlaps,
             interrupts,
             pipelines: 2,
+            page_clients: 0,
+            page_stalls: 0,
             program_reads,
             spares_majority: false,
             leaders_disks: false,
@@ -306,6 +312,14 @@ impl Plan {
             lost_questions: 0,
             ..Plan::new(rng)
         }
+    }
+
+    /// Returns the plan of a seed, with page clients in addition to the others.
+    pub fn with_page_clients(rng: &mut Rng) -> Plan {
+        let mut plan = Plan::new(rng);
+        plan.page_clients = *rng.pick(&[2, 4, 8]);
+        plan.page_stalls = *rng.pick(&[0, 0, 20, 100]);
+        plan
     }
 
     /// Returns a plan that injects one operator error repeatedly, among other faults.

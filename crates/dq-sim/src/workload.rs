@@ -2,6 +2,7 @@
 
 pub(crate) mod admin;
 pub(crate) mod interrupts;
+pub(crate) mod pages;
 pub(crate) mod pipeline;
 pub(crate) mod sticky_client;
 

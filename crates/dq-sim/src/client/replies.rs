@@ -1,6 +1,7 @@
 //! Decoding responses for the simulated clients.
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
+use dq_wire::pages::message_type::PAGES;
 use dq_wire::{Header, Response, Role, RowsEnd, Value, ValueRef};
 
 /// The reason why a request has failed.
@@ -44,6 +45,8 @@ pub(crate) enum Reply {
     Leader(String),
     Statement(u32),
     Members(Vec<(u64, Role)>),
+    /// The body of a response to a page request.
+    Pages(Bytes),
     /// A response with no content of interest.
     Empty,
 }
@@ -81,6 +84,10 @@ pub(super) fn take_frame(buffer: &mut BytesMut) -> Option<Frame> {
         return None;
     }
     let message = buffer.split_to(size).freeze();
+    if header.kind == PAGES {
+        let body = message.slice(Header::SIZE..);
+        return Some(Frame::Reply(Ok(Reply::Pages(body))));
+    }
     let body = message.get(Header::SIZE..).unwrap_or_default();
     let Ok(response) = Response::decode(&header, body) else {
         return Some(Frame::Reply(Err(Failure::Unknown)));

@@ -63,7 +63,7 @@ impl Client {
         let open = Request::Open {
             name: self.database.as_bytes(),
             flags,
-            vfs: b"",
+            vfs: self.vfs,
         };
         self.call(&open).await?;
         self.port.borrow_mut().open = true;

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::workload::admin::{self, Shape};
+use crate::workload::pages::PageClient;
 use crate::workload::{MAIN, SCRATCH};
 use crate::workload::{interrupts, pipeline, sticky_client};
 
@@ -17,6 +18,7 @@ impl World {
         let client = Client {
             index,
             database,
+            vfs: b"",
             port: Rc::new(RefCell::new(Port::new(self.rng.fork()))),
             shared: self.shared.clone(),
             timeout,
@@ -84,6 +86,19 @@ impl World {
         for _ in 0..clients.min(2) {
             self.spawn(MAIN, timeout, |c| workload::bank(c, think));
             self.spawn(SCRATCH, timeout, |c| workload::scratch(c, think));
+        }
+        let plan = self.plan.clone();
+        for number in 0..plan.page_clients {
+            let database = [MAIN, SCRATCH, MAIN, workload::SECOND][number % 4];
+            self.spawn(database, timeout, |c| PageClient::new(c, &plan).run());
+        }
+    }
+
+    /// Records a version that a node has applied, and that page clients may therefore see.
+    pub(super) fn record_applied(&self, database: &[u8], version: &Version) {
+        if self.plan.page_clients > 0 {
+            let pages = &mut self.shared.borrow_mut().pages;
+            pages.record_applied(database, version);
         }
     }
 

@@ -104,6 +104,9 @@ impl World {
         if let Err(why) = kept {
             return self.fail_at(node, &why);
         }
+        for (name, version) in process.machine.databases() {
+            self.record_applied(name, version);
+        }
         process.readers = Readers::new(process.machine.databases());
         let local = self.nodes[node].clock.millis(self.now);
         process.machine.start(local);
@@ -442,7 +445,10 @@ impl World {
                 self.dial(node, process);
             }
             Output::Poll(members) => self.ask_members(node, &members),
-            Output::Applied(name, version) => process.readers.applied(name, version),
+            Output::Applied(name, version) => {
+                self.record_applied(&name, &version);
+                process.readers.applied(name, version);
+            }
             Output::ReadReady(id, response) => self.read_ready(node, process, id, response),
             Output::AskReadIndex(address) => self.ask_read_index(node, process, &address),
             Output::Transferred(_) => process.mail.push_back(Mail::Input(Input::Stop)),
