@@ -60,6 +60,7 @@ fn run(target: &str, file: &Path) -> std::io::Result<usize> {
     let input = std::fs::read(file)?;
     let coverage = match target {
         "session" => session::run(&input),
+        "page_session" => session::run_with_pages(&input),
         "peer" => peer::run(&input),
         "data_dir" => data_dir::run(&input),
         _ => {

@@ -18,6 +18,7 @@ use dq_wire::disk::names::FileName;
 use dq_wire::disk::segment::{Batches, SEGMENT_HEAD, encode_batch_head};
 use dq_wire::disk::snapshot_meta::SnapshotMetaFile;
 use dq_wire::entry::batch_header_size;
+use dq_wire::pages::{PageRequest, PageResponse};
 use dq_wire::raft_rpc::{Message, Preamble};
 use dq_wire::response::Dialect;
 use dq_wire::{
@@ -35,6 +36,7 @@ pub type Check = fn(&[u8]);
 pub const ALL: &[(&str, Check)] = &[
     ("request", request),
     ("response", response),
+    ("page_messages", page_messages),
     ("params", params),
     ("rows", rows),
     ("report", report),
@@ -96,6 +98,26 @@ pub fn response(input: &[u8]) {
     let header = Header::decode(&out).expect("an encoded header");
     let back = Response::decode_dialect(&header, &out[Header::SIZE..], dialect);
     assert_eq!(back, Ok(response));
+}
+
+/// Checks that a page request round-trips, and so does its body as a response.
+pub fn page_messages(input: &[u8]) {
+    let Ok(header) = Header::decode(input) else {
+        return;
+    };
+    let body = &input[Header::SIZE..];
+    if let Some(Ok(request)) = PageRequest::from_message(&header, body) {
+        let mut out = Vec::new();
+        request.encode(&mut out);
+        let header = Header::decode(&out).expect("an encoded header");
+        let back = PageRequest::from_message(&header, &out[Header::SIZE..]);
+        assert_eq!(back, Some(Ok(request)));
+    }
+    if let Ok(response) = PageResponse::decode(body) {
+        let mut out = Vec::new();
+        response.encode(&mut out);
+        assert_eq!(PageResponse::decode(&out[Header::SIZE..]), Ok(response));
+    }
 }
 
 /// Checks that borrowed and owned parameters yield the same values, up to the end or the first error.

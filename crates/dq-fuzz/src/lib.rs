@@ -9,6 +9,8 @@
 //!                                └─▶ data_dir: mutations of files ─▶ startup, then a client
 //! ```
 //!
+//! `page_session` is a session whose clients also send page requests, and commit corrupt databases: see [`pages`].
+//!
 //! The first two run the server's state machine on an in-memory disk, with the real log writer and real SQLite;
 //! [`harness`] replaces the event loop. The third sometimes starts a real node, as an application would.
 //!
@@ -26,6 +28,7 @@ pub mod corpus;
 pub mod data_dir;
 pub mod decoders;
 pub mod harness;
+pub mod pages;
 pub mod peer;
 pub mod random;
 pub mod session;

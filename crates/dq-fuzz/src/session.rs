@@ -8,13 +8,13 @@ use dq_wire::{ParamsBuf, ValueRef};
 
 use crate::coverage::Coverage;
 use crate::harness::{Harness, PeerResponse, Setup, exec, open, opening, probe_response, query};
-use crate::{shutdown, sql};
+use crate::{pages, shutdown, sql};
 
 /// The maximum number of events per input.
 const EVENTS_MAX: usize = 300;
 
 /// The maximum number of concurrent connections.
-const CONNECTIONS_MAX: usize = 8;
+pub(crate) const CONNECTIONS_MAX: usize = 8;
 
 /// The number of loop iterations within which a small write and a small read must complete.
 const BYSTANDER_TURNS: usize = 4;
@@ -62,6 +62,27 @@ pub fn run(bytes: &[u8]) -> Coverage {
 /// # Panics
 /// See [`run`].
 pub fn run_after(greedy: &[&str], bytes: &[u8]) -> Coverage {
+    run_events(greedy, bytes, event)
+}
+
+/// Like [`run`], but a third of the events are those of [`pages`].
+///
+/// # Panics
+/// See [`run`].
+pub fn run_with_pages(bytes: &[u8]) -> Coverage {
+    run_events(&[], bytes, |u, harness, members, bystander| {
+        if u.ratio(2, 3)? {
+            return event(u, harness, members, bystander);
+        }
+        pages::event(u, harness, &bystander.other_connections(harness))
+    })
+}
+
+fn run_events(
+    greedy: &[&str],
+    bytes: &[u8],
+    event: fn(&mut Unstructured<'_>, &mut Harness, bool, &mut Bystander) -> Result<()>,
+) -> Coverage {
     let mut u = Unstructured::new(bytes);
     let choice: u8 = u.arbitrary().unwrap_or_default();
     let mut harness = Harness::start(Setup::of(choice, true));
@@ -118,7 +139,7 @@ pub fn run_after(greedy: &[&str], bytes: &[u8]) -> Coverage {
 }
 
 /// Picks a connection's database. There are two, so that entries for different databases get applied together.
-fn database(id: u64) -> &'static [u8] {
+pub(crate) fn database(id: u64) -> &'static [u8] {
     match id % 3 {
         0 => b"e",
         _ => b"d",
@@ -184,6 +205,12 @@ impl Bystander {
         harness.coverage.note("bystander served");
     }
 
+    fn other_connections(&self, harness: &Harness) -> Vec<u64> {
+        let mut connections = harness.connections();
+        connections.retain(|id| self.conn != Some(*id));
+        connections
+    }
+
     fn leave(self, harness: &mut Harness) {
         if let Some(id) = self.conn {
             harness.close(id);
@@ -210,8 +237,7 @@ fn event(
     members: bool,
     bystander: &mut Bystander,
 ) -> Result<()> {
-    let mut connections = harness.connections();
-    connections.retain(|id| bystander.conn != Some(*id));
+    let connections = bystander.other_connections(harness);
     let kind = u.int_in_range(0..=23)?;
     if connections.is_empty() || kind == 0 && connections.len() < CONNECTIONS_MAX {
         return connect(u, harness);
@@ -307,7 +333,12 @@ fn connect(u: &mut Unstructured<'_>, harness: &mut Harness) -> Result<()> {
 }
 
 /// Sends bytes in several chunks.
-fn send(u: &mut Unstructured<'_>, harness: &mut Harness, id: u64, bytes: &[u8]) -> Result<()> {
+pub(crate) fn send(
+    u: &mut Unstructured<'_>,
+    harness: &mut Harness,
+    id: u64,
+    bytes: &[u8],
+) -> Result<()> {
     let mut rest = bytes;
     for _ in 0..u.int_in_range(0..=3)? {
         let (chunk, later) = rest.split_at(u.int_in_range(0..=rest.len())?);

@@ -7,13 +7,18 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::{Duration, Instant};
 
 use dq_fuzz::coverage::Coverage;
-use dq_fuzz::{corpus, data_dir, decoders, peer, random, session};
+use dq_fuzz::{corpus, data_dir, decoders, pages, peer, random, session};
 
 /// A whole-node target, with the events that its corpus must cover.
 type Node = (&'static str, fn(&[u8]) -> Coverage, &'static [&'static str]);
 
-const NODES: [Node; 3] = [
+const NODES: [Node; 4] = [
     ("session", session::run, session::REQUIRED_EVENTS),
+    (
+        "page_session",
+        session::run_with_pages,
+        pages::REQUIRED_EVENTS,
+    ),
     ("peer", peer::run, peer::REQUIRED_EVENTS),
     ("data_dir", data_dir::run, data_dir::REQUIRED_EVENTS),
 ];
@@ -23,6 +28,9 @@ const MUTATIONS: u64 = 5000;
 
 /// The number of random inputs per node target, which takes about a minute.
 const INPUTS: u64 = 8000;
+
+/// The same for page sessions, which are slower.
+const PAGE_INPUTS: u64 = 2500;
 
 /// Runs an input, and prints its name if it panics.
 fn named<T>(name: &str, run: impl FnOnce() -> T) -> T {
@@ -60,6 +68,11 @@ fn replay(target: &str) {
 #[test]
 fn corpus_of_sessions_passes() {
     replay("session");
+}
+
+#[test]
+fn corpus_of_page_sessions_passes() {
+    replay("page_session");
 }
 
 #[test]
@@ -128,9 +141,13 @@ fn number(name: &str) -> Option<u64> {
 
 fn run_random(target: &str, run: fn(&[u8]) -> Coverage, first: u64, time: Option<Duration>) {
     let corpus = inputs(target);
+    let count = match target {
+        "page_session" => PAGE_INPUTS,
+        _ => INPUTS,
+    };
     let begun = Instant::now();
     let mut seed = first;
-    while time.map_or(seed - first < INPUTS, |time| begun.elapsed() < time) {
+    while time.map_or(seed - first < count, |time| begun.elapsed() < time) {
         let name = format!("DQ_FUZZ_SEED={seed} DQ_FUZZ_TARGET={target}");
         named(&name, || run(&random::input(seed, &corpus)));
         seed += 1;

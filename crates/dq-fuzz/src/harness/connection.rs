@@ -5,6 +5,8 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use dq_wire::batch::Results;
 use dq_wire::header::{Header, response_type};
+use dq_wire::pages::PageResponse;
+use dq_wire::pages::message_type::PAGES;
 use dq_wire::response::Response;
 
 use crate::coverage::Coverage;
@@ -57,6 +59,11 @@ impl Connection {
                 Err(error) if kind == response_type::RESULTS => {
                     let mut results = Results::decode(body).expect("results have a body");
                     assert!(results.all(|result| result.is_ok()), "they can be decoded");
+                    Err(error)
+                }
+                Err(error) if kind == PAGES => {
+                    PageResponse::decode(body).expect("a page response can be decoded");
+                    coverage.note("response: pages");
                     Err(error)
                 }
                 Err(error) if plain => {
