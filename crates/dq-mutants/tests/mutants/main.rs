@@ -9,6 +9,7 @@ mod driver;
 mod histories;
 mod known;
 mod membership;
+mod pages;
 mod proofs;
 mod sessions;
 mod simulator;
@@ -120,6 +121,7 @@ fn each_mutant_can_be_made_and_has_a_case() {
         driver::MUTANTS,
         histories::MUTANTS,
         membership::MUTANTS,
+        pages::MUTANTS,
         proofs::MUTANTS,
         sessions::MUTANTS,
         simulator::MUTANTS,
