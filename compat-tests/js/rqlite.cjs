@@ -1,11 +1,12 @@
-// The JavaScript client of rqlite against a node of dq: node rqlite.cjs HOST:PORT
+// The JavaScript client of rqlite against a node of dq: node rqlite.cjs HOST:PORT [USER:PASSWORD]
 //
 // Ends with status 0 and "all passed", or with an AssertionError.
 const assert = require("node:assert/strict");
 const { DataApiClient } = require("rqlite-js");
 
 async function main() {
-  const client = new DataApiClient(`http://${process.argv[2]}`);
+  const login = process.argv[3] ? `${process.argv[3]}@` : "";
+  const client = new DataApiClient(`http://${login}${process.argv[2]}`);
   const run = async (sql, options) => {
     const results = await client.execute(sql, options);
     assert(!results.hasError(), results.toString());

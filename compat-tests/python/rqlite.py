@@ -1,6 +1,6 @@
 """The Python client of rqlite against a node of dq.
 
-Usage: python rqlite.py HOST:PORT
+Usage: python rqlite.py HOST:PORT [USER:PASSWORD]
 
 Needs the package pyrqlite. Ends with status 0 and "all passed", or with an AssertionError.
 """
@@ -11,7 +11,8 @@ import sys
 import pyrqlite.dbapi2 as dbapi2
 
 host, port = sys.argv[1].rsplit(":", 1)
-connection = dbapi2.connect(host=host, port=int(port))
+login = dict(zip(["user", "password"], sys.argv[2].split(":"))) if len(sys.argv) > 2 else {}
+connection = dbapi2.connect(host=host, port=int(port), **login)
 with connection.cursor() as cursor:
     cursor.execute("CREATE TABLE py_t (id INTEGER PRIMARY KEY, name TEXT UNIQUE, data BLOB, x REAL)")
     cursor.execute("INSERT INTO py_t (name, data, x) VALUES (?, ?, ?)", ("it's", b"\x00\xff", 1.5))
@@ -44,7 +45,7 @@ with connection.cursor() as cursor:
 connection.close()
 
 # With declared types, values have those of Python.
-connection = dbapi2.connect(host=host, port=int(port), detect_types=dbapi2.PARSE_DECLTYPES)
+connection = dbapi2.connect(host=host, port=int(port), detect_types=dbapi2.PARSE_DECLTYPES, **login)
 with connection.cursor() as cursor:
     cursor.execute("CREATE TABLE py_at (at TIMESTAMP, day DATE, is_on BOOL)")
     at = datetime.datetime(2026, 1, 2, 3, 4, 5, 678000)

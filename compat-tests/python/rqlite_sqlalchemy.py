@@ -1,6 +1,6 @@
 """SQLAlchemy with the dialect for rqlite, against a node of dq.
 
-Usage: python rqlite_sqlalchemy.py HOST:PORT
+Usage: python rqlite_sqlalchemy.py HOST:PORT [USER:PASSWORD]
 
 Needs the packages SQLAlchemy and sqlalchemy-rqlite. Ends with status 0 and "all passed", or with an error.
 """
@@ -38,7 +38,8 @@ class Book(Base):
     cover = Column(LargeBinary)
 
 
-engine = create_engine(f"rqlite+pyrqlite://{sys.argv[1]}/")
+login = f"{sys.argv[2]}@" if len(sys.argv) > 2 else ""
+engine = create_engine(f"rqlite+pyrqlite://{login}{sys.argv[1]}/")
 Base.metadata.create_all(engine)
 Base.metadata.create_all(engine)
 at = datetime.datetime(2026, 1, 2, 3, 4, 5, 678)

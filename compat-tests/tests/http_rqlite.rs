@@ -4,10 +4,10 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use compat_tests::http::{ask, begin, get, parse, post, send, start, start_three};
+use compat_tests::http::{ask, begin, get, parse, post, send, start, start_three, start_with};
 use compat_tests::program::Run;
-use compat_tests::servers::{Kind, find_in_path, find_in_path_or_skip};
-use compat_tests::testutil::{self, Sql, TIMEOUT, build_go, pool, wait_until};
+use compat_tests::servers::{Kind, Options, find_in_path, find_in_path_or_skip};
+use compat_tests::testutil::{self, Sql, TIMEOUT, add_voters, build_go, cluster, pool, wait_until};
 use compat_tests::{assert_contains, needs, or_return};
 
 /// Runs statements and returns the response body.
@@ -222,10 +222,25 @@ fn stepdown_and_member_removal_work() {
     wait_until(TIMEOUT, nodes, |all| all.matches("\"addr\"").count() == 2);
 }
 
-/// Runs a client on the HTTP of a follower.
+/// Runs a client on the HTTP of a follower: without passwords, and as a user who is restricted to one database.
 fn smoke(mut client: Command) {
-    let (_servers, http) = start_three();
+    let mut restricted = Command::new(client.get_program());
+    restricted.args(client.get_args());
+    let (servers, http) = start_three();
     client.arg(&http[2]).succeeds_with("all passed");
+    drop(servers);
+
+    let users = tempfile::NamedTempFile::new().expect("a file");
+    let user = r#"[{"username": "app", "password": "dummy", "perms": ["query", "execute", "status"], "databases": ["app"]}]"#;
+    std::fs::write(&users, user).expect("written");
+    let option = ["--http-auth", users.path().to_str().expect("text")];
+    let start = |id| start_with(Options::quick(id).with(&option));
+    let (servers, http): (Vec<_>, Vec<_>) = (1..=3).map(start).unzip();
+    add_voters(&cluster(&servers[..1]), &servers[1..]);
+    assert_eq!(get(&http[2], "/db/query?q=SELECT+1").status, 401);
+    restricted
+        .args([&http[2], "app:dummy"])
+        .succeeds_with("all passed");
 }
 
 #[test]

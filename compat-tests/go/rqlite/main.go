@@ -1,4 +1,4 @@
-// The Go client of rqlite against a node of dq: rqlite HOST:PORT
+// The Go client of rqlite against a node of dq: rqlite HOST:PORT [USER:PASSWORD]
 //
 // It finds the leader, writes, reads and fails, each in the ways that the client has.
 package main
@@ -14,7 +14,11 @@ import (
 
 func main() {
 	log.SetFlags(0)
-	conn, err := gorqlite.Open("http://" + os.Args[1] + "/")
+	address := os.Args[1]
+	if len(os.Args) > 2 {
+		address = os.Args[2] + "@" + address
+	}
+	conn, err := gorqlite.Open("http://" + address + "/")
 	must(err)
 	leader, err := conn.Leader()
 	must(err)
@@ -76,7 +80,7 @@ func main() {
 	must(err)
 	want := time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC)
 	check(row[0] == want && row[1] == want, row)
-	migrateUpAndDown(os.Args[1])
+	migrateUpAndDown(address)
 	fmt.Println("all passed")
 }
 

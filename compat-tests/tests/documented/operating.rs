@@ -145,6 +145,9 @@ fn http(site: &mut Site) {
     let query = "curl -G 'http://127.0.0.1:4001/db/query' --data-urlencode 'q=SELECT * FROM note'";
     site.expect(query, &[], &[r#"[[1,"from curl"]]"#]);
 
+    let typed = [("dq-server", "echo dummy | dq-server")];
+    site.expect("dq-server hash-password", &typed, &["$2b$12$"]);
+
     // The request of the page in JavaScript. Its stream has no end but curl's limit.
     let path = program(CLIENTS, "js")
         .split('"')

@@ -19,7 +19,7 @@ use clap::{Arg, ArgAction, CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use crate::backup::restore;
 use crate::cmd::run::{self, Run, config_file, logs};
-use crate::cmd::{cert, check, health, manual, member, recover, statements, status};
+use crate::cmd::{cert, check, hash_password, health, manual, member, recover, statements, status};
 use crate::common::{Result, lock};
 
 /// The binary's name.
@@ -37,7 +37,7 @@ struct Cli {
 enum Command {
     /// Run a node.
     ///
-    /// SIGTERM and SIGINT stop it, and SIGHUP reloads its certificates. Every option can also be set in the environment
+    /// SIGTERM and SIGINT stop it, and SIGHUP reloads its certificates and passwords. Every option can also be set in the environment
     /// (--busy-timeout-ms as DQ_BUSY_TIMEOUT_MS) or in a file (--config). The exit status is 0 after a clean stop, 1
     /// after a failure, and 2 if an option is invalid.
     Run(Box<Run>),
@@ -93,6 +93,8 @@ enum Command {
     /// option is invalid.
     #[command(subcommand)]
     Cert(cert::Cert),
+    /// Read a password from standard input, and print its bcrypt hash for the file of `run --http-auth`.
+    HashPassword(hash_password::HashPassword),
     /// Generate the manual pages.
     Manual(manual::Manual),
     /// Print a completion script for a shell.
@@ -123,6 +125,7 @@ fn main() -> ExitCode {
         Command::Export(export) => export.run(),
         Command::Import(import) => import.run(),
         Command::Cert(cert) => cert.run(),
+        Command::HashPassword(hash) => hash.run(),
         Command::Manual(manual) => manual.run(command_line()),
         Command::Completions(completions) => completions.run(command_line()),
     };

@@ -2,6 +2,7 @@
 
 pub(crate) mod cert;
 pub(crate) mod check;
+pub(crate) mod hash_password;
 pub(crate) mod health;
 pub(crate) mod manual;
 pub(crate) mod member;

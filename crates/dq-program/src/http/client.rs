@@ -2,17 +2,23 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
+use dq_server::Peer;
 use tokio::sync::watch;
 
+use super::auth::Access;
 use super::quota::Permit;
 use crate::lock;
 
-/// What the server needs to know about a client to choose which connection to evict, and to enforce per-client limits.
-#[derive(Debug)]
+/// What the server needs to know about a client to choose which connection to evict, and to enforce its rights and
+/// limits.
 pub(super) struct Client {
     address: IpAddr,
+    /// Its certificate, if it has presented one.
+    peer: OnceLock<Peer>,
+    /// The last request that was admitted, whose response may still be streaming.
+    last_access: Mutex<Option<Arc<Access>>>,
     /// A request has arrived completely and has no response yet.
     is_waiting: AtomicBool,
     /// Cloned by long responses, which keep the connection busy after their handler returns.
@@ -27,6 +33,8 @@ impl Client {
     pub(super) fn new(peer: SocketAddr, stopping: watch::Receiver<bool>) -> Client {
         Client {
             address: peer.ip().to_canonical(),
+            peer: OnceLock::new(),
+            last_access: Mutex::default(),
             is_waiting: AtomicBool::new(false),
             kept: Arc::default(),
             stream: Mutex::default(),
@@ -45,6 +53,23 @@ impl Client {
 
     pub(super) fn address(&self) -> IpAddr {
         self.address
+    }
+
+    /// Records the certificate of the handshake.
+    pub(super) fn presented(&self, peer: Peer) {
+        self.peer.get_or_init(|| peer);
+    }
+
+    pub(super) fn peer(&self) -> Option<&Peer> {
+        self.peer.get()
+    }
+
+    pub(super) fn admitted(&self, access: Arc<Access>) {
+        *lock(&self.last_access) = Some(access);
+    }
+
+    pub(super) fn last_access(&self) -> Option<Arc<Access>> {
+        lock(&self.last_access).clone()
     }
 
     /// Returns whether a request is in flight. One that is still being sent does not count, or slow clients could lock

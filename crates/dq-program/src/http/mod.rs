@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   connections (server.rs) ─▶ router.rs ─┬─ csrf.rs      refuses cross-site requests
+//!                                         ├─ auth/        checks passwords, certificates and permissions
 //!                                         ├─▶ dashboard/  /
 //!                                         ├─▶ health.rs   /metrics, /livez, /readyz, /status, /nodes, /leader
 //!                                         ├─▶ members.rs  /remove, POST /leader
@@ -11,6 +12,7 @@
 //!
 //! Nothing here runs on the node's event loop. It talks to the node as any other thread or client does.
 
+mod auth;
 mod cached;
 mod client;
 mod csrf;
@@ -28,6 +30,7 @@ mod stream;
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -37,6 +40,8 @@ use dq_server::internals::listener;
 use dq_server::{FILES_RESERVED, Node, TlsConfig};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
+pub(crate) use self::auth::COSTS;
+use self::auth::{Gate, Passwords};
 use self::csrf::{CsrfGuard, host_of};
 use self::dashboard::Dashboard;
 use self::databases::Databases;
@@ -70,10 +75,16 @@ const LEADER_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Serve HTTP at this HOST:PORT: a dashboard, SQL as JSON with rqlite's API, and metrics. With --tls-cert it uses
-    /// TLS and requires a client certificate.
+    /// TLS and requires a client certificate, or a password of --http-auth.
     #[arg(long, value_name = "HOST:PORT")]
     http: Option<String>,
-    /// Whether HTTP accepts SQL, from any client that can connect.
+    /// File of HTTP users, with their passwords and permissions, in rqlite's JSON format. Reloaded when it changes.
+    #[arg(long, value_name = "FILE", requires = "http")]
+    http_auth: Option<PathBuf>,
+    /// Accept passwords without TLS on an address other than loopback, where the network can read them.
+    #[arg(long)]
+    http_auth_without_tls: bool,
+    /// Whether HTTP accepts SQL.
     #[arg(long, value_enum, default_value_t = SqlAccess::Auto, value_name = "MODE")]
     http_sql: SqlAccess,
     /// Database for HTTP requests that do not name one.
@@ -94,16 +105,16 @@ pub(crate) struct Options {
 /// Whether SQL is served.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum SqlAccess {
-    /// Only on a loopback address or with TLS.
+    /// Only on a loopback address, with TLS, or with passwords.
     Auto,
     On,
     Off,
 }
 
 /// The listening sockets, bound before the node starts.
-#[derive(Debug)]
 pub(crate) struct Sockets<'o> {
     options: &'o Options,
+    passwords: Option<Passwords>,
     tls: Option<TlsConfig>,
     http: Option<(TcpListener, SocketAddr)>,
     metrics: Option<(TcpListener, SocketAddr)>,
@@ -112,10 +123,10 @@ pub(crate) struct Sockets<'o> {
 }
 
 impl Options {
-    /// Binds the sockets.
+    /// Binds the sockets, and reads the password file.
     ///
     /// # Errors
-    /// An address is invalid or in use.
+    /// An address is invalid or in use, the file is invalid, or its passwords would cross a network unencrypted.
     pub(crate) fn bind(&self, tls: Option<&TlsConfig>) -> Result<Sockets<'_>, String> {
         let open = |option: &str, address: &Option<String>| {
             let Some(address) = address else {
@@ -127,10 +138,21 @@ impl Options {
                 bound.map_err(|error| format!("cannot listen on {address}: {error}: give --{option} HOST:PORT of this machine, with a free port"))?;
             Ok::<_, String>(Some((socket, local)))
         };
+        let passwords = self.http_auth.as_deref().map(Passwords::open).transpose()?;
+        let http = open("http", &self.http)?;
+        if let Some((_, local)) = &http
+            && passwords.is_some()
+            && !(tls.is_some() || is_loopback(*local) || self.http_auth_without_tls)
+        {
+            bail!(
+                "passwords would reach {local} unencrypted: use --tls-cert, a loopback address, or --http-auth-without-tls"
+            );
+        }
         Ok(Sockets {
             options: self,
+            passwords,
             tls: tls.cloned(),
-            http: open("http", &self.http)?,
+            http,
             metrics: open("metrics", &self.metrics)?,
             streams: self
                 .http
@@ -160,7 +182,7 @@ impl Options {
 
     /// Returns whether SQL is served on this address, and logs what an operator should know about that.
     fn runs_sql(&self, local: SocketAddr, has_tls: bool) -> bool {
-        let is_safe = has_tls || local.ip().to_canonical().is_loopback();
+        let is_safe = has_tls || is_loopback(local) || self.http_auth.is_some();
         let runs_sql = match self.http_sql {
             SqlAccess::Auto => is_safe,
             SqlAccess::On => true,
@@ -185,6 +207,10 @@ impl Options {
         let known = known.chain(self.http_name.iter().map(String::as_str));
         known.map(str::to_ascii_lowercase).collect()
     }
+}
+
+fn is_loopback(address: SocketAddr) -> bool {
+    address.ip().to_canonical().is_loopback()
 }
 
 impl Sockets<'_> {
@@ -218,6 +244,7 @@ impl Sockets<'_> {
     ) -> io::Result<Option<Server>> {
         let url = self.url(node.address());
         let (options, tls) = (self.options, self.tls);
+        let gate = Gate::new(tls.clone(), self.passwords, node.meter().clone());
         let mut ports = Vec::new();
         if let Some((listener, local)) = self.metrics {
             log::info!("metrics at http://{local}/metrics");
@@ -236,7 +263,6 @@ impl Sockets<'_> {
         if let Some((listener, local)) = self.http {
             log::info!("HTTP at {}", url.unwrap_or_default());
             if options.runs_sql(local, tls.is_some()) {
-                let database = options.http_database.clone();
                 let search = latency.map_or(LEADER_TIMEOUT, |latency| {
                     (latency * 40).max(LEADER_TIMEOUT_MIN)
                 });
@@ -245,8 +271,8 @@ impl Sockets<'_> {
                     .entrance(node.entrance())
                     .acquire_timeout(search)
                     .attempt_timeout(search);
-                databases = Some(Databases::new(config.clone(), node, database.clone()));
-                sql = Some(Sql::new(config, node, database, self.streams as usize));
+                databases = Some(Databases::new(config.clone(), node));
+                sql = Some(Sql::new(config, node, self.streams as usize));
             }
             if tls.is_none() {
                 names = Some(options.names(node.address()));
@@ -267,6 +293,8 @@ impl Sockets<'_> {
         let database = sql.is_some().then(|| options.http_database.clone());
         let site = Router {
             guard: CsrfGuard { names },
+            gate: Arc::new(gate),
+            database: options.http_database.clone(),
             page: Dashboard::new(cluster.clone(), database),
             health: Health::new(node.meter().clone(), cluster, own),
             changes: Membership::new(client, &known),

@@ -2,7 +2,9 @@
 
 use bytes::Bytes;
 use http_body_util::{Either, Full};
-use hyper::header::{ALLOW, CACHE_CONTROL, CONTENT_TYPE, HeaderValue, X_CONTENT_TYPE_OPTIONS};
+use hyper::header::{
+    ALLOW, CACHE_CONTROL, CONTENT_TYPE, HeaderName, HeaderValue, X_CONTENT_TYPE_OPTIONS,
+};
 use hyper::{Response, StatusCode};
 
 use super::stream::Stream;
@@ -25,8 +27,7 @@ pub(super) const INTERNAL_ERROR: &str = "internal error in dq-server: see its lo
 pub(super) struct Failure {
     status: StatusCode,
     message: String,
-    /// The methods that the path allows.
-    allow: Option<&'static str>,
+    header: Option<Box<(HeaderName, HeaderValue)>>,
 }
 
 impl Failure {
@@ -34,8 +35,14 @@ impl Failure {
         Failure {
             status,
             message: message.to_string(),
-            allow: None,
+            header: None,
         }
+    }
+
+    /// Sets the header that the status calls for.
+    pub(super) fn with_header(mut self, name: HeaderName, value: HeaderValue) -> Failure {
+        self.header = Some(Box::new((name, value)));
+        self
     }
 
     /// The request is invalid.
@@ -67,12 +74,10 @@ impl Failure {
     }
 
     /// The path allows only these methods.
-    pub(super) fn method(allow: &'static str) -> Failure {
+    pub(super) fn method(allow: &str) -> Failure {
         let message = format!("the method has to be {allow}");
-        Failure {
-            allow: Some(allow),
-            ..Failure::new(StatusCode::METHOD_NOT_ALLOWED, message)
-        }
+        let allow = HeaderValue::from_str(allow).expect("methods are ASCII");
+        Failure::new(StatusCode::METHOD_NOT_ALLOWED, message).with_header(ALLOW, allow)
     }
 }
 
@@ -83,10 +88,8 @@ impl From<Failure> for HttpResponse {
             serde_json::json!({ "error": failure.message })
         ));
         *response.status_mut() = failure.status;
-        if let Some(allow) = failure.allow {
-            let headers = response.headers_mut();
-            headers.insert(ALLOW, HeaderValue::from_static(allow));
-        }
+        let header = failure.header.map(|header| *header);
+        response.headers_mut().extend(header);
         response
     }
 }

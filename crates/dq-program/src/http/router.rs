@@ -1,10 +1,12 @@
-//! Routes requests to their handlers.
+//! Routes requests to their handlers, once they have the permission that the route requires.
+
+use std::sync::Arc;
 
 use hyper::body::Incoming;
 use hyper::header::{CONNECTION, HeaderName, HeaderValue};
-use hyper::http::request::Parts;
 use hyper::{Method, Request, StatusCode};
 
+use super::auth::{Gate, Permission};
 use super::client::Client;
 use super::csrf::{CsrfGuard, is_of_type};
 use super::dashboard::Dashboard;
@@ -29,9 +31,53 @@ pub(super) enum Scope {
     All,
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Handler {
+    Page,
+    PageFacts,
+    Metrics,
+    Live,
+    Ready,
+    Status,
+    Nodes,
+    Leader,
+    StepDown,
+    Remove,
+    QueryInUrl,
+    Sql(Endpoint),
+    Watch,
+    Backup,
+    Load,
+}
+
+/// Every route, with the permission that it requires. No handler can be reached in any other way.
+#[rustfmt::skip]
+const ROUTES: &[(&str, &str, Permission, Handler)] = &[
+    ("GET",    "/",           Permission::Ui,        Handler::Page),
+    ("GET",    "/page.json",  Permission::Ui,        Handler::PageFacts),
+    ("GET",    "/metrics",    Permission::Status,    Handler::Metrics),
+    ("GET",    "/livez",      Permission::Ready,     Handler::Live),
+    ("GET",    "/readyz",     Permission::Ready,     Handler::Ready),
+    ("GET",    "/status",     Permission::Status,    Handler::Status),
+    ("GET",    "/nodes",      Permission::Status,    Handler::Nodes),
+    ("GET",    "/leader",     Permission::Status,    Handler::Leader),
+    ("POST",   "/leader",     Permission::LeaderOps, Handler::StepDown),
+    ("DELETE", "/remove",     Permission::Remove,    Handler::Remove),
+    ("GET",    "/db/query",   Permission::Query,     Handler::QueryInUrl),
+    ("POST",   "/db/query",   Permission::Query,     Handler::Sql(Endpoint::Query)),
+    ("POST",   "/db/request", Permission::Query,     Handler::Sql(Endpoint::Request)),
+    ("POST",   "/db/execute", Permission::Execute,   Handler::Sql(Endpoint::Execute)),
+    ("GET",    "/db/watch",   Permission::Query,     Handler::Watch),
+    ("GET",    "/db/backup",  Permission::Backup,    Handler::Backup),
+    ("POST",   "/db/load",    Permission::Load,      Handler::Load),
+];
+
 /// The handlers of all routes.
 pub(super) struct Router {
     pub(super) guard: CsrfGuard,
+    pub(super) gate: Arc<Gate>,
+    /// The database of requests that name none.
+    pub(super) database: String,
     pub(super) page: Dashboard,
     pub(super) health: Health,
     pub(super) changes: Membership,
@@ -72,7 +118,6 @@ impl Router {
         let (parts, body) = request.into_parts();
         let parameters = Parameters::parse(parts.uri.query());
         let path = parts.uri.path();
-        let reads = matches!(parts.method, Method::GET | Method::HEAD);
         let is_health = matches!(path, "/metrics" | "/livez" | "/readyz");
         if scope == Scope::Health && !is_health {
             return Err(not_found(path));
@@ -83,79 +128,91 @@ impl Router {
                 return Err(Failure::unavailable("too many requests at the same time"));
             }
         }
-        let endpoint = match path {
-            "/db/execute" => Endpoint::Execute,
-            "/db/query" => Endpoint::Query,
-            "/db/request" => Endpoint::Request,
-            "/" | "/page.json" | "/metrics" | "/livez" | "/readyz" | "/status" | "/nodes"
-                if !reads =>
-            {
-                return Err(Failure::method("GET"));
+        let (permission, handler) = route(&parts.method, path)?;
+        if scope == Scope::Health {
+            // The metrics port has no authentication.
+            return self.probe(handler, &parameters).await;
+        }
+        let database = parameters.get("db").unwrap_or(&self.database);
+        let access = self
+            .gate
+            .admit(&parts.headers, client, permission, database);
+        let access = &*access.await?;
+        match handler {
+            Handler::Page => Ok(self.page.html()),
+            Handler::PageFacts => Ok(self.page.facts(&*self.health.read().await?, access).await),
+            Handler::Metrics | Handler::Live | Handler::Ready => {
+                self.probe(handler, &parameters).await
             }
-            "/" => return Ok(self.page.html()),
-            "/page.json" => return Ok(self.page.facts(&*self.health.read().await?).await),
-            "/metrics" => return self.health.metrics().await,
-            "/livez" => return self.health.livez().await,
-            "/readyz" => return self.health.readyz(&parameters).await,
-            "/status" => return self.health.status(&parameters).await,
-            "/nodes" => return self.health.nodes(&parameters).await,
-            "/leader" if reads => return self.health.leader(&parameters).await,
-            "/leader" | "/remove" => return self.change(&parts, body).await,
-            "/db/watch" if reads => {
-                let last = parts.headers.get("last-event-id");
-                let last = last.and_then(|id| id.to_str().ok());
-                return self.sql()?.watch(&parameters, last, client).await;
-            }
-            "/db/watch" => return Err(Failure::method("GET")),
-            "/db/backup" | "/db/load" => {
-                return self.transfer(&parts, &parameters, body, client).await;
-            }
-            _ => return Err(not_found(path)),
-        };
-        let sql = self.sql()?;
-        let is_text = is_of_type(&parts.headers, "text/plain") && endpoint != Endpoint::Request;
-        match endpoint {
-            Endpoint::Query if reads => sql.query(&parameters, client).await,
-            _ if parts.method == Method::POST => {
-                sql.post(endpoint, &parameters, (body, is_text), client)
+            Handler::Status => self.health.status(&parameters).await,
+            Handler::Nodes => self.health.nodes(&parameters).await,
+            Handler::Leader => self.health.leader(&parameters).await,
+            Handler::StepDown => self.changes()?.step_down(body).await,
+            Handler::Remove => self.changes()?.remove(body).await,
+            Handler::QueryInUrl => self.sql()?.query(&parameters, access, client).await,
+            Handler::Sql(endpoint) => {
+                let is_text =
+                    is_of_type(&parts.headers, "text/plain") && endpoint != Endpoint::Request;
+                let sql = self.sql()?;
+                sql.post(endpoint, &parameters, (body, is_text), access, client)
                     .await
             }
-            Endpoint::Query => Err(Failure::method("GET, POST")),
-            _ => Err(Failure::method("POST")),
+            Handler::Watch => {
+                let last = parts.headers.get("last-event-id");
+                let last = last.and_then(|id| id.to_str().ok());
+                self.sql()?.watch(&parameters, last, access, client).await
+            }
+            Handler::Backup => {
+                let databases = self.databases()?;
+                databases
+                    .send(&parameters, parts.version, access, client)
+                    .await
+            }
+            Handler::Load => self.databases()?.load(body, access, client).await,
         }
     }
 
-    /// Downloads or uploads a whole database.
-    async fn transfer(
+    async fn probe(
         &self,
-        parts: &Parts,
+        handler: Handler,
         parameters: &Parameters,
-        body: Incoming,
-        client: &Client,
     ) -> Result<HttpResponse, Failure> {
-        let databases = self.databases.as_ref().ok_or_else(refused)?;
-        match (parts.uri.path(), &parts.method) {
-            ("/db/backup", &Method::GET) => databases.send(parameters, parts.version, client).await,
-            ("/db/backup", _) => Err(Failure::method("GET")),
-            (_, &Method::POST) => databases.load(parameters, body, client).await,
-            _ => Err(Failure::method("POST")),
+        match handler {
+            Handler::Metrics => self.health.metrics().await,
+            Handler::Ready => self.health.readyz(parameters).await,
+            _ => self.health.livez().await,
         }
     }
 
-    /// Changes the membership, which is allowed wherever SQL is.
-    async fn change(&self, parts: &Parts, body: Incoming) -> Result<HttpResponse, Failure> {
-        self.sql()?;
-        match (parts.uri.path(), &parts.method) {
-            ("/leader", &Method::POST) => self.changes.step_down(body).await,
-            ("/leader", _) => Err(Failure::method("GET, POST")),
-            (_, &Method::DELETE) => self.changes.remove(body).await,
-            _ => Err(Failure::method("DELETE")),
-        }
+    /// The membership can be changed wherever SQL is allowed.
+    fn changes(&self) -> Result<&Membership, Failure> {
+        self.sql().map(|_| &self.changes)
+    }
+
+    fn databases(&self) -> Result<&Databases, Failure> {
+        self.databases.as_ref().ok_or_else(refused)
     }
 
     fn sql(&self) -> Result<&Sql, Failure> {
         self.sql.as_ref().ok_or_else(refused)
     }
+}
+
+fn route(method: &Method, path: &str) -> Result<(Permission, Handler), Failure> {
+    let routes = || ROUTES.iter().filter(|route| route.1 == path);
+    // A backup is too expensive to make for its headers alone.
+    let method = match method.as_str() {
+        "HEAD" if path != "/db/backup" => "GET",
+        method => method,
+    };
+    if let Some(&(.., permission, handler)) = routes().find(|route| route.0 == method) {
+        return Ok((permission, handler));
+    }
+    let allowed: Vec<&str> = routes().map(|route| route.0).collect();
+    if allowed.is_empty() {
+        return Err(not_found(path));
+    }
+    Err(Failure::method(&allowed.join(", ")))
 }
 
 fn refused() -> Failure {

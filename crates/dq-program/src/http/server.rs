@@ -27,6 +27,7 @@ use tokio::task::{JoinHandle as Task, JoinSet, yield_now};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
+use super::auth::Gate;
 use super::client::Client;
 use super::dashboard::history;
 use super::router::{Router, Scope};
@@ -70,8 +71,8 @@ pub(super) struct Port {
 }
 
 /// The HTTP server's threads, which stop when this is dropped.
-#[derive(Debug)]
 pub(crate) struct Server {
+    gate: Arc<Gate>,
     stop: watch::Sender<bool>,
     thread: Option<JoinHandle<()>>,
 }
@@ -86,13 +87,21 @@ impl Server {
             .thread_name("dq-http-work")
             .build()?;
         let (stop, stopping) = watch::channel(false);
+        let gate = site.gate.clone();
         let thread = std::thread::Builder::new()
             .name("dq-http".to_owned())
             .spawn(move || run(runtime, ports, site, stopping))?;
         Ok(Server {
+            gate,
             stop,
             thread: Some(thread),
         })
+    }
+
+    /// Reloads the password file if it has changed or `force` is set, and closes the connections that have lost their
+    /// rights through it or through the revocation list.
+    pub(crate) fn reload(&self, force: bool) {
+        self.gate.reload(force);
     }
 }
 
@@ -247,19 +256,28 @@ impl Connection {
         let _ = socket2::SockRef::from(&stream).set_tcp_user_timeout(Some(UNREAD));
         let served = match tls {
             None => self.serve_stream(stream).await,
-            Some(tls) => {
-                let handshake = TlsAcceptor::from(tls.server()).accept(stream);
-                match timeout(HANDSHAKE, handshake).await {
-                    Ok(Ok(stream)) => self.serve_stream(stream).await,
-                    Ok(Err(error)) => Err(error.to_string()),
-                    Err(_) => Err("the TLS handshake has taken too long".to_owned()),
-                }
-            }
+            Some(tls) => self.serve_tls(stream, &tls).await,
         };
         client.closed();
         if let Err(error) = served {
             log::debug!("HTTP from {peer}: {error}");
         }
+    }
+
+    async fn serve_tls(self, stream: TcpStream, tls: &TlsConfig) -> Result<(), String> {
+        let config = if self.site.gate.has_passwords() {
+            tls.server_with_optional_certificate()
+        } else {
+            tls.server()
+        };
+        let stream = timeout(HANDSHAKE, TlsAcceptor::from(config).accept(stream)).await;
+        let stream = stream.map_err(|_| "the TLS handshake has taken too long")?;
+        let stream = stream.map_err(|error| error.to_string())?;
+        let peer = tls.peer(stream.get_ref().1);
+        if let Some(peer) = peer.map_err(|error| error.to_string())? {
+            self.client.presented(peer);
+        }
+        self.serve_stream(stream).await
     }
 
     async fn serve_stream(
@@ -284,6 +302,11 @@ impl Connection {
         let mut connection = pin!(connection);
         let ended = tokio::select! {
             ended = &mut connection => ended,
+            // Dropping the connection cancels its request, and ends a download or a watch stream.
+            () = site.gate.withdrawn(client), if scope != Scope::Health => {
+                log::info!("HTTP: closed the connection from {}: its access was withdrawn", self.peer);
+                return Ok(());
+            }
             _ = self.stopping.changed() => {
                 connection.as_mut().graceful_shutdown();
                 connection.await

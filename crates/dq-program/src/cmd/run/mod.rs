@@ -258,7 +258,8 @@ pub(crate) fn serve(run: &Run) -> Result<()> {
 
     loop {
         // Poll, so that the process exits if the node fails.
-        match signals.recv_timeout(Duration::from_millis(500)).ok() {
+        let signal = signals.recv_timeout(Duration::from_millis(500)).ok();
+        match signal {
             Some(Signal::SIGHUP) => match &tls {
                 Some(tls) => tls.reload(),
                 None => log::info!("SIGHUP: there are no certificates to reload"),
@@ -278,6 +279,9 @@ pub(crate) fn serve(run: &Run) -> Result<()> {
             }
             // Expiry is otherwise checked only when someone connects.
             None => drop(tls.as_ref().map(TlsConfig::expiries)),
+        }
+        if let Some(http) = &http {
+            http.reload(signal == Some(Signal::SIGHUP));
         }
     }
 }

@@ -11,13 +11,14 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use dq_client::{Cluster, Database};
+use dq_client::{ActiveStatement, Cluster, Database};
 use dq_server::Metrics;
 use hyper::header::{CONTENT_SECURITY_POLICY, HeaderValue, REFERRER_POLICY};
 use ring::digest::{SHA256, digest};
 use serde::Serialize;
 
 use self::history::{Counters, History, Point};
+use super::auth::Access;
 use super::cached::Cached;
 use super::response::{HTML, HttpResponse, json, with_content};
 use crate::cmd::statements;
@@ -38,8 +39,8 @@ pub(crate) struct Dashboard {
     cluster: Arc<Cluster<'static>>,
     /// `None` without a leader that lists them.
     databases: Cached<Option<Arc<Vec<Database>>>>,
-    /// The statements of all clients.
-    statements: Cached<Arc<[StatementJson]>>,
+    /// The statements of all clients, each with the id of its member.
+    statements: Cached<Arc<[(u64, ActiveStatement)]>>,
     /// The database for the dashboard's SQL console, or `None` if SQL is disabled.
     sql: Option<String>,
 }
@@ -69,24 +70,36 @@ impl Dashboard {
         response
     }
 
-    pub(crate) async fn facts(&self, metrics: &Metrics) -> HttpResponse {
+    /// Serves `/page.json`, with only the databases that the client may see. The caches have those of all clients.
+    pub(super) async fn facts(&self, metrics: &Metrics, access: &Access) -> HttpResponse {
         let cluster = self.cluster.clone();
         let list = move || cluster.databases().ok().map(Arc::new);
         let databases = self.databases.get(list).await.flatten();
         let cluster = self.cluster.clone();
         let list = move || {
             let members = cluster.members().unwrap_or_default();
-            statements::to_json(&statements::gather(&cluster, &members).0).into()
+            statements::gather(&cluster, &members).0.into()
         };
         // Statements contain data as literals, so they are shown only where SQL is allowed.
         let statements = match self.sql {
             Some(_) => self.statements.get(list).await,
             None => None,
         };
-        let databases = databases.as_deref().map(|list| {
-            let pairs = list.iter().map(|one| (one.name.as_str(), one.bytes));
-            pairs.collect()
+        let statements = statements.map(|all| {
+            let visible = all.iter().filter(|(_, one)| access.sees(&one.database));
+            statements::to_json(&visible.cloned().collect::<Vec<_>>())
         });
+        let databases: Option<Vec<_>> = databases.as_deref().map(|all| {
+            let visible = all.iter().filter(|one| access.sees(&one.name));
+            visible.map(|one| (one.name.as_str(), one.bytes)).collect()
+        });
+        // The console starts with a database that the client may use.
+        let sql = self.sql.as_deref().and_then(|default| {
+            let first = databases.iter().flatten().next().map(|(name, _)| *name);
+            access.sees(default).then_some(default).or(first)
+        });
+        let mut slow = slow_statements(metrics);
+        slow.retain(|one| access.sees(one.database));
         json(crate::json::to_string(&Facts {
             id: metrics.id.to_string(),
             address: &metrics.address,
@@ -94,8 +107,8 @@ impl Dashboard {
             history: self.history.points(Instant::now()),
             databases,
             slow_ms: metrics.levels.slow_statement_ms.unwrap_or(0),
-            slow: slow_statements(metrics),
-            sql: self.sql.as_deref(),
+            slow,
+            sql,
             statements: statements.as_deref(),
         }))
     }

@@ -26,8 +26,8 @@ use crate::backup::by_sql::Options;
 use crate::backup::restore::is_database;
 use crate::backup::sqlite_file::SqliteFile;
 use crate::backup::write::StagingDir;
+use crate::http::auth::Access;
 use crate::http::client::Client;
-use crate::http::parameters::Parameters;
 use crate::http::response::{Failure, HttpResponse, json};
 use crate::http::sql::{CloseOnDrop, refused};
 
@@ -47,14 +47,15 @@ pub(super) struct TempFile {
 }
 
 impl Databases {
-    /// Replaces a database with an SQLite file, or runs an SQL script on it.
+    /// Replaces a database with an SQLite file, or runs an SQL script on it. The session is not restricted, since
+    /// whoever may replace a database may do anything to it.
     pub(in crate::http) async fn load(
         &self,
-        parameters: &Parameters,
         body: Incoming,
+        access: &Access,
         client: &Client,
     ) -> Result<HttpResponse, Failure> {
-        let name = parameters.get("db").unwrap_or(&self.database).to_owned();
+        let name = access.database().to_owned();
         let Ok(permit) = self.loaded.clone().try_acquire_owned() else {
             return Err(Failure::unavailable("another database is being loaded"));
         };

@@ -26,6 +26,7 @@ use hyper::header::CONTENT_LENGTH;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::spawn_blocking;
 
+use super::auth::{Access, Level};
 use super::client::Client;
 use super::members::KnownNodes;
 use super::parameters::Parameters;
@@ -54,8 +55,6 @@ const IS_WRITTEN: &str = "SELECT schema_version OR user_version OR application_i
 /// Serves downloads and uploads of databases.
 pub(super) struct Databases {
     source: Source,
-    /// The default database.
-    database: String,
     sent: FairSemaphore,
     /// One database is loaded at a time.
     loaded: Arc<Semaphore>,
@@ -80,7 +79,7 @@ enum Found {
 
 impl Databases {
     /// `config` is that of a client of the cluster.
-    pub(super) fn new(config: Config, node: &Node, database: String) -> Databases {
+    pub(super) fn new(config: Config, node: &Node) -> Databases {
         let source = Source {
             config: config.request_timeout(None),
             known: KnownNodes::new(node),
@@ -89,7 +88,6 @@ impl Databases {
         };
         Databases {
             source,
-            database,
             sent: FairSemaphore::new(SENT_MAX),
             loaded: Arc::new(Semaphore::new(1)),
         }
@@ -101,6 +99,7 @@ impl Databases {
         &self,
         parameters: &Parameters,
         version: hyper::Version,
+        access: &Access,
         client: &Client,
     ) -> Result<HttpResponse, Failure> {
         if parameters.has("compress") {
@@ -108,7 +107,7 @@ impl Databases {
                 "compress is not supported: use gzip on the answer",
             ));
         }
-        let name = parameters.get("db").unwrap_or(&self.database).to_owned();
+        let name = access.database().to_owned();
         let format = parameters.get("fmt").unwrap_or_default();
         let is_sql = format.eq_ignore_ascii_case("sql");
         let newest = !parameters.has("noleader");
@@ -116,8 +115,12 @@ impl Databases {
         let tables = tables.map(str::trim).filter(|table| !table.is_empty());
         let tables: Vec<String> = tables.map(str::to_owned).collect();
         let held = (self.sent.acquire(client.address()).await, client.keep());
-        let (source, (out, content), (ready, found)) =
-            (self.source.clone(), Stream::new(), oneshot::channel());
+        let mut source = self.source.clone();
+        // A leader that cannot restrict a session still serves an administrator.
+        if access.level() != Level::Admin {
+            source.config = Level::Read.restrict(&source.config, &name);
+        }
+        let ((out, content), (ready, found)) = (Stream::new(), oneshot::channel());
         spawn_blocking(move || {
             let _held = held;
             let found = if is_sql {

@@ -40,6 +40,7 @@ use self::results::{ResultFormat, Results};
 use self::sessions::Sessions;
 use self::statement::Statement;
 use super::CONNECTIONS_MAX;
+use super::auth::{Access, Level, Permission};
 use super::client::Client;
 use super::members::KnownNodes;
 use super::parameters::Parameters;
@@ -91,8 +92,6 @@ pub(super) enum Endpoint {
 pub(super) struct Sql {
     sessions: Arc<Sessions>,
     readers: Readers,
-    /// The default database.
-    database: String,
     streams: Quota,
     /// Keeps one client from using up the node's watches.
     queries: Quota,
@@ -107,13 +106,12 @@ pub(super) struct Sql {
 
 impl Sql {
     /// `config` is that of a client of the cluster. `streams` limits the watch streams.
-    pub(super) fn new(config: Config, node: &Node, database: String, streams: usize) -> Sql {
+    pub(super) fn new(config: Config, node: &Node, streams: usize) -> Sql {
         // Requests have a timeout of their own.
         let config = config.request_timeout(None);
         Sql {
             sessions: Sessions::new(config, KnownNodes::new(node), node.address().to_owned()),
             readers: node.readers().clone(),
-            database,
             streams: Quota::new(streams),
             queries: Quota::new(watch::WATCHES_MAX),
             watched: Arc::new(FairSemaphore::new(watch::THREADS_MAX)),
@@ -127,12 +125,13 @@ impl Sql {
     pub(super) async fn query(
         &self,
         parameters: &Parameters,
+        access: &Access,
         client: &Client,
     ) -> Result<HttpResponse, Failure> {
         match parameters.get("q") {
             Some(sql) if !sql.is_empty() => {
                 let statements = [Statement::plain(sql)];
-                (self.respond(Endpoint::Query, parameters, &statements, client)).await
+                (self.respond(Endpoint::Query, parameters, &statements, access, client)).await
             }
             _ => Err(Failure::bad("the parameter q is missing: a query")),
         }
@@ -144,6 +143,7 @@ impl Sql {
         endpoint: Endpoint,
         parameters: &Parameters,
         (body, is_text): (Incoming, bool),
+        access: &Access,
         client: &Client,
     ) -> Result<HttpResponse, Failure> {
         let body = timeout(BODY_TIME, self.receive(body, client)).await;
@@ -156,7 +156,7 @@ impl Sql {
         };
         let statements = compute(body.len(), move || parse(&body)).await?;
         let statements = statements.map_err(Failure::bad)?;
-        self.respond(endpoint, parameters, &statements, client)
+        self.respond(endpoint, parameters, &statements, access, client)
             .await
     }
 
@@ -192,8 +192,12 @@ impl Sql {
         endpoint: Endpoint,
         parameters: &Parameters,
         statements: &[Statement],
+        access: &Access,
         client: &Client,
     ) -> Result<HttpResponse, Failure> {
+        // Shells and the dashboard send all SQL to `/db/request`, so it serves a reader for as long as nothing writes.
+        let is_reader = endpoint == Endpoint::Request && access.level() == Level::Read;
+        let endpoint = if is_reader { Endpoint::Query } else { endpoint };
         let form = ResultFormat::of(parameters);
         let mut results = Results::new(form);
         let options = Options {
@@ -210,17 +214,14 @@ impl Sql {
             client: Some(client.address()),
             ..Options::default()
         };
-        let database = parameters.get("db").unwrap_or(&self.database);
+        let database = access.database();
         let limit = time(parameters)?;
         let mut has_sent_writes = false;
-        let run = self.run(
-            endpoint,
-            database,
-            statements,
-            options,
-            &mut has_sent_writes,
-        );
+        let run = self.run(endpoint, access, statements, options, &mut has_sent_writes);
         let outcome = match timeout(limit, run).await {
+            Ok(Ok(encoded)) if is_reader && results::has_refused_write(&encoded) => {
+                return Err(access.refuse(Permission::Execute));
+            }
             Ok(Ok(encoded)) => Ok(encoded),
             Ok(Err(error)) if has_sent_writes && error.outcome() != Outcome::NotDone => {
                 Err(explain(&error))
@@ -260,7 +261,7 @@ impl Sql {
     async fn run(
         &self,
         endpoint: Endpoint,
-        database: &str,
+        access: &Access,
         statements: &[Statement],
         options: Options,
         has_sent_writes: &mut bool,
@@ -271,25 +272,25 @@ impl Sql {
         // Queries alone need neither the leader for their level nor the write lock for their transaction.
         if endpoint == Endpoint::Request
             && (options.transaction || age > 0)
-            && self.are_queries(database, statements, client).await
+            && self.are_queries(access, statements, client).await
         {
             let batch = encode(Options {
                 read_only: true,
                 ..options
             });
-            let run = sessions.run(database, batch, age, client, has_sent_writes);
+            let run = sessions.run(access, batch, age, client, has_sent_writes);
             let encoded = run.await?;
             // `PRAGMA optimize` finds out only while it runs that it has to write.
             if !results::error_codes(&encoded).any(|code| code == Some(READ_ONLY)) {
                 return Ok(encoded);
             }
         }
-        let run = sessions.run(database, encode(options), age, client, has_sent_writes);
+        let run = sessions.run(access, encode(options), age, client, has_sent_writes);
         run.await
     }
 
     /// Returns whether no statement writes, according to SQLite on this node. Nothing runs. In doubt the answer is no.
-    async fn are_queries(&self, database: &str, statements: &[Statement], client: IpAddr) -> bool {
+    async fn are_queries(&self, access: &Access, statements: &[Statement], client: IpAddr) -> bool {
         let options = Options {
             read_only: true,
             isolated: true,
@@ -299,7 +300,7 @@ impl Sql {
             ..Options::default()
         };
         let batch = statement::encode(statements, &options);
-        let Ok(encoded) = self.sessions.run_here(database, batch).await else {
+        let Ok(encoded) = self.sessions.run_here(access, batch).await else {
             return false;
         };
         let mut codes = results::error_codes(&encoded);

@@ -18,6 +18,7 @@ use base64::engine::general_purpose::STANDARD;
 use base64::write::EncoderWriter;
 use dq_client::Error;
 use dq_wire::batch::{self, Options, ScriptResult};
+use dq_wire::rights::{NOT_AUTHORIZED, REFUSAL_PREFIX};
 use dq_wire::{Rows, ValueRef};
 use serde::Serialize;
 
@@ -283,6 +284,17 @@ pub(super) fn error_codes(encoded: &[u8]) -> impl Iterator<Item = Option<u64>> {
     batch::Results::from_bytes(encoded).map(|result| match result {
         Ok((ScriptResult::Failed { code, .. }, _)) => Some(code),
         _ => None,
+    })
+}
+
+/// Returns whether a statement of a read-only batch failed because it would have written.
+pub(super) fn has_refused_write(encoded: &[u8]) -> bool {
+    batch::Results::from_bytes(encoded).any(|result| match result {
+        Ok((ScriptResult::Failed { code, message, .. }, _)) => {
+            code == READ_ONLY
+                || code == NOT_AUTHORIZED && message.starts_with(REFUSAL_PREFIX.as_bytes())
+        }
+        _ => false,
     })
 }
 

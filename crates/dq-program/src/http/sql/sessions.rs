@@ -1,5 +1,6 @@
 //! Sends a batch to the node that can run it: a query to this node if its data is recent enough, anything else to the
-//! leader. Sessions are pooled per database; the node keeps their users apart.
+//! leader. Sessions are pooled per database and level of access, and restricted to both when they are opened. The node
+//! keeps their users apart.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,15 +12,20 @@ use dq_client::{Config, Error, ErrorKind, Outcome, Pool, Result, Session};
 use dq_wire::batch::{NO_LEADER, Options};
 
 use super::fallback;
+use crate::http::auth::{Access, Level};
 use crate::http::members::KnownNodes;
 use crate::http::quota::FairSemaphore;
 use crate::lock;
 
-/// The number of databases whose sessions are kept.
+/// The number of databases whose sessions are kept, if each has a pool of the full size.
 pub(super) const DATABASES_MAX: usize = 6;
 
 /// The number of requests for one database that are in flight to the leader. Others wait.
 pub(super) const POOL_SIZE: usize = 96;
+
+/// The same for clients that may only read. Their queries seldom need the leader, so their pools take little from those
+/// of writers.
+const READER_POOL_SIZE: usize = 16;
 
 /// The time after which an unused session on this node is closed.
 const IDLE: Duration = Duration::from_secs(60);
@@ -48,6 +54,9 @@ pub(super) struct Sessions {
 #[derive(Debug)]
 struct Database {
     name: String,
+    level: Level,
+    /// Restricted to that level.
+    config: Config,
     leader: Pool,
     in_flight: FairSemaphore,
     /// Idle read-only sessions on this node, the most recently used one last.
@@ -57,7 +66,7 @@ struct Database {
 impl Sessions {
     pub(super) fn new(config: Config, members: KnownNodes, address: String) -> Arc<Sessions> {
         Arc::new(Sessions {
-            config: config.pool_size(POOL_SIZE),
+            config,
             members,
             address,
             databases: Mutex::default(),
@@ -73,13 +82,13 @@ impl Sessions {
     /// The batch has failed as a whole.
     pub(super) async fn run(
         self: &Arc<Sessions>,
-        database: &str,
+        access: &Access,
         batch: Arc<Encoded>,
         max_age_ms: u32,
         client: IpAddr,
         has_sent_writes: &mut bool,
     ) -> Result<Vec<u8>> {
-        let database = self.database(database);
+        let database = self.database(access);
         if batch.read_only && (max_age_ms > 0 || self.is_current(&database)) {
             match self.run_locally(&database, &batch).await {
                 Err(error) if max_age_ms > 0 && error.message() == NO_LEADER => {
@@ -116,8 +125,8 @@ impl Sessions {
     ///
     /// # Errors
     /// The batch has failed as a whole.
-    pub(super) async fn run_here(&self, database: &str, batch: Encoded) -> Result<Vec<u8>> {
-        let database = self.database(database);
+    pub(super) async fn run_here(&self, access: &Access, batch: Encoded) -> Result<Vec<u8>> {
+        let database = self.database(access);
         self.run_locally(&database, &Arc::new(batch)).await
     }
 
@@ -125,7 +134,7 @@ impl Sessions {
         let idle = std::iter::from_fn(|| lock(&database.local).pop());
         let session = match idle.map(|(session, _)| session).find(batch::is_reusable) {
             Some(session) => session,
-            None => batch::open_read_only(&self.config, &self.address, &database.name).await?,
+            None => batch::open_read_only(&database.config, &self.address, &database.name).await?,
         };
         let (session, results) = batch::run(Box::new(session), batch).await?;
         let mut idle = lock(&database.local);
@@ -155,22 +164,40 @@ impl Sessions {
         is_current
     }
 
-    fn database(&self, name: &str) -> Arc<Database> {
+    fn database(&self, access: &Access) -> Arc<Database> {
+        let (name, level) = (access.database(), access.level());
         let mut all = lock(&self.databases);
-        let database = match all.iter().rposition(|database| database.name == name) {
+        let found = all
+            .iter()
+            .rposition(|it| it.name == name && it.level == level);
+        let database = match found {
             Some(at) => all.remove(at),
-            None => Arc::new(Database {
-                name: name.to_owned(),
-                leader: self.config.clone().connect_lazy(self.members.store(), name),
-                in_flight: FairSemaphore::new(POOL_SIZE),
-                local: Mutex::default(),
-            }),
+            None => {
+                let config = level
+                    .restrict(&self.config, name)
+                    .pool_size(pool_size(level));
+                Arc::new(Database {
+                    name: name.to_owned(),
+                    level,
+                    leader: config.clone().connect_lazy(self.members.store(), name),
+                    config,
+                    in_flight: FairSemaphore::new(pool_size(level)),
+                    local: Mutex::default(),
+                })
+            }
         };
-        if all.len() == DATABASES_MAX {
+        all.push(database.clone());
+        while all.iter().map(|it| pool_size(it.level)).sum::<usize>() > super::SESSIONS_MAX {
             all.remove(0);
         }
-        all.push(database.clone());
         database
+    }
+}
+
+fn pool_size(level: Level) -> usize {
+    match level {
+        Level::Read => READER_POOL_SIZE,
+        Level::Write | Level::Admin => POOL_SIZE,
     }
 }
 

@@ -23,6 +23,7 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use super::results::{ResultFormat, Results, describe};
 use super::{Buffer, Sql, TIME, types};
+use crate::http::auth::Access;
 use crate::http::client::Client;
 use crate::http::parameters::Parameters;
 use crate::http::quota::{FairSemaphore, Quota};
@@ -83,6 +84,7 @@ impl Sql {
         &self,
         parameters: &Parameters,
         last: Option<&str>,
+        access: &Access,
         client: &Client,
     ) -> Result<HttpResponse, Failure> {
         let texts: Vec<String> = parameters.all("q").map(str::to_owned).collect();
@@ -105,7 +107,7 @@ impl Sql {
         client.begin_stream(permit);
         let end = CancelOnDrop::default();
         let readers = self.readers.clone();
-        let database = parameters.get("db").unwrap_or(&self.database).to_owned();
+        let database = access.database().to_owned();
         let (interrupter, max_age) = (end.0.clone(), super::max_age(parameters)?);
         let seen = parse_id(last, texts.len());
         let (form, known) = (ResultFormat::of(parameters), seen.clone());

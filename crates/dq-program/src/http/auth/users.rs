@@ -1,0 +1,350 @@
+//! The file of `--http-auth`: rqlite's list of users, plus `databases` and bcrypt hashes.
+//!
+//! Errors never quote a password, since they are logged.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::{Arc, OnceLock};
+
+use ring::hmac::{self, Key, Tag};
+use serde::Deserialize;
+use serde_json::error::Category;
+
+/// The name that stands for all users, and for all databases.
+const ALL: &str = "*";
+
+/// The bcrypt costs that are accepted. A login at the highest one takes seconds, during which other logins wait.
+pub(crate) const COSTS: std::ops::RangeInclusive<i64> = 4..=15;
+
+/// rqlite's permissions for features that dq's HTTP does not have. They grant nothing.
+const UNUSED: [&str; 5] = [
+    "join",
+    "join-read-only",
+    "join-read-replica",
+    "snapshot",
+    "cdc-hwm-update",
+];
+
+/// How hashes other than bcrypt begin. Taken for a plain password, such a hash would itself be the password.
+const OTHER_HASHES: [&str; 7] = ["$1$", "$5$", "$6$", "$y$", "$apr1$", "$argon2", "{SHA}"];
+
+/// What a route requires, under rqlite's names.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::http) enum Permission {
+    Query,
+    Execute,
+    Backup,
+    Load,
+    Status,
+    Ready,
+    Ui,
+    Remove,
+    LeaderOps,
+}
+
+impl Permission {
+    const ALL: [Permission; 9] = {
+        use Permission::*;
+        [
+            Query, Execute, Backup, Load, Status, Ready, Ui, Remove, LeaderOps,
+        ]
+    };
+
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Permission::Query => "query",
+            Permission::Execute => "execute",
+            Permission::Backup => "backup",
+            Permission::Load => "load",
+            Permission::Status => "status",
+            Permission::Ready => "ready",
+            Permission::Ui => "ui",
+            Permission::Remove => "remove",
+            Permission::LeaderOps => "leader-ops",
+        }
+    }
+
+    /// Returns whether it is granted per database.
+    pub(super) fn is_per_database(self) -> bool {
+        use Permission::{Backup, Execute, Load, Query};
+        matches!(self, Query | Execute | Backup | Load)
+    }
+}
+
+/// What one entry of the file allows.
+#[derive(Debug, Default)]
+pub(super) struct Grant {
+    permissions: Vec<Permission>,
+    databases: BTreeSet<String>,
+    /// It has `all`, on all databases.
+    pub(super) is_admin: bool,
+}
+
+impl Grant {
+    pub(super) fn allows(&self, permission: Permission, database: &str) -> bool {
+        let is_listed = || self.databases.contains(ALL) || self.databases.contains(database);
+        self.permissions.contains(&permission) && (!permission.is_per_database() || is_listed())
+    }
+
+    fn new(names: &[String], databases: Vec<String>) -> Result<Grant, String> {
+        let mut grant = Grant {
+            databases: databases.into_iter().collect(),
+            ..Grant::default()
+        };
+        for name in names {
+            let known = Permission::ALL.into_iter().find(|it| it.name() == name);
+            if name == "all" {
+                grant.is_admin = grant.databases.contains(ALL);
+                // A user who is confined to some databases must not be able to stop the others.
+                let is_included = |it: &Permission| {
+                    grant.is_admin || !matches!(it, Permission::Remove | Permission::LeaderOps)
+                };
+                let included = Permission::ALL.into_iter().filter(is_included);
+                grant.permissions.extend(included);
+            } else if let Some(permission) = known {
+                grant.permissions.push(permission);
+            } else if !UNUSED.contains(&name.as_str()) {
+                let known = Permission::ALL.map(Permission::name).join(", ");
+                bail!("unknown permission {name:?}: use all, {known}");
+            }
+        }
+        Ok(grant)
+    }
+}
+
+/// A user's password.
+pub(super) struct Secret {
+    /// The HMAC of the text in the file.
+    stored: Tag,
+    /// `None` for a plain password.
+    pub(super) hash: Option<String>,
+    /// The HMAC of the password, once it is known, so that only the first login pays for bcrypt.
+    pub(super) verified: OnceLock<Tag>,
+}
+
+impl Secret {
+    fn new(text: String, key: &Key) -> Result<Secret, String> {
+        if text.is_empty() {
+            bail!("the password is missing");
+        }
+        if OTHER_HASHES.iter().any(|start| text.starts_with(start)) {
+            bail!("only bcrypt hashes are supported: use `dq-server hash-password`");
+        }
+        let stored = hmac::sign(key, text.as_bytes());
+        let (hash, verified) = match text.as_bytes() {
+            [b'$', b'2', b'a'..=b'z', b'$', ..] => {
+                let parts = text.parse::<bcrypt::HashParts>();
+                let cost = parts
+                    .map_err(|_| "the bcrypt hash is malformed")?
+                    .get_cost();
+                if !COSTS.contains(&cost.into()) {
+                    let (min, max) = COSTS.into_inner();
+                    bail!("the bcrypt cost is {cost}, but has to be from {min} to {max}");
+                }
+                (Some(text), OnceLock::new())
+            }
+            _ => (None, OnceLock::from(stored)),
+        };
+        Ok(Secret {
+            stored,
+            hash,
+            verified,
+        })
+    }
+}
+
+pub(super) struct User {
+    pub(super) name: String,
+    /// The same allocation across reloads, for as long as the password is unchanged.
+    pub(super) secret: Arc<Secret>,
+    pub(super) grant: Grant,
+}
+
+/// The content of the file.
+#[derive(Default)]
+pub(super) struct Users {
+    by_name: HashMap<String, Arc<User>>,
+    /// What every request may do, even one without a password.
+    pub(super) everyone: Grant,
+    /// A hash to check where a user has none, so that response times do not tell which users exist.
+    pub(super) decoy: Option<String>,
+}
+
+/// An unknown key is an error: a misspelt `databases` would otherwise grant all of them.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Entry {
+    username: String,
+    #[serde(default)]
+    password: String,
+    #[serde(default)]
+    perms: Vec<String>,
+    #[serde(default = "all_databases")]
+    databases: Vec<String>,
+}
+
+fn all_databases() -> Vec<String> {
+    vec![ALL.to_owned()]
+}
+
+impl Users {
+    /// Parses the file. Passwords that are the same as in `previous` stay verified.
+    ///
+    /// # Errors
+    /// What is wrong, and where.
+    pub(super) fn parse(json: &[u8], key: &Key, previous: &Users) -> Result<Users, String> {
+        let json = json.strip_prefix("\u{feff}".as_bytes()).unwrap_or(json);
+        let entries: Vec<Entry> = serde_json::from_slice(json).map_err(|error| {
+            if error.classify() != Category::Data {
+                return error.to_string();
+            }
+            // serde's own message quotes the value.
+            format!(
+                "unexpected or missing key or value at line {} column {}: expected a list of objects with the \
+                 strings username and password, and the lists of strings perms and databases",
+                error.line(),
+                error.column()
+            )
+        })?;
+        let (mut users, mut names) = (Users::default(), BTreeSet::new());
+        for (entry, number) in entries.into_iter().zip(1..) {
+            // Someone may have written NAME:PASSWORD.
+            if entry.username.is_empty() || entry.username.contains(':') {
+                bail!("entry {number}: the username is empty or contains a colon");
+            }
+            let place = format!("entry {number} (user {:?})", entry.username);
+            if !names.insert(entry.username.clone()) {
+                bail!("{place}: the user is listed twice");
+            }
+            let added = users.add(entry, key, previous);
+            added.map_err(|why| format!("{place}: {why}"))?;
+        }
+        Ok(users)
+    }
+
+    fn add(&mut self, entry: Entry, key: &Key, previous: &Users) -> Result<(), String> {
+        let (name, grant) = (entry.username, Grant::new(&entry.perms, entry.databases)?);
+        if name == ALL {
+            if !entry.password.is_empty() {
+                bail!("this entry applies to requests without a password, so it cannot have one");
+            }
+            self.everyone = grant;
+            return Ok(());
+        }
+        let secret = Secret::new(entry.password, key)?;
+        self.decoy = self.decoy.take().or_else(|| secret.hash.clone());
+        let secret = match previous.get(&name) {
+            Some(old) if old.secret.stored.as_ref() == secret.stored.as_ref() => old.secret.clone(),
+            _ => Arc::new(secret),
+        };
+        let user = User {
+            name: name.clone(),
+            secret,
+            grant,
+        };
+        self.by_name.insert(name, Arc::new(user));
+        Ok(())
+    }
+
+    pub(super) fn get(&self, name: &str) -> Option<&Arc<User>> {
+        self.by_name.get(name)
+    }
+
+    /// Returns the entry here of a user who logged in earlier, unless that password is no longer valid.
+    pub(super) fn successor(&self, user: &User) -> Option<Arc<User>> {
+        let found = self.get(&user.name);
+        found
+            .filter(|new| Arc::ptr_eq(&new.secret, &user.secret))
+            .cloned()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(json: &str, previous: &Users) -> Result<Users, String> {
+        Users::parse(
+            json.as_bytes(),
+            &Key::new(hmac::HMAC_SHA256, b"k"),
+            previous,
+        )
+    }
+
+    #[test]
+    fn all_with_databases_excludes_membership() {
+        let json = r#"[{"username": "a", "password": "p", "perms": ["all"], "databases": ["x"]},
+            {"username": "b", "password": "p", "perms": ["all", "remove"], "databases": []},
+            {"username": "*", "perms": ["status", "ready", "join-read-only"]}]"#;
+        let users = parse(&format!("\u{feff}{json}"), &Users::default()).expect("valid");
+        let allowed = |grant: &Grant, database| {
+            let all = Permission::ALL.into_iter();
+            let allowed = all.filter(|it| grant.allows(*it, database));
+            allowed.map(Permission::name).collect::<Vec<_>>().join(" ")
+        };
+        let [a, b] = ["a", "b"].map(|name| &users.get(name).expect("listed").grant);
+        assert_eq!(allowed(a, "x"), "query execute backup load status ready ui");
+        assert_eq!(allowed(a, "X"), "status ready ui");
+        assert_eq!(allowed(a, "*"), "status ready ui");
+        assert_eq!(allowed(b, "x"), "status ready ui remove");
+        assert_eq!(allowed(&users.everyone, "x"), "status ready");
+        assert!(!a.is_admin && !b.is_admin && users.get("*").is_none());
+    }
+
+    #[test]
+    fn errors_name_the_place_and_no_password() {
+        let user = |rest: &str| format!("[{{\"username\": \"a\",\n{rest}}}]");
+        let costly = format!(r#""password": "$2b$31$777{}""#, ".".repeat(50));
+        for (json, wanted) in [
+            (String::new(), "line 1 column 0"),
+            (r#"["a:777"]"#.to_owned(), "line 1 column 8"),
+            (r#"[{"password": "777"}]"#.to_owned(), "line 1"),
+            (
+                r#"[{"username": "a:777"}]"#.to_owned(),
+                "entry 1: the username",
+            ),
+            (
+                r#"[{"username": "*", "password": "777"}]"#.to_owned(),
+                "cannot have one",
+            ),
+            (user(r#""password": 777"#), "line 2"),
+            (user(r#""password": "777"#), "line 2"),
+            (user(r#""password": "777", "database": ["x"]"#), "line 2"),
+            (user(r#""password": "777", "databases": null"#), "line 2"),
+            (
+                user(r#""password": "777", "perms": [], "perms": ["all"]"#),
+                "line 2",
+            ),
+            (
+                user(r#""password": "777", "perms": ["read"]"#),
+                r#"entry 1 (user "a"): unknown permission "read""#,
+            ),
+            (user(r#""perms": ["all"]"#), "password is missing"),
+            (user(r#""password": "$2b$10$777""#), "malformed"),
+            (user(&costly), "cost is 31"),
+            (user(r#""password": "$apr1$777""#), "only bcrypt"),
+            (
+                user(r#""password": "777"}, {"username": "a", "password": "777""#),
+                r#"entry 2 (user "a")"#,
+            ),
+        ] {
+            let error = parse(&json, &Users::default()).err().expect(&json);
+            assert!(error.contains(wanted), "{json}: {error}");
+            assert!(!error.contains("777"), "{error}");
+        }
+    }
+
+    #[test]
+    fn login_survives_reload_unless_password_changes() {
+        let file = |password| format!(r#"[{{"username": "a", "password": "{password}"}}]"#);
+        let first = parse(&file("one"), &Users::default()).expect("valid");
+        let user = first.get("a").expect("listed");
+        for (json, survives) in [
+            (file("one"), true),
+            (file("two"), false),
+            ("[]".to_owned(), false),
+        ] {
+            let next = parse(&json, &first).expect("valid");
+            assert_eq!(next.successor(user).is_some(), survives, "{json}");
+        }
+    }
+}
