@@ -400,6 +400,27 @@ fn unsupported_modes_never_give_stale_reads() {
 }
 
 #[test]
+fn c_leader_is_refused_until_it_hands_over() {
+    needs!(Kind::C);
+    let bed = or_return!(Testbed::with(|| testutil::voters(
+        &[Kind::C, Kind::Dq, Kind::Dq],
+        &Options::default()
+    )));
+    bed.pool().run("CREATE TABLE t AS SELECT 1 AS n");
+    let mut programs = [bed.prompt(0), bed.prompt(1)];
+    for program in &mut programs {
+        for sql in ["SELECT n FROM t", "BEGIN IMMEDIATE"] {
+            assert_eq!(program.sql(sql), "error 14");
+            assert_contains!(program.sql("PRAGMA dq_error"), "C dqlite");
+        }
+    }
+    testutil::retry(TIMEOUT, || {
+        testutil::cluster(&bed.servers).transfer(Some(2))
+    });
+    assert_eq!(programs[1].sql("UPDATE t SET n = 2; SELECT n FROM t"), "2");
+}
+
+#[test]
 fn tls_is_configured_by_the_environment() {
     let (keys, authority) = (TempDir::new().expect("a directory"), Authority::new());
     let node = authority.issue(&keys.path().join("node"), &["127.0.0.1"], Flaw::None);
