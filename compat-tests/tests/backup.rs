@@ -266,6 +266,7 @@ fn retention_keeps_new_backups_despite_future_ones() {
     for day in ["2091-01-01", "2091-01-02", "2091-01-03"] {
         let backup = dir.path().join(format!("{day}T00-00-00Z"));
         fs::create_dir(&backup).expect("created");
+        fs::write(backup.join("app"), "a database").expect("written");
     }
     let server = scheduled(dir.path(), "2");
     wait_for(DEADLINE, "three backups", || made(&server) >= 3);

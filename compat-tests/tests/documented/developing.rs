@@ -39,6 +39,8 @@ fn the_steps_for_a_new_mutant_take_its_change_back() {
 
 const SIMULATOR: &[Step] = &[
     documented("cargo run --release -p dq-sim -- --fresh --seeds 100").with(&[("100", "2")]),
+    documented("cargo run --release -p dq-sim -- --pages --fresh --seeds 100")
+        .with(&[("100", "2")]),
     documented("cargo run --release -p dq-sim -- --first SEED --seeds 1 --verbose")
         .with(&[("SEED", "7")]),
     documented("cargo run --release -p dq-sim -- --proofs --fresh --seeds 1000000 --seconds 60")

@@ -129,15 +129,24 @@ struct Nodes {
     failed: Mutex<Vec<(String, Instant)>>,
 }
 
-impl NodeStore for Arc<Nodes> {
-    fn get(&self) -> crate::Result<Vec<Member>> {
+impl Nodes {
+    fn all(&self) -> crate::Result<Vec<Member>> {
         let mut all = self.named.get()?;
         all.extend(lock(&self.reported).iter().cloned());
         Ok(all)
     }
+}
+
+/// The nodes, as the store in which a connector looks for the leader.
+struct Candidates(Arc<Nodes>);
+
+impl NodeStore for Candidates {
+    fn get(&self) -> crate::Result<Vec<Member>> {
+        self.0.all()
+    }
 
     fn set(&self, members: &[Member]) -> crate::Result<()> {
-        *lock(&self.reported) = members.to_vec();
+        *lock(&self.0.reported) = members.to_vec();
         Ok(())
     }
 }
@@ -151,7 +160,7 @@ impl PageClient {
             failed: Mutex::default(),
         });
         PageClient {
-            leader: Connector::new(config, Box::new(nodes.clone())),
+            leader: Connector::new(config, Box::new(Candidates(nodes.clone()))),
             nodes,
             keepalives: Arc::default(),
         }
@@ -184,7 +193,7 @@ impl PageClient {
 
     /// Connects to the first node that responds, starting with those that have not failed recently.
     fn connect_to_any(&self) -> crate::Result<Conn> {
-        let mut all = self.nodes.get()?;
+        let mut all = self.nodes.all()?;
         let failed = lock(&self.nodes.failed).clone();
         all.sort_by_key(|member| {
             let mut recent = failed.iter().filter(|(_, at)| at.elapsed() < AVOID_FOR);
@@ -213,7 +222,8 @@ impl PageClient {
     }
 
     fn learn_members(&self, mut conn: Conn) -> crate::Result<Conn> {
-        self.nodes.set(&members(&mut conn)?)?;
+        let members = members(&mut conn)?;
+        *lock(&self.nodes.reported) = members;
         Ok(conn)
     }
 

@@ -312,7 +312,7 @@ mod tests {
         directory.write_manifest().expect("written");
         directory.finish(&path).expect("renamed");
         let backup = crate::backup::stored::Stored::Directory(path);
-        assert!(!backup.has_its_files());
+        assert!(!backup.has_its_files().expect("it is readable"));
         let error = backup.fetch(&[]).err().expect("incomplete").to_string();
         assert!(error.contains("\"unread\" is missing"), "{error}");
         assert!(backup.fetch(&["read".to_owned()]).is_ok());

@@ -96,20 +96,22 @@ fn functions_collations_hooks_and_blobs_are_the_programs_own() {
     db.update_hook(Some(count)).unwrap();
     run(
         &db,
-        "CREATE TABLE t (n, name TEXT COLLATE reverse, data);
+        "CREATE TABLE t (n, name TEXT COLLATE reverse);
+         CREATE TABLE file (data);
          CREATE INDEX by_twice ON t (twice(n));
          CREATE INDEX by_name ON t (name);
-         INSERT INTO t VALUES (1, 'a', zeroblob(20000)), (2, 'b', NULL)",
+         INSERT INTO t VALUES (1, 'a'), (2, 'b');
+         INSERT INTO file VALUES (zeroblob(20000))",
     );
-    assert_eq!(updates.load(Ordering::Relaxed), 2);
-    let mut blob = db.blob_open(MAIN_DB, "t", "data", 1, false).unwrap();
+    assert_eq!(updates.load(Ordering::Relaxed), 3);
+    let mut blob = db.blob_open(MAIN_DB, "file", "data", 1, false).unwrap();
     blob.write_at(b"replicated", 15_000).unwrap();
     blob.close().unwrap();
 
     let other = open(2);
     assert_eq!(number(&other, "SELECT n FROM t ORDER BY name"), 2);
     assert_eq!(number(&other, "SELECT n FROM t WHERE twice(n) = 2"), 1);
-    let found = "SELECT instr(data, CAST('replicated' AS BLOB)) FROM t WHERE n = 1";
+    let found = "SELECT instr(data, CAST('replicated' AS BLOB)) FROM file";
     assert_eq!(number(&other, found), 15_001);
     cluster::assert_intact(&other);
 }
@@ -223,8 +225,14 @@ fn recreated_database_with_the_same_cookie_is_reloaded() {
     let wire = |sql: &str| cluster.node(0).pool("d").execute(sql, ()).unwrap();
     wire("CREATE TABLE a (n); CREATE TABLE b (n); INSERT INTO a VALUES (1)");
     assert_eq!(number(&db, "SELECT count(*) FROM a"), 1);
-    wire("BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT");
-    wire("CREATE TABLE b (n); CREATE TABLE a (n); PRAGMA schema_version = 2");
+    // The cookie starts again once the leader has seen the last session of a deleted database close.
+    wait_for("the cookie is the same", || {
+        wire("BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT");
+        thread::sleep(Duration::from_millis(100));
+        wire("CREATE TABLE b (n); CREATE TABLE a (n)");
+        let pool = cluster.node(0).pool("d");
+        pool.query_one::<i64>("PRAGMA schema_version", ()).unwrap() == 2
+    });
     run(&db, "INSERT INTO a VALUES (5)");
     let reader = cluster.node(2).reader("d").unwrap();
     assert_eq!(reader.query_one::<i64>("SELECT n FROM a", ()).unwrap(), 5);
