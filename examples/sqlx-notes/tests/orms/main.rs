@@ -1,0 +1,42 @@
+//! sqlx and diesel on three nodes in this process, each with its own migrations, pool and default settings.
+//!
+//! Both implement the same small bank, and run the same scenarios.
+
+mod bank;
+mod example;
+mod nodes;
+mod scenarios;
+mod with_diesel;
+mod with_sqlx;
+
+macro_rules! scenarios {
+    ($($module:ident: $bank:ty),*) => {$(
+        mod $module {
+            #[test]
+            fn migrations_apply_once() {
+                crate::scenarios::migrations::<$bank>();
+            }
+
+            #[test]
+            fn transactions_are_atomic() {
+                crate::scenarios::transactions::<$bank>();
+            }
+
+            #[test]
+            fn pool_recovers_from_a_failed_commit() {
+                crate::scenarios::failed_commit::<$bank>();
+            }
+
+            #[test]
+            fn concurrent_writers_survive_leader_changes() {
+                crate::scenarios::concurrent_writers::<$bank>();
+            }
+        }
+    )*};
+}
+
+scenarios! {
+    sqlx_defaults: crate::with_sqlx::Sqlx,
+    diesel_defaults: crate::with_diesel::Diesel<false>,
+    diesel_tuned: crate::with_diesel::Diesel<true>
+}

@@ -1,0 +1,91 @@
+//! A cluster of three nodes in this process, each with a VFS of its own.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use dq_client::{Cluster, Config, MemStore, Role};
+use dq_server::{BindAddr, BoundSocket, Node};
+use tempfile::TempDir;
+
+use crate::bank::Bank;
+
+/// A generous timeout for things that normally take seconds.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
+
+#[track_caller]
+pub(crate) fn wait_for(what: &str, mut holds: impl FnMut() -> bool) {
+    let began = Instant::now();
+    while !holds() {
+        assert!(began.elapsed() < TIMEOUT, "timeout: {what}");
+        thread::sleep(Duration::from_millis(10));
+    }
+}
+
+/// Waits until all of these nodes are voters, so that any one of them may stop.
+pub(crate) fn wait_for_voters(addresses: &[String]) {
+    let cluster = Cluster::new(Config::new(), MemStore::new(addresses));
+    wait_for("all nodes vote", || {
+        let members = cluster.members().unwrap_or_default();
+        let voters = members.iter().filter(|member| member.role == Role::Voter);
+        voters.count() == addresses.len()
+    });
+}
+
+pub(crate) struct Nodes {
+    nodes: Vec<Node>,
+    _dir: TempDir,
+}
+
+impl Nodes {
+    /// Starts the cluster, and returns it with a pool on each node.
+    pub(crate) fn start<B: Bank>() -> (Nodes, Vec<B>) {
+        let dir = tempfile::tempdir().expect("a directory");
+        let any_port = BindAddr::parse("127.0.0.1:0").expect("an address");
+        let sockets = [(); 3].map(|()| BoundSocket::bind(&any_port).expect("a free port"));
+        let addresses = sockets
+            .each_ref()
+            .map(|socket| socket.local_addr().to_string());
+        let start = |(socket, address): (BoundSocket, &String)| {
+            Node::builder(dir.path().join(address))
+                .address(address)
+                .peers(&addresses)
+                // Long timeouts, so that an overloaded machine causes no election.
+                .network_latency(Duration::from_millis(500))
+                .start_on(socket)
+                .expect("the node starts")
+        };
+        let nodes: Vec<Node> = sockets.into_iter().zip(&addresses).map(start).collect();
+        wait_for_voters(&addresses);
+
+        let connect = |node: &Node| {
+            static COUNT: AtomicUsize = AtomicUsize::new(0);
+            let vfs = format!("dq{}", COUNT.fetch_add(1, Ordering::Relaxed));
+            node.wait_ready(TIMEOUT).expect("the node is ready");
+            dq_sqlite::register_as(node, &vfs).expect("the VFS registers");
+            B::connect(&vfs)
+        };
+        let banks = nodes.iter().map(connect).collect();
+        (Nodes { nodes, _dir: dir }, banks)
+    }
+
+    pub(crate) fn leader(&self) -> usize {
+        let leads = |node: &Node| node.status().is_some_and(|status| status.leading);
+        let mut leader = None;
+        wait_for("a node leads", || {
+            leader = self.nodes.iter().position(leads);
+            leader.is_some()
+        });
+        leader.expect("it was found")
+    }
+
+    /// Makes another node the leader.
+    pub(crate) fn hand_over(&self) {
+        let leader = &self.nodes[self.leader()];
+        wait_for("the leader hands over", || leader.hand_over(TIMEOUT));
+    }
+
+    pub(crate) fn stop(&self, index: usize) {
+        self.nodes[index].clone().stop().expect("the node stops");
+    }
+}

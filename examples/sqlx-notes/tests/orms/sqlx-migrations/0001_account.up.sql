@@ -1,0 +1,5 @@
+CREATE TABLE account (
+    id INTEGER PRIMARY KEY,
+    balance INTEGER NOT NULL
+);
+INSERT INTO account VALUES (0, 1000), (1, 1000), (2, 1000);

@@ -1,0 +1,5 @@
+CREATE TABLE transfer (
+    id INTEGER PRIMARY KEY,
+    payer INTEGER NOT NULL REFERENCES account,
+    payee INTEGER NOT NULL REFERENCES account
+);
