@@ -95,6 +95,9 @@ fn broken_lists(ca: &Ca) -> Vec<(Vec<u8>, &'static str)> {
             [&good, &garbage[..]].concat(),
             "list 2 is not a well-formed",
         ),
+        ([&good, &b"-----BEGIN X5"[..]].concat(), "is not valid PEM"),
+        ([&good, &b" "[..], &good].concat(), "is not valid PEM"),
+        ([good.trim_ascii_end(), &good].concat(), "is not valid PEM"),
         (foreign, "list 1 is not signed by any of the trusted CAs"),
     ]
 }
@@ -136,6 +139,51 @@ fn broken_list_fails_the_start_and_is_ignored_at_a_reload() {
 
     ca.cert("revoke node2").succeeds();
     run().fails_with("it has been revoked");
+}
+
+#[test]
+fn removed_ca_is_distrusted_although_its_list_remains() {
+    needs!(Kind::Dq);
+    let (ca, old) = (Ca::new(), Ca::new());
+    let read = |ca: &Ca, name| fs::read(ca.path(name)).expect("it is there");
+    let own = read(&ca, "ca.crt");
+    for name in ["ca.crt", "ca.crl"] {
+        fs::write(ca.path(name), [read(&ca, name), read(&old, name)].concat()).expect("written");
+    }
+    fs::write(old.path("ca.crt"), &own).expect("written");
+    let server = ca.single(&[]);
+    let is_admitted = || old.cluster("admin", &server).describe(server.address());
+    retry(TIMEOUT, is_admitted);
+    fs::write(ca.path("ca.crt"), own).expect("written");
+    wait_for(TIMEOUT, "it is refused", || is_admitted().is_err());
+    wait_for_log(TIMEOUT, &server, "a restart would fail");
+}
+
+#[test]
+fn revoked_intermediate_is_distrusted_although_it_is_in_the_ca_file() {
+    needs!(Kind::Dq, "openssl");
+    let ca = Ca::new();
+    for arguments in [
+        "-CA ca.crt -CAkey ca.key -subj /CN=middle -keyout middle.key -out middle.crt",
+        "-CA middle.crt -CAkey middle.key -subj /CN=leaf -keyout leaf.key -out leaf.crt \
+         -addext basicConstraints=CA:FALSE",
+    ] {
+        let key = "req -x509 -noenc -newkey ec -pkeyopt ec_paramgen_curve:P-256";
+        let mut openssl = Command::new("openssl");
+        openssl.args(key.split(' ')).args(arguments.split(' '));
+        openssl.current_dir(ca.0.path()).succeeds();
+    }
+    let both = ["ca.crt", "middle.crt"].map(|name| fs::read(ca.path(name)).expect("it is there"));
+    fs::write(ca.path("ca.crt"), both.concat()).expect("written");
+    let server = ca.single(&[]);
+    let is_admitted = || ca.cluster("leaf", &server).describe(server.address());
+    retry(TIMEOUT, is_admitted);
+    let root = tempfile::tempdir().expect("a directory");
+    fs::write(root.path().join("ca.crt"), &both[0]).expect("written");
+    fs::copy(ca.path("ca.key"), root.path().join("ca.key")).expect("copied");
+    ca.cert("revoke middle --ca").arg(root.path()).succeeds();
+    fs::copy(root.path().join("ca.crl"), ca.path("ca.crl")).expect("copied");
+    wait_for(TIMEOUT, "it is refused", || is_admitted().is_err());
 }
 
 #[test]

@@ -36,8 +36,7 @@ fn the_options_of_the_reference_are_those_of_the_program() {
     };
     let mut known = words(&printed);
     known.extend(words(section(REFERENCE, "Shell")));
-    let others =
-        "--cert --format --git --help --key --locked --network --now --open --release --target";
+    let others = "--cert --format --git --help --key --locked --network --now --open --parallel --release --target";
     known.extend(words(others));
     for page in [
         OPERATING,

@@ -146,7 +146,7 @@ impl TlsConfig {
     fn load(files: Files) -> Result<TlsConfig, TlsError> {
         // Take the fingerprint first, so that a change during loading is noticed at the next check.
         let fingerprint = files.fingerprint();
-        let loaded = Arc::new(files.load()?);
+        let loaded = Arc::new(files.load(None)?);
         let state = State {
             expiry: ExpiryTracker::new(loaded.expiries.clone()),
             loaded,
@@ -279,10 +279,13 @@ impl TlsConfig {
 
 impl State {
     fn read(&mut self, files: &Files, fingerprint: Fingerprint) {
-        let usable = files.load().and_then(|new| match &new.rejection {
-            Some(why) if self.loaded.rejection.is_none() => Err(files.rejection_error(why)),
-            _ => Ok(new),
-        });
+        let previous = &self.loaded.verifier.revocations;
+        let usable = files
+            .load(Some(previous))
+            .and_then(|new| match &new.rejection {
+                Some(why) if self.loaded.rejection.is_none() => Err(files.rejection_error(why)),
+                _ => Ok(new),
+            });
         match usable {
             Ok(loaded) => {
                 log::info!("{}: read again", files.certificate.display());
@@ -325,10 +328,34 @@ impl Files {
         ))
     }
 
-    fn load(&self) -> Result<Loaded, TlsError> {
+    /// Reads the revocation list. At a reload, a broken one is replaced by the `previous` one, so that it does not keep
+    /// a removed CA trusted.
+    fn revocations(
+        &self,
+        signers: &[CertificateDer<'_>],
+        previous: Option<&Revocations>,
+    ) -> Result<Revocations, TlsError> {
+        let Some(path) = &self.revocation_list else {
+            return Ok(Revocations::default());
+        };
+        Revocations::load(path, signers).or_else(|error| {
+            let previous = previous.ok_or_else(|| error.clone())?;
+            log::warn!(
+                "the previous revocation list stays in use, and a restart would fail: {error}"
+            );
+            Ok(previous.clone())
+        })
+    }
+
+    fn load(&self, previous: Option<&Revocations>) -> Result<Loaded, TlsError> {
         let chain = certificates(&self.certificate)?;
         let key = private_key(&self.key)?;
-        let trusted = certificates(&self.authorities)?;
+        let mut trusted = certificates(&self.authorities)?;
+        // A list may also come from the intermediate CA that issued our own certificate.
+        let revocations = self.revocations(&[&trusted[..], &chain[1..]].concat(), previous)?;
+        // Nobody has to present an intermediate CA that is trusted directly.
+        trusted
+            .retain(|ca| *ca == chain[0] || !revocations.includes_chain(std::slice::from_ref(ca)));
         let mut expiries = vec![(&self.certificate, &chain)];
         if self.authorities != self.certificate {
             expiries.push((&self.authorities, &trusted));
@@ -353,11 +380,6 @@ impl Files {
                     format!("the private key is unsupported or corrupt: use {SUPPORTED_KEYS}");
                 at(&self.key, &why)
             })?;
-        let revocations = match &self.revocation_list {
-            // A list may also come from the intermediate CA that issued our own certificate.
-            Some(path) => Revocations::load(path, &[&trusted[..], &chain[1..]].concat())?,
-            None => Revocations::default(),
-        };
         let is_revoked = revocations.includes_chain(&chain);
         let mut verifier = Verifier::new(roots, trusted, &chain, self.node_name.clone(), &provider)
             .map_err(|error| at(&self.certificate, &error))?;

@@ -72,6 +72,10 @@ impl Revocations {
                 return Err(at(path, &"holds no revocation list (in PEM or DER)"));
             }
             lists.push(bytes.into());
+        } else if !is_only_pem(&bytes, lists.len()) {
+            let why =
+                "is not valid PEM: each list must be complete, and begin at the start of a line";
+            return Err(at(path, &why));
         }
         let mut revoked = BTreeSet::new();
         for (list, number) in lists.iter().zip(1..) {
@@ -122,6 +126,16 @@ impl Revocations {
     pub(crate) fn includes_any(&self, ids: &[CertificateId]) -> bool {
         ids.iter().any(|id| self.0.contains(id))
     }
+}
+
+/// Returns whether the parser has found every list in a file. It skips what it does not recognise, which would silently
+/// bring revoked certificates back.
+fn is_only_pem(bytes: &[u8], lists: usize) -> bool {
+    const END: &str = "-----END X509 CRL-----";
+    let text = String::from_utf8_lossy(bytes);
+    let rest = text.rsplit(END).next().unwrap_or_default();
+    let is_cut = rest.contains('-') && !rest.trim_end().ends_with("-----END CERTIFICATE-----");
+    text.matches("BEGIN X509 CRL").count() == lists && text.matches(END).count() == lists && !is_cut
 }
 
 /// The envelope that certificates and lists share.
