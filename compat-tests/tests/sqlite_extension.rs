@@ -321,6 +321,41 @@ fn transfers_survive_a_killed_leader() {
     pool.check_integrity();
 }
 
+/// Unlike Python, the shell does not ignore SIGPIPE.
+#[test]
+fn shell_survives_the_loss_of_its_node() {
+    let mut bed = or_return!(Testbed::with(|| vec![testutil::single(&[])]));
+    let mut shell = Program::start(bed.preloaded("sqlite3", 0).arg("db"));
+    let begin = "CREATE TABLE t (n); BEGIN; INSERT INTO t VALUES (1); SELECT 'begun';";
+    assert_eq!(shell.sql(begin), "begun");
+    bed.servers[0].kill().expect("killed");
+    testutil::lead_again(&mut bed.servers[0]);
+    // Long enough for two keepalives, of which the second finds the connection reset.
+    std::thread::sleep(std::time::Duration::from_millis(1500));
+    assert_eq!(shell.sql("COMMIT;\nSELECT count(*) FROM t;"), "0");
+}
+
+#[test]
+fn directory_stays_replicated_after_a_new_link_and_a_shutdown() {
+    let bed = or_return!(Testbed::with(|| vec![testutil::single(&[])]));
+    bed.pool().run("CREATE TABLE t (n)");
+    let script = "
+import ctypes, os, sqlite3
+for n, release in enumerate(['old', 'new', 'newest']):
+    os.mkdir(release)
+    os.symlink(release, 'next')
+    os.replace('next', 'current')
+    if release == 'newest':
+        ctypes.CDLL('libsqlite3.so.0').sqlite3_shutdown()
+    db = sqlite3.connect('current/db', isolation_level=None)
+    db.execute('INSERT INTO t VALUES (?)', (n,))
+    db.close()";
+    let mut python = bed.preloaded(&bed.python, 0);
+    python.env("DQ_SQLITE_DIR", bed.directory.path().join("current"));
+    python.args(["-c", script]).succeeds();
+    assert_eq!(bed.pool().number("SELECT count(*) FROM t"), 3);
+}
+
 #[test]
 fn commit_fails_when_the_leader_has_died() {
     let mut bed = or_return!(Testbed::three());

@@ -150,7 +150,7 @@ impl Network {
             && self.socket.set_nonblocking(true).is_ok()
         {
             // Even without the alert, the server sees the connection close.
-            let _ = tls.close(&self.socket);
+            let _ = tls.close(Uninterrupted(&self.socket));
         }
     }
 
@@ -185,8 +185,7 @@ impl Read for NonBlocking<'_> {
 #[cfg(feature = "tokio")]
 impl Write for NonBlocking<'_> {
     fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
-        let mut socket = self.0;
-        socket.write(buf)
+        Uninterrupted(self.0).write(buf)
     }
 
     fn flush(&mut self) -> io::Result<()> {

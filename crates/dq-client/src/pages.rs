@@ -81,6 +81,8 @@ impl From<Error> for PageError {
                                upgrade it, or transfer the leadership";
                 (CANNOT_OPEN, message.to_owned())
             }
+            // For example, only one side uses TLS.
+            _ if error.kind() == ErrorKind::Protocol => (CANNOT_OPEN, error.to_string()),
             _ => (NOT_DONE, error.to_string()),
         };
         PageError { code, message }

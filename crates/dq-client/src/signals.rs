@@ -7,6 +7,7 @@ use std::io::{self, Read, Write};
 use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
+use nix::sys::socket::MsgFlags;
 use socket2::SockRef;
 
 /// A blocking socket whose reads and writes resume after a signal, until the socket's timeout expires.
@@ -28,10 +29,11 @@ where
     &'a S: Write,
 {
     fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
-        let mut socket = self.0;
+        // The host program may not ignore SIGPIPE, as Rust programs do.
+        let socket = SockRef::from(self.0);
         repeat_interrupted(
-            || SockRef::from(self.0).write_timeout(),
-            || socket.write(buf),
+            || socket.write_timeout(),
+            || socket.send_with_flags(buf, MsgFlags::MSG_NOSIGNAL.bits()),
         )
     }
 

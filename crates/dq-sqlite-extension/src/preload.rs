@@ -147,6 +147,7 @@ impl Library {
         }
         let mut known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(&(_, is_ready)) = known.iter().find(|(library, _)| library == self) {
+            self.restore_default_vfs();
             return is_ready;
         }
         IS_REGISTERING.set(true);
@@ -159,6 +160,22 @@ impl Library {
         }
         known.push((*self, failure.is_none()));
         failure.is_none()
+    }
+
+    /// Makes the directory's VFS the default again after `sqlite3_shutdown`, which reverts to the system's.
+    fn restore_default_vfs(self) -> Option<()> {
+        type Find = unsafe extern "C" fn(*const c_char) -> *mut c_void;
+        type Register = unsafe extern "C" fn(*mut c_void, c_int) -> c_int;
+        // SAFETY: these are the types of SQLite's functions, and the VFS is one that it has returned.
+        unsafe {
+            let find: Find = self.function(c"sqlite3_vfs_find")?;
+            let register: Register = self.function(c"sqlite3_vfs_register")?;
+            let directory = find(c"dq-dir".as_ptr());
+            if !directory.is_null() && find(ptr::null()) == find(c"unix".as_ptr()) {
+                register(directory, 1);
+            }
+        }
+        Some(())
     }
 
     /// Obtains SQLite's routines, which it only gives to extensions.

@@ -27,6 +27,9 @@ impl Settings {
                 "set DQ_SERVER to the address of a node, as HOST:PORT",
             ));
         }
+        if number("DQ_SQLITE_IMMEDIATE", 0)? > 1 {
+            return Err(invalid("DQ_SQLITE_IMMEDIATE must be 0 or 1"));
+        }
         let timeout = Duration::from_millis(number("DQ_SQLITE_TIMEOUT_MS", 30_000)?.into());
         let config = Config::new().acquire_timeout(timeout);
         let config = match ["DQ_TLS_CERT", "DQ_TLS_KEY", "DQ_TLS_CA"].map(variable) {

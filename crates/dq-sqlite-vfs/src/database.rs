@@ -22,6 +22,9 @@ const LOCK_BYTE_PAGE: u32 = (1 << 30) / PAGE_SIZE as u32 + 1;
 /// write. The check visits every prepared statement, which can take longer than a point read.
 const READS_UNTIL_READER: u32 = 32;
 
+/// The codes with which a source refuses writes but not reads: read-only, disk full and not authorized.
+const REFUSALS: [i32; 3] = [8, 13, 23];
+
 /// The SQLite connection that is calling.
 pub(crate) trait Connection {
     /// Whether a statement that is not read-only is running.
@@ -124,7 +127,11 @@ impl Database {
 
     fn begin(&mut self, connection: &impl Connection) -> Result<(), Error> {
         let granted = if self.should_lock_first(connection) {
-            self.queue(connection)?
+            match self.queue(connection) {
+                // The transaction may not write after all. If it does, it gets the error then.
+                Err(error) if REFUSALS.contains(&error.code) => None,
+                granted => granted?,
+            }
         } else {
             None
         };
@@ -152,12 +159,13 @@ impl Database {
     }
 
     /// Whether the transaction that starts is going to write. If it pinned first, its version would be
-    /// outdated by the time it gets the lock. A wrong guess costs time, but never correctness.
+    /// outdated by the time it gets the lock. After a wrong guess, other writers wait until the read transaction ends.
     fn should_lock_first(&mut self, connection: &impl Connection) -> bool {
         if self.locking == Locking::Never {
             return false;
         }
-        if (self.upgrade_failed || self.locking == Locking::AtFirstRead)
+        let is_retry = self.upgrade_failed && self.reads_since_write < READS_UNTIL_READER;
+        if (is_retry || self.locking == Locking::AtFirstRead)
             && connection.is_in_explicit_transaction()
         {
             self.upgrade_failed = false;

@@ -5,7 +5,8 @@ use std::ffi::OsStr;
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Not empty, so that a SQLite without this VFS refuses the file instead of starting a database in it.
 const STUB: &str = "This database is replicated by dq. Open it with libdq_sqlite.so.\n\
@@ -15,18 +16,58 @@ const STUB: &str = "This database is replicated by dq. Open it with libdq_sqlite
 pub(crate) enum Names {
     /// Names without a slash.
     Bare,
-    /// The files directly in a directory. Holds its full path, which ends with a slash.
-    Directory(Vec<u8>),
+    /// The files directly in a directory.
+    Directory(Directory),
 }
+
+/// A directory whose path may contain symbolic links that change, as they do when a new release is deployed.
+pub(crate) struct Directory {
+    path: PathBuf,
+    /// Every full path that it has had, each ending with a slash. Open connections still use the earlier ones.
+    resolved: Mutex<Vec<Vec<u8>>>,
+}
+
+impl Directory {
+    pub(crate) fn new(path: PathBuf, resolved: Vec<u8>) -> Directory {
+        let resolved = Mutex::new(vec![resolved]);
+        Directory { path, resolved }
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Records what the path resolves to now.
+    pub(crate) fn add(&self, resolved: Vec<u8>) {
+        let mut all = self.resolved();
+        if !all.contains(&resolved) {
+            all.push(resolved);
+        }
+    }
+
+    fn resolved(&self) -> MutexGuard<'_, Vec<Vec<u8>>> {
+        self.resolved.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl PartialEq for Directory {
+    fn eq(&self, other: &Directory) -> bool {
+        self.path == other.path
+    }
+}
+
+impl Eq for Directory {}
 
 impl Names {
     /// The name of the file, if the full path `path` is among the replicated ones.
     pub(crate) fn file_name<'a>(&self, path: &'a [u8]) -> Option<&'a [u8]> {
-        let name = match self {
-            Names::Bare => path,
-            Names::Directory(directory) => path.strip_prefix(directory.as_slice())?,
+        let slash = path.iter().rposition(|byte| *byte == b'/');
+        let (parent, name) = path.split_at(slash.map_or(0, |at| at + 1));
+        let is_replicated = match self {
+            Names::Bare => parent.is_empty(),
+            Names::Directory(directory) => directory.resolved().iter().any(|it| it == parent),
         };
-        (!name.is_empty() && !name.contains(&b'/')).then_some(name)
+        (is_replicated && !name.is_empty()).then_some(name)
     }
 
     /// Whether SQLite should find `path`, if that is the WAL or the journal of a replicated database.

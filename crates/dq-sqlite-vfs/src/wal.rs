@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 const HEADER_SIZE: usize = 32;
 const FRAME_HEADER_SIZE: usize = 24;
 const FRAME_SIZE: usize = FRAME_HEADER_SIZE + PAGE_SIZE;
-/// How much memory an idle connection keeps for its next transaction.
-const RETAINED_BYTES: usize = 256 << 10;
+/// How many frames an idle connection keeps capacity for.
+const RETAINED_FRAMES: usize = 1024;
 
 /// A complete commit frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,8 +28,47 @@ enum Half {
 }
 
 #[derive(Default)]
+struct StoredFrame {
+    header: [u8; FRAME_HEADER_SIZE],
+    /// `None` until it is written, and once a later transaction has committed the same page.
+    page: Option<Box<[u8; PAGE_SIZE]>>,
+}
+
+impl StoredFrame {
+    fn field(&self, at: usize) -> u32 {
+        let header = &self.header;
+        u32::from_be_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]])
+    }
+}
+
+/// Where a byte of the WAL is stored.
+enum Location {
+    Header(usize),
+    FrameHeader(usize, usize),
+    Page(usize, usize),
+}
+
+impl Location {
+    fn of(offset: usize) -> Location {
+        let Some(position) = offset.checked_sub(HEADER_SIZE) else {
+            return Location::Header(offset);
+        };
+        let (index, at) = (position / FRAME_SIZE, position % FRAME_SIZE);
+        match at.checked_sub(FRAME_HEADER_SIZE) {
+            Some(at) => Location::Page(index, at),
+            None => Location::FrameHeader(index, at),
+        }
+    }
+}
+
+#[derive(Default)]
 pub(crate) struct Wal {
-    bytes: Vec<u8>,
+    header: [u8; HEADER_SIZE],
+    frames: Vec<StoredFrame>,
+    len: usize,
+    /// The latest frame of each page among the first `pruned` frames.
+    latest: BTreeMap<u32, usize>,
+    pruned: usize,
     /// The number of frames that belong to earlier transactions.
     earlier_frames: u32,
     /// Which half SQLite writes first: the page since 3.55, the header before. A transaction's first
@@ -45,6 +84,22 @@ impl Wal {
         self.earlier_frames = earlier_frames;
         self.first_half = None;
         self.previous_write = None;
+        self.prune();
+    }
+
+    /// Frees the pages that committed transactions have superseded. The WAL cannot restart while a cursor is open, and
+    /// a program may commit a million times meanwhile.
+    fn prune(&mut self) {
+        let committed = self.frames.len().min(self.earlier_frames as usize);
+        if committed < self.pruned {
+            (self.latest, self.pruned) = (BTreeMap::new(), 0);
+        }
+        for index in self.pruned..committed {
+            if let Some(earlier) = self.latest.insert(self.frames[index].field(0), index) {
+                self.frames[earlier].page = None;
+            }
+        }
+        self.pruned = committed;
     }
 
     pub(crate) fn earlier_frames(&self) -> u32 {
@@ -52,15 +107,57 @@ impl Wal {
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.bytes.len()
+        self.len
     }
 
     /// Fills as much of `buffer` as the WAL covers, and returns whether that is all of it.
     pub(crate) fn read(&self, offset: usize, buffer: &mut [u8]) -> bool {
-        let available = self.bytes.get(offset..).unwrap_or_default();
-        let length = available.len().min(buffer.len());
-        buffer[..length].copy_from_slice(&available[..length]);
+        static ZEROS: [u8; PAGE_SIZE] = [0; PAGE_SIZE];
+        let length = self.len.saturating_sub(offset).min(buffer.len());
+        let mut done = 0;
+        while done < length {
+            let part = match Location::of(offset + done) {
+                Location::Header(at) => &self.header[at..],
+                Location::FrameHeader(index, at) => match self.frames.get(index) {
+                    Some(frame) => &frame.header[at..],
+                    None => &ZEROS[at..FRAME_HEADER_SIZE],
+                },
+                Location::Page(index, at) => {
+                    let page = self.frames.get(index).and_then(|it| it.page.as_deref());
+                    &page.unwrap_or(&ZEROS)[at..]
+                }
+            };
+            let count = part.len().min(length - done);
+            buffer[done..done + count].copy_from_slice(&part[..count]);
+            done += count;
+        }
         length == buffer.len()
+    }
+
+    /// Copies `data` into the WAL. Returns `None` if there is no memory for it.
+    fn store(&mut self, mut offset: usize, mut data: &[u8]) -> Option<()> {
+        let count = (offset + data.len())
+            .saturating_sub(HEADER_SIZE)
+            .div_ceil(FRAME_SIZE);
+        if let Some(growth) = count.checked_sub(self.frames.len()) {
+            self.frames.try_reserve(growth).ok()?;
+            self.frames.resize_with(count, StoredFrame::default);
+        }
+        while !data.is_empty() {
+            let part = match Location::of(offset) {
+                Location::Header(at) => &mut self.header[at..],
+                Location::FrameHeader(index, at) => &mut self.frames[index].header[at..],
+                Location::Page(index, at) => match &mut self.frames[index].page {
+                    Some(page) => &mut page[at..],
+                    none => &mut none.insert(new_page()?)[at..],
+                },
+            };
+            let count = part.len().min(data.len());
+            part[..count].copy_from_slice(&data[..count]);
+            (offset, data) = (offset + count, &data[count..]);
+        }
+        self.len = self.len.max(offset);
+        Some(())
     }
 
     /// Stores `data`, and returns the commit frame that it completes, if any.
@@ -69,17 +166,12 @@ impl Wal {
         offset: usize,
         data: &[u8],
     ) -> Result<Option<CommitFrame>, Error> {
-        let end = offset + data.len();
-        if let Some(growth) = end.checked_sub(self.bytes.len()) {
-            self.bytes.try_reserve(growth).map_err(|_| {
-                Error::new(
-                    codes::IOERR_NOMEM,
-                    "the transaction does not fit into memory",
-                )
-            })?;
-            self.bytes.resize(end, 0);
-        }
-        self.bytes[offset..end].copy_from_slice(data);
+        self.store(offset, data).ok_or_else(|| {
+            Error::new(
+                codes::IOERR_NOMEM,
+                "the transaction does not fit into memory",
+            )
+        })?;
 
         let previous = self.previous_write.take();
         let Some(position) = offset.checked_sub(HEADER_SIZE) else {
@@ -122,22 +214,33 @@ impl Wal {
     }
 
     pub(crate) fn truncate(&mut self, length: usize) {
-        self.bytes.truncate(length);
+        self.len = self.len.min(length);
+        let count = self.len.saturating_sub(HEADER_SIZE).div_ceil(FRAME_SIZE);
+        self.frames.truncate(count);
+        self.prune();
     }
 
     pub(crate) fn clear(&mut self) {
-        self.bytes.clear();
-        self.bytes.shrink_to(RETAINED_BYTES);
+        self.truncate(0);
+        self.frames.shrink_to(RETAINED_FRAMES);
     }
 
     fn frame(&self, index: usize) -> Option<Frame<'_>> {
-        let bytes = self.bytes.get(HEADER_SIZE + index * FRAME_SIZE..)?;
+        let frame = self.frames.get(index)?;
         Some(Frame {
-            page: bytes.get(FRAME_HEADER_SIZE..)?.first_chunk()?,
-            page_number: u32::from_be_bytes(*bytes.first_chunk()?),
-            page_count: u32::from_be_bytes(*bytes[4..].first_chunk()?),
+            page: frame.page.as_deref()?,
+            page_number: frame.field(0),
+            page_count: frame.field(4),
         })
     }
+}
+
+/// Allocates a page, without aborting the program if that fails.
+fn new_page() -> Option<Box<[u8; PAGE_SIZE]>> {
+    let mut page = Vec::new();
+    page.try_reserve_exact(PAGE_SIZE).ok()?;
+    page.extend_from_slice(&[0; PAGE_SIZE]);
+    page.into_boxed_slice().try_into().ok()
 }
 
 struct Frame<'a> {
@@ -163,6 +266,22 @@ mod tests {
             &[fill; PAGE_SIZE],
         )
         .unwrap()
+    }
+
+    #[test]
+    fn superseded_pages_are_freed_under_an_open_cursor() {
+        let mut wal = Wal::default();
+        for index in 0..100 {
+            wal.begin(index as u32);
+            header(&mut wal, index, 1 + index as u32 % 2, 2);
+            page(&mut wal, index, index as u8);
+        }
+        let kept = wal.frames.iter().filter(|frame| frame.page.is_some());
+        assert_eq!(kept.count(), 3);
+        let mut frame = [0; FRAME_SIZE];
+        assert!(wal.read(HEADER_SIZE + 98 * FRAME_SIZE, &mut frame));
+        assert_eq!((frame[3], frame[FRAME_SIZE - 1]), (1, 98));
+        assert!(!wal.read(HEADER_SIZE + 99 * FRAME_SIZE + 1, &mut frame));
     }
 
     #[test]

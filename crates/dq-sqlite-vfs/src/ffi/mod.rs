@@ -6,7 +6,7 @@ mod file;
 pub(crate) mod self_test;
 mod vfs;
 
-use crate::names::Names;
+use crate::names::{Directory, Names};
 use crate::{Error, Provider, codes};
 use abi::Api;
 use std::ffi::{CString, c_int, c_void};
@@ -69,7 +69,12 @@ fn install(
     }
     let base = vfs::Base::default_of(&api)?;
     let names = match directory {
-        Some(directory) => Names::Directory(base.full_directory_path(directory)?),
+        Some(directory) => {
+            let resolved = base.full_directory_path(directory)?;
+            // The program may change its working directory.
+            let path = std::path::absolute(directory).unwrap_or_else(|_| directory.to_owned());
+            Names::Directory(Directory::new(path, resolved))
+        }
         None => Names::Bare,
     };
     let mut registered = lock(&REGISTERED);

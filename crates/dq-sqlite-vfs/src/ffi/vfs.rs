@@ -149,6 +149,11 @@ impl Vfs {
             ))
         };
         let is_database = flags & abi::OPEN_MAIN_DB != 0;
+        if let (true, Names::Directory(directory)) = (is_database, &self.names)
+            && let Ok(resolved) = self.base.full_directory_path(directory.path())
+        {
+            directory.add(resolved);
+        }
         let Some(name) = self.names.file_name(bytes) else {
             // SAFETY: the path of a database carries its URI parameters.
             let asks_for_replication = is_database

@@ -101,6 +101,14 @@ fn failed_upgrade_makes_the_next_transaction_lock_first() {
         cluster.calls(|| run(&db, &transaction)),
         "pin upgrade commit"
     );
+
+    // A program that has gone on reading is not retrying.
+    run(&db, "BEGIN; SELECT n FROM t");
+    run(&other, INCREMENT);
+    assert_eq!(code(&db, INCREMENT), 517);
+    run(&db, &format!("ROLLBACK{}", "; SELECT n FROM t".repeat(40)));
+    let read = || run(&db, "BEGIN; SELECT n FROM t; COMMIT");
+    assert_eq!(cluster.calls(read), "pin");
 }
 
 #[test]

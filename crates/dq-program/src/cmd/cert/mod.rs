@@ -244,7 +244,8 @@ impl Files {
     /// Reads the key of a CA.
     fn issuer(&self) -> Result<Issuer<'static, KeyPair>> {
         let text = fs::read_to_string(&self.key).map_err(|error| {
-            format!("{}: `dq-server cert ca` creates it", at(&self.key, &error))
+            let key = self.key.display();
+            format!("{key}: {error}: give the CA's directory with --ca, or create one with `dq-server cert ca`")
         })?;
         let key = KeyPair::from_pem(&text);
         let key = key.map_err(|error| format!("{}: {error}", self.key.display()))?;
