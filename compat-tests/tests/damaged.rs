@@ -4,6 +4,7 @@ use compat_tests::program::{Run, dq_server};
 use compat_tests::servers::{Kind, Options, Server};
 use compat_tests::testutil::{self, Sql, TIMEOUT, check_log_is_cut, fails_with, lead_again};
 use compat_tests::{assert_contains, directory, needs};
+use dq_client::pages::PageClient;
 use dq_client::{Cluster, Config, MemStore, Pool};
 
 const DELETE: &str = "BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT";
@@ -62,6 +63,54 @@ fn nodes_join_despite_constraint_violations() {
     assert!(saved.iter().any(|name| name.ends_with(".damaged")));
     let second = join_and_lead(&first, 2);
     assert_eq!(pool(&second, "mine").number("SELECT a FROM t"), -1);
+}
+
+/// Returns seven B-tree pages with 300 ways from each to the next, which end in one row of the schema.
+fn endless_schema(first: &[u8; 4096]) -> Vec<[u8; 4096]> {
+    let mut pages = vec![[0; 4096]; 8];
+    pages[0][..100].copy_from_slice(&first[..100]);
+    pages[0][31] = 8;
+    for (page, child) in pages.iter_mut().zip(2..=8) {
+        let at = if child == 2 { 100 } else { 0 };
+        page[at..at + 12].copy_from_slice(&[5, 0, 0, 1, 44, 10, 36, 0, 0, 0, 0, child]);
+        for cell in 0..300 {
+            let offset = 2596 + 5 * cell;
+            page[at + 12 + 2 * cell..][..2].copy_from_slice(&(offset as u16).to_be_bytes());
+            page[offset..offset + 5].copy_from_slice(&[0, 0, 0, child, 1]);
+        }
+    }
+    let cell = b"\x33\x01\x06\x15\x0f\x0f\x08\x5bviewvvCREATE VIEW IF NOT EXISTS v AS SELECT 1";
+    let [high, low] = (4096 - cell.len() as u16).to_be_bytes();
+    pages[7][..10].copy_from_slice(&[13, 0, 0, 0, 1, high, low, 0, high, low]);
+    pages[7][4096 - cell.len()..].copy_from_slice(cell);
+    pages
+}
+
+#[test]
+fn endless_schema_stops_neither_a_restart_nor_a_backup() {
+    needs!(Kind::Dq);
+    let mut server = testutil::start(Kind::Dq, options(1));
+    pool(&server, "mine").run("CREATE TABLE t (a)");
+    let client = PageClient::new(Config::new(), testutil::store([&server]));
+    let mut session = client.writer("mine");
+    let granted = session.lock_and_pin(None, TIMEOUT).expect("locked");
+    let mut pages = Vec::new();
+    let read = session.read(1, 1, &mut |_, first| pages = endless_schema(first));
+    read.expect("read");
+    let pages: Vec<_> = (1..).zip(&pages).collect();
+    let base = granted.expect("granted").version;
+    session.commit(base, 8, &pages).expect("committed");
+    session.release();
+    write_until_cut(&server);
+    server.stop().expect("it stops");
+    lead_again(&mut server);
+
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut backup = dq_server(["backup", "--server", server.address()]);
+    backup
+        .arg(dir.path().join("all"))
+        .fails_with("cannot be read to its end");
+    pool(&server, "mine").run(DELETE);
 }
 
 #[test]

@@ -182,6 +182,41 @@ fn corruption_is_found_in_every_tree_of_an_own_schema() {
     }
 }
 
+#[test]
+fn indexes_on_redefined_builtins_are_restored_as_they_are() {
+    needs!(Kind::Dq, "python3");
+    let (dir, server) = (tempfile::tempdir().expect("a directory"), single(&[]));
+    let script = "
+import sqlite3, sys
+db = sqlite3.connect(sys.argv[1], isolation_level=None)
+for name in ('lower', sys.argv[2]):
+    db.create_function(name, 1, str.lower, deterministic=True)
+db.create_collation('NOCASE', lambda a, b: (a.lower() > b.lower()) - (a.lower() < b.lower()))
+db.executescript(sys.argv[3])
+print(*db.execute('PRAGMA integrity_check').fetchone(), *db.execute('SELECT count(*) FROM t').fetchone())";
+    for function in ["lower", "total"] {
+        let python = |path: &Path, sql: &str| {
+            let mut python = Command::new("python3");
+            python.args(["-c", script]).arg(path).args([function, sql]);
+            assert_eq!(python.succeeds(), "ok 4\n");
+        };
+        let (file, all) = (
+            dir.path().join(function),
+            dir.path().join(format!("all-{function}")),
+        );
+        let schema = format!(
+            "CREATE TABLE t (a); CREATE UNIQUE INDEX i ON t ({function}(a)); CREATE INDEX j ON t (a COLLATE NOCASE);
+             CREATE INDEX k ON t (a) WHERE lower(a) = 'émile'; CREATE TABLE u (a COLLATE NOCASE PRIMARY KEY) WITHOUT ROWID;
+             INSERT INTO t VALUES ('Émile'), ('Öl'), ('àla'), ('ñu'); INSERT INTO u SELECT a FROM t"
+        );
+        python(&file, &schema);
+        command(&server, "restore", &file).succeeds();
+        command(&server, "backup", &all).succeeds();
+        python(&all.join(function), "");
+        delete(&server, function);
+    }
+}
+
 /// Builds a C file as a library, with one of its functions renamed.
 fn build(file: &Path, library: &Path, from: &str, to: &str) -> Option<String> {
     if !Path::new("/usr/include/sqlite3ext.h").exists() {

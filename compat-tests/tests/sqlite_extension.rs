@@ -321,6 +321,30 @@ fn transfers_survive_a_killed_leader() {
     pool.check_integrity();
 }
 
+#[test]
+fn stopped_program_blocks_writers_once_however_many_connections_it_has() {
+    let bed = or_return!(Testbed::with(|| vec![testutil::single(&[])]));
+    let pool = bed.pool();
+    pool.run("CREATE TABLE t (n)");
+    let script = "
+import sqlite3, threading, time
+def lock():
+    db = sqlite3.connect('db', isolation_level=None, timeout=600)
+    db.execute('BEGIN IMMEDIATE')
+    time.sleep(600)
+for _ in range(30):
+    threading.Thread(target=lock).start()";
+    let program = Program::start(bed.preloaded(&bed.python, 0).args(["-c", script]));
+    let cluster = testutil::cluster(&bed.servers);
+    wait_for(TIMEOUT, "most of them are queued", || {
+        let listed = cluster.statements_at(bed.servers[0].address());
+        listed.ok().flatten().is_some_and(|all| all.len() > 25)
+    });
+    program.signal(Signal::SIGSTOP);
+    // At 3 s for each of them, this would exceed the request timeout.
+    pool.run("INSERT INTO t VALUES (1)");
+}
+
 /// Unlike Python, the shell does not ignore SIGPIPE.
 #[test]
 fn shell_survives_the_loss_of_its_node() {

@@ -81,8 +81,8 @@ impl From<Error> for PageError {
                                upgrade it, or transfer the leadership";
                 (CANNOT_OPEN, message.to_owned())
             }
-            // For example, only one side uses TLS.
-            _ if error.kind() == ErrorKind::Protocol => (CANNOT_OPEN, error.to_string()),
+            // Trying again cannot help if only one side uses TLS, or this process's node has stopped.
+            _ if is_final(&error) => (CANNOT_OPEN, error.to_string()),
             _ => (NOT_DONE, error.to_string()),
         };
         PageError { code, message }
@@ -420,7 +420,9 @@ impl PageSession {
                 self.call(request, Update::new)
             });
             match result {
-                Err(error) if error.ends_connection() && is_transient(&error, until) => {
+                Err(error)
+                    if error.ends_connection() && !is_final(&error) && Instant::now() < until =>
+                {
                     if is_new {
                         thread::sleep(self.client.config().backoff_min);
                     }
@@ -495,9 +497,8 @@ impl fmt::Debug for PageSession {
     }
 }
 
-fn is_transient(error: &Error, until: Instant) -> bool {
-    let is_final = matches!(error.kind(), ErrorKind::Protocol | ErrorKind::Closed);
-    !is_final && Instant::now() < until
+fn is_final(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::Protocol | ErrorKind::Closed)
 }
 
 fn lost_connection() -> Error {

@@ -1,5 +1,6 @@
 //! Reads an SQLite database file.
 
+use std::collections::HashMap;
 use std::error::Error;
 use std::ffi::CString;
 use std::path::{Path, PathBuf};
@@ -15,6 +16,28 @@ const ERROR: i32 = 1;
 
 /// How those findings of SQLite's checks begin that do not depend on any collation or function.
 const STRUCTURAL: [&str; 2] = ["*** in database ", "wrong # of entries in index "];
+
+/// What precedes a function's name if SQLite rejects a schema because its own function of that name does not fit.
+const OVERLOADED: [&str; 3] = [
+    " - wrong number of arguments to function ",
+    " - misuse of aggregate function ",
+    " - misuse of window function ",
+];
+
+/// What precedes the name of an index, or of a table without rowids, in findings about the values of its keys.
+const KEY_MISMATCHES: [&str; 4] = [
+    " missing from index ",
+    " values differ from index ",
+    "non-unique entry in index ",
+    "row not in PRIMARY KEY order for ",
+];
+
+/// Selects the indexes whose content depends on a function or a collation, and whether they are partial. An application
+/// may have redefined even a built-in one, as ICU does with `lower`.
+const COMPUTED_INDEXES: &str = "SELECT iif(l.wr AND i.origin = 'pk', l.name, i.name), i.partial \
+    FROM pragma_table_list l, pragma_index_list(l.name) i WHERE l.type = 'table' AND (i.partial OR EXISTS ( \
+    SELECT 1 FROM pragma_index_xinfo(i.name) x WHERE x.cid = -2 OR upper(x.coll) <> 'BINARY' \
+    OR x.cid IN (SELECT cid FROM pragma_table_xinfo(l.name) WHERE hidden = 2)))";
 
 /// Selects the application's tables from `sqlite_schema s` and `pragma_table_list l`.
 const TABLES: &str = "FROM sqlite_schema s \
@@ -68,10 +91,27 @@ impl SqliteFile {
             path: path.to_owned(),
             stubs: Vec::new(),
         };
-        while let Err(error) = file.db.prepare(b"SELECT 1 FROM sqlite_schema")
-            && file.add_stub(&error, " - wrong number of arguments to function ")?
-        {}
-        Ok(file)
+        // An intact schema takes less than a step for each byte. A few corrupt pages can lead to the same row so often
+        // that loading it never ends.
+        let size = path.metadata().map_or(0, |file| file.len());
+        loop {
+            file.db.set_budget(Some(size.clamp(1 << 20, 1 << 26)));
+            let error = file.db.prepare(b"SELECT 1 FROM sqlite_schema").err();
+            if file.db.over_budget() {
+                bail!("its schema is malformed, and cannot be read to its end");
+            }
+            let mut has_added = false;
+            for (error, marker) in error
+                .iter()
+                .flat_map(|it| OVERLOADED.map(|marker| (it, marker)))
+            {
+                has_added |= file.add_stub(error, marker)?;
+            }
+            if !has_added {
+                file.db.set_budget(None);
+                return Ok(file);
+            }
+        }
     }
 
     /// Adds a stub for the function that an error names after `marker`. Returns false if there is none to add.
@@ -119,16 +159,37 @@ impl SqliteFile {
                 "{text}, so only the structure of what depends on it was checked"
             )));
         }
-        if !self.is_about_external_content(&text)? {
+        // This fails if the file is so corrupt that nothing is excused anyway.
+        let computed = self.rows(COMPUTED_INDEXES.as_bytes()).unwrap_or_default();
+        let computed = computed.iter().map(|row| (&row[0][..], row[1] != b"0"));
+        let computed: HashMap<&[u8], bool> = computed.collect();
+        let is_about_computed_index = |finding: &str| {
+            let index = |marker| computed.get(finding.split_once(marker)?.1.as_bytes());
+            KEY_MISMATCHES
+                .into_iter()
+                .any(|marker| index(marker).is_some())
+                || index(STRUCTURAL[1]) == Some(&true)
+        };
+        if !is_about_computed_index(&text) && !self.is_about_external_content(&text)? {
             return Err(warning);
         }
-        for row in self.rows(format!("PRAGMA integrity_check({})", i32::MAX).as_bytes())? {
-            let finding = String::from_utf8_lossy(&row[0]);
-            if !self.is_about_external_content(&finding)? {
+        let mut all = self.prepare(format!("PRAGMA integrity_check({})", i32::MAX))?;
+        while all.step()? == Step::Row {
+            let ColumnRef::Text(finding) = all.column(0) else {
+                return Err(warning);
+            };
+            let finding = String::from_utf8_lossy(finding).into_owned();
+            if !is_about_computed_index(&finding) && !self.is_about_external_content(&finding)? {
                 return Err(finding.into());
             }
         }
-        Ok(Some(text))
+        Ok(Some(if is_about_computed_index(&text) {
+            format!(
+                "{text}, which is expected if the application redefines a built-in function or collation"
+            )
+        } else {
+            text
+        }))
     }
 
     /// Returns whether a finding concerns an FTS4 index with external content. Keeping such an index current is up to

@@ -183,7 +183,7 @@ fn connections_recover_on_the_new_leader() {
     assert_eq!(number(&idle, "SELECT sum(n) FROM t"), 1101);
 
     let read = on_stopped.execute_batch("SELECT * FROM t");
-    assert_eq!(code(read), dq_sqlite::NOT_DONE);
+    assert_eq!(code(read), 14);
     assert!(cluster::reason(&on_stopped).contains("the node has stopped"));
 }
 

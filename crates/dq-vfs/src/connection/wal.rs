@@ -33,7 +33,7 @@ pub(crate) const LARGE_FRAMES: usize = 65_536;
 const INLINE_FREE_MAX: usize = 1024;
 
 /// A large transaction rechecks the free disk space after this many frames (64 MiB).
-const SPACE_CHECK_INTERVAL: usize = 16_384;
+pub(crate) const SPACE_CHECK_INTERVAL: usize = 16_384;
 
 /// The part of the WAL file that a write changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

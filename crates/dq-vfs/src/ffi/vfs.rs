@@ -12,6 +12,7 @@ use super::process::{self, Extension};
 use super::{File, OPENING, main_file, temp_file, wal_file};
 use crate::Error;
 use crate::connection::temp::TempStore;
+use crate::connection::wal::{LARGE_FRAMES, SPACE_CHECK_INTERVAL};
 use crate::sqlite::self_test;
 
 /// Maximum length of a file name, including the suffixes that SQLite appends. dqlite has the same limit, which leaves
@@ -75,6 +76,14 @@ impl Vfs {
     /// SQLite is too old or fails the self-test. The message includes its version.
     pub fn register() -> Result<Arc<Vfs>, Error> {
         Vfs::register_extended(None, TempStore::unbounded())
+    }
+
+    /// Returns whether a transaction may grow from `before` to `after` pages. As for the transactions of connections, a
+    /// large one needs free space for its log entries, which is checked at intervals.
+    pub fn has_space_to_grow(&self, before: usize, after: usize) -> bool {
+        let is_due =
+            after >= LARGE_FRAMES && after / SPACE_CHECK_INTERVAL > before / SPACE_CHECK_INTERVAL;
+        !is_due || self.temp.has_space((after * crate::PAGE_SIZE) as u64)
     }
 
     /// Like [`Vfs::register`], with an extension for all connections, and a store for their temporary files.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use libsqlite3_sys as sqlite;
 
-use crate::{Access, ColumnRef, Db, Error, PageNo, Step, Version, Vfs, Write};
+use crate::{Access, ColumnRef, Db, Error, PageNo, SCHEMA_STEPS, Step, Version, Vfs, Write};
 
 impl Version {
     /// Opens a connection with a grant to read this version.
@@ -15,14 +15,19 @@ impl Version {
         Ok(db)
     }
 
-    /// Checks that SQLite can read the schema, without executing anything in it. Runs in time proportional to the size
-    /// of the schema.
+    /// Checks that SQLite can read the schema, without executing anything in it. It gives up without an error on a
+    /// schema of tens of thousands of objects, or one that is not in memory.
     ///
     /// # Errors
     /// SQLite's error for the corruption.
     pub fn check_schema(&self, vfs: &Arc<Vfs>) -> Result<(), Error> {
         let mut db = self.open_to_read(vfs, b"check_schema")?;
-        db.prepare(b"SELECT 1 FROM sqlite_schema").map(|_| ())
+        // A few corrupt pages can lead to the same row so often that loading the schema never ends.
+        db.set_budget(Some(50 * SCHEMA_STEPS));
+        match db.prepare(b"SELECT 1 FROM sqlite_schema") {
+            Err(error) if !db.over_budget() => Err(error),
+            _ => Ok(()),
+        }
     }
 
     /// Checks that this is a valid database of the kind that dqlite replicates: 4096-byte pages, WAL mode,

@@ -234,6 +234,10 @@ pub(crate) fn log_if_corrupt(name: &[u8], version: &Version, vfs: &Arc<Vfs>) {
 /// Returns the log message for a corrupt database.
 pub(crate) fn corruption_message(name: &[u8], error: &str) -> String {
     let name = String::from_utf8_lossy(name);
+    // SQLite calls a schema malformed if it uses an application's variant of a built-in function.
+    if error.contains(" function ") {
+        return format!("database {name:?} needs an extension: {error}; load it with --extension");
+    }
     format!("database {name:?} is corrupt: {error}; export it, then delete it")
 }
 

@@ -64,8 +64,9 @@ struct Waiter {
     since: u64,
     /// The request's own busy timeout, which applies if it is longer than the node's.
     timeout_ms: u64,
-    /// It is a page client, which keeps its place between requests and runs its own busy timeout.
-    is_page_client: bool,
+    /// When it was last heard, if it is a page client. These keep their place between requests, and run their own busy
+    /// timeout.
+    heard_at: Option<u64>,
 }
 
 impl Waiter {
@@ -111,7 +112,7 @@ impl WriteLock {
             waited_ms: 0,
             since: now,
             timeout_ms,
-            is_page_client: false,
+            heard_at: None,
         });
     }
 
@@ -119,36 +120,39 @@ impl WriteLock {
     /// the lock.
     pub(crate) fn take_or_queue_page_client(&mut self, now: u64, id: ConnId) -> bool {
         if self.take_if_free(id) {
-            self.grant_to_page_client(now);
-        } else if self.is_held_by(id) {
+            self.grant_to_page_client(now, now);
+        } else if self.is_held_by(id) || self.waiters.iter().any(|waiter| waiter.conn == id) {
             self.heard_from(now, id, false);
-        } else if !self.waiters.iter().any(|waiter| waiter.conn == id) {
+        } else {
             self.waiters.push_back(Waiter {
                 conn: id,
                 waited_ms: 0,
                 since: now,
                 timeout_ms: u64::MAX,
-                is_page_client: true,
+                heard_at: Some(now),
             });
         }
         self.is_held_by(id)
     }
 
-    fn grant_to_page_client(&mut self, now: u64) {
+    /// Silence in the queue counts too, or each connection of a dead machine would block the others in turn.
+    fn grant_to_page_client(&mut self, now: u64, heard_at: u64) {
         self.held_since = Some(now + PAGE_CLIENT_GRACE_MS);
         self.page_client = Some(PageHolder {
-            heard_at: now,
+            heard_at,
             worked_at: now,
         });
     }
 
-    /// Records a message from a page client, if it holds the lock.
+    /// Records a message from a page client, if it holds the lock or waits for it.
     pub(crate) fn heard_from(&mut self, now: u64, id: ConnId, has_worked: bool) {
         if let (true, Some(holder)) = (self.is_held_by(id), &mut self.page_client) {
             holder.heard_at = now;
             if has_worked {
                 holder.worked_at = now;
             }
+        } else if let Some(waiter) = self.waiters.iter_mut().find(|waiter| waiter.conn == id) {
+            waiter.heard_at = waiter.heard_at.and(Some(now));
         }
     }
 
@@ -176,8 +180,8 @@ impl WriteLock {
             && let Some(waiter) = self.waiters.pop_front()
         {
             self.holder = Some(waiter.conn);
-            if waiter.is_page_client {
-                self.grant_to_page_client(now);
+            if let Some(heard_at) = waiter.heard_at {
+                self.grant_to_page_client(now, heard_at);
             }
         }
     }
@@ -588,7 +592,8 @@ mod tests {
 
         lock.release(10_000, 1);
         lock.grant_next(10_000);
-        assert_eq!(lock.idle_deadline(0), Some(10_000 + SILENCE_MS));
+        let silent_since = 9500;
+        assert_eq!(lock.idle_deadline(0), Some(silent_since + SILENCE_MS));
         lock.begin_page_commit(10_001);
         assert_eq!((lock.holder(), lock.idle_deadline(50)), (Some(2), None));
     }

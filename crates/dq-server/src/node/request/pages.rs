@@ -339,7 +339,10 @@ impl Replica {
             return false;
         };
         let is_committed = head.version.number() <= committed;
-        if !is_committed {
+        if is_committed {
+            // The client can only respond once it has the grant.
+            head.lock.heard_from(self.now, conn.id, true);
+        } else {
             head.awaiting.insert((head.version.number(), conn.id));
         }
         is_committed
@@ -394,7 +397,12 @@ impl Replica {
         head.lock.heard_from(self.now, conn.id, true);
         let head = head.version.clone();
         let written = &mut conn.pages()?.written;
-        if (written.len() + pages.len()) * PAGE_SIZE > self.raft.transaction_limit(&self.settings) {
+        let (before, after) = (written.len(), written.len() + pages.len());
+        if !self.databases.vfs.has_space_to_grow(before, after) {
+            self.reject_write(conn, name, FULL.code, FULL.message);
+            return None;
+        }
+        if after * PAGE_SIZE > self.raft.transaction_limit(&self.settings) {
             let message = self.raft.too_large_message(&self.settings);
             self.reject_write(conn, name, FULL.code, &String::from_utf8_lossy(&message));
             return None;
