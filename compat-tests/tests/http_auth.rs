@@ -728,7 +728,7 @@ fn hash_password(site: &Site, input: &str) -> Command {
 fn bcrypt_hashes_are_accepted() {
     needs!(Kind::Dq);
     let site = Site::plain(&[]);
-    for input in ["", "\n", &"x".repeat(73)] {
+    for input in ["", "\n", "x\0x", &"x".repeat(73)] {
         hash_password(&site, input).fails_with("from 1 to 72 bytes");
     }
     let own = hash_password(&site, &format!("{PASSWORD}\r\n")).succeeds();
@@ -745,6 +745,147 @@ fn bcrypt_hashes_are_accepted() {
         (Login("own", "wrong"), 401),
     ] {
         assert_eq!(node.status(who, "GET", "/", ""), status, "{who:?}");
+    }
+}
+
+/// The hash of [`PASSWORD`] at cost 10.
+const HASH: &str = "$2b$10$dcZK/6yeyj3SpmC1ftmHCeegyfvR2TukhpCYDwP1SYPqiiSxqkL1u";
+
+fn user_with(name: &str, password: &str) -> Value {
+    json!({"username": name, "password": password, "perms": ["ui"]})
+}
+
+#[test]
+fn hash_matches_only_whole_password() {
+    needs!(Kind::Dq);
+    let long: &str = "x".repeat(73).leak();
+    let site = Site::plain(&[]);
+    let entry = |name, password| user_with(name, hash_password(&site, password).succeeds().trim());
+    site.set_users(&[entry("long", &long[..72]), entry("short", "x")]);
+    let node = site.start(site.options(1));
+    for (who, status) in [
+        (Login("long", long), 401),
+        (Login("long", &long[..72]), 200),
+        (Login("long", long), 401),
+        (Login("short", "x\0x"), 401),
+        (Login("short", "x"), 200),
+    ] {
+        assert_eq!(node.status(who, "GET", "/", ""), status, "{who:?}");
+    }
+}
+
+#[test]
+fn hashes_are_not_taken_for_plain_passwords() {
+    needs!(Kind::Dq);
+    let plain = ["$ecret", "pa$$word$", "{a b}", " spaced "];
+    let site = Site::plain(&plain.map(|password| user_with(password, password)));
+    let node = site.start(site.options(1));
+    for password in plain {
+        assert_eq!(node.status(Login(password, password), "GET", "/", ""), 200);
+    }
+    for (number, (hash, wanted)) in [
+        ("$pbkdf2-sha256$29000$abc$def", "looks like a hash"),
+        ("{SHA}abc=", "looks like a hash"),
+        ("{SSHA256}abc=", "looks like a hash"),
+        (&format!(" {HASH}"), "looks like a hash"),
+        (&format!("{HASH}\n"), "is malformed"),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let name = format!("user{number}");
+        site.set_users(&[user_with(&name, hash)]);
+        node.server.reload().expect("a signal");
+        let is_error = |line: &str| line.contains(&name) && line.contains(wanted);
+        wait_until(
+            TIMEOUT,
+            || node.server.log(),
+            |log| log.lines().any(is_error),
+        );
+    }
+}
+
+#[test]
+fn waiting_logins_do_not_lock_users_out() {
+    needs!(Kind::Dq);
+    let slow = HASH.replacen("$10$", "$14$", 1);
+    let site = Site::plain(&[user_with("slow", &slow), user_with("known", PASSWORD)]);
+    let node = site.start(site.options(1));
+    let mut guesses = Vec::new();
+    for round in 0..10 {
+        // Together, they are more than the connection limit.
+        for number in 0..20 {
+            let name = format!("nobody-{round}-{number}").leak();
+            guesses.push(node.begin(User(name), "GET", "/", ""));
+        }
+        assert_eq!(node.status(User("known"), "GET", "/", ""), 200);
+    }
+}
+
+#[test]
+fn unknown_user_takes_as_long_as_costliest_hash() {
+    needs!(Kind::Dq);
+    let entry = |cost| user_with(cost, &HASH.replacen("$10$", cost, 1));
+    let site = Site::plain(&["$04$", "$12$", "$05$"].map(entry));
+    let node = site.start(site.options(1));
+    let began = Instant::now();
+    assert_eq!(node.status(User("nobody"), "GET", "/", ""), 401);
+    // Cost 12 takes several times as long on any machine, and cost 5 about 2 ms.
+    assert!(began.elapsed() > Duration::from_millis(40));
+}
+
+#[test]
+fn concurrent_first_logins_succeed() {
+    needs!(Kind::Dq);
+    let site = Site::plain(&[user_with("new", HASH)]);
+    let node = site.start(site.options(1));
+    for mut stream in [User("new"); 100].map(|who| node.begin(who, "GET", "/", "")) {
+        let head = read_until(&mut stream, "\r\n").expect("a response");
+        assert_contains!(head, " 200 ");
+    }
+}
+
+/// Waits until the node has counted exactly this many refusals.
+#[track_caller]
+fn wait_for_refusals(node: &Node<'_>, count: usize) {
+    let counted = format!("\ndq_access_refusals_total {count}\n");
+    let metrics = || node.ask(User("admin"), "GET", "/metrics", "").body;
+    wait_until(TIMEOUT, metrics, |all| all.contains(&counted));
+}
+
+#[test]
+fn refused_certificates_are_counted_and_logged() {
+    needs!(Kind::Dq);
+    let site = Site::with_tls(&usual_users());
+    let node = site.start(site.options(1).with(&["--tls-require-rights"]));
+    for (name, count) in [("unrestricted", 1), ("revoked", 2)] {
+        assert_eq!(node.status(Certificate(name), "GET", "/status", ""), 0);
+        wait_for_refusals(&node, count);
+    }
+    wait_for_log(TIMEOUT, &node.server, "refused HTTP client at 127.0.0.1: ");
+}
+
+#[test]
+fn refused_statements_name_user_and_count_once() {
+    needs!(Kind::Dq);
+    let site = Site::plain(&usual_users());
+    let node = site.single();
+    let delete = "BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT";
+    let refused = node.sql(User("writer"), "execute?db=sales", &[delete]);
+    assert_contains!(refused.body, "missing admin access");
+    let line = r#"HTTP user "writer" at 127.0.0.1: not authorized: missing admin access"#;
+    wait_for_log(TIMEOUT, &node.server, line);
+    wait_for_refusals(&node, 1);
+    let writes = [
+        "DELETE FROM t",
+        "BEGIN IMMEDIATE",
+        "PRAGMA delete_database",
+        delete,
+    ];
+    for (sql, count) in writes.into_iter().zip(2..) {
+        let refused = node.sql(User("reader"), "request?db=sales", &[sql]);
+        assert_eq!(refused.status, 403, "{sql}: {refused:?}");
+        wait_for_refusals(&node, count);
     }
 }
 

@@ -6,10 +6,7 @@ use clap::Args;
 use nix::sys::termios::{LocalFlags, SetArg, tcgetattr, tcsetattr};
 
 use crate::Result;
-use crate::http::COSTS;
-
-/// bcrypt would ignore the rest of a longer password.
-const BYTES_MAX: usize = 72;
+use crate::http::{COSTS, PASSWORD_MAX, fits_bcrypt};
 
 #[derive(Debug, Args)]
 pub(crate) struct HashPassword {
@@ -25,8 +22,8 @@ impl HashPassword {
         } else {
             read_line()?
         };
-        if password.is_empty() || password.len() > BYTES_MAX {
-            bail!("the password has to have from 1 to {BYTES_MAX} bytes");
+        if password.is_empty() || !fits_bcrypt(&password) {
+            bail!("the password has to have from 1 to {PASSWORD_MAX} bytes, none of them NUL");
         }
         let hash = bcrypt::hash(password, self.cost).map_err(|error| error.to_string())?;
         Ok(writeln!(io::stdout(), "{hash}")?)

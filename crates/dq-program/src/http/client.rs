@@ -78,6 +78,14 @@ impl Client {
         self.is_waiting.load(Ordering::Relaxed) || Arc::strong_count(&self.kept) > 1
     }
 
+    /// Awaits `future`. Meanwhile the connection may be evicted like an idle one.
+    pub(super) async fn idle_during<T>(&self, future: impl Future<Output = T>) -> T {
+        let was_waiting = self.is_waiting.swap(false, Ordering::Relaxed);
+        let output = future.await;
+        self.is_waiting.store(was_waiting, Ordering::Relaxed);
+        output
+    }
+
     /// Marks the connection as busy until the returned guard is dropped.
     pub(super) fn keep(&self) -> Arc<()> {
         self.kept.clone()

@@ -40,7 +40,7 @@ use dq_server::internals::listener;
 use dq_server::{FILES_RESERVED, Node, TlsConfig};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
-pub(crate) use self::auth::COSTS;
+pub(crate) use self::auth::{COSTS, PASSWORD_MAX, fits_bcrypt};
 use self::auth::{Gate, Passwords};
 use self::csrf::{CsrfGuard, host_of};
 use self::dashboard::Dashboard;

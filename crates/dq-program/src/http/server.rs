@@ -25,7 +25,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
 use tokio::task::{JoinHandle as Task, JoinSet, yield_now};
 use tokio::time::{sleep, timeout};
-use tokio_rustls::TlsAcceptor;
+use tokio_rustls::{TlsAcceptor, rustls};
 
 use super::auth::Gate;
 use super::client::Client;
@@ -272,9 +272,20 @@ impl Connection {
         };
         let stream = timeout(HANDSHAKE, TlsAcceptor::from(config).accept(stream)).await;
         let stream = stream.map_err(|_| "the TLS handshake has taken too long")?;
-        let stream = stream.map_err(|error| error.to_string())?;
+        let refuse = |why: String| {
+            self.site.gate.refuse_certificate(&self.client, &why);
+            why
+        };
+        let stream = stream.map_err(|error| {
+            match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+                Some(cause @ rustls::Error::InvalidCertificate(_)) => {
+                    refuse(dq_tls::explain(cause))
+                }
+                _ => error.to_string(),
+            }
+        })?;
         let peer = tls.peer(stream.get_ref().1);
-        if let Some(peer) = peer.map_err(|error| error.to_string())? {
+        if let Some(peer) = peer.map_err(|error| refuse(error.to_string()))? {
             self.client.presented(peer);
         }
         self.serve_stream(stream).await

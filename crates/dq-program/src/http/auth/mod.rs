@@ -18,6 +18,7 @@ mod users;
 use std::fmt::Display;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use dq_client::{Config, Right, Rights};
 use dq_server::{Meter, Peer, TlsConfig};
@@ -28,8 +29,9 @@ use tokio_rustls::rustls::ServerConfig;
 
 use self::passwords::LoginError;
 pub(super) use self::passwords::Passwords;
-pub(crate) use self::users::COSTS;
+use self::rate::RateLimit;
 pub(super) use self::users::Permission;
+pub(crate) use self::users::{COSTS, PASSWORD_MAX, fits_bcrypt};
 use self::users::{User, Users};
 use super::client::Client;
 use super::response::Failure;
@@ -39,6 +41,9 @@ const CHALLENGE: HeaderValue = HeaderValue::from_static("Basic realm=\"dq\", cha
 
 /// Maximum characters of a database name in a refusal, which is logged.
 const NAME_MAX: usize = 256;
+
+/// The minimum interval between log messages about statements that a node has refused.
+const LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What a session may do in its database. Clients of one level share sessions, since they have the same rights there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -131,6 +136,7 @@ pub(super) struct Access {
     database: String,
     address: IpAddr,
     meter: Meter,
+    log_limit: Arc<Mutex<RateLimit<()>>>,
 }
 
 impl Access {
@@ -149,6 +155,51 @@ impl Access {
 
     /// Counts and logs that the client lacks a permission, and returns the response.
     pub(super) fn refuse(&self, permission: Permission) -> Failure {
+        record(
+            &self.meter,
+            &self.who(),
+            self.address,
+            &self.missing(permission),
+        );
+        self.refusal(permission)
+    }
+
+    /// Returns the response to a client that lacks a permission, without counting or logging it.
+    pub(super) fn refusal(&self, permission: Permission) -> Failure {
+        let why = self.missing(permission);
+        match self.caller.identity {
+            Identity::Unchecked | Identity::Anonymous => unauthorized(why),
+            Identity::Certificate(_) | Identity::User(_) => {
+                Failure::new(StatusCode::FORBIDDEN, why)
+            }
+        }
+    }
+
+    /// Logs who sent a statement that a node has refused. That node has counted it, but cannot name the client, since
+    /// sessions are shared.
+    pub(super) fn log_refused_statement(&self, why: &str) {
+        let (mut limit, now) = (lock(&self.log_limit), Instant::now());
+        if limit.allows(&(), now) {
+            limit.record((), now);
+            let (who, why) = (self.who(), why.replace(char::is_control, "\u{fffd}"));
+            log::warn!(
+                "refused a statement of HTTP {who} at {}: {why}",
+                self.address
+            );
+        }
+    }
+
+    /// Describes the client for the log.
+    fn who(&self) -> String {
+        match &self.caller.identity {
+            Identity::Unchecked | Identity::Anonymous => "client".to_owned(),
+            Identity::Certificate(peer) => format!("client {:?}", peer.name()),
+            Identity::User(user) => format!("user {:?}", user.name),
+        }
+    }
+
+    /// Says what a client without this permission lacks.
+    fn missing(&self, permission: Permission) -> String {
         let database: String = self.database.chars().take(NAME_MAX).collect();
         let name = permission.name();
         let missing = if permission.is_per_database() {
@@ -156,20 +207,15 @@ impl Access {
         } else {
             format!("not authorized: missing permission {name:?}")
         };
-        let (who, why) = match &self.caller.identity {
+        match self.caller.identity {
             Identity::Unchecked | Identity::Anonymous => {
-                let why = format!("{missing}; send a user name and password");
-                record(&self.meter, &"client", self.address, &why);
-                return unauthorized(why);
+                format!("{missing}; send a user name and password")
             }
-            Identity::Certificate(peer) => {
-                let why = right(permission, &database).map_or(missing, Right::refusal);
-                (format!("client {:?}", peer.name()), why)
+            Identity::Certificate(_) => {
+                right(permission, &database).map_or(missing, Right::refusal)
             }
-            Identity::User(user) => (format!("user {:?}", user.name), missing),
-        };
-        record(&self.meter, &who, self.address, &why);
-        Failure::new(StatusCode::FORBIDDEN, why)
+            Identity::User(_) => missing,
+        }
     }
 }
 
@@ -187,6 +233,8 @@ pub(super) struct Gate {
     tls: Option<TlsConfig>,
     passwords: Option<Passwords>,
     meter: Meter,
+    /// For [`Access::log_refused_statement`].
+    log_limit: Arc<Mutex<RateLimit<()>>>,
     /// The TLS configuration at the last check. Every reload of its files makes a new one.
     last_tls: Mutex<Option<Arc<ServerConfig>>>,
     reloaded: watch::Sender<()>,
@@ -199,6 +247,7 @@ impl Gate {
             tls,
             passwords,
             meter,
+            log_limit: Arc::new(Mutex::new(RateLimit::new(1, LOG_INTERVAL))),
             reloaded: watch::Sender::new(()),
         }
     }
@@ -224,6 +273,7 @@ impl Gate {
             database: database.to_owned(),
             address: client.address(),
             meter: self.meter.clone(),
+            log_limit: self.log_limit.clone(),
         };
         if !access.caller.allows(permission, database) {
             return Err(access.refuse(permission));
@@ -245,7 +295,9 @@ impl Gate {
         }
         let identity = match (&self.passwords, headers.get(AUTHORIZATION), client.peer()) {
             (Some(passwords), Some(header), _) => {
-                let user = passwords.log_in(header, client.address()).await;
+                // Anyone can queue for bcrypt, so doing so must not keep a connection from others.
+                let login = passwords.log_in(header, client.address());
+                let user = client.idle_during(login).await;
                 Identity::User(user.map_err(|error| self.refuse_login(error, client))?)
             }
             (_, _, Some(peer)) => Identity::Certificate(peer.clone()),
@@ -255,6 +307,11 @@ impl Gate {
         // The file may have changed while the password was being hashed.
         let caller = self.current(identity);
         caller.ok_or_else(|| self.refuse_login(LoginError::Wrong(None), client))
+    }
+
+    /// Counts and logs that the TLS handshake has refused a client's certificate.
+    pub(super) fn refuse_certificate(&self, client: &Client, why: &str) {
+        record(&self.meter, &"client", client.address(), why);
     }
 
     fn refuse_login(&self, error: LoginError, client: &Client) -> Failure {

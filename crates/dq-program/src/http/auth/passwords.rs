@@ -17,7 +17,7 @@ use ring::rand::SystemRandom;
 use tokio::task::spawn_blocking;
 
 use super::rate::RateLimit;
-use super::users::{User, Users};
+use super::users::{User, Users, fits_bcrypt};
 use crate::http::quota::FairSemaphore;
 use crate::lock;
 
@@ -139,7 +139,8 @@ impl Passwords {
             let own = user.and_then(|user| user.secret.hash.as_ref());
             let hash = own.or(users.decoy.as_ref());
             let matches = hash.is_some_and(|hash| bcrypt::verify(&password, hash).unwrap_or(false));
-            if let Some(user) = user.filter(|_| matches && own.is_some()) {
+            if let Some(user) = user.filter(|_| matches && own.is_some() && fits_bcrypt(&password))
+            {
                 user.secret.verified.get_or_init(|| tag);
                 return Ok(user.clone());
             }

@@ -1,4 +1,4 @@
-//! The rate limit for failed logins.
+//! The rate limit for failed logins, and for log messages.
 
 use std::collections::HashMap;
 use std::hash::Hash;

@@ -15,6 +15,9 @@ const ALL: &str = "*";
 /// The bcrypt costs that are accepted. A login at the highest one takes seconds, during which other logins wait.
 pub(crate) const COSTS: std::ops::RangeInclusive<i64> = 4..=15;
 
+/// Maximum bytes of a password that is hashed.
+pub(crate) const PASSWORD_MAX: usize = 72;
+
 /// rqlite's permissions for features that dq's HTTP does not have. They grant nothing.
 const UNUSED: [&str; 5] = [
     "join",
@@ -24,8 +27,22 @@ const UNUSED: [&str; 5] = [
     "cdc-hwm-update",
 ];
 
-/// How hashes other than bcrypt begin. Taken for a plain password, such a hash would itself be the password.
-const OTHER_HASHES: [&str; 7] = ["$1$", "$5$", "$6$", "$y$", "$apr1$", "$argon2", "{SHA}"];
+/// Returns whether bcrypt tells this password from all others. It ignores the rest of a longer one, and repeats a shorter
+/// one with NUL in between.
+pub(crate) fn fits_bcrypt(password: &[u8]) -> bool {
+    password.len() <= PASSWORD_MAX && !password.contains(&0)
+}
+
+/// Returns whether a text begins like a hash, with `$scheme$` or `{scheme}`. Taken for a plain password, a hash would
+/// itself be the password.
+fn is_like_hash(text: &str) -> bool {
+    let is_in_scheme = |c: char| c.is_ascii_alphanumeric() || "-_.,=".contains(c);
+    [('$', '$'), ('{', '}')].into_iter().any(|(open, close)| {
+        let rest = text.trim_start().strip_prefix(open);
+        let parts = rest.and_then(|rest| rest.split_once(close));
+        parts.is_some_and(|(scheme, _)| !scheme.is_empty() && scheme.chars().all(is_in_scheme))
+    })
+}
 
 /// What a route requires, under rqlite's names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -126,22 +143,20 @@ impl Secret {
         if text.is_empty() {
             bail!("the password is missing");
         }
-        if OTHER_HASHES.iter().any(|start| text.starts_with(start)) {
-            bail!("only bcrypt hashes are supported: use `dq-server hash-password`");
-        }
         let stored = hmac::sign(key, text.as_bytes());
         let (hash, verified) = match text.as_bytes() {
             [b'$', b'2', b'a'..=b'z', b'$', ..] => {
-                let parts = text.parse::<bcrypt::HashParts>();
-                let cost = parts
-                    .map_err(|_| "the bcrypt hash is malformed")?
-                    .get_cost();
+                let cost = cost(&text).ok_or("the bcrypt hash is malformed")?;
                 if !COSTS.contains(&cost.into()) {
                     let (min, max) = COSTS.into_inner();
                     bail!("the bcrypt cost is {cost}, but has to be from {min} to {max}");
                 }
                 (Some(text), OnceLock::new())
             }
+            _ if is_like_hash(&text) => bail!(
+                "the password looks like a hash, but only bcrypt hashes without surrounding space are supported: \
+                 use `dq-server hash-password`"
+            ),
             _ => (None, OnceLock::from(stored)),
         };
         Ok(Secret {
@@ -150,6 +165,11 @@ impl Secret {
             verified,
         })
     }
+}
+
+/// Returns the cost of a bcrypt hash, or `None` if it is malformed.
+fn cost(hash: &str) -> Option<u32> {
+    Some(hash.parse::<bcrypt::HashParts>().ok()?.get_cost())
 }
 
 pub(super) struct User {
@@ -165,7 +185,7 @@ pub(super) struct Users {
     by_name: HashMap<String, Arc<User>>,
     /// What every request may do, even one without a password.
     pub(super) everyone: Grant,
-    /// A hash to check where a user has none, so that response times do not tell which users exist.
+    /// The costliest hash. It is checked where a user has none, so that response times do not tell which users exist.
     pub(super) decoy: Option<String>,
 }
 
@@ -231,7 +251,8 @@ impl Users {
             return Ok(());
         }
         let secret = Secret::new(entry.password, key)?;
-        self.decoy = self.decoy.take().or_else(|| secret.hash.clone());
+        let hashes = self.decoy.take().into_iter().chain(secret.hash.clone());
+        self.decoy = hashes.max_by_key(|hash| cost(hash));
         let secret = match previous.get(&name) {
             Some(old) if old.secret.stored.as_ref() == secret.stored.as_ref() => old.secret.clone(),
             _ => Arc::new(secret),

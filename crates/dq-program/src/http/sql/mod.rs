@@ -219,10 +219,10 @@ impl Sql {
         let mut has_sent_writes = false;
         let run = self.run(endpoint, access, statements, options, &mut has_sent_writes);
         let outcome = match timeout(limit, run).await {
-            Ok(Ok(encoded)) if is_reader && results::has_refused_write(&encoded) => {
-                return Err(access.refuse(Permission::Execute));
+            Ok(Ok(encoded)) => {
+                check_refusals(&encoded, access, is_reader)?;
+                Ok(encoded)
             }
-            Ok(Ok(encoded)) => Ok(encoded),
             Ok(Err(error)) if has_sent_writes && error.outcome() != Outcome::NotDone => {
                 Err(explain(&error))
             }
@@ -349,6 +349,23 @@ async fn compute<T: Send + 'static>(
         return Ok(f());
     }
     spawn_blocking(f).await.map_err(Failure::internal)
+}
+
+/// Logs a statement that the node has refused. `is_reader` is set for a reader's `/db/request`, which fails as a whole if
+/// it would have written.
+fn check_refusals(encoded: &[u8], access: &Access, is_reader: bool) -> Result<(), Failure> {
+    if access.level() == Level::Admin {
+        return Ok(());
+    }
+    if let Some(why) = results::refusal(encoded) {
+        access.log_refused_statement(&why);
+        if is_reader {
+            return Err(access.refusal(Permission::Execute));
+        }
+    } else if is_reader && results::error_codes(encoded).any(|code| code == Some(READ_ONLY)) {
+        return Err(access.refuse(Permission::Execute));
+    }
+    Ok(())
 }
 
 /// Returns the response to a request that had no effect.

@@ -287,14 +287,15 @@ pub(super) fn error_codes(encoded: &[u8]) -> impl Iterator<Item = Option<u64>> {
     })
 }
 
-/// Returns whether a statement of a read-only batch failed because it would have written.
-pub(super) fn has_refused_write(encoded: &[u8]) -> bool {
-    batch::Results::from_bytes(encoded).any(|result| match result {
-        Ok((ScriptResult::Failed { code, message, .. }, _)) => {
-            code == READ_ONLY
-                || code == NOT_AUTHORIZED && message.starts_with(REFUSAL_PREFIX.as_bytes())
+/// Returns the message for the first statement that the node has refused for lack of a right.
+pub(super) fn refusal(encoded: &[u8]) -> Option<String> {
+    batch::Results::from_bytes(encoded).find_map(|result| match result {
+        Ok((ScriptResult::Failed { code, message, .. }, _))
+            if code == NOT_AUTHORIZED && message.starts_with(REFUSAL_PREFIX.as_bytes()) =>
+        {
+            Some(String::from_utf8_lossy(message).into_owned())
         }
-        _ => false,
+        _ => None,
     })
 }
 
