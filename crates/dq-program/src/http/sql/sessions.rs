@@ -114,6 +114,10 @@ impl Sessions {
                     log::debug!("HTTP: attempt {attempt}: {error}");
                     *has_sent_writes = false;
                 }
+                // An older leader cannot restrict a session, but may still confirm that this node is current.
+                Err(error) if batch.read_only && error.kind() == ErrorKind::Unsupported => {
+                    return self.run_locally(&database, &batch).await.or(Err(error));
+                }
                 done => return done,
             }
             tokio::time::sleep(PAUSE * (1 << attempt)).await;
