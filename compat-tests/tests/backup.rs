@@ -441,8 +441,11 @@ fn retention_does_not_count_a_backup_that_has_lost_files() {
         cluster.run("backup", &path);
     }
     fs::remove_file(day(3).join("app")).expect("removed");
-    // This one has lost its manifest too.
+    // One has lost all its files, one its manifest, and one cannot be checked.
     fs::create_dir(day(4)).expect("created");
+    fs::create_dir(day(5)).expect("created");
+    fs::copy(day(2).join("app"), day(5).join("app")).expect("copied");
+    fs::create_dir_all(day(6).join("subdirectory")).expect("created");
     let location = cluster.dir.path().to_str().expect("UTF-8");
     let schedule = ["--backup-to", location, "--backup-keep", "2"];
     let node = testutil::start(Kind::Dq, Options::quick(1).with(&schedule));

@@ -94,9 +94,10 @@ fn endless_schema_stops_neither_a_restart_nor_a_backup() {
     let client = PageClient::new(Config::new(), testutil::store([&server]));
     let mut session = client.writer("mine");
     let granted = session.lock_and_pin(None, TIMEOUT).expect("locked");
-    let mut pages = Vec::new();
-    let read = session.read(1, 1, &mut |_, first| pages = endless_schema(first));
+    let mut intact = Vec::new();
+    let read = session.read(1, 2, &mut |_, page| intact.push(*page));
     read.expect("read");
+    let pages = endless_schema(&intact[0]);
     let pages: Vec<_> = (1..).zip(&pages).collect();
     let base = granted.expect("granted").version;
     session.commit(base, 8, &pages).expect("committed");
@@ -110,7 +111,11 @@ fn endless_schema_stops_neither_a_restart_nor_a_backup() {
     backup
         .arg(dir.path().join("all"))
         .fails_with("cannot be read to its end");
-    pool(&server, "mine").run(DELETE);
+
+    let base = session.lock(TIMEOUT).expect("locked").expect("granted");
+    let intact: Vec<_> = (1..).zip(&intact).collect();
+    session.commit(base, 2, &intact).expect("committed");
+    pool(&server, "mine").check_integrity();
 }
 
 #[test]

@@ -210,8 +210,16 @@ print(*db.execute('PRAGMA integrity_check').fetchone(), *db.execute('SELECT coun
              INSERT INTO t VALUES ('Émile'), ('Öl'), ('àla'), ('ñu'); INSERT INTO u SELECT a FROM t"
         );
         python(&file, &schema);
-        command(&server, "restore", &file).succeeds();
-        command(&server, "backup", &all).succeeds();
+        // This looks the same as a corrupt index.
+        if function == "lower" {
+            command(&server, "restore", &file).fails_with("restore --trust-indexes");
+            command(&server, "restore --replace", &file).fails_with("nothing was replaced");
+        }
+        command(&server, "restore --trust-indexes", &file).succeeds();
+        assert_eq!(
+            command(&server, "backup", &all).outcome().0,
+            function == "total"
+        );
         python(&all.join(function), "");
         delete(&server, function);
     }

@@ -96,8 +96,8 @@ fn broken_lists(ca: &Ca) -> Vec<(Vec<u8>, &'static str)> {
             "list 2 is not a well-formed",
         ),
         ([&good, &b"-----BEGIN X5"[..]].concat(), "is not valid PEM"),
+        ([&good, &b"\x30\x00"[..]].concat(), "is not valid PEM"),
         ([&good, &b" "[..], &good].concat(), "is not valid PEM"),
-        ([good.trim_ascii_end(), &good].concat(), "is not valid PEM"),
         (foreign, "list 1 is not signed by any of the trusted CAs"),
     ]
 }

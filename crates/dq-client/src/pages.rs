@@ -81,8 +81,8 @@ impl From<Error> for PageError {
                                upgrade it, or transfer the leadership";
                 (CANNOT_OPEN, message.to_owned())
             }
-            // Trying again cannot help if only one side uses TLS, or this process's node has stopped.
-            _ if is_final(&error) => (CANNOT_OPEN, error.to_string()),
+            // Trying again cannot help if the node demands TLS (code 1), or if this process's node has stopped.
+            code if code == Some(1) || is_final(&error) => (CANNOT_OPEN, error.to_string()),
             _ => (NOT_DONE, error.to_string()),
         };
         PageError { code, message }

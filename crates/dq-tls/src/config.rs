@@ -279,7 +279,7 @@ impl TlsConfig {
 
 impl State {
     fn read(&mut self, files: &Files, fingerprint: Fingerprint) {
-        let previous = &self.loaded.verifier.revocations;
+        let previous = &*self.loaded.verifier;
         let usable = files
             .load(Some(previous))
             .and_then(|new| match &new.rejection {
@@ -328,34 +328,38 @@ impl Files {
         ))
     }
 
-    /// Reads the revocation list. At a reload, a broken one is replaced by the `previous` one, so that it does not keep
-    /// a removed CA trusted.
+    /// Reads the revocation list. At a reload, a broken one is replaced by the previous one, so that it does not keep a
+    /// removed CA trusted. CAs that were added meanwhile are taken out of `trusted`, since their revocations are unknown.
     fn revocations(
         &self,
-        signers: &[CertificateDer<'_>],
-        previous: Option<&Revocations>,
+        trusted: &mut Vec<CertificateDer<'static>>,
+        chain: &[CertificateDer<'static>],
+        previous: Option<&Verifier>,
     ) -> Result<Revocations, TlsError> {
         let Some(path) = &self.revocation_list else {
             return Ok(Revocations::default());
         };
-        Revocations::load(path, signers).or_else(|error| {
+        // A list may also come from the intermediate CA that issued our own certificate.
+        Revocations::load(path, &[&trusted[..], &chain[1..]].concat()).or_else(|error| {
             let previous = previous.ok_or_else(|| error.clone())?;
             log::warn!(
                 "the previous revocation list stays in use, and a restart would fail: {error}"
             );
-            Ok(previous.clone())
+            trusted.retain(|ca| previous.trusted.contains(ca));
+            Ok(Revocations::clone(&previous.revocations))
         })
     }
 
-    fn load(&self, previous: Option<&Revocations>) -> Result<Loaded, TlsError> {
+    fn load(&self, previous: Option<&Verifier>) -> Result<Loaded, TlsError> {
         let chain = certificates(&self.certificate)?;
         let key = private_key(&self.key)?;
         let mut trusted = certificates(&self.authorities)?;
-        // A list may also come from the intermediate CA that issued our own certificate.
-        let revocations = self.revocations(&[&trusted[..], &chain[1..]].concat(), previous)?;
+        let revocations = self.revocations(&mut trusted, &chain, previous)?;
+        let listed = trusted.len();
         // Nobody has to present an intermediate CA that is trusted directly.
         trusted
             .retain(|ca| *ca == chain[0] || !revocations.includes_chain(std::slice::from_ref(ca)));
+        let has_revoked_ca = trusted.len() < listed;
         let mut expiries = vec![(&self.certificate, &chain)];
         if self.authorities != self.certificate {
             expiries.push((&self.authorities, &trusted));
@@ -380,17 +384,20 @@ impl Files {
                     format!("the private key is unsupported or corrupt: use {SUPPORTED_KEYS}");
                 at(&self.key, &why)
             })?;
-        let is_revoked = revocations.includes_chain(&chain);
+        let mut is_revoked = revocations.includes_chain(&chain);
         let mut verifier = Verifier::new(roots, trusted, &chain, self.node_name.clone(), &provider)
             .map_err(|error| at(&self.certificate, &error))?;
         peer::stated_rights(&chain[0]).map_err(|error| at(&self.certificate, &error))?;
         verifier.revocations = Arc::new(revocations);
         verifier.requires_rights = self.requires_rights;
         let verifier = Arc::new(verifier);
-        let rejection = verifier
+        let mut rejection = verifier
             .check_own(&chain, UnixTime::now())
             .err()
             .map(|error| explain(&error));
+        // Our own issuer may be the revoked one, and the rest of the list must still take effect.
+        let was_accepted = previous.is_some_and(|it| it.check_own(&chain, UnixTime::now()).is_ok());
+        is_revoked |= has_revoked_ca && was_accepted && rejection.take().is_some();
 
         let server = |clients| {
             let mut server = ServerConfig::builder_with_provider(Arc::clone(&provider))

@@ -134,8 +134,13 @@ fn is_only_pem(bytes: &[u8], lists: usize) -> bool {
     const END: &str = "-----END X509 CRL-----";
     let text = String::from_utf8_lossy(bytes);
     let rest = text.rsplit(END).next().unwrap_or_default();
-    let is_cut = rest.contains('-') && !rest.trim_end().ends_with("-----END CERTIFICATE-----");
-    text.matches("BEGIN X509 CRL").count() == lists && text.matches(END).count() == lists && !is_cut
+    let is_cut = |line: &str| line.starts_with('-') && !line.contains(" CERTIFICATE-----");
+    // A list in DER always contains control characters.
+    let has_der = text.contains(|c: char| c.is_ascii_control() && !c.is_ascii_whitespace());
+    let is_broken = has_der || rest.lines().any(is_cut);
+    text.matches("BEGIN X509 CRL").count() == lists
+        && text.matches(END).count() == lists
+        && !is_broken
 }
 
 /// The envelope that certificates and lists share.

@@ -43,7 +43,7 @@ pub(crate) struct Verifier {
     clients: Arc<dyn ClientCertVerifier>,
     roots: Arc<RootCertStore>,
     /// The CA certificates, any of which a peer may present as its own.
-    trusted: Vec<CertificateDer<'static>>,
+    pub(crate) trusted: Vec<CertificateDer<'static>>,
     own_name: Option<ServerName<'static>>,
     /// The DNS name that node certificates must contain.
     node_name: Option<ServerName<'static>>,

@@ -16,7 +16,7 @@ use indicatif::ProgressBar;
 
 use super::by_pages;
 use super::by_pages::Image;
-use super::sqlite_file::{Counts, Kind, SqliteFile, Table};
+use super::sqlite_file::{Counts, DoubtfulIndex, Kind, SqliteFile, Table};
 use crate::Result;
 use crate::sql::insert_batch::{Batch, Cell, ROW_BYTES_MAX};
 use crate::sql::literal::{literal, quoted};
@@ -48,6 +48,8 @@ pub(crate) struct Options {
     pub(crate) replace: bool,
     /// Commit after each part.
     pub(crate) in_parts: bool,
+    /// Copy the indexes without checking that they match their tables.
+    pub(crate) trust_indexes: bool,
 }
 
 /// Loads a file into the database that a session has open.
@@ -66,8 +68,12 @@ pub(crate) fn load(
     } else if !by_pages::are_supported(session) {
         Err("the leader runs C dqlite or an earlier dq".into())
     } else if !options.replace
+        && !options.trust_indexes
         && let Err(error) = file.check()
     {
+        if error.is::<DoubtfulIndex>() {
+            bail!("{error}; if not, --in-parts rebuilds it; nothing was loaded");
+        }
         // Copying corrupt pages would copy the corruption, whereas SQL rebuilds the indexes.
         let path = path.display();
         log::warn!("{path} fails SQLite's check, so its tables and indexes are rebuilt: {error}");

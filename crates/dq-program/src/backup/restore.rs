@@ -44,6 +44,10 @@ pub(crate) struct Restore {
     /// incomplete data meanwhile, and an error leaves the database partly loaded.
     #[arg(long)]
     in_parts: bool,
+    /// Check only the structure of the files, and copy their indexes as they are. This is for applications that redefine a
+    /// built-in function or collation, such as lower or NOCASE.
+    #[arg(long, conflicts_with = "in_parts")]
+    trust_indexes: bool,
     /// Restore the newest good scheduled backup. PATH is then the value of --backup-to.
     #[arg(long)]
     latest: bool,
@@ -96,6 +100,7 @@ impl Restore {
         let options = Options {
             replace: self.replace,
             in_parts: self.in_parts,
+            trust_indexes: self.trust_indexes,
         };
         restore(vfs, &self.target, files, options)
     }
@@ -237,7 +242,10 @@ fn open(vfs: &Arc<Vfs>, path: &Path, options: Options) -> Result<()> {
     } else {
         file.run("SELECT count(*) FROM sqlite_schema")?;
     }
-    if options.replace {
+    if options.trust_indexes {
+        let checked = file.check_structure_only();
+        checked.map_err(|error| format!("it is corrupt: {error}: restore another backup"))?;
+    } else if options.replace {
         // Never replace existing tables with those of a corrupt file.
         file.check().map_err(|error| {
             format!("it is corrupt, and nothing was replaced: {error}: restore another backup")

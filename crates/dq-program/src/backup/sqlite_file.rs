@@ -1,10 +1,11 @@
 //! Reads an SQLite database file.
 
-use std::collections::HashMap;
 use std::error::Error;
 use std::ffi::CString;
+use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use dq_vfs::{ColumnRef, Db, Step, Stmt, Vfs};
 
@@ -17,6 +18,9 @@ const ERROR: i32 = 1;
 /// How those findings of SQLite's checks begin that do not depend on any collation or function.
 const STRUCTURAL: [&str; 2] = ["*** in database ", "wrong # of entries in index "];
 
+/// Enough for a schema of hundreds of thousands of objects.
+const SCHEMA_TIME_LIMIT: Duration = Duration::from_secs(10);
+
 /// What precedes a function's name if SQLite rejects a schema because its own function of that name does not fit.
 const OVERLOADED: [&str; 3] = [
     " - wrong number of arguments to function ",
@@ -25,16 +29,17 @@ const OVERLOADED: [&str; 3] = [
 ];
 
 /// What precedes the name of an index, or of a table without rowids, in findings about the values of its keys.
-const KEY_MISMATCHES: [&str; 4] = [
+const KEY_MISMATCHES: [&str; 5] = [
+    "wrong # of entries in index ",
     " missing from index ",
     " values differ from index ",
     "non-unique entry in index ",
     "row not in PRIMARY KEY order for ",
 ];
 
-/// Selects the indexes whose content depends on a function or a collation, and whether they are partial. An application
+/// Selects the indexes whose content depends on a function or a collation. An application
 /// may have redefined even a built-in one, as ICU does with `lower`.
-const COMPUTED_INDEXES: &str = "SELECT iif(l.wr AND i.origin = 'pk', l.name, i.name), i.partial \
+const COMPUTED_INDEXES: &str = "SELECT iif(l.wr AND i.origin = 'pk', l.name, i.name) \
     FROM pragma_table_list l, pragma_index_list(l.name) i WHERE l.type = 'table' AND (i.partial OR EXISTS ( \
     SELECT 1 FROM pragma_index_xinfo(i.name) x WHERE x.cid = -2 OR upper(x.coll) <> 'BINARY' \
     OR x.cid IN (SELECT cid FROM pragma_table_xinfo(l.name) WHERE hidden = 2)))";
@@ -67,6 +72,23 @@ pub(crate) struct Counts {
     pub(crate) rows: u64,
 }
 
+/// A finding of SQLite's check that a redefined built-in function or collation would explain as well as corruption.
+#[derive(Debug)]
+pub(crate) struct DoubtfulIndex(String);
+
+impl fmt::Display for DoubtfulIndex {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "{}; if the application redefines a built-in function or collation, the index is intact and \
+             `restore --trust-indexes` loads it",
+            self.0
+        )
+    }
+}
+
+impl Error for DoubtfulIndex {}
+
 /// An open database file.
 pub(crate) struct SqliteFile {
     db: Db,
@@ -91,15 +113,11 @@ impl SqliteFile {
             path: path.to_owned(),
             stubs: Vec::new(),
         };
-        // An intact schema takes less than a step for each byte. A few corrupt pages can lead to the same row so often
-        // that loading it never ends.
-        let size = path.metadata().map_or(0, |file| file.len());
         loop {
-            file.db.set_budget(Some(size.clamp(1 << 20, 1 << 26)));
-            let error = file.db.prepare(b"SELECT 1 FROM sqlite_schema").err();
-            if file.db.over_budget() {
+            let Some(loaded) = file.db.load_schema(SCHEMA_TIME_LIMIT) else {
                 bail!("its schema is malformed, and cannot be read to its end");
-            }
+            };
+            let error = loaded.err();
             let mut has_added = false;
             for (error, marker) in error
                 .iter()
@@ -108,7 +126,6 @@ impl SqliteFile {
                 has_added |= file.add_stub(error, marker)?;
             }
             if !has_added {
-                file.db.set_budget(None);
                 return Ok(file);
             }
         }
@@ -159,37 +176,34 @@ impl SqliteFile {
                 "{text}, so only the structure of what depends on it was checked"
             )));
         }
-        // This fails if the file is so corrupt that nothing is excused anyway.
-        let computed = self.rows(COMPUTED_INDEXES.as_bytes()).unwrap_or_default();
-        let computed = computed.iter().map(|row| (&row[0][..], row[1] != b"0"));
-        let computed: HashMap<&[u8], bool> = computed.collect();
-        let is_about_computed_index = |finding: &str| {
-            let index = |marker| computed.get(finding.split_once(marker)?.1.as_bytes());
-            KEY_MISMATCHES
-                .into_iter()
-                .any(|marker| index(marker).is_some())
-                || index(STRUCTURAL[1]) == Some(&true)
-        };
-        if !is_about_computed_index(&text) && !self.is_about_external_content(&text)? {
+        if self.is_about_computed_index(&text) {
+            return Err(DoubtfulIndex(text).into());
+        }
+        if !self.is_about_external_content(&text)? {
             return Err(warning);
         }
-        let mut all = self.prepare(format!("PRAGMA integrity_check({})", i32::MAX))?;
-        while all.step()? == Step::Row {
-            let ColumnRef::Text(finding) = all.column(0) else {
-                return Err(warning);
-            };
-            let finding = String::from_utf8_lossy(finding).into_owned();
-            if !is_about_computed_index(&finding) && !self.is_about_external_content(&finding)? {
+        for row in self.rows(format!("PRAGMA integrity_check({})", i32::MAX).as_bytes())? {
+            let finding = String::from_utf8_lossy(&row[0]);
+            if !self.is_about_external_content(&finding)? {
                 return Err(finding.into());
             }
         }
-        Ok(Some(if is_about_computed_index(&text) {
-            format!(
-                "{text}, which is expected if the application redefines a built-in function or collation"
-            )
-        } else {
-            text
-        }))
+        Ok(Some(text))
+    }
+
+    /// Checks the B-trees and the freelist, but not whether indexes match their tables.
+    pub(crate) fn check_structure_only(&self) -> Result<()> {
+        self.without_modules()?.check_structure()
+    }
+
+    /// Returns whether a finding could be due to a function or collation that differs from the application's.
+    fn is_about_computed_index(&mut self, finding: &str) -> bool {
+        // A file in which this fails is certainly corrupt.
+        let computed = self.rows(COMPUTED_INDEXES.as_bytes()).unwrap_or_default();
+        let mut names = KEY_MISMATCHES
+            .iter()
+            .filter_map(|it| finding.split_once(it));
+        names.any(|(_, name)| computed.iter().any(|row| row[0] == name.as_bytes()))
     }
 
     /// Returns whether a finding concerns an FTS4 index with external content. Keeping such an index current is up to

@@ -1,10 +1,33 @@
 //! Integrity checks for a version that was loaded from disk or received from another node.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use libsqlite3_sys as sqlite;
 
-use crate::{Access, ColumnRef, Db, Error, PageNo, SCHEMA_STEPS, Step, Version, Vfs, Write};
+use crate::{Access, ColumnRef, Db, Error, PageNo, Step, Version, Vfs, Write};
+
+impl Db {
+    /// Loads the schema, or returns `None` after roughly one to three times `limit`. A few corrupt pages can lead to the
+    /// same row so often that this would never end.
+    pub fn load_schema(&mut self, limit: Duration) -> Option<Result<(), Error>> {
+        let began = Instant::now();
+        // Parsing a row costs no steps however long it is, so no single budget would do.
+        for steps in (8..40).map(|shift| 1 << shift) {
+            self.set_budget(Some(steps));
+            let loaded = self.prepare(b"SELECT 1 FROM sqlite_schema").map(drop);
+            let is_unfinished = self.over_budget();
+            self.set_budget(None);
+            if !is_unfinished {
+                return Some(loaded);
+            }
+            if began.elapsed() >= limit {
+                break;
+            }
+        }
+        None
+    }
+}
 
 impl Version {
     /// Opens a connection with a grant to read this version.
@@ -16,18 +39,13 @@ impl Version {
     }
 
     /// Checks that SQLite can read the schema, without executing anything in it. It gives up without an error on a
-    /// schema of tens of thousands of objects, or one that is not in memory.
+    /// schema that takes long to load, or is not in memory.
     ///
     /// # Errors
     /// SQLite's error for the corruption.
     pub fn check_schema(&self, vfs: &Arc<Vfs>) -> Result<(), Error> {
         let mut db = self.open_to_read(vfs, b"check_schema")?;
-        // A few corrupt pages can lead to the same row so often that loading the schema never ends.
-        db.set_budget(Some(50 * SCHEMA_STEPS));
-        match db.prepare(b"SELECT 1 FROM sqlite_schema") {
-            Err(error) if !db.over_budget() => Err(error),
-            _ => Ok(()),
-        }
+        db.load_schema(Duration::from_millis(250)).unwrap_or(Ok(()))
     }
 
     /// Checks that this is a valid database of the kind that dqlite replicates: 4096-byte pages, WAL mode,

@@ -370,15 +370,42 @@ impl Worker {
         Ok(corrupt)
     }
 
+    /// Leaves out the backups that must be neither counted nor deleted. They stay for the operator to look at.
+    fn subject_to_retention(&self, mut entries: Vec<Entry>, newest: &Entry) -> Vec<Entry> {
+        entries.sort_by_key(|entry| entry.time);
+        let mut follows_manifest = false;
+        // A backup that has lost files, or its manifest, must not displace an intact one.
+        entries.retain(|entry| {
+            if entry.state != State::Good || entry == newest {
+                return true;
+            }
+            let backup = Stored::of(&self.target, &entry.name());
+            let has_manifest = backup.manifest().is_ok_and(|manifest| manifest.is_some());
+            follows_manifest |= has_manifest;
+            let is_whole = backup.has_its_files().unwrap_or_else(|error| {
+                log::warn!(
+                    "cannot check backup {}, so it is kept: {error}",
+                    entry.name()
+                );
+                false
+            });
+            is_whole && (has_manifest || !follows_manifest || entry.time > newest.time)
+        });
+        // One that only lacks its marker can be restored, so it stays until enough good ones are newer.
+        let good = entries.iter().filter(|entry| entry.state == State::Good);
+        let mut good = good.filter(|entry| entry.time <= newest.time);
+        let oldest_kept = good.nth_back(self.keep - 1).map(|entry| entry.time);
+        entries.retain(|entry| {
+            entry.state != State::Unfinished
+                || oldest_kept.is_some_and(|oldest| entry.time < oldest)
+                || Stored::unmarked(&self.target, entry).is_none()
+        });
+        entries
+    }
+
     fn delete_old(&self, newest: &Entry) {
         let deleted = self.target.list().and_then(|listed| {
-            // A backup that has lost files must not displace an intact one. It is left for the operator to look at.
-            let mut entries = Vec::new();
-            for entry in listed {
-                if entry.state != State::Good || entry == *newest || self.has_its_files(&entry)? {
-                    entries.push(entry);
-                }
-            }
+            let entries = self.subject_to_retention(listed, newest);
             // One backup that cannot be deleted must not keep the older ones.
             let mut result = Ok(());
             for entry in obsolete(entries, newest, self.keep) {

@@ -161,6 +161,7 @@ fn load_file(path: &Path, session: &mut Session) -> Result<()> {
     let options = Options {
         replace: true,
         in_parts: false,
+        trust_indexes: false,
     };
     by_sql::load(&mut file, path, session, options, &ProgressBar::hidden()).map(drop)
 }

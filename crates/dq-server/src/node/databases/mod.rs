@@ -235,7 +235,11 @@ pub(crate) fn log_if_corrupt(name: &[u8], version: &Version, vfs: &Arc<Vfs>) {
 pub(crate) fn corruption_message(name: &[u8], error: &str) -> String {
     let name = String::from_utf8_lossy(name);
     // SQLite calls a schema malformed if it uses an application's variant of a built-in function.
-    if error.contains(" function ") {
+    let overloads = [
+        ") - wrong number of arguments to function ",
+        ") - misuse of ",
+    ];
+    if overloads.iter().any(|marker| error.contains(marker)) {
         return format!("database {name:?} needs an extension: {error}; load it with --extension");
     }
     format!("database {name:?} is corrupt: {error}; export it, then delete it")
