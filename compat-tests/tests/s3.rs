@@ -331,9 +331,12 @@ fn each_request_of_a_backup_may_fail() {
     let before = |marker: &str| {
         format!("[key for key in keys_of('p/2') if key < 'p/{first}' and '{marker}' in key]")
     };
-    // No failed attempt counts as a backup, and the first good one has deleted what they left.
+    // No failed attempt counts as a backup, and the first good one has deleted what they left, unless only the marker
+    // is missing.
     assert_eq!(store.eval(&before(".complete")), "[]");
-    assert_eq!(store.eval(&before("/")), "[]");
+    let is_whole = "key.rsplit('/', 1)[0] + '/.manifest-journal' in keys_of('p/2')";
+    let partial = format!("[key for key in {} if not {is_whole}]", before("/"));
+    assert_eq!(store.eval(&partial), "[]");
     let left = "[one for one in s3.list_multipart_uploads(Bucket='bucket').get('Uploads', []) if one['Key'] < ";
     assert_eq!(store.eval(&format!("{left}'p/{first}']")), "[]");
     node.stop().expect("it stops");

@@ -95,7 +95,7 @@ fn broken_lists(ca: &Ca) -> Vec<(Vec<u8>, &'static str)> {
             [&good, &garbage[..]].concat(),
             "list 2 is not a well-formed",
         ),
-        ([&good, &b"-----BEGIN X5"[..]].concat(), "is not valid PEM"),
+        ([&good, &b"-----BEG"[..]].concat(), "is not valid PEM"),
         ([&good, &b"\x30\x00"[..]].concat(), "is not valid PEM"),
         ([&good, &b" "[..], &good].concat(), "is not valid PEM"),
         (foreign, "list 1 is not signed by any of the trusted CAs"),
