@@ -232,9 +232,9 @@ fn check(row: &Row, mut wire: Wire, has: Level) -> Result<(), String> {
 }
 
 /// Returns whether a connection stays open after CONNECT, which has no response.
-fn is_taken_for_node(row: &Row, mut wire: Wire, patience: Duration) -> bool {
+fn is_taken_for_node(row: &Row, mut wire: Wire, timeout: Duration) -> bool {
     let stream = &mut wire.0;
-    stream.stream.set_read_timeout(Some(patience)).expect("set");
+    stream.stream.set_read_timeout(Some(timeout)).expect("set");
     stream.write_all(&row.message).expect("sent");
     let read = stream.read(&mut [0]);
     read.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
@@ -251,13 +251,13 @@ fn every_request_needs_its_right() {
             for row in table() {
                 if row.needs == Level::Node && has >= Level::Admin {
                     let is_node = has == Level::Node;
-                    let patience = if is_node {
+                    let timeout = if is_node {
                         Duration::from_millis(200)
                     } else {
                         TIMEOUT
                     };
                     assert_eq!(
-                        is_taken_for_node(&row, connect(), patience),
+                        is_taken_for_node(&row, connect(), timeout),
                         is_node,
                         "{name}"
                     );
