@@ -30,7 +30,7 @@ const PASSWORD: &str = "dummy-pa55word";
 /// A kind of client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Who {
-    Nobody,
+    Anonymous,
     Certificate(&'static str),
     User(&'static str),
     /// A user name and a password.
@@ -39,7 +39,7 @@ enum Who {
     Both(&'static str, &'static str),
 }
 
-use Who::{Both, Certificate, Login, Nobody, User};
+use Who::{Anonymous, Both, Certificate, Login, User};
 
 trait Stream: Read + Write {}
 impl<S: Read + Write> Stream for S {}
@@ -240,7 +240,7 @@ impl Node<'_> {
 
 fn format_request(who: Who, method: &str, path: &str, body: &str) -> String {
     let login = match who {
-        Nobody | Certificate(_) => return request(method, path, &[JSON], body),
+        Anonymous | Certificate(_) => return request(method, path, &[JSON], body),
         User(name) | Both(_, name) => format!("{name}:{PASSWORD}"),
         Login(name, password) => format!("{name}:{password}"),
     };
@@ -322,7 +322,7 @@ fn every_route_checks_every_kind_of_client() {
     const ALL: &str = "ui status ready query backup execute load remove leader-ops";
     // Each client, with what it may do with the database `sales`, and its status otherwise.
     let mut clients = vec![
-        (Nobody, "", 401),
+        (Anonymous, "", 401),
         (Certificate("reader"), "ui status ready query backup", 403),
         (
             Certificate("writer"),
@@ -367,7 +367,7 @@ fn every_route_checks_every_kind_of_client() {
                 );
             }
         }
-        assert_eq!(node.status(Nobody, "HEAD", "/status", ""), 401);
+        assert_eq!(node.status(Anonymous, "HEAD", "/status", ""), 401);
         // The first value counts, for the check and for the query alike.
         let twice = |first, second| format!("/db/query?db={first}&db={second}&q=SELECT+1");
         assert_eq!(
@@ -401,7 +401,7 @@ fn certificates_are_checked_without_password_file() {
         http,
     };
     for (who, status) in [
-        (Nobody, 0),
+        (Anonymous, 0),
         (User("admin"), 0),
         (Certificate("reader"), 403),
         (Both("reader", "admin"), 403),
@@ -514,10 +514,10 @@ fn each_request_of_connection_has_own_rights() {
     needs!(Kind::Dq);
     let site = Site::plain(&usual_users());
     let node = site.single();
-    let mut stream = node.connect(Nobody);
+    let mut stream = node.connect(Anonymous);
     for (who, status) in [
         (User("admin"), 200),
-        (Nobody, 401),
+        (Anonymous, 401),
         (User("reader"), 403),
         (User("writer"), 200),
     ] {
@@ -587,9 +587,9 @@ fn star_user_applies_to_every_request() {
     let site = Site::plain(&users);
     let node = site.single();
     for (who, route, status) in [
-        (Nobody, "query?db=public", 200),
-        (Nobody, "query?db=sales", 401),
-        (Nobody, "execute?db=public", 401),
+        (Anonymous, "query?db=public", 200),
+        (Anonymous, "query?db=sales", 401),
+        (Anonymous, "execute?db=public", 401),
         (User("writer"), "query?db=public", 200),
         (User("writer"), "execute?db=public", 403),
         (Login("writer", "wrong"), "query?db=public", 401),
@@ -614,7 +614,7 @@ fn reload_closes_only_connections_that_lost_rights() {
     let node = site.single();
     let [mut kept, removed, narrowed, changed] = names.map(|name| node.watch(User(name)));
     let [mut valid, revoked] = ["writer", "reader"].map(|name| node.watch(Certificate(name)));
-    let mut anonymous = node.begin(Nobody, "GET", "/db/watch?db=public&q=SELECT+1", "");
+    let mut anonymous = node.begin(Anonymous, "GET", "/db/watch?db=public&q=SELECT+1", "");
     read_until(&mut anonymous, "[[1]]").expect("an event");
 
     site.set_file("[{\"username\": \"kept\",\n\"password\": 31415926}]");
@@ -686,7 +686,7 @@ fn refusals_are_explained_counted_and_logged_without_secrets() {
     wait_for_log(TIMEOUT, &node.server, r#"HTTP user "reader" at 127.0.0.1"#);
     // The node logs one refusal a second.
     thread::sleep(Duration::from_secs(2));
-    for who in [Login("dummy-typo", "reader"), Nobody] {
+    for who in [Login("dummy-typo", "reader"), Anonymous] {
         let refused = node.ask(who, "GET", "/", "");
         assert_eq!(refused.status, 401);
         assert_contains!(refused.head, "\r\nWww-Authenticate: Basic realm=");
@@ -926,7 +926,7 @@ fn start_fails_with_bad_file_or_unencrypted_passwords() {
         200
     );
     assert_eq!(
-        node.sql(Nobody, "query?db=sales", &["SELECT 1"]).status,
+        node.sql(Anonymous, "query?db=sales", &["SELECT 1"]).status,
         401
     );
 }

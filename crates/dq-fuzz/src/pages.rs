@@ -1,4 +1,4 @@
-//! Events of a [session](crate::session) in which clients also send page requests.
+//! Events of a [session] in which clients also send page requests.
 //!
 //! The node checks the numbers, size, header and base of a commit, but not its B-trees. So clients commit corrupt
 //! databases here, and the session's SQL, dumps, snapshots and restarts then run on them.

@@ -279,7 +279,7 @@ impl TlsConfig {
 
 impl State {
     fn read(&mut self, files: &Files, fingerprint: Fingerprint) {
-        let previous = &*self.loaded.verifier;
+        let previous = &*self.loaded;
         let usable = files
             .load(Some(previous))
             .and_then(|new| match &new.rejection {
@@ -334,29 +334,33 @@ impl Files {
         &self,
         trusted: &mut Vec<CertificateDer<'static>>,
         chain: &[CertificateDer<'static>],
-        previous: Option<&Verifier>,
+        previous: Option<&Loaded>,
     ) -> Result<Revocations, TlsError> {
         let Some(path) = &self.revocation_list else {
             return Ok(Revocations::default());
         };
         // A list may also come from the intermediate CA that issued our own certificate.
         Revocations::load(path, &[&trusted[..], &chain[1..]].concat()).or_else(|error| {
-            let previous = previous.ok_or_else(|| error.clone())?;
+            let previous = &previous.ok_or_else(|| error.clone())?.verifier;
             log::warn!(
                 "the previous revocation list stays in use, and a restart would fail: {error}"
             );
-            trusted.retain(|ca| previous.trusted.contains(ca));
+            let is_known = |ca: &CertificateDer<'static>| previous.trusted.contains(ca);
+            // If all CAs were replaced, the list is just left over from the old ones.
+            if trusted.iter().any(is_known) {
+                trusted.retain(is_known);
+            }
             Ok(Revocations::clone(&previous.revocations))
         })
     }
 
-    fn load(&self, previous: Option<&Verifier>) -> Result<Loaded, TlsError> {
+    fn load(&self, previous: Option<&Loaded>) -> Result<Loaded, TlsError> {
         let chain = certificates(&self.certificate)?;
         let key = private_key(&self.key)?;
         let mut trusted = certificates(&self.authorities)?;
         let revocations = self.revocations(&mut trusted, &chain, previous)?;
         let listed = trusted.len();
-        // Nobody has to present an intermediate CA that is trusted directly.
+        // A peer need not present an intermediate CA that is trusted directly.
         trusted
             .retain(|ca| *ca == chain[0] || !revocations.includes_chain(std::slice::from_ref(ca)));
         let has_revoked_ca = trusted.len() < listed;
@@ -396,7 +400,9 @@ impl Files {
             .err()
             .map(|error| explain(&error));
         // Our own issuer may be the revoked one, and the rest of the list must still take effect.
-        let was_accepted = previous.is_some_and(|it| it.check_own(&chain, UnixTime::now()).is_ok());
+        let was_accepted = previous.is_some_and(|it| {
+            it.is_revoked || it.verifier.check_own(&chain, UnixTime::now()).is_ok()
+        });
         is_revoked |= has_revoked_ca && was_accepted && rejection.take().is_some();
 
         let server = |clients| {

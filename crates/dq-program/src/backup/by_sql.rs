@@ -78,11 +78,16 @@ pub(crate) fn load(
         let path = path.display();
         log::warn!("{path} fails SQLite's check, so its tables and indexes are rebuilt: {error}");
         Err(format!("it is corrupt: {error}").into())
+    } else if options.trust_indexes && file.texts("PRAGMA page_size")?[0][0] != "4096" {
+        Err("its page size is not 4096: run `PRAGMA journal_mode=DELETE; PRAGMA page_size=4096; VACUUM` in its application".into())
     } else {
         // If this fails for lack of space, SQL needs no temporary copy.
         Image::of(file, path)
     };
     let why_sql = image.as_ref().err().map(ToString::to_string);
+    if let (true, Some(why)) = (options.trust_indexes, &why_sql) {
+        bail!("nothing was loaded, since the indexes would have to be rebuilt: {why}");
+    }
     let image = image.ok();
     file.run("BEGIN")?;
     for pragma in SETTINGS {

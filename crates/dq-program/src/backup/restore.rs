@@ -11,7 +11,7 @@ use dq_vfs::Vfs;
 
 use super::by_sql::Options;
 use super::scheduled::target;
-use super::sqlite_file::{Counts, SqliteFile};
+use super::sqlite_file::{Counts, DoubtfulIndex, SqliteFile};
 use super::stored::Stored;
 use super::write::{StagingDir, at, is_unfinished};
 use super::{by_sql, file_names, list, temporary};
@@ -248,7 +248,14 @@ fn open(vfs: &Arc<Vfs>, path: &Path, options: Options) -> Result<()> {
     } else if options.replace {
         // Never replace existing tables with those of a corrupt file.
         file.check().map_err(|error| {
-            format!("it is corrupt, and nothing was replaced: {error}: restore another backup")
+            let advice = if error.is::<DoubtfulIndex>() {
+                "; if not,"
+            } else {
+                ":"
+            };
+            format!(
+                "it is corrupt, and nothing was replaced: {error}{advice} restore another backup"
+            )
         })?;
     }
     Ok(())

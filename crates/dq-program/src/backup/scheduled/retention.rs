@@ -4,8 +4,9 @@ use std::time::{Duration, SystemTime};
 
 use super::target::{Entry, State};
 
-/// Returns the entries to delete now that `made` is complete: good ones beyond the number to keep, and corrupt or
-/// unfinished ones that are older than the newest complete one.
+/// Returns the entries to delete now that `made` is complete: good ones beyond the number to keep, and unfinished ones
+/// that are older than a complete one. Corrupt ones are the only recent backups of the other databases, so as many are
+/// kept, until there is a newer good one.
 ///
 /// Every other entry is older than `made`, whatever its name says. Those with a later time were made while a clock was
 /// wrong, and count as the oldest.
@@ -26,7 +27,7 @@ pub(super) fn obsolete(mut entries: Vec<Entry>, made: &Entry, keep: usize) -> Ve
             }
             State::Corrupt => {
                 complete += 1;
-                !is_newest
+                good > 0 || complete > keep
             }
             State::Unfinished => !is_newest,
         }
@@ -73,6 +74,11 @@ mod tests {
                 &[3, 2],
             ),
             (&[(1, Good), (2, Corrupt), (3, Corrupt)], 1, &[2]),
+            (
+                &[(1, Good), (2, Corrupt), (3, Corrupt), (4, Corrupt)],
+                2,
+                &[2],
+            ),
             // A clock was wrong, and is right again: the newest stays.
             (&[(80, Good), (90, Good), (3, Good)], 2, &[80]),
             (
