@@ -496,7 +496,7 @@ fn tls_is_configured_by_the_environment() {
     let sql = "CREATE TABLE t AS SELECT 1 AS n; SELECT n FROM t";
     assert_eq!(bed.shell(0, sql).envs(variables).succeeds(), "1\n");
     let mut plain = Program::start(bed.python(0, "prompt").env("DQ_SQLITE_TIMEOUT_MS", "200"));
-    assert_eq!(plain.sql("SELECT n FROM t"), "error 10250");
+    assert_eq!(plain.sql("SELECT n FROM t"), "error 14");
 }
 
 #[test]

@@ -497,6 +497,7 @@ mod tests {
             state: State::Good,
         };
         std::fs::create_dir_all(to.join(newest.name())).expect("a backup");
+        std::fs::write(to.join(newest.name()).join("app"), "a database").expect("written");
         let node = node(&data);
         let worker = Worker {
             target: Target::Directory(to),
