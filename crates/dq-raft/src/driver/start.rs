@@ -52,7 +52,8 @@ impl Driver {
             mut entries,
             lost_log,
         } = recovered;
-        check_recovered(snapshot.as_ref(), &entries).map_err(DriverError::Log)?;
+        let invalid = |error: LogError| DriverError::Log(error.to_string());
+        check_recovered(snapshot.as_ref(), &entries).map_err(invalid)?;
         let snapshot_index = snapshot.as_ref().map_or(0, |meta| meta.index);
         // A log that ends before the snapshot adds nothing to it.
         if entries
@@ -61,7 +62,7 @@ impl Driver {
         {
             entries.clear();
         }
-        let membership = membership_of(snapshot.as_ref(), &entries).map_err(DriverError::Log)?;
+        let membership = membership_of(snapshot.as_ref(), &entries).map_err(invalid)?;
         let has_log = snapshot.is_some() || !entries.is_empty();
         let mut cache = LogCache::new(snapshot, entries);
         cache.evict(snapshot_index, options.log_bytes_max);
@@ -186,33 +187,66 @@ fn hard_state(term: u64, vote: u64, commit: u64) -> HardState {
     }
 }
 
+/// An inconsistency in a recovered log, or between it and the snapshot.
+#[derive(Debug, Clone, Copy)]
+enum LogError {
+    /// The snapshot has index 0 or term 0.
+    InvalidSnapshot,
+    /// The log's first index is 0, or leaves a gap after the snapshot.
+    FirstIndex { first: u64, snapshot: u64 },
+    /// The entry at this index is missing or has term 0.
+    InvalidEntry(u64),
+    /// The entry at this index and the snapshot that ends there disagree about the term.
+    TermMismatch(u64),
+    /// The CHANGE entry at this index cannot be decoded.
+    InvalidConfiguration(u64),
+}
+
+impl fmt::Display for LogError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            LogError::InvalidSnapshot => f.write_str("the snapshot has index 0 or term 0"),
+            LogError::FirstIndex { first, snapshot } => {
+                write!(
+                    f,
+                    "it begins at {first}, but the snapshot ends at {snapshot}"
+                )
+            }
+            LogError::InvalidEntry(index) => write!(f, "entry {index} is missing or has no term"),
+            LogError::TermMismatch(index) => {
+                write!(f, "entry {index} has a different term than the snapshot")
+            }
+            LogError::InvalidConfiguration(index) => {
+                write!(f, "entry {index} is not a configuration")
+            }
+        }
+    }
+}
+
 /// Rejects a state on which raft-rs would panic.
-fn check_recovered(snapshot: Option<&SnapshotMeta>, entries: &[LogEntry]) -> Result<(), String> {
+fn check_recovered(snapshot: Option<&SnapshotMeta>, entries: &[LogEntry]) -> Result<(), LogError> {
     let snapshot_index = snapshot.map_or(0, |meta| meta.index);
     if snapshot.is_some_and(|meta| meta.index == 0 || meta.term == 0) {
-        return Err("the snapshot has index 0 or term 0".to_owned());
+        return Err(LogError::InvalidSnapshot);
     }
     let Some(first) = entries.first() else {
         return Ok(());
     };
     if first.index == 0 || first.index > snapshot_index + 1 {
-        return Err(format!(
-            "it begins at {}, but the snapshot ends at {snapshot_index}",
-            first.index
-        ));
+        return Err(LogError::FirstIndex {
+            first: first.index,
+            snapshot: snapshot_index,
+        });
     }
     for (entry, index) in entries.iter().zip(first.index..) {
         if entry.index != index || entry.term == 0 {
-            return Err(format!("entry {index} is missing or has no term"));
+            return Err(LogError::InvalidEntry(index));
         }
     }
     if let Some(meta) = snapshot {
         let at = entries.iter().find(|entry| entry.index == meta.index);
         if at.is_some_and(|entry| entry.term != meta.term) {
-            return Err(format!(
-                "entry {} has a different term than the snapshot",
-                meta.index
-            ));
+            return Err(LogError::TermMismatch(meta.index));
         }
     }
     Ok(())
@@ -223,15 +257,15 @@ fn check_recovered(snapshot: Option<&SnapshotMeta>, entries: &[LogEntry]) -> Res
 fn membership_of(
     snapshot: Option<&SnapshotMeta>,
     entries: &[LogEntry],
-) -> Result<Membership, String> {
+) -> Result<Membership, LogError> {
     let snapshot_index = snapshot.map_or(0, |meta| meta.index);
     let mut membership = snapshot.map_or_else(Membership::default, |meta| {
         Membership::new(meta.configuration.clone(), meta.configuration_index)
     });
     let changes = entries.iter().filter(|e| e.kind == EntryKind::Change);
     for entry in changes.filter(|entry| entry.index > snapshot_index) {
-        let configuration = decode_change(&entry.payload)
-            .ok_or_else(|| format!("entry {} is not a configuration", entry.index))?;
+        let configuration =
+            decode_change(&entry.payload).ok_or(LogError::InvalidConfiguration(entry.index))?;
         membership.append(entry.index, configuration);
         if entry.index == 1 {
             membership.commit(1);

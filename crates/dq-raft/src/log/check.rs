@@ -5,6 +5,7 @@ use std::io::Read;
 
 use bytes::Bytes;
 use dq_wire::Server;
+use dq_wire::disk::metadata::Metadata;
 use dq_wire::disk::names::{FileName, SnapshotName};
 
 use crate::disk::{Disk, DiskError};
@@ -160,10 +161,7 @@ pub fn check_for<D: Disk>(
         .zip(listing.metadata_sizes)
     {
         if size.is_some() {
-            report.metadata.push(FileReport {
-                file: name.to_owned(),
-                content: check_metadata(disk, name),
-            });
+            report.metadata.push(check_metadata(disk, name));
         }
     }
     for name in &listing.snapshots {
@@ -276,17 +274,21 @@ fn start_report<D: Disk>(
     }
 }
 
-fn check_metadata<D: Disk>(disk: &D, name: &str) -> Result<String, String> {
-    use dq_wire::disk::metadata::Metadata;
-
-    let content = disk
-        .read(name, Metadata::SIZE as u64)
-        .map_err(|e| e.to_string())?;
-    let metadata = Metadata::decode(&content).map_err(|e| e.to_string())?;
-    Ok(format!(
-        "version {}, term {}, vote {}",
-        metadata.version, metadata.term, metadata.voted_for
-    ))
+fn check_metadata<D: Disk>(disk: &D, name: &str) -> FileReport {
+    let content = match disk.read(name, Metadata::SIZE as u64) {
+        Ok(bytes) => Metadata::decode(&bytes).map_err(|error| error.to_string()),
+        Err(error) => Err(error.to_string()),
+    };
+    let summary = |m: Metadata| {
+        format!(
+            "version {}, term {}, vote {}",
+            m.version, m.term, m.voted_for
+        )
+    };
+    FileReport {
+        file: name.to_owned(),
+        content: content.map(summary),
+    }
 }
 
 fn check_snapshot<D: Disk>(disk: &D, name: SnapshotName) -> Result<SnapshotReport, DiskError> {

@@ -34,9 +34,8 @@ pub enum StartError {
 
 /// The error that stopped a node, or that occurred during shutdown.
 #[derive(Debug)]
-pub struct StopError(pub(super) String);
+pub struct StopError(String);
 
-#[cfg(feature = "tokio")]
 impl StopError {
     pub(crate) fn new(why: impl fmt::Display) -> StopError {
         StopError(why.to_string())

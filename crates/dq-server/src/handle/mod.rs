@@ -9,7 +9,7 @@ use crossbeam_channel::{Receiver, Sender};
 use dq_client::Pool;
 use dq_client::pipe::Entrance;
 
-use crate::io::event_loop::Ended;
+use crate::io::event_loop::{LoopError, LoopResult};
 use crate::io::mailbox::{Mail, Mailbox};
 use crate::io::net::listener::{BindAddr, Listener};
 use crate::io::net::socket::Pipes;
@@ -67,7 +67,7 @@ struct Running {
     readers: Readers,
     founding: Bootstrap,
     /// Receives the event loop's result and listening socket. `None` once they have been received.
-    result: Mutex<Option<Receiver<Ended>>>,
+    result: Mutex<Option<Receiver<LoopResult>>>,
     /// Dropping this sender stops cluster discovery.
     search: Mutex<Option<Sender<()>>>,
 }
@@ -204,17 +204,15 @@ impl Running {
         };
         *lock(&self.search) = None;
         self.mailbox.report(Input::Stop);
-        let ended = receiver.recv();
-        ended
-            .unwrap_or_else(|_| Err("the event loop is gone".to_owned()))
-            .map_err(StopError)
+        let exited = receiver.recv().unwrap_or(Err(LoopError::NoResult));
+        exited.map_err(StopError::new)
     }
 }
 
 impl Drop for Running {
     fn drop(&mut self) {
         if let Err(error) = self.end() {
-            log::error!("node {} has ended with an error: {error}", self.id);
+            log::error!("node {} stopped with an error: {error}", self.id);
         }
     }
 }

@@ -3,6 +3,7 @@
 //! Limits are read from cgroup v1 or v2, for the process's own group and all its ancestors. In a container the
 //! process's own path may not exist, in which case the root group is the container's.
 
+use std::fmt;
 use std::fs::read_to_string;
 use std::path::Path;
 
@@ -18,11 +19,39 @@ const TEMP_BYTES_MAX: u64 = 64 << 20;
 /// The smallest limit that can be configured.
 const BYTES_MIN: u64 = 1 << 20;
 
+/// Why a configured limit is rejected. Sizes are in bytes.
+#[derive(Debug, PartialEq, Eq)]
+enum LimitError {
+    /// It is below [`BYTES_MIN`].
+    TooLow,
+    /// It exceeds the memory that is available to the process.
+    TooHigh { configured: u64, available: u64 },
+}
+
+impl fmt::Display for LimitError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("--memory (NodeBuilder::memory) ")?;
+        match self {
+            LimitError::TooLow => write!(f, "must be at least {} MiB", BYTES_MIN >> 20),
+            LimitError::TooHigh {
+                configured,
+                available,
+            } => write!(
+                f,
+                "is {} MiB, more than the {} MiB that this process may use: lower it",
+                configured >> 20,
+                available >> 20
+            ),
+        }
+    }
+}
+
 /// Parses a size with a unit, such as `512M` or `4G`. Units are powers of 1024, and `MiB` and `MB` mean the same as
 /// `M`.
 ///
 /// # Errors
 /// A message for the user if the text is not a valid size.
+// The error stays a `String` for existing callers, which only display it.
 pub fn parse(text: &str) -> Result<u64, String> {
     let example = "expected a size with a unit, such as 512M or 4G";
     let end = text.find(|c: char| !c.is_ascii_digit());
@@ -42,13 +71,14 @@ pub fn parse(text: &str) -> Result<u64, String> {
         .ok_or_else(|| "the size is too large".to_owned())
 }
 
-/// Limits this process's page memory to `asked` bytes, or by default to half of the available memory. Further pages
+/// Limits this process's page memory to `configured` bytes, or by default to half of the available memory. Further pages
 /// spill to a file in `directory`. See [`dq_vfs::limit_page_memory`].
 ///
 /// # Errors
 /// The limit is too low or too high. The message says which.
-pub fn limit(asked: Option<u64>, directory: &Path) -> Result<(), String> {
-    let bytes = limit_on(Path::new("/"), asked)?;
+// The error stays a `String` for existing callers, which only display it.
+pub fn limit(configured: Option<u64>, directory: &Path) -> Result<(), String> {
+    let bytes = limit_on(Path::new("/"), configured).map_err(|error| error.to_string())?;
     dq_vfs::limit_page_memory(bytes, directory);
     Ok(())
 }
@@ -65,18 +95,14 @@ fn temp_limit_on(root: &Path) -> u64 {
 }
 
 /// Returns the limit in bytes. It is unlimited if none was configured and the machine's memory size is unknown.
-fn limit_on(root: &Path, asked: Option<u64>) -> Result<usize, String> {
-    let allowed = allowed(root);
-    let bytes = match (asked, allowed) {
-        (Some(bytes), _) if bytes < BYTES_MIN => {
-            return Err("--memory (NodeBuilder::memory) must be at least 1 MiB".to_owned());
-        }
-        (Some(bytes), Some(allowed)) if bytes > allowed => {
-            return Err(format!(
-                "--memory (NodeBuilder::memory) is {} MiB, more than the {} MiB that this process may use: lower it",
-                bytes >> 20,
-                allowed >> 20
-            ));
+fn limit_on(root: &Path, configured: Option<u64>) -> Result<usize, LimitError> {
+    let bytes = match (configured, allowed(root)) {
+        (Some(bytes), _) if bytes < BYTES_MIN => return Err(LimitError::TooLow),
+        (Some(configured), Some(available)) if configured > available => {
+            return Err(LimitError::TooHigh {
+                configured,
+                available,
+            });
         }
         (Some(bytes), _) => bytes,
         (None, Some(allowed)) => (allowed / SHARE).max(BYTES_MIN),
@@ -167,7 +193,7 @@ mod tests {
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(path, text).unwrap();
         };
-        let limit = |asked| limit_on(root.path(), asked);
+        let limit = |configured| limit_on(root.path(), configured);
         assert_eq!(limit(None), Ok(usize::MAX), "nothing is known");
         assert_eq!(temp_limit_on(root.path()), 64 << 20);
         write(
@@ -183,8 +209,14 @@ mod tests {
         write("sys/fs/cgroup/a/memory.max", "314572800\n");
         assert_eq!(limit(None), Ok(150 << 20));
         assert_eq!(limit(Some(300 << 20)), Ok(300 << 20));
-        assert!(limit(Some(301 << 20)).unwrap_err().contains("300 MiB"));
-        assert!(limit(Some(1)).is_err());
+        assert_eq!(
+            limit(Some(301 << 20)).unwrap_err().to_string(),
+            "--memory (NodeBuilder::memory) is 301 MiB, more than the 300 MiB that this process may use: lower it"
+        );
+        assert_eq!(
+            limit(Some(1)).unwrap_err().to_string(),
+            "--memory (NodeBuilder::memory) must be at least 1 MiB"
+        );
         write("sys/fs/cgroup/a/b/memory.high", "209715200\n");
         assert_eq!(limit(None), Ok(100 << 20));
 

@@ -320,7 +320,9 @@ impl NodeBuilder {
             address: address.clone(),
         })
         .map_err(StartError::Io)?;
-        event_loop.start().map_err(StartError::Corrupt)?;
+        event_loop
+            .start()
+            .map_err(|error| StartError::Corrupt(error.to_string()))?;
         let result = Watchdog::run(event_loop, format!("dq-node-{id}"), mailbox.clone());
         let result = result.map_err(StartError::Io)?;
         let founding = self.search.founding.clone();

@@ -6,6 +6,7 @@ use atomic_waker::AtomicWaker;
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
 use dq_client::pipe::NodeEnd;
+use dq_raft::DiskError;
 use dq_raft::log::identity::ClusterId;
 use dq_wire::HostReport;
 use mio::Waker;
@@ -31,7 +32,7 @@ pub enum Mail {
     /// Disk work up to this id is durable. The second field is how long it took, in microseconds.
     Durable(u64, u64),
     /// The disk failed; the node stops.
-    DiskFailed(String),
+    DiskFailed(DiskError),
     /// A worker has finished a job.
     Finished(ConnId, Box<Finished>),
     /// This session's statement started on a worker as a short read but turned out to be slow. It is paused until the

@@ -78,6 +78,7 @@ impl Meter {
     /// # Errors
     /// The right is missing. The refusal is [recorded](Meter::record_refusal), and the error is the message for the
     /// client.
+    // The error stays a `String` for existing callers, which send it as it is.
     pub fn require(&self, client: &str, rights: &Rights, right: Right<'_>) -> Result<(), String> {
         if rights.allows(right) {
             return Ok(());

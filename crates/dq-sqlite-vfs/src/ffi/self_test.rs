@@ -1,6 +1,6 @@
 //! Checks that a copy of SQLite commits in the way that the VFS expects.
 //!
-//! The VFS depends on the order of SQLite's calls, which is not a stable interface. A program may load
+//! The VFS depends on the order of SQLite's calls, which is not a stable interface. An application may load
 //! it into a SQLite that is newer than any it was tested with, so it tries that copy first.
 
 use super::abi::{self, Api, Db, Text};
@@ -9,6 +9,7 @@ use super::vfs::{Base, Vfs};
 use crate::names::Names;
 use crate::{Error, PAGE_SIZE, Pinned, Provider, Source, VersionId, codes};
 use std::ffi::{CStr, CString, c_int, c_void};
+use std::fmt;
 use std::ptr;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -28,6 +29,34 @@ const TRANSACTION: &CStr = c"
     UPDATE t SET n = n + 100;
     COMMIT";
 const SUM: &CStr = c"SELECT sum(n) FROM t";
+
+/// The step at which SQLite did not behave as expected.
+#[derive(Debug)]
+enum SelfTestError {
+    /// Opening a database failed with this code.
+    Open(c_int),
+    /// A script's last value, or its error code, was not the expected one.
+    Mismatch {
+        sql: &'static CStr,
+        actual: Result<String, c_int>,
+        expected: Result<&'static str, c_int>,
+    },
+}
+
+impl fmt::Display for SelfTestError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            SelfTestError::Open(code) => write!(f, "opening a database failed with code {code}"),
+            SelfTestError::Mismatch {
+                sql,
+                actual,
+                expected,
+            } => {
+                write!(f, "{sql:?} gave {actual:?} instead of {expected:?}")
+            }
+        }
+    }
+}
 
 pub(super) fn run(mut api: Api) -> Result<(), Error> {
     static RUNS: AtomicU32 = AtomicU32::new(0);
@@ -58,7 +87,7 @@ pub(super) fn run(mut api: Api) -> Result<(), Error> {
     })
 }
 
-fn check(vfs: &Vfs, memory: &Memory) -> Result<(), String> {
+fn check(vfs: &Vfs, memory: &Memory) -> Result<(), SelfTestError> {
     let (writer, reader) = (Session::open(vfs)?, Session::open(vfs)?);
     writer.expect(TRANSACTION, Ok(""))?;
     reader.expect(SUM, Ok("1344"))?;
@@ -78,7 +107,7 @@ struct Session<'a> {
 }
 
 impl<'a> Session<'a> {
-    fn open(vfs: &'a Vfs) -> Result<Session<'a>, String> {
+    fn open(vfs: &'a Vfs) -> Result<Session<'a>, SelfTestError> {
         let mut session = Session {
             api: &vfs.api,
             db: ptr::null_mut(),
@@ -89,12 +118,16 @@ impl<'a> Session<'a> {
             (vfs.api.open_v2)(c"test".as_ptr(), &mut session.db, flags, vfs.name.as_ptr())
         } {
             codes::OK => Ok(session),
-            code => Err(format!("opening a database failed with code {code}")),
+            code => Err(SelfTestError::Open(code)),
         }
     }
 
     /// Runs a script, and compares its last value or its error code.
-    fn expect(&self, sql: &CStr, expected: Result<&str, c_int>) -> Result<(), String> {
+    fn expect(
+        &self,
+        sql: &'static CStr,
+        expected: Result<&'static str, c_int>,
+    ) -> Result<(), SelfTestError> {
         unsafe extern "C" fn row(
             value: *mut c_void,
             _: c_int,
@@ -126,7 +159,11 @@ impl<'a> Session<'a> {
         if actual == expected {
             return Ok(());
         }
-        Err(format!("{sql:?} gave {actual:?} instead of {expected:?}"))
+        Err(SelfTestError::Mismatch {
+            sql,
+            actual: actual.map(str::to_owned),
+            expected,
+        })
     }
 }
 

@@ -4,6 +4,7 @@
 //! ends the request, or reports it with [`Batch::fail`] and runs the next job.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -384,7 +385,7 @@ impl Run<'_> {
             }
         }
         let bound = batch.script.parameters.bind(stmt, is_last);
-        bound.map_err(|message| Outcome::failed(ERROR, &message))
+        bound.map_err(|error| Outcome::failed(ERROR, &error.to_string()))
     }
 
     /// Runs a statement to its end, and adds its rows to the response.
@@ -513,6 +514,37 @@ fn own_text(sql: &'static [u8]) -> Box<Text> {
     Text::new(sql, ParamsBuf::default())
 }
 
+/// Why the parameters of a script could not be bound.
+#[derive(Debug)]
+enum BindError {
+    /// The script has more or fewer positional parameters than there are values.
+    Count { expected: usize, given: usize },
+    /// No value was given for the parameter with this name.
+    MissingValue(Vec<u8>),
+    /// A value was given for this name, which no statement uses.
+    UnknownName(Vec<u8>),
+    /// A value has a type that cannot be bound.
+    InvalidType,
+    /// SQLite rejected a value.
+    Sqlite(dq_vfs::Error),
+}
+
+impl fmt::Display for BindError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let text = String::from_utf8_lossy;
+        match self {
+            BindError::Count { expected, given } => {
+                let plural = if *expected == 1 { "" } else { "s" };
+                write!(f, "{expected} parameter{plural} in the SQL, {given} given")
+            }
+            BindError::MissingValue(name) => write!(f, "no value for parameter {}", text(name)),
+            BindError::UnknownName(name) => write!(f, "no parameter {} in the SQL", text(name)),
+            BindError::InvalidType => f.write_str("a parameter has an invalid type"),
+            BindError::Sqlite(error) => f.write_str(&text(&error.message)),
+        }
+    }
+}
+
 /// The parameters of a script. Its statements take positional values from left to right, and share named ones.
 #[derive(Debug, Default)]
 struct Bindings {
@@ -526,7 +558,7 @@ struct Bindings {
 
 impl Bindings {
     /// Binds every parameter of a statement. The last statement of a script must leave no value unused.
-    fn bind(&mut self, mut stmt: Option<&mut Stmt>, is_last: bool) -> Result<(), String> {
+    fn bind(&mut self, mut stmt: Option<&mut Stmt>, is_last: bool) -> Result<(), BindError> {
         while let mut parameters = Parameters(&self.rest)
             && let Some((Some(name), _)) = parameters.next()
         {
@@ -536,13 +568,9 @@ impl Bindings {
         }
         let count = stmt.as_ref().map_or(0, |stmt| stmt.param_count());
         let mut positional = Parameters(&self.rest);
-        let miscounted = || {
-            let (wanted, given) = (
-                self.taken + count,
-                self.taken + Parameters(&self.rest).count(),
-            );
-            let plural = if wanted == 1 { "" } else { "s" };
-            format!("{wanted} parameter{plural} in the SQL, {given} given")
+        let miscounted = || BindError::Count {
+            expected: self.taken + count,
+            given: self.taken + Parameters(&self.rest).count(),
         };
         for index in 1..=count {
             let Some(stmt) = stmt.as_deref_mut() else {
@@ -553,16 +581,14 @@ impl Bindings {
             } else {
                 value_of(&mut self.named, stmt.param_name(index).unwrap_or(b"?"))?
             };
-            let value = bindable(value).ok_or("a parameter has an invalid type")?;
-            let bound = stmt.bind(index, value);
-            bound.map_err(|error| String::from_utf8_lossy(&error.message).into_owned())?;
+            let value = bindable(value).ok_or(BindError::InvalidType)?;
+            stmt.bind(index, value).map_err(BindError::Sqlite)?;
         }
         if is_last && !positional.0.is_empty() {
             return Err(miscounted());
         }
         if is_last && let Some((name, _)) = self.named.iter().find(|(_, (_, is_used))| !is_used) {
-            let name = String::from_utf8_lossy(name);
-            return Err(format!("no parameter {name} in the SQL"));
+            return Err(BindError::UnknownName(name.to_vec()));
         }
         self.taken += count;
         self.rest = self.rest.slice_ref(positional.0);
@@ -574,7 +600,7 @@ impl Bindings {
 fn value_of<'v>(
     named: &'v mut BTreeMap<Bytes, (Bytes, bool)>,
     name: &[u8],
-) -> Result<ValueRef<'v>, String> {
+) -> Result<ValueRef<'v>, BindError> {
     let key = match name {
         [b':' | b'@' | b'$', bare @ ..] if !named.contains_key(name) => bare,
         _ => name,
@@ -583,7 +609,7 @@ fn value_of<'v>(
         *is_used = true;
         Parameters(parameter).next()
     });
-    let missing = || format!("no value for parameter {}", String::from_utf8_lossy(name));
+    let missing = || BindError::MissingValue(name.to_vec());
     value.map(|(_, value)| value).ok_or_else(missing)
 }
 

@@ -2,7 +2,7 @@
 //!
 //! It uses group commit: writes that queue up during one `fdatasync` share the next one.
 
-use std::thread::JoinHandle;
+use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, TryRecvError, unbounded};
@@ -54,7 +54,7 @@ impl LogWriterThread {
         let (work, queue) = unbounded();
         let thread = threads::spawn("dq-log", &mailbox.clone(), move || {
             if let Err(error) = write_until_closed(&mut log, &queue, &mailbox) {
-                mailbox.send(Mail::DiskFailed(error.to_string()));
+                mailbox.send(Mail::DiskFailed(error));
             }
             log.writer
         })?;
@@ -94,16 +94,12 @@ impl LogWriterThread {
     }
 
     /// Writes the queued work and joins the thread. The log is closed only if `healthy` is set.
-    pub(crate) fn stop(&mut self, healthy: bool) -> Result<(), String> {
+    ///
+    /// The outer error is the thread's panic, and the inner one is a failure to close the log.
+    pub(crate) fn stop(&mut self, healthy: bool) -> thread::Result<Result<(), DiskError>> {
         let _ = self.work.send(None);
-        let Some(thread) = self.thread.take() else {
-            return Ok(());
-        };
-        match thread.join() {
-            Ok(writer) if healthy => writer.close().map_err(|error| error.to_string()),
-            Ok(_) => Ok(()),
-            Err(_) => Err("the log writer panicked".to_owned()),
-        }
+        let writer = self.thread.take().map(JoinHandle::join).transpose()?;
+        Ok(writer.filter(|_| healthy).map_or(Ok(()), LogWriter::close))
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use super::EventLoop;
+use super::{EventLoop, LoopError};
 use crate::io::mailbox::Mail;
 use crate::io::net::listener::Stream;
 use crate::io::net::socket::Socket;
@@ -22,7 +22,7 @@ impl EventLoop {
                 self.parts.log_writer.completed(id);
                 self.feed(Input::Durable(id));
             }
-            Mail::DiskFailed(why) => self.stopped = Some(Err(why)),
+            Mail::DiskFailed(error) => self.stopped = Some(Err(LoopError::Disk(error))),
             Mail::Finished(conn, mut finished) => {
                 // Hold the permit until the node has accounted for the response and enforced its memory limits.
                 let _permit = finished.permit.take();
@@ -113,7 +113,7 @@ impl EventLoop {
                 // Cluster discovery may have ended.
                 let _ = reply.send(self.parts.node.known_cluster());
             }
-            Mail::Refused(why) => self.stopped = Some(Err(why)),
+            Mail::Refused(why) => self.stopped = Some(Err(LoopError::Aborted(why))),
         }
     }
 

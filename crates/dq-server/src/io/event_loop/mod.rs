@@ -34,9 +34,11 @@ use crate::node::sessions::connection::ConnId;
 use crate::node::{Input, Replica};
 use crate::reader::registry::{OldRead, ReaderRegistry};
 use busy_poll::BusyPoll;
+pub(crate) use error::LoopError;
 use watchdog::LoopOwner;
 
 mod busy_poll;
+mod error;
 mod mail;
 mod outputs;
 mod sockets;
@@ -76,7 +78,7 @@ struct RunningJob {
 }
 
 /// How an event loop exited: with the abstract socket it listened on (if any), or with an error.
-pub(crate) type Ended = Result<Option<Listener>, String>;
+pub(crate) type LoopResult = Result<Option<Listener>, LoopError>;
 
 /// The event loop, with everything that its thread owns.
 pub(crate) struct EventLoop {
@@ -116,7 +118,7 @@ pub(crate) struct EventLoop {
     /// When to refresh the host report.
     next_host_report: u64,
     scratch: Vec<u8>,
-    stopped: Option<Result<(), String>>,
+    stopped: Option<Result<(), LoopError>>,
     metrics: ShellMetrics,
 }
 
@@ -193,7 +195,7 @@ impl EventLoop {
     }
 
     /// Starts Raft and waits for its initial disk work. A sole voter is the leader when this returns.
-    pub(crate) fn start(&mut self) -> Result<(), String> {
+    pub(crate) fn start(&mut self) -> Result<(), LoopError> {
         self.micros = now_micros();
         self.parts.node.start(self.micros / 1000);
         self.execute_outputs();
@@ -206,10 +208,7 @@ impl EventLoop {
         }
         // Startup read the whole log, but only the newest entries are still cached.
         dq_vfs::trim_heap();
-        match self.stopped.take() {
-            Some(Err(why)) => Err(why),
-            _ => Ok(()),
-        }
+        self.stopped.take().unwrap_or(Ok(()))
     }
 
     /// Runs the loop until the node stops or fails. Returns `None` if another thread took the loop over in the middle
@@ -217,7 +216,11 @@ impl EventLoop {
     ///
     /// If this thread has itself just taken over, `is_stuck` says whether the job left behind is blocked in a single
     /// long step.
-    pub(crate) fn run(mut self: Box<Self>, owner: LoopOwner<'_>, is_stuck: bool) -> Option<Ended> {
+    pub(crate) fn run(
+        mut self: Box<Self>,
+        owner: LoopOwner<'_>,
+        is_stuck: bool,
+    ) -> Option<LoopResult> {
         self.adopt_thread(is_stuck);
         let mut events = Events::with_capacity(1024);
         let result = loop {
@@ -259,7 +262,7 @@ impl EventLoop {
             self.micros = match waited {
                 Ok(micros) => micros,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => now_micros(),
-                Err(error) => break Err(format!("poll: {error}")),
+                Err(error) => break Err(LoopError::Poll(error)),
             };
             self.few = events.iter().count() <= FEW_EVENTS;
             self.events.extend(events.iter().cloned());
@@ -431,9 +434,9 @@ impl EventLoop {
     }
 
     /// Shuts down the threads. The log is only closed after a clean stop, so a failed disk is left untouched.
-    fn close(mut self: Box<Self>, result: Result<(), String>) -> Ended {
-        if let Err(why) = &result {
-            self.parts.reads.fail(why);
+    fn close(mut self: Box<Self>, result: Result<(), LoopError>) -> LoopResult {
+        if let Err(error) = &result {
+            self.parts.reads.fail(&error.to_string());
         }
         self.parts.peers.stop_keepalive();
         // Tell readers right away that no new versions will come.
@@ -459,7 +462,10 @@ impl EventLoop {
         std::thread::sleep(Duration::from_millis(promised.min(LEASE_MS_MAX)));
         self.parts.workers.stop();
         self.parts.background.stop();
-        let closed = self.parts.log_writer.stop(result.is_ok());
+        let closed = match self.parts.log_writer.stop(result.is_ok()) {
+            Ok(closed) => closed.map_err(LoopError::Disk),
+            Err(_) => Err(LoopError::LogWriterPanicked),
+        };
         // Unlock the directory last, once the log writer is done with it.
         drop(self.parts.dir);
         result.and(closed).map(|()| kept)

@@ -2,7 +2,7 @@
 
 use dq_raft::{DiskOp, HeartbeatSeq, Message, Persist};
 
-use super::EventLoop;
+use super::{EventLoop, LoopError};
 use crate::exec::Job;
 use crate::io::sys::clock::now_ms;
 use crate::node::raft::codec;
@@ -95,7 +95,7 @@ impl EventLoop {
                     }
                 }
                 Output::Discard(meta) => self.parts.receiver.discard(&meta),
-                Output::Fatal(why) => self.stopped = Some(Err(why)),
+                Output::Fatal(why) => self.stopped = Some(Err(LoopError::Replica(why))),
                 Output::Stopped => {
                     self.stopped.get_or_insert(Ok(()));
                 }

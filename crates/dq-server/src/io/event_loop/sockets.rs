@@ -8,7 +8,7 @@ use dq_tls::{Peer, Revocations};
 use mio::Token;
 use mio::event::Event;
 
-use super::{ACCEPT_PAUSE_MS, ACCEPTS, DISPLACING_MAX, EventLoop};
+use super::{ACCEPT_PAUSE_MS, ACCEPTS, DISPLACING_MAX, EventLoop, LoopError};
 use crate::io::mailbox::Mailbox;
 use crate::io::net::dial::Link;
 use crate::io::net::listener::Stream;
@@ -67,8 +67,7 @@ impl EventLoop {
                     match (&mut self.parts.handshakes, stream) {
                         (Some(handshakes), Stream::Tcp(stream)) => {
                             if !handshakes.begin(stream, displace) {
-                                let why = "the thread for TLS handshakes has ended";
-                                self.stopped = Some(Err(why.to_owned()));
+                                self.stopped = Some(Err(LoopError::HandshakeThreadExited));
                                 return;
                             }
                         }

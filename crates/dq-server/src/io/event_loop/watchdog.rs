@@ -21,7 +21,7 @@ use std::{io, mem};
 use crossbeam_channel::{Receiver, Sender, bounded};
 use dq_vfs::Notice;
 
-use super::{Ended, EventLoop};
+use super::{EventLoop, LoopError, LoopResult};
 use crate::exec::{self, Finished, Job};
 use crate::io::mailbox::{Mail, Mailbox};
 use crate::io::pool::WorkGuard;
@@ -49,7 +49,7 @@ pub(crate) struct Watchdog {
     /// The name of the threads.
     name: String,
     /// Receives the event loop's result.
-    result: Sender<Ended>,
+    result: Sender<LoopResult>,
 }
 
 #[derive(Default)]
@@ -80,7 +80,7 @@ impl Watchdog {
         event_loop: EventLoop,
         name: String,
         mailbox: Mailbox,
-    ) -> io::Result<Receiver<Ended>> {
+    ) -> io::Result<Receiver<LoopResult>> {
         let (sender, result) = bounded(1);
         let watchdog = Arc::new(Watchdog {
             state: Mutex::new(State {
@@ -279,7 +279,6 @@ impl Drop for Panicking<'_> {
         drop(state);
         watchdog.wake.notify_one();
         drop((event_loop, mailbox));
-        let why = "the event loop panicked".to_owned();
-        let _ = watchdog.result.try_send(Err(why));
+        let _ = watchdog.result.try_send(Err(LoopError::Panicked));
     }
 }

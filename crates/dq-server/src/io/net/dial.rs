@@ -182,6 +182,7 @@ impl Write for Link {
 ///
 /// # Errors
 /// A message that explains the expected form.
+// The error stays a `String` for existing callers, which only display it.
 pub fn check_form(address: &str) -> Result<(), String> {
     if address.starts_with('@') {
         return Ok(());
@@ -204,6 +205,7 @@ pub fn check_form(address: &str) -> Result<(), String> {
 ///
 /// # Errors
 /// A message that gives the reason and the fix.
+// The error stays a `String` for existing callers, which only display it.
 pub fn check_reachable(address: &str) -> Result<(), String> {
     check_form(address)?;
     let host = address.rsplit_once(':').map_or("", |(host, _)| host);
