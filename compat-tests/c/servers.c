@@ -166,7 +166,7 @@ static void a_server_is_who_its_files_say(void)
 	CHECK(voters_listed(dir) == 1);
 }
 
-static void damaged_files_of_a_server_are_refused(void)
+static void corrupt_server_files_are_refused(void)
 {
 	const char *infos[] = {"v1\n", "v2\n@a\n1\n", "v1\n@a\n-1\n", "v1\n@a\n99999999999999999999\n", "v1\n@a\n1"};
 	const char *stores[] = {"v1\n@a\n1\n", "v1\n@a\n1\nking\n", "v9\n", "v1\n@a\nx\nvoter\n"};
@@ -248,7 +248,7 @@ int main(int argc, char **argv)
 	CHECK(argc >= 2);
 	root = argv[1];
 	a_server_is_who_its_files_say();
-	damaged_files_of_a_server_are_refused();
+	corrupt_server_files_are_refused();
 	a_connect_function_may_use_its_server();
 	servers_form_a_cluster_that_survives_a_full_stop();
 	CHECK(threads_beside_this_one() == 0);

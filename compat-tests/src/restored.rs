@@ -119,7 +119,7 @@ pub fn check_both_ways(backup: &Path) {
     let whole = copy(backup, &target, &[], &dir.path().join("whole"));
     let in_parts = copy(backup, &target, &["--in-parts"], &dir.path().join("parts"));
     for (name, file) in files(backup) {
-        // SQLite has left these beside a file with a WAL.
+        // SQLite has left these next to a file with a WAL.
         let text = name.to_string_lossy();
         let is_companion = text.ends_with("-shm") || text.ends_with("-wal");
         let (copy, made) = match (whole.get(&name), in_parts.get(&name)) {

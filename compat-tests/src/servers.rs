@@ -315,7 +315,7 @@ impl Server {
                 return if status.success() {
                     Ok(())
                 } else {
-                    Err(self.failure(&format!("ended with {status}")))
+                    Err(self.failure(&format!("exited with {status}")))
                 };
             }
             if Instant::now() > deadline {
@@ -437,7 +437,7 @@ impl Server {
         while self.probe_leader().is_err() {
             if let Some(status) = self.exit_status()? {
                 self.child = None;
-                let what = format!("ended with {status} before it answers requests");
+                let what = format!("exited with {status} before it answers requests");
                 return Err(self.failure(&what));
             }
             if Instant::now() > deadline {

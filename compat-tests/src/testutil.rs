@@ -149,12 +149,12 @@ pub fn repeat_during<T: Send>(
     act: impl FnOnce(),
 ) -> Vec<T> {
     let stop = AtomicBool::new(false);
-    let goes_on = || !stop.load(Ordering::Relaxed);
+    let is_running = || !stop.load(Ordering::Relaxed);
     thread::scope(|scope| {
         let stop = StopOnDrop(&stop);
         let mut threads = Vec::new();
         for mut step in steps {
-            let results = iter::from_fn(move || goes_on().then(&mut step));
+            let results = iter::from_fn(move || is_running().then(&mut step));
             threads.push(scope.spawn(|| results.collect::<Vec<T>>()));
         }
         act();
@@ -177,7 +177,7 @@ pub fn time<T>(act: impl FnOnce() -> T) -> Duration {
 #[track_caller]
 pub fn setting(name: &str) -> Option<u64> {
     let number = std::env::var(name).ok()?.parse();
-    Some(number.unwrap_or_else(|_| panic!("{name} is no number")))
+    Some(number.unwrap_or_else(|_| panic!("{name} is not a number")))
 }
 
 /// Returns a command for the interpreter in `DQ_PYTHON`, which is expected to have `package` installed. If the variable

@@ -231,7 +231,7 @@ fn scheduled_backups_continue_after_failover() {
         let apart = (pair[1].0 + day - pair[0].0) % day;
         assert!((2..30).contains(&apart), "{seen:?}");
     }
-    wait_for(DEADLINE, "only two and the foreign folder", || {
+    wait_for(DEADLINE, "only two and the foreign directory", || {
         let names = names(&directory);
         let others = names.iter().filter(|name| !name.ends_with('Z'));
         others.eq(["2020-01-01", "dq-cluster"]) && backups(&directory).len() == 2
@@ -380,7 +380,7 @@ fn restore_ignores_foreign_files_with_or_without_a_manifest() {
     let mut restore = cluster.command("restore --replace", &all);
     restore.succeeds_with("added, which is not in the manifest");
 
-    // Without a manifest, any other file may be a damaged database.
+    // Without a manifest, any other file may be a corrupt database.
     fs::remove_file(all.join(MANIFEST)).expect("removed");
     restore.fails_with("notes");
     fs::remove_file(all.join("notes")).expect("removed");

@@ -50,7 +50,7 @@ fn check_enforced(pool: &Pool) {
 
 fn rebuilding_a_table_keeps_the_rows_that_refer_to_it(kind: Kind) {
     let server = or_return!(testutil::node(kind));
-    // The recipe as people adapt it for migrations, which may not contain transaction statements.
+    // The recipe as users adapt it for migrations, which may not contain transaction statements.
     let bare = REBUILD
         .replace("BEGIN TRANSACTION;\n", "")
         .replace("COMMIT;\n", "");
@@ -332,7 +332,7 @@ fn write_failure_after_first_rows_is_reported() {
     assert_eq!(pool.number("SELECT count(*) FROM match"), 6000);
 }
 
-fn a_transaction_that_sqlite_has_rolled_back_does_not_go_on(kind: Kind) {
+fn transaction_cannot_continue_after_automatic_rollback(kind: Kind) {
     let server = or_return!(testutil::node(kind));
     let pool = pool([&server], "app");
     pool.run("CREATE TABLE t (a UNIQUE)");
@@ -341,7 +341,7 @@ fn a_transaction_that_sqlite_has_rolled_back_does_not_go_on(kind: Kind) {
         "CREATE TRIGGER no_nine BEFORE INSERT ON t WHEN new.a = 9 BEGIN \
          SELECT RAISE (ROLLBACK, 'no nine'); END",
     );
-    for (fails, goes_on) in [
+    for (fails, continues) in [
         ("INSERT INTO t VALUES (1)", true),
         ("INSERT OR FAIL INTO t VALUES (1)", true),
         ("INSERT INTO absent VALUES (1)", true),
@@ -357,9 +357,9 @@ fn a_transaction_that_sqlite_has_rolled_back_does_not_go_on(kind: Kind) {
         let done = pool.transaction(RetryPolicy::default(), insert);
         let rows = pool.number("SELECT count(*) FROM t WHERE a > 1");
         match done {
-            Ok(_) => assert_eq!((rows, goes_on), (3, true), "{fails}"),
+            Ok(_) => assert_eq!((rows, continues), (3, true), "{fails}"),
             Err(error) => {
-                assert_eq!((rows, goes_on), (0, false), "{fails}: {error}");
+                assert_eq!((rows, continues), (0, false), "{fails}: {error}");
                 assert_eq!(sort(&error), (ErrorKind::RolledBack, Outcome::NotDone));
             }
         }
@@ -408,5 +408,5 @@ fn text_with_nul_is_readable_only_as_bytes() {
 on_both! {
     migrations_neither_lose_children_nor_skip_cascades: migration_cascades_on_c, migration_cascades_on_ours;
     rebuilding_a_table_keeps_the_rows_that_refer_to_it: rebuilding_a_table_on_c, rebuilding_a_table_on_ours;
-    a_transaction_that_sqlite_has_rolled_back_does_not_go_on: rolled_back_on_c, rolled_back_on_ours;
+    transaction_cannot_continue_after_automatic_rollback: rolled_back_on_c, rolled_back_on_ours;
 }

@@ -316,7 +316,7 @@ fn paused_leaders_and_followers_lose_no_acknowledged_write() {
             servers[victim].pause().expect("it can be paused");
             // Well beyond the election timeout of 300 ms.
             std::thread::sleep(Duration::from_millis(1500));
-            servers[victim].resume().expect("it goes on");
+            servers[victim].resume().expect("it resumes");
         }
     });
     wait_equal(&servers);

@@ -328,7 +328,7 @@ fn sqlite_vec_serves_wire_and_http_clients() {
     let host = &http[1];
     let request = format!("GET /db/watch?db=app&q={query} HTTP/1.0\r\nHost: {host}\r\n\r\n");
     let lines = BufReader::new(begin(host, &request)).lines();
-    let lines = lines.map(|line| line.expect("the stream goes on"));
+    let lines = lines.map(|line| line.expect("the stream continues"));
     let mut events = lines.filter(|line| line.starts_with("data: "));
     assert_contains!(events.next().expect("an event"), "[[2]]");
     let insert = r#"["INSERT INTO items (rowid, embedding) VALUES (3, vec_f32('[2,2]'))"]"#;

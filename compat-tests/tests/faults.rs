@@ -116,7 +116,7 @@ fn ask_the_deposed(reads: &str, history: &History) {
         let response = scope.spawn(|| ask(&mut reader));
         // Long enough for the read to have arrived when the node wakes up.
         std::thread::sleep(Duration::from_millis(200));
-        testbed.servers[leader].resume().expect("it goes on");
+        testbed.servers[leader].resume().expect("it resumes");
         if let Ok(value) = response.join().expect("no panic") {
             record(1, Action::Read(value), invoked);
         }

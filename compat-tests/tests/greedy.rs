@@ -111,7 +111,7 @@ impl Checker {
                 "a greedy statement has ended"
             );
         }
-        // The writes of clients that have left go on for 2 s: only long runs wait for that.
+        // The writes of disconnected clients keep running for 2 s. Only long runs wait for that.
         if accesses == [Access::Read] || setting("DQ_GREEDY_SECONDS").is_some() {
             let has_ended = || long_statements(&self.server) == 0;
             wait_for(TIMEOUT, "the work ends with its clients", has_ended);
@@ -230,7 +230,7 @@ fn ordinary_client_is_not_starved() {
         }
     }
     let most = setting("DQ_GREEDY_MS").unwrap_or(u64::MAX);
-    assert!(slowest <= most, "an answer took {slowest} ms");
+    assert!(slowest <= most, "a response took {slowest} ms");
 }
 
 /// Waits until `count` writes are queued at the leader.

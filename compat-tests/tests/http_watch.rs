@@ -44,7 +44,10 @@ impl Events {
     /// Returns the next line, or `None` at the end.
     fn line(&mut self) -> Option<String> {
         let mut line = String::new();
-        let length = self.0.read_line(&mut line).expect("it goes on or ends");
+        let length = self
+            .0
+            .read_line(&mut line)
+            .expect("a line or the end of the stream");
         (length > 0).then(|| line.trim_end().to_owned())
     }
 
@@ -172,7 +175,7 @@ fn watches_do_not_starve_other_requests() {
         let request = format!("GET /db/watch?{endless} HTTP/1.0\r\nHost: {http}\r\n\r\n");
         let mut stream = BufReader::new(begin(&http, &request));
         let mut line = String::new();
-        stream.read_line(&mut line).expect("an answer");
+        stream.read_line(&mut line).expect("a response");
         open.push(stream);
         if !line.contains(" 200 ") {
             break line;
@@ -183,7 +186,7 @@ fn watches_do_not_starve_other_requests() {
     assert_eq!(get(&http, "/db/query?q=SELECT+1").status, 200);
     drop(open);
     // Disconnecting clients free their slots.
-    testutil::wait_for(TIMEOUT, "a place", || {
+    testutil::wait_for(TIMEOUT, "a free stream slot", || {
         std::thread::sleep(Duration::from_millis(20));
         let stream = request("HEAD", "/db/watch?q=SELECT+1", &["Host: localhost"], "");
         send(&http, stream.as_bytes()).starts_with("HTTP/1.1 200")
@@ -263,7 +266,7 @@ fn streams_stay_within_the_open_file_limit() {
     assert_contains!(refused.body, "--http-streams");
 }
 
-/// Prints the figures on idle streams in docs/FIGURES.md.
+/// Prints the measurements on idle streams in docs/FIGURES.md.
 #[test]
 #[ignore = "a benchmark"]
 fn idle_streams_benchmark() {

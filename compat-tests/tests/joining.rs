@@ -83,7 +83,7 @@ fn nodes_that_join_a_cluster_with_data_delay_no_client() {
         // It got a snapshot.
         assert_contains!(server.log(), "arrived");
     }
-    assert!(writes > 0, "writers went on");
+    assert!(writes > 0, "writes continued");
     assert_eq!(elections(&servers), 1, "{}", servers[0].log());
     // Besides the data: SQLite's and the log's caches, and the snapshot's buffers.
     let allowed = mib + mib / 4 + 96;

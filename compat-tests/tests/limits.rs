@@ -127,7 +127,7 @@ fn member_list_is_limited_to_1_mib() {
     // Abstract sockets with names that are too long for one: nothing is connected to.
     let address = |id: u64, length: usize| format!("@{id:0width$}", width = length - 1);
     let add = |id: u64, length: usize| cluster.add(id, &address(id, length), Role::Spare);
-    // The list has a head of 9 bytes, and 10 bytes for each member beside its address.
+    // The list has a head of 9 bytes, and 10 bytes for each member in addition to its address.
     let mut left = (1 << 20) - 9 - 10 - server.address().len();
     let mut id = 100;
     while left > 4000 {
@@ -165,7 +165,7 @@ fn check_long_statements(hosts: impl Iterator<Item = u8>, writes: bool) {
         threads() >= clients.len() && (0..30).all(|_| waiting() == 1)
     });
     clients.drain(..2);
-    testutil::wait_for(TIMEOUT, "it gets a place", || waiting() == 0);
+    testutil::wait_for(TIMEOUT, "it leaves the queue", || waiting() == 0);
 }
 
 #[test]
@@ -447,7 +447,7 @@ fn http_streams_and_their_queries_are_limited_in_number() {
         let mut line = String::new();
         BufReader::new(&stream)
             .read_line(&mut line)
-            .expect("an answer");
+            .expect("a response");
         open.push(stream);
         line[9..12].to_owned()
     };

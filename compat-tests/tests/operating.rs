@@ -139,7 +139,7 @@ fn a_node_that_fails_logs_its_last_events_as_json() {
             testutil::wait_for_log(DEADLINE, second, "before_failure");
             second.log()
         }
-        // It has ended before it answered.
+        // It exited before it responded.
         Err(error) => error.to_string(),
     };
     let events: Vec<&str> = log.lines().filter(|line| line.starts_with('{')).collect();
@@ -286,7 +286,7 @@ impl Operator {
         output(&arguments)
     }
 
-    /// Waits until `status` says this, with anything in the place of "…".
+    /// Waits until `status` says this, with anything in place of "…".
     #[track_caller]
     fn reads(&mut self, symptom: &str) {
         let documented = self.symptoms.get(symptom);

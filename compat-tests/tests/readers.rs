@@ -107,7 +107,7 @@ fn old_page_limit_aborts_the_oldest_readers() {
     assert_evicted(&read_on(&mut both, begun));
     assert_evicted(&busy.response().expect("answered"));
     assert_evicted(&idle.expect(&query("SELECT count(*) FROM t"), FAILURE));
-    assert!(dump.is_hung_up(), "a dump has no place for a failure");
+    assert!(dump.is_hung_up(), "a dump cannot report a failure");
     // Their transactions have ended, their connections have not.
     for wire in [&mut idle, &mut both] {
         let (code, text) = wire.refusal(&exec("COMMIT"));

@@ -116,7 +116,7 @@ fn majority_is_lost(before: Kind, after: Kind) {
 }
 
 #[test]
-fn a_survivor_of_a_lost_majority_goes_on_and_takes_new_members() {
+fn recovered_survivor_resumes_and_accepts_new_members() {
     majority_is_lost(Kind::Dq, Kind::Dq);
 }
 
@@ -160,7 +160,7 @@ fn two_survivors_continue_on_copies_of_the_longer_log() {
 }
 
 #[test]
-fn recovery_refuses_directories_that_it_would_damage() {
+fn recovery_refuses_directories_that_it_would_corrupt() {
     needs!(Kind::Dq);
     let mut server = single(&[]);
     let dir = server.data_dir();

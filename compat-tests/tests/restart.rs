@@ -19,7 +19,7 @@ const ROW_BYTES: i64 = 8192;
 /// Rows of one INSERT.
 const BATCH: i64 = 256;
 
-/// Memory limit during a start, in addition to twice the data: the program, the buffers of its
+/// Memory limit during a start, in addition to twice the data: the binary, the buffers of its
 /// threads, and the segments that it reads.
 const OVERHEAD_KIB: u64 = 96 << 10;
 

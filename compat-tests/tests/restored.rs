@@ -15,7 +15,7 @@ use dq_client::Config;
 /// Number of databases that go through one backup.
 const AT_ONCE: u64 = 20;
 
-/// Makes a database file with the `sqlite3` shell, which goes on after statements that fail.
+/// Makes a database file with the `sqlite3` shell, which continues after a statement fails.
 fn make(file: &Path, sql: &str) {
     let mut shell = Command::new("sqlite3")
         .arg(file)

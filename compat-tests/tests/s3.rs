@@ -155,7 +155,7 @@ fn restore_verifies_the_backup_and_reads_only_what_it_needs() {
 
     let (key, copy) = (format!("'q/{name}/other'"), format!("'q/{name}/copy'"));
     store.eval(&format!("put({copy}, get({key}))"));
-    for (damage, message) in [
+    for (corruption, message) in [
         (
             format!("put({key}, get({copy})[:-1] + b'x')"),
             "has a wrong checksum",
@@ -163,7 +163,7 @@ fn restore_verifies_the_backup_and_reads_only_what_it_needs() {
         (format!("put({key}, get({copy})[:4096])"), "has 4096 bytes"),
         (format!("delete({key})"), "is missing"),
     ] {
-        store.eval(&damage);
+        store.eval(&corruption);
         let message = format!("\"other\" {message}");
         store.restore(&target, latest).fails_with(&message);
         assert_eq!(tables(&target, "app"), 0);

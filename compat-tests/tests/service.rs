@@ -1,4 +1,4 @@
-//! The packaged service: the program notifies systemd, and runs with the system calls that the unit allows.
+//! The packaged service: `dq-server` notifies systemd, and runs with the system calls that the unit allows.
 
 use std::fs;
 use std::os::linux::net::SocketAddrExt;

@@ -5,7 +5,7 @@ use compat_tests::needs;
 use compat_tests::servers::Kind;
 use compat_tests::testutil::{Sql, pool_with, single, within};
 
-/// Memory limit of the node: 64 MiB of temporary files, SQLite's caches, the program.
+/// Memory limit of the node: 64 MiB of temporary files, SQLite's caches, the binary.
 const PEAK_KIB: u64 = 200 << 10;
 
 #[test]

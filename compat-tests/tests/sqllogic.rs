@@ -7,7 +7,7 @@
 //!
 //! `DQ_SLT_UPDATE=1` writes the results of plain SQLite into the files.
 //!
-//! `DQ_SLT_DIR=FOLDER` plays more files, such as those of the official corpus of sqllogictest. The results that they
+//! `DQ_SLT_DIR=DIR` plays more files, such as those of the official corpus of sqllogictest. The results that they
 //! record are not used: each statement runs on plain SQLite and on dq, which have to agree.
 
 #[path = "../../crates/dq-vfs/tests/common/mod.rs"]
@@ -163,7 +163,7 @@ fn plain_sqlite_has_the_recorded_results() {
     let update = std::env::var_os("DQ_SLT_UPDATE").is_some();
     let mut records = 0;
     for file in files {
-        let dir = tempfile::tempdir().expect("a folder can be made");
+        let dir = tempfile::tempdir().expect("a temporary directory");
         let path = dir.path().join("stock.db");
         let mut runner = Runner::new(|| {
             let path = path.clone();
@@ -251,7 +251,7 @@ fn statements_of(file: &Path) -> Vec<(String, String)> {
 #[test]
 fn dq_matches_plain_sqlite_on_an_external_corpus() {
     let Some(directory) = std::env::var_os("DQ_SLT_DIR") else {
-        return eprintln!("SKIPPED: DQ_SLT_DIR names no folder");
+        return eprintln!("SKIPPED: DQ_SLT_DIR is not a directory");
     };
     needs!(Kind::Dq);
     let files = files_below(Path::new(&directory));
@@ -259,7 +259,7 @@ fn dq_matches_plain_sqlite_on_an_external_corpus() {
     let server = single(&[]);
     let mut count = 0;
     for (number, file) in files.iter().enumerate() {
-        let dir = tempfile::tempdir().expect("a folder can be made");
+        let dir = tempfile::tempdir().expect("a temporary directory");
         let mut plain = OnFile(Stock::open(&dir.path().join("stock.db")));
         let connection = pool([&server], &format!("slt-{number}")).get();
         let mut ours = Dq(connection.expect("the database opens"));

@@ -45,7 +45,7 @@ fn doubts(
     });
     let rows: Vec<i64> = pools[0].rows("SELECT number FROM t");
     let found: BTreeSet<i64> = rows.iter().copied().collect();
-    assert_eq!(rows.len(), found.len(), "a write was carried out twice");
+    assert_eq!(rows.len(), found.len(), "a write was executed twice");
     let mut doubts = 0;
     for (number, result) in outcomes {
         let is_done = found.contains(&number);

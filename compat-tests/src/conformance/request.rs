@@ -50,7 +50,7 @@ const REQUESTS: &[(&str, u8, &[Field])] = &[
 /// Returns the bytes of a request such as `db=1 EXEC_SQL "select ?" i5`, header included.
 ///
 /// # Errors
-/// The line is no request.
+/// The line is not a request.
 pub fn encode(line: &str) -> Result<Vec<u8>> {
     let mut words = words(line).into_iter();
     let (mut given_kind, mut schema, mut extra, mut db) = (None, None, 0, 0);

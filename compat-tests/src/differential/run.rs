@@ -235,7 +235,7 @@ impl Bench<'_> {
             let gone = |error: &io::Error| error.kind() != io::ErrorKind::WouldBlock;
             let c_died = c_error.as_ref().is_some_and(gone) && our_error.is_none();
             let c_stalled = c_error.is_some() && our_error.is_none() && !c_died;
-            let c_error = c_error.map_or("went on".to_owned(), |error| error.to_string());
+            let c_error = c_error.map_or("no error".to_owned(), |error| error.to_string());
             let deaths = self.revive()?;
             return Ok(Err(Finding {
                 ours,
@@ -282,7 +282,7 @@ fn restart(server: &mut Server) -> Result<(), String> {
 
 /// Returns a finding as a conformance case with dq's responses, and C's response to the last request.
 fn report(seed: u64, length: usize, target: &str, finding: &Finding) -> String {
-    let mut out = format!("answers differ; {length} requests are left:\n\ncase 0 Seed {seed}");
+    let mut out = format!("responses differ; {length} requests are left:\n\ncase 0 Seed {seed}");
     let prefix = |exchange: &Exchange| char::from(b'A' + exchange.connection as u8);
     let response = |exchange: &Exchange| {
         let line = |frame| format!("{}: {}\n", prefix(exchange), show(frame));

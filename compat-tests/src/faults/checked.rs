@@ -21,7 +21,7 @@ fn kinds_from_environment() -> Option<Vec<Kind>> {
     let kind = |letter| match letter {
         'c' => Kind::C,
         'o' => Kind::Dq,
-        _ => panic!("{letter} is no kind of node"),
+        _ => panic!("{letter} is not a kind of node"),
     };
     Some(text.chars().map(kind).collect())
 }
@@ -139,7 +139,7 @@ fn print_report(report: &Report) {
     );
     println!("longest pause of writes: {:?}", report.longest_pause);
     println!(
-        "C dqlite: {} answers were old; ended by itself {} times {:#?}",
+        "C dqlite: {} responses were stale; exited by itself {} times {:#?}",
         report.stale,
         report.c_ended.len(),
         report.c_ended

@@ -292,7 +292,7 @@ fn inflict(
         Fault::KillAll => (0..count).for_each(|node| testbed.start_again(node)),
         Fault::Freeze(target) => testbed.servers[number(target)]
             .resume()
-            .expect("it goes on"),
+            .expect("it resumes"),
         Fault::DiskFull => testbed.empty_disk(),
         _ => testbed.heal(),
     }

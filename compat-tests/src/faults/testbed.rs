@@ -214,7 +214,7 @@ impl Testbed {
             ended => ended.expect("it ends well"),
         }
         let server = &mut self.servers[node];
-        server.change_kind(new).expect("it has ended");
+        server.change_kind(new).expect("it has exited");
         self.start_again(node);
     }
 

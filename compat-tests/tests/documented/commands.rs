@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-/// Programs by which code in a sentence is known as a command, beside those of the repository.
+/// Programs by which code in a sentence is known as a command, besides those of the repository.
 const PROGRAMS: &str = "apt apt-get cargo cat cd chown cp curl docker dq-server dqlite dqlite-demo gcc git go grep gunzip \
                         journalctl ldd mkdir mv npm openssl pip pkg-config podman python3 rm rustup sqlite3 systemctl";
 

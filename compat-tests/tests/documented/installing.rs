@@ -18,8 +18,8 @@ pub(crate) const ALL: &[&[Step]] = &[
     SYSTEM_SQLITE,
 ];
 
-/// The end of a command that goes on until the copy ends.
-const IN_BACKGROUND: &str = ">/tmp/beside.log 2>&1 &";
+/// The end of a command that keeps running until the copy exits.
+const IN_BACKGROUND: &str = ">/tmp/background.log 2>&1 &";
 
 fn follow(steps: &[Step]) {
     // Different builds have the same names in `target`.
@@ -90,7 +90,7 @@ const CLONE: Step = aside(
 
 /// Succeeds if the installed binary has the parameter limit that the manual promises.
 const HAS_THE_HIGH_LIMIT: Step = aside(
-    r#"/opt/installed/bin/dq-server run --address 127.0.0.1:9001 --dir /tmp/dq-1 >/tmp/beside.log 2>&1 &
+    r#"/opt/installed/bin/dq-server run --address 127.0.0.1:9001 --dir /tmp/dq-1 >/tmp/background.log 2>&1 &
     /opt/installed/bin/dq-server sql --server 127.0.0.1:9001 --database app "PRAGMA compile_options"
     kill $!; wait"#,
 )
@@ -137,7 +137,7 @@ const CRATES: &[Step] = &[
         .before(IN_NODE)
         .online(),
     aside("target/reader/debug/node").after(IN_BACKGROUND),
-    aside(r#"timeout 60 sh -c 'until grep "Ok(..first" /tmp/beside.log; do sleep 0.1; done'"#),
+    aside(r#"timeout 60 sh -c 'until grep "Ok(..first" /tmp/background.log; do sleep 0.1; done'"#),
     aside(r#"cargo new /opt/client; printf %s "$CLIENT_IN_RUST" >/opt/client/src/main.rs"#),
     documented("cargo add --git URL dq-client")
         .with(CLONE_URL)
@@ -201,7 +201,7 @@ const LIBRARY: &[Step] = &[
     documented(
         "LD_LIBRARY_PATH=$PWD/target/capi/lib dqlite-demo --db 127.0.0.1:9001 --api 127.0.0.1:8001",
     )
-    .after(">/tmp/beside.log 2>&1 & echo $! >/tmp/demo"),
+    .after(">/tmp/background.log 2>&1 & echo $! >/tmp/demo"),
     aside(
         "curl --retry 60 --retry-delay 1 --retry-connrefused -X PUT -d kept http://127.0.0.1:8001/key",
     ),
@@ -227,7 +227,7 @@ const LIBRARY: &[Step] = &[
 
 #[test]
 #[ignore = "compiles for minutes"]
-fn the_c_library_replaces_debians_and_gives_way_again() {
+fn c_library_replaces_debians_and_can_be_removed() {
     follow(LIBRARY);
 }
 

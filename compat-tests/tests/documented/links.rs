@@ -36,7 +36,7 @@ fn each_link_of_the_manual_leads_somewhere() {
             let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
             let target = match file {
                 "" => page.clone(),
-                _ => page.parent().expect("a folder").join(file),
+                _ => page.parent().expect("a directory").join(file),
             };
             let location = page.display();
             assert!(target.exists(), "{location}: {link}");

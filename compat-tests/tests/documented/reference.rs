@@ -1,4 +1,4 @@
-//! The options and messages of the manual are those of the program.
+//! The options and messages of the manual are those of `dq-server`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -27,7 +27,7 @@ fn the_options_of_the_reference_are_those_of_the_program() {
         "docs/REFERENCE.md: put the output of `dq-server manual --options` between the markers"
     );
 
-    // Other pages name no option that the program does not have.
+    // Other pages name no option that `dq-server` does not have.
     let words = |text: &str| -> BTreeSet<String> {
         text.split(|c: char| !(c.is_ascii_alphanumeric() || c == '-'))
             .filter(|word| word.len() > 3 && word.starts_with("--") && !word.ends_with('-'))

@@ -9,7 +9,7 @@ use crate::pages::{
 };
 use crate::{developing, installing};
 
-/// Scripts that run the tests, or beside them, and a file that calls each.
+/// Scripts that run the tests, or run alongside them, and a file that calls each.
 const CALLED: [(&str, &str); 4] = [
     ("scripts/test", ".ci/run"),
     ("scripts/demo", "scripts/test"),

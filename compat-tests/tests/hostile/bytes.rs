@@ -50,7 +50,7 @@ fn invalid_body_size_closes_the_connection() {
             }
             // Above the limit, it is refused before it has arrived.
             for words in [0x0080_0001, 0x0fff_ffff] {
-                let response = announce(words).response().expect("an answer");
+                let response = announce(words).response().expect("a response");
                 assert_eq!(response.failure().map(|(code, _)| code), Some(18));
             }
         }
@@ -177,7 +177,7 @@ fn interrupt_storm_cancels_the_query_and_gets_all_responses() {
 }
 
 #[test]
-fn every_malformed_text_is_answered_and_the_connection_goes_on() {
+fn malformed_sql_gets_a_response_and_keeps_the_connection() {
     under_attack(&[], 4 * SLACK, |server, _| {
         let mut wire = Wire::open(server).expect("opens");
         let nested = |open: &[u8], close: &[u8], depth: usize| {

@@ -35,7 +35,7 @@ fn descriptor_exhaustion_neither_stops_clients_nor_spins() {
     let start = cpu();
     std::thread::sleep(Duration::from_secs(1)); // What it uses in a second is what is measured.
     let used = cpu() - start;
-    assert!(used < 500_000, "{used} us of processor time in a second");
+    assert!(used < 500_000, "{used} us of CPU time in a second");
     inside.exec("DELETE FROM alive");
     drop(crowd);
     drop(inside);

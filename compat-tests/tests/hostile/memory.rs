@@ -132,7 +132,7 @@ fn unread_responses_cause_backpressure() {
             clients.push(wire);
         }
         before.bounds(server, SLACK);
-        // Answers to all requests, in order, as soon as they are read.
+        // Responses to all requests, in order, as soon as they are read.
         for _ in 0..2000 {
             assert_eq!(clients[0].response().expect("answered").kind, ROWS);
         }
@@ -183,7 +183,7 @@ fn check_peak(server: &Server, before: Vitals) {
 }
 
 /// Lets 20 clients ask for a value of 40 MB and not read it, and checks the peak of the node's memory.
-fn large_answers_are_bounded_together(sql: &[u8]) {
+fn check_large_responses_share_a_limit(sql: &[u8]) {
     under_attack(&["--client-memory-mib=32"], 2 * SLACK, |server, before| {
         let large = query(sql);
         // A single response may exceed the total limit.
@@ -201,7 +201,7 @@ fn large_answers_are_bounded_together(sql: &[u8]) {
             serves(server).expect("serves");
         }
         for wire in &mut idle {
-            assert!(wire.is_readable() || wire.is_hung_up(), "no answer");
+            assert!(wire.is_readable() || wire.is_hung_up(), "no response");
         }
         check_peak(server, before);
         reader.query("SELECT 1");
@@ -209,13 +209,13 @@ fn large_answers_are_bounded_together(sql: &[u8]) {
 }
 
 #[test]
-fn large_answers_that_are_not_read_are_bounded_together() {
-    large_answers_are_bounded_together(b"SELECT zeroblob(40000000)");
+fn unread_large_responses_share_a_memory_limit() {
+    check_large_responses_share_a_limit(b"SELECT zeroblob(40000000)");
 }
 
 #[test]
 fn large_responses_are_bounded_when_statements_start_small() {
-    large_answers_are_bounded_together(SMALL_THEN_LARGE);
+    check_large_responses_share_a_limit(SMALL_THEN_LARGE);
 }
 
 #[test]

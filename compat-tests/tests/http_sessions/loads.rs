@@ -169,7 +169,7 @@ fn dumps_of_random_databases_load() {
     for (seed, sql) in (first..).zip(random.chain([external.to_owned()])) {
         let (file, script) = (dir.path().join(seed.to_string()), dir.path().join("script"));
         std::fs::write(&script, sql).expect("written");
-        // It goes on after the statements that fail.
+        // It continues after a statement fails.
         let input = std::fs::File::open(&script).expect("it is there");
         Command::new("sqlite3").arg(&file).stdin(input).streams();
         let loaded = load(

@@ -29,7 +29,7 @@ impl Source {
     /// Reads a crate, from its `lib.rs`.
     pub(crate) fn read(root: &Path) -> Self {
         let mut source = Self::default();
-        source.read_file(root, root.parent().expect("a folder"), Names::new());
+        source.read_file(root, root.parent().expect("a directory"), Names::new());
         source
     }
 

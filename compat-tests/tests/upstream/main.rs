@@ -94,7 +94,7 @@ fn a_node_without_power_stops_neither_writes_nor_reads_of_two() {
 }
 
 /// canonical/raft#386: two leaders of one term, and stale reads; canonical/dqlite#258,
-/// canonical/go-dqlite#207: a deposed leader went on answering reads.
+/// canonical/go-dqlite#207: a deposed leader kept serving reads.
 #[test]
 fn a_deposed_leader_gives_no_stale_reads() {
     for reads in ["quorum", "lease"] {
@@ -182,7 +182,7 @@ fn a_snapshot_takes_a_failed_membership_change_back() {
             .commit()
             .expect_err("its leader was deposed long ago");
         wait_for_members(&testbed, &[1, 2, 3]);
-        // The fourth is no member and has no such database.
+        // The fourth is not a member and has no such database.
         testbed.servers.truncate(3);
         testbed.check_equal(DATABASE).expect("it catches up");
         // The state on its disk is the same.
@@ -255,7 +255,7 @@ fn a_member_removed_while_it_was_off_harms_no_cluster() {
 /// juju/juju#15959, juju/juju#16129: a cluster was shrunk from three nodes to one, and the one that
 /// was left had no quorum.
 #[test]
-fn a_cluster_that_shrinks_to_one_goes_on_alone() {
+fn cluster_keeps_working_after_shrinking_to_one_node() {
     in_networks(|| {
         let (mut testbed, pool) = testbed_with_table(3, 0);
         let last = leader(&testbed);

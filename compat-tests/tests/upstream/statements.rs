@@ -66,7 +66,7 @@ fn a_long_reader_delays_no_writer_and_keeps_its_snapshot() {
 
 /// canonical/dqlite#349: an empty or comment-only SQL string crashed the server.
 #[test]
-fn an_empty_text_ends_nothing() {
+fn empty_sql_does_not_crash_the_server() {
     needs!(Kind::Dq);
     let mut server = single(&[]);
     let pool = pool_of(&[server.address().to_owned()]);

@@ -82,7 +82,7 @@ impl Member {
         let mut line = String::new();
         match self.responses.read_line(&mut line)? {
             0 => Err(io::Error::other(format!(
-                "the process at {} has ended",
+                "the process at {} has exited",
                 self.address
             ))),
             _ => Ok(line),

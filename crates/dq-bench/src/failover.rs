@@ -26,7 +26,7 @@ use crate::load::{C, DQ_DEFAULT, DQ_LEASE, Variant, start_cluster};
 use crate::measurements::{median, short};
 use crate::peers::product::{Cluster, DQ, ETCD, Product, Setup};
 
-/// Rounds, timeouts, and places of the data.
+/// Rounds, timeouts, and data directories.
 #[derive(Args)]
 pub(crate) struct Options {
     /// Rounds of each kind; an odd number has a median.
@@ -314,7 +314,7 @@ fn settle(servers: &[Server]) -> io::Result<usize> {
     Err(io::Error::other("the nodes do not agree on a leader"))
 }
 
-/// Returns the processor time of these processes, in ms per second.
+/// Returns the CPU time of these processes, in ms per second.
 fn idle(pids: &[u32], seconds: u64) -> f64 {
     let used = || pids.iter().map(|&pid| run_ns(pid)).sum::<u64>();
     let (begin, start) = (used(), Instant::now());
@@ -323,7 +323,7 @@ fn idle(pids: &[u32], seconds: u64) -> f64 {
     ns as f64 / 1e6 / start.elapsed().as_secs_f64()
 }
 
-/// Returns the processor time of all threads of a process, in ns: ticks of a hundredth of a second are too coarse for
+/// Returns the CPU time of all threads of a process, in ns: ticks of a hundredth of a second are too coarse for
 /// an idle process.
 fn run_ns(pid: u32) -> u64 {
     let Ok(tasks) = std::fs::read_dir(format!("/proc/{pid}/task")) else {

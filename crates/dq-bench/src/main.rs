@@ -23,7 +23,7 @@
 //! from the disk.
 //!
 //! With `--update` the results go into the documentation: each table between two marker lines, which
-//! name it, and everything else stays as it is. Figures of one number of nodes replace those of the same
+//! name it, and everything else stays as it is. Results for one number of nodes replace those of the same
 //! number only.
 
 mod cluster;
@@ -83,7 +83,7 @@ enum What {
     SqliteApi(sqlite_api::Options),
     /// Writes to dq while a program watches no, a hundred and ten thousand queries.
     Watches(watches::Options),
-    /// Measures dq beside rqlite, etcd and hiqlite, each with three nodes: those that are in PATH.
+    /// Measures dq against rqlite, etcd and hiqlite, each with three nodes: those that are in PATH.
     Peers(peers::Options),
 }
 
@@ -121,7 +121,7 @@ struct Compare {
     #[arg(long, value_name = "DIR", default_value = "/dev/shm")]
     memory: PathBuf,
     /// Use only one of the two: disk or memory.
-    #[arg(long, value_name = "PLACE")]
+    #[arg(long, value_name = "STORAGE")]
     only: Option<String>,
     /// Write queue timeout of the servers in milliseconds; C knows it from 1.18.2 on.
     #[arg(long, value_name = "MS")]
@@ -136,7 +136,7 @@ struct Compare {
 }
 
 impl Compare {
-    /// Returns the places of the data: a name for the tables, and a directory.
+    /// Returns each kind of storage: a name for the tables, and a directory.
     fn storages(&self) -> Vec<(&'static str, &Path)> {
         [("disk", &self.disk), ("memory", &self.memory)]
             .into_iter()

@@ -5,7 +5,7 @@ use std::fmt::Write;
 
 use compat_tests::load::Report;
 
-/// A row: the place of the data, the workload, the number of connections.
+/// A row: the kind of storage, the workload, the number of connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Load {
     pub(crate) storage: &'static str,
@@ -21,7 +21,7 @@ pub(crate) struct Measurements {
     pub(crate) p99_ms: f64,
     pub(crate) p999_ms: f64,
     pub(crate) max_ms: f64,
-    /// Processor time of all servers per operation.
+    /// CPU time of all servers per operation.
     pub(crate) cpu_us: f64,
     /// Bytes that the block device wrote per operation, for any process.
     pub(crate) device_bytes: f64,
@@ -52,7 +52,7 @@ impl From<&Report> for Measurements {
     }
 }
 
-/// A column's name and its figure.
+/// A column's name and its value.
 type Column = (&'static str, fn(&Measurements) -> f64);
 
 /// The columns of the CSV behind those that identify the run.
@@ -86,7 +86,7 @@ impl Table {
         self.runs.entry((load, server)).or_default().push(values);
     }
 
-    /// Returns a figure's median over the rounds; `None` if this server was not measured.
+    /// Returns a measurement's median over the rounds; `None` if this server was not measured.
     pub(crate) fn median(
         &self,
         load: Load,
@@ -125,7 +125,7 @@ impl Table {
                 ("C nodelay", "dq", " (C with TCP_NODELAY)"),
             ] {
                 let is_there = |server| self.runs.contains_key(&(load, server));
-                // Without C the figures of dq stand alone.
+                // Without C dq's results stand alone.
                 if is_there(server) && (base == "C" || is_there(base)) {
                     self.markdown_row(&mut text, load, (base, server), remark);
                 }
@@ -200,13 +200,13 @@ impl Table {
     }
 }
 
-/// Returns the median of some figures; 0 of none.
+/// Returns the median of some values; 0 of none.
 pub(crate) fn median(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);
     values.get(values.len() / 2).copied().unwrap_or(0.0)
 }
 
-/// Returns a figure with two significant digits.
+/// Returns a value with two significant digits.
 pub(crate) fn short(value: f64) -> String {
     match value.abs() {
         v if v >= 10.0 => format!("{value:.0}"),

@@ -1,7 +1,7 @@
 //! A load like those of Kubernetes and LXD, on the C library and on dq's in turn: `go/service` has each node, its
 //! clients and go-dqlite in one process, and writes through the TLS proxies of go-dqlite's `app` package.
 //!
-//! The processes carry out the same loads at the same time. Processor time is that of the processes, so it includes
+//! The processes run the same workloads concurrently. CPU time is that of the processes, so it includes
 //! Go's.
 
 use std::collections::BTreeMap;
@@ -163,7 +163,8 @@ fn markdown(options: &Options, rows: &Rows, c_version: &str) -> String {
     speed + &cost
 }
 
-/// Runs a load with this many workers, spread over the processes; a single one is not beside the first leader.
+/// Runs a load with this many workers, spread over the processes. A single worker does not run in the first
+/// leader's process.
 fn measure(
     cluster: &mut Cluster,
     load: &str,
@@ -193,7 +194,7 @@ fn measure(
 }
 
 impl Measurements {
-    /// Returns the figures of all processes together.
+    /// Returns the measurements of all processes together.
     pub(crate) fn of(
         responses: &[String],
         seconds: f64,

@@ -142,7 +142,7 @@ fn dir_bytes(dir: &Path) -> io::Result<u64> {
     Ok(sum)
 }
 
-/// A column's name and its figure.
+/// A column's name and its value.
 type Column = (&'static str, fn(&Size) -> f64);
 
 const COLUMNS: [Column; 8] = [
@@ -208,7 +208,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_row_is_the_median_of_the_rounds_of_its_place_and_server() {
+    fn row_is_the_median_per_storage_and_server() {
         let size = |server, rss| Size {
             storage: "disk",
             server,

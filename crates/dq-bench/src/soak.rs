@@ -2,7 +2,7 @@
 //! and started again, or suspended for longer than an election takes.
 //!
 //! The first process is never killed, so its memory, threads and files tell whether something is left behind. Its
-//! clients and those of the other one that goes on check that no acknowledged write is lost.
+//! clients and those of the other surviving process check that no acknowledged write is lost.
 
 use std::fmt::Write as _;
 use std::io;

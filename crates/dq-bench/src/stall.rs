@@ -195,11 +195,11 @@ fn observe(options: &Options, server: &Server) -> io::Result<Observations> {
     let pids = server.pid();
     let known = snapshots(&dir)?;
     let start = Instant::now();
-    let patience = start + Duration::from_secs(options.patience);
+    let deadline = start + Duration::from_secs(options.patience);
     let watch = |until: &mut dyn FnMut() -> io::Result<bool>| -> io::Result<u64> {
         let mut rss_most = 0;
         while !until()? {
-            if Instant::now() > patience {
+            if Instant::now() > deadline {
                 return Err(io::Error::other("no snapshot within --patience"));
             }
             rss_most = rss_most.max(Usage::of(pids.as_slice()).rss);

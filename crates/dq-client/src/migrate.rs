@@ -48,7 +48,7 @@ pub struct Migration {
 }
 
 impl Migration {
-    /// Reads the `.sql` files in the directory `folder`. Each migration is named after its file, without the extension.
+    /// Reads the `.sql` files in `dir`. Each migration is named after its file, without the extension.
     /// They are sorted by numeric prefix, then by name.
     ///
     /// Down migrations are skipped: `NAME.down.sql` as used by sqlx and golang-migrate, and the equivalents of similar
@@ -57,13 +57,13 @@ impl Migration {
     /// # Errors
     /// Fails if the directory or a file cannot be read, or if the migrations are in subdirectories, as with Diesel and
     /// Prisma.
-    pub fn read_dir(folder: impl AsRef<Path>) -> Result<Vec<Migration>> {
-        let folder = folder.as_ref();
+    pub fn read_dir(dir: impl AsRef<Path>) -> Result<Vec<Migration>> {
+        let dir = dir.as_ref();
         let failed = |path: &Path, error| Error::io(&path.display().to_string(), error);
         let mut migrations = Vec::new();
         let mut nested = None;
-        for entry in fs::read_dir(folder).map_err(|error| failed(folder, error))? {
-            let path = entry.map_err(|error| failed(folder, error))?.path();
+        for entry in fs::read_dir(dir).map_err(|error| failed(dir, error))? {
+            let path = entry.map_err(|error| failed(dir, error))?.path();
             let name = path.file_name().and_then(|name| name.to_str());
             if ["up.sql", "migration.sql"]
                 .iter()
@@ -156,11 +156,11 @@ fn order(name: &str) -> (u128, &str) {
 /// ```
 #[macro_export]
 macro_rules! migrations {
-    ($folder:literal: $($name:literal),+ $(,)?) => {
+    ($dir:literal: $($name:literal),+ $(,)?) => {
         [$($crate::Migration {
             name: ::std::borrow::Cow::Borrowed($name),
             sql: ::std::borrow::Cow::Borrowed(include_str!(concat!(
-                env!("CARGO_MANIFEST_DIR"), "/", $folder, "/", $name, ".sql"
+                env!("CARGO_MANIFEST_DIR"), "/", $dir, "/", $name, ".sql"
             ))),
         }),+]
     };
@@ -467,7 +467,7 @@ mod tests {
             .collect();
         assert_eq!(names, ["2_a", "2_b", "10_b"]);
         assert_eq!(migrations[2].sql, "10_b.sql");
-        let error = Migration::read_dir(dir.path().join("absent")).expect_err("no folder");
+        let error = Migration::read_dir(dir.path().join("absent")).expect_err("no such directory");
         assert!(error.message().contains("absent"), "{error}");
     }
 }

@@ -39,7 +39,7 @@ async fn cancelled_query_keeps_its_connection() {
     let pool = pool(&server).await;
     for _ in 0..3 {
         let query = pool.query::<i64>("slow", ());
-        timeout(SOON, query).await.expect_err("no answer");
+        timeout(SOON, query).await.expect_err("no response");
         let one: i64 = pool.query_one("SELECT 1", ()).await.expect("read");
         assert_eq!(one, 1);
     }
@@ -52,7 +52,7 @@ async fn unanswered_interrupt_closes_the_connection() {
     let pool = pool(&server).await;
     timeout(SOON, pool.execute("slow", ()))
         .await
-        .expect_err("no answer");
+        .expect_err("no response");
     pool.execute("INSERT", ())
         .await
         .expect("another connection");
@@ -259,10 +259,10 @@ async fn self_deadlock_fails_immediately() {
         tx.execute("INSERT", ()).await
     });
     // A concurrent write outside the closure is allowed to wait for the transaction.
-    let beside = pool.execute("INSERT beside", ());
-    let (done, beside) = tokio::join!(done, beside);
+    let concurrent = pool.execute("INSERT concurrent", ());
+    let (done, concurrent) = tokio::join!(done, concurrent);
     done.expect("committed");
-    beside.expect("executed");
+    concurrent.expect("executed");
     pool.execute("INSERT after", ()).await.expect("executed");
 
     let blocking = pool.blocking().clone();

@@ -29,8 +29,8 @@ fn once(special: Action) -> FakeServer {
 /// A server that reports this leader.
 fn follower(id: u64, address: &str) -> FakeServer {
     let address = address.as_bytes();
-    let answer = Action::Send(response(&Response::Server { id, address }));
-    FakeServer::start(move |request| matches!(request, Request::Leader).then(|| answer.clone()))
+    let reply = Action::Send(response(&Response::Server { id, address }));
+    FakeServer::start(move |request| matches!(request, Request::Leader).then(|| reply.clone()))
 }
 
 #[test]
@@ -232,7 +232,7 @@ fn hung_server_times_out_with_unknown_outcome() {
     let server = once(Action::Hang);
     let pool = server.connect(config().request_timeout(Some(Duration::from_millis(50))));
     let start = Instant::now();
-    let error = pool.execute("INSERT", ()).expect_err("no answer");
+    let error = pool.execute("INSERT", ()).expect_err("no response");
     assert_eq!(
         kind_and_outcome(&error),
         (ErrorKind::Timeout, Outcome::Unknown)
@@ -254,7 +254,7 @@ fn malformed_response_only_breaks_the_connection() {
         let pool = pool(&server);
         let error = pool
             .execute("INSERT", ())
-            .expect_err("no answer to EXEC_SQL");
+            .expect_err("no response to EXEC_SQL");
         assert!(
             matches!(error.kind(), ErrorKind::Protocol | ErrorKind::Io),
             "{error:?}"
@@ -366,7 +366,7 @@ fn timeouts_accept_duration_max() {
         .acquire_timeout(Duration::MAX)
         .request_timeout(Some(Duration::MAX));
     let pool = server.connect(config);
-    pool.execute("INSERT", ()).expect("carried out");
+    pool.execute("INSERT", ()).expect("executed");
     let described = pool.cluster().describe(&server.address);
     described.expect("it answers");
 }
@@ -389,13 +389,13 @@ fn status_decodes_across_releases() {
         ];
         let mut rows = RowsEncoder::begin(Vec::new(), columns.iter().copied());
         rows.push_row(&row[..columns.len()]);
-        let answer = rows.finish(RowsEnd::Done);
+        let reply = rows.finish(RowsEnd::Done);
         let server = FakeServer::start(move |request| {
-            matches!(request, Request::Status).then(|| Action::Send(answer.clone()))
+            matches!(request, Request::Status).then(|| Action::Send(reply.clone()))
         });
         let cluster = Cluster::new(config(), server.store());
-        let status = cluster.status_at(&server.address).expect("an answer");
-        let status = status.expect("it is no node of C dqlite");
+        let status = cluster.status_at(&server.address).expect("a response");
+        let status = status.expect("it is not a C dqlite node");
         assert_eq!((&*status.version, status.report), ("0.1.0", want));
     }
 }

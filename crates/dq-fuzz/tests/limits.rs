@@ -39,7 +39,7 @@ fn statement_timeout() {
         harness.pass(ms);
         harness.finish_job(id, job.run());
         harness.settle();
-        let (kind, code) = *harness.results(id).last().expect("answers");
+        let (kind, code) = *harness.results(id).last().expect("responses");
         assert_eq!((kind == FAILURE).then_some(code), wanted, "after {ms} ms");
     }
 }

@@ -1,4 +1,4 @@
-//! `dq-server check` on directories that C dqlite has left, and on damaged ones.
+//! `dq-server check` on directories that C dqlite has left, and on corrupt ones.
 
 use std::collections::BTreeMap;
 use std::fs;

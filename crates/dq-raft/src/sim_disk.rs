@@ -217,7 +217,7 @@ impl SimDisk {
             return false;
         };
         *byte ^= mask;
-        file.is_damaged = true;
+        file.is_corrupt = true;
         if !covered && let Some(byte) = Arc::make_mut(&mut file.current).get_mut(offset) {
             *byte ^= mask;
         }
@@ -228,8 +228,8 @@ impl SimDisk {
     pub fn damaged(&self) -> Vec<String> {
         let state = self.state();
         let names = state.names.iter();
-        let damaged = names.filter(|(_, inode)| state.inodes[**inode].is_damaged);
-        damaged.map(|(name, _)| name.to_string()).collect()
+        let corrupt = names.filter(|(_, inode)| state.inodes[**inode].is_corrupt);
+        corrupt.map(|(name, _)| name.to_string()).collect()
     }
 
     /// Returns the misdirected writes, in order.
@@ -242,7 +242,7 @@ impl SimDisk {
         let mut state = self.state();
         state.misdirected.clear();
         for inode in &mut state.inodes {
-            inode.is_damaged = false;
+            inode.is_corrupt = false;
         }
     }
 
@@ -359,7 +359,7 @@ mod tests {
             disk.fail(disk.operations(), Fault::Error(libc_errno::EIO));
             disk.sync_data(&file).unwrap_err();
             disk.sync_data(&file).unwrap();
-            // Another write to the same place is lost as well.
+            // Another write to the same offset is lost as well.
             write(&disk, &file, PAGE as u64, &[3; 10]);
             disk.sync_data(&file).unwrap();
             let seen = disk.read("a", 1 << 20).unwrap();
@@ -423,8 +423,8 @@ mod tests {
             landed.insert((whole(a), whole(b)));
         }
         // Offset 1000 is byte 488 of its sector. Whatever lands beyond the end of a file is lost.
-        let places = [(Some(488), None), (None, Some(488)), (None, None)];
-        assert!(landed.is_superset(&BTreeSet::from(places)), "{landed:?}");
+        let offsets = [(Some(488), None), (None, Some(488)), (None, None)];
+        assert!(landed.is_superset(&BTreeSet::from(offsets)), "{landed:?}");
     }
 
     #[test]

@@ -71,7 +71,7 @@ async fn measure(writer: &Database, node: &Node, count: u64) -> Result<(f64, f64
     }
     let mut rounds = Vec::new();
     for _ in 0..ROUNDS {
-        let (began, used, before) = (Instant::now(), processor_time()?, results());
+        let (began, used, before) = (Instant::now(), cpu_time()?, results());
         let mut writes = 0;
         while began.elapsed() < DURATION {
             let id = writes * 7919 % ROWS;
@@ -80,7 +80,7 @@ async fn measure(writer: &Database, node: &Node, count: u64) -> Result<(f64, f64
                 .await?;
             writes += 1;
         }
-        let time = (processor_time()? - used).as_secs_f64() * 1e6 / writes as f64;
+        let time = (cpu_time()? - used).as_secs_f64() * 1e6 / writes as f64;
         rounds.push((time, (results() - before) as f64 / writes as f64));
     }
     rounds.sort_by(|a, b| a.0.total_cmp(&b.0));
@@ -89,6 +89,6 @@ async fn measure(writer: &Database, node: &Node, count: u64) -> Result<(f64, f64
     Ok(rounds[ROUNDS / 2])
 }
 
-fn processor_time() -> nix::Result<Duration> {
+fn cpu_time() -> nix::Result<Duration> {
     clock_gettime(ClockId::CLOCK_PROCESS_CPUTIME_ID).map(Duration::from)
 }

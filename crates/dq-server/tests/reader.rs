@@ -44,7 +44,7 @@ fn acknowledged_writes_are_seen_everywhere(mode: ReadMode) {
             );
         }
     }
-    assert!(acknowledged > 30, "writes go on: {acknowledged}");
+    assert!(acknowledged > 30, "writes continue: {acknowledged}");
 }
 
 #[test]
@@ -152,7 +152,7 @@ fn long_read_blocks_no_writer_and_obeys_old_page_limit() {
         }
         row.get::<bool>(0)
     });
-    assert_eq!(zeros.expect("it may go on"), [true; 1000]);
+    assert_eq!(zeros.expect("it may continue"), [true; 1000]);
     let mut rows = 0;
     let ended = reader.query("SELECT x FROM t", (), |_| {
         rows += 1;
@@ -167,7 +167,7 @@ fn long_read_blocks_no_writer_and_obeys_old_page_limit() {
     assert_eq!(code(ended), Some(10));
     assert!(rows < 1000, "{rows}");
     let count = reader.query("SELECT count(*) FROM t", (), |row| row.get::<i64>(0));
-    assert_eq!(count.expect("others go on"), [1000]);
+    assert_eq!(count.expect("other reads continue"), [1000]);
     drop(pool);
 }
 

@@ -186,7 +186,7 @@ fn watch_limits_give_the_reason() {
     assert_eq!(error.kind(), ErrorKind::Type);
 
     let watches: Vec<Watch> = (1..10_000)
-        .map(|n| reader.watch("SELECT ?", (n,)).expect("there is room"))
+        .map(|n| reader.watch("SELECT ?", (n,)).expect("below the limit"))
         .collect();
     let error = reader.watch("SELECT 1", ()).expect_err("one too many");
     assert_eq!(error.kind(), ErrorKind::Busy, "{error}");

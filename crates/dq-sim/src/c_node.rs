@@ -278,7 +278,7 @@ impl CProcess {
         let Change::Frames(frames) =
             change::change(&entry.payload).map_err(|error| error.to_string())?
         else {
-            return Err("a piece without pages".to_owned());
+            return Err("a chunk without pages".to_owned());
         };
         let name = frames.database.clone();
         let base = self.version(&name);

@@ -200,7 +200,7 @@ impl Plan {
         }
         let shape = rng.below(1000);
         if shape >= SHAPES_END {
-            faults.extend(damages(rng.aside(2), nodes));
+            faults.extend(corruption_faults(rng.aside(2), nodes));
         }
         let snapshot_threshold = *rng.pick(&[8, 30, 100, 1024]);
         let clients = *rng.pick(&[1, 2, 4]);
@@ -428,8 +428,8 @@ impl Plan {
 
     fn can_spare_majority(&self) -> bool {
         let changes = self.churn || self.alone || self.standbys || self.retuned;
-        let damage = self.faults.iter().any(|fault| !FAULTS.contains(fault));
-        self.nodes > 1 && !changes && !damage && self.c_nodes.is_empty()
+        let corrupts = self.faults.iter().any(|fault| !FAULTS.contains(fault));
+        self.nodes > 1 && !changes && !corrupts && self.c_nodes.is_empty()
     }
 
     /// Restricts faults to a minority, for several times as long as the majority may need to recover.
@@ -457,7 +457,7 @@ impl Plan {
 const SHAPES_END: u64 = 430;
 
 /// Picks the disk corruption faults. Only for plans where replacing one voter still leaves a majority.
-fn damages(mut own: Rng, nodes: usize) -> Vec<Fault> {
+fn corruption_faults(mut own: Rng, nodes: usize) -> Vec<Fault> {
     let mut faults = Vec::new();
     if own.chance(350) {
         faults.push(Fault::BitRot);

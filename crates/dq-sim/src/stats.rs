@@ -51,7 +51,7 @@ impl Stats {
         self.add(ALL, "moments", report.moments);
         if report.nodes == 3 {
             self.add(ALL, "micros of three", report.micros);
-            self.add(ALL, "processor of three", cpu_time);
+            self.add(ALL, "CPU time of three", cpu_time);
         }
         self.add("hashes", report.seed, report.hash);
         for (what, permille) in &report.shares {
@@ -135,7 +135,7 @@ impl Stats {
             elapsed.as_secs(),
             self.get("moments"),
             self.get("comparisons"),
-            self.get("micros of three") / self.get("processor of three").max(1),
+            self.get("micros of three") / self.get("CPU time of three").max(1),
             self.get("failures"),
         );
     }

@@ -1,6 +1,6 @@
 //! For `LD_PRELOAD`: wrappers of SQLite's open functions, which register the VFS at the first call.
 //!
-//! A constructor would be too early. It would initialize SQLite, after which the program's
+//! A constructor would be too early. It would initialize SQLite, after which the application's
 //! `sqlite3_config` fails, and interpreters load SQLite much later.
 
 use crate::{SQLITE_CANTOPEN, settings};
@@ -138,7 +138,7 @@ impl Library {
         }
     }
 
-    /// Registers the VFS once. Returns false if the program must not open anything, because it would
+    /// Registers the VFS once. Returns false if the application must not open anything, because it would
     /// create ordinary files where it expects replicated ones.
     fn is_ready(&self) -> bool {
         static KNOWN: Mutex<Vec<(Library, bool)>> = Mutex::new(Vec::new());

@@ -6,7 +6,7 @@
 //! Every connection runs in WAL mode, with a WAL and a WAL index of its own in memory. A read
 //! transaction pins the latest version. A write transaction also holds the database's write lock,
 //! and the write that completes its commit frame commits the pages to the source. A transaction's
-//! changed pages must therefore fit into the program's memory.
+//! changed pages must therefore fit into the application's memory.
 //!
 //! # Names
 //!

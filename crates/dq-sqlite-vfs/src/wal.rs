@@ -235,7 +235,7 @@ impl Wal {
     }
 }
 
-/// Allocates a page, without aborting the program if that fails.
+/// Allocates a page, without aborting the process if that fails.
 fn new_page() -> Option<Box<[u8; PAGE_SIZE]>> {
     let mut page = Vec::new();
     page.try_reserve_exact(PAGE_SIZE).ok()?;

@@ -58,7 +58,7 @@ fn corrupt_databases_fail_cleanly() {
     for _ in 0..steps {
         node.head = corrupt(&intact, &mut random);
         errors += u64::from(node.head.quick_check(&node.vfs).is_err());
-        let Ok(mut db) = Db::open(&node.vfs, b"damaged", node.head.clone()) else {
+        let Ok(mut db) = Db::open(&node.vfs, b"corrupt", node.head.clone()) else {
             continue;
         };
         for sql in [

@@ -96,7 +96,7 @@ fn request_json(http: &str, request: &str, body: &str) -> Option<Value> {
 fn follow(http: &str, mut done: impl FnMut(Vec<String>) -> bool) {
     let stream = send(http, "GET /events", "", "").expect("it listens");
     for line in BufReader::new(stream).lines() {
-        let line = line.expect("events go on");
+        let line = line.expect("another event");
         if let Some(data) = line.strip_prefix("data: ") {
             let notes: Vec<Value> = serde_json::from_str(data).expect("JSON");
             let text = |note: &Value| note["text"].as_str().expect("a text").to_owned();
@@ -159,12 +159,13 @@ fn acknowledged_notes_survive_a_leader_crash() {
     missing.retain(|note| !all.contains(note));
     assert!(missing.is_empty(), "acknowledged and lost: {missing:?}");
     // Both the existing subscriber and new ones must see the latest notes.
-    while seen.recv_timeout(TIMEOUT).expect("events go on") != all[..100] {}
+    while seen.recv_timeout(TIMEOUT).expect("another event") != all[..100] {}
     for node in &nodes {
         follow(&node.http, |notes| notes == all[..100]);
     }
 
-    let found = request_json(&nodes[0].http, "GET /notes?find=note+0+of+3", "").expect("an answer");
+    let found =
+        request_json(&nodes[0].http, "GET /notes?find=note+0+of+3", "").expect("a response");
     assert_eq!(found[0]["text"], "note 0 of 3");
     let (id, version) = (&found[0]["id"], &found[0]["version"]);
     let change = |text: &str| {
@@ -207,6 +208,6 @@ fn dq_server_joins_and_serves_live_queries() {
     });
     request_json(&nodes[1].http, "POST /notes", r#"{"text": "milk"}"#).expect("written");
     let next = events.and_then(|mut lines| lines.find(is_event));
-    let next = next.expect("events go on");
+    let next = next.expect("another event");
     assert!(next.contains("milk"), "{next}");
 }

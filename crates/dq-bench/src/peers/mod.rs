@@ -18,7 +18,7 @@ use crate::document;
 use crate::measurements::{median, short};
 use product::{Cluster, PRODUCTS, Product, Setup};
 
-/// Rounds, duration, and place of the data.
+/// Rounds, duration, and data directory.
 #[derive(Args)]
 pub(crate) struct Options {
     /// Rounds of each product; an odd number has a median.

@@ -124,7 +124,7 @@ fn shutting_down(error: JoinError) -> Error {
     }
 }
 
-/// State shared between the work and whoever cancels it.
+/// State shared between the work and the caller that cancels it.
 #[derive(Debug, Default)]
 struct Progress {
     state: Mutex<State>,

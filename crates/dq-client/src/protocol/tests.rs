@@ -230,10 +230,10 @@ fn buffer_grows_only_with_received_data() {
 #[test]
 fn buffer_is_reused() {
     let mut protocol = protocol_with(&[]);
-    let answer = encoded(&server(1, &[b'a'; 1000]));
+    let response = encoded(&server(1, &[b'a'; 1000]));
     for _ in 0..1000 {
         protocol.send(&Request::Leader, &mut Vec::new());
-        receive(&mut protocol, &answer);
+        receive(&mut protocol, &response);
         assert!(protocol.reply().expect("valid").is_some());
     }
     let size = protocol.buffer.len();

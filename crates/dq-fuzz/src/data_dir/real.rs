@@ -99,7 +99,7 @@ fn exercise(node: &Node) {
         let mut head = [0; Header::SIZE];
         if let Err(error) = stream.read_exact(&mut head) {
             // The node may exit if it cannot apply its log, but it must not hang.
-            assert_ne!(error.kind(), io::ErrorKind::WouldBlock, "no answer");
+            assert_ne!(error.kind(), io::ErrorKind::WouldBlock, "no response");
             return;
         }
         let header = Header::decode(&head).expect("8 bytes");
@@ -108,6 +108,6 @@ fn exercise(node: &Node) {
         if (&stream).take(size).read_to_end(&mut body).is_err() || body.len() as u64 != size {
             return;
         }
-        Response::decode(&header, &body).expect("answers can be decoded");
+        Response::decode(&header, &body).expect("responses can be decoded");
     }
 }

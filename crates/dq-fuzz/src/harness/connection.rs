@@ -47,7 +47,7 @@ impl Connection {
         }
         let mut at = 0;
         while let Ok(header) = Header::decode(&self.partial[at..]) {
-            let size = usize::try_from(header.body_size()).expect("answers fit in memory");
+            let size = usize::try_from(header.body_size()).expect("responses fit in memory");
             let start = at + Header::SIZE;
             let Some(body) = self.partial.get(start..start + size) else {
                 break;

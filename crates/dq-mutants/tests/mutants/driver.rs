@@ -10,7 +10,7 @@ cases! {
         is_found(mutant, 1, |_| elects_itself().then(|| "it leads".to_owned()));
     };
     new_node_skips_inquiry: AskNoLeader => |mutant| {
-        is_found(mutant, 1, |_| (!asks_its_leader()).then(|| "no question".to_owned()));
+        is_found(mutant, 1, |_| (!asks_its_leader()).then(|| "no request to the leader".to_owned()));
     };
     suspicion_while_the_disk_is_busy: SuspectBeforeDurable => |mutant| {
         is_found(mutant, 1, |_| stands_after_crash(None, false).then(|| "it stands".to_owned()));

@@ -320,7 +320,7 @@ mod tests {
 
     #[test]
     fn colliding_names_get_separate_files() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let directory = StagingDir::create(&dir.path().join("all")).expect("created");
         let first = directory.path_for(b"app").expect("free");
         assert!(first.ends_with("app"));

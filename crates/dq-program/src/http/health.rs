@@ -22,7 +22,7 @@ const METRICS_FRESH: Duration = Duration::from_millis(10);
 /// How long the cluster's status is cached, since it takes a request to every member.
 const REPORT_FRESH: Duration = Duration::from_millis(500);
 
-/// Time that `/readyz?sync` waits for the node to catch up, unless `timeout` is given, and between two looks.
+/// Time that `/readyz?sync` waits for the node to catch up, unless `timeout` is given, and the interval between checks.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 const SYNC_POLL: Duration = Duration::from_millis(20);
 

@@ -157,13 +157,13 @@ impl Options {
             streams: self
                 .http
                 .as_ref()
-                .map_or(0, |_| self.make_room_for_streams()),
+                .map_or(0, |_| self.raise_file_limit_for_streams()),
         })
     }
 
     /// Raises the soft limit on open files as far as the watch streams need, and returns how many of them fit. They
     /// must never take the descriptors that the node needs for its log.
-    fn make_room_for_streams(&self) -> u64 {
+    fn raise_file_limit_for_streams(&self) -> u64 {
         // The node reserves at most half of the limit for itself and HTTP.
         let others = FILES_RESERVED + FILES_MAX;
         let needed = 2 * (others + self.http_streams);

@@ -131,7 +131,7 @@ fn run(runtime: Runtime, ports: Vec<Port>, site: Router, stopping: watch::Receiv
         }
         while let Some(ended) = listening.join_next().await {
             if let Ok(Err(error)) = ended {
-                log::error!("HTTP server has ended: {error}");
+                log::error!("HTTP server stopped: {error}");
             }
         }
     });

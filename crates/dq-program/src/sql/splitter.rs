@@ -264,7 +264,7 @@ mod tests {
         assert_eq!(splitter.next(), None);
         assert!(
             !splitter.is_empty(),
-            "a line within a comment is no command"
+            "a line within a comment is not a command"
         );
         splitter.push(1, "*/");
         assert_eq!(splitter.next(), None);

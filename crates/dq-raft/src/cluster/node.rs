@@ -225,7 +225,7 @@ impl Node {
             seed,
             log_bytes_max: if plan.short_log { 40 } else { 1 << 30 },
         };
-        let driver = Driver::new(options, durable.clone()).expect("a disk is sound");
+        let driver = Driver::new(options, durable.clone()).expect("the disk is intact");
         let mut driver = driver.with_reads(ReadOptions {
             mode,
             lease_found_ms: self.disk.bound_ms,

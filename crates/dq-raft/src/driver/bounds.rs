@@ -81,7 +81,7 @@ impl Driver {
                 bound: HELD_MAX as u64,
             },
             Usage {
-                what: "questions to peers",
+                what: "heartbeats awaiting acknowledgement",
                 held: self.read_index.heartbeats.remembered() as u64,
                 bound: HEARTBEAT_SEQS_MAX as u64,
             },
@@ -97,7 +97,7 @@ impl Driver {
                 bound: self.reads_max as u64,
             },
             Usage {
-                what: "entries given to raft and not taken",
+                what: "entries given to raft-rs and not taken",
                 held: store.staged() as u64,
                 bound: 0,
             },

@@ -205,7 +205,7 @@ impl Driver {
             && self.hung_alone_from() <= self.clock.now();
         if let Some(leadership) = self.leadership.filter(|_| is_needed) {
             ::log::error!(
-                "node {}: disk does not answer, giving up leadership",
+                "node {}: disk is unresponsive, giving up leadership",
                 self.options.id
             );
             self.call(|raw| raw.raft.become_follower(leadership.term, 0));

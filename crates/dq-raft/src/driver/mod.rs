@@ -306,7 +306,7 @@ impl Driver {
         let last = self.raw.raft.raft_log.last_index();
         if result.is_err() || last != first + count - 1 || self.leadership != Some(leadership) {
             ::log::error!(
-                "node {}: raft refused a proposal, stepping down",
+                "node {}: Raft rejected a proposal, stepping down",
                 self.options.id
             );
             self.raw.mut_store().unstage();

@@ -243,7 +243,10 @@ impl Driver {
         for change in now.changes_to(&target) {
             let id = change.node_id;
             if let Err(error) = self.call(|raw| raw.apply_conf_change(&change)) {
-                ::log::error!("node {}: raft refused {change:?}: {error}", self.options.id);
+                ::log::error!(
+                    "node {}: Raft rejected {change:?}: {error}",
+                    self.options.id
+                );
             }
             if self.raw.raft.prs().get(id).is_none() {
                 self.peers.remove(&id);

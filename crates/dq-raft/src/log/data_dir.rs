@@ -189,17 +189,17 @@ impl<D: Disk> DataDir<D> {
         recover(self.disk.clone(), options)
     }
 
-    /// Like [`DataDir::recover`], but calls `look` before changing anything, apart from files that automatic recovery
-    /// sets aside. An error from `look` aborts the recovery.
+    /// Like [`DataDir::recover`], but calls `inspect` before changing anything, apart from files that automatic
+    /// recovery sets aside. An error from `inspect` aborts the recovery.
     ///
     /// # Errors
-    /// A [`RecoverError`], or the error from `look`.
+    /// A [`RecoverError`], or the error from `inspect`.
     pub fn recover_after<T, E: From<RecoverError>>(
         &self,
         options: &RecoverOptions,
-        look: impl FnOnce(&Recovered) -> Result<T, E>,
+        inspect: impl FnOnce(&Recovered) -> Result<T, E>,
     ) -> Result<(Recovered, LogWriter<D>, T), E> {
-        recover_after(self.disk.clone(), options, look)
+        recover_after(self.disk.clone(), options, inspect)
     }
 
     /// Forces a configuration by appending it to the log as if it had been replicated, in the current term and in its

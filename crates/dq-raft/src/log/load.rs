@@ -231,13 +231,13 @@ impl OpenSegments {
             let content = read_open_segment(disk, *counter)?;
             if let OpenContent::Entries { .. } = content {
                 // A segment is synced before the next one is written to, so all earlier ones must be intact.
-                let damaged = segments.iter().find(|(_, earlier)| match earlier {
+                let corrupt = segments.iter().find(|(_, earlier)| match earlier {
                     OpenContent::Nothing => false,
                     OpenContent::Torn => true,
                     OpenContent::Entries { discarded, .. } => *discarded > 0,
                 });
-                if let Some((damaged, _)) = damaged {
-                    let name = format::open_segment_name(*damaged);
+                if let Some((corrupt, _)) = corrupt {
+                    let name = format::open_segment_name(*corrupt);
                     let detail = format!(
                         "{name} is damaged: {} after it has valid entries",
                         format::open_segment_name(*counter)
@@ -245,7 +245,7 @@ impl OpenSegments {
                     return Err(RecoverError::Corrupt {
                         file: name,
                         detail,
-                        suspect: Suspect::OpenFrom(*damaged),
+                        suspect: Suspect::OpenFrom(*corrupt),
                     });
                 }
             }
@@ -264,7 +264,7 @@ impl OpenSegments {
 
 fn read_open_segment<D: Disk>(disk: &D, counter: u64) -> Result<OpenContent, RecoverError> {
     let name = format::open_segment_name(counter);
-    let damaged = |detail: String| RecoverError::Corrupt {
+    let corrupt = |detail: String| RecoverError::Corrupt {
         file: name.clone(),
         detail,
         suspect: Suspect::OpenFrom(counter),
@@ -277,16 +277,16 @@ fn read_open_segment<D: Disk>(disk: &D, counter: u64) -> Result<OpenContent, Rec
         return match content.first_chunk().map(|word| u64::from_le_bytes(*word)) {
             // A torn first write may be missing its first sector, which includes the first batch header.
             Some(0) if torn::lacks_only_format_word(&content, last_byte + 1) => {
-                Err(damaged(format!("{name}: the format version is missing")))
+                Err(corrupt(format!("{name}: the format version is missing")))
             }
             Some(0) | None => Ok(OpenContent::Torn),
-            Some(other) => Err(damaged(format!(
+            Some(other) => Err(corrupt(format!(
                 "{name}: unexpected format version {other}"
             ))),
         };
     };
     if let Some(why) = torn::corruption(&content, end, last_byte + 1) {
-        return Err(damaged(format!(
+        return Err(corrupt(format!(
             "{name}: the batch at byte {end} is damaged{why}"
         )));
     }

@@ -38,19 +38,15 @@ pub(crate) fn analyze_or_quarantine<D: Disk>(
         }) if options.auto_recovery && suspect != Suspect::None => (detail, suspect),
         analysis => return analysis,
     };
-    let damaged = files_to_quarantine(&files, suspect);
-    let is_left = |file: &Listed| {
-        damaged
-            .iter()
-            .all(|damaged| damaged.to_string() != file.name)
-    };
+    let corrupt = files_to_quarantine(&files, suspect);
+    let is_left = |file: &Listed| corrupt.iter().all(|name| name.to_string() != file.name);
     let left: Vec<Listed> = files.iter().filter(|file| is_left(file)).cloned().collect();
     let rest = analyze_files(disk, &left, options)?;
     ::log::error!("setting corrupt segments aside: {detail}");
 
     let mut configuration = identity::configuration(&rest.recovered);
     let mut is_newest = true;
-    for file in damaged.iter().rev() {
+    for file in corrupt.iter().rev() {
         let (found, is_last) = last_configuration(disk, &file.to_string());
         is_newest = is_last && (is_newest || found.is_some());
         configuration = found.or(configuration);
@@ -60,7 +56,7 @@ pub(crate) fn analyze_or_quarantine<D: Disk>(
     if (voters > 2 || voters == 2 && !is_newest) && rest.recovered.lost_log.is_none() {
         lost::store(disk, Some((0, 0)))?;
     }
-    for file in &damaged {
+    for file in &corrupt {
         execute(
             disk,
             &[set_aside(file, options.now_nanos), FileOp::SyncDirectory],
@@ -110,15 +106,15 @@ fn last_configuration<D: Disk>(disk: &D, name: &str) -> (Option<Configuration>, 
 
 /// Returns whether the corrupt batches from `at` on might contain a membership change, judging by their headers and by
 /// whether any payload decodes as a configuration.
-fn may_hide_membership_change(damaged: &[u8], mut at: usize) -> bool {
-    while at < damaged.len() {
-        let mut reader = Reader::at(damaged, (at + CHECKSUMS_SIZE).min(damaged.len()));
+fn may_hide_membership_change(corrupt: &[u8], mut at: usize) -> bool {
+    while at < corrupt.len() {
+        let mut reader = Reader::at(corrupt, (at + CHECKSUMS_SIZE).min(corrupt.len()));
         let entries = decode_batch_header(&mut reader, BATCH_ENTRIES_MAX).unwrap_or_default();
         if entries.is_empty() {
             return true;
         }
         for entry in entries {
-            let data = &damaged[reader.offset()..];
+            let data = &corrupt[reader.offset()..];
             if entry.kind == EntryKind::Change || Configuration::decode(data).is_ok() {
                 return true;
             }

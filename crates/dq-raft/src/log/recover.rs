@@ -59,21 +59,21 @@ pub fn recover<D: Disk>(
     Ok((recovered, writer))
 }
 
-/// Like [`recover`], but calls `look` before changing anything, apart from files that automatic recovery sets aside. An
-/// error from `look` aborts the recovery; otherwise its value is returned too.
+/// Like [`recover`], but calls `inspect` before changing anything, apart from files that automatic recovery sets aside.
+/// An error from `inspect` aborts the recovery; otherwise its value is returned too.
 ///
 /// # Errors
-/// A [`RecoverError`], or the error from `look`.
+/// A [`RecoverError`], or the error from `inspect`.
 pub fn recover_after<D: Disk, T, E: From<RecoverError>>(
     disk: D,
     options: &RecoverOptions,
-    look: impl FnOnce(&Recovered) -> Result<T, E>,
+    inspect: impl FnOnce(&Recovered) -> Result<T, E>,
 ) -> Result<(Recovered, LogWriter<D>, T), E> {
     let analysis = analyze_or_quarantine(&disk, options)?;
-    let looked = look(&analysis.recovered)?;
+    let inspected = inspect(&analysis.recovered)?;
     let analysis = make_durable(&disk, options, analysis)?;
     let (recovered, writer) = repair(disk, options, analysis)?;
-    Ok((recovered, writer, looked))
+    Ok((recovered, writer, inspected))
 }
 
 /// Makes everything that was read durable. From here on the entries count as persisted and the vote as cast, so a power

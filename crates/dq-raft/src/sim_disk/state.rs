@@ -36,7 +36,7 @@ pub(super) struct Inode {
     /// Copy-on-write, shared with forks.
     pub(super) durable: Arc<Vec<u8>>,
     pub(super) current: Arc<Vec<u8>>,
-    pub(super) is_damaged: bool,
+    pub(super) is_corrupt: bool,
     /// Pages whose sync failed. They, and any later writes to them, exist only in `current`.
     pub(super) lost: BTreeSet<usize>,
 }
@@ -149,14 +149,14 @@ impl State {
         let (first, last) = (offset / SECTOR, end.div_ceil(SECTOR));
         let sectors = &content[first * SECTOR..last * SECTOR];
 
-        let places: Vec<(&Arc<str>, &usize)> = self
+        let targets: Vec<(&Arc<str>, &usize)> = self
             .names
             .iter()
             .filter(|(_, inode)| !self.inodes[**inode].durable.is_empty())
             .collect();
         let mut landed_in = String::new();
-        if !places.is_empty() {
-            let (name, inode) = places[below(places.len())];
+        if !targets.is_empty() {
+            let (name, inode) = targets[below(targets.len())];
             let hit = &mut self.inodes[*inode];
             let mut sector = below(hit.durable.len().div_ceil(SECTOR));
             if *inode == file.inode && sector == first {
@@ -168,10 +168,10 @@ impl State {
                 let size = sectors.len().min(content.len() - start);
                 content[start..start + size].copy_from_slice(&sectors[..size]);
             }
-            hit.is_damaged = true;
+            hit.is_corrupt = true;
             landed_in = name.to_string();
         }
-        self.inodes[file.inode].is_damaged = true;
+        self.inodes[file.inode].is_corrupt = true;
         self.misdirected.push(Misdirected {
             meant_for: file.name.clone(),
             landed_in,

@@ -128,6 +128,6 @@ fn unrecoverable_log_is_left_unchanged() {
         }
     }
     let disk = disk_with(&files);
-    recover(disk.clone(), &automatic()).expect_err("its beginning is damaged");
+    recover(disk.clone(), &automatic()).expect_err("its beginning is corrupt");
     assert_eq!(disk.files(), files);
 }

@@ -73,19 +73,19 @@ fn frame_corruption_is_always_detected() {
     let (disk, meta) = published(&data(300), Compression::Lz4);
     let name = format!("snapshot-1-3-{}", meta.timestamp);
     let file = disk.files()[&name].clone();
-    let read_damaged = |file: Vec<u8>| {
+    let read_corrupt = |file: Vec<u8>| {
         let disk = SimDisk::with_files([(name.as_str(), file)]);
         read(&disk, &meta)
     };
     for bit in 4 * 8..file.len() * 8 {
         let mut file = file.clone();
         file[bit / 8] ^= 1 << (bit % 8);
-        assert!(read_damaged(file).is_err(), "bit {bit}");
+        assert!(read_corrupt(file).is_err(), "bit {bit}");
     }
     for size in 4..file.len() {
-        assert!(read_damaged(file[..size].to_vec()).is_err(), "{size} bytes");
+        assert!(read_corrupt(file[..size].to_vec()).is_err(), "{size} bytes");
     }
-    assert!(read_damaged([&file[..], b"x"].concat()).is_err());
+    assert!(read_corrupt([&file[..], b"x"].concat()).is_err());
 }
 
 #[test]

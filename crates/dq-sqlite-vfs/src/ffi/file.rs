@@ -53,7 +53,7 @@ impl State {
             if !codes::is_busy(error.code) {
                 self.caller.api.report(&error);
             }
-            // The rollback may fail to read pages, but the program needs the commit's reason.
+            // The rollback may fail to read pages, but the application needs the commit's reason.
             if !is_consequence {
                 self.last_error.replace(error.message);
             }

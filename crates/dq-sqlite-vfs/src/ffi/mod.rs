@@ -71,7 +71,7 @@ fn install(
     let names = match directory {
         Some(directory) => {
             let resolved = base.full_directory_path(directory)?;
-            // The program may change its working directory.
+            // The application may change its working directory.
             let path = std::path::absolute(directory).unwrap_or_else(|_| directory.to_owned());
             Names::Directory(Directory::new(path, resolved))
         }

@@ -102,7 +102,7 @@ fn failed_upgrade_makes_the_next_transaction_lock_first() {
         "pin upgrade commit"
     );
 
-    // A program that has gone on reading is not retrying.
+    // An application that has continued to read is not retrying.
     run(&db, "BEGIN; SELECT n FROM t");
     run(&other, INCREMENT);
     assert_eq!(code(&db, INCREMENT), 517);

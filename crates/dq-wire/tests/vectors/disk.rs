@@ -74,9 +74,9 @@ fn segments(examples: &mut Examples, one: &Configuration) {
         Ok(Command::Undo { tx_id: 9 })
     );
     let mut out = SEGMENT_HEAD.to_vec();
-    let pieces = [&open[barrier.data.clone()], &open[command.data.clone()]];
-    encode_batch_head(&mut out, &[barrier.header, command.header], pieces);
-    out.extend(pieces.concat());
+    let payloads = [&open[barrier.data.clone()], &open[command.data.clone()]];
+    encode_batch_head(&mut out, &[barrier.header, command.header], payloads);
+    out.extend(payloads.concat());
     assert_eq!(out, open[..batches.offset()]);
 }
 
@@ -120,7 +120,7 @@ fn snapshots_and_commands(examples: &mut Examples) {
     assert_eq!(encode_piece_header(b"test.db", 0, (2, false), [7]), head);
     let command = [head, vec![9; PAGE_SIZE]].concat();
     let Ok(Command::Piece(piece)) = Command::decode(&command) else {
-        panic!("not a piece of a transaction");
+        panic!("not a chunk of a transaction");
     };
     assert_eq!((piece.number, piece.last), (2, false));
     assert_eq!(piece.frames.pages().next(), Some((7, &[9; PAGE_SIZE][..])));

@@ -344,8 +344,8 @@ fn responses_match_the_spec() {
         size: file.data.len() as u64,
     });
     let heads: Vec<_> = heads.collect();
-    let pieces = encode_files(&heads, 1 << 20).unwrap();
-    let pairs = pieces.iter().zip(&list);
+    let chunks = encode_files(&heads, 1 << 20).unwrap();
+    let pairs = chunks.iter().zip(&list);
     let whole: Vec<u8> = pairs.flat_map(|(p, f)| [p, f.data].concat()).collect();
     assert_eq!(whole, examples.0["response-files"]);
     examples.response("files", &Response::Files { list });

@@ -489,7 +489,7 @@ mod tests {
 
     #[test]
     fn schedule_survives_a_panic() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let (data, to) = (dir.path().join("data"), dir.path().join("to"));
         let now = SystemTime::now();
         let newest = Entry {

@@ -132,7 +132,7 @@ impl Bucket {
             let page_keys = options.max_keys.unwrap_or(PAGE_KEYS);
             match offset_after_invalid_key(&error) {
                 Some(_) if page_keys > 1 => options.max_keys = Some(page_keys / 10),
-                // A store that ignores the offset would return the same key for ever.
+                // A store that ignores the offset would return the same key forever.
                 Some(offset) if skipped.as_ref() < Some(&offset) => {
                     (options.max_keys, options.page_token) = (None, None);
                     options.offset = Some(offset.clone());

@@ -76,7 +76,7 @@ enum Identity {
     User(Arc<User>),
 }
 
-/// The sender of a request, and the password file that it is judged by.
+/// The sender of a request, and the password file that it is checked against.
 #[derive(Clone)]
 struct Caller {
     identity: Identity,

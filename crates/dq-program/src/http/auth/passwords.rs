@@ -337,7 +337,7 @@ mod tests {
             let guesses = (0..100).map(|n| format!("{n}:x"));
             assert_eq!(at_once(&passwords, guesses).await, [0, 30, 70]);
             assert_eq!(log_in(&passwords, "plain:süß", HERE).await, Ok(()));
-            // That exception is no way to go on guessing.
+            // That exception does not allow further guesses.
             let guesses = (0..10).map(|n| format!("plain:{n}"));
             assert_eq!(at_once(&passwords, guesses).await, [0, 0, 10]);
             let login = log_in(&passwords, "plain:süß", HERE).await;

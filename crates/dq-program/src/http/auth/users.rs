@@ -231,12 +231,12 @@ impl Users {
             if entry.username.is_empty() || entry.username.contains(':') {
                 bail!("entry {number}: the username is empty or contains a colon");
             }
-            let place = format!("entry {number} (user {:?})", entry.username);
+            let location = format!("entry {number} (user {:?})", entry.username);
             if !names.insert(entry.username.clone()) {
-                bail!("{place}: the user is listed twice");
+                bail!("{location}: the user is listed twice");
             }
             let added = users.add(entry, key, previous);
-            added.map_err(|why| format!("{place}: {why}"))?;
+            added.map_err(|why| format!("{location}: {why}"))?;
         }
         Ok(users)
     }
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_name_the_place_and_no_password() {
+    fn errors_name_the_location_and_no_password() {
         let user = |rest: &str| format!("[{{\"username\": \"a\",\n{rest}}}]");
         let costly = format!(r#""password": "$2b$31$777{}""#, ".".repeat(50));
         for (json, wanted) in [

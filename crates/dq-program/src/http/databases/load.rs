@@ -48,7 +48,7 @@ pub(super) struct TempFile {
 
 impl Databases {
     /// Replaces a database with an SQLite file, or runs an SQL script on it. The session is not restricted, since
-    /// whoever may replace a database may do anything to it.
+    /// a user who may replace a database may do anything to it.
     pub(in crate::http) async fn load(
         &self,
         body: Incoming,

@@ -140,7 +140,7 @@ impl Sql {
             let _held = (end, watches);
             tokio::select! {
                 why = follow(queries, &stream) => {
-                    log::debug!("HTTP: a stream has ended: {why}");
+                    log::debug!("HTTP: stream closed: {why}");
                     // The client may be gone.
                     let _ = stream.out.send(format!(": {why}\n\n").into()).await;
                 }

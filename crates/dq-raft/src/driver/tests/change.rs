@@ -118,7 +118,7 @@ fn leader_removing_itself_leads_until_commit() {
         [done(token, Ok(())), Effect::LeadershipEnded(leadership)]
     );
     bench.pass(2000);
-    assert_eq!(bench.driver.role(), Follower, "it is no voter any more");
+    assert_eq!(bench.driver.role(), Follower, "it is no longer a voter");
 }
 
 #[test]

@@ -18,7 +18,7 @@ fn obstacle(bench: &Bench) -> Option<u64> {
 }
 
 #[test]
-fn dq_follower_gets_old_pieces_without_snapshot() {
+fn dq_follower_gets_old_chunks_without_snapshot() {
     let mut bench = leader();
     let first = bench.driver.term_start().expect("leads");
     assert_eq!(first, 72);
@@ -31,7 +31,7 @@ fn dq_follower_gets_old_pieces_without_snapshot() {
 }
 
 #[test]
-fn c_follower_gets_snapshot_instead_of_pieces() {
+fn c_follower_gets_snapshot_instead_of_chunks() {
     let mut bench = leader();
     assert_eq!(obstacle(&bench), Some(2), "none has answered");
     bench.receive(3, result(2, 0, 72, dq()));
@@ -59,7 +59,7 @@ fn c_follower_gets_snapshot_instead_of_pieces() {
 }
 
 #[test]
-fn reconnected_peer_gets_no_pieces_until_identified() {
+fn reconnected_peer_gets_no_chunks_until_identified() {
     for echo in [None, dq()] {
         let mut bench = leader();
         bench.receive(2, result(2, 0, 72, dq()));
@@ -72,7 +72,7 @@ fn reconnected_peer_gets_no_pieces_until_identified() {
         let chunks = |bench: &mut Bench| {
             bench.pass(60);
             let sent = bench.appends_to(2);
-            assert!(!sent.is_empty(), "heartbeats ask for an answer");
+            assert!(!sent.is_empty(), "heartbeats request a response");
             let entries = sent.iter().flat_map(|append| &append.entries);
             entries.filter(|entry| entry.is_piece()).count()
         };
@@ -84,7 +84,7 @@ fn reconnected_peer_gets_no_pieces_until_identified() {
 }
 
 #[test]
-fn promotion_of_c_node_blocks_pieces() {
+fn promotion_of_c_node_blocks_chunks() {
     let servers = configuration(&[(1, Role::Voter), (2, Role::Spare)]);
     for (echo, expected) in [(None, Some(2)), (dq(), None)] {
         let mut bench = Bench::sole_leader(&servers, &[1; 20]);
@@ -97,7 +97,7 @@ fn promotion_of_c_node_blocks_pieces() {
 }
 
 #[test]
-fn early_release_gets_pieces_only_if_supported() {
+fn early_release_gets_chunks_only_if_supported() {
     for reads in [false, true] {
         let mut bench = leader();
         bench.receive(3, result(2, 0, 72, dq()));

@@ -72,7 +72,7 @@ fn full_disk_causes_transfer_to_voter_with_space() {
     pass(&mut bench, 400, [true, false]);
     assert!(
         leads(&bench),
-        "reads go on here if node 2 does not take over"
+        "reads continue here if node 2 does not take over"
     );
     assert_eq!(pass(&mut bench, LONG, [false, true]), Some(3));
     bench.driver.set_disk_full(false);

@@ -166,7 +166,10 @@ fn votes_count_only_for_current_campaign() {
     };
     bench.receive(2, Message::RequestVoteResult(short));
     let role = bench.driver.role();
-    assert_eq!(role, Candidate, "an old node's answer is the one asked for");
+    assert_eq!(
+        role, Candidate,
+        "an old node's response counts as the requested kind"
+    );
     bench.durable();
     bench.receive(2, Message::RequestVoteResult(short));
     assert_eq!(bench.driver.role(), Leader);

@@ -255,7 +255,7 @@ fn sole_voter_persists_term_before_sending() {
     let mut bench = Bench::new(log(&servers, &[1]));
     assert_eq!(bench.driver.role(), Leader);
     bench.propose(1);
-    assert_eq!(bench.sent(), [], "not in the next piece of work either");
+    assert_eq!(bench.sent(), [], "not in the next batch of work either");
     assert_eq!(bench.persists.len(), 2);
     bench.driver.durable(1);
     bench.take();

@@ -216,7 +216,7 @@ fn silent_follower_behind_snapshot_gets_heartbeats() {
     bench.sent();
     bench.pass(60);
     let heartbeats = bench.appends_to(2);
-    assert!(!heartbeats.is_empty(), "or it would be forgotten for ever");
+    assert!(!heartbeats.is_empty(), "or it would be forgotten forever");
     for _ in 0..3 {
         bench.receive(2, rejected(2, last, 2));
         bench.pass(60);
@@ -267,7 +267,7 @@ fn snapshot_with_progress_never_times_out() {
     let again = seconds(&mut bench, 300, |bench| {
         assert!(bench.driver.snapshot_progress(bench.now, 2));
     });
-    assert_eq!(again, 0, "five minutes are no reason to begin anew");
+    assert_eq!(again, 0, "a slow transfer is not restarted");
     bench.driver.snapshot_sent(2, true);
     assert_eq!(seconds(&mut bench, 25, |_| {}), 0, "it installs");
     bench.acknowledge(2, 22);

@@ -139,7 +139,7 @@ fn newly_identified_dq_peer_gets_numbered_heartbeat() {
     bench.echo(3, 4, 0, 0);
     assert_eq!(bench.driver.read_state(&read_request), Unasked);
     bench.input(Driver::confirm);
-    let seq = stamps(&mut bench, 3).last().expect("a question").seq;
+    let seq = stamps(&mut bench, 3).last().expect("a heartbeat").seq;
     bench.echo(3, 4, seq, 0);
     assert_eq!(bench.driver.read_state(&read_request), Confirmed);
 }
@@ -212,7 +212,7 @@ fn lease_lasts_90_percent_from_send_time() {
     bench.driver.transfer(bench.now, 2).expect("leads");
     assert_eq!(bench.driver.confirmed_until(), 0);
     let released = state_at(&bench, asked + 1);
-    assert_eq!(released, Unasked, "released for good");
+    assert_eq!(released, Unasked, "released permanently");
 }
 
 #[test]

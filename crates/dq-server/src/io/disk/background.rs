@@ -143,8 +143,8 @@ impl Background {
     /// Collects a host report on another thread. The caller waits for it before requesting another.
     pub(crate) fn refresh_host_report(&self) {
         let (host, mailbox) = (Arc::clone(&self.host), self.mailbox.clone());
-        let look = move || mailbox.send(Mail::Host(host.report()));
-        if let Err(error) = threads::spawn("dq-host", &self.mailbox, look) {
+        let report = move || mailbox.send(Mail::Host(host.report()));
+        if let Err(error) = threads::spawn("dq-host", &self.mailbox, report) {
             log::debug!("cannot start a thread for the host report: {error}");
         }
     }

@@ -302,9 +302,9 @@ mod tests {
                     assert!(same == sent, "bit {bit} changes what is sent");
                     harmless += 1;
                 }
-                Err(damage) => {
-                    let named = damage.to_string().contains("snapshot-2-9-1");
-                    assert!(named, "bit {bit}: {damage}");
+                Err(error) => {
+                    let named = error.to_string().contains("snapshot-2-9-1");
+                    assert!(named, "bit {bit}: {error}");
                 }
             }
         }

@@ -88,7 +88,9 @@ impl<D: Disk> Log<D> {
         };
         if std::mem::replace(&mut self.is_full, is_full) != is_full {
             if is_full {
-                log::warn!("the disk is full: reads go on, writes are refused until there is space")
+                log::warn!(
+                    "the disk is full: reads continue, but writes are refused until space is freed"
+                )
             } else {
                 log::warn!("the disk has space again")
             }

@@ -22,8 +22,9 @@ use crate::node::request::read_confirmation::NoReadIndex;
 /// The lower and upper bound for the request timeout.
 const TIMEOUT_MS: (u64, u64) = (100, 3000);
 
-/// The address of the leader, the identity of its cluster, and whether the node still waits for the response. Whoever
-/// clears that flag reports the result, so a late response is never mistaken for the response to the next request.
+/// The address of the leader, the identity of its cluster, and whether the node still waits for the response. The
+/// thread that clears that flag reports the result, so a late response is never mistaken for the response to the next
+/// request.
 type Target = (String, Option<ClusterId>, Arc<AtomicBool>);
 
 /// Sends read index requests to the leader. The node has at most one in flight.

@@ -437,7 +437,7 @@ mod tests {
         let mut fixture = Fixture::new();
         fixture.peers.set_cluster(ClusterId::new([1, 2]));
         fixture.send(0, &address, false);
-        drop(listener.accept().expect("the question"));
+        drop(listener.accept().expect("the request"));
         assert!(!fixture.dialled(0));
     }
 

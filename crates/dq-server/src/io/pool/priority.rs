@@ -107,7 +107,7 @@ mod tests {
         lowered.send(()).expect("a receiver");
         assert_eq!(running.join().expect("no panic"), (before + 10).min(19));
         thread.lower(Priority::Lowest);
-        assert!(!thread.is_lowered(), "it has ended");
+        assert!(!thread.is_lowered(), "it has exited");
         assert_eq!(own_priority(), before);
     }
 }

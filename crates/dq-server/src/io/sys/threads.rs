@@ -78,7 +78,7 @@ mod tests {
     #[test]
     fn thread_panic_stops_the_node() {
         let (mailbox, mail) = Mailbox::detached();
-        let healthy = spawn("dq-sound", &mailbox, || 7).expect("a thread");
+        let healthy = spawn("dq-healthy", &mailbox, || 7).expect("a thread");
         assert_eq!(healthy.join().expect("no panic"), 7);
         let failing = spawn("dq-failing", &mailbox, || panic!("on purpose")).expect("a thread");
         assert!(failing.join().is_err());

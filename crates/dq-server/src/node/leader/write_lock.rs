@@ -548,7 +548,7 @@ mod tests {
         let mut lock = WriteLock::default();
         lock.take_if_free(1);
         lock.queue(100, 2, 0);
-        assert_eq!(lock.busy_deadline(50), None, "a statement is at work");
+        assert_eq!(lock.busy_deadline(50), None, "a statement is running");
         lock.held_since = Some(200);
         lock.queue(220, 3, 0);
         assert_eq!(lock.busy_deadline(50), Some(250));

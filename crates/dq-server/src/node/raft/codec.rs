@@ -109,7 +109,7 @@ mod tests {
         let bytes = chunks.concat();
         for cut in 0..bytes.len() {
             let mut part = BytesMut::from(&bytes[..cut]);
-            assert!(take(&mut part).expect("a prefix is no error").is_none());
+            assert!(take(&mut part).expect("a prefix is not an error").is_none());
         }
         let mut whole = BytesMut::from(&bytes[..]);
         match take(&mut whole) {

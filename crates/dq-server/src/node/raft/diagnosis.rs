@@ -399,7 +399,7 @@ impl Replica {
                 }
                 Some(LivenessChange::Back { seconds }) => {
                     log::info!(
-                        "node {local}: node {id} at {address} answers again, after {seconds} s"
+                        "node {local}: node {id} at {address} is responding again after {seconds} s"
                     );
                 }
                 None => {}

@@ -335,7 +335,11 @@ pub(crate) fn next_change(
     if voters >= voters_wanted
         && let Some(member) = silent(Role::Voter).next()
     {
-        return change(member, Role::Spare, "it does not answer and is replaced");
+        return change(
+            member,
+            Role::Spare,
+            "it is unresponsive and has been replaced",
+        );
     }
     if voters > voters_wanted {
         let candidates = online(Role::Voter).filter(|m| m.id != me);
@@ -362,7 +366,11 @@ pub(crate) fn next_change(
     if standbys >= targets.standbys
         && let Some(member) = silent(Role::Standby).next()
     {
-        return change(member, Role::Spare, "it does not answer and is replaced");
+        return change(
+            member,
+            Role::Spare,
+            "it is unresponsive and has been replaced",
+        );
     }
     if standbys > targets.standbys
         && let Some(member) = worst(online(Role::Standby), members, Role::Standby)

@@ -138,7 +138,7 @@ impl Sessions {
             with_work(clients),
         ));
         let bound = with_largest(|held| held.responses, clients);
-        see(usage("bytes of answers", held.responses, bound));
+        see(usage("bytes of responses", held.responses, bound));
         let bound = with_largest(|held| held.sqlite, clients);
         see(usage(
             "bytes that SQLite holds for clients",
@@ -171,10 +171,7 @@ impl Leader {
             ("requests before the start", self.awaiting_start.len()),
             ("reads to be confirmed", self.unconfirmed.len()),
             ("writers that wait", sum(|head| head.lock.waiting())),
-            (
-                "answers that are not committed",
-                sum(|head| head.awaiting.len()),
-            ),
+            ("responses awaiting commit", sum(|head| head.awaiting.len())),
         ] {
             see(usage(what, held, connections));
         }

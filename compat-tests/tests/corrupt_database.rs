@@ -20,7 +20,7 @@ fn options(id: u64) -> Options {
 
 /// Writes to another database until all current log entries have been compacted away.
 fn write_until_cut(server: &Server) {
-    let pool = pool(server, "sound");
+    let pool = pool(server, "intact");
     pool.run("CREATE TABLE IF NOT EXISTS t (a)");
     testutil::retry(TIMEOUT, || {
         for _ in 0..20 {
@@ -155,6 +155,6 @@ fn corrupt_schema_is_reported_replicated_exported_and_deleted() {
 
     mine.execute(DELETE, ()).expect("deleted");
     mine.run("CREATE TABLE again (a)");
-    let intact = pool(&second, "sound");
+    let intact = pool(&second, "intact");
     assert!(intact.number("SELECT count(*) FROM t") > 0);
 }
