@@ -364,16 +364,12 @@ fn excluded_members_exit_after_the_recovered_node_was_replaced() {
     let new = grow_and_replace(old.remove(0), id);
     old.iter_mut().for_each(Machine::start);
     for machine in &mut old {
-        assert_contains!(
-            machine.refusal(),
-            &new[0].address,
-            "was recovered from this one"
-        );
+        assert_contains!(machine.refusal(), "data/dq-ended: ", &new[0].address);
     }
 }
 
 #[test]
-fn suspended_members_warn_after_the_recovered_node_was_replaced() {
+fn suspended_members_exit_after_the_recovered_node_was_replaced() {
     needs!(Kind::Dq);
     let mut old = three();
     let id = member_at(&old, 0).id;
@@ -382,20 +378,71 @@ fn suspended_members_warn_after_the_recovered_node_was_replaced() {
     survivor.kill();
     // Unlike a suspended machine, a stopped process accepts connections, which makes `recover` refuse.
     recover_alone(&survivor, id).arg("--force").succeeds();
-    let _new = grow_and_replace(survivor, id);
+    let new = grow_and_replace(survivor, id);
     old.iter().for_each(|m| m.signal(Signal::SIGCONT));
-    wait_for(TIMEOUT, "one of them warns", || {
-        let mut logs = old.iter().map(Machine::log);
-        logs.any(|log| log.contains("was recovered from this one"))
-    });
-    // The documented remedy.
+    for machine in &mut old {
+        assert_contains!(machine.refusal(), "data/dq-ended: ", &new[0].address);
+    }
+    assert_eq!(count(&new), 1);
+}
+
+#[test]
+fn excluded_members_do_not_start_beside_a_relocated_recovery() {
+    needs!(Kind::Dq);
+    let mut old = three();
+    let id = member_at(&old, 0).id;
     old.iter_mut().for_each(Machine::kill);
+    let mut survivor = [old.remove(0)];
+    let vacated = std::mem::replace(&mut survivor[0].address, free_address().expect("a port"));
+    recover_alone(&survivor[0], id).succeeds();
+    survivor[0].arguments.clear();
+    survivor[0].start();
+    let _added = join_at(&vacated, &survivor);
     for machine in &mut old {
         machine.start();
-        let log = machine.refusal();
-        let last = log.lines().last().expect("a reason");
-        assert_contains!(last, "was recovered from this one");
+        assert_contains!(machine.refusal(), &vacated, "was recovered from this one");
+        assert!(!machine.dir().join("dq-ended").exists());
     }
+}
+
+#[test]
+fn test_cluster_does_not_speak_for_a_member_that_was_added_again() {
+    needs!(Kind::Dq);
+    let mut healthy = three();
+    let id = member_at(&healthy, 2).id;
+    let mut staging = [healthy.remove(2)];
+    staging[0].kill();
+    retry(TIMEOUT, || cluster(&healthy).remove(id));
+    recover_alone(&staging[0], id).succeeds();
+    let vacated = std::mem::replace(&mut staging[0].address, free_address().expect("a port"));
+    staging[0].arguments.clear();
+    staging[0].start();
+    let arguments = ["--id", &id.to_string(), "--join", &healthy[0].address];
+    healthy.push(Machine::new(&vacated, &arguments));
+    healthy[2].start();
+    wait_for_voters(&healthy);
+    healthy.remove(2).kill();
+    let _added = join_at(&vacated, &staging);
+    wait_for(TIMEOUT, "the cluster meets the test cluster", || {
+        let mut logs = healthy.iter().map(Machine::log);
+        logs.any(|log| log.contains("was recovered from this one"))
+    });
+    for node in 0..2 {
+        healthy[node].kill();
+        healthy[node].start();
+        assert_eq!(count(&healthy), 1);
+    }
+}
+
+/// Adds a new node to a cluster of one, and waits until it has the log.
+fn join_at(address: &str, first: &[Machine]) -> Machine {
+    let mut added = Machine::new(address, &["--join", &first[0].address]);
+    added.start();
+    wait_for(TIMEOUT, "it has the log", || {
+        let members = cluster(first).members_at(address);
+        members.is_ok_and(|members| members.len() == 2)
+    });
+    added
 }
 
 /// Returns `recover` for a stopped machine as the only member.
@@ -517,12 +564,7 @@ fn recovered_member_is_rejected_at_its_old_address() {
     // A new member of the recovered cluster may have that address.
     staging[0].address.clone_from(&new);
     staging[0].start();
-    let mut added = Machine::new(&old, &["--join", &new]);
-    added.start();
-    wait_for(TIMEOUT, "it has the log", || {
-        let members = cluster(staging).members_at(&old);
-        members.is_ok_and(|members| members.len() == 2)
-    });
+    let _added = join_at(&old, staging);
     healthy[0].kill();
     healthy[0].start();
     wait_for(TIMEOUT, "both voters serve", || {

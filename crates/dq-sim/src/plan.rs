@@ -118,7 +118,7 @@ pub struct Plan {
     pub early_log: bool,
     /// Per mille of cluster discovery probes that get no response. As many responses again are delayed.
     pub lost_questions: u64,
-    /// After [`Fault::LeftOut`], the recovered node has a new id by the time the others return.
+    /// After [`Fault::LeftOut`], the recovered node has a new id, so its identity names none of the others' members.
     pub new_id_after_recovery: bool,
 }
 

@@ -13,7 +13,7 @@ use dq_raft::log::identity::{self, ClusterId};
 use dq_raft::log::{recover::analyze, succession};
 use dq_raft::{DataDir, OpenError, RecoverError, RecoverOptions};
 use dq_server::internals::clock;
-use dq_server::internals::plan::{NodeView, objection_to_recovery};
+use dq_server::internals::plan::{NodeView, objection_to_recovery, working_member};
 use dq_server::internals::snapshot;
 use dq_wire::disk::names::LOCK_FILE;
 use dq_wire::{Configuration, Role, Server};
@@ -116,13 +116,17 @@ impl Recover {
             }
         }
         io::stdout().write_all(text.as_bytes())?;
-        if !self.force {
-            self.check_majority_is_lost(&old, ClusterId::read(dir.disk())?, &wanted)?;
-        }
+        let is_working =
+            !self.force && self.probe_old_cluster(&old, ClusterId::read(dir.disk())?, &wanted)?;
         if self.dry_run {
             return Ok(writeln!(io::stdout(), "nothing was changed")?);
         }
-        let (index, term) = succession::replace_members(&dir, &wanted, clock::seed(), &options)
+        let recover = if is_working {
+            succession::fork_cluster
+        } else {
+            succession::replace_members
+        };
+        let (index, term) = recover(&dir, &wanted, clock::seed(), &options)
             .map_err(|error| corrupt(&error, &self.dir))?;
         // A voter without the log would wait for a leader, which needs its vote.
         let next = match wanted.servers.len() {
@@ -136,14 +140,14 @@ impl Recover {
         Ok(())
     }
 
-    /// Refuses addresses that a running cluster still dials, since its nodes would conclude that a recovery has
-    /// replaced them.
-    fn check_majority_is_lost(
+    /// Returns whether the old cluster still has a majority. If so, refuses addresses that it still dials, since its
+    /// nodes would conclude that a recovery has replaced them.
+    fn probe_old_cluster(
         &self,
         old: &Configuration,
         identity: Option<ClusterId>,
         wanted: &Configuration,
-    ) -> Result<()> {
+    ) -> Result<bool> {
         let config = self.tls.client().map_err(|error| {
             format!("{error}: correct the --tls options or DQ_TLS_* variables, which are used to contact the old members")
         })?;
@@ -179,12 +183,11 @@ impl Recover {
                 .filter_map(|one| one.join().ok()?.transpose())
                 .collect()
         });
-        let objection = views.map_or_else(Some, |views| {
-            objection_to_recovery(identity, wanted, &views)
-        });
-        match objection {
-            Some(why) => bail!("{why}; --force recovers anyway (nothing was changed)"),
-            None => Ok(()),
+        let refuse = |why| format!("{why}; --force recovers anyway (nothing was changed)");
+        let views = views.map_err(refuse)?;
+        match objection_to_recovery(identity, wanted, &views) {
+            Some(why) => Err(refuse(why).into()),
+            None => Ok(working_member(identity, &views).is_some()),
         }
     }
 

@@ -11,7 +11,8 @@
 
 use std::fmt::{self, Write as _};
 
-use dq_wire::Configuration;
+use dq_wire::disk::checksum::checksum;
+use dq_wire::{Configuration, Server};
 
 use crate::disk::{self, Disk, DiskError};
 use crate::membership::voters;
@@ -52,17 +53,25 @@ pub const CLUSTER_FILE: &str = "dq-cluster";
 ///
 /// A forced recovery assigns a new id, because the members it leaves out may still be running. The new id keeps the
 /// lineage and increments the recovery counter, so those members can tell that theirs is stale. The recovery mark tells
-/// the same to members that had not yet learned any id.
+/// the same to members that had not yet learned any id. The survivor's fingerprint tells them which of their members
+/// was recovered, even after that node has left the recovered cluster.
 ///
 /// ```text
 /// | 16 bits: "dq" | 48 bits: lineage, 0 if there was no id before the recovery |
-/// | 16 bits: recovery counter, random at first | 16 bits: recovery mark, or else random | 32 random bits |
+/// | 16 bits: recovery counter, random at first | 16 bits: recovery mark, or else random |
+/// | 16 bits: fingerprint of the survivor's id and address, or else random | 16 random bits |
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct ClusterId(pub [u64; 2]);
 
 /// The mark in an id that a recovery produced: "rc".
 const RECOVERED: u64 = 0x7263;
+
+/// Returns 16 bits that stand for a member's id and address. They are stored, so the function must never change.
+fn fingerprint(member: &Server) -> u64 {
+    let bytes = [&member.id.to_le_bytes(), member.address.as_bytes()].concat();
+    u64::from(checksum(&bytes) & 0xffff)
+}
 
 impl fmt::Display for ClusterId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -85,6 +94,19 @@ impl ClusterId {
             lineage,
             count | RECOVERED << 32 | random >> 16 & 0xffff_ffff,
         ])
+    }
+
+    /// Records in the result of [`ClusterId::after_recovery`] which member's directory was recovered.
+    #[must_use]
+    pub fn with_survivor(self, survivor: &Server) -> ClusterId {
+        let [lineage, low] = self.0;
+        ClusterId([lineage, low & !0xffff_0000 | fingerprint(survivor) << 16])
+    }
+
+    /// Returns whether the recovery that produced this id kept `member`'s id and address for its survivor. One in
+    /// 65,536 other members matches too, so this is only evidence in combination with the lineage or a known address.
+    pub fn has_survivor(self, member: &Server) -> bool {
+        self.is_after_recovery() && self.with_survivor(member) == self
     }
 
     /// Returns whether this id descends from `former` through one or more recoveries.
@@ -307,6 +329,25 @@ mod tests {
         assert!(named.is_after_recovery() && second.is_after_recovery());
         let drawn_alike = ClusterId::new([7 << 16, second.0[1]]);
         assert!(!first.is_after_recovery() && !drawn_alike.is_after_recovery());
+    }
+
+    #[test]
+    fn survivor_is_recognised_by_id_and_address() {
+        let server = |id, address: &str| Server {
+            id,
+            address: address.to_owned(),
+            role: Role::Voter,
+        };
+        let survivor = server(1, "10.0.0.1:9000");
+        let former = ClusterId::new([7 << 16, 9]);
+        let recover = |random| ClusterId::after_recovery(Some(former), random);
+        let id = recover(5 << 16).with_survivor(&survivor);
+        assert_eq!(id.to_string(), "647100000000000700017263ee2e0005");
+        assert!(id.succeeds(former) && id.has_survivor(&survivor));
+        assert!(!id.has_survivor(&server(2, "10.0.0.1:9000")));
+        assert!(!id.has_survivor(&server(1, "10.0.0.2:9000")));
+        assert_ne!(id, recover(6 << 16).with_survivor(&survivor));
+        assert!(!former.with_survivor(&survivor).has_survivor(&survivor));
     }
 
     #[test]

@@ -8,8 +8,8 @@
 
 use std::collections::BTreeSet;
 
-use dq_wire::Configuration;
 use dq_wire::disk::names::FileName;
+use dq_wire::{Configuration, Server};
 
 use super::data_dir::DataDir;
 use super::identity::{self, CLUSTER_FILE, ClusterId};
@@ -123,16 +123,55 @@ pub fn replace_members<D: Disk>(
     random: u64,
     options: &RecoverOptions,
 ) -> Result<(u64, u64), RecoverError> {
+    recover(dir, members, random, options, true)
+}
+
+/// Like [`replace_members`], for a directory whose cluster is still working. The new cluster id does not name a
+/// survivor, so that the result cannot be mistaken for that cluster's successor.
+///
+/// # Errors
+/// See [`RecoverError`]. It is safe to retry.
+pub fn fork_cluster<D: Disk>(
+    dir: &DataDir<D>,
+    members: &Configuration,
+    random: u64,
+    options: &RecoverOptions,
+) -> Result<(u64, u64), RecoverError> {
+    recover(dir, members, random, options, false)
+}
+
+/// Returns the new member that continues the directory of node `owner`. C dqlite does not record an owner, and neither
+/// does a directory that has just been recovered. Any member that keeps its id and address then serves as well.
+fn survivor<'a>(
+    owner: Option<u64>,
+    former: &Configuration,
+    members: &'a Configuration,
+) -> Option<&'a Server> {
+    members.servers.iter().min_by_key(|member| {
+        let before = former.server(member.id);
+        let is_new = before.is_none_or(|before| before.address != member.address);
+        (is_new, owner != Some(member.id))
+    })
+}
+
+fn recover<D: Disk>(
+    dir: &DataDir<D>,
+    members: &Configuration,
+    random: u64,
+    options: &RecoverOptions,
+    is_successor: bool,
+) -> Result<(u64, u64), RecoverError> {
     let disk = dir.disk();
     let mut out = left_out(disk)?;
-    let former = identity::configuration(&analyze(disk, options)?.recovered);
-    let former = former.iter().flat_map(|former| &former.servers);
-    out.extend(former.map(|server| server.id));
+    let former = identity::configuration(&analyze(disk, options)?.recovered).unwrap_or_default();
+    let survivor = survivor(identity::read(disk)?, &former, members).filter(|_| is_successor);
+    out.extend(former.servers.iter().map(|server| server.id));
     out.retain(|id| members.server(*id).is_none());
     let lines: String = out.iter().map(|id| format!("{id}\n")).collect();
     disk::replace(disk, LEFT_OUT_FILE, lines.as_bytes())?;
     let entry = dir.force_configuration(members, options)?;
     let cluster = ClusterId::after_recovery(ClusterId::read(disk)?, random);
+    let cluster = survivor.map_or(cluster, |survivor| cluster.with_survivor(survivor));
     cluster.write(disk)?;
     disk::remove_durably(disk, RENEW_FILE)?;
     disk::remove_durably(disk, ENDED_FILE)?;
@@ -171,6 +210,30 @@ mod tests {
         let (out, third) = recover(&[1, 3], 3 << 20);
         assert_eq!(out, BTreeSet::from([2]));
         assert!(third.succeeds(first) && third.succeeds(second));
+    }
+
+    #[test]
+    fn recovery_names_its_survivor_and_fork_does_not() {
+        let disk = SimDisk::new();
+        let dir = DataDir::with_disk(disk.clone()).unwrap();
+        let options = RecoverOptions::default();
+        dir.bootstrap(1, "1", &options).unwrap();
+        let voters = |ids: &[u64]| {
+            configuration(&ids.iter().map(|id| (*id, Role::Voter)).collect::<Vec<_>>())
+        };
+        let named = || {
+            let cluster = ClusterId::read(&disk).unwrap().expect("an id");
+            let mut all = voters(&[1, 2, 3]).servers.into_iter();
+            all.find(|server| cluster.has_survivor(server))
+                .map(|server| server.id)
+        };
+        fork_cluster(&dir, &voters(&[2, 3]), 0, &options).unwrap();
+        assert_eq!(named(), None);
+        replace_members(&dir, &voters(&[1, 2, 3]), 0, &options).unwrap();
+        assert_eq!(named(), Some(2), "the first that was a member");
+        identity::write(&disk, 3).unwrap();
+        replace_members(&dir, &voters(&[1, 2, 3]), 0, &options).unwrap();
+        assert_eq!(named(), Some(3), "the directory's owner");
     }
 
     #[test]

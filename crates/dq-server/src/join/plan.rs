@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use dq_client::{Member, Role};
 use dq_raft::log::identity::ClusterId;
-use dq_wire::Configuration;
+use dq_wire::{Configuration, Server};
 
 /// The node that wants to be a member.
 #[derive(Debug, Clone)]
@@ -45,14 +45,20 @@ impl LocalNode {
         (*known != self.address).then_some(known)
     }
 
+    /// Returns the other members.
+    fn others(&self) -> impl Iterator<Item = &Server> {
+        let servers = self.members.servers.iter();
+        servers.filter(|server| server.id != self.id)
+    }
+
     /// Returns the addresses of the other members.
     pub fn other_members(&self) -> impl Iterator<Item = &String> {
-        let others = self
-            .members
-            .servers
-            .iter()
-            .filter(|server| server.id != self.id);
-        others.map(|server| &server.address)
+        self.others().map(|server| &server.address)
+    }
+
+    /// Returns whether another node has a log of this node's cluster.
+    fn shares_cluster_with(&self, other: &NodeView) -> bool {
+        other.cluster == self.cluster && !other.members.is_empty()
     }
 }
 
@@ -91,6 +97,11 @@ impl NodeView {
     /// Returns whether it knows a member with this id at this address.
     fn has_member(&self, id: u64, address: &str) -> bool {
         (self.members.iter()).any(|member| member.id == id && member.address == address)
+    }
+
+    /// Returns whether its cluster was recovered from the directory of this member.
+    fn has_survivor(&self, member: &Server) -> bool {
+        self.cluster.is_some_and(|id| id.has_survivor(member))
     }
 
     /// Returns whether its log is more up to date than one with this last term and index, so that it knows the members better.
@@ -396,30 +407,26 @@ pub fn meet_asked<E>(
 /// Returns an error if an operator recovered the cluster without `local_node` after it lost its quorum. Raft cannot detect
 /// this, and the excluded members could still form a majority among themselves (split brain).
 ///
-/// Recovering any copy of a directory produces a later identity, so only a current member is believed. `log_end` is the
-/// term and index of this node's last entry.
+/// Recovering any copy of a directory produces a later identity, so only the word of a current member counts. `log_end`
+/// is the term and index of this node's last entry.
 pub fn left_behind(
     local_node: &LocalNode,
     log_end: (u64, u64),
     views: &[NodeView],
 ) -> Option<String> {
-    let is_member = |other: &NodeView| {
-        let address = &other.address;
-        let mut known = local_node.members.servers.iter();
-        let Some(member) =
-            known.find(|server| server.id != local_node.id && server.address == *address)
-        else {
-            return false;
-        };
+    let is_current = |member: &Server| {
         // This node may have missed the member's removal.
         let knows_better = |third: &NodeView| {
             let is_informed = third.leader != 0 || third.is_ahead_of(log_end);
             third.cluster == local_node.cluster
                 && is_informed
-                && !third.has_member(member.id, address)
+                && !third.has_member(member.id, &member.address)
         };
-        // The address may lead to a different node, through a stale DNS name or because the machine has been reused.
-        other.has_member(member.id, address) && !views.iter().any(knows_better)
+        !views.iter().any(knows_better)
+    };
+    let is_member = |other: &NodeView| {
+        let mut members = local_node.others();
+        members.any(|member| speaks_for(local_node, other, member, views) && is_current(member))
     };
     let mut witnesses = views
         .iter()
@@ -433,12 +440,34 @@ pub fn left_behind(
     ))
 }
 
+/// Returns whether `other` is this member, or belongs to the cluster that was recovered from this member's directory.
+/// The latter outlives the survivor, which may have been replaced or be down.
+fn speaks_for(
+    local_node: &LocalNode,
+    other: &NodeView,
+    member: &Server,
+    views: &[NodeView],
+) -> bool {
+    let Server { id, address, .. } = member;
+    // The address may lead to a different node, through a stale DNS name or because the machine has been reused.
+    let is_member = other.address == *address && other.has_member(*id, address);
+    let mut addresses = local_node.other_members();
+    let is_at_member_address =
+        other.lists(&other.address) && addresses.any(|known| *known == other.address);
+    // If the member itself still runs in this cluster, only a copy of its directory was recovered.
+    let still_runs =
+        |view: &NodeView| view.address == *address && local_node.shares_cluster_with(view);
+    let is_successor = other.has_survivor(member) && !views.iter().any(still_runs);
+    is_member || is_at_member_address && is_successor
+}
+
 /// Returns an error if a recovery of this cluster has a node with a new id at a member's address, and no member is running.
 ///
-/// That is either the real cluster, which has replaced the recovered node since, or a copy for testing that has reused
-/// a machine. Nothing tells them apart. So this node does not start, but neither does it stop a cluster that is running.
+/// This is for recoveries that [`left_behind`] does not believe, because their survivor is not a member here. That is
+/// either the real cluster, recovered at another address, or a copy for testing that has reused a machine. Nothing tells
+/// them apart. So this node does not start, but neither does it stop a cluster that is running.
 pub(super) fn maybe_left_behind(local_node: &LocalNode, views: &[NodeView]) -> Option<String> {
-    let is_ours = |view: &NodeView| view.cluster == local_node.cluster && !view.members.is_empty();
+    let is_ours = |view: &NodeView| local_node.shares_cluster_with(view);
     if local_node.is_catching_up || views.iter().any(is_ours) {
         return None;
     }
@@ -447,9 +476,8 @@ pub(super) fn maybe_left_behind(local_node: &LocalNode, views: &[NodeView]) -> O
         None => theirs.is_after_recovery(),
     };
     let is_replacement = |view: &NodeView| {
-        let mut known = local_node.members.servers.iter();
-        let member =
-            known.find(|server| server.id != local_node.id && server.address == view.address);
+        let mut known = local_node.others();
+        let member = known.find(|server| server.address == view.address);
         view.lists(&view.address)
             && member.is_some_and(|member| !view.has_member(member.id, &view.address))
     };
@@ -474,18 +502,13 @@ fn has_later_identity(local_node: &LocalNode, other: &NodeView) -> bool {
         return false;
     };
     // The identity alone does not show which cluster was recovered, if that cluster had none or the node did not know
-    // it yet. A shared member has to show it, and there must be a leader, because a lagging member has an outdated
-    // list.
-    let may_be_ours = theirs.is_after_recovery() && other.leader != 0 && {
-        let mut members = other
-            .members
-            .iter()
-            .filter(|member| member.id != local_node.id);
-        members.any(|member| {
-            let known = local_node.members.server(member.id);
-            known.is_some_and(|known| known.address == member.address)
-        })
+    // it yet. A shared member or the survivor has to show it, and there must be a leader, because a lagging member has
+    // an outdated list.
+    let is_shared = |member: &Server| {
+        other.has_member(member.id, &member.address) || other.has_survivor(member)
     };
+    let may_be_ours =
+        theirs.is_after_recovery() && other.leader != 0 && local_node.others().any(is_shared);
     match local_node.cluster {
         Some(ours) if theirs.is_first_after_recovery() && !ours.is_first_after_recovery() => {
             may_be_ours
@@ -538,10 +561,7 @@ pub fn objection_to_recovery(
     wanted: &Configuration,
     views: &[NodeView],
 ) -> Option<String> {
-    let ours = views
-        .iter()
-        .filter(|view| meet(cluster, view.cluster) != Meeting::Foreign);
-    let working = with_majority(ours)?;
+    let working = working_member(cluster, views)?;
     let is_wanted = |member: &&Member| {
         wanted
             .servers
@@ -552,6 +572,15 @@ pub fn objection_to_recovery(
         working,
         working.members.iter().find(is_wanted)?,
     ))
+}
+
+/// Returns the best-informed node of this `cluster`, if the cluster has a leader or enough voters to elect one. A
+/// recovery then creates a separate cluster, not a successor.
+pub fn working_member(cluster: Option<ClusterId>, views: &[NodeView]) -> Option<&NodeView> {
+    let ours = views
+        .iter()
+        .filter(|view| meet(cluster, view.cluster) != Meeting::Foreign);
+    with_majority(ours)
 }
 
 /// Returns an error if a recovered node has moved to an address that `recover` would have refused.
