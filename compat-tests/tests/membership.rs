@@ -215,7 +215,7 @@ fn peers_alias_of_own_address_is_reported() {
     let address = peer.replace("127.0.0.1", "localhost");
     let mut machine = Machine::new(&address, &["--peers", &peer]);
     machine.start();
-    machine.waits_for(&format!("--address {address} is none of --peers {peer}"));
+    machine.waits_for(&format!("--address {address} is not in --peers {peer}"));
 }
 
 #[test]
@@ -657,7 +657,7 @@ fn sole_voter_copy_waits_for_its_original() {
     copy.start();
     copy.waits_for("has moved from");
     machines[0].start();
-    assert_contains!(copy.refusal(), "runs at", "a copy");
+    assert_contains!(copy.refusal(), "is already running at", "a copy");
     machines[0].kill();
     let paused = TcpListener::bind(&machines[0].address).expect("it is free");
     copy.start();

@@ -153,7 +153,7 @@ fn a_node_that_fails_logs_its_last_events_as_json() {
         .expect("valid JSON");
     assert_eq!(valid, [1], "{log}");
     let last = events.last().expect("some");
-    assert_contains!(last, r#""level":"error""#, "is that of the member");
+    assert_contains!(last, r#""level":"error""#, "belongs to the member");
 }
 
 /// Runs `dq-server` with these arguments, and returns its output.

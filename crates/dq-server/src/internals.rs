@@ -29,6 +29,7 @@ pub mod node {
     pub use crate::node::request::read_confirmation as reads;
     pub use crate::node::sessions::connection as session;
     pub use crate::node::{
-        IncomingSnapshotError, Input, Output, Polled, ProbeResponse, ReceivedSnapshot, Replica,
+        BootstrapError, IncomingSnapshotError, Input, Output, Polled, ProbeResponse,
+        ReceivedSnapshot, Replica,
     };
 }

@@ -123,9 +123,9 @@ impl NodeBuilder {
             // other.
             let mut prepared = self.prepare()?;
             let (candidate, given) = (&prepared.candidate, self.search.addresses());
-            let checked =
-                join::check_before_start(candidate, given, self.peer_client(), &self.peer_dialer());
-            if checked.map_err(StartError::Foreign)? {
+            let (client, dialer) = (self.peer_client(), self.peer_dialer());
+            let is_old_copy = join::check_before_start(candidate, given, client, &dialer)?;
+            if is_old_copy {
                 prepared.machine.mark_as_old_copy();
                 prepared.candidate.is_catching_up = true;
             }

@@ -18,7 +18,7 @@ use crate::metrics::Metrics;
 use crate::node::databases::apply::Databases;
 use crate::node::request::read_confirmation::ReadId;
 use crate::node::sessions::connection::ConnId;
-use crate::node::{Input, Membership, ReceivedSnapshot, Status};
+use crate::node::{BootstrapError, Input, Membership, ReceivedSnapshot, Status};
 use crate::reader::invalidation::{Bell, WatchId, Watched};
 use crate::reader::registry::ConfirmationSender;
 use crate::reader::shared::{Database, ReaderPin};
@@ -85,7 +85,7 @@ pub enum Mail {
     /// Set how long writers wait for another connection's transaction, in milliseconds.
     BusyTimeout(u64),
     /// Bootstrap a cluster, since there is none to join. If that is refused, the reply gives the reason.
-    Begin(Sender<Result<(), String>>),
+    Begin(Sender<Result<(), BootstrapError>>),
     /// Set the identity of this node's cluster.
     Cluster(ClusterId),
     /// Reply with this node's current view of its cluster.

@@ -17,6 +17,7 @@
 #[doc(hidden)]
 pub mod plan;
 mod probe;
+mod waiting;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, ToSocketAddrs};
@@ -37,6 +38,7 @@ use crate::io::sys::threads;
 use plan::{LocalNode, NodeView, Step, next_step};
 pub(crate) use probe::check_before_start;
 use probe::{Probe, TIMEOUT};
+use waiting::Waiting;
 
 /// The interval between rounds of probes.
 const ROUND: Duration = Duration::from_secs(1);
@@ -205,7 +207,7 @@ impl Joiner {
             if self.searches {
                 match self.round() {
                     Ok(done) => self.searches = !done,
-                    Err(why) => self.log_reason(why),
+                    Err(why) => self.log_reason(why.to_string()),
                 }
             }
             let next = if self.searches {
@@ -228,9 +230,8 @@ impl Joiner {
         }
     }
 
-    /// Probes all nodes once and takes one step. Returns true when there is nothing left to do. An error is the reason
-    /// why the node has to wait.
-    fn round(&mut self) -> Result<bool, String> {
+    /// Probes all nodes once and takes one step. Returns true when there is nothing left to do.
+    fn round(&mut self) -> Result<bool, Waiting> {
         let peers = self.peers.iter().flatten();
         let asked: BTreeSet<&str> = self
             .targets
@@ -276,24 +277,17 @@ impl Joiner {
             return Ok(true);
         }
         if !silent.is_empty() {
-            let here = loopback_name(&self.local_node.address).map(|ip| {
-                format!(
-                    "; {} is {ip} here, a loopback address that no other machine reaches: correct /etc/hosts, or give \
-                     --address the address of this machine",
-                    self.local_node.address
-                )
+            let own = &self.local_node.address;
+            return Err(Waiting::NoResponse {
+                addresses: silent.into_iter().map(str::to_owned).collect(),
+                loopback: loopback_name(own).map(|ip| (own.clone(), ip)),
             });
-            return Err(format!(
-                "waits for {}: no answer from there{}",
-                silent.join(", "),
-                here.unwrap_or_default()
-            ));
         }
         self.check_may_bootstrap(&asked)?;
         if self.peers.as_ref().is_some_and(|peers| peers.is_empty()) {
             thread::sleep(BOOTSTRAP_DELAY.saturating_sub(self.began.elapsed()));
         }
-        self.begin()
+        self.bootstrap().map(|()| true)
     }
 
     /// Returns an error if a name in `--peers` resolves to several nodes. The nodes could then neither agree on which
@@ -315,20 +309,20 @@ impl Joiner {
             endpoints.len() > 1 && (!self.is_peer || processes().len() > 1)
         })?;
         Some(format!(
-            "--peers {name} stands for several addresses: list each node by its own --address; a name for all nodes \
-             works with --join, once there is a cluster"
+            "--peers {name} resolves to several addresses: list each node by its own --address. A name for all nodes \
+             works with --join, once the cluster exists"
         ))
     }
 
     /// Checks whether this node should bootstrap the cluster, given that none of the probed nodes has one.
-    fn check_may_bootstrap(&self, asked: &[&str]) -> Result<(), String> {
+    fn check_may_bootstrap(&self, asked: &[&str]) -> Result<(), Waiting> {
+        let address = self.local_node.address.clone();
         let Some(peers) = &self.peers else {
-            let address = &self.local_node.address;
             return Err(match asked {
-                [] => format!(
-                    "--join {address} is this node: name a member, or leave it out to begin a cluster"
-                ),
-                _ => format!("{} has no cluster yet: waits for one", asked.join(", ")),
+                [] => Waiting::JoinsItself { address },
+                _ => Waiting::NoCluster {
+                    addresses: asked.iter().copied().map(str::to_owned).collect(),
+                },
             });
         };
         // If this node is not in the list, all nodes only compare the same addresses if each is listed under its
@@ -337,28 +331,21 @@ impl Joiner {
             let status = self.probe.status(peer);
             status.is_some_and(|status| status.report.address.is_none_or(|own| own == *peer))
         };
-        if !plan::begins(&self.local_node.address, peers)
-            || !self.is_peer && !peers.iter().all(is_own_address)
-        {
+        if !plan::begins(&address, peers) || !self.is_peer && !peers.iter().all(is_own_address) {
             return Err(if self.is_peer {
-                "waits for the first of the peers to begin the cluster".to_owned()
+                Waiting::NotFirstPeer
             } else {
-                format!(
-                    "--address {} is none of --peers {}: waits for them to begin a cluster; if it is one of them, write \
-                 it in the same way",
-                    self.local_node.address,
-                    peers.join(",")
-                )
+                let peers = peers.clone();
+                Waiting::NotAPeer { address, peers }
             });
         }
         Ok(())
     }
 
     /// Takes the next step towards joining the cluster with these members.
-    fn approach(&self, members: Vec<Member>) -> Result<bool, String> {
+    fn approach(&self, members: Vec<Member>) -> Result<bool, Waiting> {
         let cluster = self.probe.cluster(members);
-        let text = |error: dq_client::Error| error.to_string();
-        let found = probe::find(&cluster).map_err(text)?;
+        let found = probe::find(&cluster)?;
         let LocalNode { id, address, .. } = &self.local_node;
         let has_waited = self.began.elapsed() >= LINGER;
         match next_step(&self.local_node, &found, has_waited, |address| {
@@ -370,18 +357,18 @@ impl Joiner {
                 }
                 return Ok(true);
             }
-            Step::Add => cluster.add(*id, address, Role::Spare).map_err(text)?,
+            Step::Add => cluster.add(*id, address, Role::Spare)?,
             Step::Replace { former } => {
-                log::info!("node {id}: takes the place of node {former}, which had its address");
-                cluster.remove(former).map_err(text)?;
-                cluster.add(*id, address, Role::Spare).map_err(text)?;
+                log::info!("node {id}: replacing node {former}, which had the same address");
+                cluster.remove(former)?;
+                cluster.add(*id, address, Role::Spare)?;
             }
             Step::Move => {
-                cluster.change_address(*id, address).map_err(text)?;
-                log::info!("node {id}: the cluster knows its new address {address}");
+                cluster.change_address(*id, address)?;
+                log::info!("node {id}: the cluster has recorded its new address {address}");
                 return Ok(false);
             }
-            Step::Wait(why) => return Err(why),
+            Step::Wait(why) => return Err(Waiting::Plan(why)),
             Step::Refuse(why) => {
                 self.mailbox.send(Mail::Refused(why));
                 return Ok(true);
@@ -391,16 +378,15 @@ impl Joiner {
         Ok(false)
     }
 
-    fn begin(&self) -> Result<bool, String> {
+    /// Asks the event loop to bootstrap a cluster.
+    fn bootstrap(&self) -> Result<(), Waiting> {
         self.founding.begin();
         let response = self.mailbox.ask(Mail::Begin);
-        let begun = response
-            .recv_timeout(Duration::from_secs(30))
-            .unwrap_or_else(|_| Err("the node does not answer".to_owned()));
-        if begun.is_err() {
-            self.founding.end();
-        }
-        begun.map(|()| true)
+        let result = match response.recv_timeout(Duration::from_secs(30)) {
+            Ok(result) => result.map_err(Waiting::Bootstrap),
+            Err(_) => Err(Waiting::EventLoopBusy),
+        };
+        result.inspect_err(|_| self.founding.end())
     }
 
     /// Checks whether this node is still in the right cluster, after it encountered the node at `address`.

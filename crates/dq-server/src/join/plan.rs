@@ -32,7 +32,7 @@ impl LocalNode {
         !self.is_catching_up && ids.eq([self.id])
     }
 
-    /// Returns whether this node leads without anybody's vote, although it has other members.
+    /// Returns whether this node leads without any other node's vote, although it has other members.
     fn is_sole_voter_of_several(&self) -> bool {
         let servers = &self.members.servers;
         let voters = servers.iter().filter(|server| server.role == Role::Voter);
@@ -113,7 +113,9 @@ impl NodeView {
 /// Who responds at an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Responder {
-    Nobody,
+    /// No node responds.
+    Unreachable,
+    /// This very process.
     ThisNode,
     /// Another process with this node's id, or one that does not report its id.
     AnotherNode,
@@ -170,7 +172,7 @@ pub fn next_step(
         && ours.succeeds(theirs)
     {
         return Step::Wait(format!(
-            "{} still run in the cluster from before the recovery of this one: stop them, or start them in empty \
+            "the cluster from before the recovery is still running, with {}: stop those nodes, or start them in empty \
              directories",
             list(&found.members)
         ));
@@ -192,7 +194,8 @@ pub fn next_step(
     if here == Responder::AnotherId && neighbour.is_some_and(|member| member.id == *id) {
         // DNS can lag after a restart with new IP addresses, which is no reason for a member to stop.
         return Step::Wait(format!(
-            "{address} leads to another node, so the members cannot reach this one: if that lasts, correct the name"
+            "{address} reaches a different node, so the other members cannot connect to this one: if this persists, \
+             correct the DNS record"
         ));
     }
     if matches!(here, Responder::AnotherNode | Responder::AnotherId) {
@@ -217,15 +220,15 @@ pub fn next_step(
     }
     if has_log && !local_node.rejoin {
         return Step::Wait(format!(
-            "node {id} was removed from the cluster: it stays out until it is started with --rejoin, or in an empty \
+            "node {id} was removed from the cluster: to add it again, start it with --rejoin, or in an empty \
              directory"
         ));
     }
     match neighbour {
         // The member may be running and merely unreachable from this node.
-        Some(member) if here == Responder::Nobody && !has_waited => Step::Wait(format!(
-            "{address} is the address of member {}, and no node answers there, this one included: takes its place in a \
-             moment",
+        Some(member) if here == Responder::Unreachable && !has_waited => Step::Wait(format!(
+            "{address} is the address of member {}, but no node responds there, not even this one. Unless that \
+             changes in the next few seconds, this node will replace that member",
             member.id
         )),
         // The cluster has never seen this node's id, so it will not expect it to have the entries that the old member
@@ -239,11 +242,11 @@ pub fn next_step(
 fn occupied(address: &str, neighbour: Option<&Member>) -> String {
     match neighbour {
         Some(Member { id, .. }) => format!(
-            "{address} is the address of member {id}, which runs there: give this node an --address of its own; to \
-             replace member {id}, stop it first"
+            "{address} is in use by member {id}: give this node a different --address. To replace member {id}, stop \
+             it first"
         ),
         None => format!(
-            "another node runs at {address}: give this node an --address of its own, or stop the other one"
+            "another node is running at {address}: give this node a different --address, or stop the other one"
         ),
     }
 }
@@ -254,12 +257,12 @@ fn elsewhere(local_node: &LocalNode, former: &str, there: Responder) -> Step {
     let has_log = !local_node.members.servers.is_empty();
     match (has_log, there) {
         (false, Responder::AnotherNode) => Step::Refuse(format!(
-            "id {id} is that of the member at {former}, which runs: give this node another --id, or none, and one is \
-             drawn"
+            "id {id} belongs to the member at {former}, which is running: give this node a different --id, or omit \
+             --id to get a random one"
         )),
         (false, _) => Step::Refuse(format!(
-            "id {id} is that of the member at {former}, which does not answer: give this node another --id; if it \
-             takes that member's place, remove the member first"
+            "id {id} belongs to the member at {former}, which does not respond: give this node a different --id. To \
+             replace that member, remove it first"
         )),
         (true, Responder::AnotherNode) => Step::Refuse(copied(id, former)),
         (true, _) => Step::Move,
@@ -268,8 +271,8 @@ fn elsewhere(local_node: &LocalNode, former: &str, there: Responder) -> Step {
 
 fn copied(id: u64, address: &str) -> String {
     format!(
-        "node {id} runs at {address} already, and this directory is a copy of its own: stop that node, or start this \
-         one in an empty directory without --id"
+        "node {id} is already running at {address}, and this directory is a copy of that node's: stop that node, or \
+         start this one in an empty directory without --id"
     )
 }
 
@@ -346,7 +349,8 @@ pub fn verdict(
     }
     match (local_node.moved_from(), find(Responder::Stalled)) {
         (Some(former), _) if !has_waited => Verdict::Wait(format!(
-            "has moved from {former}: waits a moment in case this is a copy, and the original starts there"
+            "has moved from {former}: waiting a few seconds, in case this directory is a copy and the original starts \
+             there"
         )),
         (_, Some((address, _))) => Verdict::Refuse(format!(
             "{address}, the other address of node {}, accepts connections but does not respond, so this directory may \
@@ -433,8 +437,8 @@ pub fn left_behind(
         .filter(|other| !local_node.is_catching_up && is_member(other));
     let witness = witnesses.find(|other| has_later_identity(local_node, other))?;
     Some(format!(
-        "the cluster was recovered, and goes on without the data in this directory, as {}: move the directory aside, and \
-         start node {} in an empty one; if that recovery was a mistake, stop those nodes and delete this file",
+        "the cluster was recovered without this node, and now consists of {}: move this directory aside, and start \
+         node {} in an empty one. If the recovery was a mistake, stop those nodes and delete this file",
         list(&witness.members),
         local_node.id
     ))
@@ -544,9 +548,10 @@ pub fn claimed(local_node: &LocalNode, is_empty: bool, found: &Found) -> Option<
     let is_mistaken = replaces || listed.role == Role::Spare && !is_empty;
     (local_node.is_alone() && !others.is_empty() && !is_mistaken).then(|| {
         format!(
-            "{others} have {} as member {id} of their cluster, and this directory has another one, or an old copy. If it \
-             has no databases, start the node again, and it joins them. Otherwise export them if they are needed, and \
-             start it in an empty directory; or remove member {id} there, and delete this file",
+            "the cluster of {others} lists {} as member {id}, but this directory holds a different cluster or an old \
+             copy. If it has no databases, restart the node to join that cluster. Otherwise, export the databases \
+             that you need and start the node in an empty directory, or remove member {id} from that cluster and \
+             delete this file",
             local_node.address,
             id = listed.id
         )
@@ -595,7 +600,7 @@ fn objection_to_move(local_node: &LocalNode, views: &[NodeView]) -> Option<Strin
         |member: &&Member| member.id == local_node.id && member.address == local_node.address;
     let why = still_dialled(working, working.members.iter().find(is_us)?);
     Some(format!(
-        "this directory was recovered, and has the address {recovered_at}; {why}"
+        "this directory was recovered with the address {recovered_at}, but {why}"
     ))
 }
 
@@ -623,8 +628,9 @@ fn with_majority<'a>(nodes: impl Iterator<Item = &'a NodeView>) -> Option<&'a No
 
 fn still_dialled(working: &NodeView, Member { id, address, .. }: &Member) -> String {
     format!(
-        "the cluster at {} still has a majority (or had one seconds ago), and lists {address} as member {id}; its nodes would stop for good: use another \
-         address, or run `dq-server member remove {id}` there first",
+        "the cluster at {} still has a majority (or had one seconds ago) and lists {address} as member {id}, so its \
+         nodes would shut down permanently: use a different address, or run `dq-server member remove {id}` there \
+         first",
         working.address
     )
 }
@@ -679,14 +685,14 @@ fn foreign(local_node: &LocalNode, found: &Found) -> Option<String> {
         .filter(|_| local_node.is_alone())
     else {
         return Some(format!(
-            "{} belong to another cluster than this node: if they should belong to this one, start them in empty \
+            "found a different cluster, with {}: if those nodes should be in this node's cluster, start them in empty \
              directories",
             list(&found.members)
         ));
     };
     Some(format!(
-        "this directory has a cluster of its own (node {} at {}) and does not join another: start this node in an \
-         empty directory, or without --join",
+        "this directory has a cluster of its own (node {} at {}) and cannot join another: start this node in an empty \
+         directory, or without --join",
         alone.id, alone.address
     ))
 }
@@ -699,8 +705,8 @@ fn unreachable(local_node: &LocalNode, found: &Found) -> Option<String> {
         .find(|member| is_loopback(&member.address) == Some(false))?;
     (is_loopback(&local_node.address) == Some(true)).then(|| {
         format!(
-            "{} is a loopback address, and the member at {} cannot reach it: give --address the address of this \
-             machine",
+            "{} is a loopback address, and the member at {} cannot reach it: set --address to this machine's network \
+             address",
             local_node.address, elsewhere.address
         )
     })

@@ -10,6 +10,7 @@ use dq_raft::log::identity::ClusterId;
 
 use super::plan::{self, Found, NodeView, Responder, Verdict};
 use super::{Candidate, LINGER};
+use crate::StartError;
 use crate::io::net::dial::Dial;
 use crate::io::sys::threads;
 
@@ -74,18 +75,18 @@ impl Probe {
     /// Returns who responds at an address.
     pub(super) fn at(&self, address: &str) -> Responder {
         self.status(address)
-            .map_or(Responder::Nobody, |status| self.identify(&status))
+            .map_or(Responder::Unreachable, |status| self.identify(&status))
     }
 
     /// Like [`Probe::at`], but distinguishes an unresponsive process from an unreachable address.
     fn at_or_stalled(&self, address: &str, dialer: &dyn Dial) -> Responder {
         if dialer.dial(address, TIMEOUT).is_err() {
-            return Responder::Nobody;
+            return Responder::Unreachable;
         }
         match self.quick().status_at(address) {
             Ok(status) => self.identify(&status.unwrap_or_default()),
             Err(error) if error.kind() == ErrorKind::Timeout => Responder::Stalled,
-            Err(_) => Responder::Nobody,
+            Err(_) => Responder::Unreachable,
         }
     }
 
@@ -162,7 +163,7 @@ pub(crate) fn check_before_start<'a>(
     given: impl Iterator<Item = &'a String>,
     client: Config,
     dialer: &Arc<dyn Dial>,
-) -> Result<bool, String> {
+) -> Result<bool, StartError> {
     let (probe, local_node) = (Probe::new(client, node), node.describe(false));
     let earlier: Vec<&String> = given.chain(&node.earlier_addresses).collect();
     let asked = plan::addresses_to_hear(&local_node, earlier.into_iter());
@@ -188,8 +189,8 @@ pub(crate) fn check_before_start<'a>(
         match plan::verdict(&local_node, node.log_end, &views, &responses, has_waited) {
             Verdict::Start => return Ok(false),
             Verdict::CatchUp => return Ok(true),
-            Verdict::Refuse(why) => return Err(why),
-            Verdict::End(why) => return Err(node.end(&why)),
+            Verdict::Refuse(why) => return Err(StartError::Foreign(why)),
+            Verdict::End(why) => return Err(StartError::Foreign(node.end(&why))),
             Verdict::Wait(why) => {
                 if !std::mem::replace(&mut is_logged, true) {
                     log::info!("node {}: {why}", local_node.id);

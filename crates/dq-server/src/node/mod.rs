@@ -46,6 +46,7 @@ use databases::DatabaseRegistry;
 pub use interface::{Input, Output, Status};
 use leader::election::Leadership;
 use raft::Raft;
+pub use raft::cluster_identity::BootstrapError;
 pub(crate) use raft::cluster_identity::Membership;
 pub use raft::inbound::{IncomingSnapshotError, ReceivedSnapshot};
 use raft::membership::Members;

@@ -194,12 +194,12 @@ impl World {
     fn responder_at(&self, node: usize, address: &str) -> Responder {
         match self.node_at(address) {
             Some(there) if there == node => Responder::ThisNode,
-            Some(there) if !self.is_reachable(node, there) => Responder::Nobody,
+            Some(there) if !self.is_reachable(node, there) => Responder::Unreachable,
             Some(there) if self.nodes[there].local_node.id != self.nodes[node].local_node.id => {
                 Responder::AnotherId
             }
             Some(_) => Responder::AnotherNode,
-            None => Responder::Nobody,
+            None => Responder::Unreachable,
         }
     }
 

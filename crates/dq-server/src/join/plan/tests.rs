@@ -68,7 +68,7 @@ fn step(local_node: &LocalNode, found: &Found, others: &[&str]) -> Step {
     next_step(local_node, found, false, |address| match address {
         _ if others.contains(&address) => Responder::AnotherNode,
         _ if address == local_node.address => Responder::ThisNode,
-        _ => Responder::Nobody,
+        _ => Responder::Unreachable,
     })
 }
 
@@ -87,7 +87,7 @@ fn new_id_at_member_address_replaces_it() {
     let new = local_node(77, B, &[]);
     assert_eq!(step(&new, &cluster, &[A]), Step::Replace { former: 2 });
     // Behind some routers a node cannot reach its own address. The member may be running, so it gets time to show that.
-    let step = |has_waited| next_step(&new, &cluster, has_waited, |_| Responder::Nobody);
+    let step = |has_waited| next_step(&new, &cluster, has_waited, |_| Responder::Unreachable);
     assert!(matches!(step(false), Step::Wait(_)));
     assert_eq!(step(true), Step::Replace { former: 2 });
 }
@@ -105,7 +105,7 @@ fn occupied_address_is_refused_after_grace_period() {
             |has_waited| next_step(local_node, &cluster, has_waited, |_| Responder::AnotherNode);
         assert!(matches!(step(false), Step::Wait(_)));
         let Step::Refuse(why) = step(true) else {
-            panic!("{local_node:?} goes on");
+            panic!("{local_node:?} is not refused");
         };
         for part in [B, "member 2", "--address", "stop it first"] {
             assert!(why.contains(part), "{part}: {why}");
@@ -271,14 +271,18 @@ fn sole_voter_checks_for_its_original() {
         decide(Responder::AnotherNode, false),
         Verdict::Refuse(_)
     ));
-    for there in [Responder::Nobody, Responder::AnotherId, Responder::Stalled] {
+    for there in [
+        Responder::Unreachable,
+        Responder::AnotherId,
+        Responder::Stalled,
+    ] {
         assert!(matches!(decide(there, false), Verdict::Wait(_)));
     }
     assert!(matches!(
         decide(Responder::Stalled, true),
         Verdict::Refuse(_)
     ));
-    assert_eq!(decide(Responder::Nobody, true), Verdict::Start);
+    assert_eq!(decide(Responder::Unreachable, true), Verdict::Start);
     assert_eq!(decide(Responder::AnotherId, true), Verdict::Start);
     assert!(
         addresses_of_original(&local_node(1, C, &[(1, A)]), &[]).is_empty(),

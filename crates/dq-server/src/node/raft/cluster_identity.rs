@@ -1,6 +1,7 @@
 //! Cluster identity: bootstrapping a cluster, assigning its id, and rejecting nodes that belong to another one.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fmt;
 
 use dq_raft::log::identity::ClusterId;
 use dq_vfs::Version;
@@ -28,6 +29,32 @@ pub struct Membership {
     /// The term and the index of the last entry.
     pub log_end: (u64, u64),
 }
+
+/// Why a node does not bootstrap a cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum BootstrapError {
+    /// Another node lists this one as a member of its cluster, whose leader will send it the log.
+    AlreadyMember {
+        /// The other node's id.
+        id: u64,
+        /// The other node's address.
+        address: String,
+    },
+}
+
+impl fmt::Display for BootstrapError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let BootstrapError::AlreadyMember { id, address } = self;
+        write!(
+            f,
+            "not bootstrapping a cluster, because node {id} at {address} lists this node as a member. Its data \
+             directory is empty, so it waits for the leader to send the log"
+        )
+    }
+}
+
+impl std::error::Error for BootstrapError {}
 
 /// What this node knows about its cluster's identity.
 #[derive(Debug, Default)]
@@ -136,17 +163,14 @@ impl Replica {
     /// Bootstraps a cluster with this node as its only member.
     ///
     /// # Errors
-    /// Another node lists this one as a member of its cluster, whose leader will send it the data.
-    pub fn begin_cluster(&mut self, now: u64) -> Result<(), String> {
+    /// See [`BootstrapError`].
+    pub fn begin_cluster(&mut self, now: u64) -> Result<(), BootstrapError> {
         self.now = now;
         if self.raft.driver.last_index() > 0 {
             return Ok(());
         }
-        if let Some((id, address)) = &self.raft.members.cluster.claimed_by {
-            return Err(format!(
-                "begins no cluster: node {id} at {address} has this node as a member, whose directory is gone; waits \
-                 for the leader to send the data"
-            ));
+        if let Some((id, address)) = self.raft.members.cluster.claimed_by.clone() {
+            return Err(BootstrapError::AlreadyMember { id, address });
         }
         self.raft.members.expected = self.settings.first_members;
         self.raft.driver.bootstrap(now, &self.settings.address);
