@@ -414,23 +414,55 @@ fn test_cluster_does_not_speak_for_a_member_that_was_added_again() {
     staging[0].kill();
     retry(TIMEOUT, || cluster(&healthy).remove(id));
     recover_alone(&staging[0], id).succeeds();
-    let vacated = std::mem::replace(&mut staging[0].address, free_address().expect("a port"));
+    recover_alone(&staging[0], id).arg("--force").succeeds();
     staging[0].arguments.clear();
+    staging[0].start();
+    assert_eq!(count(&staging), 1);
+    staging[0].kill();
+    let vacated = std::mem::replace(&mut staging[0].address, free_address().expect("a port"));
     staging[0].start();
     let arguments = ["--id", &id.to_string(), "--join", &healthy[0].address];
     healthy.push(Machine::new(&vacated, &arguments));
     healthy[2].start();
     wait_for_voters(&healthy);
     healthy.remove(2).kill();
-    let _added = join_at(&vacated, &staging);
+    survives_test_cluster_at(&vacated, &mut healthy, &staging);
+}
+
+#[test]
+fn test_cluster_from_a_cold_copy_does_not_speak_for_its_original() {
+    needs!(Kind::Dq);
+    let mut healthy = three();
+    let id = member_at(&healthy, 0).id;
+    healthy.iter_mut().for_each(Machine::kill);
+    let mut staging = [stop_and_copy(&mut healthy[0])];
+    let member = format!("{id}={}", healthy[0].address);
+    let mut recover = dq_server(["recover", "--member", &member]);
+    recover.arg(staging[0].dir()).succeeds();
+    healthy.iter_mut().for_each(Machine::start);
+    staging[0].arguments.clear();
+    staging[0].start();
+    let vacated = healthy.remove(2).address.clone();
+    survives_test_cluster_at(&vacated, &mut healthy, &staging);
+}
+
+/// Adds a node to `staging` at the address of a stopped member, and restarts the two `healthy` members in turn.
+fn survives_test_cluster_at(vacated: &str, healthy: &mut [Machine], staging: &[Machine]) {
+    let _added = join_at(vacated, staging);
     wait_for(TIMEOUT, "the cluster meets the test cluster", || {
         let mut logs = healthy.iter().map(Machine::log);
         logs.any(|log| log.contains("was recovered from this one"))
     });
     for node in 0..2 {
+        let other = &healthy[1 - node];
+        let (other_address, logged) = (other.address.clone(), other.log().len());
         healthy[node].kill();
+        wait_for(TIMEOUT, "the other member misses it", || {
+            healthy[1 - node].log()[logged..].contains("no leader")
+        });
+        assert!(cluster(healthy).members_at(&other_address).is_ok());
         healthy[node].start();
-        assert_eq!(count(&healthy), 1);
+        assert_eq!(count(healthy), 1);
     }
 }
 
@@ -557,6 +589,7 @@ fn recovered_member_is_rejected_at_its_old_address() {
     let old = std::mem::replace(&mut staging[0].address, free_address().expect("a port"));
     recover_alone(&staging[0], id).succeeds();
     let new = std::mem::replace(&mut staging[0].address, old.clone());
+    recover_alone(&staging[0], id).fails_with(&format!("member remove {id}"));
     // Only its log names the other members.
     staging[0].arguments.clear();
     staging[0].start();

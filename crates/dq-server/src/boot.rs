@@ -13,7 +13,7 @@ use dq_raft::{
     SnapshotMeta,
 };
 use dq_vfs::Vfs;
-use dq_wire::{Configuration, EntryKind};
+use dq_wire::Configuration;
 
 use crate::config::Settings;
 use crate::handle::StartError;
@@ -92,6 +92,8 @@ impl Boot<'_> {
             (recovered, writer) = dir.recover(&self.recover)?;
         }
         identity::note_move(&mut recovered, id, self.address);
+        let members = identity::configuration(&recovered).unwrap_or_default();
+        succession::note_first_address(disk, &members, self.address).map_err(StartError::disk)?;
         if recorded != Some(id)
             && let Err(error) = identity::write(disk, id)
         {
@@ -109,8 +111,8 @@ impl Boot<'_> {
         Ok(Loaded {
             writer,
             hard_state: (recovered.term, recovered.vote),
-            members: identity::configuration(&recovered).unwrap_or_default(),
-            earlier_addresses: all_addresses(&recovered),
+            members,
+            earlier_addresses: identity::all_addresses(&recovered),
             cluster: ClusterId::read(disk).map_err(StartError::disk)?,
             left_out: succession::left_out(disk).map_err(StartError::disk)?,
             databases,
@@ -136,21 +138,6 @@ impl Boot<'_> {
             Some(meta) => snapshot::load_snapshot(disk, meta).map_err(StartError::Snapshot),
         }
     }
-}
-
-/// Returns the addresses in all configurations of a log and its snapshot.
-fn all_addresses(recovered: &Recovered) -> BTreeSet<String> {
-    let in_log = (recovered.entries.iter())
-        .filter(|entry| entry.kind == EntryKind::Change)
-        .filter_map(|entry| Configuration::decode(&entry.payload.to_bytes()).ok());
-    let in_snapshot = recovered
-        .snapshot
-        .iter()
-        .map(|meta| meta.configuration.clone());
-    let servers = in_log
-        .chain(in_snapshot)
-        .flat_map(|members| members.servers);
-    servers.map(|server| server.address).collect()
 }
 
 impl<D: Disk> Loaded<D> {

@@ -1,6 +1,7 @@
 //! `dq-server recover`: writes a new membership into a surviving node's directory, after the cluster has lost its
 //! majority.
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
@@ -116,8 +117,16 @@ impl Recover {
             }
         }
         io::stdout().write_all(text.as_bytes())?;
-        let is_working =
-            !self.force && self.probe_old_cluster(&old, ClusterId::read(dir.disk())?, &wanted)?;
+        // After a first attempt, only the earlier configurations name the old cluster's members.
+        let addresses = match succession::unused_recovery(dir.disk())? {
+            Some(_) => identity::all_addresses(&analysis.recovered),
+            None => old.servers.iter().map(|old| old.address.clone()).collect(),
+        };
+        let cluster = ClusterId::read(dir.disk())?;
+        let is_working = match self.probe_old_cluster(&addresses, &old, cluster, &wanted) {
+            Err(_) if self.force => false,
+            result => result?,
+        };
         if self.dry_run {
             return Ok(writeln!(io::stdout(), "nothing was changed")?);
         }
@@ -140,10 +149,11 @@ impl Recover {
         Ok(())
     }
 
-    /// Returns whether the old cluster still has a majority. If so, refuses addresses that it still dials, since its
-    /// nodes would conclude that a recovery has replaced them.
+    /// Probes these `addresses`, and returns whether the old cluster still has a majority. If so, refuses addresses that
+    /// it still dials, since its nodes would conclude that a recovery has replaced them.
     fn probe_old_cluster(
         &self,
+        addresses: &BTreeSet<String>,
         old: &Configuration,
         identity: Option<ClusterId>,
         wanted: &Configuration,
@@ -165,6 +175,7 @@ impl Recover {
             Err(error)
                 if keeps_address
                     && !is_wanted(address)
+                    && old.servers.iter().any(|server| server.address == address)
                     && connect_tcp(address, REQUEST_TIMEOUT).is_ok() =>
             {
                 Err(format!(
@@ -175,8 +186,8 @@ impl Recover {
             Err(_) => Ok(None),
         };
         let views: Result<Vec<NodeView>, String> = std::thread::scope(|scope| {
-            let asked: Vec<_> = (old.servers.iter())
-                .map(|server| scope.spawn(|| ask(&server.address)))
+            let asked: Vec<_> = (addresses.iter())
+                .map(|address| scope.spawn(|| ask(address)))
                 .collect();
             asked
                 .into_iter()

@@ -9,6 +9,7 @@
 //! Without the file, a start is refused only if the directory clearly belongs to another node: no configuration
 //! mentions this id, yet the directory has voted or another server has this address.
 
+use std::collections::BTreeSet;
 use std::fmt::{self, Write as _};
 
 use dq_wire::disk::checksum::checksum;
@@ -103,10 +104,17 @@ impl ClusterId {
         ClusterId([lineage, low & !0xffff_0000 | fingerprint(survivor) << 16])
     }
 
-    /// Returns whether the recovery that produced this id kept `member`'s id and address for its survivor. One in
-    /// 65,536 other members matches too, so this is only evidence in combination with the lineage or a known address.
+    /// Returns this id with the fingerprint inverted, so that it no longer names its survivor.
+    pub(super) fn without_survivor(self) -> ClusterId {
+        ClusterId([self.0[0], self.0[1] ^ 0xffff_0000])
+    }
+
+    /// Returns whether this id names `member`, by id and address, as the survivor of its recovery. That only means
+    /// something within a lineage, since unrelated clusters reuse ids and addresses. One in 65,536 other members matches
+    /// too.
     pub fn has_survivor(self, member: &Server) -> bool {
-        self.is_after_recovery() && self.with_survivor(member) == self
+        let has_lineage = !self.is_first_after_recovery();
+        has_lineage && self.is_after_recovery() && self.with_survivor(member) == self
     }
 
     /// Returns whether this id descends from `former` through one or more recoveries.
@@ -169,6 +177,21 @@ pub fn configuration(recovered: &Recovered) -> Option<Configuration> {
         let snapshot = recovered.snapshot.as_ref()?;
         Some(snapshot.configuration.clone())
     })
+}
+
+/// Returns the addresses in all configurations of a log and its snapshot.
+pub fn all_addresses(recovered: &Recovered) -> BTreeSet<String> {
+    let in_log = (recovered.entries.iter())
+        .filter(|entry| entry.kind == EntryKind::Change)
+        .filter_map(|entry| Configuration::decode(&entry.payload.to_bytes()).ok());
+    let in_snapshot = recovered
+        .snapshot
+        .iter()
+        .map(|meta| meta.configuration.clone());
+    let servers = in_log
+        .chain(in_snapshot)
+        .flat_map(|members| members.servers);
+    servers.map(|server| server.address).collect()
 }
 
 /// Detects that node `id` has moved: the configuration lists it at a different address, and there are other voters.
@@ -347,7 +370,9 @@ mod tests {
         assert!(!id.has_survivor(&server(2, "10.0.0.1:9000")));
         assert!(!id.has_survivor(&server(1, "10.0.0.2:9000")));
         assert_ne!(id, recover(6 << 16).with_survivor(&survivor));
-        assert!(!former.with_survivor(&survivor).has_survivor(&survivor));
+        for other in [former, ClusterId::after_recovery(None, 5)] {
+            assert!(!other.with_survivor(&survivor).has_survivor(&survivor));
+        }
     }
 
     #[test]

@@ -140,18 +140,54 @@ pub fn fork_cluster<D: Disk>(
     recover(dir, members, random, options, false)
 }
 
-/// Returns the new member that continues the directory of node `owner`. C dqlite does not record an owner, and neither
-/// does a directory that has just been recovered. Any member that keeps its id and address then serves as well.
-fn survivor<'a>(
-    owner: Option<u64>,
+/// Returns the cluster id of a directory that has been recovered, and in which no node has started since.
+///
+/// # Errors
+/// Any disk error.
+pub fn unused_recovery<D: Disk>(disk: &D) -> Result<Option<ClusterId>, DiskError> {
+    // A recovery removes the node id, and the next start writes it.
+    let is_unused = identity::read(disk)?.is_none();
+    Ok(ClusterId::read(disk)?.filter(|id| is_unused && id.is_after_recovery()))
+}
+
+/// Removes the survivor from the cluster id if a recovered node is alone, and starts for the first time at another
+/// `address` than the one it was recovered with. It then never takes the member's place, and may be a copy for testing.
+///
+/// # Errors
+/// Any disk error.
+pub fn note_first_address<D: Disk>(
+    disk: &D,
+    members: &Configuration,
+    address: &str,
+) -> Result<(), DiskError> {
+    if let [only] = &members.servers[..]
+        && only.address != address
+        && let Some(cluster) = unused_recovery(disk)?
+        && cluster.has_survivor(only)
+    {
+        cluster.without_survivor().write(disk)?;
+    }
+    Ok(())
+}
+
+/// Returns the new member that the cluster id is to name as the survivor.
+fn survivor<'a, D: Disk>(
+    disk: &D,
     former: &Configuration,
     members: &'a Configuration,
-) -> Option<&'a Server> {
-    members.servers.iter().min_by_key(|member| {
+) -> Result<Option<&'a Server>, DiskError> {
+    // A repeated recovery keeps the first one's choice, because `former` is then only that one's result.
+    if let Some(first) = unused_recovery(disk)? {
+        let named = former.servers.iter().find(|old| first.has_survivor(old));
+        return Ok(named.and_then(|named| members.server(named.id)));
+    }
+    // The members that are left out can only recognise one that keeps its id and address.
+    let owner = identity::read(disk)?;
+    Ok(members.servers.iter().min_by_key(|member| {
         let before = former.server(member.id);
         let is_new = before.is_none_or(|before| before.address != member.address);
         (is_new, owner != Some(member.id))
-    })
+    }))
 }
 
 fn recover<D: Disk>(
@@ -164,7 +200,7 @@ fn recover<D: Disk>(
     let disk = dir.disk();
     let mut out = left_out(disk)?;
     let former = identity::configuration(&analyze(disk, options)?.recovered).unwrap_or_default();
-    let survivor = survivor(identity::read(disk)?, &former, members).filter(|_| is_successor);
+    let survivor = survivor(disk, &former, members)?.filter(|_| is_successor);
     out.extend(former.servers.iter().map(|server| server.id));
     out.retain(|id| members.server(*id).is_none());
     let lines: String = out.iter().map(|id| format!("{id}\n")).collect();
@@ -212,28 +248,72 @@ mod tests {
         assert!(third.succeeds(first) && third.succeeds(second));
     }
 
-    #[test]
-    fn recovery_names_its_survivor_and_fork_does_not() {
-        let disk = SimDisk::new();
-        let dir = DataDir::with_disk(disk.clone()).unwrap();
+    fn voters(ids: &[u64]) -> Configuration {
+        configuration(&ids.iter().map(|id| (*id, Role::Voter)).collect::<Vec<_>>())
+    }
+
+    /// Returns the directory of node 3 in a cluster of nodes 2 and 3.
+    fn directory_of_member() -> DataDir<SimDisk> {
+        let dir = DataDir::with_disk(SimDisk::new()).unwrap();
         let options = RecoverOptions::default();
         dir.bootstrap(1, "1", &options).unwrap();
-        let voters = |ids: &[u64]| {
-            configuration(&ids.iter().map(|id| (*id, Role::Voter)).collect::<Vec<_>>())
-        };
-        let named = || {
-            let cluster = ClusterId::read(&disk).unwrap().expect("an id");
-            let mut all = voters(&[1, 2, 3]).servers.into_iter();
-            all.find(|server| cluster.has_survivor(server))
-                .map(|server| server.id)
-        };
-        fork_cluster(&dir, &voters(&[2, 3]), 0, &options).unwrap();
-        assert_eq!(named(), None);
+        dir.force_configuration(&voters(&[2, 3]), &options).unwrap();
+        identity::write(dir.disk(), 3).unwrap();
+        ClusterId::new([7 << 16, 9]).write(dir.disk()).unwrap();
+        dir
+    }
+
+    fn survivor_of(dir: &DataDir<SimDisk>) -> Option<u64> {
+        let cluster = ClusterId::read(dir.disk()).unwrap().expect("an id");
+        let mut all = voters(&[1, 2, 3]).servers.into_iter();
+        all.find(|server| cluster.has_survivor(server))
+            .map(|server| server.id)
+    }
+
+    #[test]
+    fn recovery_names_its_owner_even_if_repeated() {
+        let (dir, options) = (directory_of_member(), RecoverOptions::default());
+        for _ in 0..2 {
+            replace_members(&dir, &voters(&[1, 2, 3]), 0, &options).unwrap();
+            assert_eq!(survivor_of(&dir), Some(3));
+        }
+    }
+
+    #[test]
+    fn recovery_without_owner_names_a_kept_member() {
+        let (dir, options) = (directory_of_member(), RecoverOptions::default());
+        disk::remove_durably(dir.disk(), identity::IDENTITY_FILE).unwrap();
         replace_members(&dir, &voters(&[1, 2, 3]), 0, &options).unwrap();
-        assert_eq!(named(), Some(2), "the first that was a member");
-        identity::write(&disk, 3).unwrap();
-        replace_members(&dir, &voters(&[1, 2, 3]), 0, &options).unwrap();
-        assert_eq!(named(), Some(3), "the directory's owner");
+        assert_eq!(survivor_of(&dir), Some(2));
+    }
+
+    #[test]
+    fn fork_names_no_survivor_until_it_has_run() {
+        let (dir, options) = (directory_of_member(), RecoverOptions::default());
+        fork_cluster(&dir, &voters(&[3]), 0, &options).unwrap();
+        assert_eq!(survivor_of(&dir), None);
+        replace_members(&dir, &voters(&[3]), 0, &options).unwrap();
+        assert_eq!(survivor_of(&dir), None);
+        identity::write(dir.disk(), 3).unwrap();
+        replace_members(&dir, &voters(&[3]), 0, &options).unwrap();
+        assert_eq!(survivor_of(&dir), Some(3));
+    }
+
+    #[test]
+    fn survivor_is_dropped_only_by_a_first_start_elsewhere() {
+        for (has_run, expected) in [(true, Some(3)), (false, None)] {
+            let (dir, alone) = (directory_of_member(), voters(&[3]));
+            replace_members(&dir, &alone, 0, &RecoverOptions::default()).unwrap();
+            note_first_address(dir.disk(), &alone, &alone.servers[0].address).unwrap();
+            assert_eq!(survivor_of(&dir), Some(3));
+            if has_run {
+                identity::write(dir.disk(), 3).unwrap();
+            }
+            for _ in 0..2 {
+                note_first_address(dir.disk(), &alone, "elsewhere").unwrap();
+                assert_eq!(survivor_of(&dir), expected);
+            }
+        }
     }
 
     #[test]

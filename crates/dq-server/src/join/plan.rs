@@ -445,7 +445,7 @@ pub fn left_behind(
 }
 
 /// Returns whether `other` is this member, or belongs to the cluster that was recovered from this member's directory.
-/// The latter outlives the survivor, which may have been replaced or be down.
+/// The latter outlives the survivor, which may have been replaced or removed, or be down.
 fn speaks_for(
     local_node: &LocalNode,
     other: &NodeView,
@@ -456,8 +456,7 @@ fn speaks_for(
     // The address may lead to a different node, through a stale DNS name or because the machine has been reused.
     let is_member = other.address == *address && other.has_member(*id, address);
     let mut addresses = local_node.other_members();
-    let is_at_member_address =
-        other.lists(&other.address) && addresses.any(|known| *known == other.address);
+    let is_at_member_address = addresses.any(|known| *known == other.address);
     // If the member itself still runs in this cluster, only a copy of its directory was recovered.
     let still_runs =
         |view: &NodeView| view.address == *address && local_node.shares_cluster_with(view);
@@ -506,11 +505,9 @@ fn has_later_identity(local_node: &LocalNode, other: &NodeView) -> bool {
         return false;
     };
     // The identity alone does not show which cluster was recovered, if that cluster had none or the node did not know
-    // it yet. A shared member or the survivor has to show it, and there must be a leader, because a lagging member has
-    // an outdated list.
-    let is_shared = |member: &Server| {
-        other.has_member(member.id, &member.address) || other.has_survivor(member)
-    };
+    // it yet. A shared member has to show it, and there must be a leader, because a lagging member has an outdated
+    // list.
+    let is_shared = |member: &Server| other.has_member(member.id, &member.address);
     let may_be_ours =
         theirs.is_after_recovery() && other.leader != 0 && local_node.others().any(is_shared);
     match local_node.cluster {
@@ -582,10 +579,12 @@ pub fn objection_to_recovery(
 /// Returns the best-informed node of this `cluster`, if the cluster has a leader or enough voters to elect one. A
 /// recovery then creates a separate cluster, not a successor.
 pub fn working_member(cluster: Option<ClusterId>, views: &[NodeView]) -> Option<&NodeView> {
-    let ours = views
-        .iter()
-        .filter(|view| meet(cluster, view.cluster) != Meeting::Foreign);
-    with_majority(ours)
+    // If a recovery is repeated, the directory already has a newer identity than its cluster.
+    let is_ours = |view: &&NodeView| match cluster.zip(view.cluster) {
+        Some((ours, theirs)) => ours == theirs || ours.succeeds(theirs),
+        None => true,
+    };
+    with_majority(views.iter().filter(is_ours))
 }
 
 /// Returns an error if a recovered node has moved to an address that `recover` would have refused.

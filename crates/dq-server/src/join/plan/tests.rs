@@ -226,25 +226,30 @@ fn recovered_cluster_speaks_for_its_survivor() {
     let all = [(1, A), (2, B), (3, C)];
     let mut node = local_node(1, A, &all);
     let survivor = node.members.servers[2].clone();
-    for ours in [Some(ClusterId::new([7 << 16, 9])), None] {
-        node.cluster = ours;
-        let fork = ClusterId::after_recovery(ours, 5);
-        let successor = Some(fork.with_survivor(&survivor));
-        let ends = |views: &[NodeView]| left_behind(&node, END, views).is_some();
-        let new_node = |address, cluster| view_at(address, &[(77, address)], cluster, 77);
-        assert!(ends(&[new_node(C, successor)]), "it was replaced");
-        assert!(ends(&[new_node(B, successor)]), "it is down");
-        assert!(!ends(&[new_node(D, successor)]), "only in --peers");
-        assert!(!ends(&[new_node(C, Some(fork))]));
-        let moved = Server {
-            address: D.to_owned(),
-            ..survivor.clone()
-        };
-        assert!(!ends(&[new_node(C, Some(fork.with_survivor(&moved)))]));
-        let still_runs = view_at(C, &all, ours, 0);
-        assert!(!ends(&[new_node(B, successor), still_runs]));
-        let knows_removal = view_at(B, &all[..2], ours, 2);
-        assert!(!ends(&[new_node(C, successor), knows_removal]));
+    let ours = Some(ClusterId::new([7 << 16, 9]));
+    node.cluster = ours;
+    let fork = ClusterId::after_recovery(ours, 5);
+    let successor = Some(fork.with_survivor(&survivor));
+    let ends = |views: &[NodeView]| left_behind(&node, END, views).is_some();
+    let new_node = |address, cluster| view_at(address, &[(77, address)], cluster, 77);
+    assert!(ends(&[new_node(C, successor)]), "it was replaced");
+    assert!(ends(&[new_node(B, successor)]), "it is down");
+    let removed = view_at(C, &[(77, D)], successor, 0);
+    assert!(ends(&[removed]), "it was removed, and still runs");
+    assert!(!ends(&[new_node(D, successor)]), "only in --peers");
+    assert!(!ends(&[new_node(C, Some(fork))]));
+    let moved = Server {
+        address: D.to_owned(),
+        ..survivor.clone()
+    };
+    assert!(!ends(&[new_node(C, Some(fork.with_survivor(&moved)))]));
+    let still_runs = view_at(C, &all, ours, 0);
+    assert!(!ends(&[new_node(B, successor), still_runs]));
+    let knows_removal = view_at(B, &all[..2], ours, 2);
+    assert!(!ends(&[new_node(C, successor), knows_removal]));
+    for unrelated in [None, Some(ClusterId::new([8 << 16, 9]))] {
+        let theirs = ClusterId::after_recovery(unrelated, 5).with_survivor(&survivor);
+        assert!(!ends(&[new_node(C, Some(theirs))]));
     }
 }
 
