@@ -178,12 +178,12 @@ fn corrupt_snapshots_are_reported_unmodified() {
         (
             "members of the newest, and all of the older",
             lose(and_older(&[meta(newest)])),
-            format!("lost a file: {newest} is alone"),
+            format!("two files is missing: only {newest} exists"),
         ),
         (
             "data of the newest, and all of the older",
             lose(and_older(&[data()])),
-            format!("lost a file: {} is alone", meta(newest)),
+            format!("two files is missing: only {} exists", meta(newest)),
         ),
     ];
     for (what, harm, says) in harms {

@@ -797,7 +797,7 @@ fn readyz_sync_fails_without_data_or_a_responsive_leader() {
     let _paused = TcpListener::bind(&first).expect("it is free");
     let late = get("sync&timeout=300ms");
     assert_eq!(late.status, 503);
-    assert_contains!(late.body, "does not answer in time");
+    assert_contains!(late.body, "timed out waiting for the leader");
 }
 
 #[test]

@@ -51,7 +51,7 @@ fn status_and_member_commands_work(kind: Kind) {
     needs!(Kind::Dq, kind);
     let start = |id| start(kind, Options::quick(id));
     let mut servers: Vec<Server> = (1..=3).map(start).collect();
-    let first = ["leads", "No further voter may fail."];
+    let first = ["leads", "Losing another voter will stop writes."];
     expect("status", &servers[0], 0, &first);
     for server in &servers[1..] {
         let (id, address) = (server.id(), server.address());
@@ -69,8 +69,8 @@ fn status_and_member_commands_work(kind: Kind) {
 
     servers[2].kill().expect("killed");
     let gone = [
-        "does not answer",
-        "No further voter may fail: start node 3 at",
+        "unreachable",
+        "Losing another voter will stop writes: start node 3 at",
     ];
     expect("status", &servers[0], 1, &gone);
     let unsafe_removal = ["1 of 2 voters answer", "--force"];
@@ -122,7 +122,7 @@ fn members_are_replaced_and_moved() {
     servers[1].kill().expect("killed");
     let moved = [
         "node 2 is at 127.0.0.1:1",
-        "does not answer: connect to 127.0.0.1:1",
+        "unreachable: connect to 127.0.0.1:1",
     ];
     expect("member move 2 127.0.0.1:1", &servers[2], 0, &moved);
 }
@@ -394,7 +394,7 @@ fn a_disk_becomes_full(operator: &mut Operator, disk: &SmallDisk) {
 
 fn two_disks_are_lost(operator: &mut Operator, node: &dyn Fn(u64, &[&str]) -> Server) {
     kill_all(&mut operator.servers[1..3]);
-    operator.reads("if the majority is gone for good");
+    operator.reads("if the majority is permanently lost");
     operator.servers.truncate(1);
     let first = &mut operator.servers[0];
     first.stop().expect("it stops");

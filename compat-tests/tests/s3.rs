@@ -222,7 +222,11 @@ fn retention_ignores_folder_markers_and_invalid_keys() {
     pool([&node], "app").run("CREATE TABLE t (a)");
     wait_for(TIMEOUT, "a backup", || !made(&node).is_empty());
     node.stop().expect("it stops");
-    assert!(!node.log().contains("cannot be deleted"), "{}", node.log());
+    assert!(
+        !node.log().contains("cannot delete old backups"),
+        "{}",
+        node.log()
+    );
     assert_eq!(
         store.eval(&format!("keys_of('{old}')")),
         format!("[{foreign}]")

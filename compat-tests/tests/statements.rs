@@ -64,7 +64,7 @@ fn statements_can_be_listed_and_cancelled() {
             end(&server, &id).succeeds();
             let error = fails_with(9, statement.join().expect("no panic"));
             assert_contains!(error, "ended by an operator");
-            end(&server, &id).fails_with("no statement any more");
+            end(&server, &id).fails_with("no longer running a statement");
         }
         end(&server, &held).succeeds();
     });

@@ -55,7 +55,7 @@ fn log_names_the_write_lock_holder() {
     wait_for_log(TIMEOUT, &server, waits);
     holder.execute("COMMIT", ()).expect("it is still open");
     writer.join().expect("it has written");
-    wait_for_log(TIMEOUT, &server, "the wait of writes to \"app\" has ended");
+    wait_for_log(TIMEOUT, &server, "writes to \"app\" are no longer blocked");
     assert_eq!(server.log().matches(waits).count(), 1);
 }
 
@@ -72,7 +72,7 @@ fn busy_error_names_the_write_lock_holder() {
         message.starts_with("database is locked: 127.0.0.1:"),
         "{message}"
     );
-    assert_contains!(message, " has a transaction open, ");
+    assert_contains!(message, " has an open transaction, ");
     holder.execute("COMMIT", ()).expect("still open");
 }
 
@@ -96,7 +96,7 @@ fn unread_rows_yield_to_another_writer() {
         let message = response.failure().map(|(_, message)| message);
         if busy == 300 {
             let message = message.expect("the first one keeps the lock");
-            let why = "does not read the rows of its statement";
+            let why = "is not reading the rows of its statement";
             assert!(message.ends_with(why), "{message}");
         } else {
             assert_eq!(message, None);

@@ -11,7 +11,7 @@ fn node_without_quorum_logs_the_missing_voters() {
     kill_all(&mut servers[1..]);
     let (second, third) = (servers[1].address(), servers[2].address());
     let want = format!(
-        "no leader: 2 of 3 voters are needed; node 2 at {second} and node 3 at {third} do not answer"
+        "no leader: 2 of 3 voters are needed; node 2 at {second} and node 3 at {third} do not respond"
     );
     wait_for_log(DEADLINE, &servers[0], &want);
     servers[1].start_again().expect("starts");

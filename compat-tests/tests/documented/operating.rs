@@ -25,7 +25,7 @@ fn the_tasks_of_an_operator() {
     let settings = site.here(1, &settings.collect::<Vec<_>>().join("\n"));
     fs::write(site.root.path().join("1/dq-server.toml"), settings).expect("written");
     site.start(1, "dq-server run --config /etc/dq/dq-server.toml", &[]);
-    let waits = "the node runs, and has no cluster yet: start all of its --peers";
+    let waits = "the node is running, but has no cluster yet: start all of its --peers";
     site.aside(&format!("! {STATUS} 2>&1"), waits);
     for machine in [2, 3] {
         site.start(machine, PEERS, &[]);

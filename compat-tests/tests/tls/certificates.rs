@@ -81,7 +81,7 @@ fn clients_without_a_trusted_certificate_are_refused() {
 
     let trusting = |files: &Files| Config::new().tls(files.config());
     let foreign = other.issue(&path("foreign"), &["127.0.0.1"], Flaw::None);
-    is_refused(trusting(&foreign), &server, "none of the known authorities");
+    is_refused(trusting(&foreign), &server, "not issued by a trusted CA");
 
     // These trust the server, but the server does not trust them.
     let believing = |mut files: Files| {
@@ -93,7 +93,7 @@ fn clients_without_a_trusted_certificate_are_refused() {
     is_refused(
         believing(expired.clone()),
         &server,
-        "finds our certificate expired",
+        "says that our certificate has expired",
     );
     let servers_only = ours.issue(&path("servers"), &["127.0.0.1"], Flaw::ServersOnly);
     is_refused(believing(servers_only.clone()), &server, DISTRUSTED);
@@ -109,7 +109,7 @@ fn clients_without_a_trusted_certificate_are_refused() {
     is_refused(trusting(&good), &plain, "does the other side use TLS?");
 
     is_alive(&good, &server);
-    assert_contains!(server.log(), "is refused: a connection without TLS");
+    assert_contains!(server.log(), " refused ", ": a connection without TLS");
 
     for flawed in [expired, servers_only] {
         does_not_start(&flawed, &[]);
@@ -157,11 +157,7 @@ fn running_node_reloads_valid_certificates() {
     });
     is_alive(&new_client, &server);
     assert!(server.log().contains("read again"));
-    is_refused(
-        config(&old_client),
-        &server,
-        "none of the known authorities",
-    );
+    is_refused(config(&old_client), &server, "not issued by a trusted CA");
     // Existing connections stay.
     before.run("INSERT INTO t DEFAULT VALUES");
 }

@@ -70,7 +70,7 @@ fn hand_over(dialer: &dyn Dial, id: u64, address: &str) -> Result<(), Error> {
             found => Ok(found),
         }
     })?;
-    log::info!("node {id}: {found} leads now");
+    log::info!("node {id}: {found} is now the leader");
     if !promoted {
         members = leader.members()?;
         let next = candidate(dialer, &members, id)?;

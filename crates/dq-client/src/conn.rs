@@ -343,7 +343,7 @@ impl Conn {
             if is_tls_alert(self.protocol.unread()) {
                 let address = &self.address;
                 let message = format!(
-                    "{address}: the server talks TLS, and this client does not: configure a client certificate"
+                    "{address}: the server uses TLS, but this client does not: configure a client certificate"
                 );
                 return Err(Error::new(ErrorKind::Protocol, message));
             }

@@ -324,9 +324,10 @@ impl Connector {
                 state.found = (state.waiters > 0).then_some(*conn);
                 return self.changed.notify_all();
             }
-            Ok(Probed::Follows(Some(Leader { address, .. }))) => {
-                (format!("says that {address} leads"), Some(address))
-            }
+            Ok(Probed::Follows(Some(Leader { address, .. }))) => (
+                format!("reports that {address} is the leader"),
+                Some(address),
+            ),
             Ok(Probed::Follows(None)) => ("knows no leader".to_owned(), None),
             Err(error) => (error.to_string(), None),
         };
@@ -375,10 +376,15 @@ impl State {
 
     fn no_leader(&self) -> Error {
         let Some(search) = &self.search else {
-            return Error::new(ErrorKind::NoLeader, "no leader: no answer in time");
+            return Error::new(
+                ErrorKind::NoLeader,
+                "no leader: timed out waiting for a response",
+            );
         };
         let silent = search.in_flight.iter();
-        let mut errors: BTreeMap<_, _> = silent.map(|at| (at, "no answer in time")).collect();
+        let mut errors: BTreeMap<_, _> = silent
+            .map(|at| (at, "timed out waiting for a response"))
+            .collect();
         errors.extend(search.errors.iter().map(|(at, error)| (at, error.as_str())));
         if errors.is_empty() {
             return Error::new(ErrorKind::NoLeader, "the node store is empty");

@@ -325,7 +325,7 @@ fn truncated_response_is_not_taken_for_tls() {
     let server = FakeServer::start(move |_| Some(alert.clone()));
     let cluster = dq_client::Cluster::new(config(), server.store());
     let error = cluster.leader_at(&server.address).expect_err("an alert");
-    assert!(error.message().contains("talks TLS"), "{error}");
+    assert!(error.message().contains("uses TLS"), "{error}");
 }
 
 #[test]

@@ -61,7 +61,7 @@ fn follower_names_missing_voters() {
     // Two election timeouts, plus the delay before it probes.
     harness.pass(2_500);
     assert!(harness.respond_to_poll(|_| None), "it asks the others");
-    let want = "no leader: 2 of 3 voters are needed; node 2 at 2 and node 3 at 3 do not answer";
+    let want = "no leader: 2 of 3 voters are needed; node 2 at 2 and node 3 at 3 do not respond";
     assert_eq!(reason(&harness), want);
     harness.pass(10_000);
     let waits = |id| (id == 3).then(|| response(0, &[1, 2, 3]));

@@ -75,7 +75,7 @@ impl Boot<'_> {
         }
         if is_set_aside {
             log::warn!(
-                "node {id}: joins the cluster that has it as a member; its own log is kept in the files aside-*"
+                "node {id}: joining the cluster that lists it as a member; its old log is kept in the aside-* files"
             );
         }
         let recorded = identity::read(disk).map_err(StartError::disk)?;

@@ -66,11 +66,11 @@ pub fn explain(error: &Error) -> String {
 fn certificate(why: &CertificateError, error: &Error) -> String {
     match why {
         CertificateError::UnknownIssuer => {
-            format!("its certificate is from none of the known authorities ({error})")
+            format!("its certificate was not issued by a trusted CA ({error})")
         }
         // ring does not distinguish an RSA key of the wrong size from a wrong signature.
         CertificateError::BadSignature => format!(
-            "its certificate is from none of the known authorities, or an RSA key is outside the \
+            "its certificate was not issued by a trusted CA, or an RSA key is outside the \
              range of 2048 to 8192 bits ({error})"
         ),
         CertificateError::UnsupportedSignatureAlgorithmContext {
@@ -158,7 +158,7 @@ fn received(alert: AlertDescription, error: &Error) -> String {
             format!("the other side does not trust our certificate ({error})")
         }
         AlertDescription::CertificateExpired => {
-            format!("the other side finds our certificate expired ({error})")
+            format!("the other side says that our certificate has expired ({error})")
         }
         AlertDescription::CertificateRevoked => {
             format!("the other side says that our certificate has been revoked ({error})")

@@ -69,7 +69,7 @@ impl Session {
     /// Defers the error of a statement whose rows were dropped early, or logs it outside a transaction.
     pub(crate) fn defer_error(&mut self, error: Error) {
         if self.transaction.is_none() {
-            log::warn!("a statement whose rows were not all read has failed: {error}")
+            log::warn!("a statement failed before all its rows were read: {error}")
         } else {
             self.deferred_error = Some(error)
         }

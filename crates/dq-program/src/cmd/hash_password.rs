@@ -23,7 +23,7 @@ impl HashPassword {
             read_line()?
         };
         if password.is_empty() || !fits_bcrypt(&password) {
-            bail!("the password has to have from 1 to {PASSWORD_MAX} bytes, none of them NUL");
+            bail!("the password must be 1 to {PASSWORD_MAX} bytes long, without NUL characters");
         }
         let hash = bcrypt::hash(password, self.cost).map_err(|error| error.to_string())?;
         Ok(writeln!(io::stdout(), "{hash}")?)

@@ -144,7 +144,7 @@ impl Recover {
         };
         writeln!(
             io::stdout(),
-            "done: the members are entry {index}, term {term}; {next}"
+            "done: the new membership is entry {index}, term {term}; {next}"
         )?;
         Ok(())
     }

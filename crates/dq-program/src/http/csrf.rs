@@ -39,7 +39,7 @@ impl CsrfGuard {
         let is_link = request.uri.path() == "/" && text(headers, &FETCH_MODE) == Some("navigate");
         let site = text(headers, &FETCH_SITE).unwrap_or("none");
         if !is_link && !matches!(site, "none" | "same-origin") {
-            return refuse("this request comes from a page of another site".to_owned());
+            return refuse("this request comes from another site".to_owned());
         }
         // A reverse proxy may replace `Host`, so the browser's own verdict comes first. Browsers give it only to HTTPS
         // and loopback origins, which DNS rebinding cannot produce.
@@ -49,7 +49,7 @@ impl CsrfGuard {
             let from = origin.split_once("://").map(|(_, host)| host);
             if from.is_none() || from != host {
                 return refuse(format!(
-                    "this request comes from a page of {origin}; if that is a proxy for this node, \
+                    "this request comes from {origin}; if that is a proxy for this node, \
                      give it HTTPS, or have it forward the Host header"
                 ));
             }

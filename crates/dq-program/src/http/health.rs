@@ -59,7 +59,7 @@ impl Health {
         let meter = self.meter.clone();
         let read = self.metrics.get(move || meter.read().map(Arc::new)).await;
         read.flatten()
-            .ok_or_else(|| Failure::unavailable("the node does not answer"))
+            .ok_or_else(|| Failure::unavailable("the node is not responding"))
     }
 
     /// Returns the counters of this node and of the leader, which executes what clients send to any node.
@@ -89,7 +89,7 @@ impl Health {
         };
         match self.report.get(ask).await {
             Some(report) => report.map_err(Failure::unavailable),
-            None => Err(Failure::unavailable("the cluster cannot be asked")),
+            None => Err(Failure::unavailable("cannot query the cluster")),
         }
     }
 
@@ -142,12 +142,15 @@ impl Health {
     async fn catch_up(&self, timeout: Duration) -> Result<(), String> {
         let began = Instant::now();
         let status = || async {
-            let metrics = self.read().await.map_err(|_| "the node does not answer")?;
+            let metrics = self
+                .read()
+                .await
+                .map_err(|_| "the node is not responding")?;
             Ok::<_, &str>(metrics.status.clone())
         };
         let own = status().await?;
         let (_, leader) = own.leader.ok_or(
-            "the node gets no data: it is a spare, has not joined yet, or knows no leader",
+            "the node is not receiving data: it is a spare, has not joined yet, or knows no leader",
         )?;
         let cluster = self.cluster.clone();
         let asked = spawn_blocking(move || {
@@ -156,7 +159,7 @@ impl Health {
                 .map_err(|error| error.to_string())
         });
         let asked = tokio::time::timeout(timeout.max(SYNC_TIMEOUT_MIN), asked).await;
-        let asked = asked.map_err(|_| "the leader does not answer in time")?;
+        let asked = asked.map_err(|_| "timed out waiting for the leader")?;
         let goal = match asked.map_err(|error| error.to_string())?? {
             Some(leader) => leader.last_index,
             // C dqlite does not tell, but sends all that a follower lacks at once.

@@ -271,7 +271,7 @@ impl Connection {
             tls.server()
         };
         let stream = timeout(HANDSHAKE, TlsAcceptor::from(config).accept(stream)).await;
-        let stream = stream.map_err(|_| "the TLS handshake has taken too long")?;
+        let stream = stream.map_err(|_| "the TLS handshake timed out")?;
         let refuse = |why: String| {
             self.site.gate.refuse_certificate(&self.client, &why);
             why

@@ -37,7 +37,7 @@ impl StreamWriter {
     /// The client has disconnected.
     pub(super) async fn send(&self, part: Bytes) -> Result<(), &'static str> {
         let sent = self.0.send(Ok(part)).await;
-        sent.map_err(|_| "the client has gone")
+        sent.map_err(|_| "the client has disconnected")
     }
 
     /// Resolves when the client has disconnected.

@@ -372,7 +372,7 @@ fn find(given: &str) -> Result<&'static str, ShellError> {
     }
     match found[..] {
         [name] => Ok(name),
-        _ => Err(wrong(format!("no command {given}: .help lists them"))),
+        _ => Err(wrong(format!("unknown command {given}: see .help"))),
     }
 }
 
@@ -393,7 +393,7 @@ fn find_mode(given: &str) -> Result<Mode, ShellError> {
     let mut found = Mode::value_variants().iter().filter(fits);
     match (found.next(), found.next()) {
         (Some(mode), None) => Ok(*mode),
-        _ => Err(wrong(format!("no mode {given}: .help lists them"))),
+        _ => Err(wrong(format!("unknown mode {given}: see .help"))),
     }
 }
 

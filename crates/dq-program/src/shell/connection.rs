@@ -79,7 +79,7 @@ pub(crate) struct Link {
 const LOST: &str = "the transaction is lost: statements are skipped up to COMMIT or ROLLBACK";
 
 /// Advice for when a cluster has lost its leader.
-const NO_LEADER: &str = "`dq-server status` names the nodes to start; `dq-server recover` is for a majority that is gone for good";
+const NO_LEADER: &str = "`dq-server status` names the nodes to start; use `dq-server recover` only if the majority is permanently lost";
 
 impl Link {
     pub(crate) fn new(pool: Pool, interrupt: SharedInterrupt) -> Link {
@@ -189,7 +189,7 @@ impl Link {
                 self.settings.check_row_id(session);
             }
             if let Some(function) = self.settings.lost_function(sql) {
-                bail!("the connection has ended, and the value of {function}() with it");
+                bail!("the connection was lost, and with it the value of {function}()");
             }
             let is_query = kind != StatementKind::NoRows
                 || effect == Effect::None && self.may_return_rows(sql);
@@ -230,7 +230,7 @@ impl Link {
             explain(error)
         };
         if is_in_doubt(error) && kind != StatementKind::Query {
-            text += "; it may have been carried out all the same";
+            text += "; it may still have been executed";
         }
         self.conclude(effect, Err(ShellError::Statement(text)))
     }
@@ -281,7 +281,7 @@ impl Link {
         if let Some(lost) = self.settings.unrestorable() {
             self.is_stranded = true;
             bail!(
-                "the connection has ended, and its {lost} cannot be restored: no further statement runs before .open"
+                "the connection was lost, and its {lost} cannot be restored: run .open before any further statement"
             );
         }
         let announced = self.announces_waits.then(announce_wait);

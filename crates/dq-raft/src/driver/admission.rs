@@ -56,7 +56,7 @@ impl Driver {
             return Some(message);
         }
         ::log::debug!(
-            "node {}: a message of node {from} in term {term} is ignored",
+            "node {}: ignoring a message from node {from} in term {term}",
             self.options.id
         );
         if let Message::InstallSnapshot { meta, .. } = message {

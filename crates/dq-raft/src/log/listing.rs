@@ -78,7 +78,9 @@ impl Listing {
     /// Returns a hint to append to the error for a log that starts too late.
     pub(crate) fn missing_snapshot_hint(&self) -> String {
         match self.orphans.last() {
-            Some(orphan) => format!("; a snapshot has lost a file: {orphan} is alone"),
+            Some(orphan) => {
+                format!("; one of a snapshot's two files is missing: only {orphan} exists")
+            }
             None => "; is a snapshot missing?".to_owned(),
         }
     }

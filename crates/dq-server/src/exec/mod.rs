@@ -427,7 +427,7 @@ fn run_with(job: Job, on_slow: Option<&Notice>) -> Finished {
     if let Outcome::Failed { code, message, .. } = &mut outcome {
         let is_over_budget = *code == NO_MEMORY && MemoryBudget::was_exceeded();
         if is_over_budget {
-            *message = b"out of memory: the values of running statements fill --client-memory-mib; try again later".to_vec();
+            *message = b"out of memory: the values in running statements have reached --client-memory-mib; try again later".to_vec();
         }
         // These errors are caused by other clients, so this client may not expect SQLite to have rolled back its
         // transaction.

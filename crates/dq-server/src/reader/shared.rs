@@ -193,7 +193,8 @@ impl Shared {
     /// Fails a pending check if it has timed out or the leader does not support it.
     pub(super) fn check_expired(&self, check: &FreshnessCheck, now: u64) -> Result<()> {
         if self.unsupported_at.load(Ordering::Acquire) >= check.asked_at {
-            let message = "a leader of C dqlite cannot confirm the rows: watch with Reader::local";
+            let message =
+                "a leader that runs C dqlite cannot confirm the rows: watch with Reader::local";
             return Err(Error::new(ErrorKind::Unsupported, message));
         }
         if now >= check.until {
@@ -299,7 +300,7 @@ impl Request<'_> {
             }
             Ok(Err(NoReadIndex::Unsupported)) => Err(Error::new(
                 ErrorKind::Unsupported,
-                "the leader is a node of C dqlite, which runs only queries for others: SELECT, WITH, VALUES or EXPLAIN",
+                "the leader runs C dqlite, so only queries can be forwarded to it: SELECT, WITH, VALUES or EXPLAIN",
             )),
             Ok(Err(NoReadIndex::Later)) | Err(RecvTimeoutError::Timeout) => {
                 let message = format!(

@@ -289,7 +289,7 @@ impl Worker {
 
     fn cluster_id(&self) -> Result<Option<ClusterId>> {
         let id = self.meter.cluster_id();
-        id.ok_or_else(|| "the node does not answer".into())
+        id.ok_or_else(|| "the node is not responding".into())
     }
 
     /// Returns id and address of each member.
@@ -311,7 +311,7 @@ impl Worker {
 
     /// Writes, checks and publishes a backup. Returns false if there is nothing to back up, or another node leads.
     fn back_up(&self, now: SystemTime, before: Option<SystemTime>) -> Result<bool> {
-        let databases = self.meter.databases().ok_or("the node does not answer")?;
+        let databases = self.meter.databases().ok_or("the node is not responding")?;
         if databases.is_empty() {
             return Ok(false);
         }
@@ -410,14 +410,14 @@ impl Worker {
             let mut result = Ok(());
             for entry in obsolete(entries, newest, self.keep) {
                 match self.target.delete(&entry) {
-                    Ok(()) => log::debug!("backup {} is deleted", entry.name()),
+                    Ok(()) => log::debug!("deleted backup {}", entry.name()),
                     Err(error) => result = Err(error),
                 }
             }
             result
         });
         if let Err(error) = deleted {
-            log::warn!("old backups in {} cannot be deleted: {error}", self.target);
+            log::warn!("cannot delete old backups in {}: {error}", self.target);
         }
     }
 }

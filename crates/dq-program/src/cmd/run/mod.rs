@@ -244,7 +244,7 @@ pub(crate) fn serve(run: &Run) -> Result<()> {
     let started = exit_on_signal(&signals, tls.as_ref(), || builder.start())?;
     let node = started.map_err(|error| explain(&error, run))?;
     log::info!(
-        "node {} starts at {}: dq {}, data in {}",
+        "node {} is starting at {}: dq {}, data in {}",
         node.id(),
         node.address(),
         env!("CARGO_PKG_VERSION"),

@@ -16,8 +16,7 @@ impl Report {
         let (all, responding) = self.voters_without(Some(id));
         (responding < all / 2 + 1).then(|| {
             format!(
-                "without node {id}, {responding} of {all} voters answer, and the cluster would have no majority: start the \
-                 others first, or remove those that are gone for good; `member remove --force` removes it anyway"
+                "without node {id}, {responding} of {all} voters respond, so the cluster would have no majority: start the others first, or remove those that are permanently lost; `member remove --force` removes it anyway"
             )
         })
     }
@@ -31,7 +30,7 @@ impl Report {
             format!("start {}; ", missing.join(", "))
         };
         format!(
-            "{start}if the majority is gone for good, stop the node with the latest data, and run `dq-server recover` there"
+            "{start}if the majority is permanently lost, stop the node with the latest data, and run `dq-server recover` there"
         )
     }
 
@@ -39,13 +38,13 @@ impl Report {
     pub(crate) fn verdict(&self) -> String {
         let failure_tolerance = match self.failure_tolerance() {
             None => "The cluster has no majority".to_owned(),
-            Some(0) => "No further voter may fail".to_owned(),
+            Some(0) => "Losing another voter will stop writes".to_owned(),
             Some(1) => "1 more voter may fail".to_owned(),
             Some(count) => format!("{count} more voters may fail"),
         };
         let mut steps: Vec<String> = self.0.iter().filter_map(|seen| self.remedy(seen)).collect();
         let is_gone = |seen: &&MemberState| !has_expired(seen);
-        let gone: Vec<String> = self.silent().filter(is_gone).map(name).collect();
+        let gone: Vec<&MemberState> = self.silent().filter(is_gone).collect();
         // Voters that lost their logs wait for a leader, which cannot be elected without them.
         let lacks_log = |seen: &MemberState| {
             seen.member.role == Role::Voter
@@ -55,13 +54,20 @@ impl Report {
         match (self.failure_tolerance(), gone.is_empty()) {
             (None, false) => steps.push(self.recovery_advice()),
             (None, true) if is_stuck => steps.push(self.recovery_advice()),
-            (Some(_), false) => steps.push(format!(
-                "start {}; if a node is gone for good, remove it with `dq-server member remove ID`",
-                gone.join(", ")
-            )),
+            (Some(_), false) => steps.push(match &gone[..] {
+                [only] => format!(
+                    "start {}, or if it is permanently lost, run `dq-server member remove {}`",
+                    name(only),
+                    only.member.id
+                ),
+                several => format!(
+                    "start {}, or remove those that are permanently lost with `dq-server member remove ID`",
+                    Vec::from_iter(several.iter().copied().map(name)).join(", ")
+                ),
+            }),
             (_, true) if self.leader().is_none() && steps.is_empty() => {
                 let reason = self.0.iter().find_map(MemberState::no_leader_because);
-                let unknown = "there is no leader yet: the log of each member says why";
+                let unknown = "there is no leader yet: see the members' logs for the cause";
                 steps.push(reason.unwrap_or(unknown).to_owned());
             }
             (_, true) => {}
@@ -92,13 +98,13 @@ impl Report {
         Some(if seen.node.as_ref().is_some_and(|node| node.has_no_vote) {
             format!("node {id} votes again once a leader has sent it the log")
         } else if self.is_behind(seen) {
-            format!("node {id} at {address} does not catch up: check its disk and its network")
+            format!("node {id} at {address} is not catching up: check its disk and its network")
         } else {
             let next = match seen.no_leader_because() {
                 Some(reason) => format!(", and says: {reason}"),
                 None => ": check the network between them".to_owned(),
             };
-            format!("node {id} at {address} does not follow the leader{next}")
+            format!("node {id} at {address} is not following the leader{next}")
         })
     }
 }

@@ -66,7 +66,7 @@ impl MemberState {
         {
             let why = match node {
                 Some(NodeStatus { last_index: 0, .. }) => {
-                    format!("node {other} runs there, in an empty directory")
+                    format!("node {other} is running there, in an empty directory")
                 }
                 _ => format!("its address leads to node {other}"),
             };
@@ -108,8 +108,7 @@ impl MemberState {
 }
 
 /// The message for a node that responds but knows no members.
-const NO_CLUSTER: &str =
-    "the node runs, and has no cluster yet: start all of its --peers, or the members at --join";
+const NO_CLUSTER: &str = "the node is running, but has no cluster yet: start all of its --peers, or the members at --join";
 
 /// The members and their responses.
 #[derive(Debug)]
@@ -344,7 +343,7 @@ pub(crate) mod tests {
             "ID          ADDRESS        ROLE     VERSION       DATA    LAG  STATE",
             "2           10.0.0.2:9000  voter    0.1.0     2048 KiB      0  leads",
             "3           10.0.0.3:9000  voter    0.1.0     3072 KiB      1  follows node 2",
-            "4           10.0.0.4:9000  spare    0.1.0     4096 KiB      2  answers",
+            "4           10.0.0.4:9000  spare    0.1.0     4096 KiB      2  reachable",
             "1 more voter may fail.",
         ] {
             assert!(text.lines().any(|found| found == line), "{line}\n{text}");
@@ -352,7 +351,11 @@ pub(crate) mod tests {
         let missing = report("vvV", Some(1));
         assert_eq!(missing.exit_code(), 1);
         let text = missing.verdict();
-        assert!(text.starts_with("No further voter may fail: start node 3 at 10.0.0.3:9000"));
+        assert!(
+            text.starts_with(
+                "Losing another voter will stop writes: start node 3 at 10.0.0.3:9000"
+            )
+        );
         let lost = report("vVV", None);
         assert_eq!(lost.exit_code(), 2);
         let text = lost.verdict();
@@ -372,7 +375,7 @@ pub(crate) mod tests {
         for line in [
             "follows node 2; its disk is full",
             "leads; its disk does not answer",
-            "No further voter may fail: the disk of node 1 is full: free space there; the disk of node 2 does not answer: \
+            "Losing another voter will stop writes: the disk of node 1 is full: free space there; the disk of node 2 does not answer: \
              check the machine's storage.",
         ] {
             assert_has(&text, &format!("{line}\n"));
@@ -401,7 +404,7 @@ pub(crate) mod tests {
         assert_eq!(failure_tolerance(|_, _| {}).0, Some(1));
         let (left, verdict) = failure_tolerance(|_, node| node.silent = vec![3]);
         assert_eq!(left, Some(0));
-        assert_has(&verdict, "node 3 at 10.0.0.3:9000 does not follow");
+        assert_has(&verdict, "node 3 at 10.0.0.3:9000 is not following");
         let (left, verdict) =
             failure_tolerance(|seen, node| node.has_no_vote = seen.member.id == 3);
         assert_eq!(left, Some(0));
@@ -412,7 +415,7 @@ pub(crate) mod tests {
             node.report.members = vec![member];
         });
         assert_eq!(left, Some(0));
-        assert_has(&verdict, ":9000 does not catch up");
+        assert_has(&verdict, ":9000 is not catching up");
         let (left, _) = failure_tolerance(|seen, _| {
             if seen.member.id == 3 {
                 seen.state = State::Responds(None);
@@ -448,7 +451,7 @@ pub(crate) mod tests {
         for (follows, is_settled, text) in [
             (Some(1), true, "follows node 1"),
             (Some(0), false, "knows no leader"),
-            (None, true, "answers"),
+            (None, true, "reachable"),
         ] {
             let mut report = report("vvvb", Some(1));
             responds_with(&mut report.0[3], |node| node.report.follows = follows);

@@ -68,7 +68,7 @@ impl Report {
             .lag(seen)
             .filter(|lag| *lag > LAG_MAX && !is_expected)?;
         Some(format!(
-            "it lacks {lag} entries of the log; if that number grows, its disk or network is too slow"
+            "it is {lag} log entries behind; if that number grows, its disk or network is too slow"
         ))
     }
 
@@ -94,7 +94,7 @@ impl Report {
     pub(super) fn missing_members(&self) -> Option<String> {
         let count = self.leader_status()?.report.members_awaited;
         (count > 0)
-            .then(|| format!("the new cluster still waits for {count} of its --peers to join"))
+            .then(|| format!("the new cluster is still waiting for {count} of its --peers to join"))
     }
 
     /// Reports which members will be promoted to voter once they have caught up.
@@ -111,9 +111,9 @@ impl Report {
         }
         match &next[..] {
             [] => None,
-            [one] => Some(format!("node {one} gets a vote soon")),
+            [one] => Some(format!("node {one} is about to become a voter")),
             [first @ .., last] => Some(format!(
-                "nodes {} and {last} get a vote soon",
+                "nodes {} and {last} are about to become voters",
                 first.join(", ")
             )),
         }

@@ -33,10 +33,10 @@ impl fmt::Display for Report {
                 State::Responds(_) if leader == Some(*id) => write!(f, "leads")?,
                 State::Responds(Some(other)) => write!(f, "follows node {other}")?,
                 State::Responds(None) if *role == Role::Spare || seen.hides_leader() => {
-                    write!(f, "answers")?
+                    write!(f, "reachable")?
                 }
                 State::Responds(None) => write!(f, "knows no leader")?,
-                State::Unreachable(why) => write!(f, "does not answer: {why}")?,
+                State::Unreachable(why) => write!(f, "unreachable: {why}")?,
             }
             if let Some(time) = self.silent_for(seen) {
                 write!(f, "; silent for {}", notes::rough(time))?;

@@ -104,7 +104,7 @@ impl Databases {
     ) -> Result<HttpResponse, Failure> {
         if parameters.has("compress") {
             return Err(Failure::bad(
-                "compress is not supported: use gzip on the answer",
+                "compress is not supported: compress the response with gzip",
             ));
         }
         let name = access.database().to_owned();
@@ -188,7 +188,7 @@ impl Source {
         let is_here = !newest || self.is_newest(name)?;
         let version = if is_here {
             let all = self.meter.databases();
-            let all = all.ok_or_else(|| Failure::unavailable("the node does not answer"))?;
+            let all = all.ok_or_else(|| Failure::unavailable("the node is not responding"))?;
             let found = all.into_iter().find(|(found, _)| found == name.as_bytes());
             found.map(|(_, version)| version)
         } else {

@@ -77,7 +77,7 @@ const BUSY_TIMEOUT_MS: u32 = 2500;
 /// SQLITE_READONLY.
 const READ_ONLY: u64 = 8;
 
-const UNKNOWN: &str = "it may have been carried out all the same";
+const UNKNOWN: &str = "it may still have been executed";
 
 /// One of the three SQL routes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -133,7 +133,9 @@ impl Sql {
                 let statements = [Statement::plain(sql)];
                 (self.respond(Endpoint::Query, parameters, &statements, access, client)).await
             }
-            _ => Err(Failure::bad("the parameter q is missing: a query")),
+            _ => Err(Failure::bad(
+                "the parameter q is missing: pass the query in it",
+            )),
         }
     }
 
@@ -163,7 +165,7 @@ impl Sql {
     /// Reads a body. Memory is reserved as data arrives, whatever `Content-Length` claims.
     async fn receive(&self, mut body: Incoming, client: &Client) -> Result<Buffer, Failure> {
         let too_large = || {
-            let message = format!("a request has {} MiB at most", BODY_MAX >> 20);
+            let message = format!("a request is limited to {} MiB", BODY_MAX >> 20);
             Failure::new(StatusCode::PAYLOAD_TOO_LARGE, message)
         };
         if body.size_hint().lower() > BODY_MAX as u64 {

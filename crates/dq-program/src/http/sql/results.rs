@@ -105,7 +105,7 @@ impl Results {
                     let text = describe(&Error::failure(code, message), is_query);
                     self.error(&match completed {
                         1.. if !is_query => format!(
-                            "{text}; this is statement {} of the text, and those before it were carried out",
+                            "{text}; this is statement {} of the script, and those before it were executed",
                             u64::from(completed) + 1
                         ),
                         _ => text,

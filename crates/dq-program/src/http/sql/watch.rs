@@ -89,10 +89,12 @@ impl Sql {
     ) -> Result<HttpResponse, Failure> {
         let texts: Vec<String> = parameters.all("q").map(str::to_owned).collect();
         if texts.is_empty() || texts.iter().any(String::is_empty) {
-            return Err(Failure::bad("the parameter q is missing: a query"));
+            return Err(Failure::bad(
+                "the parameter q is missing: pass the query in it",
+            ));
         }
         if texts.len() > QUERIES_MAX {
-            let message = format!("a stream has {QUERIES_MAX} queries at most");
+            let message = format!("a stream is limited to {QUERIES_MAX} queries");
             return Err(Failure::bad(message));
         }
         let Some(permit) = self.streams.try_acquire(client.address(), 1) else {

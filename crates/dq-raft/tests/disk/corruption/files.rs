@@ -51,7 +51,7 @@ fn incomplete_snapshot_is_named_in_error() {
         files.remove(lost);
         let (_, detail) = refusal(&files);
         assert!(
-            detail.ends_with(&format!("lost a file: {alone} is alone")),
+            detail.ends_with(&format!("two files is missing: only {alone} exists")),
             "{detail}"
         );
     }

@@ -99,7 +99,7 @@ impl Background {
             Ok(thread) => Some((reads, thread)),
             Err(error) => {
                 log::warn!(
-                    "cannot read the log for a member that lags: cannot start a thread: {error}"
+                    "cannot read the log for a lagging member: cannot start a thread: {error}"
                 );
                 None
             }

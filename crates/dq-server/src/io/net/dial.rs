@@ -192,7 +192,7 @@ pub fn check_form(address: &str) -> Result<(), String> {
         parts.filter(|(host, _)| !host.is_empty() && (!host.contains(':') || host.ends_with(']')));
     let Some((_, port)) = parts else {
         return Err(format!(
-            "{address}: an address is HOST:PORT, as in 10.0.0.1:9000 or [fd00::1]:9000"
+            "{address}: expected HOST:PORT, such as 10.0.0.1:9000 or [fd00::1]:9000"
         ));
     };
     match port.parse::<u16>() {
@@ -212,8 +212,7 @@ pub fn check_reachable(address: &str) -> Result<(), String> {
     let ip = host.trim_matches(['[', ']']).parse::<IpAddr>();
     if ip.is_ok_and(|ip| ip.is_unspecified()) {
         return Err(format!(
-            "{address}: no node can be reached at {host}: give --address (NodeBuilder::address) the address of this \
-             machine, and listen on all of its addresses with --bind {address} (NodeBuilder::bind)"
+            "{address}: other nodes cannot connect to {host}: set --address (NodeBuilder::address) to this machine's network address, and listen on all of its addresses with --bind {address} (NodeBuilder::bind)"
         ));
     }
     Ok(())

@@ -408,7 +408,7 @@ impl Acceptor {
         while let Some((&token, first)) = self.handshakes.first_key_value()
             && first.until <= now
         {
-            self.evict(token, "no TLS handshake in time");
+            self.evict(token, "the TLS handshake timed out");
         }
     }
 
@@ -480,7 +480,7 @@ impl Acceptor {
             && last_logged.elapsed() < pause(before)
         {
             self.suppressed += 1;
-            log::debug!("a connection is refused: {why}");
+            log::debug!("refused a connection: {why}");
             return;
         }
         let others = match std::mem::take(&mut self.suppressed) {
@@ -490,7 +490,7 @@ impl Acceptor {
         let from = stream
             .peer_addr()
             .map_or("a client".to_owned(), |address| address.to_string());
-        log::warn!("{from} is refused: {why}{others}");
+        log::warn!("refused {from}: {why}{others}");
         self.last_logged = Some((Instant::now(), why.to_owned()));
     }
 }

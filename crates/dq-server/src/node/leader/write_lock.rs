@@ -465,11 +465,11 @@ impl Replica {
                     BUSY.message, holder.origin
                 ),
                 (Some(holder), Some(_)) if holder.request.is_some() => format!(
-                    "{}: {} does not read the rows of its statement",
+                    "{}: {} is not reading the rows of its statement",
                     BUSY.message, holder.origin
                 ),
                 (Some(holder), Some(since)) if now >= since + IDLE_HOLDER_MS => format!(
-                    "{}: {} has a transaction open, without a request for {} ms",
+                    "{}: {} has an open transaction, and has been idle for {} ms",
                     BUSY.message,
                     holder.origin,
                     now.saturating_sub(since)
@@ -509,7 +509,7 @@ impl Replica {
             let timeout_ms = if is_silent { SILENCE_MS } else { timeout_ms };
             let why = match conn.state() {
                 None if is_silent => "it held the write lock and was silent",
-                None => "its transaction was open without a request",
+                None => "it was idle in an open transaction",
                 Some(State::Sending(_)) => "it did not read the rows of its statement",
                 Some(_) => continue,
             };

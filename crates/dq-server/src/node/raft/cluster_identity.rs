@@ -219,11 +219,11 @@ impl Replica {
         let why = if let Some(Greeting { to, dialled, .. }) = greeting.filter(|g| g.to != local.id)
         {
             format!(
-                "it expects node {to} at {:?}, and has reached this one; if that lasts, correct the name or replace node {to}",
+                "it expects node {to} at {:?}, but reached this node; if this persists, correct the DNS record or replace node {to}",
                 String::from_utf8_lossy(dialled)
             )
         } else if is_left_out {
-            "the recovery of this cluster has left it out: stop it".to_owned()
+            "it was left out when this cluster was recovered: stop it".to_owned()
         } else if meet(cluster.known, theirs) == Meeting::Foreign {
             "it belongs to another cluster: stop it, or remove this address from its members"
                 .to_owned()

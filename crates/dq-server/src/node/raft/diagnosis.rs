@@ -232,13 +232,13 @@ impl<'a> Evidence<'a> {
         if present >= needed {
             return (self.waited_ms >= ELECTION_MS).then(|| {
                 format!(
-                    "no leader, although {present} of {all} voters answer: their logs may say why"
+                    "no leader, although {present} of {all} voters respond: check their logs for the cause"
                 )
             });
         }
         let mut reason = format!("no leader: {needed} of {all} voters are needed");
         for (which, what) in [
-            (absent, ["does not answer", "do not answer"]),
+            (absent, ["does not respond", "do not respond"]),
             (empty, ["has an empty log", "have empty logs"]),
             (cannot_vote, [CANNOT_VOTE, CANNOT_VOTE]),
         ] {
@@ -460,10 +460,10 @@ mod tests {
         let silent = |id| Polled { id, response: None };
         let text = reason("vvv", &[silent(2), silent(3)], 0);
         let want = "no leader: 2 of 3 voters are needed; node 2 at 10.0.0.2:9000 and node 3 at \
-                    10.0.0.3:9000 do not answer";
+                    10.0.0.3:9000 do not respond";
         assert_eq!(text.as_deref(), Some(want));
         let text = reason("vvvbb", &[silent(2), response(3, 0, ""), silent(4)], 0);
-        let want = "no leader: 2 of 3 voters are needed; node 2 at 10.0.0.2:9000 does not answer; node 3 \
+        let want = "no leader: 2 of 3 voters are needed; node 2 at 10.0.0.2:9000 does not respond; node 3 \
                     at 10.0.0.3:9000 has an empty log";
         assert_eq!(text.as_deref(), Some(want));
     }
@@ -486,7 +486,7 @@ mod tests {
         let text = seen.reason().expect("a reason");
         for part in [
             "2 of 3",
-            "node 3 at 10.0.0.3:9000 does not answer",
+            "node 3 at 10.0.0.3:9000 does not respond",
             CANNOT_VOTE,
         ] {
             assert!(text.contains(part), "{part}: {text}");

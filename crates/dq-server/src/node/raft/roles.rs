@@ -122,7 +122,7 @@ impl RoleManager {
         }
         let (member, role, why) = (members.name(change.id), change.role, change.why);
         match result {
-            Ok(()) => log::info!("node {id}: {member} is a {role} now: {why}"),
+            Ok(()) => log::info!("node {id}: {member} is now a {role}: {why}"),
             Err(ChangeError::Busy) => {
                 log::info!("node {id}: the promotion of {member} was preempted by another change")
             }

@@ -328,7 +328,7 @@ impl Replica {
             }
             Frame::TooLarge(size) => {
                 let most = self.settings.request_bytes_max >> 20;
-                let message = format!("a request of {size} bytes: it may have {most} MiB at most");
+                let message = format!("the request has {size} bytes, but the limit is {most} MiB");
                 self.refuse(conn, TOO_BIG, &message);
                 self.sessions.wake(conn);
             }

@@ -58,7 +58,7 @@ impl fmt::Display for BadName {
             BadName::TooLong(size) => {
                 write!(
                     f,
-                    ": its name has {size} bytes, and may have {NAME_BYTES_MAX}"
+                    ": its name has {size} bytes, but the limit is {NAME_BYTES_MAX}"
                 )
             }
             BadName::Reserved => Ok(()),

@@ -116,12 +116,16 @@ impl Replica {
         let other = self.sessions.get(ended);
         let other = other.filter(|other| self.listed(other).is_some());
         let Some(other) = other else {
-            let message = format!("connection {ended} has no statement any more");
+            let message = format!("connection {ended} is no longer running a statement");
             return self.refuse(conn, 12, &message);
         };
         let state = other.state();
         if let Some(State::AwaitingCommit { .. }) = state {
-            return self.refuse(conn, 5, "the statement is done, and being committed");
+            return self.refuse(
+                conn,
+                5,
+                "the statement has finished, and is being committed",
+            );
         }
         let waits_for_client = matches!(state, None | Some(State::Sending(_)));
         log::info!(
@@ -196,7 +200,7 @@ impl Replica {
         }
         for name in leader.stalls.databases.difference(&stalled) {
             let name = String::from_utf8_lossy(name);
-            log::info!("node {id}: the wait of writes to {name:?} has ended");
+            log::info!("node {id}: writes to {name:?} are no longer blocked");
         }
         if let Some(leader) = &mut self.leadership.leader {
             leader.stalls = Stalls {

@@ -263,7 +263,7 @@ impl Replica {
     /// Rejects a partially received request and skips the rest of its body.
     fn skip(&mut self, conn: &mut Conn, header: &Header) {
         log::warn!(
-            "node {}: request of {} bytes refused: the requests of all clients fill --client-memory-mib",
+            "node {}: request of {} bytes refused: the requests of all clients have reached --client-memory-mib",
             self.settings.id,
             header.body_size()
         );
@@ -276,7 +276,7 @@ impl Replica {
     /// Closes a connection immediately, dropping queued responses. A request in flight still takes effect.
     fn shed(&mut self, conn: &mut Conn, of: &str) {
         log::warn!(
-            "node {}: closed the connection of {}: {of} fill --client-memory-mib",
+            "node {}: closed the connection of {}: {of} have reached --client-memory-mib",
             self.settings.id,
             conn.origin
         );
