@@ -413,12 +413,13 @@ fn test_cluster_does_not_speak_for_a_member_that_was_added_again() {
     let mut staging = [healthy.remove(2)];
     staging[0].kill();
     retry(TIMEOUT, || cluster(&healthy).remove(id));
-    recover_alone(&staging[0], id).succeeds();
-    recover_alone(&staging[0], id).arg("--force").succeeds();
     staging[0].arguments.clear();
-    staging[0].start();
-    assert_eq!(count(&staging), 1);
-    staging[0].kill();
+    for force in [&[][..], &["--force"]] {
+        recover_alone(&staging[0], id).args(force).succeeds();
+        staging[0].start();
+        assert_eq!(count(&staging), 1);
+        staging[0].kill();
+    }
     let vacated = std::mem::replace(&mut staging[0].address, free_address().expect("a port"));
     staging[0].start();
     let arguments = ["--id", &id.to_string(), "--join", &healthy[0].address];

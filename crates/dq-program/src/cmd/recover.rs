@@ -117,26 +117,40 @@ impl Recover {
             }
         }
         io::stdout().write_all(text.as_bytes())?;
-        // After a first attempt, only the earlier configurations name the old cluster's members.
-        let addresses = match succession::unused_recovery(dir.disk())? {
+        let replaced = succession::replaced_configuration(&analysis.recovered, &wanted);
+        let addresses = |members: &Configuration| -> BTreeSet<String> {
+            let servers = members.servers.iter();
+            servers.map(|server| server.address.clone()).collect()
+        };
+        let recent = &addresses(&old) | &addresses(&replaced);
+        // After a recovery with other members, only earlier configurations name the old cluster's.
+        let all = match succession::unused_recovery(dir.disk())? {
             Some(_) => identity::all_addresses(&analysis.recovered),
-            None => old.servers.iter().map(|old| old.address.clone()).collect(),
+            None => recent.clone(),
         };
         let cluster = ClusterId::read(dir.disk())?;
-        let is_working = match self.probe_old_cluster(&addresses, &old, cluster, &wanted) {
-            Err(_) if self.force => false,
-            result => result?,
-        };
+        let (mut views, unclear) = self.probe(&all, &old, &wanted)?;
+        // The nodes of a working cluster would conclude that this recovery has replaced them.
+        let objection = unclear.or_else(|| objection_to_recovery(cluster, &wanted, &views));
+        if let Some(why) = objection.filter(|_| !self.force) {
+            bail!("{why}; --force recovers anyway (nothing was changed)");
+        }
         if self.dry_run {
             return Ok(writeln!(io::stdout(), "nothing was changed")?);
         }
-        let recover = if is_working {
+        views.retain(|view| recent.contains(&view.address));
+        let recover = if working_member(cluster, &views).is_some() {
             succession::fork_cluster
         } else {
             succession::replace_members
         };
         let (index, term) = recover(&dir, &wanted, clock::seed(), &options)
-            .map_err(|error| corrupt(&error, &self.dir))?;
+            .map_err(|error| {
+                format!(
+                    "{error} (in {path}); the recovery may be incomplete: fix the cause, and repeat this command before \
+                     you start the node"
+                )
+            })?;
         // A voter without the log would wait for a leader, which needs its vote.
         let next = match wanted.servers.len() {
             1 => "start this node, and then add others with --join",
@@ -149,18 +163,20 @@ impl Recover {
         Ok(())
     }
 
-    /// Probes these `addresses`, and returns whether the old cluster still has a majority. If so, refuses addresses that
-    /// it still dials, since its nodes would conclude that a recovery has replaced them.
-    fn probe_old_cluster(
+    /// Returns the views of the nodes at these `addresses`. Also returns an objection if a member's state is unclear.
+    fn probe(
         &self,
         addresses: &BTreeSet<String>,
         old: &Configuration,
-        identity: Option<ClusterId>,
         wanted: &Configuration,
-    ) -> Result<bool> {
-        let config = self.tls.client().map_err(|error| {
-            format!("{error}: correct the --tls options or DQ_TLS_* variables, which are used to contact the old members")
-        })?;
+    ) -> Result<(Vec<NodeView>, Option<String>)> {
+        let config = match self.tls.client() {
+            Ok(config) => config,
+            Err(_) if self.force => return Ok((Vec::new(), None)),
+            Err(error) => bail!(
+                "{error}: correct the --tls options or DQ_TLS_* variables, which are used to contact the old members"
+            ),
+        };
         let client = Cluster::new(quick(config), MemStore::new([""; 0]));
         let is_wanted = |address: &str| {
             wanted
@@ -185,7 +201,7 @@ impl Recover {
             }
             Err(_) => Ok(None),
         };
-        let views: Result<Vec<NodeView>, String> = std::thread::scope(|scope| {
+        let results: Vec<Result<NodeView, String>> = std::thread::scope(|scope| {
             let asked: Vec<_> = (addresses.iter())
                 .map(|address| scope.spawn(|| ask(address)))
                 .collect();
@@ -194,12 +210,8 @@ impl Recover {
                 .filter_map(|one| one.join().ok()?.transpose())
                 .collect()
         });
-        let refuse = |why| format!("{why}; --force recovers anyway (nothing was changed)");
-        let views = views.map_err(refuse)?;
-        match objection_to_recovery(identity, wanted, &views) {
-            Some(why) => Err(refuse(why).into()),
-            None => Ok(working_member(identity, &views).is_some()),
-        }
+        let unclear = results.iter().find_map(|result| result.clone().err());
+        Ok((results.into_iter().flatten().collect(), unclear))
     }
 
     fn wanted(&self) -> Result<Configuration> {

@@ -113,8 +113,7 @@ impl ClusterId {
     /// something within a lineage, since unrelated clusters reuse ids and addresses. One in 65,536 other members matches
     /// too.
     pub fn has_survivor(self, member: &Server) -> bool {
-        let has_lineage = !self.is_first_after_recovery();
-        has_lineage && self.is_after_recovery() && self.with_survivor(member) == self
+        self.is_after_recovery() && self.with_survivor(member) == self
     }
 
     /// Returns whether this id descends from `former` through one or more recoveries.
@@ -167,30 +166,23 @@ impl ClusterId {
     }
 }
 
+/// Returns the configurations in a log and its snapshot, newest first.
+pub(super) fn configurations(recovered: &Recovered) -> impl Iterator<Item = Configuration> {
+    let in_log = (recovered.entries.iter().rev())
+        .filter(|entry| entry.kind == EntryKind::Change)
+        .filter_map(|entry| Configuration::decode(&entry.payload.to_bytes()).ok());
+    let in_snapshot = recovered.snapshot.iter();
+    in_log.chain(in_snapshot.map(|snapshot| snapshot.configuration.clone()))
+}
+
 /// Returns the newest configuration in a directory.
 pub fn configuration(recovered: &Recovered) -> Option<Configuration> {
-    let changes = recovered.entries.iter().rev();
-    let newest = changes
-        .filter(|entry| entry.kind == EntryKind::Change)
-        .find_map(|entry| Configuration::decode(&entry.payload.to_bytes()).ok());
-    newest.or_else(|| {
-        let snapshot = recovered.snapshot.as_ref()?;
-        Some(snapshot.configuration.clone())
-    })
+    configurations(recovered).next()
 }
 
 /// Returns the addresses in all configurations of a log and its snapshot.
 pub fn all_addresses(recovered: &Recovered) -> BTreeSet<String> {
-    let in_log = (recovered.entries.iter())
-        .filter(|entry| entry.kind == EntryKind::Change)
-        .filter_map(|entry| Configuration::decode(&entry.payload.to_bytes()).ok());
-    let in_snapshot = recovered
-        .snapshot
-        .iter()
-        .map(|meta| meta.configuration.clone());
-    let servers = in_log
-        .chain(in_snapshot)
-        .flat_map(|members| members.servers);
+    let servers = configurations(recovered).flat_map(|members| members.servers);
     servers.map(|server| server.address).collect()
 }
 
@@ -321,7 +313,7 @@ mod tests {
         let id = ClusterId([1, u64::MAX]);
         id.write(&disk).unwrap();
         assert_eq!(ClusterId::read(&disk), Ok(Some(id)));
-        for damaged in [
+        for corrupt in [
             "",
             "x",
             "0123456789abcdef",
@@ -329,8 +321,8 @@ mod tests {
             "0123456789abcdef0123456789abcdef 0123456789abcdef0123456789abcdee",
             "+123456789abcdef0123456789abcdefg +123456789abcdef0123456789abcdefg",
         ] {
-            let disk = SimDisk::with_files([(CLUSTER_FILE, damaged.as_bytes().to_vec())]);
-            assert_eq!(ClusterId::read(&disk), Ok(None), "{damaged}");
+            let disk = SimDisk::with_files([(CLUSTER_FILE, corrupt.as_bytes().to_vec())]);
+            assert_eq!(ClusterId::read(&disk), Ok(None), "{corrupt}");
         }
     }
 
@@ -370,9 +362,7 @@ mod tests {
         assert!(!id.has_survivor(&server(2, "10.0.0.1:9000")));
         assert!(!id.has_survivor(&server(1, "10.0.0.2:9000")));
         assert_ne!(id, recover(6 << 16).with_survivor(&survivor));
-        for other in [former, ClusterId::after_recovery(None, 5)] {
-            assert!(!other.with_survivor(&survivor).has_survivor(&survivor));
-        }
+        assert!(!former.with_survivor(&survivor).has_survivor(&survivor));
     }
 
     #[test]

@@ -16,6 +16,7 @@ use super::identity::{self, CLUSTER_FILE, ClusterId};
 use super::lost::LOST_LOG_FILE;
 use super::recover::{RecoverError, RecoverOptions, analyze};
 use crate::disk::{self, Disk, DiskError, Listed};
+use crate::types::Recovered;
 
 /// The file that fences a directory off. It holds the reason why no node may start there.
 pub const ENDED_FILE: &str = "dq-ended";
@@ -170,24 +171,30 @@ pub fn note_first_address<D: Disk>(
     Ok(())
 }
 
+/// Returns the configuration that a recovery with these `members` replaces. It skips configurations that have those
+/// members already, so that repeating a recovery, or resuming one that failed, gives the same result.
+pub fn replaced_configuration(recovered: &Recovered, members: &Configuration) -> Configuration {
+    let differs = |old: &Configuration| {
+        old.servers.len() != members.servers.len()
+            || !members.servers.iter().all(|new| contains(old, new))
+    };
+    let replaced = identity::configurations(recovered).find(differs);
+    replaced.unwrap_or_default()
+}
+
+/// Returns whether a configuration has this member's id at this member's address.
+fn contains(configuration: &Configuration, member: &Server) -> bool {
+    let found = configuration.server(member.id);
+    found.is_some_and(|found| found.address == member.address)
+}
+
 /// Returns the new member that the cluster id is to name as the survivor.
-fn survivor<'a, D: Disk>(
-    disk: &D,
-    former: &Configuration,
-    members: &'a Configuration,
-) -> Result<Option<&'a Server>, DiskError> {
-    // A repeated recovery keeps the first one's choice, because `former` is then only that one's result.
-    if let Some(first) = unused_recovery(disk)? {
-        let named = former.servers.iter().find(|old| first.has_survivor(old));
-        return Ok(named.and_then(|named| members.server(named.id)));
-    }
-    // The members that are left out can only recognise one that keeps its id and address.
-    let owner = identity::read(disk)?;
-    Ok(members.servers.iter().min_by_key(|member| {
-        let before = former.server(member.id);
-        let is_new = before.is_none_or(|before| before.address != member.address);
-        (is_new, owner != Some(member.id))
-    }))
+fn survivor<'a>(recovered: &Recovered, members: &'a Configuration) -> Option<&'a Server> {
+    let replaced = replaced_configuration(recovered, members);
+    // The members that are left out can only recognise one that keeps its id and address. If there is none, this may
+    // be the correction of a mistyped recovery.
+    let kept = members.servers.iter().find(|new| contains(&replaced, new));
+    kept.or(members.servers.first())
 }
 
 fn recover<D: Disk>(
@@ -199,8 +206,10 @@ fn recover<D: Disk>(
 ) -> Result<(u64, u64), RecoverError> {
     let disk = dir.disk();
     let mut out = left_out(disk)?;
-    let former = identity::configuration(&analyze(disk, options)?.recovered).unwrap_or_default();
-    let survivor = survivor(disk, &former, members)?.filter(|_| is_successor);
+    let recovered = analyze(disk, options)?.recovered;
+    let former = identity::configuration(&recovered).unwrap_or_default();
+    let survivor = survivor(&recovered, members).filter(|_| is_successor);
+    drop(recovered);
     out.extend(former.servers.iter().map(|server| server.id));
     out.retain(|id| members.server(*id).is_none());
     let lines: String = out.iter().map(|id| format!("{id}\n")).collect();
@@ -271,32 +280,31 @@ mod tests {
     }
 
     #[test]
-    fn recovery_names_its_owner_even_if_repeated() {
+    fn recovery_names_a_kept_member_even_if_repeated() {
         let (dir, options) = (directory_of_member(), RecoverOptions::default());
-        for _ in 0..2 {
-            replace_members(&dir, &voters(&[1, 2, 3]), 0, &options).unwrap();
+        // An attempt that failed before it wrote the cluster id.
+        dir.force_configuration(&voters(&[1, 3]), &options).unwrap();
+        for ids in [[1, 3], [1, 3], [3, 1]] {
+            replace_members(&dir, &voters(&ids), 0, &options).unwrap();
             assert_eq!(survivor_of(&dir), Some(3));
         }
     }
 
     #[test]
-    fn recovery_without_owner_names_a_kept_member() {
+    fn corrected_recovery_names_the_right_member() {
         let (dir, options) = (directory_of_member(), RecoverOptions::default());
-        disk::remove_durably(dir.disk(), identity::IDENTITY_FILE).unwrap();
-        replace_members(&dir, &voters(&[1, 2, 3]), 0, &options).unwrap();
-        assert_eq!(survivor_of(&dir), Some(2));
+        let mut mistyped = voters(&[2, 3]);
+        mistyped.servers[1].address.push('0');
+        replace_members(&dir, &mistyped, 0, &options).unwrap();
+        replace_members(&dir, &voters(&[3]), 0, &options).unwrap();
+        assert_eq!(survivor_of(&dir), Some(3));
     }
 
     #[test]
-    fn fork_names_no_survivor_until_it_has_run() {
-        let (dir, options) = (directory_of_member(), RecoverOptions::default());
-        fork_cluster(&dir, &voters(&[3]), 0, &options).unwrap();
+    fn fork_names_no_survivor() {
+        let dir = directory_of_member();
+        fork_cluster(&dir, &voters(&[3]), 0, &RecoverOptions::default()).unwrap();
         assert_eq!(survivor_of(&dir), None);
-        replace_members(&dir, &voters(&[3]), 0, &options).unwrap();
-        assert_eq!(survivor_of(&dir), None);
-        identity::write(dir.disk(), 3).unwrap();
-        replace_members(&dir, &voters(&[3]), 0, &options).unwrap();
-        assert_eq!(survivor_of(&dir), Some(3));
     }
 
     #[test]
