@@ -39,7 +39,8 @@ fn http_follows_a_new_leader() {
     // The outcome is unknown if the write was sent before the pool checked its idle connection. Otherwise it goes to
     // the new leader.
     let first = execute("INSERT INTO t VALUES (1)");
-    let is_in_doubt = first.contains("has replaced it as the leader; it may have been carried out");
+    let is_in_doubt =
+        first.contains("has replaced it as the leader; it may still have been executed");
     assert!(is_in_doubt || !first.contains("error"), "{first}");
     assert!(!execute("INSERT INTO t VALUES (2)").contains("error"));
     let sum = post(survivor, "/db/query", r#"["SELECT sum(n) FROM t"]"#).body;
@@ -74,7 +75,7 @@ fn shell_follows_a_new_leader() {
     let (errors, count) = insert_after_silence(Duration::ZERO);
     // On a busy machine, the shell may have been idle for long enough to check its session first.
     let is_in_doubt =
-        errors.contains("has replaced it as the leader; it may have been carried out");
+        errors.contains("has replaced it as the leader; it may still have been executed");
     assert!(is_in_doubt || errors.is_empty(), "{errors}");
     assert_eq!(count, Some(i64::from(!is_in_doubt)));
 }

@@ -729,7 +729,7 @@ fn bcrypt_hashes_are_accepted() {
     needs!(Kind::Dq);
     let site = Site::plain(&[]);
     for input in ["", "\n", "x\0x", &"x".repeat(73)] {
-        hash_password(&site, input).fails_with("from 1 to 72 bytes");
+        hash_password(&site, input).fails_with("1 to 72 bytes long");
     }
     let own = hash_password(&site, &format!("{PASSWORD}\r\n")).succeeds();
     assert!(own.starts_with("$2b$04$"), "{own}");

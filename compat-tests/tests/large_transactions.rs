@@ -89,7 +89,7 @@ fn huge_transaction_fails_cleanly_with_a_c_member() {
     let large = long_timeout_pool(&servers[..1]);
     large.run("CREATE TABLE t (id INTEGER PRIMARY KEY, digits TEXT)");
     let error = fails_with(13, large.execute(&insert(), ()));
-    assert_contains!(error, "which node 2 cannot take");
+    assert_contains!(error, "which node 2 cannot receive");
     assert_eq!(large.number("SELECT count(*) FROM t"), 0);
     large.run("INSERT INTO t VALUES (1, 'small')");
 }

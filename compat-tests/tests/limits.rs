@@ -46,7 +46,7 @@ fn limits_match_the_manual() {
     let terms = |count| format!("SELECT {}", sevens(count, "+"));
     let compound = |count: usize| vec!["SELECT 7"; count].join(" UNION ");
     for (taken, refused, code, reason) in [
-        (body(0), body(8), 18, "64 MiB at most"),
+        (body(0), body(8), 18, "the limit is 64 MiB"),
         (blob(1_000_000_000), blob(1_000_000_001), 18, "too big"),
         (variable(250_000), variable(250_001), 1, "variable number"),
         (columns(2000), columns(2001), 1, "too many columns"),

@@ -51,7 +51,7 @@ fn status_and_member_commands_work(kind: Kind) {
     needs!(Kind::Dq, kind);
     let start = |id| start(kind, Options::quick(id));
     let mut servers: Vec<Server> = (1..=3).map(start).collect();
-    let first = ["leads", "Losing another voter will stop writes."];
+    let first = ["leads", "Losing a voter will stop writes."];
     expect("status", &servers[0], 0, &first);
     for server in &servers[1..] {
         let (id, address) = (server.id(), server.address());
@@ -70,10 +70,10 @@ fn status_and_member_commands_work(kind: Kind) {
     servers[2].kill().expect("killed");
     let gone = [
         "unreachable",
-        "Losing another voter will stop writes: start node 3 at",
+        "Losing a voter will stop writes: start node 3 at",
     ];
     expect("status", &servers[0], 1, &gone);
-    let unsafe_removal = ["1 of 2 voters answer", "--force"];
+    let unsafe_removal = ["1 of 2 voters respond", "--force"];
     expect("member remove 1", &servers[0], 1, &unsafe_removal);
     let removed = ["node 3 is no longer a member"];
     expect("member remove 3", &servers[0], 0, &removed);

@@ -113,7 +113,7 @@ fn load_on_a_silent_follower_gives_way_to_writers() {
         let response = loading.join().expect("no panic");
         assert_contains!(response.body, "nothing was loaded");
     });
-    assert_contains!(servers[0].log(), "without a request for 5000 ms");
+    assert_contains!(servers[0].log(), "idle in an open transaction for 5000 ms");
     assert_eq!(pool.number("SELECT count(*) FROM t"), 0);
 }
 

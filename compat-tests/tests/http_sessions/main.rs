@@ -121,7 +121,7 @@ fn explicit_transaction_must_end_in_its_request() {
     let open = results(&http, "execute", &open);
     let open = errors(&open);
     assert_eq!((open.len(), open[0]), (3, ""));
-    assert_contains!(open[1], "rolled back", "statement 2 of the text");
+    assert_contains!(open[1], "rolled back", "statement 2 of the script");
     assert_contains!(open[2], "rolled back");
     assert_eq!(pool.number("SELECT sum(id) FROM p, c"), 6);
 }
@@ -138,11 +138,11 @@ fn error_in_explicit_transaction_is_reported() {
     let conflict = "BEGIN; INSERT INTO t VALUES (1); INSERT OR ROLLBACK INTO t VALUES (1); COMMIT";
     let undone = error(conflict);
     assert!(
-        undone.contains("UNIQUE") && !undone.contains("carried out"),
+        undone.contains("UNIQUE") && !undone.contains("executed"),
         "{undone}"
     );
     let partly = error(&format!("INSERT INTO t VALUES (7); {conflict}"));
-    assert_contains!(partly, "UNIQUE", "statement 2 of the text");
+    assert_contains!(partly, "UNIQUE", "statement 2 of the script", "executed");
     assert_eq!(pool.number("SELECT sum(a) FROM t"), 7);
 }
 

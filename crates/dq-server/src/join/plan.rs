@@ -437,8 +437,8 @@ pub fn left_behind(
         .filter(|other| !local_node.is_catching_up && is_member(other));
     let witness = witnesses.find(|other| has_later_identity(local_node, other))?;
     Some(format!(
-        "the cluster was recovered without this node, and now consists of {}: move this directory aside, and start \
-         node {} in an empty one. If the recovery was a mistake, stop those nodes and delete this file",
+        "the cluster was recovered from another directory, and now consists of {}: move this directory aside, and \
+         start node {} in an empty one. If the recovery was a mistake, stop those nodes and delete this file",
         list(&witness.members),
         local_node.id
     ))

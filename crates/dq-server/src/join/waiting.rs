@@ -65,9 +65,9 @@ impl fmt::Display for Waiting {
                 "waiting for {} to bootstrap or join a cluster",
                 addresses.join(", ")
             ),
-            Waiting::NotFirstPeer => {
-                f.write_str("waiting for the peer with the lowest address to bootstrap the cluster")
-            }
+            Waiting::NotFirstPeer => f.write_str(
+                "waiting for the peer whose address sorts first to bootstrap the cluster",
+            ),
             Waiting::NotAPeer { address, peers } => write!(
                 f,
                 "--address {address} is not in --peers {}, so this node waits for them to bootstrap a cluster. If it \

@@ -38,7 +38,7 @@ impl Report {
     pub(crate) fn verdict(&self) -> String {
         let failure_tolerance = match self.failure_tolerance() {
             None => "The cluster has no majority".to_owned(),
-            Some(0) => "Losing another voter will stop writes".to_owned(),
+            Some(0) => "Losing a voter will stop writes".to_owned(),
             Some(1) => "1 more voter may fail".to_owned(),
             Some(count) => format!("{count} more voters may fail"),
         };

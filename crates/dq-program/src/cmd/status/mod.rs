@@ -351,11 +351,7 @@ pub(crate) mod tests {
         let missing = report("vvV", Some(1));
         assert_eq!(missing.exit_code(), 1);
         let text = missing.verdict();
-        assert!(
-            text.starts_with(
-                "Losing another voter will stop writes: start node 3 at 10.0.0.3:9000"
-            )
-        );
+        assert!(text.starts_with("Losing a voter will stop writes: start node 3 at 10.0.0.3:9000"));
         let lost = report("vVV", None);
         assert_eq!(lost.exit_code(), 2);
         let text = lost.verdict();
@@ -375,7 +371,7 @@ pub(crate) mod tests {
         for line in [
             "follows node 2; its disk is full",
             "leads; its disk does not answer",
-            "Losing another voter will stop writes: the disk of node 1 is full: free space there; the disk of node 2 does not answer: \
+            "Losing a voter will stop writes: the disk of node 1 is full: free space there; the disk of node 2 does not answer: \
              check the machine's storage.",
         ] {
             assert_has(&text, &format!("{line}\n"));

@@ -196,7 +196,7 @@ mod tests {
             "node 1 at 10.0.0.1:9000: the last backup failed, and the last good one is 3 days old: access denied",
             "node 2 at 10.0.0.2:9000: its disk has 500 MiB of 100 GiB free: free space there, before writes stop",
             "node 3 at 10.0.0.3:9000: its certificate /etc/dq/node.crt expires in 9 days: replace the file",
-            "node 3 at 10.0.0.3:9000: it lacks 4999 entries of the log; if that number grows, its disk or network is too slow",
+            "node 3 at 10.0.0.3:9000: it is 4999 log entries behind; if that number grows, its disk or network is too slow",
         ];
         assert_eq!(found[0], want[0]);
         assert!(found.contains(&want[1].to_owned()), "{found:?}");
@@ -242,8 +242,11 @@ mod tests {
     #[test]
     fn pending_promotions_are_listed() {
         let unchanged = |roles| notes(roles, |_, _, _| {});
-        assert_eq!(unchanged("vss"), ["nodes 2 and 3 get a vote soon"]);
-        assert_eq!(unchanged("vSs"), ["node 3 gets a vote soon"]);
+        assert_eq!(
+            unchanged("vss"),
+            ["nodes 2 and 3 are about to become voters"]
+        );
+        assert_eq!(unchanged("vSs"), ["node 3 is about to become a voter"]);
         assert_eq!(unchanged("vs"), [""; 0]);
         let by_clients = notes("vss", |_, node, _| node.report.voters_wanted = None);
         assert_eq!(by_clients, [""; 0]);

@@ -32,9 +32,7 @@ impl fmt::Display for LoopError {
             LoopError::Disk(error) => write!(f, "{error}"),
             LoopError::Poll(error) => write!(f, "poll: {error}"),
             LoopError::Replica(why) | LoopError::Aborted(why) => f.write_str(why),
-            LoopError::HandshakeThreadExited => {
-                f.write_str("the thread for TLS handshakes has ended")
-            }
+            LoopError::HandshakeThreadExited => f.write_str("the TLS handshake thread has exited"),
             LoopError::LogWriterPanicked => f.write_str("the log writer panicked"),
             LoopError::Panicked => f.write_str("the event loop panicked"),
             LoopError::NoResult => f.write_str("the event loop is gone"),

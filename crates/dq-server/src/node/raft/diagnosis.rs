@@ -506,7 +506,7 @@ mod tests {
         ];
         assert_eq!(reason("vvv", &responses, ELECTION_MS - 1), None);
         let text = reason("vvv", &responses, ELECTION_MS).expect("a reason");
-        assert!(text.contains("although 2 of 3 voters answer"), "{text}");
+        assert!(text.contains("although 2 of 3 voters respond"), "{text}");
     }
 
     #[test]
