@@ -598,6 +598,12 @@ fn recovered_member_is_rejected_at_its_old_address() {
     // A new member of the recovered cluster may have that address.
     staging[0].address.clone_from(&new);
     staging[0].start();
+    assert_eq!(count(staging), 1);
+    staging[0].kill();
+    let mut back = dq_server(["recover", "--member", &format!("{id}={old}")]);
+    back.arg(staging[0].dir())
+        .fails_with(&format!("member remove {id}"));
+    staging[0].start();
     let _added = join_at(&old, staging);
     healthy[0].kill();
     healthy[0].start();

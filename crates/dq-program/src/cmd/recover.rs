@@ -117,19 +117,9 @@ impl Recover {
             }
         }
         io::stdout().write_all(text.as_bytes())?;
-        let replaced = succession::replaced_configuration(&analysis.recovered, &wanted);
-        let addresses = |members: &Configuration| -> BTreeSet<String> {
-            let servers = members.servers.iter();
-            servers.map(|server| server.address.clone()).collect()
-        };
-        let recent = &addresses(&old) | &addresses(&replaced);
-        // After a recovery with other members, only earlier configurations name the old cluster's.
-        let all = match succession::unused_recovery(dir.disk())? {
-            Some(_) => identity::all_addresses(&analysis.recovered),
-            None => recent.clone(),
-        };
+        let affected = succession::affected_addresses(&analysis.recovered, &wanted);
         let cluster = ClusterId::read(dir.disk())?;
-        let (mut views, unclear) = self.probe(&all, &old, &wanted)?;
+        let (views, unclear) = self.probe(&affected, &wanted)?;
         // The nodes of a working cluster would conclude that this recovery has replaced them.
         let objection = unclear.or_else(|| objection_to_recovery(cluster, &wanted, &views));
         if let Some(why) = objection.filter(|_| !self.force) {
@@ -138,7 +128,6 @@ impl Recover {
         if self.dry_run {
             return Ok(writeln!(io::stdout(), "nothing was changed")?);
         }
-        views.retain(|view| recent.contains(&view.address));
         let recover = if working_member(cluster, &views).is_some() {
             succession::fork_cluster
         } else {
@@ -167,7 +156,6 @@ impl Recover {
     fn probe(
         &self,
         addresses: &BTreeSet<String>,
-        old: &Configuration,
         wanted: &Configuration,
     ) -> Result<(Vec<NodeView>, Option<String>)> {
         let config = match self.tls.client() {
@@ -184,14 +172,13 @@ impl Recover {
                 .iter()
                 .any(|server| server.address == address)
         };
-        let keeps_address = old.servers.iter().any(|server| is_wanted(&server.address));
+        let keeps_address = addresses.iter().any(|address| is_wanted(address));
         let ask = |address: &str| match NodeView::ask(&client, address) {
             Ok(view) => Ok(Some(view)),
             // A node that accepts connections may be the leader, even if it does not respond.
             Err(error)
                 if keeps_address
                     && !is_wanted(address)
-                    && old.servers.iter().any(|server| server.address == address)
                     && connect_tcp(address, REQUEST_TIMEOUT).is_ok() =>
             {
                 Err(format!(

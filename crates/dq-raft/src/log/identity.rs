@@ -113,7 +113,8 @@ impl ClusterId {
     /// something within a lineage, since unrelated clusters reuse ids and addresses. One in 65,536 other members matches
     /// too.
     pub fn has_survivor(self, member: &Server) -> bool {
-        self.is_after_recovery() && self.with_survivor(member) == self
+        let has_lineage = !self.is_first_after_recovery();
+        has_lineage && self.is_after_recovery() && self.with_survivor(member) == self
     }
 
     /// Returns whether this id descends from `former` through one or more recoveries.
@@ -362,7 +363,9 @@ mod tests {
         assert!(!id.has_survivor(&server(2, "10.0.0.1:9000")));
         assert!(!id.has_survivor(&server(1, "10.0.0.2:9000")));
         assert_ne!(id, recover(6 << 16).with_survivor(&survivor));
-        assert!(!former.with_survivor(&survivor).has_survivor(&survivor));
+        for other in [former, ClusterId::after_recovery(None, 5)] {
+            assert!(!other.with_survivor(&survivor).has_survivor(&survivor));
+        }
     }
 
     #[test]

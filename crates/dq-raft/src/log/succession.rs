@@ -6,6 +6,7 @@
 //!
 //! `docs/DESIGN.md` describes when each file is written and what it does.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use dq_wire::disk::names::FileName;
@@ -141,16 +142,6 @@ pub fn fork_cluster<D: Disk>(
     recover(dir, members, random, options, false)
 }
 
-/// Returns the cluster id of a directory that has been recovered, and in which no node has started since.
-///
-/// # Errors
-/// Any disk error.
-pub fn unused_recovery<D: Disk>(disk: &D) -> Result<Option<ClusterId>, DiskError> {
-    // A recovery removes the node id, and the next start writes it.
-    let is_unused = identity::read(disk)?.is_none();
-    Ok(ClusterId::read(disk)?.filter(|id| is_unused && id.is_after_recovery()))
-}
-
 /// Removes the survivor from the cluster id if a recovered node is alone, and starts for the first time at another
 /// `address` than the one it was recovered with. It then never takes the member's place, and may be a copy for testing.
 ///
@@ -161,9 +152,11 @@ pub fn note_first_address<D: Disk>(
     members: &Configuration,
     address: &str,
 ) -> Result<(), DiskError> {
+    // A recovery removes the node id, and the next start writes it.
     if let [only] = &members.servers[..]
         && only.address != address
-        && let Some(cluster) = unused_recovery(disk)?
+        && identity::read(disk)?.is_none()
+        && let Some(cluster) = ClusterId::read(disk)?
         && cluster.has_survivor(only)
     {
         cluster.without_survivor().write(disk)?;
@@ -171,15 +164,24 @@ pub fn note_first_address<D: Disk>(
     Ok(())
 }
 
-/// Returns the configuration that a recovery with these `members` replaces. It skips configurations that have those
-/// members already, so that repeating a recovery, or resuming one that failed, gives the same result.
-pub fn replaced_configuration(recovered: &Recovered, members: &Configuration) -> Configuration {
-    let differs = |old: &Configuration| {
-        old.servers.len() != members.servers.len()
-            || !members.servers.iter().all(|new| contains(old, new))
+/// Returns the addresses of the nodes that a recovery with these `members` may affect: the current members, and for each
+/// new member's address, those that last shared a configuration with it. The two differ if the directory has been
+/// recovered before.
+pub fn affected_addresses(recovered: &Recovered, members: &Configuration) -> BTreeSet<String> {
+    let is_earlier_attempt = |old: &Configuration| {
+        old.servers.len() == members.servers.len()
+            && members.servers.iter().all(|new| contains(old, new))
     };
-    let replaced = identity::configurations(recovered).find(differs);
-    replaced.unwrap_or_default()
+    let last_with = |new: &Server| {
+        identity::configurations(recovered).find(|old| {
+            !is_earlier_attempt(old) && old.servers.iter().any(|old| old.address == new.address)
+        })
+    };
+    let earlier = members.servers.iter().filter_map(last_with);
+    let all = earlier.chain(identity::configuration(recovered));
+    all.flat_map(|old| old.servers)
+        .map(|server| server.address)
+        .collect()
 }
 
 /// Returns whether a configuration has this member's id at this member's address.
@@ -188,13 +190,19 @@ fn contains(configuration: &Configuration, member: &Server) -> bool {
     found.is_some_and(|found| found.address == member.address)
 }
 
-/// Returns the new member that the cluster id is to name as the survivor.
-fn survivor<'a>(recovered: &Recovered, members: &'a Configuration) -> Option<&'a Server> {
-    let replaced = replaced_configuration(recovered, members);
-    // The members that are left out can only recognise one that keeps its id and address. If there is none, this may
-    // be the correction of a mistyped recovery.
-    let kept = members.servers.iter().find(|new| contains(&replaced, new));
-    kept.or(members.servers.first())
+/// Returns the new member that the cluster id is to name as the survivor. The members that are left out can only
+/// recognise one that keeps its id and address. That is normally the directory's `owner`. An earlier attempt has removed
+/// that record, and may have added new members to the log, so the longest-standing member comes next.
+fn survivor<'a>(
+    recovered: &Recovered,
+    owner: Option<u64>,
+    members: &'a Configuration,
+) -> Option<&'a Server> {
+    let history: Vec<Configuration> = identity::configurations(recovered).collect();
+    members.servers.iter().min_by_key(|member| {
+        let age = history.iter().rposition(|old| contains(old, member));
+        (age.is_none(), owner != Some(member.id), Reverse(age))
+    })
 }
 
 fn recover<D: Disk>(
@@ -208,7 +216,7 @@ fn recover<D: Disk>(
     let mut out = left_out(disk)?;
     let recovered = analyze(disk, options)?.recovered;
     let former = identity::configuration(&recovered).unwrap_or_default();
-    let survivor = survivor(&recovered, members).filter(|_| is_successor);
+    let survivor = survivor(&recovered, identity::read(disk)?, members).filter(|_| is_successor);
     drop(recovered);
     out.extend(former.servers.iter().map(|server| server.id));
     out.retain(|id| members.server(*id).is_none());
@@ -283,21 +291,38 @@ mod tests {
     fn recovery_names_a_kept_member_even_if_repeated() {
         let (dir, options) = (directory_of_member(), RecoverOptions::default());
         // An attempt that failed before it wrote the cluster id.
-        dir.force_configuration(&voters(&[1, 3]), &options).unwrap();
-        for ids in [[1, 3], [1, 3], [3, 1]] {
+        dir.force_configuration(&voters(&[4, 3]), &options).unwrap();
+        for ids in [[4, 3], [4, 3], [3, 4]] {
             replace_members(&dir, &voters(&ids), 0, &options).unwrap();
             assert_eq!(survivor_of(&dir), Some(3));
         }
     }
 
     #[test]
-    fn corrected_recovery_names_the_right_member() {
+    fn recovery_names_its_owner_before_an_older_member() {
         let (dir, options) = (directory_of_member(), RecoverOptions::default());
-        let mut mistyped = voters(&[2, 3]);
-        mistyped.servers[1].address.push('0');
-        replace_members(&dir, &mistyped, 0, &options).unwrap();
-        replace_members(&dir, &voters(&[3]), 0, &options).unwrap();
+        replace_members(&dir, &voters(&[1, 2, 3]), 0, &options).unwrap();
         assert_eq!(survivor_of(&dir), Some(3));
+    }
+
+    #[test]
+    fn corrected_recovery_still_knows_the_old_cluster() {
+        let wanted = voters(&[3, 4, 5]);
+        for typo in 0..3 {
+            let (dir, options) = (directory_of_member(), RecoverOptions::default());
+            let mut mistyped = wanted.clone();
+            mistyped.servers[typo].address.push('0');
+            replace_members(&dir, &mistyped, 0, &options).unwrap();
+            if typo == 0 {
+                let recovered = analyze(dir.disk(), &options).unwrap().recovered;
+                let left_out = &voters(&[2]).servers[0].address;
+                assert!(affected_addresses(&recovered, &wanted).contains(left_out));
+            }
+            let mut reversed = wanted.clone();
+            reversed.servers.reverse();
+            replace_members(&dir, &reversed, 0, &options).unwrap();
+            assert_eq!(survivor_of(&dir), Some(3));
+        }
     }
 
     #[test]
