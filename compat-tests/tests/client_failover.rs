@@ -40,7 +40,7 @@ fn http_follows_a_new_leader() {
     // the new leader.
     let first = execute("INSERT INTO t VALUES (1)");
     let is_in_doubt =
-        first.contains("has replaced it as the leader; it may still have been executed");
+        first.contains("has replaced it as the leader; it may have been carried out all the same");
     assert!(is_in_doubt || !first.contains("error"), "{first}");
     assert!(!execute("INSERT INTO t VALUES (2)").contains("error"));
     let sum = post(survivor, "/db/query", r#"["SELECT sum(n) FROM t"]"#).body;
@@ -75,7 +75,7 @@ fn shell_follows_a_new_leader() {
     let (errors, count) = insert_after_silence(Duration::ZERO);
     // On a busy machine, the shell may have been idle for long enough to check its session first.
     let is_in_doubt =
-        errors.contains("has replaced it as the leader; it may still have been executed");
+        errors.contains("has replaced it as the leader; it may have been carried out all the same");
     assert!(is_in_doubt || errors.is_empty(), "{errors}");
     assert_eq!(count, Some(i64::from(!is_in_doubt)));
 }

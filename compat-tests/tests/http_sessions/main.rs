@@ -368,7 +368,7 @@ fn batch_stops_when_its_client_leaves() {
         wait_for_statements(&servers[0], 0);
     }
     let late = results(&http[1], "request?timeout=500ms", &body);
-    assert_contains!(errors(&late)[0], "500ms", "may still have been executed");
+    assert_contains!(errors(&late)[0], "500ms", "may have been carried out");
     wait_for_statements(&servers[0], 0);
     assert_eq!(pool.number("SELECT count(*) FROM t WHERE a = 100"), 0);
 }

@@ -230,7 +230,7 @@ impl Link {
             explain(error)
         };
         if is_in_doubt(error) && kind != StatementKind::Query {
-            text += "; it may still have been executed";
+            text += "; it may have been carried out all the same";
         }
         self.conclude(effect, Err(ShellError::Statement(text)))
     }

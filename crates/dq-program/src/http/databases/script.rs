@@ -213,7 +213,7 @@ impl Script<'_> {
                 bail!("{error}; nothing was loaded")
             }
             Err(error) => {
-                bail!("{error}; the load may still have succeeded, and if so, it is complete")
+                bail!("{error}; it may have been loaded all the same, and if so, all of it")
             }
         }
     }

@@ -77,7 +77,8 @@ const BUSY_TIMEOUT_MS: u32 = 2500;
 /// SQLITE_READONLY.
 const READ_ONLY: u64 = 8;
 
-const UNKNOWN: &str = "it may still have been executed";
+/// Marks an unknown outcome. The status is 200, so clients match on this text, and it must not change.
+const UNKNOWN: &str = "it may have been carried out all the same";
 
 /// One of the three SQL routes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
