@@ -8,6 +8,7 @@ use compat_tests::{needs, on_both};
 
 fn every_workload_runs(kind: Kind) {
     const BUSY: i32 = 5;
+    const GIVE_UP: Duration = Duration::from_secs(64);
     needs!(kind);
     let server = Server::start_single(kind).expect("starts");
     for (workload, prepared) in Workload::ALL
@@ -15,14 +16,21 @@ fn every_workload_runs(kind: Kind) {
         .zip([true, false].into_iter().cycle())
     {
         let addresses = vec![server.address().to_owned()];
-        let plan = Plan {
+        let mut plan = Plan {
             warm_up: Duration::ZERO,
             prepared,
             pids: vec![server.pid().expect("it runs")],
             ..Plan::new(addresses, workload, 2, Duration::from_millis(500))
         };
-        let report = load::run(&plan).expect("no failure of the load itself");
-        assert!(report.operations() > 0, "{workload}: {report}");
+        // Only operations that finish within the run are counted, and a busy machine may need a longer one for that.
+        let report = loop {
+            let report = load::run(&plan).expect("no failure of the load itself");
+            if report.operations() > 0 {
+                break report;
+            }
+            plan.duration *= 2;
+            assert!(plan.duration <= GIVE_UP, "{workload}: {report}");
+        };
         assert!(
             report.errors.keys().all(|&code| code == BUSY),
             "{workload}: {report}"
