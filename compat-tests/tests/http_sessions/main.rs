@@ -416,7 +416,7 @@ fn response_stays_within_its_limit() {
     let undone = results(&http, "execute?transaction", &returning);
     assert_contains!(errors(&undone)[0], "ask for fewer rows");
     let done = results(&http, "execute", &returning);
-    assert_contains!(errors(&done)[0], "executed, but");
+    assert_contains!(errors(&done)[0], "carried out, but");
     assert_eq!(pool.number("SELECT count(*) FROM t"), 2);
 
     // Rows that take several jobs of the node.

@@ -35,7 +35,8 @@ pub const SHORT_IDLE_TIMEOUT_MS: u64 = 5000;
 pub fn too_large(limit: usize, took_effect: bool) -> String {
     let mib = limit.div_ceil(1 << 20);
     if took_effect {
-        format!("the statement was executed, but its result has more than {mib} MiB")
+        // HTTP clients have only this text to tell that they must not retry.
+        format!("carried out, but its answer has more than {mib} MiB")
     } else {
         format!("the result has more than {mib} MiB: ask for fewer rows")
     }
