@@ -117,7 +117,7 @@ impl Recover {
             }
         }
         io::stdout().write_all(text.as_bytes())?;
-        let affected = succession::affected_addresses(&analysis.recovered, &wanted);
+        let affected = succession::affected_addresses(dir.disk(), &analysis.recovered, &wanted)?;
         let cluster = ClusterId::read(dir.disk())?;
         let (views, unclear) = self.probe(&affected, &wanted)?;
         // The nodes of a working cluster would conclude that this recovery has replaced them.

@@ -167,9 +167,19 @@ pub fn note_first_address<D: Disk>(
 /// Returns the addresses of the nodes that a recovery with these `members` may affect: the current members, and for each
 /// new member's address, those that last shared a configuration with it. The two differ if the directory has been
 /// recovered before.
-pub fn affected_addresses(recovered: &Recovered, members: &Configuration) -> BTreeSet<String> {
+///
+/// # Errors
+/// Any disk error.
+pub fn affected_addresses<D: Disk>(
+    disk: &D,
+    recovered: &Recovered,
+    members: &Configuration,
+) -> Result<BTreeSet<String>, DiskError> {
+    // Every recovery writes this file first, even if it is empty.
+    let was_recovered = read(disk, LEFT_OUT_FILE)?.is_some();
     let is_earlier_attempt = |old: &Configuration| {
-        old.servers.len() == members.servers.len()
+        was_recovered
+            && old.servers.len() == members.servers.len()
             && members.servers.iter().all(|new| contains(old, new))
     };
     let last_with = |new: &Server| {
@@ -179,9 +189,8 @@ pub fn affected_addresses(recovered: &Recovered, members: &Configuration) -> BTr
     };
     let earlier = members.servers.iter().filter_map(last_with);
     let all = earlier.chain(identity::configuration(recovered));
-    all.flat_map(|old| old.servers)
-        .map(|server| server.address)
-        .collect()
+    let servers = all.flat_map(|old| old.servers);
+    Ok(servers.map(|server| server.address).collect())
 }
 
 /// Returns whether a configuration has this member's id at this member's address.
@@ -316,13 +325,33 @@ mod tests {
             if typo == 0 {
                 let recovered = analyze(dir.disk(), &options).unwrap().recovered;
                 let left_out = &voters(&[2]).servers[0].address;
-                assert!(affected_addresses(&recovered, &wanted).contains(left_out));
+                let affected = affected_addresses(dir.disk(), &recovered, &wanted).unwrap();
+                assert!(affected.contains(left_out));
             }
             let mut reversed = wanted.clone();
             reversed.servers.reverse();
             replace_members(&dir, &reversed, 0, &options).unwrap();
             assert_eq!(survivor_of(&dir), Some(3));
         }
+    }
+
+    #[test]
+    fn former_members_are_affected_only_if_a_recovery_left_them_out() {
+        let (alone, options) = (voters(&[3]), RecoverOptions::default());
+        let former = &voters(&[2]).servers[0].address;
+        let is_affected = |dir: &DataDir<SimDisk>| {
+            let recovered = analyze(dir.disk(), &options).unwrap().recovered;
+            let affected = affected_addresses(dir.disk(), &recovered, &alone).unwrap();
+            affected.contains(former)
+        };
+        // This leaves the same log as an ordinary removal.
+        let dir = directory_of_member();
+        dir.force_configuration(&alone, &options).unwrap();
+        assert!(!is_affected(&dir));
+
+        let dir = directory_of_member();
+        replace_members(&dir, &alone, 0, &options).unwrap();
+        assert!(is_affected(&dir));
     }
 
     #[test]
