@@ -134,8 +134,11 @@ impl Options {
             };
             let socket = listener::resolve(address).and_then(TcpListener::bind);
             let bound = socket.and_then(|socket| Ok((socket.local_addr()?, socket)));
-            let (local, socket) =
-                bound.map_err(|error| format!("cannot listen on {address}: {error}: give --{option} HOST:PORT of this machine, with a free port"))?;
+            let (local, socket) = bound.map_err(|error| {
+                format!(
+                    "cannot listen on {address}: {error}: give --{option} HOST:PORT of this machine, with a free port"
+                )
+            })?;
             Ok::<_, String>(Some((socket, local)))
         };
         let passwords = self.http_auth.as_deref().map(Passwords::open).transpose()?;

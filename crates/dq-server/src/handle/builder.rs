@@ -399,7 +399,8 @@ impl NodeBuilder {
         } = self.settings;
         if snapshot_trailing < 4 || snapshot_trailing < snapshot_threshold {
             return bad(&format!(
-                "--snapshot-trailing {snapshot_trailing} (NodeBuilder::snapshots) is too small: it must be at least 4, and at least the threshold, {snapshot_threshold}"
+                "--snapshot-trailing {snapshot_trailing} (NodeBuilder::snapshots) is too small: it must be at \
+                 least 4, and at least the threshold, {snapshot_threshold}"
             ));
         }
         Ok(())

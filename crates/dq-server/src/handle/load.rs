@@ -72,7 +72,8 @@ pub(crate) fn id_in(path: &Path) -> Result<u64, StartError> {
         None => Ok(fresh_id()),
         Some(servers) if servers.len() == 1 => Ok(servers[0].id),
         Some(servers) => Err(StartError::Foreign(format!(
-            "this directory does not record which of its {} members it belongs to (C dqlite never does): pass --id on the first start",
+            "this directory does not record which of its {} members it belongs to (C dqlite never does): \
+             pass --id on the first start",
             servers.len()
         ))),
     }

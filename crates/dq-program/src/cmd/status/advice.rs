@@ -16,7 +16,8 @@ impl Report {
         let (all, responding) = self.voters_without(Some(id));
         (responding < all / 2 + 1).then(|| {
             format!(
-                "without node {id}, {responding} of {all} voters respond, so the cluster would have no majority: start the others first, or remove those that are permanently lost; `member remove --force` removes it anyway"
+                "without node {id}, {responding} of {all} voters respond, so the cluster would have no majority: start \
+                 the others first, or remove those that are permanently lost; `member remove --force` removes it anyway"
             )
         })
     }

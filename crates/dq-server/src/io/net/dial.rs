@@ -212,7 +212,8 @@ pub fn check_reachable(address: &str) -> Result<(), String> {
     let ip = host.trim_matches(['[', ']']).parse::<IpAddr>();
     if ip.is_ok_and(|ip| ip.is_unspecified()) {
         return Err(format!(
-            "{address}: other nodes cannot connect to {host}: set --address (NodeBuilder::address) to this machine's network address, and listen on all of its addresses with --bind {address} (NodeBuilder::bind)"
+            "{address}: other nodes cannot connect to {host}: set --address (NodeBuilder::address) to this \
+             machine's network address, and listen on all of its addresses with --bind {address} (NodeBuilder::bind)"
         ));
     }
     Ok(())

@@ -98,7 +98,8 @@ impl Raft {
         let text = match self.driver.not_known_to_read_pieces() {
             None => FULL.message.to_owned(),
             Some(id) => format!(
-                "the transaction changes more than {} MiB of pages, which node {id} cannot receive: upgrade it to this node's release, start it if it is down, or remove it",
+                "the transaction changes more than {} MiB of pages, which node {id} cannot receive: upgrade it \
+                 to this node's release, start it if it is down, or remove it",
                 settings.entry_bytes_max >> 20
             ),
         };
