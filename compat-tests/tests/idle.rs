@@ -59,7 +59,8 @@ fn idle_connections_cost_little_and_delay_no_client() {
     if count < FEWEST {
         return skip("too few files may be open here");
     }
-    let server = single(&[]);
+    // Cached log entries outlive the connections that wrote them, and keep the heap pages around them resident.
+    let server = single(&["--log-memory-kib", "256"]);
     serves(&server).expect("serves");
     let before = Vitals::of(&server).expect("runs");
 
