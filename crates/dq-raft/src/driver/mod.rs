@@ -38,6 +38,7 @@ pub(crate) mod admission;
 mod bounds;
 mod change;
 mod disk;
+mod election;
 mod failure_detector;
 mod lease;
 mod log;

@@ -6,17 +6,14 @@
 use std::fmt;
 
 use dq_wire::EntryKind;
+use raft::SnapshotStatus;
 use raft::eraftpb::{self, MessageType};
-use raft::{SnapshotStatus, StateRole};
 
 use super::{Driver, Effect, decode_change};
 use crate::log::cache::EntryId;
 use crate::log::format::INDEX_END;
 use crate::membership::{TrackerTarget, voters};
-use crate::message::{
-    AppendEntries, AppendEntriesResult, HeartbeatAck, Message, PeerId, RequestVote,
-    RequestVoteResult,
-};
+use crate::message::{AppendEntries, AppendEntriesResult, HeartbeatAck, Message, PeerId};
 use crate::translate::{self, Follower, Step};
 use crate::types::SnapshotMeta;
 
@@ -48,10 +45,10 @@ fn ensure(fine: bool, why: &'static str) -> Result<(), ReceiveError> {
 /// A pending TimeoutNow request from the leader.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct TimeoutNowRequest {
-    from: u64,
-    term: u64,
+    pub(super) from: u64,
+    pub(super) term: u64,
     /// The leader's last entry.
-    last: EntryId,
+    pub(super) last: EntryId,
 }
 
 impl Driver {
@@ -256,54 +253,6 @@ impl Driver {
         }
     }
 
-    fn vote_requested(&mut self, from: u64, request: RequestVote) {
-        if self.is_bound_by_lease() {
-            return; // whatever its flags: raft-rs would obey one that disrupts
-        }
-        let last = EntryId {
-            index: request.last_index,
-            term: request.last_term,
-        };
-        if self.has_lost_log() || self.is_from_before_joining(last) {
-            return;
-        }
-        let raft = &self.raw.raft;
-        // A node with the best log but the oldest term could never be elected unless it learned the others' terms. It
-        // cannot learn them from their rejections, which may just echo its own.
-        if request.pre_vote && raft.leader_id == 0 && request.term > raft.term + 1 {
-            let term = request.term - 1;
-            self.call(|raw| raw.raft.become_follower(term, 0));
-        }
-        // A C dqlite node that is one term behind learns nothing from a rejection in the term that it asks for. If its
-        // log is the longest among the survivors, no other node can win and it would ask forever. Granting the pre-vote
-        // makes it campaign in the current term and so learn it. That is safe, because the real vote has been cast
-        // already.
-        let raft = &self.raw.raft;
-        let spent = raft.vote != 0 && raft.vote != from;
-        if request.pre_vote
-            && (request.term, raft.leader_id, spent) == (raft.term, 0, true)
-            && raft
-                .raft_log
-                .is_up_to_date(request.last_index, request.last_term)
-        {
-            let result = RequestVoteResult {
-                term: request.term,
-                granted: true,
-                pre_vote: Some(true),
-                own_term: false,
-            };
-            return self.send_when_durable(from, Message::RequestVoteResult(result));
-        }
-        self.give_way(&request);
-        self.step(translate::vote_in(from, self.options.id, &request));
-    }
-
-    fn vote_received(&mut self, from: u64, result: RequestVoteResult) {
-        if let Some(message) = translate::vote_result_in(&self.view(), from, &result) {
-            self.step(message);
-        }
-    }
-
     fn snapshot_received(&mut self, from: u64, term: u64, meta: SnapshotMeta) {
         if term < self.raw.raft.term {
             self.reject_stale_leader(from, meta.index);
@@ -349,31 +298,7 @@ impl Driver {
         self.drain();
     }
 
-    /// Campaigns if the leader sent TimeoutNow and no entries since. It waits until the log is durable, because C raft
-    /// before 0.18 sends TimeoutNow right after the last entry.
-    pub(super) fn campaign_if_requested(&mut self) {
-        let Some(TimeoutNowRequest { from, term, last }) = self.timeout_now else {
-            return;
-        };
-        let raft = &self.raw.raft;
-        let is_valid = raft.leader_id == from
-            && raft.state == StateRole::Follower
-            && raft.term == term
-            && self.view().last == last
-            && !self.has_lost_log();
-        if is_valid && !self.disk_is_idle() {
-            return;
-        }
-        self.timeout_now = None;
-        if is_valid {
-            self.end_lease();
-            self.campaigns += 1;
-            let kind = MessageType::MsgTimeoutNow;
-            self.step(translate::base(kind, from, self.options.id, term));
-        }
-    }
-
-    fn step(&mut self, message: eraftpb::Message) {
+    pub(super) fn step(&mut self, message: eraftpb::Message) {
         // raft-rs only rejects messages that do not matter, such as a response from a removed peer.
         let _ = self.call(|raw| raw.step(message));
     }

@@ -8,7 +8,6 @@
 use raft::StateRole;
 
 use super::{Driver, DriverError, Options};
-use crate::membership::is_voter;
 
 /// The maximum election timeout: one day.
 const ELECTION_MS_MAX: u64 = 24 * 3600 * 1000;
@@ -167,84 +166,6 @@ impl Driver {
         }
     }
 
-    fn one_tick(&mut self) {
-        let raft = &self.raw.raft;
-        let follows = raft.state != StateRole::Leader;
-        if follows && raft.election_elapsed + 1 >= raft.randomized_election_timeout() {
-            if !self.disk_is_idle() || self.has_lost_log() {
-                self.raw.raft.election_elapsed = 0;
-                return;
-            }
-            if self.is_bound_by_lease() {
-                return; // the next tick after the lease is the one
-            }
-            self.campaigns += 1;
-            if !self.raw.raft.promotable() && self.is_electable() {
-                // raft-rs's own election timer only fires for voters.
-                self.raw.raft.election_elapsed = 0;
-                self.campaign();
-                self.drain();
-                return;
-            }
-        }
-        if self.call(|raw| raw.tick()) {
-            self.drain();
-        }
-        self.step_transfer();
-    }
-
-    /// Returns true if no disk write is in flight. A node's vote for itself must not count entries that a crash could
-    /// still lose, and raft-rs panics if a sole voter becomes leader with unpersisted entries.
-    pub(super) fn disk_is_idle(&self) -> bool {
-        self.pending.is_empty()
-    }
-
-    /// Returns true if this node may campaign: it is a voter, or the change that demotes it is not known to be
-    /// committed. It may be the only node with that change in its log. The remaining voters would then need its vote,
-    /// which it would refuse because their logs are shorter. Its own vote does not count, and if elected it steps down
-    /// as soon as the change commits.
-    fn is_electable(&self) -> bool {
-        let before = self.membership.previous();
-        self.raw.raft.promotable() || before.is_some_and(|before| is_voter(before, self.options.id))
-    }
-
-    pub(super) fn campaign(&mut self) {
-        if let Err(error) = self.call(|raw| raw.campaign()) {
-            ::log::error!("node {}: cannot campaign: {error}", self.options.id);
-        }
-    }
-
-    /// Returns true if this node is a sole voter that may elect itself. It may not while it follows a leader, because
-    /// its configuration is then a stale one from a log that it is still receiving.
-    fn may_elect_itself(&self) -> bool {
-        self.leadership.is_none()
-            && self.raw.raft.leader_id == 0
-            && !self.has_lost_log()
-            && self.is_sole_voter()
-            && self.disk_is_idle()
-            && !self.is_bound_by_lease()
-    }
-
-    /// Starts an election if this node is the only voter.
-    pub(super) fn campaign_if_alone(&mut self) {
-        if self.may_elect_itself() {
-            self.campaigns += 1;
-            self.campaign();
-        }
-    }
-
-    /// Replaces any random election timeout that raft-rs has drawn with a deterministic one.
-    pub(super) fn pin_timeout(&mut self) {
-        let ticks = self.clock.ticks.election as u64;
-        let term = self.raw.raft.term;
-        let mut hash = self.options.seed;
-        for word in [self.options.id, term, self.campaigns] {
-            hash = mix(hash ^ word);
-        }
-        let timeout = (ticks + hash % ticks) as usize;
-        self.raw.raft.set_randomized_election_timeout(timeout);
-    }
-
     fn snapshot_deadline(&self) -> u64 {
         let sends = self.peers.values().filter_map(|peer| peer.snapshot);
         sends.map(|send| send.deadline).min().unwrap_or(u64::MAX)
@@ -268,12 +189,4 @@ impl Driver {
             self.snapshot_failed(id);
         }
     }
-}
-
-/// The SplitMix64 finalizer: each input bit flips about half of the output bits.
-fn mix(word: u64) -> u64 {
-    let word = word.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    let word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let word = (word ^ (word >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    word ^ (word >> 31)
 }

@@ -44,7 +44,7 @@ use dq_wire::HostReport;
 use crate::config::Settings;
 use databases::DatabaseRegistry;
 pub use interface::{Input, Output, Status};
-use leader::election::Leadership;
+use leader::leadership_change::Leadership;
 use raft::Raft;
 pub use raft::cluster_identity::BootstrapError;
 pub(crate) use raft::cluster_identity::Membership;

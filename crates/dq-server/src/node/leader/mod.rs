@@ -17,9 +17,9 @@ use head::Head;
 use large_transaction::LargeTransaction;
 use pipeline::Pipeline;
 
-pub(crate) mod election;
 pub(crate) mod head;
 mod large_transaction;
+pub(crate) mod leadership_change;
 pub(crate) mod pipeline;
 pub(crate) mod transfer;
 pub(crate) mod write_lock;

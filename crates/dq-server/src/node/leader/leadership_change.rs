@@ -1,8 +1,7 @@
 //! Winning and losing leadership: when a newly elected leader starts serving, and what happens to requests when it
 //! steps down.
 //!
-//! Voting and election timeouts are implemented in `dq-raft`, which reports the result as an effect. See `time.rs` (when to
-//! campaign), `receive.rs` (votes) and `failure_detector.rs` in its `driver` directory.
+//! The election itself is in `driver/election.rs` of `dq-raft`, which reports the result as an effect.
 
 use bytes::Bytes;
 
