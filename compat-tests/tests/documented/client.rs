@@ -1,7 +1,7 @@
 use dq_client::{FromRow, MemStore, Pool};
 
 fn main() -> dq_client::Result<()> {
-    // A comma-separated list of members. One reachable member is enough.
+    // A comma-separated list of members. One reachable voter is enough.
     let members = std::env::var("DQ_SERVER").unwrap_or("127.0.0.1:9001".to_owned());
     let db = Pool::connect(MemStore::new(members.split(',')), "demo")?;
     db.execute(

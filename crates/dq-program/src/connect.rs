@@ -20,8 +20,8 @@ pub(crate) const LEADER_TIMEOUT: Duration = Duration::from_secs(15);
 /// The cluster to connect to.
 #[derive(Debug, Args)]
 pub(crate) struct Target {
-    /// Comma-separated members of the cluster. One that responds is enough. Default: DQ_SERVER from the environment, or
-    /// else the node that /etc/dq/dq-server.toml configures.
+    /// Comma-separated members of the cluster. One voter that responds is enough. Default: DQ_SERVER from the
+    /// environment, or else the node that /etc/dq/dq-server.toml configures.
     #[arg(long, value_delimiter = ',', required = true, value_name = "HOST:PORT", value_parser = trimmed)]
     server: Vec<String>,
     #[command(flatten)]

@@ -36,7 +36,7 @@ const NOT_FOUND: i32 = 1002;
 /// The cluster or directory that databases are read from.
 #[derive(Debug, Args)]
 pub(crate) struct Source {
-    /// Comma-separated members of a running cluster. One that responds is enough.
+    /// Comma-separated members of a running cluster. One voter that responds is enough.
     #[arg(
         long,
         value_delimiter = ',',
