@@ -2,6 +2,7 @@
 //! directories written by C dqlite or dq, run by either implementation.
 
 use std::fs;
+use std::net::TcpListener;
 use std::os::unix::fs::{MetadataExt, chown};
 use std::path::Path;
 use std::process::Command;
@@ -186,6 +187,24 @@ fn recovery_refuses_directories_that_it_would_corrupt() {
     let segment = segment.expect("one");
     flip_a_bit(&dir.join(segment));
     is_refused(&dir, &[&member], segment);
+}
+
+#[test]
+fn recovery_refuses_a_listed_member_that_does_not_respond() {
+    needs!(Kind::Dq);
+    let mut servers = three(Kind::Dq);
+    kill_all(&mut servers);
+    let members: Vec<String> = (servers.iter())
+        .map(|server| format!("--member={}={}", server.id(), server.address()))
+        .collect();
+    let members: Vec<&str> = members.iter().map(String::as_str).collect();
+    let dir = servers[0].data_dir();
+
+    // To `recover`, this looks like a paused member, or one that requires a certificate.
+    let silent = TcpListener::bind(servers[1].address()).expect("the port is free");
+    is_refused(&dir, &members, "accepts connections");
+    drop(silent);
+    recover(&dir, &members).succeeds();
 }
 
 #[test]

@@ -173,12 +173,14 @@ impl Recover {
                 .any(|server| server.address == address)
         };
         let keeps_address = addresses.iter().any(|address| is_wanted(address));
+        // A sole new member's address is this node's own. Any other may still belong to a running member.
+        let is_own = |address: &str| wanted.servers.len() == 1 && is_wanted(address);
         let ask = |address: &str| match NodeView::ask(&client, address) {
             Ok(view) => Ok(Some(view)),
             // A node that accepts connections may be the leader, even if it does not respond.
             Err(error)
                 if keeps_address
-                    && !is_wanted(address)
+                    && !is_own(address)
                     && connect_tcp(address, REQUEST_TIMEOUT).is_ok() =>
             {
                 Err(format!(

@@ -582,7 +582,8 @@ pub fn working_member(cluster: Option<ClusterId>, views: &[NodeView]) -> Option<
     // If a recovery is repeated, the directory already has a newer identity than its cluster.
     let is_ours = |view: &&NodeView| match cluster.zip(view.cluster) {
         Some((ours, theirs)) => ours == theirs || ours.succeeds(theirs),
-        None => true,
+        // A reinstalled machine may run an empty node of its own at a member's address, and that node leads itself.
+        None => cluster.is_none() || view.members.len() > 1,
     };
     with_majority(views.iter().filter(is_ours))
 }

@@ -425,6 +425,17 @@ fn lowest_address_bootstraps() {
 }
 
 #[test]
+fn recovery_ignores_an_empty_node_at_a_members_address() {
+    let ours = Some(ClusterId([1, 1]));
+    let empty = view_at(A, &[(1, A)], None, 1);
+    let views = [empty, view_at(B, &[(2, B), (3, C)], ours, 2)];
+    assert!(working_member(ours, &views[..1]).is_none());
+
+    let wanted = local_node(3, C, &[(3, C)]).members;
+    assert!(objection_to_recovery(ours, &wanted, &views).is_some());
+}
+
+#[test]
 fn recovery_keeps_no_address_of_a_cluster_with_a_majority() {
     let all = [(1, A), (2, B), (3, C)];
     let ours = Some(ClusterId([1, 1]));
