@@ -368,22 +368,56 @@ fn excluded_members_exit_after_the_recovered_node_was_replaced() {
     }
 }
 
-#[test]
-fn suspended_members_exit_after_the_recovered_node_was_replaced() {
-    needs!(Kind::Dq);
+/// Recovers a cluster whose other members are suspended, replaces the survivor, and resumes them.
+fn suspended_members_exit(is_mistyped: bool) {
     let mut old = three();
     let id = member_at(&old, 0).id;
     let mut survivor = old.remove(0);
     old.iter().for_each(|m| m.signal(Signal::SIGSTOP));
     survivor.kill();
     // Unlike a suspended machine, a stopped process accepts connections, which makes `recover` refuse.
-    recover_alone(&survivor, id).arg("--force").succeeds();
+    let mut recover = dq_server(["recover", "--force", "--member"]);
+    let typo = if is_mistyped { "0" } else { "" };
+    recover.arg(format!("{id}={typo}{}", survivor.address));
+    recover.arg(survivor.dir()).succeeds();
     let new = grow_and_replace(survivor, id);
     old.iter().for_each(|m| m.signal(Signal::SIGCONT));
     for machine in &mut old {
         assert_contains!(machine.refusal(), "data/dq-ended: ", &new[0].address);
     }
     assert_eq!(count(&new), 1);
+}
+
+#[test]
+fn suspended_members_exit_after_the_recovered_node_was_replaced() {
+    needs!(Kind::Dq);
+    suspended_members_exit(false);
+}
+
+#[test]
+fn suspended_members_exit_after_a_recovery_with_a_mistyped_address() {
+    needs!(Kind::Dq);
+    suspended_members_exit(true);
+}
+
+#[test]
+fn saved_copy_is_not_recovered_beside_the_recovered_cluster() {
+    needs!(Kind::Dq);
+    let mut machines = three();
+    let id = member_at(&machines, 0).id;
+    machines.iter_mut().for_each(Machine::kill);
+    let mut saved = stop_and_copy(&mut machines[0]);
+    saved.address.clone_from(&machines[0].address);
+    recover_alone(&machines[0], id).succeeds();
+    machines[0].arguments.clear();
+    for machine in &mut machines[1..] {
+        machine.lose_directory();
+        machine.arguments = vec!["--join".to_owned(), saved.address.clone()];
+    }
+    machines.iter_mut().for_each(Machine::start);
+    wait_for_voters(&machines);
+    machines[0].kill();
+    recover_alone(&saved, id).fails_with(&format!("member remove {id}"));
 }
 
 #[test]
@@ -591,7 +625,7 @@ fn recovered_member_is_rejected_at_its_old_address() {
     recover_alone(&staging[0], id).succeeds();
     let new = std::mem::replace(&mut staging[0].address, old.clone());
     recover_alone(&staging[0], id).fails_with(&format!("member remove {id}"));
-    // Only its log names the other members.
+    // Only its directory names the other members.
     staging[0].arguments.clear();
     staging[0].start();
     assert_contains!(staging[0].refusal(), &new, &format!("member remove {id}"));

@@ -196,3 +196,14 @@ pub struct Recovered {
     /// is not yet known.
     pub lost_log: Option<(u64, u64)>,
 }
+
+impl Recovered {
+    /// Returns the index and term of the last entry, falling back to the snapshot's and then to zeros.
+    pub(crate) fn last_entry(&self) -> (u64, u64) {
+        if let Some(last) = self.entries.last() {
+            return (last.index, last.term);
+        }
+        let snapshot = self.snapshot.as_ref();
+        snapshot.map_or((0, 0), |snapshot| (snapshot.index, snapshot.term))
+    }
+}

@@ -47,7 +47,7 @@ pub struct Loaded<D: Disk> {
     pub hard_state: (u64, u64),
     /// The latest configuration in the directory, or an empty one.
     pub members: Configuration,
-    /// The addresses in all configurations in the directory.
+    /// The addresses of the clusters that this one was recovered from.
     pub earlier_addresses: BTreeSet<String>,
     /// The cluster's identity, if it has one.
     pub cluster: Option<ClusterId>,
@@ -93,7 +93,6 @@ impl Boot<'_> {
         }
         identity::note_move(&mut recovered, id, self.address);
         let members = identity::configuration(&recovered).unwrap_or_default();
-        succession::note_first_address(disk, &members, self.address).map_err(StartError::disk)?;
         if recorded != Some(id)
             && let Err(error) = identity::write(disk, id)
         {
@@ -112,7 +111,8 @@ impl Boot<'_> {
             writer,
             hard_state: (recovered.term, recovered.vote),
             members,
-            earlier_addresses: identity::all_addresses(&recovered),
+            earlier_addresses: succession::earlier_addresses(disk, &recovered)
+                .map_err(StartError::disk)?,
             cluster: ClusterId::read(disk).map_err(StartError::disk)?,
             left_out: succession::left_out(disk).map_err(StartError::disk)?,
             databases,

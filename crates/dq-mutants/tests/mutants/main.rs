@@ -11,6 +11,7 @@ mod known;
 mod membership;
 mod pages;
 mod proofs;
+mod recovery;
 mod sessions;
 mod simulator;
 
@@ -123,6 +124,7 @@ fn each_mutant_can_be_made_and_has_a_case() {
         membership::MUTANTS,
         pages::MUTANTS,
         proofs::MUTANTS,
+        recovery::MUTANTS,
         sessions::MUTANTS,
         simulator::MUTANTS,
     ]

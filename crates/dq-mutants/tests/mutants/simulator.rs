@@ -434,6 +434,10 @@ found! {
         slow_operators(plan);
         plan.faults = vec![Fault::LeftOut];
     };
+    mistyped_address_loses_the_survivor: KeepMistypedSurvivor within 30, |plan| {
+        slow_operators(plan);
+        plan.faults = vec![Fault::LeftOut];
+    };
     second_cluster_keeps_running: AloneGoesOn within 10, |plan| {
         slow_operators(plan);
         plan.faults = vec![Fault::FirstAlone];

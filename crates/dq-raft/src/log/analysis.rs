@@ -117,11 +117,7 @@ impl Analysis {
 
     /// Returns the index and term of the last entry, falling back to the snapshot's and then to zeros.
     pub fn last_entry(&self) -> (u64, u64) {
-        if let Some(last) = self.recovered.entries.last() {
-            return (last.index, last.term);
-        }
-        let snapshot = self.recovered.snapshot.as_ref();
-        snapshot.map_or((0, 0), |snapshot| (snapshot.index, snapshot.term))
+        self.recovered.last_entry()
     }
 }
 

@@ -104,11 +104,6 @@ impl ClusterId {
         ClusterId([lineage, low & !0xffff_0000 | fingerprint(survivor) << 16])
     }
 
-    /// Returns this id with the fingerprint inverted, so that it no longer names its survivor.
-    pub(super) fn without_survivor(self) -> ClusterId {
-        ClusterId([self.0[0], self.0[1] ^ 0xffff_0000])
-    }
-
     /// Returns whether this id names `member`, by id and address, as the survivor of its recovery. That only means
     /// something within a lineage, since unrelated clusters reuse ids and addresses. One in 65,536 other members matches
     /// too.
@@ -121,6 +116,11 @@ impl ClusterId {
     pub fn succeeds(self, former: ClusterId) -> bool {
         let recoveries = (self.0[1] >> 48).wrapping_sub(former.0[1] >> 48) & 0xffff;
         self.0[0] == former.0[0] && (1..1 << 15).contains(&recoveries)
+    }
+
+    /// Returns whether this id and `other` may come from the same cluster, through any number of recoveries.
+    pub fn may_be_related(self, other: ClusterId) -> bool {
+        self.0[0] == other.0[0] || self.is_first_after_recovery() || other.is_first_after_recovery()
     }
 
     /// Returns whether a recovery produced this id.
@@ -168,7 +168,7 @@ impl ClusterId {
 }
 
 /// Returns the configurations in a log and its snapshot, newest first.
-pub(super) fn configurations(recovered: &Recovered) -> impl Iterator<Item = Configuration> {
+fn configurations(recovered: &Recovered) -> impl Iterator<Item = Configuration> {
     let in_log = (recovered.entries.iter().rev())
         .filter(|entry| entry.kind == EntryKind::Change)
         .filter_map(|entry| Configuration::decode(&entry.payload.to_bytes()).ok());
@@ -182,7 +182,7 @@ pub fn configuration(recovered: &Recovered) -> Option<Configuration> {
 }
 
 /// Returns the addresses in all configurations of a log and its snapshot.
-pub fn all_addresses(recovered: &Recovered) -> BTreeSet<String> {
+pub(super) fn all_addresses(recovered: &Recovered) -> BTreeSet<String> {
     let servers = configurations(recovered).flat_map(|members| members.servers);
     servers.map(|server| server.address).collect()
 }

@@ -28,6 +28,7 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Receiver, Sender, bounded, select};
 use dq_client::{Config, Member, Role, endpoints};
 use dq_raft::FsDisk;
+use dq_raft::disk::DiskError;
 use dq_raft::log::identity::ClusterId;
 use dq_raft::log::succession::{self, ENDED_FILE};
 use dq_wire::Configuration;
@@ -89,7 +90,7 @@ pub(crate) struct Candidate {
     pub(crate) is_catching_up: bool,
     /// The term and the index of its last entry.
     pub(crate) log_end: (u64, u64),
-    /// The addresses of all members that its log has ever named.
+    /// The addresses of the clusters that its cluster was recovered from.
     pub(crate) earlier_addresses: BTreeSet<String>,
     /// The number that identifies this process in STATUS.
     pub(crate) process: u64,
@@ -108,6 +109,15 @@ impl Candidate {
             rejoin,
             is_catching_up: self.is_catching_up,
         }
+    }
+
+    /// Updates the survivor in the cluster id of a recovered node that may start. Returns the id if it has changed.
+    pub(crate) fn update_survivor(&mut self) -> Result<Option<ClusterId>, DiskError> {
+        let (_, last_index) = self.log_end;
+        let updated =
+            succession::update_survivor(&self.disk, &self.members, last_index, &self.address)?;
+        self.cluster = updated.or(self.cluster);
+        Ok(updated)
     }
 
     /// Records in the directory why the node must not run, so that later starts are refused even if no other node

@@ -277,7 +277,7 @@ fn copied(id: u64, address: &str) -> String {
 }
 
 /// Returns the addresses to probe before Raft starts: those of the other members. A recovered node at a new address
-/// also probes the `earlier` ones from its log and command line.
+/// also probes the `earlier` ones from its directory and command line.
 pub fn addresses_to_hear<'a>(
     local_node: &'a LocalNode,
     earlier: impl Iterator<Item = &'a String>,
@@ -556,36 +556,48 @@ pub fn claimed(local_node: &LocalNode, is_empty: bool, found: &Found) -> Option<
 }
 
 /// Returns an error if a directory of this `cluster` must not be recovered with the `wanted` members. That is so if the
-/// cluster still has a leader (or enough voters to elect one) and a member at one of those addresses, because its nodes
-/// would stop on encountering the recovered one.
+/// cluster, or another recovery of it, still has a leader (or enough voters to elect one) and a member at one of those
+/// addresses, because its nodes would stop on encountering the recovered one.
 pub fn objection_to_recovery(
     cluster: Option<ClusterId>,
     wanted: &Configuration,
     views: &[NodeView],
 ) -> Option<String> {
-    let working = working_member(cluster, views)?;
     let is_wanted = |member: &&Member| {
         wanted
             .servers
             .iter()
             .any(|server| server.address == member.address)
     };
-    Some(still_dialled(
-        working,
-        working.members.iter().find(is_wanted)?,
-    ))
+    working_clusters(cluster, views, ClusterId::may_be_related).find_map(|working| {
+        let member = working.members.iter().find(is_wanted)?;
+        Some(still_dialled(working, member))
+    })
 }
 
 /// Returns the best-informed node of this `cluster`, if the cluster has a leader or enough voters to elect one. A
 /// recovery then creates a separate cluster, not a successor.
 pub fn working_member(cluster: Option<ClusterId>, views: &[NodeView]) -> Option<&NodeView> {
     // If a recovery is repeated, the directory already has a newer identity than its cluster.
-    let is_ours = |view: &&NodeView| match cluster.zip(view.cluster) {
-        Some((ours, theirs)) => ours == theirs || ours.succeeds(theirs),
-        // A reinstalled machine may run an empty node of its own at a member's address, and that node leads itself.
-        None => cluster.is_none() || view.members.len() > 1,
-    };
-    with_majority(views.iter().filter(is_ours))
+    working_clusters(cluster, views, ClusterId::succeeds).next()
+}
+
+/// Returns the best-informed node of each cluster that has a leader or enough voters to elect one. Only `cluster`
+/// counts, and those to which it has the given `relation`.
+fn working_clusters(
+    cluster: Option<ClusterId>,
+    views: &[NodeView],
+    relation: fn(ClusterId, ClusterId) -> bool,
+) -> impl Iterator<Item = &NodeView> {
+    let others = views.iter().filter_map(|view| view.cluster);
+    let others = others.filter(move |theirs| cluster.is_none_or(|ours| relation(ours, *theirs)));
+    others.map(Some).chain([cluster]).filter_map(|wanted| {
+        with_majority(views.iter().filter(|view| match wanted.zip(view.cluster) {
+            Some((wanted, theirs)) => wanted == theirs,
+            // A reinstalled machine may run an empty node of its own at a member's address, and that node leads itself.
+            None => wanted.is_none() || view.members.len() > 1,
+        }))
+    })
 }
 
 /// Returns an error if a recovered node has moved to an address that `recover` would have refused.

@@ -89,7 +89,7 @@ impl World {
                 "node {node} starts on the directory of node {other}"
             ));
         }
-        if !self.passes_start_checks(node, &process) {
+        if !self.passes_start_checks(node, &process) || !self.update_survivor(node, &mut process) {
             return;
         }
         let driver = process.machine.driver();

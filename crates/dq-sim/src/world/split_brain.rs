@@ -114,9 +114,16 @@ impl World {
             self.give_new_id(best);
             self.shared.borrow_mut().ids[best] = self.nodes[best].local_node.id;
         }
-        self.recover(best, &self.only(best));
         // The others then return first, so that they are past their startup checks, as if they had been suspended.
         let is_replaced = self.seed % 4 == 1 && !self.plan.new_id_after_recovery;
+        if is_replaced && self.seed % 8 == 5 {
+            // The operator mistypes the address, and starts the node with its usual command.
+            self.recover(best, &self.only_elsewhere(best));
+            self.boot(best);
+            self.crash(best, Crash::Kill);
+        } else {
+            self.recover(best, &self.only(best));
+        }
         if is_replaced {
             self.replace_survivor(best);
             self.nodes[best].away_until = up + 2 * SECOND;
@@ -180,6 +187,13 @@ impl World {
         Configuration {
             servers: vec![Server { id, address, role }],
         }
+    }
+
+    /// Like [`World::only`], at an address that no member has.
+    fn only_elsewhere(&self, node: usize) -> Configuration {
+        let mut members = self.only(node);
+        ELSEWHERE.clone_into(&mut members.servers[0].address);
+        members
     }
 
     /// Gives a recovered node the state of a new one that has joined its cluster at this address, and is left alone in
@@ -271,7 +285,7 @@ impl World {
         let mut members = self.only(node);
         if is_moved {
             // It gets another address, but is then started with its usual command.
-            ELSEWHERE.clone_into(&mut members.servers[0].address);
+            members = self.only_elsewhere(node);
         } else if is_member && self.seed % 4 == 2 {
             self.give_new_id(node);
             members = self.only(node);

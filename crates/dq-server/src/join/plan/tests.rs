@@ -436,6 +436,24 @@ fn recovery_ignores_an_empty_node_at_a_members_address() {
 }
 
 #[test]
+fn recovery_keeps_no_address_of_another_recovery() {
+    let former = Some(ClusterId([1, 1]));
+    let [live, sibling] =
+        [1 << 16, 2 << 16].map(|random| Some(ClusterId::after_recovery(former, random)));
+    // The old cluster has removed that member, and must not hide the one that has it.
+    let views = [
+        view_at(A, &[(1, A)], former, 1),
+        view_at(B, &[(5, B), (3, C)], live, 5),
+    ];
+    let wanted = local_node(3, C, &[(3, C)]).members;
+    for ours in [former, sibling, live] {
+        assert!(objection_to_recovery(ours, &wanted, &views).is_some());
+    }
+    // A test cluster at a member's address does not turn the real recovery into a copy.
+    assert!(working_member(former, &views[1..]).is_none());
+}
+
+#[test]
 fn recovery_keeps_no_address_of_a_cluster_with_a_majority() {
     let all = [(1, A), (2, B), (3, C)];
     let ours = Some(ClusterId([1, 1]));

@@ -1,0 +1,202 @@
+//! Forced recovery: gives a directory new members and a new cluster id.
+//!
+//! The directory's members and owner are [recorded](Record) first. Until the recovered cluster has had a leader, another
+//! run starts from that record, so that it deals with the same old members as the first.
+
+use std::collections::BTreeSet;
+
+use dq_wire::{Configuration, Server};
+
+use super::record::Record;
+use super::{ENDED_FILE, LEFT_OUT_FILE, RENEW_FILE, left_out, read};
+use crate::disk::{self, Disk, DiskError};
+use crate::log::data_dir::DataDir;
+use crate::log::identity::{self, ClusterId};
+use crate::log::recover::{RecoverError, RecoverOptions, analyze};
+use crate::types::Recovered;
+
+/// Returns the addresses of the nodes that a recovery with these `members` may affect.
+///
+/// # Errors
+/// Any disk error.
+pub fn affected_addresses<D: Disk>(
+    disk: &D,
+    recovered: &Recovered,
+    members: &Configuration,
+) -> Result<BTreeSet<String>, DiskError> {
+    let origin = origin(disk, recovered, 0)?;
+    // A test cluster must not go back to an address of the cluster that it came from.
+    let goes_back = |new: &Server| !origin.had(new) && origin.earlier.contains(&new.address);
+    let mut addresses: BTreeSet<String> = origin.members.values().cloned().collect();
+    if members.servers.iter().any(goes_back) {
+        addresses.extend(origin.earlier);
+    }
+    // Copies of an earlier attempt may be running.
+    let current = identity::configuration(recovered).unwrap_or_default();
+    addresses.extend(current.servers.into_iter().map(|server| server.address));
+    Ok(addresses)
+}
+
+/// Returns the addresses of the clusters that this directory's cluster was recovered from.
+///
+/// # Errors
+/// Any disk error.
+pub fn earlier_addresses<D: Disk>(
+    disk: &D,
+    recovered: &Recovered,
+) -> Result<BTreeSet<String>, DiskError> {
+    if let Some(record) = read_record(disk)? {
+        return Ok(record.into_addresses());
+    }
+    // If an earlier release did the recovery, or this node joined after it, only the log may still name them.
+    let is_recovered = ClusterId::read(disk)?.is_some_and(ClusterId::is_after_recovery);
+    let in_log = is_recovered.then(|| identity::all_addresses(recovered));
+    Ok(in_log.unwrap_or_default())
+}
+
+/// Replaces the cluster's membership as [`DataDir::force_configuration`] does, and assigns a new cluster id, which
+/// tells the members left out that they have been superseded. `random` distinguishes this recovery from those of other
+/// directories.
+///
+/// Returns the index and term of the new entry.
+///
+/// # Errors
+/// See [`RecoverError`]. It is safe to retry.
+pub fn replace_members<D: Disk>(
+    dir: &DataDir<D>,
+    members: &Configuration,
+    random: u64,
+    options: &RecoverOptions,
+) -> Result<(u64, u64), RecoverError> {
+    recover(dir, members, random, options, false)
+}
+
+/// Like [`replace_members`], for a directory whose cluster is still working. The new cluster id does not name a
+/// survivor, so that the result cannot be mistaken for that cluster's successor.
+///
+/// # Errors
+/// See [`RecoverError`]. It is safe to retry.
+pub fn fork_cluster<D: Disk>(
+    dir: &DataDir<D>,
+    members: &Configuration,
+    random: u64,
+    options: &RecoverOptions,
+) -> Result<(u64, u64), RecoverError> {
+    recover(dir, members, random, options, true)
+}
+
+/// Updates the survivor of a recovered node that is alone and about to run at `address`. Returns the new cluster id if
+/// it has changed.
+///
+/// Such a node can start anywhere, so its actual address counts, and not the one that was given to the recovery. If it
+/// first runs elsewhere it may be a copy for testing, but once it runs at its old address it has taken the member's
+/// place.
+///
+/// # Errors
+/// Any disk error.
+pub fn update_survivor<D: Disk>(
+    disk: &D,
+    members: &Configuration,
+    last_index: u64,
+    address: &str,
+) -> Result<Option<ClusterId>, DiskError> {
+    let [only] = &members.servers[..] else {
+        return Ok(None);
+    };
+    let (Some(record), Some(cluster)) = (read_record(disk)?, ClusterId::read(disk)?) else {
+        return Ok(None);
+    };
+    let actual = Server {
+        address: address.to_owned(),
+        ..only.clone()
+    };
+    let has_returned = only.address != address && record.had(&actual);
+    let updated = cluster.with_survivor(&actual);
+    let applies = !record.is_fork && (record.is_unused(last_index) || has_returned);
+    if !applies || updated == cluster || !updated.has_survivor(&actual) {
+        return Ok(None);
+    }
+    updated.write(disk)?;
+    Ok(Some(updated))
+}
+
+fn read_record<D: Disk>(disk: &D) -> Result<Option<Record>, DiskError> {
+    Ok(read(disk, LEFT_OUT_FILE)?.and_then(|text| Record::decode(&text)))
+}
+
+/// Returns the state that a recovery starts from: the recorded one if the previous recovery is unused, or else the
+/// directory's current state.
+fn origin<D: Disk>(disk: &D, recovered: &Recovered, seed: u64) -> Result<Record, DiskError> {
+    let (last_index, _) = recovered.last_entry();
+    let entry = last_index + 1;
+    let previous = read_record(disk)?;
+    let is_fork = previous.as_ref().is_some_and(|record| record.is_fork);
+    if let Some(record) = previous.filter(|record| record.is_unused(last_index)) {
+        return Ok(Record { entry, ..record });
+    }
+    let current = identity::configuration(recovered).unwrap_or_default();
+    Ok(Record {
+        entry,
+        seed,
+        cluster: ClusterId::read(disk)?,
+        owner: identity::read(disk)?,
+        is_fork,
+        members: (current.servers.into_iter())
+            .map(|server| (server.id, server.address))
+            .collect(),
+        earlier: earlier_addresses(disk, recovered)?,
+    })
+}
+
+/// Returns the id of the cluster that these `members` form after a recovery from `origin`.
+fn new_identity(origin: &Record, members: &Configuration) -> ClusterId {
+    let cluster = ClusterId::after_recovery(origin.cluster, origin.seed);
+    // The members that are left out can only recognise a survivor that keeps its id and address.
+    let survivor = members.servers.iter().min_by_key(|member| {
+        let is_owner = origin.owner == Some(member.id);
+        (!origin.had(member), !is_owner, member.id)
+    });
+    match survivor {
+        Some(survivor) if !origin.is_fork => cluster.with_survivor(survivor),
+        _ => cluster,
+    }
+}
+
+fn recover<D: Disk>(
+    dir: &DataDir<D>,
+    members: &Configuration,
+    random: u64,
+    options: &RecoverOptions,
+    is_fork: bool,
+) -> Result<(u64, u64), RecoverError> {
+    let disk = dir.disk();
+    let recovered = analyze(disk, options)?.recovered;
+    let mut origin = origin(disk, &recovered, random)?;
+    let current = identity::configuration(&recovered).unwrap_or_default();
+    drop(recovered);
+    // A repeat keeps the id, because the other members may already have their copies. A correction supersedes those.
+    let is_repeat = current.servers.len() == members.servers.len()
+        && (members.servers.iter()).all(|member| current.servers.contains(member));
+    if !is_repeat {
+        origin.cluster = ClusterId::read(disk)?;
+    }
+    // A node that is alone needs no copies, and must not be confused with one that has run.
+    if !is_repeat || members.servers.len() == 1 {
+        origin.seed = random;
+    }
+    // A node that was alone leaves nobody out, so recovering it again does not turn a fork into a successor.
+    origin.is_fork = is_fork || origin.is_fork && origin.members.len() == 1;
+
+    let mut out = left_out(disk)?;
+    out.extend(current.servers.iter().map(|server| server.id));
+    out.retain(|id| members.server(*id).is_none());
+    disk::replace(disk, LEFT_OUT_FILE, origin.encode(&out).as_bytes())?;
+    let entry = dir.force_configuration(members, options)?;
+    new_identity(&origin, members).write(disk)?;
+    disk::remove_durably(disk, RENEW_FILE)?;
+    disk::remove_durably(disk, ENDED_FILE)?;
+    Ok(entry)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,229 @@
+use dq_wire::Role;
+
+use super::*;
+use crate::log::succession::{end, set_end};
+use crate::sim_disk::{Fault, Loss, SimDisk};
+use crate::testutil::{address, configuration};
+
+const FORMER: ClusterId = ClusterId([0x6471_0000_0000_0007, 9]);
+
+fn voters(ids: &[u64]) -> Configuration {
+    configuration(&ids.iter().map(|id| (*id, Role::Voter)).collect::<Vec<_>>())
+}
+
+/// Returns node 3 alone, at an address that no member has had.
+fn relocated(address: &str) -> Configuration {
+    let mut members = voters(&[3]);
+    address.clone_into(&mut members.servers[0].address);
+    members
+}
+
+/// The directory of node 3 in a cluster of nodes 2 and 3, from which node 1 was removed.
+struct Directory(DataDir<SimDisk>);
+
+impl Directory {
+    fn new() -> Directory {
+        let dir = Directory(DataDir::with_disk(SimDisk::new()).unwrap());
+        let options = RecoverOptions::default();
+        dir.0.bootstrap(1, &address(1), &options).unwrap();
+        dir.run_as(&voters(&[2, 3]));
+        FORMER.write(dir.0.disk()).unwrap();
+        dir
+    }
+
+    /// Leaves the directory as node 3 does after an ordinary membership change.
+    fn run_as(&self, members: &Configuration) {
+        let options = RecoverOptions::default();
+        self.0.force_configuration(members, &options).unwrap();
+        identity::write(self.0.disk(), 3).unwrap();
+    }
+
+    fn recovered(&self) -> Recovered {
+        let analysis = analyze(self.0.disk(), &RecoverOptions::default());
+        analysis.unwrap().recovered
+    }
+
+    fn cluster(&self) -> ClusterId {
+        ClusterId::read(self.0.disk()).unwrap().expect("an id")
+    }
+
+    /// Recovers the directory with random bits that differ from run to run.
+    fn recover(&self, members: &Configuration) -> ClusterId {
+        let random = self.recovered().last_entry().0 << 16;
+        replace_members(&self.0, members, random, &RecoverOptions::default()).unwrap();
+        self.cluster()
+    }
+
+    fn start_at(&self, address: &str) {
+        let recovered = self.recovered();
+        let members = identity::configuration(&recovered).unwrap();
+        update_survivor(self.0.disk(), &members, recovered.last_entry().0, address).unwrap();
+    }
+
+    fn survivor(&self) -> Option<u64> {
+        let mut all = voters(&[1, 2, 3, 4]).servers.into_iter();
+        all.find(|server| self.cluster().has_survivor(server))
+            .map(|server| server.id)
+    }
+
+    fn affects(&self, members: &Configuration, id: u64) -> bool {
+        let affected = affected_addresses(self.0.disk(), &self.recovered(), members);
+        affected.unwrap().contains(&address(id))
+    }
+}
+
+#[test]
+fn recovery_records_left_out_members_and_new_id() {
+    let disk = SimDisk::new();
+    let dir = DataDir::with_disk(disk.clone()).unwrap();
+    let options = RecoverOptions::default();
+    dir.bootstrap(1, "1", &options).unwrap();
+    let recover = |ids: &[u64], random| {
+        let voters: Vec<_> = ids.iter().map(|id| (*id, Role::Voter)).collect();
+        replace_members(&dir, &configuration(&voters), random, &options).unwrap();
+        let cluster = ClusterId::read(&disk)
+            .unwrap()
+            .expect("a recovery assigns an id");
+        (left_out(&disk).unwrap(), cluster)
+    };
+    set_end(&disk, "any reason").unwrap();
+    let (out, first) = recover(&[1, 2, 3], 1 << 20);
+    assert_eq!(out, BTreeSet::new());
+    assert_eq!(end(&disk), Ok(None));
+    let (out, second) = recover(&[1], 2 << 20);
+    assert_eq!(out, BTreeSet::from([2, 3]));
+    assert!(second.succeeds(first));
+    let (out, third) = recover(&[1, 3], 3 << 20);
+    assert_eq!(out, BTreeSet::from([2]));
+    assert!(third.succeeds(first) && third.succeeds(second));
+}
+
+#[test]
+fn repeated_recovery_keeps_its_id_and_survivor() {
+    let dir = Directory::new();
+    let first = dir.recover(&voters(&[3, 1, 2]));
+    assert_eq!(dir.survivor(), Some(3));
+    for ids in [[3, 1, 2], [1, 2, 3]] {
+        assert_eq!(dir.recover(&voters(&ids)), first);
+    }
+}
+
+#[test]
+fn repeated_recovery_of_one_node_does_not_outrank_the_first() {
+    let dir = Directory::new();
+    let [first, second] = [(); 2].map(|()| dir.recover(&voters(&[3])));
+    assert!(first != second && !second.succeeds(first) && second.succeeds(FORMER));
+}
+
+#[test]
+fn interrupted_recovery_is_completed_by_repeating_it() {
+    let (members, options) = (voters(&[1, 3]), RecoverOptions::default());
+    let expected = replace_members(&Directory::new().0, &members, 0, &options).unwrap();
+    let mut failures = 0;
+    for step in 0.. {
+        let disk = Directory::new().0.disk().clone();
+        let dir = DataDir::with_disk(disk.clone()).unwrap();
+        disk.fail(disk.operations() + step, Fault::PowerCut);
+        if replace_members(&dir, &members, 0, &options).is_ok() {
+            break;
+        }
+        failures += 1;
+        drop(dir);
+        disk.power_cut(Loss::Everything);
+        let dir = Directory(DataDir::with_disk(disk).unwrap());
+        assert!(dir.affects(&members, 2), "step {step}");
+        assert_eq!(
+            dir.recover(&members).0[1] >> 48,
+            1,
+            "one recovery, at step {step}"
+        );
+        assert_eq!(dir.survivor(), Some(3), "step {step}");
+        assert!(dir.recovered().last_entry().0 >= expected.0);
+    }
+    assert!(failures > 10);
+}
+
+#[test]
+fn corrected_recovery_supersedes_the_first_and_still_knows_the_old_cluster() {
+    let wanted = voters(&[1, 3, 4]);
+    for typo in 0..3 {
+        let dir = Directory::new();
+        let mut mistyped = wanted.clone();
+        mistyped.servers[typo].address.push('0');
+        let first = dir.recover(&mistyped);
+        assert!(dir.affects(&wanted, 2));
+        assert!(dir.recover(&wanted).succeeds(first));
+        assert_eq!(dir.survivor(), Some(3));
+    }
+}
+
+#[test]
+fn survivor_is_a_kept_member_if_the_owner_has_moved() {
+    let (dir, mut members) = (Directory::new(), relocated("elsewhere"));
+    members.servers.extend(voters(&[1, 2]).servers);
+    dir.recover(&members);
+    assert_eq!(dir.survivor(), Some(2));
+}
+
+#[test]
+fn recovery_of_a_recovered_cluster_leaves_former_members_alone() {
+    let (dir, alone) = (Directory::new(), voters(&[3]));
+    assert!(!dir.affects(&voters(&[1, 3]), 1));
+    let first = dir.recover(&alone);
+    dir.run_as(&alone);
+    assert!(!dir.affects(&alone, 2));
+    assert!(dir.recover(&alone).succeeds(first));
+    assert_eq!(dir.survivor(), Some(3));
+}
+
+#[test]
+fn test_cluster_remembers_the_original_through_later_recoveries() {
+    let dir = Directory::new();
+    for members in ["here", "there"].map(relocated) {
+        dir.recover(&members);
+        dir.run_as(&members);
+    }
+    assert!(dir.affects(&voters(&[3]), 2));
+    // The log may have been compacted.
+    let earlier = earlier_addresses(dir.0.disk(), &Recovered::default()).unwrap();
+    assert!(earlier.contains(&address(2)));
+}
+
+#[test]
+fn log_stands_in_for_the_record_after_a_recovery_by_an_earlier_release() {
+    let dir = Directory::new();
+    dir.recover(&relocated("elsewhere"));
+    disk::replace(dir.0.disk(), LEFT_OUT_FILE, b"2\n").unwrap();
+    assert!(dir.affects(&voters(&[3]), 2));
+}
+
+#[test]
+fn fork_never_names_a_survivor() {
+    let (dir, alone) = (Directory::new(), voters(&[3]));
+    fork_cluster(&dir.0, &alone, 0, &RecoverOptions::default()).unwrap();
+    dir.start_at(&address(3));
+    assert_eq!(dir.survivor(), None);
+    dir.run_as(&alone);
+    dir.recover(&alone);
+    assert_eq!(dir.survivor(), None);
+}
+
+#[test]
+fn node_that_is_alone_survives_once_it_runs_at_its_old_address() {
+    for given in [voters(&[3]), relocated("mistyped")] {
+        for has_led_elsewhere in [false, true] {
+            let dir = Directory::new();
+            dir.recover(&given);
+            dir.start_at("elsewhere");
+            assert_eq!(dir.survivor(), None);
+            if has_led_elsewhere {
+                dir.run_as(&relocated("elsewhere"));
+            }
+            dir.start_at(&address(3));
+            assert_eq!(dir.survivor(), Some(3));
+            dir.run_as(&voters(&[3]));
+            dir.start_at("elsewhere");
+            assert_eq!(dir.survivor(), Some(3), "a later move changes nothing");
+        }
+    }
+}

@@ -1,0 +1,127 @@
+//! The content of `dq-left-out`: what the latest forced recovery replaced.
+//!
+//! The log cannot serve as this record. It is compacted, and a forced configuration looks like any other.
+//!
+//! ```text
+//! 2                        a member that was left out
+//! entry 57                 the index of the forced configuration
+//! seed 8126354             the source of the new identity's random bits
+//! cluster 6471… 6471…      the identity that it succeeds, as in `dq-cluster`
+//! owner 3                  the former content of `dq-node`
+//! fork                     the result is a separate cluster, not a successor
+//! member 2 10.0.0.2:9000   a former member
+//! earlier 10.0.0.1:9000    an address of a cluster that an earlier recovery replaced
+//! ```
+//!
+//! Earlier releases write only the first kind of line, and ignore the others.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dq_wire::Server;
+
+use crate::log::identity::ClusterId;
+
+/// The state of a directory before a recovery.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Record {
+    pub(super) entry: u64,
+    pub(super) seed: u64,
+    pub(super) cluster: Option<ClusterId>,
+    pub(super) owner: Option<u64>,
+    pub(super) is_fork: bool,
+    /// The members' addresses, by id.
+    pub(super) members: BTreeMap<u64, String>,
+    pub(super) earlier: BTreeSet<String>,
+}
+
+impl Record {
+    /// Parses the file. Returns `None` if it is corrupt, or was written by an earlier release.
+    pub(super) fn decode(text: &str) -> Option<Record> {
+        let mut record = Record::default();
+        for line in text.lines() {
+            match line.split_once(' ').unwrap_or((line, "")) {
+                ("entry", index) => record.entry = index.parse().ok()?,
+                ("seed", seed) => record.seed = seed.parse().ok()?,
+                ("cluster", id) => record.cluster = Some(ClusterId::decode(id.as_bytes())?),
+                ("owner", id) => record.owner = Some(id.parse().ok()?),
+                ("fork", _) => record.is_fork = true,
+                ("member", member) => {
+                    let (id, address) = member.split_once(' ')?;
+                    record.members.insert(id.parse().ok()?, address.to_owned());
+                }
+                ("earlier", address) => record.earlier.extend([address.to_owned()]),
+                _ => {}
+            }
+        }
+        (record.entry > 0).then_some(record)
+    }
+
+    /// Returns the content of the file.
+    pub(super) fn encode(&self, left_out: &BTreeSet<u64>) -> String {
+        let mut lines: Vec<String> = left_out.iter().map(|id| format!("{id}\n")).collect();
+        lines.push(format!("entry {}\nseed {}\n", self.entry, self.seed));
+        lines.extend(self.cluster.map(|id| format!("cluster {}", id.encode())));
+        lines.extend(self.owner.map(|id| format!("owner {id}\n")));
+        lines.extend(self.is_fork.then(|| "fork\n".to_owned()));
+        lines.extend((self.members.iter()).map(|(id, at)| format!("member {id} {at}\n")));
+        lines.extend(self.earlier.iter().map(|at| format!("earlier {at}\n")));
+        lines.concat()
+    }
+
+    /// Returns whether a log that ends at `last_index` has not grown since the recovery. Every new leader appends an
+    /// entry, so the directory has then taken no part in the recovered cluster.
+    pub(super) fn is_unused(&self, last_index: u64) -> bool {
+        last_index <= self.entry
+    }
+
+    /// Returns whether the former cluster had a member with this id at this address.
+    pub(super) fn had(&self, member: &Server) -> bool {
+        self.members.get(&member.id) == Some(&member.address)
+    }
+
+    /// Returns the addresses of all clusters that recoveries of this directory have replaced.
+    pub(super) fn into_addresses(self) -> BTreeSet<String> {
+        self.members.into_values().chain(self.earlier).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn record_round_trips_and_adds_no_ids() {
+        let full = Record {
+            entry: 57,
+            seed: u64::MAX,
+            cluster: Some(ClusterId([1, 2])),
+            owner: Some(3),
+            is_fork: true,
+            members: BTreeMap::from([(2, "@a b".to_owned()), (3, "9".to_owned())]),
+            earlier: BTreeSet::from(["8".to_owned()]),
+        };
+        let minimal = Record {
+            entry: 1,
+            ..Record::default()
+        };
+        for record in [full, minimal] {
+            let text = record.encode(&BTreeSet::from([2]));
+            let ids: Vec<u64> = text.lines().filter_map(|id| id.parse().ok()).collect();
+            assert_eq!(ids, [2], "an earlier release takes every number for an id");
+            assert_eq!(Record::decode(&text), Some(record));
+        }
+    }
+
+    #[test]
+    fn old_or_corrupt_file_has_no_record() {
+        for text in [
+            "",
+            "2\n3\n",
+            "entry x",
+            "entry 5\nmember 2",
+            "entry 5\ncluster 1 2",
+        ] {
+            assert_eq!(Record::decode(text), None, "{text:?}");
+        }
+    }
+}
