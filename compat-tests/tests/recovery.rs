@@ -154,8 +154,6 @@ fn two_survivors_continue_on_copies_of_the_longer_log() {
         "{text}"
     );
     directory::restore(&servers[1 - best].data_dir(), &files(&dir));
-    // The copy stays valid.
-    recover(&dir, &["--members", &yaml.to_string_lossy()]).succeeds();
     start_all(&mut servers[..2]);
     let pool = testutil::pool(&servers[..2], "kept");
     pool.run("INSERT INTO t VALUES (1000)");

@@ -1,4 +1,4 @@
-//! Mutants of the rules for running `recover` more than once, which can be caught with a single directory.
+//! Mutants of the rules for `recover` that can be caught with a single directory.
 
 use dq_client::Member;
 use dq_raft::log::identity::{self, ClusterId};
@@ -15,11 +15,25 @@ use crate::{cases, is_found};
 const FORMER: ClusterId = ClusterId([7, 9]);
 
 cases! {
-    repeat_supersedes_the_copies: RepeatRenewsIdentity => |mutant| {
+    repeat_shares_its_identity_with_other_logs: RepeatKeepsIdentity => |mutant| {
         is_found(mutant, 1, |_| {
             let dir = directory();
             let [first, second] = [1, 2].map(|seed| recover(&dir, &[3, 4], seed));
-            (first != second).then(|| "the identity changes".to_owned())
+            (!second.succeeds(first)).then(|| "the identity stays".to_owned())
+        });
+    };
+    correction_remains_a_fork: ForkIsPermanent => |mutant| {
+        is_found(mutant, 1, |_| {
+            let dir = directory();
+            succession::fork_cluster(&dir, &voters(&[33]), 0, &RecoverOptions::default()).unwrap();
+            identity::write(dir.disk(), 3).unwrap();
+            (!recover(&dir, &[3], 1).has_survivor(&voters(&[3]).servers[0])).then(|| "no survivor".to_owned())
+        });
+    };
+    empty_node_hides_the_leader: EmptyNodeIsTheCluster => |mutant| {
+        is_found(mutant, 1, |_| {
+            let views = [leader_of(&[1], None), leader_of(&[2, 3], None)];
+            objection_to_recovery(None, &voters(&[3]), &views).is_none().then(|| "it is recovered".to_owned())
         });
     };
     repeat_names_a_removed_member: ForgetFirstAttempt => |mutant| {
@@ -48,7 +62,7 @@ cases! {
     };
     saved_copy_outranks_the_recovered_cluster: IgnoreOtherRecovery => |mutant| {
         is_found(mutant, 1, |_| {
-            let live = leader_of(&[5, 3], ClusterId::after_recovery(Some(FORMER), 1));
+            let live = leader_of(&[5, 3], Some(ClusterId::after_recovery(Some(FORMER), 1)));
             let objection = objection_to_recovery(Some(FORMER), &voters(&[3]), &[live]);
             objection.is_none().then(|| "it is recovered".to_owned())
         });
@@ -78,7 +92,7 @@ fn recover(dir: &DataDir<SimDisk>, ids: &[u64], seed: u64) -> ClusterId {
 }
 
 /// Returns the view of the first of these voters, which leads them.
-fn leader_of(ids: &[u64], cluster: ClusterId) -> NodeView {
+fn leader_of(ids: &[u64], cluster: Option<ClusterId>) -> NodeView {
     let member = |&id| Member {
         id,
         address: address(id),
@@ -87,7 +101,7 @@ fn leader_of(ids: &[u64], cluster: ClusterId) -> NodeView {
     NodeView {
         address: address(ids[0]),
         members: ids.iter().map(member).collect(),
-        cluster: Some(cluster),
+        cluster,
         leader: ids[0],
         ..NodeView::default()
     }

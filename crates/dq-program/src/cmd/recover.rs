@@ -143,7 +143,9 @@ impl Recover {
         // A voter without the log would wait for a leader, which needs its vote.
         let next = match wanted.servers.len() {
             1 => "start this node, and then add others with --join",
-            _ => "copy this directory for each other member, and start each with its --id",
+            _ => {
+                "copy this directory for each other member, replacing any earlier copy, and start each with its --id"
+            }
         };
         writeln!(
             io::stdout(),

@@ -99,6 +99,15 @@ impl NodeView {
         (self.members.iter()).any(|member| member.id == id && member.address == address)
     }
 
+    /// Returns whether it may be a member of the cluster with this identity. Some members know no identity.
+    fn may_be_in(&self, cluster: Option<ClusterId>) -> bool {
+        match self.cluster {
+            Some(_) => self.cluster == cluster,
+            // A reinstalled machine may run an empty node of its own at a member's address, and that node leads itself.
+            None => self.members.len() > 1,
+        }
+    }
+
     /// Returns whether its cluster was recovered from the directory of this member.
     fn has_survivor(&self, member: &Server) -> bool {
         self.cluster.is_some_and(|id| id.has_survivor(member))
@@ -591,26 +600,23 @@ fn working_clusters(
 ) -> impl Iterator<Item = &NodeView> {
     let others = views.iter().filter_map(|view| view.cluster);
     let others = others.filter(move |theirs| cluster.is_none_or(|ours| relation(ours, *theirs)));
-    others.map(Some).chain([cluster]).filter_map(|wanted| {
-        with_majority(views.iter().filter(|view| match wanted.zip(view.cluster) {
-            Some((wanted, theirs)) => wanted == theirs,
-            // A reinstalled machine may run an empty node of its own at a member's address, and that node leads itself.
-            None => wanted.is_none() || view.members.len() > 1,
-        }))
-    })
+    let all = others.map(Some).chain([cluster]);
+    all.filter_map(|id| with_majority(views.iter().filter(|view| view.may_be_in(id))))
 }
 
 /// Returns an error if a recovered node has moved to an address that `recover` would have refused.
 fn objection_to_move(local_node: &LocalNode, views: &[NodeView]) -> Option<String> {
-    let (recovered_at, ours) = local_node.moved_from().zip(local_node.cluster)?;
-    let is_predecessor = |view: &&NodeView| match view.cluster {
-        Some(theirs) => ours.succeeds(theirs),
+    let ours = local_node.cluster.filter(|ours| ours.is_after_recovery());
+    let (recovered_at, ours) = local_node.moved_from().zip(ours)?;
+    let is_other_cluster = |view: &&NodeView| match view.cluster {
+        Some(theirs) => theirs != ours,
         None => ours.is_first_after_recovery(),
     };
-    let working = with_majority(views.iter().filter(is_predecessor))?;
+    let others: Vec<NodeView> = views.iter().filter(is_other_cluster).cloned().collect();
     let is_us =
         |member: &&Member| member.id == local_node.id && member.address == local_node.address;
-    let why = still_dialled(working, working.members.iter().find(is_us)?);
+    let why = working_clusters(Some(ours), &others, ClusterId::may_be_related)
+        .find_map(|working| Some(still_dialled(working, working.members.iter().find(is_us)?)))?;
     Some(format!(
         "this directory was recovered with the address {recovered_at}, but {why}"
     ))
@@ -734,8 +740,8 @@ fn is_loopback(address: &str) -> Option<bool> {
     Some(ip.is_loopback())
 }
 
-/// Returns whether this node bootstraps the cluster, once all `peers` have responded and none has one. The node with
-/// the lowest address does, which each node can work out by itself.
+/// Returns whether this node bootstraps the cluster, once all `peers` have responded and none has one. The node whose
+/// address sorts first as a string does, which each node can work out by itself.
 pub fn begins(local_node: &str, peers: &[String]) -> bool {
     peers.iter().all(|peer| local_node <= peer.as_str())
 }

@@ -1,6 +1,9 @@
 //! Forced recovery: gives a directory new members and a new cluster id.
 //!
-//! The directory's members and owner are [recorded](Record) first. Until the recovered cluster has had a leader, another
+//! Every run assigns a newer id, even with the same members. Its entry has an index and a term that the other members
+//! may have used for a different entry, so they must never take this directory for one of their own cluster.
+//!
+//! The directory's members and owner are [recorded](Record) first. Until a node has started in the directory, another
 //! run starts from that record, so that it deals with the same old members as the first.
 
 use std::collections::BTreeSet;
@@ -24,7 +27,7 @@ pub fn affected_addresses<D: Disk>(
     recovered: &Recovered,
     members: &Configuration,
 ) -> Result<BTreeSet<String>, DiskError> {
-    let origin = origin(disk, recovered, 0)?;
+    let origin = origin(disk, recovered)?;
     // A test cluster must not go back to an address of the cluster that it came from.
     let goes_back = |new: &Server| !origin.had(new) && origin.earlier.contains(&new.address);
     let mut addresses: BTreeSet<String> = origin.members.values().cloned().collect();
@@ -55,8 +58,7 @@ pub fn earlier_addresses<D: Disk>(
 }
 
 /// Replaces the cluster's membership as [`DataDir::force_configuration`] does, and assigns a new cluster id, which
-/// tells the members left out that they have been superseded. `random` distinguishes this recovery from those of other
-/// directories.
+/// tells the members left out that they have been superseded. `random` distinguishes this recovery from any other.
 ///
 /// Returns the index and term of the new entry.
 ///
@@ -112,7 +114,7 @@ pub fn update_survivor<D: Disk>(
     };
     let has_returned = only.address != address && record.had(&actual);
     let updated = cluster.with_survivor(&actual);
-    let applies = !record.is_fork && (record.is_unused(last_index) || has_returned);
+    let applies = !record.is_fork && (!record.is_behind(last_index) || has_returned);
     if !applies || updated == cluster || !updated.has_survivor(&actual) {
         return Ok(None);
     }
@@ -124,22 +126,22 @@ fn read_record<D: Disk>(disk: &D) -> Result<Option<Record>, DiskError> {
     Ok(read(disk, LEFT_OUT_FILE)?.and_then(|text| Record::decode(&text)))
 }
 
-/// Returns the state that a recovery starts from: the recorded one if the previous recovery is unused, or else the
-/// directory's current state.
-fn origin<D: Disk>(disk: &D, recovered: &Recovered, seed: u64) -> Result<Record, DiskError> {
+/// Returns the state that a recovery starts from: the recorded one if no node has started since the previous recovery,
+/// or else the directory's current state.
+fn origin<D: Disk>(disk: &D, recovered: &Recovered) -> Result<Record, DiskError> {
     let (last_index, _) = recovered.last_entry();
     let entry = last_index + 1;
-    let previous = read_record(disk)?;
+    let (previous, owner) = (read_record(disk)?, identity::read(disk)?);
     let is_fork = previous.as_ref().is_some_and(|record| record.is_fork);
-    if let Some(record) = previous.filter(|record| record.is_unused(last_index)) {
+    // A recovery removes the owner, and a start writes it. C dqlite does not, so the log is checked too.
+    let is_untouched = |record: &Record| owner.is_none() && !record.is_behind(last_index);
+    if let Some(record) = previous.filter(is_untouched) {
         return Ok(Record { entry, ..record });
     }
     let current = identity::configuration(recovered).unwrap_or_default();
     Ok(Record {
         entry,
-        seed,
-        cluster: ClusterId::read(disk)?,
-        owner: identity::read(disk)?,
+        owner,
         is_fork,
         members: (current.servers.into_iter())
             .map(|server| (server.id, server.address))
@@ -148,18 +150,18 @@ fn origin<D: Disk>(disk: &D, recovered: &Recovered, seed: u64) -> Result<Record,
     })
 }
 
-/// Returns the id of the cluster that these `members` form after a recovery from `origin`.
-fn new_identity(origin: &Record, members: &Configuration) -> ClusterId {
-    let cluster = ClusterId::after_recovery(origin.cluster, origin.seed);
-    // The members that are left out can only recognise a survivor that keeps its id and address.
-    let survivor = members.servers.iter().min_by_key(|member| {
+/// Returns the new member that the cluster id is to name. The members that are left out can only recognise one that
+/// keeps its id and address. `current` differs from `origin` after an earlier attempt, whose copies may have run.
+fn survivor<'a>(
+    origin: &Record,
+    current: &Configuration,
+    members: &'a Configuration,
+) -> Option<&'a Server> {
+    members.servers.iter().min_by_key(|member| {
         let is_owner = origin.owner == Some(member.id);
-        (!origin.had(member), !is_owner, member.id)
-    });
-    match survivor {
-        Some(survivor) if !origin.is_fork => cluster.with_survivor(survivor),
-        _ => cluster,
-    }
+        let is_new = current.server(member.id).is_none();
+        (!origin.had(member), !is_owner, is_new)
+    })
 }
 
 fn recover<D: Disk>(
@@ -171,28 +173,22 @@ fn recover<D: Disk>(
 ) -> Result<(u64, u64), RecoverError> {
     let disk = dir.disk();
     let recovered = analyze(disk, options)?.recovered;
-    let mut origin = origin(disk, &recovered, random)?;
+    let mut origin = origin(disk, &recovered)?;
     let current = identity::configuration(&recovered).unwrap_or_default();
     drop(recovered);
-    // A repeat keeps the id, because the other members may already have their copies. A correction supersedes those.
-    let is_repeat = current.servers.len() == members.servers.len()
-        && (members.servers.iter()).all(|member| current.servers.contains(member));
-    if !is_repeat {
-        origin.cluster = ClusterId::read(disk)?;
-    }
-    // A node that is alone needs no copies, and must not be confused with one that has run.
-    if !is_repeat || members.servers.len() == 1 {
-        origin.seed = random;
-    }
-    // A node that was alone leaves nobody out, so recovering it again does not turn a fork into a successor.
-    origin.is_fork = is_fork || origin.is_fork && origin.members.len() == 1;
+    // A fork that is alone and stays where it is has not asked the original cluster again, and remains a fork.
+    let stays = origin.members.len() == 1 && members.servers.iter().any(|new| origin.had(new));
+    origin.is_fork = is_fork || origin.is_fork && stays;
 
     let mut out = left_out(disk)?;
     out.extend(current.servers.iter().map(|server| server.id));
     out.retain(|id| members.server(*id).is_none());
     disk::replace(disk, LEFT_OUT_FILE, origin.encode(&out).as_bytes())?;
     let entry = dir.force_configuration(members, options)?;
-    new_identity(&origin, members).write(disk)?;
+    let cluster = ClusterId::after_recovery(ClusterId::read(disk)?, random);
+    let survivor = survivor(&origin, &current, members).filter(|_| !origin.is_fork);
+    let cluster = survivor.map_or(cluster, |survivor| cluster.with_survivor(survivor));
+    cluster.write(disk)?;
     disk::remove_durably(disk, RENEW_FILE)?;
     disk::remove_durably(disk, ENDED_FILE)?;
     Ok(entry)

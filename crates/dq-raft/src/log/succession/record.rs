@@ -5,8 +5,6 @@
 //! ```text
 //! 2                        a member that was left out
 //! entry 57                 the index of the forced configuration
-//! seed 8126354             the source of the new identity's random bits
-//! cluster 6471… 6471…      the identity that it succeeds, as in `dq-cluster`
 //! owner 3                  the former content of `dq-node`
 //! fork                     the result is a separate cluster, not a successor
 //! member 2 10.0.0.2:9000   a former member
@@ -19,14 +17,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use dq_wire::Server;
 
-use crate::log::identity::ClusterId;
-
 /// The state of a directory before a recovery.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Record {
     pub(super) entry: u64,
-    pub(super) seed: u64,
-    pub(super) cluster: Option<ClusterId>,
     pub(super) owner: Option<u64>,
     pub(super) is_fork: bool,
     /// The members' addresses, by id.
@@ -41,8 +35,6 @@ impl Record {
         for line in text.lines() {
             match line.split_once(' ').unwrap_or((line, "")) {
                 ("entry", index) => record.entry = index.parse().ok()?,
-                ("seed", seed) => record.seed = seed.parse().ok()?,
-                ("cluster", id) => record.cluster = Some(ClusterId::decode(id.as_bytes())?),
                 ("owner", id) => record.owner = Some(id.parse().ok()?),
                 ("fork", _) => record.is_fork = true,
                 ("member", member) => {
@@ -59,8 +51,7 @@ impl Record {
     /// Returns the content of the file.
     pub(super) fn encode(&self, left_out: &BTreeSet<u64>) -> String {
         let mut lines: Vec<String> = left_out.iter().map(|id| format!("{id}\n")).collect();
-        lines.push(format!("entry {}\nseed {}\n", self.entry, self.seed));
-        lines.extend(self.cluster.map(|id| format!("cluster {}", id.encode())));
+        lines.push(format!("entry {}\n", self.entry));
         lines.extend(self.owner.map(|id| format!("owner {id}\n")));
         lines.extend(self.is_fork.then(|| "fork\n".to_owned()));
         lines.extend((self.members.iter()).map(|(id, at)| format!("member {id} {at}\n")));
@@ -68,10 +59,10 @@ impl Record {
         lines.concat()
     }
 
-    /// Returns whether a log that ends at `last_index` has not grown since the recovery. Every new leader appends an
-    /// entry, so the directory has then taken no part in the recovered cluster.
-    pub(super) fn is_unused(&self, last_index: u64) -> bool {
-        last_index <= self.entry
+    /// Returns whether a log that ends at `last_index` has grown since the recovery. That of a node that is alone does
+    /// when it first runs, because every new leader appends an entry.
+    pub(super) fn is_behind(&self, last_index: u64) -> bool {
+        self.entry < last_index
     }
 
     /// Returns whether the former cluster had a member with this id at this address.
@@ -93,8 +84,6 @@ mod tests {
     fn record_round_trips_and_adds_no_ids() {
         let full = Record {
             entry: 57,
-            seed: u64::MAX,
-            cluster: Some(ClusterId([1, 2])),
             owner: Some(3),
             is_fork: true,
             members: BTreeMap::from([(2, "@a b".to_owned()), (3, "9".to_owned())]),
@@ -119,7 +108,7 @@ mod tests {
             "2\n3\n",
             "entry x",
             "entry 5\nmember 2",
-            "entry 5\ncluster 1 2",
+            "entry 5\nowner x",
         ] {
             assert_eq!(Record::decode(text), None, "{text:?}");
         }

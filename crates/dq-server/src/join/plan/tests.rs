@@ -426,13 +426,14 @@ fn lowest_address_bootstraps() {
 
 #[test]
 fn recovery_ignores_an_empty_node_at_a_members_address() {
-    let ours = Some(ClusterId([1, 1]));
-    let empty = view_at(A, &[(1, A)], None, 1);
-    let views = [empty, view_at(B, &[(2, B), (3, C)], ours, 2)];
-    assert!(working_member(ours, &views[..1]).is_none());
+    for ours in [Some(ClusterId([1, 1])), None] {
+        let empty = view_at(A, &[(1, A)], None, 1);
+        let views = [empty, view_at(B, &[(2, B), (3, C)], ours, 2)];
+        assert!(working_member(ours, &views[..1]).is_none());
 
-    let wanted = local_node(3, C, &[(3, C)]).members;
-    assert!(objection_to_recovery(ours, &wanted, &views).is_some());
+        let wanted = local_node(3, C, &[(3, C)]).members;
+        assert!(objection_to_recovery(ours, &wanted, &views).is_some());
+    }
 }
 
 #[test]
@@ -449,6 +450,11 @@ fn recovery_keeps_no_address_of_another_recovery() {
     for ours in [former, sibling, live] {
         assert!(objection_to_recovery(ours, &wanted, &views).is_some());
     }
+    let mut moved = local_node(3, C, &[(3, "10.0.0.9:9000")]);
+    moved.cluster = sibling;
+    assert!(objection_to_move(&moved, &views).is_some());
+    moved.cluster = live;
+    assert_eq!(objection_to_move(&moved, &views), None, "its own cluster");
     // A test cluster at a member's address does not turn the real recovery into a copy.
     assert!(working_member(former, &views[1..]).is_none());
 }

@@ -99,26 +99,33 @@ fn recovery_records_left_out_members_and_new_id() {
 }
 
 #[test]
-fn repeated_recovery_keeps_its_id_and_survivor() {
+fn repeated_recovery_gets_a_newer_id_with_the_same_survivor() {
     let dir = Directory::new();
-    let first = dir.recover(&voters(&[3, 1, 2]));
-    assert_eq!(dir.survivor(), Some(3));
-    for ids in [[3, 1, 2], [1, 2, 3]] {
-        assert_eq!(dir.recover(&voters(&ids)), first);
+    let mut previous = FORMER;
+    for ids in [[1, 2, 3], [1, 2, 3], [3, 2, 1]] {
+        let cluster = dir.recover(&voters(&ids));
+        assert!(cluster.succeeds(previous));
+        assert_eq!(dir.survivor(), Some(3));
+        previous = cluster;
     }
 }
 
 #[test]
-fn repeated_recovery_of_one_node_does_not_outrank_the_first() {
-    let dir = Directory::new();
-    let [first, second] = [(); 2].map(|()| dir.recover(&voters(&[3])));
-    assert!(first != second && !second.succeeds(first) && second.succeeds(FORMER));
+fn copy_that_missed_the_first_election_is_its_own_survivor() {
+    for has_started in [false, true] {
+        let dir = Directory::new();
+        dir.recover(&voters(&[3, 4, 5]));
+        if has_started {
+            identity::write(dir.0.disk(), 4).unwrap();
+        }
+        dir.recover(&voters(&[1, 4]));
+        assert_eq!(dir.survivor(), Some(4));
+    }
 }
 
 #[test]
 fn interrupted_recovery_is_completed_by_repeating_it() {
     let (members, options) = (voters(&[1, 3]), RecoverOptions::default());
-    let expected = replace_members(&Directory::new().0, &members, 0, &options).unwrap();
     let mut failures = 0;
     for step in 0.. {
         let disk = Directory::new().0.disk().clone();
@@ -132,13 +139,8 @@ fn interrupted_recovery_is_completed_by_repeating_it() {
         disk.power_cut(Loss::Everything);
         let dir = Directory(DataDir::with_disk(disk).unwrap());
         assert!(dir.affects(&members, 2), "step {step}");
-        assert_eq!(
-            dir.recover(&members).0[1] >> 48,
-            1,
-            "one recovery, at step {step}"
-        );
+        assert!(dir.recover(&members).succeeds(FORMER), "step {step}");
         assert_eq!(dir.survivor(), Some(3), "step {step}");
-        assert!(dir.recovered().last_entry().0 >= expected.0);
     }
     assert!(failures > 10);
 }
@@ -198,7 +200,7 @@ fn log_stands_in_for_the_record_after_a_recovery_by_an_earlier_release() {
 }
 
 #[test]
-fn fork_never_names_a_survivor() {
+fn fork_names_no_survivor_while_it_stays_where_it_is() {
     let (dir, alone) = (Directory::new(), voters(&[3]));
     fork_cluster(&dir.0, &alone, 0, &RecoverOptions::default()).unwrap();
     dir.start_at(&address(3));
@@ -206,6 +208,16 @@ fn fork_never_names_a_survivor() {
     dir.run_as(&alone);
     dir.recover(&alone);
     assert_eq!(dir.survivor(), None);
+}
+
+#[test]
+fn fork_that_has_run_can_be_corrected_to_a_successor() {
+    let (dir, mistyped) = (Directory::new(), relocated("mistyped"));
+    fork_cluster(&dir.0, &mistyped, 0, &RecoverOptions::default()).unwrap();
+    dir.run_as(&mistyped);
+    assert!(dir.affects(&voters(&[3]), 2));
+    dir.recover(&voters(&[3]));
+    assert_eq!(dir.survivor(), Some(3));
 }
 
 #[test]
