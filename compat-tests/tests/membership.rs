@@ -691,6 +691,21 @@ fn voter_and_standby() -> Vec<Machine> {
     machines
 }
 
+#[test]
+fn commands_that_reach_only_a_standby_say_what_to_do() {
+    needs!(Kind::Dq);
+    let machines = voter_and_standby();
+    let target = ["--server", &machines[1].address, "--database", "demo"];
+    let mut sql = dq_server(["sql", "-c", "SELECT 1"]);
+    sql.args(target)
+        .fails_with(&format!("pass --server {}", machines[0].address));
+    let mut backup = dq_server(["backup"]);
+    backup
+        .args(target)
+        .arg(machines[1].root.path().join("backup"))
+        .fails_with("Only voters");
+}
+
 /// Stops a machine, and returns one at another address with a copy of its directory.
 fn stop_and_copy(original: &mut Machine) -> Machine {
     original.kill();

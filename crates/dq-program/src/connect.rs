@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use dq_client::{Cluster, Config, ErrorKind, MemStore};
+use dq_client::{Cluster, Config, ErrorKind, MemStore, Member};
 use dq_server::{TlsConfig, TlsError};
 
 use crate::Result;
@@ -16,6 +16,9 @@ pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long commands that need a leader look for one. Any election is over by then.
 pub(crate) const LEADER_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Why a client finds no leader through a standby or a spare. C dqlite behaves the same way.
+const ONLY_VOTERS: &str = "Only voters tell clients who the leader is";
 
 /// The cluster to connect to.
 #[derive(Debug, Args)]
@@ -60,16 +63,28 @@ impl Target {
         if kind == Some(ErrorKind::NoLeader)
             && let Ok(report) = self.report()
         {
-            return format!("{error}. {}", report.verdict()).into();
+            return match report.leader().and_then(|id| report.member(id)) {
+                Some(Member { address, .. }) => {
+                    format!("{error}. {ONLY_VOTERS}: pass --server {address}")
+                }
+                None => format!("{error}. {}", report.verdict()),
+            }
+            .into();
         }
-        with_tls_advice(error)
+        with_connection_advice(error)
     }
 }
 
-/// Names the TLS options in an error about a node that requires a certificate.
-pub(crate) fn with_tls_advice(error: Box<dyn Error>) -> Box<dyn Error> {
-    // The node's response has no code of its own.
+/// Names the option to change in an error about a node that requires a certificate, or does not name a leader.
+pub(crate) fn with_connection_advice(error: Box<dyn Error>) -> Box<dyn Error> {
+    // These responses have no codes of their own.
     let text = error.to_string();
+    if text.ends_with(": knows no leader") {
+        return format!(
+            "{text}. {ONLY_VOTERS}: `dq-server status` shows which members to pass as --server"
+        )
+        .into();
+    }
     if text.contains("with TLS only") && !text.contains("--tls-cert") {
         return format!(
             "{text}: pass --tls-cert, --tls-key and --tls-ca; `dq-server cert client` issues a certificate"

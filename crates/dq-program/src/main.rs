@@ -132,7 +132,7 @@ fn main() -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            log::error!("{}", connect::with_tls_advice(error));
+            log::error!("{}", connect::with_connection_advice(error));
             ExitCode::FAILURE
         }
     }

@@ -287,8 +287,8 @@ impl NodeBuilder {
     }
 
     /// Sets the addresses of all nodes in the cluster. Use the same list on every node. A node without data joins the
-    /// cluster that any of them belongs to. If all of them respond and none has data, the one with the lowest address
-    /// bootstraps the cluster. A node that lists only its own address bootstraps right away.
+    /// cluster that any of them belongs to. If all of them respond and none has data, one of them bootstraps the
+    /// cluster. A node that lists only its own address bootstraps right away.
     pub fn peers<A: Into<String>>(mut self, nodes: impl IntoIterator<Item = A>) -> NodeBuilder {
         self.search.peers = Some(nodes.into_iter().map(Into::into).collect());
         self.bootstrap = false;

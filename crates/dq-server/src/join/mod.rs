@@ -3,7 +3,7 @@
 //! ```text
 //!   probe all known addresses (--join, --peers, the members in the directory)
 //!     ├─ a cluster responds ──▶ ask its leader ──▶ plan: add, replace, move, wait, refuse
-//!     ├─ all peers respond, none has a cluster ──▶ the first of them bootstraps one
+//!     ├─ all peers respond, none has a cluster ──▶ one of them bootstraps it
 //!     └─ otherwise ──▶ log who does not respond, and retry
 //! ```
 //!

@@ -61,7 +61,7 @@ pub(crate) struct Run {
     #[arg(long, value_name = "MS", value_parser = clap::value_parser!(u64).range(1..))]
     slow_statement_ms: Option<u64>,
     /// Comma-separated addresses of all nodes, including this one. Use the same list on every node. A node without data
-    /// joins the others' cluster. If none has data, the one with the lowest address bootstraps it.
+    /// joins the others' cluster. If none has data, one of them bootstraps it.
     #[arg(
         long,
         value_name = "HOST:PORT",
