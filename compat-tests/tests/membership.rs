@@ -703,7 +703,7 @@ fn commands_that_reach_only_a_standby_say_what_to_do() {
     backup
         .args(target)
         .arg(machines[1].root.path().join("backup"))
-        .fails_with("Only voters");
+        .fails_with("pass a voter");
 }
 
 /// Stops a machine, and returns one at another address with a copy of its directory.

@@ -81,7 +81,7 @@ pub(crate) fn with_connection_advice(error: Box<dyn Error>) -> Box<dyn Error> {
     let text = error.to_string();
     if text.ends_with(": knows no leader") {
         return format!(
-            "{text}. {ONLY_VOTERS}: `dq-server status` shows which members to pass as --server"
+            "{text}. `dq-server status` says why; if it shows a leader, pass a voter as --server"
         )
         .into();
     }

@@ -121,14 +121,15 @@ impl Recover {
         let cluster = ClusterId::read(dir.disk())?;
         let (views, unclear) = self.probe(&affected, &wanted)?;
         // The nodes of a working cluster would conclude that this recovery has replaced them.
-        let objection = unclear.or_else(|| objection_to_recovery(cluster, &wanted, &views));
-        if let Some(why) = objection.filter(|_| !self.force) {
+        let objection = objection_to_recovery(cluster, &wanted, &views);
+        let is_fork = objection.is_none() && working_member(cluster, &views).is_some();
+        if let Some(why) = unclear.or(objection).filter(|_| !self.force) {
             bail!("{why}; --force recovers anyway (nothing was changed)");
         }
         if self.dry_run {
             return Ok(writeln!(io::stdout(), "nothing was changed")?);
         }
-        let recover = if working_member(cluster, &views).is_some() {
+        let recover = if is_fork {
             succession::fork_cluster
         } else {
             succession::replace_members

@@ -578,10 +578,17 @@ pub fn objection_to_recovery(
             .iter()
             .any(|server| server.address == member.address)
     };
-    working_clusters(cluster, views, ClusterId::may_be_related).find_map(|working| {
-        let member = working.members.iter().find(is_wanted)?;
-        Some(still_dialled(working, member))
-    })
+    // A single node without an identity may be all that remains of a cluster that had none.
+    let has_no_lineage = cluster.is_none_or(ClusterId::is_first_after_recovery);
+    let is_single =
+        |view: &&NodeView| has_no_lineage && view.cluster.is_none() && view.members.len() == 1;
+    let related = working_clusters(cluster, views, ClusterId::may_be_related);
+    related
+        .chain(views.iter().filter(is_single))
+        .find_map(|working| {
+            let member = working.members.iter().find(is_wanted)?;
+            Some(still_dialled(working, member))
+        })
 }
 
 /// Returns the best-informed node of this `cluster`, if the cluster has a leader or enough voters to elect one. A

@@ -3,7 +3,7 @@
 //! Every run assigns a newer id, even with the same members. Its entry has an index and a term that the other members
 //! may have used for a different entry, so they must never take this directory for one of their own cluster.
 //!
-//! The directory's members and owner are [recorded](Record) first. Until a node has started in the directory, another
+//! The directory's members and owner are [recorded](Record) first. Until the log grows in the new cluster, another
 //! run starts from that record, so that it deals with the same old members as the first.
 
 use std::collections::BTreeSet;
@@ -126,15 +126,17 @@ fn read_record<D: Disk>(disk: &D) -> Result<Option<Record>, DiskError> {
     Ok(read(disk, LEFT_OUT_FILE)?.and_then(|text| Record::decode(&text)))
 }
 
-/// Returns the state that a recovery starts from: the recorded one if no node has started since the previous recovery,
-/// or else the directory's current state.
+/// Returns the state that a recovery starts from: the recorded one if the log has not grown since the previous
+/// recovery, or else the directory's current state.
 fn origin<D: Disk>(disk: &D, recovered: &Recovered) -> Result<Record, DiskError> {
     let (last_index, _) = recovered.last_entry();
     let entry = last_index + 1;
     let (previous, owner) = (read_record(disk)?, identity::read(disk)?);
     let is_fork = previous.as_ref().is_some_and(|record| record.is_fork);
-    // A recovery removes the owner, and a start writes it. C dqlite does not, so the log is checked too.
-    let is_untouched = |record: &Record| owner.is_none() && !record.is_behind(last_index);
+    // A different owner means that this is another member's copy, whose cluster may have run without it.
+    let is_untouched = |record: &Record| {
+        !record.is_behind(last_index) && (owner.is_none() || owner == record.owner)
+    };
     if let Some(record) = previous.filter(is_untouched) {
         return Ok(Record { entry, ..record });
     }

@@ -437,6 +437,13 @@ fn recovery_ignores_an_empty_node_at_a_members_address() {
 }
 
 #[test]
+fn recovery_keeps_no_address_of_a_single_node_without_identity() {
+    let views = [view_at(A, &[(1, A)], None, 1)];
+    let wanted = local_node(3, C, &[(1, A), (3, C)]).members;
+    assert!(objection_to_recovery(None, &wanted, &views).is_some());
+}
+
+#[test]
 fn recovery_keeps_no_address_of_another_recovery() {
     let former = Some(ClusterId([1, 1]));
     let [live, sibling] =

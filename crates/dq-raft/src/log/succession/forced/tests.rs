@@ -153,6 +153,8 @@ fn corrected_recovery_supersedes_the_first_and_still_knows_the_old_cluster() {
         let mut mistyped = wanted.clone();
         mistyped.servers[typo].address.push('0');
         let first = dir.recover(&mistyped);
+        // The typo is noticed when the node finds no leader.
+        identity::write(dir.0.disk(), 3).unwrap();
         assert!(dir.affects(&wanted, 2));
         assert!(dir.recover(&wanted).succeeds(first));
         assert_eq!(dir.survivor(), Some(3));
