@@ -3,8 +3,8 @@
 //! Every run assigns a newer id, even with the same members. Its entry has an index and a term that the other members
 //! may have used for a different entry, so they must never take this directory for one of their own cluster.
 //!
-//! The directory's members and owner are [recorded](Record) first. Until the log grows in the new cluster, another
-//! run starts from that record, so that it deals with the same old members as the first.
+//! The directory's members and owner are [recorded](Record) first. Another run starts from that record, so that it
+//! deals with the same old members, unless the log has grown or a start has recorded a different owner.
 
 use std::collections::BTreeSet;
 
@@ -127,13 +127,14 @@ fn read_record<D: Disk>(disk: &D) -> Result<Option<Record>, DiskError> {
 }
 
 /// Returns the state that a recovery starts from: the recorded one if the log has not grown since the previous
-/// recovery, or else the directory's current state.
+/// recovery and no different owner has started here, or else the directory's current state.
 fn origin<D: Disk>(disk: &D, recovered: &Recovered) -> Result<Record, DiskError> {
     let (last_index, _) = recovered.last_entry();
     let entry = last_index + 1;
     let (previous, owner) = (read_record(disk)?, identity::read(disk)?);
     let is_fork = previous.as_ref().is_some_and(|record| record.is_fork);
-    // A different owner means that this is another member's copy, whose cluster may have run without it.
+    // With a different owner this may be another member's copy, whose cluster may have run without it. If no owner was
+    // recorded, any start counts as a different one.
     let is_untouched = |record: &Record| {
         !record.is_behind(last_index) && (owner.is_none() || owner == record.owner)
     };
