@@ -4,6 +4,8 @@ semicolons, and prints SQLite's extended result code followed by the last row.""
 import sqlite3
 import sys
 
+NOT_DONE = 10250
+
 db = sqlite3.connect(sys.argv[1], isolation_level=None, timeout=1)
 for line in sys.stdin:
     try:
@@ -12,4 +14,8 @@ for line in sys.stdin:
     except sqlite3.Error as error:
         if db.in_transaction:
             db.execute("ROLLBACK")
-        print(error.sqlite_errorcode, flush=True)
+        code = error.sqlite_errorcode
+        # SQLite drops the extended code of a failure while it reloads the schema. The other cause of a plain 10 is a violation.
+        if code == sqlite3.SQLITE_IOERR and "too old" not in db.execute("PRAGMA dq_error").fetchall()[0][0]:
+            code = NOT_DONE
+        print(code, flush=True)
