@@ -560,6 +560,8 @@ fn mistaken_recovery_is_undone_by_deleting_the_marker() {
         pool(&machines[..2]).execute("INSERT OR IGNORE INTO t (rowid) VALUES (2)", ())
     });
     recover_alone(&machines[2], id).arg("--force").succeeds();
+    let record = fs::read_to_string(machines[2].dir().join("dq-left-out")).expect("it is there");
+    assert!(!record.contains("fork"), "it replaces the others: {record}");
     machines[2].start();
     for machine in &mut machines[..2] {
         assert_contains!(machine.refusal(), "data/dq-ended: ", "delete this file");

@@ -52,6 +52,25 @@ cases! {
             (!asked.contains(&address(2))).then(|| "node 2 is not asked".to_owned())
         });
     };
+    correction_skips_the_first_attempt: ForgetAttempts => |mutant| {
+        is_found(mutant, 1, |_| {
+            let dir = directory();
+            recover(&dir, &[3, 4, 5], 1);
+            recover(&dir, &[3, 6], 2);
+            let log = analyze(dir.disk(), &RecoverOptions::default()).unwrap().recovered;
+            let asked = succession::affected_addresses(dir.disk(), &log, &voters(&[3])).unwrap();
+            (!asked.contains(&address(5))).then(|| "node 5 is not asked".to_owned())
+        });
+    };
+    left_out_copies_do_not_know_the_survivor: OldMemberOutranksOwner => |mutant| {
+        is_found(mutant, 1, |_| {
+            let dir = directory();
+            recover(&dir, &[4, 5, 6], 1);
+            identity::write(dir.disk(), 4).unwrap();
+            let cluster = recover(&dir, &[2, 4], 2);
+            (!cluster.has_survivor(&voters(&[4]).servers[0])).then(|| "node 4 is not the survivor".to_owned())
+        });
+    };
     compaction_forgets_the_original: OriginalOnlyInLog => |mutant| {
         is_found(mutant, 1, |_| {
             let dir = directory();

@@ -582,9 +582,9 @@ pub fn objection_to_recovery(
     let has_no_lineage = cluster.is_none_or(ClusterId::is_first_after_recovery);
     let is_single =
         |view: &&NodeView| has_no_lineage && view.cluster.is_none() && view.members.len() == 1;
-    let related = working_clusters(cluster, views, ClusterId::may_be_related);
-    related
-        .chain(views.iter().filter(is_single))
+    let singles = views.iter().filter(is_single);
+    working_clusters(cluster, views, ClusterId::may_be_related)
+        .chain(singles.filter_map(|view| with_majority(std::iter::once(view))))
         .find_map(|working| {
             let member = working.members.iter().find(is_wanted)?;
             Some(still_dialled(working, member))
@@ -652,6 +652,12 @@ fn with_majority<'a>(nodes: impl Iterator<Item = &'a NodeView>) -> Option<&'a No
 }
 
 fn still_dialled(working: &NodeView, Member { id, address, .. }: &Member) -> String {
+    if working.members.len() == 1 {
+        return format!(
+            "node {id} is running at {address} as a cluster of its own, and may have newer data: stop it first, or use \
+             a different address"
+        );
+    }
     format!(
         "the cluster at {} still has a majority (or had one seconds ago) and lists {address} as member {id}, so its \
          nodes would shut down permanently: use a different address, or run `dq-server member remove {id}` there \

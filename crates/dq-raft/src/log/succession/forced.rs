@@ -3,8 +3,9 @@
 //! Every run assigns a newer id, even with the same members. Its entry has an index and a term that the other members
 //! may have used for a different entry, so they must never take this directory for one of their own cluster.
 //!
-//! The directory's members and owner are [recorded](Record) first. Another run starts from that record, so that it
-//! deals with the same old members, unless the log has grown or a start has recorded a different owner.
+//! The directory's members and owner are [recorded](Record) first. Until the log grows, another run adds to that
+//! record. The directory cannot tell whether copies of it have run in the meantime, so both the old members and those
+//! of the earlier attempts count as clusters that may be running.
 
 use std::collections::BTreeSet;
 
@@ -30,13 +31,10 @@ pub fn affected_addresses<D: Disk>(
     let origin = origin(disk, recovered)?;
     // A test cluster must not go back to an address of the cluster that it came from.
     let goes_back = |new: &Server| !origin.had(new) && origin.earlier.contains(&new.address);
-    let mut addresses: BTreeSet<String> = origin.members.values().cloned().collect();
+    let mut addresses = origin.replaced_addresses();
     if members.servers.iter().any(goes_back) {
         addresses.extend(origin.earlier);
     }
-    // Copies of an earlier attempt may be running.
-    let current = identity::configuration(recovered).unwrap_or_default();
-    addresses.extend(current.servers.into_iter().map(|server| server.address));
     Ok(addresses)
 }
 
@@ -112,7 +110,7 @@ pub fn update_survivor<D: Disk>(
         address: address.to_owned(),
         ..only.clone()
     };
-    let has_returned = only.address != address && record.had(&actual);
+    let has_returned = only.address != address && (record.had(&actual) || record.tried(&actual));
     let updated = cluster.with_survivor(&actual);
     let applies = !record.is_fork && (!record.is_behind(last_index) || has_returned);
     if !applies || updated == cluster || !updated.has_survivor(&actual) {
@@ -127,43 +125,37 @@ fn read_record<D: Disk>(disk: &D) -> Result<Option<Record>, DiskError> {
 }
 
 /// Returns the state that a recovery starts from: the recorded one if the log has not grown since the previous
-/// recovery and no different owner has started here, or else the directory's current state.
+/// recovery, or else the directory's current state.
 fn origin<D: Disk>(disk: &D, recovered: &Recovered) -> Result<Record, DiskError> {
     let (last_index, _) = recovered.last_entry();
     let entry = last_index + 1;
     let (previous, owner) = (read_record(disk)?, identity::read(disk)?);
     let is_fork = previous.as_ref().is_some_and(|record| record.is_fork);
-    // With a different owner this may be another member's copy, whose cluster may have run without it. If no owner was
-    // recorded, any start counts as a different one.
-    let is_untouched = |record: &Record| {
-        !record.is_behind(last_index) && (owner.is_none() || owner == record.owner)
-    };
-    if let Some(record) = previous.filter(is_untouched) {
-        return Ok(Record { entry, ..record });
-    }
     let current = identity::configuration(recovered).unwrap_or_default();
+    let current = (current.servers.into_iter()).map(|server| (server.id, server.address));
+    if let Some(mut record) = previous.filter(|record| !record.is_behind(last_index)) {
+        record.entry = entry;
+        record.owner = owner.or(record.owner);
+        record.attempts.extend(current);
+        return Ok(record);
+    }
     Ok(Record {
         entry,
         owner,
         is_fork,
-        members: (current.servers.into_iter())
-            .map(|server| (server.id, server.address))
-            .collect(),
+        members: current.collect(),
+        attempts: BTreeSet::new(),
         earlier: earlier_addresses(disk, recovered)?,
     })
 }
 
-/// Returns the new member that the cluster id is to name. The members that are left out can only recognise one that
-/// keeps its id and address. `current` differs from `origin` after an earlier attempt, whose copies may have run.
-fn survivor<'a>(
-    origin: &Record,
-    current: &Configuration,
-    members: &'a Configuration,
-) -> Option<&'a Server> {
+/// Returns the new member that the cluster id is to name. Members that are left out can only recognise one whose id and
+/// address they know, so the best choice is known to both the old cluster and an earlier attempt.
+fn survivor<'a>(origin: &Record, members: &'a Configuration) -> Option<&'a Server> {
     members.servers.iter().min_by_key(|member| {
+        let (had, tried) = (origin.had(member), origin.tried(member));
         let is_owner = origin.owner == Some(member.id);
-        let is_new = current.server(member.id).is_none();
-        (!origin.had(member), !is_owner, is_new)
+        (!(had && tried), !(had || tried), !is_owner, !had)
     })
 }
 
@@ -189,7 +181,7 @@ fn recover<D: Disk>(
     disk::replace(disk, LEFT_OUT_FILE, origin.encode(&out).as_bytes())?;
     let entry = dir.force_configuration(members, options)?;
     let cluster = ClusterId::after_recovery(ClusterId::read(disk)?, random);
-    let survivor = survivor(&origin, &current, members).filter(|_| !origin.is_fork);
+    let survivor = survivor(&origin, members).filter(|_| !origin.is_fork);
     let cluster = survivor.map_or(cluster, |survivor| cluster.with_survivor(survivor));
     cluster.write(disk)?;
     disk::remove_durably(disk, RENEW_FILE)?;

@@ -8,6 +8,7 @@
 //! owner 3                  the former content of `dq-node`
 //! fork                     the result is a separate cluster, not a successor
 //! member 2 10.0.0.2:9000   a former member
+//! attempt 4 10.0.0.4:9000  a member from a previous run, after which the log did not grow
 //! earlier 10.0.0.1:9000    an address of a cluster that an earlier recovery replaced
 //! ```
 //!
@@ -25,6 +26,8 @@ pub(super) struct Record {
     pub(super) is_fork: bool,
     /// The members' addresses, by id.
     pub(super) members: BTreeMap<u64, String>,
+    /// The ids and addresses that previous runs gave to this directory. Copies of it may have run with them.
+    pub(super) attempts: BTreeSet<(u64, String)>,
     pub(super) earlier: BTreeSet<String>,
 }
 
@@ -37,10 +40,8 @@ impl Record {
                 ("entry", index) => record.entry = index.parse().ok()?,
                 ("owner", id) => record.owner = Some(id.parse().ok()?),
                 ("fork", _) => record.is_fork = true,
-                ("member", member) => {
-                    let (id, address) = member.split_once(' ')?;
-                    record.members.insert(id.parse().ok()?, address.to_owned());
-                }
+                ("member", text) => record.members.extend([decode_member(text)?]),
+                ("attempt", text) => record.attempts.extend([decode_member(text)?]),
                 ("earlier", address) => record.earlier.extend([address.to_owned()]),
                 _ => {}
             }
@@ -55,6 +56,7 @@ impl Record {
         lines.extend(self.owner.map(|id| format!("owner {id}\n")));
         lines.extend(self.is_fork.then(|| "fork\n".to_owned()));
         lines.extend((self.members.iter()).map(|(id, at)| format!("member {id} {at}\n")));
+        lines.extend((self.attempts.iter()).map(|(id, at)| format!("attempt {id} {at}\n")));
         lines.extend(self.earlier.iter().map(|at| format!("earlier {at}\n")));
         lines.concat()
     }
@@ -70,10 +72,28 @@ impl Record {
         self.members.get(&member.id) == Some(&member.address)
     }
 
+    /// Returns whether a previous attempt had a member with this id at this address.
+    pub(super) fn tried(&self, member: &Server) -> bool {
+        self.attempts.contains(&(member.id, member.address.clone()))
+    }
+
+    /// Returns the addresses of the former members, and of those of previous attempts.
+    pub(super) fn replaced_addresses(&self) -> BTreeSet<String> {
+        let attempts = self.attempts.iter().map(|(_, address)| address);
+        self.members.values().chain(attempts).cloned().collect()
+    }
+
     /// Returns the addresses of all clusters that recoveries of this directory have replaced.
     pub(super) fn into_addresses(self) -> BTreeSet<String> {
-        self.members.into_values().chain(self.earlier).collect()
+        let mut addresses = self.replaced_addresses();
+        addresses.extend(self.earlier);
+        addresses
     }
+}
+
+fn decode_member(text: &str) -> Option<(u64, String)> {
+    let (id, address) = text.split_once(' ')?;
+    Some((id.parse().ok()?, address.to_owned()))
 }
 
 #[cfg(test)]
@@ -87,6 +107,7 @@ mod tests {
             owner: Some(3),
             is_fork: true,
             members: BTreeMap::from([(2, "@a b".to_owned()), (3, "9".to_owned())]),
+            attempts: BTreeSet::from([(3, "7".to_owned()), (3, "70".to_owned())]),
             earlier: BTreeSet::from(["8".to_owned()]),
         };
         let minimal = Record {

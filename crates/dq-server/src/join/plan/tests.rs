@@ -440,7 +440,11 @@ fn recovery_ignores_an_empty_node_at_a_members_address() {
 fn recovery_keeps_no_address_of_a_single_node_without_identity() {
     let views = [view_at(A, &[(1, A)], None, 1)];
     let wanted = local_node(3, C, &[(1, A), (3, C)]).members;
-    assert!(objection_to_recovery(None, &wanted, &views).is_some());
+    let why = objection_to_recovery(None, &wanted, &views).unwrap();
+    assert!(why.contains("stop it first"), "{why}");
+    // A node with half a log may know only the cluster's first member.
+    let joining = [view_at(B, &[(1, A)], None, 0)];
+    assert_eq!(objection_to_recovery(None, &wanted, &joining), None);
 }
 
 #[test]

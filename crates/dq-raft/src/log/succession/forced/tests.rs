@@ -124,6 +124,49 @@ fn copy_that_missed_the_first_election_is_its_own_survivor() {
 }
 
 #[test]
+fn correction_affects_the_old_cluster_and_every_attempt_whoever_has_started() {
+    for owner in [None, Some(3), Some(4)] {
+        let (dir, alone) = (Directory::new(), relocated("elsewhere"));
+        dir.recover(&voters(&[3, 4, 5]));
+        for _ in 0..3 {
+            if let Some(id) = owner {
+                identity::write(dir.0.disk(), id).unwrap();
+            }
+            assert!(
+                dir.affects(&alone, 2) && dir.affects(&alone, 5),
+                "{owner:?}"
+            );
+            dir.recover(&alone);
+        }
+    }
+}
+
+#[test]
+fn owner_that_missed_the_first_election_outranks_a_member_of_the_old_cluster() {
+    let with = |others: &[u64]| {
+        let mut members = voters(others);
+        members.servers.extend(relocated("elsewhere").servers);
+        members
+    };
+    let dir = Directory::new();
+    dir.recover(&with(&[4, 5]));
+    identity::write(dir.0.disk(), 3).unwrap();
+    let cluster = dir.recover(&with(&[2]));
+    assert!(cluster.has_survivor(&with(&[]).servers[0]));
+}
+
+#[test]
+fn copy_that_missed_the_first_election_survives_once_it_moves_back() {
+    let (dir, mut alone) = (Directory::new(), relocated("elsewhere"));
+    alone.servers[0].id = 4;
+    dir.recover(&voters(&[3, 4, 5]));
+    dir.recover(&alone);
+    dir.run_as(&alone);
+    dir.start_at(&address(4));
+    assert_eq!(dir.survivor(), Some(4));
+}
+
+#[test]
 fn interrupted_recovery_is_completed_by_repeating_it() {
     let (members, options) = (voters(&[1, 3]), RecoverOptions::default());
     let mut failures = 0;
@@ -165,8 +208,10 @@ fn corrected_recovery_supersedes_the_first_and_still_knows_the_old_cluster() {
 fn survivor_is_a_kept_member_if_the_owner_has_moved() {
     let (dir, mut members) = (Directory::new(), relocated("elsewhere"));
     members.servers.extend(voters(&[1, 2]).servers);
-    dir.recover(&members);
-    assert_eq!(dir.survivor(), Some(2));
+    for _ in 0..3 {
+        dir.recover(&members);
+        assert_eq!(dir.survivor(), Some(2));
+    }
 }
 
 #[test]
