@@ -15,7 +15,9 @@ for line in sys.stdin:
         if db.in_transaction:
             db.execute("ROLLBACK")
         code = error.sqlite_errorcode
-        # SQLite drops the extended code of a failure while it reloads the schema. The other cause of a plain 10 is a violation.
-        if code == sqlite3.SQLITE_IOERR and "too old" not in db.execute("PRAGMA dq_error").fetchall()[0][0]:
-            code = NOT_DONE
+        # SQLite drops the extended code of a failure while it reloads the schema. Other causes of a plain 10 are violations.
+        if code == sqlite3.SQLITE_IOERR:
+            [(reason,)] = db.execute("PRAGMA dq_error").fetchall()
+            if reason and "too old" not in reason and "internal error" not in reason:
+                code = NOT_DONE
         print(code, flush=True)
