@@ -551,6 +551,24 @@ fn recovering_a_former_member_does_not_end_the_cluster() {
 }
 
 #[test]
+fn second_recovery_asks_before_it_brings_an_old_member_back() {
+    needs!(Kind::Dq);
+    let mut machines = three();
+    let [own, other] = [0, 1].map(|node| member_at(&machines, node).id);
+    machines.iter_mut().for_each(Machine::kill);
+    machines[0].address = free_address().expect("a port");
+    recover_alone(&machines[0], own).succeeds();
+    let with_member = |id: u64| {
+        let mut recover = recover_alone(&machines[0], own);
+        recover.args(["--member", &format!("{id}={}", machines[1].address)]);
+        recover
+    };
+    with_member(other).fails_with("give this member a new id");
+    with_member(other).args(["--force", "--dry-run"]).succeeds();
+    with_member(77).succeeds();
+}
+
+#[test]
 fn mistaken_recovery_is_undone_by_deleting_the_marker() {
     needs!(Kind::Dq);
     let mut machines = three();

@@ -62,13 +62,14 @@ cases! {
             (!asked.contains(&address(5))).then(|| "node 5 is not asked".to_owned())
         });
     };
-    left_out_copies_do_not_know_the_survivor: OldMemberOutranksOwner => |mutant| {
+    left_out_copies_do_not_know_the_survivor: GuessSurvivor => |mutant| {
         is_found(mutant, 1, |_| {
             let dir = directory();
             recover(&dir, &[4, 5, 6], 1);
             identity::write(dir.disk(), 4).unwrap();
-            let cluster = recover(&dir, &[2, 4], 2);
-            (!cluster.has_survivor(&voters(&[4]).servers[0])).then(|| "node 4 is not the survivor".to_owned())
+            let log = analyze(dir.disk(), &RecoverOptions::default()).unwrap().recovered;
+            let is_refused = succession::doubtful_survivor(dir.disk(), &log, &voters(&[2, 4])).unwrap().is_some();
+            (!is_refused).then(|| "node 2 becomes the survivor".to_owned())
         });
     };
     compaction_forgets_the_original: OriginalOnlyInLog => |mutant| {

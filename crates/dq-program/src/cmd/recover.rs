@@ -123,7 +123,10 @@ impl Recover {
         // The nodes of a working cluster would conclude that this recovery has replaced them.
         let objection = objection_to_recovery(cluster, &wanted, &views);
         let is_fork = objection.is_none() && working_member(cluster, &views).is_some();
-        if let Some(why) = unclear.or(objection).filter(|_| !self.force) {
+        let doubtful = succession::doubtful_survivor(dir.disk(), &analysis.recovered, &wanted)?;
+        let doubt = doubtful.filter(|_| !is_fork).map(brought_back);
+        // The gravest reason comes first, because --force overrides them all.
+        if let Some(why) = objection.or(unclear).or(doubt).filter(|_| !self.force) {
             bail!("{why}; --force recovers anyway (nothing was changed)");
         }
         if self.dry_run {
@@ -226,6 +229,13 @@ impl Recover {
         check_members(&wanted)?;
         Ok(wanted)
     }
+}
+
+fn brought_back(Server { id, address, .. }: &Server) -> String {
+    format!(
+        "node {id} at {address} was a member before the previous recovery, but not after it, so that recovery's \
+         nodes might not stop when they return: if they have ever had a leader, give this member a new id"
+    )
 }
 
 /// Returns the error for a directory that cannot be opened, with the process that uses it, if that is the cause.

@@ -17,7 +17,8 @@ use super::identity::CLUSTER_FILE;
 use super::lost::LOST_LOG_FILE;
 use crate::disk::{self, Disk, DiskError, Listed};
 pub use forced::{
-    affected_addresses, earlier_addresses, fork_cluster, replace_members, update_survivor,
+    affected_addresses, doubtful_survivor, earlier_addresses, fork_cluster, replace_members,
+    update_survivor,
 };
 
 /// The file that fences a directory off. It holds the reason why no node may start there.

@@ -55,6 +55,27 @@ pub fn earlier_addresses<D: Disk>(
     Ok(in_log.unwrap_or_default())
 }
 
+/// Returns a member that these `members` bring back from the old cluster, if it would displace a survivor that the
+/// previous attempt knows. That is right if the attempt was a mistake, and wrong if its copies have run and were then
+/// lost. Only the operator knows which.
+///
+/// # Errors
+/// Any disk error.
+pub fn doubtful_survivor<'a, D: Disk>(
+    disk: &D,
+    recovered: &Recovered,
+    members: &'a Configuration,
+) -> Result<Option<&'a Server>, DiskError> {
+    let origin = origin(disk, recovered)?;
+    let continues_attempt = members.servers.iter().any(|member| origin.tried(member));
+    let current = identity::configuration(recovered).unwrap_or_default();
+    let is_brought_back = |member: &Server| {
+        let is_current = (current.server(member.id)).is_some_and(|it| it.address == member.address);
+        origin.had(member) && !is_current && origin.owner != Some(member.id)
+    };
+    Ok(survivor(&origin, members).filter(|member| continues_attempt && is_brought_back(member)))
+}
+
 /// Replaces the cluster's membership as [`DataDir::force_configuration`] does, and assigns a new cluster id, which
 /// tells the members left out that they have been superseded. `random` distinguishes this recovery from any other.
 ///
@@ -110,7 +131,7 @@ pub fn update_survivor<D: Disk>(
         address: address.to_owned(),
         ..only.clone()
     };
-    let has_returned = only.address != address && (record.had(&actual) || record.tried(&actual));
+    let has_returned = only.address != address && record.had(&actual);
     let updated = cluster.with_survivor(&actual);
     let applies = !record.is_fork && (!record.is_behind(last_index) || has_returned);
     if !applies || updated == cluster || !updated.has_survivor(&actual) {
@@ -150,12 +171,11 @@ fn origin<D: Disk>(disk: &D, recovered: &Recovered) -> Result<Record, DiskError>
 }
 
 /// Returns the new member that the cluster id is to name. Members that are left out can only recognise one whose id and
-/// address they know, so the best choice is known to both the old cluster and an earlier attempt.
+/// address they know. The old cluster comes first, and then an earlier attempt.
 fn survivor<'a>(origin: &Record, members: &'a Configuration) -> Option<&'a Server> {
     members.servers.iter().min_by_key(|member| {
-        let (had, tried) = (origin.had(member), origin.tried(member));
         let is_owner = origin.owner == Some(member.id);
-        (!(had && tried), !(had || tried), !is_owner, !had)
+        (!origin.had(member), !origin.tried(member), !is_owner)
     })
 }
 

@@ -142,28 +142,38 @@ fn correction_affects_the_old_cluster_and_every_attempt_whoever_has_started() {
 }
 
 #[test]
-fn owner_that_missed_the_first_election_outranks_a_member_of_the_old_cluster() {
-    let with = |others: &[u64]| {
+fn member_brought_back_from_the_old_cluster_is_a_doubtful_survivor() {
+    let moved_with = |others: &[u64]| {
         let mut members = voters(others);
         members.servers.extend(relocated("elsewhere").servers);
         members
     };
     let dir = Directory::new();
-    dir.recover(&with(&[4, 5]));
-    identity::write(dir.0.disk(), 3).unwrap();
-    let cluster = dir.recover(&with(&[2]));
-    assert!(cluster.has_survivor(&with(&[]).servers[0]));
+    let doubtful = |members: Configuration| {
+        let found = doubtful_survivor(dir.0.disk(), &dir.recovered(), &members);
+        found.unwrap().map(|member| member.id)
+    };
+    assert_eq!(doubtful(moved_with(&[2])), None, "a first recovery");
+    dir.recover(&moved_with(&[4, 5]));
+    assert_eq!(doubtful(moved_with(&[2])), Some(2));
+    assert_eq!(doubtful(voters(&[2, 5])), Some(2));
+    assert_eq!(doubtful(moved_with(&[6])), None);
+    assert_eq!(doubtful(voters(&[3, 4, 5])), None, "the owner's typo");
+    dir.recover(&moved_with(&[2]));
+    assert_eq!(dir.survivor(), Some(2));
+    assert_eq!(doubtful(moved_with(&[2])), None, "a repeat");
+    dir.recover(&moved_with(&[4, 5]));
+    assert_eq!(doubtful(moved_with(&[2])), Some(2), "dropped again");
 }
 
 #[test]
-fn copy_that_missed_the_first_election_survives_once_it_moves_back() {
-    let (dir, mut alone) = (Directory::new(), relocated("elsewhere"));
-    alone.servers[0].id = 4;
-    dir.recover(&voters(&[3, 4, 5]));
+fn moving_to_the_address_of_an_abandoned_attempt_keeps_the_survivor() {
+    let (dir, alone) = (Directory::new(), voters(&[3]));
+    dir.recover(&relocated("elsewhere"));
     dir.recover(&alone);
     dir.run_as(&alone);
-    dir.start_at(&address(4));
-    assert_eq!(dir.survivor(), Some(4));
+    dir.start_at("elsewhere");
+    assert_eq!(dir.survivor(), Some(3));
 }
 
 #[test]
