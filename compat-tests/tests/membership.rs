@@ -564,6 +564,17 @@ fn second_recovery_asks_before_it_brings_an_old_member_back() {
         recover
     };
     with_member(other).fails_with("give this member a new id");
+    let silent =
+        [1, 2].map(|node| TcpListener::bind(&machines[node].address).expect("the port is free"));
+    let (is_done, reasons) = with_member(other).outcome();
+    assert!(!is_done);
+    assert_eq!(
+        reasons.matches("accepts connections").count(),
+        2,
+        "{reasons}"
+    );
+    assert_contains!(reasons, "give this member a new id");
+    drop(silent);
     with_member(other).args(["--force", "--dry-run"]).succeeds();
     with_member(77).succeeds();
 }

@@ -125,9 +125,14 @@ impl Recover {
         let is_fork = objection.is_none() && working_member(cluster, &views).is_some();
         let doubtful = succession::doubtful_survivor(dir.disk(), &analysis.recovered, &wanted)?;
         let doubt = doubtful.filter(|_| !is_fork).map(brought_back);
-        // The gravest reason comes first, because --force overrides them all.
-        if let Some(why) = objection.or(unclear).or(doubt).filter(|_| !self.force) {
-            bail!("{why}; --force recovers anyway (nothing was changed)");
+        // --force overrides every reason, so the operator has to see them all.
+        let reasons: Vec<String> = objection.into_iter().chain(unclear).chain(doubt).collect();
+        if !self.force && !reasons.is_empty() {
+            let all = reasons.join(". Also, ");
+            bail!("{all}; --force recovers anyway (nothing was changed)");
+        }
+        for reason in reasons {
+            log::warn!("overridden by --force: {reason}");
         }
         if self.dry_run {
             return Ok(writeln!(io::stdout(), "nothing was changed")?);
@@ -158,15 +163,18 @@ impl Recover {
         Ok(())
     }
 
-    /// Returns the views of the nodes at these `addresses`. Also returns an objection if a member's state is unclear.
+    /// Returns the views of the nodes at these `addresses`. Also returns an objection for each whose state is unclear.
     fn probe(
         &self,
         addresses: &BTreeSet<String>,
         wanted: &Configuration,
-    ) -> Result<(Vec<NodeView>, Option<String>)> {
+    ) -> Result<(Vec<NodeView>, Vec<String>)> {
         let config = match self.tls.client() {
             Ok(config) => config,
-            Err(_) if self.force => return Ok((Vec::new(), None)),
+            Err(error) if self.force => {
+                let why = format!("{error}, so the old members were not contacted");
+                return Ok((Vec::new(), vec![why]));
+            }
             Err(error) => bail!(
                 "{error}: correct the --tls options or DQ_TLS_* variables, which are used to contact the old members"
             ),
@@ -205,7 +213,10 @@ impl Recover {
                 .filter_map(|one| one.join().ok()?.transpose())
                 .collect()
         });
-        let unclear = results.iter().find_map(|result| result.clone().err());
+        let unclear = results
+            .iter()
+            .filter_map(|result| result.clone().err())
+            .collect();
         Ok((results.into_iter().flatten().collect(), unclear))
     }
 

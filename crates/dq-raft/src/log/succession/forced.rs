@@ -55,9 +55,9 @@ pub fn earlier_addresses<D: Disk>(
     Ok(in_log.unwrap_or_default())
 }
 
-/// Returns a member that these `members` bring back from the old cluster, if it would displace a survivor that the
-/// previous attempt knows. That is right if the attempt was a mistake, and wrong if its copies have run and were then
-/// lost. Only the operator knows which.
+/// Returns the survivor that these `members` would get, if it is an old member that the previous run had dropped.
+/// Naming it is right if that run was a mistake, and wrong if its copies have had a leader and were then lost, because
+/// they would not recognise it. Only the operator knows which.
 ///
 /// # Errors
 /// Any disk error.
@@ -67,13 +67,9 @@ pub fn doubtful_survivor<'a, D: Disk>(
     members: &'a Configuration,
 ) -> Result<Option<&'a Server>, DiskError> {
     let origin = origin(disk, recovered)?;
-    let continues_attempt = members.servers.iter().any(|member| origin.tried(member));
     let current = identity::configuration(recovered).unwrap_or_default();
-    let is_brought_back = |member: &Server| {
-        let is_current = (current.server(member.id)).is_some_and(|it| it.address == member.address);
-        origin.had(member) && !is_current && origin.owner != Some(member.id)
-    };
-    Ok(survivor(&origin, members).filter(|member| continues_attempt && is_brought_back(member)))
+    let survivor = survivor(&origin, &current, members);
+    Ok(survivor.filter(|member| origin.had(member) && current.server(member.id).is_none()))
 }
 
 /// Replaces the cluster's membership as [`DataDir::force_configuration`] does, and assigns a new cluster id, which
@@ -131,7 +127,9 @@ pub fn update_survivor<D: Disk>(
         address: address.to_owned(),
         ..only.clone()
     };
-    let has_returned = only.address != address && record.had(&actual);
+    // An attempt may have been a typo, so its address does not displace a survivor that somebody knows.
+    let is_known = record.had(&actual) || record.tried(&actual) && !record.knows_survivor(cluster);
+    let has_returned = only.address != address && is_known;
     let updated = cluster.with_survivor(&actual);
     let applies = !record.is_fork && (!record.is_behind(last_index) || has_returned);
     if !applies || updated == cluster || !updated.has_survivor(&actual) {
@@ -172,10 +170,15 @@ fn origin<D: Disk>(disk: &D, recovered: &Recovered) -> Result<Record, DiskError>
 
 /// Returns the new member that the cluster id is to name. Members that are left out can only recognise one whose id and
 /// address they know. The old cluster comes first, and then an earlier attempt.
-fn survivor<'a>(origin: &Record, members: &'a Configuration) -> Option<&'a Server> {
+fn survivor<'a>(
+    origin: &Record,
+    current: &Configuration,
+    members: &'a Configuration,
+) -> Option<&'a Server> {
     members.servers.iter().min_by_key(|member| {
-        let is_owner = origin.owner == Some(member.id);
-        (!origin.had(member), !origin.tried(member), !is_owner)
+        let (had, tried) = (origin.had(member), origin.tried(member));
+        let is_dropped = current.server(member.id).is_none();
+        (!had, !tried, is_dropped, origin.owner != Some(member.id))
     })
 }
 
@@ -201,7 +204,7 @@ fn recover<D: Disk>(
     disk::replace(disk, LEFT_OUT_FILE, origin.encode(&out).as_bytes())?;
     let entry = dir.force_configuration(members, options)?;
     let cluster = ClusterId::after_recovery(ClusterId::read(disk)?, random);
-    let survivor = survivor(&origin, members).filter(|_| !origin.is_fork);
+    let survivor = survivor(&origin, &current, members).filter(|_| !origin.is_fork);
     let cluster = survivor.map_or(cluster, |survivor| cluster.with_survivor(survivor));
     cluster.write(disk)?;
     disk::remove_durably(disk, RENEW_FILE)?;

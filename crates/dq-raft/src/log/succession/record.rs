@@ -16,7 +16,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dq_wire::Server;
+use dq_wire::{Role, Server};
+
+use crate::log::identity::ClusterId;
 
 /// The state of a directory before a recovery.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -75,6 +77,15 @@ impl Record {
     /// Returns whether a previous attempt had a member with this id at this address.
     pub(super) fn tried(&self, member: &Server) -> bool {
         self.attempts.contains(&(member.id, member.address.clone()))
+    }
+
+    /// Returns whether the survivor of `cluster` is a former member, or one of a previous attempt.
+    pub(super) fn knows_survivor(&self, cluster: ClusterId) -> bool {
+        let attempts = self.attempts.iter().map(|(id, address)| (id, address));
+        self.members.iter().chain(attempts).any(|(&id, address)| {
+            let (address, role) = (address.clone(), Role::Voter);
+            cluster.has_survivor(&Server { id, address, role })
+        })
     }
 
     /// Returns the addresses of the former members, and of those of previous attempts.

@@ -158,7 +158,12 @@ fn member_brought_back_from_the_old_cluster_is_a_doubtful_survivor() {
     assert_eq!(doubtful(moved_with(&[2])), Some(2));
     assert_eq!(doubtful(voters(&[2, 5])), Some(2));
     assert_eq!(doubtful(moved_with(&[6])), None);
-    assert_eq!(doubtful(voters(&[3, 4, 5])), None, "the owner's typo");
+    assert_eq!(doubtful(voters(&[3, 4, 5])), None, "a corrected address");
+    assert_eq!(
+        doubtful(voters(&[2, 3])),
+        None,
+        "node 3 can be the survivor"
+    );
     dir.recover(&moved_with(&[2]));
     assert_eq!(dir.survivor(), Some(2));
     assert_eq!(doubtful(moved_with(&[2])), None, "a repeat");
@@ -174,6 +179,17 @@ fn moving_to_the_address_of_an_abandoned_attempt_keeps_the_survivor() {
     dir.run_as(&alone);
     dir.start_at("elsewhere");
     assert_eq!(dir.survivor(), Some(3));
+}
+
+#[test]
+fn copy_that_missed_the_first_election_survives_once_it_moves_back() {
+    let (dir, mut alone) = (Directory::new(), relocated("elsewhere"));
+    alone.servers[0].id = 4;
+    dir.recover(&voters(&[3, 4, 5]));
+    dir.recover(&alone);
+    dir.run_as(&alone);
+    dir.start_at(&address(4));
+    assert_eq!(dir.survivor(), Some(4));
 }
 
 #[test]
