@@ -127,7 +127,7 @@ pub fn update_survivor<D: Disk>(
         address: address.to_owned(),
         ..only.clone()
     };
-    // An attempt may have been a typo, so its address does not displace a survivor that somebody knows.
+    // An attempt may have been a typo, so its address counts only if the current survivor is not in the record.
     let is_known = record.had(&actual) || record.tried(&actual) && !record.knows_survivor(cluster);
     let has_returned = only.address != address && is_known;
     let updated = cluster.with_survivor(&actual);
