@@ -563,7 +563,7 @@ fn second_recovery_asks_before_it_brings_an_old_member_back() {
         recover.args(["--member", &format!("{id}={}", machines[1].address)]);
         recover
     };
-    with_member(other).fails_with("give this member a new id");
+    with_member(other).fails_with("delete those copies");
     let silent =
         [1, 2].map(|node| TcpListener::bind(&machines[node].address).expect("the port is free"));
     let (is_done, reasons) = with_member(other).outcome();
@@ -573,7 +573,7 @@ fn second_recovery_asks_before_it_brings_an_old_member_back() {
         2,
         "{reasons}"
     );
-    assert_contains!(reasons, "give this member a new id");
+    assert_contains!(reasons, "delete those copies");
     drop(silent);
     with_member(other).args(["--force", "--dry-run"]).succeeds();
     with_member(77).succeeds();

@@ -10,12 +10,10 @@ use std::str::FromStr;
 use clap::Args;
 use dq_client::{Cluster, MemStore, NodeStore, YamlStore, connect_tcp};
 use dq_raft::log::data_dir::check_members;
-use dq_raft::log::identity::{self, ClusterId};
-use dq_raft::log::{recover::analyze, succession};
+use dq_raft::log::{identity, recover::analyze, succession};
 use dq_raft::{DataDir, OpenError, RecoverError, RecoverOptions};
-use dq_server::internals::clock;
-use dq_server::internals::plan::{NodeView, objection_to_recovery, working_member};
-use dq_server::internals::snapshot;
+use dq_server::internals::plan::NodeView;
+use dq_server::internals::{RecoveryPlan, clock, snapshot};
 use dq_wire::disk::names::LOCK_FILE;
 use dq_wire::{Configuration, Role, Server};
 
@@ -118,15 +116,10 @@ impl Recover {
         }
         io::stdout().write_all(text.as_bytes())?;
         let affected = succession::affected_addresses(dir.disk(), &analysis.recovered, &wanted)?;
-        let cluster = ClusterId::read(dir.disk())?;
         let (views, unclear) = self.probe(&affected, &wanted)?;
-        // The nodes of a working cluster would conclude that this recovery has replaced them.
-        let objection = objection_to_recovery(cluster, &wanted, &views);
-        let is_fork = objection.is_none() && working_member(cluster, &views).is_some();
-        let doubtful = succession::doubtful_survivor(dir.disk(), &analysis.recovered, &wanted)?;
-        let doubt = doubtful.filter(|_| !is_fork).map(brought_back);
+        let plan = RecoveryPlan::new(dir.disk(), &analysis.recovered, &wanted, &views)?;
         // --force overrides every reason, so the operator has to see them all.
-        let reasons: Vec<String> = objection.into_iter().chain(unclear).chain(doubt).collect();
+        let reasons = [&plan.objections[..], &unclear].concat();
         if !self.force && !reasons.is_empty() {
             let all = reasons.join(". Also, ");
             bail!("{all}; --force recovers anyway (nothing was changed)");
@@ -137,12 +130,7 @@ impl Recover {
         if self.dry_run {
             return Ok(writeln!(io::stdout(), "nothing was changed")?);
         }
-        let recover = if is_fork {
-            succession::fork_cluster
-        } else {
-            succession::replace_members
-        };
-        let (index, term) = recover(&dir, &wanted, clock::seed(), &options)
+        let (index, term) = (plan.apply(&dir, clock::seed(), &options))
             .map_err(|error| {
                 format!(
                     "{error} (in {path}); the recovery may be incomplete: fix the cause, and repeat this command before \
@@ -240,13 +228,6 @@ impl Recover {
         check_members(&wanted)?;
         Ok(wanted)
     }
-}
-
-fn brought_back(Server { id, address, .. }: &Server) -> String {
-    format!(
-        "node {id} at {address} was a member before the previous recovery, but not after it, so that recovery's \
-         nodes might not stop when they return: if they have ever had a leader, give this member a new id"
-    )
 }
 
 /// Returns the error for a directory that cannot be opened, with the process that uses it, if that is the cause.

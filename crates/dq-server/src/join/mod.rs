@@ -17,6 +17,7 @@
 #[doc(hidden)]
 pub mod plan;
 mod probe;
+pub(crate) mod recovery;
 mod waiting;
 
 use std::collections::BTreeSet;

@@ -549,8 +549,10 @@ pub fn claimed(local_node: &LocalNode, is_empty: bool, found: &Found) -> Option<
         .find(|member| member.address == local_node.address)?;
     // This is empty if the leader has just removed itself and left the cluster to this node.
     let others = list(found.members.iter().filter(|member| *member != listed));
-    let replaces =
-        (local_node.cluster.zip(found.cluster)).is_some_and(|(ours, theirs)| ours.succeeds(theirs));
+    let replaces = local_node.cluster.is_some_and(|ours| match found.cluster {
+        Some(theirs) => ours.succeeds(theirs),
+        None => ours.is_first_after_recovery(),
+    });
     let is_mistaken = replaces || listed.role == Role::Spare && !is_empty;
     (local_node.is_alone() && !others.is_empty() && !is_mistaken).then(|| {
         format!(
@@ -698,9 +700,10 @@ fn foreign(local_node: &LocalNode, found: &Found) -> Option<String> {
     let same = match (local_node.cluster, found.cluster) {
         (Some(ours), Some(theirs)) => ours == theirs,
         // Without identities, compare members: clusters that share one are the same. So is a cluster whose members have
-        // all been replaced, unless this node is alone in its own.
+        // all been replaced, unless this node is alone in its own, or that is an empty node on a reinstalled machine.
         _ => {
-            !local_node.is_alone()
+            let is_unused = local_node.cluster.is_some() && found.members.len() == 1;
+            !local_node.is_alone() && !is_unused
                 || local_node.members.servers.iter().any(|server| {
                     let mut members = found.members.iter();
                     members.any(|member| member.id == server.id && member.address == server.address)

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 
 use dq_wire::{Configuration, Server};
 
-use super::record::Record;
+use super::record::{Members, Record};
 use super::{ENDED_FILE, LEFT_OUT_FILE, RENEW_FILE, left_out, read};
 use crate::disk::{self, Disk, DiskError};
 use crate::log::data_dir::DataDir;
@@ -30,7 +30,8 @@ pub fn affected_addresses<D: Disk>(
 ) -> Result<BTreeSet<String>, DiskError> {
     let origin = origin(disk, recovered)?;
     // A test cluster must not go back to an address of the cluster that it came from.
-    let goes_back = |new: &Server| !origin.had(new) && origin.earlier.contains(&new.address);
+    let goes_back =
+        |new: &Server| !origin.members.has(new) && origin.earlier.contains(&new.address);
     let mut addresses = origin.replaced_addresses();
     if members.servers.iter().any(goes_back) {
         addresses.extend(origin.earlier);
@@ -55,9 +56,8 @@ pub fn earlier_addresses<D: Disk>(
     Ok(in_log.unwrap_or_default())
 }
 
-/// Returns the survivor that these `members` would get, if it is an old member that the previous run had dropped.
-/// Naming it is right if that run was a mistake, and wrong if its copies have had a leader and were then lost, because
-/// they would not recognise it. Only the operator knows which.
+/// Returns the survivor that these `members` would get, if a replaced cluster does not know it but knows another of
+/// them. A cluster id names only one, so the operator has to rule out that that cluster's nodes return.
 ///
 /// # Errors
 /// Any disk error.
@@ -67,9 +67,11 @@ pub fn doubtful_survivor<'a, D: Disk>(
     members: &'a Configuration,
 ) -> Result<Option<&'a Server>, DiskError> {
     let origin = origin(disk, recovered)?;
-    let current = identity::configuration(recovered).unwrap_or_default();
-    let survivor = survivor(&origin, &current, members);
-    Ok(survivor.filter(|member| origin.had(member) && current.server(member.id).is_none()))
+    let is_passed_over = |old: &Members, survivor: &Server| {
+        !old.has(survivor) && members.servers.iter().any(|other| old.has(other))
+    };
+    let survivor = survivor(&origin, members);
+    Ok(survivor.filter(|survivor| origin.replaced().any(|old| is_passed_over(old, survivor))))
 }
 
 /// Replaces the cluster's membership as [`DataDir::force_configuration`] does, and assigns a new cluster id, which
@@ -107,7 +109,7 @@ pub fn fork_cluster<D: Disk>(
 ///
 /// Such a node can start anywhere, so its actual address counts, and not the one that was given to the recovery. If it
 /// first runs elsewhere it may be a copy for testing, but once it runs at its old address it has taken the member's
-/// place.
+/// place. A later move never takes away a survivor that a replaced cluster would recognise.
 ///
 /// # Errors
 /// Any disk error.
@@ -127,9 +129,11 @@ pub fn update_survivor<D: Disk>(
         address: address.to_owned(),
         ..only.clone()
     };
-    // An attempt may have been a typo, so its address counts only if the current survivor is not in the record.
-    let is_known = record.had(&actual) || record.tried(&actual) && !record.knows_survivor(cluster);
-    let has_returned = only.address != address && is_known;
+    // An attempt with a single member has no copies that could return.
+    let copied = record.attempts.iter().filter(|members| members.0.len() > 1);
+    let is_needed = (copied.chain([&record.members])).any(|old| old.has_survivor_of(cluster));
+    let is_known = record.replaced().any(|old| old.has(&actual));
+    let has_returned = only.address != address && is_known && !is_needed;
     let updated = cluster.with_survivor(&actual);
     let applies = !record.is_fork && (!record.is_behind(last_index) || has_returned);
     if !applies || updated == cluster || !updated.has_survivor(&actual) {
@@ -150,35 +154,31 @@ fn origin<D: Disk>(disk: &D, recovered: &Recovered) -> Result<Record, DiskError>
     let entry = last_index + 1;
     let (previous, owner) = (read_record(disk)?, identity::read(disk)?);
     let is_fork = previous.as_ref().is_some_and(|record| record.is_fork);
-    let current = identity::configuration(recovered).unwrap_or_default();
-    let current = (current.servers.into_iter()).map(|server| (server.id, server.address));
+    let current = Members::of(&identity::configuration(recovered).unwrap_or_default());
     if let Some(mut record) = previous.filter(|record| !record.is_behind(last_index)) {
         record.entry = entry;
         record.owner = owner.or(record.owner);
-        record.attempts.extend(current);
+        if !record.attempts.contains(&current) {
+            record.attempts.push(current);
+        }
         return Ok(record);
     }
     Ok(Record {
         entry,
         owner,
         is_fork,
-        members: current.collect(),
-        attempts: BTreeSet::new(),
+        members: current,
+        attempts: Vec::new(),
         earlier: earlier_addresses(disk, recovered)?,
     })
 }
 
 /// Returns the new member that the cluster id is to name. Members that are left out can only recognise one whose id and
-/// address they know. The old cluster comes first, and then an earlier attempt.
-fn survivor<'a>(
-    origin: &Record,
-    current: &Configuration,
-    members: &'a Configuration,
-) -> Option<&'a Server> {
+/// address they know. The old cluster comes first, and then the attempts in their order.
+fn survivor<'a>(origin: &Record, members: &'a Configuration) -> Option<&'a Server> {
     members.servers.iter().min_by_key(|member| {
-        let (had, tried) = (origin.had(member), origin.tried(member));
-        let is_dropped = current.server(member.id).is_none();
-        (!had, !tried, is_dropped, origin.owner != Some(member.id))
+        let is_unknown: Vec<bool> = origin.replaced().map(|old| !old.has(member)).collect();
+        (is_unknown, origin.owner != Some(member.id))
     })
 }
 
@@ -195,16 +195,18 @@ fn recover<D: Disk>(
     let current = identity::configuration(&recovered).unwrap_or_default();
     drop(recovered);
     // A fork that is alone and stays where it is has not asked the original cluster again, and remains a fork.
-    let stays = origin.members.len() == 1 && members.servers.iter().any(|new| origin.had(new));
+    let is_kept = |new| origin.members.has(new);
+    let stays = origin.members.0.len() == 1 && members.servers.iter().any(is_kept);
     origin.is_fork = is_fork || origin.is_fork && stays;
 
     let mut out = left_out(disk)?;
-    out.extend(current.servers.iter().map(|server| server.id));
-    out.retain(|id| members.server(*id).is_none());
-    disk::replace(disk, LEFT_OUT_FILE, origin.encode(&out).as_bytes())?;
+    let new = Members::of(members);
+    let gone = current.servers.iter().filter(|old| !new.has(old));
+    out.extend(gone.map(|old| old.id));
+    disk::replace(disk, LEFT_OUT_FILE, origin.encode(&out, members).as_bytes())?;
     let entry = dir.force_configuration(members, options)?;
     let cluster = ClusterId::after_recovery(ClusterId::read(disk)?, random);
-    let survivor = survivor(&origin, &current, members).filter(|_| !origin.is_fork);
+    let survivor = survivor(&origin, members).filter(|_| !origin.is_fork);
     let cluster = survivor.map_or(cluster, |survivor| cluster.with_survivor(survivor));
     cluster.write(disk)?;
     disk::remove_durably(disk, RENEW_FILE)?;

@@ -4,21 +4,58 @@
 //!
 //! ```text
 //! 2                        a member that was left out
+//! reused 3                 the same, if a new member has its id: earlier releases would refuse that one too
 //! entry 57                 the index of the forced configuration
 //! owner 3                  the former content of `dq-node`
 //! fork                     the result is a separate cluster, not a successor
 //! member 2 10.0.0.2:9000   a former member
-//! attempt 4 10.0.0.4:9000  a member from a previous run, after which the log did not grow
+//! run                      starts the members of a previous run, after which the log did not grow
+//! attempt 4 10.0.0.4:9000  one of those members
 //! earlier 10.0.0.1:9000    an address of a cluster that an earlier recovery replaced
 //! ```
 //!
 //! Earlier releases write only the first kind of line, and ignore the others.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::iter::once;
 
-use dq_wire::{Role, Server};
+use dq_wire::{Configuration, Role, Server};
 
 use crate::log::identity::ClusterId;
+
+/// The addresses of a cluster's members, by id.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Members(pub(super) BTreeMap<u64, String>);
+
+impl Members {
+    pub(super) fn of(configuration: &Configuration) -> Members {
+        let servers = configuration.servers.iter();
+        Members(servers.map(|s| (s.id, s.address.clone())).collect())
+    }
+
+    /// Returns whether there is a member with this id at this address.
+    pub(super) fn has(&self, member: &Server) -> bool {
+        self.0.get(&member.id) == Some(&member.address)
+    }
+
+    /// Returns whether `cluster` names one of these members as its survivor.
+    pub(super) fn has_survivor_of(&self, cluster: ClusterId) -> bool {
+        self.0.iter().any(|(&id, address)| {
+            let (address, role) = (address.clone(), Role::Voter);
+            cluster.has_survivor(&Server { id, address, role })
+        })
+    }
+
+    fn add(&mut self, text: &str) -> Option<()> {
+        let (id, address) = text.split_once(' ')?;
+        self.0.insert(id.parse().ok()?, address.to_owned());
+        Some(())
+    }
+
+    fn lines(&self, word: &'static str) -> impl Iterator<Item = String> {
+        (self.0.iter()).map(move |(id, address)| format!("{word} {id} {address}\n"))
+    }
+}
 
 /// The state of a directory before a recovery.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -26,10 +63,9 @@ pub(super) struct Record {
     pub(super) entry: u64,
     pub(super) owner: Option<u64>,
     pub(super) is_fork: bool,
-    /// The members' addresses, by id.
-    pub(super) members: BTreeMap<u64, String>,
-    /// The ids and addresses that previous runs gave to this directory. Copies of it may have run with them.
-    pub(super) attempts: BTreeSet<(u64, String)>,
+    pub(super) members: Members,
+    /// The members that previous runs gave to this directory, oldest first. Copies of it may have run with them.
+    pub(super) attempts: Vec<Members>,
     pub(super) earlier: BTreeSet<String>,
 }
 
@@ -42,8 +78,9 @@ impl Record {
                 ("entry", index) => record.entry = index.parse().ok()?,
                 ("owner", id) => record.owner = Some(id.parse().ok()?),
                 ("fork", _) => record.is_fork = true,
-                ("member", text) => record.members.extend([decode_member(text)?]),
-                ("attempt", text) => record.attempts.extend([decode_member(text)?]),
+                ("member", text) => record.members.add(text)?,
+                ("run", _) => record.attempts.push(Members::default()),
+                ("attempt", text) => record.attempts.last_mut()?.add(text)?,
                 ("earlier", address) => record.earlier.extend([address.to_owned()]),
                 _ => {}
             }
@@ -51,14 +88,20 @@ impl Record {
         (record.entry > 0).then_some(record)
     }
 
-    /// Returns the content of the file.
-    pub(super) fn encode(&self, left_out: &BTreeSet<u64>) -> String {
-        let mut lines: Vec<String> = left_out.iter().map(|id| format!("{id}\n")).collect();
+    /// Returns the content of the file, after a recovery with these new `members`.
+    pub(super) fn encode(&self, left_out: &BTreeSet<u64>, members: &Configuration) -> String {
+        let line = |id: &u64| match members.server(*id) {
+            Some(_) => format!("reused {id}\n"),
+            None => format!("{id}\n"),
+        };
+        let mut lines: Vec<String> = left_out.iter().map(line).collect();
         lines.push(format!("entry {}\n", self.entry));
         lines.extend(self.owner.map(|id| format!("owner {id}\n")));
         lines.extend(self.is_fork.then(|| "fork\n".to_owned()));
-        lines.extend((self.members.iter()).map(|(id, at)| format!("member {id} {at}\n")));
-        lines.extend((self.attempts.iter()).map(|(id, at)| format!("attempt {id} {at}\n")));
+        lines.extend(self.members.lines("member"));
+        for attempt in &self.attempts {
+            lines.extend(once("run\n".to_owned()).chain(attempt.lines("attempt")));
+        }
         lines.extend(self.earlier.iter().map(|at| format!("earlier {at}\n")));
         lines.concat()
     }
@@ -69,29 +112,15 @@ impl Record {
         self.entry < last_index
     }
 
-    /// Returns whether the former cluster had a member with this id at this address.
-    pub(super) fn had(&self, member: &Server) -> bool {
-        self.members.get(&member.id) == Some(&member.address)
+    /// Returns the clusters that the recovery replaces: the former one, and then those of the previous attempts.
+    pub(super) fn replaced(&self) -> impl Iterator<Item = &Members> {
+        once(&self.members).chain(&self.attempts)
     }
 
-    /// Returns whether a previous attempt had a member with this id at this address.
-    pub(super) fn tried(&self, member: &Server) -> bool {
-        self.attempts.contains(&(member.id, member.address.clone()))
-    }
-
-    /// Returns whether the survivor of `cluster` is a former member, or one of a previous attempt.
-    pub(super) fn knows_survivor(&self, cluster: ClusterId) -> bool {
-        let attempts = self.attempts.iter().map(|(id, address)| (id, address));
-        self.members.iter().chain(attempts).any(|(&id, address)| {
-            let (address, role) = (address.clone(), Role::Voter);
-            cluster.has_survivor(&Server { id, address, role })
-        })
-    }
-
-    /// Returns the addresses of the former members, and of those of previous attempts.
+    /// Returns the addresses of the clusters that the recovery replaces.
     pub(super) fn replaced_addresses(&self) -> BTreeSet<String> {
-        let attempts = self.attempts.iter().map(|(_, address)| address);
-        self.members.values().chain(attempts).cloned().collect()
+        let addresses = self.replaced().flat_map(|members| members.0.values());
+        addresses.cloned().collect()
     }
 
     /// Returns the addresses of all clusters that recoveries of this directory have replaced.
@@ -102,14 +131,10 @@ impl Record {
     }
 }
 
-fn decode_member(text: &str) -> Option<(u64, String)> {
-    let (id, address) = text.split_once(' ')?;
-    Some((id.parse().ok()?, address.to_owned()))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testutil::configuration;
 
     #[test]
     fn record_round_trips_and_adds_no_ids() {
@@ -117,8 +142,10 @@ mod tests {
             entry: 57,
             owner: Some(3),
             is_fork: true,
-            members: BTreeMap::from([(2, "@a b".to_owned()), (3, "9".to_owned())]),
-            attempts: BTreeSet::from([(3, "7".to_owned()), (3, "70".to_owned())]),
+            members: Members([(2, "@a b".to_owned()), (3, "9".to_owned())].into()),
+            attempts: ["7", "70"]
+                .map(|at| Members([(3, at.to_owned())].into()))
+                .into(),
             earlier: BTreeSet::from(["8".to_owned()]),
         };
         let minimal = Record {
@@ -126,7 +153,7 @@ mod tests {
             ..Record::default()
         };
         for record in [full, minimal] {
-            let text = record.encode(&BTreeSet::from([2]));
+            let text = record.encode(&BTreeSet::from([2, 3]), &configuration(&[(3, Role::Voter)]));
             let ids: Vec<u64> = text.lines().filter_map(|id| id.parse().ok()).collect();
             assert_eq!(ids, [2], "an earlier release takes every number for an id");
             assert_eq!(Record::decode(&text), Some(record));

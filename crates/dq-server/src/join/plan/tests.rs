@@ -371,6 +371,24 @@ fn lone_node_yields_to_cluster_that_lists_it() {
 }
 
 #[test]
+fn recovered_node_does_not_yield_to_a_cluster_without_identity() {
+    let mut alone = local_node(9, A, &[(9, A)]);
+    let former = found(&[(1, A), (2, B), (3, C)]);
+    alone.cluster = Some(ClusterId::after_recovery(None, 5));
+    assert_eq!(claimed(&alone, false, &former), None);
+    alone.cluster = Some(ClusterId([1, 1]));
+    assert!(claimed(&alone, false, &former).is_some());
+}
+
+#[test]
+fn member_waits_beside_an_empty_node_with_its_id() {
+    let mut member = local_node(1, A, &[(1, A), (2, B), (3, C)]);
+    member.cluster = Some(ClusterId([1, 1]));
+    let next = step(&member, &found(&[(1, C)]), &[C]);
+    assert!(matches!(&next, Step::Wait(why) if why.contains("different cluster")));
+}
+
+#[test]
 fn removed_node_needs_rejoin() {
     let cluster = found(&[(1, A), (2, B)]);
     // Its log may end before or with its removal entry, and members may have been replaced since.

@@ -94,8 +94,16 @@ fn recovery_records_left_out_members_and_new_id() {
     assert_eq!(out, BTreeSet::from([2, 3]));
     assert!(second.succeeds(first));
     let (out, third) = recover(&[1, 3], 3 << 20);
-    assert_eq!(out, BTreeSet::from([2]));
+    assert_eq!(out, BTreeSet::from([2, 3]));
     assert!(third.succeeds(first) && third.succeeds(second));
+}
+
+#[test]
+fn member_that_gets_a_new_address_is_left_out_at_its_old_one() {
+    let (dir, mut members) = (Directory::new(), voters(&[2, 3]));
+    members.servers[0].address.push('0');
+    dir.recover(&members);
+    assert_eq!(left_out(dir.0.disk()), Ok(BTreeSet::from([2])));
 }
 
 #[test]
@@ -142,7 +150,7 @@ fn correction_affects_the_old_cluster_and_every_attempt_whoever_has_started() {
 }
 
 #[test]
-fn member_brought_back_from_the_old_cluster_is_a_doubtful_survivor() {
+fn survivor_is_doubtful_if_an_attempt_knows_only_other_members() {
     let moved_with = |others: &[u64]| {
         let mut members = voters(others);
         members.servers.extend(relocated("elsewhere").servers);
@@ -158,17 +166,39 @@ fn member_brought_back_from_the_old_cluster_is_a_doubtful_survivor() {
     assert_eq!(doubtful(moved_with(&[2])), Some(2));
     assert_eq!(doubtful(voters(&[2, 5])), Some(2));
     assert_eq!(doubtful(moved_with(&[6])), None);
-    assert_eq!(doubtful(voters(&[3, 4, 5])), None, "a corrected address");
-    assert_eq!(
-        doubtful(voters(&[2, 3])),
-        None,
-        "node 3 can be the survivor"
-    );
+    assert_eq!(doubtful(voters(&[3, 4, 5])), Some(3), "4 and 5 can lead");
+    assert_eq!(doubtful(voters(&[2, 3])), None, "the attempt knows neither");
     dir.recover(&moved_with(&[2]));
     assert_eq!(dir.survivor(), Some(2));
-    assert_eq!(doubtful(moved_with(&[2])), None, "a repeat");
-    dir.recover(&moved_with(&[4, 5]));
-    assert_eq!(doubtful(moved_with(&[2])), Some(2), "dropped again");
+    assert_eq!(
+        doubtful(moved_with(&[2])),
+        Some(2),
+        "the first attempt stays"
+    );
+}
+
+#[test]
+fn survivor_is_a_member_that_every_attempt_knows() {
+    let dir = Directory::new();
+    dir.recover(&voters(&[2, 3, 4]));
+    dir.recover(&voters(&[2, 4]));
+    let members = voters(&[3, 4, 2]);
+    let doubtful = doubtful_survivor(dir.0.disk(), &dir.recovered(), &members);
+    assert_eq!(doubtful, Ok(None));
+    dir.recover(&members);
+    assert_eq!(dir.survivor(), Some(2));
+}
+
+#[test]
+fn move_keeps_a_survivor_that_copies_know() {
+    let (dir, alone) = (Directory::new(), relocated("elsewhere"));
+    let mut members = voters(&[4, 5]);
+    members.servers.extend(alone.servers.clone());
+    dir.recover(&members);
+    dir.recover(&alone);
+    dir.run_as(&alone);
+    dir.start_at(&address(3));
+    assert!(dir.cluster().has_survivor(&alone.servers[0]));
 }
 
 #[test]
@@ -298,6 +328,8 @@ fn node_that_is_alone_survives_once_it_runs_at_its_old_address() {
     for given in [voters(&[3]), relocated("mistyped")] {
         for has_led_elsewhere in [false, true] {
             let dir = Directory::new();
+            dir.recover(&given);
+            dir.recover(&relocated("elsewhere"));
             dir.recover(&given);
             dir.start_at("elsewhere");
             assert_eq!(dir.survivor(), None);
