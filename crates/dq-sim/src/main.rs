@@ -48,7 +48,8 @@ struct Arguments {
     #[arg(long)]
     twice: bool,
     /// Inject this operator error repeatedly, or "all" for each in turn. Names include LostDirectory, OldDirectory,
-    /// ExchangedDirectories, SameIdTwice, OtherCluster, OtherOptions, LongAbsence, SameAddress, FirstAlone and LeftOut.
+    /// ExchangedDirectories, SameIdTwice, OtherCluster, OtherOptions, LongAbsence, SameAddress, FirstAlone, LeftOut and
+    /// RepeatedRecovery.
     #[arg(long, visible_alias = "people", conflicts_with_all = ["hashes", "jobs", "twice", "proofs"])]
     operator_errors: Option<String>,
     /// Test only read confirmation (read index and leases), on Raft drivers without databases. Runs thousands of seeds

@@ -103,6 +103,10 @@ pub(crate) struct Discovery {
     pub(crate) local_node: LocalNode,
     /// The addresses to probe.
     pub(crate) targets: Vec<String>,
+    /// The addresses of the clusters that its cluster was recovered from.
+    pub(crate) earlier: BTreeSet<String>,
+    /// The last node that listed this one as a member while it had no log.
+    pub(crate) claimant: Option<String>,
     /// Bootstrap a cluster if none is found.
     pub(crate) may_begin: bool,
     pub(crate) began: u64,
@@ -158,8 +162,10 @@ impl StartArgs<'_> {
         members: Configuration,
         cluster: Option<ClusterId>,
         is_catching_up: bool,
+        earlier: BTreeSet<String>,
     ) -> Option<Discovery> {
-        let known = members.servers.iter().map(|server| server.address.clone());
+        let others = (members.servers.iter()).filter(|server| server.id != self.local_node.id);
+        let known = others.map(|server| server.address.clone());
         let mut targets: Vec<String> = self.asks?.into_iter().chain(known).collect();
         targets.retain(|address| *address != self.local_node.address);
         targets.sort();
@@ -174,6 +180,8 @@ impl StartArgs<'_> {
                 is_catching_up,
             },
             targets,
+            earlier,
+            claimant: None,
             may_begin: self.may_begin,
             began: self.now,
         })
@@ -229,6 +237,7 @@ impl Process {
             loaded.members.clone(),
             loaded.cluster,
             loaded.driver.has_lost_log(),
+            loaded.earlier_addresses.clone(),
         );
         let (machine, writer) = loaded.machine(settings, vfs.clone(), fresh);
         Ok(Process {

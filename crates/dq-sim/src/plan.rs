@@ -355,6 +355,14 @@ impl Plan {
                 self.faults = vec![mistake];
                 return;
             }
+            Fault::RepeatedRecovery => {
+                (self.nodes, self.peers, self.limits) = (3, true, Limits::default());
+                (self.snapshot_threshold, self.snapshot_trailing) = (8, 8);
+                (self.segment_size, self.deferred_for) = (32 << 10, 20 * MS);
+                (self.lost_questions, self.retuned, self.roles) = (0, false, false);
+                self.faults = vec![mistake];
+                return;
+            }
             Fault::CopyOfSoleVoter => {
                 (self.standbys, self.faults) = (true, vec![mistake]);
                 return;

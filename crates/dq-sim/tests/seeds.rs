@@ -36,6 +36,18 @@ fn excluded_member_without_cluster_id_exits() {
 }
 
 #[test]
+fn repeated_recoveries_harm_no_cluster() {
+    for seed in 1..=200 {
+        let report = dq_sim::run_with_operator_error(seed, dq_sim::Fault::RepeatedRecovery, false);
+        assert!(
+            report.failures.is_empty(),
+            "{:?}; run `dq-sim --operator-errors RepeatedRecovery --first {seed} --seeds 1 --verbose`",
+            report.failures
+        );
+    }
+}
+
+#[test]
 fn cluster_runs_are_deterministic() {
     let hashes = [check(2).hash, check(2).hash];
     assert_eq!(hashes[0], hashes[1]);

@@ -8,7 +8,6 @@ mod disk;
 mod driver;
 mod histories;
 mod known;
-mod membership;
 mod pages;
 mod proofs;
 mod recovery;
@@ -121,7 +120,6 @@ fn each_mutant_can_be_made_and_has_a_case() {
         disk::MUTANTS,
         driver::MUTANTS,
         histories::MUTANTS,
-        membership::MUTANTS,
         pages::MUTANTS,
         proofs::MUTANTS,
         recovery::MUTANTS,

@@ -515,6 +515,10 @@ found! {
         plan.think = 500 * MS;
         plan.add_mistake(Fault::StuckStandby);
     };
+    stuck_promotion_blocks_operator: PromotionLocksOut within 10, |plan| {
+        plan.think = 500 * MS;
+        plan.add_mistake(Fault::StuckStandby);
+    };
     entry_evicted_before_apply: EvictAboveApplied within 20, |plan| {
         plan.think = MS;
         plan.disk = (5 * MS, 20 * MS);

@@ -85,6 +85,9 @@ pub enum Fault {
     HalfLog,
     /// A member is stopped and recovered as a cluster of its own, while the others run.
     RecoverBeside,
+    /// The cluster loses its majority several times, and an operator recovers it with typos, repeats and copies for
+    /// testing. This must be a plan's only fault.
+    RepeatedRecovery,
     /// A copy of the only voter's directory is started at another address.
     CopyOfSoleVoter,
     /// All nodes restart, and their host names resolve to each other's addresses for a while.
@@ -110,7 +113,7 @@ pub enum Fault {
 }
 
 /// Operator errors, and other scenarios that need a dedicated plan.
-pub const OPERATOR_ERRORS: [Fault; 16] = [
+pub const OPERATOR_ERRORS: [Fault; 17] = [
     Fault::LostDirectory,
     Fault::OldDirectory,
     Fault::ExchangedDirectories,
@@ -123,6 +126,7 @@ pub const OPERATOR_ERRORS: [Fault; 16] = [
     Fault::LeftOut,
     Fault::HalfLog,
     Fault::RecoverBeside,
+    Fault::RepeatedRecovery,
     Fault::CopyOfSoleVoter,
     Fault::StaleNames,
     Fault::AllDisksSlow,

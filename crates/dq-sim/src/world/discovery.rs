@@ -8,11 +8,11 @@ use dq_raft::log::{lost, succession};
 use dq_server::internals::offline;
 use dq_server::internals::plan::{
     Found, LocalNode, NodeView, Responder, Step, Verdict, addresses_of_original, addresses_to_hear,
-    begins, claimed, left_behind, members_to_ask, next_step, verdict,
+    asks_claimant, begins, claimed, left_behind, members_to_ask, next_step, verdict,
 };
 
+use super::operator_errors::FOREVER;
 use super::*;
-use crate::node::Discovery;
 
 /// Time between two rounds of probes.
 const ROUND: u64 = SECOND;
@@ -78,7 +78,13 @@ impl World {
                         && slot.local_node.id == former
                         && self.is_reachable(node, position)
                 };
-                if self.nodes.iter().enumerate().any(runs) {
+                // An operator removes a member before reusing its address in the same cluster.
+                if self.nodes[node].manual.is_some() {
+                    self.fail_at(
+                        node,
+                        "removes a member of a cluster that it was not told to join",
+                    );
+                } else if self.nodes.iter().enumerate().any(runs) {
                     let node = node + 1;
                     self.fail(format!("node {node} removes node {former}, which runs"));
                 }
@@ -116,11 +122,11 @@ impl World {
 
     /// Makes the checks before raft starts. Returns false if the node does not start now.
     pub(super) fn passes_start_checks(&mut self, node: usize, process: &Process) -> bool {
-        let Some(Discovery { local_node, .. }) = &process.search else {
+        let Some(search) = &process.search else {
             return true;
         };
-        let earlier = self.shared.borrow().addresses.clone();
-        let asked = addresses_to_hear(local_node, earlier.iter());
+        let local_node = &search.local_node;
+        let asked = addresses_to_hear(local_node, search.targets.iter().chain(&search.earlier));
         let views = asked.iter().filter_map(|address| self.probe(node, address));
         let views: Vec<NodeView> = views.collect();
         let check_node = |address: String| (address.clone(), self.responder_at(node, &address));
@@ -144,6 +150,7 @@ impl World {
                 self.boot_in(node, MS);
             }
             Verdict::Wait(_) => self.boot_in(node, ROUND),
+            Verdict::Refuse(why) if self.nodes[node].manual.is_some() => self.rejected(node, &why),
             Verdict::Refuse(_) if node < self.plan.nodes && local_node.moved_from().is_some() => {
                 self.end_concurrent_recovery()
             }
@@ -223,9 +230,11 @@ impl World {
         }
     }
 
-    /// Finds the leader among these members, and returns its description of the cluster.
+    /// Finds a leader among these members, and returns its description of the cluster. Any of them may respond first.
     fn find(&self, node: usize, members: &[Member]) -> Option<Found> {
-        members.iter().find_map(|member| {
+        let first = mix(self.seed ^ self.now) as usize % members.len().max(1);
+        let (last, first) = members.split_at(first);
+        first.iter().chain(last).find_map(|member| {
             let there = self.reachable_at(node, &member.address)?;
             let leader = &self.nodes[there].process.as_ref()?.machine;
             let view = self.probe(node, &member.address)?;
@@ -252,10 +261,8 @@ impl World {
         };
         if local_node.members.servers.is_empty() {
             let process = self.nodes[node].process.as_mut();
-            if let Some(search) = process.and_then(|process| process.search.as_mut())
-                && !search.targets.iter().any(|target| target == address)
-            {
-                search.targets.push(address.to_owned());
+            if let Some(search) = process.and_then(|process| process.search.as_mut()) {
+                search.claimant = Some(address.to_owned());
             }
             return;
         }
@@ -294,6 +301,7 @@ impl World {
         drop(databases);
         // Predict what its next start will do.
         if node < self.plan.nodes
+            && slot.manual.is_none()
             && offline::set_aside_if_unused(&slot.disk.fork(), slot.local_node.id, 0) == Ok(true)
         {
             self.trace(|| format!("n{} begins anew: {why}", node + 1));
@@ -321,7 +329,16 @@ impl World {
         let local_node = &search.local_node;
         let targets = search.targets.iter();
         let responses: Vec<_> = targets.map(|address| self.probe(node, address)).collect();
-        let views: Vec<NodeView> = responses.iter().flatten().cloned().collect();
+        let mut all_respond = responses.iter().all(Option::is_some);
+        let mut views: Vec<NodeView> = responses.into_iter().flatten().collect();
+        let asked: Vec<&str> = search.targets.iter().map(String::as_str).collect();
+        if let Some(claimant) = &search.claimant
+            && asks_claimant(claimant, &asked, &views)
+        {
+            let response = self.probe(node, claimant);
+            all_respond &= response.is_some();
+            views.extend(response.filter(|view| view.lists(&local_node.address)));
+        }
         let listed = members_to_ask(local_node, &views);
         if !listed.is_empty() {
             let Some(found) = self.find(node, &listed) else {
@@ -344,7 +361,6 @@ impl World {
                 Decision::Wait
             };
         }
-        let all_respond = responses.iter().all(Option::is_some);
         let is_quiet = !search.targets.is_empty() || self.now >= search.began + QUIET;
         if all_respond
             && search.may_begin
@@ -361,7 +377,11 @@ impl World {
     /// scenario expects it.
     fn rejected(&mut self, node: usize, why: &str) {
         self.trace(|| format!("n{} ends: {why}", node + 1));
-        if node == self.plan.nodes {
+        if let Some(manual) = &mut self.nodes[node].manual {
+            manual.exit = Some(why.to_owned());
+            self.nodes[node].away_until = FOREVER;
+            self.crash(node, Crash::Kill);
+        } else if node == self.plan.nodes {
             self.end_guest();
         } else if !self.is_right_to_end(node) {
             self.fail(format!("node {} was wrongly rejected: {why}", node + 1));

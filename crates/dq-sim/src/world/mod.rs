@@ -28,6 +28,7 @@ mod one_follower;
 mod operator_errors;
 mod phases;
 pub(crate) mod reads;
+mod recoveries;
 mod safeguards;
 mod split_brain;
 mod streams;
@@ -190,6 +191,17 @@ pub(crate) struct Slot {
     copy: Option<SimDisk>,
     /// Index of its cluster's checks in [`World::checks`].
     cluster: usize,
+    /// Set if an operator starts it by hand; see `recoveries`.
+    manual: Option<Manual>,
+}
+
+/// A node that is not restarted when it exits.
+#[derive(Default)]
+struct Manual {
+    /// Its `--join`. Without one, a node with an empty directory bootstraps a cluster.
+    join: Option<String>,
+    /// Why it has exited.
+    exit: Option<String>,
 }
 
 impl Slot {
@@ -233,8 +245,8 @@ pub(crate) struct World {
     tasks: Vec<Task>,
     pub(crate) shared: Rc<RefCell<Shared>>,
     vfs: Arc<Vfs>,
-    /// The checkers for the main cluster and for an unrelated one.
-    pub(crate) checks: [Checks; 2],
+    /// The checkers for the main cluster, for an unrelated one, and for any that `recoveries` makes.
+    pub(crate) checks: Vec<Checks>,
     pub(crate) faults: BTreeMap<Fault, u64>,
     /// Counts of faults by role of the node, and by operation of its disk.
     pub(crate) sites: BTreeMap<String, u64>,
@@ -314,7 +326,7 @@ impl World {
             tasks: Vec::new(),
             shared,
             vfs,
-            checks: Default::default(),
+            checks: vec![Checks::default(), Checks::default()],
             faults: BTreeMap::new(),
             sites: BTreeMap::new(),
             verbose,
@@ -404,6 +416,9 @@ impl World {
 
     /// Runs to the end, or to the first failure.
     pub(crate) fn run(&mut self) {
+        if self.plan.faults == [Fault::RepeatedRecovery] {
+            return self.run_recoveries();
+        }
         while let Some((time, event)) = self.events.pop() {
             self.now = time;
             crate::trace::set_time(time);

@@ -41,14 +41,20 @@ impl World {
         } else {
             self.plan.nodes
         };
-        let asks = self.shared.borrow().addresses[..asked].to_vec();
+        let (asks, may_begin) = match &slot.manual {
+            Some(Manual { join, .. }) => (Vec::from_iter(join.clone()), join.is_none()),
+            None => {
+                let addresses = &self.shared.borrow().addresses;
+                (addresses[..asked].to_vec(), self.plan.peers || is_first)
+            }
+        };
         let command = StartArgs {
             local_node: &slot.local_node,
             plan: &self.plan,
             options: slot.command,
             fresh: ClusterId([self.seed, slot.local_node.id << 32 | slot.incarnation]),
             asks: (slot.searches && !self.plan.c_library).then_some(asks),
-            may_begin: self.plan.peers || is_first,
+            may_begin,
             seed: self.seed,
             now: self.now,
         };

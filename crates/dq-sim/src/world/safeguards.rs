@@ -154,7 +154,9 @@ impl World {
     }
 
     pub(crate) fn strand_standby(&mut self) -> bool {
-        let due = self.now + PROMOTION;
+        // The operator's change restarts the promotion.
+        let interruption = (self.seed % 3 == 2).then_some(20 * SECOND);
+        let due = self.now + PROMOTION + interruption.unwrap_or(0);
         let all_run = self
             .members()
             .iter()
@@ -185,7 +187,27 @@ impl World {
         self.nodes[voter].away_until = due + SECOND;
         self.nodes[standby].hangs_until = due + SECOND;
         self.scenarios.promotion_due = Some(due);
+        if let Some(delay) = interruption {
+            self.add_spare_after(delay);
+        }
         true
+    }
+
+    /// Has an operator add a spare and remove it again. Role management may hold that up only briefly.
+    fn add_spare_after(&mut self, delay: u64) {
+        self.spawn(workload::MAIN, SECOND, |client| async move {
+            client.sleep(delay).await;
+            let (id, address) = (77, b"10.0.0.77:9000");
+            let deadline = client.now() + 10 * SECOND;
+            for request in [Request::Add { id, address }, Request::Remove { id }] {
+                while !client.find_leader().await || client.call(&request).await.is_err() {
+                    if client.now() > deadline {
+                        return client.report_violation("the operator cannot change the members");
+                    }
+                    client.sleep(100 * MS).await;
+                }
+            }
+        });
     }
 
     /// Checks the invariants of the active scenarios.

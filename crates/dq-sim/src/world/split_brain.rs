@@ -23,7 +23,7 @@ const ACCIDENTAL: usize = 1;
 const ELSEWHERE: &str = "10.0.0.98:9000";
 
 /// The database of the client that uses it.
-const OWN: &str = "own";
+pub(super) const OWN: &str = "own";
 
 impl World {
     /// Starts the first node alone with an empty directory while the others are down. In half of the seeds it knows no

@@ -1,0 +1,146 @@
+//! The `recover` command as an operator uses it, and the history of each directory that it has run on.
+
+use dq_raft::DataDir;
+use dq_raft::log::recover::analyze;
+use dq_raft::log::{identity, succession};
+use dq_server::internals::RecoveryPlan;
+use dq_wire::{Configuration, Role, Server};
+
+use super::Scenario;
+use super::operator::{Directory, Outcome, knows};
+use crate::host::recover_options;
+
+/// An address that no machine has.
+const MISTYPED: &str = "10.0.0.200:9000";
+
+/// The clusters that a recovery replaces, with their members. The first is the last one in which the directory had a
+/// leader, and the others are earlier attempts.
+pub(super) type Replaced = Vec<(usize, Configuration)>;
+
+/// A recovery that has been applied.
+pub(super) struct Recovery {
+    /// The index of its entry.
+    entry: u64,
+    pub(super) replaced: Replaced,
+}
+
+impl Scenario<'_> {
+    /// Returns the clusters that a recovery of this directory would replace.
+    pub(super) fn replaced(&self, directory: &Directory) -> Outcome<Replaced> {
+        let options = recover_options(self.operator.world.plan.segment_size);
+        let analysis = analyze(&directory.disk, &options).map_err(text)?;
+        let previous = self.recoveries.get(&directory.cluster);
+        let previous = previous.filter(|previous| previous.entry == analysis.last_entry().0);
+        let mut replaced = previous.map_or_else(Vec::new, |previous| previous.replaced.clone());
+        let members = identity::configuration(&analysis.recovered).unwrap_or_default();
+        replaced.push((directory.cluster, members));
+        Ok(replaced)
+    }
+
+    /// Runs `recover` without `--force`. Returns the objections, which are empty if it has changed the directory.
+    pub(super) fn recover(
+        &mut self,
+        directory: &mut Directory,
+        members: &Configuration,
+    ) -> Outcome<Vec<String>> {
+        let replaced = self.replaced(directory)?;
+        let (operator, disk) = (&mut self.operator, &directory.disk);
+        let options = recover_options(operator.world.plan.segment_size);
+        let log = analyze(disk, &options).map_err(text)?.recovered;
+        let affected = succession::affected_addresses(disk, &log, members).map_err(text)?;
+        let machines = affected.iter().filter_map(|at| operator.world.node_at(at));
+        let views: Vec<_> = machines
+            .filter(|machine| operator.responds(*machine))
+            .filter_map(|machine| operator.world.probe_response(machine))
+            .collect();
+        let plan = RecoveryPlan::new(disk, &log, members, &views).map_err(text)?;
+        let (id, cluster) = (directory.id, directory.cluster);
+        let line = || format!("recover on node {id} of cluster {cluster}: {plan:?}");
+        operator.world.trace(line);
+        if plan.objections.is_empty() {
+            let dir = DataDir::with_disk(disk.clone()).map_err(text)?;
+            let random = operator.world.rng.word();
+            let (entry, _) = plan.apply(&dir, random, &options).map_err(text)?;
+            directory.cluster = operator.new_cluster();
+            let recovery = Recovery { entry, replaced };
+            self.recoveries.insert(directory.cluster, recovery);
+        }
+        Ok(plan.objections)
+    }
+
+    /// Chooses members for a recovery, in any order: the directory's node, and up to two others. Any of them may be a
+    /// former member, with its old address or another. Sometimes the choice is the directory's current membership.
+    pub(super) fn choose_members(&mut self, directory: &Directory) -> Outcome<Configuration> {
+        let mut replaced = self.replaced(directory)?;
+        let all = replaced.iter().flat_map(|(_, members)| &members.servers);
+        let (own, former): (Vec<_>, Vec<_>) = all.cloned().partition(|s| s.id == directory.id);
+        if let Some((_, current)) = replaced.pop().filter(|_| self.operator.chance(150)) {
+            return Ok(current);
+        }
+        let mut servers = vec![self.choose_address(directory.id, &own)];
+        for _ in 0..*self.operator.world.rng.pick(&[0, 0, 1, 2, 2]) {
+            let id = match self.operator.pick(&former) {
+                Some(member) if self.operator.chance(400) => member.id,
+                _ => self.operator.new_id(),
+            };
+            let member = self.choose_address(id, &former);
+            if (servers.iter()).all(|s| s.id != member.id && s.address != member.address) {
+                let position = self.operator.world.rng.below(servers.len() + 1);
+                servers.insert(position, member);
+            }
+        }
+        Ok(Configuration { servers })
+    }
+
+    fn choose_address(&mut self, id: u64, former: &[Server]) -> Server {
+        let kept: Vec<&Server> = former.iter().filter(|member| member.id == id).collect();
+        let address = match self.operator.pick(&kept) {
+            Some(member) if self.operator.chance(600) => member.address.clone(),
+            _ if self.operator.chance(100) => MISTYPED.to_owned(),
+            _ => {
+                let machine = self.choose_machine();
+                self.operator.address(machine).to_owned()
+            }
+        };
+        voter(id, &address)
+    }
+
+    /// Chooses one of the first idle machines, so that addresses are often reused.
+    pub(super) fn choose_machine(&mut self) -> usize {
+        let idle = self.operator.idle();
+        *self.operator.world.rng.pick(&idle[..4])
+    }
+
+    /// Chooses an idle machine for a node, which is often one that it has had before.
+    pub(super) fn choose_home(&mut self, id: u64, replaced: &Replaced) -> usize {
+        let former = replaced
+            .iter()
+            .filter_map(|(_, members)| members.server(id));
+        let homes: Vec<usize> = former
+            .filter_map(|member| self.operator.idle_at(&member.address))
+            .collect();
+        match self.operator.pick(&homes) {
+            Some(home) if self.operator.chance(700) => home,
+            _ => self.choose_machine(),
+        }
+    }
+}
+
+/// Returns the replaced clusters that know any of these members.
+pub(super) fn knowing(replaced: &Replaced, members: &[Server]) -> Replaced {
+    let mut knowing = replaced.clone();
+    knowing.retain(|(_, old)| members.iter().any(|member| knows(old, member)));
+    knowing
+}
+
+pub(super) fn voter(id: u64, address: &str) -> Server {
+    Server {
+        id,
+        address: address.to_owned(),
+        role: Role::Voter,
+    }
+}
+
+pub(super) fn text(error: impl ToString) -> String {
+    error.to_string()
+}

@@ -1,0 +1,393 @@
+//! A cluster that loses its majority several times, and an operator who recovers it with typos, repeats, reused ids and
+//! addresses, and copies for testing. The operator reads every refusal, and never uses `--force`.
+//!
+//! The expectations come from what the operator did, not from the directories:
+//!
+//! - No node of the real cluster exits, and the cluster keeps acknowledging writes.
+//! - No node follows the leader of another cluster.
+//! - `recover` refuses only for a reason that the manual gives.
+//! - Lost nodes that resume exit, if the recovery kept one of their members and responds at an address that they know.
+
+mod command;
+mod operator;
+
+use dq_raft::disk::Disk;
+use dq_raft::log::identity::CLUSTER_FILE;
+use dq_wire::{Configuration, Server};
+
+use super::*;
+use command::{Recovery, Replaced, knowing, text, voter};
+use operator::{Change, Directory, Operator, Outcome, knows};
+
+struct Scenario<'a> {
+    operator: Operator<'a>,
+    /// The recovery that made each cluster.
+    recoveries: BTreeMap<usize, Recovery>,
+    /// The lost clusters that can recognise the real one.
+    superseded: Replaced,
+    /// A member of the real cluster that has not been started since the recovery.
+    unstarted: Option<Directory>,
+    /// The copy that the operator saved before the latest recovery.
+    saved: Option<Directory>,
+    /// The first cluster had an identity, which those of C dqlite lack.
+    has_lineage: bool,
+}
+
+impl World {
+    /// Runs the whole scenario, instead of the usual phases.
+    pub(super) fn run_recoveries(&mut self) {
+        let outcome = Operator::take_over(self).and_then(|operator| {
+            let scenario = Scenario {
+                operator,
+                recoveries: BTreeMap::new(),
+                superseded: Vec::new(),
+                unstarted: None,
+                saved: None,
+                has_lineage: true,
+            };
+            scenario.run()
+        });
+        if let Some(why) = outcome.err().filter(|_| self.failures.is_empty()) {
+            self.fail(why);
+        }
+    }
+
+    /// Handles the events of the next 10 ms.
+    fn run_tick(&mut self) -> Outcome {
+        while let Some((time, event)) = self.events.pop() {
+            self.now = time;
+            crate::trace::set_time(time);
+            if matches!(event, Event::Phase) {
+                break;
+            }
+            self.handle(event);
+        }
+        self.after(10 * MS, Event::Phase);
+        self.failures.first().cloned().map_or(Ok(()), Err)
+    }
+}
+
+impl Scenario<'_> {
+    fn run(mut self) -> Outcome {
+        if self.operator.chance(200) {
+            self.drop_identity()?;
+        }
+        for left in (0..self.operator.world.rng.between(1, 3)).rev() {
+            if self.operator.chance(400) {
+                self.make_test_cluster()?;
+            }
+            let directory = self.lose_majority()?;
+            let faults = &mut self.operator.world.faults;
+            *faults.entry(Fault::RepeatedRecovery).or_default() += 1;
+            if !self.recover_production(directory, left > 0)? {
+                return self.resume_lost_nodes();
+            }
+            if self.unstarted.is_none() {
+                self.change_members()?;
+            }
+        }
+        self.resume_lost_nodes()?;
+        self.operator.settle(self.operator.production).map(drop)
+    }
+
+    /// Makes the cluster look like one that C dqlite has bootstrapped.
+    fn drop_identity(&mut self) -> Outcome {
+        self.has_lineage = false;
+        let machines = self.operator.running(0).into_iter();
+        let stopped: Vec<_> = machines.map(|m| (m, self.operator.stop(m))).collect();
+        for (machine, directory) in stopped {
+            directory.disk.remove(CLUSTER_FILE).map_err(text)?;
+            self.operator.start(machine, directory, None);
+        }
+        self.operator.settle(0).map(drop)
+    }
+
+    /// Stops a random node of the real cluster.
+    fn stop_any(&mut self) -> (usize, Directory) {
+        let running = self.operator.running(self.operator.production);
+        let machine = *self.operator.world.rng.pick(&running);
+        (machine, self.operator.stop(machine))
+    }
+
+    /// Loses all members but one, and returns that one's directory.
+    fn lose_majority(&mut self) -> Outcome<Directory> {
+        let production = self.operator.production;
+        let mut directory = self.unstarted.take().unwrap_or_else(|| self.stop_any().1);
+        self.saved = Some(directory.copy());
+        if self.operator.running(production).len() > 1 && self.operator.chance(200) {
+            // The directory was about to be used for a test.
+            self.operator.settle(production)?;
+            let members = self.choose_members(&directory)?;
+            self.recover(&mut directory, &members)?;
+        }
+        let mut destroyed = Vec::new();
+        for machine in self.operator.running(production) {
+            if self.operator.chance(700) {
+                self.operator.suspend(machine);
+            } else {
+                self.operator.stop(machine);
+                destroyed.push(machine);
+            }
+        }
+        if let Some(machine) = destroyed.pop().filter(|_| self.operator.chance(300)) {
+            // The machine is reinstalled, and its new node bootstraps an empty cluster.
+            let (disk, cluster) = (SimDisk::new(), self.operator.new_cluster());
+            let empty = Directory {
+                disk,
+                id: 1,
+                cluster,
+            };
+            self.operator.start(machine, empty, None);
+            let has_led = |operator: &Operator<'_>| operator.leader(cluster).is_some();
+            self.operator.expect("the empty node leads", has_led)?;
+        }
+        Ok(directory)
+    }
+
+    /// Runs `recover` until the operator is content, and starts the result. Returns false if the lost nodes resume
+    /// before a majority has been started.
+    fn recover_production(
+        &mut self,
+        mut directory: Directory,
+        is_lost_again: bool,
+    ) -> Outcome<bool> {
+        loop {
+            let members = self.choose_members(&directory)?;
+            let replaced = self.replaced(&directory)?;
+            let objections = self.recover(&mut directory, &members)?;
+            if let Some(why) = objections.first() {
+                self.check_refusal(&replaced, &members, why)?;
+                continue;
+            }
+            if self.operator.chance(350) {
+                continue;
+            }
+            self.operator.production = directory.cluster;
+            if let [only] = &members.servers[..] {
+                return self.start_alone(directory, only, &replaced).map(|()| true);
+            }
+            let machine = |member: &Server| self.operator.idle_at(&member.address);
+            let all_idle = members.servers.iter().all(|m| machine(m).is_some());
+            let own = members.server(directory.id).cloned();
+            let own = own.and_then(|own| Some((machine(&own)?, own)));
+            if all_idle && self.operator.chance(900) {
+                self.superseded = knowing(&replaced, &members.servers);
+                let is_late =
+                    is_lost_again && members.servers.len() > 2 && self.operator.chance(700);
+                self.unstarted = is_late.then(|| directory.copy());
+                self.start_copies(&directory, &members, is_late);
+                return self.operator.settle(directory.cluster).map(|_| true);
+            }
+            // Without identities, nothing tells a lost node that is listed from a copy of the recovered directory.
+            if let Some((machine, own)) = own
+                && (all_idle || self.has_lineage && self.operator.chance(300))
+            {
+                self.superseded = knowing(&replaced, &[own]);
+                self.operator.start(machine, directory, None);
+                return Ok(false);
+            }
+        }
+    }
+
+    /// Checks that a recovery of a cluster without a majority was refused for a good reason.
+    fn check_refusal(&self, replaced: &Replaced, members: &Configuration, why: &str) -> Outcome {
+        let (operator, members) = (&self.operator, &members.servers);
+        let clusters = knowing(replaced, members);
+        let suits_all = |member: &Server| clusters.iter().all(|(_, old)| knows(old, member));
+        let is_in_use = |member: &Server| {
+            (operator.world.node_at(&member.address)).is_some_and(|at| operator.responds(at))
+        };
+        if members.iter().any(suits_all) && !members.iter().any(is_in_use) {
+            return Err(format!("recover refuses without a reason: {why}"));
+        }
+        Ok(())
+    }
+
+    /// Starts a copy of the directory for each member whose machine is idle.
+    fn start_copies(&mut self, directory: &Directory, members: &Configuration, skips_own: bool) {
+        for &Server {
+            id, ref address, ..
+        } in &members.servers
+        {
+            let machine = self.operator.idle_at(address);
+            if let Some(machine) = machine.filter(|_| id != directory.id || !skips_own) {
+                let copy = Directory {
+                    id,
+                    ..directory.copy()
+                };
+                self.operator.start(machine, copy, None);
+            }
+        }
+    }
+
+    /// Starts a node that was recovered alone, not necessarily at the address that it was given, and may move it.
+    fn start_alone(
+        &mut self,
+        directory: Directory,
+        given: &Server,
+        replaced: &Replaced,
+    ) -> Outcome {
+        let (id, cluster) = (directory.id, directory.cluster);
+        let mut machine = match self.operator.idle_at(&given.address) {
+            Some(machine) if self.operator.chance(800) => machine,
+            _ => self.choose_home(id, replaced),
+        };
+        self.operator.start(machine, directory, None);
+        self.superseded.clear();
+        loop {
+            self.operator.settle(cluster)?;
+            // A move never takes the survivor away from a cluster that may have lost nodes.
+            let has_lost_nodes = |(cluster, old): &(usize, Configuration)| {
+                *cluster == replaced[0].0 || old.servers.len() > 1
+            };
+            if !self.superseded.iter().any(has_lost_nodes) {
+                self.superseded = knowing(replaced, &[voter(id, self.operator.address(machine))]);
+            }
+            if self.operator.chance(550) {
+                return Ok(());
+            }
+            let destination = self.choose_home(id, replaced);
+            let directory = self.operator.stop(machine);
+            machine = destination;
+            self.operator.start(machine, directory, None);
+        }
+    }
+
+    /// Adds members to the recovered cluster, and replaces those that it started with.
+    fn change_members(&mut self) -> Outcome {
+        let cluster = self.operator.production;
+        let recovered = self.operator.running(cluster);
+        if recovered.len() > 2 && self.operator.chance(300) {
+            self.reuse_left_out_id()?;
+        }
+        if self.operator.chance(150) {
+            return Ok(());
+        }
+        while self.operator.running(cluster).len() < 3 {
+            let (id, machine) = (self.operator.new_id(), self.choose_machine());
+            self.operator.add(cluster, id, machine)?;
+        }
+        for machine in recovered {
+            if self.operator.chance(850) {
+                self.operator.remove(cluster, machine)?;
+                let id = self.operator.new_id();
+                self.operator.add(cluster, id, machine)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Gives a new member the id of a lost one, and makes it the leader while another member is down.
+    fn reuse_left_out_id(&mut self) -> Outcome {
+        let cluster = self.operator.production;
+        let leader = self.operator.settle(cluster)?;
+        let members = self.operator.members_at(leader);
+        let (_, old) = &self.recoveries[&cluster].replaced[0];
+        let mut ids = old.servers.iter().map(|member| member.id);
+        let Some(id) = ids.find(|id| members.server(*id).is_none()) else {
+            return Ok(());
+        };
+        // The manual forbids reusing both an id and its address, and no cluster has had this machine.
+        let unused = self.operator.idle().into_iter().rev();
+        let mut unused =
+            unused.filter(|machine| self.operator.world.nodes[*machine].incarnation == 0);
+        let machine = unused.next().ok_or("all machines have been used")?;
+        let (stopped, directory) = self.stop_any();
+        self.operator.add(cluster, id, machine)?;
+        self.operator.change(cluster, Change::Transfer(id))?;
+        self.operator.start(stopped, directory, None);
+        self.operator.settle(cluster).map(drop)
+    }
+
+    /// Recovers a copy of a directory while the real cluster is working, uses the result, and discards it.
+    fn make_test_cluster(&mut self) -> Outcome {
+        let production = self.operator.production;
+        let can_stop = self.unstarted.is_none() && self.operator.running(production).len() > 2;
+        let stopped = can_stop.then(|| self.stop_any());
+        self.operator.settle(production)?;
+        let stopped_directory = stopped.iter().map(|(_, directory)| directory);
+        let sources = stopped_directory.chain(&self.unstarted).chain(&self.saved);
+        let sources: Vec<Directory> = sources.cloned().collect();
+        if let Some(source) = self.operator.pick(&sources) {
+            let mut directory = source.copy();
+            let replaced = self.replaced(&directory)?;
+            // The checks need a response at an address that the directory knows.
+            let running = self.operator.running(production);
+            let mut known = replaced.iter().flat_map(|(_, members)| &members.servers);
+            if known.any(|m| {
+                running
+                    .iter()
+                    .any(|at| self.operator.address(*at) == m.address)
+            }) {
+                for _ in 0..4 {
+                    directory = self.try_test_cluster(directory, &replaced)?;
+                }
+            }
+        }
+        if let Some((machine, directory)) = stopped {
+            self.operator.start(machine, directory, None);
+        }
+        self.operator.settle(production).map(drop)
+    }
+
+    /// Runs `recover` once, and may run the result for a while. Returns the directory.
+    fn try_test_cluster(
+        &mut self,
+        mut directory: Directory,
+        origin: &Replaced,
+    ) -> Outcome<Directory> {
+        let members = self.choose_members(&directory)?;
+        if !self.recover(&mut directory, &members)?.is_empty() || self.operator.chance(500) {
+            return Ok(directory);
+        }
+        let (id, cluster) = (directory.id, directory.cluster);
+        // The real cluster's members dial at least once a second.
+        let encounter = 4 * SECOND + 3 * self.operator.world.plan.election_ms * MS;
+        self.start_copies(&directory, &members, false);
+        self.operator.pause(encounter)?;
+        if let (&[machine], 1) = (&self.operator.running(cluster)[..], members.servers.len()) {
+            let destination = self.choose_home(id, origin);
+            if self.operator.chance(300) {
+                let id = self.operator.new_id();
+                self.operator.add(cluster, id, destination)?;
+            } else {
+                // Compact the log, so that it no longer names the old members.
+                for _ in 0..4 * self.operator.world.plan.snapshot_trailing {
+                    self.operator.change(cluster, Change::Write)?;
+                }
+                directory = self.operator.stop(machine);
+                self.operator.start(destination, directory.copy(), None);
+            }
+            self.operator.pause(encounter)?;
+        }
+        for machine in self.operator.running(cluster) {
+            self.operator.stop(machine);
+        }
+        self.operator.settle(self.operator.production)?;
+        Ok(directory)
+    }
+
+    /// Resumes the suspended machines, and checks that the nodes exit if they can recognise the real cluster.
+    fn resume_lost_nodes(&mut self) -> Outcome {
+        let operator = &mut self.operator;
+        let running = operator.running(operator.production);
+        let must_exit = |machine: &usize| {
+            let cluster = operator.world.nodes[*machine].cluster;
+            let dialled = operator.members_at(*machine).servers;
+            let mut addresses = running.iter().map(|at| operator.address(*at));
+            self.has_lineage
+                && self.superseded.iter().any(|(old, _)| *old == cluster)
+                && addresses.any(|address| dialled.iter().any(|m| m.address == address))
+        };
+        let lost: Vec<usize> = operator
+            .suspended
+            .keys()
+            .copied()
+            .filter(must_exit)
+            .collect();
+        operator.resume_all();
+        operator.pause(4 * SECOND + 6 * operator.world.plan.election_ms * MS)?;
+        let have_exited = |o: &Operator<'_>| lost.iter().all(|machine| !o.responds(*machine));
+        operator.expect("the nodes that the recovery left out exit", have_exited)
+    }
+}
