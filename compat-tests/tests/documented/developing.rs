@@ -46,6 +46,10 @@ const SIMULATOR: &[Step] = &[
     documented("cargo run --release -p dq-sim -- --proofs --fresh --seeds 1000000 --seconds 60")
         .with(&[("60", "1")]),
     documented("cargo run --release -p dq-sim -- --operator-errors all").after("--seeds 1"),
+    documented(
+        "cargo run --release -p dq-sim -- --operator-errors RepeatedRecovery --fresh --seeds 5000",
+    )
+    .with(&[("5000", "2")]),
 ];
 
 #[test]
