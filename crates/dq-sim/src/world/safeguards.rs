@@ -8,6 +8,9 @@ use super::*;
 /// Time within which a working standby has to replace a voter: one promotion may time out first.
 const PROMOTION: u64 = 70 * SECOND;
 
+/// Time within which an operator has to be able to add a member and remove it again.
+const CHANGE: u64 = 10 * SECOND;
+
 /// The active scenarios.
 #[derive(Debug, Default)]
 pub(crate) struct Scenarios {
@@ -178,7 +181,7 @@ impl World {
                 .filter_map(|server| self.node_at(&server.address))
                 .collect()
         };
-        let (&[voter, _], &[standby, _]) =
+        let (&[voter, _], &[standby, other]) =
             (&with_role(Role::Voter)[..], &with_role(Role::Standby)[..])
         else {
             return false;
@@ -188,6 +191,8 @@ impl World {
         self.nodes[standby].hangs_until = due + SECOND;
         self.scenarios.promotion_due = Some(due);
         if let Some(delay) = interruption {
+            // With a working standby, the leader would be done before the operator comes.
+            self.nodes[other].hangs_until = self.now + delay + CHANGE;
             self.add_spare_after(delay);
         }
         true
@@ -198,7 +203,7 @@ impl World {
         self.spawn(workload::MAIN, SECOND, |client| async move {
             client.sleep(delay).await;
             let (id, address) = (77, b"10.0.0.77:9000");
-            let deadline = client.now() + 10 * SECOND;
+            let deadline = client.now() + CHANGE;
             for request in [Request::Add { id, address }, Request::Remove { id }] {
                 while !client.find_leader().await || client.call(&request).await.is_err() {
                     if client.now() > deadline {
