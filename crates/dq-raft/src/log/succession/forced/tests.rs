@@ -77,7 +77,7 @@ fn recovery_records_left_out_members_and_new_id() {
     let disk = SimDisk::new();
     let dir = DataDir::with_disk(disk.clone()).unwrap();
     let options = RecoverOptions::default();
-    dir.bootstrap(1, "1", &options).unwrap();
+    dir.bootstrap(1, &address(1), &options).unwrap();
     let recover = |ids: &[u64], random| {
         let voters: Vec<_> = ids.iter().map(|id| (*id, Role::Voter)).collect();
         replace_members(&dir, &configuration(&voters), random, &options).unwrap();
