@@ -563,6 +563,12 @@ fn second_recovery_asks_before_it_brings_an_old_member_back() {
         recover.args(["--member", &format!("{id}={}", machines[1].address)]);
         recover
     };
+    // A single member needs no copies of the directory.
+    with_member(other).arg("--dry-run").succeeds();
+    let copy = format!("78={}", free_address().expect("a port"));
+    recover_alone(&machines[0], own)
+        .args(["--member", &copy])
+        .succeeds();
     with_member(other).fails_with("delete those copies");
     let silent =
         [1, 2].map(|node| TcpListener::bind(&machines[node].address).expect("the port is free"));

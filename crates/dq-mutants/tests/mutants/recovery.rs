@@ -20,6 +20,10 @@ cases! {
     correction_remains_a_fork: ForkIsPermanent => search;
     empty_node_passes_for_the_cluster: EmptyNodeIsTheCluster => search;
     empty_node_stops_a_member: EmptyNodeIsTheOriginal => search;
+    member_rejoins_an_empty_node: RejoinEmptyNode => search;
+    lost_node_moves_into_the_recovered_cluster: LostNodeMovesIn => search;
+    recovered_node_joins_the_old_cluster: RecoveredJoinsOldCluster => search;
+    single_attempt_needs_force: DoubtSingleAttempt => search;
     repeat_forgets_the_old_members: ForgetFirstAttempt => search;
     correction_skips_the_old_members: AskOnlyCurrentMembers => search;
     correction_skips_the_first_attempt: ForgetAttempts => search;

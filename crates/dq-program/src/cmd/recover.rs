@@ -39,8 +39,8 @@ pub(crate) struct Recover {
     /// Show the change without making it.
     #[arg(long)]
     dry_run: bool,
-    /// Keep a member's address even though the other members are still running. They stop permanently when they meet
-    /// the recovered node.
+    /// Override every reason for refusing that a run without this option lists. If you keep a member's address while the
+    /// other members are running, they stop permanently when they meet the recovered node.
     #[arg(long)]
     force: bool,
     #[command(flatten)]

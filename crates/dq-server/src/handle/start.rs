@@ -131,7 +131,7 @@ impl NodeBuilder {
             }
             let updated = prepared.candidate.update_survivor();
             if let Some(cluster) = updated.map_err(StartError::disk)? {
-                prepared.machine.identify(Some(cluster), None);
+                prepared.machine.replace_cluster_id(cluster);
             }
             (listen(socket)?, prepared)
         } else {

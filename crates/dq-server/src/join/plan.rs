@@ -67,6 +67,15 @@ impl LocalNode {
 pub struct Found {
     pub members: Vec<Member>,
     pub cluster: Option<ClusterId>,
+    /// The leader reports that it has no data. C dqlite does not say.
+    pub is_empty: bool,
+}
+
+impl Found {
+    /// Returns whether it has a member with this id at this address.
+    fn has_member(&self, id: u64, address: &str) -> bool {
+        (self.members.iter()).any(|member| member.id == id && member.address == address)
+    }
 }
 
 /// A node, as it describes itself.
@@ -177,14 +186,8 @@ pub fn next_step(
     has_waited: bool,
     at: impl Fn(&str) -> Responder,
 ) -> Step {
-    if let (Some(ours), Some(theirs)) = (local_node.cluster, found.cluster)
-        && ours.succeeds(theirs)
-    {
-        return Step::Wait(format!(
-            "the cluster from before the recovery is still running, with {}: stop those nodes, or start them in empty \
-             directories",
-            list(&found.members)
-        ));
+    if let Some(why) = across_recovery(local_node, found) {
+        return Step::Wait(why);
     }
     if let Some(why) = foreign(local_node, found) {
         // A member of a multi-node cluster stays in it, even if another cluster responds. So does a node whose former
@@ -524,13 +527,14 @@ fn has_later_identity(local_node: &LocalNode, other: &NodeView) -> bool {
             may_be_ours
         }
         Some(ours) => theirs.succeeds(ours),
-        // A node that joined after the recovery may not know the identity yet.
+        // A node that joined after the recovery may not know the identity yet. Its id alone does not show that, since the
+        // recovery may have given that id to another node.
         None => {
-            may_be_ours
-                && other
-                    .members
-                    .iter()
-                    .all(|member| member.id != local_node.id)
+            let mut addresses = local_node
+                .moved_from()
+                .into_iter()
+                .chain([&local_node.address]);
+            may_be_ours && !addresses.any(|address| other.has_member(local_node.id, address))
         }
     }
 }
@@ -566,14 +570,14 @@ pub fn claimed(local_node: &LocalNode, is_empty: bool, found: &Found) -> Option<
     })
 }
 
-/// Returns an error if a directory of this `cluster` must not be recovered with the `wanted` members. That is so if the
-/// cluster, or another recovery of it, still has a leader (or enough voters to elect one) and a member at one of those
-/// addresses, because its nodes would stop on encountering the recovered one.
-pub fn objection_to_recovery(
+/// Returns the reasons not to recover a directory of this `cluster` with the `wanted` members. There is one for the
+/// cluster itself and for each other recovery of it that still has a leader (or enough voters to elect one) and a member
+/// at one of those addresses, because its nodes would stop on encountering the recovered one.
+pub fn objections_to_recovery(
     cluster: Option<ClusterId>,
     wanted: &Configuration,
     views: &[NodeView],
-) -> Option<String> {
+) -> BTreeSet<String> {
     let is_wanted = |member: &&Member| {
         wanted
             .servers
@@ -587,10 +591,11 @@ pub fn objection_to_recovery(
     let singles = views.iter().filter(is_single);
     working_clusters(cluster, views, ClusterId::may_be_related)
         .chain(singles.filter_map(|view| with_majority(std::iter::once(view))))
-        .find_map(|working| {
+        .filter_map(|working| {
             let member = working.members.iter().find(is_wanted)?;
             Some(still_dialled(working, member))
         })
+        .collect()
 }
 
 /// Returns the best-informed node of this `cluster`, if the cluster has a leader or enough voters to elect one. A
@@ -692,23 +697,53 @@ fn list<'a>(members: impl IntoIterator<Item = &'a Member>) -> String {
     names.join(", ")
 }
 
+/// Returns why `local_node` leaves the cluster that was found alone, if a recovery may separate the two.
+///
+/// If one of them has no identity, they could also be the same cluster. That is only believed if the node is already a
+/// member at its address. Otherwise it would take a member's place with a log that differs in entries of the same index
+/// and term, which Raft cannot detect.
+fn across_recovery(local_node: &LocalNode, found: &Found) -> Option<String> {
+    let LocalNode { id, address, .. } = local_node;
+    let is_unlisted = !local_node.members.servers.is_empty() && !found.has_member(*id, address);
+    let members = list(&found.members);
+    match (local_node.cluster, found.cluster) {
+        (Some(ours), Some(theirs)) if ours.succeeds(theirs) => Some(format!(
+            "the cluster from before the recovery is still running, with {members}: stop those nodes, or start them in \
+             empty directories"
+        )),
+        (Some(ours), None) if ours.is_after_recovery() && is_unlisted => Some(format!(
+            "found a cluster without an identity, with {members}. If it is the one from before the recovery, stop those \
+             nodes, or start them in empty directories"
+        )),
+        (None, Some(theirs))
+            if theirs.is_after_recovery() && is_unlisted && !local_node.is_alone() =>
+        {
+            Some(format!(
+                "found a recovered cluster, with {members}, and this directory may be from before the recovery. If that is \
+             the real cluster, move the directory aside, and start node {id} in an empty one"
+            ))
+        }
+        _ => None,
+    }
+}
+
 /// Returns why the directory of `local_node` does not belong to the cluster that was found.
 fn foreign(local_node: &LocalNode, found: &Found) -> Option<String> {
     if local_node.members.servers.is_empty() {
         return None;
     }
+    let mut known = local_node.members.servers.iter();
+    let shares_member = known.any(|server| found.has_member(server.id, &server.address));
     let same = match (local_node.cluster, found.cluster) {
         (Some(ours), Some(theirs)) => ours == theirs,
-        // Without identities, compare members: clusters that share one are the same. So is a cluster whose members have
-        // all been replaced, unless this node is alone in its own, or that is an empty node on a reinstalled machine.
-        _ => {
-            let is_unused = local_node.cluster.is_some() && found.members.len() == 1;
-            !local_node.is_alone() && !is_unused
-                || local_node.members.servers.iter().any(|server| {
-                    let mut members = found.members.iter();
-                    members.any(|member| member.id == server.id && member.address == server.address)
-                })
+        _ if local_node.is_alone() => shares_member,
+        // A reinstalled machine may run a node of its own, even with the id and the address of the member that it had.
+        (ours, theirs) if found.members.len() == 1 => {
+            let has_shrunk = ours == theirs && shares_member && !found.is_empty;
+            has_shrunk || found.has_member(local_node.id, &local_node.address)
         }
+        // All the members that this node knows may have been replaced.
+        _ => true,
     };
     if same {
         return None;

@@ -148,8 +148,12 @@ impl NodeView {
 pub(super) fn find(cluster: &Cluster<'_>) -> dq_client::Result<Found> {
     let members = cluster.members()?;
     let leader = cluster.leader()?;
-    let cluster = cluster.identity_at(&leader.address)?.map(ClusterId);
-    Ok(Found { members, cluster })
+    let status = cluster.status_at(&leader.address)?;
+    Ok(Found {
+        members,
+        cluster: cluster.identity_at(&leader.address)?.map(ClusterId),
+        is_empty: status.is_some_and(|status| status.database_bytes == 0),
+    })
 }
 
 /// Checks that a node may take part in Raft (see [`plan::verdict`]). `given` are the addresses on its command line.

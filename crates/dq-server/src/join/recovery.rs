@@ -7,7 +7,7 @@ use dq_raft::log::succession;
 use dq_raft::{DataDir, RecoverError, RecoverOptions, Recovered};
 use dq_wire::{Configuration, Server};
 
-use super::plan::{NodeView, objection_to_recovery, working_member};
+use super::plan::{NodeView, objections_to_recovery, working_member};
 
 /// A recovery that has been checked, but not yet applied.
 #[derive(Debug)]
@@ -33,12 +33,12 @@ impl<'a> RecoveryPlan<'a> {
     ) -> Result<Self, DiskError> {
         let cluster = ClusterId::read(disk)?;
         // The nodes of a working cluster would conclude that this recovery has replaced them.
-        let objection = objection_to_recovery(cluster, members, views);
-        let is_fork = objection.is_none() && working_member(cluster, views).is_some();
+        let objections = objections_to_recovery(cluster, members, views);
+        let is_fork = objections.is_empty() && working_member(cluster, views).is_some();
         let doubtful = succession::doubtful_survivor(disk, recovered, members)?;
         let doubt = doubtful.filter(|_| !is_fork).map(unknown_to_copies);
         Ok(RecoveryPlan {
-            objections: objection.into_iter().chain(doubt).collect(),
+            objections: objections.into_iter().chain(doubt).collect(),
             members,
             is_fork,
         })
@@ -65,6 +65,6 @@ impl<'a> RecoveryPlan<'a> {
 fn unknown_to_copies(Server { id, address, .. }: &Server) -> String {
     format!(
         "an earlier run of recover did not list node {id} at {address}, so copies from that run might keep accepting \
-         writes next to the new cluster: delete those copies and use --force, or give this member a new address"
+         writes next to the new cluster: delete those copies before you use --force"
     )
 }

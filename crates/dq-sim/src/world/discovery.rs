@@ -33,6 +33,8 @@ enum Decision {
     Refuse(String),
     /// It removes this member, whose address it has.
     Replace(u64),
+    /// It makes itself a member of a cluster that its log does not belong to.
+    Intrude,
 }
 
 impl World {
@@ -71,6 +73,7 @@ impl World {
                 self.put_back(node, process, flow);
             }
             Decision::Wait => self.defer(ROUND, node, Deferred::Discovery),
+            Decision::Intrude => self.fail_at(node, "brings its log into another cluster"),
             Decision::Refuse(why) => self.rejected(node, &why),
             Decision::Replace(former) => {
                 let runs = |(position, slot): (usize, &Slot)| {
@@ -172,7 +175,7 @@ impl World {
         let updated =
             succession::update_survivor(&slot.disk, members, driver.last_index(), address);
         if let Ok(Some(cluster)) = updated {
-            process.machine.identify(Some(cluster), None);
+            process.machine.replace_cluster_id(cluster);
             if let Some(search) = &mut process.search {
                 search.local_node.cluster = Some(cluster);
             }
@@ -230,18 +233,21 @@ impl World {
         }
     }
 
-    /// Finds a leader among these members, and returns its description of the cluster. Any of them may respond first.
-    fn find(&self, node: usize, members: &[Member]) -> Option<Found> {
+    /// Finds a leader among these members, and returns it with its description of the cluster. Any of them may respond
+    /// first.
+    fn find(&self, node: usize, members: &[Member]) -> Option<(usize, Found)> {
         let first = mix(self.seed ^ self.now) as usize % members.len().max(1);
         let (last, first) = members.split_at(first);
         first.iter().chain(last).find_map(|member| {
             let there = self.reachable_at(node, &member.address)?;
             let leader = &self.nodes[there].process.as_ref()?.machine;
             let view = self.probe(node, &member.address)?;
-            leader.is_serving().then_some(Found {
+            let found = Found {
                 members: view.members,
                 cluster: view.cluster,
-            })
+                is_empty: leader.known_cluster().is_empty,
+            };
+            leader.is_serving().then_some((there, found))
         })
     }
 
@@ -273,7 +279,7 @@ impl World {
             let is_other = |member: &Member| member.address != local_node.address;
             let others: Vec<Member> = view.members.into_iter().filter(is_other).collect();
             let found = self.find(node, &others);
-            found.and_then(|found| claimed(&local_node, membership.is_empty, &found))
+            found.and_then(|(_, found)| claimed(&local_node, membership.is_empty, &found))
         } else {
             left_behind(&local_node, membership.log_end, &[view]).and_then(|_| {
                 left_behind(
@@ -341,13 +347,23 @@ impl World {
         }
         let listed = members_to_ask(local_node, &views);
         if !listed.is_empty() {
-            let Some(found) = self.find(node, &listed) else {
+            let Some((leader, found)) = self.find(node, &listed) else {
                 return Decision::Wait;
             };
             let has_waited = self.now >= search.began + LINGER;
+            // Nodes that an operator starts by hand have `--rejoin`, so that nothing else holds them back.
+            let is_manual = self.nodes[node].manual.is_some();
+            let local_node = &LocalNode {
+                rejoin: is_manual,
+                ..local_node.clone()
+            };
+            let is_intruder = is_manual
+                && !local_node.members.servers.is_empty()
+                && self.nodes[leader].cluster != self.nodes[node].cluster;
             return match next_step(local_node, &found, has_waited, |address| {
                 self.responder_at(node, address)
             }) {
+                Step::Add | Step::Move | Step::Replace { .. } if is_intruder => Decision::Intrude,
                 Step::Done => Decision::Member(found.cluster),
                 Step::Refuse(why) => Decision::Refuse(why),
                 Step::Replace { former } => Decision::Replace(former),

@@ -9,7 +9,7 @@
 use dq_raft::DataDir;
 use dq_raft::log::data_dir::last_entry;
 use dq_raft::log::{identity, lost, succession};
-use dq_server::internals::plan::{NodeView, objection_to_recovery, working_member};
+use dq_server::internals::plan::{NodeView, objections_to_recovery, working_member};
 use dq_wire::{Configuration, Role, Server};
 
 use super::corruption::NEXT_ID;
@@ -177,7 +177,7 @@ impl World {
 
     fn objection_to_recovering(&self, node: usize) -> Option<String> {
         let (cluster, views) = self.probe_for_recovery(node);
-        objection_to_recovery(cluster, &self.only(node), &views)
+        objections_to_recovery(cluster, &self.only(node), &views).pop_first()
     }
 
     /// Returns the members of a cluster that has only this node.

@@ -71,7 +71,7 @@ pub fn doubtful_survivor<'a, D: Disk>(
         !old.has(survivor) && members.servers.iter().any(|other| old.has(other))
     };
     let survivor = survivor(&origin, members);
-    Ok(survivor.filter(|survivor| origin.replaced().any(|old| is_passed_over(old, survivor))))
+    Ok(survivor.filter(|survivor| origin.may_return().any(|old| is_passed_over(old, survivor))))
 }
 
 /// Replaces the cluster's membership as [`DataDir::force_configuration`] does, and assigns a new cluster id, which
@@ -129,9 +129,7 @@ pub fn update_survivor<D: Disk>(
         address: address.to_owned(),
         ..only.clone()
     };
-    // An attempt with a single member has no copies that could return.
-    let copied = record.attempts.iter().filter(|members| members.0.len() > 1);
-    let is_needed = (copied.chain([&record.members])).any(|old| old.has_survivor_of(cluster));
+    let is_needed = record.may_return().any(|old| old.has_survivor_of(cluster));
     let is_known = record.replaced().any(|old| old.has(&actual));
     let has_returned = only.address != address && is_known && !is_needed;
     let updated = cluster.with_survivor(&actual);
@@ -153,7 +151,7 @@ fn origin<D: Disk>(disk: &D, recovered: &Recovered) -> Result<Record, DiskError>
     let (last_index, _) = recovered.last_entry();
     let entry = last_index + 1;
     let (previous, owner) = (read_record(disk)?, identity::read(disk)?);
-    let is_fork = previous.as_ref().is_some_and(|record| record.is_fork);
+    let was_fork = previous.as_ref().is_some_and(|record| record.is_fork);
     let current = Members::of(&identity::configuration(recovered).unwrap_or_default());
     if let Some(mut record) = previous.filter(|record| !record.is_behind(last_index)) {
         record.entry = entry;
@@ -166,7 +164,8 @@ fn origin<D: Disk>(disk: &D, recovered: &Recovered) -> Result<Record, DiskError>
     Ok(Record {
         entry,
         owner,
-        is_fork,
+        is_fork: false,
+        was_fork,
         members: current,
         attempts: Vec::new(),
         earlier: earlier_addresses(disk, recovered)?,
@@ -177,7 +176,7 @@ fn origin<D: Disk>(disk: &D, recovered: &Recovered) -> Result<Record, DiskError>
 /// address they know. The old cluster comes first, and then the attempts in their order.
 fn survivor<'a>(origin: &Record, members: &'a Configuration) -> Option<&'a Server> {
     members.servers.iter().min_by_key(|member| {
-        let is_unknown: Vec<bool> = origin.replaced().map(|old| !old.has(member)).collect();
+        let is_unknown: Vec<bool> = origin.may_return().map(|old| !old.has(member)).collect();
         (is_unknown, origin.owner != Some(member.id))
     })
 }
@@ -197,7 +196,7 @@ fn recover<D: Disk>(
     // A fork that is alone and stays where it is has not asked the original cluster again, and remains a fork.
     let is_kept = |new| origin.members.has(new);
     let stays = origin.members.0.len() == 1 && members.servers.iter().any(is_kept);
-    origin.is_fork = is_fork || origin.is_fork && stays;
+    origin.is_fork = is_fork || origin.was_fork && stays;
 
     let mut out = left_out(disk)?;
     let new = Members::of(members);

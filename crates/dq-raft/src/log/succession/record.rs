@@ -8,6 +8,7 @@
 //! entry 57                 the index of the forced configuration
 //! owner 3                  the former content of `dq-node`
 //! fork                     the result is a separate cluster, not a successor
+//! from-fork                so was the former cluster
 //! member 2 10.0.0.2:9000   a former member
 //! run                      starts the members of a previous run, after which the log did not grow
 //! attempt 4 10.0.0.4:9000  one of those members
@@ -63,6 +64,7 @@ pub(super) struct Record {
     pub(super) entry: u64,
     pub(super) owner: Option<u64>,
     pub(super) is_fork: bool,
+    pub(super) was_fork: bool,
     pub(super) members: Members,
     /// The members that previous runs gave to this directory, oldest first. Copies of it may have run with them.
     pub(super) attempts: Vec<Members>,
@@ -78,6 +80,7 @@ impl Record {
                 ("entry", index) => record.entry = index.parse().ok()?,
                 ("owner", id) => record.owner = Some(id.parse().ok()?),
                 ("fork", _) => record.is_fork = true,
+                ("from-fork", _) => record.was_fork = true,
                 ("member", text) => record.members.add(text)?,
                 ("run", _) => record.attempts.push(Members::default()),
                 ("attempt", text) => record.attempts.last_mut()?.add(text)?,
@@ -98,6 +101,7 @@ impl Record {
         lines.push(format!("entry {}\n", self.entry));
         lines.extend(self.owner.map(|id| format!("owner {id}\n")));
         lines.extend(self.is_fork.then(|| "fork\n".to_owned()));
+        lines.extend(self.was_fork.then(|| "from-fork\n".to_owned()));
         lines.extend(self.members.lines("member"));
         for attempt in &self.attempts {
             lines.extend(once("run\n".to_owned()).chain(attempt.lines("attempt")));
@@ -115,6 +119,12 @@ impl Record {
     /// Returns the clusters that the recovery replaces: the former one, and then those of the previous attempts.
     pub(super) fn replaced(&self) -> impl Iterator<Item = &Members> {
         once(&self.members).chain(&self.attempts)
+    }
+
+    /// Like [`Record::replaced`], without the attempts with a single member, which needed no copies of the directory.
+    pub(super) fn may_return(&self) -> impl Iterator<Item = &Members> {
+        let copied = self.attempts.iter().filter(|members| members.0.len() > 1);
+        once(&self.members).chain(copied)
     }
 
     /// Returns the addresses of the clusters that the recovery replaces.
@@ -142,6 +152,7 @@ mod tests {
             entry: 57,
             owner: Some(3),
             is_fork: true,
+            was_fork: true,
             members: Members([(2, "@a b".to_owned()), (3, "9".to_owned())].into()),
             attempts: ["7", "70"]
                 .map(|at| Members([(3, at.to_owned())].into()))

@@ -38,6 +38,7 @@ fn found(members: &[(u64, &str)]) -> Found {
     Found {
         members: members.collect(),
         cluster: None,
+        is_empty: false,
     }
 }
 
@@ -381,11 +382,71 @@ fn recovered_node_does_not_yield_to_a_cluster_without_identity() {
 }
 
 #[test]
-fn member_waits_beside_an_empty_node_with_its_id() {
-    let mut member = local_node(1, A, &[(1, A), (2, B), (3, C)]);
-    member.cluster = Some(ClusterId([1, 1]));
-    let next = step(&member, &found(&[(1, C)]), &[C]);
-    assert!(matches!(&next, Step::Wait(why) if why.contains("different cluster")));
+fn member_waits_beside_a_reinstalled_machine() {
+    for ours in [Some(ClusterId([1, 1])), None] {
+        let mut member = local_node(1, A, &[(1, A), (2, B), (3, C)]);
+        (member.cluster, member.rejoin) = (ours, true);
+        for id in [1, 3] {
+            let mut empty = found(&[(id, C)]);
+            empty.is_empty = true;
+            let mut used = found(&[(id, C)]);
+            used.cluster = Some(ClusterId([2, 2]));
+            for other in [empty, used] {
+                let next = step(&member, &other, &[C]);
+                assert!(matches!(&next, Step::Wait(why) if why.contains("different cluster")));
+            }
+        }
+        assert_eq!(step(&member, &found(&[(1, A)]), &[]), Step::Done);
+    }
+}
+
+#[test]
+fn removed_node_rejoins_the_last_member_of_a_cluster_without_identity() {
+    let mut removed = local_node(2, B, &[(1, A), (2, B)]);
+    removed.rejoin = true;
+    assert_eq!(step(&removed, &found(&[(1, A)]), &[A]), Step::Add);
+}
+
+#[test]
+fn node_without_identity_does_not_take_a_place_in_a_recovered_cluster() {
+    const D: &str = "10.0.0.4:9000";
+    let recovered = Some(ClusterId::after_recovery(None, 5));
+    let mut lost = local_node(2, B, &[(1, A), (2, B), (3, C)]);
+    lost.rejoin = true;
+    for members in [&[(3, C), (2, D)][..], &[(3, C), (4, D)]] {
+        let mut cluster = found(members);
+        cluster.cluster = recovered;
+        let next = step(&lost, &cluster, &[C]);
+        assert!(matches!(&next, Step::Wait(why) if why.contains("recovered cluster")));
+        assert!(left_behind(&lost, END, &[view_at(C, members, recovered, 3)]).is_some());
+        assert_eq!(step(&local_node(5, B, &[]), &cluster, &[C]), Step::Add);
+    }
+}
+
+#[test]
+fn recovered_node_leaves_a_cluster_without_identity_alone() {
+    const D: &str = "10.0.0.4:9000";
+    let former = found(&[(1, A), (2, B), (3, C)]);
+    for members in [&[(3, D)][..], &[(3, D), (4, "10.0.0.5:9000")]] {
+        let mut node = local_node(3, D, members);
+        node.cluster = Some(ClusterId::after_recovery(None, 5));
+        let next = step(&node, &former, &[A, B]);
+        assert!(matches!(&next, Step::Wait(why) if why.contains("before the recovery")));
+    }
+}
+
+#[test]
+fn recovery_objects_to_every_working_cluster() {
+    const D: &str = "10.0.0.4:9000";
+    let former = Some(ClusterId::new([7 << 16, 9]));
+    let attempt = Some(ClusterId::after_recovery(former, 5));
+    let views = [
+        view_at(A, &[(1, A), (3, C)], former, 1),
+        view_at(B, &[(4, B), (5, D)], attempt, 4),
+        view_at(D, &[(4, B), (5, D)], attempt, 4),
+    ];
+    let wanted = local_node(3, C, &[(3, C), (4, B)]).members;
+    assert_eq!(objections_to_recovery(attempt, &wanted, &views).len(), 2);
 }
 
 #[test]
@@ -450,7 +511,7 @@ fn recovery_ignores_an_empty_node_at_a_members_address() {
         assert!(working_member(ours, &views[..1]).is_none());
 
         let wanted = local_node(3, C, &[(3, C)]).members;
-        assert!(objection_to_recovery(ours, &wanted, &views).is_some());
+        assert_eq!(objections_to_recovery(ours, &wanted, &views).len(), 1);
     }
 }
 
@@ -458,11 +519,13 @@ fn recovery_ignores_an_empty_node_at_a_members_address() {
 fn recovery_keeps_no_address_of_a_single_node_without_identity() {
     let views = [view_at(A, &[(1, A)], None, 1)];
     let wanted = local_node(3, C, &[(1, A), (3, C)]).members;
-    let why = objection_to_recovery(None, &wanted, &views).unwrap();
+    let why = objections_to_recovery(None, &wanted, &views)
+        .pop_first()
+        .unwrap();
     assert!(why.contains("stop it first"), "{why}");
     // A node with half a log may know only the cluster's first member.
     let joining = [view_at(B, &[(1, A)], None, 0)];
-    assert_eq!(objection_to_recovery(None, &wanted, &joining), None);
+    assert!(objections_to_recovery(None, &wanted, &joining).is_empty());
 }
 
 #[test]
@@ -477,7 +540,7 @@ fn recovery_keeps_no_address_of_another_recovery() {
     ];
     let wanted = local_node(3, C, &[(3, C)]).members;
     for ours in [former, sibling, live] {
-        assert!(objection_to_recovery(ours, &wanted, &views).is_some());
+        assert_eq!(objections_to_recovery(ours, &wanted, &views).len(), 1);
     }
     let mut moved = local_node(3, C, &[(3, "10.0.0.9:9000")]);
     moved.cluster = sibling;
@@ -493,7 +556,7 @@ fn recovery_keeps_no_address_of_a_cluster_with_a_majority() {
     let all = [(1, A), (2, B), (3, C)];
     let ours = Some(ClusterId([1, 1]));
     let wanted = local_node(3, C, &[(3, C)]).members;
-    let refuses = |views: &[NodeView]| objection_to_recovery(ours, &wanted, views).is_some();
+    let refuses = |views: &[NodeView]| !objections_to_recovery(ours, &wanted, views).is_empty();
     assert!(refuses(&[view_at(A, &all, ours, 2)]));
     assert!(
         refuses(&[view_at(A, &all, ours, 0), view_at(B, &all, ours, 0)]),

@@ -114,6 +114,11 @@ impl Replica {
         self.raft.members.cluster.fresh = fresh;
     }
 
+    /// Replaces the identity of a node that has not been started, after the one in its directory has changed.
+    pub fn replace_cluster_id(&mut self, id: ClusterId) {
+        self.raft.members.cluster.known = Some(id);
+    }
+
     /// Sets the members that a forced recovery of the directory removed.
     pub fn leave_out(&mut self, ids: BTreeSet<u64>) {
         self.raft.members.cluster.left_out = ids;
@@ -223,7 +228,9 @@ impl Replica {
                 String::from_utf8_lossy(dialled)
             )
         } else if is_left_out {
-            "it was left out when this cluster was recovered: stop it".to_owned()
+            "it was left out when this cluster was recovered: stop it. If it is a current member after all, upgrade it or \
+             let another node lead"
+                .to_owned()
         } else if meet(cluster.known, theirs) == Meeting::Foreign {
             "it belongs to another cluster: stop it, or remove this address from its members"
                 .to_owned()

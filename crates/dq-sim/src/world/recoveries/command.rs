@@ -133,6 +133,31 @@ pub(super) fn knowing(replaced: &Replaced, members: &[Server]) -> Replaced {
     knowing
 }
 
+/// Returns whether one of the `replaced` clusters may have other nodes. An attempt with a single member has none.
+pub(super) fn may_have_lost_nodes(
+    replaced: &Replaced,
+    (cluster, old): &(usize, Configuration),
+) -> bool {
+    *cluster == replaced[0].0 || old.servers.len() > 1
+}
+
+/// Checks that a recovered directory names a survivor that lost nodes know, if they know any of the new `members`.
+pub(super) fn check_survivor(
+    directory: &Directory,
+    replaced: &Replaced,
+    members: &Configuration,
+) -> Outcome {
+    let identity = identity::ClusterId::read(&directory.disk).map_err(text)?;
+    let identity = identity.ok_or("the recovered directory has no identity")?;
+    for cluster in knowing(replaced, &members.servers) {
+        let is_survivor = |member: &Server| identity.has_survivor(member);
+        if may_have_lost_nodes(replaced, &cluster) && !cluster.1.servers.iter().any(is_survivor) {
+            return Err(format!("cluster {} does not know the survivor", cluster.0));
+        }
+    }
+    Ok(())
+}
+
 pub(super) fn voter(id: u64, address: &str) -> Server {
     Server {
         id,

@@ -4,7 +4,7 @@
 //! The expectations come from what the operator did, not from the directories:
 //!
 //! - No node of the real cluster exits, and the cluster keeps acknowledging writes.
-//! - No node follows the leader of another cluster.
+//! - No node follows the leader of another cluster, or brings its log into one.
 //! - `recover` refuses only for a reason that the manual gives.
 //! - Lost nodes that resume exit, if the recovery kept one of their members and responds at an address that they know.
 
@@ -16,7 +16,7 @@ use dq_raft::log::identity::CLUSTER_FILE;
 use dq_wire::{Configuration, Server};
 
 use super::*;
-use command::{Recovery, Replaced, knowing, text, voter};
+use command::{Recovery, Replaced, check_survivor, knowing, may_have_lost_nodes, text, voter};
 use operator::{Change, Directory, Operator, Outcome, knows};
 
 struct Scenario<'a> {
@@ -87,19 +87,84 @@ impl Scenario<'_> {
             }
         }
         self.resume_lost_nodes()?;
-        self.operator.settle(self.operator.production).map(drop)
+        self.operator.settle(self.operator.production)?;
+        if self.operator.running(self.operator.production).len() > 2 {
+            self.reboot_lost_nodes()?;
+            self.reinstall_machine()
+        } else {
+            self.restart_with_old_join()
+        }
     }
 
     /// Makes the cluster look like one that C dqlite has bootstrapped.
     fn drop_identity(&mut self) -> Outcome {
         self.has_lineage = false;
-        let machines = self.operator.running(0).into_iter();
-        let stopped: Vec<_> = machines.map(|m| (m, self.operator.stop(m))).collect();
-        for (machine, directory) in stopped {
+        for (machine, directory) in self.stop_all() {
             directory.disk.remove(CLUSTER_FILE).map_err(text)?;
             self.operator.start(machine, directory, None);
         }
-        self.operator.settle(0).map(drop)
+        self.operator.settle(self.operator.production).map(drop)
+    }
+
+    /// Stops all nodes of the real cluster.
+    fn stop_all(&mut self) -> Vec<(usize, Directory)> {
+        let machines = self.operator.running(self.operator.production).into_iter();
+        machines.map(|m| (m, self.operator.stop(m))).collect()
+    }
+
+    /// Starts an empty node that bootstraps a cluster of its own, as happens when a machine is reinstalled.
+    fn start_empty_node(&mut self, machine: usize, id: u64) -> Outcome {
+        let (disk, cluster) = (SimDisk::new(), self.operator.new_cluster());
+        self.operator
+            .start(machine, Directory { disk, id, cluster }, None);
+        let has_led = |operator: &Operator<'_>| operator.leader(cluster).is_some();
+        self.operator.expect("the empty node leads", has_led)
+    }
+
+    /// Reinstalls a machine while the cluster is down, with the id of any member. The others start one after the other.
+    fn reinstall_machine(&mut self) -> Outcome {
+        if self.operator.chance(500) {
+            self.drop_identity()?;
+        }
+        let mut stopped = self.stop_all();
+        let id = self.operator.world.rng.pick(&stopped).1.id;
+        let (machine, _) = stopped.remove(0);
+        self.start_empty_node(machine, id)?;
+        for (machine, directory) in stopped {
+            self.operator.start(machine, directory, None);
+            self.operator.pause(2 * SECOND)?;
+        }
+        self.operator.settle(self.operator.production).map(drop)
+    }
+
+    /// Restarts the real cluster with a `--join` that names a lost node, if one is still running.
+    fn restart_with_old_join(&mut self) -> Outcome {
+        let stopped = self.stop_all();
+        let lost = self.operator.busy().pop();
+        for (machine, directory) in stopped {
+            self.operator.start(machine, directory, lost);
+        }
+        self.operator.pause(4 * SECOND)?;
+        self.operator.settle(self.operator.production).map(drop)
+    }
+
+    /// Restarts each lost node that is still running, while a member of the real cluster is down. Stops them all.
+    fn reboot_lost_nodes(&mut self) -> Outcome {
+        let production = self.operator.production;
+        let mut lost = self.operator.busy();
+        lost.retain(|machine| self.operator.world.nodes[*machine].cluster != production);
+        let lost: Vec<_> = (lost.into_iter())
+            .map(|m| (m, self.operator.stop(m)))
+            .collect();
+        let (member, directory) = self.stop_any();
+        for (machine, directory) in lost {
+            self.operator.settle(production)?;
+            self.operator.start(machine, directory, None);
+            self.operator.pause(2 * SECOND)?;
+            self.operator.stop(machine);
+        }
+        self.operator.start(member, directory, None);
+        self.operator.settle(production).map(drop)
     }
 
     /// Stops a random node of the real cluster.
@@ -130,16 +195,7 @@ impl Scenario<'_> {
             }
         }
         if let Some(machine) = destroyed.pop().filter(|_| self.operator.chance(300)) {
-            // The machine is reinstalled, and its new node bootstraps an empty cluster.
-            let (disk, cluster) = (SimDisk::new(), self.operator.new_cluster());
-            let empty = Directory {
-                disk,
-                id: 1,
-                cluster,
-            };
-            self.operator.start(machine, empty, None);
-            let has_led = |operator: &Operator<'_>| operator.leader(cluster).is_some();
-            self.operator.expect("the empty node leads", has_led)?;
+            self.start_empty_node(machine, 1)?;
         }
         Ok(directory)
     }
@@ -158,6 +214,9 @@ impl Scenario<'_> {
             if let Some(why) = objections.first() {
                 self.check_refusal(&replaced, &members, why)?;
                 continue;
+            }
+            if self.has_lineage {
+                check_survivor(&directory, &replaced, &members)?;
             }
             if self.operator.chance(350) {
                 continue;
@@ -192,7 +251,8 @@ impl Scenario<'_> {
     /// Checks that a recovery of a cluster without a majority was refused for a good reason.
     fn check_refusal(&self, replaced: &Replaced, members: &Configuration, why: &str) -> Outcome {
         let (operator, members) = (&self.operator, &members.servers);
-        let clusters = knowing(replaced, members);
+        let mut clusters = knowing(replaced, members);
+        clusters.retain(|cluster| may_have_lost_nodes(replaced, cluster));
         let suits_all = |member: &Server| clusters.iter().all(|(_, old)| knows(old, member));
         let is_in_use = |member: &Server| {
             (operator.world.node_at(&member.address)).is_some_and(|at| operator.responds(at))
@@ -237,10 +297,11 @@ impl Scenario<'_> {
         loop {
             self.operator.settle(cluster)?;
             // A move never takes the survivor away from a cluster that may have lost nodes.
-            let has_lost_nodes = |(cluster, old): &(usize, Configuration)| {
-                *cluster == replaced[0].0 || old.servers.len() > 1
-            };
-            if !self.superseded.iter().any(has_lost_nodes) {
+            if !self
+                .superseded
+                .iter()
+                .any(|old| may_have_lost_nodes(replaced, old))
+            {
                 self.superseded = knowing(replaced, &[voter(id, self.operator.address(machine))]);
             }
             if self.operator.chance(550) {

@@ -96,6 +96,12 @@ impl<'a> Operator<'a> {
         (0..MACHINES).filter(is_idle).collect()
     }
 
+    /// Returns the machines with a process.
+    pub(super) fn busy(&self) -> Vec<usize> {
+        let is_busy = |machine: &usize| self.world.nodes[*machine].runs();
+        (0..MACHINES).filter(is_busy).collect()
+    }
+
     pub(super) fn idle_at(&self, address: &str) -> Option<usize> {
         let machine = self.world.node_at(address)?;
         (!self.world.nodes[machine].runs()).then_some(machine)

@@ -314,6 +314,21 @@ fn fork_names_no_survivor_while_it_stays_where_it_is() {
 }
 
 #[test]
+fn fork_that_has_not_run_does_not_affect_the_next_recovery() {
+    let (dir, alone) = (Directory::new(), voters(&[3]));
+    dir.run_as(&alone);
+    fork_cluster(
+        &dir.0,
+        &relocated("elsewhere"),
+        0,
+        &RecoverOptions::default(),
+    )
+    .unwrap();
+    dir.recover(&alone);
+    assert_eq!(dir.survivor(), Some(3));
+}
+
+#[test]
 fn fork_that_has_run_can_be_corrected_to_a_successor() {
     let (dir, mistyped) = (Directory::new(), relocated("mistyped"));
     fork_cluster(&dir.0, &mistyped, 0, &RecoverOptions::default()).unwrap();
