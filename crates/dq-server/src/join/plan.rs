@@ -186,8 +186,16 @@ pub fn next_step(
     has_waited: bool,
     at: impl Fn(&str) -> Responder,
 ) -> Step {
-    if let Some(why) = across_recovery(local_node, found) {
-        return Step::Wait(why);
+    let is_replaced = local_node.cluster.is_some_and(|ours| match found.cluster {
+        Some(theirs) => ours.succeeds(theirs),
+        None => ours.is_after_recovery() && local_node.is_alone(),
+    });
+    if is_replaced {
+        return Step::Wait(format!(
+            "the cluster from before the recovery seems to be running, with {}: stop those nodes, or start them in empty \
+             directories",
+            list(&found.members)
+        ));
     }
     if let Some(why) = foreign(local_node, found) {
         // A member of a multi-node cluster stays in it, even if another cluster responds. So does a node whose former
@@ -697,55 +705,28 @@ fn list<'a>(members: impl IntoIterator<Item = &'a Member>) -> String {
     names.join(", ")
 }
 
-/// Returns why `local_node` leaves the cluster that was found alone, if a recovery may separate the two.
+/// Returns whether the log of `local_node` belongs to the cluster that was found.
 ///
-/// If one of them has no identity, they could also be the same cluster. That is only believed if the node is already a
-/// member at its address. Otherwise it would take a member's place with a log that differs in entries of the same index
-/// and term, which Raft cannot detect.
-fn across_recovery(local_node: &LocalNode, found: &Found) -> Option<String> {
+/// Logs of different clusters can differ in entries of the same index and term, which Raft cannot detect. So without
+/// two identities to compare, the members have to show it.
+fn belongs_to(local_node: &LocalNode, found: &Found) -> bool {
     let LocalNode { id, address, .. } = local_node;
-    let is_unlisted = !local_node.members.servers.is_empty() && !found.has_member(*id, address);
-    let members = list(&found.members);
-    match (local_node.cluster, found.cluster) {
-        (Some(ours), Some(theirs)) if ours.succeeds(theirs) => Some(format!(
-            "the cluster from before the recovery is still running, with {members}: stop those nodes, or start them in \
-             empty directories"
-        )),
-        (Some(ours), None) if ours.is_after_recovery() && is_unlisted => Some(format!(
-            "found a cluster without an identity, with {members}. If it is the one from before the recovery, stop those \
-             nodes, or start them in empty directories"
-        )),
-        (None, Some(theirs))
-            if theirs.is_after_recovery() && is_unlisted && !local_node.is_alone() =>
-        {
-            Some(format!(
-                "found a recovered cluster, with {members}, and this directory may be from before the recovery. If that is \
-             the real cluster, move the directory aside, and start node {id} in an empty one"
-            ))
-        }
-        _ => None,
+    let has_moved = || (local_node.moved_from()).is_some_and(|old| found.has_member(*id, old));
+    match (local_node.cluster, found.cluster, &found.members[..]) {
+        (Some(ours), Some(theirs), _) => ours == theirs,
+        _ if found.has_member(*id, address) => true,
+        _ if local_node.is_alone() => false,
+        // A reinstalled machine may run a node of its own, even with the id and the address of the member that it had.
+        (ours, theirs, [only]) => ours == theirs && !found.is_empty && only.id != *id,
+        // Nothing tells two such clusters apart, since all the members that this node knows may have been replaced.
+        (None, None, _) => true,
+        _ => has_moved(),
     }
 }
 
 /// Returns why the directory of `local_node` does not belong to the cluster that was found.
 fn foreign(local_node: &LocalNode, found: &Found) -> Option<String> {
-    if local_node.members.servers.is_empty() {
-        return None;
-    }
-    let mut known = local_node.members.servers.iter();
-    let shares_member = known.any(|server| found.has_member(server.id, &server.address));
-    let same = match (local_node.cluster, found.cluster) {
-        (Some(ours), Some(theirs)) => ours == theirs,
-        _ if local_node.is_alone() => shares_member,
-        // A reinstalled machine may run a node of its own, even with the id and the address of the member that it had.
-        (ours, theirs) if found.members.len() == 1 => {
-            let has_shrunk = ours == theirs && shares_member && !found.is_empty;
-            has_shrunk || found.has_member(local_node.id, &local_node.address)
-        }
-        // All the members that this node knows may have been replaced.
-        _ => true,
-    };
-    if same {
+    if local_node.members.servers.is_empty() || belongs_to(local_node, found) {
         return None;
     }
     let Some(alone) = local_node
@@ -754,9 +735,10 @@ fn foreign(local_node: &LocalNode, found: &Found) -> Option<String> {
         .filter(|_| local_node.is_alone())
     else {
         return Some(format!(
-            "found a different cluster, with {}: if those nodes should be in this node's cluster, start them in empty \
-             directories",
-            list(&found.members)
+            "found what seems to be a different cluster, with {}. If that is the real one, move this directory aside, and \
+             start node {} in an empty one. Otherwise, stop those nodes",
+            list(&found.members),
+            local_node.id
         ));
     };
     Some(format!(

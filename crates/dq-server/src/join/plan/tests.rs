@@ -405,34 +405,47 @@ fn removed_node_rejoins_the_last_member_of_a_cluster_without_identity() {
     let mut removed = local_node(2, B, &[(1, A), (2, B)]);
     removed.rejoin = true;
     assert_eq!(step(&removed, &found(&[(1, A)]), &[A]), Step::Add);
+    assert_eq!(step(&removed, &found(&[(4, C)]), &[C]), Step::Add);
 }
 
 #[test]
-fn node_without_identity_does_not_take_a_place_in_a_recovered_cluster() {
+fn one_identity_requires_the_member_that_the_log_knows() {
     const D: &str = "10.0.0.4:9000";
+    for id in [ClusterId([1, 1]), ClusterId::after_recovery(None, 5)] {
+        for (ours, theirs) in [(Some(id), None), (None, Some(id))] {
+            let step = |address, members: &[(u64, &str)]| {
+                let mut node = local_node(2, address, &[(1, A), (2, B), (3, C)]);
+                (node.cluster, node.rejoin) = (ours, true);
+                let mut cluster = found(members);
+                cluster.cluster = theirs;
+                step(&node, &cluster, &[C])
+            };
+            assert_eq!(step(B, &[(2, B), (3, C)]), Step::Done);
+            assert_eq!(step(D, &[(2, B), (3, C)]), Step::Move);
+            for members in [[(2, D), (3, C)], [(4, D), (3, C)], [(4, B), (3, C)]] {
+                let next = step(B, &members);
+                assert!(matches!(&next, Step::Wait(why) if why.contains("different cluster")));
+            }
+        }
+    }
+}
+
+#[test]
+fn lost_node_without_identity_stops_although_its_id_is_reused() {
     let recovered = Some(ClusterId::after_recovery(None, 5));
-    let mut lost = local_node(2, B, &[(1, A), (2, B), (3, C)]);
-    lost.rejoin = true;
-    for members in [&[(3, C), (2, D)][..], &[(3, C), (4, D)]] {
-        let mut cluster = found(members);
-        cluster.cluster = recovered;
-        let next = step(&lost, &cluster, &[C]);
-        assert!(matches!(&next, Step::Wait(why) if why.contains("recovered cluster")));
-        assert!(left_behind(&lost, END, &[view_at(C, members, recovered, 3)]).is_some());
-        assert_eq!(step(&local_node(5, B, &[]), &cluster, &[C]), Step::Add);
-    }
+    let views = [view_at(C, &[(3, C), (2, "10.0.0.4:9000")], recovered, 3)];
+    let lost = local_node(2, B, &[(1, A), (2, B), (3, C)]);
+    assert!(left_behind(&lost, END, &views).is_some());
 }
 
 #[test]
-fn recovered_node_leaves_a_cluster_without_identity_alone() {
-    const D: &str = "10.0.0.4:9000";
-    let former = found(&[(1, A), (2, B), (3, C)]);
-    for members in [&[(3, D)][..], &[(3, D), (4, "10.0.0.5:9000")]] {
-        let mut node = local_node(3, D, members);
-        node.cluster = Some(ClusterId::after_recovery(None, 5));
-        let next = step(&node, &former, &[A, B]);
-        assert!(matches!(&next, Step::Wait(why) if why.contains("before the recovery")));
-    }
+fn lone_node_does_not_move_a_member_of_another_cluster() {
+    let mut node = local_node(3, "10.0.0.4:9000", &[(3, C)]);
+    let cluster = found(&[(1, A), (2, B), (3, C)]);
+    assert!(matches!(step(&node, &cluster, &[A, B]), Step::Refuse(_)));
+    node.cluster = Some(ClusterId::after_recovery(None, 5));
+    let next = step(&node, &cluster, &[A, B]);
+    assert!(matches!(&next, Step::Wait(why) if why.contains("before the recovery")));
 }
 
 #[test]
