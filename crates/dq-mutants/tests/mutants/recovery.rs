@@ -24,6 +24,7 @@ cases! {
     lost_node_moves_into_the_recovered_cluster: LostNodeMovesIn => search;
     recovered_node_joins_the_old_cluster: RecoveredJoinsOldCluster => search;
     single_attempt_needs_force: DoubtSingleAttempt => search;
+    node_of_another_cluster_is_elected: VoteForStranger => search;
     repeat_forgets_the_old_members: ForgetFirstAttempt => search;
     correction_skips_the_old_members: AskOnlyCurrentMembers => search;
     correction_skips_the_first_attempt: ForgetAttempts => search;

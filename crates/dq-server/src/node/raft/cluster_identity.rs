@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 
+use dq_raft::PeerId;
 use dq_raft::log::identity::ClusterId;
 use dq_vfs::Version;
 use dq_wire::Configuration;
@@ -78,6 +79,15 @@ pub(crate) struct Identity {
 }
 
 impl Identity {
+    /// Returns the level at which to log that node `id` is refused. Only the first time is a warning.
+    fn refusal_level(&mut self, id: u64) -> log::Level {
+        if self.refused.len() < REMEMBERED_MAX && self.refused.insert(id) {
+            log::Level::Warn
+        } else {
+            log::Level::Debug
+        }
+    }
+
     /// Reports a new identity, and the last node that claimed this one, to the I/O layer. Each is reported once.
     pub(crate) fn report(&mut self, out: &mut VecDeque<Output>) {
         if std::mem::take(&mut self.unstored) {
@@ -246,16 +256,33 @@ impl Replica {
             }
             return true;
         };
-        let is_new = cluster.refused.len() < REMEMBERED_MAX && cluster.refused.insert(id);
-        let level = if is_new {
-            log::Level::Warn
-        } else {
-            log::Level::Debug
-        };
+        let level = cluster.refusal_level(id);
         log::log!(
             level,
             "node {}: refused node {id} at {address}: {why}",
             local.id
+        );
+        false
+    }
+
+    /// Returns whether this node considers the vote request of a `candidate` that has announced no identity.
+    ///
+    /// Raft votes for unknown candidates, since its own configuration may be out of date. But this one may be left over
+    /// from a cluster that had the same addresses, and would overwrite the log if it won. An unknown leader is still
+    /// followed, so that a lagging node can catch up from C dqlite or an earlier release.
+    pub(crate) fn may_vote_without_identity(&mut self, candidate: &PeerId) -> bool {
+        let PeerId { id, address } = candidate;
+        let member = self.raft.driver.configuration().server(*id);
+        let cluster = &mut self.raft.members.cluster;
+        if cluster.known.is_none() || member.is_some_and(|member| member.address == *address) {
+            return true;
+        }
+        let level = cluster.refusal_level(*id);
+        log::log!(
+            level,
+            "node {}: no vote for node {id} at {address}, which is not a known member and has no cluster identity: if it \
+             is from another cluster, stop it",
+            self.settings.id
         );
         false
     }

@@ -125,6 +125,7 @@ impl Replica {
                     Stage::Peer {
                         id: from,
                         address,
+                        has_identity,
                         receiving,
                     },
                 paused,
@@ -160,6 +161,10 @@ impl Replica {
                         id: *from,
                         address: address.clone(),
                     };
+                    let is_vote_request = matches!(message, Message::RequestVote(_));
+                    if is_vote_request && !*has_identity && !self.may_vote_without_identity(&from) {
+                        continue;
+                    }
                     self.raft
                         .driver
                         .receive(self.now, &from, message)
@@ -233,6 +238,7 @@ impl Replica {
             id: from,
             address,
             receiving,
+            ..
         }) = stage
         else {
             return self.discard(received);
@@ -304,7 +310,8 @@ impl Replica {
                 .log_client_as_node(self.now, self.settings.id, peer, &address);
             return self.close_connection(conn);
         }
-        if !self.admits(peer, &address, Greeting::decode(body)) {
+        let greeting = Greeting::decode(body);
+        if !self.admits(peer, &address, greeting) {
             return self.close_connection(conn);
         }
         log::debug!(
@@ -314,6 +321,7 @@ impl Replica {
         conn.stage = Stage::Peer {
             id: peer,
             address,
+            has_identity: greeting.is_some_and(|greeting| greeting.cluster.is_some()),
             receiving: None,
         };
     }

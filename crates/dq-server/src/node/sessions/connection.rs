@@ -131,6 +131,8 @@ pub enum Stage {
         id: u64,
         /// The address that the node announced.
         address: String,
+        /// The node announced a cluster identity.
+        has_identity: bool,
         /// The snapshot being received, if any.
         receiving: Option<Receiving>,
     },

@@ -90,6 +90,9 @@ impl Scenario<'_> {
         self.operator.settle(self.operator.production)?;
         if self.operator.running(self.operator.production).len() > 2 {
             self.reboot_lost_nodes()?;
+            if self.operator.chance(200) {
+                return self.reinstall_majority();
+            }
             self.reinstall_machine()
         } else {
             self.restart_with_old_join()
@@ -135,6 +138,24 @@ impl Scenario<'_> {
             self.operator.pause(2 * SECOND)?;
         }
         self.operator.settle(self.operator.production).map(drop)
+    }
+
+    /// Starts a new cluster with the ids and addresses of two members of one without an identity. A third member returns.
+    fn reinstall_majority(&mut self) -> Outcome {
+        self.drop_identity()?;
+        let mut old = self.stop_all();
+        let (first, second) = (old.remove(0), old.remove(0));
+        self.start_empty_node(first.0, first.1.id)?;
+        let cluster = self.operator.world.nodes[first.0].cluster;
+        self.operator.production = cluster;
+        self.operator.add(cluster, second.1.id, second.0)?;
+        let new = self.stop_all();
+        for (machine, directory) in old.into_iter().take(1).chain(new) {
+            self.operator.start(machine, directory, None);
+            self.operator
+                .pause(4 * self.operator.world.plan.election_ms * MS)?;
+        }
+        self.operator.settle(cluster).map(drop)
     }
 
     /// Restarts the real cluster with a `--join` that names a lost node, if one is still running.
