@@ -720,8 +720,6 @@ fn belongs_to(local_node: &LocalNode, found: &Found) -> bool {
         (ours, theirs, [only]) => ours == theirs && !found.is_empty && only.id != *id,
         // Nothing tells two such clusters apart, since all the members that this node knows may have been replaced.
         (None, None, _) => true,
-        // The leader may have joined as C dqlite, and a spare's log does not record its moves.
-        (Some(ours), None, _) if !ours.is_after_recovery() => true,
         _ => has_moved(),
     }
 }

@@ -2,7 +2,7 @@
 
 use dq_raft::RequestVote;
 
-use super::streams::greeting;
+use super::streams::legacy_greeting;
 use super::*;
 
 /// The non-member's ID, which no node has.
@@ -19,9 +19,6 @@ impl World {
             id: ID,
             address: "non-member".to_owned(),
         };
-        // Without the cluster's identity, the request would not reach Raft.
-        let Identity { id, address } = &self.nodes[node].local_node;
-        let hello = greeting(&local_node, process.machine.cluster_id(), *id, address);
         let term = *self.rng.pick(&[near + 1, near + 2, 1 << 62, u64::MAX - 1]);
         let pre_vote = self.rng.chance(200);
         let request = Message::RequestVote(RequestVote {
@@ -40,7 +37,7 @@ impl World {
             return false;
         };
         let link = self.open_link(End::Gone, node, node);
-        self.send(link, 0, Item::Bytes(hello));
+        self.send(link, 0, Item::Bytes(legacy_greeting(&local_node)));
         self.send(link, 0, Item::Bytes(joined(&chunks)));
         self.hang_up(link, 0);
         true

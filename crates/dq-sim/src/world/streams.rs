@@ -276,12 +276,7 @@ pub(super) fn chunks(data: &Bytes) -> impl Iterator<Item = Bytes> {
 }
 
 /// Returns a dq node's handshake on a stream to node `to`.
-pub(super) fn greeting(
-    local_node: &Identity,
-    cluster: Option<ClusterId>,
-    to: u64,
-    address: &str,
-) -> Bytes {
+fn greeting(local_node: &Identity, cluster: Option<ClusterId>, to: u64, address: &str) -> Bytes {
     let greeting = Greeting {
         cluster: cluster.map(|cluster| cluster.0),
         to,

@@ -411,33 +411,23 @@ fn removed_node_rejoins_the_last_member_of_a_cluster_without_identity() {
 #[test]
 fn one_identity_requires_the_member_that_the_log_knows() {
     const D: &str = "10.0.0.4:9000";
-    let recovered = Some(ClusterId::after_recovery(None, 5));
-    for (ours, theirs) in [
-        (recovered, None),
-        (None, recovered),
-        (None, Some(ClusterId([1, 1]))),
-    ] {
-        let step = |address, members: &[(u64, &str)]| {
-            let mut node = local_node(2, address, &[(1, A), (2, B), (3, C)]);
-            (node.cluster, node.rejoin) = (ours, true);
-            let mut cluster = found(members);
-            cluster.cluster = theirs;
-            step(&node, &cluster, &[C])
-        };
-        assert_eq!(step(B, &[(2, B), (3, C)]), Step::Done);
-        assert_eq!(step(D, &[(2, B), (3, C)]), Step::Move);
-        for members in [[(2, D), (3, C)], [(4, D), (3, C)], [(4, B), (3, C)]] {
-            let next = step(B, &members);
-            assert!(matches!(&next, Step::Wait(why) if why.contains("different cluster")));
+    for id in [ClusterId([1, 1]), ClusterId::after_recovery(None, 5)] {
+        for (ours, theirs) in [(Some(id), None), (None, Some(id))] {
+            let step = |address, members: &[(u64, &str)]| {
+                let mut node = local_node(2, address, &[(1, A), (2, B), (3, C)]);
+                (node.cluster, node.rejoin) = (ours, true);
+                let mut cluster = found(members);
+                cluster.cluster = theirs;
+                step(&node, &cluster, &[C])
+            };
+            assert_eq!(step(B, &[(2, B), (3, C)]), Step::Done);
+            assert_eq!(step(D, &[(2, B), (3, C)]), Step::Move);
+            for members in [[(2, D), (3, C)], [(4, D), (3, C)], [(4, B), (3, C)]] {
+                let next = step(B, &members);
+                assert!(matches!(&next, Step::Wait(why) if why.contains("different cluster")));
+            }
         }
     }
-}
-
-#[test]
-fn spare_moves_again_under_a_leader_without_identity() {
-    let mut spare = local_node(2, "10.0.0.5:9000", &[(1, A), (2, B)]);
-    spare.cluster = Some(ClusterId([1, 1]));
-    assert_eq!(step(&spare, &found(&[(1, A), (2, C)]), &[A]), Step::Move);
 }
 
 #[test]

@@ -265,11 +265,11 @@ impl Replica {
         false
     }
 
-    /// Returns whether this node considers the vote request of a `candidate` that has announced no identity.
+    /// Returns whether this node considers the vote request of a `candidate` that says it has no identity.
     ///
     /// Raft votes for unknown candidates, since its own configuration may be out of date. But this one may be left over
     /// from a cluster that had the same addresses, and would overwrite the log if it won. An unknown leader is still
-    /// followed, so that a lagging node can catch up from C dqlite or an earlier release.
+    /// followed, so that a lagging node can catch up.
     pub(crate) fn may_vote_without_identity(&mut self, candidate: &PeerId) -> bool {
         let PeerId { id, address } = candidate;
         let member = self.raft.driver.configuration().server(*id);
@@ -281,7 +281,8 @@ impl Replica {
         log::log!(
             level,
             "node {}: no vote for node {id} at {address}, which is not a known member and has no cluster identity: if it \
-             is from another cluster, stop it",
+             is from another cluster, stop it. If it was added while this node was down, copy this node's dq-cluster file \
+             into its directory and restart it",
             self.settings.id
         );
         false

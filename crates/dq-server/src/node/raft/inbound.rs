@@ -125,7 +125,7 @@ impl Replica {
                     Stage::Peer {
                         id: from,
                         address,
-                        has_identity,
+                        lacks_identity,
                         receiving,
                     },
                 paused,
@@ -162,7 +162,8 @@ impl Replica {
                         address: address.clone(),
                     };
                     let is_vote_request = matches!(message, Message::RequestVote(_));
-                    if is_vote_request && !*has_identity && !self.may_vote_without_identity(&from) {
+                    if is_vote_request && *lacks_identity && !self.may_vote_without_identity(&from)
+                    {
                         continue;
                     }
                     self.raft
@@ -321,7 +322,7 @@ impl Replica {
         conn.stage = Stage::Peer {
             id: peer,
             address,
-            has_identity: greeting.is_some_and(|greeting| greeting.cluster.is_some()),
+            lacks_identity: greeting.is_some_and(|greeting| greeting.cluster.is_none()),
             receiving: None,
         };
     }

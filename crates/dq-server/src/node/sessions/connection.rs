@@ -131,8 +131,8 @@ pub enum Stage {
         id: u64,
         /// The address that the node announced.
         address: String,
-        /// The node announced a cluster identity.
-        has_identity: bool,
+        /// The node announced that it has no cluster identity. C dqlite and earlier releases do not say.
+        lacks_identity: bool,
         /// The snapshot being received, if any.
         receiving: Option<Receiving>,
     },
