@@ -396,6 +396,9 @@ fn member_waits_beside_a_reinstalled_machine() {
                 assert!(matches!(&next, Step::Wait(why) if why.contains("different cluster")));
             }
         }
+        // A C dqlite node does not say whether it is empty.
+        let next = step(&member, &found(&[(1, C)]), &[C]);
+        assert!(matches!(&next, Step::Wait(why) if why.contains("different cluster")));
         assert_eq!(step(&member, &found(&[(1, A)]), &[]), Step::Done);
     }
 }
