@@ -197,7 +197,7 @@ pub struct RequestVoteResult {
 
 impl Message {
     /// Returns the term of the message: the sender's, or the one that a candidate asks for.
-    pub(crate) fn term(&self) -> u64 {
+    pub fn term(&self) -> u64 {
         match self {
             Message::AppendEntries(m) => m.term,
             Message::AppendEntriesResult(m) => m.term,

@@ -31,8 +31,8 @@ pub struct Boot<'a> {
     pub address: &'a str,
     /// How reads are confirmed.
     pub read_mode: ReadMode,
-    /// Whether to bootstrap a new cluster if the directory is empty.
-    pub bootstrap: bool,
+    /// The term in which to bootstrap a new cluster if the directory is empty, or `None` not to bootstrap one.
+    pub bootstrap: Option<u64>,
     /// Options for log recovery.
     pub recover: RecoverOptions,
 }
@@ -86,9 +86,9 @@ impl Boot<'_> {
         };
         let check_owner = |found: &Recovered| self.check_owner(disk, recorded, found);
         let (mut recovered, mut writer, databases) = dir.recover_after(&options, check_owner)?;
-        if self.bootstrap && recovered.term == 0 {
+        if let Some(term) = self.bootstrap.filter(|_| recovered.term == 0) {
             drop(writer);
-            dir.bootstrap(id, self.address, &self.recover)?;
+            dir.bootstrap_in_term(id, self.address, term, &self.recover)?;
             (recovered, writer) = dir.recover(&self.recover)?;
         }
         identity::note_move(&mut recovered, id, self.address);

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use dq_raft::log::generation::Generation;
 use dq_raft::log::identity::ClusterId;
 use dq_raft::sim_disk::SimDisk;
 use dq_raft::{
@@ -18,10 +19,9 @@ use dq_server::internals::node::reads::NoReadIndex;
 use dq_server::internals::node::{self, Input};
 use dq_server::internals::outbound::Outbound;
 use dq_server::internals::plan::LocalNode;
-use dq_server::internals::{Boot, Settings};
+use dq_server::internals::{Boot, Loaded, Settings};
 use dq_server::{RoleTargets, StartError};
 use dq_vfs::Vfs;
-use dq_wire::Configuration;
 use dq_wire::disk::names::SnapshotName;
 
 use crate::checks::messages::OnDisk;
@@ -132,6 +132,8 @@ pub(crate) struct StartArgs<'a> {
     pub(crate) asks: Option<Vec<String>>,
     /// Bootstrap a cluster if none is found.
     pub(crate) may_begin: bool,
+    /// Bootstrap a cluster in the first generation if the directory is empty, without looking for one.
+    pub(crate) bootstraps_at_once: bool,
     /// The seed for its randomized timeouts.
     pub(crate) seed: u64,
     /// The time, microseconds.
@@ -156,14 +158,9 @@ impl StartArgs<'_> {
         settings
     }
 
-    /// Returns the initial discovery state, which also probes these members.
-    fn search(
-        self,
-        members: Configuration,
-        cluster: Option<ClusterId>,
-        is_catching_up: bool,
-        earlier: BTreeSet<String>,
-    ) -> Option<Discovery> {
+    /// Returns the initial discovery state, which also probes the members in the directory.
+    fn search(self, loaded: &Loaded<SimDisk>) -> Option<Discovery> {
+        let members = loaded.members.clone();
         let others = (members.servers.iter()).filter(|server| server.id != self.local_node.id);
         let known = others.map(|server| server.address.clone());
         let mut targets: Vec<String> = self.asks?.into_iter().chain(known).collect();
@@ -175,12 +172,13 @@ impl StartArgs<'_> {
                 id: self.local_node.id,
                 address: self.local_node.address.clone(),
                 members,
-                cluster,
+                cluster: loaded.cluster,
+                generation: Generation::of(loaded.driver.term()),
                 rejoin: false,
-                is_catching_up,
+                is_catching_up: loaded.driver.has_lost_log(),
             },
             targets,
-            earlier,
+            earlier: loaded.earlier_addresses.clone(),
             claimant: None,
             may_begin: self.may_begin,
             began: self.now,
@@ -216,7 +214,7 @@ impl Process {
             },
             address: &local_node.address,
             read_mode: command.options.mode,
-            bootstrap: plan.c_library && local_node.id == 1,
+            bootstrap: command.bootstraps_at_once.then_some(1),
             recover: RecoverOptions {
                 auto_recovery: plan.c_library,
                 ..recover_options(plan.segment_size)
@@ -233,12 +231,7 @@ impl Process {
         let stored = BTreeMap::from([(hard_state.0, loaded.writer.last_index())]);
         let settings = command.settings();
         let fresh = (!plan.c_library).then_some(command.fresh);
-        let search = command.search(
-            loaded.members.clone(),
-            loaded.cluster,
-            loaded.driver.has_lost_log(),
-            loaded.earlier_addresses.clone(),
-        );
+        let search = command.search(&loaded);
         let (machine, writer) = loaded.machine(settings, vfs.clone(), fresh);
         Ok(Process {
             machine,

@@ -110,7 +110,7 @@ impl Harness {
             } else {
                 ReadMode::Quorum
             },
-            bootstrap: setup.bootstrap,
+            bootstrap: setup.bootstrap.then_some(1),
             recover: recover_options(1 << 18),
         };
         let loaded = boot.load(&dir).map_err(|error| error.to_string())?;

@@ -129,11 +129,17 @@ impl Driver {
     /// Bootstraps a cluster with this node as its only voter. Returns false if the node already has a log, and so a
     /// cluster.
     pub fn bootstrap(&mut self, now_ms: u64, address: &str) -> bool {
+        self.bootstrap_in_term(now_ms, address, 1)
+    }
+
+    /// Like [`Driver::bootstrap`], in `term` or a later one. This selects the cluster's
+    /// [generation](crate::log::generation).
+    pub fn bootstrap_in_term(&mut self, now_ms: u64, address: &str, term: u64) -> bool {
         self.advance_to(now_ms);
         if self.failed || self.last_index() > 0 || !self.disk_is_idle() {
             return false;
         }
-        let (id, term) = (self.options.id, self.raw.raft.term.max(1));
+        let (id, term) = (self.options.id, self.raw.raft.term.max(term).max(1));
         let entry = LogEntry::change(1, term, &sole_voter(id, address));
         let staged = entry.payload.clone();
         self.raw.mut_store().stage(entry.id(), entry.kind, staged);

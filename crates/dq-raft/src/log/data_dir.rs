@@ -165,6 +165,20 @@ impl<D: Disk> DataDir<D> {
         address: &str,
         options: &RecoverOptions,
     ) -> Result<Bootstrap, RecoverError> {
+        self.bootstrap_in_term(id, address, 1, options)
+    }
+
+    /// Like [`DataDir::bootstrap`], but the node starts in `term`, which selects its [generation](super::generation).
+    ///
+    /// # Errors
+    /// See [`RecoverError`].
+    pub fn bootstrap_in_term(
+        &self,
+        id: u64,
+        address: &str,
+        term: u64,
+        options: &RecoverOptions,
+    ) -> Result<Bootstrap, RecoverError> {
         let (recovered, mut writer) = self.recover(options)?;
         let is_empty = recovered.snapshot.is_none() && recovered.entries.is_empty();
         if recovered.term != 0 || !is_empty {
@@ -173,7 +187,10 @@ impl<D: Disk> DataDir<D> {
         // Write the log first. With metadata but no log, the node would wait forever to be added to a cluster, whereas
         // a log without metadata is simply bootstrapped again.
         self.put_configuration(1, 1, &sole_voter(id, address))?;
-        let ops = vec![DiskOp::HardState { term: 1, vote: 0 }];
+        let ops = vec![DiskOp::HardState {
+            term: term.max(1),
+            vote: 0,
+        }];
         writer.write(&[Persist { id: 1, ops }])?;
         Ok(Bootstrap::Done)
     }
@@ -215,17 +232,32 @@ impl<D: Disk> DataDir<D> {
         configuration: &Configuration,
         options: &RecoverOptions,
     ) -> Result<(u64, u64), RecoverError> {
-        let (recovered, writer) = self.recover(options)?;
+        self.force_configuration_in_term(configuration, 0, options)
+    }
+
+    /// Like [`DataDir::force_configuration`], but first advances to `term` if the directory is in an earlier one.
+    pub(super) fn force_configuration_in_term(
+        &self,
+        configuration: &Configuration,
+        term: u64,
+        options: &RecoverOptions,
+    ) -> Result<(u64, u64), RecoverError> {
+        let (recovered, mut writer) = self.recover(options)?;
         if recovered.term == 0 {
             return Err(RecoverError::NeverStarted);
         }
+        if term > recovered.term {
+            let ops = vec![DiskOp::HardState { term, vote: 0 }];
+            writer.write(&[Persist { id: 1, ops }])?;
+        }
+        let term = term.max(recovered.term);
         let index = writer.last_index() + 1;
         writer.close()?;
         // The directory will be copied to the other members, so it must not name an owner.
         remove_if_present(&self.disk, IDENTITY_FILE)?;
         lost::store(&self.disk, None)?;
-        self.put_configuration(index, recovered.term, configuration)?;
-        Ok((index, recovered.term))
+        self.put_configuration(index, term, configuration)?;
+        Ok((index, term))
     }
 
     fn put_configuration(

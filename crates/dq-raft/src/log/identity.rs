@@ -15,6 +15,7 @@ use std::fmt::{self, Write as _};
 use dq_wire::disk::checksum::checksum;
 use dq_wire::{Configuration, Server};
 
+use super::generation;
 use crate::disk::{self, Disk, DiskError};
 use crate::membership::voters;
 use crate::types::{EntryKind, Recovered};
@@ -85,6 +86,11 @@ impl ClusterId {
     pub fn new([high, low]: [u64; 2]) -> ClusterId {
         let is_marked = low >> 32 & 0xffff == RECOVERED;
         ClusterId([0x6471 << 48 | high >> 16, low ^ u64::from(is_marked) << 32])
+    }
+
+    /// Returns the term in which a new cluster with this id starts. It selects a random [generation](super::generation).
+    pub fn first_term(self) -> u64 {
+        generation::skip_ahead(0, self.0[0] ^ self.0[1])
     }
 
     /// Returns the id that a cluster gets from a recovery, given its `former` id and some random bits.

@@ -15,6 +15,7 @@
 //!         └─ torn   torn write or corruption?
 //!
 //! check         a dry run of `recover`, as a report
+//! generation    ranges of terms that keep the logs of different clusters apart
 //! succession    forced recovery, and fencing of the members it leaves out
 //! ```
 //!
@@ -26,6 +27,7 @@ pub mod check;
 pub mod data_dir;
 mod execute;
 pub(crate) mod format;
+pub mod generation;
 pub mod identity;
 mod listing;
 mod load;

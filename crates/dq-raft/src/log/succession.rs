@@ -64,8 +64,7 @@ pub fn set_end<D: Disk>(disk: &D, why: &str) -> Result<(), DiskError> {
 /// Any disk error.
 pub fn left_out<D: Disk>(disk: &D) -> Result<BTreeSet<u64>, DiskError> {
     let text = read(disk, LEFT_OUT_FILE)?.unwrap_or_default();
-    let ids = text.lines().map(|line| line.trim_start_matches("reused "));
-    Ok(ids.filter_map(|id| id.parse().ok()).collect())
+    Ok(text.lines().filter_map(|id| id.parse().ok()).collect())
 }
 
 /// Sets aside the log, metadata, snapshots and cluster marker files by giving them the prefix `aside-NANOS-`. The node

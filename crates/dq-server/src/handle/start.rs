@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use crossbeam_channel::bounded;
 use dq_client::Config;
+use dq_raft::log::generation::Generation;
 use dq_raft::log::identity::ClusterId;
 use dq_raft::{Compression, DataDir, FsDisk, LogWriter, Options};
 use dq_vfs::{TempStore, Vfs};
@@ -190,6 +191,9 @@ impl NodeBuilder {
         let Settings { id, address, .. } = self.settings.clone();
         let dir = load::open(&self.dir)?;
         let (election_timeout_ms, heartbeat_ms) = self.timeouts();
+        let fresh = ClusterId::new([clock::seed(), clock::seed()]);
+        let fresh = self.identity.then_some(fresh);
+        let bootstraps = self.bootstrap && (id == 1 || id == BOOTSTRAP_ID);
         let boot = Boot {
             raft: Options {
                 id,
@@ -200,7 +204,7 @@ impl NodeBuilder {
             },
             address: &address,
             read_mode: self.read_mode,
-            bootstrap: self.bootstrap && (id == 1 || id == BOOTSTRAP_ID),
+            bootstrap: bootstraps.then(|| fresh.map_or(1, ClusterId::first_term)),
             recover: load::options(self.auto_recovery),
         };
         let mut loaded = boot.load(&dir)?;
@@ -216,6 +220,7 @@ impl NodeBuilder {
             members: loaded.members.clone(),
             cluster: loaded.cluster,
             is_catching_up: loaded.driver.has_lost_log(),
+            generation: Generation::of(loaded.driver.term()),
             log_end: loaded.driver.log_end(),
             earlier_addresses: loaded.earlier_addresses.clone(),
             process: clock::seed(),
@@ -228,8 +233,6 @@ impl NodeBuilder {
             process: candidate.process,
             ..self.settings.clone()
         };
-        let fresh = ClusterId::new([clock::seed(), clock::seed()]);
-        let fresh = self.identity.then_some(fresh);
         let (machine, writer) = loaded.machine(settings, vfs.clone(), fresh);
         Ok(Prepared {
             machine,

@@ -30,6 +30,7 @@ use crossbeam_channel::{Receiver, Sender, bounded, select};
 use dq_client::{Config, Member, Role, endpoints};
 use dq_raft::FsDisk;
 use dq_raft::disk::DiskError;
+use dq_raft::log::generation::Generation;
 use dq_raft::log::identity::ClusterId;
 use dq_raft::log::succession::{self, ENDED_FILE};
 use dq_wire::Configuration;
@@ -87,6 +88,8 @@ pub(crate) struct Candidate {
     pub(crate) address: String,
     pub(crate) members: Configuration,
     pub(crate) cluster: Option<ClusterId>,
+    /// The generation of its current term.
+    pub(crate) generation: Generation,
     /// Its log is known to be incomplete.
     pub(crate) is_catching_up: bool,
     /// The term and the index of its last entry.
@@ -107,6 +110,7 @@ impl Candidate {
             address: self.address.clone(),
             members: self.members.clone(),
             cluster: self.cluster,
+            generation: self.generation,
             rejoin,
             is_catching_up: self.is_catching_up,
         }
@@ -416,6 +420,7 @@ impl Joiner {
         let local_node = LocalNode {
             members: known.members,
             cluster: known.cluster,
+            generation: known.generation,
             is_catching_up: known.is_catching_up,
             ..self.local_node.clone()
         };

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use dq_client::{Member, Role};
+use dq_raft::log::generation::Generation;
 use dq_raft::log::identity::ClusterId;
 use dq_wire::{Configuration, Server};
 
@@ -19,6 +20,8 @@ pub struct LocalNode {
     pub members: Configuration,
     /// The identity of the cluster that its directory belongs to, if there is one.
     pub cluster: Option<ClusterId>,
+    /// The generation of its current term.
+    pub generation: Generation,
     /// Rejoin after being removed.
     pub rejoin: bool,
     /// Its log is incomplete, so `members` may be long out of date.
@@ -56,6 +59,15 @@ impl LocalNode {
         self.others().map(|server| &server.address)
     }
 
+    /// Returns whether this node's cluster may be a recovery of the one that was found.
+    fn may_replace(&self, found: &Found) -> bool {
+        self.cluster.is_some_and(|ours| match found.cluster {
+            Some(theirs) => ours.succeeds(theirs),
+            // A node with other members may have found one of them.
+            None => ours.is_after_recovery() && self.is_alone(),
+        })
+    }
+
     /// Returns whether another node has a log of this node's cluster.
     fn shares_cluster_with(&self, other: &NodeView) -> bool {
         other.cluster == self.cluster && !other.members.is_empty()
@@ -67,8 +79,10 @@ impl LocalNode {
 pub struct Found {
     pub members: Vec<Member>,
     pub cluster: Option<ClusterId>,
-    /// The leader reports that it has no data. C dqlite does not say.
-    pub is_empty: bool,
+    /// The generation of the leader's log. C dqlite and earlier releases do not report it.
+    pub generation: Option<Generation>,
+    /// The leader reports that it has data. C dqlite does not say.
+    pub has_data: bool,
 }
 
 impl Found {
@@ -186,11 +200,7 @@ pub fn next_step(
     has_waited: bool,
     at: impl Fn(&str) -> Responder,
 ) -> Step {
-    let is_replaced = local_node.cluster.is_some_and(|ours| match found.cluster {
-        Some(theirs) => ours.succeeds(theirs),
-        None => ours.is_after_recovery() && local_node.is_alone(),
-    });
-    if is_replaced {
+    if local_node.may_replace(found) {
         return Step::Wait(format!(
             "the cluster from before the recovery seems to be running, with {}: stop those nodes, or start them in empty \
              directories",
@@ -535,14 +545,15 @@ fn has_later_identity(local_node: &LocalNode, other: &NodeView) -> bool {
             may_be_ours
         }
         Some(ours) => theirs.succeeds(ours),
-        // A node that joined after the recovery may not know the identity yet. Its id alone does not show that, since the
-        // recovery may have given that id to another node.
+        // A member of the recovered cluster may not know the identity yet, but it is in that cluster's generation. Earlier
+        // releases recovered within a generation, and then only the id can tell.
         None => {
-            let mut addresses = local_node
-                .moved_from()
-                .into_iter()
-                .chain([&local_node.address]);
-            may_be_ours && !addresses.any(|address| other.has_member(local_node.id, address))
+            let is_later = other.last_term.map(Generation::of) > Some(local_node.generation);
+            let is_listed = other
+                .members
+                .iter()
+                .any(|member| member.id == local_node.id);
+            may_be_ours && (is_later || !is_listed)
         }
     }
 }
@@ -561,11 +572,7 @@ pub fn claimed(local_node: &LocalNode, is_empty: bool, found: &Found) -> Option<
         .find(|member| member.address == local_node.address)?;
     // This is empty if the leader has just removed itself and left the cluster to this node.
     let others = list(found.members.iter().filter(|member| *member != listed));
-    let replaces = local_node.cluster.is_some_and(|ours| match found.cluster {
-        Some(theirs) => ours.succeeds(theirs),
-        None => ours.is_first_after_recovery(),
-    });
-    let is_mistaken = replaces || listed.role == Role::Spare && !is_empty;
+    let is_mistaken = local_node.may_replace(found) || listed.role == Role::Spare && !is_empty;
     (local_node.is_alone() && !others.is_empty() && !is_mistaken).then(|| {
         format!(
             "the cluster of {others} lists {} as member {id}, but this directory holds a different cluster or an old \
@@ -623,7 +630,17 @@ fn working_clusters(
     let others = views.iter().filter_map(|view| view.cluster);
     let others = others.filter(move |theirs| cluster.is_none_or(|ours| relation(ours, *theirs)));
     let all = others.map(Some).chain([cluster]);
-    all.filter_map(|id| with_majority(views.iter().filter(|view| view.may_be_in(id))))
+    all.flat_map(move |id| {
+        // Nodes without an identity may be members of that cluster, or form one of their own.
+        let nodes = || views.iter().filter(move |view| view.may_be_in(id));
+        let named = with_majority(nodes().filter(|view| view.cluster.is_some()));
+        let unnamed = with_majority(nodes().filter(|view| view.cluster.is_none()));
+        match (named, unnamed) {
+            (Some(one), Some(other)) if one.members != other.members => [named, unnamed],
+            _ => [with_majority(nodes()), None],
+        }
+    })
+    .flatten()
 }
 
 /// Returns an error if a recovered node has moved to an address that `recover` would have refused.
@@ -707,17 +724,26 @@ fn list<'a>(members: impl IntoIterator<Item = &'a Member>) -> String {
 
 /// Returns whether the log of `local_node` belongs to the cluster that was found.
 ///
-/// Logs of different clusters can differ in entries of the same index and term, which Raft cannot detect. So without
-/// two identities to compare, the members have to show it.
+/// The identities decide, or else the generations. Where clusters share the first generation, their logs can differ in
+/// entries of the same index and term, which Raft cannot detect. The members then have to show it.
 fn belongs_to(local_node: &LocalNode, found: &Found) -> bool {
-    let LocalNode { id, address, .. } = local_node;
+    let LocalNode {
+        id,
+        address,
+        generation,
+        ..
+    } = local_node;
+    let is_other_generation = found.generation.is_some_and(|theirs| theirs != *generation);
     let has_moved = || (local_node.moved_from()).is_some_and(|old| found.has_member(*id, old));
     match (local_node.cluster, found.cluster, &found.members[..]) {
         (Some(ours), Some(theirs), _) => ours == theirs,
+        (None, Some(_), _) if is_other_generation => false,
+        // As on a Raft stream, members that know each other stay together even if their generations differ.
         _ if found.has_member(*id, address) => true,
-        _ if local_node.is_alone() => false,
+        _ if is_other_generation || local_node.is_alone() => false,
+        _ if found.generation > Some(Generation::FIRST) => true,
         // A reinstalled machine may run a node of its own, even with the id and the address of the member that it had.
-        (ours, theirs, [only]) => ours == theirs && !found.is_empty && only.id != *id,
+        (ours, theirs, [only]) => ours == theirs && found.has_data && only.id != *id,
         // Nothing tells two such clusters apart, since all the members that this node knows may have been replaced.
         (None, None, _) => true,
         _ => has_moved(),

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::unbounded;
 use dq_client::{Cluster, Config, ErrorKind, MemStore, Member, NodeStatus};
+use dq_raft::log::generation::Generation;
 use dq_raft::log::identity::ClusterId;
 
 use super::plan::{self, Found, NodeView, Responder, Verdict};
@@ -148,11 +149,12 @@ impl NodeView {
 pub(super) fn find(cluster: &Cluster<'_>) -> dq_client::Result<Found> {
     let members = cluster.members()?;
     let leader = cluster.leader()?;
-    let status = cluster.status_at(&leader.address)?;
+    let status = cluster.status_at(&leader.address)?.unwrap_or_default();
     Ok(Found {
         members,
         cluster: cluster.identity_at(&leader.address)?.map(ClusterId),
-        is_empty: status.is_some_and(|status| status.database_bytes == 0),
+        generation: status.report.last_term.map(Generation::of),
+        has_data: status.database_bytes > 0,
     })
 }
 

@@ -1,9 +1,11 @@
 //! Cluster discovery, using the decision logic of `dq_server::join`. It runs at startup, and whenever a node meets one
 //! from another cluster.
 //!
-//! In the simulation the admin client adds members, so a node that would ask to be added just waits.
+//! In the simulation the admin client adds members, so a node that would ask to be added just waits. Only a node that
+//! an operator starts by hand on an existing log asks by itself.
 
 use dq_client::Member;
+use dq_raft::log::generation::Generation;
 use dq_raft::log::{lost, succession};
 use dq_server::internals::offline;
 use dq_server::internals::plan::{
@@ -12,6 +14,7 @@ use dq_server::internals::plan::{
 };
 
 use super::operator_errors::FOREVER;
+use super::split_brain::OWN;
 use super::*;
 
 /// Time between two rounds of probes.
@@ -33,6 +36,8 @@ enum Decision {
     Refuse(String),
     /// It removes this member, whose address it has.
     Replace(u64),
+    /// It asks the leader on this machine to add it, or to record its new address.
+    Ask(usize, Step),
     /// It makes itself a member of a cluster that its log does not belong to.
     Intrude,
 }
@@ -73,6 +78,10 @@ impl World {
                 self.put_back(node, process, flow);
             }
             Decision::Wait => self.defer(ROUND, node, Deferred::Discovery),
+            Decision::Ask(leader, step) => {
+                self.ask_leader(node, leader, step == Step::Move);
+                self.defer(ROUND, node, Deferred::Discovery);
+            }
             Decision::Intrude => self.fail_at(node, "brings its log into another cluster"),
             Decision::Refuse(why) => self.rejected(node, &why),
             Decision::Replace(former) => {
@@ -94,6 +103,23 @@ impl World {
                 self.defer(ROUND, node, Deferred::Discovery);
             }
         }
+    }
+
+    /// Asks the leader to add a node, or to record its new address. The next round of probes shows the result.
+    fn ask_leader(&mut self, node: usize, leader: usize, has_moved: bool) {
+        let Identity { id, address } = self.nodes[node].local_node.clone();
+        let leader = self.nodes[leader].local_node.address.clone();
+        self.spawn(OWN, ROUND, move |client| async move {
+            let address = address.as_bytes();
+            let request = if has_moved {
+                Request::Move { id, address }
+            } else {
+                Request::Add { id, address }
+            };
+            if client.connect(&leader).await {
+                let _ = client.call(&request).await;
+            }
+        });
     }
 
     /// Returns whether the network drops or delays a probe that `node` sends now. `salt` distinguishes probes. This
@@ -245,7 +271,8 @@ impl World {
             let found = Found {
                 members: view.members,
                 cluster: view.cluster,
-                is_empty: leader.known_cluster().is_empty,
+                generation: view.last_term.map(Generation::of),
+                has_data: !leader.known_cluster().is_empty,
             };
             leader.is_serving().then_some((there, found))
         })
@@ -262,6 +289,7 @@ impl World {
             address: self.nodes[node].local_node.address.clone(),
             members: membership.members,
             cluster: membership.cluster,
+            generation: membership.generation,
             rejoin: false,
             is_catching_up: membership.is_catching_up,
         };
@@ -357,13 +385,14 @@ impl World {
                 rejoin: is_manual,
                 ..local_node.clone()
             };
-            let is_intruder = is_manual
-                && !local_node.members.servers.is_empty()
-                && self.nodes[leader].cluster != self.nodes[node].cluster;
+            let asks_by_itself = is_manual && !local_node.members.servers.is_empty();
+            let is_intruder =
+                asks_by_itself && self.nodes[leader].cluster != self.nodes[node].cluster;
             return match next_step(local_node, &found, has_waited, |address| {
                 self.responder_at(node, address)
             }) {
                 Step::Add | Step::Move | Step::Replace { .. } if is_intruder => Decision::Intrude,
+                step @ (Step::Add | Step::Move) if asks_by_itself => Decision::Ask(leader, step),
                 Step::Done => Decision::Member(found.cluster),
                 Step::Refuse(why) => Decision::Refuse(why),
                 Step::Replace { former } => Decision::Replace(former),

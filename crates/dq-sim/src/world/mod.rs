@@ -187,6 +187,8 @@ pub(crate) struct Slot {
     is_host_up: bool,
     /// It runs cluster discovery at startup.
     searches: bool,
+    /// Its next start bootstraps a cluster in the first generation, as C dqlite and earlier releases do.
+    bootstraps_at_once: bool,
     /// An older copy of its directory.
     copy: Option<SimDisk>,
     /// Index of its cluster's checks in [`World::checks`].

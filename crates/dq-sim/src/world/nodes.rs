@@ -48,6 +48,8 @@ impl World {
                 (addresses[..asked].to_vec(), self.plan.peers || is_first)
             }
         };
+        let bootstraps_at_once =
+            std::mem::take(&mut slot.bootstraps_at_once) || self.plan.c_library && is_first;
         let command = StartArgs {
             local_node: &slot.local_node,
             plan: &self.plan,
@@ -55,6 +57,7 @@ impl World {
             fresh: ClusterId([self.seed, slot.local_node.id << 32 | slot.incarnation]),
             asks: (slot.searches && !self.plan.c_library).then_some(asks),
             may_begin,
+            bootstraps_at_once,
             seed: self.seed,
             now: self.now,
         };

@@ -1,7 +1,8 @@
 //! Forced recovery: gives a directory new members and a new cluster id.
 //!
-//! Every run assigns a newer id, even with the same members. Its entry has an index and a term that the other members
-//! may have used for a different entry, so they must never take this directory for one of their own cluster.
+//! Every run assigns a newer id and a later [generation](crate::log::generation), even with the same members. The other
+//! members may have used the index of its entry for a different one, so they must never take this directory for one of
+//! their own cluster.
 //!
 //! The directory's members and owner are [recorded](Record) first. Until the log grows, another run adds to that
 //! record. The directory cannot tell whether copies of it have run in the meantime, so both the old members and those
@@ -15,6 +16,7 @@ use super::record::{Members, Record};
 use super::{ENDED_FILE, LEFT_OUT_FILE, RENEW_FILE, left_out, read};
 use crate::disk::{self, Disk, DiskError};
 use crate::log::data_dir::DataDir;
+use crate::log::generation;
 use crate::log::identity::{self, ClusterId};
 use crate::log::recover::{RecoverError, RecoverOptions, analyze};
 use crate::types::Recovered;
@@ -74,8 +76,9 @@ pub fn doubtful_survivor<'a, D: Disk>(
     Ok(survivor.filter(|survivor| origin.may_return().any(|old| is_passed_over(old, survivor))))
 }
 
-/// Replaces the cluster's membership as [`DataDir::force_configuration`] does, and assigns a new cluster id, which
-/// tells the members left out that they have been superseded. `random` distinguishes this recovery from any other.
+/// Replaces the cluster's membership as [`DataDir::force_configuration`] does, in a later generation and with a new
+/// cluster id, which tells the members left out that they have been superseded. `random` distinguishes this recovery
+/// from any other.
 ///
 /// Returns the index and term of the new entry.
 ///
@@ -192,6 +195,7 @@ fn recover<D: Disk>(
     let recovered = analyze(disk, options)?.recovered;
     let mut origin = origin(disk, &recovered)?;
     let current = identity::configuration(&recovered).unwrap_or_default();
+    let term = generation::skip_ahead(recovered.term, random);
     drop(recovered);
     // A fork that is alone and stays where it is has not asked the original cluster again, and remains a fork.
     let is_kept = |new| origin.members.has(new);
@@ -199,11 +203,10 @@ fn recover<D: Disk>(
     origin.is_fork = is_fork || origin.was_fork && stays;
 
     let mut out = left_out(disk)?;
-    let new = Members::of(members);
-    let gone = current.servers.iter().filter(|old| !new.has(old));
-    out.extend(gone.map(|old| old.id));
-    disk::replace(disk, LEFT_OUT_FILE, origin.encode(&out, members).as_bytes())?;
-    let entry = dir.force_configuration(members, options)?;
+    out.extend(current.servers.iter().map(|old| old.id));
+    out.retain(|id| members.server(*id).is_none());
+    disk::replace(disk, LEFT_OUT_FILE, origin.encode(&out).as_bytes())?;
+    let entry = dir.force_configuration_in_term(members, term, options)?;
     let cluster = ClusterId::after_recovery(ClusterId::read(disk)?, random);
     let survivor = survivor(&origin, members).filter(|_| !origin.is_fork);
     let cluster = survivor.map_or(cluster, |survivor| cluster.with_survivor(survivor));

@@ -4,7 +4,6 @@
 //!
 //! ```text
 //! 2                        a member that was left out
-//! reused 3                 the same, if a new member has its id: earlier releases would refuse that one too
 //! entry 57                 the index of the forced configuration
 //! owner 3                  the former content of `dq-node`
 //! fork                     the result is a separate cluster, not a successor
@@ -91,13 +90,9 @@ impl Record {
         (record.entry > 0).then_some(record)
     }
 
-    /// Returns the content of the file, after a recovery with these new `members`.
-    pub(super) fn encode(&self, left_out: &BTreeSet<u64>, members: &Configuration) -> String {
-        let line = |id: &u64| match members.server(*id) {
-            Some(_) => format!("reused {id}\n"),
-            None => format!("{id}\n"),
-        };
-        let mut lines: Vec<String> = left_out.iter().map(line).collect();
+    /// Returns the content of the file.
+    pub(super) fn encode(&self, left_out: &BTreeSet<u64>) -> String {
+        let mut lines: Vec<String> = left_out.iter().map(|id| format!("{id}\n")).collect();
         lines.push(format!("entry {}\n", self.entry));
         lines.extend(self.owner.map(|id| format!("owner {id}\n")));
         lines.extend(self.is_fork.then(|| "fork\n".to_owned()));
@@ -144,7 +139,6 @@ impl Record {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testutil::configuration;
 
     #[test]
     fn record_round_trips_and_adds_no_ids() {
@@ -164,7 +158,7 @@ mod tests {
             ..Record::default()
         };
         for record in [full, minimal] {
-            let text = record.encode(&BTreeSet::from([2, 3]), &configuration(&[(3, Role::Voter)]));
+            let text = record.encode(&BTreeSet::from([2]));
             let ids: Vec<u64> = text.lines().filter_map(|id| id.parse().ok()).collect();
             assert_eq!(ids, [2], "an earlier release takes every number for an id");
             assert_eq!(Record::decode(&text), Some(record));

@@ -1,5 +1,6 @@
 //! Tests of the join plan.
 
+use dq_raft::log::generation::TERMS;
 use dq_wire::{Role, Server};
 
 use super::*;
@@ -24,6 +25,7 @@ fn local_node(id: u64, address: &str, members: &[(u64, &str)]) -> LocalNode {
             servers: servers.collect(),
         },
         cluster: None,
+        generation: Generation::FIRST,
         rejoin: false,
         is_catching_up: false,
     }
@@ -38,7 +40,8 @@ fn found(members: &[(u64, &str)]) -> Found {
     Found {
         members: members.collect(),
         cluster: None,
-        is_empty: false,
+        generation: None,
+        has_data: true,
     }
 }
 
@@ -388,7 +391,7 @@ fn member_waits_beside_a_reinstalled_machine() {
         (member.cluster, member.rejoin) = (ours, true);
         for id in [1, 3] {
             let mut empty = found(&[(id, C)]);
-            empty.is_empty = true;
+            empty.has_data = false;
             let mut used = found(&[(id, C)]);
             used.cluster = Some(ClusterId([2, 2]));
             for other in [empty, used] {
@@ -396,7 +399,6 @@ fn member_waits_beside_a_reinstalled_machine() {
                 assert!(matches!(&next, Step::Wait(why) if why.contains("different cluster")));
             }
         }
-        // A C dqlite node does not say whether it is empty.
         let next = step(&member, &found(&[(1, C)]), &[C]);
         assert!(matches!(&next, Step::Wait(why) if why.contains("different cluster")));
         assert_eq!(step(&member, &found(&[(1, A)]), &[]), Step::Done);
@@ -436,9 +438,45 @@ fn one_identity_requires_the_member_that_the_log_knows() {
 #[test]
 fn lost_node_without_identity_stops_although_its_id_is_reused() {
     let recovered = Some(ClusterId::after_recovery(None, 5));
-    let views = [view_at(C, &[(3, C), (2, "10.0.0.4:9000")], recovered, 3)];
-    let lost = local_node(2, B, &[(1, A), (2, B), (3, C)]);
-    assert!(left_behind(&lost, END, &views).is_some());
+    let mut node = local_node(2, B, &[(1, A), (2, B), (3, C)]);
+    for address in [B, "10.0.0.4:9000"] {
+        let views = [NodeView {
+            last_term: Some(7 * TERMS + 2),
+            ..view_at(C, &[(3, C), (2, address)], recovered, 3)
+        }];
+        node.generation = Generation::FIRST;
+        assert!(left_behind(&node, END, &views).is_some());
+        node.generation = Generation::of(7 * TERMS);
+        assert_eq!(left_behind(&node, END, &views), None, "it is that member");
+    }
+}
+
+#[test]
+fn generations_decide_without_two_identities() {
+    const D: &str = "10.0.0.4:9000";
+    let id = Some(ClusterId([1, 1]));
+    for (ours, theirs) in [(id, None), (None, id), (None, None)] {
+        let step = |address, members: &[(u64, &str)], term| {
+            let mut node = local_node(2, address, &[(1, A), (2, B), (3, C)]);
+            (node.cluster, node.rejoin) = (ours, true);
+            node.generation = Generation::of(7 * TERMS);
+            let mut cluster = found(members);
+            (cluster.cluster, cluster.generation) = (theirs, Some(Generation::of(term)));
+            step(&node, &cluster, &[C])
+        };
+        let (listed, removed) = ([(2, B), (3, C)], [(1, A), (3, C)]);
+        let has_moved_before = [(2, "10.0.0.5:9000"), (3, C)];
+        assert_eq!(step(D, &listed, 7 * TERMS), Step::Move);
+        assert_eq!(step(D, &has_moved_before, 7 * TERMS), Step::Move);
+        assert_eq!(step(B, &removed, 7 * TERMS), Step::Add);
+        for term in [5, 8 * TERMS] {
+            for next in [step(D, &listed, term), step(B, &removed, term)] {
+                assert!(matches!(&next, Step::Wait(why) if why.contains("different cluster")));
+            }
+            // A node must not take on the identity of a cluster whose log it does not have.
+            assert_eq!(step(B, &listed, term) == Step::Done, theirs.is_none());
+        }
+    }
 }
 
 #[test]
@@ -462,6 +500,13 @@ fn recovery_objects_to_every_working_cluster() {
         view_at(D, &[(4, B), (5, D)], attempt, 4),
     ];
     let wanted = local_node(3, C, &[(3, C), (4, B)]).members;
+    assert_eq!(objections_to_recovery(attempt, &wanted, &views).len(), 2);
+
+    let attempt = Some(ClusterId::after_recovery(None, 5));
+    let views = views.map(|view| NodeView {
+        cluster: attempt.filter(|_| view.cluster != former),
+        ..view
+    });
     assert_eq!(objections_to_recovery(attempt, &wanted, &views).len(), 2);
 }
 

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 
 use dq_raft::PeerId;
+use dq_raft::log::generation::Generation;
 use dq_raft::log::identity::ClusterId;
 use dq_vfs::Version;
 use dq_wire::Configuration;
@@ -23,6 +24,8 @@ pub struct Membership {
     pub members: Configuration,
     /// The identity of the cluster, if it has one.
     pub cluster: Option<ClusterId>,
+    /// The generation of the current term.
+    pub generation: Generation,
     /// No database has been written.
     pub is_empty: bool,
     /// The log is incomplete, so the member list may be long out of date.
@@ -76,6 +79,8 @@ pub(crate) struct Identity {
     left_out: BTreeSet<u64>,
     /// Nodes whose rejection has been logged.
     refused: BTreeSet<u64>,
+    /// Generations whose rejection has been logged.
+    refused_generations: BTreeSet<Generation>,
 }
 
 impl Identity {
@@ -149,6 +154,7 @@ impl Replica {
         Membership {
             members: self.raft.driver.configuration().clone(),
             cluster: self.cluster_id(),
+            generation: Generation::of(self.raft.driver.term()),
             is_empty: self.is_blank(),
             is_catching_up: self.raft.driver.has_lost_log(),
             log_end: self.raft.driver.log_end(),
@@ -188,7 +194,9 @@ impl Replica {
             return Err(BootstrapError::AlreadyMember { id, address });
         }
         self.raft.members.expected = self.settings.first_members;
-        self.raft.driver.bootstrap(now, &self.settings.address);
+        let fresh = self.raft.members.cluster.fresh;
+        let term = fresh.map_or(1, ClusterId::first_term);
+        (self.raft.driver).bootstrap_in_term(now, &self.settings.address, term);
         self.drive();
         self.serve_runnable();
         Ok(())
@@ -265,27 +273,45 @@ impl Replica {
         false
     }
 
-    /// Returns whether this node considers the vote request of a `candidate` that says it has no identity.
+    /// Returns whether a message in this `term` may come from this node's cluster. `theirs` is the identity that the
+    /// sender announced.
     ///
-    /// Raft votes for unknown candidates, since its own configuration may be out of date. But this one may be left over
-    /// from a cluster that had the same addresses, and would overwrite the log if it won. An unknown leader is still
-    /// followed, so that a lagging node can catch up.
-    pub(crate) fn may_vote_without_identity(&mut self, candidate: &PeerId) -> bool {
-        let PeerId { id, address } = candidate;
-        let member = self.raft.driver.configuration().server(*id);
-        let cluster = &mut self.raft.members.cluster;
-        if cluster.known.is_none() || member.is_some_and(|member| member.address == *address) {
+    /// A term of another generation is taken as proof of another cluster, unless the sender is known to be a member. C
+    /// dqlite adopts the term of any stray message, and the cluster then has to follow it in order to stay together.
+    pub(crate) fn admits_term(
+        &mut self,
+        from: &PeerId,
+        theirs: Option<ClusterId>,
+        term: u64,
+    ) -> bool {
+        let (driver, cluster) = (&self.raft.driver, &mut self.raft.members.cluster);
+        let generation = Generation::of(term);
+        // A node without a log is in term 0 and belongs to no generation. The C library follows any term.
+        let is_exempt = term == 0 || driver.last_index() == 0 || cluster.fresh.is_none();
+        if is_exempt || generation == Generation::of(driver.term()) {
             return true;
         }
-        let level = cluster.refusal_level(*id);
-        log::log!(
-            level,
-            "node {}: no vote for node {id} at {address}, which is not a known member and has no cluster identity: if it \
-             is from another cluster, stop it. If it was added while this node was down, copy this node's dq-cluster file \
-             into its directory and restart it",
-            self.settings.id
-        );
-        false
+        let PeerId { id, address } = from;
+        let member = driver.configuration().server(*id);
+        let is_member = match theirs {
+            Some(_) => theirs == cluster.known,
+            None => member.is_some_and(|member| member.address == *address),
+        };
+        if !is_member {
+            let logged = &mut cluster.refused_generations;
+            let is_new = logged.len() < REMEMBERED_MAX && logged.insert(generation);
+            log::log!(
+                if is_new {
+                    log::Level::Warn
+                } else {
+                    log::Level::Debug
+                },
+                "node {}: refused node {id} at {address}: its term {term} shows that it belongs to another cluster, or that \
+                 only one of the two has been recovered. Stop the node that is left over, and start it in an empty directory",
+                self.settings.id
+            );
+        }
+        is_member
     }
 
     /// Adopts the identity of the leader that sends this node its first entries. Cluster discovery would learn it too,

@@ -6,6 +6,7 @@
 
 use std::{fmt, io};
 
+use dq_raft::log::identity::ClusterId;
 use dq_raft::{Message, PeerId, ReceiveError, SnapshotError, SnapshotMeta};
 use dq_wire::raft_rpc::Greeting;
 
@@ -125,7 +126,7 @@ impl Replica {
                     Stage::Peer {
                         id: from,
                         address,
-                        lacks_identity,
+                        cluster,
                         receiving,
                     },
                 paused,
@@ -154,28 +155,33 @@ impl Replica {
                 self.out.push_back(Output::SnapshotData(id, bytes));
                 continue;
             }
-            match codec::take(buffer).map_err(StreamError::Malformed)? {
-                None => return Ok(()),
-                Some(Received::Message(message)) => {
-                    let from = PeerId {
-                        id: *from,
-                        address: address.clone(),
-                    };
-                    let is_vote_request = matches!(message, Message::RequestVote(_));
-                    if is_vote_request && *lacks_identity && !self.may_vote_without_identity(&from)
-                    {
-                        continue;
-                    }
+            let Some(received) = codec::take(buffer).map_err(StreamError::Malformed)? else {
+                return Ok(());
+            };
+            let from = PeerId {
+                id: *from,
+                address: address.clone(),
+            };
+            let term = match &received {
+                Received::Message(message) => message.term(),
+                Received::Snapshot { term, .. } => *term,
+            };
+            if !self.admits_term(&from, *cluster, term) {
+                self.close_connection(conn);
+                return Ok(());
+            }
+            match received {
+                Received::Message(message) => {
                     self.raft
                         .driver
                         .receive(self.now, &from, message)
                         .map_err(StreamError::Rejected)?;
                 }
-                Some(Received::Snapshot {
+                Received::Snapshot {
                     term,
                     meta,
                     data_size,
-                }) => {
+                } => {
                     *receiving = Some(Receiving {
                         term,
                         index: meta.index,
@@ -322,7 +328,9 @@ impl Replica {
         conn.stage = Stage::Peer {
             id: peer,
             address,
-            lacks_identity: greeting.is_some_and(|greeting| greeting.cluster.is_none()),
+            cluster: greeting
+                .and_then(|greeting| greeting.cluster)
+                .map(ClusterId),
             receiving: None,
         };
     }

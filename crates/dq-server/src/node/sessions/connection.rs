@@ -13,6 +13,7 @@ use std::fmt;
 use std::net::SocketAddr;
 
 use bytes::{Buf, Bytes, BytesMut};
+use dq_raft::log::identity::ClusterId;
 use dq_vfs::{InterruptHandle, TxnState};
 use dq_wire::header::{BODY_SIZE_HARD_MAX, Header, PROTOCOL_LEGACY, PROTOCOL_V1};
 
@@ -131,8 +132,8 @@ pub enum Stage {
         id: u64,
         /// The address that the node announced.
         address: String,
-        /// The node announced that it has no cluster identity. C dqlite and earlier releases do not say.
-        lacks_identity: bool,
+        /// The cluster identity that the node announced, if any.
+        cluster: Option<ClusterId>,
         /// The snapshot being received, if any.
         receiving: Option<Receiving>,
     },

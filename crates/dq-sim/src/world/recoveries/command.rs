@@ -1,8 +1,10 @@
 //! The `recover` command as an operator uses it, and the history of each directory that it has run on.
 
-use dq_raft::DataDir;
+use dq_raft::disk::{self, Disk};
 use dq_raft::log::recover::analyze;
 use dq_raft::log::{identity, succession};
+use dq_raft::sim_disk::SimDisk;
+use dq_raft::{DataDir, RecoverOptions, Recovered};
 use dq_server::internals::RecoveryPlan;
 use dq_wire::{Configuration, Role, Server};
 
@@ -54,13 +56,30 @@ impl Scenario<'_> {
             .filter_map(|machine| operator.world.probe_response(machine))
             .collect();
         let plan = RecoveryPlan::new(disk, &log, members, &views).map_err(text)?;
+        // `--force` overrides all objections, so each working cluster that it would stop must have one.
+        let is_wanted = |address: &str| members.servers.iter().any(|s| s.address == address);
+        let is_at_risk = |cluster: &&usize| {
+            operator.leader(**cluster).is_some_and(|leader| {
+                let theirs = operator.members_at(leader).servers;
+                affected.contains(operator.address(leader))
+                    && theirs.iter().any(|s| is_wanted(&s.address))
+            })
+        };
+        let clusters = self.recoveries.keys().chain(&[0]);
+        if clusters.filter(is_at_risk).count() > plan.objections.len() {
+            return Err(format!("recover overlooks a working cluster: {plan:?}"));
+        }
         let (id, cluster) = (directory.id, directory.cluster);
         let line = || format!("recover on node {id} of cluster {cluster}: {plan:?}");
         operator.world.trace(line);
         if plan.objections.is_empty() {
             let dir = DataDir::with_disk(disk.clone()).map_err(text)?;
             let random = operator.world.rng.word();
-            let (entry, _) = plan.apply(&dir, random, &options).map_err(text)?;
+            let (entry, _) = if self.is_earlier_release {
+                recover_as_earlier_release(&dir, &log, members, random, &options)?
+            } else {
+                plan.apply(&dir, random, &options).map_err(text)?
+            };
             directory.cluster = operator.new_cluster();
             let recovery = Recovery { entry, replaced };
             self.recoveries.insert(directory.cluster, recovery);
@@ -74,13 +93,18 @@ impl Scenario<'_> {
         let mut replaced = self.replaced(directory)?;
         let all = replaced.iter().flat_map(|(_, members)| &members.servers);
         let (own, former): (Vec<_>, Vec<_>) = all.cloned().partition(|s| s.id == directory.id);
-        if let Some((_, current)) = replaced.pop().filter(|_| self.operator.chance(150)) {
+        // After a recovery by an earlier release, a lost node would pass for a member with its id.
+        let reuses_ids = !self.is_earlier_release;
+        if let Some((_, current)) = replaced
+            .pop()
+            .filter(|_| reuses_ids && self.operator.chance(150))
+        {
             return Ok(current);
         }
         let mut servers = vec![self.choose_address(directory.id, &own)];
         for _ in 0..*self.operator.world.rng.pick(&[0, 0, 1, 2, 2]) {
             let id = match self.operator.pick(&former) {
-                Some(member) if self.operator.chance(400) => member.id,
+                Some(member) if reuses_ids && self.operator.chance(400) => member.id,
                 _ => self.operator.new_id(),
             };
             let member = self.choose_address(id, &former);
@@ -123,6 +147,32 @@ impl Scenario<'_> {
             Some(home) if self.operator.chance(700) => home,
             _ => self.choose_machine(),
         }
+    }
+}
+
+/// Recovers a directory of a cluster without an identity as format 3 did: within the current term, and with no survivor.
+fn recover_as_earlier_release(
+    dir: &DataDir<SimDisk>,
+    log: &Recovered,
+    members: &Configuration,
+    random: u64,
+    options: &RecoverOptions,
+) -> Outcome<(u64, u64)> {
+    let former = identity::configuration(log).unwrap_or_default().servers;
+    let left_out = former.iter().filter(|old| members.server(old.id).is_none());
+    let lines: String = left_out.map(|old| old.id.to_string() + "\n").collect();
+    disk::replace(dir.disk(), "dq-left-out", lines.as_bytes()).map_err(text)?;
+    let entry = dir.force_configuration(members, options).map_err(text)?;
+    let cluster = identity::ClusterId::after_recovery(None, random);
+    cluster.write(dir.disk()).map_err(text)?;
+    Ok(entry)
+}
+
+/// Deletes the identity from a directory, if it has one.
+pub(super) fn remove_identity(directory: &Directory) -> Outcome {
+    match directory.disk.remove(identity::CLUSTER_FILE) {
+        Err(error) if !error.is_not_found() => Err(text(error)),
+        _ => Ok(()),
     }
 }
 

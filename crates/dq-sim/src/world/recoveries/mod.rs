@@ -10,13 +10,14 @@
 
 mod command;
 mod operator;
+mod partial_identity;
 
-use dq_raft::disk::Disk;
-use dq_raft::log::identity::CLUSTER_FILE;
 use dq_wire::{Configuration, Server};
 
 use super::*;
-use command::{Recovery, Replaced, check_survivor, knowing, may_have_lost_nodes, text, voter};
+use command::{
+    Recovery, Replaced, check_survivor, knowing, may_have_lost_nodes, remove_identity, voter,
+};
 use operator::{Change, Directory, Operator, Outcome, knows};
 
 struct Scenario<'a> {
@@ -31,11 +32,17 @@ struct Scenario<'a> {
     saved: Option<Directory>,
     /// The first cluster had an identity, which those of C dqlite lack.
     has_lineage: bool,
+    /// The cluster never leaves the first generation, because an earlier release recovers it.
+    is_earlier_release: bool,
+    /// The directories of lost machines that were switched off, with those machines.
+    unplugged: Vec<(usize, Directory)>,
 }
 
 impl World {
     /// Runs the whole scenario, instead of the usual phases.
     pub(super) fn run_recoveries(&mut self) {
+        self.nodes[0].bootstraps_at_once = self.seed % 5 < 2;
+        let is_earlier_release = self.seed.is_multiple_of(5);
         let outcome = Operator::take_over(self).and_then(|operator| {
             let scenario = Scenario {
                 operator,
@@ -44,6 +51,8 @@ impl World {
                 unstarted: None,
                 saved: None,
                 has_lineage: true,
+                is_earlier_release,
+                unplugged: Vec::new(),
             };
             scenario.run()
         });
@@ -69,11 +78,12 @@ impl World {
 
 impl Scenario<'_> {
     fn run(mut self) -> Outcome {
-        if self.operator.chance(200) {
+        if self.is_earlier_release || self.operator.chance(250) {
             self.drop_identity()?;
         }
-        for left in (0..self.operator.world.rng.between(1, 3)).rev() {
-            if self.operator.chance(400) {
+        let most = if self.is_earlier_release { 1 } else { 3 };
+        for left in (0..self.operator.world.rng.between(1, most)).rev() {
+            if !self.is_earlier_release && self.operator.chance(400) {
                 self.make_test_cluster()?;
             }
             let directory = self.lose_majority()?;
@@ -90,10 +100,12 @@ impl Scenario<'_> {
         self.operator.settle(self.operator.production)?;
         if self.operator.running(self.operator.production).len() > 2 {
             self.reboot_lost_nodes()?;
-            if self.operator.chance(200) {
-                return self.reinstall_majority();
+            self.plug_in_lost_machines()?;
+            match self.operator.world.rng.below(5) {
+                0 => self.reinstall_majority(),
+                1 | 2 => self.reinstall_machine(),
+                _ => self.operate_with_partial_identity(),
             }
-            self.reinstall_machine()
         } else {
             self.restart_with_old_join()
         }
@@ -103,7 +115,7 @@ impl Scenario<'_> {
     fn drop_identity(&mut self) -> Outcome {
         self.has_lineage = false;
         for (machine, directory) in self.stop_all() {
-            directory.disk.remove(CLUSTER_FILE).map_err(text)?;
+            remove_identity(&directory)?;
             self.operator.start(machine, directory, None);
         }
         self.operator.settle(self.operator.production).map(drop)
@@ -115,7 +127,13 @@ impl Scenario<'_> {
         machines.map(|m| (m, self.operator.stop(m))).collect()
     }
 
-    /// Starts an empty node that bootstraps a cluster of its own, as happens when a machine is reinstalled.
+    /// Starts an empty node that bootstraps a cluster of its own, as happens when a machine is reinstalled. It may run
+    /// C dqlite or an earlier release.
+    fn start_any_empty_node(&mut self, machine: usize, id: u64) -> Outcome {
+        self.operator.world.nodes[machine].bootstraps_at_once = self.operator.chance(500);
+        self.start_empty_node(machine, id)
+    }
+
     fn start_empty_node(&mut self, machine: usize, id: u64) -> Outcome {
         let (disk, cluster) = (SimDisk::new(), self.operator.new_cluster());
         self.operator
@@ -132,7 +150,7 @@ impl Scenario<'_> {
         let mut stopped = self.stop_all();
         let id = self.operator.world.rng.pick(&stopped).1.id;
         let (machine, _) = stopped.remove(0);
-        self.start_empty_node(machine, id)?;
+        self.start_any_empty_node(machine, id)?;
         for (machine, directory) in stopped {
             self.operator.start(machine, directory, None);
             self.operator.pause(2 * SECOND)?;
@@ -188,6 +206,47 @@ impl Scenario<'_> {
         self.operator.settle(production).map(drop)
     }
 
+    /// Starts the lost nodes that were switched off, one at a time and at any address. A member that has taken over such
+    /// a node's id is down meanwhile.
+    fn plug_in_lost_machines(&mut self) -> Outcome {
+        let production = self.operator.production;
+        for (home, lost) in std::mem::take(&mut self.unplugged) {
+            let mut running = self.operator.running(production).into_iter();
+            let heir = running.find(|m| self.operator.world.nodes[*m].local_node.id == lost.id);
+            let heir = heir.map(|machine| (machine, self.operator.stop(machine)));
+            self.operator.settle(production)?;
+            let is_at_home = !self.operator.world.nodes[home].runs() && self.operator.chance(600);
+            let machine = if is_at_home {
+                home
+            } else {
+                self.choose_machine()
+            };
+            let must_exit = machine == home && self.is_known_to_be_lost(&lost)?;
+            self.operator.start(machine, lost, None);
+            self.operator.pause(4 * SECOND)?;
+            if must_exit {
+                let has_exited = |operator: &Operator<'_>| !operator.responds(machine);
+                self.operator.expect("the lost node exits", has_exited)?;
+            }
+            self.operator.stop(machine);
+            if let Some((machine, directory)) = heir {
+                self.operator.start(machine, directory, None);
+            }
+            self.operator.settle(production)?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether another of a lost node's members runs in the real cluster, at the same address.
+    fn is_known_to_be_lost(&self, lost: &Directory) -> Outcome<bool> {
+        let members = self.replaced(lost)?.pop().unwrap_or_default().1;
+        let running = self.operator.running(self.operator.production);
+        Ok(running.into_iter().any(|machine| {
+            let Identity { id, address } = &self.operator.world.nodes[machine].local_node;
+            knows(&members, &voter(*id, address))
+        }))
+    }
+
     /// Stops a random node of the real cluster.
     fn stop_any(&mut self) -> (usize, Directory) {
         let running = self.operator.running(self.operator.production);
@@ -200,7 +259,8 @@ impl Scenario<'_> {
         let production = self.operator.production;
         let mut directory = self.unstarted.take().unwrap_or_else(|| self.stop_any().1);
         self.saved = Some(directory.copy());
-        if self.operator.running(production).len() > 1 && self.operator.chance(200) {
+        let can_test = !self.is_earlier_release && self.operator.running(production).len() > 1;
+        if can_test && self.operator.chance(200) {
             // The directory was about to be used for a test.
             self.operator.settle(production)?;
             let members = self.choose_members(&directory)?;
@@ -211,12 +271,12 @@ impl Scenario<'_> {
             if self.operator.chance(700) {
                 self.operator.suspend(machine);
             } else {
-                self.operator.stop(machine);
+                self.unplugged.push((machine, self.operator.stop(machine)));
                 destroyed.push(machine);
             }
         }
         if let Some(machine) = destroyed.pop().filter(|_| self.operator.chance(300)) {
-            self.start_empty_node(machine, 1)?;
+            self.start_any_empty_node(machine, 1)?;
         }
         Ok(directory)
     }
@@ -239,7 +299,7 @@ impl Scenario<'_> {
             if self.has_lineage {
                 check_survivor(&directory, &replaced, &members)?;
             }
-            if self.operator.chance(350) {
+            if !self.is_earlier_release && self.operator.chance(350) {
                 continue;
             }
             self.operator.production = directory.cluster;
@@ -258,9 +318,8 @@ impl Scenario<'_> {
                 self.start_copies(&directory, &members, is_late);
                 return self.operator.settle(directory.cluster).map(|_| true);
             }
-            // Without identities, nothing tells a lost node that is listed from a copy of the recovered directory.
             if let Some((machine, own)) = own
-                && (all_idle || self.has_lineage && self.operator.chance(300))
+                && (all_idle || self.operator.chance(300))
             {
                 self.superseded = knowing(&replaced, &[own]);
                 self.operator.start(machine, directory, None);
@@ -369,16 +428,7 @@ impl Scenario<'_> {
         let Some(id) = ids.find(|id| members.server(*id).is_none()) else {
             return Ok(());
         };
-        // The manual forbids reusing both an id and its address, and no cluster has had this machine.
-        let unused = self.operator.idle().into_iter().rev();
-        let mut unused =
-            unused.filter(|machine| self.operator.world.nodes[*machine].incarnation == 0);
-        let machine = unused.next().ok_or("all machines have been used")?;
-        let (stopped, directory) = self.stop_any();
-        self.operator.add(cluster, id, machine)?;
-        self.operator.change(cluster, Change::Transfer(id))?;
-        self.operator.start(stopped, directory, None);
-        self.operator.settle(cluster).map(drop)
+        self.add_leader_unnoticed(id)
     }
 
     /// Recovers a copy of a directory while the real cluster is working, uses the result, and discards it.
@@ -427,6 +477,9 @@ impl Scenario<'_> {
         let encounter = 4 * SECOND + 3 * self.operator.world.plan.election_ms * MS;
         self.start_copies(&directory, &members, false);
         self.operator.pause(encounter)?;
+        // The operator tries a correction on a copy, while both clusters are working.
+        let correction = self.choose_members(&directory)?;
+        self.recover(&mut directory.copy(), &correction)?;
         if let (&[machine], 1) = (&self.operator.running(cluster)[..], members.servers.len()) {
             let destination = self.choose_home(id, origin);
             if self.operator.chance(300) {

@@ -96,6 +96,13 @@ impl<'a> Operator<'a> {
         (0..MACHINES).filter(is_idle).collect()
     }
 
+    /// Returns a machine that no node has run on.
+    pub(super) fn unused_machine(&self) -> Outcome<usize> {
+        let is_unused = |machine: &usize| self.world.nodes[*machine].incarnation == 0;
+        let machine = self.idle().into_iter().rfind(is_unused);
+        machine.ok_or_else(|| "all machines have been used".to_owned())
+    }
+
     /// Returns the machines with a process.
     pub(super) fn busy(&self) -> Vec<usize> {
         let is_busy = |machine: &usize| self.world.nodes[*machine].runs();

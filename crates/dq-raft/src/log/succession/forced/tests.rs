@@ -1,6 +1,7 @@
 use dq_wire::Role;
 
 use super::*;
+use crate::log::generation::Generation;
 use crate::log::succession::{end, set_end};
 use crate::sim_disk::{Fault, Loss, SimDisk};
 use crate::testutil::{address, configuration};
@@ -94,16 +95,22 @@ fn recovery_records_left_out_members_and_new_id() {
     assert_eq!(out, BTreeSet::from([2, 3]));
     assert!(second.succeeds(first));
     let (out, third) = recover(&[1, 3], 3 << 20);
-    assert_eq!(out, BTreeSet::from([2, 3]));
+    assert_eq!(out, BTreeSet::from([2]));
     assert!(third.succeeds(first) && third.succeeds(second));
 }
 
 #[test]
-fn member_that_gets_a_new_address_is_left_out_at_its_old_one() {
-    let (dir, mut members) = (Directory::new(), voters(&[2, 3]));
-    members.servers[0].address.push('0');
-    dir.recover(&members);
-    assert_eq!(left_out(dir.0.disk()), Ok(BTreeSet::from([2])));
+fn every_recovery_starts_a_later_generation() {
+    let dir = Directory::new();
+    let mut previous = Generation::FIRST;
+    for _ in 0..3 {
+        dir.recover(&voters(&[2, 3]));
+        let recovered = dir.recovered();
+        let (_, last_term) = recovered.last_entry();
+        assert_eq!((recovered.term, recovered.vote), (last_term, 0));
+        assert!(Generation::of(last_term) > previous);
+        previous = Generation::of(last_term);
+    }
 }
 
 #[test]

@@ -1,0 +1,53 @@
+//! Generations: ranges of Raft terms that keep the logs of different clusters apart.
+//!
+//! Raft takes two entries with the same index and term for equal, which only holds within one cluster. So a new cluster,
+//! and a recovered one, skips ahead to a random multiple of [`TERMS`]. Unlike the [cluster id](super::identity::ClusterId),
+//! a term reaches every node that has the log, including those that run C dqlite or an earlier release.
+
+use super::format::TERM_END;
+
+/// The number of terms in a generation. At one election per second, they last for 30 years.
+pub const TERMS: u64 = 1_000_000_000;
+
+/// The most generations that one skip advances by.
+const SKIP_MAX: u64 = 9_999;
+
+/// A range of [`TERMS`] consecutive terms.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Generation(u64);
+
+impl Generation {
+    /// The generation of all clusters that C dqlite, the C library or an earlier release has bootstrapped.
+    pub const FIRST: Generation = Generation(0);
+
+    /// Returns the generation that a term belongs to.
+    pub fn of(term: u64) -> Generation {
+        Generation(term / TERMS)
+    }
+}
+
+/// Returns the first term of a later generation than that of `term`, chosen by `random`. If terms are running out,
+/// which takes a forged message, it returns `term` itself.
+pub fn skip_ahead(term: u64, random: u64) -> u64 {
+    if term > TERM_END / 2 {
+        return term;
+    }
+    (term / TERMS + 1 + random % SKIP_MAX) * TERMS + 1
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn skip_reaches_the_start_of_a_later_generation() {
+        for term in [0, 1, TERMS - 1, TERMS, 7 * TERMS + 5, TERM_END / 2] {
+            for random in [0, 1, SKIP_MAX - 1, SKIP_MAX, u64::MAX] {
+                let next = skip_ahead(term, random);
+                assert!(Generation::of(next) > Generation::of(term) && next < TERM_END);
+                assert_eq!(next % TERMS, 1);
+            }
+        }
+        assert_eq!(skip_ahead(TERM_END - 1, 5), TERM_END - 1);
+    }
+}
