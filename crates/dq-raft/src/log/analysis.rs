@@ -6,9 +6,10 @@ use std::fmt;
 use dq_wire::disk::names::{self, FileName, SnapshotName};
 
 use crate::disk::DiskError;
+use crate::log::generation::Generation;
 use crate::log::plan::{FileOp, Segment};
 use crate::log::writer::{LogFiles, WriterOptions};
-use crate::types::Recovered;
+use crate::types::{EntryKind, Recovered};
 
 /// Options for opening a directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -118,6 +119,27 @@ impl Analysis {
     /// Returns the index and term of the last entry, falling back to the snapshot's and then to zeros.
     pub fn last_entry(&self) -> (u64, u64) {
         self.recovered.last_entry()
+    }
+
+    /// Like [`Analysis::last_entry`], but ignores the entries of forced recoveries at the end of the log. They are in a
+    /// later [generation](super::generation), and would make this directory look more up to date than any other.
+    pub fn last_entry_of_a_leader(&self) -> (u64, u64) {
+        let snapshot = self.recovered.snapshot.as_ref();
+        let mut previous = snapshot.map_or((0, 0), |snapshot| (snapshot.index, snapshot.term));
+        let mut last = previous;
+        let entries = self.recovered.entries.iter();
+        for entry in
+            entries.filter(|entry| snapshot.is_none_or(|snapshot| entry.index > snapshot.index))
+        {
+            let is_forced = entry.kind == EntryKind::Change
+                && entry.index > 1
+                && Generation::of(entry.term) > Generation::of(previous.1);
+            previous = (entry.index, entry.term);
+            if !is_forced {
+                last = previous;
+            }
+        }
+        last
     }
 }
 

@@ -102,7 +102,7 @@ fn recovery_records_left_out_members_and_new_id() {
 #[test]
 fn every_recovery_starts_a_later_generation() {
     let dir = Directory::new();
-    let mut previous = Generation::FIRST;
+    let (mut previous, before) = (Generation::FIRST, dir.recovered().last_entry());
     for _ in 0..3 {
         dir.recover(&voters(&[2, 3]));
         let recovered = dir.recovered();
@@ -110,6 +110,8 @@ fn every_recovery_starts_a_later_generation() {
         assert_eq!((recovered.term, recovered.vote), (last_term, 0));
         assert!(Generation::of(last_term) > previous);
         previous = Generation::of(last_term);
+        let analysis = analyze(dir.0.disk(), &RecoverOptions::default()).unwrap();
+        assert_eq!(analysis.last_entry_of_a_leader(), before);
     }
 }
 
