@@ -630,17 +630,19 @@ fn working_clusters(
     let others = views.iter().filter_map(|view| view.cluster);
     let others = others.filter(move |theirs| cluster.is_none_or(|ours| relation(ours, *theirs)));
     let all = others.map(Some).chain([cluster]);
-    all.flat_map(move |id| {
-        // Nodes without an identity may be members of that cluster, or form one of their own.
-        let nodes = || views.iter().filter(move |view| view.may_be_in(id));
-        let named = with_majority(nodes().filter(|view| view.cluster.is_some()));
-        let unnamed = with_majority(nodes().filter(|view| view.cluster.is_none()));
-        match (named, unnamed) {
-            (Some(one), Some(other)) if one.members != other.members => [named, unnamed],
-            _ => [with_majority(nodes()), None],
-        }
-    })
-    .flatten()
+    all.flat_map(move |id| working_parts(id, views)).flatten()
+}
+
+/// Returns the best-informed node of the cluster with this identity, if that cluster is working. The nodes without an
+/// identity may be among its members, or may form a second working cluster.
+fn working_parts(cluster: Option<ClusterId>, views: &[NodeView]) -> [Option<&NodeView>; 2] {
+    let nodes = || views.iter().filter(|view| view.may_be_in(cluster));
+    let named = with_majority(nodes().filter(|view| view.cluster.is_some()));
+    let unnamed = with_majority(nodes().filter(|view| view.cluster.is_none()));
+    match (named, unnamed) {
+        (Some(one), Some(other)) if one.members != other.members => [named, unnamed],
+        _ => [with_majority(nodes()), None],
+    }
 }
 
 /// Returns an error if a recovered node has moved to an address that `recover` would have refused.

@@ -277,7 +277,8 @@ impl Replica {
     /// sender announced.
     ///
     /// A term of another generation is taken as proof of another cluster, unless the sender is known to be a member. C
-    /// dqlite adopts the term of any stray message, and the cluster then has to follow it in order to stay together.
+    /// dqlite adopts the term of any stray message, and the cluster then has to follow it in order to stay together. A node
+    /// with an identity makes that exception only for later terms, so that its own responses are never such messages.
     pub(crate) fn admits_term(
         &mut self,
         from: &PeerId,
@@ -293,9 +294,10 @@ impl Replica {
         }
         let PeerId { id, address } = from;
         let member = driver.configuration().server(*id);
+        let may_follow = term > driver.term() || cluster.known.is_none();
         let is_member = match theirs {
             Some(_) => theirs == cluster.known,
-            None => member.is_some_and(|member| member.address == *address),
+            None => may_follow && member.is_some_and(|member| member.address == *address),
         };
         if !is_member {
             let logged = &mut cluster.refused_generations;
@@ -312,6 +314,31 @@ impl Replica {
             );
         }
         is_member
+    }
+
+    /// Returns whether this node considers the vote request of a `candidate` that says it has no identity.
+    ///
+    /// Raft votes for unknown candidates, since its own configuration may be out of date. But in the first generation,
+    /// this one may be left over from a cluster that had the same addresses, and would overwrite the log if it won. An
+    /// unknown leader is still followed, so that a lagging node can catch up.
+    pub(crate) fn may_vote_without_identity(&mut self, candidate: &PeerId) -> bool {
+        let PeerId { id, address } = candidate;
+        let (driver, cluster) = (&self.raft.driver, &mut self.raft.members.cluster);
+        let member = driver.configuration().server(*id);
+        let is_known = member.is_some_and(|member| member.address == *address);
+        if is_known || cluster.known.is_none() || Generation::of(driver.term()) > Generation::FIRST
+        {
+            return true;
+        }
+        let level = cluster.refusal_level(*id);
+        log::log!(
+            level,
+            "node {}: no vote for node {id} at {address}, which is not a known member and has no cluster identity: if it \
+             is from another cluster, stop it. If it was added while this node was down, copy this node's dq-cluster file \
+             into its directory and restart it",
+            self.settings.id
+        );
+        false
     }
 
     /// Adopts the identity of the leader that sends this node its first entries. Cluster discovery would learn it too,

@@ -127,6 +127,7 @@ impl Replica {
                         id: from,
                         address,
                         cluster,
+                        lacks_identity,
                         receiving,
                     },
                 paused,
@@ -171,6 +172,8 @@ impl Replica {
                 return Ok(());
             }
             match received {
+                Received::Message(Message::RequestVote(_))
+                    if *lacks_identity && !self.may_vote_without_identity(&from) => {}
                 Received::Message(message) => {
                     self.raft
                         .driver
@@ -331,6 +334,7 @@ impl Replica {
             cluster: greeting
                 .and_then(|greeting| greeting.cluster)
                 .map(ClusterId),
+            lacks_identity: greeting.is_some_and(|greeting| greeting.cluster.is_none()),
             receiving: None,
         };
     }

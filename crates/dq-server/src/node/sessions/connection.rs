@@ -134,6 +134,8 @@ pub enum Stage {
         address: String,
         /// The cluster identity that the node announced, if any.
         cluster: Option<ClusterId>,
+        /// The node announced that it has no identity. C dqlite and earlier releases do not say.
+        lacks_identity: bool,
         /// The snapshot being received, if any.
         receiving: Option<Receiving>,
     },
