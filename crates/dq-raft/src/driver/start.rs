@@ -12,6 +12,7 @@ use super::{
     voter_check,
 };
 use crate::log::cache::LogCache;
+use crate::log::generation;
 use crate::membership::{Membership, TrackerTarget, sole_voter};
 use crate::message::{AppendEntries, HeartbeatSeq};
 use crate::translate;
@@ -140,15 +141,18 @@ impl Driver {
             return false;
         }
         let (id, term) = (self.options.id, self.raw.raft.term.max(term).max(1));
-        let entry = LogEntry::change(1, term, &sole_voter(id, address));
-        let staged = entry.payload.clone();
-        self.raw.mut_store().stage(entry.id(), entry.kind, staged);
+        let mut entries = vec![LogEntry::change(1, 1, &sole_voter(id, address))];
+        entries.extend(generation::second_entry(term));
+        for entry in &entries {
+            let staged = entry.payload.clone();
+            self.raw.mut_store().stage(entry.id(), entry.kind, staged);
+        }
         let append = AppendEntries {
             term,
             prev_index: 0,
             prev_term: 0,
             leader_commit: 1,
-            entries: vec![entry],
+            entries,
             stamp: HeartbeatSeq::default(),
         };
         let message = translate::append_in(id, id, &append);

@@ -16,6 +16,7 @@ use nix::unistd::{AccessFlags, access};
 use crate::disk::{Disk, DiskError, remove_if_present};
 use crate::fs::{FsDisk, View};
 use crate::log::execute::{encode_segment, put_file};
+use crate::log::generation;
 use crate::log::identity::IDENTITY_FILE;
 use crate::log::lost;
 use crate::log::recover::{RecoverError, RecoverOptions, analyze, recover, recover_after};
@@ -186,12 +187,15 @@ impl<D: Disk> DataDir<D> {
         }
         // Write the log first. With metadata but no log, the node would wait forever to be added to a cluster, whereas
         // a log without metadata is simply bootstrapped again.
-        self.put_configuration(1, 1, &sole_voter(id, address))?;
+        self.put_entry(LogEntry::change(1, 1, &sole_voter(id, address)))?;
         let ops = vec![DiskOp::HardState {
             term: term.max(1),
             vote: 0,
         }];
         writer.write(&[Persist { id: 1, ops }])?;
+        if let Some(entry) = generation::second_entry(term) {
+            self.put_entry(entry)?;
+        }
         Ok(Bootstrap::Done)
     }
 
@@ -256,20 +260,15 @@ impl<D: Disk> DataDir<D> {
         // The directory will be copied to the other members, so it must not name an owner.
         remove_if_present(&self.disk, IDENTITY_FILE)?;
         lost::store(&self.disk, None)?;
-        self.put_configuration(index, term, configuration)?;
+        self.put_entry(LogEntry::change(index, term, configuration))?;
         Ok((index, term))
     }
 
-    fn put_configuration(
-        &self,
-        index: u64,
-        term: u64,
-        configuration: &Configuration,
-    ) -> Result<(), DiskError> {
-        let entry = LogEntry::change(index, term, configuration);
+    /// Writes an entry as a closed segment of its own.
+    fn put_entry(&self, entry: LogEntry) -> Result<(), DiskError> {
         let name = FileName::ClosedSegment {
-            first: index,
-            last: index,
+            first: entry.index,
+            last: entry.index,
         };
         put_file(&self.disk, name, &encode_segment(&[entry]))
     }
@@ -304,10 +303,12 @@ pub fn check_members(configuration: &Configuration) -> Result<(), &'static str> 
 /// Returns the index and term of the last entry in a directory, falling back to the snapshot's and then to zeros. It
 /// changes nothing and takes no lock, so on a running node's directory it may fail or return a stale result.
 ///
+/// The result serves to compare directories, so a recovery's entry in a later generation does not count.
+///
 /// # Errors
 /// See [`RecoverError`].
 pub fn last_entry<D: Disk>(disk: &D, options: &RecoverOptions) -> Result<(u64, u64), RecoverError> {
-    Ok(analyze(disk, options)?.last_entry())
+    Ok(analyze(disk, options)?.last_entry_of_a_leader())
 }
 
 /// Why a directory cannot be used. The messages are C dqlite's, without its prefixes.

@@ -4,7 +4,11 @@
 //! and a recovered one, skips ahead to a random multiple of [`TERMS`]. Unlike the [cluster id](super::identity::ClusterId),
 //! a term reaches every node that has the log, including those that run C dqlite or an earlier release.
 
+use bytes::Bytes;
+use dq_wire::{BARRIER_PAYLOAD, EntryKind};
+
 use super::format::TERM_END;
+use crate::types::LogEntry;
 
 /// The number of terms in a generation. At one election per second, they last for 30 years.
 pub const TERMS: u64 = 1_000_000_000;
@@ -33,6 +37,19 @@ pub fn skip_ahead(term: u64, random: u64) -> u64 {
         return term;
     }
     (term / TERMS + 1 + random % SKIP_MAX) * TERMS + 1
+}
+
+/// Returns the entry that follows the configuration in the log of a new cluster, if it starts in a later generation.
+///
+/// A node of C dqlite or the C library that has the bootstrap id and loses its directory commits two entries of its own:
+/// a configuration in term 1, and this barrier in term 2. It can only catch up if the cluster's log has the same terms.
+pub(crate) fn second_entry(first_term: u64) -> Option<LogEntry> {
+    (Generation::of(first_term) > Generation::FIRST).then(|| LogEntry {
+        index: 2,
+        term: 2,
+        kind: EntryKind::Barrier,
+        payload: Bytes::from_static(&BARRIER_PAYLOAD).into(),
+    })
 }
 
 #[cfg(test)]

@@ -278,7 +278,8 @@ impl Replica {
     ///
     /// A term of another generation is taken as proof of another cluster, unless the sender is known to be a member. C
     /// dqlite adopts the term of any stray message, and the cluster then has to follow it in order to stay together. A node
-    /// with an identity makes that exception only for later terms, so that its own responses are never such messages.
+    /// with an identity makes no exception for generations before that of its log, so that its responses do not spread its
+    /// term to another cluster.
     pub(crate) fn admits_term(
         &mut self,
         from: &PeerId,
@@ -294,7 +295,8 @@ impl Replica {
         }
         let PeerId { id, address } = from;
         let member = driver.configuration().server(*id);
-        let may_follow = term > driver.term() || cluster.known.is_none();
+        let (last_term, _) = driver.log_end();
+        let may_follow = generation >= Generation::of(last_term) || cluster.known.is_none();
         let is_member = match theirs {
             Some(_) => theirs == cluster.known,
             None => may_follow && member.is_some_and(|member| member.address == *address),
@@ -309,7 +311,7 @@ impl Replica {
                     log::Level::Debug
                 },
                 "node {}: refused node {id} at {address}: its term {term} shows that it belongs to another cluster, or that \
-                 only one of the two has been recovered. Stop the node that is left over, and start it in an empty directory",
+                 only one of the two has been recovered. Find out with `dq-server status` which one is left over, and stop it",
                 self.settings.id
             );
         }
