@@ -250,7 +250,8 @@ DQLITE_API int dqlite_node_recover_ext(dqlite_node *n, dqlite_node_info_ext info
 /* Deprecated: the same, with every member a voter. */
 DQLITE_API int dqlite_node_recover(dqlite_node *n, dqlite_node_info infos[], int n_info);
 
-/* Returns the index and term of the last log entry, or zeros. The node must not be running. */
+/* Returns the index and term of the last log entry, or zeros. The node must not be running.
+ * The entry of `dq-server recover` counts with the term of the one before it. */
 DQLITE_API int dqlite_node_describe_last_entry(dqlite_node *n,
 					       uint64_t *last_entry_index,
 					       uint64_t *last_entry_term);

@@ -96,7 +96,7 @@ impl Recover {
             );
         }
 
-        let (index, term) = analysis.last_entry_of_a_leader();
+        let (index, term) = analysis.comparable_last_entry();
         let mut text = String::new();
         if let Some(id) = node {
             writeln!(text, "node {id}")?;

@@ -121,25 +121,24 @@ impl Analysis {
         self.recovered.last_entry()
     }
 
-    /// Like [`Analysis::last_entry`], but ignores the entries of forced recoveries at the end of the log. They are in a
-    /// later [generation](super::generation), and would make this directory look more up to date than any other.
-    pub fn last_entry_of_a_leader(&self) -> (u64, u64) {
+    /// Like [`Analysis::last_entry`], but the entry of a forced recovery counts with the term of the one before it. Its
+    /// own is in a later [generation](super::generation), and would make this directory look more up to date than any
+    /// other.
+    pub fn comparable_last_entry(&self) -> (u64, u64) {
         let snapshot = self.recovered.snapshot.as_ref();
-        let mut previous = snapshot.map_or((0, 0), |snapshot| (snapshot.index, snapshot.term));
-        let mut last = previous;
+        let (base, mut term) = snapshot.map_or((0, 0), |snapshot| (snapshot.index, snapshot.term));
+        // Terms can fall, because C dqlite's own recovery appends its entry in term 1.
+        let mut highest = term;
         let entries = self.recovered.entries.iter();
-        for entry in
-            entries.filter(|entry| snapshot.is_none_or(|snapshot| entry.index > snapshot.index))
-        {
+        for entry in entries.filter(|entry| entry.index > base) {
             let is_forced = entry.kind == EntryKind::Change
-                && entry.index > 1
-                && Generation::of(entry.term) > Generation::of(previous.1);
-            previous = (entry.index, entry.term);
+                && Generation::of(entry.term) > Generation::of(highest);
+            highest = highest.max(entry.term);
             if !is_forced {
-                last = previous;
+                term = entry.term;
             }
         }
-        last
+        (self.last_entry().0, term)
     }
 }
 

@@ -28,8 +28,8 @@ pub struct Report {
     /// The members as of the last entry.
     pub members: Vec<Server>,
     /// The index and term of the last entry, or of the snapshot if no entry follows it. Among a cluster's directories,
-    /// the most up-to-date log is the one with the highest term, then the highest index. The entry of a recovery does
-    /// not count until a leader has added to it.
+    /// the most up-to-date log is the one with the highest term, then the highest index. The entry of a recovery
+    /// counts with the term of the one before it.
     pub last: Option<(u64, u64)>,
     /// `metadata1` and `metadata2`, if they exist.
     pub metadata: Vec<FileReport>,
@@ -241,7 +241,7 @@ fn start_report<D: Disk>(
         Ok(analysis) => {
             let recovered = &analysis.recovered;
             let members = identity::configuration(recovered).map_or(Vec::new(), |c| c.servers);
-            let last = Some(analysis.last_entry_of_a_leader()).filter(|last| *last != (0, 0));
+            let last = Some(analysis.comparable_last_entry()).filter(|last| *last != (0, 0));
             let foreign =
                 starter.and_then(|s| identity::objection(node, s.id, &s.address, recovered));
             let ended = succession::end(disk)?.map(|why| (succession::ENDED_FILE, why));

@@ -303,12 +303,12 @@ pub fn check_members(configuration: &Configuration) -> Result<(), &'static str> 
 /// Returns the index and term of the last entry in a directory, falling back to the snapshot's and then to zeros. It
 /// changes nothing and takes no lock, so on a running node's directory it may fail or return a stale result.
 ///
-/// The result serves to compare directories, so a recovery's entry in a later generation does not count.
+/// The result serves to compare directories, so a recovery's entry counts with the term of the one before it.
 ///
 /// # Errors
 /// See [`RecoverError`].
 pub fn last_entry<D: Disk>(disk: &D, options: &RecoverOptions) -> Result<(u64, u64), RecoverError> {
-    Ok(analyze(disk, options)?.last_entry_of_a_leader())
+    Ok(analyze(disk, options)?.comparable_last_entry())
 }
 
 /// Why a directory cannot be used. The messages are C dqlite's, without its prefixes.

@@ -41,8 +41,9 @@ pub fn skip_ahead(term: u64, random: u64) -> u64 {
 
 /// Returns the entry that follows the configuration in the log of a new cluster, if it starts in a later generation.
 ///
-/// A node of C dqlite or the C library that has the bootstrap id and loses its directory commits two entries of its own:
-/// a configuration in term 1, and this barrier in term 2. It can only catch up if the cluster's log has the same terms.
+/// A node of the C library that has the bootstrap id and loses its directory commits two entries of its own: a
+/// configuration in term 1, as C dqlite does, and this barrier in term 2. It can only catch up if the cluster's log has
+/// the same terms.
 pub(crate) fn second_entry(first_term: u64) -> Option<LogEntry> {
     (Generation::of(first_term) > Generation::FIRST).then(|| LogEntry {
         index: 2,

@@ -311,7 +311,8 @@ impl Replica {
                     log::Level::Debug
                 },
                 "node {}: refused node {id} at {address}: its term {term} shows that it belongs to another cluster, or that \
-                 only one of the two has been recovered. Find out with `dq-server status` which one is left over, and stop it",
+                 only one of the two has been recovered. If one of them is left over, stop it. If both are current members \
+                 and only one has a dq-cluster file, copy it to the other",
                 self.settings.id
             );
         }

@@ -5,6 +5,7 @@ use crate::log::generation::Generation;
 use crate::log::succession::{end, set_end};
 use crate::sim_disk::{Fault, Loss, SimDisk};
 use crate::testutil::{address, configuration};
+use crate::types::LogEntry;
 
 const FORMER: ClusterId = ClusterId([0x6471_0000_0000_0007, 9]);
 
@@ -106,13 +107,25 @@ fn every_recovery_starts_a_later_generation() {
     for _ in 0..3 {
         dir.recover(&voters(&[2, 3]));
         let recovered = dir.recovered();
-        let (_, last_term) = recovered.last_entry();
+        let (index, last_term) = recovered.last_entry();
         assert_eq!((recovered.term, recovered.vote), (last_term, 0));
         assert!(Generation::of(last_term) > previous);
         previous = Generation::of(last_term);
         let analysis = analyze(dir.0.disk(), &RecoverOptions::default()).unwrap();
-        assert_eq!(analysis.last_entry_of_a_leader(), before);
+        assert_eq!(analysis.comparable_last_entry(), (index, before.1));
     }
+}
+
+#[test]
+fn membership_change_after_a_recovery_by_c_dqlite_counts_as_the_last_entry() {
+    let dir = Directory::new();
+    dir.recover(&voters(&[3]));
+    let mut analysis = analyze(dir.0.disk(), &RecoverOptions::default()).unwrap();
+    let (index, term) = analysis.last_entry();
+    let by_c_dqlite = LogEntry::change(index + 1, 1, &voters(&[3]));
+    let by_leader = LogEntry::change(index + 2, term, &voters(&[3, 4]));
+    analysis.recovered.entries.extend([by_c_dqlite, by_leader]);
+    assert_eq!(analysis.comparable_last_entry(), (index + 2, term));
 }
 
 #[test]
