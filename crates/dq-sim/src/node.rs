@@ -126,8 +126,8 @@ pub(crate) struct StartArgs<'a> {
     pub(crate) local_node: &'a Identity,
     pub(crate) plan: &'a Plan,
     pub(crate) options: CommandLine,
-    /// The identity for a cluster that has none.
-    pub(crate) fresh: ClusterId,
+    /// The identity for a cluster that has none, or `None` for a node of the C library.
+    pub(crate) fresh: Option<ClusterId>,
     /// Addresses to probe in addition to the known members, or `None` to skip discovery.
     pub(crate) asks: Option<Vec<String>>,
     /// Bootstrap a cluster if none is found.
@@ -230,7 +230,7 @@ impl Process {
         let hard_state = loaded.hard_state;
         let stored = BTreeMap::from([(hard_state.0, loaded.writer.last_index())]);
         let settings = command.settings();
-        let fresh = (!plan.c_library).then_some(command.fresh);
+        let fresh = command.fresh;
         let search = command.search(&loaded);
         let (machine, writer) = loaded.machine(settings, vfs.clone(), fresh);
         Ok(Process {

@@ -25,6 +25,21 @@ cases! {
     recovered_node_joins_the_old_cluster: RecoveredJoinsOldCluster => search;
     single_attempt_needs_force: DoubtSingleAttempt => search;
     node_of_another_cluster_is_elected: VoteForStranger => search;
+    new_cluster_shares_the_first_generation: BootstrapInFirstGeneration => search;
+    stray_term_locks_a_member_out: RefuseGenerationOfOwnLog => search;
+    first_node_cannot_catch_up: NoSecondEntry => search;
+    term_reaches_another_cluster: AnswerEarlierGeneration => search;
+    mistaken_recovery_looks_up_to_date: RecoveryOutranksData => search;
+    node_of_another_generation_admitted: AdmitAnyGeneration => search;
+    stray_term_splits_the_cluster: RefuseMembersTerm => search;
+    lagging_node_refuses_a_new_member: RefuseUnknownMember => search;
+    lost_node_joins_in_the_first_generation: LostNodeRejoinsFirstGeneration => search;
+    member_cannot_move: RefuseOneSidedMove => search;
+    member_cannot_rejoin: RefuseOneSidedRejoin => search;
+    lost_node_with_a_reused_id_keeps_running: ListedLostNodeStays => search;
+    objection_is_hidden: OnlyOneObjection => search;
+    working_cluster_is_overlooked: OneClusterHidesAnother => search;
+    updated_survivor_is_not_announced: KeepIdentityOfLastStart => search;
     repeat_forgets_the_old_members: ForgetFirstAttempt => search;
     correction_skips_the_old_members: AskOnlyCurrentMembers => search;
     correction_skips_the_first_attempt: ForgetAttempts => search;
@@ -34,9 +49,8 @@ cases! {
     move_takes_the_survivor_away: MoveTakesSurvivor => search;
     compaction_forgets_the_original: OriginalOnlyInLog => search;
     saved_copy_outranks_the_recovered_cluster: IgnoreOtherRecovery => search;
-    recovered_node_yields_to_the_old_cluster: YieldToReplacedCluster => search;
     claimant_overrides_join: JoinClaimant => search;
     left_out_id_rejected_forever: LeftOutForEver => search;
     left_out_node_admitted: AdmitLeftOut => search;
-    lost_node_admitted_at_its_old_address: AdmitAtOldAddress => search;
+    lost_node_passes_for_a_member: RecoverWithinGeneration => search;
 }

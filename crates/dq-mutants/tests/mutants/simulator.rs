@@ -291,7 +291,7 @@ found! {
         plan.at_leader = 500;
         plan.faults = vec![Fault::BitRot, Fault::Kill, Fault::Isolate];
     };
-    partial_script_reported_as_not_done: PartlyDoneRefused within 120, |plan| {
+    partial_script_reported_as_not_done: PartlyDoneRefused within 600, |plan| {
         // Multi-statement scripts that take too long for a transfer to wait for them, and targets that never hear of
         // the transfer, so that it takes as long as an election.
         plan.clients = 1;

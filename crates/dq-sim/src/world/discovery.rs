@@ -280,7 +280,8 @@ impl World {
 
     /// Rechecks whether a node is in the right cluster, after it has met the node at this address.
     pub(super) fn recheck_cluster(&mut self, node: usize, address: &str) {
-        let Some(process) = &self.nodes[node].process else {
+        let runs_discovery = !self.c_library_machines.contains(&node);
+        let Some(process) = self.nodes[node].process.as_ref().filter(|_| runs_discovery) else {
             return;
         };
         let membership = process.machine.known_cluster();

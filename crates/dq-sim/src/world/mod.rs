@@ -249,6 +249,8 @@ pub(crate) struct World {
     vfs: Arc<Vfs>,
     /// The checkers for the main cluster, for an unrelated one, and for any that `recoveries` makes.
     pub(crate) checks: Vec<Checks>,
+    /// The machines that run the C library, whatever the plan says.
+    c_library_machines: BTreeSet<usize>,
     pub(crate) faults: BTreeMap<Fault, u64>,
     /// Counts of faults by role of the node, and by operation of its disk.
     pub(crate) sites: BTreeMap<String, u64>,
@@ -329,6 +331,7 @@ impl World {
             shared,
             vfs,
             checks: vec![Checks::default(), Checks::default()],
+            c_library_machines: BTreeSet::new(),
             faults: BTreeMap::new(),
             sites: BTreeMap::new(),
             verbose,

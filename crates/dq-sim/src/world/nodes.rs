@@ -50,12 +50,14 @@ impl World {
         };
         let bootstraps_at_once =
             std::mem::take(&mut slot.bootstraps_at_once) || self.plan.c_library && is_first;
+        let is_c_library = self.plan.c_library || self.c_library_machines.contains(&node);
+        let fresh = ClusterId([self.seed, slot.local_node.id << 32 | slot.incarnation]);
         let command = StartArgs {
             local_node: &slot.local_node,
             plan: &self.plan,
             options: slot.command,
-            fresh: ClusterId([self.seed, slot.local_node.id << 32 | slot.incarnation]),
-            asks: (slot.searches && !self.plan.c_library).then_some(asks),
+            fresh: (!is_c_library).then_some(fresh),
+            asks: (slot.searches && !is_c_library).then_some(asks),
             may_begin,
             bootstraps_at_once,
             seed: self.seed,

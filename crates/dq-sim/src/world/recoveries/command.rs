@@ -48,7 +48,8 @@ impl Scenario<'_> {
         let replaced = self.replaced(directory)?;
         let (operator, disk) = (&mut self.operator, &directory.disk);
         let options = recover_options(operator.world.plan.segment_size);
-        let log = analyze(disk, &options).map_err(text)?.recovered;
+        let analysis = analyze(disk, &options).map_err(text)?;
+        let (before, log) = (analysis.comparable_last_entry().1, analysis.recovered);
         let affected = succession::affected_addresses(disk, &log, members).map_err(text)?;
         let machines = affected.iter().filter_map(|at| operator.world.node_at(at));
         let views: Vec<_> = machines
@@ -80,6 +81,11 @@ impl Scenario<'_> {
             } else {
                 plan.apply(&dir, random, &options).map_err(text)?
             };
+            // The manual has the operator compare directories by this entry, and start again after a mistake.
+            let after = analyze(disk, &options).map_err(text)?;
+            if !self.is_earlier_release && after.comparable_last_entry().1 != before {
+                return Err("a recovery makes the directory look more up to date".to_owned());
+            }
             directory.cluster = operator.new_cluster();
             let recovery = Recovery { entry, replaced };
             self.recoveries.insert(directory.cluster, recovery);
@@ -159,8 +165,10 @@ fn recover_as_earlier_release(
     options: &RecoverOptions,
 ) -> Outcome<(u64, u64)> {
     let former = identity::configuration(log).unwrap_or_default().servers;
-    let left_out = former.iter().filter(|old| members.server(old.id).is_none());
-    let lines: String = left_out.map(|old| old.id.to_string() + "\n").collect();
+    let mut left_out = succession::left_out(dir.disk()).map_err(text)?;
+    left_out.extend(former.iter().map(|old| old.id));
+    left_out.retain(|id| members.server(*id).is_none());
+    let lines: String = left_out.iter().map(|id| id.to_string() + "\n").collect();
     disk::replace(dir.disk(), "dq-left-out", lines.as_bytes()).map_err(text)?;
     let entry = dir.force_configuration(members, options).map_err(text)?;
     let cluster = identity::ClusterId::after_recovery(None, random);

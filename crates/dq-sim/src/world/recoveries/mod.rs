@@ -11,6 +11,7 @@
 mod command;
 mod operator;
 mod partial_identity;
+mod reinstall;
 
 use dq_wire::{Configuration, Server};
 
@@ -78,6 +79,9 @@ impl World {
 
 impl Scenario<'_> {
     fn run(mut self) -> Outcome {
+        if self.operator.chance(30) {
+            return self.reinstall_first_node_with_c_library();
+        }
         if self.is_earlier_release || self.operator.chance(250) {
             self.drop_identity()?;
         }
@@ -93,6 +97,11 @@ impl Scenario<'_> {
                 return self.resume_lost_nodes();
             }
             if self.unstarted.is_none() {
+                if self.operator.running(self.operator.production).len() > 2
+                    && self.operator.chance(500)
+                {
+                    self.plug_in_lost_machines()?;
+                }
                 self.change_members()?;
             }
         }
@@ -101,9 +110,11 @@ impl Scenario<'_> {
         if self.operator.running(self.operator.production).len() > 2 {
             self.reboot_lost_nodes()?;
             self.plug_in_lost_machines()?;
-            match self.operator.world.rng.below(5) {
+            match self.operator.world.rng.below(6) {
                 0 => self.reinstall_majority(),
-                1 | 2 => self.reinstall_machine(),
+                // Nothing keeps the C library apart from another cluster in the first generation.
+                1 if !self.is_earlier_release => self.reinstall_with_c_library(),
+                1..=3 => self.reinstall_machine(),
                 _ => self.operate_with_partial_identity(),
             }
         } else {
@@ -125,55 +136,6 @@ impl Scenario<'_> {
     fn stop_all(&mut self) -> Vec<(usize, Directory)> {
         let machines = self.operator.running(self.operator.production).into_iter();
         machines.map(|m| (m, self.operator.stop(m))).collect()
-    }
-
-    /// Starts an empty node that bootstraps a cluster of its own, as happens when a machine is reinstalled. It may run
-    /// C dqlite or an earlier release.
-    fn start_any_empty_node(&mut self, machine: usize, id: u64) -> Outcome {
-        self.operator.world.nodes[machine].bootstraps_at_once = self.operator.chance(500);
-        self.start_empty_node(machine, id)
-    }
-
-    fn start_empty_node(&mut self, machine: usize, id: u64) -> Outcome {
-        let (disk, cluster) = (SimDisk::new(), self.operator.new_cluster());
-        self.operator
-            .start(machine, Directory { disk, id, cluster }, None);
-        let has_led = |operator: &Operator<'_>| operator.leader(cluster).is_some();
-        self.operator.expect("the empty node leads", has_led)
-    }
-
-    /// Reinstalls a machine while the cluster is down, with the id of any member. The others start one after the other.
-    fn reinstall_machine(&mut self) -> Outcome {
-        if self.operator.chance(500) {
-            self.drop_identity()?;
-        }
-        let mut stopped = self.stop_all();
-        let id = self.operator.world.rng.pick(&stopped).1.id;
-        let (machine, _) = stopped.remove(0);
-        self.start_any_empty_node(machine, id)?;
-        for (machine, directory) in stopped {
-            self.operator.start(machine, directory, None);
-            self.operator.pause(2 * SECOND)?;
-        }
-        self.operator.settle(self.operator.production).map(drop)
-    }
-
-    /// Starts a new cluster with the ids and addresses of two members of one without an identity. A third member returns.
-    fn reinstall_majority(&mut self) -> Outcome {
-        self.drop_identity()?;
-        let mut old = self.stop_all();
-        let (first, second) = (old.remove(0), old.remove(0));
-        self.start_empty_node(first.0, first.1.id)?;
-        let cluster = self.operator.world.nodes[first.0].cluster;
-        self.operator.production = cluster;
-        self.operator.add(cluster, second.1.id, second.0)?;
-        let new = self.stop_all();
-        for (machine, directory) in old.into_iter().take(1).chain(new) {
-            self.operator.start(machine, directory, None);
-            self.operator
-                .pause(4 * self.operator.world.plan.election_ms * MS)?;
-        }
-        self.operator.settle(cluster).map(drop)
     }
 
     /// Restarts the real cluster with a `--join` that names a lost node, if one is still running.
@@ -221,7 +183,9 @@ impl Scenario<'_> {
             } else {
                 self.choose_machine()
             };
-            let must_exit = machine == home && self.is_known_to_be_lost(&lost)?;
+            // After a recovery by an earlier release, only an id that is not listed shows that the node was left out.
+            let is_ambiguous = self.is_earlier_release && heir.is_some();
+            let must_exit = machine == home && !is_ambiguous && self.is_known_to_be_lost(&lost)?;
             self.operator.start(machine, lost, None);
             self.operator.pause(4 * SECOND)?;
             if must_exit {
@@ -276,7 +240,7 @@ impl Scenario<'_> {
             }
         }
         if let Some(machine) = destroyed.pop().filter(|_| self.operator.chance(300)) {
-            self.start_any_empty_node(machine, 1)?;
+            self.start_empty_node(machine, 1)?;
         }
         Ok(directory)
     }
@@ -469,7 +433,10 @@ impl Scenario<'_> {
         origin: &Replaced,
     ) -> Outcome<Directory> {
         let members = self.choose_members(&directory)?;
-        if !self.recover(&mut directory, &members)?.is_empty() || self.operator.chance(500) {
+        if self.is_beyond_checks(&directory, origin, &members)?
+            || !self.recover(&mut directory, &members)?.is_empty()
+            || self.operator.chance(500)
+        {
             return Ok(directory);
         }
         let (id, cluster) = (directory.id, directory.cluster);
@@ -500,6 +467,27 @@ impl Scenario<'_> {
         }
         self.operator.settle(self.operator.production)?;
         Ok(directory)
+    }
+
+    /// Returns whether a test cluster that has run would take an address that the real cluster got after the directory
+    /// was copied. The manual forbids that, and `recover` has no reason to ask the real cluster.
+    fn is_beyond_checks(
+        &self,
+        directory: &Directory,
+        origin: &Replaced,
+        members: &Configuration,
+    ) -> Outcome<bool> {
+        let has_run = self.replaced(directory)?[0].0 != origin[0].0;
+        let lists = |members: &Configuration, new: &Server| {
+            members.servers.iter().any(|s| s.address == new.address)
+        };
+        let real = self.operator.running(self.operator.production);
+        let is_taken = |new: &Server| {
+            real.iter()
+                .any(|machine| lists(&self.operator.members_at(*machine), new))
+                && !origin.iter().any(|(_, old)| lists(old, new))
+        };
+        Ok(has_run && members.servers.iter().any(is_taken))
     }
 
     /// Resumes the suspended machines, and checks that the nodes exit if they can recognise the real cluster.

@@ -301,6 +301,7 @@ pub(super) enum Change {
     Write,
     Add(u64, String),
     Promote(u64),
+    Demote(u64),
     Remove(u64),
     Transfer(u64),
 }
@@ -318,6 +319,7 @@ impl Change {
                 address: address.as_bytes(),
             },
             Change::Promote(id) => Request::Assign { id, role: 0 },
+            Change::Demote(id) => Request::Assign { id, role: 1 },
             Change::Remove(id) => Request::Remove { id },
             Change::Transfer(id) => Request::Transfer { id },
         };

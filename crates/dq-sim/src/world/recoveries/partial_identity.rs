@@ -80,12 +80,22 @@ impl Scenario<'_> {
         self.operator.settle(cluster).map(drop)
     }
 
-    /// Gives a member the term of a stray message from another cluster, which it adopted while it ran C dqlite.
+    /// Gives a member the term of a stray message from another cluster, which it has adopted through a node of C dqlite.
+    /// All members have an identity, or none, or only that one while the others run the C library.
     fn follow_stray_term(&mut self) -> Outcome {
-        if self.operator.chance(500) {
-            self.drop_identity()?;
-        }
         let (machine, directory) = self.stop_any();
+        match self.operator.world.rng.below(3) {
+            0 => {}
+            1 => {
+                remove_identity(&directory)?;
+                self.drop_identity()?;
+            }
+            _ => {
+                let others = self.operator.running(directory.cluster);
+                self.operator.world.c_library_machines.extend(others);
+                self.drop_identity()?;
+            }
+        }
         let world = &mut *self.operator.world;
         let dir = DataDir::with_disk(directory.disk.clone()).map_err(text)?;
         let options = recover_options(world.plan.segment_size);
