@@ -134,7 +134,7 @@ impl Driver {
     }
 
     /// Like [`Driver::bootstrap`], in `term` or a later one. This selects the cluster's
-    /// [generation](crate::log::generation).
+    /// [generation].
     pub fn bootstrap_in_term(&mut self, now_ms: u64, address: &str, term: u64) -> bool {
         self.advance_to(now_ms);
         if self.failed || self.last_index() > 0 || !self.disk_is_idle() {

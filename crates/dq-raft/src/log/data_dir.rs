@@ -169,7 +169,7 @@ impl<D: Disk> DataDir<D> {
         self.bootstrap_in_term(id, address, 1, options)
     }
 
-    /// Like [`DataDir::bootstrap`], but the node starts in `term`, which selects its [generation](super::generation).
+    /// Like [`DataDir::bootstrap`], but the node starts in `term`, which selects its [generation].
     ///
     /// # Errors
     /// See [`RecoverError`].

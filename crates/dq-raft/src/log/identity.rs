@@ -88,7 +88,7 @@ impl ClusterId {
         ClusterId([0x6471 << 48 | high >> 16, low ^ u64::from(is_marked) << 32])
     }
 
-    /// Returns the term in which a new cluster with this id starts. It selects a random [generation](super::generation).
+    /// Returns the term in which a new cluster with this id starts. It selects a random [generation].
     pub fn first_term(self) -> u64 {
         generation::skip_ahead(0, self.0[0] ^ self.0[1])
     }

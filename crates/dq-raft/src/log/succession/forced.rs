@@ -1,6 +1,6 @@
 //! Forced recovery: gives a directory new members and a new cluster id.
 //!
-//! Every run assigns a newer id and a later [generation](crate::log::generation), even with the same members. The other
+//! Every run assigns a newer id and a later [generation], even with the same members. The other
 //! members may have used the index of its entry for a different one, so they must never take this directory for one of
 //! their own cluster.
 //!
