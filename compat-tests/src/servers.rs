@@ -174,9 +174,10 @@ impl Server {
         if kind == Kind::Dq && alone {
             // Bootstrap here, to skip the wait in which `dq-server` listens for members of an existing cluster.
             let options = dq_raft::RecoverOptions::default();
+            let term = dq_raft::log::generation::skip_ahead(0, 4710);
             dq_raft::DataDir::open(&data)
                 .map_err(io::Error::other)?
-                .bootstrap(server.id(), &server.address, &options)
+                .bootstrap_in_term(server.id(), &server.address, term, &options)
                 .map_err(io::Error::other)?;
         }
         server.start_again()?;

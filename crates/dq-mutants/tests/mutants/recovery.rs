@@ -49,8 +49,13 @@ cases! {
     move_takes_the_survivor_away: MoveTakesSurvivor => search;
     compaction_forgets_the_original: OriginalOnlyInLog => search;
     saved_copy_outranks_the_recovered_cluster: IgnoreOtherRecovery => search;
+    recovered_node_yields_to_the_old_cluster: YieldToReplacedCluster => search;
     claimant_overrides_join: JoinClaimant => search;
     left_out_id_rejected_forever: LeftOutForEver => search;
     left_out_node_admitted: AdmitLeftOut => search;
+    lost_node_admitted_at_its_old_address: AdmitAtOldAddress => search;
+    lost_node_acknowledges_for_a_member: CountMisdirectedResponse => search;
+    leftover_node_is_elected: CountUntestedVote => search;
+    leftover_leader_is_followed: FollowUncheckedLeader => search;
     lost_node_passes_for_a_member: RecoverWithinGeneration => search;
 }

@@ -550,6 +550,8 @@ found! {
         plan.faults = vec![Fault::NonMember];
     };
     term_exhausted_by_one_message: FollowAnyTerm within 10, |plan| {
+        // Other nodes refuse such a term for its generation.
+        plan.c_library = true;
         plan.faults = vec![Fault::NonMember, Fault::PowerCutAll, Fault::Shatter];
     };
 }

@@ -126,8 +126,18 @@ impl Driver {
             index: request.last_index,
             term: request.last_term,
         };
-        if self.has_lost_log() || self.is_from_before_joining(last) {
+        if self.has_lost_log() {
             return;
+        }
+        if self.is_from_before_joining(last) {
+            // This may be a candidate's test of this node's log, which waits for a response.
+            let result = RequestVoteResult {
+                term: self.raw.raft.term,
+                granted: false,
+                pre_vote: Some(request.pre_vote),
+                own_term: true,
+            };
+            return self.send_when_durable(from, Message::RequestVoteResult(result));
         }
         let raft = &self.raw.raft;
         // A node with the best log but the oldest term could never be elected unless it learned the others' terms. It

@@ -53,6 +53,7 @@ mod start;
 mod status;
 mod time;
 mod transfer;
+mod unidentified;
 mod voter_check;
 
 #[cfg(test)]
@@ -246,6 +247,7 @@ pub struct Driver {
     /// Set while this node may have lost its log and is catching up.
     lost_log: Option<lost_log::LostLog>,
     voter_check: voter_check::VoterCheck,
+    unidentified: unidentified::Unidentified,
     /// Where the leader's log ended when it told this node, then without a log, that it is not a voter.
     joined_at: Option<EntryId>,
 }

@@ -66,18 +66,49 @@ impl Driver {
         from: &PeerId,
         message: Message,
     ) -> Result<(), ReceiveError> {
+        self.receive_checked(now_ms, from, message, true)
+    }
+
+    /// Like [`Driver::receive`], for a peer that has not named this node's cluster identity. It may be left over from
+    /// another cluster, so its log is checked before it is followed or its vote is counted.
+    ///
+    /// # Errors
+    /// No correct peer would send this message.
+    pub fn receive_unidentified(
+        &mut self,
+        now_ms: u64,
+        from: &PeerId,
+        message: Message,
+    ) -> Result<(), ReceiveError> {
+        self.receive_checked(now_ms, from, message, false)
+    }
+
+    fn receive_checked(
+        &mut self,
+        now_ms: u64,
+        from: &PeerId,
+        message: Message,
+        is_identified: bool,
+    ) -> Result<(), ReceiveError> {
         if self.failed {
             return Ok(());
         }
         ensure(from.id != 0 && from.id != self.options.id, "invalid sender")?;
         check(&message, from.id)?;
         self.advance_to(now_ms);
-        let Some(message) = self.admit(from.id, message) else {
+        let is_misdirected = !is_identified && self.is_misdirected_response(from, &message);
+        let message = (!is_misdirected).then_some(message);
+        let Some(message) = message.and_then(|message| self.admit(from.id, message)) else {
             self.drain();
             return Ok(());
         };
         self.record_contact(from);
-        if let Some(message) = self.hold(from, message) {
+        let message = if is_identified {
+            Some(message)
+        } else {
+            self.check_unidentified(from.id, message)
+        };
+        if let Some(message) = message.and_then(|message| self.hold(from, message)) {
             self.dispatch(from, message)?;
         }
         self.drain();

@@ -20,6 +20,7 @@ pub use forced::{
     affected_addresses, doubtful_survivor, earlier_addresses, fork_cluster, replace_members,
     update_survivor,
 };
+pub use record::LeftOut;
 
 /// The file that fences a directory off. It holds the reason why no node may start there.
 pub const ENDED_FILE: &str = "dq-ended";
@@ -63,8 +64,16 @@ pub fn set_end<D: Disk>(disk: &D, why: &str) -> Result<(), DiskError> {
 /// # Errors
 /// Any disk error.
 pub fn left_out<D: Disk>(disk: &D) -> Result<BTreeSet<u64>, DiskError> {
+    Ok(left_out_members(disk)?.ids)
+}
+
+/// Like [`left_out`], with their addresses, and including those whose ids the recovery has reused.
+///
+/// # Errors
+/// Any disk error.
+pub fn left_out_members<D: Disk>(disk: &D) -> Result<LeftOut, DiskError> {
     let text = read(disk, LEFT_OUT_FILE)?.unwrap_or_default();
-    Ok(text.lines().filter_map(|id| id.parse().ok()).collect())
+    Ok(LeftOut::decode(&text))
 }
 
 /// Sets aside the log, metadata, snapshots and cluster marker files by giving them the prefix `aside-NANOS-`. The node

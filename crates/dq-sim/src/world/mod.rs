@@ -251,6 +251,8 @@ pub(crate) struct World {
     pub(crate) checks: Vec<Checks>,
     /// The machines that run the C library, whatever the plan says.
     c_library_machines: BTreeSet<usize>,
+    /// The machines whose node ignores greetings, as earlier releases do. It accepts a stream that is meant for another id.
+    ignores_greetings: BTreeSet<usize>,
     pub(crate) faults: BTreeMap<Fault, u64>,
     /// Counts of faults by role of the node, and by operation of its disk.
     pub(crate) sites: BTreeMap<String, u64>,
@@ -332,6 +334,7 @@ impl World {
             vfs,
             checks: vec![Checks::default(), Checks::default()],
             c_library_machines: BTreeSet::new(),
+            ignores_greetings: BTreeSet::new(),
             faults: BTreeMap::new(),
             sites: BTreeMap::new(),
             verbose,

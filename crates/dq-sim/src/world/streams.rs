@@ -196,7 +196,13 @@ impl World {
                 let later = 2 * self.delay();
                 self.defer(later, node, Deferred::RecheckCluster(address.clone()));
             }
-            let hello = greeting(&self.nodes[node].local_node, ours, to, &address);
+            let local_node = &self.nodes[node].local_node;
+            let hello = match self.node_at(&address) {
+                Some(there) if self.ignores_greetings.contains(&there) => {
+                    legacy_greeting(local_node)
+                }
+                _ => greeting(local_node, ours, to, &address),
+            };
             // A stale name may resolve to this node itself.
             self.nodes[node].process = Some(process);
             let there = meeting.and_then(|_| self.resolve(node, &address));

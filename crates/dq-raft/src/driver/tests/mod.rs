@@ -12,3 +12,4 @@ mod log_catchup;
 mod lost_log;
 mod reads;
 mod single;
+mod unidentified;

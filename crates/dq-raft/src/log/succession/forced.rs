@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use dq_wire::{Configuration, Server};
 
 use super::record::{Members, Record};
-use super::{ENDED_FILE, LEFT_OUT_FILE, RENEW_FILE, left_out, read};
+use super::{ENDED_FILE, LEFT_OUT_FILE, RENEW_FILE, left_out_members, read};
 use crate::disk::{self, Disk, DiskError};
 use crate::log::data_dir::DataDir;
 use crate::log::generation;
@@ -202,9 +202,8 @@ fn recover<D: Disk>(
     let stays = origin.members.0.len() == 1 && members.servers.iter().any(is_kept);
     origin.is_fork = is_fork || origin.was_fork && stays;
 
-    let mut out = left_out(disk)?;
-    out.extend(current.servers.iter().map(|old| old.id));
-    out.retain(|id| members.server(*id).is_none());
+    let mut out = left_out_members(disk)?;
+    out.replace(&current, members);
     disk::replace(disk, LEFT_OUT_FILE, origin.encode(&out).as_bytes())?;
     let entry = dir.force_configuration_in_term(members, term, options)?;
     let cluster = ClusterId::after_recovery(ClusterId::read(disk)?, random);

@@ -4,6 +4,7 @@
 //!
 //! ```text
 //! 2                        a member that was left out
+//! lost 2 10.0.0.2:9000     its address, which still identifies it if a new member has or gets its id
 //! entry 57                 the index of the forced configuration
 //! owner 3                  the former content of `dq-node`
 //! fork                     the result is a separate cluster, not a successor
@@ -57,6 +58,43 @@ impl Members {
     }
 }
 
+/// The members that the recoveries of a directory have left out.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct LeftOut {
+    /// Their ids, except those that the latest recovery gave to a member.
+    pub ids: BTreeSet<u64>,
+    /// Their ids and addresses. Earlier releases do not record these.
+    pub addresses: BTreeSet<(u64, String)>,
+}
+
+impl LeftOut {
+    /// Returns whether a node with this id and address may be one of them.
+    pub fn contains(&self, id: u64, address: &str) -> bool {
+        self.ids.contains(&id) || self.addresses.contains(&(id, address.to_owned()))
+    }
+
+    pub(super) fn decode(text: &str) -> LeftOut {
+        let lost = |line: &str| {
+            let (id, address) = line.strip_prefix("lost ")?.split_once(' ')?;
+            Some((id.parse().ok()?, address.to_owned()))
+        };
+        LeftOut {
+            ids: text.lines().filter_map(|id| id.parse().ok()).collect(),
+            addresses: text.lines().filter_map(lost).collect(),
+        }
+    }
+
+    /// Adds the `old` members that a recovery replaces with `new` ones.
+    pub(super) fn replace(&mut self, old: &Configuration, new: &Configuration) {
+        let new = Members::of(new);
+        for gone in old.servers.iter().filter(|old| !new.has(old)) {
+            self.ids.insert(gone.id);
+            self.addresses.insert((gone.id, gone.address.clone()));
+        }
+        self.ids.retain(|id| !new.0.contains_key(id));
+    }
+}
+
 /// The state of a directory before a recovery.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Record {
@@ -91,8 +129,9 @@ impl Record {
     }
 
     /// Returns the content of the file.
-    pub(super) fn encode(&self, left_out: &BTreeSet<u64>) -> String {
-        let mut lines: Vec<String> = left_out.iter().map(|id| format!("{id}\n")).collect();
+    pub(super) fn encode(&self, left_out: &LeftOut) -> String {
+        let mut lines: Vec<String> = left_out.ids.iter().map(|id| format!("{id}\n")).collect();
+        lines.extend((left_out.addresses.iter()).map(|(id, at)| format!("lost {id} {at}\n")));
         lines.push(format!("entry {}\n", self.entry));
         lines.extend(self.owner.map(|id| format!("owner {id}\n")));
         lines.extend(self.is_fork.then(|| "fork\n".to_owned()));
@@ -158,7 +197,12 @@ mod tests {
             ..Record::default()
         };
         for record in [full, minimal] {
-            let text = record.encode(&BTreeSet::from([2]));
+            let left_out = LeftOut {
+                ids: BTreeSet::from([2]),
+                addresses: BTreeSet::from([(2, "@a b".to_owned()), (3, "9".to_owned())]),
+            };
+            let text = record.encode(&left_out);
+            assert_eq!(LeftOut::decode(&text), left_out);
             let ids: Vec<u64> = text.lines().filter_map(|id| id.parse().ok()).collect();
             assert_eq!(ids, [2], "an earlier release takes every number for an id");
             assert_eq!(Record::decode(&text), Some(record));

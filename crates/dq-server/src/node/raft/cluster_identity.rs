@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 
-use dq_raft::PeerId;
 use dq_raft::log::generation::Generation;
 use dq_raft::log::identity::ClusterId;
+use dq_raft::log::succession::LeftOut;
+use dq_raft::{Message, PeerId, ReceiveError};
 use dq_vfs::Version;
 use dq_wire::Configuration;
 use dq_wire::raft_rpc::Greeting;
@@ -60,6 +61,34 @@ impl fmt::Display for BootstrapError {
 
 impl std::error::Error for BootstrapError {}
 
+/// What a peer said about its cluster's identity when it opened a stream.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PeerIdentity {
+    /// It sent no greeting, as C dqlite and earlier releases do.
+    Unstated,
+    /// It has no identity.
+    Missing,
+    /// It has this one.
+    Named(ClusterId),
+}
+
+impl PeerIdentity {
+    pub(crate) fn of(greeting: Option<Greeting<'_>>) -> PeerIdentity {
+        match greeting.map(|greeting| greeting.cluster) {
+            None => PeerIdentity::Unstated,
+            Some(None) => PeerIdentity::Missing,
+            Some(Some(id)) => PeerIdentity::Named(ClusterId(id)),
+        }
+    }
+
+    fn named(self) -> Option<ClusterId> {
+        match self {
+            PeerIdentity::Named(id) => Some(id),
+            PeerIdentity::Unstated | PeerIdentity::Missing => None,
+        }
+    }
+}
+
 /// What this node knows about its cluster's identity.
 #[derive(Debug, Default)]
 pub(crate) struct Identity {
@@ -76,7 +105,7 @@ pub(crate) struct Identity {
     /// The cluster of each node that greeted this one while it had no log, by node id.
     greeted: BTreeMap<u64, ClusterId>,
     /// Members that a forced recovery removed. They may still be running, and may even have a leader.
-    left_out: BTreeSet<u64>,
+    left_out: LeftOut,
     /// Nodes whose rejection has been logged.
     refused: BTreeSet<u64>,
     /// Generations whose rejection has been logged.
@@ -105,6 +134,21 @@ impl Identity {
 }
 
 impl Raft {
+    /// Passes a message to Raft, which makes further checks unless the sender has named this node's identity.
+    pub(crate) fn receive(
+        &mut self,
+        now: u64,
+        from: &PeerId,
+        theirs: PeerIdentity,
+        message: Message,
+    ) -> Result<(), ReceiveError> {
+        if self.members.cluster.known.map(PeerIdentity::Named) == Some(theirs) {
+            self.driver.receive(now, from, message)
+        } else {
+            self.driver.receive_unidentified(now, from, message)
+        }
+    }
+
     /// Updates the configuration if this leader's address has changed.
     pub(crate) fn correct_address(&mut self, now: u64, settings: &Settings) {
         let Settings { id, address, .. } = settings;
@@ -135,8 +179,13 @@ impl Replica {
     }
 
     /// Sets the members that a forced recovery of the directory removed.
+    pub fn leave_out_members(&mut self, members: LeftOut) {
+        self.raft.members.cluster.left_out = members;
+    }
+
+    /// Like [`Replica::leave_out_members`], without their addresses.
     pub fn leave_out(&mut self, ids: BTreeSet<u64>) {
-        self.raft.members.cluster.left_out = ids;
+        self.raft.members.cluster.left_out.ids = ids;
     }
 
     /// Keeps a node that has not been started from voting and leading until a leader has sent it the current log.
@@ -221,12 +270,10 @@ impl Replica {
             .eq([local.id])
             && !driver.has_lost_log();
         let cluster = &mut self.raft.members.cluster;
-        let theirs = greeting
-            .and_then(|greeting| greeting.cluster)
-            .map(ClusterId);
+        let theirs = PeerIdentity::of(greeting).named();
         // An id may be reused after a recovery. The identity tells the two nodes apart, or failing that, the
         // configuration.
-        let is_left_out = cluster.left_out.contains(&id)
+        let is_left_out = cluster.left_out.contains(id, address)
             && (theirs.is_none() || theirs != cluster.known)
             && member.is_none_or(|member| member.address != address);
         let means_us =
@@ -280,12 +327,7 @@ impl Replica {
     /// dqlite adopts the term of any stray message, and the cluster then has to follow it in order to stay together. A node
     /// with an identity makes no exception for generations before that of its log, so that its responses do not spread its
     /// term to another cluster.
-    pub(crate) fn admits_term(
-        &mut self,
-        from: &PeerId,
-        theirs: Option<ClusterId>,
-        term: u64,
-    ) -> bool {
+    pub(crate) fn admits_term(&mut self, from: &PeerId, theirs: PeerIdentity, term: u64) -> bool {
         let (driver, cluster) = (&self.raft.driver, &mut self.raft.members.cluster);
         let generation = Generation::of(term);
         // A node without a log is in term 0 and belongs to no generation. The C library follows any term.
@@ -297,8 +339,8 @@ impl Replica {
         let member = driver.configuration().server(*id);
         let (last_term, _) = driver.log_end();
         let may_follow = generation >= Generation::of(last_term) || cluster.known.is_none();
-        let is_member = match theirs {
-            Some(_) => theirs == cluster.known,
+        let is_member = match theirs.named() {
+            Some(theirs) => cluster.known == Some(theirs),
             None => may_follow && member.is_some_and(|member| member.address == *address),
         };
         if !is_member {

@@ -6,10 +6,10 @@
 
 use std::{fmt, io};
 
-use dq_raft::log::identity::ClusterId;
 use dq_raft::{Message, PeerId, ReceiveError, SnapshotError, SnapshotMeta};
 use dq_wire::raft_rpc::Greeting;
 
+use super::cluster_identity::PeerIdentity;
 use super::codec::{self, BadMessage, Received};
 use crate::node::databases::apply::Databases;
 use crate::node::sessions::connection::{Conn, ConnId, Stage};
@@ -126,8 +126,7 @@ impl Replica {
                     Stage::Peer {
                         id: from,
                         address,
-                        cluster,
-                        lacks_identity,
+                        identity,
                         receiving,
                     },
                 paused,
@@ -167,17 +166,17 @@ impl Replica {
                 Received::Message(message) => message.term(),
                 Received::Snapshot { term, .. } => *term,
             };
-            if !self.admits_term(&from, *cluster, term) {
+            if !self.admits_term(&from, *identity, term) {
                 self.close_connection(conn);
                 return Ok(());
             }
             match received {
                 Received::Message(Message::RequestVote(_))
-                    if *lacks_identity && !self.may_vote_without_identity(&from) => {}
+                    if *identity == PeerIdentity::Missing
+                        && !self.may_vote_without_identity(&from) => {}
                 Received::Message(message) => {
                     self.raft
-                        .driver
-                        .receive(self.now, &from, message)
+                        .receive(self.now, &from, *identity, message)
                         .map_err(StreamError::Rejected)?;
                 }
                 Received::Snapshot {
@@ -247,6 +246,7 @@ impl Replica {
         let Some(Stage::Peer {
             id: from,
             address,
+            identity,
             receiving,
             ..
         }) = stage
@@ -260,6 +260,7 @@ impl Replica {
             id: *from,
             address: address.clone(),
         };
+        let identity = *identity;
         self.sessions.receivers.remove(&id);
         let outcome = received.and_then(|(meta, databases)| {
             log::info!(
@@ -273,7 +274,7 @@ impl Replica {
                 term,
                 meta: meta.clone(),
             };
-            let taken = self.raft.driver.receive(self.now, &from, message);
+            let taken = self.raft.receive(self.now, &from, identity, message);
             taken
                 .map_err(IncomingSnapshotError::Rejected)
                 .inspect_err(|_| {
@@ -331,10 +332,7 @@ impl Replica {
         conn.stage = Stage::Peer {
             id: peer,
             address,
-            cluster: greeting
-                .and_then(|greeting| greeting.cluster)
-                .map(ClusterId),
-            lacks_identity: greeting.is_some_and(|greeting| greeting.cluster.is_none()),
+            identity: PeerIdentity::of(greeting),
             receiving: None,
         };
     }

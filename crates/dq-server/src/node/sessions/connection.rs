@@ -13,12 +13,12 @@ use std::fmt;
 use std::net::SocketAddr;
 
 use bytes::{Buf, Bytes, BytesMut};
-use dq_raft::log::identity::ClusterId;
 use dq_vfs::{InterruptHandle, TxnState};
 use dq_wire::header::{BODY_SIZE_HARD_MAX, Header, PROTOCOL_LEGACY, PROTOCOL_V1};
 
 use super::memory::MemoryUse;
 use crate::exec::{Handle, TypedNull};
+use crate::node::raft::cluster_identity::PeerIdentity;
 use crate::node::raft::inbound::Receiving;
 use crate::node::request::access::Access;
 use crate::node::request::admin::Dump;
@@ -132,10 +132,8 @@ pub enum Stage {
         id: u64,
         /// The address that the node announced.
         address: String,
-        /// The cluster identity that the node announced, if any.
-        cluster: Option<ClusterId>,
-        /// The node announced that it has no identity. C dqlite and earlier releases do not say.
-        lacks_identity: bool,
+        /// The cluster identity that the node announced.
+        identity: PeerIdentity,
         /// The snapshot being received, if any.
         receiving: Option<Receiving>,
     },

@@ -12,6 +12,7 @@ mod command;
 mod operator;
 mod partial_identity;
 mod reinstall;
+mod reused_id;
 
 use dq_wire::{Configuration, Server};
 
@@ -81,6 +82,9 @@ impl Scenario<'_> {
     fn run(mut self) -> Outcome {
         if self.operator.chance(30) {
             return self.reinstall_first_node_with_c_library();
+        }
+        if !self.is_earlier_release && self.operator.chance(30) {
+            return self.return_to_reused_address();
         }
         if self.is_earlier_release || self.operator.chance(250) {
             self.drop_identity()?;

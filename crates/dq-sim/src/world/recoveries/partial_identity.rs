@@ -96,15 +96,22 @@ impl Scenario<'_> {
                 self.drop_identity()?;
             }
         }
-        let world = &mut *self.operator.world;
-        let dir = DataDir::with_disk(directory.disk.clone()).map_err(text)?;
-        let options = recover_options(world.plan.segment_size);
-        let (recovered, mut writer) = dir.recover(&options).map_err(text)?;
-        let term = skip_ahead(recovered.term, world.rng.word());
-        let ops = vec![DiskOp::HardState { term, vote: 0 }];
-        writer.write(&[Persist { id: 1, ops }]).map_err(text)?;
-        drop((writer, dir));
+        let random = self.operator.world.rng.word();
+        self.raise_term(&directory, |own| skip_ahead(own, random))?;
         self.operator.start(machine, directory, None);
         self.operator.settle(self.operator.production).map(drop)
+    }
+
+    /// Replaces the term in a directory with a function of it, unless that is the same.
+    pub(super) fn raise_term(&self, directory: &Directory, new: impl Fn(u64) -> u64) -> Outcome {
+        let dir = DataDir::with_disk(directory.disk.clone()).map_err(text)?;
+        let options = recover_options(self.operator.world.plan.segment_size);
+        let (recovered, mut writer) = dir.recover(&options).map_err(text)?;
+        let term = new(recovered.term);
+        if term > recovered.term {
+            let ops = vec![DiskOp::HardState { term, vote: 0 }];
+            writer.write(&[Persist { id: 1, ops }]).map_err(text)?;
+        }
+        Ok(())
     }
 }

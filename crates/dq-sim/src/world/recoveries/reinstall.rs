@@ -49,7 +49,8 @@ impl Scenario<'_> {
         self.drop_identity()?;
         let is_first_generation = self.operator.chance(500);
         // Only a generation of its own protects the new cluster from a node that leads without its votes.
-        if !is_first_generation && self.operator.chance(500) {
+        let leads_alone = !is_first_generation && self.operator.chance(700);
+        if leads_alone {
             self.make_third_node_sole_voter()?;
         }
         let mut old = self.stop_all();
@@ -58,7 +59,15 @@ impl Scenario<'_> {
         self.bootstrap(first.0, first.1.id, cluster, is_first_generation)?;
         self.operator.production = cluster;
         self.operator.add(cluster, second.1.id, second.0)?;
+        let term = self.operator.world.nodes[first.0].process.as_ref();
+        let term = term.map_or(0, |process| process.machine.driver().term());
         let new = self.stop_all();
+        // The C library adopts the term of a stream that reaches it by mistake.
+        if leads_alone && self.operator.chance(500) {
+            let (machine, directory) = &old[0];
+            self.operator.world.c_library_machines.insert(*machine);
+            self.raise_term(directory, |own| own.max(term))?;
+        }
         for (machine, directory) in old.into_iter().take(1).chain(new) {
             self.operator.start(machine, directory, None);
             self.operator
@@ -110,10 +119,23 @@ impl Scenario<'_> {
         let (machine, leftover) = old.remove(0);
         self.operator.stop(machine);
         self.operator.world.c_library_machines.remove(&machine);
-        // The C library would vote for that node if it had no leader.
         self.operator.settle(cluster)?;
+        // Without a leader, the C library votes for that node.
+        let all_restart = self.operator.chance(500);
+        let mut stopped = if all_restart {
+            self.stop_all()
+        } else {
+            Vec::new()
+        };
         self.operator.start(machine, leftover, None);
-        self.operator.pause(4 * SECOND)?;
+        if let Some((machine, directory)) = stopped.pop() {
+            self.operator.start(machine, directory, None);
+        }
+        self.operator
+            .pause(4 * SECOND + 4 * self.operator.world.plan.election_ms * MS)?;
+        for (machine, directory) in stopped {
+            self.operator.start(machine, directory, None);
+        }
         self.operator.settle(cluster).map(drop)
     }
 }

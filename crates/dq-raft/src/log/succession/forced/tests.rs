@@ -2,7 +2,7 @@ use dq_wire::Role;
 
 use super::*;
 use crate::log::generation::Generation;
-use crate::log::succession::{end, set_end};
+use crate::log::succession::{end, left_out, set_end};
 use crate::sim_disk::{Fault, Loss, SimDisk};
 use crate::testutil::{address, configuration};
 use crate::types::LogEntry;
@@ -96,8 +96,22 @@ fn recovery_records_left_out_members_and_new_id() {
     assert_eq!(out, BTreeSet::from([2, 3]));
     assert!(second.succeeds(first));
     let (out, third) = recover(&[1, 3], 3 << 20);
-    assert_eq!(out, BTreeSet::from([2]));
+    assert_eq!(out, BTreeSet::from([2]), "earlier releases would refuse 3");
+    let lost = left_out_members(&disk).unwrap().addresses;
+    assert_eq!(lost, BTreeSet::from([2, 3].map(|id| (id, address(id)))));
     assert!(third.succeeds(first) && third.succeeds(second));
+}
+
+#[test]
+fn member_that_gets_a_new_address_is_left_out_at_its_old_one() {
+    let (dir, mut members) = (Directory::new(), voters(&[2, 3]));
+    members.servers[0].address.push('0');
+    dir.recover(&members);
+    let left_out = left_out_members(dir.0.disk()).unwrap();
+    assert!(left_out.contains(2, &address(2)));
+    assert!(!left_out.contains(2, &members.servers[0].address));
+    assert!(!left_out.contains(2, &address(9)), "it may move again");
+    assert!(!left_out.contains(3, &address(3)));
 }
 
 #[test]
