@@ -39,7 +39,7 @@ fn leftover_node_is_not_elected_by_c_dqlite() {
     servers[2].change_kind(Kind::Dq).expect("it is down");
     servers[2].start_again().expect("starts");
     servers[0].start_again().expect("starts");
-    wait_for_log(TIMEOUT, &servers[2], "its log is from another cluster");
+    wait_for_log(TIMEOUT, &servers[2], "not counting the vote of node 1");
     servers[1].start_again().expect("starts");
     assert_eq!(
         testutil::pool(&servers[..2], "app").number("SELECT a FROM t"),

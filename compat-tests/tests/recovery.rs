@@ -268,7 +268,9 @@ fn incomplete_log_is_reported() {
     };
     says("none", false);
     // A leader has shown this node how far its log reaches; the file has term and index twice.
-    for (goal, expected) in [("1 1 1 1\n", false), ("9 5000 9 5000\n", true), ("", true)] {
+    let (term, _) = last_entry(&server);
+    let beyond = format!("{term} 5000 {term} 5000\n");
+    for (goal, expected) in [("1 1 1 1\n", false), (&beyond, true), ("", true)] {
         fs::write(dir.join("dq-lost-log"), goal).expect("written");
         says(goal.trim(), expected);
     }

@@ -1,7 +1,10 @@
 //! Well-behaved peers, for tests that need a quorum.
 
 use bytes::Bytes;
-use dq_raft::{AppendEntriesResult, Features, HeartbeatAck, Message, RequestVoteResult};
+use dq_raft::log::generation::Generation;
+use dq_raft::{
+    AppendEntriesResult, Features, HeartbeatAck, Message, RequestVote, RequestVoteResult,
+};
 use dq_server::internals::node::messages;
 use dq_wire::{Configuration, Role, Server, raft_rpc};
 
@@ -92,7 +95,7 @@ impl Harness {
             }
             Message::RequestVote(request) => Message::RequestVoteResult(RequestVoteResult {
                 term: request.term,
-                granted: yes,
+                granted: yes && !self.is_from_earlier_generation(&request),
                 pre_vote: (response != PeerResponse::YesLikeC).then_some(request.pre_vote),
                 own_term: false,
             }),
@@ -102,5 +105,12 @@ impl Harness {
         };
         self.send_from_peer(peer, &reply);
         true
+    }
+
+    /// Returns whether a request claims a log that no voter with the node's own log would accept. That is how a candidate
+    /// tests its voters.
+    fn is_from_earlier_generation(&self, request: &RequestVote) -> bool {
+        let (last_term, _) = self.machine.driver().log_end();
+        Generation::of(request.last_term) < Generation::of(last_term)
     }
 }

@@ -57,5 +57,8 @@ cases! {
     lost_node_acknowledges_for_a_member: CountMisdirectedResponse => search;
     leftover_node_is_elected: CountUntestedVote => search;
     leftover_leader_is_followed: FollowUncheckedLeader => search;
+    leftover_snapshot_is_installed: InstallForeignSnapshot => search;
+    running_member_ignores_a_lagging_voter: TestVotesAfterLeader => search;
+    restarted_member_ignores_a_lagging_voter: TestVotesAfterStrayTerm => search;
     lost_node_passes_for_a_member: RecoverWithinGeneration => search;
 }

@@ -96,9 +96,7 @@ impl Driver {
         ensure(from.id != 0 && from.id != self.options.id, "invalid sender")?;
         check(&message, from.id)?;
         self.advance_to(now_ms);
-        let is_misdirected = !is_identified && self.is_misdirected_response(from, &message);
-        let message = (!is_misdirected).then_some(message);
-        let Some(message) = message.and_then(|message| self.admit(from.id, message)) else {
+        let Some(message) = self.admit(from.id, message) else {
             self.drain();
             return Ok(());
         };

@@ -3,21 +3,21 @@
 //! Those programs adopt the term of any message, and accept one that is meant for another id. Their terms therefore prove
 //! nothing, and a leftover node may be among them. Its log gives it away, because it lacks the entry with which this
 //! cluster's [generation](crate::log::generation) began. That entry, or the snapshot that has replaced it, is the *anchor*.
-//! It is committed, so every leader has it, and so does every voter that has caught up. The first generation has none.
+//! It is committed, so every leader has it. The first generation has none.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter::once;
 
+use dq_wire::EntryKind;
 use raft::StateRole;
 
 use super::receive::NON_MEMBERS_MAX;
 use super::{Driver, Effect};
 use crate::log::cache::EntryId;
 use crate::log::format::INDEX_END;
-use crate::log::generation::Generation;
+use crate::log::generation::{FIRST_ELECTION_INDEX, Generation};
 use crate::message::{
-    AppendEntries, AppendEntriesResult, HeartbeatAck, Message, PeerId, RequestVote,
-    RequestVoteResult,
+    AppendEntries, AppendEntriesResult, HeartbeatAck, Message, RequestVote, RequestVoteResult,
 };
 use crate::types::LogEntry;
 
@@ -26,8 +26,12 @@ use crate::types::LogEntry;
 pub(super) struct Unidentified {
     /// Granted pre-votes that wait for the result of a test, by voter.
     held_votes: BTreeMap<u64, HeldVote>,
-    /// The peers that a warning has been logged about.
-    warned: BTreeSet<u64>,
+    /// The voters that a warning has been logged about.
+    failed_voters: BTreeSet<u64>,
+    /// The leaders whose latest decisive message showed a different log.
+    foreign_leaders: BTreeSet<u64>,
+    /// This node has known a leader since it started, so its cluster has not been abandoned.
+    pub(super) has_had_leader: bool,
 }
 
 #[derive(Debug)]
@@ -38,23 +42,6 @@ struct HeldVote {
 }
 
 impl Driver {
-    /// Returns whether this is a response from a node at another member's address. It got a message that was meant for
-    /// that member, and is not the node whose id it has.
-    pub(super) fn is_misdirected_response(&mut self, from: &PeerId, message: &Message) -> bool {
-        let is_response = matches!(
-            message,
-            Message::AppendEntriesResult(_) | Message::RequestVoteResult(_)
-        );
-        let members = self.configuration();
-        let is_taken = || members.servers.iter().any(|s| s.address == from.address);
-        let has_moved = (members.server(from.id)).is_some_and(|s| s.address != from.address);
-        let is_misdirected = is_response && has_moved && is_taken();
-        if is_misdirected {
-            self.warn_about(from.id, "it runs at the address of another member");
-        }
-        is_misdirected
-    }
-
     /// Returns the message for Raft to handle, if there is one yet.
     pub(super) fn check_unidentified(&mut self, from: u64, message: Message) -> Option<Message> {
         let raft = &self.raw.raft;
@@ -67,8 +54,8 @@ impl Driver {
             Message::AppendEntries(ref append) => {
                 self.check_new_leader(from, append).then_some(message)
             }
-            Message::InstallSnapshot { meta, .. } if self.is_before_anchor(meta.term) => {
-                self.warn_about(from, "it leads a cluster with a different log");
+            Message::InstallSnapshot { meta, .. } if self.is_foreign_snapshot(from, meta.term) => {
+                self.note_foreign_leader(from);
                 self.effects.push(Effect::Discard(meta));
                 None
             }
@@ -76,20 +63,34 @@ impl Driver {
         }
     }
 
-    /// Returns the anchor of the configuration's generation. A later one may stem from a stray term, and its first entry
-    /// need not be committed.
-    fn anchor(&self) -> Option<EntryId> {
-        let snapshot = self.snapshot_index();
-        let end = self.membership.effective().1.max(snapshot);
+    /// Returns the log's oldest entry in the configuration's generation, unless that is the first generation. A later one
+    /// than the configuration's stems from a stray term, and its first entry need not be committed.
+    fn generation_start(&self) -> Option<EntryId> {
+        let end = self.membership.effective().1.max(self.snapshot_index());
         let generation = Generation::of(self.term_at(end)?);
         if generation == Generation::FIRST {
             return None;
         }
-        let entries = (snapshot..=end).rev().map_while(|index| {
+        let entries = (1..=end).rev().map_while(|index| {
             let term = self.term_at(index)?;
             (Generation::of(term) == generation).then_some(EntryId { index, term })
         });
         entries.last()
+    }
+
+    fn anchor(&self) -> Option<EntryId> {
+        let index = self.generation_start()?.index.max(self.snapshot_index());
+        let term = self.term_at(index)?;
+        Some(EntryId { index, term })
+    }
+
+    /// Returns the generation that the log of every voter has reached, because the cluster was bootstrapped or recovered in
+    /// it. If an ordinary election began it, through a stray term or after a recovery by C dqlite, a voter may lag behind.
+    /// A compacted log does not tell, and is assumed to be of the former kind.
+    fn founding_generation(&self) -> Option<Generation> {
+        let start = self.generation_start()?;
+        let is_election = self.raw.store().kind_at(start.index) == Some(EntryKind::Barrier);
+        (!is_election || start.index == FIRST_ELECTION_INDEX).then(|| Generation::of(start.term))
     }
 
     fn snapshot_index(&self) -> u64 {
@@ -97,9 +98,11 @@ impl Driver {
         snapshot.map_or(0, |meta| meta.index)
     }
 
-    /// Returns whether a term is in an earlier generation than the anchor.
-    fn is_before_anchor(&self, term: u64) -> bool {
-        (self.anchor()).is_some_and(|anchor| Generation::of(term) < Generation::of(anchor.term))
+    /// Returns whether a snapshot in this term is known to be from another cluster. A snapshot cannot show that its sender
+    /// has the anchor, so an earlier append may have to speak against it.
+    fn is_foreign_snapshot(&self, from: u64, term: u64) -> bool {
+        let is_earlier = |anchor: EntryId| Generation::of(term) < Generation::of(anchor.term);
+        self.unidentified.foreign_leaders.contains(&from) || self.anchor().is_some_and(is_earlier)
     }
 
     /// Returns whether an append shows that its sender has the anchor. If it leaves that open, the sender gets a response
@@ -121,7 +124,7 @@ impl Driver {
             .take_while(|entry| entry.index <= anchor.index)
             .any(differs);
         let (rejected, last_index) = if is_foreign {
-            self.warn_about(from, "it leads a cluster with a different log");
+            self.note_foreign_leader(from);
             return false;
         } else if append.end() < anchor.index {
             let matching = append.end().max(self.snapshot_index());
@@ -131,6 +134,7 @@ impl Driver {
         {
             (previous.index, self.last_index())
         } else {
+            self.unidentified.foreign_leaders.remove(&from);
             return true;
         };
         self.redirect(from, append, rejected, last_index);
@@ -155,11 +159,11 @@ impl Driver {
         self.send_when_durable(to, Message::AppendEntriesResult(result));
     }
 
-    /// Holds a granted pre-vote back until the voter has passed a test, and then returns it. A leftover node with a later
-    /// generation would otherwise win every election in a cluster that it does not belong to.
+    /// Holds a granted pre-vote back until the voter has passed a test, and then returns it. A node that starts on an
+    /// abandoned directory would otherwise win any election in a cluster of an earlier generation.
     ///
     /// The test is another pre-vote, for the best log that earlier generations can have. A voter whose own log has reached
-    /// the anchor's generation rejects that one.
+    /// this cluster's generation rejects that one.
     fn check_vote(&mut self, from: u64, result: RequestVoteResult) -> Option<RequestVoteResult> {
         let raft = &self.raw.raft;
         let term = raft.term + 1;
@@ -174,14 +178,15 @@ impl Driver {
             held.is_doubtful = true;
             return None;
         }
-        let Some(anchor) = self.anchor().filter(|_| result.term == term) else {
+        let is_tested = result.term == term && !self.unidentified.has_had_leader;
+        let Some(generation) = is_tested.then(|| self.founding_generation()).flatten() else {
             return Some(result);
         };
         let test = RequestVote {
             term,
             candidate: self.options.id,
             last_index: INDEX_END - 1,
-            last_term: Generation::of(anchor.term).last_term_before(),
+            last_term: generation.last_term_before(),
             disrupt_leader: false,
             pre_vote: true,
         };
@@ -197,17 +202,23 @@ impl Driver {
     /// Drops a voter's held pre-vote before it is asked again. Its next rejection would be mistaken for the test's result.
     pub(super) fn drop_held_vote(&mut self, voter: u64) {
         let held = self.unidentified.held_votes.remove(&voter);
-        if held.is_some_and(|held| held.is_doubtful) {
-            self.warn_about(voter, "it votes, but its log is from another cluster");
+        let has_failed = held.is_some_and(|held| held.is_doubtful);
+        if has_failed && self.unidentified.failed_voters.insert(voter) {
+            ::log::warn!(
+                "node {}: not counting the vote of node {voter}, whose log is from before this cluster began. If one of the \
+                 two is left over from an earlier cluster, stop it. If both are members, start another voter, or run that \
+                 node with this release and a copy of this node's dq-cluster file",
+                self.options.id
+            );
         }
     }
 
-    fn warn_about(&mut self, peer: u64, why: &str) {
-        let warned = &mut self.unidentified.warned;
-        if warned.len() < NON_MEMBERS_MAX && warned.insert(peer) {
+    fn note_foreign_leader(&mut self, leader: u64) {
+        let foreign = &mut self.unidentified.foreign_leaders;
+        if foreign.len() < NON_MEMBERS_MAX && foreign.insert(leader) {
             ::log::warn!(
-                "node {}: ignoring node {peer}, because {why}. One of the two is left over from an earlier cluster: stop \
-                 that one, and start it in an empty directory",
+                "node {}: not following node {leader}, which leads a cluster with a different log. One of the two is left \
+                 over from an earlier cluster: stop that one, and start it in an empty directory",
                 self.options.id
             );
         }

@@ -1,6 +1,6 @@
 //! Tests of the checks on peers that name no cluster identity.
 
-use dq_wire::Role;
+use dq_wire::{EntryKind, Role};
 
 use super::bench::*;
 use crate::driver::{Driver, Effect, RaftRole};
@@ -135,14 +135,37 @@ fn first_generation_has_no_checks() {
 }
 
 #[test]
-fn response_from_the_address_of_another_member_does_not_count() {
-    let mut bench = Bench::leader_of_three(&[]);
-    let (term, last) = (bench.driver.term(), bench.driver.last_index());
-    let at = |address| PeerId { id: 2, address };
-    bench.receive_unidentified(&at(address(3)), ok(term, last));
-    assert_eq!(bench.matched(2), 0);
-    bench.receive_unidentified(&at("other-spelling:9000".to_owned()), ok(term, last));
-    assert_eq!(bench.matched(2), last);
+fn votes_are_not_tested_once_the_node_has_had_a_leader() {
+    let mut bench = recovered();
+    bench.receive(3, append(T + 1, (5, T + 1), 0, &[]));
+    bench.until_pre_candidate();
+    bench.receive_unidentified(&peer(2), vote(T + 2, true, true));
+    assert_eq!(bench.driver.role(), RaftRole::Candidate);
+}
+
+#[test]
+fn votes_are_tested_only_in_the_generation_that_the_cluster_began_in() {
+    for (earlier_terms, is_tested) in [(&[2][..], true), (&[2, 2], false), (&[T, T, 1], false)] {
+        let mut state = log(&voters(3), earlier_terms);
+        let index = last_index(&state) + 1;
+        (state.entries).push(entry(index, T + 1, EntryKind::Barrier, command(0)));
+        state.entries.push(change(index + 1, T + 1, &voters(3)));
+        state.term = T + 1;
+        let mut bench = Bench::new(state);
+        bench.until_pre_candidate();
+        bench.receive_unidentified(&peer(2), vote(T + 2, true, true));
+        assert_eq!(bench.driver.role() == RaftRole::PreCandidate, is_tested);
+    }
+}
+
+#[test]
+fn snapshot_is_refused_after_an_append_has_shown_a_different_log() {
+    let (mut bench, meta) = (recovered(), snapshot(20, T + 5, &voters(3)));
+    bench.responses_to(append(T + 5, (4, 2), 0, &[]));
+    bench.receive_unidentified(&peer(2), install(T + 5, &meta));
+    assert_eq!(bench.driver.last_index(), 5);
+    bench.receive_unidentified(&peer(3), install(T + 6, &meta));
+    assert_eq!(bench.driver.last_index(), 20, "that is all it can check");
 }
 
 #[test]

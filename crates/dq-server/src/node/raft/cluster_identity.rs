@@ -361,6 +361,33 @@ impl Replica {
         is_member
     }
 
+    /// Returns whether this node considers a response. `theirs` is the identity that the sender announced.
+    ///
+    /// A recovery may have given a lost node's id to one member and its address to another. C dqlite and earlier releases
+    /// respond to the messages for the latter, which would count as responses of the former.
+    pub(crate) fn admits_response(&mut self, from: &PeerId, theirs: PeerIdentity) -> bool {
+        let PeerId { id, address } = from;
+        let cluster = &mut self.raft.members.cluster;
+        if theirs.named().is_some() || !cluster.known.is_some_and(ClusterId::is_after_recovery) {
+            return true;
+        }
+        let members = self.raft.driver.configuration();
+        let owner = members.servers.iter().find(|s| s.address == *address);
+        let Some(owner) = owner.filter(|owner| owner.id != *id && members.server(*id).is_some())
+        else {
+            return true;
+        };
+        let level = cluster.refusal_level(*id);
+        log::log!(
+            level,
+            "node {}: ignoring node {id} at {address}, which is the address of member {}: if a recovery left it out, stop \
+             it. Otherwise, start it at its own address",
+            self.settings.id,
+            owner.id
+        );
+        false
+    }
+
     /// Returns whether this node considers the vote request of a `candidate` that says it has no identity.
     ///
     /// Raft votes for unknown candidates, since its own configuration may be out of date. But in the first generation,

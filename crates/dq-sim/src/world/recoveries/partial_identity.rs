@@ -8,11 +8,12 @@ use super::Scenario;
 use super::command::{remove_identity, text, voter};
 use super::operator::{Change, Directory, Operator, Outcome, knows};
 use crate::host::recover_options;
+use crate::world::MS;
 
 impl Scenario<'_> {
     /// Makes one random change to the real cluster, which must have at least three members.
     pub(super) fn operate_with_partial_identity(&mut self) -> Outcome {
-        match self.operator.world.rng.below(4) {
+        match self.operator.world.rng.below(5) {
             0 => self.move_member(),
             1 => self.rejoin_member(),
             2 => {
@@ -20,6 +21,7 @@ impl Scenario<'_> {
                 let id = self.operator.new_id();
                 self.add_leader_unnoticed(id)
             }
+            3 => self.need_lagging_voter(),
             _ => self.follow_stray_term(),
         }
     }
@@ -100,6 +102,46 @@ impl Scenario<'_> {
         self.raise_term(&directory, |own| skip_ahead(own, random))?;
         self.operator.start(machine, directory, None);
         self.operator.settle(self.operator.production).map(drop)
+    }
+
+    /// Lets the cluster adopt a stray term and add a member while a voter is down. That voter returns with the C library,
+    /// and is needed for a majority.
+    fn need_lagging_voter(&mut self) -> Outcome {
+        let (late, lagging) = self.stop_any();
+        let cluster = lagging.cluster;
+        let leader = self.operator.settle(cluster)?;
+        let before = self.operator.world.nodes[leader].settled_at().unwrap_or(0);
+        let (machine, directory) = self.stop_any();
+        let random = self.operator.world.rng.word();
+        self.raise_term(&directory, |own| skip_ahead(own, random))?;
+        self.operator.start(machine, directory, None);
+        let (id, machine) = (self.operator.new_id(), self.operator.unused_machine()?);
+        self.operator.add(cluster, id, machine)?;
+
+        let restarts = self.operator.chance(500);
+        let running = self.operator.running(cluster);
+        let (staying, leaving) = running.split_at(running.len().div_ceil(2));
+        let stopped: Vec<_> = (leaving.iter().map(|m| (*m, self.operator.stop(*m)))).collect();
+        for machine in staying.iter().filter(|_| restarts) {
+            let directory = self.operator.stop(*machine);
+            self.operator.start(*machine, directory, None);
+        }
+        self.operator
+            .pause(4 * self.operator.world.plan.election_ms * MS)?;
+        remove_identity(&lagging)?;
+        self.operator.world.c_library_machines.insert(late);
+        self.operator.start(late, lagging, None);
+        // After compaction and a restart, the voter cannot be told from a leftover node.
+        let is_compacted = |machine: &usize| {
+            let process = self.operator.world.nodes[*machine].process.as_ref();
+            process.is_none_or(|process| process.machine.driver().log_begins_after() >= before)
+        };
+        if restarts && staying.iter().any(is_compacted) {
+            for (machine, directory) in stopped {
+                self.operator.start(machine, directory, None);
+            }
+        }
+        self.operator.settle(cluster).map(drop)
     }
 
     /// Replaces the term in a directory with a function of it, unless that is the same.
