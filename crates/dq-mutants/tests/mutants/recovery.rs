@@ -58,7 +58,7 @@ cases! {
     leftover_node_is_elected: CountUntestedVote => search;
     leftover_leader_is_followed: FollowUncheckedLeader => search;
     leftover_snapshot_is_installed: InstallForeignSnapshot => search;
-    running_member_ignores_a_lagging_voter: TestVotesAfterLeader => search;
-    restarted_member_ignores_a_lagging_voter: TestVotesAfterStrayTerm => search;
+    candidate_ignores_a_lagging_voter: TestVotesAfterStrayTerm => search;
+    half_a_log_stops_a_member: BelieveOldConfiguration => search;
     lost_node_passes_for_a_member: RecoverWithinGeneration => search;
 }

@@ -377,7 +377,6 @@ impl Driver {
         let result = f(&mut self.raw);
         self.pin_timeout();
         let raft = &self.raw.raft;
-        self.unidentified.has_had_leader |= raft.leader_id != 0;
         let (leads, term) = (raft.state == StateRole::Leader, raft.term);
         if self
             .leadership

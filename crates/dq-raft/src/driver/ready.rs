@@ -331,9 +331,6 @@ impl Driver {
                 failure_detector: self.detector.is_enabled,
             };
         }
-        if let Message::RequestVote(_) = message {
-            self.drop_held_vote(to);
-        }
         let response = matches!(
             message,
             Message::AppendEntriesResult(_) | Message::RequestVoteResult(_)

@@ -12,6 +12,7 @@ use raft::eraftpb::{self, MessageType};
 use super::{Driver, Effect, decode_change};
 use crate::log::cache::EntryId;
 use crate::log::format::INDEX_END;
+use crate::log::identity::ClusterId;
 use crate::membership::{TrackerTarget, voters};
 use crate::message::{AppendEntries, AppendEntriesResult, HeartbeatAck, Message, PeerId};
 use crate::translate::{self, Follower, Step};
@@ -66,10 +67,10 @@ impl Driver {
         from: &PeerId,
         message: Message,
     ) -> Result<(), ReceiveError> {
-        self.receive_checked(now_ms, from, message, true)
+        self.receive_checked(now_ms, from, message, |_, message| Some(message))
     }
 
-    /// Like [`Driver::receive`], for a peer that has not named this node's cluster identity. It may be left over from
+    /// Like [`Driver::receive`], for a peer that has not named this node's cluster identity, `ours`. It may be left over from
     /// another cluster, so its log is checked before it is followed or its vote is counted.
     ///
     /// # Errors
@@ -79,8 +80,11 @@ impl Driver {
         now_ms: u64,
         from: &PeerId,
         message: Message,
+        ours: Option<ClusterId>,
     ) -> Result<(), ReceiveError> {
-        self.receive_checked(now_ms, from, message, false)
+        self.receive_checked(now_ms, from, message, |driver, message| {
+            driver.check_unidentified(from.id, message, ours)
+        })
     }
 
     fn receive_checked(
@@ -88,7 +92,7 @@ impl Driver {
         now_ms: u64,
         from: &PeerId,
         message: Message,
-        is_identified: bool,
+        check_sender: impl FnOnce(&mut Driver, Message) -> Option<Message>,
     ) -> Result<(), ReceiveError> {
         if self.failed {
             return Ok(());
@@ -101,11 +105,7 @@ impl Driver {
             return Ok(());
         };
         self.record_contact(from);
-        let message = if is_identified {
-            Some(message)
-        } else {
-            self.check_unidentified(from.id, message)
-        };
+        let message = check_sender(self, message);
         if let Some(message) = message.and_then(|message| self.hold(from, message)) {
             self.dispatch(from, message)?;
         }

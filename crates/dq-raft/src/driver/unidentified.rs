@@ -6,20 +6,18 @@
 //! It is committed, so every leader has it. The first generation has none.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::iter::once;
 
-use dq_wire::EntryKind;
 use raft::StateRole;
 
-use super::receive::NON_MEMBERS_MAX;
 use super::{Driver, Effect};
 use crate::log::cache::EntryId;
 use crate::log::format::INDEX_END;
-use crate::log::generation::{FIRST_ELECTION_INDEX, Generation};
+use crate::log::generation::{FIRST_ELECTION_INDEX, Generation, TERMS};
+use crate::log::identity::ClusterId;
 use crate::message::{
     AppendEntries, AppendEntriesResult, HeartbeatAck, Message, RequestVote, RequestVoteResult,
 };
-use crate::types::LogEntry;
+use crate::types::{LogEntry, SnapshotMeta};
 
 /// The state of the checks.
 #[derive(Debug, Default)]
@@ -28,34 +26,39 @@ pub(super) struct Unidentified {
     held_votes: BTreeMap<u64, HeldVote>,
     /// The voters that a warning has been logged about.
     failed_voters: BTreeSet<u64>,
-    /// The leaders whose latest decisive message showed a different log.
-    foreign_leaders: BTreeSet<u64>,
-    /// This node has known a leader since it started, so its cluster has not been abandoned.
-    pub(super) has_had_leader: bool,
+    /// The id and term of the last leader that has shown a different log. In another term, that id may be the real member's.
+    foreign_leader: Option<(u64, u64)>,
 }
 
 #[derive(Debug)]
 struct HeldVote {
     vote: RequestVoteResult,
+    /// When the test expires, in ms. A later rejection may be the response to the next campaign.
+    until: u64,
     /// The voter has granted another pre-vote since, which may have been the test.
     is_doubtful: bool,
 }
 
 impl Driver {
-    /// Returns the message for Raft to handle, if there is one yet.
-    pub(super) fn check_unidentified(&mut self, from: u64, message: Message) -> Option<Message> {
+    /// Returns the message for Raft to handle, if there is one yet. `ours` is this node's cluster identity.
+    pub(super) fn check_unidentified(
+        &mut self,
+        from: u64,
+        message: Message,
+        ours: Option<ClusterId>,
+    ) -> Option<Message> {
         let raft = &self.raw.raft;
         let is_followed = (raft.leader_id, raft.term) == (from, message.term());
         match message {
-            Message::RequestVoteResult(result) => {
+            Message::RequestVoteResult(result) if self.tests_votes(ours) => {
                 (self.check_vote(from, result)).map(Message::RequestVoteResult)
             }
             _ if is_followed || message.term() < raft.term => Some(message),
             Message::AppendEntries(ref append) => {
                 self.check_new_leader(from, append).then_some(message)
             }
-            Message::InstallSnapshot { meta, .. } if self.is_foreign_snapshot(from, meta.term) => {
-                self.note_foreign_leader(from);
+            Message::InstallSnapshot { term, meta } if self.is_foreign(from, term, &meta) => {
+                self.note_foreign_leader(from, term);
                 self.effects.push(Effect::Discard(meta));
                 None
             }
@@ -63,34 +66,20 @@ impl Driver {
         }
     }
 
-    /// Returns the log's oldest entry in the configuration's generation, unless that is the first generation. A later one
-    /// than the configuration's stems from a stray term, and its first entry need not be committed.
-    fn generation_start(&self) -> Option<EntryId> {
-        let end = self.membership.effective().1.max(self.snapshot_index());
+    /// Returns the anchor of the configuration's generation. A later generation stems from a stray term, and its first
+    /// entry need not be committed.
+    fn anchor(&self) -> Option<EntryId> {
+        let snapshot = self.snapshot_index();
+        let end = self.membership.effective().1.max(snapshot);
         let generation = Generation::of(self.term_at(end)?);
         if generation == Generation::FIRST {
             return None;
         }
-        let entries = (1..=end).rev().map_while(|index| {
+        let entries = (snapshot..=end).rev().map_while(|index| {
             let term = self.term_at(index)?;
             (Generation::of(term) == generation).then_some(EntryId { index, term })
         });
         entries.last()
-    }
-
-    fn anchor(&self) -> Option<EntryId> {
-        let index = self.generation_start()?.index.max(self.snapshot_index());
-        let term = self.term_at(index)?;
-        Some(EntryId { index, term })
-    }
-
-    /// Returns the generation that the log of every voter has reached, because the cluster was bootstrapped or recovered in
-    /// it. If an ordinary election began it, through a stray term or after a recovery by C dqlite, a voter may lag behind.
-    /// A compacted log does not tell, and is assumed to be of the former kind.
-    fn founding_generation(&self) -> Option<Generation> {
-        let start = self.generation_start()?;
-        let is_election = self.raw.store().kind_at(start.index) == Some(EntryKind::Barrier);
-        (!is_election || start.index == FIRST_ELECTION_INDEX).then(|| Generation::of(start.term))
     }
 
     fn snapshot_index(&self) -> u64 {
@@ -98,11 +87,12 @@ impl Driver {
         snapshot.map_or(0, |meta| meta.index)
     }
 
-    /// Returns whether a snapshot in this term is known to be from another cluster. A snapshot cannot show that its sender
-    /// has the anchor, so an earlier append may have to speak against it.
-    fn is_foreign_snapshot(&self, from: u64, term: u64) -> bool {
-        let is_earlier = |anchor: EntryId| Generation::of(term) < Generation::of(anchor.term);
-        self.unidentified.foreign_leaders.contains(&from) || self.anchor().is_some_and(is_earlier)
+    /// Returns whether a snapshot from the leader of `term` is known to be from another cluster. A snapshot cannot show
+    /// that its sender has the anchor, so an earlier append may have to speak against it.
+    fn is_foreign(&self, from: u64, term: u64, meta: &SnapshotMeta) -> bool {
+        let is_earlier = |anchor: EntryId| Generation::of(meta.term) < Generation::of(anchor.term);
+        self.unidentified.foreign_leader == Some((from, term))
+            || self.anchor().is_some_and(is_earlier)
     }
 
     /// Returns whether an append shows that its sender has the anchor. If it leaves that open, the sender gets a response
@@ -116,15 +106,16 @@ impl Driver {
             term: append.prev_term,
         };
         let differs = |theirs: EntryId| match self.term_at(theirs.index) {
+            // C dqlite's own recovery appends an entry in term 1.
+            _ if theirs.index > anchor.index => {
+                theirs.term > 1 && Generation::of(theirs.term) < Generation::of(anchor.term)
+            }
             Some(ours) => ours != theirs.term,
             None => theirs.term > anchor.term,
         };
-        let is_foreign = once(previous)
-            .chain(append.entries.iter().map(LogEntry::id))
-            .take_while(|entry| entry.index <= anchor.index)
-            .any(differs);
+        let is_foreign = differs(previous) || append.entries.iter().map(LogEntry::id).any(differs);
         let (rejected, last_index) = if is_foreign {
-            self.note_foreign_leader(from);
+            self.note_foreign_leader(from, append.term);
             return false;
         } else if append.end() < anchor.index {
             let matching = append.end().max(self.snapshot_index());
@@ -134,7 +125,6 @@ impl Driver {
         {
             (previous.index, self.last_index())
         } else {
-            self.unidentified.foreign_leaders.remove(&from);
             return true;
         };
         self.redirect(from, append, rejected, last_index);
@@ -159,53 +149,59 @@ impl Driver {
         self.send_when_durable(to, Message::AppendEntriesResult(result));
     }
 
-    /// Holds a granted pre-vote back until the voter has passed a test, and then returns it. A node that starts on an
-    /// abandoned directory would otherwise win any election in a cluster of an earlier generation.
+    /// Returns whether this node's cluster was bootstrapped or recovered in a later generation than the first, so that no
+    /// voter's log ends in the first. If a stray term took it there instead, a voter may lag behind. After compaction the
+    /// log no longer shows that, and the former is assumed.
+    fn tests_votes(&self, ours: Option<ClusterId>) -> bool {
+        let is_later = |index| self.term_at(index).map(Generation::of) > Some(Generation::FIRST);
+        let oldest = self.log_begins_after().max(FIRST_ELECTION_INDEX);
+        is_later(self.last_index())
+            && ours.is_some_and(|ours| ours.is_after_recovery() || is_later(oldest))
+    }
+
+    /// Holds a granted pre-vote back until the voter has passed a test, and then returns it. A node of an abandoned cluster
+    /// would otherwise win any election in a first-generation cluster at the same addresses.
     ///
-    /// The test is another pre-vote, for the best log that earlier generations can have. A voter whose own log has reached
-    /// this cluster's generation rejects that one.
+    /// The test is another pre-vote, for the best log that the first generation can have. A voter whose own log has left
+    /// that generation rejects it.
     fn check_vote(&mut self, from: u64, result: RequestVoteResult) -> Option<RequestVoteResult> {
-        let raft = &self.raw.raft;
-        let term = raft.term + 1;
-        if raft.state != StateRole::PreCandidate || result.pre_vote == Some(false) {
-            return Some(result);
-        }
+        let (now, term) = (self.clock.now(), self.raw.raft.term + 1);
         let held_votes = &mut self.unidentified.held_votes;
         if !result.granted {
-            return Some(held_votes.remove(&from).map_or(result, |held| held.vote));
+            let held = held_votes.remove(&from).filter(|held| now < held.until);
+            return Some(held.map_or(result, |held| held.vote));
         }
-        if let Some(held) = held_votes.get_mut(&from) {
+        if self.raw.raft.state != StateRole::PreCandidate || result.term != term {
+            return Some(result);
+        }
+        if let Some(held) = held_votes.get_mut(&from).filter(|held| now < held.until) {
             held.is_doubtful = true;
             return None;
         }
-        let is_tested = result.term == term && !self.unidentified.has_had_leader;
-        let Some(generation) = is_tested.then(|| self.founding_generation()).flatten() else {
-            return Some(result);
+        let held = HeldVote {
+            vote: result,
+            until: now + self.options.election_timeout_ms,
+            is_doubtful: false,
         };
+        if (held_votes.insert(from, held)).is_some_and(|expired| expired.is_doubtful) {
+            self.note_failed_voter(from);
+        }
         let test = RequestVote {
             term,
             candidate: self.options.id,
             last_index: INDEX_END - 1,
-            last_term: generation.last_term_before(),
+            last_term: TERMS - 1,
             disrupt_leader: false,
             pre_vote: true,
         };
         self.send(from, Message::RequestVote(test));
-        let held = HeldVote {
-            vote: result,
-            is_doubtful: false,
-        };
-        self.unidentified.held_votes.insert(from, held);
         None
     }
 
-    /// Drops a voter's held pre-vote before it is asked again. Its next rejection would be mistaken for the test's result.
-    pub(super) fn drop_held_vote(&mut self, voter: u64) {
-        let held = self.unidentified.held_votes.remove(&voter);
-        let has_failed = held.is_some_and(|held| held.is_doubtful);
-        if has_failed && self.unidentified.failed_voters.insert(voter) {
+    fn note_failed_voter(&mut self, voter: u64) {
+        if self.unidentified.failed_voters.insert(voter) {
             ::log::warn!(
-                "node {}: not counting the vote of node {voter}, whose log is from before this cluster began. If one of the \
+                "node {}: not counting the vote of node {voter}, whose log seems to be from another cluster. If one of the \
                  two is left over from an earlier cluster, stop it. If both are members, start another voter, or run that \
                  node with this release and a copy of this node's dq-cluster file",
                 self.options.id
@@ -213,9 +209,8 @@ impl Driver {
         }
     }
 
-    fn note_foreign_leader(&mut self, leader: u64) {
-        let foreign = &mut self.unidentified.foreign_leaders;
-        if foreign.len() < NON_MEMBERS_MAX && foreign.insert(leader) {
+    fn note_foreign_leader(&mut self, leader: u64, term: u64) {
+        if self.unidentified.foreign_leader.replace((leader, term)) != Some((leader, term)) {
             ::log::warn!(
                 "node {}: not following node {leader}, which leads a cluster with a different log. One of the two is left \
                  over from an earlier cluster: stop that one, and start it in an empty directory",

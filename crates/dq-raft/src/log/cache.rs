@@ -233,11 +233,6 @@ impl LogCache {
         }
     }
 
-    /// Returns the kind of the entry at `index`, if the log has it.
-    pub(crate) fn kind_at(&self, index: u64) -> Option<EntryKind> {
-        self.slot(index).map(|slot| slot.kind)
-    }
-
     /// Returns the entry at `index` if its payload is in memory.
     pub(crate) fn get(&self, index: u64) -> Option<LogEntry> {
         let slot = self.slot(index)?;

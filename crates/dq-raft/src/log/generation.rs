@@ -31,11 +31,6 @@ impl Generation {
     pub fn of(term: u64) -> Generation {
         Generation(term / TERMS)
     }
-
-    /// Returns the last term of the previous generation, or 0 if there is none.
-    pub(crate) fn last_term_before(self) -> u64 {
-        (self.0 * TERMS).saturating_sub(1)
-    }
 }
 
 /// Returns the first term of a later generation than that of `term`, chosen by `random`. If terms are running out,

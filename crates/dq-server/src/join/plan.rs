@@ -97,6 +97,8 @@ impl Found {
 pub struct NodeView {
     /// The address at which it was probed.
     pub address: String,
+    /// Its own id. C dqlite and earlier releases do not report it.
+    pub id: Option<u64>,
     /// The members that it knows.
     pub members: Vec<Member>,
     /// The identity of its cluster.
@@ -484,7 +486,10 @@ fn speaks_for(
 ) -> bool {
     let Server { id, address, .. } = member;
     // The address may lead to a different node, through a stale DNS name or because the machine has been reused.
-    let is_member = other.address == *address && other.has_member(*id, address);
+    // While such a node catches up, its old configuration may still list this member there.
+    let is_member = other.address == *address
+        && other.has_member(*id, address)
+        && other.id.is_none_or(|own| own == *id);
     let mut addresses = local_node.other_members();
     let is_at_member_address = addresses.any(|known| *known == other.address);
     // If the member itself still runs in this cluster, only a copy of its directory was recovered.

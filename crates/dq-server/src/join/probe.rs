@@ -138,6 +138,7 @@ impl NodeView {
             view.cluster = client.identity_at(address)?.map(ClusterId);
             view.leader = client.leader_at(address)?.map_or(0, |leader| leader.id);
             let status = client.status_at(address)?.unwrap_or_default();
+            view.id = status.report.id;
             view.is_catching_up = status.has_no_vote;
             (view.last_index, view.last_term) = (status.last_index, status.report.last_term);
         }

@@ -236,6 +236,7 @@ impl World {
             .as_ref()
             .map(|process| process.machine.driver());
         Some(NodeView {
+            id: driver.map(|_| slot.local_node.id),
             is_catching_up: driver.is_some_and(|driver| driver.has_lost_log()),
             last_index: driver.map_or(0, |driver| driver.last_index()),
             last_term: driver.map(|driver| driver.log_end().0),

@@ -237,7 +237,9 @@ impl World {
         term: u64,
         meta: SnapshotMeta,
     ) {
-        let there = self.resolve(node, address);
+        let is_lost =
+            (self.adopted_term).is_some_and(|(at, since)| at == node && meta.term >= since);
+        let there = self.resolve(node, address).filter(|_| !is_lost);
         let process = self.nodes[node].process.as_ref();
         let cluster = process.and_then(|process| process.machine.cluster_id());
         let hello = greeting(&self.nodes[node].local_node, cluster, to, address);

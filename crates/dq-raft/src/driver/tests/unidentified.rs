@@ -1,16 +1,21 @@
 //! Tests of the checks on peers that name no cluster identity.
 
-use dq_wire::{EntryKind, Role};
+use dq_wire::Role;
 
 use super::bench::*;
 use crate::driver::{Driver, Effect, RaftRole};
 use crate::log::generation::TERMS;
+use crate::log::identity::ClusterId;
 use crate::message::*;
 use crate::testutil::*;
 use crate::types::Recovered;
 
 /// The first term of the recovered cluster.
 const T: u64 = 7 * TERMS + 1;
+
+fn recovered_id() -> ClusterId {
+    ClusterId::after_recovery(None, 5)
+}
 
 /// Returns node 1 of three, whose log has entries 1 to 3 of the first generation, a recovery's entry at 4, and entry 5.
 fn recovered() -> Bench {
@@ -32,7 +37,9 @@ fn compacted() -> Bench {
 
 impl Bench {
     fn receive_unidentified(&mut self, from: &PeerId, message: Message) {
-        let result = self.input(|driver, now| driver.receive_unidentified(now, from, message));
+        let result = self.input(|driver, now| {
+            driver.receive_unidentified(now, from, message, Some(recovered_id()))
+        });
         assert_eq!(result, Ok(()));
         self.durable();
     }
@@ -82,6 +89,7 @@ fn leader_with_a_different_log_is_not_followed() {
 fn leader_is_led_to_a_position_that_shows_its_log() {
     let cases = [
         (recovered(), (9, T + 2), (9, 5), (5, T + 1)),
+        (recovered(), (9, 1), (9, 5), (5, T + 1)),
         (recovered(), (2, 2), (0, 2), (4, T)),
         (compacted(), (9, T + 1), (0, 50), (50, T + 1)),
     ];
@@ -103,10 +111,10 @@ fn uncommitted_entry_with_a_stray_term_is_replaced() {
 }
 
 #[test]
-fn pre_vote_counts_once_the_voter_rejects_an_earlier_generation() {
+fn pre_vote_counts_once_the_voter_rejects_the_first_generation() {
     let mut bench = recovered();
     let test = bench.test_of_voter();
-    assert_eq!((test.pre_vote, test.last_term), (true, 7 * TERMS - 1));
+    assert_eq!((test.pre_vote, test.last_term), (true, TERMS - 1));
     assert_eq!(bench.driver.role(), RaftRole::PreCandidate);
     // The voter may have had several requests waiting for it.
     bench.receive_unidentified(&peer(2), vote(T + 2, true, true));
@@ -135,25 +143,33 @@ fn first_generation_has_no_checks() {
 }
 
 #[test]
-fn votes_are_not_tested_once_the_node_has_had_a_leader() {
+fn test_outlasts_a_repeated_request() {
     let mut bench = recovered();
-    bench.receive(3, append(T + 1, (5, T + 1), 0, &[]));
-    bench.until_pre_candidate();
-    bench.receive_unidentified(&peer(2), vote(T + 2, true, true));
+    bench.test_of_voter();
+    bench.input(|driver, _| driver.campaign());
+    bench.pass(50);
+    bench.receive_unidentified(&peer(2), vote(T + 2, false, true));
     assert_eq!(bench.driver.role(), RaftRole::Candidate);
 }
 
 #[test]
-fn votes_are_tested_only_in_the_generation_that_the_cluster_began_in() {
-    for (earlier_terms, is_tested) in [(&[2][..], true), (&[2, 2], false), (&[T, T, 1], false)] {
-        let mut state = log(&voters(3), earlier_terms);
-        let index = last_index(&state) + 1;
-        (state.entries).push(entry(index, T + 1, EntryKind::Barrier, command(0)));
-        state.entries.push(change(index + 1, T + 1, &voters(3)));
-        state.term = T + 1;
-        let mut bench = Bench::new(state);
+fn votes_are_tested_unless_a_stray_term_began_the_generation() {
+    let (new, recovered) = (Some(ClusterId::new([1 << 40, 2])), Some(recovered_id()));
+    let cases = [
+        (&[2, T + 1][..], new, true),
+        (&[2, T, 1, T + 1], new, true),
+        (&[2, 2, T + 1], recovered, true),
+        (&[2, 2, T + 1], new, false),
+        (&[2, T + 1], None, false),
+    ];
+    for (terms, ours, is_tested) in cases {
+        let mut bench = Bench::of_three(terms);
+        // A node that has had a leader may have been suspended since.
+        bench.receive(3, append(T + 1, (1, 1), 0, &[]));
         bench.until_pre_candidate();
-        bench.receive_unidentified(&peer(2), vote(T + 2, true, true));
+        let grant = vote(T + 2, true, true);
+        let result = bench.input(|d, now| d.receive_unidentified(now, &peer(2), grant, ours));
+        assert_eq!(result, Ok(()));
         assert_eq!(bench.driver.role() == RaftRole::PreCandidate, is_tested);
     }
 }
@@ -161,11 +177,11 @@ fn votes_are_tested_only_in_the_generation_that_the_cluster_began_in() {
 #[test]
 fn snapshot_is_refused_after_an_append_has_shown_a_different_log() {
     let (mut bench, meta) = (recovered(), snapshot(20, T + 5, &voters(3)));
-    bench.responses_to(append(T + 5, (4, 2), 0, &[]));
+    assert_eq!(bench.responses_to(append(T + 5, (9, 2), 0, &[])), []);
     bench.receive_unidentified(&peer(2), install(T + 5, &meta));
     assert_eq!(bench.driver.last_index(), 5);
-    bench.receive_unidentified(&peer(3), install(T + 6, &meta));
-    assert_eq!(bench.driver.last_index(), 20, "that is all it can check");
+    bench.receive_unidentified(&peer(2), install(T + 6, &meta));
+    assert_eq!(bench.driver.last_index(), 20, "this may be the real node 2");
 }
 
 #[test]

@@ -452,6 +452,21 @@ fn lost_node_without_identity_stops_although_its_id_is_reused() {
 }
 
 #[test]
+fn test_cluster_node_with_an_old_configuration_does_not_speak_for_a_member() {
+    let (members, ours) = ([(1, A), (2, B), (3, C)], ClusterId([1, 1]));
+    let mut node = local_node(2, B, &members);
+    node.cluster = Some(ours);
+    let copy = Some(ClusterId::after_recovery(Some(ours), 5));
+    for (id, ends) in [(3, true), (9, false)] {
+        let views = [NodeView {
+            id: Some(id),
+            ..view_at(C, &members, copy, 3)
+        }];
+        assert_eq!(left_behind(&node, END, &views).is_some(), ends);
+    }
+}
+
+#[test]
 fn generations_decide_without_two_identities() {
     const D: &str = "10.0.0.4:9000";
     let id = Some(ClusterId([1, 1]));

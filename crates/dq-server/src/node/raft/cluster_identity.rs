@@ -142,10 +142,11 @@ impl Raft {
         theirs: PeerIdentity,
         message: Message,
     ) -> Result<(), ReceiveError> {
-        if self.members.cluster.known.map(PeerIdentity::Named) == Some(theirs) {
+        let ours = self.members.cluster.known;
+        if ours.map(PeerIdentity::Named) == Some(theirs) {
             self.driver.receive(now, from, message)
         } else {
-            self.driver.receive_unidentified(now, from, message)
+            self.driver.receive_unidentified(now, from, message, ours)
         }
     }
 

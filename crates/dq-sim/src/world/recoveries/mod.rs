@@ -83,6 +83,9 @@ impl Scenario<'_> {
         if self.operator.chance(30) {
             return self.reinstall_first_node_with_c_library();
         }
+        if self.operator.chance(30) {
+            return self.need_lagging_voter();
+        }
         if !self.is_earlier_release && self.operator.chance(30) {
             return self.return_to_reused_address();
         }

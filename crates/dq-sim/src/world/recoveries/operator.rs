@@ -199,6 +199,11 @@ impl<'a> Operator<'a> {
     /// Removes a member, and stops it.
     pub(super) fn remove(&mut self, cluster: usize, machine: usize) -> Outcome {
         let id = self.world.nodes[machine].local_node.id;
+        // A node that is still looking for its cluster would add itself again, since all of them have `--rejoin`.
+        self.expect("the member has found its cluster", |operator| {
+            let process = operator.world.nodes[machine].process.as_ref();
+            process.is_none_or(|process| process.search.is_none())
+        })?;
         self.change(cluster, Change::Remove(id))?;
         self.stop(machine);
         self.settle(cluster).map(drop)

@@ -8,12 +8,12 @@ use super::Scenario;
 use super::command::{remove_identity, text, voter};
 use super::operator::{Change, Directory, Operator, Outcome, knows};
 use crate::host::recover_options;
-use crate::world::MS;
+use crate::world::{MS, SECOND};
 
 impl Scenario<'_> {
     /// Makes one random change to the real cluster, which must have at least three members.
     pub(super) fn operate_with_partial_identity(&mut self) -> Outcome {
-        match self.operator.world.rng.below(5) {
+        match self.operator.world.rng.below(4) {
             0 => self.move_member(),
             1 => self.rejoin_member(),
             2 => {
@@ -21,7 +21,6 @@ impl Scenario<'_> {
                 let id = self.operator.new_id();
                 self.add_leader_unnoticed(id)
             }
-            3 => self.need_lagging_voter(),
             _ => self.follow_stray_term(),
         }
     }
@@ -106,7 +105,9 @@ impl Scenario<'_> {
 
     /// Lets the cluster adopt a stray term and add a member while a voter is down. That voter returns with the C library,
     /// and is needed for a majority.
-    fn need_lagging_voter(&mut self) -> Outcome {
+    pub(super) fn need_lagging_voter(&mut self) -> Outcome {
+        // The first node is still looking for its cluster, with what it knew when it started.
+        self.operator.pause(2 * SECOND)?;
         let (late, lagging) = self.stop_any();
         let cluster = lagging.cluster;
         let leader = self.operator.settle(cluster)?;
@@ -118,29 +119,23 @@ impl Scenario<'_> {
         let (id, machine) = (self.operator.new_id(), self.operator.unused_machine()?);
         self.operator.add(cluster, id, machine)?;
 
-        let restarts = self.operator.chance(500);
         let running = self.operator.running(cluster);
         let (staying, leaving) = running.split_at(running.len().div_ceil(2));
-        let stopped: Vec<_> = (leaving.iter().map(|m| (*m, self.operator.stop(*m)))).collect();
-        for machine in staying.iter().filter(|_| restarts) {
-            let directory = self.operator.stop(*machine);
-            self.operator.start(*machine, directory, None);
+        for machine in leaving {
+            self.operator.stop(*machine);
         }
         self.operator
             .pause(4 * self.operator.world.plan.election_ms * MS)?;
-        remove_identity(&lagging)?;
-        self.operator.world.c_library_machines.insert(late);
-        self.operator.start(late, lagging, None);
-        // After compaction and a restart, the voter cannot be told from a leftover node.
+        // After compaction, the manual has the operator give the voter an identity.
         let is_compacted = |machine: &usize| {
             let process = self.operator.world.nodes[*machine].process.as_ref();
             process.is_none_or(|process| process.machine.driver().log_begins_after() >= before)
         };
-        if restarts && staying.iter().any(is_compacted) {
-            for (machine, directory) in stopped {
-                self.operator.start(machine, directory, None);
-            }
+        if !staying.iter().any(is_compacted) {
+            remove_identity(&lagging)?;
+            self.operator.world.c_library_machines.insert(late);
         }
+        self.operator.start(late, lagging, None);
         self.operator.settle(cluster).map(drop)
     }
 

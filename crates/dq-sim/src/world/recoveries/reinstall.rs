@@ -66,6 +66,7 @@ impl Scenario<'_> {
         if leads_alone && self.operator.chance(500) {
             let (machine, directory) = &old[0];
             self.operator.world.c_library_machines.insert(*machine);
+            self.operator.world.adopted_term = Some((*machine, term));
             self.raise_term(directory, |own| own.max(term))?;
         }
         for (machine, directory) in old.into_iter().take(1).chain(new) {
