@@ -60,5 +60,7 @@ cases! {
     leftover_snapshot_is_installed: InstallForeignSnapshot => search;
     candidate_ignores_a_lagging_voter: TestVotesAfterStrayTerm => search;
     half_a_log_stops_a_member: BelieveOldConfiguration => search;
+    lost_node_elects_a_stale_member: CountLostVoter => search;
+    new_member_joins_a_second_cluster: JoinAsIfStillEmpty => search;
     lost_node_passes_for_a_member: RecoverWithinGeneration => search;
 }

@@ -26,7 +26,7 @@ pub(super) struct Unidentified {
     held_votes: BTreeMap<u64, HeldVote>,
     /// The voters that a warning has been logged about.
     failed_voters: BTreeSet<u64>,
-    /// The id and term of the last leader that has shown a different log. In another term, that id may be the real member's.
+    /// The id and term of the last leader that has shown a different log, until its stream closes.
     foreign_leader: Option<(u64, u64)>,
 }
 
@@ -40,6 +40,11 @@ struct HeldVote {
 }
 
 impl Driver {
+    /// Reports that a stream with appends from a peer has ended. The next one with that id may be from another process.
+    pub fn append_stream_closed(&mut self, from: u64) {
+        (self.unidentified.foreign_leader).take_if(|(leader, _)| *leader == from);
+    }
+
     /// Returns the message for Raft to handle, if there is one yet. `ours` is this node's cluster identity.
     pub(super) fn check_unidentified(
         &mut self,
@@ -50,8 +55,8 @@ impl Driver {
         let raft = &self.raw.raft;
         let is_followed = (raft.leader_id, raft.term) == (from, message.term());
         match message {
-            Message::RequestVoteResult(result) if self.tests_votes(ours) => {
-                (self.check_vote(from, result)).map(Message::RequestVoteResult)
+            Message::RequestVoteResult(result) => {
+                (self.check_vote(from, result, ours)).map(Message::RequestVoteResult)
             }
             _ if is_followed || message.term() < raft.term => Some(message),
             Message::AppendEntries(ref append) => {
@@ -149,31 +154,45 @@ impl Driver {
         self.send_when_durable(to, Message::AppendEntriesResult(result));
     }
 
-    /// Returns whether this node's cluster was bootstrapped or recovered in a later generation than the first, so that no
-    /// voter's log ends in the first. If a stray term took it there instead, a voter may lag behind. After compaction the
-    /// log no longer shows that, and the former is assumed.
-    fn tests_votes(&self, ours: Option<ClusterId>) -> bool {
+    /// Returns the first term of a generation that the log of every voter has reached, unless that is the first generation.
+    ///
+    /// All members of a recovered cluster have the recovery's entry, and its lost nodes may be in any generation before
+    /// that. Otherwise it matters whether the cluster was bootstrapped in a later generation, or got there through a stray
+    /// term, which a voter may have missed. After compaction the log no longer shows that, and the former is assumed.
+    fn term_of_every_voter(&self, ours: ClusterId) -> Option<u64> {
         let is_later = |index| self.term_at(index).map(Generation::of) > Some(Generation::FIRST);
-        let oldest = self.log_begins_after().max(FIRST_ELECTION_INDEX);
-        is_later(self.last_index())
-            && ours.is_some_and(|ours| ours.is_after_recovery() || is_later(oldest))
+        if !is_later(self.last_index()) {
+            None
+        } else if ours.is_after_recovery() {
+            Some((self.anchor()).map_or(TERMS, |anchor| anchor.term - anchor.term % TERMS))
+        } else {
+            is_later(self.log_begins_after().max(FIRST_ELECTION_INDEX)).then_some(TERMS)
+        }
     }
 
     /// Holds a granted pre-vote back until the voter has passed a test, and then returns it. A node of an abandoned cluster
-    /// would otherwise win any election in a first-generation cluster at the same addresses.
+    /// would otherwise win any election in a first-generation cluster at the same addresses, and a stale member of a
+    /// recovered cluster would win with the vote of a lost node.
     ///
-    /// The test is another pre-vote, for the best log that the first generation can have. A voter whose own log has left
-    /// that generation rejects it.
-    fn check_vote(&mut self, from: u64, result: RequestVoteResult) -> Option<RequestVoteResult> {
+    /// The test is another pre-vote, for the best log that is older than that of every real voter. These reject it.
+    fn check_vote(
+        &mut self,
+        from: u64,
+        result: RequestVoteResult,
+        ours: Option<ClusterId>,
+    ) -> Option<RequestVoteResult> {
         let (now, term) = (self.clock.now(), self.raw.raft.term + 1);
-        let held_votes = &mut self.unidentified.held_votes;
+        let is_asking = self.raw.raft.state == StateRole::PreCandidate;
         if !result.granted {
-            let held = held_votes.remove(&from).filter(|held| now < held.until);
+            let held = self.unidentified.held_votes.remove(&from);
+            let held = held.filter(|held| is_asking && now < held.until);
             return Some(held.map_or(result, |held| held.vote));
         }
-        if self.raw.raft.state != StateRole::PreCandidate || result.term != term {
+        let ours = ours.filter(|_| is_asking && result.term == term);
+        let Some(first_term) = ours.and_then(|ours| self.term_of_every_voter(ours)) else {
             return Some(result);
-        }
+        };
+        let held_votes = &mut self.unidentified.held_votes;
         if let Some(held) = held_votes.get_mut(&from).filter(|held| now < held.until) {
             held.is_doubtful = true;
             return None;
@@ -190,7 +209,7 @@ impl Driver {
             term,
             candidate: self.options.id,
             last_index: INDEX_END - 1,
-            last_term: TERMS - 1,
+            last_term: first_term - 1,
             disrupt_leader: false,
             pre_vote: true,
         };
@@ -213,7 +232,8 @@ impl Driver {
         if self.unidentified.foreign_leader.replace((leader, term)) != Some((leader, term)) {
             ::log::warn!(
                 "node {}: not following node {leader}, which leads a cluster with a different log. One of the two is left \
-                 over from an earlier cluster: stop that one, and start it in an empty directory",
+                 over from an earlier cluster: stop that one, and start it in an empty directory. If this node still \
+                 does not follow afterwards, restart it",
                 self.options.id
             );
         }

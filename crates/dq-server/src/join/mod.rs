@@ -363,9 +363,14 @@ impl Joiner {
         let found = probe::find(&cluster)?;
         let LocalNode { id, address, .. } = &self.local_node;
         let has_waited = self.began.elapsed() >= LINGER;
-        match next_step(&self.local_node, &found, has_waited, |address| {
-            self.probe.at(address)
-        }) {
+        let known = self.mailbox.ask(Mail::Membership).recv_timeout(TIMEOUT);
+        let known = known.map_err(|_| Waiting::EventLoopBusy)?;
+        match next_step(
+            &self.local_node.when_joining(&known),
+            &found,
+            has_waited,
+            |address| self.probe.at(address),
+        ) {
             Step::Done => {
                 if let Some(id) = found.cluster {
                     self.mailbox.send(Mail::Cluster(id));
@@ -417,13 +422,7 @@ impl Joiner {
             self.claimant = Some(address);
             return;
         }
-        let local_node = LocalNode {
-            members: known.members,
-            cluster: known.cluster,
-            generation: known.generation,
-            is_catching_up: known.is_catching_up,
-            ..self.local_node.clone()
-        };
+        let local_node = self.local_node.with(&known);
         let Some(view) = self.probe.cluster_view(&address) else {
             return;
         };

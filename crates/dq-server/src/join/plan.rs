@@ -9,6 +9,8 @@ use dq_raft::log::generation::Generation;
 use dq_raft::log::identity::ClusterId;
 use dq_wire::{Configuration, Server};
 
+use crate::node::raft::cluster_identity::Membership;
+
 /// The node that wants to be a member.
 #[derive(Debug, Clone)]
 pub struct LocalNode {
@@ -29,6 +31,27 @@ pub struct LocalNode {
 }
 
 impl LocalNode {
+    /// Returns this node with what its state machine knows now.
+    pub fn with(&self, known: &Membership) -> LocalNode {
+        LocalNode {
+            members: known.members.clone(),
+            cluster: known.cluster,
+            generation: known.generation,
+            is_catching_up: known.is_catching_up,
+            ..self.clone()
+        }
+    }
+
+    /// Returns this node as it should approach a cluster. If it started empty, a leader may have sent it a log since, which
+    /// must not be brought into another cluster.
+    pub fn when_joining(&self, known: &Membership) -> LocalNode {
+        if self.members.servers.is_empty() {
+            self.with(known)
+        } else {
+            self.clone()
+        }
+    }
+
     /// Returns whether this node is known to be the only member of its cluster.
     pub fn is_alone(&self) -> bool {
         let ids = self.members.servers.iter().map(|server| server.id);

@@ -28,7 +28,7 @@ pub(super) enum Waiting {
     Plan(String),
     /// The state machine refused to bootstrap a cluster.
     Bootstrap(BootstrapError),
-    /// The event loop did not respond to the request to bootstrap.
+    /// The event loop did not respond to a request.
     EventLoopBusy,
 }
 
@@ -78,7 +78,7 @@ impl fmt::Display for Waiting {
             Waiting::Plan(why) => f.write_str(why),
             Waiting::Bootstrap(error) => write!(f, "{error}"),
             Waiting::EventLoopBusy => f.write_str(
-                "cannot bootstrap the cluster yet, because the event loop is not responding",
+                "cannot join or bootstrap a cluster yet, because the event loop is not responding",
             ),
         }
     }

@@ -385,9 +385,9 @@ impl World {
             let is_manual = self.nodes[node].manual.is_some();
             let local_node = &LocalNode {
                 rejoin: is_manual,
-                ..local_node.clone()
+                ..local_node.when_joining(&process.machine.known_cluster())
             };
-            let asks_by_itself = is_manual && !local_node.members.servers.is_empty();
+            let asks_by_itself = is_manual && !search.local_node.members.servers.is_empty();
             let is_intruder =
                 asks_by_itself && self.nodes[leader].cluster != self.nodes[node].cluster;
             return match next_step(local_node, &found, has_waited, |address| {

@@ -111,10 +111,10 @@ fn uncommitted_entry_with_a_stray_term_is_replaced() {
 }
 
 #[test]
-fn pre_vote_counts_once_the_voter_rejects_the_first_generation() {
+fn pre_vote_counts_once_the_voter_rejects_an_earlier_generation() {
     let mut bench = recovered();
     let test = bench.test_of_voter();
-    assert_eq!((test.pre_vote, test.last_term), (true, TERMS - 1));
+    assert_eq!((test.pre_vote, test.last_term), (true, 7 * TERMS - 1));
     assert_eq!(bench.driver.role(), RaftRole::PreCandidate);
     // The voter may have had several requests waiting for it.
     bench.receive_unidentified(&peer(2), vote(T + 2, true, true));
@@ -176,12 +176,17 @@ fn votes_are_tested_unless_a_stray_term_began_the_generation() {
 
 #[test]
 fn snapshot_is_refused_after_an_append_has_shown_a_different_log() {
-    let (mut bench, meta) = (recovered(), snapshot(20, T + 5, &voters(3)));
-    assert_eq!(bench.responses_to(append(T + 5, (9, 2), 0, &[])), []);
-    bench.receive_unidentified(&peer(2), install(T + 5, &meta));
-    assert_eq!(bench.driver.last_index(), 5);
-    bench.receive_unidentified(&peer(2), install(T + 6, &meta));
-    assert_eq!(bench.driver.last_index(), 20, "this may be the real node 2");
+    for term in [T + 5, T + 6] {
+        let (mut bench, meta) = (recovered(), snapshot(20, T + 5, &voters(3)));
+        assert_eq!(bench.responses_to(append(T + 5, (9, 2), 0, &[])), []);
+        bench.receive_unidentified(&peer(2), install(T + 5, &meta));
+        assert_eq!(bench.driver.last_index(), 5);
+        if term == T + 5 {
+            bench.driver.append_stream_closed(2);
+        }
+        bench.receive_unidentified(&peer(2), install(term, &meta));
+        assert_eq!(bench.driver.last_index(), 20, "this may be the real node 2");
+    }
 }
 
 #[test]

@@ -12,7 +12,7 @@ mod command;
 mod operator;
 mod partial_identity;
 mod reinstall;
-mod reused_id;
+mod reuse;
 
 use dq_wire::{Configuration, Server};
 
@@ -86,8 +86,12 @@ impl Scenario<'_> {
         if self.operator.chance(30) {
             return self.need_lagging_voter();
         }
-        if !self.is_earlier_release && self.operator.chance(30) {
-            return self.return_to_reused_address();
+        if !self.is_earlier_release && self.operator.chance(70) {
+            return match self.operator.world.rng.below(3) {
+                0 => self.return_to_reused_address(),
+                1 => self.stall_test_member(),
+                _ => self.return_as_voter(),
+            };
         }
         if self.is_earlier_release || self.operator.chance(250) {
             self.drop_identity()?;

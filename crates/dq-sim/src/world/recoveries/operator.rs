@@ -212,15 +212,7 @@ impl<'a> Operator<'a> {
     /// Has the cluster's leader make a change, and retries until it has been made.
     pub(super) fn change(&mut self, cluster: usize, change: Change) -> Outcome {
         for _ in 0..5 {
-            let leader = self.wait_for_leader(cluster)?;
-            let (address, request) = (self.address(leader).to_owned(), change.clone());
-            let result = Rc::new(Cell::new(None));
-            let report = result.clone();
-            self.world
-                .spawn(OWN, self.patience() / 2, |client| async move {
-                    let is_made = client.connect(&address).await && request.send(&client).await;
-                    report.set(Some(is_made));
-                });
+            let result = self.request(cluster, change.clone())?;
             self.expect("a client finishes", |_| result.get().is_some())?;
             if result.get() == Some(true) {
                 return Ok(());
@@ -228,6 +220,24 @@ impl<'a> Operator<'a> {
             self.pause(self.world.plan.election_ms * MS)?;
         }
         Err(format!("cluster {cluster} refuses {change:?}"))
+    }
+
+    /// Sends a change to the cluster's leader. The returned cell later says whether it was made.
+    pub(super) fn request(
+        &mut self,
+        cluster: usize,
+        change: Change,
+    ) -> Outcome<Rc<Cell<Option<bool>>>> {
+        let leader = self.wait_for_leader(cluster)?;
+        let address = self.address(leader).to_owned();
+        let result = Rc::new(Cell::new(None));
+        let report = result.clone();
+        self.world
+            .spawn(OWN, self.patience() / 2, |client| async move {
+                let is_made = client.connect(&address).await && change.send(&client).await;
+                report.set(Some(is_made));
+            });
+        Ok(result)
     }
 
     fn wait_for_leader(&mut self, cluster: usize) -> Outcome<usize> {
