@@ -1,9 +1,9 @@
 //! Checks on peers that have not named this node's cluster identity: C dqlite, the C library and earlier releases.
 //!
-//! Those programs adopt the term of any message, and accept one that is meant for another id. Their terms therefore prove
-//! nothing, and a leftover node may be among them. Its log gives it away, because it lacks the entry with which this
-//! cluster's [generation](crate::log::generation) began. That entry, or the snapshot that has replaced it, is the *anchor*.
-//! It is committed, so every leader has it. The first generation has none.
+//! Those programs adopt the term of any stray message, so a leftover node among them may have this cluster's term. Its log
+//! gives it away, because it lacks the entry with which this cluster's [generation](crate::log::generation) began. That
+//! entry, or the snapshot that has replaced it, is the *anchor*. It is committed, so every leader has it. The first
+//! generation has none.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,7 +26,8 @@ pub(super) struct Unidentified {
     held_votes: BTreeMap<u64, HeldVote>,
     /// The voters that a warning has been logged about.
     failed_voters: BTreeSet<u64>,
-    /// The id and term of the last leader that has shown a different log, until its stream closes.
+    /// The id and term of the last leader that has shown a different log. This outlives its streams, because it may
+    /// reconnect. If the real member with that id leads in the same term and has to send a snapshot, a restart is needed.
     foreign_leader: Option<(u64, u64)>,
 }
 
@@ -40,11 +41,6 @@ struct HeldVote {
 }
 
 impl Driver {
-    /// Reports that a stream with appends from a peer has ended. The next one with that id may be from another process.
-    pub fn append_stream_closed(&mut self, from: u64) {
-        (self.unidentified.foreign_leader).take_if(|(leader, _)| *leader == from);
-    }
-
     /// Returns the message for Raft to handle, if there is one yet. `ours` is this node's cluster identity.
     pub(super) fn check_unidentified(
         &mut self,
@@ -157,8 +153,9 @@ impl Driver {
     /// Returns the first term of a generation that the log of every voter has reached, unless that is the first generation.
     ///
     /// All members of a recovered cluster have the recovery's entry, and its lost nodes may be in any generation before
-    /// that. Otherwise it matters whether the cluster was bootstrapped in a later generation, or got there through a stray
-    /// term, which a voter may have missed. After compaction the log no longer shows that, and the former is assumed.
+    /// that. The anchor stands in for that entry, although a stray term may have moved it to a later generation. Without a
+    /// recovery, it matters whether the cluster was bootstrapped in a later generation, or got there through a stray term,
+    /// which a voter may have missed. After compaction the log no longer shows that, and the former is assumed.
     fn term_of_every_voter(&self, ours: ClusterId) -> Option<u64> {
         let is_later = |index| self.term_at(index).map(Generation::of) > Some(Generation::FIRST);
         if !is_later(self.last_index()) {

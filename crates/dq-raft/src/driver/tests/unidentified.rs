@@ -176,17 +176,13 @@ fn votes_are_tested_unless_a_stray_term_began_the_generation() {
 
 #[test]
 fn snapshot_is_refused_after_an_append_has_shown_a_different_log() {
-    for term in [T + 5, T + 6] {
-        let (mut bench, meta) = (recovered(), snapshot(20, T + 5, &voters(3)));
-        assert_eq!(bench.responses_to(append(T + 5, (9, 2), 0, &[])), []);
-        bench.receive_unidentified(&peer(2), install(T + 5, &meta));
-        assert_eq!(bench.driver.last_index(), 5);
-        if term == T + 5 {
-            bench.driver.append_stream_closed(2);
-        }
-        bench.receive_unidentified(&peer(2), install(term, &meta));
-        assert_eq!(bench.driver.last_index(), 20, "this may be the real node 2");
-    }
+    let (mut bench, meta) = (recovered(), snapshot(20, T + 5, &voters(3)));
+    assert_eq!(bench.responses_to(append(T + 5, (9, 2), 0, &[])), []);
+    bench.input(|driver, now| driver.stream_closed(now, 2));
+    bench.receive_unidentified(&peer(2), install(T + 5, &meta));
+    assert_eq!(bench.driver.last_index(), 5);
+    bench.receive_unidentified(&peer(2), install(T + 6, &meta));
+    assert_eq!(bench.driver.last_index(), 20, "this may be the real node 2");
 }
 
 #[test]

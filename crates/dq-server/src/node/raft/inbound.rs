@@ -127,7 +127,6 @@ impl Replica {
                         id: from,
                         address,
                         identity,
-                        has_appended,
                         receiving,
                     },
                 paused,
@@ -179,7 +178,6 @@ impl Replica {
                     Message::AppendEntriesResult(_) | Message::RequestVoteResult(_),
                 ) if !self.admits_response(&from, *identity) => {}
                 Received::Message(message) => {
-                    *has_appended |= matches!(message, Message::AppendEntries(_));
                     self.raft
                         .receive(self.now, &from, *identity, message)
                         .map_err(StreamError::Rejected)?;
@@ -338,7 +336,6 @@ impl Replica {
             id: peer,
             address,
             identity: PeerIdentity::of(greeting),
-            has_appended: false,
             receiving: None,
         };
     }

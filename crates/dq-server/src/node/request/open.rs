@@ -286,16 +286,8 @@ impl Replica {
     /// Drops a connection's state, rolling back its transaction and releasing its write lock.
     pub(crate) fn forget(&mut self, conn: &mut Conn) {
         let id = conn.id;
-        if let Stage::Peer {
-            id: peer,
-            has_appended,
-            ..
-        } = conn.stage
-        {
+        if let Stage::Peer { id: peer, .. } = conn.stage {
             self.raft.driver.stream_closed(self.now, peer);
-            if has_appended {
-                self.raft.driver.append_stream_closed(peer);
-            }
         }
         if let Some(leader) = &mut self.leadership.leader {
             leader.forget(id);

@@ -134,8 +134,6 @@ pub enum Stage {
         address: String,
         /// The cluster identity that the node announced.
         identity: PeerIdentity,
-        /// The stream has carried an append, so it is not one that was opened for a snapshot.
-        has_appended: bool,
         /// The snapshot being received, if any.
         receiving: Option<Receiving>,
     },

@@ -1,5 +1,7 @@
 //! Machines that are reinstalled, and then form a cluster of their own at the addresses of the previous one.
 
+use dq_raft::log::generation::Generation;
+
 use super::Scenario;
 use super::operator::{Change, Directory, Operator, Outcome};
 use crate::world::*;
@@ -137,6 +139,12 @@ impl Scenario<'_> {
         for (machine, directory) in stopped {
             self.operator.start(machine, directory, None);
         }
-        self.operator.settle(cluster).map(drop)
+        let leader = self.operator.settle(cluster)?;
+        let process = self.operator.world.nodes[leader].process.as_ref();
+        let generation = process.map(|process| process.machine.known_cluster().generation);
+        if !all_restart && generation > Some(Generation::FIRST) {
+            return Err("a leftover node's term reaches a cluster that has a leader".to_owned());
+        }
+        Ok(())
     }
 }
