@@ -233,7 +233,7 @@ impl<'a> Operator<'a> {
         let result = Rc::new(Cell::new(None));
         let report = result.clone();
         self.world
-            .spawn(OWN, self.patience() / 2, |client| async move {
+            .spawn(OWN, self.timeout() / 2, |client| async move {
                 let is_made = client.connect(&address).await && change.send(&client).await;
                 report.set(Some(is_made));
             });
@@ -241,7 +241,7 @@ impl<'a> Operator<'a> {
     }
 
     fn wait_for_leader(&mut self, cluster: usize) -> Outcome<usize> {
-        self.wait(self.patience(), |o| o.leader(cluster).is_some())?;
+        self.wait(self.timeout(), |o| o.leader(cluster).is_some())?;
         let leader = self.leader(cluster);
         leader.ok_or_else(|| format!("cluster {cluster} has no leader"))
     }
@@ -258,7 +258,7 @@ impl<'a> Operator<'a> {
     }
 
     /// Returns a time that suffices for several elections, and for dials to time out and be repeated.
-    pub(super) fn patience(&self) -> u64 {
+    pub(super) fn timeout(&self) -> u64 {
         20 * SECOND + 20 * self.world.plan.election_ms * MS
     }
 
@@ -267,7 +267,7 @@ impl<'a> Operator<'a> {
     }
 
     pub(super) fn expect(&mut self, what: &str, is_done: impl Fn(&Self) -> bool) -> Outcome {
-        let is_done = self.wait(self.patience(), is_done)?;
+        let is_done = self.wait(self.timeout(), is_done)?;
         is_done
             .then_some(())
             .ok_or_else(|| format!("timed out waiting until {what}"))
