@@ -12,7 +12,7 @@ use raft::StateRole;
 use super::{Driver, Effect};
 use crate::log::cache::EntryId;
 use crate::log::format::INDEX_END;
-use crate::log::generation::{FIRST_ELECTION_INDEX, Generation, TERMS};
+use crate::log::generation::{FIRST_ELECTION_INDEX, Generation, TERMS, is_recovery_term};
 use crate::log::identity::ClusterId;
 use crate::message::{
     AppendEntries, AppendEntriesResult, HeartbeatAck, Message, RequestVote, RequestVoteResult,
@@ -53,6 +53,10 @@ impl Driver {
         match message {
             Message::RequestVoteResult(result) => {
                 (self.check_vote(from, result, ours)).map(Message::RequestVoteResult)
+            }
+            Message::RequestVote(ref request) => {
+                let vote = self.vote_of_rival(from, request);
+                Some(vote.map_or(message, Message::RequestVoteResult))
             }
             _ if is_followed || message.term() < raft.term => Some(message),
             Message::AppendEntries(ref append) => {
@@ -150,21 +154,44 @@ impl Driver {
         self.send_when_durable(to, Message::AppendEntriesResult(result));
     }
 
+    /// Returns the entry of the latest recovery, or else the first one after bootstrapping. Every voter has it, whereas
+    /// it may have missed a later generation that stems from a stray term. If compaction has removed that entry, the
+    /// oldest one that is left stands in for it.
+    fn founding_entry(&self) -> Option<EntryId> {
+        let oldest = self.log_begins_after().max(FIRST_ELECTION_INDEX);
+        let is_recovery = |index: &u64| self.term_at(*index).is_some_and(is_recovery_term);
+        let index = (oldest..=self.last_index())
+            .rfind(is_recovery)
+            .unwrap_or(oldest);
+        let term = self.term_at(index)?;
+        Some(EntryId { index, term })
+    }
+
     /// Returns the first term of a generation that the log of every voter has reached, unless that is the first generation.
-    ///
-    /// All members of a recovered cluster have the recovery's entry, and its lost nodes may be in any generation before
-    /// that. The anchor stands in for that entry, although a stray term may have moved it to a later generation. Without a
-    /// recovery, it matters whether the cluster was bootstrapped in a later generation, or got there through a stray term,
-    /// which a voter may have missed. After compaction the log no longer shows that, and the former is assumed.
     fn term_of_every_voter(&self, ours: ClusterId) -> Option<u64> {
-        let is_later = |index| self.term_at(index).map(Generation::of) > Some(Generation::FIRST);
-        if !is_later(self.last_index()) {
+        let (last_term, _) = self.log_end();
+        let founding_term = self.founding_entry()?.term;
+        let first_term = founding_term - founding_term % TERMS;
+        if first_term == 0 || last_term < first_term {
             None
         } else if ours.is_after_recovery() {
-            Some((self.anchor()).map_or(TERMS, |anchor| anchor.term - anchor.term % TERMS))
+            Some(first_term)
         } else {
-            is_later(self.log_begins_after().max(FIRST_ELECTION_INDEX)).then_some(TERMS)
+            // There are no lost nodes to exclude, so a stand-in from a later generation need not shut out a voter.
+            Some(TERMS)
         }
+    }
+
+    /// Returns the held pre-vote of a voter whose own vote request shows that its log ends with an entry of this cluster.
+    /// That is how a voter passes that has not run since a recovery by C dqlite, whose entry is in term 1.
+    fn vote_of_rival(&mut self, from: u64, request: &RequestVote) -> Option<RequestVoteResult> {
+        let raft = &self.raw.raft;
+        let held = self.unidentified.held_votes.get(&from)?;
+        let is_awaited = raft.state == StateRole::PreCandidate && held.vote.term == raft.term + 1;
+        let is_ours = request.last_term == 1
+            && self.term_at(request.last_index) == Some(1)
+            && self.founding_entry()?.index < request.last_index;
+        (is_awaited && is_ours).then_some(held.vote)
     }
 
     /// Holds a granted pre-vote back until the voter has passed a test, and then returns it. A node of an abandoned cluster

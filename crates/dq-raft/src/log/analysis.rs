@@ -6,10 +6,10 @@ use std::fmt;
 use dq_wire::disk::names::{self, FileName, SnapshotName};
 
 use crate::disk::DiskError;
-use crate::log::generation::Generation;
+use crate::log::generation::is_recovery_term;
 use crate::log::plan::{FileOp, Segment};
 use crate::log::writer::{LogFiles, WriterOptions};
-use crate::types::{EntryKind, Recovered};
+use crate::types::Recovered;
 
 /// Options for opening a directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -131,8 +131,7 @@ impl Analysis {
         let mut highest = term;
         let entries = self.recovered.entries.iter();
         for entry in entries.filter(|entry| entry.index > base) {
-            let is_forced = entry.kind == EntryKind::Change
-                && Generation::of(entry.term) > Generation::of(highest);
+            let is_forced = is_recovery_term(entry.term) && entry.term > highest;
             highest = highest.max(entry.term);
             if !is_forced {
                 term = entry.term;

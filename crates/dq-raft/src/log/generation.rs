@@ -42,6 +42,12 @@ pub fn skip_ahead(term: u64, random: u64) -> u64 {
     (term / TERMS + 1 + random % SKIP_MAX) * TERMS + 1
 }
 
+/// Returns whether `term` is that of a recovery's entry, the first of a later generation. No election is held in it. A
+/// sole voter of C dqlite leads without one, but every voter that it adds has those entries too.
+pub(crate) fn is_recovery_term(term: u64) -> bool {
+    term > TERMS && term % TERMS == 1
+}
+
 /// Returns the entry that follows the configuration in the log of a new cluster, if it starts in a later generation.
 ///
 /// A node of the C library that has the bootstrap id and loses its directory commits two entries of its own: a

@@ -153,24 +153,59 @@ fn test_outlasts_a_repeated_request() {
 }
 
 #[test]
-fn votes_are_tested_unless_a_stray_term_began_the_generation() {
+fn test_excludes_the_generations_before_the_latest_recovery() {
     let (new, recovered) = (Some(ClusterId::new([1 << 40, 2])), Some(recovered_id()));
+    let (earlier, stray) = (3 * TERMS + 1, 9 * TERMS + 2);
     let cases = [
-        (&[2, T + 1][..], new, true),
-        (&[2, T, 1, T + 1], new, true),
-        (&[2, 2, T + 1], recovered, true),
-        (&[2, 2, T + 1], new, false),
-        (&[2, T + 1], None, false),
+        (&[2, T + 1][..], new, Some(TERMS)),
+        (&[2, T, 1, T + 1], new, Some(TERMS)),
+        (&[2, 2, T + 1], new, None),
+        (&[2, T + 1], None, None),
+        (&[2, 2, T, T + 1], recovered, Some(7 * TERMS)),
+        (&[2, earlier, earlier + 1, T], recovered, Some(7 * TERMS)),
+        (&[2, 2, T, T + 1, stray], recovered, Some(7 * TERMS)),
+        // An earlier release has recovered this one.
+        (&[2, 2, 3, stray], recovered, None),
     ];
-    for (terms, ours, is_tested) in cases {
+    for (terms, ours, first_term) in cases {
+        let term = *terms.last().expect("not empty");
         let mut bench = Bench::of_three(terms);
         // A node that has had a leader may have been suspended since.
-        bench.receive(3, append(T + 1, (1, 1), 0, &[]));
+        bench.receive(3, append(term, (1, 1), 0, &[]));
         bench.until_pre_candidate();
-        let grant = vote(T + 2, true, true);
+        bench.sent();
+        let grant = vote(term + 1, true, true);
         let result = bench.input(|d, now| d.receive_unidentified(now, &peer(2), grant, ours));
         assert_eq!(result, Ok(()));
-        assert_eq!(bench.driver.role() == RaftRole::PreCandidate, is_tested);
+        let test = bench.sent().into_iter().find_map(|(_, sent)| match sent {
+            Message::RequestVote(test) if test.pre_vote => Some(test.last_term + 1),
+            _ => None,
+        });
+        assert_eq!(test, first_term, "{terms:?}");
+        assert_eq!(bench.driver.role() == RaftRole::Candidate, test.is_none());
+    }
+}
+
+#[test]
+fn oldest_entry_stands_in_for_a_compacted_recovery() {
+    assert_eq!(compacted().test_of_voter().last_term, 7 * TERMS - 1);
+}
+
+#[test]
+fn voter_whose_log_ends_at_a_recovery_by_c_dqlite_is_counted() {
+    // Entries 2 and 3 are from before this cluster's recovery at 4. C dqlite has recovered it again at 5.
+    for last_index in 2..=7 {
+        let mut bench = Bench::of_three(&[1, 1, T, 1, T + 1]);
+        let test = bench.test_of_voter();
+        bench.receive_unidentified(&peer(2), vote(T + 2, true, true));
+        let request = RequestVote {
+            candidate: 2,
+            last_index,
+            last_term: 1,
+            ..test
+        };
+        bench.receive_unidentified(&peer(2), Message::RequestVote(request));
+        assert_eq!(bench.driver.role() == RaftRole::Candidate, last_index == 5);
     }
 }
 

@@ -86,6 +86,9 @@ impl Scenario<'_> {
         if self.operator.chance(30) {
             return self.need_lagging_voter();
         }
+        if self.operator.chance(30) {
+            return self.recover_as_c_dqlite();
+        }
         if !self.is_earlier_release && self.operator.chance(70) {
             return match self.operator.world.rng.below(3) {
                 0 => self.return_to_reused_address(),

@@ -2,7 +2,8 @@
 //! No safeguard may get in their way.
 
 use dq_raft::log::generation::skip_ahead;
-use dq_raft::{DataDir, DiskOp, Persist};
+use dq_raft::{DataDir, DiskOp, LogEntry, Persist};
+use dq_wire::EntryKind;
 
 use super::Scenario;
 use super::command::{remove_identity, text, voter};
@@ -13,7 +14,7 @@ use crate::world::{MS, SECOND};
 impl Scenario<'_> {
     /// Makes one random change to the real cluster, which must have at least three members.
     pub(super) fn operate_with_partial_identity(&mut self) -> Outcome {
-        match self.operator.world.rng.below(4) {
+        match self.operator.world.rng.below(5) {
             0 => self.move_member(),
             1 => self.rejoin_member(),
             2 => {
@@ -21,7 +22,8 @@ impl Scenario<'_> {
                 let id = self.operator.new_id();
                 self.add_leader_unnoticed(id)
             }
-            _ => self.follow_stray_term(),
+            3 => self.follow_stray_term(),
+            _ => self.need_lagging_voter(),
         }
     }
 
@@ -118,7 +120,44 @@ impl Scenario<'_> {
         self.operator.start(machine, directory, None);
         let (id, machine) = (self.operator.new_id(), self.operator.unused_machine()?);
         self.operator.add(cluster, id, machine)?;
+        self.depend_on_voter(late, lagging, before)
+    }
 
+    /// Recovers the cluster with the same members as C dqlite does, whose entry is in term 1. One voter is started late,
+    /// with the C library, and is needed for a majority.
+    pub(super) fn recover_as_c_dqlite(&mut self) -> Outcome {
+        self.operator.pause(2 * SECOND)?;
+        let cluster = self.operator.production;
+        let leader = self.operator.settle(cluster)?;
+        let before = self.operator.world.nodes[leader].settled_at().unwrap_or(0);
+        let mut payload = Vec::new();
+        self.operator.members_at(leader).encode(&mut payload);
+        let entry = LogEntry {
+            index: before + 1,
+            term: 1,
+            kind: EntryKind::Change,
+            payload: bytes::Bytes::from(payload).into(),
+        };
+        let mut stopped = self.stop_all();
+        let options = recover_options(self.operator.world.plan.segment_size);
+        for (_, directory) in &stopped {
+            let dir = DataDir::with_disk(directory.disk.clone()).map_err(text)?;
+            let (_, mut writer) = dir.recover(&options).map_err(text)?;
+            let entries = vec![entry.clone()];
+            let ops = vec![DiskOp::Append { entries }];
+            writer.write(&[Persist { id: 1, ops }]).map_err(text)?;
+        }
+        let (late, lagging) = stopped.pop().ok_or("the cluster has no members")?;
+        for (machine, directory) in stopped {
+            self.operator.start(machine, directory, None);
+        }
+        self.operator.settle(cluster)?;
+        self.depend_on_voter(late, lagging, before)
+    }
+
+    /// Stops half of the running members, and starts a voter that has been down since the entry at index `before`.
+    fn depend_on_voter(&mut self, late: usize, lagging: Directory, before: u64) -> Outcome {
+        let cluster = lagging.cluster;
         let running = self.operator.running(cluster);
         let (staying, leaving) = running.split_at(running.len().div_ceil(2));
         for machine in leaving {
