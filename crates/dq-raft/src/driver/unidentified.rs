@@ -27,7 +27,8 @@ pub(super) struct Unidentified {
     /// The voters that a warning has been logged about.
     failed_voters: BTreeSet<u64>,
     /// The id and term of the last leader that has shown a different log. This outlives its streams, because it may
-    /// reconnect. If the real member with that id leads in the same term and has to send a snapshot, a restart is needed.
+    /// reconnect. It is not stored, so a restart forgets it. That is the remedy if the real member with that id leads in
+    /// the same term and has to send a snapshot.
     foreign_leader: Option<(u64, u64)>,
 }
 
@@ -55,7 +56,7 @@ impl Driver {
                 (self.check_vote(from, result, ours)).map(Message::RequestVoteResult)
             }
             Message::RequestVote(ref request) => {
-                let vote = self.vote_of_rival(from, request);
+                let vote = self.vote_shown_by(from, request);
                 Some(vote.map_or(message, Message::RequestVoteResult))
             }
             _ if is_followed || message.term() < raft.term => Some(message),
@@ -154,9 +155,9 @@ impl Driver {
         self.send_when_durable(to, Message::AppendEntriesResult(result));
     }
 
-    /// Returns the entry of the latest recovery, or else the first one after bootstrapping. Every voter has it, whereas
-    /// it may have missed a later generation that stems from a stray term. If compaction has removed that entry, the
-    /// oldest one that is left stands in for it.
+    /// Returns the entry of the latest recovery that began a generation, or else the first one after bootstrapping. Every
+    /// voter has it, whereas it may have missed a later generation that stems from a stray term. If compaction has removed
+    /// that entry, the oldest one that is left stands in for it.
     fn founding_entry(&self) -> Option<EntryId> {
         let oldest = self.log_begins_after().max(FIRST_ELECTION_INDEX);
         let is_recovery = |index: &u64| self.term_at(*index).is_some_and(is_recovery_term);
@@ -182,16 +183,24 @@ impl Driver {
         }
     }
 
-    /// Returns the held pre-vote of a voter whose own vote request shows that its log ends with an entry of this cluster.
-    /// That is how a voter passes that has not run since a recovery by C dqlite, whose entry is in term 1.
-    fn vote_of_rival(&mut self, from: u64, request: &RequestVote) -> Option<RequestVoteResult> {
+    /// Returns the entry of the latest recovery, if C dqlite has made it. Such an entry is in term 1.
+    fn c_recovery_entry(&self) -> Option<EntryId> {
+        let mut later = self.founding_entry()?.index + 1..=self.last_index();
+        let index = later.rfind(|index| self.term_at(*index) == Some(1))?;
+        Some(EntryId { index, term: 1 })
+    }
+
+    /// Returns the held pre-vote of a voter whose own vote request shows that it has not run since a recovery by C dqlite.
+    /// It is a real member, although the term of its last entry makes it fail the test.
+    fn vote_shown_by(&self, from: u64, request: &RequestVote) -> Option<RequestVoteResult> {
         let raft = &self.raw.raft;
         let held = self.unidentified.held_votes.get(&from)?;
         let is_awaited = raft.state == StateRole::PreCandidate && held.vote.term == raft.term + 1;
-        let is_ours = request.last_term == 1
-            && self.term_at(request.last_index) == Some(1)
-            && self.founding_entry()?.index < request.last_index;
-        (is_awaited && is_ours).then_some(held.vote)
+        let last = EntryId {
+            index: request.last_index,
+            term: request.last_term,
+        };
+        (is_awaited && self.c_recovery_entry() == Some(last)).then_some(held.vote)
     }
 
     /// Holds a granted pre-vote back until the voter has passed a test, and then returns it. A node of an abandoned cluster

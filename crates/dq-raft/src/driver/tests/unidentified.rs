@@ -193,9 +193,9 @@ fn oldest_entry_stands_in_for_a_compacted_recovery() {
 
 #[test]
 fn voter_whose_log_ends_at_a_recovery_by_c_dqlite_is_counted() {
-    // Entries 2 and 3 are from before this cluster's recovery at 4. C dqlite has recovered it again at 5.
-    for last_index in 2..=7 {
-        let mut bench = Bench::of_three(&[1, 1, T, 1, T + 1]);
+    // Entries 2 and 3 are from before this cluster's recovery at 4. C dqlite has recovered it again at 5 and at 6.
+    for last_index in 2..=8 {
+        let mut bench = Bench::of_three(&[1, 1, T, 1, 1, T + 1]);
         let test = bench.test_of_voter();
         bench.receive_unidentified(&peer(2), vote(T + 2, true, true));
         let request = RequestVote {
@@ -205,7 +205,7 @@ fn voter_whose_log_ends_at_a_recovery_by_c_dqlite_is_counted() {
             ..test
         };
         bench.receive_unidentified(&peer(2), Message::RequestVote(request));
-        assert_eq!(bench.driver.role() == RaftRole::Candidate, last_index == 5);
+        assert_eq!(bench.driver.role() == RaftRole::Candidate, last_index == 6);
     }
 }
 

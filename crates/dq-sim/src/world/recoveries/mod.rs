@@ -87,13 +87,14 @@ impl Scenario<'_> {
             return self.need_lagging_voter();
         }
         if self.operator.chance(30) {
-            return self.recover_as_c_dqlite();
+            return self.need_voter_after_c_recovery();
         }
-        if !self.is_earlier_release && self.operator.chance(70) {
-            return match self.operator.world.rng.below(3) {
+        if !self.is_earlier_release && self.operator.chance(90) {
+            return match self.operator.world.rng.below(4) {
                 0 => self.return_to_reused_address(),
                 1 => self.stall_test_member(),
-                _ => self.return_as_voter(),
+                2 => self.return_as_voter(),
+                _ => self.return_from_earlier_c_recovery(),
             };
         }
         if self.is_earlier_release || self.operator.chance(250) {
