@@ -60,10 +60,8 @@ cases! {
     leftover_snapshot_is_installed: InstallForeignSnapshot => search;
     candidate_ignores_a_lagging_voter: TestVotesAfterStrayTerm => search;
     recovered_candidate_ignores_a_lagging_voter: TakeStrayTermForRecovery => search;
-    candidate_ignores_a_voter_in_term_1: IgnoreVoterAfterCRecovery => search;
     half_a_log_stops_a_member: BelieveOldConfiguration => search;
     lost_node_elects_a_stale_member: CountLostVoter => search;
-    earlier_copy_elects_a_stale_member: CountCopyOfEarlierCRecovery => search;
     new_member_joins_a_second_cluster: JoinAsIfStillEmpty => search;
     lost_node_passes_for_a_member: RecoverWithinGeneration => search;
 }

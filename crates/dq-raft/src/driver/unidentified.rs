@@ -55,10 +55,6 @@ impl Driver {
             Message::RequestVoteResult(result) => {
                 (self.check_vote(from, result, ours)).map(Message::RequestVoteResult)
             }
-            Message::RequestVote(ref request) => {
-                let vote = self.vote_shown_by(from, request);
-                Some(vote.map_or(message, Message::RequestVoteResult))
-            }
             _ if is_followed || message.term() < raft.term => Some(message),
             Message::AppendEntries(ref append) => {
                 self.check_new_leader(from, append).then_some(message)
@@ -155,23 +151,21 @@ impl Driver {
         self.send_when_durable(to, Message::AppendEntriesResult(result));
     }
 
-    /// Returns the entry of the latest recovery that began a generation, or else the first one after bootstrapping. Every
-    /// voter has it, whereas it may have missed a later generation that stems from a stray term. If compaction has removed
-    /// that entry, the oldest one that is left stands in for it.
-    fn founding_entry(&self) -> Option<EntryId> {
-        let oldest = self.log_begins_after().max(FIRST_ELECTION_INDEX);
-        let is_recovery = |index: &u64| self.term_at(*index).is_some_and(is_recovery_term);
-        let index = (oldest..=self.last_index())
-            .rfind(is_recovery)
-            .unwrap_or(oldest);
-        let term = self.term_at(index)?;
-        Some(EntryId { index, term })
+    /// Returns the term of the latest recovery that began a generation, or else of the first entry after bootstrapping.
+    /// Every voter has that entry, whereas it may have missed a later generation that stems from a stray term. If compaction
+    /// has removed the entry, the oldest one that is left stands in for it.
+    fn founding_term(&self) -> Option<u64> {
+        let oldest = self.log_begins_after();
+        let terms_from = |first| (first..=self.last_index()).filter_map(|i| self.term_at(i));
+        let recovery = terms_from(oldest).rfind(|term| is_recovery_term(*term));
+        // C dqlite's own recovery appends an entry in term 1, whatever the generation.
+        recovery.or_else(|| terms_from(oldest.max(FIRST_ELECTION_INDEX)).find(|term| *term > 1))
     }
 
     /// Returns the first term of a generation that the log of every voter has reached, unless that is the first generation.
     fn term_of_every_voter(&self, ours: ClusterId) -> Option<u64> {
         let (last_term, _) = self.log_end();
-        let founding_term = self.founding_entry()?.term;
+        let founding_term = self.founding_term()?;
         let first_term = founding_term - founding_term % TERMS;
         if first_term == 0 || last_term < first_term {
             None
@@ -183,31 +177,13 @@ impl Driver {
         }
     }
 
-    /// Returns the entry of the latest recovery, if C dqlite has made it. Such an entry is in term 1.
-    fn c_recovery_entry(&self) -> Option<EntryId> {
-        let mut later = self.founding_entry()?.index + 1..=self.last_index();
-        let index = later.rfind(|index| self.term_at(*index) == Some(1))?;
-        Some(EntryId { index, term: 1 })
-    }
-
-    /// Returns the held pre-vote of a voter whose own vote request shows that it has not run since a recovery by C dqlite.
-    /// It is a real member, although the term of its last entry makes it fail the test.
-    fn vote_shown_by(&self, from: u64, request: &RequestVote) -> Option<RequestVoteResult> {
-        let raft = &self.raw.raft;
-        let held = self.unidentified.held_votes.get(&from)?;
-        let is_awaited = raft.state == StateRole::PreCandidate && held.vote.term == raft.term + 1;
-        let last = EntryId {
-            index: request.last_index,
-            term: request.last_term,
-        };
-        (is_awaited && self.c_recovery_entry() == Some(last)).then_some(held.vote)
-    }
-
     /// Holds a granted pre-vote back until the voter has passed a test, and then returns it. A node of an abandoned cluster
     /// would otherwise win any election in a first-generation cluster at the same addresses, and a stale member of a
     /// recovered cluster would win with the vote of a lost node.
     ///
-    /// The test is another pre-vote, for the best log that is older than that of every real voter. These reject it.
+    /// The test is another pre-vote, for the best log that is older than that of every real voter. These reject it. One
+    /// that has not run since a recovery by C dqlite does not, and cannot be exempted: its log ends in term 1, and a lost
+    /// node's may end with the same index and term.
     fn check_vote(
         &mut self,
         from: u64,

@@ -161,6 +161,7 @@ fn test_excludes_the_generations_before_the_latest_recovery() {
         (&[2, T, 1, T + 1], new, Some(TERMS)),
         (&[2, 2, T + 1], new, None),
         (&[2, T + 1], None, None),
+        (&[T], recovered, Some(7 * TERMS)),
         (&[2, 2, T, T + 1], recovered, Some(7 * TERMS)),
         (&[2, earlier, earlier + 1, T], recovered, Some(7 * TERMS)),
         (&[2, 2, T, T + 1, stray], recovered, Some(7 * TERMS)),
@@ -189,24 +190,14 @@ fn test_excludes_the_generations_before_the_latest_recovery() {
 #[test]
 fn oldest_entry_stands_in_for_a_compacted_recovery() {
     assert_eq!(compacted().test_of_voter().last_term, 7 * TERMS - 1);
-}
-
-#[test]
-fn voter_whose_log_ends_at_a_recovery_by_c_dqlite_is_counted() {
-    // Entries 2 and 3 are from before this cluster's recovery at 4. C dqlite has recovered it again at 5 and at 6.
-    for last_index in 2..=8 {
-        let mut bench = Bench::of_three(&[1, 1, T, 1, 1, T + 1]);
-        let test = bench.test_of_voter();
-        bench.receive_unidentified(&peer(2), vote(T + 2, true, true));
-        let request = RequestVote {
-            candidate: 2,
-            last_index,
-            last_term: 1,
-            ..test
-        };
-        bench.receive_unidentified(&peer(2), Message::RequestVote(request));
-        assert_eq!(bench.driver.role() == RaftRole::Candidate, last_index == 6);
-    }
+    // Compaction has ended at the entry of a recovery by C dqlite.
+    let mut bench = Bench::new(Recovered {
+        term: T + 1,
+        snapshot: Some(snapshot(50, 1, &voters(3))),
+        entries: commands(51, &[T + 1]),
+        ..Recovered::default()
+    });
+    assert_eq!(bench.test_of_voter().last_term, 7 * TERMS - 1);
 }
 
 #[test]

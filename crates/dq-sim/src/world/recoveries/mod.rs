@@ -86,15 +86,11 @@ impl Scenario<'_> {
         if self.operator.chance(30) {
             return self.need_lagging_voter();
         }
-        if self.operator.chance(30) {
-            return self.need_voter_after_c_recovery();
-        }
-        if !self.is_earlier_release && self.operator.chance(90) {
-            return match self.operator.world.rng.below(4) {
+        if !self.is_earlier_release && self.operator.chance(70) {
+            return match self.operator.world.rng.below(3) {
                 0 => self.return_to_reused_address(),
                 1 => self.stall_test_member(),
-                2 => self.return_as_voter(),
-                _ => self.return_from_earlier_c_recovery(),
+                _ => self.return_as_voter(),
             };
         }
         if self.is_earlier_release || self.operator.chance(250) {

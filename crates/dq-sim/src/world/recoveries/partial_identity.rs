@@ -2,9 +2,7 @@
 //! No safeguard may get in their way.
 
 use dq_raft::log::generation::skip_ahead;
-use dq_raft::log::identity;
-use dq_raft::{DataDir, DiskOp, LogEntry, Persist};
-use dq_wire::EntryKind;
+use dq_raft::{DataDir, DiskOp, Persist};
 
 use super::Scenario;
 use super::command::{remove_identity, text, voter};
@@ -121,48 +119,7 @@ impl Scenario<'_> {
         self.operator.start(machine, directory, None);
         let (id, machine) = (self.operator.new_id(), self.operator.unused_machine()?);
         self.operator.add(cluster, id, machine)?;
-        self.depend_on_voter(late, lagging, before)
-    }
 
-    /// Recovers the cluster as C dqlite does. One voter is started late, with the C library, and is needed for a majority.
-    pub(super) fn need_voter_after_c_recovery(&mut self) -> Outcome {
-        self.operator.pause(2 * SECOND)?;
-        let cluster = self.operator.production;
-        let leader = self.operator.settle(cluster)?;
-        let before = self.operator.world.nodes[leader].settled_at().unwrap_or(0);
-        let mut stopped = self.stop_all();
-        self.recover_as_c_dqlite(&stopped)?;
-        let (late, lagging) = stopped.pop().ok_or("the cluster has no members")?;
-        for (machine, directory) in stopped {
-            self.operator.start(machine, directory, None);
-        }
-        self.operator.settle(cluster)?;
-        self.depend_on_voter(late, lagging, before)
-    }
-
-    /// Appends C dqlite's recovery entry, which is in term 1, to directories with equal logs. The members stay the same.
-    pub(super) fn recover_as_c_dqlite(&self, stopped: &[(usize, Directory)]) -> Outcome {
-        let options = recover_options(self.operator.world.plan.segment_size);
-        for (_, directory) in stopped {
-            let dir = DataDir::with_disk(directory.disk.clone()).map_err(text)?;
-            let (log, mut writer) = dir.recover(&options).map_err(text)?;
-            let mut payload = Vec::new();
-            (identity::configuration(&log).unwrap_or_default()).encode(&mut payload);
-            let entries = vec![LogEntry {
-                index: writer.last_index() + 1,
-                term: 1,
-                kind: EntryKind::Change,
-                payload: bytes::Bytes::from(payload).into(),
-            }];
-            let ops = vec![DiskOp::Append { entries }];
-            writer.write(&[Persist { id: 1, ops }]).map_err(text)?;
-        }
-        Ok(())
-    }
-
-    /// Stops half of the running members, and starts a voter that has been down since the entry at index `before`.
-    fn depend_on_voter(&mut self, late: usize, lagging: Directory, before: u64) -> Outcome {
-        let cluster = lagging.cluster;
         let running = self.operator.running(cluster);
         let (staying, leaving) = running.split_at(running.len().div_ceil(2));
         for machine in leaving {

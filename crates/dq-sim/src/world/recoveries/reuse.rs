@@ -1,7 +1,6 @@
 //! Ids and addresses that are reused after a recovery, while their former owners or clusters still run.
 
 use dq_raft::disk::Disk;
-use dq_raft::log::generation::TERMS;
 use dq_wire::Configuration;
 
 use super::Scenario;
@@ -54,32 +53,7 @@ impl Scenario<'_> {
         };
         let ((home, mut survivor), (machine, lost)) = (old.remove(0), old.remove(0));
         self.start_recovered(&mut survivor, &members)?;
-        self.meet_stale_member(home, machine, lost)
-    }
-
-    /// Like [`Scenario::return_as_voter`], for a copy from the first of two recoveries by C dqlite.
-    pub(super) fn return_from_earlier_c_recovery(&mut self) -> Outcome {
-        self.operator.pause(2 * SECOND)?;
-        let leader = self.operator.settle(self.operator.production)?;
-        // In the first generation, a lost node passes for the member that has its id and address.
-        let process = self.operator.world.nodes[leader].process.as_ref();
-        if process.is_none_or(|process| process.machine.driver().term() < TERMS) {
-            return Ok(());
-        }
-        let stopped = self.stop_all();
-        self.recover_as_c_dqlite(&stopped)?;
-        let (home, machine, lost) = (stopped[0].0, stopped[1].0, stopped[1].1.copy());
-        self.recover_as_c_dqlite(&stopped)?;
-        for (machine, directory) in stopped {
-            self.operator.start(machine, directory, None);
-        }
-        self.operator.settle(lost.cluster)?;
-        self.meet_stale_member(home, machine, lost)
-    }
-
-    /// Lets the member at `home` miss a write, and then runs only it and the `lost` node, on `machine`.
-    fn meet_stale_member(&mut self, home: usize, machine: usize, lost: Directory) -> Outcome {
-        let (cluster, stale) = (self.operator.production, self.operator.stop(home));
+        let (cluster, stale) = (survivor.cluster, self.operator.stop(home));
         self.operator.settle(cluster)?;
         self.stop_all();
 
