@@ -167,6 +167,7 @@ impl Driver {
         let (last_term, _) = self.log_end();
         let founding_term = self.founding_term()?;
         let first_term = founding_term - founding_term % TERMS;
+        // After a recovery by C dqlite, all logs end in term 1 until the first election, so no voter could pass.
         if first_term == 0 || last_term < first_term {
             None
         } else if ours.is_after_recovery() {

@@ -131,6 +131,16 @@ fn every_recovery_starts_a_later_generation() {
 }
 
 #[test]
+fn membership_change_in_a_stray_generation_counts_as_the_last_entry() {
+    let dir = Directory::new();
+    let mut analysis = analyze(dir.0.disk(), &RecoverOptions::default()).unwrap();
+    let (index, term) = (analysis.last_entry().0 + 1, 9 * generation::TERMS + 2);
+    let by_leader = LogEntry::change(index, term, &voters(&[3, 4]));
+    analysis.recovered.entries.push(by_leader);
+    assert_eq!(analysis.comparable_last_entry(), (index, term));
+}
+
+#[test]
 fn membership_change_after_a_recovery_by_c_dqlite_counts_as_the_last_entry() {
     let dir = Directory::new();
     dir.recover(&voters(&[3]));
