@@ -312,3 +312,12 @@ fn connection_limit_exempts_in_process_clients() {
     written.expect("it needs no socket");
     drop(taken);
 }
+
+#[test]
+fn cluster_identity_is_on_disk_when_the_first_write_is_acknowledged() {
+    for _ in 0..20 {
+        let (_node, dir, pool) = alone();
+        execute(&pool, "CREATE TABLE t (a)");
+        assert!(dir.path().join("dq-cluster").exists());
+    }
+}

@@ -204,6 +204,11 @@ impl<D: Disk> LogWriter<D> {
         Ok(Published::Newest)
     }
 
+    /// Returns the disk that holds the log.
+    pub fn disk(&self) -> &D {
+        &self.disk
+    }
+
     /// Returns the index of the last entry that was written.
     pub fn last_index(&self) -> u64 {
         self.files.next_index - 1

@@ -1,4 +1,4 @@
-//! Background disk work: writing snapshots, starting snapshot transfers, storing small metadata files, and reading log
+//! Background disk work: writing snapshots, starting snapshot transfers, storing the lease file, and reading log
 //! entries that are no longer cached.
 
 use std::collections::BTreeMap;
@@ -9,7 +9,6 @@ use std::thread::JoinHandle;
 use std::time::Instant;
 
 use crossbeam_channel::{Sender, unbounded};
-use dq_raft::log::identity::ClusterId;
 use dq_raft::{Compression, FsDisk, LogRange, LogReader, SnapshotMeta};
 
 use super::log_writer::LogQueue;
@@ -114,30 +113,19 @@ impl Background {
         }
     }
 
-    /// Makes the cluster's identity durable.
-    pub(crate) fn store_cluster(&mut self, id: ClusterId) {
-        let disk = self.disk.clone();
-        if let Err(error) = self.store(move || storage::store_cluster(&disk, id)) {
-            log::warn!("cannot store the cluster's identity: {error}");
-        }
-    }
-
     /// Makes a new lease bound durable. The node waits for the report before requesting another.
     pub(crate) fn store_lease(&mut self, bound_ms: u64) {
         let (disk, mailbox) = (self.disk.clone(), self.mailbox.clone());
         let store = move || mailbox.report(storage::store_lease(&disk, bound_ms));
-        if let Err(error) = self.store(store) {
-            log::warn!("cannot save the lease duration: cannot start a thread: {error}");
-            self.mailbox.report(Input::LeaseStored(None));
-        }
-    }
-
-    /// Writes a small file on a thread that is joined before the directory is unlocked.
-    fn store(&mut self, write: impl FnOnce() + Send + 'static) -> io::Result<()> {
         self.storing.retain(|thread| !thread.is_finished());
-        let thread = threads::spawn("dq-store", &self.mailbox, write)?;
-        self.storing.push(thread);
-        Ok(())
+        match threads::spawn("dq-store", &self.mailbox, store) {
+            // The thread is joined before the directory is unlocked.
+            Ok(thread) => self.storing.push(thread),
+            Err(error) => {
+                log::warn!("cannot save the lease duration: cannot start a thread: {error}");
+                self.mailbox.report(Input::LeaseStored(None));
+            }
+        }
     }
 
     /// Collects a host report on another thread. The caller waits for it before requesting another.

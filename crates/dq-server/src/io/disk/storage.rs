@@ -24,6 +24,8 @@ pub enum DiskWork {
     Persist(Persist),
     /// Publish a snapshot that was written under temporary names.
     Publish(Box<SnapshotMeta>),
+    /// Store the cluster's identity, before the entries that were queued after it.
+    StoreCluster(ClusterId),
 }
 
 impl DiskWork {
@@ -31,7 +33,7 @@ impl DiskWork {
     pub fn ops(&self) -> &[DiskOp] {
         match self {
             DiskWork::Persist(persist) => &persist.ops,
-            DiskWork::Publish(_) => &[],
+            DiskWork::Publish(_) | DiskWork::StoreCluster(_) => &[],
         }
     }
 }
@@ -71,6 +73,7 @@ impl<D: Disk> Log<D> {
                     self.writer.publish_snapshot(&meta)?;
                     report(Input::SnapshotWritten(meta, true));
                 }
+                DiskWork::StoreCluster(id) => store_cluster(self.writer.disk(), id),
             }
         }
         if !batch.is_empty() {

@@ -4,6 +4,7 @@ use dq_raft::{DiskOp, HeartbeatSeq, Message, Persist};
 
 use super::{EventLoop, LoopError};
 use crate::exec::Job;
+use crate::io::disk::storage::DiskWork;
 use crate::io::sys::clock::now_ms;
 use crate::node::raft::codec;
 use crate::node::sessions::connection::ConnId;
@@ -61,7 +62,7 @@ impl EventLoop {
                 }
                 Output::StoreLease(bound_ms) => self.parts.background.store_lease(bound_ms),
                 Output::StoreCluster(id) => {
-                    self.parts.background.store_cluster(id);
+                    (self.parts.log_writer.queue()).push(DiskWork::StoreCluster(id));
                     self.parts.peers.set_cluster(id);
                 }
                 Output::Claimed(address) => self.parts.peers.doubt(address),

@@ -95,8 +95,6 @@ pub(crate) struct Identity {
     known: Option<ClusterId>,
     /// The identity to assign if the cluster has none yet.
     fresh: Option<ClusterId>,
-    /// The identity is known but not yet on disk.
-    unstored: bool,
     /// A node that listed this one as a member of its cluster while this one had no log.
     claimed_by: Option<(u64, String)>,
     /// The address of a node for the I/O layer to investigate: it lists this node as a member, or is a member with a
@@ -122,11 +120,8 @@ impl Identity {
         }
     }
 
-    /// Reports a new identity, and the last node that claimed this one, to the I/O layer. Each is reported once.
+    /// Reports the last node that claimed this one to the I/O layer, once.
     pub(crate) fn report(&mut self, out: &mut VecDeque<Output>) {
-        if std::mem::take(&mut self.unstored) {
-            out.extend(self.known.map(Output::StoreCluster));
-        }
         if let Some(address) = self.claimant.take() {
             out.push_back(Output::Claimed(address));
         }
@@ -227,7 +222,7 @@ impl Replica {
     pub fn join_cluster(&mut self, id: ClusterId) {
         if self.raft.members.cluster.known.is_none() {
             self.raft.members.cluster.known = Some(id);
-            self.raft.members.cluster.unstored = true;
+            self.out.push_back(Output::StoreCluster(id));
         }
     }
 

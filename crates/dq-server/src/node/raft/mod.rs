@@ -118,6 +118,9 @@ impl Replica {
         if self.raft.effects.due || std::mem::replace(&mut self.raft.effects.running, true) {
             return;
         }
+        // A new identity goes to the disk ahead of the entries that it protects.
+        self.adopt_leaders_cluster();
+        self.assign_cluster_id(false);
         loop {
             self.raft.driver.ready(&mut self.raft.effects.queue);
             if self.failed {
@@ -138,8 +141,6 @@ impl Replica {
         }
         self.raft.effects.running = false;
         (self.out).extend(self.raft.driver.take_redial().map(Output::Redial));
-        self.adopt_leaders_cluster();
-        self.assign_cluster_id(false);
         self.snapshot_if_due();
         self.update_voter_status();
         self.count_leader();
