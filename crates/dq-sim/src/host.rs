@@ -89,7 +89,7 @@ impl Host {
         match output {
             Output::Persist(persist) => return Left::Write(DiskWork::Persist(persist)),
             Output::ReadLog(range) => inputs.push(storage::read_log(&mut self.reader, range)),
-            Output::StoreCluster(id) => storage::store_cluster(self.disk(), id),
+            Output::StoreCluster(id) => return Left::Write(DiskWork::StoreCluster(id)),
             Output::ReceiveSnapshot(conn, meta, size) => {
                 let (meta, chunks) = (*meta, Vec::new());
                 self.arriving.insert(conn, Arriving { meta, size, chunks });

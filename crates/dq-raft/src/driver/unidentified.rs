@@ -183,8 +183,8 @@ impl Driver {
     /// recovered cluster would win with the vote of a lost node.
     ///
     /// The test is another pre-vote, for the best log that is older than that of every real voter. These reject it. One
-    /// that has not run since a recovery by C dqlite does not, and cannot be exempted: its log ends in term 1, and a lost
-    /// node's may end with the same index and term.
+    /// whose log ends with the entry of a recovery by C dqlite does not, and cannot be exempted: that entry is in term 1,
+    /// and a lost node's log may end with the same index and term.
     fn check_vote(
         &mut self,
         from: u64,

@@ -38,20 +38,25 @@ impl DiskWork {
     }
 }
 
-/// The log of a running node. Every error is fatal, because data in the page cache may have been lost and only
-/// rereading the disk after a restart can tell.
+/// The log of a running node. Every error in the log is fatal, because data in the page cache may have been lost and
+/// only rereading the disk after a restart can tell.
 #[derive(Debug)]
 pub struct Log<D: Disk> {
     /// Writes the files.
     pub writer: LogWriter<D>,
     is_full: bool,
+    /// An identity that could not be stored yet. The node can run without the file, so a full disk need not stop it.
+    unstored_cluster: Option<ClusterId>,
 }
 
 impl<D: Disk> Log<D> {
     /// Returns a log with no preallocated space.
     pub fn new(writer: LogWriter<D>) -> Log<D> {
-        let is_full = false;
-        Log { writer, is_full }
+        Log {
+            writer,
+            is_full: false,
+            unstored_cluster: None,
+        }
     }
 
     /// Returns whether the last report said that the disk is full.
@@ -65,6 +70,7 @@ impl<D: Disk> Log<D> {
         work: impl IntoIterator<Item = DiskWork>,
         mut report: impl FnMut(Input<'static>),
     ) -> Result<(), DiskError> {
+        self.retry_cluster();
         let mut batch = Vec::new();
         for work in work {
             match work {
@@ -73,7 +79,12 @@ impl<D: Disk> Log<D> {
                     self.writer.publish_snapshot(&meta)?;
                     report(Input::SnapshotWritten(meta, true));
                 }
-                DiskWork::StoreCluster(id) => store_cluster(self.writer.disk(), id),
+                DiskWork::StoreCluster(id) => {
+                    if let Err(error) = id.write(self.writer.disk()) {
+                        log::warn!("cannot store the cluster's identity, will retry: {error}");
+                        self.unstored_cluster = Some(id);
+                    }
+                }
             }
         }
         if !batch.is_empty() {
@@ -82,9 +93,15 @@ impl<D: Disk> Log<D> {
         Ok(())
     }
 
+    fn retry_cluster(&mut self) {
+        let disk = self.writer.disk();
+        self.unstored_cluster.take_if(|id| id.write(disk).is_ok());
+    }
+
     /// Preallocates space for later writes while idle. Returns false if it has to be called again. When space runs out,
     /// the node rejects new writes while it can still store those it has accepted.
     pub fn prepare(&mut self, report: impl FnOnce(Input<'static>)) -> Result<bool, DiskError> {
+        self.retry_cluster();
         let is_full = match self.writer.prepare()? {
             Prepared::Unfinished => return Ok(false),
             prepared => prepared == Prepared::NoSpace,
@@ -137,9 +154,33 @@ pub fn store_lease<D: Disk>(disk: &D, bound_ms: u64) -> Input<'static> {
     Input::LeaseStored(stored.ok().map(|()| bound_ms))
 }
 
-/// Makes the cluster's identity durable. The node can run without it.
-pub fn store_cluster<D: Disk>(disk: &D, id: ClusterId) {
-    if let Err(error) = id.write(disk) {
-        log::warn!("cannot store the cluster's identity: {error}");
+#[cfg(test)]
+mod tests {
+    use dq_raft::sim_disk::{Fault, SimDisk};
+    use dq_raft::{DataDir, RecoverOptions};
+
+    use super::*;
+
+    #[test]
+    fn failed_store_of_the_identity_is_retried() {
+        for is_idle in [false, true] {
+            let (disk, id) = (SimDisk::new(), ClusterId::new([1 << 20, 2]));
+            let dir = DataDir::with_disk(disk.clone()).unwrap();
+            let mut log = Log::new(dir.recover(&RecoverOptions::default()).unwrap().1);
+            disk.fail(
+                disk.operations(),
+                Fault::Error(nix::errno::Errno::ENOSPC as i32),
+            );
+            log.write([DiskWork::StoreCluster(id)], drop).unwrap();
+            assert_eq!(ClusterId::read(&disk), Ok(None));
+            if is_idle {
+                log.prepare(drop).unwrap();
+            } else {
+                let ops = vec![DiskOp::HardState { term: 1, vote: 0 }];
+                let work = DiskWork::Persist(Persist { id: 1, ops });
+                log.write([work], drop).unwrap();
+            }
+            assert_eq!(ClusterId::read(&disk), Ok(Some(id)));
+        }
     }
 }
