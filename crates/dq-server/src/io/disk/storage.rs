@@ -64,6 +64,11 @@ impl<D: Disk> Log<D> {
         self.is_full
     }
 
+    /// Returns whether [`Log::prepare`] has something to retry, and should be called every [`SPACE_RETRY_MS`] while idle.
+    pub fn needs_retry(&self) -> bool {
+        self.is_full || self.unstored_cluster.is_some()
+    }
+
     /// Performs all of this work with a single sync of the log.
     pub fn write(
         &mut self,
@@ -173,6 +178,7 @@ mod tests {
             );
             log.write([DiskWork::StoreCluster(id)], drop).unwrap();
             assert_eq!(ClusterId::read(&disk), Ok(None));
+            assert!(log.needs_retry());
             if is_idle {
                 log.prepare(drop).unwrap();
             } else {
