@@ -28,8 +28,8 @@
 //!    from its predecessor.
 //!
 //! **Any error is fatal.** The state of the disk is then unknown, even after a failed sync, so the writer fails every
-//! later call with the same error. The one exception is running out of space for a new segment: [`LogWriter::prepare`]
-//! detects that before anything depends on it, and a start on a full disk uses the [`reserve`].
+//! later call with the same error. The exception is running out of space for the cluster's identity or a new segment.
+//! [`LogWriter::prepare`] detects the latter before anything depends on it, and a start on a full disk uses the [`reserve`].
 //!
 //! Deciding when to write, reading the log and compression are done elsewhere.
 
@@ -44,6 +44,7 @@ use dq_wire::disk::segment::SEGMENT_HEAD;
 use crate::disk::{Disk, DiskError};
 use crate::log::execute::{execute, put_file};
 use crate::log::format;
+use crate::log::identity::{CLUSTER_FILE, ClusterId};
 use crate::log::lost;
 use crate::log::plan::{self, FileOp, Placement, Segment};
 use crate::log::reserve;
@@ -204,9 +205,22 @@ impl<D: Disk> LogWriter<D> {
         Ok(Published::Newest)
     }
 
-    /// Returns the disk that holds the log.
-    pub fn disk(&self) -> &D {
-        &self.disk
+    /// Makes the cluster's identity durable. Returns false if there is no space for it, even without the preallocated
+    /// segments.
+    ///
+    /// # Errors
+    /// See [`LogWriter::write`]. A full disk is not an error here.
+    pub fn store_cluster(&mut self, id: ClusterId) -> Result<bool, DiskError> {
+        let mut is_stored = true;
+        self.unless_failed(|writer| {
+            let unfinished = names::temporary(&CLUSTER_FILE);
+            match writer.with_reserved_space(&unfinished, |disk| id.write(disk)) {
+                Err(error) if error.is_no_space() => is_stored = false,
+                done => done?,
+            }
+            Ok(())
+        })?;
+        Ok(is_stored)
     }
 
     /// Returns the index of the last entry that was written.

@@ -110,8 +110,8 @@ pub enum Output {
     Snapshot(Box<SnapshotMeta>, Vec<(Bytes, Version)>),
     /// Make this lease bound (in milliseconds) durable, and reply with [`Input::LeaseStored`].
     StoreLease(u64),
-    /// Make the identity of this node's cluster durable, before any later [`Output::Persist`]. If that fails, write
-    /// the log anyway, and retry.
+    /// Make the identity of this node's cluster durable, before any later [`Output::Persist`]. If there is no
+    /// space for it, write the log anyway, and report [`Input::DiskFull`] until a retry succeeds.
     StoreCluster(ClusterId),
     /// The node at this address lists this one as a member, although this one knows no other members. Find out which of
     /// the two clusters should survive.

@@ -142,7 +142,7 @@ fn next_work(
         if !log.prepare(|input| mailbox.report(input))? {
             continue;
         }
-        let wait = if log.needs_retry() {
+        let wait = if log.is_full() {
             Duration::from_millis(SPACE_RETRY_MS)
         } else {
             Duration::MAX

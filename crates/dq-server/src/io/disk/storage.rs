@@ -38,14 +38,15 @@ impl DiskWork {
     }
 }
 
-/// The log of a running node. Every error in the log is fatal, because data in the page cache may have been lost and
-/// only rereading the disk after a restart can tell.
+/// The log of a running node. Every error is fatal, because data in the page cache may have been lost and only
+/// rereading the disk after a restart can tell.
 #[derive(Debug)]
 pub struct Log<D: Disk> {
     /// Writes the files.
     pub writer: LogWriter<D>,
     is_full: bool,
-    /// An identity that could not be stored yet. The node can run without the file, so a full disk need not stop it.
+    /// An identity for which there was no space. That must not stop a node that has been started on a full disk to serve
+    /// reads. The disk counts as full until the identity is stored.
     unstored_cluster: Option<ClusterId>,
 }
 
@@ -64,18 +65,12 @@ impl<D: Disk> Log<D> {
         self.is_full
     }
 
-    /// Returns whether [`Log::prepare`] has something to retry, and should be called every [`SPACE_RETRY_MS`] while idle.
-    pub fn needs_retry(&self) -> bool {
-        self.is_full || self.unstored_cluster.is_some()
-    }
-
     /// Performs all of this work with a single sync of the log.
     pub fn write(
         &mut self,
         work: impl IntoIterator<Item = DiskWork>,
         mut report: impl FnMut(Input<'static>),
     ) -> Result<(), DiskError> {
-        self.retry_cluster();
         let mut batch = Vec::new();
         for work in work {
             match work {
@@ -85,8 +80,8 @@ impl<D: Disk> Log<D> {
                     report(Input::SnapshotWritten(meta, true));
                 }
                 DiskWork::StoreCluster(id) => {
-                    if let Err(error) = id.write(self.writer.disk()) {
-                        log::warn!("cannot store the cluster's identity, will retry: {error}");
+                    if !self.writer.store_cluster(id)? {
+                        log::warn!("no space for the cluster's identity, will retry");
                         self.unstored_cluster = Some(id);
                     }
                 }
@@ -98,19 +93,19 @@ impl<D: Disk> Log<D> {
         Ok(())
     }
 
-    fn retry_cluster(&mut self) {
-        let disk = self.writer.disk();
-        self.unstored_cluster.take_if(|id| id.write(disk).is_ok());
-    }
-
     /// Preallocates space for later writes while idle. Returns false if it has to be called again. When space runs out,
     /// the node rejects new writes while it can still store those it has accepted.
     pub fn prepare(&mut self, report: impl FnOnce(Input<'static>)) -> Result<bool, DiskError> {
-        self.retry_cluster();
-        let is_full = match self.writer.prepare()? {
-            Prepared::Unfinished => return Ok(false),
-            prepared => prepared == Prepared::NoSpace,
-        };
+        if let Some(id) = self.unstored_cluster
+            && self.writer.store_cluster(id)?
+        {
+            self.unstored_cluster = None;
+        }
+        let is_full = self.unstored_cluster.is_some()
+            || match self.writer.prepare()? {
+                Prepared::Unfinished => return Ok(false),
+                prepared => prepared == Prepared::NoSpace,
+            };
         if std::mem::replace(&mut self.is_full, is_full) != is_full {
             if is_full {
                 log::warn!(
@@ -163,30 +158,53 @@ pub fn store_lease<D: Disk>(disk: &D, bound_ms: u64) -> Input<'static> {
 mod tests {
     use dq_raft::sim_disk::{Fault, SimDisk};
     use dq_raft::{DataDir, RecoverOptions};
+    use nix::errno::Errno;
 
     use super::*;
 
+    const ID: ClusterId = ClusterId([1 << 20, 2]);
+
+    fn empty_log() -> (SimDisk, Log<SimDisk>) {
+        let disk = SimDisk::new();
+        let dir = DataDir::with_disk(disk.clone()).unwrap();
+        let (_, writer) = dir.recover(&RecoverOptions::default()).unwrap();
+        (disk, Log::new(writer))
+    }
+
     #[test]
-    fn failed_store_of_the_identity_is_retried() {
-        for is_idle in [false, true] {
-            let (disk, id) = (SimDisk::new(), ClusterId::new([1 << 20, 2]));
-            let dir = DataDir::with_disk(disk.clone()).unwrap();
-            let mut log = Log::new(dir.recover(&RecoverOptions::default()).unwrap().1);
-            disk.fail(
-                disk.operations(),
-                Fault::Error(nix::errno::Errno::ENOSPC as i32),
-            );
-            log.write([DiskWork::StoreCluster(id)], drop).unwrap();
-            assert_eq!(ClusterId::read(&disk), Ok(None));
-            assert!(log.needs_retry());
-            if is_idle {
-                log.prepare(drop).unwrap();
-            } else {
-                let ops = vec![DiskOp::HardState { term: 1, vote: 0 }];
-                let work = DiskWork::Persist(Persist { id: 1, ops });
-                log.write([work], drop).unwrap();
-            }
-            assert_eq!(ClusterId::read(&disk), Ok(Some(id)));
-        }
+    fn identity_takes_preallocated_space_on_a_full_disk() {
+        let (disk, mut log) = empty_log();
+        while !log.prepare(drop).unwrap() {}
+        disk.fill();
+        log.write([DiskWork::StoreCluster(ID)], drop).unwrap();
+        assert_eq!(ClusterId::read(&disk), Ok(Some(ID)));
+    }
+
+    #[test]
+    fn disk_counts_as_full_until_the_identity_is_stored() {
+        let (disk, mut log) = empty_log();
+        disk.fill();
+        log.write([DiskWork::StoreCluster(ID)], drop).unwrap();
+        assert_eq!(ClusterId::read(&disk), Ok(None));
+        // Space is freed right after the retry has failed.
+        disk.set_space(None);
+        disk.fail(disk.operations(), Fault::Error(Errno::ENOSPC as i32));
+        while !log.prepare(drop).unwrap() {}
+        assert!(log.is_full());
+        while !log.prepare(drop).unwrap() {}
+        assert_eq!(ClusterId::read(&disk), Ok(Some(ID)));
+        assert!(!log.is_full());
+    }
+
+    #[test]
+    fn other_error_in_storing_the_identity_is_fatal() {
+        let (disk, mut log) = empty_log();
+        disk.fail(disk.operations(), Fault::Error(Errno::EIO as i32));
+        let ops = vec![DiskOp::HardState { term: 1, vote: 0 }];
+        let later = DiskWork::Persist(Persist { id: 1, ops });
+        let written = log.write([DiskWork::StoreCluster(ID), later], |report| {
+            panic!("{report:?}")
+        });
+        assert!(written.is_err());
     }
 }
