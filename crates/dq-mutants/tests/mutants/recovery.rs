@@ -62,6 +62,7 @@ cases! {
     recovered_candidate_ignores_a_lagging_voter: TakeStrayTermForRecovery => search;
     half_a_log_stops_a_member: BelieveOldConfiguration => search;
     lost_node_elects_a_stale_member: CountLostVoter => search;
+    lost_node_votes_after_an_earlier_release_recovered: TrustOnlyMarkedRecovery => search;
     new_member_joins_a_second_cluster: JoinAsIfStillEmpty => search;
     lost_node_passes_for_a_member: RecoverWithinGeneration => search;
 }

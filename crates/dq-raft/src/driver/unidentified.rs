@@ -12,7 +12,7 @@ use raft::StateRole;
 use super::{Driver, Effect};
 use crate::log::cache::EntryId;
 use crate::log::format::INDEX_END;
-use crate::log::generation::{FIRST_ELECTION_INDEX, Generation, TERMS, is_recovery_term};
+use crate::log::generation::{FIRST_ELECTION_INDEX, Generation, TERMS};
 use crate::log::identity::ClusterId;
 use crate::message::{
     AppendEntries, AppendEntriesResult, HeartbeatAck, Message, RequestVote, RequestVoteResult,
@@ -151,30 +151,28 @@ impl Driver {
         self.send_when_durable(to, Message::AppendEntriesResult(result));
     }
 
-    /// Returns the term of the latest recovery that began a generation, or else of the first entry after bootstrapping.
-    /// Every voter has that entry, whereas it may have missed a later generation that stems from a stray term. If compaction
-    /// has removed the entry, the oldest one that is left stands in for it.
-    fn founding_term(&self) -> Option<u64> {
-        let oldest = self.log_begins_after();
-        let terms_from = |first| (first..=self.last_index()).filter_map(|i| self.term_at(i));
-        let recovery = terms_from(oldest).rfind(|term| is_recovery_term(*term));
+    /// Returns the first term of the generation that the log was in at `index`, or where it begins if that is later.
+    fn generation_start_at(&self, index: u64) -> Option<u64> {
+        let indexes = index.max(self.log_begins_after())..=self.last_index();
         // C dqlite's own recovery appends an entry in term 1, whatever the generation.
-        recovery.or_else(|| terms_from(oldest.max(FIRST_ELECTION_INDEX)).find(|term| *term > 1))
+        let term = indexes.filter_map(|i| self.term_at(i)).find(|t| *t > 1)?;
+        Some(term - term % TERMS)
     }
 
-    /// Returns the first term of a generation that the log of every voter has reached, unless that is the first generation.
+    /// Returns the first term of the generation that a voter's log must have reached, or `None` if votes are not tested.
     fn term_of_every_voter(&self, ours: ClusterId) -> Option<u64> {
         let (last_term, _) = self.log_end();
-        let founding_term = self.founding_term()?;
-        let first_term = founding_term - founding_term % TERMS;
-        // After a recovery by C dqlite, all logs end in term 1 until the first election, so no voter could pass.
-        if first_term == 0 || last_term < first_term {
+        // That includes all logs after a recovery by C dqlite, until the first election.
+        if last_term < TERMS {
             None
         } else if ours.is_after_recovery() {
-            Some(first_term)
+            // Any membership change may be a recovery by the C library or an earlier release, which leaves no mark in the
+            // log. So the latest one counts, although that shuts out a real voter that has missed a stray term before it.
+            let configuration = self.membership.effective().1;
+            Some(self.generation_start_at(configuration)?.max(TERMS))
         } else {
-            // There are no lost nodes to exclude, so a stand-in from a later generation need not shut out a voter.
-            Some(TERMS)
+            // There are no lost nodes to exclude, so a voter may have missed any generation but that of the bootstrapping.
+            (self.generation_start_at(FIRST_ELECTION_INDEX)? > 0).then_some(TERMS)
         }
     }
 

@@ -153,24 +153,35 @@ fn test_outlasts_a_repeated_request() {
 }
 
 #[test]
-fn test_excludes_the_generations_before_the_latest_recovery() {
+fn test_excludes_the_generations_before_any_possible_recovery() {
     let (new, recovered) = (Some(ClusterId::new([1 << 40, 2])), Some(recovered_id()));
     let (earlier, stray) = (3 * TERMS + 1, 9 * TERMS + 2);
+    // The terms from index 2 on, the index of the latest configuration, the identity, and the generation to be reached.
     let cases = [
-        (&[2, T + 1][..], new, Some(TERMS)),
-        (&[2, T, 1, T + 1], new, Some(TERMS)),
-        (&[2, 2, T + 1], new, None),
-        (&[2, T + 1], None, None),
-        (&[T], recovered, Some(7 * TERMS)),
-        (&[2, 2, T, T + 1], recovered, Some(7 * TERMS)),
-        (&[2, earlier, earlier + 1, T], recovered, Some(7 * TERMS)),
-        (&[2, 2, T, T + 1, stray], recovered, Some(7 * TERMS)),
-        // An earlier release has recovered this one.
-        (&[2, 2, 3, stray], recovered, None),
+        (&[2, T + 1][..], 1, new, Some(1)),
+        (&[2, T, 1, T + 1], 4, new, Some(1)),
+        (&[2, T + 1, stray], 4, new, Some(1)),
+        (&[2, 2, T + 1], 1, new, None),
+        (&[2, 2, T + 1], 4, new, None),
+        (&[2, T + 1], 1, None, None),
+        (&[T], 2, recovered, Some(7)),
+        (&[2, 2, T, T + 1], 4, recovered, Some(7)),
+        (&[2, earlier, earlier + 1, T], 5, recovered, Some(7)),
+        (&[2, 2, T, T + 1, stray], 4, recovered, Some(7)),
+        // C dqlite has recovered these once more.
+        (&[2, T, 1, T + 1], 4, recovered, Some(7)),
+        (&[2, T, 1], 4, recovered, None),
+        // An earlier release may have recovered these.
+        (&[2, 2, 3], 4, recovered, None),
+        (&[2, 2, T + 1], 1, recovered, Some(1)),
+        (&[2, 2, 3, stray], 3, recovered, Some(1)),
+        (&[2, T, stray, stray], 5, recovered, Some(9)),
     ];
-    for (terms, ours, first_term) in cases {
-        let term = *terms.last().expect("not empty");
-        let mut bench = Bench::of_three(terms);
+    for (terms, configuration, ours, generation) in cases {
+        let mut state = log(&voters(3), terms);
+        let (term, entry) = (state.term, &mut state.entries[configuration - 1]);
+        *entry = change(entry.index, entry.term, &voters(3));
+        let mut bench = Bench::new(state);
         // A node that has had a leader may have been suspended since.
         bench.receive(3, append(term, (1, 1), 0, &[]));
         bench.until_pre_candidate();
@@ -182,7 +193,7 @@ fn test_excludes_the_generations_before_the_latest_recovery() {
             Message::RequestVote(test) if test.pre_vote => Some(test.last_term + 1),
             _ => None,
         });
-        assert_eq!(test, first_term, "{terms:?}");
+        assert_eq!(test, generation.map(|n| n * TERMS), "{terms:?}");
         assert_eq!(bench.driver.role() == RaftRole::Candidate, test.is_none());
     }
 }

@@ -98,14 +98,24 @@ impl Scenario<'_> {
                 self.drop_identity()?;
             }
         }
+        self.start_with_stray_term(machine, directory)
+    }
+
+    /// Moves the running members into the generation of a stray term.
+    pub(super) fn adopt_stray_term(&mut self) -> Outcome {
+        let (machine, directory) = self.stop_any();
+        self.start_with_stray_term(machine, directory)
+    }
+
+    fn start_with_stray_term(&mut self, machine: usize, directory: Directory) -> Outcome {
         let random = self.operator.world.rng.word();
         self.raise_term(&directory, |own| skip_ahead(own, random))?;
         self.operator.start(machine, directory, None);
         self.operator.settle(self.operator.production).map(drop)
     }
 
-    /// Lets the cluster adopt a stray term and add a member while a voter is down. That voter returns with the C library,
-    /// and is needed for a majority.
+    /// Lets the cluster adopt a stray term while a voter is down. That voter returns with the C library, and is needed for
+    /// a majority.
     pub(super) fn need_lagging_voter(&mut self) -> Outcome {
         // The first node is still looking for its cluster, with what it knew when it started.
         self.operator.pause(2 * SECOND)?;
@@ -113,12 +123,12 @@ impl Scenario<'_> {
         let cluster = lagging.cluster;
         let leader = self.operator.settle(cluster)?;
         let before = self.operator.world.nodes[leader].settled_at().unwrap_or(0);
-        let (machine, directory) = self.stop_any();
-        let random = self.operator.world.rng.word();
-        self.raise_term(&directory, |own| skip_ahead(own, random))?;
-        self.operator.start(machine, directory, None);
-        let (id, machine) = (self.operator.new_id(), self.operator.unused_machine()?);
-        self.operator.add(cluster, id, machine)?;
+        self.adopt_stray_term()?;
+        let grows = self.operator.chance(500);
+        if grows {
+            let (id, machine) = (self.operator.new_id(), self.operator.unused_machine()?);
+            self.operator.add(cluster, id, machine)?;
+        }
 
         let running = self.operator.running(cluster);
         let (staying, leaving) = running.split_at(running.len().div_ceil(2));
@@ -127,12 +137,14 @@ impl Scenario<'_> {
         }
         self.operator
             .pause(4 * self.operator.world.plan.election_ms * MS)?;
-        // After compaction, the manual has the operator give the voter an identity.
+        // In these cases it looks like a lost node, and the manual has the operator give it an identity.
+        let may_be_left_out =
+            self.recoveries.contains_key(&cluster) && (grows || self.is_earlier_release);
         let is_compacted = |machine: &usize| {
             let process = self.operator.world.nodes[*machine].process.as_ref();
             process.is_none_or(|process| process.machine.driver().log_begins_after() >= before)
         };
-        if !staying.iter().any(is_compacted) {
+        if !may_be_left_out && !staying.iter().any(is_compacted) {
             remove_identity(&lagging)?;
             self.operator.world.c_library_machines.insert(late);
         }

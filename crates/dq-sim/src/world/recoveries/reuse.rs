@@ -44,14 +44,20 @@ impl Scenario<'_> {
     /// Gives both to one member. The lost node returns with the C library and meets a member that has missed a write, which
     /// must not be elected with its vote.
     pub(super) fn return_as_voter(&mut self) -> Outcome {
-        let mut old = self.stop_all();
+        let mut old = vec![self.stop_any()];
+        if self.operator.chance(500) {
+            // An earlier release begins no generation, so only this one sets the lost node apart.
+            self.adopt_stray_term()?;
+            self.is_earlier_release = true;
+        }
+        old.extend(self.stop_all());
         old.truncate(3);
         let servers =
             (old.iter()).map(|(machine, own)| voter(own.id, self.operator.address(*machine)));
         let members = Configuration {
             servers: servers.collect(),
         };
-        let ((home, mut survivor), (machine, lost)) = (old.remove(0), old.remove(0));
+        let ((machine, lost), (home, mut survivor)) = (old.remove(0), old.remove(0));
         self.start_recovered(&mut survivor, &members)?;
         let (cluster, stale) = (survivor.cluster, self.operator.stop(home));
         self.operator.settle(cluster)?;
