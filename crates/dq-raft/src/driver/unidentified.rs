@@ -166,12 +166,13 @@ impl Driver {
         if last_term < TERMS {
             None
         } else if ours.is_after_recovery() {
-            // Any membership change may be a recovery by the C library or an earlier release, which leaves no mark in the
+            // Any configuration may stem from a recovery by the C library or an earlier release, which leaves no mark in the
             // log. So the latest one counts, although that shuts out a real voter that has missed a stray term before it.
             let configuration = self.membership.effective().1;
             Some(self.generation_start_at(configuration)?.max(TERMS))
         } else {
-            // There are no lost nodes to exclude, so a voter may have missed any generation but that of the bootstrapping.
+            // No recovery is known. The C library's would not show here, but assuming one would cost clusters that were never
+            // recovered the vote of a member that has missed a stray term.
             (self.generation_start_at(FIRST_ELECTION_INDEX)? > 0).then_some(TERMS)
         }
     }
