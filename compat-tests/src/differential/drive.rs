@@ -62,7 +62,9 @@ impl Player {
             let changes = self.pending.first().is_some_and(|p| p.0 != op.connection);
             let named = !matches!(op.ask, Ask::Request(_) | Ask::Prepare(..));
             let unknown = named && self.pending.iter().any(|p| p.2.is_some());
-            if changes || unknown || self.pending.len() >= self.pipeline {
+            // It would cancel a query that is still running, which depends on timing.
+            let interrupts = matches!(&op.ask, Ask::Request(request) if request == "INTERRUPT");
+            if changes || unknown || interrupts || self.pending.len() >= self.pipeline {
                 self.settle()?;
             }
             let id = |name| *self.statements.get(name).unwrap_or(&NO_STATEMENT);
