@@ -54,7 +54,7 @@ fn hand_over(dialer: &dyn Dial, id: u64, address: &str) -> Result<(), Error> {
             Some(next) => next,
             None => {
                 let next = candidate(dialer, &members, id)?;
-                own.assign(next.id, Role::Voter)?;
+                ensure_role(&mut own, next.id, Role::Voter)?;
                 promoted = true;
                 next
             }
@@ -74,9 +74,20 @@ fn hand_over(dialer: &dyn Dial, id: u64, address: &str) -> Result<(), Error> {
     if !promoted {
         members = leader.members()?;
         let next = candidate(dialer, &members, id)?;
-        retry(deadline, || leader.assign(next.id, Role::Voter))?;
+        retry(deadline, || ensure_role(&mut leader, next.id, Role::Voter))?;
     }
-    retry(deadline, || leader.assign(id, Role::Spare))
+    retry(deadline, || ensure_role(&mut leader, id, Role::Spare))
+}
+
+/// Assigns a role, unless the member already has it. The leader refuses in that case, and its role management may get
+/// there first at any time.
+fn ensure_role(leader: &mut Client, id: u64, role: Role) -> Result<(), Error> {
+    let assigned = leader.assign(id, role);
+    let has_role = |member: &Member| (member.id, member.role) == (id, role);
+    match assigned {
+        Err(Error::Failure(_)) if leader.members()?.iter().any(has_role) => Ok(()),
+        assigned => assigned,
+    }
 }
 
 /// Retries a step until the deadline. An election takes time, and a new leader accepts no membership change until it
@@ -111,4 +122,61 @@ fn first_reachable<'a>(
                     .is_ok()
         })
         .cloned()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+    use std::os::fd::OwnedFd;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use dq_server::PlainDialer;
+
+    use super::*;
+    use crate::node::NodeObject;
+
+    fn address(id: u64) -> String {
+        format!("@dq-handover-{}-{id}", std::process::id())
+    }
+
+    /// Makes the handover's next change of roles whenever it connects to node 2, and counts those changes.
+    #[derive(Debug, Default)]
+    struct Forestalling(AtomicUsize);
+
+    impl Dial for Forestalling {
+        fn dial(&self, to: &str, timeout: Duration) -> io::Result<OwnedFd> {
+            if to == address(2) {
+                let find = || find_leader(&PlainDialer, [&*address(2), &*address(1)]);
+                let assigned = match retry(Instant::now() + ELECTION_WAIT, find).unwrap() {
+                    (1, mut leader) => leader.assign(2, Role::Voter),
+                    (_, mut leader) => leader.assign(1, Role::Spare),
+                };
+                self.0.fetch_add(assigned.is_ok().into(), Ordering::Relaxed);
+            }
+            PlainDialer.dial(to, timeout)
+        }
+    }
+
+    #[test]
+    fn handover_succeeds_if_the_roles_have_just_been_assigned() {
+        let nodes = [1, 2].map(|id| {
+            let dir = tempfile::tempdir().unwrap();
+            let mut node = NodeObject::new(id, address(id), dir.path().into());
+            node.bind(&address(id)).unwrap();
+            node.start().unwrap();
+            (node, dir)
+        });
+        let mut first = Client::connect(&PlainDialer, &address(1)).unwrap();
+        first.add(2, &address(2)).unwrap();
+        let dialer = Forestalling::default();
+        hand_over(&dialer, 1, &address(1)).unwrap();
+        assert_eq!(dialer.0.into_inner(), 2);
+
+        let (id, mut leader) = find_leader(&PlainDialer, [&*address(2)]).unwrap();
+        assert_eq!(id, 2);
+        assert!(ensure_role(&mut leader, 2, Role::Spare).is_err());
+        for (mut node, _dir) in nodes {
+            node.stop().unwrap();
+        }
+    }
 }
