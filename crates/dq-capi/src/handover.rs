@@ -10,6 +10,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use dq_client::Member;
+use dq_raft::ChangeError;
 use dq_server::Dial;
 use dq_wire::Role;
 
@@ -82,10 +83,13 @@ fn hand_over(dialer: &dyn Dial, id: u64, address: &str) -> Result<(), Error> {
 /// Assigns a role, unless the member already has it. The leader refuses in that case, and its role management may get
 /// there first at any time.
 fn ensure_role(leader: &mut Client, id: u64, role: Role) -> Result<(), Error> {
-    let assigned = leader.assign(id, role);
     let has_role = |member: &Member| (member.id, member.role) == (id, role);
-    match assigned {
-        Err(Error::Failure(_)) if leader.members()?.iter().any(has_role) => Ok(()),
+    // The member list includes uncommitted changes. Only this refusal shows that there are none.
+    let is_bad_role = |message: &str| message == ChangeError::BadRole.message();
+    match leader.assign(id, role) {
+        Err(Error::Failure(why)) if is_bad_role(&why) && leader.members()?.iter().any(has_role) => {
+            Ok(())
+        }
         assigned => assigned,
     }
 }
@@ -175,6 +179,8 @@ mod tests {
         let (id, mut leader) = find_leader(&PlainDialer, [&*address(2)]).unwrap();
         assert_eq!(id, 2);
         assert!(ensure_role(&mut leader, 2, Role::Spare).is_err());
+        // A former leader cannot confirm that a role is committed.
+        assert!(ensure_role(&mut first, 2, Role::Voter).is_err());
         for (mut node, _dir) in nodes {
             node.stop().unwrap();
         }
