@@ -55,7 +55,7 @@ fn hand_over(dialer: &dyn Dial, id: u64, address: &str) -> Result<(), Error> {
             Some(next) => next,
             None => {
                 let next = candidate(dialer, &members, id)?;
-                ensure_role(&mut own, next.id, Role::Voter)?;
+                own.assign(next.id, Role::Voter)?;
                 promoted = true;
                 next
             }
@@ -72,22 +72,24 @@ fn hand_over(dialer: &dyn Dial, id: u64, address: &str) -> Result<(), Error> {
         }
     })?;
     log::info!("node {id}: {found} is now the leader");
+    let (_, leader_address) = leader.leader()?.ok_or(Error::NoLeader)?;
     if !promoted {
         members = leader.members()?;
         let next = candidate(dialer, &members, id)?;
-        retry(deadline, || ensure_role(&mut leader, next.id, Role::Voter))?;
+        retry(deadline, || leader.assign(next.id, Role::Voter))?;
     }
-    retry(deadline, || ensure_role(&mut leader, id, Role::Spare))
+    retry(deadline, || demote(dialer, &leader_address, id))
 }
 
-/// Assigns a role, unless the member already has it. The leader refuses in that case, and its role management may get
-/// there first at any time.
-fn ensure_role(leader: &mut Client, id: u64, role: Role) -> Result<(), Error> {
-    let has_role = |member: &Member| (member.id, member.role) == (id, role);
+/// Asks the leader at `address` to make a member a spare. Its role management may have done that already.
+fn demote(dialer: &dyn Dial, address: &str, id: u64) -> Result<(), Error> {
+    // A connection on which a request has timed out would deliver that request's response.
+    let mut leader = Client::connect(dialer, address)?;
+    let is_spare = |member: &Member| (member.id, member.role) == (id, Role::Spare);
     // The member list includes uncommitted changes. Only this refusal shows that there are none.
     let is_bad_role = |message: &str| message == ChangeError::BadRole.message();
-    match leader.assign(id, role) {
-        Err(Error::Failure(why)) if is_bad_role(&why) && leader.members()?.iter().any(has_role) => {
+    match leader.assign(id, Role::Spare) {
+        Err(Error::Failure(why)) if is_bad_role(&why) && leader.members()?.iter().any(is_spare) => {
             Ok(())
         }
         assigned => assigned,
@@ -143,7 +145,7 @@ mod tests {
         format!("@dq-handover-{}-{id}", std::process::id())
     }
 
-    /// Makes the handover's next change of roles whenever it connects to node 2, and counts those changes.
+    /// Demotes node 1 when the handover connects to node 2 as the leader, and counts how often that succeeds.
     #[derive(Debug, Default)]
     struct Forestalling(AtomicUsize);
 
@@ -151,18 +153,17 @@ mod tests {
         fn dial(&self, to: &str, timeout: Duration) -> io::Result<OwnedFd> {
             if to == address(2) {
                 let find = || find_leader(&PlainDialer, [&*address(2), &*address(1)]);
-                let assigned = match retry(Instant::now() + ELECTION_WAIT, find).unwrap() {
-                    (1, mut leader) => leader.assign(2, Role::Voter),
-                    (_, mut leader) => leader.assign(1, Role::Spare),
-                };
-                self.0.fetch_add(assigned.is_ok().into(), Ordering::Relaxed);
+                let (id, mut leader) = retry(Instant::now() + ELECTION_WAIT, find).unwrap();
+                if id == 2 && leader.assign(1, Role::Spare).is_ok() {
+                    self.0.fetch_add(1, Ordering::Relaxed);
+                }
             }
             PlainDialer.dial(to, timeout)
         }
     }
 
     #[test]
-    fn handover_succeeds_if_the_roles_have_just_been_assigned() {
+    fn handover_succeeds_if_the_node_has_just_been_demoted() {
         let nodes = [1, 2].map(|id| {
             let dir = tempfile::tempdir().unwrap();
             let mut node = NodeObject::new(id, address(id), dir.path().into());
@@ -174,13 +175,12 @@ mod tests {
         first.add(2, &address(2)).unwrap();
         let dialer = Forestalling::default();
         hand_over(&dialer, 1, &address(1)).unwrap();
-        assert_eq!(dialer.0.into_inner(), 2);
+        assert_eq!(dialer.0.into_inner(), 1);
 
-        let (id, mut leader) = find_leader(&PlainDialer, [&*address(2)]).unwrap();
-        assert_eq!(id, 2);
-        assert!(ensure_role(&mut leader, 2, Role::Spare).is_err());
-        // A former leader cannot confirm that a role is committed.
-        assert!(ensure_role(&mut first, 2, Role::Voter).is_err());
+        // The last voter gets the same refusal, but keeps its role.
+        assert!(demote(&PlainDialer, &address(2), 2).is_err());
+        // A former leader lists the spare too, but cannot confirm that this is committed.
+        assert!(demote(&PlainDialer, &address(1), 1).is_err());
         for (mut node, _dir) in nodes {
             node.stop().unwrap();
         }
