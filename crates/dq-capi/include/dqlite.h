@@ -209,7 +209,7 @@ DQLITE_API int dqlite_node_start(dqlite_node *n);
  * Prepares a running node for shutdown by transferring its leadership to another voter, then its
  * vote to a non-voter. Returns 0 if everything was handed over. The node can be stopped either way.
  * A node that does not list itself as a voter returns 0 at once, even if an earlier call failed to
- * commit that change.
+ * commit its demotion.
  */
 DQLITE_API int dqlite_node_handover(dqlite_node *n);
 

@@ -78,6 +78,8 @@ fn hand_over(dialer: &dyn Dial, id: u64, address: &str) -> Result<(), Error> {
         let next = candidate(dialer, &members, id)?;
         retry(deadline, || leader.assign(next.id, Role::Voter))?;
     }
+    // A slow promotion must not use up the time for this.
+    let deadline = Instant::now() + ELECTION_WAIT;
     retry(deadline, || demote(dialer, &leader_address, id))
 }
 
