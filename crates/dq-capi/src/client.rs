@@ -175,11 +175,11 @@ impl Client {
     }
 }
 
-/// Asks these servers in order until one knows the leader. Returns the leader's ID and a connection to it.
+/// Asks these servers in order until one knows the leader. Returns the leader's ID and address, and a connection to it.
 pub(crate) fn find_leader<'a>(
     dialer: &dyn Dial,
     addresses: impl IntoIterator<Item = &'a str>,
-) -> Result<(u64, Client), Error> {
+) -> Result<(u64, String, Client), Error> {
     let mut last = Error::NoServers;
     for address in addresses {
         match leader_through(dialer, address) {
@@ -190,7 +190,7 @@ pub(crate) fn find_leader<'a>(
     Err(last)
 }
 
-fn leader_through(dialer: &dyn Dial, address: &str) -> Result<(u64, Client), Error> {
+fn leader_through(dialer: &dyn Dial, address: &str) -> Result<(u64, String, Client), Error> {
     let mut client = Client::connect(dialer, address)?;
     let (id, leader) = client.leader()?.ok_or(Error::NoLeader)?;
     if leader != address {
@@ -201,7 +201,7 @@ fn leader_through(dialer: &dyn Dial, address: &str) -> Result<(u64, Client), Err
             _ => return Err(Error::LeaderChanged),
         }
     }
-    Ok((id, client))
+    Ok((id, leader, client))
 }
 
 fn lossy(bytes: &[u8]) -> String {

@@ -63,16 +63,15 @@ fn hand_over(dialer: &dyn Dial, id: u64, address: &str) -> Result<(), Error> {
         own.transfer(next.id)?;
     }
     let deadline = Instant::now() + ELECTION_WAIT;
-    let (found, mut leader) = retry(deadline, || {
+    let (found, leader_address, mut leader) = retry(deadline, || {
         let others = members.iter().map(|server| server.address.as_str());
         match find_leader(dialer, others)? {
             // The response may predate the transfer.
-            (leader, _) if leader == id => Err(Error::StillLeader),
+            (leader, ..) if leader == id => Err(Error::StillLeader),
             found => Ok(found),
         }
     })?;
     log::info!("node {id}: {found} is now the leader");
-    let (_, leader_address) = leader.leader()?.ok_or(Error::NoLeader)?;
     if !promoted {
         members = leader.members()?;
         let next = candidate(dialer, &members, id)?;
@@ -155,7 +154,7 @@ mod tests {
         fn dial(&self, to: &str, timeout: Duration) -> io::Result<OwnedFd> {
             if to == address(2) {
                 let find = || find_leader(&PlainDialer, [&*address(2), &*address(1)]);
-                let (id, mut leader) = retry(Instant::now() + ELECTION_WAIT, find).unwrap();
+                let (id, _, mut leader) = retry(Instant::now() + ELECTION_WAIT, find).unwrap();
                 if id == 2 && leader.assign(1, Role::Spare).is_ok() {
                     self.0.fetch_add(1, Ordering::Relaxed);
                 }

@@ -260,7 +260,7 @@ fn fetch(
     contacts: &[String],
     add: bool,
 ) -> std::result::Result<Vec<Member>, client::Error> {
-    let (_, mut leader) = find_leader(dialer, contacts.iter().map(String::as_str))?;
+    let (_, _, mut leader) = find_leader(dialer, contacts.iter().map(String::as_str))?;
     let members = leader.members()?;
     if add && !members.iter().any(|member| member.id == info.id) {
         leader.add(info.id, &info.address)?;
