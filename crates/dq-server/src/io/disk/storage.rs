@@ -71,6 +71,7 @@ impl<D: Disk> Log<D> {
         work: impl IntoIterator<Item = DiskWork>,
         mut report: impl FnMut(Input<'static>),
     ) -> Result<(), DiskError> {
+        self.retry_cluster()?;
         let mut batch = Vec::new();
         for work in work {
             match work {
@@ -93,14 +94,19 @@ impl<D: Disk> Log<D> {
         Ok(())
     }
 
-    /// Preallocates space for later writes while idle. Returns false if it has to be called again. When space runs out,
-    /// the node rejects new writes while it can still store those it has accepted.
-    pub fn prepare(&mut self, report: impl FnOnce(Input<'static>)) -> Result<bool, DiskError> {
+    fn retry_cluster(&mut self) -> Result<(), DiskError> {
         if let Some(id) = self.unstored_cluster
             && self.writer.store_cluster(id)?
         {
             self.unstored_cluster = None;
         }
+        Ok(())
+    }
+
+    /// Preallocates space for later writes while idle. Returns false if it has to be called again. When space runs out,
+    /// the node rejects new writes while it can still store those it has accepted.
+    pub fn prepare(&mut self, report: impl FnOnce(Input<'static>)) -> Result<bool, DiskError> {
+        self.retry_cluster()?;
         let is_full = self.unstored_cluster.is_some()
             || match self.writer.prepare()? {
                 Prepared::Unfinished => return Ok(false),
@@ -194,6 +200,19 @@ mod tests {
         while !log.prepare(drop).unwrap() {}
         assert_eq!(ClusterId::read(&disk), Ok(Some(ID)));
         assert!(!log.is_full());
+    }
+
+    #[test]
+    fn identity_is_retried_before_the_next_write() {
+        let (disk, mut log) = empty_log();
+        disk.fill();
+        log.write([DiskWork::StoreCluster(ID)], drop).unwrap();
+        assert_eq!(ClusterId::read(&disk), Ok(None));
+        disk.set_space(None);
+        let ops = vec![DiskOp::HardState { term: 1, vote: 0 }];
+        let work = DiskWork::Persist(Persist { id: 1, ops });
+        log.write([work], drop).unwrap();
+        assert_eq!(ClusterId::read(&disk), Ok(Some(ID)));
     }
 
     #[test]
