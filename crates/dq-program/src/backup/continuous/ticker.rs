@@ -106,9 +106,6 @@ impl Ticker {
     }
 
     fn run(&self, every: Duration) {
-        // On a busy CPU, writes go first. Only on Linux does a thread have a priority of its own.
-        #[cfg(target_os = "linux")]
-        let _ = rustix::process::nice(10);
         let mut due = Instant::now();
         loop {
             let left = due.saturating_duration_since(Instant::now());
