@@ -241,6 +241,21 @@ def outage(node):
         raises(sqlite3.OperationalError, count, db)
 
 
+def many_waiters(node):
+    """More connections wait for the node than the mount has threads."""
+    dbs = [connect("app.db", "CREATE TABLE IF NOT EXISTS t (x)", check_same_thread=False) for _ in range(50)]
+    with open("notes.txt", "wb", buffering=0) as notes, ThreadPoolExecutor(len(dbs)) as pool:
+        os.kill(int(node), signal.SIGSTOP)
+        inserts = [pool.submit(db.execute, "INSERT INTO t VALUES (1)") for db in dbs]
+        time.sleep(0.5)
+        # Without a free thread, this would return only after an insert has timed out.
+        notes.write(b"text")
+        os.kill(int(node), signal.SIGCONT)
+        for insert in inserts:
+            insert.result()
+    assert count(dbs[0]) == len(dbs)
+
+
 def failed_commits():
     """Runs with a certificate that may only read."""
     for mode, synchronous in [(mode, "FULL") for mode in MODES] + [(mode, "OFF") for mode in MODES]:

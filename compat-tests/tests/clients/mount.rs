@@ -186,6 +186,15 @@ fn cached_pages_are_not_read_without_the_cluster() {
 }
 
 #[test]
+fn waiting_connections_do_not_block_the_mount() {
+    let (machine, server) = (or_return!(Machine::new()), testutil::single(&[]));
+    machine
+        .scenario(&server, "many_waiters")
+        .arg(server.pid().expect("it runs").to_string())
+        .succeeds();
+}
+
+#[test]
 fn oldest_sqlite_behaves_as_on_a_plain_file() {
     compare_with_plain_files("3.39.4.0");
 }

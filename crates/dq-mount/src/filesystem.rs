@@ -5,10 +5,10 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, symlink};
 use std::path::Path;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
-use std::{fs, io};
+use std::{fs, io, thread};
 
 use fuser::{
     BsdFileFlags, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation,
@@ -32,6 +32,8 @@ pub(crate) struct Requests {
     locks: Arc<LocalLocks>,
     handles: Mutex<HashMap<FileHandle, Handle>>,
     next_handle: AtomicU64,
+    /// How many of the mount's threads are in [`Requests::run_blocking`].
+    blocked: AtomicUsize,
 }
 
 impl Requests {
@@ -41,7 +43,20 @@ impl Requests {
             locks: Arc::default(),
             handles: Mutex::default(),
             next_handle: AtomicU64::new(1),
+            blocked: AtomicUsize::new(0),
         }
+    }
+
+    /// Runs a call that may wait for a leader or for another writer. Once most threads are waiting, it gets a new one,
+    /// since the holder of the write lock needs the rest to finish its transaction.
+    fn run_blocking(&self, call: impl FnOnce() + Send + 'static) {
+        if self.blocked.fetch_add(1, Relaxed) < crate::THREADS * 3 / 4 {
+            call();
+        } else {
+            // Without a thread, the reply is dropped, which fails the call.
+            let _ = thread::Builder::new().spawn(call);
+        }
+        self.blocked.fetch_sub(1, Relaxed);
     }
 
     fn handle(&self, id: FileHandle) -> Result<Handle> {
@@ -491,8 +506,14 @@ impl Filesystem for Requests {
     ) {
         let request = lock_request(owner, start, last, kind);
         let locked = match (self.handle(id), self.tree.kernel.get()) {
-            (Ok(Handle::Connection(view, part)), Some(kernel)) => {
+            // SQLite does not repeat a failed unlock, so that must not depend on a new thread.
+            (Ok(Handle::Connection(view, part)), Some(kernel)) if request.lock == Lock::None => {
                 view.lock(part, request, caller.pid(), kernel)
+            }
+            (Ok(Handle::Connection(view, part)), Some(kernel)) => {
+                let (pid, kernel) = (caller.pid(), kernel.clone());
+                return self
+                    .run_blocking(move || finish(reply, view.lock(part, request, pid, &kernel)));
             }
             (Ok(Handle::Local(number, _)), _) if (PENDING..=SHARED).contains(&start) => {
                 Err(self.tree.refuse_sqlite(number))

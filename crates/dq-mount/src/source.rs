@@ -6,7 +6,6 @@
 //! lose to a faster one for ever. So the retry of a writer that has lost queues for the lock before it pins. That is a
 //! guess, so the wait is short, and a lock that SQLite does not claim at once is given back.
 
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, Weak, mpsc};
 use std::time::{Duration, Instant};
 use std::{io, thread};
@@ -41,19 +40,15 @@ struct Slot {
     claim_by: Option<Instant>,
 }
 
-/// Limits the queueing writers of a mount, and gives back unclaimed locks.
+/// Gives back unclaimed locks.
 pub(crate) struct Turns {
-    queueing: AtomicUsize,
     unclaimed: mpsc::Sender<(Instant, Weak<Mutex<Slot>>)>,
 }
 
 impl Turns {
     pub(crate) fn start() -> io::Result<Turns> {
         let (unclaimed, receiver) = mpsc::channel();
-        let turns = Turns {
-            queueing: AtomicUsize::new(0),
-            unclaimed,
-        };
+        let turns = Turns { unclaimed };
         thread::Builder::new()
             .name("dq-mount-turns".to_owned())
             .spawn(move || {
@@ -111,12 +106,7 @@ impl MountSource {
 
     fn queue(&self) -> Result<Option<Pinned>, Error> {
         let turns = &self.cluster.turns;
-        // The holder needs a thread to finish its transaction.
-        let may_wait = turns.queueing.fetch_add(1, Relaxed) < crate::THREADS * 3 / 4;
-        let granted = self.with_session(|session| {
-            session.lock(if may_wait { QUEUE_FOR } else { Duration::ZERO })
-        });
-        turns.queueing.fetch_sub(1, Relaxed);
+        let granted = self.with_session(|session| session.lock(QUEUE_FOR));
         if let Ok(Some(_)) = granted {
             let deadline = Instant::now() + CLAIM_WITHIN;
             lock(&self.slot).claim_by = Some(deadline);
