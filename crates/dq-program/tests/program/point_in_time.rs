@@ -278,6 +278,21 @@ fn latest_skips_an_unreadable_old_backup_but_not_a_later_one() {
 }
 
 #[test]
+fn stream_from_the_future_is_not_taken_for_later_than_a_plain_backup() {
+    needs!(Kind::Dq);
+    let (dir, location) = location();
+    let options = location.options(Options::quick(1), "20ms");
+    let mut ahead = testutil::start(Kind::Dq, with_skew(options, 3600, dir.path()));
+    save(&ahead, &location, "first");
+    ahead.kill().expect("killed");
+    fs::create_dir(Path::new(&location.path).join("2020-01-01T00-00-00Z")).expect("created");
+    assert_contains!(
+        location.restore(None).expect_err("unclear"),
+        "a clock was wrong"
+    );
+}
+
+#[test]
 fn ticks_expire_with_their_backups() {
     needs!(Kind::Dq);
     let (_dir, location) = location();

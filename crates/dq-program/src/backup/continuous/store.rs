@@ -121,6 +121,7 @@ impl Target {
                 };
                 for entry in entries {
                     let name = entry.map_err(|error| at(&path, &error))?.file_name();
+                    // A directory is listed in no order, so the listing cannot stop early.
                     let _ = visit(&name.to_string_lossy(), None);
                 }
                 Ok(())
