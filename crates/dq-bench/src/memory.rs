@@ -95,7 +95,8 @@ fn measure(options: &Options, factor: f64) -> io::Result<[f64; MEASUREMENTS.len(
         memory_group: Some(group.members()),
         ..servers::Options::default()
     };
-    let mut server = start(Kind::Dq, setup);
+    // So that the inserts cause a snapshot of all the data. By default, the only one comes early in the bulk load.
+    let mut server = start(Kind::Dq, setup.with(&["--snapshot-threshold=1024"]));
     let rows = (mib * ROWS_PER_MIB) as usize;
     let period = Duration::from_secs(options.duration.max(1));
     let done = AtomicBool::new(false);
