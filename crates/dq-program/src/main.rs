@@ -7,6 +7,7 @@ mod backup;
 mod cmd;
 mod connect;
 mod gzip;
+mod help;
 mod http;
 mod json;
 mod progress;
@@ -123,7 +124,13 @@ fn main() -> ExitCode {
     }
     dq_vfs::map_large_buffers();
     dq_vfs::use_sqlite_exclusively();
-    let cli = Cli::from_arg_matches(&config_file::parse(command_line()));
+    let mut options = std::env::args_os().take_while(|argument| argument != "--");
+    let mut definition = command_line();
+    // Clap can hide an option's environment variable only from both forms of help.
+    if options.any(|option| option == "-h") {
+        definition = help::summarize(definition);
+    }
+    let cli = Cli::from_arg_matches(&config_file::parse(definition));
     let command = cli.unwrap_or_else(|error| error.exit()).command;
     match &command {
         Command::Run(run) => logs::start(run.log_format),
