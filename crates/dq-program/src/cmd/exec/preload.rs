@@ -152,10 +152,11 @@ fn library() -> Result<PathBuf> {
         .into_iter()
         .find(|path| access(*path, AccessFlags::R_OK).is_ok());
     let Some(path) = found else {
+        // `cargo install` copies only programs.
         bail!(
-            "cannot read {}: build it with `cargo build --release -p dq-sqlite-extension` and copy it there, or \
-             install the Debian package",
-            beside.display()
+            "cannot read {LIBRARY} beside dq-server. To build it, run this in a clone of dq: cargo build --release \
+             --locked --target-dir target -p dq-sqlite-extension && install target/release/{LIBRARY} '{}'",
+            beside.to_string_lossy().replace('\'', r"'\''")
         );
     };
     if path.to_string_lossy().contains([' ', ':']) {
