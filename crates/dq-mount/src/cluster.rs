@@ -1,23 +1,26 @@
 //! What a mount knows about the cluster: its databases by file name, and idle sessions.
 
 use std::collections::HashMap;
-use std::io;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
+use std::{io, thread};
 
 use dq_client::MemStore;
 use dq_client::pages::{PageClient, Reads};
-use dq_sqlite_vfs::{Cache, Error, NOT_COMMITTED, PAGE_SIZE, Session, Source, VersionId};
+use dq_sqlite_vfs::{Cache, Error, PAGE_SIZE, Session, Source, VersionId};
 use fuser::{Errno, INodeNo};
 
-use crate::node::{DATABASE_BITS, Part, VIEW_PREFIX, ViewId};
-use crate::source::Turns;
+use crate::inode::{DATABASE_BITS, Part, VIEW_PREFIX, ViewId};
+use crate::lock_reaper::LockReaper;
 use crate::{Options, Result, Supervisor, lock};
 
 /// Web frameworks open a connection for each request, which would otherwise have to connect to a node.
 const IDLE_SESSIONS_MAX: usize = 8;
 /// SQLite and programs repeat a failed call many times.
 const REPEAT_REPORT_AFTER: Duration = Duration::from_secs(5);
+/// How soon the databases that other clients create appear in the directory.
+const LIST_INTERVAL: Duration = Duration::from_secs(1);
 const SQLITE_FULL: i32 = 13;
 
 pub(crate) struct Cluster {
@@ -27,7 +30,9 @@ pub(crate) struct Cluster {
     prefix: String,
     cache: Arc<Cache>,
     pub(crate) supervisor: Arc<dyn Supervisor>,
-    pub(crate) turns: Turns,
+    pub(crate) reaper: LockReaper,
+    /// Whether a database has been opened.
+    pub(crate) is_used: AtomicBool,
     databases: Mutex<Databases>,
     /// The most recently used session is last.
     idle: Mutex<Vec<Session>>,
@@ -101,7 +106,7 @@ impl Cluster {
     pub(crate) fn connect(
         options: Options,
         supervisor: Arc<dyn Supervisor>,
-    ) -> io::Result<Cluster> {
+    ) -> io::Result<Arc<Cluster>> {
         let nodes = || MemStore::new(options.nodes.clone());
         let cluster = Cluster {
             client: PageClient::new(options.config.clone(), nodes()),
@@ -110,17 +115,35 @@ impl Cluster {
             prefix: options.prefix,
             cache: Cache::new(options.cache_pages),
             supervisor,
-            turns: Turns::start()?,
+            reaper: LockReaper::start()?,
+            is_used: AtomicBool::new(false),
             databases: Mutex::default(),
             idle: Mutex::default(),
             last_report: Mutex::default(),
         };
         cluster.list().map_err(io::Error::other)?;
+        let cluster = Arc::new(cluster);
+        let weak = Arc::downgrade(&cluster);
+        thread::Builder::new()
+            .name("dq-mount-list".to_owned())
+            .spawn(move || {
+                loop {
+                    thread::sleep(LIST_INTERVAL);
+                    let Some(cluster) = weak.upgrade() else {
+                        return;
+                    };
+                    // The last list stays. Whoever uses a database reports the outage.
+                    let _ = cluster.list();
+                }
+            })?;
         Ok(cluster)
     }
 
     /// Asks the leader which databases exist, or with local reads the nearest node.
-    pub(crate) fn list(&self) -> dq_client::Result<Vec<Arc<Database>>> {
+    pub(crate) fn list(&self) -> dq_client::Result<()> {
+        // Taken first, so that a database created meanwhile does not seem deleted.
+        let mut unlisted = lock(&self.databases).by_name.clone();
+        unlisted.retain(|_, database| database.status().is_stored);
         let names = match self.reads {
             Reads::Local => self.client.local_database_names()?,
             // The second attempt waits for the next leader.
@@ -132,7 +155,6 @@ impl Cluster {
         let names = names
             .iter()
             .filter_map(|name| str::from_utf8(name).ok()?.strip_prefix(&self.prefix));
-        let mut unlisted = lock(&self.databases).by_name.clone();
         for database in names
             .filter(|name| may_be_database(name))
             .flat_map(|name| self.add(name))
@@ -141,14 +163,19 @@ impl Cluster {
             unlisted.remove(&database.name);
         }
         // Either it was deleted, or the list is outdated, as that of a new leader can be.
-        for database in unlisted.values().filter(|it| it.status().is_stored) {
+        for database in unlisted.values() {
             if let Ok(version) = self.latest(&database.name) {
                 lock(&database.status).is_stored = version.page_count > 1;
             }
         }
+        Ok(())
+    }
+
+    /// The databases that are known to exist.
+    pub(crate) fn existing(&self) -> Vec<Arc<Database>> {
         let mut all = lock(&self.databases).all.clone();
         all.retain(|database| database.status().exists());
-        Ok(all)
+        all
     }
 
     pub(crate) fn get(&self, view: ViewId) -> Result<Arc<Database>> {
@@ -188,21 +215,6 @@ impl Cluster {
         databases.all.push(database.clone());
         databases.by_name.insert(name.to_owned(), database.clone());
         Ok(database)
-    }
-
-    /// Asks whether another client has created a database of this name.
-    pub(crate) fn discover(&self, name: &str) -> Result<Option<Arc<Database>>> {
-        // Most names are those of ordinary files, whose sessions are not worth keeping.
-        match self.take_session(name).pin() {
-            Ok(pinned) if pinned.version.page_count > 1 => {
-                let database = self.add(name)?;
-                database.observe(pinned.version);
-                Ok(Some(database))
-            }
-            Err(error) if error.code == NOT_COMMITTED => Err(self.fail(name, &error)),
-            // The client may have no right to a database of that name.
-            _ => Ok(None),
-        }
     }
 
     pub(crate) fn refresh(&self, database: &Database) -> Result<Status> {

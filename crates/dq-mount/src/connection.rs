@@ -6,7 +6,7 @@ use dq_sqlite_vfs::{Error, Mounted, PAGE_SIZE, Source};
 use dq_wire::codes::IOERR_LOCK;
 use dq_wire::wal::WAL_HEADER_SIZE;
 
-use crate::node::Part;
+use crate::inode::Part;
 use crate::rollback::Rollback;
 use crate::shared_memory::{self, Header};
 

@@ -5,64 +5,44 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, symlink};
 use std::path::Path;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
-use std::{fs, io, thread};
+use std::{fs, io};
 
 use fuser::{
-    BsdFileFlags, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation,
-    INodeNo, InitFlags, KernelConfig, LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr,
-    ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyLock, ReplyOpen,
-    ReplyStatfs, ReplyWrite, Request, RequestId, TimeOrNow, WriteFlags,
+    BsdFileFlags, Errno, FileHandle, Filesystem, FopenFlags, Generation, INodeNo, InitFlags,
+    KernelConfig, LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData,
+    ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyLock, ReplyOpen, ReplyStatfs, ReplyWrite, Request,
+    RequestId, TimeOrNow, WriteFlags,
 };
 use nix::fcntl::{FallocateFlags, fallocate};
 use nix::sys::stat::{Mode, SFlag, mknod};
 
+use crate::blocking::{Blocking, Wait};
 use crate::connection::{DATABASE_HEADER_SIZE, Lock, PENDING, SHARED};
+use crate::inode::{Node, Part};
 use crate::local::{Changes, errno};
 use crate::local_locks::LocalLocks;
-use crate::node::{Node, Part};
+use crate::reply::{Entry, Reply};
 use crate::tree::{Handle, NOT_SQLITE, Tree, may_be_sqlite};
 use crate::view::LockRequest;
-use crate::{Result, lock};
+use crate::{Result, copies, lock};
 
 pub(crate) struct Requests {
-    tree: Tree,
+    tree: Arc<Tree>,
     locks: Arc<LocalLocks>,
-    handles: Mutex<HashMap<FileHandle, Handle>>,
-    next_handle: AtomicU64,
-    /// How many of the mount's threads are in [`Requests::run_blocking`].
-    blocked: AtomicUsize,
+    handles: Arc<Handles>,
+    blocking: Blocking,
 }
 
-impl Requests {
-    pub(crate) fn new(tree: Tree) -> Requests {
-        Requests {
-            tree,
-            locks: Arc::default(),
-            handles: Mutex::default(),
-            next_handle: AtomicU64::new(1),
-            blocked: AtomicUsize::new(0),
-        }
-    }
+#[derive(Default)]
+struct Handles {
+    open: Mutex<HashMap<FileHandle, Handle>>,
+    last: AtomicU64,
+}
 
-    /// Runs a call that may wait for a leader or for another writer. Once most threads are waiting, it gets a new one,
-    /// since the holder of the write lock needs the rest to finish its transaction.
-    fn run_blocking(&self, call: impl FnOnce() + Send + 'static) {
-        if self.blocked.fetch_add(1, Relaxed) < crate::THREADS * 3 / 4 {
-            call();
-        } else {
-            // Without a thread, the reply is dropped, which fails the call.
-            let _ = thread::Builder::new().spawn(call);
-        }
-        self.blocked.fetch_sub(1, Relaxed);
-    }
-
-    fn handle(&self, id: FileHandle) -> Result<Handle> {
-        lock(&self.handles).get(&id).cloned().ok_or(Errno::EBADF)
-    }
-
+impl Handles {
     fn register(&self, handle: Handle, flags: i32) -> (FileHandle, FopenFlags) {
         let options = match &handle {
             Handle::Local(_, file) if may_become_database(file, flags) => {
@@ -76,9 +56,49 @@ impl Requests {
                 FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_NOFLUSH
             }
         };
-        let id = FileHandle(self.next_handle.fetch_add(1, Relaxed));
-        lock(&self.handles).insert(id, handle);
+        let id = FileHandle(self.last.fetch_add(1, Relaxed) + 1);
+        self.set(id, handle);
         (id, options)
+    }
+
+    fn set(&self, id: FileHandle, handle: Handle) {
+        lock(&self.open).insert(id, handle);
+    }
+
+    fn remove(&self, id: FileHandle) -> Option<Handle> {
+        lock(&self.open).remove(&id)
+    }
+}
+
+impl Requests {
+    pub(crate) fn new(tree: Tree) -> Requests {
+        Requests {
+            tree: Arc::new(tree),
+            locks: Arc::default(),
+            handles: Arc::default(),
+            blocking: Blocking::default(),
+        }
+    }
+
+    /// Replies with the result of a call that may wait.
+    fn serve<R: Reply>(
+        &self,
+        request: &Request,
+        wait: Wait,
+        reply: R,
+        call: impl FnOnce(&Tree) -> Result<R::Value> + Send + 'static,
+    ) {
+        let tree = self.tree.clone();
+        self.blocking.run(request, wait, reply, move |reply| {
+            reply.send(call(&tree));
+        });
+    }
+
+    fn handle(&self, id: FileHandle) -> Result<Handle> {
+        lock(&self.handles.open)
+            .get(&id)
+            .cloned()
+            .ok_or(Errno::EBADF)
     }
 
     fn make(
@@ -88,42 +108,13 @@ impl Requests {
         owner: Owner,
         mode: u32,
         make: impl FnOnce(&Path) -> io::Result<()>,
-    ) -> Result<FileAttr> {
+    ) -> Result<Entry> {
         Ok(self
             .tree
             .local()
             .create(Node::of(parent).local()?, name, owner, mode, make)?
-            .0)
-    }
-
-    fn read_handle(
-        &self,
-        id: FileHandle,
-        offset: usize,
-        length: usize,
-        flags: i32,
-    ) -> Result<Vec<u8>> {
-        match self.handle(id)? {
-            Handle::Connection(view, part) => view.read(part, offset, length),
-            Handle::Snapshot(snapshot) => snapshot
-                .read(offset, length)
-                .map_err(|error| self.tree.cluster.fail(&snapshot.database.name, &error)),
-            Handle::Local(number, file)
-                if (offset, length) == (0, DATABASE_HEADER_SIZE)
-                    && may_become_database(&file, flags) =>
-            {
-                let handle = self.tree.adopt(number)?;
-                lock(&self.handles).insert(id, handle);
-                self.read_handle(id, offset, length, flags)
-            }
-            Handle::Local(_, file) => {
-                let mut data = vec![0; length];
-                let count = file.read_at(&mut data, offset as u64)?;
-                data.truncate(count);
-                Ok(data)
-            }
-            Handle::Directory(_) => Err(Errno::EISDIR),
-        }
+            .0
+            .into())
     }
 
     /// The error for a change through a handle that only reads.
@@ -140,7 +131,7 @@ impl Requests {
     fn entries(&self, inode: INodeNo, id: FileHandle, offset: u64) -> Result<Handle> {
         if offset == 0 {
             let entries = Arc::new(self.tree.list(Node::of(inode))?);
-            lock(&self.handles).insert(id, Handle::Directory(entries));
+            self.handles.set(id, Handle::Directory(entries));
         }
         self.handle(id)
     }
@@ -159,20 +150,18 @@ impl Filesystem for Requests {
 
     fn interrupt(&self, _: &Request, id: RequestId) -> Result<()> {
         self.locks.stop_waiting(id);
-        Ok(())
+        self.blocking.abort_if_killed(id);
+        // The kernel reports only the first signal. With this, fuser asks again for as long as the request has no reply.
+        Err(Errno::EAGAIN)
     }
 
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        match self.tree.look_up(Node::of(parent), name, request.pid()) {
-            // Any name but a directory's can vanish or turn into a link at any moment.
-            Ok(found)
-                if found.kind != FileType::Directory
-                    || self.tree.counts_lookups(Node::of(found.ino)) =>
-            {
-                reply.entry_with_ttls(&lifetime(&found), &Duration::ZERO, &found, Generation(0));
-            }
-            result => send_entry(reply, result),
-        }
+        let (parent, name, caller) = (Node::of(parent), name.to_owned(), request.pid());
+        self.serve(request, wait_for(parent), reply, move |tree| {
+            let mut entry = Entry::from(tree.look_up(parent, &name, caller)?);
+            entry.is_stable &= !tree.counts_lookups(Node::of(entry.attributes.ino));
+            Ok(entry)
+        });
     }
 
     fn forget(&self, _: &Request, inode: INodeNo, lookups: u64) {
@@ -181,13 +170,16 @@ impl Filesystem for Requests {
         }
     }
 
-    fn getattr(&self, _: &Request, inode: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
-        send_attributes(reply, self.tree.attributes(self.tree.node(inode)));
+    fn getattr(&self, request: &Request, inode: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
+        let node = self.tree.node(inode);
+        self.serve(request, wait_for(node), reply, move |tree| {
+            tree.attributes(node)
+        });
     }
 
     fn setattr(
         &self,
-        _: &Request,
+        request: &Request,
         inode: INodeNo,
         mode: Option<u32>,
         uid: Option<u32>,
@@ -212,10 +204,10 @@ impl Filesystem for Requests {
             times: [accessed, modified],
         };
         let handle = id.and_then(|id| self.handle(id).ok());
-        send_attributes(
-            reply,
-            self.tree.change(self.tree.node(inode), handle, &changes),
-        );
+        let node = self.tree.node(inode);
+        self.serve(request, wait_for(node), reply, move |tree| {
+            tree.change(node, handle, &changes)
+        });
     }
 
     fn readlink(&self, _: &Request, inode: INodeNo, reply: ReplyData) {
@@ -238,7 +230,7 @@ impl Filesystem for Requests {
     ) {
         let kind = SFlag::from_bits_truncate(mode);
         let make = |path: &Path| Ok(mknod(path, kind, Mode::empty(), device.into())?);
-        send_entry(reply, self.make(parent, name, owner, mode, make));
+        reply.send(self.make(parent, name, owner, mode, make));
     }
 
     fn mkdir(
@@ -251,10 +243,7 @@ impl Filesystem for Requests {
         owner: Owner,
         reply: ReplyEntry,
     ) {
-        send_entry(
-            reply,
-            self.make(parent, name, owner, mode, |path| fs::create_dir(path)),
-        );
+        reply.send(self.make(parent, name, owner, mode, |path| fs::create_dir(path)));
     }
 
     fn symlink(
@@ -266,10 +255,7 @@ impl Filesystem for Requests {
         owner: Owner,
         reply: ReplyEntry,
     ) {
-        send_entry(
-            reply,
-            self.make(parent, name, owner, 0, |path| symlink(target, path)),
-        );
+        reply.send(self.make(parent, name, owner, 0, |path| symlink(target, path)));
     }
 
     fn link(&self, _: &Request, inode: INodeNo, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
@@ -281,19 +267,23 @@ impl Filesystem for Requests {
             )?;
             local.look_up(parent, name)
         });
-        send_entry(reply, linked);
+        reply.send(linked.map(Entry::from));
     }
 
-    fn unlink(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        finish(reply, self.tree.delete(Node::of(parent), name));
+    fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        match self.tree.companion(Node::of(parent), name) {
+            // Deleting a journal commits.
+            Some((view, part)) => self.serve(request, Wait::Cluster, reply, move |_| {
+                view.call(|connection| connection.delete(part))
+            }),
+            None => reply.send(self.tree.delete(Node::of(parent), name)),
+        }
     }
 
     fn rmdir(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let parent = Node::of(parent).local();
-        finish(
-            reply,
-            parent.and_then(|parent| self.tree.local().remove(parent, name, fs::remove_dir)),
-        );
+        reply
+            .send(parent.and_then(|parent| self.tree.local().remove(parent, name, fs::remove_dir)));
     }
 
     fn rename(
@@ -315,25 +305,29 @@ impl Filesystem for Requests {
             let to = self.tree.movable(Node::of(new_parent), new_name)?;
             self.tree.local().rename((from, name), (to, new_name))
         });
-        finish(reply, renamed);
+        reply.send(renamed);
     }
 
     fn open(
         &self,
-        _: &Request,
+        request: &Request,
         inode: INodeNo,
         OpenFlags(flags): OpenFlags,
         _: bool,
         reply: ReplyOpen,
     ) {
-        match self
-            .tree
-            .open(self.tree.node(inode), flags)
-            .map(|handle| self.register(handle, flags))
-        {
-            Ok((id, caching)) => reply.opened(id, caching),
-            Err(error) => reply.error(error),
-        }
+        let node = self.tree.node(inode);
+        let (tree, handles) = (self.tree.clone(), self.handles.clone());
+        self.blocking
+            .run(request, wait_for(node), reply, move |reply| {
+                let opened = tree.open(node, flags).map(|it| handles.register(it, flags));
+                // The kernel will not release a handle that it has never received.
+                if !reply.send(opened)
+                    && let Some(handle) = opened.ok().and_then(|(id, _)| handles.remove(id))
+                {
+                    tree.release(&handle);
+                }
+            });
     }
 
     fn create(
@@ -350,7 +344,7 @@ impl Filesystem for Requests {
     ) {
         match self.tree.create(Node::of(parent), name, owner, mode, flags) {
             Ok((attributes, handle)) => {
-                let (id, caching) = self.register(handle, flags);
+                let (id, caching) = self.handles.register(handle, flags);
                 reply.created(&Duration::ZERO, &attributes, Generation(0), id, caching);
             }
             Err(error) => reply.error(error),
@@ -359,7 +353,7 @@ impl Filesystem for Requests {
 
     fn read(
         &self,
-        _: &Request,
+        request: &Request,
         _: INodeNo,
         id: FileHandle,
         offset: u64,
@@ -368,15 +362,44 @@ impl Filesystem for Requests {
         _: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        match self.read_handle(id, offset as usize, length as usize, flags.0) {
-            Ok(data) => reply.data(&data),
+        let (offset, length) = (offset as usize, length as usize);
+        let handle = self.handle(id).and_then(|handle| match handle {
+            Handle::Local(number, file)
+                if (offset, length) == (0, DATABASE_HEADER_SIZE)
+                    && may_become_database(&file, flags.0) =>
+            {
+                self.handles.set(id, self.tree.adopt(number)?);
+                self.handle(id)
+            }
+            handle => Ok(handle),
+        });
+        match handle {
+            Ok(Handle::Connection(view, part)) => {
+                self.serve(request, Wait::Cluster, reply, move |_| {
+                    view.read(part, offset, length)
+                })
+            }
+            Ok(Handle::Snapshot(snapshot)) => {
+                self.serve(request, Wait::Cluster, reply, move |tree| {
+                    let data = snapshot.read(offset, length);
+                    data.map_err(|error| tree.cluster.fail(&snapshot.database.name, &error))
+                })
+            }
+            Ok(Handle::Local(_, file)) => {
+                let mut data = vec![0; length];
+                match file.read_at(&mut data, offset as u64) {
+                    Ok(count) => reply.data(&data[..count]),
+                    Err(error) => reply.error(error.into()),
+                }
+            }
+            Ok(Handle::Directory(_)) => reply.error(Errno::EISDIR),
             Err(error) => reply.error(error),
         }
     }
 
     fn write(
         &self,
-        _: &Request,
+        request: &Request,
         _: INodeNo,
         id: FileHandle,
         offset: u64,
@@ -386,13 +409,20 @@ impl Filesystem for Requests {
         _: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        let written = self.handle(id).and_then(|handle| match handle {
-            Handle::Connection(view, part) => view.write(part, offset as usize, data),
-            Handle::Local(_, file) => Ok(file.write_all_at(data, offset)?),
-            other => Err(self.refuse(&other)),
-        });
-        match written {
-            Ok(()) => reply.written(data.len() as u32),
+        match self.handle(id) {
+            Ok(Handle::Connection(view, part)) => {
+                let data = data.to_vec();
+                self.serve(request, Wait::Cluster, reply, move |_| {
+                    view.write(part, offset as usize, &data)?;
+                    Ok(data.len())
+                });
+            }
+            Ok(Handle::Local(_, file)) => {
+                copies::observe_write(&file, offset, data);
+                let written = file.write_all_at(data, offset).map_err(Errno::from);
+                reply.send(written.map(|()| data.len()));
+            }
+            Ok(other) => reply.error(self.refuse(&other)),
             Err(error) => reply.error(error),
         }
     }
@@ -415,29 +445,53 @@ impl Filesystem for Requests {
             }
             other => Err(self.refuse(&other)),
         });
-        finish(reply, allocated);
+        reply.send(allocated);
     }
 
     fn fsync(
         &self,
-        _: &Request,
+        request: &Request,
         _: INodeNo,
         id: FileHandle,
         is_data_only: bool,
         reply: ReplyEmpty,
     ) {
-        let synced = self.handle(id).and_then(|handle| match handle {
-            Handle::Connection(view, part) => view.call(|connection| connection.sync(part)),
-            Handle::Local(_, file) if is_data_only => Ok(file.sync_data()?),
-            Handle::Local(_, file) => Ok(file.sync_all()?),
-            _ => Ok(()),
-        });
-        finish(reply, synced);
+        match self.handle(id) {
+            Ok(Handle::Connection(view, part)) => {
+                self.serve(request, Wait::Cluster, reply, move |_| {
+                    view.call(|connection| connection.sync(part))
+                })
+            }
+            Ok(Handle::Local(_, file)) => {
+                let synced = if is_data_only {
+                    file.sync_data()
+                } else {
+                    file.sync_all()
+                };
+                reply.send(synced.map_err(Errno::from));
+            }
+            other => reply.send(other.map(drop)),
+        }
     }
 
-    fn flush(&self, _: &Request, _: INodeNo, id: FileHandle, owner: LockOwner, reply: ReplyEmpty) {
+    fn flush(
+        &self,
+        request: &Request,
+        _: INodeNo,
+        id: FileHandle,
+        owner: LockOwner,
+        reply: ReplyEmpty,
+    ) {
         match self.handle(id) {
-            Ok(Handle::Connection(view, Part::Database)) => view.close(owner),
+            Ok(Handle::Connection(view, Part::Database)) => {
+                return self
+                    .blocking
+                    .run(request, Wait::Cluster, reply, move |reply| {
+                        view.close(owner, || {
+                            reply.send(Ok(()));
+                        });
+                    });
+            }
             Ok(Handle::Local(number, _)) => self.locks.close(number, owner),
             _ => {}
         }
@@ -446,7 +500,7 @@ impl Filesystem for Requests {
 
     fn release(
         &self,
-        _: &Request,
+        request: &Request,
         _: INodeNo,
         id: FileHandle,
         _: OpenFlags,
@@ -454,10 +508,18 @@ impl Filesystem for Requests {
         _: bool,
         reply: ReplyEmpty,
     ) {
-        let handle = lock(&self.handles).remove(&id);
-        match handle {
+        match self.handles.remove(id) {
             Some(Handle::Local(_, file)) => self.locks.release(&file),
-            Some(handle) => self.tree.release(&handle),
+            Some(handle) => {
+                self.tree.release(&handle);
+                // The kernel allows only a few such requests at a time, and counts reads of local files among them.
+                return self
+                    .blocking
+                    .run(request, Wait::Cluster, reply, move |reply| {
+                        reply.send(Ok(()));
+                        drop(handle);
+                    });
+            }
             None => {}
         }
         reply.ok();
@@ -506,14 +568,16 @@ impl Filesystem for Requests {
     ) {
         let request = lock_request(owner, start, last, kind);
         let locked = match (self.handle(id), self.tree.kernel.get()) {
-            // SQLite does not repeat a failed unlock, so that must not depend on a new thread.
-            (Ok(Handle::Connection(view, part)), Some(kernel)) if request.lock == Lock::None => {
-                view.lock(part, request, caller.pid(), kernel)
-            }
             (Ok(Handle::Connection(view, part)), Some(kernel)) => {
+                // A writer queues when it takes its read lock.
+                let wait = match request.lock {
+                    Lock::Shared => Wait::OtherWriters,
+                    _ => Wait::Cluster,
+                };
                 let (pid, kernel) = (caller.pid(), kernel.clone());
-                return self
-                    .run_blocking(move || finish(reply, view.lock(part, request, pid, &kernel)));
+                return self.serve(caller, wait, reply, move |_| {
+                    view.lock(part, request, pid, &kernel)
+                });
             }
             (Ok(Handle::Local(number, _)), _) if (PENDING..=SHARED).contains(&start) => {
                 Err(self.tree.refuse_sqlite(number))
@@ -533,11 +597,13 @@ impl Filesystem for Requests {
             (Ok(other), _) => Err(self.refuse(&other)),
             (Err(error), _) => Err(error),
         };
-        finish(reply, locked);
+        reply.send(locked);
     }
 
     fn opendir(&self, _: &Request, _: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
-        let (id, caching) = self.register(Handle::Directory(Arc::default()), flags.0);
+        let (id, caching) = self
+            .handles
+            .register(Handle::Directory(Arc::default()), flags.0);
         reply.opened(id, caching);
     }
 
@@ -566,14 +632,11 @@ impl Filesystem for Requests {
             return reply.ok();
         };
         let directory = self.tree.local().open(number, libc::O_RDONLY);
-        finish(
-            reply,
-            directory.and_then(|directory| Ok(directory.sync_all()?)),
-        );
+        reply.send(directory.and_then(|directory| Ok(directory.sync_all()?)));
     }
 
     fn releasedir(&self, _: &Request, _: INodeNo, id: FileHandle, _: OpenFlags, reply: ReplyEmpty) {
-        lock(&self.handles).remove(&id);
+        self.handles.remove(id);
         reply.ok();
     }
 
@@ -591,6 +654,13 @@ impl Filesystem for Requests {
             ),
             Err(error) => reply.error(errno(error)),
         }
+    }
+}
+
+fn wait_for(node: Node) -> Wait {
+    match node {
+        Node::Local(_) => Wait::Nothing,
+        Node::Replicated(..) => Wait::Cluster,
     }
 }
 
@@ -612,35 +682,5 @@ fn lock_request(owner: LockOwner, start: u64, last: u64, kind: i32) -> LockReque
         start,
         last,
         lock,
-    }
-}
-
-/// How long the kernel may cache attributes. Those of a WAL and its index never change.
-fn lifetime(attributes: &FileAttr) -> Duration {
-    let is_constant = matches!(
-        Node::of(attributes.ino),
-        Node::Replicated(_, Part::Wal | Part::Index)
-    );
-    Duration::from_secs((is_constant || attributes.kind == FileType::Directory).into())
-}
-
-fn send_entry(reply: ReplyEntry, result: Result<FileAttr>) {
-    match result {
-        Ok(attributes) => reply.entry(&lifetime(&attributes), &attributes, Generation(0)),
-        Err(error) => reply.error(error),
-    }
-}
-
-fn send_attributes(reply: ReplyAttr, result: Result<FileAttr>) {
-    match result {
-        Ok(attributes) => reply.attr(&lifetime(&attributes), &attributes),
-        Err(error) => reply.error(error),
-    }
-}
-
-pub(crate) fn finish(reply: ReplyEmpty, result: Result<()>) {
-    match result {
-        Ok(()) => reply.ok(),
-        Err(error) => reply.error(error),
     }
 }

@@ -17,24 +17,29 @@
 
 #![cfg(target_os = "linux")]
 
+mod blocking;
 mod cluster;
 mod connection;
+mod copies;
 mod filesystem;
+mod inode;
 mod local;
 mod local_locks;
+mod lock_reaper;
 mod mount;
-mod node;
+mod reply;
 mod rollback;
 mod shared_memory;
 mod source;
 mod tree;
 mod view;
 
+pub use copies::is_copy;
 pub use mount::{Mount, Options, Supervisor, clean_up};
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// A request is served by the thread that receives it, which may wait for the cluster.
+/// A request is served by the thread that receives it, unless too many are waiting for the cluster.
 const THREADS: usize = 32;
 
 type Result<T, E = fuser::Errno> = std::result::Result<T, E>;

@@ -1,6 +1,7 @@
 //! The ordinary files, which live in the directory underneath the mount.
 //!
-//! An inode is known by its path, because a descriptor for each one that the kernel remembers would be too many.
+//! A file is identified by its device and inode, so its hard links share their locks and their cached pages. It is
+//! reached by a path, because a descriptor for each one that the kernel remembers would be too many.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::{OsStr, OsString};
@@ -18,22 +19,28 @@ use nix::sys::stat::{Mode, UtimensatFlags, utimensat};
 use nix::sys::time::TimeSpec;
 
 use crate::Result;
-use crate::node::Node;
+use crate::inode::Node;
 
 pub(crate) type Entries = Vec<(OsString, INodeNo, FileType)>;
+
+/// The device and the inode number of a file underneath.
+type Identity = (u64, u64);
 
 pub(crate) struct Local {
     /// Opened before the mount covered it.
     pub(crate) root: Arc<File>,
     inodes: HashMap<u64, Inode>,
-    numbers: BTreeMap<PathBuf, u64>,
+    by_path: BTreeMap<PathBuf, u64>,
+    /// Without deleted files, whose identity a new file may get while the kernel still remembers them.
+    by_identity: HashMap<Identity, u64>,
     last_number: u64,
 }
 
 #[derive(Default)]
 struct Inode {
-    /// Relative to the root. `None` once the file is deleted.
-    path: Option<PathBuf>,
+    identity: Identity,
+    /// The links that have been looked up and still exist, relative to the root. The most recent is last.
+    paths: Vec<PathBuf>,
     lookups: u64,
     files: Vec<Weak<File>>,
 }
@@ -51,14 +58,16 @@ impl Local {
     pub(crate) fn new(directory: &Path) -> io::Result<Local> {
         let root = Arc::new(options(libc::O_DIRECTORY).open(directory)?);
         let inode = Inode {
-            path: Some(PathBuf::new()),
+            identity: identity(&root.metadata()?),
+            paths: vec![PathBuf::new()],
             lookups: u64::MAX,
             files: vec![Arc::downgrade(&root)],
         };
         Ok(Local {
             root,
             inodes: HashMap::from([(0, inode)]),
-            numbers: BTreeMap::new(),
+            by_path: BTreeMap::new(),
+            by_identity: HashMap::new(),
             last_number: 0,
         })
     }
@@ -66,7 +75,8 @@ impl Local {
     pub(crate) fn relative(&self, number: u64) -> Result<&Path> {
         self.inodes
             .get(&number)
-            .and_then(|inode| inode.path.as_deref())
+            .and_then(|inode| inode.paths.last())
+            .map(PathBuf::as_path)
             .ok_or(Errno::ENOENT)
     }
 
@@ -81,13 +91,17 @@ impl Local {
     pub(crate) fn look_up(&mut self, parent: u64, name: &OsStr) -> Result<FileAttr> {
         let metadata = self.metadata(parent, name)?;
         let path = self.relative(parent)?.join(name);
-        let number = *self.numbers.entry(path.clone()).or_insert_with(|| {
-            self.last_number += 1;
-            self.last_number
-        });
+        let number = *self
+            .by_identity
+            .entry(identity(&metadata))
+            .or_insert_with(|| {
+                self.last_number += 1;
+                self.last_number
+            });
         let inode = self.inodes.entry(number).or_default();
-        inode.path = Some(path);
+        inode.identity = identity(&metadata);
         inode.lookups += 1;
+        self.attach(path, number);
         Ok(attributes(number, &metadata))
     }
 
@@ -97,9 +111,14 @@ impl Local {
         };
         inode.lookups = inode.lookups.saturating_sub(lookups);
         if inode.lookups == 0
-            && let Some(path) = self.inodes.remove(&number).and_then(|inode| inode.path)
+            && let Some(inode) = self.inodes.remove(&number)
         {
-            self.numbers.remove(&path);
+            for path in &inode.paths {
+                self.by_path.remove(path);
+            }
+            if self.by_identity.get(&inode.identity) == Some(&number) {
+                self.by_identity.remove(&inode.identity);
+            }
         }
     }
 
@@ -202,17 +221,23 @@ impl Local {
         name: &OsStr,
         remove: fn(PathBuf) -> io::Result<()>,
     ) -> Result<()> {
+        let removed = self.metadata(parent, name)?;
         remove(self.path(parent)?.join(name))?;
+        self.unlinked(&removed);
         self.detach(&self.relative(parent)?.join(name));
         Ok(())
     }
 
     pub(crate) fn rename(&mut self, from: (u64, &OsStr), to: (u64, &OsStr)) -> Result<()> {
+        let replaced = self.metadata(to.0, to.1);
         let (from, to) = (
             self.relative(from.0)?.join(from.1),
             self.relative(to.0)?.join(to.1),
         );
         nix::fcntl::renameat(&self.root, &from, &self.root, &to).map_err(errno)?;
+        if let Ok(replaced) = replaced {
+            self.unlinked(&replaced);
+        }
         let moved = self.detach(&from);
         self.detach(&to);
         for (path, number) in moved {
@@ -220,24 +245,43 @@ impl Local {
                 .iter()
                 .chain(path.iter().skip(from.iter().count()))
                 .collect();
-            self.numbers.insert(path.clone(), number);
-            self.inodes.entry(number).or_default().path = Some(path);
+            self.attach(path, number);
         }
         Ok(())
+    }
+
+    /// Records that a file has lost a link. `before` is its metadata from before that.
+    fn unlinked(&mut self, before: &Metadata) {
+        if before.is_dir() || before.nlink() <= 1 {
+            self.by_identity.remove(&identity(before));
+        }
+    }
+
+    fn attach(&mut self, path: PathBuf, number: u64) {
+        self.forget_path(&path);
+        self.by_path.insert(path.clone(), number);
+        self.inodes.entry(number).or_default().paths.push(path);
+    }
+
+    fn forget_path(&mut self, path: &Path) {
+        if let Some(number) = self.by_path.remove(path)
+            && let Some(inode) = self.inodes.get_mut(&number)
+        {
+            inode.paths.retain(|it| it != path);
+        }
     }
 
     /// Takes their paths from the inodes at and below `top`.
     fn detach(&mut self, top: &Path) -> Vec<(PathBuf, u64)> {
         let below = self
-            .numbers
+            .by_path
             .range(top.to_owned()..)
             .take_while(|(path, _)| path.starts_with(top));
         let detached: Vec<_> = below
             .map(|(path, number)| (path.clone(), *number))
             .collect();
-        for (path, number) in &detached {
-            self.numbers.remove(path);
-            self.inodes.entry(*number).or_default().path = None;
+        for (path, _) in &detached {
+            self.forget_path(path);
         }
         detached
     }
@@ -274,6 +318,10 @@ pub(crate) fn errno(error: nix::Error) -> Errno {
     Errno::from_i32(error as i32)
 }
 
+fn identity(metadata: &Metadata) -> Identity {
+    (metadata.dev(), metadata.ino())
+}
+
 fn kind(file_type: fs::FileType) -> FileType {
     FileType::from_std(file_type).unwrap_or(FileType::RegularFile)
 }
@@ -297,5 +345,53 @@ fn attributes(number: u64, metadata: &Metadata) -> FileAttr {
         rdev: metadata.rdev() as u32,
         blksize: metadata.blksize() as u32,
         flags: 0,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn number(local: &mut Local, parent: u64, name: &str) -> u64 {
+        let found = local.look_up(parent, name.as_ref()).unwrap();
+        Node::of(found.ino).local().unwrap()
+    }
+
+    #[test]
+    fn file_is_reached_through_whichever_link_is_left() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name| directory.path().join(name);
+        fs::create_dir(path("sub")).unwrap();
+        fs::write(path("a"), "text").unwrap();
+        fs::hard_link(path("a"), path("sub/b")).unwrap();
+        let local = &mut Local::new(directory.path()).unwrap();
+        let sub = number(local, 0, "sub");
+        let file = number(local, sub, "b");
+        assert_eq!(number(local, 0, "a"), file);
+
+        local.remove(0, "a".as_ref(), fs::remove_file).unwrap();
+        local
+            .rename((0, "sub".as_ref()), (0, "moved".as_ref()))
+            .unwrap();
+        assert_eq!(fs::read(local.path(file).unwrap()).unwrap(), b"text");
+        assert_eq!(number(local, sub, "b"), file);
+
+        local.forget(file, 3);
+        local.forget(sub, 1);
+        assert!(local.by_path.is_empty() && local.by_identity.is_empty());
+    }
+
+    #[test]
+    fn deleted_and_replaced_files_give_up_their_identity() {
+        let directory = tempfile::tempdir().unwrap();
+        let local = &mut Local::new(directory.path()).unwrap();
+        let [deleted, replaced, moved] = ["a", "b", "c"].map(|name| {
+            fs::write(directory.path().join(name), name).unwrap();
+            number(local, 0, name)
+        });
+        local.remove(0, "a".as_ref(), fs::remove_file).unwrap();
+        local.rename((0, "c".as_ref()), (0, "b".as_ref())).unwrap();
+        assert!(local.path(deleted).is_err() && local.path(replaced).is_err());
+        assert_eq!(Vec::from_iter(local.by_identity.values()), [&moved]);
     }
 }

@@ -14,6 +14,7 @@ use nix::fcntl::{FcntlArg, fcntl};
 
 use crate::connection::Lock;
 use crate::local::{errno, options, path_of};
+use crate::reply::Reply;
 use crate::view::LockRequest;
 use crate::{Result, lock};
 
@@ -86,7 +87,7 @@ impl LocalLocks {
                 }
             };
             self.stop_waiting(id);
-            crate::filesystem::finish(reply, result);
+            reply.send(result);
         });
     }
 

@@ -5,9 +5,10 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::{fs, io, thread};
 
-use dq_client::pages::{PageClient, Reads};
+use dq_client::pages::Reads;
 use fuser::{MountOption, Session, SessionACL, SessionUnmounter};
 
 use crate::cluster::Cluster;
@@ -46,10 +47,9 @@ pub trait Supervisor: Send + Sync + 'static {
 }
 
 /// A mounted directory, which is unmounted when this is dropped. Only other processes may use it.
-#[derive(Debug)]
 pub struct Mount {
     unmounter: SessionUnmounter,
-    client: PageClient,
+    cluster: Arc<Cluster>,
 }
 
 impl Mount {
@@ -73,9 +73,8 @@ impl Mount {
         };
         let local = Local::new(directory).map_err(|error| explain(error, ""))?;
         let cluster = Cluster::connect(options, supervisor).map_err(|error| explain(error, ""))?;
-        let client = cluster.client.clone();
         let notifier = Arc::default();
-        let tree = Tree::new(cluster, local, Arc::clone(&notifier));
+        let tree = Tree::new(cluster.clone(), local, Arc::clone(&notifier));
 
         let mut config = fuser::Config::default();
         config.mount_options = vec![
@@ -94,7 +93,7 @@ impl Mount {
         notifier.get_or_init(|| session.notifier());
         let mount = Mount {
             unmounter: session.unmount_callable(),
-            client,
+            cluster,
         };
         thread::Builder::new()
             .name("dq-mount".to_owned())
@@ -104,7 +103,20 @@ impl Mount {
 
     /// Makes later reads include every write acknowledged so far, even if they are local.
     pub fn require_latest(&self) {
-        self.client.watermark().require_latest();
+        self.cluster.client.watermark().require_latest();
+    }
+
+    /// Updates the list of databases, which is otherwise done once a second.
+    ///
+    /// # Errors
+    /// The cluster does not respond.
+    pub fn refresh(&self) -> dq_client::Result<()> {
+        self.cluster.list()
+    }
+
+    /// Returns whether any database has been opened.
+    pub fn is_used(&self) -> bool {
+        self.cluster.is_used.load(Relaxed)
     }
 
     /// Detaches the mount. Files that are still open work until this process ends.

@@ -4,22 +4,26 @@
 //!
 //! A file system cannot see that a transaction is going to write, and a writer that pins first and locks later could
 //! lose to a faster one for ever. So the retry of a writer that has lost queues for the lock before it pins. That is a
-//! guess, so the wait is short, and a lock that SQLite does not claim at once is given back.
+//! guess, so the first wait is short, and whatever SQLite does not claim soon is given back.
+//!
+//! Nor can it see the busy timeout, which only runs while SQLite sleeps between retries. So a writer waits here while
+//! the queue moves, lest its turn come while it sleeps, and otherwise returns to SQLite without losing its place.
 
-use std::sync::{Arc, Mutex, Weak, mpsc};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
-use std::{io, thread};
 
 use dq_sqlite_vfs::{Error, NOT_COMMITTED, PAGE_SIZE, Pinned, Session, Source, VersionId};
-use dq_wire::codes::is_busy;
+use dq_wire::codes::{BUSY, is_busy};
 
 use crate::cluster::{Cluster, Database};
 use crate::lock;
+use crate::lock_reaper::{RETRY_WITHIN, Slot};
 
-/// SQLite's busy handler sleeps for at most 100 ms.
-const RETRY_WITHIN: Duration = Duration::from_millis(200);
+/// How long a writer waits in one call without seeing a commit.
 const QUEUE_FOR: Duration = Duration::from_millis(250);
-const CLAIM_WITHIN: Duration = Duration::from_millis(20);
+/// The wait behind a holder that has outlasted [`QUEUE_FOR`]. It is added to each of SQLite's sleeps.
+const POLL_FOR: Duration = Duration::from_millis(2);
 
 pub(crate) struct MountSource {
     cluster: Arc<Cluster>,
@@ -28,47 +32,28 @@ pub(crate) struct MountSource {
     pin_error: Option<Error>,
     lock_error: Option<Error>,
     failed_pins: u64,
-    lost_at: Option<Instant>,
-    /// The version at which queueing was in vain. Waiting again for the same holder would stretch the busy timeout.
+    /// When the last transaction could not get the lock, and which version it had read.
+    lost: Option<(Instant, VersionId)>,
+    /// The version at which the last lock wait timed out.
     stuck_at: Option<VersionId>,
+    reserved: Reserved,
+    /// Whether a pin that SQLite has not seen found that the database may have been replaced.
+    may_be_replaced: bool,
 }
 
-#[derive(Default)]
-struct Slot {
-    session: Option<Session>,
-    /// Set while the session holds a lock that SQLite has not asked for.
-    claim_by: Option<Instant>,
-}
-
-/// Gives back unclaimed locks.
-pub(crate) struct Turns {
-    unclaimed: mpsc::Sender<(Instant, Weak<Mutex<Slot>>)>,
-}
-
-impl Turns {
-    pub(crate) fn start() -> io::Result<Turns> {
-        let (unclaimed, receiver) = mpsc::channel();
-        let turns = Turns { unclaimed };
-        thread::Builder::new()
-            .name("dq-mount-turns".to_owned())
-            .spawn(move || {
-                for (deadline, slot) in receiver {
-                    thread::sleep(deadline.saturating_duration_since(Instant::now()));
-                    let Some(slot) = slot.upgrade() else { continue };
-                    let mut slot = lock(&slot);
-                    if slot.claim_by.take_if(|at| *at == deadline).is_some()
-                        && let Some(session) = &mut slot.session
-                    {
-                        session.unlock();
-                    }
-                }
-            })?;
-        Ok(turns)
-    }
+/// What the slot's reservation stands for, while there is one.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reserved {
+    Lock,
+    /// A place in the queue, for a transaction that may turn out to only read.
+    Place,
+    /// The same after SQLite has asked for the lock. It outlasts the transaction.
+    PlaceForRetry,
 }
 
 impl MountSource {
     pub(crate) fn new(cluster: Arc<Cluster>, database: Arc<Database>) -> MountSource {
+        cluster.is_used.store(true, Relaxed);
         MountSource {
             cluster,
             database,
@@ -76,8 +61,10 @@ impl MountSource {
             pin_error: None,
             lock_error: None,
             failed_pins: 0,
-            lost_at: None,
+            lost: None,
             stuck_at: None,
+            reserved: Reserved::Lock,
+            may_be_replaced: false,
         }
     }
 
@@ -89,40 +76,83 @@ impl MountSource {
 
     /// Pins the latest version, without putting off a failure.
     pub(crate) fn try_pin(&mut self) -> Result<Pinned, Error> {
-        let is_retry = self
-            .lost_at
-            .take()
-            .is_some_and(|at| at.elapsed() < RETRY_WITHIN);
-        if is_retry && let Some(pinned) = self.queue()? {
-            return Ok(pinned);
-        }
-        let pinned = self.with_session(Session::pin)?;
-        if is_retry {
-            self.stuck_at = Some(pinned.version);
-        }
+        let has_place = self.claim().is_some();
+        let mut pinned = match self.lost.take() {
+            Some((at, base)) if has_place || at.elapsed() < RETRY_WITHIN => {
+                self.queue(base, has_place).inspect_err(|_| self.unlock())?
+            }
+            _ => self.with_session(Session::pin)?,
+        };
+        pinned.is_descendant &= !std::mem::take(&mut self.may_be_replaced);
         self.database.observe(pinned.version);
         Ok(pinned)
     }
 
-    fn queue(&self) -> Result<Option<Pinned>, Error> {
-        let turns = &self.cluster.turns;
-        let granted = self.with_session(|session| session.lock(QUEUE_FOR));
-        if let Ok(Some(_)) = granted {
-            let deadline = Instant::now() + CLAIM_WITHIN;
-            lock(&self.slot).claim_by = Some(deadline);
-            // The thread runs as long as the sender exists.
-            let _ = turns.unclaimed.send((deadline, Arc::downgrade(&self.slot)));
-        } else {
-            self.with_session(Session::unlock);
-        }
-        // A node that refuses writes may still serve reads.
-        granted.or_else(|error| {
-            if error.code == NOT_COMMITTED {
-                Err(error)
+    /// Waits for the lock, and pins the latest version with or without it.
+    fn queue(&mut self, mut seen: VersionId, has_place: bool) -> Result<Pinned, Error> {
+        loop {
+            let wait = if self.stuck_at == Some(seen) {
+                POLL_FOR
             } else {
-                Ok(None)
+                QUEUE_FOR
+            };
+            // The second call leaves a request in flight, so that a grant is already here at the next retry.
+            let granted = self.with_session(|session| match session.lock(wait)? {
+                None => session.lock(Duration::ZERO),
+                granted => Ok(granted),
+            });
+            match granted {
+                Ok(Some(pinned)) => {
+                    self.reserve(Reserved::Lock);
+                    return Ok(pinned);
+                }
+                Ok(None) => {}
+                Err(error) if error.code == NOT_COMMITTED => return Err(error),
+                // A node that refuses writes may still serve reads.
+                Err(_) => return self.with_session(Session::pin),
             }
-        })
+            let pinned = self.with_session(Session::pin)?;
+            self.stuck_at = (pinned.version == seen).then_some(seen);
+            if self.stuck_at.is_some() || !has_place {
+                self.reserve(Reserved::Place);
+                return Ok(pinned);
+            }
+            seen = pinned.version;
+            self.may_be_replaced |= !pinned.is_descendant;
+            self.with_session(Session::unpin);
+        }
+    }
+
+    fn reserve(&mut self, what: Reserved) {
+        self.reserved = what;
+        self.cluster
+            .reaper
+            .reserve(self.database.number, &self.slot);
+    }
+
+    /// Takes the reservation back from the reaper, unless it has expired.
+    fn claim(&self) -> Option<Reserved> {
+        lock(&self.slot).reservation.take().map(|_| self.reserved)
+    }
+
+    fn try_upgrade(&mut self, base: VersionId) -> Result<(), Error> {
+        match self.claim() {
+            Some(Reserved::Lock) => return Ok(()),
+            Some(Reserved::Place) => {
+                self.reserve(Reserved::PlaceForRetry);
+                return Err(Error::new(BUSY, "database is locked"));
+            }
+            // The program retries within its transaction, which the queue cannot help.
+            Some(Reserved::PlaceForRetry) => self.unlock(),
+            None => {}
+        }
+        let upgrade = || self.with_session(|session| session.upgrade(base));
+        let reservations = self.cluster.reaper.reservations(self.database.number);
+        match upgrade() {
+            // The lock may have gone to a connection that has given up, which must not fail one without a busy timeout.
+            Err(error) if error.code == BUSY && reservations.wait() => upgrade(),
+            result => result,
+        }
     }
 }
 
@@ -149,12 +179,12 @@ impl Source for MountSource {
 
     fn upgrade(&mut self, base: VersionId) -> Result<(), Error> {
         self.lock_error = self.pin_error.clone();
-        if self.lock_error.is_some() || lock(&self.slot).claim_by.take().is_some() {
+        if self.lock_error.is_some() {
             return Ok(());
         }
-        match self.with_session(|session| session.upgrade(base)) {
+        match self.try_upgrade(base) {
             Err(error) if is_busy(error.code) => {
-                self.lost_at = (self.stuck_at != Some(base)).then(Instant::now);
+                self.lost = Some((Instant::now(), base));
                 return Err(error);
             }
             result => self.lock_error = result.err(),
@@ -197,8 +227,11 @@ impl Source for MountSource {
 
     fn release(&mut self) {
         self.pin_error = None;
-        lock(&self.slot).claim_by = None;
+        if self.reserved == Reserved::PlaceForRetry && lock(&self.slot).reservation.is_some() {
+            return self.with_session(Session::unpin);
+        }
         self.with_session(Session::release);
+        self.claim();
     }
 }
 

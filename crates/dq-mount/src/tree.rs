@@ -6,6 +6,9 @@
 //!
 //! A new name with a usual extension is a dangling link, through which any number of connections can create the
 //! database at once. With another name, SQLite creates an empty local file, which is adopted at its first read.
+//!
+//! The kernel locks a directory while it looks up, lists or changes its names, so one request that waited for the cluster
+//! there would hold up the local files. The top directory is therefore served from the last list of databases.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -17,8 +20,8 @@ use dq_sqlite_vfs::PAGE_SIZE;
 use fuser::{Errno, FileAttr, FileType, INodeNo, Notifier, Owner};
 
 use crate::cluster::{Cluster, Database, Status, may_be_database};
+use crate::inode::{Node, Part, ViewId};
 use crate::local::{self, Changes, Entries, Local};
-use crate::node::{Node, Part, ViewId};
 use crate::source::MountSource;
 use crate::view::{Snapshot, View};
 use crate::{Result, lock, shared_memory};
@@ -92,9 +95,13 @@ impl Views {
 }
 
 impl Tree {
-    pub(crate) fn new(cluster: Cluster, local: Local, kernel: Arc<OnceLock<Notifier>>) -> Tree {
+    pub(crate) fn new(
+        cluster: Arc<Cluster>,
+        local: Local,
+        kernel: Arc<OnceLock<Notifier>>,
+    ) -> Tree {
         Tree {
-            cluster: Arc::new(cluster),
+            cluster,
             kernel,
             local: Mutex::new(local),
             views: Mutex::default(),
@@ -126,7 +133,7 @@ impl Tree {
     }
 
     /// The connection whose WAL, WAL index or journal has this name.
-    fn companion(&self, parent: Node, name: &OsStr) -> Option<(Arc<View>, Part)> {
+    pub(crate) fn companion(&self, parent: Node, name: &OsStr) -> Option<(Arc<View>, Part)> {
         let (name, part) = Part::of(name.to_str()?);
         let database = self
             .cluster
@@ -167,13 +174,15 @@ impl Tree {
             }
             return self.describe(id, Part::Directory, 0);
         }
-        match self
-            .database(name)?
-            .map(|database| ViewId::top(database.number))
-        {
-            Some(link) if is_copier(caller) => self.look_up_database(self.new_view(link, true)?),
-            Some(link) => self.describe(link, Part::Link, 0),
-            None => self.local().look_up(0, name.as_ref()),
+        match self.database(name)? {
+            Some(database) if !is_copier(caller) => {
+                self.describe(ViewId::top(database.number), Part::Link, 0)
+            }
+            Some(database) if database.status().exists() => {
+                let id = self.new_view(ViewId::top(database.number), true)?;
+                self.describe(id, Part::Database, database.status().size())
+            }
+            _ => self.local().look_up(0, name.as_ref()),
         }
     }
 
@@ -182,20 +191,14 @@ impl Tree {
         if let Some(database) = self.cluster.find(name).filter(|it| it.status().exists()) {
             return Ok(Some(database));
         }
-        let local = self.local().metadata(0, name.as_ref()).ok();
-        if !may_be_database(name)
-            || local
-                .as_ref()
-                .is_some_and(|it| !it.is_file() || it.len() > 0)
-        {
-            Ok(None)
-        } else if EXTENSIONS.iter().any(|extension| name.ends_with(extension)) {
-            self.cluster.add(name).map(Some)
-        } else if local.is_none() {
-            self.cluster.discover(name)
-        } else {
-            Ok(None)
+        if !may_be_database(name) || !EXTENSIONS.iter().any(|it| name.ends_with(it)) {
+            return Ok(None);
         }
+        let local = self.local().metadata(0, name.as_ref());
+        if local.is_ok_and(|it| !it.is_file() || it.len() > 0) {
+            return Ok(None);
+        }
+        self.cluster.add(name).map(Some)
     }
 
     fn look_up_database(&self, id: ViewId) -> Result<FileAttr> {
@@ -270,6 +273,14 @@ impl Tree {
             (Part::Index, _) => (id.inode(part), shared_memory::SIZE),
             (Part::Database, Some(view)) => (view.identity, view.size(part).unwrap_or(0)),
             (Part::Database, None) => {
+                // A copier's view was found in the top directory, without asking for the size.
+                let is_outdated = lock(&self.views)
+                    .unopened
+                    .get_mut(&id)
+                    .is_some_and(|view| std::mem::take(&mut view.is_outdated));
+                if is_outdated {
+                    self.cluster.refresh(&database)?;
+                }
                 let (status, views) = (database.status(), lock(&self.views));
                 if let Some(snapshot) = views.snapshots.get(&id) {
                     return Ok(snapshot.attributes);
@@ -499,7 +510,7 @@ impl Tree {
             .to_str()
             .filter(|_| is_at_top)
             .and_then(|name| self.cluster.find(name))
-            && self.cluster.refresh(&database)?.exists()
+            && database.status().exists()
         {
             let reason = "a replicated database cannot be deleted, renamed or replaced as a file. Use `.backup` or \
                           `.restore` in the sqlite3 shell, or `PRAGMA delete_database` in `dq-server sql`";
@@ -509,9 +520,6 @@ impl Tree {
     }
 
     pub(crate) fn delete(&self, parent: Node, name: &OsStr) -> Result<()> {
-        if let Some((view, part)) = self.companion(parent, name) {
-            return view.call(|connection| connection.delete(part));
-        }
         let parent = self.movable(parent, name)?;
         self.local().remove(parent, name, fs::remove_file)
     }
@@ -520,11 +528,7 @@ impl Tree {
         let mut entries =
             Vec::from([".", ".."].map(|name| (name.into(), node.inode(), FileType::Directory)));
         if node == Node::ROOT {
-            let databases = self.cluster.list().map_err(|error| {
-                self.cluster
-                    .report(format!("cannot list the databases: {error}"));
-                Errno::ENOLINK
-            })?;
+            let databases = self.cluster.existing();
             // Programs that pick the regular files from a list should find the databases.
             entries.extend(databases.iter().map(|it| {
                 (

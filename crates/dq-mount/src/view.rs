@@ -1,5 +1,6 @@
 //! An open database: a SQLite connection's view, or the snapshot that any other reader gets.
 
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 
 use dq_sqlite_vfs::{Error, PAGE_SIZE, Source};
@@ -9,7 +10,7 @@ use nix::unistd::Pid;
 
 use crate::cluster::{Cluster, Database};
 use crate::connection::{Connection, Failure, Lock, refusal};
-use crate::node::{Part, ViewId};
+use crate::inode::{Part, ViewId};
 use crate::shared_memory::SharedMemory;
 use crate::source::MountSource;
 use crate::{Result, lock};
@@ -26,6 +27,8 @@ pub(crate) struct View {
     /// Who first locked the database, and who the WAL index. They differ if SQLite uses open file description locks.
     owner: Mutex<Option<LockOwner>>,
     index_owner: Mutex<Option<LockOwner>>,
+    /// Whether a call has outlived its process, whose id may now be another's.
+    is_orphaned: AtomicBool,
 }
 
 /// A request to lock or unlock bytes of a file.
@@ -61,6 +64,7 @@ impl View {
             memory: Mutex::new(memory),
             owner: Mutex::default(),
             index_owner: Mutex::default(),
+            is_orphaned: AtomicBool::new(false),
         }
     }
 
@@ -159,17 +163,29 @@ impl View {
         );
         self.cluster.supervisor.end_program(&reason);
         // The caller may have left the program's process group. It is 0 if this PID namespace does not contain it.
-        if let Ok(caller @ 1..) = i32::try_from(caller) {
+        if let Ok(caller @ 1..) = i32::try_from(caller)
+            && !self.is_orphaned.load(Relaxed)
+        {
             // It may be gone already.
             let _ = kill(Pid::from_raw(caller), Signal::SIGKILL);
         }
     }
 
     /// A process loses its locks when it closes the file, even if a child has inherited that.
-    pub(crate) fn close(&self, owner: LockOwner) {
-        if *lock(&self.owner) == Some(owner) {
-            lock(&self.connection).abandon();
+    pub(crate) fn close(&self, owner: LockOwner, reply: impl FnOnce()) {
+        if *lock(&self.owner) != Some(owner) {
+            return reply();
         }
+        if let Ok(mut connection) = self.connection.try_lock() {
+            connection.abandon();
+            return reply();
+        }
+        // The process was killed in a call that is still waiting, and cannot exit without the reply.
+        self.is_orphaned.store(true, Relaxed);
+        reply();
+        let mut connection = lock(&self.connection);
+        connection.abandon();
+        self.is_orphaned.store(false, Relaxed);
     }
 }
 

@@ -36,6 +36,12 @@ impl Session {
         }
     }
 
+    /// Gives up the pin that [`Source::pin`] took, but keeps the position in the lock's queue.
+    pub fn unpin(&mut self) {
+        self.reader.release();
+        self.latest.drop_private_pages();
+    }
+
     /// The name of the database.
     pub fn database(&self) -> &str {
         self.latest.database()
