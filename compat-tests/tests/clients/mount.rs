@@ -2,7 +2,9 @@
 
 #![cfg(target_os = "linux")]
 
+mod directory;
 mod transfers;
+mod waiting;
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};

@@ -30,6 +30,8 @@ pub(crate) struct Databases {
 
 impl Provider for Databases {
     fn open(&self, database: &str) -> Result<Box<dyn Source>, Error> {
+        #[cfg(target_os = "linux")]
+        dq_sqlite_vfs::usage::report();
         remote::Cluster.open(database)
     }
 

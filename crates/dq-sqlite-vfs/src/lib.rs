@@ -66,6 +66,8 @@ mod read_ahead;
 mod session;
 mod source;
 pub mod stubs;
+#[cfg(target_os = "linux")]
+pub mod usage;
 mod wal;
 mod wal_index;
 

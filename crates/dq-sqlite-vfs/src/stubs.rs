@@ -3,8 +3,10 @@
 use crate::{Error, codes, first_page};
 use dq_client::pages::{PageClient, Reads};
 use dq_client::{Config, MemStore, Rights};
-use std::fs::{self, File, OpenOptions};
+use nix::libc;
+use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, Read, Write};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 
 /// Not empty, so that a SQLite without this VFS refuses the file instead of starting a database in it. The stubs of
@@ -47,20 +49,42 @@ pub fn list(
         .collect())
 }
 
-/// Makes `path` the stub of `database` if it is missing, empty or a stub without a name.
+/// Makes `path` the stub of `database` if it is missing, empty or a stub without a name. Root gives its stubs to the
+/// directory's owner.
 ///
 /// # Errors
 /// The file cannot be written.
 pub fn create(path: &Path, database: &str) -> io::Result<()> {
     let start = start_of(path);
-    if !start.is_empty() && start != NOTICE.as_bytes() {
-        return Ok(());
+    if start.is_empty() || start == NOTICE.as_bytes() {
+        let mut options = OpenOptions::new();
+        // Processes that race here write the same bytes. `read` keeps a file safe that only seemed empty.
+        options.read(true).write(true).create(true).truncate(false);
+        let text = format!("{NOTICE}{LABEL}{database}\n");
+        options.open(path)?.write_all(text.as_bytes())?;
     }
-    let mut options = OpenOptions::new();
-    // Processes that race here write the same bytes. `read` keeps a file safe that only seemed empty.
-    options.read(true).write(true).create(true).truncate(false);
-    let text = format!("{NOTICE}{LABEL}{database}\n");
-    options.open(path)?.write_all(text.as_bytes())
+    if nix::unistd::geteuid().is_root() {
+        // Most programs can use the stub either way.
+        let _ = hand_over(path);
+    }
+    Ok(())
+}
+
+/// Lets the directory's owner write to a stub of root's, and its group if that may write to the directory. Programs that
+/// drop their privileges check this, and would turn read-only.
+fn hand_over(path: &Path) -> io::Result<()> {
+    let directory = path.with_file_name(".").metadata()?;
+    // The directory's owner must not gain another file by putting it, or a link to it, in the stub's place.
+    let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
+    let mut file = File::options().read(true).custom_flags(flags).open(path)?;
+    let (stub, mut start) = (file.metadata()?, [0; NOTICE.len()]);
+    file.read_exact(&mut start)?;
+    if stub.uid() == 0 && stub.nlink() == 1 && start == NOTICE.as_bytes() {
+        let group = directory.mode() & 0o020;
+        file.set_permissions(Permissions::from_mode(stub.mode() | group | group << 1))?;
+        fchown(file, Some(directory.uid()), Some(directory.gid()))?;
+    }
+    Ok(())
 }
 
 /// Fails if opening `database` through `path` would show other data than the program expects there. Otherwise

@@ -22,7 +22,7 @@ pub(super) const ORIGINALS: &str = "dq-imported";
 /// The suffixes of a database's files, with the database first. Without its WAL it would look complete but be outdated.
 const SUFFIXES: [&str; 4] = ["", "-wal", "-journal", "-shm"];
 
-/// Returns the names of the SQLite files in the directory, and fails if there are any without `--import`.
+/// Returns the names of the SQLite files that have to be imported, and fails if there are any without `--import`.
 pub(super) fn candidates(
     directory: &Path,
     may_import: bool,
@@ -35,7 +35,13 @@ pub(super) fn candidates(
             directory.display()
         )
     })?;
-    paths.retain(|path| !is_copy(path, existing));
+    for path in paths.extract_if(.., |path| stays_local(path, may_import, existing)) {
+        log::warn!(
+            "{} stays local, and is not replicated. Unless it is just a copy, move it away and load it with \
+             `dq-server restore`",
+            path.display()
+        );
+    }
     let name = |path: &PathBuf| match path.file_name().and_then(|name| name.to_str()) {
         _ if !may_import => bail!(
             "{} is an ordinary SQLite file, which is not replicated: pass --import to load it into the cluster, or \
@@ -48,17 +54,21 @@ pub(super) fn candidates(
     paths.iter().map(name).collect()
 }
 
-/// Returns whether a file is named like `app.db.bak`. Programs make such copies before a migration, which must not keep
-/// them from starting again.
-fn is_copy(path: &Path, existing: &[String]) -> bool {
+/// Programs copy their database before a migration. That must not keep them from starting again, nor from replacing the
+/// copy, as they could not once it was imported.
+fn stays_local(path: &Path, may_import: bool, existing: &[String]) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
-    let suffixes = || {
-        existing
-            .iter()
-            .filter(|it| it.contains('.'))
-            .filter_map(|it| name.strip_prefix(it))
-    };
-    !suffixes().any(str::is_empty) && suffixes().any(|it| it.starts_with(['.', '-', '_', '~']))
+    if existing.is_empty() || existing.iter().any(|it| *it == name) {
+        return false;
+    }
+    // A name like `app.db.bak` tells even if the mount has not marked the file.
+    let mut suffixes = existing
+        .iter()
+        .filter(|it| it.contains('.'))
+        .filter_map(|it| name.strip_prefix(it));
+    !may_import
+        || dq_mount::is_copy(path)
+        || suffixes.any(|it| it.starts_with(['.', '-', '_', '~']))
 }
 
 /// Loads each file in one transaction, and then moves it aside. `existing` are the names that the cluster has.
@@ -131,7 +141,7 @@ fn load(vfs: &Arc<Vfs>, exec: &Exec, path: &Path, database: &str) -> Result<Coun
 /// Never overwrites the original of an earlier import.
 fn move_aside(directory: &Path, name: &str) -> io::Result<PathBuf> {
     let originals = directory.join(ORIGINALS);
-    fs::create_dir_all(&originals)?;
+    super::directory::create(&originals)?;
     let mut kept = originals.join(name);
     for number in 2.. {
         if kept.symlink_metadata().is_err() {

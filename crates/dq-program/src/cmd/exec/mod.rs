@@ -4,16 +4,19 @@
 //! starts the program and ends it if this process dies or stalls.
 
 mod access;
+mod directory;
 pub(crate) mod guard;
 mod import;
 mod lease;
 mod preload;
 mod signals;
+mod unused;
 
 use std::ffi::OsString;
 use std::fs;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
+use std::process::{Command, ExitCode};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,7 +24,8 @@ use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgGroup, Args};
 use dq_client::pages::Reads;
 use dq_mount::Mount;
-use dq_sqlite_vfs::{PAGE_SIZE, stubs};
+use dq_sqlite_vfs::{PAGE_SIZE, stubs, usage};
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::Signal;
 
 use self::guard::{Control, Guard};
@@ -94,7 +98,8 @@ impl Exec {
 
     fn serve(&self) -> Result<u8> {
         let signals = Signals::handle()?;
-        let directory = self.directory()?;
+        let directory = directory::prepare(self)?;
+        let owner = directory::nearest_owner(&directory);
         let preload = self
             .preload
             .is_some()
@@ -105,6 +110,7 @@ impl Exec {
         access::check_rights(self, &existing)?;
 
         let mut guard = Guard::new()?;
+        raise_descriptor_limit(&mut guard.command)?;
         let control = guard.control();
         if self.single.is_some() {
             control.await_lease();
@@ -135,6 +141,16 @@ impl Exec {
         if let Some(preload) = &preload {
             preload.start(self, &mut guard.command)?;
         }
+        if let Some(mount) = mount.as_ref().filter(|_| lease.is_some()) {
+            // The previous instance may have created a database in its last second.
+            mount.refresh()?;
+        }
+        if let Err(error) = directory::record_owner(self, owner) {
+            log::warn!(
+                "cannot tell the standbys who owns {}: {error}",
+                directory.display()
+            );
+        }
         // An inherited working directory would be the one underneath the mount.
         if let Ok(current) = std::env::current_dir()
             && current.starts_with(&directory)
@@ -145,7 +161,19 @@ impl Exec {
             return Ok(status);
         }
 
-        let status = guard.run(&self.program, &signals);
+        log::info!(
+            "an archive of {} may hold links or stubs instead of the databases: use `dq-server backup`",
+            directory.display()
+        );
+        let listener = preload
+            .as_ref()
+            .map(|_| usage::Listener::new(&mut guard.command));
+        let listener = listener.transpose()?;
+        let is_used = || {
+            mount.as_ref().is_some_and(Mount::is_used)
+                || listener.is_some_and(usage::Listener::finish)
+        };
+        let status = unused::watch(&directory, is_used, || guard.run(&self.program, &signals))?;
         if let Some(preload) = &preload {
             preload.report_ordinary_databases();
         }
@@ -164,20 +192,6 @@ impl Exec {
                 .parse()
                 .map_err(|why| format!("DQ_SQLITE_READS {why}"))?),
             (reads, _) => Ok(reads.unwrap_or_default()),
-        }
-    }
-
-    /// Returns the directory's full path, after creating it or removing what a killed `exec` has left mounted there.
-    fn directory(&self) -> Result<PathBuf> {
-        let given = self.mount.as_ref().or(self.preload.as_ref());
-        let given = given.expect("one is required");
-        dq_mount::clean_up(given)?;
-        match fs::create_dir_all(given).and_then(|()| given.canonicalize()) {
-            Ok(directory) => Ok(directory),
-            Err(error) => bail!(
-                "cannot use {}: {error}: give the directory that holds the program's databases, and check its permissions",
-                given.display()
-            ),
         }
     }
 
@@ -217,6 +231,17 @@ impl dq_mount::Supervisor for Control {
     fn report(&self, message: &str) {
         log::warn!("{message}");
     }
+}
+
+/// A mount needs descriptors for the files and connections of all the program's processes. The program keeps the
+/// original limit, since it may use `select`.
+fn raise_descriptor_limit(program: &mut Command) -> Result<()> {
+    let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    if setrlimit(Resource::RLIMIT_NOFILE, hard, hard).is_ok() {
+        // SAFETY: this is a single system call.
+        unsafe { program.pre_exec(move || Ok(setrlimit(Resource::RLIMIT_NOFILE, soft, hard)?)) };
+    }
+    Ok(())
 }
 
 /// Reads one of the extension's variables that also apply to a mount.

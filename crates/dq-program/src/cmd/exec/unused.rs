@@ -1,0 +1,31 @@
+//! Warns if the program opens no replicated database. With the wrong directory, it would seem to work.
+
+use std::path::Path;
+use std::sync::mpsc;
+use std::time::Duration;
+use std::{io, thread};
+
+/// Most servers have opened their database by then.
+const WARN_AFTER: Duration = Duration::from_secs(10);
+
+/// Runs the program, and asks `is_used` once: after [`WARN_AFTER`], or at the program's end if that is sooner.
+pub(super) fn watch<T>(
+    directory: &Path,
+    is_used: impl FnOnce() -> bool + Send,
+    run: impl FnOnce() -> T,
+) -> io::Result<T> {
+    thread::scope(|scope| {
+        let (_running, ended) = mpsc::channel::<()>();
+        thread::Builder::new().name("dq-unused".to_owned()).spawn_scoped(scope, move || {
+            let _ = ended.recv_timeout(WARN_AFTER);
+            if !is_used() {
+                log::warn!(
+                    "the program has not opened a replicated database so far: check that it keeps its databases \
+                     directly in {}",
+                    directory.display()
+                );
+            }
+        })?;
+        Ok(run())
+    })
+}
