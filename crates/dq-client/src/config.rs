@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dq_tls::TlsConfig;
+use dq_wire::lease::Fence;
 use dq_wire::rights::{Restrict, Rights};
 
 use crate::error::Result;
@@ -32,6 +33,7 @@ pub struct Config {
     pub(crate) setup: Option<Arc<str>>,
     pub(crate) read_only: bool,
     pub(crate) restriction: Option<Arc<Restrict>>,
+    pub(crate) fence: Option<Arc<Fence>>,
     pub(crate) entrance: Option<Arc<dyn Entrance>>,
     pub(crate) tunnel: Option<Arc<dyn Tunnel>>,
 }
@@ -55,6 +57,7 @@ impl Default for Config {
             setup: None,
             read_only: false,
             restriction: None,
+            fence: None,
             entrance: None,
             tunnel: None,
         }
@@ -190,6 +193,13 @@ impl Config {
     /// Sets SQL to execute on each new pooled connection, such as `PRAGMA foreign_keys = ON`. Default: none.
     pub fn setup(mut self, sql: &str) -> Config {
         self.setup = Some(sql.into());
+        self
+    }
+
+    /// Makes the commits of page sessions depend on a lease.
+    #[doc(hidden)]
+    pub fn fence(mut self, fence: Option<Fence>) -> Config {
+        self.fence = fence.map(Arc::new);
         self
     }
 

@@ -315,6 +315,7 @@ impl PageSession {
             page_count,
             total: u32::try_from(pages.len()).unwrap_or(u32::MAX),
             pages: parts.next_back().unwrap_or_default().to_vec(),
+            fence: self.client.config().fence.as_deref().cloned(),
         };
         let (mut is_in_doubt, mut applied) = (false, None);
         let mut attempt = |session: &mut PageSession, until| {

@@ -341,6 +341,7 @@ impl Transaction {
             page_count,
             total,
             pages: parts.next_back().unwrap_or_default(),
+            fence: None,
         };
         let writes = parts.map(|pages| PageRequest::Write { pages });
         let encode = |request: PageRequest<'_>| {

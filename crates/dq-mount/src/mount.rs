@@ -35,9 +35,6 @@ pub struct Options {
 
 /// Whoever runs the program that uses a mount.
 pub trait Supervisor: Send + Sync + 'static {
-    /// Whether a commit may be sent now. Called with the database's write lock held, and may block.
-    fn may_commit(&self) -> bool;
-
     /// Kills the program, which would otherwise take a lost transaction for committed. It must not wait for the
     /// program's end, which needs the mount's reply. The mount itself kills the process that made the call.
     fn end_program(&self, reason: &str);

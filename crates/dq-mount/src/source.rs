@@ -208,13 +208,6 @@ impl Source for MountSource {
         if let Some(error) = self.lock_error.take() {
             return Err(error);
         }
-        if !self.cluster.supervisor.may_commit() {
-            self.unlock();
-            return Err(Error::new(
-                NOT_COMMITTED,
-                "refused a commit, because this instance is no longer the active one",
-            ));
-        }
         let version = self.with_session(|session| session.commit(base, page_count, pages))?;
         self.database.observe(version);
         lock(&self.database.status).is_stored = true;

@@ -126,10 +126,13 @@ impl Source for Remote {
         page_count: u32,
         pages: &[(u32, &[u8; PAGE_SIZE])],
     ) -> Result<VersionId, Error> {
-        settings::check_lease()
-            .inspect_err(report)
-            .inspect_err(|_| self.unlock())?;
-        self.transaction()?.commit(base, page_count, pages)
+        let committed = self.transaction()?.commit(base, page_count, pages);
+        // SQLite's own message would not mention a lost lease.
+        committed.inspect_err(|error| {
+            if error.code == dq_wire::codes::READONLY {
+                report(error);
+            }
+        })
     }
 
     fn unlock(&mut self) {

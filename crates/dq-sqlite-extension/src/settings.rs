@@ -1,8 +1,9 @@
 //! The environment variables. An empty one counts as unset.
 
 use dq_client::{Config, MemStore, Rights, TlsConfig};
-use dq_sqlite_vfs::{Error, PAGE_SIZE, Reads, fence};
+use dq_sqlite_vfs::{Error, PAGE_SIZE, Reads};
 use dq_wire::codes::CANTOPEN;
+use dq_wire::lease::{self, Fence};
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -30,7 +31,7 @@ impl Settings {
         if number("DQ_SQLITE_IMMEDIATE", 0)? > 1 {
             return Err(invalid("DQ_SQLITE_IMMEDIATE must be 0 or 1"));
         }
-        let mut config = Config::new().acquire_timeout(timeout()?);
+        let mut config = Config::new().acquire_timeout(timeout()?).fence(fence());
         if let Some(tls) = tls()? {
             config = config.tls(tls);
         }
@@ -58,14 +59,18 @@ pub(crate) fn is_supervised() -> bool {
     variable("DQ_EXEC_DIR").is_some_and(|path| Some(path.into()) == directory())
 }
 
-/// Fails if the program runs under `dq-server exec --single`, and its lease has expired.
-pub(crate) fn check_lease() -> Result<(), Error> {
-    variable(fence::VARIABLE).map_or(Ok(()), |value| fence::check(&value))
+fn fence() -> Option<Fence> {
+    let [lease, holder] = lease::VARIABLES.map(variable);
+    Some(Fence {
+        lease: lease?.into_encoded_bytes(),
+        holder: holder?.into_encoded_bytes(),
+    })
 }
 
 /// Whether the program runs under `dq-server exec --single`.
 pub(crate) fn has_lease() -> bool {
-    variable(fence::VARIABLE).is_some()
+    // A standby of release 0.2 preloads this library if the package was upgraded while it waited.
+    fence().is_some() || variable("DQ_EXEC_FENCE").is_some()
 }
 
 pub(crate) fn reads() -> Result<Reads, Error> {

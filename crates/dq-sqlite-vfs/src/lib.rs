@@ -57,7 +57,6 @@
 
 mod cache;
 mod database;
-pub mod fence;
 mod ffi;
 mod first_page;
 mod mounted;

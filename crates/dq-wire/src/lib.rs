@@ -66,6 +66,7 @@ pub mod configuration;
 pub mod disk;
 pub mod entry;
 pub mod header;
+pub mod lease;
 pub mod pages;
 pub mod raft_rpc;
 pub mod report;

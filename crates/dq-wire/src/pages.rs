@@ -5,9 +5,10 @@
 
 use std::num::NonZeroU64;
 
-use crate::codec::{DecodeError, Reader, put_u32, put_u64};
+use crate::codec::{DecodeError, Reader, put_blob, put_u32, put_u64};
 use crate::command::PAGE_SIZE;
 use crate::header::{Header, begin_message, finish_message};
+use crate::lease::Fence;
 
 /// The VFS name in [`Request::Open`](crate::Request::Open) that opens a session for page requests instead of SQL.
 pub const VFS_PAGES: &[u8] = b"dq pages";
@@ -173,6 +174,8 @@ pub enum PageRequest<'a> {
         total: u32,
         /// Its last pages, in ascending order.
         pages: Vec<NumberedPage<'a>>,
+        /// The lease that it depends on. Nodes up to 0.2 ignore it.
+        fence: Option<Fence>,
     },
     /// A message that gets no response.
     Notify(Notification),
@@ -248,6 +251,7 @@ impl<'a> PageRequest<'a> {
                     page_count: r.u32()?,
                     total: r.u32()?,
                     pages: read_pages(r)?,
+                    fence: (!r.is_empty()).then(|| read_fence(r)).transpose()?,
                 }
             }
             _ => PageRequest::Notify(match r.u64()? {
@@ -310,11 +314,16 @@ impl<'a> PageRequest<'a> {
                 page_count,
                 total,
                 pages,
+                fence,
             } => {
                 put_version(out, Some(*base), u32::from(*pins));
                 put_u32(out, *page_count);
                 put_u32(out, *total);
                 put_pages(out, pages);
+                if let Some(fence) = fence {
+                    put_blob(out, &fence.lease);
+                    put_blob(out, &fence.holder);
+                }
                 message_type::COMMIT
             }
             PageRequest::Notify(notification) => {
@@ -421,6 +430,13 @@ fn read_optional(r: &mut Reader<'_>) -> Result<Option<u64>, DecodeError> {
     (!r.is_empty()).then(|| r.u64()).transpose()
 }
 
+fn read_fence(r: &mut Reader<'_>) -> Result<Fence, DecodeError> {
+    Ok(Fence {
+        lease: r.blob()?.to_vec(),
+        holder: r.blob()?.to_vec(),
+    })
+}
+
 fn read_position(r: &mut Reader<'_>) -> Result<LogPosition, DecodeError> {
     Ok(LogPosition {
         term: r.u64()?,
@@ -498,6 +514,7 @@ mod tests {
                 page_count: 10,
                 total: 4,
                 pages: pages.clone(),
+                fence: None,
             },
             PageRequest::Write { pages },
             PageRequest::Notify(Notification::Keepalive),

@@ -483,6 +483,7 @@ impl PageClient {
             page_count: next.page_count(),
             total: pages.len() as u32,
             pages: last.to_vec(),
+            fence: None,
         };
         let dies = client.below(20) == 0;
         if dies || self.drops_connection() {

@@ -2,6 +2,7 @@
 
 mod cluster;
 mod failures;
+mod fence;
 mod local_reads;
 mod proxy;
 mod resume;

@@ -2,6 +2,7 @@
 
 use dq_wire::Header;
 use dq_wire::command::{commit_id, encode_eviction, evicted_id, set_commit_id};
+use dq_wire::lease::Fence;
 use dq_wire::pages::{
     CommitId, LockMode, LockStatus, LogPosition, Notification, PageRequest, PageResponse, VersionId,
 };
@@ -48,6 +49,20 @@ fn page_messages_match_the_spec() {
         ("read", PageRequest::Read { first: 3, count: 8 }),
         ("lock", lock(mode, None)),
         ("resume", lock(LockMode::Resume(version, granted), id)),
+        (
+            "fenced-commit",
+            PageRequest::Commit {
+                base: version,
+                pins: false,
+                page_count: 9,
+                total: 2,
+                pages: Vec::new(),
+                fence: Some(Fence {
+                    lease: b"app".into(),
+                    holder: b"me".into(),
+                }),
+            },
+        ),
         ("notify", PageRequest::Notify(Notification::Release)),
     ] {
         let (bytes, mut out) = (examples.take(name), Vec::new());

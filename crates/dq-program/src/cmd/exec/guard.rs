@@ -1,5 +1,5 @@
-//! The process between `exec` and the program. It kills the program and all its descendants when `exec` dies or the
-//! lease expires, even if `exec` is stopped. If the guard dies, `exec` does that.
+//! The process between `exec` and the program. It pauses the program and all its descendants while the lease is not
+//! renewed, even if `exec` is stopped, and kills them when `exec` dies. If the guard dies, `exec` kills them.
 //!
 //! A parent-death signal alone would reach neither the children of a wrapper script nor a program that changes its
 //! user. A process group of its own would cut the program off from the terminal.
@@ -10,20 +10,21 @@ use std::os::fd::{AsFd, AsRawFd, FromRawFd};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use dq_sqlite_vfs::fence::now_ms;
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use nix::libc;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::prctl;
 use nix::sys::signal::{SigSet, Signal, kill};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
+use nix::time::ClockId;
 use nix::unistd::{Pid, getppid, setpgid};
 
+use super::descendants::{Pause, signal_descendants};
 use super::signals::Signals;
 use super::{FAILED, TICK};
 use crate::Result;
@@ -31,7 +32,7 @@ use crate::Result;
 /// The binary is the guard when it is run under this name.
 pub(crate) const NAME: &str = "dq-guard";
 
-/// How long the processes that the program leaves behind have between SIGTERM and SIGKILL.
+/// How long a paused program, and the processes that a program leaves behind, have between SIGTERM and SIGKILL.
 const GRACE: Duration = Duration::from_secs(5);
 
 /// The kinds of messages to the guard. A `u64` follows.
@@ -48,8 +49,10 @@ pub(super) struct Guard {
 /// The connection to the guard.
 pub(super) struct Control {
     socket: UnixStream,
-    /// When the lease ends, by [`now_ms`].
+    /// When the program has to pause, by [`now_ms`].
     deadline: AtomicU64,
+    /// Why the program must never run again.
+    end: OnceLock<String>,
 }
 
 impl Guard {
@@ -70,8 +73,11 @@ impl Guard {
                 Ok(SigSet::all().thread_block()?)
             })
         };
-        let deadline = AtomicU64::new(u64::MAX);
-        let control = Arc::new(Control { socket, deadline });
+        let control = Arc::new(Control {
+            socket,
+            deadline: AtomicU64::new(u64::MAX),
+            end: OnceLock::new(),
+        });
         Ok(Guard { command, control })
     }
 
@@ -82,33 +88,48 @@ impl Guard {
     /// Runs the program, and returns its exit status once none of its processes can act any more.
     pub(super) fn run(mut self, program: &[OsString], signals: &Signals) -> Result<u8> {
         prctl::set_child_subreaper(true)?;
-        if !self.control.is_expired() {
-            let guard = self.command.args(program).spawn();
-            let mut guard =
-                guard.map_err(|error| format!("cannot start /proc/self/exe: {error}"))?;
-            loop {
-                let status = guard.try_wait()?;
-                if self.control.is_expired() {
-                    break;
+        while self.control.is_expired() {
+            if let Some(reason) = self.control.end.get() {
+                bail!("{reason}, so the program was not started");
+            }
+            if let Some(status) = signals.wait_for_stop(TICK) {
+                return Ok(status);
+            }
+        }
+        let guard = self.command.args(program).spawn();
+        let mut guard = guard.map_err(|error| format!("cannot start /proc/self/exe: {error}"))?;
+        // A request to stop that the program cannot handle, because it is paused.
+        let mut stop: Option<(Signal, Instant)> = None;
+        loop {
+            if let Some(reason) = self.control.end.get() {
+                kill_descendants();
+                bail!("{reason}, so the program was killed: run this command again to stand by");
+            }
+            match guard.try_wait()?.map(|status| status.code()) {
+                Some(Some(code)) => return Ok(code as u8),
+                Some(None) => {
+                    kill_descendants();
+                    bail!("the process {NAME} was killed, so the program was killed too");
                 }
-                match status.map(|status| status.code()) {
-                    Some(Some(code)) => return Ok(code as u8),
-                    Some(None) => {
-                        kill_descendants();
-                        bail!("the process {NAME} was killed, so the program was killed too");
-                    }
-                    None => {}
-                }
-                if let Some(signal) = signals.next_for_program(TICK) {
+                None => {}
+            }
+            if let Some((signal, is_for_program)) = signals.next(TICK) {
+                if is_for_program {
                     self.control.signal(signal);
                 }
+                if matches!(signal, Signal::SIGTERM | Signal::SIGINT) {
+                    stop.get_or_insert((signal, Instant::now()));
+                }
             }
-            kill_descendants();
+            stop = stop.filter(|_| self.control.is_expired());
+            if let Some((signal, _)) = stop.filter(|(_, time)| time.elapsed() > GRACE) {
+                kill_descendants();
+                log::warn!(
+                    "killed the program, which could not handle {signal} while it was paused"
+                );
+                return Ok(128 + signal as u8);
+            }
         }
-        bail!(
-            "the lease was lost, so the program was killed: check `dq-server status`, and run this command again to \
-             wait for the lease"
-        )
     }
 }
 
@@ -118,6 +139,7 @@ impl Control {
         self.send(SIGNAL, signal as u64);
     }
 
+    /// Lets the program run until this time, and resumes it if it is paused.
     pub(super) fn set_deadline(&self, deadline: u64) {
         self.deadline.store(deadline, Ordering::SeqCst);
         self.send(DEADLINE, deadline);
@@ -131,8 +153,9 @@ impl Control {
         now_ms() >= self.deadline()
     }
 
-    /// Refuses commits until there is a lease.
-    pub(super) fn await_lease(&self) {
+    /// Has the program killed, and makes [`Guard::run`] fail with this reason.
+    pub(super) fn end(&self, reason: String) {
+        self.end.get_or_init(|| reason);
         self.deadline.store(0, Ordering::SeqCst);
     }
 
@@ -142,6 +165,11 @@ impl Control {
         // `Guard::run` notices a guard that has gone.
         let _ = (&self.socket).write_all(&message);
     }
+}
+
+/// Returns the milliseconds since the machine started, including those for which it was suspended.
+pub(super) fn now_ms() -> u64 {
+    Duration::from(ClockId::CLOCK_BOOTTIME.now().expect("the clock exists")).as_millis() as u64
 }
 
 /// The guard's `main`. Its arguments are the socket's descriptor, the program, and the program's arguments.
@@ -185,6 +213,7 @@ fn supervise() -> Result<u8> {
     setpgid(Pid::from_raw(0), Pid::from_raw(0))?;
 
     let mut deadline = u64::MAX;
+    let mut pause: Option<(Pause, u64)> = None;
     let mut ended: Option<(u8, Instant)> = None;
     loop {
         let mut events =
@@ -208,7 +237,20 @@ fn supervise() -> Result<u8> {
             continue;
         }
         if now_ms() >= deadline {
-            bail!("the lease has expired");
+            let is_new = pause.is_none();
+            let (pause, _) = pause.get_or_insert_with(|| (Pause::default(), now_ms()));
+            pause.enforce();
+            if is_new {
+                log::warn!(
+                    "paused the program: its lease was not renewed in time, so another instance may take over"
+                );
+            }
+        } else if let Some((pause, since)) = pause.take() {
+            pause.end();
+            log::info!(
+                "resumed the program after {} ms: it still has the lease",
+                now_ms() - since
+            );
         }
         let _ = exits.read_signal();
         let has_children = reap(|pid, status| {
@@ -272,25 +314,4 @@ fn kill_descendants() {
         signal_descendants(Signal::SIGKILL);
         thread::sleep(Duration::from_millis(10));
     }
-}
-
-/// Returns whether there were any.
-fn signal_descendants(signal: Signal) -> bool {
-    let with_parent = |entry: fs::DirEntry| {
-        let pid: i32 = entry.file_name().to_str()?.parse().ok()?;
-        let stat = fs::read(entry.path().join("stat")).ok()?;
-        // The name, in parentheses, may contain anything. The state and the parent follow.
-        let fields = str::from_utf8(stat.rsplit(|byte| *byte == b')').next()?).ok()?;
-        Some((pid, fields.split_whitespace().nth(1)?.parse().ok()?))
-    };
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let mut others: Vec<(i32, i32)> = entries.filter_map(with_parent).collect();
-    let (count, mut parents) = (others.len(), vec![Pid::this().as_raw()]);
-    while let Some(parent) = parents.pop() {
-        for (pid, _) in others.extract_if(.., |other| other.1 == parent) {
-            let _ = kill(Pid::from_raw(pid), signal);
-            parents.push(pid);
-        }
-    }
-    others.len() < count
 }

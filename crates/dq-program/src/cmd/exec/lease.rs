@@ -1,39 +1,69 @@
-//! `--single`: a lease in an ordinary table.
+//! `--single`: a lease in an ordinary table. `proto-spec/lease.md` has the protocol, and why it is safe.
 //!
-//! The holder increments a counter. Another instance may take over once it has seen the same counter for the lease's
-//! whole duration, and does so with a compare-and-swap. The holder counts from before it sent its last successful
-//! renewal, and stops a seventh of the duration early. No instance reads another's clock, so only their rates matter.
+//! The holder increments a counter. A standby that sees it stand still first challenges the holder, and takes over if
+//! that gets no response either. The challenge is a write, so the holder loses no time while nobody can write.
+//!
+//! Clocks only decide when the [guard](super::guard) pauses the program. The data is protected by the leader, which
+//! checks the [`Fence`] of each commit.
 
 use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
-use dq_client::{ErrorKind, Pool, RetryPolicy};
-use dq_sqlite_vfs::fence::{Fence, now_ms};
+use dq_client::{Pool, RetryPolicy};
+use dq_wire::codes::{ERROR, FULL};
+pub(super) use dq_wire::lease::DATABASE;
+use dq_wire::lease::Fence;
 use ring::rand::{SystemRandom, generate};
 
-use super::guard::Control;
+use super::guard::{Control, now_ms};
 use super::{Exec, TICK};
 use crate::Result;
 use crate::connect::{LEADER_TIMEOUT, quick};
 
-/// Neither a mount nor a directory of stubs shows it.
-pub(super) const DATABASE: &str = ".dq-leases";
-
 /// How often a standby reads the lease.
 pub(super) const POLL: Duration = Duration::from_millis(250);
 
-/// Renewals per duration. One such interval is also the safety margin.
-const RENEWALS: u64 = 7;
+/// Renewals per duration. The following times are multiples of their interval.
+const INTERVALS: u64 = 7;
+const BEFORE_CHALLENGE: u64 = 2;
+const AFTER_CHALLENGE: u64 = INTERVALS - BEFORE_CHALLENGE;
+/// The holder pauses this much before a standby may start.
+const MARGIN: u64 = 1;
+/// A request on a dead connection must leave time for another one.
+const REQUEST_TIMEOUT: u64 = 3;
 
-const CREATE: &str = "CREATE TABLE IF NOT EXISTS lease (
-    name TEXT PRIMARY KEY, holder TEXT NOT NULL, counter INTEGER NOT NULL, duration_ms INTEGER NOT NULL)";
-const READ: &str = "SELECT holder, counter, duration_ms FROM lease WHERE name = ?";
+/// The trigger turns the first attempt to take a held lease into a challenge. It also binds the standbys of release 0.2,
+/// which know of no challenges.
+const CREATE: &str = "BEGIN IMMEDIATE;
+CREATE TABLE IF NOT EXISTS lease (
+    name TEXT PRIMARY KEY, holder TEXT NOT NULL, counter INTEGER NOT NULL, duration_ms INTEGER NOT NULL);
+CREATE TABLE IF NOT EXISTS challenge (name TEXT PRIMARY KEY, holder TEXT NOT NULL, counter INTEGER NOT NULL);
+CREATE TRIGGER IF NOT EXISTS challenge_first BEFORE UPDATE OF holder ON lease
+WHEN old.duration_ms > 0 AND new.holder <> old.holder AND (old.name, old.holder, old.counter) NOT IN challenge
+BEGIN
+    UPDATE lease SET counter = old.counter + 1 WHERE name = old.name;
+    DELETE FROM challenge WHERE name = old.name;
+    INSERT INTO challenge VALUES (old.name, old.holder, old.counter + 1);
+    SELECT RAISE(IGNORE);
+END;
+COMMIT";
+const READ: &str = "SELECT holder, counter, duration_ms, (name, holder, counter) IN challenge FROM lease WHERE name = ?";
 const ACQUIRE: &str = "INSERT INTO lease VALUES (?1, ?2, 0, ?3) ON CONFLICT (name) DO UPDATE
     SET holder = ?2, counter = counter + 1, duration_ms = ?3 WHERE holder = ?4 AND counter = ?5";
-const RENEW: &str =
-    "UPDATE lease SET counter = counter + 1 WHERE name = ? AND holder = ? AND duration_ms > 0";
+/// It also brings back a row that has been deleted.
+const RENEW: &str = "INSERT INTO lease VALUES (?1, ?2, 0, ?3) ON CONFLICT (name) DO UPDATE
+    SET counter = counter + 1 WHERE holder = ?2 AND duration_ms > 0";
 const RELEASE: &str = "UPDATE lease SET duration_ms = 0 WHERE name = ? AND holder = ?";
+
+#[derive(Clone, Default, PartialEq, Eq)]
+struct Row {
+    holder: String,
+    counter: i64,
+    /// 0 if the lease is free.
+    duration_ms: u64,
+    is_challenged: bool,
+}
 
 /// An instance that wants the lease.
 #[derive(Clone)]
@@ -43,17 +73,19 @@ pub(super) struct Candidate {
     /// Unique to this process.
     id: String,
     duration_ms: u64,
-    /// The holder and the counter that were last read, and when they were first read.
-    seen: (String, i64),
+    /// The row that was last read, and when the wait for its holder began.
+    seen: Row,
     seen_since: u64,
     is_failing: bool,
 }
 
 impl Candidate {
+    /// Does not connect yet.
     pub(super) fn new(exec: &Exec, name: &str) -> Result<Candidate> {
+        let duration_ms = exec.lease.as_millis() as u64;
+        let timeout = Duration::from_millis(intervals(REQUEST_TIMEOUT, duration_ms));
         let config = quick(exec.target.tls.client()?)
-            // A request to a silent leader must leave time for another one.
-            .request_timeout(Some((exec.lease / 4).min(LEADER_TIMEOUT)))
+            .request_timeout(Some(timeout.min(LEADER_TIMEOUT)))
             .retry(RetryPolicy::never());
         let random = generate(&SystemRandom::new()).map_err(|_| "no random numbers")?;
         let random = u64::from_le_bytes(random.expose());
@@ -62,11 +94,19 @@ impl Candidate {
             pool: config.connect_lazy(exec.target.store(), DATABASE),
             name: format!("{}{name}", exec.prefix),
             id: format!("{}/{}/{random:016x}", host.trim(), std::process::id()),
-            duration_ms: exec.lease.as_millis() as u64,
-            seen: Default::default(),
+            duration_ms,
+            seen: Row::default(),
             seen_since: 0,
             is_failing: false,
         })
+    }
+
+    /// Returns what the commits of this instance have to carry.
+    pub(super) fn fence(&self) -> Fence {
+        Fence {
+            lease: self.name.clone().into(),
+            holder: self.id.clone().into(),
+        }
     }
 
     /// Takes the lease if it is free, and then sets the deadline. A standby outlasts any outage of the cluster.
@@ -76,72 +116,101 @@ impl Candidate {
     }
 
     fn acquire_if_free(&mut self, control: &Control) -> dq_client::Result<bool> {
-        let row = match self.pool.query_optional(READ, (&self.name,)) {
-            Err(error) if error.kind() == ErrorKind::Sql => {
-                self.pool.execute(CREATE, ()).map(|_| None)?
-            }
-            row => row?,
-        };
-        // If the row has vanished, as in a restore, the previous holder needs time to notice.
-        let missing = if self.seen_since == 0 {
-            0
-        } else {
-            self.duration_ms as i64
-        };
-        let (holder, counter, duration_ms): (String, i64, i64) =
-            row.unwrap_or((String::new(), 0, missing));
+        // If the row has vanished, its holder needs time to bring it back.
+        let row = self.read()?.unwrap_or(Row {
+            duration_ms: self.seen.duration_ms,
+            ..Row::default()
+        });
         let now = now_ms();
         // It is our own after an attempt whose outcome was unknown.
-        let is_held = duration_ms > 0 && holder != self.id;
-        if is_held && holder != self.seen.0 {
-            log::info!("standing by: {holder} has the lease {:?}", self.name);
+        let is_held = row.duration_ms > 0 && row.holder != self.id;
+        if is_held && row.holder != self.seen.holder && !row.holder.is_empty() {
+            log::info!("standing by: {} has the lease {:?}", row.holder, self.name);
         }
-        if (&holder, counter) != (&self.seen.0, self.seen.1) {
-            (self.seen, self.seen_since) = ((holder.clone(), counter), now);
+        let wait = match &row {
+            row if row.holder.is_empty() => INTERVALS,
+            row if row.is_challenged => AFTER_CHALLENGE,
+            _ => BEFORE_CHALLENGE,
+        };
+        // The holder cannot respond during an outage, so the last wait before a takeover starts again after one.
+        if row != self.seen || self.is_failing && wait != BEFORE_CHALLENGE {
+            (self.seen, self.seen_since) = (row.clone(), now);
         }
-        if is_held && now - self.seen_since < duration_ms as u64 {
+        if is_held && now - self.seen_since < intervals(wait, row.duration_ms) {
             return Ok(false);
         }
-        let values = (
-            &self.name,
-            &self.id,
-            self.duration_ms as i64,
-            holder,
-            counter,
-        );
+        let duration_ms = self.duration_ms as i64;
+        let values = (&self.name, &self.id, duration_ms, row.holder, row.counter);
         let is_acquired = self.pool.execute(ACQUIRE, values)?.rows_affected == 1;
         if is_acquired {
-            control.set_deadline(self.deadline(now));
+            control.set_deadline(self.deadline(now, INTERVALS));
             log::info!("acquired the lease {:?}", self.name);
         }
         Ok(is_acquired)
     }
 
-    fn renew_until_lost(mut self, control: &Control, fence: Option<&Fence>) {
+    fn renew_until_lost(mut self, control: &Control) {
+        let ahead = intervals(INTERVALS - MARGIN - 1, self.duration_ms);
         loop {
-            let due = control
-                .deadline()
-                .saturating_sub(self.duration_ms / RENEWALS * (RENEWALS - 2));
-            thread::sleep(Duration::from_millis(due.saturating_sub(now_ms())).max(TICK));
-            if control.is_expired() {
-                return;
-            }
-            let sent = now_ms();
-            let result = self.pool.execute(RENEW, (&self.name, &self.id));
-            let Some(done) = self.note(result) else {
-                continue;
-            };
-            // The guard may have acted on an expiry, so that is final.
-            let is_held = done.rows_affected == 1 && !control.is_expired();
-            control.set_deadline(if is_held { self.deadline(sent) } else { 0 });
-            if is_held && let Some(Err(error)) = fence.map(|it| it.extend(control.deadline())) {
-                log::warn!("cannot tell the program that the lease is renewed: {error}");
+            let due = control.deadline().saturating_sub(ahead);
+            thread::sleep(TICK);
+            if now_ms() >= due && self.renew(control) == Some(false) {
+                let name = &self.name;
+                return control.end(format!(
+                    "another instance has taken over the lease {name:?}"
+                ));
             }
         }
     }
 
-    fn deadline(&self, sent: u64) -> u64 {
-        sent + self.duration_ms - self.duration_ms / RENEWALS
+    /// Moves the deadline if it can. Returns whether this instance is still the holder, if it finds out.
+    fn renew(&mut self, control: &Control) -> Option<bool> {
+        let sent = now_ms();
+        let values = (&self.name, &self.id, self.duration_ms as i64);
+        let result = self.with_tables(|| self.pool.execute(RENEW, values));
+        let is_full = result
+            .as_ref()
+            .is_err_and(|it| it.sqlite_code() == Some(FULL));
+        let safe_for = match self.note(result) {
+            Some(done) if done.rows_affected == 1 => INTERVALS,
+            Some(_) => return Some(false),
+            None if is_full => match self.read().ok()?? {
+                row if row.holder != self.id => return Some(false),
+                row if row.is_challenged => return Some(true),
+                _ => AFTER_CHALLENGE,
+            },
+            None => return None,
+        };
+        control.set_deadline(self.deadline(sent, safe_for).max(control.deadline()));
+        Some(true)
+    }
+
+    fn read(&self) -> dq_client::Result<Option<Row>> {
+        let row: Option<(String, i64, i64, bool)> =
+            self.with_tables(|| self.pool.query_optional(READ, (&self.name,)))?;
+        Ok(
+            row.map(|(holder, counter, duration_ms, is_challenged)| Row {
+                holder,
+                counter,
+                duration_ms: duration_ms.try_into().unwrap_or(0),
+                is_challenged,
+            }),
+        )
+    }
+
+    /// Makes a request, and creates the tables if it misses them.
+    fn with_tables<T>(&self, request: impl Fn() -> dq_client::Result<T>) -> dq_client::Result<T> {
+        match request() {
+            Err(error) if error.sqlite_code() == Some(ERROR) => {
+                self.pool.execute(CREATE, ()).and_then(|_| request())
+            }
+            result => result,
+        }
+    }
+
+    /// Returns when to pause, if no standby can start for `safe_for` intervals after a request was sent.
+    fn deadline(&self, sent: u64, safe_for: u64) -> u64 {
+        sent + intervals(safe_for - MARGIN, self.duration_ms)
     }
 
     /// Logs the first of a series of errors.
@@ -154,6 +223,11 @@ impl Candidate {
     }
 }
 
+/// Returns the length of `count` intervals between renewals, in milliseconds.
+fn intervals(count: u64, duration_ms: u64) -> u64 {
+    duration_ms / INTERVALS * count
+}
+
 /// A lease that is being renewed. Dropping it lets a standby start at once.
 pub(super) struct Lease {
     holder: Candidate,
@@ -161,33 +235,25 @@ pub(super) struct Lease {
 }
 
 impl Lease {
-    pub(super) fn keep(
-        holder: Candidate,
-        control: Arc<Control>,
-        fence: Option<Fence>,
-    ) -> Result<Lease> {
+    pub(super) fn keep(holder: Candidate, control: Arc<Control>) -> Result<Lease> {
         let lease = Lease {
             holder: holder.clone(),
             control: control.clone(),
         };
-        if let Some(fence) = &fence {
-            fence.extend(control.deadline())?;
-        }
         let thread = thread::Builder::new().name("dq-lease".to_owned());
-        thread.spawn(move || holder.renew_until_lost(&control, fence.as_ref()))?;
+        thread.spawn(move || holder.renew_until_lost(&control))?;
         Ok(lease)
     }
 }
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        // After an expiry the process has to exit without delay, which ends the commits that the mount is retrying.
-        if !self.control.is_expired() {
-            self.control.set_deadline(0);
-            let Candidate { pool, name, id, .. } = &self.holder;
-            if let Err(error) = pool.execute(RELEASE, (name, id)) {
-                log::warn!("cannot release the lease {name:?}, so it has to expire: {error}");
-            }
+        let Candidate { pool, name, id, .. } = &self.holder;
+        // Otherwise it is lost, or the cluster does not respond.
+        if !self.control.is_expired()
+            && let Err(error) = pool.execute(RELEASE, (name, id))
+        {
+            log::warn!("cannot release the lease {name:?}, so it has to expire: {error}");
         }
     }
 }

@@ -1,9 +1,10 @@
 //! `dq-server exec`: runs an unmodified program whose SQLite files are the cluster's databases.
 //!
 //! There are three processes. This one serves the directory and renews the lease. Its child is the [`guard`], which
-//! starts the program and ends it if this process dies or stalls.
+//! starts the program, pauses it if the lease is not renewed, and ends it if this process dies.
 
 mod access;
+mod descendants;
 mod directory;
 pub(crate) mod guard;
 mod import;
@@ -25,6 +26,7 @@ use clap::{ArgGroup, Args};
 use dq_client::pages::Reads;
 use dq_mount::Mount;
 use dq_sqlite_vfs::{PAGE_SIZE, stubs, usage};
+use dq_wire::lease::Fence;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::Signal;
 
@@ -73,7 +75,7 @@ pub(crate) struct Exec {
     /// Run the program only while no other instance with this name and prefix does, and wait until then.
     #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
     single: Option<String>,
-    /// How long the other instances wait after this one goes silent. The program is killed if the cluster is
+    /// How long the other instances wait after this one goes silent. The program is paused if the cluster is
     /// unreachable for nearly as long.
     #[arg(long, value_name = "DURATION", default_value = "7s", requires = "single", value_parser = lease_duration)]
     lease: Duration,
@@ -112,20 +114,19 @@ impl Exec {
         let mut guard = Guard::new()?;
         raise_descriptor_limit(&mut guard.command)?;
         let control = guard.control();
-        if self.single.is_some() {
-            control.await_lease();
-        }
+        let candidate = self.single.as_ref().map(|name| Candidate::new(self, name));
+        let candidate = candidate.transpose()?;
+        let fence = candidate.as_ref().map(Candidate::fence);
         if !files.is_empty() {
             // Nothing is moved on a machine that then cannot mount.
-            drop(self.mount(&directory, &control)?);
+            drop(self.mount(&directory, &control, None)?);
             import::adopt(self, &directory, &files, &existing)?;
         }
         signals.defer();
         // Before the lease, so that a standby does not find out during a failover that it cannot mount.
-        let mount = self.mount(&directory, &control)?;
+        let mount = self.mount(&directory, &control, fence.clone())?;
         let mut lease = None;
-        if let Some(name) = &self.single {
-            let mut candidate = Candidate::new(self, name)?;
+        if let Some(mut candidate) = candidate {
             while !candidate.try_acquire(&control) {
                 if let Some(status) = signals.wait_for_stop(lease::POLL) {
                     return Ok(status);
@@ -133,13 +134,10 @@ impl Exec {
             }
             // The previous instance may have written through another node.
             mount.iter().for_each(Mount::require_latest);
-            let fence = preload
-                .as_ref()
-                .map(|it| it.fence(name, &mut guard.command));
-            lease = Some(Lease::keep(candidate, control.clone(), fence.transpose()?)?);
+            lease = Some(Lease::keep(candidate, control.clone())?);
         }
         if let Some(preload) = &preload {
-            preload.start(self, &mut guard.command)?;
+            preload.start(self, fence, &mut guard.command)?;
         }
         if let Some(mount) = mount.as_ref().filter(|_| lease.is_some()) {
             // The previous instance may have created a database in its last second.
@@ -195,7 +193,12 @@ impl Exec {
         }
     }
 
-    fn mount(&self, directory: &Path, control: &Arc<Control>) -> Result<Option<Mount>> {
+    fn mount(
+        &self,
+        directory: &Path,
+        control: &Arc<Control>,
+        fence: Option<Fence>,
+    ) -> Result<Option<Mount>> {
         if self.mount.is_none() {
             return Ok(None);
         }
@@ -207,7 +210,12 @@ impl Exec {
         }
         let timeout = Duration::from_millis(setting("DQ_SQLITE_TIMEOUT_MS", 30_000)?.into());
         let options = dq_mount::Options {
-            config: self.target.tls.client()?.acquire_timeout(timeout),
+            config: self
+                .target
+                .tls
+                .client()?
+                .acquire_timeout(timeout)
+                .fence(fence),
             nodes: self.target.server.clone(),
             reads: self.reads()?,
             prefix: self.prefix.clone(),
@@ -219,10 +227,6 @@ impl Exec {
 }
 
 impl dq_mount::Supervisor for Control {
-    fn may_commit(&self) -> bool {
-        !self.is_expired()
-    }
-
     fn end_program(&self, reason: &str) {
         log::error!("{reason}");
         self.signal(Signal::SIGKILL);

@@ -1,14 +1,16 @@
 //! `--preload`: the program's environment, and the stubs in its directory.
 
 use std::collections::VecDeque;
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::{env, fs, thread};
 
-use dq_sqlite_vfs::fence::{self, Fence};
 use dq_sqlite_vfs::stubs;
+use dq_wire::lease::{self, Fence};
 use nix::unistd::{AccessFlags, access};
 
 use super::Exec;
@@ -48,18 +50,13 @@ impl Preload {
         })
     }
 
-    /// Makes the program's commits depend on the lease `name`.
-    pub(super) fn fence(&self, name: &str, command: &mut Command) -> Result<Fence> {
-        let name: String = form_urlencoded::byte_serialize(name.as_bytes()).collect();
-        let path = self.directory.join(format!(".dq-lease-{name}"));
-        let fence = Fence::create(&path)
-            .map_err(|error| format!("cannot create {}: {error}", path.display()))?;
-        command.env(fence::VARIABLE, fence.variable());
-        Ok(fence)
-    }
-
     /// Creates the stubs, keeps them current from now on, and sets the program's environment.
-    pub(super) fn start(&self, exec: &Exec, command: &mut Command) -> Result<()> {
+    pub(super) fn start(
+        &self,
+        exec: &Exec,
+        fence: Option<Fence>,
+        command: &mut Command,
+    ) -> Result<()> {
         let mut known = wait_for_cluster(exec)?;
         known.iter().try_for_each(|name| self.create_stub(name))?;
         let (this, list) = (self.clone(), lister(exec)?);
@@ -89,6 +86,10 @@ impl Preload {
             .env("DQ_SQLITE_READS", exec.reads()?.name())
             .env("DQ_EXEC_DIR", &self.directory)
             .env("DQ_SQLITE_PREFIX", &self.prefix);
+        if let Some(Fence { lease, holder }) = fence {
+            let values = [lease, holder].map(OsString::from_vec);
+            command.envs(lease::VARIABLES.into_iter().zip(values));
+        }
         for (name, path) in exec.target.tls.variables() {
             command.env(name, std::path::absolute(path)?);
         }

@@ -71,10 +71,10 @@ impl Signals {
             .find_map(|(signal, _)| stop_status(signal))
     }
 
-    /// Waits for a signal, and returns it if the program should get it.
-    pub(super) fn next_for_program(&self, timeout: Duration) -> Option<Signal> {
+    /// Waits for a signal, and returns it with whether the program still has to get it.
+    pub(super) fn next(&self, timeout: Duration) -> Option<(Signal, bool)> {
         let (signal, is_shared) = self.received.recv_timeout(timeout).ok()?;
-        (signal != SIGCHLD && !is_shared).then_some(signal)
+        Some((signal, signal != SIGCHLD && !is_shared))
     }
 }
 

@@ -1,4 +1,4 @@
-//! A relay in front of a node, which can make it lag or seem older.
+//! A relay in front of a node, which can make it lag or seem older, or delay a commit.
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use dq_wire::Header;
 use dq_wire::header::request_type;
-use dq_wire::pages::PageRequest;
+use dq_wire::pages::{PageRequest, message_type};
 
 pub(super) struct Relay {
     pub(super) address: String,
@@ -19,6 +19,10 @@ pub(super) struct Relay {
     pub(super) lags: AtomicBool,
     /// A PIN loses the field that nodes before 0.2 ignore.
     pub(super) is_old: AtomicBool,
+    /// A COMMIT is held back.
+    pub(super) delays_commit: AtomicBool,
+    /// A COMMIT has arrived, and has not been passed on yet.
+    pub(super) has_commit: AtomicBool,
 }
 
 impl Relay {
@@ -29,6 +33,8 @@ impl Relay {
             node,
             lags: AtomicBool::new(false),
             is_old: AtomicBool::new(false),
+            delays_commit: AtomicBool::new(false),
+            has_commit: AtomicBool::new(false),
         });
         let shared = relay.clone();
         thread::spawn(move || {
@@ -68,7 +74,13 @@ impl Relay {
                 message.clear();
                 PageRequest::Pin { cached, seen: None }.encode(&mut message);
             }
+            let is_commit = header.kind == message_type::COMMIT;
+            self.has_commit.fetch_or(is_commit, SeqCst);
+            while is_commit && self.delays_commit.load(SeqCst) {
+                thread::sleep(Duration::from_millis(10));
+            }
             node.write_all(&message)?;
+            self.has_commit.fetch_and(!is_commit, SeqCst);
             if header.kind == request_type::CONNECT {
                 break;
             }

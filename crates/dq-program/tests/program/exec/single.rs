@@ -1,11 +1,28 @@
 //! `--single`: at most one instance runs or commits.
 
+use std::sync::atomic::Ordering::SeqCst;
+use std::time::Duration;
+
+use dq_blackbox::or_return;
+use dq_blackbox::servers::free_address;
+use dq_blackbox::small_disk::{SmallDisk, fill};
+
+use super::relay::Relay;
 use super::*;
 
 /// Starts an instance whose program is the `sqlite3` shell.
 fn instance(machine: &Machine, lease: &str) -> Running {
     let script = "echo guard $PPID; echo program $$; exec sqlite3 db/a";
     Running::start(machine.sh(&["--single=app", "--lease", lease], script))
+}
+
+/// Returns the number of a process's threads that are stopped.
+fn stopped_threads(pid: Pid) -> usize {
+    let threads = fs::read_dir(format!("/proc/{pid}/task")).expect("it is alive");
+    let states = threads
+        .flatten()
+        .flat_map(|it| fs::read_to_string(it.path().join("stat")));
+    states.filter(|state| state.contains(") T ")).count()
 }
 
 #[test]
@@ -36,57 +53,152 @@ fn standby_starts_as_soon_as_the_holder_has_stopped() {
 }
 
 #[test]
-fn program_of_a_stalled_exec_is_killed_before_the_standby_starts() {
+fn commit_in_flight_changes_nothing_once_a_successor_has_started() {
     in_both_modes(|mode| {
-        let server = testutil::single(&[]);
+        let relay = Relay::start(free_address().expect("a port"));
+        let mut options = Options::default().with(&["--bind", &relay.node]);
+        options.address = Some(relay.address.clone());
+        let server = testutil::start(Kind::Dq, options);
+        testutil::pool([&server], "a").run("CREATE TABLE t (who)");
         let machines = [(); 2].map(|()| Machine::new(mode, [&server]));
-        let mut first = instance(&machines[0], "14s");
+        let mut first = instance(&machines[0], "3s");
         let program = first.expect_pid("program ");
-        first.send("SELECT 'idle';");
-        first.expect("idle");
-        let second = instance(&machines[1], "1h");
-        second.expect("standing by");
+        relay.delays_commit.store(true, SeqCst);
+        first.send("INSERT INTO t VALUES ('first');");
+        wait_for(TIMEOUT, "it is sent", || relay.has_commit.load(SeqCst));
         first.signal(Signal::SIGSTOP);
+
+        let mut second = instance(&machines[1], "1h");
         second.expect("program ");
-        assert!(!is_alive(program));
+        first.expect("paused the program");
+        relay.delays_commit.store(false, SeqCst);
+        wait_for(TIMEOUT, "it arrives", || !relay.has_commit.load(SeqCst));
+        second.send(".timeout 60000\nINSERT INTO t VALUES ('second');");
+        second.send("SELECT 'rows: ' || group_concat(who) FROM t;");
+        assert_eq!(second.expect("rows: "), "second");
+
         first.signal(Signal::SIGCONT);
-        first.expect("the lease was lost");
+        first.expect("another instance has taken over");
         assert_eq!(first.status(), Some(125));
+        wait_for(TIMEOUT, "it has ended", || !is_alive(program));
     });
 }
 
 #[test]
 fn program_that_wakes_before_its_guard_cannot_commit() {
+    needs!("sqlite3");
+    sqlite_extension();
+    let server = testutil::single(&[]);
+    let machines = [(); 2].map(|()| Machine::new("--preload", [&server]));
+    let mut first = instance(&machines[0], "3s");
+    let [guard, program] = ["guard ", "program "].map(|text| first.expect_pid(text));
+    first.signal(Signal::SIGSTOP);
+    kill(guard, Signal::SIGSTOP).expect("stopped");
+    instance(&machines[1], "1h").expect("program ");
+    kill(program, Signal::SIGCONT).expect("it is alive");
+    first.send("CREATE TABLE t (n);");
+    first.expect("another instance has the lease");
+    first.signal(Signal::SIGCONT);
+    assert_eq!(first.status(), Some(125));
+    let tables = testutil::pool([&server], "a").number("SELECT count(*) FROM sqlite_schema");
+    assert_eq!(tables, 0);
+}
+
+#[test]
+fn outage_pauses_the_holder_which_then_comes_first() {
     in_both_modes(|mode| {
-        let server = testutil::single(&[]);
+        let mut server = testutil::single(&[]);
         let machines = [(); 2].map(|()| Machine::new(mode, [&server]));
-        let mut first = instance(&machines[0], "10s");
-        let guard = first.expect_pid("guard ");
-        first.send("CREATE TABLE t (n); SELECT 'created';");
-        first.expect("created");
+        let mut first = instance(&machines[0], "5s");
+        let program = first.expect_pid("program ");
+        first.send("CREATE TABLE t (n); BEGIN; INSERT INTO t VALUES (7); SELECT 'begun';");
+        first.expect("begun");
+        let second = instance(&machines[1], "1h");
+        second.expect("standing by");
+
+        server.kill().expect("killed");
         first.signal(Signal::SIGSTOP);
-        kill(guard, Signal::SIGSTOP).expect("stopped");
-        instance(&machines[1], "1h").expect("program ");
-        first.send("INSERT INTO t VALUES (1);");
-        if mode == "--preload" {
-            first.expect("no longer has the lease");
-        }
+        first.expect("paused the program");
+        kill(program, Signal::SIGCONT).expect("it is alive");
+        wait_for(TIMEOUT, "it stays paused", || stopped_threads(program) > 0);
+        // The standby reaches the cluster first, when the lease is over.
+        std::thread::sleep(Duration::from_secs(1));
+        testutil::lead_again(&mut server);
+        let leases = testutil::pool([&server], ".dq-leases");
+        wait_for(TIMEOUT, "the holder is challenged", || {
+            leases.number("SELECT count(*) FROM lease NATURAL JOIN challenge") == 1
+        });
         first.signal(Signal::SIGCONT);
-        assert_eq!(first.status(), Some(125));
-        assert_eq!(
-            testutil::pool([&server], "a").number("SELECT count(*) FROM t"),
-            0
-        );
+        first.expect("resumed the program");
+        first.send("COMMIT;\nSELECT 'sum ' || total(n) FROM t;");
+        assert_eq!(first.expect("sum "), "7.0");
+        assert!(!second.lines.try_iter().any(|it| it.contains("acquired")));
     });
 }
 
 #[test]
-fn lease_outlasts_a_rolling_restart_but_not_an_outage() {
+fn pause_reaches_every_thread_and_does_not_prevent_a_stop() {
+    needs!("python3");
+    in_both_modes(|mode| {
+        let mut server = testutil::single(&[]);
+        let machine = Machine::new(mode, [&server]);
+        // On a mount, the main thread waits for the cluster in the kernel, where it cannot stop.
+        let script = "python3 -uc \"import os, sqlite3, threading, time
+threading.Thread(target=time.sleep, args=[600]).start()
+db = sqlite3.connect('db/a.db')
+db.execute('CREATE TABLE t (n)')
+print('child', os.getpid())
+while True: db.execute('SELECT * FROM t'), time.sleep(0.05)\"; true";
+        let mut running = Running::start(machine.sh(&["--single=app", "--lease=3s"], script));
+        let child = running.expect_pid("child ");
+        server.kill().expect("killed");
+        running.expect("paused the program");
+        running.signal(Signal::SIGTERM);
+        wait_for(TIMEOUT, "it is paused", || stopped_threads(child) > 0);
+        running.expect("could not handle SIGTERM");
+        assert_eq!(running.status(), Some(143));
+        wait_for(TIMEOUT, "it has ended", || !is_alive(child));
+    });
+}
+
+#[test]
+fn holder_reads_on_a_full_disk_and_keeps_the_lease_afterwards() {
+    needs!("sqlite3");
+    sqlite_extension();
+    let disk = or_return!(SmallDisk::mount_or_skip("64m"));
+    let server = testutil::start(Kind::Dq, Options::default().parent_dir(disk.path()));
+    let [db, leases] = ["a", ".dq-leases"].map(|name| testutil::pool([&server], name));
+    db.run("CREATE TABLE t AS SELECT 7 AS n; CREATE TABLE ballast (b)");
+    let machine = Machine::new("--preload", [&server]);
+    let mut holder = instance(&machine, "3s");
+    holder.expect("program ");
+    fill(&disk.path().join("filler"));
+    wait_for(TIMEOUT, "writes are refused", || {
+        db.execute("INSERT INTO ballast VALUES (zeroblob(500000))", ())
+            .is_err()
+    });
+    // Longer than the lease.
+    std::thread::sleep(Duration::from_secs(3));
+    holder.send("SELECT 'read ' || n FROM t;");
+    assert_eq!(holder.expect("read "), "7");
+
+    // A standby of release 0.2 tries this as soon as there is space.
+    holder.signal(Signal::SIGSTOP);
+    disk.resize("256m");
+    let takeover = || leases.execute("UPDATE lease SET holder = 'old', counter = counter + 1", ());
+    assert_eq!(testutil::retry(TIMEOUT, takeover).rows_affected, 0);
+    holder.signal(Signal::SIGCONT);
+    holder.send("UPDATE t SET n = 8; SELECT 'wrote ' || n FROM t;");
+    assert_eq!(holder.expect("wrote "), "8");
+}
+
+#[test]
+fn lease_outlasts_a_rolling_restart_and_the_loss_of_its_table() {
     needs!("sqlite3");
     sqlite_extension();
     let mut servers = testutil::voters(&[Kind::Dq; 3], &Options::default());
     let machines = [(); 2].map(|()| Machine::new("--preload", &servers));
-    let mut first = instance(&machines[0], "14s");
+    let first = instance(&machines[0], "7s");
     let program = first.expect_pid("program ");
     let second = instance(&machines[1], "1h");
     second.expect("standing by");
@@ -96,6 +208,7 @@ fn lease_outlasts_a_rolling_restart_but_not_an_outage() {
             leases.query_one::<i64>("SELECT counter FROM lease", ())
         })
     };
+    leases.run("DROP TABLE lease");
     for server in &mut servers {
         server.stop().expect("stopped");
         server.start_again().expect("started");
@@ -103,17 +216,5 @@ fn lease_outlasts_a_rolling_restart_but_not_an_outage() {
         wait_for(TIMEOUT, "it is renewed", || renewals() > before);
     }
     assert!(is_alive(program));
-    assert!(
-        !second
-            .lines
-            .try_iter()
-            .any(|line| line.contains("acquired"))
-    );
-
-    testutil::kill_all(&mut servers);
-    first.expect("the lease was lost");
-    assert_eq!(first.status(), Some(125));
-    wait_for(TIMEOUT, "it has ended", || !is_alive(program));
-    testutil::start_all(&mut servers);
-    second.expect("program ");
+    assert!(!second.lines.try_iter().any(|it| it.contains("acquired")));
 }

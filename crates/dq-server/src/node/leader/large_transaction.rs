@@ -16,7 +16,7 @@ use dq_vfs::{Access, PAGE_SIZE, Version, Write, WriteSet};
 use dq_wire::{encode_piece_header, encode_undo};
 
 use super::head::{Head, payload};
-use crate::error::FULL;
+use crate::error::{FULL, Refusal};
 use crate::exec::{Finished, Outcome};
 use crate::node::databases::apply::Frames;
 use crate::node::databases::base_id;
@@ -163,7 +163,7 @@ impl Replica {
         let leader = serving.filter(|_| is_open);
         let head = leader.and_then(|leader| leader.heads.get(&large.database));
         let Some(head) = head else {
-            return self.abort_large();
+            return self.abort_large(&FULL);
         };
         if self.raft.driver.is_out_of_space() {
             log::warn!(
@@ -171,7 +171,7 @@ impl Replica {
                 self.settings.id,
                 (large.write_set.pages.len() * PAGE_SIZE) >> 20
             );
-            return self.abort_large();
+            return self.abort_large(&FULL);
         }
         if head.is_ahead() {
             return; // transactions before it are under way
@@ -185,7 +185,10 @@ impl Replica {
         let count = left.min((self.settings.chunk_bytes / PAGE_SIZE).max(1));
         let frames = large.chunk(count, &base);
         if count == left {
-            return self.publish_large(frames, &base);
+            return match conn.and_then(|conn| self.fence_refusal(conn)) {
+                Some(why) => self.abort_large(why),
+                None => self.publish_large(frames, &base),
+            };
         }
         let index = self.raft.driver.last_index() + 1;
         let entry = payload(header(&frames), frames.pages.iter().map(|(_, page)| page));
@@ -224,7 +227,7 @@ impl Replica {
             Ok(version) => version,
             Err(why) => {
                 log::error!("node {}: a commit was refused: {why}", self.settings.id);
-                return self.abort_large();
+                return self.abort_large(&FULL);
             }
         };
         let large = self.leadership.pop_large();
@@ -253,7 +256,7 @@ impl Replica {
         let leader = self.leadership.leader.as_mut();
         let leader = leader.filter(|leader| leader.large.front().is_some_and(fits));
         let Some(large) = leader.and_then(|leader| leader.large.pop_front()) else {
-            return self.abort_large();
+            return self.abort_large(&FULL);
         };
         self.with(large.conn, |node, conn| match large.finished {
             Some(mut finished) => {
@@ -264,8 +267,8 @@ impl Replica {
         });
     }
 
-    /// Fails the first large transaction, and tells all nodes to discard its chunks.
-    fn abort_large(&mut self) {
+    /// Fails the first large transaction, and tells all nodes to discard its chunks. A page client is told `why`.
+    fn abort_large(&mut self, why: &Refusal) {
         let Some(large) = self.leadership.pop_large() else {
             return;
         };
@@ -275,7 +278,7 @@ impl Replica {
             Some(finished) => self.abort_large_job(large.conn, &large.database, finished),
             None => self.with(large.conn, |node, conn| {
                 if (conn.session.as_ref()).is_some_and(|session| session.serial == large.session) {
-                    node.abort_page_commit(conn, &large.database, &FULL);
+                    node.abort_page_commit(conn, &large.database, why);
                 }
             }),
         }

@@ -41,7 +41,10 @@ impl Pipeline {
     /// Takes the batches of every database that has no entry in flight, as log entries with their resulting versions.
     fn take_batches(&mut self, heads: &mut BTreeMap<Bytes, Head>) -> Vec<(Payload, Proposed)> {
         let mut taken = Vec::new();
-        for name in std::mem::take(&mut self.unproposed) {
+        let mut names = std::mem::take(&mut self.unproposed);
+        // A commit that has passed its fence must not be overtaken by a change of the lease's holder.
+        let leases = names.take(dq_wire::lease::DATABASE.as_bytes());
+        for name in names.into_iter().chain(leases) {
             let Some(head) = heads.get_mut(&name) else {
                 continue;
             };
@@ -238,6 +241,21 @@ mod tests {
             pages: vec![(PageNo(page), Page::copy_from(&[page as u8; PAGE_SIZE]))],
             delete_database: false,
         }
+    }
+
+    #[test]
+    fn leases_are_proposed_last() {
+        let names = ["app", dq_wire::lease::DATABASE].map(Bytes::from);
+        let (mut pipeline, mut heads) = (Pipeline::default(), BTreeMap::new());
+        for name in &names {
+            let pages = (0..2).map(|_| Page::copy_from(&[0; PAGE_SIZE]));
+            let mut head = Head::new(Version::from_pages(1, pages));
+            head.publish(&write(&head, 2), 2).expect("it is valid");
+            heads.insert(name.clone(), head);
+            pipeline.executed(name, 1);
+        }
+        let taken = pipeline.take_batches(&mut heads);
+        assert!(taken.iter().map(|(_, it)| &it.database).eq(&names));
     }
 
     #[test]

@@ -26,6 +26,7 @@ pub(crate) mod access;
 pub(crate) mod admin;
 pub(crate) mod batch;
 pub(crate) mod execute;
+mod fence;
 pub(crate) mod interrupt;
 mod local_reads;
 pub(crate) mod open;

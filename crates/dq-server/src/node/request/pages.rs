@@ -22,6 +22,7 @@ use dq_wire::pages::{
 };
 
 use super::access::required_for_pages;
+use super::fence::SessionFence;
 use super::read_confirmation::{READ_TIMEOUT_MS, SESSION_READS};
 use super::{Request, State};
 use crate::error::{BUSY, FULL, INTERRUPTED, NOT_LEADER, READ_ONLY, Refusal, SNAPSHOT_TOO_OLD};
@@ -62,6 +63,7 @@ pub struct PageSession {
     is_local_writer: bool,
     /// The version that such a client's commit in flight produces.
     local_commit: Option<VersionId>,
+    pub(super) fence: SessionFence,
 }
 
 /// What a LOCK asks for.
@@ -235,11 +237,13 @@ impl Replica {
                     page_count,
                     total,
                     pages,
+                    fence,
                 },
                 Some(name),
             ) => {
                 if let Some(session) = conn.pages() {
                     session.pins_commit = pins;
+                    session.fence.set(fence);
                 }
                 if let Some(head) = self.add_pages(conn, &name, &pages) {
                     self.commit_pages(conn, &name, &head, (base, page_count, total));
@@ -629,6 +633,9 @@ impl Replica {
 
     /// Publishes a checked commit that fits into one log entry.
     pub(crate) fn publish_pages(&mut self, conn: &mut Conn, name: &Bytes, write_set: &WriteSet) {
+        if let Some(why) = self.fence_refusal(conn) {
+            return self.abort_page_commit(conn, name, why);
+        }
         let number = self.databases.next_version();
         let head = self.leadership.head(name);
         let head = head.filter(|head| head.lock.is_held_by(conn.id));

@@ -1,0 +1,86 @@
+//! Signals for all the processes below this one, which are found in `/proc`.
+
+use std::fs;
+
+use nix::libc;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+/// A process or a thread.
+struct Task {
+    id: i32,
+    parent: i32,
+    is_stopped: bool,
+}
+
+/// Returns whether there were any.
+pub(super) fn signal_descendants(signal: Signal) -> bool {
+    let all = descendants();
+    for process in &all {
+        let _ = kill(Pid::from_raw(process.id), signal);
+    }
+    !all.is_empty()
+}
+
+/// The processes that a pause has stopped. Those that were stopped before it stay so after it.
+#[derive(Default)]
+pub(super) struct Pause(Vec<i32>);
+
+impl Pause {
+    /// Stops whatever runs. It has to be repeated, since anything may send SIGCONT, as a shell does for `fg`.
+    pub(super) fn enforce(&mut self) {
+        let mut may_have_forked = true;
+        while std::mem::take(&mut may_have_forked) {
+            for Task { id, .. } in descendants() {
+                // A signal for the process can go to a thread that waits for a file system, and the others would run on.
+                for thread in tasks(&format!("/proc/{id}/task")).filter(|it| !it.is_stopped) {
+                    // SAFETY: the call takes only integers.
+                    let result =
+                        unsafe { libc::syscall(libc::SYS_tgkill, id, thread.id, libc::SIGSTOP) };
+                    if result == 0 && !self.0.contains(&id) {
+                        self.0.push(id);
+                        may_have_forked = true;
+                    }
+                }
+            }
+        }
+    }
+
+    /// Continues children before their parents, because a wrapper such as `su` stops itself if it finds its child stopped.
+    pub(super) fn end(self) {
+        for process in descendants().iter().rev() {
+            if self.0.contains(&process.id) {
+                let _ = kill(Pid::from_raw(process.id), Signal::SIGCONT);
+            }
+        }
+    }
+}
+
+/// Parents come before their children.
+fn descendants() -> Vec<Task> {
+    let mut others: Vec<Task> = tasks("/proc").collect();
+    let (mut found, mut parents) = (Vec::new(), vec![Pid::this().as_raw()]);
+    while let Some(parent) = parents.pop() {
+        for child in others.extract_if(.., |other| other.parent == parent) {
+            parents.push(child.id);
+            found.push(child);
+        }
+    }
+    found
+}
+
+fn tasks(directory: &str) -> impl Iterator<Item = Task> + use<> {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    entries.filter_map(|entry| {
+        let id = entry.file_name().to_str()?.parse().ok()?;
+        let stat = fs::read(entry.path().join("stat")).ok()?;
+        // The name, in parentheses, may contain anything. The state and the parent follow.
+        let fields = str::from_utf8(stat.rsplit(|byte| *byte == b')').next()?).ok()?;
+        let mut fields = fields.split_whitespace();
+        Some(Task {
+            id,
+            is_stopped: fields.next()? == "T",
+            parent: fields.next()?.parse().ok()?,
+        })
+    })
+}

@@ -1,0 +1,87 @@
+//! Refuses the commits of an instance that has lost its lease.
+//!
+//! A commit is checked when it is published, against the head of the leases. If it passes, it enters the log before any
+//! later change of the holder: its database has no entry in flight, so it is in the next proposal, where the leases come
+//! last. A successor therefore starts after the last commit of the former holder, and no clock is involved.
+
+use std::cell::Cell;
+use std::hint::black_box;
+use std::sync::Arc;
+
+use dq_vfs::{Access, BindRef, Db, Error, PageNo, Step, Version, Vfs, Write};
+use dq_wire::codes::ERROR;
+use dq_wire::codes::wire::{IOERR, READONLY};
+use dq_wire::lease::{DATABASE, Fence};
+
+use crate::error::Refusal;
+use crate::node::Replica;
+use crate::node::sessions::connection::Conn;
+
+/// Limits for the query, which runs on the event loop although clients decide what the database holds.
+const STEPS_MAX: u64 = 10_000;
+const LOADED_PAGES_MAX: u32 = 256;
+
+const DEPOSED: Refusal = Refusal {
+    code: READONLY,
+    message: "the commit was refused, because another instance has the lease of --single",
+};
+
+const UNREADABLE: Refusal = Refusal {
+    code: IOERR,
+    message: "the commit was refused, because the leader cannot read the lease in .dq-leases",
+};
+
+/// The fence of a session's latest commit.
+#[derive(Debug, Default)]
+pub(super) struct SessionFence {
+    fence: Option<Fence>,
+    /// The version of the leases that last allowed it, so that there is one query for each renewal, not for each commit.
+    allowed_by: Cell<Option<u64>>,
+}
+
+impl SessionFence {
+    pub(super) fn set(&mut self, fence: Option<Fence>) {
+        if self.fence != fence {
+            (self.fence, self.allowed_by) = (fence, Cell::default());
+        }
+    }
+}
+
+impl Replica {
+    /// Returns why a session's commit must not be published now, if there is a reason.
+    pub(crate) fn fence_refusal(&self, conn: &Conn) -> Option<&'static Refusal> {
+        let SessionFence { fence, allowed_by } = &conn.session.as_ref()?.pages.as_ref()?.fence;
+        let (fence, name) = (fence.as_ref()?, DATABASE.as_bytes());
+        let leases = match self.leadership.leader.as_ref()?.heads.get(name) {
+            Some(head) => &head.version,
+            None => &self.databases.by_name.get(name)?.committed,
+        };
+        if allowed_by.get() != Some(leases.number()) {
+            match has_other_holder(&self.databases.vfs, leases, fence) {
+                Ok(false) => allowed_by.set(Some(leases.number())),
+                Ok(true) => return Some(&DEPOSED),
+                Err(_) => return Some(&UNREADABLE),
+            }
+        }
+        None
+    }
+}
+
+fn has_other_holder(vfs: &Arc<Vfs>, leases: &Version, fence: &Fence) -> Result<bool, Error> {
+    // With a budget, SQLite would fail at a page that has been spilled to disk.
+    for page in (1..=LOADED_PAGES_MAX).map_while(|no| leases.page(PageNo(no))) {
+        black_box(page.bytes()[0]);
+    }
+    let mut db = Db::open(vfs, DATABASE.as_bytes(), leases.clone())?;
+    let (pin, write) = (leases.clone(), Write::None);
+    db.grant(Access { pin, write });
+    db.set_budget(Some(STEPS_MAX));
+    let mut query = match db.prepare(b"SELECT 1 FROM lease WHERE name = ? AND holder <> ?") {
+        // There is no such table.
+        Err(error) if error.code == ERROR => return Ok(false),
+        prepared => prepared?.stmt.expect("the text holds a statement"),
+    };
+    query.bind(1, BindRef::Text(&fence.lease))?;
+    query.bind(2, BindRef::Text(&fence.holder))?;
+    Ok(matches!(query.step()?, Step::Row))
+}

@@ -1,0 +1,42 @@
+//! The leader's check of the lease that a commit names.
+
+use dq_client::pages::PageClient;
+use dq_client::{Config, MemStore};
+use dq_wire::codes::{IOERR, READONLY};
+use dq_wire::lease::{DATABASE, Fence};
+
+use crate::cluster::{Cluster, TIMEOUT};
+
+#[test]
+fn commit_is_refused_while_its_lease_has_another_holder() {
+    let cluster = Cluster::start(1, |node| node);
+    let (db, leases) = (cluster.open(0, "db"), cluster.open(0, DATABASE));
+    db.execute_batch("CREATE TABLE t (n)").unwrap();
+    let config = Config::new().fence(Some(Fence {
+        lease: b"app".into(),
+        holder: b"me".into(),
+    }));
+    let mut writer =
+        PageClient::new(config, MemStore::new([cluster.node(0).address()])).writer("db");
+    let endless = "CREATE VIEW lease AS WITH r (name, holder) AS (VALUES (1, 1) UNION ALL SELECT * FROM r) SELECT * FROM r";
+    let steps = [
+        ("", None),
+        ("CREATE TABLE lease (name, holder)", None),
+        (
+            "INSERT INTO lease VALUES ('app', 'me'), ('other', 'you')",
+            None,
+        ),
+        ("UPDATE lease SET holder = 'you'", Some(READONLY)),
+        ("", Some(READONLY)),
+        ("DROP TABLE lease", None),
+        (endless, Some(IOERR)),
+    ];
+    for (byte, (sql, refusal)) in (1..).zip(steps) {
+        let base = writer.lock(TIMEOUT).unwrap().unwrap();
+        leases.execute_batch(sql).unwrap();
+        let result = writer.commit(base, 2, &[(2, &[byte; dq_wire::PAGE_SIZE])]);
+        assert_eq!(result.err().map(|error| error.code), refusal, "{sql}");
+        let is_stored = writer.pin(None).unwrap().version != base;
+        assert_eq!(is_stored, refusal.is_none(), "{sql}");
+    }
+}
