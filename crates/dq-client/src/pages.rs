@@ -11,6 +11,7 @@ mod health;
 mod keepalive;
 mod local;
 mod locking;
+mod owner;
 mod resume;
 
 use std::fmt;
@@ -27,6 +28,7 @@ pub use self::client::PageClient;
 use self::keepalive::Holder;
 pub use self::local::{Reads, Watermark};
 use self::locking::PendingLock;
+pub use self::owner::LockOwner;
 use self::resume::{Grant, Resumed, Snapshot};
 use crate::conn::Conn;
 use crate::error::{Error, ErrorKind};
@@ -120,6 +122,7 @@ pub struct PageSession {
     pending: Option<PendingLock>,
     /// Set while the session holds the lock or a place in its queue.
     holder: Option<Arc<Holder>>,
+    owner: Option<Arc<LockOwner>>,
     /// Whether the connection has a pin, and whether it ever had one.
     has_pin: bool,
     has_pinned_before: bool,
@@ -140,6 +143,7 @@ impl PageSession {
             nearer_node: None,
             pending: None,
             holder: None,
+            owner: None,
             has_pin: false,
             has_pinned_before: false,
             snapshot: None,
@@ -150,6 +154,11 @@ impl PageSession {
     /// Sets the read mode of the following transactions.
     pub fn set_reads(&mut self, reads: Reads) {
         self.reads = reads;
+    }
+
+    /// Sets for whom the following locks are taken.
+    pub fn set_owner(&mut self, owner: Arc<LockOwner>) {
+        self.owner = Some(owner);
     }
 
     /// Returns whether the session has local reads.
@@ -467,7 +476,11 @@ impl PageSession {
 
     fn start_keepalives(&mut self) -> crate::Result<()> {
         if let (Some(conn), None) = (&self.conn, &self.holder) {
-            self.holder = Some(self.client.keepalives.add(conn.interrupt())?);
+            self.holder = Some(
+                self.client
+                    .keepalives
+                    .add(conn.interrupt(), self.owner.clone())?,
+            );
         }
         Ok(())
     }

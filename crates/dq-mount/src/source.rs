@@ -28,6 +28,7 @@ const POLL_FOR: Duration = Duration::from_millis(2);
 pub(crate) struct MountSource {
     cluster: Arc<Cluster>,
     database: Arc<Database>,
+    pub(crate) caller: Arc<dq_client::pages::LockOwner>,
     slot: Arc<Mutex<Slot>>,
     pin_error: Option<Error>,
     lock_error: Option<Error>,
@@ -57,6 +58,7 @@ impl MountSource {
         MountSource {
             cluster,
             database,
+            caller: Arc::default(),
             slot: Arc::default(),
             pin_error: None,
             lock_error: None,
@@ -69,9 +71,11 @@ impl MountSource {
     }
 
     fn with_session<T>(&self, act: impl FnOnce(&mut Session) -> T) -> T {
-        act(lock(&self.slot)
-            .session
-            .get_or_insert_with(|| self.cluster.take_session(&self.database.name)))
+        act(lock(&self.slot).session.get_or_insert_with(|| {
+            self.cluster
+                .take_session(&self.database.name)
+                .with_owner(self.caller.clone())
+        }))
     }
 
     /// Pins the latest version, without putting off a failure.

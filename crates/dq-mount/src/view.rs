@@ -21,6 +21,8 @@ pub(crate) struct View {
     pub(crate) identity: INodeNo,
     cluster: Arc<Cluster>,
     database: Arc<Database>,
+    /// The thread that made the latest lock call.
+    caller: Arc<dq_client::pages::LockOwner>,
     connection: Mutex<Connection>,
     /// Locked separately, since the kernel may need a page of it to complete a call of the connection.
     memory: Mutex<SharedMemory>,
@@ -47,10 +49,9 @@ impl View {
         cluster: Arc<Cluster>,
         database: Arc<Database>,
     ) -> View {
-        let mut connection = Connection::new(Box::new(MountSource::new(
-            cluster.clone(),
-            database.clone(),
-        )));
+        let source = MountSource::new(cluster.clone(), database.clone());
+        let caller = source.caller.clone();
+        let mut connection = Connection::new(Box::new(source));
         let mut memory = SharedMemory::default();
         if let Some(header) = connection.header() {
             memory.set_header(header);
@@ -60,6 +61,7 @@ impl View {
             identity,
             cluster,
             database,
+            caller,
             connection: Mutex::new(connection),
             memory: Mutex::new(memory),
             owner: Mutex::default(),
@@ -125,6 +127,7 @@ impl View {
                 "a connection cannot be used after fork(): open it in the child, or use --preload";
             return Err(self.cluster.refuse(&self.database.name, reason));
         }
+        self.caller.set(caller);
         self.call(|connection| {
             let locked = connection.lock(part, request.start, request.lock);
             self.show_header(connection, kernel)

@@ -3,7 +3,7 @@
 use crate::cache::{Cache, View};
 use crate::read_ahead::ReadAhead;
 use crate::{Error, NOT_COMMITTED, PAGE_SIZE, Pinned, Reads, Source, VersionId};
-use dq_client::pages::{PageClient, PageError, PageSession, Update};
+use dq_client::pages::{LockOwner, PageClient, PageError, PageSession, Update};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -45,6 +45,12 @@ impl Session {
     /// The name of the database.
     pub fn database(&self) -> &str {
         self.latest.database()
+    }
+
+    /// Sets for whom the write lock is taken, if that is another process.
+    pub fn with_owner(mut self, owner: Arc<LockOwner>) -> Session {
+        self.writer.set_owner(owner);
+        self
     }
 
     fn adopt(&mut self, Update { version, changes }: Update, is_writer: bool) -> Pinned {

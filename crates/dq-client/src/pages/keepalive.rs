@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use dq_wire::pages::SILENCE_MS;
 
+use super::LockOwner;
 use crate::conn::Interrupt;
 use crate::error::Error;
 use crate::lock;
@@ -17,6 +18,7 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(SILENCE_MS / 6);
 /// A session that holds a lock, or a place in its queue.
 pub(super) struct Holder {
     connection: Arc<Interrupt>,
+    owner: Option<Arc<LockOwner>>,
 }
 
 /// The sessions that need keepalives. `None` while there is no thread to send them.
@@ -25,14 +27,18 @@ pub(super) struct Keepalives(Mutex<Option<Vec<Weak<Holder>>>>);
 
 impl Keepalives {
     /// Sends keepalives on a connection until the result is dropped.
-    pub(super) fn add(self: &Arc<Self>, connection: Arc<Interrupt>) -> crate::Result<Arc<Holder>> {
+    pub(super) fn add(
+        self: &Arc<Self>,
+        connection: Arc<Interrupt>,
+        owner: Option<Arc<LockOwner>>,
+    ) -> crate::Result<Arc<Holder>> {
         let mut holders = lock(&self.0);
         if holders.is_none() {
             let this = self.clone();
             let spawned = crate::signals::spawn("dq-client-keepalive", move || this.run());
             spawned.map_err(|error| Error::io("cannot start a thread", error))?;
         }
-        let holder = Arc::new(Holder { connection });
+        let holder = Arc::new(Holder { connection, owner });
         holders
             .get_or_insert_default()
             .push(Arc::downgrade(&holder));
@@ -52,7 +58,9 @@ impl Keepalives {
             let live: Vec<_> = all.iter().filter_map(Weak::upgrade).collect();
             drop(holders);
             for holder in live {
-                holder.connection.keep_alive();
+                if !holder.owner.as_deref().is_some_and(LockOwner::is_stopped) {
+                    holder.connection.keep_alive();
+                }
             }
         }
     }

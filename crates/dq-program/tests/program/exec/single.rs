@@ -85,6 +85,26 @@ fn commit_in_flight_changes_nothing_once_a_successor_has_started() {
 }
 
 #[test]
+fn stopped_program_loses_the_write_lock() {
+    in_both_modes(|mode| {
+        let server = testutil::single(&[]);
+        let db = testutil::pool([&server], "a");
+        db.run("CREATE TABLE t (n)");
+        let machine = Machine::new(mode, [&server]);
+        let mut running = instance(&machine, "1h");
+        let program = running.expect_pid("program ");
+        running.send("BEGIN; INSERT INTO t VALUES (1); SELECT 'locked';");
+        running.expect("locked");
+        kill(program, Signal::SIGSTOP).expect("stopped");
+        testutil::retry(TIMEOUT, || db.execute("INSERT INTO t VALUES (2)", ()));
+        kill(program, Signal::SIGCONT).expect("continued");
+        running.send("COMMIT;");
+        running.expect("near line 2");
+        assert_eq!(db.number("SELECT sum(n) FROM t"), 2);
+    });
+}
+
+#[test]
 fn program_that_wakes_before_its_guard_cannot_commit() {
     needs!("sqlite3");
     sqlite_extension();
