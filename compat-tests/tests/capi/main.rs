@@ -7,13 +7,14 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 
-use dq_blackbox::servers::Kind;
+use dq_blackbox::servers::{Kind, Options};
 
 mod demo;
 mod extensions;
 mod interface;
 mod memory;
 mod package;
+mod recovery;
 mod scenario;
 mod stock;
 
@@ -34,6 +35,14 @@ fn library() -> &'static Path {
 fn library_on_system_sqlite() -> &'static Path {
     static BUILT: OnceLock<PathBuf> = OnceLock::new();
     BUILT.get_or_init(|| build("build-capi", &["--system-sqlite"], "capi-system"))
+}
+
+/// Returns the settings with which a server of [`Kind::C`] loads one of these libraries instead of C dqlite.
+fn on_library(dir: &Path) -> Options {
+    Options {
+        environment: vec![("DQLITE_LIB".into(), dir.join("lib/libdqlite.so.0").into())],
+        ..Options::default()
+    }
 }
 
 /// Runs a build script and returns its output directory.

@@ -15,12 +15,13 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use dq_raft::disk::Disk;
+use dq_raft::log::identity;
 use dq_raft::{DataDir, OpenError, RecoverError, RecoverOptions};
 use dq_server::{
     BindAddr, BoundSocket, Dial, Node, NodeBuilder, PlainDialer, RoleTargets, StartError, UnixPeers,
 };
 use dq_vfs::Extension;
-use dq_wire::Configuration;
+use dq_wire::{Configuration, Role};
 use dq_wire::disk::metadata::Metadata;
 
 use crate::address;
@@ -414,12 +415,18 @@ impl NodeObject {
             OpenError::Locked => error(why.to_string()),
             why => error(format!("raft_recover(): io: {why}")),
         })?;
-        dir.force_configuration(configuration, &self.recover_options())
-            .map(drop)
-            .map_err(|why| match why {
-                RecoverError::NeverStarted => error("raft_recover(): nothing to recover"),
-                why => error(format!("raft_recover(): io: {why}")),
-            })
+        let is_non_voter = || {
+            let id = identity::read(dir.disk()).ok().flatten();
+            let member = id.and_then(|id| configuration.server(id));
+            member.is_some_and(|member| member.role != Role::Voter)
+        };
+        match dir.force_configuration(configuration, &self.recover_options()) {
+            Ok(_) => Ok(()),
+            // A member that has always been a spare has no log. It gets the configuration when it is sent one.
+            Err(RecoverError::NeverStarted) if is_non_voter() => Ok(()),
+            Err(RecoverError::NeverStarted) => Err(error("raft_recover(): nothing to recover")),
+            Err(why) => Err(error(format!("raft_recover(): io: {why}"))),
+        }
     }
 
     /// Returns the index and term of the last entry in the directory.

@@ -33,6 +33,9 @@ pub struct Boot<'a> {
     pub read_mode: ReadMode,
     /// The term in which to bootstrap a new cluster if the directory is empty, or `None` not to bootstrap one.
     pub bootstrap: Option<u64>,
+    /// Whether an address other than the listed one means that the directory was moved or copied. It does not in the C
+    /// library, where the application may translate addresses.
+    pub detects_moves: bool,
     /// Options for log recovery.
     pub recover: RecoverOptions,
 }
@@ -89,7 +92,9 @@ impl Boot<'_> {
             dir.bootstrap_in_term(id, self.address, term, &self.recover)?;
             (recovered, writer) = dir.recover(&self.recover)?;
         }
-        identity::note_move(&mut recovered, id, self.address);
+        if self.detects_moves {
+            identity::note_move(&mut recovered, id, self.address);
+        }
         let members = identity::configuration(&recovered).unwrap_or_default();
         if recorded != Some(id)
             && let Err(error) = identity::write(disk, id)

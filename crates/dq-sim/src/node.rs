@@ -215,6 +215,7 @@ impl Process {
             address: &local_node.address,
             read_mode: command.options.mode,
             bootstrap: command.bootstraps_at_once.then_some(1),
+            detects_moves: command.fresh.is_some(),
             recover: RecoverOptions {
                 auto_recovery: plan.c_library,
                 ..recover_options(plan.segment_size)

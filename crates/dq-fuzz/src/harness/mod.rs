@@ -111,6 +111,7 @@ impl Harness {
                 ReadMode::Quorum
             },
             bootstrap: setup.bootstrap.then_some(1),
+            detects_moves: true,
             recover: recover_options(1 << 18),
         };
         let mut loaded = boot.load(&dir).map_err(|error| error.to_string())?;

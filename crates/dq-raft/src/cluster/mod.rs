@@ -140,6 +140,11 @@ impl Cluster {
         self.nodes.push(Node::new(id, durable, clock));
     }
 
+    /// Returns the durable state of a stopped node, for a test that acts as the operator.
+    pub fn directory(&mut self, id: u64) -> &mut Recovered {
+        &mut self.node_mut(id).disk.durable
+    }
+
     /// Starts a node, if it is down.
     pub fn start(&mut self, id: u64) {
         if self.is_up(id) {

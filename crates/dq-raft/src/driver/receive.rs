@@ -330,16 +330,11 @@ impl Driver {
             self.effects.push(Effect::Discard(meta));
             return;
         }
-        // Committed entries are in every later log, and terms never decrease along a log. A snapshot that violates this
-        // comes from a different history.
-        let committed = self.commit_index();
-        let is_foreign = if meta.index > committed {
-            meta.term < self.term_at(committed).unwrap_or(0)
-        } else {
-            self.term_at(meta.index)
-                .is_some_and(|term| term != meta.term)
+        let last = EntryId {
+            index: meta.index,
+            term: meta.term,
         };
-        if is_foreign {
+        if self.contradicts_committed(last) {
             self.effects.push(Effect::Discard(meta));
             return;
         }

@@ -16,6 +16,7 @@ use nix::unistd::{AccessFlags, access};
 use crate::disk::{Disk, DiskError, remove_if_present};
 use crate::fs::{FsDisk, View};
 use crate::log::execute::{encode_segment, put_file};
+use crate::log::format::FORCED_TERM;
 use crate::log::generation;
 use crate::log::identity::IDENTITY_FILE;
 use crate::log::lost;
@@ -223,9 +224,11 @@ impl<D: Disk> DataDir<D> {
         recover_after(self.disk.clone(), options, inspect)
     }
 
-    /// Forces a configuration by appending it to the log as if it had been replicated, in the current term and in its
-    /// own closed segment. This is for clusters that have lost quorum: stop all nodes, run this on one, and copy its
-    /// directory to the others.
+    /// Forces a configuration by appending it to the log as if it had been replicated, in its own closed segment.
+    /// This is for clusters that have lost quorum: stop all nodes, run this on one, and copy its directory to the others.
+    ///
+    /// The entry has term 1, as in C dqlite, because some applications run this on every member instead. In the current
+    /// term, it would pass for the write that a longer log has at the same index.
     ///
     /// Returns the index and term of the new entry.
     ///
@@ -236,25 +239,38 @@ impl<D: Disk> DataDir<D> {
         configuration: &Configuration,
         options: &RecoverOptions,
     ) -> Result<(u64, u64), RecoverError> {
-        self.force_configuration_in_term(configuration, 0, options)
+        self.append_forced(configuration, |_| FORCED_TERM, options)
     }
 
-    /// Like [`DataDir::force_configuration`], but first advances to `term` if the directory is in an earlier one.
-    pub(super) fn force_configuration_in_term(
+    /// Like [`DataDir::force_configuration`], but in `term` or the directory's current term, whichever is later.
+    ///
+    /// # Errors
+    /// See [`RecoverError`].
+    pub fn force_configuration_in_term(
         &self,
         configuration: &Configuration,
         term: u64,
+        options: &RecoverOptions,
+    ) -> Result<(u64, u64), RecoverError> {
+        self.append_forced(configuration, |current| term.max(current), options)
+    }
+
+    /// Appends a configuration in the term that `choose_term` derives from the current one.
+    fn append_forced(
+        &self,
+        configuration: &Configuration,
+        choose_term: impl FnOnce(u64) -> u64,
         options: &RecoverOptions,
     ) -> Result<(u64, u64), RecoverError> {
         let (recovered, mut writer) = self.recover(options)?;
         if recovered.term == 0 {
             return Err(RecoverError::NeverStarted);
         }
+        let term = choose_term(recovered.term);
         if term > recovered.term {
             let ops = vec![DiskOp::HardState { term, vote: 0 }];
             writer.write(&[Persist { id: 1, ops }])?;
         }
-        let term = term.max(recovered.term);
         let index = writer.last_index() + 1;
         writer.close()?;
         // The directory will be copied to the other members, so it must not name an owner.
@@ -303,7 +319,8 @@ pub fn check_members(configuration: &Configuration) -> Result<(), &'static str> 
 /// Returns the index and term of the last entry in a directory, falling back to the snapshot's and then to zeros. It
 /// changes nothing and takes no lock, so on a running node's directory it may fail or return a stale result.
 ///
-/// The result serves to compare directories, so a recovery's entry counts with the term of the one before it.
+/// The result serves to compare directories, so an entry that starts a [generation] counts with the term of the one
+/// before it.
 ///
 /// # Errors
 /// See [`RecoverError`].

@@ -29,6 +29,9 @@ pub(crate) const INDEX_END: u64 = 1 << 63;
 /// The same limit for terms. It is higher because a single message can push C dqlite nodes, and therefore a mixed
 /// cluster, to almost any term.
 pub(crate) const TERM_END: u64 = 15 << 60;
+
+/// The term of a configuration that was forced through the C API, whatever the terms before it.
+pub(crate) const FORCED_TERM: u64 = 1;
 /// The two files that hold the term and vote. Odd versions go in the first, even versions in the second.
 pub(crate) const METADATA_NAMES: [&str; 2] = ["metadata1", "metadata2"];
 

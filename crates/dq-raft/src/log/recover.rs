@@ -27,6 +27,8 @@
 //!   `torn`.
 //! - *Closed segments that end before the snapshot, and an open segment with entries*: C dqlite can reach this state,
 //!   and then assigns the wrong indexes. The files do not say which indexes are right, so it is rejected.
+//! - *No metadata files, and a log that ends in a forced configuration*: go-dqlite's recovery procedure copies the log
+//!   from another member and deletes them. The node continues in the log's highest term, without a vote.
 //!
 //! Repairs are [`FileOp`]s, ordered so that a crash during recovery leaves a directory that can be recovered again.
 
@@ -135,7 +137,11 @@ fn repair<D: Disk>(
     for note in &analysis.notes {
         ::log::warn!("{note}");
     }
-    let writer = LogWriter::new(disk, options.writer.clone(), analysis.files);
+    let is_term_inferred = analysis.files.metadata.is_none() && analysis.recovered.term > 0;
+    let mut writer = LogWriter::new(disk, options.writer.clone(), analysis.files);
+    if is_term_inferred {
+        writer.write_metadata(analysis.recovered.term, 0)?;
+    }
     Ok((analysis.recovered, writer))
 }
 
@@ -251,10 +257,6 @@ impl Analysis {
             return Ok(());
         };
         let meta = read_snapshot_meta(disk, *newest)?;
-        if meta.term > self.recovered.term {
-            let file = FileName::Snapshot(*newest).to_string();
-            return Err(older_metadata(&file, meta.term, self));
-        }
         let files = format::snapshot_files(*newest);
         self.read
             .extend([files.meta.to_string(), files.data.to_string()]);
@@ -287,18 +289,7 @@ impl Analysis {
         self.files.next_index = last.map_or(snapshot.0, |segment| segment.last) + 1;
         self.recovered.entries = log.entries;
 
-        let newest_term = self.recovered.entries.iter().map(|e| e.term).max();
-        if newest_term > Some(self.recovered.term) {
-            // An interrupted bootstrap. It writes the segment first, because metadata without a log would look like a
-            // joining node and wait forever.
-            if self.recovered.term == 0 && self.is_bootstrap_only() {
-                self.drop_log(0);
-                return Ok(());
-            }
-            let name = last.map(Segment::file_name);
-            let term = newest_term.unwrap_or_default();
-            return Err(older_metadata(&name.unwrap_or_default(), term, self));
-        }
+        self.check_term(listing)?;
         if snapshot.0 == 0 {
             return self.check_beginning(listing);
         }
@@ -314,6 +305,34 @@ impl Analysis {
                 snapshot.0
             ));
             self.drop_log(snapshot.0);
+        }
+        Ok(())
+    }
+
+    /// Checks that the stored term is not behind the log or the snapshot, which would mean that a vote may be lost.
+    fn check_term(&mut self, listing: &Listing) -> Result<(), RecoverError> {
+        let in_log = self.recovered.entries.iter().map(|entry| entry.term).max();
+        let in_log = in_log.zip(self.files.segments.last().map(|last| last.file_name()));
+        let snapshot = self.files.snapshots.last();
+        let in_snapshot = snapshot.map(|name| (name.term, FileName::Snapshot(*name).to_string()));
+        let (term, file) = in_log.max(in_snapshot).unwrap_or_default();
+        if term <= self.recovered.term {
+            return Ok(());
+        }
+        let is_forced = |last: &LogEntry| last.kind == EntryKind::Change && last.term == format::FORCED_TERM;
+        if self.recovered.term == 0 && self.is_bootstrap_only() {
+            // An interrupted bootstrap. It writes the segment first, because metadata without a log would look like a
+            // joining node and wait forever.
+            self.drop_log(0);
+        } else if listing.metadata_sizes == [None; 2] && self.recovered.entries.last().is_some_and(is_forced) {
+            self.recovered.term = term;
+            // The marker was about the log that this one has replaced.
+            if self.recovered.lost_log.take().is_some() {
+                let file = lost::LOST_LOG_FILE.into();
+                self.repairs.push(FileOp::Remove { file });
+            }
+        } else {
+            return Err(older_metadata(&file, term, self));
         }
         Ok(())
     }

@@ -292,7 +292,7 @@ impl<D: Disk> LogWriter<D> {
         self.sync()
     }
 
-    fn write_metadata(&mut self, term: u64, vote: u64) -> Result<(), DiskError> {
+    pub(super) fn write_metadata(&mut self, term: u64, vote: u64) -> Result<(), DiskError> {
         let old = self.files.metadata;
         if old.is_some_and(|old| (old.term, old.voted_for) == (term, vote)) {
             return Ok(());

@@ -2,6 +2,7 @@
 //! integration tests, which link the optimized library; unit tests are compiled without optimization.
 
 mod faults;
+mod forced;
 mod grow;
 mod hostile;
 mod limits;

@@ -189,6 +189,7 @@ impl NodeBuilder {
             address: &address,
             read_mode: self.read_mode,
             bootstrap: bootstraps.then(|| fresh.map_or(1, ClusterId::first_term)),
+            detects_moves: self.identity,
             recover: load::options(self.auto_recovery),
         };
         let mut loaded = boot.load(&dir)?;

@@ -95,6 +95,16 @@ fn snapshot_older_than_committed_term_is_discarded() {
 }
 
 #[test]
+fn snapshot_may_end_at_a_forced_configuration() {
+    let mut bench = Bench::of_three(&[1, 1]);
+    bench.receive(2, append(3, (3, 1), 4, &[3]));
+    bench.durable();
+    bench.receive(2, install(3, &snapshot(9, 1, &voters(3))));
+    bench.durable();
+    assert_eq!(bench.driver.commit_index(), 9);
+}
+
+#[test]
 fn timeout_now_needs_the_leader_and_a_full_log() {
     let mut bench = Bench::of_three(&[1, 1]);
     bench.receive(2, timeout_now(1, 3, 1));

@@ -181,3 +181,22 @@ fn metadata_writes_resume_in_older_file() {
     assert_eq!(disk.files()["metadata1"], metadata(3, 11, 0));
     assert_eq!(disk.files()["metadata2"], metadata(2, 10, 3));
 }
+
+#[test]
+fn metadata_may_be_missing_only_after_a_forced_configuration() {
+    let mut files = log(&[1, 5, 7], &[3]);
+    add_snapshot(&mut files, 2, 5);
+    files.remove("metadata1");
+    files.insert("dq-lost-log".into(), b"7 3 7 3\n".to_vec());
+    let change = |term| segment(&[testutil::change(4, term, &testutil::voters(2))]);
+    files.insert(closed(4, 4), change(7));
+    assert_eq!(refusal(&files).0, "metadata1");
+
+    files.insert(closed(4, 4), change(1));
+    let (recovered, disk, _) = start(&files).unwrap();
+    assert_eq!((recovered.term, recovered.lost_log), (7, None));
+    assert_eq!(disk.files()["metadata1"], metadata(1, 7, 0));
+
+    files.insert("metadata1".into(), Vec::new());
+    assert_eq!(refusal(&files).0, "metadata1");
+}
