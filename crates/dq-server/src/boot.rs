@@ -10,7 +10,7 @@ use dq_raft::log::identity::{self, ClusterId};
 use dq_raft::log::succession::{self, ENDED_FILE};
 use dq_raft::{
     DataDir, Driver, LogWriter, Options, ReadMode, ReadOptions, RecoverOptions, Recovered,
-    SnapshotMeta,
+    SnapshotMeta, SnapshotError, RecoverError,
 };
 use dq_vfs::Vfs;
 use dq_wire::Configuration;
@@ -86,7 +86,15 @@ impl Boot<'_> {
             ..self.recover.clone()
         };
         let check_owner = |found: &Recovered| self.check_owner(disk, recorded, found);
-        let (mut recovered, mut writer, databases) = dir.recover_after(&options, check_owner)?;
+        let (mut recovered, mut writer, databases) = match dir.recover_after(&options, check_owner) {
+            Err(StartError::Snapshot(damage @ SnapshotError::Corrupt { .. })) => {
+                match dir.recover_after(&options.without_newest_snapshot(&damage), check_owner) {
+                    Err(StartError::Recover(RecoverError::Corrupt { .. })) => Err(StartError::Snapshot(damage)),
+                    opened => opened,
+                }
+            }
+            opened => opened,
+        }?;
         if let Some(term) = self.bootstrap.filter(|_| recovered.term == 0) {
             drop(writer);
             dir.bootstrap_in_term(id, self.address, term, &self.recover)?;

@@ -23,7 +23,7 @@ pub enum ReadError {
     Directory(OpenError),
     /// The log or its metadata is corrupt.
     Recover(RecoverError),
-    /// The newest snapshot is corrupt.
+    /// The newest snapshot is corrupt, and the other files cannot replace it.
     Snapshot(SnapshotError),
     /// A log entry cannot be applied to the state before it.
     Corrupt(String),
@@ -108,7 +108,18 @@ fn read_at<D: Disk>(disk: &D, last: u64, vfs: &Arc<Vfs>) -> Result<Contents, Rea
         trailing_bytes_max: 0,
         ..RecoverOptions::default()
     };
-    let analysis = analyze(disk, &options).map_err(ReadError::Recover)?;
+    match read_with(disk, last, vfs, &options) {
+        Err(ReadError::Snapshot(damage @ SnapshotError::Corrupt { .. })) => {
+            read_with(disk, last, vfs, &options.without_newest_snapshot(&damage))
+                .inspect(|_| log::warn!("replayed the log instead of a corrupt snapshot: {damage}"))
+                .map_err(|_| ReadError::Snapshot(damage))
+        }
+        contents => contents,
+    }
+}
+
+fn read_with<D: Disk>(disk: &D, last: u64, vfs: &Arc<Vfs>, options: &RecoverOptions) -> Result<Contents, ReadError> {
+    let analysis = analyze(disk, options).map_err(ReadError::Recover)?;
     let missing = analysis.missing_entries();
     let recovered = analysis.recovered;
     let mut databases = match &recovered.snapshot {

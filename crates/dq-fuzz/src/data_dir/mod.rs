@@ -80,10 +80,14 @@ fn check_prediction(files: &Files, auto_recovery: bool, coverage: &mut Coverage)
     assert!(!report.to_string().is_empty());
     assert!(disk.files() == *files, "check modified the directory");
     let dir = DataDir::with_disk(disk.clone()).expect("it is not locked");
-    let recovered = dir.recover(&options).map_err(|error| error.to_string());
-    // Leftover files may be removed before a snapshot turns out to be corrupt.
-    let repaired = auto_recovery || recovered.is_ok();
-    let recovered = recovered.and_then(|(recovered, _)| verify_snapshot(&disk, recovered));
+    let verify = |found: &Recovered| verify_snapshot(&disk, found);
+    let opened = match dir.recover_after(&options, verify) {
+        Err(damage) if !damage.is::<dq_raft::RecoverError>() => {
+            dir.recover_after(&options.without_newest_snapshot(&damage), verify)
+        }
+        opened => opened,
+    };
+    let recovered = opened.map(|(recovered, ..)| recovered).map_err(|error| error.to_string());
     match (report.start, recovered) {
         (
             StartReport::Starts {
@@ -117,7 +121,7 @@ fn check_prediction(files: &Files, auto_recovery: bool, coverage: &mut Coverage)
             let mut now = disk.files();
             now.retain(|name, _| files.contains_key(name));
             assert!(
-                repaired || now == *files,
+                auto_recovery || now == *files,
                 "recovery modified the directory and then failed: {error}"
             );
         }
@@ -127,14 +131,12 @@ fn check_prediction(files: &Files, auto_recovery: bool, coverage: &mut Coverage)
     }
 }
 
-/// Returns the recovered state, if its snapshot can be read to the end.
-fn verify_snapshot(disk: &SimDisk, recovered: Recovered) -> std::result::Result<Recovered, String> {
+/// Reads the snapshot of a recovered state to the end.
+fn verify_snapshot(disk: &SimDisk, recovered: &Recovered) -> std::result::Result<(), Box<dyn std::error::Error>> {
     if let Some(meta) = &recovered.snapshot {
-        let text = |error: &dyn std::fmt::Display| error.to_string();
-        let mut reader = SnapshotReader::open(disk, meta).map_err(|error| text(&error))?;
-        std::io::copy(&mut reader, &mut std::io::sink()).map_err(|error| text(&error))?;
+        std::io::copy(&mut SnapshotReader::open(disk, meta)?, &mut std::io::sink())?;
     }
-    Ok(recovered)
+    Ok(())
 }
 
 /// If the node starts, checks that it serves a client and restarts in the same state.

@@ -189,12 +189,13 @@ fn corrupt_snapshots_are_reported_unmodified() {
     for (what, harm, says) in harms {
         let mut harmed = content.clone();
         harm(&mut harmed);
+        lose(older.clone())(&mut harmed);
         restore(&dir, &harmed);
         println!("{what}");
         let refusal = directory::is_refused(&mut server, &says);
         assert_contains!(refusal, "needs a backup", "nothing was changed");
     }
-    // The older snapshot is only kept for followers, so its corruption does not prevent startup.
+    // The older snapshot is only a fallback, so its loss does not prevent startup.
     for lost in [&older[..1], &older[1..2], &older[..]] {
         let mut harmed = content.clone();
         lose(lost.to_vec())(&mut harmed);
@@ -203,5 +204,33 @@ fn corrupt_snapshots_are_reported_unmodified() {
         lead_again(&mut server);
         assert_eq!(count(&server), ROWS);
         server.stop().expect("stops");
+    }
+}
+
+#[test]
+fn corrupt_snapshot_is_replaced_by_the_older_one_and_the_log() {
+    needs!(Kind::Dq);
+    let mut server = single(&["--snapshot-threshold=50"]);
+    fill(&server);
+    server.stop().expect("stops");
+    let dir = server.data_dir();
+    let content = files(&dir);
+    let newest = directory::snapshots(&dir).pop().expect("there is one");
+    for name in [format!("{newest}.meta"), newest] {
+        let mut harmed = content.clone();
+        harmed.get_mut(&name).expect("it is there")[content[&name].len() / 2] ^= 0x10;
+        restore(&dir, &harmed);
+        let (starts, text) = directory::check(&server);
+        assert!(starts, "{text}");
+        let out = tempfile::tempdir().expect("a directory");
+        dq_server(["backup", "--dir"]).args([&dir, &out.path().join("backup")]).succeeds();
+        assert!(files(&dir) == harmed, "reading changes nothing");
+
+        lead_again(&mut server);
+        assert_eq!(count(&server), ROWS);
+        server.stop().expect("stops");
+        assert_contains!(server.log(), "setting a corrupt snapshot aside");
+        let is_kept = |(file, bytes): (String, Vec<u8>)| file.starts_with("corrupt-") && bytes == harmed[&name];
+        assert!(files(&dir).into_iter().any(is_kept));
     }
 }

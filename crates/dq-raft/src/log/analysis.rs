@@ -18,6 +18,9 @@ pub struct RecoverOptions {
     /// dqlite does by default. **This loses entries**, possibly acknowledged ones, so a node with two or more fellow
     /// voters does not vote until a leader has resent them.
     pub auto_recovery: bool,
+    /// What is wrong with the newest snapshot's data, which only the caller reads. The snapshot is then set aside, provided
+    /// that the other files hold everything that it does.
+    pub snapshot_damage: Option<String>,
     /// How many bytes of segments older than the snapshot to load. Earlier ones stay on disk unread.
     pub trailing_bytes_max: u64,
     /// Nanoseconds since the Unix epoch, used to name files that are set aside.
@@ -30,9 +33,21 @@ impl Default for RecoverOptions {
     fn default() -> RecoverOptions {
         RecoverOptions {
             auto_recovery: false,
+            snapshot_damage: None,
             trailing_bytes_max: 64 << 20,
             now_nanos: 0,
             writer: WriterOptions::default(),
+        }
+    }
+}
+
+impl RecoverOptions {
+    /// Returns the options for a second attempt, after the newest snapshot has failed to load. It never drops entries.
+    pub fn without_newest_snapshot(&self, damage: &impl fmt::Display) -> RecoverOptions {
+        RecoverOptions {
+            auto_recovery: false,
+            snapshot_damage: Some(damage.to_string()),
+            ..self.clone()
         }
     }
 }

@@ -168,7 +168,7 @@ pub fn check_for<D: Disk>(
     for name in &listing.snapshots {
         report.snapshots.push(check_snapshot(disk, *name)?);
     }
-    report.refuse_corrupt_snapshot();
+    report.account_for_snapshot_data(disk, options);
     for segment in &listing.closed {
         let name = segment.file_name();
         let size = size_of(&name);
@@ -185,8 +185,10 @@ pub fn check_for<D: Disk>(
 impl Report {
     /// Runs `examine` on each snapshot whose files are intact, so that the caller can validate the content, which is
     /// opaque to the log.
-    pub fn examine_snapshots(
+    pub fn examine_snapshots<D: Disk>(
         &mut self,
+        disk: &D,
+        options: &RecoverOptions,
         mut examine: impl FnMut(SnapshotName) -> Result<(), SnapshotError>,
     ) {
         for snapshot in self.snapshots.iter_mut().filter(|s| s.data.is_ok()) {
@@ -194,20 +196,32 @@ impl Report {
                 snapshot.data = Err(error.to_string());
             }
         }
-        self.refuse_corrupt_snapshot();
+        self.account_for_snapshot_data(disk, options);
     }
 
-    /// Marks the start as refused if the newest snapshot is corrupt, since startup never falls back to an older one.
-    fn refuse_corrupt_snapshot(&mut self) {
-        if let (StartReport::Starts { .. }, Some(newest)) = (&self.start, self.snapshots.last())
-            && let Err(detail) = &newest.data
-        {
-            self.start = StartReport::Refuses {
-                file: FileName::Snapshot(newest.name).to_string(),
-                detail: detail.clone(),
+    /// Corrects the prediction if the snapshot that it relies on has corrupt data.
+    fn account_for_snapshot_data<D: Disk>(&mut self, disk: &D, options: &RecoverOptions) {
+        let Some((name, detail)) = self.snapshot_damage(&self.start) else {
+            return;
+        };
+        let options = options.without_newest_snapshot(&detail);
+        self.start = match start_report(disk, &options, self.node, None) {
+            Ok((start @ StartReport::Starts { .. }, ..)) if self.snapshot_damage(&start).is_none() => start,
+            _ => StartReport::Refuses {
+                file: FileName::Snapshot(name).to_string(),
+                detail,
                 can_recover_automatically: false,
-            };
-        }
+            },
+        };
+    }
+
+    /// Returns the snapshot that a start would load and what is wrong with its data, if anything.
+    fn snapshot_damage(&self, start: &StartReport) -> Option<(SnapshotName, String)> {
+        let StartReport::Starts { snapshot, .. } = start else {
+            return None;
+        };
+        let used = self.snapshots.iter().find(|it| Some(it.name) == *snapshot)?;
+        Some((used.name, used.data.clone().err()?))
     }
 
     /// Returns true if nothing is corrupt and a node would start.

@@ -8,7 +8,8 @@
 //! metadata1, metadata2   The higher version wins. The two must be consecutive writes. Only the first
 //!                        write of each file can be torn, so a torn file is ignored if the other one is
 //!                        missing or has version 1, and is corruption otherwise.
-//! snapshots              The newest one that has both of its files.
+//! snapshots              The newest one that has both of its files. If it is corrupt, the one before it,
+//!                        provided that the log covers the difference.
 //! closed segments        The longest contiguous run that ends with the newest.
 //! open segments          They follow that run (or the snapshot), in counter order.
 //! ```
@@ -36,7 +37,7 @@ use dq_wire::disk::metadata::Metadata;
 use dq_wire::disk::names::{FileName, SnapshotName};
 
 use crate::disk::{Disk, Listed, Operation, store_again};
-use crate::log::analysis::corrupt;
+use crate::log::analysis::{corrupt, set_aside};
 pub use crate::log::analysis::{Analysis, RecoverError, RecoverOptions, Suspect};
 use crate::log::execute::execute;
 use crate::log::format;
@@ -159,7 +160,44 @@ pub(crate) fn analyze_files<D: Disk>(
     files: &[Listed],
     options: &RecoverOptions,
 ) -> Result<Analysis, RecoverError> {
-    let listing = Listing::of(files);
+    let mut listing = Listing::of(files);
+    let Some(&newest) = listing.snapshots.last() else {
+        return analyze_listing(disk, &listing, options);
+    };
+    let names = format::snapshot_files(newest);
+    let damage = match &options.snapshot_damage {
+        Some(detail) => corrupt(&names.data.to_string(), detail.clone()),
+        None => match analyze_listing(disk, &listing, options) {
+            Err(RecoverError::Corrupt { file, detail, .. }) if file == names.meta.to_string() => corrupt(&file, detail),
+            analysis => return analysis,
+        },
+    };
+    // Only closed segments count: the entries of open ones may owe their indexes to this snapshot.
+    if listing.closed.last().is_none_or(|segment| segment.last < newest.index) {
+        return Err(damage);
+    }
+    listing.snapshots.pop();
+    let is_its_last = |entry: &LogEntry| (entry.index, entry.term) == (newest.index, newest.term);
+    let mut analysis = match analyze_listing(disk, &listing, options) {
+        Ok(analysis) if analysis.recovered.entries.iter().any(is_its_last) => analysis,
+        Err(error @ RecoverError::Disk(_)) => return Err(error),
+        _ => return Err(damage),
+    };
+    // The data goes first, because the next start would delete whichever file a crash leaves behind.
+    for file in [names.data, names.meta] {
+        analysis.repairs.extend([set_aside(&file, options.now_nanos), FileOp::SyncDirectory]);
+    }
+    analysis.notes.push(format!(
+        "setting a corrupt snapshot aside and replaying the log instead; nothing is lost, but check the disk: {damage}"
+    ));
+    Ok(analysis)
+}
+
+fn analyze_listing<D: Disk>(
+    disk: &D,
+    listing: &Listing,
+    options: &RecoverOptions,
+) -> Result<Analysis, RecoverError> {
     let mut analysis = Analysis {
         recovered: Recovered::default(),
         repairs: Vec::new(),
@@ -175,12 +213,12 @@ pub(crate) fn analyze_files<D: Disk>(
         analysis.repairs.push(FileOp::Remove { file: file.clone() });
     }
     analysis.recovered.lost_log = lost::read(disk)?;
-    analysis.read_metadata(disk, &listing)?;
+    analysis.read_metadata(disk, listing)?;
     analysis.read_snapshot(disk)?;
     analysis.remove_old_snapshots();
-    let log = Log::read(disk, &listing, &analysis, options)?;
-    analysis.take_log(log, &listing)?;
-    analysis.check_orphans(&listing)?;
+    let log = Log::read(disk, listing, &analysis, options)?;
+    analysis.take_log(log, listing)?;
+    analysis.check_orphans(listing)?;
     analysis.notes.extend(analysis.missing_entries());
     Ok(analysis)
 }

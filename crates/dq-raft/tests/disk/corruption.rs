@@ -468,8 +468,8 @@ fn every_flipped_bit_and_every_truncation_is_classified() {
         match name.as_str() {
             "open-1" => assert!(started > 250 && refused > 8 * 100, "{started} {refused}"),
             "metadata1" => assert!(started > 0 && refused > 0),
-            // Recovery does not read the data of a snapshot; restoring it does.
-            "snapshot-1-2-1" => assert_eq!(refused, 0),
+            // The log has everything that the snapshot does.
+            "snapshot-1-2-1" | "snapshot-1-2-1.meta" => assert_eq!(refused, 0),
             _ => assert_eq!(started, 0, "{name}"),
         }
     }

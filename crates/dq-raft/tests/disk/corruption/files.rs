@@ -69,7 +69,7 @@ fn incomplete_snapshot_is_named_in_error() {
 }
 
 #[test]
-fn newest_snapshot_must_be_intact() {
+fn corrupt_snapshot_is_set_aside_only_if_the_log_covers_it() {
     let mut files = log(&[1; 8], &[4, 8]);
     add_snapshot(&mut files, 4, 1);
     add_snapshot(&mut files, 6, 1);
@@ -78,6 +78,28 @@ fn newest_snapshot_must_be_intact() {
     assert_eq!(start(&files).unwrap().0.snapshot.unwrap().index, 6);
     files.get_mut("snapshot-1-6-1.meta").unwrap()[20] ^= 1;
     assert_eq!(refusal(&files).0, "snapshot-1-6-1.meta");
+
+    add_snapshot(&mut files, 4, 1);
+    files.remove(&closed(1, 4));
+    let (recovered, disk, _) = start(&files).unwrap();
+    assert_eq!(indexes(&recovered), span(5, 8));
+    assert_eq!(recovered.snapshot.unwrap().index, 4);
+    for name in ["snapshot-1-6-1", "snapshot-1-6-1.meta"] {
+        assert_eq!(disk.files()[&format!("corrupt-77-{name}")], files[name]);
+    }
+
+    files.remove(&closed(5, 8));
+    // A gap, a short log, another history, and entries that would be taken for 5 and 6.
+    for (name, content) in [
+        (closed(6, 8), segments_of(&[1; 8], 6, 8)),
+        (closed(5, 5), segments_of(&[1; 8], 5, 5)),
+        (closed(5, 8), segments_of(&[2; 8], 5, 8)),
+        ("open-1".into(), padded(segments_of(&[1; 8], 7, 8))),
+    ] {
+        let mut files = files.clone();
+        files.insert(name, content);
+        assert_eq!(refusal(&files).0, "snapshot-1-6-1.meta");
+    }
 }
 
 #[test]
