@@ -13,6 +13,7 @@ mod demo;
 mod extensions;
 mod interface;
 mod memory;
+mod monitoring;
 mod package;
 mod recovery;
 mod scenario;

@@ -346,7 +346,8 @@ DQLITE_API int dqx_node_set_extension_init(dqlite_node *n,
  * Sends the library's log messages at or above a level to a callback, or removes the callback if it
  * is NULL. The levels are 1 (debug), 2 (info), 3 (warning) and 4 (error). The callback may be
  * called concurrently from any thread, and must not call this library. When this returns, no call
- * to the previous callback is in flight. Returns DQLITE_MISUSE for an invalid level.
+ * to the previous callback is in flight. Returns DQLITE_MISUSE for an invalid level. Without a
+ * callback, warnings and errors go to standard error. The error that stops a node always does.
  */
 DQLITE_API int dqx_set_log_func(
     void (*f)(void *arg, int level, const char *target, const char *message), void *arg, int level);

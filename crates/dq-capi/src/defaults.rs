@@ -4,6 +4,7 @@
 //! contacting its peers, as in C dqlite, but only while it holds a lease, so that it never returns stale data.
 //! Environment variables override both.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use dq_server::ReadMode;
@@ -17,6 +18,9 @@ const IDLE_TRANSACTION_TIMEOUT: &str = "DQ_IDLE_TRANSACTION_TIMEOUT_MS";
 
 /// The read mode: `lease`, `quorum` or `leader`.
 const READS: &str = "DQ_READS";
+
+/// The IP address and port at which to serve metrics.
+const METRICS_ADDRESS: &str = "DQ_METRICS_ADDRESS";
 
 /// The default busy timeout. The environment or the application can override it.
 const BUSY_TIMEOUT_MS: u64 = 5000;
@@ -52,6 +56,10 @@ pub(crate) fn idle_transaction_timeout() -> Duration {
 
 pub(crate) fn read_mode() -> ReadMode {
     value(READS, read_mode_of, ReadMode::Lease)
+}
+
+pub(crate) fn metrics_address() -> Option<SocketAddr> {
+    value(METRICS_ADDRESS, |text| text.parse().ok().map(Some), None)
 }
 
 fn read_mode_of(text: &str) -> Option<ReadMode> {

@@ -11,6 +11,7 @@
 //!            ├── dial       the application's connect function
 //!            ├── address    parsing of bind addresses
 //!            ├── linger     keeps a stopped node's address open for go-dqlite
+//!            ├── metrics    the Prometheus endpoint
 //!            └── handover   ── client ──▶ the cluster, over the wire
 //!          extensions   functions that C dqlite does not have
 //!          server   dqlite_server: a node that persists its identity and the member list
@@ -51,6 +52,7 @@ mod handover;
 mod linger;
 mod lock;
 mod members;
+mod metrics;
 mod node;
 mod node_id;
 mod owner;

@@ -28,6 +28,7 @@ use crate::address;
 use crate::code::{Result, error, misuse};
 use crate::dial::{Dialer, SharedDialer};
 use crate::handover::Handover;
+use crate::metrics::Endpoint;
 use crate::{defaults, linger, trace};
 
 /// Maximum network latency: one hour.
@@ -45,6 +46,7 @@ pub(crate) struct NodeObject {
     address: String,
     dir: PathBuf,
     state: State,
+    metrics: Option<Endpoint>,
     bind: Option<Bound>,
     dialer: Option<Arc<Dialer>>,
     latency_ms: Option<u64>,
@@ -84,11 +86,13 @@ struct Bound {
 impl NodeObject {
     /// Creates a node without starting it. [`NodeObject::probe`] checks the directory.
     pub(crate) fn new(id: u64, address: String, dir: PathBuf) -> NodeObject {
+        trace::begin();
         NodeObject {
             id,
             address,
             dir,
             state: State::New,
+            metrics: None,
             bind: None,
             dialer: None,
             latency_ms: None,
@@ -312,6 +316,12 @@ impl NodeObject {
                 .map_err(|why| error(format!("cannot bind {}: {why}", bound.addr)))?,
         };
         let node = self.builder().start_on(socket).map_err(start_failure)?;
+        if let Some(address) = defaults::metrics_address() {
+            match Endpoint::start(address, node.meter().clone()) {
+                Ok(endpoint) => self.metrics = Some(endpoint),
+                Err(why) => log::warn!("node {}: cannot serve metrics on {address}: {why}", self.id),
+            }
+        }
         self.state = State::Running(Box::new(node));
         Ok(())
     }
@@ -379,6 +389,7 @@ impl NodeObject {
         let State::Running(node) = std::mem::replace(&mut self.state, State::Stopped) else {
             return Ok(());
         };
+        self.metrics = None;
         if let Some(dialer) = &self.dialer {
             dialer.close();
         }

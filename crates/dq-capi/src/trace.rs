@@ -1,15 +1,20 @@
-//! Logging to stderr, if the environment enables it, and to the application's callback.
+//! Logging to stderr and to the application's callback.
 //!
 //! `LIBDQLITE_TRACE` selects the level: 1 for everything, 2 for info, 3 for warnings, 4 or 5 for errors, and 0 for
 //! nothing. `LIBRAFT_TRACE` does the same for Raft's messages. Lines are formatted as in C dqlite.
+//!
+//! Without them, warnings and errors are printed unless there is a callback. The error that stops a node is always
+//! printed, because the application runs on and has no other way to notice.
 
 use std::ffi::{CString, c_char, c_int, c_void};
-use std::io::Write;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::io::{ErrorKind, Write};
 use std::sync::{OnceLock, PoisonError, RwLock, RwLockReadGuard};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use dq_server::internals::FATAL_TARGET;
 use log::{Level, LevelFilter, Log, Metadata, Record};
+use nix::fcntl::{FcntlArg, fcntl};
+use nix::sys::signal::{SigSet, SigmaskHow, Signal};
 
 const VARIABLE: &str = "LIBDQLITE_TRACE";
 
@@ -26,9 +31,9 @@ pub(crate) type LogFn = unsafe extern "C" fn(
 
 /// The logger, which forwards records to stderr and to the application's callback.
 struct Sink {
-    /// The [`LevelFilter`]s for stderr: one for Raft's records and one for all others.
-    raft: AtomicUsize,
-    rest: AtomicUsize,
+    /// The levels that the environment has set for stderr: one for Raft's records and one for all others.
+    raft: OnceLock<LevelFilter>,
+    rest: OnceLock<LevelFilter>,
     function: RwLock<Option<Callback>>,
 }
 
@@ -46,27 +51,20 @@ unsafe impl Send for Callback {}
 unsafe impl Sync for Callback {}
 
 static SINK: Sink = Sink {
-    raft: AtomicUsize::new(0),
-    rest: AtomicUsize::new(0),
+    raft: OnceLock::new(),
+    rest: OnceLock::new(),
     function: RwLock::new(None),
 };
 
-/// Starts logging to stderr if the environment enables it. As in C dqlite, this is called whenever a node is started or
-/// recovered. The first call that finds a variable set wins.
+/// Starts logging to stderr. This is called whenever a node is created, started or recovered. The first call that finds
+/// a variable set wins.
 pub(crate) fn begin() {
-    static ONCE: OnceLock<()> = OnceLock::new();
-    let level = |name: &str| std::env::var_os(name).map(|value| level_of(value.to_str()));
-    let (rest, raft) = (level(VARIABLE), level(RAFT_VARIABLE));
-    if rest.is_none() && raft.is_none() {
-        return;
+    for (name, level) in [(VARIABLE, &SINK.rest), (RAFT_VARIABLE, &SINK.raft)] {
+        if let Some(value) = std::env::var_os(name) {
+            level.get_or_init(|| level_of(value.to_str()));
+        }
     }
-    ONCE.get_or_init(|| {
-        let rest = rest.unwrap_or(LevelFilter::Off);
-        SINK.rest.store(rest as usize, Ordering::Relaxed);
-        let raft = raft.unwrap_or(rest);
-        SINK.raft.store(raft as usize, Ordering::Relaxed);
-        install();
-    });
+    install();
 }
 
 /// Sends records at or above `level` to a callback, or removes the callback. Returns false if the level is invalid. On
@@ -94,10 +92,10 @@ fn install() {
     // This fails if the sink is already installed. The library has its own copy of the `log` crate, so there can be no
     // other logger.
     let _ = log::set_logger(&SINK);
-    let function = SINK.function().map_or(LevelFilter::Off, |f| f.level);
-    let wanted = [&SINK.raft, &SINK.rest].map(|level| level.load(Ordering::Relaxed));
-    let most = wanted.into_iter().max().unwrap_or(0).max(function as usize);
-    log::set_max_level(LevelFilter::iter().nth(most).unwrap_or(LevelFilter::Trace));
+    // Holding the lock keeps a concurrent call from storing the level of an earlier callback.
+    let function = SINK.function();
+    let wanted = [SINK.raft.get().copied(), SINK.rest.get().copied(), function.map(|f| f.level)];
+    log::set_max_level(wanted.into_iter().flatten().fold(LevelFilter::Warn, Ord::max));
 }
 
 /// Returns the level for a variable's value. Invalid values mean everything, as in C dqlite.
@@ -120,12 +118,12 @@ impl Sink {
     /// Returns whether this record goes to stderr.
     fn is_printed(&self, metadata: &Metadata<'_>) -> bool {
         let target = metadata.target();
-        let level = if target.starts_with("dq_raft") || target.starts_with("raft") {
-            &self.raft
-        } else {
-            &self.rest
-        };
-        metadata.level() as usize <= level.load(Ordering::Relaxed)
+        let is_raft = target.starts_with("dq_raft") || target.starts_with("raft");
+        match self.raft.get().filter(|_| is_raft).or(self.rest.get()) {
+            _ if target == FATAL_TARGET => true,
+            Some(level) => metadata.level() <= *level,
+            None => metadata.level() <= Level::Warn && self.function().is_none(),
+        }
     }
 }
 
@@ -189,7 +187,24 @@ fn print(record: &Record<'_>) {
         record.args(),
     );
     // A failure to log cannot be reported.
-    let _ = std::io::stderr().write_all(line.as_bytes());
+    let _ = write_to_stderr(&line);
+}
+
+/// Writes to stderr without harming an application that has closed it, or whose reader has gone.
+fn write_to_stderr(line: &str) -> nix::Result<()> {
+    let mut stderr = std::io::stderr();
+    // A closed stderr's number may now belong to one of the node's files or sockets, which are all close-on-exec.
+    if fcntl(&stderr, FcntlArg::F_GETFD)? & libc::FD_CLOEXEC != 0 {
+        return Ok(());
+    }
+    let sigpipe = SigSet::from(Signal::SIGPIPE);
+    let mask = sigpipe.thread_swap_mask(SigmaskHow::SIG_BLOCK)?;
+    if stderr.write_all(line.as_bytes()).is_err_and(|error| error.kind() == ErrorKind::BrokenPipe) {
+        let no_wait = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+        // SAFETY: the set and the timeout outlive the call, and the pointer for the signal's details may be null.
+        unsafe { libc::sigtimedwait(sigpipe.as_ref(), std::ptr::null_mut(), &no_wait) };
+    }
+    mask.thread_set_mask()
 }
 
 /// Formats seconds since the Unix epoch as a UTC date and time.

@@ -33,3 +33,6 @@ pub mod node {
         ReceivedSnapshot, Replica,
     };
 }
+
+/// The log target of the error that stops a node.
+pub const FATAL_TARGET: &str = "dq_server::fatal";

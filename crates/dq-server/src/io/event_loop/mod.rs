@@ -29,6 +29,7 @@ use super::pool::{BLOCKED_MICROS, Moved, WorkGuard, Workers};
 use super::sys::clock::{now_micros, now_ms};
 use super::sys::heap::Heap;
 use crate::exec::Job;
+use crate::internals::FATAL_TARGET;
 use crate::metrics::ShellMetrics;
 use crate::node::sessions::connection::ConnId;
 use crate::node::{Input, Replica};
@@ -440,6 +441,7 @@ impl EventLoop {
     /// Shuts down the threads. The log is only closed after a clean stop, so a failed disk is left untouched.
     fn close(mut self: Box<Self>, result: Result<(), LoopError>) -> LoopResult {
         if let Err(error) = &result {
+            log::error!(target: FATAL_TARGET, "node {} has failed and is stopping: {error}", self.parts.id);
             self.parts.reads.fail(&error.to_string());
         }
         self.parts.peers.stop_keepalive();
