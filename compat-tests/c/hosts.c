@@ -396,7 +396,7 @@ static void a_name_of_the_kernels_outlives_its_node(void)
 		close(fd);
 	}
 
-	/* The program's own name is free again. */
+	/* Without a connect function, the name is free again. */
 	snprintf(own, sizeof own, "@dq-hosts-%d", getpid());
 	for (int i = 0; i < 2; i++) {
 		n = new_node();

@@ -95,7 +95,7 @@ static int refuse(void *arg, const char *address, int *fd)
 	return 1;
 }
 
-/* Names of five hexadecimal digits look like those that the kernel chooses. */
+/* With a connect function, the name stays open in between. */
 static void a_name_can_be_used_again(void)
 {
 	const char *names[] = {"@node1", "@19001"};
@@ -110,7 +110,11 @@ static void a_name_can_be_used_again(void)
 		CHECK(ask(name, LEADER, 0, SERVER) == 1);
 		CHECK_CODE(dqlite_node_stop(n), DQLITE_OK);
 		dqlite_node_destroy(n);
-		CHECK(i >= 4 || connect_to(name) < 0);
+		int fd = connect_to(name);
+		CHECK((fd >= 0) == (i >= 4));
+		if (fd >= 0) {
+			close(fd);
+		}
 	}
 }
 

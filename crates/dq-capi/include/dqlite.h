@@ -100,7 +100,7 @@ DQLITE_API const char *dqlite_node_errmsg(dqlite_node *n);
 /*
  * Binds an address immediately. The node accepts connections on it once started. The forms are:
  *
- *   1.2.3.4   1.2.3.4:9000   ::1   [::1]:9000   @name   @
+ *   1.2.3.4   1.2.3.4:9000   ::1   [::1]:9000   [fe80::1%eth0]:9000   @name   @
  *
  * The default port is 8080, and port 0 lets the kernel choose. '@' selects a Unix socket in the
  * abstract namespace, which serves only this process; the kernel chooses the name if none is given.
@@ -216,9 +216,9 @@ DQLITE_API int dqlite_node_handover(dqlite_node *n);
 /*
  * Stops the node: interrupts statements, closes connections and releases the address. It waits for
  * neither statements nor the connect function. If the node has a connect function and an abstract
- * name of five hexadecimal digits, like those the kernel assigns, connections to that name are
- * accepted and closed until another node binds it, because go-dqlite's app panics if they are
- * refused.
+ * name that the application gave it, connections to that name are accepted and closed until another
+ * node of this process binds it, because go-dqlite's app panics if they are refused. Names that end
+ * in "dqlite-" and a number are released.
  */
 DQLITE_API int dqlite_node_stop(dqlite_node *n);
 

@@ -1,16 +1,17 @@
 //! Parsing of bind addresses.
 //!
 //! ```text
-//!   1.2.3.4   1.2.3.4:9000   ::1   [::1]:9000   @name   @
+//!   1.2.3.4   1.2.3.4:9000   ::1   [::1]:9000   [fe80::1%eth0]:9000   @name   @
 //! ```
 //!
 //! Only numeric hosts are accepted, so that an unresponsive DNS server cannot block the application. The default port
 //! is 8080. If the port is empty or 0, the kernel chooses one.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV6};
 
 use dq_server::BindAddr;
 use dq_server::internals::listener::ABSTRACT_NAME_MAX;
+use nix::net::if_::if_nametoindex;
 
 const PORT: u16 = 8080;
 
@@ -20,15 +21,24 @@ pub(crate) fn parse(text: &str) -> Option<BindAddr> {
         let fits = name.len() <= ABSTRACT_NAME_MAX;
         return fits.then(|| BindAddr::Abstract(name.as_bytes().to_vec()));
     }
-    let (ip, port): (IpAddr, u16) = if let Some(rest) = text.strip_prefix('[') {
+    let address = if let Some(rest) = text.strip_prefix('[') {
         let (host, port) = rest.split_once("]:")?;
-        (host.parse::<Ipv6Addr>().ok()?.into(), parse_port(port)?)
-    } else if let Some((host, port)) = text.split_once(':').filter(|_| text.contains('.')) {
-        (host.parse::<Ipv4Addr>().ok()?.into(), parse_port(port)?)
+        parse_ipv6(host, parse_port(port)?)?
+    } else if let Some(address) = parse_ipv6(text, PORT) {
+        address
+    } else if let Some((host, port)) = text.split_once(':') {
+        (host.parse::<Ipv4Addr>().ok()?, parse_port(port)?).into()
     } else {
-        (text.parse().ok()?, PORT)
+        SocketAddr::new(text.parse().ok()?, PORT)
     };
-    Some(BindAddr::Tcp(SocketAddr::new(ip, port)))
+    Some(BindAddr::Tcp(address))
+}
+
+/// Parses an IPv6 host. Its zone, if any, is the number or the name of an interface.
+fn parse_ipv6(host: &str, port: u16) -> Option<SocketAddr> {
+    let (ip, zone) = host.split_once('%').unwrap_or((host, "0"));
+    let zone = zone.parse().or_else(|_| if_nametoindex(zone)).ok()?;
+    Some(SocketAddrV6::new(ip.parse().ok()?, port, 0, zone).into())
 }
 
 fn parse_port(text: &str) -> Option<u16> {
@@ -50,6 +60,8 @@ mod tests {
         assert_eq!(parse("1.2.3.4"), tcp("1.2.3.4:8080"));
         assert_eq!(parse("::1"), tcp("[::1]:8080"));
         assert_eq!(parse("[::1]:9000"), tcp("[::1]:9000"));
+        assert_eq!(parse("[fe80::1%lo]:9000"), tcp("[fe80::1%1]:9000"));
+        assert_eq!(parse("fe80::1%7"), tcp("[fe80::1%7]:8080"));
         assert_eq!(parse("127.0.0.1:"), tcp("127.0.0.1:0"));
         assert_eq!(parse("127.0.0.1:0"), tcp("127.0.0.1:0"));
         assert_eq!(parse("@a/b"), Some(BindAddr::Abstract(b"a/b".to_vec())));
@@ -66,6 +78,8 @@ mod tests {
             "localhost:9000",
             "/a/path",
             "[::1]",
+            "[fe80::1%]:9000",
+            "[fe80::1%missing0]:9000",
             "127.0.0.1:99999",
             "127.0.0.1:+1",
             "1.2.3.4:90:00",

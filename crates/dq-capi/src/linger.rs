@@ -5,9 +5,8 @@
 //! there. The other members keep dialling, so this is only a matter of time. We accept and immediately close such
 //! connections, which the other members treat as a node that is down.
 //!
-//! go-dqlite binds to a name that the kernel autobound for an earlier socket, and always sets a connect function. An
-//! application may pick a name of the same form itself, such as `@19001`, so a new node can always take over a
-//! lingering address.
+//! Such a node has a connect function and an abstract name, which the application may choose. A new node in the same
+//! process can always take over a lingering address.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -36,10 +35,16 @@ struct Lingering {
     thread: JoinHandle<()>,
 }
 
-/// Returns whether the address looks like an autobound abstract name: five hexadecimal digits.
-pub(crate) fn looks_autobound(address: &BindAddr) -> bool {
-    let is_digit = |byte: &u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
-    matches!(address, BindAddr::Abstract(name) if name.len() == 5 && name.iter().all(is_digit))
+/// Returns whether an address that the application has asked for stays open, if its node has a connect function.
+///
+/// Nobody depends on a name that the kernel has yet to pick. And go-dqlite's TLS mode, whose names end in `dqlite-ID`,
+/// stops its proxy first, so those are left free for the application's next process.
+pub(crate) fn applies_to(address: &BindAddr) -> bool {
+    let BindAddr::Abstract(name) = address else {
+        return false;
+    };
+    let digits = name.iter().rev().take_while(|byte| byte.is_ascii_digit());
+    !name.is_empty() && !name[..name.len() - digits.count()].ends_with(b"dqlite-")
 }
 
 /// Accepts and closes connections to this address until another node binds it or the process exits.
@@ -101,11 +106,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_autobound_names_linger() {
-        let is_kept = |name: &str| looks_autobound(&BindAddr::Abstract(name.as_bytes().to_vec()));
-        assert!(is_kept("8b140") && is_kept("00001"));
-        assert!(!is_kept("") && !is_kept("dqlite-1") && !is_kept("node1") && !is_kept("8B140"));
-        assert!(!looks_autobound(&BindAddr::Tcp(
+    fn names_for_external_connections_linger() {
+        let is_kept = |name: &str| applies_to(&BindAddr::Abstract(name.as_bytes().to_vec()));
+        assert!(is_kept("8b140") && is_kept("00001") && is_kept("snap.app.dqlite"));
+        assert!(!is_kept("") && !is_kept("dqlite-1") && !is_kept("snap.app.dqlite-12"));
+        assert!(!applies_to(&BindAddr::Tcp(
             "127.0.0.1:9001".parse().unwrap()
         )));
     }

@@ -153,8 +153,7 @@ impl NodeObject {
         self.bind = Some(Bound {
             addr,
             text,
-            // Never for `@`: if the kernel picks the name now, nobody else depends on it.
-            outlives_node: linger::looks_autobound(&wanted),
+            outlives_node: linger::applies_to(&wanted),
             socket: Some(socket),
         });
         Ok(())
