@@ -17,6 +17,7 @@ mod monitoring;
 mod package;
 mod recovery;
 mod scenario;
+mod sql;
 mod stock;
 
 /// Returns the root of the repository.

@@ -2,6 +2,7 @@
 
 use dq_raft::log::writer::WriterOptions;
 use dq_wire::HostReport;
+use dq_wire::header::Header;
 
 use crate::node::raft::roles::RoleTargets;
 
@@ -24,8 +25,6 @@ pub struct Settings {
     pub snapshot_trailing: u64,
     /// Retain fewer entries if they take more memory than the snapshot.
     pub snapshot_trailing_dynamic: bool,
-    /// The maximum size of a request body.
-    pub request_bytes_max: u64,
     /// The memory budget for all clients' requests, in bytes. Responses have a separate budget of the same size.
     pub client_memory_max: usize,
     /// The memory budget for incoming messages from other nodes, in bytes. A single larger message is still accepted.
@@ -70,6 +69,12 @@ pub struct Settings {
 }
 
 impl Settings {
+    /// Returns the size of the largest request body that fits into the clients' memory.
+    pub(crate) fn request_bytes_max(&self) -> u64 {
+        // Only simulations have a smaller budget, to provoke shedding with small requests.
+        (self.client_memory_max.max(1 << 20) - Header::SIZE) as u64
+    }
+
     /// Returns how many entries justify a snapshot of small databases.
     pub(crate) fn snapshot_entries(&self) -> u64 {
         self.snapshot_threshold.unwrap_or(1024)
@@ -102,7 +107,6 @@ impl Settings {
             snapshot_threshold: None,
             snapshot_trailing: 8192,
             snapshot_trailing_dynamic: false,
-            request_bytes_max: dq_wire::header::BODY_SIZE_DEFAULT_MAX,
             client_memory_max: 256 << 20,
             peer_memory_max: 64 << 20,
             old_pages_max: 256 << 20,

@@ -22,9 +22,6 @@ pub const PROTOCOL_LEGACY: u64 = 0x8610_4dd7_6043_3fe5;
 /// Largest request body that a server may be configured to accept: C dqlite's buffers overflow above it.
 pub const BODY_SIZE_HARD_MAX: u64 = 1 << 31;
 
-/// Largest request body that a server accepts by default.
-pub const BODY_SIZE_DEFAULT_MAX: u64 = 64 << 20;
-
 /// The schema that marks dq's protocol extensions: [`Batch`](crate::batch::Batch),
 /// [`Request::Move`](crate::Request::Move), [`Request::Databases`](crate::Request::Databases),
 /// [`Request::Status`](crate::Request::Status), [`Request::Statements`](crate::Request::Statements),

@@ -18,7 +18,7 @@ use dq_blackbox::tls::{Authority, Flaw};
 use dq_blackbox::{assert_contains, needs, or_return};
 use dq_client::{Config, Role};
 use dq_wire::header::response_type::{DB, RESULT, ROWS, STMT};
-use dq_wire::header::{BODY_SIZE_DEFAULT_MAX, Header};
+use dq_wire::header::Header;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 /// Returns a query whose request has a body of this many bytes.
@@ -33,11 +33,12 @@ fn query_of(size: u64) -> String {
 
 #[test]
 fn limits_match_the_manual() {
-    let server = or_return!(testutil::node(Kind::Dq));
+    needs!(Kind::Dq);
+    let server = single(&["--client-memory-mib=64"]);
     let pool = testutil::pool([&server], "app");
     let mut wire = Wire::open(&server).expect("opens");
     let sevens = |count: usize, between: &str| vec!["7"; count].join(between);
-    let body = |more: u64| query_of(BODY_SIZE_DEFAULT_MAX + more);
+    let body = |more: u64| query_of((64 << 20) - Header::SIZE as u64 + more);
     let blob = |size: u64| format!("SELECT length(zeroblob({size}))");
     let variable = |number: u32| format!("SELECT coalesce(?{number}, 7)");
     let columns = |count| format!("SELECT count(*) FROM (SELECT {})", sevens(count, ","));

@@ -7,9 +7,6 @@ use dq_server::internals::Settings;
 /// The memory budget for all connections' requests, and separately for their responses.
 pub const MEMORY_MAX: usize = 1 << 20;
 
-/// The maximum size of a request body.
-const REQUEST_MAX: u64 = 2 << 20;
-
 /// Settings of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Setup {
@@ -65,7 +62,6 @@ impl Setup {
 pub(super) fn settings(setup: Setup) -> Settings {
     let mut settings = Settings::new(setup.id, "1");
     settings.client_memory_max = MEMORY_MAX;
-    settings.request_bytes_max = REQUEST_MAX;
     settings.transaction_bytes_max = 4 << 20;
     settings.chunks_above = 1 << 20;
     settings.uncommitted_bytes_max = 2 << 20;

@@ -98,7 +98,7 @@ fn old_pages() {
 fn request_memory() {
     for (more, wanted) in [(0, None), (1, Some(7))] {
         let (mut harness, large, small) = node(Setup::of(0, true));
-        let bytes = query(&format!("SELECT 1 -- {}", "x".repeat(MEMORY_MAX)));
+        let bytes = query(&format!("SELECT 1 -- {}", "x".repeat(MEMORY_MAX - 100)));
         harness.send(large, &bytes[..MEMORY_MAX - 1000]);
         harness.send(small, &bytes[..1000 + more]);
         harness.close(small);

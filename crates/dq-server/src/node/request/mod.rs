@@ -310,7 +310,7 @@ impl Replica {
                     _ => return self.sessions.wake(conn),
                 }
             }
-            Stage::Client { .. } => conn.next_frame(self.settings.request_bytes_max),
+            Stage::Client { .. } => conn.next_frame(self.settings.request_bytes_max()),
             Stage::Peer { .. } => return self.peer_bytes(conn),
         };
         let ends = frame == Frame::Bad || frame == Frame::Incomplete && conn.eof;
@@ -332,8 +332,8 @@ impl Replica {
                 }
             }
             Frame::TooLarge(size) => {
-                let most = self.settings.request_bytes_max >> 20;
-                let message = format!("the request has {size} bytes, but the limit is {most} MiB");
+                let most = self.settings.client_memory_max >> 20;
+                let message = format!("the request has {size} bytes, but the limit is {most} MiB (--client-memory-mib)");
                 self.refuse(conn, TOOBIG, &message);
                 self.sessions.wake(conn);
             }
