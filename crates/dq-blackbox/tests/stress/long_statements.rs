@@ -209,19 +209,22 @@ fn long_temp_write_leaves_the_write_lock_free() {
     assert!(!has_responded(&busy), "it is not long enough");
 }
 
-/// Returns the nice value and the CPU time in ticks of the server's busiest thread.
-fn busiest_thread(server: &Server) -> (i64, i64) {
+/// Returns the nice value and the CPU time in ticks of each of the server's threads.
+fn threads(server: &Server) -> impl Iterator<Item = (i64, i64)> {
     let threads = std::fs::read_dir(format!("/proc/{}/task", server.pid().expect("it runs")));
-    let threads = threads.expect("it runs").filter_map(|thread| {
+    threads.expect("it runs").filter_map(|thread| {
         let stat = std::fs::read_to_string(thread.ok()?.path().join("stat")).ok()?;
         let fields: Vec<&str> = stat.rsplit_once(") ")?.1.split(' ').collect();
         Some((fields[16].parse().ok()?, fields[11].parse().ok()?))
-    });
-    threads.max_by_key(|(_, ticks)| *ticks).expect("a thread")
+    })
+}
+
+fn busiest_thread(server: &Server) -> (i64, i64) {
+    threads(server).max_by_key(|(_, ticks)| *ticks).expect("a thread")
 }
 
 #[test]
-fn priority_drops_for_long_reads_but_not_lock_holders() {
+fn priority_drops_for_crowded_reads_but_not_lock_holders() {
     needs!(Kind::Dq);
     let padding = "x".repeat(70_000);
     for (request, is_lowered) in [
@@ -234,13 +237,19 @@ fn priority_drops_for_long_reads_but_not_lock_holders() {
         ),
         (exec(format!("BEGIN IMMEDIATE; {ENDLESS}")), false),
     ] {
-        let server = single(&[]);
+        let server = single(&["--sql-threads=1"]);
         let (usual, _) = busiest_thread(&server);
         let mut busy = Wire::open(&server).expect("opens");
         busy.send(&request).expect("sent");
         testutil::wait_for(testutil::TIMEOUT, "it has run for 300 ms", || {
             busiest_thread(&server).1 >= 30
         });
+        assert_eq!(busiest_thread(&server).0, usual, "it is alone");
+        let mut other = Wire::open(&server).expect("opens");
+        other.send(&query(ENDLESS)).expect("sent");
+        let lowered = || threads(&server).filter(|(nice, _)| *nice > usual).count();
+        let reads = 1 + usize::from(is_lowered);
+        testutil::wait_for(testutil::TIMEOUT, "the reads yield", || lowered() >= reads);
         assert_eq!(busiest_thread(&server).0 > usual, is_lowered);
     }
 }

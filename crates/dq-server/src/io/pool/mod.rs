@@ -1,7 +1,8 @@
 //! The SQL worker pool, which runs statements that are too slow for the event loop.
 //!
 //! A few core threads always exist. When the [`Schedule`] admits more statements than that, an extra thread is spawned
-//! for each and exits afterwards. Long statements have their CPU priority lowered, and sooner when there are many.
+//! for each and exits afterwards. Only then do long statements have their CPU priority lowered, since that also makes
+//! them yield to every other program on the host.
 //! Those that hold a write lock are exempt, because every other writer of their database is waiting for them.
 
 use std::convert::Infallible;
@@ -52,7 +53,7 @@ const ADDRESS_PENALTIES_MAX: usize = 4;
 /// The same happens once their blocking times add up to this. A single penalty contributes at most half.
 const ADDRESS_BLOCKED_MICROS: u64 = 30_000;
 
-/// A statement's priority is lowered after it has run this long.
+/// With more statements than core threads, a statement's priority is lowered after it has run this long.
 const LOWERED_MS: u64 = 100;
 
 /// The same threshold when many statements are running, since a burst would otherwise starve the event loop.
@@ -346,8 +347,10 @@ impl Workers {
                 (LOWERED_SOON_MS, Priority::Low),
                 (LONG_MS, Priority::Lowest),
             ]
-        } else {
+        } else if self.running.len() > self.threads {
             &[(LOWERED_MS, Priority::Low)]
+        } else {
+            &[]
         }
     }
 
