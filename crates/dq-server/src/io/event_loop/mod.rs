@@ -256,7 +256,9 @@ impl EventLoop {
                 self.execute_outputs();
             }
             let ended = now_micros();
-            self.metrics.turn.record(ended.saturating_sub(began));
+            let busy = ended.saturating_sub(began);
+            self.metrics.turn.record(busy);
+            self.heap.trim_when_quiet(ended, busy);
             if let Some(result) = self.stopped.take() {
                 break result;
             }
