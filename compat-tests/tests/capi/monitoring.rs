@@ -2,16 +2,20 @@
 
 use std::net::TcpListener;
 
+use dq_blackbox::assert_contains;
 use dq_blackbox::http::{get, send};
 use dq_blackbox::servers::{Kind, Server, free_address};
 use dq_blackbox::testutil::{self, Sql, TIMEOUT, wait_for, wait_for_log};
-use dq_blackbox::assert_contains;
 
 use crate::{library, on_library};
 
 fn start(variables: &[(&str, &str)]) -> Server {
     let mut options = on_library(library());
-    options.environment.extend(variables.iter().map(|(name, value)| (name.into(), value.into())));
+    options.environment.extend(
+        variables
+            .iter()
+            .map(|(name, value)| (name.into(), value.into())),
+    );
     testutil::start(Kind::C, options)
 }
 
@@ -19,7 +23,9 @@ fn start(variables: &[(&str, &str)]) -> Server {
 fn metrics_are_served_on_request() {
     let address = free_address().expect("a port");
     let mut server = start(&[("DQ_METRICS_ADDRESS", &address)]);
-    wait_for(TIMEOUT, "it listens", || std::net::TcpStream::connect(&address).is_ok());
+    wait_for(TIMEOUT, "it listens", || {
+        std::net::TcpStream::connect(&address).is_ok()
+    });
     assert_eq!(send(&address, &[b'x'; 10_000]), "");
     assert_eq!(get(&address, "/").status, 404);
     assert_contains!(get(&address, "/metrics").body, "\ndq_leading 1\n");
@@ -31,7 +37,10 @@ fn metrics_are_served_on_request() {
 fn warnings_are_printed_by_default() {
     let taken = TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = taken.local_addr().expect("bound").to_string();
-    let server = start(&[("DQ_METRICS_ADDRESS", &address), ("DQ_BUSY_TIMEOUT_MS", "soon")]);
+    let server = start(&[
+        ("DQ_METRICS_ADDRESS", &address),
+        ("DQ_BUSY_TIMEOUT_MS", "soon"),
+    ]);
     wait_for_log(TIMEOUT, &server, "cannot serve metrics");
     assert_contains!(server.log(), "DQ_BUSY_TIMEOUT_MS=soon");
     assert_eq!(testutil::pool([&server], "app").number("SELECT 1"), 1);
@@ -47,7 +56,12 @@ fn disk_failure_is_reported_even_with_logging_off() {
         std::fs::create_dir(server.data_dir().join(name)).expect("created");
     }
     let db = testutil::pool_with(testutil::within(2), [&server], "app");
-    let write = |table| db.execute(&format!("CREATE TABLE t{table} AS SELECT zeroblob(5000000)"), ());
+    let write = |table| {
+        db.execute(
+            &format!("CREATE TABLE t{table} AS SELECT zeroblob(5000000)"),
+            (),
+        )
+    };
     assert!((0..8).any(|table| write(table).is_err()));
     wait_for_log(TIMEOUT, &server, "node 1 has failed and is stopping");
     assert_contains!(server.log(), "Is a directory");

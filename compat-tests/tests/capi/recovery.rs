@@ -25,10 +25,14 @@ impl Stopped {
             Library::Debians => Options::default(),
         };
         options.latency_ms = Some(50);
-        options.c_arguments = ["--snapshot-threshold", "16", "--snapshot-trailing", "16"].map(str::to_owned).to_vec();
+        options.c_arguments = ["--snapshot-threshold", "16", "--snapshot-trailing", "16"]
+            .map(str::to_owned)
+            .to_vec();
         let mut servers = testutil::voters(&[Kind::C; 3], &options);
         let spare = testutil::start(Kind::C, options.id(4));
-        cluster(&servers).add(4, spare.address(), Role::Spare).expect("added");
+        cluster(&servers)
+            .add(4, spare.address(), Role::Spare)
+            .expect("added");
         // Any real cluster is past its first term, and has a snapshot.
         make_leader(&servers, &servers[1]);
         let db = pool(&servers, "app");
@@ -110,13 +114,23 @@ fn reconfiguring_every_member_keeps_every_write() {
 #[test]
 fn copying_the_log_without_metadata_keeps_every_write() {
     on_both_libraries(|mut stopped| {
-        stopped.servers.retain(|server| matches!(server.id(), 2 | 3));
+        stopped
+            .servers
+            .retain(|server| matches!(server.id(), 2 | 3));
         stopped.reconfigure(&stopped.servers[0], &stopped.members());
         let [from, to] = [0, 1].map(|position| stopped.servers[position].data_dir());
-        let is_log = |name: &str| ["0000", "open-", "snapshot-"].iter().any(|it| name.starts_with(it));
+        let is_log = |name: &str| {
+            ["0000", "open-", "snapshot-"]
+                .iter()
+                .any(|it| name.starts_with(it))
+        };
         let mut files = directory::files(&to);
         files.retain(|name, _| !is_log(name) && !name.starts_with("metadata"));
-        files.extend(directory::files(&from).into_iter().filter(|(name, _)| is_log(name)));
+        files.extend(
+            directory::files(&from)
+                .into_iter()
+                .filter(|(name, _)| is_log(name)),
+        );
         directory::restore(&to, &files);
         stopped.check_every_voter();
     });
@@ -141,12 +155,19 @@ fn copying_the_directory_keeps_every_write() {
 fn member_listed_under_an_alias_votes() {
     on_both_libraries(|mut stopped| {
         let address = stopped.servers[0].address();
-        let members = stopped.members().replace(address, &address.replace(':', ":0"));
+        let members = stopped
+            .members()
+            .replace(address, &address.replace(':', ":0"));
         stopped.servers.truncate(2);
         for server in &stopped.servers {
             stopped.reconfigure(server, &members);
         }
         start_all(&mut stopped.servers);
-        wait_for(TIMEOUT, "a leader", || !stopped.servers[1].probe_leader().expect("it runs").is_empty());
+        wait_for(TIMEOUT, "a leader", || {
+            !stopped.servers[1]
+                .probe_leader()
+                .expect("it runs")
+                .is_empty()
+        });
     });
 }

@@ -29,8 +29,12 @@ const KNOWN_DIFFERENCES: [&str; 10] = [
 fn compile_options(options: Options) -> Vec<(String, String)> {
     let server = start(Kind::C, options);
     let rows: Vec<String> = pool([&server], "app").rows("PRAGMA compile_options");
-    let pairs = rows.iter().map(|row| row.split_once('=').unwrap_or((row, "")));
-    pairs.map(|(name, value)| (name.into(), value.into())).collect()
+    let pairs = rows
+        .iter()
+        .map(|row| row.split_once('=').unwrap_or((row, "")));
+    pairs
+        .map(|(name, value)| (name.into(), value.into()))
+        .collect()
 }
 
 #[test]
@@ -43,8 +47,10 @@ fn compile_options_cover_those_of_debian() {
     assert!(theirs.len() > 20, "{theirs:?}");
     let number = |text: &str| text.parse::<u64>().ok();
     theirs.retain(|(name, value)| {
-        let covers = |own: &str| own == value || name.starts_with("MAX_") && number(own) > number(value);
-        !KNOWN_DIFFERENCES.contains(&name.as_str()) && !ours.iter().any(|own| own.0 == *name && covers(&own.1))
+        let covers =
+            |own: &str| own == value || name.starts_with("MAX_") && number(own) > number(value);
+        !KNOWN_DIFFERENCES.contains(&name.as_str())
+            && !ours.iter().any(|own| own.0 == *name && covers(&own.1))
     });
     assert_eq!(theirs, []);
 }
@@ -65,6 +71,7 @@ fn system_sqlite_build_deletes_and_updates_with_a_limit() {
 #[test]
 fn large_request_is_accepted() {
     let server = start(Kind::C, on_library(library()));
-    let length = pool([&server], "app").query_one::<i64>("SELECT length(?)", (vec![0u8; 70 << 20],));
+    let length =
+        pool([&server], "app").query_one::<i64>("SELECT length(?)", (vec![0u8; 70 << 20],));
     assert_eq!(length.expect("accepted"), 70 << 20);
 }

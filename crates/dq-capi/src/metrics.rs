@@ -54,7 +54,10 @@ fn serve(mut stream: TcpStream, meter: &Meter) -> io::Result<()> {
     let is_scrape = head.starts_with(b"GET /metrics ") || head.starts_with(b"GET /metrics?");
     let (status, body) = match is_scrape.then(|| meter.read()) {
         Some(Some(metrics)) => ("200 OK", metrics.to_string()),
-        Some(None) => ("503 Service Unavailable", "the node has stopped or does not respond\n".into()),
+        Some(None) => (
+            "503 Service Unavailable",
+            "the node has stopped or does not respond\n".into(),
+        ),
         None => ("404 Not Found", "only GET /metrics is served\n".into()),
     };
     let response = format!(

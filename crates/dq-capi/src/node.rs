@@ -21,8 +21,8 @@ use dq_server::{
     BindAddr, BoundSocket, Dial, Node, NodeBuilder, PlainDialer, RoleTargets, StartError, UnixPeers,
 };
 use dq_vfs::Extension;
-use dq_wire::{Configuration, Role};
 use dq_wire::disk::metadata::Metadata;
+use dq_wire::{Configuration, Role};
 
 use crate::address;
 use crate::code::{Result, error, misuse};
@@ -318,7 +318,9 @@ impl NodeObject {
         if let Some(address) = defaults::metrics_address() {
             match Endpoint::start(address, node.meter().clone()) {
                 Ok(endpoint) => self.metrics = Some(endpoint),
-                Err(why) => log::warn!("node {}: cannot serve metrics on {address}: {why}", self.id),
+                Err(why) => {
+                    log::warn!("node {}: cannot serve metrics on {address}: {why}", self.id)
+                }
             }
         }
         self.state = State::Running(Box::new(node));

@@ -94,8 +94,17 @@ fn install() {
     let _ = log::set_logger(&SINK);
     // Holding the lock keeps a concurrent call from storing the level of an earlier callback.
     let function = SINK.function();
-    let wanted = [SINK.raft.get().copied(), SINK.rest.get().copied(), function.map(|f| f.level)];
-    log::set_max_level(wanted.into_iter().flatten().fold(LevelFilter::Warn, Ord::max));
+    let wanted = [
+        SINK.raft.get().copied(),
+        SINK.rest.get().copied(),
+        function.map(|f| f.level),
+    ];
+    log::set_max_level(
+        wanted
+            .into_iter()
+            .flatten()
+            .fold(LevelFilter::Warn, Ord::max),
+    );
 }
 
 /// Returns the level for a variable's value. Invalid values mean everything, as in C dqlite.
@@ -199,8 +208,14 @@ fn write_to_stderr(line: &str) -> nix::Result<()> {
     }
     let sigpipe = SigSet::from(Signal::SIGPIPE);
     let mask = sigpipe.thread_swap_mask(SigmaskHow::SIG_BLOCK)?;
-    if stderr.write_all(line.as_bytes()).is_err_and(|error| error.kind() == ErrorKind::BrokenPipe) {
-        let no_wait = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    if stderr
+        .write_all(line.as_bytes())
+        .is_err_and(|error| error.kind() == ErrorKind::BrokenPipe)
+    {
+        let no_wait = libc::timespec {
+            tv_sec: 0,
+            tv_nsec: 0,
+        };
         // SAFETY: the set and the timeout outlive the call, and the pointer for the signal's details may be null.
         unsafe { libc::sigtimedwait(sigpipe.as_ref(), std::ptr::null_mut(), &no_wait) };
     }

@@ -9,8 +9,8 @@ use dq_raft::disk::Disk;
 use dq_raft::log::identity::{self, ClusterId};
 use dq_raft::log::succession::{self, ENDED_FILE};
 use dq_raft::{
-    DataDir, Driver, LogWriter, Options, ReadMode, ReadOptions, RecoverOptions, Recovered,
-    SnapshotMeta, SnapshotError, RecoverError,
+    DataDir, Driver, LogWriter, Options, ReadMode, ReadOptions, RecoverError, RecoverOptions,
+    Recovered, SnapshotError, SnapshotMeta,
 };
 use dq_vfs::Vfs;
 use dq_wire::Configuration;
@@ -86,10 +86,13 @@ impl Boot<'_> {
             ..self.recover.clone()
         };
         let check_owner = |found: &Recovered| self.check_owner(disk, recorded, found);
-        let (mut recovered, mut writer, databases) = match dir.recover_after(&options, check_owner) {
+        let (mut recovered, mut writer, databases) = match dir.recover_after(&options, check_owner)
+        {
             Err(StartError::Snapshot(damage @ SnapshotError::Corrupt { .. })) => {
                 match dir.recover_after(&options.without_newest_snapshot(&damage), check_owner) {
-                    Err(StartError::Recover(RecoverError::Corrupt { .. })) => Err(StartError::Snapshot(damage)),
+                    Err(StartError::Recover(RecoverError::Corrupt { .. })) => {
+                        Err(StartError::Snapshot(damage))
+                    }
                     opened => opened,
                 }
             }

@@ -118,7 +118,12 @@ fn read_at<D: Disk>(disk: &D, last: u64, vfs: &Arc<Vfs>) -> Result<Contents, Rea
     }
 }
 
-fn read_with<D: Disk>(disk: &D, last: u64, vfs: &Arc<Vfs>, options: &RecoverOptions) -> Result<Contents, ReadError> {
+fn read_with<D: Disk>(
+    disk: &D,
+    last: u64,
+    vfs: &Arc<Vfs>,
+    options: &RecoverOptions,
+) -> Result<Contents, ReadError> {
     let analysis = analyze(disk, options).map_err(ReadError::Recover)?;
     let missing = analysis.missing_entries();
     let recovered = analysis.recovered;

@@ -17,8 +17,8 @@ use dq_blackbox::testutil::{self, Sql, TIMEOUT, fails_with, single};
 use dq_blackbox::tls::{Authority, Flaw};
 use dq_blackbox::{assert_contains, needs, or_return};
 use dq_client::{Config, Role};
-use dq_wire::header::response_type::{DB, RESULT, ROWS, STMT};
 use dq_wire::header::Header;
+use dq_wire::header::response_type::{DB, RESULT, ROWS, STMT};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 /// Returns a query whose request has a body of this many bytes.

@@ -220,7 +220,9 @@ fn threads(server: &Server) -> impl Iterator<Item = (i64, i64)> {
 }
 
 fn busiest_thread(server: &Server) -> (i64, i64) {
-    threads(server).max_by_key(|(_, ticks)| *ticks).expect("a thread")
+    threads(server)
+        .max_by_key(|(_, ticks)| *ticks)
+        .expect("a thread")
 }
 
 #[test]
@@ -237,7 +239,7 @@ fn priority_drops_for_crowded_reads_but_not_lock_holders() {
         ),
         (exec(format!("BEGIN IMMEDIATE; {ENDLESS}")), false),
     ] {
-        let server = single(&["--sql-threads=1"]);
+        let server = single(&[]);
         let (usual, _) = busiest_thread(&server);
         let mut busy = Wire::open(&server).expect("opens");
         busy.send(&request).expect("sent");
@@ -245,10 +247,13 @@ fn priority_drops_for_crowded_reads_but_not_lock_holders() {
             busiest_thread(&server).1 >= 30
         });
         assert_eq!(busiest_thread(&server).0, usual, "it is alone");
-        let mut other = Wire::open(&server).expect("opens");
-        other.send(&query(ENDLESS)).expect("sent");
+        let _others = [(); 2].map(|()| {
+            let mut other = Wire::open(&server).expect("opens");
+            other.send(&query(ENDLESS)).expect("sent");
+            other
+        });
         let lowered = || threads(&server).filter(|(nice, _)| *nice > usual).count();
-        let reads = 1 + usize::from(is_lowered);
+        let reads = 2 + usize::from(is_lowered);
         testutil::wait_for(testutil::TIMEOUT, "the reads yield", || lowered() >= reads);
         assert_eq!(busiest_thread(&server).0 > usual, is_lowered);
     }

@@ -87,7 +87,9 @@ fn check_prediction(files: &Files, auto_recovery: bool, coverage: &mut Coverage)
         }
         opened => opened,
     };
-    let recovered = opened.map(|(recovered, ..)| recovered).map_err(|error| error.to_string());
+    let recovered = opened
+        .map(|(recovered, ..)| recovered)
+        .map_err(|error| error.to_string());
     match (report.start, recovered) {
         (
             StartReport::Starts {
@@ -132,7 +134,10 @@ fn check_prediction(files: &Files, auto_recovery: bool, coverage: &mut Coverage)
 }
 
 /// Reads the snapshot of a recovered state to the end.
-fn verify_snapshot(disk: &SimDisk, recovered: &Recovered) -> std::result::Result<(), Box<dyn std::error::Error>> {
+fn verify_snapshot(
+    disk: &SimDisk,
+    recovered: &Recovered,
+) -> std::result::Result<(), Box<dyn std::error::Error>> {
     if let Some(meta) = &recovered.snapshot {
         std::io::copy(&mut SnapshotReader::open(disk, meta)?, &mut std::io::sink())?;
     }

@@ -6,7 +6,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use dq_blackbox::directory::{self, Files, check_as, files, restore};
-use dq_blackbox::program::dq_server;
+use dq_blackbox::program::{Run, dq_server};
 use dq_blackbox::servers::{DEADLINE, Kind, Options, Server, free_address};
 use dq_blackbox::testutil::{Sql, cluster, lead_again, pool, single, voters};
 use dq_blackbox::{assert_contains, needs};
@@ -223,14 +223,18 @@ fn corrupt_snapshot_is_replaced_by_the_older_one_and_the_log() {
         let (starts, text) = directory::check(&server);
         assert!(starts, "{text}");
         let out = tempfile::tempdir().expect("a directory");
-        dq_server(["backup", "--dir"]).args([&dir, &out.path().join("backup")]).succeeds();
+        dq_server(["backup", "--dir"])
+            .args([&dir, &out.path().join("backup")])
+            .succeeds();
         assert!(files(&dir) == harmed, "reading changes nothing");
 
         lead_again(&mut server);
         assert_eq!(count(&server), ROWS);
         server.stop().expect("stops");
         assert_contains!(server.log(), "setting a corrupt snapshot aside");
-        let is_kept = |(file, bytes): (String, Vec<u8>)| file.starts_with("corrupt-") && bytes == harmed[&name];
+        let is_kept = |(file, bytes): (String, Vec<u8>)| {
+            file.starts_with("corrupt-") && bytes == harmed[&name]
+        };
         assert!(files(&dir).into_iter().any(is_kept));
     }
 }

@@ -206,7 +206,11 @@ impl Report {
         };
         let options = options.without_newest_snapshot(&detail);
         self.start = match start_report(disk, &options, self.node, None) {
-            Ok((start @ StartReport::Starts { .. }, ..)) if self.snapshot_damage(&start).is_none() => start,
+            Ok((start @ StartReport::Starts { .. }, ..))
+                if self.snapshot_damage(&start).is_none() =>
+            {
+                start
+            }
             _ => StartReport::Refuses {
                 file: FileName::Snapshot(name).to_string(),
                 detail,
@@ -220,7 +224,10 @@ impl Report {
         let StartReport::Starts { snapshot, .. } = start else {
             return None;
         };
-        let used = self.snapshots.iter().find(|it| Some(it.name) == *snapshot)?;
+        let used = self
+            .snapshots
+            .iter()
+            .find(|it| Some(it.name) == *snapshot)?;
         Some((used.name, used.data.clone().err()?))
     }
 

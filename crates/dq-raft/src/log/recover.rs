@@ -37,8 +37,8 @@ use dq_wire::disk::metadata::Metadata;
 use dq_wire::disk::names::{FileName, SnapshotName};
 
 use crate::disk::{Disk, Listed, Operation, store_again};
-use crate::log::analysis::{corrupt, set_aside};
 pub use crate::log::analysis::{Analysis, RecoverError, RecoverOptions, Suspect};
+use crate::log::analysis::{corrupt, set_aside};
 use crate::log::execute::execute;
 use crate::log::format;
 use crate::log::listing::Listing;
@@ -168,12 +168,18 @@ pub(crate) fn analyze_files<D: Disk>(
     let damage = match &options.snapshot_damage {
         Some(detail) => corrupt(&names.data.to_string(), detail.clone()),
         None => match analyze_listing(disk, &listing, options) {
-            Err(RecoverError::Corrupt { file, detail, .. }) if file == names.meta.to_string() => corrupt(&file, detail),
+            Err(RecoverError::Corrupt { file, detail, .. }) if file == names.meta.to_string() => {
+                corrupt(&file, detail)
+            }
             analysis => return analysis,
         },
     };
     // Only closed segments count: the entries of open ones may owe their indexes to this snapshot.
-    if listing.closed.last().is_none_or(|segment| segment.last < newest.index) {
+    if listing
+        .closed
+        .last()
+        .is_none_or(|segment| segment.last < newest.index)
+    {
         return Err(damage);
     }
     listing.snapshots.pop();
@@ -185,7 +191,9 @@ pub(crate) fn analyze_files<D: Disk>(
     };
     // The data goes first, because the next start would delete whichever file a crash leaves behind.
     for file in [names.data, names.meta] {
-        analysis.repairs.extend([set_aside(&file, options.now_nanos), FileOp::SyncDirectory]);
+        analysis
+            .repairs
+            .extend([set_aside(&file, options.now_nanos), FileOp::SyncDirectory]);
     }
     analysis.notes.push(format!(
         "setting a corrupt snapshot aside and replaying the log instead; nothing is lost, but check the disk: {damage}"
@@ -357,12 +365,15 @@ impl Analysis {
         if term <= self.recovered.term {
             return Ok(());
         }
-        let is_forced = |last: &LogEntry| last.kind == EntryKind::Change && last.term == format::FORCED_TERM;
+        let is_forced =
+            |last: &LogEntry| last.kind == EntryKind::Change && last.term == format::FORCED_TERM;
         if self.recovered.term == 0 && self.is_bootstrap_only() {
             // An interrupted bootstrap. It writes the segment first, because metadata without a log would look like a
             // joining node and wait forever.
             self.drop_log(0);
-        } else if listing.metadata_sizes == [None; 2] && self.recovered.entries.last().is_some_and(is_forced) {
+        } else if listing.metadata_sizes == [None; 2]
+            && self.recovered.entries.last().is_some_and(is_forced)
+        {
             self.recovered.term = term;
             // The marker was about the log that this one has replaced.
             if self.recovered.lost_log.take().is_some() {

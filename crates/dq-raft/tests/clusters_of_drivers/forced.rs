@@ -14,7 +14,9 @@ fn force_configuration(directory: &mut Recovered) {
 fn write(cluster: &mut Cluster, number: u64) -> bool {
     (0..20).any(|_| {
         let index = cluster.propose(number).unwrap_or(u64::MAX);
-        cluster.run_until(500, |it| it.ids().all(|id| !it.is_up(id) || it.applied(id) >= index))
+        cluster.run_until(500, |it| {
+            it.ids().all(|id| !it.is_up(id) || it.applied(id) >= index)
+        })
     })
 }
 

@@ -49,13 +49,13 @@ fn invalid_body_size_closes_the_connection() {
                 assert!(announce(words).is_hung_up(), "{words} words, type {kind}");
             }
             // Above the limit, it is refused before it has arrived.
-            for words in [0x0080_0001, 0x0fff_ffff] {
+            for words in [0x0200_0000, 0x0fff_ffff] {
                 let response = announce(words).response().expect("a response");
                 assert_eq!(response.failure().map(|(code, _)| code), Some(18));
             }
         }
         // The largest allowed body, of which nothing is sent.
-        let mut header = 0x007f_ffff_u32.to_le_bytes().to_vec();
+        let mut header = 0x01ff_ffff_u32.to_le_bytes().to_vec();
         header.extend([8, 0, 0, 0]);
         let _waiting = senders(server, 100, &header);
         serves(server).expect("serves");

@@ -51,7 +51,9 @@ impl Check {
             Ok(report) => report,
             Err(error) => return self.unreadable(&error),
         };
-        report.examine_snapshots(&disk, &options, |name| snapshot::examine_snapshot(&disk, name));
+        report.examine_snapshots(&disk, &options, |name| {
+            snapshot::examine_snapshot(&disk, name)
+        });
         let holder = holder(&self.dir);
         let text = match (self.json, holder) {
             (true, holder) => json::report(&report, holder) + "\n",

@@ -65,7 +65,8 @@ impl Load {
             return false;
         }
         self.period_end = Some(now + PERIOD_MICROS);
-        let is_due = std::mem::take(&mut self.in_period) < QUIET_MICROS && self.since_trim >= WORK_MICROS_MIN;
+        let is_due = std::mem::take(&mut self.in_period) < QUIET_MICROS
+            && self.since_trim >= WORK_MICROS_MIN;
         if is_due {
             self.since_trim = 0;
         }

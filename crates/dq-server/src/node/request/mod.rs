@@ -333,7 +333,9 @@ impl Replica {
             }
             Frame::TooLarge(size) => {
                 let most = self.settings.client_memory_max >> 20;
-                let message = format!("the request has {size} bytes, but the limit is {most} MiB (--client-memory-mib)");
+                let message = format!(
+                    "the request has {size} bytes, but the limit is {most} MiB (--client-memory-mib)"
+                );
                 self.refuse(conn, TOOBIG, &message);
                 self.sessions.wake(conn);
             }

@@ -179,7 +179,9 @@ fn recover_as_earlier_release(
     random: u64,
     options: &RecoverOptions,
 ) -> Outcome<(u64, u64)> {
-    let entry = dir.force_configuration_in_term(members, 0, options).map_err(text)?;
+    let entry = dir
+        .force_configuration_in_term(members, 0, options)
+        .map_err(text)?;
     let cluster = identity::ClusterId::after_recovery(None, random);
     cluster.write(dir.disk()).map_err(text)?;
     Ok(entry)
