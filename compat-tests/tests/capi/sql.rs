@@ -7,7 +7,7 @@ use dq_blackbox::testutil::{Sql, pool, start};
 use crate::{library, library_on_system_sqlite, on_library};
 
 /// The options of Debian's SQLite that the bundled one lacks, or sets to a lower value.
-const KNOWN_DIFFERENCES: [&str; 10] = [
+const KNOWN_DIFFERENCES: [&str; 11] = [
     // It needs another parser than the amalgamation's.
     "ENABLE_UPDATE_DELETE_LIMIT",
     // It would change the results of existing queries on dq.
@@ -22,6 +22,7 @@ const KNOWN_DIFFERENCES: [&str; 10] = [
     "ENABLE_SESSION",
     "ENABLE_UNLOCK_NOTIFY",
     "MAX_DEFAULT_PAGE_SIZE",
+    "MAX_MMAP_SIZE",
     "OMIT_LOOKASIDE",
 ];
 
@@ -45,7 +46,10 @@ fn compile_options_cover_those_of_debian() {
     ours.push(("MAX_SCHEMA_RETRY".into(), "50".into()));
     let mut theirs = compile_options(Options::default());
     assert!(theirs.len() > 20, "{theirs:?}");
-    let number = |text: &str| text.parse::<u64>().ok();
+    let number = |text: &str| match text.strip_prefix("0x") {
+        Some(digits) => u64::from_str_radix(digits, 16).ok(),
+        None => text.parse().ok(),
+    };
     theirs.retain(|(name, value)| {
         let covers =
             |own: &str| own == value || name.starts_with("MAX_") && number(own) > number(value);

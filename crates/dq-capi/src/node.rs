@@ -159,6 +159,13 @@ impl NodeObject {
         Ok(())
     }
 
+    /// Turns off [`linger`] for the bound address, for callers other than go-dqlite.
+    pub(crate) fn release_address_at_stop(&mut self) {
+        if let Some(bound) = &mut self.bind {
+            bound.outlives_node = false;
+        }
+    }
+
     /// Returns the bound address, as a string that lives until the next bind.
     pub(crate) fn bind_address(&self) -> Option<&CString> {
         self.bind.as_ref().map(|bound| &bound.text)

@@ -148,6 +148,7 @@ impl ServerObject {
         let mut node = NodeObject::new(info.id, info.address.clone(), self.dir.clone());
         node.probe()?;
         node.bind(self.bind.as_deref().unwrap_or(&info.address))?;
+        node.release_address_at_stop();
         node.set_dialer(self.connect.map(|c| Dialer::new(c.function, c.arg)))?;
         node.enable_role_management()?;
         node.start()?;

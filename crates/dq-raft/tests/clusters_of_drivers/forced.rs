@@ -49,7 +49,7 @@ fn forcing_every_member_keeps_committed_entries() {
 fn copying_a_forced_log_keeps_committed_entries() {
     check(|cluster| {
         let mut copy = cluster.directory(1).clone();
-        (copy.term, copy.vote) = (copy.last_entry().1, 0);
+        copy.vote = 0;
         *cluster.directory(2) = copy.clone();
         *cluster.directory(3) = copy;
         (1..=3).for_each(|id| force_configuration(cluster.directory(id)));

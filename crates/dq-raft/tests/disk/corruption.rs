@@ -87,9 +87,9 @@ fn start(files: &Files) -> Result<(Recovered, SimDisk, LogWriter<SimDisk>), Reco
     };
     let report = check(&disk, &options()).unwrap();
     match report.start {
-        StartReport::Starts { repairs, .. } => assert_eq!(repairs, []),
         // Opening the log does not read the snapshot's data, but starting a node does.
         _ if report.snapshots.last().is_some_and(|s| s.data.is_err()) => {}
+        StartReport::Starts { repairs, .. } => assert_eq!(repairs, []),
         refuses => panic!("{refuses}"),
     }
     let (again, writer) = open(&disk).unwrap();

@@ -134,7 +134,12 @@ impl Raft {
         };
         self.members.waiting.next_poll = now + pause;
         if let Some(reason) = self.members.waiting.explain(now, reason) {
-            log::warn!("node {id}: {reason}");
+            // An application that assigns roles itself may never contact its spares, so this can last for good.
+            if settings.roles.is_none() && self.driver.configuration().servers.is_empty() {
+                log::info!("node {id}: {reason}");
+            } else {
+                log::warn!("node {id}: {reason}");
+            }
         }
     }
 }
