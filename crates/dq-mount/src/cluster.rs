@@ -103,7 +103,7 @@ impl Database {
 }
 
 impl Cluster {
-    pub(crate) fn connect(
+    pub(crate) fn new(
         options: Options,
         supervisor: Arc<dyn Supervisor>,
     ) -> io::Result<Arc<Cluster>> {
@@ -121,7 +121,6 @@ impl Cluster {
             idle: Mutex::default(),
             last_report: Mutex::default(),
         };
-        cluster.list().map_err(io::Error::other)?;
         let cluster = Arc::new(cluster);
         let weak = Arc::downgrade(&cluster);
         thread::Builder::new()

@@ -69,7 +69,10 @@ impl Mount {
             io::Error::new(error.kind(), message)
         };
         let local = Local::new(directory).map_err(|error| explain(error, ""))?;
-        let cluster = Cluster::connect(options, supervisor).map_err(|error| explain(error, ""))?;
+        let cluster = Cluster::new(options, supervisor).map_err(|error| explain(error, ""))?;
+        cluster
+            .list()
+            .map_err(|error| explain(io::Error::other(error), ""))?;
         let notifier = Arc::default();
         let tree = Tree::new(cluster.clone(), local, Arc::clone(&notifier));
 

@@ -546,3 +546,62 @@ impl Tree {
         Ok(entries)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Options, Supervisor};
+
+    struct Silent;
+
+    impl Supervisor for Silent {
+        fn end_program(&self, _: &str) {}
+
+        fn report(&self, _: &str) {}
+    }
+
+    /// A tree that knows the database `app`. It has no nodes, so whatever needs the cluster fails.
+    fn tree(directory: &Path) -> Tree {
+        let options = Options {
+            config: dq_client::Config::new().acquire_timeout(std::time::Duration::ZERO),
+            nodes: Vec::new(),
+            reads: Default::default(),
+            prefix: String::new(),
+            cache_pages: 16,
+        };
+        let cluster = Cluster::new(options, Arc::new(Silent)).unwrap();
+        lock(&cluster.add("app").unwrap().status).is_stored = true;
+        Tree::new(cluster, Local::new(directory).unwrap(), Arc::default())
+    }
+
+    #[test]
+    fn top_directory_needs_no_cluster() {
+        let directory = tempfile::tempdir().unwrap();
+        let tree = tree(directory.path());
+        let kind = |name: &str| tree.look_up(Node::ROOT, name.as_ref(), 0).map(|it| it.kind);
+        assert_eq!(kind("app"), Ok(FileType::Symlink));
+        assert_eq!(kind("notes"), Err(Errno::ENOENT));
+        assert_eq!(kind("bolt.db"), Ok(FileType::Symlink));
+        fs::write(directory.path().join("bolt.db"), "not SQLite").unwrap();
+        assert_eq!(kind("bolt.db"), Ok(FileType::RegularFile));
+
+        let names = Vec::from_iter(tree.list(Node::ROOT).unwrap().into_iter().map(|it| it.0));
+        assert_eq!(names, [".", "..", "app", "bolt.db"]);
+        assert_eq!(tree.delete(Node::ROOT, "bolt.db".as_ref()), Ok(()));
+        assert_eq!(tree.delete(Node::ROOT, "app".as_ref()), Err(Errno::EPERM));
+    }
+
+    #[test]
+    fn view_serves_one_open_and_then_becomes_a_link() {
+        let directory = tempfile::tempdir().unwrap();
+        let tree = tree(directory.path());
+        let id = tree.new_view(ViewId::top(0), false).unwrap();
+        let open = || tree.open(Node::Replicated(id, Part::Database), libc::O_NOFOLLOW);
+        assert!(matches!(open(), Ok(Handle::Connection(..))));
+        assert!(matches!(open(), Err(Errno::ESTALE)));
+
+        let link = Node::of(tree.look_up_database(id).unwrap().ino);
+        assert_eq!(link, Node::Replicated(id, Part::Link));
+        assert_ne!(tree.read_link(link).unwrap(), tree.read_link(link).unwrap());
+    }
+}
