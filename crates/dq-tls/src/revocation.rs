@@ -185,7 +185,12 @@ impl Signed {
     }
 
     fn is_signed_by(&self, authority: &CertificateDer<'_>) -> bool {
-        let Ok(authority) = webpki::EndEntityCert::try_from(authority) else {
+        // As rustls reads a root: it may be of version 1, or have critical extensions that webpki does not know.
+        let Ok(anchor) = webpki::anchor_from_trusted_cert(authority) else {
+            return false;
+        };
+        let key = webpki::spki_for_anchor(&anchor);
+        let Ok(authority) = webpki::RawPublicKeyEntity::try_from(&key) else {
             return false;
         };
         let supported = ring::default_provider().signature_verification_algorithms;
@@ -219,7 +224,7 @@ impl List {
     }
 
     fn is_signed_by(&self, authority: &CertificateDer<'_>) -> bool {
-        webpki::EndEntityCert::try_from(authority).is_ok_and(|ca| ca.subject() == self.issuer)
+        webpki::anchor_from_trusted_cert(authority).is_ok_and(|ca| *ca.subject == *self.issuer)
             && self.signed.is_signed_by(authority)
     }
 }

@@ -267,6 +267,14 @@ fn lists_are_interchangeable_with_openssl() {
     openssl(&format!("{as_ca} -revoke reader.crt")).succeeds();
     openssl(&format!("{as_ca} -gencrl -out list.pem")).succeeds();
     openssl("crl -in list.pem -outform DER -out ca.crl").succeeds();
+    // The same root with a critical policy, and as version 1.
+    openssl("x509 -x509toreq -in ca.crt -signkey ca.key -out ca.csr").succeeds();
+    fs::write(ca.path("policy"), "certificatePolicies=critical,1.2.3.4").expect("written");
+    for extensions in [" -extfile policy", ""] {
+        let sign = "x509 -req -in ca.csr -signkey ca.key -out ca.crt";
+        openssl(&format!("{sign}{extensions}")).succeeds();
+        dq_tls::Revocations::from_files(&ca.path("ca.crl"), &ca.path("ca.crt")).expect(extensions);
+    }
     let server = ca.single(&[]);
     is_revoked(&ca, "reader", &server);
     assert_contains!(ca.command("writer", &server, "status").succeeds(), "leads");
