@@ -218,7 +218,12 @@ pub fn check_form(address: &str) -> Result<(), String> {
 // The error stays a `String` for existing callers, which only display it.
 pub fn check_reachable(address: &str) -> Result<(), String> {
     check_form(address)?;
-    let host = address.rsplit_once(':').map_or("", |(host, _)| host);
+    let (host, port) = address.rsplit_once(':').unwrap_or_default();
+    if !address.starts_with('@') && port.parse() == Ok(0_u16) {
+        return Err(format!(
+            "{address}: clients and other nodes cannot connect to port 0: choose a port, such as 9000"
+        ));
+    }
     let ip = host.trim_matches(['[', ']']).parse::<IpAddr>();
     if ip.is_ok_and(|ip| ip.is_unspecified()) {
         return Err(format!(
@@ -247,6 +252,7 @@ mod tests {
             ("10.0.0.1:70000", "not a port"),
             ("0.0.0.0:9000", "--bind 0.0.0.0:9000"),
             ("[::]:9000", "--bind"),
+            ("127.0.0.1:0", "port 0"),
         ] {
             let why = check_reachable(address).expect_err(address);
             assert!(why.contains(part), "{why}");

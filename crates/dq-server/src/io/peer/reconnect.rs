@@ -58,6 +58,8 @@ struct Peer<S> {
     /// Until this time, a lost stream is reconnected even without a message to send.
     reopen_until: u64,
     waiting: VecDeque<Vec<Bytes>>,
+    /// When the newest message was queued.
+    queued_at: u64,
 }
 
 #[derive(Debug)]
@@ -150,7 +152,9 @@ impl<S> Outbound<S> {
             backoff_ms: self.backoff_ms.0,
             reopen_until: 0,
             waiting: VecDeque::new(),
+            queued_at: now,
         });
+        peer.queued_at = now;
         peer.waiting.push_back(message);
         limit(&mut peer.waiting);
     }
@@ -227,6 +231,10 @@ impl<S> Outbound<S> {
             if has_lasted {
                 peer.backoff_ms = self.backoff_ms.0;
             }
+        }
+        // Raft repeats what it still needs, and a removed member must not be dialled forever.
+        if now >= peer.queued_at + self.reopen_ms {
+            peer.waiting.clear();
         }
         peer.pause(now, self.backoff_ms.1)
     }
@@ -326,6 +334,25 @@ mod tests {
             streams.ended(now, 2);
             assert!(now <= 1600);
         }
+    }
+
+    #[test]
+    fn dead_peer_is_dialled_only_while_it_gets_messages() {
+        let mut streams = Outbound::new(30);
+        let mut now = 1000;
+        streams.wait(now, 2, "b", heartbeat());
+        while streams.deadline().is_some() {
+            now += pause(&mut streams, now);
+            streams.ended(now, 2);
+            if now < 3000 {
+                streams.wait(now, 2, "b", heartbeat());
+            }
+            assert!(now < 3720);
+        }
+        assert!(now > 3000);
+        streams.wait(9000, 2, "b", heartbeat());
+        assert!(streams.dial(9000).is_some());
+        assert_eq!(streams.connected(9000, 2, ()).len(), 1);
     }
 
     #[test]
