@@ -90,7 +90,8 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
-          # Passes once the node has caught up, so a rolling update or a drain waits for that before it stops the next pod.
+          # Passes once the node has caught up, which a drain waits for. A rolling update waits only for the pods that it
+          # has replaced, and ignores the disruption budget, so start one only while all pods are ready.
           readinessProbe:
             # With `noleader`, a pod whose disk is full keeps serving reads. `sync` still needs a leader.
             httpGet: {port: metrics, path: "/readyz?sync&noleader&timeout=3s"}
