@@ -96,11 +96,16 @@ pub(crate) fn with_connection_advice(error: Box<dyn Error>) -> Box<dyn Error> {
 
 /// Sets all of a client's timeouts to [`REQUEST_TIMEOUT`].
 pub(crate) fn quick(config: Config) -> Config {
+    within(config, REQUEST_TIMEOUT)
+}
+
+/// Sets all of a client's timeouts.
+pub(crate) fn within(config: Config, timeout: Duration) -> Config {
     config
-        .dial_timeout(REQUEST_TIMEOUT)
-        .attempt_timeout(REQUEST_TIMEOUT)
-        .acquire_timeout(REQUEST_TIMEOUT)
-        .request_timeout(Some(REQUEST_TIMEOUT))
+        .dial_timeout(timeout)
+        .attempt_timeout(timeout)
+        .acquire_timeout(timeout)
+        .request_timeout(Some(timeout))
 }
 
 /// Trims a list item, so that a space may follow each comma.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use dq_client::{Cluster, Role};
+use dq_client::{Cluster, Config, Member, Role};
 use dq_server::{Meter, Metrics};
 use hyper::StatusCode;
 use serde::Serialize;
@@ -12,9 +12,11 @@ use tokio::task::spawn_blocking;
 
 use super::cached::Cached;
 use super::dashboard::history::Counters;
+use super::members::KnownNodes;
 use super::parameters::Parameters;
 use super::response::{Failure, HttpResponse, METRICS, indented, json, text, with_content};
 use crate::cmd::status::{MemberState, Report, ReportJson};
+use crate::connect::{REQUEST_TIMEOUT, within};
 
 /// How long metrics are cached. Collecting them costs the node as much as a small request.
 const METRICS_FRESH: Duration = Duration::from_millis(10);
@@ -34,22 +36,38 @@ pub(super) struct Health {
     meter: Meter,
     metrics: Cached<Option<Arc<Metrics>>>,
     cluster: Arc<Cluster<'static>>,
+    /// For clients with other timeouts than `cluster`.
+    config: Config,
+    known: KnownNodes,
     /// The node's own address.
     address: String,
     report: Cached<Result<Arc<Report>, String>>,
+    /// Reports with a caller's own timeout are not shared, but still made one at a time.
+    hurried_report: Cached<Result<Arc<Report>, String>>,
+    leader: Cached<Option<Arc<MemberState>>>,
     /// Whether the node has no part in the log, and others have a leader.
     is_spare: Cached<bool>,
 }
 
 impl Health {
     /// `cluster` is that of the node with this meter and address.
-    pub(super) fn new(meter: Meter, cluster: Arc<Cluster<'static>>, address: String) -> Health {
+    pub(super) fn new(
+        meter: Meter,
+        cluster: Arc<Cluster<'static>>,
+        config: Config,
+        known: KnownNodes,
+        address: String,
+    ) -> Health {
         Health {
             meter,
             metrics: Cached::new(METRICS_FRESH),
             cluster,
+            config,
+            known,
             address,
             report: Cached::new(REPORT_FRESH),
+            hurried_report: Cached::new(Duration::ZERO),
+            leader: Cached::new(REPORT_FRESH),
             is_spare: Cached::new(REPORT_FRESH),
         }
     }
@@ -81,13 +99,22 @@ impl Health {
         spawn_blocking(ask).await.unwrap_or_default()
     }
 
-    async fn report(&self) -> Result<Arc<Report>, Failure> {
-        let (cluster, own) = (self.cluster.clone(), self.address.clone());
+    /// Asks every member. `timeout` can shorten the wait for each response.
+    async fn report(&self, timeout: Option<Duration>) -> Result<Arc<Report>, Failure> {
+        let (cluster, cached) = match timeout.filter(|it| !it.is_zero() && *it < REQUEST_TIMEOUT) {
+            Some(timeout) => {
+                let config = within(self.config.clone(), timeout);
+                let cluster = Cluster::new(config, self.known.store());
+                (Arc::new(cluster), &self.hurried_report)
+            }
+            None => (self.cluster.clone(), &self.report),
+        };
+        let own = self.address.clone();
         let ask = move || match Report::of(&cluster, &[own]) {
             Ok(report) => Ok(Arc::new(report)),
             Err(error) => Err(error.to_string()),
         };
-        match self.report.get(ask).await {
+        match cached.get(ask).await {
             Some(report) => report.map_err(Failure::unavailable),
             None => Err(Failure::unavailable("cannot query the cluster")),
         }
@@ -192,7 +219,7 @@ impl Health {
 
     /// Serves the report of `dq-server status --json`.
     pub(super) async fn status(&self, parameters: &Parameters) -> Result<HttpResponse, Failure> {
-        let report = self.report().await?;
+        let report = self.report(None).await?;
         let leader = report.leader().and_then(|id| report.member(id));
         let leader = StoreLeader {
             node_id: leader
@@ -217,7 +244,7 @@ impl Health {
 
     /// Lists the voters (with `nonvoters`, all members) as rqlite does: keyed by id or, with `ver=2`, as an array.
     pub(super) async fn nodes(&self, parameters: &Parameters) -> Result<HttpResponse, Failure> {
-        let report = self.report().await?;
+        let report = self.report(parameters.duration("timeout")?).await?;
         let leader = report.leader();
         let is_wanted =
             |seen: &&MemberState| seen.member.role == Role::Voter || parameters.has("nonvoters");
@@ -231,13 +258,22 @@ impl Health {
         })
     }
 
-    /// The leader, in the form of `/nodes`.
+    /// The leader, in the form of `/nodes`. It does not wait for other members.
     pub(super) async fn leader(&self, parameters: &Parameters) -> Result<HttpResponse, Failure> {
-        let report = self.report().await?;
-        let leader = report.leader();
-        let leads = |seen: &&MemberState| Some(seen.member.id) == leader;
-        match report.seen().iter().find(leads) {
-            Some(seen) => Ok(form(&node(seen, leader), parameters)),
+        let (cluster, meter) = (self.cluster.clone(), self.meter.clone());
+        let find = move || {
+            let confirm = |(id, address)| {
+                let role = Role::Voter;
+                let seen = MemberState::ask(&cluster, Member { id, address, role });
+                seen.leads().then(|| Arc::new(seen))
+            };
+            // A spare knows no leader, and has to search like a client.
+            let search = || cluster.leader().ok().map(|it| (it.id, it.address));
+            let known = meter.status().and_then(|status| status.leader);
+            known.and_then(confirm).or_else(|| confirm(search()?))
+        };
+        match self.leader.get(find).await.flatten() {
+            Some(seen) => Ok(form(&node(&seen, Some(seen.member.id)), parameters)),
             None => Err(Failure::unavailable("there is no leader")),
         }
     }

@@ -532,6 +532,27 @@ fn stopping_node_responds_to_unfinished_requests() {
 }
 
 #[test]
+fn leader_and_nodes_need_not_wait_for_a_silent_member() {
+    needs!(Kind::Dq);
+    let (server, http) = start(1);
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    let address = silent.local_addr().expect("bound").to_string();
+    let added = cluster([&server]).add(2, &address, dq_client::Role::Spare);
+    added.expect("added");
+    for (path, part) in [
+        ("/leader", r#""leader":true"#),
+        ("/nodes?nonvoters&timeout=200ms", r#""reachable":false"#),
+    ] {
+        // One response before the default timeout is proof enough. The pause outlasts the cache.
+        testutil::wait_for(TIMEOUT, path, || {
+            std::thread::sleep(Duration::from_millis(600));
+            let began = std::time::Instant::now();
+            get(&http, path).body.contains(part) && began.elapsed() < Duration::from_secs(2)
+        });
+    }
+}
+
+#[test]
 fn spare_forwards_queries_of_level_none() {
     needs!(Kind::Dq);
     let leader = testutil::single(&[]);

@@ -38,7 +38,7 @@ pub(crate) struct MemberState {
 }
 
 impl MemberState {
-    fn ask(cluster: &Cluster<'_>, member: Member) -> MemberState {
+    pub(crate) fn ask(cluster: &Cluster<'_>, member: Member) -> MemberState {
         let (state, node) = match cluster.leader_at(&member.address) {
             Ok(leader) => {
                 let node = cluster.status_at(&member.address).ok().flatten();
@@ -83,6 +83,11 @@ impl MemberState {
     fn hides_leader(&self) -> bool {
         let tells = |node: &NodeStatus| node.report.follows.is_some();
         self.member.role == Role::Standby && !self.node.as_ref().is_some_and(tells)
+    }
+
+    /// Returns whether the member reports itself as the leader.
+    pub(crate) fn leads(&self) -> bool {
+        self.state == State::Responds(Some(self.member.id))
     }
 
     fn host(&self) -> Option<&HostReport> {
@@ -163,8 +168,7 @@ impl Report {
 
     /// Returns the member that reports itself as the leader.
     pub(crate) fn leader(&self) -> Option<u64> {
-        let says_so = |seen: &&MemberState| seen.state == State::Responds(Some(seen.member.id));
-        self.0.iter().find(says_so).map(|seen| seen.member.id)
+        Some(self.0.iter().find(|seen| seen.leads())?.member.id)
     }
 
     /// Returns the member with this id.
