@@ -36,6 +36,20 @@ use crate::{Result, progress};
 /// The path that stands for standard output.
 const STDOUT: &str = "-";
 
+/// Returns whether a database belongs in backups. The leases of `exec --single` do not: restoring an old one would start
+/// a second instance of a program.
+fn is_user_data(database: &[u8]) -> bool {
+    database != b".dq-leases"
+}
+
+/// Returns whether a restore covers a database. No selection means all user data.
+fn is_selected(selected: &[String], database: &[u8]) -> bool {
+    match selected {
+        [] => is_user_data(database),
+        names => names.iter().any(|name| name.as_bytes() == database),
+    }
+}
+
 /// The cluster or directory that databases are read from.
 #[derive(Debug, Args)]
 pub(crate) struct Source {
@@ -126,8 +140,12 @@ impl Backup {
         source: &Opened,
         names: &[String],
     ) -> Result<(usize, Vec<String>)> {
-        let listed = match names {
-            [] => source.names()?,
+        let listed: Vec<Vec<u8>> = match names {
+            [] => source
+                .names()?
+                .into_iter()
+                .filter(|name| is_user_data(name))
+                .collect(),
             names => names.iter().map(|name| name.clone().into_bytes()).collect(),
         };
         let mut directory = StagingDir::create(&self.path)?;

@@ -17,7 +17,7 @@ use super::scheduled::target::{self, Entry, State};
 use super::sqlite_file::{Counts, DoubtfulIndex, SqliteFile};
 use super::stored::{Fetched, Stored, quoted};
 use super::write::{StagingDir, at, is_unfinished};
-use super::{by_sql, check_new_path, file_names, list, printable, temporary};
+use super::{by_sql, check_new_path, file_names, is_user_data, list, printable, temporary};
 use crate::connect::Target;
 use crate::{Result, gzip, progress};
 
@@ -309,6 +309,9 @@ fn restore(vfs: &Arc<Vfs>, target: &Target, mut files: Files, options: Options) 
         .leader_config()?
         .request_timeout(Some(COMMIT_TIMEOUT));
     let connect = |name: &[u8]| config.clone().connect_named(target.store(), name);
+    for (name, _) in files.extract_if(.., |(name, _)| !is_user_data(name)) {
+        log::warn!("skipping {}: leases are never restored", quoted(&name));
+    }
     let given: Vec<PathBuf> = files.iter().map(|(_, path)| path.clone()).collect();
     let _copies = make_openable(&mut files)?;
     for ((name, path), given) in files.iter().zip(&given) {

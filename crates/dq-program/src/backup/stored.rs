@@ -13,7 +13,7 @@ use super::restore::{Files, file_name, is_database};
 use super::scheduled::s3::Bucket;
 use super::scheduled::target::{Entry, Target, parse};
 use super::write::{StagingDir, UNFINISHED, at, create_private};
-use super::{file_names, list};
+use super::{file_names, is_selected, list};
 use crate::{Result, progress};
 
 /// Suffixes of the auxiliary files that SQLite keeps next to a database.
@@ -157,14 +157,13 @@ impl Stored {
         let Some(Manifest { files, .. }) = self.manifest()? else {
             return self.fetch_unverified(selected);
         };
+        if selected.is_empty() {
+            self.warn_of_unlisted(&files);
+        }
         let named = files.into_iter().map(|file| (file.database(), file));
         let chosen = self.select(named.collect(), selected)?.into_iter();
         let records: Vec<Record> = chosen.map(|(_, record)| record).collect();
-        let fetched = self.fetch_records(&records)?;
-        if selected.is_empty() {
-            self.warn_of_unlisted(&fetched.files);
-        }
-        Ok(fetched)
+        self.fetch_records(&records)
     }
 
     /// Returns these databases of the manifest, once each of them has been verified.
@@ -206,13 +205,16 @@ impl Stored {
     }
 
     /// Warns of databases that someone has added to a backup's directory, and may expect to be restored.
-    fn warn_of_unlisted(&self, files: &Files) {
+    fn warn_of_unlisted(&self, files: &[Record]) {
         let directory = match self {
             Stored::Directory(directory) => directory,
             #[cfg(feature = "s3")]
             Stored::Bucket(..) => return,
         };
-        let listed: std::collections::HashSet<_> = files.iter().map(|(_, path)| path).collect();
+        let listed: std::collections::HashSet<_> = files
+            .iter()
+            .map(|file| directory.join(&file.path))
+            .collect();
         for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
             let path = entry.path();
             if !listed.contains(&path) && path.is_file() && is_database(&path).unwrap_or(false) {
@@ -277,8 +279,7 @@ impl Stored {
         if let Some(name) = selected.iter().find(is_missing) {
             bail!("{self} has no database {name:?}");
         }
-        let is_selected = |name: &[u8]| selected.iter().any(|one| one.as_bytes() == name);
-        found.retain(|(name, _)| selected.is_empty() || is_selected(name));
+        found.retain(|(name, _)| is_selected(selected, name));
         if found.is_empty() {
             bail!("{self} has no files");
         }

@@ -153,6 +153,27 @@ fn backup_and_restore_cover_all_databases() {
 }
 
 #[test]
+fn leases_are_neither_backed_up_nor_restored() {
+    let cluster = or_return!(Setting::new());
+    for database in ["app", ".dq-leases"] {
+        cluster.execute(database, "CREATE TABLE t (a)");
+    }
+    cluster.run("backup", &cluster.path("all"));
+    assert_eq!(names(&cluster.path("all")), [MANIFEST, "app"]);
+
+    // The backups of 0.2 have them.
+    let (both, old) = ("--database app --database .dq-leases", cluster.path("old"));
+    cluster.run(&format!("backup {both}"), &old);
+    cluster.execute(".dq-leases", "INSERT INTO t VALUES (1)");
+    cluster.delete("app");
+    let restored = cluster.command("restore", &old).ends();
+    assert_eq!(restored, (Some(0), "app: 1 tables, 0 rows\n".to_owned()));
+    let mut named = cluster.command(&format!("restore --replace {both}"), &old);
+    named.succeeds_with("leases are never restored");
+    assert_eq!(cluster.count(".dq-leases", "t"), 1);
+}
+
+#[test]
 fn restore_loads_a_large_database_in_parts() {
     let cluster = or_return!(Setting::new());
     cluster.execute(

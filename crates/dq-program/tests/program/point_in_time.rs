@@ -366,6 +366,20 @@ fn deposed_leader_does_not_cover_the_time_that_it_slept() {
 }
 
 #[test]
+fn leases_are_not_backed_up() {
+    needs!(Kind::Dq);
+    let (dir, location) = location();
+    let server = node(&location, &[]);
+    for table in ["before_the_backup", "among_the_changes"] {
+        pool([&server], ".dq-leases").run(&format!("CREATE TABLE {table} (a)"));
+        save(&server, &location, table);
+    }
+    let mut restore = location.command(&["restore", "--latest", "--database=.dq-leases"]);
+    restore.arg("--to").arg(dir.path().join("out"));
+    restore.fails_with("there was no database");
+}
+
+#[test]
 fn corrupt_database_does_not_stop_the_backup_of_the_others() {
     needs!(Kind::Dq);
     let (_dir, location) = location();

@@ -13,8 +13,8 @@ use super::history::{Base, History, nearest};
 use super::{Position, tick};
 use crate::backup::manifest::Record;
 use crate::backup::stored::{Fetched, Stored, quoted};
-use crate::backup::temporary;
 use crate::backup::write::{JOURNAL_MODE_AT, ROLLBACK_JOURNAL, StagingDir, at};
+use crate::backup::{is_selected, temporary};
 use crate::{Result, progress};
 
 /// The journal mode of a replica, to whose pages the ticks apply.
@@ -70,10 +70,6 @@ fn unless_out_of_space<T>(result: Result<T>) -> Result<Result<T>> {
         bail!("nothing was restored, because TMPDIR has no space for the databases: {error}");
     }
     Ok(result)
-}
-
-fn is_selected(selected: &[String], database: &[u8]) -> bool {
-    selected.is_empty() || selected.iter().any(|name| name.as_bytes() == database)
 }
 
 /// Fetches the newest usable full backup before `end`. Any of the same stream leads to the same state.

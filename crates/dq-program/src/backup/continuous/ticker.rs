@@ -15,6 +15,7 @@ use ring::rand::{SystemRandom, generate};
 use super::tick::{self, Versions};
 use super::uploader::{QUEUE_MAX, Queue};
 use super::{Position, StreamId, Time};
+use crate::backup::is_user_data;
 use crate::backup::scheduled::reporter::Reporter;
 use crate::backup::scheduled::target::Target;
 use crate::{Result, lock};
@@ -207,7 +208,8 @@ impl Ticker {
     }
 
     fn sample(&self) -> Option<Sample> {
-        let (term, databases) = self.meter.databases_with_term()?;
+        let (term, mut databases) = self.meter.databases_with_term()?;
+        databases.retain(|(name, _)| is_user_data(name));
         // The clock is read last, so that the versions hold nothing later.
         Some(Sample {
             term,

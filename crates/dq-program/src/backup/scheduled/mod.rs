@@ -234,8 +234,15 @@ impl Worker {
         self.meter.status().is_some_and(|status| status.leading)
     }
 
+    /// Returns the databases to back up, or `None` if the node is not responding.
+    fn databases(&self) -> Option<Databases> {
+        let mut databases = self.meter.databases()?;
+        databases.retain(|(name, _)| super::is_user_data(name));
+        Some(databases)
+    }
+
     fn has_databases(&self) -> bool {
-        self.meter.databases().is_some_and(|all| !all.is_empty())
+        self.databases().is_some_and(|all| !all.is_empty())
     }
 
     /// Makes a backup if the newest one is old enough. Returns the time of the next attempt.
@@ -386,7 +393,7 @@ impl Worker {
 
     /// Writes, checks and publishes a backup. Returns false if there is nothing to back up, or another node leads.
     fn back_up(&self, now: SystemTime, before: Option<Entry>) -> Result<bool> {
-        let current = || self.meter.databases().ok_or("the node is not responding");
+        let current = || self.databases().ok_or("the node is not responding");
         if current()?.is_empty() {
             return Ok(false);
         }
