@@ -210,16 +210,15 @@ print(*db.execute('PRAGMA integrity_check').fetchone(), *db.execute('SELECT coun
              INSERT INTO t VALUES ('Émile'), ('Öl'), ('àla'), ('ñu'); INSERT INTO u SELECT a FROM t"
         );
         python(&file, &schema);
-        // This looks the same as a corrupt index.
         if function == "lower" {
-            command(&server, "restore", &file).fails_with("restore --trust-indexes");
-            command(&server, "restore --replace", &file).fails_with("nothing was replaced");
+            command(&server, "restore", &file).succeeds_with("REINDEX");
+            command(&server, "restore --replace", &file).succeeds_with("REINDEX");
+            python(&file, "PRAGMA page_size = 1024; VACUUM");
+            command(&server, "restore --replace", &file).fails_with("PRAGMA page_size=4096");
+        } else {
+            command(&server, "restore --trust-indexes", &file).succeeds();
         }
-        command(&server, "restore --trust-indexes", &file).succeeds();
-        assert_eq!(
-            command(&server, "backup", &all).outcome().0,
-            function == "total"
-        );
+        command(&server, "backup", &all).succeeds();
         python(&all.join(function), "");
         delete(&server, function);
     }

@@ -3,6 +3,7 @@
 mod django;
 mod extensions;
 mod http_rqlite;
+mod loading;
 mod mount;
 mod preloading;
 mod python;

@@ -99,12 +99,8 @@ fn files(site: &Site) {
         &format!("sqlite3 :memory: \"{schema}\" .dump >books.sql"),
         "",
     );
-    let files = [("FILE", "books.db"), ("DUMP", "books.sql")];
-    site.expect("sqlite3 FILE < DUMP", &files, &[]);
-    site.aside(
-        "dq-server import --server 10.0.0.1:9000 --database books books.db",
-        "",
-    );
+    let import = "dq-server import --server 10.0.0.1:9000 --database books books.sql";
+    site.expect(import, &[], &[]);
     site.aside(
         &format!("{sql} books \"SELECT * FROM book('words')\""),
         "two words",

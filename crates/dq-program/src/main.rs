@@ -10,6 +10,7 @@ mod gzip;
 mod help;
 mod http;
 mod json;
+mod load;
 mod progress;
 mod shell;
 mod sql;
@@ -97,7 +98,7 @@ enum Command {
     ListBackups(backup::list::ListBackups),
     /// Write one database to an SQLite file, even if it is corrupt.
     Export(backup::Export),
-    /// Load one SQLite file into a new database, in one transaction.
+    /// Load one SQLite file or SQL dump into a new database, in one transaction.
     Import(restore::Import),
     /// Create a CA, or a certificate for a node or client.
     ///

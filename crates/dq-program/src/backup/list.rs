@@ -120,8 +120,13 @@ pub(super) fn entries(target: &Target) -> Result<Vec<Entry>> {
     Ok(entries)
 }
 
-/// Returns the newest backup that was finished and intact when it was made.
-pub(super) fn latest(target: &Target, entries: &[Entry]) -> Result<Stored> {
+/// Returns the newest finished backup that was intact when it was made, or else passes `check` now: its corrupt database
+/// may not be wanted.
+pub(super) fn latest(
+    target: &Target,
+    entries: &[Entry],
+    check: impl Fn(&Stored) -> Result<()>,
+) -> Result<Stored> {
     let advice = format!("`dq-server list-backups {target}` shows all; restore one by its name");
     for entry in entries.iter().rev() {
         let name = entry.name();
@@ -132,12 +137,14 @@ pub(super) fn latest(target: &Target, entries: &[Entry]) -> Result<Stored> {
                 ),
                 None => log::warn!("skipping {name}, which is not complete"),
             },
-            State::Corrupt => log::warn!("skipping {name}, which has a corrupt database"),
+            State::Corrupt if check(&Stored::of(target, &name)).is_err() => {
+                log::warn!("skipping {name}, which has a corrupt database");
+            }
             // Either clock may be the wrong one, so the order of the backups is unknown.
-            State::Good if entry.time > SystemTime::now() + RETRY => {
+            _ if entry.time > SystemTime::now() + RETRY => {
                 bail!("{name} is dated in the future, so it may not be the latest: {advice}")
             }
-            State::Good => {
+            State::Good | State::Corrupt => {
                 let backup = Stored::of(target, &name);
                 let has_manifest = |entry: &Entry| {
                     matches!(Stored::of(target, &entry.name()).manifest(), Ok(Some(_)))

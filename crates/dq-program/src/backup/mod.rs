@@ -1,7 +1,5 @@
 //! `dq-server backup` and `export`: write databases as SQLite files, from a running cluster or a stopped node.
 
-mod by_pages;
-pub(crate) mod by_sql;
 mod continuous;
 mod download;
 pub(crate) mod dump;
@@ -39,7 +37,7 @@ const STDOUT: &str = "-";
 /// Returns whether a database belongs in backups. The leases of `exec --single` do not: restoring an old one would start
 /// a second instance of a program.
 fn is_user_data(database: &[u8]) -> bool {
-    database != b".dq-leases"
+    database != dq_wire::lease::DATABASE.as_bytes()
 }
 
 /// Returns whether a restore covers a database. No selection means all user data.

@@ -1,34 +1,27 @@
-//! `dq-server restore` and `import`: load SQLite files into databases of a running cluster.
+//! `dq-server restore` and `import`: load SQLite files and dumps into databases of a running cluster.
 
-use std::fs::{self, File};
-use std::io::{self, Read, Write};
+use std::fs::File;
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
-use dq_vfs::Vfs;
+use dq_client::Connection;
 
-use super::by_sql::Options;
 use super::continuous::history::History;
 use super::continuous::replay::replay;
 use super::continuous::time::Time;
 use super::scheduled::target::{self, Entry, State};
-use super::sqlite_file::{Counts, DoubtfulIndex, SqliteFile};
+use super::sqlite_file::Counts;
 use super::stored::{Fetched, Stored, quoted};
-use super::write::{StagingDir, at, is_unfinished};
-use super::{by_sql, check_new_path, file_names, is_user_data, list, printable, temporary};
+use super::write::{StagingDir, is_unfinished};
+use super::{check_new_path, file_names, is_user_data, list, printable, temporary};
 use crate::connect::Target;
+use crate::load::{self, Options, Source};
 use crate::{Result, gzip, progress};
 
 /// Request timeout. Committing a large database takes a while.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(600);
-
-/// The first bytes of a database file.
-const MAGIC: &[u8] = b"SQLite format 3\0";
-
-/// Maximum length in bytes of a path that SQLite can open.
-const PATH_MAX: usize = 511;
 
 /// Files, with the names of their databases, which need not be UTF-8.
 pub(super) type Files = Vec<(Vec<u8>, PathBuf)>;
@@ -54,9 +47,8 @@ pub(crate) struct Restore {
     /// incomplete data meanwhile, and an error leaves the database partly loaded.
     #[arg(long)]
     in_parts: bool,
-    /// Check only the structure of the files, and copy their indexes as they are. This is for applications that redefine a
-    /// built-in function or collation, such as lower or NOCASE.
-    #[arg(long, conflicts_with = "in_parts")]
+    /// Deprecated, and ignored: an index that was computed differently only causes a warning.
+    #[arg(long)]
     trust_indexes: bool,
     /// Restore the newest good scheduled backup, and any changes that were backed up after it. PATH is then the value of --backup-to.
     #[arg(long)]
@@ -65,7 +57,7 @@ pub(crate) struct Restore {
     /// --backup-to, and the nodes must have run with --backup-changes-every.
     #[arg(long, value_name = "TIME", conflicts_with = "latest", value_parser = Time::parse)]
     at: Option<Time>,
-    /// Backup directory, backup in S3 (s3://BUCKET/PREFIX/NAME), or SQLite file. Nothing may write to it meanwhile.
+    /// Backup directory, backup in S3 (s3://BUCKET/PREFIX/NAME), SQLite file or SQL dump. Nothing may write to it meanwhile.
     path: PathBuf,
 }
 
@@ -83,7 +75,6 @@ pub(crate) struct Import {
 impl Restore {
     pub(crate) fn run(&self) -> Result<()> {
         temporary::delete_on_signal()?;
-        let vfs = Vfs::register()?;
         // The path may be a symbolic link or `.`.
         let real = self.path.canonicalize();
         let is_unfinished =
@@ -104,21 +95,30 @@ impl Restore {
         } else {
             (self.fetch()?, None)
         };
-        if reached.is_some() || self.to.is_some() {
-            self.check(&vfs, &fetched.files)?;
+        if self.trust_indexes {
+            log::warn!("--trust-indexes is no longer needed");
         }
         if let (Some(new_name), [(name, _)]) = (&self.new_name, &mut fetched.files[..]) {
             *name = new_name.clone().into_bytes();
         }
+        // In a backup, a file that is not a database is a corrupt one.
+        let is_single = matches!(&fetched.files[..], [(_, path)] if *path == self.path);
+        let read = if is_single {
+            Source::of_file_or_dump
+        } else {
+            Source::of_file
+        };
+        let checked = check(&fetched.files, read)?;
+        if reached.is_some() || self.to.is_some() {
+            refuse_corrupt(&checked)?;
+        }
         let options = Options {
             replace: self.replace,
             in_parts: self.in_parts,
-            trust_indexes: self.trust_indexes,
-            is_checked: reached.is_some(),
         };
         match &self.to {
-            Some(directory) => write_directory(&fetched, directory)?,
-            None => restore(&vfs, &self.target, fetched.files.clone(), options)?,
+            Some(directory) => write_directory(&fetched, &checked, directory)?,
+            None => restore(&self.target, checked, options)?,
         }
         if let Some(time) = reached {
             writeln!(io::stdout(), "restored to {time}")?;
@@ -170,31 +170,14 @@ impl Restore {
             }
             return Ok((replay(history, end, &self.database)?, Some(end.time)));
         }
-        let backup = list::latest(&target, &entries)?;
+        let backup = list::latest(&target, &entries, |backup| {
+            refuse_corrupt(&check(
+                &backup.fetch(&self.database)?.files,
+                Source::of_file,
+            )?)
+        })?;
         writeln!(io::stderr(), "restoring {backup}")?;
         Ok((backup.fetch(&self.database)?, None))
-    }
-
-    /// Runs SQLite's check on all files, before any of them is used.
-    fn check(&self, vfs: &Arc<Vfs>, files: &Files) -> Result<()> {
-        for (name, path) in files {
-            let name = quoted(name);
-            let _spinner = progress::spinner(&format!("checking {name}"));
-            let checked = SqliteFile::open(vfs, path).and_then(|mut file| {
-                if self.trust_indexes {
-                    file.check_structure_only()
-                } else {
-                    file.check().map(drop)
-                }
-            });
-            if let Err(error) = checked {
-                bail!(
-                    "database {name} is corrupt, so nothing was restored: {error}: restore an earlier time, or select \
-                     the other databases with --database"
-                );
-            }
-        }
-        Ok(())
     }
 
     fn name_of_file(&self) -> Result<Vec<u8>> {
@@ -221,17 +204,62 @@ impl Import {
         temporary::delete_on_signal()?;
         check_is_file(&self.file)?;
         let files = vec![(self.database.clone().into_bytes(), self.file.clone())];
-        restore(&Vfs::register()?, &self.target, files, Options::default())
+        restore(
+            &self.target,
+            check(&files, Source::of_file_or_dump)?,
+            Options::default(),
+        )
+    }
+}
+
+/// A database to restore.
+struct Checked<'f> {
+    name: &'f [u8],
+    path: &'f Path,
+    source: Source,
+}
+
+/// Runs SQLite's check on all files, before any of them is used.
+fn check(files: &Files, read: fn(&Path) -> Result<Source>) -> Result<Vec<Checked<'_>>> {
+    let mut checked = Vec::new();
+    for (name, path) in files {
+        let _spinner = progress::spinner(&format!("checking {}", quoted(name)));
+        let source = read(path).map_err(|error| {
+            let (path, name) = (path.display(), quoted(name));
+            format!("{path} (database {name}): {error}; nothing was loaded")
+        })?;
+        checked.push(Checked { name, path, source });
+    }
+    Ok(checked)
+}
+
+fn refuse_corrupt(checked: &[Checked<'_>]) -> Result<()> {
+    for Checked { name, source, .. } in checked {
+        if let Some(why) = source.corruption() {
+            bail!(
+                "database {} is corrupt, so nothing was restored: {why}: restore an earlier time, or select the other \
+                 databases with --database",
+                quoted(name)
+            );
+        }
+    }
+    Ok(())
+}
+
+fn warn(name: &[u8], source: &Source) {
+    if let Some(warning) = source.warning() {
+        log::warn!("database {}: {warning}", quoted(name));
     }
 }
 
 /// Puts the files into a new directory, which is then a backup like any other.
-fn write_directory(fetched: &Fetched, path: &Path) -> Result<()> {
+fn write_directory(fetched: &Fetched, checked: &[Checked<'_>], path: &Path) -> Result<()> {
     let (mut directory, mut lines) = (StagingDir::create(path)?, String::new());
-    for (name, file) in &fetched.files {
+    for Checked { name, source, .. } in checked {
+        warn(name, source);
         let text = printable(&String::from_utf8_lossy(name));
         let _spinner = progress::spinner(&format!("writing {text}"));
-        let bytes = directory.add(name, |to| fetched.move_out(file, to))?;
+        let bytes = directory.add(name, |to| fetched.move_out(source.path(), to))?;
         lines += &format!("{text}: {bytes} bytes\n");
     }
     directory.write_manifest()?;
@@ -239,28 +267,29 @@ fn write_directory(fetched: &Fetched, path: &Path) -> Result<()> {
     Ok(io::stdout().write_all(lines.as_bytes())?)
 }
 
-/// Returns whether a database has tables or other objects.
-#[cfg(target_os = "linux")]
-pub(crate) fn has_schema(target: &Target, database: &str) -> Result<bool> {
-    let pool = target.leader_config()?.connect(target.store(), database)?;
-    Ok(by_sql::size_of_schema(&mut *pool.get()?)? > 0)
-}
-
-/// Loads a file into a database that has no schema, and prints nothing on standard output.
-#[cfg(target_os = "linux")]
-pub(crate) fn load_new(
-    vfs: &Arc<Vfs>,
-    target: &Target,
-    path: &Path,
-    database: &str,
-) -> Result<Counts> {
-    open(vfs, path, Options::default())?;
+fn connect(target: &Target, database: &[u8]) -> Result<Connection> {
     let config = target
         .leader_config()?
         .request_timeout(Some(COMMIT_TIMEOUT));
-    let mut session = config.connect(target.store(), database)?.get()?;
-    let (mut file, bar) = (SqliteFile::open(vfs, path)?, progress::rows(database));
-    let loaded = by_sql::load(&mut file, path, &mut session, Options::default(), &bar);
+    Ok(config.connect_named(target.store(), database)?.get()?)
+}
+
+/// Returns whether a database has tables or other objects.
+pub(crate) fn has_schema(target: &Target, database: impl AsRef<[u8]>) -> Result<bool> {
+    Ok(load::has_schema(&mut *connect(target, database.as_ref())?)?)
+}
+
+/// Loads one database, and prints nothing on standard output.
+pub(crate) fn load(
+    target: &Target,
+    database: &[u8],
+    source: &Source,
+    options: Options,
+) -> Result<Counts> {
+    warn(database, source);
+    let mut session = connect(target, database)?;
+    let bar = progress::rows(&String::from_utf8_lossy(database));
+    let loaded = source.load(&mut session, options, &bar);
     bar.finish_and_clear();
     loaded
 }
@@ -293,49 +322,29 @@ pub(super) fn file_name(path: &Path) -> Result<&str> {
     })
 }
 
-/// Returns whether a file starts with SQLite's magic string.
-pub(crate) fn is_database(path: &Path) -> Result<bool> {
-    let mut begin = Vec::new();
-    File::open(path)
-        .and_then(|file| file.take(MAGIC.len() as u64).read_to_end(&mut begin))
-        .map_err(|error| at(path, &error))?;
-    Ok(begin == MAGIC)
-}
-
-/// Loads files into databases, after checking that every file is readable and every database may be overwritten. A
-/// failure in one database does not stop the others.
-fn restore(vfs: &Arc<Vfs>, target: &Target, mut files: Files, options: Options) -> Result<()> {
-    let config = target
-        .leader_config()?
-        .request_timeout(Some(COMMIT_TIMEOUT));
-    let connect = |name: &[u8]| config.clone().connect_named(target.store(), name);
-    for (name, _) in files.extract_if(.., |(name, _)| !is_user_data(name)) {
-        log::warn!("skipping {}: leases are never restored", quoted(&name));
+/// Loads files into databases, after checking that every database may be overwritten. A failure in one database does not
+/// stop the others.
+fn restore(target: &Target, mut files: Vec<Checked<'_>>, options: Options) -> Result<()> {
+    for file in files.extract_if(.., |file| !is_user_data(file.name)) {
+        log::warn!("skipping {}: leases are never restored", quoted(file.name));
     }
-    let given: Vec<PathBuf> = files.iter().map(|(_, path)| path.clone()).collect();
-    let _copies = make_openable(&mut files)?;
-    for ((name, path), given) in files.iter().zip(&given) {
+    for Checked { name, path, source } in &files {
         let text = String::from_utf8_lossy(name);
-        open(vfs, path, options)
-            .map_err(|error| format!("{}: {error} (database {text:?})", given.display()))?;
-        if !options.replace && by_sql::size_of_schema(&mut *connect(name)?.get()?)? > 0 {
+        let allowed = source.check_options(options);
+        allowed.map_err(|error| format!("{}: {error} (database {text:?})", path.display()))?;
+        if !options.replace && has_schema(target, name)? {
             bail!("database {text:?} is not empty: `restore --replace` replaces its content");
         }
     }
     let mut failed = Vec::new();
-    for ((name, path), given) in files.iter().zip(&given) {
+    for Checked { name, path, source } in &files {
         let text = String::from_utf8_lossy(name);
-        let bar = progress::rows(&text);
-        let loaded = SqliteFile::open(vfs, path).and_then(|mut file| {
-            by_sql::load(&mut file, path, &mut *connect(name)?.get()?, options, &bar)
-        });
-        bar.finish_and_clear();
-        match loaded {
+        match load(target, name, source, options) {
             Ok(Counts { tables, rows }) => {
                 writeln!(io::stdout(), "{text}: {tables} tables, {rows} rows")?;
             }
             Err(error) => {
-                let path = given.display();
+                let path = path.display();
                 failed.push(format!("{path} into database {text:?}: {error}"));
             }
         }
@@ -348,73 +357,4 @@ fn restore(vfs: &Arc<Vfs>, target: &Target, mut files: Files, options: Options) 
             bail!("{count} of {all} databases were not restored:\n{errors}")
         }
     }
-}
-
-/// Replaces files that are gzipped, or whose paths are too long for SQLite, with files in a temporary directory, which
-/// lives as long as the result.
-fn make_openable(files: &mut [(Vec<u8>, PathBuf)]) -> Result<Option<StagingDir>> {
-    let mut copies = None;
-    for (index, (_, path)) in files.iter_mut().enumerate() {
-        let full = path.canonicalize();
-        let is_gzip = gzip::is_gzip(path);
-        if !is_gzip && full.is_ok_and(|path| path.as_os_str().len() <= PATH_MAX) || !path.exists() {
-            continue;
-        }
-        let directory = match &copies {
-            Some(directory) => directory,
-            None => copies.insert(temporary::directory("input")?),
-        };
-        let copy = directory.path().join(index.to_string());
-        let made = if is_gzip {
-            gzip::decompress(path, &copy, u64::MAX).map(drop)
-        } else {
-            fs::hard_link(&*path, &copy).or_else(|_| fs::copy(&*path, &copy).map(drop))
-        };
-        made.map_err(|error| match error.kind() {
-            io::ErrorKind::InvalidData => at(path, &error),
-            _ => at(&copy, &error),
-        })?;
-        *path = copy;
-    }
-    Ok(copies)
-}
-
-/// Checks that a file can be restored.
-fn open(vfs: &Arc<Vfs>, path: &Path, options: Options) -> Result<()> {
-    // SQLite treats an empty file as an empty database. No backup contains one, but copying to a full disk produces
-    // them.
-    if path.metadata().is_ok_and(|file| file.len() == 0) {
-        bail!("the file is empty: this copy is not complete");
-    }
-    if matches!(is_database(path), Ok(false)) {
-        bail!(
-            "file is not a database: if it is an SQL dump, run it with `dq-server sql --bail --file FILE`, uncompressed"
-        );
-    }
-    let mut file = SqliteFile::open(vfs, path)?;
-    if options.in_parts {
-        file.tables()?;
-    } else {
-        file.run("SELECT count(*) FROM sqlite_schema")?;
-    }
-    if options.is_checked {
-        return Ok(());
-    }
-    if options.trust_indexes {
-        let checked = file.check_structure_only();
-        checked.map_err(|error| format!("it is corrupt: {error}: restore another backup"))?;
-    } else if options.replace {
-        // Never replace existing tables with those of a corrupt file.
-        file.check().map_err(|error| {
-            let advice = if error.is::<DoubtfulIndex>() {
-                "; if not,"
-            } else {
-                ":"
-            };
-            format!(
-                "it is corrupt, and nothing was replaced: {error}{advice} restore another backup"
-            )
-        })?;
-    }
-    Ok(())
 }

@@ -1,8 +1,8 @@
 //! Reads an SQLite database file.
 
+use std::collections::BTreeSet;
 use std::error::Error;
 use std::ffi::CString;
-use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,10 @@ use crate::Result;
 use crate::sql::literal::{literal, quoted};
 
 /// How those findings of SQLite's checks begin that do not depend on any collation or function.
-const STRUCTURAL: [&str; 2] = ["*** in database ", "wrong # of entries in index "];
+const STRUCTURAL: [&str; 2] = ["*** in database ", WRONG_COUNT];
+
+/// A row that fails a CHECK is not corruption, since a client may have switched the constraints off.
+const IGNORE_CHECKS: &str = "PRAGMA ignore_check_constraints = ON";
 
 /// Enough for a schema of hundreds of thousands of objects.
 const SCHEMA_TIME_LIMIT: Duration = Duration::from_secs(10);
@@ -26,20 +29,27 @@ const OVERLOADED: [&str; 3] = [
     " - misuse of window function ",
 ];
 
+/// How the finding begins that an index has too many or too few entries.
+const WRONG_COUNT: &str = "wrong # of entries in index ";
+
 /// What precedes the name of an index, or of a table without rowids, in findings about the values of its keys.
-const KEY_MISMATCHES: [&str; 5] = [
-    "wrong # of entries in index ",
+const KEY_MISMATCHES: [&str; 4] = [
     " missing from index ",
     " values differ from index ",
     "non-unique entry in index ",
     "row not in PRIMARY KEY order for ",
 ];
 
-/// Selects the indexes whose content depends on a function or a collation. An application
-/// may have redefined even a built-in one, as ICU does with `lower`.
-const COMPUTED_INDEXES: &str = "SELECT iif(l.wr AND i.origin = 'pk', l.name, i.name) \
-    FROM pragma_table_list l, pragma_index_list(l.name) i WHERE l.type = 'table' AND (i.partial OR EXISTS ( \
-    SELECT 1 FROM pragma_index_xinfo(i.name) x WHERE x.cid = -2 OR upper(x.coll) <> 'BINARY' \
+/// What follows the name of an index whose key is off in its last digits.
+const IMPRECISE: &str = " stores an imprecise floating-point value for row ";
+
+/// Selects the indexes whose content depends on a function or a collation, whether they are partial, and whether they
+/// have a collation. Releases of SQLite differ in functions such as `round`, and an application may have redefined a
+/// built-in one, as ICU does with `lower`.
+const COMPUTED_INDEXES: &str = "SELECT iif(l.wr AND i.origin = 'pk', l.name, i.name), i.partial, \
+    EXISTS (SELECT 1 FROM pragma_index_xinfo(i.name) WHERE upper(coll) <> 'BINARY') AS collated \
+    FROM pragma_table_list l, pragma_index_list(l.name) i WHERE l.type = 'table' AND (i.partial OR collated OR EXISTS ( \
+    SELECT 1 FROM pragma_index_xinfo(i.name) x WHERE x.cid = -2 \
     OR x.cid IN (SELECT cid FROM pragma_table_xinfo(l.name) WHERE hidden = 2)))";
 
 /// Selects the application's tables from `sqlite_schema s` and `pragma_table_list l`.
@@ -70,22 +80,40 @@ pub(crate) struct Counts {
     pub(crate) rows: u64,
 }
 
-/// A finding of SQLite's check that a redefined built-in function or collation would explain as well as corruption.
-#[derive(Debug)]
-pub(crate) struct DoubtfulIndex(String);
-
-impl fmt::Display for DoubtfulIndex {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{}; if the application redefines a built-in function or collation, the index is intact and \
-             `restore --trust-indexes` loads it",
-            self.0
-        )
-    }
+/// What SQLite's check has found in a file that is not corrupt.
+#[derive(Debug, Default)]
+pub(crate) struct Findings {
+    /// A full-text index is out of date, or the check was incomplete.
+    note: Option<String>,
+    /// The indexes for which this SQLite computes other keys, or another order.
+    indexes: BTreeSet<String>,
+    /// Whether one of them has a collation.
+    pub(crate) has_other_order: bool,
 }
 
-impl Error for DoubtfulIndex {}
+impl Findings {
+    /// Returns the warning about indexes that were computed differently, with the remedy.
+    pub(crate) fn index_warning(&self) -> Option<String> {
+        let remedy = self
+            .indexes
+            .iter()
+            .map(|name| format!("REINDEX {}", quoted(name)));
+        let remedy = remedy.collect::<Vec<_>>().join("; ");
+        (!remedy.is_empty()).then(|| {
+            format!(
+                "an index differs from what dq's SQLite computes, probably because another release of SQLite or a \
+                 redefined function or collation wrote it. Writing its table with both damages the index, so choose \
+                 either the application's own SQLite or dq's clients, and run `{remedy}` there"
+            )
+        })
+    }
+
+    /// Returns all of the findings as one warning.
+    pub(crate) fn warning(&self) -> Option<String> {
+        let parts = self.note.clone().into_iter().chain(self.index_warning());
+        parts.reduce(|first, second| format!("{first}; {second}"))
+    }
+}
 
 /// An open database file.
 pub(crate) struct SqliteFile {
@@ -151,57 +179,69 @@ impl SqliteFile {
         }
     }
 
-    /// Runs SQLite's integrity check on the whole file. A finding that does not mean corruption is returned as a
-    /// warning: ordinary SQL can leave a full-text index out of date, and a schema may need an extension's functions.
+    /// Runs SQLite's integrity check on the whole file, and returns the findings that do not mean corruption.
     ///
     /// # Errors
     /// The first corruption found.
-    pub(crate) fn check(&mut self) -> Result<Option<String>> {
-        if let Err(warning) = self.refuse_stubs() {
+    pub(crate) fn check(&mut self) -> Result<Findings> {
+        let mut findings = Findings::default();
+        if let Err(why) = self.refuse_stubs() {
             self.without_modules()?.check_structure()?;
-            return Ok(Some(format!(
-                "{warning}, so only its structure was checked"
-            )));
+            findings.note = Some(format!("{why}, so only its structure was checked"));
+            return Ok(findings);
         }
-        let Err(warning) = self.verify(b"PRAGMA integrity_check(1)") else {
-            return Ok(None);
-        };
-        let text = warning.to_string();
-        if is_missing_extension(&*warning) {
-            self.without_modules()?.check_structure()?;
-            self.without_modules()?.check_each_table()?;
-            return Ok(Some(format!(
-                "{text}, so only the structure of what depends on it was checked"
-            )));
+        // SQLite collects all findings about the structure before it returns one, so the first pass has a limit.
+        let mut checked = self.sift(b"PRAGMA integrity_check(1)", &mut findings);
+        if checked.is_ok() && findings.warning().is_some() {
+            let all = format!("PRAGMA integrity_check({})", i32::MAX);
+            checked = self.sift(all.as_bytes(), &mut findings);
         }
-        if self.is_about_computed_index(&text) {
-            return Err(DoubtfulIndex(text).into());
+        match checked {
+            Err(why) if is_missing_extension(&*why) => {
+                self.without_modules()?.check_structure()?;
+                self.without_modules()?.check_each_table(&mut findings)?;
+                findings.note = Some(format!(
+                    "{why}, so only the structure of what depends on it was checked"
+                ));
+            }
+            checked => checked?,
         }
-        if !self.is_about_external_content(&text)? {
-            return Err(warning);
-        }
-        for row in self.rows(format!("PRAGMA integrity_check({})", i32::MAX).as_bytes())? {
-            let finding = String::from_utf8_lossy(&row[0]);
-            if !self.is_about_external_content(&finding)? {
+        Ok(findings)
+    }
+
+    /// Runs one of SQLite's checks. Collects the harmless findings, and returns the first other one as an error.
+    fn sift(&mut self, sql: &[u8], findings: &mut Findings) -> Result<()> {
+        self.run(IGNORE_CHECKS)?;
+        let (mut check, mut computed) = (self.prepare(sql)?, None);
+        while check.step()? == Step::Row {
+            let finding = match check.column(0) {
+                ColumnRef::Text(b"ok") => continue,
+                ColumnRef::Text(text) => String::from_utf8_lossy(text),
+                _ => bail!("SQLite gives no reason"),
+            };
+            // A file in which this fails is certainly corrupt.
+            let computed = computed
+                .get_or_insert_with(|| self.rows(COMPUTED_INDEXES.as_bytes()).unwrap_or_default());
+            let (by_key, by_count) = (
+                mismatched_index(&finding),
+                finding.strip_prefix(WRONG_COUNT),
+            );
+            let index = computed.iter().find(|row| {
+                let is_named = |name: &str| name.as_bytes() == row[0];
+                by_key.is_some_and(is_named) || row[1] == b"1" && by_count.is_some_and(is_named)
+            });
+            if let Some(row) = index {
+                findings
+                    .indexes
+                    .insert(String::from_utf8_lossy(&row[0]).into_owned());
+                findings.has_other_order |= row[2] == b"1";
+            } else if self.is_about_external_content(&finding)? {
+                findings.note.get_or_insert(finding.into_owned());
+            } else {
                 return Err(finding.into());
             }
         }
-        Ok(Some(text))
-    }
-
-    /// Checks the B-trees and the freelist, but not whether indexes match their tables.
-    pub(crate) fn check_structure_only(&self) -> Result<()> {
-        self.without_modules()?.check_structure()
-    }
-
-    /// Returns whether a finding could be due to a function or collation that differs from the application's.
-    fn is_about_computed_index(&mut self, finding: &str) -> bool {
-        // A file in which this fails is certainly corrupt.
-        let computed = self.rows(COMPUTED_INDEXES.as_bytes()).unwrap_or_default();
-        let mut names = KEY_MISMATCHES
-            .iter()
-            .filter_map(|it| finding.split_once(it));
-        names.any(|(_, name)| computed.iter().any(|row| row[0] == name.as_bytes()))
+        Ok(())
     }
 
     /// Returns whether a finding concerns an FTS4 index with external content. Keeping such an index current is up to
@@ -244,18 +284,17 @@ impl SqliteFile {
     }
 
     /// Runs the full check on each table that needs no missing collation or function.
-    fn check_each_table(&mut self) -> Result<()> {
+    fn check_each_table(&mut self, findings: &mut Findings) -> Result<()> {
         let each = "SELECT 'PRAGMA integrity_check(' || quote(name) || ')' FROM sqlite_schema WHERE type = 'table'";
         for row in self.rows(each.as_bytes())? {
-            unless_missing_extension(self.verify(&row[0]))?;
+            unless_missing_extension(self.sift(&row[0], findings))?;
         }
         Ok(())
     }
 
     /// Runs one of SQLite's checks, and returns its first finding as an error.
     fn verify(&mut self, sql: &[u8]) -> Result<()> {
-        // A client may have switched the constraints off.
-        self.run("PRAGMA ignore_check_constraints = ON")?;
+        self.run(IGNORE_CHECKS)?;
         match self.rows(sql)?.first().and_then(|row| row.first()) {
             Some(text) if text == b"ok" => Ok(()),
             Some(text) => Err(String::from_utf8_lossy(text).into()),
@@ -377,6 +416,19 @@ impl SqliteFile {
         let stored = rows.iter().filter(|row| row[3] == "0");
         columns.extend(stored.map(|row| quoted(&row[0])));
         Ok(columns)
+    }
+}
+
+/// Returns the index that a finding names, if it is about the values of keys.
+fn mismatched_index(finding: &str) -> Option<&str> {
+    match finding.split_once(IMPRECISE) {
+        Some((start, _)) => start.strip_prefix("index "),
+        None => Some(
+            KEY_MISMATCHES
+                .iter()
+                .find_map(|it| finding.split_once(it))?
+                .1,
+        ),
     }
 }
 

@@ -8,12 +8,13 @@ use std::{fmt, fs, io};
 
 use super::continuous::Position;
 use super::manifest::{self, MANIFEST, Manifest, Record};
-use super::restore::{Files, file_name, is_database};
+use super::restore::{Files, file_name};
 #[cfg(feature = "s3")]
 use super::scheduled::s3::Bucket;
 use super::scheduled::target::{Entry, Target, parse};
 use super::write::{StagingDir, UNFINISHED, at, create_private};
 use super::{file_names, is_selected, list};
+use crate::load::input::is_database;
 use crate::{Result, progress};
 
 /// Suffixes of the auxiliary files that SQLite keeps next to a database.

@@ -12,10 +12,13 @@ use crate::{Result, lock};
 
 static DIRECTORIES: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 
-/// Creates a directory for this process in the system's temporary directory.
+/// Creates a new directory in the system's temporary directory.
 pub(crate) fn directory(purpose: &str) -> Result<StagingDir> {
     let mut directories = lock(&DIRECTORIES);
-    let name = format!("dq-{purpose}-{}", process::id());
+    directories.retain(|directory| directory.exists());
+    // In a container, a restarted process has the same pid as the one that crashed.
+    let now = jiff::Timestamp::now().as_nanosecond();
+    let name = format!("dq-{purpose}-{}-{now}", process::id());
     let directory = StagingDir::create(&std::env::temp_dir().join(name))?;
     directories.insert(directory.path().to_owned());
     Ok(directory)
@@ -32,7 +35,7 @@ pub(crate) fn delete_all() -> impl Sized {
 }
 
 /// Starts the thread that handles signals. Call it before any other thread starts, so that all inherit the signal mask.
-pub(super) fn delete_on_signal() -> Result<()> {
+pub(crate) fn delete_on_signal() -> Result<()> {
     let mut signals = SigSet::empty();
     for one in [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP] {
         // A blocked signal is queued even if it is ignored, as SIGHUP is under `nohup`.

@@ -228,7 +228,7 @@ fn write_through(
             Ok(Written {
                 bytes,
                 corruption: checked.as_ref().err().map(ToString::to_string),
-                warning: checked.unwrap_or_default(),
+                warning: checked.unwrap_or_default().warning(),
             })
         });
     if written.is_err() {

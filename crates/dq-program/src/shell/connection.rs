@@ -62,7 +62,7 @@ pub(crate) struct Link {
     connection: Option<Connection>,
     /// When the last statement began.
     last_run: Instant,
-    settings: Settings,
+    pub(super) settings: Settings,
     /// Set once a session has ended whose state cannot be restored.
     is_stranded: bool,
     /// Cleared once the server has refused a batch.
@@ -192,7 +192,9 @@ impl Link {
                 self.settings.check_row_id(session);
             }
             if let Some(function) = self.settings.lost_function(sql) {
-                bail!("the connection was lost, and with it the value of {function}()");
+                bail!(
+                    "the value of {function}() was lost with an earlier connection, or with that of a dump"
+                );
             }
             let is_query = kind != StatementKind::NoRows
                 || effect == Effect::None && self.may_return_rows(sql);

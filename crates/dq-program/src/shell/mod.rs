@@ -10,6 +10,7 @@ mod arguments;
 mod commands;
 mod connection;
 mod csv_import;
+mod dumps;
 mod output;
 mod queue;
 mod settings;
@@ -29,10 +30,12 @@ use dq_client::Pool;
 use encoding_rs::Encoding;
 
 use self::connection::Link;
+use self::dumps::Held;
 use self::output::plan;
 use self::output::plan::Explained;
 use self::output::{Mode, Output};
 use self::queue::Queue;
+use crate::backup::temporary;
 use crate::connect::{LEADER_TIMEOUT, Target};
 use crate::sql::decode::Text;
 use crate::sql::lines::read_line;
@@ -44,6 +47,9 @@ const FAILED: u8 = 1;
 
 /// Exit status if no leader is found at the start.
 const UNREACHABLE: u8 = 2;
+
+/// What messages call SQL from the command line.
+const ARGUMENT: &str = "-c";
 
 /// Maximum nesting of `.read`.
 const DEPTH_MAX: u32 = 20;
@@ -113,6 +119,8 @@ struct Shell<'s, W> {
     encoding: Option<&'static Encoding>,
     /// Statements waiting to be sent as one batch.
     queue: Queue,
+    /// Statements that may be the start of a dump.
+    held: Option<Held>,
     timer: bool,
     /// Whether to print how many rows each statement changes.
     changes: bool,
@@ -141,6 +149,9 @@ impl Sql {
         if interactive {
             // Before any other thread starts, so that only one thread receives the signal.
             terminal::on_interrupt(&interrupt);
+        } else if let Err(error) = temporary::delete_on_signal() {
+            complain("dq-server sql", &error);
+            return ExitCode::from(FAILED);
         }
         let config = match self.target.leader_config() {
             Ok(config) => config.request_timeout(None).pool_size(1),
@@ -192,7 +203,7 @@ impl Sql {
 
     fn run_input(&self, shell: &mut Shell<'_, impl Write>) -> io::Result<()> {
         for text in self.commands.iter().chain(&self.sql) {
-            if shell.run_text("-c", decode::text(text.as_bytes(), None))? == Next::End {
+            if shell.run_text(ARGUMENT, decode::text(text.as_bytes(), None))? == Next::End {
                 return Ok(());
             }
         }
@@ -238,6 +249,7 @@ impl<'s, W: Write> Shell<'s, W> {
             output,
             encoding: None,
             queue: Queue::default(),
+            held: None,
             timer: false,
             changes: false,
             bail: false,
@@ -277,7 +289,14 @@ impl<'s, W: Write> Shell<'s, W> {
 
     /// Runs a script. `name` identifies it in error messages.
     fn run_text(&mut self, name: &str, input: Text<impl Read>) -> io::Result<Next> {
-        match self.run_lines(name, input)? {
+        let next = match self.run_lines(name, input)? {
+            // A later argument may commit, whereas a file that ends within a dump is cut off.
+            Next::Line if name == ARGUMENT => self.run_held(name)?,
+            Next::Line => self.load_held(name)?,
+            Next::End => Next::End,
+        };
+        self.held = None;
+        match next {
             Next::Line => self.run_queue(name),
             Next::End => Ok(Next::End),
         }
@@ -306,7 +325,7 @@ impl<'s, W: Write> Shell<'s, W> {
             }
         }
         match splitter.rest() {
-            Some(statement) => self.run_statement(&statement, name),
+            Some(statement) => self.accept(statement, name),
             None => Ok(Next::Line),
         }
     }
@@ -324,7 +343,7 @@ impl<'s, W: Write> Shell<'s, W> {
             return Ok(Next::Line);
         }
         if let Some(line) = start.filter(|line| line.starts_with('.')) {
-            if self.run_queue(name)? == Next::End {
+            if self.run_held(name)? == Next::End || self.run_queue(name)? == Next::End {
                 return Ok(Next::End);
             }
             let done = self.command(line);
@@ -333,17 +352,22 @@ impl<'s, W: Write> Shell<'s, W> {
         }
         splitter.push(number, line);
         while let Some(statement) = splitter.next() {
-            if self.can_wait(&statement) {
-                self.queue.push(statement);
-                continue;
-            }
-            if self.run_queue(name)? == Next::End
-                || self.run_statement(&statement, name)? == Next::End
-            {
+            if self.accept(statement, name)? == Next::End {
                 return Ok(Next::End);
             }
         }
         Ok(Next::Line)
+    }
+
+    fn run_or_queue(&mut self, statement: Statement, name: &str) -> io::Result<Next> {
+        if self.can_wait(&statement) {
+            self.queue.push(statement);
+            return Ok(Next::Line);
+        }
+        match self.run_queue(name)? {
+            Next::Line => self.run_statement(&statement, name),
+            Next::End => Ok(Next::End),
+        }
     }
 
     fn run_statement(&mut self, statement: &Statement, name: &str) -> io::Result<Next> {
@@ -366,6 +390,12 @@ impl<'s, W: Write> Shell<'s, W> {
             Explained::Program => output.program(rows),
             Explained::No => output.rows(rows),
         });
+        // The rest of such a dump must not be committed without its virtual tables.
+        if done.is_err() && hint::writes_schema(&statement.sql) && self.link.has_open_transaction()
+        {
+            self.link.lose_transaction();
+            self.skips_input = true;
+        }
         let mut done = with_hint(done, &statement.sql);
         if self.changes && done.is_ok() {
             done = self.write_changes();

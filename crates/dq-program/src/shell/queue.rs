@@ -6,6 +6,7 @@
 use std::io::{self, Write};
 
 use super::{Next, Shell, location, with_hint};
+use crate::sql::hint;
 use crate::sql::splitter::{Statement, begins_with};
 
 /// Maximum bytes per batch.
@@ -33,6 +34,7 @@ impl<W: Write> Shell<'_, W> {
             && self.queue.bytes + statement.sql.len() <= BYTES
             && self.link.has_open_transaction()
             && begins_with(&statement.sql, &["INSERT", "REPLACE", "UPDATE", "DELETE"])
+            && !hint::writes_schema(&statement.sql)
     }
 
     /// Runs the queued statements, which come from the script with this name.

@@ -131,6 +131,24 @@ impl Settings {
         }
     }
 
+    /// Returns the settings as one line of SQL. `foreign_keys` applies unless the script has chosen.
+    pub(super) fn as_sql(&self, foreign_keys: bool) -> String {
+        let mut values = self.values.clone();
+        let foreign_keys = values.remove("foreign_keys").unwrap_or(foreign_keys.into());
+        let others = values
+            .iter()
+            .map(|(name, value)| format!("PRAGMA {name}={value};"));
+        format!(
+            "PRAGMA foreign_keys={foreign_keys};{}",
+            others.collect::<String>()
+        )
+    }
+
+    /// Records that the script's latest insert was made on another connection.
+    pub(super) fn lose_row_id(&mut self) {
+        self.lost_counters[0] = true;
+    }
+
     /// Gives a new connection the settings of the last one.
     pub(super) fn restore(&mut self, session: &mut Session) -> dq_client::Result<()> {
         for (lost, counter) in self.lost_counters.iter_mut().zip(&mut self.counters) {

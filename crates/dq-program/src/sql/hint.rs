@@ -11,19 +11,25 @@ const TYPOGRAPHIC: [(char, &str); 5] = [
     ('\u{201d}', "a typographic quote"),
 ];
 
-/// Returns the likely cause of a statement's failure, and what to do about it.
-pub(crate) fn of(sql: &str) -> Option<String> {
+/// The hint for a statement that [writes to the schema](writes_schema).
+pub(crate) const WRITES_SCHEMA: &str = "a dump that writes to the schema needs a database of its own: load it with `dq-server import --database NEW FILE`";
+
+/// Returns whether a statement is one of those with which `sqlite3` dumps a virtual table.
+pub(crate) fn writes_schema(sql: &str) -> bool {
     let begin: Vec<&str> = words(sql).take(3).collect();
-    let writes_schema = match begin[..] {
+    match begin[..] {
         [first, name, ..] if is_in(&["PRAGMA"], first) => is_in(&["writable_schema"], name),
         [first, _, table] if is_in(&["INSERT"], first) => {
             is_in(&["sqlite_schema", "sqlite_master"], table)
         }
         _ => false,
-    };
-    if writes_schema {
-        let text = "for a dump of sqlite3 with virtual tables, run `sqlite3 FILE < DUMP`, then `dq-server import FILE`";
-        return Some(text.to_owned());
+    }
+}
+
+/// Returns the likely cause of a statement's failure, and what to do about it.
+pub(crate) fn of(sql: &str) -> Option<String> {
+    if writes_schema(sql) {
+        return Some(WRITES_SCHEMA.to_owned());
     }
     let is_there = |(sign, _): &(char, &str)| words(sql).any(|word| word.contains(*sign));
     let (sign, name) = TYPOGRAPHIC.into_iter().find(is_there)?;

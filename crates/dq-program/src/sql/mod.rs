@@ -37,6 +37,12 @@ pub(crate) fn statements(
         let Some(line) = line.map_err(|error| format!("line {number}: {error}"))? else {
             break;
         };
+        // `sqlite3` takes the first for a comment, and begins the output of `.recover` with the second.
+        if splitter.is_empty()
+            && (line.starts_with('#') || line.trim_end() == ".dbconfig defensive off")
+        {
+            continue;
+        }
         splitter.line_end = end;
         splitter.push(number, &line);
         while let Some(statement) = splitter.next() {

@@ -506,6 +506,7 @@ fn latest_is_the_newest_good_backup() {
         cluster.execute("app", "INSERT INTO t VALUES (1)");
         cluster.run("backup", &path);
     }
+    fs::write(day(4).with_extension("damaged").join("app"), [0; 8192]).expect("written");
     fs::remove_file(day(1).join(MANIFEST)).expect("removed");
     fs::remove_file(day(2).join("app")).expect("removed");
     fs::create_dir(day(5).with_extension("unfinished")).expect("created");
@@ -536,6 +537,26 @@ fn latest_is_the_newest_good_backup() {
     fs::remove_dir_all(cluster.path("2091-01-01T00-00-00Z")).expect("removed");
     latest.fails_with("is missing");
     assert_eq!(cluster.count("app", "t"), 3);
+}
+
+#[test]
+fn latest_judges_only_the_selected_databases() {
+    let cluster = or_return!(Setting::new());
+    cluster.execute("app", "CREATE TABLE t AS SELECT 1");
+    cluster.execute(
+        "broken",
+        "CREATE VIRTUAL TABLE f USING fts5 (a); INSERT INTO f VALUES ('one'); UPDATE f_data SET block = zeroblob(9)",
+    );
+    cluster.refuses(
+        "backup",
+        &cluster.path("2020-01-01T00-00-00Z.damaged"),
+        "1 corrupt",
+    );
+    cluster.delete("broken");
+    let location = cluster.dir.path();
+    cluster.refuses("restore --latest --replace", location, "no good backup");
+    cluster.run("restore --latest --database app --as copy", location);
+    assert_eq!(cluster.count("copy", "t"), 1);
 }
 
 #[test]

@@ -2,6 +2,7 @@
 //! `http_rqlite.rs`.
 
 use std::net::TcpStream;
+use std::time::{Duration, Instant};
 
 use dq_blackbox::http::{
     JSON, Response, ask, begin, crowd, get, parse, post, request, send, start, start_three,
@@ -546,7 +547,7 @@ fn leader_and_nodes_need_not_wait_for_a_silent_member() {
         // One response before the default timeout is proof enough. The pause outlasts the cache.
         testutil::wait_for(TIMEOUT, path, || {
             std::thread::sleep(Duration::from_millis(600));
-            let began = std::time::Instant::now();
+            let began = Instant::now();
             get(&http, path).body.contains(part) && began.elapsed() < Duration::from_secs(2)
         });
     }

@@ -179,7 +179,7 @@ fn failed_import_leaves_nothing_behind() {
     std::fs::write(files.path("text"), text).expect("written");
     for (name, sql, why) in [
         ("text", "", "not a database"),
-        ("text", "", "dq-server sql --bail --file"),
+        ("text", "", "line 1: near \"no\""),
         ("missing", "", "missing does not exist"),
         // A row that violates its own table's constraints.
         (

@@ -77,6 +77,38 @@ pub(super) unsafe extern "C" fn authorize(
     }
 }
 
+/// Confines untrusted SQL to a [scratch file](crate::Db::open_scratch_file).
+///
+/// # Safety
+/// SQLite calls this with strings or nulls.
+pub(super) unsafe extern "C" fn confine(
+    _data: *mut c_void,
+    action: c_int,
+    first: *const c_char,
+    second: *const c_char,
+    _database: *const c_char,
+    _trigger: *const c_char,
+) -> c_int {
+    // SAFETY: guaranteed by the caller.
+    let (first, argument) = unsafe { (string(first), string(second)) };
+    let name = first.unwrap_or_default();
+    let is = |other: &[u8]| name.eq_ignore_ascii_case(other);
+    match action {
+        sqlite::SQLITE_ATTACH if !first.is_some_and(<[u8]>::is_empty) => sqlite::SQLITE_DENY,
+        sqlite::SQLITE_FUNCTION if !may_call(argument) => sqlite::SQLITE_DENY,
+        sqlite::SQLITE_PRAGMA if is(b"writable_schema") => sqlite::SQLITE_OK,
+        // Scripts for `sqlite3` often tune their file, which has no bearing on its content.
+        sqlite::SQLITE_PRAGMA
+            if is(b"max_page_count")
+                || is_ignored(name, argument)
+                || !may_run_pragma(name, argument) =>
+        {
+            sqlite::SQLITE_IGNORE
+        }
+        _ => sqlite::SQLITE_OK,
+    }
+}
+
 /// `fts3_tokenizer` calls functions at an address in its argument: any client could make the server
 /// execute arbitrary code. C dqlite does not refuse it.
 fn may_call(function: Option<&[u8]>) -> bool {

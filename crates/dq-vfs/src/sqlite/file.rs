@@ -1,4 +1,4 @@
-//! Read access to ordinary database files.
+//! Access to ordinary database files.
 
 use std::ffi::{CStr, CString};
 use std::os::unix::ffi::OsStrExt;
@@ -8,12 +8,13 @@ use std::sync::Arc;
 
 use libsqlite3_sys as sqlite;
 
+use super::authorizer::confine;
 use super::db::Db;
 use super::handle::Handle;
 use crate::connection::shared::Shared;
 use crate::ffi::process;
 use crate::functions::stubs;
-use crate::{Error, Vfs};
+use crate::{Error, PAGE_SIZE, Vfs};
 
 impl Db {
     /// Opens a database file read-only, with SQLite's default VFS: it uses file locks and the file's WAL or
@@ -34,6 +35,28 @@ impl Db {
     pub fn recover_file(vfs: &Arc<Vfs>, path: &Path) -> Result<(), Error> {
         let db = Db::open_file_with(vfs, path, sqlite::SQLITE_OPEN_READWRITE, |_| {})?;
         db.execute(c"PRAGMA schema_version")
+    }
+
+    /// Opens an empty file in which untrusted SQL may build a database of up to `bytes_max`. As in the `sqlite3` shell,
+    /// foreign keys are off and the schema can be made writable. The SQL cannot reach other files, and nothing is synced.
+    ///
+    /// # Errors
+    /// SQLite's error.
+    pub fn open_scratch_file(vfs: &Arc<Vfs>, path: &Path, bytes_max: u64) -> Result<Db, Error> {
+        let mut db = Db::open_file_with(vfs, path, sqlite::SQLITE_OPEN_READWRITE, |_| {})?;
+        let settings = format!(
+            "PRAGMA page_size={PAGE_SIZE}; PRAGMA max_page_count={}; PRAGMA cache_size=-16384; PRAGMA synchronous=OFF; \
+             PRAGMA locking_mode=EXCLUSIVE; PRAGMA foreign_keys=OFF; PRAGMA trusted_schema=ON",
+            bytes_max / PAGE_SIZE as u64
+        );
+        db.execute(&CString::new(settings).expect("it has no NUL"))?;
+        db.set_budget(None);
+        let entered = db.handle.enter();
+        // SAFETY: the connection is open, and this thread has entered it; the callback uses no data.
+        let rc = unsafe { sqlite::sqlite3_set_authorizer(entered.db(), Some(confine), null_mut()) };
+        entered.check(rc)?;
+        drop(entered);
+        Ok(db)
     }
 
     /// Like [`Db::open_file`], but without virtual table modules, so only their shadow tables can be read.

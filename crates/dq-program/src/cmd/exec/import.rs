@@ -3,18 +3,18 @@
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use dq_sqlite_vfs::stubs;
-use dq_vfs::{Db, Vfs};
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
 use nix::unistd::{AccessFlags, access};
 
 use super::Exec;
 use crate::Result;
+use crate::backup::restore;
 use crate::backup::sqlite_file::Counts;
-use crate::backup::{restore, temporary};
+use crate::load::input::with_suffix;
+use crate::load::{Options, Source};
 
 /// The subdirectory for the originals.
 pub(super) const ORIGINALS: &str = "dq-imported";
@@ -100,11 +100,18 @@ pub(super) fn adopt(
             );
         }
     }
-    let vfs = Vfs::register()?;
     for name in names {
         let (path, database) = (directory.join(name), format!("{}{name}", exec.prefix));
         let shown = path.display();
-        let Counts { tables, rows } = load(&vfs, exec, &path, &database)
+        let Counts { tables, rows } = Source::of_file(&path)
+            .and_then(|source| {
+                restore::load(
+                    &exec.target,
+                    database.as_bytes(),
+                    &source,
+                    Options::default(),
+                )
+            })
             .map_err(|error| format!("cannot import {shown}: {error}; the file is unchanged"))?;
         let kept = move_aside(directory, name).map_err(|error| {
             format!("{shown} was imported, but cannot be moved: {error}: move it away")
@@ -115,27 +122,6 @@ pub(super) fn adopt(
         );
     }
     Ok(())
-}
-
-fn load(vfs: &Arc<Vfs>, exec: &Exec, path: &Path, database: &str) -> Result<Counts> {
-    let path = path.canonicalize()?;
-    if !with_suffix(&path, "-journal")
-        .metadata()
-        .is_ok_and(|file| file.len() > 0)
-    {
-        return restore::load_new(vfs, &exec.target, &path, database);
-    }
-    // Rolling back a crashed transaction writes to the file, so that happens in a copy.
-    let staging = temporary::directory("recovery")?;
-    let copy = staging.path().join("copy");
-    for suffix in SUFFIXES {
-        match File::open(with_suffix(&path, suffix)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            file => io::copy(&mut file?, &mut File::create(with_suffix(&copy, suffix))?)?,
-        };
-    }
-    Db::recover_file(vfs, &copy)?;
-    restore::load_new(vfs, &exec.target, &copy, database)
 }
 
 /// Never overwrites the original of an earlier import.
@@ -174,10 +160,4 @@ fn is_locked(path: &Path) -> io::Result<bool> {
     };
     fcntl(File::open(path)?, FcntlArg::F_GETLK(&mut lock))?;
     Ok(i32::from(lock.l_type) != libc::F_UNLCK)
-}
-
-fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
-    let mut path = path.as_os_str().to_owned();
-    path.push(suffix);
-    path.into()
 }

@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use dq_client::batch::{self, Encoded};
 use dq_client::{Connection, ErrorKind, Pool, Session};
-use dq_vfs::Vfs;
 use http_body_util::BodyExt;
 use hyper::StatusCode;
 use hyper::body::{Body as _, Incoming};
@@ -19,20 +18,21 @@ use indicatif::ProgressBar;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::{Databases, script};
-use crate::backup::by_sql;
-use crate::backup::by_sql::Options;
-use crate::backup::restore::is_database;
-use crate::backup::sqlite_file::SqliteFile;
+use super::Databases;
 use crate::backup::write::StagingDir;
 use crate::http::auth::Access;
 use crate::http::client::{Client, STOPPING};
 use crate::http::response::{Failure, HttpResponse, json};
 use crate::http::sql::{CloseOnDrop, refused};
+use crate::load::input::is_database;
+use crate::load::{Options, Scratch, Source, run_sql};
 use crate::{Result, gzip};
 
 /// Maximum bytes of an upload, before and after decompression.
 const BYTES_MAX: u64 = 1 << 30;
+
+/// Maximum bytes that a script may build in `TMPDIR`. One that needs more runs on the leader.
+const SCRATCH_MAX: u64 = 4 * BYTES_MAX;
 
 /// Bytes per write to the temporary file.
 const PART: usize = 1 << 20;
@@ -68,8 +68,11 @@ impl Databases {
         let received = client.until_stopped(receive(body)).await??;
         client.request_received();
         // The permit stays with the thread, which continues even if the client leaves.
-        let plain = spawn_blocking(move || decompress(received).map(|file| (file, permit)));
-        let (received, permit) = client
+        let plain = spawn_blocking(move || {
+            let scratch = Scratch::create(SCRATCH_MAX).map_err(Failure::unavailable)?;
+            decompress(received).map(|file| (file, scratch, permit))
+        });
+        let (received, scratch, permit) = client
             .until_stopped(plain)
             .await?
             .map_err(Failure::internal)??;
@@ -77,10 +80,13 @@ impl Databases {
         let connection = client.until_stopped(connect(&pool)).await?;
         let mut connection = connection.map_err(|error| refused(&name, &error))?;
         // If the client leaves before the commit, nothing is loaded.
-        let guard = CloseOnDrop(connection.interrupt_handle());
+        let guard = (
+            CloseOnDrop(connection.interrupt_handle()),
+            EndOnDrop(scratch.interrupt_handle()),
+        );
         let mut loaded = spawn_blocking(move || {
             let _permit = permit;
-            let loaded = load_any(&received.path, &mut connection);
+            let loaded = load_any(&received.path, scratch, &mut connection);
             // The load's settings must not reach the connection's next user.
             connection.close();
             loaded.map_err(|error| match error.downcast_ref::<dq_client::Error>() {
@@ -107,7 +113,7 @@ impl Databases {
                 }
             }
         };
-        Ok(json(format!("{{\"results\":{results}}}")))
+        Ok(json(results))
     }
 }
 
@@ -183,10 +189,7 @@ fn of_disk(error: io::Error) -> Failure {
 
 /// Creates a file to write and read.
 pub(super) fn temporary() -> io::Result<(TempFile, File)> {
-    // In a container, a restarted process has the same pid as the one that crashed.
-    let (process, now) = (std::process::id(), jiff::Timestamp::now().as_nanosecond());
-    let name = format!("dq-load-{process}-{now}");
-    let directory = StagingDir::create(&std::env::temp_dir().join(name));
+    let directory = crate::backup::temporary::directory("load");
     let directory = directory.map_err(|error| io::Error::other(error.to_string()))?;
     let path = directory.path().join("received");
     let file = File::create_new(&path)?;
@@ -197,23 +200,30 @@ pub(super) fn temporary() -> io::Result<(TempFile, File)> {
     Ok((received, file))
 }
 
-/// Returns the results as JSON.
-fn load_any(path: &Path, session: &mut Session) -> Result<&'static str> {
-    if is_database(path)? {
-        return load_file(path, session).map(|()| "[]");
+/// Stops the SQL that runs on a scratch file.
+struct EndOnDrop(dq_vfs::InterruptHandle);
+
+impl Drop for EndOnDrop {
+    fn drop(&mut self) {
+        self.0.end();
     }
-    script::run(File::open(path)?, session)?;
-    Ok("[{}]")
 }
 
-fn load_file(path: &Path, session: &mut Session) -> Result<()> {
-    let vfs = Vfs::register()?;
-    let mut file = SqliteFile::open(&vfs, path)?;
-    file.check()
-        .map_err(|error| format!("the file is damaged, and nothing was replaced: {error}"))?;
+/// Returns the body of the response.
+fn load_any(path: &Path, scratch: Scratch, session: &mut Session) -> Result<String> {
+    if !is_database(path)? {
+        run_sql(|| File::open(path), scratch, session)?;
+        return Ok(r#"{"results":[{}]}"#.to_owned());
+    }
+    let source = Source::of_file(path).map_err(|error| format!("{error}; nothing was replaced"))?;
     let options = Options {
         replace: true,
-        ..Options::default()
+        in_parts: false,
     };
-    by_sql::load(&mut file, path, session, options, &ProgressBar::hidden()).map(drop)
+    source.load(session, options, &ProgressBar::hidden())?;
+    let mut body = serde_json::json!({ "results": [] });
+    if let Some(warning) = source.warning() {
+        body["warning"] = warning.into();
+    }
+    Ok(body.to_string())
 }

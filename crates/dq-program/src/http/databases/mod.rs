@@ -9,7 +9,6 @@
 //! ```
 
 mod load;
-mod script;
 
 use std::fs::File;
 use std::io::{self, BufWriter, Seek, Write};

@@ -209,13 +209,60 @@ fn dump_of_recent_sqlite3_loads_with_its_counters() {
     let virtual_table =
         b"PRAGMA writable_schema=ON;\nINSERT INTO sqlite_schema(type,name,tbl_name,rootpage,sql)\
         VALUES('table','f','f',0,'CREATE VIRTUAL TABLE f USING fts5(a)');";
-    let response = load(&http, "c", virtual_table);
+    let response = load(&http, "b", virtual_table);
     assert_contains!(
         response.body,
         "line 2",
         "nothing was loaded",
         "dq-server import"
     );
+}
+
+#[test]
+fn script_for_an_empty_database_is_confined_and_keeps_its_header() {
+    needs!(Kind::Dq);
+    let (server, http) = start(1);
+    let dir = tempfile::tempdir().expect("a directory");
+    let file = dir.path().join("other");
+    std::fs::write(&file, "").expect("written");
+    let (app, path) = (pool([&server], "app"), file.display());
+    app.run("PRAGMA user_version = 7");
+    for sql in [
+        format!("ATTACH '{path}' AS other"),
+        format!("ATTACH '' || '{path}' AS other"),
+        format!("VACUUM INTO '{path}'"),
+        format!("SELECT load_extension('{path}')"),
+        "SELECT fts3_tokenizer('simple')".to_owned(),
+    ] {
+        let response = load(
+            &http,
+            "app",
+            format!("CREATE TABLE t (a);\n{sql}").as_bytes(),
+        );
+        assert_contains!(response.body, "line 2: ", "authoriz", "nothing was loaded");
+    }
+    assert_eq!(
+        load(&http, "app", b"CREATE TABLE t (a); VACUUM").status,
+        200
+    );
+    assert_eq!(app.number("PRAGMA user_version"), 7);
+}
+
+#[test]
+fn abandoned_script_makes_way_for_the_next_load() {
+    needs!(Kind::Dq);
+    let (_server, http) = start(1);
+    let endless =
+        "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i FROM n) SELECT max(i) FROM n";
+    let request = dq_blackbox::http::request("POST", "/db/load", &[], endless);
+    let status = || load(&http, "other", b"").status;
+    let mut clients = Vec::new();
+    wait_for(TIMEOUT, "it runs", || {
+        clients.push(begin(&http, &request));
+        (0..20).all(|_| status() == 503)
+    });
+    drop(clients);
+    wait_for(TIMEOUT, "it has ended", || status() == 200);
 }
 
 #[test]

@@ -7,11 +7,14 @@ use std::path::{Path, PathBuf};
 
 use dq_client::{Session, Value};
 use dq_vfs::PAGE_SIZE;
+use dq_wire::codes::AUTH;
 use indicatif::{HumanBytes, ProgressBar};
 
-use super::sqlite_file::SqliteFile;
-use super::write::{StagingDir, at};
+use super::input::with_suffix;
 use crate::Result;
+use crate::backup::sqlite_file::SqliteFile;
+use crate::backup::temporary;
+use crate::backup::write::{StagingDir, at};
 
 /// Pages per request: 1 MiB.
 const SENT_PAGES: usize = 256;
@@ -38,6 +41,13 @@ pub(crate) fn are_supported(session: &mut Session) -> bool {
     matches!(count, Ok(Some(count)) if count > 0)
 }
 
+/// Returns whether a session lacks the right to replace its database. Call it outside a transaction, where the probe
+/// fails either way.
+pub(crate) fn are_forbidden(session: &mut Session) -> bool {
+    let probe = session.query_row("SELECT dq_put_pages(1, x'')", (), |_| Ok(()));
+    probe.is_err_and(|error| error.sqlite_code() == Some(AUTH))
+}
+
 impl Image {
     /// Returns the pages of a file: the file itself, or a copy that includes its WAL and has pages of the right size.
     pub(crate) fn of(file: &mut SqliteFile, path: &Path) -> Result<Image> {
@@ -45,11 +55,7 @@ impl Image {
         File::open(path)
             .and_then(|mut file| file.read_exact(&mut begin))
             .map_err(|error| at(path, &error))?;
-        let has = |end: &str| {
-            let mut name = path.as_os_str().to_owned();
-            name.push(end);
-            Path::new(&name).exists()
-        };
+        let has = |suffix| with_suffix(path, suffix).exists();
         if begin[16..] == HEADER && !has("-journal") && !has("-wal") {
             let pages: u64 = file.texts("PRAGMA page_count")?[0][0].parse()?;
             return Ok(Image {
@@ -58,7 +64,7 @@ impl Image {
                 _copy: None,
             });
         }
-        let directory = super::temporary::directory("copy")?;
+        let directory = temporary::directory("copy")?;
         let path = directory.path().join("copy");
         let page_size: usize = file.texts("PRAGMA page_size")?[0][0].parse()?;
         if page_size == PAGE_SIZE {

@@ -1,24 +1,20 @@
-//! Loads an SQLite file into a database of a running cluster.
+//! Copies an SQLite file into a database with INSERTs, where its pages cannot be sent.
 //!
-//! A dq leader accepts the file's pages. For a C dqlite leader, or with `--in-parts`, the file is read table by table
-//! and sent as INSERTs. Tables and their rows come first, then the objects that would slow the INSERTs down or fire on
-//! them: indexes, views and triggers. Everything runs in one transaction, except with `--in-parts`.
+//! Tables and their rows come first, then the objects that would slow the INSERTs down or fire on them: indexes, views
+//! and triggers.
 //!
 //! Virtual tables (full text, R-trees) keep their data in shadow tables. Creating the virtual table creates these too,
 //! and they are then filled from the file.
 
 use std::error::Error;
-use std::path::Path;
 
-use dq_client::{Outcome, Session, Value};
+use dq_client::{Session, Value};
 use dq_vfs::{ColumnRef, Step};
-use dq_wire::codes::FULL;
 use indicatif::ProgressBar;
 
-use super::by_pages;
-use super::by_pages::Image;
-use super::sqlite_file::{Counts, DoubtfulIndex, Kind, SqliteFile, Table};
+use super::{Options, hint};
 use crate::Result;
+use crate::backup::sqlite_file::{Counts, Kind, SqliteFile, Table};
 use crate::sql::insert_batch::{Batch, Cell, ROW_BYTES_MAX};
 use crate::sql::literal::{literal, quoted};
 use crate::sql::write_lock;
@@ -29,7 +25,7 @@ const PART_BYTES: usize = 16 << 20;
 
 /// Session settings under which every row of the file is accepted. As in SQLite's own dumps, a row may precede the row
 /// that it refers to. C dqlite (1.11.1 at least) fails with code 522 once a transaction outgrows SQLite's page cache.
-const SETTINGS: [&str; 3] = [
+pub(super) const SETTINGS: [&str; 3] = [
     "PRAGMA foreign_keys=OFF",
     "PRAGMA ignore_check_constraints=ON",
     "PRAGMA cache_size=-65536",
@@ -40,99 +36,24 @@ const EXISTING: &str = "SELECT type, name FROM sqlite_schema WHERE type IN ('tab
                         AND (name NOT LIKE 'sqlite\\_%' ESCAPE '\\' OR name LIKE 'sqlite\\_stat%' ESCAPE '\\') \
                         ORDER BY type = 'table', sql NOT LIKE 'CREATE VIRTUAL%'";
 
-/// Options for loading a file.
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Options {
-    /// Drop the database's tables. Without this it must have none.
-    pub(crate) replace: bool,
-    /// Commit after each part.
-    pub(crate) in_parts: bool,
-    /// Copy the indexes without checking that they match their tables.
-    pub(crate) trust_indexes: bool,
-    /// The file has already passed SQLite's check.
-    pub(crate) is_checked: bool,
-}
-
-/// Loads a file into the database that a session has open. The caller drops the session afterwards, which rolls back what
-/// an error has left.
-///
-/// # Errors
-/// Nothing was loaded or dropped, except with `in_parts`. The message says which.
-pub(crate) fn load(
+/// Copies a file within the session's open transaction. With `in_parts`, it commits that and begins further ones.
+pub(super) fn copy(
     file: &mut SqliteFile,
-    path: &Path,
-    session: &mut Session,
+    target: &mut Session,
     options: Options,
     bar: &ProgressBar,
 ) -> Result<Counts> {
-    let image = if options.in_parts {
-        Err("of --in-parts".into())
-    } else if !by_pages::are_supported(session) {
-        Err("the leader runs C dqlite or an earlier dq".into())
-    } else if !options.replace
-        && !options.trust_indexes
-        && !options.is_checked
-        && let Err(error) = file.check()
-    {
-        if error.is::<DoubtfulIndex>() {
-            bail!("{error}; if not, --in-parts rebuilds it; nothing was loaded");
-        }
-        // Copying corrupt pages would copy the corruption, whereas SQL rebuilds the indexes.
-        let path = path.display();
-        log::warn!("{path} fails SQLite's check, so its tables and indexes are rebuilt: {error}");
-        Err(format!("it is corrupt: {error}").into())
-    } else if options.trust_indexes && file.texts("PRAGMA page_size")?[0][0] != "4096" {
-        Err("its page size is not 4096: run `PRAGMA journal_mode=DELETE; PRAGMA page_size=4096; VACUUM` in its application".into())
-    } else {
-        // If this fails for lack of space, SQL needs no temporary copy.
-        Image::of(file, path)
-    };
-    let why_sql = image.as_ref().err().map(ToString::to_string);
-    if let (true, Some(why)) = (options.trust_indexes, &why_sql) {
-        bail!("nothing was loaded, since the indexes would have to be rebuilt: {why}");
-    }
-    let image = image.ok();
-    file.run("BEGIN")?;
-    for pragma in SETTINGS {
-        session.execute(pragma, ())?;
-    }
-    let left = if options.in_parts {
-        "the rows loaded so far remain: try again with --replace"
-    } else {
-        "nothing was loaded"
-    };
-    // Counting reads the whole file, for which other writers need not wait.
-    let counted = image.map(|image| file.count().map(|counts| (image, counts)));
-    let image = counted.transpose();
-    let image = image.map_err(|error| format!("{error}; {left}"))?;
-    write_lock::begin(session)?;
+    let part = options.in_parts.then_some(0);
     let mut loader = Loader {
         file,
-        target: session,
-        part: options.in_parts.then_some(0),
+        target,
+        part,
         bar,
     };
-    let loaded = loader.fill(image, options.replace);
-    let loaded = loaded.map_err(|error| match why_sql {
-        Some(why) if needs_extension(&error.to_string()) => format!(
-            "{error}; {left}: such a schema has to be copied page by page, which was not possible because {why}"
-        ),
-        _ => format!("{error}; {left}"),
-    })?;
-    session.execute_batch("COMMIT")
-        .map_err(|error| match error.outcome() {
-            Outcome::NotDone => format!("{error}{}; {left}", hint(&error)),
-            _ => format!(
-                "{error}; check whether the database has the file's tables: if so, the load is complete"
-            ),
-        })?;
-    Ok(loaded)
-}
-
-/// Returns the number of tables, views and other objects in a database.
-pub(crate) fn size_of_schema(session: &mut Session) -> dq_client::Result<i64> {
-    let count = "SELECT count(*) FROM sqlite_schema";
-    Ok(session.query_row(count, (), |row| row.get(0))?.unwrap_or(0))
+    if options.replace {
+        loader.drop_tables()?;
+    }
+    loader.load()
 }
 
 struct Loader<'l> {
@@ -144,23 +65,6 @@ struct Loader<'l> {
 }
 
 impl Loader<'_> {
-    /// Replaces the database with the file: by pages if there is an image, and otherwise by SQL.
-    fn fill(&mut self, image: Option<(Image, Counts)>, replace: bool) -> Result<Counts> {
-        if !replace && size_of_schema(self.target)? != 0 {
-            bail!("the database is not empty, and --replace was not given");
-        }
-        let Some((image, counts)) = image else {
-            if replace {
-                self.drop_tables()?;
-            }
-            return self.load();
-        };
-        self.bar.set_position(counts.rows);
-        let sent = image.send(self.target, self.bar);
-        sent.map_err(|error| format!("{error}{}", hint(&*error)))?;
-        Ok(counts)
-    }
-
     fn drop_tables(&mut self) -> Result<()> {
         let mut existing: Vec<(String, String)> = Vec::new();
         let mut rows = self.target.query(EXISTING, ())?;
@@ -301,28 +205,9 @@ impl Loader<'_> {
     }
 }
 
-/// Returns whether an error message is about one of the application's collations, functions or modules.
-fn needs_extension(message: &str) -> bool {
-    ["collation sequence", "function", "module", "tokenizer"]
-        .iter()
-        .any(|kind| message.contains(&format!("no such {kind}: ")))
-        || message.contains("wrong number of arguments to function")
-}
-
 /// Returns the error message for a table.
 fn table_error(table: &Table, error: &(dyn Error + 'static)) -> String {
     format!("table {}: {error}{}", table.name, hint(error))
-}
-
-/// Returns advice for errors whose message has none.
-fn hint(error: &(dyn Error + 'static)) -> &'static str {
-    match error.downcast_ref().and_then(dq_client::Error::sqlite_code) {
-        Some(FULL) => {
-            " (`dq-server restore --in-parts` uses several transactions, which may be smaller than a full disk or a member \
-             with C dqlite allow)"
-        }
-        _ => "",
-    }
 }
 
 /// A value of the file.

@@ -1,4 +1,4 @@
-//! Runs the SQL of `/db/load` as one transaction, so that it is loaded whole or not at all.
+//! Runs SQL on the leader as one transaction, so that it is loaded whole or not at all.
 //!
 //! The script's own transactions become savepoints in it. What cannot have its usual effect there is refused.
 
@@ -217,10 +217,7 @@ impl Script<'_> {
 
     fn finish(mut self) -> Result<()> {
         if self.transaction != Transaction::None {
-            let line = self.began_at;
-            bail!(
-                "the transaction of line {line} has no COMMIT, so the SQL may be cut off; nothing was loaded"
-            );
+            bail!("{}; nothing was loaded", no_commit(self.began_at));
         }
         self.begin()?;
         self.send()?;
@@ -234,6 +231,11 @@ impl Script<'_> {
             }
         }
     }
+}
+
+/// Returns the message for SQL that ends within the transaction that began on this line.
+pub(super) fn no_commit(line: usize) -> String {
+    format!("the transaction of line {line} has no COMMIT, so the SQL may be cut off")
 }
 
 /// Returns the message for an error in one of these statements.

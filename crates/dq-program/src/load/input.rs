@@ -1,0 +1,118 @@
+//! Turns what the user has given into a file that SQLite can read, without changing the original.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+use dq_vfs::{Db, Vfs};
+use dq_wire::codes::{CANTOPEN, READONLY};
+
+use crate::backup::sqlite_file::SqliteFile;
+use crate::backup::temporary;
+use crate::backup::write::{StagingDir, at};
+use crate::{Result, gzip};
+
+/// The first bytes of a database file.
+pub(crate) const MAGIC: &[u8] = b"SQLite format 3\0";
+
+/// The user's own file, or a temporary one.
+pub(super) struct Input {
+    pub(super) path: PathBuf,
+    _directory: Option<StagingDir>,
+}
+
+impl Input {
+    /// Chooses a path for a file that is deleted on drop.
+    pub(super) fn temporary() -> Result<Input> {
+        let directory = temporary::directory("input")?;
+        Ok(Input {
+            path: directory.path().join("file"),
+            _directory: Some(directory),
+        })
+    }
+
+    /// Returns the content of a file or a pipe as a regular, uncompressed file.
+    pub(super) fn unpack(path: &Path) -> Result<Input> {
+        // A journal is next to the target of a link.
+        let mut input = match path.canonicalize() {
+            Ok(path) if path.is_file() => Input {
+                path,
+                _directory: None,
+            },
+            _ => {
+                let spooled = Input::temporary()?;
+                copy(path, &spooled.path)?;
+                spooled
+            }
+        };
+        if gzip::is_gzip(&input.path) {
+            let plain = Input::temporary()?;
+            match gzip::decompress(&input.path, &plain.path, u64::MAX) {
+                Ok(_) => input = plain,
+                Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                    return Err(error.into());
+                }
+                Err(error) => return Err(at(&plain.path, &error).into()),
+            }
+        }
+        // SQLite treats an empty file as an empty database. No backup contains one, but copying to a full disk produces
+        // them.
+        if input.path.metadata()?.len() == 0 {
+            bail!("the file is empty: this copy is not complete");
+        }
+        Ok(input)
+    }
+
+    /// Opens the file as a database. It is replaced with a copy if SQLite cannot read it in place: its path is too long,
+    /// a crash has left a transaction to roll back, or its WAL is in a read-only directory.
+    pub(super) fn open(&mut self) -> Result<SqliteFile> {
+        if !is_database(&self.path)? {
+            bail!("file is not a database");
+        }
+        let vfs = Vfs::register()?;
+        let open = |path: &Path| -> Result<SqliteFile> {
+            let mut file = SqliteFile::open(&vfs, path)?;
+            file.run("SELECT count(*) FROM sqlite_schema")?;
+            Ok(file)
+        };
+        let needs_copy = |error: &dq_vfs::Error| matches!(error.code & 0xff, CANTOPEN | READONLY);
+        match open(&self.path) {
+            Err(error) if error.downcast_ref().is_some_and(needs_copy) => {}
+            opened => return opened,
+        }
+        let recovered = Input::temporary()?;
+        for suffix in ["", "-wal", "-journal"] {
+            let part = with_suffix(&self.path, suffix);
+            if part.exists() {
+                copy(&part, &with_suffix(&recovered.path, suffix))?;
+            }
+        }
+        Db::recover_file(&vfs, &recovered.path)?;
+        *self = recovered;
+        open(&self.path)
+    }
+}
+
+/// Unlike `fs::copy`, this reads pipes, and makes a writable copy of a read-only file.
+fn copy(from: &Path, to: &Path) -> Result<()> {
+    let mut source =
+        File::open(from).map_err(|error| format!("cannot read {}: {error}", from.display()))?;
+    let copied = File::create_new(to).and_then(|mut copy| io::copy(&mut source, &mut copy));
+    copied.map(drop).map_err(|error| at(to, &error).into())
+}
+
+/// Returns whether a file starts with SQLite's magic string.
+pub(crate) fn is_database(path: &Path) -> Result<bool> {
+    let mut begin = Vec::new();
+    File::open(path)
+        .and_then(|file| file.take(MAGIC.len() as u64).read_to_end(&mut begin))
+        .map_err(|error| at(path, &error))?;
+    Ok(begin == MAGIC)
+}
+
+/// Returns the path of a database's WAL or journal.
+pub(crate) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+    let mut path = path.as_os_str().to_owned();
+    path.push(suffix);
+    path.into()
+}
