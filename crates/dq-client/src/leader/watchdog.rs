@@ -10,29 +10,36 @@
 //!                           all connections to the old leader are shut down
 //! ```
 //!
+//! A leader that is cut off from its followers answers heartbeats until it steps down, seconds after it was replaced. So
+//! it is also asked for a read index now and then. If that takes long, the other members are asked for a successor.
+//!
 //! A request is aborted only on proof that its server was deposed, never on a timeout. Shutting down the stream wakes
 //! both threads and tasks, whether they are sending or receiving, so this covers every kind of client. An in-flight
-//! request fails with an unknown outcome, because the new leader may have committed it. A leader that still responds is
+//! request fails with an unknown outcome, because the new leader may have committed it. A leader that has stepped down is
 //! left to report the outcome itself.
 //!
 //! The overhead is two atomic stores per request. The thread runs only while there are requests.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU8};
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak, mpsc};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use dq_wire::Request;
 
-use super::{Connector, deadline, register};
+use super::{Connector, Probed, deadline, probe, register, spawn};
 use crate::conn::Conn;
-use crate::error::{ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::lock;
 use crate::stream::Stream;
 
 /// The check interval. A request is overdue once two checks have seen it.
 const TICK: Duration = Duration::from_millis(25);
+
+/// The interval between read index requests, which cost a round of heartbeats. An election takes at least as long.
+const CONFIRM_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The thread exits after this many checks with no request in flight.
 const IDLE_TICKS: u32 = 8;
@@ -140,6 +147,7 @@ pub(super) fn watch(connector: &Arc<Connector>, conn: &mut Conn) {
 
 fn run(connector: &Weak<Connector>) {
     let (mut heartbeats, mut idle_ticks, mut pause) = (None, 0, TICK);
+    let mut confirm_at = deadline(CONFIRM_INTERVAL);
     loop {
         thread::sleep(pause);
         let Some(connector) = connector.upgrade() else {
@@ -147,11 +155,15 @@ fn run(connector: &Weak<Connector>) {
         };
         let watchdog = &connector.watchdog;
         pause = TICK;
+        let confirms = Instant::now() >= confirm_at;
         for address in watchdog.overdue() {
-            match check(&connector, &address, &mut heartbeats) {
+            match check(&connector, &address, confirms, &mut heartbeats) {
                 Ok(true) => pause = super::SUSPECT_AFTER,
                 Ok(false) => {}
                 Err(error) => log::debug!("{address} does not respond: {error}"),
+            }
+            if confirms {
+                confirm_at = deadline(CONFIRM_INTERVAL);
             }
         }
         idle_ticks = if watchdog.has_requests() {
@@ -170,15 +182,31 @@ fn run(connector: &Weak<Connector>) {
 }
 
 /// Checks on a server with an overdue request, and returns whether it responds. `heartbeats` is the connection of the
-/// last check.
-fn check(connector: &Arc<Connector>, address: &str, heartbeats: &mut Option<Conn>) -> Result<bool> {
+/// last check. With `confirms`, a response is not enough if the server has lost its majority to another.
+fn check(
+    connector: &Arc<Connector>,
+    address: &str,
+    confirms: bool,
+    heartbeats: &mut Option<Conn>,
+) -> Result<bool> {
     // A single-member cluster has no node to fail over to.
     if connector.members()?.iter().all(|member| member == address) {
         return Ok(true);
     }
     let open = heartbeats.take().filter(|conn| conn.address() == address);
-    if let Ok(conn) = heartbeat(connector, address, open) {
-        *heartbeats = Some(conn);
+    if let Ok(mut conn) = heartbeat(connector, address, open) {
+        match confirms.then(|| conn.call(&Request::ReadIndex).map(drop)) {
+            None | Some(Ok(())) => *heartbeats = Some(conn),
+            Some(Err(error)) if error.kind() == ErrorKind::Timeout => {
+                if let Some(successor) = find_successor(connector, address)? {
+                    lock(&connector.state).leader = Some(successor.clone());
+                    connector.watchdog.shut_down(address, &successor);
+                    return Ok(false);
+                }
+            }
+            // It has stepped down, or runs C dqlite.
+            Some(Err(_)) => {}
+        }
         return Ok(true);
     }
     connector.forget_leader(address);
@@ -193,6 +221,34 @@ fn check(connector: &Arc<Connector>, address: &str, heartbeats: &mut Option<Conn
     }
     connector.watchdog.shut_down(address, leader.address());
     Ok(false)
+}
+
+/// Returns the address of a confirmed leader other than `old`. The ordinary search would settle for that one's claim.
+fn find_successor(connector: &Arc<Connector>, old: &str) -> Result<Option<String>> {
+    let (sender, found) = mpsc::channel();
+    let mut others = BTreeSet::from_iter(connector.members()?);
+    others.remove(old);
+    for member in others {
+        let (connector, old, sender) = (Arc::clone(connector), old.to_owned(), sender.clone());
+        let ask = move || {
+            let probed = match probe(&connector.config, &member) {
+                Ok(Probed::Follows(Some(leader))) if leader.address != old => {
+                    probe(&connector.config, &leader.address)
+                }
+                probed => probed,
+            };
+            if let Ok(Probed::Leads { mut conn, .. }) = probed
+                && confirm(&mut conn).is_ok()
+            {
+                // Fails if another thread was faster.
+                let _ = sender.send(conn.address().to_owned());
+            }
+        };
+        spawn(ask).map_err(|error| Error::io("cannot start a thread", error))?;
+    }
+    drop(sender);
+    let timeout = CONFIRM_INTERVAL + 2 * connector.suspect_after();
+    Ok(found.recv_timeout(timeout).ok())
 }
 
 fn heartbeat(connector: &Connector, address: &str, open: Option<Conn>) -> Result<Conn> {

@@ -12,7 +12,7 @@ use dq_wire::{Request, Response};
 use crate::fake::{Action, FakeServer, Fixed, NOT_LEADER, kind_and_outcome, refuse, response, sql};
 
 /// Two servers. The old leader stops responding altogether at a statement ending in `last`, and never responds to
-/// `slow`.
+/// `slow`. It has no majority for a read index.
 struct Pair {
     old: FakeServer,
     new: FakeServer,
@@ -29,7 +29,8 @@ impl Pair {
         let old = FakeServer::start(move |request| {
             let sql = sql(request).unwrap_or_default();
             silence.fetch_or(sql.ends_with(b"last"), SeqCst);
-            (silence.load(SeqCst) || sql == b"slow").then_some(Action::Send(Vec::new()))
+            let waits = sql == b"slow" || *request == Request::ReadIndex;
+            (silence.load(SeqCst) || waits).then_some(Action::Send(Vec::new()))
         });
         let (silence, claim) = (Arc::clone(&is_silent), Arc::clone(&claims));
         let address = old.address.clone();
@@ -83,6 +84,15 @@ fn write_to_deposed_leader_is_unknown() {
     pool.execute("next", ()).expect("the new leader");
     assert_eq!(pair.old.statements(), ["last"]);
     assert_eq!(pair.new.statements(), ["next"]);
+}
+
+#[test]
+fn leader_without_followers_is_left_although_it_responds() {
+    let pair = Pair::start(true);
+    let pool = pair.pool(LONG);
+    pair.claims.store(true, SeqCst);
+    let error = pool.execute("slow", ()).expect_err("no response");
+    assert_eq!(kind_and_outcome(&error), LOST, "{error}");
 }
 
 #[test]
