@@ -11,6 +11,7 @@ mod health;
 mod keepalive;
 mod local;
 mod locking;
+mod nearest;
 mod owner;
 mod resume;
 

@@ -13,6 +13,8 @@ pub struct Session {
     writer: PageSession,
     /// Whether the pin came with the lock or a commit, and so belongs to `writer`.
     is_pinned_by_writer: bool,
+    /// The cache misses under such a pin.
+    writer_misses: u64,
     /// The version that was last pinned or committed.
     latest: View,
     /// The pinned version, if a commit has left the pin behind.
@@ -29,6 +31,7 @@ impl Session {
             reader: client.reader(database),
             writer: client.writer(database),
             is_pinned_by_writer: false,
+            writer_misses: 0,
             latest: View::new(cache, database),
             behind: None,
             history: None,
@@ -61,6 +64,7 @@ impl Session {
         });
         self.latest.advance(version, changes.as_deref());
         (self.is_pinned_by_writer, self.behind) = (is_writer, None);
+        self.writer_misses = 0;
         // The node has compared with the cache's version, which another connection may have moved past a replacement.
         let is_descendant = changes.is_some() && self.history == self.latest.history();
         self.history = self.latest.history();
@@ -106,9 +110,9 @@ impl Source for Session {
 
     fn read(&mut self, number: u32, page: &mut [u8; PAGE_SIZE]) -> Result<(), Error> {
         let session = if self.is_pinned_by_writer {
-            &mut self.writer
+            &self.writer
         } else {
-            &mut self.reader
+            &self.reader
         };
         let view = self.behind.as_ref().unwrap_or(&self.latest);
         // A page of another version would reach every connection of the process.
@@ -128,9 +132,19 @@ impl Source for Session {
             }
             view.insert(received, content);
         };
-        session
-            .read_around(number, first, last - first + 1, &mut take)
-            .map_err(convert)?;
+        let (reader, writer, count) = (&mut self.reader, &mut self.writer, last - first + 1);
+        if self.is_pinned_by_writer {
+            // A node that lags has usually caught up a round trip later. One that has not is asked ever more rarely.
+            self.writer_misses += 1;
+            if self.writer_misses.is_power_of_two() {
+                reader.share_pin(writer);
+            }
+            if !reader.read_for(writer, first, count, &mut take) {
+                (writer.read_around(number, first, count, &mut take)).map_err(convert)?;
+            }
+        } else {
+            (reader.read_around(number, first, count, &mut take)).map_err(convert)?;
+        }
         if !is_found {
             return Err(Error::new(
                 NOT_COMMITTED,
@@ -154,6 +168,7 @@ impl Source for Session {
         if self.writer.pinned() == Some(version) {
             self.reader.release();
             (self.is_pinned_by_writer, self.behind) = (true, None);
+            self.writer_misses = 0;
         } else {
             self.behind.get_or_insert_with(|| self.latest.duplicate());
         }

@@ -1,10 +1,10 @@
 //! The sessions of the extension and the mount, which share a page cache, against a node.
 
 use dq_client::pages::PageClient;
-use dq_client::{Config, MemStore};
+use dq_client::{Config, MemStore, Role};
 use dq_sqlite_vfs::{Cache, PAGE_SIZE, Session, Source};
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, TIMEOUT};
 
 const TABLE: &str =
     "CREATE TABLE t AS WITH RECURSIVE c(i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM c LIMIT 300)
@@ -66,4 +66,35 @@ fn every_session_learns_that_the_database_was_replaced() {
     wire("BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT");
     wire("CREATE TABLE b (n)");
     assert_eq!(descend(), [false, false]);
+}
+
+#[test]
+fn writer_reads_from_its_own_node_unless_that_lags_or_fails() {
+    let mut cluster = Cluster::start(3, |node| node);
+    let pool = cluster.node(0).pool("d");
+    pool.execute(TABLE, ()).unwrap();
+    let store = |node| MemStore::new([cluster.node(node).address()]);
+    let [mut on_leader, mut current, mut lagging] = [0, 1, 2].map(|node| {
+        let client = PageClient::new(Config::new(), store(node));
+        Session::new(&client, "d", &Cache::new(0))
+    });
+    let members = dq_client::Cluster::new(Config::new(), store(0));
+    members.assign(2, Role::Standby).unwrap();
+    members.assign(3, Role::Spare).unwrap();
+    pool.execute("UPDATE t SET i = -i", ()).unwrap();
+    on_leader.pin().unwrap();
+    let from_leader = scan(&cluster, &mut on_leader);
+    on_leader.release();
+
+    lagging.lock(TIMEOUT).unwrap().unwrap();
+    assert!(scan(&cluster, &mut lagging) == from_leader);
+    lagging.release();
+
+    // A linearizable read waits until the node is current.
+    let reader = cluster.node(1).reader("d").unwrap();
+    reader.query_one::<i64>("SELECT 1", ()).unwrap();
+    current.lock(TIMEOUT).unwrap().unwrap();
+    assert!(scan(&cluster, &mut current) == (from_leader.0.clone(), 0));
+    cluster.stop(1);
+    assert!(scan(&cluster, &mut current) == from_leader);
 }
