@@ -321,6 +321,10 @@ pub(crate) fn result_in(
 ) -> Vec<Step> {
     let first_of_term = view.first_of_term.unwrap_or(u64::MAX);
     record_response(peer, result);
+    if (result.rejected, result.last_index) == (0, 0) && result.echo.is_some() {
+        // The peer may still be receiving a large probe, which a heartbeat response would make raft-rs send again.
+        return vec![Step::Alive];
+    }
     let mut steps = Vec::new();
     let mut response = base(MessageType::MsgAppendResponse, from, view.id, view.term);
     if result.rejected == 0 && result.echo.is_some() && result.last_index > view.last.index {

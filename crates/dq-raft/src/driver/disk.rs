@@ -30,7 +30,7 @@ use dq_wire::{BARRIER_PAYLOAD, EntryKind};
 use super::bounds::cost;
 use super::{Driver, Pending};
 use crate::membership::{is_voter, voters};
-use crate::message::{AppendEntries, AppendEntriesResult, HeartbeatAck, Message};
+use crate::message::AppendEntries;
 use crate::types::LogEntry;
 
 /// The minimum grace period for a full or stalled disk.
@@ -122,16 +122,7 @@ impl Driver {
     /// Tells the leader the disk's state without waiting for its next message, which may be a write that it should
     /// have refused. The response acknowledges nothing.
     pub fn report_disk_to_leader(&mut self) {
-        let leader = self.leader_id();
-        if leader != 0 && leader != self.options.id && !self.has_lost_log() {
-            let result = AppendEntriesResult {
-                term: self.term(),
-                rejected: 0,
-                last_index: 0,
-                echo: Some(HeartbeatAck::default()),
-            };
-            self.send_when_durable(leader, Message::AppendEntriesResult(result));
-        }
+        self.send_empty_response();
     }
 
     /// Sets how many bytes the log can still take on a full disk, as of the last [`Driver::durable`].

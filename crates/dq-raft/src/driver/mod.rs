@@ -40,6 +40,7 @@ mod change;
 mod disk;
 mod election;
 mod failure_detector;
+mod following;
 mod lease;
 mod log;
 mod log_catchup;
@@ -228,6 +229,7 @@ pub struct Driver {
     clock: time::Clock,
     campaigns: u64,
     detector: failure_detector::FailureDetector,
+    following: following::Following,
 
     leadership: Option<Leadership>,
     leadership_changes: u64,

@@ -90,6 +90,7 @@ impl Driver {
             disk: disk::DiskState::default(),
             clock: time::Clock::new(ticks),
             campaigns: 0,
+            following: Default::default(),
             detector: Default::default(),
             leadership: None,
             leadership_changes: 0,

@@ -7,6 +7,7 @@ mod connections;
 mod disk;
 mod failure_detector;
 mod follower;
+mod following;
 mod leader;
 mod log_catchup;
 mod lost_log;

@@ -76,6 +76,17 @@ pub fn take(buffer: &mut BytesMut) -> Result<Option<Received>, BadMessage> {
         .ok_or_else(|| BadMessage("a payload that is not what its header says".to_owned()))
 }
 
+/// Returns the term of the incomplete message in the buffer, if it is an AppendEntries whose header has arrived.
+pub(crate) fn arriving_term(buffer: &[u8]) -> Option<u64> {
+    let (preamble, rest) = buffer.split_at_checked(Preamble::SIZE)?;
+    let preamble = Preamble::decode(preamble).ok()?;
+    let header = rest.get(..preamble.header_size as usize)?;
+    match raft_rpc::Message::decode(preamble.kind, header).ok()? {
+        raft_rpc::Message::AppendEntries(append) => Some(append.term),
+        _ => None,
+    }
+}
+
 /// Encodes a message as a list of buffers, or returns `None` if it is larger than peers accept. For an InstallSnapshot,
 /// the caller then sends `data_size` bytes of data.
 pub fn encode(message: &Message, data_size: u64) -> Option<Vec<Bytes>> {

@@ -156,6 +156,9 @@ impl Replica {
                 continue;
             }
             let Some(received) = codec::take(buffer).map_err(StreamError::Malformed)? else {
+                if let Some(term) = codec::arriving_term(buffer) {
+                    self.raft.driver.append_arriving(self.now, *from, term);
+                }
                 return Ok(());
             };
             let from = PeerId {
