@@ -240,7 +240,7 @@ impl AsyncReader {
         read: impl FnOnce(&Reader) -> Result<T>,
     ) -> Result<Result<T>, Reader> {
         match self.reader.confirmed().await {
-            // The leader runs C dqlite, so the query has to be forwarded to it.
+            // The leader runs C dqlite or this node is left behind, so the query has to be forwarded.
             Err(error) if error.kind() == ErrorKind::Unsupported => return Err(self.blocking()),
             Err(error) => return Ok(Err(error)),
             Ok(()) => {}

@@ -31,12 +31,21 @@ struct NodeSource {
 impl NodeSource {
     /// With local reads, brings this node and the watermark level with each other.
     fn catch_up(&self) -> Result<(), Error> {
-        if !self.leader.is_local() {
+        if !self.leader.is_local() || self.local.is_left_behind() {
             return Ok(());
         }
         self.local
             .await_watermark(self.leader.watermark())
             .map_err(convert)
+    }
+
+    /// Starts a transaction whose pages come from the leader.
+    fn pin_remote(&mut self) -> Result<Pinned, Error> {
+        self.history = None;
+        Ok(Pinned {
+            version: self.leader.pin(None).map_err(convert)?.version,
+            is_descendant: false,
+        })
     }
 
     fn adopt(&mut self, pinned: PinnedVersion) -> Pinned {
@@ -53,6 +62,9 @@ impl Source for NodeSource {
     }
 
     fn pin(&mut self) -> Result<Pinned, Error> {
+        if self.local.is_left_behind() {
+            return self.pin_remote();
+        }
         let pinned = if self.leader.is_local() {
             self.catch_up()?;
             self.local.pin_local()
@@ -69,6 +81,15 @@ impl Source for NodeSource {
         let Some(locked) = self.leader.lock(wait).map_err(convert)? else {
             return Ok(None);
         };
+        if self.local.is_left_behind() {
+            // The lock keeps the leader at this version, unless it is lost with the connection.
+            let pinned = self.pin_remote().inspect_err(|_| self.leader.release())?;
+            if pinned.version == locked {
+                return Ok(Some(pinned));
+            }
+            self.leader.release();
+            return Ok(None);
+        }
         if let Some(pinned) = self.local.pin_locked(locked) {
             return Ok(Some(self.adopt(pinned)));
         }
@@ -84,6 +105,11 @@ impl Source for NodeSource {
     }
 
     fn read(&mut self, number: u32, page: &mut [u8; PAGE_SIZE]) -> Result<(), Error> {
+        if self.leader.pinned().is_some() {
+            page.fill(0);
+            let mut take = |_, content: &[u8; PAGE_SIZE]| *page = *content;
+            return self.leader.read(number, 1, &mut take).map_err(convert);
+        }
         self.local.read(number, page).map_err(convert)
     }
 

@@ -3,5 +3,6 @@
 mod client_faults;
 mod failed_sync;
 mod flapping_link;
+mod left_behind;
 mod linearizability;
 mod upstream;

@@ -26,6 +26,7 @@ mod point_in_time;
 mod promises;
 mod recovery;
 mod restored;
+mod slow_links;
 mod sql;
 mod statements;
 mod stops;

@@ -65,8 +65,8 @@ pub enum Input<'a> {
     LocalRead(ReadId, u64),
     /// A read by the host application has finished or given up.
     ReadEnded(ReadId),
-    /// The leader's response to [`Output::AskReadIndex`].
-    ReadIndex(Result<u64, NoReadIndex>),
+    /// The leader's response to the [`Output::AskReadIndex`] in this slot.
+    ReadIndex(usize, Result<u64, NoReadIndex>),
     /// If this node leads, transfer leadership so that it can be stopped. The reply is [`Output::Transferred`].
     Transfer,
     /// Stop gracefully: reject new requests, complete those in flight, then emit [`Output::Stopped`].
@@ -152,8 +152,8 @@ pub enum Output {
     Applied(Bytes, Version),
     /// The applied versions are recent enough for this read by the host application, or that could not be confirmed.
     ReadReady(ReadId, Result<(), NoReadIndex>),
-    /// Request the read index from the leader at this address, and reply with [`Input::ReadIndex`].
-    AskReadIndex(String, Option<FollowerState>),
+    /// Request the read index from the leader at this address, and reply with one [`Input::ReadIndex`] for this slot.
+    AskReadIndex(usize, String, Option<FollowerState>),
     /// A read by the host application pins too many old pages: interrupt it.
     EndRead(ReadId),
     /// The reply to [`Input::Transfer`]: true if this node no longer leads, false if the transfer failed.

@@ -170,7 +170,7 @@ impl Replica {
                 self.leadership.reads.forget(id);
                 self.databases.pins.unpin(id);
             }
-            Input::ReadIndex(response) => self.read_index_received(response),
+            Input::ReadIndex(slot, response) => self.read_index_received(slot, response),
             Input::Transfer => self.transfer_away(),
             Input::Stop => self.stop(),
             Input::PeerConnected(id) => self.raft.driver.connected(id),

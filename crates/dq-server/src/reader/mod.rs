@@ -81,7 +81,7 @@ type Outcome = Result<Arc<[Column]>>;
 ///
 /// [`NodeBuilder::statement_timeout`](crate::NodeBuilder::statement_timeout) does not apply, since queries run on your
 /// own threads. Clones are cheap and share their connections. In async code, call it where blocking is allowed, such as
-/// in tokio's `spawn_blocking`. [`Reader::local`] never waits for the network.
+/// in tokio's `spawn_blocking`.
 ///
 /// ```
 /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -212,6 +212,8 @@ impl Reader {
 
     /// Returns a reader of this node's data, however stale it is. On a partitioned follower, the data is as old as the
     /// last contact with the leader. It sends no requests, so it works without a leader.
+    ///
+    /// Only a node that has become a spare, or cannot store the log, forwards these queries to the leader.
     #[must_use = "this reader stays as it is"]
     pub fn local(&self) -> Reader {
         Reader {
@@ -351,6 +353,10 @@ impl Reader {
     pub(crate) async fn confirmed(&self) -> Result<()> {
         match self.freshness {
             Freshness::AtMost(age) => self.shared.confirmed(age, self.timeout).await,
+            Freshness::Local if self.shared.is_left_behind() => {
+                let message = "this node does not replicate data";
+                Err(dq_client::Error::new(ErrorKind::Unsupported, message))
+            }
             Freshness::Local => Ok(()),
         }
     }
@@ -358,6 +364,14 @@ impl Reader {
     fn read(&self, sql: &str, params: &dyn Params, take: Take<'_>) -> Outcome {
         let bindings = params.bindings()?;
         self.shared.check_running()?;
+        // A short query runs on a task, which must not block.
+        if matches!(self.freshness, Freshness::Local)
+            && self.shared.is_left_behind()
+            && !matches!(self.pace, Pace::Short)
+            && self.is_query(sql)?
+        {
+            return leader::read(&self.leader, sql, params, take);
+        }
         if let Freshness::AtMost(age) = self.freshness
             && let Err(error) = self.shared.confirm(age, self.timeout)
         {

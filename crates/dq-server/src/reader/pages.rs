@@ -74,6 +74,11 @@ impl Readers {
 }
 
 impl PageReader {
+    /// Returns whether this node's data is no longer kept current, so that pages have to come from the leader.
+    pub fn is_left_behind(&self) -> bool {
+        self.shared.is_left_behind()
+    }
+
     /// Pins a version that includes every write acknowledged so far.
     ///
     /// # Errors

@@ -286,6 +286,11 @@ impl ReaderRegistry {
             .store(index.unwrap_or(0), Ordering::Release);
     }
 
+    /// Publishes whether the node's data is no longer kept current.
+    pub(crate) fn set_left_behind(&self, is_left_behind: bool) {
+        self.shared.set_left_behind(is_left_behind);
+    }
+
     /// Records the node's fatal error, for readers to report.
     pub(crate) fn fail(&self, why: &str) {
         self.shared.stop(why);

@@ -38,6 +38,7 @@ pub struct Shared {
     confirmed_at: AtomicU64,
     /// A log index whose versions readers can see, or 0 if the node serves no local reads.
     pub(super) local_read_index: AtomicU64,
+    is_left_behind: AtomicBool,
     /// Set when the node has stopped, to its fatal error or an empty string.
     stopped: OnceLock<String>,
     /// The wakers of all watches and `Changes`, whatever they are waiting for.
@@ -125,6 +126,7 @@ impl Shared {
             confirmed_until: AtomicU64::new(0),
             confirmed_at: AtomicU64::new(0),
             local_read_index: AtomicU64::new(0),
+            is_left_behind: AtomicBool::new(false),
             stopped: OnceLock::new(),
             woken_by_stop: Mutex::default(),
             next_read: AtomicU64::new(PROGRAM_READS),
@@ -153,13 +155,29 @@ impl Shared {
     /// Records that the node has stopped, with its fatal error or an empty string. Only the first call counts.
     pub fn stop(&self, why: &str) {
         let _ = self.stopped.set(why.to_owned());
-        let wakers = std::mem::take(&mut *lock(&self.woken_by_stop));
+        self.wake_all();
+    }
+
+    /// Returns whether the node's data is no longer kept current, because it has become a spare or cannot store the log.
+    pub(super) fn is_left_behind(&self) -> bool {
+        self.is_left_behind.load(Ordering::Acquire)
+    }
+
+    pub(super) fn set_left_behind(&self, is_left_behind: bool) {
+        if self.is_left_behind() != is_left_behind {
+            self.is_left_behind.store(is_left_behind, Ordering::Release);
+            self.wake_all();
+        }
+    }
+
+    fn wake_all(&self) {
+        let wakers = lock(&self.woken_by_stop).clone();
         for waker in wakers.iter().filter_map(Weak::upgrade) {
             waker.wake();
         }
     }
 
-    /// Registers a waker to be woken when the node stops, if it still exists by then.
+    /// Registers a waker to be woken when the node stops or is left behind, if it still exists by then.
     pub(super) fn wake_on_stop(&self, waker: &Arc<AtomicWaker>) {
         let is_live = |waker: &Weak<AtomicWaker>| waker.strong_count() > 0;
         push_live(

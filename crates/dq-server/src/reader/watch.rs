@@ -151,7 +151,7 @@ impl Watch {
             interval: 0,
             seen: None,
             age: age.map(micros),
-            is_confirmed: age.is_none(),
+            is_confirmed: false,
             check: None,
             #[cfg(feature = "tokio")]
             long_run: None,
@@ -308,7 +308,12 @@ impl Watch {
         let now = now_micros();
         let confirmed_at = shared.confirmed_at(now);
         let mut wake_at = u64::MAX;
-        if let Some(age) = self.age {
+        // A local watch would otherwise stay silent for ever on a node that gets no more data.
+        let age = (self.age).or(shared.is_left_behind().then_some(micros(CONFIRM)));
+        if age.is_none() {
+            (self.check, self.is_confirmed) = (None, true);
+        }
+        if let Some(age) = age {
             let ask_at = confirmed_at.map_or(0, |at| at + age / 2);
             if self.check.is_none() && (!self.is_confirmed || now >= ask_at) {
                 self.check = Some(self.ask(now, age));

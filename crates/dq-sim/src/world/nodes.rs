@@ -465,8 +465,8 @@ impl World {
                 process.readers.applied(name, version);
             }
             Output::ReadReady(id, response) => self.read_ready(node, process, id, response),
-            Output::AskReadIndex(address, state) => {
-                self.ask_read_index(node, process, &address, state)
+            Output::AskReadIndex(slot, address, state) => {
+                self.ask_read_index(node, process, slot, &address, state)
             }
             Output::Transferred(_) => process.mail.push_back(Mail::Input(Input::Stop)),
             Output::Stopped => return ControlFlow::Break(Crash::Kill),

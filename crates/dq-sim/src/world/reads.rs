@@ -25,8 +25,8 @@ pub(crate) struct Readers {
     /// Reads waiting for confirmation: the list and the start timestamp.
     waiting: BTreeMap<ReadId, (i64, u64)>,
     next: u64,
-    /// The ID of the in-flight read index request.
-    question: Option<u64>,
+    /// The slots of the in-flight read index requests, by ID.
+    questions: BTreeMap<u64, usize>,
     /// Read index requests from other nodes, by connection.
     asked: BTreeMap<u64, ReadIndexRequest>,
 }
@@ -150,12 +150,13 @@ impl World {
         &mut self,
         node: usize,
         process: &mut Process,
+        slot: usize,
         address: &str,
         state: Option<FollowerState>,
     ) {
         let question = process.readers.next;
         process.readers.next += 1;
-        process.readers.question = Some(question);
+        process.readers.questions.insert(question, slot);
         let silence = Mail::ReadIndex(question, Err(NoReadIndex::Later));
         self.mail_after(self.plan.election_ms * MS, node, silence);
         let Some(there) = self.reachable_at(node, address) else {
@@ -228,8 +229,8 @@ impl World {
         question: u64,
         response: Result<u64, NoReadIndex>,
     ) -> ControlFlow<Crash> {
-        match process.readers.question.take_if(|open| *open == question) {
-            Some(_) => self.step(node, process, Input::ReadIndex(response)),
+        match process.readers.questions.remove(&question) {
+            Some(slot) => self.step(node, process, Input::ReadIndex(slot, response)),
             None => ControlFlow::Continue(()),
         }
     }

@@ -1,6 +1,10 @@
 //! `dq_reads=local`.
 
-use crate::cluster::{Cluster, number, run};
+use std::time::Duration;
+
+use dq_client::{Config, ErrorKind, MemStore, Role};
+
+use crate::cluster::{Cluster, TIMEOUT, number, run, wait_for};
 use crate::proxy::{OldLeader, behind_proxy};
 
 /// Writes through each of two nodes in turn, and reads on another connection to the same node.
@@ -27,4 +31,40 @@ fn local_reads_see_their_nodes_writes_and_need_no_leader() {
 #[test]
 fn local_reads_see_their_nodes_writes_with_an_older_leader() {
     take_turns(&behind_proxy(OldLeader::Both).1);
+}
+
+#[test]
+fn node_that_has_become_a_spare_reads_from_the_leader() {
+    let cluster = Cluster::start(2, |node| node.network_latency(Duration::from_millis(70)));
+    let (db, sql) = (
+        cluster.open_with(1, "db", "&dq_reads=local"),
+        "SELECT n FROM t",
+    );
+    run(&db, "CREATE TABLE t AS SELECT 1 AS n");
+    let reader = cluster.node(1).reader("db").unwrap().local();
+    let mut watch = reader.watch(sql, ()).unwrap();
+    assert_eq!(watch.wait::<i64>(TIMEOUT).unwrap(), Some(vec![1]));
+
+    let members =
+        dq_client::Cluster::new(Config::new(), MemStore::new([cluster.node(0).address()]));
+    members.assign(2, Role::Spare).unwrap();
+    run(&cluster.open(0, "db"), "UPDATE t SET n = 2");
+    wait_for("the write is seen", || number(&db, sql) == 2);
+    run(
+        &db,
+        "UPDATE t SET n = n + 1; BEGIN; SELECT n FROM t; UPDATE t SET n = n + 1; COMMIT",
+    );
+    assert_eq!(reader.query_one::<i64>(sql, ()).unwrap(), 4);
+    assert_eq!(
+        watch.wait::<i64>(TIMEOUT).unwrap_err().kind(),
+        ErrorKind::NoLeader
+    );
+
+    members.assign(2, Role::Standby).unwrap();
+    wait_for("the watch continues", || {
+        watch
+            .wait::<i64>(TIMEOUT)
+            .is_ok_and(|rows| rows == Some(vec![4]))
+    });
+    assert_eq!(number(&db, sql), 4);
 }

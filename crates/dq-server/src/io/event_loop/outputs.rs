@@ -91,10 +91,10 @@ impl EventLoop {
                     self.hold(old);
                 }
                 Output::ReadReady(id, response) => self.parts.reads.ready(id, response),
-                Output::AskReadIndex(address, state) => {
+                Output::AskReadIndex(slot, address, state) => {
                     self.parts
                         .read_index
-                        .ask(address, self.parts.node.cluster_id(), state);
+                        .ask(slot, address, self.parts.node.cluster_id(), state);
                 }
                 Output::EndRead(id) => self.parts.reads.interrupt(id),
                 Output::Transferred(done) => {
@@ -113,6 +113,8 @@ impl EventLoop {
         if self.job.is_none() && self.parts.reads.are_possible() {
             let until = self.parts.node.reads_confirmed_until();
             self.parts.reads.confirm_until(until);
+            let is_left_behind = self.parts.node.is_left_behind();
+            self.parts.reads.set_left_behind(is_left_behind);
             let index = self.parts.node.local_read_index();
             self.parts.reads.set_local_read_index(index);
         }

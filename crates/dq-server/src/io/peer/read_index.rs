@@ -1,5 +1,5 @@
-//! Requests the read index from the leader over the client protocol, using a dedicated thread with a persistent
-//! connection.
+//! Requests the read index from the leader over the client protocol. A node serves one request of a connection at
+//! a time, so each slot has its own thread and persistent connection.
 
 use std::io;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use crate::io::net::dial::{Connector, Link};
 use crate::io::sys::threads;
 use crate::join::plan::{self, Meeting};
 use crate::node::Input;
-use crate::node::request::read_confirmation::NoReadIndex;
+use crate::node::request::read_confirmation::{NoReadIndex, READ_INDEX_SLOTS};
 
 /// The lower and upper bound for the request timeout.
 const TIMEOUT_MS: (u64, u64) = (100, 3000);
@@ -33,18 +33,23 @@ type Target = (
     Arc<AtomicBool>,
 );
 
-/// Sends read index requests to the leader. The node has at most one in flight.
+/// Sends read index requests to the leader. The node has at most one in flight per slot.
 #[derive(Debug)]
 pub(crate) struct ReadIndexClient {
     connector: Connector,
     timeout: Duration,
     mailbox: Mailbox,
+    slots: [Slot; READ_INDEX_SLOTS],
+    /// The id of the last known leader.
+    leader: u64,
+}
+
+#[derive(Debug, Default)]
+struct Slot {
     /// The channel to the thread, which starts with the first request.
     thread: Option<Sender<Target>>,
     /// The flag of the last request.
     is_pending: Arc<AtomicBool>,
-    /// The id of the last known leader.
-    leader: u64,
 }
 
 /// An open connection to a leader.
@@ -67,8 +72,7 @@ impl ReadIndexClient {
             connector,
             timeout: Duration::from_millis(election_timeout_ms.clamp(least, most)),
             mailbox,
-            thread: None,
-            is_pending: Arc::default(),
+            slots: Default::default(),
             leader: 0,
         }
     }
@@ -79,10 +83,12 @@ impl ReadIndexClient {
         if leader == 0 || std::mem::replace(&mut self.leader, leader) == leader {
             return;
         }
-        if self.is_pending.swap(false, Ordering::SeqCst) {
-            self.thread = None;
-            self.mailbox
-                .report(Input::ReadIndex(Err(NoReadIndex::Later)));
+        for (slot, Slot { thread, is_pending }) in self.slots.iter_mut().enumerate() {
+            *thread = None;
+            if is_pending.swap(false, Ordering::SeqCst) {
+                self.mailbox
+                    .report(Input::ReadIndex(slot, Err(NoReadIndex::Later)));
+            }
         }
     }
 
@@ -90,28 +96,27 @@ impl ReadIndexClient {
     /// mail.
     pub(crate) fn ask(
         &mut self,
+        slot: usize,
         address: String,
         cluster: Option<ClusterId>,
         state: Option<FollowerState>,
     ) {
-        if self.thread.is_none() {
-            self.thread = self.start();
-        }
-        self.is_pending = Arc::new(AtomicBool::new(true));
-        let target = (address, cluster, state, Arc::clone(&self.is_pending));
-        let thread = self.thread.as_ref();
-        if thread.is_none_or(|thread| thread.send(target).is_err()) {
-            self.is_pending.store(false, Ordering::SeqCst);
+        let thread = self.slots[slot].thread.take().or_else(|| self.start(slot));
+        let is_pending = Arc::new(AtomicBool::new(true));
+        let target = (address, cluster, state, Arc::clone(&is_pending));
+        if thread.as_ref().is_some_and(|it| it.send(target).is_ok()) {
+            self.slots[slot] = Slot { thread, is_pending };
+        } else {
             self.mailbox
-                .report(Input::ReadIndex(Err(NoReadIndex::Later)));
+                .report(Input::ReadIndex(slot, Err(NoReadIndex::Later)));
         }
     }
 
-    fn start(&self) -> Option<Sender<Target>> {
+    fn start(&self, slot: usize) -> Option<Sender<Target>> {
         let (read_index, queue) = unbounded();
         let (connector, timeout, mailbox) =
             (self.connector.clone(), self.timeout, self.mailbox.clone());
-        let work = move || serve(&queue, &connector, timeout, &mailbox);
+        let work = move || serve(slot, &queue, &connector, timeout, &mailbox);
         match threads::spawn("dq-read-index", &self.mailbox, work) {
             Ok(_) => Some(read_index),
             Err(error) => {
@@ -125,7 +130,13 @@ impl ReadIndexClient {
 }
 
 /// The thread's main loop, which runs until the channel closes.
-fn serve(queue: &Receiver<Target>, connector: &Connector, timeout: Duration, mailbox: &Mailbox) {
+fn serve(
+    slot: usize,
+    queue: &Receiver<Target>,
+    connector: &Connector,
+    timeout: Duration,
+    mailbox: &Mailbox,
+) {
     let mut open: Option<LeaderConnection> = None;
     for (address, cluster, state, is_pending) in queue {
         let kept = open.take_if(|connection| connection.address == address);
@@ -148,7 +159,7 @@ fn serve(queue: &Receiver<Target>, connector: &Connector, timeout: Duration, mai
             }
         };
         if is_pending.swap(false, Ordering::SeqCst) {
-            mailbox.report(Input::ReadIndex(index));
+            mailbox.report(Input::ReadIndex(slot, index));
         }
     }
 }
@@ -236,9 +247,9 @@ mod tests {
         let connector = Connector::new(1, "127.0.0.1:1", Arc::new(PlainDialer), None);
         let mut read_index = ReadIndexClient::new(connector, 3000, mailbox);
         let mut ask = || {
-            read_index.ask(address.clone(), None, None);
+            read_index.ask(0, address.clone(), None, None);
             match mail.recv() {
-                Ok(Mail::Input(Input::ReadIndex(serve))) => serve,
+                Ok(Mail::Input(Input::ReadIndex(0, serve))) => serve,
                 other => panic!("{other:?}"),
             }
         };
@@ -262,22 +273,25 @@ mod tests {
         let connector = Connector::new(1, "127.0.0.1:1", Arc::new(PlainDialer), None);
         let mut read_index = ReadIndexClient::new(connector, 3000, mailbox);
         read_index.follow(2);
-        read_index.ask(address(&old), None, None);
+        read_index.ask(0, address(&old), None, None);
         let mut late = accept(&old);
         read_index.follow(0);
         read_index.follow(2);
         assert!(mail.try_recv().is_err(), "the leader is the same");
         read_index.follow(3);
         let failed = mail.try_recv();
-        assert!(matches!(failed, Ok(Mail::Input(Input::ReadIndex(Err(_))))));
+        assert!(matches!(
+            failed,
+            Ok(Mail::Input(Input::ReadIndex(0, Err(_))))
+        ));
 
-        read_index.ask(address(&new), None, None);
+        read_index.ask(0, address(&new), None, None);
         serve_one(&mut late, &index(7));
         assert_eq!(late.read(&mut [0]).expect("the thread ends"), 0);
         serve_one(&mut accept(&new), &index(9));
         assert!(matches!(
             mail.recv(),
-            Ok(Mail::Input(Input::ReadIndex(Ok(9))))
+            Ok(Mail::Input(Input::ReadIndex(0, Ok(9))))
         ));
     }
 }

@@ -1,7 +1,8 @@
 //! Diagnoses cluster trouble for operators: why a node has no leader, and which members are silent or lagging.
 //!
-//! A node that has no leader, or whose log does not list it as a member, polls the members for their leader and
-//! configuration. It logs the reason within two seconds, again whenever it changes, and once a minute.
+//! A node that hears no leader, or whose log does not list it as a member, polls the members for their leader and
+//! configuration. It logs the reason within two seconds, again whenever it changes, and once a minute. This is also how
+//! it learns that it has become a spare, since a spare is not even sent its own demotion.
 //!
 //! Reasons that keep a node from joining in the first place are logged by [cluster discovery](crate::join).
 
@@ -29,6 +30,10 @@ const ELECTION_MS: u64 = 30_000;
 pub(crate) struct LeaderWait {
     /// When the period began, or `None` while a leader is known.
     since: Option<u64>,
+    /// When a period begins unless the leader is heard. Without a vote, a node never forgets its leader.
+    silent_at: Option<u64>,
+    /// Members that have a leader list this node as a spare, or not at all.
+    is_dropped: bool,
     /// There has been a leader since this node started.
     was_led: bool,
     next_poll: u64,
@@ -46,7 +51,19 @@ const CANNOT_VOTE: &str = "cannot vote until a leader has sent it the full log";
 
 impl LeaderWait {
     pub(crate) fn deadline(&self) -> Option<u64> {
-        (self.since.is_some() && !self.polling).then_some(self.next_poll)
+        match self.since {
+            Some(_) => (!self.polling).then_some(self.next_poll),
+            None => self.silent_at,
+        }
+    }
+
+    pub(crate) fn hears_leader(&self) -> bool {
+        self.since.is_none()
+    }
+
+    /// Returns whether the leader has stopped replicating to this node, whatever its own log says.
+    pub(crate) fn is_dropped(&self) -> bool {
+        self.is_dropped
     }
 
     pub(crate) fn reason(&self) -> Option<&str> {
@@ -68,6 +85,7 @@ impl LeaderWait {
     fn end(&mut self) -> bool {
         self.since = None;
         self.was_led = true;
+        self.is_dropped = false;
         self.polling = false;
         self.reason = None;
         self.logged.take().is_some()
@@ -93,7 +111,10 @@ impl Raft {
         // A removed node hears nothing more from its leader, and does not stand for election.
         let members = self.driver.configuration();
         let is_outside = !members.servers.is_empty() && members.server(id).is_none();
-        if leader == 0 || is_outside {
+        let silence_ms = 2 * self.driver.election_timeout_ms();
+        let silent_at = self.driver.leader_heard_at().map(|at| at + silence_ms);
+        self.members.waiting.silent_at = silent_at;
+        if leader == 0 || is_outside || silent_at.is_some_and(|at| at <= now) {
             self.members.waiting.begin(now);
         } else if self.members.waiting.end() && leader != id {
             log::info!("node {id}: {} leads", members.name(leader));
@@ -114,6 +135,8 @@ impl Raft {
             responses,
             waited_ms: now - since,
         };
+        let is_dropped = seen.is_dropped().unwrap_or(self.members.waiting.is_dropped);
+        self.members.waiting.is_dropped = is_dropped;
         let described = self.members.waiting.described;
         let is_spare = described.is_some_and(|at| now < at + REPEAT_MS);
         let is_searching = settings.searches && !self.members.waiting.was_led;
@@ -130,6 +153,7 @@ impl Raft {
         // Back off if nothing is wrong, since a spare never has a leader.
         let pause = match reason {
             Some(_) => POLL_MS,
+            None if self.driver.leader_id() != 0 && !is_dropped => POLL_MS,
             None => (seen.waited_ms / 4).clamp(POLL_MS, REPEAT_MS),
         };
         self.members.waiting.next_poll = now + pause;
@@ -147,6 +171,7 @@ impl Raft {
 impl Replica {
     /// Polls the members to find out why there is no leader, if a poll is due.
     pub(crate) fn diagnose_missing_leader(&mut self) {
+        self.raft.watch_leader(self.now, self.settings.id);
         let due = self.raft.members.waiting.deadline();
         if due.is_none_or(|at| at > self.now) {
             return;
@@ -186,6 +211,14 @@ impl<'a> Evidence<'a> {
              an empty directory",
             format_servers(&others, ["does not list", "do not list"])
         ))
+    }
+
+    /// Returns whether the members that have a leader agree that this node gets no entries, if there are any.
+    fn is_dropped(&self) -> Option<bool> {
+        let led = self.informed().filter(|(_, response)| response.leader != 0);
+        led.map(|(_, response)| response.members.server(self.id))
+            .map(|own| own.is_none_or(|own| own.role == Role::Spare))
+            .reduce(|all, one| all && one)
     }
 
     /// Returns why there is no leader, or `None` if nothing is wrong or it is too early to tell.

@@ -16,6 +16,7 @@ use dq_vfs::{Db, PageNo, Version};
 use dq_wire::batch::{self, NO_LEADER, Options};
 
 use super::execute::JobResult;
+use super::local_reads::NOT_REPLICATING;
 use super::{Executor, State};
 use crate::error::{EXEC_FAILED, FULL, INTERRUPTED, LEADERSHIP_LOST, NOT_LEADER};
 use crate::exec::{Batch, Handle, Outcome, Source, Work};
@@ -78,11 +79,9 @@ impl Replica {
     /// Handles a batch request.
     pub(crate) fn batch(&mut self, conn: &mut Conn, body: &Bytes, request: &batch::Batch<'_>) {
         let options = request.options;
-        if conn.is_read_only() && options.max_age_ms > 0 && !options.prepare_only {
-            let own = self.raft.driver.configuration().server(self.settings.id);
-            if own.is_none_or(|own| own.role == dq_wire::Role::Spare) {
-                return self.refuse(conn, NOT_LEADER.code, "this node does not replicate data");
-            }
+        let is_local = conn.is_read_only() && options.max_age_ms > 0 && !options.prepare_only;
+        if is_local && !self.is_replicating() {
+            return self.refuse_with(conn, &NOT_REPLICATING);
         }
         let age = self.sessions.confirmed_at.map(|at| self.now - at);
         let is_recent = options.max_age_ms == u32::MAX

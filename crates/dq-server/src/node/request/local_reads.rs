@@ -1,15 +1,37 @@
-//! Local reads of page clients, which need no leader.
+//! Local reads, which need no leader.
 //!
-//! Such a read names the highest log index that its client has seen, and is served at once if that is applied here.
+//! A page client names the highest log index that it has seen, and is served at once if that is applied here.
 //! Otherwise it waits for that index or for an ordinary [confirmation](super::read_confirmation), whichever comes
 //! first. The index alone might never be reached, since it may be unknown or belong to the log before a restore.
 
 use dq_wire::Role;
 
 use super::read_confirmation::ReadId;
+use crate::error::{NOT_LEADER, Refusal};
 use crate::node::Replica;
 
+/// Sends the client of a local read to another node.
+pub(super) const NOT_REPLICATING: Refusal = Refusal {
+    code: NOT_LEADER.code,
+    message: "this node does not replicate data",
+};
+
 impl Replica {
+    /// Returns false if the cluster is known to go on without this node, because it is a spare or cannot store the log.
+    /// A node that is merely cut off cannot know, and its clients may have nowhere else to go.
+    pub(super) fn is_replicating(&self) -> bool {
+        let (driver, waiting) = (&self.raft.driver, &self.raft.members.waiting);
+        let own = driver.configuration().server(self.settings.id);
+        let is_spare = own.is_none_or(|own| own.role == Role::Spare) || waiting.is_dropped();
+        let is_stuck = waiting.hears_leader() && driver.is_held_back_by_disk();
+        !is_spare && !is_stuck
+    }
+
+    /// Returns whether this node has a copy of the data that is no longer kept current.
+    pub(crate) fn is_left_behind(&self) -> bool {
+        self.raft.driver.last_index() > 0 && !self.is_replicating()
+    }
+
     /// Returns the applied index, if this node may serve local reads.
     ///
     /// A spare receives no data. A restarted node is back at its snapshot until a leader tells it what is committed, and
@@ -19,7 +41,8 @@ impl Replica {
         let mut members = driver.committed_configuration().0.servers.iter();
         let gets_data = members.any(|it| it.id == self.settings.id && it.role != Role::Spare);
         let has_replayed = (driver.term_at(applied)?, applied) >= self.raft.log_end_at_start;
-        (gets_data && has_replayed && !driver.has_lost_log()).then_some(applied)
+        let is_complete = has_replayed && !driver.has_lost_log();
+        (gets_data && is_complete && self.is_replicating()).then_some(applied)
     }
 
     /// Returns whether a local read by a client that has seen this index can be served now.

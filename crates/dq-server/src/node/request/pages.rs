@@ -23,6 +23,7 @@ use dq_wire::pages::{
 
 use super::access::required_for_pages;
 use super::fence::SessionFence;
+use super::local_reads::NOT_REPLICATING;
 use super::read_confirmation::{READ_TIMEOUT_MS, SESSION_READS};
 use super::{Request, State};
 use crate::error::{BUSY, FULL, INTERRUPTED, NOT_LEADER, READ_ONLY, Refusal, SNAPSHOT_TOO_OLD};
@@ -303,6 +304,9 @@ impl Replica {
     }
 
     fn begin_pin(&mut self, conn: &mut Conn, cached: Option<VersionId>, seen: Option<u64>) {
+        if seen.is_some() && !self.is_replicating() {
+            return self.refuse_with(conn, &NOT_REPLICATING);
+        }
         let until = self.now + READ_TIMEOUT_MS;
         let is_ready = seen.is_some_and(|seen| self.can_read_locally(seen));
         let wait = PageWait::Index {

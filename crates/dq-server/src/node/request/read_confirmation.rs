@@ -14,8 +14,9 @@
 //! A follower may apply an entry before the leader does, since the leader's disk may be the slowest. To keep reads
 //! monotonic across nodes, the leader includes everything that was committed when a read arrived.
 //!
-//! One request to the leader serves all waiting reads. A read that arrives while it is in flight waits for the next
-//! request, because the leader may have responded already.
+//! One request to the leader serves all waiting reads. A read that arrives while it is in flight needs another
+//! request, because the leader may have responded already. So requests overlap, each in its own *slot*. They are spread
+//! over the round trip, or a burst of reads would take every slot and leave the next read waiting for a whole one.
 //!
 //! A session is read-only if its client opened the database with `SQLITE_OPEN_READONLY`. Each of its statements waits
 //! as above and then runs on a committed version. In a transaction only the first statement waits. Such a session does
@@ -39,6 +40,9 @@ use crate::node::{Output, Replica};
 
 /// How long to wait before retrying a failed read index request.
 const READ_INDEX_RETRY_MS: u64 = 50;
+
+/// The most read index requests in flight.
+pub(crate) const READ_INDEX_SLOTS: usize = 8;
 
 /// A statement is rejected if the local data cannot be confirmed as current within this time.
 pub(super) const READ_TIMEOUT_MS: u64 = 3000;
@@ -69,17 +73,34 @@ pub(crate) struct PendingReads {
     confirming: BTreeMap<ReadId, (ReadRequest, u64)>,
     /// Waiting for the next request to the leader, or for a leader to be known.
     unasked: BTreeSet<ReadId>,
-    /// Waiting for the response to the request in flight.
-    asked: BTreeSet<ReadId>,
+    /// Waiting for the response to a request in flight, by its slot.
+    asked: BTreeMap<usize, Asked>,
     /// Waiting for this index to be applied here.
     applying: BTreeSet<(u64, ReadId)>,
-    is_asking: bool,
+    /// How long the last request took.
+    round_trip_ms: u64,
+    /// The earliest time for the next request, or 0.
     ask_at: u64,
     /// Some reads may be ready, and must be checked as soon as no connection is checked out.
     pub(crate) is_due: bool,
 }
 
+/// A read index request in flight.
+#[derive(Debug)]
+struct Asked {
+    at: u64,
+    reads: BTreeSet<ReadId>,
+}
+
 impl PendingReads {
+    /// Returns the slot for another request, if one is needed and free.
+    fn next_slot(&self) -> Option<usize> {
+        if self.unasked.is_empty() {
+            return None;
+        }
+        (0..READ_INDEX_SLOTS).find(|slot| !self.asked.contains_key(slot))
+    }
+
     /// Makes a read ready once this index is applied.
     pub(super) fn await_index(&mut self, id: ReadId, index: u64) {
         self.applying.insert((index, id));
@@ -89,7 +110,9 @@ impl PendingReads {
     pub(crate) fn forget(&mut self, id: ReadId) {
         self.confirming.remove(&id);
         self.unasked.remove(&id);
-        self.asked.remove(&id);
+        for asked in self.asked.values_mut() {
+            asked.reads.remove(&id);
+        }
         self.applying.retain(|(_, other)| *other != id);
     }
 
@@ -98,7 +121,9 @@ impl PendingReads {
         let is_ours = |id: &ReadId| *id >= SESSION_READS;
         self.confirming.retain(|id, _| is_ours(id));
         self.unasked.retain(is_ours);
-        self.asked.retain(is_ours);
+        for asked in self.asked.values_mut() {
+            asked.reads.retain(is_ours);
+        }
         self.applying.retain(|(_, id)| is_ours(id));
     }
 
@@ -109,7 +134,7 @@ impl PendingReads {
 
     /// Returns the time of the next request to the leader, if one is due.
     pub(crate) fn deadline(&self) -> Option<u64> {
-        (!self.unasked.is_empty() && !self.is_asking && self.ask_at > 0).then_some(self.ask_at)
+        (self.next_slot().is_some() && self.ask_at > 0).then_some(self.ask_at)
     }
 }
 
@@ -231,18 +256,21 @@ impl Replica {
     /// a loop iteration.
     pub(crate) fn request_read_index(&mut self) {
         self.start_confirming_reads();
-        let due = !self.leadership.reads.is_asking && self.leadership.reads.ask_at <= self.now;
-        if self.leadership.reads.unasked.is_empty() || !due {
+        let pending = &mut self.leadership.reads;
+        let Some(slot) = pending.next_slot().filter(|_| pending.ask_at <= self.now) else {
             return;
-        }
+        };
         // If there is no leader, the next attempt happens once one is known.
-        self.leadership.reads.ask_at = 0;
+        pending.ask_at = 0;
         let leader = self.raft.driver.leader();
         if let Some((_, address)) = leader.filter(|(id, _)| *id != self.settings.id) {
-            self.leadership.reads.asked = std::mem::take(&mut self.leadership.reads.unasked);
-            self.leadership.reads.is_asking = true;
+            let (at, reads) = (self.now, std::mem::take(&mut pending.unasked));
+            pending.asked.insert(slot, Asked { at, reads });
+            // Within a millisecond, sharing a request saves more than overlapping would.
+            pending.ask_at = at + 1 + pending.round_trip_ms / READ_INDEX_SLOTS as u64;
             let state = self.raft.driver.follower_state();
-            self.out.push_back(Output::AskReadIndex(address, state));
+            self.out
+                .push_back(Output::AskReadIndex(slot, address, state));
         }
     }
 
@@ -252,10 +280,15 @@ impl Replica {
     }
 
     /// Handles the result of a read index request.
-    pub(crate) fn read_index_received(&mut self, response: Result<u64, NoReadIndex>) {
-        self.leadership.reads.is_asking = false;
-        self.leadership.reads.ask_at = 0;
-        let asked = std::mem::take(&mut self.leadership.reads.asked);
+    pub(crate) fn read_index_received(&mut self, slot: usize, response: Result<u64, NoReadIndex>) {
+        let pending = &mut self.leadership.reads;
+        let Some(Asked { at, reads: asked }) = pending.asked.remove(&slot) else {
+            return;
+        };
+        pending.round_trip_ms = self.now.saturating_sub(at);
+        if pending.asked.is_empty() {
+            pending.ask_at = 0;
+        }
         match response {
             Ok(index) => {
                 let asked = asked.into_iter().map(|id| (index, id));
