@@ -16,7 +16,7 @@ jobs:
       fail-fast: false
       matrix:
         parts:
-          - lint unit compat
+          - lint unit system compat
           - faults stress simulator
           - clients capi packaging
           - embedding mutants msrv macos

@@ -88,9 +88,7 @@ const SUITES: &[Step] = &[
     documented("cargo test")
         .after("--test vectors")
         .prints("test result: ok"),
-    documented("cargo test --workspace")
-        .after("--test vectors")
-        .prints("test result: ok"),
+    documented("cargo test --test program statements::").prints(ONE),
     documented("cargo test --workspace --test mutants -- --ignored --nocapture")
         .after("log_contradicting_snapshot")
         .prints(ONE),

@@ -10,6 +10,7 @@ use crate::steps::{Step, aside, documented};
 
 pub(crate) const ALL: &[&[Step]] = &[
     PROGRAM,
+    TARBALL,
     INSTALL,
     STATIC,
     CRATES,
@@ -55,6 +56,21 @@ const PROGRAM: &[Step] = &[
 #[ignore = "compiles for minutes"]
 fn the_built_program_serves_the_installed_python_client() {
     follow(PROGRAM);
+}
+
+const TARBALL: &[Step] = &[
+    documented("scripts/release")
+        .before("rm -rf target/dist;")
+        .prints("needs glibc 2.34")
+        .online(),
+    documented("tar -xzf dq-*-linux.tar.gz -C /opt").before("cd target/dist;"),
+    aside("scripts/demo /opt/dq-*-linux/bin/dq-server").prints("acknowledged rows are there"),
+];
+
+#[test]
+#[ignore = "compiles for minutes"]
+fn the_tarball_runs_the_demo() {
+    follow(TARBALL);
 }
 
 const STATIC: &[Step] = &[

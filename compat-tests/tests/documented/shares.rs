@@ -13,7 +13,7 @@ use crate::{developing, installing};
 const CALLED: [(&str, &str); 5] = [
     ("scripts/test", ".ci/run"),
     ("scripts/setup", "scripts/test"),
-    ("scripts/demo", "scripts/test"),
+    ("scripts/demo", "compat-tests/tests/capi/package.rs"),
     ("scripts/outside", "scripts/test"),
     ("scripts/go-suites", "scripts/test"),
 ];

@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 use std::path::Path;
 use std::process::Command;
 
-use crate::servers::Kind;
+use crate::servers::{Kind, needs_system};
 
 /// Returns a command for `dq-server` with its first arguments.
 #[track_caller]
@@ -17,6 +17,7 @@ pub fn dq_server(arguments: impl IntoIterator<Item = impl AsRef<OsStr>>) -> Comm
 /// Returns what the `sqlite3` shell prints for SQL on a file, which has to succeed.
 #[track_caller]
 pub fn sqlite3(file: &Path, sql: &str) -> String {
+    needs_system("sqlite3");
     Command::new("sqlite3").arg(file).arg(sql).succeeds()
 }
 

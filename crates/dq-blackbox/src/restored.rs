@@ -1,14 +1,10 @@
 //! The backup round-trip check: a node's databases are backed up, restored into another cluster and backed up again.
 //! SQLite's `.dump` of both backups must match.
 
-use std::cell::Cell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::Mutex;
-
-use dq_wire::disk::checksum::checksum;
 
 use crate::program::{Run, dq_server};
 use crate::servers::{Server, find_in_path};
@@ -108,16 +104,22 @@ fn copy(backup: &Path, target: &Server, options: &[&str], to: &Path) -> BTreeMap
 }
 
 /// Checks that all databases of a backup can be restored into a new cluster: whole, and with SQL, as for a leader that
-/// runs C dqlite.
+/// runs C dqlite. After a crash of that cluster, a backup of its data directory must have them too.
 ///
 /// # Panics
 /// If a command fails, or a database is different then.
 #[track_caller]
 pub fn check_both_ways(backup: &Path) {
-    let target = testutil::single(&[]);
+    let mut target = testutil::single(&[]);
     let dir = tempfile::tempdir().expect("a directory");
     let whole = copy(backup, &target, &[], &dir.path().join("whole"));
     let in_parts = copy(backup, &target, &["--in-parts"], &dir.path().join("parts"));
+    target.kill().expect("it can be killed");
+    let offline = dir.path().join("offline");
+    dq_server(["backup", "--dir"])
+        .arg(target.data_dir())
+        .arg(&offline)
+        .succeeds();
     for (name, file) in files(backup) {
         // SQLite has left these next to a file with a WAL.
         let text = name.to_string_lossy();
@@ -134,58 +136,13 @@ pub fn check_both_ways(backup: &Path) {
             assert_eq!(after.exact, before.exact, "{name:?}, restored whole,");
             before.assert_same_lines(&after, &format!("{name:?}, restored whole,"));
         }
-        let after = Dump::of(made).without_statistics();
+        let after = Dump::of(made);
+        let what = format!("{name:?}, backed up from the data directory,");
+        after.assert_same_lines(&Dump::of(&offline.join(&name)), &what);
+        let after = after.without_statistics();
         let what = format!("{name:?}, restored in parts,");
         before.without_statistics().assert_same_lines(&after, &what);
     }
-}
-
-/// If `DQ_CHECK_BACKUPS` is set, runs the round-trip check on the databases in a data directory.
-///
-/// # Panics
-/// As [`check_both_ways`], or if the backup of an intact directory fails.
-#[track_caller]
-pub fn check_directory(data: &Path) {
-    thread_local! {
-        static CHECKS: Cell<bool> = const { Cell::new(false) };
-    }
-    let is_wanted = std::env::var_os("DQ_CHECK_BACKUPS").is_some() && !std::thread::panicking();
-    // Guard against recursion: dropping the restore target also calls this function.
-    if !is_wanted || find_in_path("sqlite3").is_none() || CHECKS.replace(true) {
-        return;
-    }
-    let dir = tempfile::tempdir().expect("a directory");
-    let all = dir.path().join("all");
-    let (succeeds, text) = dq_server(["backup", "--dir"]).args([data, &all]).outcome();
-    if !succeeds {
-        assert!(is_excused(data, &all, &text), "backup --dir: {text}");
-    } else if is_new(&all) {
-        check_both_ways(&all);
-    }
-    CHECKS.set(false);
-}
-
-/// Returns whether this process has not yet seen an identical backup, as from another member of the same cluster.
-fn is_new(backup: &Path) -> bool {
-    static SEEN: Mutex<BTreeSet<Vec<(PathBuf, u32)>>> = Mutex::new(BTreeSet::new());
-    let summed = |(name, file)| (name, checksum(&fs::read(file).expect("it is there")));
-    let sums = files(backup).into_iter().map(summed).collect();
-    SEEN.lock().expect("no holder panics").insert(sums)
-}
-
-/// Returns whether the directory explains a failed backup: some tests leave it empty, incomplete or corrupt.
-fn is_excused(data: &Path, backup: &Path, message: &str) -> bool {
-    if message.contains("there are no databases") || message.contains("back up another node") {
-        return true;
-    }
-    if message.contains("corrupt, and written as found") {
-        let is_corrupt = |file: &PathBuf| {
-            let mut sqlite = Command::new("sqlite3");
-            sqlite.arg(file).arg("PRAGMA integrity_check").streams().1 != "ok\n"
-        };
-        return files(backup).values().any(is_corrupt);
-    }
-    !dq_server(["check"]).arg(data).outcome().0
 }
 
 /// Backs up all databases of a running server, and checks that they can be restored.

@@ -31,10 +31,12 @@ use nix::unistd::Pid;
 use tempfile::TempDir;
 
 pub use crate::ports::free_address;
-use crate::{restored, tls};
+use crate::tls;
 use probe::ask_leader;
 pub use probe::probe_leader;
-pub use programs::{Kind, find_in_path, find_in_path_or_skip, skip, sqlite_extension};
+pub use programs::{
+    Kind, find_in_path, find_in_path_or_skip, needs_system, skip, sqlite_extension,
+};
 
 /// How long a node may take to listen, to respond, or to exit after SIGTERM.
 pub const DEADLINE: Duration = Duration::from_secs(20);
@@ -485,8 +487,5 @@ impl Drop for Server {
     fn drop(&mut self) {
         // Nothing else can be done if even SIGKILL fails.
         let _ = self.kill();
-        if self.kind == Kind::Dq {
-            restored::check_directory(&self.data_dir());
-        }
     }
 }

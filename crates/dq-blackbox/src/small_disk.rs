@@ -24,6 +24,7 @@ impl SmallDisk {
 
     /// As [`SmallDisk::mount`]; reports that a test is skipped if that is not allowed.
     pub fn mount_or_skip(size: &str) -> Option<SmallDisk> {
+        crate::servers::needs_system("root");
         let disk = SmallDisk::mount(size);
         if disk.is_none() {
             crate::servers::skip("a file system cannot be mounted here");

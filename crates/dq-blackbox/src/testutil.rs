@@ -17,7 +17,7 @@ use dq_client::{
 
 use crate::directory;
 use crate::program::Run;
-use crate::servers::{Kind, Options, Server, find_in_path_or_skip, skip};
+use crate::servers::{Kind, Options, Server, find_in_path_or_skip, needs_system, skip};
 
 /// The timeout for any single step, far above what it normally takes.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
@@ -183,6 +183,7 @@ pub fn setting(name: &str) -> Option<u64> {
 /// Returns a command for the interpreter in `DQ_PYTHON`, which is expected to have `package` installed. If the variable
 /// is unset, prints that the test is skipped and returns `None`.
 pub fn python(package: &str) -> Option<Command> {
+    needs_system(package);
     let python = std::env::var_os("DQ_PYTHON");
     if python.is_none() {
         skip(&format!("DQ_PYTHON names no Python with {package}"));

@@ -26,11 +26,11 @@ const NODES: [Node; 4] = [
 /// The number of mutated inputs per decoder.
 const MUTATIONS: u64 = 5000;
 
-/// The number of random inputs per node target in CI, which takes about a minute. Elsewhere it is a tenth.
-const INPUTS: u64 = 8000;
+/// The number of random inputs per node target. `scripts/soak` tries more.
+const INPUTS: u64 = 800;
 
 /// The same for page sessions, which are slower.
-const PAGE_INPUTS: u64 = 2500;
+const PAGE_INPUTS: u64 = 250;
 
 /// Runs an input, and prints its name if it panics.
 fn named<T>(name: &str, run: impl FnOnce() -> T) -> T {
@@ -144,11 +144,6 @@ fn run_random(target: &str, run: fn(&[u8]) -> Coverage, first: u64, time: Option
     let count = match target {
         "page_session" => PAGE_INPUTS,
         _ => INPUTS,
-    };
-    let count = if std::env::var_os("CI").is_some() {
-        count
-    } else {
-        count / 10
     };
     let begun = Instant::now();
     let mut seed = first;

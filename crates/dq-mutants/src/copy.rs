@@ -37,6 +37,7 @@ pub fn build(scratch: &Path) -> Result<PathBuf, String> {
     // Unify features across the whole workspace, so that dependencies are shared with other workspace builds.
     cargo.args(["test", "--workspace", "--test", "mutants", "--no-run"]);
     cargo.args(["--locked", "--message-format=json-render-diagnostics"]);
+    cargo.args(["--config", ".cargo/optimized.toml"]);
     if !cfg!(debug_assertions) {
         cargo.arg("--release");
     }

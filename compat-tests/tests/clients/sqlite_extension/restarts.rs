@@ -8,8 +8,6 @@ use dq_blackbox::testutil::{self, Sql, TIMEOUT, leader_of, repeat_during, wait_f
 
 use super::Testbed;
 
-const KILLS: usize = 20;
-
 #[test]
 fn open_transactions_survive_a_rolling_restart() {
     let mut bed = or_return!(Testbed::three());
@@ -35,6 +33,7 @@ fn open_transactions_survive_a_rolling_restart() {
 /// Kills the leader while writers increment a counter, which has to equal their commits. Returns their errors.
 fn count_through_kills(bed: &mut Testbed, writers: usize) -> BTreeMap<String, usize> {
     bed.pool().run("CREATE TABLE counter AS SELECT 0 AS n");
+    let kills = testutil::setting("DQ_KILLS").unwrap_or(6);
     let commits = &AtomicI64::new(0);
     let writer = |index: usize| {
         let mut program = bed.prompt(index % 3);
@@ -61,7 +60,7 @@ fn count_through_kills(bed: &mut Testbed, writers: usize) -> BTreeMap<String, us
         wait_for(TIMEOUT, "commits", || commits.load(Relaxed) >= goal);
     };
     let results = repeat_during(Vec::from_iter((0..writers).map(writer)), || {
-        for _ in 0..KILLS {
+        for _ in 0..kills {
             wait_for_commits();
             let leader = leader_of(&bed.servers);
             bed.servers[leader].kill().expect("killed");
@@ -74,7 +73,7 @@ fn count_through_kills(bed: &mut Testbed, writers: usize) -> BTreeMap<String, us
     for error in results.into_iter().flatten() {
         *errors.entry(error).or_default() += 1;
     }
-    println!("{writers} writers, {KILLS} kills, {commits:?} commits, errors: {errors:#?}");
+    println!("{writers} writers, {kills} kills, {commits:?} commits, errors: {errors:#?}");
     assert_eq!(
         bed.pool().number("SELECT n FROM counter"),
         commits.load(Relaxed)

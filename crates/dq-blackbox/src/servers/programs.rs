@@ -42,6 +42,9 @@ impl Kind {
     /// # Panics
     /// If the build fails, or if `CI` is set and C dqlite is missing.
     pub fn available_or_skip(self) -> bool {
+        if self == Kind::C {
+            needs_system("C dqlite");
+        }
         if self == Kind::C && !*HAS_C_DQLITE {
             skip("C dqlite is not installed; run scripts/setup or set DQLITE_LIB");
             return false;
@@ -64,6 +67,18 @@ static HAS_C_DQLITE: LazyLock<bool> = LazyLock::new(|| {
 /// If the build fails.
 pub fn sqlite_extension() -> PathBuf {
     built("libdq_sqlite.so", &["--lib"]).expect("libdq_sqlite.so is built")
+}
+
+/// Declares that a test needs root or a system package. This keeps such a test out of the everyday run even if its
+/// author's machine has them.
+///
+/// # Panics
+/// If `DQ_SELF_CONTAINED` is set, as in the part `unit` of `scripts/test`.
+pub fn needs_system(what: &str) {
+    assert!(
+        env::var_os("DQ_SELF_CONTAINED").is_none(),
+        "mark this test with #[ignore = \"needs {what}\"], so that `scripts/test system` runs it"
+    );
 }
 
 /// Reports on stderr that a test is skipped, and the reason.
@@ -132,6 +147,7 @@ pub fn find_in_path(name: impl AsRef<Path>) -> Option<PathBuf> {
 /// If it is missing and `CI` is set.
 pub fn find_in_path_or_skip(name: impl AsRef<OsStr>) -> Option<PathBuf> {
     let name = name.as_ref();
+    needs_system(&name.to_string_lossy());
     let found = find_in_path(name);
     if found.is_none() {
         skip(&format!("no program {} in PATH", name.to_string_lossy()));

@@ -4,6 +4,7 @@ mod greedy;
 mod hostile;
 mod idle;
 mod joining;
+mod large_transactions;
 mod larger_than_memory;
 mod limits;
 mod long_statements;

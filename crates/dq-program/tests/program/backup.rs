@@ -174,6 +174,7 @@ fn leases_are_neither_backed_up_nor_restored() {
 }
 
 #[test]
+#[ignore = "needs sqlite3"]
 fn restore_loads_a_large_database_in_parts() {
     let cluster = or_return!(Setting::new());
     cluster.execute(
@@ -620,6 +621,7 @@ const UNUSUAL: [(&str, &[u8]); 6] = [
 ];
 
 #[test]
+#[ignore = "needs sqlite3"]
 fn unusual_schema_is_not_reported_as_corrupt() {
     let cluster = or_return!(Setting::new());
     needs!("sqlite3");

@@ -27,6 +27,7 @@ fn files(dir: &Path, name: &str) -> Files {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn generated_certificates_work_with_openssl_and_a_cluster() {
     needs!(Kind::Dq);
     let openssl = or_return!(find_in_path_or_skip("openssl"));

@@ -116,6 +116,7 @@ fn each_node_serves_clients_that_only_read() {
 }
 
 #[test]
+#[ignore = "needs C dqlite"]
 fn failover_loses_no_writes_in_mixed_clusters() {
     leaders_die(&[Kind::Dq, Kind::C, Kind::C], 3);
     leaders_die(&[Kind::C, Kind::Dq, Kind::Dq], 3);
@@ -284,6 +285,7 @@ fn under_writers(servers: &mut Vec<Server>, act: impl FnOnce(&mut Vec<Server>)) 
 }
 
 #[test]
+#[ignore = "needs the dqlite shell"]
 fn a_cluster_grows_to_seven_and_shrinks_to_one_under_writers() {
     needs!(Kind::Dq);
     let start = |id| start(Kind::Dq, Options::quick(id));
@@ -307,6 +309,7 @@ fn a_cluster_grows_to_seven_and_shrinks_to_one_under_writers() {
 }
 
 #[test]
+#[ignore = "needs the dqlite shell"]
 fn paused_leaders_and_followers_lose_no_acknowledged_write() {
     needs!(Kind::Dq);
     let mut servers = voters(&[Kind::Dq; 3], &Options::quick(1));

@@ -119,6 +119,7 @@ fn endless_schema_stops_neither_a_restart_nor_a_backup() {
 }
 
 #[test]
+#[ignore = "needs C dqlite"]
 fn corrupt_schema_is_reported_replicated_exported_and_deleted() {
     needs!(Kind::Dq, Kind::C);
     // A C dqlite node lets its client corrupt a database.

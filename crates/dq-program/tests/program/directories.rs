@@ -88,6 +88,7 @@ fn foreign_directory_is_rejected_unmodified() {
 }
 
 #[test]
+#[ignore = "needs C dqlite"]
 fn foreign_c_directory_is_rejected() {
     needs!(Kind::Dq, Kind::C);
     let mut server = Server::start_single(Kind::C).expect("starts");

@@ -36,6 +36,7 @@ fn rows(server: &Server) -> Vec<i64> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn node_starts_and_serves_reads_on_a_full_disk() {
     let (small, mut server) = or_return!(on_small_disk(&[]));
     pool(&server).run("INSERT INTO t VALUES (7)");
@@ -62,6 +63,7 @@ fn node_starts_and_serves_reads_on_a_full_disk() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn page_spill_tolerates_a_full_disk() {
     let (_small, server) = or_return!(on_small_disk(&["--memory", "1M"]));
     let pool = pool(&server);
@@ -74,6 +76,7 @@ fn page_spill_tolerates_a_full_disk() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn read_only_directory_can_be_checked_and_exported() {
     let (small, mut server) = or_return!(on_small_disk(&[]));
     server.stop().expect("stops");
@@ -94,6 +97,7 @@ fn read_only_directory_can_be_checked_and_exported() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_full_disk_refuses_writes_and_serves_reads() {
     let (small, server) = or_return!(on_small_disk(&[]));
     let pool = pool(&server);
@@ -132,6 +136,7 @@ fn a_full_disk_refuses_writes_and_serves_reads() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn transaction_larger_than_the_free_space_is_refused() {
     let (_small, server) = or_return!(on_small_disk(&[]));
     let pool = pool(&server);
@@ -145,6 +150,7 @@ fn transaction_larger_than_the_free_space_is_refused() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn snapshot_that_does_not_fit_gives_way_to_bulk_writes() {
     needs!(Kind::Dq);
     let small = or_return!(SmallDisk::mount_or_skip("300m"));
@@ -220,6 +226,7 @@ impl SmallCluster {
 const MEGABYTE: &str = "INSERT INTO t VALUES (randomblob(1000000))";
 
 #[test]
+#[ignore = "needs root"]
 fn reads_continue_when_two_leaders_fill_up_in_turn() {
     needs!(Kind::Dq);
     let mut small = or_return!(SmallCluster::start(["100m"; 3]));
@@ -240,6 +247,7 @@ fn reads_continue_when_two_leaders_fill_up_in_turn() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn writes_are_refused_when_both_followers_are_full() {
     needs!(Kind::Dq);
     let small = or_return!(SmallCluster::start(["100m"; 3]));
@@ -250,6 +258,7 @@ fn writes_are_refused_when_both_followers_are_full() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn write_too_large_for_the_followers_gets_an_error() {
     needs!(Kind::Dq);
     let small = or_return!(SmallCluster::start(["200m", "32m", "32m"]));
@@ -264,6 +273,7 @@ fn write_too_large_for_the_followers_gets_an_error() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn standby_replaces_a_full_voter() {
     needs!(Kind::Dq);
     let small = or_return!(SmallDisk::mount_or_skip("32m"));

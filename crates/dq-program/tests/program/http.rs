@@ -110,6 +110,7 @@ fn every_node_accepts_rqlite_requests() {
 }
 
 #[test]
+#[ignore = "needs C dqlite"]
 fn follower_reads_are_fresh_under_a_c_leader() {
     needs!(Kind::C, Kind::Dq);
     let first = testutil::start(Kind::C, Options::quick(1));

@@ -345,6 +345,7 @@ impl Drop for Nginx {
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn nginx_passes_events_on_at_once() {
     needs!(Kind::Dq, "nginx");
     let (_server, http) = start(1);
@@ -358,6 +359,7 @@ fn nginx_passes_events_on_at_once() {
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn nginx_serves_the_dashboard_below_a_path() {
     needs!(Kind::Dq, "nginx");
     let (_server, http) = start(1);

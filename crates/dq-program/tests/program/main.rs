@@ -1,4 +1,6 @@
 //! Black-box tests of `dq-server`, with a module per subject. The slow ones are in `dq-blackbox`.
+//!
+//! Tests that need root or a system package are ignored, and `scripts/test system` runs them.
 
 mod access;
 mod backup;
@@ -18,7 +20,6 @@ mod http_auth;
 mod http_sessions;
 mod http_watch;
 mod kernel_pages;
-mod large_transactions;
 mod membership;
 mod metrics;
 mod operating;

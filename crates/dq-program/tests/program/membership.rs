@@ -908,6 +908,7 @@ fn with_hosts(hosts: &Path, command: &Command) -> Command {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn multi_address_name_works_except_in_peers() {
     needs!(Kind::Dq);
     let root = TempDir::new().expect("there is room");

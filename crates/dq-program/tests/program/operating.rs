@@ -12,7 +12,7 @@ use dq_blackbox::testutil::{
     self, Sql, TIMEOUT, kill_all, pool, retry, start, start_all, wait_until,
 };
 use dq_blackbox::tls::{Authority, Files, Flaw};
-use dq_blackbox::{assert_contains, directory, needs, on_both, or_return};
+use dq_blackbox::{assert_contains, directory, needs, or_return};
 use dq_client::Config;
 
 /// Runs `dq-server` with these arguments on a cluster, and checks its exit status and these words.
@@ -88,9 +88,15 @@ fn status_and_member_commands_work(kind: Kind) {
     expect("member remove 2 --force", &servers[0], 1, &remedy);
 }
 
-on_both! {
-    status_and_member_commands_work:
-        status_and_member_commands_work_on_c_dqlite, status_and_member_commands_work_on_dq;
+#[test]
+#[ignore = "needs C dqlite"]
+fn status_and_member_commands_work_on_c_dqlite() {
+    status_and_member_commands_work(Kind::C);
+}
+
+#[test]
+fn status_and_member_commands_work_on_dq() {
+    status_and_member_commands_work(Kind::Dq);
 }
 
 #[test]
@@ -229,6 +235,22 @@ fn settings_that_cannot_work_are_named_with_their_value() {
 }
 
 #[test]
+fn help_fits_the_terminal() {
+    let help = |arguments: &[&str]| {
+        let text = dq_server(arguments).env("COLUMNS", "80").succeeds();
+        // Clap does not wrap the usage line.
+        let is_wide = |line: &&str| line.chars().count() > 80 && !line.starts_with("Usage:");
+        assert_eq!(text.lines().find(is_wide), None, "{arguments:?}");
+        text
+    };
+    for command in ["exec", "sql", "backup", "restore"] {
+        assert!(help(&[command, "-h"]).len() < help(&[command, "--help"]).len());
+    }
+    assert!(help(&["run", "-h"]).lines().count() < 50);
+    assert_contains!(help(&["run", "--help"]), "--snapshot-trailing", "DQ_DIR");
+}
+
+#[test]
 fn environment_variables_take_units() {
     for (variable, value, expected) in [
         // With a valid value, only the missing options are reported.
@@ -244,6 +266,7 @@ fn environment_variables_take_units() {
 }
 
 #[test]
+#[ignore = "needs groff"]
 fn the_guide_is_a_valid_manual_page() {
     needs!(Kind::Dq);
     let groff = or_return!(find_in_path_or_skip("groff"));
@@ -327,6 +350,7 @@ impl Operator {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn each_symptom_in_the_manual_has_a_way_out() {
     needs!(Kind::Dq);
     let disk = or_return!(SmallDisk::mount_or_skip("30g"));

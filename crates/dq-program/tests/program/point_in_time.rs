@@ -404,8 +404,6 @@ fn corrupt_database_does_not_stop_the_backup_of_the_others() {
         0
     );
     assert_eq!(reported(&server), before + 1);
-    // DQ_CHECK_BACKUPS asks `sqlite3` to confirm a corruption, and older versions do not check FTS5.
-    pool([&server], "broken").run("BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT");
     server.stop().expect("it stops");
 }
 

@@ -122,11 +122,13 @@ fn recovered_survivor_resumes_and_accepts_new_members() {
 }
 
 #[test]
+#[ignore = "needs C dqlite"]
 fn c_survivor_continues_as_dq() {
     majority_is_lost(Kind::C, Kind::Dq);
 }
 
 #[test]
+#[ignore = "needs C dqlite"]
 fn c_runs_a_directory_recovered_by_dq() {
     majority_is_lost(Kind::Dq, Kind::C);
 }
@@ -216,6 +218,7 @@ fn recovery_refuses_a_listed_member_that_does_not_respond() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn recovery_by_root_keeps_the_owner_of_the_files() {
     needs!(Kind::Dq);
     let (server, member) = stopped_with_table();
@@ -286,6 +289,7 @@ fn incomplete_log_is_reported() {
 
 /// Compares with C dqlite's own tool, `.reconfigure` of the stock shell, on the same directory.
 #[test]
+#[ignore = "needs the dqlite shell"]
 fn recovery_matches_the_stock_shell() {
     needs!("dqlite", Kind::Dq);
     let (mut server, member) = stopped_with_table();

@@ -31,6 +31,7 @@ fn make(file: &Path, sql: &str) {
 }
 
 #[test]
+#[ignore = "needs sqlite3"]
 fn random_databases_round_trip() {
     needs!(Kind::Dq, "sqlite3");
     let first = testutil::setting("DQ_SEED").unwrap_or(1);
@@ -46,6 +47,7 @@ fn random_databases_round_trip() {
 }
 
 #[test]
+#[ignore = "needs sqlite3"]
 fn extreme_database_names_round_trip() {
     needs!(Kind::Dq, "sqlite3");
     let server = single(&[]);

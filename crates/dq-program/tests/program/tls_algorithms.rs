@@ -53,6 +53,7 @@ impl Pki {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn documented_algorithms_are_accepted() {
     needs!("openssl");
     for (ca_key, node_key, options) in [
@@ -69,6 +70,7 @@ fn documented_algorithms_are_accepted() {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn unsupported_algorithms_are_explained() {
     needs!("openssl");
     for (ca_key, node_key, options, reason) in [
@@ -106,6 +108,7 @@ fn unsupported_algorithms_are_explained() {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn unusable_extensions_and_encrypted_keys_are_explained() {
     needs!("openssl");
     let pki = Pki::new(P256, P256, "");
@@ -129,6 +132,7 @@ fn unusable_extensions_and_encrypted_keys_are_explained() {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn mangled_pem_is_not_quoted_in_the_error() {
     needs!("openssl");
     let pki = Pki::new(P256, P256, "");

@@ -86,6 +86,7 @@ fn files() -> Option<Files> {
 }
 
 #[test]
+#[ignore = "needs sqlite3"]
 fn imported_databases_are_exported_unchanged() {
     let files = or_return!(files());
     let mut server = single(&["--snapshot-threshold=4", "--snapshot-trailing=4"]);
@@ -149,6 +150,7 @@ fn imported_databases_are_exported_unchanged() {
 }
 
 #[test]
+#[ignore = "needs sqlite3"]
 fn import_and_export_work_with_c_servers() {
     let files = or_return!(files());
     needs!(Kind::C);
@@ -170,6 +172,7 @@ fn import_and_export_work_with_c_servers() {
 }
 
 #[test]
+#[ignore = "needs sqlite3"]
 fn failed_import_leaves_nothing_behind() {
     let files = or_return!(files());
     let server = single(&[]);

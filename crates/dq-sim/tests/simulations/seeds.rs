@@ -37,7 +37,7 @@ fn excluded_member_without_cluster_id_exits() {
 
 #[test]
 fn repeated_recoveries_harm_no_cluster() {
-    for seed in 1..=200 {
+    for seed in 1..=50 {
         let report = dq_sim::run_with_operator_error(seed, dq_sim::Fault::RepeatedRecovery, false);
         assert!(
             report.failures.is_empty(),

@@ -152,6 +152,7 @@ fn cert_client_states_the_given_rights() {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn nodes_without_usages_still_require_rights_of_nameless_clients() {
     needs!(Kind::Dq, "openssl");
     let ca = Ca::new();

@@ -9,6 +9,7 @@ use dq_blackbox::{needs, or_return};
 use super::*;
 
 #[test]
+#[ignore = "needs the dqlite shell"]
 fn go_dqlite_shell_works_with_restricted_certificates() {
     needs!(Kind::Dq);
     let program = or_return!(find_in_path_or_skip("dqlite"));
@@ -32,6 +33,7 @@ fn go_dqlite_shell_works_with_restricted_certificates() {
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn python_clients_work_with_restricted_certificates() {
     needs!(Kind::Dq);
     let mut python = or_return!(testutil::python("dqlite-client"));

@@ -437,6 +437,7 @@ fn restrict_only_narrows() {
 }
 
 #[test]
+#[ignore = "needs C dqlite"]
 fn c_leader_fails_restricted_sessions_and_is_reported() {
     needs!(Kind::C, Kind::Dq);
     let server = testutil::start(Kind::C, Options::default());

@@ -203,6 +203,7 @@ fn removed_ca_is_distrusted_although_its_list_remains() {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn revoked_intermediate_is_distrusted_although_it_is_in_the_ca_file() {
     needs!(Kind::Dq, "openssl");
     let ca = Ca::new();
@@ -245,6 +246,7 @@ fn revoke_takes_only_certificates_of_its_ca() {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn lists_are_interchangeable_with_openssl() {
     needs!(Kind::Dq);
     let program = or_return!(find_in_path_or_skip("openssl"));

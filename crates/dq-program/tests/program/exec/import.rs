@@ -17,6 +17,7 @@ fn shell(path: &Path, sql: &str) -> Running {
 }
 
 #[test]
+#[ignore = "needs sqlite3 and FUSE"]
 fn committed_data_is_adopted_and_the_originals_are_kept() {
     in_both_modes(|mode| {
         let server = testutil::single(&[]);
@@ -62,6 +63,7 @@ fn committed_data_is_adopted_and_the_originals_are_kept() {
 }
 
 #[test]
+#[ignore = "needs sqlite3 and FUSE"]
 fn doubtful_files_are_refused_and_left_in_place() {
     in_both_modes(|mode| {
         let server = testutil::single(&[]);

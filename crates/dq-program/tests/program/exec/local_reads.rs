@@ -93,6 +93,7 @@ impl Shell {
 }
 
 #[test]
+#[ignore = "needs sqlite3 and FUSE"]
 fn programs_read_and_start_without_a_leader() {
     in_both_modes(|mode| {
         let mut pair = Pair::start();
@@ -108,6 +109,7 @@ fn programs_read_and_start_without_a_leader() {
 }
 
 #[test]
+#[ignore = "needs sqlite3 and FUSE"]
 fn commit_waits_until_the_other_programs_of_its_node_see_it() {
     in_both_modes(|mode| {
         let pair = Pair::start();
@@ -130,6 +132,7 @@ fn commit_waits_until_the_other_programs_of_its_node_see_it() {
 }
 
 #[test]
+#[ignore = "needs sqlite3 and FUSE"]
 fn connection_does_not_go_back_in_time_on_another_node() {
     in_both_modes(|mode| {
         let mut pair = Pair::start();
@@ -154,6 +157,7 @@ fn connection_does_not_go_back_in_time_on_another_node() {
 }
 
 #[test]
+#[ignore = "needs sqlite3 and FUSE"]
 fn idle_program_stays_on_its_node_after_a_restart() {
     in_both_modes(|mode| {
         // On a stalled machine the program leaves the standby anyway.
@@ -171,6 +175,7 @@ fn idle_program_stays_on_its_node_after_a_restart() {
 }
 
 #[test]
+#[ignore = "needs sqlite3 and FUSE"]
 fn writer_starts_from_the_latest_version() {
     in_both_modes(|mode| {
         let pair = Pair::start();
@@ -182,6 +187,7 @@ fn writer_starts_from_the_latest_version() {
 }
 
 #[test]
+#[ignore = "needs sqlite3 and FUSE"]
 fn single_instance_catches_up_first() {
     in_both_modes(|mode| {
         let pair = Pair::start();
@@ -195,6 +201,7 @@ fn single_instance_catches_up_first() {
 }
 
 #[test]
+#[ignore = "needs sqlite3 and FUSE"]
 fn default_mode_and_older_nodes_are_linearizable() {
     in_both_modes(|mode| {
         let pair = Pair::start();
@@ -213,6 +220,7 @@ fn default_mode_and_older_nodes_are_linearizable() {
 }
 
 #[test]
+#[ignore = "needs sqlite3 and FUSE"]
 fn restarted_node_and_spare_serve_no_local_reads() {
     in_both_modes(|mode| {
         let mut pair = Pair::start();
@@ -236,6 +244,7 @@ fn restarted_node_and_spare_serve_no_local_reads() {
 }
 
 #[test]
+#[ignore = "needs sqlite3 and FUSE"]
 fn unknown_read_mode_is_an_error() {
     needs!("sqlite3");
     sqlite_extension();

@@ -153,6 +153,7 @@ fn is_alive(pid: Pid) -> bool {
 }
 
 #[test]
+#[ignore = "needs sqlite3 and FUSE"]
 fn machines_share_the_databases_of_their_prefix() {
     in_both_modes(|mode| {
         let server = testutil::single(&[]);
@@ -174,6 +175,7 @@ fn machines_share_the_databases_of_their_prefix() {
 }
 
 #[test]
+#[ignore = "needs sqlite3 and FUSE"]
 fn signals_and_the_exit_status_are_passed_on() {
     in_both_modes(|mode| {
         let server = testutil::single(&[]);
@@ -195,6 +197,7 @@ fn signals_and_the_exit_status_are_passed_on() {
 }
 
 #[test]
+#[ignore = "needs sqlite3 and FUSE"]
 fn killing_exec_or_its_guard_ends_every_process_and_loses_nothing() {
     in_both_modes(|mode| {
         let server = testutil::single(&[]);
@@ -225,6 +228,7 @@ fn killing_exec_or_its_guard_ends_every_process_and_loses_nothing() {
 }
 
 #[test]
+#[ignore = "needs sqlite3 and FUSE"]
 fn program_starts_only_once_the_cluster_is_up() {
     in_both_modes(|mode| {
         let mut server = testutil::single(&[]);
@@ -243,6 +247,7 @@ fn program_starts_only_once_the_cluster_is_up() {
 }
 
 #[test]
+#[ignore = "needs sqlite3 and FUSE"]
 fn missing_rights_stop_exec() {
     in_both_modes(|mode| {
         let keys = TempDir::new().expect("a directory");
@@ -284,6 +289,7 @@ fn missing_rights_stop_exec() {
 }
 
 #[test]
+#[ignore = "needs sqlite3 and FUSE"]
 fn missing_fuse_stops_exec() {
     needs!("unshare");
     if !Command::new("unshare").args(["-m", "true"]).outcome().0 {
@@ -309,6 +315,7 @@ fn missing_fuse_stops_exec() {
 }
 
 #[test]
+#[ignore = "needs sqlite3 and FUSE"]
 fn preload_follows_the_directory_while_the_program_runs() {
     needs!("sqlite3");
     sqlite_extension();
@@ -324,6 +331,7 @@ fn preload_follows_the_directory_while_the_program_runs() {
 }
 
 #[test]
+#[ignore = "needs sqlite3 and FUSE"]
 fn database_in_a_subdirectory_is_reported() {
     in_both_modes(|mode| {
         let server = testutil::single(&[]);
@@ -334,6 +342,7 @@ fn database_in_a_subdirectory_is_reported() {
 }
 
 #[test]
+#[ignore = "needs sqlite3 and FUSE"]
 fn copy_of_a_database_does_not_block_the_start() {
     in_both_modes(|mode| {
         let server = testutil::single(&[]);

@@ -26,6 +26,7 @@ fn stopped_threads(pid: Pid) -> usize {
 }
 
 #[test]
+#[ignore = "needs sqlite3 and FUSE"]
 fn standby_starts_as_soon_as_the_holder_has_stopped() {
     in_both_modes(|mode| {
         let server = testutil::single(&[]);
@@ -53,6 +54,7 @@ fn standby_starts_as_soon_as_the_holder_has_stopped() {
 }
 
 #[test]
+#[ignore = "needs sqlite3 and FUSE"]
 fn commit_in_flight_changes_nothing_once_a_successor_has_started() {
     in_both_modes(|mode| {
         let relay = Relay::start(free_address().expect("a port"));
@@ -85,6 +87,7 @@ fn commit_in_flight_changes_nothing_once_a_successor_has_started() {
 }
 
 #[test]
+#[ignore = "needs sqlite3 and FUSE"]
 fn stopped_program_loses_the_write_lock() {
     in_both_modes(|mode| {
         let server = testutil::single(&[]);
@@ -105,6 +108,7 @@ fn stopped_program_loses_the_write_lock() {
 }
 
 #[test]
+#[ignore = "needs sqlite3 and FUSE"]
 fn program_that_wakes_before_its_guard_cannot_commit() {
     needs!("sqlite3");
     sqlite_extension();
@@ -125,6 +129,7 @@ fn program_that_wakes_before_its_guard_cannot_commit() {
 }
 
 #[test]
+#[ignore = "needs sqlite3 and FUSE"]
 fn outage_pauses_the_holder_which_then_comes_first() {
     in_both_modes(|mode| {
         let mut server = testutil::single(&[]);
@@ -157,6 +162,7 @@ fn outage_pauses_the_holder_which_then_comes_first() {
 }
 
 #[test]
+#[ignore = "needs sqlite3 and FUSE"]
 fn pause_reaches_every_thread_and_does_not_prevent_a_stop() {
     needs!("python3");
     in_both_modes(|mode| {
@@ -182,6 +188,7 @@ while True: db.execute('SELECT * FROM t'), time.sleep(0.05)\"; true";
 }
 
 #[test]
+#[ignore = "needs sqlite3 and FUSE"]
 fn holder_reads_on_a_full_disk_and_keeps_the_lease_afterwards() {
     needs!("sqlite3");
     sqlite_extension();
@@ -213,6 +220,7 @@ fn holder_reads_on_a_full_disk_and_keeps_the_lease_afterwards() {
 }
 
 #[test]
+#[ignore = "needs sqlite3 and FUSE"]
 fn lease_outlasts_a_rolling_restart_and_the_loss_of_its_table() {
     needs!("sqlite3");
     sqlite_extension();

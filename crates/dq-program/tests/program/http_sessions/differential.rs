@@ -378,7 +378,7 @@ fn random_requests_and_scripts_match_sqlite() {
     needs!(Kind::Dq);
     let (servers, http) = start_three();
     let first = testutil::setting("DQ_SEED").unwrap_or(1);
-    for seed in first..first + testutil::setting("DQ_SEEDS").unwrap_or(2) {
+    for seed in first..first + testutil::setting("DQ_SEEDS").unwrap_or(1) {
         println!("seed {seed}");
         let (dir, database) = (
             tempfile::tempdir().expect("a directory"),

@@ -286,6 +286,7 @@ fn shell_loads_a_dump_of_recent_sqlite3() {
 }
 
 #[test]
+#[ignore = "needs gzip"]
 fn compressed_backups_load_unless_they_are_damaged() {
     needs!(Kind::Dq, "gzip");
     let (server, http) = start(1);
@@ -360,6 +361,7 @@ fn dump_of_a_missing_name_is_not_found() {
 }
 
 #[test]
+#[ignore = "needs sqlite3"]
 fn sessions_survive_a_load_with_another_encoding() {
     needs!(Kind::Dq, "sqlite3");
     let (_server, http) = start(1);
@@ -383,6 +385,7 @@ fn sessions_survive_a_load_with_another_encoding() {
 
 /// `DQ_SEED` chooses the first database, `DQ_SEEDS` their number.
 #[test]
+#[ignore = "needs sqlite3"]
 fn dumps_of_random_databases_load() {
     needs!(Kind::Dq, "sqlite3");
     let (_server, http) = start(1);

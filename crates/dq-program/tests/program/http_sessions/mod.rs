@@ -150,6 +150,7 @@ fn request_has_one_session_of_its_own() {
 }
 
 #[test]
+#[ignore = "needs C dqlite"]
 fn request_has_one_session_when_c_dqlite_leads() {
     needs!(Kind::C, Kind::Dq);
     let leader = testutil::start(Kind::C, Options::quick(1));
@@ -314,6 +315,7 @@ fn transaction_keeps_the_write_lock_across_temp_writes() {
 }
 
 #[test]
+#[ignore = "needs C dqlite"]
 fn every_statement_has_a_result_when_c_dqlite_is_lost() {
     needs!(Kind::C, Kind::Dq);
     let mut leader = testutil::start(Kind::C, Options::quick(1));

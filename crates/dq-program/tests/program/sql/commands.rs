@@ -71,6 +71,7 @@ SELECT 'the end';
 ";
 
 #[test]
+#[ignore = "needs sqlite3"]
 fn settings_work_as_in_sqlite3() {
     let (sqlite3, server) = or_return!(start_with_sqlite3(Kind::Dq));
     let dir = tempfile::tempdir().expect("a directory");
@@ -122,6 +123,7 @@ fn shell_switches_databases_and_stops_on_request() {
 }
 
 #[test]
+#[ignore = "needs sqlite3"]
 fn dump_loads_in_both_shells() {
     let (sqlite3, server) = or_return!(start_with_sqlite3(Kind::Dq));
     let silent: Outcome = (0, String::new(), String::new());
@@ -156,6 +158,7 @@ fn dump_loads_in_both_shells() {
 }
 
 #[test]
+#[ignore = "needs sqlite3"]
 fn dump_includes_virtual_table_rows_and_terminates_comments() {
     let (sqlite3, server) = or_return!(start_with_sqlite3(Kind::Dq));
     let make = "CREATE VIRTUAL TABLE note USING fts5(text); INSERT INTO note VALUES('hello world');

@@ -65,6 +65,7 @@ fn sqlite3_output(sqlite3: &Path, file: &Path, query: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs sqlite3"]
 fn import_handles_encodings_and_dialects() {
     let (sqlite3, server) = or_return!(start_with_sqlite3(Kind::Dq));
     let dir = tempfile::tempdir().expect("a directory");
@@ -83,6 +84,7 @@ fn import_handles_encodings_and_dialects() {
 }
 
 #[test]
+#[ignore = "needs sqlite3"]
 fn import_columns_match_sqlite3() {
     let (sqlite3, server) = or_return!(start_with_sqlite3(Kind::Dq));
     let dir = tempfile::tempdir().expect("a directory");

@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 use dq_blackbox::program::{Run, dq_server};
 use dq_blackbox::servers::{self, Kind, Options, Server};
 use dq_blackbox::testutil::{self, Sql, pool, single, voters};
-use dq_blackbox::{assert_contains, needs, on_both, or_return};
+use dq_blackbox::{assert_contains, needs, or_return};
 use dq_client::TxMode;
 
 mod commands;
@@ -130,12 +130,20 @@ fn transaction_is_skipped_if_begin_fails() {
     drop(writer);
 }
 
-on_both! {
-    the_same_is_printed:
-        a_cluster_of_c_dqlite_prints_what_sqlite3_prints, a_cluster_of_dq_prints_what_sqlite3_prints;
+#[test]
+#[ignore = "needs C dqlite"]
+fn a_cluster_of_c_dqlite_prints_what_sqlite3_prints() {
+    the_same_is_printed(Kind::C);
 }
 
 #[test]
+#[ignore = "needs sqlite3"]
+fn a_cluster_of_dq_prints_what_sqlite3_prints() {
+    the_same_is_printed(Kind::Dq);
+}
+
+#[test]
+#[ignore = "needs sqlite3"]
 fn dump_and_import_preserve_everything() {
     let (sqlite3, server) = or_return!(start_with_sqlite3(Kind::Dq));
     let dir = tempfile::tempdir().expect("a directory");
@@ -214,6 +222,7 @@ fn shell_follows_the_leader_only_between_transactions() {
 }
 
 #[test]
+#[ignore = "needs script"]
 fn busy_error_ends_the_transaction_of_a_file_read_at_the_prompt() {
     needs!(Kind::Dq, "script");
     let server = single(&[]);
@@ -270,6 +279,7 @@ fn busy_import_ends_the_transaction_of_a_script() {
 }
 
 #[test]
+#[ignore = "needs script"]
 fn multiline_statement_prompts_for_each_line() {
     needs!(Kind::Dq, "script");
     let server = single(&[]);

@@ -192,6 +192,7 @@ fn sighup_reloads_certificates_without_exiting() {
 }
 
 #[test]
+#[ignore = "needs the dqlite shell"]
 fn shared_self_signed_certificate_works_until_it_expires() {
     needs!(Kind::Dq);
     let dir = TempDir::new().expect("a directory");
@@ -241,6 +242,7 @@ fn documented_steps(section: &str) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "needs the dqlite shell"]
 fn documented_steps_produce_working_certificates() {
     needs!(Kind::Dq, "dqlite");
     let dir = TempDir::new().expect("a directory");
