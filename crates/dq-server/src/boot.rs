@@ -90,9 +90,9 @@ impl Boot<'_> {
         {
             Err(StartError::Snapshot(damage @ SnapshotError::Corrupt { .. })) => {
                 match dir.recover_after(&options.without_newest_snapshot(&damage), check_owner) {
-                    Err(StartError::Recover(RecoverError::Corrupt { .. })) => {
-                        Err(StartError::Snapshot(damage))
-                    }
+                    Err(
+                        StartError::Recover(RecoverError::Corrupt { .. }) | StartError::Snapshot(_),
+                    ) => Err(StartError::Snapshot(damage)),
                     opened => opened,
                 }
             }

@@ -225,7 +225,11 @@ impl World {
             return self.fail_at(node, &why);
         }
         let damaged = slot.disk.damaged();
-        let is_named = damaged.iter().any(|name| why.contains(name.as_str()));
+        // The snapshot that replaces one with a corrupt `.meta` file may have decayed earlier.
+        let is_fallback = |name: &str| name.ends_with(".meta") && why.contains("snapshot-");
+        let is_named = damaged
+            .iter()
+            .any(|name| why.contains(name.as_str()) || is_fallback(name));
         if matches!(slot.disk_problem, Some(DiskProblem::Noticed(_))) && !is_named {
             let why = format!("{damaged:?} damaged, a start is refused for another reason: {why}");
             return self.fail_at(node, &why);
