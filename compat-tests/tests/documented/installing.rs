@@ -76,6 +76,7 @@ fn the_tarball_runs_the_demo() {
 const STATIC: &[Step] = &[
     documented("rustup target add x86_64-unknown-linux-musl").online(),
     documented("cargo build --release -p dq-program --target x86_64-unknown-linux-musl").online(),
+    documented("scripts/build-capi --target x86_64-unknown-linux-musl").online(),
     // A system without any library.
     aside("mkdir /opt/bare; cp target/x86_64-unknown-linux-musl/release/dq-server /opt/bare"),
     aside("chroot /opt/bare /dq-server run --address 10.0.0.1:9000 --dir /data")

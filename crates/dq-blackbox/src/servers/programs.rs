@@ -120,6 +120,9 @@ fn cargo_build(dir: &Path) -> Option<Command> {
     // Selecting any test enables the features of dev-dependencies. This one is small.
     cargo.args(["build", "--workspace", "--locked", "--test", "vectors"]);
     cargo.arg("--target-dir").arg(dir.parent()?);
+    if env::var_os("DQ_OPTIMIZED").is_some() {
+        cargo.args(["--config", "../../.cargo/optimized.toml"]);
+    }
     if !dir.ends_with("debug") {
         cargo.arg("--profile").arg(dir.file_name()?);
     }

@@ -18,7 +18,7 @@ use self::lines::read_line;
 use self::splitter::{Splitter, Statement};
 use crate::Result;
 
-/// Maximum bytes per statement. A node accepts requests of up to 64 MiB.
+/// Maximum bytes per statement. Nodes of 0.2 accept requests of up to 64 MiB.
 const STATEMENT_BYTES_MAX: usize = 63 << 20;
 
 /// Splits an SQL file into statements and passes each to `f`, stopping at the first error. The file is UTF-8 unless it

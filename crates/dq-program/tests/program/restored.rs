@@ -1,6 +1,6 @@
 //! Every backup can be restored: random databases, and names of databases at their limits.
 //!
-//! `DQ_SEEDS=1000 cargo test --workspace --test program restored::` tries more databases, from `DQ_SEED` on.
+//! `DQ_SEEDS=1000 cargo test --workspace --test program restored:: -- --ignored` tries more databases, from `DQ_SEED` on.
 
 use std::fs;
 use std::path::Path;
