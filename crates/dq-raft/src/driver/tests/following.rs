@@ -76,3 +76,12 @@ fn disk_holds_a_follower_back_once_the_others_commit() {
         assert!(!bench.driver.is_held_back_by_disk());
     }
 }
+
+#[test]
+fn slow_probe_gets_no_responses_and_no_election() {
+    let mut bench = follower();
+    bench.receive(2, append(2, (3, 2), 3, &[]));
+    bench.sent();
+    trickle(&mut bench, 2, 2);
+    assert_eq!(bench.sent(), []);
+}
