@@ -97,7 +97,7 @@ impl Leader {
             let busy = head.lock.busy_deadline(settings.busy_timeout_ms)?;
             let idle = head
                 .lock
-                .idle_deadline(settings.idle_transaction_timeout_ms);
+                .eviction_deadline(settings.idle_transaction_timeout_ms);
             Some(idle.map_or(busy, |idle| idle.min(busy)))
         });
         deadlines.min()

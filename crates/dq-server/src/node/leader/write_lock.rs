@@ -29,6 +29,10 @@ const UNREAD_MS: u64 = 1000;
 /// [`SILENCE_MS`], so a holder that dies causes no busy errors.
 const PAGE_CLIENT_GRACE_MS: u64 = 5000;
 
+/// The last part of [`SILENCE_MS`], which only starts once a waiter is heard. The two may have been paused together, and
+/// then the holder needs time for a keepalive.
+const RESUME_GRACE_MS: u64 = 1000;
+
 /// The write lock of a database.
 #[derive(Debug, Default)]
 pub(crate) struct WriteLock {
@@ -41,6 +45,8 @@ pub(crate) struct WriteLock {
     /// When the holder was last heard, while it is a page client that has not sent its commit yet. The node cannot see
     /// whether such a client is working or idle, so it only requires it to be alive.
     heard_at: Option<u64>,
+    /// When a waiting page client last started [`RESUME_GRACE_MS`].
+    grace_since: u64,
     /// Until this time, the lock is only granted to a client that held it under an earlier leader.
     pub(crate) reserved_until: Option<u64>,
     /// The waiting requests, in FIFO order.
@@ -143,6 +149,7 @@ impl WriteLock {
                 timeout_ms: u64::MAX,
                 heard_at: Some(now),
             });
+            self.start_grace(now);
         }
         self.is_held_by(id)
     }
@@ -159,6 +166,15 @@ impl WriteLock {
             self.heard_at = self.heard_at.and(Some(now));
         } else if let Some(waiter) = self.waiters.iter_mut().find(|waiter| waiter.conn == id) {
             waiter.heard_at = waiter.heard_at.and(Some(now));
+            self.start_grace(now);
+        }
+    }
+
+    /// Starts the grace period of a silent holder, once for each silence.
+    fn start_grace(&mut self, now: u64) {
+        let due = self.heard_at.map(|at| at + SILENCE_MS - RESUME_GRACE_MS);
+        if due.is_some_and(|due| self.grace_since < due && due <= now) {
+            self.grace_since = now;
         }
     }
 
@@ -249,6 +265,15 @@ impl WriteLock {
         Some(held.saturating_add(timeout_ms))
     }
 
+    /// Returns when the holder is aborted in favour of the current waiters.
+    pub(crate) fn eviction_deadline(&self, timeout_ms: u64) -> Option<u64> {
+        let deadline = self.idle_deadline(timeout_ms)?;
+        if self.heard_at.is_none() || self.waiters.iter().any(|it| it.heard_at.is_none()) {
+            return Some(deadline);
+        }
+        Some(self.grace_since + RESUME_GRACE_MS).filter(|end| *end >= deadline)
+    }
+
     /// Returns the holder if it has been idle for so long that its machine may have died, and then the waiters, which may be
     /// on the same machine. Page clients send keepalives instead.
     fn clients_to_probe(&self, now: u64) -> impl Iterator<Item = ConnId> {
@@ -275,7 +300,7 @@ impl WriteLock {
 
     /// Returns the holder if its idle transaction has blocked others for too long, and resets the idle timer.
     fn take_idle_holder(&mut self, now: u64, timeout_ms: u64) -> Option<ConnId> {
-        let deadline = self.idle_deadline(timeout_ms);
+        let deadline = self.eviction_deadline(timeout_ms);
         if deadline.is_none_or(|at| at > now) || self.waiters.is_empty() {
             return None;
         }
@@ -655,6 +680,24 @@ mod tests {
         assert_eq!(lock.idle_deadline(0), Some(silent_since + SILENCE_MS));
         lock.begin_page_commit(10_001);
         assert_eq!((lock.holder(), lock.idle_deadline(50)), (Some(2), None));
+    }
+
+    #[test]
+    fn silent_holder_yields_only_to_a_waiter_that_runs() {
+        for (waiter, resumes) in [(2, true), (2, false), (3, true), (3, false)] {
+            let mut lock = WriteLock::default();
+            lock.take_or_queue_page_client(0, 1);
+            lock.take_or_queue_page_client(500, 2);
+            assert_eq!(lock.eviction_deadline(0), None, "both are paused");
+            for now in [9000, 9500] {
+                lock.take_or_queue_page_client(now, waiter);
+                assert_eq!(lock.take_idle_holder(now, 0), None);
+            }
+            if resumes {
+                lock.heard_from(9500, 1);
+            }
+            assert_eq!(lock.take_idle_holder(10_000, 0), (!resumes).then_some(1));
+        }
     }
 
     #[test]
