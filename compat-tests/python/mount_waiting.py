@@ -106,4 +106,22 @@ def giving_up() -> None:
     assert loser.execute("SELECT count(*) FROM t").fetchall() == [(4,)]
 
 
+def long_queue() -> None:
+    """A read after a failed write does not wait for its turn. The program then exits while writers are queued."""
+    loser = connect("CREATE TABLE t (x)", timeout=0.001)
+    dbs = [connect("SELECT * FROM t") for _ in range(40)]
+
+    def work(db: sqlite3.Connection) -> None:
+        db.executescript(f"BEGIN IMMEDIATE; {INSERT}")
+        time.sleep(0.15)
+        db.commit()
+
+    ThreadPoolExecutor(len(dbs)).map(work, dbs)
+    while loser.execute("SELECT count(*) FROM t").fetchall() < [(3,)]:
+        time.sleep(0.05)
+    raises(sqlite3.OperationalError, loser.execute, INSERT)
+    assert loser.execute("SELECT count(*) FROM t").fetchall() < [(len(dbs),)]
+    os._exit(0)
+
+
 globals()[sys.argv[1]](*sys.argv[2:])

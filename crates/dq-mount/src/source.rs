@@ -24,6 +24,8 @@ use crate::lock_reaper::{RETRY_WITHIN, Slot};
 const QUEUE_FOR: Duration = Duration::from_millis(250);
 /// The wait behind a holder that has outlasted [`QUEUE_FOR`]. It is added to each of SQLite's sleeps.
 const POLL_FOR: Duration = Duration::from_millis(2);
+/// How long one call follows a moving queue. The caller may have given up its write, and only want to read.
+const FOLLOW_FOR: Duration = Duration::from_millis(750);
 
 pub(crate) struct MountSource {
     cluster: Arc<Cluster>,
@@ -94,6 +96,7 @@ impl MountSource {
 
     /// Waits for the lock, and pins the latest version with or without it.
     fn queue(&mut self, mut seen: VersionId, has_place: bool) -> Result<Pinned, Error> {
+        let began = Instant::now();
         loop {
             let wait = if self.stuck_at == Some(seen) {
                 POLL_FOR
@@ -117,7 +120,7 @@ impl MountSource {
             }
             let pinned = self.with_session(Session::pin)?;
             self.stuck_at = (pinned.version == seen).then_some(seen);
-            if self.stuck_at.is_some() || !has_place {
+            if self.stuck_at.is_some() || !has_place || began.elapsed() >= FOLLOW_FOR {
                 self.reserve(Reserved::Place);
                 return Ok(pinned);
             }

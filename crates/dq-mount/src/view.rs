@@ -152,6 +152,10 @@ impl View {
             memory.set_header(header);
             drop(memory);
             let stored = kernel.store(self.id.inode(Part::Index), 0, &header);
+            // The page may have gone with its process, and then nobody can read a stale header.
+            if self.is_orphaned.load(Relaxed) {
+                return Ok(());
+            }
             stored.map_err(|error| {
                 Failure::Fatal(refusal(&format!("cannot update the WAL index: {error}")))
             })?;

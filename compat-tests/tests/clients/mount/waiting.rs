@@ -30,3 +30,16 @@ fn writer_that_gives_up_fails_no_other() {
     let (machine, server) = (or_return!(Machine::new()), testutil::single(&[]));
     scenario(&machine, &server, "giving_up").succeeds();
 }
+
+#[test]
+fn long_queue_disturbs_neither_a_read_nor_an_exit() {
+    let (machine, server) = (or_return!(Machine::new()), testutil::single(&[]));
+    let output = scenario(&machine, &server, "long_queue")
+        .output()
+        .expect("it starts");
+    let log = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        output.status.success() && !log.contains("WAL index"),
+        "{log}"
+    );
+}
