@@ -30,7 +30,7 @@ const BEFORE_CHALLENGE: u64 = 2;
 const AFTER_CHALLENGE: u64 = INTERVALS - BEFORE_CHALLENGE;
 /// The holder pauses this much before a standby may start.
 const MARGIN: u64 = 1;
-/// A request on a dead connection must leave time for another one.
+/// A renewal on a dead connection must leave time for another one.
 const REQUEST_TIMEOUT: u64 = 3;
 
 /// The trigger turns the first attempt to take a held lease into a challenge. It also binds the standbys of release 0.2,
@@ -69,6 +69,8 @@ struct Row {
 #[derive(Clone)]
 pub(super) struct Candidate {
     pool: Pool,
+    /// Replaces `pool` once this instance holds the lease. A standby can wait longer, as it must behind large commits.
+    holder_pool: Pool,
     name: String,
     /// Unique to this process.
     id: String,
@@ -84,14 +86,17 @@ impl Candidate {
     pub(super) fn new(exec: &Exec, name: &str) -> Result<Candidate> {
         let duration_ms = exec.lease.as_millis() as u64;
         let timeout = Duration::from_millis(intervals(REQUEST_TIMEOUT, duration_ms));
-        let config = quick(exec.target.tls.client()?)
-            .request_timeout(Some(timeout.min(LEADER_TIMEOUT)))
-            .retry(RetryPolicy::never());
+        let config = quick(exec.target.tls.client()?).retry(RetryPolicy::never());
+        let pool = |timeout| {
+            let config = config.clone().request_timeout(Some(timeout));
+            config.connect_lazy(exec.target.store(), DATABASE)
+        };
         let random = generate(&SystemRandom::new()).map_err(|_| "no random numbers")?;
         let random = u64::from_le_bytes(random.expose());
         let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
         Ok(Candidate {
-            pool: config.connect_lazy(exec.target.store(), DATABASE),
+            pool: pool(LEADER_TIMEOUT),
+            holder_pool: pool(timeout.min(LEADER_TIMEOUT)),
             name: format!("{}{name}", exec.prefix),
             id: format!("{}/{}/{random:016x}", host.trim(), std::process::id()),
             duration_ms,
@@ -116,6 +121,7 @@ impl Candidate {
     }
 
     fn acquire_if_free(&mut self, control: &Control) -> dq_client::Result<bool> {
+        let sent = now_ms();
         // If the row has vanished, its holder needs time to bring it back.
         let row = self.read()?.unwrap_or(Row {
             duration_ms: self.seen.duration_ms,
@@ -135,15 +141,22 @@ impl Candidate {
         // The holder cannot respond during an outage, so the last wait before a takeover starts again after one.
         if row != self.seen || self.is_failing && wait != BEFORE_CHALLENGE {
             (self.seen, self.seen_since) = (row.clone(), now);
+        } else if wait != BEFORE_CHALLENGE {
+            // Whatever has delayed this read may have delayed the holder too.
+            self.seen_since += (now - sent).saturating_sub(intervals(1, row.duration_ms));
         }
         if is_held && now - self.seen_since < intervals(wait, row.duration_ms) {
             return Ok(false);
         }
         let duration_ms = self.duration_ms as i64;
         let values = (&self.name, &self.id, duration_ms, row.holder, row.counter);
-        let is_acquired = self.pool.execute(ACQUIRE, values)?.rows_affected == 1;
+        let deadline = self.deadline(now, INTERVALS);
+        // After a late response, the lease may already have passed on.
+        let is_acquired =
+            self.pool.execute(ACQUIRE, values)?.rows_affected == 1 && now_ms() < deadline;
         if is_acquired {
-            control.set_deadline(self.deadline(now, INTERVALS));
+            self.pool = self.holder_pool.clone();
+            control.set_deadline(deadline);
             log::info!("acquired the lease {:?}", self.name);
         }
         Ok(is_acquired)

@@ -88,6 +88,27 @@ fn commit_in_flight_changes_nothing_once_a_successor_has_started() {
 
 #[test]
 #[ignore = "needs sqlite3 and FUSE"]
+fn standby_waits_for_a_slow_response() {
+    needs!("sqlite3");
+    sqlite_extension();
+    let server = testutil::single(&[]);
+    let machines = [(); 2].map(|()| Machine::new("--preload", [&server]));
+    let first = instance(&machines[0], "1h");
+    first.expect("program ");
+    let second = instance(&machines[1], "3s");
+    second.expect("standing by");
+    let node = Pid::from_raw(server.pid().expect("it runs") as i32);
+    kill(node, Signal::SIGSTOP).expect("stopped");
+    // Longer than a renewal may take.
+    std::thread::sleep(Duration::from_secs(2));
+    kill(node, Signal::SIGCONT).expect("continued");
+    assert!(!second.lines.try_iter().any(|it| it.contains("retrying")));
+    first.signal(Signal::SIGTERM);
+    second.expect("program ");
+}
+
+#[test]
+#[ignore = "needs sqlite3 and FUSE"]
 fn stopped_program_loses_the_write_lock() {
     in_both_modes(|mode| {
         let server = testutil::single(&[]);
