@@ -110,6 +110,17 @@ fn reconfiguring_every_member_keeps_every_write() {
     });
 }
 
+#[test]
+fn reconfiguring_every_member_can_promote_a_spare() {
+    on_both_libraries(|stopped| {
+        let members = stopped.members().replace("Role: 2", "Role: 0");
+        for server in &stopped.servers {
+            stopped.reconfigure(server, &members);
+        }
+        stopped.check_every_voter();
+    });
+}
+
 /// go-dqlite's `.reconfigure`, as MicroK8s uses it.
 #[test]
 fn copying_the_log_without_metadata_keeps_every_write() {

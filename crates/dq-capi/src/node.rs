@@ -434,15 +434,18 @@ impl NodeObject {
             OpenError::Locked => error(why.to_string()),
             why => error(format!("raft_recover(): io: {why}")),
         })?;
-        let is_non_voter = || {
-            let id = identity::read(dir.disk()).ok().flatten();
-            let member = id.and_then(|id| configuration.server(id));
-            member.is_some_and(|member| member.role != Role::Voter)
+        let has_other_voter = || {
+            // go-dqlite passes ID 1 for every member, so the directory's ID comes first.
+            let id = identity::read(dir.disk()).ok().flatten().unwrap_or(self.id);
+            configuration
+                .servers
+                .iter()
+                .any(|member| member.id != id && member.role == Role::Voter)
         };
         match dir.force_configuration(configuration, &self.recover_options()) {
             Ok(_) => Ok(()),
             // A member that has always been a spare has no log. It gets the configuration when it is sent one.
-            Err(RecoverError::NeverStarted) if is_non_voter() => Ok(()),
+            Err(RecoverError::NeverStarted) if has_other_voter() => Ok(()),
             Err(RecoverError::NeverStarted) => Err(error("raft_recover(): nothing to recover")),
             Err(why) => Err(error(format!("raft_recover(): io: {why}"))),
         }
