@@ -9,9 +9,11 @@ use std::time::Duration;
 
 use dq_vfs::{ColumnRef, Db, Step, Stmt, Vfs};
 use dq_wire::codes::ERROR;
+use dq_wire::sql::lexemes;
 
 use crate::Result;
 use crate::sql::literal::{literal, quoted};
+use crate::sql::splitter::is_in;
 
 /// How those findings of SQLite's checks begin that do not depend on any collation or function.
 const STRUCTURAL: [&str; 2] = ["*** in database ", WRONG_COUNT];
@@ -43,14 +45,16 @@ const KEY_MISMATCHES: [&str; 4] = [
 /// What follows the name of an index whose key is off in its last digits.
 const IMPRECISE: &str = " stores an imprecise floating-point value for row ";
 
-/// Selects the indexes whose content depends on a function or a collation, whether they are partial, and whether they
-/// have a collation. Releases of SQLite differ in functions such as `round`, and an application may have redefined a
-/// built-in one, as ICU does with `lower`.
-const COMPUTED_INDEXES: &str = "SELECT iif(l.wr AND i.origin = 'pk', l.name, i.name), i.partial, \
-    EXISTS (SELECT 1 FROM pragma_index_xinfo(i.name) WHERE upper(coll) <> 'BINARY') AS collated \
-    FROM pragma_table_list l, pragma_index_list(l.name) i WHERE l.type = 'table' AND (i.partial OR collated OR EXISTS ( \
-    SELECT 1 FROM pragma_index_xinfo(i.name) x WHERE x.cid = -2 \
-    OR x.cid IN (SELECT cid FROM pragma_table_xinfo(l.name) WHERE hidden = 2)))";
+/// Selects for each index: its name in findings, whether its keys are computed, whether it has a collation, its SQL,
+/// and whether its table has virtual columns. Releases of SQLite differ in functions such as `round`, and an
+/// application may have redefined a built-in one, as ICU does with `lower`.
+const INDEXES: &str = "SELECT iif(l.wr AND i.origin = 'pk', l.name, i.name), EXISTS ( \
+    SELECT 1 FROM pragma_index_xinfo(i.name) x WHERE x.cid = -2 OR upper(coll) NOT IN ('BINARY', 'NOCASE', 'RTRIM') \
+    OR x.cid IN (SELECT cid FROM pragma_table_xinfo(l.name) WHERE hidden = 2)), \
+    EXISTS (SELECT 1 FROM pragma_index_xinfo(i.name) WHERE upper(coll) <> 'BINARY'), \
+    (SELECT sql FROM sqlite_schema WHERE type = 'index' AND name = i.name), \
+    EXISTS (SELECT 1 FROM pragma_table_xinfo(l.name) WHERE hidden = 2) \
+    FROM pragma_table_list l, pragma_index_list(l.name) i WHERE l.type = 'table'";
 
 /// Selects the application's tables from `sqlite_schema s` and `pragma_table_list l`.
 const TABLES: &str = "FROM sqlite_schema s \
@@ -101,8 +105,9 @@ impl Findings {
         let remedy = remedy.collect::<Vec<_>>().join("; ");
         (!remedy.is_empty()).then(|| {
             format!(
-                "an index differs from what dq's SQLite computes, probably because another release of SQLite or a \
-                 redefined function or collation wrote it. Writing its table with both damages the index, so choose \
+                "an index differs from what dq's SQLite computes: another release of SQLite or a redefined function or \
+                 collation wrote it, or the file is damaged. If `PRAGMA integrity_check` also fails in the SQLite that \
+                 wrote it, use another copy. Otherwise, writing its table with both damages the index, so choose \
                  either the application's own SQLite or dq's clients, and run `{remedy}` there"
             )
         })
@@ -212,7 +217,7 @@ impl SqliteFile {
     /// Runs one of SQLite's checks. Collects the harmless findings, and returns the first other one as an error.
     fn sift(&mut self, sql: &[u8], findings: &mut Findings) -> Result<()> {
         self.run(IGNORE_CHECKS)?;
-        let (mut check, mut computed) = (self.prepare(sql)?, None);
+        let (mut check, mut indexes) = (self.prepare(sql)?, None);
         while check.step()? == Step::Row {
             let finding = match check.column(0) {
                 ColumnRef::Text(b"ok") => continue,
@@ -220,20 +225,29 @@ impl SqliteFile {
                 _ => bail!("SQLite gives no reason"),
             };
             // A file in which this fails is certainly corrupt.
-            let computed = computed
-                .get_or_insert_with(|| self.rows(COMPUTED_INDEXES.as_bytes()).unwrap_or_default());
+            let indexes =
+                indexes.get_or_insert_with(|| self.rows(INDEXES.as_bytes()).unwrap_or_default());
             let (by_key, by_count) = (
                 mismatched_index(&finding),
                 finding.strip_prefix(WRONG_COUNT),
             );
-            let index = computed.iter().find(|row| {
-                let is_named = |name: &str| name.as_bytes() == row[0];
-                by_key.is_some_and(is_named) || row[1] == b"1" && by_count.is_some_and(is_named)
-            });
+            let name = by_key.or(by_count).unwrap_or_default();
+            let index = indexes
+                .iter()
+                .find(|row| name.as_bytes() == row[0])
+                .filter(|row| {
+                    let sql = String::from_utf8_lossy(&row[3]);
+                    let filter = where_clause(&sql);
+                    let has_other_rows = !filter.is_empty() && (row[4] == b"1" || may_vary(filter));
+                    has_other_rows
+                        || by_key.is_some()
+                            && (row[1] == b"1"
+                                || findings.indexes.contains(name)
+                                || row[2] == b"1"
+                                    && self.is_only_reordered(name, filter).unwrap_or(false))
+                });
             if let Some(row) = index {
-                findings
-                    .indexes
-                    .insert(String::from_utf8_lossy(&row[0]).into_owned());
+                findings.indexes.insert(name.to_owned());
                 findings.has_other_order |= row[2] == b"1";
             } else if self.is_about_external_content(&finding)? {
                 findings.note.get_or_insert(finding.into_owned());
@@ -242,6 +256,42 @@ impl SqliteFile {
             }
         }
         Ok(())
+    }
+
+    /// Returns whether an index has exactly the values of its table, and some are not ASCII. Built-in collations are
+    /// the same in every release, but this is the result if an application redefines NOCASE for Unicode.
+    fn is_only_reordered(&mut self, name: &str, filter: &str) -> Result<bool> {
+        let name = literal(name);
+        // NOT INDEXED has no effect on a table without rowids.
+        let found = self.texts(&format!(
+            "SELECT l.name, i.name, iif(l.wr, (SELECT format('INDEXED BY \"%w\"', name) FROM pragma_index_list(l.name) \
+             WHERE origin = 'pk'), 'NOT INDEXED') FROM pragma_table_list l, pragma_index_list(l.name) i \
+             WHERE iif(l.wr AND i.origin = 'pk', l.name, i.name) = {name}"
+        ))?;
+        let row = found.first().ok_or("no such index")?;
+        let (table, index, unindexed) = (quoted(&row[0]), quoted(&row[1]), &row[2]);
+        let lists = self.texts(&format!(
+            "SELECT group_concat(format('\"%w\" COLLATE BINARY', ifnull(name, '_rowid_'))), \
+             group_concat(format('\"%w\"', name)) FILTER (WHERE upper(coll) <> 'BINARY') FROM pragma_index_xinfo({})",
+            literal(&row[1])
+        ))?;
+        let (columns, collated) = (&lists[0][0], &lists[0][1]);
+        let differing = format!(
+            "SELECT {columns} FROM {table} {unindexed} {filter}\nEXCEPT \
+             SELECT {columns} FROM {table} INDEXED BY {index} {filter}\nLIMIT 1"
+        );
+        if !self.rows(differing.as_bytes())?.is_empty() {
+            return Ok(false);
+        }
+        let mut keys = self.prepare(format!("SELECT {collated} FROM {table}"))?;
+        while keys.step()? == Step::Row {
+            for at in 0..keys.column_count() {
+                if matches!(keys.column(at), ColumnRef::Text(text) if !text.is_ascii()) {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
     }
 
     /// Returns whether a finding concerns an FTS4 index with external content. Keeping such an index current is up to
@@ -417,6 +467,25 @@ impl SqliteFile {
         columns.extend(stored.map(|row| quoted(&row[0])));
         Ok(columns)
     }
+}
+
+/// Returns the WHERE clause of a CREATE INDEX, or an empty string.
+fn where_clause(sql: &str) -> &str {
+    let keyword = lexemes(sql.as_bytes()).find(|(_, span)| is_in(&["WHERE"], &sql[span.clone()]));
+    keyword.map_or("", |(_, span)| &sql[span.start..])
+}
+
+/// Returns whether a WHERE clause calls a function or has a decimal number, in which builds of SQLite may differ.
+fn may_vary(filter: &str) -> bool {
+    let tokens = lexemes(filter.as_bytes()).filter(|(lexeme, _)| !lexeme.is_blank());
+    let mut before = "";
+    tokens.map(|(_, span)| &filter[span]).any(|token| {
+        let before = std::mem::replace(&mut before, token);
+        token == "(" && !is_in(&["WHERE", "AND", "OR", "NOT", "IN", "("], before)
+            || is_in(&["LIKE", "GLOB", "REGEXP", "COLLATE"], token)
+            || (before, token) == ("-", ">")
+            || token == "." && before.starts_with(|it: char| it.is_ascii_digit())
+    })
 }
 
 /// Returns the index that a finding names, if it is about the values of keys.
