@@ -73,7 +73,14 @@ const KINDS: &[(&str, &[Way], Result<&str, &str>)] = &[
     ("crash 'PRAGMA journal_mode = WAL; DELETE FROM child WHERE p = 0'; test -s in-wal", WITH_JOURNAL, Ok("")),
     ("skew '(round(net * 1.191, 2))' '(round(net * 1.19, 2))'", FILE, REMEDY),
     ("skew '(net * 1.1900000000000002)' '(net * 1.19)'", FILE, REMEDY),
-    ("skew '(p) WHERE net > 2' '(p) WHERE net > 3'", FILE, REMEDY),
+    ("skew '(p) WHERE round(net) > 2' '(p) WHERE round(net) > 3'", FILE, REMEDY),
+    ("skew '(p) WHERE net > 2' '(p) WHERE net > 3'", &[Restore, Http], Err("it is corrupt")),
+    ("sqlite3 in \"CREATE TABLE u (a COLLATE NOCASE UNIQUE); INSERT INTO u VALUES ('alice'), ('é')\"
+      LC_ALL=C sed -i '0,/alice/s//al#ce/' in", &[Restore, Http], Err("it is corrupt")),
+    ("iterdump | sed 's/BEGIN TRANSACTION/BEGIN/' >in", &[Shell], Ok("")),
+    ("iterdump | sed '$i CREATE VIEW v AS SELECT temp.p FROM child temp;' >in", &[Shell], Ok("")),
+    ("iterdump | sed '$i UPDATE parent SET id = id;' >in", &[Shell], Err("rolled back")),
+    (r"dump ../plain | sed 's/two/\xe9/' >in", &[Import, Shell], Err("sqlite3 FILE < DUMP")),
     ("dump ../full >in", DUMP, Ok("")),
     // VACUUM puts virtual tables after their shadow tables.
     ("sqlite3 ../full \"VACUUM INTO 'copy'\"; dump copy >in; rm copy", DUMP, Ok("")),
@@ -222,7 +229,7 @@ fn dump_is_added_to_other_tables_whole_or_not_at_all() {
         ("dump ../full", Http, "dq-server import", 1),
         // The shell does not take this for a dump.
         (
-            "dump ../full | sed 's/BEGIN TRANSACTION/BEGIN/'",
+            "dump ../full | sed 's/BEGIN TRANSACTION/BEGIN IMMEDIATE/'",
             Shell,
             "dq-server import",
             1,
@@ -260,6 +267,7 @@ fn script_that_begins_like_a_dump_runs_as_usual() {
     let start = "BEGIN TRANSACTION;\nCREATE TABLE t\n(a UNIQUE);\n\nINSERT INTO t VALUES (1); INSERT INTO t VALUES (1);";
     let middles = [
         "SELECT 5;",
+        "INSERT INTO t VALUES (last_insert_rowid() + 1);",
         ".tables",
         "UPDATE t SET a = 2;",
         "CREATE TEMP TABLE t AS SELECT 3;",

@@ -77,7 +77,8 @@ impl Source {
             let advice = if needs_extension(&why) {
                 ": if the nodes have that extension, use `dq-server sql --bail --file FILE`"
             } else if why.ends_with("is not UTF-8") {
-                ": for other encodings, use `dq-server sql --bail --encoding NAME --file FILE`"
+                ": if this is a dump of sqlite3, run `sqlite3 FILE < DUMP`, then `dq-server import FILE`; \
+                 if all of it has another encoding, use `dq-server sql --bail --encoding NAME --file FILE`"
             } else {
                 ""
             };

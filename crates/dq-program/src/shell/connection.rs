@@ -315,6 +315,13 @@ impl Link {
         Ok(self.connection.insert(connection))
     }
 
+    /// Closes the connection. The next statement gets a new one, with the same settings.
+    pub(super) fn disconnect(&mut self) {
+        if let Some(connection) = self.connection.take() {
+            connection.close();
+        }
+    }
+
     fn connect(&mut self) -> Result<Connection, ShellError> {
         if let Some(lost) = self.settings.unrestorable() {
             self.is_stranded = true;

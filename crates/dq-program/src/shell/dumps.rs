@@ -1,17 +1,21 @@
 //! Recognises a dump in the shell's input, and gives it to the loader, so that it is loaded whole or not at all.
 //!
-//! A dump is a `BEGIN TRANSACTION` that starts with the schema, and only creates objects and inserts rows. Its statements
-//! are held back until its COMMIT. If one of them shows that it is an ordinary script, they run as usual after all.
+//! A dump is a transaction that starts with the schema, only creates objects and inserts rows, and is spelled as
+//! `sqlite3` or Python writes it. Its statements are held back until its COMMIT. If one of them shows that it is an
+//! ordinary script, they run on the shell's connection after all.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Read, Seek, Write};
 
+use dq_wire::sql::lexemes;
+
+use super::settings::calls_counter;
 use super::{Next, Shell, ShellError};
 use crate::Result;
 use crate::backup::temporary;
 use crate::load::{self, Scratch};
 use crate::sql::classify::{Effect, StatementKind, pragma};
-use crate::sql::splitter::{Statement, begins_with, is_in, words};
+use crate::sql::splitter::{Statement, begins_with, is_in};
 use crate::sql::statements;
 
 /// The PRAGMAs that dumps set within their transaction.
@@ -32,13 +36,19 @@ pub(super) enum Held {
 pub(super) struct Spool {
     file: BufWriter<File>,
     line: usize,
+    /// One of the statements is spelled as in a dump.
+    is_generated: bool,
 }
 
 impl Spool {
     fn starting_with(begin: &Statement) -> Result<Spool> {
         let directory = temporary::directory("dump")?;
         let file = BufWriter::new(File::create_new(directory.path().join("sql"))?);
-        let mut spool = Spool { file, line: 1 };
+        let mut spool = Spool {
+            file,
+            line: 1,
+            is_generated: false,
+        };
         spool.push(begin)?;
         Ok(spool)
     }
@@ -71,17 +81,34 @@ fn is_foreign(sql: &str) -> bool {
         return value.is_none() || !is_in(&PRAGMAS, &name);
     }
     let is_temporary = || {
-        let head = sql.split('(').next().unwrap_or_default();
-        head.to_ascii_lowercase().contains(" temp.")
-            || words(sql)
-                .nth(1)
-                .is_some_and(|word| is_in(&["TEMP", "TEMPORARY"], word))
+        let tokens = lexemes(sql.as_bytes()).filter(|(lexeme, _)| !lexeme.is_blank());
+        let mut tokens = tokens
+            .map(|(_, span)| sql[span].trim_matches(['"', '\'', '`', '[', ']']))
+            .skip(1);
+        tokens
+            .next()
+            .is_some_and(|word| is_in(&["TEMP", "TEMPORARY"], word))
+            || tokens
+                .find(|word| !is_in(&["TABLE", "INDEX", "IF", "NOT", "EXISTS"], word))
+                .is_some_and(|name| is_in(&["TEMP"], name))
+                && tokens.next() == Some(".")
     };
     StatementKind::of(sql) != StatementKind::NoRows
         || !matches!(Effect::of(sql), Effect::None | Effect::Commits)
         || begins_with(sql, &["ALTER", "ATTACH", "REPLACE", "UPDATE", "WITH"])
         || begins_with(sql, &["DELETE"]) && !sql.contains("sqlite_s")
         || begins_with(sql, &["CREATE"]) && is_temporary()
+        || begins_with(sql, &["INSERT"]) && calls_counter(sql)
+}
+
+/// Returns whether a statement is spelled as in a dump. `sqlite3` turns foreign keys off first, and Python quotes
+/// every table's name.
+fn is_generated(sql: &str, has_keys_off: bool) -> bool {
+    match sql.strip_prefix("INSERT INTO ") {
+        Some(rest) if has_keys_off => rest.contains(" VALUES("),
+        Some(rest) => rest.starts_with('"') && rest.contains("\" VALUES("),
+        None => pragma(sql).is_some_and(|(name, _)| name == "writable_schema"),
+    }
 }
 
 impl<W: Write> Shell<'_, W> {
@@ -95,23 +122,28 @@ impl<W: Write> Shell<'_, W> {
             match Spool::starting_with(begin) {
                 Ok(spool) => self.held = Some(Held::Dump(spool)),
                 // Without a writable TMPDIR it runs as a script, which must not reach its COMMIT after an error.
-                Err(_) => self.bail = true,
+                Err(_) => self.is_in_dump = begin.sql == "BEGIN TRANSACTION;",
             }
         }
         if let Some(Held::Dump(spool)) = &mut self.held
             && !is_foreign(sql)
         {
-            return match spool.push(&statement) {
-                Err(error) => self.abandon(name, error),
-                Ok(()) if Effect::of(sql) == Effect::Commits => self.load_held(name),
-                Ok(()) => Ok(Next::Line),
-            };
+            spool.is_generated =
+                spool.is_generated || is_generated(sql, self.link.settings.has_keys_off());
+            if spool.is_generated || !begins_with(sql, &["INSERT"]) {
+                return match spool.push(&statement) {
+                    Err(error) => self.abandon(name, error),
+                    Ok(()) if Effect::of(sql) == Effect::Commits => self.load_held(name),
+                    Ok(()) => Ok(Next::Line),
+                };
+            }
         }
         if self.run_held(name)? == Next::End {
             return Ok(Next::End);
         }
         let is_typed = name.is_empty();
-        if sql.eq_ignore_ascii_case("BEGIN TRANSACTION;")
+        if matches!(sql.as_str(), "BEGIN TRANSACTION;" | "BEGIN;")
+            && !self.changes
             && !is_typed
             && !self.link.is_in_transaction()
             && self.link.settings.unrestorable().is_none()
@@ -125,10 +157,14 @@ impl<W: Write> Shell<'_, W> {
     /// Runs the held statements as an ordinary script.
     pub(super) fn run_held(&mut self, name: &str) -> io::Result<Next> {
         let spool = match self.held.take() {
-            None => return Ok(Next::Line),
+            None => {
+                self.is_in_dump &= self.link.is_in_transaction();
+                return Ok(Next::Line);
+            }
             Some(Held::Begin(begin)) => return self.run_or_queue(begin, name),
             Some(Held::Dump(spool)) => spool,
         };
+        self.is_in_dump = spool.is_generated;
         let mut next = Ok(Next::Line);
         let read = spool.finish().map_err(Into::into).and_then(|file| {
             statements(rewound(&file)?, |statement| {
@@ -146,8 +182,10 @@ impl<W: Write> Shell<'_, W> {
 
     /// Loads the held statements, if they are a dump.
     pub(super) fn load_held(&mut self, name: &str) -> io::Result<Next> {
-        let Some(Held::Dump(spool)) = self.held.take_if(|held| matches!(held, Held::Dump(_)))
-        else {
+        let has_keys_off = self.link.settings.has_keys_off();
+        let is_dump =
+            |held: &mut Held| matches!(held, Held::Dump(it) if it.is_generated || has_keys_off);
+        let Some(Held::Dump(spool)) = self.held.take_if(is_dump) else {
             return self.run_held(name);
         };
         match self.load_dump(spool) {
@@ -166,7 +204,11 @@ impl<W: Write> Shell<'_, W> {
         let read = || Ok(settings.as_bytes().chain(rewound(&file)?));
         let loaded = load::run_sql(read, scratch, &mut session);
         session.close();
-        self.link.settings.lose_row_id();
+        if loaded.is_ok() {
+            // The shell's connection still has the row id of an earlier insert.
+            self.link.disconnect();
+        }
+        self.link.settings.lose_counters();
         loaded.map_err(|error| {
             let text = error.to_string();
             if text.contains("FOREIGN KEY") || text.contains("no such table: main.") {

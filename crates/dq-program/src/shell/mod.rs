@@ -131,6 +131,8 @@ struct Shell<'s, W> {
     exit_status: u8,
     /// Set when a failed command ends the input. An interactive shell then returns to its prompt.
     skips_input: bool,
+    /// The open transaction is a dump that runs as a script. It must not reach its COMMIT after an error.
+    is_in_dump: bool,
     /// Current nesting of `.read`.
     depth: u32,
 }
@@ -256,6 +258,7 @@ impl<'s, W: Write> Shell<'s, W> {
             failed: false,
             exit_status: 0,
             skips_input: false,
+            is_in_dump: false,
             depth: 0,
         }
     }
@@ -431,11 +434,13 @@ impl<'s, W: Write> Shell<'s, W> {
                 self.failed = true;
                 // An interactive user can decide how to continue.
                 let is_stranded = self.link.is_stranded() && !self.link.announces_waits;
-                Ok(if self.bail || self.skips_input || is_stranded {
-                    Next::End
-                } else {
-                    Next::Line
-                })
+                Ok(
+                    if self.bail || self.is_in_dump || self.skips_input || is_stranded {
+                        Next::End
+                    } else {
+                        Next::Line
+                    },
+                )
             }
         }
     }

@@ -144,9 +144,14 @@ impl Settings {
         )
     }
 
-    /// Records that the script's latest insert was made on another connection.
-    pub(super) fn lose_row_id(&mut self) {
-        self.lost_counters[0] = true;
+    /// Returns whether the script has turned foreign keys off.
+    pub(super) fn has_keys_off(&self) -> bool {
+        self.values.get("foreign_keys") == Some(&0)
+    }
+
+    /// Records that the script's latest changes were made on another connection.
+    pub(super) fn lose_counters(&mut self) {
+        self.lost_counters = [true; 3];
     }
 
     /// Gives a new connection the settings of the last one.
@@ -177,17 +182,27 @@ impl Settings {
     pub(super) fn lost_function(&self, sql: &str) -> Option<&'static str> {
         let functions = COUNTERS.into_iter();
         let mut lost = functions.zip(self.lost_counters).filter(|(_, lost)| *lost);
-        let is_called = |name: &str| {
-            let tokens = lexemes(sql.as_bytes()).filter(|(lexeme, _)| !lexeme.is_blank());
-            let mut before = ["", ""];
-            tokens.map(|(_, span)| &sql[span]).any(|token| {
-                let [keyword, word] = before;
-                before = [word, token];
-                token == "("
-                    && is_in(&[name], word.trim_matches(['"', '`', '[', ']']))
-                    && !is_in(&BEFORE_TABLE, keyword)
-            })
-        };
-        lost.find(|(name, _)| is_called(name)).map(|(name, _)| name)
+        lost.find(|(name, _)| calls(sql, name))
+            .map(|(name, _)| name)
     }
+}
+
+/// Returns whether a statement depends on what its connection has changed before.
+pub(super) fn calls_counter(sql: &str) -> bool {
+    let lower = sql.to_ascii_lowercase();
+    COUNTERS
+        .iter()
+        .any(|name| lower.contains(name) && calls(sql, name))
+}
+
+fn calls(sql: &str, name: &str) -> bool {
+    let tokens = lexemes(sql.as_bytes()).filter(|(lexeme, _)| !lexeme.is_blank());
+    let mut before = ["", ""];
+    tokens.map(|(_, span)| &sql[span]).any(|token| {
+        let [keyword, word] = before;
+        before = [word, token];
+        token == "("
+            && is_in(&[name], word.trim_matches(['"', '`', '[', ']']))
+            && !is_in(&BEFORE_TABLE, keyword)
+    })
 }

@@ -143,7 +143,10 @@ impl<R: Read> Source<R> {
         detector.feed(&self.raw, true);
         let likely = detector.guess(None, Utf8Detection::Deny).name();
         let likely = likely.to_ascii_lowercase();
-        format!("{reason}: for {likely}, add --encoding {likely}")
+        format!(
+            "{reason}: if this is a dump of sqlite3, run `sqlite3 FILE < DUMP`, then `dq-server import FILE`; \
+             if all of it is {likely}, add --encoding {likely}"
+        )
     }
 }
 
