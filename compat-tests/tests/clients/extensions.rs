@@ -191,7 +191,7 @@ import sqlite3, sys
 db = sqlite3.connect(sys.argv[1], isolation_level=None)
 for name in ('lower', sys.argv[2]):
     db.create_function(name, 1, str.lower, deterministic=True)
-db.create_collation('NOCASE', lambda a, b: (a.lower() > b.lower()) - (a.lower() < b.lower()))
+db.create_collation('NOCASE', lambda a, b: (a.upper() > b.upper()) - (a.upper() < b.upper()))
 db.executescript(sys.argv[3])
 print(*db.execute('PRAGMA integrity_check').fetchone(), *db.execute('SELECT count(*) FROM t').fetchone())";
     for function in ["lower", "total"] {
@@ -207,7 +207,10 @@ print(*db.execute('PRAGMA integrity_check').fetchone(), *db.execute('SELECT coun
         let schema = format!(
             "CREATE TABLE t (a); CREATE UNIQUE INDEX i ON t ({function}(a)); CREATE INDEX j ON t (a COLLATE NOCASE);
              CREATE INDEX k ON t (a) WHERE lower(a) = 'émile'; CREATE TABLE u (a COLLATE NOCASE PRIMARY KEY) WITHOUT ROWID;
-             INSERT INTO t VALUES ('Émile'), ('Öl'), ('àla'), ('ñu'); INSERT INTO u SELECT a FROM t"
+             INSERT INTO t VALUES ('Émile'), ('Öl'), ('àla'), ('ñu'); INSERT INTO u SELECT a FROM t;
+             CREATE TABLE ascii (a COLLATE NOCASE UNIQUE); INSERT INTO ascii VALUES ('a_b'), ('ab'), ('ac');
+             CREATE TABLE v (a, [Low a] AS (lower(a))); CREATE INDEX l ON v (a) WHERE `low A` = 'émile';
+             INSERT INTO v SELECT a FROM t"
         );
         python(&file, &schema);
         if function == "lower" {

@@ -46,14 +46,14 @@ const KEY_MISMATCHES: [&str; 4] = [
 const IMPRECISE: &str = " stores an imprecise floating-point value for row ";
 
 /// Selects for each index: its name in findings, whether its keys are computed, whether it has a collation, its SQL,
-/// and whether its table has virtual columns. Releases of SQLite differ in functions such as `round`, and an
+/// and the virtual columns of its table. Releases of SQLite differ in functions such as `round`, and an
 /// application may have redefined a built-in one, as ICU does with `lower`.
 const INDEXES: &str = "SELECT iif(l.wr AND i.origin = 'pk', l.name, i.name), EXISTS ( \
     SELECT 1 FROM pragma_index_xinfo(i.name) x WHERE x.cid = -2 OR upper(coll) NOT IN ('BINARY', 'NOCASE', 'RTRIM') \
     OR x.cid IN (SELECT cid FROM pragma_table_xinfo(l.name) WHERE hidden = 2)), \
     EXISTS (SELECT 1 FROM pragma_index_xinfo(i.name) WHERE upper(coll) <> 'BINARY'), \
     (SELECT sql FROM sqlite_schema WHERE type = 'index' AND name = i.name), \
-    EXISTS (SELECT 1 FROM pragma_table_xinfo(l.name) WHERE hidden = 2) \
+    (SELECT group_concat(name) FROM pragma_table_xinfo(l.name) WHERE hidden = 2) \
     FROM pragma_table_list l, pragma_index_list(l.name) i WHERE l.type = 'table'";
 
 /// Selects the application's tables from `sqlite_schema s` and `pragma_table_list l`.
@@ -238,7 +238,8 @@ impl SqliteFile {
                 .filter(|row| {
                     let sql = String::from_utf8_lossy(&row[3]);
                     let filter = where_clause(&sql);
-                    let has_other_rows = !filter.is_empty() && (row[4] == b"1" || may_vary(filter));
+                    let has_other_rows =
+                        may_vary(filter) || mentions_any(filter, &String::from_utf8_lossy(&row[4]));
                     has_other_rows
                         || by_key.is_some()
                             && (row[1] == b"1"
@@ -258,8 +259,8 @@ impl SqliteFile {
         Ok(())
     }
 
-    /// Returns whether an index has exactly the values of its table, and some are not ASCII. Built-in collations are
-    /// the same in every release, but this is the result if an application redefines NOCASE for Unicode.
+    /// Returns whether an index has exactly the values of its table, as it does if an application redefines NOCASE.
+    /// The key of a table without rowids has no second copy to differ from, so it always passes.
     fn is_only_reordered(&mut self, name: &str, filter: &str) -> Result<bool> {
         let name = literal(name);
         // NOT INDEXED has no effect on a table without rowids.
@@ -271,27 +272,15 @@ impl SqliteFile {
         let row = found.first().ok_or("no such index")?;
         let (table, index, unindexed) = (quoted(&row[0]), quoted(&row[1]), &row[2]);
         let lists = self.texts(&format!(
-            "SELECT group_concat(format('\"%w\" COLLATE BINARY', ifnull(name, '_rowid_'))), \
-             group_concat(format('\"%w\"', name)) FILTER (WHERE upper(coll) <> 'BINARY') FROM pragma_index_xinfo({})",
+            "SELECT group_concat(format('\"%w\" COLLATE BINARY', ifnull(name, '_rowid_'))) FROM pragma_index_xinfo({})",
             literal(&row[1])
         ))?;
-        let (columns, collated) = (&lists[0][0], &lists[0][1]);
+        let columns = &lists[0][0];
         let differing = format!(
             "SELECT {columns} FROM {table} {unindexed} {filter}\nEXCEPT \
              SELECT {columns} FROM {table} INDEXED BY {index} {filter}\nLIMIT 1"
         );
-        if !self.rows(differing.as_bytes())?.is_empty() {
-            return Ok(false);
-        }
-        let mut keys = self.prepare(format!("SELECT {collated} FROM {table}"))?;
-        while keys.step()? == Step::Row {
-            for at in 0..keys.column_count() {
-                if matches!(keys.column(at), ColumnRef::Text(text) if !text.is_ascii()) {
-                    return Ok(true);
-                }
-            }
-        }
-        Ok(false)
+        Ok(self.rows(differing.as_bytes())?.is_empty())
     }
 
     /// Returns whether a finding concerns an FTS4 index with external content. Keeping such an index current is up to
@@ -486,6 +475,14 @@ fn may_vary(filter: &str) -> bool {
             || (before, token) == ("-", ">")
             || token == "." && before.starts_with(|it: char| it.is_ascii_digit())
     })
+}
+
+/// Returns whether a WHERE clause has all words of one of these comma-separated names, however it quotes them.
+fn mentions_any(filter: &str, names: &str) -> bool {
+    let is_gap = |it: char| !it.is_alphanumeric() && it != '_';
+    let words: Vec<&str> = filter.split(is_gap).collect();
+    let is_mentioned = |name: &str| name.split(is_gap).all(|word| is_in(&words, word));
+    names.split_terminator(',').any(is_mentioned)
 }
 
 /// Returns the index that a finding names, if it is about the values of keys.
