@@ -77,6 +77,10 @@ const KINDS: &[(&str, &[Way], Result<&str, &str>)] = &[
     ("skew '(p) WHERE net > 2' '(p) WHERE net > 3'", &[Restore, Http], Err("it is corrupt")),
     ("sqlite3 in \"CREATE TABLE u (a COLLATE NOCASE UNIQUE); INSERT INTO u VALUES ('alice'), ('é')\"
       LC_ALL=C sed -i '0,/alice/s//al#ce/' in", &[Restore, Http], Err("it is corrupt")),
+    ("skew '(p) WHERE net > 2' '(p) WHERE net > 3'; sqlite3 in 'ALTER TABLE child ADD v AS (1)'", &[Restore], Err("it is corrupt")),
+    ("{ echo .changes on; iterdump; } >in", &[Shell], Err("dq-server import")),
+    ("{ echo 'CREATE TEMP TABLE x (a);'; iterdump; } >in", &[Shell], Err("dq-server import")),
+    ("dump ../plain | sed '/^INSERT/d; 3p' >in", &[Shell], Err("dq-server import")),
     ("iterdump | sed 's/BEGIN TRANSACTION/BEGIN/' >in", &[Shell], Ok("")),
     ("iterdump | sed '$i CREATE VIEW v AS SELECT temp.p FROM child temp;' >in", &[Shell], Ok("")),
     ("iterdump | sed '$i UPDATE parent SET id = id;' >in", &[Shell], Err("rolled back")),

@@ -10,13 +10,16 @@ use std::io::{self, BufWriter, Read, Seek, Write};
 use dq_wire::sql::lexemes;
 
 use super::settings::calls_counter;
-use super::{Next, Shell, ShellError};
+use super::{ARGUMENT, Next, Shell, ShellError};
 use crate::Result;
 use crate::backup::temporary;
 use crate::load::{self, Scratch};
 use crate::sql::classify::{Effect, StatementKind, pragma};
 use crate::sql::splitter::{Statement, begins_with, is_in};
 use crate::sql::statements;
+
+/// How both `sqlite3` and Python begin a dump.
+const BEGIN: &str = "BEGIN TRANSACTION;";
 
 /// The PRAGMAs that dumps set within their transaction.
 const PRAGMAS: [&str; 4] = [
@@ -38,6 +41,7 @@ pub(super) struct Spool {
     line: usize,
     /// One of the statements is spelled as in a dump.
     is_generated: bool,
+    begins_like_dump: bool,
 }
 
 impl Spool {
@@ -48,6 +52,7 @@ impl Spool {
             file,
             line: 1,
             is_generated: false,
+            begins_like_dump: begin.sql == BEGIN,
         };
         spool.push(begin)?;
         Ok(spool)
@@ -98,7 +103,15 @@ fn is_foreign(sql: &str) -> bool {
         || begins_with(sql, &["ALTER", "ATTACH", "REPLACE", "UPDATE", "WITH"])
         || begins_with(sql, &["DELETE"]) && !sql.contains("sqlite_s")
         || begins_with(sql, &["CREATE"]) && is_temporary()
-        || begins_with(sql, &["INSERT"]) && calls_counter(sql)
+        || (begins_with(sql, &["INSERT"]) || is_create_table_as(sql)) && calls_counter(sql)
+}
+
+fn is_create_table_as(sql: &str) -> bool {
+    let tokens = lexemes(sql.as_bytes()).filter(|(lexeme, _)| !lexeme.is_blank());
+    let mut head = tokens
+        .map(|(_, span)| &sql[span])
+        .take_while(|token| *token != "(");
+    head.nth(1).is_some_and(|word| is_in(&["TABLE"], word)) && head.any(|word| is_in(&["AS"], word))
 }
 
 /// Returns whether a statement is spelled as in a dump. `sqlite3` turns foreign keys off first, and Python quotes
@@ -122,7 +135,7 @@ impl<W: Write> Shell<'_, W> {
             match Spool::starting_with(begin) {
                 Ok(spool) => self.held = Some(Held::Dump(spool)),
                 // Without a writable TMPDIR it runs as a script, which must not reach its COMMIT after an error.
-                Err(_) => self.is_in_dump = begin.sql == "BEGIN TRANSACTION;",
+                Err(_) => self.is_in_dump = begin.sql == BEGIN,
             }
         }
         if let Some(Held::Dump(spool)) = &mut self.held
@@ -142,12 +155,7 @@ impl<W: Write> Shell<'_, W> {
             return Ok(Next::End);
         }
         let is_typed = name.is_empty();
-        if matches!(sql.as_str(), "BEGIN TRANSACTION;" | "BEGIN;")
-            && !self.changes
-            && !is_typed
-            && !self.link.is_in_transaction()
-            && self.link.settings.unrestorable().is_none()
-        {
+        if matches!(sql.as_str(), BEGIN | "BEGIN;") && !is_typed && !self.link.is_in_transaction() {
             self.held = Some(Held::Begin(statement));
             return Ok(Next::Line);
         }
@@ -164,7 +172,7 @@ impl<W: Write> Shell<'_, W> {
             Some(Held::Begin(begin)) => return self.run_or_queue(begin, name),
             Some(Held::Dump(spool)) => spool,
         };
-        self.is_in_dump = spool.is_generated;
+        self.is_in_dump |= spool.is_generated;
         let mut next = Ok(Next::Line);
         let read = spool.finish().map_err(Into::into).and_then(|file| {
             statements(rewound(&file)?, |statement| {
@@ -182,10 +190,13 @@ impl<W: Write> Shell<'_, W> {
 
     /// Loads the held statements, if they are a dump.
     pub(super) fn load_held(&mut self, name: &str) -> io::Result<Next> {
-        let has_keys_off = self.link.settings.has_keys_off();
+        let can_load = !self.changes && self.link.settings.unrestorable().is_none();
         let is_dump =
-            |held: &mut Held| matches!(held, Held::Dump(it) if it.is_generated || has_keys_off);
+            |held: &mut Held| can_load && matches!(held, Held::Dump(it) if it.is_generated);
         let Some(Held::Dump(spool)) = self.held.take_if(is_dump) else {
+            // A dump without rows cannot be told from a migration.
+            self.is_in_dump |= name != ARGUMENT
+                && matches!(&self.held, Some(Held::Dump(it)) if it.begins_like_dump);
             return self.run_held(name);
         };
         match self.load_dump(spool) {

@@ -448,8 +448,11 @@ impl<'s, W: Write> Shell<'s, W> {
     /// Finishes the input. A transaction that is still open is rolled back when the session closes.
     fn finish(&mut self) -> io::Result<()> {
         if self.link.is_in_transaction() {
-            let text = "the transaction was not committed, and is rolled back";
-            self.conclude("end of input", Err(ShellError::Statement(text.to_owned())))?;
+            let mut text = "the transaction was not committed, and is rolled back".to_owned();
+            if self.is_in_dump {
+                text += "; if it is a dump, load it with `dq-server import`";
+            }
+            self.conclude("end of input", Err(ShellError::Statement(text)))?;
         }
         self.output.out.flush()
     }

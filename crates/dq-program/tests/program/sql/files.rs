@@ -280,6 +280,18 @@ fn seed_script_keeps_its_counters_and_foreign_keys() {
 }
 
 #[test]
+fn migration_with_foreign_keys_off_keeps_its_counters() {
+    let server = or_return!(testutil::node(Kind::Dq));
+    let script =
+        "PRAGMA foreign_keys=OFF; CREATE TABLE p (id INTEGER PRIMARY KEY); INSERT INTO p VALUES(5);
+        BEGIN TRANSACTION; CREATE INDEX i ON p (id); COMMIT;
+        BEGIN; CREATE TABLE a AS SELECT last_insert_rowid(); INSERT INTO a VALUES(6); COMMIT;
+        SELECT * FROM a;";
+    let outcome = run(&mut shell(&server, "migration"), script);
+    assert_eq!(outcome, (0, "5\n6\n".to_owned(), String::new()));
+}
+
+#[test]
 fn failed_import_keeps_the_transaction_or_reports_its_loss() {
     let server = or_return!(testutil::node(Kind::Dq));
     let dir = tempfile::tempdir().expect("a directory");
