@@ -441,6 +441,10 @@ impl Sql for Pool {
 /// # Errors
 /// The directory cannot be written, or the build fails; then the error is the compiler's output.
 pub fn build_go(go: &Path, name: &str, directory: &Path) -> io::Result<PathBuf> {
+    // Concurrent builds would each compile the standard library, instead of finding it in the cache.
+    let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../compat-tests/go");
+    let turn = std::fs::File::open(&sources)?;
+    turn.lock()?;
     // The compiler cannot replace a running program: "text file busy".
     let own = tempfile::Builder::new()
         .prefix(&format!("{name}-"))
@@ -450,11 +454,7 @@ pub fn build_go(go: &Path, name: &str, directory: &Path) -> io::Result<PathBuf> 
         .args(["build", "-buildvcs=false", "-mod=readonly", "-o"])
         .arg(&built)
         .arg(".")
-        .current_dir(
-            Path::new(env!("CARGO_MANIFEST_DIR"))
-                .join("../../compat-tests/go")
-                .join(name),
-        )
+        .current_dir(sources.join(name))
         .outcome();
     if !succeeds {
         return Err(io::Error::other(text));

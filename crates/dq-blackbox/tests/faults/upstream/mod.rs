@@ -410,7 +410,7 @@ fn each_test_that_the_table_names_exists() {
     let tests: std::collections::BTreeSet<&str> = sources
         .split("#[test]\n")
         .skip(1)
-        .filter_map(|test| test.trim_start().strip_prefix("fn ")?.split('(').next())
+        .filter_map(|test| test.split_once("fn ")?.1.split('(').next())
         .collect();
     let names: Vec<&str> = table
         .split('`')
