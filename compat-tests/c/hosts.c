@@ -297,6 +297,13 @@ static size_t allocated(void)
 	return info.uordblks + info.hblkhd;
 }
 
+/* A node's detached threads hold its waker's descriptor until they end. */
+static int descriptors(void)
+{
+	CHECK(threads_beside_this_one() == 0);
+	return count_entries("/proc/self/fd");
+}
+
 static void lives_leave_nothing_behind(int cycles)
 {
 	const char *dir = NULL;
@@ -318,15 +325,14 @@ static void lives_leave_nothing_behind(int cycles)
 		CHECK_CODE(dqlite_node_stop(n), DQLITE_OK);
 		dqlite_node_destroy(n);
 		if (i == 1) {
-			fds = count_entries("/proc/self/fd");
+			fds = descriptors();
 		}
 		if (i == cycles / 10) {
 			CHECK(threads_beside_this_one() == 0);
 			bytes = allocated();
 		}
 	}
-	CHECK(count_entries("/proc/self/fd") == fds);
-	CHECK(threads_beside_this_one() == 0);
+	CHECK(descriptors() == fds);
 	if (getenv("GLIBC_TUNABLES") != NULL) {
 		/* Only the first time. */
 		CHECK(allocated() < bytes + 1024);
@@ -336,7 +342,7 @@ static void lives_leave_nothing_behind(int cycles)
 /* Failed calls release everything as well. */
 static void failures_leave_nothing_behind(void)
 {
-	int fds = count_entries("/proc/self/fd");
+	int fds = descriptors();
 	const char *dir = new_dir();
 	dqlite_node *holder = new_node_at(1, "1", dir);
 	dqlite_node_info info = {1, "1"};
@@ -360,8 +366,7 @@ static void failures_leave_nothing_behind(void)
 		dqlite_node_destroy(n);
 	}
 	dqlite_node_destroy(holder);
-	CHECK(threads_beside_this_one() == 0);
-	CHECK(count_entries("/proc/self/fd") == fds);
+	CHECK(descriptors() == fds);
 }
 
 static int refuse(void *arg, const char *address, int *fd)
