@@ -11,7 +11,7 @@ const ATTRIBUTE: &CStr = c"user.dq.copy";
 
 /// Marks a local file if this write makes it a SQLite file. Not every file system can do that.
 pub(crate) fn observe_write(file: &File, offset: u64, data: &[u8]) {
-    if offset == 0 && data.starts_with(b"SQLite format 3\0") {
+    if offset == 0 && data.starts_with(dq_wire::sqlite_header::MAGIC) {
         // SAFETY: the name is a C string, and the value has the stated length.
         unsafe {
             libc::fsetxattr(

@@ -13,18 +13,13 @@
 //! Only in the normal locking mode does it then return to SHARED.
 
 use std::collections::HashMap;
-use std::ops::Range;
 
 use dq_sqlite_vfs::{Error, Mounted, PAGE_SIZE};
+use dq_wire::sqlite_header::{CHANGE_COUNTER, FORMAT, PAGE_COUNT, VALID_FOR};
 use dq_wire::wal::{FRAME_HEADER_SIZE, FRAME_SIZE, WAL_HEADER_SIZE};
 
 use crate::connection::{Failure, refusal, unknown_locking};
 
-// Fields of page 1.
-const FORMAT: Range<usize> = 18..20;
-const CHANGE_COUNTER: usize = 24;
-const PAGE_COUNT: usize = 28;
-const VALID_FOR: usize = 92;
 const ROLLBACK_FORMAT: u8 = 1;
 const WAL_FORMAT: u8 = 2;
 

@@ -14,6 +14,8 @@
 //! sometimes it even drops the error. Inside an explicit transaction, failures are therefore reported
 //! with codes that leave it open for the application's ROLLBACK.
 
+use dq_wire::sqlite_header;
+
 use crate::first_page::{self, SchemaCookie};
 use crate::wal::{CommitFrame, Wal};
 use crate::wal_index::WalIndex;
@@ -457,7 +459,7 @@ impl Database {
         let range = start..start + buffer.len();
         let Some(snapshot) = &self.snapshot else {
             // When it opens a file, SQLite reads the header without a lock, for the page size.
-            if index > 0 || range.end > first_page::HEADER_SIZE {
+            if index > 0 || range.end > sqlite_header::SIZE {
                 return Err(Error::new(
                     codes::IOERR_READ,
                     "SQLite read outside a transaction",

@@ -1,23 +1,17 @@
 //! Page 1: its content in an empty database, and its schema cookie.
 
-use crate::PAGE_SIZE;
+use dq_wire::sqlite_header::{self, PREFIX, SCHEMA_COOKIE};
 
-/// The size of the database header, at the start of page 1.
-pub(crate) const HEADER_SIZE: usize = 100;
-/// The first bytes of every SQLite database.
-pub(crate) const MAGIC: &[u8; 16] = b"SQLite format 3\0";
-const COOKIE: usize = 40;
+use crate::PAGE_SIZE;
 
 /// Page 1 of a database in WAL mode that has no tables.
 pub(crate) fn empty() -> [u8; PAGE_SIZE] {
     let mut page = [0; PAGE_SIZE];
-    page[..16].copy_from_slice(MAGIC);
-    // The page size, WAL mode, no reserved bytes, and the fixed payload fractions.
-    page[16..24].copy_from_slice(&[0x10, 0, 2, 2, 0, 64, 32, 32]);
+    page[..PREFIX.len()].copy_from_slice(PREFIX);
     // The page count.
     page[31] = 1;
     // A table leaf without cells.
-    page[HEADER_SIZE..HEADER_SIZE + 8].copy_from_slice(&[13, 0, 0, 0, 0, 0x10, 0, 0]);
+    page[sqlite_header::SIZE..][..8].copy_from_slice(&[13, 0, 0, 0, 0, 0x10, 0, 0]);
     page
 }
 
@@ -63,13 +57,13 @@ impl SchemaCookie {
 
 fn cookie(page: &[u8; PAGE_SIZE]) -> u32 {
     u32::from_be_bytes([
-        page[COOKIE],
-        page[COOKIE + 1],
-        page[COOKIE + 2],
-        page[COOKIE + 3],
+        page[SCHEMA_COOKIE],
+        page[SCHEMA_COOKIE + 1],
+        page[SCHEMA_COOKIE + 2],
+        page[SCHEMA_COOKIE + 3],
     ])
 }
 
 fn set_cookie(page: &mut [u8; PAGE_SIZE], cookie: u32) {
-    page[COOKIE..COOKIE + 4].copy_from_slice(&cookie.to_be_bytes());
+    page[SCHEMA_COOKIE..SCHEMA_COOKIE + 4].copy_from_slice(&cookie.to_be_bytes());
 }

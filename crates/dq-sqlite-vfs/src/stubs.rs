@@ -1,8 +1,9 @@
 //! The files that stand in for replicated databases, for programs that check whether their database exists.
 
-use crate::{Error, codes, first_page};
+use crate::{Error, codes};
 use dq_client::pages::{PageClient, Reads};
 use dq_client::{Config, MemStore, Rights};
+use dq_wire::sqlite_header;
 use nix::libc;
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, Read, Write};
@@ -101,7 +102,7 @@ pub(crate) fn check(path: &Path, database: &str) -> Result<bool, Error> {
              use `dq-server backup` and `restore` for that, and delete this file to open {database:?}",
             path.display()
         ),
-        None if start.starts_with(first_page::MAGIC) => not_replicated(path),
+        None if start.starts_with(sqlite_header::MAGIC) => not_replicated(path),
         _ => return Ok(named.is_some()),
     };
     Err(Error::new(codes::CANTOPEN, message))
@@ -116,7 +117,7 @@ pub fn is_stub(path: &Path) -> bool {
 pub fn is_ordinary_database(path: &Path) -> bool {
     // The smallest database has one page of this size. The check also spares the program's lock files.
     let is_large = path.metadata().is_ok_and(|file| file.len() >= 512);
-    is_large && start_of(path).starts_with(first_page::MAGIC)
+    is_large && start_of(path).starts_with(sqlite_header::MAGIC)
 }
 
 /// Returns the ordinary SQLite files directly in `directory`, sorted. It opens and closes them, which releases any

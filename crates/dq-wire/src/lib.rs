@@ -75,6 +75,7 @@ pub mod response;
 pub mod rights;
 pub mod rows;
 pub mod sql;
+pub mod sqlite_header;
 pub mod tick;
 pub mod tuple;
 pub mod value;

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use dq_client::{Session, Value};
 use dq_vfs::PAGE_SIZE;
 use dq_wire::codes::AUTH;
+use dq_wire::sqlite_header::PAGE_COUNT;
 use indicatif::{HumanBytes, ProgressBar};
 
 use super::input::with_suffix;
@@ -21,9 +22,6 @@ const SENT_PAGES: usize = 256;
 
 /// Header bytes 16 to 19 of a file that can be sent unchanged: 4096-byte pages and no WAL.
 const HEADER: [u8; 4] = [0x10, 0, 1, 1];
-
-/// Offset of the size in the header.
-const SIZE_OFFSET: usize = 28;
 
 /// A file that consists of the pages of a database.
 pub(crate) struct Image {
@@ -103,7 +101,7 @@ impl Image {
             }
             if next == 1 {
                 // Writers other than SQLite may leave the size unset.
-                pages[SIZE_OFFSET..SIZE_OFFSET + 4].copy_from_slice(&size.to_be_bytes());
+                pages[PAGE_COUNT..PAGE_COUNT + 4].copy_from_slice(&size.to_be_bytes());
                 // The copy of a file in WAL mode is still marked as one.
                 pages[16..20].copy_from_slice(&HEADER);
             }

@@ -6,14 +6,12 @@ use std::path::{Path, PathBuf};
 
 use dq_vfs::{Db, Vfs};
 use dq_wire::codes::{CANTOPEN, READONLY};
+use dq_wire::sqlite_header::MAGIC;
 
 use crate::backup::sqlite_file::SqliteFile;
 use crate::backup::temporary;
 use crate::backup::write::{StagingDir, at};
 use crate::{Result, gzip};
-
-/// The first bytes of a database file.
-pub(crate) const MAGIC: &[u8] = b"SQLite format 3\0";
 
 /// The user's own file, or a temporary one.
 pub(super) struct Input {

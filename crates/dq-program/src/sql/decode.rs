@@ -102,7 +102,7 @@ impl<R: Read> Source<R> {
         let is_first = std::mem::take(&mut self.fresh);
         if is_first && self.raw.starts_with(&crate::gzip::MAGIC) {
             self.broken = Some("this is a gzip file: decompress it with gunzip or zcat".to_owned());
-        } else if is_first && self.raw.starts_with(crate::load::input::MAGIC) {
+        } else if is_first && self.raw.starts_with(dq_wire::sqlite_header::MAGIC) {
             self.broken =
                 Some("this is an SQLite file: load it with `dq-server import`".to_owned());
         } else if is_first && self.named.is_none() {

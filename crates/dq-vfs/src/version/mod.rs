@@ -21,19 +21,13 @@ pub(crate) mod read_set;
 use std::fmt;
 use std::ops::Range;
 
+use dq_wire::sqlite_header::{self, FORMAT, PAGE_COUNT, PREFIX, SCHEMA_COOKIE};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::connection::internal_number;
 use crate::pages::mmap;
 use crate::{PAGE_SIZE, PENDING_BYTE_PAGE, Page, PageNo};
 use radix::Tree;
-
-/// Offset in page 1 of the size of the database in pages.
-const SIZE_OFFSET: usize = 28;
-
-/// The first bytes of page 1: file type, 4096-byte pages, WAL mode for writing and for reading, no reserved
-/// bytes, and three constants.
-const HEADER_PREFIX: &[u8; 24] = b"SQLite format 3\0\x10\0\x02\x02\0\x40\x20\x20";
 
 /// An immutable state of a database. Clones share its pages.
 #[derive(Clone)]
@@ -193,7 +187,8 @@ impl Version {
 
     /// Returns the counter that SQLite increments on every schema change.
     pub(crate) fn schema_cookie(&self) -> u32 {
-        self.page(PageNo(1)).map_or(0, |page| page.be32(40))
+        self.page(PageNo(1))
+            .map_or(0, |page| page.be32(SCHEMA_COOKIE))
     }
 
     /// Returns the size of the database in pages.
@@ -344,12 +339,11 @@ pub(crate) fn size_after(before: u32, stated: Option<u32>) -> u32 {
 
 /// Returns whether page 1 starts with the header of a replicated database.
 pub(crate) fn has_valid_header_prefix(page_one: &Page) -> bool {
-    let bytes = page_one.bytes();
-    bytes[..20] == HEADER_PREFIX[..20] && bytes[21..24] == HEADER_PREFIX[21..]
+    sqlite_header::has_prefix(page_one.bytes())
 }
 
 pub(crate) fn size_field(page_one: &Page) -> u32 {
-    page_one.be32(SIZE_OFFSET)
+    page_one.be32(PAGE_COUNT)
 }
 
 fn zero_page() -> &'static Page {
@@ -371,7 +365,7 @@ pub(crate) fn corrupt_page_one() -> &'static Page {
 /// See <https://sqlite.org/fileformat2.html#the_database_header>.
 fn empty_page_one() -> [u8; PAGE_SIZE] {
     let mut page = [0; PAGE_SIZE];
-    page[..24].copy_from_slice(HEADER_PREFIX);
+    page[..24].copy_from_slice(PREFIX);
     page[27] = 1; // change counter
     page[31] = 1; // size
     page[95] = 1; // the size is valid for this change counter
@@ -390,14 +384,14 @@ fn empty_page_one() -> [u8; PAGE_SIZE] {
 pub(crate) fn deleted_page_one(old: &Page) -> Page {
     let mut bytes = empty_page_one();
     let (schema_format, encoding) = (old.be32(44), old.be32(56));
-    if old.bytes()[..24] == *HEADER_PREFIX && schema_format <= 4 && encoding <= 3 {
+    if old.bytes()[..24] == *PREFIX && schema_format <= 4 && encoding <= 3 {
         bytes[..100].copy_from_slice(&old.bytes()[..100]);
     }
-    let cookie = old.be32(40).wrapping_add(1);
-    bytes[40..44].copy_from_slice(&cookie.to_be_bytes());
+    let cookie = old.be32(SCHEMA_COOKIE).wrapping_add(1);
+    bytes[SCHEMA_COOKIE..][..4].copy_from_slice(&cookie.to_be_bytes());
     // Size; first free page, number of free pages; default cache size, largest root page
     // (auto-vacuum); user version, incremental vacuum, application id.
-    for field in [SIZE_OFFSET, 32, 36, 48, 52, 60, 64, 68] {
+    for field in [PAGE_COUNT, 32, 36, 48, 52, 60, 64, 68] {
         bytes[field..field + 4].fill(0);
     }
     bytes[92..96].copy_from_slice(&[1, 0, 0, 0]);
@@ -410,9 +404,9 @@ pub(crate) fn deleted_page_one(old: &Page) -> Page {
 /// the old one, so that statements are re-prepared.
 pub(crate) fn restored_page_one(new: &Page, old: Option<&Page>) -> Page {
     let mut bytes = *new.bytes();
-    bytes[18..20].copy_from_slice(&HEADER_PREFIX[18..20]);
-    let cookie = old.map_or(0, |old| old.be32(40)).wrapping_add(1);
-    bytes[40..44].copy_from_slice(&cookie.to_be_bytes());
+    bytes[FORMAT].copy_from_slice(&PREFIX[FORMAT]);
+    let cookie = old.map_or(0, |old| old.be32(SCHEMA_COOKIE)).wrapping_add(1);
+    bytes[SCHEMA_COOKIE..][..4].copy_from_slice(&cookie.to_be_bytes());
     bytes.copy_within(24..28, 92);
     Page::copy_from(&bytes)
 }

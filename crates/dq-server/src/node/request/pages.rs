@@ -20,6 +20,7 @@ use dq_wire::pages::{
     CommitId, LockMode, LockStatus, LogPosition, Notification, NumberedPage, PageRequest,
     PageResponse, READ_PAGES_MAX, VersionId,
 };
+use dq_wire::sqlite_header;
 
 use super::access::required_for_pages;
 use super::fence::SessionFence;
@@ -125,12 +126,10 @@ fn check_pages(base: &Version, pages: &[(PageNo, Page)], page_count: u32) -> Res
         return Err(BadPages::Size);
     };
     if *first == PageNo(1) {
-        let empty = Version::empty(0);
-        let expected = empty.page(PageNo(1)).expect("it has a page").bytes();
         let header = page_one.bytes();
-        // Byte 20 is the reserved space of each page. A size of 0 would delete the database.
-        let is_valid = header[..20] == expected[..20] && header[21..24] == expected[21..24];
-        if !is_valid || header[28..32] == [0; 4] {
+        // A size of 0 would delete the database.
+        if !sqlite_header::has_prefix(header) || header[sqlite_header::PAGE_COUNT..][..4] == [0; 4]
+        {
             return Err(BadPages::Header);
         }
     } else if base.page_count() == 1 {

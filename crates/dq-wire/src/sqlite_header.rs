@@ -1,0 +1,31 @@
+//! The header at the start of page 1 of a SQLite database.
+//!
+//! See <https://sqlite.org/fileformat2.html#the_database_header>. Offsets are those of 32-bit big-endian fields.
+
+use std::ops::Range;
+
+/// The size of the header in bytes.
+pub const SIZE: usize = 100;
+
+/// The first bytes of every SQLite database.
+pub const MAGIC: &[u8] = PREFIX.split_at(16).0;
+
+/// The first bytes of a replicated database: [`MAGIC`], 4096-byte pages, WAL mode for writing and for reading, no reserved
+/// bytes, and three constants.
+pub const PREFIX: &[u8; 24] = b"SQLite format 3\0\x10\0\x02\x02\0\x40\x20\x20";
+
+/// The two bytes that tell a rollback journal (1) from WAL mode (2).
+pub const FORMAT: Range<usize> = 18..20;
+/// The offset of the file change counter.
+pub const CHANGE_COUNTER: usize = 24;
+/// The offset of the database's size in pages.
+pub const PAGE_COUNT: usize = 28;
+/// The offset of the schema cookie.
+pub const SCHEMA_COOKIE: usize = 40;
+/// The offset of the change counter for which the page count is valid.
+pub const VALID_FOR: usize = 92;
+
+/// Returns whether page 1 starts with [`PREFIX`], with any number of reserved bytes.
+pub fn has_prefix(page: &[u8; crate::PAGE_SIZE]) -> bool {
+    page[..20] == PREFIX[..20] && page[21..24] == PREFIX[21..]
+}
