@@ -1,10 +1,10 @@
 //! The environment variables. An empty one counts as unset.
 
 use dq_client::{Config, MemStore, Rights, TlsConfig};
-use dq_sqlite_vfs::{Error, PAGE_SIZE, Reads};
+use dq_sqlite_vfs::environment::{self, number, variable};
+use dq_sqlite_vfs::{Error, Reads};
 use dq_wire::codes::CANTOPEN;
 use dq_wire::lease::{self, Fence};
-use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -28,19 +28,17 @@ impl Settings {
                 "set DQ_SERVER to the address of a node, as HOST:PORT",
             ));
         }
-        if number("DQ_SQLITE_IMMEDIATE", 0)? > 1 {
+        if number("DQ_SQLITE_IMMEDIATE", 0).map_err(invalid)? > 1 {
             return Err(invalid("DQ_SQLITE_IMMEDIATE must be 0 or 1"));
         }
         let mut config = Config::new().acquire_timeout(timeout()?).fence(fence());
         if let Some(tls) = tls()? {
             config = config.tls(tls);
         }
-        let cache_mib = number("DQ_SQLITE_CACHE_MIB", dq_sqlite_vfs::CACHE_MIB)? as usize;
-        let cache_pages = cache_mib.saturating_mul((1 << 20) / PAGE_SIZE);
         Ok(Settings {
             config,
             nodes: MemStore::new(nodes),
-            cache_pages,
+            cache_pages: environment::cache_pages().map_err(invalid)?,
         })
     }
 }
@@ -74,17 +72,11 @@ pub(crate) fn has_lease() -> bool {
 }
 
 pub(crate) fn reads() -> Result<Reads, Error> {
-    let Some(value) = variable("DQ_SQLITE_READS") else {
-        return Ok(Reads::default());
-    };
-    let reads = value.to_string_lossy().parse();
-    reads.map_err(|why| invalid(format!("DQ_SQLITE_READS {why}")))
+    environment::reads().map_err(invalid)
 }
 
 pub(crate) fn timeout() -> Result<Duration, Error> {
-    Ok(Duration::from_millis(
-        number("DQ_SQLITE_TIMEOUT_MS", 30_000)?.into(),
-    ))
+    environment::timeout().map_err(invalid)
 }
 
 pub(crate) fn rights() -> Option<Rights> {
@@ -105,18 +97,6 @@ fn tls() -> Result<Option<TlsConfig>, Error> {
 
 pub(crate) fn is_immediate() -> bool {
     variable("DQ_SQLITE_IMMEDIATE").is_some_and(|value| value == "1")
-}
-
-fn variable(name: &str) -> Option<OsString> {
-    std::env::var_os(name).filter(|value| !value.is_empty())
-}
-
-fn number(name: &str, default: u32) -> Result<u32, Error> {
-    let Some(value) = variable(name) else {
-        return Ok(default);
-    };
-    let number = value.to_str().and_then(|text| text.parse().ok());
-    number.ok_or_else(|| invalid(format!("{name} must be a whole number, not {value:?}")))
 }
 
 fn invalid(message: impl Into<String>) -> Error {

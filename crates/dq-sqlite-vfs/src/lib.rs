@@ -57,6 +57,8 @@
 
 mod cache;
 mod database;
+#[doc(hidden)]
+pub mod environment;
 mod ffi;
 mod first_page;
 mod mounted;

@@ -25,7 +25,7 @@ use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgGroup, Args};
 use dq_client::pages::Reads;
 use dq_mount::Mount;
-use dq_sqlite_vfs::{PAGE_SIZE, stubs, usage};
+use dq_sqlite_vfs::{environment, stubs, usage};
 use dq_wire::lease::Fence;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::Signal;
@@ -183,14 +183,7 @@ impl Exec {
     }
 
     fn reads(&self) -> Result<Reads> {
-        let variable = std::env::var_os("DQ_SQLITE_READS").filter(|value| !value.is_empty());
-        match (self.reads, variable) {
-            (None, Some(value)) => Ok(value
-                .to_string_lossy()
-                .parse()
-                .map_err(|why| format!("DQ_SQLITE_READS {why}"))?),
-            (reads, _) => Ok(reads.unwrap_or_default()),
-        }
+        Ok(self.reads.map_or_else(environment::reads, Ok)?)
     }
 
     fn mount(
@@ -208,7 +201,7 @@ impl Exec {
                 let _ = fs::remove_file(entry.path());
             }
         }
-        let timeout = Duration::from_millis(setting("DQ_SQLITE_TIMEOUT_MS", 30_000)?.into());
+        let timeout = environment::timeout()?;
         let options = dq_mount::Options {
             config: self
                 .target
@@ -219,8 +212,7 @@ impl Exec {
             nodes: self.target.server.clone(),
             reads: self.reads()?,
             prefix: self.prefix.clone(),
-            cache_pages: setting("DQ_SQLITE_CACHE_MIB", dq_sqlite_vfs::CACHE_MIB)? as usize
-                * ((1 << 20) / PAGE_SIZE),
+            cache_pages: environment::cache_pages()?,
         };
         Ok(Some(Mount::new(directory, options, control.clone())?))
     }
@@ -246,16 +238,6 @@ fn raise_descriptor_limit(program: &mut Command) -> Result<()> {
         unsafe { program.pre_exec(move || Ok(setrlimit(Resource::RLIMIT_NOFILE, soft, hard)?)) };
     }
     Ok(())
-}
-
-/// Reads one of the extension's variables that also apply to a mount.
-fn setting(name: &str, default: u32) -> Result<u32> {
-    match std::env::var(name).unwrap_or_default().as_str() {
-        "" => Ok(default),
-        text => Ok(text
-            .parse()
-            .map_err(|_| format!("{name} must be a whole number, not {text:?}"))?),
-    }
 }
 
 fn lease_duration(text: &str) -> Result<Duration, &'static str> {
