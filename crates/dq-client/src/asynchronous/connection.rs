@@ -9,8 +9,7 @@ use crate::error::{Error, ErrorKind, Outcome, Result};
 use crate::lock;
 use crate::params::Params;
 use crate::row::FromRow;
-use crate::rows::Rows;
-use crate::session::{Done, InterruptHandle, Session, no_row};
+use crate::session::{Done, InterruptHandle, Session};
 use crate::sql::Script;
 
 /// A connection from an [`AsyncPool`](crate::AsyncPool), or the handle to the transaction in
@@ -103,9 +102,7 @@ impl AsyncConnection {
         sql: &str,
         params: impl Params,
     ) -> impl Future<Output = Result<Vec<T>>> + Send {
-        self.run_sql(SqlRequest::query(sql, params, |session| {
-            Rows::begin(session)?.collect()
-        }))
+        self.run_sql(SqlRequest::all_rows(sql, params))
     }
 
     /// Executes a query that must return exactly one row.
@@ -117,9 +114,7 @@ impl AsyncConnection {
         sql: &str,
         params: impl Params,
     ) -> impl Future<Output = Result<T>> + Send {
-        self.run_sql(SqlRequest::query(sql, params, |session| {
-            Rows::begin(session)?.only()?.ok_or_else(no_row)
-        }))
+        self.run_sql(SqlRequest::one_row(sql, params))
     }
 
     /// Executes a query that must return at most one row.
@@ -131,9 +126,7 @@ impl AsyncConnection {
         sql: &str,
         params: impl Params,
     ) -> impl Future<Output = Result<Option<T>>> + Send {
-        self.run_sql(SqlRequest::query(sql, params, |session| {
-            Rows::begin(session)?.only()
-        }))
+        self.run_sql(SqlRequest::optional_row(sql, params))
     }
 
     /// Runs a closure on tokio's blocking thread pool; see [`AsyncPool::call`](crate::AsyncPool::call).

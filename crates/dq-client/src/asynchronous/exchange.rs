@@ -22,7 +22,9 @@ use crate::conn::Received;
 use crate::error::{Outcome, Result};
 use crate::params::{self, Params};
 use crate::pipe::ClientEnd;
-use crate::session::{Call, Done, Session};
+use crate::row::FromRow;
+use crate::rows::Rows;
+use crate::session::{Call, Done, Session, no_row};
 use crate::stream::Stream;
 use crate::transaction::TxMode;
 use crate::value::Value;
@@ -70,9 +72,25 @@ impl SqlRequest<Done> {
     }
 }
 
+impl<T: FromRow> SqlRequest<T> {
+    pub(super) fn all_rows(sql: &str, params: impl Params) -> Result<SqlRequest<Vec<T>>> {
+        SqlRequest::query(sql, params, |session| Rows::begin(session)?.collect())
+    }
+
+    pub(super) fn one_row(sql: &str, params: impl Params) -> Result<SqlRequest<T>> {
+        SqlRequest::query(sql, params, |session| {
+            Rows::begin(session)?.only()?.ok_or_else(no_row)
+        })
+    }
+
+    pub(super) fn optional_row(sql: &str, params: impl Params) -> Result<SqlRequest<Option<T>>> {
+        SqlRequest::query(sql, params, |session| Rows::begin(session)?.only())
+    }
+}
+
 impl<T> SqlRequest<T> {
     /// A query whose rows `finish` receives.
-    pub(super) fn query(
+    fn query(
         sql: &str,
         params: impl Params,
         finish: fn(&mut Session) -> Result<T>,

@@ -21,8 +21,7 @@ use crate::params::Params;
 use crate::pool::{Pool, all_in_use};
 use crate::retry::{AttemptError, Attempts};
 use crate::row::FromRow;
-use crate::rows::Rows;
-use crate::session::{Done, Session, no_row};
+use crate::session::{Done, Session};
 use crate::sql::Script;
 use crate::store::NodeStore;
 pub use connection::AsyncConnection;
@@ -141,9 +140,7 @@ impl AsyncPool {
         sql: &str,
         params: impl Params,
     ) -> impl Future<Output = Result<Vec<T>>> + Send {
-        self.run_sql(SqlRequest::query(sql, params, |session| {
-            Rows::begin(session)?.collect()
-        }))
+        self.run_sql(SqlRequest::all_rows(sql, params))
     }
 
     /// Executes a query that must return exactly one row.
@@ -155,9 +152,7 @@ impl AsyncPool {
         sql: &str,
         params: impl Params,
     ) -> impl Future<Output = Result<T>> + Send {
-        self.run_sql(SqlRequest::query(sql, params, |session| {
-            Rows::begin(session)?.only()?.ok_or_else(no_row)
-        }))
+        self.run_sql(SqlRequest::one_row(sql, params))
     }
 
     /// Executes a query that must return at most one row.
@@ -169,9 +164,7 @@ impl AsyncPool {
         sql: &str,
         params: impl Params,
     ) -> impl Future<Output = Result<Option<T>>> + Send {
-        self.run_sql(SqlRequest::query(sql, params, |session| {
-            Rows::begin(session)?.only()
-        }))
+        self.run_sql(SqlRequest::optional_row(sql, params))
     }
 
     /// Returns a handle to this pool for calls that are safe to execute twice; see [`Pool::idempotent`].
