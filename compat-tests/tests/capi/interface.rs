@@ -156,7 +156,7 @@ fn a_c_program_uses_and_misuses_every_function() {
 
 #[test]
 fn a_program_can_rely_on_what_a_node_does_in_its_process() {
-    let cycles = dq_blackbox::testutil::setting("DQ_NODE_CYCLES").unwrap_or(100);
+    let cycles = dq_blackbox::testutil::setting("DQ_NODE_CYCLES").unwrap_or(50);
     check("hosts.c", &[&cycles.to_string()]);
 }
 

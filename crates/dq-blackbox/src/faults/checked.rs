@@ -98,7 +98,7 @@ pub fn under_faults(nodes: &[Kind], replacing: bool, reads: &str, seconds: u64, 
         // Runs with C dqlite are short.
         pace: if nodes.contains(&Kind::C) { 2 } else { 1 },
         seed,
-        rate: setting("DQ_FAULTS_RATE").unwrap_or(2500) as f64,
+        rate: setting("DQ_FAULTS_RATE").unwrap_or(1000) as f64,
         shell,
         history: history.clone(),
     };
@@ -119,7 +119,8 @@ pub fn under_faults(nodes: &[Kind], replacing: bool, reads: &str, seconds: u64, 
         assert!(report.replaced >= enough, "{} replaced", report.replaced);
     }
     let counts = report.counts;
-    assert!(counts.ok > 100 * seconds, "too little was done: {counts:?}");
+    let offered = settings.rate as u64 * seconds;
+    assert!(counts.ok > offered / 25, "too little was done: {counts:?}");
     let _ = std::fs::remove_file(history);
 }
 

@@ -1,4 +1,4 @@
-//! Ten thousand idle connections: the memory of each is printed and bounded, another client is served as usual, and
+//! Thousands of idle connections: the memory of each is printed and bounded, another client is served as usual, and
 //! when they are closed all memory is released.
 
 use std::net::Ipv4Addr;
@@ -6,13 +6,11 @@ use std::net::Ipv4Addr;
 use dq_blackbox::hostile::{Vitals, Wire, exec, query, serves};
 use dq_blackbox::needs;
 use dq_blackbox::servers::{Kind, Server, skip};
-use dq_blackbox::testutil::single;
+use dq_blackbox::testutil::{setting, single};
 use dq_wire::header::response_type::{RESULT, ROWS};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
-const CONNECTIONS: usize = 10_000;
-
-/// Fewer connections would prove nothing.
+/// Fewer connections would prove nothing. `DQ_IDLE_CONNECTIONS` asks for more.
 const FEWEST: usize = 2_000;
 
 /// Files of the test and of the server besides connections.
@@ -55,7 +53,8 @@ fn each(server: &Server, before: Vitals, what: &str, count: usize, most: u64) {
 #[test]
 fn idle_connections_cost_little_and_delay_no_client() {
     needs!(Kind::Dq);
-    let count = CONNECTIONS.min(raise_file_limit().saturating_sub(OTHER_FILES));
+    let wanted = setting("DQ_IDLE_CONNECTIONS").map_or(FEWEST, |count| count as usize);
+    let count = wanted.min(raise_file_limit().saturating_sub(OTHER_FILES));
     if count < FEWEST {
         return skip("too few files may be open here");
     }

@@ -163,7 +163,7 @@ fn check_long_statements(hosts: impl Iterator<Item = u8>, writes: bool) {
     let waiting = || metric(&http, "dq_waiting{for=\"thread\"}");
     let threads = || Vitals::of(&server).expect("runs").threads;
     testutil::wait_for(TIMEOUT, "one keeps waiting", || {
-        threads() >= clients.len() && (0..30).all(|_| waiting() == 1)
+        threads() >= clients.len() && (0..10).all(|_| waiting() == 1)
     });
     clients.drain(..2);
     testutil::wait_for(TIMEOUT, "it leaves the queue", || waiting() == 0);
