@@ -23,7 +23,8 @@ mod connection;
 mod copies;
 mod filesystem;
 mod inode;
-mod local;
+#[doc(hidden)]
+pub mod local;
 mod local_locks;
 mod lock_reaper;
 mod mount;
@@ -36,6 +37,8 @@ mod view;
 
 pub use copies::is_copy;
 pub use mount::{Mount, Options, Supervisor, clean_up};
+#[doc(hidden)]
+pub use mount::{REQUIREMENTS, config};
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

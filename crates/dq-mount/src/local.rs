@@ -1,4 +1,4 @@
-//! The ordinary files, which live in the directory underneath the mount.
+//! The ordinary files, which live in the directory underneath the mount. `dq-volume` uses this for its local directories.
 //!
 //! A file is identified by its device and inode, so its hard links share their locks and their cached pages. It is
 //! reached by a path, because a descriptor for each one that the kernel remembers would be too many.
@@ -14,21 +14,21 @@ use std::sync::{Arc, Weak};
 use std::time::UNIX_EPOCH;
 
 use fuser::{Errno, FileAttr, FileType, INodeNo, Owner, TimeOrNow};
-use nix::fcntl::{AT_FDCWD, OFlag, openat};
+use nix::fcntl::{AT_FDCWD, FcntlArg, OFlag, fcntl, openat};
 use nix::sys::stat::{Mode, UtimensatFlags, utimensat};
 use nix::sys::time::TimeSpec;
 
 use crate::Result;
 use crate::inode::Node;
 
-pub(crate) type Entries = Vec<(OsString, INodeNo, FileType)>;
+pub type Entries = Vec<(OsString, INodeNo, FileType)>;
 
 /// The device and the inode number of a file underneath.
 type Identity = (u64, u64);
 
-pub(crate) struct Local {
+pub struct Local {
     /// Opened before the mount covered it.
-    pub(crate) root: Arc<File>,
+    pub root: Arc<File>,
     inodes: HashMap<u64, Inode>,
     by_path: BTreeMap<PathBuf, u64>,
     /// Without deleted files, whose identity a new file may get while the kernel still remembers them.
@@ -46,16 +46,16 @@ struct Inode {
 }
 
 /// The attributes that a request sets.
-pub(crate) struct Changes {
-    pub(crate) mode: Option<u32>,
-    pub(crate) uid: Option<u32>,
-    pub(crate) gid: Option<u32>,
-    pub(crate) size: Option<u64>,
-    pub(crate) times: [Option<TimeOrNow>; 2],
+pub struct Changes {
+    pub mode: Option<u32>,
+    pub uid: Option<u32>,
+    pub gid: Option<u32>,
+    pub size: Option<u64>,
+    pub times: [Option<TimeOrNow>; 2],
 }
 
 impl Local {
-    pub(crate) fn new(directory: &Path) -> io::Result<Local> {
+    pub fn new(directory: &Path) -> io::Result<Local> {
         let root = Arc::new(options(libc::O_DIRECTORY).open(directory)?);
         let inode = Inode {
             identity: identity(&root.metadata()?),
@@ -80,7 +80,7 @@ impl Local {
             .ok_or(Errno::ENOENT)
     }
 
-    pub(crate) fn path(&self, number: u64) -> Result<PathBuf> {
+    pub fn path(&self, number: u64) -> Result<PathBuf> {
         Ok(path_of(&self.root).join(self.relative(number)?))
     }
 
@@ -88,7 +88,7 @@ impl Local {
         Ok(self.path(parent)?.join(name).symlink_metadata()?)
     }
 
-    pub(crate) fn look_up(&mut self, parent: u64, name: &OsStr) -> Result<FileAttr> {
+    pub fn look_up(&mut self, parent: u64, name: &OsStr) -> Result<FileAttr> {
         let metadata = self.metadata(parent, name)?;
         let path = self.relative(parent)?.join(name);
         let number = *self
@@ -105,7 +105,7 @@ impl Local {
         Ok(attributes(number, &metadata))
     }
 
-    pub(crate) fn forget(&mut self, number: u64, lookups: u64) {
+    pub fn forget(&mut self, number: u64, lookups: u64) {
         let Some(inode) = self.inodes.get_mut(&number) else {
             return;
         };
@@ -135,11 +135,11 @@ impl Local {
         }
     }
 
-    pub(crate) fn attributes(&self, number: u64) -> Result<FileAttr> {
+    pub fn attributes(&self, number: u64) -> Result<FileAttr> {
         Ok(attributes(number, &self.descriptor(number)?.metadata()?))
     }
 
-    pub(crate) fn change(&self, number: u64, file: Option<&File>, changes: &Changes) -> Result<()> {
+    pub fn change(&self, number: u64, file: Option<&File>, changes: &Changes) -> Result<()> {
         let descriptor = self.descriptor(number)?;
         let path = path_of(&descriptor);
         if changes.uid.or(changes.gid).is_some() {
@@ -170,13 +170,13 @@ impl Local {
         .map_err(errno)
     }
 
-    pub(crate) fn open(&mut self, number: u64, flags: i32) -> Result<Arc<File>> {
+    pub fn open(&mut self, number: u64, flags: i32) -> Result<Arc<File>> {
         // The kernel itself appends, truncates and syncs.
         let file = options(flags & libc::O_ACCMODE).open(path_of(&*self.descriptor(number)?))?;
         Ok(self.remember(number, file))
     }
 
-    pub(crate) fn remember(&mut self, number: u64, file: File) -> Arc<File> {
+    pub fn remember(&mut self, number: u64, file: File) -> Arc<File> {
         let file = Arc::new(file);
         if let Some(inode) = self.inodes.get_mut(&number) {
             inode.files.retain(|file| file.strong_count() > 0);
@@ -186,7 +186,7 @@ impl Local {
     }
 
     /// Creates an entry with `make`, and gives it the caller's owner and mode rather than this process's.
-    pub(crate) fn create<T>(
+    pub fn create<T>(
         &mut self,
         parent: u64,
         name: &OsStr,
@@ -215,7 +215,7 @@ impl Local {
         Ok((self.look_up(parent, name)?, made))
     }
 
-    pub(crate) fn remove(
+    pub fn remove(
         &mut self,
         parent: u64,
         name: &OsStr,
@@ -228,7 +228,7 @@ impl Local {
         Ok(())
     }
 
-    pub(crate) fn rename(&mut self, from: (u64, &OsStr), to: (u64, &OsStr)) -> Result<()> {
+    pub fn rename(&mut self, from: (u64, &OsStr), to: (u64, &OsStr)) -> Result<()> {
         let replaced = self.metadata(to.0, to.1);
         let (from, to) = (
             self.relative(from.0)?.join(from.1),
@@ -286,7 +286,7 @@ impl Local {
         detached
     }
 
-    pub(crate) fn list(&self, number: u64) -> Result<Entries> {
+    pub fn list(&self, number: u64) -> Result<Entries> {
         let entries = fs::read_dir(self.path(number)?)?.map(|entry| {
             let entry = entry?;
             Ok((
@@ -299,11 +299,29 @@ impl Local {
     }
 }
 
-pub(crate) fn path_of(file: &File) -> PathBuf {
+/// Returns the number of the file whose attributes have this inode.
+pub fn number(inode: INodeNo) -> Result<u64> {
+    Node::of(inode).local()
+}
+
+/// SQLite holds a lock during a transaction, and in WAL mode for as long as the database is open.
+pub fn is_locked(file: &File) -> io::Result<bool> {
+    let mut lock = libc::flock {
+        l_type: libc::F_WRLCK as _,
+        l_whence: libc::SEEK_SET as _,
+        l_start: 0,
+        l_len: 0,
+        l_pid: 0,
+    };
+    fcntl(file, FcntlArg::F_GETLK(&mut lock))?;
+    Ok(i32::from(lock.l_type) != libc::F_UNLCK)
+}
+
+pub fn path_of(file: &File) -> PathBuf {
     format!("/proc/self/fd/{}", file.as_raw_fd()).into()
 }
 
-pub(crate) fn options(flags: i32) -> fs::OpenOptions {
+pub fn options(flags: i32) -> fs::OpenOptions {
     let access = flags & (libc::O_WRONLY | libc::O_RDWR);
     let mut options = File::options();
     options
@@ -314,7 +332,7 @@ pub(crate) fn options(flags: i32) -> fs::OpenOptions {
     options
 }
 
-pub(crate) fn errno(error: nix::Error) -> Errno {
+pub fn errno(error: nix::Error) -> Errno {
     Errno::from_i32(error as i32)
 }
 

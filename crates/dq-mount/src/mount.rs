@@ -19,6 +19,10 @@ use crate::tree::Tree;
 /// The source of a mount in the mount table.
 const SOURCE: &str = "dq";
 
+/// The advice if mounting fails.
+pub const REQUIREMENTS: &str = "A mount needs access to /dev/fuse, and either root (CAP_SYS_ADMIN in a container) or \
+                                fusermount3 from the package fuse3";
+
 /// Which databases to mount.
 pub struct Options {
     /// How to connect.
@@ -76,20 +80,9 @@ impl Mount {
         let notifier = Arc::default();
         let tree = Tree::new(cluster.clone(), local, Arc::clone(&notifier));
 
-        let mut config = fuser::Config::default();
-        config.mount_options = vec![
-            MountOption::FSName(SOURCE.to_owned()),
-            MountOption::DefaultPermissions,
-        ];
-        config.n_threads = Some(crate::THREADS);
-        if nix::unistd::geteuid().is_root() {
-            // The program may drop its privileges.
-            config.acl = SessionACL::All;
-        }
-        let advice = ". A mount needs access to /dev/fuse, and either root (CAP_SYS_ADMIN in a container) or \
-                      fusermount3 from the package fuse3. Without FUSE, use --preload";
-        let mut session = Session::new(Requests::new(tree), directory, &config)
-            .map_err(|error| explain(error, advice))?;
+        let advice = format!(". {REQUIREMENTS}. Without FUSE, use --preload");
+        let mut session = Session::new(Requests::new(tree), directory, &config(crate::THREADS))
+            .map_err(|error| explain(error, &advice))?;
         notifier.get_or_init(|| session.notifier());
         let mount = Mount {
             unmounter: session.unmount_callable(),
@@ -133,6 +126,21 @@ impl Drop for Mount {
         // After a failure, the next start cleans up.
         let _ = self.unmounter.unmount();
     }
+}
+
+/// Returns the settings of a mount that [`clean_up`] recognises.
+pub fn config(threads: usize) -> fuser::Config {
+    let mut config = fuser::Config::default();
+    config.mount_options = vec![
+        MountOption::FSName(SOURCE.to_owned()),
+        MountOption::DefaultPermissions,
+    ];
+    config.n_threads = Some(threads);
+    if nix::unistd::geteuid().is_root() {
+        // The program may drop its privileges.
+        config.acl = SessionACL::All;
+    }
+    config
 }
 
 /// Detaches the mount that a killed process has left on a directory, if any.

@@ -440,7 +440,7 @@ impl Tree {
             .relative(number)
             .map(|path| path.display().to_string());
         let reason = "refused SQLite on a local file, which is not replicated. A database must be directly in the \
-                      mounted directory, and an existing file needs --import";
+                      mounted directory, and an existing file needs --import. --volume replicates a whole directory";
         self.cluster.refuse(&name.unwrap_or_default(), reason)
     }
 
@@ -513,7 +513,8 @@ impl Tree {
             && database.status().exists()
         {
             let reason = "a replicated database cannot be deleted, renamed or replaced as a file. Use `.backup` or \
-                          `.restore` in the sqlite3 shell, or `PRAGMA delete_database` in `dq-server sql`";
+                          `.restore` in the sqlite3 shell, or `PRAGMA delete_database` in `dq-server sql`. With \
+                          --volume, databases are ordinary files";
             return Err(self.cluster.refuse(&database.name, reason));
         }
         parent.local()

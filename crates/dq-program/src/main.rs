@@ -47,13 +47,17 @@ enum Command {
     /// Durations and sizes take a unit, as in 500ms, 30s, 64M or 4G. A bare number is in the unit that ends the option's
     /// name.
     Run(Box<Run>),
-    /// Run an unmodified program whose SQLite files in one directory are the cluster's databases.
+    /// Run an unmodified program with a replicated directory, or with the cluster's databases as its SQLite files.
     ///
     /// Signals are passed on. The exit status is the program's, or 128 plus the signal that ended it. It is 125 if exec
     /// itself fails or loses its lease, 126 if the program cannot be run, 127 if it is not found, and 2 if an option is
     /// invalid.
     #[cfg(target_os = "linux")]
-    Exec(cmd::exec::Exec),
+    Exec(Box<cmd::exec::Exec>),
+    /// List, export or delete the volumes of `exec --volume`.
+    #[cfg(target_os = "linux")]
+    #[command(subcommand)]
+    Volume(cmd::volume::Volume),
     /// Inspect a data directory: its contents, any corruption, and whether a node would start from it.
     ///
     /// The directory is not modified. The exit status is 0 if it is intact, 1 if something is corrupt, and 2 if it
@@ -140,6 +144,8 @@ fn main() -> ExitCode {
     let result = match command {
         #[cfg(target_os = "linux")]
         Command::Exec(exec) => return exec.run(),
+        #[cfg(target_os = "linux")]
+        Command::Volume(volume) => volume.run(),
         Command::Check(check) => return check.run(),
         Command::Status(status) => return status.run(),
         Command::Sql(sql) => return sql.run(),

@@ -1,4 +1,4 @@
-//! Many statements in one request, for the shell of `dq-server`. Not part of the public API.
+//! Many statements in one request, for the shell of `dq-server` and for volumes. Not part of the public API.
 
 use dq_wire::batch::{self, Batch, Options, Results, ScriptResult, UNSUPPORTED};
 
@@ -7,6 +7,17 @@ use crate::error::{Error, Result};
 use crate::sql::Script;
 
 impl Session {
+    /// Executes an encoded batch on a session that has no open transaction. The batch must not leave one either.
+    ///
+    /// # Errors
+    /// The error of the request, or that of the first script that fails.
+    #[doc(hidden)]
+    pub fn execute_encoded(&mut self, body: &[u8]) -> Result<()> {
+        self.conn.send_batch(&Batch::decode(body, false)?)?;
+        let (_, error) = self.conn.receive_results().and_then(count)?;
+        error.map_or(Ok(()), Err)
+    }
+
     /// Executes INSERT, UPDATE and DELETE statements in the open transaction, exactly as consecutive calls to
     /// [`Session::execute`] would. Stops at the first statement that fails or has result columns.
     ///

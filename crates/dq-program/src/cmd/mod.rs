@@ -13,3 +13,5 @@ pub(crate) mod run;
 pub(crate) mod statements;
 pub(crate) mod status;
 mod units;
+#[cfg(target_os = "linux")]
+pub(crate) mod volume;

@@ -17,7 +17,10 @@ pub(super) fn lister(exec: &Exec) -> Result<impl Fn() -> dq_client::Result<Vec<S
     let (config, rights) = (quick(exec.target.tls.client()?), rights(exec)?);
     let (nodes, prefix) = (exec.target.server.clone(), exec.prefix.clone());
     // --single and --import must not take an existing database for missing.
-    let is_local = exec.reads()? == Reads::Local && exec.single.is_none() && !exec.import;
+    let is_local = exec.reads()? == Reads::Local
+        && exec.single.is_none()
+        && !exec.import
+        && exec.volume.database().is_none();
     Ok(move || {
         let list = |reads| {
             let nodes = dq_client::MemStore::new(nodes.clone());
@@ -69,6 +72,14 @@ pub(super) fn check_rights(exec: &Exec, existing: &[String]) -> Result<()> {
     };
     let may_write = |name: &[u8]| rights.allows(Right::Write(name));
     let leases = lease::DATABASE.as_bytes();
+    if let Some(volume) = exec.volume.database() {
+        if !may_write(volume.as_bytes()) {
+            return refuse(volume, &format!(" and `--write {}`", lease::DATABASE));
+        } else if !may_write(leases) {
+            return refuse(lease::DATABASE, " added, which --volume needs");
+        }
+        return Ok(());
+    }
     let example = exec.prefix.clone() + existing.first().map_or("FILE", String::as_str);
     let mut own = rights.databases().chain([example.as_bytes()]);
     let writes_any = own

@@ -21,7 +21,7 @@ const CREATE: &str =
 /// Returns the directory's full path, after creating it or removing what a killed `exec` has left mounted there.
 pub(super) fn prepare(exec: &Exec) -> Result<PathBuf> {
     let given = exec.mount.as_ref().or(exec.preload.as_ref());
-    let given = given.expect("one is required");
+    let given = given.or(exec.volume.directory()).expect("one is required");
     let explain = |error| {
         format!(
             "cannot use {}: {error}: give the directory that holds the program's databases, and check its permissions",

@@ -88,7 +88,7 @@ impl Guard {
     /// Runs the program, and returns its exit status once none of its processes can act any more.
     pub(super) fn run(mut self, program: &[OsString], signals: &Signals) -> Result<u8> {
         prctl::set_child_subreaper(true)?;
-        while self.control.is_expired() {
+        while self.control.is_expired() || self.control.check().is_err() {
             if let Some(reason) = self.control.end.get() {
                 bail!("{reason}, so the program was not started");
             }
@@ -157,6 +157,13 @@ impl Control {
     pub(super) fn end(&self, reason: String) {
         self.end.get_or_init(|| reason);
         self.deadline.store(0, Ordering::SeqCst);
+    }
+
+    /// Fails with the reason that was given to [`Control::end`], if any.
+    pub(super) fn check(&self) -> Result<()> {
+        self.end
+            .get()
+            .map_or(Ok(()), |reason| Err(reason.as_str().into()))
     }
 
     fn send(&self, kind: u8, value: u64) {

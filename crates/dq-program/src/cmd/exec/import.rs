@@ -4,9 +4,8 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use dq_mount::local::is_locked;
 use dq_sqlite_vfs::stubs;
-use nix::fcntl::{FcntlArg, fcntl};
-use nix::libc;
 use nix::unistd::{AccessFlags, access};
 
 use super::Exec;
@@ -38,7 +37,7 @@ pub(super) fn candidates(
     for path in paths.extract_if(.., |path| stays_local(path, may_import, existing)) {
         log::warn!(
             "{} stays local, and is not replicated. Unless it is just a copy, move it away and load it with \
-             `dq-server restore`",
+             `dq-server restore`, or replicate the whole directory with --volume",
             path.display()
         );
     }
@@ -93,7 +92,7 @@ pub(super) fn adopt(
                 path.display()
             );
         }
-        if is_locked(&path)? {
+        if is_locked(&File::open(&path)?)? {
             bail!(
                 "{} is in use: stop the program that has it open",
                 path.display()
@@ -147,17 +146,4 @@ fn move_aside(directory: &Path, name: &str) -> io::Result<PathBuf> {
     File::open(originals)?.sync_all()?;
     File::open(directory)?.sync_all()?;
     Ok(kept)
-}
-
-/// SQLite holds a lock during a transaction, and in WAL mode for as long as the database is open.
-fn is_locked(path: &Path) -> io::Result<bool> {
-    let mut lock = libc::flock {
-        l_type: libc::F_WRLCK as _,
-        l_whence: libc::SEEK_SET as _,
-        l_start: 0,
-        l_len: 0,
-        l_pid: 0,
-    };
-    fcntl(File::open(path)?, FcntlArg::F_GETLK(&mut lock))?;
-    Ok(i32::from(lock.l_type) != libc::F_UNLCK)
 }

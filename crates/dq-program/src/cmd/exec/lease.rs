@@ -1,4 +1,4 @@
-//! `--single`: a lease in an ordinary table. `proto-spec/lease.md` has the protocol, and why it is safe.
+//! `--single` and `--volume`: a lease in an ordinary table. `proto-spec/lease.md` has the protocol, and why it is safe.
 //!
 //! The holder increments a counter. A standby that sees it stand still first challenges the holder, and takes over if
 //! that gets no response either. The challenge is a write, so the holder loses no time while nobody can write.
@@ -112,6 +112,25 @@ impl Candidate {
             lease: self.name.clone().into(),
             holder: self.id.clone().into(),
         }
+    }
+
+    pub(super) fn id(&self) -> &str {
+        &self.id
+    }
+
+    /// Makes other requests between two attempts. If they fail or are slow, so may the holder's renewals be.
+    pub(super) fn meanwhile<T, E>(
+        &mut self,
+        requests: impl FnOnce() -> Result<T, E>,
+    ) -> Result<T, E> {
+        let sent = now_ms();
+        let result = requests();
+        self.is_failing |= result.is_err();
+        if self.seen.is_challenged {
+            self.seen_since +=
+                (now_ms() - sent).saturating_sub(intervals(1, self.seen.duration_ms));
+        }
+        result
     }
 
     /// Takes the lease if it is free, and then sets the deadline. A standby outlasts any outage of the cluster.
@@ -256,6 +275,11 @@ impl Lease {
         let thread = thread::Builder::new().name("dq-lease".to_owned());
         thread.spawn(move || holder.renew_until_lost(&control))?;
         Ok(lease)
+    }
+
+    /// Renews the lease now, and returns whether the cluster has confirmed it.
+    pub(super) fn confirm(&mut self) -> bool {
+        self.holder.renew(&self.control) == Some(true)
     }
 }
 

@@ -1,4 +1,4 @@
-//! `dq-server exec`: runs an unmodified program whose SQLite files are the cluster's databases.
+//! `dq-server exec`: runs an unmodified program on a volume, or with the cluster's databases as its SQLite files.
 //!
 //! There are three processes. This one serves the directory and renews the lease. Its child is the [`guard`], which
 //! starts the program, pauses it if the lease is not renewed, and ends it if this process dies.
@@ -12,6 +12,7 @@ mod lease;
 mod preload;
 mod signals;
 mod unused;
+mod volume;
 
 use std::ffi::OsString;
 use std::fs;
@@ -45,10 +46,12 @@ const FAILED: u8 = 125;
 const TICK: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Args)]
-#[command(group = ArgGroup::new("directory").required(true))]
+#[command(group = ArgGroup::new("directory").required(true), group = ArgGroup::new("leased"))]
 pub(crate) struct Exec {
     #[command(flatten)]
     target: Target,
+    #[command(flatten)]
+    volume: volume::Options,
     /// Mount the cluster's databases on this directory with FUSE. This works however the program links SQLite.
     #[arg(long, value_name = "DIR", group = "directory")]
     mount: Option<PathBuf>,
@@ -68,16 +71,16 @@ pub(crate) struct Exec {
     /// but may miss writes through other nodes. The default is DQ_SQLITE_READS, or else `linearizable`.
     #[arg(long, value_name = "MODE")]
     reads: Option<Reads>,
-    /// Load the directory's SQLite files into the cluster, which must have no databases of their names. The originals
-    /// move to the subdirectory dq-imported.
+    /// Load the directory's SQLite files into the cluster, or all of its files into a new volume. Nothing in the cluster is
+    /// replaced. The originals move to the subdirectory dq-imported.
     #[arg(long)]
     import: bool,
     /// Run the program only while no other instance with this name and prefix does, and wait until then.
-    #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
+    #[arg(long, value_name = "NAME", group = "leased", value_parser = NonEmptyStringValueParser::new())]
     single: Option<String>,
     /// How long the other instances wait after this one goes silent. The program is paused if the cluster is
     /// unreachable for nearly as long.
-    #[arg(long, value_name = "DURATION", default_value = "7s", requires = "single", value_parser = lease_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "7s", requires = "leased", value_parser = lease_duration)]
     lease: Duration,
     /// How long to wait for the cluster before giving up.
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = units::seconds)]
@@ -101,6 +104,9 @@ impl Exec {
     fn serve(&self) -> Result<u8> {
         let signals = Signals::handle()?;
         let directory = directory::prepare(self)?;
+        if let Some(database) = self.volume.database() {
+            return volume::serve(self, database, &directory, &signals);
+        }
         let owner = directory::nearest_owner(&directory);
         let preload = self
             .preload
@@ -149,18 +155,14 @@ impl Exec {
                 directory.display()
             );
         }
-        // An inherited working directory would be the one underneath the mount.
-        if let Ok(current) = std::env::current_dir()
-            && current.starts_with(&directory)
-        {
-            guard.command.current_dir(current);
-        }
+        enter_mount(&mut guard.command, &directory);
         if let Some(status) = signals.wait_for_stop(Duration::ZERO) {
             return Ok(status);
         }
 
         log::info!(
-            "an archive of {} may hold links or stubs instead of the databases: use `dq-server backup`",
+            "an archive of {} may hold links or stubs instead of the databases: use `dq-server backup`. Its other files \
+             stay on this machine, unless you use --volume",
             directory.display()
         );
         let listener = preload
@@ -226,6 +228,15 @@ impl dq_mount::Supervisor for Control {
 
     fn report(&self, message: &str) {
         log::warn!("{message}");
+    }
+}
+
+/// An inherited working directory would be the one underneath the mount.
+fn enter_mount(program: &mut Command, directory: &Path) {
+    if let Ok(current) = std::env::current_dir()
+        && current.starts_with(directory)
+    {
+        program.current_dir(current);
     }
 }
 

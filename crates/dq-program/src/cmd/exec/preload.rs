@@ -105,7 +105,7 @@ impl Preload {
         for path in nested_databases(&self.directory) {
             if !reported.contains(&path) {
                 log::error!(
-                    "{} is not replicated, because it is in a subdirectory",
+                    "{} is not replicated, because it is in a subdirectory: --volume replicates a whole directory",
                     path.display()
                 );
             }

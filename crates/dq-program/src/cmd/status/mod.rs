@@ -284,7 +284,7 @@ fn is(disk: &str) -> String {
 }
 
 /// Formats a number of bytes with a unit.
-fn size(bytes: u64) -> String {
+pub(super) fn size(bytes: u64) -> String {
     match bytes >> 10 {
         kib @ ..10_000 => format!("{kib} KiB"),
         kib => match kib >> 10 {

@@ -1,0 +1,94 @@
+//! The running instances of each volume. They are listed beside the leases, but have no effect on them.
+
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use crossbeam_channel::{Sender, bounded};
+use dq_client::{Pool, RetryPolicy};
+use dq_wire::codes::ERROR;
+use dq_wire::lease::DATABASE;
+use serde::Serialize;
+
+use crate::Result;
+use crate::connect::{Target, quick};
+
+const INTERVAL: Duration = Duration::from_secs(3);
+
+const CREATE: &str = "CREATE TABLE IF NOT EXISTS instance (id TEXT PRIMARY KEY, name TEXT NOT NULL, expires INTEGER NOT NULL) WITHOUT ROWID;
+    DELETE FROM instance WHERE expires < strftime('%s') + 0";
+const RENEW: &str = "REPLACE INTO instance VALUES (?, ?, strftime('%s') + 8)";
+const READ: &str = "SELECT id, id IN (SELECT holder FROM lease WHERE duration_ms > 0) FROM instance
+    WHERE name = ? AND expires >= strftime('%s') + 0 ORDER BY id";
+
+/// Lists this instance until it is dropped.
+pub(crate) struct Registration(Option<(Sender<()>, JoinHandle<()>)>);
+
+impl Registration {
+    pub(crate) fn keep(target: &Target, database: &str, id: &str) -> Result<Registration> {
+        let config = quick(target.tls.client()?).retry(RetryPolicy::never());
+        let pool = config.connect_lazy(target.store(), DATABASE);
+        let row = [id, database].map(str::to_owned);
+        let mut is_listed = renew(&pool, &row, false);
+        let (stop, stopped) = bounded::<()>(0);
+        let thread = thread::Builder::new().name("dq-instance".to_owned());
+        let thread = thread.spawn(move || {
+            while stopped
+                .recv_timeout(INTERVAL)
+                .is_err_and(|it| it.is_timeout())
+            {
+                is_listed = renew(&pool, &row, is_listed);
+            }
+            // Otherwise the row expires.
+            if is_listed {
+                let _ = pool.execute("DELETE FROM instance WHERE id = ?", (&row[0],));
+            }
+        })?;
+        Ok(Registration(Some((stop, thread))))
+    }
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        if let Some((stop, thread)) = self.0.take() {
+            drop(stop);
+            let _ = thread.join();
+        }
+    }
+}
+
+fn renew(pool: &Pool, row: &[String; 2], is_listed: bool) -> bool {
+    (is_listed || pool.execute(CREATE, ()).is_ok()) && pool.execute(RENEW, row).is_ok()
+}
+
+/// Each as `HOST/PID`.
+#[derive(Default, Serialize)]
+pub(super) struct Instances {
+    pub(super) holder: Option<String>,
+    pub(super) standbys: Vec<String>,
+}
+
+impl Instances {
+    pub(super) fn of(target: &Target, database: &str) -> Result<Instances> {
+        let pool = target.leader_config()?.connect(target.store(), DATABASE)?;
+        let rows: Vec<(String, bool)> =
+            match pool.query(READ, (database,), |row| Ok((row.get(0)?, row.get(1)?))) {
+                // The tables do not exist until an instance has run.
+                Err(error) if error.sqlite_code() == Some(ERROR) => Vec::new(),
+                rows => rows?,
+            };
+        let mut found = Instances::default();
+        for (id, is_holder) in rows {
+            let process = id
+                .rsplit_once('/')
+                .map_or(&*id, |(process, _)| process)
+                .escape_debug()
+                .to_string();
+            if is_holder {
+                found.holder = Some(process);
+            } else {
+                found.standbys.push(process);
+            }
+        }
+        Ok(found)
+    }
+}

@@ -1,0 +1,193 @@
+//! The directory underneath the mount. It holds the local copy, the local directories, and the originals of an import.
+
+use std::fs::{self, DirBuilder, File, TryLockError};
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Component, Path, PathBuf};
+
+use dq_mount::local::{options, path_of};
+
+use crate::{Error, Result};
+
+pub(crate) const COPY: &str = ".dq-volume";
+pub(crate) const ORIGINALS: &str = "dq-imported";
+const RESERVED: [&str; 3] = [COPY, ORIGINALS, "lost+found"];
+
+/// A file in the copy that says which volume it belongs to.
+const IDENTITY: &str = "id";
+/// A file in the copy that exists from the end of an import until the originals have moved.
+const IMPORTED: &str = "imported";
+
+pub(crate) struct Directory {
+    pub(crate) path: PathBuf,
+    /// Relative paths, of which none is inside another.
+    pub(crate) local: Vec<PathBuf>,
+    /// It is locked.
+    pub(crate) copy: File,
+}
+
+impl Directory {
+    pub(crate) fn open(path: &Path, local: &[PathBuf]) -> Result<Directory> {
+        let mut local = local
+            .iter()
+            .map(|it| relative(path, it))
+            .collect::<Result<Vec<_>>>()?;
+        local.sort();
+        local.dedup_by(|inner, outer| inner.starts_with(outer));
+        for part in local
+            .iter()
+            .flat_map(|it| it.ancestors())
+            .map(|it| path.join(it))
+        {
+            if part.symlink_metadata().is_ok_and(|it| !it.is_dir()) {
+                return Err(not_a_directory(&part));
+            }
+        }
+        let copy = path.join(COPY);
+        let copy = open_private(&copy).map_err(Error::at("create", &copy))?;
+        match copy.try_lock() {
+            Ok(()) => Ok(Directory {
+                path: path.to_owned(),
+                local,
+                copy,
+            }),
+            Err(TryLockError::Error(error)) => Err(error.into()),
+            Err(TryLockError::WouldBlock) => Err(Error::Permanent(format!(
+                "{} is in use by another `dq-server exec`: stop that, or use another directory",
+                path.display()
+            ))),
+        }
+    }
+
+    /// Returns the id of the volume that this is a copy of.
+    pub(crate) fn identity(&self) -> io::Result<Option<u64>> {
+        match fs::read_to_string(self.note(IDENTITY)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            text => Ok(text?.trim().parse().ok()),
+        }
+    }
+
+    pub(crate) fn set_identity(&self, id: u64) -> io::Result<()> {
+        self.write_note(IDENTITY, &format!("{id}\n"))
+    }
+
+    pub(crate) fn is_imported(&self) -> bool {
+        self.note(IMPORTED).exists()
+    }
+
+    pub(crate) fn set_imported(&self) -> io::Result<()> {
+        self.write_note(IMPORTED, "")
+    }
+
+    /// Returns the relative paths in a subdirectory, without what is dq's own or local.
+    pub(crate) fn list(&self, parent: &Path) -> Result<Vec<PathBuf>> {
+        let (mut found, path) = (Vec::new(), self.path.join(parent));
+        if !self.local.iter().any(|local| local == parent) {
+            for entry in fs::read_dir(&path).map_err(Error::at("read", &path))? {
+                found.push(parent.join(entry.map_err(Error::at("read", &path))?.file_name()));
+            }
+        }
+        found.retain(|path| !RESERVED.iter().any(|name| path == Path::new(name)));
+        found.sort();
+        Ok(found)
+    }
+
+    /// Returns the topmost files and directories that the mount would hide.
+    pub(crate) fn strangers(&self) -> Result<Vec<PathBuf>> {
+        self.leaves(|path| self.local.iter().any(|local| local.starts_with(path)))
+    }
+
+    /// Returns what the mount would hide, other than directories.
+    pub(crate) fn strange_files(&self) -> Result<Vec<PathBuf>> {
+        self.leaves(|path| {
+            self.path
+                .join(path)
+                .symlink_metadata()
+                .is_ok_and(|it| it.is_dir())
+        })
+    }
+
+    fn leaves(&self, should_enter: impl Fn(&Path) -> bool) -> Result<Vec<PathBuf>> {
+        let (mut found, mut pending) = (Vec::new(), vec![PathBuf::new()]);
+        while let Some(parent) = pending.pop() {
+            for path in self.list(&parent)? {
+                if should_enter(&path) {
+                    pending.push(path)
+                } else {
+                    found.push(path)
+                }
+            }
+        }
+        Ok(found)
+    }
+
+    /// Completes an import. It can be repeated, and never overwrites the originals of an earlier one.
+    pub(crate) fn move_originals(&self) -> Result<()> {
+        let originals = self.path.join(ORIGINALS);
+        open_private(&originals).map_err(Error::at("create", &originals))?;
+        for relative in self.strangers()? {
+            let (from, mut to) = (self.path.join(&relative), originals.join(&relative));
+            while to.symlink_metadata().is_ok() {
+                to.as_mut_os_string().push("~");
+            }
+            fs::create_dir_all(to.parent().unwrap_or(&originals))
+                .and_then(|()| fs::rename(&from, &to))
+                .map_err(Error::at("move away the imported", &from))?;
+        }
+        File::open(&self.path)?.sync_all()?;
+        Ok(fs::remove_file(self.note(IMPORTED))?)
+    }
+
+    fn note(&self, name: &str) -> PathBuf {
+        path_of(&self.copy).join(name)
+    }
+
+    fn write_note(&self, name: &str, text: &str) -> io::Result<()> {
+        let flags = libc::O_WRONLY | libc::O_CREAT | libc::O_TRUNC | libc::O_NOFOLLOW;
+        let mut file = options(flags).open(self.note(name))?;
+        file.write_all(text.as_bytes())?;
+        file.sync_all()?;
+        self.copy.sync_all()
+    }
+}
+
+impl Drop for Directory {
+    fn drop(&mut self) {
+        // A directory that was refused is left as it was found.
+        if !self.note(IDENTITY).exists() {
+            let _ = fs::remove_dir(self.path.join(COPY));
+        }
+    }
+}
+
+/// Opens a directory. If it is missing, it is created for this user alone.
+pub(crate) fn open_private(path: &Path) -> io::Result<File> {
+    match DirBuilder::new().mode(0o700).create(path) {
+        Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error),
+        _ => options(libc::O_DIRECTORY | libc::O_NOFOLLOW).open(path),
+    }
+}
+
+pub(crate) fn not_a_directory(path: &Path) -> Error {
+    Error::Permanent(format!(
+        "{} is not a directory, as --local requires",
+        path.display()
+    ))
+}
+
+fn relative(top: &Path, local: &Path) -> Result<PathBuf> {
+    let parts = local.strip_prefix(top).unwrap_or(local).components();
+    let path: PathBuf = parts.filter(|part| *part != Component::CurDir).collect();
+    if path.as_os_str().is_empty()
+        || path
+            .components()
+            .any(|part| !matches!(part, Component::Normal(_)))
+        || path.starts_with(COPY)
+    {
+        return Err(Error::Permanent(format!(
+            "--local {} is not a subdirectory of the volume",
+            local.display()
+        )));
+    }
+    Ok(path)
+}

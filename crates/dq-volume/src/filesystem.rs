@@ -1,0 +1,656 @@
+//! The kernel's requests: passes each on to the replicated files or to the local ones.
+//!
+//! Every change goes through this mount, so the kernel may cache names, attributes and pages for as long as it likes. It
+//! also does all locking.
+
+mod reply;
+
+use std::collections::HashMap;
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::fs::{FileExt, symlink};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
+use std::time::SystemTime;
+
+use dq_mount::local::{self, Changes, Entries, Local};
+use fuser::{
+    BsdFileFlags, Errno, FileAttr, FileHandle, FileType, Filesystem, INodeNo, InitFlags,
+    KernelConfig, LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData,
+    ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request, TimeOrNow,
+    WriteFlags,
+};
+use libc::{S_IFDIR, S_IFLNK, S_IFMT};
+use nix::sys::stat::{Mode, SFlag, mknod};
+
+use self::reply::{Inode, READ_ONLY, Reply, Result, absent, attributes, entry, kind, localized};
+use crate::contents::read_padded;
+use crate::files::{Files, Place, Writer};
+use crate::lock;
+use crate::queue::Queue;
+use crate::tree::{NAME_BYTES, NAME_MAX, nanoseconds, now};
+
+/// The handle of a replicated file is its version when it was opened, or [`READ_ONLY`]. Other handles are keys of maps.
+pub(crate) struct Requests {
+    queue: Arc<Queue>,
+    local: Mutex<Local>,
+    /// The replicated directories in whose place a local one is shown.
+    covered: HashMap<u64, u64>,
+    local_files: Mutex<HashMap<FileHandle, Arc<File>>>,
+    listings: Mutex<HashMap<FileHandle, Entries>>,
+    last_handle: AtomicU64,
+}
+
+impl Requests {
+    pub(crate) fn new(queue: Arc<Queue>, local: Local, covered: HashMap<u64, u64>) -> Requests {
+        Requests {
+            queue,
+            local: Mutex::new(local),
+            covered,
+            local_files: Mutex::default(),
+            listings: Mutex::default(),
+            last_handle: AtomicU64::new(0),
+        }
+    }
+
+    fn on_files<R: Reply>(
+        &self,
+        reply: R,
+        operation: impl FnOnce(&mut Files) -> io::Result<R::Value>,
+    ) {
+        self.queue
+            .call(operation, |result| reply.send(result.map_err(Errno::from)));
+    }
+
+    fn on_local<R: Reply>(&self, reply: R, operation: impl FnOnce(&mut Local) -> Result<R::Value>) {
+        let result = operation(&mut lock(&self.local));
+        reply.send(result);
+    }
+
+    fn on_local_file<R: Reply>(
+        &self,
+        handle: FileHandle,
+        reply: R,
+        operation: impl FnOnce(&File) -> io::Result<R::Value>,
+    ) {
+        let file = self.local_file(handle).ok_or(Errno::EBADF);
+        reply.send(file.and_then(|file| Ok(operation(&file)?)));
+    }
+
+    fn local_file(&self, handle: FileHandle) -> Option<Arc<File>> {
+        lock(&self.local_files).get(&handle).cloned()
+    }
+
+    fn new_handle(&self) -> FileHandle {
+        FileHandle(self.last_handle.fetch_add(1, Relaxed))
+    }
+
+    fn register(&self, file: Arc<File>) -> FileHandle {
+        let handle = self.new_handle();
+        lock(&self.local_files).insert(handle, file);
+        handle
+    }
+
+    fn make(
+        &self,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        owner: Owner,
+        target: &OsStr,
+        reply: ReplyEntry,
+    ) {
+        match Inode::of(parent) {
+            Inode::Replicated(parent) => self.on_files(reply, |files| {
+                let ino = files.create(
+                    (parent, name.as_bytes()),
+                    mode,
+                    (owner.uid, owner.gid),
+                    target.as_bytes(),
+                )?;
+                entry(files, ino)
+            }),
+            Inode::Local(parent) => self.on_local(reply, |local| {
+                let make = |path: &Path| match mode & S_IFMT {
+                    S_IFDIR => fs::create_dir(path),
+                    S_IFLNK => symlink(target, path),
+                    kind => Ok(mknod(
+                        path,
+                        SFlag::from_bits_truncate(kind),
+                        Mode::empty(),
+                        0,
+                    )?),
+                };
+                localized(local.create(parent, name, owner, mode, make)?.0)
+            }),
+        }
+    }
+
+    fn remove(
+        &self,
+        parent: INodeNo,
+        name: &OsStr,
+        remove: fn(PathBuf) -> io::Result<()>,
+        reply: ReplyEmpty,
+    ) {
+        match Inode::of(parent) {
+            Inode::Replicated(parent) => self.on_files(reply, |files| {
+                files.remove(self.movable(files, parent, name)?)
+            }),
+            Inode::Local(parent) => {
+                self.on_local(reply, |local| local.remove(parent, name, remove))
+            }
+        }
+    }
+
+    /// Fails for the top of a local directory, as for a mount point.
+    fn movable<'a>(&self, files: &Files, parent: u64, name: &'a OsStr) -> io::Result<Place<'a>> {
+        let place = (parent, name.as_bytes());
+        match files.find(place)? {
+            Some(ino) if self.covered.contains_key(&ino) => Err(nix::Error::EBUSY.into()),
+            _ => Ok(place),
+        }
+    }
+
+    fn look_up(&self, parent: u64, name: &OsStr) -> Result<FileAttr> {
+        self.queue
+            .with(|files| match files.find((parent, name.as_bytes()))? {
+                Some(ino) => match self.covered.get(&ino) {
+                    Some(number) => localized(lock(&self.local).attributes(*number)?),
+                    None => Ok(entry(files, ino)?),
+                },
+                None => Ok(absent()),
+            })
+    }
+
+    fn list(&self, inode: INodeNo) -> Result<Entries> {
+        let mut entries =
+            Vec::from([".", ".."].map(|name| (name.into(), inode, FileType::Directory)));
+        match Inode::of(inode) {
+            Inode::Replicated(parent) => self.queue.with(|files| {
+                entries[1].1 = INodeNo(files.node(parent)?.parent);
+                for (name, ino) in files.replica.tree.children(parent) {
+                    entries.push((
+                        OsStr::from_bytes(name).into(),
+                        INodeNo(ino),
+                        kind(files.node(ino)?),
+                    ));
+                }
+                io::Result::Ok(())
+            })?,
+            Inode::Local(number) => entries.extend(lock(&self.local).list(number)?),
+        }
+        Ok(entries)
+    }
+
+    /// Reads without the lock, since the disk may be slow.
+    fn read_replicated(&self, ino: u64, offset: u64, length: u32) -> Result<Vec<u8>> {
+        let (file, size) = self.queue.with(|files| {
+            (
+                files.replica.contents.get(ino),
+                files.replica.tree.size(ino),
+            )
+        });
+        Ok(read_padded(
+            file?.as_deref(),
+            offset,
+            size.saturating_sub(offset).min(length.into()),
+        )?)
+    }
+
+    fn sync(&self, request: &Request, ino: u64, reply: ReplyEmpty) {
+        self.on_files(reply, |files| {
+            files.sync(ino, Writer::Thread(request.pid()));
+            Ok(())
+        });
+    }
+}
+
+impl Filesystem for Requests {
+    fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
+        // A batch exceeds its limit by one write of each writer. The defaults work too.
+        let _ = config.set_max_write(128 << 10);
+        let _ = config.add_capabilities(InitFlags::FUSE_PARALLEL_DIROPS);
+        let _ = config.add_capabilities(InitFlags::FUSE_CACHE_SYMLINKS);
+        Ok(())
+    }
+
+    fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        match Inode::of(parent) {
+            Inode::Replicated(parent) => reply.send(self.look_up(parent, name)),
+            Inode::Local(parent) => {
+                self.on_local(reply, |local| localized(local.look_up(parent, name)?))
+            }
+        }
+    }
+
+    fn forget(&self, _: &Request, inode: INodeNo, lookups: u64) {
+        match Inode::of(inode) {
+            Inode::Replicated(ino) => self.queue.with(|files| files.forget(ino, lookups)),
+            Inode::Local(number) if self.covered.values().any(|top| *top == number) => {}
+            Inode::Local(number) => lock(&self.local).forget(number, lookups),
+        }
+    }
+
+    fn getattr(&self, _: &Request, inode: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
+        match Inode::of(inode) {
+            Inode::Replicated(ino) => {
+                self.on_files(reply, |files| Ok(attributes(ino, files.node(ino)?)))
+            }
+            Inode::Local(number) => {
+                self.on_local(reply, |local| localized(local.attributes(number)?))
+            }
+        }
+    }
+
+    fn setattr(
+        &self,
+        request: &Request,
+        inode: INodeNo,
+        mode: Option<u32>,
+        uid: Option<u32>,
+        gid: Option<u32>,
+        size: Option<u64>,
+        accessed: Option<TimeOrNow>,
+        modified: Option<TimeOrNow>,
+        _: Option<SystemTime>,
+        handle: Option<FileHandle>,
+        _: Option<SystemTime>,
+        _: Option<SystemTime>,
+        _: Option<SystemTime>,
+        _: Option<BsdFileFlags>,
+        _: bool,
+        reply: ReplyAttr,
+    ) {
+        match Inode::of(inode) {
+            Inode::Replicated(ino) => self.on_files(reply, |files| {
+                if let Some(size) = size {
+                    files.resize(ino, size, Writer::Thread(request.pid()))?;
+                }
+                files.update(ino, |it| {
+                    it.mode = it.kind() | mode.unwrap_or(it.mode) & !S_IFMT;
+                    it.uid = uid.unwrap_or(it.uid);
+                    it.gid = gid.unwrap_or(it.gid);
+                    it.mtime = match modified {
+                        Some(TimeOrNow::SpecificTime(time)) => nanoseconds(time),
+                        Some(TimeOrNow::Now) => now(),
+                        None => it.mtime,
+                    };
+                })?;
+                Ok(attributes(ino, files.node(ino)?))
+            }),
+            Inode::Local(number) => self.on_local(reply, |local| {
+                let file = handle.and_then(|handle| self.local_file(handle));
+                let changes = Changes {
+                    mode,
+                    uid,
+                    gid,
+                    size,
+                    times: [accessed, modified],
+                };
+                local.change(number, file.as_deref(), &changes)?;
+                localized(local.attributes(number)?)
+            }),
+        }
+    }
+
+    fn readlink(&self, _: &Request, inode: INodeNo, reply: ReplyData) {
+        match Inode::of(inode) {
+            Inode::Replicated(ino) => {
+                reply.send(self.read_replicated(ino, 0, libc::PATH_MAX as u32))
+            }
+            Inode::Local(number) => self.on_local(reply, |local| {
+                Ok(fs::read_link(local.path(number)?)?
+                    .into_os_string()
+                    .into_vec())
+            }),
+        }
+    }
+
+    fn mknod(
+        &self,
+        _: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        _: u32,
+        device: u32,
+        owner: Owner,
+        reply: ReplyEntry,
+    ) {
+        if device != 0 {
+            return reply.error(Errno::EPERM);
+        }
+        self.make(parent, name, mode, owner, "".as_ref(), reply);
+    }
+
+    fn mkdir(
+        &self,
+        _: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        _: u32,
+        owner: Owner,
+        reply: ReplyEntry,
+    ) {
+        self.make(parent, name, S_IFDIR | mode, owner, "".as_ref(), reply);
+    }
+
+    fn symlink(
+        &self,
+        _: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        target: &Path,
+        owner: Owner,
+        reply: ReplyEntry,
+    ) {
+        self.make(parent, name, S_IFLNK | 0o777, owner, target.as_ref(), reply);
+    }
+
+    fn link(&self, _: &Request, inode: INodeNo, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        match (Inode::of(inode), Inode::of(parent)) {
+            (Inode::Replicated(ino), Inode::Replicated(parent)) => self.on_files(reply, |files| {
+                files.link(ino, (parent, name.as_bytes()))?;
+                entry(files, ino)
+            }),
+            (Inode::Local(number), Inode::Local(parent)) => self.on_local(reply, |local| {
+                fs::hard_link(local.path(number)?, local.path(parent)?.join(name))?;
+                localized(local.look_up(parent, name)?)
+            }),
+            _ => reply.error(Errno::EXDEV),
+        }
+    }
+
+    fn unlink(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        self.remove(parent, name, fs::remove_file, reply);
+    }
+
+    fn rmdir(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        self.remove(parent, name, fs::remove_dir, reply);
+    }
+
+    fn rename(
+        &self,
+        _: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        new_parent: INodeNo,
+        new_name: &OsStr,
+        flags: RenameFlags,
+        _: Option<Owner>,
+        reply: ReplyEmpty,
+    ) {
+        // The kernel has checked RENAME_NOREPLACE.
+        let is_plain = RenameFlags::RENAME_NOREPLACE.contains(flags);
+        let is_exchange = flags == RenameFlags::RENAME_EXCHANGE;
+        match (Inode::of(parent), Inode::of(new_parent)) {
+            (Inode::Replicated(from), Inode::Replicated(to)) if is_plain || is_exchange => self
+                .on_files(reply, |files| {
+                    files.rename(
+                        self.movable(files, from, name)?,
+                        self.movable(files, to, new_name)?,
+                        is_exchange,
+                    )
+                }),
+            _ if !is_plain => reply.error(Errno::EINVAL),
+            (Inode::Local(from), Inode::Local(to)) => {
+                self.on_local(reply, |local| local.rename((from, name), (to, new_name)))
+            }
+            _ => reply.error(Errno::EXDEV),
+        }
+    }
+
+    fn create(
+        &self,
+        _: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        _: u32,
+        _: i32,
+        _: bool,
+        owner: Owner,
+        reply: ReplyCreate,
+    ) {
+        match Inode::of(parent) {
+            Inode::Replicated(parent) => self.on_files(reply, |files| {
+                let ino =
+                    files.create((parent, name.as_bytes()), mode, (owner.uid, owner.gid), b"")?;
+                // A new file has version 1, so it counts as written.
+                Ok((entry(files, ino)?, FileHandle(0)))
+            }),
+            Inode::Local(parent) => self.on_local(reply, |local| {
+                let open = |path: &Path| local::options(libc::O_RDWR).create_new(true).open(path);
+                let (found, file) = local.create(parent, name, owner, mode, open)?;
+                let file = local.remember(local::number(found.ino)?, file);
+                Ok((localized(found)?, self.register(file)))
+            }),
+        }
+    }
+
+    fn open(
+        &self,
+        _: &Request,
+        inode: INodeNo,
+        OpenFlags(flags): OpenFlags,
+        _: bool,
+        reply: ReplyOpen,
+    ) {
+        match Inode::of(inode) {
+            Inode::Replicated(_) if flags & libc::O_ACCMODE == libc::O_RDONLY => {
+                reply.send(Ok(READ_ONLY))
+            }
+            Inode::Replicated(ino) => {
+                self.on_files(reply, |files| Ok(FileHandle(files.node(ino)?.version)))
+            }
+            Inode::Local(number) => {
+                self.on_local(reply, |local| Ok(self.register(local.open(number, flags)?)))
+            }
+        }
+    }
+
+    fn read(
+        &self,
+        _: &Request,
+        inode: INodeNo,
+        handle: FileHandle,
+        offset: u64,
+        length: u32,
+        _: OpenFlags,
+        _: Option<LockOwner>,
+        reply: ReplyData,
+    ) {
+        match Inode::of(inode) {
+            Inode::Replicated(ino) => reply.send(self.read_replicated(ino, offset, length)),
+            Inode::Local(_) => self.on_local_file(handle, reply, |file| {
+                let rest = file.metadata()?.len().saturating_sub(offset);
+                read_padded(Some(file), offset, rest.min(length.into()))
+            }),
+        }
+    }
+
+    fn write(
+        &self,
+        request: &Request,
+        inode: INodeNo,
+        handle: FileHandle,
+        offset: u64,
+        data: &[u8],
+        flags: WriteFlags,
+        _: OpenFlags,
+        _: Option<LockOwner>,
+        reply: ReplyWrite,
+    ) {
+        let writer = if flags.contains(WriteFlags::FUSE_WRITE_CACHE) {
+            Writer::Mapping
+        } else {
+            Writer::Thread(request.pid())
+        };
+        match Inode::of(inode) {
+            Inode::Replicated(ino) => {
+                self.on_files(reply, |files| files.write(ino, offset, data, writer))
+            }
+            Inode::Local(_) => self.on_local_file(handle, reply, |file| {
+                file.write_all_at(data, offset).map(|()| data.len())
+            }),
+        }
+    }
+
+    fn fallocate(
+        &self,
+        _: &Request,
+        inode: INodeNo,
+        handle: FileHandle,
+        offset: u64,
+        length: u64,
+        mode: i32,
+        reply: ReplyEmpty,
+    ) {
+        match Inode::of(inode) {
+            _ if mode != 0 => reply.error(Errno::EOPNOTSUPP),
+            Inode::Replicated(ino) => {
+                self.on_files(reply, |files| files.allocate(ino, offset, length))
+            }
+            Inode::Local(_) => self.on_local_file(handle, reply, |file| {
+                Ok(nix::fcntl::posix_fallocate(file, offset as _, length as _)?)
+            }),
+        }
+    }
+
+    fn fsync(
+        &self,
+        request: &Request,
+        inode: INodeNo,
+        handle: FileHandle,
+        _: bool,
+        reply: ReplyEmpty,
+    ) {
+        match Inode::of(inode) {
+            Inode::Replicated(ino) => self.sync(request, ino, reply),
+            Inode::Local(_) => self.on_local_file(handle, reply, File::sync_all),
+        }
+    }
+
+    // `close` waits for this request, but not for `release`.
+    fn flush(
+        &self,
+        _: &Request,
+        inode: INodeNo,
+        handle: FileHandle,
+        _: LockOwner,
+        reply: ReplyEmpty,
+    ) {
+        match Inode::of(inode) {
+            Inode::Replicated(ino) if handle != READ_ONLY => {
+                self.on_files(reply, |files| files.close(ino, handle.0))
+            }
+            _ => reply.ok(),
+        }
+    }
+
+    fn release(
+        &self,
+        _: &Request,
+        inode: INodeNo,
+        handle: FileHandle,
+        _: OpenFlags,
+        _: Option<LockOwner>,
+        _: bool,
+        reply: ReplyEmpty,
+    ) {
+        match Inode::of(inode) {
+            Inode::Replicated(_) if handle == READ_ONLY => {}
+            Inode::Replicated(ino) => self.queue.with(|files| files.release(ino)),
+            Inode::Local(_) => _ = lock(&self.local_files).remove(&handle),
+        }
+        reply.ok();
+    }
+
+    fn opendir(&self, _: &Request, _: INodeNo, _: OpenFlags, reply: ReplyOpen) {
+        reply.send(Ok(self.new_handle()));
+    }
+
+    fn readdir(
+        &self,
+        _: &Request,
+        inode: INodeNo,
+        handle: FileHandle,
+        offset: u64,
+        mut reply: ReplyDirectory,
+    ) {
+        // Offsets refer to a copy, so that a program can change the directory while it reads it.
+        let begun = lock(&self.listings).remove(&handle).filter(|_| offset > 0);
+        let entries = match begun.map_or_else(|| self.list(inode), Ok) {
+            Ok(entries) => entries,
+            Err(error) => return reply.error(error),
+        };
+        for (index, (name, inode, kind)) in entries.iter().enumerate().skip(offset as usize) {
+            if reply.add(*inode, index as u64 + 1, *kind, name) {
+                break;
+            }
+        }
+        lock(&self.listings).insert(handle, entries);
+        reply.ok();
+    }
+
+    fn fsyncdir(
+        &self,
+        request: &Request,
+        inode: INodeNo,
+        _: FileHandle,
+        _: bool,
+        reply: ReplyEmpty,
+    ) {
+        match Inode::of(inode) {
+            Inode::Replicated(ino) => self.sync(request, ino, reply),
+            Inode::Local(number) => {
+                let directory = lock(&self.local).open(number, libc::O_RDONLY);
+                reply.send(directory.and_then(|it| Ok(it.sync_all()?)));
+            }
+        }
+    }
+
+    fn releasedir(
+        &self,
+        _: &Request,
+        _: INodeNo,
+        handle: FileHandle,
+        _: OpenFlags,
+        reply: ReplyEmpty,
+    ) {
+        lock(&self.listings).remove(&handle);
+        reply.ok();
+    }
+
+    #[allow(clippy::unnecessary_cast, reason = "the types depend on the platform")]
+    fn statfs(&self, _: &Request, inode: INodeNo, reply: ReplyStatfs) {
+        const UNIT: u64 = 4096;
+        let disk = match nix::sys::statvfs::fstatvfs(&lock(&self.local).root) {
+            Ok(disk) => disk,
+            Err(error) => return reply.error(local::errno(error)),
+        };
+        let bytes = |blocks| blocks as u64 * disk.fragment_size() as u64;
+        let (total, free) = match Inode::of(inode) {
+            Inode::Replicated(_) => self
+                .queue
+                .with(|files| (files.quota, files.quota.saturating_sub(files.usage.bytes))),
+            Inode::Local(_) => (bytes(disk.blocks()), bytes(disk.blocks_free())),
+        };
+        let available = free.min(bytes(disk.blocks_available()));
+        reply.statfs(
+            total / UNIT,
+            free / UNIT,
+            available / UNIT,
+            total / NAME_BYTES,
+            free / NAME_BYTES,
+            UNIT as u32,
+            NAME_MAX as u32,
+            UNIT as u32,
+        );
+    }
+}

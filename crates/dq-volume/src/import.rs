@@ -1,0 +1,158 @@
+//! Adopts the files of the directory underneath. They are not touched until the cluster has them all.
+
+use std::collections::HashMap;
+use std::fs::{self, File, Metadata};
+use std::io::{self, ErrorKind};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+use dq_mount::local::{is_locked, options};
+
+use crate::directory::ORIGINALS;
+use crate::files::{Files, Wait};
+use crate::tree::{Attributes, ROOT};
+use crate::{Error, Holder, Result};
+
+struct Import<'a> {
+    holder: &'a Holder,
+    should_stop: &'a dyn Fn() -> bool,
+    /// The inodes of files with several names, by their original device and inode.
+    linked: HashMap<(u64, u64), u64>,
+    buffer: Vec<u8>,
+}
+
+pub(crate) fn run(holder: &Holder, should_stop: &dyn Fn() -> bool) -> Result<()> {
+    let (directory, top) = (&holder.directory, &holder.directory.path);
+    log::info!("importing {}", top.display());
+    let mut import = Import {
+        holder,
+        should_stop,
+        linked: HashMap::new(),
+        buffer: vec![0; 128 << 10],
+    };
+    import.clear().map_err(explain(top))?;
+    let mut pending = vec![(PathBuf::new(), ROOT, top.metadata()?)];
+    while let Some((relative, parent, metadata)) = pending.pop() {
+        for relative in directory.list(&relative)? {
+            let path = top.join(&relative);
+            let (ino, metadata) = import.add(parent, &path).map_err(explain(&path))?;
+            if metadata.is_dir() {
+                pending.push((relative, ino, metadata));
+            }
+        }
+        import
+            .set_attributes(parent, &metadata)
+            .map_err(explain(top))?;
+    }
+    // The note must not be written while the cluster still has the state from before the import.
+    holder.flush(should_stop, |_| {}).map_err(explain(top))?;
+    directory.set_imported()?;
+    let complete = |files: &mut Files| (files.is_importing, files.wants_checkpoint) = (false, true);
+    holder.flush(should_stop, complete).map_err(explain(top))?;
+    directory.move_originals()?;
+    log::info!(
+        "imported {} files; the originals are in {}, which is hidden while the program runs",
+        holder.queue.with(|files| files.usage.files),
+        top.join(ORIGINALS).display()
+    );
+    Ok(())
+}
+
+impl Import<'_> {
+    /// Removes what an interrupted import has left.
+    fn clear(&self) -> io::Result<()> {
+        let entries = self.holder.queue.with(|files| files.replica.tree.walk());
+        entries
+            .iter()
+            .rev()
+            .try_for_each(|(parent, name, _)| self.call(|files| files.remove((*parent, name))))
+    }
+
+    fn add(&mut self, parent: u64, path: &Path) -> io::Result<(u64, Metadata)> {
+        let metadata = path.symlink_metadata()?;
+        let place = (parent, path.file_name().unwrap_or_default().as_bytes());
+        let original = (metadata.dev(), metadata.ino());
+        if let Some(&ino) = self.linked.get(&original) {
+            self.call(|files| files.link(ino, place))?;
+            return Ok((ino, metadata));
+        }
+        let target = if metadata.is_symlink() {
+            fs::read_link(path)?
+        } else {
+            PathBuf::new()
+        };
+        let ino = self.call(|files| {
+            files.create(
+                place,
+                metadata.mode(),
+                (0, 0),
+                target.as_os_str().as_bytes(),
+            )
+        })?;
+        if metadata.is_file() {
+            let file = options(libc::O_NOFOLLOW).open(path)?;
+            if is_locked(&file)? {
+                return Err(io::Error::other(
+                    "it is in use: stop the program that has it open",
+                ));
+            }
+            self.copy(&file, ino)?;
+        }
+        if !metadata.is_dir() && metadata.nlink() > 1 {
+            self.linked.insert(original, ino);
+        }
+        self.set_attributes(ino, &metadata)?;
+        Ok((ino, metadata))
+    }
+
+    fn copy(&mut self, file: &File, ino: u64) -> io::Result<()> {
+        let mut offset = 0;
+        while let count @ 1.. = file.read_at(&mut self.buffer, offset)? {
+            offset += self.call(|files| files.put(ino, offset, &self.buffer[..count]))? as u64;
+        }
+        Ok(())
+    }
+
+    fn set_attributes(&self, ino: u64, metadata: &Metadata) -> io::Result<()> {
+        self.call(|files| {
+            files.update(ino, |it| {
+                *it = Attributes {
+                    size: it.size,
+                    ..Attributes::like(metadata)
+                }
+            })
+        })
+    }
+
+    /// Runs an operation with backpressure, but without a barrier.
+    fn call<T: Send + 'static>(
+        &self,
+        operation: impl FnOnce(&mut Files) -> io::Result<T>,
+    ) -> io::Result<T> {
+        if (self.should_stop)() {
+            return Err(ErrorKind::Interrupted.into());
+        }
+        self.holder.call(self.should_stop, |files| {
+            let result = operation(files);
+            if files.wait == Wait::Barrier {
+                files.wait = Wait::Room(ROOT);
+            }
+            result
+        })
+    }
+}
+
+fn explain(path: &Path) -> impl Fn(io::Error) -> Error {
+    move |error| {
+        let advice = match error.kind() {
+            ErrorKind::StorageFull => {
+                ": raise --quota, leave directories out with --local, or make room on the local disk"
+            }
+            _ => "",
+        };
+        Error::at("import", path)(format!(
+            "{error}{advice}; the directory's files are unchanged"
+        ))
+    }
+}
