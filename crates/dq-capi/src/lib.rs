@@ -11,7 +11,6 @@
 //!            ├── dial       the application's connect function
 //!            ├── address    parsing of bind addresses
 //!            ├── linger     keeps a stopped node's address open for go-dqlite
-//!            ├── metrics    the Prometheus endpoint
 //!            └── handover   ── client ──▶ the cluster, over the wire
 //!          extensions   functions that C dqlite does not have
 //!          server   dqlite_server: a node that persists its identity and the member list
@@ -52,7 +51,6 @@ mod handover;
 mod linger;
 mod lock;
 mod members;
-mod metrics;
 mod node;
 mod node_id;
 mod owner;

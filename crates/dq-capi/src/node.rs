@@ -17,6 +17,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use dq_raft::disk::Disk;
 use dq_raft::log::identity;
 use dq_raft::{DataDir, OpenError, RecoverError, RecoverOptions};
+use dq_server::internals::MetricsEndpoint;
 use dq_server::{
     BindAddr, BoundSocket, Dial, Node, NodeBuilder, PlainDialer, RoleTargets, StartError, UnixPeers,
 };
@@ -28,7 +29,6 @@ use crate::address;
 use crate::code::{Result, error, misuse};
 use crate::dial::{Dialer, SharedDialer};
 use crate::handover::Handover;
-use crate::metrics::Endpoint;
 use crate::{defaults, linger, trace};
 
 /// Maximum network latency: one hour.
@@ -46,7 +46,7 @@ pub(crate) struct NodeObject {
     address: String,
     dir: PathBuf,
     state: State,
-    metrics: Option<Endpoint>,
+    metrics: Option<MetricsEndpoint>,
     bind: Option<Bound>,
     dialer: Option<Arc<Dialer>>,
     latency_ms: Option<u64>,
@@ -323,7 +323,8 @@ impl NodeObject {
         };
         let node = self.builder().start_on(socket).map_err(start_failure)?;
         if let Some(address) = defaults::metrics_address() {
-            match Endpoint::start(address, node.meter().clone()) {
+            let meter = node.meter().clone();
+            match MetricsEndpoint::start(address, move || Some(meter.read()?.to_string())) {
                 Ok(endpoint) => self.metrics = Some(endpoint),
                 Err(why) => {
                     log::warn!("node {}: cannot serve metrics on {address}: {why}", self.id)

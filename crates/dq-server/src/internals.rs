@@ -8,6 +8,8 @@ pub use crate::io::net::{dial as address, listener};
 pub use crate::io::peer::reconnect as outbound;
 pub use crate::io::sys::{clock, threads};
 pub use crate::join::plan;
+pub use crate::metrics::endpoint::MetricsEndpoint;
+pub use crate::metrics::text::backup_metrics_text;
 pub use crate::offline;
 pub use crate::reader::Readers;
 pub use crate::reader::invalidation as watches;

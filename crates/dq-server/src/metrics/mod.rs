@@ -14,8 +14,9 @@ use dq_wire::pages::message_type;
 
 use crate::node::Status;
 
+pub(crate) mod endpoint;
 pub(crate) mod meter;
-mod text;
+pub(crate) mod text;
 
 pub(crate) use text::unix_seconds;
 

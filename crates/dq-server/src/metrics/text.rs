@@ -5,7 +5,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use dq_wire::header::request_type;
 
-use super::{BOUNDS_US, Histogram, Metrics};
+use super::{BOUNDS_US, BackupMetrics, Histogram, Metrics};
 
 /// The client request types and their labels.
 const KINDS: [(u8, &str); 18] = [
@@ -222,28 +222,35 @@ impl Metrics {
             "When a certificate expires.",
         )
         .by("file", expiries);
-        out.gauge(
-            "dq_backup_last_success_timestamp_seconds",
-            "The last good backup of the cluster.",
-        );
-        if let Some(time) = self.backups.and_then(|backups| backups.last_good) {
-            out.is(unix_seconds(time));
-        }
-        out.gauge(
-            "dq_backup_restorable_timestamp_seconds",
-            "The newest time that this node's continuous backup can restore.",
-        );
-        if let Some(time) = self.backups.and_then(|backups| backups.restorable_until) {
-            out.is(unix_seconds(time));
-        }
-        out.counter(
-            "dq_backup_failures_total",
-            "Backups that failed on this node.",
-        );
-        if let Some(backups) = self.backups {
-            out.is(backups.failures);
-        }
+        out.lines += &backup_metrics_text(self.backups);
     }
+}
+
+/// Renders the metrics of backups, which a process without a node can have too.
+pub fn backup_metrics_text(backups: Option<BackupMetrics>) -> String {
+    let mut out = Text::default();
+    out.gauge(
+        "dq_backup_last_success_timestamp_seconds",
+        "The last good backup of the cluster.",
+    );
+    if let Some(time) = backups.and_then(|backups| backups.last_good) {
+        out.is(unix_seconds(time));
+    }
+    out.gauge(
+        "dq_backup_restorable_timestamp_seconds",
+        "The newest time that this node's continuous backup can restore.",
+    );
+    if let Some(time) = backups.and_then(|backups| backups.restorable_until) {
+        out.is(unix_seconds(time));
+    }
+    out.counter(
+        "dq_backup_failures_total",
+        "Backups that failed on this node.",
+    );
+    if let Some(backups) = backups {
+        out.is(backups.failures);
+    }
+    out.lines
 }
 
 /// Returns a time as Unix seconds, or 0 if it is before 1970.

@@ -1,4 +1,4 @@
-//! The Prometheus endpoint of a node whose application knows nothing about dq.
+//! The Prometheus endpoint of a process that has no other HTTP server, such as an application on the C library.
 //!
 //! One thread serves one request at a time. That is enough for a scraper, and keeps an asynchronous runtime out of the
 //! application's process.
@@ -7,9 +7,9 @@ use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
-use dq_server::Meter;
-use dq_server::internals::threads::named_thread;
 use socket2::SockRef;
+
+use crate::io::sys::threads::named_thread;
 
 /// How long a client may take to send its request, and how long a write may block.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -22,15 +22,22 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A running endpoint. Dropping it frees the port.
 #[derive(Debug)]
-pub(crate) struct Endpoint(TcpListener);
+pub struct MetricsEndpoint(TcpListener);
 
-impl Endpoint {
-    pub(crate) fn start(address: SocketAddr, meter: Meter) -> io::Result<Endpoint> {
+impl MetricsEndpoint {
+    /// Serves the text that `render` returns. `None` stands for a node that does not respond.
+    ///
+    /// # Errors
+    /// The address cannot be bound, or the thread cannot be started.
+    pub fn start(
+        address: SocketAddr,
+        render: impl Fn() -> Option<String> + Send + 'static,
+    ) -> io::Result<MetricsEndpoint> {
         let listener = TcpListener::bind(address)?;
         let accepting = listener.try_clone()?;
         named_thread("dq-metrics").spawn(move || {
             for stream in accepting.incoming() {
-                match stream.map(|stream| serve(stream, &meter)) {
+                match stream.map(|stream| serve(stream, &render)) {
                     Err(error) if error.kind() == io::ErrorKind::InvalidInput => return,
                     Err(_) => std::thread::sleep(RETRY_DELAY),
                     Ok(Err(error)) => log::debug!("a request for metrics failed: {error}"),
@@ -38,22 +45,22 @@ impl Endpoint {
                 }
             }
         })?;
-        Ok(Endpoint(listener))
+        Ok(MetricsEndpoint(listener))
     }
 }
 
-impl Drop for Endpoint {
+impl Drop for MetricsEndpoint {
     fn drop(&mut self) {
         // This makes `accept` fail with EINVAL, which stops the thread.
         let _ = SockRef::from(&self.0).shutdown(Shutdown::Both);
     }
 }
 
-fn serve(mut stream: TcpStream, meter: &Meter) -> io::Result<()> {
+fn serve(mut stream: TcpStream, render: &dyn Fn() -> Option<String>) -> io::Result<()> {
     let head = read_head(&mut stream)?;
     let is_scrape = head.starts_with(b"GET /metrics ") || head.starts_with(b"GET /metrics?");
-    let (status, body) = match is_scrape.then(|| meter.read()) {
-        Some(Some(metrics)) => ("200 OK", metrics.to_string()),
+    let (status, body) = match is_scrape.then(render) {
+        Some(Some(metrics)) => ("200 OK", metrics),
         Some(None) => (
             "503 Service Unavailable",
             "the node has stopped or does not respond\n".into(),
