@@ -5,6 +5,9 @@
 #   kubectl exec dq-0 -- dq-server status --wait 60
 #
 # Applications in the same namespace need the label dq-client: "true", and connect to dq:9000.
+#
+# TLS is off. To enable it, mount the certificates from a Secret, and set DQ_TLS_CERT, DQ_TLS_KEY and DQ_TLS_CA.
+# Above six pods, remove `sync` from the readiness probe, because spares hold no data.
 apiVersion: v1
 kind: Service
 metadata:

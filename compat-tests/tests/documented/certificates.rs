@@ -1,12 +1,8 @@
-//! The commands that make and use certificates.
-
-use std::fs;
+//! The commands of docs/SECURITY.md.
 
 use dq_blackbox::needs;
 use dq_blackbox::servers::Kind;
 
-use crate::commands::in_order;
-use crate::pages::{OPERATING, section};
 use crate::shares;
 use crate::site::{PEERS, Site};
 
@@ -14,25 +10,18 @@ const STATUS: &str = "dq-server status --server 10.0.0.1:9000 --tls-cert app1.cr
 
 #[test]
 fn the_certificates_of_the_manual_admit_nodes_and_clients() {
-    needs!(Kind::Dq, "openssl", "dqlite", "curl");
+    needs!(Kind::Dq, "dqlite", "curl");
     let mut site = Site::new(shares::certificates());
-    one_for_all(&mut site);
     one_for_each(&mut site);
     restricted(&mut site);
     https(&mut site);
     another_authority(&site);
+    let typed = [(
+        "dq-server hash-password",
+        "echo dummy | dq-server hash-password --cost 4",
+    )];
+    site.expect("dq-server hash-password", &typed, &["$2b$04$"]);
     site.check_all_are_used();
-}
-
-fn one_for_all(site: &mut Site) {
-    let openssl = in_order(section(OPERATING, "TLS")).remove(0);
-    site.expect(&openssl, &[], &[]);
-    let run = "dq-server run --address 10.0.0.1:9000 --dir /var/lib/dq --tls-cert cluster.crt --tls-key cluster.key --tls-ca cluster.crt";
-    site.start(1, run, &[]);
-    let shared = [("app1", "cluster"), ("ca.crt", "cluster.crt")];
-    site.expect(STATUS, &shared, &["leads"]);
-    site.stop(1);
-    fs::remove_dir_all(site.root.path().join("1/dq")).expect("removed");
 }
 
 fn one_for_each(site: &mut Site) {

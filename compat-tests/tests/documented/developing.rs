@@ -39,17 +39,8 @@ fn the_steps_for_a_new_mutant_take_its_change_back() {
 
 const SIMULATOR: &[Step] = &[
     documented("cargo run --release -p dq-sim -- --fresh --seeds 100").with(&[("100", "2")]),
-    documented("cargo run --release -p dq-sim -- --pages --fresh --seeds 100")
-        .with(&[("100", "2")]),
     documented("cargo run --release -p dq-sim -- --first SEED --seeds 1 --verbose")
         .with(&[("SEED", "7")]),
-    documented("cargo run --release -p dq-sim -- --proofs --fresh --seeds 1000000 --seconds 60")
-        .with(&[("60", "1")]),
-    documented("cargo run --release -p dq-sim -- --operator-errors all").after("--seeds 1"),
-    documented(
-        "cargo run --release -p dq-sim -- --operator-errors RepeatedRecovery --fresh --seeds 5000",
-    )
-    .with(&[("5000", "2")]),
 ];
 
 #[test]
@@ -63,14 +54,6 @@ const ONE: &str = " 1 passed";
 
 const TESTS: &[Step] = &[
     documented("cargo test --workspace --test disk a_power_cut").prints("survives_a_power_cut ... ok"),
-    documented("DQ_FUZZ_SECONDS=600 cargo test --workspace --test harness random").with(&[("600", "2")]).prints(ONE),
-    documented("DQ_FAULTS_SECONDS=3600 cargo test --workspace --test faults linearizability::").with(&[("3600", "10")]),
-    documented("DQ_VFS_STEPS=100000 cargo test --workspace --test sqlite model::").with(&[("100000", "300")]),
-    documented("DQ_VFS_STEPS=100000 cargo test --workspace --test sqlite noted::").with(&[("100000", "1000")]),
-    documented("DQ_MOUNT_STEPS=3000 cargo test --workspace --test clients as_on_a_plain_file").with(&[("3000", "30")]),
-    documented("DQ_GREEDY_SECONDS=600 cargo test --workspace --test stress ordinary -- --nocapture").with(&[("600", "1")]).prints(ONE),
-    documented("DQ_CANCEL_CALLS=5000 cargo test --workspace --test embedded cancellation::").with(&[("5000", "100")]),
-    documented("DQ_DIFF_SECONDS=3600 cargo test --workspace --test compat differential::").with(&[("3600", "5")]),
     aside(r#"echo '{"kind":"write","key":"k","value":1,"outcome":"ok","invoke":1,"return":2}' >history"#).before(IN_SCRATCH),
     documented("cd compat-tests/go/linearize && go run . HISTORY").with(&[("HISTORY", r#""$SCRATCH/history""#)]),
 ];
@@ -114,11 +97,9 @@ const BENCHMARKS: &[Step] = &[
     documented("scripts/bench --nodes 1,3")
         .after(BRIEFLY)
         .prints(TABLE),
-    aside(r#"cp docs/FIGURES.md docs/PERFORMANCE.md "$SCRATCH""#),
-    documented("scripts/bench --update")
-        .with(&[("--update", r#"--update "$SCRATCH""#)])
-        .after(BRIEFLY),
-    aside(r#"ls "$SCRATCH""#).prints(".csv"),
+    aside(r#"cp docs/PERFORMANCE.md "$SCRATCH""#),
+    aside(r#"scripts/bench --update "$SCRATCH""#).after(BRIEFLY),
+    aside(r#"ls "$SCRATCH/figures""#).prints(".csv"),
     documented("scripts/bench reads").prints(TABLE),
     documented("scripts/bench sql").prints(TABLE),
     documented("scripts/bench sqlite-api")

@@ -34,11 +34,6 @@ fn the_first_steps_and_a_program_in_each_language() {
     }
     let status = "dq-server status --server 127.0.0.1:9001";
     site.expect(status, &[], &["1 more voter may fail."]);
-    let typed = [(
-        "dq-server sql",
-        "echo 'SELECT rowid, name FROM t;' | dq-server sql",
-    )];
-    site.expect(shell, &typed, &["1|first"]);
     site.aside("curl http://127.0.0.1:4001", "<title>");
 
     // The programs know this member only, and have to find the leader.

@@ -9,7 +9,6 @@ use crate::pages::{CLIENTS, EMBEDDING, README, program};
 use crate::steps::{Step, aside, documented};
 
 pub(crate) const ALL: &[&[Step]] = &[
-    PROGRAM,
     TARBALL,
     INSTALL,
     STATIC,
@@ -39,12 +38,19 @@ fn follow(steps: &[Step]) {
     }
 }
 
-const PROGRAM: &[Step] = &[
-    aside("rm -f target/release/dq-server"),
-    documented("cargo build --release -p dq-program").online(),
-    aside("target/release/dq-server run --address 127.0.0.1:9001 --dir /tmp/dq-1")
-        .after(IN_BACKGROUND),
-    aside("target/release/dq-server status --server 127.0.0.1:9001 --wait 60"),
+const RELEASE: Step = documented("scripts/release")
+    .before("rm -rf target/dist;")
+    .prints("needs glibc 2.34")
+    .online();
+
+const TARBALL: &[Step] = &[
+    RELEASE,
+    documented("mkdir -p /opt/dq"),
+    documented("tar -xzf dq-*-linux.tar.gz -C /opt/dq --strip-components=1")
+        .before("cd target/dist;"),
+    documented("ln -sf /opt/dq/bin/dq-server /usr/bin/dq-server"),
+    aside("dq-server run --address 127.0.0.1:9001 --dir /tmp/dq-1").after(IN_BACKGROUND),
+    aside("dq-server status --server 127.0.0.1:9001 --wait 60"),
     aside("${DQ_PYTHON:-python3.13} -m venv /opt/python"),
     documented("pip install dqlite-client")
         .before(". /opt/python/bin/activate;")
@@ -54,22 +60,7 @@ const PROGRAM: &[Step] = &[
 
 #[test]
 #[ignore = "compiles for minutes"]
-fn the_built_program_serves_the_installed_python_client() {
-    follow(PROGRAM);
-}
-
-const TARBALL: &[Step] = &[
-    documented("scripts/release")
-        .before("rm -rf target/dist;")
-        .prints("needs glibc 2.34")
-        .online(),
-    documented("tar -xzf dq-*-linux.tar.gz -C /opt").before("cd target/dist;"),
-    aside("scripts/demo /opt/dq-*-linux/bin/dq-server").prints("acknowledged rows are there"),
-];
-
-#[test]
-#[ignore = "compiles for minutes"]
-fn the_tarball_runs_the_demo() {
+fn the_tarball_serves_the_installed_python_client() {
     follow(TARBALL);
 }
 
@@ -119,7 +110,7 @@ const INSTALL: &[Step] = &[
         .after("--root /opt/installed")
         .online(),
     HAS_THE_HIGH_LIMIT,
-    documented("SQLITE_MAX_VARIABLE_NUMBER=250000 cargo install --locked --git URL dq-program")
+    aside("SQLITE_MAX_VARIABLE_NUMBER=250000 cargo install --locked --git URL dq-program")
         .with(CLONE_URL)
         .before("export CARGO_TARGET_DIR=$PWD/target/reader; cd /opt;")
         .after("--root /opt/installed --force")
@@ -136,7 +127,8 @@ fn installed_binaries_have_the_same_parameter_limit() {
 const CRATES: &[Step] = &[
     CLONE,
     aside(r#"cargo new /opt/node; printf %s "$NODE_IN_RUST" >/opt/node/src/main.rs"#),
-    documented("cargo add --path ../dq/crates/dq-server --features tokio")
+    documented("cargo add --git URL dq-server --features tokio")
+        .with(CLONE_URL)
         .before(IN_NODE)
         .online(),
     documented("cargo add tokio --features macros,rt-multi-thread,signal")
@@ -170,16 +162,12 @@ fn the_added_crates_are_enough_for_the_programs_in_rust() {
     follow(CRATES);
 }
 
-const BUILD_PACKAGES: Step = documented("scripts/build-deb")
-    .before("rm -rf target/deb;")
-    .online();
-
 /// Fails unless the service runs, and has the row that was written first.
 const HAS_ITS_ROW: Step = aside("dq-server sql --database app 'SELECT * FROM t'").prints("kept");
 
 const SERVICE: &[Step] = &[
-    BUILD_PACKAGES,
-    documented("apt install ./target/deb/dq-server_*.deb").before("yes |"),
+    RELEASE,
+    documented("apt install ./dq-server_*.deb").before("cd target/dist; yes |"),
     // The reader sets the address.
     aside(r#"printf '#!/bin/sh\nsed -i s/^#address/address/ "$1"' >/usr/local/bin/editor; chmod +x /usr/local/bin/editor"#),
     documented("editor /etc/dq/dq-server.toml"),
@@ -191,7 +179,7 @@ const SERVICE: &[Step] = &[
     HAS_ITS_ROW,
     // An upgrade restarts the node.
     aside(r#"test "$before" != "$(systemctl show -P MainPID dq-server)""#)
-        .before("before=$(systemctl show -P MainPID dq-server); apt reinstall -y ./target/deb/dq-server_*.deb;"),
+        .before("before=$(systemctl show -P MainPID dq-server); apt reinstall -y ./target/dist/dq-server_*.deb;"),
     HAS_ITS_ROW,
     // TLS and backups, with a key and a directory that its user owns.
     aside("cd /etc/dq; dq-server cert ca; dq-server cert node node 10.0.0.1; chown dq node.key"),
@@ -224,10 +212,10 @@ const LIBRARY: &[Step] = &[
     ),
     aside("curl http://127.0.0.1:8001/key").prints("kept"),
     aside("kill $(cat /tmp/demo); tail -f /dev/null --pid $(cat /tmp/demo)"),
-    BUILD_PACKAGES,
-    documented("apt install ./target/deb/libdqlite0-dq_*.deb").before("yes |"),
+    RELEASE,
+    documented("apt install ./libdqlite0-dq_*.deb").before("cd target/dist; yes |"),
     aside("dpkg -S /usr/lib/*/libdqlite.so.0").prints("libdqlite0-dq:"),
-    aside("apt install -y ./target/deb/libdqlite-dev-dq_*.deb"),
+    aside("apt install -y ./target/dist/libdqlite-dev-dq_*.deb"),
     documented("pkg-config --cflags --libs dqlite")
         .before(r#"printf %s "$NODE_IN_C" | gcc -o /opt/node -x c - $("#)
         .after(")"),

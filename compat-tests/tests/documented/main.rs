@@ -9,7 +9,6 @@ mod certificates;
 mod commands;
 mod continuous_backup;
 mod developing;
-mod exec;
 mod first_steps;
 mod installing;
 mod links;

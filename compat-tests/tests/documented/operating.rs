@@ -2,13 +2,11 @@
 
 use std::fs;
 
-use dq_blackbox::directory::names;
 use dq_blackbox::needs;
 use dq_blackbox::servers::Kind;
-use dq_blackbox::testutil::{TIMEOUT, wait_until};
 use dq_client::{MemStore, Pool};
 
-use crate::pages::{CLIENTS, REFERENCE, program, section};
+use crate::pages::{HTTP, REFERENCE, program, section};
 use crate::shares;
 use crate::site::{PEERS, STATUS, Site};
 
@@ -40,8 +38,7 @@ fn the_tasks_of_an_operator() {
     members(&mut site);
     site.stop(1);
     http(&mut site);
-    backups(&site);
-    regular_backups(&mut site);
+    repair(&site);
     recovery(&mut site);
     files(&site);
     indices(&site);
@@ -112,18 +109,28 @@ fn help(site: &Site) {
     site.expect("dq-server help COMMAND", &[("COMMAND", "run")], &option);
     site.expect("dq-server completions SHELL", &[("SHELL", "bash")], &option);
     site.expect("dq-server manual DIR", &[("DIR", "pages")], &[]);
+    site.expect(
+        "dq-server manual --options > docs/OPTIONS.md",
+        &[("docs/", "")],
+        &[],
+    );
     site.aside("cat pages/dq-server-run.1", "peers");
 }
 
-/// Adds a member, replaces another one by it, and removes one.
+/// Replaces a dead node at its own address, and then at a new one. Adds and removes another.
 fn members(site: &mut Site) {
+    site.lose(3);
+    site.start(3, PEERS, &[]);
+    site.expect(STATUS, &[], &["1 more voter may fail."]);
+
+    let old = site.id(3);
+    site.lose(3);
     let join = "dq-server run --address 10.0.0.4:9000 --dir /var/lib/dq --join 10.0.0.1:9000,10.0.0.2:9000";
     site.start(4, join, &[]);
-    let (old, new) = (site.id(3), site.id(4));
     let replace = "dq-server member replace OLD-ID NEW-ID --server 10.0.0.1:9000";
-    site.expect(replace, &[("OLD-ID", &old), ("NEW-ID", &new)], &[]);
-    site.stop(3);
-    fs::remove_dir_all(site.root.path().join("3/dq")).expect("removed");
+    site.expect(replace, &[("OLD-ID", &old), ("NEW-ID", &site.id(4))], &[]);
+    site.expect(STATUS, &[], &["1 more voter may fail."]);
+
     site.start(3, PEERS, &[]);
     let again = site.id(3);
     assert_ne!(again, old, "an empty directory gets a new id");
@@ -141,14 +148,8 @@ fn http(site: &mut Site) {
     let query = "curl -G 'http://127.0.0.1:4001/db/query' --data-urlencode 'q=SELECT * FROM note'";
     site.expect(query, &[], &[r#"[[1,"from curl"]]"#]);
 
-    let typed = [("dq-server", "echo dummy | dq-server")];
-    site.expect("dq-server hash-password", &typed, &["$2b$12$"]);
-
     // The request of the page in JavaScript. Its stream has no end but curl's limit.
-    let path = program(CLIENTS, "js")
-        .split('"')
-        .nth(1)
-        .expect("it has a URL");
+    let path = program(HTTP, "js").split('"').nth(1).expect("it has a URL");
     let watch = format!("curl -Nm 1 'http://127.0.0.1:4001{path}'");
     site.aside(&format!("{watch} | grep ^data:"), r#""values":[[1,"from"#);
 }
@@ -165,42 +166,18 @@ fn indices(site: &Site) {
     assert_eq!(found, "lowered\n");
 }
 
-fn backups(site: &Site) {
-    let backup = "dq-server backup --server 10.0.0.1:9000,10.0.0.2:9000";
-    site.expect(&format!("{backup} /backup/2026-12-18"), &[], &[]);
-    site.expect(&format!("{backup} --database app /backup/app.db"), &[], &[]);
+/// Exports a database, deletes it, and loads what was salvaged.
+fn repair(site: &Site) {
     let export = "dq-server export --server 10.0.0.1:9000 --database NAME --out FILE";
     site.expect(export, &[("NAME", "app"), ("FILE", "exported.db")], &[]);
     let extract = "sqlite3 FILE .dump";
     site.expect(extract, &[("FILE", "exported.db")], &["'first'"]);
     let delete = r#"dq-server sql --server 10.0.0.1:9000 --database NAME -c "BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT""#;
     site.expect(delete, &[("NAME", "app")], &[]);
-    let restore = "dq-server restore --server 10.0.0.1:9000,10.0.0.2:9000";
-    for backup in [
-        "/backup/2026-12-18",
-        "--replace --database app /backup/2026-12-18",
-        "--database copy /backup/app.db",
-    ] {
-        site.expect(&format!("{restore} {backup}"), &[], &[]);
-        site.expect(CUSTOMERS, &[], &["first"]);
-    }
-}
-
-fn regular_backups(site: &mut Site) {
-    let run = "dq-server run --address 10.0.0.1:9000 --dir /var/lib/dq --backup-to /mnt/backup --backup-every 6h --backup-keep 28";
-    for machine in [1, 2, 4] {
-        site.stop(machine);
-        site.start(machine, run, &[]);
-        site.expect(STATUS, &[], &["1 more voter may fail."]);
-    }
-    let made = || names(&site.root.path().join("mnt"));
-    let is_complete = |name: &String| !name.contains('.');
-    wait_until(TIMEOUT, made, |names| names.iter().any(is_complete));
-    site.expect("dq-server list-backups /mnt/backup", &[], &["complete"]);
-    let latest =
-        "dq-server restore --server 10.0.0.1:9000,10.0.0.2:9000 --replace --latest /mnt/backup";
-    site.expect(latest, &[], &["restoring"]);
-    site.expect(CUSTOMERS, &[], &["first"]);
+    site.aside(
+        "dq-server import --server 10.0.0.1:9000 --database app exported.db",
+        "",
+    );
 }
 
 /// Makes a cluster of one node out of a directory.

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-pub(crate) const OPERATING: &str = include_str!("../../../docs/OPERATING.md");
 pub(crate) const REFERENCE: &str = include_str!("../../../docs/REFERENCE.md");
 pub(crate) const CLIENTS: &str = include_str!("../../../docs/CLIENTS.md");
 pub(crate) const EMBEDDING: &str = include_str!("../../../docs/EMBEDDING.md");
 pub(crate) const SQLITE_API: &str = include_str!("../../../docs/SQLITE-API.md");
-pub(crate) const EXEC: &str = include_str!("../../../docs/EXEC.md");
+pub(crate) const HTTP: &str = include_str!("../../../docs/HTTP.md");
+pub(crate) const SECURITY: &str = include_str!("../../../docs/SECURITY.md");
 pub(crate) const README: &str = include_str!("../../../README.md");
 
 pub(crate) fn repository() -> PathBuf {

@@ -1,4 +1,4 @@
-//! The options and messages of the manual are those of `dq-server`.
+//! The options and messages of the manual are those of `dq-server`, and the README quotes the measured figures.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -8,25 +8,15 @@ use dq_blackbox::servers::Kind;
 use dq_blackbox::{needs, restored};
 
 use crate::commands::names;
-use crate::pages::{
-    EMBEDDING, EXEC, OPERATING, REFERENCE, SQLITE_API, manual, repository, section,
-};
-
-/// Returns the text between the markers of a generated part.
-fn options() -> &'static str {
-    let (_, rest) = REFERENCE.split_once("<!-- options:").expect("it is there");
-    let (_, rest) = rest.split_once("-->\n").expect("it is a comment");
-    let (options, _) = rest.split_once("<!-- end").expect("it ends");
-    options.trim()
-}
+use crate::pages::{README, REFERENCE, manual, pages, repository, section};
 
 #[test]
 fn the_options_of_the_reference_are_those_of_the_program() {
     needs!(Kind::Dq);
     let printed = dq_server(["manual", "--options"]).succeeds();
     assert!(
-        options() == printed.trim(),
-        "docs/REFERENCE.md: put the output of `dq-server manual --options` between the markers"
+        printed == include_str!("../../../docs/OPTIONS.md"),
+        "run `dq-server manual --options > docs/OPTIONS.md`"
     );
 
     // Other pages name no option that `dq-server` does not have.
@@ -38,20 +28,30 @@ fn the_options_of_the_reference_are_those_of_the_program() {
     };
     let mut known = words(&printed);
     known.extend(words(section(REFERENCE, "Shell")));
-    let others = "--cert --format --git --help --key --locked --network --now --open --parallel --release --target";
+    let others = "--api --cacert --cert --cflags --data-urlencode --db --eh-frame-hdr --git --help --key --libs --nodes --now \
+                  --open --release --strip-components --system-sqlite --target --update";
     known.extend(words(others));
-    for page in [
-        OPERATING,
-        EMBEDDING,
-        EXEC,
-        SQLITE_API,
-        include_str!("../../../docs/GUARANTEES.md"),
-        include_str!("../../../docs/SECURITY.md"),
-        include_str!("../../../docs/COMPATIBILITY.md"),
-        include_str!("../../../docs/PERFORMANCE.md"),
-    ] {
-        let unknown: Vec<_> = words(page).difference(&known).cloned().collect();
-        assert!(unknown.is_empty(), "{unknown:?}");
+    for (path, page) in pages() {
+        if path.starts_with(repository().join("docs")) && !path.ends_with("TESTING.md") {
+            let unknown = &words(&page) - &known;
+            assert!(unknown.is_empty(), "{}: {unknown:?}", path.display());
+        }
+    }
+}
+
+#[test]
+fn the_figures_of_the_readme_are_the_measured_ones() {
+    let measured = include_str!("../../../docs/PERFORMANCE.md");
+    let cells = section(README, "Performance").split("| ").skip(1);
+    let figures = cells.filter(|cell| cell.starts_with(|c: char| c.is_ascii_digit()));
+    let figures: Vec<&str> = figures.filter_map(|cell| cell.split(' ').next()).collect();
+    assert!(figures.len() >= 8, "{figures:?}");
+    for figure in figures {
+        let is_measured = measured.contains(&format!("| {figure} "));
+        assert!(
+            is_measured,
+            "README.md: {figure} is in no table of docs/PERFORMANCE.md"
+        );
     }
 }
 
@@ -85,7 +85,7 @@ fn the_messages_of_the_reference_are_in_the_source() {
             }
         }
     }
-    assert!(count > 40, "{count}");
+    assert!(count > 15, "{count}");
 }
 
 #[test]

@@ -4,17 +4,14 @@ use std::collections::BTreeSet;
 use std::fs;
 
 use crate::commands::{commands, languages};
-use crate::pages::{
-    CLIENTS, EMBEDDING, EXEC, OPERATING, README, SQLITE_API, manual, repository, section,
-};
+use crate::pages::{CLIENTS, EMBEDDING, README, SECURITY, SQLITE_API, manual, repository};
 use crate::{developing, installing};
 
 /// Scripts that run the tests, or run alongside them, and a file that calls each.
-const CALLED: [(&str, &str); 5] = [
+const CALLED: [(&str, &str); 4] = [
     ("scripts/test", ".ci/run"),
     ("scripts/setup", "scripts/test"),
     ("scripts/demo", "compat-tests/tests/capi/package.rs"),
-    ("scripts/outside", "scripts/test"),
     ("scripts/go-suites", "scripts/test"),
 ];
 
@@ -38,24 +35,26 @@ fn listed() -> BTreeSet<String> {
 }
 
 pub(crate) fn certificates() -> BTreeSet<String> {
-    let mut share = commands(section(OPERATING, "TLS"));
-    let of_http = commands(section(OPERATING, "Use HTTP")).into_iter();
-    share.extend(of_http.filter(|command| command.contains(" cert ")));
-    share
+    commands(SECURITY)
 }
 
 pub(crate) fn continuous_backup() -> BTreeSet<String> {
-    commands(section(OPERATING, "Continuous backup"))
+    commands(&fs::read_to_string(repository().join("docs/BACKUPS.md")).unwrap_or_default())
 }
 
 pub(crate) fn first_steps() -> BTreeSet<String> {
-    let pages = &(&commands(README) - &commands(EXEC)) | &commands(CLIENTS);
-    &(&pages - &commands(section(CLIENTS, "HTTP"))) - &listed()
+    &(&commands(README) | &commands(CLIENTS)) - &listed()
 }
 
 pub(crate) fn operating() -> BTreeSet<String> {
-    let taken = &(&certificates() | &first_steps()) | &(&continuous_backup() | &listed());
-    &(&all() - &taken) - &(&commands(SQLITE_API) | &commands(EXEC))
+    let taken = [
+        certificates(),
+        continuous_backup(),
+        first_steps(),
+        listed(),
+        commands(SQLITE_API),
+    ];
+    &all() - &taken.into_iter().flatten().collect()
 }
 
 #[test]
@@ -80,7 +79,6 @@ fn the_manual_has_no_program_without_a_test() {
     let mut found: Vec<&str> = found.filter(|language| *language != "text").collect();
     found.sort_unstable();
     // `installing` runs C, Python and both in Rust; `first_steps` Go and Python; `operating` the request of JavaScript.
-    // dq-sqlite runs its example, which stands twice.
-    let rust = ["rust"; 4];
-    assert_eq!(found, [["c", "go", "js", "python"], rust].concat());
+    // dq-sqlite runs its example.
+    assert_eq!(found, ["c", "go", "js", "python", "rust", "rust", "rust"]);
 }

@@ -135,15 +135,23 @@ impl Site {
         assert!(ended.success(), "{}", self.log(machine));
     }
 
+    /// Kills the node on a machine, and deletes its data.
+    pub(crate) fn lose(&mut self, machine: u8) {
+        let mut node = self.nodes.remove(&machine).expect("it runs");
+        node.kill().expect("it runs");
+        node.wait().expect("it ends");
+        fs::remove_dir_all(self.here(machine, "/var/lib/dq")).expect("removed");
+    }
+
     fn log(&self, machine: u8) -> String {
         fs::read_to_string(self.root.path().join(format!("{machine}.log"))).unwrap_or_default()
     }
 
     /// Returns the id of the node on a machine.
     pub(crate) fn id(&self, machine: u8) -> String {
-        let address = format!("10.0.0.{machine}:9000");
-        let table = self.expect(STATUS, &[], &[&address]);
-        let address = self.here(machine, &address);
+        let address = self.here(machine, &format!("10.0.0.{machine}:9000"));
+        // The exit status is 1 while another member is down.
+        let table = self.aside(&format!("{STATUS} || true"), &address);
         let line = table.lines().find(|line| line.contains(&address));
         let id = line.and_then(|line| line.split_whitespace().next());
         id.expect("a line begins with an id").to_owned()

@@ -1,28 +1,45 @@
 //! The commands of docs/SQLITE-API.md.
 
+use std::fs::File;
 use std::process::Command;
 
-use dq_blackbox::needs;
 use dq_blackbox::program::Run;
-use dq_blackbox::servers::{Kind, sqlite_extension};
-use dq_blackbox::testutil::single;
+use dq_blackbox::servers::{Kind, skip, sqlite_extension};
+use dq_blackbox::testutil::{Sql, pool, single};
+use dq_blackbox::{assert_contains, needs};
 
 use crate::commands::in_order;
 use crate::pages::SQLITE_API;
 
 #[test]
-fn the_shell_writes_with_the_extension_loaded_and_reads_with_it_preloaded() {
+fn the_shell_runs_on_the_mount_and_on_the_extension() {
     needs!(Kind::Dq, "sqlite3");
+    if File::options().write(true).open("/dev/fuse").is_err() {
+        return skip("exec --mount needs /dev/fuse");
+    }
     let extension = sqlite_extension();
-    let built = extension.parent().expect("the build directory");
+    let built = extension.parent().expect("the build directory").display();
     let (server, dir) = (single(&[]), tempfile::tempdir().expect("a directory"));
-    let run = |command: &String| {
+    let run = |command: &str| {
         let command = command
             .replace("127.0.0.1:9001", server.address())
-            .replace("/usr/lib/dq", &built.to_string_lossy())
-            .replace("/srv/dq", &dir.path().to_string_lossy());
-        Command::new("sh").args(["-ec", &command]).succeeds()
+            .replace("/var/backups/", "")
+            .replace("/srv/", "")
+            .replace("/usr/lib/dq", &built.to_string());
+        Command::new("sh")
+            .args(["-ec", &format!("PATH='{built}':$PATH; {command}")])
+            .env("DQ_SERVER", server.address())
+            .current_dir(&dir)
+            .succeeds()
     };
-    let printed: Vec<String> = in_order(SQLITE_API).iter().map(run).collect();
-    assert_eq!(printed, ["", "hello\n"]);
+
+    let [mount, import, backup, preload, load] =
+        in_order(SQLITE_API).try_into().expect("five commands");
+    run("mkdir shop; sqlite3 shop/shop.db 'CREATE TABLE imported (a)'");
+    for command in [import, mount, backup, preload, load] {
+        run(&command);
+    }
+    assert_contains!(run("sqlite3 shop.db .tables"), "imported", "item");
+    pool([&server], "blog-db.sqlite3").run("DELETE FROM post");
+    pool([&server], "notes").run("DELETE FROM note");
 }

@@ -1,4 +1,4 @@
-//! Tables in a hand-written document: only the text between two marker lines changes.
+//! Records results in the manual: the main tables in PERFORMANCE.md, and the others as CSV files.
 
 use std::fmt::Display;
 use std::fs;
@@ -6,10 +6,10 @@ use std::io;
 use std::path::Path;
 
 /// Prints a table. With a directory `docs`, it also replaces the text between `<!-- bench NAME -->` and
-/// `<!-- end NAME -->` in the page that has them.
+/// `<!-- end NAME -->` in PERFORMANCE.md. A table without such markers goes to `figures/NAME.csv`.
 ///
 /// # Errors
-/// A page cannot be read or written, or none has these markers.
+/// A file cannot be read or written.
 pub(crate) fn publish(docs: Option<&Path>, name: &str, text: &str) -> io::Result<()> {
     println!("{text}");
     let Some(docs) = docs else { return Ok(()) };
@@ -23,15 +23,39 @@ pub(crate) fn publish(docs: Option<&Path>, name: &str, text: &str) -> io::Result
         text.trim(),
         env!("CARGO_PKG_VERSION")
     );
-    for page in ["FIGURES.md", "PERFORMANCE.md"].map(|page| docs.join(page)) {
-        if let Some(new) = replaced(&fs::read_to_string(&page)?, name, &text) {
-            return fs::write(page, new);
-        }
+    let page = docs.join("PERFORMANCE.md");
+    match replaced(&fs::read_to_string(&page)?, name, &text) {
+        Some(new) => fs::write(page, new),
+        None => write_csv(docs, name, &csv(&text)),
     }
-    Err(io::Error::other(format!(
-        "{}: no markers {name:?}",
-        docs.display()
-    )))
+}
+
+/// Writes `figures/NAME.csv` in the directory `docs`.
+pub(crate) fn write_csv(docs: &Path, name: &str, csv: &str) -> io::Result<()> {
+    let figures = docs.join("figures");
+    fs::create_dir_all(&figures)?;
+    fs::write(figures.join(format!("{name}.csv")), csv)
+}
+
+/// Converts Markdown tables to CSV. The text around them becomes comments.
+fn csv(markdown: &str) -> String {
+    let field = |cell: &str| match cell.trim() {
+        text if text.contains([',', '"']) => format!("\"{}\"", text.replace('"', "\"\"")),
+        text => text.to_owned(),
+    };
+    let convert = |line: &str| match line.strip_prefix('|') {
+        Some(cells) => {
+            cells
+                .split_terminator('|')
+                .map(field)
+                .collect::<Vec<_>>()
+                .join(",")
+                + "\n"
+        }
+        None => format!("# {line}\n"),
+    };
+    let has_content = |line: &&str| !line.is_empty() && !line.starts_with("|--");
+    markdown.lines().filter(has_content).map(convert).collect()
 }
 
 /// Returns the head of a table with a column of labels, and columns of numbers.
@@ -74,6 +98,18 @@ mod tests {
             Some(expected)
         );
         assert_eq!(replaced(expected, "x", "new").as_deref(), Some(expected));
+    }
+
+    #[test]
+    fn a_table_without_markers_becomes_csv() -> io::Result<()> {
+        let docs = tempfile::tempdir()?;
+        fs::write(docs.path().join("PERFORMANCE.md"), "text\n")?;
+        let table = format!("Caption.\n\n{}{}", head("", ["dq"]), row("a, \"b\"", [1]));
+        publish(Some(docs.path()), "x", &table)?;
+        let written = fs::read_to_string(docs.path().join("figures/x.csv"))?;
+        let expected = "# Caption.\n,dq\n\"a, \"\"b\"\"\",1\n# Measured with ";
+        assert!(written.starts_with(expected), "{written}");
+        Ok(())
     }
 
     #[test]

@@ -8,9 +8,7 @@
 //! that followed each other. Every load is measured on a disk and on a memory file system, which shows the costs apart
 //! from the disk.
 //!
-//! With `--update` the results go into the documentation: each table between two marker lines, which
-//! name it, and everything else stays as it is. Results for one number of nodes replace those of the same
-//! number only.
+//! With `--update`, `document.rs` records the results in the manual.
 
 mod amplification;
 mod backup;
@@ -130,7 +128,7 @@ struct Compare {
     /// compiles a library with `cc` that is preloaded.
     #[arg(long)]
     nodelay: bool,
-    /// Write CSV files to this directory, and the tables for one and three nodes into its PERFORMANCE.md.
+    /// Record the results in this copy of the manual.
     #[arg(long, value_name = "DIR", num_args = 0..=1, default_missing_value = "docs")]
     update: Option<PathBuf>,
 }
@@ -182,11 +180,10 @@ fn compare(options: &Compare) -> io::Result<()> {
     for &nodes in &options.nodes {
         let values = load::measure(options, nodes.max(1))?;
         let text = values.markdown(&load::caption(options, nodes.max(1)));
-        let docs = options.update.as_deref().filter(|_| matches!(nodes, 1 | 3));
-        document::publish(docs, &plural(nodes), &text)?;
+        document::publish(options.update.as_deref(), &plural(nodes.max(1)), &text)?;
         if let Some(docs) = &options.update {
-            let stem = format!("performance-{}", plural(nodes.max(1)));
-            std::fs::write(docs.join(format!("{stem}.csv")), values.csv())?;
+            let stem = format!("{}-rounds", plural(nodes.max(1)));
+            document::write_csv(docs, &stem, &values.csv())?;
         }
     }
     if options.size > 0 && options.nodes.contains(&1) {
@@ -194,7 +191,7 @@ fn compare(options: &Compare) -> io::Result<()> {
         let text = size::markdown(options.size, &sizes);
         document::publish(options.update.as_deref(), "size", &text)?;
         if let Some(docs) = &options.update {
-            std::fs::write(docs.join("performance-size.csv"), size::csv(&sizes))?;
+            document::write_csv(docs, "size-rounds", &size::csv(&sizes))?;
         }
     }
     Ok(())

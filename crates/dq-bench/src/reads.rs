@@ -21,7 +21,7 @@ use crate::size::connect;
 /// The output.
 #[derive(Args)]
 pub(crate) struct Options {
-    /// Put the table into FIGURES.md in this directory.
+    /// Record the results in this copy of the manual.
     #[arg(long, value_name = "DIR", num_args = 0..=1, default_missing_value = "docs")]
     update: Option<PathBuf>,
 }

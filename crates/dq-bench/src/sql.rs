@@ -49,7 +49,7 @@ pub(crate) struct Options {
     /// Runs of each query on either side; an odd number has a median.
     #[arg(long, default_value_t = 31, value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
-    /// Put the table into FIGURES.md in this directory.
+    /// Record the results in this copy of the manual.
     #[arg(long, value_name = "DIR", num_args = 0..=1, default_missing_value = "docs")]
     update: Option<PathBuf>,
 }

@@ -32,7 +32,7 @@ pub(crate) struct Options {
     /// Directory on a disk.
     #[arg(long, value_name = "DIR", default_value = "target")]
     disk: PathBuf,
-    /// Put the table into FIGURES.md in this directory.
+    /// Record the results in this copy of the manual.
     #[arg(long, value_name = "DIR", num_args = 0..=1, default_missing_value = "docs")]
     update: Option<PathBuf>,
 }

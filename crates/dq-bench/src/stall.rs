@@ -45,7 +45,7 @@ pub(crate) struct Options {
     /// Only this server: C or dq.
     #[arg(long, value_name = "NAME")]
     server: Option<String>,
-    /// Put the table into FIGURES.md in this directory.
+    /// Record the results in this copy of the manual.
     #[arg(long, value_name = "DIR", num_args = 0..=1, default_missing_value = "docs")]
     update: Option<PathBuf>,
 }

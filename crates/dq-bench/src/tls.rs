@@ -23,7 +23,7 @@ pub(crate) struct Options {
     /// Seconds of a turn.
     #[arg(long, value_name = "SECONDS", default_value = "1", value_parser = crate::seconds)]
     duration: Duration,
-    /// Put the table into FIGURES.md in this directory.
+    /// Record the results in this copy of the manual.
     #[arg(long, value_name = "DIR", num_args = 0..=1, default_missing_value = "docs")]
     update: Option<PathBuf>,
 }

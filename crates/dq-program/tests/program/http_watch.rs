@@ -266,7 +266,7 @@ fn streams_stay_within_the_open_file_limit() {
     assert_contains!(refused.body, "--http-streams");
 }
 
-/// Prints the measurements on idle streams in docs/FIGURES.md.
+/// Prints the memory and CPU time that idle streams cost.
 #[test]
 #[ignore = "a benchmark"]
 fn idle_streams_benchmark() {

@@ -2,11 +2,10 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::process::Command;
 use std::time::Duration;
 
 use dq_blackbox::program::{Run, dq_server};
-use dq_blackbox::servers::{DEADLINE, Kind, Options, Server, find_in_path_or_skip, free_address};
+use dq_blackbox::servers::{DEADLINE, Kind, Options, Server, free_address};
 use dq_blackbox::small_disk::{SmallDisk, fill};
 use dq_blackbox::testutil::{
     self, Sql, TIMEOUT, kill_all, pool, retry, start, start_all, wait_until,
@@ -266,30 +265,15 @@ fn environment_variables_take_units() {
 }
 
 #[test]
-#[ignore = "needs groff"]
-fn the_guide_is_a_valid_manual_page() {
+fn the_deprecated_guide_option_writes_a_page() {
     needs!(Kind::Dq);
-    let groff = or_return!(find_in_path_or_skip("groff"));
     let dir = tempfile::tempdir().expect("a directory");
-    let directory = dir.path().to_str().expect("text");
-    let tasks = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/OPERATING.md");
-    let reference = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/REFERENCE.md");
-    let guides = ["manual", "--guide", tasks, "--guide", reference, directory];
-    assert_eq!(output(&guides), "");
-    let (_, text, complaints) = Command::new(groff)
-        .args(["-man", "-Kutf8", "-Tutf8"])
-        .args(["-wmac", "-wfont", "-wmissing", "-wescape"])
-        // Without colours, and each letter once.
-        .arg("-P-cbu")
-        .arg(dir.path().join("dq-server.7"))
-        .streams();
-    assert_eq!(complaints, "");
-    assert_contains!(
-        text,
-        "dq-server status",
-        "the last backup failed",
-        "couldn't lock"
-    );
+    std::fs::write(dir.path().join("guide.md"), ".dump \\\n").expect("written");
+    dq_server(["manual", "--guide", "guide.md", "."])
+        .current_dir(&dir)
+        .succeeds();
+    let page = std::fs::read_to_string(dir.path().join("dq-server.7")).expect("written");
+    assert_contains!(page, ".TH dq-server 7\n", "\n\\&.dump \\e\n");
 }
 
 /// An operator who knows what `status` says, and the manual.

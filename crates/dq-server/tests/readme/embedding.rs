@@ -6,14 +6,13 @@ use tempfile::TempDir;
 use crate::{free_address, with_documented_values};
 
 /// The code blocks of the guide, in order.
-const EXAMPLES: [&str; 12] = [
+const EXAMPLES: [&str; 11] = [
     include_str!("guide/cluster.rs"),
     include_str!("migrations/0001_account.sql"),
     include_str!("migrations/0002_payment.sql"),
     include_str!("guide/migrations.rs"),
     include_str!("guide/statements.rs"),
     include_str!("guide/transactions.rs"),
-    include_str!("guide/owned.rs"),
     include_str!("guide/outcomes.rs"),
     include_str!("guide/retries.rs"),
     include_str!("guide/reads.rs"),
@@ -111,8 +110,28 @@ mod transactions {
     }
 }
 
+/// The guide's advice on values that a transaction's closure uses.
 mod owned {
-    include!("guide/owned.rs");
+    use dq_server::Database;
+    use dq_server::dq_client::Result;
+    use tokio::task::JoinHandle;
+
+    /// Opens an account for each owner in the background, and returns their ids.
+    fn open_accounts(db: Database, owners: Vec<String>) -> JoinHandle<Result<Vec<i64>>> {
+        // The task owns the values, and each attempt borrows them.
+        tokio::spawn(async move {
+            db.transaction(async |tx| {
+                // Declared inside, so that a retry starts with an empty list.
+                let mut ids = Vec::new();
+                for owner in &owners {
+                    let sql = "INSERT INTO account (owner) VALUES (?) RETURNING id";
+                    ids.push(tx.query_one(sql, (owner,)).await?);
+                }
+                Ok(ids)
+            })
+            .await
+        })
+    }
 
     #[tokio::test]
     async fn values_are_borrowed_by_a_spawned_transaction() {

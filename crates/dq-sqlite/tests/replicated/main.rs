@@ -273,7 +273,6 @@ fn documented_example_runs() -> Result<(), Box<dyn std::error::Error>> {
     assert_eq!(text, "hello");
 
     let example = include_str!("documented.rs").trim_matches(['{', '}', '\n']);
-    assert!(include_str!("../../../../README.md").contains(example));
     assert!(include_str!("../../../../docs/SQLITE-API.md").contains(example));
     Ok(())
 }

@@ -221,13 +221,13 @@ fn shared_self_signed_certificate_works_until_it_expires() {
     assert_contains!(error, "not valid now");
 }
 
-/// Returns the commands in a section of docs/OPERATING.md, by numbered step.
+/// Returns the commands in a section of docs/SECURITY.md, by numbered step.
 fn documented_steps(section: &str) -> Vec<String> {
-    let document = include_str!("../../../../../docs/OPERATING.md");
+    let document = include_str!("../../../../../docs/SECURITY.md");
     let (_, rest) = document
         .split_once(&format!("### {section}\n"))
         .expect("it is there");
-    let section = rest.split("\n## ").next().expect("some text");
+    let section = rest.split("\n#").next().expect("some text");
     let mut steps = Vec::<String>::new();
     for line in section.lines() {
         if line.starts_with(|c: char| c.is_ascii_digit()) {

@@ -1,6 +1,4 @@
-//! Generates manual pages, the tables of docs/REFERENCE.md and shell completions from the option definitions.
-
-mod roff;
+//! Generates manual pages, docs/OPTIONS.md and shell completions from the option definitions.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -20,8 +18,8 @@ pub(crate) struct Manual {
     /// Directory to write the pages to, one per command, such as `dq-server-run.1`.
     #[arg(required_unless_present = "options")]
     dir: Option<PathBuf>,
-    /// Convert this Markdown guide to dq-server.7 instead. Several guides are concatenated.
-    #[arg(long, value_name = "FILE", requires = "dir")]
+    /// Deprecated: write the text of these guides to dq-server.7 instead.
+    #[arg(long, value_name = "FILE", requires = "dir", hide = true)]
     guide: Vec<PathBuf>,
     /// Print the options of all commands as Markdown.
     #[arg(long, conflicts_with = "dir")]
@@ -44,12 +42,30 @@ impl Manual {
         for guide in &self.guide {
             text += &fs::read_to_string(guide).map_err(|error| failed(guide, error))?;
         }
-        let about = "how to operate a cluster, and what to do when something fails";
         let page = dir.join(format!("{NAME}.7"));
-        let written = fs::write(&page, roff::page(NAME, about, &text));
+        let written = fs::write(&page, verbatim_page(&text));
         Ok(written.map_err(|error| failed(&page, error))?)
     }
 }
+
+/// Returns a manual page that shows a text as it is.
+fn verbatim_page(text: &str) -> String {
+    let mut page = format!(".TH {NAME} 7\n.SH NAME\n{NAME} \\- guide\n.SH DESCRIPTION\n.nf\n");
+    for line in text.lines() {
+        let _ = writeln!(page, "\\&{}", line.replace('\\', "\\e").replace('-', "\\-"));
+    }
+    page
+}
+
+const INTRODUCTION: &str = "\
+# Commands and options
+
+This page is the output of `dq-server manual --options`. `dq-server help COMMAND` prints the same information,
+`dq-server manual DIR` writes it as man pages, and `dq-server completions SHELL` prints shell completions.
+
+A `DURATION` takes a unit, as in `500ms`, `30s`, `5m`, `6h` or `1d`. So does a `SIZE`: `K`, `M`, `G` or `T`, in powers of 1,024.
+If an option's name ends in a unit, the value may be a bare number: `--busy-timeout-ms 5000` is `--busy-timeout-ms 5s`.
+";
 
 /// An option that at least this many commands share is described only once.
 const SHARED_MIN: usize = 4;
@@ -77,7 +93,7 @@ fn options(program: &Command) -> String {
         if !shared.is_empty() {
             let _ = write!(about, ". Also takes {}", shared.join(", "));
         }
-        let own = own.into_iter();
+        let own = own.into_iter().filter(|arg| !arg.is_hide_set());
         let mut rows: Vec<_> = own.map(|arg| (arg.get_help_heading(), row(arg))).collect();
         if mem::replace(&mut above, rows.clone()) == rows && rows.len() > 1 {
             about += ", with the options above";
@@ -85,7 +101,7 @@ fn options(program: &Command) -> String {
         }
         text += &section(&format!("`{name}`"), Some(&about), rows);
     }
-    text.trim_start().to_owned()
+    INTRODUCTION.to_owned() + &text
 }
 
 /// Returns the name of a shared option. The TLS options are grouped under one.
@@ -110,7 +126,7 @@ fn collect<'a>(command: &'a Command, before: &str, found: &mut Vec<(String, &'a 
 
 /// Returns a section with one table for each heading of `--help`.
 fn section(title: &str, about: Option<&str>, rows: Vec<(Option<&str>, String)>) -> String {
-    let mut text = format!("\n### {title}\n");
+    let mut text = format!("\n## {title}\n");
     if let Some(about) = about {
         let _ = write!(text, "\n{about}.\n");
     }
@@ -118,7 +134,7 @@ fn section(title: &str, about: Option<&str>, rows: Vec<(Option<&str>, String)>) 
         if let Some(heading) = group[0].0 {
             let _ = write!(text, "\n**{heading}**\n");
         }
-        text += "\n| option | |\n|---|---|\n";
+        text += "\n| Option | Meaning |\n|---|---|\n";
         text.extend(group.iter().map(|(_, row)| row.as_str()));
     }
     text
@@ -133,7 +149,9 @@ fn row(option: &Arg) -> String {
             let help = value.get_help().map(|help| format!(": {help}"));
             let _ = write!(text, ". `{}`{}", value.get_name(), help.unwrap_or_default());
         }
-        if let [default] = option.get_default_values() {
+        if let [default] = option.get_default_values()
+            && !default.is_empty()
+        {
             let _ = write!(text, ". Default: `{}`", default.display());
         }
     }
