@@ -12,6 +12,7 @@ pub(crate) mod directory;
 pub(crate) mod history;
 pub(crate) mod linearizability;
 pub(crate) mod messages;
+mod pipelining;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -49,6 +50,8 @@ pub(crate) struct Checks {
     duplicates: BTreeMap<(usize, u64), Duplicates>,
     /// Per node: the committed entries checked, and the last index applied.
     checked: BTreeMap<usize, (u64, u64)>,
+    /// The index and term of entries that were proposed behind an uncommitted one of their database.
+    pipelined: Vec<(u64, u64)>,
     /// Peak use of each memory limit, in thousandths.
     pub(crate) peaks: Vec<(&'static str, u64)>,
     /// Number of database comparisons between nodes.

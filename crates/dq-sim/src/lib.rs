@@ -161,8 +161,11 @@ pub fn run_plan(seed: u64, plan: Plan, rng: Rng, verbose: bool) -> Report {
         let moments = world.moments();
         let [begun, ended] = world.checks[0].in_chunks;
         let unfinished = begun.saturating_sub(ended);
+        let [pipelined, replaced] = world.checks[0].pipelined();
         let of_pages = std::mem::take(&mut world.shared.borrow_mut().pages.counts);
         for (what, count) in of_pages.into_iter().chain([
+            ("pipelined-entry", pipelined),
+            ("pipelined-entry-replaced", replaced),
             ("transaction-in-pieces", ended),
             ("transaction-without-its-last-piece", unfinished),
         ]) {

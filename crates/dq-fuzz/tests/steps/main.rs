@@ -5,6 +5,7 @@ mod disconnects;
 mod leaderless;
 mod limits;
 mod page_transactions;
+mod pipelining;
 mod regressions;
 mod schemas;
 mod shutdown;

@@ -298,7 +298,7 @@ impl Driver {
     }
 
     /// Returns true while a change that demotes or removes this node is waiting to commit.
-    pub(super) fn is_leaving(&self) -> bool {
+    pub fn is_leaving(&self) -> bool {
         let change = self.change.as_ref();
         change.is_some_and(|change| matches!(change.stage, Stage::Committing { leaving: true, .. }))
     }

@@ -85,6 +85,11 @@ impl Driver {
         self.raw.raft.raft_log.last_index()
     }
 
+    /// Returns whether every disk write that was requested has been reported durable.
+    pub fn is_synced(&self) -> bool {
+        self.pending.is_empty()
+    }
+
     /// Returns the index just before the log's first entry. Entries up to it exist only in a snapshot.
     pub fn log_begins_after(&self) -> u64 {
         self.raw.store().base()

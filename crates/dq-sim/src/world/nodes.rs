@@ -349,9 +349,9 @@ impl World {
             }
             process.files_changed |= matches!(output, Output::Discard(_));
             if let Output::Persist(persist) = &output {
-                self.checks[self.nodes[node].cluster]
-                    .commit_ids
-                    .written(persist);
+                let checks = &mut self.checks[self.nodes[node].cluster];
+                checks.commit_ids.written(persist);
+                checks.note_pipelining(process.machine.driver(), persist);
             }
             match process.host.execute(output) {
                 Left::Write(work) => {

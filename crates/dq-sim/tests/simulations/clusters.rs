@@ -58,6 +58,26 @@ fn cluster_accepts_writes_when_the_leaders_disk_fails() {
 }
 
 #[test]
+fn distant_cluster_loses_leaders_with_several_entries_in_flight() {
+    let reports = check(|seed, plan| {
+        (plan.delay, plan.disk) = ((8_000, 12_000), (100, 500));
+        (plan.clients, plan.deferred, plan.at_leader) = (4, 0, 800);
+        (plan.chaos, plan.bursts) = (2_000_000, (300_000, 300_000));
+        plan.c_nodes = Vec::from_iter((seed % 2 == 0).then_some(3));
+        plan.faults = vec![
+            Fault::Isolate,
+            Fault::Kill,
+            Fault::Transfer,
+            Fault::DiskFull,
+        ];
+    });
+    for site in ["pipelined-entry", "pipelined-entry-replaced"] {
+        let is_reached = |report: &Report| report.sites.contains_key(site);
+        assert!(reports.iter().any(is_reached), "no {site}");
+    }
+}
+
+#[test]
 fn cluster_grows_from_any_bootstrap_implementation() {
     check(|seed, plan| {
         let early = [Program::DqWithoutPieces, Program::DqWithPieces];

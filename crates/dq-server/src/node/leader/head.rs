@@ -35,6 +35,11 @@ use crate::node::sessions::connection::ConnId;
 /// Transactions join a batch until it holds this many pages. A larger transaction gets an entry of its own.
 const BATCH_PAGES: usize = 256;
 
+/// A batch follows the entries in flight once it has one transaction for this many of theirs. By Little's law, that
+/// delays the average write by at most this fraction of a round trip, and the entries in flight grow only with the
+/// logarithm of the load. A fixed window would be used up in a burst, and then stall writers for a whole round trip.
+const IN_FLIGHT_PER_WAITING: u64 = 16;
+
 /// The head of a database, with its writers and the responses waiting for its versions.
 #[derive(Debug)]
 pub(crate) struct Head {
@@ -42,8 +47,8 @@ pub(crate) struct Head {
     pub(crate) version: Version,
     /// The number of the last version proposed to Raft, or 0 if this leadership has proposed none.
     pub(crate) proposed: u64,
-    /// Entries proposed and not yet applied.
-    pub(crate) in_flight: usize,
+    /// The number of transactions that are proposed and not yet applied.
+    pub(crate) in_flight: u64,
     /// The size of the largest transaction in this leadership, in bytes.
     pub(crate) largest: usize,
     /// The write lock.
@@ -155,13 +160,24 @@ impl Head {
         }
     }
 
-    /// Takes the batches as entries to propose, unless this database already has an entry in flight. This is group
-    /// commit: transactions that execute in the meantime share a batch, which makes concurrent writers cheap.
+    /// Returns whether the batches should be proposed now.
+    ///
+    /// Behind an entry in flight they wait for the leader's own disk, but not for the followers. This is group commit:
+    /// transactions that execute during a sync share a batch. With nothing in flight they never wait, which fences and
+    /// the last chunks of large transactions rely on.
+    pub(crate) fn is_due(&self, is_log_synced: bool) -> bool {
+        self.in_flight == 0
+            || is_log_synced && self.waiting() * IN_FLIGHT_PER_WAITING > self.in_flight
+    }
+
+    /// Returns the number of transactions in the batches.
+    fn waiting(&self) -> u64 {
+        self.batches.iter().map(|it| it.effect.transactions).sum()
+    }
+
+    /// Takes the batches as entries to propose.
     pub(crate) fn take_entries(&mut self, name: &[u8]) -> Vec<(Payload, BatchEffect)> {
-        if self.in_flight > 0 {
-            return Vec::new();
-        }
-        self.in_flight = self.batches.len();
+        self.in_flight += self.waiting();
         if let Some(last) = self.batches.back() {
             self.proposed = last.effect.version.number();
         }
@@ -169,14 +185,9 @@ impl Head {
         batches.map(|batch| batch.into_entry(name)).collect()
     }
 
-    /// Returns whether any batch is waiting to be proposed.
-    pub(crate) fn has_batches(&self) -> bool {
-        !self.batches.is_empty()
-    }
-
     /// Returns whether any executed transaction is not applied yet.
     pub(crate) fn is_ahead(&self) -> bool {
-        self.in_flight > 0 || self.has_batches()
+        self.in_flight > 0 || !self.batches.is_empty()
     }
 
     /// Removes a session that has closed the database. Does not release its write lock.

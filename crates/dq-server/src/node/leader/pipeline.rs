@@ -38,8 +38,12 @@ impl Pipeline {
         self.unproposed.insert(name.clone());
     }
 
-    /// Takes the batches of every database that has no entry in flight, as log entries with their resulting versions.
-    fn take_batches(&mut self, heads: &mut BTreeMap<Bytes, Head>) -> Vec<(Payload, Proposed)> {
+    /// Takes the batches that are due, as log entries with their resulting versions.
+    fn take_batches(
+        &mut self,
+        heads: &mut BTreeMap<Bytes, Head>,
+        is_log_synced: bool,
+    ) -> Vec<(Payload, Proposed)> {
         let mut taken = Vec::new();
         let mut names = std::mem::take(&mut self.unproposed);
         // A commit that has passed its fence must not be overtaken by a change of the lease's holder.
@@ -48,12 +52,13 @@ impl Pipeline {
             let Some(head) = heads.get_mut(&name) else {
                 continue;
             };
+            if !head.is_due(is_log_synced) {
+                self.unproposed.insert(name);
+                continue;
+            }
             for (payload, effect) in head.take_entries(&name) {
                 let database = name.clone();
                 taken.push((payload, Proposed { database, effect }));
-            }
-            if head.has_batches() {
-                self.unproposed.insert(name);
             }
         }
         taken
@@ -73,7 +78,7 @@ impl Pipeline {
         let proposed = self.proposed.remove(&index)?;
         self.bytes = self.bytes.saturating_sub(proposed.effect.bytes);
         if let Some(head) = heads.get_mut(&proposed.database) {
-            head.in_flight = head.in_flight.saturating_sub(1);
+            head.in_flight = head.in_flight.saturating_sub(proposed.effect.transactions);
         }
         Some(proposed)
     }
@@ -96,13 +101,18 @@ impl Pipeline {
 }
 
 impl Replica {
-    /// Proposes, in a single call, the batches of all databases that have no entry in flight.
+    /// Proposes, in a single call, the batches of all databases that are due.
     pub(crate) fn propose_batches(&mut self) {
-        let may_propose = self.is_serving() && !self.raft.driver.transferring();
+        // A refused proposal would end the leadership, and leave the outcome of the entries in flight unknown.
+        let driver = &self.raft.driver;
+        let may_propose = self.is_serving() && !driver.transferring() && !driver.is_leaving();
+        let is_log_synced = driver.is_synced();
         let Some(leader) = self.leadership.leader.as_mut().filter(|_| may_propose) else {
             return;
         };
-        let batches = leader.pipeline.take_batches(&mut leader.heads);
+        let batches = leader
+            .pipeline
+            .take_batches(&mut leader.heads, is_log_synced);
         let (payloads, proposed): (Vec<_>, Vec<_>) = batches.into_iter().unzip();
         if payloads.is_empty() {
             return;
@@ -254,12 +264,31 @@ mod tests {
             heads.insert(name.clone(), head);
             pipeline.executed(name, 1);
         }
-        let taken = pipeline.take_batches(&mut heads);
+        let taken = pipeline.take_batches(&mut heads, false);
         assert!(taken.iter().map(|(_, it)| &it.database).eq(&names));
     }
 
     #[test]
-    fn group_commit_batches_writes_behind_entry_in_flight() {
+    fn batches_grow_with_the_writes_in_flight() {
+        let name = Bytes::from_static(b"db");
+        let pages = (0..2).map(|_| Page::copy_from(&[0; PAGE_SIZE]));
+        let mut heads = BTreeMap::from([(name.clone(), Head::new(Version::from_pages(1, pages)))]);
+        let (mut pipeline, mut sizes) = (Pipeline::default(), Vec::new());
+        for written in 1..=1000 {
+            let head = heads.get_mut(&name).expect("it is open");
+            head.publish(&write(head, 2), 1 + written)
+                .expect("it is valid");
+            pipeline.executed(&name, 1);
+            let taken = pipeline.take_batches(&mut heads, true);
+            sizes.extend(taken.iter().map(|(_, it)| it.effect.transactions));
+            let waiting = written - sizes.iter().sum::<u64>();
+            assert!(waiting <= written / 16, "{waiting} of {written} wait");
+        }
+        assert!(sizes.len() < 80, "{sizes:?}");
+    }
+
+    #[test]
+    fn group_commit_batches_writes_during_a_sync() {
         let name = Bytes::from_static(b"db");
         let mut pipeline = Pipeline::default();
         let pages = (0..2).map(|_| Page::copy_from(&[0; PAGE_SIZE]));
@@ -272,15 +301,15 @@ mod tests {
             assert_eq!(made.map(|version| version.number()), Ok(number));
         };
         execute(&mut pipeline, &mut heads, 2);
-        let taken = pipeline.take_batches(&mut heads);
+        let taken = pipeline.take_batches(&mut heads, false);
         assert_eq!(taken.len(), 1);
         let proposed = taken.into_iter().map(|(_, proposed)| proposed);
         pipeline.proposed(4, proposed);
         execute(&mut pipeline, &mut heads, 3);
         execute(&mut pipeline, &mut heads, 4);
         assert!(
-            pipeline.take_batches(&mut heads).is_empty(),
-            "an entry is in flight"
+            pipeline.take_batches(&mut heads, false).is_empty(),
+            "an entry is being synced"
         );
 
         let applied = pipeline.applied(4, &mut heads);
@@ -289,7 +318,7 @@ mod tests {
             Some(2)
         );
         assert_eq!(pipeline.bytes(), 2 * PAGE_SIZE);
-        let [(_, both)] = &pipeline.take_batches(&mut heads)[..] else {
+        let [(_, both)] = &pipeline.take_batches(&mut heads, false)[..] else {
             panic!("they need one entry");
         };
         assert_eq!(
