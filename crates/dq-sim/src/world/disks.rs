@@ -66,7 +66,7 @@ impl World {
             None => Ok(Vec::new()),
         };
         let done = done.and_then(|mail| {
-            if process.disk_queue.is_empty() {
+            if process.disk_queue.is_empty() || process.host.log.must_prepare() {
                 process.prepare()?;
             }
             Ok(mail)

@@ -78,6 +78,11 @@ impl<D: Disk> LogWriter<D> {
         }
     }
 
+    /// Returns whether [`LogWriter::prepare`] has a segment to allocate.
+    pub fn lacks_segments(&self) -> bool {
+        self.prepared.len() < self.options.prepared_count
+    }
+
     /// Does one small step of preallocation, so that appends do not have to create segments and new writes are not
     /// delayed for long. Call it when idle.
     ///
@@ -86,7 +91,7 @@ impl<D: Disk> LogWriter<D> {
     pub fn prepare(&mut self) -> Result<Prepared, DiskError> {
         let mut prepared = Prepared::Unfinished;
         self.unless_failed(|writer| {
-            if writer.prepared.len() >= writer.options.prepared_count {
+            if !writer.lacks_segments() {
                 if !writer.fill()? {
                     prepared = Prepared::Ready;
                 }

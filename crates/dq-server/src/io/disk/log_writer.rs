@@ -6,6 +6,7 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, TryRecvError, unbounded};
+use dq_raft::disk::Disk;
 use dq_raft::{DiskError, FsDisk, LogWriter, Persist};
 
 use super::storage::{DiskWork, Log, SPACE_RETRY_MS};
@@ -127,12 +128,15 @@ fn write_until_closed(
     Ok(())
 }
 
-/// Waits for work, preallocating log space while idle.
+/// Waits for work, preallocating log space first.
 fn next_work(
-    log: &mut Log<FsDisk>,
+    log: &mut Log<impl Disk>,
     queue: &Receiver<Work>,
     mailbox: &Mailbox,
 ) -> Result<Work, DiskError> {
+    while log.must_prepare() {
+        log.prepare(|input| mailbox.report(input))?;
+    }
     loop {
         match queue.try_recv() {
             Ok(work) => return Ok(work),
@@ -152,5 +156,29 @@ fn next_work(
             Err(RecvTimeoutError::Disconnected) => return Ok(None),
             Err(RecvTimeoutError::Timeout) => {}
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dq_raft::sim_disk::SimDisk;
+    use dq_raft::{DataDir, DiskOp, RecoverOptions};
+
+    use super::*;
+
+    #[test]
+    fn busy_writer_notices_a_full_disk() {
+        let disk = SimDisk::new();
+        let dir = DataDir::with_disk(disk.clone()).unwrap();
+        let (_, writer) = dir.recover(&RecoverOptions::default()).unwrap();
+        let ((mailbox, mail), (work, queue)) = (Mailbox::detached(), unbounded());
+        let ops = vec![DiskOp::HardState { term: 1, vote: 0 }];
+        work.send(Some(DiskWork::Persist(Persist { id: 1, ops })))
+            .unwrap();
+        disk.fill();
+        let next = next_work(&mut Log::new(writer), &queue, &mailbox);
+        assert!(next.unwrap().is_some());
+        let last = mail.try_iter().last();
+        assert!(matches!(last, Some(Mail::Input(Input::DiskFull(true)))));
     }
 }

@@ -66,6 +66,12 @@ impl<D: Disk> Log<D> {
         self.is_full
     }
 
+    /// Returns whether [`Log::prepare`] must run even though work is queued. A follower of a busy leader may never be
+    /// idle, and would otherwise find its disk full only when an append fails.
+    pub fn must_prepare(&self) -> bool {
+        !self.is_full && self.writer.lacks_segments()
+    }
+
     /// Performs all of this work with a single sync of the log.
     pub fn write(
         &mut self,
