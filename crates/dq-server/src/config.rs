@@ -4,7 +4,23 @@ use dq_raft::log::writer::WriterOptions;
 use dq_wire::HostReport;
 use dq_wire::header::Header;
 
-use crate::node::raft::roles::RoleTargets;
+/// The number of members to keep in each role.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RoleTargets {
+    /// The number of voters: at least 1, and preferably odd.
+    pub voters: usize,
+    /// The number of standbys.
+    pub standbys: usize,
+}
+
+impl Default for RoleTargets {
+    fn default() -> RoleTargets {
+        RoleTargets {
+            voters: 3,
+            standbys: 3,
+        }
+    }
+}
 
 /// The settings that a node's state machine uses.
 #[derive(Debug, Clone)]

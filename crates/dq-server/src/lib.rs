@@ -93,11 +93,12 @@ pub mod offline;
 pub mod reader;
 #[doc(hidden)]
 pub mod roles {
-    pub use crate::node::raft::roles::RoleTargets;
+    pub use crate::config::RoleTargets;
 }
 
 #[cfg(feature = "tokio")]
 pub use asynchronous::{AsyncReader, Database};
+pub use config::RoleTargets;
 /// Errors, parameters, rows and migrations.
 pub use dq_client;
 pub use dq_raft::ReadMode;
@@ -111,7 +112,6 @@ pub use io::net::listener::{BindAddr, BoundSocket, UnixPeers};
 pub use metrics::Metrics;
 pub use metrics::meter::Meter;
 pub use node::Status;
-pub use node::raft::roles::RoleTargets;
 #[cfg(feature = "tokio")]
 pub use reader::WatchStream;
 pub use reader::{Changes, Interrupter, Reader, Watch};

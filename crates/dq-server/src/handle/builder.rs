@@ -10,11 +10,10 @@ use dq_raft::ReadMode;
 use dq_tls::TlsConfig;
 
 use super::StartError;
-use crate::config::Settings;
+use crate::config::{RoleTargets, Settings};
 use crate::io::net::dial::{Dial, check_form, check_reachable};
 use crate::io::net::listener::{BindAddr, UnixPeers};
 use crate::join;
-use crate::node::raft::roles::RoleTargets;
 
 /// The default pool size. Group commit only combines writes that are in flight together, so it is fairly large.
 const POOL_SIZE: usize = 64;

@@ -263,7 +263,8 @@ impl NodeBuilder {
             Compression::Raw
         };
         let disk = dir.disk().clone();
-        let readers = Arc::new(Shared::new(mailbox.clone(), vfs.clone()));
+        let (reader_mailbox, reader_mail) = mailbox.sibling();
+        let readers = Arc::new(Shared::new(reader_mailbox, vfs.clone()));
         let receiver = Receiver::new(disk.clone(), compression, vfs, mailbox.clone());
         let host = Arc::new(Host::new(self.dir.clone(), self.tls.clone()));
         let log = log_writer.queue();
@@ -296,6 +297,7 @@ impl NodeBuilder {
         let mut event_loop = EventLoop::new(Parts {
             poll,
             mail,
+            reader_mail,
             listener,
             node: machine,
             log_writer,

@@ -2,8 +2,6 @@
 
 use std::sync::Arc;
 
-use atomic_waker::AtomicWaker;
-use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
 use dq_client::pipe::NodeEnd;
 use dq_raft::DiskError;
@@ -16,12 +14,8 @@ use super::net::tls::Secured;
 use crate::exec::Finished;
 use crate::metrics::Metrics;
 use crate::node::databases::apply::Databases;
-use crate::node::request::read_confirmation::ReadId;
 use crate::node::sessions::connection::ConnId;
 use crate::node::{BootstrapError, Input, Membership, ReceivedSnapshot, Status};
-use crate::reader::invalidation::{Bell, WatchId, Watched};
-use crate::reader::registry::ConfirmationSender;
-use crate::reader::shared::{Database, ReaderPin};
 
 /// A report or request for the event loop. The loop's own requests bound the queue, with one report per job, disk batch
 /// or snapshot.
@@ -52,24 +46,6 @@ pub enum Mail {
     PipeReady(ConnId),
     /// An incoming snapshot has been stored and loaded, or is unusable.
     SnapshotReceived(ConnId, Box<ReceivedSnapshot>),
-    /// The host application is opening a reader on this database.
-    Reader(Bytes, Sender<Arc<Database>>),
-    /// Wake this when the database changes.
-    Changes(Bytes, Arc<AtomicWaker>),
-    /// The host application has run a watched query.
-    Watch(Box<Watched>),
-    /// A watch is waiting for confirmation that the local data is current.
-    Confirm(WatchId, Bell),
-    /// A watch of this database has ended.
-    WatchEnded(Bytes, WatchId),
-    /// A reader has opened a connection.
-    ReaderPin(Arc<ReaderPin>),
-    /// A read is waiting for the applied versions to be recent enough.
-    Read(ReadId, ConfirmationSender),
-    /// A local read is waiting for this log index.
-    LocalRead(ReadId, u64, ConfirmationSender),
-    /// A read has given up waiting, or a read of an old version has finished.
-    ReadEnded(ReadId),
     /// A new host report.
     Host(HostReport),
     /// Transfer leadership; the reply says whether that worked.
@@ -97,10 +73,17 @@ pub enum Mail {
 }
 
 /// The sending side; cheap to clone.
-#[derive(Debug, Clone)]
-pub struct Mailbox {
-    sender: Sender<Mail>,
+#[derive(Debug)]
+pub struct Mailbox<M = Mail> {
+    sender: Sender<M>,
     waker: Arc<Waker>,
+}
+
+impl Clone for Mailbox {
+    fn clone(&self) -> Mailbox {
+        let (sender, waker) = (self.sender.clone(), self.waker.clone());
+        Mailbox { sender, waker }
+    }
 }
 
 impl Mailbox {
@@ -118,25 +101,34 @@ impl Mailbox {
         Mailbox::new(Waker::new(poll.registry(), mio::Token(0)).expect("a waker"))
     }
 
-    /// Sends mail. It is silently dropped if the loop has exited.
-    pub fn send(&self, mail: Mail) {
-        self.deliver(mail);
+    /// Returns a mailbox for another kind of mail that wakes the same loop, and its receiving side.
+    pub(crate) fn sibling<M>(&self) -> (Mailbox<M>, Receiver<M>) {
+        let (sender, receiver) = unbounded();
+        let waker = self.waker.clone();
+        (Mailbox { sender, waker }, receiver)
     }
 
     /// Sends an input for the node.
     pub(crate) fn report(&self, input: Input<'static>) {
         self.send(Mail::Input(input));
     }
+}
+
+impl<M> Mailbox<M> {
+    /// Sends mail. It is silently dropped if the loop has exited.
+    pub fn send(&self, mail: M) {
+        self.deliver(mail);
+    }
 
     /// Sends a request, and returns the channel for its reply.
-    pub(crate) fn ask<T>(&self, request: impl FnOnce(Sender<T>) -> Mail) -> Receiver<T> {
+    pub(crate) fn ask<T>(&self, request: impl FnOnce(Sender<T>) -> M) -> Receiver<T> {
         let (reply, response) = bounded(1);
         self.send(request(reply));
         response
     }
 
     /// Sends mail, and returns whether the loop is still running.
-    pub(crate) fn deliver(&self, mail: Mail) -> bool {
+    pub(crate) fn deliver(&self, mail: M) -> bool {
         let is_there = self.sender.send(mail).is_ok();
         if is_there && let Err(error) = self.waker.wake() {
             log::error!("cannot wake the event loop: {error}");

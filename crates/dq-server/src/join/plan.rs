@@ -10,6 +10,7 @@ use dq_raft::log::identity::ClusterId;
 use dq_wire::{Configuration, Server};
 
 use crate::node::raft::cluster_identity::Membership;
+pub use crate::node::raft::cluster_identity::{Meeting, meet, meet_asked};
 
 /// The node that wants to be a member.
 #[derive(Debug, Clone)]
@@ -437,38 +438,6 @@ fn has_other_voter(local_node: &LocalNode, other: &NodeView) -> bool {
     };
     let is_other_voter = |member: &Member| member.role == Role::Voter && member.id != local_node.id;
     is_ours && other.members.iter().any(is_other_voter)
-}
-
-/// The result of comparing cluster identities before opening a stream to another node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Meeting {
-    /// Possibly the same cluster. C dqlite has no identities, and a node without a log has none yet.
-    Same,
-    /// Possibly the same cluster, but it may have been recovered without this node.
-    Doubtful,
-    /// A different cluster. No stream is opened, because two leaders with the same members would keep deposing each
-    /// other.
-    Foreign,
-}
-
-/// Compares the identity of this node's cluster with that of another node's.
-pub fn meet(ours: Option<ClusterId>, theirs: Option<ClusterId>) -> Meeting {
-    match (ours, theirs) {
-        (Some(ours), Some(theirs)) if ours != theirs => Meeting::Foreign,
-        (None, Some(theirs)) if theirs.is_after_recovery() => Meeting::Doubtful,
-        _ => Meeting::Same,
-    }
-}
-
-/// Like [`meet`], given the result of asking the other node.
-///
-/// # Errors
-/// It did not respond. Its identity is then unknown, so no stream is opened.
-pub fn meet_asked<E>(
-    ours: Option<ClusterId>,
-    response: Result<Option<ClusterId>, E>,
-) -> Result<Meeting, E> {
-    response.map(|theirs| meet(ours, theirs))
 }
 
 /// Returns an error if an operator recovered the cluster without `local_node` after it lost its quorum. Raft cannot detect

@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 use atomic_waker::AtomicWaker;
 use dq_client::Result;
 
+use super::mail::ReaderMail;
 use super::shared::{Database, Shared};
 use super::watch::Unpark;
-use crate::io::mailbox::Mail;
 
 /// A subscription to the changes that this node applies to a database. Created by
 /// [`Reader::changes`](super::Reader::changes).
@@ -44,7 +44,7 @@ impl Changes {
         let waker = Arc::new(AtomicWaker::new());
         shared.wake_on_stop(&waker);
         let seen = database.number();
-        let watch = Mail::Changes(database.name.clone(), waker.clone());
+        let watch = ReaderMail::Changes(database.name.clone(), waker.clone());
         shared.mailbox.send(watch);
         Changes {
             shared,

@@ -12,12 +12,12 @@ use dq_wire::ValueRef;
 use dq_wire::codes::wire::{ERROR, READONLY};
 
 use super::invalidation::PAGES_MAX;
+use super::mail::ReaderMail;
 use super::point_read::is_point_read;
 use super::shared::{Database, ReaderPin, Shared};
 use super::{Outcome, Take};
 use crate::error::{INTERRUPTED, SNAPSHOT_TOO_OLD};
 use crate::exec::{Classes, TypedNull, bindable};
-use crate::io::mailbox::Mail;
 use crate::sql;
 
 /// The capacity of a connection's statement cache.
@@ -87,7 +87,9 @@ impl Connection {
         let schema = version.schema_id();
         let db = Db::open(&shared.vfs, &database.name, version).map_err(of_sqlite)?;
         let reader_pin = Arc::new(ReaderPin::new(database.name.clone(), db.interrupt_handle()));
-        shared.mailbox.send(Mail::ReaderPin(reader_pin.clone()));
+        shared
+            .mailbox
+            .send(ReaderMail::ReaderPin(reader_pin.clone()));
         Ok(Connection {
             statements: Vec::new(),
             db,

@@ -34,12 +34,12 @@ use connection::{Connection, Pace, ReadSet};
 pub(crate) use interrupter::CancelOnDrop;
 pub use interrupter::Interrupter;
 use leader::Members;
+use mail::ReaderMail;
 use shared::{Database, Shared};
 #[cfg(feature = "tokio")]
 pub use stream::WatchStream;
 pub use watch::Watch;
 
-use crate::io::mailbox::Mail;
 use crate::io::sys::threads::lock;
 
 mod changes;
@@ -49,6 +49,7 @@ pub mod invalidation;
 mod leader;
 #[cfg(feature = "tokio")]
 mod long_run;
+pub(crate) mod mail;
 pub mod pages;
 mod point_read;
 pub(crate) mod registry;
@@ -170,7 +171,10 @@ impl Readers {
 
     fn database(&self, name: &str) -> Result<Arc<Database>> {
         let name = name.as_bytes().to_vec().into();
-        let response = self.shared.mailbox.ask(|reply| Mail::Reader(name, reply));
+        let response = self
+            .shared
+            .mailbox
+            .ask(|reply| ReaderMail::Reader(name, reply));
         response.recv().map_err(|_| self.shared.stopped())
     }
 }

@@ -10,9 +10,9 @@ use dq_client::pages::{PageError, PageSession, VersionId, Watermark};
 use dq_vfs::{PAGE_SIZE, PageNo};
 
 use super::Readers;
+use super::mail::ReaderMail;
 use super::shared::{Database, ReaderPin, Shared};
 use crate::error::{NOT_LEADER, Refusal, SNAPSHOT_TOO_OLD};
-use crate::io::mailbox::Mail;
 use crate::node::databases::change_log::{canonical, version_id};
 
 /// How long a transaction waits for a leader before it starts.
@@ -62,7 +62,7 @@ impl Readers {
         }
         let database = self.database(name)?;
         let pin = Arc::new(ReaderPin::without_sqlite(database.name.clone()));
-        self.shared.mailbox.send(Mail::ReaderPin(pin.clone()));
+        self.shared.mailbox.send(ReaderMail::ReaderPin(pin.clone()));
         let reader = PageReader {
             shared: self.shared.clone(),
             database,

@@ -18,7 +18,7 @@ use crate::node::request::read_confirmation::{NoReadIndex, ReadId};
 
 /// The sending half of a one-shot channel for a read confirmation.
 #[derive(Debug)]
-pub struct ConfirmationSender {
+pub(crate) struct ConfirmationSender {
     // Declared first so that it is dropped before the waker fires. The task then sees either the result or a closed
     // channel.
     response: Sender<Result<(), NoReadIndex>>,
@@ -30,7 +30,7 @@ struct WakeOnDrop(Arc<AtomicWaker>);
 
 /// The receiving half for a [`ConfirmationSender`]. It can be awaited on a thread or in a task.
 #[derive(Debug)]
-pub struct ConfirmationReceiver {
+pub(crate) struct ConfirmationReceiver {
     response: Receiver<Result<(), NoReadIndex>>,
     #[cfg_attr(
         not(feature = "tokio"),
@@ -41,7 +41,7 @@ pub struct ConfirmationReceiver {
 
 impl ConfirmationSender {
     /// Returns both halves of a new channel.
-    pub fn new() -> (ConfirmationSender, ConfirmationReceiver) {
+    pub(crate) fn new() -> (ConfirmationSender, ConfirmationReceiver) {
         let (sender, response) = bounded(1);
         let waker = Arc::new(AtomicWaker::new());
         let reply = ConfirmationSender {
@@ -60,13 +60,16 @@ impl Drop for WakeOnDrop {
 
 impl ConfirmationReceiver {
     /// Blocks until the result arrives. `Disconnected` means that the node has stopped.
-    pub fn wait(&self, timeout: Duration) -> Result<Result<(), NoReadIndex>, RecvTimeoutError> {
+    pub(crate) fn wait(
+        &self,
+        timeout: Duration,
+    ) -> Result<Result<(), NoReadIndex>, RecvTimeoutError> {
         self.response.recv_timeout(timeout)
     }
 
     /// Waits asynchronously, without a timeout.
     #[cfg(feature = "tokio")]
-    pub async fn ready(&mut self) -> Result<Result<(), NoReadIndex>, RecvTimeoutError> {
+    pub(crate) async fn ready(&mut self) -> Result<Result<(), NoReadIndex>, RecvTimeoutError> {
         use crossbeam_channel::TryRecvError;
         use std::task::Poll;
 

@@ -21,16 +21,17 @@ use dq_client::{Error, ErrorKind, Result};
 use dq_vfs::{InterruptHandle, Version, Vfs};
 
 use super::connection::Connection;
+use super::mail::ReaderMail;
 use super::registry::{ConfirmationReceiver, ConfirmationSender};
-use crate::io::mailbox::{Mail, Mailbox};
+use crate::io::mailbox::Mailbox;
 use crate::io::sys::clock::now_micros;
 use crate::io::sys::threads::lock;
 use crate::node::request::read_confirmation::{NoReadIndex, PROGRAM_READS, ReadId};
 
 /// State that all readers of a node share.
 #[derive(Debug)]
-pub struct Shared {
-    pub(super) mailbox: Mailbox,
+pub(crate) struct Shared {
+    pub(super) mailbox: Mailbox<ReaderMail>,
     pub(super) vfs: Arc<Vfs>,
     /// The end of the leader's lease, in milliseconds. Reads that start before it need no confirmation.
     confirmed_until: AtomicU64,
@@ -80,7 +81,7 @@ pub(super) struct FreshnessCheck {
 
 /// A database that readers have opened.
 #[derive(Debug)]
-pub struct Database {
+pub(crate) struct Database {
     pub(super) name: Bytes,
     newest: ArcSwap<Version>,
     /// Idle connections.
@@ -89,7 +90,7 @@ pub struct Database {
 
 /// Publishes which version a connection has pinned, so that the event loop can find old ones.
 #[derive(Debug)]
-pub struct ReaderPin {
+pub(crate) struct ReaderPin {
     database: Bytes,
     reading: Mutex<Option<Reading>>,
     /// `None` for a [`PageReader`](super::pages::PageReader), whose SQLite is not ours.
@@ -108,7 +109,7 @@ struct Reading {
 
 /// The result of inspecting a connection's pin.
 #[derive(Debug)]
-pub enum PinState {
+pub(crate) enum PinState {
     /// There is no untracked read of an old version.
     Nothing,
     /// A read of an old version.
@@ -119,7 +120,7 @@ pub enum PinState {
 
 impl Shared {
     /// Returns the state for readers of the node behind this mailbox.
-    pub fn new(mailbox: Mailbox, vfs: Arc<Vfs>) -> Shared {
+    pub(crate) fn new(mailbox: Mailbox<ReaderMail>, vfs: Arc<Vfs>) -> Shared {
         Shared {
             mailbox,
             vfs,
@@ -140,20 +141,20 @@ impl Shared {
 
     /// Sets the end of the read lease, in milliseconds. Everything that the node has applied must be visible to
     /// readers.
-    pub fn confirm_until(&self, time: u64) {
+    pub(crate) fn confirm_until(&self, time: u64) {
         self.confirmed_until.store(time, Ordering::Release);
     }
 
     /// Like [`Shared::confirm_until`], but never extends the lease. Used while applied changes may not be visible to
     /// readers yet.
-    pub fn confirm_no_later_than(&self, time: u64) {
+    pub(crate) fn confirm_no_later_than(&self, time: u64) {
         if time < self.confirmed_until.load(Ordering::Relaxed) {
             self.confirm_until(time);
         }
     }
 
     /// Records that the node has stopped, with its fatal error or an empty string. Only the first call counts.
-    pub fn stop(&self, why: &str) {
+    pub(crate) fn stop(&self, why: &str) {
         let _ = self.stopped.set(why.to_owned());
         self.wake_all();
     }
@@ -197,7 +198,11 @@ impl Shared {
     }
 
     /// Records the result of a confirmation for watches that was requested at `at`, in microseconds.
-    pub fn watches_confirmed(&self, at: u64, response: std::result::Result<(), NoReadIndex>) {
+    pub(crate) fn watches_confirmed(
+        &self,
+        at: u64,
+        response: std::result::Result<(), NoReadIndex>,
+    ) {
         let timestamp = match response {
             Ok(()) => &self.confirmed_at,
             Err(NoReadIndex::Unsupported) => &self.unsupported_at,
@@ -255,9 +260,9 @@ impl Shared {
     pub(super) fn catch_up(&self, seen: u64, timeout: Duration) -> Result<u64> {
         if self.local_read_index.load(Ordering::Acquire) < seen.max(1) {
             let (id, (reply, response)) = (self.next_read(), ConfirmationSender::new());
-            self.mailbox.send(Mail::LocalRead(id, seen, reply));
+            self.mailbox.send(ReaderMail::LocalRead(id, seen, reply));
             let result = response.wait(timeout);
-            self.mailbox.send(Mail::ReadEnded(id));
+            self.mailbox.send(ReaderMail::ReadEnded(id));
             // Success says nothing about acknowledged writes, hence the time 0.
             let request = Request {
                 shared: self,
@@ -294,7 +299,7 @@ impl Shared {
         }
         let id = self.next_read();
         let (reply, response) = ConfirmationSender::new();
-        self.mailbox.send(Mail::Read(id, reply));
+        self.mailbox.send(ReaderMail::Read(id, reply));
         Some(Request {
             shared: self,
             id,
@@ -305,7 +310,7 @@ impl Shared {
     }
 
     /// Returns an id for a read.
-    pub fn next_read(&self) -> ReadId {
+    pub(crate) fn next_read(&self) -> ReadId {
         self.next_read.fetch_add(1, Ordering::Relaxed)
     }
 }
@@ -363,14 +368,14 @@ impl Request<'_> {
 impl Drop for Request<'_> {
     fn drop(&mut self) {
         if !self.is_settled {
-            self.shared.mailbox.send(Mail::ReadEnded(self.id));
+            self.shared.mailbox.send(ReaderMail::ReadEnded(self.id));
         }
     }
 }
 
 impl Database {
     /// Returns a database that is at this version.
-    pub fn new(name: Bytes, newest: Version) -> Database {
+    pub(crate) fn new(name: Bytes, newest: Version) -> Database {
         Database {
             name,
             newest: ArcSwap::from_pointee(newest),
@@ -379,22 +384,22 @@ impl Database {
     }
 
     /// Returns whether anything other than the event loop references the database.
-    pub fn is_in_use(self: &Arc<Database>) -> bool {
+    pub(crate) fn is_in_use(self: &Arc<Database>) -> bool {
         Arc::strong_count(self) > 1
     }
 
     /// Returns the number of the newest version.
-    pub fn number(&self) -> u64 {
+    pub(crate) fn number(&self) -> u64 {
         self.newest.load().number()
     }
 
     /// Returns the newest version that is committed and applied here.
-    pub fn newest(&self) -> Version {
+    pub(crate) fn newest(&self) -> Version {
         Version::clone(&self.newest.load())
     }
 
     /// Sets the newest version.
-    pub fn set_newest(&self, version: Version) {
+    pub(crate) fn set_newest(&self, version: Version) {
         self.newest.store(Arc::new(version));
     }
 }
@@ -425,7 +430,7 @@ impl ReaderPin {
     }
 
     /// Returns the name of the connection's database.
-    pub fn database(&self) -> &Bytes {
+    pub(crate) fn database(&self) -> &Bytes {
         &self.database
     }
 
@@ -456,7 +461,7 @@ impl ReaderPin {
         let former = reading.replace(Reading { version, known });
         drop(reading);
         if let Some(id) = former.and_then(|former| former.known) {
-            shared.mailbox.send(Mail::ReadEnded(id));
+            shared.mailbox.send(ReaderMail::ReadEnded(id));
         }
     }
 
@@ -464,7 +469,7 @@ impl ReaderPin {
     pub(super) fn end(&self, shared: &Shared) {
         let reading = lock(&self.reading).take();
         if let Some(id) = reading.and_then(|reading| reading.known) {
-            shared.mailbox.send(Mail::ReadEnded(id));
+            shared.mailbox.send(ReaderMail::ReadEnded(id));
         }
     }
 
@@ -475,7 +480,7 @@ impl ReaderPin {
 
     /// Checks for a read of a version other than the newest. From then on the event loop tracks the read, and is told
     /// when it finishes.
-    pub fn inspect(&self, shared: &Shared, newest: u64) -> PinState {
+    pub(crate) fn inspect(&self, shared: &Shared, newest: u64) -> PinState {
         let mut reading = match self.reading.try_lock() {
             Ok(reading) => reading,
             Err(TryLockError::Poisoned(error)) => error.into_inner(),
@@ -492,7 +497,7 @@ impl ReaderPin {
     }
 
     /// Aborts this read if it is still in progress.
-    pub fn interrupt(&self, id: ReadId) {
+    pub(crate) fn interrupt(&self, id: ReadId) {
         self.aborted.store(id, Ordering::Release);
         // If the lock is held, a read is starting or finishing, so this one is already over or about to be. Or a page is
         // being read, and the next one fails.

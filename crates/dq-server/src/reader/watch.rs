@@ -23,10 +23,10 @@ use super::connection::ReadSet;
 use super::invalidation::{Alarm, Bell, WatchId, Watched};
 #[cfg(feature = "tokio")]
 use super::long_run::LongRun;
+use super::mail::ReaderMail;
 use super::result_hash::ResultHash;
 use super::shared::FreshnessCheck;
 use super::{Freshness, Outcome, Reader, Take};
-use crate::io::mailbox::Mail;
 use crate::io::sys::clock::{now_micros, thread_cpu_micros};
 
 /// The maximum number of watches per node.
@@ -366,7 +366,7 @@ impl Watch {
         };
         if confirmed_at < Some(check.since) {
             let bell = Bell(self.alarm.clone());
-            shared.mailbox.send(Mail::Confirm(self.id, bell));
+            shared.mailbox.send(ReaderMail::Confirm(self.id, bell));
         }
         check
     }
@@ -388,7 +388,7 @@ impl Watch {
             return Some(run.outcome);
         };
         self.is_due = false;
-        shared.mailbox.send(Mail::Watch(Box::new(Watched {
+        shared.mailbox.send(ReaderMail::Watch(Box::new(Watched {
             id: self.id,
             database: self.reader.database.name.clone(),
             version: read_set.version,
@@ -408,7 +408,9 @@ impl Drop for Watch {
         let shared = &self.reader.shared;
         shared.watches.open.fetch_sub(1, Ordering::Relaxed);
         let database = self.reader.database.name.clone();
-        shared.mailbox.send(Mail::WatchEnded(database, self.id));
+        shared
+            .mailbox
+            .send(ReaderMail::WatchEnded(database, self.id));
     }
 }
 

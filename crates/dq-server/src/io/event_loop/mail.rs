@@ -9,6 +9,7 @@ use crate::io::net::socket::Socket;
 use crate::io::sys::clock::{now_micros, now_ms};
 use crate::metrics::{Metrics, ShellMetrics};
 use crate::node::Input;
+use crate::reader::mail::ReaderMail;
 
 /// The interval between host reports.
 const HOST_REPORT_INTERVAL_MS: u64 = 5_000;
@@ -63,35 +64,6 @@ impl EventLoop {
                 self.parts.receiver.ended(conn);
                 self.feed(Input::SnapshotReceived(conn, received));
             }
-            Mail::Reader(name, reply) => {
-                let node = &mut self.parts.node;
-                let database = self
-                    .parts
-                    .reads
-                    .open(name.clone(), || node.committed(&name));
-                // The caller is waiting for this reply.
-                let _ = reply.send(database);
-            }
-            Mail::Changes(name, waker) => self.parts.reads.watch(name, waker),
-            Mail::Watch(watched) => self.parts.reads.watch_pages(*watched),
-            Mail::Confirm(id, bell) => self.parts.reads.confirm(id, bell),
-            Mail::WatchEnded(name, id) => self.parts.reads.watch_ended(&name, id),
-            Mail::ReaderPin(pin) => {
-                let old = self.parts.reads.opened(pin);
-                self.hold(old);
-            }
-            Mail::Read(id, reply) => {
-                self.parts.reads.wait(id, reply);
-                self.feed(Input::Read(id));
-            }
-            Mail::LocalRead(id, seen, reply) => {
-                self.parts.reads.wait(id, reply);
-                self.feed(Input::LocalRead(id, seen));
-            }
-            Mail::ReadEnded(id) => {
-                self.parts.reads.ended(id);
-                self.feed(Input::ReadEnded(id));
-            }
             Mail::Host(report) => {
                 let is_outdated = self.metrics.log_bytes >= self.host_report_at_bytes;
                 self.next_host_report = if is_outdated {
@@ -140,6 +112,40 @@ impl EventLoop {
                 let _ = reply.send(self.parts.node.known_cluster());
             }
             Mail::Refused(why) => self.stopped = Some(Err(LoopError::Aborted(why))),
+        }
+    }
+
+    pub(super) fn take_reader_mail(&mut self, mail: ReaderMail) {
+        match mail {
+            ReaderMail::Reader(name, reply) => {
+                let node = &mut self.parts.node;
+                let database = self
+                    .parts
+                    .reads
+                    .open(name.clone(), || node.committed(&name));
+                // The caller is waiting for this reply.
+                let _ = reply.send(database);
+            }
+            ReaderMail::Changes(name, waker) => self.parts.reads.watch(name, waker),
+            ReaderMail::Watch(watched) => self.parts.reads.watch_pages(*watched),
+            ReaderMail::Confirm(id, bell) => self.parts.reads.confirm(id, bell),
+            ReaderMail::WatchEnded(name, id) => self.parts.reads.watch_ended(&name, id),
+            ReaderMail::ReaderPin(pin) => {
+                let old = self.parts.reads.opened(pin);
+                self.hold(old);
+            }
+            ReaderMail::Read(id, reply) => {
+                self.parts.reads.wait(id, reply);
+                self.feed(Input::Read(id));
+            }
+            ReaderMail::LocalRead(id, seen, reply) => {
+                self.parts.reads.wait(id, reply);
+                self.feed(Input::LocalRead(id, seen));
+            }
+            ReaderMail::ReadEnded(id) => {
+                self.parts.reads.ended(id);
+                self.feed(Input::ReadEnded(id));
+            }
         }
     }
 

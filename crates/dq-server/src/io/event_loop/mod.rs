@@ -33,6 +33,7 @@ use crate::internals::FATAL_TARGET;
 use crate::metrics::ShellMetrics;
 use crate::node::sessions::connection::ConnId;
 use crate::node::{Input, Replica};
+use crate::reader::mail::ReaderMail;
 use crate::reader::registry::{OldRead, ReaderRegistry};
 use busy_poll::BusyPoll;
 pub(crate) use error::LoopError;
@@ -131,6 +132,7 @@ pub(crate) struct Parts {
     pub poll: Poll,
     /// Messages from other threads.
     pub mail: crossbeam_channel::Receiver<Mail>,
+    pub reader_mail: crossbeam_channel::Receiver<ReaderMail>,
     /// Accepts connections.
     pub listener: Listener,
     /// The state machine.
@@ -338,6 +340,11 @@ impl EventLoop {
         {
             self.take_mail(mail);
         }
+        while self.job.is_none()
+            && let Ok(mail) = self.parts.reader_mail.try_recv()
+        {
+            self.take_reader_mail(mail);
+        }
         if self.job.is_none() {
             self.end_turn();
         }
@@ -448,7 +455,7 @@ impl EventLoop {
         }
         self.parts.peers.stop_keepalive();
         // Tell readers right away that no new versions will come.
-        drop((self.parts.reads, self.parts.mail));
+        drop((self.parts.reads, self.parts.mail, self.parts.reader_mail));
         self.parts.node.interrupt_all();
         // Send new clients to another node right away. An abstract socket is handed back to the host application.
         let kept = self.parts.listener.close_tcp();

@@ -16,8 +16,8 @@ use crate::error::NOT_LEADER;
 use crate::io::mailbox::Mailbox;
 use crate::io::net::dial::{Connector, Link};
 use crate::io::sys::threads;
-use crate::join::plan::{self, Meeting};
 use crate::node::Input;
+use crate::node::raft::cluster_identity::{Meeting, meet};
 use crate::node::request::read_confirmation::{NoReadIndex, READ_INDEX_SLOTS};
 
 /// The lower and upper bound for the request timeout.
@@ -172,8 +172,7 @@ impl LeaderConnection {
         timeout: Duration,
     ) -> io::Result<LeaderConnection> {
         let mut link = connector.open_as_client(&address, timeout)?;
-        if cluster.is_some() && plan::meet(cluster, probe::cluster_of(&mut link)?) != Meeting::Same
-        {
+        if cluster.is_some() && meet(cluster, probe::cluster_of(&mut link)?) != Meeting::Same {
             return Err(probe::foreign());
         }
         Ok(LeaderConnection { address, link })

@@ -25,7 +25,7 @@ use crate::io::net::dial::{Connector, DIAL_TIMEOUT, Link};
 use crate::io::net::listener::Stream;
 use crate::io::net::socket::Socket;
 use crate::io::sys::threads;
-use crate::join::plan::{self, Meeting};
+use crate::node::raft::cluster_identity::{Meeting, meet_asked};
 use crate::node::sessions::connection::ConnId;
 
 /// A peer is disconnected when its send queue exceeds this many bytes, not counting the largest message.
@@ -329,7 +329,7 @@ fn open(
     let mut meeting = Meeting::Same;
     if connector.cluster.is_some() || doubts.is_some() {
         let response = probe::cluster_of(&mut connector.open_as_client(address, DIAL_TIMEOUT)?);
-        meeting = plan::meet_asked(connector.cluster, response)?;
+        meeting = meet_asked(connector.cluster, response)?;
     }
     if let Some(doubts) = doubts.filter(|_| meeting != Meeting::Same) {
         // Dropping the report is fine, because we will encounter the node again.

@@ -11,7 +11,6 @@ use dq_wire::Configuration;
 use dq_wire::raft_rpc::Greeting;
 
 use crate::config::Settings;
-use crate::join::plan::{Meeting, meet};
 use crate::node::{Output, Raft, Replica};
 
 /// The maximum number of nodes whose rejection or greeting is remembered. Anyone who can connect can invent ids.
@@ -32,6 +31,38 @@ pub struct Membership {
     pub is_catching_up: bool,
     /// The term and the index of the last entry.
     pub log_end: (u64, u64),
+}
+
+/// The result of comparing cluster identities before opening a stream to another node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Meeting {
+    /// Possibly the same cluster. C dqlite has no identities, and a node without a log has none yet.
+    Same,
+    /// Possibly the same cluster, but it may have been recovered without this node.
+    Doubtful,
+    /// A different cluster. No stream is opened, because two leaders with the same members would keep deposing each
+    /// other.
+    Foreign,
+}
+
+/// Compares the identity of this node's cluster with that of another node's.
+pub fn meet(ours: Option<ClusterId>, theirs: Option<ClusterId>) -> Meeting {
+    match (ours, theirs) {
+        (Some(ours), Some(theirs)) if ours != theirs => Meeting::Foreign,
+        (None, Some(theirs)) if theirs.is_after_recovery() => Meeting::Doubtful,
+        _ => Meeting::Same,
+    }
+}
+
+/// Like [`meet`], given the result of asking the other node.
+///
+/// # Errors
+/// It did not respond. Its identity is then unknown, so no stream is opened.
+pub fn meet_asked<E>(
+    ours: Option<ClusterId>,
+    response: Result<Option<ClusterId>, E>,
+) -> Result<Meeting, E> {
+    response.map(|theirs| meet(ours, theirs))
 }
 
 /// Why a node does not bootstrap a cluster.

@@ -10,12 +10,11 @@ use dq_wire::request::Request as WireRequest;
 use dq_wire::response::Response;
 use dq_wire::{Header, Role};
 
-use super::cluster_identity::Identity;
+use super::cluster_identity::{Identity, Meeting, meet};
 use super::diagnosis::LeaderWait;
 use super::roles::{Polled, RoleManager};
 use crate::config::Settings;
 use crate::error::NOT_LEADER;
-use crate::join::plan::{Meeting, meet};
 use crate::node::request::{RaftRequest, Request, State, Task};
 use crate::node::sessions::connection::Conn;
 use crate::node::{Leadership, Output, Replica};

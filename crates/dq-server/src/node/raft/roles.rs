@@ -31,6 +31,7 @@ use dq_raft::log::identity::ClusterId;
 use dq_raft::{ChangeError, ChangeToken};
 use dq_wire::{Configuration, Role, Server};
 
+use crate::config::RoleTargets;
 use crate::node::{Output, Replica};
 
 /// The interval between polls.
@@ -301,24 +302,6 @@ impl Replica {
             return;
         }
         self.leadership.transfer.reply_due = true;
-    }
-}
-
-/// The number of members to keep in each role.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct RoleTargets {
-    /// The number of voters: at least 1, and preferably odd.
-    pub voters: usize,
-    /// The number of standbys.
-    pub standbys: usize,
-}
-
-impl Default for RoleTargets {
-    fn default() -> RoleTargets {
-        RoleTargets {
-            voters: 3,
-            standbys: 3,
-        }
     }
 }
 
