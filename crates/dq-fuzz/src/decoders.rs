@@ -7,7 +7,7 @@ use std::io::Write;
 
 use dq_raft::sim_disk::SimDisk;
 use dq_raft::{SnapshotMeta, SnapshotReader};
-use dq_server::internals::node::replay;
+use dq_server::internals::node::apply;
 use dq_server::internals::snapshot;
 use dq_wire::disk::checksum::checksum;
 use dq_wire::disk::fsm_snapshot::{
@@ -395,7 +395,7 @@ pub fn snapshot_file(input: &[u8]) {
     }
 }
 
-fn read_file(content: &[u8]) -> Option<replay::Databases> {
+fn read_file(content: &[u8]) -> Option<apply::Databases> {
     let meta = SnapshotMeta {
         index: 1,
         term: 1,

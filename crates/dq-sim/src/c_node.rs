@@ -9,8 +9,7 @@ use bytes::{Bytes, BytesMut};
 use dq_raft::c_node::{CNode, Options, Program};
 use dq_raft::rng::Rng;
 use dq_raft::{DiskOp, LogEntry, Message, PeerId, Persist, Recovered, SnapshotMeta, testutil};
-use dq_server::internals::node::change::{self, Change};
-use dq_server::internals::node::chunks::Unfinished;
+use dq_server::internals::node::apply::{self, Change, Unfinished};
 use dq_server::internals::snapshot;
 use dq_vfs::{PAGE_SIZE, Page, PageNo, Version};
 use dq_wire::EntryKind;
@@ -276,7 +275,7 @@ impl CProcess {
 
     fn apply_chunk(&mut self, entry: &LogEntry) -> Result<(), String> {
         let Change::Frames(frames) =
-            change::change(&entry.payload).map_err(|error| error.to_string())?
+            apply::change(&entry.payload).map_err(|error| error.to_string())?
         else {
             return Err("a chunk without pages".to_owned());
         };

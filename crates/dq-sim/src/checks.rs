@@ -20,7 +20,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use dq_raft::{Driver, EntryKind, LogEntry, Message, RaftRole, SnapshotMeta, Usage};
 use dq_server::internals::node::Node;
-use dq_server::internals::node::replay;
+use dq_server::internals::node::apply;
 use dq_vfs::{Version, Vfs};
 use dq_wire::Configuration;
 use dq_wire::command::Command;
@@ -312,7 +312,7 @@ impl Checks {
         let databases = machine.databases().map(|(n, v)| (n.clone(), v.clone()));
         let mut databases: Vec<_> = databases.collect();
         let entries = (begin + 1..=index).map_while(|index| driver.entry(index));
-        replay::replay(entries, &mut databases)
+        apply::replay(entries, &mut databases)
             .map_err(|why| format!("cannot apply the entries on its disk: {why}"))?;
         databases.sort_by(|(one, _), (other, _)| one.cmp(other));
         let found = databases.iter().map(|(name, version)| (name, version));

@@ -1,7 +1,7 @@
 //! Coverage of pipelining: the entries that a leader proposed while the same database had an uncommitted one.
 
 use dq_raft::{DiskOp, Driver, EntryKind, Persist};
-use dq_server::internals::node::database::apply::{self, Change};
+use dq_server::internals::node::apply::{self, Change};
 
 use super::Checks;
 
