@@ -84,9 +84,10 @@ pub use ffi::process::{
 pub use ffi::vfs::{SystemWorld, Vfs, World, seed_randomness};
 pub use pages::mmap::FileView;
 pub use pages::reclaim::free_in_background;
+#[cfg(feature = "test-util")]
+pub use pages::slab::pages_freed_here;
 pub use pages::slab::{
-    limit_page_memory, live_pages, map_large_buffers, page_file_bytes, pages_freed_here,
-    resident_bytes, trim_heap,
+    limit_page_memory, live_pages, map_large_buffers, page_file_bytes, resident_bytes, trim_heap,
 };
 pub use pages::{PAGE_SIZE, PENDING_BYTE_PAGE, Page, PageNo};
 pub use sqlite::db::{Db, Prepared, SCHEMA_STEPS, TxnState};

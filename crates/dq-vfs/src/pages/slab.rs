@@ -26,6 +26,7 @@
 //!   event loop allocates pages.
 
 use std::alloc::{Layout, handle_alloc_error};
+#[cfg(feature = "test-util")]
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -48,6 +49,7 @@ const COOL_BATCH_PAGES: usize = 16_384;
 static POOL: Mutex<Pool> = Mutex::new(Pool::new());
 static LIVE: AtomicUsize = AtomicUsize::new(0);
 
+#[cfg(feature = "test-util")]
 thread_local! {
     static FREED: Cell<u64> = const { Cell::new(0) };
 }
@@ -58,7 +60,7 @@ pub fn live_pages() -> usize {
 }
 
 /// Returns the number of pages that this thread has freed, for tests of [`free_in_background`](crate::free_in_background).
-#[doc(hidden)]
+#[cfg(feature = "test-util")]
 pub fn pages_freed_here() -> u64 {
     FREED.get()
 }
@@ -143,6 +145,7 @@ pub(crate) fn allocate() -> NonNull<u8> {
 /// `page` came from [`allocate`], and nothing refers to it any more.
 pub(crate) unsafe fn free(page: NonNull<u8>) {
     LIVE.fetch_sub(1, Ordering::Relaxed);
+    #[cfg(feature = "test-util")]
     FREED.set(FREED.get() + 1);
     let address = page.as_ptr() as usize;
     let mut pool = pool();

@@ -149,6 +149,7 @@ pub(crate) struct UnconfirmedReads {
 
 impl UnconfirmedReads {
     /// Returns the number of waiting responses.
+    #[cfg(feature = "test-util")]
     pub(crate) fn len(&self) -> usize {
         self.reads.len()
     }

@@ -21,6 +21,8 @@ pub(crate) mod activity;
 pub mod connection;
 pub(crate) mod memory;
 mod stats;
+#[cfg(feature = "test-util")]
+mod usage;
 
 /// The connections of a node.
 #[derive(Debug, Default)]
@@ -194,11 +196,6 @@ impl Sessions {
     pub(crate) fn pop_due_check(&mut self, now: u64) -> Option<ConnId> {
         self.interrupt_checks.first().filter(|(at, _)| *at <= now)?;
         self.interrupt_checks.pop_first().map(|(_, id)| id)
-    }
-
-    /// Returns the number of scheduled interrupt checks.
-    pub(crate) fn scheduled_checks(&self) -> usize {
-        self.interrupt_checks.len()
     }
 
     /// Schedules a statement now that the local data is confirmed to be recent enough.
@@ -381,7 +378,7 @@ mod tests {
         assert_eq!(sessions.pop_due_check(49), None);
         assert_eq!(sessions.pop_due_check(60), Some(1));
         assert_eq!(sessions.pop_due_check(60), Some(2));
-        assert_eq!(sessions.scheduled_checks(), 0);
+        assert!(sessions.interrupt_checks.is_empty());
     }
 
     #[test]
