@@ -67,6 +67,7 @@ pub mod disk;
 pub mod entry;
 pub mod header;
 pub mod lease;
+pub mod page_delta;
 pub mod pages;
 pub mod raft_rpc;
 pub mod report;
