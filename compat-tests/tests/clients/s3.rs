@@ -119,11 +119,15 @@ impl Store {
         wait_for(TIMEOUT, "a backup", || made(&node).len() >= before + 2);
         node.stop().expect("it stops");
         let name = made(&node).pop().expect("a backup");
-        // The copy has no other backups next to it.
+        self.copy(&name);
+        name
+    }
+
+    /// Copies a backup to `s3://bucket/q`, where it has no others next to it.
+    fn copy(&mut self, name: &str) {
         self.eval(&format!(
             "[put('q' + key[1:], get(key)) for key in keys_of('p/{name}')]"
         ));
-        name
     }
 }
 
@@ -152,14 +156,27 @@ fn tables(server: &Server, database: &str) -> i64 {
     pool([server], database).number("SELECT count(*) FROM sqlite_schema")
 }
 
+/// The checks share one store and one backup, since moto takes seconds to start.
 #[test]
-fn restore_verifies_the_backup_and_reads_only_what_it_needs() {
+fn full_backup_is_restored_or_refused() {
     let mut store = or_return!(Store::start(&[]));
-    let name = store.back_up(&[b"app", b"other"]);
+    let name = store.back_up(&[b"app", b"other", &[b'n'; 300]]);
+    for check in [
+        restore_verifies_the_backup_and_reads_only_what_it_needs,
+        backup_without_its_marker_is_restored_by_name,
+        restore_ignores_foreign_objects_with_or_without_a_manifest,
+        signal_removes_the_downloads,
+    ] {
+        check(&mut store, &name);
+        store.copy(&name);
+    }
+}
+
+fn restore_verifies_the_backup_and_reads_only_what_it_needs(store: &mut Store, name: &str) {
     let (target, latest) = (single(&[]), "--latest s3://bucket/q");
     let list = |store: &Store| store.command("list-backups s3://bucket/q").succeeds();
-    assert_contains!(list(&store), &name, " complete ");
-    store.restore(&target, "s3://bucket/q").fails_with(&name);
+    assert_contains!(list(store), name, " complete ");
+    store.restore(&target, "s3://bucket/q").fails_with(name);
 
     let (key, copy) = (format!("'q/{name}/other'"), format!("'q/{name}/copy'"));
     store.eval(&format!("put({copy}, get({key}))"));
@@ -176,11 +193,11 @@ fn restore_verifies_the_backup_and_reads_only_what_it_needs() {
         store.restore(&target, latest).fails_with(&message);
         assert_eq!(tables(&target, "app"), 0);
     }
-    assert_contains!(list(&store), "incomplete");
+    assert_contains!(list(store), "incomplete");
 
     store.eval(&format!("put({key}, get({copy})), requests.clear()"));
     let one = format!("--database app {latest}");
-    store.restore(&target, &one).succeeds_with(&name);
+    store.restore(&target, &one).succeeds_with(name);
     let requests = store.eval("[one for one in requests if '/q/' in one]");
     assert!(requests.contains("/app") && !requests.contains("/other"));
     assert_eq!((tables(&target, "app"), tables(&target, "other")), (1, 0));
@@ -195,6 +212,57 @@ fn restore_verifies_the_backup_and_reads_only_what_it_needs() {
     store
         .restore(&target, &url)
         .fails_with("no complete backup");
+}
+
+fn backup_without_its_marker_is_restored_by_name(store: &mut Store, name: &str) {
+    store.eval(&format!("delete('q/{name}.complete')"));
+    let (target, url) = (single(&[]), format!("s3://bucket/q/{name}"));
+    let list = |store: &Store| store.command("list-backups s3://bucket/q").succeeds();
+    assert_contains!(list(store), &format!("{name} "), " unmarked ");
+    let mut latest = store.restore(&target, "--latest s3://bucket/q");
+    latest.fails_with(&format!("restore {url}"));
+    store.restore(&target, &url).succeeds();
+    assert_eq!((tables(&target, "app"), tables(&target, "other")), (1, 1));
+
+    // An interrupted upload or deletion.
+    store.eval(&format!("delete('q/{name}/other')"));
+    assert_contains!(list(store), " unfinished ");
+    store.restore(&target, &url).fails_with("is missing");
+}
+
+fn restore_ignores_foreign_objects_with_or_without_a_manifest(store: &mut Store, name: &str) {
+    store.eval(&format!(
+        "put('q/'), put('q//notes'), put('q/{name}/'), put('q/{name}//notes'), put('q/{name}/.DS_Store', b'x'), put('q/{name}/Thumbs.db', b'x')"
+    ));
+    let restores = |store: &Store, message: &str| {
+        let target = single(&[]);
+        let mut restore = store.restore(&target, "--latest s3://bucket/q");
+        restore.succeeds_with(message);
+        assert_eq!(tables(&target, "app"), 1);
+        assert_eq!(tables(&target, &"n".repeat(300)), 1);
+    };
+    restores(store, name);
+    // The layout of earlier releases.
+    store.eval(&format!(
+        "put('q/{name}.complete', '{name}'), delete('q/{name}/.manifest-journal')"
+    ));
+    restores(store, "has no manifest");
+}
+
+fn signal_removes_the_downloads(store: &mut Store, _: &str) {
+    store.eval("faults.add('hold downloads')");
+    let dir = tempfile::tempdir().expect("a directory");
+    let target = single(&[]);
+    let mut restore = store.restore(&target, "--latest s3://bucket/q");
+    let mut restore = restore.env("TMPDIR", dir.path()).spawn().expect("started");
+    wait_for(TIMEOUT, "a download", || {
+        let has_file = |name: &String| !names(&dir.path().join(name)).is_empty();
+        names(dir.path()).iter().any(has_file)
+    });
+    kill(Pid::from_raw(restore.id() as i32), Signal::SIGTERM).expect("sent");
+    let status = restore.wait().expect("it ends");
+    assert_eq!(status.signal(), Some(Signal::SIGTERM as i32));
+    assert!(names(dir.path()).is_empty());
 }
 
 #[test]
@@ -233,7 +301,7 @@ fn tick_without_a_response_is_sent_again_and_a_damaged_one_is_refused() {
     node.kill().expect("killed");
     assert_eq!(store.eval("requests.count('PUT ' + held[0]) > 1"), "True");
     assert_eq!(location.periods("restorable"), [(first, last)]);
-    let key = "keys_of('p/changes/')[0]";
+    let key = "keys_of('p/changes/')[-2]";
     for damage in [
         format!("put({key}, get({key})[:-1])"),
         format!("delete({key})"),
@@ -259,7 +327,7 @@ fn ticks_expire_with_their_backups() {
     let mut node = testutil::start(Kind::Dq, location.options(options, "50ms"));
     pool([&node], "app").run("CREATE TABLE t (id, v)");
     let deleted =
-        "len({one for one in requests if one.startswith('DELETE /bucket/p/changes')}) > 70";
+        "len({one for one in requests if one.startswith('DELETE /bucket/p/changes')}) > 72";
     wait_for(TIMEOUT, "an expired tick", || store.eval(deleted) == "True");
     node.stop().expect("it stops");
     assert_eq!(
@@ -267,25 +335,6 @@ fn ticks_expire_with_their_backups() {
         format!("['{orphan}/notes']")
     );
     location.restore(None).expect("restorable");
-}
-
-#[test]
-fn backup_without_its_marker_is_restored_by_name() {
-    let mut store = or_return!(Store::start(&[]));
-    let name = store.back_up(&[b"app", b"other"]);
-    store.eval(&format!("delete('q/{name}.complete')"));
-    let (target, url) = (single(&[]), format!("s3://bucket/q/{name}"));
-    let list = |store: &Store| store.command("list-backups s3://bucket/q").succeeds();
-    assert_contains!(list(&store), &format!("{name} "), " unmarked ");
-    let mut latest = store.restore(&target, "--latest s3://bucket/q");
-    latest.fails_with(&format!("restore {url}"));
-    store.restore(&target, &url).succeeds();
-    assert_eq!((tables(&target, "app"), tables(&target, "other")), (1, 1));
-
-    // An interrupted upload or deletion.
-    store.eval(&format!("delete('q/{name}/other')"));
-    assert_contains!(list(&store), " unfinished ");
-    store.restore(&target, &url).fails_with("is missing");
 }
 
 #[test]
@@ -319,28 +368,6 @@ fn retention_ignores_folder_markers_and_invalid_keys() {
 }
 
 #[test]
-fn restore_ignores_foreign_objects_with_or_without_a_manifest() {
-    let mut store = or_return!(Store::start(&[]));
-    let name = store.back_up(&[b"app", &[b'n'; 300]]);
-    store.eval(&format!(
-        "put('q/'), put('q//notes'), put('q/{name}/'), put('q/{name}//notes'), put('q/{name}/.DS_Store', b'x'), put('q/{name}/Thumbs.db', b'x')"
-    ));
-    let restores = |store: &Store, message: &str| {
-        let target = single(&[]);
-        let mut restore = store.restore(&target, "--latest s3://bucket/q");
-        restore.succeeds_with(message);
-        assert_eq!(tables(&target, "app"), 1);
-        assert_eq!(tables(&target, &"n".repeat(300)), 1);
-    };
-    restores(&store, &name);
-    // The layout of earlier releases.
-    store.eval(&format!(
-        "put('q/{name}.complete', '{name}'), delete('q/{name}/.manifest-journal')"
-    ));
-    restores(&store, "has no manifest");
-}
-
-#[test]
 fn extreme_database_names_round_trip() {
     let mut store = or_return!(Store::start(&[]));
     let databases: [&[u8]; 7] = [
@@ -363,25 +390,6 @@ fn extreme_database_names_round_trip() {
         let found = named(&target, name).number("SELECT a FROM t");
         assert_eq!(found, index as i64);
     }
-}
-
-#[test]
-fn signal_removes_the_downloads() {
-    let mut store = or_return!(Store::start(&[]));
-    store.back_up(&[b"app"]);
-    store.eval("faults.add('hold downloads')");
-    let dir = tempfile::tempdir().expect("a directory");
-    let target = single(&[]);
-    let mut restore = store.restore(&target, "--latest s3://bucket/q");
-    let mut restore = restore.env("TMPDIR", dir.path()).spawn().expect("started");
-    wait_for(TIMEOUT, "a download", || {
-        let has_file = |name: &String| !names(&dir.path().join(name)).is_empty();
-        names(dir.path()).iter().any(has_file)
-    });
-    kill(Pid::from_raw(restore.id() as i32), Signal::SIGTERM).expect("sent");
-    let status = restore.wait().expect("it ends");
-    assert_eq!(status.signal(), Some(Signal::SIGTERM as i32));
-    assert!(names(dir.path()).is_empty());
 }
 
 #[test]

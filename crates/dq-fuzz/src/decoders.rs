@@ -21,7 +21,7 @@ use dq_wire::entry::batch_header_size;
 use dq_wire::pages::{PageRequest, PageResponse};
 use dq_wire::raft_rpc::{Message, Preamble};
 use dq_wire::response::Dialect;
-use dq_wire::tick::{Tick, encode_end_of_change, encode_page};
+use dq_wire::tick::{Parts, Tick, encode_end_of_change, encode_page};
 use dq_wire::{
     Command, Configuration, DecodeError, EntryHeader, Header, NodeReport, PAGE_SIZE, Params,
     ParamsBuf, Request, Response, Rows, RowsEncoder, ValueType, encode_frames_header,
@@ -54,6 +54,7 @@ pub const ALL: &[(&str, Check)] = &[
 
 /// Checks that a tick of a continuous backup round-trips, and that a restore can try to apply its pages.
 pub fn tick(input: &[u8]) {
+    let input = Parts::decode(input).map_or(input, |parts| parts.pages);
     let Ok(tick) = Tick::decode(input) else {
         return;
     };

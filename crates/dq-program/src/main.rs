@@ -11,6 +11,7 @@ mod help;
 mod http;
 mod json;
 mod load;
+mod lock_holder;
 mod progress;
 mod shell;
 mod sql;

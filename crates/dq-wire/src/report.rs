@@ -90,6 +90,9 @@ pub struct HostReport {
     /// The newest time that this node's continuous backup can restore, in seconds since 1970.
     #[prost(uint64, optional, tag = "8")]
     pub restorable_until: Option<u64>,
+    /// Identifies the store of this node's continuous backup. Nodes that share one report the same.
+    #[prost(string, optional, tag = "9")]
+    pub backup_store: Option<String>,
 }
 
 /// A member, as the leader sees it.

@@ -1,13 +1,17 @@
 //! A tick of a continuous backup: what has changed in all databases since the tick before it. See
 //! `proto-spec/backup.md`.
 //!
-//! This is only the framing. The caller compresses the pages, and adds and verifies the checksum that follows.
+//! This is only the framing. The caller compresses the pages, encrypts the parts, and adds and verifies the
+//! checksum that follows.
 
 use crate::codec::{DecodeError, Reader, put_u16, put_u32, put_u64};
 use crate::pages::VersionId;
 
 const MAGIC: &[u8; 4] = b"dqtk";
 const FORMAT: u32 = 1;
+
+/// The magic number and format of a tick with two parts.
+const TWO_PARTS: &[u8; 8] = b"dqtk\x02\0\0\0";
 
 /// Stands for a database that does not exist.
 pub const ABSENT: VersionId = VersionId {
@@ -18,7 +22,7 @@ pub const ABSENT: VersionId = VersionId {
 /// Identifies a tick.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TickHead {
-    /// The random name of its stream.
+    /// Identifies its stream and run.
     pub stream: u64,
     /// Its number in the stream.
     pub number: u64,
@@ -53,6 +57,43 @@ pub struct Tick<'a> {
     pub head: TickHead,
     /// Empty if nothing has changed.
     pub changes: Vec<Change<'a>>,
+}
+
+/// The parts of a stored tick. Once decrypted, each is a [`Tick`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Parts<'a> {
+    /// Has the hash of each page in place of its content. Empty in format 1.
+    pub hashes: &'a [u8],
+    /// Has the compressed pages.
+    pub pages: &'a [u8],
+}
+
+impl<'a> Parts<'a> {
+    /// Splits a tick of either format, without its checksum.
+    ///
+    /// # Errors
+    /// The input is truncated, or has another format.
+    pub fn decode(bytes: &'a [u8]) -> Result<Parts<'a>, DecodeError> {
+        let mut reader = Reader::new(bytes);
+        if reader.bytes(TWO_PARTS.len())? != TWO_PARTS {
+            return Tick::decode(bytes).map(|_| Parts {
+                hashes: &[],
+                pages: bytes,
+            });
+        }
+        let length = reader.u32()?;
+        Ok(Parts {
+            hashes: reader.bytes(length as usize)?,
+            pages: reader.rest(),
+        })
+    }
+}
+
+/// Appends the start of a tick of format 2, up to the part with the pages.
+pub fn encode_hashes(out: &mut Vec<u8>, hashes: &[u8]) {
+    out.extend_from_slice(TWO_PARTS);
+    put_u32(out, hashes.len() as u32);
+    out.extend_from_slice(hashes);
 }
 
 impl TickHead {

@@ -1,41 +1,42 @@
 //! `dq-server list-backups`, and the choice of the latest scheduled backup.
 
 use std::io::{self, Write};
-use std::path::Path;
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use clap::Args;
 
-use super::continuous::history::{History, Period};
+use super::continuous::history::History;
+use super::continuous::periods::Period;
 use super::scheduled::RETRY;
-use super::scheduled::target::{self, Entry, Location, State, Target};
+use super::store::{self, Entry, Location, State, Store, Unavailable};
 use super::stored::Stored;
 use crate::Result;
 
 #[derive(Debug, Args)]
 pub(crate) struct ListBackups {
     /// The value of --backup-to: a directory, or s3://BUCKET/PREFIX.
-    #[arg(value_name = "DIR|URL", value_parser = target::parse)]
+    #[arg(value_name = "DIR|URL", value_parser = store::parse)]
     location: Location,
 }
 
 impl ListBackups {
     pub(crate) fn run(&self) -> Result<()> {
-        let target = open(&self.location)?;
-        let entries = entries(&target)?;
+        let store = self.location.for_reading()?;
+        let entries = entries(&*store)?;
         let mut out = io::stdout();
         let mut row = |name: &str, state: &str, databases: &str, bytes: &str| {
             writeln!(out, "{name:<31}  {state:<10}  {databases:>9}  {bytes:>13}")
         };
         row("NAME", "STATE", "DATABASES", "BYTES")?;
         for &entry in &entries {
-            let (name, backup) = match Stored::unmarked(&target, &entry) {
+            let (name, backup) = match Stored::unmarked(&store, &entry)? {
                 Some(unmarked) => unmarked,
                 None if entry.state == State::Unfinished => {
                     row(&entry.name(), "unfinished", "-", "-")?;
                     continue;
                 }
-                None => (entry.name(), Stored::of(&target, &entry.name())),
+                None => (entry.name(), Stored::of(&store, &entry.name())),
             };
             match describe(&backup, entry.state) {
                 Ok((state, Some((count, bytes)))) => {
@@ -48,7 +49,7 @@ impl ListBackups {
                 }
             }
         }
-        match History::read(&target, &entries).and_then(|history| history.periods()) {
+        match History::read(&store, &entries).and_then(|history| history.periods()) {
             Ok(periods) => print_periods(&periods)?,
             Err(error) => log::warn!("cannot tell which times are restorable: {error}"),
         }
@@ -97,47 +98,37 @@ fn describe(backup: &Stored, state: State) -> Result<(&'static str, Option<(usiz
     Ok((state, Some((manifest.files.len(), bytes))))
 }
 
-/// Opens a target for reading, which needs no data directory.
-pub(super) fn open(location: &Location) -> Result<Target> {
-    if let Location::Directory(directory) = location
-        && matches!(directory.try_exists(), Ok(false))
-    {
-        let directory = directory.display();
-        bail!(
-            "{directory} does not exist: give the value of --backup-to, and check that its disk is mounted"
-        );
-    }
-    Target::open(location, Path::new(""))
-}
-
-/// Returns the backups of a target, oldest first. There is at least one.
-pub(super) fn entries(target: &Target) -> Result<Vec<Entry>> {
-    let mut entries = target.list()?;
+/// Returns the backups of a store, oldest first. There is at least one.
+pub(super) fn entries(store: &dyn Store) -> Result<Vec<Entry>> {
+    let entries = store.backups()?;
     if entries.is_empty() {
-        bail!("{target} has no scheduled backups: give the value of --backup-to");
+        bail!("{store} has no scheduled backups: give the value of --backup-to");
     }
-    entries.sort_by_key(|entry| entry.time);
     Ok(entries)
 }
 
 /// Returns the newest finished backup that was intact when it was made, or else passes `check` now: its corrupt database
 /// may not be wanted.
 pub(super) fn latest(
-    target: &Target,
+    store: &Arc<dyn Store>,
     entries: &[Entry],
     check: impl Fn(&Stored) -> Result<()>,
-) -> Result<Stored> {
-    let advice = format!("`dq-server list-backups {target}` shows all; restore one by its name");
+) -> Result<Entry> {
+    let advice = format!("`dq-server list-backups {store}` shows all; restore one by its name");
+    let passes = |name: &str| match check(&Stored::of(store, name)) {
+        Err(error) if error.is::<Unavailable>() => Err(error),
+        checked => Ok(checked.is_ok()),
+    };
     for entry in entries.iter().rev() {
         let name = entry.name();
         match entry.state {
-            State::Unfinished => match Stored::unmarked(target, entry) {
+            State::Unfinished => match Stored::unmarked(store, entry)? {
                 Some((name, backup)) => log::warn!(
                     "skipping {name}, which is not marked as complete, but has all its files: to load it, restore {backup}"
                 ),
                 None => log::warn!("skipping {name}, which is not complete"),
             },
-            State::Corrupt if check(&Stored::of(target, &name)).is_err() => {
+            State::Corrupt if !passes(&name)? => {
                 log::warn!("skipping {name}, which has a corrupt database");
             }
             // Either clock may be the wrong one, so the order of the backups is unknown.
@@ -145,31 +136,31 @@ pub(super) fn latest(
                 bail!("{name} is dated in the future, so it may not be the latest: {advice}")
             }
             State::Good | State::Corrupt => {
-                let backup = Stored::of(target, &name);
+                let backup = Stored::of(store, &name);
                 let has_manifest = |entry: &Entry| {
-                    matches!(Stored::of(target, &entry.name()).manifest(), Ok(Some(_)))
+                    matches!(Stored::of(store, &entry.name()).manifest(), Ok(Some(_)))
                 };
                 if backup.manifest()?.is_none() && entries.iter().any(has_manifest) {
                     bail!(
                         "{name} has no manifest, unlike older backups, so it may be incomplete: {advice}"
                     );
                 }
-                return Ok(backup);
+                return Ok(*entry);
             }
         }
     }
-    bail!("{target} has no good backup: {advice}")
+    bail!("{store} has no good backup: {advice}")
 }
 
 /// Fails if a location that was given as one backup holds scheduled backups instead.
-pub(super) fn refuse_schedule(target: &Target) -> Result<()> {
-    let mut entries = target.list()?;
+pub(super) fn refuse_schedule(store: &dyn Store) -> Result<()> {
+    let mut entries = store.backups()?;
     entries.retain(|entry| entry.state != State::Unfinished);
     match entries.iter().max_by_key(|entry| entry.time) {
         None => Ok(()),
         Some(newest) => bail!(
-            "{target} is not a backup, but holds scheduled backups, of which {} is the newest: add --latest, or \
-             append a name from `dq-server list-backups {target}`",
+            "{store} is not a backup, but holds scheduled backups, of which {} is the newest: add --latest, or \
+             append a name from `dq-server list-backups {store}`",
             newest.name()
         ),
     }

@@ -9,20 +9,24 @@ use serde::{Deserialize, Serialize};
 
 use super::continuous::Position;
 use super::file_names;
+use super::packing::Packing;
 use crate::Result;
 
 /// The manifest's file name. No database's file starts with a dot, and shell patterns skip it. The suffix makes earlier
 /// releases skip it too, so they can restore the backups of this one.
 pub(crate) const MANIFEST: &str = ".manifest-journal";
 
-const VERSION: u32 = 1;
+/// The latest version. A plain backup without a position keeps version 1, which every release reads.
+const VERSION: u32 = 2;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Manifest {
     version: u32,
-    /// Where a continuous backup goes on from. Earlier releases ignore it.
+    /// Where a continuous backup goes on from.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) changes: Option<Position>,
+    #[serde(flatten)]
+    pub(crate) packing: Packing,
     pub(crate) files: Vec<Record>,
 }
 
@@ -33,6 +37,7 @@ pub(crate) struct Record {
     database: String,
     /// The file's path, relative to the backup.
     pub(crate) path: String,
+    /// Of the file as it is stored, so that checking it needs no key.
     pub(crate) size: u64,
     pub(crate) sha256: String,
 }
@@ -40,9 +45,17 @@ pub(crate) struct Record {
 impl Manifest {
     pub(crate) fn new() -> Manifest {
         Manifest {
-            version: VERSION,
+            version: 1,
+            packing: Packing::default(),
             changes: None,
             files: Vec::new(),
+        }
+    }
+
+    /// Records which tick of a continuous backup the databases are from, if any, and how their files are packed.
+    pub(crate) fn describe(&mut self, position: Option<Position>, packing: Packing) {
+        if position.is_some() || !packing.is_plain() {
+            (self.version, self.changes, self.packing) = (VERSION, position, packing);
         }
     }
 
@@ -65,7 +78,7 @@ impl Manifest {
             version: u32,
         }
         let Header { version } = serde_json::from_slice(content)?;
-        if version != VERSION {
+        if !(1..=VERSION).contains(&version) {
             bail!("its version, {version}, needs a later release of dq-server");
         }
         let manifest: Manifest = serde_json::from_slice(content)?;
@@ -128,7 +141,7 @@ mod tests {
             let decoded = Manifest::decode(encoded(path).as_bytes());
             assert!(decoded.is_err(), "{path}");
         }
-        let error = Manifest::decode(br#"{"version": 2}"#).expect_err("unknown");
+        let error = Manifest::decode(br#"{"version": 3}"#).expect_err("unknown");
         assert!(error.to_string().contains("later release"), "{error}");
     }
 }

@@ -3,12 +3,16 @@
 mod continuous;
 mod download;
 pub(crate) mod dump;
+#[cfg_attr(not(feature = "encryption"), path = "encryption/disabled.rs")]
+mod encryption;
 mod file_names;
 pub(crate) mod list;
 mod manifest;
+mod packing;
 pub(crate) mod restore;
 pub(crate) mod scheduled;
 pub(crate) mod sqlite_file;
+mod store;
 mod stored;
 pub(crate) mod temporary;
 pub(crate) mod write;
@@ -27,8 +31,8 @@ use dq_vfs::{Version, Vfs};
 
 use self::download::Download;
 use self::write::{Content, StagingDir, Written, at, is_unfinished, parent, write_file};
-use crate::cmd::recover::locked;
 use crate::connect::{LEADER_TIMEOUT, Tls};
+use crate::lock_holder::locked;
 use crate::{Result, progress};
 
 /// The path that stands for standard output.

@@ -11,8 +11,9 @@ use dq_client::Connection;
 use super::continuous::history::History;
 use super::continuous::replay::replay;
 use super::continuous::time::Time;
-use super::scheduled::target::{self, Entry, State};
+use super::encryption::Identities;
 use super::sqlite_file::Counts;
+use super::store::{self, Directory, Entry, Store};
 use super::stored::{Fetched, Stored, quoted};
 use super::write::{StagingDir, is_unfinished};
 use super::{check_new_path, file_names, is_user_data, list, printable, temporary};
@@ -24,7 +25,7 @@ use crate::{Result, gzip, progress};
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Files, with the names of their databases, which need not be UTF-8.
-pub(super) type Files = Vec<(Vec<u8>, PathBuf)>;
+pub(crate) type Files = Vec<(Vec<u8>, PathBuf)>;
 
 #[derive(Debug, Args)]
 #[command(mut_arg("server", |server| server.required(false).required_unless_present("to")))]
@@ -50,6 +51,15 @@ pub(crate) struct Restore {
     /// Deprecated, and ignored: an index that was computed differently only causes a warning.
     #[arg(long)]
     trust_indexes: bool,
+    #[command(flatten)]
+    choice: Choice,
+    /// Backup directory, backup in S3 (s3://BUCKET/PREFIX/NAME), SQLite file or SQL dump. Nothing may write to it meanwhile.
+    path: PathBuf,
+}
+
+// Which state of a backup to restore.
+#[derive(Debug, Args)]
+pub(crate) struct Choice {
     /// Restore the newest good scheduled backup, and any changes that were backed up after it. PATH is then the value of --backup-to.
     #[arg(long)]
     latest: bool,
@@ -57,8 +67,9 @@ pub(crate) struct Restore {
     /// --backup-to, and the nodes must have run with --backup-changes-every.
     #[arg(long, value_name = "TIME", conflicts_with = "latest", value_parser = Time::parse)]
     at: Option<Time>,
-    /// Backup directory, backup in S3 (s3://BUCKET/PREFIX/NAME), SQLite file or SQL dump. Nothing may write to it meanwhile.
-    path: PathBuf,
+    /// File with the private key of an encrypted backup, as `age-keygen` writes it; can be repeated.
+    #[arg(long, value_name = "FILE")]
+    identity: Vec<PathBuf>,
 }
 
 #[derive(Debug, Args)]
@@ -75,26 +86,22 @@ pub(crate) struct Import {
 impl Restore {
     pub(crate) fn run(&self) -> Result<()> {
         temporary::delete_on_signal()?;
-        // The path may be a symbolic link or `.`.
-        let real = self.path.canonicalize();
-        let is_unfinished =
-            is_unfinished(&self.path) || real.is_ok_and(|path| is_unfinished(&path));
-        // A single file may just be named after a database that ends in this suffix.
-        if is_unfinished && (self.database.is_empty() || self.path.is_dir()) {
-            let path = self.path.display();
-            bail!("{path}: this backup was interrupted, and is not complete: restore another one");
-        }
         if self.new_name.is_some() && self.database.len() > 1 {
             bail!("--as renames one database: give --database only once");
         }
         if let Some(directory) = &self.to {
             check_new_path(directory)?;
         }
-        let (mut fetched, reached) = if self.latest || self.at.is_some() {
-            self.fetch_scheduled()?
-        } else {
-            (self.fetch()?, None)
-        };
+        if self.to.is_some() && self.path.is_file() {
+            bail!(
+                "{} is a file already: --to needs a backup",
+                self.path.display()
+            );
+        }
+        if self.choice.latest && self.to.is_none() {
+            self.check_is_shared()?;
+        }
+        let mut fetched = self.choice.fetch(&self.path, &self.database)?;
         if self.trust_indexes {
             log::warn!("--trust-indexes is no longer needed");
         }
@@ -109,7 +116,7 @@ impl Restore {
             Source::of_file
         };
         let checked = check(&fetched.files, read)?;
-        if reached.is_some() || self.to.is_some() {
+        if fetched.time.is_some() || self.to.is_some() {
             refuse_corrupt(&checked)?;
         }
         let options = Options {
@@ -120,82 +127,109 @@ impl Restore {
             Some(directory) => write_directory(&fetched, &checked, directory)?,
             None => restore(&self.target, checked, options)?,
         }
-        if let Some(time) = reached {
+        if let Some(time) = fetched.time {
             writeln!(io::stdout(), "restored to {time}")?;
         }
         Ok(())
     }
 
-    /// Returns the databases of the one backup or file that the path names.
-    fn fetch(&self) -> Result<Fetched> {
-        let text = self.path.to_string_lossy();
+    /// Refuses a directory that a member of the cluster backs up to, while its leader writes to another one.
+    fn check_is_shared(&self) -> Result<()> {
+        if let Ok(Some(id)) = Directory::for_reading(&self.path).id()
+            && let Ok(report) = self.target.report()
+            && report.unshared_backups().any(|(_, other)| other == id)
+        {
+            bail!(
+                "{} is not shared with the leader, which has later changes in its own directory: restore there, or \
+                 choose a time from `dq-server list-backups` with --at",
+                self.path.display()
+            );
+        }
+        Ok(())
+    }
+}
+
+impl Choice {
+    /// Returns the selected databases, or all if none is selected, from a store, one backup or one file.
+    pub(crate) fn fetch(&self, path: &Path, selected: &[String]) -> Result<Fetched> {
+        // The path may be a symbolic link or `.`.
+        let real = path.canonicalize();
+        let is_unfinished = is_unfinished(path) || real.is_ok_and(|path| is_unfinished(&path));
+        // A single file may just be named after a database that ends in this suffix.
+        if is_unfinished && (selected.is_empty() || path.is_dir()) {
+            let path = path.display();
+            bail!("{path}: this backup was interrupted, and is not complete: restore another one");
+        }
+        let (text, keys) = (path.to_string_lossy(), Identities::read(&self.identity)?);
+        if self.latest || self.at.is_some() {
+            return self.fetch_scheduled(&text, selected, &keys);
+        }
         if text.starts_with("s3://") {
-            return Stored::at_url(&text)?.fetch(&self.database);
+            return Stored::at_url(&text)?.fetch(selected, &keys);
         }
-        if self.path.is_dir() {
-            return Stored::Directory(self.path.clone()).fetch(&self.database);
+        if path.is_dir() {
+            return Stored::in_directory(path).fetch(selected, &keys);
         }
-        check_is_file(&self.path)?;
-        if self.to.is_some() {
-            bail!("{text} is a file already: --to needs a backup");
-        }
-        Ok(Fetched {
-            files: vec![(self.name_of_file()?, self.path.clone())],
-            temporary: None,
-        })
+        check_is_file(path)?;
+        Ok(Fetched::new(
+            vec![(name_of_file(path, selected)?, path.to_owned())],
+            None,
+        ))
     }
 
-    /// Returns the databases for `--latest` or `--at`, and their time if the backup is continuous.
-    fn fetch_scheduled(&self) -> Result<(Fetched, Option<Time>)> {
-        let text = self.path.to_string_lossy();
-        // A backup's name selects its stream, for a time that two clocks have shown.
+    fn fetch_scheduled(
+        &self,
+        text: &str,
+        selected: &[String],
+        keys: &Identities,
+    ) -> Result<Fetched> {
+        // A backup's name excludes the states before it, for a time that two clocks have shown.
         let parts = text.trim_end_matches('/').rsplit_once('/');
         let named = parts.and_then(|(location, name)| Some((location, Entry::parse(name)?)));
         let named = named.filter(|_| self.at.is_some());
-        let location = named.map_or(&*text, |(location, _)| location);
-        let target = list::open(&target::parse(location)?)?;
-        let mut entries = list::entries(&target)?;
+        let store = store::parse(named.map_or(text, |(location, _)| location))?.for_reading()?;
+        let mut entries = list::entries(&*store)?;
         entries.retain(|entry| named.is_none_or(|(_, first)| entry.time >= first.time));
-        let history = History::read(&target, &entries)?;
+        let history = History::read(&store, &entries)?;
         let end = match self.at {
             Some(time) => Some(history.at(time)?),
             None => history.latest()?,
         };
         if let Some(end) = end {
-            if let Some(entry) = entries
-                .last()
-                .filter(|it| self.latest && it.state == State::Unfinished)
-            {
-                log::warn!("skipping {}, which is not complete", entry.name());
-            }
-            return Ok((replay(history, end, &self.database)?, Some(end.time)));
+            writeln!(
+                io::stderr(),
+                "restoring {store} with the changes up to {}",
+                end.time
+            )?;
+            return replay(history, end, selected, keys);
         }
-        let backup = list::latest(&target, &entries, |backup| {
+        let entry = list::latest(&store, &entries, |backup| {
             refuse_corrupt(&check(
-                &backup.fetch(&self.database)?.files,
+                &backup.fetch(selected, keys)?.files,
                 Source::of_file,
             )?)
         })?;
+        let backup = Stored::of(&store, &entry.name());
         writeln!(io::stderr(), "restoring {backup}")?;
-        Ok((backup.fetch(&self.database)?, None))
+        let mut fetched = backup.fetch(selected, keys)?;
+        fetched.time = Some(entry.time.into());
+        Ok(fetched)
     }
+}
 
-    fn name_of_file(&self) -> Result<Vec<u8>> {
-        match &self.database[..] {
-            [name] => Ok(name.clone().into_bytes()),
-            [] => {
-                let name = file_name(&self.path)?;
-                let plain = name
-                    .strip_suffix(".gz")
-                    .filter(|_| gzip::is_gzip(&self.path));
-                Ok(file_names::database(plain.unwrap_or(name)))
-            }
-            _ => Err(format!(
-                "{} is a single file: give --database only once",
-                self.path.display()
-            )
-            .into()),
+fn name_of_file(path: &Path, selected: &[String]) -> Result<Vec<u8>> {
+    match selected {
+        [name] => Ok(name.clone().into_bytes()),
+        [] => {
+            let name = file_name(path)?;
+            let plain = name.strip_suffix(".gz").filter(|_| gzip::is_gzip(path));
+            Ok(file_names::database(plain.unwrap_or(name)))
         }
+        _ => Err(format!(
+            "{} is a single file: give --database only once",
+            path.display()
+        )
+        .into()),
     }
 }
 

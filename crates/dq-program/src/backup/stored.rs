@@ -3,17 +3,20 @@
 //! With a manifest, only the files that it lists are read. Without one, as in the backups of earlier releases or any
 //! directory of SQLite files, each file is a database unless it is known to belong to another tool.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::{fmt, fs, io};
 
 use super::continuous::Position;
-use super::manifest::{self, MANIFEST, Manifest, Record};
+use super::continuous::time::Time;
+use super::encryption::Identities;
+use super::manifest::{self, Manifest, Record};
+use super::packing::Packing;
 use super::restore::{Files, file_name};
-#[cfg(feature = "s3")]
-use super::scheduled::s3::Bucket;
-use super::scheduled::target::{Entry, Target, parse};
+use super::store::{Directory, Entry, Response, State, Store, failed_at, in_parallel, join, parse};
 use super::write::{StagingDir, UNFINISHED, at, create_private};
-use super::{file_names, is_selected, list};
+use super::{file_names, is_selected, list, temporary};
 use crate::load::input::is_database;
 use crate::{Result, progress};
 
@@ -24,20 +27,30 @@ const COMPANIONS: [&str; 3] = ["-journal", "-shm", "-wal"];
 const FOREIGN: [&str; 4] = ["Thumbs.db", "desktop.ini", "@eaDir", "lost+found"];
 
 /// One backup.
-pub(super) enum Stored {
-    Directory(PathBuf),
-    #[cfg(feature = "s3")]
-    Bucket(Bucket, String),
+pub(super) struct Stored {
+    store: Arc<dyn Store>,
+    /// Empty if the store is just this backup.
+    name: String,
 }
 
 /// The databases of a backup as local files.
-pub(super) struct Fetched {
-    pub(super) files: Files,
+pub(crate) struct Fetched {
+    pub(crate) files: Files,
+    /// The time of their state, if it was chosen with `--latest` or `--at`.
+    pub(crate) time: Option<Time>,
     /// Holds the files, unless they are the backup's own.
-    pub(super) temporary: Option<StagingDir>,
+    temporary: Option<StagingDir>,
 }
 
 impl Fetched {
+    pub(super) fn new(files: Files, temporary: Option<StagingDir>) -> Fetched {
+        Fetched {
+            files,
+            time: None,
+            temporary,
+        }
+    }
+
     /// Moves one of the files to a new path. The backup's own are copied.
     pub(super) fn move_out(&self, from: &Path, to: &Path) -> Result<()> {
         if self.temporary.is_some() && fs::rename(from, to).is_ok() {
@@ -51,12 +64,19 @@ impl Fetched {
 
 impl Stored {
     /// Returns the scheduled backup with this name.
-    pub(super) fn of(target: &Target, name: &str) -> Stored {
-        match target {
-            Target::Directory(directory) => Stored::Directory(directory.join(name)),
-            #[cfg(feature = "s3")]
-            Target::Bucket { bucket, .. } => Stored::Bucket(bucket.clone(), name.to_owned()),
-        }
+    pub(super) fn of(store: &Arc<dyn Store>, name: &str) -> Stored {
+        let (store, name) = (store.clone(), name.to_owned());
+        Stored { store, name }
+    }
+
+    pub(super) fn in_directory(path: &Path) -> Stored {
+        Stored::of(&(Arc::new(Directory::for_reading(path)) as _), "")
+    }
+
+    fn local(&self) -> Option<PathBuf> {
+        self.store
+            .local()
+            .map(|root| root.join(&self.name).components().collect())
     }
 
     /// Opens `s3://BUCKET/PREFIX/NAME`.
@@ -65,17 +85,24 @@ impl Stored {
         let parts = url.rsplit_once('/');
         let parts = parts.filter(|(parent, _)| parent.contains("://"));
         if parts.is_none_or(|(_, name)| Entry::parse(name).is_none()) {
-            list::refuse_schedule(&list::open(&parse(url)?)?)?;
+            list::refuse_schedule(&*parse(url)?.for_reading()?)?;
         }
         let Some((parent, name)) = parts else {
             bail!("{url} has no backups: give s3://BUCKET/PREFIX/NAME");
         };
-        Ok(Stored::of(&list::open(&parse(parent)?)?, name))
+        let store = parse(parent)?.for_reading()?;
+        let is_marked = |entry: &Entry| entry.state != State::Unfinished && entry.name() == name;
+        if store.manifest(name)?.is_none() && !store.backups()?.iter().any(is_marked) {
+            bail!(
+                "{store} has no complete backup {name}: `dq-server list-backups {store}` shows what is there"
+            );
+        }
+        Ok(Stored::of(&store, name))
     }
 
     /// Returns the manifest, or `None` if the backup was made without one.
     pub(super) fn manifest(&self) -> Result<Option<Manifest>> {
-        let content = self.manifest_bytes()?;
+        let content = self.store.manifest(&self.name)?;
         let decoded = content.map(|content| Manifest::decode(&content));
         decoded.transpose().map_err(|error| {
             format!("{self}: cannot read its manifest: {error}: restore another backup").into()
@@ -83,36 +110,25 @@ impl Stored {
     }
 
     /// Returns the backup's position in a continuous backup, if it has a valid manifest that states one.
-    pub(super) fn position(&self) -> Result<Option<Position>> {
-        let content = self.manifest_bytes()?;
+    pub(super) fn position(&self) -> Response<Option<Position>> {
+        let content = self.store.manifest(&self.name)?;
         Ok(content.and_then(|content| Manifest::decode(&content).ok()?.changes))
-    }
-
-    fn manifest_bytes(&self) -> Result<Option<Vec<u8>>> {
-        match self {
-            Stored::Directory(directory) => {
-                let path = directory.join(MANIFEST);
-                if_found(&path, fs::read(&path))
-            }
-            #[cfg(feature = "s3")]
-            Stored::Bucket(bucket, name) => bucket.manifest(name),
-        }
     }
 
     /// Describes each of these files that is missing or has the wrong size.
     pub(super) fn missing(&self, records: &[Record]) -> Result<Vec<String>> {
-        let mut missing = Vec::new();
+        let directories = records
+            .iter()
+            .map(|it| it.path.rsplit_once('/').unwrap_or_default().0);
+        let (mut sizes, mut missing) = (BTreeMap::new(), Vec::new());
+        for directory in directories.collect::<BTreeSet<_>>() {
+            for item in self.store.list(&join(&self.name, directory), None)? {
+                sizes.extend(item.size.map(|size| (join(directory, &item.name), size)));
+            }
+        }
         for record in records {
-            let size = match self {
-                Stored::Directory(directory) => {
-                    let path = directory.join(&record.path);
-                    if_found(&path, path.metadata())?.map(|file| file.len())
-                }
-                #[cfg(feature = "s3")]
-                Stored::Bucket(bucket, name) => bucket.size(name, &record.path)?,
-            };
             let (name, expected) = (quoted(&record.database()), record.size);
-            match size {
+            match sizes.get(&record.path).copied() {
                 None => missing.push(format!("database {name} is missing")),
                 Some(size) if size != expected => missing.push(format!(
                     "database {name} has {size} bytes instead of {expected}"
@@ -128,34 +144,32 @@ impl Stored {
     /// # Errors
     /// The store cannot be read, which says nothing about the backup.
     pub(super) fn has_its_files(&self) -> Result<bool> {
-        let manifest = self.manifest_bytes()?;
-        Ok(
-            match (manifest.map(|bytes| Manifest::decode(&bytes)), self) {
-                (Some(Ok(manifest)), _) => self.missing(&manifest.files)?.is_empty(),
-                (Some(Err(_)), _) => false,
-                (None, Stored::Directory(directory)) => {
-                    let mut found = Vec::new();
-                    find(directory, "", &mut found)?;
-                    !found.is_empty()
-                }
-                #[cfg(feature = "s3")]
-                (None, Stored::Bucket(bucket, name)) => !bucket.files(name)?.is_empty(),
-            },
-        )
+        let manifest = self.store.manifest(&self.name)?;
+        Ok(match manifest.map(|bytes| Manifest::decode(&bytes)) {
+            Some(Ok(manifest)) => self.missing(&manifest.files)?.is_empty(),
+            Some(Err(_)) => false,
+            None => !self.unlisted_files()?.is_empty(),
+        })
     }
 
     /// Returns the backup that an unfinished entry stands for, if all it lacks is its marker in S3.
-    pub(super) fn unmarked(target: &Target, entry: &Entry) -> Option<(String, Stored)> {
-        let name = entry.name().strip_suffix(UNFINISHED)?.to_owned();
-        let backup = Stored::of(target, &name);
-        let is_whole =
-            !matches!(backup, Stored::Directory(_)) && backup.has_its_files().unwrap_or(false);
-        is_whole.then_some((name, backup))
+    pub(super) fn unmarked(
+        store: &Arc<dyn Store>,
+        entry: &Entry,
+    ) -> Result<Option<(String, Stored)>> {
+        let Some(name) = entry.name().strip_suffix(UNFINISHED).map(str::to_owned) else {
+            return Ok(None);
+        };
+        let backup = Stored::of(store, &name);
+        let is_whole = store.local().is_none()
+            && store.manifest(&name)?.is_some()
+            && backup.has_its_files()?;
+        Ok(is_whole.then_some((name, backup)))
     }
 
     /// Returns the selected databases, or all if none is selected, once each of them has been verified.
-    pub(super) fn fetch(&self, selected: &[String]) -> Result<Fetched> {
-        let Some(Manifest { files, .. }) = self.manifest()? else {
+    pub(super) fn fetch(&self, selected: &[String], keys: &Identities) -> Result<Fetched> {
+        let Some(Manifest { files, packing, .. }) = self.manifest()? else {
             return self.fetch_unverified(selected);
         };
         if selected.is_empty() {
@@ -164,18 +178,41 @@ impl Stored {
         let named = files.into_iter().map(|file| (file.database(), file));
         let chosen = self.select(named.collect(), selected)?.into_iter();
         let records: Vec<Record> = chosen.map(|(_, record)| record).collect();
-        self.fetch_records(&records)
+        self.fetch_records(&records, &packing, keys)
     }
 
     /// Returns these databases of the manifest, once each of them has been verified.
-    pub(super) fn fetch_records(&self, records: &[Record]) -> Result<Fetched> {
+    pub(super) fn fetch_records(
+        &self,
+        records: &[Record],
+        packing: &Packing,
+        keys: &Identities,
+    ) -> Result<Fetched> {
+        packing.check_key(&self.to_string(), keys)?;
         self.refuse(&self.missing(records)?)?;
-        let paths = records.iter().map(|it| (it.database(), it.path.clone()));
+        let paths = records
+            .iter()
+            .map(|it| (it.database(), (it.path.clone(), it.size)));
         let fetched = self.localize(paths.collect())?;
+        self.verify(&fetched, records)?;
+        if packing.is_plain() {
+            return Ok(fetched);
+        }
+        let _spinner = progress::spinner("unpacking");
+        let (directory, mut files) = (temporary::directory("unpack")?, Vec::new());
+        for (name, packed) in &fetched.files {
+            let path = directory.path().join(files.len().to_string());
+            packing.unpack(packed, &path, keys)?;
+            files.push((name.clone(), path));
+        }
+        Ok(Fetched::new(files, Some(directory)))
+    }
+
+    fn verify(&self, fetched: &Fetched, records: &[Record]) -> Result<()> {
         let _spinner = progress::spinner("verifying checksums");
         let mut changed = Vec::new();
         for ((name, path), record) in fetched.files.iter().zip(records) {
-            if manifest::checksum(path).map_err(|error| at(path, &error))? != record.sha256 {
+            if manifest::checksum(path).map_err(failed_at(path))? != record.sha256 {
                 changed.push(format!("database {} has a wrong checksum", quoted(name)));
             }
             // SQLite would apply these to the verified file.
@@ -190,8 +227,7 @@ impl Stored {
                 }
             }
         }
-        self.refuse(&changed)?;
-        Ok(fetched)
+        self.refuse(&changed)
     }
 
     fn refuse(&self, problems: &[String]) -> Result<()> {
@@ -207,10 +243,8 @@ impl Stored {
 
     /// Warns of databases that someone has added to a backup's directory, and may expect to be restored.
     fn warn_of_unlisted(&self, files: &[Record]) {
-        let directory = match self {
-            Stored::Directory(directory) => directory,
-            #[cfg(feature = "s3")]
-            Stored::Bucket(..) => return,
+        let Some(directory) = self.local() else {
+            return;
         };
         let listed: std::collections::HashSet<_> = files
             .iter()
@@ -225,30 +259,29 @@ impl Stored {
         }
     }
 
-    fn fetch_unverified(&self, selected: &[String]) -> Result<Fetched> {
-        let mut found = Vec::new();
-        match self {
-            Stored::Directory(directory) => {
-                if let Err(error) = find(directory, "", &mut found) {
-                    list::refuse_schedule(&Target::Directory(directory.clone()))?;
-                    return Err(error);
-                }
+    /// Returns the paths of the databases in a backup without a manifest, with the number of bytes to download.
+    fn unlisted_files(&self) -> Result<Vec<(String, u64)>> {
+        if let Some(directory) = self.local() {
+            let mut found = Vec::new();
+            if let Err(error) = find(&directory, "", &mut found) {
+                list::refuse_schedule(&Directory::for_reading(&directory))?;
+                return Err(error);
             }
-            #[cfg(feature = "s3")]
-            Stored::Bucket(bucket, name) => {
-                for path in bucket.files(name)? {
-                    // Only dq writes databases here, and it never hides one.
-                    if !path.split('/').any(|part| part.starts_with('.')) {
-                        found.push(path);
-                    }
-                }
-            }
+            return Ok(found.into_iter().map(|path| (path, 0)).collect());
         }
+        let mut files = self.store.files(&self.name)?;
+        // Only dq writes databases here, and it never hides one.
+        files.retain(|(path, _)| !path.split('/').any(|part| part.starts_with('.')));
+        Ok(files)
+    }
+
+    fn fetch_unverified(&self, selected: &[String]) -> Result<Fetched> {
+        let found = self.unlisted_files()?;
         let name = |path: &str| file_names::database(&path.replace("%/", ""));
-        let named = found.into_iter().map(|path| (name(&path), path));
+        let named = found.into_iter().map(|file| (name(&file.0), file));
         let found = self.select(named.collect(), selected)?;
         let mut skippable = Vec::new();
-        for (_, path) in &found {
+        for (_, (path, _)) in &found {
             if path.replace("%/", "").contains('/') {
                 bail!(
                     "{self} has {path}, which is not named after a database: select the others with --database"
@@ -288,50 +321,47 @@ impl Stored {
     }
 
     /// Turns paths within the backup into local paths, in the same order.
-    fn localize(&self, found: Vec<(Vec<u8>, String)>) -> Result<Fetched> {
-        let found = found.into_iter();
-        let (files, temporary) = match self {
-            Stored::Directory(directory) => {
-                let files = found.map(|(database, path)| (database, directory.join(path)));
-                (files.collect(), None)
-            }
-            #[cfg(feature = "s3")]
-            Stored::Bucket(bucket, name) => {
-                let downloads = super::temporary::directory("restore")?;
-                let mut files = Vec::new();
-                for (index, (database, path)) in found.enumerate() {
-                    let local = downloads.path().join(index.to_string());
-                    let bar = progress::bytes(&quoted(&database));
-                    bucket.download(name, &path, &local, &bar)?;
-                    files.push((database, local));
-                }
-                (files, Some(downloads))
-            }
-        };
-        Ok(Fetched { files, temporary })
+    fn localize(&self, found: Vec<(Vec<u8>, (String, u64))>) -> Result<Fetched> {
+        if let Some(directory) = self.local() {
+            let files = found
+                .into_iter()
+                .map(|(name, (path, _))| (name, directory.join(path)));
+            return Ok(Fetched::new(files.collect(), None));
+        }
+        let (downloads, bar) = (
+            temporary::directory("restore")?,
+            progress::bytes(&self.name),
+        );
+        bar.set_length(found.iter().map(|(_, (_, size))| size).sum());
+        let numbered: Vec<_> = found.into_iter().enumerate().collect();
+        let files = in_parallel(
+            &numbered,
+            |(_, (_, (_, size)))| *size,
+            |(index, (name, (path, size)))| {
+                let local = downloads.path().join(index.to_string());
+                self.store
+                    .download(&join(&self.name, path), *size, &local, &bar)?;
+                Ok((name.clone(), local))
+            },
+        );
+        Ok(Fetched::new(
+            files.collect::<Response<_>>()?,
+            Some(downloads),
+        ))
     }
 }
 
 impl fmt::Display for Stored {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Stored::Directory(directory) => write!(f, "{}", directory.display()),
-            #[cfg(feature = "s3")]
-            Stored::Bucket(bucket, name) => write!(f, "{bucket}/{name}"),
-        }
+        f.write_str(&join(
+            self.store.to_string().trim_end_matches('/'),
+            &self.name,
+        ))
     }
 }
 
 pub(super) fn quoted(database: &[u8]) -> String {
     format!("{:?}", String::from_utf8_lossy(database))
-}
-
-fn if_found<T>(path: &Path, result: io::Result<T>) -> Result<Option<T>> {
-    match result {
-        Ok(value) => Ok(Some(value)),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(at(path, &error).into()),
-    }
 }
 
 /// Returns whether a name suggests another tool's file. Any other file that is not a database may be a corrupt one.

@@ -16,7 +16,6 @@ use std::sync::Arc;
 use dq_vfs::{PAGE_SIZE, Version, Vfs};
 use indicatif::ProgressBar;
 
-use super::continuous::Position;
 use super::download::Download;
 use super::file_names;
 use super::manifest::{MANIFEST, Manifest, checksum};
@@ -51,7 +50,7 @@ impl From<&Version> for Content {
 pub(crate) struct StagingDir {
     path: PathBuf,
     is_finished: bool,
-    manifest: Manifest,
+    pub(super) manifest: Manifest,
     /// Maps a database's name to its file.
     naming: fn(&[u8]) -> PathBuf,
 }
@@ -130,11 +129,6 @@ impl StagingDir {
         Ok(size)
     }
 
-    /// Records which tick of a continuous backup the databases are from, if any.
-    pub(super) fn set_position(&mut self, position: Option<Position>) {
-        self.manifest.changes = position;
-    }
-
     /// Lists a database in the manifest without writing it, so that the backup does not pass for complete.
     pub(crate) fn record_missing(&mut self, name: &[u8]) {
         let path = (self.naming)(name).to_string_lossy().into_owned();
@@ -153,6 +147,7 @@ impl StagingDir {
 
     /// Chooses the path for a database. Some file systems reject certain characters, or are case-insensitive.
     fn path_for(&self, name: &[u8]) -> Result<PathBuf> {
+        let name = &[name, self.manifest.packing.suffix().as_bytes()].concat();
         let usual = self.path.join((self.naming)(name));
         if self.check_is_free(&usual).is_ok() {
             return Ok(usual);
@@ -270,21 +265,39 @@ fn write_pages(
 ) -> io::Result<()> {
     bar.set_length(count * PAGE_SIZE as u64);
     bar.set_message("");
-    let mut out = BufWriter::with_capacity(1 << 20, file);
-    let (mut bytes, mut unsynced) = (0, 0);
+    let mut out = BufWriter::with_capacity(1 << 20, bar.wrap_write(Syncing::new(file)));
     for page in pages {
-        let page = page?;
-        out.write_all(&page)?;
-        bytes += page.len() as u64;
-        unsynced += page.len();
-        if unsynced >= SYNC_INTERVAL {
-            out.flush()?;
-            out.get_ref().sync_data()?;
-            unsynced = 0;
-            bar.set_position(bytes);
-        }
+        out.write_all(&page?)?;
     }
     out.flush()
+}
+
+/// Writes to a file, and syncs it every [`SYNC_INTERVAL`].
+pub(super) struct Syncing<'f> {
+    file: &'f File,
+    unsynced: usize,
+}
+
+impl Syncing<'_> {
+    pub(super) fn new(file: &File) -> Syncing<'_> {
+        Syncing { file, unsynced: 0 }
+    }
+}
+
+impl Write for Syncing<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.unsynced >= SYNC_INTERVAL {
+            self.file.sync_data()?;
+            self.unsynced = 0;
+        }
+        self.file
+            .write(bytes)
+            .inspect(|count| self.unsynced += count)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// Returns a database's pages as they appear in a standalone file.
@@ -371,11 +384,16 @@ mod tests {
         directory.record_missing(b"unread");
         directory.write_manifest().expect("written");
         directory.finish(&path).expect("renamed");
-        let backup = crate::backup::stored::Stored::Directory(path);
+        let backup = crate::backup::stored::Stored::in_directory(&path);
+        let keys = Default::default();
         assert!(!backup.has_its_files().expect("it is readable"));
-        let error = backup.fetch(&[]).err().expect("incomplete").to_string();
+        let error = backup
+            .fetch(&[], &keys)
+            .err()
+            .expect("incomplete")
+            .to_string();
         assert!(error.contains("\"unread\" is missing"), "{error}");
-        assert!(backup.fetch(&["read".to_owned()]).is_ok());
+        assert!(backup.fetch(&["read".to_owned()], &keys).is_ok());
     }
 
     #[test]

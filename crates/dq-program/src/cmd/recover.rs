@@ -11,15 +11,14 @@ use clap::Args;
 use dq_client::{Cluster, MemStore, NodeStore, YamlStore, connect_tcp};
 use dq_raft::log::data_dir::check_members;
 use dq_raft::log::{identity, recover::analyze, succession};
-use dq_raft::{DataDir, OpenError, RecoverError, RecoverOptions};
+use dq_raft::{DataDir, RecoverError, RecoverOptions};
 use dq_server::internals::plan::{NodeView, objections_to_recovery};
 use dq_server::internals::{clock, snapshot};
-use dq_wire::disk::names::LOCK_FILE;
 use dq_wire::{Configuration, Role, Server};
 
-use super::check;
 use crate::Result;
 use crate::connect::{REQUEST_TIMEOUT, Tls, quick};
+use crate::lock_holder::locked;
 
 #[derive(Debug, Args)]
 pub(crate) struct Recover {
@@ -236,18 +235,6 @@ impl Recover {
         let wanted = Configuration { servers };
         check_members(&wanted)?;
         Ok(wanted)
-    }
-}
-
-/// Returns the error for a directory that cannot be opened, with the process that uses it, if that is the cause.
-pub(crate) fn locked(error: &OpenError, dir: &Path) -> String {
-    let path = dir.display();
-    match (error, check::holder(dir)) {
-        (OpenError::Locked, Some(process)) => format!(
-            "{error}: {path}/{LOCK_FILE} is locked by process {process}: stop that node first"
-        ),
-        (OpenError::Locked, None) => format!("{error}: {path}: stop the node there first"),
-        _ => error.to_string(),
     }
 }
 

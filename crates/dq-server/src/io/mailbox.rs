@@ -54,8 +54,8 @@ pub enum Mail {
     Status(Sender<Status>),
     /// Reply with the node's metrics.
     Metrics(Sender<Box<Metrics>>),
-    /// Reply with the term if this node serves as the leader, and with the committed databases.
-    Databases(Sender<(Option<u64>, Databases)>),
+    /// Reply with the status and the committed databases.
+    Databases(Sender<(Status, Databases)>),
     /// Reply with the identity of this node's cluster, if it has one.
     ClusterId(Sender<Option<ClusterId>>),
     /// Set the failure domain that DESCRIBE reports.

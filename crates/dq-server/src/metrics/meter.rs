@@ -50,12 +50,12 @@ impl Meter {
     /// Returns a consistent view of all non-empty databases as applied on this node, or `None` if the node has stopped
     /// or does not respond. Holding the versions keeps their pages alive.
     pub fn databases(&self) -> Option<Databases> {
-        self.databases_with_term().map(|(_, databases)| databases)
+        self.databases_with_status().map(|(_, databases)| databases)
     }
 
-    /// Like [`Meter::databases`], and also returns the term if this node was serving as the leader at that moment.
+    /// Like [`Meter::databases`], and also returns the node's status at that moment.
     #[doc(hidden)]
-    pub fn databases_with_term(&self) -> Option<(Option<u64>, Databases)> {
+    pub fn databases_with_status(&self) -> Option<(Status, Databases)> {
         self.ask(Mail::Databases)
     }
 
@@ -70,6 +70,12 @@ impl Meter {
     pub fn set_backups(&self, backups: BackupMetrics) {
         self.host.backups().metrics = Some(backups);
         self.mailbox.send(Mail::Host(self.host.report()));
+    }
+
+    /// Sets the id of the backups' store, for the next status report.
+    #[doc(hidden)]
+    pub fn set_backup_store(&self, id: Option<String>) {
+        self.host.backups().store = id;
     }
 
     /// Sets the error of the last backup for the status report. Pass `None` after a successful backup.

@@ -222,12 +222,12 @@ impl Metrics {
             "When a certificate expires.",
         )
         .by("file", expiries);
-        out.lines += &backup_metrics_text(self.backups);
+        out.lines += &backup_metrics_text(self.backups, self.status.leading);
     }
 }
 
 /// Renders the metrics of backups, which a process without a node can have too.
-pub fn backup_metrics_text(backups: Option<BackupMetrics>) -> String {
+pub fn backup_metrics_text(backups: Option<BackupMetrics>, is_writing: bool) -> String {
     let mut out = Text::default();
     out.gauge(
         "dq_backup_last_success_timestamp_seconds",
@@ -242,6 +242,14 @@ pub fn backup_metrics_text(backups: Option<BackupMetrics>) -> String {
     );
     if let Some(time) = backups.and_then(|backups| backups.restorable_until) {
         out.is(unix_seconds(time));
+    }
+    out.gauge(
+        "dq_backup_restorable_age_seconds",
+        "The age of the newest restorable state.",
+    );
+    // A former leader's would grow forever.
+    if is_writing && let Some(time) = backups.and_then(|backups| backups.restorable_until) {
+        out.is(time.elapsed().unwrap_or_default().as_secs());
     }
     out.counter(
         "dq_backup_failures_total",

@@ -269,6 +269,15 @@ impl Version {
         self.tree.sum() & ((1 << 56) - 1)
     }
 
+    /// Returns what a page adds to the [fingerprint](Version::fingerprint), without reading the page.
+    pub fn page_hash(&self, page_no: PageNo) -> u64 {
+        let found = page_no
+            .0
+            .checked_sub(1)
+            .and_then(|at| self.tree.with_hash(at));
+        found.map_or(0, |(_, hash)| *hash)
+    }
+
     /// Returns whether the database is as `PRAGMA delete_database` leaves it: one page whose header states
     /// the size 0. SQLite itself never writes that, and the next write to the database changes it.
     pub fn is_empty_database(&self) -> bool {

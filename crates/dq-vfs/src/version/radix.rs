@@ -55,6 +55,10 @@ impl Tree {
     }
 
     pub(crate) fn get(&self, position: u32) -> Option<&Page> {
+        self.with_hash(position).map(|(page, _)| page)
+    }
+
+    pub(crate) fn with_hash(&self, position: u32) -> Option<&(Page, u64)> {
         if !fits(position, self.height) {
             return None;
         }
@@ -63,7 +67,7 @@ impl Tree {
         loop {
             match &node.children {
                 Children::Leaf(pages) => {
-                    return pages[digit(position, 0)].as_ref().map(|(page, _)| page);
+                    return pages[digit(position, 0)].as_ref();
                 }
                 Children::Inner(nodes) => {
                     node = nodes[digit(position, level)].as_deref()?;

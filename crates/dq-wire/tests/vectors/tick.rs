@@ -1,7 +1,9 @@
 //! The example of `proto-spec/backup.md`.
 
 use dq_wire::pages::VersionId;
-use dq_wire::tick::{ABSENT, ChangeHead, Tick, TickHead, encode_end_of_change, encode_page};
+use dq_wire::tick::{
+    ABSENT, ChangeHead, Parts, Tick, TickHead, encode_end_of_change, encode_hashes, encode_page,
+};
 
 use crate::Examples;
 
@@ -9,7 +11,17 @@ use crate::Examples;
 fn tick_example_round_trips() {
     let mut examples = Examples::load(include_str!("../../../../proto-spec/backup.md"));
     let bytes = examples.take("tick");
+    let start = examples.take("hashes");
     examples.finish();
+    let whole = [&start[..], &bytes[..]].concat();
+    let (parts, mut out) = (Parts::decode(&whole).unwrap(), Vec::new());
+    encode_hashes(&mut out, parts.hashes);
+    assert_eq!((out, parts.pages), (start, &bytes[..]));
+    assert_eq!(
+        Tick::decode(parts.hashes).unwrap().changes[0].pages[0].1,
+        0x20u64.to_le_bytes()
+    );
+    assert_eq!(Parts::decode(&bytes).unwrap().pages, bytes);
     let id = |fingerprint, page_count| VersionId {
         fingerprint,
         page_count,

@@ -1,20 +1,18 @@
-//! Which times a target can restore, and from which full backup. Only manifests and listings are read.
+//! Chooses the state to restore. Only manifests and listings are read.
 //!
-//! The names of the backups give the order of the streams, and numbers the order within one. Times are only labels:
-//! each stream has those of its leader's clock.
+//! Runs and log indexes give the order of the states. Times are only labels: each run has those of its writer's clock.
 
-use std::time::{Duration, SystemTime};
+use std::sync::Arc;
+use std::time::Duration;
 
-use super::store::Listed;
-use super::ticker::{CONFIRMED_FOR, HEARTBEAT};
-use super::{Position, StreamId, Time};
+use super::periods::{IDLE_MAX, Period, Survey};
+use super::runs::Runs;
+use super::ticker::CONFIRMED_FOR;
+use super::{Position, Time};
 use crate::Result;
 use crate::backup::scheduled::RETRY;
-use crate::backup::scheduled::target::{Entry, State, Target};
+use crate::backup::store::{Entry, State, Store, Unavailable, in_parallel};
 use crate::backup::stored::Stored;
-
-/// For how long after its last tick the newest stream may just be idle.
-const IDLE_MAX: Duration = HEARTBEAT.saturating_mul(2);
 
 /// A full backup that belongs to a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,115 +21,109 @@ pub(crate) struct Base {
     pub(super) position: Position,
 }
 
-/// A span of time in which every tick can be restored.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Period {
-    pub(crate) first: Position,
-    pub(crate) last: Position,
-    /// The stream goes on, but its next tick is missing.
-    is_broken: bool,
-}
-
-impl Period {
-    /// Names the missing tick that ends this period, if one does.
-    pub(crate) fn defect(&self) -> Option<String> {
-        let (stream, number) = (self.last.stream.path(), self.last.number.saturating_add(1));
-        (self.is_broken).then(|| format!("{stream}/{number:012}-* is missing or out of order"))
-    }
-}
-
-/// The streams of a target.
-pub(crate) struct History<'t> {
-    pub(super) target: &'t Target,
+/// The streams of a store.
+pub(crate) struct History {
+    pub(super) store: Arc<dyn Store>,
+    pub(super) runs: Runs,
     /// Oldest first.
-    bases: Vec<Base>,
-    /// The newest complete backup, with or without a stream.
-    newest: Option<Entry>,
-    /// The newest one without a stream.
-    newest_plain: Option<Entry>,
+    pub(super) bases: Vec<Base>,
+    /// The newest complete backup without a stream.
+    plain: Option<Entry>,
+    /// Why an older manifest could not be read. Its times must not be taken for a gap.
+    unread: Option<Unavailable>,
 }
 
-impl<'t> History<'t> {
+impl History {
     /// Reads the manifests of these backups, which are in the order of their names.
-    pub(crate) fn read(target: &'t Target, entries: &[Entry]) -> Result<History<'t>> {
+    pub(crate) fn read(store: &Arc<dyn Store>, entries: &[Entry]) -> Result<History> {
         let complete = entries.iter().filter(|it| it.state != State::Unfinished);
-        let newest = complete.clone().next_back().copied();
-        let (mut bases, mut newest_plain) = (Vec::new(), None);
-        for &entry in complete {
-            match Stored::of(target, &entry.name()).position() {
+        let complete: Vec<Entry> = complete.copied().collect();
+        let read = |entry: &Entry| Ok(Stored::of(store, &entry.name()).position());
+        let (mut bases, mut plain, mut unread) = (Vec::new(), None, None);
+        for (&entry, position) in complete.iter().zip(in_parallel(&complete, |_| 0, read)) {
+            match position? {
                 Ok(Some(position)) => bases.push(Base { entry, position }),
-                Ok(None) => newest_plain = Some(entry),
-                Err(error) if Some(entry) == newest => return Err(error),
+                Ok(None) => plain = Some(entry),
+                Err(error) if Some(&entry) == complete.last() => return Err(error.into()),
                 // A lifecycle rule may have archived it.
-                Err(error) => log::warn!("skipping {}: {error}", entry.name()),
+                Err(error) => {
+                    log::warn!("skipping {}: {error}", entry.name());
+                    unread = Some(error);
+                }
             }
         }
+        // A stream of format 1 may have no ticks.
+        let mut runs = Runs::list(&**store)?;
+        runs.0.extend(bases.iter().map(|base| base.position.run));
+        runs.0.sort();
+        runs.0.dedup();
         Ok(History {
-            target,
+            store: store.clone(),
+            runs,
             bases,
-            newest,
-            newest_plain,
+            plain,
+            unread,
         })
     }
 
-    /// Returns the periods that can be restored, oldest first.
-    pub(crate) fn periods(&self) -> Result<Vec<Period>> {
-        let mut periods: Vec<Period> = Vec::new();
-        for base in &self.bases {
-            let period = self.period(base)?;
-            if let Some(previous) = periods.last_mut().filter(|it| it.last == period.first) {
-                (previous.last, previous.is_broken) = (period.last, period.is_broken);
-            } else if Stored::of(self.target, &base.entry.name()).has_its_files()? {
-                periods.push(period);
-            }
-        }
-        Ok(periods)
-    }
-
-    /// Returns the end of the newest backup's stream, or `None` if it has no stream. The newest tick would be the wrong
-    /// choice, since a deposed leader may have written it.
+    /// Returns the latest stored state, or `None` if that is a backup without a stream.
+    ///
+    /// # Errors
+    /// That state cannot be reached. An older one is never returned instead.
     pub(crate) fn latest(&self) -> Result<Option<Position>> {
-        let Some(base) = self.newest_base() else {
-            // It may have lost the manifest that names its stream.
-            if let Some(backup) = self.newest.map(|it| Stored::of(self.target, &it.name()))
-                && !matches!(backup.manifest(), Ok(Some(_)))
-                && !self.target.streams()?.is_empty()
-            {
-                bail!(
-                    "{backup} has no valid manifest: {}",
-                    self.advice(Time::now())?
-                );
-            }
+        let survey = self.survey(Some(Time::now()))?;
+        let Some(end) = self.end(&survey) else {
             return Ok(None);
         };
-        let period = self.period(base)?;
-        if let Some(defect) = period.defect() {
-            bail!("{}/{defect}: {}", self.target, nearest(period.last.time));
-        }
-        let end = period.last.time;
-        let is_in_the_future = end.since(Time::now()) > RETRY;
-        if let Some(plain) = self
-            .newest_plain
-            .filter(|it| is_in_the_future || it.time > SystemTime::from(end))
-        {
-            let backup = Stored::of(self.target, &plain.name());
-            bail!(
-                "a clock was wrong, so it is not clear which backup is the latest: restore {backup}, or the changes \
-                 with --at {end}"
-            );
-        }
-        for stream in self.target.streams()? {
-            if self.of(stream).next().is_none()
-                && let Some(tick) = self.target.ticks(stream, 0, u64::MAX)?.pop()
-                && tick.position.time > end
+        if let Some(plain) = self.plain {
+            let (backup, time) = (self.backup(&plain), end.time);
+            let is_newest = self.bases.iter().all(|base| base.entry.time < plain.time);
+            let is_from_the_future = time.since(Time::now()) > RETRY;
+            // Its name is rounded down.
+            if is_newest
+                && !is_from_the_future
+                && time.since(plain.time.into()) < Duration::from_secs(1)
             {
-                let (path, time) = (stream.path(), tick.position.time);
-                log::warn!(
-                    "skipping {path}, which goes on until {time}, but lacks its full backup"
+                // It may have lost the manifest that names its stream.
+                if backup.manifest()?.is_none() {
+                    bail!(
+                        "{backup} has no valid manifest: {}",
+                        self.advice(Time::now())?
+                    );
+                }
+                return Ok(None);
+            }
+            if is_from_the_future || Time::from(plain.time) > time {
+                bail!(
+                    "a clock was wrong, so it is not clear which backup is the latest: restore {backup}, or the changes \
+                     with --at {time}"
                 );
             }
         }
-        Ok(Some(period.last))
+        if !survey.periods.iter().any(|period| period.last == end) {
+            let (store, time, advice) = (&self.store, end.time, self.advice(end.time)?);
+            bail!(
+                "{store} has changes up to {time}, but lacks the full backup or a change before them, so nothing was \
+                 restored; for older data, use --at: {advice}"
+            );
+        }
+        Ok(Some(end))
+    }
+
+    /// Returns the latest stored state of any stream.
+    fn end(&self, survey: &Survey) -> Option<Position> {
+        let (old, new): (Vec<Position>, Vec<_>) =
+            survey.ends.iter().partition(|it| it.run.is_format_1());
+        // A lower run has it if its writer has outlived the one that took over.
+        let stream = new.iter().max().map(|it| it.run.stream);
+        let new = new.into_iter().filter(|it| Some(it.run.stream) == stream);
+        let new = new.max_by_key(|it| (it.index, *it));
+        // A stream of format 1 is over once another has a newer backup. Beyond that, only its times can tell.
+        let old = old.into_iter().filter(|end| {
+            let base = self.bases.iter().rfind(|it| it.position.run == end.run);
+            base.is_none() || base == self.bases.last()
+        });
+        old.chain(new).max_by_key(|it| it.time)
     }
 
     /// Returns the last state at or before this time.
@@ -139,39 +131,41 @@ impl<'t> History<'t> {
     /// # Errors
     /// No period covers the time.
     pub(crate) fn at(&self, time: Time) -> Result<Position> {
-        let mut covering = Vec::new();
-        let mut idle = None;
-        for base in self.bases.iter().filter(|base| base.position.time <= time) {
-            if self.next(base).is_some_and(|next| next.time <= time) {
-                continue;
-            }
-            let (period, ticks) = self.follow(base)?;
-            if time <= period.last.time {
-                let last = ticks.iter().rfind(|tick| tick.position.time <= time);
-                let position = last.map_or(base.position, |tick| tick.position);
-                // A leader takes its last tick a little after its successor has begun. A time that was printed for the
-                // successor must still lead to the same state.
-                let is_ending = |(_, _, end): &(_, _, Time)| end.since(time) <= CONFIRMED_FOR;
-                if position.time == time && covering.iter().all(is_ending) {
-                    return Ok(position);
-                }
-                covering.push((base, position, period.last.time));
-            } else if self.newest_base() == Some(base) && !period.is_broken {
-                idle = Some(period.last);
-            }
+        let survey = self.survey(Some(time))?;
+        let (covering, ended): (Vec<Period>, Vec<_>) =
+            survey.periods.iter().partition(|it| time <= it.last.time);
+        let covering: Vec<_> = covering
+            .iter()
+            .filter_map(|it| Some((it.found?, it.last.time)))
+            .collect();
+        // A time that was printed must lead to the same state again.
+        if let Some((exact, _)) = covering.iter().find(|(it, _)| it.time == time) {
+            return Ok(*exact);
         }
-        // Of two leaders whose clocks both showed this time, only the first is sure to have nothing later.
-        if let [(_, position, _), others @ ..] = &covering[..] {
-            for (base, ..) in others {
-                let backup = Stored::of(self.target, &base.entry.name());
+        // Of two writers whose clocks both showed this time, only the first is sure to have nothing later.
+        if let [(first, end), others @ ..] = &covering[..] {
+            // A leader takes its last tick a little after its successor has begun.
+            for (other, _) in others.iter().filter(|_| end.since(time) > CONFIRMED_FOR) {
                 log::warn!(
-                    "two leaders' clocks showed {time}, so the earlier state is restored: for the later one, give \
-                     {backup} as the path"
+                    "two writers' clocks showed {time}, so the first one's state is restored: for the other, give --at {}",
+                    other.time
                 );
             }
-            return Ok(*position);
+            return Ok(*first);
         }
-        match idle {
+        let bridged = ended.iter().filter_map(|it| Some((it.last, it.bridge?)));
+        let bridged = bridged.filter(|(_, bridge)| time < *bridge);
+        if let Some((last, bridge)) = bridged.max_by_key(|(last, _)| last.time) {
+            log::warn!(
+                "the backup has no state between {} and {bridge}, when it resumed, so the earlier one is restored",
+                last.time
+            );
+            return Ok(last);
+        }
+        match self
+            .end(&survey)
+            .filter(|end| ended.iter().any(|it| it.last == *end))
+        {
             Some(last) if time.since(last.time) <= IDLE_MAX && time <= Time::now() => {
                 log::warn!(
                     "the backup ends at {}: any later write is missing",
@@ -181,25 +175,27 @@ impl<'t> History<'t> {
             }
             _ => bail!(
                 "{} does not cover {time}: {}",
-                self.target,
+                self.store,
                 self.advice(time)?
             ),
         }
     }
 
-    /// Returns the newest full backup from which this state can be reached.
+    /// Returns the newest full backup from which this state descends.
     pub(super) fn base_of(&self, end: &Position) -> Option<Base> {
-        let bases = self.of(end.stream).copied();
-        bases.filter(|base| base.position <= *end).last()
+        let mut bases = self.bases.iter().copied();
+        bases.rfind(|base| self.runs.leads_to(&base.position, end.run, end.number))
     }
 
-    /// Leaves out a full backup that has turned out to be unusable.
-    pub(super) fn forget(&mut self, base: &Base) {
-        self.bases.retain(|other| other != base);
+    pub(super) fn backup(&self, entry: &Entry) -> Stored {
+        Stored::of(&self.store, &entry.name())
     }
 
     /// Names the restorable times around one that is not.
     pub(super) fn advice(&self, time: Time) -> Result<String> {
+        if let Some(error) = &self.unread {
+            return Err(error.clone().into());
+        }
         let periods = self.periods()?;
         let before = periods.iter().filter(|period| period.last.time < time);
         let before = before.max_by_key(|period| period.last.time);
@@ -213,7 +209,7 @@ impl<'t> History<'t> {
             (None, None) => format!(
                 "no usable backup there was made with --backup-changes-every: `dq-server list-backups {}` shows those \
                  that can be restored by name",
-                self.target
+                self.store
             ),
         };
         Ok(match before.and_then(Period::defect) {
@@ -221,56 +217,8 @@ impl<'t> History<'t> {
             None => advice,
         })
     }
-
-    /// Returns the period from a full backup to the next one of its stream, or as far as there are ticks, and those ticks.
-    pub(super) fn follow(&self, base: &Base) -> Result<(Period, Vec<Listed>)> {
-        let (first, next) = (base.position, self.next(base));
-        let list = |last| self.target.ticks(first.stream, first.number, last);
-        let mut ticks = list(next.map_or(u64::MAX, |next| next.number))?;
-        // A listing may miss a file that was added meanwhile, yet have a later one.
-        if let [.., newest] = ticks[consecutive(first, &ticks)..] {
-            ticks = list(newest.position.number)?;
-        }
-        let listed = ticks.len();
-        ticks.truncate(consecutive(first, &ticks));
-        let last = ticks.last().map_or(first, |tick| tick.position);
-        let period = Period {
-            first,
-            last,
-            is_broken: ticks.len() < listed || next.is_some_and(|next| next != last),
-        };
-        Ok((period, ticks))
-    }
-
-    fn period(&self, base: &Base) -> Result<Period> {
-        Ok(self.follow(base)?.0)
-    }
-
-    fn newest_base(&self) -> Option<&Base> {
-        self.bases.last().filter(|it| Some(it.entry) == self.newest)
-    }
-
-    fn of(&self, stream: StreamId) -> impl Iterator<Item = &Base> {
-        (self.bases.iter()).filter(move |base| base.position.stream == stream)
-    }
-
-    /// Returns the position of the next full backup in the same stream.
-    fn next(&self, base: &Base) -> Option<Position> {
-        let mut bases = self.of(base.position.stream);
-        let next = bases.find(|other| other.entry.time > base.entry.time);
-        next.map(|next| next.position)
-    }
 }
 
 pub(super) fn nearest(time: Time) -> String {
     format!("the nearest restorable time is {time}")
-}
-
-/// Counts the ticks that follow a position without a hole.
-fn consecutive(mut last: Position, ticks: &[Listed]) -> usize {
-    let follows = |tick: &&Listed| {
-        let previous = std::mem::replace(&mut last, tick.position);
-        last.number - previous.number == 1 && last.time > previous.time
-    };
-    ticks.iter().take_while(follows).count()
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
@@ -10,9 +10,11 @@ use dq_wire::pages::VersionId;
 use dq_wire::tick::{ABSENT, Change};
 
 use super::history::{Base, History, nearest};
+use super::runs::read_ticks;
 use super::{Position, tick};
-use crate::backup::manifest::Record;
-use crate::backup::stored::{Fetched, Stored, quoted};
+use crate::backup::encryption::Identities;
+use crate::backup::store::{Unavailable, failed_at};
+use crate::backup::stored::{Fetched, quoted};
 use crate::backup::write::{JOURNAL_MODE_AT, ROLLBACK_JOURNAL, StagingDir, at};
 use crate::backup::{is_selected, temporary};
 use crate::{Result, progress};
@@ -22,33 +24,37 @@ const WAL: [u8; 2] = [2, 2];
 
 /// Returns the selected databases, or all if none is selected, as they were at `end`.
 pub(crate) fn replay(
-    mut history: History<'_>,
+    mut history: History,
     end: Position,
     selected: &[String],
+    keys: &Identities,
 ) -> Result<Fetched> {
-    let target = history.target;
-    let (base, full) = fetch_base(&mut history, end, selected)?;
-    let (period, mut ticks) = history.follow(&base)?;
-    if period.last < end {
+    let (base, full) = fetch_base(&mut history, end, selected, keys)?;
+    let store = &*history.store;
+    let Some(ticks) = history.runs.between(store, &base.position, &end)? else {
         bail!("nothing was restored: {}", history.advice(end.time)?);
-    }
-    ticks.retain(|tick| tick.position <= end);
+    };
     let bar = progress::steps("applying changes", ticks.len());
     let mut copies = Copies::of(&full)?;
     drop(full);
     let mut reached = base.position.time;
-    for (listed, object) in ticks.iter().zip(target.read_ticks(&ticks)) {
-        let unusable = |why| {
-            let (path, nearest) = (listed.position.path(), nearest(reached));
-            format!("{target}/{path}: {why}; nothing was restored, and {nearest}")
-        };
-        let object = object.map_err(unusable)?;
-        for change in tick::decode(&listed.position, &object).map_err(unusable)? {
+    for (listed, object) in ticks.iter().zip(read_ticks(store, &ticks)) {
+        let position = &listed.position;
+        let object = object.map_err(|error| format!("nothing was restored: {error}"))?;
+        let applied = tick::visit_changes(position, &object, keys, |change| {
             if is_selected(selected, change.head.database) {
-                unless_out_of_space(copies.apply(&change))?.map_err(unusable)?;
+                copies.apply(position, change)?;
             }
+            Ok(())
+        });
+        if let Err(why) = applied {
+            let failure = format!("{store}/{}: {why}; nothing was restored", position.path());
+            if why.is::<Unavailable>() {
+                return Err(failure.into());
+            }
+            bail!("{failure}, and {}", nearest(reached));
         }
-        reached = listed.position.time;
+        reached = position.time;
         bar.inc(1);
     }
     let is_missing = |name: &&String| !copies.files.contains_key(name.as_bytes());
@@ -58,44 +64,34 @@ pub(crate) fn replay(
     if copies.files.is_empty() {
         bail!("there were no databases at {reached}");
     }
-    copies.finish()
+    let mut fetched = copies.finish()?;
+    fetched.time = Some(end.time);
+    Ok(fetched)
 }
 
-/// Separates a full temporary directory from the errors that a backup is to blame for.
-fn unless_out_of_space<T>(result: Result<T>) -> Result<Result<T>> {
-    if let Err(error) = &result
-        && let Some(io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) =
-            error.downcast_ref().map(io::Error::kind)
-    {
-        bail!("nothing was restored, because TMPDIR has no space for the databases: {error}");
-    }
-    Ok(result)
-}
-
-/// Fetches the newest usable full backup before `end`. Any of the same stream leads to the same state.
+/// Fetches the newest usable full backup before `end`. Any of its ancestors leads to the same state.
 fn fetch_base(
-    history: &mut History<'_>,
+    history: &mut History,
     end: Position,
     selected: &[String],
+    keys: &Identities,
 ) -> Result<(Base, Fetched)> {
     while let Some(base) = history.base_of(&end) {
-        let backup = Stored::of(history.target, &base.entry.name());
-        let time = end.time;
-        writeln!(
-            io::stderr(),
-            "restoring {backup} and the changes up to {time}"
-        )?;
+        let backup = history.backup(&base.entry);
         let fetched = backup.manifest().and_then(|manifest| {
-            let mut records: Vec<Record> = manifest.ok_or("it has just been deleted")?.files;
+            let mut manifest = manifest.ok_or("it has just been deleted")?;
             // A selected database may have been created later.
-            records.retain(|record| is_selected(selected, &record.database()));
-            backup.fetch_records(&records)
+            manifest
+                .files
+                .retain(|record| is_selected(selected, &record.database()));
+            backup.fetch_records(&manifest.files, &manifest.packing, keys)
         });
-        match unless_out_of_space(fetched)? {
+        match fetched {
             Ok(fetched) => return Ok((base, fetched)),
+            Err(error) if error.is::<Unavailable>() => bail!("nothing was restored: {error}"),
             Err(error) => log::warn!("{error}"),
         }
-        history.forget(&base);
+        history.bases.retain(|other| *other != base);
     }
     let (time, advice) = (end.time, history.advice(end.time)?);
     bail!("the full backup for {time} cannot be read, so nothing was restored: {advice}")
@@ -133,7 +129,7 @@ impl Copies {
         self.directory.path().join(self.created.to_string())
     }
 
-    fn apply(&mut self, change: &Change<'_>) -> Result<()> {
+    fn apply(&mut self, position: &Position, change: &Change<'_>) -> Result<()> {
         let (name, after) = (change.head.database, change.head.after);
         let known = self.files.remove(name);
         let (path, id) = known.unwrap_or_else(|| (self.new_path(), ABSENT));
@@ -143,7 +139,7 @@ impl Copies {
         if after == ABSENT {
             return fs::remove_file(&path).map_err(|error| at(&path, &error).into());
         }
-        with_file(&path, |file| tick::apply(change, file))?;
+        with_file(&path, |file| tick::apply(position, change, file))?;
         self.files.insert(name.to_vec(), (path, after));
         Ok(())
     }
@@ -163,8 +159,7 @@ impl Copies {
             })?;
             files.push((name, path));
         }
-        let temporary = Some(self.directory);
-        Ok(Fetched { files, temporary })
+        Ok(Fetched::new(files, Some(self.directory)))
     }
 }
 
@@ -172,5 +167,9 @@ fn with_file<T>(path: &Path, work: impl FnOnce(&File) -> io::Result<T>) -> Resul
     let mut options = File::options();
     options.read(true).write(true).create(true).truncate(false);
     let done = options.open(path).and_then(|file| work(&file));
-    done.map_err(|error| io::Error::new(error.kind(), at(path, &error)).into())
+    done.map_err(|error| match error.kind() {
+        io::ErrorKind::InvalidData => error.into(),
+        // The backup is not to blame for a full TMPDIR.
+        _ => failed_at(path)(error).into(),
+    })
 }

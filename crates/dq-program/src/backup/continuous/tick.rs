@@ -1,31 +1,77 @@
-//! Makes a tick from two sets of versions, and applies its changes to files.
+//! Encodes ticks and hash lists, and applies them.
 //!
-//! A page is compressed with its old content as the dictionary, so it costs about as much as the bytes that changed.
+//! A page is compressed with its old content as the dictionary, so it costs about as much as the bytes that changed. The
+//! writer of a bridge lacks the old content, and uses zeros.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, BufReader, Read};
 use std::os::unix::fs::FileExt;
 
 use bytes::Bytes;
 use dq_vfs::{PAGE_SIZE, PageNo, Version};
+use dq_wire::page_delta::{self, ZEROS};
 use dq_wire::pages::VersionId;
-use dq_wire::tick::{self, ABSENT, Change, ChangeHead, Tick, TickHead};
-use lz4_flex::block;
+use dq_wire::tick::{self, ABSENT, Change, ChangeHead, Parts, Tick, TickHead};
 use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::Position;
+use super::hashes::Hashes;
 use crate::Result;
+use crate::backup::encryption::{Identities, Recipient, encrypt};
+use crate::backup::scheduled::Versions;
 
-const ZEROS: &[u8; PAGE_SIZE] = &[0; PAGE_SIZE];
+const AGE_MAGIC: &[u8] = b"age-encryption.org/";
 
-/// All databases at one moment, by name.
-pub(super) type Versions = BTreeMap<Bytes, Version>;
+/// Who can read each part of a tick. Both are empty without encryption.
+#[derive(Default)]
+pub(super) struct Keys {
+    pub(super) pages: Vec<Recipient>,
+    pub(super) hashes: Vec<Recipient>,
+}
+
+/// What the writer knows of the state before a tick.
+pub(super) enum Before<'a> {
+    Pages(&'a Versions),
+    Hashes(&'a Hashes),
+}
+
+impl Before<'_> {
+    fn ids(&self) -> Vec<(Bytes, VersionId)> {
+        match self {
+            Before::Pages(versions) => ids(versions),
+            Before::Hashes(all) => all
+                .0
+                .iter()
+                .map(|(name, (id, _))| (name.clone(), *id))
+                .collect(),
+        }
+    }
+
+    /// Returns the numbers of the pages that differ in `new`, and the version that has their dictionaries.
+    fn differences(&self, database: &[u8], new: &Version) -> (Vec<u32>, Option<&Version>) {
+        match self {
+            Before::Pages(versions) => {
+                let old = versions.get(database);
+                let mut numbers = candidates(old, new);
+                numbers.retain(|number| page(old, *number) != page(Some(new), *number));
+                (numbers, old)
+            }
+            Before::Hashes(all) => {
+                let old = all.0.get(database).map_or(&[][..], |(_, hashes)| hashes);
+                let old = |number: u32| old.get(number as usize - 1).copied().unwrap_or(0);
+                let differs = |number: &u32| old(*number) != new.page_hash(PageNo(*number));
+                ((1..=new.page_count()).filter(differs).collect(), None)
+            }
+        }
+    }
+}
 
 fn head(position: &Position) -> TickHead {
     TickHead {
-        stream: position.stream.0,
+        stream: position.run.stream ^ u64::from(position.run.id),
         number: position.number,
         time: position.time.millis(),
     }
@@ -55,48 +101,96 @@ pub(super) fn id_of_file(file: &File) -> io::Result<VersionId> {
     })
 }
 
-pub(super) fn differ(old: &Versions, new: &Versions) -> bool {
-    old.keys().ne(new.keys()) || old.values().map(id).ne(new.values().map(id))
+pub(super) fn ids(versions: &Versions) -> Vec<(Bytes, VersionId)> {
+    versions
+        .iter()
+        .map(|(name, version)| (name.clone(), id(version)))
+        .collect()
 }
 
 /// Returns the tick that turns `old` into `new`, or `None` as soon as it exceeds `limit` bytes.
 pub(super) fn encode(
     position: &Position,
-    old: &Versions,
+    old: &Before<'_>,
     new: &Versions,
+    keys: &Keys,
     limit: usize,
-) -> Option<Bytes> {
-    let mut out = Vec::new();
-    head(position).encode(&mut out);
-    let mut buffer = vec![0; block::get_maximum_output_size(PAGE_SIZE)];
-    for database in old.keys().chain(new.keys()).collect::<BTreeSet<_>>() {
-        let (old, new) = (old.get(database), new.get(database));
+) -> Result<Option<Bytes>> {
+    let mut databases: BTreeMap<_, _> = new.keys().map(|name| (name.clone(), ABSENT)).collect();
+    databases.extend(old.ids());
+    let mut pages = Vec::new();
+    head(position).encode(&mut pages);
+    let (mut hashes, mut buffer) = (pages.clone(), [0; page_delta::MAX_SIZE]);
+    for (database, &before) in &databases {
+        let new = new.get(database);
         let change = ChangeHead {
             database,
-            before: old.map_or(ABSENT, id),
+            before,
             after: new.map_or(ABSENT, id),
         };
         if change.before == change.after {
             continue;
         }
-        change.encode(&mut out);
-        for number in candidates(old, new) {
-            let (before, after) = (page(old, number), page(new, number));
-            if before != after {
-                let size = block::compress_into_with_dict(after, &mut buffer, before);
-                let size = size.expect("the buffer has the maximum size");
-                tick::encode_page(&mut out, number, &buffer[..size]);
-            }
-            if out.len() > limit {
-                return None;
+        change.encode(&mut pages);
+        change.encode(&mut hashes);
+        if let Some(version) = new {
+            let (numbers, old) = old.differences(database, version);
+            for number in numbers {
+                let delta = page_delta::encode(page(old, number), page(new, number), &mut buffer);
+                tick::encode_page(&mut pages, number, delta);
+                encode_hash(&mut hashes, version, number);
+                if pages.len() + hashes.len() > limit {
+                    return Ok(None);
+                }
             }
         }
-        tick::encode_end_of_change(&mut out);
+        tick::encode_end_of_change(&mut pages);
+        tick::encode_end_of_change(&mut hashes);
     }
+    Ok(Some(seal(&hashes, &pages, keys)?).filter(|object| object.len() <= limit))
+}
+
+/// Returns a tick that creates all databases, without its pages.
+pub(super) fn encode_hash_list(
+    position: &Position,
+    versions: &Versions,
+    keys: &Keys,
+) -> Result<Bytes> {
+    let mut hashes = Vec::new();
+    head(position).encode(&mut hashes);
+    for (database, version) in versions {
+        let change = ChangeHead {
+            database,
+            before: ABSENT,
+            after: id(version),
+        };
+        change.encode(&mut hashes);
+        for number in 1..=version.page_count() {
+            encode_hash(&mut hashes, version, number);
+        }
+        tick::encode_end_of_change(&mut hashes);
+    }
+    seal(&hashes, &[], keys)
+}
+
+fn encode_hash(out: &mut Vec<u8>, version: &Version, number: u32) {
+    tick::encode_page(
+        out,
+        number,
+        &version.page_hash(PageNo(number)).to_le_bytes(),
+    );
+}
+
+/// Encrypts and joins the two parts, and appends the checksum.
+fn seal(hashes: &[u8], pages: &[u8], keys: &Keys) -> Result<Bytes> {
+    let (mut first, mut out) = (Vec::new(), Vec::new());
+    encrypt(&keys.hashes, &mut first, |out| out.write_all(hashes))?;
+    tick::encode_hashes(&mut out, &first);
+    encrypt(&keys.pages, &mut out, |out| out.write_all(pages))?;
     let checksum = digest(&SHA256, &out);
     out.extend_from_slice(checksum.as_ref());
     // The queue does not count spare capacity.
-    (out.len() <= limit).then(|| out.into_boxed_slice().into())
+    Ok(out.into_boxed_slice().into())
 }
 
 fn page(version: Option<&Version>, number: u32) -> &[u8; PAGE_SIZE] {
@@ -105,9 +199,9 @@ fn page(version: Option<&Version>, number: u32) -> &[u8; PAGE_SIZE] {
 }
 
 /// Returns the pages of `new` that may differ from those of `old`, in order.
-fn candidates(old: Option<&Version>, new: Option<&Version>) -> Vec<u32> {
-    let (Some(old), Some(new)) = (old, new) else {
-        return (1..=new.map_or(0, Version::page_count)).collect();
+fn candidates(old: Option<&Version>, new: &Version) -> Vec<u32> {
+    let Some(old) = old else {
+        return (1..=new.page_count()).collect();
     };
     // Only the first list has appended pages, and only the second those that were cut off and are now holes. Neither
     // has page 1 if just its counters have changed.
@@ -119,14 +213,51 @@ fn candidates(old: Option<&Version>, new: Option<&Version>) -> Vec<u32> {
     numbers
 }
 
-/// Verifies that an object is the tick at this position, and returns its changes.
-pub(super) fn decode<'a>(position: &Position, object: &'a [u8]) -> Result<Vec<Change<'a>>> {
+/// Verifies that an object is the tick at this position, and passes on its changes.
+pub(super) fn visit_changes(
+    position: &Position,
+    object: &[u8],
+    keys: &Identities,
+    visit: impl FnMut(&Change<'_>) -> Result<()>,
+) -> Result<()> {
+    let pages = decrypt(parts(object)?.pages, keys)?;
+    changes(position, &pages)?.iter().try_for_each(visit)
+}
+
+/// Verifies that an object is the tick or hash list at this position, and applies its hashes.
+pub(super) fn apply_hashes(
+    position: &Position,
+    object: &[u8],
+    key: &Identities,
+    to: &mut Hashes,
+) -> Result<()> {
+    let hashes = decrypt(parts(object)?.hashes, key);
+    let hashes = hashes.map_err(|_| "its hashes are encrypted with another key")?;
+    changes(position, &hashes)?
+        .iter()
+        .try_for_each(|change| to.apply(change))
+}
+
+fn parts(object: &[u8]) -> Result<Parts<'_>> {
     let parts = object.split_last_chunk::<SHA256_OUTPUT_LEN>();
     let Some((body, _)) = parts.filter(|(body, sum)| digest(&SHA256, body).as_ref() == *sum) else {
         bail!("it is truncated or corrupt");
     };
-    let tick = Tick::decode(body)
-        .map_err(|error| format!("it may need a later release of dq-server ({error})"))?;
+    Ok(Parts::decode(body)
+        .map_err(|error| format!("it may need a later release of dq-server ({error})"))?)
+}
+
+fn decrypt<'a>(part: &'a [u8], keys: &Identities) -> Result<Cow<'a, [u8]>> {
+    if !part.starts_with(AGE_MAGIC) {
+        return Ok(part.into());
+    }
+    let mut plain = Vec::new();
+    keys.decrypt(part)?.read_to_end(&mut plain)?;
+    Ok(plain.into())
+}
+
+fn changes<'a>(position: &Position, part: &'a [u8]) -> Result<Vec<Change<'a>>> {
+    let tick = Tick::decode(part)?;
     if tick.head != head(position) {
         bail!("it holds the changes of another time or stream");
     }
@@ -134,15 +265,18 @@ pub(super) fn decode<'a>(position: &Position, object: &'a [u8]) -> Result<Vec<Ch
 }
 
 /// Applies a change to a file that holds the version before it.
-pub(super) fn apply(change: &Change<'_>, file: &File) -> io::Result<()> {
+pub(super) fn apply(position: &Position, change: &Change<'_>, file: &File) -> io::Result<()> {
     let bytes = |pages: u32| u64::from(pages) * PAGE_SIZE as u64;
     file.set_len(bytes(change.head.after.page_count))?;
+    let is_bridge = position.number == position.run.first;
     let (mut old, mut new) = (*ZEROS, *ZEROS);
     for (number, compressed) in &change.pages {
-        file.read_exact_at(&mut old, bytes(number - 1))?;
-        if block::decompress_into_with_dict(compressed, &mut new, &old).ok() != Some(PAGE_SIZE) {
+        if !is_bridge {
+            file.read_exact_at(&mut old, bytes(number - 1))?;
+        }
+        if page_delta::decode(&old, compressed, &mut new).is_err() {
             let why = format!("the change of page {number} is corrupt");
-            return Err(io::Error::other(why));
+            return Err(io::Error::new(io::ErrorKind::InvalidData, why));
         }
         file.write_all_at(&new, bytes(number - 1))?;
     }
@@ -155,12 +289,13 @@ mod tests {
 
     use dq_vfs::Page;
 
-    use super::super::{StreamId, Time};
+    use super::super::{Run, Time};
     use super::*;
 
     fn position(number: u64) -> Position {
         Position {
-            stream: StreamId(7),
+            run: Run::default(),
+            index: 0,
             number,
             time: Time::parse("2026-12-29T14:03:07Z").expect("a time"),
         }
@@ -175,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn ticks_reproduce_growth_counters_holes_and_deletion() {
+    fn ticks_and_bridges_reproduce_growth_counters_holes_and_deletion() {
         let created = Version::empty(1).successor(2, &[filled(2, 2), filled(3, 3)], 3);
         let mut first = *page(Some(&created), 1);
         first[27] += 1;
@@ -184,23 +319,46 @@ mod tests {
         let with_holes = grown.successor(4, &[], 2).successor(5, &[filled(5, 5)], 5);
         let shrunk = with_holes.successor(6, &[], 2);
         let states = [created, grown, with_holes, shrunk].map(|version| only(&version));
-        let (mut file, mut old) = (tempfile::tempfile().expect("a file"), Versions::new());
-        for new in states.into_iter().chain([Versions::new()]) {
-            assert!(differ(&old, &new) && !differ(&new, &new));
-            let object = encode(&position(1), &old, &new, usize::MAX).expect("it fits");
-            assert_eq!(encode(&position(1), &old, &new, object.len() - 1), None);
-            apply(&decode(&position(1), &object).expect("valid")[0], &file).expect("applied");
-            file.rewind().expect("rewound");
-            let wanted = new.values().next().map_or(ABSENT, id);
-            assert_eq!(id_of_file(&file).expect("readable"), wanted);
-            old = new;
+        let (keys, none) = (Keys::default(), Identities::default());
+        for position in [position(0), position(1)] {
+            let (mut file, mut old) = (tempfile::tempfile().expect("a file"), Versions::new());
+            let mut hashes = Hashes::default();
+            for new in states.iter().cloned().chain([Versions::new()]) {
+                let before =
+                    &[Before::Hashes(&hashes), Before::Pages(&old)][position.number as usize];
+                let within =
+                    |limit| encode(&position, before, &new, &keys, limit).expect("no error");
+                let object = within(usize::MAX).expect("it fits");
+                assert_eq!(within(object.len() - 1), None);
+                visit_changes(&position, &object, &none, |it| {
+                    Ok(apply(&position, it, &file)?)
+                })
+                .expect("applied");
+                apply_hashes(&position, &object, &none, &mut hashes).expect("applied");
+                assert!(hashes.match_fingerprints());
+                file.rewind().expect("rewound");
+                let wanted = new.values().next().map_or(ABSENT, id);
+                assert_eq!(id_of_file(&file).expect("readable"), wanted);
+                old = new;
+            }
         }
     }
 
     #[test]
     fn truncated_changed_and_foreign_ticks_are_refused() {
         let new = only(&Version::empty(1));
-        let object = encode(&position(1), &Versions::new(), &new, usize::MAX).expect("it fits");
+        let object = encode(
+            &position(1),
+            &Before::Pages(&Versions::new()),
+            &new,
+            &Keys::default(),
+            usize::MAX,
+        );
+        let object = object.expect("no error").expect("it fits");
+        let decode = |position: &Position, object: &[u8]| {
+            visit_changes(position, object, &Identities::default(), |_| Ok(()))
+        };
+        assert!(decode(&position(1), &object).is_ok());
         assert!(decode(&position(2), &object).is_err());
         for at in 0..object.len() {
             let mut changed = object.to_vec();

@@ -1,78 +1,89 @@
-//! The thread that turns the leader's commits into ticks. It never waits for the target, and pins only the versions of
-//! its last tick.
+//! Turns samples into ticks. During a run it never waits for the store, and pins only the versions of its last tick.
+//!
+//! A run ends when the term changes, the queue overflows, the clock jumps, or samples fail for a while. The next run
+//! always begins in the same way, from what the store has.
 
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
-use std::thread;
 use std::time::{Duration, Instant};
 
-use dq_server::internals::node::replay::Databases;
-use dq_server::{Meter, Node, Reader};
-use dq_vfs::PAGE_SIZE;
+use bytes::Bytes;
+use dq_wire::pages::VersionId;
 use indicatif::HumanBytes;
-use ring::rand::{SystemRandom, generate};
 
-use super::tick::{self, Versions};
-use super::uploader::{QUEUE_MAX, Queue};
-use super::{Position, StreamId, Time};
-use crate::backup::is_user_data;
-use crate::backup::scheduled::reporter::Reporter;
-use crate::backup::scheduled::target::Target;
+use super::resume::{self, Tip};
+use super::runs::Runs;
+use super::tick::{self, Before, Keys};
+use super::uploader::{Kind, QUEUE_MAX, Queue};
+use super::{Position, Run, Time};
+use crate::backup::encryption::Identities;
+use crate::backup::scheduled::{Context, POLL_INTERVAL, Sample, Versions, caught, claim};
+use crate::backup::store::random;
 use crate::{Result, lock};
 
-/// An idle stream gets an empty tick this often, which tells it from a dead one.
+/// An idle run gets an empty tick this often, which tells it from a dead one.
 pub(crate) const HEARTBEAT: Duration = Duration::from_secs(60);
 
-/// How often the leadership is confirmed, however rare ticks are.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the source is sampled, however rare ticks are.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long after a confirmation ticks may be taken. A deposed leader that wakes up later would claim that nothing had
-/// changed meanwhile.
+/// After this long without a sample, the next tick would wrongly claim that nothing had changed meanwhile.
+const SILENCE_MAX: Duration = Duration::from_secs(10);
+
+/// For how long after its last confirmed sample a writer may take the tick that ends its run.
 pub(super) const CONFIRMED_FOR: Duration = Duration::from_secs(5);
 
-/// With this many ticks waiting, they are taken at most once a second, so that a slow target can keep up.
+/// With this many ticks waiting, they are taken at most once a second, so that a slow store can keep up.
 const BACKLOG: usize = 10;
 
-/// A larger step of the clock ends the stream.
+/// A larger step of the clock ends the run.
 const CLOCK_STEP_MAX: Duration = Duration::from_secs(2);
 
-/// A full backup is due early once the ticks since the last one exceed both this many bytes and the data.
-const REPLAY_BYTES_MIN: u64 = 256 << 20;
+/// A hash list follows this many ticks or bytes, which bounds what the next writer has to read.
+const UNLISTED_TICKS_MAX: usize = 1000;
+const UNLISTED_BYTES_MAX: u64 = 64 << 20;
 
-/// How long a stopping node waits for its last ticks to be stored.
+/// The delay after a failure.
+const RETRY: Duration = Duration::from_secs(1);
+
+/// How often a writer that stands by looks at the other one's run, and how late that one's ticks may be.
+const STANDBY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How long a stopping writer waits for its last ticks to be stored.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Records the changes of a node while it leads.
 pub(crate) struct Ticker {
-    meter: Meter,
-    /// Its reads are confirmed by a quorum.
-    reader: Reader,
+    context: Arc<Context>,
+    every: Duration,
     queue: Queue,
-    stream: Mutex<Option<Stream>>,
+    active: Mutex<Option<Active>>,
+    standby: Mutex<Option<Standby>>,
+    /// The last run that this writer has begun.
+    begun: Mutex<Option<Run>>,
 }
 
-struct Stream {
-    term: u64,
+/// The run being written.
+struct Active {
+    keys: Keys,
     last: Position,
-    versions: Versions,
-    /// The monotonic clock at the last tick.
-    ticked: Instant,
-    /// The last moment at which this node is known to have led.
-    confirmed: Instant,
-    /// The size of the ticks since the last full backup, or `None` until the first one is published.
-    replay_bytes: Option<u64>,
+    /// The sample of the last tick.
+    sample: Sample,
+    /// When the last sample was taken, with or without a tick.
+    sampled: Instant,
+    /// The number and size of the ticks since the last hash list.
+    unlisted: (usize, u64),
 }
 
-/// The committed state of the node.
-struct Sample {
-    /// The term in which it leads, if it does.
+/// What a writer that stands by last saw.
+struct Standby {
     term: Option<u64>,
-    versions: Versions,
-    time: Time,
-    taken: Instant,
+    /// The other writer's last tick, and the databases when that appeared.
+    end: Option<Position>,
+    databases: Vec<(Bytes, VersionId)>,
+    /// When its next tick is overdue.
+    deadline: Instant,
 }
 
-/// When to take a tick. The end of a leadership always gets one.
+/// When to take a tick. The end of a term always gets one.
 #[derive(Clone, Copy)]
 enum Take {
     NotYet,
@@ -81,284 +92,439 @@ enum Take {
 }
 
 impl Ticker {
-    /// Starts the threads that take and upload ticks. They idle until a full backup begins a stream.
-    pub(crate) fn start(
-        node: &Node,
-        every: Duration,
-        target: Target,
-        data: PathBuf,
-        reporter: Arc<Reporter>,
-    ) -> Result<Arc<Ticker>> {
-        let ticker = Arc::new(Ticker::new(node)?);
-        let (taking, uploading) = (ticker.clone(), ticker.clone());
-        let named = |name: &str| thread::Builder::new().name(name.to_owned());
-        named("dq-ticks").spawn(move || taking.run(every))?;
-        named("dq-uploads").spawn(move || uploading.queue.upload(&target, &data, &reporter))?;
-        Ok(ticker)
-    }
-
-    fn new(node: &Node) -> Result<Ticker> {
-        Ok(Ticker {
-            meter: node.meter().clone(),
-            reader: node.reader("none")?.timeout(CONFIRMED_FOR / 2),
+    pub(crate) fn new(context: Arc<Context>, every: Duration) -> Ticker {
+        Ticker {
+            context,
+            every,
             queue: Queue::default(),
-            stream: Mutex::default(),
-        })
+            active: Mutex::default(),
+            standby: Mutex::default(),
+            begun: Mutex::default(),
+        }
     }
 
-    fn run(&self, every: Duration) {
-        let mut due = Instant::now();
-        loop {
-            let left = due.saturating_duration_since(Instant::now());
-            thread::sleep(left.min(CHECK_INTERVAL));
-            let is_due = left <= CHECK_INTERVAL;
-            let take = if is_due {
-                Take::IfChanged
+    /// Takes ticks until the writer stops.
+    pub(crate) fn take_ticks(&self) {
+        let (mut due, mut wait) = (Instant::now(), Duration::ZERO);
+        while self.context.sleep(wait) {
+            if self.position().is_none() {
+                wait = self.or_report(caught(|| self.resume()));
+                continue;
+            }
+            if Instant::now() < due {
+                self.advance(&mut lock(&self.active), Take::NotYet);
             } else {
-                Take::NotYet
-            };
-            self.advance(&mut lock(&self.stream), take);
-            if is_due {
+                self.advance(&mut lock(&self.active), Take::IfChanged);
                 let is_behind = self.queue.len() >= BACKLOG;
-                let every = if is_behind {
-                    every.max(CHECK_INTERVAL)
-                } else {
-                    every
-                };
+                let every = self.every.max(SAMPLE_INTERVAL * is_behind.into());
                 // The pause lets the other threads have the lock.
                 due = (due + every).max(Instant::now() + every / 10);
             }
+            wait = due
+                .saturating_duration_since(Instant::now())
+                .min(SAMPLE_INTERVAL);
         }
     }
 
-    /// Returns whether a full backup is needed to begin a stream, or to keep restores short.
-    pub(crate) fn wants_backup(&self) -> bool {
-        lock(&self.stream).as_ref().is_none_or(|stream| {
-            let pages = stream
-                .versions
-                .values()
-                .map(|it| u64::from(it.page_count()));
-            let size = pages.sum::<u64>() * PAGE_SIZE as u64;
-            stream.replay_bytes > Some(size.max(REPLAY_BYTES_MIN))
+    /// Stores ticks until the writer stops.
+    pub(crate) fn upload(&self) {
+        // The pause lets the scheduler have its turn.
+        const PAUSE: Duration = Duration::from_millis(1);
+        let mut wait = PAUSE;
+        while self.context.sleep(wait) {
+            self.queue.wait_while(|count| count == 0, RETRY);
+            wait = self.or_report(caught(|| self.store().map(|()| PAUSE)));
+        }
+    }
+
+    fn or_report(&self, wait: Result<Duration>) -> Duration {
+        wait.unwrap_or_else(|error| {
+            self.context.reporter.changes_failed(&*error);
+            RETRY
         })
     }
 
-    /// Returns the state for a full backup, and begins a stream there if none is running. The caller must have checked
-    /// that the target is this cluster's. Returns `None` if this node does not lead.
-    pub(crate) fn begin_backup(&self) -> Option<(Position, Databases)> {
-        let mut stream = lock(&self.stream);
-        self.advance(&mut stream, Take::Always);
-        if stream.is_none() {
-            *stream = self.new_stream();
+    /// Stores the ticks that have been taken.
+    pub(crate) fn store(&self) -> Result<()> {
+        Ok(self.queue.store(&self.context)?)
+    }
+
+    /// Returns the last tick, while a run is being written.
+    pub(crate) fn position(&self) -> Option<Position> {
+        lock(&self.active).as_ref().map(|active| active.last)
+    }
+
+    /// Begins a run if it is this writer's turn. Returns how long to wait afterwards.
+    pub(crate) fn resume(&self) -> Result<Duration> {
+        let (context, store) = (&self.context, &*self.context.store);
+        let wait = self.every.min(SAMPLE_INTERVAL);
+        let Some(term) = context.source.term() else {
+            return Ok(POLL_INTERVAL);
+        };
+        let databases = tick::ids(&context.sample()?.versions);
+        if databases.is_empty() {
+            return Ok(wait);
         }
-        let stream = stream.as_ref()?;
-        Some((stream.last, stream.versions.clone().into_iter().collect()))
-    }
-
-    /// Records that the backup which began last is in the target.
-    pub(crate) fn published(&self) {
-        if let Some(stream) = &mut *lock(&self.stream) {
-            stream.replay_bytes = Some(0);
+        if self.stands_by(term, databases)? {
+            return Ok(STANDBY_INTERVAL);
         }
-    }
-
-    /// Drops the stream if its first backup was not published, since its ticks can never be restored.
-    pub(crate) fn end_backup(&self) {
-        if let Some(stream) = lock(&self.stream).take_if(|it| it.replay_bytes.is_none()) {
-            self.queue.discard(stream.last.stream);
+        claim(store, &*context.source)?;
+        self.store()?;
+        let pages = context.settings.recipients.clone();
+        let key = match pages[..] {
+            [] => Identities::default(),
+            _ => resume::key(&context.source.leases()?)?,
+        };
+        let runs = Runs::list(store)?;
+        let tip = resume::tip(store, &runs, &key)?;
+        // A leader that is confirmed after its listing has not seen a successor's run, and so cannot outrank it.
+        let sample = context.sample()?;
+        if sample.term == Some(term) {
+            let hashes = key.recipients();
+            self.begin(&runs, tip, sample, Keys { pages, hashes })?;
         }
+        Ok(wait)
     }
 
-    /// Takes a tick now, before the node stops.
-    pub(crate) fn flush(&self) {
-        self.advance(&mut lock(&self.stream), Take::Always);
+    /// Queues the first tick of a run: a bridge if possible, or else the empty tick 0 of a new stream.
+    fn begin(&self, runs: &Runs, tip: Result<Tip>, sample: Sample, keys: Keys) -> Result<()> {
+        let run = Run {
+            generation: runs
+                .highest()
+                .unwrap_or_default()
+                .generation
+                .saturating_add(1),
+            index: sample.index,
+            id: random() as u32,
+            stream: random(),
+            ..Run::default()
+        };
+        let mut active = Active {
+            keys,
+            last: Position {
+                run,
+                number: 0,
+                time: Time::of(sample.taken),
+                index: sample.index,
+            },
+            sampled: sample.taken,
+            sample,
+            unlisted: (0, 0),
+        };
+        let store = &self.context.store;
+        // The run must be known as this writer's own by the time that a listing can show it.
+        let mut begun = lock(&self.begun);
+        match tip.and_then(|tip| active.bridge(&tip, &self.queue)) {
+            Ok(time) => log::info!("continuing the backup in {store} from {time}"),
+            Err(why) => {
+                log::info!(
+                    "a new stream of changes begins in {store}, and needs a full backup: {why}"
+                );
+                let same = &active.sample.versions;
+                let object = tick::encode(
+                    &active.last,
+                    &Before::Pages(same),
+                    same,
+                    &active.keys,
+                    QUEUE_MAX,
+                )?;
+                self.queue
+                    .push(Kind::Tick, active.last, object.ok_or_else(overflow)?);
+                active.list_hashes(&self.queue)?;
+            }
+        }
+        *begun = Some(active.last.run);
+        *lock(&self.active) = Some(active);
+        Ok(())
     }
 
-    /// Waits a few seconds for the remaining ticks to be stored.
-    pub(crate) fn drain(&self) {
-        if let Some(Position { time, .. }) = self.queue.drain(DRAIN_TIMEOUT) {
+    /// Returns whether this writer has the highest run. Otherwise it ends its run, and stands by.
+    pub(crate) fn is_in_charge(&self) -> Result<bool> {
+        let store = &*self.context.store;
+        let highest = Runs::list(store)?.highest();
+        let begun = lock(&self.begun);
+        if highest <= *begun {
+            return Ok(true);
+        }
+        let mut slot = lock(&self.active);
+        if let Some(active) = slot.take() {
+            log::info!("standing by, since another process backs up this cluster to {store}");
+            *lock(&self.standby) = Some(Standby {
+                term: active.sample.term,
+                end: None,
+                databases: Vec::new(),
+                deadline: Instant::now() + STANDBY_INTERVAL,
+            });
+        }
+        Ok(false)
+    }
+
+    /// Returns whether another writer is in charge, and keeps up.
+    fn stands_by(&self, term: u64, databases: Vec<(Bytes, VersionId)>) -> Result<bool> {
+        let store = &*self.context.store;
+        let Some(seen) = lock(&self.standby).as_ref().map(|standby| standby.end) else {
+            return Ok(false);
+        };
+        let run = Runs::list(store)?.highest().unwrap_or_default();
+        let end = run.end(
+            store,
+            seen.filter(|it| it.run == run).map_or(0, |it| it.number),
+        )?;
+        let (mut slot, now) = (lock(&self.standby), Instant::now());
+        slot.take_if(|standby| {
+            if end != standby.end {
+                (standby.end, standby.databases) = (end, databases);
+                standby.deadline = now + HEARTBEAT + STANDBY_INTERVAL;
+            } else if databases != standby.databases {
+                standby.deadline = standby.deadline.min(now + self.every + STANDBY_INTERVAL);
+            }
+            standby.term != Some(term) || standby.deadline <= now
+        });
+        if let Some(end) = end {
+            self.context.reporter.stored(end);
+        }
+        Ok(slot.is_some())
+    }
+
+    /// Returns the state for a full backup, once the ticks up to it are stored, so that a successor continues after it.
+    pub(crate) fn state_for_backup(&self) -> Result<Option<(Position, Versions)>> {
+        let mut slot = lock(&self.active);
+        let is_current = self.advance(&mut slot, Take::Always);
+        let Some(active) = slot.as_mut().filter(|_| is_current) else {
+            return Ok(None);
+        };
+        active.list_hashes(&self.queue)?;
+        let state = (active.last, active.sample.versions.clone());
+        drop(slot);
+        self.store().map(|()| Some(state))
+    }
+
+    /// Takes a tick now. Returns whether it did, or another writer is in charge.
+    pub(crate) fn flush(&self) -> bool {
+        self.advance(&mut lock(&self.active), Take::Always) || lock(&self.standby).is_some()
+    }
+
+    /// Waits a few seconds for the remaining ticks to be stored, and returns whether they are.
+    pub(crate) fn drain(&self) -> bool {
+        let left = self.queue.wait_while(|count| count > 0, DRAIN_TIMEOUT);
+        if let Some(Position { time, .. }) = left {
             log::warn!("stopping, although the changes from {time} on are not backed up");
         }
+        left.is_none()
     }
 
-    fn new_stream(&self) -> Option<Stream> {
-        let (confirmed, sample) = (self.confirm()?, self.sample()?);
-        let name = generate(&SystemRandom::new()).ok()?.expose();
-        let term = sample.term?;
-        self.queue.make_room();
-        Some(Stream {
-            term,
-            last: Position {
-                stream: StreamId(u64::from_le_bytes(name)),
-                number: 0,
-                time: sample.time,
-            },
-            versions: sample.versions,
-            ticked: sample.taken,
-            confirmed,
-            replay_bytes: None,
-        })
-    }
-
-    /// Waits until this node has all that the cluster had committed at the returned moment.
-    fn confirm(&self) -> Option<Instant> {
-        let asked = Instant::now();
-        let read = self.reader.for_each("SELECT 1", (), |_| Ok(()));
-        read.ok().map(|_| asked)
-    }
-
-    fn sample(&self) -> Option<Sample> {
-        let (term, mut databases) = self.meter.databases_with_term()?;
-        databases.retain(|(name, _)| is_user_data(name));
-        // The clock is read last, so that the versions hold nothing later.
-        Some(Sample {
-            term,
-            time: Time::now(),
-            taken: Instant::now(),
-            versions: databases.into_iter().collect(),
-        })
-    }
-
-    /// Takes a tick if one is wanted, and ends the stream if it cannot go on.
-    fn advance(&self, slot: &mut Option<Stream>, take: Take) {
-        let Some(stream) = slot else { return };
-        let is_old = stream.confirmed.elapsed() >= CHECK_INTERVAL / 2;
-        let confirmed = is_old.then(|| self.confirm()).flatten();
-        let Some(sample) = self.sample() else { return };
-        let leads = sample.term == Some(stream.term);
-        if leads && let Some(confirmed) = confirmed {
-            stream.confirmed = confirmed;
-        }
-        let take = if leads { take } else { Take::Always };
-        let recorded = stream.record(sample, take, &self.queue);
+    /// Takes a tick if one is wanted, and ends the run if it cannot go on. Returns whether all went well.
+    fn advance(&self, slot: &mut Option<Active>, take: Take) -> bool {
+        let Some(active) = slot else { return false };
+        let term = active.sample.term;
+        let recorded = match self.context.sample() {
+            Err(_) if active.sampled.elapsed() <= SILENCE_MAX => return false,
+            Err(error) => Err(error),
+            Ok(sample) if sample.term == term => {
+                active.record(Time::of(sample.taken), sample, take, &self.queue)
+            }
+            Ok(sample) => {
+                // A successor may never come. In another term, though, the source may be another cluster.
+                let is_recent =
+                    sample.term.is_none() && sample.taken - active.sampled <= CONFIRMED_FOR;
+                let time = Time::of(sample.taken);
+                let is_taken = is_recent
+                    && active
+                        .record(time, sample, Take::Always, &self.queue)
+                        .is_ok();
+                *slot = None;
+                return is_taken;
+            }
+        };
         if let Err(why) = &recorded {
-            let time = stream.last.time;
-            log::warn!("changes are not backed up from {time} until the next full backup: {why}");
-        }
-        if !leads || recorded.is_err() {
+            let time = active.last.time;
+            log::warn!("changes are not backed up from {time} until the backup resumes: {why}");
             *slot = None;
         }
+        recorded.is_ok()
     }
 }
 
-impl Stream {
+impl Active {
+    /// Makes this new run a child of the stored one, and returns the time from which it continues.
+    fn bridge(&mut self, tip: &Tip, queue: &Queue) -> Result<Time> {
+        let (parent, mut first) = (tip.position, self.last);
+        if first.index < parent.index {
+            bail!(
+                "the log index has gone back from {} to {}",
+                parent.index,
+                first.index
+            );
+        }
+        first.number = parent.number + 1;
+        (first.run.stream, first.run.parent) = (parent.run.stream, parent.run.id);
+        first.run.first = first.number;
+        let before = Before::Hashes(&tip.hashes);
+        let object = tick::encode(
+            &first,
+            &before,
+            &self.sample.versions,
+            &self.keys,
+            queue.room(),
+        )?;
+        self.unlisted = (
+            tip.ticks.len(),
+            tip.ticks.iter().map(|tick| tick.size).sum(),
+        );
+        self.push(first, object.ok_or_else(overflow)?, queue)?;
+        Ok(parent.time)
+    }
+
     /// Queues a tick if one is wanted.
     ///
     /// # Errors
-    /// The stream has to end.
-    fn record(&mut self, sample: Sample, take: Take, queue: &Queue) -> Result<()> {
-        let elapsed = sample.taken - self.ticked;
-        let step = sample.time.millis() - self.last.time.millis() - elapsed.as_millis() as i64;
+    /// The run has to end.
+    fn record(&mut self, time: Time, sample: Sample, take: Take, queue: &Queue) -> Result<()> {
+        let silence = sample.taken - std::mem::replace(&mut self.sampled, sample.taken);
+        if silence > SILENCE_MAX {
+            bail!("the databases were not read for {} s", silence.as_secs());
+        }
+        let elapsed = sample.taken - self.sample.taken;
+        let step = time.millis() - self.last.time.millis() - elapsed.as_millis() as i64;
         if Duration::from_millis(step.unsigned_abs()) > CLOCK_STEP_MAX {
             bail!("the clock has jumped by {} s", step / 1000);
         }
         let is_wanted = match take {
             _ if elapsed >= HEARTBEAT => true,
             Take::NotYet => false,
-            Take::IfChanged => tick::differ(&self.versions, &sample.versions),
+            Take::IfChanged => tick::ids(&self.sample.versions) != tick::ids(&sample.versions),
             Take::Always => true,
         };
-        if !is_wanted || sample.taken - self.confirmed > CONFIRMED_FOR {
+        if !is_wanted {
             return Ok(());
         }
         let position = Position {
-            stream: self.last.stream,
+            run: self.last.run,
             number: self.last.number + 1,
-            time: sample.time.max(self.last.time.next()),
+            time: time.max(self.last.time.next()),
+            index: sample.index,
         };
-        let encoded = tick::encode(&position, &self.versions, &sample.versions, queue.room());
-        let Some(object) = encoded else {
-            let limit = HumanBytes(QUEUE_MAX as u64);
-            bail!("more than {limit} of them would have to wait in memory");
-        };
-        self.replay_bytes = self.replay_bytes.map(|bytes| bytes + object.len() as u64);
-        (self.last, self.versions, self.ticked) = (position, sample.versions, sample.taken);
-        queue.push(position, object);
+        let before = Before::Pages(&self.sample.versions);
+        let object = tick::encode(
+            &position,
+            &before,
+            &sample.versions,
+            &self.keys,
+            queue.room(),
+        )?;
+        self.sample = sample;
+        self.push(position, object.ok_or_else(overflow)?, queue)
+    }
+
+    fn push(&mut self, position: Position, object: Bytes, queue: &Queue) -> Result<()> {
+        let (ticks, bytes) = (self.unlisted.0 + 1, self.unlisted.1 + object.len() as u64);
+        (self.last, self.unlisted) = (position, (ticks, bytes));
+        queue.push(Kind::Tick, position, object);
+        // During an outage, lists would take the room of ticks.
+        if (ticks >= UNLISTED_TICKS_MAX || bytes >= UNLISTED_BYTES_MAX)
+            && queue.len() <= 2 * BACKLOG
+        {
+            self.list_hashes(queue)?;
+        }
         Ok(())
     }
+
+    fn list_hashes(&mut self, queue: &Queue) -> Result<()> {
+        let list = tick::encode_hash_list(&self.last, &self.sample.versions, &self.keys)?;
+        queue.push(Kind::HashList, self.last, list);
+        self.unlisted = (0, 0);
+        Ok(())
+    }
+}
+
+fn overflow() -> String {
+    format!(
+        "more than {} of changes would have to wait in memory",
+        HumanBytes(QUEUE_MAX as u64)
+    )
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backup::scheduled::tests::node;
+    use crate::backup::scheduled::tests::World;
 
-    /// Runs a test with a ticker that has a stream, and no threads.
-    fn with_stream(test: impl FnOnce(&Ticker, Position, &dyn Fn())) {
-        let dir = tempfile::tempdir().expect("a directory");
-        let node = node(dir.path());
-        let write = || {
-            let sql = "CREATE TABLE IF NOT EXISTS t (a); INSERT INTO t VALUES (randomblob(9000))";
-            node.pool("app").execute(sql, ()).expect("written");
+    #[test]
+    fn overflow_ends_the_run_and_a_bridge_follows() {
+        let world = World::new(1);
+        let writer = world.writer();
+        writer.work(&world).expect("backed up");
+        let (ticker, first) = (writer.ticker(), writer.ticker().position().expect("begun"));
+        let queue = Queue::default();
+        queue.push(Kind::Tick, first, vec![0; queue.room() - 10].into());
+        world.write();
+        let mut active = lock(&ticker.active).take().expect("begun");
+        let sample = ticker.context.sample().expect("sampled");
+        assert!(
+            active
+                .record(Time::now(), sample, Take::IfChanged, &queue)
+                .is_err()
+        );
+        assert_eq!(queue.len(), 1);
+        writer.work(&world).expect("resumed");
+        assert!(
+            first
+                .run
+                .is_parent_of(&ticker.position().expect("resumed").run)
+        );
+        world.check(true);
+    }
+
+    #[test]
+    fn idle_run_gets_heartbeats_while_it_is_sampled_and_the_clock_is_steady() {
+        let world = World::new(1);
+        let writer = world.writer();
+        // The seconds that pass, the clock after them, the age of the last sample, and the ticks taken.
+        for (seconds, clock, age, ticks) in [
+            (59, "12:00:59", 0, Some(0)),
+            (60, "12:01:00", 0, Some(1)),
+            (60, "12:01:00", 11, None),
+            (1, "12:00:09", 0, None),
+            (30, "12:00:01", 0, None),
+        ] {
+            let time = |clock| Time::parse(&format!("2026-12-29T{clock}Z")).expect("a time");
+            let (ticker, queue) = (writer.ticker(), Queue::default());
+            ticker.resume().expect("begun");
+            let mut active = lock(&ticker.active).take().expect("begun");
+            let mut sample = ticker.context.sample().expect("sampled");
+            active.last.time = time("12:00:00");
+            sample.taken = active.sampled + Duration::from_secs(seconds);
+            active.sampled = sample.taken - Duration::from_secs(age);
+            let recorded = active.record(time(clock), sample, Take::IfChanged, &queue);
+            assert_eq!(recorded.ok().map(|()| queue.len()), ticks, "{clock}");
+        }
+    }
+
+    #[test]
+    fn writer_stands_by_until_the_other_one_falls_behind() {
+        let world = World::new(1);
+        let [first, second] = [world.writer(), world.writer()];
+        first
+            .work(&world)
+            .and(second.work(&world))
+            .expect("backed up");
+        let ticker = first.ticker();
+        assert!(!ticker.is_in_charge().expect("listed"));
+        let takes_over_within = |seconds| {
+            ticker.resume().expect("no error");
+            lock(&ticker.standby)
+                .as_mut()
+                .expect("standing by")
+                .deadline -= Duration::from_secs(seconds);
+            ticker.resume().expect("no error");
+            ticker.position().is_some()
         };
-        write();
-        let ticker = Ticker::new(&node).expect("it runs");
-        let (first, _) = ticker.begin_backup().expect("it leads");
-        test(&ticker, first, &write);
-    }
-
-    #[test]
-    fn overflow_starts_a_new_stream_and_keeps_the_oldest_ticks() {
-        with_stream(|ticker, first, write| {
-            ticker.published();
-            write();
-            ticker.flush();
-            assert!(!ticker.wants_backup());
-            let filler = vec![0; ticker.queue.room() - 5000];
-            ticker.queue.push(first, filler.into());
-            write();
-            ticker.flush();
-            assert!(ticker.wants_backup());
-            assert_eq!(ticker.queue.len(), 2);
-            let (second, _) = ticker.begin_backup().expect("it leads");
-            assert_ne!(second.stream, first.stream);
-            write();
-            ticker.flush();
-            assert_eq!(ticker.queue.len(), 2);
-            // The backup fails.
-            ticker.end_backup();
-            assert!(ticker.wants_backup());
-            assert_eq!(ticker.queue.len(), 1);
-        });
-    }
-
-    #[test]
-    fn many_changes_bring_the_full_backup_forward() {
-        with_stream(|ticker, first, _| {
-            lock(&ticker.stream).as_mut().expect("begun").replay_bytes = Some(REPLAY_BYTES_MIN);
-            assert!(!ticker.wants_backup());
-            ticker.flush();
-            assert!(ticker.wants_backup());
-            assert_eq!(
-                ticker.begin_backup().expect("it leads").0.stream,
-                first.stream
-            );
-            ticker.published();
-            assert!(!ticker.wants_backup());
-        });
-    }
-
-    #[test]
-    fn idle_stream_gets_heartbeats_while_it_is_confirmed_and_the_clock_is_steady() {
-        with_stream(|ticker, _, _| {
-            // The seconds that pass, the clock after them, the age of the confirmation, and the ticks taken.
-            for (seconds, clock, age, ticks) in [
-                (59, "12:00:59", 0, Some(0)),
-                (60, "12:01:00", 0, Some(1)),
-                (60, "12:01:00", 6, Some(0)),
-                (1, "12:00:09", 0, None),
-                (30, "12:00:01", 0, None),
-            ] {
-                let time = |clock| Time::parse(&format!("2026-12-29T{clock}Z")).expect("a time");
-                let (mut stream, queue) =
-                    (ticker.new_stream().expect("it leads"), Queue::default());
-                let mut sample = ticker.sample().expect("it responds");
-                (stream.last.time, sample.time) = (time("12:00:00"), time(clock));
-                sample.taken = stream.ticked + Duration::from_secs(seconds);
-                stream.confirmed = sample.taken - Duration::from_secs(age);
-                let recorded = stream.record(sample, Take::IfChanged, &queue);
-                assert_eq!(recorded.ok().map(|()| queue.len()), ticks, "{clock}");
-            }
-        });
+        assert!(!takes_over_within(30));
+        second.work(&world).expect("backed up");
+        assert!(!takes_over_within(30));
+        world.write();
+        assert!(takes_over_within(6));
+        ticker.store().expect("stored");
+        world.check(true);
     }
 }

@@ -1,7 +1,7 @@
 //! The times of ticks, and the value of `restore --at`.
 
 use std::fmt;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use jiff::{SignedDuration, Timestamp, civil};
 use serde::{Deserialize, Serialize};
@@ -17,6 +17,12 @@ impl Time {
     /// Returns the next whole millisecond, which is later than everything that has happened.
     pub(super) fn now() -> Time {
         Time(Timestamp::now()).next()
+    }
+
+    /// Like [`Time::now`] at a moment in the recent past.
+    pub(super) fn of(moment: Instant) -> Time {
+        let age = moment.elapsed();
+        Time::from(SystemTime::now() - age).next()
     }
 
     /// Returns the first whole millisecond after this time.
@@ -82,6 +88,12 @@ impl fmt::Display for Time {
 impl From<Time> for SystemTime {
     fn from(time: Time) -> SystemTime {
         time.0.into()
+    }
+}
+
+impl From<SystemTime> for Time {
+    fn from(time: SystemTime) -> Time {
+        Time(time.try_into().unwrap_or(Timestamp::MAX))
     }
 }
 

@@ -1,55 +1,48 @@
-//! The queue of ticks, and the thread that stores them in order. It retries the same bytes under the same name, so it
+//! The queue of ticks and hash lists, which are stored in order. A retry sends the same bytes under the same name, so it
 //! does not matter whether a failed request took effect.
 
 use std::collections::VecDeque;
-use std::path::Path;
 use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{Position, StreamId};
-use crate::backup::scheduled::caught;
-use crate::backup::scheduled::reporter::Reporter;
-use crate::backup::scheduled::target::Target;
+use super::Position;
+use super::runs::hash_lists;
+use crate::backup::scheduled::Context;
+use crate::backup::store::{Response, Store};
 use crate::lock;
 
 /// The most memory that waiting ticks may use, in bytes.
 pub(super) const QUEUE_MAX: usize = 256 << 20;
 
-/// What a waiting tick costs besides its content, in bytes.
-const OVERHEAD: usize = 160;
+/// What a waiting object costs besides its content, in bytes.
+const OVERHEAD: usize = 256;
 
-const RETRY: Duration = Duration::from_secs(1);
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    Tick,
+    HashList,
+}
 
-/// The ticks that are not stored yet. Those of an ended stream stay, since they extend what can be restored.
+/// What is not stored yet. The ticks of an ended run stay, since they extend what can be restored.
 #[derive(Default)]
 pub(super) struct Queue {
     waiting: Mutex<Waiting>,
     changed: Condvar,
+    /// Held by the thread that is storing the first object.
+    turn: Mutex<()>,
 }
 
 #[derive(Default)]
 struct Waiting {
-    ticks: VecDeque<(Position, Bytes)>,
+    objects: VecDeque<(Kind, Position, Bytes)>,
     bytes: usize,
-}
-
-impl Waiting {
-    /// Drops the newest tick until `is_enough`. What remains of a stream then has no hole.
-    fn drop_newest(&mut self, is_enough: impl Fn(&Position, usize) -> bool) {
-        while let Some((position, object)) = self.ticks.back()
-            && !is_enough(position, self.bytes)
-        {
-            self.bytes -= object.len() + OVERHEAD;
-            self.ticks.pop_back();
-        }
-    }
 }
 
 impl Queue {
     pub(super) fn len(&self) -> usize {
-        lock(&self.waiting).ticks.len()
+        lock(&self.waiting).objects.len()
     }
 
     /// Returns the size of the largest tick that fits.
@@ -57,72 +50,60 @@ impl Queue {
         QUEUE_MAX.saturating_sub(lock(&self.waiting).bytes + OVERHEAD)
     }
 
-    pub(super) fn push(&self, position: Position, object: Bytes) {
+    pub(super) fn push(&self, kind: Kind, position: Position, object: Bytes) {
         let mut waiting = lock(&self.waiting);
         waiting.bytes += object.len() + OVERHEAD;
-        waiting.ticks.push_back((position, object));
+        waiting.objects.push_back((kind, position, object));
         self.changed.notify_all();
     }
 
-    /// Frees half of the queue for a new stream, which would otherwise overflow at once.
-    pub(super) fn make_room(&self) {
-        lock(&self.waiting).drop_newest(|_, bytes| bytes <= QUEUE_MAX / 2);
-    }
-
-    /// Drops the ticks of the newest stream.
-    pub(super) fn discard(&self, stream: StreamId) {
-        lock(&self.waiting).drop_newest(|position, _| position.stream != stream);
-    }
-
-    /// Waits until all ticks are stored. After the timeout, returns the first one that is not.
-    pub(super) fn drain(&self, timeout: Duration) -> Option<Position> {
-        let is_busy = |waiting: &mut Waiting| !waiting.ticks.is_empty();
-        let waited = (self.changed).wait_timeout_while(lock(&self.waiting), timeout, is_busy);
+    /// Waits while the number of objects meets a condition. Returns the position of the first, if there is one.
+    pub(super) fn wait_while(
+        &self,
+        condition: fn(usize) -> bool,
+        timeout: Duration,
+    ) -> Option<Position> {
+        let holds = |waiting: &mut Waiting| condition(waiting.objects.len());
+        let waited = (self.changed).wait_timeout_while(lock(&self.waiting), timeout, holds);
         let (waiting, _) = waited.unwrap_or_else(PoisonError::into_inner);
-        waiting.ticks.front().map(|(position, _)| *position)
+        waiting.objects.front().map(|(_, position, _)| *position)
     }
 
-    /// Stores ticks until the process exits.
-    pub(super) fn upload(&self, target: &Target, data: &Path, reporter: &Reporter) {
-        let mut is_failing = false;
-        loop {
-            let (position, object) = self.first();
-            let stored = caught(|| target.put_tick(&position, &object, data));
-            match &stored {
-                Ok(()) => {
-                    if is_failing {
-                        log::info!("changes are being backed up to {target} again");
+    /// Stores everything that is waiting now.
+    pub(super) fn store(&self, context: &Context) -> Response<()> {
+        let store = &*context.store;
+        for _ in 0..self.len() {
+            let _turn = lock(&self.turn);
+            let Some((kind, position, object)) = lock(&self.waiting).objects.front().cloned()
+            else {
+                break;
+            };
+            let size = object.len();
+            match kind {
+                Kind::Tick => store.put(&position.path(), object)?,
+                Kind::HashList => {
+                    store.put(&position.path_of_hashes(), object)?;
+                    if let Err(error) = delete_old_lists(store, position) {
+                        log::warn!("cannot delete old hash lists: {error}");
                     }
-                    reporter.uploaded(position);
-                    self.remove(position);
-                }
-                Err(error) => {
-                    if !is_failing {
-                        log::error!("cannot back up changes, which wait in memory: {error}");
-                    }
-                    reporter.upload_failed(format!("cannot store changes: {error}"));
-                    std::thread::sleep(RETRY);
                 }
             }
-            is_failing = stored.is_err();
+            context.reporter.stored(position);
+            let mut waiting = lock(&self.waiting);
+            waiting.bytes -= size + OVERHEAD;
+            waiting.objects.pop_front();
+            self.changed.notify_all();
         }
+        Ok(())
     }
+}
 
-    fn first(&self) -> (Position, Bytes) {
-        let is_idle = |waiting: &mut Waiting| waiting.ticks.is_empty();
-        let waited = self.changed.wait_while(lock(&self.waiting), is_idle);
-        waited.unwrap_or_else(PoisonError::into_inner).ticks[0].clone()
-    }
-
-    /// Removes the first tick, unless it was dropped during its upload.
-    fn remove(&self, position: Position) {
-        let waiting = &mut *lock(&self.waiting);
-        if let Some((first, object)) = waiting.ticks.front()
-            && *first == position
-        {
-            waiting.bytes -= object.len() + OVERHEAD;
-            waiting.ticks.pop_front();
-        }
-        self.changed.notify_all();
-    }
+/// Keeps one older list, since a successor may have continued from before the newest.
+fn delete_old_lists(store: &dyn Store, newest: Position) -> Response<()> {
+    let mut lists = hash_lists(store)?;
+    lists.retain(|list| list.position < newest);
+    lists.pop();
+    lists
+        .iter()
+        .try_for_each(|list| store.delete(&list.position.path_of_hashes()))
 }

@@ -1,31 +1,81 @@
-//! The marker file that says which cluster owns a backup target.
+//! The marker file that says which cluster owns a backup store.
 //!
 //! ```text
 //!   IDENTITY IDENTITY      twice, or `-` for a cluster that has none
 //!   ID ADDRESS             one line per member at the last backup
 //! ```
 //!
-//! Two clusters sharing a target would delete each other's backups, or mistake them for their own. A cluster that C
+//! Two clusters sharing a store would delete each other's backups, or mistake them for their own. A cluster that C
 //! dqlite bootstrapped has no identity, and a node may not know its cluster's yet. In that case the cluster owns the
-//! target if one of its members is listed in the file.
+//! store if one of its members is listed in the file.
 //!
 //! A recovered cluster is another cluster. It may be a test copy, with the original still running.
 
 use std::fmt::Write;
 
-use dq_raft::log::identity::ClusterId;
+use dq_client::Member;
+use dq_raft::log::identity::{CLUSTER_FILE, ClusterId};
+
+use super::Source;
+use crate::Result;
+use crate::backup::store::{SMALL, Store};
+
+/// Checks that the store does not hold another cluster's backups.
+pub(crate) fn check_owner(store: &dyn Store, source: &dyn Source) -> Result<()> {
+    Owner::read(store)?.map_or(Ok(()), |owner| owner.check(&source.owner()?))
+}
+
+/// Marks the store as owned by this cluster, unless it is another one's.
+pub(crate) fn claim(store: &dyn Store, source: &dyn Source) -> Result<()> {
+    let mut own = source.owner()?;
+    if let Some(before) = Owner::read(store)? {
+        before.check(&own)?;
+        own.cluster = own.cluster.or(before.cluster);
+        if own == before {
+            return Ok(());
+        }
+    }
+    Ok(store.put(CLUSTER_FILE, own.encode().into())?)
+}
 
 /// A cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Owner {
-    pub(super) cluster: Option<ClusterId>,
+    cluster: Option<ClusterId>,
     /// Id and address of each member.
-    pub(super) members: Vec<String>,
+    members: Vec<String>,
 }
 
 impl Owner {
+    pub(crate) fn new(cluster: Option<ClusterId>, members: Vec<Member>) -> Owner {
+        let line = |member: Member| format!("{} {}", member.id, member.address);
+        let mut members: Vec<String> = members.into_iter().map(line).collect();
+        members.sort();
+        Owner { cluster, members }
+    }
+
+    fn read(store: &dyn Store) -> Result<Option<Owner>> {
+        Ok(store
+            .get(CLUSTER_FILE, SMALL)?
+            .and_then(|content| Owner::decode(&content)))
+    }
+
+    fn check(&self, own: &Owner) -> Result<()> {
+        if !self
+            .is(own.cluster)
+            .unwrap_or_else(|| self.had(&own.members))
+        {
+            bail!(
+                "the backups there are those of another cluster, or of this one before a recovery: give this one its \
+                 own location, or, if the other one is gone, first restore what you need, and then delete \
+                 {CLUSTER_FILE} there"
+            );
+        }
+        Ok(())
+    }
+
     /// Parses the file, or returns `None` if it is corrupt.
-    pub(super) fn decode(content: &[u8]) -> Option<Owner> {
+    fn decode(content: &[u8]) -> Option<Owner> {
         let mut lines = std::str::from_utf8(content).ok()?.lines();
         let cluster = match lines.next()? {
             "-" => None,
@@ -35,7 +85,7 @@ impl Owner {
         Some(Owner { cluster, members })
     }
 
-    pub(super) fn encode(&self) -> String {
+    fn encode(&self) -> String {
         let mut text = match self.cluster {
             Some(cluster) => cluster.encode(),
             None => "-\n".to_owned(),
@@ -48,7 +98,7 @@ impl Owner {
 
     /// Returns whether the owner is the cluster with this identity. `None` if an identity is missing and the members
     /// have to decide.
-    pub(super) fn is(&self, cluster: Option<ClusterId>) -> Option<bool> {
+    fn is(&self, cluster: Option<ClusterId>) -> Option<bool> {
         match (self.cluster, cluster?) {
             (Some(owner), cluster) => Some(owner == cluster),
             (None, cluster) => cluster.is_after_recovery().then_some(false),
@@ -56,7 +106,7 @@ impl Owner {
     }
 
     /// Returns whether one of these was a member.
-    pub(super) fn had(&self, members: &[String]) -> bool {
+    fn had(&self, members: &[String]) -> bool {
         members.iter().any(|member| self.members.contains(member))
     }
 }

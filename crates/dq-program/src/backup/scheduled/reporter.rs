@@ -1,37 +1,51 @@
-//! Combines what the backup threads know into the node's metrics and status.
+//! Combines what a writer's threads know, for metrics and status.
 
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
-use dq_server::Meter;
 use dq_server::metrics::BackupMetrics;
 
-use crate::backup::continuous::Position;
+use super::Source;
+use crate::backup::continuous::{Position, Run};
 use crate::lock;
 
+/// How the backups are doing.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Progress {
+    pub(crate) metrics: BackupMetrics,
+    pub(crate) failure: Option<String>,
+    /// The id of the store.
+    pub(crate) store: Option<String>,
+}
+
 pub(crate) struct Reporter {
-    meter: Meter,
+    source: Arc<dyn Source>,
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
-    metrics: BackupMetrics,
+    progress: Progress,
+    reported: Option<Progress>,
     backup_failure: Option<String>,
-    upload_failure: Option<String>,
-    /// The last full backup and the last tick that this node has stored.
-    published: Option<Position>,
-    uploaded: Option<Position>,
+    changes_failure: Option<String>,
+    /// The run that is known to follow a full backup without a hole. Only its ticks count.
+    restorable: Option<Run>,
+    stored: Option<Position>,
 }
 
 impl Reporter {
-    pub(super) fn new(meter: Meter) -> Reporter {
+    pub(super) fn new(source: Arc<dyn Source>) -> Reporter {
         let state = Mutex::default();
-        Reporter { meter, state }
+        Reporter { source, state }
+    }
+
+    pub(super) fn set_store(&self, id: Option<String>) {
+        self.update(|state| state.progress.store = id);
     }
 
     pub(super) fn set_last_good(&self, time: Option<SystemTime>) {
-        self.update(|state| state.metrics.last_good = time);
+        self.update(|state| state.progress.metrics.last_good = time);
     }
 
     /// Sets or clears the warning about the last full backup.
@@ -41,38 +55,63 @@ impl Reporter {
 
     pub(super) fn backup_failed(&self, why: String) {
         self.update(|state| {
-            state.metrics.failures += 1;
+            state.progress.metrics.failures += 1;
             state.backup_failure = Some(why);
         });
     }
 
-    pub(super) fn published(&self, position: Position) {
-        self.update(|state| (state.published, state.upload_failure) = (Some(position), None));
+    pub(super) fn set_restorable(&self, run: Option<Run>) {
+        self.update(|state| state.restorable = run);
     }
 
-    pub(crate) fn uploaded(&self, position: Position) {
-        self.update(|state| (state.uploaded, state.upload_failure) = (Some(position), None));
+    pub(crate) fn stored(&self, position: Position) {
+        self.update(|state| {
+            state.stored = Some(position);
+            if state.changes_failure.take().is_some() {
+                log::info!("changes are being backed up again");
+            }
+        });
     }
 
-    pub(crate) fn upload_failed(&self, why: String) {
-        self.update(|state| state.upload_failure = Some(why));
+    pub(crate) fn changes_failed(&self, error: &dyn std::error::Error) {
+        self.update(|state| {
+            if state.changes_failure.is_none() {
+                // Until the first tick, there is no restorable time whose age could raise an alert.
+                state.progress.metrics.failures += u64::from(state.stored.is_none());
+                log::error!("cannot back up changes: {error}");
+            }
+            state.changes_failure = Some(format!("cannot store changes: {error}"));
+        });
+    }
+
+    /// Returns the last tick that this writer has stored, or has seen while it stands by.
+    pub(super) fn last_stored(&self) -> Option<Position> {
+        lock(&self.state).stored
+    }
+
+    pub(super) fn is_restorable(&self) -> bool {
+        let state = lock(&self.state);
+        state.stored.map(|it| it.run) == state.restorable
+    }
+
+    pub(super) fn is_failing(&self) -> bool {
+        lock(&self.state).progress.failure.is_some()
     }
 
     fn update(&self, change: impl FnOnce(&mut State)) {
         let state = &mut *lock(&self.state);
-        let before = state.published;
         change(state);
-        if let Some(base) = state.published {
-            // A tick counts only once its stream has a full backup.
-            let tick = state.uploaded.filter(|tick| tick.stream == base.stream);
-            if tick.is_some() || before != Some(base) {
-                let newest = tick.unwrap_or(base).max(base);
-                state.metrics.restorable_until = Some(newest.time.into());
-            }
+        if let Some(tick) = state.stored.filter(|it| Some(it.run) == state.restorable) {
+            state.progress.metrics.restorable_until = Some(tick.time.into());
         }
-        self.meter.set_backups(state.metrics);
-        let failure = state.backup_failure.as_ref();
-        let failure = failure.or(state.upload_failure.as_ref());
-        self.meter.set_backup_failure(failure.cloned());
+        state.progress.failure = state
+            .changes_failure
+            .as_ref()
+            .or(state.backup_failure.as_ref())
+            .cloned();
+        if state.reported.as_ref() != Some(&state.progress) {
+            self.source
+                .report(state.reported.insert(state.progress.clone()));
+        }
     }
 }

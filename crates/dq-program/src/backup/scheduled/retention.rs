@@ -4,8 +4,8 @@ use std::time::{Duration, SystemTime};
 
 use jiff::SignedDuration;
 
-use super::target::{Entry, State};
 use crate::backup::continuous::Position;
+use crate::backup::store::{Entry, State};
 
 /// Returns the entries to delete now that `made` is complete: good ones beyond the number to keep, and unfinished ones
 /// that are older than a complete one. Corrupt ones are the only recent backups of the other databases, so as many are
@@ -42,7 +42,7 @@ pub(super) fn obsolete(mut entries: Vec<Entry>, made: &Entry, keep: usize) -> Ve
 /// and its position, oldest first. If they cover less, any backup is needed, and this returns the epoch. If none has a
 /// position, no period was promised.
 ///
-/// The time between two streams is measured by two clocks, of which one may be wrong. It therefore counts for at most
+/// The time between two runs is measured by two clocks, of which one may be wrong. It therefore counts for at most
 /// `every`, and the longest such step does not count at all.
 pub(super) fn oldest_needed(
     backups: &[(SystemTime, Option<Position>)],
@@ -55,11 +55,11 @@ pub(super) fn oldest_needed(
     let every = every.as_millis() as i128;
     let (mut covered, mut longest) = (0, 0);
     for pair in backups.windows(2).rev() {
-        let [(from, stream), (to, next)] = [pair[0], pair[1]].map(|(name, position)| {
-            position.map_or((name, None), |it| (it.time.into(), Some(it.stream)))
+        let [(from, run), (to, next)] = [pair[0], pair[1]].map(|(name, position)| {
+            position.map_or((name, None), |it| (it.time.into(), Some(it.run)))
         });
         let mut step = SignedDuration::system_until(from, to).map_or(0, |it| it.as_millis());
-        if stream.is_none() || stream != next {
+        if run.is_none() || run != next {
             step = step.clamp(-every, every);
             longest = step.max(longest);
         }
@@ -69,6 +69,20 @@ pub(super) fn oldest_needed(
         }
     }
     Some(SystemTime::UNIX_EPOCH)
+}
+
+/// Like [`oldest_needed`], but measured back from `now`, and trusting the clocks.
+pub(super) fn oldest_unexpired(
+    backups: &[(SystemTime, Option<Position>)],
+    now: SystemTime,
+    every: Duration,
+    keep: usize,
+) -> Option<SystemTime> {
+    let start = now.checked_sub(every.checked_mul(keep as u32)?)?;
+    let before = backups
+        .iter()
+        .take_while(|(name, position)| position.map_or(*name, |it| it.time.into()) <= start);
+    before.last().map(|(name, _)| *name)
 }
 
 /// Returns the first second from `now` on that no backup is named after. Times repeat when a clock is set back.
@@ -85,7 +99,7 @@ pub(super) fn free_time(now: SystemTime, entries: &[Entry]) -> SystemTime {
 mod tests {
     use super::State::{Corrupt, Good, Unfinished};
     use super::*;
-    use crate::backup::continuous::StreamId;
+    use crate::backup::continuous::Run;
 
     fn at(hour: u64) -> SystemTime {
         SystemTime::UNIX_EPOCH + Duration::from_secs(hour * 3600)
@@ -138,7 +152,7 @@ mod tests {
 
     #[test]
     fn promised_period_survives_leader_changes_and_wrong_clocks() {
-        // The stream and hour of each backup, and the index of the oldest that 2 × 10 hours need.
+        // The run and hour of each backup, and the index of the oldest that 2 × 10 hours need.
         for (list, oldest) in [
             (&[(1, 0), (1, 10), (1, 20), (1, 30)][..], 1),
             (&[(1, 0), (1, 10), (1, 20), (1, 29)], 0),
@@ -168,10 +182,14 @@ mod tests {
             // Backups from the future expire too.
             (&[(1, 9000), (2, 0), (2, 10), (2, 20)], 1),
         ] {
-            let backups = (0..).zip(list).map(|(index, &(stream, hour))| {
+            let backups = (0..).zip(list).map(|(index, &(run, hour))| {
                 let time = humantime::format_rfc3339(at(hour)).to_string();
                 let position = Position {
-                    stream: StreamId(stream),
+                    run: Run {
+                        id: run,
+                        ..Run::default()
+                    },
+                    index,
                     number: index,
                     time: time.try_into().expect("a time"),
                 };

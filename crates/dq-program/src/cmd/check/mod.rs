@@ -5,7 +5,7 @@
 
 use std::fmt;
 use std::io::{self, Write as _};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
@@ -13,6 +13,8 @@ use dq_raft::log::check::{self, Starter};
 use dq_raft::{FsDisk, RecoverOptions};
 use dq_server::internals::snapshot;
 use dq_wire::disk::names::LOCK_FILE;
+
+use crate::lock_holder::holder;
 
 mod json;
 
@@ -74,32 +76,4 @@ impl Check {
         log::error!("{}: {error}", self.dir.display());
         ExitCode::from(UNREADABLE)
     }
-}
-
-/// Returns the process that has locked a directory, if the system reveals it.
-#[cfg(not(target_os = "linux"))]
-pub(crate) fn holder(_: &Path) -> Option<u32> {
-    None
-}
-
-/// Returns the process that has locked a directory, if the system reveals it.
-#[cfg(target_os = "linux")]
-pub(crate) fn holder(dir: &Path) -> Option<u32> {
-    use nix::sys::stat::{major, minor, stat};
-
-    let lock = stat(&dir.join(LOCK_FILE)).ok()?;
-    let file = format!(
-        "{:02x}:{:02x}:{}",
-        major(lock.st_dev),
-        minor(lock.st_dev),
-        lock.st_ino
-    );
-    let locks = std::fs::read_to_string("/proc/locks").ok()?;
-    locks.lines().find_map(|line| {
-        let fields: Vec<&str> = line.split_whitespace().collect();
-        match fields[..] {
-            [_, "FLOCK", _, _, process, of, ..] if of == file => process.parse().ok(),
-            _ => None,
-        }
-    })
 }

@@ -20,10 +20,10 @@ use dq_server::{
 use dq_wire::disk::names::LOCK_FILE;
 use nix::sys::signal::{SigSet, Signal};
 
-use super::check;
 use super::units::Unit;
 use crate::backup::scheduled::Schedule;
 use crate::connect::{Tls, trimmed};
+use crate::lock_holder::holder;
 use crate::{Result, http};
 
 #[derive(Debug, Args)]
@@ -281,7 +281,7 @@ pub(crate) fn serve(run: &Run) -> Result<()> {
     let signals = signal_channel(signals)?;
 
     let tls = tls_config(run)?;
-    let backup_target = run.backups.target(&run.dir)?;
+    let backup_store = run.backups.store(&run.dir)?;
     let mut builder = settings(run, tls.as_ref())?;
     let http = run.http.bind(tls.as_ref())?;
     if let Some(url) = http.url(&run.address) {
@@ -311,7 +311,7 @@ pub(crate) fn serve(run: &Run) -> Result<()> {
         log::warn!("cannot write to standard output: {error}");
     }
     systemd::notify("READY=1");
-    let backups = run.backups.start(backup_target, &node, &run.dir)?;
+    let backups = run.backups.start(backup_store, &node, &run.dir)?;
 
     loop {
         // Poll, so that the process exits if the node fails.
@@ -376,7 +376,7 @@ fn explain(error: &StartError, run: &Run) -> String {
     let dir = run.dir.display();
     match error {
         StartError::Directory(OpenError::Locked) => {
-            let who = check::holder(&run.dir).map_or("another node".to_owned(), |process| {
+            let who = holder(&run.dir).map_or("another node".to_owned(), |process| {
                 format!("process {process}")
             });
             format!(

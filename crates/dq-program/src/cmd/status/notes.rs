@@ -41,6 +41,9 @@ impl Report {
             }
         }
         notes.extend(self.stale_changes(now));
+        notes.extend(self.unshared_backups().map(|(member, _)| {
+            format!("{member}: its backup location is not shared with the leader, and lacks the latest changes")
+        }));
         notes.extend(self.missing_members());
         notes.extend(self.missing_voters());
         notes
@@ -52,7 +55,7 @@ impl Report {
         hosts.filter_map(|host| host.last_backup).max()
     }
 
-    /// Returns the newest time that the continuous backup can restore. Until a new leader has made its full backup,
+    /// Returns the newest time that the continuous backup can restore. Until a new leader has resumed it,
     /// only former leaders know one.
     pub(crate) fn restorable_until(&self) -> Option<u64> {
         let times = self.0.iter().filter_map(|seen| {
@@ -60,6 +63,15 @@ impl Report {
             Some((leads, seen.host()?.restorable_until?))
         });
         times.max().map(|(_, time)| time)
+    }
+
+    /// Returns each member whose continuous backup goes to another store than the leader's, with that store's id.
+    pub(crate) fn unshared_backups(&self) -> impl Iterator<Item = (String, &str)> {
+        let leader = self.0.iter().find(|seen| seen.leads());
+        self.0.iter().filter_map(move |seen| {
+            let [own, current] = [seen, leader?].map(|it| it.host()?.backup_store.as_deref());
+            (own? != current?).then_some((name(seen), own?))
+        })
     }
 
     pub(super) fn restorable_age(&self, now: SystemTime) -> Option<Duration> {

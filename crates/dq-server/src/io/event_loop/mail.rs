@@ -91,7 +91,7 @@ impl EventLoop {
                 let written = databases.filter(|(_, version)| !version.holds_nothing());
                 let cloned = written.map(|(name, version)| (name.clone(), version.clone()));
                 let status = self.parts.node.status();
-                let _ = reply.send((status.leading.then_some(status.term), cloned.collect()));
+                let _ = reply.send((status, cloned.collect()));
             }
             Mail::FailureDomain(code) => self.parts.node.set_failure_domain(code),
             Mail::BusyTimeout(ms) => self.parts.node.set_busy_timeout(ms),

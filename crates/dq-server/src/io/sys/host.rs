@@ -27,6 +27,8 @@ pub(crate) struct Backups {
     pub metrics: Option<BackupMetrics>,
     /// The error of the last backup, if it failed.
     pub failure: Option<String>,
+    /// The id of their store.
+    pub store: Option<String>,
 }
 
 impl Host {
@@ -86,6 +88,7 @@ impl Host {
         let restorable = backups.metrics.and_then(|m| m.restorable_until);
         report.restorable_until = restorable.map(unix_seconds);
         report.backup_failure = backups.failure.clone();
+        report.backup_store = backups.store.clone();
         report
     }
 }

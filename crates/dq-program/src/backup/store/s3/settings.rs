@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Setting};
-use object_store::{Certificate, ClientConfigKey, ClientOptions};
+use object_store::{Certificate, ClientConfigKey, ClientOptions, RetryConfig};
 use reqwest::Url;
 use rustls::RootCertStore;
 use rustls::pki_types::CertificateDer;
@@ -15,7 +15,7 @@ use rustls::pki_types::pem::PemObject;
 use super::with_causes;
 use crate::Result;
 
-/// Request timeout unless AWS_TIMEOUT is set. It allows for one part over a slow uplink.
+/// The longest timeout of a request, unless AWS_TIMEOUT is set. It allows for one part over a slow uplink.
 const TIMEOUT: &str = "10m";
 
 const CA_BUNDLE: &str = "AWS_CA_BUNDLE";
@@ -161,7 +161,13 @@ impl Settings {
         if self.plain_endpoint().is_some() {
             builder = builder.with_allow_http(true);
         }
+        // The caller repeats requests, each time with a timeout of its own.
+        let once = RetryConfig {
+            max_retries: 0,
+            ..RetryConfig::default()
+        };
         builder
+            .with_retry(once)
             .with_bucket_name(bucket)
             .with_disable_bulk_delete(true)
             .build()

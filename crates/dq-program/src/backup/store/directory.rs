@@ -1,0 +1,221 @@
+//! A store in a directory. A full backup is written in place, and renamed when it is complete.
+
+use std::fmt;
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, Write};
+use std::ops::Range;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use dq_raft::log::identity::CLUSTER_FILE;
+use indicatif::HumanBytes;
+
+use super::{Entry, Item, Response, SMALL, State, Store, Unavailable, failed_at, join, random};
+use crate::Result;
+use crate::backup::manifest::MANIFEST;
+use crate::backup::write::{StagingDir, UNFINISHED, parent};
+
+/// Holds a random number, since the same path may lead to another disk on each machine.
+const ID_FILE: &str = ".dq-store";
+
+/// Bytes that a backup leaves free on the data directory's disk.
+const FREE_MIN: u64 = 512 << 20;
+
+pub(crate) struct Directory {
+    root: PathBuf,
+    /// The writer's own directory. A reader has none.
+    data: Option<PathBuf>,
+}
+
+impl Directory {
+    pub(crate) fn for_reading(root: &Path) -> Directory {
+        Directory {
+            root: root.to_owned(),
+            data: None,
+        }
+    }
+
+    pub(super) fn for_writing(root: &Path, data: &Path) -> Directory {
+        Directory {
+            root: root.to_owned(),
+            data: Some(data.to_owned()),
+        }
+    }
+
+    /// Tells a missing file from a missing store.
+    fn if_found<T>(&self, path: &Path, result: io::Result<T>) -> Response<Option<T>> {
+        match result {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => self
+                .root
+                .metadata()
+                .map(|_| None)
+                .map_err(failed_at(&self.root)),
+            result => result.map(Some).map_err(failed_at(path)),
+        }
+    }
+
+    fn create_durably(&self, directory: &Path) -> io::Result<()> {
+        if directory == self.root || directory.exists() {
+            return Ok(());
+        }
+        self.create_durably(parent(directory))?;
+        match DirBuilder::new().mode(0o700).create(directory) {
+            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
+            _ => File::open(parent(directory))?.sync_all(),
+        }
+    }
+
+    fn write_durably(&self, unfinished: &Path, path: &Path, content: &[u8]) -> io::Result<()> {
+        self.create_durably(parent(path))?;
+        let mut options = File::options();
+        options.write(true).create(true).truncate(true).mode(0o600);
+        let mut file = options.open(unfinished)?;
+        file.write_all(content)?;
+        file.sync_all()?;
+        fs::rename(unfinished, path)?;
+        File::open(parent(path))?.sync_all()
+    }
+}
+
+/// Returns whether an object is in the directory of a run, which has only one writer.
+fn is_in_run(path: &str) -> bool {
+    path.matches('/').count() > 1
+}
+
+impl Store for Directory {
+    fn put(&self, path: &str, content: Bytes) -> Response<()> {
+        if let Some(data) = self.data.as_ref().filter(|_| path.contains('/')) {
+            // An empty mount point would take the object too.
+            let marker = self.root.join(CLUSTER_FILE);
+            marker.metadata().map_err(failed_at(&marker))?;
+            check_free_space(&self.root, data, content.len() as u64)?;
+        }
+        let file = self.root.join(path);
+        let unfinished = if is_in_run(path) {
+            file.with_file_name(UNFINISHED)
+        } else {
+            file.with_file_name(format!(".{:016x}{UNFINISHED}", random()))
+        };
+        let written = self.write_durably(&unfinished, &file, &content);
+        if written.is_err() {
+            // The first error is returned.
+            let _ = fs::remove_file(unfinished);
+        }
+        written.map_err(failed_at(&file))
+    }
+
+    fn get(&self, path: &str, _: u64) -> Response<Option<Bytes>> {
+        let path = self.root.join(path);
+        self.if_found(&path, fs::read(&path).map(Bytes::from))
+    }
+
+    fn list(&self, directory: &str, names: Option<Range<&str>>) -> Response<Vec<Item>> {
+        let (path, mut items) = (self.root.join(directory), Vec::new());
+        for entry in self
+            .if_found(&path, fs::read_dir(&path))?
+            .into_iter()
+            .flatten()
+        {
+            let entry = entry.map_err(failed_at(&path))?;
+            if let Ok(name) = entry.file_name().into_string()
+                && names.as_ref().is_none_or(|names| names.contains(&&*name))
+                && let Some(file) = self.if_found(&path, entry.path().metadata())?
+            {
+                let size = file.is_file().then_some(file.len());
+                items.push(Item { name, size });
+            }
+        }
+        Ok(items)
+    }
+
+    fn delete(&self, path: &str) -> Response<()> {
+        let file = self.root.join(path);
+        self.if_found(&file, fs::remove_file(&file))?;
+        if is_in_run(path) {
+            // As in an object store, the directory goes with its last file.
+            let _ = fs::remove_dir(parent(&file));
+        }
+        Ok(())
+    }
+
+    fn local(&self) -> Option<&Path> {
+        Some(&self.root)
+    }
+
+    fn id(&self) -> Response<Option<String>> {
+        let id = self.get(ID_FILE, SMALL)?;
+        if id.is_none() && self.data.is_some() {
+            // Other nodes may do the same just now, so only the next call knows the result.
+            self.put(ID_FILE, format!("{:016x}\n", random()).into())?;
+        }
+        Ok(id.map(|id| String::from_utf8_lossy(&id).chars().take(16).collect()))
+    }
+
+    fn backups(&self) -> Response<Vec<Entry>> {
+        let items = self.list("", None)?;
+        let mut entries: Vec<_> = items
+            .iter()
+            .filter_map(|it| Entry::parse(&it.name))
+            .collect();
+        entries.sort_by_key(|entry| entry.time);
+        Ok(entries)
+    }
+
+    fn manifest(&self, name: &str) -> Response<Option<Bytes>> {
+        self.get(&join(name, MANIFEST), SMALL)
+    }
+
+    fn stage(&self, name: &str, _: &Path) -> Result<StagingDir> {
+        StagingDir::create(&self.root.join(name))
+    }
+
+    fn publish(
+        &self,
+        files: StagingDir,
+        entry: &Entry,
+        is_wanted: &dyn Fn() -> Result<bool>,
+    ) -> Result<bool> {
+        files.write_manifest()?;
+        if !is_wanted()? {
+            return Ok(false);
+        }
+        files.finish(&self.root.join(entry.name())).map(|()| true)
+    }
+
+    fn delete_backup(&self, entry: &Entry) -> Response<()> {
+        let state = State::Unfinished;
+        let mut renamed = Entry { state, ..*entry };
+        // A former leader may still be writing an unfinished backup. Under another name, it cannot publish it.
+        while self.root.join(renamed.name()).exists() && renamed.time > SystemTime::UNIX_EPOCH {
+            renamed.time -= Duration::from_secs(1);
+        }
+        let [path, unfinished] = [*entry, renamed].map(|it| self.root.join(it.name()));
+        fs::rename(&path, &unfinished).map_err(failed_at(&path))?;
+        fs::remove_dir_all(&unfinished).map_err(failed_at(&unfinished))
+    }
+}
+
+impl fmt::Display for Directory {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.root.display())
+    }
+}
+
+/// Checks for free space, so that a backup does not fill a disk, least of all the node's own.
+pub(crate) fn check_free_space(directory: &Path, data: &Path, bytes: u64) -> Response<()> {
+    let device = |path: &Path| Some(path.metadata().ok()?.dev());
+    let system = nix::sys::statvfs::statvfs(directory).map_err(io::Error::from);
+    let system = system.map_err(failed_at(directory))?;
+    let free = system.blocks_available() as u64 * system.fragment_size() as u64;
+    let needed = bytes + FREE_MIN * u64::from(device(directory) == device(data));
+    if free >= needed {
+        return Ok(());
+    }
+    let (directory, free, needed) = (directory.display(), HumanBytes(free), HumanBytes(needed));
+    Err(Unavailable(format!(
+        "{directory} has {free} free, and a backup needs {needed}: free some space there; if you delete old backups \
+         for that, lower --backup-keep as well"
+    )))
+}
