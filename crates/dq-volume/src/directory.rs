@@ -157,6 +157,8 @@ impl Drop for Directory {
         if !self.note(IDENTITY).exists() {
             let _ = fs::remove_dir(self.path.join(COPY));
         }
+        // The sending thread has a duplicate of the descriptor, and may be waiting for the cluster.
+        let _ = self.copy.unlock();
     }
 }
 

@@ -141,7 +141,7 @@ fn similar_pages_make_small_rows_and_damaged_rows_do_not_panic() {
         let mut row = writer.encode(&changes);
         assert!(n == 0 || row.len() < 500, "{}", row.len());
         assert_eq!(reader.decode(&row).unwrap(), changes);
-        row[n] ^= 0xff;
+        row.truncate(row.len() - n - 1);
         assert_ne!(Codec::default().decode(&row).unwrap_or_default(), changes);
     }
 }
