@@ -31,6 +31,7 @@ const fn variant(name: &'static str, kind: Kind, arguments: &'static [&'static s
 
 pub(crate) const C: Variant = variant("C", Kind::C, &[]);
 pub(crate) const DQ_DEFAULT: Variant = variant("dq", Kind::Dq, &[]);
+pub(crate) const DQ_DELTAS: Variant = variant("dq with page deltas", Kind::Dq, &["--page-deltas"]);
 pub(crate) const DQ_LEASE: Variant = variant("dq lease", Kind::Dq, &["--reads", "lease"]);
 
 /// C dqlite with TCP_NODELAY on its sockets, from a preloaded library.

@@ -22,6 +22,7 @@ mod network;
 mod nodelay;
 mod peers;
 mod reads;
+mod restart;
 mod service;
 mod size;
 mod soak;
@@ -75,10 +76,12 @@ enum What {
     Watches(watches::Options),
     /// Measures dq against rqlite, etcd and hiqlite, each with three nodes: those that are in PATH.
     Peers(peers::Options),
-    /// Measures dq, etcd and a Django page with 1 ms between the nodes. Needs root.
+    /// Measures dq, etcd and a Django page with 1 ms between the nodes, and concurrent writers with 20 ms. Needs root.
     Network(network::Options),
-    /// Counts the bytes that dq and etcd write to disk for a small write.
+    /// Counts the bytes that a small write sends to disk and to followers, on dq, C dqlite and etcd.
     Amplification(amplification::Options),
+    /// Times a follower that restarts and catches up, with and without page deltas.
+    Restart(restart::Options),
     /// Measures continuous backup: bytes uploaded next to Litestream, the cost for writers, and a restore.
     Backup(backup::Options),
     /// Compares throughput without TLS, with TLS, and with restricted rights.
@@ -161,6 +164,7 @@ fn main() -> ExitCode {
         Some(What::Peers(options)) => peers::run(options),
         Some(What::Network(options)) => network::run(options),
         Some(What::Amplification(options)) => amplification::run(options),
+        Some(What::Restart(options)) => restart::run(options),
         Some(What::Backup(options)) => backup::run(options),
         Some(What::Tls(options)) => tls::run(options),
     };

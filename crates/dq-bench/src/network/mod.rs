@@ -5,12 +5,13 @@
 
 mod django;
 mod machines;
+mod writers;
 
 use std::io;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use clap::Args;
+use clap::{Args, ValueEnum};
 
 use crate::document;
 use crate::measurements::median;
@@ -21,9 +22,20 @@ use machines::Machines;
 /// The delay, the duration and the output.
 #[derive(Args)]
 pub(crate) struct Options {
+    /// Tables to measure.
+    #[arg(
+        long,
+        value_name = "NAME,NAME",
+        value_delimiter = ',',
+        default_value = "requests,writers,django"
+    )]
+    tables: Vec<Table>,
     /// Round-trip time between two nodes, in microseconds.
     #[arg(long, value_name = "US", default_value_t = 1000)]
     round_trip: u32,
+    /// The same for the table of concurrent writers.
+    #[arg(long, value_name = "US", default_value_t = 20_000)]
+    distant_round_trip: u32,
     /// Rounds, in each of which every client has a turn.
     #[arg(long, default_value_t = 9, value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
@@ -36,9 +48,16 @@ pub(crate) struct Options {
     /// Directory for the data.
     #[arg(long, value_name = "DIR", default_value = "target")]
     dir: PathBuf,
-    /// Put the tables into FIGURES.md in this directory.
+    /// Record the results in this copy of the manual.
     #[arg(long, value_name = "DIR", num_args = 0..=1, default_missing_value = "docs")]
     update: Option<PathBuf>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Table {
+    Requests,
+    Writers,
+    Django,
 }
 
 /// The rows: the name, whether the client writes, and its node's position after the leader's.
@@ -50,7 +69,22 @@ const REQUESTS: [(&str, bool, usize); 4] = [
 ];
 
 pub(crate) fn run(options: &Options) -> io::Result<()> {
-    let machines = Machines::new(options.round_trip)?;
+    options
+        .tables
+        .iter()
+        .try_for_each(|table| measure(options, *table))
+}
+
+fn measure(options: &Options, table: Table) -> io::Result<()> {
+    let python = std::env::var_os("DQ_PYTHON").unwrap_or_default();
+    if table == Table::Django && python.is_empty() {
+        eprintln!("Django is left out: DQ_PYTHON names no Python that has it");
+        return Ok(());
+    }
+    let machines = Machines::new(match table {
+        Table::Requests | Table::Django => options.round_trip,
+        Table::Writers => options.distant_round_trip,
+    })?;
     let start = |product| {
         let setup = Setup {
             namespaces: machines.namespaces.clone(),
@@ -62,21 +96,22 @@ pub(crate) fn run(options: &Options) -> io::Result<()> {
         io::Result::Ok(cluster)
     };
     let mut clusters = vec![start(DQ)?];
-    if ETCD.is_there() {
+    if table != Table::Django && ETCD.is_there() {
         clusters.push(start(ETCD)?);
     }
-    let text = requests(options, &machines, &clusters)?;
-    document::publish(options.update.as_deref(), "network", &text)?;
-    clusters.truncate(1);
-
-    let Some(python) = std::env::var_os("DQ_PYTHON") else {
-        eprintln!("Django is left out: DQ_PYTHON names no Python that has it");
-        return Ok(());
+    let (name, text) = match table {
+        Table::Requests => ("network", requests(options, &machines, &clusters)?),
+        Table::Writers => (
+            "distant-writers",
+            writers::measure(options, &machines, &clusters)?,
+        ),
+        Table::Django => {
+            let follower = (clusters[0].current_leader()? + 1) % 3;
+            let measure = || django::measure(options, &python, clusters[0].address(follower));
+            ("django", machines.namespaces[follower].within(measure)?)
+        }
     };
-    let follower = (clusters[0].current_leader()? + 1) % 3;
-    let measure = || django::measure(options, &python, clusters[0].address(follower));
-    let text = machines.namespaces[follower].within(measure)?;
-    document::publish(options.update.as_deref(), "django", &text)
+    document::publish(options.update.as_deref(), name, &text)
 }
 
 /// Returns the table of [`REQUESTS`].

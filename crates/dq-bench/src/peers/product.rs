@@ -7,7 +7,6 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use dq_blackbox::faults::namespace::{self, Namespace};
-use dq_blackbox::rng::Rng;
 use dq_blackbox::servers::{Kind, find_in_path, free_address};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -16,9 +15,6 @@ use super::client::{self, Connection};
 
 /// Longest time for a cluster to form.
 const TIMEOUT: Duration = Duration::from_secs(60);
-
-/// The size of the values of [`Product::put`]. A multiple of 3 needs no padding in Base64.
-pub(crate) const VALUE_BYTES: usize = 192;
 
 /// The key that [`Product::read`] asks for.
 const READ_KEY: u64 = 7;
@@ -151,20 +147,6 @@ impl Product {
                 ("/db/execute", body.to_owned())
             }
         }
-    }
-
-    /// Returns the request that sets a key, new or not, to a value that does not compress.
-    pub(crate) fn put(&self, key: u64, random: &mut Rng) -> (&'static str, String) {
-        const BASE64: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-        if self.name == "etcd" {
-            let digits = (0..VALUE_BYTES / 3 * 4).map(|_| char::from(*random.pick(BASE64)));
-            let value: String = digits.collect();
-            let body = format!("{{\"key\":\"{key:020}\",\"value\":\"{value}\"}}");
-            return ("/v3/kv/put", body);
-        }
-        let sql =
-            "INSERT INTO t VALUES (?, randomblob(?)) ON CONFLICT DO UPDATE SET v = excluded.v";
-        ("/db/execute", format!("[[\"{sql}\",{key},{VALUE_BYTES}]]"))
     }
 
     /// Returns the request that reads a value by its key.
