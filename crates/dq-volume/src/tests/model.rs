@@ -1,4 +1,4 @@
-//! Random operations on a volume and on a plain directory, with crashes. `DQ_VOLUME_SEEDS` sets the number of runs.
+//! Random operations on a volume and on a plain directory, with crashes. `DQ_SEED` is the first seed, and `DQ_SEEDS` their number.
 
 use std::fs::{File, Permissions};
 use std::os::unix::ffi::OsStrExt;
@@ -12,8 +12,9 @@ use crate::files::{Place, Wait, Writer};
 
 #[test]
 fn successor_finds_a_real_state_since_the_last_barrier() {
-    let seeds = std::env::var("DQ_VOLUME_SEEDS").map_or(2, |text| text.parse().unwrap());
-    (0..seeds).for_each(run);
+    let setting = |name, default| std::env::var(name).map_or(default, |text| text.parse().unwrap());
+    let first: u64 = setting("DQ_SEED", 0);
+    (first..first + setting("DQ_SEEDS", 2)).for_each(run);
 }
 
 fn run(seed: u64) {

@@ -2,6 +2,7 @@
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
+use std::slice;
 
 use clap::Args;
 use dq_client::TxMode;
@@ -11,17 +12,21 @@ use dq_wire::ValueRef;
 
 use super::{connect, database_name};
 use crate::Result;
+use crate::backup::restore::Choice;
 use crate::backup::sqlite_file::SqliteFile;
+use crate::backup::temporary;
 use crate::connect::Target;
 
 #[derive(Debug, Args)]
-#[command(mut_arg("server", |server| server.required(false).required_unless_present("from").conflicts_with_all(["from"])))]
+#[command(mut_arg("server", |server| server.required(false).required_unless_present("from").conflicts_with_all(["from", "latest", "at", "identity"])))]
 pub(crate) struct Export {
     #[command(flatten)]
     target: Target,
     /// Read this backup instead of a cluster. It is given as for `restore`.
     #[arg(long, value_name = "PATH")]
     from: Option<PathBuf>,
+    #[command(flatten)]
+    choice: Choice,
     /// Name of the volume.
     #[arg(value_name = "NAME", value_parser = database_name)]
     database: String,
@@ -43,8 +48,20 @@ impl Export {
     }
 
     fn export_backup(&self, backup: &Path) -> Result<Usage> {
-        let mut file = SqliteFile::open(&Vfs::register()?, backup)?;
-        Ok(dq_volume::export(&mut file, &self.directory)?)
+        temporary::delete_on_signal()?;
+        let fetched = self.choice.fetch(backup, slice::from_ref(&self.database))?;
+        let (_, path) = fetched
+            .files
+            .first()
+            .ok_or("there is no volume of this name")?;
+        let usage = dq_volume::export(
+            &mut SqliteFile::open(&Vfs::register()?, path)?,
+            &self.directory,
+        )?;
+        if let Some(time) = &fetched.time {
+            writeln!(io::stdout(), "restored to {time}")?;
+        }
+        Ok(usage)
     }
 }
 
