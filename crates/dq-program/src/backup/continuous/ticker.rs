@@ -108,7 +108,11 @@ impl Ticker {
         let (mut due, mut wait) = (Instant::now(), Duration::ZERO);
         while self.context.sleep(wait) {
             if self.position().is_none() {
-                wait = self.or_report(caught(|| self.resume()));
+                wait = match caught(|| self.resume()) {
+                    // An election is not a failure of the backup.
+                    Err(_) if self.context.source.term().is_none() => POLL_INTERVAL,
+                    resumed => self.or_report(resumed),
+                };
                 continue;
             }
             if Instant::now() < due {

@@ -47,7 +47,7 @@ impl Scheduler {
         if !self.is_in_charge()? {
             return Ok(false);
         }
-        self.delete_interrupted(&entries)?;
+        self.delete_interrupted(&entries);
         // Only now, so that a store that does not respond pins no pages.
         let (position, versions) = match self
             .ticker
@@ -82,12 +82,13 @@ impl Scheduler {
         }
         let name = entry.name();
         // A node that led meanwhile may have taken it for a leftover.
-        if !self.backup(&entry).has_its_files()? {
+        let is_whole = self.backup(&entry).has_its_files();
+        if matches!(is_whole, Ok(false)) {
             store.delete_backup(&entry)?;
             bail!("{name} lost files while it was being written, so the older backups are kept");
         }
         context.reporter.set_restorable(position.map(|it| it.run));
-        if let Err(error) = self.delete_old(&entry, None) {
+        if let Err(error) = is_whole.and_then(|_| self.delete_old(&entry, None)) {
             log::warn!("cannot delete old backups in {store}: {error}");
         }
         self.newest()?;
@@ -143,16 +144,15 @@ impl Scheduler {
     }
 
     /// Deletes what interrupted backups have left, since the next one may need the space.
-    fn delete_interrupted(&self, entries: &[Entry]) -> Result<()> {
+    fn delete_interrupted(&self, entries: &[Entry]) {
         let store = &self.context.store;
         for entry in entries.iter().filter(|it| it.state == State::Unfinished) {
-            if Stored::unmarked(store, entry)?.is_none()
+            if matches!(Stored::unmarked(store, entry), Ok(None))
                 && let Err(error) = store.delete_backup(entry)
             {
                 log::warn!("cannot delete {} in {store}: {error}", entry.name());
             }
         }
-        Ok(())
     }
 }
 
