@@ -179,19 +179,7 @@ impl<'c> Cluster<'c> {
     /// # Errors
     /// Fails if the node is unreachable.
     pub fn identity_at(&self, address: &str) -> Result<Option<[u64; 2]>> {
-        let mut conn = self.connect_to(address)?;
-        match conn.call(&Request::Identity) {
-            Ok(reply) => match reply.response {
-                Response::Metadata {
-                    failure_domain: high,
-                    weight: low,
-                } => Ok(is_identity(high).then_some([high, low])),
-                _ => Err(protocol_error()),
-            },
-            // C dqlite does not support the request.
-            Err(error) if error.sqlite_code().is_some() => Ok(None),
-            Err(error) => Err(error),
-        }
+        identity(&mut self.connect_to(address)?)
     }
 
     /// Sets the [weight](Metadata::weight) of the node at `address`. The setting lasts until the node restarts.
@@ -354,6 +342,22 @@ impl<'c> Cluster<'c> {
     }
 }
 
+/// Requests the cluster's identity from a server.
+pub(crate) fn identity(conn: &mut Conn) -> Result<Option<[u64; 2]>> {
+    match conn.call(&Request::Identity) {
+        Ok(reply) => match reply.response {
+            Response::Metadata {
+                failure_domain: high,
+                weight: low,
+            } => Ok(is_identity(high).then_some([high, low])),
+            _ => Err(protocol_error()),
+        },
+        // C dqlite does not support the request.
+        Err(error) if error.sqlite_code().is_some() => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
 /// Requests the members from a server.
 pub(crate) fn members(conn: &mut Conn) -> Result<Vec<Member>> {
     let Response::Servers { list } = conn.call(&Request::Cluster { format: 1 })?.response else {
@@ -441,7 +445,7 @@ fn empty(conn: &mut Conn, request: &Request<'_>) -> Result<()> {
     conn.call(request).map(|_| ())
 }
 
-fn protocol_error() -> Error {
+pub(crate) fn protocol_error() -> Error {
     Error::new(
         ErrorKind::Protocol,
         "the server's response does not match the request",

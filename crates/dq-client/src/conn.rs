@@ -511,6 +511,15 @@ impl Conn {
         self.send_with(|protocol, out| protocol.send_pages(request, out))
     }
 
+    /// Sends several page requests at once. Each needs its own [`Conn::receive_pages`].
+    pub(crate) fn send_pipelined(&mut self, requests: &[PageRequest<'_>]) -> Result<()> {
+        self.send_with(|protocol, out| {
+            for request in requests {
+                protocol.send_pages(request, out);
+            }
+        })
+    }
+
     pub(crate) fn receive_pages(&mut self) -> Result<PageResponse<'_>> {
         self.receive_with(|reply| PageResponse::decode(reply.body))
     }

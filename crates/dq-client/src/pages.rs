@@ -12,6 +12,7 @@ mod keepalive;
 mod local;
 mod locking;
 mod nearest;
+mod observer;
 mod owner;
 mod resume;
 
@@ -29,6 +30,7 @@ pub use self::client::PageClient;
 use self::keepalive::Holder;
 pub use self::local::{Reads, Watermark};
 use self::locking::PendingLock;
+pub use self::observer::Observer;
 pub use self::owner::LockOwner;
 use self::resume::{Grant, Resumed, Snapshot};
 use crate::conn::Conn;

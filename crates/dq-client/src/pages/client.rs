@@ -138,9 +138,14 @@ impl PageClient {
         self.open_on(self.connect_to_any(until)?, database, false)
     }
 
-    fn open_on(&self, mut conn: Conn, database: &str, is_writer: bool) -> crate::Result<Conn> {
+    pub(super) fn open_on(
+        &self,
+        mut conn: Conn,
+        database: impl AsRef<[u8]>,
+        is_writer: bool,
+    ) -> crate::Result<Conn> {
         let open = Request::Open {
-            name: crate::value::without_nul(database.as_bytes())?,
+            name: crate::value::without_nul(database.as_ref())?,
             flags: u64::from(!is_writer),
             vfs: VFS_PAGES,
         };
@@ -304,7 +309,7 @@ impl PageClient {
         Err(refusal.unwrap_or(last))
     }
 
-    fn connect_to_leader(&self, until: Instant) -> crate::Result<Conn> {
+    pub(super) fn connect_to_leader(&self, until: Instant) -> crate::Result<Conn> {
         // Only voters name the leader, and the application may have named none.
         if lock(&self.nodes.reported).is_empty() {
             self.connect_to_any(until)?;
@@ -325,9 +330,14 @@ impl PageClient {
     }
 
     fn learn_members(&self, mut conn: Conn) -> crate::Result<Conn> {
-        let members = members(&mut conn)?;
-        *lock(&self.nodes.reported) = members;
+        self.refresh_members(&mut conn)?;
         Ok(conn)
+    }
+
+    pub(super) fn refresh_members(&self, conn: &mut Conn) -> crate::Result<Vec<Member>> {
+        let members = members(conn)?;
+        lock(&self.nodes.reported).clone_from(&members);
+        Ok(members)
     }
 
     /// Makes writers look for the leader again, and with `affects_readers`, makes readers prefer the other nodes.
