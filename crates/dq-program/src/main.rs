@@ -90,7 +90,7 @@ enum Command {
     /// Write databases to SQLite files, from a running cluster or a stopped node.
     ///
     /// SQLite checks each file's integrity. The exit status is 0 if all databases were written and are intact, 1 if
-    /// not, and 2 if an option is invalid. For scheduled backups, use `run --backup-to`.
+    /// not, and 2 if an option is invalid. For scheduled backups, use `run --backup-to` or --follow.
     Backup(backup::Backup),
     /// Load a backup or SQLite files into a running cluster, or restore the data of a given time.
     ///

@@ -6,6 +6,7 @@ pub(crate) mod dump;
 #[cfg_attr(not(feature = "encryption"), path = "encryption/disabled.rs")]
 mod encryption;
 mod file_names;
+mod follow;
 pub(crate) mod list;
 mod manifest;
 mod packing;
@@ -81,6 +82,8 @@ pub(crate) struct Backup {
     /// Directory to create, with one file per database. With a single --database, the file itself, or - for standard
     /// output. It must not exist.
     path: PathBuf,
+    #[command(flatten)]
+    follow: follow::Follow,
 }
 
 #[derive(Debug, Args)]
@@ -97,6 +100,9 @@ pub(crate) struct Export {
 
 impl Backup {
     pub(crate) fn run(&self) -> Result<()> {
+        if self.follow.follow {
+            return self.follow.run(&self.source, &self.path);
+        }
         let path = self.path.display();
         let (source, corrupt, unread) = match &self.database[..] {
             [name] => {
