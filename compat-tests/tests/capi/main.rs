@@ -9,6 +9,7 @@ use std::sync::OnceLock;
 
 use dq_blackbox::servers::{Kind, Options};
 
+mod backup;
 mod demo;
 mod extensions;
 mod interface;

@@ -9,6 +9,7 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::{Duration, SystemTime};
 
 use dq_blackbox::directory::names;
+use dq_blackbox::point_in_time::restarts::check_restarts;
 use dq_blackbox::point_in_time::{Location, check_random_history, text};
 use dq_blackbox::program::{Run, dq_server};
 use dq_blackbox::servers::{Kind, Options, Server};
@@ -275,6 +276,22 @@ fn every_covered_moment_restores_to_a_state_that_existed() {
             "faults.clear()"
         });
     });
+}
+
+#[test]
+fn one_full_backup_lasts_through_ten_restarts_and_five_kills() {
+    let mut store = or_return!(Store::start(&[]));
+    let location = store.location();
+    let options = |id| location.options(Options::with_roles(id).latency_ms(50), "1s");
+    check_restarts(
+        &location,
+        &mut testutil::joined((1..=3).map(options)),
+        10,
+        5,
+    );
+    // This also counts uploads that were abandoned.
+    let begun = "len({one.split('Z')[0] for one in requests if one.startswith('PUT /bucket/p/2')})";
+    assert_eq!(store.eval(begun), "1");
 }
 
 /// Adds a row, and waits until it is backed up. Returns a time that has it.

@@ -8,9 +8,11 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::SystemTime;
 
+use dq_blackbox::point_in_time::Location;
 use dq_blackbox::program::{Run, dq_server, sqlite3};
-use dq_blackbox::servers::{Kind, Server};
+use dq_blackbox::servers::{Kind, Options, Server};
 use dq_blackbox::testutil::{Sql, lead_again, pool, single};
 use dq_blackbox::{assert_contains, needs};
 
@@ -111,4 +113,35 @@ fn backup_from_an_earlier_release_restores_intact() {
         lines
     });
     assert_eq!(found, expected);
+}
+
+/// The archive has the directory and the store of a node of 0.2.0. Row 1 of its table is in the full backup, and rows 2
+/// and 3 are in ticks.
+#[test]
+fn upgraded_node_continues_in_its_old_store() {
+    needs!(Kind::Dq);
+    let mut server = single(&[]);
+    server.stop().expect("stopped");
+    fs::remove_dir_all(server.data_dir()).expect("removed");
+    let parent = server.data_dir().parent().expect("a directory").to_owned();
+    let archive = releases().join("backups/1b9a00c7-continuous.tar.gz");
+    let mut tar = Command::new("tar");
+    tar.arg("xzf").arg(archive).current_dir(&parent).succeeds();
+    let location = Location::directory(&parent.join("store"));
+    let rows = |at| location.restore(at).expect("restored").0["app"].len();
+    let (start, end) = location.periods("restorable")[0];
+    assert_eq!([Some(start), Some(end), None].map(rows), [1, 3, 3]);
+
+    // The old backup must not expire, whenever this test runs.
+    let options = Options::default().with(&["--backup-keep=100000"]);
+    server.set_arguments(location.options(options, "50ms").arguments);
+    for id in [4, 5] {
+        let began = SystemTime::now();
+        lead_again(&mut server);
+        pool([&server], "app").run(&format!("INSERT INTO t VALUES ({id}, 'new')"));
+        location.wait_beyond(began);
+        server.stop().expect("stopped");
+        assert_eq!([Some(start), Some(end), None].map(rows), [1, 3, id]);
+        assert_eq!(location.full_backups().len(), 2);
+    }
 }

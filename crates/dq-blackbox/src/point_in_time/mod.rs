@@ -4,6 +4,9 @@
 //! clocks are killed or stopped, and the target fails. Whatever is restored has to be one of the recorded states, from no
 //! later than the time that was asked for.
 
+pub mod follower;
+pub mod restarts;
+
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::Path;
@@ -36,6 +39,15 @@ pub struct Location {
 }
 
 impl Location {
+    /// Creates the directory if necessary.
+    pub fn directory(path: &Path) -> Location {
+        std::fs::create_dir_all(path).expect("created");
+        Location {
+            path: path.display().to_string(),
+            environment: Vec::new(),
+        }
+    }
+
     /// Makes a node back up its changes here.
     pub fn options(&self, mut options: Options, every: &str) -> Options {
         options.environment.extend(self.environment.clone());

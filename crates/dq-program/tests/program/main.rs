@@ -15,6 +15,7 @@ mod disk_full;
 #[cfg(target_os = "linux")]
 mod exec;
 mod failure_detector;
+mod follow;
 mod http;
 mod http_auth;
 mod http_sessions;

@@ -4,6 +4,7 @@ mod import;
 mod local_reads;
 mod relay;
 mod single;
+mod volume_backup;
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Write};
