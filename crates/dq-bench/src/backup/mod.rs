@@ -1,5 +1,6 @@
-//! Continuous backup to a directory, under random small updates: its size, its cost for writers, and restoring it.
+//! Continuous backup to a directory, under random small updates: its size, its cost for writers, failovers and restores.
 
+mod failover;
 mod node;
 mod overhead;
 mod restore;
@@ -19,7 +20,7 @@ pub(crate) struct Options {
     /// Measure only this part.
     #[arg(long, value_name = "PART")]
     only: Option<Part>,
-    /// Upload and overhead: MB of data.
+    /// Upload, overhead and failover: MB of data.
     #[arg(long, value_name = "MB", default_value_t = 100, value_parser = value_parser!(u32).range(1..))]
     size: u32,
     /// Upload: seconds of updates. Litestream deletes the files that are counted after five minutes.
@@ -34,7 +35,7 @@ pub(crate) struct Options {
     /// Overhead: back up the changes of neither node, which shows the error of the method.
     #[arg(long, conflicts_with = "update")]
     control: bool,
-    /// Restore: MB of data.
+    /// Restore, and failover again: MB of data.
     #[arg(long, value_name = "MB", default_value_t = 1000, value_parser = value_parser!(u32).range(1..))]
     large: u32,
     /// Restore: minutes of changes in the long history. The short one has one minute.
@@ -54,6 +55,8 @@ enum Part {
     Upload,
     /// Write throughput with and without the backup of changes.
     Overhead,
+    /// What a change of leader uploads, and the time until coverage resumes.
+    Failover,
     /// Time and memory of a restore.
     Restore,
 }
@@ -64,6 +67,7 @@ pub(crate) fn run(options: &Options) -> io::Result<()> {
         let (name, text) = match part {
             Part::Upload => ("backup-upload", upload::measure(options)?),
             Part::Overhead => ("backup-overhead", overhead::measure(options)?),
+            Part::Failover => ("backup-failover", failover::measure(options)?),
             Part::Restore => ("backup-restore", restore::measure(options)?),
         };
         document::publish(options.update.as_deref(), name, &text)?;

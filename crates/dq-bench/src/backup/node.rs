@@ -16,7 +16,7 @@ use tempfile::TempDir;
 
 use super::workload;
 
-const DATABASE: &str = "app";
+pub(super) const DATABASE: &str = "app";
 
 /// Longest wait for a backup.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(300);
@@ -84,32 +84,37 @@ impl Node {
 
     /// Restores the latest state to a file, and compares that with the node's.
     pub(super) fn restore(&self) -> io::Result<Restored> {
-        let scratch = tempfile::tempdir_in(&self.dir)?;
-        let target = scratch.path().join("restored");
-        let (began, mut rss_peak) = (Instant::now(), 0);
-        let mut child = dq_server(["restore", "--latest", "--to"])
-            .args([&target, &self.store()])
-            .env("TMPDIR", scratch.path())
-            .env_remove("DQ_SERVER")
-            .stdout(Stdio::null())
-            .spawn()?;
-        // The peak that `wait` reports would include this process's memory at the time of the fork.
-        while child.try_wait()?.is_none() {
-            thread::sleep(Duration::from_millis(10));
-            rss_peak = rss_peak.max(Usage::of(&[child.id()]).rss_peak);
-        }
-        let time = began.elapsed();
-        if !child.wait()?.success() {
-            return Err(io::Error::other("the restore failed"));
-        }
-        let file = target.join(DATABASE);
-        workload::verify(&file, self.checksum()?)?;
-        Ok(Restored {
-            time,
-            rss_peak,
-            bytes: file.metadata()?.len(),
-        })
+        restore(self.dir.path(), &self.store(), self.checksum()?)
     }
+}
+
+/// Restores the latest state to a temporary file in `dir`, and verifies its checksum.
+pub(super) fn restore(dir: &Path, store: &Path, checksum: i64) -> io::Result<Restored> {
+    let scratch = tempfile::tempdir_in(dir)?;
+    let target = scratch.path().join("restored");
+    let (began, mut rss_peak) = (Instant::now(), 0);
+    let mut child = dq_server(["restore", "--latest", "--to"])
+        .args([target.as_path(), store])
+        .env("TMPDIR", scratch.path())
+        .env_remove("DQ_SERVER")
+        .stdout(Stdio::null())
+        .spawn()?;
+    // The peak that `wait` reports would include this process's memory at the time of the fork.
+    while child.try_wait()?.is_none() {
+        thread::sleep(Duration::from_millis(10));
+        rss_peak = rss_peak.max(Usage::of(&[child.id()]).rss_peak);
+    }
+    let time = began.elapsed();
+    if !child.wait()?.success() {
+        return Err(io::Error::other("the restore failed"));
+    }
+    let file = target.join(DATABASE);
+    workload::verify(&file, checksum)?;
+    Ok(Restored {
+        time,
+        rss_peak,
+        bytes: file.metadata()?.len(),
+    })
 }
 
 /// Lists a directory that may not exist yet, without the temporary files of dq and Litestream.
