@@ -1,4 +1,5 @@
-"""lxd.py DIR: takes three members of Debian's LXD 5.0, on the libdqlite.so.0 in DIR, through the recoveries of its manual.
+"""lxd.py DIR: takes three members of Debian's LXD 5.0, on the libdqlite.so.0 in DIR, through the recoveries of its manual,
+and through a backup and a restore by the program in DQ_SERVER.
 
 It runs in namespaces of its own, so LXD reaches no network, and leaves no mount or process behind.
 """
@@ -93,6 +94,35 @@ def form_cluster(members: list[Member]) -> None:
     wait_for("three members vote", lambda: all_vote(members))
 
 
+def restore_to_a_second(members: list[Member], store: Path) -> None:
+    """Follows the cluster through a restart of its leader, and then undoes a mistake."""
+    member, program = members[1], os.environ["DQ_SERVER"]
+    files = {"cert": "server.crt", "key": "server.key", "ca": "cluster.crt"}
+    cluster = ["--lxd", "--server", member.address, *(f"--tls-{key}={member.dir / name}" for key, name in files.items())]
+    store.mkdir()
+
+    def is_backed_up(profile: str) -> bool:
+        with tempfile.TemporaryDirectory() as scratch:
+            done = subprocess.run([program, "restore", "--latest", "--to", f"{scratch}/out", store], capture_output=True)
+            return done.returncode == 0 and profile.encode() in Path(scratch, "out/db.bin").read_bytes()
+
+    follower = subprocess.Popen([program, "backup", "--follow", *cluster, store])
+    wait_for("there is a full backup", lambda: is_backed_up("default"))
+    members[0].stop()
+    start(members[:1])
+    member.run("lxc", "profile", "create", "precious")
+    wait_for("changes are backed up", lambda: is_backed_up("precious"))
+    time.sleep(1)
+    second = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
+    member.run("lxc", "profile", "rename", "precious", "mistake")
+    follower.terminate()
+    assert follower.wait(TIMEOUT) == 0 and is_backed_up("mistake")
+    member.run(program, "restore", "--replace", "--at", second, *cluster, str(store))
+    members[2].check_profiles("precious")
+    member.run("lxc", "profile", "delete", "precious")
+    wait_for("three members vote after the restore", lambda: all_vote(members))
+
+
 def edit_addresses(members: list[Member]) -> None:
     """Moves the cluster to another subnet. The last member goes down first, and misses a write."""
     members[2].kill()
@@ -137,6 +167,7 @@ def main() -> None:
     members = [Member(Path(sys.argv[2]), Path(sys.argv[1]).resolve(), number) for number in (1, 2, 3)]
     try:
         form_cluster(members)
+        restore_to_a_second(members, Path(sys.argv[2], "store"))
         edit_addresses(members)
         recover_from_quorum_loss(members)
     except Exception:

@@ -63,6 +63,16 @@ impl Network {
         if let Some(name) = address.strip_prefix('@') {
             return connect_abstract(name);
         }
+        Network::connect_as(address, None, timeout, tls)
+    }
+
+    /// Connects over TCP, and verifies the server's certificate for `server_name` if there is one.
+    pub(crate) fn connect_as(
+        address: &str,
+        server_name: Option<&str>,
+        timeout: Duration,
+        tls: Option<&TlsConfig>,
+    ) -> io::Result<Network> {
         let (address, resolved) = match pinned(address) {
             Some((name, endpoint)) => (name, vec![endpoint]),
             None => (address, resolve(address)?),
@@ -70,7 +80,7 @@ impl Network {
         let deadline = deadline(timeout);
         let socket = connect_any(&resolved, deadline)?;
         set_options(&socket, address)?;
-        Network::secure(socket, address, deadline, tls)
+        Network::secure(socket, server_name.unwrap_or(address), deadline, tls)
     }
 
     /// Connects to `address` through a tunnel, which resolves names by itself.

@@ -36,6 +36,7 @@ pub struct Config {
     pub(crate) fence: Option<Arc<Fence>>,
     pub(crate) entrance: Option<Arc<dyn Entrance>>,
     pub(crate) tunnel: Option<Arc<dyn Tunnel>>,
+    pub(crate) is_lxd: bool,
 }
 
 impl Default for Config {
@@ -60,6 +61,7 @@ impl Default for Config {
             fence: None,
             entrance: None,
             tunnel: None,
+            is_lxd: false,
         }
     }
 }
@@ -193,6 +195,13 @@ impl Config {
     /// Sets SQL to execute on each new pooled connection, such as `PRAGMA foreign_keys = ON`. Default: none.
     pub fn setup(mut self, sql: &str) -> Config {
         self.setup = Some(sql.into());
+        self
+    }
+
+    /// Treats the addresses as the HTTPS ports of an LXD cluster.
+    #[doc(hidden)]
+    pub fn lxd(mut self, is_lxd: bool) -> Config {
+        self.is_lxd = is_lxd;
         self
     }
 

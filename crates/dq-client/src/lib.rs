@@ -141,6 +141,7 @@ mod descriptor;
 mod deserialize;
 mod error;
 mod leader;
+mod lxd;
 mod migrate;
 #[doc(hidden)]
 pub mod pages;

@@ -23,6 +23,7 @@ impl Stream {
         let tls = config.tls.as_ref();
         let network = match &config.tunnel {
             Some(tunnel) => Network::through(&**tunnel, address, timeout, tls),
+            None if config.is_lxd => return crate::lxd::connect(address, timeout, tls),
             None => Network::connect(address, timeout, tls),
         };
         network.map(Stream::Network)

@@ -126,6 +126,23 @@ pub(crate) struct Tls {
     /// Certificates of the trusted CAs, in PEM.
     #[arg(long, value_name = "FILE", env = "DQ_TLS_CA", requires = "tls_cert")]
     tls_ca: Option<PathBuf>,
+    #[arg(skip)]
+    is_lxd: bool,
+}
+
+/// The option of the commands that can connect to LXD.
+#[derive(Debug, Args)]
+pub(crate) struct Lxd {
+    /// The servers are members of an LXD cluster. Give a member's server.crt, server.key and cluster.crt as --tls-cert,
+    /// --tls-key and --tls-ca.
+    #[arg(long, requires = "tls_cert")]
+    lxd: bool,
+}
+
+impl Lxd {
+    pub(crate) fn apply_to(&self, tls: &mut Tls) {
+        tls.is_lxd = self.lxd;
+    }
 }
 
 impl Tls {
@@ -149,7 +166,7 @@ impl Tls {
     /// Returns client settings with these certificates.
     pub(crate) fn client(&self) -> Result<Config, TlsError> {
         Ok(match self.config()? {
-            Some(tls) => Config::new().tls(tls),
+            Some(tls) => Config::new().tls(tls).lxd(self.is_lxd),
             None => Config::new(),
         })
     }

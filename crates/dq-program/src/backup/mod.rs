@@ -32,7 +32,7 @@ use dq_vfs::{Version, Vfs};
 
 use self::download::Download;
 use self::write::{Content, StagingDir, Written, at, is_unfinished, parent, write_file};
-use crate::connect::{LEADER_TIMEOUT, Tls};
+use crate::connect::{LEADER_TIMEOUT, Lxd, Tls};
 use crate::lock_holder::locked;
 use crate::{Result, progress};
 
@@ -76,6 +76,8 @@ pub(crate) struct Source {
 pub(crate) struct Backup {
     #[command(flatten)]
     source: Source,
+    #[command(flatten)]
+    lxd: Lxd,
     /// Name of a database; can be repeated. Default: all databases.
     #[arg(long, value_name = "NAME")]
     database: Vec<String>,
@@ -99,7 +101,8 @@ pub(crate) struct Export {
 }
 
 impl Backup {
-    pub(crate) fn run(&self) -> Result<()> {
+    pub(crate) fn run(mut self) -> Result<()> {
+        self.lxd.apply_to(&mut self.source.tls);
         if self.follow.follow {
             return self.follow.run(&self.source, &self.path);
         }

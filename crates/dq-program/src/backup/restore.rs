@@ -17,7 +17,7 @@ use super::store::{self, Directory, Entry, Store};
 use super::stored::{Fetched, Stored, quoted};
 use super::write::{StagingDir, is_unfinished};
 use super::{check_new_path, file_names, is_user_data, list, printable, temporary};
-use crate::connect::Target;
+use crate::connect::{Lxd, Target};
 use crate::load::{self, Options, Source};
 use crate::{Result, gzip, progress};
 
@@ -32,6 +32,8 @@ pub(crate) type Files = Vec<(Vec<u8>, PathBuf)>;
 pub(crate) struct Restore {
     #[command(flatten)]
     target: Target,
+    #[command(flatten)]
+    lxd: Lxd,
     /// Name of a database; can be repeated. Default: every file in the backup, under its own name.
     #[arg(long, value_name = "NAME")]
     database: Vec<String>,
@@ -84,7 +86,8 @@ pub(crate) struct Import {
 }
 
 impl Restore {
-    pub(crate) fn run(&self) -> Result<()> {
+    pub(crate) fn run(mut self) -> Result<()> {
+        self.lxd.apply_to(&mut self.target.tls);
         temporary::delete_on_signal()?;
         if self.new_name.is_some() && self.database.len() > 1 {
             bail!("--as renames one database: give --database only once");
