@@ -4,6 +4,7 @@ mod import;
 mod local_reads;
 mod relay;
 mod single;
+mod volume;
 mod volume_backup;
 
 use std::fs::{self, File};
