@@ -14,6 +14,7 @@ mod amplification;
 mod backup;
 mod cluster;
 mod document;
+mod exec;
 mod failover;
 mod load;
 mod measurements;
@@ -31,6 +32,7 @@ mod sqlite_api;
 mod stability;
 mod stall;
 mod tls;
+mod volume;
 mod watches;
 
 use std::io;
@@ -86,6 +88,8 @@ enum What {
     Backup(backup::Options),
     /// Compares throughput without TLS, with TLS, and with restricted rights.
     Tls(tls::Options),
+    /// Measures a volume beside a plain directory and the mount, with 1 ms between the machines. Needs root.
+    Volume(volume::Options),
 }
 
 /// The comparison's subjects, duration and output.
@@ -167,6 +171,7 @@ fn main() -> ExitCode {
         Some(What::Restart(options)) => restart::run(options),
         Some(What::Backup(options)) => backup::run(options),
         Some(What::Tls(options)) => tls::run(options),
+        Some(What::Volume(options)) => volume::run(options),
     };
     match done {
         Ok(()) => ExitCode::SUCCESS,

@@ -1,10 +1,10 @@
 //! Transactions through SQLite's own API, compared with a client of the wire protocol and with a plain SQLite file.
 
 use std::error::Error;
-use std::io::{self, Read};
+use std::io;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -12,6 +12,7 @@ use dq_client::{Cluster, Config, MemStore, Pool, Role};
 use dq_server::{Node, ReadMode};
 
 use crate::document;
+use crate::exec::Exec;
 use crate::measurements::{median, short};
 
 /// The duration and the output.
@@ -107,7 +108,7 @@ fn measure(options: &Options) -> Result<String> {
         let dir = tempfile::tempdir_in(&options.disk)?;
         let nodes = start_nodes(dir.path(), &addresses, mode)?;
         let mount = (!options.no_mount)
-            .then(|| Mount::start(dir.path(), &nodes[1]))
+            .then(|| mount(dir.path(), &nodes[1]))
             .transpose()?;
         let mut clients = connect(dir.path(), &nodes, mount.as_ref())?;
         let mut rates = vec![[const { Vec::new() }; 3]; clients.len()];
@@ -133,47 +134,15 @@ fn measure(options: &Options) -> Result<String> {
     Ok(text)
 }
 
-/// `dq-server exec`, with a program that only keeps the mount alive for this process.
-struct Mount {
-    exec: Child,
-    directory: PathBuf,
-}
-
-impl Mount {
-    fn start(parent: &Path, node: &Node) -> Result<Mount> {
-        let directory = parent.join("mounted");
-        std::fs::create_dir(&directory)?;
-        // Not the harness's choice of program, since DQ_SERVER now names a node.
-        let exec = Command::new(std::env::current_exe()?.with_file_name("dq-server"))
-            .args(["exec", "--server", node.address(), "--mount"])
-            .arg(&directory)
-            .args(["--", "sh", "-c", "echo; exec cat"])
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()?;
-        let mut mount = Mount { exec, directory };
-        let output = mount.exec.stdout.as_mut().ok_or("no pipe")?;
-        output
-            .read_exact(&mut [0])
-            .map_err(|_| "cannot mount: try --no-mount")?;
-        Ok(mount)
-    }
-
-    fn peak_mib(&self) -> Result<u64> {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.exec.id()))?;
-        let kib = status
-            .split_whitespace()
-            .skip_while(|word| *word != "VmHWM:")
-            .nth(1);
-        Ok(kib.ok_or("no VmHWM")?.parse::<u64>()? / 1024)
-    }
-}
-
-impl Drop for Mount {
-    fn drop(&mut self) {
-        // This closes the program's input, which ends it.
-        let _ = self.exec.wait();
-    }
+fn mount(parent: &Path, node: &Node) -> Result<Exec> {
+    let directory = parent.join("mounted");
+    // Not the harness's choice of program, since DQ_SERVER now names a node.
+    let mut command = Command::new(std::env::current_exe()?.with_file_name("dq-server"));
+    command.args(["exec", "--server", node.address(), "--mount"]);
+    let mut exec = Exec::start(command.arg(&directory), &directory)?;
+    exec.wait_for_program()
+        .map_err(|error| format!("cannot mount, so try --no-mount: {error}"))?;
+    Ok(exec)
 }
 
 /// Fills a large database through the mount, and reads it back.
@@ -183,7 +152,7 @@ fn measure_memory(options: &Options, addresses: &[String]) -> Result<String> {
         INSERT INTO log (text) SELECT zeroblob(4000) FROM n";
     let dir = tempfile::tempdir_in(&options.disk)?;
     let nodes = start_nodes(dir.path(), addresses, ReadMode::Quorum)?;
-    let mount = Mount::start(dir.path(), &nodes[0])?;
+    let mount = mount(dir.path(), &nodes[0])?;
     let db = rusqlite::Connection::open(mount.directory.join("large.db"))?;
     db.execute_batch(SETUP)?;
     (0..options.large).try_for_each(|_| db.execute_batch(ONE_MIB))?;
@@ -230,7 +199,7 @@ fn start_nodes(dir: &Path, addresses: &[String], mode: ReadMode) -> Result<Vec<N
 fn connect(
     dir: &Path,
     nodes: &[Node],
-    mount: Option<&Mount>,
+    mount: Option<&Exec>,
 ) -> Result<Vec<(&'static str, Client)>> {
     dq_sqlite::register_as(&nodes[0], "leader")?;
     dq_sqlite::register_as(&nodes[1], "follower")?;

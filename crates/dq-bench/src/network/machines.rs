@@ -10,13 +10,13 @@ use dq_blackbox::faults::network::{Network, Rule};
 use crate::measurements::median;
 use crate::peers::client::TIMEOUT;
 
-pub(super) struct Machines {
-    pub(super) namespaces: Vec<Namespace>,
+pub(crate) struct Machines {
+    pub(crate) namespaces: Vec<Namespace>,
     network: Network,
 }
 
 impl Machines {
-    pub(super) fn new(round_trip_us: u32) -> io::Result<Machines> {
+    pub(crate) fn new(round_trip_us: u32) -> io::Result<Machines> {
         let created: io::Result<Vec<_>> = (0..3).map(Namespace::new).collect();
         let explain = |error| format!("network namespaces need root, TUN and `ip`: {error}");
         let created = created.map_err(explain).map_err(io::Error::other)?;
@@ -41,7 +41,7 @@ impl Machines {
     }
 
     /// Measures the median round trip of a datagram.
-    pub(super) fn round_trip_us(&self) -> io::Result<f64> {
+    pub(crate) fn round_trip_us(&self) -> io::Result<f64> {
         let bind = |at: u8| {
             let namespace = &self.namespaces[usize::from(at)];
             let socket = namespace.within(|| UdpSocket::bind((address(at), 0)))?;

@@ -4,7 +4,7 @@
 //! uses, so only packets between machines are delayed.
 
 mod django;
-mod machines;
+pub(crate) mod machines;
 mod writers;
 
 use std::io;

@@ -358,6 +358,22 @@ impl Cluster {
         })
     }
 
+    /// Returns the number of requests that the nodes of dq have had from clients.
+    pub(crate) fn requests(&self) -> io::Result<u64> {
+        let count = |line: &str| -> Option<u64> {
+            line.strip_prefix("dq_requests_total")?
+                .rsplit(' ')
+                .next()?
+                .parse()
+                .ok()
+        };
+        let of = |at| {
+            let text = self.connect(at, client::TIMEOUT)?.get("/metrics")?;
+            io::Result::Ok(text.lines().filter_map(count).sum::<u64>())
+        };
+        (0..self.nodes.len()).map(of).sum()
+    }
+
     /// Returns each node's value of a metric without labels.
     fn metric(&self, name: &str) -> io::Result<Vec<u64>> {
         let of = |at| {
