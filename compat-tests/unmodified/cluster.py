@@ -1,12 +1,17 @@
 """Three nodes with default settings on loopback, and the programs that run on them."""
 
 import json
+import shutil
 import signal
 import socket
 import subprocess
+import sys
+import tempfile
 import time
+import traceback
 import urllib.request
 from collections.abc import Callable, Sequence
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -76,3 +81,26 @@ class Cluster:
         self.nodes[node].wait()
         self.nodes[node] = self.start(node)
         self.settle()
+
+
+def run_checks(server: Path, checks: Sequence[tuple[str, str, Callable[[Cluster], str]]], chosen: Sequence[str]) -> int:
+    """Runs the chosen checks, or all, each on a new cluster. A check has a name and a mode. Returns the exit status."""
+    names = {name for name, _, _ in checks}
+    wanted = set(chosen) or names
+    if wanted - names:
+        sys.exit(f"the names are: {' '.join(sorted(names))}")
+    status = 0
+    for name, mode, check in checks:
+        if name not in wanted:
+            continue
+        root = Path(tempfile.mkdtemp(prefix="dq-unmodified-"))
+        try:
+            with closing(Cluster(server, root)) as cluster:
+                cluster.settle()
+                print(f"ok {name} {mode}: {check(cluster)}", flush=True)
+            shutil.rmtree(root)
+        except Exception:
+            traceback.print_exc()
+            print(f"FAILED {name} {mode}: the logs are in {root}", flush=True)
+            status = 1
+    return status

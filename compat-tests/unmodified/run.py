@@ -1,4 +1,4 @@
-"""Runs SQLite drivers and Gitea unmodified under `dq-server exec`. Usage: run.py DQ_SERVER TOOLS [NAME...]
+"""Runs SQLite drivers unmodified under `dq-server exec`. Usage: run.py DQ_SERVER TOOLS [NAME...]
 
 TOOLS is the directory that `install` has filled. A worker reads names, one per line. For each it inserts a row and
 increments a counter in one transaction, and prints `ok COUNTER` or `error REASON`.
@@ -6,20 +6,15 @@ increments a counter in one transaction, and prints `ok COUNTER` or `error REASO
 
 import itertools
 import os
-import shutil
 import signal
 import subprocess
 import sys
-import tempfile
 import threading
-import traceback
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
 from functools import partial
 from pathlib import Path
 
-import gitea
-from cluster import Cluster, wait_for
+from cluster import Cluster, run_checks, wait_for
 
 HERE = Path(__file__).resolve().parent
 
@@ -94,26 +89,7 @@ def main() -> int:
         "modernc": (mount, [tools / "go-worker", "sqlite"]),
     }
     checks = [(name, mode, partial(check_driver, mode, worker)) for name, (modes, worker) in drivers.items() for mode in modes]
-    checks.append(("gitea", "--mount", partial(gitea.check, tools / "conda/bin/gitea")))
-    names = {name for name, _, _ in checks}
-    wanted = set(sys.argv[3:]) or names
-    if wanted - names:
-        sys.exit(f"the names are: {' '.join(sorted(names))}")
-    status = 0
-    for name, mode, check in checks:
-        if name not in wanted:
-            continue
-        root = Path(tempfile.mkdtemp(prefix="dq-drivers-"))
-        try:
-            with closing(Cluster(server, root)) as cluster:
-                cluster.settle()
-                print(f"ok {name} {mode}: {check(cluster)}", flush=True)
-            shutil.rmtree(root)
-        except Exception:
-            traceback.print_exc()
-            print(f"FAILED {name} {mode}: the logs are in {root}", flush=True)
-            status = 1
-    return status
+    return run_checks(server, checks, sys.argv[3:])
 
 
 if __name__ == "__main__":
