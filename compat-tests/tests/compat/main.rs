@@ -8,6 +8,7 @@ mod differential;
 mod durability;
 mod load;
 mod mixed;
+mod page_deltas;
 mod releases;
 mod servers;
 mod shell;

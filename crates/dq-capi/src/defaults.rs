@@ -22,6 +22,9 @@ const READS: &str = "DQ_READS";
 /// The IP address and port at which to serve metrics.
 const METRICS_ADDRESS: &str = "DQ_METRICS_ADDRESS";
 
+/// Whether the log carries page deltas: `true` or `1`, `false` or `0`.
+const PAGE_DELTAS: &str = "DQ_PAGE_DELTAS";
+
 /// The default busy timeout. The environment or the application can override it.
 const BUSY_TIMEOUT_MS: u64 = 5000;
 
@@ -62,6 +65,15 @@ pub(crate) fn metrics_address() -> Option<SocketAddr> {
     value(METRICS_ADDRESS, |text| text.parse().ok().map(Some), None)
 }
 
+pub(crate) fn page_deltas() -> bool {
+    let parse = |text: &str| match text {
+        "true" | "1" => Some(true),
+        "false" | "0" => Some(false),
+        _ => None,
+    };
+    value(PAGE_DELTAS, parse, false)
+}
+
 fn read_mode_of(text: &str) -> Option<ReadMode> {
     match text {
         "lease" => Some(ReadMode::Lease),
@@ -81,6 +93,7 @@ mod tests {
         assert_eq!(busy_timeout(), Duration::from_secs(5));
         assert_eq!(idle_transaction_timeout(), Duration::from_secs(60));
         assert_eq!(read_mode(), ReadMode::Lease);
+        assert!(!page_deltas());
         assert_eq!(read_mode_of("quorum"), Some(ReadMode::Quorum));
         assert_eq!(read_mode_of("Lease"), None);
     }

@@ -30,6 +30,8 @@ use dq_wire::{
 use lz4_flex::frame::FrameEncoder;
 use xxhash_rust::xxh32::xxh32;
 
+pub use crate::deltas::check as deltas;
+
 /// A fuzz target, which accepts any bytes.
 pub type Check = fn(&[u8]);
 
@@ -42,6 +44,7 @@ pub const ALL: &[(&str, Check)] = &[
     ("rows", rows),
     ("report", report),
     ("command", command),
+    ("deltas", deltas),
     ("raft_rpc", raft_rpc),
     ("segment", segment),
     ("metadata", metadata),
@@ -64,11 +67,7 @@ pub fn tick(input: &[u8]) {
         change.head.encode(&mut out);
         for (number, block) in &change.pages {
             assert!((1..=change.head.after.page_count).contains(number));
-            let _ = lz4_flex::block::decompress_into_with_dict(
-                block,
-                &mut [0; PAGE_SIZE],
-                &[1; PAGE_SIZE],
-            );
+            let _ = dq_wire::page_delta::decode(&[1; PAGE_SIZE], block, &mut [0; PAGE_SIZE]);
             encode_page(&mut out, *number, block);
         }
         encode_end_of_change(&mut out);

@@ -27,6 +27,7 @@
 pub mod corpus;
 pub mod data_dir;
 pub mod decoders;
+pub mod deltas;
 pub mod harness;
 pub mod pages;
 pub mod peer;

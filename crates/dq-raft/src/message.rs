@@ -135,6 +135,8 @@ pub struct HeartbeatAck {
 pub struct Features {
     /// The node can read multi-entry transactions.
     pub pieces: bool,
+    /// The node can read entries with page deltas.
+    pub deltas: bool,
     /// The node's disk is full or hung, so it would make a poor leader.
     pub disk_unfit: bool,
     /// The node is out of space, rather than hung.
@@ -147,6 +149,7 @@ impl Features {
     fn to_bits(self) -> u64 {
         let bit = |set, bit| if set { bit } else { 0 };
         bit(self.pieces, raft_rpc::AppendEntriesResult::FEATURE_PIECES)
+            | bit(self.deltas, raft_rpc::AppendEntriesResult::FEATURE_DELTAS)
             | bit(
                 self.disk_unfit,
                 raft_rpc::AppendEntriesResult::FEATURE_DISK_UNFIT,
@@ -164,6 +167,7 @@ impl Features {
     fn from_bits(bits: u64) -> Features {
         Features {
             pieces: bits & raft_rpc::AppendEntriesResult::FEATURE_PIECES != 0,
+            deltas: bits & raft_rpc::AppendEntriesResult::FEATURE_DELTAS != 0,
             disk_unfit: bits & raft_rpc::AppendEntriesResult::FEATURE_DISK_UNFIT != 0,
             disk_full: bits & raft_rpc::AppendEntriesResult::FEATURE_DISK_FULL != 0,
             failure_detector: bits & raft_rpc::AppendEntriesResult::FEATURE_FAILURE_DETECTOR != 0,

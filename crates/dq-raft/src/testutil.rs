@@ -101,6 +101,7 @@ pub fn dq() -> Option<HeartbeatAck> {
     Some(HeartbeatAck {
         features: Features {
             pieces: true,
+            deltas: true,
             ..Features::default()
         },
         ..HeartbeatAck::default()

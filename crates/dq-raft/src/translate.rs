@@ -74,6 +74,11 @@ impl PeerState {
             other => other,
         }
     }
+
+    /// Returns whether the peer reads page deltas, or `None` before its first response.
+    pub(crate) fn reads_deltas(&self) -> Option<bool> {
+        self.runs_dq.map(|_| self.features.deltas)
+    }
 }
 
 /// A snapshot in flight to a peer.
@@ -214,14 +219,17 @@ fn enforce_append_rules(
 ) -> Option<AppendEntries> {
     let ends_short = append.end() < view.first_of_term?;
     let has_chunks = append.entries.iter().any(LogEntry::is_piece);
-    let reads = if has_chunks {
+    let has_deltas = append.entries.iter().any(LogEntry::has_deltas);
+    // Every release that reads deltas also reads chunks.
+    let reads = if has_deltas {
+        peer.reads_deltas().filter(|_| !peer.is_new)
+    } else if has_chunks {
         peer.reads_chunks().filter(|_| !peer.is_new)
     } else {
         peer.runs_dq
     };
-    if (ends_short || has_chunks) && reads != Some(true) {
-        // A node that cannot read a transaction chunk would get stuck on it, so it is sent a snapshot instead, once
-        // there is one.
+    if (ends_short || has_chunks || has_deltas) && reads != Some(true) {
+        // A node that cannot read an entry would get stuck on it, so it is sent a snapshot instead, once there is one.
         if reads == Some(false) {
             view.cache.want_snapshot();
         }

@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use dq_wire::command::begins_deltas;
 use dq_wire::{Configuration, begins_piece};
 
 pub use dq_wire::EntryKind;
@@ -102,6 +103,12 @@ impl LogEntry {
     pub fn is_piece(&self) -> bool {
         let first = self.payload.chunks().first();
         self.kind == EntryKind::Command && first.is_some_and(|chunk| begins_piece(chunk))
+    }
+
+    /// Returns whether the entry carries page deltas, which C dqlite and dq up to 0.2.0 cannot apply.
+    pub fn has_deltas(&self) -> bool {
+        let first = self.payload.chunks().first();
+        self.kind == EntryKind::Command && first.is_some_and(|chunk| begins_deltas(chunk))
     }
 }
 

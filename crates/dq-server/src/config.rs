@@ -59,6 +59,8 @@ pub struct Settings {
     pub chunks_above: usize,
     /// The size of each chunk in bytes. A chunk holds at least one page.
     pub chunk_bytes: usize,
+    /// As leader, replicate pages as deltas. Without this, deltas are purged from the log.
+    pub page_deltas: bool,
     /// How many voters and standbys the leader maintains. `None` leaves roles to clients.
     pub roles: Option<RoleTargets>,
     /// Cluster discovery is running, and does its own logging of why the node has not joined.
@@ -132,6 +134,7 @@ impl Settings {
             chunks_above: 256 << 20,
             // Two chunks fit in one preallocated 8 MiB log segment.
             chunk_bytes: 1020 * dq_vfs::PAGE_SIZE,
+            page_deltas: false,
             roles: None,
             searches: false,
             first_members: 0,

@@ -248,7 +248,9 @@ impl CProcess {
         let command = Command::decode(&bytes).map_err(|error| error.to_string())?;
         let frames = match command {
             Command::Frames(frames) => frames,
-            Command::Piece(_) => return Err("a command that it does not know".to_owned()),
+            Command::Piece(_) | Command::Deltas(_) => {
+                return Err("a command that it does not know".to_owned());
+            }
             Command::Undo { .. } => {
                 self.unfinished.end();
                 return Ok(());

@@ -58,6 +58,8 @@ pub(crate) struct Checks {
     pub(crate) compared: u64,
     /// Number of chunked transactions whose first chunk, and whose last chunk, was committed.
     pub(crate) in_chunks: [u64; 2],
+    /// Number of committed entries with page deltas.
+    pub(crate) with_deltas: u64,
     pub(crate) commit_ids: commit_ids::CommitIds,
 }
 
@@ -253,6 +255,7 @@ impl Checks {
             if entry.kind == EntryKind::Command && !self.committed.contains_key(&index) {
                 let bytes = entry.payload.to_bytes();
                 ends_with_database(index, &bytes)?;
+                self.with_deltas += u64::from(entry.has_deltas());
                 if let Ok(Command::Piece(chunk)) = Command::decode(&bytes) {
                     self.in_chunks[0] += u64::from(chunk.number == 0);
                     self.in_chunks[1] += u64::from(chunk.last);

@@ -166,6 +166,7 @@ pub fn run_plan(seed: u64, plan: Plan, rng: Rng, verbose: bool) -> Report {
         for (what, count) in of_pages.into_iter().chain([
             ("pipelined-entry", pipelined),
             ("pipelined-entry-replaced", replaced),
+            ("entry-with-deltas", world.checks[0].with_deltas),
             ("transaction-in-pieces", ended),
             ("transaction-without-its-last-piece", unfinished),
         ]) {

@@ -66,6 +66,8 @@ pub(crate) struct Process {
     pub(crate) in_transit: BTreeSet<SnapshotName>,
     /// The directory has changed since its last check.
     pub(crate) files_changed: bool,
+    /// The node reported page deltas in its log when its files were last checked.
+    pub(crate) had_deltas: bool,
     /// A check for free space is scheduled.
     pub(crate) watches_space: bool,
     /// In-process reads.
@@ -126,6 +128,7 @@ pub(crate) struct StartArgs<'a> {
     pub(crate) local_node: &'a Identity,
     pub(crate) plan: &'a Plan,
     pub(crate) options: CommandLine,
+    pub(crate) page_deltas: bool,
     /// The identity for a cluster that has none, or `None` for a node of the C library.
     pub(crate) fresh: Option<ClusterId>,
     /// Addresses to probe in addition to the known members, or `None` to skip discovery.
@@ -153,6 +156,7 @@ impl StartArgs<'_> {
         settings.old_pages_max = plan.limits.old_pages;
         settings.chunks_above = plan.limits.chunks;
         settings.chunk_bytes = plan.limits.chunks / 2;
+        settings.page_deltas = self.page_deltas;
         settings.snapshot_threshold = Some(plan.snapshot_threshold);
         settings.snapshot_trailing = plan.snapshot_trailing;
         settings
@@ -245,6 +249,7 @@ impl Process {
             outbound: Outbound::new(heartbeat_ms),
             dials_at: None,
             in_transit: BTreeSet::new(),
+            had_deltas: false,
             files_changed: true,
             watches_space: false,
             readers: Readers::default(),

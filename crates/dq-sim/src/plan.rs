@@ -72,6 +72,8 @@ pub struct Plan {
     pub c_nodes: Vec<usize>,
     /// Those among them that run an early release of dq instead.
     pub early_nodes: Vec<(usize, Program)>,
+    /// Per mille of starts in which a node has page deltas turned on.
+    pub page_deltas: u64,
     /// Nodes restart with other timeouts.
     pub retuned: bool,
     /// Per mille of faults that target the leader, if there is one.
@@ -186,6 +188,7 @@ impl Plan {
         let program_reads = rng.aside(5).chance(300);
         let c_library = rng.aside(6).chance(350);
         let lost_questions = *rng.aside(7).pick(&[0, 0, 0, 300]);
+        let page_deltas = *rng.aside(8).pick(&[0, 0, 500, 1000]);
         let nodes = *rng.pick(&[1, 3, 3, 3, 3, 5]);
         let mode = match *rng.pick(&[ReadMode::Quorum, ReadMode::Quorum, ReadMode::Lease]) {
             _ if c_library => ReadMode::Lease,
@@ -250,6 +253,7 @@ impl Plan {
             standbys: (350..SHAPES_END).contains(&shape),
             c_nodes: (2..=nodes).filter(|_| rng.chance(200)).collect(),
             early_nodes: Vec::new(),
+            page_deltas,
             retuned: election_ms >= 1000 && rng.chance(300),
             at_leader: *rng.pick(&[0, 500, 800]),
             chaos,
@@ -307,6 +311,7 @@ impl Plan {
             standbys: false,
             c_nodes: Vec::new(),
             early_nodes: Vec::new(),
+            page_deltas: 0,
             retuned: false,
             at_leader: 1000,
             chaos: 30 * SECOND,

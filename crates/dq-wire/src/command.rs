@@ -13,12 +13,16 @@
 //! CHECKPOINT 4  text name                     no effect
 //! PIECE 5       like FRAMES                   one chunk of a large transaction
 //!               truncate is the chunk's index, from 0; is_commit is 1 only in the last chunk
+//! DELTAS 6      text name                     like FRAMES, with the pages as deltas
+//!               u64 fingerprint before   u64 fingerprint after   u32 number of pages
+//!               u32 page number   u16 start   u16 end of the changed bytes, per page
+//!               u16 size   delta, per eight pages
 //! ```
 //!
 //! Old versions wrote OPEN, UNDO and CHECKPOINT, which are decoded so that their logs stay readable. Only very old
 //! leaders wrote a FRAMES command that is not a commit. It is rejected, as in C dqlite since 1.18.2; earlier releases
-//! buffered such pages until the next commit of any database. PIECE is a dq extension, and every release of C dqlite
-//! stops at it.
+//! buffered such pages until the next commit of any database. PIECE and DELTAS are dq extensions, and every release of
+//! C dqlite stops at them.
 //!
 //! Pages are never copied here. The encoder writes only the header that precedes them, and the decoder returns slices
 //! of the entry, which [`bytes::Bytes::slice_ref`] can turn into shared buffers.
@@ -27,6 +31,9 @@ use crate::codec::{
     DecodeError, Reader, WORD, malformed_at, put_text, put_u8, put_u16, put_u32, put_u64, put_zeros,
 };
 use crate::pages::CommitId;
+pub use deltas::{Deltas, begins_deltas, encode_deltas};
+
+mod deltas;
 
 /// Size of a database page in bytes. C dqlite never sets another.
 pub const PAGE_SIZE: usize = 4096;
@@ -43,6 +50,7 @@ const FRAMES: u8 = 2;
 const UNDO: u8 = 3;
 const CHECKPOINT: u8 = 4;
 const PIECE: u8 = 5;
+const DELTAS: u8 = 6;
 
 /// The first bytes of a BARRIER entry that records an eviction.
 const EVICTION: [u8; 2] = *b"ev";
@@ -59,6 +67,8 @@ pub enum Command<'a> {
     Frames(Frames<'a>),
     /// One chunk of a transaction that spans several entries.
     Piece(Piece<'a>),
+    /// Pages of a database have new contents, given as differences from the old ones.
+    Deltas(Deltas<'a>),
     /// A transaction was aborted, so its chunks in the log have no effect.
     Undo {
         /// Its id.
@@ -130,7 +140,7 @@ impl<'a> Command<'a> {
     ///
     /// # Errors
     /// The command is truncated, is a FRAMES that is not a commit, or has an unknown version or type, a page size other
-    /// than [`PAGE_SIZE`], or a page number out of range.
+    /// than [`PAGE_SIZE`], or a page number or count out of range.
     pub fn decode(bytes: &'a [u8]) -> Result<Command<'a>, DecodeError> {
         let mut r = Reader::new(bytes);
         if r.u8()? != VERSION {
@@ -149,6 +159,7 @@ impl<'a> Command<'a> {
                     frames,
                 })
             }
+            DELTAS => Command::Deltas(Deltas::decode(&mut r)?),
             UNDO => Command::Undo { tx_id: r.u64()? },
             CHECKPOINT => Command::Checkpoint { name: r.text()? },
             _ => return Err(malformed_at("command type", 1)),
@@ -349,7 +360,7 @@ mod tests {
         };
         assert_eq!(malformed(0, 2), "command version");
         assert_eq!(malformed(1, 0), "command type");
-        assert_eq!(malformed(1, 6), "command type");
+        assert_eq!(malformed(1, 7), "command type");
         assert_eq!(malformed(16 + 8 + 4, 0), "is_commit");
         assert_eq!(malformed(16 + 16 + 5, 0), "page size");
         assert_eq!(malformed(40, 0), "page number");

@@ -1,4 +1,4 @@
-//! A page as the difference from its old content: an LZ4 block that has the old page as its dictionary.
+//! Page content as the difference from the old content: an LZ4 block that has the old pages as its dictionary.
 //!
 //! It costs about as much as the bytes that changed, even if the others have moved. The log and continuous backups both
 //! use it. A delta has no checksum, and decodes to wrong bytes on another old page, so callers verify the result.
@@ -11,30 +11,30 @@ use crate::codec::{DecodeError, malformed_at};
 /// The old content of a page that did not exist.
 pub const ZEROS: &[u8; PAGE_SIZE] = &[0; PAGE_SIZE];
 
-/// No delta that [`encode`] returns is larger.
-pub const MAX_SIZE: usize = block::get_maximum_output_size(PAGE_SIZE);
+/// The room that [`encode`] needs for one page.
+pub const MAX_SIZE: usize = max_size(PAGE_SIZE);
+
+/// Returns the room that [`encode`] needs for this many new bytes.
+pub const fn max_size(new: usize) -> usize {
+    block::get_maximum_output_size(new)
+}
 
 /// Returns the delta that turns `old` into `new`, as a prefix of `buffer`.
-pub fn encode<'a>(
-    old: &[u8; PAGE_SIZE],
-    new: &[u8; PAGE_SIZE],
-    buffer: &'a mut [u8; MAX_SIZE],
-) -> &'a [u8] {
+///
+/// # Panics
+/// If the buffer is smaller than [`max_size`].
+pub fn encode<'a>(old: &[u8], new: &[u8], buffer: &'a mut [u8]) -> &'a [u8] {
     let size = block::compress_into_with_dict(new, buffer, old);
     &buffer[..size.expect("the buffer has the maximum size")]
 }
 
-/// Writes the page that `delta` makes of `old` into `new`.
+/// Fills `new` with what `delta` makes of `old`.
 ///
 /// # Errors
-/// The delta does not decode to exactly one page. `new` then holds garbage.
-pub fn decode(
-    old: &[u8; PAGE_SIZE],
-    delta: &[u8],
-    new: &mut [u8; PAGE_SIZE],
-) -> Result<(), DecodeError> {
+/// The delta does not decode to exactly that many bytes. `new` then holds garbage.
+pub fn decode(old: &[u8], delta: &[u8], new: &mut [u8]) -> Result<(), DecodeError> {
     match block::decompress_into_with_dict(delta, new, old) {
-        Ok(PAGE_SIZE) => Ok(()),
+        Ok(size) if size == new.len() => Ok(()),
         _ => Err(malformed_at("page delta", 0)),
     }
 }

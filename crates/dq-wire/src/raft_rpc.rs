@@ -196,6 +196,9 @@ impl AppendEntriesResult {
 
     /// Feature bit: the sender is out of space, so waiting for its disk will not help.
     pub const FEATURE_DISK_FULL: u64 = 1 << 59;
+
+    /// Feature bit: the sender can apply entries with page deltas.
+    pub const FEATURE_DELTAS: u64 = 1 << 58;
 }
 
 /// From a candidate: a request for a vote.

@@ -47,6 +47,15 @@ pub struct NodeReport {
     /// The node enforces the rights in client certificates. Earlier releases do not.
     #[prost(bool, tag = "11")]
     pub checks_rights: bool,
+    /// The node is configured to write page deltas when it leads.
+    #[prost(bool, tag = "12")]
+    pub page_deltas: bool,
+    /// Why a leader that is configured to write page deltas is writing whole pages.
+    #[prost(string, optional, tag = "13")]
+    pub no_deltas_because: Option<String>,
+    /// The node's log may contain page deltas.
+    #[prost(bool, tag = "14")]
+    pub log_has_deltas: bool,
 }
 
 /// Latency histograms of client requests. The buckets end at 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 25, 50, 100, 250, 500, 1000

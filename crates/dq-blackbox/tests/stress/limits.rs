@@ -183,7 +183,7 @@ fn with_http(arguments: &[&str]) -> (Server, String) {
 }
 
 #[track_caller]
-fn metric(http: &str, name: &str) -> u64 {
+pub(crate) fn metric(http: &str, name: &str) -> u64 {
     // The node may be collecting older values at this moment, and responds with them for 10 ms after that has ended.
     get(http, "/metrics");
     thread::sleep(Duration::from_millis(10));

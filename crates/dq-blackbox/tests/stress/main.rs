@@ -8,6 +8,7 @@ mod large_transactions;
 mod larger_than_memory;
 mod limits;
 mod long_statements;
+mod page_deltas;
 mod readers;
 mod restart;
 mod sorting;

@@ -55,6 +55,7 @@ pub(crate) fn echo(seq: u32, lease_ms: u32) -> HeartbeatAck {
         lease_ms,
         features: Features {
             pieces: true,
+            deltas: true,
             ..Features::default()
         },
     }

@@ -23,6 +23,8 @@ pub struct Setup {
     pub roles: bool,
     /// Take frequent snapshots and keep so little of the log that followers are served from disk or need a snapshot.
     pub short_log: bool,
+    /// The leader writes page deltas.
+    pub page_deltas: bool,
     /// Run all statements on workers instead of the event loop.
     pub move_jobs: bool,
     /// The statement timeout, or 0 for none.
@@ -40,6 +42,7 @@ impl Setup {
             compress: byte & 2 == 0,
             roles: byte & 4 != 0,
             short_log: byte & 8 != 0,
+            page_deltas: byte & 64 != 0,
             move_jobs: byte & 32 != 0,
             statement_timeout_ms: 0,
         }
@@ -70,6 +73,7 @@ pub(super) fn settings(setup: Setup) -> Settings {
     settings.snapshot_threshold = Some(entries);
     settings.snapshot_trailing = entries;
     settings.statement_timeout_ms = setup.statement_timeout_ms;
+    settings.page_deltas = setup.page_deltas;
     settings.roles = setup.roles.then(RoleTargets::default);
     settings
 }

@@ -142,7 +142,7 @@ fn script_stages_the_newest_data_in_temp_tables() {
 }
 
 /// Appends one entry of term 1 as node 2, the leader.
-fn append(harness: &mut Harness, index: u64, kind: EntryKind, payload: Payload) {
+pub(crate) fn append(harness: &mut Harness, index: u64, kind: EntryKind, payload: Payload) {
     let append = AppendEntries {
         term: 1,
         prev_index: index - 1,
@@ -157,7 +157,7 @@ fn append(harness: &mut Harness, index: u64, kind: EntryKind, payload: Payload) 
 }
 
 /// Returns one of three voters, which has been following node 2 since before it became a voter.
-fn follower() -> Harness {
+pub(crate) fn follower() -> Harness {
     let mut harness = Harness::start(Setup::of(0, false));
     for (index, ids) in [(1, &[2, 3][..]), (2, &[1, 2, 3])] {
         let change = testutil::change(index, 1, &harness::voters(ids));

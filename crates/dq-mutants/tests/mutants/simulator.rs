@@ -47,6 +47,7 @@ fn busy(plan: &mut Plan) {
     plan.c_nodes = Vec::new();
     plan.early_nodes = Vec::new();
     plan.retuned = false;
+    plan.page_deltas = 0;
     plan.at_leader = 600;
     plan.chaos = 5000 * MS;
     plan.fault_interval = 200 * MS;

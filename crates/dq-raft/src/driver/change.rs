@@ -337,11 +337,13 @@ impl Driver {
         let took = now.saturating_sub(catch_up.started);
         let matched = self.matched(catch_up.id).unwrap_or(0);
         let last = self.last_index();
-        // If a server that cannot read transaction chunks became a voter before getting past them, nothing could commit
+        // If a server that cannot read chunks or deltas became a voter before getting past them, nothing could commit
         // until it had been sent a snapshot.
         let peer = self.peers.get(&catch_up.id);
         let reads_chunks = peer.and_then(PeerState::reads_chunks) == Some(true);
-        let can_continue = reads_chunks || Some(matched) >= self.raw.store().last_chunk();
+        let reads_deltas = peer.and_then(PeerState::reads_deltas) == Some(true);
+        let can_continue = (reads_chunks || Some(matched) >= self.raw.store().last_chunk())
+            && (reads_deltas || matched >= self.last_with_deltas());
         let is_close = matched >= catch_up.target && took < self.options.election_timeout_ms;
         let has_reached_goal = peer.and_then(|peer| peer.initial_end) <= Some(matched);
         let done = has_reached_goal && (matched == last || (is_close && can_continue));

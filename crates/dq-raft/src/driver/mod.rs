@@ -37,6 +37,7 @@
 pub(crate) mod admission;
 mod bounds;
 mod change;
+mod deltas;
 mod disk;
 mod election;
 mod failure_detector;

@@ -73,7 +73,7 @@ impl Driver {
             }
         }
         self.raw.mut_store().unstage();
-        if self.raw.store().take_snapshot_wanted() {
+        if self.raw.store().take_snapshot_wanted() && !self.skip_deltas() {
             self.effects.push(Effect::SnapshotWanted);
         }
         self.read_for_followers();
@@ -328,6 +328,7 @@ impl Driver {
         {
             echo.features = Features {
                 pieces: true,
+                deltas: true,
                 disk_unfit: self.disk_trouble().is_some(),
                 disk_full: self.is_disk_full(),
                 failure_detector: self.detector.is_enabled,

@@ -22,6 +22,12 @@ impl Driver {
             let reads = |peer: &PeerState| peer.reads_chunks() != Some(false);
             needed = needed.filter(|_| self.peers.values().all(reads));
         }
+        self.compact(meta, trailing, needed);
+    }
+
+    /// Drops the entries that a snapshot covers, except for the `trailing` ones and those after `needed`.
+    pub(super) fn compact(&mut self, meta: SnapshotMeta, trailing: Trailing, needed: Option<u64>) {
+        let snapshot_index = meta.index;
         let kept = self.raw.mut_store().compact(meta, trailing, needed);
         // Keep exactly the entries on disk that followers can still ask for.
         self.persist(vec![DiskOp::Prune {

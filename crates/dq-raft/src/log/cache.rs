@@ -42,7 +42,9 @@ use raft::eraftpb::Entry;
 use raft::storage::RaftState;
 
 use crate::types::{LogEntry, Payload, SnapshotMeta};
+use deltas::DeltaExtent;
 
+mod deltas;
 mod lending;
 mod storage;
 
@@ -99,6 +101,8 @@ pub(crate) struct LogCache {
     payload_bytes: u64,
     /// The number of entries that are transaction chunks.
     chunks: usize,
+    /// Where the page deltas end, if the log on disk may have any.
+    deltas: Option<DeltaExtent>,
     staged: BTreeMap<EntryId, (EntryKind, Payload)>,
     snapshot: Option<SnapshotMeta>,
     initial: RaftState,
@@ -122,6 +126,7 @@ impl LogCache {
         let at_snapshot = snapshot
             .as_ref()
             .map_or(EntryId::default(), SnapshotMeta::id);
+        let deltas = DeltaExtent::of_recovered(&entries);
         let mut entries = VecDeque::from(entries);
         let base = match entries.front() {
             Some(first) if first.index <= at_snapshot.index && first.index > 1 => {
@@ -137,6 +142,7 @@ impl LogCache {
             resident: base.index + 1,
             payload_bytes: 0,
             chunks: 0,
+            deltas,
             staged: BTreeMap::new(),
             snapshot,
             initial: RaftState::default(),
@@ -310,6 +316,7 @@ impl LogCache {
             debug_assert_eq!(entry.index, self.last() + 1);
             self.push(entry);
         }
+        self.note_deltas(new);
         truncated
     }
 
@@ -337,6 +344,7 @@ impl LogCache {
         self.resident = self.base.index + 1;
         self.payload_bytes = 0;
         self.chunks = 0;
+        self.deltas = None;
         self.snapshot = Some(meta);
     }
 
@@ -361,6 +369,7 @@ impl LogCache {
         {
             self.drop_first();
         }
+        self.note_compaction(meta.index);
         self.snapshot = Some(meta);
         Some(self.base.index)
     }

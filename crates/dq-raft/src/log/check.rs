@@ -78,6 +78,8 @@ pub struct SegmentReport {
     pub entries: u64,
     /// The lowest and highest term among them.
     pub terms: Option<(u64, u64)>,
+    /// How many of them carry page deltas.
+    pub delta_entries: u64,
     /// A description of any corruption. A torn write at the end of an open segment does not count.
     pub problem: Option<String>,
 }
@@ -231,6 +233,11 @@ impl Report {
         Some((used.name, used.data.clone().err()?))
     }
 
+    /// Returns how many entries carry page deltas.
+    pub fn delta_entries(&self) -> u64 {
+        self.segments.iter().map(|file| file.delta_entries).sum()
+    }
+
     /// Returns true if nothing is corrupt and a node would start.
     pub fn is_sound(&self) -> bool {
         let is_whole = |s: &SnapshotReport| s.members.is_ok() && s.data.is_ok();
@@ -375,6 +382,7 @@ impl SegmentReport {
             size,
             entries: 0,
             terms: None,
+            delta_entries: 0,
             problem: None,
         }
     }
@@ -383,6 +391,7 @@ impl SegmentReport {
         let terms = || entries.iter().map(|entry| entry.term);
         self.entries = entries.len() as u64;
         self.terms = terms().min().zip(terms().max());
+        self.delta_entries = entries.iter().filter(|entry| entry.has_deltas()).count() as u64;
     }
 }
 
@@ -425,6 +434,12 @@ impl fmt::Display for Report {
             for file in files {
                 writeln!(f, "{file}: {what}")?;
             }
+        }
+        if let count @ 1.. = self.delta_entries() {
+            writeln!(
+                f,
+                "page deltas: in {count} entries, which C dqlite and dq up to 0.2.0 cannot read"
+            )?;
         }
         if let Some((index, term)) = self.last {
             writeln!(f, "last entry: term {term}, index {index}")?;

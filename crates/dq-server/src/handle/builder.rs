@@ -163,6 +163,16 @@ impl NodeBuilder {
         self
     }
 
+    /// Sets whether the log carries only the changes within each page, which saves most of its disk writes and network
+    /// traffic. Use the same value on every node.
+    ///
+    /// It is off by default, because C dqlite and dq up to 0.2.0 cannot read such a log. Once all nodes have been restarted
+    /// without it, they remove the deltas from their logs.
+    pub fn page_deltas(mut self, on: bool) -> NodeBuilder {
+        self.settings.page_deltas = on;
+        self
+    }
+
     /// Sets the failure domain, which is reported to clients that place replicas. The default is 0.
     pub fn failure_domain(mut self, code: u64) -> NodeBuilder {
         self.settings.failure_domain = code;

@@ -190,6 +190,8 @@ pub struct Levels {
     pub unstored_memory: u64,
     /// Index of the newest snapshot.
     pub snapshot_index: u64,
+    /// This node leads, and replicates pages as deltas.
+    pub writes_page_deltas: bool,
     /// Writes are refused because the disk is full.
     pub disk_full: bool,
     /// Why this node, or the cluster that it leads, cannot store writes.

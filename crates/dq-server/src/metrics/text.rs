@@ -132,6 +132,11 @@ impl Metrics {
             "Bytes of entries given to the log.",
         )
         .is(shell.log_bytes);
+        out.gauge(
+            "dq_page_deltas",
+            "1 if this node leads and writes page deltas.",
+        )
+        .is(u8::from(levels.writes_page_deltas));
         out.histogram("dq_loop_turn_seconds", "Duration of event loop iterations.")
             .buckets("", &shell.turn);
         let outcomes = [

@@ -212,6 +212,7 @@ impl Replica {
         self.propose_batches();
         self.request_read_index();
         self.confirm_reads();
+        self.purge_deltas_if_due();
         self.drive();
         // Send the responses that are ready first, because a graceful stop waits for them.
         self.serve_runnable();

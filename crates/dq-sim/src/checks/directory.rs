@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use dq_raft::disk::Operation;
 use dq_raft::sim_disk::SimDisk;
-use dq_raft::{Driver, SnapshotMeta};
+use dq_raft::{Driver, RecoverOptions, SnapshotMeta};
 use dq_wire::disk::names::{FileName, SnapshotName, is_temporary};
 
 /// Snapshots that are kept.
@@ -70,6 +70,20 @@ pub(crate) fn check(
         return Err(format!("{halves} snapshot files are kept: {snapshots:?}"));
     }
     Ok(())
+}
+
+/// Checks that no segment has page deltas.
+pub(crate) fn has_no_deltas(disk: &SimDisk) -> Result<(), String> {
+    // Reading the disk itself would use up its injected faults.
+    let files = disk.files();
+    let copy = SimDisk::with_files(files.iter().map(|(name, bytes)| (&name[..], bytes.clone())));
+    let report = dq_raft::log::check::check(&copy, &RecoverOptions::default());
+    match report.map_err(|error| error.to_string())?.delta_entries() {
+        0 => Ok(()),
+        count => Err(format!(
+            "reports no page deltas, but {count} entries have some"
+        )),
+    }
 }
 
 /// Returns the file name of a snapshot.

@@ -56,6 +56,7 @@ impl World {
             local_node: &slot.local_node,
             plan: &self.plan,
             options: slot.command,
+            page_deltas: self.rng.aside(fresh.0[1]).chance(self.plan.page_deltas),
             fresh: (!is_c_library).then_some(fresh),
             asks: (slot.searches && !is_c_library).then_some(asks),
             may_begin,
@@ -280,6 +281,11 @@ impl World {
         let driver = process.machine.driver();
         let checked = directory::check(&self.nodes[node].disk, driver, &temporary);
         self.require(node, checked);
+        let has_deltas = driver.deltas_term().is_some();
+        if std::mem::replace(&mut process.had_deltas, has_deltas) && !has_deltas {
+            *self.sites.entry("deltas-gone".to_owned()).or_default() += 1;
+            self.require(node, directory::has_no_deltas(&self.nodes[node].disk));
+        }
     }
 
     pub(super) fn take_mail(

@@ -20,6 +20,11 @@ impl World {
             Some(_) => message,
             None => self.with_overlap(process, message),
         };
+        if let (Some(_), Message::AppendEntries(append)) = (model, &message)
+            && append.entries.iter().any(|entry| entry.has_deltas())
+        {
+            return self.fail_at(node, "sends page deltas to a node that cannot read them");
+        }
         let runs_c = model == Some(Program::C);
         self.trace(|| format!("n{} -> n{to} {}", node + 1, brief(&message)));
         let driver = process.machine.driver();

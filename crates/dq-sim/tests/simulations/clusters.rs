@@ -107,3 +107,22 @@ fn chunked_transactions_respect_older_members() {
         "none is sent to those that can"
     );
 }
+
+#[test]
+fn page_deltas_come_and_go_among_older_members() {
+    let reports = check(|seed, plan| {
+        plan.page_deltas = 600;
+        plan.c_nodes = vec![3];
+        if seed % 4 == 0 {
+            plan.early_nodes = vec![(3, Program::DqWithPieces)];
+        }
+        // Deltas are only written while that node is a spare, or no member.
+        (plan.churn, plan.alone) = (seed % 3 > 0, seed % 3 == 0);
+        (plan.spares_majority, plan.leaders_disks) = (false, false);
+        plan.faults = vec![Fault::Kill, Fault::Stop, Fault::Isolate];
+    });
+    for event in ["entry-with-deltas", "deltas-gone"] {
+        let has_it = |report: &Report| report.sites.contains_key(event);
+        assert!(reports.iter().any(has_it), "no {event}");
+    }
+}

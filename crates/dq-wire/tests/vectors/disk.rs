@@ -1,5 +1,6 @@
 //! The examples of files and log entries.
 
+use dq_wire::command::encode_deltas;
 use dq_wire::disk::fsm_snapshot::{
     DatabaseHead, DatabaseImage, decode_snapshot, encode_database_head, encode_snapshot_head,
 };
@@ -124,6 +125,25 @@ fn snapshots_and_commands(examples: &mut Examples) {
     };
     assert_eq!((piece.number, piece.last), (2, false));
     assert_eq!(piece.frames.pages().next(), Some((7, &[9; PAGE_SIZE][..])));
+
+    let command = examples.take("command-deltas");
+    let old: [u8; PAGE_SIZE] = std::array::from_fn(|at| (at % 251) as u8);
+    let mut new = old;
+    new.copy_within(..8, PAGE_SIZE - 16);
+    new[PAGE_SIZE - 8..].copy_from_slice(b"new data");
+    let fingerprints = (0x11_1111_1111_1111, 0x22_2222_2222_2222);
+    // LZ4 has many encodings of a page, so the encoder's bytes may differ from the example's.
+    let ours = encode_deltas(b"test.db", fingerprints, [(2, &old, &new)].into_iter());
+    for command in [command, ours] {
+        let Ok(Command::Deltas(deltas)) = Command::decode(&command) else {
+            panic!("not deltas");
+        };
+        assert_eq!(deltas.name, b"test.db");
+        assert_eq!((deltas.before, deltas.after), fingerprints);
+        let mut found = Vec::new();
+        let expanded = deltas.expand(|_| &old, |number, page| found.push((number, page.to_vec())));
+        assert_eq!((expanded, found), (Ok(()), vec![(2, new.to_vec())]));
+    }
 
     let name = b"test.db";
     for (example, want) in [

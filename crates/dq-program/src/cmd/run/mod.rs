@@ -171,6 +171,10 @@ pub(crate) struct Run {
         value_name = "NUMBER"
     )]
     snapshot_trailing: u64,
+    /// Log only the changes within each page, which saves disk writes and network traffic. C dqlite and dq up to 0.2.0
+    /// cannot read such a log. Use the same setting on all nodes.
+    #[arg(long, help_heading = "Raft log")]
+    page_deltas: bool,
     /// Set a corrupt tail of the log aside and start without it. This may lose acknowledged entries, so use it only if
     /// the cluster's other members are intact.
     #[arg(long, help_heading = "Raft log")]
@@ -234,6 +238,7 @@ fn settings(run: &Run, tls: Option<&TlsConfig>) -> Result<NodeBuilder> {
         .auto_recovery(run.auto_recovery)
         .read_mode(run.reads.into())
         .null_in_typed_columns(run.null_in_typed_columns)
+        .page_deltas(run.page_deltas)
         .roles((run.roles == Roles::On).then(RoleTargets::default))
         .failure_domain(run.failure_domain)
         .weight(run.weight)

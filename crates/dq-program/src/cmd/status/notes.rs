@@ -35,6 +35,7 @@ impl Report {
                     .and_then(|host| self.failed_backup(host, now)),
                 self.long_lag(seen),
                 self.unchecked_rights(seen),
+                leftover_deltas(seen),
             ];
             for note in of_member.into_iter().flatten() {
                 notes.push(format!("{}: {note}", name(seen)));
@@ -44,6 +45,7 @@ impl Report {
         notes.extend(self.unshared_backups().map(|(member, _)| {
             format!("{member}: its backup location is not shared with the leader, and lacks the latest changes")
         }));
+        notes.extend(self.unused_deltas());
         notes.extend(self.missing_members());
         notes.extend(self.missing_voters());
         notes
@@ -129,6 +131,17 @@ impl Report {
         ))
     }
 
+    /// Reports why the leader writes whole pages although a member is configured for deltas.
+    fn unused_deltas(&self) -> Option<String> {
+        let mut nodes = self.0.iter().filter_map(|seen| seen.node.as_ref());
+        nodes.find(|node| node.report.page_deltas)?;
+        let why = match self.leader_status().filter(|node| node.report.page_deltas) {
+            Some(leader) => leader.report.no_deltas_because.clone()?,
+            None => format!("node {} leads and runs without them", self.leader()?),
+        };
+        Some(format!("page deltas are not in use, because {why}"))
+    }
+
     /// Reports how many of a new cluster's initial nodes have not joined yet.
     pub(super) fn missing_members(&self) -> Option<String> {
         let count = self.leader_status()?.report.members_awaited;
@@ -161,6 +174,18 @@ impl Report {
             )),
         }
     }
+}
+
+/// Reports a member that has page deltas turned off, but cannot be downgraded yet.
+fn leftover_deltas(seen: &MemberState) -> Option<String> {
+    let report = &seen.node.as_ref()?.report;
+    let remedy = match seen.member.role {
+        // It cannot take a snapshot, because nobody tells it which entries are committed.
+        Role::Spare => "make it a standby until they are gone, or remove it",
+        _ => "they are removed once all nodes run without them",
+    };
+    (report.log_has_deltas && !report.page_deltas)
+        .then(|| format!("its log still has page deltas, so do not downgrade it: {remedy}"))
 }
 
 fn low_disk(seen: &MemberState, host: &HostReport) -> Option<String> {

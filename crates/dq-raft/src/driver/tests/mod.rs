@@ -4,6 +4,7 @@ mod bench;
 mod change;
 mod chunks;
 mod connections;
+mod deltas;
 mod disk;
 mod failure_detector;
 mod follower;

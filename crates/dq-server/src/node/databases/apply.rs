@@ -10,7 +10,7 @@ use dq_wire::DecodeError;
 use dq_wire::command::Command;
 use dq_wire::disk::fsm_snapshot::NAME_SIZE_MAX;
 
-use super::FINGERPRINT_TAG;
+use super::{FINGERPRINT_TAG, deltas};
 
 /// Why a log entry cannot be applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,6 +25,10 @@ pub enum EntryError {
     BadPages(ApplyError),
     /// The pages of a chunked transaction do not fit the database.
     BadChunk(ApplyError),
+    /// The delta of this page cannot be decoded.
+    BadDelta(PageNo),
+    /// The deltas do not produce the version that the leader had.
+    WrongResult,
     /// A chunk was expected.
     NotAChunk,
     /// The last chunk of a transaction was expected.
@@ -41,6 +45,8 @@ impl fmt::Display for EntryError {
             Self::Diverged => f.write_str("the database differs from the leader's"),
             Self::BadPages(error) => write!(f, "cannot be applied: {error:?}"),
             Self::BadChunk(error) => write!(f, "cannot be applied: {error}"),
+            Self::BadDelta(page) => write!(f, "the delta of page {page} is corrupt"),
+            Self::WrongResult => f.write_str("its page deltas do not produce the leader's data"),
             Self::NotAChunk => f.write_str("not a chunk of a transaction"),
             Self::NotLastChunk => f.write_str("not the last chunk of a transaction"),
             Self::OutOfSequence(chunk) => {
@@ -89,33 +95,46 @@ pub struct Frames {
     pub tx_id: u64,
     /// For a chunk of a large transaction: its zero-based number, and whether it is the last.
     pub chunk: Option<(u32, bool)>,
-    /// The pages.
+    /// The pages, if the command has them whole.
     pub pages: Vec<(PageNo, Page)>,
+    /// Otherwise the DELTAS command, which can only be expanded on the version that it applies to.
+    pub deltas: Option<Bytes>,
 }
 
 /// Decodes a command, copying its pages out of the log.
 pub fn change(payload: &Payload) -> Result<Change, EntryError> {
     let bytes = payload.to_bytes();
     let command = Command::decode(&bytes).map_err(EntryError::Malformed)?;
+    // A snapshot containing a longer name could be written but never read back.
+    let database = |name: &[u8]| match name.len() {
+        ..=NAME_SIZE_MAX => Ok(bytes.slice_ref(name)),
+        _ => Err(EntryError::NameTooLong),
+    };
     let (frames, chunk) = match command {
         Command::Frames(frames) => (frames, None),
         Command::Piece(chunk) => (chunk.frames, Some((chunk.number, chunk.last))),
+        Command::Deltas(deltas) => {
+            return Ok(Change::Frames(Frames {
+                database: database(deltas.name)?,
+                tx_id: FINGERPRINT_TAG | deltas.before,
+                chunk: None,
+                pages: Vec::new(),
+                deltas: Some(bytes.clone()),
+            }));
+        }
         Command::Undo { .. } => return Ok(Change::Undo),
         Command::Open { .. } | Command::Checkpoint { .. } => return Ok(Change::Nothing),
     };
-    // A snapshot containing such a name could be written but never read back.
-    if frames.name.len() > NAME_SIZE_MAX {
-        return Err(EntryError::NameTooLong);
-    }
     let mut pages = Vec::with_capacity(frames.len());
     for (number, page) in frames.pages() {
         pages.push((PageNo(number), Page::copy_from(page)));
     }
     Ok(Change::Frames(Frames {
-        database: bytes.slice_ref(frames.name),
+        database: database(frames.name)?,
         tx_id: frames.tx_id,
         chunk,
         pages,
+        deltas: None,
     }))
 }
 
@@ -134,6 +153,9 @@ impl Frames {
     /// Returns the version that results from applying the pages to `base`.
     pub fn apply_to(self, base: &Version, number: u64) -> Result<Version, EntryError> {
         self.check_base(base)?;
+        if let Some(Ok(Command::Deltas(deltas))) = self.deltas.as_deref().map(Command::decode) {
+            return deltas::apply(&deltas, base, number);
+        }
         base.apply(number, &self.pages)
             .map_err(EntryError::BadPages)
     }
@@ -304,6 +326,7 @@ mod tests {
             database: Bytes::from_static(database.as_bytes()),
             tx_id: 0,
             chunk: Some((chunk, last)),
+            deltas: None,
             pages: vec![(PageNo(chunk + 2), Page::copy_from(&[fill; PAGE_SIZE]))],
         }
     }

@@ -20,6 +20,7 @@ use snapshots::Snapshots;
 
 pub mod apply;
 pub(crate) mod change_log;
+pub(crate) mod deltas;
 pub(crate) mod outcomes;
 pub(crate) mod pins;
 pub(crate) mod snapshots;
@@ -327,6 +328,7 @@ mod tests {
             database: name("db"),
             tx_id,
             chunk: None,
+            deltas: None,
             pages: vec![(PageNo(2), Page::copy_from(&[2; PAGE_SIZE]))],
         };
         let applied = databases.apply(1, entry(base_id(&base)));

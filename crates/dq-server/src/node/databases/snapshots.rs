@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use dq_raft::{DiskTrouble, SnapshotMeta, Trailing};
+use dq_raft::{DiskTrouble, LogEntry, SnapshotMeta, Trailing};
 use dq_vfs::Version;
-use dq_wire::Configuration;
+use dq_wire::{Command, Configuration};
 
 use super::Database;
 use super::apply::{Databases, Unfinished};
@@ -18,7 +18,11 @@ const TRAILING_BYTES_MIN: u64 = 64 << 20;
 
 /// The overhead charged per entry on top of its payload, because its position stays in memory until a snapshot covers
 /// it. This matters for barriers, of which clusters with C dqlite write one per round of reads.
-pub(crate) const ENTRY_BYTES: u64 = 64;
+const ENTRY_BYTES: u64 = 64;
+
+/// The least that is charged for a page delta. It takes as long to apply as a whole page, so this limits the replay at
+/// startup to four times the data.
+const DELTA_BYTES: usize = 1024;
 
 /// This much log justifies a snapshot, however few entries it has.
 const SNAPSHOT_LOG_BYTES: u64 = 64 << 20;
@@ -47,18 +51,31 @@ pub(crate) struct Snapshots {
     /// The free space was last measured before the newest snapshot had replaced older files.
     pub(crate) is_space_outdated: bool,
     /// A snapshot is being written.
-    running: bool,
+    pub(crate) running: bool,
     /// A follower needs a newer snapshot than the current one.
     pub(crate) wanted: bool,
     /// The log contains chunks of a completed transaction. C dqlite cannot read them and they use a lot of disk, so the
     /// next snapshot ignores the entry threshold.
     pub(crate) log_has_chunks: bool,
+    /// When to start purging the log of page deltas, which takes snapshots.
+    pub(crate) purge_deltas_at: Option<u64>,
     /// Verified snapshots from leaders that Raft has neither installed nor rejected. The same snapshot may arrive again
     /// while the first copy is being installed.
     pub(crate) arrived: Vec<(SnapshotMeta, Databases)>,
 }
 
 impl Snapshots {
+    /// Counts an applied entry towards the next snapshot.
+    pub(crate) fn count(&mut self, entry: &LogEntry) {
+        let mut bytes = entry.payload.len();
+        if entry.has_deltas()
+            && let Ok(Command::Deltas(deltas)) = Command::decode(&entry.payload.to_bytes())
+        {
+            bytes = bytes.max(deltas.page_count() * DELTA_BYTES);
+        }
+        self.log_bytes += bytes as u64 + ENTRY_BYTES;
+    }
+
     /// Returns whether the log, which has grown by `entries` since the last snapshot, justifies another.
     ///
     /// Waiting for as much log as there is data keeps the cost of a write independent of the data's size, and the
@@ -160,6 +177,8 @@ impl Replica {
         self.databases.snapshots.running = false;
         if !written {
             self.sessions.stats.counters.snapshots_failed += 1;
+            // A purge would otherwise try again at once.
+            self.databases.snapshots.purge_deltas_at = None;
             return;
         }
         self.sessions.stats.counters.snapshots_written += 1;

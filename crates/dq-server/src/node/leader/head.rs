@@ -29,7 +29,7 @@ use dq_wire::encode_frames_header;
 use dq_wire::pages::CommitId;
 
 use super::write_lock::WriteLock;
-use crate::node::databases::base_id;
+use crate::node::databases::{base_id, deltas};
 use crate::node::sessions::connection::ConnId;
 
 /// Transactions join a batch until it holds this many pages. A larger transaction gets an entry of its own.
@@ -176,13 +176,19 @@ impl Head {
     }
 
     /// Takes the batches as entries to propose.
-    pub(crate) fn take_entries(&mut self, name: &[u8]) -> Vec<(Payload, BatchEffect)> {
+    pub(crate) fn take_entries(
+        &mut self,
+        name: &[u8],
+        as_deltas: bool,
+    ) -> Vec<(Payload, BatchEffect)> {
         self.in_flight += self.waiting();
         if let Some(last) = self.batches.back() {
             self.proposed = last.effect.version.number();
         }
         let batches = self.batches.drain(..);
-        batches.map(|batch| batch.into_entry(name)).collect()
+        batches
+            .map(|batch| batch.into_entry(name, as_deltas))
+            .collect()
     }
 
     /// Returns whether any executed transaction is not applied yet.
@@ -223,7 +229,14 @@ impl CommitBatch {
         self.effect.transactions += 1;
     }
 
-    fn into_entry(self, name: &[u8]) -> (Payload, BatchEffect) {
+    fn into_entry(self, name: &[u8], as_deltas: bool) -> (Payload, BatchEffect) {
+        let versions = (&self.base, &self.effect.version);
+        if as_deltas
+            && self.head.is_none()
+            && let Some(command) = deltas::encode(name, versions, &self.pages, self.id)
+        {
+            return (command.into(), self.effect);
+        }
         let mut head = self.head.unwrap_or_else(|| {
             let numbers = self.pages.keys().map(|no| no.0);
             encode_frames_header(name, base_id(&self.base), numbers)

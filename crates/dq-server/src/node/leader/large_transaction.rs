@@ -48,6 +48,7 @@ impl LargeTransaction {
         Frames {
             database: self.database.clone(),
             tx_id: base_id(base),
+            deltas: None,
             chunk: Some((self.chunks, end == self.write_set.pages.len())),
             pages: self.write_set.pages[self.applied..end].to_vec(),
         }

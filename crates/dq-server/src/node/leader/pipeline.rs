@@ -10,7 +10,6 @@ use dq_vfs::Version;
 
 use super::head::{BatchEffect, Head};
 use crate::node::databases::apply::{self, Change, EntryError};
-use crate::node::databases::snapshots::ENTRY_BYTES;
 use crate::node::{Output, Replica};
 
 /// A leader's writes that are not applied yet: batches waiting to be proposed, and entries in flight.
@@ -22,6 +21,8 @@ pub(crate) struct Pipeline {
     proposed: BTreeMap<u64, Proposed>,
     /// The size of the pages that were written but not yet applied, in bytes.
     bytes: usize,
+    /// Whether the next entries may carry page deltas.
+    as_deltas: bool,
 }
 
 /// An entry proposed by this leader, which already has the resulting version.
@@ -56,7 +57,7 @@ impl Pipeline {
                 self.unproposed.insert(name);
                 continue;
             }
-            for (payload, effect) in head.take_entries(&name) {
+            for (payload, effect) in head.take_entries(&name, self.as_deltas) {
                 let database = name.clone();
                 taken.push((payload, Proposed { database, effect }));
             }
@@ -107,9 +108,11 @@ impl Replica {
         let driver = &self.raft.driver;
         let may_propose = self.is_serving() && !driver.transferring() && !driver.is_leaving();
         let is_log_synced = driver.is_synced();
+        let as_deltas = self.writes_deltas();
         let Some(leader) = self.leadership.leader.as_mut().filter(|_| may_propose) else {
             return;
         };
+        leader.pipeline.as_deltas = as_deltas;
         let batches = leader
             .pipeline
             .take_batches(&mut leader.heads, is_log_synced);
@@ -143,7 +146,7 @@ impl Replica {
 
     pub(crate) fn apply(&mut self, entry: &LogEntry) {
         self.databases.applied = entry.index;
-        self.databases.snapshots.log_bytes += entry.payload.len() as u64 + ENTRY_BYTES;
+        self.databases.snapshots.count(entry);
         self.databases.unfinished.see_term(entry.term);
         match entry.kind {
             EntryKind::Command => {}

@@ -13,6 +13,7 @@ use membership::Members;
 
 pub(crate) mod cluster_identity;
 pub mod codec;
+mod deltas;
 pub(crate) mod diagnosis;
 pub(crate) mod inbound;
 pub(crate) mod membership;

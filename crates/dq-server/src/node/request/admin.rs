@@ -125,6 +125,9 @@ impl Replica {
         report.follows = Some(self.raft.driver.leader_id());
         report.last_term = Some(self.raft.driver.log_end().0);
         report.checks_rights = true;
+        report.page_deltas = self.settings.page_deltas;
+        report.no_deltas_because = self.why_no_deltas();
+        report.log_has_deltas = self.raft.driver.deltas_term().is_some();
         report.host = self.settings.host.clone();
         let counters = self.counters();
         let mut requests = RequestReport::default();

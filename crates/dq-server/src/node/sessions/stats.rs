@@ -129,6 +129,7 @@ impl Replica {
             uncommitted_memory: self.leadership.uncommitted_bytes(),
             unstored_memory: self.raft.driver.unstored_bytes(),
             snapshot_index: self.databases.snapshots.index,
+            writes_page_deltas: self.writes_deltas(),
             disk_full: self.raft.driver.is_disk_full(),
             cannot_store: self.raft.why_not_storing(),
             slow_statement_ms: self.settings.slow_statement_ms,

@@ -1,0 +1,62 @@
+//! Turns the pages of a commit into deltas against the version before it, and back.
+//!
+//! Old pages come from the snapshot and the log, never from a file that is updated in place. So a torn write cannot damage
+//! them, and the log needs no full page images.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use dq_vfs::{PAGE_SIZE, Page, PageNo, Version};
+use dq_wire::command::{Deltas, encode_deltas, set_commit_id};
+use dq_wire::page_delta::ZEROS;
+use dq_wire::pages::CommitId;
+
+use super::apply::EntryError;
+use super::base_id;
+
+fn old_page(base: &Version, number: PageNo) -> &[u8; PAGE_SIZE] {
+    base.page(number).map_or(ZEROS, Page::bytes)
+}
+
+/// Returns the DELTAS command for the pages that turn `base` into `result`, or `None` if they should be sent whole.
+pub(crate) fn encode(
+    name: &[u8],
+    (base, result): (&Version, &Version),
+    pages: &BTreeMap<PageNo, Page>,
+    id: Option<CommitId>,
+) -> Option<Bytes> {
+    // A base without an id may differ between nodes.
+    if base_id(base) == 0 || pages.len() > Deltas::PAGES_MAX {
+        return None;
+    }
+    let changes = pages
+        .iter()
+        .map(|(no, page)| (no.0, old_page(base, *no), page.bytes()));
+    let mut command = encode_deltas(name, (base.fingerprint(), result.fingerprint()), changes);
+    if let Some(id) = id {
+        set_commit_id(&mut command, id);
+    }
+    // Whole pages share their memory with the database and need no decoding, which outweighs a small saving.
+    let is_worthwhile = command.len() <= pages.len() * PAGE_SIZE / 4 * 3;
+    // The copy has no spare capacity, which the log cache would not count.
+    is_worthwhile.then(|| Bytes::copy_from_slice(&command))
+}
+
+/// Returns the version that the deltas make of `base`.
+pub(super) fn apply(
+    deltas: &Deltas<'_>,
+    base: &Version,
+    number: u64,
+) -> Result<Version, EntryError> {
+    let mut pages = Vec::with_capacity(deltas.page_count());
+    let expanded = deltas.expand(
+        |no| old_page(base, PageNo(no)),
+        |no, page| pages.push((PageNo(no), Page::copy_from(page))),
+    );
+    expanded.map_err(|no| EntryError::BadDelta(PageNo(no)))?;
+    let version = base.apply(number, &pages).map_err(EntryError::BadPages)?;
+    if version.fingerprint() != deltas.after {
+        return Err(EntryError::WrongResult);
+    }
+    Ok(version)
+}
