@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::thread::sleep;
+use std::thread::{self, sleep};
 use std::time::{Duration, Instant, SystemTime};
 
 use dq_blackbox::point_in_time::Location;
@@ -20,13 +20,16 @@ use crate::measurements::grouped;
 /// How long uploads are still counted after coverage has resumed.
 const AFTERMATH: Duration = Duration::from_secs(2);
 
+/// The old leader takes its last tick within this time of the election, and that one must not count.
+const LAST_TICK: Duration = Duration::from_millis(500);
+
 type End = fn(&mut Server) -> io::Result<()>;
 
 pub(super) fn measure(options: &Options) -> io::Result<String> {
     let columns = ["Uploaded (kB)", "Of the data (%)", "Covered again (s)"];
     let mut text = format!(
-        "Three nodes, up to {UPDATES_PER_SECOND} updates a second. The time runs from the signal until a moment under the \
-         new leader can be restored.\nThe upload is everything stored in that time and the {} s after it.\n\n{}",
+        "Three nodes, up to {UPDATES_PER_SECOND} updates a second. The time runs from the signal until the new leader's \
+         first writes can be restored.\nThe upload is everything stored in that time and the {} s after it.\n\n{}",
         AFTERMATH.as_secs(),
         document::head("Data and leader", columns)
     );
@@ -90,11 +93,19 @@ fn change_leader(servers: &mut [Server], store: &Path, end: End) -> io::Result<(
     servers.iter().for_each(testutil::wait_until_current);
     wait_for_coverage(store, SystemTime::now());
     let (leader, before, began) = (leader_of(servers), files(store), Instant::now());
-    end(&mut servers[leader])?;
-    wait_for_coverage(store, SystemTime::now());
-    let time = began.elapsed();
-    sleep(AFTERMATH);
-    let mut added = files(store);
+    let (cluster, id) = (testutil::cluster(&*servers), servers[leader].id());
+    // A process may take seconds to exit after it has handed over.
+    let (time, mut added) = thread::scope(|scope| {
+        let ending = scope.spawn(|| end(&mut servers[leader]));
+        wait_for(TIMEOUT, "a new leader", || {
+            cluster.leader().is_ok_and(|it| it.id != id)
+        });
+        wait_for_coverage(store, SystemTime::now() + LAST_TICK);
+        let time = began.elapsed();
+        sleep(AFTERMATH);
+        let after = files(store);
+        ending.join().expect("no panic").map(|()| (time, after))
+    })?;
     added.retain(|path, _| !before.contains_key(path));
     servers[leader].start_again()?;
     Ok((added.values().sum(), time))
