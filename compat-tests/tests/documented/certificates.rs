@@ -3,7 +3,8 @@
 use dq_blackbox::needs;
 use dq_blackbox::servers::Kind;
 
-use crate::shares;
+use crate::commands::commands;
+use crate::pages::SECURITY;
 use crate::site::{PEERS, Site};
 
 const STATUS: &str = "dq-server status --server 10.0.0.1:9000 --tls-cert app1.crt --tls-key app1.key --tls-ca ca.crt";
@@ -11,7 +12,7 @@ const STATUS: &str = "dq-server status --server 10.0.0.1:9000 --tls-cert app1.cr
 #[test]
 fn the_certificates_of_the_manual_admit_nodes_and_clients() {
     needs!(Kind::Dq, "dqlite", "curl");
-    let mut site = Site::new(shares::certificates());
+    let mut site = Site::new(commands(SECURITY));
     one_for_each(&mut site);
     restricted(&mut site);
     https(&mut site);

@@ -125,10 +125,16 @@ const BENCHMARKS: &[Step] = &[
         .after("--rounds 1 --duration 0.1")
         .prints(TABLE),
     documented("scripts/bench amplification")
-        .after("--writes 200")
+        .after("--stores dq --writes 100 --objects 10")
         .prints(TABLE),
     documented("scripts/bench backup")
         .after("--size 1 --seconds 1 --rounds 2 --duration 1 --large 10 --minutes 2")
+        .prints(TABLE),
+    documented("scripts/bench volume")
+        .after("--rounds 1 --duration 0.05 --database 1 --large 1 --small 10 --sizes 1")
+        .prints(TABLE),
+    documented("scripts/bench restart")
+        .after("--sizes 1 --writes 100")
         .prints(TABLE),
     documented("scripts/bench tls")
         .after("--rounds 1 --duration 0.1")

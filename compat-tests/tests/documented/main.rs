@@ -5,9 +5,9 @@
 //! its share out, or runs one that the manual does not have. Tests that compile for minutes are ignored: `scripts/soak`
 //! runs them.
 
+mod backups;
 mod certificates;
 mod commands;
-mod continuous_backup;
 mod developing;
 mod first_steps;
 mod installing;
@@ -20,3 +20,4 @@ mod shares;
 mod site;
 mod sqlite_api;
 mod steps;
+mod volumes;

@@ -10,6 +10,8 @@ pub(crate) const EMBEDDING: &str = include_str!("../../../docs/EMBEDDING.md");
 pub(crate) const SQLITE_API: &str = include_str!("../../../docs/SQLITE-API.md");
 pub(crate) const HTTP: &str = include_str!("../../../docs/HTTP.md");
 pub(crate) const SECURITY: &str = include_str!("../../../docs/SECURITY.md");
+pub(crate) const BACKUPS: &str = include_str!("../../../docs/BACKUPS.md");
+pub(crate) const VOLUMES: &str = include_str!("../../../docs/VOLUMES.md");
 pub(crate) const README: &str = include_str!("../../../README.md");
 
 pub(crate) fn repository() -> PathBuf {

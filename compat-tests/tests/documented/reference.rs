@@ -15,7 +15,7 @@ fn the_options_of_the_reference_are_those_of_the_program() {
     needs!(Kind::Dq);
     let printed = dq_server(["manual", "--options"]).succeeds();
     assert!(
-        printed == include_str!("../../../docs/OPTIONS.md"),
+        printed == pages()[&repository().join("docs/OPTIONS.md")],
         "run `dq-server manual --options > docs/OPTIONS.md`"
     );
 
@@ -28,7 +28,7 @@ fn the_options_of_the_reference_are_those_of_the_program() {
     };
     let mut known = words(&printed);
     known.extend(words(section(REFERENCE, "Shell")));
-    let others = "--api --cacert --cert --cflags --data-urlencode --db --eh-frame-hdr --git --help --key --libs --nodes --now \
+    let others = "--api --cacert --cert --cflags --data-urlencode --db --decompress --decrypt --eh-frame-hdr --git --help --key --libs --nodes --now \
                   --open --release --strip-components --system-sqlite --target --update";
     known.extend(words(others));
     for (path, page) in pages() {

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::fs;
 
 use crate::commands::{commands, languages};
-use crate::pages::{CLIENTS, EMBEDDING, README, SECURITY, SQLITE_API, manual, repository};
+use crate::pages::{
+    BACKUPS, CLIENTS, EMBEDDING, README, SECURITY, SQLITE_API, VOLUMES, manual, repository,
+};
 use crate::{developing, installing};
 
 /// Scripts that run the tests, or run alongside them, and a file that calls each.
@@ -34,27 +36,18 @@ fn listed() -> BTreeSet<String> {
     listed.chain([SOAK]).map(str::to_owned).collect()
 }
 
-pub(crate) fn certificates() -> BTreeSet<String> {
-    commands(SECURITY)
-}
-
-pub(crate) fn continuous_backup() -> BTreeSet<String> {
-    commands(&fs::read_to_string(repository().join("docs/BACKUPS.md")).unwrap_or_default())
-}
-
 pub(crate) fn first_steps() -> BTreeSet<String> {
     &(&commands(README) | &commands(CLIENTS)) - &listed()
 }
 
 pub(crate) fn operating() -> BTreeSet<String> {
-    let taken = [
-        certificates(),
-        continuous_backup(),
-        first_steps(),
-        listed(),
-        commands(SQLITE_API),
-    ];
-    &all() - &taken.into_iter().flatten().collect()
+    let pages = [README, CLIENTS, SECURITY, BACKUPS, VOLUMES, SQLITE_API];
+    &all()
+        - &pages
+            .into_iter()
+            .flat_map(commands)
+            .chain(listed())
+            .collect()
 }
 
 #[test]

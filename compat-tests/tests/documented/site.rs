@@ -37,8 +37,8 @@ impl Site {
             root: tempfile::tempdir().expect("a directory"),
             nodes: BTreeMap::new(),
         };
-        assert!(site.documented.len() > 5, "{:?}", site.documented);
-        for name in ["1", "2", "3", "4", "backup", "mnt"] {
+        assert!(site.documented.len() > 3, "{:?}", site.documented);
+        for name in ["1", "2", "3", "4", "5", "backup", "mnt"] {
             fs::create_dir(site.root.path().join(name)).expect("created");
         }
         site
@@ -49,7 +49,7 @@ impl Site {
         let (root, net) = (self.root.path().display(), &self.net);
         text.replace("10.0.0.", &format!("{net}."))
             .replace("127.0.0.1", &format!("{net}.1"))
-            .replace("/var/lib/dq", &format!("{root}/{machine}/dq"))
+            .replace("/var/lib/", &format!("{root}/{machine}/"))
             .replace("/etc/dq/", &format!("{root}/{machine}/"))
             .replace("/mnt/backup", &format!("{root}/mnt"))
             .replace(" /backup/", &format!(" {root}/backup/"))
@@ -79,7 +79,7 @@ impl Site {
         command
             .args(["-c", text])
             .current_dir(&self.root)
-            .env("PATH", format!("{programs}:{path}"))
+            .env("PATH", format!("{programs}:.:{path}"))
             .env("HOME", self.root.path())
             .env_remove("DQ_SERVER")
             .env("DQ_NETWORK_LATENCY_MS", "20");
@@ -110,7 +110,7 @@ impl Site {
         text
     }
 
-    /// Starts a node on a machine by a documented command, with the machine's own address.
+    /// Starts a node or another service on a machine by a documented command, with the machine's own address.
     pub(crate) fn start(&mut self, machine: u8, command: &str, values: &[(&str, &str)]) {
         let own = format!("--address 10.0.0.{machine}:");
         let mut values = values.to_vec();

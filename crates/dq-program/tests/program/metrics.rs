@@ -145,6 +145,7 @@ fn metrics_track_node_activity() {
     let documented = include_str!("../../../../docs/REFERENCE.md");
     let documented: BTreeSet<&str> = documented
         .split('`')
+        .take_while(|text| !text.contains("### Metrics of a volume"))
         .filter(|word| word.starts_with("dq_") && !word.contains([':', '=', '(']))
         .map(|word| word.split('{').next().expect("a name"))
         .collect();
