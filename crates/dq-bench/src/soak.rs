@@ -3,6 +3,9 @@
 //!
 //! The first process is never killed, so its memory, threads and files tell whether something is left behind. Its
 //! clients and those of the other surviving process check that no acknowledged write is lost.
+//!
+//! A suspension includes that node's own clients, which sets the maximum latency. RSS rises with leader changes, because
+//! glibc keeps freed memory in each thread's arena.
 
 use std::fmt::Write as _;
 use std::io;

@@ -1,4 +1,6 @@
 //! Transactions through SQLite's own API, compared with a client of the wire protocol and with a plain SQLite file.
+//!
+//! Three voters run in one process. Each client is one connection with prepared statements and a database of its own.
 
 use std::error::Error;
 use std::io;

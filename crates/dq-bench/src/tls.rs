@@ -1,4 +1,6 @@
 //! The cost of TLS, and of checking a client's rights.
+//!
+//! Clients read by key and insert small rows. The node has its data on a memory file system, and with TLS a revocation list.
 
 use std::io;
 use std::path::PathBuf;

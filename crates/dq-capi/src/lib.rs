@@ -33,6 +33,18 @@
 //!   statements run one at a time.
 //!
 //! The raw VFS functions, which C dqlite has removed, are not provided.
+//!
+//! # Smaller differences from C dqlite
+//!
+//! | Case | C dqlite 1.18.6 | dq |
+//! |---|---|---|
+//! | Ports above 65535 | Wrap around | Rejected |
+//! | IPv6 peers, without a connect function | Unreachable | Supported |
+//! | `dqlite_node_recover_ext` on an unused directory | Succeeds, and the node can no longer start | Rejected |
+//! | Unknown role codes | Treated as standby | Rejected |
+//! | `dqlite_node_enable_disk_mode` | Removed in 1.18.3 | No effect |
+//! | Servers that join through the `dqlite_server` functions | Stay spares, and cannot restart after the whole cluster has stopped | Are assigned roles, and restart normally |
+//! | Exported symbols | The API and dozens of internals | The API and `dqx_*` |
 
 #![allow(
     clippy::missing_safety_doc,

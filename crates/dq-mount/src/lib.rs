@@ -14,6 +14,21 @@
 //!
 //! The mount fails closed. It refuses writes and locking modes in which it could miss a commit, and refuses SQLite on
 //! files that are not replicated. If a commit fails where SQLite would ignore the error, it ends the program.
+//!
+//! # Limits
+//!
+//! `docs/SQLITE-API.md` has the main ones. In addition:
+//!
+//! - Writers take turns. The busy timeout only runs while the queue stands still, so a writer can wait longer than that.
+//!   A read straight after "database is locked" can wait for up to 1 s.
+//! - `SQLITE_OPEN_NOFOLLOW` is refused, and so is a transaction that writes to several databases with journal files.
+//! - With `synchronous=OFF` and the journal mode MEMORY or OFF, switching to exclusive locking in the middle of a
+//!   transaction is noticed only at the close, and loses those commits.
+//! - An absent or empty file with a usual database extension looks like a link, and needs the cluster.
+//! - Databases belong to the owner of the directory. `chmod`, `cache=shared` and URI parameters for dq have no effect.
+//! - No file can be created beside a database's resolved path. A symbolic link of your own that leads out of the directory is
+//!   followed, and its target is not replicated.
+//! - The list of databases and their sizes can be a second old. Without `--prefix`, it includes every application's.
 
 #![cfg(target_os = "linux")]
 

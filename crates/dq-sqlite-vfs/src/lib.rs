@@ -54,6 +54,21 @@
 //!
 //! `PRAGMA schema_version` may be higher on one connection than on another: when a source cannot
 //! rule out that the database was replaced, the VFS raises it to make SQLite reload the schema.
+//!
+//! # Error codes in detail
+//!
+//! | Extended code | Meaning |
+//! |---|---|
+//! | 5, from the extension's `COMMIT` | The transaction has lost its lock, and nothing was stored. Roll back and run it again. Repeating only the `COMMIT` gives 10250. |
+//! | 517, inside `BEGIN` | The version that the transaction reads is outdated or gone. Roll back and run it again. |
+//! | 15, inside `BEGIN` | No leader was found in time, and the statement was not run. SQLite's message is "locking protocol". |
+//! | 10250 | Not done, for one of those reasons: outside `BEGIN`, from a write on a connection that has used `ATTACH`, a temporary table or `ALTER TABLE … RENAME`, or from a `COMMIT` with the crate `dq-sqlite`. It is safe to run the transaction again. |
+//! | 10506 | The commit may or may not have taken effect. Check before you repeat it. |
+//! | 10 | A read outside `BEGIN` kept more than `--old-pages-mib`, or SQLite has shortened a 10250, as it can during a schema reload, an FTS5 query or `VACUUM`. Repeat the read. |
+//!
+//! 10506 is rare. It takes a commit in flight, and then no leader within the timeout, a leader that runs dq 0.1 or C dqlite, or one
+//! that has started from a snapshot newer than the transaction. It is also returned if an attached database fails to commit after
+//! another may have committed.
 
 mod cache;
 mod database;

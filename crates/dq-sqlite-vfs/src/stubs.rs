@@ -1,4 +1,8 @@
 //! The files that stand in for replicated databases, for programs that check whether their database exists.
+//!
+//! Before the program starts, each database gets a small stub in the directory, which SQLite without the extension refuses to open. If
+//! the cluster does not respond within 5 s, that process cannot use existing databases that had no stub. Deleting a stub deletes no
+//! data, and a copied or renamed one is refused. Django's test runner does both, so it needs `--parallel=1` and leaves its tables behind.
 
 use crate::{Error, codes};
 use dq_client::pages::{PageClient, Reads};

@@ -2,6 +2,9 @@
 //!
 //! That write is the last call that is both certain to happen and able to fail the commit: `xSync`
 //! depends on `PRAGMA synchronous`, and SQLite ignores the result of an unlock.
+//!
+//! Rollback mode would be simpler, but `locking_mode=EXCLUSIVE` can be set past the VFS, and then gives stale reads
+//! without an error. In WAL mode the VFS can refuse that.
 
 use crate::{Error, PAGE_SIZE, codes};
 use dq_wire::wal::{self, FRAME_HEADER_SIZE, FRAME_SIZE, Location, WAL_HEADER_SIZE};

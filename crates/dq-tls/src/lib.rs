@@ -21,6 +21,23 @@
 //!
 //! A client certificate may state its holder's rights ([`Peer`]), and a [revocation list](TlsConfig::revocation_list)
 //! withdraws certificates.
+//!
+//! # Supported certificates
+//!
+//! - **Keys** of nodes and clients can be ECDSA (P-256 or P-384), Ed25519, or RSA with 2048, 3072 or 4096 bits, and must not have a
+//!   passphrase. RSA makes handshakes slow.
+//! - **Signatures.** Certificates must be X.509 version 3. A CA can sign them using ECDSA (P-256 or P-384) with SHA-256 or SHA-384,
+//!   Ed25519, or RSA (2048 to 8192 bits) with SHA-256, SHA-384 or SHA-512. P-521, ECDSA with SHA-512, SHA-1 and keys of type RSA-PSS
+//!   are not supported.
+//!
+//! # Revocation
+//!
+//! - A missing or broken list is an error at startup. At a reload, the previous list stays in use and the node logs a warning. When
+//!   you remove a CA from `--tls-ca`, remove its list too.
+//! - A revoked intermediate CA is no longer trusted, even if `--tls-ca` contains it, but the CAs below it have to be removed from
+//!   that file. Open connections that never presented it stay open.
+//! - A new list takes effect even if the node's other TLS files have become unusable. It replaces the old list, and the node warns if
+//!   a revocation has vanished. Keep `ca.crl` next to `ca.key`, because `cert revoke` otherwise starts a new list.
 
 #![forbid(unsafe_code)]
 

@@ -115,8 +115,8 @@ pub(super) fn compare(target: &str, past: &Past, c: &Exchange, ours: &Exchange) 
 }
 
 /// Returns whether a statement failed because a table or column is missing. If it was dropped recently, C dqlite may
-/// take a lock before it notices, and the transaction keeps that lock. dq notices first (see "SQL" in
-/// docs/REFERENCE.md).
+/// take a lock before it notices, and the transaction keeps that lock. dq notices first (see the end of
+/// proto-spec/client.md).
 pub(super) fn may_leave_lock(exchange: &Exchange) -> bool {
     failure(&exchange.response)
         .is_some_and(|(code, text)| code == 1 && text.starts_with("no such "))

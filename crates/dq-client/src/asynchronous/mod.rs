@@ -2,6 +2,8 @@
 //!
 //! Tasks wait for connections and responses without occupying a thread (see `exchange.rs`), and can be cancelled at any
 //! point. Connecting, large requests and application closures run on the blocking thread pool (see `work.rs`).
+//!
+//! The client is blocking inside, so that leader discovery, retries and open transactions are implemented only once.
 
 pub mod batch;
 mod connection;

@@ -5,6 +5,13 @@
 //!   SQL ─────────▶ run on a scratch file ─────────┘
 //!    └─ if it needs the database's tables or the node's extensions ─▶ one transaction on the leader
 //! ```
+//!
+//! If the schema needs a collation or function that only the application has:
+//!
+//! - Loading by SQL fails, so such a file needs a dq leader.
+//! - A file whose page size is not 4096 cannot be rebuilt here. The application has to `VACUUM` it to that size first.
+//! - If it calls a built-in with other arguments than SQLite's, such as ICU's `lower(text, locale)`, a node without the
+//!   extension cannot read the schema at all. The file can then only be loaded under a new name.
 
 mod by_pages;
 mod by_sql;

@@ -2,6 +2,9 @@
 //! continue, since its statements would mean something else.
 //!
 //! A statement's keywords only say when to check. The values, and whether temporary objects exist, come from SQLite.
+//!
+//! The values of `last_insert_rowid()`, `changes()` and `total_changes()` are lost, so a statement that calls them is
+//! rejected. A call hidden in an existing trigger, view or column default is not detected, and returns 0.
 
 use std::collections::BTreeMap;
 

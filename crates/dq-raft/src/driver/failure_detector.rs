@@ -14,6 +14,9 @@
 //!
 //! A network that resets and refuses everything for a moment looks like a crash. A node that learns of such a false alarm
 //! ignores its detector until there has been none for [`MEMORY_MS`], which prevents repeated elections.
+//!
+//! Candidates are staggered by 20 ms, in order of their ids. If two requests cross, the node with the shorter log withdraws,
+//! or else the one with the higher id. If an election fails anyway, Raft's own timer repeats it.
 
 use bytes::Bytes;
 use dq_wire::{BARRIER_PAYLOAD, EntryKind};

@@ -4,7 +4,7 @@
 //! running, or may come back and form a quorum of their own, and nothing in Raft stops them. Similarly, a node that
 //! lost its directory may bootstrap a cluster of its own if it starts before the others. C dqlite ignores these files.
 //!
-//! `docs/DESIGN.md` has the rules, under "Identity and recovery".
+//! `proto-spec/identity.md` has the rules.
 
 mod forced;
 

@@ -1,5 +1,5 @@
 //! Decides how a node becomes a member, as a pure function of its directory and of other nodes' responses. The rules
-//! are in `docs/DESIGN.md`, under "Identity and recovery".
+//! are in `proto-spec/identity.md`.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

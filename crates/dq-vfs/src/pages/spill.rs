@@ -20,6 +20,9 @@
 //! The kernel writes dirty pages back asynchronously. If writeback fails, it still marks them clean, and after eviction
 //! they read as zeros or as their old content. Normally only a sync reports this, but neither the page file nor
 //! SQLite's temporary files are ever synced. [`check_writeback`] polls for the error instead.
+//!
+//! Anonymous memory is used first, because the kernel writes a dirty mapped page to disk within seconds, even when memory
+//! is plentiful.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, OpenOptions};

@@ -4,7 +4,7 @@
 //! It also exercises per-connection state: `last_insert_rowid()`, `changes()`, `total_changes()`, temporary tables,
 //! pending deferred constraints, and FTS5 and R-tree indexes. And it compares the query plans that a new connection
 //! derives from ANALYZE statistics. A session's connections (up to three) take turns, so the order of events is
-//! deterministic. The tolerated differences are listed under "SQL" in docs/REFERENCE.md.
+//! deterministic. The tolerated differences are listed in docs/REFERENCE.md and proto-spec/client.md.
 //!
 //! ```text
 //!   seed ──> program ──┬─ sqlite ──> outcomes ─┐

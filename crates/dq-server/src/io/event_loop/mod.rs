@@ -4,6 +4,12 @@
 //! point the writes of many clients are combined into one log entry. Inline jobs run as soon as the node emits them,
 //! with the loop parked in the [`watchdog`]. The loop may change threads during such a job, so the state
 //! of an unfinished turn lives in [`EventLoop`] rather than on the stack.
+//!
+//! The event loop and the simulator share the code that executes the node's outputs, but not a trait. They differ only in threads
+//! and timing, and a trait would just repeat the `Output` enum.
+//!
+//! Each loop iteration recomputes the next deadline, and polls each component for work. Nothing is cached or signalled, so no
+//! event can forget to notify a component.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;

@@ -17,6 +17,9 @@
 //!
 //! The same thread tells the event loop about a new revocation list. A connection is therefore either checked against
 //! that list, or reaches the event loop before it.
+//!
+//! TLS is in the node because a proxy, as in go-dqlite's `app` package, costs two copies and two threads per connection,
+//! and hides backpressure.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,5 +1,8 @@
 //! Requests the read index from the leader over the client protocol. A node serves one request of a connection at
 //! a time, so each slot has its own thread and persistent connection.
+//!
+//! It is not a Raft message, because C dqlite closes a Raft stream that carries an unknown message, but merely returns an
+//! error for an unknown client request.
 
 use std::io;
 use std::sync::Arc;

@@ -9,6 +9,10 @@
 //! head does not move. So nothing depends on the transaction while it can still fail on its own. Its pages are hashed
 //! and written one chunk at a time, and other clients are served in between. If leadership is lost first, the log
 //! decides what happens to the chunks: see [`Unfinished`](crate::node::databases::apply::Unfinished).
+//!
+//! An entry is sent, stored and applied as a unit, so a large one delays every client and takes memory on every node. dq accepts
+//! that up to 256 MiB, because C dqlite can read such entries. It cannot read chunks, so they need dq on every voter and
+//! standby.
 
 use bytes::Bytes;
 use dq_raft::EntryKind;

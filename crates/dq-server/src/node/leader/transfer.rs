@@ -15,6 +15,9 @@
 //! - The wait is bounded. Requests still in flight after that fail as they do on any loss of leadership.
 //! - The open transactions of page clients count as work in flight. Those that take too long resume on another node.
 //! - An idle node proceeds within the same loop iteration.
+//!
+//! A follower that has just lost its leader holds LEADER requests for up to 750 ms. If it named the dead leader, or none,
+//! go-dqlite would back off for up to a second.
 
 use std::collections::BTreeSet;
 

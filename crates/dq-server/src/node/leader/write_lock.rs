@@ -3,6 +3,8 @@
 //! One session at a time holds the lock, either for a writing statement or for an open transaction. The busy timeout
 //! only counts time spent waiting for the holder's client: while it is idle in a transaction, or is not reading its
 //! statement's rows. A page client runs its transaction out of the node's sight, so it gets a grace period instead.
+//!
+//! C dqlite has no queue, and returns "database is locked" while another write runs. Under load, most requests then fail.
 
 use std::collections::VecDeque;
 

@@ -24,6 +24,8 @@
 //! others), fewest holders of the role in their failure domain, lowest weight, most senior current role, and position
 //! in the configuration. Demotion uses the reverse order. With fewer than three members only the leader votes, because
 //! two voters tolerate fewer failures than one.
+//!
+//! C dqlite leaves role management to go-dqlite's `app` package, so without Go, failed voters are not replaced.
 
 use std::collections::BTreeMap;
 

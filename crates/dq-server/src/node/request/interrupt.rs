@@ -5,6 +5,10 @@
 //! separately.
 //!
 //! [`Settings::statement_timeout_ms`]: crate::config::Settings::statement_timeout_ms
+//!
+//! SQLite checks for interrupts only between steps. Bounding `LIKE`, JSON or FTS5 from outside would need its private structures
+//! or copies of its functions, and every ordinary query would pay in speed and in the risk of different results. Instead, a
+//! runaway call occupies one worker.
 
 use dq_wire::header::request_type;
 
