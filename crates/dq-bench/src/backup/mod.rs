@@ -44,7 +44,7 @@ pub(crate) struct Options {
     /// Directory for the data and the backups.
     #[arg(long, value_name = "DIR", default_value = "target")]
     dir: PathBuf,
-    /// Put the tables into FIGURES.md in this directory.
+    /// Record the results in this copy of the manual.
     #[arg(long, value_name = "DIR", num_args = 0..=1, default_missing_value = "docs")]
     update: Option<PathBuf>,
 }
