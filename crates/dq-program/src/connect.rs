@@ -9,7 +9,7 @@ use dq_client::{Cluster, Config, ErrorKind, MemStore, Member};
 use dq_server::{TlsConfig, TlsError};
 
 use crate::Result;
-use crate::cmd::status::Report;
+use crate::status::Report;
 
 /// Timeout for connecting to a node and for its response.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);

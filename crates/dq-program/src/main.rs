@@ -15,6 +15,7 @@ mod lock_holder;
 mod progress;
 mod shell;
 mod sql;
+mod status;
 
 use std::process::ExitCode;
 
@@ -23,7 +24,7 @@ use clap::{Arg, ArgAction, CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use crate::backup::restore;
 use crate::cmd::run::{self, Run, config_file, logs};
-use crate::cmd::{cert, check, hash_password, health, manual, member, recover, statements, status};
+use crate::cmd::{cert, check, hash_password, health, manual, member, recover, statements};
 use crate::common::{Result, lock};
 
 /// The binary's name.
@@ -68,7 +69,7 @@ enum Command {
     ///
     /// The exit status is 0 if the cluster is healthy, 1 if a member is down or cannot acknowledge writes, and 2 if
     /// there is no leader.
-    Status(status::Status),
+    Status(cmd::status::Status),
     /// List clients' running statements and open transactions, oldest first, or cancel one.
     ///
     /// The exit status is 0 if all members respond, 1 if not, and 2 if an option is invalid.

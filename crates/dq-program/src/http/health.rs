@@ -15,8 +15,8 @@ use super::dashboard::history::Counters;
 use super::members::KnownNodes;
 use super::parameters::Parameters;
 use super::response::{Failure, HttpResponse, METRICS, indented, json, text, with_content};
-use crate::cmd::status::{MemberState, Report, ReportJson};
 use crate::connect::{REQUEST_TIMEOUT, within};
+use crate::status::{MemberState, Report, ReportJson};
 
 /// How long metrics are cached. Collecting them costs the node as much as a small request.
 const METRICS_FRESH: Duration = Duration::from_millis(10);

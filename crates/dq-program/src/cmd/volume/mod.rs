@@ -11,8 +11,8 @@ use dq_volume::{Error, Usage};
 use serde::Serialize;
 
 use self::instances::Instances;
-use super::status::size;
 use crate::connect::{LEADER_TIMEOUT, Target};
+use crate::status::size;
 use crate::{Result, json};
 
 /// What follows a volume's name in that of its database.

@@ -1,4 +1,4 @@
-//! `dq-server status`: the members of a cluster and their state.
+//! The members of a cluster and their state, for `dq-server status`, the health routes and error messages.
 //!
 //! ```text
 //!   --server ─▶ member list, from the leader or any node ─▶ ask each member who leads ─▶ Report
@@ -11,12 +11,10 @@ use dq_client::{Cluster, HostReport, Member, MemberReport, NodeStatus, Role, end
 use crate::Result;
 
 mod advice;
-mod command;
 mod json;
 mod notes;
 mod output;
 
-pub(crate) use command::Status;
 pub(crate) use json::ReportJson;
 
 /// A member's response.
@@ -237,7 +235,7 @@ impl Report {
     }
 
     /// Returns whether the cluster is healthy, has finished forming, and every member with data follows the leader.
-    fn is_settled(&self) -> bool {
+    pub(crate) fn is_settled(&self) -> bool {
         let follows =
             |seen: &MemberState| seen.member.role == Role::Spare || self.acknowledges(seen);
         let is_complete = self.missing_members().is_none() && self.missing_voters().is_none();
@@ -259,7 +257,7 @@ impl Report {
         responding.checked_sub(all / 2 + 1)
     }
 
-    fn exit_code(&self) -> u8 {
+    pub(crate) fn exit_code(&self) -> u8 {
         let fails = |seen: &MemberState| match seen.member.role {
             Role::Voter => !self.acknowledges(seen),
             _ => self.is_unhealthy(seen),
@@ -284,7 +282,7 @@ fn is(disk: &str) -> String {
 }
 
 /// Formats a number of bytes with a unit.
-pub(super) fn size(bytes: u64) -> String {
+pub(crate) fn size(bytes: u64) -> String {
     match bytes >> 10 {
         kib @ ..10_000 => format!("{kib} KiB"),
         kib => match kib >> 10 {
