@@ -53,7 +53,7 @@ mod view;
 pub use copies::is_copy;
 pub use mount::{Mount, Options, Supervisor, clean_up};
 #[doc(hidden)]
-pub use mount::{REQUIREMENTS, config};
+pub use mount::{REQUIREMENTS, config, mounts};
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

@@ -1,6 +1,6 @@
 //! Mounting and unmounting.
 
-use std::ffi::CString;
+use std::ffi::{CString, OsStr};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -175,23 +175,33 @@ pub fn clean_up(directory: &Path) -> io::Result<()> {
 
 /// Whether the topmost mount on a directory is one of dq.
 fn is_mounted(directory: &Path) -> io::Result<bool> {
-    let escape = |byte: &u8| match byte {
-        b' ' | b'\t' | b'\n' | b'\\' => format!("\\{byte:03o}").into_bytes(),
-        _ => vec![*byte],
-    };
-    let escaped: Vec<u8> = directory
-        .as_os_str()
-        .as_bytes()
-        .iter()
-        .flat_map(escape)
-        .collect();
-    let table = fs::read("/proc/self/mounts")?;
-    let topmost = table.rsplit(|byte| *byte == b'\n').find_map(|line| {
+    let topmost = mounts()?.into_iter().rfind(|(path, _)| path == directory);
+    Ok(topmost.is_some_and(|(_, is_dq)| is_dq))
+}
+
+/// Returns each mount's path and whether it is one of dq, the oldest first.
+///
+/// # Errors
+/// `/proc` is not mounted.
+pub fn mounts() -> io::Result<Vec<(PathBuf, bool)>> {
+    let parse = |line: &[u8]| {
         let mut fields = line.split(|byte| *byte == b' ');
         let (source, target, kind) = (fields.next()?, fields.next()?, fields.next()?);
-        (target == escaped).then(|| source == SOURCE.as_bytes() && kind.starts_with(b"fuse"))
-    });
-    Ok(topmost == Some(true))
+        let mut parts = target.split(|byte| *byte == b'\\');
+        let mut path = parts.next()?.to_vec();
+        for part in parts {
+            let (octal, rest) = part.split_at_checked(3)?;
+            path.push(u8::from_str_radix(str::from_utf8(octal).ok()?, 8).ok()?);
+            path.extend(rest);
+        }
+        let is_dq = source == SOURCE.as_bytes() && kind.starts_with(b"fuse");
+        Some((OsStr::from_bytes(&path).into(), is_dq))
+    };
+    let table = fs::read("/proc/self/mounts")?;
+    Ok(table
+        .split(|byte| *byte == b'\n')
+        .filter_map(parse)
+        .collect())
 }
 
 fn detach(directory: &Path) -> io::Result<()> {

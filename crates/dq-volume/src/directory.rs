@@ -6,6 +6,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Component, Path, PathBuf};
 
 use dq_mount::local::{options, path_of};
+use nix::unistd::{AccessFlags, access};
 
 use crate::{Error, Result};
 
@@ -119,6 +120,29 @@ impl Directory {
             }
         }
         Ok(found)
+    }
+
+    /// Fails if [`Directory::move_originals`] would stop halfway.
+    pub(crate) fn check_movable(&self) -> Result<()> {
+        for (path, _) in dq_mount::mounts()? {
+            if let Ok(relative) = path.strip_prefix(&self.path)
+                && path != self.path
+                && !relative.starts_with(COPY)
+                && !self.local.iter().any(|local| relative.starts_with(local))
+                && path.exists()
+            {
+                let why = "it is a mount point: unmount it, or leave it out with --local";
+                return Err(Error::at("import", &path)(why));
+            }
+        }
+        for path in self.strangers()?.iter().map(|it| self.path.join(it)) {
+            // Moving a directory changes its `..`.
+            if path.is_dir() && !path.is_symlink() && access(&path, AccessFlags::W_OK).is_err() {
+                let why = "it has to move afterwards: let this user write to it";
+                return Err(Error::at("import", &path)(why));
+            }
+        }
+        Ok(())
     }
 
     /// Completes an import. It can be repeated, and never overwrites the originals of an earlier one.

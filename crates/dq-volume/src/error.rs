@@ -3,14 +3,18 @@
 use std::path::Path;
 use std::{fmt, io};
 
+use dq_wire::codes::{AUTH, CORRUPT, TOOBIG};
+
 /// The result of an operation on a volume.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// Why an operation on a volume has failed.
 #[derive(Debug)]
 pub enum Error {
-    /// A request has failed, or the local disk is full. Another attempt may succeed.
+    /// A request has failed. Another attempt may succeed.
     Transient(String),
+    /// The local disk is full. An instance may wait for room only while it does not have the lease.
+    DiskFull(String),
     /// The user has to act.
     Permanent(String),
 }
@@ -27,7 +31,8 @@ impl Error {
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (Error::Transient(message) | Error::Permanent(message)) = self;
+        let (Error::Transient(message) | Error::DiskFull(message) | Error::Permanent(message)) =
+            self;
         f.write_str(message)
     }
 }
@@ -36,7 +41,14 @@ impl std::error::Error for Error {}
 
 impl From<dq_client::Error> for Error {
     fn from(error: dq_client::Error) -> Error {
-        Error::Transient(error.to_string())
+        let message = error.to_string();
+        match error.sqlite_code().map(|code| code & 0xff) {
+            Some(AUTH | TOOBIG) => Error::Permanent(message),
+            Some(CORRUPT) => Error::corrupt(message),
+            // A failed search for the leader has the nodes' TLS alerts only as text.
+            None if message.contains("CertificateRevoked") => Error::Permanent(message),
+            _ => Error::Transient(message),
+        }
     }
 }
 
@@ -50,7 +62,7 @@ impl From<io::Error> for Error {
     fn from(error: io::Error) -> Error {
         let message = format!("cannot use the local copy: {error}");
         match error.kind() {
-            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => Error::Transient(message),
+            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => Error::DiskFull(message),
             _ => Error::Permanent(message),
         }
     }

@@ -5,7 +5,7 @@
 
 mod reply;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io;
@@ -31,7 +31,7 @@ use crate::contents::read_padded;
 use crate::files::{Files, Place, Writer};
 use crate::lock;
 use crate::queue::Queue;
-use crate::tree::{NAME_BYTES, NAME_MAX, nanoseconds, now};
+use crate::tree::{Attributes, NAME_BYTES, NAME_MAX, nanoseconds, now};
 
 /// The handle of a replicated file is its version when it was opened, or [`READ_ONLY`]. Other handles are keys of maps.
 pub(crate) struct Requests {
@@ -39,17 +39,25 @@ pub(crate) struct Requests {
     local: Mutex<Local>,
     /// The replicated directories in whose place a local one is shown.
     covered: HashMap<u64, u64>,
+    /// Those directories and their ancestors. `--local` names a path, so they must not move.
+    pinned: HashSet<u64>,
     local_files: Mutex<HashMap<FileHandle, Arc<File>>>,
     listings: Mutex<HashMap<FileHandle, Entries>>,
     last_handle: AtomicU64,
 }
 
 impl Requests {
-    pub(crate) fn new(queue: Arc<Queue>, local: Local, covered: HashMap<u64, u64>) -> Requests {
+    pub(crate) fn new(
+        queue: Arc<Queue>,
+        local: Local,
+        covered: HashMap<u64, u64>,
+        pinned: HashSet<u64>,
+    ) -> Requests {
         Requests {
             queue,
             local: Mutex::new(local),
             covered,
+            pinned,
             local_files: Mutex::default(),
             listings: Mutex::default(),
             last_handle: AtomicU64::new(0),
@@ -146,11 +154,11 @@ impl Requests {
         }
     }
 
-    /// Fails for the top of a local directory, as for a mount point.
+    /// Fails for the top of a local directory, as for a mount point, and for its ancestors.
     fn movable<'a>(&self, files: &Files, parent: u64, name: &'a OsStr) -> io::Result<Place<'a>> {
         let place = (parent, name.as_bytes());
         match files.find(place)? {
-            Some(ino) if self.covered.contains_key(&ino) => Err(nix::Error::EBUSY.into()),
+            Some(ino) if self.pinned.contains(&ino) => Err(nix::Error::EBUSY.into()),
             _ => Ok(place),
         }
     }
@@ -265,15 +273,18 @@ impl Filesystem for Requests {
         _: bool,
         reply: ReplyAttr,
     ) {
+        let set_access = |it: &mut Attributes| {
+            it.mode = it.kind() | mode.unwrap_or(it.mode) & !S_IFMT;
+            it.uid = uid.unwrap_or(it.uid);
+            it.gid = gid.unwrap_or(it.gid);
+        };
         match Inode::of(inode) {
             Inode::Replicated(ino) => self.on_files(reply, |files| {
                 if let Some(size) = size {
                     files.resize(ino, size, Writer::Thread(request.pid()))?;
                 }
                 files.update(ino, |it| {
-                    it.mode = it.kind() | mode.unwrap_or(it.mode) & !S_IFMT;
-                    it.uid = uid.unwrap_or(it.uid);
-                    it.gid = gid.unwrap_or(it.gid);
+                    set_access(it);
                     it.mtime = match modified {
                         Some(TimeOrNow::SpecificTime(time)) => nanoseconds(time),
                         Some(TimeOrNow::Now) => now(),
@@ -282,7 +293,7 @@ impl Filesystem for Requests {
                 })?;
                 Ok(attributes(ino, files.node(ino)?))
             }),
-            Inode::Local(number) => self.on_local(reply, |local| {
+            Inode::Local(number) => {
                 let file = handle.and_then(|handle| self.local_file(handle));
                 let changes = Changes {
                     mode,
@@ -291,9 +302,16 @@ impl Filesystem for Requests {
                     size,
                     times: [accessed, modified],
                 };
-                local.change(number, file.as_deref(), &changes)?;
-                localized(local.attributes(number)?)
-            }),
+                let changed = lock(&self.local).change(number, file.as_deref(), &changes);
+                let found = changed.and_then(|()| localized(lock(&self.local).attributes(number)?));
+                match (found, self.covered.iter().find(|(_, top)| **top == number)) {
+                    // A successor creates its own directory like the covered one.
+                    (Ok(found), Some((&ino, _))) => {
+                        self.on_files(reply, |files| files.update(ino, set_access).map(|()| found))
+                    }
+                    (found, _) => reply.send(found),
+                }
+            }
         }
     }
 

@@ -78,7 +78,18 @@ impl Import<'_> {
             return Ok((ino, metadata));
         }
         let target = if metadata.is_symlink() {
-            fs::read_link(path)?
+            let target = fs::read_link(path)?;
+            let resolved = path
+                .canonicalize()
+                .unwrap_or_else(|_| path.with_file_name(&target));
+            if !resolved.starts_with(&self.holder.directory.path) {
+                log::warn!(
+                    "{} links to {}, which is outside the volume and is not replicated",
+                    path.display(),
+                    resolved.display()
+                );
+            }
+            target
         } else {
             PathBuf::new()
         };

@@ -1,6 +1,6 @@
 //! Mounting and unmounting.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::export::set_attributes;
 use crate::files::Files;
 use crate::filesystem::Requests;
 use crate::queue::Queue;
-use crate::tree::ROOT;
+use crate::tree::{Attributes, ROOT};
 use crate::{Error, Result};
 
 /// They wait only for the local disk.
@@ -26,13 +26,14 @@ pub struct Mount(SessionUnmounter);
 impl Mount {
     pub(crate) fn new(queue: &Arc<Queue>, directory: &Directory) -> Result<Mount> {
         let (mut local, mut covered) = (Local::new(&directory.path)?, HashMap::new());
+        let mut pinned = HashSet::new();
         for relative in &directory.local {
-            let (ino, number) =
-                queue.with(|files| cover(files, &mut local, &directory.path, relative))?;
+            let (ino, number) = queue
+                .with(|files| cover(files, &mut local, &mut pinned, &directory.path, relative))?;
             covered.insert(ino, number);
         }
         let mut session = session(
-            Requests::new(queue.clone(), local, covered),
+            Requests::new(queue.clone(), local, covered, pinned),
             &directory.path,
         )?;
         let mount = Mount(session.unmount_callable());
@@ -77,18 +78,27 @@ fn session<F: Filesystem>(filesystem: F, directory: &Path) -> Result<Session<F>>
 }
 
 /// Creates a local directory where it is missing, in the volume and underneath. Returns its number in each.
-fn cover(files: &mut Files, local: &mut Local, top: &Path, relative: &Path) -> Result<(u64, u64)> {
+fn cover(
+    files: &mut Files,
+    local: &mut Local,
+    pinned: &mut HashSet<u64>,
+    top: &Path,
+    relative: &Path,
+) -> Result<(u64, u64)> {
     let (mut ino, mut number, mut path) = (ROOT, 0, top.to_owned());
     for name in relative {
         path.push(name);
         let (place, parent) = ((ino, name.as_bytes()), files.node(ino)?.attributes);
+        let existing = path.symlink_metadata().ok().filter(|it| it.is_dir());
+        let model = existing.map_or(parent, |it| Attributes::like(&it));
         let explain = Error::at("create", &path);
         ino = match files.find(place).map_err(&explain)? {
             Some(ino) => ino,
             None => files
-                .create(place, parent.mode, (parent.uid, parent.gid), b"")
+                .create(place, model.mode, (model.uid, model.gid), b"")
                 .map_err(&explain)?,
         };
+        pinned.insert(ino);
         let attributes = files.node(ino)?.attributes;
         match path.symlink_metadata() {
             _ if !attributes.is_directory() => return Err(not_a_directory(&path)),

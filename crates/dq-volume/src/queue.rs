@@ -175,7 +175,8 @@ impl Queue {
             } else if start - confirmed >= IDLE_CHECK {
                 match store.is_current() {
                     Ok(true) | Err(Error::Transient(_)) => confirmed = start,
-                    _ => return Err(fenced()),
+                    Ok(false) => return Err(fenced()),
+                    Err(error) => return Err(error),
                 }
             }
         }
@@ -209,8 +210,8 @@ impl Queue {
                     thread::sleep(delay);
                     delay = RETRY_MAX.min(delay * 2);
                 }
-                Err(error @ Error::Transient(_)) => return Err(error),
-                _ => return Err(fenced()),
+                Err(error) => return Err(error),
+                Ok(false) => return Err(fenced()),
             }
         }
         if has_warned {

@@ -74,7 +74,7 @@ pub(crate) fn identity(database: &mut dyn Snapshot) -> Result<Option<u64>> {
             "the volume has format version {version}: upgrade dq-server"
         ))),
         None => Err(Error::Permanent(
-            "the database of this name is not a volume".into(),
+            "the database of this name is not a volume, or is being restored".into(),
         )),
     }
 }

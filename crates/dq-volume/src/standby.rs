@@ -187,7 +187,7 @@ impl Standby {
             self.options.import,
             head.is_importing || head.usage.files == 0,
         ) {
-            (true, true) => return Ok(()),
+            (true, true) => return self.directory.check_movable(),
             (false, true) => ": pass --import to adopt the directory, or use an empty one",
             (_, false) => {
                 ", which already has files: use an empty directory, or replace the volume with `dq-server volume delete` \

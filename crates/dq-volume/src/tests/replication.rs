@@ -145,3 +145,24 @@ fn similar_pages_make_small_rows_and_damaged_rows_do_not_panic() {
         assert_ne!(Codec::default().decode(&row).unwrap_or_default(), changes);
     }
 }
+
+#[test]
+fn permanent_refusal_ends_the_holder_with_its_reason() {
+    let lab = Lab::new();
+    let (holder, ended) = promote(lab.standby("a"));
+    lab.sql("CREATE TRIGGER refuse BEFORE INSERT ON log BEGIN SELECT zeroblob(1 << 40); END");
+    assert!(
+        holder
+            .call(&|| true, |files| write_file(files, "file", b"x"))
+            .is_err()
+    );
+    assert_refused::<()>(Err(ended.recv_timeout(PATIENCE).unwrap()), "too big");
+}
+
+#[test]
+fn missing_right_and_full_local_disk_are_not_transient() {
+    let refusal = dq_client::Error::failure(dq_wire::codes::wire::AUTH, b"not authorized");
+    assert_refused::<()>(Err(refusal.into()), "not authorized");
+    let full = io::Error::from(io::ErrorKind::StorageFull);
+    assert!(matches!(full.into(), Error::DiskFull(_)));
+}

@@ -5,7 +5,7 @@
 
 use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::{Path, PathBuf};
-use std::{fs, io};
+use std::{env, fs, io};
 
 use dq_client::Pool;
 use dq_wire::codes::{AUTH, ERROR};
@@ -19,7 +19,7 @@ const CREATE: &str =
     "CREATE TABLE IF NOT EXISTS owner (name TEXT PRIMARY KEY, uid INTEGER NOT NULL)";
 
 /// Returns the directory's full path, after creating it or removing what a killed `exec` has left mounted there.
-pub(super) fn prepare(exec: &Exec) -> Result<PathBuf> {
+pub(super) fn prepare(exec: &Exec, current: Option<&Path>) -> Result<PathBuf> {
     let given = exec.mount.as_ref().or(exec.preload.as_ref());
     let given = given.or(exec.volume.directory()).expect("one is required");
     let explain = |error| {
@@ -28,8 +28,12 @@ pub(super) fn prepare(exec: &Exec) -> Result<PathBuf> {
             given.display()
         )
     };
-    dq_mount::clean_up(given)?;
     let path = std::path::absolute(given).map_err(explain)?;
+    dq_mount::clean_up(&path)?;
+    if let Some(current) = current.filter(|_| env::current_dir().is_err()) {
+        // This fails for a subdirectory that exists only in the volume. The program still starts there.
+        let _ = env::set_current_dir(current);
+    }
     if !path.exists()
         && nearest_owner(&path) == 0
         && let Some(uid) = recorded_owner(exec)?

@@ -10,7 +10,7 @@ use std::os::fd::{AsFd, AsRawFd, FromRawFd};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
@@ -51,6 +51,8 @@ pub(super) struct Control {
     socket: UnixStream,
     /// When the program has to pause, by [`now_ms`].
     deadline: AtomicU64,
+    /// Until the guard starts, deadlines are not sent: they would fill the socket, and the latest would be lost.
+    has_guard: AtomicBool,
     /// Why the program must never run again.
     end: OnceLock<String>,
 }
@@ -62,7 +64,6 @@ impl Guard {
             bail!("cannot track the program's processes: mount /proc for this PID namespace");
         }
         let (socket, theirs) = UnixStream::pair()?;
-        socket.set_nonblocking(true)?;
         // This path still works after an upgrade has replaced the binary of a waiting standby.
         let mut command = Command::new("/proc/self/exe");
         command.arg0(NAME).arg(theirs.as_raw_fd().to_string());
@@ -73,11 +74,7 @@ impl Guard {
                 Ok(SigSet::all().thread_block()?)
             })
         };
-        let control = Arc::new(Control {
-            socket,
-            deadline: AtomicU64::new(u64::MAX),
-            end: OnceLock::new(),
-        });
+        let control = Arc::new(Control::new(socket)?);
         Ok(Guard { command, control })
     }
 
@@ -96,6 +93,7 @@ impl Guard {
                 return Ok(status);
             }
         }
+        self.control.start_sending_deadlines();
         let guard = self.command.args(program).spawn();
         let mut guard = guard.map_err(|error| format!("cannot start /proc/self/exe: {error}"))?;
         // A request to stop that the program cannot handle, because it is paused.
@@ -134,6 +132,21 @@ impl Guard {
 }
 
 impl Control {
+    fn new(socket: UnixStream) -> io::Result<Control> {
+        socket.set_nonblocking(true)?;
+        Ok(Control {
+            socket,
+            deadline: AtomicU64::new(u64::MAX),
+            has_guard: AtomicBool::new(false),
+            end: OnceLock::new(),
+        })
+    }
+
+    fn start_sending_deadlines(&self) {
+        self.has_guard.store(true, Ordering::SeqCst);
+        self.send(DEADLINE, self.deadline());
+    }
+
     /// Sends a signal to the program. SIGKILL also goes to its descendants.
     pub(super) fn signal(&self, signal: Signal) {
         self.send(SIGNAL, signal as u64);
@@ -142,7 +155,9 @@ impl Control {
     /// Lets the program run until this time, and resumes it if it is paused.
     pub(super) fn set_deadline(&self, deadline: u64) {
         self.deadline.store(deadline, Ordering::SeqCst);
-        self.send(DEADLINE, deadline);
+        if self.has_guard.load(Ordering::SeqCst) {
+            self.send(DEADLINE, deadline);
+        }
     }
 
     pub(super) fn deadline(&self) -> u64 {
@@ -320,5 +335,22 @@ fn kill_descendants() {
         }
         signal_descendants(Signal::SIGKILL);
         thread::sleep(Duration::from_millis(10));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn guard_that_starts_late_gets_the_latest_deadline() {
+        let (socket, mut theirs) = UnixStream::pair().unwrap();
+        let control = Control::new(socket).unwrap();
+        (0..=100_000).for_each(|deadline| control.set_deadline(deadline));
+        control.start_sending_deadlines();
+        drop(control);
+        let mut received = Vec::new();
+        theirs.read_to_end(&mut received).unwrap();
+        assert!(received.ends_with(&100_000_u64.to_le_bytes()));
     }
 }

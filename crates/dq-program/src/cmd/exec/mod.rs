@@ -103,9 +103,17 @@ impl Exec {
 
     fn serve(&self) -> Result<u8> {
         let signals = Signals::handle()?;
-        let directory = directory::prepare(self)?;
+        // It may be in a dead mount, and has no path once that is detached.
+        let current = std::env::current_dir().ok();
+        let directory = directory::prepare(self, current.as_deref())?;
+        let mut guard = Guard::new()?;
+        raise_descriptor_limit(&mut guard.command)?;
+        if let Some(current) = current.filter(|it| it.starts_with(&directory)) {
+            // An inherited working directory would be the one underneath the mount.
+            guard.command.current_dir(current);
+        }
         if let Some(database) = self.volume.database() {
-            return volume::serve(self, database, &directory, &signals);
+            return volume::serve(self, database, &directory, guard, &signals);
         }
         let owner = directory::nearest_owner(&directory);
         let preload = self
@@ -117,8 +125,6 @@ impl Exec {
         let files = import::candidates(&directory, self.import, &existing)?;
         access::check_rights(self, &existing)?;
 
-        let mut guard = Guard::new()?;
-        raise_descriptor_limit(&mut guard.command)?;
         let control = guard.control();
         let candidate = self.single.as_ref().map(|name| Candidate::new(self, name));
         let candidate = candidate.transpose()?;
@@ -155,7 +161,6 @@ impl Exec {
                 directory.display()
             );
         }
-        enter_mount(&mut guard.command, &directory);
         if let Some(status) = signals.wait_for_stop(Duration::ZERO) {
             return Ok(status);
         }
@@ -228,15 +233,6 @@ impl dq_mount::Supervisor for Control {
 
     fn report(&self, message: &str) {
         log::warn!("{message}");
-    }
-}
-
-/// An inherited working directory would be the one underneath the mount.
-fn enter_mount(program: &mut Command, directory: &Path) {
-    if let Ok(current) = std::env::current_dir()
-        && current.starts_with(directory)
-    {
-        program.current_dir(current);
     }
 }
 

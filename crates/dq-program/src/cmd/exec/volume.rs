@@ -16,7 +16,7 @@ use dq_volume::{Error, Metrics, Standby};
 use super::guard::Guard;
 use super::lease::{Candidate, Lease, POLL};
 use super::signals::Signals;
-use super::{Exec, access, enter_mount, raise_descriptor_limit};
+use super::{Exec, access};
 use crate::Result;
 use crate::cmd::volume::{database_name, instances::Registration};
 use crate::connect::{LEADER_TIMEOUT, quick};
@@ -71,16 +71,17 @@ pub(super) fn serve(
     exec: &Exec,
     database: &str,
     directory: &Path,
+    guard: Guard,
     signals: &Signals,
 ) -> Result<u8> {
     let stop = Stop {
         signals,
         status: Cell::new(None),
     };
-    run(exec, database, directory, &stop).or_else(|error| stop.status.get().ok_or(error))
+    run(exec, database, directory, guard, &stop).or_else(|error| stop.status.get().ok_or(error))
 }
 
-fn run(exec: &Exec, database: &str, directory: &Path, stop: &Stop<'_>) -> Result<u8> {
+fn run(exec: &Exec, database: &str, directory: &Path, guard: Guard, stop: &Stop<'_>) -> Result<u8> {
     let metrics = Arc::<Metrics>::default();
     let config = quick(exec.target.tls.client()?).request_timeout(Some(LEADER_TIMEOUT));
     let mut standby = Standby::new(dq_volume::Options {
@@ -98,9 +99,6 @@ fn run(exec: &Exec, database: &str, directory: &Path, stop: &Stop<'_>) -> Result
     let _endpoint = endpoint.transpose()?;
     dq_volume::check_mount(directory)?;
     access::check_rights(exec, &access::wait_for_cluster(exec)?)?;
-    let mut guard = Guard::new()?;
-    raise_descriptor_limit(&mut guard.command)?;
-    enter_mount(&mut guard.command, directory);
     let control = guard.control();
 
     // Only an instance that has caught up competes for the lease.
@@ -144,10 +142,12 @@ fn run(exec: &Exec, database: &str, directory: &Path, stop: &Stop<'_>) -> Result
 
 fn catch_up(standby: &mut Standby) -> dq_volume::Result<()> {
     let incomplete = "waiting for the import; if it was interrupted, repeat it";
-    standby
-        .catch_up()?
-        .then_some(())
-        .ok_or_else(|| Error::Transient(incomplete.to_owned()))
+    match standby.catch_up() {
+        Ok(true) => Ok(()),
+        Ok(false) => Err(Error::Transient(incomplete.to_owned())),
+        Err(Error::DiskFull(why)) => Err(Error::Transient(why)),
+        Err(error) => Err(error),
+    }
 }
 
 /// Turns a request to stop, before the program has started, into an error and an exit status.

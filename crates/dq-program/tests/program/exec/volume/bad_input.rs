@@ -135,7 +135,7 @@ fn restore_ends_the_holder_before_it_writes_again() {
             .current_dir(&first.root)
             .succeeds()
     };
-    let script = "echo old >db/file; echo program runs; read _; mv db/file db/late && echo >acknowledged; read _";
+    let script = "echo old >db/file; echo PROGRAM RUNS; read _; mv db/file db/late && echo >acknowledged; read _";
     let mut holder = Running::start(first.sh(&[], script)).active();
     transfer(&["backup"]);
     shell(first.top(), "echo new >file; echo >extra");
@@ -156,4 +156,71 @@ fn restore_ends_the_holder_before_it_writes_again() {
     holder.expect("was restored");
     assert_eq!(holder.status(), Some(125));
     assert_eq!(first.run(&[], "ls; cat file"), "file\nold\n");
+}
+
+#[test]
+#[ignore = "needs root and FUSE"]
+fn import_refuses_mount_points_and_reports_links_that_lead_outside() {
+    let server = or_return!(node());
+    let machine = Machine::with_volume("app", [&server]);
+    shell(
+        machine.top(),
+        "mkdir 'my media'; echo >a; ln -s a inner; ln -s .. outer",
+    );
+    let import = |options: &[&str]| {
+        let exec = machine.sh(options, "echo >'db/my media/file'");
+        let script = r#"mount -t tmpfs none 'db/my media' && exec "$0" "$@""#;
+        Command::new("unshare")
+            .args(["-m", "sh", "-c", script])
+            .arg(exec.get_program())
+            .args(exec.get_args())
+            .current_dir(&machine.root)
+            .ends()
+    };
+    let before = tree(machine.top());
+    assert_contains!(import(&["--import"]).1, "my media: it is a mount point");
+    assert_eq!(tree(machine.top()), before);
+    let (status, text) = import(&["--import", "--local=my media"]);
+    assert_eq!(status, Some(0), "{text}");
+    assert!(
+        text.contains("outer links to") && !text.contains("inner"),
+        "{text}"
+    );
+}
+
+#[test]
+#[ignore = "needs root and FUSE"]
+fn revoked_certificate_ends_the_holder() {
+    or_return!(needs_fuse());
+    let keys = TempDir::new().expect("a directory");
+    let cert = |arguments: &str| {
+        dq_server(["cert"])
+            .args(arguments.split(' '))
+            .current_dir(&keys)
+            .succeeds()
+    };
+    for arguments in [
+        "ca",
+        "node node 127.0.0.1",
+        "client app --write app.volume --write .dq-leases",
+        "revoke",
+    ] {
+        cert(arguments);
+    }
+    let files = |name: &str| Files {
+        cert: keys.path().join(format!("{name}.crt")),
+        key: keys.path().join(format!("{name}.key")),
+        ca: keys.path().join("ca.crt"),
+    };
+    let list = format!("--tls-crl={}/ca.crl", keys.path().display());
+    let server = testutil::start(
+        Kind::Dq,
+        Options::default().tls(&files("node")).with(&[&list]),
+    );
+    let mut machine = Machine::with_volume("app", [&server]);
+    machine.options.extend(files("app").arguments());
+    let mut holder = machine.hold(&[LONG_LEASE]);
+    cert("revoke app.crt");
+    holder.expect("CertificateRevoked), so the program was killed");
+    assert_eq!(holder.status(), Some(125));
 }

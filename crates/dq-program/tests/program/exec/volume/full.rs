@@ -99,7 +99,7 @@ fn full_cluster_makes_barriers_wait() {
         Machine::with_volume("app", [&server]),
         free_address().expect("a port"),
     );
-    let script = "echo text >db/old; echo program runs; read _; seq 99999 >db/new; echo acknowledged; read _";
+    let script = "echo text >db/old; echo PROGRAM RUNS; read _; seq 99999 >db/new; echo acknowledged; read _";
     let mut holder =
         Running::start(machine.sh(&[LONG_LEASE, "--metrics", &metrics], script)).active();
     let db = testutil::pool([&server], "other");

@@ -76,6 +76,8 @@ fn local_directories_stay_on_their_machine() {
         &options,
         "mkdir log/a; echo >log/a/new; echo >log/out; mv log/out .; echo >in; mv in log",
     );
+    first.run(&options, "chown 7:8 log; chmod 710 log; ! mv var old");
+    assert_eq!(second.run(&options, "stat -c %u:%g:%a log"), "7:8:710\n");
     let list = "find * -type f | sort | xargs";
     assert_eq!(shell(export(&server, "app").path(), list), "out var/kept\n");
     assert_eq!(
@@ -189,7 +191,7 @@ fn outage_delays_barriers_but_not_reads() {
         free_address().expect("a port"),
     );
     Machine::with_volume("app", [&server]).run(&[], "echo text >old");
-    let script = "echo program runs; read _; echo text >db/new; echo acknowledged; read _";
+    let script = "echo PROGRAM RUNS; read _; echo text >db/new; echo acknowledged; read _";
     let mut holder =
         Running::start(machine.sh(&[LONG_LEASE, "--metrics", &metrics], script)).active();
     server.kill().expect("killed");
@@ -234,7 +236,7 @@ fn former_holder_discards_what_it_had_not_replicated() {
 fn holder_that_wakes_after_a_takeover_changes_nothing() {
     let server = or_return!(node());
     let [first, second] = [(); 2].map(|()| Machine::with_volume("app", [&server]));
-    let script = "echo >db/kept; echo program runs; read _; mv db/kept db/late && echo >acknowledged; read _";
+    let script = "echo >db/kept; echo PROGRAM RUNS; read _; mv db/kept db/late && echo >acknowledged; read _";
     let mut holder = Running::start(first.sh(&[SHORT_LEASE], script)).active();
     holder.signal(Signal::SIGSTOP);
     let _successor = second.hold(&[LONG_LEASE]);
@@ -243,4 +245,25 @@ fn holder_that_wakes_after_a_takeover_changes_nothing() {
     assert_eq!(holder.status(), Some(125));
     assert!(!first.root.path().join("acknowledged").exists());
     assert_eq!(shell(export(&server, "app").path(), "ls"), "kept\n");
+}
+
+#[test]
+#[ignore = "needs root and FUSE"]
+fn restart_from_inside_the_dead_mount_runs_in_the_new_one() {
+    let server = or_return!(node());
+    let machine = Machine::with_volume("app", [&server]);
+    let holder = machine.hold(&[SHORT_LEASE]);
+    shell(machine.top(), "mkdir sub; echo text >sub/file");
+    let (exec, mut restart) = (machine.sh(&[], "cat file"), Command::new("sh"));
+    restart
+        .args(["-c", r#"echo entered; read _; exec "$0" "$@""#])
+        .arg(exec.get_program())
+        .args(exec.get_args())
+        .current_dir(machine.path("sub"));
+    let mut restart = Running::start(restart);
+    restart.expect("entered");
+    holder.crash();
+    restart.send("");
+    restart.expect("text");
+    assert_eq!(restart.status(), Some(0));
 }

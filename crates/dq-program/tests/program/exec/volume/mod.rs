@@ -61,7 +61,7 @@ impl Machine {
 
     /// Starts an instance whose program only waits, so that the test itself can use the directory.
     fn start(&self, options: &[&str]) -> Running {
-        Running::start(self.sh(options, "echo program runs; read _"))
+        Running::start(self.sh(options, "echo PROGRAM RUNS; read _"))
     }
 
     #[track_caller]
@@ -86,7 +86,7 @@ impl Machine {
 impl Running {
     #[track_caller]
     fn active(self) -> Running {
-        self.expect("program runs");
+        self.expect("PROGRAM RUNS");
         self
     }
 
