@@ -97,7 +97,7 @@ impl Report {
                 let age = rough(now.saturating_sub(Duration::from_secs(at)));
                 format!("the last good one is {age} old")
             }
-            None => "there is no good one".to_owned(),
+            None => "the time of the last good one is unknown".to_owned(),
         };
         Some(format!("the last backup failed, and {before}: {why}"))
     }

@@ -120,6 +120,7 @@ impl History {
             }
             joins
         });
+        periods.sort_by_key(|it| it.first.time);
         Ok(periods)
     }
 
@@ -145,7 +146,12 @@ impl History {
                     periods.push(period);
                 }
             } else if let Some(parent) = periods.iter_mut().rfind(is_parent) {
-                if period.first.time.since(parent.last.time) <= IDLE_MAX {
+                let pause = parent.last.time..period.first.time;
+                // After a downgrade, another stream has the states in between.
+                let intervenes = |it: &Base| {
+                    it.position.run.stream != span.run.stream && pause.contains(&it.position.time)
+                };
+                if pause.end.since(pause.start) <= IDLE_MAX && !self.bases.iter().any(intervenes) {
                     parent.bridge = parent.bridge.max(Some(period.first.time));
                 }
                 periods.push(period);

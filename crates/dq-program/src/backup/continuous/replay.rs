@@ -76,6 +76,7 @@ fn fetch_base(
     selected: &[String],
     keys: &Identities,
 ) -> Result<(Base, Fetched)> {
+    let newest = history.bases.last().copied();
     while let Some(base) = history.base_of(&end) {
         let backup = history.backup(&base.entry);
         let fetched = backup.manifest().and_then(|manifest| {
@@ -93,7 +94,21 @@ fn fetch_base(
         }
         history.bases.retain(|other| *other != base);
     }
-    let (time, advice) = (end.time, history.advice(end.time)?);
+    let time = end.time;
+    let mut advice = match history.bases[..] {
+        [] => format!(
+            "`dq-server list-backups {}` shows all backups",
+            history.store
+        ),
+        _ => history.advice(time)?,
+    };
+    // A writer checks only the sizes of the backup that it continues.
+    if let Some(base) = newest.filter(|it| !history.bases.contains(it)) {
+        let backup = history.backup(&base.entry);
+        advice += &format!(
+            "; if the cluster is still running, move {backup} away to start a new full backup"
+        );
+    }
     bail!("the full backup for {time} cannot be read, so nothing was restored: {advice}")
 }
 

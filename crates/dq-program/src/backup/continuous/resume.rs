@@ -13,7 +13,7 @@ use crate::backup::store::{Response, Store};
 pub(super) struct Tip {
     pub(super) position: Position,
     pub(super) hashes: Hashes,
-    /// The ticks since the last hash list.
+    /// The ticks since the hash list or the earlier tip from which it was read.
     pub(super) ticks: Vec<Listed>,
 }
 
@@ -43,23 +43,38 @@ fn read(
     position: Position,
     key: &Identities,
 ) -> Response<Result<Tip>> {
-    let Some(ticks) = runs.between(store, &list.position, &position)? else {
-        return Ok(Err(
-            format!("a tick before {} is missing", position.path()).into()
-        ));
-    };
     let (mut hashes, path) = (Hashes::default(), list.position.path_of_hashes());
     let object = store.get(&path, list.size)?.unwrap_or_default();
     if let Err(why) = tick::apply_hashes(&list.position, &object, key, &mut hashes) {
         return Ok(Err(format!("{path}: {why}").into()));
     }
+    advance(store, runs, (list.position, hashes), position, key)
+}
+
+/// Returns the state at `position`, given an earlier one and its hashes.
+pub(super) fn advance(
+    store: &dyn Store,
+    runs: &Runs,
+    (from, mut hashes): (Position, Hashes),
+    position: Position,
+    key: &Identities,
+) -> Response<Result<Tip>> {
+    let Some(ticks) = runs.between(store, &from, &position)? else {
+        return Ok(Err(
+            format!("a tick before {} is missing", position.path()).into()
+        ));
+    };
     for (Listed { position, .. }, object) in ticks.iter().zip(read_ticks(store, &ticks)) {
         if let Err(why) = tick::apply_hashes(position, &object?, key, &mut hashes) {
             return Ok(Err(format!("{}: {why}", position.path()).into()));
         }
     }
     if !hashes.match_fingerprints() {
-        return Ok(Err(format!("the hashes since {path} do not add up").into()));
+        return Ok(Err(format!(
+            "the hashes since {} do not add up",
+            from.path()
+        )
+        .into()));
     }
     Ok(Ok(Tip {
         position,

@@ -39,7 +39,7 @@ pub(super) enum Before<'a> {
 }
 
 impl Before<'_> {
-    fn ids(&self) -> Vec<(Bytes, VersionId)> {
+    pub(super) fn ids(&self) -> Vec<(Bytes, VersionId)> {
         match self {
             Before::Pages(versions) => ids(versions),
             Before::Hashes(all) => all

@@ -7,7 +7,6 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use dq_wire::pages::VersionId;
 use indicatif::HumanBytes;
 
 use super::resume::{self, Tip};
@@ -16,7 +15,9 @@ use super::tick::{self, Before, Keys};
 use super::uploader::{Kind, QUEUE_MAX, Queue};
 use super::{Position, Run, Time};
 use crate::backup::encryption::Identities;
-use crate::backup::scheduled::{Context, POLL_INTERVAL, Sample, Versions, caught, claim};
+use crate::backup::scheduled::{
+    Context, POLL_INTERVAL, Sample, Versions, caught, check_encryption, claim,
+};
 use crate::backup::store::random;
 use crate::{Result, lock};
 
@@ -48,6 +49,10 @@ const RETRY: Duration = Duration::from_secs(1);
 /// How often a writer that stands by looks at the other one's run, and how late that one's ticks may be.
 const STANDBY_INTERVAL: Duration = Duration::from_secs(5);
 
+/// How long a stopping writer waits for its run to begin, and how long for another writer or a store that is failing.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(10);
+const STOP_GRACE: Duration = Duration::from_secs(2);
+
 /// How long a stopping writer waits for its last ticks to be stored.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -76,11 +81,26 @@ struct Active {
 /// What a writer that stands by last saw.
 struct Standby {
     term: Option<u64>,
-    /// The other writer's last tick, and the databases when that appeared.
+    /// The other writer's last tick, and the state that it stored, if that can be read.
     end: Option<Position>,
-    databases: Vec<(Bytes, VersionId)>,
+    tip: Option<Tip>,
     /// When its next tick is overdue.
     deadline: Instant,
+    /// When to look at the store again.
+    next_poll: Instant,
+    /// This writer is stopping, and the other one has stored all earlier changes.
+    may_stop: bool,
+}
+
+impl Standby {
+    /// Returns whether the store has this state or a later one. The index alone also moves when a lease is renewed.
+    fn covers(&self, sample: &Sample) -> bool {
+        self.term == sample.term
+            && self.tip.as_ref().is_some_and(|tip| {
+                tip.position.index >= sample.index
+                    || Before::Hashes(&tip.hashes).ids() == tick::ids(&sample.versions)
+            })
+    }
 }
 
 /// When to take a tick. The end of a term always gets one.
@@ -107,6 +127,13 @@ impl Ticker {
     pub(crate) fn take_ticks(&self) {
         let (mut due, mut wait) = (Instant::now(), Duration::ZERO);
         while self.context.sleep(wait) {
+            if lock(&self.standby)
+                .as_ref()
+                .is_some_and(|it| Instant::now() < it.next_poll)
+            {
+                wait = POLL_INTERVAL;
+                continue;
+            }
             if self.position().is_none() {
                 wait = match caught(|| self.resume()) {
                     // An election is not a failure of the backup.
@@ -165,20 +192,15 @@ impl Ticker {
         let Some(term) = context.source.term() else {
             return Ok(POLL_INTERVAL);
         };
-        let databases = tick::ids(&context.sample()?.versions);
-        if databases.is_empty() {
+        let sample = context.sample()?;
+        if sample.versions.is_empty() || self.stands_by(term, sample)? {
             return Ok(wait);
         }
-        if self.stands_by(term, databases)? {
-            return Ok(STANDBY_INTERVAL);
-        }
         claim(store, &*context.source)?;
-        self.store()?;
         let pages = context.settings.recipients.clone();
-        let key = match pages[..] {
-            [] => Identities::default(),
-            _ => resume::key(&context.source.leases()?)?,
-        };
+        check_encryption(store, &pages)?;
+        self.store()?;
+        let key = self.key()?;
         let runs = Runs::list(store)?;
         let tip = resume::tip(store, &runs, &key)?;
         // A leader that is confirmed after its listing has not seen a successor's run, and so cannot outrank it.
@@ -188,6 +210,14 @@ impl Ticker {
             self.begin(&runs, tip, sample, Keys { pages, hashes })?;
         }
         Ok(wait)
+    }
+
+    /// Returns the key for page hashes, if backups are encrypted.
+    fn key(&self) -> Result<Identities> {
+        match self.context.settings.recipients[..] {
+            [] => Ok(Identities::default()),
+            _ => resume::key(&self.context.source.leases()?),
+        }
     }
 
     /// Queues the first tick of a run: a bridge if possible, or else the empty tick 0 of a new stream.
@@ -256,30 +286,45 @@ impl Ticker {
             *lock(&self.standby) = Some(Standby {
                 term: active.sample.term,
                 end: None,
-                databases: Vec::new(),
+                tip: None,
                 deadline: Instant::now() + STANDBY_INTERVAL,
+                next_poll: Instant::now(),
+                may_stop: false,
             });
         }
         Ok(false)
     }
 
     /// Returns whether another writer is in charge, and keeps up.
-    fn stands_by(&self, term: u64, databases: Vec<(Bytes, VersionId)>) -> Result<bool> {
+    fn stands_by(&self, term: u64, sample: Sample) -> Result<bool> {
         let store = &*self.context.store;
         let Some(seen) = lock(&self.standby).as_ref().map(|standby| standby.end) else {
             return Ok(false);
         };
-        let run = Runs::list(store)?.highest().unwrap_or_default();
+        let runs = Runs::list(store)?;
+        let run = runs.highest().unwrap_or_default();
         let end = run.end(
             store,
             seen.filter(|it| it.run == run).map_or(0, |it| it.number),
         )?;
+        let mut tip = None;
+        if let Some(end) = end.filter(|_| end != seen) {
+            let key = self.key()?;
+            let known = lock(&self.standby).as_mut().and_then(|it| it.tip.take());
+            let read = match known.filter(|it| it.position.run == run) {
+                Some(it) => resume::advance(store, &runs, (it.position, it.hashes), end, &key)?,
+                None => resume::tip(store, &runs, &key)?,
+            };
+            tip = read.ok();
+        }
         let (mut slot, now) = (lock(&self.standby), Instant::now());
         slot.take_if(|standby| {
-            if end != standby.end {
-                (standby.end, standby.databases) = (end, databases);
+            standby.next_poll = now + STANDBY_INTERVAL;
+            if end != seen {
+                (standby.end, standby.tip) = (end, tip);
                 standby.deadline = now + HEARTBEAT + STANDBY_INTERVAL;
-            } else if databases != standby.databases {
+            }
+            if !standby.covers(&sample) {
                 standby.deadline = standby.deadline.min(now + self.every + STANDBY_INTERVAL);
             }
             standby.term != Some(term) || standby.deadline <= now
@@ -303,9 +348,42 @@ impl Ticker {
         self.store().map(|()| Some(state))
     }
 
-    /// Takes a tick now. Returns whether it did, or another writer is in charge.
+    /// Waits until this writer has a run for its last tick, or needs none. Returns false if it gives up.
+    pub(crate) fn prepare_to_stop(&self) -> bool {
+        let (context, began) = (&self.context, Instant::now());
+        if self.position().is_some() || context.source.term().is_none() {
+            return true;
+        }
+        let Ok(sample) = context.sample() else {
+            return false;
+        };
+        while self.position().is_none() && !sample.versions.is_empty() {
+            let is_late = began.elapsed() >= STOP_GRACE;
+            let mut slot = lock(&self.standby);
+            match &mut *slot {
+                Some(standby) if standby.covers(&sample) => {
+                    standby.may_stop = true;
+                    break;
+                }
+                Some(standby) if !is_late => standby.next_poll = began,
+                _ => *slot = None,
+            }
+            drop(slot);
+            if began.elapsed() >= RESUME_TIMEOUT
+                || (is_late && context.reporter.are_changes_failing())
+                || context.source.term().is_none()
+            {
+                return false;
+            }
+            context.sleep(POLL_INTERVAL);
+        }
+        true
+    }
+
+    /// Takes a tick now. Returns whether it did, or [`Ticker::prepare_to_stop`] has found that another writer did.
     pub(crate) fn flush(&self) -> bool {
-        self.advance(&mut lock(&self.active), Take::Always) || lock(&self.standby).is_some()
+        self.advance(&mut lock(&self.active), Take::Always)
+            || lock(&self.standby).as_ref().is_some_and(|it| it.may_stop)
     }
 
     /// Waits a few seconds for the remaining ticks to be stored, and returns whether they are.
@@ -505,6 +583,38 @@ mod tests {
     }
 
     #[test]
+    fn stopping_writer_resumes_unless_another_has_stored_everything() {
+        for (is_standby, is_behind) in [(false, true), (true, true), (true, false)] {
+            let world = World::new(1);
+            let (writer, other) = (world.writer(), world.writer());
+            if is_standby {
+                writer.work(&world).expect("backed up");
+            }
+            other.work(&world).expect("backed up");
+            let ticker = writer.ticker();
+            assert!(!ticker.is_in_charge().expect("listed"));
+            if is_standby {
+                ticker.resume().expect("polled");
+            }
+            if is_behind {
+                world.write();
+            }
+            assert!(!ticker.flush());
+            std::thread::scope(|scope| {
+                let stop = scope.spawn(|| ticker.prepare_to_stop() && ticker.flush());
+                while !stop.is_finished() && ticker.position().is_none() {
+                    std::thread::sleep(POLL_INTERVAL);
+                    ticker.resume().expect("no error");
+                }
+                assert!(stop.join().expect("no panic"));
+            });
+            assert_eq!(ticker.position().is_some(), is_behind);
+            ticker.store().expect("stored");
+            world.check(true);
+        }
+    }
+
+    #[test]
     fn writer_stands_by_until_the_other_one_falls_behind() {
         let world = World::new(1);
         let [first, second] = [world.writer(), world.writer()];
@@ -525,7 +635,10 @@ mod tests {
         };
         assert!(!takes_over_within(30));
         second.work(&world).expect("backed up");
+        world.renew_lease();
         assert!(!takes_over_within(30));
+        // The other one's last tick and a later write appear in the same poll.
+        second.work(&world).expect("backed up");
         world.write();
         assert!(takes_over_within(6));
         ticker.store().expect("stored");

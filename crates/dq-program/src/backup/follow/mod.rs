@@ -10,7 +10,7 @@ mod source;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use std::{process, thread};
 
 use clap::{Args, value_parser};
@@ -21,17 +21,12 @@ use nix::sys::signal::{SigSet, Signal};
 
 use self::source::RemoteSource;
 use super::encryption::Recipient;
-use super::scheduled::{self, Settings, Writer};
+use super::scheduled::{self, INCOMPLETE, Settings, Writer};
 use super::{Source, store, temporary};
 use crate::Result;
 
 /// How long the last changes may take after a signal. Kubernetes kills a process after 30 s.
 const STOP_TIMEOUT: Duration = Duration::from_secs(25);
-
-/// How long a stop waits for a writer that is still reading the store, and cannot take a tick yet.
-const RESUME_TIMEOUT: Duration = Duration::from_secs(3);
-
-const INCOMPLETE: &str = "stopping, although the last changes may not be backed up";
 
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Continuous backup")]
@@ -92,6 +87,7 @@ impl Follow {
         };
         let _endpoint = self.metrics.map(serve).transpose()?;
         scheduled::check_owner(&*store, &*source)?;
+        scheduled::check_encryption(&*store, &self.encrypt_to)?;
         let settings = Settings {
             every: self.every,
             keep: self.keep,
@@ -102,11 +98,7 @@ impl Follow {
         let writer = Writer::start(source.clone(), store, settings, scratch.path())?;
 
         log::info!("{}: stopping", signal.recv()?);
-        let (began, mut is_taken) = (Instant::now(), writer.flush());
-        while !is_taken && began.elapsed() < RESUME_TIMEOUT {
-            thread::sleep(scheduled::POLL_INTERVAL);
-            is_taken = writer.flush();
-        }
+        let is_taken = writer.flush();
         if !writer.drain() || !is_taken {
             bail!("{INCOMPLETE}");
         }

@@ -29,8 +29,9 @@ use self::scheduler::Scheduler;
 pub(crate) use self::source::{Sample, Source, Versions};
 use super::continuous::ticker::{HEARTBEAT, Ticker};
 use super::encryption::Recipient;
+use super::manifest::Manifest;
 use super::packing::Packing;
-use super::store::{self, Location, Store};
+use super::store::{self, Location, State, Store};
 use crate::Result;
 
 /// How often a node checks whether it leads. A new leader's writes are not covered until it has.
@@ -48,6 +49,8 @@ const HAND_OVER: Duration = Duration::from_secs(5);
 
 /// Maximum delay before retrying a failed backup. Also the clock skew tolerated between nodes.
 pub(super) const RETRY: Duration = Duration::from_secs(5 * 60);
+
+pub(super) const INCOMPLETE: &str = "stopping, although the last changes may not be backed up";
 
 #[derive(Debug, Args)]
 pub(crate) struct Schedule {
@@ -201,9 +204,15 @@ impl Writer {
         })
     }
 
-    /// Takes a tick now. Returns false if it should have, and could not.
+    /// Takes the last tick. Returns false if it should have, and could not.
     pub(crate) fn flush(&self) -> bool {
-        self.ticker.as_deref().is_none_or(Ticker::flush)
+        // The first attempt may end the run, as after a pause of the process.
+        let flush = |it: &Ticker| {
+            (0..2)
+                .take_while(|_| it.prepare_to_stop())
+                .any(|_| it.flush())
+        };
+        self.ticker.as_deref().is_none_or(flush)
     }
 
     /// Waits a few seconds for the remaining ticks to be stored, and returns whether they can be restored.
@@ -219,6 +228,10 @@ impl Writer {
         let Some(ticker) = &self.ticker else {
             return Ok(node.stop()?);
         };
+        // Only a leader can begin a run, and a successor may never come.
+        if !ticker.prepare_to_stop() {
+            log::warn!("{INCOMPLETE}");
+        }
         node.hand_over(HAND_OVER);
         ticker.flush();
         let stopped = node.stop_and_keep_socket();
@@ -231,6 +244,33 @@ impl Drop for Writer {
     fn drop(&mut self) {
         self.context.store.cancel_uploads();
     }
+}
+
+/// Fails if a writer would add plaintext to a store whose newest valid manifest has recipients.
+pub(super) fn check_encryption(store: &dyn Store, recipients: &[Recipient]) -> Result<()> {
+    if !recipients.is_empty() {
+        return Ok(());
+    }
+    let entries = store.backups()?;
+    for entry in entries
+        .iter()
+        .rev()
+        .filter(|it| it.state != State::Unfinished)
+    {
+        let content = store.manifest(&entry.name())?.unwrap_or_default();
+        let Ok(manifest) = Manifest::decode(&content) else {
+            continue;
+        };
+        let keys = manifest.packing.recipients.join(",");
+        if keys.is_empty() {
+            break;
+        }
+        bail!(
+            "the backups in {store} are encrypted to {keys}: add --backup-encrypt-to (with --follow, --encrypt-to), or \
+             use another location for unencrypted backups"
+        );
+    }
+    Ok(())
 }
 
 /// Turns a panic, which has already been logged, into an error.

@@ -94,6 +94,10 @@ impl Reporter {
         state.stored.map(|it| it.run) == state.restorable
     }
 
+    pub(crate) fn are_changes_failing(&self) -> bool {
+        lock(&self.state).changes_failure.is_some()
+    }
+
     pub(super) fn is_failing(&self) -> bool {
         lock(&self.state).progress.failure.is_some()
     }

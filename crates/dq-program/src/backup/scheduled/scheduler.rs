@@ -6,12 +6,12 @@ use std::time::{Duration, Instant, SystemTime};
 use dq_vfs::Vfs;
 
 use super::full::{REPAIR, size};
-use super::{Context, POLL_INTERVAL, RETRY, caught, check_owner, claim};
+use super::{Context, POLL_INTERVAL, RETRY, caught, check_encryption, check_owner, claim};
 use crate::Result;
 use crate::backup::continuous::Position;
 use crate::backup::continuous::runs::Runs;
 use crate::backup::continuous::ticker::Ticker;
-use crate::backup::store::{Entry, State};
+use crate::backup::store::{Entry, State, Unavailable};
 use crate::backup::stored::Stored;
 
 /// How often a writer checks that the store still has the last full backup, and the ticks since then.
@@ -173,6 +173,13 @@ impl Scheduler {
                 .set_failure((entry.state == State::Corrupt).then(warning));
             return Ok(wait);
         }
+        match check_encryption(&*context.store, &context.settings.recipients) {
+            // A backup that cannot be read, such as an archived one, must not stop the next ones.
+            Err(error) if error.is::<Unavailable>() => {
+                log::warn!("cannot check whether the last backup is encrypted: {error}")
+            }
+            checked => checked?,
+        }
         let is_made = self.back_up(now, newest)?;
         context.reporter.set_failure(None);
         Ok(if is_made {
@@ -217,7 +224,10 @@ impl Scheduler {
     pub(super) fn newest(&self) -> Result<Option<Entry>> {
         let context = &self.context;
         if let Err(error) = check_owner(&*context.store, &*context.source) {
-            context.reporter.set_last_good(None);
+            // An outage says nothing about the backups.
+            if !error.is::<Unavailable>() {
+                context.reporter.set_last_good(None);
+            }
             return Err(error);
         }
         // A continuous backup is named after its predecessor, even if that puts it ahead of the clock.

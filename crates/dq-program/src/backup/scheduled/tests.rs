@@ -81,6 +81,13 @@ impl World {
         states.push(state);
     }
 
+    /// Advances the log without changing a database.
+    pub(crate) fn renew_lease(&self) {
+        let mut states = lock(&self.states);
+        let last = states.len() - 1;
+        states.extend_from_within(last..);
+    }
+
     fn link(self: &Arc<World>, hook: Hook) -> Arc<Link> {
         Arc::new(Link {
             world: self.clone(),
@@ -511,6 +518,71 @@ fn backup_that_lost_files_does_not_replace_an_intact_one() {
             .contains("lost files")
     );
     assert_eq!(world.paths(".complete"), intact);
+}
+
+#[test]
+fn restore_says_how_to_replace_a_damaged_full_backup() {
+    let world = World::new(1);
+    let writer = world.writer();
+    writer.work(&world).expect("backed up");
+    let path = world.paths("/idle").remove(0);
+    let size = lock(&world.objects)[&path].len();
+    lock(&world.objects).insert(path.clone(), vec![1; size].into());
+    let error = world.restore_latest(healthy()).expect_err("damaged");
+    let directory = path.trim_end_matches("idle");
+    dq_blackbox::assert_contains!(error.to_string(), &directory.replace('/', " away"));
+    lock(&world.objects).retain(|it, _| !it.starts_with(directory));
+    writer.work(&world).expect("backed up");
+    world.restore_latest(healthy()).expect("restored");
+}
+
+#[test]
+fn outage_does_not_hide_the_last_good_backup() {
+    let world = World::new(1);
+    let writer = world.writer_with(DAILY, Box::new(|_, number, _| number < 1000));
+    writer.work(&world).expect("backed up");
+    writer.link.requests.store(1000, SeqCst);
+    lock(&writer.scheduler).newest().expect_err("an outage");
+    assert!(lock(&writer.link.progress).metrics.last_good.is_some());
+}
+
+#[test]
+fn period_is_not_joined_across_another_stream() {
+    let world = World::new(1);
+    world.writer().work(&world).expect("backed up");
+    // Without a hash list, the next writer begins a new stream.
+    let first = lock(&world.objects).clone();
+    lock(&world.objects).retain(|it, _| !it.starts_with("hashes/"));
+    world.writer().work(&world).expect("backed up");
+    // The third does not see it, just as it skips a stream of format 1.
+    let second = std::mem::replace(&mut *lock(&world.objects), first);
+    world.writer().work(&world).expect("resumed");
+    lock(&world.objects).extend(second);
+    let store: Arc<dyn Store> = world.link(healthy());
+    let history = History::read(&store, &store.backups().expect("listed")).expect("read");
+    let periods = history.periods().expect("listed");
+    assert_eq!(periods.len(), 3);
+    assert!(periods.is_sorted_by_key(|it| it.first.index));
+}
+
+#[test]
+fn writer_without_recipients_leaves_an_encrypted_store_alone() {
+    let world = World::new(1);
+    world.writer().work(&world).expect("backed up");
+    let path = world.paths(".complete").remove(0);
+    let mut manifest = Manifest::decode(&lock(&world.objects)[&path]).expect("valid");
+    manifest.packing.recipients.push("age1key".to_owned());
+    lock(&world.objects).insert(path, manifest.encode().expect("encoded").into());
+    let (before, writer) = (world.paths(""), world.writer());
+    let continuous = writer.work(&world).expect_err("refused");
+    lock(&writer.scheduler).ticker = None;
+    let full = lock(&writer.scheduler)
+        .back_up_if_due()
+        .expect_err("refused");
+    for error in [continuous, full] {
+        dq_blackbox::assert_contains!(error.to_string(), "encrypted to age1key");
+    }
+    assert_eq!(world.paths(""), before);
 }
 
 #[test]

@@ -215,7 +215,7 @@ pub(crate) fn check_free_space(directory: &Path, data: &Path, bytes: u64) -> Res
     }
     let (directory, free, needed) = (directory.display(), HumanBytes(free), HumanBytes(needed));
     Err(Unavailable(format!(
-        "{directory} has {free} free, and a backup needs {needed}: free some space there; if you delete old backups \
-         for that, lower --backup-keep as well"
+        "{directory} has {free} free, and a backup needs {needed}: free some space there, or enlarge the disk; the \
+         newest --backup-keep backups and all changes since then never expire"
     )))
 }
