@@ -80,6 +80,27 @@ fn writes_during_a_sync_share_an_entry() {
 }
 
 #[test]
+fn writes_share_an_entry_while_the_link_is_congested() {
+    let (mut harness, clients) = start::<8>();
+    // The writers write again as soon as they can. The link carries one entry at a time.
+    for id in clients {
+        harness.exec(id, INSERT);
+    }
+    let (entries, mut writes) = (60, 0);
+    for _ in 0..entries {
+        harness.pass(20);
+        acknowledge_one(&mut harness);
+        for id in clients {
+            if harness.results(id) == [INSERTED] {
+                writes += 1;
+                harness.exec(id, INSERT);
+            }
+        }
+    }
+    assert!(writes > 2 * entries, "{writes} writes");
+}
+
+#[test]
 fn idle_database_does_not_wait_for_a_sync() {
     let (mut harness, [first]) = start();
     let other = harness.client("other");

@@ -35,11 +35,6 @@ use crate::node::sessions::connection::ConnId;
 /// Transactions join a batch until it holds this many pages. A larger transaction gets an entry of its own.
 const BATCH_PAGES: usize = 256;
 
-/// A batch follows the entries in flight once it has one transaction for this many of theirs. By Little's law, that
-/// delays the average write by at most this fraction of a round trip, and the entries in flight grow only with the
-/// logarithm of the load. A fixed window would be used up in a burst, and then stall writers for a whole round trip.
-const IN_FLIGHT_PER_WAITING: u64 = 16;
-
 /// The head of a database, with its writers and the responses waiting for its versions.
 #[derive(Debug)]
 pub(crate) struct Head {
@@ -162,12 +157,12 @@ impl Head {
 
     /// Returns whether the batches should be proposed now.
     ///
-    /// Behind an entry in flight they wait for the leader's own disk, but not for the followers. This is group commit:
-    /// transactions that execute during a sync share a batch. With nothing in flight they never wait, which fences and
-    /// the last chunks of large transactions rely on.
-    pub(crate) fn is_due(&self, is_log_synced: bool) -> bool {
-        self.in_flight == 0
-            || is_log_synced && self.waiting() * IN_FLIGHT_PER_WAITING > self.in_flight
+    /// With nothing in flight they never wait, which fences and the last chunks of large transactions rely on. Otherwise
+    /// they follow once they have one transaction for every `depth` in flight, so never at depth 0. By Little's law, that
+    /// delays the average write by at most 1/`depth` of a round trip, and the entries in flight grow only with the
+    /// logarithm of the load. A fixed window would be used up in a burst, and then stall writers for a whole round trip.
+    pub(crate) fn is_due(&self, depth: u64) -> bool {
+        self.in_flight == 0 || self.waiting() * depth > self.in_flight
     }
 
     /// Returns the number of transactions in the batches.

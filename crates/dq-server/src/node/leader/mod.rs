@@ -17,6 +17,7 @@ use head::Head;
 use large_transaction::LargeTransaction;
 use pipeline::Pipeline;
 
+mod congestion;
 pub(crate) mod head;
 mod large_transaction;
 pub(crate) mod leadership_change;

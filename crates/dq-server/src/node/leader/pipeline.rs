@@ -8,6 +8,7 @@ use bytes::Bytes;
 use dq_raft::{EntryKind, LogEntry, Payload};
 use dq_vfs::Version;
 
+use super::congestion::Congestion;
 use super::head::{BatchEffect, Head};
 use crate::node::databases::apply::{self, Change, EntryError};
 use crate::node::{Output, Replica};
@@ -23,6 +24,7 @@ pub(crate) struct Pipeline {
     bytes: usize,
     /// Whether the next entries may carry page deltas.
     as_deltas: bool,
+    congestion: Congestion,
 }
 
 /// An entry proposed by this leader, which already has the resulting version.
@@ -43,7 +45,7 @@ impl Pipeline {
     fn take_batches(
         &mut self,
         heads: &mut BTreeMap<Bytes, Head>,
-        is_log_synced: bool,
+        depth: u64,
     ) -> Vec<(Payload, Proposed)> {
         let mut taken = Vec::new();
         let mut names = std::mem::take(&mut self.unproposed);
@@ -53,7 +55,7 @@ impl Pipeline {
             let Some(head) = heads.get_mut(&name) else {
                 continue;
             };
-            if !head.is_due(is_log_synced) {
+            if !head.is_due(depth) {
                 self.unproposed.insert(name);
                 continue;
             }
@@ -107,15 +109,16 @@ impl Replica {
         // A refused proposal would end the leadership, and leave the outcome of the entries in flight unknown.
         let driver = &self.raft.driver;
         let may_propose = self.is_serving() && !driver.transferring() && !driver.is_leaving();
-        let is_log_synced = driver.is_synced();
         let as_deltas = self.writes_deltas();
         let Some(leader) = self.leadership.leader.as_mut().filter(|_| may_propose) else {
             return;
         };
         leader.pipeline.as_deltas = as_deltas;
-        let batches = leader
-            .pipeline
-            .take_batches(&mut leader.heads, is_log_synced);
+        let (peers, congestion) = (driver.progress(), &mut leader.pipeline.congestion);
+        let depth = congestion.update(self.now, &peers, driver.election_timeout_ms());
+        // Group commit: transactions that execute during the leader's own sync share a batch.
+        let depth = if driver.is_synced() { depth } else { 0 };
+        let batches = leader.pipeline.take_batches(&mut leader.heads, depth);
         let (payloads, proposed): (Vec<_>, Vec<_>) = batches.into_iter().unzip();
         if payloads.is_empty() {
             return;
@@ -127,6 +130,10 @@ impl Replica {
         match self.raft.driver.propose(self.now, entries) {
             Ok(last) if last == before + count => {
                 leader.pipeline.proposed(before + 1, proposed);
+                leader
+                    .pipeline
+                    .congestion
+                    .sent(self.now, &peers, before + 1);
             }
             outcome => self.proposal_refused(&outcome),
         }
@@ -244,6 +251,7 @@ impl Replica {
 mod tests {
     use dq_vfs::{PAGE_SIZE, Page, PageNo, WriteSet};
 
+    use super::super::congestion::DEPTH_MAX;
     use super::*;
 
     /// Returns a transaction that changes one page on top of the head.
@@ -267,7 +275,7 @@ mod tests {
             heads.insert(name.clone(), head);
             pipeline.executed(name, 1);
         }
-        let taken = pipeline.take_batches(&mut heads, false);
+        let taken = pipeline.take_batches(&mut heads, 0);
         assert!(taken.iter().map(|(_, it)| &it.database).eq(&names));
     }
 
@@ -282,7 +290,7 @@ mod tests {
             head.publish(&write(head, 2), 1 + written)
                 .expect("it is valid");
             pipeline.executed(&name, 1);
-            let taken = pipeline.take_batches(&mut heads, true);
+            let taken = pipeline.take_batches(&mut heads, DEPTH_MAX);
             sizes.extend(taken.iter().map(|(_, it)| it.effect.transactions));
             let waiting = written - sizes.iter().sum::<u64>();
             assert!(waiting <= written / 16, "{waiting} of {written} wait");
@@ -304,14 +312,14 @@ mod tests {
             assert_eq!(made.map(|version| version.number()), Ok(number));
         };
         execute(&mut pipeline, &mut heads, 2);
-        let taken = pipeline.take_batches(&mut heads, false);
+        let taken = pipeline.take_batches(&mut heads, 0);
         assert_eq!(taken.len(), 1);
         let proposed = taken.into_iter().map(|(_, proposed)| proposed);
         pipeline.proposed(4, proposed);
         execute(&mut pipeline, &mut heads, 3);
         execute(&mut pipeline, &mut heads, 4);
         assert!(
-            pipeline.take_batches(&mut heads, false).is_empty(),
+            pipeline.take_batches(&mut heads, 0).is_empty(),
             "an entry is being synced"
         );
 
@@ -321,7 +329,7 @@ mod tests {
             Some(2)
         );
         assert_eq!(pipeline.bytes(), 2 * PAGE_SIZE);
-        let [(_, both)] = &pipeline.take_batches(&mut heads, false)[..] else {
+        let [(_, both)] = &pipeline.take_batches(&mut heads, 0)[..] else {
             panic!("they need one entry");
         };
         assert_eq!(
