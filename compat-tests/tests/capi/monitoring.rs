@@ -34,6 +34,22 @@ fn metrics_are_served_on_request() {
 }
 
 #[test]
+fn page_deltas_are_written_on_request() {
+    for (value, is_on) in [("1", true), ("0", false)] {
+        let mut server = start(&[("DQ_PAGE_DELTAS", value)]);
+        let db = testutil::pool([&server], "app");
+        db.run_until_done("CREATE TABLE IF NOT EXISTS t (id INTEGER PRIMARY KEY)");
+        db.run_until_done("REPLACE INTO t VALUES (7)");
+        server.kill().expect("killed");
+        let (_, report) = dq_blackbox::directory::check(&server);
+        assert_eq!(report.contains("page deltas: in "), is_on, "{report}");
+        server.start_again().expect("it starts");
+        let db = testutil::pool([&server], "app");
+        assert_eq!(db.number("SELECT id FROM t"), 7);
+    }
+}
+
+#[test]
 fn warnings_are_printed_by_default() {
     let taken = TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = taken.local_addr().expect("bound").to_string();
