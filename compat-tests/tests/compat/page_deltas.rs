@@ -48,6 +48,7 @@ fn cluster_turns_deltas_off_and_runs_on_c_dqlite() {
     needs!(Kind::Dq, Kind::C);
     let mut servers = voters(&[Kind::Dq; 3], &options());
     insert(&servers, 0..40);
+    wait_for_status(&servers[0], |text| text.contains("deltas are turned on"));
     for (step, rows) in [40..50, 50..60, 60..70].into_iter().enumerate() {
         let server = &mut servers[2 - step];
         wait_until_current(server);
@@ -83,6 +84,7 @@ fn c_dqlite_joins_a_cluster_with_deltas() {
     servers.push(start(Kind::C, options().id(3)));
     add_voters(&cluster(&servers[..2]), &servers[2..]);
     insert(&servers, 30..40);
+    wait_for_status(&servers[0], |text| text.contains("deltas are turned on"));
     let is_unused = |why: &str| {
         let note = format!("page deltas are not in use, because {why}");
         wait_for_status(&servers[0], |text| text.contains(&note));

@@ -54,6 +54,11 @@ impl fmt::Display for Report {
                 notes::rough(age)
             )?;
         }
+        // Not a warning, but the check before a downgrade relies on it.
+        let mut nodes = self.0.iter().filter_map(|seen| seen.node.as_ref());
+        if nodes.any(|node| node.report.page_deltas) {
+            writeln!(f, "page deltas are turned on")?;
+        }
         for note in self.notes(SystemTime::now()) {
             writeln!(f, "- {note}")?;
         }
