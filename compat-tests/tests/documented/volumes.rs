@@ -9,11 +9,13 @@ use crate::commands::commands;
 use crate::pages::{SQLITE_API, VOLUMES, program};
 use crate::site::{PEERS, Site};
 
+const SERVE: &str = "gitea web --work-path /var/lib/gitea --config /etc/gitea/app.ini";
+
 /// Stands in for Gitea, which `scripts/soak` runs. It counts its starts in a database and in a file.
 const GITEA: &str = r#"#!/bin/sh -e
 trap 'exit 0' TERM
-sqlite3 "$1/gitea.db" 'UPDATE starts SET n = n + 1 RETURNING n' >>"$1/starts"
-cp "$1/starts" seen
+sqlite3 "$3/gitea.db" 'UPDATE starts SET n = n + 1 RETURNING n' >>"$3/starts"
+cp "$3/starts" seen
 while :; do sleep 0.1 || :; done
 "#;
 
@@ -33,10 +35,9 @@ fn an_application_moves_in_fails_over_and_moves_out() {
     site.aside("chmod +x gitea; mkdir 4/gitea; sqlite3 4/gitea/gitea.db 'CREATE TABLE starts AS SELECT 0 AS n'", "");
 
     let exec = "dq-server exec --server 10.0.0.1:9000,10.0.0.2:9000,10.0.0.3:9000 --volume gitea:/var/lib/gitea";
-    let directory = [("web", "/var/lib/gitea")];
-    site.start(4, &format!("{exec} --import -- gitea web"), &directory);
+    site.start(4, &format!("{exec} --import -- {SERVE}"), &[]);
     site.aside("cat seen", "1\n");
-    site.start(5, &format!("{exec} -- gitea web"), &directory);
+    site.start(5, &format!("{exec} -- {SERVE}"), &[]);
     site.aside("cat 5.log", "standing by");
     site.expect(
         "dq-server volume list --server 10.0.0.1:9000",
@@ -74,6 +75,6 @@ fn unit(site: &Site) {
             .find_map(|line| line.strip_prefix(key))
             .expect("it is there")
     };
-    let start = value("ExecStart=").replace("gitea web", "cat /var/lib/gitea/starts");
+    let start = value("ExecStart=").replace(SERVE, "cat /var/lib/gitea/starts");
     site.aside(&format!("{} {start}", value("Environment=")), "1\n2\n");
 }
