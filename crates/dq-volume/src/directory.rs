@@ -131,7 +131,11 @@ impl Directory {
                 && !self.local.iter().any(|local| relative.starts_with(local))
                 && path.exists()
             {
-                let why = "it is a mount point: unmount it, or leave it out with --local";
+                let why = if path.is_dir() {
+                    "it is a mount point: unmount it, or leave it out with --local"
+                } else {
+                    "it is a mounted file: unmount it"
+                };
                 return Err(Error::at("import", &path)(why));
             }
         }

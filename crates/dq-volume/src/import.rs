@@ -79,14 +79,16 @@ impl Import<'_> {
         }
         let target = if metadata.is_symlink() {
             let target = fs::read_link(path)?;
-            let resolved = path
-                .canonicalize()
-                .unwrap_or_else(|_| path.with_file_name(&target));
-            if !resolved.starts_with(&self.holder.directory.path) {
+            // A dangling link leads into the nearest directory that exists.
+            let destination = path.with_file_name(&target);
+            let resolved = destination
+                .ancestors()
+                .find_map(|it| it.canonicalize().ok());
+            if !resolved.is_some_and(|it| it.starts_with(&self.holder.directory.path)) {
                 log::warn!(
                     "{} links to {}, which is outside the volume and is not replicated",
                     path.display(),
-                    resolved.display()
+                    target.display()
                 );
             }
             target
