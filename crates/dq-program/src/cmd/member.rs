@@ -198,7 +198,7 @@ fn not_a_member(id: u64) -> String {
     format!("node {id} is not a member: `dq-server status` lists the ids")
 }
 
-/// Gives `new` the role of `old`, and removes `old`.
+/// Gives `new` at least the role of `old`, and removes `old`.
 fn replace(target: &Target, old: u64, new: u64, address: Option<&str>) -> Result<()> {
     let report = target.report()?;
     let role = report.member(old).map(|member| member.role);
@@ -220,7 +220,12 @@ fn replace(target: &Target, old: u64, new: u64, address: Option<&str>) -> Result
             }
             cluster.add(new, address, role)?;
         }
-        (Some(member), _) if member.role != role => cluster.assign(new, role)?,
+        // The leader may already have made a dead member a spare, and promoted the new one in its place.
+        (Some(member), _)
+            if member.role != role && member.role != Role::Voter && role != Role::Spare =>
+        {
+            cluster.assign(new, role)?
+        }
         (Some(_), _) => {}
     }
     if let Some(why) = target.report()?.objection_to_removal(old) {

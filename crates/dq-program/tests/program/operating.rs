@@ -99,6 +99,32 @@ fn status_and_member_commands_work_on_dq() {
 }
 
 #[test]
+fn replacing_a_spare_does_not_demote_its_successor() {
+    needs!(Kind::Dq);
+    let servers = [1, 2, 3].map(|id| start(Kind::Dq, Options::quick(id)));
+    for (id, role) in [(2, "spare"), (3, "voter")] {
+        let add = format!(
+            "member add {id} {} --role {role}",
+            servers[id - 1].address()
+        );
+        expect(&add, &servers[0], 0, &[]);
+    }
+    let text = dq_server([
+        "member",
+        "replace",
+        "2",
+        "3",
+        "--server",
+        servers[0].address(),
+    ])
+    .succeeds();
+    let row = text
+        .lines()
+        .find(|line| line.contains(servers[2].address()));
+    assert!(row.is_some_and(|row| row.contains("voter")), "{text}");
+}
+
+#[test]
 fn members_are_replaced_and_moved() {
     needs!(Kind::Dq);
     let start = |id| start(Kind::Dq, Options::quick(id));
