@@ -12,7 +12,7 @@ use std::io;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::{FileExt, symlink};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
@@ -44,6 +44,8 @@ pub(crate) struct Requests {
     local_files: Mutex<HashMap<FileHandle, Arc<File>>>,
     listings: Mutex<HashMap<FileHandle, Entries>>,
     last_handle: AtomicU64,
+    /// Whether a file has been opened.
+    pub(crate) is_used: Arc<AtomicBool>,
 }
 
 impl Requests {
@@ -61,6 +63,7 @@ impl Requests {
             local_files: Mutex::default(),
             listings: Mutex::default(),
             last_handle: AtomicU64::new(0),
+            is_used: Arc::default(),
         }
     }
 
@@ -435,6 +438,7 @@ impl Filesystem for Requests {
         owner: Owner,
         reply: ReplyCreate,
     ) {
+        self.is_used.store(true, Relaxed);
         match Inode::of(parent) {
             Inode::Replicated(parent) => self.on_files(reply, |files| {
                 let ino =
@@ -459,6 +463,7 @@ impl Filesystem for Requests {
         _: bool,
         reply: ReplyOpen,
     ) {
+        self.is_used.store(true, Relaxed);
         match Inode::of(inode) {
             Inode::Replicated(_) if flags & libc::O_ACCMODE == libc::O_RDONLY => {
                 reply.send(Ok(READ_ONLY))

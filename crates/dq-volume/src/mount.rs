@@ -4,6 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fs, io, thread};
 
 use dq_mount::local::{self, Local};
@@ -21,7 +22,10 @@ use crate::{Error, Result};
 const THREADS: usize = 4;
 
 /// A mounted volume, which is unmounted when this is dropped. Only other processes may use it.
-pub struct Mount(SessionUnmounter);
+pub struct Mount {
+    unmounter: SessionUnmounter,
+    is_used: Arc<AtomicBool>,
+}
 
 impl Mount {
     pub(crate) fn new(queue: &Arc<Queue>, directory: &Directory) -> Result<Mount> {
@@ -32,22 +36,29 @@ impl Mount {
                 .with(|files| cover(files, &mut local, &mut pinned, &directory.path, relative))?;
             covered.insert(ino, number);
         }
-        let mut session = session(
-            Requests::new(queue.clone(), local, covered, pinned),
-            &directory.path,
-        )?;
-        let mount = Mount(session.unmount_callable());
+        let requests = Requests::new(queue.clone(), local, covered, pinned);
+        let is_used = requests.is_used.clone();
+        let mut session = session(requests, &directory.path)?;
+        let mount = Mount {
+            unmounter: session.unmount_callable(),
+            is_used,
+        };
         thread::Builder::new()
             .name("dq-volume".to_owned())
             .spawn(move || session.run())?;
         Ok(mount)
+    }
+
+    /// Returns whether any process has opened a file in the volume.
+    pub fn is_used(&self) -> bool {
+        self.is_used.load(Ordering::Relaxed)
     }
 }
 
 impl Drop for Mount {
     fn drop(&mut self) {
         // After a failure, the next start cleans up.
-        let _ = self.0.unmount();
+        let _ = self.unmounter.unmount();
     }
 }
 

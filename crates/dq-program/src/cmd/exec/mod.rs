@@ -178,7 +178,9 @@ impl Exec {
             mount.as_ref().is_some_and(Mount::is_used)
                 || listener.is_some_and(usage::Listener::finish)
         };
-        let status = unused::watch(&directory, is_used, || guard.run(&self.program, &signals))?;
+        let status = unused::watch(unused::DATABASES, &directory, is_used, || {
+            guard.run(&self.program, &signals)
+        })?;
         if let Some(preload) = &preload {
             preload.report_ordinary_databases();
         }

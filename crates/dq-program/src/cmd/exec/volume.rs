@@ -16,7 +16,7 @@ use dq_volume::{Error, Metrics, Standby};
 use super::guard::Guard;
 use super::lease::{Candidate, Lease, POLL};
 use super::signals::Signals;
-use super::{Exec, access};
+use super::{Exec, access, unused};
 use crate::Result;
 use crate::cmd::volume::{database_name, instances::Registration};
 use crate::connect::{LEADER_TIMEOUT, quick};
@@ -122,7 +122,8 @@ fn run(exec: &Exec, database: &str, directory: &Path, guard: Guard, stop: &Stop<
     imported?;
     let mount = holder.mount()?;
     stop.check(Duration::ZERO)?;
-    let status = guard.run(&exec.program, stop.signals)?;
+    let run = || guard.run(&exec.program, stop.signals);
+    let status = unused::watch(unused::FILES, directory, || mount.is_used(), run)??;
     drop(mount);
 
     let exited = Instant::now();

@@ -165,7 +165,7 @@ fn import_refuses_mount_points_and_reports_links_that_lead_outside() {
     let machine = Machine::with_volume("app", [&server]);
     shell(
         machine.top(),
-        "mkdir 'my media'; echo >a; ln -s a inner; ln -s .. outer",
+        "mkdir 'my media'; echo >a; ln -s a inner; ln -s .. outer; ln -s ../absent dangling",
     );
     let import = |options: &[&str]| {
         let exec = machine.sh(options, "echo >'db/my media/file'");
@@ -183,9 +183,31 @@ fn import_refuses_mount_points_and_reports_links_that_lead_outside() {
     let (status, text) = import(&["--import", "--local=my media"]);
     assert_eq!(status, Some(0), "{text}");
     assert!(
-        text.contains("outer links to") && !text.contains("inner"),
+        text.contains("outer links to")
+            && text.contains("dangling links to")
+            && !text.contains("inner"),
         "{text}"
     );
+}
+
+#[test]
+#[ignore = "needs root and FUSE"]
+fn program_that_ignores_its_volume_is_reported() {
+    let server = or_return!(node());
+    let machine = Machine::with_volume("app", [&server]);
+    for (script, warns) in [
+        ("echo >db/a", false),
+        ("cat db/a", false),
+        ("echo >a", true),
+    ] {
+        let (status, text) = machine.sh(&[], script).ends();
+        assert_eq!(status, Some(0), "{text}");
+        assert_eq!(
+            text.contains("has not opened a file"),
+            warns,
+            "{script}: {text}"
+        );
+    }
 }
 
 #[test]
