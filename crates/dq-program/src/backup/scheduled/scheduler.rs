@@ -34,6 +34,8 @@ pub(super) struct Scheduler {
     pub(super) verified: Option<Verified>,
     /// The delay after the next failure of a continuous backup.
     backoff: Duration,
+    /// When the store last proved usable while there was nothing to back up.
+    probed: Option<Instant>,
 }
 
 /// Ticks that have been seen to follow a full backup, and need not be listed again.
@@ -52,6 +54,7 @@ impl Scheduler {
             vfs: Vfs::register()?,
             verified: None,
             backoff: SECOND,
+            probed: None,
         })
     }
 
@@ -135,6 +138,16 @@ impl Scheduler {
         let context = self.context.clone();
         let (every, stored) = (context.settings.every, context.reporter.last_stored());
         let bytes = size(&context.sample()?.versions);
+        // The operator of a new cluster should learn of a bad location before there is data to lose.
+        if bytes == 0
+            && self
+                .probed
+                .is_none_or(|time| time.elapsed() >= every.min(REVIEW_INTERVAL))
+        {
+            self.newest()?;
+            context.reporter.set_failure(None);
+            self.probed = Some(Instant::now());
+        }
         if bytes == 0 || (self.ticker.is_some() && stored.is_none()) {
             return Ok(SECOND);
         }
