@@ -73,7 +73,7 @@ groups:
         labels: {severity: warning}
         annotations: {summary: "The last successful backup was {{ $value | humanizeDuration }} ago"}
       - alert: DqBackupChangesOld
-        # The range remembers a leader that has died. Allow for the full backup that its successor makes first.
+        # The range remembers a leader that has died.
         expr: time() - max by (job) (last_over_time(dq_backup_restorable_timestamp_seconds[6h])) > 120
         for: 5m
         labels: {severity: warning}
