@@ -2,8 +2,9 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use dq_fuzz::harness::{self, Harness, Setup};
+use dq_fuzz::harness::{self, Harness, PeerResponse, Setup};
 use dq_fuzz::{corpus, random, session};
+use dq_wire::codes::wire::LEADERSHIP_LOST;
 use dq_wire::header::response_type::{FAILURE, ROWS};
 use dq_wire::request::Request;
 
@@ -45,6 +46,30 @@ cases! {
             harness.pass(3000);
             exec(&mut harness, holder, "COMMIT");
             (harness.contents() != before).then(|| "a row of a client that has left".to_owned())
+        });
+    };
+    outcome_taken_from_last_write: LastWriteDecides => |mutant| {
+        is_found(mutant, 1, |_| {
+            let (mut harness, [id]) = node();
+            exec(&mut harness, id, "CREATE TABLE t (a)");
+            harness.send(id, &harness::request(&Request::Add { id: 2, address: b"2" }));
+            harness.send(id, &harness::request(&Request::Promote { id: 2 }));
+            for _ in 0..50 {
+                harness.pass(10);
+                while harness.respond_to_oldest(PeerResponse::Yes) {}
+            }
+            harness.results(id);
+            // The first write is proposed. The second still waits for the disk when the leader misses its follower.
+            (harness.defer_jobs, harness.defer_disk) = (true, true);
+            // SQL this long runs on a worker, so a turn ends between its statements.
+            let padding = " ".repeat(70_000);
+            harness.exec(id, &format!("INSERT INTO t VALUES (1); INSERT INTO t {padding} VALUES (2)"));
+            while harness.run_job() {
+                harness.turn();
+            }
+            harness.pass(3000);
+            let results = harness.results(id);
+            (results != [(FAILURE, LEADERSHIP_LOST)]).then(|| format!("{results:?} for a proposed write"))
         });
     };
     savepoint_outlives_statement: GuardInAutocommit => |mutant| {

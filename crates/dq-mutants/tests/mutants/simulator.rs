@@ -267,13 +267,6 @@ found! {
         plan.chaos = 20_000 * MS;
         plan.faults = vec![Fault::LateJobs];
     };
-    outcome_taken_from_last_write: LastWriteDecides within 40, |plan| {
-        frequent_reelections(plan);
-        plan.clients = 4;
-        plan.deferred = 400;
-        plan.fault_interval = 500 * MS;
-        plan.faults = vec![Fault::Isolate, Fault::Shatter];
-    };
     restart_with_committed_configuration: StartFromCommitted within 40, |plan| {
         plan.churn = true;
         plan.think = MS;
