@@ -23,6 +23,8 @@ pub const fn max_size(new: usize) -> usize {
 ///
 /// # Panics
 /// If the buffer is smaller than [`max_size`].
+// A caller that knows the lengths gets a faster loop over the dictionary.
+#[inline]
 pub fn encode<'a>(old: &[u8], new: &[u8], buffer: &'a mut [u8]) -> &'a [u8] {
     let size = block::compress_into_with_dict(new, buffer, old);
     &buffer[..size.expect("the buffer has the maximum size")]
