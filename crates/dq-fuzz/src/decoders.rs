@@ -9,6 +9,7 @@ use dq_raft::sim_disk::SimDisk;
 use dq_raft::{SnapshotMeta, SnapshotReader};
 use dq_server::internals::node::apply;
 use dq_server::internals::snapshot;
+use dq_wire::batch::{Results, ScriptResult};
 use dq_wire::disk::checksum::checksum;
 use dq_wire::disk::fsm_snapshot::{
     DatabaseHead, WalFrames, decode_snapshot, encode_database_head, encode_snapshot_head,
@@ -18,6 +19,7 @@ use dq_wire::disk::names::FileName;
 use dq_wire::disk::segment::{Batches, SEGMENT_HEAD, encode_batch_head};
 use dq_wire::disk::snapshot_meta::SnapshotMetaFile;
 use dq_wire::entry::batch_header_size;
+use dq_wire::header::response_type;
 use dq_wire::pages::{PageRequest, PageResponse};
 use dq_wire::raft_rpc::{Message, Preamble};
 use dq_wire::response::Dialect;
@@ -87,6 +89,8 @@ pub fn request(input: &[u8]) {
         let mut out = Vec::new();
         batch.encode(&mut out);
         assert_eq!(&out[Header::SIZE..], body);
+        let checked = batch.scripts().filter(|_| batch.options.checked);
+        assert_eq!(batch.expectations().count(), checked.count());
     }
     if let Ok(request) = Request::decode(&header, body) {
         let mut out = Vec::new();
@@ -104,6 +108,15 @@ pub fn response(input: &[u8]) {
     };
     let body = &input[Header::SIZE..];
     let body = &body[..body.len() / 8 * 8];
+    if header.kind == response_type::RESULTS
+        && let Ok(results) = Results::decode(body)
+    {
+        for (result, _) in results.flatten() {
+            if let ScriptResult::Rows { rows: found, .. } = result {
+                rows(found.as_bytes());
+            }
+        }
+    }
     // Use the header's unused field to choose the dialect that the client asked for.
     let dialect = Dialect {
         legacy: header.extra & 1 != 0,

@@ -6,6 +6,8 @@
 //! Batches are not variants of [`Request`](crate::Request) and [`Response`](crate::Response), because applications may
 //! match on those exhaustively. Their decoders reject batches, just as servers without batch support do.
 
+mod expectation;
+
 use std::net::{IpAddr, Ipv6Addr};
 
 use crate::codec::{DecodeError, Reader, WORD, put_blob, put_i64, put_text, put_u32, put_u64};
@@ -15,15 +17,23 @@ use crate::header::{
 };
 use crate::rows::{Rows, RowsEncoder, RowsEnd};
 use crate::value::{ValueRef, ValueType};
+pub use expectation::{Counted, Expectation, Expectations, put_expectations};
 
 /// Takes the place of EXEC_SQL's SQL string, so that a server that ignores the schema reports a syntax error.
 const MARKER: &[u8] = b"BATCH";
+
+/// The schema of an [`Options::checked`] batch. Earlier nodes reject it as [`UNSUPPORTED`], whereas the flag alone would
+/// make them close the connection.
+const SCHEMA_CHECKED: u8 = 114;
 
 /// Flag in the type code of a named parameter.
 const NAMED: u64 = 0x100;
 
 /// The failure code with which servers that do not support batches reject one.
 pub const UNSUPPORTED: u64 = 1;
+
+/// The error code of a script that does not meet its [`Expectation`]: an extension of `SQLITE_ERROR`.
+pub const ROW_COUNT: u64 = 1 | 113 << 8;
 
 /// The failure message of a node that cannot confirm that its data is fresh enough, because it has no leader.
 pub const NO_LEADER: &str = "no leader is known";
@@ -60,7 +70,7 @@ pub struct Options {
     pub read_only: bool,
     /// The batch runs as if on a fresh SQLite connection, and leaves no state behind.
     pub isolated: bool,
-    /// The batch is one transaction, which the first error rolls back. Implies `isolated`.
+    /// The batch is one transaction, which the first error rolls back. Implies `isolated`, unless it is `checked`.
     pub transaction: bool,
     /// Nothing runs after the first error.
     pub stop_on_error: bool,
@@ -78,6 +88,9 @@ pub struct Options {
     /// A result column that comes from a table is named `TABLE.COLUMN`. Nodes that do not know this flag close the
     /// connection.
     pub qualify_columns: bool,
+    /// Each script has an [`Expectation`], and behaves as it would in a request of its own on this session. Implies
+    /// `transaction`.
+    pub checked: bool,
     /// Maximum total size of the rows and error messages in the response, in bytes of content.
     pub rows_limit: u32,
     /// Each statement waits at least this long for another client's transaction, regardless of the node's busy timeout.
@@ -90,7 +103,8 @@ pub struct Options {
 }
 
 impl Options {
-    /// Returns the start of a request body, to which [`put_script`] appends.
+    /// Returns the start of a request body, to which [`put_script`] appends. In a checked batch, [`put_expectations`]
+    /// comes first.
     pub fn begin(&self) -> Vec<u8> {
         let flags = [
             self.isolated,
@@ -102,6 +116,7 @@ impl Options {
             self.prepare_only,
             self.short_idle_timeout,
             self.qualify_columns,
+            self.checked,
         ];
         let flags = flags
             .iter()
@@ -128,14 +143,14 @@ impl Options {
             return Err(malformed_at("batch marker", 0));
         }
         let flags = reader.u32()?;
-        if flags >> 9 != 0 {
+        if flags >> 10 != 0 {
             return Err(reader.malformed("batch flags", 4));
         }
         let flag = |bit: u32| flags >> bit & 1 == 1;
         Ok(Options {
             read_only,
-            isolated: flag(0) || flag(1),
-            transaction: flag(1),
+            isolated: flag(0) || flag(1) && !flag(9),
+            transaction: flag(1) || flag(9),
             stop_on_error: flag(2),
             stop_at_rows: flag(3),
             timings: flag(4),
@@ -143,6 +158,7 @@ impl Options {
             prepare_only: flag(6),
             short_idle_timeout: flag(7),
             qualify_columns: flag(8),
+            checked: flag(9),
             rows_limit: reader.u32()?,
             busy_timeout_ms: reader.u32()?,
             max_age_ms: reader.u32()?,
@@ -192,6 +208,7 @@ pub struct Batch<'a> {
     /// How it runs.
     pub options: Options,
     body: &'a [u8],
+    expectations: &'a [u8],
     scripts: &'a [u8],
 }
 
@@ -199,20 +216,29 @@ impl<'a> Batch<'a> {
     /// Decodes and validates the whole body. `read_only` comes from the request type, since it is not in the body.
     ///
     /// # Errors
-    /// The body is truncated, or has an unknown flag or type.
+    /// The body is truncated, has an unknown flag or type, or is checked and does not have one expectation per script.
     pub fn decode(body: &'a [u8], read_only: bool) -> Result<Batch<'a>, DecodeError> {
         let mut reader = Reader::new(body);
         let options = Options::decode(&mut reader, read_only)?;
+        let expectations = if options.checked { reader.blob()? } else { &[] };
+        let mut unmatched = Reader::new(expectations);
         let scripts = reader.rest();
         while !reader.is_empty() {
+            if options.checked {
+                Expectation::decode(&mut unmatched)?;
+            }
             let mut parameters = Reader::new(decode_script(&mut reader)?.parameters.0);
             while !parameters.is_empty() {
                 decode_parameter(&mut parameters)?;
             }
         }
+        if !unmatched.is_empty() {
+            return Err(reader.malformed("number of expectations", 0));
+        }
         Ok(Batch {
             options,
             body,
+            expectations,
             scripts,
         })
     }
@@ -220,8 +246,8 @@ impl<'a> Batch<'a> {
     /// Like [`Batch::decode`], for a whole message. Returns `None` if the message is not a batch.
     pub fn from_message(header: &Header, body: &'a [u8]) -> Option<Result<Batch<'a>, DecodeError>> {
         let read_only = header.kind == request_type::QUERY_SQL;
-        let is_batch =
-            header.schema == SCHEMA_DQ && (read_only || header.kind == request_type::EXEC_SQL);
+        let is_batch = matches!(header.schema, SCHEMA_DQ | SCHEMA_CHECKED)
+            && (read_only || header.kind == request_type::EXEC_SQL);
         is_batch.then(|| Batch::decode(body, read_only))
     }
 
@@ -232,9 +258,19 @@ impl<'a> Batch<'a> {
         } else {
             request_type::EXEC_SQL
         };
+        let schema = if self.options.checked {
+            SCHEMA_CHECKED
+        } else {
+            SCHEMA_DQ
+        };
         let start = begin_message(out);
         out.extend_from_slice(self.body);
-        finish_message(out, start, kind, SCHEMA_DQ);
+        finish_message(out, start, kind, schema);
+    }
+
+    /// Returns the expectations of the scripts. There are none unless the batch is checked.
+    pub fn expectations(&self) -> Expectations<'a> {
+        Expectations(self.expectations)
     }
 
     /// Returns the scripts in order.
@@ -322,10 +358,11 @@ pub enum ScriptResult<'a> {
         code: u64,
         /// The message.
         message: &'a [u8],
-        /// The number of earlier statements whose effects were kept.
+        /// The number of earlier statements whose effects were kept. A checked batch keeps none, and has the script's
+        /// position here instead: from 1, or 0 if BEGIN or COMMIT failed.
         completed: u32,
     },
-    /// The statement has no columns.
+    /// The statement has no columns. In a checked batch, the values are the connection's, as in a RESULT response.
     Done {
         /// The last row id, if the statement is an INSERT that changed rows. Otherwise 0.
         last_insert_id: i64,
@@ -568,6 +605,28 @@ mod tests {
         assert_eq!(scripts[0].parameters.collect::<Vec<_>>(), parameters);
         for length in (0..body.len()).filter(|length| *length != head) {
             assert!(Batch::decode(&body[..length], true).is_err(), "{length}");
+        }
+    }
+
+    #[test]
+    fn checked_batch_needs_one_expectation_per_script() {
+        let options = Options {
+            transaction: true,
+            checked: true,
+            ..Options::default()
+        };
+        let expectation = Expectation {
+            counted: Counted::Returned,
+            min: 1,
+            max: 2,
+        };
+        for count in 0..3 {
+            let mut body = options.begin();
+            put_expectations(&mut body, std::iter::repeat_n(expectation, count));
+            put_script(&mut body, b"SELECT 1", []);
+            let decoded = Batch::decode(&body, false).ok();
+            let decoded = decoded.map(|it| (it.options, it.expectations().collect()));
+            assert_eq!(decoded, (count == 1).then(|| (options, vec![expectation])));
         }
     }
 

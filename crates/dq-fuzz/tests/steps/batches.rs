@@ -1,13 +1,21 @@
 //! Batch requests, step by step: when the response is sent, and what a failure implies about the statements.
 
 use dq_fuzz::harness::{Harness, Setup, exec};
-use dq_wire::batch::{Batch, Options, put_script};
+use dq_wire::batch::{Batch, Counted, Expectation, Options, put_expectations, put_script};
 use dq_wire::header::response_type::{FAILURE, RESULT, RESULTS};
 
 const INSERT: &str = "INSERT INTO t VALUES (1)";
 
 fn batch(options: Options, statements: &[&str]) -> Vec<u8> {
     let mut body = options.begin();
+    if options.checked {
+        let one_row = Expectation {
+            counted: Counted::Changed,
+            min: 1,
+            max: 1,
+        };
+        put_expectations(&mut body, statements.iter().map(|_| one_row));
+    }
     for sql in statements {
         put_script(&mut body, sql.as_bytes(), []);
     }
@@ -23,6 +31,15 @@ fn options(transaction: bool) -> Options {
         transaction,
         ..Options::default()
     }
+}
+
+/// Returns a checked batch in which each statement must change one row.
+fn checked(statements: &[&str]) -> Vec<u8> {
+    let options = Options {
+        checked: true,
+        ..Options::default()
+    };
+    batch(options, statements)
 }
 
 /// Starts a node with the table `t`, and two clients.
@@ -68,6 +85,48 @@ fn response_waits_for_commits_but_other_writers_do_not() {
     harness.settle();
     assert_eq!(harness.responses(first), [RESULTS]);
     assert_eq!(harness.results(second), [(RESULT, 2)]);
+}
+
+#[test]
+fn checked_batches_run_ahead_of_the_disk_but_respond_after_it() {
+    let (mut harness, [first, second]) = start();
+    let third = harness.client("d");
+    harness.defer_disk = true;
+    // The second fails because of the first one's row, which it must not reveal before that is committed.
+    for (id, statements) in [
+        (first, &[INSERT][..]),
+        (second, &[INSERT, "DELETE FROM t"]),
+        (third, &["UPDATE t SET a = 2", INSERT]),
+    ] {
+        harness.send(id, &checked(statements));
+        harness.turn();
+        assert!(harness.responses(id).is_empty());
+    }
+    // All of their statements have run by now.
+    harness.defer_jobs = true;
+    while harness.finish_disk() {
+        harness.turn();
+    }
+    for id in [first, second, third] {
+        assert_eq!(harness.responses(id), [RESULTS]);
+    }
+    assert_eq!(rows_found(&harness), 2);
+}
+
+#[test]
+fn checked_batch_commits_nothing_early() {
+    let (mut harness, [first, second]) = start();
+    harness.send(first, &checked(&[INSERT, "COMMIT", INSERT]));
+    harness.settle();
+    assert_eq!(harness.responses(first), [RESULTS]);
+
+    harness.exec(second, &format!("BEGIN; {INSERT}"));
+    harness.send(
+        second,
+        &[checked(&[INSERT]), exec(INSERT), exec("COMMIT")].concat(),
+    );
+    harness.settle();
+    assert_eq!(rows_found(&harness), 0);
 }
 
 #[test]

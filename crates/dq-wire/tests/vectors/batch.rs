@@ -1,6 +1,9 @@
 //! The examples of the batch request and its response.
 
-use dq_wire::batch::{Batch, Options, Results, ResultsEncoder, UNSUPPORTED, put_script};
+use dq_wire::batch::{
+    Batch, Counted, Expectation, Options, Results, ResultsEncoder, UNSUPPORTED, put_expectations,
+    put_script,
+};
 use dq_wire::{Header, Request, Response, ValueRef};
 
 use super::Examples;
@@ -16,14 +19,34 @@ pub(super) fn check_request(examples: &mut Examples) {
     let mut body = options.begin();
     let parameter = (Some(&b"a"[..]), ValueRef::Integer(7));
     put_script(&mut body, b"SELECT :a", [parameter]);
-    let request = Batch::decode(&body, false).unwrap();
-    let (bytes, mut out) = (examples.take("request-batch"), Vec::new());
+    check_body(&body, &examples.take("request-batch"));
+
+    let options = Options {
+        transaction: true,
+        checked: true,
+        rows_limit: 16 << 20,
+        ..Options::default()
+    };
+    let expectation = Expectation {
+        counted: Counted::Returned,
+        min: 1,
+        max: 2,
+    };
+    let mut body = options.begin();
+    put_expectations(&mut body, [expectation].into_iter());
+    put_script(&mut body, b"SELECT 7", []);
+    check_body(&body, &examples.take("request-checked-batch"));
+}
+
+fn check_body(body: &[u8], bytes: &[u8]) {
+    let request = Batch::decode(body, false).unwrap();
+    let mut out = Vec::new();
     request.encode(&mut out);
     assert_eq!(out, bytes);
-    let header = Header::decode(&bytes).unwrap();
-    assert_eq!(Batch::from_message(&header, &body), Some(Ok(request)));
+    let header = Header::decode(bytes).unwrap();
+    assert_eq!(Batch::from_message(&header, body), Some(Ok(request)));
     // A server that only uses `Request` must respond that batches are unsupported.
-    let refusal = Request::decode(&header, &body).unwrap_err().failure();
+    let refusal = Request::decode(&header, body).unwrap_err().failure();
     assert_eq!(refusal.map(|(code, _)| code), Some(UNSUPPORTED));
 }
 

@@ -11,13 +11,16 @@ use std::fmt;
 use std::time::Instant;
 
 use bytes::Bytes;
-use dq_vfs::{Actions, ColumnRef, Db, Stmt};
-use dq_wire::batch::{self, Options, Parameters, Results, ResultsEncoder, ScriptResult, Scripts};
-use dq_wire::codes::wire::ERROR;
+use dq_vfs::{Actions, ColumnRef, Db, MemoryBudget, Stmt};
+use dq_wire::batch::{
+    self, Counted, Expectation, Expectations, Options, Parameters, Results, ResultsEncoder,
+    ScriptResult, Scripts,
+};
+use dq_wire::codes::wire::{ERROR, NOMEM};
 use dq_wire::sql::{Lexeme, lexemes};
 use dq_wire::{ParamsBuf, ValueRef};
 
-use super::{Run, Stepped, end_statement};
+use super::{Run, Stepped, UNEXPECTED_ROWS, end_statement, undo};
 use crate::error::{INTERRUPTED, READ_ONLY};
 use crate::exec::handle::{Handle, Prepared};
 use crate::exec::{INLINE_TEXT_BYTES, Outcome, Rows, Text, TypedNull, bindable};
@@ -48,6 +51,8 @@ pub struct Batch {
     stage: Stage,
     /// The scripts that have not begun.
     scripts: Bytes,
+    /// Their expectations, in a checked batch.
+    expectations: Bytes,
     /// The SQL of the current script, or the batch's own BEGIN or COMMIT.
     pub(in crate::exec) text: Box<Text>,
     script: Progress,
@@ -56,6 +61,8 @@ pub struct Batch {
     committed: Mark,
     /// A transaction was open before the current statement.
     in_transaction: bool,
+    /// The batch's own BEGIN has succeeded.
+    has_begun: bool,
     /// The beginning of the error message that has ended the batch.
     ended_by: Option<String>,
     /// One of the client's statements so far may write.
@@ -76,6 +83,7 @@ enum Stage {
 #[derive(Debug, Default)]
 struct Progress {
     parameters: Bindings,
+    expectation: Option<Expectation>,
     /// The number of its statements that have succeeded.
     completed: u32,
     /// The offset of the statement after them.
@@ -93,6 +101,8 @@ struct Response {
     pending: usize,
     /// What each of these rows counts in addition to its values.
     row_overhead: usize,
+    /// The number of these rows.
+    row_count: u64,
 }
 
 /// A point in a batch.
@@ -112,6 +122,7 @@ impl Batch {
             options,
             stage: Stage::Begin,
             scripts: body.slice_ref(request.scripts().0),
+            expectations: body.slice_ref(request.expectations().0),
             text: own_text(if options.read_only {
                 b"BEGIN\0"
             } else {
@@ -124,6 +135,7 @@ impl Batch {
             },
             results,
             in_transaction: false,
+            has_begun: false,
             ended_by: None,
             has_writes: false,
             has_foreign_keys: true,
@@ -161,15 +173,17 @@ impl Batch {
     pub fn fail(&mut self, code: u64, message: &[u8], stop: bool) {
         self.text.current = None;
         let is_transaction = self.options.transaction;
-        if self.stage == Stage::Commit {
+        if self.stage == Stage::Commit || self.options.checked {
             self.results.encoder.truncate(self.committed.size);
         }
-        let completed = if is_transaction {
+        let detail = if self.options.checked && self.stage == Stage::Scripts {
+            u32::try_from(self.results.count + 1).unwrap_or(u32::MAX)
+        } else if is_transaction {
             0
         } else {
             self.script.completed
         };
-        self.results.fail(code, message, completed);
+        self.results.fail(code, message, detail);
         self.end_script();
         if stop || is_transaction || self.options.stop_on_error || self.breaks_transaction() {
             let cause = String::from_utf8_lossy(message);
@@ -213,6 +227,9 @@ impl Batch {
             *self.text = *Text::new(sql, ParamsBuf::default());
             self.script.parameters.rest = self.scripts.slice_ref(script.parameters.0);
             self.scripts = self.scripts.slice_ref(scripts.0);
+            let mut expectations = Expectations(&self.expectations);
+            self.script.expectation = expectations.next();
+            self.expectations = self.expectations.slice_ref(expectations.0);
             self.stage = Stage::Scripts;
         } else if self.options.transaction {
             self.text = own_text(b"COMMIT\0");
@@ -226,7 +243,10 @@ impl Batch {
     fn advance(&mut self) {
         self.text.rows = Rows::default();
         match self.stage {
-            Stage::Begin => self.next_script(),
+            Stage::Begin => {
+                self.has_begun = true;
+                self.next_script();
+            }
             Stage::Scripts if self.is_at_end_of_script() => {
                 self.end_script();
                 self.next_script();
@@ -284,10 +304,10 @@ impl Batch {
         db.set_foreign_keys(on).map_err(Outcome::sqlite)
     }
 
-    /// Returns the response. An isolated batch rolls back a transaction that has failed or is left open.
+    /// Returns the response. Rolls back a transaction that has failed or is left open, unless it is the session's.
     fn finish(&mut self, db: &mut Db) -> Outcome {
         let options = self.options;
-        if options.isolated && self.in_transaction {
+        if (options.isolated || self.has_begun) && self.in_transaction {
             db.rollback();
             if !options.transaction {
                 self.report_rollback();
@@ -331,6 +351,14 @@ impl Batch {
                 break;
             }
         }
+    }
+}
+
+impl Progress {
+    /// Checks the row count of the script's last statement.
+    fn check(&self, count: u64) -> Result<(), Outcome> {
+        let checked = self.expectation.map_or(Ok(()), |it| it.check(count));
+        checked.map_err(|message| Outcome::failed(batch::ROW_COUNT, &message))
     }
 }
 
@@ -396,6 +424,7 @@ impl Run<'_> {
         }
         let has_result = batch.stage == Stage::Scripts && batch.is_at_end_of_script();
         let Some(prepared) = &mut batch.text.current else {
+            batch.script.check(0)?;
             batch.results.encoder.done(0, 0);
             batch.advance();
             return Ok(());
@@ -423,15 +452,30 @@ impl Run<'_> {
             return Err(Outcome::Yield);
         }
         let rows = &mut batch.text.rows;
-        if has_result && prepared.has_columns {
+        let counts_changes = batch
+            .script
+            .expectation
+            .is_some_and(|it| it.counted == Counted::Changed);
+        if has_result && prepared.has_columns && !counts_changes {
             self.collect_rows(db, prepared, rows, &mut batch.results, &batch.options)?;
+            batch.script.check(batch.results.row_count)?;
         } else {
             let mut stepped = self.first_step(db, prepared, rows);
             while has_row(stepped, rows)? {
+                if counts_changes {
+                    prepared.end();
+                    return Err(Outcome::failed(ERROR, UNEXPECTED_ROWS));
+                }
                 stepped = self.step(db, prepared);
             }
             prepared.end();
-            if has_result {
+            if has_result && batch.options.checked {
+                let changes = db.changes().unsigned_abs().into();
+                batch
+                    .script
+                    .check(if counts_changes { changes } else { 0 })?;
+                batch.results.encoder.done(db.last_insert_rowid(), changes);
+            } else if has_result {
                 let actions = prepared.stmt.actions();
                 let is_dml = actions.changes_rows && !actions.configures;
                 let changes = if is_dml { db.changes() } else { 0 };
@@ -497,22 +541,29 @@ impl Run<'_> {
                 .map(|(name, kind)| name.len() + kind.len() + 4);
             let names = columns.clone().filter(|_| options.names_in_rows);
             results.row_overhead = names.map(|(name, _)| name.len()).sum();
-            results.pending = 0;
+            (results.pending, results.row_count) = (0, 0);
             if results.reserve(sizes.sum(), options) {
                 results.encoder.begin_rows(writes, columns);
             }
         }
         let enough = results.encoder.size() + JOB_BYTES;
         // A write runs to its end even if its rows are lost, unless the error rolls it back anyway.
-        let must_finish = writes && (!options.isolated || db.autocommit());
+        let must_finish = writes && !options.transaction && (!options.isolated || db.autocommit());
+        let counts_json = options.transaction && !options.read_only && !options.checked;
         while has_row(stepped, rows).inspect_err(|_| results.encoder.discard_rows())? {
             let mut size = content_size(&prepared.stmt).saturating_add(results.row_overhead);
-            if options.transaction && !options.read_only && size <= options.rows_limit as usize {
+            if counts_json && size <= options.rows_limit as usize {
                 size += json_growth(&prepared.stmt);
             }
             if results.reserve(size, options) {
                 let values = prepared.classes.values(&prepared.stmt, TypedNull::Exact);
                 results.encoder.push_row(values);
+                results.row_count += 1;
+                // A value that SQLite had no memory to expand reads as empty.
+                if MemoryBudget::was_exceeded() {
+                    undo(db, &mut prepared.stmt);
+                    return Err(Outcome::failed(NOMEM, "out of memory"));
+                }
             } else if !must_finish {
                 break;
             }

@@ -15,6 +15,8 @@ use crate::sql::{self, SqlText};
 
 pub(super) mod batch;
 
+const UNEXPECTED_ROWS: &str = "rows yielded when none expected for EXEC request";
+
 /// A running job: what the node allows it to do, and what it has committed so far.
 pub(super) struct Run<'l> {
     pub(super) rights: Rights,
@@ -336,10 +338,7 @@ impl Run<'_> {
             let _ = run_plain(db, b"RELEASE \"dq guard\"");
         }
         match stepped {
-            Stepped::Row => Stepped::Stop(Outcome::failed(
-                1,
-                "rows yielded when none expected for EXEC request",
-            )),
+            Stepped::Row => Stepped::Stop(Outcome::failed(1, UNEXPECTED_ROWS)),
             other => other,
         }
     }

@@ -184,6 +184,10 @@ impl Replica {
             state.longest = request.source.take().map(|source| (took, source));
         }
         match result.outcome {
+            // The client takes the results to mean that its next statement commits on its own.
+            Outcome::Rows { .. } if state.options.checked && result.in_transaction => {
+                self.close_connection(conn);
+            }
             Outcome::Rows { .. } => {
                 request.source = state.longest.take().map(|(_, source)| source);
                 return Some(self.end_batch(conn, result));
