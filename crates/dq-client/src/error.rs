@@ -7,6 +7,7 @@
 
 use std::fmt;
 use std::io;
+use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -37,7 +38,8 @@ pub enum ErrorKind {
     /// A value cannot be converted to the requested type, a parameter cannot be sent, or the number of
     /// parameters is wrong.
     Type,
-    /// A single-row query returned no rows or more than one.
+    /// A single-row query returned no rows or more than one, or a statement in a [`Batch`](crate::Batch) changed or
+    /// returned an unexpected number of rows.
     RowCount,
     /// A network or file error.
     Io,
@@ -81,6 +83,8 @@ pub struct Error {
     source: Option<io::Error>,
     /// The server that did not respond within the request timeout.
     slow_server: Option<Box<str>>,
+    /// The statement of a batch, counted from 1 so that it fits in the padding.
+    statement: Option<NonZeroU32>,
 }
 
 impl Error {
@@ -110,6 +114,12 @@ impl Error {
         &self.message
     }
 
+    /// Returns the zero-based index of the statement in a [`Batch`](crate::Batch) that caused this error. Returns `None`
+    /// outside a batch, and if no single statement is the cause, as with a lost connection or a deferred foreign key.
+    pub fn statement(&self) -> Option<usize> {
+        self.statement.map(|position| position.get() as usize - 1)
+    }
+
     /// Creates an error that the server did not send.
     #[doc(hidden)]
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Error {
@@ -121,6 +131,7 @@ impl Error {
             message: message.into(),
             source: None,
             slow_server: None,
+            statement: None,
         }
     }
 
@@ -190,6 +201,11 @@ impl Error {
     #[cfg(feature = "tokio")]
     pub(crate) fn in_transaction(mut self, rolled_back: &Arc<AtomicBool>) -> Error {
         self.rolled_back = Some(Arc::clone(rolled_back));
+        self
+    }
+
+    pub(crate) fn at_statement(mut self, index: usize) -> Error {
+        self.statement = u32::try_from(index + 1).ok().and_then(NonZeroU32::new);
         self
     }
 
@@ -264,6 +280,9 @@ fn classify(code: u64, message: &str) -> (ErrorKind, Outcome) {
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(index) = self.statement() {
+            write!(f, "batch statement at index {index}: ")?;
+        }
         match self.code {
             Some(code) => write!(f, "{} (code {code})", self.message),
             None => f.write_str(&self.message),

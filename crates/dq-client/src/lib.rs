@@ -4,7 +4,8 @@
 //! This crate discovers the leader, pools connections to it, and fails over when leadership changes. Every error tells
 //! you whether the failed statement took effect, so you know when it is safe to retry.
 //!
-//! Start with [`Pool`] to run SQL, [`Config`] for timeouts and TLS, and [`Cluster`] to manage membership.
+//! Start with [`Pool`] to run SQL, [`Batch`] for a transaction in one request, [`Config`] for timeouts and TLS, and
+//! [`Cluster`] to manage membership.
 //!
 //! ```no_run
 //! use dq_client::{MemStore, Pool, RetryPolicy, params};
@@ -194,6 +195,7 @@ pub use rows::{Column, Rows};
 pub use session::{Done, InterruptHandle, Session};
 pub use statement::Statement;
 pub use store::{FileStore, MemStore, Member, NodeStore, YamlStore};
+pub use transaction::batch::{Batch, BatchResults, Step};
 pub use transaction::{Transaction, TxMode};
 #[expect(deprecated, reason = "for programs written for earlier releases")]
 pub use value::FromValueError;

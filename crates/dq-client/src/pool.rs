@@ -33,6 +33,7 @@ use crate::row::{FromRow, Row};
 use crate::session::{Done, Session, no_row};
 use crate::sql::Script;
 use crate::store::NodeStore;
+use crate::transaction::batch::{Batch, BatchRequest, BatchResults};
 use crate::transaction::scope::{self, TransactionScope};
 use crate::transaction::{Transaction, TxMode};
 
@@ -231,6 +232,20 @@ impl Pool {
         })
     }
 
+    /// Runs a [`Batch`] as one write transaction, in a single request. It is retried according to [`Config::retry`] if
+    /// it had no effect.
+    ///
+    /// If the leader runs C dqlite, or dq 0.3 or earlier, the statements are sent one by one, as in
+    /// [`Pool::transaction`]. That is slower, but has the same results.
+    ///
+    /// # Errors
+    /// If a statement fails or has an unexpected row count, the batch is rolled back, and [`Error::statement`] says
+    /// which one it was. [`Error::outcome`] applies to the whole batch.
+    pub fn batch(&self, batch: Batch) -> Result<BatchResults> {
+        let (request, policy) = self.admit_batch(batch)?;
+        self.retry(policy, |connection| Ok(request.run(connection)?))
+    }
+
     /// Runs `f` in a write transaction, between `BEGIN IMMEDIATE` and `COMMIT`. If `f` returns an error, the
     /// transaction is rolled back.
     ///
@@ -312,6 +327,14 @@ impl Pool {
         let mut policy = self.retry;
         policy.idempotent |= script.is_read_only();
         Ok(policy)
+    }
+
+    /// Like [`Pool::admit`], for a batch. Also returns its request.
+    pub(crate) fn admit_batch(&self, batch: Batch) -> Result<(BatchRequest, RetryPolicy)> {
+        scope::check(self.identity(), || true)?;
+        let mut policy = self.retry;
+        policy.idempotent |= batch.is_read_only();
+        Ok((batch.into_request()?, policy))
     }
 
     /// Runs each attempt on a connection from the pool.

@@ -135,6 +135,16 @@ impl<'s> Rows<'s> {
         Ok(all)
     }
 
+    /// Receives the whole result without converting it.
+    pub(crate) fn into_batches(mut self) -> Result<Vec<Batch>> {
+        let mut all = vec![std::mem::take(&mut self.batch)];
+        while self.streaming {
+            self.next_batch()?;
+            all.push(std::mem::take(&mut self.batch));
+        }
+        Ok(all)
+    }
+
     /// Passes each remaining row to `f`, stopping at the first error.
     pub(crate) fn each(mut self, mut f: impl FnMut(&Row<'_>) -> Result<()>) -> Result<()> {
         while let Some(row) = self.next()? {
@@ -286,6 +296,10 @@ impl Batch {
             Error::new(ErrorKind::Protocol, "the ROWS response has no end marker")
                 .with_outcome(Outcome::Unknown)
         })
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = Row<'_>> {
+        (0..self.rows).map(|index| Row::new(self, index))
     }
 
     pub(crate) fn value(&self, row: usize, column: usize) -> ValueRef<'_> {

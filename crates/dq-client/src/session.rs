@@ -57,8 +57,10 @@ pub struct Session {
     transaction: State,
     /// A deferred error from a statement in this transaction whose rows were dropped early.
     deferred_error: Option<Error>,
-    /// The session's settings have changed, so it must not return to the pool.
+    /// The session's settings have changed or its state is unknown, so it must not return to the pool.
     must_discard: bool,
+    /// The server is dq, and has not rejected a checked batch as unsupported.
+    pub(crate) may_check_batches: bool,
     pub(crate) cached: CachedStatements,
     /// Buffer for encoded parameters, kept to save allocations.
     scratch: Vec<u8>,
@@ -109,6 +111,7 @@ impl Session {
         };
         conn.call(&request)?;
         Ok(Session {
+            may_check_batches: conn.has_exact_refusals,
             conn,
             transaction: State::default(),
             deferred_error: None,
@@ -270,9 +273,14 @@ impl Session {
         self.conn.is_idle() && self.transaction.is_none() && !self.must_discard
     }
 
-    /// Keeps the session from going back to the pool, since its settings will differ.
+    /// Keeps the session from going back to the pool.
     pub(crate) fn prevent_reuse(&mut self) {
         self.must_discard = true;
+    }
+
+    /// Reverts [`Session::prevent_reuse`].
+    pub(crate) fn allow_reuse(&mut self) {
+        self.must_discard = false;
     }
 
     /// Returns whether the server has closed the idle connection, as far as the socket's state shows.

@@ -1,5 +1,6 @@
 //! Transactions that roll back when dropped, unless they are committed.
 
+pub(crate) mod batch;
 pub(crate) mod scope;
 mod state;
 

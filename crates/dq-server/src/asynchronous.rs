@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use dq_client::local::{self, blocking};
 use dq_client::{
-    AsyncConnection, AsyncPool, AsyncTransaction, Done, Error, ErrorKind, FromRow, MigrateError,
-    Migration, Params, Result, Value,
+    AsyncConnection, AsyncPool, AsyncTransaction, Batch, BatchResults, Done, Error, ErrorKind,
+    FromRow, MigrateError, Migration, Params, Result, Value,
 };
 use tokio::task::coop;
 
@@ -82,6 +82,15 @@ impl Database {
         params: impl Params,
     ) -> impl Future<Output = Result<Done>> + Send {
         self.leader.execute(sql, params)
+    }
+
+    /// Runs a [`Batch`] on the leader as one write transaction, in a single request. Prefer this to
+    /// [`Database::transaction`], which blocks other writers during each of its round trips.
+    ///
+    /// # Errors
+    /// As [`AsyncPool::batch`].
+    pub async fn batch(&self, batch: Batch) -> Result<BatchResults> {
+        self.leader.batch(batch).await
     }
 
     /// Runs a write transaction on the leader. See [`AsyncPool::transaction`]. It is retried only if it definitely did

@@ -1,5 +1,6 @@
 //! `dq-client` against one node, of C dqlite or dq.
 
+mod batches;
 mod members;
 
 use std::sync::Barrier;

@@ -27,6 +27,7 @@ use crate::rows::Rows;
 use crate::session::{Call, Done, Session, no_row};
 use crate::stream::Stream;
 use crate::transaction::TxMode;
+use crate::transaction::batch::{BatchRequest, BatchResults};
 use crate::value::Value;
 
 /// A request up to this size fits in an empty socket buffer, so sending it does not block.
@@ -137,6 +138,26 @@ impl<T: Send + 'static> Exchange for SqlRequest<T> {
 
     fn finish(&self, session: &mut Session) -> Result<T> {
         (self.finish)(session)
+    }
+}
+
+impl Exchange for Arc<BatchRequest> {
+    type Output = BatchResults;
+
+    fn sends_without_blocking(&self, session: &Session) -> bool {
+        session.may_check_batches && self.body.len() <= NONBLOCKING_SEND_MAX
+    }
+
+    fn send(&self, session: &mut Session) -> Result<()> {
+        BatchRequest::send(self, session)
+    }
+
+    fn finish(&self, session: &mut Session) -> Result<BatchResults> {
+        BatchRequest::finish(self, session)
+    }
+
+    fn run(&self, session: &mut Session) -> Result<BatchResults> {
+        BatchRequest::run(self, session)
     }
 }
 

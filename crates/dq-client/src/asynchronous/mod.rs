@@ -26,6 +26,7 @@ use crate::row::FromRow;
 use crate::session::{Done, Session};
 use crate::sql::Script;
 use crate::store::NodeStore;
+use crate::transaction::batch::{Batch, BatchResults};
 pub use connection::AsyncConnection;
 use exchange::{Exchange, SqlRequest, exchange};
 pub use transaction::{AsyncTransaction, of_read};
@@ -167,6 +168,23 @@ impl AsyncPool {
         params: impl Params,
     ) -> impl Future<Output = Result<Option<T>>> + Send {
         self.run_sql(SqlRequest::optional_row(sql, params))
+    }
+
+    /// Runs a [`Batch`] as one write transaction, in a single request; see [`Pool::batch`]. If you drop the future, the
+    /// batch may still commit, but only as a whole.
+    ///
+    /// # Errors
+    /// See [`Pool::batch`].
+    pub async fn batch(&self, batch: Batch) -> Result<BatchResults> {
+        let (request, policy) = self.pool.admit_batch(batch)?;
+        let (request, mut attempts) = (Arc::new(request), Attempts::new(policy));
+        loop {
+            let pause = match self.attempt(&attempts, Arc::clone(&request)).await {
+                Ok((_, results)) => return Ok(results),
+                Err(failed) => attempts.failed(failed)?,
+            };
+            tokio::time::sleep(pause).await;
+        }
     }
 
     /// Returns a handle to this pool for calls that are safe to execute twice; see [`Pool::idempotent`].

@@ -6,12 +6,14 @@ use tempfile::TempDir;
 use crate::{free_address, with_documented_values};
 
 /// The code blocks of the guide, in order.
-const EXAMPLES: [&str; 11] = [
+const EXAMPLES: [&str; 13] = [
     include_str!("guide/cluster.rs"),
     include_str!("migrations/0001_account.sql"),
     include_str!("migrations/0002_payment.sql"),
     include_str!("guide/migrations.rs"),
     include_str!("guide/statements.rs"),
+    include_str!("guide/batches.rs"),
+    include_str!("guide/optimistic.rs"),
     include_str!("guide/transactions.rs"),
     include_str!("guide/outcomes.rs"),
     include_str!("guide/retries.rs"),
@@ -95,18 +97,44 @@ mod statements {
     }
 }
 
-mod transactions {
-    include!("guide/transactions.rs");
+mod batches {
+    include!("guide/batches.rs");
 
     #[tokio::test]
     async fn commit_everything_or_nothing() {
         let fixture = super::Fixture::with_accounts().await;
-        assert!(transfer(&fixture.db, 1, 2, 30).await.unwrap());
-        assert!(!transfer(&fixture.db, 1, 2, 71).await.unwrap());
+        assert_eq!(transfer(&fixture.db, 1, 2, 30).await.unwrap(), Some(70));
+        assert_eq!(transfer(&fixture.db, 1, 2, 71).await.unwrap(), None);
         transfer(&fixture.db, 1, 9, 10)
             .await
             .expect_err("no such account");
         assert_eq!(fixture.balances().await, [70, 30]);
+    }
+}
+
+mod optimistic {
+    include!("guide/optimistic.rs");
+
+    #[tokio::test]
+    async fn concurrent_updates_are_not_lost() {
+        let fixture = super::Fixture::with_accounts().await;
+        let double = |key| pay_interest(&fixture.db, key, 1, |balance| balance);
+        tokio::try_join!(double("a"), double("b"), double("c")).unwrap();
+        assert_eq!(fixture.balances().await, [800, 0]);
+    }
+}
+
+mod transactions {
+    include!("guide/transactions.rs");
+
+    #[tokio::test]
+    async fn write_what_depends_on_their_reads() {
+        let fixture = super::Fixture::with_accounts().await;
+        let second = "INSERT INTO account VALUES (3, 'Ada', 50)";
+        fixture.db.execute(second, ()).await.unwrap();
+        assert_eq!(collect(&fixture.db, "Ada", 120).await.unwrap(), 0);
+        assert_eq!(fixture.balances().await, [0, 0, 30]);
+        assert_eq!(collect(&fixture.db, "Ada", 40).await.unwrap(), 10);
     }
 }
 
