@@ -78,7 +78,7 @@ enum What {
     Watches(watches::Options),
     /// Measures dq against rqlite, etcd and hiqlite, each with three nodes: those that are in PATH.
     Peers(peers::Options),
-    /// Measures dq, etcd and a Django page with 1 ms between the nodes, and concurrent writers with 20 ms. Needs root.
+    /// Measures dq, etcd and a Django page with 1 ms between the nodes, concurrent writers with 20 ms, and batches. Needs root.
     Network(network::Options),
     /// Counts the bytes that a small write sends to disk and to followers, on dq, C dqlite and etcd.
     Amplification(amplification::Options),

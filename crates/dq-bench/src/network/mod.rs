@@ -4,7 +4,9 @@
 //! uses, so only packets between machines are delayed.
 
 mod django;
+mod inserts;
 pub(crate) mod machines;
+mod transfers;
 mod writers;
 
 use std::io;
@@ -16,7 +18,7 @@ use clap::{Args, ValueEnum};
 use crate::document;
 use crate::measurements::median;
 use crate::peers::client::TIMEOUT;
-use crate::peers::product::{Cluster, DQ, ETCD, Setup};
+use crate::peers::product::{Cluster, DQ, ETCD, Product, Setup};
 use machines::Machines;
 
 /// The delay, the duration and the output.
@@ -27,7 +29,7 @@ pub(crate) struct Options {
         long,
         value_name = "NAME,NAME",
         value_delimiter = ',',
-        default_value = "requests,writers,django"
+        default_value = "requests,writers,django,transfers,inserts"
     )]
     tables: Vec<Table>,
     /// Round-trip time between two nodes, in microseconds.
@@ -45,6 +47,9 @@ pub(crate) struct Options {
     /// Leave out the mount, which needs FUSE.
     #[arg(long)]
     no_mount: bool,
+    /// Add rqlite to the table of transfers, with this `rqlited` binary.
+    #[arg(long, value_name = "FILE")]
+    rqlite: Option<PathBuf>,
     /// Directory for the data.
     #[arg(long, value_name = "DIR", default_value = "target")]
     dir: PathBuf,
@@ -58,6 +63,8 @@ enum Table {
     Requests,
     Writers,
     Django,
+    Transfers,
+    Inserts,
 }
 
 /// The rows: the name, whether the client writes, and its node's position after the leader's.
@@ -76,42 +83,54 @@ pub(crate) fn run(options: &Options) -> io::Result<()> {
 }
 
 fn measure(options: &Options, table: Table) -> io::Result<()> {
-    let python = std::env::var_os("DQ_PYTHON").unwrap_or_default();
-    if table == Table::Django && python.is_empty() {
-        eprintln!("Django is left out: DQ_PYTHON names no Python that has it");
-        return Ok(());
-    }
-    let machines = Machines::new(match table {
-        Table::Requests | Table::Django => options.round_trip,
-        Table::Writers => options.distant_round_trip,
-    })?;
-    let start = |product| {
-        let setup = Setup {
-            namespaces: machines.namespaces.clone(),
-            ..Setup::default()
-        };
-        let cluster = Cluster::start(product, &options.dir, setup)?;
-        cluster.wait_for_voters()?;
-        cluster.write_first_keys()?;
-        io::Result::Ok(cluster)
+    let with_etcd = |machines: &Machines| {
+        let products = [DQ].into_iter().chain(ETCD.is_there().then_some(ETCD));
+        products
+            .map(|product| start(options, machines, product))
+            .collect::<io::Result<Vec<_>>>()
     };
-    let mut clusters = vec![start(DQ)?];
-    if table != Table::Django && ETCD.is_there() {
-        clusters.push(start(ETCD)?);
-    }
     let (name, text) = match table {
-        Table::Requests => ("network", requests(options, &machines, &clusters)?),
-        Table::Writers => (
-            "distant-writers",
-            writers::measure(options, &machines, &clusters)?,
-        ),
+        Table::Requests => {
+            let machines = Machines::new(options.round_trip)?;
+            let clusters = with_etcd(&machines)?;
+            ("network", requests(options, &machines, &clusters)?)
+        }
+        Table::Writers => {
+            let machines = Machines::new(options.distant_round_trip)?;
+            let clusters = with_etcd(&machines)?;
+            (
+                "distant-writers",
+                writers::measure(options, &machines, &clusters)?,
+            )
+        }
         Table::Django => {
-            let follower = (clusters[0].current_leader()? + 1) % 3;
-            let measure = || django::measure(options, &python, clusters[0].address(follower));
+            let python = std::env::var_os("DQ_PYTHON").unwrap_or_default();
+            if python.is_empty() {
+                eprintln!("Django is left out: DQ_PYTHON names no Python that has it");
+                return Ok(());
+            }
+            let machines = Machines::new(options.round_trip)?;
+            let cluster = start(options, &machines, DQ)?;
+            let follower = (cluster.current_leader()? + 1) % 3;
+            let measure = || django::measure(options, &python, cluster.address(follower));
             ("django", machines.namespaces[follower].within(measure)?)
         }
+        Table::Transfers => ("transfers", transfers::measure(options)?),
+        Table::Inserts => ("batch-inserts", inserts::measure(options)?),
     };
     document::publish(options.update.as_deref(), name, &text)
+}
+
+/// Starts a node on each machine.
+fn start(options: &Options, machines: &Machines, product: &'static Product) -> io::Result<Cluster> {
+    let setup = Setup {
+        namespaces: machines.namespaces.clone(),
+        ..Setup::default()
+    };
+    let cluster = Cluster::start(product, &options.dir, setup)?;
+    cluster.wait_for_voters()?;
+    cluster.write_first_keys()?;
+    Ok(cluster)
 }
 
 /// Returns the table of [`REQUESTS`].

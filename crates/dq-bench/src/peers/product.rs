@@ -99,6 +99,17 @@ impl Drop for Cluster {
 }
 
 impl Product {
+    /// Returns rqlite with this binary, instead of the one in `PATH`.
+    pub(crate) fn rqlite_at(program: &Path) -> io::Result<&'static Product> {
+        let found = find_in_path(std::path::absolute(program)?);
+        let missing = || io::Error::other(format!("no program {}", program.display()));
+        let program = found.ok_or_else(missing)?.display().to_string().leak();
+        Ok(Box::leak(Box::new(Product {
+            program,
+            ..PRODUCTS[1]
+        })))
+    }
+
     fn path(&self) -> Option<PathBuf> {
         match self.name {
             "dq" => Kind::Dq.program(),
