@@ -63,7 +63,7 @@ fn systemd_is_notified_on_path_and_abstract_sockets() {
 fn systemd_syscall_filter_allows_a_node_to_run() {
     needs!(Kind::Dq);
     if cfg!(not(target_arch = "x86_64")) || !Path::new("/usr/include/x86_64-linux-gnu").exists() {
-        return println!("SKIPPED: the numbers of system calls are those of x86-64");
+        return dq_blackbox::servers::skip("the numbers of system calls are those of x86-64");
     }
     needs!("python3", "systemd-analyze");
     let dir = tempfile::tempdir().expect("a directory");

@@ -18,7 +18,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::{Args, ValueEnum};
-use dq_blackbox::servers::{self, Kind, Server, probe_leader};
+use dq_blackbox::servers::{self, Kind, Server, probe_leader_briefly};
 use dq_blackbox::testutil;
 use dq_client::{Config, Pool, RetryPolicy};
 use nix::sys::signal::Signal;
@@ -376,7 +376,7 @@ fn settle(servers: &[Server]) -> io::Result<usize> {
     while Instant::now() < deadline {
         let named: Vec<String> = servers
             .iter()
-            .map(|server| probe_leader(server.address()).unwrap_or_default())
+            .map(|server| probe_leader_briefly(server.address()).unwrap_or_default())
             .collect();
         let leader = servers.iter().position(|s| s.address() == named[0]);
         let agreed = leader.filter(|_| named.iter().all(|name| *name == named[0]));

@@ -1,8 +1,8 @@
 //! A minimal hand-written HTTP client, so that tests control every byte of a request.
 //!
-//! These functions panic if nothing is listening at the address or the response is malformed.
+//! These functions panic if nothing is listening at the address, or the response is malformed or does not come.
 
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 
 use crate::servers::{DEADLINE, Kind, Options, Server, free_address};
@@ -55,7 +55,13 @@ pub fn talk(stream: &mut (impl Read + Write), request: &[u8]) -> String {
     // A client that is refused in the middle of its request may find the connection closed or reset.
     let _ = stream.write_all(request);
     let mut response = Vec::new();
-    let _ = stream.read_to_end(&mut response);
+    if let Err(error) = stream.read_to_end(&mut response) {
+        assert!(
+            !matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut),
+            "the deadline for the response expired after {} bytes",
+            response.len()
+        );
+    }
     String::from_utf8(response).expect("text")
 }
 
@@ -71,7 +77,9 @@ pub fn request(method: &str, path: &str, headers: &[&str], body: &str) -> String
 /// Parses a response.
 #[track_caller]
 pub fn parse(response: &str) -> Response {
-    let (head, body) = response.split_once("\r\n\r\n").expect("a head and a body");
+    let Some((head, body)) = response.split_once("\r\n\r\n") else {
+        panic!("the connection was closed without a complete response: {response:?}");
+    };
     let length = format!("Content-Length: {}", body.len());
     assert!(head.lines().any(|line| line == length), "{response}");
     let status = head.split(' ').nth(1).and_then(|code| code.parse().ok());

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::program::{Run, dq_server};
-use crate::servers::{Server, find_in_path};
+use crate::servers::{Server, find_in_path_or_skip};
 use crate::testutil;
 
 /// The name of a backup's manifest.
@@ -152,7 +152,7 @@ pub fn check_both_ways(backup: &Path) {
 #[track_caller]
 pub fn check_all(server: &Server) {
     let databases = testutil::cluster([server]).databases();
-    if find_in_path("sqlite3").is_none() || databases.expect("it answers").is_empty() {
+    if find_in_path_or_skip("sqlite3").is_none() || databases.expect("it answers").is_empty() {
         return;
     }
     let dir = tempfile::tempdir().expect("a directory");

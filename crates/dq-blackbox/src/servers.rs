@@ -33,13 +33,13 @@ use tempfile::TempDir;
 pub use crate::ports::free_address;
 use crate::tls;
 use probe::ask_leader;
-pub use probe::probe_leader;
+pub use probe::{probe_leader, probe_leader_briefly};
 pub use programs::{
     Kind, find_in_path, find_in_path_or_skip, needs_system, skip, sqlite_extension,
 };
 
 /// How long a node may take to listen, to respond, or to exit after SIGTERM.
-pub const DEADLINE: Duration = Duration::from_secs(20);
+pub const DEADLINE: Duration = crate::testutil::TIMEOUT;
 
 /// The polling interval.
 const POLL: Duration = Duration::from_millis(10);
@@ -320,7 +320,9 @@ impl Server {
                 return Ok(());
             }
             if Instant::now() > deadline {
-                return Err(self.failure(&format!("leader is {leader:?}, not {address}")));
+                return Err(self.failure(&format!(
+                    "the deadline expired with {leader:?} as the leader, not {address}"
+                )));
             }
             thread::sleep(POLL);
         }
@@ -344,7 +346,7 @@ impl Server {
             }
             if Instant::now() > deadline {
                 self.kill()?;
-                return Err(self.failure("did not stop after SIGTERM"));
+                return Err(self.failure("the deadline for stopping after SIGTERM expired"));
             }
             thread::sleep(POLL);
         }
@@ -465,7 +467,7 @@ impl Server {
                 return Err(self.failure(&what));
             }
             if Instant::now() > deadline {
-                return Err(self.failure("timeout waiting until it answers requests"));
+                return Err(self.failure("the deadline for its first response expired"));
             }
             thread::sleep(POLL);
         }

@@ -19,8 +19,18 @@ use crate::directory;
 use crate::program::Run;
 use crate::servers::{Kind, Options, Server, find_in_path_or_skip, needs_system, skip};
 
-/// The timeout for any single step, far above what it normally takes.
-pub const TIMEOUT: Duration = Duration::from_secs(60);
+/// The deadline for any single step. It only ends a hang, so it is far above what a slow and busy machine needs.
+pub const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Says in an error that a socket's timeout has expired, which the system calls "Resource temporarily unavailable".
+pub fn name_timeout(error: io::Error) -> io::Error {
+    match error.kind() {
+        kind @ io::ErrorKind::WouldBlock => {
+            io::Error::new(kind, "the test's deadline for a response expired")
+        }
+        _ => error,
+    }
+}
 
 /// A prerequisite of a test: one or more kinds of server, or a program given by name.
 pub trait Need {
@@ -100,7 +110,10 @@ pub fn retry<T, E: Debug>(limit: Duration, mut attempt: impl FnMut() -> Result<T
     loop {
         match attempt() {
             Ok(value) => return value,
-            Err(error) => assert!(Instant::now() < deadline, "timeout: {error:?}"),
+            Err(error) => assert!(
+                Instant::now() < deadline,
+                "the deadline of {limit:?} expired: {error:?}"
+            ),
         }
         thread::sleep(Duration::from_millis(10));
     }
@@ -335,10 +348,17 @@ pub fn cluster<'s>(servers: impl IntoIterator<Item = &'s Server>) -> Cluster<'st
     Cluster::new(Config::new(), store(servers))
 }
 
-/// Returns a pool for a database, with the default settings.
+/// Returns a pool for a database, with the default settings apart from [`patient`] timeouts.
 #[track_caller]
 pub fn pool<'s>(servers: impl IntoIterator<Item = &'s Server>, database: &str) -> Pool {
-    Pool::connect(store(servers), database).expect("a leader answers")
+    pool_with(patient(), servers, database)
+}
+
+/// Returns a client configuration whose timeouts only end a hang.
+pub fn patient() -> Config {
+    Config::new()
+        .acquire_timeout(TIMEOUT)
+        .request_timeout(Some(TIMEOUT))
 }
 
 /// Returns a client configuration with a request timeout of `seconds`.

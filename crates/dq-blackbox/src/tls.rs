@@ -12,8 +12,7 @@ use rcgen::{
     date_time_ymd,
 };
 
-/// Longest time for a handshake and a response.
-const TIMEOUT: Duration = Duration::from_secs(10);
+use crate::testutil::TIMEOUT;
 
 /// A certificate authority (CA).
 #[derive(Debug)]

@@ -381,7 +381,7 @@ mod tests {
     use std::mem::MaybeUninit;
     use std::net::{TcpListener, TcpStream};
 
-    const TIMEOUT: Duration = Duration::from_secs(5);
+    const TIMEOUT: Duration = Duration::from_secs(120);
 
     /// Returns both ends of a new connection.
     fn pair() -> (Network, TcpStream) {

@@ -23,7 +23,7 @@ use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
 use common::Value;
-use dq_blackbox::servers::Kind;
+use dq_blackbox::servers::{Kind, Server};
 use dq_blackbox::testutil::{pool, single};
 use dq_blackbox::{needs, restored};
 use dq_client::{Connection, ValueRef};
@@ -197,6 +197,18 @@ fn plain_sqlite_has_the_recorded_results() {
 #[test]
 fn dq_has_the_same_results_as_plain_sqlite() {
     needs!(Kind::Dq);
+    run_files_on_dq();
+}
+
+#[test]
+#[ignore = "needs sqlite3"]
+fn resulting_databases_survive_backup_and_restore() {
+    needs!(Kind::Dq, "sqlite3");
+    restored::check_all(&run_files_on_dq());
+}
+
+/// Checks the results of each file in a database of its own, and returns the server.
+fn run_files_on_dq() -> Server {
     let server = single(&[]);
     let mut failures = Vec::new();
     for file in files() {
@@ -207,7 +219,7 @@ fn dq_has_the_same_results_as_plain_sqlite() {
         }
     }
     assert!(failures.is_empty(), "{}", failures.join("\n\n"));
-    restored::check_all(&server);
+    server
 }
 
 /// Returns the test files under a directory, recursively.

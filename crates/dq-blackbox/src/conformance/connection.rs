@@ -8,6 +8,7 @@ use dq_wire::header::response_type;
 use dq_wire::{DecodeError, Header, PROTOCOL_V1, Response};
 
 use super::request::encode;
+use crate::testutil::name_timeout;
 
 /// A message, with its header exactly as received.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -21,10 +22,10 @@ impl Frame {
     /// The stream fails, or ends before the message does.
     pub fn read(mut stream: impl Read) -> io::Result<Frame> {
         let mut header = [0; Header::SIZE];
-        stream.read_exact(&mut header)?;
+        stream.read_exact(&mut header).map_err(name_timeout)?;
         let header = Header::decode(&header).map_err(io::Error::other)?;
         let (mut rest, mut body) = (stream.take(header.body_size()), Vec::new());
-        rest.read_to_end(&mut body)?;
+        rest.read_to_end(&mut body).map_err(name_timeout)?;
         if rest.limit() > 0 {
             return Err(ErrorKind::UnexpectedEof.into());
         }
@@ -116,7 +117,7 @@ impl Connection {
             Err(error) => match error.kind() {
                 ErrorKind::ConnectionReset | ErrorKind::BrokenPipe => return Ok(None),
                 ErrorKind::Interrupted => {}
-                _ => return Err(error),
+                _ => return Err(name_timeout(error)),
             },
         }
         Frame::read(&mut self.stream).map(Some)

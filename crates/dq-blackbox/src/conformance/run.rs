@@ -10,9 +10,7 @@ use super::response::{show, show_files, show_sizes};
 use super::text::{abbreviate, expand, hex, unquote, words};
 use super::{Case, Connection, Frame, Result, covers};
 use crate::servers::Kind;
-
-/// The timeout for one response.
-const TIMEOUT: Duration = Duration::from_secs(30);
+use crate::testutil::TIMEOUT;
 
 /// Runs cases one after another. Those without a `nodes` command share one node, each with a database of its own.
 #[derive(Debug)]

@@ -2,15 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::time::Duration;
 
 use dq_wire::Response;
 
 use super::program::{Ask, CONNECTIONS, Op};
 use crate::conformance::{Connection, Frame};
-
-/// The timeout for one response. All requests are quick, so reaching it means that the server hangs.
-const DEADLINE: Duration = Duration::from_secs(20);
+use crate::testutil::TIMEOUT;
 
 /// The id of a statement that does not exist.
 const NO_STATEMENT: u32 = 999_999;
@@ -54,7 +51,7 @@ struct Player {
 impl Player {
     fn run(&mut self, address: &str, database: &str, ops: &[Op]) -> io::Result<()> {
         for connection in 0..CONNECTIONS {
-            self.connections.push(Connection::open(address, DEADLINE)?);
+            self.connections.push(Connection::open(address, TIMEOUT)?);
             self.send(connection, format!("OPEN \"{database}\" 0 \"\""), None)?;
             self.settle()?;
         }

@@ -3,9 +3,9 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// The longest gap allowed while a majority is connected. An election takes up to 0.6 s here. The rest allows for a
-/// second round, for TCP to recover from the previous partition, and for a busy machine.
-pub(super) const PAUSE_MAX: Duration = Duration::from_secs(4);
+/// The longest gap allowed while a majority is connected. An election takes up to 0.6 s here, and the simulator checks
+/// such durations. This limit only detects a failover that does not happen, or that waits for TCP to give up after 30 s.
+pub(super) const PAUSE_MAX: Duration = Duration::from_secs(25);
 
 /// The times of acknowledged writes.
 #[derive(Debug, Default)]

@@ -11,7 +11,7 @@ use dq_client::{Cluster, Config, MemStore, Pool, RetryPolicy, Role};
 use super::content;
 use super::namespace::{self, Namespace};
 use super::network::{Network, Rule};
-use crate::servers::{Kind, Options, Server, probe_leader};
+use crate::servers::{Kind, Options, Server, probe_leader_briefly};
 use crate::small_disk::{self, SmallDisk};
 use crate::testutil::{TIMEOUT, retry, wait_for};
 
@@ -280,7 +280,7 @@ impl Testbed {
         loop {
             let mut votes = BTreeMap::new();
             for server in self.servers.iter().filter(|server| server.pid().is_some()) {
-                if let Ok(leader) = probe_leader(server.address()) {
+                if let Ok(leader) = probe_leader_briefly(server.address()) {
                     *votes.entry(leader).or_insert(0) += 1;
                 }
             }

@@ -4,6 +4,8 @@ use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
+use crate::testutil::{TIMEOUT, name_timeout};
+
 /// Asks the node at `address` for the leader's address, which is empty if it knows of no leader.
 ///
 /// The request is encoded by hand so that readiness does not depend on the client under test.
@@ -11,8 +13,20 @@ use std::time::Duration;
 /// # Errors
 /// The node is unreachable or does not respond with SERVER.
 pub fn probe_leader(address: &str) -> io::Result<String> {
+    probe(address, TIMEOUT)
+}
+
+/// As [`probe_leader`], for a node that may be paused or cut off.
+///
+/// # Errors
+/// Also if it does not respond within two seconds.
+pub fn probe_leader_briefly(address: &str) -> io::Result<String> {
+    probe(address, Duration::from_secs(2))
+}
+
+fn probe(address: &str, timeout: Duration) -> io::Result<String> {
     let stream = TcpStream::connect(address)?;
-    stream.set_read_timeout(Some(Duration::from_secs(2)))?;
+    stream.set_read_timeout(Some(timeout))?;
     ask_leader(stream)
 }
 
@@ -23,7 +37,7 @@ pub(super) fn ask_leader(mut stream: impl Read + Write) -> io::Result<String> {
     const SERVER: u8 = 1;
     stream.write_all(&VERSION_AND_LEADER)?;
     let mut header = [0; 8];
-    stream.read_exact(&mut header)?;
+    stream.read_exact(&mut header).map_err(name_timeout)?;
     let [w0, w1, w2, w3, kind, ..] = header;
     let words = u32::from_le_bytes([w0, w1, w2, w3]);
     if kind != SERVER || !(2..=256).contains(&words) {

@@ -3,9 +3,11 @@
 use std::collections::BTreeSet;
 use std::env;
 use std::ffi::OsStr;
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{LazyLock, Mutex, PoisonError};
+use std::thread;
 
 use crate::program::Run;
 
@@ -90,7 +92,12 @@ pub fn skip(why: &str) {
         env::var_os("CI").is_none(),
         "may not be skipped in CI: {why}"
     );
-    eprintln!("SKIPPED: {why}");
+    // The test harness would capture `eprintln!`, and discard it when the test passes.
+    let test = thread::current();
+    let line = format!("SKIPPED: {}: {why}\n", test.name().unwrap_or("a test"));
+    io::stderr()
+        .write_all(line.as_bytes())
+        .expect("stderr is open");
 }
 
 /// Returns a file in the running program's build directory, `target/<profile>`.

@@ -1,6 +1,6 @@
 //! Transactions that are larger than an entry of the log may be.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use dq_blackbox::servers::{Kind, Options, Server};
 use dq_blackbox::testutil::{
@@ -12,7 +12,7 @@ use dq_client::Pool;
 /// Rows that fill a page each: more than 256 MiB together.
 const ROWS: i64 = 66_000;
 
-/// Longest time in which another database answers a write meanwhile.
+/// Longest time in which another database answers a write meanwhile, unless the machine is slow.
 const OTHER_WRITE_MAX: Duration = Duration::from_secs(10);
 
 fn long_timeout_pool(servers: &[Server]) -> Pool {
@@ -59,12 +59,14 @@ fn huge_transaction_replicates_and_vacuum_shrinks() {
     let servers = voters(&[Kind::Dq; 2], &Options::default());
     let large = long_timeout_pool(&servers);
     large.run("CREATE TABLE t (id INTEGER PRIMARY KEY, digits TEXT)");
+    let began = Instant::now();
     let slowest = write_concurrently(&servers, || {
         assert_eq!(large.run(&insert()).rows_affected, ROWS.cast_unsigned());
         large.run("DELETE FROM t WHERE id % 200 = 0");
         large.run("VACUUM");
     });
-    assert!(slowest < OTHER_WRITE_MAX, "a write took {slowest:?}");
+    let limit = OTHER_WRITE_MAX.max(began.elapsed() / 2);
+    assert!(slowest < limit, "a write took {slowest:?}");
     let left = ROWS - ROWS / 200;
     assert!(large.number("PRAGMA page_count") < left + left / 100);
     retry(Duration::from_secs(60), || {

@@ -1,5 +1,6 @@
 //! Tests of `AsyncPool` against a fake server: cancellation at any time, and transactions.
 
+use std::pin::pin;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -31,13 +32,26 @@ fn slow(answers_interrupts: bool) -> FakeServer {
     })
 }
 
+/// Drops a call that does not end by itself, once the server has received `sql` from it.
+async fn cancel_at(server: &FakeServer, sql: &str, call: impl Future) {
+    let before = server.count(sql);
+    let mut call = pin!(call);
+    loop {
+        let has_arrived = server.count(sql) > before;
+        assert!(timeout(SOON, &mut call).await.is_err(), "{sql} has ended");
+        if has_arrived {
+            return;
+        }
+    }
+}
+
 #[tokio::test]
 async fn cancelled_query_keeps_its_connection() {
     let server = slow(true);
     let pool = pool(&server).await;
     for _ in 0..3 {
         let query = pool.query::<i64>("slow", ());
-        timeout(SOON, query).await.expect_err("no response");
+        cancel_at(&server, "slow", query).await;
         let one: i64 = pool.query_one("SELECT 1", ()).await.expect("read");
         assert_eq!(one, 1);
     }
@@ -48,9 +62,7 @@ async fn cancelled_query_keeps_its_connection() {
 async fn unanswered_interrupt_closes_the_connection() {
     let server = slow(false);
     let pool = pool(&server).await;
-    timeout(SOON, pool.execute("slow", ()))
-        .await
-        .expect_err("no response");
+    cancel_at(&server, "slow", pool.execute("slow", ())).await;
     pool.execute("INSERT", ())
         .await
         .expect("another connection");
@@ -69,9 +81,7 @@ async fn cancelled_transaction_rolls_back() {
             tx.query::<i64>(sql, ()).await?;
             std::future::pending::<Result<(), Error>>().await
         });
-        timeout(SOON, transaction)
-            .await
-            .expect_err("it does not end");
+        cancel_at(&server, sql, transaction).await;
         pool.execute("INSERT", ()).await.expect("executed");
         let kept = kept.into_inner().expect("not poisoned").expect("a handle");
         let late = kept.execute("late", ()).await.expect_err("it has ended");
@@ -333,8 +343,7 @@ fn dropped_call_does_not_leave_its_failure_to_the_rollback() {
         let tx = pool.begin().await.expect("begun");
         let (release, busy) = std::sync::mpsc::channel::<()>();
         tokio::task::spawn_blocking(move || busy.recv());
-        let failing = timeout(SOON, tx.execute("fail", ())).await;
-        failing.expect_err("it waits for the thread");
+        cancel_at(&server, "fail", tx.execute("fail", ())).await;
         drop((release, tx));
         assert_eq!(pool.query_one::<i64>("SELECT 1", ()).await.ok(), Some(1));
         let want = ["BEGIN IMMEDIATE", "fail", "ROLLBACK", "SELECT 1"];

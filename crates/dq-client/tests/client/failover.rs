@@ -9,7 +9,9 @@ use std::time::Duration;
 use dq_client::{AsyncPool, Config, ErrorKind, Outcome, Pool, RetryPolicy};
 use dq_wire::{Request, Response};
 
-use crate::fake::{Action, FakeServer, Fixed, NOT_LEADER, kind_and_outcome, refuse, response, sql};
+use crate::fake::{
+    Action, FakeServer, Fixed, NOT_LEADER, TIMEOUT, kind_and_outcome, refuse, response, sql,
+};
 
 /// Two servers. The old leader stops responding altogether at a statement ending in `last`, and never responds to
 /// `slow`. It has no majority for a read index.
@@ -65,13 +67,12 @@ impl Pair {
     }
 }
 
-const LONG: Duration = Duration::from_secs(30);
 const LOST: (ErrorKind, Outcome) = (ErrorKind::LeadershipLost, Outcome::Unknown);
 
 #[test]
 fn write_to_deposed_leader_is_unknown() {
     let pair = Pair::start(true);
-    let pool = pair.pool(LONG);
+    let pool = pair.pool(TIMEOUT);
     let mut idle = pool.get().expect("a connection");
     let error = pool.execute("last", ()).expect_err("no response");
     assert_eq!(kind_and_outcome(&error), LOST, "{error}");
@@ -89,7 +90,7 @@ fn write_to_deposed_leader_is_unknown() {
 #[test]
 fn leader_without_followers_is_left_although_it_responds() {
     let pair = Pair::start(true);
-    let pool = pair.pool(LONG);
+    let pool = pair.pool(TIMEOUT);
     pair.claims.store(true, SeqCst);
     let error = pool.execute("slow", ()).expect_err("no response");
     assert_eq!(kind_and_outcome(&error), LOST, "{error}");
@@ -98,14 +99,14 @@ fn leader_without_followers_is_left_although_it_responds() {
 #[test]
 fn read_fails_over_to_the_new_leader() {
     let pair = Pair::start(true);
-    let one: i64 = (pair.pool(LONG).query_one("SELECT last", ())).expect("repeated");
+    let one: i64 = (pair.pool(TIMEOUT).query_one("SELECT last", ())).expect("repeated");
     assert_eq!((one, pair.new.count("SELECT last")), (1, 1));
 }
 
 #[tokio::test]
 async fn async_write_to_deposed_leader_is_aborted() {
     let pair = Pair::start(true);
-    let pool = AsyncPool::from(pair.pool(LONG));
+    let pool = AsyncPool::from(pair.pool(TIMEOUT));
     let error = pool.execute("last", ()).await.expect_err("no response");
     assert_eq!(kind_and_outcome(&error), LOST, "{error}");
     pool.execute("next", ()).await.expect("the new leader");
@@ -115,7 +116,7 @@ async fn async_write_to_deposed_leader_is_aborted() {
 #[test]
 fn new_connection_skips_an_unresponsive_leader() {
     let pair = Pair::start(true);
-    let pool = pair.pool(LONG);
+    let pool = pair.pool(TIMEOUT);
     let _only_one = pool.get().expect("a connection");
     pair.is_silent.store(true, SeqCst);
     assert_eq!(pool.get().expect("found").address(), pair.new.address);
@@ -190,7 +191,7 @@ fn cancelled_search_lets_the_runtime_shut_down() {
         drop(runtime);
         done.send(())
     });
-    ended.recv_timeout(LONG).expect("the search has ended");
+    ended.recv_timeout(TIMEOUT).expect("the search has ended");
 }
 
 #[test]

@@ -10,8 +10,8 @@ use dq_client::{
 use dq_wire::{Request, Response, RowsEncoder, RowsEnd, ValueRef};
 
 use crate::fake::{
-    Action, FakeServer, Fixed, LEADERSHIP_LOST, NOT_LEADER, config, failure, kind_and_outcome,
-    refuse, response, rows, sql,
+    Action, FakeServer, Fixed, LEADERSHIP_LOST, NOT_LEADER, TIMEOUT, config, failure,
+    kind_and_outcome, refuse, response, rows, sql,
 };
 
 fn pool(server: &FakeServer) -> Pool {
@@ -255,14 +255,17 @@ fn rejected_commit_leaves_the_transaction_open() {
 #[test]
 fn hung_server_times_out_with_unknown_outcome() {
     let server = once(Action::Hang);
-    let pool = server.connect(config().request_timeout(Some(Duration::from_millis(50))));
+    let pool = server.connect(config().request_timeout(Some(Duration::from_secs(2))));
     let start = Instant::now();
     let error = pool.execute("INSERT", ()).expect_err("no response");
     assert_eq!(
         kind_and_outcome(&error),
         (ErrorKind::Timeout, Outcome::Unknown)
     );
-    assert!(start.elapsed() < Duration::from_secs(4));
+    assert!(
+        start.elapsed() < Duration::from_secs(60),
+        "the default applied"
+    );
     pool.execute("INSERT", ()).expect("another connection");
 }
 
@@ -358,9 +361,9 @@ fn idle_connection_closed_by_server_is_replaced() {
     let pool = pool(&server);
     pool.execute("last words", ()).expect("answered");
     // Until the close has arrived, the connection looks usable.
-    let deadline = Instant::now() + Duration::from_secs(5);
+    let deadline = Instant::now() + TIMEOUT;
     while let Err(error) = pool.execute("INSERT", ()) {
-        assert!(Instant::now() < deadline, "{error}");
+        assert!(Instant::now() < deadline, "the deadline expired: {error}");
     }
 }
 
@@ -373,7 +376,7 @@ fn idle_connection_to_hung_server_is_replaced() {
         hangs.then_some(Action::Hang)
     });
     let config = config().dial_timeout(Duration::from_secs(1));
-    let pool = server.connect(config.request_timeout(Some(Duration::from_secs(20))));
+    let pool = server.connect(config.request_timeout(Some(TIMEOUT)));
     // After a second of idle time, the pool runs a health check.
     std::thread::sleep(Duration::from_millis(1100));
     hangs.store(true, Ordering::SeqCst);

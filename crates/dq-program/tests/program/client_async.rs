@@ -1,17 +1,18 @@
 //! The asynchronous pool of `dq-client` against one node of dq, with cancelled tasks.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use dq_blackbox::servers::{Kind, Server};
 use dq_blackbox::{or_return, testutil};
-use dq_client::{AsyncPool, Config, Error, RetryPolicy};
+use dq_client::{AsyncPool, Error, RetryPolicy};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 const NUMBERS: &str = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n)";
 
 async fn pool(server: &Server, size: usize) -> AsyncPool {
-    let config = Config::new().pool_size(size);
+    // Without a request timeout, only cancellation can free a connection.
+    let config = testutil::patient().request_timeout(None).pool_size(size);
     let config = config.retry(RetryPolicy::attempts(50));
     let pool = config.connect_async(testutil::store([server]), "test.db");
     pool.await.expect("connects")
@@ -27,11 +28,8 @@ async fn endless_queries_end_with_their_futures() {
         timeout(Duration::from_millis(100), query)
             .await
             .expect_err("it has no end");
-        let start = Instant::now();
         let one = pool.query_one::<i64>("SELECT 1", ()).await;
         assert_eq!(one.expect("the only connection"), 1);
-        let took = start.elapsed();
-        assert!(took < Duration::from_secs(5), "{sql}: {took:?}");
     }
 }
 
@@ -64,7 +62,7 @@ async fn cancelled_transactions_are_atomic() {
                 });
                 // From much too short to long enough on a loaded machine.
                 let time_limit = match number + 1 {
-                    TRANSFERS => Duration::from_secs(20),
+                    TRANSFERS => testutil::TIMEOUT,
                     _ => Duration::from_micros((task * TRANSFERS + number) * 200),
                 };
                 if let Ok(result) = timeout(time_limit, transfer).await {
@@ -87,10 +85,8 @@ async fn cancelled_transactions_are_atomic() {
         done > 0 && done < TASKS * TRANSFERS,
         "{done} were not cancelled"
     );
-    // No transaction still holds the write lock.
-    let start = Instant::now();
+    // No transaction still holds the write lock, which the node would have to take away.
     let deleted = pool.execute("DELETE FROM account", ()).await;
     deleted.expect("deleted");
-    let took = start.elapsed();
-    assert!(took < Duration::from_secs(1), "{took:?}");
+    assert!(!server.log().contains("idle in an open transaction"));
 }

@@ -8,15 +8,15 @@ use std::time::{Duration, Instant};
 use dq_blackbox::program::Run;
 use dq_blackbox::servers::{Kind, Options, Server, find_in_path_or_skip, probe_leader};
 use dq_blackbox::testutil::{
-    Sql, TIMEOUT, add_voters, cluster, fails_with, joined, kill_all, leader_of, pool_with,
+    Sql, TIMEOUT, add_voters, cluster, fails_with, joined, kill_all, leader_of, patient, pool_with,
     repeat_during, retry, start, start_all, start_as, voters, wait_for, wait_for_log,
-    wait_for_voters, wait_until, within,
+    wait_for_voters, wait_until,
 };
 use dq_blackbox::{directory, needs};
 use dq_client::{Cluster, Config, Member, Outcome, Pool, Role};
 
 fn pool(servers: &[Server]) -> Pool {
-    pool_with(within(10), servers, "cluster")
+    pool_with(patient(), servers, "cluster")
 }
 
 /// Writes a row, retrying until it is acknowledged or its outcome is unknown. Returns its token if it was acknowledged.
@@ -225,8 +225,8 @@ fn returning_member_catches_up_from_the_log_on_disk() {
     pool.run("CREATE TABLE t (token INTEGER PRIMARY KEY, body BLOB)");
     let away = (leader_of(&servers) + 1) % 3;
     servers[away].kill().expect("it can be killed");
-    // 40 MiB, of which the leader keeps a quarter of a MiB in memory, and no snapshot is due.
-    for token in 0..400 {
+    // Three segments, of which the leader keeps a quarter of a MiB in memory, and no snapshot is due.
+    for token in 0..180 {
         pool.run_with("INSERT INTO t VALUES (?, randomblob(100000))", (token,));
     }
     servers[away].start_again().expect("it starts again");

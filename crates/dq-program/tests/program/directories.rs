@@ -39,6 +39,8 @@ fn start_as(server: &Server, id: u64, address: &str) -> String {
     while child.try_wait().expect("it can be asked").is_none() {
         if Instant::now() > deadline {
             child.kill().expect("it can be killed");
+            child.wait().expect("it ends");
+            panic!("the deadline expired, and the node still runs");
         }
         std::thread::sleep(Duration::from_millis(10));
     }

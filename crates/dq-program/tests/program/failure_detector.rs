@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use dq_blackbox::needs;
 use dq_blackbox::servers::{Kind, Options};
-use dq_blackbox::testutil::{Sql, leader_of, pool_with, voters, within};
+use dq_blackbox::testutil::{Sql, leader_of, patient, pool_with, voters};
 
 /// Kills the leader of three, and returns whether a survivor has noticed that before its election timeout.
 fn crash_is_detected(options: &Options, restarts_followers: bool) -> bool {
     let mut servers = voters(&[Kind::Dq; 3], options);
-    pool_with(within(30), &servers, "db").run("CREATE TABLE t (n)");
+    pool_with(patient(), &servers, "db").run("CREATE TABLE t (n)");
     let leader = leader_of(&servers);
     if restarts_followers {
         for follower in [(leader + 1) % 3, (leader + 2) % 3] {
@@ -22,7 +22,7 @@ fn crash_is_detected(options: &Options, restarts_followers: bool) -> bool {
     // Nothing shows from outside that the voters have received a fast heartbeat.
     std::thread::sleep(Duration::from_secs(2));
     servers.remove(leader).kill().expect("it can be killed");
-    pool_with(within(30), &servers, "db").run("INSERT INTO t VALUES (1)");
+    pool_with(patient(), &servers, "db").run("INSERT INTO t VALUES (1)");
     let mut logs = servers.iter().map(|server| server.log());
     logs.any(|log| log.contains("has closed its connections"))
 }

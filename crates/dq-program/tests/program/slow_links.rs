@@ -111,9 +111,9 @@ fn reads_on_a_follower_do_not_wait_for_each_other() {
             in_flight.fetch_sub(1, SeqCst);
         }
     });
-    thread::scope(|scope| {
+    let read = || testutil::wait_until_current(&servers[1]);
+    testutil::repeat_during([read; 12], || {
         wait_for(TIMEOUT, "four read index requests overlap", || {
-            scope.spawn(|| testutil::wait_until_current(&servers[1]));
             most.load(SeqCst) >= 4
         });
     });

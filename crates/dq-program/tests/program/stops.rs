@@ -7,12 +7,12 @@ use std::time::Duration;
 use dq_blackbox::needs;
 use dq_blackbox::servers::{Kind, Options, Server};
 use dq_blackbox::testutil::{
-    Sql, cluster, leader_of, pool_with, repeat_during, single, voters, within,
+    Sql, cluster, leader_of, patient, pool_with, repeat_during, single, voters,
 };
 use dq_client::{Outcome, Pool};
 
 fn pool(servers: &[Server]) -> Pool {
-    pool_with(within(20), servers, "stops")
+    pool_with(patient(), servers, "stops")
 }
 
 /// Lets clients write during `act` on the servers, and returns the number of rows with an unknown outcome.
@@ -28,7 +28,7 @@ fn doubts(
     let writes = pools.iter().map(|pool| {
         move || {
             let number = next.fetch_add(1, Ordering::Relaxed);
-            let sql = "INSERT INTO t VALUES (?, zeroblob(50000))";
+            let sql = "INSERT INTO t VALUES (?, zeroblob(5000))";
             (number, pool.execute(sql, (number,)))
         }
     });

@@ -11,7 +11,7 @@ use dq_server::{Node, NodeBuilder, ReadMode};
 use tempfile::TempDir;
 
 /// A generous timeout for events that take milliseconds on an idle machine.
-pub const TIMEOUT: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Returns an address with a free port.
 pub fn address() -> String {

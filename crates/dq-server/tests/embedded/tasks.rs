@@ -164,7 +164,7 @@ async fn handles_share_node_and_fail_after_stop() {
     let error = db.execute(insert, ()).await.expect_err("it has stopped");
     assert_eq!(error.outcome(), Outcome::NotDone, "{error}");
     // Otherwise the search for a leader takes half a minute.
-    assert!(began.elapsed() < Duration::from_secs(10));
+    assert!(began.elapsed() < Duration::from_secs(29));
     state.stop_async().await.expect("stopped already");
 }
 

@@ -207,7 +207,7 @@ fn watch_is_rate_limited_after_long_run() {
     follow(&mut rare, 0);
     let (before, began) = (runs(&node), Instant::now());
     let (mut n, mut shown) = (0, vec![100_000]);
-    while began.elapsed() < Duration::from_secs(1) {
+    while n < 50 || began.elapsed() < Duration::from_secs(1) {
         n += 1;
         execute(&pool, "INSERT INTO counter VALUES (1)");
         shown = slow.wait(Duration::ZERO).expect("it runs").unwrap_or(shown);

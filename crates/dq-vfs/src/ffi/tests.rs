@@ -398,14 +398,14 @@ fn sleep_dlopen_and_delete_do_nothing() {
     let start = std::time::Instant::now();
     // SAFETY: the strings are valid.
     unsafe {
-        assert_eq!((*table).xSleep.unwrap()(table, 10_000_000), 10_000_000);
+        assert_eq!((*table).xSleep.unwrap()(table, 120_000_000), 120_000_000);
         assert!((*table).xDlOpen.unwrap()(table, c"libc.so.6".as_ptr()).is_null());
         assert_eq!(
             (*table).xDelete.unwrap()(table, c"x".as_ptr(), 0),
             SQLITE_IOERR_DELETE_NOENT
         );
     }
-    assert!(start.elapsed().as_secs() < 5);
+    assert!(start.elapsed().as_secs() < 120, "it has slept");
 }
 
 #[test]

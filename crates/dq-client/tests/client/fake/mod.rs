@@ -12,11 +12,14 @@ use dq_wire::{Header, Request, Response, RowsEncoder, RowsEnd, ValueRef};
 pub(crate) const NOT_LEADER: u64 = 10250;
 pub(crate) const LEADERSHIP_LOST: u64 = 10506;
 
+/// A deadline that only ends a hang.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
+
 /// Returns settings with a short backoff.
 pub(crate) fn config() -> Config {
     Config::new()
         .backoff(Duration::from_millis(1), Duration::from_millis(5))
-        .acquire_timeout(Duration::from_secs(5))
+        .acquire_timeout(TIMEOUT)
 }
 
 /// A node store that never changes.

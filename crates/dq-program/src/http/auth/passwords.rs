@@ -292,7 +292,7 @@ mod tests {
             assert!(passwords.reload(true) && !passwords.reload(false));
             let _turn = passwords.hashing.acquire([10, 0, 0, 1].into()).await;
             let login = log_in(&passwords, "hashed:a:b", HERE);
-            let login = tokio::time::timeout(Duration::from_secs(1), login).await;
+            let login = tokio::time::timeout(Duration::from_secs(120), login).await;
             assert_eq!(login, Ok(Ok(())));
         });
     }

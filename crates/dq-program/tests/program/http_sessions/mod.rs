@@ -220,7 +220,8 @@ fn oversized_result_tells_the_outcome_of_its_transaction() {
         assert_eq!(pool.number("SELECT count(*) FROM t"), 0);
     }
     // The node does not know that blobs become arrays. Once it has committed, the rows must not turn into an error.
-    let body = json!(["INSERT INTO t VALUES (1)", "SELECT zeroblob(9000000)"]);
+    let blob = "SELECT CAST(printf('%.4300000c', 'x') AS BLOB)";
+    let body = json!(["INSERT INTO t VALUES (1)", blob]);
     let done = results(&http, "request?transaction&blob_array", &body);
     assert_eq!(errors(&done), ["", ""]);
     assert_eq!(pool.number("SELECT count(*) FROM t"), 1);
