@@ -16,7 +16,8 @@ jobs:
       fail-fast: false
       matrix:
         parts:
-          - lint unit system compat
+          - unit
+          - lint system compat
           - faults stress simulator
           - clients capi packaging
           - embedding mutants msrv macos
@@ -29,5 +30,7 @@ jobs:
       - uses: dtolnay/rust-toolchain@stable
         with:
           components: clippy, rustfmt
-      - uses: taiki-e/install-action@nextest
+      # The README's command runs as a newcomer has it.
+      - if: matrix.parts != 'unit'
+        uses: taiki-e/install-action@nextest
       - run: scripts/test ${{ matrix.parts }}
