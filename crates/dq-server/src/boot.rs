@@ -7,10 +7,11 @@ use std::sync::Arc;
 
 use dq_raft::disk::Disk;
 use dq_raft::log::identity::{self, ClusterId};
+use dq_raft::log::recover::Analysis;
 use dq_raft::log::succession::{self, ENDED_FILE};
 use dq_raft::{
     DataDir, Driver, LogWriter, Options, ReadMode, ReadOptions, RecoverError, RecoverOptions,
-    Recovered, SnapshotError, SnapshotMeta,
+    SnapshotError, SnapshotMeta,
 };
 use dq_vfs::Vfs;
 use dq_wire::Configuration;
@@ -21,6 +22,9 @@ use crate::io::disk::{lease_file, snapshot};
 use crate::node::databases::apply::Databases;
 use crate::node::{Replica, Start};
 use crate::offline;
+pub use stale::stale_segment;
+
+mod stale;
 
 /// Describes the node that is starting, and how to recover its directory.
 #[derive(Debug)]
@@ -85,11 +89,10 @@ impl Boot<'_> {
             auto_recovery: self.recover.auto_recovery && recorded.is_none_or(|owner| owner == id),
             ..self.recover.clone()
         };
-        let check_owner = |found: &Recovered| self.check_owner(disk, recorded, found);
-        let (mut recovered, mut writer, databases) = match dir.recover_after(&options, check_owner)
-        {
+        let inspect = |found: &Analysis| self.inspect(disk, recorded, found);
+        let (mut recovered, mut writer, databases) = match dir.recover_after(&options, inspect) {
             Err(StartError::Snapshot(damage @ SnapshotError::Corrupt { .. })) => {
-                match dir.recover_after(&options.without_newest_snapshot(&damage), check_owner) {
+                match dir.recover_after(&options.without_newest_snapshot(&damage), inspect) {
                     Err(
                         StartError::Recover(RecoverError::Corrupt { .. }) | StartError::Snapshot(_),
                     ) => Err(StartError::Snapshot(damage)),
@@ -136,15 +139,20 @@ impl Boot<'_> {
         })
     }
 
-    /// Checks that the directory belongs to this node and loads its snapshot. Runs before recovery changes any file.
-    fn check_owner<D: Disk>(
+    /// Checks that the directory belongs to this node and has no stale segment, and loads its snapshot. Runs before
+    /// recovery changes any file.
+    fn inspect<D: Disk>(
         &self,
         disk: &D,
         recorded: Option<u64>,
-        found: &Recovered,
+        analysis: &Analysis,
     ) -> Result<Databases, StartError> {
+        let found = &analysis.recovered;
         if let Some(why) = identity::objection(recorded, self.raft.id, self.address, found) {
             return Err(StartError::Foreign(why));
+        }
+        if let Some(stale) = stale_segment(disk, analysis).map_err(StartError::Snapshot)? {
+            return Err(stale.error().into());
         }
         match &found.snapshot {
             None => Ok(Databases::new()),

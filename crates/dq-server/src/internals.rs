@@ -1,6 +1,6 @@
 //! Internals shared with the simulator, the fuzzers, the C library and the `dq-server` binary. Not a stable API.
 
-pub use crate::boot::{Boot, Loaded};
+pub use crate::boot::{Boot, Loaded, stale_segment};
 pub use crate::config::Settings;
 pub use crate::handle::page_memory;
 pub use crate::io::disk::{lease_file as lease, snapshot, snapshot_transfer as receiver, storage};

@@ -5,6 +5,7 @@
 
 use arbitrary::{Result, Unstructured};
 use dq_raft::log::check::{self, StartReport};
+use dq_raft::log::recover::Analysis;
 use dq_raft::sim_disk::SimDisk;
 use dq_raft::{DataDir, RecoverOptions, Recovered, SnapshotReader};
 use dq_server::BOOTSTRAP_ID;
@@ -80,7 +81,7 @@ fn check_prediction(files: &Files, auto_recovery: bool, coverage: &mut Coverage)
     assert!(!report.to_string().is_empty());
     assert!(disk.files() == *files, "check modified the directory");
     let dir = DataDir::with_disk(disk.clone()).expect("it is not locked");
-    let verify = |found: &Recovered| verify_snapshot(&disk, found);
+    let verify = |found: &Analysis| verify_snapshot(&disk, &found.recovered);
     let opened = match dir.recover_after(&options, verify) {
         Err(damage) if !damage.is::<dq_raft::RecoverError>() => {
             dir.recover_after(&options.without_newest_snapshot(&damage), verify)
@@ -123,7 +124,7 @@ fn check_prediction(files: &Files, auto_recovery: bool, coverage: &mut Coverage)
             let mut now = disk.files();
             now.retain(|name, _| files.contains_key(name));
             assert!(
-                auto_recovery || now == *files,
+                now == *files,
                 "recovery modified the directory and then failed: {error}"
             );
         }

@@ -33,7 +33,7 @@ fn install_and_cut_power(operation: u64) -> Option<String> {
         index: ENTRIES / 2,
         term: 2,
         timestamp: 1,
-        configuration: testutil::voters(1),
+        configuration: testutil::voters(3),
         configuration_index: 1,
     };
     let received = SnapshotWriter::create(disk.clone(), meta, 0, Compression::Raw);
@@ -53,7 +53,7 @@ fn install_and_cut_power(operation: u64) -> Option<String> {
 fn entry(index: u64) -> LogEntry {
     let payload = Bytes::from(vec![0; 3000]).into();
     match index {
-        1 => testutil::change(1, 1, &testutil::voters(1)),
+        1 => testutil::change(1, 1, &testutil::voters(3)),
         _ => testutil::entry(index, 1, EntryKind::Command, payload),
     }
 }

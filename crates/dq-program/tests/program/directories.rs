@@ -10,6 +10,8 @@ use dq_blackbox::program::{Run, dq_server};
 use dq_blackbox::servers::{DEADLINE, Kind, Options, Server, free_address};
 use dq_blackbox::testutil::{Sql, cluster, lead_again, pool, single, voters};
 use dq_blackbox::{assert_contains, needs};
+use dq_wire::disk::names::FileName;
+use dq_wire::disk::segment::{Batches, SEGMENT_HEAD};
 
 const ROWS: i64 = 300;
 
@@ -240,4 +242,124 @@ fn corrupt_snapshot_is_replaced_by_the_older_one_and_the_log() {
         };
         assert!(files(&dir).into_iter().any(is_kept));
     }
+}
+
+#[test]
+fn corrupt_segment_behind_a_sound_snapshot_is_set_aside() {
+    needs!(Kind::Dq);
+    let mut server = single(&["--snapshot-threshold=50"]);
+    fill(&server);
+    server.stop().expect("stops");
+    let dir = server.data_dir();
+    let mut harmed = files(&dir);
+    let mut first = harmed.first_entry().expect("there is a segment");
+    first.get_mut()[50] ^= 1;
+
+    let mut without_snapshots = harmed.clone();
+    for name in directory::snapshots(&dir) {
+        without_snapshots
+            .get_mut(&name)
+            .expect("it is there")
+            .truncate(100);
+    }
+    restore(&dir, &without_snapshots);
+    directory::is_refused(&mut server, "snapshot-");
+
+    restore(&dir, &harmed);
+    let (starts, text) = directory::check(&server);
+    assert!(starts && text.contains("CORRUPT"), "{text}");
+    lead_again(&mut server);
+    assert_eq!(count(&server), ROWS);
+    assert_contains!(server.log(), "setting a corrupt segment aside");
+}
+
+#[test]
+fn copy_over_an_earlier_copy_is_rejected_unmodified() {
+    needs!(Kind::Dq);
+    copy_twice(false);
+    copy_twice(true);
+}
+
+/// Copies a directory while its node runs, and again after it has stopped. Unless the node `restarts` first, its open
+/// segment has the database's whole history.
+fn copy_twice(restarts: bool) {
+    let mut server = single(&[]);
+    let dir = server.data_dir();
+    let insert = |server: &Server| {
+        for _ in 0..5 {
+            pool([server], "directories").run("INSERT INTO t VALUES (1)");
+        }
+    };
+    pool([&server], "directories").run("CREATE TABLE t (a)");
+    if restarts {
+        server.stop().expect("stops");
+        lead_again(&mut server);
+    }
+    insert(&server);
+    let while_running = files(&dir);
+    insert(&server);
+    server.stop().expect("stops");
+    let original = files(&dir);
+
+    restore(&dir, &while_running);
+    lead_again(&mut server);
+    assert_eq!(count(&server), 5);
+    server.stop().expect("stops");
+    let tried = files(&dir);
+
+    for (mut mixed, says) in [
+        (while_running, "does not continue the log"),
+        (tried, "overlap"),
+    ] {
+        mixed.extend(original.clone());
+        restore(&dir, &mixed);
+        let refusal = directory::is_refused(&mut server, says);
+        assert_contains!(refusal, "copy it again into an empty one");
+    }
+    restore(&dir, &original);
+    lead_again(&mut server);
+    assert_eq!(count(&server), 10);
+}
+
+#[test]
+fn repeated_change_is_not_taken_for_an_earlier_copy() {
+    needs!(Kind::Dq);
+    let mut server = single(&[]);
+    let dir = server.data_dir();
+    let pool = pool([&server], "directories");
+    pool.run("CREATE TABLE t (a); INSERT INTO t VALUES (5)");
+    for _ in 0..3 {
+        pool.run("UPDATE t SET a = -a");
+    }
+    drop(pool);
+    server.stop().expect("stops");
+
+    // Split the last segment so that both the first and the third update begin one.
+    let mut content = files(&dir);
+    let name = content.keys().rfind(|name| name.starts_with('0'));
+    let name = name.expect("there is a segment").clone();
+    let bytes = content.remove(&name).expect("it is there");
+    let batches = Batches::new(&bytes).expect("it is valid").flatten();
+    let starts: Vec<usize> = batches.map(|batch| batch.range.start).collect();
+    let (&[.., one, _, three], Some(FileName::ClosedSegment { first, last })) =
+        (&starts[..], FileName::parse(&name))
+    else {
+        panic!("{name}: {starts:?}");
+    };
+    assert!(bytes[one..].starts_with(&bytes[three..]), "they are alike");
+    let closed = |first, last| FileName::ClosedSegment { first, last }.to_string();
+    for (name, range) in [
+        (closed(first, last - 3), starts[0]..one),
+        (closed(last - 2, last - 1), one..three),
+        ("open-1".to_owned(), three..bytes.len()),
+    ] {
+        content.insert(name, [&SEGMENT_HEAD[..], &bytes[range]].concat());
+    }
+    restore(&dir, &content);
+    assert!(directory::check(&server).0);
+    lead_again(&mut server);
+    assert_eq!(
+        self::pool([&server], "directories").number("SELECT a FROM t"),
+        -5
+    );
 }

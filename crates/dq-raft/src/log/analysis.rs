@@ -2,6 +2,7 @@
 //! that prevents a start.
 
 use std::fmt;
+use std::ops::RangeInclusive;
 
 use dq_wire::disk::names::{self, FileName, SnapshotName};
 
@@ -81,6 +82,28 @@ pub enum Suspect {
     None,
 }
 
+/// An open segment that may be left from an earlier copy of the directory, which would repeat old entries at the end of
+/// the log. It begins like a closed segment, or there are other leftovers. A node that has made the same change twice
+/// leaves the same files, so only applying the entries can tell.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MaybeStale {
+    /// The file name.
+    pub file: String,
+    /// The indexes that its entries were given.
+    pub indexes: RangeInclusive<u64>,
+}
+
+impl MaybeStale {
+    /// Returns the error for a segment that has turned out to be stale.
+    pub fn error(&self) -> RecoverError {
+        let (file, last) = (&self.file, self.indexes.start() - 1);
+        mixed_copies(
+            file,
+            &format!("{file} does not continue the log after entry {last}"),
+        )
+    }
+}
+
 /// The state of a directory, before anything is changed.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Analysis {
@@ -90,6 +113,8 @@ pub struct Analysis {
     pub repairs: Vec<FileOp>,
     /// Warnings to log.
     pub notes: Vec<String>,
+    /// Open segments whose entries the caller should try to apply before it allows the repairs.
+    pub maybe_stale: Vec<MaybeStale>,
     /// The files that the recovered state was read from. They are synced before the node relies on them.
     pub(super) read: Vec<String>,
     /// Files that a failed sync may have left only in the page cache, each with the size of its valid prefix.
@@ -169,6 +194,13 @@ pub(crate) fn corrupt(file: &str, detail: String) -> RecoverError {
         detail,
         suspect: Suspect::None,
     }
+}
+
+/// Returns the error for files that are intact, but do not belong together.
+pub(crate) fn mixed_copies(file: &str, why: &str) -> RecoverError {
+    let advice =
+        "if the directory was copied over an earlier copy, copy it again into an empty one";
+    corrupt(file, format!("{why}; {advice}"))
 }
 
 impl fmt::Display for RecoverError {

@@ -20,7 +20,9 @@ use crate::log::format::FORCED_TERM;
 use crate::log::generation;
 use crate::log::identity::IDENTITY_FILE;
 use crate::log::lost;
-use crate::log::recover::{RecoverError, RecoverOptions, analyze, recover, recover_after};
+use crate::log::recover::{
+    Analysis, RecoverError, RecoverOptions, analyze, recover, recover_after,
+};
 use crate::log::writer::LogWriter;
 use crate::membership::{sole_voter, voters};
 use crate::types::{DiskOp, LogEntry, Persist, Recovered};
@@ -211,15 +213,15 @@ impl<D: Disk> DataDir<D> {
         recover(self.disk.clone(), options)
     }
 
-    /// Like [`DataDir::recover`], but calls `inspect` before changing anything, apart from files that automatic
-    /// recovery sets aside. An error from `inspect` aborts the recovery.
+    /// Like [`DataDir::recover`], but calls `inspect` before changing anything. An error from `inspect` aborts the
+    /// recovery.
     ///
     /// # Errors
     /// A [`RecoverError`], or the error from `inspect`.
     pub fn recover_after<T, E: From<RecoverError>>(
         &self,
         options: &RecoverOptions,
-        inspect: impl FnOnce(&Recovered) -> Result<T, E>,
+        inspect: impl FnOnce(&Analysis) -> Result<T, E>,
     ) -> Result<(Recovered, LogWriter<D>, T), E> {
         recover_after(self.disk.clone(), options, inspect)
     }

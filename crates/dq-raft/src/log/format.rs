@@ -10,7 +10,7 @@ use dq_wire::disk::names::{FileName, SnapshotName};
 use dq_wire::disk::segment::{self, Batches};
 use dq_wire::disk::snapshot_meta::{CONFIGURATION_SIZE_MAX, SnapshotMetaFile};
 
-use crate::types::{LogEntry, SnapshotMeta};
+use crate::types::{EntryKind, LogEntry, SnapshotMeta};
 
 /// The size in bytes of the format word that precedes a segment's batches.
 pub(crate) const SEGMENT_HEADER_SIZE: u64 = segment::SEGMENT_HEAD.len() as u64;
@@ -34,6 +34,11 @@ pub(crate) const TERM_END: u64 = 15 << 60;
 pub(crate) const FORCED_TERM: u64 = 1;
 /// The two files that hold the term and vote. Odd versions go in the first, even versions in the second.
 pub(crate) const METADATA_NAMES: [&str; 2] = ["metadata1", "metadata2"];
+
+/// Returns whether an entry may be a configuration that was forced through the C API.
+pub(crate) fn is_forced(entry: &LogEntry) -> bool {
+    entry.kind == EntryKind::Change && entry.term == FORCED_TERM
+}
 
 /// Returns the position in [`METADATA_NAMES`] for this version.
 pub(crate) fn metadata_slot(metadata: &Metadata) -> usize {

@@ -22,6 +22,8 @@ pub(crate) struct Listing {
     pub(crate) orphans: Vec<String>,
     /// The orphans that are data files, ascending.
     pub(crate) orphaned_data: Vec<SnapshotName>,
+    /// The orphans that are `.meta` files.
+    pub(crate) orphaned_metas: Vec<SnapshotName>,
     pub(crate) temporaries: Vec<String>,
     pub(crate) set_aside: Vec<String>,
     pub(crate) others: Vec<String>,
@@ -60,6 +62,7 @@ impl Listing {
             }
         }
         for snapshot in metas.iter().filter(|snapshot| !data.contains(snapshot)) {
+            listing.orphaned_metas.push(*snapshot);
             listing
                 .orphans
                 .push(FileName::SnapshotMeta(*snapshot).to_string());

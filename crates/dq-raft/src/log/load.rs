@@ -5,12 +5,14 @@ use bytes::Bytes;
 use dq_wire::disk::names::FileName;
 
 use crate::disk::Disk;
-use crate::log::analysis::{Analysis, RecoverError, RecoverOptions, Suspect, corrupt, set_aside};
+use crate::log::analysis::{
+    Analysis, MaybeStale, RecoverError, RecoverOptions, Suspect, corrupt, mixed_copies, set_aside,
+};
 use crate::log::format;
 use crate::log::listing::Listing;
 use crate::log::plan::{self, FileOp, Segment};
 use crate::log::torn;
-use crate::types::LogEntry;
+use crate::types::{LogEntry, SnapshotMeta};
 
 /// The log as loaded from its segments.
 #[derive(Debug, Default)]
@@ -23,6 +25,11 @@ pub(crate) struct Log {
     pub(crate) read: Vec<String>,
     /// Open segments with entries, and the size of their valid batches.
     pub(crate) maybe_unsynced: Vec<(String, u64)>,
+    /// The same files, and the indexes that their entries were given.
+    pub(crate) open: Vec<(String, Segment)>,
+    pub(crate) maybe_stale: Vec<MaybeStale>,
+    /// Whether any closed segment is not part of the log.
+    has_leftovers: bool,
 }
 
 impl Log {
@@ -32,19 +39,21 @@ impl Log {
         analysis: &Analysis,
         options: &RecoverOptions,
     ) -> Result<Log, RecoverError> {
-        let snapshot_index = analysis.recovered.snapshot.as_ref().map_or(0, |s| s.index);
+        let snapshot = analysis.recovered.snapshot.as_ref();
+        let snapshot_index = snapshot.map_or(0, |s| s.index);
         let mut log = Log::default();
         let open = OpenSegments::read(disk, &listing.open)?;
-        let closed = log.finish_truncation(disk, &listing.closed, &open)?;
+        let closed = log.undo_truncation(disk, &listing.closed, &open)?;
         log.keep_contiguous_run(&closed, snapshot_index, &open, listing)?;
-        log.read_closed(disk, snapshot_index, options.trailing_bytes_max)?;
+        log.read_closed(disk, snapshot, options)?;
         log.close_open_segments(open, snapshot_index, options.now_nanos);
+        log.look_for_stale_segments(disk, &closed)?;
         Ok(log)
     }
 
-    /// Finishes an interrupted truncation, which leaves two segments with the same first index. The shorter one is kept
-    /// and everything after it is removed.
-    fn finish_truncation<D: Disk>(
+    /// Undoes an interrupted truncation, which leaves two segments with the same first index, by removing the shorter
+    /// one. Completing it would be as correct after a crash, but two copies of a directory can leave the same files.
+    fn undo_truncation<D: Disk>(
         &mut self,
         disk: &D,
         closed: &[Segment],
@@ -56,26 +65,27 @@ impl Log {
         let Some(pair) = pair else {
             return Ok(closed.to_vec());
         };
-        let (short, long) = (closed[pair], closed[pair + 1]);
+        let (short, long) = (closed[pair].file_name(), closed[pair + 1].file_name());
         let refused = |why: &str| {
-            let (short, long) = (short.file_name(), long.file_name());
-            Err(corrupt(&long, format!("segments {short} and {long} {why}")))
+            Err(mixed_copies(
+                &long,
+                &format!("segments {short} and {long} {why}"),
+            ))
         };
         if let Some(file) = open.first_with_entries() {
             return refused(&format!("both exist, and {file} has entries"));
         }
-        let kept = read_closed_segment(disk, short, Suspect::None)?;
-        let all = read_closed_segment(disk, long, Suspect::None)?;
-        if !all.starts_with(&kept) {
+        let prefix = read_closed_segment(disk, closed[pair], Suspect::None)?;
+        let all = read_closed_segment(disk, closed[pair + 1], Suspect::None)?;
+        if !all.starts_with(&prefix) {
             return refused("have different entries");
         }
         self.notes.push(format!(
-            "completing an interrupted truncation after entry {}",
-            short.last
+            "removing {short}, because {long} has all its entries"
         ));
         self.repairs
-            .extend(plan::remove_from_the_end(&closed[pair + 1..]));
-        Ok(closed[..=pair].to_vec())
+            .extend(plan::remove_from_the_end(&[closed[pair]]));
+        Ok([&closed[..pair], &closed[pair + 1..]].concat())
     }
 
     /// Keeps the longest contiguous run that ends with the newest segment.
@@ -98,7 +108,17 @@ impl Log {
             0 => begin == 0 && first == 1,
             snapshot => first <= snapshot + 1,
         };
-        if !begins_right || begin > 0 && closed[begin - 1].last >= first {
+        if !begins_right || closed[..begin].iter().any(|segment| segment.last >= first) {
+            if let Some(pair) = closed
+                .windows(2)
+                .rfind(|pair| pair[0].last >= pair[1].first)
+            {
+                let (one, other) = (pair[0].file_name(), pair[1].file_name());
+                return Err(mixed_copies(
+                    &other,
+                    &format!("segments {one} and {other} overlap"),
+                ));
+            }
             let (expected, missing) = match begin {
                 0 => (snapshot_index + 1, listing.missing_snapshot_hint()),
                 _ => (closed[begin - 1].last + 1, String::new()),
@@ -122,6 +142,7 @@ impl Log {
             begin = closed.len();
         }
         if begin > 0 {
+            self.has_leftovers = true;
             self.notes.push(format!(
                 "removing {begin} leftover closed segments from before the snapshot"
             ));
@@ -136,14 +157,15 @@ impl Log {
     fn read_closed<D: Disk>(
         &mut self,
         disk: &D,
-        snapshot_index: u64,
-        trailing_bytes_max: u64,
+        snapshot: Option<&SnapshotMeta>,
+        options: &RecoverOptions,
     ) -> Result<(), RecoverError> {
-        let mut parts = Vec::new();
+        let snapshot_index = snapshot.map_or(0, |s| s.index);
+        let mut parts: Vec<Vec<LogEntry>> = Vec::new();
         let mut trailing_bytes = 0;
         for (position, segment) in self.segments.iter().enumerate().rev() {
             self.read.push(segment.file_name());
-            if segment.last < snapshot_index && trailing_bytes >= trailing_bytes_max {
+            if segment.last < snapshot_index && trailing_bytes >= options.trailing_bytes_max {
                 continue;
             }
             let suspect = if position + 1 == self.segments.len() {
@@ -151,7 +173,16 @@ impl Log {
             } else {
                 Suspect::None
             };
-            let entries = read_closed_segment(disk, *segment, suspect)?;
+            let next = parts.last().and_then(|later| later.first());
+            let entries = match read_closed_segment(disk, *segment, suspect) {
+                Err(RecoverError::Corrupt { detail, .. })
+                    if snapshot.is_some_and(|snapshot| replaces(snapshot, *segment, next)) =>
+                {
+                    self.start_after(position, &detail, options.now_nanos);
+                    break;
+                }
+                entries => entries?,
+            };
             if segment.last < snapshot_index {
                 trailing_bytes += entries.iter().map(|e| e.payload.len() as u64).sum::<u64>();
             }
@@ -159,6 +190,20 @@ impl Log {
         }
         self.entries = parts.into_iter().rev().flatten().collect();
         Ok(())
+    }
+
+    /// Sets the corrupt segment at `position` aside. The ones before it go first, because the entries of open segments
+    /// would otherwise seem to follow them after a crash.
+    fn start_after(&mut self, position: usize, damage: &str, now_nanos: u64) {
+        let file = format::closed_segment(self.segments[position]);
+        self.repairs
+            .extend(plan::remove_from_the_end(&self.segments[..position]));
+        self.repairs
+            .extend([set_aside(&file, now_nanos), FileOp::SyncDirectory]);
+        self.segments.drain(..=position);
+        self.notes.push(format!(
+            "setting a corrupt segment aside, because the snapshot covers it; nothing is lost, but check the disk: {damage}"
+        ));
     }
 
     /// Assigns indexes to the entries of the open segments, and plans to close those segments.
@@ -194,6 +239,7 @@ impl Log {
                     }
                     self.repairs.extend(plan::close(&name, end, segment));
                     self.read.push(name.clone());
+                    self.open.push((name.clone(), segment));
                     self.maybe_unsynced.push((name, end));
                     self.segments.push(segment);
                     self.entries.append(&mut entries);
@@ -201,6 +247,54 @@ impl Log {
             }
         }
     }
+
+    /// Finds the open segments that may be [left from an earlier copy](MaybeStale), and rejects one whose term shows it.
+    fn look_for_stale_segments<D: Disk>(
+        &mut self,
+        disk: &D,
+        closed: &[Segment],
+    ) -> Result<(), RecoverError> {
+        if self.open.is_empty() {
+            return Ok(());
+        }
+        let heads = closed.iter().map(|it| read_head(disk, &it.file_name()));
+        let heads = heads.collect::<Result<Vec<_>, _>>()?;
+        for (file, segment) in &self.open {
+            if !self.has_leftovers && !heads.contains(&read_head(disk, file)?) {
+                continue;
+            }
+            let maybe_stale = MaybeStale {
+                file: file.clone(),
+                indexes: segment.first..=segment.last,
+            };
+            let goes_back = |pair: &[LogEntry]| {
+                pair[1].index == segment.first
+                    && pair[1].term < pair[0].term
+                    && !format::is_forced(&pair[1])
+            };
+            if self.entries.windows(2).any(goes_back) {
+                return Err(maybe_stale.error());
+            }
+            self.maybe_stale.push(maybe_stale);
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether a snapshot makes a closed segment unnecessary. `next` is the first entry of the next closed one.
+fn replaces(snapshot: &SnapshotMeta, segment: Segment, next: Option<&LogEntry>) -> bool {
+    // Without the entry at the snapshot's index, something else has to show that the later segments continue the
+    // snapshot, and are not what an interrupted installation was about to remove.
+    let is_continued = snapshot.configuration.servers.len() == 1
+        || next.is_none_or(|next| next.term == snapshot.term);
+    segment.last < snapshot.index || segment.last == snapshot.index && is_continued
+}
+
+/// Returns a segment's format word and the checksums of its first batch.
+fn read_head<D: Disk>(disk: &D, name: &str) -> Result<[u8; 16], RecoverError> {
+    let mut head = [0; 16];
+    disk.read_at(&disk.open(name)?, 0, &mut head)?;
+    Ok(head)
 }
 
 /// The open segments' content, in the order of their counters.

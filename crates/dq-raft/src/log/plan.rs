@@ -11,8 +11,8 @@
 //!   segments therefore always follow the closed segments or, if there are none, the snapshot.
 //! - **Segments are removed from the end**, one durable removal at a time, so what remains is always a prefix.
 //! - **A truncation inside a segment writes the short copy first, then removes the original.** The only ambiguous state
-//!   is two files with the same first index. The shorter one wins, since no replacement entry is acknowledged until the
-//!   truncation is durable.
+//!   is two files with the same first index. The longer one wins, as if the crash had come a moment earlier: no
+//!   replacement entry is acknowledged until the truncation is durable.
 //! - **An open segment never has exactly eight bytes free.** C dqlite would read them as a batch's two checksums, find
 //!   no header after them, and refuse to start.
 

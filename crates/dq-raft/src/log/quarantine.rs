@@ -25,44 +25,63 @@ use crate::log::plan::FileOp;
 use crate::log::recover::{analyze, analyze_files};
 use crate::log::torn::{self, CHECKSUMS_SIZE};
 
-/// Like [`analyze`], but quarantines a corrupt log tail if the options allow it. Nothing is changed if the rest of the
-/// log is unreadable too.
-pub(crate) fn analyze_or_quarantine<D: Disk>(
+/// A corrupt log tail that is to be set aside.
+pub(crate) struct Quarantine {
+    /// The files, newest first.
+    corrupt: Vec<FileName>,
+    detail: String,
+}
+
+/// Analyzes a directory without its corrupt log tail, if it has one and the options allow that. Changes nothing.
+pub(crate) fn analyze_with_quarantine<D: Disk>(
     disk: &D,
     options: &RecoverOptions,
-) -> Result<Analysis, RecoverError> {
+) -> Result<(Analysis, Option<Quarantine>), RecoverError> {
     let files = disk.list()?;
     let (detail, suspect) = match analyze_files(disk, &files, options) {
         Err(RecoverError::Corrupt {
             detail, suspect, ..
         }) if options.auto_recovery && suspect != Suspect::None => (detail, suspect),
-        analysis => return analysis,
+        analysis => return Ok((analysis?, None)),
     };
     let corrupt = files_to_quarantine(&files, suspect);
     let is_left = |file: &Listed| corrupt.iter().all(|name| name.to_string() != file.name);
     let left: Vec<Listed> = files.iter().filter(|file| is_left(file)).cloned().collect();
     let rest = analyze_files(disk, &left, options)?;
-    ::log::error!("setting corrupt segments aside: {detail}");
+    Ok((rest, Some(Quarantine { corrupt, detail })))
+}
 
-    let mut configuration = identity::configuration(&rest.recovered);
-    let mut is_newest = true;
-    for file in corrupt.iter().rev() {
-        let (found, is_last) = last_configuration(disk, &file.to_string());
-        is_newest = is_last && (is_newest || found.is_some());
-        configuration = found.or(configuration);
+impl Quarantine {
+    /// Sets the files aside, and returns the analysis of the directory as it is then. `rest` is that of the other files.
+    pub(crate) fn execute<D: Disk>(
+        self,
+        disk: &D,
+        rest: &Analysis,
+        options: &RecoverOptions,
+    ) -> Result<Analysis, RecoverError> {
+        let Quarantine { corrupt, detail } = self;
+        ::log::error!("setting corrupt segments aside: {detail}");
+
+        let mut configuration = identity::configuration(&rest.recovered);
+        let mut is_newest = true;
+        for file in corrupt.iter().rev() {
+            let (found, is_last) = last_configuration(disk, &file.to_string());
+            is_newest = is_last && (is_newest || found.is_some());
+            configuration = found.or(configuration);
+        }
+        let servers = configuration.iter().flat_map(|c| &c.servers);
+        let voters = servers.filter(|server| server.role == Role::Voter).count();
+        if (voters > 2 || voters == 2 && !is_newest) && rest.recovered.lost_log.is_none() {
+            lost::store(disk, Some((0, 0)))?;
+        }
+        for file in &corrupt {
+            execute(
+                disk,
+                &[set_aside(file, options.now_nanos), FileOp::SyncDirectory],
+            )?;
+        }
+        analyze(disk, options)
     }
-    let servers = configuration.iter().flat_map(|c| &c.servers);
-    let voters = servers.filter(|server| server.role == Role::Voter).count();
-    if (voters > 2 || voters == 2 && !is_newest) && rest.recovered.lost_log.is_none() {
-        lost::store(disk, Some((0, 0)))?;
-    }
-    for file in &corrupt {
-        execute(
-            disk,
-            &[set_aside(file, options.now_nanos), FileOp::SyncDirectory],
-        )?;
-    }
-    analyze(disk, options)
 }
 
 /// Returns the files to quarantine, newest first so that a crash partway through leaves no gap.

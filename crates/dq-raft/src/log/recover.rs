@@ -10,18 +10,21 @@
 //!                        missing or has version 1, and is corruption otherwise.
 //! snapshots              The newest one that has both of its files. If it is corrupt, the one before it,
 //!                        provided that the log covers the difference.
-//! closed segments        The longest contiguous run that ends with the newest.
+//! closed segments        The longest contiguous run that ends with the newest. It starts after a
+//!                        corrupt segment that the snapshot covers.
 //! open segments          They follow that run (or the snapshot), in counter order.
 //! ```
 //!
 //! The ambiguous cases:
 //!
-//! - *Two closed segments with the same first index*: a truncation was interrupted. The shorter one is kept; the longer
-//!   one and everything after it are removed.
+//! - *Two closed segments with the same first index*: a truncation was interrupted. It is undone by removing the
+//!   shorter one, which loses no entry.
 //! - *Closed segments that end before the snapshot, and no open entries*: a snapshot installation was interrupted. They
 //!   are removed immediately, because otherwise the indexes of entries appended after the snapshot would be ambiguous.
 //! - *The entry at the snapshot's index has a different term than the snapshot*: also an interrupted installation, at
-//!   an earlier stage.
+//!   an earlier stage. The segments from that entry on are set aside. It is rejected if an open segment has entries, or if
+//!   there is no other member that could have sent the snapshot.
+//! - *An open segment that begins like a closed one*: see [`MaybeStale`].
 //! - *An open segment without a valid batch*: if it is the last one written to, its first write was torn and it is set
 //!   aside. If a later segment holds entries, it is corrupt, since a segment is synced before the next one is written
 //!   to. The same goes for a bad batch followed by a good one, and for other states that no torn write can produce: see
@@ -37,15 +40,16 @@ use dq_wire::disk::metadata::Metadata;
 use dq_wire::disk::names::{FileName, SnapshotName};
 
 use crate::disk::{Disk, Listed, Operation, store_again};
-pub use crate::log::analysis::{Analysis, RecoverError, RecoverOptions, Suspect};
-use crate::log::analysis::{corrupt, set_aside};
+pub use crate::log::analysis::{Analysis, MaybeStale, RecoverError, RecoverOptions, Suspect};
+use crate::log::analysis::{corrupt, mixed_copies, set_aside};
 use crate::log::execute::execute;
 use crate::log::format;
+use crate::log::identity;
 use crate::log::listing::Listing;
 use crate::log::load::Log;
 use crate::log::lost;
 use crate::log::plan::{self, FileOp, Segment};
-use crate::log::quarantine::analyze_or_quarantine;
+use crate::log::quarantine::analyze_with_quarantine;
 use crate::log::writer::{LogFiles, LogWriter};
 use crate::types::{EntryKind, LogEntry, Recovered, SnapshotMeta};
 
@@ -62,18 +66,21 @@ pub fn recover<D: Disk>(
     Ok((recovered, writer))
 }
 
-/// Like [`recover`], but calls `inspect` before changing anything, apart from files that automatic recovery sets aside.
-/// An error from `inspect` aborts the recovery; otherwise its value is returned too.
+/// Like [`recover`], but calls `inspect` before changing anything. An error from `inspect` aborts the recovery;
+/// otherwise its value is returned too.
 ///
 /// # Errors
 /// A [`RecoverError`], or the error from `inspect`.
 pub fn recover_after<D: Disk, T, E: From<RecoverError>>(
     disk: D,
     options: &RecoverOptions,
-    inspect: impl FnOnce(&Recovered) -> Result<T, E>,
+    inspect: impl FnOnce(&Analysis) -> Result<T, E>,
 ) -> Result<(Recovered, LogWriter<D>, T), E> {
-    let analysis = analyze_or_quarantine(&disk, options)?;
-    let inspected = inspect(&analysis.recovered)?;
+    let (mut analysis, quarantine) = analyze_with_quarantine(&disk, options)?;
+    let inspected = inspect(&analysis)?;
+    if let Some(quarantine) = quarantine {
+        analysis = quarantine.execute(&disk, &analysis, options)?;
+    }
     let analysis = make_durable(&disk, options, analysis)?;
     let (recovered, writer) = repair(disk, options, analysis)?;
     Ok((recovered, writer, inspected))
@@ -210,6 +217,7 @@ fn analyze_listing<D: Disk>(
         recovered: Recovered::default(),
         repairs: Vec::new(),
         notes: Vec::new(),
+        maybe_stale: Vec::new(),
         read: Vec::new(),
         maybe_unsynced: Vec::new(),
         files: LogFiles {
@@ -225,8 +233,10 @@ fn analyze_listing<D: Disk>(
     analysis.read_snapshot(disk)?;
     analysis.remove_old_snapshots();
     let log = Log::read(disk, listing, &analysis, options)?;
+    let open = log.open.first().map(|(file, _)| file.clone());
     analysis.take_log(log, listing)?;
-    analysis.check_orphans(listing)?;
+    analysis.finish_installation(open.as_deref(), options.now_nanos)?;
+    analysis.check_orphans(listing, open.as_deref())?;
     analysis.notes.extend(analysis.missing_entries());
     Ok(analysis)
 }
@@ -325,33 +335,56 @@ impl Analysis {
 
     fn take_log(&mut self, log: Log, listing: &Listing) -> Result<(), RecoverError> {
         let snapshot = self.recovered.snapshot.as_ref();
-        let snapshot = snapshot.map_or((0, 0), |snapshot| (snapshot.index, snapshot.term));
+        let snapshot_index = snapshot.map_or(0, |snapshot| snapshot.index);
+        self.maybe_stale = log.maybe_stale;
         self.notes.extend(log.notes);
         self.read.extend(log.read);
         self.maybe_unsynced.extend(log.maybe_unsynced);
         self.repairs.extend(log.repairs);
         self.files.segments = log.segments;
         let last = self.files.segments.last().copied();
-        self.files.next_index = last.map_or(snapshot.0, |segment| segment.last) + 1;
+        self.files.next_index = last.map_or(snapshot_index, |segment| segment.last) + 1;
         self.recovered.entries = log.entries;
 
         self.check_term(listing)?;
-        if snapshot.0 == 0 {
-            return self.check_beginning(listing);
+        if snapshot_index == 0 {
+            self.check_beginning(listing)?;
         }
-        let at_snapshot = self
-            .recovered
-            .entries
-            .iter()
-            .find(|e| e.index == snapshot.0);
-        let contradicts = at_snapshot.is_some_and(|entry| entry.term != snapshot.1);
-        if contradicts {
-            self.notes.push(format!(
-                "dropping the log after an interrupted snapshot installation: entry {} conflicts with the snapshot",
-                snapshot.0
-            ));
-            self.drop_log(snapshot.0);
+        Ok(())
+    }
+
+    /// Drops a log that contradicts the snapshot, if an interrupted installation can have left it. `open` is an open
+    /// segment with entries.
+    fn finish_installation(
+        &mut self,
+        open: Option<&str>,
+        now_nanos: u64,
+    ) -> Result<(), RecoverError> {
+        let Some(snapshot) = &self.recovered.snapshot else {
+            return Ok(());
+        };
+        let index = snapshot.index;
+        let at_snapshot = self.recovered.entries.iter().find(|e| e.index == index);
+        if at_snapshot.is_none_or(|entry| entry.term == snapshot.term) {
+            return Ok(());
         }
+        let file = FileName::Snapshot(format::snapshot_name(snapshot)).to_string();
+        let conflict = format!("entry {index} conflicts with {file}");
+        let is_alone = snapshot.configuration.servers.len() == 1
+            && identity::configuration(&self.recovered).is_some_and(|last| last.servers.len() == 1);
+        // An installation closes the open segment first, and needs a sender.
+        if open.is_some() || is_alone {
+            return Err(mixed_copies(&file, &conflict));
+        }
+        self.notes.push(format!(
+            "setting the log aside after an interrupted snapshot installation: {conflict}"
+        ));
+        while let Some(segment) = self.files.segments.pop_if(|it| it.last >= index) {
+            let file = format::closed_segment(segment);
+            self.repairs
+                .extend([set_aside(&file, now_nanos), FileOp::SyncDirectory]);
+        }
+        self.drop_log(index);
         Ok(())
     }
 
@@ -365,14 +398,12 @@ impl Analysis {
         if term <= self.recovered.term {
             return Ok(());
         }
-        let is_forced =
-            |last: &LogEntry| last.kind == EntryKind::Change && last.term == format::FORCED_TERM;
         if self.recovered.term == 0 && self.is_bootstrap_only() {
             // An interrupted bootstrap. It writes the segment first, because metadata without a log would look like a
             // joining node and wait forever.
             self.drop_log(0);
         } else if listing.metadata_sizes == [None; 2]
-            && self.recovered.entries.last().is_some_and(is_forced)
+            && self.recovered.entries.last().is_some_and(format::is_forced)
         {
             self.recovered.term = term;
             // The marker was about the log that this one has replaced.
@@ -404,11 +435,28 @@ impl Analysis {
 
     /// Rejects a snapshot without a `.meta` file unless the log covers it. The `.meta` file is written first, so a
     /// crash cannot cause this, and the data file may be the only remaining copy of acknowledged entries.
-    fn check_orphans(&self, listing: &Listing) -> Result<(), RecoverError> {
+    ///
+    /// Also rejects either half of a snapshot from which the entries of the segment `open` may be counted.
+    fn check_orphans(&self, listing: &Listing, open: Option<&str>) -> Result<(), RecoverError> {
+        let newest = listing.snapshots.last();
+        if let Some(open) = open
+            && listing.closed.is_empty()
+            && let Some(orphan) = listing
+                .orphaned_data
+                .iter()
+                .chain(&listing.orphaned_metas)
+                .max()
+            && newest.is_none_or(|newest| newest.index < orphan.index)
+        {
+            let orphan = FileName::Snapshot(*orphan);
+            let detail = format!(
+                "{open} has entries of unknown index: one of the two files of {orphan} is missing"
+            );
+            return Err(corrupt(open, detail));
+        }
         let Some(orphan) = listing.orphaned_data.last() else {
             return Ok(());
         };
-        let newest = listing.snapshots.last();
         if newest.is_some_and(|newest| newest > orphan) || self.last_entry().0 >= orphan.index {
             return Ok(());
         }

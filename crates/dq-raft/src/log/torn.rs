@@ -52,7 +52,7 @@ pub(crate) fn corruption(content: &[u8], end: usize, used: usize) -> Option<&'st
     if next > content.len() {
         return None;
     }
-    if matches!(Batches::at(content, next).next(), Some(Ok(_))) {
+    if batch_follows(content, next, used) {
         return FOLLOWED;
     }
     WRITTEN.filter(|_| was_written(content, end..next, used))

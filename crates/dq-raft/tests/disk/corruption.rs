@@ -2,6 +2,7 @@
 //! without being changed.
 
 mod files;
+mod repairs;
 
 use dq_raft::log::check::{StartReport, check};
 use dq_raft::log::recover::{RecoverError, recover};
@@ -83,6 +84,11 @@ fn start(files: &Files) -> Result<(Recovered, SimDisk, LogWriter<SimDisk>), Reco
     let opened = open(&disk);
     let Ok((recovered, _)) = opened else {
         assert_eq!(&disk.files(), files, "a refused directory is left as it is");
+        let predicted = check(&disk, &options()).unwrap().start;
+        assert!(
+            matches!(predicted, StartReport::Refuses { .. }),
+            "{predicted}"
+        );
         return Err(opened.err().unwrap());
     };
     let report = check(&disk, &options()).unwrap();
@@ -274,14 +280,13 @@ fn corruption_before_valid_entries_is_rejected() {
 }
 
 #[test]
-fn interrupted_truncation_is_completed() {
+fn interrupted_truncation_is_undone() {
     // C dqlite refuses to start.
     let mut files = log(&[1; 6], &[1, 3, 6]);
     files.insert(closed(2, 2), segment(&[entry(2, 1, 2)]));
     let (recovered, disk, _) = start(&files).unwrap();
-    assert_eq!(indexes(&recovered), span(1, 2));
-    assert!(!disk.files().contains_key(&closed(2, 3)));
-    assert!(!disk.files().contains_key(&closed(4, 6)));
+    assert_eq!(indexes(&recovered), span(1, 6));
+    assert!(!disk.files().contains_key(&closed(2, 2)));
     // If the shorter one has different entries, it did not come from a truncation.
     files.insert(closed(2, 2), segment(&[entry(2, 2, 2)]));
     assert_eq!(refusal(&files).0, closed(2, 3));
@@ -329,6 +334,9 @@ fn interrupted_installation_is_completed() {
     assert_eq!(recovered.entries, []);
     assert_eq!(writer.last_index(), 5);
     assert!(disk.files().keys().all(|name| !name.starts_with('0')));
+    for name in [closed(5, 6), closed(7, 8)] {
+        assert_eq!(disk.files()[&format!("corrupt-77-{name}")], files[&name]);
+    }
     write(&mut writer, 1, [append([entry(6, 2, 1)])]);
     assert_eq!(indexes(&content(&disk)), [6]);
     // If the term at the snapshot's index matches, it is an ordinary snapshot and the entries stay.

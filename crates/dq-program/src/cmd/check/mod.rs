@@ -9,9 +9,10 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
-use dq_raft::log::check::{self, Starter};
+use dq_raft::log::check::{self, StartReport, Starter};
+use dq_raft::log::recover::analyze;
 use dq_raft::{FsDisk, RecoverOptions};
-use dq_server::internals::snapshot;
+use dq_server::internals::{snapshot, stale_segment};
 use dq_wire::disk::names::LOCK_FILE;
 
 use crate::lock_holder::holder;
@@ -56,6 +57,16 @@ impl Check {
         report.examine_snapshots(&disk, &options, |name| {
             snapshot::examine_snapshot(&disk, name)
         });
+        // Any error of these two calls is in the report already.
+        if let Ok(analysis) = analyze(&disk, &options)
+            && let Ok(Some(stale)) = stale_segment(&disk, &analysis)
+        {
+            report.start = StartReport::Refuses {
+                file: stale.file.clone(),
+                detail: stale.error().to_string(),
+                can_recover_automatically: false,
+            };
+        }
         let holder = holder(&self.dir);
         let text = match (self.json, holder) {
             (true, holder) => json::report(&report, holder) + "\n",

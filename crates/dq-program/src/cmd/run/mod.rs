@@ -397,13 +397,8 @@ fn explain(error: &StartError, run: &Run) -> String {
         StartError::Foreign(why) if why.starts_with("dq-") => format!("{dir}/{why}"),
         StartError::Recover(RecoverError::Corrupt { .. })
         | StartError::Snapshot(SnapshotError::Corrupt { .. }) => {
-            let changed = if run.auto_recovery {
-                ""
-            } else {
-                " nothing was changed;"
-            };
             format!(
-                "{error} (in {dir});{changed} in a cluster, move the directory aside and start again; a single \
+                "{error} (in {dir}); nothing was changed; in a cluster, move the directory aside and start again; a single \
                  node needs a backup; `dq-server check {dir}` lists all corruption"
             )
         }

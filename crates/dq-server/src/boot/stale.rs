@@ -1,0 +1,69 @@
+//! Decides whether an open segment is left from an earlier copy of the data directory, by trying to apply it.
+
+use dq_raft::disk::Disk;
+use dq_raft::log::recover::{Analysis, MaybeStale};
+use dq_raft::{EntryKind, LogEntry, SnapshotError};
+
+use crate::io::disk::snapshot;
+use crate::node::databases::apply::{self, Change, Databases, Frames};
+use crate::node::databases::base_id;
+
+/// Returns an open segment that [may be stale](MaybeStale), and whose entries do not fit the state before them.
+///
+/// # Errors
+/// The snapshot cannot be loaded.
+pub fn stale_segment<'a, D: Disk>(
+    disk: &D,
+    analysis: &'a Analysis,
+) -> Result<Option<&'a MaybeStale>, SnapshotError> {
+    if analysis.maybe_stale.is_empty() {
+        return Ok(None);
+    }
+    let (mut initial, snapshot_index) = match &analysis.recovered.snapshot {
+        None => (Databases::new(), 0),
+        Some(meta) => (snapshot::load_snapshot(disk, meta)?, meta.index),
+    };
+    // A node drops these before it applies any entry.
+    initial.retain(|(_, version)| !version.holds_nothing());
+    let log = &analysis.recovered.entries;
+    let state_at = |last: u64| {
+        let mut databases = initial.clone();
+        let entries = log
+            .iter()
+            .filter(|it| it.index > snapshot_index && it.index <= last);
+        apply::replay(entries, &mut databases).map(|()| databases)
+    };
+    Ok(analysis.maybe_stale.iter().find(|segment| {
+        if let Err(error) = state_at(*segment.indexes.end()) {
+            return segment.indexes.contains(&error.index);
+        }
+        // The entry that creates a database has no fingerprint, so it also applies to one that exists.
+        let mut entries = log.iter().filter(|it| segment.indexes.contains(&it.index));
+        if let Some((entry, first)) = entries.find_map(|it| Some((it, frames(it)?)))
+            && first.tx_id == 0
+            && is_from_dq(log, entry)
+            && let Ok(before) = state_at(entry.index - 1)
+        {
+            return before
+                .iter()
+                .any(|(name, base)| *name == first.database && base_id(base) != 0);
+        }
+        false
+    }))
+}
+
+/// Returns whether a dq leader made an entry, because a fingerprint follows its first occurrence in the same term. An
+/// earlier fingerprint would prove nothing: C dqlite, which writes none, continues the term if it is the only voter.
+fn is_from_dq(log: &[LogEntry], entry: &LogEntry) -> bool {
+    log.iter()
+        .filter(|it| it.term == entry.term)
+        .skip_while(|it| it.payload != entry.payload)
+        .any(|it| frames(it).is_some_and(|frames| frames.tx_id != 0))
+}
+
+fn frames(entry: &LogEntry) -> Option<Frames> {
+    match (entry.kind == EntryKind::Command).then(|| apply::change(&entry.payload)) {
+        Some(Ok(Change::Frames(frames))) => Some(frames),
+        _ => None,
+    }
+}
