@@ -8,7 +8,7 @@ use std::process::Command;
 
 use dq_blackbox::directory::names;
 use dq_blackbox::http::{begin, get, post, start_with};
-use dq_blackbox::program::{Run, dq_server};
+use dq_blackbox::program::{Run, dq_server, sqlite3};
 use dq_blackbox::servers::{Kind, Options, Server, skip};
 use dq_blackbox::testutil::{self, Sql, TIMEOUT, pool, single, wait_for};
 use dq_blackbox::{assert_contains, needs, or_return};
@@ -215,9 +215,10 @@ print(*db.execute('PRAGMA integrity_check').fetchone(), *db.execute('SELECT coun
         python(&file, &schema);
         if function == "lower" {
             command(&server, "restore", &file).succeeds_with("REINDEX");
-            command(&server, "restore --replace", &file).succeeds_with("REINDEX");
+            command(&server, "restore --replace --trust-indexes", &file).succeeds_with("REINDEX");
             python(&file, "PRAGMA page_size = 1024; VACUUM");
-            command(&server, "restore --replace", &file).fails_with("PRAGMA page_size=4096");
+            command(&server, "restore --replace --trust-indexes", &file)
+                .fails_with("PRAGMA page_size=4096");
         } else {
             command(&server, "restore --trust-indexes", &file).succeeds();
         }
@@ -296,6 +297,73 @@ fn overloaded_built_in_is_not_taken_for_corruption() {
     assert_eq!(app.number("SELECT a FROM t WHERE lower(a, 'tr') = 42"), 21);
     app.check_integrity();
     app.run("DROP INDEX i");
+}
+
+#[test]
+fn dump_is_indexed_with_the_functions_of_the_node() {
+    needs!(Kind::Dq, "cc", "sqlite3");
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = |name: &str| dir.path().join(name);
+    let code = fs::read_to_string(source("c/extension.c")).expect("it is there");
+    let redefined = r#""lower", 1, SQLITE_UTF8 | SQLITE_DETERMINISTIC"#;
+    fs::write(
+        path("own.c"),
+        code.replace(r#""twice", 1, SQLITE_UTF8"#, redefined),
+    )
+    .expect("written");
+    let library = build(
+        &path("own.c"),
+        &path("own.so"),
+        "twice_init",
+        "sqlite3_own_init",
+    );
+    let (server, http) = start_with(Options::quick(1).with(&["--extension", &or_return!(library)]));
+    let dump = |sql: &str| {
+        sqlite3(&path("source"), sql);
+        sqlite3(&path("source"), ".dump")
+    };
+    let plain = dump(
+        "CREATE TABLE t (a); CREATE UNIQUE INDEX i ON t (lower(a)); INSERT INTO t VALUES (21)",
+    );
+    let full_text = dump("CREATE VIRTUAL TABLE f USING fts5 (a)");
+    let unknown_module = full_text.replace("fts5", "absent");
+    // The node's function gives both the same key.
+    let conflict = dump("INSERT INTO t VALUES ('a'), ('b')");
+    for dump in [&plain, &full_text, &unknown_module, &conflict] {
+        fs::write(path("app"), dump).expect("written");
+        for way in [
+            "sql --database app",
+            "import --database app",
+            "restore --replace",
+            "http",
+        ] {
+            let app = pool([&server], "app");
+            let replaces = way.starts_with("restore");
+            if replaces {
+                app.run("CREATE TABLE old (a)");
+            }
+            let mut command = dq_server(way.split(' '));
+            command
+                .args(["--server", server.address()])
+                .args(way.starts_with("sql").then_some("-f"));
+            let said = match way {
+                "http" => post(&http, "/db/load?db=app", dump).body,
+                _ => command.arg(path("app")).outcome().1,
+            };
+            if *dump == conflict {
+                assert_contains!(said, "UNIQUE", "nothing was loaded");
+                assert_eq!(
+                    app.number("SELECT count(*) FROM sqlite_schema"),
+                    i64::from(replaces)
+                );
+            } else {
+                let found = app.query_one::<i64>("SELECT a FROM t WHERE lower(a) = 42", ());
+                assert_eq!(found.ok(), Some(21), "{way}: {said}\n{dump}");
+                app.check_integrity();
+            }
+            delete(&server, "app");
+        }
+    }
 }
 
 /// Returns the path of sqlite-vec's library as its Python package gives it, which is without the suffix.

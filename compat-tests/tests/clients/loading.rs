@@ -17,11 +17,13 @@ CREATE TABLE parent (id INTEGER PRIMARY KEY AUTOINCREMENT, name UNIQUE);
 INSERT INTO parent VALUES (1, 'Müller; it''s'), (2, 'two' || char(10) || '.lines'), (3, x'00ff'), (9, NULL);
 DELETE FROM parent WHERE id = 9;
 CREATE TABLE child (p REFERENCES parent, net REAL, padding);
-INSERT INTO child SELECT value % 4, value / 2.0, zeroblob(2000) FROM generate_series(1, 40);
+INSERT INTO child SELECT nullif(value % 4, 0), value / 2.0, zeroblob(2000) FROM generate_series(1, 40);
 CREATE VIEW seen AS SELECT name FROM parent;
 CREATE TRIGGER added AFTER INSERT ON child BEGIN UPDATE parent SET name = NULL; SELECT 1; END;";
 
+/// Adds orphans and virtual tables.
 const VIRTUAL: &str = "
+UPDATE child SET p = 0 WHERE p IS NULL;
 CREATE VIRTUAL TABLE five USING fts5 (name, content=parent);
 INSERT INTO five (five) VALUES ('rebuild');
 CREATE TRIGGER indexed AFTER INSERT ON parent BEGIN INSERT INTO five (rowid, name) VALUES (new.id, new.name); END;
@@ -78,12 +80,11 @@ const KINDS: &[(&str, &[Way], Result<&str, &str>)] = &[
     ("sqlite3 in \"CREATE TABLE u (a COLLATE NOCASE UNIQUE); INSERT INTO u VALUES ('alice'), ('é')\"
       LC_ALL=C sed -i '0,/alice/s//al#ce/' in", &[Restore, Http], Err("it is corrupt")),
     ("skew '(p) WHERE net > 2' '(p) WHERE net > 3'; sqlite3 in 'ALTER TABLE child ADD v AS (1)'", &[Restore], Err("it is corrupt")),
-    ("{ echo .changes on; iterdump; } >in", &[Shell], Err("dq-server import")),
-    ("{ echo 'CREATE TEMP TABLE x (a);'; iterdump; } >in", &[Shell], Err("dq-server import")),
-    ("dump ../plain | sed '/^INSERT/d; 3p' >in", &[Shell], Err("dq-server import")),
+    ("{ echo .changes on; iterdump; } >in", &[Shell], Ok("")),
+    ("{ echo 'CREATE TEMP TABLE x (a);'; iterdump; } >in", &[Shell], Ok("")),
+    ("dump ../plain | sed '/^INSERT/d; 3p' >in", &[Shell], Err("rolled back")),
     ("iterdump | sed 's/BEGIN TRANSACTION/BEGIN/' >in", &[Shell], Ok("")),
     ("iterdump | sed '$i CREATE VIEW v AS SELECT temp.p FROM child temp;' >in", &[Shell], Ok("")),
-    ("iterdump | sed '$i UPDATE parent SET id = id;' >in", &[Shell], Err("rolled back")),
     (r"dump ../plain | sed 's/two/\xe9/' >in", &[Import, Shell], Err("sqlite3 FILE < DUMP")),
     ("dump ../full >in", DUMP, Ok("")),
     // VACUUM puts virtual tables after their shadow tables.
@@ -92,11 +93,11 @@ const KINDS: &[(&str, &[Way], Result<&str, &str>)] = &[
     ("dump ../full | gzip >in", OTHER, Ok("")),
     ("{ echo 'PRAGMA journal_mode = WAL; PRAGMA synchronous = OFF;'; dump ../full; } >in", OTHER, Ok("")),
     ("dump ../full | sed '$d' >in", DUMP, Err("has no COMMIT")),
-    ("dump ../plain | sed '3s/CREATE/CRATE/' >in", DUMP, Err("line 3: near")),
-    ("dump ../plain | sed 4p >in", DUMP, Err("line 5: UNIQUE")),
+    ("dump ../plain | sed '3s/CREATE/CRATE/' >in", DUMP, Err("3: near")),
+    ("dump ../plain | sed 4p >in", DUMP, Err("5: UNIQUE")),
     ("dump ../full | sed 's/INTO four_stat/INTO absent/' >in", DUMP, Err("no such table: absent")),
     ("dump ../full | gzip | head -c 500 >in", OTHER, Err("gzip file is damaged")),
-    ("dump ../plain >in", &[ShellWithoutTmpdir], Ok("")),
+    ("iterdump >in", &[ShellWithoutTmpdir], Ok("")),
     ("dump ../plain | sed 4p >in", &[ShellWithoutTmpdir], Err("in:5: UNIQUE")),
     ("head -c 20000 ../full >in", FILE, Err("malformed")),
     ("skew '(net)' '(p)'", &[Restore, Http], Err("it is corrupt")),
@@ -231,19 +232,17 @@ fn dump_is_added_to_other_tables_whole_or_not_at_all() {
     let steps = [
         ("dump ../full", Shell, "dq-server import", 1),
         ("dump ../full", Http, "dq-server import", 1),
-        // The shell does not take this for a dump.
         (
             "dump ../full | sed 's/BEGIN TRANSACTION/BEGIN IMMEDIATE/'",
             Shell,
             "dq-server import",
             1,
         ),
-        ("iterdump", Shell, "PRAGMA foreign_keys=OFF;", 1),
-        ("echo 'PRAGMA foreign_keys=OFF;'; iterdump", Shell, "", 7),
+        ("iterdump", Shell, "", 7),
         (
             "dump ../plain",
             Shell,
-            "line 3: table parent already exists",
+            "in:3: table parent already exists",
             7,
         ),
     ];
@@ -260,6 +259,30 @@ fn dump_is_added_to_other_tables_whole_or_not_at_all() {
             "{recipe}"
         );
     }
+    assert_eq!(database.number("SELECT count(*) FROM child"), 40);
+}
+
+#[test]
+fn doubtful_index_replaces_tables_only_if_it_is_trusted() {
+    needs!(Kind::Dq, "sqlite3");
+    let site = Site::new();
+    let database = pool([&site.server], "in");
+    database.run("CREATE TABLE mine AS SELECT 7");
+    let dir = site.make("skewed", "skew '(round(net * 2))' '(round(net))'");
+    for way in [Restore, Http] {
+        let (succeeds, text) = site.load(way, &dir, "");
+        assert!(
+            !succeeds && text.contains("restore --replace --trust-indexes"),
+            "{text}"
+        );
+        assert_eq!(database.number("SELECT * FROM mine"), 7);
+    }
+    let mut restore = dq_server(["restore", "--replace", "--trust-indexes", "--server"]);
+    restore
+        .arg(site.server.address())
+        .arg(dir.join("in"))
+        .succeeds_with("REINDEX");
+    database.run("REINDEX");
     assert_eq!(database.number("SELECT count(*) FROM child"), 40);
 }
 

@@ -50,7 +50,8 @@ pub(crate) struct Restore {
     /// incomplete data meanwhile, and an error leaves the database partly loaded.
     #[arg(long)]
     in_parts: bool,
-    /// Deprecated, and ignored: an index that was computed differently only causes a warning.
+    /// Let --replace overwrite tables although an index of the file differs from what dq computes. This is for
+    /// applications that redefine a built-in function or collation, such as lower or NOCASE.
     #[arg(long)]
     trust_indexes: bool,
     #[command(flatten)]
@@ -105,15 +106,12 @@ impl Restore {
             self.check_is_shared()?;
         }
         let mut fetched = self.choice.fetch(&self.path, &self.database)?;
-        if self.trust_indexes {
-            log::warn!("--trust-indexes is no longer needed");
-        }
         if let (Some(new_name), [(name, _)]) = (&self.new_name, &mut fetched.files[..]) {
             *name = new_name.clone().into_bytes();
         }
         // In a backup, a file that is not a database is a corrupt one.
         let is_single = matches!(&fetched.files[..], [(_, path)] if *path == self.path);
-        let read = if is_single {
+        let read = if is_single && self.to.is_none() {
             Source::of_file_or_dump
         } else {
             Source::of_file
@@ -125,6 +123,7 @@ impl Restore {
         let options = Options {
             replace: self.replace,
             in_parts: self.in_parts,
+            trust_indexes: self.trust_indexes,
         };
         match &self.to {
             Some(directory) => write_directory(&fetched, &checked, directory)?,
@@ -367,9 +366,11 @@ fn restore(target: &Target, mut files: Vec<Checked<'_>>, options: Options) -> Re
     }
     for Checked { name, path, source } in &files {
         let text = String::from_utf8_lossy(name);
-        let allowed = source.check_options(options);
+        let has_data = load::has_schema(&mut *connect(target, name)?);
+        // A corrupt database has no readable schema, but can be replaced.
+        let allowed = source.check_options(options, !matches!(has_data, Ok(false)));
         allowed.map_err(|error| format!("{}: {error} (database {text:?})", path.display()))?;
-        if !options.replace && has_schema(target, name)? {
+        if !options.replace && has_data? {
             bail!("database {text:?} is not empty: `restore --replace` replaces its content");
         }
     }

@@ -79,6 +79,7 @@ pub(crate) enum Kind {
 }
 
 /// The amount of data in a file.
+#[derive(Clone, Copy, Default)]
 pub(crate) struct Counts {
     pub(crate) tables: usize,
     pub(crate) rows: u64,

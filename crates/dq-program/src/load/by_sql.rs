@@ -1,4 +1,4 @@
-//! Copies an SQLite file into a database with INSERTs, where its pages cannot be sent.
+//! Copies an SQLite file into a database with INSERTs, where its pages cannot be sent or the node has to build the indexes.
 //!
 //! Tables and their rows come first, then the objects that would slow the INSERTs down or fire on them: indexes, views
 //! and triggers.
@@ -15,6 +15,7 @@ use indicatif::ProgressBar;
 use super::{Options, hint};
 use crate::Result;
 use crate::backup::sqlite_file::{Counts, Kind, SqliteFile, Table};
+use crate::sql::format::strings;
 use crate::sql::insert_batch::{Batch, Cell, ROW_BYTES_MAX};
 use crate::sql::literal::{literal, quoted};
 use crate::sql::write_lock;
@@ -24,17 +25,31 @@ use crate::sql::write_lock;
 const PART_BYTES: usize = 16 << 20;
 
 /// Session settings under which every row of the file is accepted. As in SQLite's own dumps, a row may precede the row
-/// that it refers to. C dqlite (1.11.1 at least) fails with code 522 once a transaction outgrows SQLite's page cache.
-pub(super) const SETTINGS: [&str; 3] = [
-    "PRAGMA foreign_keys=OFF",
-    "PRAGMA ignore_check_constraints=ON",
-    "PRAGMA cache_size=-65536",
-];
+/// that it refers to.
+const SETTINGS: [&str; 2] = ["foreign_keys=OFF", "ignore_check_constraints=ON"];
+
+/// C dqlite (1.11.1 at least) fails with code 522 once a transaction outgrows SQLite's page cache.
+pub(super) const LARGE_CACHE: &str = "PRAGMA cache_size=-65536";
 
 /// Lists a database's tables, virtual ones first, since dropping those also drops their shadow tables.
 const EXISTING: &str = "SELECT type, name FROM sqlite_schema WHERE type IN ('table', 'view') \
                         AND (name NOT LIKE 'sqlite\\_%' ESCAPE '\\' OR name LIKE 'sqlite\\_stat%' ESCAPE '\\') \
                         ORDER BY type = 'table', sql NOT LIKE 'CREATE VIRTUAL%'";
+
+/// Prepares a session for [`copy`], before its transaction begins.
+pub(super) fn configure(target: &mut Session) -> dq_client::Result<()> {
+    target.execute_batch(LARGE_CACHE)?;
+    (SETTINGS.iter()).try_for_each(|it| target.execute_batch(&format!("PRAGMA {it}")))
+}
+
+/// Returns whether SQL can put the file's tables in place of the database's. It cannot for an extension's virtual table.
+pub(super) fn is_possible(file: &mut SqliteFile, target: &mut Session) -> Result<bool> {
+    configure(target)?;
+    write_lock::begin(target)?;
+    let is_possible = create_tables(file, target, true).is_ok();
+    let _ = target.execute("ROLLBACK", ());
+    Ok(is_possible)
+}
 
 /// Copies a file within the session's open transaction. With `in_parts`, it commits that and begins further ones.
 pub(super) fn copy(
@@ -43,6 +58,7 @@ pub(super) fn copy(
     options: Options,
     bar: &ProgressBar,
 ) -> Result<Counts> {
+    let tables = create_tables(file, target, options.replace)?;
     let part = options.in_parts.then_some(0);
     let mut loader = Loader {
         file,
@@ -50,10 +66,24 @@ pub(super) fn copy(
         part,
         bar,
     };
-    if options.replace {
-        loader.drop_tables()?;
+    loader.load(&tables)
+}
+
+fn create_tables(file: &mut SqliteFile, target: &mut Session, replace: bool) -> Result<Vec<Table>> {
+    if replace {
+        let existing = strings(&mut target.query(EXISTING, ())?)?;
+        for object in existing {
+            let (kind, name) = (&object[0], &object[1]);
+            let dropped = target.execute(&format!("DROP {kind} IF EXISTS {}", quoted(name)), ());
+            dropped.map_err(|error| format!("cannot drop {kind} {name}: {error}"))?;
+        }
     }
-    loader.load()
+    let tables = file.tables()?;
+    for table in tables.iter().filter(|table| table.kind != Kind::Shadow) {
+        let made = target.execute(&table.sql, ());
+        made.map_err(|error| table_error(table, &error))?;
+    }
+    Ok(tables)
 }
 
 struct Loader<'l> {
@@ -65,32 +95,10 @@ struct Loader<'l> {
 }
 
 impl Loader<'_> {
-    fn drop_tables(&mut self) -> Result<()> {
-        let mut existing: Vec<(String, String)> = Vec::new();
-        let mut rows = self.target.query(EXISTING, ())?;
-        while let Some(row) = rows.next()? {
-            existing.push((row.get(0)?, row.get(1)?));
-        }
-        drop(rows);
-        for (kind, name) in existing {
-            let sql = format!("DROP {kind} IF EXISTS {}", quoted(&name));
-            let dropped = self.target.execute(&sql, ());
-            dropped.map_err(|error| format!("cannot drop {kind} {name}: {error}"))?;
-        }
-        Ok(())
-    }
-
-    /// Copies tables, rows and other objects.
-    fn load(&mut self) -> Result<Counts> {
-        let tables = self.file.tables()?;
+    /// Copies the rows of these tables, and the other objects.
+    fn load(&mut self, tables: &[Table]) -> Result<Counts> {
         let mut rows = 0;
-        for table in &tables {
-            if table.kind != Kind::Shadow {
-                let made = self.target.execute(&table.sql, ());
-                made.map_err(|error| table_error(table, &error))?;
-            }
-        }
-        for table in &tables {
+        for table in tables {
             if table.kind == Kind::Shadow {
                 let name = quoted(&table.name);
                 let sql = match self.sql_of(&table.name)? {

@@ -1,9 +1,9 @@
 //! The loader behind `restore`, `import`, `exec --import`, `/db/load` and dumps that are given to the shell.
 //!
 //! ```text
-//!   SQLite file ─▶ gunzip, roll back its journal ─┬─▶ check ─▶ one transaction: its pages, or else INSERTs
-//!   SQL ─────────▶ run on a scratch file ─────────┘
-//!    └─ if it needs the database's tables or the node's extensions ─▶ one transaction on the leader
+//!   SQLite file ─▶ gunzip, roll back its journal ─▶ check ─▶ one transaction: its pages, or else INSERTs
+//!   SQL ─▶ one transaction on the leader
+//!           └─ if it cannot run there ─▶ scratch file ─▶ check ─▶ INSERTs, or else its pages and REINDEX
 //! ```
 //!
 //! If the schema needs a collation or function that only the application has:
@@ -20,8 +20,7 @@ mod scratch;
 mod script;
 
 use std::error::Error;
-use std::fmt;
-use std::io::{self, Read};
+use std::fs::File;
 use std::path::Path;
 
 use dq_client::{Outcome, Session};
@@ -32,10 +31,16 @@ use indicatif::ProgressBar;
 use self::by_pages::Image;
 use self::input::{Input, is_database};
 pub(crate) use self::scratch::Scratch;
-use self::scratch::Unbuilt;
+pub(crate) use self::script::run_sql;
 use crate::Result;
 use crate::backup::sqlite_file::{Counts, Findings, SqliteFile};
 use crate::sql::write_lock;
+
+/// Describes a row that violates a foreign key, if there is one.
+pub(crate) const FIRST_ORPHAN: &str = "SELECT printf('FOREIGN KEY constraint failed: %s of table %s has no parent in %s', \
+    ifnull('row ' || rowid, 'a row'), \"table\", parent) FROM pragma_foreign_key_check LIMIT 1";
+
+const NOT_EMPTY: &str = "the database is not empty; nothing was loaded";
 
 /// How to load a file.
 #[derive(Debug, Clone, Copy, Default)]
@@ -44,6 +49,8 @@ pub(crate) struct Options {
     pub(crate) replace: bool,
     /// Commit after each part.
     pub(crate) in_parts: bool,
+    /// Replace tables even if an index of the file may be damaged.
+    pub(crate) trust_indexes: bool,
 }
 
 /// A file that has been checked, and is ready to be loaded. It is not kept open, since there may be thousands.
@@ -51,54 +58,41 @@ pub(crate) struct Source {
     input: Input,
     /// The result of SQLite's check.
     checked: Result<Findings, String>,
-    /// Whether the file was built from SQL.
-    is_dump: bool,
+    form: Form,
 }
 
-/// The database has tables, and may not be replaced.
-#[derive(Debug)]
-struct NotEmpty;
-
-impl fmt::Display for NotEmpty {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("the database is not empty, and --replace was not given; nothing was loaded")
-    }
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Form {
+    Database,
+    Sql,
+    /// A database that was built from SQL, without the node's functions.
+    Built,
 }
-
-impl Error for NotEmpty {}
 
 impl Source {
     /// Checks an SQLite file, which may be gzipped.
     pub(crate) fn of_file(path: &Path) -> Result<Source> {
-        Source::check(Input::unpack(path)?, false)
+        Source::check(Input::unpack(path)?, Form::Database)
     }
 
     /// Like [`Source::of_file`], but also takes SQL.
     pub(crate) fn of_file_or_dump(path: &Path) -> Result<Source> {
         let input = Input::unpack(path)?;
         if is_database(&input.path)? {
-            return Source::check(input, false);
+            return Source::check(input, Form::Database);
         }
-        let built = Scratch::create(u64::MAX)?.build("", std::fs::File::open(&input.path)?);
-        built.map_err(|(Unbuilt::Invalid(why) | Unbuilt::NeedsLeader(why))| {
-            let advice = if needs_extension(&why) {
-                ": if the nodes have that extension, use `dq-server sql --bail --file FILE`"
-            } else if why.ends_with("is not UTF-8") {
-                ": if this is a dump of sqlite3, run `sqlite3 FILE < DUMP`, then `dq-server import FILE`; \
-                 if all of it has another encoding, use `dq-server sql --bail --encoding NAME --file FILE`"
-            } else {
-                ""
-            };
-            format!("it is not a database, and does not load as SQL: {why}{advice}").into()
-        })
+        Source::check(input, Form::Sql)
     }
 
-    fn check(mut input: Input, is_dump: bool) -> Result<Source> {
-        let checked = input.open()?.check().map_err(|error| error.to_string());
+    fn check(mut input: Input, form: Form) -> Result<Source> {
+        let checked = match form {
+            Form::Sql => Ok(Findings::default()),
+            _ => input.open()?.check().map_err(|error| error.to_string()),
+        };
         Ok(Source {
             input,
             checked,
-            is_dump,
+            form,
         })
     }
 
@@ -122,12 +116,18 @@ impl Source {
         }
     }
 
-    /// Fails if the file cannot be loaded with these options, whatever the cluster holds.
-    pub(crate) fn check_options(&self, options: Options) -> Result<()> {
+    /// Fails if the file cannot be loaded with these options. `has_data` says whether the database has anything to lose.
+    pub(crate) fn check_options(&self, options: Options, has_data: bool) -> Result<()> {
         if let (true, Some(why)) = (options.replace, self.corruption()) {
             bail!("it is corrupt, and nothing was replaced: {why}: restore another backup");
         }
-        if options.in_parts {
+        let is_guarded = options.replace && has_data && !options.trust_indexes;
+        if is_guarded && let Some(why) = self.warning() {
+            bail!(
+                "nothing was replaced: {why}. If the file is sound, use `dq-server restore --replace --trust-indexes`"
+            );
+        }
+        if options.in_parts && self.form != Form::Sql {
             self.open()?.tables()?;
         }
         Ok(())
@@ -148,7 +148,20 @@ impl Source {
         options: Options,
         bar: &ProgressBar,
     ) -> Result<Counts> {
-        self.check_options(options)?;
+        // A corrupt database has no readable schema.
+        let has_data = has_schema(session).unwrap_or(true);
+        self.check_options(options, has_data)?;
+        if self.form == Form::Sql {
+            bar.set_message("running its SQL");
+            let scratch = Scratch::create(u64::MAX);
+            let loaded = if options.in_parts || has_data {
+                let built = scratch?.build(|it| it.run_all(File::open(self.path())?));
+                built.and_then(|built| built.load(session, options, bar))
+            } else {
+                run_sql(self.path(), scratch, session, true)
+            };
+            return loaded.map_err(|why| format!("it is not a database, and as SQL: {why}").into());
+        }
         let mut file = self.open()?;
         let image = self.image(&mut file, session, options);
         // Rebuilding would sort by SQLite's collation, and the application might then miss rows.
@@ -160,9 +173,7 @@ impl Source {
         }
         file.run("BEGIN")?;
         if image.is_err() {
-            for pragma in by_sql::SETTINGS {
-                session.execute(pragma, ())?;
-            }
+            by_sql::configure(session)?;
         }
         let left = if options.in_parts {
             "the rows loaded so far remain: try again with --replace"
@@ -171,32 +182,26 @@ impl Source {
         };
         write_lock::begin(session)?;
         if !options.replace && has_schema(session)? {
-            return Err(NotEmpty.into());
+            bail!("{NOT_EMPTY}");
         }
-        let counts = match image {
+        let counts = match &image {
             Ok((image, counts)) => {
                 bar.set_position(counts.rows);
                 let sent = image.send(session, bar);
                 sent.map_err(|error| format!("{error}{}; {left}", hint(&*error)))?;
-                counts
+                *counts
             }
-            Err(why) => match by_sql::copy(&mut file, session, options, bar) {
-                Ok(counts) => counts,
-                Err(error) if needs_extension(&error.to_string()) => bail!(
-                    "{error}; {left}: such a schema has to be copied page by page, which was not possible because {why}"
-                ),
-                Err(error) => bail!("{error}; {left}"),
-            },
+            Err(why) => by_sql::copy(&mut file, session, options, bar).map_err(|error| {
+                format!("{error}; {left} (it is copied with SQL because {why})")
+            })?,
         };
-        match session.execute_batch("COMMIT") {
-            Ok(()) => Ok(counts),
-            Err(error) if error.outcome() == Outcome::NotDone => {
-                bail!("{error}{}; {left}", hint(&error))
-            }
-            Err(error) => bail!(
-                "{error}; check whether the database has the file's tables: if so, the load is complete"
-            ),
+        commit(session, left)?;
+        // A transaction that sends pages can do nothing else. REINDEX would not notice the new schema without a read.
+        if self.form == Form::Built && image.is_ok() {
+            let rebuilt = has_schema(session).and_then(|_| session.execute("REINDEX", ()));
+            rebuilt.map_err(|error| format!("it was loaded, but still needs REINDEX: {error}"))?;
         }
+        Ok(counts)
     }
 
     fn has_other_order(&self) -> bool {
@@ -220,8 +225,8 @@ impl Source {
         if !by_pages::are_supported(session) {
             bail!("the leader runs C dqlite or an earlier dq");
         }
-        if self.is_dump && by_pages::are_forbidden(session) {
-            bail!("that needs admin access");
+        if self.form == Form::Built && by_sql::is_possible(file, session)? {
+            bail!("the node has to compute its indexes");
         }
         if self.has_other_order() && file.texts("PRAGMA page_size")?[0][0] != PAGE_SIZE.to_string()
         {
@@ -235,62 +240,18 @@ impl Source {
     }
 }
 
-/// Runs SQL on a session's database, whole or not at all. Each call of `read` returns the SQL from its start.
-///
-/// # Errors
-/// As for [`Source::load`].
-pub(crate) fn run_sql<R: Read>(
-    read: impl Fn() -> io::Result<R>,
-    scratch: Scratch,
-    session: &mut Session,
-) -> Result<()> {
-    // A corrupt database has no readable schema, but a script can still delete it.
-    if has_schema(session).unwrap_or(true) {
-        drop(scratch);
-        return script::run(read()?, session);
-    }
-    let mut header = String::new();
-    for name in ["auto_vacuum", "user_version", "application_id"] {
-        let value: i64 = session.query_one(&format!("SELECT * FROM pragma_{name}"), ())?;
-        if value != 0 {
-            header += &format!("PRAGMA {name}={value};");
-        }
-    }
-    let source = match scratch.build(&header, read()?) {
-        Ok(source) => source,
-        Err(Unbuilt::Invalid(why)) => bail!("{why}; nothing was loaded"),
-        Err(Unbuilt::NeedsLeader(why)) => {
-            return script::run(read()?, session).map_err(|error| {
-                // The advice would be to do what has just failed.
-                if error.to_string().ends_with(crate::sql::hint::WRITES_SCHEMA) {
-                    return format!("{why}; nothing was loaded").into();
-                }
-                error
-            });
-        }
-    };
-    match source.load(session, Options::default(), &ProgressBar::hidden()) {
-        // Another client has created a table meanwhile.
-        Err(error) if error.is::<NotEmpty>() => {
-            session.execute("ROLLBACK", ())?;
-            session.execute("PRAGMA ignore_check_constraints=OFF", ())?;
-            script::run(read()?, session)
-        }
-        loaded => loaded.map(drop),
+/// Commits a load. `left` says what remains of it if the node refuses.
+fn commit(session: &mut Session, left: &str) -> Result<()> {
+    match session.execute_batch("COMMIT") {
+        Ok(()) => Ok(()),
+        Err(why) if why.outcome() == Outcome::NotDone => bail!("{why}{}; {left}", hint(&why)),
+        Err(why) => bail!("{why}; it may have been loaded all the same, and if so, all of it"),
     }
 }
 
 /// Returns whether a database has tables, views or other objects.
 pub(crate) fn has_schema(session: &mut Session) -> dq_client::Result<bool> {
     Ok(session.query_one::<i64>("SELECT count(*) FROM sqlite_schema", ())? > 0)
-}
-
-/// Returns whether an error message is about one of the application's collations, functions or modules.
-fn needs_extension(message: &str) -> bool {
-    ["collation sequence", "function", "module", "tokenizer"]
-        .iter()
-        .any(|kind| message.contains(&format!("no such {kind}: ")))
-        || message.contains("wrong number of arguments to function")
 }
 
 /// Returns advice for errors whose message has none.

@@ -3,101 +3,103 @@
 use std::fs::File;
 use std::io::Read;
 
-use dq_vfs::{Db, InterruptHandle, Step, Vfs};
+use dq_client::Session;
+use dq_vfs::{ColumnRef, Db, InterruptHandle, Step, Vfs};
 use dq_wire::codes::{CANTOPEN, FULL, IOERR};
 
 use super::input::Input;
-use super::{Source, needs_extension, script};
+use super::{Form, Source, script};
 use crate::Result;
 use crate::backup::write::at;
 use crate::sql::splitter::Statement;
 use crate::sql::{hint, statements};
 
-/// An empty temporary database.
+/// A temporary database.
 pub(crate) struct Scratch {
     db: Db,
     file: Input,
-}
-
-/// Why SQL has not resulted in a file.
-pub(super) enum Unbuilt {
-    /// It would fail anywhere.
-    Invalid(String),
-    /// It may still run on the leader, which has its own disk, extensions and PRAGMAs.
-    NeedsLeader(String),
+    /// The line that began the latest transaction.
+    began_at: usize,
 }
 
 impl Scratch {
     /// Creates a database that may grow to `bytes_max`.
     pub(crate) fn create(bytes_max: u64) -> Result<Scratch> {
-        let file = Input::temporary()?;
+        let (file, began_at) = (Input::temporary()?, 0);
         File::create_new(&file.path).map_err(|error| at(&file.path, &error))?;
         let db = Db::open_scratch_file(&Vfs::register()?, &file.path, bytes_max)?;
-        Ok(Scratch { db, file })
+        Ok(Scratch { db, file, began_at })
     }
 
     pub(crate) fn interrupt_handle(&self) -> InterruptHandle {
         self.db.interrupt_handle()
     }
 
-    /// Runs `settings` and then the SQL, and checks the result.
-    pub(super) fn build(mut self, settings: &str, sql: impl Read) -> Result<Source, Unbuilt> {
-        let (mut began_at, mut needs_leader) = (0, false);
-        let mut run = |Statement { sql, line }| -> Result<()> {
-            if self.db.autocommit() {
-                began_at = line;
-            }
-            // SQLite would stop reading there.
-            if sql.contains('\0') {
-                bail!("line {line}: the statement contains a NUL byte");
-            }
-            let Err(error) = self.run(&sql) else {
-                return Ok(());
-            };
-            let message = String::from_utf8_lossy(&error.message);
-            if matches!(error.code & 0xff, CANTOPEN | FULL | IOERR) {
-                needs_leader = true;
-                bail!("line {line}: {message}: TMPDIR needs space for the whole database");
-            }
-            // An extension's table-valued function is reported as a missing table.
-            needs_leader = needs_extension(&message) || message.starts_with("no such table");
-            let hint = hint::of(&sql).filter(|hint| hint != hint::WRITES_SCHEMA);
-            let hint = hint.map(|hint| format!(": {hint}")).unwrap_or_default();
-            // An unclosed quote makes SQLite repeat the rest of the file.
-            bail!("line {line}: {message:.300}{hint}")
-        };
-        let ran =
-            statements(settings.as_bytes(), &mut run).and_then(|()| statements(sql, &mut run));
-        match ran {
-            Err(error) if needs_leader => Err(Unbuilt::NeedsLeader(error.to_string())),
-            Err(error) => Err(Unbuilt::Invalid(error.to_string())),
-            Ok(()) if !self.db.autocommit() => Err(Unbuilt::Invalid(script::no_commit(began_at))),
-            Ok(()) => self
-                .finish()
-                .map_err(|error| Unbuilt::NeedsLeader(error.to_string())),
+    /// Lets `fill` run the SQL, and checks the result.
+    pub(crate) fn build(mut self, fill: impl FnOnce(&mut Scratch) -> Result<()>) -> Result<Source> {
+        fill(&mut self).map_err(|error| format!("{error}; nothing was loaded"))?;
+        if !self.db.autocommit() {
+            bail!("{}; nothing was loaded", script::no_commit(self.began_at));
         }
-    }
-
-    /// Runs a statement, and returns whether it has rows.
-    fn run(&mut self, sql: &str) -> Result<bool, dq_vfs::Error> {
-        let mut has_rows = false;
-        if let Some(mut stmt) = self.db.prepare(sql.as_bytes())?.stmt {
-            while stmt.step()? == Step::Row {
-                has_rows = true;
-            }
-        }
-        Ok(has_rows)
-    }
-
-    fn finish(mut self) -> Result<Source> {
-        if !self.run("SELECT 1 FROM main.sqlite_schema LIMIT 1")? {
-            bail!("it creates no tables");
+        if self.query("SELECT name FROM main.sqlite_schema")?.is_none() {
+            bail!("it creates no tables; nothing was loaded");
         }
         drop(self.db);
-        let source = Source::check(self.file, true)?;
+        let source = Source::check(self.file, Form::Built)?;
         match source.corruption() {
-            Some(why) => bail!("the result is corrupt: {why}"),
+            Some(why) => bail!("the result is corrupt: {why}; nothing was loaded"),
             None => Ok(source),
         }
+    }
+
+    /// Takes over what a database without tables may already have.
+    pub(crate) fn copy_header(&mut self, session: &mut Session) -> Result<()> {
+        for name in ["auto_vacuum", "user_version", "application_id"] {
+            let value: i64 = session.query_one(&format!("SELECT * FROM pragma_{name}"), ())?;
+            if value != 0 {
+                self.query(&format!("PRAGMA {name}={value}"))?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn run_all(&mut self, sql: impl Read) -> Result<()> {
+        statements(sql, |statement| self.run(statement))
+    }
+
+    pub(crate) fn run(&mut self, Statement { sql, line }: Statement) -> Result<()> {
+        if self.db.autocommit() {
+            self.began_at = line;
+        }
+        // SQLite would stop reading there.
+        if sql.contains('\0') {
+            bail!("line {line}: the statement contains a NUL byte");
+        }
+        let Err(error) = self.query(&sql) else {
+            return Ok(());
+        };
+        let message = String::from_utf8_lossy(&error.message);
+        if matches!(error.code & 0xff, CANTOPEN | FULL | IOERR) {
+            bail!("line {line}: {message}: TMPDIR needs space for the whole database");
+        }
+        let hint = hint::of(&sql).filter(|_| !hint::writes_schema(&sql));
+        let hint = hint.map(|hint| format!(": {hint}")).unwrap_or_default();
+        // An unclosed quote makes SQLite repeat the rest of the file.
+        bail!(
+            "line {line}: {message:.300}{hint} (in a scratch file, without the node's extensions)"
+        )
+    }
+
+    /// Runs a statement, and returns the first text in its first column.
+    pub(crate) fn query(&mut self, sql: &str) -> Result<Option<String>, dq_vfs::Error> {
+        let mut first = None;
+        if let Some(mut stmt) = self.db.prepare(sql.as_bytes())?.stmt {
+            while stmt.step()? == Step::Row {
+                if let (None, ColumnRef::Text(text)) = (&first, stmt.column(0)) {
+                    first = Some(String::from_utf8_lossy(text).into_owned());
+                }
+            }
+        }
+        Ok(first)
     }
 }

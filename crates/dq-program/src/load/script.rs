@@ -1,34 +1,50 @@
 //! Runs SQL on the leader as one transaction, so that it is loaded whole or not at all.
 //!
-//! The script's own transactions become savepoints in it. What cannot have its usual effect there is refused.
+//! The script's own transactions become savepoints in it. What cannot have its usual effect there is refused, unless
+//! the database is empty: the script then runs on a scratch file.
 
-use std::io::Read;
+use std::fs::File;
+use std::path::Path;
 
-use dq_client::{Outcome, Session};
+use dq_client::Session;
 use dq_vfs::{Db, Version, Vfs};
+use dq_wire::codes::{AUTH, ERROR};
+use indicatif::ProgressBar;
 
+use super::{FIRST_ORPHAN, NOT_EMPTY, Options, Scratch, by_sql, commit, has_schema};
 use crate::Result;
-use crate::sql::classify::{Effect, Transaction, foreign_keys, pragma};
-use crate::sql::splitter::Statement;
-use crate::sql::{hint, sqlite3_dump, statements, write_lock};
-
-/// Bytes of statements that are sent to the leader at once.
-const CHUNK: usize = 256 << 10;
+use crate::backup::sqlite_file::Counts;
+use crate::sql::classify::{Effect, StatementKind, Transaction, foreign_keys, pragma, switch};
+use crate::sql::format::strings;
+use crate::sql::literal::quoted;
+use crate::sql::queue::Queue;
+use crate::sql::splitter::{Statement, begins_with, is_in, words};
+use crate::sql::{hint, run_ignoring_rows, sqlite3_dump, statements, write_lock};
 
 /// The name of the savepoint that stands for a transaction of the script.
 const SAVEPOINT: &str = "\"dq load\"";
 
-/// Runs a script. The caller closes the session afterwards, which rolls back what an error has left.
+/// Runs a file of SQL. The caller closes the session afterwards, which rolls back what an error has left. With
+/// `must_be_empty`, the script has to fill an empty database, whose content is then counted.
 ///
 /// # Errors
 /// A [`dq_client::Error`] if the transaction cannot begin. Any other error says whether anything may have been loaded.
-pub(super) fn run(input: impl Read, session: &mut Session) -> Result<()> {
+pub(crate) fn run_sql(
+    path: &Path,
+    scratch: Result<Scratch>,
+    session: &mut Session,
+    must_be_empty: bool,
+) -> Result<Counts> {
     let parser = Vfs::register().and_then(|vfs| Db::open(&vfs, b"parser", Version::empty(1)));
     let mut script = Script {
+        // A corrupt database has no readable schema, but a script can still delete it.
+        was_empty: has_schema(session).is_ok_and(|has| !has),
         session,
+        must_be_empty,
+        wants_writable_schema: false,
+        needs_file: false,
         parser: parser.map_err(|error| format!("{error}; nothing was loaded"))?,
-        queued: Vec::new(),
-        queued_bytes: 0,
+        queue: Queue::default(),
         transaction: Transaction::None,
         began_at: 0,
         // As in `sqlite3`: in a dump, rows may come before those that they refer to.
@@ -36,17 +52,28 @@ pub(super) fn run(input: impl Read, session: &mut Session) -> Result<()> {
         has_foreign_keys: None,
         deferral: Deferral::Off,
     };
-    statements(input, |statement| script.add(&statement))?;
-    script.finish()
+    let ran = statements(File::open(path)?, |it| script.add(&it)).and_then(|()| script.finish());
+    if !script.needs_file || !script.was_empty || session.execute("ROLLBACK", ()).is_err() {
+        return ran;
+    }
+    let source = scratch?.build(|scratch| {
+        scratch.copy_header(session)?;
+        scratch.run_all(File::open(path)?)
+    })?;
+    source.load(session, Options::default(), &ProgressBar::hidden())
 }
 
 struct Script<'s> {
     session: &'s mut Session,
+    must_be_empty: bool,
+    was_empty: bool,
+    /// The script has turned `PRAGMA writable_schema` on, which the leader never sees.
+    wants_writable_schema: bool,
+    /// It has failed at something that a file allows.
+    needs_file: bool,
     /// An empty database, which checks the syntax of the statements that the leader never sees.
     parser: Db,
-    /// Statements that wait to be sent.
-    queued: Vec<Statement>,
-    queued_bytes: usize,
+    queue: Queue,
     /// The script's own transaction, and the line that began it.
     transaction: Transaction,
     began_at: usize,
@@ -66,27 +93,19 @@ enum Deferral {
     Expired,
 }
 
-/// Returns the value that a statement gives `PRAGMA defer_foreign_keys`.
-fn defers(sql: &str) -> Option<bool> {
-    let (name, value) = pragma(sql)?;
-    (name == "defer_foreign_keys").then_some(dq_vfs::is_true(value?.as_bytes()))
-}
-
 impl Script<'_> {
     fn add(&mut self, Statement { sql, line }: &Statement) -> Result<()> {
+        self.wants_writable_schema |= switch(sql, "writable_schema") == Some(true);
         if let Some(substitutes) = sqlite3_dump::substitute(sql) {
-            return substitutes.iter().try_for_each(|&sql| {
-                self.add(&Statement {
-                    sql: sql.to_owned(),
-                    line: *line,
-                })
-            });
+            let line = *line;
+            let mut all = substitutes.iter().map(|&sql| sql.to_owned());
+            return all.try_for_each(|sql| self.add(&Statement { sql, line }));
         }
         let refuse = |why: &str| Err(format!("line {line}: {why}; nothing was loaded").into());
         let was_open = self.transaction != Transaction::None;
-        let effect = Effect::of(sql);
+        let (effect, defers) = (Effect::of(sql), switch(sql, "defer_foreign_keys"));
         let is_replaced = matches!(effect, Effect::Begins | Effect::Commits | Effect::RollsBack);
-        if (is_replaced || foreign_keys(sql).is_some() || defers(sql) == Some(false))
+        if (is_replaced || foreign_keys(sql).is_some() || defers == Some(false))
             && let Err(error) = self.parser.prepare(sql.as_bytes())
         {
             return refuse(&error.to_string());
@@ -96,23 +115,31 @@ impl Script<'_> {
             self.wants_foreign_keys = wanted;
             return Ok(());
         }
+        // A new database has little to compact, and the load's transaction rules it out.
+        let compacts = begins_with(sql, &["VACUUM"]) && !words(sql).any(|it| is_in(&["INTO"], it));
+        if compacts && self.was_empty && !was_open {
+            return Ok(());
+        }
+        // The load's transaction would fix the encoding and `auto_vacuum`, which on a node also takes a VACUUM.
+        let is_early = self.was_empty && self.has_foreign_keys.is_none();
+        if is_early && is_setting(sql) && defers.is_none() {
+            self.run_alone(sql, *line)?;
+            return switch(sql, "auto_vacuum").map_or(Ok(()), |_| self.run_alone("VACUUM", *line));
+        }
         if self.begin()? != self.wants_foreign_keys {
+            self.needs_file = true;
             return refuse(
                 "PRAGMA foreign_keys has changed before this statement, but a load is one transaction: \
                  load the parts one after the other",
             );
         }
         // The check reads the whole database, so it is put off in case the script defers again.
-        if self.deferral == Deferral::Expired && !is_replaced && defers(sql).is_none() {
+        if self.deferral == Deferral::Expired && !is_replaced && defers.is_none() {
             self.end_deferral(*line)?;
         }
         match (&effect, was_open) {
-            (Effect::Begins, true) => {
-                return refuse("cannot start a transaction within a transaction");
-            }
-            (Effect::Commits | Effect::RollsBack, false) => {
-                return refuse("no transaction is active");
-            }
+            (Effect::Begins, true) => refuse("cannot start a transaction within a transaction")?,
+            (Effect::Commits | Effect::RollsBack, false) => refuse("no transaction is active")?,
             (Effect::Begins | Effect::Savepoint(_), false) => {
                 self.began_at = *line;
                 self.push(&format!("SAVEPOINT {SAVEPOINT};"), *line)?;
@@ -123,23 +150,16 @@ impl Script<'_> {
             Effect::Begins | Effect::Commits => {}
             Effect::RollsBack => self.push(&format!("ROLLBACK TO {SAVEPOINT};"), *line)?,
             // It takes effect before the next statement.
-            _ if defers(sql) == Some(false) => {}
-            // Earlier nodes take a PRAGMA only alone.
-            _ if pragma(sql).is_some() => {
-                self.send()?;
-                self.push(sql, *line)?;
-                self.send()?;
-            }
+            _ if defers == Some(false) => {}
+            _ if StatementKind::of(sql) != StatementKind::NoRows => self.run_alone(sql, *line)?,
             _ => self.push(sql, *line)?,
         }
         self.transaction = effect.on(std::mem::replace(&mut self.transaction, Transaction::None));
         if was_open && self.transaction == Transaction::None {
             self.push(&format!("RELEASE {SAVEPOINT};"), *line)?;
         }
-        let is_setting =
-            pragma(sql).is_some_and(|(name, _)| name != "user_version" && name != "application_id");
-        let has_committed = self.transaction == Transaction::None && !is_setting;
-        self.deferral = match (self.deferral, defers(sql)) {
+        let has_committed = self.transaction == Transaction::None && !is_setting(sql);
+        self.deferral = match (self.deferral, defers) {
             (_, Some(true)) => Deferral::On,
             (Deferral::On, off) if off.is_some() || has_committed => Deferral::Expired,
             (unchanged, _) => unchanged,
@@ -153,17 +173,13 @@ impl Script<'_> {
         self.deferral = Deferral::Off;
         self.send()?;
         if self.has_foreign_keys == Some(true) {
-            let check = "SELECT \"table\" FROM pragma_foreign_key_check LIMIT 1";
-            match self.session.query_optional::<String>(check, ()) {
+            match self.session.query_optional::<String>(FIRST_ORPHAN, ()) {
                 Ok(None) => {}
-                Ok(Some(table)) => bail!(
-                    "before line {line}: FOREIGN KEY constraint failed in table {table}; nothing was loaded"
-                ),
+                Ok(Some(why)) => bail!("before line {line}: {why}; nothing was loaded"),
                 Err(error) => bail!("before line {line}: {error}; nothing was loaded"),
             }
         }
-        self.push("PRAGMA defer_foreign_keys=OFF;", line)?;
-        self.send()
+        self.run_alone("PRAGMA defer_foreign_keys=OFF", line)
     }
 
     /// Begins the transaction of the load, unless it has begun. Returns whether foreign keys are on in it.
@@ -172,80 +188,112 @@ impl Script<'_> {
             return Ok(has_foreign_keys);
         }
         let wanted = self.wants_foreign_keys;
-        let done = self
-            .session
-            .execute_batch(&format!("PRAGMA foreign_keys={wanted}"));
-        done.and_then(|()| write_lock::begin(self.session))?;
+        (self.session).execute_batch(&format!("PRAGMA foreign_keys={wanted}"))?;
+        if self.must_be_empty {
+            self.session.execute_batch(by_sql::LARGE_CACHE)?;
+        }
+        write_lock::begin(self.session)?;
+        if self.must_be_empty && has_schema(self.session)? {
+            bail!("{NOT_EMPTY}");
+        }
         Ok(*self.has_foreign_keys.insert(wanted))
     }
 
     fn push(&mut self, sql: &str, line: usize) -> Result<()> {
-        if self.queued_bytes + sql.len() > CHUNK {
+        if !self.queue.has_room_for(sql) {
             self.send()?;
         }
-        self.queued_bytes += sql.len();
         // The last statement may lack its semicolon, and end with a comment.
         let sql = [sql, if sql.ends_with(';') { "" } else { "\n;" }].concat();
-        self.queued.push(Statement { sql, line });
+        self.queue.push(Statement { sql, line });
         Ok(())
     }
 
     /// Sends the queued statements as one batch.
     fn send(&mut self) -> Result<()> {
-        let queued = std::mem::take(&mut self.queued);
-        self.queued_bytes = 0;
+        let queued = self.queue.take();
         let texts: Vec<&str> = queued.iter().map(|it| it.sql.as_str()).collect();
-        let ran = match texts.len() {
-            0 | 1 => Ok(None),
-            _ => self.session.execute_each(&texts),
+        let (count, error) = match (texts.len() > 1).then(|| self.session.execute_each(&texts)) {
+            Some(Err(error)) => return self.fail(&queued, &error),
+            Some(Ok(Some(ran))) => ran,
+            _ => (0, None),
         };
-        let (count, error) = ran
-            .map_err(|error| failure(&queued, &error))?
-            .unwrap_or_default();
         let rest = queued.get(count..).unwrap_or_default();
         if let Some(error) = error {
-            return Err(failure(rest.get(..1).unwrap_or_default(), &error).into());
+            return self.fail(rest.get(..1).unwrap_or_default(), &error);
         }
         // The leader does not support batches, or a statement has result columns.
         if !rest.is_empty() {
-            let text = texts[count..].join("\n");
-            let done = self.session.execute_batch(&text);
-            done.map_err(|error| failure(rest, &error))?;
+            let done = self.session.execute_batch(&texts[count..].join("\n"));
+            done.or_else(|error| self.fail(rest, &error))?;
         }
         Ok(())
     }
 
-    fn finish(mut self) -> Result<()> {
+    /// Runs a PRAGMA or another statement that may have rows.
+    fn run_alone(&mut self, sql: &str, line: usize) -> Result<()> {
+        self.send()?;
+        let (sql, is_tuning) = (sql.to_owned(), self.was_empty && is_setting(sql));
+        match run_ignoring_rows(self.session, &sql) {
+            // Scripts for `sqlite3` often tune their file, which has no bearing on its content.
+            Err(error) if error.sqlite_code() == Some(AUTH) && is_tuning => Ok(()),
+            done => done.or_else(|error| self.fail(&[Statement { sql, line }], &error)),
+        }
+    }
+
+    fn finish(&mut self) -> Result<Counts> {
         if self.transaction != Transaction::None {
             bail!("{}; nothing was loaded", no_commit(self.began_at));
         }
         self.begin()?;
         self.send()?;
-        match self.session.execute("COMMIT", ()) {
-            Ok(_) => Ok(()),
-            Err(error) if error.outcome() == Outcome::NotDone => {
-                bail!("{error}; nothing was loaded")
-            }
-            Err(error) => {
-                bail!("{error}; it may have been loaded all the same, and if so, all of it")
-            }
+        let counts = self.must_be_empty.then(|| count(self.session));
+        let counts = counts.transpose()?.unwrap_or_default();
+        commit(self.session, "nothing was loaded").map(|()| counts)
+    }
+
+    /// Returns the error of one of these statements.
+    fn fail(&mut self, statements: &[Statement], error: &dq_client::Error) -> Result<()> {
+        let detaches = |it: &Statement| begins_with(&it.sql, &["DETACH"]);
+        self.needs_file = error.sqlite_code() == Some(ERROR)
+            && (self.wants_writable_schema || statements.iter().any(detaches));
+        let place = match statements {
+            [] => String::new(),
+            [only] => format!("line {}: ", only.line),
+            [first, ..] => format!("in the statements from line {} on: ", first.line),
+        };
+        let hint = statements.iter().find_map(|it| hint::of(&it.sql));
+        let hint = hint.map_or(super::hint(error).to_owned(), |hint| format!(": {hint}"));
+        // An unclosed quote makes SQLite repeat the rest of the file.
+        let error = error.to_string();
+        bail!("{place}{error:.500}; nothing was loaded{hint}")
+    }
+}
+
+/// Returns whether a statement is a PRAGMA that stores no data.
+fn is_setting(sql: &str) -> bool {
+    let writes = ["application_id", "delete_database", "user_version"];
+    pragma(sql).is_some_and(|(name, _)| !is_in(&writes, &name))
+}
+
+/// Counts the tables that a script has created, and the rows that they store.
+fn count(session: &mut Session) -> Result<Counts> {
+    if !has_schema(session)? {
+        bail!("it creates no tables; nothing was loaded");
+    }
+    let sql = "SELECT type, name FROM pragma_table_list WHERE schema = 'main' AND name NOT GLOB 'sqlite_*'";
+    let (tables, mut counts) = (strings(&mut session.query(sql, ())?)?, Counts::default());
+    for table in tables {
+        counts.tables += usize::from(is_in(&["table", "virtual"], &table[0]));
+        if is_in(&["table", "shadow"], &table[0]) {
+            let count = format!("SELECT count(*) FROM main.{}", quoted(&table[1]));
+            counts.rows += session.query_one::<u64>(&count, ())?;
         }
     }
+    Ok(counts)
 }
 
 /// Returns the message for SQL that ends within the transaction that began on this line.
 pub(super) fn no_commit(line: usize) -> String {
     format!("the transaction of line {line} has no COMMIT, so the SQL may be cut off")
-}
-
-/// Returns the message for an error in one of these statements.
-fn failure(statements: &[Statement], error: &dq_client::Error) -> String {
-    let place = match statements {
-        [] => String::new(),
-        [only] => format!("line {}: ", only.line),
-        [first, ..] => format!("in the statements from line {} on: ", first.line),
-    };
-    let hint = statements.iter().find_map(|it| hint::of(&it.sql));
-    let hint = hint.map(|hint| format!(": {hint}")).unwrap_or_default();
-    format!("{place}{error}; nothing was loaded{hint}")
 }

@@ -72,6 +72,8 @@ pub(crate) struct Link {
     /// Set once a PRAGMA was run.
     has_settings: bool,
     transaction: Transaction,
+    /// SQLite's code, if the last statement has failed with one.
+    pub(super) error_code: Option<i32>,
     /// Whether the shell is interactive, and so reports waiting for a leader.
     pub(super) announces_waits: bool,
     pub(crate) interrupt: SharedInterrupt,
@@ -97,6 +99,7 @@ impl Link {
             has_settings: false,
             announces_waits: false,
             transaction: Transaction::None,
+            error_code: None,
             interrupt,
         }
     }
@@ -177,6 +180,7 @@ impl Link {
         mut f: impl FnMut(&mut Rows<'_>) -> Result<(), ShellError>,
     ) -> Result<(), ShellError> {
         let (effect, kind) = (Effect::of(sql), StatementKind::of(sql));
+        self.error_code = None;
         self.check_idle_session()?;
         self.look();
         if self.transaction == Transaction::Lost {
@@ -229,6 +233,7 @@ impl Link {
         kind: StatementKind,
         error: &dq_client::Error,
     ) -> Result<(), ShellError> {
+        self.error_code = error.sqlite_code();
         let interrupted = lock(&self.interrupt).state == Activity::Interrupted;
         let mut text = if interrupted && self.has_ended() {
             "interrupted".to_owned()
@@ -260,6 +265,32 @@ impl Link {
         self.transaction = Transaction::Lost;
     }
 
+    /// Ends the transaction, if there is one.
+    pub(super) fn roll_back(&mut self) {
+        self.lose_transaction();
+        self.transaction = Transaction::None;
+    }
+
+    /// Returns true unless foreign keys are known to be off.
+    pub(super) fn has_foreign_keys(&mut self) -> bool {
+        let read = |session: &mut Session| session.query_one::<i64>("PRAGMA foreign_keys", ());
+        !matches!(self.session().map(read), Ok(Ok(0)))
+    }
+
+    /// Rolls back, and turns foreign keys off for this session only. If that fails, they merely stay enforced.
+    pub(super) fn suspend_foreign_keys(&mut self) {
+        self.roll_back();
+        let _ = (self.session()).map(|it| it.execute("PRAGMA foreign_keys=OFF", ()));
+    }
+
+    /// Rolls back what has not been committed, and turns foreign keys on again.
+    pub(super) fn resume_foreign_keys(&mut self) {
+        self.roll_back();
+        if self.run("PRAGMA foreign_keys=ON", |_| Ok(())).is_err() {
+            self.disconnect();
+        }
+    }
+
     /// Returns whether to send a statement as a query although its keywords suggest no rows, so that SQLite decides.
     /// Nodes count queries as reads, so writes are not sent this way unless a PRAGMA such as `count_changes` may have
     /// given them rows.
@@ -278,10 +309,7 @@ impl Link {
         // SQLite would ignore it, and a table rebuild would then cascade.
         if self.has_open_transaction()
             && foreign_keys(sql) == Some(false)
-            && !matches!(
-                self.session()?.query_one::<i64>("PRAGMA foreign_keys", ()),
-                Ok(0)
-            )
+            && self.has_foreign_keys()
         {
             self.lose_transaction();
             bail!(

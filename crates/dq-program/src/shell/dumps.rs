@@ -1,238 +1,296 @@
-//! Recognises a dump in the shell's input, and gives it to the loader, so that it is loaded whole or not at all.
+//! Loads the dumps in the shell's input whole or not at all.
 //!
-//! A dump is a transaction that starts with the schema, only creates objects and inserts rows, and is spelled as
-//! `sqlite3` or Python writes it. Its statements are held back until its COMMIT. If one of them shows that it is an
-//! ordinary script, they run on the shell's connection after all.
+//! Every statement runs on the node as it comes. A transaction is also kept for as long as it could be a dump, that is,
+//! while it only creates objects, drops them and inserts rows. If one of its statements fails, the rest are held back:
+//!
+//! - If one of them is never part of a dump, the error is reported and the script goes on.
+//! - At the COMMIT, the error's [`Cause`] decides whether the transaction gets a second attempt. If that does not help,
+//!   one that [begins as dumps do](Attempt::is_atomic) is rolled back, and any other runs as a script.
 
-use std::fs::File;
-use std::io::{self, BufWriter, Read, Seek, Write};
+use std::io::{self, BufReader, BufWriter, Seek, Write};
+use std::ops::Range;
 
-use dq_wire::sql::lexemes;
+use dq_wire::codes::{CONSTRAINT, ERROR};
+use indicatif::ProgressBar;
+use tempfile::SpooledTempFile;
 
 use super::settings::calls_counter;
-use super::{ARGUMENT, Next, Shell, ShellError};
+use super::{Next, Shell, ShellError, location};
 use crate::Result;
-use crate::backup::temporary;
-use crate::load::{self, Scratch};
-use crate::sql::classify::{Effect, StatementKind, pragma};
-use crate::sql::splitter::{Statement, begins_with, is_in};
-use crate::sql::statements;
+use crate::load::{self, FIRST_ORPHAN, Options, Scratch};
+use crate::sql::classify::{Effect, fits_dump, starts};
+use crate::sql::hint;
+use crate::sql::splitter::{Statement, begins_with};
 
-/// How both `sqlite3` and Python begin a dump.
-const BEGIN: &str = "BEGIN TRANSACTION;";
+/// Bytes of a transaction that are kept in memory. A larger one moves to `TMPDIR`.
+const MEMORY_MAX: usize = 4 << 20;
 
-/// The PRAGMAs that dumps set within their transaction.
-const PRAGMAS: [&str; 4] = [
-    "application_id",
-    "ignore_check_constraints",
-    "user_version",
-    "writable_schema",
-];
+const CONSTRAINT_FOREIGNKEY: i32 = CONSTRAINT | 3 << 8;
 
-/// Statements that may be the start of a dump.
-pub(super) enum Held {
-    Begin(Statement),
-    Dump(Spool),
+const KEYS_ADVICE: &str = "to load it unchecked, begin the input with `PRAGMA foreign_keys=OFF;`";
+
+/// An open transaction that could be a dump.
+pub(super) struct Attempt {
+    /// Its statements and their locations, as JSON. An error matters only once they are needed.
+    kept: io::Result<BufWriter<SpooledTempFile>>,
+    count: usize,
+    /// How many of them have been held back since the failure.
+    pub(super) held: usize,
+    pub(super) failure: Option<Failure>,
+    is_begin_transaction: bool,
+    starts_with_schema: bool,
 }
 
-/// Statements in an unlinked file, each on the line that it had in the input.
-pub(super) struct Spool {
-    file: BufWriter<File>,
-    line: usize,
-    /// One of the statements is spelled as in a dump.
-    is_generated: bool,
-    begins_like_dump: bool,
+pub(super) struct Failure {
+    location: String,
+    text: String,
+    cause: Cause,
 }
 
-impl Spool {
-    fn starting_with(begin: &Statement) -> Result<Spool> {
-        let directory = temporary::directory("dump")?;
-        let file = BufWriter::new(File::create_new(directory.path().join("sql"))?);
-        let mut spool = Spool {
-            file,
-            line: 1,
-            is_generated: false,
-            begins_like_dump: begin.sql == BEGIN,
-        };
-        spool.push(begin)?;
-        Ok(spool)
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Cause {
+    /// A child may precede its parent. The second attempt checks foreign keys only at its end.
+    Keys,
+    /// Nodes refuse writes to the schema. The second attempt runs on a scratch file.
+    Schema,
+    Other,
+}
+
+impl Attempt {
+    fn new(is_begin_transaction: bool) -> Attempt {
+        Attempt {
+            kept: Ok(BufWriter::new(SpooledTempFile::new(MEMORY_MAX))),
+            count: 0,
+            held: 0,
+            failure: None,
+            is_begin_transaction,
+            starts_with_schema: false,
+        }
     }
 
-    fn push(&mut self, Statement { sql, line }: &Statement) -> Result<(), String> {
-        let gap = "\n".repeat(line.saturating_sub(self.line));
-        self.line += gap.len() + sql.matches('\n').count();
-        write!(self.file, "{gap}{sql}").map_err(|error| unwritable(&error))
+    /// Returns whether it begins like the dumps of `sqlite3`, Python and DB Browser.
+    fn is_atomic(&self) -> bool {
+        self.is_begin_transaction && self.starts_with_schema
     }
 
-    fn finish(self) -> Result<File, String> {
-        self.file
-            .into_inner()
-            .map_err(|error| unwritable(error.error()))
+    /// Keeps the next statement. Returns false if that shows the transaction to be an ordinary script.
+    fn keep(&mut self, Statement { sql, line }: &Statement, name: &str) -> bool {
+        self.starts_with_schema |= self.count == 1 && !begins_with(sql, &["DELETE", "INSERT"]);
+        let may_be_dump = self.count == 0 || self.is_begin_transaction || self.starts_with_schema;
+        if name.is_empty() || !may_be_dump || !fits_dump(sql) || calls_counter(sql) {
+            return false;
+        }
+        if let Ok(kept) = &mut self.kept
+            && let Err(error) = serde_json::to_writer(kept, &(name, line, sql))
+        {
+            self.kept = Err(error.into());
+        }
+        self.count += 1;
+        true
     }
-}
 
-fn unwritable(error: &io::Error) -> String {
-    format!("TMPDIR needs space for the whole dump: {error}; nothing was loaded")
-}
-
-fn rewound(mut file: &File) -> io::Result<&File> {
-    file.rewind().map(|()| file)
-}
-
-/// Returns whether a statement is valid in a script, but never part of a dump. Anything else stays with the dump, so
-/// that a damaged statement fails all of it.
-fn is_foreign(sql: &str) -> bool {
-    if let Some((name, value)) = pragma(sql) {
-        return value.is_none() || !is_in(&PRAGMAS, &name);
+    /// Returns the location of its BEGIN, if it begins like a dump.
+    pub(super) fn start(&mut self) -> Option<String> {
+        let (begin, name) = self.statements().ok()?.next()?.ok()?;
+        self.is_atomic().then(|| location(&name, begin.line))
     }
-    let is_temporary = || {
-        let tokens = lexemes(sql.as_bytes()).filter(|(lexeme, _)| !lexeme.is_blank());
-        let mut tokens = tokens
-            .map(|(_, span)| sql[span].trim_matches(['"', '\'', '`', '[', ']']))
-            .skip(1);
-        tokens
-            .next()
-            .is_some_and(|word| is_in(&["TEMP", "TEMPORARY"], word))
-            || tokens
-                .find(|word| !is_in(&["TABLE", "INDEX", "IF", "NOT", "EXISTS"], word))
-                .is_some_and(|name| is_in(&["TEMP"], name))
-                && tokens.next() == Some(".")
-    };
-    StatementKind::of(sql) != StatementKind::NoRows
-        || !matches!(Effect::of(sql), Effect::None | Effect::Commits)
-        || begins_with(sql, &["ALTER", "ATTACH", "REPLACE", "UPDATE", "WITH"])
-        || begins_with(sql, &["DELETE"]) && !sql.contains("sqlite_s")
-        || begins_with(sql, &["CREATE"]) && is_temporary()
-        || (begins_with(sql, &["INSERT"]) || is_create_table_as(sql)) && calls_counter(sql)
-}
 
-fn is_create_table_as(sql: &str) -> bool {
-    let tokens = lexemes(sql.as_bytes()).filter(|(lexeme, _)| !lexeme.is_blank());
-    let mut head = tokens
-        .map(|(_, span)| &sql[span])
-        .take_while(|token| *token != "(");
-    head.nth(1).is_some_and(|word| is_in(&["TABLE"], word)) && head.any(|word| is_in(&["AS"], word))
-}
-
-/// Returns whether a statement is spelled as in a dump. `sqlite3` turns foreign keys off first, and Python quotes
-/// every table's name.
-fn is_generated(sql: &str, has_keys_off: bool) -> bool {
-    match sql.strip_prefix("INSERT INTO ") {
-        Some(rest) if has_keys_off => rest.contains(" VALUES("),
-        Some(rest) => rest.starts_with('"') && rest.contains("\" VALUES("),
-        None => pragma(sql).is_some_and(|(name, _)| name == "writable_schema"),
+    /// Returns the statements, each with the name of its input.
+    fn statements(&mut self) -> Result<impl Iterator<Item = Result<(Statement, String)>>, String> {
+        let lost = |error: &io::Error| format!("TMPDIR needs space for the transaction: {error}");
+        let kept = self.kept.as_mut().map_err(|error| lost(error))?;
+        kept.rewind().map_err(|error| lost(&error))?;
+        let records = serde_json::Deserializer::from_reader(BufReader::new(kept.get_mut()));
+        Ok(records.into_iter().map(|record| {
+            let (name, line, sql) = record?;
+            Ok((Statement { sql, line }, name))
+        }))
     }
 }
 
 impl<W: Write> Shell<'_, W> {
     /// Runs the next statement of the input with this name, or holds it back.
     pub(super) fn accept(&mut self, statement: Statement, name: &str) -> io::Result<Next> {
-        let sql = &statement.sql;
-        if let Some(Held::Begin(begin)) = &self.held
-            && !is_foreign(sql)
-            && !begins_with(sql, &["COMMIT", "DELETE", "END", "INSERT"])
-        {
-            match Spool::starting_with(begin) {
-                Ok(spool) => self.held = Some(Held::Dump(spool)),
-                // Without a writable TMPDIR it runs as a script, which must not reach its COMMIT after an error.
-                Err(_) => self.is_in_dump = begin.sql == BEGIN,
-            }
+        let (sql, effect) = (&statement.sql, Effect::of(&statement.sql));
+        if effect == Effect::Begins && !self.link.is_in_transaction() {
+            self.attempt = Some(Attempt::new(starts(sql, &["BEGIN", "TRANSACTION"])));
         }
-        if let Some(Held::Dump(spool)) = &mut self.held
-            && !is_foreign(sql)
-        {
-            spool.is_generated =
-                spool.is_generated || is_generated(sql, self.link.settings.has_keys_off());
-            if spool.is_generated || !begins_with(sql, &["INSERT"]) {
-                return match spool.push(&statement) {
-                    Err(error) => self.abandon(name, error),
-                    Ok(()) if Effect::of(sql) == Effect::Commits => self.load_held(name),
-                    Ok(()) => Ok(Next::Line),
-                };
-            }
-        }
-        if self.run_held(name)? == Next::End {
+        let is_kept = (self.attempt.as_mut()).is_some_and(|it| it.keep(&statement, name));
+        if !is_kept && self.resume_script()? == Next::End {
             return Ok(Next::End);
         }
-        let is_typed = name.is_empty();
-        if matches!(sql.as_str(), BEGIN | "BEGIN;") && !is_typed && !self.link.is_in_transaction() {
-            self.held = Some(Held::Begin(statement));
+        let commit = (effect == Effect::Commits).then(|| statement.clone());
+        match (self.run_or_queue(statement, name)?, commit) {
+            (Next::Line, Some(commit)) => self.settle(&commit, name),
+            (next, _) => Ok(next),
+        }
+    }
+
+    /// Reports the error of a statement, unless the rest of its transaction decides what to do about it.
+    pub(super) fn fail(&mut self, sql: &str, location: String, text: String) -> io::Result<Next> {
+        // A parent table or its unique index that does not exist yet has no code of its own.
+        let may_be_key = self.link.error_code.take().is_some_and(|code| {
+            code == CONSTRAINT_FOREIGNKEY
+                || code == ERROR && begins_with(sql, &["DROP", "INSERT"])
+                || code & 0xff == CONSTRAINT && begins_with(sql, &["DROP"])
+        });
+        let cause = if hint::writes_schema(sql) && self.link.has_open_transaction() {
+            Cause::Schema
+        } else if may_be_key && self.attempt.is_some() && self.link.has_foreign_keys() {
+            Cause::Keys
+        } else {
+            Cause::Other
+        };
+        let text = text + &hint::of(sql).map_or(String::new(), |hint| format!("; {hint}"));
+        let attempt = self.attempt.get_or_insert_with(|| Attempt::new(false));
+        attempt.failure.get_or_insert(Failure {
+            location,
+            text,
+            cause,
+        });
+        if attempt.is_atomic() || attempt.count > 0 && cause != Cause::Other {
             return Ok(Next::Line);
         }
-        self.run_or_queue(statement, name)
+        self.resume_script()
     }
 
-    /// Runs the held statements as an ordinary script.
-    pub(super) fn run_held(&mut self, name: &str) -> io::Result<Next> {
-        let spool = match self.held.take() {
-            None => {
-                self.is_in_dump &= self.link.is_in_transaction();
-                return Ok(Next::Line);
-            }
-            Some(Held::Begin(begin)) => return self.run_or_queue(begin, name),
-            Some(Held::Dump(spool)) => spool,
+    /// Treats the open transaction as an ordinary script: reports its failure, and runs what was held back.
+    pub(super) fn resume_script(&mut self) -> io::Result<Next> {
+        let Some((mut attempt, failure)) = self.take_failure() else {
+            return Ok(Next::Line);
         };
-        self.is_in_dump |= spool.is_generated;
-        let mut next = Ok(Next::Line);
-        let read = spool.finish().map_err(Into::into).and_then(|file| {
-            statements(rewound(&file)?, |statement| {
-                if matches!(next, Ok(Next::Line)) {
-                    next = self.run_or_queue(statement, name);
-                }
-                Ok(())
-            })
-        });
-        match read {
-            Ok(()) => next,
-            Err(error) => self.abandon(name, error.to_string()),
+        // The rest of such a dump must not be committed without its virtual tables.
+        if failure.cause == Cause::Schema {
+            self.link.lose_transaction();
+            self.skips_input = true;
+        }
+        let held = attempt.count - attempt.held..attempt.count;
+        match self.conclude(&failure.location, Err(failure.text.into()))? {
+            Next::Line if !held.is_empty() => self.replay(&mut attempt, held, &failure.location),
+            next => Ok(next),
         }
     }
 
-    /// Loads the held statements, if they are a dump.
-    pub(super) fn load_held(&mut self, name: &str) -> io::Result<Next> {
-        let can_load = !self.changes && self.link.settings.unrestorable().is_none();
-        let is_dump =
-            |held: &mut Held| can_load && matches!(held, Held::Dump(it) if it.is_generated);
-        let Some(Held::Dump(spool)) = self.held.take_if(is_dump) else {
-            // A dump without rows cannot be told from a migration.
-            self.is_in_dump |= name != ARGUMENT
-                && matches!(&self.held, Some(Held::Dump(it)) if it.begins_like_dump);
-            return self.run_held(name);
+    /// Rolls back a failed transaction whose input has ended.
+    pub(super) fn cut_off(&mut self) -> io::Result<Next> {
+        let Some((_, Failure { location, text, .. })) = self.take_failure() else {
+            return Ok(Next::Line);
         };
-        match self.load_dump(spool) {
-            Ok(()) => Ok(Next::Line),
-            Err(error) => self.abandon(name, error.to_string()),
-        }
+        let text = format!("the transaction has no COMMIT, so it may be cut off ({text})");
+        self.abandon(&location, text)
     }
 
-    fn load_dump(&mut self, spool: Spool) -> Result<()> {
-        let (file, scratch) = (spool.finish()?, Scratch::create(u64::MAX)?);
-        // The loader changes the settings of its connection.
-        let mut session = (self.connect)(&self.database)?.get()?;
-        // As in `sqlite3`, foreign keys are off by default, unless existing rows may depend on them.
-        let has_schema = load::has_schema(&mut session)?;
-        let settings = self.link.settings.as_sql(has_schema);
-        let read = || Ok(settings.as_bytes().chain(rewound(&file)?));
-        let loaded = load::run_sql(read, scratch, &mut session);
-        session.close();
-        if loaded.is_ok() {
-            // The shell's connection still has the row id of an earlier insert.
-            self.link.disconnect();
-        }
-        self.link.settings.lose_counters();
-        loaded.map_err(|error| {
-            let text = error.to_string();
-            if text.contains("FOREIGN KEY") || text.contains("no such table: main.") {
-                let advice = "if rows precede those that they refer to, begin the file with `PRAGMA foreign_keys=OFF;`";
-                return format!("{text}: {advice}").into();
+    /// Ends the attempt, and returns it if it has failed.
+    fn take_failure(&mut self) -> Option<(Attempt, Failure)> {
+        let mut attempt = self.attempt.take()?;
+        attempt.failure.take().map(|failure| (attempt, failure))
+    }
+
+    /// Decides what becomes of a transaction that has failed at or before this COMMIT.
+    fn settle(&mut self, commit: &Statement, name: &str) -> io::Result<Next> {
+        let Some((mut attempt, mut failure)) = self.take_failure() else {
+            return Ok(Next::Line);
+        };
+        let (count, end) = (attempt.count, location(name, commit.line));
+        if failure.cause == Cause::Keys {
+            self.link.suspend_foreign_keys();
+            // This one only catches the first failure.
+            self.attempt.insert(Attempt::new(true)).starts_with_schema = true;
+            let next = self.replay(&mut attempt, 0..count - 1, &failure.location)?;
+            let again = match self.take_failure() {
+                None if next == Next::Line => self.check_keys(&end),
+                failed => failed.map(|(_, failure)| failure),
+            };
+            let Some(again) = again else {
+                let done = (next == Next::Line).then(|| self.link.run(&commit.sql, |_| Ok(())));
+                self.link.resume_foreign_keys();
+                return match done {
+                    Some(Err(error)) => self.abandon(&end, error.to_string()),
+                    _ => Ok(next),
+                };
+            };
+            self.link.resume_foreign_keys();
+            if again.cause != Cause::Schema && !attempt.is_atomic() {
+                return self.replay(&mut attempt, 0..count, &end);
             }
-            error
+            failure = again;
+            failure.text += "; nothing was loaded";
+        }
+        if failure.cause == Cause::Schema && self.link.settings.unrestorable().is_none() {
+            match self.load_by_file(&mut attempt) {
+                Ok(true) => return Ok(Next::Line),
+                Ok(false) => {}
+                Err(error) => return self.abandon(name, error.to_string()),
+            }
+        }
+        self.abandon(&failure.location, failure.text)
+    }
+
+    /// Runs some of the kept statements. If they are lost, that is reported at this location.
+    fn replay(&mut self, attempt: &mut Attempt, range: Range<usize>, at: &str) -> io::Result<Next> {
+        let records = match attempt.statements() {
+            Ok(records) => records.take(range.end).skip(range.start),
+            Err(why) => return self.abandon(at, why),
+        };
+        let mut input = String::new();
+        for record in records {
+            let (statement, name) = match record {
+                Ok(record) => record,
+                Err(error) => return self.abandon(at, error.to_string()),
+            };
+            if name != input && self.run_queue(&input)? == Next::End
+                || self.run_or_queue(statement, &name)? == Next::End
+            {
+                return Ok(Next::End);
+            }
+            input = name;
+        }
+        self.run_queue(&input)
+    }
+
+    fn check_keys(&mut self, location: &str) -> Option<Failure> {
+        let why = match self.texts(FIRST_ORPHAN) {
+            Ok(rows) => rows.first()?.concat(),
+            Err(error) => error.to_string(),
+        };
+        Some(Failure {
+            location: location.to_owned(),
+            text: format!("{why}: {KEYS_ADVICE}"),
+            cause: Cause::Other,
         })
     }
 
+    /// Loads the transaction through a scratch file. Returns false if the database has tables, which that file would lack.
+    fn load_by_file(&mut self, attempt: &mut Attempt) -> Result<bool> {
+        self.link.roll_back();
+        let (has_keys, settings) = (self.link.has_foreign_keys(), self.link.settings.as_sql());
+        let session = self.link.session().map_err(|error| error.to_string())?;
+        if load::has_schema(session)? {
+            return Ok(false);
+        }
+        let source = Scratch::create(u64::MAX)?.build(|scratch| {
+            scratch.copy_header(session)?;
+            scratch.run_all((settings + "PRAGMA foreign_keys=OFF;").as_bytes())?;
+            (attempt.statements()?).try_for_each(|record| scratch.run(record?.0))?;
+            if has_keys && let Some(why) = scratch.query(FIRST_ORPHAN)? {
+                bail!("{why}: {KEYS_ADVICE}");
+            }
+            Ok(())
+        })?;
+        let loaded = source.load(session, Options::default(), &ProgressBar::hidden());
+        // The loader has changed the connection's settings and counters.
+        self.link.disconnect();
+        self.link.settings.lose_counters();
+        loaded.map(|_| true)
+    }
+
     /// Reports a dump's failure, and ends the input, which would expect the data to be there.
-    fn abandon(&mut self, name: &str, error: String) -> io::Result<Next> {
+    fn abandon(&mut self, location: &str, mut text: String) -> io::Result<Next> {
+        if self.link.is_in_transaction() {
+            self.link.roll_back();
+            text += "; the whole transaction is rolled back";
+        }
         self.skips_input = true;
-        self.conclude(name, Err(ShellError::Statement(error)))
+        self.conclude(location, Err(ShellError::Statement(text)))
     }
 }

@@ -30,26 +30,23 @@ use dq_client::Pool;
 use encoding_rs::Encoding;
 
 use self::connection::Link;
-use self::dumps::Held;
+use self::dumps::Attempt;
 use self::output::plan;
 use self::output::plan::Explained;
 use self::output::{Mode, Output};
-use self::queue::Queue;
 use crate::backup::temporary;
 use crate::connect::{LEADER_TIMEOUT, Target};
 use crate::sql::decode::Text;
 use crate::sql::lines::read_line;
+use crate::sql::queue::Queue;
 use crate::sql::splitter::{BOM, Splitter, Statement};
-use crate::sql::{decode, errors, hint, sqlite3_dump};
+use crate::sql::{decode, errors, sqlite3_dump};
 
 /// Exit status if a statement failed.
 const FAILED: u8 = 1;
 
 /// Exit status if no leader is found at the start.
 const UNREACHABLE: u8 = 2;
-
-/// What messages call SQL from the command line.
-const ARGUMENT: &str = "-c";
 
 /// Maximum nesting of `.read`.
 const DEPTH_MAX: u32 = 20;
@@ -119,8 +116,8 @@ struct Shell<'s, W> {
     encoding: Option<&'static Encoding>,
     /// Statements waiting to be sent as one batch.
     queue: Queue,
-    /// Statements that may be the start of a dump.
-    held: Option<Held>,
+    /// The open transaction, while it could be a dump.
+    attempt: Option<Attempt>,
     timer: bool,
     /// Whether to print how many rows each statement changes.
     changes: bool,
@@ -131,8 +128,6 @@ struct Shell<'s, W> {
     exit_status: u8,
     /// Set when a failed command ends the input. An interactive shell then returns to its prompt.
     skips_input: bool,
-    /// The open transaction is a dump that runs as a script. It must not reach its COMMIT after an error.
-    is_in_dump: bool,
     /// Current nesting of `.read`.
     depth: u32,
 }
@@ -205,7 +200,7 @@ impl Sql {
 
     fn run_input(&self, shell: &mut Shell<'_, impl Write>) -> io::Result<()> {
         for text in self.commands.iter().chain(&self.sql) {
-            if shell.run_text(ARGUMENT, decode::text(text.as_bytes(), None))? == Next::End {
+            if shell.run_text("-c", decode::text(text.as_bytes(), None))? == Next::End {
                 return Ok(());
             }
         }
@@ -251,14 +246,13 @@ impl<'s, W: Write> Shell<'s, W> {
             output,
             encoding: None,
             queue: Queue::default(),
-            held: None,
+            attempt: None,
             timer: false,
             changes: false,
             bail: false,
             failed: false,
             exit_status: 0,
             skips_input: false,
-            is_in_dump: false,
             depth: 0,
         }
     }
@@ -292,17 +286,14 @@ impl<'s, W: Write> Shell<'s, W> {
 
     /// Runs a script. `name` identifies it in error messages.
     fn run_text(&mut self, name: &str, input: Text<impl Read>) -> io::Result<Next> {
-        let next = match self.run_lines(name, input)? {
-            // A later argument may commit, whereas a file that ends within a dump is cut off.
-            Next::Line if name == ARGUMENT => self.run_held(name)?,
-            Next::Line => self.load_held(name)?,
-            Next::End => Next::End,
-        };
-        self.held = None;
-        match next {
-            Next::Line => self.run_queue(name),
-            Next::End => Ok(Next::End),
+        if self.run_lines(name, input)? == Next::End || self.run_queue(name)? == Next::End {
+            return Ok(Next::End);
         }
+        // A later file may commit, but nothing stays held back at the prompt.
+        if self.link.announces_waits && self.depth == 1 {
+            return self.cut_off();
+        }
+        Ok(Next::Line)
     }
 
     fn run_lines(&mut self, name: &str, mut input: Text<impl Read>) -> io::Result<Next> {
@@ -346,7 +337,7 @@ impl<'s, W: Write> Shell<'s, W> {
             return Ok(Next::Line);
         }
         if let Some(line) = start.filter(|line| line.starts_with('.')) {
-            if self.run_held(name)? == Next::End || self.run_queue(name)? == Next::End {
+            if self.resume_script()? == Next::End || self.run_queue(name)? == Next::End {
                 return Ok(Next::End);
             }
             let done = self.command(line);
@@ -374,32 +365,22 @@ impl<'s, W: Write> Shell<'s, W> {
     }
 
     fn run_statement(&mut self, statement: &Statement, name: &str) -> io::Result<Next> {
-        if let Some(substitutes) = sqlite3_dump::substitute(&statement.sql)
-            && self.link.is_in_transaction()
-        {
-            for &sql in substitutes {
-                let (sql, line) = (sql.to_owned(), statement.line);
-                if self.run_statement(&Statement { sql, line }, name)? == Next::End {
-                    return Ok(Next::End);
-                }
-            }
+        if let Some(attempt) = self.attempt.as_mut().filter(|it| it.failure.is_some()) {
+            attempt.held += 1;
             return Ok(Next::Line);
         }
         let begun = Instant::now();
         let output = &mut self.output;
         let explained = plan::explained(&statement.sql);
-        let done = self.link.run_typed(&statement.sql, |rows| match explained {
-            Explained::Plan => output.plan(rows),
-            Explained::Program => output.program(rows),
-            Explained::No => output.rows(rows),
-        });
-        // The rest of such a dump must not be committed without its virtual tables.
-        if done.is_err() && hint::writes_schema(&statement.sql) && self.link.has_open_transaction()
-        {
-            self.link.lose_transaction();
-            self.skips_input = true;
-        }
-        let mut done = with_hint(done, &statement.sql);
+        let substitutes = sqlite3_dump::substitute(&statement.sql);
+        let mut done = match substitutes.filter(|_| self.link.is_in_transaction()) {
+            Some(all) => all.iter().try_for_each(|it| self.link.run(it, |_| Ok(()))),
+            None => self.link.run_typed(&statement.sql, |rows| match explained {
+                Explained::Plan => output.plan(rows),
+                Explained::Program => output.program(rows),
+                Explained::No => output.rows(rows),
+            }),
+        };
         if self.changes && done.is_ok() {
             done = self.write_changes();
         }
@@ -409,7 +390,11 @@ impl<'s, W: Write> Shell<'s, W> {
             self.output.out.flush()?;
         }
         self.output.out.step()?;
-        self.conclude(&location(name, statement.line), done.map(|()| Next::Line))
+        let location = location(name, statement.line);
+        match done {
+            Err(ShellError::Statement(text)) => self.fail(&statement.sql, location, text),
+            done => self.conclude(&location, done.map(|()| Next::Line)),
+        }
     }
 
     fn write_changes(&mut self) -> Result<(), ShellError> {
@@ -434,38 +419,21 @@ impl<'s, W: Write> Shell<'s, W> {
                 self.failed = true;
                 // An interactive user can decide how to continue.
                 let is_stranded = self.link.is_stranded() && !self.link.announces_waits;
-                Ok(
-                    if self.bail || self.is_in_dump || self.skips_input || is_stranded {
-                        Next::End
-                    } else {
-                        Next::Line
-                    },
-                )
+                let ends = self.bail || self.skips_input || is_stranded;
+                Ok(if ends { Next::End } else { Next::Line })
             }
         }
     }
 
     /// Finishes the input. A transaction that is still open is rolled back when the session closes.
     fn finish(&mut self) -> io::Result<()> {
+        let start = self.attempt.as_mut().and_then(Attempt::start);
+        self.cut_off()?;
         if self.link.is_in_transaction() {
-            let mut text = "the transaction was not committed, and is rolled back".to_owned();
-            if self.is_in_dump {
-                text += "; if it is a dump, load it with `dq-server import`";
-            }
-            self.conclude("end of input", Err(ShellError::Statement(text)))?;
+            let text = "the transaction was not committed, and is rolled back".to_owned();
+            self.conclude(start.as_deref().unwrap_or("end of input"), Err(text.into()))?;
         }
         self.output.out.flush()
-    }
-}
-
-/// Adds the likely cause to the error of a statement.
-fn with_hint(done: Result<(), ShellError>, sql: &str) -> Result<(), ShellError> {
-    match done {
-        Err(ShellError::Statement(text)) => Err(ShellError::Statement(match hint::of(sql) {
-            Some(hint) => format!("{text}; {hint}"),
-            None => text,
-        })),
-        done => done,
     }
 }
 

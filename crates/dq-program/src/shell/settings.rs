@@ -9,9 +9,9 @@
 use std::collections::BTreeMap;
 
 use dq_client::Session;
-use dq_wire::sql::lexemes;
 
-use crate::sql::classify::pragma;
+use crate::sql::classify::{calls, pragma};
+use crate::sql::run_ignoring_rows;
 use crate::sql::splitter::{begins_with, is_in};
 
 /// Settings of a connection that can be read, and set again to the same number.
@@ -39,7 +39,7 @@ const RESTORABLE: [&str; 19] = [
 
 /// PRAGMAs with an argument that leave nothing on the connection, or nothing that outlasts its transaction. Any that is
 /// in neither list counts as a setting that cannot be restored.
-const STATELESS: [&str; 17] = [
+const STATELESS: [&str; 18] = [
     "application_id",
     "auto_vacuum",
     "defer_foreign_keys",
@@ -57,6 +57,7 @@ const STATELESS: [&str; 17] = [
     "table_list",
     "table_xinfo",
     "user_version",
+    "writable_schema",
 ];
 
 /// The functions whose values end with a connection.
@@ -64,18 +65,6 @@ const COUNTERS: [&str; 3] = ["last_insert_rowid", "changes", "total_changes"];
 
 const COUNT_OBJECTS: &str = "SELECT (SELECT count(*) FROM sqlite_temp_master) + \
     (SELECT count(*) FROM pragma_database_list WHERE name NOT IN ('main', 'temp'))";
-
-/// Tokens after which a name with parentheses is a table's, not a function's.
-const BEFORE_TABLE: [&str; 8] = [
-    ".",
-    "EXISTS",
-    "INTO",
-    "RECURSIVE",
-    "REFERENCES",
-    "TABLE",
-    "VIEW",
-    "WITH",
-];
 
 /// The state of the script's connection.
 #[derive(Debug, Default)]
@@ -134,22 +123,10 @@ impl Settings {
         }
     }
 
-    /// Returns the settings as one line of SQL. `foreign_keys` applies unless the script has chosen.
-    pub(super) fn as_sql(&self, foreign_keys: bool) -> String {
-        let mut values = self.values.clone();
-        let foreign_keys = values.remove("foreign_keys").unwrap_or(foreign_keys.into());
-        let others = values
-            .iter()
-            .map(|(name, value)| format!("PRAGMA {name}={value};"));
-        format!(
-            "PRAGMA foreign_keys={foreign_keys};{}",
-            others.collect::<String>()
-        )
-    }
-
-    /// Returns whether the script has turned foreign keys off.
-    pub(super) fn has_keys_off(&self) -> bool {
-        self.values.get("foreign_keys") == Some(&0)
+    /// Returns the settings as one line of SQL.
+    pub(super) fn as_sql(&self) -> String {
+        let set = |(name, value)| format!("PRAGMA {name}={value};");
+        self.values.iter().map(set).collect()
     }
 
     /// Records that the script's latest changes were made on another connection.
@@ -163,14 +140,8 @@ impl Settings {
             *lost |= std::mem::take(counter);
         }
         for (name, value) in &self.values {
-            let sql = format!("PRAGMA {name} = {value}");
             // Some return their new value.
-            match session.query(&sql, ()).map(drop) {
-                Err(error) if crate::sql::errors::has_no_columns(&error) => {
-                    session.execute_batch(&sql)?
-                }
-                done => done?,
-            }
+            run_ignoring_rows(session, &format!("PRAGMA {name} = {value}"))?;
         }
         Ok(())
     }
@@ -192,20 +163,5 @@ impl Settings {
 
 /// Returns whether a statement depends on what its connection has changed before.
 pub(super) fn calls_counter(sql: &str) -> bool {
-    let lower = sql.to_ascii_lowercase();
-    COUNTERS
-        .iter()
-        .any(|name| lower.contains(name) && calls(sql, name))
-}
-
-fn calls(sql: &str, name: &str) -> bool {
-    let tokens = lexemes(sql.as_bytes()).filter(|(lexeme, _)| !lexeme.is_blank());
-    let mut before = ["", ""];
-    tokens.map(|(_, span)| &sql[span]).any(|token| {
-        let [keyword, word] = before;
-        before = [word, token];
-        token == "("
-            && is_in(&[name], word.trim_matches(['"', '`', '[', ']']))
-            && !is_in(&BEFORE_TABLE, keyword)
-    })
+    COUNTERS.iter().any(|name| calls(sql, name))
 }

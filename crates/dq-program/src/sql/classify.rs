@@ -1,11 +1,80 @@
 //! The statement classifier, with the parts and the tests that need SQLite.
 
 pub(crate) use dq_wire::sql::{Effect, StatementKind, Transaction, controls_transaction, pragma};
+use dq_wire::sql::{begins_with, is_in, lexemes};
+
+/// The PRAGMAs that dumps set.
+const DUMP_PRAGMAS: [&str; 5] = [
+    "application_id",
+    "foreign_keys",
+    "ignore_check_constraints",
+    "user_version",
+    "writable_schema",
+];
 
 /// Returns the value that a statement assigns to `PRAGMA foreign_keys`, if any.
 pub(crate) fn foreign_keys(sql: &str) -> Option<bool> {
+    switch(sql, "foreign_keys")
+}
+
+/// Returns the value that a statement assigns to this boolean PRAGMA, if any.
+pub(crate) fn switch(sql: &str, wanted: &str) -> Option<bool> {
     let (name, argument) = pragma(sql)?;
-    (name == "foreign_keys").then_some(dq_vfs::is_true(argument?.as_bytes()))
+    (name == wanted).then_some(dq_vfs::is_true(argument?.as_bytes()))
+}
+
+/// Returns the tokens of a statement, without white space and comments.
+pub(crate) fn tokens(sql: &str) -> impl Iterator<Item = &str> {
+    let tokens = lexemes(sql.as_bytes()).filter(|(lexeme, _)| !lexeme.is_blank());
+    tokens.map(|(_, span)| &sql[span])
+}
+
+/// Returns whether a token is this keyword or name, in any letter case and any quotes.
+pub(crate) fn is_named(token: &str, name: &str) -> bool {
+    name.eq_ignore_ascii_case(token.trim_matches(['"', '\'', '`', '[', ']']))
+}
+
+/// Returns whether a statement starts with these tokens.
+pub(crate) fn starts(sql: &str, head: &[&str]) -> bool {
+    let mut tokens = tokens(sql);
+    head.iter()
+        .all(|name| tokens.next().is_some_and(|it| is_named(it, name)))
+}
+
+/// Returns whether running a statement calls this function without arguments. Of the definitions, only CREATE TABLE AS
+/// evaluates its expressions.
+pub(crate) fn calls(sql: &str, name: &str) -> bool {
+    let head = || tokens(sql).take_while(|token| *token != "(");
+    let has = |keyword| head().any(|token| is_in(&[keyword], token));
+    let mut before = ["", ""];
+    sql.to_ascii_lowercase().contains(name)
+        && (!begins_with(sql, &["CREATE"]) || has("TABLE") && has("AS"))
+        && tokens(sql).any(|token| {
+            let [word, open] = before;
+            before = [open, token];
+            (open, token) == ("(", ")") && is_named(word, name)
+        })
+}
+
+/// Returns false for a statement that is valid in a script's transaction, but never part of a dump. Anything else fits,
+/// so that a damaged statement fails the whole dump, and so does the start of another dump after one that was cut off.
+pub(crate) fn fits_dump(sql: &str) -> bool {
+    if let Some((name, value)) = pragma(sql) {
+        return value.is_some() && is_in(&DUMP_PRAGMAS, &name);
+    }
+    if begins_with(sql, &["DELETE"]) {
+        let tables = ["sqlite_sequence", "sqlite_stat1", "sqlite_stat4"];
+        return tables.iter().any(|it| starts(sql, &["DELETE", "FROM", it]));
+    }
+    StatementKind::of(sql) == StatementKind::NoRows
+        && matches!(
+            Effect::of(sql),
+            Effect::None | Effect::Begins | Effect::Commits
+        )
+        && !begins_with(sql, &["ALTER", "ATTACH", "REPLACE", "UPDATE", "WITH"])
+        && !starts(sql, &["INSERT", "OR", "REPLACE"])
+        && !starts(sql, &["CREATE", "TEMP"])
+        && !starts(sql, &["CREATE", "TEMPORARY"])
 }
 
 #[cfg(test)]

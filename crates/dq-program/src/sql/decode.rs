@@ -136,16 +136,20 @@ impl<R: Read> Source<R> {
         let used = self.decoder.encoding();
         let byte = self.raw.get(at).copied().unwrap_or_default();
         let reason = format!("byte 0x{byte:02X} is not {}", used.name());
-        if used != UTF_8 || self.named.is_some() {
+        if used != UTF_8 {
             return reason;
         }
         let mut detector = EncodingDetector::new(Iso2022JpDetection::Deny);
         detector.feed(&self.raw, true);
         let likely = detector.guess(None, Utf8Detection::Deny).name();
         let likely = likely.to_ascii_lowercase();
+        let remedy = match self.named {
+            Some(_) => format!("convert it with `iconv -f {likely} -t utf-8`"),
+            None => format!("add --encoding {likely}"),
+        };
         format!(
             "{reason}: if this is a dump of sqlite3, run `sqlite3 FILE < DUMP`, then `dq-server import FILE`; \
-             if all of it is {likely}, add --encoding {likely}"
+             if all of it is {likely}, {remedy}"
         )
     }
 }

@@ -1,6 +1,7 @@
 //! Hints for errors whose cause SQLite's message does not reveal.
 
-use super::splitter::{is_in, words};
+use super::classify::{is_named, switch, tokens};
+use super::splitter::{begins_with, words};
 
 /// Characters that word processors and web pages substitute for spaces and quotes. SQLite treats them as letters.
 const TYPOGRAPHIC: [(char, &str); 5] = [
@@ -12,18 +13,17 @@ const TYPOGRAPHIC: [(char, &str); 5] = [
 ];
 
 /// The hint for a statement that [writes to the schema](writes_schema).
-pub(crate) const WRITES_SCHEMA: &str = "a dump that writes to the schema needs a database of its own: load it with `dq-server import --database NEW FILE`";
+const WRITES_SCHEMA: &str = "a dump that writes to the schema needs a database of its own: load it with `dq-server import --database NEW FILE`";
 
 /// Returns whether a statement is one of those with which `sqlite3` dumps a virtual table.
 pub(crate) fn writes_schema(sql: &str) -> bool {
-    let begin: Vec<&str> = words(sql).take(3).collect();
-    match begin[..] {
-        [first, name, ..] if is_in(&["PRAGMA"], first) => is_in(&["writable_schema"], name),
-        [first, _, table] if is_in(&["INSERT"], first) => {
-            is_in(&["sqlite_schema", "sqlite_master"], table)
-        }
-        _ => false,
-    }
+    let is_schema = |name| is_named(name, "sqlite_schema") || is_named(name, "sqlite_master");
+    let mut target = tokens(sql).skip_while(|it| !is_named(it, "INTO")).skip(1);
+    switch(sql, "writable_schema") == Some(true)
+        || begins_with(sql, &["INSERT"])
+            && target
+                .find(|it| !is_named(it, "main") && *it != ".")
+                .is_some_and(is_schema)
 }
 
 /// Returns the likely cause of a statement's failure, and what to do about it.

@@ -8,11 +8,14 @@ pub(crate) mod hint;
 pub(crate) mod insert_batch;
 pub(crate) mod lines;
 pub(crate) mod literal;
+pub(crate) mod queue;
 pub(crate) mod splitter;
 pub(crate) mod sqlite3_dump;
 pub(crate) mod write_lock;
 
 use std::io::Read;
+
+use dq_client::Session;
 
 use self::lines::read_line;
 use self::splitter::{Splitter, Statement};
@@ -20,6 +23,18 @@ use crate::Result;
 
 /// Maximum bytes per statement. Nodes of 0.2 accept requests of up to 64 MiB.
 const STATEMENT_BYTES_MAX: usize = 63 << 20;
+
+/// Runs a statement that may have result columns to its end.
+pub(crate) fn run_ignoring_rows(session: &mut Session, sql: &str) -> dq_client::Result<()> {
+    let done = session.query(sql, ()).and_then(|mut rows| {
+        while rows.next()?.is_some() {}
+        Ok(())
+    });
+    match done {
+        Err(error) if errors::has_no_columns(&error) => session.execute_batch(sql),
+        done => done,
+    }
+}
 
 /// Splits an SQL file into statements and passes each to `f`, stopping at the first error. The file is UTF-8 unless it
 /// has a byte order mark.

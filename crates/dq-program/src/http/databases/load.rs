@@ -31,7 +31,7 @@ use crate::{Result, gzip};
 /// Maximum bytes of an upload, before and after decompression.
 const BYTES_MAX: u64 = 1 << 30;
 
-/// Maximum bytes that a script may build in `TMPDIR`. One that needs more runs on the leader.
+/// Maximum bytes that a script may build in `TMPDIR`.
 const SCRATCH_MAX: u64 = 4 * BYTES_MAX;
 
 /// Bytes per write to the temporary file.
@@ -212,13 +212,13 @@ impl Drop for EndOnDrop {
 /// Returns the body of the response.
 fn load_any(path: &Path, scratch: Scratch, session: &mut Session) -> Result<String> {
     if !is_database(path)? {
-        run_sql(|| File::open(path), scratch, session)?;
+        run_sql(path, Ok(scratch), session, false)?;
         return Ok(r#"{"results":[{}]}"#.to_owned());
     }
     let source = Source::of_file(path).map_err(|error| format!("{error}; nothing was replaced"))?;
     let options = Options {
         replace: true,
-        in_parts: false,
+        ..Options::default()
     };
     source.load(session, options, &ProgressBar::hidden())?;
     let mut body = serde_json::json!({ "results": [] });

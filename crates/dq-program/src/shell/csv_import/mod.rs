@@ -126,8 +126,7 @@ impl<W: Write> Shell<'_, W> {
             }
         };
         if !within {
-            // If this fails, the transaction has ended already.
-            let _ = self.link.run("ROLLBACK", |_| Ok(()));
+            self.link.roll_back();
         } else if let Err(lost) = self.link.undo(".import") {
             text = format!("{text}; {lost}");
         }

@@ -231,17 +231,16 @@ fn script_for_an_empty_database_is_confined_and_keeps_its_header() {
         format!("SELECT load_extension('{path}')"),
         "SELECT fts3_tokenizer('simple')".to_owned(),
     ] {
-        let response = load(
-            &http,
-            "app",
-            format!("CREATE TABLE t (a);\n{sql}").as_bytes(),
+        // Writing to the schema takes the script to a scratch file.
+        let script = format!(
+            "CREATE TABLE t (a); PRAGMA writable_schema=ON; DELETE FROM sqlite_schema WHERE 0;\n{sql}"
         );
+        let response = load(&http, "app", script.as_bytes());
         assert_contains!(response.body, "line 2: ", "authoriz", "nothing was loaded");
     }
-    assert_eq!(
-        load(&http, "app", b"CREATE TABLE t (a); VACUUM").status,
-        200
-    );
+    let script =
+        b"CREATE TABLE t (a); PRAGMA writable_schema=ON; DELETE FROM sqlite_schema WHERE 0; VACUUM";
+    assert_eq!(load(&http, "app", script).status, 200);
     assert_eq!(app.number("PRAGMA user_version"), 7);
 }
 
@@ -251,15 +250,19 @@ fn abandoned_script_makes_way_for_the_next_load() {
     let (_server, http) = start(1);
     let endless =
         "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i FROM n) SELECT max(i) FROM n";
-    let request = dq_blackbox::http::request("POST", "/db/load", &[], endless);
-    let status = || load(&http, "other", b"").status;
-    let mut clients = Vec::new();
-    wait_for(TIMEOUT, "it runs", || {
-        clients.push(begin(&http, &request));
-        (0..20).all(|_| status() == 503)
-    });
-    drop(clients);
-    wait_for(TIMEOUT, "it has ended", || status() == 200);
+    // On the leader, and on a scratch file.
+    for start in ["", "PRAGMA writable_schema=ON; DELETE FROM sqlite_schema;"] {
+        let request =
+            dq_blackbox::http::request("POST", "/db/load", &[], &[start, endless].concat());
+        let status = || load(&http, "other", b"").status;
+        let mut clients = Vec::new();
+        wait_for(TIMEOUT, "it runs", || {
+            clients.push(begin(&http, &request));
+            (0..20).all(|_| status() == 503)
+        });
+        drop(clients);
+        wait_for(TIMEOUT, "it has ended", || status() == 200);
+    }
 }
 
 #[test]

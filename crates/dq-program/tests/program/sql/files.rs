@@ -272,7 +272,7 @@ fn seed_script_keeps_its_counters_and_foreign_keys() {
     let server = or_return!(testutil::node(Kind::Dq));
     let script = "CREATE TABLE p (id INTEGER PRIMARY KEY); INSERT INTO p VALUES(5);
         BEGIN TRANSACTION; CREATE TABLE a (p); INSERT INTO a VALUES(last_insert_rowid()); COMMIT;
-        BEGIN TRANSACTION; CREATE TABLE b (p REFERENCES p); INSERT INTO b VALUES(7); INSERT INTO b VALUES(5), (5); COMMIT;
+        BEGIN; CREATE TABLE b (p REFERENCES p); INSERT INTO b VALUES(7); INSERT INTO b VALUES(5), (5); COMMIT;
         SELECT p, changes(), last_insert_rowid() FROM a;";
     let (code, printed, said) = run(&mut shell(&server, "seed"), script);
     assert_eq!((code, printed.as_str()), (1, "5|2|2\n"));

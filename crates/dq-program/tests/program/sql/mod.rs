@@ -12,6 +12,7 @@ use dq_client::TxMode;
 
 mod commands;
 mod files;
+mod scripts;
 
 /// Exit status, standard output and standard error of a program.
 type Outcome = (i32, String, String);

@@ -1,0 +1,168 @@
+//! The scripts of `scripts.sql` give their recorded rows through each way in, however they are spelled.
+
+use std::fs;
+
+use dq_blackbox::http::{post, start};
+use dq_blackbox::program::{Run, dq_server};
+use dq_blackbox::rng::Rng;
+use dq_blackbox::servers::Kind;
+use dq_blackbox::testutil::{Sql, pool, setting, single};
+use dq_blackbox::{assert_contains, needs};
+use dq_client::Pool;
+use dq_wire::sql::{Lexeme, lexemes};
+
+use super::shell;
+
+/// Returns the rows of all tables, in the form that `scripts.sql` records.
+fn content(database: &Pool) -> String {
+    let queries = database.rows::<(String, String)>(
+        "SELECT lower(name), (SELECT group_concat(format('quote(\"%w\")', c.name), '||'',''||') FROM pragma_table_info(l.name) c) \
+         FROM pragma_table_list l WHERE schema = 'main' AND type IN ('table', 'virtual') AND name NOT GLOB 'sqlite_*' ORDER BY 1",
+    );
+    let table = |(name, row)| {
+        let rows = database.rows::<String>(&format!("SELECT {row} FROM \"{name}\" ORDER BY 1"));
+        format!(" {name}({})", rows.join(" "))
+    };
+    queries.into_iter().map(table).collect()
+}
+
+/// Runs each script as `spell` writes it.
+fn check_scripts(label: &str, mut spell: impl FnMut(&str) -> String) {
+    let ((server, http), dir) = (start(1), tempfile::tempdir().expect("a directory"));
+    for case in include_str!("scripts.sql").split("\n-- # ").skip(1) {
+        let (title, script) = case.split_once('\n').expect("a script");
+        let field = |name: &str| script.lines().find_map(|line| line.strip_prefix(name));
+        let parts: Vec<String> = script.split("-- next file\n").map(&mut spell).collect();
+        let (before, whole) = (field("-- before: "), parts.concat());
+        let write = |name: &str, sql: &str| {
+            fs::write(dir.path().join(name), sql).expect("written");
+            dir.path().join(name)
+        };
+        for way in ["shell", "http", "import"] {
+            if way == "import" && before.is_some() {
+                continue;
+            }
+            let database = pool([&server], "app");
+            before.map(|sql| database.run(sql));
+            let (succeeds, said) = match way {
+                "shell" => {
+                    let mut shell = shell(&server, "app");
+                    for (number, part) in parts.iter().enumerate() {
+                        shell.arg("-f").arg(write(&number.to_string(), part));
+                    }
+                    shell.outcome()
+                }
+                "http" => {
+                    let response = post(&http, "/db/load?db=app", &whole);
+                    (response.status == 200, response.body)
+                }
+                _ => dq_server(["import", "--server", server.address(), "--database=app"])
+                    .arg(write("whole", &whole))
+                    .outcome(),
+            };
+            let database = pool([&server], "app");
+            let got = if succeeds { "ok" } else { "fails" }.to_owned() + &content(&database);
+            let want = field("-- load: ")
+                .filter(|_| way != "shell")
+                .or(field("-- gives: "));
+            assert_eq!(
+                Some(&*got),
+                want,
+                "{title}, {way}, {label}:\n{whole}\n{said}"
+            );
+            database.check_integrity();
+            database.run("BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT");
+        }
+    }
+}
+
+/// Changes the spaces, letter case, comments and line ends of SQL.
+fn respell(sql: &str, rng: &mut Rng) -> String {
+    let end = *rng.pick(&["\n", "\r\n"]);
+    let comment = format!(" -- it's; COMMIT{end}");
+    let gaps = ["", "", " ", "\t ", end, "/* VALUES( ; */", &comment];
+    let (mut text, mut needs_gap, mut was_mark) = (String::new(), false, true);
+    for (lexeme, span) in lexemes(sql.as_bytes()) {
+        if lexeme.is_blank() {
+            needs_gap = true;
+            continue;
+        }
+        let is_mark = matches!(lexeme, Lexeme::Other(b'(' | b')' | b',' | b';' | b'='));
+        if is_mark || was_mark {
+            text += *rng.pick(&gaps);
+        } else if needs_gap {
+            text += *rng.pick(&gaps[2..]);
+        }
+        (needs_gap, was_mark) = (false, is_mark);
+        // Names keep their case, since `sqlite_sequence` compares them exactly.
+        let is_lowered = lexeme == Lexeme::Word && rng.percent(50);
+        let token = &sql[span];
+        text += &if is_lowered {
+            token.to_lowercase()
+        } else {
+            token.to_owned()
+        };
+    }
+    text
+}
+
+#[test]
+fn scripts_give_their_recorded_rows() {
+    needs!(Kind::Dq);
+    check_scripts("as written", str::to_owned);
+}
+
+/// `DQ_SEED` chooses the first spelling, `DQ_SEEDS` their number.
+#[test]
+fn respelled_scripts_give_the_same_rows() {
+    needs!(Kind::Dq);
+    let first = setting("DQ_SEED").unwrap_or(1);
+    for seed in first..first + setting("DQ_SEEDS").unwrap_or(2) {
+        let mut rng = Rng::new(seed);
+        check_scripts(&format!("seed {seed}"), |sql| respell(sql, &mut rng));
+    }
+}
+
+#[test]
+fn only_a_second_attempt_needs_temporary_space() {
+    needs!(Kind::Dq);
+    let (server, dir) = (single(&[]), tempfile::tempdir().expect("a directory"));
+    // More than the shell keeps in memory.
+    let children = format!("INSERT INTO c VALUES(1 /*{}*/);\n", " ".repeat(100_000)).repeat(45);
+    let load = |name: &str, settings: &str, tmpdir: &str| {
+        let dump = format!(
+            "{settings}BEGIN TRANSACTION; CREATE TABLE c(a REFERENCES p);\n{children}\
+             CREATE TABLE p(a PRIMARY KEY); INSERT INTO p VALUES(1); COMMIT; SELECT count(*) FROM c;"
+        );
+        fs::write(dir.path().join("in"), dump).expect("written");
+        let mut shell = shell(&server, name);
+        shell
+            .current_dir(&dir)
+            .env("TMPDIR", dir.path().join(tmpdir));
+        shell.args(["-f", "in"]).outcome()
+    };
+    let loaded = (true, "45\n".to_owned());
+    assert_eq!(load("once", "PRAGMA foreign_keys=OFF;", "absent"), loaded);
+    assert_contains!(load("twice", "", "absent").1, "in:2: TMPDIR needs space");
+    assert_eq!(load("twice", "", "."), loaded);
+}
+
+#[test]
+fn failed_dump_names_its_line_and_the_advice_works() {
+    needs!(Kind::Dq);
+    let server = single(&[]);
+    let dump = "BEGIN TRANSACTION;\nCREATE TABLE c(a REFERENCES p);\nINSERT INTO c VALUES(1), (2);\n\
+                CREATE TABLE p(a PRIMARY KEY);\nINSERT INTO p VALUES(1);\nCOMMIT;";
+    let (_, said) = shell(&server, "app").arg(dump).outcome();
+    assert_contains!(
+        said,
+        "-c:6: FOREIGN KEY",
+        "row 2 of table c has no parent in p"
+    );
+    shell(&server, "app")
+        .arg("\nBEGIN TRANSACTION;\nCREATE TABLE t(a);")
+        .fails_with("-c:2: the transaction was not committed");
+    let advice = said.split('`').nth(1).expect("advice");
+    shell(&server, "app").args([advice, dump]).succeeds();
+    assert_eq!(content(&pool([&server], "app")), " c(1 2) p(1)");
+}
