@@ -2,6 +2,7 @@
 
 #[cfg(feature = "tokio")]
 mod asynchronous;
+mod batches;
 #[cfg(feature = "tokio")]
 mod failover;
 mod failures;

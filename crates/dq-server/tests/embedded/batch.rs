@@ -1,6 +1,10 @@
 //! Batches on a real node: their results, and that a failed one stores nothing.
 
+use std::thread;
+use std::time::Duration;
+
 use dq_client::{Batch, Error, ErrorKind, Outcome, Pool, RetryPolicy, named};
+use dq_server::ReadMode;
 
 use crate::common;
 
@@ -157,18 +161,98 @@ fn batch_beyond_the_memory_limit_is_refused() {
 
 #[test]
 fn statement_timeout_leaves_no_aborted_transaction() {
-    let limit = std::time::Duration::from_millis(500);
+    let limit = Duration::from_millis(200);
     let (_node, _dir, pool) = common::alone_with(|node| node.statement_timeout(limit));
-    common::execute(&pool, TABLE);
-    let endless = "WITH RECURSIVE c(i) AS (SELECT 1 UNION ALL SELECT i FROM c) \
-                   INSERT INTO item (value) SELECT count(*) FROM c";
-    let mut batch = Batch::new();
-    batch.execute(INSERT, (1,));
-    batch.execute(endless, ());
-    let error = pool.batch(batch).unwrap_err();
+    let error = pool.batch(endless()).unwrap_err();
     assert_eq!(
         (error.sqlite_code(), error.outcome()),
         (Some(9), Outcome::NotDone)
     );
-    assert_eq!(pool.query_optional::<i64>(IDS, ()).unwrap(), None);
+    while let Err(error) = pool.execute(TABLE, ()) {
+        assert_eq!(
+            error.sqlite_code(),
+            Some(9),
+            "only a stall may fail it: {error}"
+        );
+    }
+}
+
+#[cfg(feature = "tokio")]
+#[tokio::test]
+async fn dropped_batch_is_stopped() {
+    let (node, _dir) = common::alone_async().await;
+    let db = node.database("d").unwrap();
+    let cluster = db.leader().blocking().cluster();
+    let is_running = async {
+        let running = || cluster.statements_at(node.address()).unwrap().unwrap();
+        let is_endless = |sql: String| sql.contains("RECURSIVE");
+        while !running()
+            .into_iter()
+            .filter_map(|it| it.sql)
+            .any(is_endless)
+        {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::select! {
+        result = db.batch(endless()) => panic!("it has ended: {result:?}"),
+        () = is_running => {}
+    }
+    db.execute(TABLE, ()).await.expect("it was rolled back");
+}
+
+/// Returns a batch that creates the table, and then never ends.
+fn endless() -> Batch {
+    let sql = "WITH RECURSIVE c(i) AS (SELECT 1 UNION ALL SELECT i FROM c) \
+               INSERT INTO item (value) SELECT count(*) FROM c";
+    let mut batch = Batch::new();
+    batch.execute(TABLE, ());
+    batch.execute(sql, ());
+    batch
+}
+
+#[test]
+fn outcomes_are_true_while_leadership_moves() {
+    // So many that the leader handles other events in the middle of a batch.
+    const ROWS: i64 = 70;
+    let (_nodes, _dirs, pool) = common::three(ReadMode::default());
+    common::execute(&pool, TABLE);
+    let write = |key: i64| {
+        let mut batch = Batch::new();
+        for _ in 0..ROWS {
+            batch.execute_one(INSERT, (key,));
+        }
+        (
+            key,
+            pool.batch(batch)
+                .map_or_else(|error| error.outcome(), |_| Outcome::Done),
+        )
+    };
+    let mut outcomes = Vec::new();
+    for round in 0..5 {
+        thread::scope(|scope| {
+            let keys = (0..8).map(|writer| round * 8 + writer);
+            let writers: Vec<_> = keys.map(|key| scope.spawn(move || write(key))).collect();
+            for (at, writer) in writers.into_iter().enumerate() {
+                outcomes.push(writer.join().unwrap());
+                if at == 0 {
+                    // A transfer that times out disturbs the writers too.
+                    let _ = pool.cluster().transfer(None);
+                }
+            }
+        });
+    }
+    assert!(
+        outcomes
+            .iter()
+            .any(|(_, outcome)| *outcome == Outcome::Done)
+    );
+    for (key, outcome) in outcomes {
+        let stored = pool.query_one("SELECT count(*) FROM item WHERE value = ?", (key,));
+        match (outcome, stored.unwrap()) {
+            (Outcome::Done | Outcome::Unknown, ROWS) | (Outcome::NotDone | Outcome::Unknown, 0) => {
+            }
+            wrong => panic!("batch {key}: {wrong:?}"),
+        }
+    }
 }

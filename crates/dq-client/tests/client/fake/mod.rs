@@ -15,6 +15,9 @@ pub(crate) const LEADERSHIP_LOST: u64 = 10506;
 /// A deadline that only ends a hang.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
 
+/// Handlers see a batch request as an EXEC_SQL of this text.
+pub(crate) const BATCH: &str = "BATCH";
+
 /// Returns settings with a short backoff.
 pub(crate) fn config() -> Config {
     Config::new()
@@ -170,7 +173,14 @@ fn serve(
         let header = Header::decode(&header).ok()?;
         let mut body = vec![0; usize::try_from(header.body_size()).ok()?];
         stream.read_exact(&mut body).ok()?;
-        let request = Request::decode(&header, &body).expect("our client sends whole requests");
+        let request = match dq_wire::batch::Batch::from_message(&header, &body) {
+            Some(Ok(_)) => Request::ExecSql {
+                db: 0,
+                sql: BATCH.as_bytes(),
+                params: dq_wire::Params::decode(&[], 0).expect("no parameters"),
+            },
+            _ => Request::decode(&header, &body).expect("our client sends whole requests"),
+        };
         let mut received = received.lock().expect("not poisoned");
         let text = sql(&request).map(|sql| String::from_utf8_lossy(sql).into_owned());
         received.statements.extend(text);
