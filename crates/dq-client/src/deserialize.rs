@@ -13,6 +13,12 @@ use crate::value::{FromValue, ValueRef};
 /// Implements [`FromRow`](crate::FromRow) for types that implement `serde::Deserialize`. Columns are
 /// matched to fields by name.
 ///
+/// Prefer `#[derive(FromRow)]`. This macro follows `serde`'s rules, which have two traps:
+///
+/// - An `Option` field without a matching column is `None`, so a misspelt or forgotten column goes unnoticed.
+/// - JSON text is not parsed. A `serde_json::Value` field becomes a string, and is encoded twice when you store it
+///   again. [`column()`] avoids that.
+///
 /// ```
 /// use serde::Deserialize;
 ///
@@ -43,11 +49,12 @@ macro_rules! from_row {
 }
 
 impl<'r> Row<'r> {
-    /// Deserializes the row into a struct by column name, or into a tuple by column position.
+    /// Deserializes the row into a struct by column name, or into a tuple by column position. The traps of
+    /// [`from_row!`](crate::from_row) apply.
     ///
     /// # Errors
-    /// Returns [`ErrorKind::Type`](crate::ErrorKind::Type) if a field has no matching column, or a value cannot be
-    /// converted.
+    /// Returns [`ErrorKind::Type`](crate::ErrorKind::Type) if a value cannot be converted, or a field has no matching
+    /// column and is neither an `Option` nor has a default.
     pub fn deserialize<T: Deserialize<'r>>(&self) -> Result<T> {
         T::deserialize(Columns {
             row: *self,

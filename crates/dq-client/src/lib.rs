@@ -34,7 +34,7 @@
 //! Pass positional parameters as a tuple, a slice or [`params!`], and named parameters with [`named!`]. If the number
 //! of parameters is wrong, the call fails without executing anything.
 //!
-//! A row converts to a single value, a tuple or a struct (see [`FromRow`]). A value that does not fit the requested
+//! A row converts to a single value, a tuple or a struct that derives [`FromRow`]. A value that does not fit the requested
 //! type is an error: for example, an integer that a float would round, or text containing a NUL, which can only be read
 //! as bytes. C dqlite loses information before the client can check it in two cases: it sends false for NULL in BOOLEAN
 //! columns, and it truncates text at the first NUL.
@@ -102,7 +102,7 @@ println!("{} notes", count.await?);
 //! | `serde` | `from_row!`, which converts rows to structs that implement `Deserialize` |
 //! | `chrono`, `time` | these crates' date and time types, stored as text that SQLite's date functions understand |
 //! | `uuid` | `Uuid`, stored as a 16-byte blob |
-//! | `serde_json` | `serde_json::Value`, stored as text |
+//! | `serde_json` | `Json<T>` and `serde_json::Value`, stored as text |
 //!
 //! # Layers
 //!
@@ -178,6 +178,7 @@ pub use cluster::Cluster;
 pub use config::Config;
 #[cfg(feature = "serde")]
 pub use deserialize::column;
+pub use dq_derive::FromRow;
 pub use dq_tls::{Peer, TlsConfig, TlsError};
 pub use dq_wire::rights::{Right, Rights};
 pub use dq_wire::{HostReport, MemberReport, NodeReport, RequestReport, Role};
@@ -199,6 +200,8 @@ pub use transaction::batch::{Batch, BatchResults, Step};
 pub use transaction::{Transaction, TxMode};
 #[expect(deprecated, reason = "for programs written for earlier releases")]
 pub use value::FromValueError;
+#[cfg(feature = "serde_json")]
+pub use value::json::Json;
 pub use value::{ConversionError, FromValue, Parameter, ToValue, Value, ValueRef};
 
 /// Locks a mutex, ignoring poisoning. Every update in this crate is a single step, so a panic leaves the data

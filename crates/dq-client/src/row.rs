@@ -76,22 +76,37 @@ impl ColumnIndex for &str {
 /// A type that can be built from a row.
 ///
 /// Every [`FromValue`] type implements this for single-column rows, and tuples of up to twelve such types implement it
-/// for rows with that many columns. For a struct, use `from_row!` (feature `serde`) or implement it by hand:
+/// for rows with that many columns. For a struct, derive it:
 ///
 /// ```
-/// use dq_client::{FromRow, Result, Row};
+/// use dq_client::FromRow;
 ///
+/// #[derive(FromRow)]
 /// struct Note {
 ///     id: i64,
+///     #[dq(rename = "body")]
 ///     text: Option<String>,
+///     #[dq(default)]
+///     rank: f64,
 /// }
 ///
-/// impl FromRow for Note {
-///     fn from_row(row: &Row<'_>) -> Result<Note> {
-///         Ok(Note { id: row.get("id")?, text: row.get("text")? })
-///     }
-/// }
+/// # fn example(pool: &dq_client::Pool) -> dq_client::Result<()> {
+/// let note: Note = pool.query_one("SELECT id, body FROM note WHERE id = ?", (7,))?;
+/// # Ok(())
+/// # }
 /// ```
+///
+/// Each field is read with [`Row::get`]: by its name, or in a tuple struct by its position. A missing column is an
+/// error, even for an `Option`. Columns without a field are ignored.
+///
+/// | Attribute | Effect |
+/// |---|---|
+/// | `#[dq(rename = "column")]` on a field | Reads that column. |
+/// | `#[dq(default)]` on a field | Uses the type's [`Default`] if the column is missing. NULL still needs an `Option`. |
+/// | `#[dq(default)]` on the struct | Takes each field whose column is missing from the struct's [`Default`]. |
+///
+/// The generated code refers to `dq_client`. If you depend only on `dq-server`, write
+/// `use dq_server::dq_client::{self, FromRow};`.
 pub trait FromRow: Sized {
     /// Converts the row to this type.
     ///

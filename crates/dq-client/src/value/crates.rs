@@ -161,6 +161,7 @@ mod of_uuid {
 mod of_json {
     use serde_json::Value;
 
+    use super::super::json::Json;
     use super::*;
 
     /// Stored as JSON text, for SQLite's JSON functions. `Value::Null` is the text `null`; for NULL, use
@@ -174,13 +175,7 @@ mod of_json {
     /// Converts JSON text, or a number: a column with numeric affinity stores JSON numbers as such.
     impl FromValue for Value {
         fn from_value(value: ValueRef<'_>) -> Result<Value> {
-            match value {
-                ValueRef::Text(text) | ValueRef::Iso8601(text) => serde_json::from_slice(text)
-                    .map_err(|error| ConversionError::new(error.to_string())),
-                ValueRef::Integer(n) => Ok(n.into()),
-                ValueRef::Float(x) => Ok(x.into()),
-                _ => Err(ConversionError::mismatch(value, "JSON")),
-            }
+            Json::from_value(value).map(|Json(value)| value)
         }
     }
 }

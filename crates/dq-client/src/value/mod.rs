@@ -16,6 +16,8 @@
 ))]
 mod crates;
 mod datetime;
+#[cfg(feature = "serde_json")]
+pub(crate) mod json;
 mod standard;
 
 use std::fmt;
@@ -72,6 +74,9 @@ pub trait ToValue {
 }
 
 /// A type that can be built from a column's value.
+#[diagnostic::on_unimplemented(
+    note = "to read `{Self}` from a column, implement `FromValue` for it, or wrap it in `dq_client::Json`"
+)]
 pub trait FromValue: Sized {
     /// Converts the value to this type.
     ///

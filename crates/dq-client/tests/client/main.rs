@@ -3,6 +3,8 @@
 #[cfg(feature = "tokio")]
 mod asynchronous;
 mod batches;
+mod derive;
+mod derive_errors;
 #[cfg(feature = "tokio")]
 mod failover;
 mod failures;
