@@ -11,6 +11,7 @@ use crate::error::Result;
 use crate::pipe::{Entrance, Tunnel};
 use crate::pool::Pool;
 use crate::retry::RetryPolicy;
+use crate::sql::{Script, pragma};
 use crate::store::NodeStore;
 
 /// A builder for the settings of a [`Pool`](crate::Pool) or [`Cluster`](crate::Cluster).
@@ -193,9 +194,21 @@ impl Config {
     }
 
     /// Sets SQL to execute on each new pooled connection, such as `PRAGMA foreign_keys = ON`. Default: none.
+    /// Separate several statements with semicolons, because a second call replaces the first.
+    ///
+    /// The readers and watches of an embedded node run its PRAGMAs too, except those that write to the database.
     pub fn setup(mut self, sql: &str) -> Config {
         self.setup = Some(sql.into());
         self
+    }
+
+    /// Returns the PRAGMA statements of [`Config::setup`].
+    #[doc(hidden)]
+    pub fn setup_pragmas(&self) -> Vec<String> {
+        let script = Script::new(self.setup.as_deref().unwrap_or_default());
+        let texts = script.statements().iter().map(|statement| statement.text);
+        let pragmas = texts.filter(|text| pragma(text).is_some());
+        pragmas.map(str::to_owned).collect()
     }
 
     /// Treats the addresses as the HTTPS ports of an LXD cluster.

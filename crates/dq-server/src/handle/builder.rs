@@ -40,7 +40,7 @@ pub struct NodeBuilder {
     pub(super) bootstrap: bool,
     pub(super) dialer: Option<Arc<dyn Dial>>,
     pub(super) tls: Option<TlsConfig>,
-    pub(super) extension: Option<dq_vfs::Extension>,
+    pub(super) extensions: Vec<dq_vfs::Extension>,
     pub(super) search: join::Search,
     pub(super) identity: bool,
     pub(super) client: dq_client::Config,
@@ -72,7 +72,7 @@ impl NodeBuilder {
             bootstrap: true,
             dialer: None,
             tls: None,
-            extension: None,
+            extensions: Vec::new(),
             search: join::Search::default(),
             identity: true,
             client: dq_client::Config::new().pool_size(POOL_SIZE),
@@ -98,7 +98,8 @@ impl NodeBuilder {
     }
 
     /// Configures the connections that [`Node::pool`](crate::Node::pool) opens: pool size, timeouts and retries. They
-    /// use the node's TLS settings. The default pool size is 64.
+    /// use the node's TLS settings. The default pool size is 64. The PRAGMAs of
+    /// [`Config::setup`](dq_client::Config::setup) also apply to the node's readers.
     pub fn client(mut self, client: dq_client::Config) -> NodeBuilder {
         self.client = client.or_pool_size(POOL_SIZE);
         self
@@ -188,8 +189,10 @@ impl NodeBuilder {
 
     /// Adds SQL functions, collations and virtual tables to all of this node's connections. Replication works on pages,
     /// so replicas never call them to apply a write, but any member may become the leader.
+    ///
+    /// Call this once for each extension. They are initialised in that order.
     pub fn extension(mut self, extension: dq_vfs::Extension) -> NodeBuilder {
-        self.extension = Some(extension);
+        self.extensions.push(extension);
         self
     }
 

@@ -198,7 +198,8 @@ impl NodeBuilder {
         }
         let temp_memory = page_memory::for_temporary_files();
         let temp = TempStore::new(self.dir.clone(), temp_memory, TEMP_DISK_FREE_MIN);
-        let vfs = Vfs::register_extended(self.extension, temp).map_err(StartError::Sqlite)?;
+        let extensions = self.extensions.iter().copied();
+        let vfs = Vfs::register_extended(extensions, temp).map_err(StartError::Sqlite)?;
         let candidate = join::Candidate {
             id,
             address,
@@ -264,7 +265,8 @@ impl NodeBuilder {
         };
         let disk = dir.disk().clone();
         let (reader_mailbox, reader_mail) = mailbox.sibling();
-        let readers = Arc::new(Shared::new(reader_mailbox, vfs.clone()));
+        let pragmas = self.client.setup_pragmas();
+        let readers = Arc::new(Shared::new(reader_mailbox, vfs.clone(), pragmas));
         let receiver = Receiver::new(disk.clone(), compression, vfs, mailbox.clone());
         let host = Arc::new(Host::new(self.dir.clone(), self.tls.clone()));
         let log = log_writer.queue();

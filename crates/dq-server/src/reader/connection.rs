@@ -90,7 +90,7 @@ impl Connection {
         shared
             .mailbox
             .send(ReaderMail::ReaderPin(reader_pin.clone()));
-        Ok(Connection {
+        let mut connection = Connection {
             statements: Vec::new(),
             db,
             reader_pin,
@@ -98,7 +98,35 @@ impl Connection {
             counted: 0,
             is_dirty: false,
             schema,
-        })
+        };
+        for pragma in &shared.pragmas {
+            connection.begin(database);
+            let configured = connection.configure(pragma);
+            connection.end();
+            match configured {
+                // It may name something that only the pool's connections have, such as an attached database. If it is
+                // simply wrong, the pool reports that.
+                Err(error) if u64::try_from(error.code) == Ok(ERROR) => {
+                    log::warn!("a reader skips `{pragma}` of Config::setup: {error}");
+                }
+                configured => configured.map_err(of_sqlite)?,
+            }
+        }
+        Ok(connection)
+    }
+
+    /// Runs a PRAGMA, unless it writes. The effect of such a PRAGMA is in the database, and arrives by replication.
+    fn configure(&mut self, pragma: &str) -> Result<(), dq_vfs::Error> {
+        let prepared = self.db.prepare(pragma.as_bytes())?;
+        let Some(mut stmt) = prepared.stmt.filter(Stmt::readonly) else {
+            return Ok(());
+        };
+        let stepped = stmt.step();
+        // `PRAGMA optimize` only decides while it runs.
+        if self.db.wanted_write() {
+            return Ok(());
+        }
+        stepped.map(drop)
     }
 
     /// Runs a statement on the newest version.

@@ -33,6 +33,8 @@ use crate::node::request::read_confirmation::{NoReadIndex, PROGRAM_READS, ReadId
 pub(crate) struct Shared {
     pub(super) mailbox: Mailbox<ReaderMail>,
     pub(super) vfs: Arc<Vfs>,
+    /// The PRAGMA statements that configure each new connection.
+    pub(super) pragmas: Vec<String>,
     /// The end of the leader's lease, in milliseconds. Reads that start before it need no confirmation.
     confirmed_until: AtomicU64,
     /// Every write acknowledged before this time (in microseconds) is applied here. 0 until the first confirmation.
@@ -120,10 +122,11 @@ pub(crate) enum PinState {
 
 impl Shared {
     /// Returns the state for readers of the node behind this mailbox.
-    pub(crate) fn new(mailbox: Mailbox<ReaderMail>, vfs: Arc<Vfs>) -> Shared {
+    pub(crate) fn new(mailbox: Mailbox<ReaderMail>, vfs: Arc<Vfs>, pragmas: Vec<String>) -> Shared {
         Shared {
             mailbox,
             vfs,
+            pragmas,
             confirmed_until: AtomicU64::new(0),
             confirmed_at: AtomicU64::new(0),
             local_read_index: AtomicU64::new(0),

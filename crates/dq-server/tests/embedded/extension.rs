@@ -6,7 +6,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use dq_client::{MemStore, Pool};
 use dq_server::Extension;
 use dq_server::Node;
+use rusqlite::auto_extension::init_auto_extension;
 use rusqlite::ffi;
+use rusqlite::functions::FunctionFlags;
+
+use crate::common::alone_with;
 
 /// Number of calls of `counted()`.
 static CALLS: AtomicU64 = AtomicU64::new(0);
@@ -68,4 +72,30 @@ fn function_is_called_once_per_row() {
     let sql = "SELECT ('a' GLOB 'b') + 2 * ('a' LIKE 'A') + 4 * ('a' LIKE 'b')";
     assert_eq!(pool.query_one::<i64>(sql, ()).expect("read"), 3);
     node.stop().expect("it stops");
+}
+
+/// Adds the functions `numberN()` and `latest()`, which return `N`.
+unsafe extern "C" fn numbered<const N: i64>(
+    db: *mut c_void,
+    error: *mut *mut c_char,
+    _api: *const c_void,
+) -> c_int {
+    let add = |db: rusqlite::Connection| {
+        let add =
+            |name: &str| db.create_scalar_function(name, 0, FunctionFlags::default(), |_| Ok(N));
+        add(&format!("number{N}")).and(add("latest"))
+    };
+    // SAFETY: the arguments come from SQLite.
+    unsafe { init_auto_extension(db.cast(), error, add) }
+}
+
+#[test]
+fn each_extension_is_added_in_order() {
+    // SAFETY: they are entry points, and can be called at any time.
+    let (first, second) = unsafe { (Extension::new(numbered::<1>), Extension::new(numbered::<2>)) };
+    let (node, _dir, pool) = alone_with(|node| node.extension(first).extension(second));
+    let reader = node.reader("d").expect("it opens");
+    let sql = "SELECT number1() || number2() || latest()";
+    assert_eq!(pool.query_one::<String>(sql, ()).expect(sql), "122");
+    assert_eq!(reader.query_one::<String>(sql, ()).expect(sql), "122");
 }

@@ -286,3 +286,25 @@ fn client_settings_keep_the_nodes_pool_size() {
         assert_eq!(held.len(), size);
     }
 }
+
+#[test]
+fn setup_pragmas_reach_readers_and_watches() {
+    let setup = "CREATE TABLE IF NOT EXISTS file (path TEXT DEFAULT '; PRAGMA busy_timeout;' UNIQUE);
+                 PRAGMA user_version = 7; PRAGMA optimize = 0x10002; ATTACH '' AS side; PRAGMA side.cache_size = 9;
+                 /* the one that counts */ pragma Case_Sensitive_Like(ON)";
+    let (node, _dir, _) = alone_with(|node| node.client(dq_client::Config::new().setup(setup)));
+    let (pool, reader) = (node.pool("d"), node.reader("d").expect("it opens"));
+    execute(&pool, "INSERT INTO file VALUES ('docs/a'), ('Docs/b')");
+    let sql = "SELECT count(*) FROM file WHERE path LIKE 'docs/%'";
+    assert_eq!(pool.query_one::<i64>(sql, ()).expect(sql), 1);
+    for _ in 0..2 {
+        assert_eq!(reader.query_one::<i64>(sql, ()).expect(sql), 1);
+        // After a PRAGMA, the reader opens a new connection.
+        let version = reader.query_one::<i64>("PRAGMA user_version", ());
+        assert_eq!(version.expect("read"), 7);
+    }
+    let mut watch = reader.watch(sql, ()).expect("valid");
+    assert_eq!(watch.wait::<i64>(TIMEOUT).expect(sql), Some(vec![1]));
+    execute(&pool, "INSERT INTO file VALUES ('docs/c')");
+    assert_eq!(watch.wait::<i64>(TIMEOUT).expect(sql), Some(vec![2]));
+}

@@ -7,7 +7,7 @@
 //! If SQLite has no mutexes, only one thread at a time may use it, across all connections. [`serial`] enforces that for
 //! this crate, and the application must not use SQLite concurrently.
 
-use std::cell::Cell;
+use std::cell::RefCell;
 use std::ffi::{c_char, c_int, c_void};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
@@ -147,23 +147,24 @@ impl Extension {
 }
 
 thread_local! {
-    /// The extension of the connection that this thread is opening.
-    static EXTENDING: Cell<Option<Extension>> = const { Cell::new(None) };
+    /// The extensions of the connection that this thread is opening.
+    static EXTENDING: RefCell<Vec<Extension>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Runs `open`, in which SQLite opens a connection and calls the extension's entry point.
-pub(crate) fn extended<T>(extension: Option<Extension>, open: impl FnOnce() -> T) -> T {
-    if extension.is_some() {
-        // SAFETY: the function lives as long as the process. Registering it again has no effect, unless the application
-        // has removed it.
-        let rc = unsafe { sqlite::sqlite3_auto_extension(Some(extend)) };
-        if rc != sqlite::SQLITE_OK {
-            log::warn!("cannot register the extension with SQLite: result code {rc}");
-        }
+/// Runs `open`, in which SQLite opens a connection and calls the extensions' entry points in order.
+pub(crate) fn extended<T>(extensions: &[Extension], open: impl FnOnce() -> T) -> T {
+    if extensions.is_empty() {
+        return open();
     }
-    EXTENDING.set(extension);
+    // SAFETY: the function lives as long as the process. Registering it again has no effect, unless the application has
+    // removed it.
+    let rc = unsafe { sqlite::sqlite3_auto_extension(Some(extend)) };
+    if rc != sqlite::SQLITE_OK {
+        log::warn!("cannot register the extensions with SQLite: result code {rc}");
+    }
+    EXTENDING.set(extensions.to_vec());
     let result = open();
-    EXTENDING.set(None);
+    EXTENDING.take();
     result
 }
 
@@ -174,11 +175,16 @@ unsafe extern "C" fn extend(
     error: *mut *mut c_char,
     api: *const sqlite::sqlite3_api_routines,
 ) -> c_int {
-    match EXTENDING.get() {
+    // The application may open a connection of its own while the thread's variables are being destroyed.
+    let extensions = EXTENDING.try_with(|extensions| extensions.borrow().clone());
+    for Extension(init) in extensions.unwrap_or_default() {
         // SAFETY: the arguments come from SQLite, and `Extension::new` requires the rest.
-        Some(Extension(init)) => unsafe { init(db.cast(), error, api.cast()) },
-        None => sqlite::SQLITE_OK,
+        match unsafe { init(db.cast(), error, api.cast()) } {
+            sqlite::SQLITE_OK | sqlite::SQLITE_OK_LOAD_PERMANENTLY => {}
+            code => return code,
+        }
     }
+    sqlite::SQLITE_OK
 }
 
 #[cfg(test)]

@@ -62,7 +62,7 @@ pub struct Vfs {
     /// Whether URI file names are disabled in SQLite.
     pub(crate) names_are_plain: bool,
     /// Called for each new connection.
-    pub(crate) extension: Option<Extension>,
+    pub(crate) extensions: Vec<Extension>,
     pub(crate) temp: Arc<TempStore>,
 }
 
@@ -86,9 +86,9 @@ impl Vfs {
         !is_due || self.temp.has_space((after * crate::PAGE_SIZE) as u64)
     }
 
-    /// Like [`Vfs::register`], with an extension for all connections, and a store for their temporary files.
+    /// Like [`Vfs::register`], with extensions for all connections, and a store for their temporary files.
     pub fn register_extended(
-        extension: Option<Extension>,
+        extensions: impl IntoIterator<Item = Extension>,
         temp: TempStore,
     ) -> Result<Arc<Vfs>, Error> {
         static REGISTERED: OnceLock<Result<Arc<Vfs>, Error>> = OnceLock::new();
@@ -97,7 +97,7 @@ impl Vfs {
             self_test::run(&vfs).map(|()| vfs)
         });
         Ok(Arc::new(Vfs {
-            extension,
+            extensions: extensions.into_iter().collect(),
             temp: Arc::new(temp),
             ..*registered.clone()?
         }))
@@ -112,7 +112,7 @@ impl Vfs {
         Ok(Arc::new(Vfs {
             name: add(world)?,
             names_are_plain,
-            extension: None,
+            extensions: Vec::new(),
             temp: Arc::new(TempStore::unbounded()),
         }))
     }

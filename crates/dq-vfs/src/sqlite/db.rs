@@ -88,7 +88,7 @@ impl Db {
         }
 
         let mut shared = Box::new(Shared::new(vfs.names_are_plain, vfs.temp.clone()));
-        shared.is_extended = vfs.extension.is_some();
+        shared.is_extended = !vfs.extensions.is_empty();
         shared.connection.borrow_mut().grant(Access {
             pin: initial,
             write: Write::None,
@@ -107,7 +107,7 @@ impl Db {
             // connection is closed.
             unsafe { sqlite::sqlite3_open_v2(name.as_ptr(), &mut db, flags, vfs.name().as_ptr()) }
         };
-        let rc = ffi::opening(&shared, || process::extended(vfs.extension, open));
+        let rc = ffi::opening(&shared, || process::extended(&vfs.extensions, open));
         if rc != sqlite::SQLITE_OK {
             // SAFETY: SQLite may return a connection together with an error, to be closed.
             unsafe {

@@ -3,46 +3,36 @@
 //! Each file is loaded once, at start-up, and never unloaded. `sqlite3_load_extension` is not used, because it would open
 //! the file again for each connection, through a VFS that has no files.
 
-use std::ffi::{CStr, CString, c_char, c_int, c_void};
+use std::ffi::{CStr, CString, c_void};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::sync::{PoisonError, RwLock};
 
 use dq_vfs::{Db, Extension, ExtensionInit, TempStore, Version, Vfs};
-use dq_wire::codes::{OK, OK_LOAD_PERMANENTLY};
 use nix::libc;
 
 use crate::Result;
 
-/// The entry points of the loaded files, in the order of the options.
-static ENTRY_POINTS: RwLock<Vec<ExtensionInit>> = RwLock::new(Vec::new());
-
-/// Loads the files, and returns one extension that stands for all of them, or `None` if there are none.
+/// Loads the files, and returns their extensions in the same order.
 ///
 /// # Errors
 /// A file cannot be loaded, is not an SQLite extension, or fails to initialise a connection.
-pub(super) fn load(files: &[PathBuf]) -> Result<Option<Extension>> {
-    // SAFETY: it only calls the entry points of the extensions that the operator has chosen.
-    let extension = unsafe { Extension::new(init_all) };
-    let mut loaded = None;
+pub(super) fn load(files: &[PathBuf]) -> Result<Vec<Extension>> {
+    let mut loaded = Vec::new();
     // An empty DQ_EXTENSION names no file.
     for file in files.iter().filter(|file| !file.as_os_str().is_empty()) {
         let named = |error| format!("--extension {}: {error}", file.display());
         let init = entry_point(file).map_err(named)?;
-        let entry_points = ENTRY_POINTS.write();
-        entry_points
-            .unwrap_or_else(PoisonError::into_inner)
-            .push(init);
+        // SAFETY: the operator vouches for the library, which stays loaded.
+        loaded.push(unsafe { Extension::new(init) });
         // Otherwise the node would start, and then reject every client.
-        try_out(extension).map_err(named)?;
-        loaded = Some(extension);
+        try_out(&loaded).map_err(named)?;
     }
     Ok(loaded)
 }
 
-/// Opens a connection with the extension.
-fn try_out(extension: Extension) -> Result<()> {
-    let vfs = Vfs::register_extended(Some(extension), TempStore::unbounded())?;
+/// Opens a connection with the extensions.
+fn try_out(extensions: &[Extension]) -> Result<()> {
+    let vfs = Vfs::register_extended(extensions.iter().copied(), TempStore::unbounded())?;
     match Db::open(&vfs, b"extension", Version::empty(1)) {
         Ok(_) => Ok(()),
         Err(error) => bail!("{error}: fix the cause, or start without this extension"),
@@ -101,24 +91,6 @@ fn entry_point_names(file: &Path) -> Vec<String> {
     ];
     names.dedup();
     names
-}
-
-/// # Safety
-/// SQLite calls this with the arguments of an entry point.
-unsafe extern "C" fn init_all(
-    db: *mut c_void,
-    error: *mut *mut c_char,
-    api: *const c_void,
-) -> c_int {
-    let entry_points = ENTRY_POINTS.read().unwrap_or_else(PoisonError::into_inner);
-    for init in entry_points.iter() {
-        // SAFETY: guaranteed by the caller; the library stays loaded.
-        match unsafe { init(db, error, api) } {
-            OK | OK_LOAD_PERMANENTLY => {}
-            code => return code,
-        }
-    }
-    OK
 }
 
 #[cfg(test)]

@@ -223,7 +223,7 @@ fn settings(run: &Run, tls: Option<&TlsConfig>) -> Result<NodeBuilder> {
             check_reachable(address).map_err(|why| format!("--{option} {why}"))?;
         }
     }
-    let extension = extensions::load(&run.extension)?;
+    let extensions = extensions::load(&run.extension)?;
     std::fs::create_dir_all(&run.dir)
         .map_err(|error| format!("data directory {}: {error}", run.dir.display()))?;
     let mut builder = Node::builder(&run.dir)
@@ -256,7 +256,7 @@ fn settings(run: &Run, tls: Option<&TlsConfig>) -> Result<NodeBuilder> {
     if let Some(tls) = tls {
         builder = builder.tls(tls.clone());
     }
-    if let Some(extension) = extension {
+    for extension in extensions {
         builder = builder.extension(extension);
     }
     if let Some(threshold) = run.snapshot_threshold {
