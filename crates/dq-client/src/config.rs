@@ -8,6 +8,7 @@ use dq_wire::lease::Fence;
 use dq_wire::rights::{Restrict, Rights};
 
 use crate::error::Result;
+use crate::gate::Gate;
 use crate::pipe::{Entrance, Tunnel};
 use crate::pool::Pool;
 use crate::retry::RetryPolicy;
@@ -36,6 +37,7 @@ pub struct Config {
     pub(crate) restriction: Option<Arc<Restrict>>,
     pub(crate) fence: Option<Arc<Fence>>,
     pub(crate) entrance: Option<Arc<dyn Entrance>>,
+    pub(crate) gate: Option<Arc<Gate>>,
     pub(crate) tunnel: Option<Arc<dyn Tunnel>>,
     pub(crate) is_lxd: bool,
 }
@@ -61,6 +63,7 @@ impl Default for Config {
             restriction: None,
             fence: None,
             entrance: None,
+            gate: None,
             tunnel: None,
             is_lxd: false,
         }
@@ -229,6 +232,13 @@ impl Config {
     #[doc(hidden)]
     pub fn entrance(mut self, entrance: Arc<dyn Entrance>) -> Config {
         self.entrance = Some(entrance);
+        self
+    }
+
+    /// Lets a node in this process wait for the pool's calls when it stops.
+    #[doc(hidden)]
+    pub fn gate(mut self, gate: Arc<Gate>) -> Config {
+        self.gate = Some(gate);
         self
     }
 

@@ -141,6 +141,8 @@ mod descriptor;
 #[cfg(feature = "serde")]
 mod deserialize;
 mod error;
+#[doc(hidden)]
+pub mod gate;
 mod leader;
 mod lxd;
 mod migrate;

@@ -26,6 +26,7 @@ use crate::cluster::{self, Cluster};
 use crate::config::Config;
 use crate::conn::Conn;
 use crate::error::{Error, ErrorKind, Outcome, Result};
+use crate::gate::{Gate, Pass};
 use crate::leader::{self, Connector, IsCancelled};
 use crate::params::Params;
 use crate::retry::{AttemptError, Attempts, RetryPolicy};
@@ -123,10 +124,12 @@ impl Pool {
     /// Returns [`ErrorKind::Timeout`] if no connection becomes free in time, and [`ErrorKind::NoLeader`] if no leader
     /// is found in time. Also fails if the database cannot be opened.
     pub fn get(&self) -> Result<Connection> {
+        let _pass = self.enter()?;
         self.get_unless(&|| false)
     }
 
-    /// Like [`Pool::get`], but a cancellation ends the search for a leader.
+    /// Like [`Pool::get`], for a call that has already [entered](Pool::enter). A cancellation ends the search for a
+    /// leader.
     pub(crate) fn get_unless(&self, is_cancelled: IsCancelled<'_>) -> Result<Connection> {
         // None of the caller's statements has been sent yet.
         self.find(is_cancelled)
@@ -312,6 +315,11 @@ impl Pool {
         Arc::as_ptr(&self.inner).addr()
     }
 
+    /// Begins a call, which must keep the result until it returns. Fails if the pool's embedded node is stopping.
+    pub(crate) fn enter(&self) -> Result<Option<Pass>> {
+        self.config().gate.as_ref().map(Gate::enter).transpose()
+    }
+
     /// Validates the SQL and returns its retry policy. Reads can be retried even if their outcome is unknown.
     ///
     /// Rejects a write that would deadlock with the enclosing transaction, and a script that leaves a transaction open,
@@ -343,9 +351,10 @@ impl Pool {
         policy: RetryPolicy,
         mut attempt: impl FnMut(&mut Session) -> Result<T, AttemptError>,
     ) -> Result<T> {
+        let _pass = self.enter()?;
         let mut attempts = Attempts::new(policy);
         loop {
-            let connection = self.get().map_err(AttemptError::Permanent);
+            let connection = self.get_unless(&|| false).map_err(AttemptError::Permanent);
             let result = connection.and_then(|mut connection| {
                 attempts.check_server(connection.address())?;
                 attempt(&mut connection)
@@ -404,10 +413,7 @@ impl Pool {
     /// Checks an idle session, and closes it if it is no longer usable.
     fn confirm(&self, idle: Idle) -> Option<Connection> {
         let config = self.config();
-        let mut connection = Connection {
-            pool: self.clone(),
-            session: Some(idle.session),
-        };
+        let mut connection = Connection::new(self, Some(idle.session));
         let good = if connection.is_stale() {
             false
         } else if idle.since.elapsed() < CONFIRM_AFTER {
@@ -430,10 +436,7 @@ impl Pool {
 
     /// Opens a session in the slot that [`Pool::take`] reserved. The outer error means that leader discovery failed.
     fn open(&self, deadline: Instant, is_cancelled: IsCancelled<'_>) -> Result<Result<Connection>> {
-        let mut connection = Connection {
-            pool: self.clone(),
-            session: None,
-        };
+        let mut connection = Connection::new(self, None);
         let conn = self
             .inner
             .connector

@@ -9,6 +9,7 @@ use std::io::{self, IoSlice};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -23,6 +24,8 @@ pub struct FsDisk {
     view: Option<View>,
     /// The user and group that should own new files.
     owner: Option<(u32, u32)>,
+    /// See [`FsDisk::wait_for_descriptors`].
+    waits_for_descriptors: Arc<AtomicBool>,
 }
 
 /// Memory-maps the given number of bytes from the start of a file.
@@ -58,6 +61,7 @@ impl FsDisk {
             directory: Arc::new(path.canonicalize()?),
             view: None,
             owner: None,
+            waits_for_descriptors: Arc::default(),
         })
     }
 
@@ -84,18 +88,52 @@ impl FsDisk {
         &self.directory
     }
 
+    /// Sets whether this disk and its clones wait indefinitely while the process or system is out of file descriptors.
+    /// Otherwise they give up after a second. Turning it off also ends the waits in progress.
+    ///
+    /// A running node waits, because an error would stop it for good, whereas the host application and its clients
+    /// release their descriptors eventually.
+    pub fn wait_for_descriptors(&self, on: bool) {
+        self.waits_for_descriptors.store(on, Ordering::Relaxed);
+    }
+
     /// Like [`Disk::lock`], but the file must exist and the directory need not be writable.
     pub(crate) fn lock_to_read(&self, name: &str) -> Result<FsFile, DiskError> {
         locked(self.open_to_read(name)?)
     }
 
     fn open_to_read(&self, name: &str) -> Result<FsFile, DiskError> {
-        let file = open_with_retry(|| File::open(self.directory.join(name)));
+        let file = self.open_with_retry(|| File::open(self.directory.join(name)));
         Ok(FsFile {
             file: file.map_err(|e| error(Operation::Open, name, &e))?,
             name: name.to_owned(),
             locked_by: None,
         })
+    }
+
+    /// Runs `open`, retrying while there is no free file descriptor.
+    fn open_with_retry<T>(&self, open: impl Fn() -> io::Result<T>) -> io::Result<T> {
+        const WAIT: Duration = Duration::from_millis(10);
+        const WAITS: u64 = 100;
+
+        let is_shortage = |error: &io::Error| {
+            let errno = error.raw_os_error().map(Errno::from_raw);
+            matches!(errno, Some(Errno::EMFILE | Errno::ENFILE))
+        };
+        let may_wait =
+            |waits: &u64| *waits < WAITS || self.waits_for_descriptors.load(Ordering::Relaxed);
+        for waits in (0..).take_while(may_wait) {
+            match open() {
+                Err(error) if is_shortage(&error) => {
+                    if waits == 0 {
+                        ::log::warn!("log blocked until a file descriptor is free: {error}");
+                    }
+                    std::thread::sleep(WAIT);
+                }
+                opened => return opened,
+            }
+        }
+        open()
     }
 
     fn open_with(
@@ -105,7 +143,8 @@ impl FsDisk {
         options: &mut OpenOptions,
     ) -> Result<FsFile, DiskError> {
         let options = options.read(true).write(true).mode(0o600);
-        let file = open_with_retry(|| options.open(self.directory.join(name)))
+        let file = self
+            .open_with_retry(|| options.open(self.directory.join(name)))
             .map_err(|e| error(operation, name, &e))?;
         Ok(FsFile {
             file,
@@ -121,7 +160,10 @@ impl Disk for FsDisk {
     fn list(&self) -> Result<Vec<Listed>, DiskError> {
         let failed = |e: io::Error| error(Operation::List, "", &e);
         let mut files = Vec::new();
-        for entry in open_with_retry(|| std::fs::read_dir(&*self.directory)).map_err(failed)? {
+        for entry in self
+            .open_with_retry(|| std::fs::read_dir(&*self.directory))
+            .map_err(failed)?
+        {
             let entry = entry.map_err(failed)?;
             // A name that is not UTF-8 is not one of a node's files.
             let Ok(name) = entry.file_name().into_string() else {
@@ -268,36 +310,10 @@ impl Disk for FsDisk {
     }
 
     fn sync_directory(&self) -> Result<(), DiskError> {
-        open_with_retry(|| File::open(&*self.directory))
+        self.open_with_retry(|| File::open(&*self.directory))
             .and_then(|directory| directory.sync_all())
             .map_err(|e| error(Operation::Sync, "", &e))
     }
-}
-
-/// Runs `open`, retrying for up to 30 seconds while the process or system is out of file descriptors. An error here
-/// stops the node, and the shortage is often brief: the host application or its clients may be holding them.
-fn open_with_retry<T>(open: impl Fn() -> io::Result<T>) -> io::Result<T> {
-    const WAIT: Duration = Duration::from_millis(10);
-    const WAITS: u32 = 3000;
-
-    let is_short = |error: &io::Error| {
-        let errno = error.raw_os_error();
-        [Errno::EMFILE, Errno::ENFILE]
-            .map(|e| Some(e as i32))
-            .contains(&errno)
-    };
-    for waits in 0..WAITS {
-        match open() {
-            Err(error) if is_short(&error) => {
-                if waits == 0 {
-                    ::log::warn!("log blocked until a file descriptor is free: {error}");
-                }
-                std::thread::sleep(WAIT);
-            }
-            opened => return opened,
-        }
-    }
-    open()
 }
 
 fn locked(mut file: FsFile) -> Result<FsFile, DiskError> {

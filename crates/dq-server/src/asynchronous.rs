@@ -31,10 +31,7 @@ use crate::reader::{CancelOnDrop, Changes, Reader, Watch, is_too_long};
 ///
 /// # #[tokio::main]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # let dir = tempfile::tempdir()?;
-/// # let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
-/// let node = Node::builder(dir.path()).address(address).start_async().await?;
-/// node.ready().await?;
+/// let node = Node::temporary()?;
 /// let db = node.database("bank")?;
 ///
 /// db.execute("CREATE TABLE account (id INTEGER PRIMARY KEY, amount INTEGER)", ()).await?;

@@ -29,6 +29,7 @@
 //! | to | use |
 //! |---|---|
 //! | start a node, with peers and TLS | [`Node::builder`] |
+//! | start a node for a test | [`Node::temporary`] |
 //! | write, run transactions and migrations | [`Node::pool`] |
 //! | read | [`Node::reader`] |
 //! | get a query's rows again whenever they change | [`Reader::watch`] |
@@ -39,7 +40,7 @@
 //! | find out whether a failed write took effect | [`dq_client::Error::outcome`] |
 //!
 //! The error, parameter and row types come from [`dq_client`]. Depend on it directly to enable its features, such as
-//! `serde`. A node reports what it is waiting for through the `log` crate, so install a logger.
+//! `serde_json`. A node reports what it is waiting for through the `log` crate, so install a logger.
 //!
 //! # Guarantees
 //!

@@ -216,6 +216,7 @@ impl AsyncPool {
     /// # Errors
     /// See [`Pool::get`].
     pub async fn get(&self) -> Result<AsyncConnection> {
+        let _pass = self.pool.enter()?;
         Ok(AsyncConnection::new(self.checkout().await?))
     }
 
@@ -244,6 +245,7 @@ impl AsyncPool {
         &self,
         f: impl FnOnce(&mut Session) -> Result<T> + Send + 'static,
     ) -> Result<T> {
+        let _pass = self.pool.enter()?;
         let (_, result) = self.run_blocking(self.permit().await?, f).await?;
         result
     }
@@ -288,6 +290,7 @@ impl AsyncPool {
 
     /// Executes the SQL, with the same retries as the blocking pool.
     async fn run_sql<T: Send + 'static>(&self, text: Result<SqlRequest<T>>) -> Result<T> {
+        let _pass = self.pool.enter()?;
         let text = text?;
         let mut attempts = Attempts::new(self.pool.admit(text.sql())?);
         loop {

@@ -71,6 +71,7 @@ impl AsyncPool {
     /// Fails if no connection is available, or another transaction holds the write lock for too long.
     pub async fn begin(&self) -> Result<AsyncTransaction> {
         scope::check(self.pool.identity(), || true)?;
+        let _pass = self.pool.enter()?;
         let mut attempts = Attempts::new(self.pool.transaction_policy());
         loop {
             match self.open(&attempts).await {
@@ -105,6 +106,7 @@ impl AsyncPool {
         F: Future<Output = Result<T, E>>,
     {
         scope::check(self.pool.identity(), || true)?;
+        let _pass = self.pool.enter()?;
         let mut attempts = Attempts::new(self.pool.transaction_policy());
         loop {
             let pause = match self.attempt_transaction(&attempts, &mut f).await {

@@ -4,17 +4,27 @@ use std::ops::{Deref, DerefMut};
 use std::time::Instant;
 
 use super::{Idle, Pool};
+use crate::gate::{Gate, Pass};
 use crate::session::Session;
 
 /// A [`Session`] checked out from a [`Pool`]. Dropping it returns it to the pool.
 #[derive(Debug)]
 pub struct Connection {
-    pub(super) pool: Pool,
+    pool: Pool,
     /// `None` only while the session is being opened, and when it ends.
     pub(super) session: Option<Session>,
+    _pass: Option<Pass>,
 }
 
 impl Connection {
+    pub(super) fn new(pool: &Pool, session: Option<Session>) -> Connection {
+        Connection {
+            pool: pool.clone(),
+            session,
+            _pass: pool.config().gate.as_ref().map(Gate::hold),
+        }
+    }
+
     /// Returns the inactivity timeout for requests.
     #[cfg(feature = "tokio")]
     pub(crate) fn request_timeout(&self) -> Option<std::time::Duration> {

@@ -88,15 +88,16 @@ fn prefix_comparison_detects_differences() {
 
 #[test]
 fn open_retries_when_out_of_descriptors() {
+    let (_directory, disk) = disk();
     for errno in [Errno::EMFILE, Errno::ENFILE] {
         let left = std::cell::Cell::new(3);
         let open = || match left.replace(left.get() - 1) {
             0 => Ok("open"),
             _ => Err(io::Error::from(errno)),
         };
-        assert_eq!(open_with_retry(open).unwrap(), "open");
+        assert_eq!(disk.open_with_retry(open).unwrap(), "open");
     }
-    let refused = open_with_retry(|| Err::<(), _>(io::Error::from(Errno::EACCES)));
+    let refused = disk.open_with_retry(|| Err::<(), _>(io::Error::from(Errno::EACCES)));
     assert_eq!(refused.unwrap_err().kind(), io::ErrorKind::PermissionDenied);
 }
 

@@ -5,11 +5,12 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crossbeam_channel::{Receiver, Sender};
+use crossbeam_channel::Sender;
 use dq_client::Pool;
 use dq_client::pipe::Entrance;
+use tempfile::TempDir;
 
-use crate::io::event_loop::{LoopError, LoopResult};
+use crate::io::event_loop::Exit;
 use crate::io::mailbox::{Mail, Mailbox};
 use crate::io::net::listener::{BindAddr, Listener};
 use crate::io::net::socket::Pipes;
@@ -30,14 +31,19 @@ pub(crate) mod load;
 pub mod page_memory;
 pub(crate) mod ready;
 mod start;
+mod temporary;
 
 /// A node with this id, like one with id 1, bootstraps a new cluster if its directory is empty.
 pub const BOOTSTRAP_ID: u64 = 0x2dc1_7185_8c31_55be;
 
+/// How long a stop waits for the calls of the node's own pools.
+const OWN_CALLS: Duration = Duration::from_secs(5);
+
 /// How long a stop waits for another node to take over leadership.
 const HAND_OVER: Duration = Duration::from_secs(5);
 
-/// A running node. Clones are handles to the same node, which stops when the last one is dropped.
+/// A running node. Clones are handles to the same node, which stops when the last one is dropped. Its pools and
+/// readers do not keep it running. Prefer [`Node::stop`], which first finishes their calls and transfers leadership.
 ///
 /// ```no_run
 /// use std::time::Duration;
@@ -66,10 +72,11 @@ struct Running {
     pipes: Arc<Pipes>,
     readers: Readers,
     founding: Bootstrap,
-    /// Receives the event loop's result and listening socket. `None` once they have been received.
-    result: Mutex<Option<Receiver<LoopResult>>>,
+    exit: Arc<Exit>,
     /// Dropping this sender stops cluster discovery.
     search: Mutex<Option<Sender<()>>>,
+    /// The directory of a [temporary](Node::temporary) node, until it stops.
+    temporary_dir: Mutex<Option<TempDir>>,
 }
 
 impl Node {
@@ -149,9 +156,20 @@ impl Node {
 
     /// Returns whether the node has stopped.
     pub fn is_finished(&self) -> bool {
-        // The lock is held while the node is being stopped.
-        let result = self.0.result.try_lock();
-        result.is_ok_and(|result| result.as_ref().is_none_or(|result| !result.is_empty()))
+        self.0.exit.is_set()
+    }
+
+    /// Waits until the node has ended, because it was stopped or because it failed. A failed node does not recover, so
+    /// exit and let your supervisor restart the process.
+    ///
+    /// The future is cancel-safe, and does not keep the node running.
+    ///
+    /// # Errors
+    /// The node has failed, for example because its disk did, or the log could not be closed.
+    #[cfg(feature = "tokio")]
+    pub fn stopped(&self) -> impl Future<Output = Result<(), StopError>> + Send + use<> {
+        let exit = self.0.exit.clone();
+        async move { exit.outcome().await.map_err(StopError::new) }
     }
 
     /// Transfers leadership to another voter if this node leads, so that stopping it disrupts clients for only
@@ -165,9 +183,12 @@ impl Node {
     /// Stops the node gracefully, for all clones of this handle. If it leads, it first transfers leadership to another
     /// voter, so clients are disrupted for only milliseconds.
     ///
-    /// New requests are rejected with code 10250 (not executed), writes in flight are committed and acknowledged, and
-    /// then connections and the log are closed. An idle node stops in milliseconds. It waits at most 5 s for another
-    /// voter to take over and 3 s for an unresponsive quorum, after which clients get 10506 (outcome unknown).
+    /// The application's own calls finish first, on a follower too. The node's pools refuse new calls with `Closed`, and
+    /// it waits up to 5 s for those in progress and for connections that are checked out.
+    ///
+    /// Then other clients' requests are rejected with code 10250 (not executed), their writes in flight are committed and
+    /// acknowledged, and connections and the log are closed. An idle node stops in milliseconds. It waits at most 5 s for
+    /// another voter to take over and 3 s for an unresponsive quorum, after which clients get 10506 (outcome unknown).
     ///
     /// A call to an SQL function cannot be interrupted. After one second the node stops without waiting for its thread,
     /// which exits by itself and has no further effect.
@@ -175,10 +196,11 @@ impl Node {
     /// # Errors
     /// The node had already failed, or the log could not be closed.
     pub fn stop(self) -> Result<(), StopError> {
+        self.0.finish_own_calls();
         if self.hand_over(HAND_OVER) {
             log::debug!("node {}: not the leader any more, stopping", self.0.id);
         }
-        self.stop_and_keep_socket().map(drop)
+        self.0.end().map(drop)
     }
 
     /// Like [`Node::stop`], but does not transfer leadership first, and returns the node's abstract unix socket.
@@ -187,6 +209,7 @@ impl Node {
     /// # Errors
     /// As [`Node::stop`]. The socket is closed.
     pub fn stop_and_keep_socket(self) -> Result<Option<UnixListener>, StopError> {
+        self.0.finish_own_calls();
         Ok(match self.0.end()? {
             Some(Listener::Unix(listener, _)) => Some(listener.into()),
             Some(Listener::Tcp(_)) | None => None,
@@ -195,16 +218,28 @@ impl Node {
 }
 
 impl Running {
+    /// Closes the node's pools, and waits for their calls. The event loop cannot do that, because a follower's pools
+    /// talk to the leader directly.
+    fn finish_own_calls(&self) {
+        if self.exit.is_set() {
+            return;
+        }
+        let gate = &self.readers.shared().gate;
+        gate.close("the node is stopping");
+        if !gate.drain(OWN_CALLS) {
+            log::warn!(
+                "node {}: its pools are still in use after {OWN_CALLS:?}, stopping anyway",
+                self.id
+            );
+        }
+    }
+
     /// Stops the node if it is running, and returns its listening socket.
     fn end(&self) -> Result<Option<Listener>, StopError> {
-        // A concurrent call blocks here until the node has stopped.
-        let mut result = lock(&self.result);
-        let Some(receiver) = result.take() else {
-            return Ok(None);
-        };
         *lock(&self.search) = None;
         self.mailbox.report(Input::Stop);
-        let exited = receiver.recv().unwrap_or(Err(LoopError::NoResult));
+        let exited = self.exit.take();
+        *lock(&self.temporary_dir) = None;
         exited.map_err(StopError::new)
     }
 }

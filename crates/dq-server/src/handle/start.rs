@@ -36,7 +36,7 @@ use crate::reader::registry::ReaderRegistry;
 use crate::reader::shared::Shared;
 use crate::{join, node};
 
-/// The number of file descriptors that clients may not use. The node would fail if the log could not open its next
+/// The number of file descriptors that clients may not use. Writes would stall if the log could not open its next
 /// segment.
 pub const FILES_RESERVED: u64 = 64;
 
@@ -321,8 +321,8 @@ impl NodeBuilder {
         event_loop
             .start()
             .map_err(|error| StartError::Corrupt(error.to_string()))?;
-        let result = Watchdog::run(event_loop, format!("dq-node-{id}"), mailbox.clone());
-        let result = result.map_err(StartError::Io)?;
+        let exit = Watchdog::run(event_loop, format!("dq-node-{id}"), mailbox.clone());
+        let exit = exit.map_err(StartError::Io)?;
         let founding = self.search.founding.clone();
         let search = self.identity.then(|| {
             let mailbox = mailbox.clone();
@@ -338,7 +338,8 @@ impl NodeBuilder {
             mailbox,
             pipes,
             readers: Readers::new(readers, pool_client, known),
-            result: Mutex::new(Some(result)),
+            exit,
+            temporary_dir: Mutex::default(),
         })))
     }
 

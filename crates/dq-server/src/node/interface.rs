@@ -167,7 +167,8 @@ pub enum Output {
 /// The state of a node, for operators and tests.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Status {
-    /// This node leads and serves clients.
+    /// This node leads and serves clients. A partitioned leader takes seconds to notice, so this can be true on two
+    /// nodes at once. To run work on only one instance, claim it with a conditional `UPDATE` instead.
     pub leading: bool,
     /// Current term.
     pub term: u64,

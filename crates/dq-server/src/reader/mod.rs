@@ -86,9 +86,7 @@ type Outcome = Result<Arc<[Column]>>;
 ///
 /// ```
 /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # let dir = tempfile::tempdir()?;
-/// # let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
-/// let node = dq_server::Node::builder(dir.path()).id(1).address(address).start()?;
+/// let node = dq_server::Node::temporary()?;
 /// let pool = node.pool("notes");
 /// pool.execute("CREATE TABLE note (id INTEGER PRIMARY KEY, text TEXT)", ())?;
 /// pool.execute("INSERT INTO note VALUES (1, 'first')", ())?;
@@ -126,8 +124,8 @@ pub struct Readers {
 impl Readers {
     pub(crate) fn new(shared: Arc<Shared>, config: Config, known: Vec<String>) -> Readers {
         Readers {
+            config: Arc::new(config.gate(shared.gate.clone())),
             shared,
-            config: Arc::new(config),
             known: known.into(),
             page_client: Arc::default(),
         }

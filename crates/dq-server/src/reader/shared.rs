@@ -17,6 +17,7 @@ use arc_swap::ArcSwap;
 use atomic_waker::AtomicWaker;
 use bytes::Bytes;
 use crossbeam_channel::RecvTimeoutError;
+use dq_client::gate::Gate;
 use dq_client::{Error, ErrorKind, Result};
 use dq_vfs::{InterruptHandle, Version, Vfs};
 
@@ -44,6 +45,8 @@ pub(crate) struct Shared {
     is_left_behind: AtomicBool,
     /// Set when the node has stopped, to its fatal error or an empty string.
     stopped: OnceLock<String>,
+    /// Admits the calls of the node's pools.
+    pub(crate) gate: Arc<Gate>,
     /// The wakers of all watches and `Changes`, whatever they are waiting for.
     woken_by_stop: Mutex<Vec<Weak<AtomicWaker>>>,
     next_read: AtomicU64,
@@ -132,6 +135,7 @@ impl Shared {
             local_read_index: AtomicU64::new(0),
             is_left_behind: AtomicBool::new(false),
             stopped: OnceLock::new(),
+            gate: Arc::default(),
             woken_by_stop: Mutex::default(),
             next_read: AtomicU64::new(PROGRAM_READS),
             memory: AtomicUsize::new(0),
@@ -159,6 +163,7 @@ impl Shared {
     /// Records that the node has stopped, with its fatal error or an empty string. Only the first call counts.
     pub(crate) fn stop(&self, why: &str) {
         let _ = self.stopped.set(why.to_owned());
+        self.gate.close(self.stopped().message());
         self.wake_all();
     }
 

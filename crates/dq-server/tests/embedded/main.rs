@@ -5,9 +5,12 @@ mod common;
 
 mod batch;
 mod cancellation;
+mod descriptors;
 mod earlier;
 mod embed;
 mod extension;
 mod reader;
+mod stopping;
 mod tasks;
+mod temporary;
 mod watch;

@@ -22,8 +22,6 @@ pub(crate) enum LoopError {
     LogWriterPanicked,
     /// A thread panicked while it may have owned the event loop.
     Panicked,
-    /// The event loop's thread exited without a result.
-    NoResult,
 }
 
 impl fmt::Display for LoopError {
@@ -35,7 +33,6 @@ impl fmt::Display for LoopError {
             LoopError::HandshakeThreadExited => f.write_str("the TLS handshake thread has exited"),
             LoopError::LogWriterPanicked => f.write_str("the log writer panicked"),
             LoopError::Panicked => f.write_str("the event loop panicked"),
-            LoopError::NoResult => f.write_str("the event loop is gone"),
         }
     }
 }

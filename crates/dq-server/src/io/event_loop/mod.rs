@@ -43,10 +43,12 @@ use crate::reader::mail::ReaderMail;
 use crate::reader::registry::{OldRead, ReaderRegistry};
 use busy_poll::BusyPoll;
 pub(crate) use error::LoopError;
+pub(crate) use exit::Exit;
 use watchdog::LoopOwner;
 
 mod busy_poll;
 mod error;
+mod exit;
 mod mail;
 mod outputs;
 mod sockets;
@@ -220,7 +222,9 @@ impl EventLoop {
         }
         // Startup read the whole log, but only the newest entries are still cached.
         dq_vfs::trim_heap();
-        self.stopped.take().unwrap_or(Ok(()))
+        self.stopped.take().transpose()?;
+        self.parts.dir.disk().wait_for_descriptors(true);
+        Ok(())
     }
 
     /// Runs the loop until the node stops or fails. Returns `None` if another thread took the loop over in the middle
@@ -481,6 +485,8 @@ impl EventLoop {
             );
         }
         std::thread::sleep(Duration::from_millis(promised.min(LEASE_MS_MAX)));
+        // Otherwise a thread that needs a file descriptor could never be joined.
+        self.parts.dir.disk().wait_for_descriptors(false);
         self.parts.workers.stop();
         self.parts.background.stop();
         let closed = match self.parts.log_writer.stop(result.is_ok()) {

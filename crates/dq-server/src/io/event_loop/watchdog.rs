@@ -18,10 +18,9 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 use std::{io, mem};
 
-use crossbeam_channel::{Receiver, Sender, bounded};
 use dq_vfs::Notice;
 
-use super::{EventLoop, LoopError, LoopResult};
+use super::{EventLoop, Exit, LoopError};
 use crate::exec::{self, Finished, Job};
 use crate::io::mailbox::{Mail, Mailbox};
 use crate::io::pool::WorkGuard;
@@ -49,7 +48,7 @@ pub(crate) struct Watchdog {
     /// The name of the threads.
     name: String,
     /// Receives the event loop's result.
-    result: Sender<LoopResult>,
+    exit: Arc<Exit>,
 }
 
 #[derive(Default)]
@@ -75,13 +74,12 @@ struct State {
 }
 
 impl Watchdog {
-    /// Runs an event loop on a named thread. Its result is sent once all its resources are closed, or if it panics.
+    /// Runs an event loop on a named thread. Its result is set once all its resources are closed, or if it panics.
     pub(crate) fn run(
         event_loop: EventLoop,
         name: String,
         mailbox: Mailbox,
-    ) -> io::Result<Receiver<LoopResult>> {
-        let (sender, result) = bounded(1);
+    ) -> io::Result<Arc<Exit>> {
         let watchdog = Arc::new(Watchdog {
             state: Mutex::new(State {
                 mailbox: Some(mailbox),
@@ -90,7 +88,7 @@ impl Watchdog {
             wake: Condvar::new(),
             taken: Condvar::new(),
             name,
-            result: sender,
+            exit: Arc::default(),
         });
         let thread = watchdog.spawn(Watchdog::watch)?;
         watchdog.state().thread = Some(thread);
@@ -99,7 +97,7 @@ impl Watchdog {
         if spawned.is_err() {
             watchdog.end();
         }
-        spawned.map(|_| result)
+        spawned.map(|_| watchdog.exit.clone())
     }
 
     fn spawn(
@@ -133,8 +131,7 @@ impl Watchdog {
         };
         if let Some(result) = event_loop.run(owner, is_stuck) {
             self.end();
-            // The channel holds one result, and no other has been sent.
-            let _ = self.result.try_send(result);
+            self.exit.set(result);
         }
         mem::forget(panicking);
     }
@@ -279,6 +276,6 @@ impl Drop for Panicking<'_> {
         drop(state);
         watchdog.wake.notify_one();
         drop((event_loop, mailbox));
-        let _ = watchdog.result.try_send(Err(LoopError::Panicked));
+        watchdog.exit.set(Err(LoopError::Panicked));
     }
 }

@@ -1,0 +1,70 @@
+//! Lets an embedded node finish its application's calls before it stops.
+//!
+//! All pools of a node share one gate. A call holds a pass across all its attempts, and so does a connection while it
+//! is checked out. A closed gate refuses new calls, but those in progress can still get connections and retry.
+
+use std::sync::{Arc, Condvar, Mutex};
+use std::time::Duration;
+
+use crate::error::{Error, ErrorKind, Result};
+use crate::lock;
+
+/// Counts the calls in progress, and refuses new ones once it is closed.
+#[derive(Debug, Default)]
+pub struct Gate {
+    state: Mutex<State>,
+    drained: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    passes: usize,
+    /// The error message for new calls, once the gate is closed.
+    refusal: Option<String>,
+}
+
+impl Gate {
+    /// Makes new calls fail with [`ErrorKind::Closed`] and this message.
+    pub fn close(&self, message: &str) {
+        lock(&self.state).refusal = Some(message.to_owned());
+    }
+
+    /// Waits for the calls that began before the gate was closed. Returns whether they finished in time.
+    pub fn drain(&self, timeout: Duration) -> bool {
+        let is_busy = |state: &mut State| state.passes > 0;
+        let waited = self
+            .drained
+            .wait_timeout_while(lock(&self.state), timeout, is_busy);
+        waited.is_ok_and(|(state, _)| state.passes == 0)
+    }
+
+    /// Admits a new call.
+    pub(crate) fn enter(self: &Arc<Gate>) -> Result<Pass> {
+        let mut state = lock(&self.state);
+        if let Some(message) = &state.refusal {
+            return Err(Error::new(ErrorKind::Closed, message.clone()));
+        }
+        state.passes += 1;
+        Ok(Pass(self.clone()))
+    }
+
+    /// Returns another pass for a call that has been admitted.
+    pub(crate) fn hold(self: &Arc<Gate>) -> Pass {
+        lock(&self.state).passes += 1;
+        Pass(self.clone())
+    }
+}
+
+/// Keeps [`Gate::drain`] waiting until it is dropped.
+#[derive(Debug)]
+pub(crate) struct Pass(Arc<Gate>);
+
+impl Drop for Pass {
+    fn drop(&mut self) {
+        let mut state = lock(&self.0.state);
+        state.passes -= 1;
+        if state.passes == 0 && state.refusal.is_some() {
+            self.0.drained.notify_all();
+        }
+    }
+}
