@@ -18,7 +18,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::pages::spill::{check_writeback, file_system_space};
+use crate::pages::spill::{check_writeback, file_system_space, file_system_space_at};
 
 /// In-memory files are stored in chunks of this size, so that growing a file never copies it.
 const CHUNK: usize = 64 * 1024;
@@ -72,7 +72,7 @@ impl TempStore {
             return true;
         };
         let wanted = self.free_min.saturating_add(bytes);
-        File::open(directory).is_ok_and(|directory| check_space(&directory, wanted).is_ok())
+        file_system_space_at(directory).is_ok_and(|(_, left)| left >= wanted)
     }
 
     fn reserve(&self, bytes: u64) -> bool {

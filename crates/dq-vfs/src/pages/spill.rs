@@ -25,6 +25,7 @@
 //! is plentiful.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::CString;
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::fd::AsRawFd;
@@ -305,14 +306,25 @@ fn unmap(address: usize, size: usize) {
 /// Returns the total size of the file system that holds `file`, and the space available to unprivileged processes, in
 /// bytes.
 pub(crate) fn file_system_space(file: &File) -> io::Result<(u64, u64)> {
+    // SAFETY: the descriptor is open, and `found` is valid for a write.
+    space(|found| unsafe { libc::fstatvfs(file.as_raw_fd(), found) })
+}
+
+/// Like [`file_system_space`], but needs no file descriptor, of which the process may have run out.
+pub(crate) fn file_system_space_at(path: &Path) -> io::Result<(u64, u64)> {
+    let path = CString::new(path.as_os_str().as_encoded_bytes())?;
+    // SAFETY: the path is NUL-terminated, and `found` is valid for a write.
+    space(|found| unsafe { libc::statvfs(path.as_ptr(), found) })
+}
+
+fn space(stat: impl FnOnce(&mut libc::statvfs) -> libc::c_int) -> io::Result<(u64, u64)> {
     /// The types of the block counts vary between platforms.
     fn bytes(blocks: impl Into<u64>, size: impl Into<u64>) -> u64 {
         blocks.into().saturating_mul(size.into())
     }
     // SAFETY: all fields are integers, for which zero is valid.
     let mut found: libc::statvfs = unsafe { std::mem::zeroed() };
-    // SAFETY: the descriptor is open, and `found` is valid for a write.
-    match unsafe { libc::fstatvfs(file.as_raw_fd(), &mut found) } {
+    match stat(&mut found) {
         0 => Ok((
             bytes(found.f_blocks, found.f_frsize),
             bytes(found.f_bavail, found.f_frsize),
