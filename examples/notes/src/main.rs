@@ -3,14 +3,20 @@
 mod web;
 
 use std::error::Error;
+use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Parser;
 use dq_client::migrations;
-use dq_server::{Node, TlsConfig};
+use dq_server::{Database, Node, TlsConfig};
+use futures_util::FutureExt;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
+
+/// How long a shutdown waits for the requests in progress, in case a client has stalled.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A note-taking service. To form a cluster, run it on three machines with the same --peers.
 #[derive(Debug, Parser)]
@@ -52,17 +58,36 @@ async fn main() -> Result<(), Box<dyn Error>> {
     db.migrate(&migrations!("migrations": "0001_note", "0002_search"))
         .await?;
 
-    let listener = TcpListener::bind(options.http).await?;
-    log::info!("open http://{}", listener.local_addr()?);
-    let service = tokio::spawn(axum::serve(listener, web::routes(db)).into_future());
-
-    let mut terminate = signal(SignalKind::terminate())?;
     tokio::select! {
-        _ = terminate.recv() => {}
-        _ = tokio::signal::ctrl_c() => {}
-        stopped = service => stopped??,
+        served = serve(options.http, db) => served?,
+        // A failed node does not recover. Exit with its error, so that a supervisor restarts the process.
+        ended = node.stopped() => ended?,
     }
-    // Graceful shutdown: finish in-flight database requests and hand over leadership.
+    // No request needs the node any more. If it leads, this hands over leadership.
     node.stop_async().await?;
+    Ok(())
+}
+
+/// Serves HTTP until SIGTERM or Ctrl-C, and then finishes the requests in progress.
+async fn serve(address: SocketAddr, db: Database) -> io::Result<()> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let shutdown = async move {
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+    };
+    let shutdown = shutdown.boxed().shared();
+
+    let listener = TcpListener::bind(address).await?;
+    log::info!("open http://{}", listener.local_addr()?);
+    let service = axum::serve(listener, web::routes(db, shutdown.clone()));
+    tokio::select! {
+        served = service.with_graceful_shutdown(shutdown.clone()) => served?,
+        () = shutdown.then(|()| tokio::time::sleep(DRAIN_TIMEOUT)) => {
+            log::warn!("giving up on the requests that are still open");
+        }
+    }
     Ok(())
 }

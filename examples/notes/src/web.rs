@@ -5,31 +5,33 @@ use axum::http::StatusCode;
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{Html, IntoResponse, Response};
 use axum::routing::{get, put};
-use axum::{Json, Router};
-use dq_client::{ErrorKind, Outcome, from_row, named};
+use axum::{Extension, Json, Router};
+use dq_client::{ErrorKind, FromRow, Outcome, named};
 use dq_server::Database;
-use futures_util::{Stream, TryStreamExt};
+use futures_util::future::{BoxFuture, Shared};
+use futures_util::{Stream, StreamExt, TryStreamExt};
 use serde::{Deserialize, Serialize};
 
+/// Completes when the service begins to shut down.
+pub type Shutdown = Shared<BoxFuture<'static, ()>>;
+
 /// Returns the service's routes.
-pub fn routes(db: Database) -> Router {
+pub fn routes(db: Database, shutdown: Shutdown) -> Router {
     Router::new()
         .route("/", get(|| async { Html(include_str!("index.html")) }))
         .route("/notes", get(list).post(add))
         .route("/notes/{id}", put(change))
-        .route("/events", get(events))
+        .route("/events", get(events).layer(Extension(shutdown)))
         .with_state(db)
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, FromRow)]
 struct Note {
     id: i64,
     text: String,
     tag: Option<String>,
     version: i64,
 }
-
-from_row!(Note);
 
 #[derive(Debug, Deserialize)]
 struct Filter {
@@ -68,13 +70,15 @@ async fn list(State(db): State<Database>, Query(filter): Query<Filter>) -> ApiRe
 /// A live query: streams the notes as server-sent events whenever they change on any node.
 async fn events(
     State(db): State<Database>,
+    Extension(shutdown): Extension<Shutdown>,
     Query(filter): Query<Filter>,
 ) -> Result<Sse<impl Stream<Item = dq_client::Result<Event>>>, ApiError> {
     let (sql, values) = filter.query();
-    // An error, such as the node stopping, closes the connection. The browser then reconnects.
+    // An error closes the connection. The browser then reconnects.
     let results = db.watch(sql, values)?.into_stream::<Note>();
     let event = |notes| Event::default().json_data(notes).expect("notes are JSON");
-    let events = results.map_ok(event);
+    // A shutdown waits for every response, so this one has to end.
+    let events = results.map_ok(event).take_until(shutdown);
     Ok(Sse::new(events).keep_alive(KeepAlive::default()))
 }
 

@@ -1,30 +1,59 @@
-//! Runs three instances of the service on one machine, as in its README, and kills the leader under write load.
+//! Runs three instances of the service on one machine, as in its README, and kills or restarts them under load.
 
 use std::collections::BTreeSet;
+use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::path::Path;
-use std::process::{Child, Command};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::process::{Child, Command, ExitStatus};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use dq_blackbox::servers::Kind;
-use dq_client::{Cluster, Config, MemStore, Pool, Row};
+use dq_blackbox::servers::{Kind, free_address};
+use dq_client::{Cluster, Config, MemStore, Pool, Role, Row};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use serde_json::{Value, json};
 
 /// A generous timeout for things that normally take seconds.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Number of notes to write before killing the leader, and again afterwards.
 const NOTES: usize = 100;
 
 /// One node of the service, killed when it is dropped.
 struct Node {
+    command: Command,
     process: Child,
     address: String,
     http: String,
+}
+
+impl Node {
+    fn spawn(mut command: Command, address: &str, http: &str) -> Node {
+        command.args(["--address", address, "--http", http]);
+        Node {
+            process: command.spawn().expect("it starts"),
+            command,
+            address: address.to_owned(),
+            http: http.to_owned(),
+        }
+    }
+
+    fn wait_until_ready(&self) {
+        wait_until("it is ready", || {
+            request_json(&self.http, "GET /notes", "").is_some()
+        });
+    }
+
+    fn wait_for_exit(&mut self) -> ExitStatus {
+        wait_until("it exits", || {
+            self.process.try_wait().expect("a child").is_some()
+        });
+        self.process.wait().expect("it has ended")
+    }
 }
 
 impl Drop for Node {
@@ -36,8 +65,7 @@ impl Drop for Node {
 }
 
 fn free_addresses<const N: usize>() -> [String; N] {
-    let free = [(); N].map(|()| TcpListener::bind("127.0.0.1:0").expect("a free port"));
-    free.map(|socket| socket.local_addr().expect("it is bound").to_string())
+    [(); N].map(|()| free_address().expect("a free port"))
 }
 
 fn wait_until(what: &str, mut is_there: impl FnMut() -> bool) {
@@ -52,20 +80,21 @@ fn wait_until(what: &str, mut is_there: impl FnMut() -> bool) {
 fn start(dir: &Path) -> Vec<Node> {
     let free = free_addresses::<6>();
     let (nodes, http) = free.split_at(3);
-    let start = |(index, (address, http)): (usize, (&String, &String))| Node {
-        process: Command::new(env!("CARGO_BIN_EXE_notes"))
-            .arg("--dir")
-            .arg(dir.join(index.to_string()))
-            .args(["--address", address, "--peers", &nodes.join(",")])
-            .args(["--http", http])
-            .spawn()
-            .expect("it starts"),
-        address: address.clone(),
-        http: http.clone(),
+    let start = |(index, (address, http)): (usize, (&String, &String))| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_notes"));
+        command.arg("--dir").arg(dir.join(index.to_string()));
+        command.args(["--peers", &nodes.join(",")]);
+        command.stderr(File::create(dir.join(format!("{index}.log"))).expect("created"));
+        Node::spawn(command, address, http)
     };
     let nodes: Vec<Node> = nodes.iter().zip(http).enumerate().map(start).collect();
-    let is_ready = |node: &Node| request_json(&node.http, "GET /notes", "").is_some();
-    wait_until("all are ready", || nodes.iter().all(is_ready));
+    nodes.iter().for_each(Node::wait_until_ready);
+    let cluster = Cluster::new(Config::new(), MemStore::new([&nodes[0].address]));
+    wait_until("all three vote", || {
+        cluster
+            .members()
+            .is_ok_and(|all| all.iter().all(|member| member.role == Role::Voter))
+    });
     nodes
 }
 
@@ -178,6 +207,143 @@ fn acknowledged_notes_survive_a_leader_crash() {
     assert_eq!(change("changed again"), None, "the version is old");
 }
 
+/// A request that the service has accepted by responding with `100 Continue`. Its body has not been sent yet.
+struct Accepted {
+    stream: TcpStream,
+    body: String,
+}
+
+impl Accepted {
+    /// Returns `None` if the instance does not accept the request.
+    fn offer(http: &str, request: &str, body: &Value) -> Option<Accepted> {
+        const CONTINUE: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\n";
+        let (mut stream, body) = (TcpStream::connect(http).ok()?, body.to_string());
+        stream.set_read_timeout(Some(TIMEOUT)).ok()?;
+        let head = format!(
+            "{request} HTTP/1.1\r\nHost: {http}\r\nConnection: close\r\nExpect: 100-continue\r\n\
+             Content-Type: application/json\r\nContent-Length: {}\r\n\r\n",
+            body.len()
+        );
+        stream.write_all(head.as_bytes()).ok()?;
+        let mut response = [0; CONTINUE.len()];
+        stream.read_exact(&mut response).ok()?;
+        assert_eq!(response, CONTINUE);
+        Some(Accepted { stream, body })
+    }
+
+    /// Completes the request, checks its status, and returns the body of the response.
+    #[track_caller]
+    fn finish(mut self, status: u16) -> String {
+        let mut response = String::new();
+        self.stream.write_all(self.body.as_bytes()).expect("sent");
+        self.stream
+            .read_to_string(&mut response)
+            .expect("a response");
+        assert!(
+            response.starts_with(&format!("HTTP/1.1 {status} ")),
+            "{response:?}"
+        );
+        response
+            .split_once("\r\n\r\n")
+            .expect("a body")
+            .1
+            .to_owned()
+    }
+}
+
+/// Adds, edits and lists a note. As a load balancer would, it sends each request to the first instance that accepts it.
+fn use_service(instances: &[String]) {
+    let write = |request: &str, body: Value| -> Value {
+        let offer = |http: &String| Accepted::offer(http, request, &body);
+        let accepted = instances.iter().find_map(offer).expect("two are up");
+        serde_json::from_str(&accepted.finish(200)).expect("JSON")
+    };
+    let note = write("POST /notes", json!({ "text": "new" }));
+    let edit = json!({ "text": "edited", "version": note["version"] });
+    write(&format!("PUT /notes/{}", note["id"]), edit);
+    let list = |http: &String| {
+        let stream = send(http, "GET /notes", "", "").ok()?;
+        BufReader::new(stream).lines().next()?.ok()
+    };
+    let status = instances.iter().find_map(list).expect("two are up");
+    assert_eq!(status, "HTTP/1.0 200 OK");
+}
+
+/// Restarts an instance while it has an event stream and an unfinished request, which adds one note.
+fn restart(node: &mut Node) {
+    let mut events = send(&node.http, "GET /events", "", "").expect("it listens");
+    events.read_exact(&mut [0]).expect("the stream begins");
+    let slow = Accepted::offer(&node.http, "POST /notes", &json!({ "text": "slow" }));
+    let pid = Pid::from_raw(node.process.id().cast_signed());
+    kill(pid, Signal::SIGTERM).expect("it runs");
+    events
+        .read_to_end(&mut Vec::new())
+        .expect("the stream ends");
+    wait_until("the port is closed", || {
+        TcpStream::connect(&node.http).is_err()
+    });
+    slow.expect("it was accepted").finish(200);
+    assert!(node.wait_for_exit().success());
+    node.process = node.command.spawn().expect("it starts");
+    node.wait_until_ready();
+}
+
+#[test]
+fn rolling_restart_fails_no_accepted_request() {
+    const USERS: usize = 12;
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut nodes = start(dir.path());
+    let instances: Vec<String> = nodes.iter().map(|node| node.http.clone()).collect();
+    let notes = AtomicUsize::new(0);
+    let wait_for_load = || {
+        let goal = notes.load(Ordering::Relaxed) + 2 * USERS;
+        wait_until("more notes", || notes.load(Ordering::Relaxed) >= goal);
+    };
+    thread::scope(|scope| {
+        // Every node is restarted, so at least one is the leader at the time.
+        let operator = Arc::new(scope.spawn(|| {
+            for node in &mut nodes {
+                wait_for_load();
+                restart(node);
+            }
+            wait_for_load();
+        }));
+        for user in 0..USERS {
+            let (operator, notes, mut instances) = (operator.clone(), &notes, instances.clone());
+            instances.rotate_left(user % 3);
+            scope.spawn(move || {
+                while !operator.is_finished() {
+                    use_service(&instances);
+                    notes.fetch_add(1, Ordering::Relaxed);
+                }
+            });
+        }
+    });
+    let pool = Pool::connect(MemStore::new([&nodes[0].address]), "notes").expect("a leader");
+    let sql = "SELECT sum(text = 'new'), sum(text = 'edited'), sum(text = 'slow') FROM note";
+    let stored: (usize, usize, usize) = pool.query_one(sql, ()).expect("read");
+    assert_eq!(stored, (0, notes.into_inner(), 3));
+}
+
+#[test]
+fn instance_exits_when_its_node_fails() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut nodes = start(dir.path());
+    // Its log cannot create the next segment, whatever its number. Some of these exist already.
+    for number in 1..20 {
+        let _ = fs::create_dir(dir.path().join(format!("0/open-{number}")));
+    }
+    let members = MemStore::new(nodes.iter().map(|node| &node.address));
+    let pool = Pool::connect(members, "filler").expect("a leader");
+    for table in 0..4 {
+        let sql = format!("CREATE TABLE IF NOT EXISTS t{table} AS SELECT zeroblob(4000000)");
+        pool.idempotent().execute(&sql, ()).expect("two are left");
+    }
+    assert_eq!(nodes[0].wait_for_exit().code(), Some(1));
+    let log = fs::read_to_string(dir.path().join("0.log")).expect("read");
+    assert!(log.contains("Error: StopError"), "{log}");
+}
+
 #[test]
 fn dq_server_joins_and_serves_live_queries() {
     let dir = tempfile::tempdir().expect("a directory");
@@ -185,14 +351,8 @@ fn dq_server_joins_and_serves_live_queries() {
     let [address, http] = free_addresses();
     let mut command = Command::new(Kind::Dq.program().expect("dq-server is built"));
     command.arg("run").arg("--dir").arg(dir.path().join("3"));
-    command.args(["--address", &address, "--http", &http]);
-    let process = command.args(["--join", &nodes[0].address]).spawn();
-    let process = process.expect("it starts");
-    let member = Node {
-        process,
-        address,
-        http,
-    };
+    command.args(["--join", &nodes[0].address]);
+    let member = Node::spawn(command, &address, &http);
     let watch = "GET /db/watch?db=notes&q=SELECT+text+FROM+note";
     let is_event = |line: &String| line.starts_with("data: ");
     let mut events = None;
