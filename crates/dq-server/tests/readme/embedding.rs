@@ -1,17 +1,17 @@
 //! Runs the examples of docs/EMBEDDING.md against a real node. Each is a file in `guide/`.
 
 use dq_server::{Database, Node};
-use tempfile::TempDir;
 
-use crate::{free_address, with_documented_values};
+use crate::with_documented_values;
 
 /// The code blocks of the guide, in order.
-const EXAMPLES: [&str; 13] = [
+const EXAMPLES: [&str; 20] = [
     include_str!("guide/cluster.rs"),
     include_str!("migrations/0001_account.sql"),
     include_str!("migrations/0002_payment.sql"),
     include_str!("guide/migrations.rs"),
     include_str!("guide/statements.rs"),
+    include_str!("guide/structs.rs"),
     include_str!("guide/batches.rs"),
     include_str!("guide/optimistic.rs"),
     include_str!("guide/transactions.rs"),
@@ -19,7 +19,13 @@ const EXAMPLES: [&str; 13] = [
     include_str!("guide/retries.rs"),
     include_str!("guide/reads.rs"),
     include_str!("guide/watches.rs"),
+    include_str!("guide/shutdown.rs"),
+    include_str!("guide/tests.rs"),
+    include_str!("guide/job.sql"),
+    include_str!("guide/periodic.rs"),
+    include_str!("guide/functions.rs"),
     include_str!("guide/blocking.rs"),
+    include_str!("guide/profile.toml"),
 ];
 
 #[test]
@@ -34,24 +40,17 @@ fn guide_shows_exactly_these_examples() {
     assert_eq!(shown, tested);
 }
 
-/// A single node and its directory.
+/// A single node and its database.
 struct Fixture {
     db: Database,
     node: Node,
-    _dir: TempDir,
 }
 
 impl Fixture {
     fn empty() -> Fixture {
-        let dir = tempfile::tempdir().expect("a directory");
-        let builder = Node::builder(dir.path()).id(1).address(free_address());
-        let node = builder.start().expect("it starts");
+        let node = Node::temporary().expect("it starts");
         let db = node.database("bank").expect("a valid name");
-        Fixture {
-            db,
-            node,
-            _dir: dir,
-        }
+        Fixture { db, node }
     }
 
     /// Creates the guide's schema, account 1 with a balance of 100, and the empty account 2.
@@ -224,6 +223,78 @@ mod watches {
         let woken = tokio::time::timeout(crate::TIMEOUT, waiter).await;
         woken.expect("in time").expect("no panic").unwrap();
     }
+}
+
+mod structs {
+    include!("guide/structs.rs");
+
+    #[tokio::test]
+    async fn are_read_for_a_list_of_names() {
+        let fixture = super::Fixture::with_accounts().await;
+        let found = customers(&fixture.db, &["Bob", "Cy"]).await.unwrap();
+        let fields = |it: Customer| (it.name, it.accounts.0, it.remark);
+        let found: Vec<_> = found.into_iter().map(fields).collect();
+        assert_eq!(found, [("Bob".into(), vec![2], None)]);
+    }
+}
+
+mod shutdown {
+    include!("guide/shutdown.rs");
+
+    #[tokio::test]
+    async fn follows_the_service_or_the_node() {
+        let fixture = super::Fixture::with_accounts().await;
+        let endless = tokio::spawn(run(fixture.node.clone(), std::future::pending()));
+        let service = async { assert_eq!(fixture.balances().await, [100, 0]) };
+        run(fixture.node.clone(), service).await.unwrap();
+        let ended = tokio::time::timeout(crate::TIMEOUT, endless).await;
+        ended.expect("in time").expect("no panic").unwrap();
+    }
+}
+
+mod tests {
+    include!("guide/tests.rs");
+}
+
+mod periodic {
+    include!("guide/periodic.rs");
+
+    #[tokio::test]
+    async fn job_is_claimed_once_per_period() {
+        let fixture = super::Fixture::empty();
+        let db = &fixture.db;
+        let an_hour_later = "UPDATE job SET due = due - 3600";
+        for sql in [include_str!("guide/job.sql"), an_hour_later] {
+            db.execute(sql, ()).await.unwrap();
+            let instance = async || u8::from(claim(db, "send reminders").await.unwrap());
+            let (a, b, c) = tokio::join!(instance(), instance(), instance());
+            assert_eq!(a + b + c, 1);
+        }
+    }
+}
+
+mod functions {
+    include!("guide/functions.rs");
+
+    #[tokio::test]
+    async fn work_in_writes_and_reads() {
+        let dir = tempfile::tempdir().unwrap();
+        // As the guide advises for a test with settings.
+        let builder = super::Node::builder(dir.path())
+            .id(1)
+            .address("127.0.0.1:0");
+        let node = with_functions(builder).start().unwrap();
+        let db = node.database("words").unwrap();
+        let write = "CREATE TABLE word AS SELECT unicode_lower('Ä') AS text";
+        db.execute(write, ()).await.unwrap();
+        let read = "SELECT text || unicode_lower('Ö') FROM word";
+        assert_eq!(db.read().query_one::<String>(read, ()).await.unwrap(), "äö");
+    }
+}
+
+#[test]
+fn release_profile_is_that_of_the_workspace() {
+    assert!(include_str!("../../../../Cargo.toml").contains(include_str!("guide/profile.toml")));
 }
 
 mod blocking {

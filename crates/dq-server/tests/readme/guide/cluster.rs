@@ -21,10 +21,11 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     // A watch returns the current rows, and then again whenever a write on any node changes them.
     let mut latest = db.watch("SELECT text FROM note ORDER BY id DESC LIMIT 3", ())?;
-    while !node.is_finished() {
+    loop {
         tokio::select! {
             rows = latest.next::<String>() => println!("{rows:?}"),
             _ = tokio::signal::ctrl_c() => break,
+            ended = node.stopped() => break ended?,
         }
     }
 
