@@ -176,6 +176,7 @@ impl AsyncPool {
     /// # Errors
     /// See [`Pool::batch`].
     pub async fn batch(&self, batch: Batch) -> Result<BatchResults> {
+        let _pass = self.pool.enter()?;
         let (request, policy) = self.pool.admit_batch(batch)?;
         let (request, mut attempts) = (Arc::new(request), Attempts::new(policy));
         loop {

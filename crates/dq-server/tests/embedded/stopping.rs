@@ -4,9 +4,9 @@
 
 use std::pin::{Pin, pin};
 use std::task::{Context, Waker};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use dq_client::{Config, ErrorKind, Outcome, Result};
+use dq_client::{Batch, Config, ErrorKind, Outcome, Result};
 use dq_server::Node;
 
 use crate::common::{TIMEOUT, alone, builder, connect, execute};
@@ -54,8 +54,13 @@ async fn follower_finishes_its_own_calls_and_refuses_new_ones() {
     // These wait for the pool's only connection.
     let mut statement = pin!(db.execute(INSERT, ()));
     let mut closure = pin!(db.transaction(async |tx| tx.execute(INSERT, ()).await));
+    let mut batch = Batch::new();
+    batch.execute(INSERT, ());
+    let mut batch = pin!(db.batch(batch));
     assert!(is_pending(statement.as_mut()) && is_pending(closure.as_mut()));
+    assert!(is_pending(batch.as_mut()));
 
+    let began = Instant::now();
     let stop = tokio::spawn(follower.clone().stop_async());
     in_time(async {
         while other.get().is_ok() {
@@ -66,23 +71,27 @@ async fn follower_finishes_its_own_calls_and_refuses_new_ones() {
     check_closed(other.execute(INSERT, ()));
     check_closed(db.execute(INSERT, ()).await);
     check_closed(db.transaction(async |_| Ok(())).await);
+    check_closed(db.batch(Batch::new()).await);
     check_closed(db.begin().await);
     check_closed(db.leader().get().await);
     check_closed(db.leader().call(|_| Ok(())).await);
 
-    // A read only succeeds while the node runs.
+    // A read only succeeds while the node runs, which it must unless its wait has expired.
     let count = "SELECT count(*) FROM t";
-    let rows = async || db.read().query_one::<i64>(count, ()).await.expect(count);
+    let check_rows = async |expected: i64| match db.read().query_one::<i64>(count, ()).await {
+        Ok(rows) => assert_eq!(rows, expected),
+        Err(error) => assert!(began.elapsed() >= Duration::from_secs(5), "{error}"),
+    };
     open.commit().await.expect("committed");
-    assert_eq!(rows().await, 1);
+    check_rows(1).await;
     statement.await.expect("inserted");
-    assert_eq!(rows().await, 2);
+    check_rows(2).await;
     closure.await.expect("committed");
+    check_rows(3).await;
+    batch.await.expect("committed");
     in_time(stop).await.expect("no panic").expect("it stops");
-    assert_eq!(
-        connect(&leader).query_one::<i64>(count, ()).expect(count),
-        3
-    );
+    let rows = connect(&leader).query_one::<i64>(count, ());
+    assert_eq!(rows.expect(count), 4);
 }
 
 #[tokio::test]
