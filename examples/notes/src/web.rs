@@ -6,7 +6,7 @@ use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{Html, IntoResponse, Response};
 use axum::routing::{get, put};
 use axum::{Extension, Json, Router};
-use dq_client::{ErrorKind, FromRow, Outcome, named};
+use dq_client::{Batch, ErrorKind, FromRow, Outcome, named};
 use dq_server::Database;
 use futures_util::future::{BoxFuture, Shared};
 use futures_util::{Stream, StreamExt, TryStreamExt};
@@ -110,19 +110,18 @@ async fn change(
     Path(id): Path<i64>,
     Json(change): Json<Change>,
 ) -> ApiResult<Note> {
-    let changed = db.transaction(async |tx| {
-        let sql = "SELECT version FROM note WHERE id = ?";
-        let version: Option<i64> = tx.query_optional(sql, (id,)).await?;
-        match version {
-            None => return Err(ApiError::NotFound),
-            Some(version) if version != change.version => return Err(ApiError::Changed),
-            Some(_) => {}
-        }
-        let sql = "UPDATE note SET text = ?, version = (SELECT max(version) + 1 FROM note) \
-                   WHERE id = ? RETURNING *";
-        Ok(tx.query_one(sql, (&change.text, id)).await?)
-    });
-    Ok(Json(changed.await?))
+    // A batch is one transaction in one request, so other writers never wait for the network.
+    let mut batch = Batch::new();
+    let sql = "UPDATE note SET text = ?, version = (SELECT max(version) + 1 FROM note) \
+               WHERE id = ? AND version = ? RETURNING *";
+    let changed = batch.query_optional(sql, (change.text, id, change.version));
+    let exists = batch.query_one("SELECT EXISTS (SELECT 1 FROM note WHERE id = ?)", (id,));
+    let results = db.batch(batch).await?;
+    match results.get(changed)? {
+        Some(note) => Ok(Json(note)),
+        None if results.get(exists)? => Err(ApiError::Changed),
+        None => Err(ApiError::NotFound),
+    }
 }
 
 type ApiResult<T> = Result<Json<T>, ApiError>;

@@ -198,13 +198,14 @@ fn acknowledged_notes_survive_a_leader_crash() {
         request_json(&nodes[0].http, "GET /notes?find=note+0+of+3", "").expect("a response");
     assert_eq!(found[0]["text"], "note 0 of 3");
     let (id, version) = (&found[0]["id"], &found[0]["version"]);
-    let change = |text: &str| {
-        let body = json!({ "text": text, "version": version }).to_string();
-        request_json(&nodes[1].http, &format!("PUT /notes/{id}"), &body)
+    let change = |id: &Value| {
+        let body = json!({ "text": "changed", "version": version });
+        Accepted::offer(&nodes[1].http, &format!("PUT /notes/{id}"), &body).expect("it is up")
     };
-    let changed = change("changed").expect("it is the newest");
-    assert_eq!(changed["text"], "changed");
-    assert_eq!(change("changed again"), None, "the version is old");
+    assert!(change(id).finish(200).contains("changed"));
+    // The version is now outdated.
+    change(id).finish(409);
+    change(&json!(0)).finish(404);
 }
 
 /// A request that the service has accepted by responding with `100 Continue`. Its body has not been sent yet.

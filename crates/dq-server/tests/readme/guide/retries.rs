@@ -1,16 +1,14 @@
 use dq_server::Database;
-use dq_server::dq_client::Result;
+use dq_server::dq_client::{Batch, Result};
 
 /// Credits an account once per key, however often this runs.
 async fn pay(db: &Database, key: &str, account: i64, amount: i64) -> Result<()> {
-    let db = db.idempotent();
-    db.transaction(async |tx| {
-        let record = "INSERT INTO payment VALUES (?, ?, ?) ON CONFLICT (key) DO NOTHING";
-        if tx.execute(record, (key, account, amount)).await?.rows_affected == 1 {
-            let credit = "UPDATE account SET balance = balance + ? WHERE id = ?";
-            tx.execute(credit, (amount, account)).await?;
-        }
-        Ok(())
-    })
-    .await
+    let mut batch = Batch::new();
+    let credit = "UPDATE account SET balance = balance + ?
+                  WHERE id = ? AND NOT EXISTS (SELECT 1 FROM payment WHERE key = ?)";
+    batch.execute(credit, (amount, account, key));
+    let record = "INSERT INTO payment VALUES (?, ?, ?) ON CONFLICT (key) DO NOTHING";
+    batch.execute(record, (key, account, amount));
+    db.idempotent().batch(batch).await?;
+    Ok(())
 }
