@@ -106,7 +106,7 @@ impl Host {
             // Snapshots are sent whole here.
             Output::CancelSnapshot(_) => {}
             // Probes are left to the kernel.
-            Output::ProbeClient(_) => {}
+            Output::ProbeClient(..) => {}
             Output::Close(conn) | Output::Cut(conn) => {
                 self.closed(conn);
                 return Left::Output(output);

@@ -60,6 +60,50 @@ fn log_names_the_write_lock_holder() {
 }
 
 #[test]
+#[cfg(target_os = "linux")]
+fn dead_machine_does_not_get_the_write_lock_again() {
+    use std::io::{Read, Write};
+    use std::net::TcpStream;
+
+    use dq_blackbox::hostile::{HANDSHAKE, open};
+    use socket2::{SockFilter, SockRef};
+
+    /// The BPF program `ret #0`, with which a socket drops every packet.
+    const DROP_ALL: [SockFilter; 1] = [SockFilter::new(0x06, 0, 0, 0)];
+
+    needs!(Kind::Dq);
+    let (server, mut first) = with_open_transaction(600_000, 0);
+    first.execute("ROLLBACK", ()).expect("it is open");
+    let send = |sql: &str| {
+        let mut stream = TcpStream::connect(server.address()).expect("connects");
+        stream.set_read_timeout(Some(TIMEOUT)).expect("set");
+        let requests = [HANDSHAKE.to_vec(), open(b"app"), exec(sql)];
+        stream.write_all(&requests.concat()).expect("sent");
+        stream.read_exact(&mut [0; 16]).expect("it is open");
+        stream
+    };
+    let mut holder = send("BEGIN IMMEDIATE");
+    holder.read_exact(&mut [0; 24]).expect("it has the lock");
+    let waiters = ["INSERT INTO t VALUES ('dead')"; 16].map(|sql| {
+        // Spread their probes, so that some are answered later than the holder's last one.
+        std::thread::sleep(std::time::Duration::from_millis(130));
+        send(sql)
+    });
+    let mut survivor = send("INSERT INTO t VALUES ('alive')");
+    // By then all of them are being probed.
+    wait_for_log(TIMEOUT, &server, "have waited 10 s");
+
+    for stream in waiters.iter().chain([&holder]) {
+        SockRef::from(stream)
+            .attach_filter(&DROP_ALL)
+            .expect("attached");
+    }
+    survivor.read_exact(&mut [0; 24]).expect("it gets the lock");
+    let rows = pool([&server], "app").rows::<String>("SELECT a FROM t");
+    assert_eq!(rows, ["alive"]);
+}
+
+#[test]
 fn busy_error_names_the_write_lock_holder() {
     needs!(Kind::Dq);
     let (server, mut holder) = with_open_transaction(1100, 60_000);

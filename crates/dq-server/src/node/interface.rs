@@ -107,9 +107,9 @@ pub enum Output {
     Pause(ConnId),
     /// Read from the connection again.
     Resume(ConnId),
-    /// This client holds a contended write lock, or waits for it. Until the next response, notice within seconds if its
-    /// machine has died.
-    ProbeClient(ConnId),
+    /// This client holds a contended write lock, or waits for it. Until the next response, disconnect it if its
+    /// machine is unreachable for this many seconds.
+    ProbeClient(ConnId, u32),
     /// Run a job, either inline or on a worker as the job specifies.
     Execute(ConnId, Box<Job>),
     /// Make this durable.

@@ -51,9 +51,9 @@ impl EventLoop {
                         }
                     }
                 }
-                Output::ProbeClient(conn) => {
+                Output::ProbeClient(conn, seconds) => {
                     if let Some(socket) = self.sockets.get_mut(&conn) {
-                        socket.probe();
+                        socket.probe(seconds);
                     }
                 }
                 Output::Execute(conn, job) => self.execute(conn, job),

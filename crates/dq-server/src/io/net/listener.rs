@@ -239,21 +239,18 @@ fn watch(stream: &impl AsFd) {
     let _ = socket2::SockRef::from(stream).set_tcp_keepalive(&keepalive);
 }
 
-/// How long a client that blocks writers may be unreachable. This is less than the default busy timeout.
-#[cfg(target_os = "linux")]
-const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
-
-/// Probes a client every second. The kernel sends no probes while data is unacknowledged, so `limits_delivery` applies the
-/// same timeout to that data.
-pub(super) fn start_probing(stream: &impl AsFd, limits_delivery: bool) {
+/// Probes a client every second, and gives up after `seconds`. The kernel sends no probes while data is unacknowledged, so
+/// `limits_delivery` applies the same timeout to that data.
+pub(super) fn start_probing(stream: &impl AsFd, seconds: u32, limits_delivery: bool) {
     let keepalive = socket2::TcpKeepalive::new()
         .with_time(Duration::from_secs(1))
         .with_interval(Duration::from_secs(1))
-        .with_retries(3);
+        .with_retries(seconds - 1);
     let _ = socket2::SockRef::from(stream).set_tcp_keepalive(&keepalive);
     if limits_delivery {
         #[cfg(target_os = "linux")]
-        let _ = socket2::SockRef::from(stream).set_tcp_user_timeout(Some(PROBE_TIMEOUT));
+        let _ = socket2::SockRef::from(stream)
+            .set_tcp_user_timeout(Some(Duration::from_secs(seconds.into())));
     }
 }
 

@@ -129,15 +129,15 @@ impl Socket {
         Ok(count)
     }
 
-    /// Makes the connection fail within seconds if the client's machine is dead. This lasts until the next response.
-    pub(crate) fn probe(&mut self) {
+    /// Makes the connection fail if the client's machine is unreachable for `seconds`. This lasts until the next response.
+    pub(crate) fn probe(&mut self, seconds: u32) {
         /// A response of this size fits into the receive buffer of a client that is not reading.
         const BUFFERED_BYTES: usize = 16 << 10;
 
         if let Stream::Tcp(stream) = &self.stream
             && !std::mem::replace(&mut self.is_probed, true)
         {
-            listener::start_probing(stream, self.response_bytes <= BUFFERED_BYTES);
+            listener::start_probing(stream, seconds, self.response_bytes <= BUFFERED_BYTES);
         }
     }
 
@@ -488,7 +488,7 @@ mod tests {
         for (response, is_limited) in [(8, true), (1 << 20, false)] {
             let (mut sockets, _client) = connection(&poll, response);
             let socket = sockets.values_mut().next().expect("there is one");
-            socket.probe();
+            socket.probe(4);
             assert_eq!(settings(socket), (1, is_limited));
             socket.push(Bytes::from_static(b"response"));
             assert_eq!(settings(socket), (3, false));

@@ -24,6 +24,13 @@ use crate::node::{Leadership, Output, Replica};
 /// After this long without a request, a client that blocks writers is probed, and busy errors name it.
 const IDLE_HOLDER_MS: u64 = 1000;
 
+/// How many seconds a probed holder may be unreachable. This is less than the default busy timeout.
+const HOLDER_UNREACHABLE_S: u32 = 4;
+
+/// The same for a waiter. One on the holder's machine has to be dropped first, or it would get the lock and block the
+/// others again. It may have answered one more probe than the holder.
+const WAITER_UNREACHABLE_S: u32 = HOLDER_UNREACHABLE_S - 1;
+
 /// How long a writing statement's rows may go unread before the waiters' busy timeouts start to run.
 const UNREAD_MS: u64 = 1000;
 
@@ -38,21 +45,36 @@ const RESUME_GRACE_MS: u64 = 1000;
 /// The write lock of a database.
 #[derive(Debug, Default)]
 pub(crate) struct WriteLock {
-    holder: Option<ConnId>,
-    /// Since when (in milliseconds) the lock has been waiting on the holder's client, which is idle in a transaction or
-    /// not reading its rows. May lie in the future.
-    held_since: Option<u64>,
-    /// The holder has asked for a short idle transaction timeout.
-    has_short_idle_timeout: bool,
-    /// When the holder was last heard, while it is a page client that has not sent its commit yet. The node cannot see
-    /// whether such a client is working or idle, so it only requires it to be alive.
-    heard_at: Option<u64>,
+    holder: Option<Holder>,
     /// When a waiting page client last started [`RESUME_GRACE_MS`].
     grace_since: u64,
     /// Until this time, the lock is only granted to a client that held it under an earlier leader.
     pub(crate) reserved_until: Option<u64>,
     /// The waiting requests, in FIFO order.
     waiters: VecDeque<Waiter>,
+}
+
+/// The connection that holds the write lock.
+#[derive(Debug, Clone, Copy)]
+struct Holder {
+    conn: ConnId,
+    activity: Activity,
+    /// It has asked for a short idle transaction timeout.
+    has_short_idle_timeout: bool,
+}
+
+/// What the holder is doing. Times are in milliseconds.
+#[derive(Debug, Clone, Copy)]
+enum Activity {
+    /// The node is working on its statement or commit.
+    Running,
+    /// Its transaction is open between two statements.
+    Idle { since: u64 },
+    /// Its statement waits for the client to read rows. This counts against the waiters from `overdue_at` on.
+    UnreadRows { overdue_at: u64 },
+    /// It is a page client that has not sent its commit yet. The node cannot see whether such a client is working or
+    /// idle, so it only requires it to be alive.
+    PageClient { granted_at: u64, heard_at: u64 },
 }
 
 /// A request in the queue for the write lock.
@@ -83,7 +105,56 @@ impl Waiter {
 impl WriteLock {
     /// Returns the connection that holds the lock.
     pub(crate) fn holder(&self) -> Option<ConnId> {
-        self.holder
+        self.holder.map(|holder| holder.conn)
+    }
+
+    fn activity(&self) -> Option<Activity> {
+        self.holder.map(|holder| holder.activity)
+    }
+
+    fn set_activity(&mut self, activity: Activity) {
+        if let Some(holder) = &mut self.holder {
+            holder.activity = activity;
+        }
+    }
+
+    /// Returns from when the holder's client, rather than the node, counts as keeping the others waiting.
+    fn blocks_from(&self) -> Option<u64> {
+        match self.activity()? {
+            Activity::Running => None,
+            Activity::Idle { since } => Some(since),
+            Activity::UnreadRows { overdue_at } => Some(overdue_at),
+            Activity::PageClient { granted_at, .. } => Some(granted_at + PAGE_CLIENT_GRACE_MS),
+        }
+    }
+
+    /// Returns when the holder was last heard, if it has to send keepalives.
+    fn heard_at(&self) -> Option<u64> {
+        match self.activity()? {
+            Activity::PageClient { heard_at, .. } => Some(heard_at),
+            _ => None,
+        }
+    }
+
+    fn has_short_idle_timeout(&self) -> bool {
+        self.holder.is_some_and(|it| it.has_short_idle_timeout)
+    }
+
+    fn grant(&mut self, conn: ConnId) {
+        self.holder = Some(Holder {
+            conn,
+            activity: Activity::Running,
+            has_short_idle_timeout: false,
+        });
+    }
+
+    /// Records that the holder's statement has ended, and its transaction stays open.
+    fn keep(&mut self, now: u64, has_short_idle_timeout: bool) {
+        let since = self.blocks_from().unwrap_or(now);
+        if let Some(holder) = &mut self.holder {
+            holder.activity = Activity::Idle { since };
+            holder.has_short_idle_timeout = has_short_idle_timeout;
+        }
     }
 
     pub(crate) fn first_waiter(&self) -> Option<ConnId> {
@@ -91,7 +162,7 @@ impl WriteLock {
     }
 
     pub(crate) fn is_held_by(&self, id: ConnId) -> bool {
-        self.holder == Some(id)
+        self.holder() == Some(id)
     }
 
     /// Returns the number of waiting requests.
@@ -121,7 +192,7 @@ impl WriteLock {
     fn take_if_free(&mut self, id: ConnId) -> bool {
         let is_free = self.is_available() && self.waiters.is_empty();
         if is_free {
-            self.holder = Some(id);
+            self.grant(id);
         }
         is_free
     }
@@ -158,14 +229,20 @@ impl WriteLock {
 
     /// Silence in the queue counts too, or each connection of a dead machine would block the others in turn.
     fn grant_to_page_client(&mut self, now: u64, heard_at: u64) {
-        self.held_since = Some(now + PAGE_CLIENT_GRACE_MS);
-        self.heard_at = Some(heard_at);
+        self.set_activity(Activity::PageClient {
+            granted_at: now,
+            heard_at,
+        });
     }
 
     /// Records a message from a page client, if it holds the lock or waits for it.
     pub(crate) fn heard_from(&mut self, now: u64, id: ConnId) {
         if self.is_held_by(id) {
-            self.heard_at = self.heard_at.and(Some(now));
+            if let Some(Activity::PageClient { heard_at, .. }) =
+                self.holder.as_mut().map(|it| &mut it.activity)
+            {
+                *heard_at = now;
+            }
         } else if let Some(waiter) = self.waiters.iter_mut().find(|waiter| waiter.conn == id) {
             waiter.heard_at = waiter.heard_at.and(Some(now));
             self.start_grace(now);
@@ -174,16 +251,10 @@ impl WriteLock {
 
     /// Starts the grace period of a silent holder, once for each silence.
     fn start_grace(&mut self, now: u64) {
-        let due = self.heard_at.map(|at| at + SILENCE_MS - RESUME_GRACE_MS);
+        let due = self.heard_at().map(|at| at + SILENCE_MS - RESUME_GRACE_MS);
         if due.is_some_and(|due| self.grace_since < due && due <= now) {
             self.grace_since = now;
         }
-    }
-
-    /// Records that the holder's commit has arrived, so the lock no longer depends on that client.
-    pub(crate) fn begin_page_commit(&mut self, now: u64) {
-        self.charge_waiters(now);
-        self.heard_at = None;
     }
 
     /// Removes a connection from the queue. Returns whether it was there.
@@ -203,7 +274,7 @@ impl WriteLock {
         if self.is_available()
             && let Some(waiter) = self.waiters.pop_front()
         {
-            self.holder = Some(waiter.conn);
+            self.grant(waiter.conn);
             if let Some(heard_at) = waiter.heard_at {
                 self.grant_to_page_client(now, heard_at);
             }
@@ -216,8 +287,6 @@ impl WriteLock {
         if is_held {
             self.charge_waiters(now);
             self.holder = None;
-            self.has_short_idle_timeout = false;
-            self.heard_at = None;
         }
         is_held
     }
@@ -225,16 +294,16 @@ impl WriteLock {
     /// Returns when the waiters' busy timeouts start to run. A holder with a short idle timeout, such as a load, continues
     /// or is aborted before then, so the pauses between its requests cause no busy errors.
     fn busy_since(&self) -> Option<u64> {
-        let grace = u64::from(self.has_short_idle_timeout) * 2 * SHORT_IDLE_TIMEOUT_MS;
-        Some(self.held_since? + grace)
+        let grace = u64::from(self.has_short_idle_timeout()) * 2 * SHORT_IDLE_TIMEOUT_MS;
+        Some(self.blocks_from()? + grace)
     }
 
-    /// Charges the waiters for the time they have spent waiting for the holder's client.
+    /// Records that the lock no longer depends on the holder's client, and charges the waiters for the time that it did.
     pub(crate) fn charge_waiters(&mut self, now: u64) {
         let Some(held) = self.busy_since() else {
             return;
         };
-        self.held_since = None;
+        self.set_activity(Activity::Running);
         for waiter in &mut self.waiters {
             waiter.waited_ms += now.saturating_sub(held.max(waiter.since));
         }
@@ -250,7 +319,7 @@ impl WriteLock {
 
     /// Returns the idle transaction timeout of the holder, given that of the node. 0 means no limit.
     fn idle_timeout(&self, timeout_ms: u64) -> u64 {
-        match (self.has_short_idle_timeout, timeout_ms) {
+        match (self.has_short_idle_timeout(), timeout_ms) {
             (true, 0 | SHORT_IDLE_TIMEOUT_MS..) => SHORT_IDLE_TIMEOUT_MS,
             _ => timeout_ms,
         }
@@ -259,31 +328,56 @@ impl WriteLock {
     /// Returns when the holder's idle transaction may be aborted in favour of other writers. A timeout of 0 means
     /// never. It does not apply to a page client, which is aborted if it goes silent.
     pub(crate) fn idle_deadline(&self, timeout_ms: u64) -> Option<u64> {
-        if let Some(heard_at) = self.heard_at {
+        if let Some(heard_at) = self.heard_at() {
             return Some(heard_at + SILENCE_MS);
         }
         let timeout_ms = self.idle_timeout(timeout_ms);
-        let held = self.held_since.filter(|_| timeout_ms > 0)?;
+        let held = self.blocks_from().filter(|_| timeout_ms > 0)?;
         Some(held.saturating_add(timeout_ms))
     }
 
     /// Returns when the holder is aborted in favour of the current waiters.
     pub(crate) fn eviction_deadline(&self, timeout_ms: u64) -> Option<u64> {
         let deadline = self.idle_deadline(timeout_ms)?;
-        if self.heard_at.is_none() || self.waiters.iter().any(|it| it.heard_at.is_none()) {
+        if self.heard_at().is_none() || self.waiters.iter().any(|it| it.heard_at.is_none()) {
             return Some(deadline);
         }
         Some(self.grace_since + RESUME_GRACE_MS).filter(|end| *end >= deadline)
     }
 
     /// Returns the holder if it has been idle for so long that its machine may have died, and then the waiters, which may be
-    /// on the same machine. Page clients send keepalives instead.
-    fn clients_to_probe(&self, now: u64) -> impl Iterator<Item = ConnId> {
-        let is_idle = (self.held_since).is_some_and(|since| since + IDLE_HOLDER_MS <= now);
-        let holder = self.holder.filter(|_| is_idle && self.heard_at.is_none());
+    /// on the same machine. Each comes with the seconds that it may be unreachable. Page clients send keepalives instead.
+    fn clients_to_probe(&self, now: u64) -> impl Iterator<Item = (ConnId, u32)> {
+        let is_idle = self
+            .blocks_from()
+            .is_some_and(|from| from + IDLE_HOLDER_MS <= now);
+        let holder = self
+            .holder()
+            .filter(|_| is_idle && self.heard_at().is_none());
         holder.into_iter().flat_map(|holder| {
             let waiters = self.waiters.iter().filter(|it| it.heard_at.is_none());
-            std::iter::once(holder).chain(waiters.map(|waiter| waiter.conn))
+            let waiters = waiters.map(|waiter| (waiter.conn, WAITER_UNREACHABLE_S));
+            std::iter::once((holder, HOLDER_UNREACHABLE_S)).chain(waiters)
+        })
+    }
+
+    /// Describes what the holder is doing, if it appears to be stuck. `request` is the state of its request.
+    fn why_stuck(&self, now: u64, request: Option<&State>) -> Option<String> {
+        let idle_ms = now.saturating_sub(self.blocks_from()?);
+        Some(match (self.activity()?, request) {
+            (Activity::PageClient { .. }, _) => {
+                format!("has had a transaction open for more than {PAGE_CLIENT_GRACE_MS} ms")
+            }
+            (Activity::UnreadRows { .. }, Some(_)) => {
+                "is not reading the rows of its statement".to_owned()
+            }
+            _ if idle_ms < IDLE_HOLDER_MS => return None,
+            (_, Some(State::AwaitingCommit { .. })) => {
+                format!(
+                    "has an open transaction, and has waited {idle_ms} ms for a majority of the voters"
+                )
+            }
+            _ => format!("has an open transaction, and has been idle for {idle_ms} ms"),
         })
     }
 
@@ -307,11 +401,11 @@ impl WriteLock {
             return None;
         }
         // If a request has arrived in the meantime, the timer restarts when it completes.
-        match (self.holder, self.heard_at) {
+        match (self.holder(), self.heard_at()) {
             (Some(id), Some(_)) => self.heard_from(now, id),
             _ => self.charge_waiters(now),
         }
-        self.holder
+        self.holder()
     }
 }
 
@@ -326,7 +420,8 @@ impl Leadership {
         if let Some(head) = self.head_of(conn)
             && head.lock.is_held_by(conn.id)
         {
-            head.lock.held_since = Some(now.max(since + UNREAD_MS));
+            let overdue_at = now.max(since + UNREAD_MS);
+            head.lock.set_activity(Activity::UnreadRows { overdue_at });
         }
     }
 
@@ -393,7 +488,8 @@ impl Replica {
             return self.sessions.make_ready(conn, Executor::EventLoop);
         }
         let idle_holder = lock.clients_to_probe(now).next();
-        self.out.extend(idle_holder.map(Output::ProbeClient));
+        self.out
+            .extend(idle_holder.map(|(id, seconds)| Output::ProbeClient(id, seconds)));
         let must_yield = lock.idle_deadline(idle_timeout_ms);
         let must_yield = must_yield.is_some_and(|at| at <= now);
         let is_held = lock.busy_since().is_some_and(|since| since <= now);
@@ -426,8 +522,7 @@ impl Replica {
             return;
         }
         if keep {
-            head.lock.held_since.get_or_insert(now);
-            head.lock.has_short_idle_timeout = conn.has_short_idle_timeout;
+            head.lock.keep(now, conn.has_short_idle_timeout);
             if busy_timeout_ms == 0 {
                 self.expire_waiters(Some(conn));
             }
@@ -468,7 +563,7 @@ impl Replica {
             return self.leadership.record_backpressure(name.clone());
         }
         lock.grant_next(self.now);
-        if let Some(id) = lock.holder {
+        if let Some(id) = lock.holder() {
             self.sessions.wake_by_id(id);
         }
     }
@@ -513,27 +608,15 @@ impl Replica {
             let Some(Head { lock, .. }) = leader.heads.get_mut(name) else {
                 continue;
             };
-            let holder = lock.holder.and_then(|id| match served {
+            let holder = lock.holder().and_then(|id| match served {
                 Some(served) if served.id == id => Some(served),
                 _ => self.sessions.get(id),
             });
-            let message = match (holder, lock.held_since) {
-                (Some(holder), Some(_)) if lock.heard_at.is_some() => format!(
-                    "{}: {} has had a transaction open for more than {PAGE_CLIENT_GRACE_MS} ms",
-                    BUSY.message, holder.origin
-                ),
-                (Some(holder), Some(_)) if holder.request.is_some() => format!(
-                    "{}: {} is not reading the rows of its statement",
-                    BUSY.message, holder.origin
-                ),
-                (Some(holder), Some(since)) if now >= since + IDLE_HOLDER_MS => format!(
-                    "{}: {} has an open transaction, and has been idle for {} ms",
-                    BUSY.message,
-                    holder.origin,
-                    now.saturating_sub(since)
-                ),
-                _ => BUSY.message.to_owned(),
-            };
+            let message = holder.and_then(|holder| {
+                let why = lock.why_stuck(now, holder.state())?;
+                Some(format!("{}: {} {why}", BUSY.message, holder.origin))
+            });
+            let message = message.unwrap_or_else(|| BUSY.message.to_owned());
             let late = lock.take_expired(now, timeout_ms);
             expired.extend(late.into_iter().map(|id| (id, message.clone())));
         }
@@ -552,7 +635,8 @@ impl Replica {
                 .iter()
                 .filter_map(|name| leader.heads.get(name));
             let clients = heads.flat_map(|head| head.lock.clients_to_probe(self.now));
-            self.out.extend(clients.map(Output::ProbeClient));
+            self.out
+                .extend(clients.map(|(id, seconds)| Output::ProbeClient(id, seconds)));
         }
     }
 
@@ -567,7 +651,7 @@ impl Replica {
         };
         let idle = leader.contended.iter().filter_map(|name| {
             let head = leader.heads.get_mut(name)?;
-            let is_silent = head.lock.heard_at.is_some();
+            let is_silent = head.lock.heard_at().is_some();
             let holder = head.lock.take_idle_holder(now, timeout_ms)?;
             Some((holder, head.lock.idle_timeout(timeout_ms), is_silent))
         });
@@ -608,9 +692,27 @@ mod tests {
             heard_at: None,
         });
         assert_eq!(lock.clients_to_probe(5000).count(), 0, "it is working");
-        lock.held_since = Some(5000);
+        lock.keep(5000, false);
         assert_eq!(lock.clients_to_probe(5999).count(), 0);
-        assert!(lock.clients_to_probe(6000).eq([7, 8]));
+        assert!(lock.clients_to_probe(6000).eq([(7, 4), (8, 3)]));
+    }
+
+    #[test]
+    fn holder_is_not_blamed_for_a_missing_majority() {
+        let mut lock = WriteLock::default();
+        lock.take_if_free(1);
+        lock.keep(0, false);
+        let request = State::AwaitingCommit {
+            version: 1,
+            response: Vec::new(),
+            then: None,
+        };
+        assert_eq!(lock.why_stuck(0, Some(&request)), None);
+        let why = lock.why_stuck(2000, Some(&request)).expect("it is stuck");
+        assert!(
+            why.ends_with("2000 ms for a majority of the voters"),
+            "{why}"
+        );
     }
 
     #[test]
@@ -635,11 +737,11 @@ mod tests {
         lock.take_if_free(1);
         lock.queue(100, 2, 0);
         assert_eq!(lock.busy_deadline(50), None, "a statement is running");
-        lock.held_since = Some(200);
+        lock.keep(200, false);
         lock.queue(220, 3, 0);
         assert_eq!(lock.busy_deadline(50), Some(250));
         lock.charge_waiters(230);
-        lock.held_since = Some(1000);
+        lock.keep(1000, false);
         assert!(lock.take_expired(1019, 50).is_empty());
         assert_eq!(lock.take_expired(1020, 50), [2]);
         assert_eq!(lock.take_expired(1040, 50), [3]);
@@ -649,7 +751,7 @@ mod tests {
     fn busy_timeout_of_a_request_delays_no_other_waiter() {
         let mut lock = WriteLock::default();
         lock.take_if_free(1);
-        lock.held_since = Some(0);
+        lock.keep(0, false);
         lock.queue(0, 2, 500);
         lock.queue(10, 3, 0);
         assert_eq!(lock.busy_deadline(50), Some(60));
@@ -680,7 +782,7 @@ mod tests {
         lock.grant_next(10_000);
         let silent_since = 9500;
         assert_eq!(lock.idle_deadline(0), Some(silent_since + SILENCE_MS));
-        lock.begin_page_commit(10_001);
+        lock.charge_waiters(10_001);
         assert_eq!((lock.holder(), lock.idle_deadline(50)), (Some(2), None));
     }
 
@@ -727,7 +829,7 @@ mod tests {
     fn idle_transaction_times_out_only_with_waiters() {
         let mut lock = WriteLock::default();
         lock.take_if_free(1);
-        lock.held_since = Some(100);
+        lock.keep(100, false);
         assert_eq!(lock.take_idle_holder(500, 50), None);
         lock.queue(120, 2, 0);
         assert_eq!(lock.take_idle_holder(500, 0), None, "there is no limit");

@@ -620,7 +620,7 @@ impl Replica {
             return self.reject_write(conn, name, FULL.code, &self.raft.no_space_message());
         }
         if let Some(head) = self.leadership.head(name) {
-            head.lock.begin_page_commit(self.now);
+            head.lock.charge_waiters(self.now);
         }
         conn.request = Some(Request::new(State::Running, 0));
         let write_set = WriteSet {
