@@ -15,6 +15,7 @@ mod sessions;
 mod simulator;
 
 use std::ops::RangeInclusive;
+use std::panic::{self, AssertUnwindSafe};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
@@ -29,6 +30,7 @@ fn is_found(mutant: &str, seeds: u64, run: impl Fn(u64) -> Option<String>) {
     if let Ok(seeds) = env::var("DQ_MUTANT_SEEDS") {
         let (first, last) = seeds.split_once("..=").expect("a range");
         let mut seeds = first.parse().expect("a number")..=last.parse().expect("a number");
+        let run = failing_on_invariants(run);
         if let Some((seed, why)) = seeds.find_map(|seed| Some((seed, run(seed)?))) {
             let why = why.lines().next().unwrap_or("no text");
             println!("{FAILED}{seed} | {why}");
@@ -50,6 +52,29 @@ fn is_found(mutant: &str, seeds: u64, run: impl Fn(u64) -> Option<String>) {
     let this = env::current_exe().expect("this program has a path");
     let intact = first_failure(&this, "", seed..=seed);
     assert_eq!(intact, None, "{mutant}: the intact program fails, too");
+}
+
+/// Makes a broken invariant of the node or the driver the seed's failure, since a mutant may reach one before the symptom
+/// that its case expects. Any other panic still fails the case.
+fn failing_on_invariants(run: impl Fn(u64) -> Option<String>) -> impl Fn(u64) -> Option<String> {
+    static BROKEN: OnceLock<String> = OnceLock::new();
+    let print = panic::take_hook();
+    panic::set_hook(Box::new(move |info| {
+        if let Some(at) = info.location()
+            && at.file().ends_with("invariants.rs")
+        {
+            BROKEN.get_or_init(|| format!("the invariant at {at}"));
+        }
+        print(info);
+    }));
+    move |seed| {
+        panic::catch_unwind(AssertUnwindSafe(|| run(seed))).unwrap_or_else(|other| {
+            BROKEN
+                .get()
+                .cloned()
+                .or_else(|| panic::resume_unwind(other))
+        })
+    }
 }
 
 /// Returns the name of the calling test.

@@ -42,6 +42,7 @@ mod disk;
 mod election;
 mod failure_detector;
 mod following;
+mod invariants;
 mod lease;
 mod log;
 mod log_catchup;

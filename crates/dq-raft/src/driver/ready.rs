@@ -80,6 +80,9 @@ impl Driver {
         self.evict();
         self.limit_held();
         self.drop_heartbeat_ack();
+        if cfg!(debug_assertions) {
+            self.check_invariants();
+        }
     }
 
     fn handle_ready(&mut self) {

@@ -57,6 +57,7 @@ use sessions::connection::{Conn, ConnId};
 
 pub mod databases;
 mod interface;
+mod invariants;
 pub(crate) mod leader;
 pub(crate) mod raft;
 pub(crate) mod request;
@@ -186,6 +187,9 @@ impl Replica {
         }
         self.serve_runnable();
         self.enforce_memory_limits();
+        if cfg!(debug_assertions) && !self.failed {
+            self.check_invariants();
+        }
     }
 
     fn handle_deadlines(&mut self) {

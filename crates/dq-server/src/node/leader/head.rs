@@ -15,7 +15,7 @@
 //! Invariants:
 //!
 //! - The head's number is at least that of the committed version.
-//! - There are waiters only while the write lock is held or the database is under backpressure.
+//! - There are waiters only while the write lock is held or reserved, or the database is under backpressure.
 //! - A batch contains each page once, in its latest state.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
