@@ -343,9 +343,9 @@ pub fn store<'s>(servers: impl IntoIterator<Item = &'s Server>) -> MemStore {
     MemStore::new(servers.into_iter().map(Server::address))
 }
 
-/// Returns a cluster membership client with the default settings.
+/// Returns a cluster membership client with [`patient`] timeouts.
 pub fn cluster<'s>(servers: impl IntoIterator<Item = &'s Server>) -> Cluster<'static> {
-    Cluster::new(Config::new(), store(servers))
+    Cluster::new(patient(), store(servers))
 }
 
 /// Returns a pool for a database, with the default settings apart from [`patient`] timeouts.

@@ -6,7 +6,6 @@ mod members;
 use std::sync::Barrier;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread;
-use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use dq_blackbox::servers::{Kind, Server};
@@ -31,7 +30,7 @@ fn pool(server: &Server) -> Pool {
 
 fn config() -> Config {
     Config::new()
-        .acquire_timeout(Duration::from_secs(20))
+        .acquire_timeout(testutil::TIMEOUT)
         .retry(RetryPolicy::attempts(30))
 }
 

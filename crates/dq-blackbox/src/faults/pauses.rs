@@ -3,9 +3,14 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// The longest gap allowed while a majority is connected. An election takes up to 0.6 s here, and the simulator checks
-/// such durations. This limit only detects a failover that does not happen, or that waits for TCP to give up after 30 s.
-pub(super) const PAUSE_MAX: Duration = Duration::from_secs(25);
+use crate::testutil::setting;
+
+/// Returns the longest gap allowed while a majority is connected. The default suits any machine, and detects a failover
+/// that does not happen. An election takes up to 0.6 s here, so the soak run, on an idle machine, sets a limit that also
+/// detects one that waits for a socket's timeout.
+pub(super) fn pause_max() -> Duration {
+    Duration::from_secs(setting("DQ_FAULTS_PAUSE_SECONDS").unwrap_or(25))
+}
 
 /// The times of acknowledged writes.
 #[derive(Debug, Default)]
@@ -33,7 +38,7 @@ impl Pauses {
     pub(super) fn await_write(&self) {
         let began = Instant::now();
         let since = self.state().last.unwrap_or(began);
-        while self.state().last.is_none_or(|last| last < began) && since.elapsed() <= PAUSE_MAX {
+        while self.state().last.is_none_or(|last| last < began) && since.elapsed() <= pause_max() {
             std::thread::sleep(Duration::from_millis(10));
         }
     }

@@ -14,7 +14,7 @@ use super::load::{self, DATABASE, Load, MONEY};
 use super::namespace::Namespace;
 use super::network::Rule;
 use super::observations::Observations;
-use super::pauses::{PAUSE_MAX, Pauses};
+use super::pauses::{Pauses, pause_max};
 use super::plan::{Fault, Step, Target, plan};
 use super::sqlite_api;
 use super::testbed::{CUT, LATENCY_MS, Testbed};
@@ -161,8 +161,9 @@ pub(super) fn run(settings: &Settings) -> Report {
             if must_write {
                 let pause = load.pauses.take_longest();
                 longest_pause = longest_pause.max(pause);
-                pauses
-                    .extend((pause > PAUSE_MAX).then(|| format!("no write for {pause:?}, {step}")));
+                pauses.extend(
+                    (pause > pause_max()).then(|| format!("no write for {pause:?}, {step}")),
+                );
             } else {
                 load.pauses.restart();
             }

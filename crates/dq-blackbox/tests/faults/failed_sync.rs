@@ -144,7 +144,11 @@ fn reserve_metadata_space(image: &Path) -> io::Result<()> {
 }
 
 fn pool(server: &Server) -> Pool {
-    pool_with(within(20).retry(RetryPolicy::never()), [server], "thin")
+    pool_with(
+        within(TIMEOUT.as_secs()).retry(RetryPolicy::never()),
+        [server],
+        "thin",
+    )
 }
 
 /// Writes rows of this size until one is refused, at most `count`, and adds those that are acknowledged.

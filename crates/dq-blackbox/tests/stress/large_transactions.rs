@@ -1,6 +1,6 @@
 //! Transactions that are larger than an entry of the log may be.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use dq_blackbox::servers::{Kind, Options, Server};
 use dq_blackbox::testutil::{
@@ -26,13 +26,16 @@ fn insert() -> String {
     )
 }
 
-/// Writes to another database until the statements are done. Returns the longest time that a write took.
-fn write_concurrently(servers: &[Server], statements: impl FnOnce()) -> Duration {
+/// Writes to another database during a statement, and checks that no write waits for it.
+fn write_concurrently<T>(servers: &[Server], statement: impl FnOnce() -> T) {
     let other = pool(servers, "other");
     other.run("CREATE TABLE IF NOT EXISTS t (a)");
     let write = || time(|| other.run("INSERT INTO t VALUES (1)"));
-    let times = repeat_during([write], statements);
-    times.into_iter().max().unwrap_or_default()
+    let mut took = Duration::ZERO;
+    let times = repeat_during([write], || took = time(statement));
+    let slowest = times.into_iter().max().unwrap_or_default();
+    let limit = OTHER_WRITE_MAX.max(took * 3 / 4);
+    assert!(slowest < limit, "a write took {slowest:?} of {took:?}");
 }
 
 /// Heartbeats queue behind the entry, which is larger than the limit of a stream's queue.
@@ -59,14 +62,11 @@ fn huge_transaction_replicates_and_vacuum_shrinks() {
     let servers = voters(&[Kind::Dq; 2], &Options::default());
     let large = long_timeout_pool(&servers);
     large.run("CREATE TABLE t (id INTEGER PRIMARY KEY, digits TEXT)");
-    let began = Instant::now();
-    let slowest = write_concurrently(&servers, || {
+    write_concurrently(&servers, || {
         assert_eq!(large.run(&insert()).rows_affected, ROWS.cast_unsigned());
-        large.run("DELETE FROM t WHERE id % 200 = 0");
-        large.run("VACUUM");
     });
-    let limit = OTHER_WRITE_MAX.max(began.elapsed() / 2);
-    assert!(slowest < limit, "a write took {slowest:?}");
+    write_concurrently(&servers, || large.run("DELETE FROM t WHERE id % 200 = 0"));
+    write_concurrently(&servers, || large.run("VACUUM"));
     let left = ROWS - ROWS / 200;
     assert!(large.number("PRAGMA page_count") < left + left / 100);
     retry(Duration::from_secs(60), || {

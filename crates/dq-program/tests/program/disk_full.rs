@@ -16,7 +16,11 @@ use dq_blackbox::{assert_contains, directory, http, needs, or_return};
 use dq_client::{Pool, RetryPolicy};
 
 fn pool(server: &Server) -> Pool {
-    pool_with(within(20).retry(RetryPolicy::never()), [server], "full")
+    pool_with(
+        within(TIMEOUT.as_secs()).retry(RetryPolicy::never()),
+        [server],
+        "full",
+    )
 }
 
 /// Starts a node on a file system of its own; `None` if none can be mounted.
@@ -184,7 +188,7 @@ impl SmallCluster {
             .map(|(id, disk)| Options::default().id(id).parent_dir(disk.path()));
         let (servers, http): (Vec<Server>, _) = options.map(http::start_with).unzip();
         add_voters(&cluster(&servers), &servers[1..]);
-        let pool = pool_with(within(30), &servers, "full");
+        let pool = pool_with(within(TIMEOUT.as_secs()), &servers, "full");
         pool.run("CREATE TABLE t (a)");
         Some(SmallCluster {
             servers,

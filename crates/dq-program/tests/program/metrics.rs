@@ -265,9 +265,11 @@ fn slow_and_hostile_scrapers_do_not_block_others() {
         assert_eq!(scrape(&metrics)["dq_leading"], 1.0);
         pool.run_with("INSERT INTO t VALUES (?)", (round,));
     }
-    // The oldest connections had to be closed.
+    // The oldest connections were closed to admit the last scrape. Do not wait for the 30 s after which any silent one is.
     let mut first = &silent[0];
-    first.set_read_timeout(Some(DEADLINE)).expect("set");
+    first
+        .set_read_timeout(Some(std::time::Duration::from_secs(10)))
+        .expect("set");
     let gone = first.read(&mut [0]);
     assert!(
         matches!(gone, Ok(0)) || gone.is_err_and(|e| e.kind() != std::io::ErrorKind::WouldBlock)

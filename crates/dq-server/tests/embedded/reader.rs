@@ -282,8 +282,17 @@ fn client_settings_keep_the_nodes_pool_size() {
     for (config, size) in [(config.clone(), 64), (config.pool_size(8), 8)] {
         let (node, _dir, _) = alone_with(|node| node.client(config));
         let pool = node.pool("d");
-        let held: Vec<_> = std::iter::from_fn(|| pool.get().ok()).collect();
-        assert_eq!(held.len(), size);
+        let (mut held, began) = (Vec::new(), Instant::now());
+        while held.len() < size {
+            match pool.get() {
+                Ok(connection) => held.push(connection),
+                Err(error) => assert!(began.elapsed() < TIMEOUT, "the deadline expired: {error}"),
+            }
+        }
+        assert_eq!(
+            pool.get().expect_err("all are in use").kind(),
+            ErrorKind::Timeout
+        );
     }
 }
 
