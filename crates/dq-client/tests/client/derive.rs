@@ -105,3 +105,13 @@ fn json_fields_survive_loading_and_saving() {
         check_refused::<User>(&with_tags(wrong), "tags");
     }
 }
+
+#[cfg(feature = "serde_json")]
+#[test]
+fn reals_in_json_keep_their_last_digit() {
+    for real in (1..100).map(|divisor| 97.3 / f64::from(divisor)) {
+        let text = serde_json::to_vec(&real).unwrap();
+        let found: dq_client::Json<f64> = read(&[("real", Text(&text))]).unwrap();
+        assert_eq!(found.to_bits(), real.to_bits(), "{real}");
+    }
+}
