@@ -18,7 +18,7 @@
 //! Anywhere else, a statement that would fail or have no effect in a transaction is rejected.
 
 use crate::error::{Error, ErrorKind, Result};
-use crate::sql::{Kind, Script, Statement, pragma, words};
+use crate::sql::{Kind, Script, Statement, pragma, sets_foreign_keys};
 
 /// Settings that have no effect in a transaction.
 const SETTINGS: [&str; 2] = ["foreign_keys", "auto_vacuum"];
@@ -64,8 +64,7 @@ impl Plan {
         let last = all.len() - all[first..].iter().rev().take_while(is_pragma).count();
         let mut plan = Plan::default();
         for statement in &all[..first] {
-            plan.sets_foreign_keys |= pragma(statement.text).as_deref() == Some("foreign_keys")
-                && words(statement.text).nth(2).is_some();
+            plan.sets_foreign_keys |= sets_foreign_keys(statement.text);
             if is_setting(statement) {
                 append(&mut plan.before, statement)
             } else {

@@ -179,6 +179,11 @@ pub(crate) fn pragma(statement: &str) -> Option<String> {
     (words.next()? == "pragma").then(|| words.next().unwrap_or_default())
 }
 
+/// Returns whether a statement turns foreign keys on or off, which SQLite ignores in a transaction.
+pub(crate) fn sets_foreign_keys(statement: &str) -> bool {
+    pragma(statement).as_deref() == Some("foreign_keys") && words(statement).nth(2).is_some()
+}
+
 /// Returns a statement's tokens in lower case, with names unquoted and unqualified.
 pub(crate) fn words(statement: &str) -> impl Iterator<Item = String> {
     let mut tokens = Tokens::new(statement);

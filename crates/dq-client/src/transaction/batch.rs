@@ -17,7 +17,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::params::Params;
 use crate::row::FromRow;
 use crate::session::Done;
-use crate::sql::{Kind, Script};
+use crate::sql::{Kind, Script, sets_foreign_keys};
 use crate::value::without_nul;
 use results::Output;
 pub use results::{BatchResults, Step};
@@ -47,9 +47,9 @@ const ROWS_BYTES_MAX: u32 = 16 << 20;
 /// }
 /// ```
 ///
-/// Each call adds exactly one statement, which must not be `BEGIN`, `COMMIT` or `ROLLBACK`. Such mistakes, and wrong
-/// parameters, are reported when you run the batch, and nothing is sent. The queries of a batch can return 16 MiB in
-/// total.
+/// Each call adds exactly one statement, which must not be `BEGIN`, `COMMIT` or `ROLLBACK`, or set
+/// `PRAGMA foreign_keys`. Such mistakes, and wrong parameters, are reported when you run the batch, and nothing is sent.
+/// The queries of a batch can return 16 MiB in total.
 #[must_use = "a batch does nothing until you pass it to a pool's `batch` method"]
 pub struct Batch {
     /// Unique in this process, so that a step cannot be used with another batch.
@@ -179,6 +179,11 @@ impl Batch {
             }
             Kind::Select => Effect::Reads,
             Kind::Other if begins_with(statement.text, &writes) => Effect::ChangesRows,
+            // Otherwise a batch that rebuilds a table would delete the rows that reference it.
+            Kind::Other if sets_foreign_keys(statement.text) => {
+                let message = "PRAGMA foreign_keys has no effect in a batch: use a migration or `Config::setup`";
+                return Err(Error::new(ErrorKind::Sql, message));
+            }
             Kind::Other | Kind::Savepoint | Kind::Release => Effect::Other,
         };
         let bindings = params.bindings()?;

@@ -60,7 +60,9 @@ fn each_statement_has_its_own_result() {
     // The leader needs several jobs for these rows.
     let large = batch.query::<Vec<u8>>("SELECT zeroblob(2000000) FROM item", ());
     batch.expect_rows(large, 2..3);
+    let setting = batch.query_one::<bool>("PRAGMA foreign_keys; -- only read", ());
     let results = pool.batch(batch).unwrap();
+    assert!(results.get(setting).unwrap());
     assert_eq!(results.get(none).unwrap(), None);
     assert_eq!(results.get(first).unwrap().last_insert_id, 7);
     assert_eq!(results.get(second).unwrap(), 8);
@@ -109,6 +111,8 @@ fn mistakes_are_refused() {
         ("ROLLBACK", Sql, "already a transaction"),
         ("BEGIN", Sql, "already a transaction"),
         ("DELETE FROM item; COMMIT", Sql, "has 2 statements"),
+        ("PRAGMA foreign_keys = OFF", Sql, "has no effect"),
+        ("/**/ pragma main.[Foreign_Keys](0)", Sql, "has no effect"),
         ("-- nothing", Sql, "has 0 statements"),
         ("DELETE FROM item\0 WHERE id = 1", Type, "NUL"),
         ("DELETE FROM item RETURNING id", Sql, "use `query`"),
