@@ -109,7 +109,13 @@ impl Connection {
                 Err(error) if u64::try_from(error.code) == Ok(ERROR) => {
                     log::warn!("a reader skips `{pragma}` of Config::setup: {error}");
                 }
-                configured => configured.map_err(of_sqlite)?,
+                Err(error) => {
+                    let cause = String::from_utf8_lossy(&error.message);
+                    let message = format!("`{pragma}` of Config::setup: {cause}");
+                    let code = u64::from(error.code.unsigned_abs());
+                    return Err(Error::failure(code, message.as_bytes()));
+                }
+                Ok(()) => {}
             }
         }
         Ok(connection)

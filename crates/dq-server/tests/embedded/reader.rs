@@ -317,3 +317,14 @@ fn setup_pragmas_reach_readers_and_watches() {
     execute(&pool, "INSERT INTO file VALUES ('docs/c')");
     assert_eq!(watch.wait::<i64>(TIMEOUT).expect(sql), Some(vec![2]));
 }
+
+#[test]
+fn forbidden_setup_pragma_is_named() {
+    let setup = "PRAGMA cache_size = 9; PRAGMA journal_mode = WAL";
+    let (node, _dir, _) = alone_with(|node| node.client(dq_client::Config::new().setup(setup)));
+    let error = node.reader("d").expect_err("it is refused");
+    assert_eq!(
+        error.to_string(),
+        "`PRAGMA journal_mode = WAL` of Config::setup: not authorized (code 23)"
+    );
+}
