@@ -18,7 +18,7 @@ use dq_wire::Configuration;
 
 use crate::config::Settings;
 use crate::handle::StartError;
-use crate::io::disk::{lease_file, snapshot};
+use crate::io::disk::lease_file;
 use crate::node::databases::apply::Databases;
 use crate::node::{Replica, Start};
 use crate::offline;
@@ -151,12 +151,10 @@ impl Boot<'_> {
         if let Some(why) = identity::objection(recorded, self.raft.id, self.address, found) {
             return Err(StartError::Foreign(why));
         }
-        if let Some(stale) = stale_segment(disk, analysis).map_err(StartError::Snapshot)? {
-            return Err(stale.error().into());
-        }
-        match &found.snapshot {
-            None => Ok(Databases::new()),
-            Some(meta) => snapshot::load_snapshot(disk, meta).map_err(StartError::Snapshot),
+        let databases = stale::initial_state(disk, analysis).map_err(StartError::Snapshot)?;
+        match stale::find(analysis, databases.clone()) {
+            Some(stale) => Err(stale.error().into()),
+            None => Ok(databases),
         }
     }
 }

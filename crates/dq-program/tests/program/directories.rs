@@ -322,6 +322,38 @@ fn copy_twice(restarts: bool) {
 }
 
 #[test]
+fn earlier_copy_is_noticed_after_its_entries_were_pruned() {
+    needs!(Kind::Dq);
+    let mut server = single(&["--snapshot-threshold=16", "--snapshot-trailing=16"]);
+    let (dir, pool) = (server.data_dir(), pool([&server], "directories"));
+    pool.run("CREATE TABLE t (a); INSERT INTO t VALUES (1)");
+    let mut mixed = files(&dir);
+    let is_pruned = || {
+        let oldest = directory::names(&dir).into_iter().min();
+        let oldest = oldest.and_then(|name| FileName::parse(&name));
+        matches!(oldest, Some(FileName::ClosedSegment { first: 2.., .. }))
+    };
+    let (begun, mut rows) = (Instant::now(), 1);
+    while !is_pruned() {
+        assert!(
+            begun.elapsed() < DEADLINE,
+            "the deadline for pruning has expired"
+        );
+        pool.run("INSERT INTO t VALUES (1)");
+        rows += 1;
+    }
+    drop(pool);
+    server.stop().expect("stops");
+    mixed.extend(files(&dir));
+    restore(&dir, &mixed);
+    directory::is_refused(&mut server, "open-1 does not continue the log");
+
+    fs::remove_file(dir.join("open-1")).expect("removed");
+    lead_again(&mut server);
+    assert_eq!(count(&server), rows);
+}
+
+#[test]
 fn repeated_change_is_not_taken_for_an_earlier_copy() {
     needs!(Kind::Dq);
     let mut server = single(&[]);

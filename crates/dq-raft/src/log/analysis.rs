@@ -83,8 +83,8 @@ pub enum Suspect {
 }
 
 /// An open segment that may be left from an earlier copy of the directory, which would repeat old entries at the end of
-/// the log. It begins like a closed segment, or there are other leftovers. A node that has made the same change twice
-/// leaves the same files, so only applying the entries can tell.
+/// the log. It begins like a closed segment, or older segments have been pruned. A crash can leave the same files, so
+/// only applying the entries can tell.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MaybeStale {
     /// The file name.

@@ -28,8 +28,6 @@ pub(crate) struct Log {
     /// The same files, and the indexes that their entries were given.
     pub(crate) open: Vec<(String, Segment)>,
     pub(crate) maybe_stale: Vec<MaybeStale>,
-    /// Whether any closed segment is not part of the log.
-    has_leftovers: bool,
 }
 
 impl Log {
@@ -142,7 +140,6 @@ impl Log {
             begin = closed.len();
         }
         if begin > 0 {
-            self.has_leftovers = true;
             self.notes.push(format!(
                 "removing {begin} leftover closed segments from before the snapshot"
             ));
@@ -259,8 +256,10 @@ impl Log {
         }
         let heads = closed.iter().map(|it| read_head(disk, &it.file_name()));
         let heads = heads.collect::<Result<Vec<_>, _>>()?;
+        // The closed segment that it became may be gone.
+        let is_pruned = self.segments.first().is_some_and(|it| it.first > 1);
         for (file, segment) in &self.open {
-            if !self.has_leftovers && !heads.contains(&read_head(disk, file)?) {
+            if !is_pruned && !heads.contains(&read_head(disk, file)?) {
                 continue;
             }
             let maybe_stale = MaybeStale {

@@ -24,7 +24,7 @@
 //! - *The entry at the snapshot's index has a different term than the snapshot*: also an interrupted installation, at
 //!   an earlier stage. The segments from that entry on are set aside. It is rejected if an open segment has entries, or if
 //!   there is no other member that could have sent the snapshot.
-//! - *An open segment that begins like a closed one*: see [`MaybeStale`].
+//! - *An open segment that may repeat a closed one*: see [`MaybeStale`].
 //! - *An open segment without a valid batch*: if it is the last one written to, its first write was torn and it is set
 //!   aside. If a later segment holds entries, it is corrupt, since a segment is synced before the next one is written
 //!   to. The same goes for a bad batch followed by a good one, and for other states that no torn write can produce: see

@@ -19,10 +19,27 @@ pub fn stale_segment<'a, D: Disk>(
     if analysis.maybe_stale.is_empty() {
         return Ok(None);
     }
-    let (mut initial, snapshot_index) = match &analysis.recovered.snapshot {
-        None => (Databases::new(), 0),
-        Some(meta) => (snapshot::load_snapshot(disk, meta)?, meta.index),
-    };
+    Ok(find(analysis, initial_state(disk, analysis)?))
+}
+
+/// Loads the databases of the snapshot, if there is one.
+pub(super) fn initial_state<D: Disk>(
+    disk: &D,
+    analysis: &Analysis,
+) -> Result<Databases, SnapshotError> {
+    match &analysis.recovered.snapshot {
+        None => Ok(Databases::new()),
+        Some(meta) => snapshot::load_snapshot(disk, meta),
+    }
+}
+
+/// Like [`stale_segment`], for a caller that has loaded the snapshot.
+pub(super) fn find(analysis: &Analysis, mut initial: Databases) -> Option<&MaybeStale> {
+    let snapshot_index = analysis
+        .recovered
+        .snapshot
+        .as_ref()
+        .map_or(0, |it| it.index);
     // A node drops these before it applies any entry.
     initial.retain(|(_, version)| !version.holds_nothing());
     let log = &analysis.recovered.entries;
@@ -33,7 +50,7 @@ pub fn stale_segment<'a, D: Disk>(
             .filter(|it| it.index > snapshot_index && it.index <= last);
         apply::replay(entries, &mut databases).map(|()| databases)
     };
-    Ok(analysis.maybe_stale.iter().find(|segment| {
+    analysis.maybe_stale.iter().find(|segment| {
         if let Err(error) = state_at(*segment.indexes.end()) {
             return segment.indexes.contains(&error.index);
         }
@@ -49,7 +66,7 @@ pub fn stale_segment<'a, D: Disk>(
                 .any(|(name, base)| *name == first.database && base_id(base) != 0);
         }
         false
-    }))
+    })
 }
 
 /// Returns whether a dq leader made an entry, because a fingerprint follows its first occurrence in the same term. An

@@ -55,6 +55,8 @@ fn open_segment_of_an_earlier_copy_is_noticed() {
     files.remove(&closed(3, 5));
     add_snapshot(&mut files, 6, 1);
     assert_eq!(noticed(&files)[0].indexes, 9..=10);
+    files.remove(&closed(1, 2));
+    assert_eq!(noticed(&files)[0].indexes, 9..=10);
     files.insert(closed(9, 9), segment(&[entry(9, 2, 2)]));
     assert_eq!(refusal(&files).0, "open-1");
 }
