@@ -126,13 +126,10 @@ impl Loader<'_> {
             self.sent(PART_BYTES)?;
         }
         for pragma in ["user_version", "application_id"] {
-            if let Some(row) = self.file.texts(&format!("PRAGMA {pragma}"))?.first() {
-                self.target
-                    .execute(&format!("PRAGMA {pragma}={}", row[0]), ())?;
-            }
+            let value = &self.file.texts(&format!("PRAGMA {pragma}"))?[0][0];
+            (self.target).execute_batch(&format!("PRAGMA {pragma}={value}"))?;
         }
-        let made = tables.iter().filter(|table| table.kind != Kind::Shadow);
-        let tables = made.count();
+        let tables = tables.iter().filter(|it| it.kind != Kind::Shadow).count();
         Ok(Counts { tables, rows })
     }
 

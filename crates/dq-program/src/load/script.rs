@@ -14,7 +14,7 @@ use indicatif::ProgressBar;
 use super::{FIRST_ORPHAN, NOT_EMPTY, Options, Scratch, by_sql, commit, has_schema};
 use crate::Result;
 use crate::backup::sqlite_file::Counts;
-use crate::sql::classify::{Effect, StatementKind, Transaction, foreign_keys, pragma, switch};
+use crate::sql::classify::{Effect, StatementKind, Transaction, foreign_keys, is_setting, switch};
 use crate::sql::format::strings;
 use crate::sql::literal::quoted;
 use crate::sql::queue::Queue;
@@ -43,6 +43,7 @@ pub(crate) fn run_sql(
         must_be_empty,
         wants_writable_schema: false,
         needs_file: false,
+        ends_with_vacuum: false,
         parser: parser.map_err(|error| format!("{error}; nothing was loaded"))?,
         queue: Queue::default(),
         transaction: Transaction::None,
@@ -71,6 +72,7 @@ struct Script<'s> {
     wants_writable_schema: bool,
     /// It has failed at something that a file allows.
     needs_file: bool,
+    ends_with_vacuum: bool,
     /// An empty database, which checks the syntax of the statements that the leader never sees.
     parser: Db,
     queue: Queue,
@@ -115,9 +117,11 @@ impl Script<'_> {
             self.wants_foreign_keys = wanted;
             return Ok(());
         }
-        // A new database has little to compact, and the load's transaction rules it out.
+        // VACUUM has to wait for the commit, where it must not renumber later rows. Nobody reads counts of changes.
         let compacts = begins_with(sql, &["VACUUM"]) && !words(sql).any(|it| is_in(&["INTO"], it));
-        if compacts && self.was_empty && !was_open {
+        self.ends_with_vacuum &= begins_with(sql, &["ANALYZE", "PRAGMA", "SELECT"]);
+        if compacts && self.was_empty && !was_open || switch(sql, "count_changes").is_some() {
+            self.ends_with_vacuum |= compacts;
             return Ok(());
         }
         // The load's transaction would fix the encoding and `auto_vacuum`, which on a node also takes a VACUUM.
@@ -249,7 +253,12 @@ impl Script<'_> {
         self.send()?;
         let counts = self.must_be_empty.then(|| count(self.session));
         let counts = counts.transpose()?.unwrap_or_default();
-        commit(self.session, "nothing was loaded").map(|()| counts)
+        commit(self.session, "nothing was loaded")?;
+        let compacted = (self.ends_with_vacuum).then(|| self.session.execute_batch("VACUUM"));
+        if let Some(Err(error)) = compacted {
+            log::warn!("the SQL was loaded, but its VACUUM failed: {error}");
+        }
+        Ok(counts)
     }
 
     /// Returns the error of one of these statements.
@@ -268,12 +277,6 @@ impl Script<'_> {
         let error = error.to_string();
         bail!("{place}{error:.500}; nothing was loaded{hint}")
     }
-}
-
-/// Returns whether a statement is a PRAGMA that stores no data.
-fn is_setting(sql: &str) -> bool {
-    let writes = ["application_id", "delete_database", "user_version"];
-    pragma(sql).is_some_and(|(name, _)| !is_in(&writes, &name))
 }
 
 /// Counts the tables that a script has created, and the rows that they store.

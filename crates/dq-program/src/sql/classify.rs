@@ -23,6 +23,12 @@ pub(crate) fn switch(sql: &str, wanted: &str) -> Option<bool> {
     (name == wanted).then_some(dq_vfs::is_true(argument?.as_bytes()))
 }
 
+/// Returns whether a statement is a PRAGMA that stores no data.
+pub(crate) fn is_setting(sql: &str) -> bool {
+    let writes = ["application_id", "delete_database", "user_version"];
+    pragma(sql).is_some_and(|(name, _)| !is_in(&writes, &name))
+}
+
 /// Returns the tokens of a statement, without white space and comments.
 pub(crate) fn tokens(sql: &str) -> impl Iterator<Item = &str> {
     let tokens = lexemes(sql.as_bytes()).filter(|(lexeme, _)| !lexeme.is_blank());

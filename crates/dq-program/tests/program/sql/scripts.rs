@@ -166,3 +166,19 @@ fn failed_dump_names_its_line_and_the_advice_works() {
     shell(&server, "app").args([advice, dump]).succeeds();
     assert_eq!(content(&pool([&server], "app")), " c(1 2) p(1)");
 }
+
+#[test]
+fn vacuum_of_a_load_affects_only_what_precedes_it() {
+    needs!(Kind::Dq);
+    let (server, http) = start(1);
+    let load = |name: &str, sql: &str| {
+        let response = post(&http, &format!("/db/load?db={name}"), sql);
+        assert_eq!(response.status, 200, "{}", response.body);
+        pool([&server], name)
+            .rows::<(i64, i64)>("SELECT t.rowid, auto_vacuum FROM t, pragma_auto_vacuum")
+    };
+    let fill = "CREATE TABLE t(a); INSERT INTO t(rowid) VALUES(7);";
+    let last = format!("{fill} PRAGMA auto_vacuum=FULL; VACUUM; ANALYZE;");
+    assert_eq!(load("last", &last), [(1, 1)]);
+    assert_eq!(load("first", &format!("VACUUM; {fill}")), [(7, 0)]);
+}
