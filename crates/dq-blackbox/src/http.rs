@@ -5,8 +5,8 @@
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 
-use crate::servers::{DEADLINE, Kind, Options, Server, free_address};
-use crate::testutil::{self, add_voters, cluster};
+use crate::servers::{Kind, Options, Server, free_address};
+use crate::testutil::{self, TIMEOUT, add_voters, cluster};
 
 /// The header for a JSON request body.
 pub const JSON: &str = "Content-Type: application/json";
@@ -45,7 +45,7 @@ pub struct Response {
 #[track_caller]
 pub fn send(address: &str, request: &[u8]) -> String {
     let mut stream = TcpStream::connect(address).expect("it listens");
-    stream.set_read_timeout(Some(DEADLINE)).expect("set");
+    stream.set_read_timeout(Some(TIMEOUT)).expect("set");
     talk(&mut stream, request)
 }
 
@@ -114,9 +114,7 @@ pub fn post(address: &str, path: &str, json: &str) -> Response {
 #[track_caller]
 pub fn begin(address: &str, request: &str) -> TcpStream {
     let mut stream = TcpStream::connect(address).expect("it listens");
-    stream
-        .set_read_timeout(Some(testutil::TIMEOUT))
-        .expect("set");
+    stream.set_read_timeout(Some(TIMEOUT)).expect("set");
     stream.write_all(request.as_bytes()).expect("sent");
     stream
 }

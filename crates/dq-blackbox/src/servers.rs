@@ -31,15 +31,13 @@ use nix::unistd::Pid;
 use tempfile::TempDir;
 
 pub use crate::ports::free_address;
+use crate::testutil::TIMEOUT;
 use crate::tls;
 use probe::ask_leader;
 pub use probe::{probe_leader, probe_leader_briefly};
 pub use programs::{
     Kind, find_in_path, find_in_path_or_skip, needs_system, skip, sqlite_extension,
 };
-
-/// How long a node may take to listen, to respond, or to exit after SIGTERM.
-pub const DEADLINE: Duration = crate::testutil::TIMEOUT;
 
 /// The polling interval.
 const POLL: Duration = Duration::from_millis(10);
@@ -90,7 +88,7 @@ impl Default for Options {
             memory_group: None,
             environment: Vec::new(),
             tls: None,
-            deadline: DEADLINE,
+            deadline: TIMEOUT,
         }
     }
 }
@@ -202,7 +200,7 @@ impl Server {
     /// Starts node 1 on a fresh directory and waits until it leads.
     ///
     /// # Errors
-    /// As [`Server::start`], or it does not become leader within [`DEADLINE`].
+    /// As [`Server::start`], or it does not become leader within [`TIMEOUT`].
     pub fn start_single(kind: Kind) -> io::Result<Server> {
         let server = Server::start(kind, Options::default())?;
         server.wait_leader(&server.address)?;
@@ -311,9 +309,9 @@ impl Server {
     /// Waits until this node reports `address` as the leader.
     ///
     /// # Errors
-    /// That does not happen within [`DEADLINE`].
+    /// That does not happen within [`TIMEOUT`].
     pub fn wait_leader(&self, address: &str) -> io::Result<()> {
-        let deadline = Instant::now() + DEADLINE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let leader = self.probe_leader();
             if leader.as_ref().is_ok_and(|leader| leader == address) {
@@ -331,10 +329,10 @@ impl Server {
     /// Sends SIGTERM and waits for the process to exit.
     ///
     /// # Errors
-    /// It does not exit within [`DEADLINE`], in which case it is killed, or its exit status is not 0.
+    /// It does not exit within [`TIMEOUT`], in which case it is killed, or its exit status is not 0.
     pub fn stop(&mut self) -> io::Result<()> {
         self.signal(Signal::SIGTERM)?;
-        let deadline = Instant::now() + DEADLINE;
+        let deadline = Instant::now() + TIMEOUT;
         while let Some(child) = &mut self.child {
             if let Some(status) = child.try_wait()? {
                 self.child = None;

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use super::response::show;
 use super::{Connection, Result};
-use crate::servers::{DEADLINE, Kind, Options, Server};
-use crate::testutil::wait_for;
+use crate::servers::{Kind, Options, Server};
+use crate::testutil::{TIMEOUT, wait_for};
 
 /// The latency setting for clusters. Elections take about a second, so a busy machine does not trigger them.
 const CLUSTER_LATENCY_MS: u32 = 50;
@@ -44,7 +44,7 @@ impl Nodes {
         }
         let leader = servers["L"].address();
         servers["L"].wait_leader(leader)?;
-        let mut connection = Connection::open(leader, DEADLINE)?;
+        let mut connection = Connection::open(leader, TIMEOUT)?;
         for (letter, node) in servers.iter().filter(|(letter, _)| **letter != "L") {
             let add = format!("ADD {} \"{}\"", node.id(), node.address());
             let vote = (*letter != "S").then(|| format!("ASSIGN {} 0", node.id()));
@@ -79,7 +79,7 @@ impl Nodes {
                 node.pause()?;
                 // Right after the signal it may still respond.
                 let pid = node.pid().ok_or("the node does not run")?;
-                wait_for(DEADLINE, "the node freezes", || is_frozen(pid));
+                wait_for(TIMEOUT, "the node freezes", || is_frozen(pid));
             }
             _ => {
                 let runs = |node: &&Server| node.id() <= 3 && node.pid().is_some();

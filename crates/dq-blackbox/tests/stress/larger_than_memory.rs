@@ -6,8 +6,8 @@
 use std::time::{Duration, Instant};
 
 use dq_blackbox::memory_group::MemoryGroup;
-use dq_blackbox::servers::{DEADLINE, Kind, Options, Server};
-use dq_blackbox::testutil::{Sql, pool_with, repeat_during, setting, store, time, within};
+use dq_blackbox::servers::{Kind, Options, Server};
+use dq_blackbox::testutil::{Sql, TIMEOUT, pool_with, repeat_during, setting, store, time, within};
 use dq_blackbox::{needs, or_return};
 use dq_client::{Cluster, Pool, Role};
 
@@ -95,7 +95,7 @@ fn sort(server: &Server, group: &MemoryGroup, clients: u64, rows: u64) -> u64 {
 
 /// Transfers leadership to a node once it has caught up.
 fn lead(cluster: &Cluster<'_>, server: &Server) {
-    let deadline = Instant::now() + 5 * DEADLINE;
+    let deadline = Instant::now() + 5 * TIMEOUT;
     let leads = || cluster.leader().map(|it| it.address == server.address());
     while !leads().unwrap_or(false) {
         let moved = cluster.transfer(Some(server.id()));

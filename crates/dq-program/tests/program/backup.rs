@@ -10,8 +10,8 @@ use std::process::{Command, Stdio};
 use dq_blackbox::directory::names;
 use dq_blackbox::program::{Run, dq_server, sqlite3};
 use dq_blackbox::restored::MANIFEST;
-use dq_blackbox::servers::{DEADLINE, Kind, Options, Server};
-use dq_blackbox::testutil::{self, Sql, pool, single, voters, wait_for, wait_for_log};
+use dq_blackbox::servers::{Kind, Options, Server};
+use dq_blackbox::testutil::{self, Sql, TIMEOUT, pool, single, voters, wait_for, wait_for_log};
 use dq_blackbox::{assert_contains, needs, or_return};
 use tempfile::TempDir;
 
@@ -231,18 +231,18 @@ fn scheduled_backups_continue_after_failover() {
     pool.run("CREATE TABLE t (a); INSERT INTO t VALUES (1), (2)");
 
     // The backup volume is not mounted yet: every node logs that, and the cluster keeps serving.
-    wait_for_log(DEADLINE, &servers[0], "failed: ");
+    wait_for_log(TIMEOUT, &servers[0], "failed: ");
     for server in &servers {
-        wait_for_log(DEADLINE, server, "create the directory, or mount its disk");
+        wait_for_log(TIMEOUT, server, "create the directory, or mount its disk");
     }
     fs::create_dir(&directory).expect("created");
     fs::create_dir(directory.join("2020-01-01T00-00-00Z.unfinished")).expect("created");
     fs::create_dir(directory.join("2020-01-01")).expect("created");
-    wait_for(DEADLINE, "a backup", || !backups(&directory).is_empty());
+    wait_for(TIMEOUT, "a backup", || !backups(&directory).is_empty());
 
     servers[0].kill().expect("killed");
     let mut seen = backups(&directory);
-    wait_for(DEADLINE, "two more", || {
+    wait_for(TIMEOUT, "two more", || {
         let mut new = backups(&directory);
         new.retain(|backup| !seen.contains(backup));
         seen.extend(new);
@@ -254,7 +254,7 @@ fn scheduled_backups_continue_after_failover() {
         let apart = (pair[1].0 + day - pair[0].0) % day;
         assert!((2..30).contains(&apart), "{seen:?}");
     }
-    wait_for(DEADLINE, "only two and the foreign directory", || {
+    wait_for(TIMEOUT, "only two and the foreign directory", || {
         let names = names(&directory);
         let others = names.iter().filter(|name| !name.ends_with('Z'));
         others.eq(["2020-01-01", "dq-cluster"]) && backups(&directory).len() == 2
@@ -292,7 +292,7 @@ fn retention_keeps_new_backups_despite_future_ones() {
         fs::write(backup.join("app"), "a database").expect("written");
     }
     let server = scheduled(dir.path(), "2");
-    wait_for(DEADLINE, "three backups", || made(&server) >= 3);
+    wait_for(TIMEOUT, "three backups", || made(&server) >= 3);
     drop(server);
     let backups = backups(dir.path());
     let are_new = backups.iter().all(|(_, name)| !name.starts_with("2091"));
@@ -306,11 +306,11 @@ fn backup_directory_belongs_to_one_cluster() {
     // Earlier releases write no marker file.
     fs::create_dir(dir.path().join("2020-01-01T00-00-00Z")).expect("created");
     let first = scheduled(dir.path(), "100");
-    wait_for(DEADLINE, "a backup", || made(&first) >= 1);
+    wait_for(TIMEOUT, "a backup", || made(&first) >= 1);
     let second = scheduled(dir.path(), "1");
-    wait_for_log(DEADLINE, &second, "those of another cluster");
+    wait_for_log(TIMEOUT, &second, "those of another cluster");
     let before = made(&first);
-    wait_for(DEADLINE, "two more", || made(&first) >= before + 2);
+    wait_for(TIMEOUT, "two more", || made(&first) >= before + 2);
     assert_eq!(made(&second), 0);
     assert_contains!(second.log(), "failed");
     drop((first, second));
@@ -319,7 +319,7 @@ fn backup_directory_belongs_to_one_cluster() {
     // The other cluster is gone.
     fs::remove_file(dir.path().join("dq-cluster")).expect("removed");
     let third = scheduled(dir.path(), "100");
-    wait_for(DEADLINE, "a backup", || made(&third) >= 1);
+    wait_for(TIMEOUT, "a backup", || made(&third) >= 1);
 }
 
 #[test]
@@ -327,7 +327,7 @@ fn recovered_cluster_must_be_handed_the_location() {
     needs!(Kind::Dq);
     let dir = tempfile::tempdir().expect("a directory");
     let mut server = scheduled(dir.path(), "1");
-    wait_for(DEADLINE, "a backup", || made(&server) >= 1);
+    wait_for(TIMEOUT, "a backup", || made(&server) >= 1);
     server.stop().expect("it stops");
     let before = backups(dir.path());
     let member = format!("1={}", server.address());
@@ -339,13 +339,13 @@ fn recovered_cluster_must_be_handed_the_location() {
     assert_eq!(backups(dir.path()), before);
 
     fs::remove_file(dir.path().join("dq-cluster")).expect("removed");
-    wait_for(DEADLINE, "a backup", || backups(dir.path()) != before);
+    wait_for(TIMEOUT, "a backup", || backups(dir.path()) != before);
 }
 
 #[track_caller]
 fn wait_for_status(server: &Server, part: &str) {
     let status = || dq_server(["status", "--server", server.address()]).ends().1;
-    testutil::wait_until(DEADLINE, status, |text| text.contains(part));
+    testutil::wait_until(TIMEOUT, status, |text| text.contains(part));
 }
 
 #[test]
@@ -354,7 +354,7 @@ fn status_warns_of_a_damaged_backup_after_a_restart() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut server = testutil::start(Kind::Dq, schedule(dir.path(), "1d", "1"));
     pool([&server], "app").run("CREATE TABLE t (a)");
-    wait_for(DEADLINE, "a backup", || made(&server) >= 1);
+    wait_for(TIMEOUT, "a backup", || made(&server) >= 1);
     server.stop().expect("it stops");
     let backup = dir.path().join(&backups(dir.path())[0].1);
     fs::rename(&backup, backup.with_extension("damaged")).expect("renamed");
@@ -578,7 +578,7 @@ fn retention_does_not_count_a_backup_that_has_lost_files() {
     let schedule = ["--backup-to", location, "--backup-keep", "2"];
     let node = testutil::start(Kind::Dq, Options::quick(1).with(&schedule));
     pool([&node], "app").run("CREATE TABLE t (a)");
-    wait_for(DEADLINE, "the oldest is deleted", || !day(1).exists());
+    wait_for(TIMEOUT, "the oldest is deleted", || !day(1).exists());
     assert!(day(2).join("app").exists());
 }
 
@@ -592,7 +592,7 @@ fn backup_survives_a_concurrent_database_deletion() {
     cluster.execute("z", "CREATE TABLE t (a)");
     let all = cluster.path("all");
     let mut backup = cluster.command("backup", &all).spawn().expect("it starts");
-    wait_for(DEADLINE, "it has begun", || {
+    wait_for(TIMEOUT, "it has begun", || {
         cluster.path("all.unfinished").exists() || all.exists()
     });
     cluster.delete("z");

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use dq_blackbox::directory::{self, Files, check_as, files, restore};
 use dq_blackbox::program::{Run, dq_server};
-use dq_blackbox::servers::{DEADLINE, Kind, Options, Server, free_address};
-use dq_blackbox::testutil::{Sql, cluster, lead_again, pool, single, voters};
+use dq_blackbox::servers::{Kind, Options, Server, free_address};
+use dq_blackbox::testutil::{Sql, TIMEOUT, cluster, lead_again, pool, single, voters};
 use dq_blackbox::{assert_contains, needs};
 use dq_wire::disk::names::FileName;
 use dq_wire::disk::segment::{Batches, SEGMENT_HEAD};
@@ -37,7 +37,7 @@ fn start_as(server: &Server, id: u64, address: &str) -> String {
         .stderr(Stdio::piped())
         .spawn()
         .expect("it runs");
-    let deadline = Instant::now() + DEADLINE;
+    let deadline = Instant::now() + TIMEOUT;
     while child.try_wait().expect("it can be asked").is_none() {
         if Instant::now() > deadline {
             child.kill().expect("it can be killed");
@@ -336,7 +336,7 @@ fn earlier_copy_is_noticed_after_its_entries_were_pruned() {
     let (begun, mut rows) = (Instant::now(), 1);
     while !is_pruned() {
         assert!(
-            begun.elapsed() < DEADLINE,
+            begun.elapsed() < TIMEOUT,
             "the deadline for pruning has expired"
         );
         pool.run("INSERT INTO t VALUES (1)");

@@ -5,8 +5,8 @@ use std::io::Read;
 use std::net::TcpStream;
 
 use dq_blackbox::http::{Response, crowd, get, parse, post, send};
-use dq_blackbox::servers::{DEADLINE, Kind, Options, Server, free_address};
-use dq_blackbox::testutil::{self, Sql, add_voters, cluster, pool, retry, wait_until};
+use dq_blackbox::servers::{Kind, Options, Server, free_address};
+use dq_blackbox::testutil::{self, Sql, TIMEOUT, add_voters, cluster, pool, retry, wait_until};
 use dq_blackbox::{assert_contains, needs};
 use dq_client::Pool;
 
@@ -65,7 +65,7 @@ fn scrape(address: &str) -> BTreeMap<String, f64> {
 
 /// Scrapes until `holds` is true.
 fn wait(address: &str, what: &str, holds: impl Fn(&BTreeMap<String, f64>) -> bool) {
-    retry(DEADLINE, || {
+    retry(TIMEOUT, || {
         let samples = scrape(address);
         holds(&samples).then_some(()).ok_or((what, samples))
     });
@@ -215,7 +215,7 @@ fn metrics_show_replication_lag_and_elections() {
 
     servers[0].kill().expect("killed");
     let both = || [scrape(&metrics[1]), scrape(&metrics[2])];
-    let after = wait_until(DEADLINE, both, |both| {
+    let after = wait_until(TIMEOUT, both, |both| {
         both.iter().any(|samples| samples["dq_leading"] == 1.0)
     });
     for samples in after {

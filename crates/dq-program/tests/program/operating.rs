@@ -5,7 +5,7 @@ use std::fs;
 use std::time::Duration;
 
 use dq_blackbox::program::{Run, dq_server};
-use dq_blackbox::servers::{DEADLINE, Kind, Options, Server, free_address};
+use dq_blackbox::servers::{Kind, Options, Server, free_address};
 use dq_blackbox::small_disk::{SmallDisk, fill};
 use dq_blackbox::testutil::{
     self, Sql, TIMEOUT, kill_all, pool, retry, start, start_all, wait_until,
@@ -167,7 +167,7 @@ fn a_node_that_fails_logs_its_last_events_as_json() {
     let second = Server::start(Kind::Dq, options);
     let log = match &second {
         Ok(second) => {
-            testutil::wait_for_log(DEADLINE, second, "before_failure");
+            testutil::wait_for_log(TIMEOUT, second, "before_failure");
             second.log()
         }
         // It exited before it responded.

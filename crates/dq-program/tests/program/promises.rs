@@ -8,8 +8,8 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use dq_blackbox::needs;
-use dq_blackbox::servers::{DEADLINE, Kind, Options, Server, probe_leader};
-use dq_blackbox::testutil::{self, Sql, kill_all, pool, voters, wait_for, wait_until};
+use dq_blackbox::servers::{Kind, Options, Server, probe_leader};
+use dq_blackbox::testutil::{self, Sql, TIMEOUT, kill_all, pool, voters, wait_for, wait_until};
 
 /// Three heartbeats of 1.5 times the latency.
 const LATENCY_MS: u32 = 400;
@@ -30,7 +30,7 @@ fn promised(server: &Server) -> Option<String> {
 
 fn wait_for_promises(followers: &[Server]) {
     for follower in followers {
-        wait_for(DEADLINE, "its longest promise is in a file", || {
+        wait_for(TIMEOUT, "its longest promise is in a file", || {
             promised(follower).is_some_and(|text| text == format!("{0} {0}\n", PROMISE.as_millis()))
         });
     }
@@ -57,12 +57,12 @@ fn leases_survive_a_restart_with_a_shorter_timeout() {
         follower.start_again().expect("starts");
     }
     let ask = || probe_leader(followers[0].address()).unwrap_or_default();
-    let leader = wait_until(DEADLINE, ask, |leader| !leader.is_empty());
+    let leader = wait_until(TIMEOUT, ask, |leader| !leader.is_empty());
     let waited = started.elapsed();
     assert!(waited >= PROMISE, "{leader} led after {waited:?}");
     // The lease for this timeout is shorter, and the next start waits only for that.
     for follower in followers.iter() {
-        wait_for(DEADLINE, "the bound is lowered", || {
+        wait_for(TIMEOUT, "the bound is lowered", || {
             promised(follower).as_deref() != Some("1800 1800\n")
         });
     }
@@ -76,7 +76,7 @@ fn lease_file_write_is_retried() {
     let obstacle = promise_file(&servers[1]);
     fs::create_dir_all(obstacle.join("content")).expect("created");
     testutil::add_voters(&testutil::cluster(&servers), &servers[1..]);
-    testutil::wait_for_log(DEADLINE, &servers[1], "cannot save the lease duration");
+    testutil::wait_for_log(TIMEOUT, &servers[1], "cannot save the lease duration");
     fs::remove_dir_all(&obstacle).expect("removed");
     wait_for_promises(&servers[1..]);
 }
@@ -119,10 +119,10 @@ fn single_node_grants_no_lease_and_drops_earlier_ones() {
     cluster.transfer(Some(remaining.id())).expect("leads now");
     for other in &servers {
         let removed = || cluster.remove(other.id()).is_ok();
-        wait_for(DEADLINE, "the other is removed", removed);
+        wait_for(TIMEOUT, "the other is removed", removed);
     }
     remaining.wait_leader(remaining.address()).expect("leads");
-    wait_for(DEADLINE, "its lease bound is lowered", || {
+    wait_for(TIMEOUT, "its lease bound is lowered", || {
         promised(&remaining).is_none()
     });
     pool([&remaining], "promises").run("CREATE TABLE t (a)");

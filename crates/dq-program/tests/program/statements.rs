@@ -5,8 +5,8 @@ use std::thread;
 
 use dq_blackbox::http::{get, start_with};
 use dq_blackbox::program::{Run, dq_server};
-use dq_blackbox::servers::{DEADLINE, Kind, Options, Server};
-use dq_blackbox::testutil::{self, Sql, fails_with, retry};
+use dq_blackbox::servers::{Kind, Options, Server};
+use dq_blackbox::testutil::{self, Sql, TIMEOUT, fails_with, retry};
 use dq_blackbox::{assert_contains, needs};
 
 const ENDLESS: &str =
@@ -21,7 +21,7 @@ fn list(server: &Server, options: &[&str]) -> String {
 
 /// Returns the id of the statement in the listed line with these words, once there is one.
 fn id_of(server: &Server, words: [&str; 2]) -> String {
-    retry(DEADLINE, || {
+    retry(TIMEOUT, || {
         let list = list(server, &[]);
         let line = (list.lines()).find(|line| words.iter().all(|word| line.contains(word)));
         let id = line.and_then(|line| line.split(' ').next());

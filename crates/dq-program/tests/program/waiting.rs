@@ -1,8 +1,8 @@
 //! Nodes without a leader: their logs name the reason, and what is missing.
 
 use dq_blackbox::needs;
-use dq_blackbox::servers::{DEADLINE, Kind, Options};
-use dq_blackbox::testutil::{self, kill_all, voters, wait_for, wait_for_log};
+use dq_blackbox::servers::{Kind, Options};
+use dq_blackbox::testutil::{self, TIMEOUT, kill_all, voters, wait_for, wait_for_log};
 
 #[test]
 fn node_without_quorum_logs_the_missing_voters() {
@@ -13,9 +13,9 @@ fn node_without_quorum_logs_the_missing_voters() {
     let want = format!(
         "no leader: 2 of 3 voters are needed; node 2 at {second} and node 3 at {third} do not respond"
     );
-    wait_for_log(DEADLINE, &servers[0], &want);
+    wait_for_log(TIMEOUT, &servers[0], &want);
     servers[1].start_again().expect("starts");
-    wait_for(DEADLINE, "there is a leader", || {
+    wait_for(TIMEOUT, "there is a leader", || {
         let leader = servers[0].probe_leader();
         leader.is_ok_and(|address| !address.is_empty())
     });
@@ -27,12 +27,12 @@ fn removed_node_logs_its_removal() {
     let servers = voters(&[Kind::Dq; 3], &Options::quick(1));
     testutil::cluster(&servers[..2]).remove(3).expect("removed");
     let want = "removed from its cluster: node 1 at ";
-    wait_for_log(DEADLINE, &servers[2], want);
+    wait_for_log(TIMEOUT, &servers[2], want);
 }
 
 #[test]
 fn unjoined_node_logs_that_it_was_never_added() {
     needs!(Kind::Dq);
     let server = testutil::start_as(2, &Options::default());
-    wait_for_log(DEADLINE, &server, "no cluster yet: waiting to be added");
+    wait_for_log(TIMEOUT, &server, "no cluster yet: waiting to be added");
 }
