@@ -324,9 +324,19 @@ fn copy_twice(restarts: bool) {
 #[test]
 fn earlier_copy_is_noticed_after_its_entries_were_pruned() {
     needs!(Kind::Dq);
+    // The segment of the first run begins with the bootstrap, and its only transaction has no fingerprint.
+    copy_and_prune(false, "CREATE TABLE t AS SELECT 1 AS a");
+    copy_and_prune(true, "CREATE TABLE t (a); INSERT INTO t VALUES (1)");
+}
+
+fn copy_and_prune(restarts: bool, first_row: &str) {
     let mut server = single(&["--snapshot-threshold=16", "--snapshot-trailing=16"]);
+    if restarts {
+        server.stop().expect("stops");
+        lead_again(&mut server);
+    }
     let (dir, pool) = (server.data_dir(), pool([&server], "directories"));
-    pool.run("CREATE TABLE t (a); INSERT INTO t VALUES (1)");
+    pool.run(first_row);
     let mut mixed = files(&dir);
     let is_pruned = || {
         let oldest = directory::names(&dir).into_iter().min();

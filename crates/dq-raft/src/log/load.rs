@@ -9,6 +9,7 @@ use crate::log::analysis::{
     Analysis, MaybeStale, RecoverError, RecoverOptions, Suspect, corrupt, mixed_copies, set_aside,
 };
 use crate::log::format;
+use crate::log::generation::Generation;
 use crate::log::listing::Listing;
 use crate::log::plan::{self, FileOp, Segment};
 use crate::log::torn;
@@ -271,7 +272,13 @@ impl Log {
                     && pair[1].term < pair[0].term
                     && !format::is_forced(&pair[1])
             };
-            if self.entries.windows(2).any(goes_back) {
+            // A cluster's first entry looks like a forced configuration, so the entry after it decides.
+            let starts_over = |three: &[LogEntry]| {
+                three[1].index == segment.first
+                    && Generation::of(three[2].term) < Generation::of(three[0].term)
+                    && !format::is_forced(&three[2])
+            };
+            if self.entries.windows(2).any(goes_back) || self.entries.windows(3).any(starts_over) {
                 return Err(maybe_stale.error());
             }
             self.maybe_stale.push(maybe_stale);
