@@ -1,8 +1,9 @@
-//! Runs programs to completion. These functions panic if a program cannot be started.
+//! Runs programs. These functions panic if a program cannot be started.
 
 use std::ffi::OsStr;
+use std::io::{BufRead, BufReader};
 use std::path::Path;
-use std::process::Command;
+use std::process::{Child, Command, Stdio};
 
 use crate::servers::{Kind, needs_system};
 
@@ -22,6 +23,10 @@ pub fn sqlite3(file: &Path, sql: &str) -> String {
 }
 
 pub trait Run {
+    /// Starts it, and adds its stderr to the test's output, which is shown only if the test fails.
+    #[track_caller]
+    fn starts(&mut self) -> Child;
+
     /// Returns the exit status, stdout and stderr.
     #[track_caller]
     fn streams(&mut self) -> (Option<i32>, String, String);
@@ -60,6 +65,17 @@ pub trait Run {
 }
 
 impl Run for Command {
+    fn starts(&mut self) -> Child {
+        let mut child = self.stderr(Stdio::piped()).spawn().expect("it starts");
+        let errors = BufReader::new(child.stderr.take().expect("piped"));
+        std::thread::spawn(|| {
+            for line in errors.split(b'\n').map_while(Result::ok) {
+                eprintln!("{}", String::from_utf8_lossy(&line));
+            }
+        });
+        child
+    }
+
     fn streams(&mut self) -> (Option<i32>, String, String) {
         let ran = self.output().expect("it starts");
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();

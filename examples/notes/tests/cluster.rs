@@ -353,6 +353,10 @@ fn dq_server_joins_and_serves_live_queries() {
     let mut command = Command::new(Kind::Dq.program().expect("dq-server is built"));
     command.arg("run").arg("--dir").arg(dir.path().join("3"));
     command.args(["--join", &nodes[0].address]);
+    let log = File::create(dir.path().join("3.log")).expect("created");
+    command
+        .stdout(log.try_clone().expect("a descriptor"))
+        .stderr(log);
     let member = Node::spawn(command, &address, &http);
     let watch = "GET /db/watch?db=notes&q=SELECT+text+FROM+note";
     let is_event = |line: &String| line.starts_with("data: ");

@@ -390,7 +390,7 @@ fn backup_needs_less_memory_than_the_database() {
     cluster.execute("app", "CREATE TABLE t (a)");
     cluster.execute("app", &"INSERT INTO t VALUES (zeroblob(4e6));".repeat(20));
     let mut command = cluster.command("backup --database app", Path::new("-"));
-    let mut child = command.stdout(Stdio::piped()).spawn().expect("it starts");
+    let mut child = command.stdout(Stdio::piped()).starts();
     let mut output = child.stdout.take().expect("piped");
     // It has the whole database by now, and waits for the pipe.
     output.read_exact(&mut [0]).expect("the first byte");
@@ -591,7 +591,10 @@ fn backup_survives_a_concurrent_database_deletion() {
     }
     cluster.execute("z", "CREATE TABLE t (a)");
     let all = cluster.path("all");
-    let mut backup = cluster.command("backup", &all).spawn().expect("it starts");
+    let mut backup = cluster
+        .command("backup", &all)
+        .stdout(Stdio::null())
+        .starts();
     wait_for(TIMEOUT, "it has begun", || {
         cluster.path("all.unfinished").exists() || all.exists()
     });

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 use std::thread;
 use std::time::Duration;
 
-use dq_blackbox::program::dq_server;
+use dq_blackbox::program::{Run, dq_server};
 use dq_blackbox::servers::{Kind, Options, Server, free_address, sqlite_extension};
 use dq_blackbox::testutil::{self, Sql, TIMEOUT, add_voters, cluster, pool, wait_for};
 use dq_wire::{Header, Request};
@@ -68,11 +68,7 @@ fn start_single(server: &Server, dir: &Path) -> Child {
     exec.arg("--preload")
         .arg(dir)
         .args(["--", "sh", "-c", "echo; cat"]);
-    let mut child = exec
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .spawn()
-        .expect("it starts");
+    let mut child = exec.stdin(Stdio::piped()).stdout(Stdio::piped()).starts();
     let output = child.stdout.as_mut().expect("piped");
     output.read_exact(&mut [0]).expect("the program runs");
     child

@@ -61,6 +61,7 @@ fn log_names_the_write_lock_holder() {
 
 #[test]
 #[cfg(target_os = "linux")]
+#[ignore = "needs root"]
 fn dead_machine_does_not_get_the_write_lock_again() {
     use std::io::{Read, Write};
     use std::net::TcpStream;
@@ -72,6 +73,9 @@ fn dead_machine_does_not_get_the_write_lock_again() {
     const DROP_ALL: [SockFilter; 1] = [SockFilter::new(0x06, 0, 0, 0)];
 
     needs!(Kind::Dq);
+    if !nix::unistd::geteuid().is_root() {
+        return dq_blackbox::servers::skip("a filter on a TCP socket needs root");
+    }
     let (server, mut first) = with_open_transaction(600_000, 0);
     first.execute("ROLLBACK", ()).expect("it is open");
     let send = |sql: &str| {
