@@ -248,7 +248,8 @@ fn backup_and_load_support_files_and_sql() {
     assert_contains!(loaded, "line 2: UNIQUE constraint failed");
     assert_eq!(pool(&servers, "sql").number("SELECT count(*) FROM u"), 1);
     let loaded = upload(&http[0], "/db/load", "text/plain", b"\nSELECT '\xFC';");
-    assert_contains!(loaded, "line 2: byte 0xFC is not UTF-8\"}");
+    assert_contains!(loaded, "line 2: byte 0xFC is not UTF-8", "iconv -f");
+    assert!(!loaded.contains("--encoding"), "HTTP has no such option");
     for path in ["/db/backup?db=none", "/db/backup?db=none&compress&vacuum"] {
         let (head, _) = download(&http[0], path);
         assert!(head.starts_with("HTTP/1.0 4"), "{path}: {head}");
