@@ -28,8 +28,8 @@ fn the_options_of_the_reference_are_those_of_the_program() {
     };
     let mut known = words(&printed);
     known.extend(words(section(REFERENCE, "Shell")));
-    let others = "--api --cacert --cert --cflags --data-urlencode --db --decompress --decrypt --eh-frame-hdr --git --help --key --libs --nodes --now \
-                  --open --release --strip-components --system-sqlite --target --update --work-path";
+    let others = "--api --cacert --cert --cflags --data-urlencode --db --decompress --decrypt --delete --eh-frame-hdr --git --help --key --libs --nodes --now \
+                  --open --release --rqlite --strip-components --system-sqlite --target --update --work-path";
     known.extend(words(others));
     for (path, page) in pages() {
         if path.starts_with(repository().join("docs")) && !path.ends_with("TESTING.md") {
