@@ -160,6 +160,15 @@ impl Harness {
         Harness::open(disk, self.setup, self.now).expect("a node can read what it has written")
     }
 
+    /// Returns whether the log has an entry that cannot be applied, and a restart is refused. No real leader sends such
+    /// an entry, so the node may take it for the remains of an earlier copy of its directory.
+    pub fn has_unusable_log(&self) -> bool {
+        let disk = self.disk_after_power_cut();
+        let replayed = offline::databases_at(&disk, u64::MAX, &vfs());
+        matches!(replayed, Err(offline::ReadError::Corrupt(_)))
+            && Harness::open(disk, self.setup, self.now).is_err()
+    }
+
     /// Checks that after a restart a sole voter becomes leader and has the same databases.
     ///
     /// # Panics
@@ -175,7 +184,7 @@ impl Harness {
 
     /// Checks that replaying the snapshot and log on disk yields the node's applied state. This works even if the node
     /// would not become leader after a restart.
-    fn check_disk(&self) {
+    pub(crate) fn check_disk(&self) {
         if self.fatal.is_some() {
             return; // it ended halfway through an entry
         }

@@ -86,6 +86,10 @@ pub fn run(bytes: &[u8]) -> Coverage {
     // A leader that hears from no peer fails its pending requests.
     harness.pass(60_000);
     harness.settle();
+    if harness.has_unusable_log() {
+        harness.check_disk();
+        return harness.coverage;
+    }
     let again = harness.reopened();
     if harness.fatal.is_none() {
         let status = harness.machine.status();
@@ -215,7 +219,7 @@ fn event(u: &mut Unstructured<'_>, harness: &mut Harness) -> Result<()> {
             let alive = u.ratio(3, 4)?;
             harness.respond_to_poll(|id| alive.then(|| probe_response(id, 1)));
         }
-        26 if u.ratio(1, 4)? => harness.restart(),
+        26 if u.ratio(1, 4)? && !harness.has_unusable_log() => harness.restart(),
         26 if u.ratio(1, 3)? => harness.transfer_leadership(),
         26 => harness.snapshot_sent(
             u.int_in_range(1..=3)?,
