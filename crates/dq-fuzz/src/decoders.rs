@@ -33,6 +33,7 @@ use lz4_flex::frame::FrameEncoder;
 use xxhash_rust::xxh32::xxh32;
 
 pub use crate::deltas::check as deltas;
+pub use crate::receipts::check as receipts;
 
 /// A fuzz target, which accepts any bytes.
 pub type Check = fn(&[u8]);
@@ -47,6 +48,7 @@ pub const ALL: &[(&str, Check)] = &[
     ("report", report),
     ("command", command),
     ("deltas", deltas),
+    ("receipts", receipts),
     ("raft_rpc", raft_rpc),
     ("segment", segment),
     ("metadata", metadata),

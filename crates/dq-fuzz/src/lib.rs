@@ -32,6 +32,7 @@ pub mod harness;
 pub mod pages;
 pub mod peer;
 pub mod random;
+mod receipts;
 pub mod session;
 mod shutdown;
 mod sql;

@@ -48,6 +48,8 @@ pub struct Settings {
     /// The budget for old pages that readers pin, in bytes across all databases. Above it, the oldest reader is
     /// aborted.
     pub old_pages_max: usize,
+    /// The memory budget for receipts, in bytes. Above it, the oldest ones are forgotten.
+    pub receipt_bytes_max: usize,
     /// Backpressure: no new write starts while more than this many bytes, across all databases, are written but not
     /// applied.
     pub uncommitted_bytes_max: usize,
@@ -128,6 +130,7 @@ impl Settings {
             client_memory_max: 256 << 20,
             peer_memory_max: 64 << 20,
             old_pages_max: 256 << 20,
+            receipt_bytes_max: 16 << 20,
             uncommitted_bytes_max: 64 << 20,
             transaction_bytes_max: usize::MAX,
             entry_bytes_max: 256 << 20,

@@ -142,7 +142,10 @@ impl<'a> Command<'a> {
     /// The command is truncated, is a FRAMES that is not a commit, or has an unknown version or type, a page size other
     /// than [`PAGE_SIZE`], or a page number or count out of range.
     pub fn decode(bytes: &'a [u8]) -> Result<Command<'a>, DecodeError> {
-        let mut r = Reader::new(bytes);
+        Command::read(&mut Reader::new(bytes))
+    }
+
+    fn read(r: &mut Reader<'a>) -> Result<Command<'a>, DecodeError> {
         if r.u8()? != VERSION {
             return Err(r.malformed("command version", 1));
         }
@@ -150,21 +153,35 @@ impl<'a> Command<'a> {
         r.bytes(6)?;
         Ok(match kind {
             OPEN => Command::Open { name: r.text()? },
-            FRAMES => Command::Frames(decode_frames(&mut r, false)?.0),
+            FRAMES => Command::Frames(decode_frames(r, false)?.0),
             PIECE => {
-                let (frames, last) = decode_frames(&mut r, true)?;
+                let (frames, last) = decode_frames(r, true)?;
                 Command::Piece(Piece {
                     number: frames.truncate,
                     last,
                     frames,
                 })
             }
-            DELTAS => Command::Deltas(Deltas::decode(&mut r)?),
+            DELTAS => Command::Deltas(Deltas::decode(r)?),
             UNDO => Command::Undo { tx_id: r.u64()? },
             CHECKPOINT => Command::Checkpoint { name: r.text()? },
             _ => return Err(malformed_at("command type", 1)),
         })
     }
+}
+
+/// Returns the bytes after a command, where its [receipts](crate::receipts) are. They cannot be found from the end of
+/// the entry, because any client can write a page that looks like them.
+///
+/// # Errors
+/// See [`Command::decode`].
+pub fn trailer(bytes: &[u8]) -> Result<&[u8], DecodeError> {
+    let mut r = Reader::new(bytes);
+    let end = match Command::read(&mut r)? {
+        Command::Deltas(deltas) => deltas::padded_size(r.offset(), deltas.page_count()),
+        _ => r.offset(),
+    };
+    Ok(bytes.get(end..).unwrap_or_default())
 }
 
 /// Returns the pages and whether they are a commit. Only a PIECE may be a non-commit.

@@ -8,7 +8,7 @@
 //! | words  | type | schema | extra | body: 8 × words bytes
 //! ```
 //!
-//! No server reads `extra` in a request, so a non-zero value is not an error.
+//! Servers ignore `extra` in a request, unless its session has asked for [receipts](crate::receipts).
 
 use crate::codec::{DecodeError, Reader, WORD, malformed_at, put_zeros};
 
@@ -131,7 +131,7 @@ pub struct Header {
     pub kind: u8,
     /// Version of the body's layout.
     pub schema: u8,
-    /// Ignored in requests, 0 in responses.
+    /// The sequence number of a request that asks for a receipt. 0 in responses.
     pub extra: u16,
 }
 

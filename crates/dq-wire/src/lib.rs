@@ -70,6 +70,7 @@ pub mod lease;
 pub mod page_delta;
 pub mod pages;
 pub mod raft_rpc;
+pub mod receipts;
 pub mod report;
 pub mod request;
 pub mod response;

@@ -437,14 +437,14 @@ fn read_fence(r: &mut Reader<'_>) -> Result<Fence, DecodeError> {
     })
 }
 
-fn read_position(r: &mut Reader<'_>) -> Result<LogPosition, DecodeError> {
+pub(crate) fn read_position(r: &mut Reader<'_>) -> Result<LogPosition, DecodeError> {
     Ok(LogPosition {
         term: r.u64()?,
         index: r.u64()?,
     })
 }
 
-fn put_position(out: &mut Vec<u8>, position: LogPosition) {
+pub(crate) fn put_position(out: &mut Vec<u8>, position: LogPosition) {
     put_u64(out, position.term);
     put_u64(out, position.index);
 }

@@ -11,6 +11,7 @@ use dq_tls::Expiry;
 use dq_wire::Role;
 use dq_wire::header::request_type;
 use dq_wire::pages::message_type;
+use dq_wire::receipts::Resolution;
 
 use crate::node::Status;
 
@@ -67,6 +68,9 @@ pub struct Counters {
     pub failures: BTreeMap<u64, u64>,
     /// Requests refused for a missing right or wrong password, and connections refused or closed for their certificate.
     pub access_refusals: u64,
+    /// Writes whose client lost the response and asked this node for the outcome: those that had committed, those that
+    /// had not, and those that remained unknown.
+    pub resolutions: [u64; 3],
     /// The latency of PREPARE requests, from being fully received to the response.
     pub prepare: Histogram,
     /// The latency of EXEC and EXEC_SQL requests, including waits for other writers, the disk and the network.
@@ -102,6 +106,15 @@ impl Counters {
         };
         if let Some(count) = count {
             *count += 1;
+        }
+    }
+
+    pub(crate) fn resolution(&mut self, resolution: Resolution<'_>) {
+        let [committed, not_committed, unknown] = &mut self.resolutions;
+        match resolution {
+            Resolution::Committed(_) => *committed += 1,
+            Resolution::NotCommitted => *not_committed += 1,
+            Resolution::Unknown => *unknown += 1,
         }
     }
 

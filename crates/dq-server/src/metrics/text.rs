@@ -116,6 +116,12 @@ impl Metrics {
             "Requests and connections refused by access control.",
         )
         .is(counters.access_refusals);
+        let outcomes = ["committed", "not_committed", "unknown"];
+        out.counter(
+            "dq_resolutions_total",
+            "Writes whose client lost the response and asked for the outcome.",
+        )
+        .by("outcome", outcomes.into_iter().zip(counters.resolutions));
         out.histogram("dq_request_seconds", "Time from a request to its response.");
         out.buckets("type=\"prepare\"", &counters.prepare);
         out.buckets("type=\"exec\"", &counters.exec);

@@ -137,9 +137,13 @@ pub fn encode_deltas<'a>(
         put_u16(&mut out, delta.len() as u16);
         out.extend_from_slice(delta);
     }
-    let size = out.len().max(count * PAGE_BYTES_MIN);
-    out.resize(size.next_multiple_of(WORD), 0);
+    out.resize(padded_size(out.len(), count), 0);
     out
+}
+
+/// Returns the size of a command with its padding.
+pub(super) fn padded_size(size: usize, pages: usize) -> usize {
+    size.max(pages * PAGE_BYTES_MIN).next_multiple_of(WORD)
 }
 
 /// Returns the range from the first byte that differs to the last.

@@ -6,6 +6,7 @@
 mod batch;
 mod disk;
 mod pages;
+mod receipts;
 mod tick;
 
 use std::collections::BTreeMap;

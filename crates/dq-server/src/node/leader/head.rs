@@ -27,6 +27,7 @@ use dq_vfs::{Page, PageNo, Version, WriteSet};
 use dq_wire::command::set_commit_id;
 use dq_wire::encode_frames_header;
 use dq_wire::pages::CommitId;
+use dq_wire::receipts::{Receipt, ReceiptsEncoder, WriteId};
 
 use super::write_lock::WriteLock;
 use crate::node::databases::{base_id, deltas};
@@ -64,6 +65,7 @@ struct CommitBatch {
     head: Option<Vec<u8>>,
     /// The id of its last transaction, if a page client has sent that.
     id: Option<CommitId>,
+    receipts: ReceiptsEncoder,
 }
 
 /// The effect of a batch's entry.
@@ -75,6 +77,8 @@ pub(crate) struct BatchEffect {
     pub(crate) bytes: usize,
     /// Number of transactions.
     pub(crate) transactions: u64,
+    /// The encoded receipts, once the batch has become an entry.
+    pub(crate) trailer: Bytes,
 }
 
 impl Head {
@@ -155,6 +159,25 @@ impl Head {
         }
     }
 
+    /// Adds a receipt, as yet without a response, for the transaction that was just published.
+    pub(crate) fn add_receipt(&mut self, write: WriteId) {
+        if let Some(batch) = self.batches.back_mut() {
+            let response = None;
+            batch.receipts.push(Receipt { write, response });
+        }
+    }
+
+    /// Adds the response to a request's receipt. Only the last batch will do, since it commits after everything that the
+    /// response depends on. A request that went on after its last commit may be too late for that.
+    pub(crate) fn complete_receipt(&mut self, write: WriteId, response: &[u8]) {
+        if let Some(batch) = self.batches.back_mut()
+            && batch.receipts.last() == Some(write)
+        {
+            let response = Some(response);
+            batch.receipts.push(Receipt { write, response });
+        }
+    }
+
     /// Returns whether the batches should be proposed now.
     ///
     /// With nothing in flight they never wait, which fences and the last chunks of large transactions rely on. Otherwise
@@ -205,6 +228,7 @@ impl CommitBatch {
             version: base.clone(),
             bytes: 0,
             transactions: 0,
+            trailer: Bytes::new(),
         };
         CommitBatch {
             base,
@@ -213,6 +237,7 @@ impl CommitBatch {
             sealed: false,
             head: None,
             id: None,
+            receipts: ReceiptsEncoder::default(),
         }
     }
 
@@ -224,13 +249,15 @@ impl CommitBatch {
         self.effect.transactions += 1;
     }
 
-    fn into_entry(self, name: &[u8], as_deltas: bool) -> (Payload, BatchEffect) {
+    fn into_entry(mut self, name: &[u8], as_deltas: bool) -> (Payload, BatchEffect) {
+        self.effect.trailer = self.receipts.finish().into();
+        let trailer = Some(self.effect.trailer.clone()).filter(|it| !it.is_empty());
         let versions = (&self.base, &self.effect.version);
         if as_deltas
             && self.head.is_none()
             && let Some(command) = deltas::encode(name, versions, &self.pages, self.id)
         {
-            return (command.into(), self.effect);
+            return (payload(command, [].iter(), trailer), self.effect);
         }
         let mut head = self.head.unwrap_or_else(|| {
             let numbers = self.pages.keys().map(|no| no.0);
@@ -239,18 +266,20 @@ impl CommitBatch {
         if let Some(id) = self.id {
             set_commit_id(&mut head, id);
         }
-        (payload(head, self.pages.values()), self.effect)
+        (payload(head, self.pages.values(), trailer), self.effect)
     }
 }
 
 /// Returns an entry's payload, sharing the pages instead of copying them.
 pub(crate) fn payload<'a>(
-    head: Vec<u8>,
+    head: impl Into<Bytes>,
     pages: impl ExactSizeIterator<Item = &'a Page>,
+    trailer: Option<Bytes>,
 ) -> Payload {
-    let mut chunks = Vec::with_capacity(1 + pages.len());
-    chunks.push(Bytes::from(head));
+    let mut chunks = Vec::with_capacity(2 + pages.len());
+    chunks.push(head.into());
     chunks.extend(pages.cloned().map(Bytes::from_owner));
+    chunks.extend(trailer);
     Payload::new(chunks)
 }
 

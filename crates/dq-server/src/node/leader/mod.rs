@@ -140,6 +140,7 @@ mod tests {
                 version: Version::empty(number),
                 bytes: 0,
                 transactions: 1,
+                trailer: Bytes::new(),
             },
         });
         leader.pipeline.proposed(4, proposed);

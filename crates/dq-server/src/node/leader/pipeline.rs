@@ -7,6 +7,7 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 use dq_raft::{EntryKind, LogEntry, Payload};
 use dq_vfs::Version;
+use dq_wire::command::trailer;
 
 use super::congestion::Congestion;
 use super::head::{BatchEffect, Head};
@@ -190,6 +191,7 @@ impl Replica {
                     let applied = Output::Applied(database.clone(), effect.version);
                     self.out.push_back(applied);
                 }
+                self.record_receipts(&database, Ok(&effect.trailer));
                 database
             }
             None => match self.apply_bytes(entry) {
@@ -241,6 +243,7 @@ impl Replica {
         };
         let applied = self.databases.apply(entry.term, frames)?;
         Ok(applied.map(|(name, version)| {
+            self.record_receipts(&name, trailer(&entry.payload.to_bytes()));
             self.databases.unannounced.insert(name.clone(), version);
             name
         }))

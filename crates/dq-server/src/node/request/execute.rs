@@ -43,6 +43,11 @@ impl Leadership {
         if let Some(leader) = &mut self.leader {
             leader.pipeline.executed(name, pages);
         }
+        if let Some(write) = conn.write_id()
+            && let Some(head) = self.head(name)
+        {
+            head.add_receipt(write);
+        }
         conn.has_written = true;
         if let Some(session) = &mut conn.session {
             session.seen = session.seen.max(number);

@@ -3,11 +3,14 @@
 //! Requests are validated in the same order as in C dqlite: schema, body, parameter header, leadership, database,
 //! statement.
 
+use std::num::NonZeroU16;
+
 use bytes::Bytes;
 use dq_raft::{ChangeToken, ReadRequest};
 use dq_wire::codes::wire::TOOBIG;
 use dq_wire::header::{Header, request_type};
 use dq_wire::pages::PageRequest;
+use dq_wire::receipts::{Resolve, SessionId};
 use dq_wire::request::Request as WireRequest;
 use dq_wire::response::Response;
 use dq_wire::rights::Restrict;
@@ -32,6 +35,7 @@ mod local_reads;
 pub(crate) mod open;
 pub(crate) mod pages;
 pub mod read_confirmation;
+pub(crate) mod receipts;
 pub(crate) mod response;
 mod resume;
 
@@ -69,6 +73,8 @@ pub struct Request {
     pub is_cancelled: bool,
     /// Set if the request is a batch.
     pub batch: Option<Box<BatchState>>,
+    /// Set if the request is RESOLVE, whose response is made when it has finished waiting.
+    pub resolve: Option<Box<Resolve>>,
 }
 
 /// What a request is waiting for, and its remaining work.
@@ -169,6 +175,7 @@ impl Request {
             source: None,
             is_cancelled: false,
             batch: None,
+            resolve: None,
         }
     }
 }
@@ -321,6 +328,9 @@ impl Replica {
         match frame {
             Frame::Message(header, body) => {
                 conn.has_written = false;
+                if let Some(receipts) = conn.receipts() {
+                    receipts.sequence = NonZeroU16::new(header.extra);
+                }
                 conn.asked = (header.kind, self.sessions.stats.micros);
                 self.sessions.stats.counters.request(header.kind);
                 self.handle(conn, header, &body);
@@ -351,6 +361,13 @@ impl Replica {
 
     /// Dispatches one request. It either gets an immediate response or stays in flight on the connection.
     pub(crate) fn handle(&mut self, conn: &mut Conn, header: Header, body: &Bytes) {
+        if let Some(resolve) = Resolve::from_message(&header, body) {
+            conn.used = true;
+            return match resolve {
+                Ok(resolve) => self.resolve(conn, resolve),
+                Err(_) => self.close_connection(conn),
+            };
+        }
         if let Some(batch) = dq_wire::batch::Batch::from_message(&header, body) {
             conn.used = true;
             return match batch {
@@ -396,7 +413,7 @@ impl Replica {
                 self.respond(conn, &Response::Welcome { heartbeat_ms });
             }
             WireRequest::Open { name, flags, vfs } => {
-                self.open(conn, name, flags, vfs);
+                self.open(conn, name, flags, vfs, SessionId::of_open(body));
             }
             WireRequest::Prepare { schema, db, sql } => {
                 let sql = SqlText::within(body, sql);

@@ -8,10 +8,12 @@ use dq_vfs::Db;
 use dq_wire::codes::wire::CANTOPEN;
 use dq_wire::header::VFS_PLAIN_NULL;
 use dq_wire::pages::{PAGE_SESSION_ID, VFS_PAGES};
+use dq_wire::receipts::SessionId;
 use dq_wire::response::Response;
 
 use super::interrupt::DISCONNECT_GRACE_MS;
 use super::read_confirmation::SESSION_READS;
+use super::receipts::ReceiptSession;
 use super::{Request, State, Task};
 use crate::error::NOT_LEADER;
 use crate::exec::{Handle, TypedNull};
@@ -38,6 +40,8 @@ pub struct OpenRequest {
     pub read_only: bool,
     /// It is opened for page requests instead of SQL.
     pub for_pages: bool,
+    /// The id under which the session's writes get receipts.
+    pub id: Option<SessionId>,
 }
 
 /// Why a database name cannot be opened.
@@ -98,6 +102,7 @@ impl OpenRequest {
             typed_null,
             read_only: only_reads(flags),
             for_pages: vfs == VFS_PAGES,
+            id: None,
         })
     }
 }
@@ -109,7 +114,14 @@ fn only_reads(flags: u64) -> bool {
 
 impl Replica {
     /// Handles OPEN.
-    pub(crate) fn open(&mut self, conn: &mut Conn, name: &[u8], flags: u64, vfs: &[u8]) {
+    pub(crate) fn open(
+        &mut self,
+        conn: &mut Conn,
+        name: &[u8],
+        flags: u64,
+        vfs: &[u8],
+        id: Option<SessionId>,
+    ) {
         let is_refused = self.leadership.leader.is_none() && !only_reads(flags);
         if is_refused || self.leadership.is_stopping() {
             return self.refuse_with(conn, &NOT_LEADER);
@@ -118,7 +130,8 @@ impl Replica {
             return self.refuse(conn, 5, "a database for this connection is already open");
         }
         match OpenRequest::new(name, flags, vfs, self.settings.null_in_typed_columns) {
-            Ok(opening) => {
+            Ok(mut opening) => {
+                opening.id = id.filter(|_| !opening.read_only && !opening.for_pages);
                 let state = State::AwaitingLeader(Task::Open(opening));
                 conn.request = Some(Request::new(state, 0));
             }
@@ -166,6 +179,7 @@ impl Replica {
             });
         }
         self.sessions.opened += 1;
+        let term = self.raft.driver.term();
         conn.session = Some(Session {
             serial: self.sessions.opened,
             database: name,
@@ -173,6 +187,7 @@ impl Replica {
             interrupt: db.interrupt_handle(),
             handle: (!opening.for_pages).then(|| Box::new(Handle::new(db))),
             pages: opening.for_pages.then(Box::default),
+            receipts: opening.id.map(|id| ReceiptSession::new(id, term)),
             sqlite: 0,
             has_caches: false,
             seen: 0,

@@ -71,6 +71,7 @@ impl Replica {
                 std::mem::replace(state, State::Running)
         {
             let response = self.local_commit_response(conn).unwrap_or(response);
+            let response = self.resolution(conn).unwrap_or(response);
             self.deliver(conn, response, then);
         }
     }
@@ -142,7 +143,10 @@ impl Replica {
 
     /// Queues buffers for a connection. With `notify`, or if a lot is queued, the I/O layer reports when they have been
     /// sent.
-    pub(crate) fn send(&mut self, conn: &mut Conn, chunks: Vec<Bytes>, notify: bool) {
+    pub(crate) fn send(&mut self, conn: &mut Conn, mut chunks: Vec<Bytes>, notify: bool) {
+        if let Some(receipts) = conn.receipts() {
+            receipts.prepend_position(self.databases.applied, &mut chunks);
+        }
         let owed = chunks.iter().map(Bytes::len).sum();
         self.send_shared(conn, chunks, owed, notify);
     }
@@ -273,10 +277,14 @@ impl Replica {
     /// Holds a job's response back until it is safe to send.
     pub(crate) fn hold_response(&mut self, conn: &mut Conn, name: &Bytes, result: JobResult) {
         let (in_transaction, writing) = (result.in_transaction, result.writes);
+        let has_failed = matches!(result.outcome, Outcome::Failed { .. });
         let Some(reply) = self.reply(conn, name, result.outcome) else {
             return;
         };
         let (last, data_free) = (reply.is_last, reply.is_data_free);
+        if last {
+            self.complete_receipt(conn, &reply.bytes, has_failed);
+        }
         let (Some(session), Some(request)) = (&conn.session, &mut conn.request) else {
             return;
         };

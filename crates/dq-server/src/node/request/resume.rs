@@ -52,7 +52,7 @@ impl Replica {
         })
     }
 
-    fn knows_outcomes_since(&self, LogPosition { term, index }: LogPosition) -> bool {
+    pub(super) fn knows_outcomes_since(&self, LogPosition { term, index }: LogPosition) -> bool {
         // After a forced recovery or a restore, the position may belong to another log.
         let is_ours = index <= self.databases.applied
             && (self.raft.driver.term_at(index)).is_none_or(|found| found == term);

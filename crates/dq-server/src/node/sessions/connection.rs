@@ -23,6 +23,7 @@ use crate::node::raft::inbound::Receiving;
 use crate::node::request::access::Access;
 use crate::node::request::admin::Dump;
 use crate::node::request::pages::PageSession;
+use crate::node::request::receipts::ReceiptSession;
 use crate::node::request::{Request, State};
 
 /// Identifies a connection; never reused in the life of a node.
@@ -152,6 +153,8 @@ pub struct Session {
     pub handle: Option<Box<Handle>>,
     /// Set if it was opened for page requests instead of SQL.
     pub pages: Option<Box<PageSession>>,
+    /// Set if its client has asked for receipts.
+    pub receipts: Option<ReceiptSession>,
     /// How NULL is encoded in boolean and date columns.
     pub typed_null: TypedNull,
     /// Interrupts the running statement.
