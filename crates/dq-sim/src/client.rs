@@ -16,8 +16,8 @@ use dq_wire::{PROTOCOL_V1, ParamsBuf, Request, Value, ValueRef};
 use crate::checks::history::{History, Outcome};
 use crate::plan::MS;
 use crate::workload::pages::Observations;
-pub(crate) use replies::{Failure, Reply};
-use replies::{Frame, take_frame, take_reply};
+pub(crate) use replies::{Failure, Reply, take_reply};
+use replies::{Frame, take_frame};
 pub(crate) use sql::params;
 
 mod pages;
@@ -30,6 +30,8 @@ pub(crate) enum Command {
     /// Open a link to a node, by its address.
     Connect(String),
     Send(Bytes),
+    /// Delay what was just sent by this much more.
+    Delay(u64),
     Close,
     /// Poll again at this time.
     WakeAt(u64),
@@ -90,6 +92,8 @@ pub(crate) struct Shared {
     pub(crate) deleted: u64,
     /// What page clients are checked against, and what they have done.
     pub(crate) pages: Observations,
+    /// Coverage counters of the clients that ask for receipts.
+    pub(crate) receipts: BTreeMap<&'static str, u64>,
     /// See [`Plan::bursts`](crate::Plan::bursts).
     pub(crate) bursts: (u64, u64),
     /// Print requests and responses.
@@ -356,6 +360,13 @@ impl Client {
         Ok(())
     }
 
+    /// Sends a request that the network holds back for a while.
+    pub(crate) fn send_late(&self, bytes: Vec<u8>, micros: u64) {
+        if self.send(bytes).is_ok() {
+            self.port.borrow_mut().commands.push(Command::Delay(micros));
+        }
+    }
+
     /// Waits for the next response, in request order. Closes the link on a timeout.
     pub(crate) async fn next_reply(&self) -> Result<Reply, Failure> {
         let until = self.now() + self.timeout;
@@ -429,7 +440,7 @@ impl Client {
     }
 }
 
-fn encoded(request: &Request<'_>) -> Vec<u8> {
+pub(crate) fn encoded(request: &Request<'_>) -> Vec<u8> {
     let mut bytes = Vec::new();
     request.encode(&mut bytes);
     bytes

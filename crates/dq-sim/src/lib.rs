@@ -123,6 +123,13 @@ pub fn run_with_page_clients(seed: u64, verbose: bool) -> Report {
     run_plan(seed, plan, rng, verbose)
 }
 
+/// Runs a seed in which some clients lose responses and ask for their receipts.
+pub fn run_with_receipts(seed: u64, verbose: bool) -> Report {
+    let mut rng = seeded(seed);
+    let plan = Plan::with_receipts(&mut rng);
+    run_plan(seed, plan, rng, verbose)
+}
+
 /// Runs a seed in which one operator error is injected repeatedly.
 pub fn run_with_operator_error(seed: u64, mistake: Fault, verbose: bool) -> Report {
     let mut rng = seeded(seed);
@@ -148,7 +155,7 @@ pub fn run_plan(seed: u64, plan: Plan, rng: Rng, verbose: bool) -> Report {
     };
     // A process's first run has just registered the VFS, which draws from that PRNG. Page clients choose their writes
     // with it. Other plans keep the numbers with which the mutants' seeds were recorded.
-    if plan.page_clients > 0 {
+    if plan.page_clients > 0 || plan.receipt_clients > 0 {
         seed_sqlite();
     }
     if verbose {
@@ -163,7 +170,8 @@ pub fn run_plan(seed: u64, plan: Plan, rng: Rng, verbose: bool) -> Report {
         let unfinished = begun.saturating_sub(ended);
         let [pipelined, replaced] = world.checks[0].pipelined();
         let of_pages = std::mem::take(&mut world.shared.borrow_mut().pages.counts);
-        for (what, count) in of_pages.into_iter().chain([
+        let of_receipts = std::mem::take(&mut world.shared.borrow_mut().receipts);
+        for (what, count) in of_pages.into_iter().chain(of_receipts).chain([
             ("pipelined-entry", pipelined),
             ("pipelined-entry-replaced", replaced),
             ("entry-with-deltas", world.checks[0].with_deltas),

@@ -59,6 +59,9 @@ struct Arguments {
     /// Add clients that run their own SQLite and send page requests.
     #[arg(long, conflicts_with_all = ["operator_errors", "proofs"])]
     pages: bool,
+    /// Add clients that lose responses and ask for their receipts.
+    #[arg(long, conflicts_with_all = ["operator_errors", "proofs", "pages"])]
+    receipts: bool,
 }
 
 impl Arguments {
@@ -181,6 +184,8 @@ fn run_seeds(arguments: &Arguments, began: Instant) -> Stats {
     let mut total = Stats::default();
     let (run, options): (fn(u64, bool) -> Report, _) = if arguments.pages {
         (dq_sim::run_with_page_clients, "--pages ")
+    } else if arguments.receipts {
+        (dq_sim::run_with_receipts, "--receipts ")
     } else {
         (dq_sim::run, "")
     };
@@ -220,6 +225,9 @@ fn run_jobs(arguments: &Arguments) -> Stats {
         }
         if arguments.pages {
             command.arg("--pages");
+        }
+        if arguments.receipts {
+            command.arg("--receipts");
         }
         children.push(command.spawn());
     }

@@ -154,6 +154,7 @@ impl StartArgs<'_> {
         settings.client_memory_max = plan.limits.clients;
         settings.peer_memory_max = plan.limits.peers;
         settings.old_pages_max = plan.limits.old_pages;
+        settings.receipt_bytes_max = plan.limits.receipts;
         settings.chunks_above = plan.limits.chunks;
         settings.chunk_bytes = plan.limits.chunks / 2;
         settings.page_deltas = self.page_deltas;

@@ -103,6 +103,8 @@ pub struct Plan {
     pub page_drops: u64,
     /// Per mille of their transactions that all make the same change, which undoes itself when it is repeated.
     pub page_flips: u64,
+    /// Number of clients that lose responses and ask for their receipts.
+    pub receipt_clients: usize,
     /// Run in-process reads on the nodes.
     pub program_reads: bool,
     /// Bounds on the memory of nodes.
@@ -145,6 +147,8 @@ pub struct Limits {
     pub old_pages: usize,
     /// A transaction larger than this is split into chunks of half this size, but at least a page.
     pub chunks: usize,
+    /// Bytes of receipts.
+    pub receipts: usize,
 }
 
 impl Default for Limits {
@@ -158,6 +162,7 @@ impl Default for Limits {
             peers: 64 << 20,
             old_pages: 256 << 20,
             chunks: 256 << 20,
+            receipts: 16 << 20,
         }
     }
 }
@@ -174,6 +179,7 @@ impl Limits {
             peers: *rng.pick(&[8 << 10, 64 << 10, all.peers]),
             old_pages: *rng.pick(&[128 << 10, 1 << 20, all.old_pages]),
             chunks: *rng.pick(&[4 << 10, 16 << 10, all.chunks, all.chunks]),
+            receipts: all.receipts,
         }
     }
 }
@@ -269,6 +275,7 @@ impl Plan {
             page_stalls: 0,
             page_drops: 0,
             page_flips: 0,
+            receipt_clients: 0,
             program_reads,
             spares_majority: false,
             leaders_disks: false,
@@ -348,6 +355,21 @@ impl Plan {
         (self.think, self.bursts) = (40 * MS, (MS, MS));
         (self.fault_interval, self.at_leader) = (400 * MS, 700);
         self.faults = vec![Fault::Isolate, Fault::Kill, Fault::Transfer, Fault::Pause];
+    }
+
+    /// Returns the plan of a seed, with clients that ask for receipts in addition to the others.
+    pub fn with_receipts(rng: &mut Rng) -> Plan {
+        let mut plan = Plan::new(rng);
+        plan.receipt_clients = *rng.pick(&[2, 4, 8]);
+        plan.limits.receipts = *rng.pick(&[1 << 10, 8 << 10, plan.limits.receipts]);
+        plan
+    }
+
+    /// Leaves only clients that ask for receipts, amid frequent snapshots and failovers.
+    pub fn stress_receipts(&mut self) {
+        self.stress_page_resumption();
+        (self.receipt_clients, self.page_clients, self.interrupts) = (8, 0, 0);
+        (self.chaos, self.program_reads) = (4000 * MS, false);
     }
 
     /// Returns a plan that injects one operator error repeatedly, among other faults.

@@ -10,6 +10,7 @@ mod histories;
 mod known;
 mod pages;
 mod proofs;
+mod receipts;
 mod recovery;
 mod sessions;
 mod simulator;
@@ -147,6 +148,7 @@ fn each_mutant_can_be_made_and_has_a_case() {
         histories::MUTANTS,
         pages::MUTANTS,
         proofs::MUTANTS,
+        receipts::MUTANTS,
         recovery::MUTANTS,
         sessions::MUTANTS,
         simulator::MUTANTS,

@@ -1,7 +1,9 @@
 //! Decoding responses for the simulated clients.
 
 use bytes::{Bytes, BytesMut};
+use dq_wire::pages::LogPosition;
 use dq_wire::pages::message_type::PAGES;
+use dq_wire::receipts::{POSITION, RESOLUTION, decode_position};
 use dq_wire::{Header, Response, Role, RowsEnd, Value, ValueRef};
 
 /// The reason why a request has failed.
@@ -51,6 +53,10 @@ pub(crate) enum Reply {
     Members(Vec<(u64, Role)>),
     /// The body of a response to a page request.
     Pages(Bytes),
+    /// The message that precedes a response in a session with receipts.
+    Position(LogPosition),
+    /// The body of a response to RESOLVE.
+    Resolution(Bytes),
     /// A response with no content of interest.
     Empty,
 }
@@ -64,7 +70,7 @@ pub(super) enum Frame {
 }
 
 /// Takes a complete response from the buffer, accumulating rows until the last batch.
-pub(super) fn take_reply(
+pub(crate) fn take_reply(
     buffer: &mut BytesMut,
     rows: &mut Vec<Vec<Value>>,
 ) -> Option<Result<Reply, Failure>> {
@@ -88,12 +94,17 @@ pub(super) fn take_frame(buffer: &mut BytesMut) -> Option<Frame> {
         return None;
     }
     let message = buffer.split_to(size).freeze();
-    if header.kind == PAGES {
-        let body = message.slice(Header::SIZE..);
-        return Some(Frame::Reply(Ok(Reply::Pages(body))));
+    let body = message.slice(Header::SIZE..);
+    match header.kind {
+        PAGES => return Some(Frame::Reply(Ok(Reply::Pages(body)))),
+        RESOLUTION => return Some(Frame::Reply(Ok(Reply::Resolution(body)))),
+        POSITION => {
+            let position = decode_position(&body).expect("a node's response is valid");
+            return Some(Frame::Reply(Ok(Reply::Position(position))));
+        }
+        _ => {}
     }
-    let body = message.get(Header::SIZE..).unwrap_or_default();
-    let Ok(response) = Response::decode(&header, body) else {
+    let Ok(response) = Response::decode(&header, &body) else {
         return Some(Frame::Reply(Err(Failure::Unknown)));
     };
     Some(Frame::Reply(match response {

@@ -4,7 +4,7 @@ use super::*;
 use crate::workload::admin::{self, Shape};
 use crate::workload::pages::PageClient;
 use crate::workload::{MAIN, SCRATCH};
-use crate::workload::{interrupts, pipeline, sticky_client};
+use crate::workload::{interrupts, pipeline, receipts, sticky_client};
 
 impl World {
     pub(crate) fn spawn<F: Future<Output = ()> + 'static>(
@@ -87,6 +87,9 @@ impl World {
             self.spawn(MAIN, timeout, |c| workload::bank(c, think));
             self.spawn(SCRATCH, timeout, |c| workload::scratch(c, think));
         }
+        for _ in 0..self.plan.receipt_clients {
+            self.spawn(MAIN, timeout, |c| receipts::receipts(c, think));
+        }
         let plan = self.plan.clone();
         for number in 0..plan.page_clients {
             let database = [MAIN, SCRATCH, MAIN, workload::SECOND][number % 4];
@@ -160,6 +163,14 @@ impl World {
             Command::Send(bytes) => {
                 if let Some(link) = self.tasks[index].link {
                     self.send(link, 0, Item::Bytes(bytes));
+                }
+            }
+            Command::Delay(micros) => {
+                let link = self.tasks[index]
+                    .link
+                    .and_then(|id| self.net.links.get_mut(id));
+                if let Some((at, _)) = link.and_then(|link| link.lanes[0].items.back_mut()) {
+                    *at += micros;
                 }
             }
             Command::Connect(address) => {

@@ -5,4 +5,5 @@ mod failover;
 mod pages;
 mod proofs;
 mod reads;
+mod receipts;
 mod seeds;

@@ -8,7 +8,7 @@ const MS: u64 = 1000;
 
 /// Runs seeds on three dq nodes, until each event has occurred, and requires that they pass.
 #[track_caller]
-fn check(events: &[&str], change: fn(&mut Plan)) {
+pub(crate) fn check(events: &[&str], change: fn(&mut Plan)) {
     let mut counts = BTreeMap::<String, u64>::new();
     for seed in 1..=50 {
         let mut rng = seeded(seed);
