@@ -118,6 +118,7 @@ impl Config {
     }
 
     /// Sets the overall timeout for getting a connection, including waiting for a free one and finding the leader.
+    /// A write that has lost its response also waits this long to find out whether it has committed.
     /// Default: 30 s.
     pub fn acquire_timeout(mut self, timeout: Duration) -> Config {
         self.acquire_timeout = timeout;

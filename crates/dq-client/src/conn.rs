@@ -2,7 +2,7 @@
 //!
 //! Leader discovery, sessions and cluster administration are all built on [`Conn`]. It adds blocking I/O and timeouts
 //! to [`Protocol`], and assigns outcomes to failures: a request cannot have taken effect if none of it was sent,
-//! whereas the outcome of a request that was sent but got no response is unknown.
+//! whereas the outcome of a request that was sent but got no response is unknown, unless [`receipts`] finds it out.
 //!
 //! An I/O or protocol error leaves the connection *broken*. All further calls fail immediately, because the next bytes
 //! could belong to an earlier response.
@@ -10,13 +10,17 @@
 //! The timeout is an inactivity timeout, which restarts whenever bytes are sent or received. A large response on a slow
 //! network can therefore take as long as it needs, while an unresponsive server is still detected.
 
+mod receipts;
+
 use std::io::{self, Read, Write};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use dq_wire::batch::{Batch, Results};
+use dq_wire::codes::wire::LEADERSHIP_LOST;
 use dq_wire::header::response_type;
 use dq_wire::pages::{Notification, PageRequest, PageResponse};
+use dq_wire::receipts::{Resolve, WriteId};
 use dq_wire::{DecodeError, Header, Request, Response};
 
 use crate::config::Config;
@@ -24,6 +28,7 @@ use crate::error::{Error, ErrorKind, Outcome, Result};
 use crate::leader::watchdog::Watched;
 use crate::protocol::{Protocol, RawReply, Reply};
 use crate::stream::Stream;
+use receipts::Resolver;
 
 /// A connection to one server.
 #[derive(Debug)]
@@ -45,6 +50,13 @@ pub(crate) struct Conn {
     watched: Option<Arc<Watched>>,
     /// See [`CLIENT_EXACT_REFUSALS`](dq_wire::header::CLIENT_EXACT_REFUSALS).
     pub(crate) has_exact_refusals: bool,
+    resolver: Option<Resolver>,
+    /// The id of the session, if it has one, and the last sequence number that it has used.
+    last_write: Option<WriteId>,
+    /// How to ask for the outcome of the request that is about to be sent.
+    next_receipt: Option<Resolve>,
+    /// The same for the request in flight.
+    receipt: Option<Resolve>,
 }
 
 /// How much of the next response has arrived.
@@ -70,6 +82,8 @@ struct InterruptState {
     busy: bool,
     /// An INTERRUPT was sent for this request: an EMPTY follows its response.
     sent: bool,
+    /// A handle has tried to end this request, so nobody wants to wait for its outcome.
+    is_cancelled: bool,
     /// Generation counter, incremented when the connection returns to the pool. Handles from earlier generations do
     /// nothing.
     generation: u64,
@@ -89,6 +103,7 @@ impl Interrupt {
     pub(crate) fn interrupt(&self, generation: u64) -> io::Result<()> {
         let mut state = self.lock();
         if state.generation == generation {
+            state.is_cancelled = true;
             state.interrupt()
         } else {
             Ok(())
@@ -131,8 +146,9 @@ impl Interrupt {
 
     /// Closes the connection if it is still in this generation.
     pub(crate) fn close(&self, generation: u64) {
-        let state = self.lock();
+        let mut state = self.lock();
         if state.generation == generation {
+            state.is_cancelled = true;
             state.stream.shut_down();
         }
     }
@@ -176,6 +192,7 @@ impl Conn {
             stream: Arc::clone(&stream),
             busy: false,
             sent: false,
+            is_cancelled: false,
             generation: 0,
         };
         Ok(Conn {
@@ -191,6 +208,10 @@ impl Conn {
             interrupt: Arc::new(Interrupt(Mutex::new(state))),
             watched: None,
             has_exact_refusals: false,
+            resolver: None,
+            last_write: None,
+            next_receipt: None,
+            receipt: None,
         })
     }
 
@@ -300,6 +321,7 @@ impl Conn {
     }
 
     fn send_with(&mut self, encode: impl FnOnce(&mut Protocol, &mut Vec<u8>)) -> Result<()> {
+        self.receipt = self.next_receipt.take();
         // The rest of an abandoned response would be mistaken for the response to this request.
         self.broken |= self.protocol.owes_reply();
         if self.broken {
@@ -313,7 +335,11 @@ impl Conn {
             let finalize = Request::Finalize { db: 0, stmt };
             self.protocol.send_ignored(&finalize, &mut self.out);
         }
+        let start = self.out.len();
         encode(&mut self.protocol, &mut self.out);
+        if let Some(receipt) = &self.receipt {
+            receipt.write.mark(&mut self.out[start..]);
+        }
         self.watched.iter().for_each(|watched| watched.begin());
         let mut state = self.interrupt.lock();
         let mut sent = 0;
@@ -327,6 +353,11 @@ impl Conn {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 Err(error) => error,
             };
+            if sent > 0 && self.receipt.is_some() {
+                // Finding out the outcome blocks, which callers only expect while they receive.
+                self.lost = Some(error);
+                break;
+            }
             drop(state);
             let error = Error::io(&self.address, error);
             // After a timeout, TLS may still hold the request, and send it when the connection is closed.
@@ -340,6 +371,7 @@ impl Conn {
         self.out.clear();
         state.busy = true;
         state.sent = false;
+        state.is_cancelled = false;
         Ok(())
     }
 
@@ -370,7 +402,13 @@ impl Conn {
                 );
                 return Err(Error::new(ErrorKind::Protocol, message));
             }
-            return Err(error.with_outcome(Outcome::Unknown));
+            self.recover_response(error)?;
+        } else if self.receipt.is_some()
+            && let Some((LEADERSHIP_LOST, message)) = self.protocol.peek_failure()
+        {
+            let error = Error::failure(LEADERSHIP_LOST, message);
+            let error = self.fail(error);
+            self.recover_response(error)?;
         }
         let mut state = self.interrupt.lock();
         if state.busy && state.sent {
@@ -441,6 +479,9 @@ impl Conn {
     /// Buffers the available data without blocking, and returns how much of the next response has arrived.
     #[cfg(feature = "tokio")]
     pub(crate) fn received(&mut self) -> Received {
+        if self.lost.is_some() {
+            return Received::FirstMessage;
+        }
         loop {
             self.note_interrupt();
             match self.protocol.is_whole() {

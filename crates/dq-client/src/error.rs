@@ -3,7 +3,7 @@
 //! [`Error::kind`] gives the cause, and [`Error::outcome`] says whether the statement took effect. A statement is safe
 //! to retry only if it is known to have had no effect. The outcome is derived from the server's error code (10250 "not
 //! leader" means rejected before execution; 10506 "leadership lost" means it may still commit) or, if the connection
-//! broke, from whether any bytes had been sent.
+//! broke, from whether any bytes had been sent. If that leaves a write in doubt, the client asks the leader about it.
 
 use std::fmt;
 use std::io;
@@ -194,6 +194,15 @@ impl Error {
     pub(crate) fn with_outcome(mut self, outcome: Outcome) -> Error {
         (self.outcome, self.rolled_back) = (outcome, None);
         self
+    }
+
+    /// Corrects the error of a write whose outcome was unknown, now that a leader has ruled out that it commits.
+    pub(crate) fn not_committed(self) -> Error {
+        if self.kind == ErrorKind::LeadershipLost {
+            let message = format!("{}; the write was not committed", self.message);
+            return Error::failure(NOT_LEADER, message.as_bytes());
+        }
+        self.with_outcome(Outcome::NotDone)
     }
 
     /// Ties the outcome to that of the statement's transaction. The application may wrap this error in a type of its

@@ -120,6 +120,8 @@ println!("{} notes", count.await?);
 //! - `Ok` means that a write is committed, or is part of the open transaction. After an error, [`Error::outcome`] tells
 //!   you what happened to the write: [`Outcome::NotDone`] if it did not and never will take effect, [`Outcome::Done`]
 //!   if it took effect but its result is unusable, and [`Outcome::Unknown`] otherwise.
+//! - A statement, batch or commit that loses its leader or connection asks the next leader whether it has committed. If
+//!   so, it returns its result, and otherwise the pools retry it. Both leaders must run a release of dq after 0.3.
 //! - A write with an unknown outcome is never retried unless you declare it idempotent. (go-dqlite retries it through
 //!   `database/sql`, and can apply it twice.)
 //! - Dropping a transaction rolls it back, and a connection with an open transaction is never returned to the pool. If

@@ -12,7 +12,8 @@
 //! returns to the pool only if it has no outstanding response, no open transaction and no fatal error.
 //!
 //! [`Pool::execute`], [`Pool::query`] and [`Pool::transaction`] retry statements that are known to have had no effect
-//! (see [`RetryPolicy`]). If the outcome of a write is unknown, the caller decides.
+//! (see [`RetryPolicy`]). A write that loses its response first asks the leader whether it has committed. If even
+//! that leaves the outcome unknown, the caller decides.
 
 mod connection;
 
@@ -454,6 +455,12 @@ impl Pool {
         if let Some(sql) = &config.setup {
             session.execute_batch(sql)?;
         }
+        let Inner {
+            connector,
+            database,
+            ..
+        } = &*self.inner;
+        session.conn().resolve_through(connector, database);
         Ok(session)
     }
 

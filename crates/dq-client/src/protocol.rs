@@ -22,7 +22,8 @@ use std::ops::Range;
 
 use dq_wire::batch::Batch;
 use dq_wire::header::response_type;
-use dq_wire::pages::{PageRequest, message_type};
+use dq_wire::pages::{LogPosition, PageRequest, message_type};
+use dq_wire::receipts::{self, Resolve};
 use dq_wire::rights::Restrict;
 use dq_wire::{DecodeError, Header, PROTOCOL_V1, Request, Response, WORD};
 
@@ -96,6 +97,8 @@ pub struct Protocol {
     buffer: Vec<u8>,
     start: usize,
     end: usize,
+    /// The last log position that the server has sent. Only one that keeps receipts does.
+    position: Option<LogPosition>,
 }
 
 impl Protocol {
@@ -132,6 +135,32 @@ impl Protocol {
     pub(crate) fn send_restrict(&mut self, request: &Restrict, out: &mut Vec<u8>) {
         self.expect(Expected::One(response_type::EMPTY), true);
         request.encode(out);
+    }
+
+    /// Like [`Protocol::send`], for RESOLVE.
+    pub(crate) fn send_resolve(&mut self, request: &Resolve, out: &mut Vec<u8>) {
+        self.expect(Expected::One(receipts::RESOLUTION), true);
+        request.encode(out);
+    }
+
+    pub(crate) fn position(&self) -> Option<LogPosition> {
+        self.position
+    }
+
+    /// Discards the received bytes, and makes `response` the next message for the caller.
+    pub(crate) fn replace_response(&mut self, response: &[u8]) {
+        self.outstanding.retain(|request| request.is_wanted);
+        (self.buffer, self.start, self.end) = (response.to_vec(), 0, response.len());
+    }
+
+    /// Returns the code and the message of the next response if it is a FAILURE, without consuming it.
+    pub(crate) fn peek_failure(&mut self) -> Option<(u64, &[u8])> {
+        let next = self.next().ok()?;
+        let next = next.filter(|it| it.header.kind == response_type::FAILURE)?;
+        match Response::decode(&next.header, &self.buffer[next.body]) {
+            Ok(Response::Failure { code, message }) => Some((code, message)),
+            _ => None,
+        }
     }
 
     /// Encodes a request into `out`. Its response will be discarded.
@@ -262,6 +291,10 @@ impl Protocol {
     fn next(&mut self) -> Result<Option<Message>, DecodeError> {
         loop {
             match self.message()? {
+                Some(message) if message.header.kind == receipts::POSITION => {
+                    self.consume(&message);
+                    self.position = Some(receipts::decode_position(&self.buffer[message.body])?);
+                }
                 Some(message) if !message.is_wanted => self.consume(&message),
                 next => return Ok(next),
             }
@@ -289,6 +322,7 @@ impl Protocol {
         };
         let following = self.outstanding.get(1).map(|next| next.expected);
         let completes = match (request.expected, header.kind) {
+            (_, receipts::POSITION) => 0,
             (Expected::Interrupt, response_type::EMPTY) => 1,
             (Expected::One(_) | Expected::Rows, response_type::FAILURE) => 1,
             (Expected::One(expected), kind) if kind == expected => 1,

@@ -23,7 +23,6 @@ mod transactions;
 
 use std::sync::Arc;
 
-use dq_wire::header::VFS_PLAIN_NULL;
 use dq_wire::{Params as WireParams, Request, Response, ValueRef, encode_params, params_schema};
 
 use crate::conn::{Conn, Interrupt};
@@ -51,6 +50,9 @@ pub struct Done {
 ///
 /// A session does not retry or fail over. Once it [is closed](Session::is_closed), for example by a leader change, get
 /// a new one from the pool.
+///
+/// If a write loses its connection or leader, the call waits up to [`Config::acquire_timeout`](crate::Config::acquire_timeout)
+/// for a leader that knows its outcome. It then returns the write's result, or an error with [`Outcome::NotDone`].
 #[derive(Debug)]
 pub struct Session {
     conn: Conn,
@@ -104,12 +106,7 @@ impl InterruptHandle {
 impl Session {
     /// Opens a database on a connection to the leader, or to any node if `read_only` is set.
     pub(crate) fn open(mut conn: Conn, database: &[u8], read_only: bool) -> Result<Session> {
-        let request = Request::Open {
-            name: without_nul(database)?,
-            flags: u64::from(read_only),
-            vfs: VFS_PLAIN_NULL,
-        };
-        conn.call(&request)?;
+        conn.open_database(without_nul(database)?, read_only)?;
         Ok(Session {
             may_check_batches: conn.has_exact_refusals,
             conn,
@@ -314,6 +311,10 @@ impl Session {
                 }
                 _ => rolled_back(),
             });
+        }
+        let only_rolls_back = effect.first == Kind::Rollback && !effect.is_several;
+        if effect.writes && !only_rolls_back && !self.transaction.is_undone_with_connection() {
+            self.conn.want_receipt();
         }
         let sent = self.send(call, values);
         sent.map_err(|error| self.fail(error))

@@ -149,8 +149,12 @@ fn write(pool: &Pool, write: Write, token: u64, policy: RetryPolicy) -> Outcome 
                 | ErrorKind::Timeout
         );
         if error.outcome() != Outcome::NotDone || !passes {
+            // Those rows are too many for a receipt.
+            let has_lost_rows = write == Write::Returning && error.outcome() == Outcome::Done;
             assert!(
-                error.outcome() == Outcome::Unknown || error.kind() == ErrorKind::RolledBack,
+                error.outcome() == Outcome::Unknown
+                    || has_lost_rows
+                    || error.kind() == ErrorKind::RolledBack,
                 "{write:?}: {error:?}"
             );
             return error.outcome();

@@ -13,7 +13,9 @@ use std::process::Command;
 
 use dq_blackbox::program::Run;
 use dq_blackbox::servers::{Kind, Options, Server};
-use dq_blackbox::testutil::{Sql, TIMEOUT, lead_again, pool_with, retry, start, wait_for, within};
+use dq_blackbox::testutil::{
+    Sql, TIMEOUT, lead_again, pool_with, retry, start, store, wait_for, within,
+};
 use dq_blackbox::{assert_contains, needs, or_return};
 use dq_client::{Pool, RetryPolicy};
 use dq_vfs::{Access, Db, Page, Step, TempStore, Version, Vfs, Write, limit_page_memory};
@@ -153,11 +155,14 @@ fn pool(server: &Server) -> Pool {
 
 /// Writes rows of this size until one is refused, at most `count`, and adds those that are acknowledged.
 fn insert(server: &Server, acknowledged: &mut Vec<i64>, count: usize, size: u32) {
-    let pool = pool(server);
+    // The write that ends the node waits this long for another leader.
+    let config = within(TIMEOUT.as_secs()).acquire_timeout(std::time::Duration::from_secs(1));
+    let pool = config.connect_lazy(store([server]), "thin");
+    let mut session = retry(TIMEOUT, || pool.get());
     for _ in 0..count {
         let next = acknowledged.last().copied().unwrap_or(0) + 1;
         let sql = format!("INSERT INTO t VALUES ({next}, randomblob({size}))");
-        if pool.execute(&sql, ()).is_err() {
+        if session.execute(&sql, ()).is_err() {
             return;
         }
         acknowledged.push(next);

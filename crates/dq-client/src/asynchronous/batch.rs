@@ -12,7 +12,7 @@ use crate::config::Config;
 use crate::conn::{Conn, Received};
 use crate::error::{Error, ErrorKind, Outcome, Result};
 use crate::pool::{Connection, Pool};
-use crate::session::Session;
+use crate::session::{InterruptHandle, Session};
 
 /// A session is not reused after a larger request or response, because its buffers would stay that large.
 const REUSED_BYTES_MAX: usize = 1 << 20;
@@ -29,6 +29,9 @@ pub struct Encoded {
 impl Encoded {
     fn send(&self, session: &mut Session) -> Result<()> {
         let batch = Batch::decode(&self.body, self.read_only)?;
+        if !self.read_only {
+            session.conn().want_receipt();
+        }
         session.conn().send_batch(&batch)
     }
 }
@@ -79,18 +82,40 @@ where
         session = blocking(move || batch.send(&mut session).map(|()| session)).await?;
     }
     let conn = session.conn();
-    if conn.received() == Received::Partial {
+    let mut received = conn.received();
+    if received == Received::Partial {
         let lost = || shutting_down().with_outcome(Outcome::Unknown);
         let source = Readiness::of(conn.stream()).ok_or_else(lost)?;
-        loop {
+        while received == Received::Partial {
             source.readable().await.map_err(|_| lost())?;
-            if conn.received() != Received::Partial {
-                break;
-            }
+            received = conn.received();
         }
     }
-    // The response is a single message, so this does not block.
-    let results = match conn.receive_results() {
+    if received == Received::Complete || batch.read_only {
+        return finish(session, batch);
+    }
+    // A write that has failed may have to wait for the next leader to tell its outcome.
+    let (batch, mut close) = (batch.clone(), CloseOnDrop(Some(session.interrupt_handle())));
+    let finished = blocking(move || finish(session, &batch)).await;
+    close.0 = None;
+    finished
+}
+
+/// Ends the wait of a thread whose task has been cancelled.
+struct CloseOnDrop(Option<InterruptHandle>);
+
+impl Drop for CloseOnDrop {
+    fn drop(&mut self) {
+        self.0.iter().for_each(InterruptHandle::close);
+    }
+}
+
+/// Receives the response for [`run`].
+fn finish<S: DerefMut<Target = Session>>(
+    mut session: S,
+    batch: &Encoded,
+) -> Result<(S, Option<Vec<u8>>)> {
+    let results = match session.conn().receive_results() {
         Ok(results) => Some(results.as_bytes().to_vec()),
         Err(error) if error.sqlite_code() == Some(UNSUPPORTED as i32) => None,
         Err(error) => {

@@ -176,6 +176,7 @@ impl Session {
 
     /// Sends the COMMIT of [`Session::commit`].
     pub(crate) fn send_commit(&mut self) -> Result<()> {
+        self.conn.want_receipt();
         self.send_own("COMMIT")
     }
 

@@ -212,7 +212,8 @@ impl Link {
                 }
                 Err(error) => error,
             };
-            let harmless = !is_in_doubt(&error) || kind == StatementKind::Query;
+            let may_have_run = is_in_doubt(&error) || error.outcome() == dq_client::Outcome::Done;
+            let harmless = !may_have_run || kind == StatementKind::Query;
             let wanted = lock(&self.interrupt).state != Activity::Interrupted
                 && error.sqlite_code() != Some(INTERRUPT);
             let again = wanted && harmless && self.has_ended() && !self.is_in_transaction();

@@ -21,7 +21,7 @@ fn pool_follows_a_new_leader() {
     servers[leader_of(&servers)].pause().expect("paused");
 
     let lost = session.execute("INSERT INTO t VALUES (1)", ());
-    assert_eq!(failure(lost), (ErrorKind::LeadershipLost, Outcome::Unknown));
+    assert_eq!(failure(lost), (ErrorKind::NotLeader, Outcome::NotDone));
     (pool.execute("INSERT INTO t VALUES (2)", ())).expect("the new leader");
     assert_eq!(pool.query_one::<i64>("SELECT n FROM t", ()).ok(), Some(2));
 }
@@ -36,16 +36,11 @@ fn http_follows_a_new_leader() {
     assert!(!execute("CREATE TABLE t (n)").contains("error"));
     servers[leader].pause().expect("paused");
 
-    // The outcome is unknown if the write was sent before the pool checked its idle connection. Otherwise it goes to
-    // the new leader.
     let first = execute("INSERT INTO t VALUES (1)");
-    let is_in_doubt =
-        first.contains("has replaced it as the leader; it may have been carried out all the same");
-    assert!(is_in_doubt || !first.contains("error"), "{first}");
+    assert!(!first.contains("error"), "{first}");
     assert!(!execute("INSERT INTO t VALUES (2)").contains("error"));
     let sum = post(survivor, "/db/query", r#"["SELECT sum(n) FROM t"]"#).body;
-    let expected = if is_in_doubt { "[[2]]" } else { "[[3]]" };
-    assert!(sum.contains(expected), "{sum}");
+    assert!(sum.contains("[[3]]"), "{sum}");
 }
 
 /// Types an INSERT into a shell whose leader has been silent for this long. Returns its errors, and the number of rows.
@@ -72,12 +67,8 @@ fn insert_after_silence(silence: Duration) -> (String, Option<i64>) {
 #[test]
 fn shell_follows_a_new_leader() {
     needs!(Kind::Dq);
-    let (errors, count) = insert_after_silence(Duration::ZERO);
-    // On a busy machine, the shell may have been idle for long enough to check its session first.
-    let is_in_doubt =
-        errors.contains("has replaced it as the leader; it may have been carried out all the same");
-    assert!(is_in_doubt || errors.is_empty(), "{errors}");
-    assert_eq!(count, Some(i64::from(!is_in_doubt)));
+    let written = insert_after_silence(Duration::ZERO);
+    assert_eq!(written, (String::new(), Some(1)));
 }
 
 #[test]

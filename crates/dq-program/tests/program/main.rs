@@ -13,6 +13,8 @@ mod corrupt_database;
 mod directories;
 mod disk_full;
 #[cfg(target_os = "linux")]
+mod exactly_once;
+#[cfg(target_os = "linux")]
 mod exec;
 mod failure_detector;
 mod follow;

@@ -23,13 +23,17 @@ fn doubts(
 ) -> usize {
     let pools: Vec<Pool> = (0..writers).map(|_| pool(servers)).collect();
     pools[0].run("CREATE TABLE t (number, size)");
-    // Each write has a unique number. The pool retries writes that were definitely not applied.
+    // Each write has a unique number.
     let next = &AtomicI64::new(0);
     let writes = pools.iter().map(|pool| {
         move || {
             let number = next.fetch_add(1, Ordering::Relaxed);
             let sql = "INSERT INTO t VALUES (?, zeroblob(5000))";
-            (number, pool.execute(sql, (number,)))
+            // A write that succeeds on a closed session has lost its response, and needed its receipt.
+            let write = |mut session: dq_client::Connection| {
+                session.execute(sql, (number,)).map(|_| session.is_closed())
+            };
+            (number, pool.get().and_then(write))
         }
     });
     let outcomes = repeat_during(writes, || {
@@ -50,7 +54,10 @@ fn doubts(
     for (number, result) in outcomes {
         let is_done = found.contains(&number);
         match result {
-            Ok(_) => assert!(is_done, "an acknowledged write is lost"),
+            Ok(was_in_doubt) => {
+                assert!(is_done, "an acknowledged write is lost");
+                doubts += usize::from(was_in_doubt);
+            }
             Err(error) if error.outcome() == Outcome::Unknown => {
                 println!("write {number}, done: {is_done}: {error}");
                 doubts += usize::from(is_done);

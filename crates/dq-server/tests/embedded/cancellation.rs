@@ -254,8 +254,10 @@ async fn random_drops_leave_each_caller_its_own_result() {
         };
         assert!(is_true, "{call:?} {token} is {outcome:?}, with {rows} rows");
     }
-    use Outcome::{Done, NotDone, Unknown};
-    for outcome in [Some(Done), Some(NotDone), Some(Unknown), None] {
+    let [committed, not_committed, unknown] = node.metrics().expect("it runs").counters.resolutions;
+    assert!(committed + not_committed > 0, "no write was cut off");
+    assert_eq!(unknown, 0);
+    for outcome in [Some(Outcome::Done), Some(Outcome::NotDone), None] {
         let occurs = history.iter().any(|call| call.2 == outcome);
         assert!(occurs, "no call was {outcome:?}");
     }

@@ -117,7 +117,7 @@ async fn dropped_follower_closes_its_database() {
     check_closed(db.execute(INSERT, ()).await);
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn failure_is_reported_to_every_waiter() {
     let (node, dir, pool) = alone();
     let waiters = [(); 2].map(|()| tokio::spawn(node.stopped()));
@@ -127,6 +127,12 @@ async fn failure_is_reported_to_every_waiter() {
         let _ = std::fs::create_dir(dir.path().join(format!("open-{number}")));
     }
     let mut connection = pool.get().expect("a connection");
+    // The last write would otherwise wait for another leader to tell its outcome.
+    let (handle, stopped) = (connection.interrupt_handle(), node.stopped());
+    tokio::spawn(async move {
+        let _ = stopped.await;
+        handle.close();
+    });
     let fill =
         |n| connection.execute_batch(&format!("CREATE TABLE t{n} AS SELECT zeroblob(4000000)"));
     (0..20).try_for_each(fill).expect_err("the log fails");

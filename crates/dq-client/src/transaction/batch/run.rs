@@ -35,6 +35,7 @@ impl BatchRequest {
     pub(crate) fn send(&self, session: &mut Session) -> Result<()> {
         // Only its results show that the batch has left no transaction open.
         session.prevent_reuse();
+        session.conn().want_receipt();
         session.conn().send_batch(&self.decoded()?)
     }
 

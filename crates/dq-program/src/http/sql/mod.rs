@@ -82,6 +82,9 @@ const TIME: Duration = Duration::from_secs(60);
 /// Marks an unknown outcome. The status is 200, so clients match on this text, and it must not change.
 const UNKNOWN: &str = "it may have been carried out all the same";
 
+/// The error of a write whose receipt does not hold its results. It begins like that for results above the limit.
+const RESULT_LOST: &str = "carried out, but its answer was lost with the connection to the leader";
+
 /// One of the three SQL routes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Endpoint {
@@ -266,21 +269,29 @@ impl Sql {
                 .until_stopped(timeout(limit.saturating_sub(waited), run))
                 .await
         };
+        let unknown = |reason: &str| format!("{reason}; {UNKNOWN}");
+        // Otherwise some statements may have failed, and only their results say which.
+        let is_atomic = options.transaction || statements.count == 1;
         let outcome = match ran {
             Ok(Ok(Ok(encoded))) => {
                 check_refusals(&encoded, access, is_reader)?;
                 Ok(encoded)
             }
+            Ok(Ok(Err(error))) if is_atomic && error.outcome() == Outcome::Done => {
+                Err(RESULT_LOST.to_owned())
+            }
             Ok(Ok(Err(error))) if has_sent_writes && error.outcome() != Outcome::NotDone => {
-                Err(explain(&error))
+                Err(unknown(&explain(&error)))
             }
             Ok(Ok(Err(error))) => return Err(refused(database, &error)),
-            Ok(Err(_)) if has_sent_writes => Err(format!("not finished within {limit:?}")),
+            Ok(Err(_)) if has_sent_writes => {
+                Err(unknown(&format!("not finished within {limit:?}")))
+            }
             Ok(Err(_)) => {
                 let message = format!("not finished within {limit:?}");
                 return Err(Failure::new(StatusCode::GATEWAY_TIMEOUT, message));
             }
-            Err(_) if has_sent_writes => Err(STOPPING.to_owned()),
+            Err(_) if has_sent_writes => Err(unknown(STOPPING)),
             Err(stopping) => return Err(stopping),
         };
         // A queued request is executed immediately, which is a stronger guarantee than rqlite's.
@@ -294,7 +305,7 @@ impl Sql {
         let out = compute(outcome.as_ref().map_or(count, Vec::len), move || {
             match outcome {
                 Ok(encoded) => results.add_all(&encoded, &options),
-                Err(reason) => results.repeat_error(&format!("{reason}; {UNKNOWN}"), count),
+                Err(message) => results.repeat_error(&message, count),
             }
             let out = results.finish(sequence);
             if is_pretty { indented(&out) } else { out }

@@ -2,6 +2,7 @@
 
 mod certificates;
 mod clients;
+mod receipts;
 mod requests;
 mod revocation;
 mod sql;

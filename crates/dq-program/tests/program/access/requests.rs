@@ -321,7 +321,9 @@ fn table_has_every_request_type() {
     let messages = table().into_iter().map(|row| row.message);
     let messages = messages.chain(page_table().into_iter().map(|(message, _)| message));
     let headers = messages.map(|message| Header::decode(&message).expect("a header"));
-    let listed: Vec<_> = headers.map(|it| key(it.kind, it.schema)).collect();
+    let mut listed: Vec<_> = headers.map(|it| key(it.kind, it.schema)).collect();
+    // It needs a session with an id, so `receipts.rs` checks its right.
+    listed.push(key(dq_wire::receipts::RESOLVE, SCHEMA_DQ));
 
     let connect = || Wire::connect(&ca.files("outsider"), &server).expect("connected");
     let mut wire = connect();

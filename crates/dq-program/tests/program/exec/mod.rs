@@ -2,7 +2,7 @@
 
 mod import;
 mod local_reads;
-mod relay;
+pub(crate) mod relay;
 mod single;
 mod volume;
 mod volume_backup;

@@ -1,0 +1,153 @@
+//! Finds out what became of a write whose connection or leader was lost.
+//!
+//! The client asks the leader for the write's receipt, on another connection. If the write has committed, the stored
+//! response takes the place of the lost one, so the code that handles responses sees no difference. If it has not, the
+//! error's outcome becomes [`Outcome::NotDone`], which the pools retry. The connection is broken either way.
+
+use std::num::NonZeroU16;
+use std::sync::Arc;
+use std::time::Instant;
+use std::{fmt, thread};
+
+use dq_wire::Request;
+use dq_wire::header::VFS_PLAIN_NULL;
+use dq_wire::receipts::{Resolution, Resolve, SessionId, WriteId};
+
+use super::Conn;
+use crate::error::{Error, ErrorKind, Outcome, Result};
+use crate::leader::{self, Connector, IsCancelled};
+
+/// What a connection needs in order to ask for the outcome of its writes.
+pub(super) struct Resolver {
+    connector: Arc<Connector>,
+    database: Vec<u8>,
+}
+
+impl Conn {
+    /// Opens a database, and names the session if it may write. Servers that keep no receipts ignore the name.
+    pub(crate) fn open_database(&mut self, name: &[u8], read_only: bool) -> Result<()> {
+        let request = Request::Open {
+            name,
+            flags: u64::from(read_only),
+            vfs: VFS_PLAIN_NULL,
+        };
+        let id = (self.has_exact_refusals && !read_only)
+            .then(new_session_id)
+            .flatten();
+        self.send_with(|protocol, out| {
+            let start = out.len();
+            protocol.send(&request, out);
+            if let Some(id) = id {
+                id.add_to_open(out, start);
+            }
+        })?;
+        let sequence = NonZeroU16::MAX;
+        self.last_write = id.map(|session| WriteId { session, sequence });
+        self.receive().map(drop)
+    }
+
+    /// Makes later writes find out their outcome through `connector` if their response is lost.
+    pub(crate) fn resolve_through(&mut self, connector: &Arc<Connector>, database: &[u8]) {
+        self.resolver = Some(Resolver {
+            connector: Arc::clone(connector),
+            database: database.to_owned(),
+        });
+    }
+
+    /// Makes the next request ask for a receipt, if the server keeps them.
+    pub(crate) fn want_receipt(&mut self) {
+        if let (Some(_), Some(write), Some(since)) = (
+            &self.resolver,
+            &mut self.last_write,
+            self.protocol.position(),
+        ) {
+            write.sequence = write.sequence.checked_add(1).unwrap_or(NonZeroU16::MIN);
+            let write = *write;
+            self.next_receipt = Some(Resolve { write, since });
+        }
+    }
+
+    /// Handles the loss of the response to the request in flight. On success, that response is ready to be received.
+    ///
+    /// # Errors
+    /// Returns `error`, with the outcome of the request as far as it can be found out.
+    pub(super) fn recover_response(&mut self, error: Error) -> Result<()> {
+        let error = error.with_outcome(Outcome::Unknown);
+        let (Some(resolve), Some(resolver)) = (self.receipt.take(), &self.resolver) else {
+            return Err(error);
+        };
+        // After a request timeout, the caller has waited for as long as it is willing to.
+        if error.slow_server().is_some() {
+            return Err(error);
+        }
+        resolver.connector.forget_leader(&self.address);
+        let is_cancelled = || self.interrupt.lock().is_cancelled;
+        let Some(body) = resolver.ask(&resolve, &is_cancelled) else {
+            return Err(error);
+        };
+        match Resolution::decode(&body)? {
+            Resolution::Unknown => Err(error),
+            Resolution::NotCommitted => Err(error.not_committed()),
+            Resolution::Committed([]) => {
+                let message = "the write has committed, but its result was lost with the connection to the leader";
+                Err(Error::new(error.kind(), message).with_outcome(Outcome::Done))
+            }
+            Resolution::Committed(response) => {
+                self.protocol.replace_response(response);
+                Ok(())
+            }
+        }
+    }
+}
+
+impl Resolver {
+    /// Returns the body of a leader's response, or `None` if no leader gives one in time.
+    fn ask(&self, resolve: &Resolve, is_cancelled: IsCancelled<'_>) -> Option<Vec<u8>> {
+        let (connector, config) = (&self.connector, &self.connector.config);
+        let deadline = leader::deadline(config.acquire_timeout);
+        while Instant::now() < deadline && !is_cancelled() {
+            let asked = connector
+                .connect_unless(deadline, is_cancelled)
+                .and_then(|mut conn| {
+                    let asked = self.ask_on(&mut conn, resolve, deadline);
+                    asked.inspect_err(|_| connector.forget_leader(conn.address()))
+                });
+            match asked {
+                Ok(body) => return Some(body),
+                Err(error) => {
+                    log::debug!("cannot find out whether a write has committed: {error}");
+                    if !error.is_transient() {
+                        break;
+                    }
+                }
+            }
+            thread::sleep(config.backoff_min);
+        }
+        None
+    }
+
+    fn ask_on(&self, conn: &mut Conn, resolve: &Resolve, deadline: Instant) -> Result<Vec<u8>> {
+        conn.set_timeout(Some(deadline.saturating_duration_since(Instant::now())))?;
+        conn.open_database(&self.database, false)?;
+        if conn.protocol.position().is_none() {
+            return Err(Error::new(
+                ErrorKind::Unsupported,
+                "the leader keeps no receipts",
+            ));
+        }
+        conn.send_with(|protocol, out| protocol.send_resolve(resolve, out))?;
+        conn.receive_with(|reply| Ok(reply.body.to_vec()))
+    }
+}
+
+impl fmt::Debug for Resolver {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Resolver").finish_non_exhaustive()
+    }
+}
+
+/// Returns `None` if the system provides no random numbers. The session then works without receipts.
+fn new_session_id() -> Option<SessionId> {
+    let random = ring::rand::generate(&ring::rand::SystemRandom::new()).ok()?;
+    Some(SessionId(u128::from_le_bytes(random.expose())))
+}
