@@ -1,9 +1,34 @@
-//! Records results in the manual: the main tables in PERFORMANCE.md, and the others as CSV files.
+//! Formats tables, and records them in the manual: the main ones in PERFORMANCE.md, and the others as CSV files.
 
 use std::fmt::Display;
 use std::fs;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+
+/// Where results go besides the standard output.
+#[derive(Args)]
+pub(crate) struct Output {
+    /// Record the results in this copy of the manual.
+    #[arg(long, value_name = "DIR", num_args = 0..=1, default_missing_value = "docs")]
+    update: Option<PathBuf>,
+}
+
+impl Output {
+    /// See [`publish`].
+    pub(crate) fn publish(&self, name: &str, text: &str) -> io::Result<()> {
+        publish(self.update.as_deref(), name, text)
+    }
+
+    /// Records the individual rounds behind a table.
+    pub(crate) fn record_rounds(&self, name: &str, csv: &str) -> io::Result<()> {
+        let Some(docs) = &self.update else {
+            return Ok(());
+        };
+        write_csv(docs, &format!("{name}-rounds"), csv)
+    }
+}
 
 /// Prints a table. With a directory `docs`, it also replaces the text between `<!-- bench NAME -->` and
 /// `<!-- end NAME -->` in PERFORMANCE.md. A table without such markers goes to `figures/NAME.csv`.
@@ -13,16 +38,7 @@ use std::path::Path;
 pub(crate) fn publish(docs: Option<&Path>, name: &str, text: &str) -> io::Result<()> {
     println!("{text}");
     let Some(docs) = docs else { return Ok(()) };
-    let build = if cfg!(debug_assertions) {
-        "a debug build of "
-    } else {
-        ""
-    };
-    let text = format!(
-        "{}\n\nMeasured with {build}dq {}.",
-        text.trim(),
-        env!("CARGO_PKG_VERSION")
-    );
+    let text = with_version(text.trim(), cfg!(debug_assertions));
     let page = docs.join("PERFORMANCE.md");
     match replaced(&fs::read_to_string(&page)?, name, &text) {
         Some(new) => fs::write(page, new),
@@ -30,8 +46,20 @@ pub(crate) fn publish(docs: Option<&Path>, name: &str, text: &str) -> io::Result
     }
 }
 
+/// Adds dq's version below a table, unless its heading has it. A debug build is always pointed out.
+fn with_version(text: &str, is_debug: bool) -> String {
+    let heading = text.lines().find(|line| line.starts_with('|'));
+    let mut ours = heading.unwrap_or_default().split("| dq ").skip(1);
+    if !is_debug && ours.any(|rest| rest.starts_with(|c: char| c.is_ascii_digit())) {
+        return text.to_owned();
+    }
+    let build = if is_debug { "a debug build of " } else { "" };
+    let version = env!("CARGO_PKG_VERSION");
+    format!("{text}\n\nMeasured with {build}dq {version}.")
+}
+
 /// Writes `figures/NAME.csv` in the directory `docs`.
-pub(crate) fn write_csv(docs: &Path, name: &str, csv: &str) -> io::Result<()> {
+fn write_csv(docs: &Path, name: &str, csv: &str) -> io::Result<()> {
     let figures = docs.join("figures");
     fs::create_dir_all(&figures)?;
     fs::write(figures.join(format!("{name}.csv")), csv)
@@ -60,12 +88,17 @@ fn csv(markdown: &str) -> String {
 
 /// Returns the head of a table with a column of labels, and columns of numbers.
 pub(crate) fn head(label: &str, columns: impl IntoIterator<Item = impl Display>) -> String {
+    head_with_labels(&[label], columns)
+}
+
+/// Like [`head`], with several columns of labels.
+pub(crate) fn head_with_labels(
+    labels: &[&str],
+    columns: impl IntoIterator<Item = impl Display>,
+) -> String {
     let columns: Vec<_> = columns.into_iter().collect();
-    format!(
-        "{}|---|{}\n",
-        row(label, &columns),
-        "---:|".repeat(columns.len())
-    )
+    let rule = "---|".repeat(labels.len()) + &"---:|".repeat(columns.len());
+    format!("{}|{rule}\n", row(&labels.join(" | "), columns))
 }
 
 pub(crate) fn row(label: &str, cells: impl IntoIterator<Item = impl Display>) -> String {
@@ -110,6 +143,17 @@ mod tests {
         let expected = "# Caption.\n,dq\n\"a, \"\"b\"\"\",1\n# Measured with ";
         assert!(written.starts_with(expected), "{written}");
         Ok(())
+    }
+
+    #[test]
+    fn a_version_in_the_heading_is_not_repeated() {
+        let is_added = |column, is_debug| {
+            let table = format!("Caption.\n\n{}", head("", ["C dqlite 1.11.1", column]));
+            with_version(&table, is_debug) != table
+        };
+        assert!(!is_added("dq 0.3.0, HTTP", false));
+        assert!(is_added("dq 0.3.0, HTTP", true));
+        assert!(is_added("dq (ops/s)", false));
     }
 
     #[test]

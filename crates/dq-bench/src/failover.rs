@@ -26,6 +26,7 @@ use nix::sys::signal::Signal;
 use crate::load::{C, DQ_DEFAULT, DQ_LEASE, Variant, start_cluster};
 use crate::measurements::{median, short};
 use crate::peers::product::{Cluster, DQ, ETCD, Product, Setup};
+use crate::rounds::Rounds;
 use crate::{cluster, document};
 
 /// Rounds, timeouts, and data directories.
@@ -35,8 +36,8 @@ pub(crate) struct Options {
     #[arg(long, value_name = "TABLE")]
     only: Option<Table>,
     /// Rounds of each kind; an odd number has a median.
-    #[arg(long, default_value_t = 5)]
-    rounds: usize,
+    #[arg(long, default_value = "5")]
+    rounds: Rounds,
     /// Network latency settings in milliseconds, which determine the timeouts of dq and C dqlite: a table for each. 0
     /// is the default of each store.
     #[arg(long, value_name = "MS,MS", value_delimiter = ',', default_value = "0")]
@@ -47,9 +48,8 @@ pub(crate) struct Options {
     /// Directory for the data.
     #[arg(long, value_name = "DIR", default_value = "target")]
     dir: PathBuf,
-    /// Record the results in this copy of the manual.
-    #[arg(long, value_name = "DIR", num_args = 0..=1, default_missing_value = "docs")]
-    update: Option<PathBuf>,
+    #[command(flatten)]
+    output: document::Output,
 }
 
 #[derive(Clone, Copy, PartialEq, ValueEnum)]
@@ -163,29 +163,23 @@ fn compare_libraries(options: &Options) -> io::Result<()> {
     let program = cluster::build(&options.dir)?;
     let dq = cluster::library(&options.dir)?;
     let names = ["dq".to_owned(), format!("C dqlite {}", c_version()?)];
-    let rounds = options.rounds.max(1);
-    let mut seen = [Vec::new(), Vec::new()];
-    for round in 0..rounds {
-        for at in [round % 2, 1 - round % 2] {
-            let crash_ms = go_gap(&program, [Some(dq.as_path()), None][at], &options.dir)?;
-            eprintln!(
-                "round {}, go-dqlite on {}: {crash_ms:.0} ms",
-                round + 1,
-                names[at]
-            );
-            seen[at].push(Round {
-                crash_ms,
-                ..Round::default()
-            });
-        }
-    }
+    let rounds = options.rounds;
+    let libraries = names.iter().zip([Some(dq.as_path()), None]);
+    let seen = rounds.run(libraries, |(name, library)| {
+        let crash_ms = go_gap(&program, library, &options.dir)?;
+        eprintln!("go-dqlite on {name}: {crash_ms:.0} ms");
+        io::Result::Ok(Round {
+            crash_ms,
+            ..Round::default()
+        })
+    })?;
     let (name, metric) = ROWS[0];
     let text = format!(
-        "Time without writes in a go-dqlite application on either library; median (worst) of {rounds} rounds.\n\n{}{}",
+        "Time without writes in a go-dqlite application on either library; median (worst) of {rounds}.\n\n{}{}",
         document::head("Event", names),
         row(name, metric, &seen)
     );
-    document::publish(options.update.as_deref(), "failover-go", &text)
+    options.output.publish("failover-go", &text)
 }
 
 /// Kills the leader of three Go processes, and returns the milliseconds for which a writer in another one pauses.
@@ -217,31 +211,23 @@ fn compare_servers(options: &Options) -> io::Result<()> {
     let subjects = Subject::all();
     let names = subjects.iter().map(|subject| subject.name());
     let names = names.collect::<io::Result<Vec<_>>>()?;
-    let rounds = options.rounds.max(1);
+    let rounds = options.rounds;
     let mut text = String::new();
     for &latency in &options.latency {
         let latency = (latency > 0).then_some(latency);
-        let mut seen = vec![Vec::new(); subjects.len()];
-        for round in 0..rounds {
-            for turn in 0..subjects.len() {
-                // Each one is the first in turn.
-                let at = (round + turn) % subjects.len();
-                let one = match subjects[at] {
-                    Subject::Http(product) => measure_http(options, product, latency)?,
-                    Subject::Pool(variant) => measure_pool(options, variant, latency)?,
-                };
-                eprintln!("round {}, {}: {one:.1?}", round + 1, names[at]);
-                seen[at].push(one);
-            }
-        }
+        let seen = rounds.run(subjects.iter().zip(&names), |(subject, name)| {
+            let round = match *subject {
+                Subject::Http(product) => measure_http(options, product, latency),
+                Subject::Pool(variant) => measure_pool(options, variant, latency),
+            };
+            round.inspect(|round| eprintln!("{name}: {round:.1?}"))
+        })?;
         let setting = latency.map_or("default settings".to_owned(), |ms| {
             format!("a network latency setting of {ms} ms")
         });
         text += &format!(
-            "Time without writes on three nodes with {setting}; median (worst) of {rounds} rounds.\n\n\
-             | | {} |\n|---|{}\n",
-            names.join(" | "),
-            "---:|".repeat(names.len())
+            "Time without writes on three nodes with {setting}; median (worst) of {rounds}.\n\n{}",
+            document::head("Event", &names)
         );
         text.extend(ROWS.map(|(name, metric)| row(name, metric, &seen)));
         text.push('\n');
@@ -249,7 +235,7 @@ fn compare_servers(options: &Options) -> io::Result<()> {
     if !ETCD.is_there() {
         text += "etcd was not measured: it is not in PATH.\n";
     }
-    document::publish(options.update.as_deref(), "failover", &text)
+    options.output.publish("failover", &text)
 }
 
 /// Returns a line of the table, from the rounds of each subject.
@@ -261,8 +247,7 @@ fn row(name: &str, metric: Metric, subjects: &[Vec<Round>]) -> String {
             None => "–".to_owned(),
         }
     };
-    let cells: Vec<String> = subjects.iter().map(cell).collect();
-    format!("| {name} | {} |\n", cells.join(" | "))
+    document::row(name, subjects.iter().map(cell))
 }
 
 fn measure_http(

@@ -1,4 +1,7 @@
 //! The loads, and one run of each.
+//!
+//! Each run has a fresh cluster. Tables show medians over the rounds, and a ratio is the median of the rounds' ratios.
+//! Every load is measured on a disk and on a memory file system, which shows the costs apart from the disk.
 
 use std::io;
 use std::path::Path;
@@ -63,55 +66,55 @@ pub(crate) fn measure(options: &Compare, nodes: u64) -> io::Result<Table> {
     } else {
         None
     };
-    let mut table = Table::default();
-    for round in 0..options.rounds.max(1) {
-        for (storage, dir) in options.storages() {
-            for workload in workloads(options, nodes) {
-                let mut these = both.clone();
-                let more = match workload {
-                    // One voter is always confirmed as the leader, in each mode of reads.
-                    Workload::Read if nodes > 1 => Some(DQ_LEASE),
-                    Workload::BatchTx if options.busy_timeout.is_none() => Some(DQ_QUEUE),
-                    _ => None,
-                };
-                these.extend(more.filter(|_| both.contains(&DQ_DEFAULT)));
-                if round % 2 == 1 {
-                    these.reverse();
-                }
-                for connections in connections(options, nodes) {
-                    let load = Load {
-                        storage,
-                        workload: workload.name(),
-                        connections,
-                    };
-                    let writes = matches!(workload, Workload::Insert | Workload::Insert1k);
-                    let nodelay = library.as_ref().filter(|_| writes && connections == 1);
-                    let also = nodelay.map(|_| C_NODELAY);
-                    for variant in these.iter().copied().chain(also) {
-                        let library = nodelay.filter(|_| variant == C_NODELAY);
-                        let setup = ServerOptions {
-                            busy_timeout_ms: options.busy_timeout,
-                            environment: library.map_or(Vec::new(), |l| nodelay::environment(l)),
-                            ..ServerOptions::default()
-                        };
-                        let servers = start_cluster(variant, nodes as usize, dir, setup);
-                        let report = run(options, &servers, dir, workload, connections)?;
-                        eprintln!("round {}, {}: {storage}, {report}", round + 1, variant.name);
-                        table.add(load, variant.name, Measurements::from(&report));
-                    }
-                }
-            }
+    let mut loads = Vec::new();
+    for storage in options.storages() {
+        for workload in workloads(options, nodes) {
+            let counts = connections(options, nodes).into_iter();
+            loads.extend(counts.map(|connections| (storage, workload, connections)));
         }
     }
+    let subjects = |(_, workload, connections)| {
+        let has_dq = both.contains(&DQ_DEFAULT);
+        let has_nodelay = library.is_some() && connections == 1;
+        both.iter().copied().chain(match workload {
+            // One voter is always confirmed as the leader, in each mode of reads.
+            Workload::Read if has_dq && nodes > 1 => Some(DQ_LEASE),
+            Workload::BatchTx if has_dq && options.busy_timeout.is_none() => Some(DQ_QUEUE),
+            Workload::Insert | Workload::Insert1k if has_nodelay => Some(C_NODELAY),
+            _ => None,
+        })
+    };
+    let mut table = Table::default();
+    options
+        .rounds
+        .run_loads(&loads, subjects, |load, variant| {
+            let ((storage, dir), workload, connections) = load;
+            let library = library.as_ref().filter(|_| variant == C_NODELAY);
+            let setup = ServerOptions {
+                busy_timeout_ms: options.busy_timeout,
+                environment: library.map_or(Vec::new(), |l| nodelay::environment(l)),
+                ..ServerOptions::default()
+            };
+            let servers = start_cluster(variant, nodes as usize, dir, setup);
+            let report = run(options, &servers, dir, workload, connections)?;
+            eprintln!("{}: {storage}, {report}", variant.name);
+            let load = Load {
+                storage,
+                workload: workload.name(),
+                connections,
+            };
+            table.add(load, variant.name, Measurements::from(&report));
+            io::Result::Ok(())
+        })?;
     Ok(table)
 }
 
 /// Returns the description of the table's measurement.
 pub(crate) fn caption(options: &Compare, nodes: u64) -> String {
     format!(
-        "{nodes} node{}, medians of {} rounds of {} s. Latencies are in milliseconds.",
+        "{nodes} node{}, medians of {} of {} s. Latencies are in milliseconds.",
         if nodes == 1 { "" } else { "s" },
-        options.rounds.max(1),
+        options.rounds,
         duration(options).as_secs_f64(),
     )
 }

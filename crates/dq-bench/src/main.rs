@@ -2,13 +2,8 @@
 //!
 //! Each subcommand is a module of the same name, and prints Markdown. Without one, `load.rs` and `size.rs` run.
 //!
-//! The speed of disks and shared machines changes from minute to minute, so only neighbouring runs are compared: each
-//! round starts a fresh cluster of every kind, runs the same load on it, and stops it; the kinds alternate, and so does
-//! the first one. Tables show medians over the rounds; a ratio is the median of the rounds' ratios, each of two runs
-//! that followed each other. Every load is measured on a disk and on a memory file system, which shows the costs apart
-//! from the disk.
-//!
-//! With `--update`, `document.rs` records the results in the manual.
+//! `rounds.rs` decides the order of the runs. `document.rs` formats the tables and, with `--update`, records them in the
+//! manual.
 
 mod amplification;
 mod backup;
@@ -24,6 +19,7 @@ mod nodelay;
 mod peers;
 mod reads;
 mod restart;
+mod rounds;
 mod service;
 mod size;
 mod soak;
@@ -43,6 +39,8 @@ use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
 use dq_blackbox::load::Workload;
+
+use crate::rounds::Rounds;
 
 /// Measures C dqlite and dq in turn; prints medians as Markdown tables.
 #[derive(Parser)]
@@ -96,8 +94,8 @@ enum What {
 #[derive(Args)]
 struct Compare {
     /// Rounds of each kind; an odd number has a median.
-    #[arg(long, default_value_t = 3)]
-    rounds: usize,
+    #[arg(long, default_value = "3")]
+    rounds: Rounds,
     /// Seconds that each load is measured; 3, or 1 with --quick.
     #[arg(long, value_name = "SECONDS")]
     duration: Option<f64>,
@@ -135,9 +133,8 @@ struct Compare {
     /// compiles a library with `cc` that is preloaded.
     #[arg(long)]
     nodelay: bool,
-    /// Record the results in this copy of the manual.
-    #[arg(long, value_name = "DIR", num_args = 0..=1, default_missing_value = "docs")]
-    update: Option<PathBuf>,
+    #[command(flatten)]
+    output: document::Output,
 }
 
 impl Compare {
@@ -189,19 +186,16 @@ fn compare(options: &Compare) -> io::Result<()> {
     for &nodes in &options.nodes {
         let values = load::measure(options, nodes.max(1))?;
         let text = values.markdown(&load::caption(options, nodes.max(1)));
-        document::publish(options.update.as_deref(), &plural(nodes.max(1)), &text)?;
-        if let Some(docs) = &options.update {
-            let stem = format!("{}-rounds", plural(nodes.max(1)));
-            document::write_csv(docs, &stem, &values.csv())?;
-        }
+        options.output.publish(&plural(nodes.max(1)), &text)?;
+        options
+            .output
+            .record_rounds(&plural(nodes.max(1)), &values.csv())?;
     }
     if options.size > 0 && options.nodes.contains(&1) {
         let sizes = size::measure(options)?;
         let text = size::markdown(options.size, &sizes);
-        document::publish(options.update.as_deref(), "size", &text)?;
-        if let Some(docs) = &options.update {
-            document::write_csv(docs, "size-rounds", &size::csv(&sizes))?;
-        }
+        options.output.publish("size", &text)?;
+        options.output.record_rounds("size", &size::csv(&sizes))?;
     }
     Ok(())
 }

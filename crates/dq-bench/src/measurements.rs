@@ -1,9 +1,10 @@
 //! The results: a row for each load, with the rounds of each server.
 
 use std::collections::BTreeMap;
-use std::fmt::Write;
 
 use dq_blackbox::load::Report;
+
+use crate::document;
 
 /// A row: the kind of storage, the workload, the number of connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -112,11 +113,16 @@ impl Table {
 
     /// Returns a Markdown table with a line for each row and each server of dq compared with C.
     pub(crate) fn markdown(&self, caption: &str) -> String {
-        let mut text = format!(
-            "{caption}\n\n| data on | workload | connections | C ops/s (p50 / p99) | dq ops/s (p50 / p99) \
-             | ratio (rounds) | CPU µs per op, C / dq | KiB written per op, C / dq |\n\
-             |---|---|---:|---|---|---|---|---|\n"
-        );
+        let columns = [
+            "connections",
+            "C ops/s (p50 / p99)",
+            "dq ops/s (p50 / p99)",
+            "ratio (rounds)",
+            "CPU µs per op, C / dq",
+            "KiB written per op, C / dq",
+        ];
+        let head = document::head_with_labels(&["data on", "workload"], columns);
+        let mut text = format!("{caption}\n\n{head}");
         for &load in &self.order {
             for (base, server, remark) in [
                 ("C", "dq", ""),
@@ -127,7 +133,7 @@ impl Table {
                 let is_there = |server| self.runs.contains_key(&(load, server));
                 // Without C dq's results stand alone.
                 if is_there(server) && (base == "C" || is_there(base)) {
-                    self.markdown_row(&mut text, load, (base, server), remark);
+                    text += &self.markdown_row(load, (base, server), remark);
                 }
             }
         }
@@ -136,11 +142,10 @@ impl Table {
 
     fn markdown_row(
         &self,
-        text: &mut String,
         load: Load,
         (base, server): (&'static str, &'static str),
         remark: &str,
-    ) {
+    ) -> String {
         let speed = |server| {
             let median = |metric: fn(&Measurements) -> f64| self.median(load, server, metric);
             match (
@@ -170,17 +175,16 @@ impl Table {
             "memory" => String::new(),
             _ => pair(|f| f.device_bytes, 1024.0),
         };
-        // Writing to a string does not fail.
-        let _ = writeln!(
-            text,
-            "| {} | {}{remark} | {} | {} | {} | {ratio} | {} | {written} |",
-            load.storage,
-            load.workload,
-            load.connections,
+        let cells = [
+            format!("{}{remark}", load.workload),
+            load.connections.to_string(),
             speed(base),
             speed(server),
+            ratio,
             pair(|f| f.cpu_us, 1.0),
-        );
+            written,
+        ];
+        document::row(load.storage, cells)
     }
 
     /// Returns every round of every run as CSV.
@@ -204,6 +208,12 @@ impl Table {
 pub(crate) fn median(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);
     values.get(values.len() / 2).copied().unwrap_or(0.0)
+}
+
+/// Returns the median of the ratios of two subjects' results in the same round.
+pub(crate) fn median_ratio(values: &[f64], bases: &[f64]) -> f64 {
+    let ratio = |(value, base): (&f64, &f64)| value / base.max(f64::MIN_POSITIVE);
+    median(values.iter().zip(bases).map(ratio).collect())
 }
 
 /// Returns the mean of two or more values, and its standard error.

@@ -41,9 +41,8 @@ pub(crate) struct Options {
     /// Directory for the data.
     #[arg(long, value_name = "DIR", default_value = "target")]
     dir: PathBuf,
-    /// Record the results in this copy of the manual.
-    #[arg(long, value_name = "DIR", num_args = 0..=1, default_missing_value = "docs")]
-    update: Option<PathBuf>,
+    #[command(flatten)]
+    output: document::Output,
 }
 
 /// Clients of each load.
@@ -66,24 +65,22 @@ const MEASUREMENTS: [&str; 9] = [
 ];
 
 pub(crate) fn run(options: &Options) -> io::Result<()> {
-    let mut head = "| Data size, as a multiple of that limit |".to_owned();
-    let mut rows = MEASUREMENTS.map(|label| format!("| {label} |"));
+    let mut columns = Vec::new();
     for factor in &options.sizes {
         let values = measure(options, *factor)?.map(short);
         eprintln!("{factor}: {values:?}");
-        head += &format!(" {factor} |");
-        for (row, value) in rows.iter_mut().zip(values) {
-            *row += &format!(" {value} |");
-        }
+        columns.push(values);
     }
-    let text = format!(
-        "One node limited to {} MiB, including the kernel's page cache, with {CLIENTS} clients. One run, with {} s for each rate.\n\n{head}\n|---|{}\n{}\n",
+    let mut text = format!(
+        "One node limited to {} MiB, including the kernel's page cache, with {CLIENTS} clients. One run, with {} s for each rate.\n\n{}",
         options.allowed,
         options.duration.max(1),
-        "---:|".repeat(options.sizes.len()),
-        rows.join("\n")
+        document::head("Data size, as a multiple of that limit", &options.sizes)
     );
-    document::publish(options.update.as_deref(), "memory", &text)
+    for (at, label) in MEASUREMENTS.iter().enumerate() {
+        text += &document::row(label, columns.iter().map(|it| &it[at]));
+    }
+    options.output.publish("memory", &text)
 }
 
 fn measure(options: &Options, factor: f64) -> io::Result<[f64; MEASUREMENTS.len()]> {

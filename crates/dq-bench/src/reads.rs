@@ -2,7 +2,6 @@
 //! them.
 
 use std::io;
-use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
@@ -21,20 +20,18 @@ use crate::size::connect;
 /// The output.
 #[derive(Args)]
 pub(crate) struct Options {
-    /// Record the results in this copy of the manual.
-    #[arg(long, value_name = "DIR", num_args = 0..=1, default_missing_value = "docs")]
-    update: Option<PathBuf>,
+    #[command(flatten)]
+    output: document::Output,
 }
 
 const ROWS: usize = 10_000;
 
 pub(crate) fn run(options: &Options) -> io::Result<()> {
-    let mut text = "Mean latency of a read by key, in one run of 1 s. Three dq voters in one process, compared with one C dqlite node.\n\n\
-                    | Read | 1 thread (µs) | 4 threads (µs) |\n|---|---:|---:|\n"
-        .to_owned();
-    let mut row = |name: &str, [one, four]: [f64; 2]| {
-        text += &format!("| {name} | {} | {} |\n", short(one), short(four));
-    };
+    let mut text = format!(
+        "Mean latency of a read by key, in one run of 1 s. Three dq voters in one process, compared with one C dqlite node.\n\n{}",
+        document::head("Read", ["1 thread (µs)", "4 threads (µs)"])
+    );
+    let mut row = |name: &str, times: [f64; 2]| text += &document::row(name, times.map(short));
     let client = format!("C dqlite {}: network client", c_version()?);
     row(&client, c_dqlite()?);
     let mut part = String::new();
@@ -53,7 +50,7 @@ pub(crate) fn run(options: &Options) -> io::Result<()> {
             _ => part = format!("dq, {} ", line.trim()),
         }
     }
-    document::publish(options.update.as_deref(), "reads", &text)
+    options.output.publish("reads", &text)
 }
 
 /// Runs an example of dq, and returns its output.

@@ -38,9 +38,8 @@ pub(crate) struct Options {
     /// Directory with space for twelve times the largest size.
     #[arg(long, value_name = "DIR", default_value = "target")]
     dir: PathBuf,
-    /// Record the results in this copy of the manual.
-    #[arg(long, value_name = "DIR", num_args = 0..=1, default_missing_value = "docs")]
-    update: Option<PathBuf>,
+    #[command(flatten)]
+    output: document::Output,
 }
 
 pub(crate) fn run(options: &Options) -> io::Result<()> {
@@ -63,7 +62,7 @@ pub(crate) fn run(options: &Options) -> io::Result<()> {
             text += &row;
         }
     }
-    document::publish(options.update.as_deref(), "restart", &text)
+    options.output.publish("restart", &text)
 }
 
 /// Returns a row of the table.

@@ -4,8 +4,6 @@
 //! The processes run the same workloads concurrently. CPU time is that of the processes, so it includes
 //! Go's.
 
-use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::io;
 use std::path::PathBuf;
 
@@ -15,14 +13,15 @@ use dq_blackbox::load::process::Usage;
 use crate::cluster::{Cluster, Member, build, library};
 use crate::document;
 use crate::failover::c_version;
-use crate::measurements::{median, short};
+use crate::measurements::{median, median_ratio, short};
+use crate::rounds::Rounds;
 
 /// The loads, and their number.
 #[derive(Args)]
 pub(crate) struct Options {
     /// Rounds of each library; an odd number has a median.
-    #[arg(long, default_value_t = 3)]
-    rounds: usize,
+    #[arg(long, default_value = "3")]
+    rounds: Rounds,
     /// Seconds of each load.
     #[arg(long, value_name = "SECONDS", default_value_t = 2.0)]
     duration: f64,
@@ -35,9 +34,8 @@ pub(crate) struct Options {
     /// Directory for the data.
     #[arg(long, value_name = "DIR", default_value = "target")]
     dir: PathBuf,
-    /// Record the results in this copy of the manual.
-    #[arg(long, value_name = "DIR", num_args = 0..=1, default_missing_value = "docs")]
-    update: Option<PathBuf>,
+    #[command(flatten)]
+    output: document::Output,
 }
 
 impl Options {
@@ -80,95 +78,72 @@ pub(crate) struct Measurements {
     pub(crate) failed: f64,
 }
 
-/// A load on a number of nodes: its position among [`LOADS`].
-type Rows = BTreeMap<(usize, usize), Vec<[Measurements; 2]>>;
+/// The columns of the two tables.
+const SPEED: [&str; 8] = [
+    "Workers",
+    "dq (ops/s)",
+    "C (ops/s)",
+    "Ratio",
+    "dq p50 (ms)",
+    "C p50 (ms)",
+    "dq p99 (ms)",
+    "C p99 (ms)",
+];
+const COST: [&str; 7] = [
+    "Workers",
+    "dq CPU (µs)",
+    "C CPU (µs)",
+    "dq written (KiB)",
+    "C written (KiB)",
+    "dq rejections",
+    "C rejections",
+];
 
 pub(crate) fn run(options: &Options) -> io::Result<()> {
     let program = build(&options.dir)?;
     let dq = library(&options.dir)?;
-    let mut rows = Rows::new();
+    let libraries = [("dq", Some(dq.as_path())), ("C", None)];
+    let mut loads = LOADS.to_vec();
+    loads.retain(|(load, _)| load.starts_with(&options.only));
+    let mut speed = document::head_with_labels(&["Nodes", "Workload"], SPEED);
+    let mut cost = document::head_with_labels(&["Nodes", "Workload"], COST);
     for &nodes in &options.nodes {
-        for round in 0..options.rounds.max(1) {
-            let mut pair: [BTreeMap<usize, Measurements>; 2] = Default::default();
-            // The first one alternates.
-            for which in [round % 2, 1 - round % 2] {
-                let library = [None, Some(dq.as_path())][which];
-                let mut cluster = Cluster::start(&program, library, nodes.max(1), &options.dir)?;
-                for (index, (load, workers)) in LOADS.into_iter().enumerate() {
-                    if !load.starts_with(&options.only) {
-                        continue;
-                    }
-                    let seconds = if load == STEADY {
-                        options.steady_seconds()
-                    } else {
-                        options.duration
-                    };
-                    let values = measure(&mut cluster, load, workers, seconds)?;
-                    eprintln!(
-                        "{nodes} nodes, {}, {load} {workers}: {values:?}",
-                        ["C", "dq"][which]
-                    );
-                    pair[which].insert(index, values);
-                }
-            }
-            let [c, dq] = pair;
-            for ((index, c), dq) in c.into_iter().zip(dq.into_values()) {
-                rows.entry((nodes, index)).or_default().push([c, dq]);
-            }
+        let results = options.rounds.run(libraries, |(name, library)| {
+            let mut cluster = Cluster::start(&program, library, nodes.max(1), &options.dir)?;
+            let run = |&(load, workers)| {
+                let seconds = match load {
+                    STEADY => options.steady_seconds(),
+                    _ => options.duration,
+                };
+                let values = measure(&mut cluster, load, workers, seconds)?;
+                eprintln!("{nodes} nodes, {name}, {load} {workers}: {values:?}");
+                Ok(values)
+            };
+            loads.iter().map(run).collect::<io::Result<Vec<_>>>()
+        })?;
+        for (at, (load, workers)) in loads.iter().enumerate() {
+            let rounds = |metric: fn(&Measurements) -> f64| -> [Vec<f64>; 2] {
+                [0, 1].map(|library| results[library].iter().map(|it| metric(&it[at])).collect())
+            };
+            let both = |metric| rounds(metric).map(median).map(short).join(" | ");
+            let [ours, theirs] = rounds(|f| f.rate);
+            let ratio = short(median_ratio(&ours, &theirs));
+            let labels = format!("{nodes} | {load} | {workers}");
+            let (p50, p99) = (both(|f| f.p50_ms), both(|f| f.p99_ms));
+            speed += &document::row(&labels, [both(|f| f.rate), ratio, p50, p99]);
+            let (cpu, written) = (both(|f| f.cpu_us), both(|f| f.device_kib));
+            cost += &document::row(&labels, [cpu, written, both(|f| f.refused)]);
         }
     }
-    document::publish(
-        options.update.as_deref(),
-        "service",
-        &markdown(options, &rows, &c_version()?),
-    )
-}
-
-fn markdown(options: &Options, rows: &Rows, c_version: &str) -> String {
-    let mut speed = format!(
-        "go-dqlite with TLS, on dq and on C dqlite {c_version}, with data on disk. Medians of {} rounds of {} s ({} s for `steady`).\n\n\
-         | Nodes | Workload | Workers | dq (ops/s) | C (ops/s) | Ratio | dq p50 (ms) | C p50 (ms) | dq p99 (ms) | C p99 (ms) |\n\
-         |---:|---|---:|---:|---:|---:|---:|---:|---:|---:|\n",
-        options.rounds.max(1),
+    let text = format!(
+        "go-dqlite with TLS, on dq and on C dqlite {}, with data on disk. Medians of {} of {} s ({} s for `steady`).\n\n\
+         {speed}\nCost per operation in the same runs:\n\n{cost}",
+        c_version()?,
+        options.rounds,
         options.duration,
         options.steady_seconds()
     );
-    let mut cost = "\nCost per operation in the same runs:\n\n\
-                    | Nodes | Workload | Workers | dq CPU (µs) | C CPU (µs) | dq written (KiB) | C written (KiB) \
-                    | dq rejections | C rejections |\n|---:|---|---:|---:|---:|---:|---:|---:|---:|\n"
-        .to_owned();
-    for (&(nodes, index), rounds) in rows {
-        let middle = |which: usize, metric: fn(&Measurements) -> f64| {
-            short(median(
-                rounds.iter().map(|pair| metric(&pair[which])).collect(),
-            ))
-        };
-        let both = |metric| [middle(1, metric), middle(0, metric)].join(" | ");
-        let ratio = median(
-            rounds
-                .iter()
-                .map(|[c, dq]| dq.rate / c.rate.max(f64::MIN_POSITIVE))
-                .collect(),
-        );
-        let (load, workers) = LOADS[index];
-        // Writing to a string does not fail.
-        let _ = writeln!(
-            speed,
-            "| {nodes} | {load} | {workers} | {} | {} | {} | {} |",
-            both(|f| f.rate),
-            short(ratio),
-            both(|f| f.p50_ms),
-            both(|f| f.p99_ms),
-        );
-        let _ = writeln!(
-            cost,
-            "| {nodes} | {load} | {workers} | {} | {} | {} |",
-            both(|f| f.cpu_us),
-            both(|f| f.device_kib),
-            both(|f| f.refused),
-        );
-    }
-    speed + &cost
+    options.output.publish("service", &text)
 }
 
 /// Runs a load with this many workers, spread over the processes. A single worker does not run in the first

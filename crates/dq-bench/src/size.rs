@@ -1,6 +1,5 @@
 //! Memory, disk space and start times of a server with a database of some size.
 
-use std::fmt::Write;
 use std::fs;
 use std::io;
 use std::path::Path;
@@ -10,9 +9,10 @@ use dq_blackbox::load::process::Usage;
 use dq_blackbox::servers::{Options, Server};
 use dq_client::{Config, MemStore, Pool, RetryPolicy};
 
-use crate::Compare;
 use crate::load::{Variant, start_cluster, variants};
 use crate::measurements::{median, short};
+use crate::rounds::Rounds;
+use crate::{Compare, document};
 
 /// The results of one server in one round. Sizes in MiB, times in seconds.
 #[derive(Debug, Clone, Copy)]
@@ -39,20 +39,19 @@ const MIB: f64 = (1 << 20) as f64;
 /// Rows of [`fill`] in a MiB: three of them fill a page.
 pub(crate) const ROWS_PER_MIB: u64 = 256 * 3;
 
-pub(crate) fn measure(options: &Compare) -> io::Result<Vec<Size>> {
+/// Returns the rounds of each row.
+pub(crate) fn measure(options: &Compare) -> io::Result<Vec<Vec<Size>>> {
     let both = variants()?;
-    let mut sizes = Vec::new();
-    let rounds = if options.quick { 1 } else { options.rounds };
-    for _ in 0..rounds.max(1) {
-        for (storage, dir) in options.storages() {
-            for &variant in &both {
-                let size = measure_one(variant, storage, dir, options.size)?;
-                eprintln!("{size:?}");
-                sizes.push(size);
-            }
-        }
-    }
-    Ok(sizes)
+    let rounds = if options.quick {
+        Rounds::ONE
+    } else {
+        options.rounds
+    };
+    let turn = |(storage, dir), variant| {
+        measure_one(variant, storage, dir, options.size).inspect(|size| eprintln!("{size:?}"))
+    };
+    let sizes = rounds.run_loads(&options.storages(), |_| both.clone(), turn)?;
+    Ok(sizes.concat())
 }
 
 fn measure_one(variant: Variant, storage: &'static str, dir: &Path, mib: u64) -> io::Result<Size> {
@@ -156,54 +155,50 @@ const COLUMNS: [Column; 8] = [
     ("rss_restarted_mib", |s| s.rss_restarted),
 ];
 
-pub(crate) fn csv(sizes: &[Size]) -> String {
+pub(crate) fn csv(sizes: &[Vec<Size>]) -> String {
     let names = COLUMNS.map(|(name, _)| name).join(",");
     let mut text = format!("data_on,server,{names}\n");
-    for size in sizes {
+    for size in sizes.iter().flatten() {
         let values = COLUMNS.map(|(_, metric)| format!("{:.3}", metric(size)));
         text += &format!("{},{},{}\n", size.storage, size.server, values.join(","));
     }
     text
 }
 
-pub(crate) fn markdown(mib: u64, sizes: &[Size]) -> String {
-    let is_first = |it: &&Size| (it.storage, it.server) == (sizes[0].storage, sizes[0].server);
-    let rounds = match sizes.iter().filter(is_first).count() {
+pub(crate) fn markdown(mib: u64, sizes: &[Vec<Size>]) -> String {
+    let rounds = match sizes[0].len() {
         1 => "One run".to_owned(),
         count => format!("Medians of {count} rounds"),
     };
+    let columns = [
+        "MiB of pages",
+        "fill s",
+        "RSS",
+        "peak RSS",
+        "MiB on disk",
+        "restart s",
+        "restart s after SIGKILL",
+        "RSS then",
+    ];
     let mut text = format!(
         "1 node, {mib} MiB of rows that do not compress, written in transactions of 4 MiB. Memory \
-         in multiples of the databases' pages.\n{rounds}.\n\n\
-         | data on | server | MiB of pages | fill s | RSS | peak RSS | MiB on disk | restart s \
-         | restart s after SIGKILL | RSS then |\n|---|---|---:|---:|---:|---:|---:|---:|---:|---:|\n"
+         in multiples of the databases' pages.\n{rounds}.\n\n{}",
+        document::head_with_labels(&["data on", "server"], columns)
     );
-    let mut seen = Vec::new();
-    for row in sizes {
-        if seen.contains(&(row.storage, row.server)) {
-            continue;
-        }
-        seen.push((row.storage, row.server));
-        let of = |metric: fn(&Size) -> f64| {
-            let same = sizes
-                .iter()
-                .filter(|s| (s.storage, s.server) == (row.storage, row.server));
-            median(same.map(metric).collect())
-        };
-        let _ = writeln!(
-            text,
-            "| {} | {} | {:.0} | {} | {:.2} | {:.2} | {:.0} | {} | {} | {:.2} |",
-            row.storage,
-            row.server,
-            of(|s| s.data),
+    for rounds in sizes {
+        let of = |metric: fn(&Size) -> f64| median(rounds.iter().map(metric).collect());
+        let cells = [
+            rounds[0].server.to_owned(),
+            format!("{:.0}", of(|s| s.data)),
             short(of(|s| s.fill_s)),
-            of(|s| s.rss / s.data),
-            of(|s| s.rss_peak / s.data),
-            of(|s| s.dir),
+            format!("{:.2}", of(|s| s.rss / s.data)),
+            format!("{:.2}", of(|s| s.rss_peak / s.data)),
+            format!("{:.0}", of(|s| s.dir)),
             short(of(|s| s.restart_s)),
             short(of(|s| s.restart_killed_s)),
-            of(|s| s.rss_restarted / s.data),
-        );
+            format!("{:.2}", of(|s| s.rss_restarted / s.data)),
+        ];
+        text += &document::row(rounds[0].storage, cells);
     }
     text
 }
@@ -227,10 +222,8 @@ mod tests {
             rss_restarted: 110.0,
         };
         let sizes = [
-            size("C", 110.0),
-            size("dq", 150.0),
-            size("C", 130.0),
-            size("C", 120.0),
+            vec![size("C", 110.0), size("C", 130.0), size("C", 120.0)],
+            vec![size("dq", 150.0)],
         ];
         let text = markdown(100, &sizes);
         assert!(

@@ -7,7 +7,6 @@
 //! A suspension includes that node's own clients, which sets the maximum latency. RSS rises with leader changes, because
 //! glibc keeps freed memory in each thread's arena.
 
-use std::fmt::Write as _;
 use std::io;
 use std::path::PathBuf;
 use std::thread::sleep;
@@ -35,9 +34,8 @@ pub(crate) struct Options {
     /// Directory for the data.
     #[arg(long, value_name = "DIR", default_value = "target")]
     dir: PathBuf,
-    /// Record the results in this copy of the manual.
-    #[arg(long, value_name = "DIR", num_args = 0..=1, default_missing_value = "docs")]
-    update: Option<PathBuf>,
+    #[command(flatten)]
+    output: document::Output,
 }
 
 /// Clients of each process.
@@ -73,7 +71,7 @@ pub(crate) fn run(options: &Options) -> io::Result<()> {
         intervals.push(interval);
     }
     let text = markdown(options, &intervals);
-    document::publish(options.update.as_deref(), "soak", &text)
+    options.output.publish("soak", &text)
 }
 
 /// Runs the load with a fault in the middle.
@@ -108,32 +106,39 @@ fn interval(cluster: &mut Cluster, victim: usize, seconds: f64) -> io::Result<In
 }
 
 fn markdown(options: &Options, intervals: &[Interval]) -> String {
+    let columns = [
+        "Writes",
+        "p50 (ms)",
+        "p99 (ms)",
+        "Max (ms)",
+        "Failed writes",
+        "Peak RSS (MiB)",
+        "Threads",
+        "Open files",
+    ];
     let mut text = format!(
-        "{} minutes of load with {} faults. Latencies are those of writes.\n\n\
-         | Elapsed (min) | Writes | p50 (ms) | p99 (ms) | Max (ms) | Failed writes | Peak RSS (MiB) | Threads | Open files |\n\
-         |---:|---:|---:|---:|---:|---:|---:|---:|---:|\n",
+        "{} minutes of load with {} faults. Latencies are those of writes.\n\n{}",
         short(intervals.len() as f64 * options.interval / 60.0),
-        intervals.len()
+        intervals.len(),
+        document::head("Elapsed (min)", columns)
     );
     let size = intervals.len().div_ceil(ROWS).max(1);
     for (row, part) in intervals.chunks(size).enumerate() {
         let all =
             |metric: fn(&Measurements) -> f64| part.iter().map(move |one| metric(&one.values));
         let most = |of: fn(&Usage) -> u64| part.iter().map(|one| of(&one.usage)).max().unwrap_or(0);
-        // Writing to a string does not fail.
-        let _ = writeln!(
-            text,
-            "| {} | {:.0} | {} | {} | {} | {:.0} | {} | {} | {} |",
-            short((row * size + part.len()) as f64 * options.interval / 60.0),
-            all(|f| f.rate).sum::<f64>() * options.interval,
+        let minutes = (row * size + part.len()) as f64 * options.interval / 60.0;
+        let cells = [
+            format!("{:.0}", all(|f| f.rate).sum::<f64>() * options.interval),
             short(median(all(|f| f.p50_ms).collect())),
             short(median(all(|f| f.p99_ms).collect())),
             short(all(|f| f.max_ms).fold(0.0, f64::max)),
-            all(|f| f.failed).sum::<f64>(),
-            most(|usage| usage.rss) >> 20,
-            most(|usage| usage.threads),
-            most(|usage| usage.files),
-        );
+            format!("{:.0}", all(|f| f.failed).sum::<f64>()),
+            (most(|usage| usage.rss) >> 20).to_string(),
+            most(|usage| usage.threads).to_string(),
+            most(|usage| usage.files).to_string(),
+        ];
+        text += &document::row(&short(minutes), cells);
     }
     text
 }

@@ -1,8 +1,6 @@
 //! CPU time of ordinary queries on dq, compared with the same release of SQLite on a file.
 
-use std::fmt::Write as _;
 use std::io;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
@@ -12,7 +10,8 @@ use nix::time::{ClockId, clock_getcpuclockid};
 use nix::unistd::Pid;
 
 use crate::document;
-use crate::measurements::{median, short};
+use crate::measurements::{median, median_ratio, short};
+use crate::rounds::Rounds;
 
 const DATA: &str = "
     CREATE TABLE customer (id INTEGER PRIMARY KEY, mail, region, profile);
@@ -47,11 +46,10 @@ const QUERIES: [(&str, &str); 4] = [
 #[derive(Args)]
 pub(crate) struct Options {
     /// Runs of each query on either side; an odd number has a median.
-    #[arg(long, default_value_t = 31, value_parser = clap::value_parser!(u16).range(1..))]
-    rounds: u16,
-    /// Record the results in this copy of the manual.
-    #[arg(long, value_name = "DIR", num_args = 0..=1, default_missing_value = "docs")]
-    update: Option<PathBuf>,
+    #[arg(long, default_value = "31")]
+    rounds: Rounds,
+    #[command(flatten)]
+    output: document::Output,
 }
 
 /// Runs a query, and returns its result and the milliseconds that passed on a CPU-time clock.
@@ -85,38 +83,30 @@ pub(crate) fn run(options: &Options) -> io::Result<()> {
     );
     stock.execute_batch(&setup).map_err(io::Error::other)?;
 
+    let sqlite = format!("SQLite {} (ms)", rusqlite::version());
     let mut table = format!(
-        "CPU time per query over 100,000 rows. Medians of {} rounds.\n\n\
-         | Query | dq, whole node (ms) | SQLite {} (ms) | Ratio |\n|---|---:|---:|---:|\n",
+        "CPU time per query over 100,000 rows. Medians of {}.\n\n{}",
         options.rounds,
-        rusqlite::version()
+        document::head("Query", ["dq, whole node (ms)", &sqlite, "Ratio"])
     );
     for (name, sql) in QUERIES {
-        let mut columns = [const { Vec::new() }; 3];
-        for _ in 0..options.rounds {
-            let (ours, our_ms) = timed(server_clock, || pool.query_one(sql, ()))?;
-            let on_stock = || stock.query_row(sql, [], |row| row.get(0));
-            let (theirs, their_ms) = timed(ClockId::CLOCK_THREAD_CPUTIME_ID, on_stock)?;
-            if ours != theirs {
-                return Err(io::Error::other(format!(
-                    "{name}: dq returned {ours}, SQLite {theirs}"
-                )));
+        let on_stock = || stock.query_row(sql, [], |row| row.get(0));
+        let expected: i64 = on_stock().map_err(io::Error::other)?;
+        let times = options.rounds.run([true, false], |is_dq| {
+            let (result, ms) = if is_dq {
+                timed(server_clock, || pool.query_one(sql, ()))?
+            } else {
+                timed(ClockId::CLOCK_THREAD_CPUTIME_ID, on_stock)?
+            };
+            if result != expected {
+                let why = format!("{name}: the result is {result}, but SQLite's was {expected}");
+                return Err(io::Error::other(why));
             }
-            for (column, value) in columns
-                .iter_mut()
-                .zip([our_ms, their_ms, our_ms / their_ms])
-            {
-                column.push(value);
-            }
-        }
-        let [ours, theirs, ratio] = columns.map(median);
-        writeln!(
-            table,
-            "| {name} | {} | {} | {ratio:.2} |",
-            short(ours),
-            short(theirs)
-        )
-        .map_err(io::Error::other)?;
+            Ok(ms)
+        })?;
+        let ratio = format!("{:.2}", median_ratio(&times[0], &times[1]));
+        let cells = times.into_iter().map(median).map(short).chain([ratio]);
+        table += &document::row(name, cells);
     }
-    document::publish(options.update.as_deref(), "sql", &table)
+    options.output.publish("sql", &table)
 }

@@ -16,13 +16,14 @@ use dq_server::{Node, ReadMode};
 use crate::document;
 use crate::exec::Exec;
 use crate::measurements::{median, short};
+use crate::rounds::Rounds;
 
 /// The duration and the output.
 #[derive(Args)]
 pub(crate) struct Options {
     /// Rounds, in each of which every client runs every load.
-    #[arg(long, default_value_t = 5)]
-    rounds: usize,
+    #[arg(long, default_value = "5")]
+    rounds: Rounds,
     /// Seconds that a load runs in each round.
     #[arg(long, value_name = "SECONDS", default_value_t = 0.3)]
     duration: f64,
@@ -35,9 +36,8 @@ pub(crate) struct Options {
     /// Directory on a disk.
     #[arg(long, value_name = "DIR", default_value = "target")]
     disk: PathBuf,
-    /// Record the results in this copy of the manual.
-    #[arg(long, value_name = "DIR", num_args = 0..=1, default_missing_value = "docs")]
-    update: Option<PathBuf>,
+    #[command(flatten)]
+    output: document::Output,
 }
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
@@ -93,18 +93,23 @@ impl Client {
 
 pub(crate) fn run(options: &Options) -> io::Result<()> {
     let text = measure(options).map_err(|error| io::Error::other(error.to_string()))?;
-    document::publish(options.update.as_deref(), "sqlite-api", &text)
+    options.output.publish("sqlite-api", &text)
 }
 
 fn measure(options: &Options) -> Result<String> {
     let address = || io::Result::Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string());
     let addresses = [address()?, address()?, address()?];
     load_extension(&addresses[1])?;
+    let columns = [
+        "100 inserts (transactions/s)",
+        "1 insert (transactions/s)",
+        "Read by key (µs)",
+    ];
     let mut text = format!(
-        "Medians of {} rounds of {} s.\n\n\
-         | Client | `--reads` | 100 inserts (transactions/s) | 1 insert (transactions/s) | Read by key (µs) |\n\
-         |---|---|---:|---:|---:|\n",
-        options.rounds, options.duration
+        "Medians of {} of {} s.\n\n{}",
+        options.rounds,
+        options.duration,
+        document::head_with_labels(&["Client", "`--reads`"], columns)
     );
     for (label, mode) in [("quorum", ReadMode::Quorum), ("lease", ReadMode::Lease)] {
         let dir = tempfile::tempdir_in(&options.disk)?;
@@ -113,21 +118,17 @@ fn measure(options: &Options) -> Result<String> {
             .then(|| mount(dir.path(), &nodes[1]))
             .transpose()?;
         let mut clients = connect(dir.path(), &nodes, mount.as_ref())?;
-        let mut rates = vec![[const { Vec::new() }; 3]; clients.len()];
-        for _ in 0..options.rounds {
-            for (at, load) in [Client::insert_many, Client::insert, Client::read]
-                .iter()
-                .enumerate()
-            {
-                for ((_, client), rates) in clients.iter_mut().zip(&mut rates) {
-                    rates[at].push(rate(options, |n| load(client, n))?);
-                }
-            }
-        }
-        for ((name, _), rates) in clients.iter().zip(rates) {
-            let [many, one, reads] = rates.map(median);
+        let loads = [Client::insert_many, Client::insert, Client::read];
+        let count = clients.len();
+        let rates = options.rounds.run_loads(
+            &loads,
+            |_| 0..count,
+            |load, at| rate(options, |n| load(&mut clients[at].1, n)),
+        )?;
+        for (at, (name, _)) in clients.iter().enumerate() {
+            let [many, one, reads] = [0, 1, 2].map(|load| median(rates[load][at].clone()));
             let (many, one, read) = (short(many), short(one), short(1e6 / reads));
-            text += &format!("| {name} | {label} | {many} | {one} | {read} |\n");
+            text += &document::row(name, [label, &many, &one, &read]);
         }
     }
     if options.large > 0 && !options.no_mount {

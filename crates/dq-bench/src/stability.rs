@@ -21,6 +21,7 @@ use nix::sys::signal::Signal;
 
 use crate::measurements::{median, short};
 use crate::peers::product::{Cluster, DQ, ETCD, Product, Setup};
+use crate::{document, in_parallel};
 
 /// Situations, duration and load.
 #[derive(Args)]
@@ -98,27 +99,28 @@ pub(crate) fn run(options: &Options) -> io::Result<()> {
         return Err(io::Error::other("this needs dq-server, etcd and strace"));
     }
     dq_blackbox::faults::possible()?;
-    println!(
-        "{} s in each situation.\n\n\
-         | situation | store | leader changes | writes | failed writes | median write, ms |\n\
-         |---|---|---:|---:|---:|---:|",
-        options.seconds
-    );
+    let columns = [
+        "leader changes",
+        "writes",
+        "failed writes",
+        "median write, ms",
+    ];
+    let head = document::head_with_labels(&["situation", "store"], columns);
+    print!("{} s in each situation.\n\n{head}", options.seconds);
     let at_once = if options.together { usize::MAX } else { 1 };
     let mut failures = Vec::new();
     for situations in options.only.chunks(at_once) {
         let outcomes = run_at_once(options, situations)?;
         for (situation, outcomes) in situations.iter().zip(outcomes.chunks(2)) {
             for (product, outcome) in [DQ, ETCD].into_iter().zip(outcomes) {
-                println!(
-                    "| {} | {} | {} | {} | {} | {} |",
-                    describe(*situation, options),
+                let cells = [
                     product.version(),
-                    outcome.leader_changes,
-                    outcome.latencies.len(),
-                    outcome.failed_writes,
-                    short(median(outcome.latencies.clone()))
-                );
+                    outcome.leader_changes.to_string(),
+                    outcome.latencies.len().to_string(),
+                    outcome.failed_writes.to_string(),
+                    short(median(outcome.latencies.clone())),
+                ];
+                print!("{}", document::row(&describe(*situation, options), cells));
             }
             let failure = failure(&outcomes[0], &outcomes[1]);
             failures.extend(failure.map(|why| format!("{}: {why}", describe(*situation, options))));
@@ -170,19 +172,6 @@ fn run_at_once(options: &Options, situations: &[Situation]) -> io::Result<Vec<Ou
         }
         let end = Instant::now() + Duration::from_secs(options.seconds);
         in_parallel(&testbeds, |testbed| testbed.run(options, end))
-    })
-}
-
-/// Runs `act` for each item on a thread of its own, and returns the results in order.
-fn in_parallel<I: Send, T: Send>(
-    items: impl IntoIterator<Item = I>,
-    act: impl Fn(I) -> io::Result<T> + Sync,
-) -> io::Result<Vec<T>> {
-    thread::scope(|scope| {
-        let act = &act;
-        let spawn = |item| scope.spawn(move || act(item));
-        let threads: Vec<_> = items.into_iter().map(spawn).collect();
-        threads.into_iter().map(join).collect()
     })
 }
 

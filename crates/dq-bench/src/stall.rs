@@ -45,9 +45,8 @@ pub(crate) struct Options {
     /// Only this server: C or dq.
     #[arg(long, value_name = "NAME")]
     server: Option<String>,
-    /// Record the results in this copy of the manual.
-    #[arg(long, value_name = "DIR", num_args = 0..=1, default_missing_value = "docs")]
-    update: Option<PathBuf>,
+    #[command(flatten)]
+    output: document::Output,
 }
 
 /// Measured time without a snapshot, before and after it.
@@ -60,11 +59,21 @@ const LOOK: Duration = Duration::from_millis(5);
 type Sample = (Instant, Duration);
 
 pub(crate) fn run(options: &Options) -> io::Result<()> {
+    let columns = [
+        "Duration (s)",
+        "Rows",
+        "p50 (ms)",
+        "p99 (ms)",
+        "p99.9 (ms)",
+        "Max (ms)",
+        "Peak RSS (MiB)",
+    ];
     let mut text = format!(
-        "One node with {} MiB of data. Each of {} writers inserts a 1 KiB row every {} ms.\n\n\
-         | Server | Phase | Duration (s) | Rows | p50 (ms) | p99 (ms) | p99.9 (ms) | Max (ms) | Peak RSS (MiB) |\n\
-         |---|---|---:|---:|---:|---:|---:|---:|---:|\n",
-        options.size, options.writers, options.interval
+        "One node with {} MiB of data. Each of {} writers inserts a 1 KiB row every {} ms.\n\n{}",
+        options.size,
+        options.writers,
+        options.interval,
+        document::head_with_labels(&["Server", "Phase"], columns)
     );
     for variant in variants()? {
         let chosen = options.server.as_deref();
@@ -72,7 +81,7 @@ pub(crate) fn run(options: &Options) -> io::Result<()> {
             text += &measure(options, variant)?;
         }
     }
-    document::publish(options.update.as_deref(), "stall", &text)
+    options.output.publish("stall", &text)
 }
 
 fn measure(options: &Options, variant: Variant) -> io::Result<String> {
@@ -132,16 +141,17 @@ fn measure(options: &Options, variant: Variant) -> io::Result<String> {
         }
         let ms = |us: u64| us as f64 / 1000.0;
         let at = |quantile| ms(histogram.value_at_quantile(quantile));
-        text += &format!(
-            "| {label} | {name} | {:.1} | {} | {:.2} | {:.1} | {:.1} | {:.1} | {} |\n",
-            to.duration_since(from).as_secs_f64(),
-            histogram.len(),
-            at(0.5),
-            at(0.99),
-            at(0.999),
-            ms(histogram.max()),
-            rss >> 20,
-        );
+        let cells = [
+            name.to_owned(),
+            format!("{:.1}", to.duration_since(from).as_secs_f64()),
+            histogram.len().to_string(),
+            format!("{:.2}", at(0.5)),
+            format!("{:.1}", at(0.99)),
+            format!("{:.1}", at(0.999)),
+            format!("{:.1}", ms(histogram.max())),
+            (rss >> 20).to_string(),
+        ];
+        text += &document::row(&label, cells);
     }
     Ok(text)
 }

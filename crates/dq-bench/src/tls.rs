@@ -3,7 +3,6 @@
 //! Clients read by key and insert small rows. The node has its data on a memory file system, and with TLS a revocation list.
 
 use std::io;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
@@ -15,19 +14,19 @@ use dq_blackbox::tls::Files;
 
 use crate::document;
 use crate::measurements::{grouped, median};
+use crate::rounds::Rounds;
 
 /// The duration and the output.
 #[derive(Args)]
 pub(crate) struct Options {
     /// Rounds, in each of which every client has a turn.
-    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..))]
-    rounds: u16,
+    #[arg(long, default_value = "5")]
+    rounds: Rounds,
     /// Seconds of a turn.
     #[arg(long, value_name = "SECONDS", default_value = "1", value_parser = crate::seconds)]
     duration: Duration,
-    /// Record the results in this copy of the manual.
-    #[arg(long, value_name = "DIR", num_args = 0..=1, default_missing_value = "docs")]
-    update: Option<PathBuf>,
+    #[command(flatten)]
+    output: document::Output,
 }
 
 const CONNECTIONS: usize = 16;
@@ -56,29 +55,26 @@ pub(crate) fn run(options: &Options) -> io::Result<()> {
         key: dir.join(format!("{name}.key")),
         ca: dir.join("ca.crt"),
     };
-    let mut rates = CLIENTS.map(|_| [Vec::new(), Vec::new()]);
-    for _ in 0..options.rounds {
-        for (at, workload) in [Workload::Read, Workload::Insert].into_iter().enumerate() {
-            for ((_, certificate), rates) in CLIENTS.iter().zip(&mut rates) {
-                let mut setup = servers::Options::stock(1).parent_dir(dir);
-                if certificate.is_some() {
-                    let list = format!("--tls-crl={}/ca.crl", dir.display());
-                    setup = setup.tls(&files("node")).with(&[&list]);
-                }
-                let server = start(Kind::Dq, setup);
-                let addresses = vec![server.address().to_owned()];
-                let plan = Plan {
-                    prepared: true,
-                    warm_up: options.duration / 4,
-                    tls: certificate.map(|name| files(name).config()),
-                    ..Plan::new(addresses, workload, CONNECTIONS, options.duration)
-                };
-                rates[at].push(load::run(&plan).map_err(io::Error::other)?.rate());
-            }
+    let turn = |workload, (_, certificate): (_, Option<&str>)| {
+        let mut setup = servers::Options::stock(1).parent_dir(dir);
+        if certificate.is_some() {
+            let list = format!("--tls-crl={}/ca.crl", dir.display());
+            setup = setup.tls(&files("node")).with(&[&list]);
         }
-    }
+        let server = start(Kind::Dq, setup);
+        let addresses = vec![server.address().to_owned()];
+        let plan = Plan {
+            prepared: true,
+            warm_up: options.duration / 4,
+            tls: certificate.map(|name| files(name).config()),
+            ..Plan::new(addresses, workload, CONNECTIONS, options.duration)
+        };
+        io::Result::Ok(load::run(&plan).map_err(io::Error::other)?.rate())
+    };
+    let workloads = [Workload::Read, Workload::Insert];
+    let rates = options.rounds.run_loads(&workloads, |_| CLIENTS, turn)?;
     let mut text = format!(
-        "{CONNECTIONS} connections to one node. Medians of {} alternating rounds of {} s, with their ranges.\n\n{}",
+        "{CONNECTIONS} connections to one node. Medians of {} of {} s, with their ranges.\n\n{}",
         options.rounds,
         options.duration.as_secs_f64(),
         document::head("Client", ["Reads/s", "Writes/s"])
@@ -88,8 +84,8 @@ pub(crate) fn run(options: &Options) -> io::Result<()> {
         let [low, high, middle] = [rates[0], rates[rates.len() - 1], median(rates)].map(grouped);
         format!("{middle} ({low} to {high})")
     };
-    for ((name, _), rates) in CLIENTS.iter().zip(rates) {
-        text += &document::row(name, rates.map(cell));
+    for (at, (name, _)) in CLIENTS.iter().enumerate() {
+        text += &document::row(name, rates.iter().map(|it| cell(it[at].clone())));
     }
-    document::publish(options.update.as_deref(), "tls", &text)
+    options.output.publish("tls", &text)
 }

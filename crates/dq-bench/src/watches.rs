@@ -4,7 +4,6 @@
 //! each. CPU time covers all nodes and the application, and is the median of five rounds of 2 s.
 
 use std::io;
-use std::path::PathBuf;
 
 use clap::Args;
 
@@ -14,11 +13,10 @@ use crate::reads::example;
 /// The output.
 #[derive(Args)]
 pub(crate) struct Options {
-    /// Record the results in this copy of the manual.
-    #[arg(long, value_name = "DIR", num_args = 0..=1, default_missing_value = "docs")]
-    update: Option<PathBuf>,
+    #[command(flatten)]
+    output: document::Output,
 }
 
 pub(crate) fn run(options: &Options) -> io::Result<()> {
-    document::publish(options.update.as_deref(), "watches", &example("watches")?)
+    options.output.publish("watches", &example("watches")?)
 }

@@ -47,9 +47,8 @@ pub(crate) struct Options {
     /// Directory on a disk that is otherwise idle.
     #[arg(long, value_name = "DIR", default_value = "target")]
     dir: PathBuf,
-    /// Record the results in this copy of the manual.
-    #[arg(long, value_name = "DIR", num_args = 0..=1, default_missing_value = "docs")]
-    update: Option<PathBuf>,
+    #[command(flatten)]
+    output: document::Output,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -95,7 +94,7 @@ pub(crate) fn run(options: &Options) -> io::Result<()> {
         for (row, (load, ..)) in LOADS.iter().enumerate() {
             text += &document::row(load, columns.iter().map(|it| short(it[row][table])));
         }
-        document::publish(options.update.as_deref(), name, &text)?;
+        options.output.publish(name, &text)?;
     }
     Ok(())
 }

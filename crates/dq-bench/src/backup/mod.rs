@@ -44,9 +44,8 @@ pub(crate) struct Options {
     /// Directory for the data and the backups.
     #[arg(long, value_name = "DIR", default_value = "target")]
     dir: PathBuf,
-    /// Record the results in this copy of the manual.
-    #[arg(long, value_name = "DIR", num_args = 0..=1, default_missing_value = "docs")]
-    update: Option<PathBuf>,
+    #[command(flatten)]
+    output: document::Output,
 }
 
 #[derive(Clone, Copy, PartialEq, ValueEnum)]
@@ -70,7 +69,7 @@ pub(crate) fn run(options: &Options) -> io::Result<()> {
             Part::Failover => ("backup-failover", failover::measure(options)?),
             Part::Restore => ("backup-restore", restore::measure(options)?),
         };
-        document::publish(options.update.as_deref(), name, &text)?;
+        options.output.publish(name, &text)?;
     }
     Ok(())
 }

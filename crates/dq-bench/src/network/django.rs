@@ -10,7 +10,7 @@ use dq_blackbox::servers::sqlite_extension;
 
 use super::Options;
 use crate::document;
-use crate::measurements::median;
+use crate::measurements::{median, median_ratio};
 
 const SCRIPT: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
@@ -57,18 +57,16 @@ pub(super) fn measure(options: &Options, python: &OsStr, address: &str) -> io::R
         }
     }
     let seconds = options.duration.as_secs_f64();
-    for _ in 0..options.rounds {
-        sites.iter_mut().try_for_each(|site| site.turn(seconds))?;
-    }
+    let times = options
+        .rounds
+        .run(0..sites.len(), |at| sites[at].turn(seconds))?;
     let mut text = format!(
-        "A page of 30 queries, served on a follower's machine. Medians of {} rounds of {seconds} s.\n\n{}",
+        "A page of 30 queries, served on a follower's machine. Medians of {} of {seconds} s.\n\n{}",
         options.rounds,
         document::head("Database", ["Time (ms)", "Ratio to the plain file"])
     );
-    for site in &sites {
-        let rounds = site.times_ms.iter().zip(&sites[0].times_ms);
-        let ratio = median(rounds.map(|(time, plain)| time / plain).collect());
-        let time = median(site.times_ms.clone());
+    for (site, rounds) in sites.iter().zip(&times) {
+        let (time, ratio) = (median(rounds.clone()), median_ratio(rounds, &times[0]));
         text += &document::row(site.name, [format!("{time:.1}"), format!("{ratio:.2}")]);
     }
     Ok(text)
@@ -91,12 +89,11 @@ fn command(python: &OsStr, access: Access, address: &str, dir: &Path) -> Command
     command
 }
 
-/// A running script, and its result in each round.
+/// A running script.
 struct Site {
     name: &'static str,
     child: Child,
     output: BufReader<ChildStdout>,
-    times_ms: Vec<f64>,
 }
 
 impl Site {
@@ -107,17 +104,15 @@ impl Site {
             name,
             output: BufReader::new(child.stdout.take().expect("it is piped")),
             child,
-            times_ms: Vec::new(),
         };
         site.line()?;
         Ok(site)
     }
 
-    fn turn(&mut self, seconds: f64) -> io::Result<()> {
+    /// Returns the milliseconds that a page takes.
+    fn turn(&mut self, seconds: f64) -> io::Result<f64> {
         writeln!(self.child.stdin.as_mut().expect("it is piped"), "{seconds}")?;
-        let time = self.line()?.trim().parse().map_err(io::Error::other)?;
-        self.times_ms.push(time);
-        Ok(())
+        self.line()?.trim().parse().map_err(io::Error::other)
     }
 
     fn line(&mut self) -> io::Result<String> {

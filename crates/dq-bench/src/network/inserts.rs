@@ -36,21 +36,17 @@ pub(super) fn measure(options: &Options) -> io::Result<String> {
     let mut subjects = SUBJECTS.to_vec();
     subjects.retain(|(_, kind, _)| kind.available_or_skip());
     let setup = ServerOptions::default().parent_dir(&options.dir);
-    let mut rates = vec![Vec::new(); subjects.len()];
-    for round in 0..usize::from(options.rounds) {
-        for at in (round..round + subjects.len()).map(|turn| turn % subjects.len()) {
-            let (_, kind, transaction) = subjects[at];
-            let servers = testutil::voters(&[kind; 3], &setup);
-            let pool = testutil::pool(&servers, "bench");
-            pool.run("CREATE TABLE written (id INTEGER PRIMARY KEY, value BLOB)");
-            let turn = |duration| rate(&pool, transaction, duration).map_err(io::Error::other);
-            let warm_up = options.duration / 5;
-            turn(warm_up)?;
-            rates[at].push(turn(options.duration)?);
-        }
-    }
+    let rates = options.rounds.run(&subjects, |&(_, kind, transaction)| {
+        let servers = testutil::voters(&[kind; 3], &setup);
+        let pool = testutil::pool(&servers, "bench");
+        pool.run("CREATE TABLE written (id INTEGER PRIMARY KEY, value BLOB)");
+        let turn = |duration| rate(&pool, transaction, duration).map_err(io::Error::other);
+        let warm_up = options.duration / 5;
+        turn(warm_up)?;
+        turn(options.duration)
+    })?;
     let mut text = format!(
-        "Transactions of {INSERTS} inserts of {} bytes, by one client of three nodes on loopback. Medians of {} rounds of {} s.\n\n{}",
+        "Transactions of {INSERTS} inserts of {} bytes, by one client of three nodes on loopback. Medians of {} of {} s.\n\n{}",
         VALUE.len(),
         options.rounds,
         options.duration.as_secs_f64(),

@@ -19,6 +19,7 @@ use crate::document;
 use crate::measurements::median;
 use crate::peers::client::TIMEOUT;
 use crate::peers::product::{Cluster, DQ, ETCD, Product, Setup};
+use crate::rounds::Rounds;
 use machines::Machines;
 
 /// The delay, the duration and the output.
@@ -39,8 +40,8 @@ pub(crate) struct Options {
     #[arg(long, value_name = "US", default_value_t = 20_000)]
     distant_round_trip: u32,
     /// Rounds, in each of which every client has a turn.
-    #[arg(long, default_value_t = 9, value_parser = clap::value_parser!(u16).range(1..))]
-    rounds: u16,
+    #[arg(long, default_value = "9")]
+    rounds: Rounds,
     /// Seconds of a turn.
     #[arg(long, value_name = "SECONDS", default_value = "0.3", value_parser = crate::seconds)]
     duration: Duration,
@@ -53,9 +54,8 @@ pub(crate) struct Options {
     /// Directory for the data.
     #[arg(long, value_name = "DIR", default_value = "target")]
     dir: PathBuf,
-    /// Record the results in this copy of the manual.
-    #[arg(long, value_name = "DIR", num_args = 0..=1, default_missing_value = "docs")]
-    update: Option<PathBuf>,
+    #[command(flatten)]
+    output: document::Output,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -118,7 +118,7 @@ fn measure(options: &Options, table: Table) -> io::Result<()> {
         Table::Transfers => ("transfers", transfers::measure(options)?),
         Table::Inserts => ("batch-inserts", inserts::measure(options)?),
     };
-    document::publish(options.update.as_deref(), name, &text)
+    options.output.publish(name, &text)
 }
 
 /// Starts a node on each machine.
@@ -135,40 +135,40 @@ fn start(options: &Options, machines: &Machines, product: &'static Product) -> i
 
 /// Returns the table of [`REQUESTS`].
 fn requests(options: &Options, machines: &Machines, clusters: &[Cluster]) -> io::Result<String> {
-    let mut times = REQUESTS.map(|_| vec![Vec::new(); clusters.len()]);
     let mut round_trips = Vec::new();
     let mut key = 1 << 32;
-    for _ in 0..options.rounds {
-        round_trips.push(machines.round_trip_us()?);
-        for ((_, writes, position), times) in REQUESTS.into_iter().zip(&mut times) {
-            for (cluster, times) in clusters.iter().zip(times) {
-                let node = (cluster.current_leader()? + position) % 3;
-                let mut connection = cluster.connect(node, TIMEOUT)?;
-                let turn = Instant::now();
-                while times.is_empty() || turn.elapsed() < options.duration {
-                    key += 1;
-                    let (path, body) = if writes {
-                        cluster.product.write(key)
-                    } else {
-                        cluster.product.read()
-                    };
-                    let began = Instant::now();
-                    connection.post(path, &body)?;
-                    times.push(began.elapsed().as_secs_f64() * 1000.0);
-                }
-            }
+    let turn = |request, cluster: &Cluster| {
+        if request == REQUESTS[0] {
+            round_trips.push(machines.round_trip_us()?);
         }
-    }
+        let (_, writes, position) = request;
+        let node = (cluster.current_leader()? + position) % 3;
+        let mut connection = cluster.connect(node, TIMEOUT)?;
+        let (turn, mut times) = (Instant::now(), Vec::new());
+        while times.is_empty() || turn.elapsed() < options.duration {
+            key += 1;
+            let (path, body) = if writes {
+                cluster.product.write(key)
+            } else {
+                cluster.product.read()
+            };
+            let began = Instant::now();
+            connection.post(path, &body)?;
+            times.push(began.elapsed().as_secs_f64() * 1000.0);
+        }
+        io::Result::Ok(times)
+    };
+    let times = options.rounds.run_loads(&REQUESTS, |_| clusters, turn)?;
     let names = clusters.iter().map(|it| it.product.version() + " (ms)");
     let mut text = format!(
-        "Median latency of one HTTP client in {} rounds of {} s. A round trip between nodes took {:.2} ms.\n\n{}",
+        "Median latency of one HTTP client in {} of {} s. A round trip between nodes took {:.2} ms.\n\n{}",
         options.rounds,
         options.duration.as_secs_f64(),
         median(round_trips) / 1000.0,
         document::head("Request", names)
     );
     for ((name, ..), times) in REQUESTS.iter().zip(times) {
-        let cells = times.into_iter().map(|it| format!("{:.2}", median(it)));
+        let cells = times.iter().map(|it| format!("{:.2}", median(it.concat())));
         text += &document::row(name, cells);
     }
     Ok(text)

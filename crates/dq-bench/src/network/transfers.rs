@@ -57,7 +57,7 @@ pub(super) fn measure(options: &Options) -> io::Result<String> {
         ]
     });
     let mut text = format!(
-        "Transfers of one query and two updates, by {TASKS} clients on each of three machines. Medians of {} rounds of {} s.\n\n{}",
+        "Transfers of one query and two updates, by {TASKS} clients on each of three machines. Medians of {} of {} s.\n\n{}",
         options.rounds,
         options.duration.as_secs_f64(),
         document::head("Interface", heads.concat())
@@ -95,17 +95,11 @@ fn rates(
             .post(PATH, &format!("{SCHEMA:?}"))?;
         clusters.push(cluster);
     }
-    let subjects = 2 + clusters.len();
-    let mut rates = vec![Vec::new(); subjects];
-    for round in 0..usize::from(options.rounds) {
-        for subject in (round..round + subjects).map(|turn| turn % subjects) {
-            rates[subject].push(match subject {
-                0 => embedded(&service, Api::Batch, options.duration)?,
-                1 => embedded(&service, Api::Closure, options.duration)?,
-                _ => over_http(&clusters[subject - 2], options.duration)?,
-            });
-        }
-    }
+    let rates = options.rounds.run(0..2 + clusters.len(), |at| match at {
+        0 => embedded(&service, Api::Batch, options.duration),
+        1 => embedded(&service, Api::Closure, options.duration),
+        _ => over_http(&clusters[at - 2], options.duration),
+    })?;
     Ok(rates.into_iter().map(median).collect())
 }
 

@@ -25,7 +25,7 @@ pub(super) fn measure(
     let names = clusters.iter().map(|it| it.product.version());
     let columns = names.flat_map(|it| [format!("{it} (writes/s)"), format!("{it} (round trips)")]);
     let mut text = format!(
-        "HTTP clients that write on the leader, and their mean latency; medians of {} rounds of {} s. A round trip between nodes took {:.1} ms.\n\n{}",
+        "HTTP clients that write on the leader, and their mean latency; medians of {} of {} s. A round trip between nodes took {:.1} ms.\n\n{}",
         options.rounds,
         options.duration.as_secs_f64(),
         round_trip * 1000.0,
@@ -33,12 +33,8 @@ pub(super) fn measure(
     );
     let mut random = Rng::new(0);
     for writers in WRITERS {
-        let mut turns = vec![Vec::new(); clusters.len()];
-        for _ in 0..options.rounds {
-            for (cluster, turns) in clusters.iter().zip(&mut turns) {
-                turns.push(turn(options, cluster, writers, &mut random)?);
-            }
-        }
+        let measure = |cluster| turn(options, cluster, writers, &mut random);
+        let turns = options.rounds.run(clusters, measure)?;
         let cells = turns.into_iter().flat_map(|turns| {
             let (rates, latencies): (Vec<_>, Vec<_>) = turns.into_iter().unzip();
             [

@@ -16,23 +16,23 @@ use dq_blackbox::servers::find_in_path;
 
 use crate::document;
 use crate::measurements::{median, short};
+use crate::rounds::Rounds;
 use product::{Cluster, PRODUCTS, Product, Setup};
 
 /// Rounds, duration, and data directory.
 #[derive(Args)]
 pub(crate) struct Options {
     /// Rounds of each product; an odd number has a median.
-    #[arg(long, default_value_t = 3)]
-    rounds: usize,
+    #[arg(long, default_value = "3")]
+    rounds: Rounds,
     /// Seconds that each load is measured.
     #[arg(long, value_name = "SECONDS", default_value_t = 3.0)]
     duration: f64,
     /// Directory for the data.
     #[arg(long, value_name = "DIR", default_value = "target")]
     dir: PathBuf,
-    /// Record the results in this copy of the manual.
-    #[arg(long, value_name = "DIR", num_args = 0..=1, default_missing_value = "docs")]
-    update: Option<PathBuf>,
+    #[command(flatten)]
+    output: document::Output,
 }
 
 /// The loads: the name, whether the clients write, and their number.
@@ -106,31 +106,21 @@ pub(crate) fn run(options: &Options) -> io::Result<()> {
 }
 
 fn compare(options: &Options, table: &str, stores: &[Store]) -> io::Result<()> {
-    let names: Vec<String> = stores.iter().map(Store::name).collect();
-    let mut rates = vec![vec![Vec::new(); stores.len()]; LOADS.len()];
-    for round in 0..options.rounds.max(1) {
-        for turn in 0..stores.len() {
-            // Each one is the first in turn.
-            let at = (round + turn) % stores.len();
-            let measured = stores[at].measure(options)?;
-            eprintln!("round {}: {}: {measured:.0?}", round + 1, names[at]);
-            for (rates, rate) in rates.iter_mut().zip(measured) {
-                rates[at].push(rate);
-            }
-        }
-    }
+    let rates = options.rounds.run(stores, |store| {
+        let rates = store.measure(options);
+        rates.inspect(|rates| eprintln!("{}: {rates:.0?}", store.name()))
+    })?;
     let mut text = format!(
-        "Requests per second to the leader of three nodes; medians of {} rounds of {} s.\n\n| | {} |\n|---|{}\n",
-        options.rounds.max(1),
+        "Requests per second to the leader of three nodes; medians of {} of {} s.\n\n{}",
+        options.rounds,
         options.duration,
-        names.join(" | "),
-        "---:|".repeat(names.len())
+        document::head("Load", stores.iter().map(Store::name))
     );
-    for ((name, ..), rates) in LOADS.iter().zip(rates) {
-        let rates = rates.into_iter().map(|rates| thousands(median(rates)));
-        text += &format!("| {name} | {} |\n", rates.collect::<Vec<_>>().join(" | "));
+    for (load, (name, ..)) in LOADS.iter().enumerate() {
+        let rate = |rounds: &Vec<Vec<f64>>| median(rounds.iter().map(|it| it[load]).collect());
+        text += &document::row(name, rates.iter().map(rate).map(thousands));
     }
-    document::publish(options.update.as_deref(), table, &text)
+    options.output.publish(table, &text)
 }
 
 /// Returns a rate with three digits at most that are not zero.
