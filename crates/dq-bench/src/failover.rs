@@ -1,8 +1,8 @@
 //! The pause in writes when the leader of three nodes fails or hands over, and the CPU time of three idle nodes.
 //!
 //! There are two kinds of client. With `dq-client`, one pool writes row after row to dq or C dqlite; the pause is the
-//! longest time between two acknowledged rows, so it includes the time that the pool needs to follow. Over HTTP, dq and
-//! etcd get a new request every 10 ms on the two surviving nodes, so that no client's timeout is measured; the pause
+//! longest time between two acknowledged rows, so it includes the time that the pool needs to follow. Over HTTP, each
+//! store gets a new request every 10 ms on the two surviving nodes, so that no client's timeout is measured; the pause
 //! lasts from the failure to the first acknowledged write.
 //!
 //! A second table has a go-dqlite application on dq's C library and on the original. It is measured like the pool.
@@ -45,6 +45,9 @@ pub(crate) struct Options {
     /// Seconds for measuring idle nodes.
     #[arg(long, value_name = "SECONDS", default_value_t = 5)]
     idle: u64,
+    /// Add rqlite to the table of servers, with this `rqlited` binary.
+    #[arg(long, value_name = "FILE")]
+    rqlite: Option<PathBuf>,
     /// Directory for the data.
     #[arg(long, value_name = "DIR", default_value = "target")]
     dir: PathBuf,
@@ -105,11 +108,12 @@ enum Subject {
 
 impl Subject {
     /// Returns those that are installed.
-    fn all() -> Vec<Subject> {
+    fn all(rqlite: Option<&'static Product>) -> Vec<Subject> {
         let http = [DQ, ETCD].into_iter().filter(|product| product.is_there());
         let is_built = |variant: &Variant| variant.kind.program().is_some();
         let pools = [DQ_DEFAULT, DQ_LEASE, C].into_iter().filter(is_built);
-        http.map(Subject::Http)
+        http.chain(rqlite)
+            .map(Subject::Http)
             .chain(pools.map(Subject::Pool))
             .collect()
     }
@@ -208,7 +212,8 @@ fn go_gap(program: &Path, library: Option<&Path>, dir: &Path) -> io::Result<f64>
 }
 
 fn compare_servers(options: &Options) -> io::Result<()> {
-    let subjects = Subject::all();
+    let rqlite = options.rqlite.as_deref().map(Product::rqlite_at);
+    let subjects = Subject::all(rqlite.transpose()?);
     let names = subjects.iter().map(|subject| subject.name());
     let names = names.collect::<io::Result<Vec<_>>>()?;
     let rounds = options.rounds;

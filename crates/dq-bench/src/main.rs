@@ -74,7 +74,7 @@ enum What {
     SqliteApi(sqlite_api::Options),
     /// Writes to dq while a program watches no, a hundred and ten thousand queries.
     Watches(watches::Options),
-    /// Measures dq against rqlite, etcd and hiqlite, each with three nodes: those that are in PATH.
+    /// Measures dq against rqlite, etcd and hiqlite, each with three nodes: those that are installed.
     Peers(peers::Options),
     /// Measures dq, etcd and a Django page with 1 ms between the nodes, concurrent writers with 20 ms, and batches. Needs root.
     Network(network::Options),

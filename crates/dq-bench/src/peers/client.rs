@@ -73,10 +73,11 @@ impl Connection {
     }
 }
 
-/// Returns the requests per second of so many connections, each of which waits for its responses.
+/// Returns the requests per second of so many connections, each of which waits for its responses. `request` returns
+/// the path and the body for a unique number.
 pub(super) fn measure(
     cluster: &Cluster,
-    writes: bool,
+    request: impl Fn(u64) -> (&'static str, String) + Sync,
     connections: usize,
     duration: Duration,
 ) -> io::Result<f64> {
@@ -86,11 +87,7 @@ pub(super) fn measure(
         let mut number = first << 32;
         while !ended.load(Ordering::Relaxed) {
             number += 1;
-            let (path, body) = if writes {
-                cluster.product.write(number)
-            } else {
-                cluster.product.read()
-            };
+            let (path, body) = request(number);
             connection.post(path, &body)?;
             count.fetch_add(1, Ordering::Relaxed);
         }

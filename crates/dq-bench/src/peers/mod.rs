@@ -2,6 +2,8 @@
 //!
 //! Three nodes of each on this machine, which make every write durable. Over HTTP the same client (`client.rs`) talks to
 //! the leader, on connections that stay open. A store whose program is missing is left out.
+//!
+//! rqlite has a second column with weaker guarantees: queued writes, and reads at its default level.
 
 pub(crate) mod client;
 pub(crate) mod product;
@@ -17,7 +19,7 @@ use dq_blackbox::servers::find_in_path;
 use crate::document;
 use crate::measurements::{median, short};
 use crate::rounds::Rounds;
-use product::{Cluster, PRODUCTS, Product, Setup};
+use product::{Cluster, DQ, ETCD, Product, RQLITE, Setup};
 
 /// Rounds, duration, and data directory.
 #[derive(Args)]
@@ -28,6 +30,9 @@ pub(crate) struct Options {
     /// Seconds that each load is measured.
     #[arg(long, value_name = "SECONDS", default_value_t = 3.0)]
     duration: f64,
+    /// Measure rqlite with this `rqlited` binary, instead of one in PATH.
+    #[arg(long, value_name = "FILE")]
+    rqlite: Option<PathBuf>,
     /// Directory for the data.
     #[arg(long, value_name = "DIR", default_value = "target")]
     dir: PathBuf,
@@ -43,9 +48,14 @@ const LOADS: [(&str, bool, usize); 4] = [
     ("Reads by key, 1 client", false, 1),
 ];
 
+/// The explanation of [`Store::WeakerRqlite`] below the table.
+const WEAKER: &str = "\nIn the weaker column, writes use `queue`, which responds before the commit, so a crash can lose them.\n\
+                      Reads use rqlite's default level, `weak`, which can return stale data after a change of leader.\n";
+
 /// A column of the table.
 enum Store {
     Http(&'static Product),
+    WeakerRqlite(&'static Product),
     /// A name, and a program with three nodes inside that prints the rate of each of [`LOADS`].
     Embedded(&'static str, PathBuf),
 }
@@ -54,20 +64,32 @@ impl Store {
     fn name(&self) -> String {
         match self {
             Store::Http(product) => format!("{}, HTTP", product.version()),
+            Store::WeakerRqlite(product) => format!("{}, HTTP, weaker", product.version()),
             Store::Embedded(name, _) => format!("{name}, embedded"),
         }
+    }
+
+    fn is_weaker(&self) -> bool {
+        matches!(self, Store::WeakerRqlite(_))
     }
 
     /// Returns the rate of each of [`LOADS`], on a new cluster.
     fn measure(&self, options: &Options) -> io::Result<Vec<f64>> {
         match self {
-            Store::Http(product) => {
+            Store::Http(product) | Store::WeakerRqlite(product) => {
                 let cluster = Cluster::start(product, &options.dir, Setup::default())?;
                 cluster.wait_for_voters()?;
                 cluster.write_first_keys()?;
                 let duration = Duration::from_secs_f64(options.duration);
-                let rate =
-                    |(_, writes, clients)| client::measure(&cluster, writes, clients, duration);
+                let rate = |(_, writes, clients)| {
+                    let request = |number| match (writes, self.is_weaker()) {
+                        (true, false) => product.write(number),
+                        (true, true) => ("/db/execute?queue", product.write(number).1),
+                        (false, false) => product.read(),
+                        (false, true) => ("/db/query", product.read().1),
+                    };
+                    client::measure(&cluster, request, clients, duration)
+                };
                 LOADS.into_iter().map(rate).collect()
             }
             Store::Embedded(name, program) => {
@@ -90,8 +112,13 @@ impl Store {
 }
 
 pub(crate) fn run(options: &Options) -> io::Result<()> {
-    let products = PRODUCTS.iter().filter(|product| product.is_there());
-    let servers: Vec<Store> = products.map(Store::Http).collect();
+    let rqlite = match &options.rqlite {
+        Some(program) => Some(Product::rqlite_at(program)?),
+        None => RQLITE.is_there().then_some(RQLITE),
+    };
+    let products = [DQ, ETCD].into_iter().filter(|product| product.is_there());
+    let mut servers: Vec<Store> = products.chain(rqlite).map(Store::Http).collect();
+    servers.extend(rqlite.map(Store::WeakerRqlite));
     compare(options, "peers", &servers)?;
     let Some(hiqlite) = find_in_path("hiqlite-tasks") else {
         eprintln!("the embedded stores are left out: no program hiqlite-tasks in PATH");
@@ -119,6 +146,9 @@ fn compare(options: &Options, table: &str, stores: &[Store]) -> io::Result<()> {
     for (load, (name, ..)) in LOADS.iter().enumerate() {
         let rate = |rounds: &Vec<Vec<f64>>| median(rounds.iter().map(|it| it[load]).collect());
         text += &document::row(name, rates.iter().map(rate).map(thousands));
+    }
+    if stores.iter().any(Store::is_weaker) {
+        text += WEAKER;
     }
     options.output.publish(table, &text)
 }

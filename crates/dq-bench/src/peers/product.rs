@@ -19,8 +19,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// The key that [`Product::read`] asks for.
 const READ_KEY: u64 = 7;
 
-/// The stores in the order of the table.
-pub(super) const PRODUCTS: [Product; 3] = [
+const PRODUCTS: [Product; 3] = [
     Product {
         name: "dq",
         program: "dq-server",
@@ -39,6 +38,7 @@ pub(super) const PRODUCTS: [Product; 3] = [
 ];
 
 pub(crate) const DQ: &Product = &PRODUCTS[0];
+pub(super) const RQLITE: &Product = &PRODUCTS[1];
 pub(crate) const ETCD: &Product = &PRODUCTS[2];
 
 /// A store.
@@ -104,10 +104,7 @@ impl Product {
         let found = find_in_path(std::path::absolute(program)?);
         let missing = || io::Error::other(format!("no program {}", program.display()));
         let program = found.ok_or_else(missing)?.display().to_string().leak();
-        Ok(Box::leak(Box::new(Product {
-            program,
-            ..PRODUCTS[1]
-        })))
+        Ok(Box::leak(Box::new(Product { program, ..*RQLITE })))
     }
 
     fn path(&self) -> Option<PathBuf> {
@@ -279,20 +276,25 @@ impl Cluster {
             let command = command.stdout(Stdio::null()).stderr(Stdio::null());
             cluster.children.push(node.within(|| command.spawn())?);
         }
-        let leads = |node: &Node| node.within(|| product.leads(node).unwrap_or(false));
         let began = Instant::now();
         cluster.first_leader = loop {
             if began.elapsed() > TIMEOUT {
                 return Err(io::Error::other(format!("{} has no leader", product.name)));
             }
             thread::sleep(Duration::from_millis(200));
-            if let Some(at) = cluster.nodes.iter().position(leads) {
+            if let Some(at) = cluster.ask_for_leader() {
                 break at;
             }
         };
         // All nodes have votes by then.
         thread::sleep(Duration::from_secs(2));
         Ok(cluster)
+    }
+
+    /// Returns the position of the node that says that it leads.
+    fn ask_for_leader(&self) -> Option<usize> {
+        let leads = |node: &Node| node.within(|| self.product.leads(node).unwrap_or(false));
+        self.nodes.iter().position(leads)
     }
 
     /// Connects to a node. A request fails if its response takes longer than `timeout`.
@@ -324,7 +326,7 @@ impl Cluster {
         )?)
     }
 
-    /// Waits until three nodes of dq vote, which can take long on slow disks. Those of etcd vote at once.
+    /// Waits until three nodes of dq vote, which can take long on slow disks. Those of the others vote at once.
     pub(crate) fn wait_for_voters(&self) -> io::Result<()> {
         if self.product.name != DQ.name {
             return Ok(());
@@ -343,9 +345,11 @@ impl Cluster {
         Err(io::Error::other("dq does not get three voters"))
     }
 
-    /// Returns the position of the node of dq or etcd that leads now.
+    /// Returns the position of the node that leads now.
     pub(crate) fn leader(&self) -> io::Result<Option<usize>> {
         let name = match self.product.name {
+            // It has no `/metrics`.
+            "rqlite" => return Ok(self.ask_for_leader()),
             "etcd" => "etcd_server_is_leader",
             _ => "dq_leading",
         };
