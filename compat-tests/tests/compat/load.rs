@@ -37,9 +37,6 @@ fn every_workload_runs(kind: Kind) {
         );
         assert!(report.latency_ms(0.5) <= report.latency_ms(0.99));
         assert!(report.usage.rss > 0, "the server's memory is seen");
-        let json = report.json();
-        assert!(json.starts_with(&format!("{{\"workload\":\"{workload}\",\"connections\":2,")));
-        assert!(json.ends_with('}'), "{json}");
     }
 }
 

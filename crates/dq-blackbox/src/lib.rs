@@ -4,8 +4,7 @@
 //! the tests of `dq-program` and `compat-tests`, the benchmarks, and the fault and stress tests in `tests/`, which are too
 //! slow for a plain `cargo test`.
 //!
-//! The package also contains programs, among them `c-node`, which runs one node of a C dqlite library, and `dq-load`, a
-//! load generator for any dqlite server. It is not published.
+//! The package also contains `c-node`, which runs one node of a C dqlite library. It is not published.
 
 // `deny` rather than `forbid`: creating a TUN device needs one ioctl that has no safe wrapper.
 #![deny(unsafe_code)]

@@ -23,8 +23,6 @@ pub struct Usage {
     /// newer file systems) for each write to it. Accurate for direct I/O, but far too high otherwise. Use
     /// [`device_bytes_written`] for comparisons.
     pub disk_bytes: u64,
-    /// Bytes given to write calls, to sockets and memory file systems as well.
-    pub written_bytes: u64,
     /// Threads now.
     pub threads: u64,
     /// File descriptors now.
@@ -41,7 +39,6 @@ impl Usage {
                 rss: sum.rss + one.rss,
                 rss_peak: sum.rss_peak + one.rss_peak,
                 disk_bytes: sum.disk_bytes + one.disk_bytes,
-                written_bytes: sum.written_bytes + one.written_bytes,
                 threads: sum.threads + one.threads,
                 files: sum.files + one.files,
             }
@@ -53,7 +50,6 @@ impl Usage {
         Usage {
             cpu_us: self.cpu_us.saturating_sub(start.cpu_us),
             disk_bytes: self.disk_bytes.saturating_sub(start.disk_bytes),
-            written_bytes: self.written_bytes.saturating_sub(start.written_bytes),
             ..self
         }
     }
@@ -67,7 +63,6 @@ impl Usage {
             rss: field(&status, "VmRSS:")? * 1024,
             rss_peak: field(&status, "VmHWM:")? * 1024,
             disk_bytes: field(&io, "write_bytes:")?,
-            written_bytes: field(&io, "wchar:")?,
             threads: field(&status, "Threads:")?,
             files: fs::read_dir(format!("/proc/{pid}/fd")).ok()?.count() as u64,
         })

@@ -1,4 +1,4 @@
-//! The results of a run, as text and as JSON.
+//! The results of a run.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -57,42 +57,6 @@ impl Report {
 
     fn per_operation(&self, total: u64) -> f64 {
         total as f64 / self.operations().max(1) as f64
-    }
-
-    /// Returns the results as one line of JSON.
-    pub fn json(&self) -> String {
-        let errors: Vec<String> = self
-            .errors
-            .iter()
-            .map(|(code, count)| format!("\"{code}\":{count}"))
-            .collect();
-        format!(
-            concat!(
-                "{{\"workload\":\"{}\",\"connections\":{},\"seconds\":{:.3},\"prepared\":{},",
-                "\"operations\":{},\"rate\":{:.1},\"p50_ms\":{:.3},\"p99_ms\":{:.3},",
-                "\"p999_ms\":{:.3},\"max_ms\":{:.3},\"errors\":{{{}}},\"cpu_us\":{},\"rss\":{},",
-                "\"rss_peak\":{},\"disk_bytes\":{},\"written_bytes\":{},",
-                "\"device_bytes\":{}}}"
-            ),
-            self.plan.workload,
-            self.plan.connections,
-            self.plan.duration.as_secs_f64(),
-            self.plan.prepared,
-            self.operations(),
-            self.rate(),
-            self.latency_ms(0.5),
-            self.latency_ms(0.99),
-            self.latency_ms(0.999),
-            self.latency_us.max() as f64 / 1000.0,
-            errors.join(","),
-            self.usage.cpu_us,
-            self.usage.rss,
-            self.usage.rss_peak,
-            self.usage.disk_bytes,
-            self.usage.written_bytes,
-            self.device_bytes
-                .map_or_else(|| "null".to_owned(), |bytes| bytes.to_string()),
-        )
     }
 }
 
