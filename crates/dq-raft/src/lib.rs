@@ -153,26 +153,3 @@ pub use message::{
     RequestVote, RequestVoteResult,
 };
 pub use types::{DiskOp, EntryKind, LogEntry, LogRange, Payload, Persist, Recovered, SnapshotMeta};
-
-/// The earlier name of [`HeartbeatSeq`].
-#[deprecated(note = "renamed to HeartbeatSeq")]
-pub type Stamp = HeartbeatSeq;
-
-/// The earlier name of [`HeartbeatAck`].
-#[deprecated(note = "renamed to HeartbeatAck")]
-pub type Echo = HeartbeatAck;
-
-/// The earlier name of [`testutil`].
-#[cfg(feature = "test-util")]
-#[deprecated(note = "renamed to testutil")]
-pub mod kit {
-    pub use crate::testutil::*;
-}
-
-/// The earlier name of [`coverage`].
-#[cfg(feature = "test-util")]
-#[deprecated(note = "renamed to coverage")]
-pub mod reached {
-    /// The earlier name of [`Coverage`](crate::coverage::Coverage).
-    pub type Reached = crate::coverage::Coverage;
-}

@@ -25,8 +25,6 @@ pub mod node {
     /// The earlier name of [`Replica`].
     pub use crate::node::Replica as Node;
     pub use crate::node::databases::{self as database, apply};
-    /// Earlier names of [`apply`].
-    pub use crate::node::databases::{apply as change, apply as chunks, apply as replay};
     pub use crate::node::raft::codec as messages;
     pub use crate::node::request::read_confirmation as reads;
     pub use crate::node::sessions::connection as session;

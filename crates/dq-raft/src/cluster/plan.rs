@@ -191,12 +191,6 @@ impl Plan {
         plan
     }
 
-    /// The earlier name of [`Plan::targeted`].
-    #[deprecated(note = "renamed to targeted")]
-    pub fn aimed(rng: &mut Rng, rule: Rule) -> Plan {
-        Plan::targeted(rng, rule)
-    }
-
     /// Returns the default plan, with random faults.
     pub fn quick(rng: &mut Rng) -> Plan {
         let faults = Plan::any(rng).faults;

@@ -183,12 +183,6 @@ impl Driver {
         }
     }
 
-    /// See [`Driver::not_known_to_read_pieces`].
-    #[deprecated = "renamed to not_known_to_read_pieces"]
-    pub fn not_known_as_dq(&self) -> Option<u64> {
-        self.not_known_to_read_pieces()
-    }
-
     /// Returns the leader's view of its peers, sorted by id. It is empty if this node is not the leader.
     pub fn progress(&self) -> Vec<PeerProgress> {
         let mut peers: Vec<PeerProgress> = Vec::new();

@@ -151,11 +151,6 @@ impl Analysis {
         ))
     }
 
-    /// Returns the version of the newest metadata; 0 if there is none.
-    pub fn metadata_version(&self) -> u64 {
-        self.files.metadata.map_or(0, |metadata| metadata.version)
-    }
-
     /// Returns the index and term of the last entry, falling back to the snapshot's and then to zeros.
     pub fn last_entry(&self) -> (u64, u64) {
         self.recovered.last_entry()

@@ -62,25 +62,6 @@ pub fn set_log_aside<D: Disk>(disk: &D, now_nanos: u64) -> Result<(), DiskError>
     finish_setting_aside(disk, now_nanos).map(drop)
 }
 
-/// Makes the next start set the log aside.
-///
-/// # Errors
-/// Any disk error.
-#[deprecated = "use `set_log_aside`"]
-pub fn renew_at_next_start<D: Disk>(disk: &D) -> Result<(), DiskError> {
-    disk::replace(disk, RENEW_FILE, b"\n")
-}
-
-/// Like [`finish_setting_aside`], at the current time.
-///
-/// # Errors
-/// Any disk error.
-#[deprecated = "use `finish_setting_aside`"]
-pub fn renew<D: Disk>(disk: &D) -> Result<bool, DiskError> {
-    let now = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
-    finish_setting_aside(disk, u64::try_from(now.as_nanos()).unwrap_or(u64::MAX))
-}
-
 /// Completes an interrupted [`set_log_aside`]. Returns whether there was one.
 ///
 /// # Errors

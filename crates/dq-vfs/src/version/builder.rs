@@ -47,12 +47,6 @@ impl PartialVersion {
         Ok(())
     }
 
-    /// Returns the pages added so far, as a version that is not a valid database.
-    #[deprecated(note = "drop it: that takes no longer than for other versions")]
-    pub fn abandon(self) -> Version {
-        self.version
-    }
-
     /// Returns the finished version, the same that [`Version::apply`] would produce from all pages at once.
     ///
     /// # Errors
