@@ -12,49 +12,64 @@ use dq_client::{MemStore, Pool};
 
 use crate::{library, library_on_system_sqlite, repository};
 
-/// Checks that a library exports the interface and nothing else. `option` selects its table of symbols for `nm`.
+/// The libraries that dq replaces. Each name is also that of the header, and the prefix of the functions.
+const NAMES: [&str; 2] = ["dqlite", "cowsql"];
+
+/// Checks that the libraries with this extension export the interface and nothing else. `option` selects their table of
+/// symbols for `nm`.
 #[track_caller]
-fn check_symbols(option: &str, file: &Path) {
-    let mut nm = Command::new("nm");
-    let table = nm.args([option, "--defined-only"]).arg(file).succeeds();
-    let name = |line| str::split_whitespace(line).nth(2);
-    let exported: BTreeSet<&str> = table.lines().filter_map(name).collect();
-    let list = fs::read_to_string(repository().join("crates/dq-capi/api.txt"));
-    assert_eq!(exported, list.expect("it is there").lines().collect());
+fn check_symbols(option: &str, dir: &Path, extension: &str) {
+    for name in NAMES {
+        let file = dir.join(format!("lib/lib{name}.{extension}"));
+        let mut nm = Command::new("nm");
+        let table = nm.args([option, "--defined-only"]).arg(file).succeeds();
+        let symbol = |line| str::split_whitespace(line).nth(2);
+        let exported: BTreeSet<&str> = table.lines().filter_map(symbol).collect();
+        let list = include_str!("../../../crates/dq-capi/api.txt").replace("dqlite", name);
+        assert_eq!(exported, list.lines().collect());
+    }
 }
 
-fn dynamic_section(file: &Path) -> String {
+fn dynamic_section(dir: &Path, name: &str) -> String {
+    let file = dir.join(format!("lib/lib{name}.so"));
     Command::new("readelf").arg("-d").arg(file).succeeds()
 }
 
 #[test]
 fn shared_library_exports_only_the_api() {
     needs!("nm");
-    check_symbols("-D", &library().join("lib/libdqlite.so.0"));
+    check_symbols("-D", library(), "so.0");
 }
 
 #[test]
 fn static_library_hides_its_sqlite() {
     needs!("nm");
-    check_symbols("-g", &library().join("lib/libdqlite.a"));
+    check_symbols("-g", library(), "a");
 }
 
 #[test]
 fn system_sqlite_build_exports_the_same_api() {
     needs!("nm", "readelf");
-    let lib = library_on_system_sqlite().join("lib");
-    check_symbols("-D", &lib.join("libdqlite.so.0"));
-    check_symbols("-g", &lib.join("libdqlite.a"));
-    let text = dynamic_section(&lib.join("libdqlite.so.0"));
-    assert_contains!(text, "[libsqlite3.so.0]");
+    let dir = library_on_system_sqlite();
+    check_symbols("-D", dir, "so.0");
+    check_symbols("-g", dir, "a");
+    for name in NAMES {
+        assert_contains!(dynamic_section(dir, name), "[libsqlite3.so.0]");
+    }
 }
 
 #[test]
 fn library_has_the_expected_name() {
     needs!("readelf");
-    let text = dynamic_section(&library().join("lib/libdqlite.so"));
-    assert_contains!(text, "Library soname: [libdqlite.so.0]", "NODELETE");
-    assert!(!text.contains("libsqlite3"), "{text}");
+    for name in NAMES {
+        let text = dynamic_section(library(), name);
+        assert!(
+            text.contains(&format!("soname: [lib{name}.so.0]")),
+            "{text}"
+        );
+        assert_contains!(text, "NODELETE");
+        assert!(!text.contains("libsqlite3"), "{text}");
+    }
 }
 
 /// Returns the C compiler, if it can compile programs with `sqlite3.h`, which the header includes.
@@ -73,9 +88,13 @@ pub(crate) fn compiler(name: &str, scratch: &Path) -> Option<PathBuf> {
 #[test]
 fn header_compiles_cleanly_as_c_and_cxx() {
     let scratch = tempfile::tempdir().expect("a directory");
-    let source = scratch.path().join("header.c");
-    let text = "#include <dqlite.h>\nint main(void) { return dqlite_version_number() ? 0 : 1; }\n";
-    fs::write(&source, text).expect("written");
+    let sources = NAMES.map(|name| {
+        let source = scratch.path().join(name).with_extension("c");
+        let text =
+            format!("#include <{name}.h>\nint main(void) {{ return !{name}_version_number(); }}\n");
+        fs::write(&source, text).expect("written");
+        source
+    });
     for (name, arguments) in [
         ("gcc", ["-std=c99", "-pedantic"]),
         ("gcc", ["-std=gnu17", "-O2"]),
@@ -89,7 +108,7 @@ fn header_compiles_cleanly_as_c_and_cxx() {
             .args(arguments)
             .arg("-I")
             .arg(library().join("include"))
-            .arg(&source)
+            .args(&sources)
             .succeeds();
     }
 }
@@ -215,6 +234,29 @@ fn environment_enables_logging() {
         assert_eq!(text.contains(" INFO "), prints, "{value}: {text}");
         assert_eq!(text.contains(" DEBUG "), debugs, "{value}: {text}");
     }
+}
+
+#[test]
+fn cowsql_program_serves_clients_and_logs() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    for file in ["clients.c", "life.h", "wire.h"] {
+        let text = fs::read_to_string(repository().join("compat-tests/c").join(file));
+        let text = text.expect("it is there").replace("dqlite", "cowsql");
+        fs::write(scratch.path().join(file), text.replace("DQLITE", "COWSQL")).expect("written");
+    }
+    let source = scratch.path().join("clients.c").display().to_string();
+    let lib = library().join("lib");
+    let linking = ["-L", lib.to_str().expect("text"), "-lcowsql"];
+    let program = or_return!(compile(scratch.path(), &[&source], library(), &linking));
+    let data = tempfile::tempdir().expect("a directory");
+    let (code, _, text) = Command::new(program)
+        .arg(data.path())
+        .arg("1")
+        .env("LD_LIBRARY_PATH", &lib)
+        .env("LIBCOWSQL_TRACE", "2")
+        .streams();
+    assert_eq!(code, Some(0), "{text}");
+    assert_contains!(text, " INFO ");
 }
 
 #[test]

@@ -26,12 +26,19 @@ unset LD_LIBRARY_PATH
 echo "#!/bin/sh
 exit 101" >/usr/sbin/policy-rc.d
 chmod +x /usr/sbin/policy-rc.d
+
+# The library for Incus satisfies its dependency, and leaves C dqlite in place.
+apt-get install -q -y /tmp/libcowsql0-dq_*.deb
+apt-get satisfy -q -y --no-remove "libcowsql0 (>= 1.15)"
+dpkg -S /usr/lib/*/libcowsql.so.0 | grep -q ^libcowsql0-dq
+dpkg -S /usr/lib/*/libdqlite.so.0 | grep -q ^libdqlite0:
+
 apt-get install -q -y --no-install-recommends /tmp/*.deb
 apt-get check -q
 test -z "$(dpkg --audit)"
 test "$(dpkg-query -W -f "\${db:Status-Status}" libdqlite0 2>/dev/null || echo none)" != installed
 dpkg -S /usr/lib/*/libdqlite.so.0 | grep -q ^libdqlite0-dq
-dpkg --verify libdqlite0-dq
+dpkg --verify libdqlite0-dq libcowsql0-dq
 
 # What is installed is what programs find.
 ldd "$(command -v dqlite-demo)" | grep -q "libdqlite.so.0 => /"
@@ -53,14 +60,17 @@ wait "$demo" || true
 
 # And programs can be built with the header, both ways.
 if command -v pkg-config >/dev/null && command -v gcc >/dev/null && test -e /usr/include/sqlite3.h; then
-    cat >/tmp/p.c <<C
+    cat >/tmp/dqlite.c <<C
 #include <dqlite.h>
 int main(void) { return dqlite_version_number() == DQLITE_VERSION_NUMBER ? 0 : 1; }
 C
-    gcc -o /tmp/shared /tmp/p.c $(pkg-config --cflags --libs dqlite)
-    /tmp/shared
-    gcc -o /tmp/static /tmp/p.c -Wl,-Bstatic -ldqlite -Wl,-Bdynamic -lpthread -ldl -lm
-    /tmp/static
+    sed "s/dqlite/cowsql/; s/DQLITE/COWSQL/" /tmp/dqlite.c >/tmp/cowsql.c
+    for name in dqlite cowsql; do
+        gcc -o /tmp/shared /tmp/$name.c $(pkg-config --cflags --libs $name)
+        /tmp/shared
+        gcc -o /tmp/static /tmp/$name.c -Wl,-Bstatic -l$name -Wl,-Bdynamic -lpthread -ldl -lm
+        /tmp/static
+    done
 fi
 
 # The program runs as its own user, with the file of the service.
@@ -85,7 +95,7 @@ bash -c ". /usr/share/bash-completion/completions/dq-server"
 # They go as they came.
 apt-get purge -q -y dq-server >/dev/null
 test -e /var/lib/dq/metadata1
-apt-get remove -q -y libdqlite-dev-dq libdqlite0-dq >/dev/null
-! ls /usr/lib/*/libdqlite.so.0 2>/dev/null
+apt-get remove -q -y libdqlite-dev-dq libdqlite0-dq libcowsql-dev-dq libcowsql0-dq >/dev/null
+test -z "$(ls /usr/lib/*/libdqlite.so.0 /usr/lib/*/libcowsql.so.0 2>/dev/null)"
 echo installed
 '

@@ -24,10 +24,13 @@ dq-server exec --mount mounted -- sqlite3 mounted/app.db "CREATE TABLE t AS SELE
 dq-server exec --preload stubs -- sqlite3 stubs/app.db "UPDATE t SET n = n * 7"
 test "$(dq-server sql --database app.db "SELECT n FROM t")" = 42
 
-cat >version.c <<'C'
+cat >dqlite.c <<'C'
 #include <dqlite.h>
 int main(void) { return dqlite_version_number() == DQLITE_VERSION_NUMBER ? 0 : 1; }
 C
-cc -Iinclude version.c -Llib -ldqlite -o version
-LD_LIBRARY_PATH=lib ./version
+sed 's/dqlite/cowsql/; s/DQLITE/COWSQL/' dqlite.c >cowsql.c
+for name in dqlite cowsql; do
+    cc -Iinclude $name.c -Llib -l$name -o version
+    LD_LIBRARY_PATH=lib ./version
+done
 echo "the tarball works"

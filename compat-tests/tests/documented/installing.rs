@@ -213,6 +213,8 @@ const LIBRARY: &[Step] = &[
     aside("curl http://127.0.0.1:8001/key").prints("kept"),
     aside("kill $(cat /tmp/demo); tail -f /dev/null --pid $(cat /tmp/demo)"),
     RELEASE,
+    documented("apt install ./libcowsql0-dq_*.deb").before("cd target/dist; yes |"),
+    aside("dpkg -S /usr/lib/*/libcowsql.so.0").prints("libcowsql0-dq:"),
     documented("apt install ./libdqlite0-dq_*.deb").before("cd target/dist; yes |"),
     aside("dpkg -S /usr/lib/*/libdqlite.so.0").prints("libdqlite0-dq:"),
     aside("apt install -y ./target/dist/libdqlite-dev-dq_*.deb"),

@@ -218,7 +218,7 @@ DQLITE_API int dqlite_node_handover(dqlite_node *n);
  * neither statements nor the connect function. If the node has a connect function and an abstract
  * name that the application gave it, connections to that name are accepted and closed until another
  * node of this process binds it, because go-dqlite's app panics if they are refused. Names that end
- * in "dqlite-" and a number are released.
+ * in "dqlite-" or "cowsql-" and a number are released.
  */
 DQLITE_API int dqlite_node_stop(dqlite_node *n);
 

@@ -4,6 +4,8 @@
 //! `include/dqlite.h`, states the caller's obligations once for all functions: handles come from this library and are
 //! not used after their `destroy`, and strings are NUL-terminated.
 //!
+//! `scripts/build-capi` also makes `libcowsql.so.0` and `cowsql.h` from this crate, by renaming `dqlite_*` to `cowsql_*`.
+//!
 //! ```text
 //!   C ──▶ exports   converts pointers to references and errors to codes and messages; catches panics
 //!            │

@@ -38,13 +38,14 @@ struct Lingering {
 /// Returns whether an address that the application has asked for stays open, if its node has a connect function.
 ///
 /// Nobody depends on a name that the kernel has yet to pick. And go-dqlite's TLS mode, whose names end in `dqlite-ID`,
-/// stops its proxy first, so those are left free for the application's next process.
+/// stops its proxy first, so those are left free for the application's next process. go-cowsql's end in `cowsql-ID`.
 pub(crate) fn applies_to(address: &BindAddr) -> bool {
     let BindAddr::Abstract(name) = address else {
         return false;
     };
     let digits = name.iter().rev().take_while(|byte| byte.is_ascii_digit());
-    !name.is_empty() && !name[..name.len() - digits.count()].ends_with(b"dqlite-")
+    let stem = &name[..name.len() - digits.count()];
+    !name.is_empty() && !stem.ends_with(b"dqlite-") && !stem.ends_with(b"cowsql-")
 }
 
 /// Accepts and closes connections to this address until another node binds it or the process exits.
@@ -110,6 +111,7 @@ mod tests {
         let is_kept = |name: &str| applies_to(&BindAddr::Abstract(name.as_bytes().to_vec()));
         assert!(is_kept("8b140") && is_kept("00001") && is_kept("snap.app.dqlite"));
         assert!(!is_kept("") && !is_kept("dqlite-1") && !is_kept("snap.app.dqlite-12"));
+        assert!(!is_kept("cowsql-1"));
         assert!(!applies_to(&BindAddr::Tcp(
             "127.0.0.1:9001".parse().unwrap()
         )));

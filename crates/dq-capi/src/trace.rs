@@ -2,6 +2,7 @@
 //!
 //! `LIBDQLITE_TRACE` selects the level: 1 for everything, 2 for info, 3 for warnings, 4 or 5 for errors, and 0 for
 //! nothing. `LIBRAFT_TRACE` does the same for Raft's messages. Lines are formatted as in C dqlite.
+//! `LIBCOWSQL_TRACE` is cowsql's name for the first variable.
 //!
 //! Without them, warnings and errors are printed unless there is a callback. The error that stops a node is always
 //! printed, because the application runs on and has no other way to notice.
@@ -17,6 +18,8 @@ use nix::fcntl::{FcntlArg, fcntl};
 use nix::sys::signal::{SigSet, SigmaskHow, Signal};
 
 const VARIABLE: &str = "LIBDQLITE_TRACE";
+
+const COWSQL_VARIABLE: &str = "LIBCOWSQL_TRACE";
 
 const RAFT_VARIABLE: &str = "LIBRAFT_TRACE";
 
@@ -59,7 +62,11 @@ static SINK: Sink = Sink {
 /// Starts logging to stderr. This is called whenever a node is created, started or recovered. The first call that finds
 /// a variable set wins.
 pub(crate) fn begin() {
-    for (name, level) in [(VARIABLE, &SINK.rest), (RAFT_VARIABLE, &SINK.raft)] {
+    for (name, level) in [
+        (VARIABLE, &SINK.rest),
+        (COWSQL_VARIABLE, &SINK.rest),
+        (RAFT_VARIABLE, &SINK.raft),
+    ] {
         if let Some(value) = std::env::var_os(name) {
             level.get_or_init(|| level_of(value.to_str()));
         }
