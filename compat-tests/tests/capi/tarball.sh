@@ -10,7 +10,8 @@ tar -xzf "$1"/dq-*-linux.tar.gz --strip-components 1
 PATH=$PWD/bin:/usr/bin:/bin
 
 for file in LICENSE-MIT LICENSE-APACHE LICENSE-THIRD-PARTY share/man/man1/dq-server.1.gz \
-    share/bash-completion/completions/dq-server; do
+    share/bash-completion/completions/dq-server share/examples/dq-server.service share/examples/dq-volume@.service \
+    share/examples/haproxy.cfg share/examples/keepalived.conf; do
     test -s "$file"
 done
 test "$(readelf --sections bin/dq-server | grep -c symtab)" = 0
