@@ -83,8 +83,19 @@ class Cluster:
         self.settle()
 
 
-def run_checks(server: Path, checks: Sequence[tuple[str, str, Callable[[Cluster], str]]], chosen: Sequence[str]) -> int:
-    """Runs the chosen checks, or all, each on a new cluster. A check has a name and a mode. Returns the exit status."""
+def on_cluster(server: Path, check: Callable[[Cluster], str]) -> Callable[[Path], str]:
+    """Gives a check a new cluster in its directory."""
+
+    def run(root: Path) -> str:
+        with closing(Cluster(server, root)) as cluster:
+            cluster.settle()
+            return check(cluster)
+
+    return run
+
+
+def run_checks(checks: Sequence[tuple[str, str, Callable[[Path], str]]], chosen: Sequence[str]) -> int:
+    """Runs the chosen checks, or all, each in a new directory. A check has a name and a mode. Returns the exit status."""
     names = {name for name, _, _ in checks}
     wanted = set(chosen) or names
     if wanted - names:
@@ -95,9 +106,7 @@ def run_checks(server: Path, checks: Sequence[tuple[str, str, Callable[[Cluster]
             continue
         root = Path(tempfile.mkdtemp(prefix="dq-unmodified-"))
         try:
-            with closing(Cluster(server, root)) as cluster:
-                cluster.settle()
-                print(f"ok {name} {mode}: {check(cluster)}", flush=True)
+            print(f"ok {name} {mode}: {check(root)}", flush=True)
             shutil.rmtree(root)
         except Exception:
             traceback.print_exc()

@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
-from cluster import Cluster, run_checks, wait_for
+from cluster import Cluster, on_cluster, run_checks, wait_for
 
 HERE = Path(__file__).resolve().parent
 
@@ -89,7 +89,7 @@ def main() -> int:
         "modernc": (mount, [tools / "go-worker", "sqlite"]),
     }
     checks = [(name, mode, partial(check_driver, mode, worker)) for name, (modes, worker) in drivers.items() for mode in modes]
-    return run_checks(server, checks, sys.argv[3:])
+    return run_checks([(name, mode, on_cluster(server, check)) for name, mode, check in checks], sys.argv[3:])
 
 
 if __name__ == "__main__":

@@ -1,10 +1,9 @@
 """Fails real applications over under `dq-server exec --volume`. Usage: volume.py DQ_SERVER TOOLS [NAME...]
 
-TOOLS is the directory that `install-applications` has filled. This needs root. Everything runs in a network namespace that has
-only a loopback device, so no application can reach anything else.
+TOOLS is the directory that `install-applications` has filled. This needs root. Everything runs in a network namespace of its
+own, so no application can reach anything else.
 """
 
-import itertools
 import os
 import random
 import signal
@@ -12,17 +11,19 @@ import subprocess
 import sys
 import threading
 import time
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
 
+import manual
 from applications import Application
 from applications.devpi import Devpi
 from applications.gitea import Gitea
 from applications.mediawiki import MediaWiki
 from applications.synapse import Synapse
 from applications.trac import Trac
-from cluster import Cluster, run_checks, wait_for
+from client import Client
+from cluster import Cluster, on_cluster, run_checks, wait_for
 
 APPLICATIONS = {"gitea": Gitea, "trac": Trac, "synapse": Synapse, "devpi": Devpi, "mediawiki": MediaWiki}
 STARTED = "the program has started"
@@ -54,6 +55,17 @@ class Machine:
         self.process.terminate()
         self.process.wait(120)
 
+    def switch_off(self) -> None:
+        """Kills every process. If only `exec` died, its guard would release the lease."""
+        pids = [self.process.pid]
+        for pid in pids:
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGSTOP)
+            pids += map(int, subprocess.run(["pgrep", f"--parent={pid}"], capture_output=True).stdout.split())
+        for pid in reversed(pids):
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+
     def succeeds(self) -> None:
         assert self.process.wait(300) == 0, f"see {self.log}"
 
@@ -63,38 +75,6 @@ class Machine:
 
     def wait_until_serving(self, application: Application) -> None:
         wait_for("the application serves", lambda: self.has_logged(STARTED) and application.is_up())
-
-
-class Client:
-    """Adds items, and remembers which were acknowledged."""
-
-    def __init__(self, application: Application) -> None:
-        self.application, self.numbers = application, itertools.count()
-        self.receipts: dict[str, Any] = {}
-        self.error: Exception | None = None
-
-    def add(self) -> None:
-        name = f"item{next(self.numbers)}"
-        self.receipts[name] = self.application.add(name)
-
-    def add_until_error(self) -> None:
-        try:
-            while True:
-                self.add()
-        except Exception as error:
-            self.error = error
-
-    def wait_for_progress(self) -> None:
-        goal = len(self.receipts) + 3
-        wait_for("items are added", lambda: self.error or len(self.receipts) >= goal)
-        if self.error:
-            raise self.error
-
-    def check(self) -> None:
-        self.application.check_installation()
-        self.add()
-        for name, receipt in self.receipts.items():
-            self.application.check(name, receipt)
 
 
 def check(prefix: Path, cluster: Cluster) -> str:
@@ -125,7 +105,7 @@ def check(prefix: Path, cluster: Cluster) -> str:
     # The machine also had the leader, whose connections go silent.
     leader = cluster.leader()
     cluster.nodes[leader].send_signal(signal.SIGSTOP)
-    first.process.kill()
+    first.switch_off()
     death = time.monotonic()
     wait_for("the standby starts", lambda: second.has_logged(STARTED))
     started = time.monotonic() - death
@@ -157,7 +137,8 @@ def main() -> int:
         return subprocess.call([*unshare, sys.executable, *sys.argv], env={"PATH": os.environ["PATH"]})
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
     server, tools = (Path(path).resolve() for path in sys.argv[1:3])
-    return run_checks(server, [(name, "--volume", partial(check, tools / name)) for name in APPLICATIONS], sys.argv[3:])
+    checks = [(name, "--volume", on_cluster(server, partial(check, tools / name))) for name in APPLICATIONS]
+    return run_checks([*checks, ("manual", "--volume", partial(manual.check, server, tools))], sys.argv[3:])
 
 
 if __name__ == "__main__":

@@ -26,9 +26,10 @@ class Application(ABC):
     is_imported = False
     # The application's own way to save its data in $BACKUP, and to restore that into an empty directory.
     back_up = restore = ""
+    timeout = 120
 
-    def __init__(self, scratch: Path) -> None:
-        self.scratch = scratch
+    def __init__(self, scratch: Path, origin: str | None = None) -> None:
+        self.scratch, self.origin = scratch, origin or f"http://127.0.0.1:{self.port}"
         self.headers: dict[str, str] = {}
         self.http = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPCookieProcessor())
 
@@ -50,8 +51,8 @@ class Application(ABC):
 
     def request(self, path: str, body: bytes | None = None, kind: str = "application/json", method: str | None = None) -> bytes:
         headers = self.headers | ({"Content-Type": kind} if body else {})
-        request = urllib.request.Request(f"http://127.0.0.1:{self.port}{path}", body, headers, method=method)
-        with self.http.open(request, timeout=120) as response:
+        request = urllib.request.Request(self.origin + path, body, headers, method=method)
+        with self.http.open(request, timeout=self.timeout) as response:
             return response.read()
 
     def json(self, path: str, body: object = None, method: str | None = None) -> Any:

@@ -28,7 +28,7 @@ class Gitea(Application):
         self.headers["Authorization"] = "Basic " + base64.b64encode(f"tester:{PASSWORD}".encode()).decode()
         token = self.json("/api/v1/users/tester/tokens", {"name": "test", "scopes": ["all"]})["sha1"]
         self.headers["Authorization"] = f"token {token}"
-        self.remote = f"http://tester:{token}@127.0.0.1:{self.port}/tester/notes.git"
+        self.remote = self.origin.replace("//", f"//tester:{token}@") + "/tester/notes.git"
         self.keys = self.json("/login/oauth/keys")
         self.json("/api/v1/user/repos", {"name": "notes", "auto_init": True})
         self.git("clone", self.remote, ".")
