@@ -155,8 +155,9 @@ impl<'c> Session<'c> {
         if let Some(body) = self.ask(resolve).await
             && Resolution::decode(&body) != Ok(Resolution::Unknown)
         {
-            self.client
-                .report_violation("a leader knows an outcome in another log");
+            self.client.report_violation(
+                "a write that was ruled out has a receipt, or was in another log",
+            );
         }
     }
 }
