@@ -6,6 +6,7 @@ mod common;
 mod backup;
 mod cmd;
 mod connect;
+mod files;
 mod gzip;
 mod help;
 mod http;
@@ -15,7 +16,9 @@ mod lock_holder;
 mod progress;
 mod shell;
 mod sql;
+mod sqlite_file;
 mod status;
+mod temporary;
 
 use std::process::ExitCode;
 

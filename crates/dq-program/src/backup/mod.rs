@@ -12,10 +12,8 @@ mod manifest;
 mod packing;
 pub(crate) mod restore;
 pub(crate) mod scheduled;
-pub(crate) mod sqlite_file;
 mod store;
 mod stored;
-pub(crate) mod temporary;
 pub(crate) mod write;
 
 use std::error::Error;
@@ -31,10 +29,11 @@ use dq_server::internals::page_memory;
 use dq_vfs::{Version, Vfs};
 
 use self::download::Download;
-use self::write::{Content, StagingDir, Written, at, is_unfinished, parent, write_file};
+use self::write::{BackupDir, Content, Written, write_file};
 use crate::connect::{LEADER_TIMEOUT, Lxd, Tls};
+use crate::files::{at, is_unfinished, parent};
 use crate::lock_holder::locked;
-use crate::{Result, progress};
+use crate::{Result, progress, temporary};
 
 /// The path that stands for standard output.
 const STDOUT: &str = "-";
@@ -159,7 +158,7 @@ impl Backup {
                 .collect(),
             names => names.iter().map(|name| name.clone().into_bytes()).collect(),
         };
-        let mut directory = StagingDir::create(&self.path)?;
+        let mut directory = BackupDir::create(&self.path)?;
         let (mut written, mut corrupt, mut unread) = (0, 0, Vec::new());
         for name in &listed {
             let text = String::from_utf8_lossy(name);

@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use super::encryption::{Identities, Recipient, encrypt};
 use super::store::{Response, Unavailable, failed_at};
-use super::write::{Syncing, create_private};
+use super::write::Syncing;
+use crate::files::create_private;
 
 /// The leader compresses while it serves, so speed matters most.
 const LEVEL: i32 = 1;

@@ -12,14 +12,15 @@ use super::continuous::history::History;
 use super::continuous::replay::replay;
 use super::continuous::time::Time;
 use super::encryption::Identities;
-use super::sqlite_file::Counts;
 use super::store::{self, Directory, Entry, Store};
 use super::stored::{Fetched, Stored, quoted};
-use super::write::{StagingDir, is_unfinished};
-use super::{check_new_path, file_names, is_user_data, list, printable, temporary};
+use super::write::BackupDir;
+use super::{check_new_path, file_names, is_user_data, list, printable};
 use crate::connect::{Lxd, Target};
+use crate::files::is_unfinished;
 use crate::load::{self, Options, Source};
-use crate::{Result, gzip, progress};
+use crate::sqlite_file::Counts;
+use crate::{Result, gzip, progress, temporary};
 
 /// Request timeout. Committing a large database takes a while.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(600);
@@ -290,7 +291,7 @@ fn warn(name: &[u8], source: &Source) {
 
 /// Puts the files into a new directory, which is then a backup like any other.
 fn write_directory(fetched: &Fetched, checked: &[Checked<'_>], path: &Path) -> Result<()> {
-    let (mut directory, mut lines) = (StagingDir::create(path)?, String::new());
+    let (mut directory, mut lines) = (BackupDir::create(path)?, String::new());
     for Checked { name, source, .. } in checked {
         warn(name, source);
         let text = printable(&String::from_utf8_lossy(name));

@@ -15,10 +15,10 @@ use super::manifest::{self, Manifest, Record};
 use super::packing::Packing;
 use super::restore::{Files, file_name};
 use super::store::{Directory, Entry, Response, State, Store, failed_at, in_parallel, join, parse};
-use super::write::{StagingDir, UNFINISHED, at, create_private};
-use super::{file_names, is_selected, list, temporary};
+use super::{file_names, is_selected, list};
+use crate::files::{StagingDir, UNFINISHED, at, create_private};
 use crate::load::input::is_database;
-use crate::{Result, progress};
+use crate::{Result, progress, temporary};
 
 /// Suffixes of the auxiliary files that SQLite keeps next to a database.
 const COMPANIONS: [&str; 3] = ["-journal", "-shm", "-wal"];

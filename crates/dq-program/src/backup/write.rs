@@ -7,9 +7,9 @@
 //!
 //! A file or directory is renamed to its final name only once all of it is durable.
 
-use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::fs::{self, DirBuilder, File};
 use std::io::{self, BufWriter, Write};
-use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -19,11 +19,11 @@ use indicatif::ProgressBar;
 use super::download::Download;
 use super::file_names;
 use super::manifest::{MANIFEST, Manifest, checksum};
-use super::sqlite_file::SqliteFile;
 use crate::Result;
-
-/// Suffix of a file or directory that is still being written.
-pub(crate) const UNFINISHED: &str = ".unfinished";
+use crate::files::{
+    StagingDir, UNFINISHED, at, create_error, create_private, parent, rename, unfinished,
+};
+use crate::sqlite_file::SqliteFile;
 
 /// Bytes between two syncs. This bounds how long a node on the same disk can be stalled.
 const SYNC_INTERVAL: usize = 16 << 20;
@@ -47,9 +47,8 @@ impl From<&Version> for Content {
 
 /// A directory of databases that is being written. It is deleted on drop unless it was finished.
 #[derive(Debug)]
-pub(crate) struct StagingDir {
-    path: PathBuf,
-    is_finished: bool,
+pub(crate) struct BackupDir {
+    directory: StagingDir,
     pub(super) manifest: Manifest,
     /// Maps a database's name to its file.
     naming: fn(&[u8]) -> PathBuf,
@@ -65,29 +64,25 @@ pub(crate) struct Written {
     pub(crate) warning: Option<String>,
 }
 
-impl StagingDir {
+impl BackupDir {
     /// Creates the directory under the temporary name for this path.
-    pub(crate) fn create(path: &Path) -> Result<StagingDir> {
-        let path = unfinished(path);
-        let made = DirBuilder::new().mode(0o700).create(&path);
-        made.map_err(|error| create_error(&path, &error))?;
-        Ok(StagingDir {
-            path,
-            is_finished: false,
+    pub(crate) fn create(path: &Path) -> Result<BackupDir> {
+        Ok(BackupDir {
+            directory: StagingDir::create(path)?,
             manifest: Manifest::new(),
             naming: file_names::file,
         })
     }
 
     /// Gives the files names that object stores can hold.
-    pub(crate) fn for_object_store(mut self) -> StagingDir {
+    pub(crate) fn for_object_store(mut self) -> BackupDir {
         self.naming = file_names::object;
         self
     }
 
     /// Returns the temporary path.
     pub(crate) fn path(&self) -> &Path {
-        &self.path
+        self.directory.path()
     }
 
     /// Writes a database.
@@ -100,7 +95,13 @@ impl StagingDir {
     ) -> Result<Written> {
         let path = self.path_for(name)?;
         // A suffix could make the name too long.
-        let written = write_through(vfs, content.into(), &self.path.join(UNFINISHED), &path, bar)?;
+        let written = write_through(
+            vfs,
+            content.into(),
+            &self.path().join(UNFINISHED),
+            &path,
+            bar,
+        )?;
         self.record(name, &path)?;
         Ok(written)
     }
@@ -122,7 +123,7 @@ impl StagingDir {
 
     /// Lists a file in the manifest, and returns its size.
     fn record(&mut self, name: &[u8], path: &Path) -> Result<u64> {
-        let relative = path.strip_prefix(&self.path)?.to_string_lossy();
+        let relative = path.strip_prefix(self.path())?.to_string_lossy();
         let size = path.metadata().map_err(|error| at(path, &error))?.len();
         let sha256 = checksum(path).map_err(|error| at(path, &error))?;
         self.manifest.add(name, relative.into_owned(), size, sha256);
@@ -137,7 +138,7 @@ impl StagingDir {
 
     /// Durably writes the manifest, after the last database.
     pub(crate) fn write_manifest(&self) -> Result<()> {
-        let (path, content) = (self.path.join(MANIFEST), self.manifest.encode()?);
+        let (path, content) = (self.path().join(MANIFEST), self.manifest.encode()?);
         let written = create_private(&path).and_then(|mut file| {
             file.write_all(content.as_bytes())?;
             file.sync_all()
@@ -148,11 +149,11 @@ impl StagingDir {
     /// Chooses the path for a database. Some file systems reject certain characters, or are case-insensitive.
     fn path_for(&self, name: &[u8]) -> Result<PathBuf> {
         let name = &[name, self.manifest.packing.suffix().as_bytes()].concat();
-        let usual = self.path.join((self.naming)(name));
+        let usual = self.path().join((self.naming)(name));
         if self.check_is_free(&usual).is_ok() {
             return Ok(usual);
         }
-        let other = self.path.join(file_names::other_file(name));
+        let other = self.path().join(file_names::other_file(name));
         self.check_is_free(&other).map(|()| other)
     }
 
@@ -166,7 +167,7 @@ impl StagingDir {
     /// Durably creates the directories between this one and a file.
     fn create_parents(&self, path: &Path) -> Result<()> {
         let between = path.ancestors().skip(1);
-        let between: Vec<&Path> = between.take_while(|path| *path != self.path).collect();
+        let between: Vec<&Path> = between.take_while(|path| *path != self.path()).collect();
         for directory in between.into_iter().rev() {
             let made = match DirBuilder::new().mode(0o700).create(directory) {
                 Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
@@ -178,19 +179,8 @@ impl StagingDir {
     }
 
     /// Renames the directory to its final path.
-    pub(crate) fn finish(mut self, path: &Path) -> Result<()> {
-        rename(&self.path, path)?;
-        self.is_finished = true;
-        Ok(())
-    }
-}
-
-impl Drop for StagingDir {
-    fn drop(&mut self) {
-        if !self.is_finished {
-            // The error that caused the drop is the one worth reporting.
-            let _ = fs::remove_dir_all(&self.path);
-        }
+    pub(crate) fn finish(self, path: &Path) -> Result<()> {
+        self.directory.finish(path)
     }
 }
 
@@ -231,11 +221,6 @@ fn write_through(
         let _ = fs::remove_file(unfinished);
     }
     written
-}
-
-pub(super) fn create_private(path: &Path) -> io::Result<File> {
-    let mut options = OpenOptions::new();
-    options.write(true).create_new(true).mode(0o600).open(path)
 }
 
 /// Durably writes a database, and returns its size.
@@ -311,65 +296,6 @@ pub(crate) fn file_pages(version: &Version) -> impl Iterator<Item = [u8; PAGE_SI
     })
 }
 
-/// Returns whether a path has the suffix of something that was never completed.
-pub(crate) fn is_unfinished(path: &Path) -> bool {
-    let name = path.file_name().map(|name| name.as_encoded_bytes());
-    name.is_some_and(|name| name.ends_with(UNFINISHED.as_bytes()))
-}
-
-/// Returns the temporary name of a path that is being written.
-fn unfinished(path: &Path) -> PathBuf {
-    let mut name = path.components().as_path().as_os_str().to_owned();
-    name.push(UNFINISHED);
-    PathBuf::from(name)
-}
-
-fn create_error(path: &Path, error: &io::Error) -> String {
-    match error.kind() {
-        io::ErrorKind::AlreadyExists => format!(
-            "{} already exists: another backup is writing it, or was interrupted; delete it if none is running",
-            path.display()
-        ),
-        _ => at(path, error),
-    }
-}
-
-/// Formats an I/O error with its path and, where possible, what to do about it.
-pub(crate) fn at(path: &Path, error: &io::Error) -> String {
-    let advice = match error.kind() {
-        io::ErrorKind::NotFound => ": create the directory, or mount its disk",
-        io::ErrorKind::PermissionDenied => ": give this process's user permission to write there",
-        io::ErrorKind::ReadOnlyFilesystem => ": mount the file system for writing",
-        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-            ": free some space there, or choose another disk"
-        }
-        _ => "",
-    };
-    format!("{}: {error}{advice}", path.display())
-}
-
-/// Returns the directory that contains a path.
-pub(crate) fn parent(path: &Path) -> &Path {
-    let parent = path.parent();
-    let named = parent.filter(|parent| !parent.as_os_str().is_empty());
-    named.unwrap_or(Path::new("."))
-}
-
-/// Gives a path its final name, durably.
-fn rename(from: &Path, to: &Path) -> Result<()> {
-    let named = || {
-        if to.symlink_metadata().is_ok() {
-            return Err(io::ErrorKind::AlreadyExists.into());
-        }
-        if from.is_dir() {
-            File::open(from)?.sync_all()?;
-        }
-        fs::rename(from, to)?;
-        File::open(parent(to))?.sync_all()
-    };
-    named().map_err(|error: io::Error| at(to, &error).into())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -378,7 +304,7 @@ mod tests {
     fn backup_without_a_database_is_incomplete() {
         let dir = tempfile::tempdir().expect("a directory");
         let (path, vfs) = (dir.path().join("all"), Vfs::register().expect("registered"));
-        let mut directory = StagingDir::create(&path).expect("created");
+        let mut directory = BackupDir::create(&path).expect("created");
         let written = directory.write(&vfs, b"read", &Version::empty(1), &ProgressBar::hidden());
         written.expect("written");
         directory.record_missing(b"unread");
@@ -399,7 +325,7 @@ mod tests {
     #[test]
     fn colliding_names_get_separate_files() {
         let dir = tempfile::tempdir().expect("a directory");
-        let directory = StagingDir::create(&dir.path().join("all")).expect("created");
+        let directory = BackupDir::create(&dir.path().join("all")).expect("created");
         let first = directory.path_for(b"app").expect("free");
         assert!(first.ends_with("app"));
         // As if it were that of `App`.

@@ -11,10 +11,9 @@ use dq_wire::sqlite_header::PAGE_COUNT;
 use indicatif::{HumanBytes, ProgressBar};
 
 use super::input::with_suffix;
-use crate::Result;
-use crate::backup::sqlite_file::SqliteFile;
-use crate::backup::temporary;
-use crate::backup::write::{StagingDir, at};
+use crate::files::{StagingDir, at};
+use crate::sqlite_file::SqliteFile;
+use crate::{Result, temporary};
 
 /// Pages per request: 1 MiB.
 const SENT_PAGES: usize = 256;

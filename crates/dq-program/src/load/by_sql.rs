@@ -14,11 +14,11 @@ use indicatif::ProgressBar;
 
 use super::{Options, hint};
 use crate::Result;
-use crate::backup::sqlite_file::{Counts, Kind, SqliteFile, Table};
 use crate::sql::format::strings;
 use crate::sql::insert_batch::{Batch, Cell, ROW_BYTES_MAX};
 use crate::sql::literal::{literal, quoted};
 use crate::sql::write_lock;
+use crate::sqlite_file::{Counts, Kind, SqliteFile, Table};
 
 /// With `--in-parts`, commit after this many bytes. Each row may change a page in every index, and a transaction may
 /// change only 256 MiB of pages if a member runs C dqlite.

@@ -8,10 +8,9 @@ use dq_vfs::{Db, Vfs};
 use dq_wire::codes::{CANTOPEN, READONLY};
 use dq_wire::sqlite_header::MAGIC;
 
-use crate::backup::sqlite_file::SqliteFile;
-use crate::backup::temporary;
-use crate::backup::write::{StagingDir, at};
-use crate::{Result, gzip};
+use crate::files::{StagingDir, at};
+use crate::sqlite_file::SqliteFile;
+use crate::{Result, gzip, temporary};
 
 /// The user's own file, or a temporary one.
 pub(super) struct Input {

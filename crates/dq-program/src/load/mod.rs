@@ -33,8 +33,8 @@ use self::input::{Input, is_database};
 pub(crate) use self::scratch::Scratch;
 pub(crate) use self::script::run_sql;
 use crate::Result;
-use crate::backup::sqlite_file::{Counts, Findings, SqliteFile};
 use crate::sql::write_lock;
+use crate::sqlite_file::{Counts, Findings, SqliteFile};
 
 /// Describes a row that violates a foreign key, if there is one.
 pub(crate) const FIRST_ORPHAN: &str = "SELECT printf('FOREIGN KEY constraint failed: %s of table %s has no parent in %s', \

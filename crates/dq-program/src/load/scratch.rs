@@ -10,7 +10,7 @@ use dq_wire::codes::{CANTOPEN, FULL, IOERR};
 use super::input::Input;
 use super::{Form, Source, script};
 use crate::Result;
-use crate::backup::write::at;
+use crate::files::at;
 use crate::sql::splitter::Statement;
 use crate::sql::{hint, statements};
 

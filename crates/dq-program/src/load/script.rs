@@ -13,13 +13,13 @@ use indicatif::ProgressBar;
 
 use super::{FIRST_ORPHAN, NOT_EMPTY, Options, Scratch, by_sql, commit, has_schema};
 use crate::Result;
-use crate::backup::sqlite_file::Counts;
 use crate::sql::classify::{Effect, StatementKind, Transaction, foreign_keys, is_setting, switch};
 use crate::sql::format::strings;
 use crate::sql::literal::quoted;
 use crate::sql::queue::Queue;
 use crate::sql::splitter::{Statement, begins_with, is_in, words};
 use crate::sql::{hint, run_ignoring_rows, sqlite3_dump, statements, write_lock};
+use crate::sqlite_file::Counts;
 
 /// The name of the savepoint that stands for a transaction of the script.
 const SAVEPOINT: &str = "\"dq load\"";

@@ -34,13 +34,13 @@ use self::dumps::Attempt;
 use self::output::plan;
 use self::output::plan::Explained;
 use self::output::{Mode, Output};
-use crate::backup::temporary;
 use crate::connect::{LEADER_TIMEOUT, Target};
 use crate::sql::decode::Text;
 use crate::sql::lines::read_line;
 use crate::sql::queue::Queue;
 use crate::sql::splitter::{BOM, Splitter, Statement};
 use crate::sql::{decode, errors, sqlite3_dump};
+use crate::temporary;
 
 /// Exit status if a statement failed.
 const FAILED: u8 = 1;

@@ -13,11 +13,12 @@ use super::history::{Base, History, nearest};
 use super::runs::read_ticks;
 use super::{Position, tick};
 use crate::backup::encryption::Identities;
+use crate::backup::is_selected;
 use crate::backup::store::{Unavailable, failed_at};
 use crate::backup::stored::{Fetched, quoted};
-use crate::backup::write::{JOURNAL_MODE_AT, ROLLBACK_JOURNAL, StagingDir, at};
-use crate::backup::{is_selected, temporary};
-use crate::{Result, progress};
+use crate::backup::write::{JOURNAL_MODE_AT, ROLLBACK_JOURNAL};
+use crate::files::{StagingDir, at};
+use crate::{Result, progress, temporary};
 
 /// The journal mode of a replica, to whose pages the ticks apply.
 const WAL: [u8; 2] = [2, 2];

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{Position, Run, Time};
 use crate::backup::store::{Response, Store, in_parallel, join};
-use crate::backup::write::UNFINISHED;
+use crate::files::UNFINISHED;
 
 const CHANGES: &str = "changes";
 const HASHES: &str = "hashes";

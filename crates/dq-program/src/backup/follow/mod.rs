@@ -22,8 +22,8 @@ use nix::sys::signal::{SigSet, Signal};
 use self::source::RemoteSource;
 use super::encryption::Recipient;
 use super::scheduled::{self, INCOMPLETE, Settings, Writer};
-use super::{Source, store, temporary};
-use crate::Result;
+use super::{Source, store};
+use crate::{Result, temporary};
 
 /// How long the last changes may take after a signal. Kubernetes kills a process after 30 s.
 const STOP_TIMEOUT: Duration = Duration::from_secs(25);

@@ -16,7 +16,8 @@ use crate::Result;
 use crate::backup::packing::pack;
 use crate::backup::store::{Entry, State, check_free_space};
 use crate::backup::stored::{Stored, quoted};
-use crate::backup::write::{StagingDir, UNFINISHED, Written, at, parent, write_file};
+use crate::backup::write::{BackupDir, Written, write_file};
+use crate::files::{StagingDir, UNFINISHED, at, parent};
 
 pub(super) const REPAIR: &str = "see \"Repair a corrupt database\" in docs/OPERATING.md";
 
@@ -107,7 +108,7 @@ impl Scheduler {
     }
 
     /// Writes the databases and returns the corrupt ones.
-    fn write(&self, files: &mut StagingDir, versions: Versions) -> Result<Vec<String>> {
+    fn write(&self, files: &mut BackupDir, versions: Versions) -> Result<Vec<String>> {
         if !self.context.settings.compress {
             check_free_space(parent(files.path()), &self.context.scratch, size(&versions))?;
         }
@@ -122,7 +123,7 @@ impl Scheduler {
         Ok(corrupt)
     }
 
-    fn write_one(&self, files: &mut StagingDir, name: &[u8], version: &Version) -> Result<Written> {
+    fn write_one(&self, files: &mut BackupDir, name: &[u8], version: &Version) -> Result<Written> {
         let (settings, scratch, bar) = (
             &self.context.settings,
             &self.context.scratch,

@@ -15,7 +15,8 @@ use indicatif::HumanBytes;
 use super::{Entry, Item, Response, SMALL, State, Store, Unavailable, failed_at, join, random};
 use crate::Result;
 use crate::backup::manifest::MANIFEST;
-use crate::backup::write::{StagingDir, UNFINISHED, parent};
+use crate::backup::write::BackupDir;
+use crate::files::{UNFINISHED, parent};
 
 /// Holds a random number, since the same path may lead to another disk on each machine.
 const ID_FILE: &str = ".dq-store";
@@ -167,13 +168,13 @@ impl Store for Directory {
         self.get(&join(name, MANIFEST), SMALL)
     }
 
-    fn stage(&self, name: &str, _: &Path) -> Result<StagingDir> {
-        StagingDir::create(&self.root.join(name))
+    fn stage(&self, name: &str, _: &Path) -> Result<BackupDir> {
+        BackupDir::create(&self.root.join(name))
     }
 
     fn publish(
         &self,
-        files: StagingDir,
+        files: BackupDir,
         entry: &Entry,
         is_wanted: &dyn Fn() -> Result<bool>,
     ) -> Result<bool> {

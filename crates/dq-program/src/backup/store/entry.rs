@@ -8,7 +8,7 @@
 
 use std::time::SystemTime;
 
-use crate::backup::write::UNFINISHED;
+use crate::files::UNFINISHED;
 
 /// Suffix of a backup that contains a corrupt database.
 const CORRUPT: &str = ".damaged";

@@ -31,8 +31,9 @@ pub(super) use self::directory::{Directory, check_free_space};
 pub(super) use self::entry::{Entry, State};
 pub(super) use self::parallel::in_parallel;
 use super::manifest::{MANIFEST, Record};
-use super::write::{StagingDir, UNFINISHED, at};
+use super::write::BackupDir;
 use crate::Result;
+use crate::files::{UNFINISHED, at};
 
 /// Suffix of the object that marks a backup as complete.
 const COMPLETE: &str = ".complete";
@@ -135,14 +136,14 @@ pub(crate) trait Store: fmt::Display + Send + Sync {
     }
 
     /// Creates the directory in which the files of a new backup are written. `scratch` is a free path on a local disk.
-    fn stage(&self, _name: &str, scratch: &Path) -> Result<StagingDir> {
-        Ok(StagingDir::create(scratch)?.for_object_store())
+    fn stage(&self, _name: &str, scratch: &Path) -> Result<BackupDir> {
+        Ok(BackupDir::create(scratch)?.for_object_store())
     }
 
     /// Makes the files a complete backup, provided that `is_wanted` still holds just before. Returns whether it did.
     fn publish(
         &self,
-        files: StagingDir,
+        files: BackupDir,
         entry: &Entry,
         is_wanted: &dyn Fn() -> Result<bool>,
     ) -> Result<bool> {

@@ -21,7 +21,7 @@ use rcgen::{
 };
 
 use crate::Result;
-use crate::backup::write::at;
+use crate::files::at;
 
 mod revoke;
 

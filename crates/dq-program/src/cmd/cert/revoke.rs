@@ -13,7 +13,7 @@ use rcgen::{
 
 use super::Files;
 use crate::Result;
-use crate::backup::write::at;
+use crate::files::at;
 
 #[derive(Debug, Args)]
 pub(crate) struct Revoke {

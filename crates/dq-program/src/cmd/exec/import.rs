@@ -11,9 +11,9 @@ use nix::unistd::{AccessFlags, access};
 use super::Exec;
 use crate::Result;
 use crate::backup::restore;
-use crate::backup::sqlite_file::Counts;
 use crate::load::input::with_suffix;
 use crate::load::{Options, Source};
+use crate::sqlite_file::Counts;
 
 /// The subdirectory for the originals.
 pub(super) const ORIGINALS: &str = "dq-imported";

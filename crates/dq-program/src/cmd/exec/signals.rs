@@ -13,8 +13,7 @@ use nix::sys::signal::Signal::{
 use nix::sys::signal::{SigHandler, SigSet, signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 
-use crate::Result;
-use crate::backup::temporary;
+use crate::{Result, temporary};
 
 static IS_DEFERRED: AtomicBool = AtomicBool::new(false);
 

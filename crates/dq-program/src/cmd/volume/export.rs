@@ -11,11 +11,10 @@ use dq_volume::{Error, Snapshot, Usage};
 use dq_wire::ValueRef;
 
 use super::{connect, database_name};
-use crate::Result;
 use crate::backup::restore::Choice;
-use crate::backup::sqlite_file::SqliteFile;
-use crate::backup::temporary;
 use crate::connect::Target;
+use crate::sqlite_file::SqliteFile;
+use crate::{Result, temporary};
 
 #[derive(Debug, Args)]
 #[command(mut_arg("server", |server| server.required(false).required_unless_present("from").conflicts_with_all(["from", "latest", "at", "identity"])))]

@@ -19,7 +19,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::Databases;
-use crate::backup::write::StagingDir;
+use crate::files::StagingDir;
 use crate::http::auth::Access;
 use crate::http::client::{Client, STOPPING};
 use crate::http::response::{Failure, HttpResponse, json};
@@ -189,7 +189,7 @@ fn of_disk(error: io::Error) -> Failure {
 
 /// Creates a file to write and read.
 pub(super) fn temporary() -> io::Result<(TempFile, File)> {
-    let directory = crate::backup::temporary::directory("load");
+    let directory = crate::temporary::directory("load");
     let directory = directory.map_err(|error| io::Error::other(error.to_string()))?;
     let path = directory.path().join("received");
     let file = File::create_new(&path)?;

@@ -34,9 +34,9 @@ use super::parameters::Parameters;
 use super::quota::FairSemaphore;
 use super::response::{Failure, HttpResponse, with_content};
 use super::stream::Stream;
-use crate::backup::sqlite_file::SqliteFile;
 use crate::backup::write::file_pages;
 use crate::backup::{self, dump};
+use crate::sqlite_file::SqliteFile;
 
 /// Maximum concurrent downloads. Others wait.
 const SENT_MAX: usize = 4;

@@ -7,7 +7,7 @@ use std::{fs, process, thread};
 
 use nix::sys::signal::{self, SigHandler, SigSet, Signal};
 
-use super::write::StagingDir;
+use crate::files::StagingDir;
 use crate::{Result, lock};
 
 static DIRECTORIES: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
