@@ -16,6 +16,8 @@ use dq_wire::codes::wire::{
     NOT_LEADER, NOTFOUND, PARSE,
 };
 
+use crate::Obstacle;
+
 /// The result type of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
@@ -81,6 +83,7 @@ pub struct Error {
     rolled_back: Option<Arc<AtomicBool>>,
     message: String,
     source: Option<io::Error>,
+    obstacle: Option<Obstacle>,
     /// The server that did not respond within the request timeout.
     slow_server: Option<Box<str>>,
     /// The statement of a batch, counted from 1 so that it fits in the padding.
@@ -120,6 +123,16 @@ impl Error {
         self.statement.map(|position| position.get() as usize - 1)
     }
 
+    /// Returns why a node did not serve this client, if it is a reason that calls for more than a retry.
+    #[doc(hidden)]
+    pub fn obstacle(&self) -> Option<Obstacle> {
+        self.obstacle
+    }
+
+    pub(crate) fn with_obstacle(self, obstacle: Option<Obstacle>) -> Error {
+        Error { obstacle, ..self }
+    }
+
     /// Creates an error that the server did not send.
     #[doc(hidden)]
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Error {
@@ -130,6 +143,7 @@ impl Error {
             rolled_back: None,
             message: message.into(),
             source: None,
+            obstacle: None,
             slow_server: None,
             statement: None,
         }
@@ -145,6 +159,7 @@ impl Error {
             _ => (ErrorKind::Io, format!("{context}: {error}")),
         };
         Error {
+            obstacle: Obstacle::of(&error),
             source: Some(error),
             ..Error::new(kind, message)
         }
@@ -157,6 +172,8 @@ impl Error {
         let (kind, outcome) = classify(code, &message);
         Error {
             code: i32::try_from(code).ok(),
+            obstacle: (code == 1 && message == dq_wire::codes::TLS_ONLY)
+                .then_some(Obstacle::TlsRequired),
             outcome,
             ..Error::new(kind, message)
         }
@@ -339,6 +356,16 @@ mod tests {
         check(0, "empty statement", Sql, NotDone);
         check(0, "\u{13}\u{6}", Sql, Unknown);
         check(1005, "unrecognized request type", Protocol, NotDone);
+    }
+
+    #[test]
+    fn obstacle_is_not_inferred_from_a_name() {
+        let tls_only = dq_wire::codes::TLS_ONLY;
+        let of = |message: &str| Error::failure(1, message.as_bytes()).obstacle();
+        assert_eq!(of(tls_only), Some(Obstacle::TlsRequired));
+        assert_eq!(of(&format!("no such table: {tls_only}")), None);
+        let named = io::Error::new(io::ErrorKind::InvalidData, "CertificateRevoked");
+        assert_eq!(Error::io("read", named).obstacle(), None);
     }
 
     #[test]

@@ -37,8 +37,8 @@ use crate::address::endpoints;
 use crate::config::Config;
 use crate::conn::Conn;
 use crate::error::{Error, ErrorKind, Result};
-use crate::lock;
 use crate::store::{Member, NodeStore};
+use crate::{Obstacle, lock};
 
 /// How long a leader may take to respond, on top of the network's delay, before the other members are asked.
 const SUSPECT_AFTER: Duration = Duration::from_millis(100);
@@ -100,7 +100,7 @@ struct Search {
     queue: VecDeque<String>,
     in_flight: BTreeSet<String>,
     /// The last error of each address.
-    errors: BTreeMap<String, String>,
+    errors: BTreeMap<String, (String, Option<Obstacle>)>,
 }
 
 /// A server's response to a probe.
@@ -307,7 +307,7 @@ impl Connector {
                 Ok(()) => drop(search.in_flight.insert(address)),
                 Err(error) => {
                     let error = format!("cannot start a thread: {error}");
-                    search.errors.insert(address, error);
+                    search.errors.insert(address, (error, None));
                 }
             }
         }
@@ -337,7 +337,7 @@ impl Connector {
         let Some(search) = &mut state.search else {
             return;
         };
-        let (error, named) = match probed {
+        let (error, obstacle, named) = match probed {
             Ok(Probed::Leads { conn, round_trip }) => {
                 state.leader = Some(address.to_owned());
                 (state.round_trip, state.search) = (round_trip, None);
@@ -346,14 +346,19 @@ impl Connector {
             }
             Ok(Probed::Follows(Some(Leader { address, .. }))) => (
                 format!("reports that {address} is the leader"),
+                None,
                 Some(address),
             ),
-            Ok(Probed::Follows(None)) => ("knows no leader".to_owned(), None),
-            Err(error) => (error.to_string(), None),
+            Ok(Probed::Follows(None)) => (
+                "knows no leader".to_owned(),
+                Some(Obstacle::KnowsNoLeader),
+                None,
+            ),
+            Err(error) => (error.to_string(), error.obstacle(), None),
         };
         log::debug!("{address}: {error}");
         search.in_flight.remove(address);
-        search.errors.insert(address.to_owned(), error);
+        search.errors.insert(address.to_owned(), (error, obstacle));
         self.enqueue(&mut state, named);
     }
 }
@@ -405,14 +410,20 @@ impl State {
         let mut errors: BTreeMap<_, _> = silent
             .map(|at| (at, "timed out waiting for a response"))
             .collect();
-        errors.extend(search.errors.iter().map(|(at, error)| (at, error.as_str())));
+        errors.extend(
+            search
+                .errors
+                .iter()
+                .map(|(at, (error, _))| (at, error.as_str())),
+        );
         if errors.is_empty() {
             return Error::new(ErrorKind::NoLeader, "the node store is empty");
         }
         let line = |(address, error)| format!("{address}: {error}");
         let errors: Vec<String> = errors.into_iter().map(line).collect();
         let message = format!("no leader: {}", errors.join("; "));
-        Error::new(ErrorKind::NoLeader, message)
+        let obstacles = search.errors.values().filter_map(|(_, obstacle)| *obstacle);
+        Error::new(ErrorKind::NoLeader, message).with_obstacle(obstacles.max())
     }
 }
 

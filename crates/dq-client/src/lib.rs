@@ -148,6 +148,7 @@ pub mod gate;
 mod leader;
 mod lxd;
 mod migrate;
+mod obstacle;
 #[doc(hidden)]
 pub mod pages;
 mod params;
@@ -189,6 +190,8 @@ pub use dq_wire::{HostReport, MemberReport, NodeReport, RequestReport, Role};
 pub use error::{Error, ErrorKind, Outcome, Result};
 pub use leader::Leader;
 pub use migrate::{MigrateError, Migration};
+#[doc(hidden)]
+pub use obstacle::Obstacle;
 pub use params::{Bindings, Named, Params};
 pub use pool::{Connection, Pool};
 pub use reports::{ActiveStatement, Database, DatabaseFile, Metadata, NodeStatus};

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use dq_client::{Cluster, Config, ErrorKind, MemStore, Member};
+use dq_client::{Cluster, Config, ErrorKind, MemStore, Member, Obstacle};
 use dq_server::{TlsConfig, TlsError};
 
 use crate::Result;
@@ -77,21 +77,11 @@ impl Target {
 
 /// Names the option to change in an error about a node that requires a certificate, or does not name a leader.
 pub(crate) fn with_connection_advice(error: Box<dyn Error>) -> Box<dyn Error> {
-    // These responses have no codes of their own.
-    let text = error.to_string();
-    if text.ends_with(": knows no leader") {
-        return format!(
-            "{text}. `dq-server status` says why; if it shows a leader, pass a voter as --server"
-        )
-        .into();
-    }
-    if text.contains("with TLS only") && !text.contains("--tls-cert") {
-        return format!(
-            "{text}: pass --tls-cert, --tls-key and --tls-ca; `dq-server cert client` issues a certificate"
-        )
-        .into();
-    }
-    error
+    match error.downcast_ref().and_then(dq_client::Error::obstacle) {
+Some(Obstacle::KnowsNoLeader) => format!("{error}. `dq-server status` says why; if it shows a leader, pass a voter as --server").into(),
+Some(Obstacle::TlsRequired) => format!("{error}: pass --tls-cert, --tls-key and --tls-ca; `dq-server cert client` issues a certificate").into(),
+_ => error,
+}
 }
 
 /// Sets all of a client's timeouts to [`REQUEST_TIMEOUT`].

@@ -1,6 +1,6 @@
 //! Turns TLS errors into messages that an operator can act on.
 
-use std::io;
+use std::{fmt, io};
 
 use rustls::{AlertDescription, CertificateError, Error, InconsistentKeys};
 
@@ -173,9 +173,26 @@ fn received(alert: AlertDescription, error: &Error) -> String {
     }
 }
 
+/// A TLS error that is displayed as its explanation.
+#[derive(Debug)]
+struct Explained(Error);
+
+impl fmt::Display for Explained {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&explain(&self.0))
+    }
+}
+
+impl std::error::Error for Explained {}
+
 /// Converts a TLS error into an I/O error that carries its explanation.
 pub(crate) fn io_error(error: &Error) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, explain(error))
+    io::Error::new(io::ErrorKind::InvalidData, Explained(error.clone()))
+}
+
+/// Returns the TLS error behind an I/O error of a [`Session`](crate::Session).
+pub fn cause(error: &io::Error) -> Option<&Error> {
+    Some(&error.get_ref()?.downcast_ref::<Explained>()?.0)
 }
 
 /// Returns whether these bytes start a TLS handshake, or the alert that a TLS server sends to a plaintext client. The

@@ -51,8 +51,10 @@ mod verify;
 
 pub use config::{TlsConfig, TlsError};
 pub use expiry::Expiry;
-pub use explain::{explain, is_tls};
+pub use explain::{cause, explain, is_tls};
 pub use peer::Peer;
 pub use revocation::Revocations;
-pub use rustls::{ClientConnection, Connection, Error, ServerConnection};
+pub use rustls::{
+    AlertDescription, CertificateError, ClientConnection, Connection, Error, ServerConnection,
+};
 pub use session::Session;

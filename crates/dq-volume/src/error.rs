@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::{fmt, io};
 
+use dq_client::Obstacle;
 use dq_wire::codes::{AUTH, CORRUPT, TOOBIG};
 
 /// The result of an operation on a volume.
@@ -45,8 +46,9 @@ impl From<dq_client::Error> for Error {
         match error.sqlite_code().map(|code| code & 0xff) {
             Some(AUTH | TOOBIG) => Error::Permanent(message),
             Some(CORRUPT) => Error::corrupt(message),
-            // A failed search for the leader has the nodes' TLS alerts only as text.
-            None if message.contains("CertificateRevoked") => Error::Permanent(message),
+            None if error.obstacle() == Some(Obstacle::CertificateRevoked) => {
+                Error::Permanent(message)
+            }
             _ => Error::Transient(message),
         }
     }

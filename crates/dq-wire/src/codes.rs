@@ -2,6 +2,10 @@
 
 #![allow(missing_docs, reason = "SQLite documents its codes")]
 
+/// The message with which a node refuses a plaintext connection. That failure has no code of its own, so these exact
+/// bytes are part of the protocol.
+pub const TLS_ONLY: &str = "this node takes connections with TLS only";
+
 // Patterns cannot contain casts, so each code is a constant of both types.
 macro_rules! codes {
     ($($(#[$doc:meta])* $name:ident = $value:expr,)*) => {

@@ -296,7 +296,8 @@ impl PageClient {
             }
             self.record_failure(&address, true);
             if last.is_tls() {
-                refusal = Some(Error::new(ErrorKind::Protocol, last.message()));
+                let error = Error::new(ErrorKind::Protocol, last.message());
+                refusal = Some(error.with_obstacle(last.obstacle()));
             } else if last.kind() == ErrorKind::Timeout {
                 self.health()
                     .record_timeout(&address, began, Instant::now());

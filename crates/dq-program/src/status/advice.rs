@@ -1,8 +1,8 @@
 //! Advice for the operator.
 
-use dq_client::{Member, Role};
+use dq_client::{Member, Obstacle, Role};
 
-use super::{MemberState, Report, is, name};
+use super::{MemberState, Report, State, is, name};
 
 impl Report {
     /// Returns why a member must not be removed, if the remaining voters would not form a majority.
@@ -120,8 +120,8 @@ impl Report {
 }
 
 fn has_expired(seen: &MemberState) -> bool {
-    seen.silence().is_some_and(|why| why.contains(EXPIRED))
+    matches!(
+        seen.state,
+        State::Unreachable(_, Some(Obstacle::NodeCertificateOutOfDate))
+    )
 }
-
-/// Part of the client's error message for a server certificate outside its validity period.
-pub(super) const EXPIRED: &str = "certificate is not valid now";

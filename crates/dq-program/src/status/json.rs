@@ -61,7 +61,7 @@ impl Report {
             answers: seen.silence().is_none(),
             follows: match seen.state {
                 State::Responds(leader) => leader,
-                State::Unreachable(_) => None,
+                State::Unreachable(..) => None,
             },
             error: seen.silence(),
             version: node.map(|node| node.version.as_str()),

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use dq_client::{Cluster, HostReport, Member, MemberReport, NodeStatus, Role, endpoints};
+use dq_client::{Cluster, HostReport, Member, MemberReport, NodeStatus, Obstacle, Role, endpoints};
 
 use crate::Result;
 
@@ -23,7 +23,7 @@ enum State {
     /// The id of the leader that the member knows.
     Responds(Option<u64>),
     /// Why there was no response.
-    Unreachable(String),
+    Unreachable(String, Option<Obstacle>),
 }
 
 /// A member and its response.
@@ -42,7 +42,10 @@ impl MemberState {
                 let node = cluster.status_at(&member.address).ok().flatten();
                 MemberState::interpret(&member, leader.map(|leader| leader.id), node)
             }
-            Err(error) => (State::Unreachable(error.to_string()), None),
+            Err(error) => (
+                State::Unreachable(error.to_string(), error.obstacle()),
+                None,
+            ),
         };
         MemberState {
             member,
@@ -68,7 +71,7 @@ impl MemberState {
                 }
                 _ => format!("its address leads to node {other}"),
             };
-            return (State::Unreachable(why), None);
+            return (State::Unreachable(why, None), None);
         }
         // Only voters name the leader to clients.
         let follows = report.and_then(|report| report.follows);
@@ -105,7 +108,7 @@ impl MemberState {
     pub(crate) fn silence(&self) -> Option<&str> {
         match &self.state {
             State::Responds(_) => None,
-            State::Unreachable(why) => Some(why),
+            State::Unreachable(why, _) => Some(why),
         }
     }
 }
@@ -124,7 +127,7 @@ impl Report {
     /// No node responds.
     pub(crate) fn of(cluster: &Cluster<'_>, servers: &[String]) -> Result<Report> {
         let mut members = cluster.members().unwrap_or_default();
-        let mut reasons = Vec::new();
+        let (mut reasons, mut advice) = (Vec::new(), "");
         for name in servers {
             if !members.is_empty() {
                 break;
@@ -138,17 +141,17 @@ impl Report {
                         members = found;
                         break;
                     }
-                    Err(error) => reasons.push(format!("{address}: {error}")),
+                    Err(error) => {
+                        if error.obstacle() == Some(Obstacle::TlsRequired) {
+                            advice = ": pass --tls-cert, --tls-key and --tls-ca";
+                        }
+                        reasons.push(format!("{address}: {error}"));
+                    }
                 }
             }
         }
         if members.is_empty() {
             let reasons = reasons.join("; ");
-            let advice = if reasons.contains("with TLS only") {
-                ": pass --tls-cert, --tls-key and --tls-ca"
-            } else {
-                ""
-            };
             bail!("cannot list the members: {reasons}{advice}");
         }
         Ok(Report(std::thread::scope(|scope| {
@@ -294,7 +297,7 @@ pub(crate) fn size(bytes: u64) -> String {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use super::advice::EXPIRED;
+
     use super::*;
 
     /// Builds a report on members 1, 2 and so on. Each letter is a role (`v`oter, stand`b`y, `s`pare), and is upper
@@ -311,7 +314,7 @@ pub(crate) mod tests {
                 },
             };
             let state = if role.is_ascii_uppercase() {
-                State::Unreachable("refused".to_owned())
+                State::Unreachable("refused".to_owned(), None)
             } else {
                 State::Responds(leader.filter(|_| role != 's'))
             };
@@ -431,7 +434,8 @@ pub(crate) mod tests {
             assert!(!text.contains("member remove"), "{text}");
         }
         let mut expired = report("vvV", Some(1));
-        expired.0[2].state = State::Unreachable(format!("connect: its {EXPIRED}: it has expired"));
+        expired.0[2].state =
+            State::Unreachable(String::new(), Some(Obstacle::NodeCertificateOutOfDate));
         let text = expired.verdict();
         assert_has(&text, "give node 3 at 10.0.0.3:9000 a new certificate");
         assert!(!text.contains("start"), "{text}");

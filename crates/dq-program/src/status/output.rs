@@ -36,7 +36,7 @@ impl fmt::Display for Report {
                     write!(f, "reachable")?
                 }
                 State::Responds(None) => write!(f, "knows no leader")?,
-                State::Unreachable(why) => write!(f, "unreachable: {why}")?,
+                State::Unreachable(why, _) => write!(f, "unreachable: {why}")?,
             }
             if let Some(time) = self.silent_for(seen) {
                 write!(f, "; silent for {}", notes::rough(time))?;

@@ -4,7 +4,7 @@ use std::thread;
 use std::time::Instant;
 
 use dq_client::pages::Reads;
-use dq_client::{ErrorKind, Right, Rights};
+use dq_client::{ErrorKind, Obstacle, Right, Rights};
 use dq_sqlite_vfs::stubs;
 use dq_wire::codes::AUTH;
 
@@ -44,7 +44,7 @@ pub(super) fn wait_for_cluster(exec: &Exec) -> Result<Vec<String>> {
         };
         if error.kind() == ErrorKind::Protocol {
             bail!("{error}: exec needs a leader that runs dq; see `dq-server status`");
-        } else if error.to_string().contains("with TLS only") {
+        } else if error.obstacle() == Some(Obstacle::TlsRequired) {
             return Err(error.into());
         } else if error.sqlite_code() == Some(AUTH) {
             bail!(

@@ -523,7 +523,7 @@ impl Handshake {
                     // Send the error as a response to the client's first request, so that the client displays it.
                     let failure = Response::Failure {
                         code: 1,
-                        message: b"this node takes connections with TLS only",
+                        message: dq_wire::codes::TLS_ONLY.as_bytes(),
                     };
                     let mut response = Vec::new();
                     failure.encode(&mut response);
