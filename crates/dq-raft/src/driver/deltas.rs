@@ -10,9 +10,14 @@ use crate::translate::PeerState;
 impl Driver {
     /// Like [`Driver::not_known_to_read_pieces`], for page deltas. Also returns whether that member has responded.
     pub fn not_known_to_read_deltas(&self) -> Option<(u64, bool)> {
-        let id = self.not_known_to_read(PeerState::reads_deltas)?;
-        let reads = self.peers.get(&id).and_then(PeerState::reads_deltas);
-        Some((id, reads.is_some()))
+        // Deltas after the last change of members show that a leader has found all of them able to read deltas. Without
+        // that evidence, a silent member might come back as the one needed for a quorum, and be unable to catch up.
+        let (_, changed_at) = self.membership.effective();
+        let deltas = self.raw.store().deltas();
+        let is_proven = deltas.is_some_and(|it| it.is_exact && it.last.index > changed_at);
+        let reads = |id| self.peers.get(&id).and_then(PeerState::reads_deltas);
+        let id = self.not_known_to_read(|id| reads(id).or(is_proven.then_some(true)))?;
+        Some((id, reads(id).is_some()))
     }
 
     /// Returns the term of the last page deltas, if the log on disk may have any.

@@ -154,12 +154,11 @@ impl Driver {
     /// A spare that cannot read them also counts while it is being promoted, because it would need another snapshot for
     /// each such transaction.
     pub fn not_known_to_read_pieces(&self) -> Option<u64> {
-        self.not_known_to_read(PeerState::reads_chunks)
+        self.not_known_to_read(|id| self.peers.get(&id)?.reads_chunks())
     }
 
     /// Returns a member that stands in the way of the entries that `reads` asks about.
-    pub(super) fn not_known_to_read(&self, reads: fn(&PeerState) -> Option<bool>) -> Option<u64> {
-        let reads = |id| self.peers.get(&id).and_then(reads);
+    pub(super) fn not_known_to_read(&self, reads: impl Fn(u64) -> Option<bool>) -> Option<u64> {
         let mut servers = self.configuration().servers.iter();
         let found = servers.find(|server| match server.role {
             _ if server.id == self.options.id => false,

@@ -1,5 +1,6 @@
 //! Entries with page deltas, which C dqlite and earlier releases cannot apply.
 
+use dq_wire::EntryKind;
 use dq_wire::command::encode_deltas;
 
 use super::bench::*;
@@ -33,6 +34,28 @@ fn deltas_wait_for_every_member() {
         bench.receive(2, result(2, 0, 2, echo));
         let expected = (echo != dq()).then_some((2, true));
         assert_eq!(bench.driver.not_known_to_read_deltas(), expected);
+    }
+}
+
+#[test]
+fn deltas_go_on_without_a_member_that_an_earlier_leader_wrote_them_for() {
+    for has_joined_since in [false, true] {
+        let mut recovered = bootstrapped(&voters(3));
+        let deltas = payload(encode_deltas(b"db", (0, 0), [].into_iter()));
+        recovered
+            .entries
+            .push(entry(2, 1, EntryKind::Command, deltas));
+        recovered
+            .entries
+            .extend(has_joined_since.then(|| change(3, 1, &voters(3))));
+        let mut bench = Bench::new(recovered);
+        bench.elect();
+        let last = bench.driver.last_index();
+        commit(&mut bench, last);
+        let expected = has_joined_since.then_some((2, false));
+        assert_eq!(bench.driver.not_known_to_read_deltas(), expected);
+        bench.receive(2, result(2, 0, last, earlier()));
+        assert_eq!(bench.driver.not_known_to_read_deltas(), Some((2, true)));
     }
 }
 

@@ -12,6 +12,8 @@ use crate::types::LogEntry;
 pub(crate) struct DeltaExtent {
     /// No entry with a higher index or term has deltas.
     pub(crate) last: EntryId,
+    /// That entry itself has deltas. This is unknown once the last ones have been overwritten.
+    pub(crate) is_exact: bool,
     /// No segment with deltas goes beyond this index. `None` while the last of them may be open.
     pub(crate) segment_end: Option<u64>,
 }
@@ -20,6 +22,7 @@ impl DeltaExtent {
     pub(super) fn of_recovered(entries: &[LogEntry]) -> Option<DeltaExtent> {
         Some(DeltaExtent {
             last: entries.iter().rfind(|entry| entry.has_deltas())?.id(),
+            is_exact: true,
             segment_end: entries.last().map(|entry| entry.index),
         })
     }
@@ -36,10 +39,12 @@ impl LogCache {
         if let Some(entry) = new.iter().rfind(|entry| entry.has_deltas()) {
             self.deltas = Some(DeltaExtent {
                 last: entry.id(),
+                is_exact: true,
                 segment_end: None,
             });
         } else if let (Some(deltas), Some(first)) = (&mut self.deltas, new.first()) {
             let kept = first.index - 1;
+            deltas.is_exact &= deltas.last.index <= kept;
             deltas.last.index = deltas.last.index.min(kept);
             deltas.segment_end = deltas.segment_end.map(|end| end.min(kept));
         }
