@@ -16,6 +16,7 @@ os.environ.update(AWS_EC2_METADATA_DISABLED="true", AWS_CONFIG_FILE=os.devnull, 
 
 import boto3  # noqa: E402
 from moto.server import create_backend_app  # noqa: E402
+from s3_proxy import Proxy  # noqa: E402
 from werkzeug.serving import make_server  # noqa: E402
 
 moto = create_backend_app("s3")
@@ -24,6 +25,7 @@ requests = []
 # "read only": all writes fail. "hold one tick": the next tick is stored, but gets no response.
 faults = set()
 held = []
+proxies = []
 requests_by_backup = {}
 
 
@@ -70,6 +72,11 @@ def put(key, body=b""):
 
 def delete(key):
     s3.delete_object(Bucket="bucket", Key=key)
+
+
+def start_proxy(seed):
+    proxies.append(Proxy(server.port, seed))
+    return proxies[-1].url
 
 
 def uploads():

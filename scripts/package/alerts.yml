@@ -78,6 +78,16 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations: {summary: "The changes of the last {{ $value | humanizeDuration }} are not backed up"}
+      - alert: DqBackupOptionsDiffer
+        expr: count by (job) (count by (job, store, every_ms, keep, changes_every_ms, compress, encrypt_to) (dq_backup_info)) > 1
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: "The nodes have different backup options or stores"}
+      - alert: DqBackupOptionsMissing
+        expr: max by (job, instance) (dq_info unless on (job, instance) dq_backup_failures_total) and on (job) dq_backup_info
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: "Nothing is backed up while {{ $labels.instance }} leads, since it lacks --backup-to"}
       - alert: DqLeaderChanges
         expr: increase(dq_leader_changes_total[1h]) > 5
         labels: {severity: warning}

@@ -9,6 +9,7 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::{Duration, SystemTime};
 
 use dq_blackbox::directory::names;
+use dq_blackbox::point_in_time::follower::next_second;
 use dq_blackbox::point_in_time::restarts::check_restarts;
 use dq_blackbox::point_in_time::{Location, check_random_history, text};
 use dq_blackbox::program::{Run, dq_server};
@@ -39,7 +40,7 @@ impl Store {
         let python = testutil::python("moto");
         let mut python = python.filter(|_| Kind::Dq.available_or_skip())?;
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("python/s3_server.py");
-        python.arg(script).args(tls);
+        python.arg("-B").arg(script).args(tls);
         let spawned = python.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
         let mut process = spawned.expect("Python starts");
         let output = BufReader::new(process.stdout.take().expect("piped"));
@@ -332,6 +333,68 @@ fn tick_without_a_response_is_sent_again_and_a_damaged_one_is_refused() {
     }
 }
 
+/// Returns the time up to which `status` calls the backup restorable, rounded down to a second.
+fn restorable_until(node: &Server) -> Option<SystemTime> {
+    let status = testutil::cluster([node]).status_at(node.address()).ok()??;
+    Some(SystemTime::UNIX_EPOCH + Duration::from_secs(status.report.host?.restorable_until?))
+}
+
+#[test]
+fn every_restorable_time_is_exact_behind_a_faulty_proxy() {
+    let mut store = or_return!(Store::start(&[]));
+    let seed = testutil::setting("DQ_SEED").unwrap_or(1);
+    println!("DQ_SEED={seed}");
+    let direct = store.location();
+    let url = store.eval(&format!("start_proxy({seed})"));
+    store.set("AWS_ENDPOINT_URL_S3", url);
+    // These words occur in the texts of errors.
+    let [direct, faulty] = [direct, store.location()].map(|it| Location {
+        path: "s3://bucket/certificate-redirect-InternalError".to_owned(),
+        ..it
+    });
+    let mut node = testutil::start(Kind::Dq, faulty.options(Options::quick(1), "200ms"));
+    pool([&node], "app").run("CREATE TABLE t (id, v, padding)");
+    wait_for(TIMEOUT, "a full backup", || {
+        restorable_until(&node).is_some()
+    });
+
+    // Each row is written in a second of its own, so that `status` tells when its tick is stored.
+    let write = |node: &Server, id: usize, padding: u32| {
+        next_second();
+        let before = restorable_until(node);
+        pool([node], "app").run(&format!(
+            "INSERT INTO t VALUES ({id}, 0, randomblob({padding}))"
+        ));
+        wait_for(TIMEOUT, "a tick", || restorable_until(node) > before);
+        let (state, time) = direct.restore(None).expect("it was called restorable");
+        assert!(state["app"].keys().copied().eq(0..=id as i64), "{state:?}");
+        (state, time)
+    };
+    let mut states = Vec::new();
+    let all = "proxies[0].seen >= {'drop', 'lose', 'cut', 'busy', 'stall', 'delete'}";
+    while states.len() < 2 || store.eval(all) != "True" {
+        states.push(write(&node, states.len(), 1));
+        node.kill().expect("killed");
+        testutil::lead_again(&mut node);
+        wait_for(TIMEOUT, "a bridge", || restorable_until(&node).is_some());
+    }
+    // More than the proxy takes in one request.
+    states.push(write(&node, states.len(), 9 << 20));
+    node.kill().expect("killed");
+    assert_eq!(store.eval("'overwrite' in proxies[0].seen"), "True");
+
+    faulty.command(&["list-backups", "--verify"]).succeeds();
+    assert_eq!(direct.full_backups().len(), 1);
+    for (before, (state, time)) in (0..).zip(states) {
+        assert_eq!(faulty.restore(Some(time)).expect("covered").0, state);
+        let earlier = direct
+            .restore(Some(time - Duration::from_millis(1)))
+            .expect("covered")
+            .0;
+        assert!(earlier["app"].keys().copied().eq(0..before), "{earlier:?}");
+    }
+}
+
 #[test]
 fn ticks_expire_with_their_backups() {
     let mut store = or_return!(Store::start(&[]));
@@ -465,6 +528,9 @@ fn settings_are_trimmed_and_checked_before_the_node_starts() {
     store.set("SSL_CERT_FILE", "/dev/null");
     store.set("SSL_CERT_DIR", dir.path());
     store.list().fails_with("has no scheduled backups");
+    store
+        .command("list-backups s3://absent")
+        .fails_with("create the bucket");
 
     // The port stays taken, so a node that accepted its settings would fail with another message.
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");

@@ -18,6 +18,8 @@ tests:
       - {series: 'dq_disk_free_bytes{job="pods",instance="a"}', values: 9e9x30}
       - {series: 'dq_database_bytes{job="pods",instance="a"}', values: 2e9x30}
       - {series: 'dq_certificate_expiry_timestamp_seconds{job="pods",instance="a",file="f"}', values: 9e6x30}
+      - {series: 'dq_backup_info{job="pods",instance="a",store="1f",keep="7"}', values: 1x30}
+      - {series: 'dq_backup_info{job="pods",instance="c",store="1f",keep="7"}', values: 1x30}
       - {series: 'dq_backup_failures_total{job="pods",instance="a"}', values: 3x30}
       - {series: 'dq_backup_last_success_timestamp_seconds{job="pods",instance="a"}', values: 1x30}
       - {series: 'dq_backup_restorable_timestamp_seconds{job="pods",instance="a"}', values: -60+60x30}
@@ -178,3 +180,22 @@ tests:
         exp_alerts:
           - exp_labels: {job: dq, instance: a, severity: warning}
             exp_annotations: {summary: "The leader keeps changing; check for slow disks or overloaded CPUs, or raise --network-latency-ms"}
+
+  - name: one node has another store, and one has none
+    interval: 1m
+    input_series:
+      - {series: 'dq_backup_info{job="dq",instance="a",store="1f",keep="7"}', values: 1x15}
+      - {series: 'dq_backup_info{job="dq",instance="b",store="2e",keep="7"}', values: 1x15}
+      - {series: 'dq_info{job="dq",instance="c",id="3"}', values: 1x15}
+      - {series: 'dq_info{job="dq-without-backups",instance="d",id="1"}', values: 1x15}
+    alert_rule_test:
+      - alertname: DqBackupOptionsDiffer
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {job: dq, severity: warning}
+            exp_annotations: {summary: "The nodes have different backup options or stores"}
+      - alertname: DqBackupOptionsMissing
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {job: dq, instance: c, severity: warning}
+            exp_annotations: {summary: "Nothing is backed up while c leads, since it lacks --backup-to"}

@@ -102,8 +102,8 @@ enum Command {
     Restore(restore::Restore),
     /// List the scheduled backups in a directory or in S3, oldest first, and the periods that can be restored.
     ///
-    /// The exit status is 0 if there are backups, 1 if there are none or they cannot be listed, and 2 if an option is
-    /// invalid.
+    /// The exit status is 0 if there are backups, 1 if there are none, they cannot be listed or --verify finds damage,
+    /// and 2 if an option is invalid.
     ListBackups(backup::list::ListBackups),
     /// Write one database to an SQLite file, even if it is corrupt.
     Export(backup::Export),

@@ -99,9 +99,43 @@ pub struct HostReport {
     /// The newest time that this node's continuous backup can restore, in seconds since 1970.
     #[prost(uint64, optional, tag = "8")]
     pub restorable_until: Option<u64>,
-    /// Identifies the store of this node's continuous backup. Nodes that share one report the same.
+    /// Identifies the directory of this node's backups, for dq 0.3, which itself reports a bucket's URL here too.
     #[prost(string, optional, tag = "9")]
     pub backup_store: Option<String>,
+    /// How this node makes backups while it leads; absent up to dq 0.3.
+    #[prost(message, optional, tag = "10")]
+    pub backup_settings: Option<BackupSettings>,
+}
+
+/// The backup options of a node. All have their default values if it makes no backups.
+#[derive(Clone, PartialEq, Eq, Message)]
+#[non_exhaustive]
+pub struct BackupSettings {
+    /// Milliseconds between two full backups.
+    #[prost(uint64, tag = "1")]
+    pub every_ms: u64,
+    /// The number of full backups to keep.
+    #[prost(uint32, tag = "2")]
+    pub keep: u32,
+    /// Milliseconds between two backups of the changes; 0 if there are only full backups.
+    #[prost(uint64, tag = "3")]
+    pub changes_every_ms: u64,
+    /// Whether full backups are compressed.
+    #[prost(bool, tag = "4")]
+    pub compress: bool,
+    /// The public keys that backups are encrypted to, sorted.
+    #[prost(string, repeated, tag = "5")]
+    pub recipients: Vec<String>,
+    /// The random id in the store; absent if the node cannot read it.
+    #[prost(string, optional, tag = "6")]
+    pub store: Option<String>,
+}
+
+impl BackupSettings {
+    /// Returns whether the node makes backups at all.
+    pub fn is_on(&self) -> bool {
+        self.keep > 0
+    }
 }
 
 /// A member, as the leader sees it.

@@ -11,13 +11,16 @@ use super::continuous::periods::Period;
 use super::scheduled::RETRY;
 use super::store::{self, Entry, Location, State, Store, Unavailable};
 use super::stored::Stored;
-use crate::Result;
+use crate::{Result, progress};
 
 #[derive(Debug, Args)]
 pub(crate) struct ListBackups {
     /// The value of --backup-to: a directory, or s3://BUCKET/PREFIX.
     #[arg(value_name = "DIR|URL", value_parser = store::parse)]
     location: Location,
+    /// Read all backups and changes, and check their checksums. This needs no private key.
+    #[arg(long)]
+    verify: bool,
 }
 
 impl ListBackups {
@@ -29,6 +32,7 @@ impl ListBackups {
             writeln!(out, "{name:<31}  {state:<10}  {databases:>9}  {bytes:>13}")
         };
         row("NAME", "STATE", "DATABASES", "BYTES")?;
+        let mut failed = Vec::new();
         for &entry in &entries {
             let (name, backup) = match Stored::unmarked(&store, &entry)? {
                 Some(unmarked) => unmarked,
@@ -38,16 +42,25 @@ impl ListBackups {
                 }
                 None => (entry.name(), Stored::of(&store, &entry.name())),
             };
-            match describe(&backup, entry.state) {
-                Ok((state, Some((count, bytes)))) => {
-                    row(&name, state, &count.to_string(), &bytes.to_string())?;
+            let (condition, size) = self.examine(&backup).unwrap_or_else(|error| {
+                log::warn!("{error}");
+                (Condition::Unreadable, None)
+            });
+            if self.verify && !matches!(condition, Condition::Complete | Condition::Unverified) {
+                // It may have expired while it was being read.
+                if !store.backups()?.contains(&entry) {
+                    continue;
                 }
-                Ok((state, None)) => row(&name, state, "-", "-")?,
-                Err(error) => {
-                    log::warn!("{error}");
-                    row(&name, "unreadable", "-", "-")?;
-                }
+                failed.push(entry);
             }
+            let state = condition.word(entry.state);
+            match size {
+                Some((count, bytes)) => row(&name, state, &count.to_string(), &bytes.to_string())?,
+                None => row(&name, state, "-", "-")?,
+            }
+        }
+        if self.verify {
+            return verify_periods(&store, entries, &failed);
         }
         match History::read(&store, &entries).and_then(|history| history.periods()) {
             Ok(periods) => print_periods(&periods)?,
@@ -55,6 +68,67 @@ impl ListBackups {
         }
         Ok(())
     }
+
+    /// Returns a backup's condition, and the number and total size of its databases.
+    fn examine(&self, backup: &Stored) -> Result<(Condition, Option<(usize, u64)>)> {
+        let Some(manifest) = backup.manifest()? else {
+            return Ok((Condition::Unverified, None));
+        };
+        let mut condition = Condition::Complete;
+        if !backup.missing(&manifest.files)?.is_empty() {
+            condition = Condition::Incomplete;
+        } else if self.verify {
+            for why in backup.changed(&manifest.files)? {
+                log::warn!("{backup}: {why}");
+                condition = Condition::Altered;
+            }
+        }
+        let sizes = manifest.files.iter().map(|file| file.size);
+        let bytes = sizes.fold(0, u64::saturating_add);
+        Ok((condition, Some((manifest.files.len(), bytes))))
+    }
+}
+
+/// How a backup's files compare with its manifest.
+#[derive(Clone, Copy)]
+enum Condition {
+    Complete,
+    Unverified,
+    Incomplete,
+    Altered,
+    Unreadable,
+}
+
+impl Condition {
+    fn word(self, state: State) -> &'static str {
+        match (self, state) {
+            (Condition::Incomplete, _) => "incomplete",
+            (Condition::Altered, _) => "altered",
+            (Condition::Unreadable, _) => "unreadable",
+            // As in the backup's name.
+            (_, State::Corrupt) => "damaged",
+            (_, State::Unfinished) => "unmarked",
+            (Condition::Complete, State::Good) => "complete",
+            (Condition::Unverified, State::Good) => "unverified",
+        }
+    }
+}
+
+/// Prints the periods that need neither a failed backup nor a damaged tick, and fails unless all is intact.
+fn verify_periods(store: &Arc<dyn Store>, mut entries: Vec<Entry>, failed: &[Entry]) -> Result<()> {
+    entries.retain(|entry| !failed.contains(entry));
+    let mut history = History::read(store, &entries)?;
+    let spinner = progress::spinner("verifying changes");
+    let (damaged, periods) = (history.verify()?, history.periods()?);
+    drop(spinner);
+    print_periods(&periods)?;
+    if damaged > 0 || !failed.is_empty() || periods.iter().any(|it| it.defect().is_some()) {
+        bail!(
+            "{store} has missing or damaged files: only what is listed as complete or restorable can be restored"
+        );
+    }
+    // The full backup of the newest changes may be gone altogether.
+    history.latest().map(drop)
 }
 
 /// Prints the periods of a continuous backup, and what lies between them.
@@ -76,26 +150,6 @@ fn print_periods(periods: &[Period]) -> io::Result<()> {
         }
     }
     Ok(())
-}
-
-/// Returns a backup's state, and the number and total size of its databases. No database is read.
-fn describe(backup: &Stored, state: State) -> Result<(&'static str, Option<(usize, u64)>)> {
-    let unless_corrupt = |word| match state {
-        // As in the backup's name.
-        State::Corrupt => "damaged",
-        State::Unfinished => "unmarked",
-        State::Good => word,
-    };
-    let Some(manifest) = backup.manifest()? else {
-        return Ok((unless_corrupt("unverified"), None));
-    };
-    let state = match backup.missing(&manifest.files)?[..] {
-        [] => unless_corrupt("complete"),
-        _ => "incomplete",
-    };
-    let sizes = manifest.files.iter().map(|file| file.size);
-    let bytes = sizes.fold(0, u64::saturating_add);
-    Ok((state, Some((manifest.files.len(), bytes))))
 }
 
 /// Returns the backups of a store, oldest first. There is at least one.

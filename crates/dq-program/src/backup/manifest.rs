@@ -25,6 +25,9 @@ pub(crate) struct Manifest {
     /// Where a continuous backup goes on from.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) changes: Option<Position>,
+    /// The log index of a scheduled backup that has no position.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) index: Option<u64>,
     #[serde(flatten)]
     pub(crate) packing: Packing,
     pub(crate) files: Vec<Record>,
@@ -48,6 +51,7 @@ impl Manifest {
             version: 1,
             packing: Packing::default(),
             changes: None,
+            index: None,
             files: Vec::new(),
         }
     }

@@ -121,6 +121,12 @@ impl Backup {
                 check_new_path(&self.path)?;
                 let vfs = Vfs::register()?;
                 let source = self.source.open(&vfs, &self.path)?;
+                if names.is_empty() && !self.source.reads_all()? {
+                    writeln!(
+                        io::stderr(),
+                        "warning: the certificate may not read all databases, and the backup lacks any that it may not read"
+                    )?;
+                }
                 let (corrupt, unread) = self.write_directory(&vfs, &source, names)?;
                 (source, corrupt, unread)
             }
@@ -210,6 +216,15 @@ impl Export {
 }
 
 impl Source {
+    /// Returns false if a leader would leave out databases that the certificate may not read.
+    fn reads_all(&self) -> Result<bool> {
+        Ok(self.dir.is_some()
+            || self
+                .tls
+                .config()?
+                .is_none_or(|tls| tls.rights().reads_all()))
+    }
+
     /// Writes one database to a file or to standard output. Returns the source, and whether the database is intact.
     fn write_one(&self, name: &str, path: &Path) -> Result<(Opened, bool)> {
         if path != Path::new(STDOUT) {

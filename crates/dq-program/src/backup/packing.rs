@@ -81,7 +81,11 @@ pub(super) fn pack(from: &Path, to: &Path, zstd: bool, recipients: &[Recipient])
     let mut out = BufWriter::with_capacity(1 << 20, Syncing::new(&file));
     encrypt(recipients, &mut out, |out| {
         if zstd {
-            zstd::stream::copy_encode(input, out, LEVEL)
+            let mut encoder = zstd::Encoder::new(out, LEVEL)?;
+            // For those who open the file without its manifest.
+            encoder.include_checksum(true)?;
+            io::copy(&mut input, &mut encoder)?;
+            encoder.finish().map(drop)
         } else {
             io::copy(&mut input, out).map(drop)
         }

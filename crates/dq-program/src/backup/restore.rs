@@ -12,7 +12,7 @@ use super::continuous::history::History;
 use super::continuous::replay::replay;
 use super::continuous::time::Time;
 use super::encryption::Identities;
-use super::store::{self, Directory, Entry, Store};
+use super::store::{self, Entry};
 use super::stored::{Fetched, Stored, quoted};
 use super::write::BackupDir;
 use super::{check_new_path, file_names, is_user_data, list, printable};
@@ -136,14 +136,15 @@ impl Restore {
         Ok(())
     }
 
-    /// Refuses a directory that a member of the cluster backs up to, while its leader writes to another one.
+    /// Refuses a store that a member of the cluster backs up to, while its leader writes to another one.
     fn check_is_shared(&self) -> Result<()> {
-        if let Ok(Some(id)) = Directory::for_reading(&self.path).id()
+        let store = store::parse(&self.path.to_string_lossy())?.for_reading()?;
+        if let Ok(Some(id)) = store.id()
             && let Ok(report) = self.target.report()
             && report.unshared_backups().any(|(_, other)| other == id)
         {
             bail!(
-                "{} is not shared with the leader, which has later changes in its own directory: restore there, or \
+                "{} is not shared with the leader, which has later changes in its own location: restore there, or \
                  choose a time from `dq-server list-backups` with --at",
                 self.path.display()
             );

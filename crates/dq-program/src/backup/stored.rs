@@ -4,9 +4,12 @@
 //! directory of SQLite files, each file is a database unless it is known to belong to another tool.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fmt, fs, io};
+
+use ring::digest::{Context, SHA256};
 
 use super::continuous::Position;
 use super::continuous::time::Time;
@@ -139,6 +142,22 @@ impl Stored {
         Ok(missing)
     }
 
+    /// Reads these files as they are stored, and describes each one whose checksum is wrong.
+    pub(super) fn changed(&self, records: &[Record]) -> Response<Vec<String>> {
+        let check = |record: &Record| {
+            let (path, mut sum) = (join(&self.name, &record.path), Context::new(&SHA256));
+            self.store.read(&path, record.size, &mut |part| {
+                sum.update(part);
+                Ok(())
+            })?;
+            let is_wrong = manifest::hex(&sum.finish()) != record.sha256;
+            Ok(is_wrong.then(|| wrong_checksum(&record.database())))
+        };
+        in_parallel(records, |it| it.size, check)
+            .filter_map(Result::transpose)
+            .collect()
+    }
+
     /// Returns whether the backup has all its files. Without a manifest, any database will do.
     ///
     /// # Errors
@@ -213,7 +232,7 @@ impl Stored {
         let mut changed = Vec::new();
         for ((name, path), record) in fetched.files.iter().zip(records) {
             if manifest::checksum(path).map_err(failed_at(path))? != record.sha256 {
-                changed.push(format!("database {} has a wrong checksum", quoted(name)));
+                changed.push(wrong_checksum(name));
             }
             // SQLite would apply these to the verified file.
             for suffix in ["-wal", "-journal"] {
@@ -339,8 +358,10 @@ impl Stored {
             |(_, (_, (_, size)))| *size,
             |(index, (name, (path, size)))| {
                 let local = downloads.path().join(index.to_string());
+                let mut file = bar.wrap_write(create_private(&local).map_err(failed_at(&local))?);
+                let mut write = |part: &[u8]| file.write_all(part).map_err(failed_at(&local));
                 self.store
-                    .download(&join(&self.name, path), *size, &local, &bar)?;
+                    .read(&join(&self.name, path), *size, &mut write)?;
                 Ok((name.clone(), local))
             },
         );
@@ -358,6 +379,10 @@ impl fmt::Display for Stored {
             &self.name,
         ))
     }
+}
+
+fn wrong_checksum(database: &[u8]) -> String {
+    format!("database {} has a wrong checksum", quoted(database))
 }
 
 pub(super) fn quoted(database: &[u8]) -> String {

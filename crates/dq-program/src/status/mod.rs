@@ -11,6 +11,7 @@ use dq_client::{Cluster, HostReport, Member, MemberReport, NodeStatus, Obstacle,
 use crate::Result;
 
 mod advice;
+mod backups;
 mod json;
 mod notes;
 mod output;

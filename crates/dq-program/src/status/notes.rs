@@ -45,6 +45,7 @@ impl Report {
         notes.extend(self.unshared_backups().map(|(member, _)| {
             format!("{member}: its backup location is not shared with the leader, and lacks the latest changes")
         }));
+        notes.extend(self.backup_differences());
         notes.extend(self.unused_deltas());
         notes.extend(self.missing_members());
         notes.extend(self.missing_voters());
@@ -60,20 +61,16 @@ impl Report {
     /// Returns the newest time that the continuous backup can restore. Until a new leader has resumed it,
     /// only former leaders know one.
     pub(crate) fn restorable_until(&self) -> Option<u64> {
+        // They do not know of damage that the leader has found.
+        let leader = self.leader_status().and_then(|it| it.report.host.as_ref());
+        if let Some(leader) = leader.filter(|it| it.backup_failure.is_some()) {
+            return leader.restorable_until;
+        }
         let times = self.0.iter().filter_map(|seen| {
             let leads = self.leader() == Some(seen.member.id);
             Some((leads, seen.host()?.restorable_until?))
         });
         times.max().map(|(_, time)| time)
-    }
-
-    /// Returns each member whose continuous backup goes to another store than the leader's, with that store's id.
-    pub(crate) fn unshared_backups(&self) -> impl Iterator<Item = (String, &str)> {
-        let leader = self.0.iter().find(|seen| seen.leads());
-        self.0.iter().filter_map(move |seen| {
-            let [own, current] = [seen, leader?].map(|it| it.host()?.backup_store.as_deref());
-            (own? != current?).then_some((name(seen), own?))
-        })
     }
 
     pub(super) fn restorable_age(&self, now: SystemTime) -> Option<Duration> {

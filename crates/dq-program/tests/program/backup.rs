@@ -7,7 +7,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use dq_blackbox::directory::names;
+use dq_blackbox::directory::{self, names};
+use dq_blackbox::point_in_time::Location;
 use dq_blackbox::program::{Run, dq_server, sqlite3};
 use dq_blackbox::restored::MANIFEST;
 use dq_blackbox::servers::{Kind, Options, Server};
@@ -257,7 +258,7 @@ fn scheduled_backups_continue_after_failover() {
     wait_for(TIMEOUT, "only two and the foreign directory", || {
         let names = names(&directory);
         let others = names.iter().filter(|name| !name.ends_with('Z'));
-        others.eq(["2020-01-01", "dq-cluster"]) && backups(&directory).len() == 2
+        others.eq([".dq-store", "2020-01-01", "dq-cluster"]) && backups(&directory).len() == 2
     });
 
     let newest = directory.join(&backups(&directory).last().expect("two").1);
@@ -340,6 +341,113 @@ fn recovered_cluster_must_be_handed_the_location() {
 
     fs::remove_file(dir.path().join("dq-cluster")).expect("removed");
     wait_for(TIMEOUT, "a backup", || backups(dir.path()) != before);
+}
+
+#[test]
+fn node_from_an_old_image_must_be_handed_the_location() {
+    needs!(Kind::Dq);
+    for changes in [&[][..], &["--backup-changes-every=20ms"]] {
+        let dir = tempfile::tempdir().expect("a directory");
+        let location = Location::directory(dir.path());
+        let latest = || location.restore(None).map(|(state, _)| state["app"].len());
+        let insert = |server: &Server, count| {
+            pool([server], "app").run(&"INSERT INTO t (v) VALUES (0);".repeat(count));
+        };
+        let mut server = testutil::start(Kind::Dq, schedule(dir.path(), "1s", "2").with(changes));
+        pool([&server], "app").run("CREATE TABLE t (id INTEGER PRIMARY KEY, v)");
+        server.stop().expect("it stops");
+        let image = directory::files(&server.data_dir());
+        testutil::lead_again(&mut server);
+        insert(&server, 10);
+        wait_for(TIMEOUT, "10 rows", || latest() == Ok(10));
+        server.stop().expect("it stops");
+        let before = names(dir.path());
+
+        directory::restore(&server.data_dir(), &image);
+        testutil::lead_again(&mut server);
+        wait_for_status(&server, "whose log has gone back");
+        // Neither a longer log nor a restart ends the refusal.
+        insert(&server, 20);
+        server.kill().expect("killed");
+        testutil::lead_again(&mut server);
+        wait_for_status(&server, "whose log has gone back");
+        assert_eq!((names(dir.path()), latest()), (before, Ok(10)));
+
+        fs::remove_file(dir.path().join("dq-cluster")).expect("removed");
+        wait_for(TIMEOUT, "20 rows", || latest() == Ok(20));
+    }
+}
+
+#[test]
+fn options_of_one_node_do_not_decide_for_the_cluster() {
+    needs!(Kind::Dq);
+    let dir = tempfile::tempdir().expect("a directory");
+    let (leader, http) = dq_blackbox::http::start_with(schedule(dir.path(), "1s", "1"));
+    let add = |id, options: Options| {
+        let node = testutil::start_as(id, &options);
+        let added = testutil::cluster([&leader]).add(id, node.address(), dq_client::Role::Spare);
+        added.map(|()| node).expect("added")
+    };
+    let _others = [
+        add(2, schedule(dir.path(), "1s", "900")),
+        add(3, Options::quick(3)),
+    ];
+    wait_for_status(
+        &leader,
+        "it has --backup-keep 900, but node 1 has --backup-keep 1",
+    );
+    dq_server(["status", "--wait=120", "--server", leader.address()])
+        .succeeds_with("runs without --backup-to");
+    assert_contains!(
+        dq_blackbox::http::get(&http, "/metrics").body,
+        "dq_backup_info{",
+        "keep=\"1\""
+    );
+    pool([&leader], "app").run("CREATE TABLE t (a)");
+    wait_for(TIMEOUT, "three backups", || backups(dir.path()).len() >= 3);
+    if cfg!(feature = "encryption") {
+        let key =
+            "--backup-encrypt-to=age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p";
+        let _careful = add(4, schedule(dir.path(), "1s", "1").with(&[key]));
+        wait_for_status(&leader, "node 4 encrypts its backups");
+    }
+}
+
+#[test]
+fn backup_warns_if_its_certificate_may_not_read_everything() {
+    needs!(Kind::Dq);
+    let dir = tempfile::tempdir().expect("a directory");
+    let run = |line: &str| dq_server(line.split(' ')).current_dir(&dir).streams();
+    for line in [
+        "cert ca",
+        "cert node node 127.0.0.1",
+        "cert client one --read app",
+    ] {
+        assert_eq!(run(line).0, Some(0));
+    }
+    let [cert, key, ca] = ["node.crt", "node.key", "ca.crt"].map(|it| dir.path().join(it));
+    let server = testutil::start(
+        Kind::Dq,
+        Options::quick(1).tls(&dq_blackbox::tls::Files { cert, key, ca }),
+    );
+    let tls = |name| {
+        format!(
+            "--server {} --tls-cert {name}.crt --tls-key {name}.key --tls-ca ca.crt",
+            server.address()
+        )
+    };
+    dq_server(format!("sql --database app {}", tls("node")).split(' '))
+        .arg("CREATE TABLE t (a)")
+        .current_dir(&dir)
+        .succeeds();
+    for (name, warns) in [("one", true), ("node", false)] {
+        let (code, _, errors) = run(&format!("backup {} {name}", tls(name)));
+        assert_eq!(
+            (code, errors.contains("may not read all")),
+            (Some(0), warns),
+            "{errors}"
+        );
+    }
 }
 
 #[track_caller]

@@ -150,7 +150,7 @@ fn missing_cut_or_foreign_objects_and_uncovered_times_are_refused() {
     let [other, intact] = [0, 1].map(|index| fs::read(&ticks[index]).expect("read"));
     for (content, why) in [
         (Some(&intact[..intact.len() - 1]), "truncated or corrupt"),
-        (Some(&[]), "truncated or corrupt"),
+        (Some(&[]), "000000000003-* is missing, damaged"),
         (Some(&other), "another time or stream"),
         (None, "000000000003-* is missing"),
     ] {
@@ -162,6 +162,9 @@ fn missing_cut_or_foreign_objects_and_uncovered_times_are_refused() {
             is_refused(at, why, times[1]);
         }
         assert_eq!(value_at(&location, times[1]), "1");
+        let period = format!("restorable  {}  {}", text(times[0]), text(times[1]));
+        let (code, listed) = location.command(&["list-backups", "--verify"]).ends();
+        assert!(code == Some(1) && listed.contains(&period), "{listed}");
     }
     assert_eq!(location.periods("restorable"), [(times[0], times[1])]);
     location
@@ -496,6 +499,7 @@ fn encrypted_backup_resumes_without_the_private_key_and_opens_only_with_it() {
     }
     let packed = read(children(&location.path)[0].join("app.zst.age"));
     let compressed = age::decrypt(&key, &packed).expect("an age file");
+    assert_ne!(compressed[4] & 4, 0, "the frame has a checksum");
     assert!(has(
         &zstd::decode_all(&compressed[..]).expect("a zstd file"),
         SECRET
@@ -516,4 +520,32 @@ fn encrypted_backup_resumes_without_the_private_key_and_opens_only_with_it() {
         .arg(right)
         .succeeds_with("restored to");
     assert!(has(&read(out.join("later")), SECRET));
+
+    let verify = || location.command(&["list-backups", "--verify"]);
+    verify().succeeds_with("restorable");
+    fs::write(
+        children(&location.path)[0].join("app.zst.age"),
+        vec![0; packed.len()],
+    )
+    .expect("written");
+    let (code, listed) = verify().ends();
+    assert!(
+        code == Some(1) && listed.contains(" altered ") && !listed.contains("PERIOD"),
+        "{listed}"
+    );
+
+    let private = key.to_string();
+    for line in [
+        "run --backup-encrypt-to",
+        "backup --follow --encrypt-to",
+        "restore store --to=new --identity",
+    ] {
+        let (succeeds, output) = dq_server(line.split(' '))
+            .arg(private.expose_secret())
+            .outcome();
+        assert!(
+            !succeeds && output.contains(" key") && !output.contains("AGE-SECRET"),
+            "{output}"
+        );
+    }
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use crossbeam_channel::Sender;
 use dq_raft::log::identity::ClusterId;
 use dq_raft::log::reserve::RESERVE_FILE;
+use dq_wire::BackupSettings;
 use dq_wire::disk::names::FileName;
 use dq_wire::rights::{Right, Rights};
 
@@ -39,6 +40,7 @@ impl Meter {
         metrics.disk = self.disk();
         metrics.certificates = self.host.expiries();
         metrics.backups = self.host.backups().metrics;
+        metrics.backup_settings = self.host.backups().settings.clone();
         Some(metrics)
     }
 
@@ -84,6 +86,12 @@ impl Meter {
     #[doc(hidden)]
     pub fn set_backup_store(&self, id: Option<String>) {
         self.host.backups().store = id;
+    }
+
+    /// Sets the options of the backups, for the metrics and the next status report.
+    #[doc(hidden)]
+    pub fn set_backup_settings(&self, settings: BackupSettings) {
+        self.host.backups().settings = settings;
     }
 
     /// Sets the error of the last backup for the status report. Pass `None` after a successful backup.

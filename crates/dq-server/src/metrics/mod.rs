@@ -289,6 +289,8 @@ pub struct Metrics {
     pub certificates: Vec<Expiry>,
     /// The state of backups, if the host application takes any.
     pub backups: Option<BackupMetrics>,
+    /// The options of those backups.
+    pub backup_settings: dq_wire::BackupSettings,
     /// Bytes of memory used by the pages of all nodes in this process.
     pub page_memory: usize,
     /// Bytes of pages that have spilled to a file because they do not fit in memory.

@@ -47,6 +47,7 @@ impl fmt::Display for Metrics {
         self.requests_and_log(&mut out);
         self.connections_and_memory(&mut out);
         self.files(&mut out);
+        self.backups(&mut out);
         f.write_str(&out.lines)
     }
 }
@@ -233,7 +234,24 @@ impl Metrics {
             "When a certificate expires.",
         )
         .by("file", expiries);
+    }
+
+    fn backups(&self, out: &mut Text) {
         out.lines += &backup_metrics_text(self.backups, self.status.leading);
+        out.gauge("dq_backup_info", "The backup options of this node.");
+        let settings = &self.backup_settings;
+        if settings.is_on() {
+            let labels = [
+                ("store", settings.store.clone().unwrap_or_default()),
+                ("every_ms", settings.every_ms.to_string()),
+                ("keep", settings.keep.to_string()),
+                ("changes_every_ms", settings.changes_every_ms.to_string()),
+                ("compress", settings.compress.to_string()),
+                ("encrypt_to", settings.recipients.join(",")),
+            ];
+            let labels = labels.map(|(name, value)| format!("{name}=\"{}\"", Label(&value)));
+            out.labelled(&labels.join(","), 1);
+        }
     }
 }
 

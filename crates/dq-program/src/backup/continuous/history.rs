@@ -1,12 +1,13 @@
-//! Chooses the state to restore. Only manifests and listings are read.
+//! Chooses the state to restore. That takes only manifests and listings.
 //!
 //! Runs and log indexes give the order of the states. Times are only labels: each run has those of its writer's clock.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::periods::{IDLE_MAX, Period, Survey};
-use super::runs::Runs;
+use super::runs::{LAST, Runs, damaged_ticks};
 use super::ticker::CONFIRMED_FOR;
 use super::{Position, Time};
 use crate::Result;
@@ -27,6 +28,8 @@ pub(crate) struct History {
     pub(super) runs: Runs,
     /// Oldest first.
     pub(super) bases: Vec<Base>,
+    /// The ticks that have failed [`History::verify`].
+    pub(super) damaged: BTreeSet<Position>,
     /// The newest complete backup without a stream.
     plain: Option<Entry>,
     /// Why an older manifest could not be read. Its times must not be taken for a gap.
@@ -63,7 +66,20 @@ impl History {
             bases,
             plain,
             unread,
+            damaged: BTreeSet::new(),
         })
+    }
+
+    /// Reads every tick, and leaves the damaged ones out of the periods. Returns how many there are.
+    pub(crate) fn verify(&mut self) -> Result<usize> {
+        let store = &*self.store;
+        for run in &self.runs.0 {
+            for (position, why) in damaged_ticks(store, &run.ticks(store, 0..=LAST)?)? {
+                log::warn!("{why}");
+                self.damaged.insert(position);
+            }
+        }
+        Ok(self.damaged.len())
     }
 
     /// Returns the latest stored state, or `None` if that is a backup without a stream.

@@ -7,7 +7,7 @@ use super::runs::{LAST, Listed};
 use super::ticker::HEARTBEAT;
 use super::{Position, Run, Time};
 use crate::Result;
-use crate::backup::store::{Response, Store, in_parallel};
+use crate::backup::store::{Response, in_parallel};
 
 /// For how long the last state of a run stands for the times after it.
 pub(super) const IDLE_MAX: Duration = HEARTBEAT.saturating_mul(2);
@@ -21,7 +21,7 @@ pub(crate) struct Period {
     pub(super) found: Option<Position>,
     /// The time of a bridge that follows within [`IDLE_MAX`].
     pub(super) bridge: Option<Time>,
-    /// The run goes on, but its next tick is missing.
+    /// The run goes on, but its next tick is missing or damaged.
     is_broken: bool,
 }
 
@@ -29,7 +29,8 @@ impl Period {
     /// Names the missing tick that ends this period, if one does.
     pub(crate) fn defect(&self) -> Option<String> {
         let (run, number) = (self.last.run.path(), self.last.number.saturating_add(1));
-        (self.is_broken).then(|| format!("{run}/{number:012}-* is missing or out of order"))
+        (self.is_broken)
+            .then(|| format!("{run}/{number:012}-* is missing, damaged or out of order"))
     }
 
     pub(super) fn has(&self, number: u64) -> bool {
@@ -62,9 +63,11 @@ impl Span {
     /// Returns the states that follow its beginning without a hole, and its last stored state.
     fn scan(
         &self,
-        store: &dyn Store,
+        history: &History,
         time: Option<Time>,
     ) -> Response<(Option<Period>, Option<Position>)> {
+        let store = &*history.store;
+        let is_intact = |tick: &Listed| tick.size > 0 && !history.damaged.contains(&tick.position);
         let from = self.from.map(|base| base.position);
         let period = |states: &[Position], end| {
             let (first, last) = (*states.first()?, *states.last()?);
@@ -87,7 +90,7 @@ impl Span {
         let consecutive = |ticks: &[Listed]| {
             let numbered = ticks.iter().zip(start..=LAST);
             numbered
-                .take_while(|(tick, number)| tick.position.number == *number)
+                .take_while(|(tick, number)| tick.position.number == *number && is_intact(tick))
                 .count()
         };
         let mut ticks = self
@@ -126,12 +129,12 @@ impl History {
 
     /// Lists the ticks. Given a time, it trusts the full backups and the ticks of other days: a replay checks what it uses.
     pub(super) fn survey(&self, time: Option<Time>) -> Result<Survey> {
-        let (store, spans) = (&*self.store, self.spans());
+        let spans = self.spans();
         let (mut periods, mut ends) = (Vec::<Period>::new(), Vec::new());
         for (span, scanned) in
             spans
                 .iter()
-                .zip(in_parallel(&spans, |_| 0, |it| it.scan(store, time)))
+                .zip(in_parallel(&spans, |_| 0, |it| it.scan(self, time)))
         {
             let (period, end) = scanned?;
             ends.extend(end);

@@ -103,7 +103,7 @@ fn fetch_base(
         ),
         _ => history.advice(time)?,
     };
-    // A writer checks only the sizes of the backup that it continues.
+    // The writer's next check may be hours away.
     if let Some(base) = newest.filter(|it| !history.bases.contains(it)) {
         let backup = history.backup(&base.entry);
         advice += &format!(

@@ -3,7 +3,7 @@
 use dq_client::Pool;
 
 use super::hashes::Hashes;
-use super::runs::{LAST, Listed, Runs, hash_lists, read_ticks};
+use super::runs::{Listed, Runs, read_ticks};
 use super::{Position, tick};
 use crate::Result;
 use crate::backup::encryption::Identities;
@@ -19,21 +19,11 @@ pub(super) struct Tip {
 
 /// Returns the end of the highest run, or else why a new stream has to begin.
 pub(super) fn tip(store: &dyn Store, runs: &Runs, key: &Identities) -> Response<Result<Tip>> {
-    let lists = hash_lists(store)?;
-    for &run in runs.0.iter().rev().filter(|run| !run.is_format_1()) {
-        let list = lists
-            .iter()
-            .rfind(|list| runs.leads_to(&list.position, run, LAST));
-        // A writer may have died between creating its directory and its first tick.
-        let Some(end) = run.end(store, list.map_or(0, |list| list.position.number))? else {
-            continue;
-        };
-        return match list {
-            Some(list) => read(store, runs, list, end, key),
-            None => Ok(Err(format!("{} has no hash list", run.path()).into())),
-        };
+    match runs.end(store)? {
+        Some((end, Some(list))) => read(store, runs, &list, end, key),
+        Some((end, None)) => Ok(Err(format!("{} has no hash list", end.run.path()).into())),
+        None => Ok(Err("there is none to continue".into())),
     }
-    Ok(Err("there is none to continue".into()))
 }
 
 fn read(

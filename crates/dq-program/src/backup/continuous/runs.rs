@@ -1,10 +1,11 @@
 //! Finds runs, ticks and hash lists in a store, by their names alone. Other names are left alone.
 
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 
-use super::{Position, Run, Time};
+use super::{Position, Run, Time, tick};
 use crate::backup::store::{Response, Store, in_parallel, join};
 use crate::files::UNFINISHED;
 
@@ -119,6 +120,21 @@ impl Runs {
         self.0.last().copied()
     }
 
+    /// Returns the last tick of the highest run that can be continued, and the newest hash list that leads to it.
+    pub(crate) fn end(&self, store: &dyn Store) -> Response<Option<(Position, Option<Listed>)>> {
+        let lists = hash_lists(store)?;
+        for &run in self.0.iter().rev().filter(|run| !run.is_format_1()) {
+            let list = lists
+                .iter()
+                .rfind(|list| self.leads_to(&list.position, run, LAST));
+            // A writer may have died between creating its directory and its first tick.
+            if let Some(end) = run.end(store, list.map_or(0, |list| list.position.number))? {
+                return Ok(Some((end, list.copied())));
+            }
+        }
+        Ok(None)
+    }
+
     /// Returns a run and its ancestors, each with the last number that leads to tick `last` of that run.
     fn chain(&self, run: Run, last: u64) -> impl Iterator<Item = (Run, u64)> {
         std::iter::successors(Some((run, last)), |(child, _)| {
@@ -133,7 +149,7 @@ impl Runs {
             .any(|(run, last)| run == from.run && from.number <= last)
     }
 
-    /// Returns the ticks that turn one state into another, or `None` if any is missing.
+    /// Returns the ticks that turn one state into another, or `None` if any is missing or empty.
     pub(crate) fn between(
         &self,
         store: &dyn Store,
@@ -151,7 +167,8 @@ impl Runs {
             .collect::<Response<Vec<_>>>()?
             .concat();
         let numbers = ticks.iter().map(|tick| tick.position.number);
-        let is_whole = numbers.eq((from.number..=to.number).skip(1));
+        let is_whole =
+            numbers.eq((from.number..=to.number).skip(1)) && ticks.iter().all(|tick| tick.size > 0);
         Ok(is_whole.then_some(ticks))
     }
 }
@@ -167,6 +184,23 @@ pub(super) fn read_ticks(
             .unwrap_or_default())
     };
     in_parallel(ticks, |tick| tick.size, get)
+}
+
+/// Reads ticks, and describes the damaged ones. One that has expired meanwhile is not among them.
+pub(crate) fn damaged_ticks(
+    store: &dyn Store,
+    ticks: &[Listed],
+) -> Response<BTreeMap<Position, String>> {
+    let check = |&Listed { position, size }: &Listed| {
+        let path = position.path();
+        let why = store
+            .get(&path, size)?
+            .and_then(|object| tick::check(&position, &object).err());
+        Ok(why.map(|why| (position, format!("{store}/{path}: {why}"))))
+    };
+    in_parallel(ticks, |tick| tick.size, check)
+        .filter_map(Result::transpose)
+        .collect()
 }
 
 /// Returns the hash lists, in order.

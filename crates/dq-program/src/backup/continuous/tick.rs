@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, BufReader, Read};
+use std::io::{self, BufReader, Read, Write};
 use std::os::unix::fs::FileExt;
 
 use bytes::Bytes;
@@ -118,9 +118,9 @@ pub(super) fn encode(
 ) -> Result<Option<Bytes>> {
     let mut databases: BTreeMap<_, _> = new.keys().map(|name| (name.clone(), ABSENT)).collect();
     databases.extend(old.ids());
-    let mut pages = Vec::new();
-    head(position).encode(&mut pages);
-    let (mut hashes, mut buffer) = (pages.clone(), [0; page_delta::MAX_SIZE]);
+    // The hashes come first in the object. Once they are there, the pages can be written straight to their place.
+    let (mut hashes, mut changes) = (Vec::new(), Vec::new());
+    head(position).encode(&mut hashes);
     for (database, &before) in &databases {
         let new = new.get(database);
         let change = ChangeHead {
@@ -131,23 +131,45 @@ pub(super) fn encode(
         if change.before == change.after {
             continue;
         }
-        change.encode(&mut pages);
         change.encode(&mut hashes);
+        let (numbers, old) = new
+            .map(|it| old.differences(database, it))
+            .unwrap_or_default();
         if let Some(version) = new {
-            let (numbers, old) = old.differences(database, version);
-            for number in numbers {
-                let delta = page_delta::encode(page(old, number), page(new, number), &mut buffer);
-                tick::encode_page(&mut pages, number, delta);
+            for &number in &numbers {
                 encode_hash(&mut hashes, version, number);
-                if pages.len() + hashes.len() > limit {
+                if hashes.len() > limit {
                     return Ok(None);
                 }
             }
         }
-        tick::encode_end_of_change(&mut pages);
         tick::encode_end_of_change(&mut hashes);
+        changes.push((change, old, new, numbers));
     }
-    Ok(Some(seal(&hashes, &pages, keys)?).filter(|object| object.len() <= limit))
+    let sealed = seal(&hashes, keys, |out| {
+        let (mut piece, mut buffer, mut size) =
+            (Vec::new(), [0; page_delta::MAX_SIZE], hashes.len());
+        head(position).encode(&mut piece);
+        for (change, old, new, numbers) in changes {
+            change.encode(&mut piece);
+            for number in numbers {
+                let delta = page_delta::encode(page(old, number), page(new, number), &mut buffer);
+                tick::encode_page(&mut piece, number, delta);
+                size += piece.len();
+                if size > limit {
+                    return Err(io::ErrorKind::FileTooLarge.into());
+                }
+                out.write_all(&piece)?;
+                piece.clear();
+            }
+            tick::encode_end_of_change(&mut piece);
+        }
+        out.write_all(&piece)
+    });
+    match sealed {
+        Err(error) if error.kind() == io::ErrorKind::FileTooLarge => Ok(None),
+        sealed => Ok(Some(sealed?).filter(|object| object.len() <= limit)),
+    }
 }
 
 /// Returns a tick that creates all databases, without its pages.
@@ -170,7 +192,7 @@ pub(super) fn encode_hash_list(
         }
         tick::encode_end_of_change(&mut hashes);
     }
-    seal(&hashes, &[], keys)
+    Ok(seal(&hashes, keys, |_| Ok(()))?)
 }
 
 fn encode_hash(out: &mut Vec<u8>, version: &Version, number: u32) {
@@ -182,11 +204,15 @@ fn encode_hash(out: &mut Vec<u8>, version: &Version, number: u32) {
 }
 
 /// Encrypts and joins the two parts, and appends the checksum.
-fn seal(hashes: &[u8], pages: &[u8], keys: &Keys) -> Result<Bytes> {
+fn seal(
+    hashes: &[u8],
+    keys: &Keys,
+    write_pages: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+) -> io::Result<Bytes> {
     let (mut first, mut out) = (Vec::new(), Vec::new());
     encrypt(&keys.hashes, &mut first, |out| out.write_all(hashes))?;
     tick::encode_hashes(&mut out, &first);
-    encrypt(&keys.pages, &mut out, |out| out.write_all(pages))?;
+    encrypt(&keys.pages, &mut out, write_pages)?;
     let checksum = digest(&SHA256, &out);
     out.extend_from_slice(checksum.as_ref());
     // The queue does not count spare capacity.
@@ -236,6 +262,15 @@ pub(super) fn apply_hashes(
     changes(position, &hashes)?
         .iter()
         .try_for_each(|change| to.apply(change))
+}
+
+/// Verifies a tick as far as that is possible without a key.
+pub(super) fn check(position: &Position, object: &[u8]) -> Result<()> {
+    let pages = parts(object)?.pages;
+    if !pages.starts_with(AGE_MAGIC) {
+        changes(position, pages)?;
+    }
+    Ok(())
 }
 
 fn parts(object: &[u8]) -> Result<Parts<'_>> {

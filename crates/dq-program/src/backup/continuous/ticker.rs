@@ -16,7 +16,7 @@ use super::uploader::{Kind, QUEUE_MAX, Queue};
 use super::{Position, Run, Time};
 use crate::backup::encryption::Identities;
 use crate::backup::scheduled::{
-    Context, POLL_INTERVAL, Sample, Versions, caught, check_encryption, claim,
+    Context, POLL_INTERVAL, Sample, Versions, caught, check_encryption,
 };
 use crate::backup::store::random;
 use crate::{Result, lock};
@@ -185,6 +185,11 @@ impl Ticker {
         lock(&self.active).as_ref().map(|active| active.last)
     }
 
+    /// Ends the run, so that the checks for a new one apply.
+    pub(crate) fn end_run(&self) {
+        *lock(&self.active) = None;
+    }
+
     /// Begins a run if it is this writer's turn. Returns how long to wait afterwards.
     pub(crate) fn resume(&self) -> Result<Duration> {
         let (context, store) = (&self.context, &*self.context.store);
@@ -196,7 +201,8 @@ impl Ticker {
         if sample.versions.is_empty() || self.stands_by(term, sample)? {
             return Ok(wait);
         }
-        claim(store, &*context.source)?;
+        context.ownership.claim()?;
+        context.check_members()?;
         let pages = context.settings.recipients.clone();
         check_encryption(store, &pages)?;
         self.store()?;
@@ -431,6 +437,7 @@ impl Active {
     /// Makes this new run a child of the stored one, and returns the time from which it continues.
     fn bridge(&mut self, tip: &Tip, queue: &Queue) -> Result<Time> {
         let (parent, mut first) = (tip.position, self.last);
+        // The operator has handed the store over.
         if first.index < parent.index {
             bail!(
                 "the log index has gone back from {} to {}",

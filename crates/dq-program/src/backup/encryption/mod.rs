@@ -23,7 +23,8 @@ pub(crate) struct Identities(Vec<x25519::Identity>);
 impl Recipient {
     pub(crate) fn parse(text: &str) -> Result<Recipient, &'static str> {
         let parsed = text.trim().parse().map(Recipient);
-        parsed.map_err(|_| "expected an X25519 public key (age1…), as `age-keygen` prints it")
+        parsed
+            .map_err(|_| "expected an X25519 public key (age1…), as `age-keygen -y FILE` prints it")
     }
 }
 
@@ -54,6 +55,9 @@ impl Identities {
     pub(super) fn read(files: &[PathBuf]) -> Result<Identities> {
         let mut all = Vec::new();
         for file in files {
+            if Identities::parse(&file.to_string_lossy()).is_ok() {
+                bail!("--identity takes the name of a file, not the private key itself");
+            }
             let read = || Identities::parse(&fs::read_to_string(file)?);
             all.extend(
                 read()

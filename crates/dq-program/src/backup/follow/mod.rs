@@ -21,7 +21,7 @@ use nix::sys::signal::{SigSet, Signal};
 
 use self::source::RemoteSource;
 use super::encryption::Recipient;
-use super::scheduled::{self, INCOMPLETE, Settings, Writer};
+use super::scheduled::{self, INCOMPLETE, Ownership, PublicKey, Settings, Writer};
 use super::{Source, store};
 use crate::{Result, temporary};
 
@@ -48,7 +48,7 @@ pub(super) struct Follow {
     #[arg(long, requires = "follow")]
     compress: bool,
     /// Encrypt everything to these comma-separated age public keys.
-    #[arg(long, value_name = "RECIPIENT", value_delimiter = ',', requires = "follow", value_parser = Recipient::parse)]
+    #[arg(long, value_name = "RECIPIENT", value_delimiter = ',', requires = "follow", value_parser = PublicKey)]
     encrypt_to: Vec<Recipient>,
     /// Memory for the copy of the databases. The rest of it is kept in TMPDIR.
     #[arg(long, value_name = "SIZE", default_value = "64M", requires = "follow", value_parser = page_memory::parse)]
@@ -64,8 +64,7 @@ impl Follow {
         let Some(path) = path.to_str().filter(|path| *path != super::STDOUT) else {
             bail!("--follow needs s3://BUCKET/PREFIX, or a directory whose name is UTF-8");
         };
-        // The leader would silently leave out the others.
-        if (cluster.tls.config()?).is_some_and(|tls| !tls.rights().reads_all()) {
+        if !cluster.reads_all()? {
             bail!("--follow needs a certificate that may read all databases");
         }
         // Each database takes a connection. If the limit cannot be raised, it may still be enough.
@@ -73,7 +72,7 @@ impl Follow {
         let _ = setrlimit(Resource::RLIMIT_NOFILE, hard, hard);
         let scratch = temporary::directory("follow")?;
         page_memory::limit(Some(self.memory), scratch.path())?;
-        let store = store::parse(path)?.for_writing(scratch.path())?;
+        let store = store::parse(path)?.for_writing(None)?;
 
         let source = Arc::new(RemoteSource::connect(
             cluster.tls.client()?,
@@ -86,7 +85,7 @@ impl Follow {
                 .map_err(|error| format!("--metrics {address}: {error}"))
         };
         let _endpoint = self.metrics.map(serve).transpose()?;
-        scheduled::check_owner(&*store, &*source)?;
+        Ownership::new(store.clone(), source.clone()).check()?;
         scheduled::check_encryption(&*store, &self.encrypt_to)?;
         let settings = Settings {
             every: self.every,

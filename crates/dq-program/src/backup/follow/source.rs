@@ -150,6 +150,10 @@ impl Source for RemoteSource {
         })
     }
 
+    fn confirmed_index(&self) -> Result<Option<u64>> {
+        self.with_leader(|_, leader| Ok(Some(leader.read_index()?)))
+    }
+
     fn owner(&self) -> Result<Owner> {
         self.with_leader(|_, leader| owner(leader))
     }

@@ -16,7 +16,10 @@ impl Scheduler {
     /// `now` instead, or else a full store would stay full.
     pub(super) fn delete_old(&self, newest: &Entry, now: Option<SystemTime>) -> Result<()> {
         let (store, settings) = (&self.context.store, &self.context.settings);
-        let (every, keep) = (settings.every, settings.keep as usize);
+        let (every, keep) = (
+            settings.every,
+            self.context.source.others()?.keep(settings)?,
+        );
         let (runs, listed) = (Runs::list(&**store)?, store.backups()?);
         // Later names are a successor's, unless a clock was wrong.
         let is_overtaken = listed
@@ -25,7 +28,7 @@ impl Scheduler {
         if self.context.source.term().is_none() || (self.ticker.is_some() && is_overtaken) {
             return Ok(());
         }
-        let mut counted = self.subject_to_retention(listed.clone(), newest);
+        let mut counted = self.subject_to_retention(listed.clone(), newest, keep);
         let (mut backups, mut unread) = (Vec::new(), None);
         for entry in listed
             .into_iter()
@@ -68,7 +71,10 @@ impl Scheduler {
         let mut result = Ok(());
         for entry in obsolete {
             match store.delete_backup(&entry) {
-                Ok(()) => backups.retain(|(other, _)| *other != entry),
+                Ok(()) => {
+                    log::info!("deleted the expired backup {}", entry.name());
+                    backups.retain(|(other, _)| *other != entry);
+                }
                 Err(error) => result = Err(error.into()),
             }
         }
@@ -111,8 +117,14 @@ impl Scheduler {
     }
 
     /// Leaves out the backups that must be neither counted nor deleted. They stay for the operator to look at.
-    fn subject_to_retention(&self, mut entries: Vec<Entry>, newest: &Entry) -> Vec<Entry> {
+    fn subject_to_retention(
+        &self,
+        mut entries: Vec<Entry>,
+        newest: &Entry,
+        keep: usize,
+    ) -> Vec<Entry> {
         let mut follows_manifest = false;
+        entries.retain(|entry| !self.scrub.damaged.contains(entry));
         // A backup that has lost files, or its manifest, must not displace an intact one.
         entries.retain(|entry| {
             if entry.state != State::Good || entry == newest {
@@ -133,9 +145,7 @@ impl Scheduler {
         // One that only lacks its marker can be restored, so it stays until enough good ones are newer.
         let good = entries.iter().filter(|entry| entry.state == State::Good);
         let mut good = good.filter(|entry| entry.time <= newest.time);
-        let oldest_kept = good
-            .nth_back(self.context.settings.keep as usize - 1)
-            .map(|entry| entry.time);
+        let oldest_kept = good.nth_back(keep - 1).map(|entry| entry.time);
         entries.retain(|entry| {
             entry.state != State::Unfinished
                 || oldest_kept.is_some_and(|oldest| entry.time < oldest)

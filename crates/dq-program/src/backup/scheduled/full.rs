@@ -41,7 +41,7 @@ impl Scheduler {
     }
 
     /// Writes, checks and publishes the backup that follows `before`. Returns false if another writer is in charge.
-    pub(super) fn back_up(&self, now: SystemTime, before: Option<Entry>) -> Result<bool> {
+    pub(super) fn back_up(&mut self, now: SystemTime, before: Option<Entry>) -> Result<bool> {
         let (context, store) = (&self.context, &self.context.store);
         let entries = store.backups()?;
         // After the listing, so that no unfinished backup in it is a successor's.
@@ -50,15 +50,17 @@ impl Scheduler {
         }
         self.delete_interrupted(&entries);
         // Only now, so that a store that does not respond pins no pages.
-        let (position, versions) = match self
+        let (position, index, versions) = match self
             .ticker
             .as_ref()
             .map(|it| it.state_for_backup())
             .transpose()?
         {
-            Some(Some((position, versions))) => (Some(position), versions),
+            Some(Some((position, versions))) => (Some(position), None, versions),
             Some(None) => return Ok(false),
-            None => (None, context.sample()?.versions),
+            None => context
+                .sample()
+                .map(|it| (None, Some(it.index), it.versions))?,
         };
         // Names give the order of the backups, so a slow clock must not put this one before its predecessor.
         let names = entries.iter().map(|entry| entry.time);
@@ -71,6 +73,7 @@ impl Scheduler {
         files
             .manifest
             .describe(position, context.settings.packing());
+        files.manifest.index = index;
         let bytes = size(&versions);
         let corrupt = self.write(&mut files, versions)?;
         if !corrupt.is_empty() {
@@ -88,6 +91,7 @@ impl Scheduler {
             store.delete_backup(&entry)?;
             bail!("{name} lost files while it was being written, so the older backups are kept");
         }
+        self.scrub.trust(entry);
         context.reporter.set_restorable(position.map(|it| it.run));
         if let Err(error) = is_whole.and_then(|_| self.delete_old(&entry, None)) {
             log::warn!("cannot delete old backups in {store}: {error}");
@@ -110,7 +114,11 @@ impl Scheduler {
     /// Writes the databases and returns the corrupt ones.
     fn write(&self, files: &mut BackupDir, versions: Versions) -> Result<Vec<String>> {
         if !self.context.settings.compress {
-            check_free_space(parent(files.path()), &self.context.scratch, size(&versions))?;
+            check_free_space(
+                parent(files.path()),
+                self.context.source.directory(),
+                size(&versions),
+            )?;
         }
         let mut corrupt = Vec::new();
         for (name, version) in versions {
@@ -133,7 +141,7 @@ impl Scheduler {
             return files.write(&self.vfs, name, version, &bar);
         }
         // SQLite can only check a plain file, which must not touch the store. The packed one may share its disk.
-        check_free_space(scratch, scratch, 2 * bytes(version))?;
+        check_free_space(scratch, self.context.source.directory(), 2 * bytes(version))?;
         let directory = StagingDir::create(&scratch.join(PLAIN))?;
         let plain = directory.path().join("database");
         let written = write_file(&self.vfs, version, &plain, &bar)?;

@@ -5,24 +5,32 @@
 
 mod expiry;
 mod full;
+mod members;
 mod owner;
+mod ownership;
 mod reporter;
 mod retention;
 mod scheduler;
+mod scrub;
 mod source;
 #[cfg(test)]
 pub(super) mod tests;
 
+use std::ffi::OsStr;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use clap::Args;
+use clap::builder::TypedValueParser;
+use clap::error::{ContextKind, ContextValue};
+use clap::{Arg, Args, Command};
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use dq_server::Node;
+use dq_wire::BackupSettings;
 
-pub(crate) use self::owner::{Owner, check_owner, claim};
+pub(crate) use self::owner::Owner;
+pub(crate) use self::ownership::Ownership;
 pub(crate) use self::reporter::Progress;
 use self::reporter::Reporter;
 use self::scheduler::Scheduler;
@@ -73,8 +81,33 @@ pub(crate) struct Schedule {
     #[arg(long, requires = "backup_to")]
     backup_compress: bool,
     /// Encrypt backups to these comma-separated public keys from `age-keygen`. Any one of the private keys restores them.
-    #[arg(long, value_name = "KEY", value_delimiter = ',', requires = "backup_to", value_parser = Recipient::parse)]
+    #[arg(long, value_name = "KEY", value_delimiter = ',', requires = "backup_to", value_parser = PublicKey,
+          hide_env_values = true)]
     backup_encrypt_to: Vec<Recipient>,
+}
+
+/// Parses a public key. Its errors leave out the value, which may be the private key.
+#[derive(Clone)]
+pub(super) struct PublicKey;
+
+impl TypedValueParser for PublicKey {
+    type Value = Recipient;
+
+    fn parse_ref(
+        &self,
+        command: &Command,
+        option: Option<&Arg>,
+        value: &OsStr,
+    ) -> Result<Recipient, clap::Error> {
+        let parsed = Recipient::parse.parse_ref(command, option, value);
+        parsed.map_err(|mut error| {
+            error.insert(
+                ContextKind::InvalidValue,
+                ContextValue::String("(not shown)".to_owned()),
+            );
+            error
+        })
+    }
 }
 
 pub(super) fn tick_interval(text: &str) -> Result<Duration, &'static str> {
@@ -101,7 +134,7 @@ impl Schedule {
     pub(crate) fn store(&self, dir: &Path) -> Result<Option<Arc<dyn Store>>> {
         self.backup_to
             .as_ref()
-            .map(|it| it.for_writing(dir))
+            .map(|it| it.for_writing(Some(dir)))
             .transpose()
     }
 
@@ -120,7 +153,10 @@ impl Schedule {
             compress: self.backup_compress,
             recipients: self.backup_encrypt_to.clone(),
         };
-        Writer::start(Arc::new(source::Local::new(node)?), store, settings, dir).map(Some)
+        let source = source::Local::new(node, dir, &*store, &settings)?;
+        // The leader needs these options, even if the store does not respond.
+        source.report(&Progress::default());
+        Writer::start(Arc::new(source), store, settings, dir).map(Some)
     }
 }
 
@@ -135,6 +171,15 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
+    fn to_wire(&self) -> BackupSettings {
+        let mut wire = BackupSettings::default();
+        wire.every_ms = self.every.as_millis() as u64;
+        wire.changes_every_ms = self.changes_every.unwrap_or_default().as_millis() as u64;
+        (wire.keep, wire.compress) = (self.keep, self.compress);
+        wire.recipients = self.packing().recipients;
+        wire
+    }
+
     fn packing(&self) -> Packing {
         Packing::new(self.compress, &self.recipients)
     }
@@ -146,6 +191,7 @@ pub(crate) struct Context {
     pub(super) store: Arc<dyn Store>,
     pub(super) settings: Settings,
     pub(super) reporter: Reporter,
+    pub(super) ownership: Ownership,
     /// A local directory that no other writer uses.
     scratch: PathBuf,
     stop: Receiver<()>,
@@ -157,6 +203,14 @@ impl Context {
         let mut sample = self.source.sample()?;
         sample.versions.retain(|name, _| super::is_user_data(name));
         Ok(sample)
+    }
+
+    /// Fails if this writer would write plaintext, although another member would not.
+    pub(super) fn check_members(&self) -> Result<()> {
+        match self.settings.recipients[..] {
+            [] => self.source.others()?.allow_plaintext(),
+            _ => Ok(()),
+        }
     }
 
     /// Waits, and returns whether the writer is still running.
@@ -184,6 +238,7 @@ impl Writer {
         let (sender, stop) = bounded(0);
         let scheduler = Scheduler::new(Arc::new(Context {
             reporter: Reporter::new(source.clone()),
+            ownership: Ownership::new(store.clone(), source.clone()),
             source,
             store,
             settings,

@@ -3,6 +3,7 @@
 //! ```text
 //!   IDENTITY IDENTITY      twice, or `-` for a cluster that has none
 //!   ID ADDRESS             one line per member at the last backup
+//!   claim RANDOM [NAME]    absent if an earlier release wrote the file
 //! ```
 //!
 //! Two clusters sharing a store would delete each other's backups, or mistake them for their own. A cluster that C
@@ -16,34 +17,27 @@ use std::fmt::Write;
 use dq_client::Member;
 use dq_raft::log::identity::{CLUSTER_FILE, ClusterId};
 
-use super::Source;
 use crate::Result;
-use crate::backup::store::{SMALL, Store};
+use crate::backup::store::{Response, SMALL, Store};
 
-/// Checks that the store does not hold another cluster's backups.
-pub(crate) fn check_owner(store: &dyn Store, source: &dyn Source) -> Result<()> {
-    Owner::read(store)?.map_or(Ok(()), |owner| owner.check(&source.owner()?))
-}
-
-/// Marks the store as owned by this cluster, unless it is another one's.
-pub(crate) fn claim(store: &dyn Store, source: &dyn Source) -> Result<()> {
-    let mut own = source.owner()?;
-    if let Some(before) = Owner::read(store)? {
-        before.check(&own)?;
-        own.cluster = own.cluster.or(before.cluster);
-        if own == before {
-            return Ok(());
-        }
-    }
-    Ok(store.put(CLUSTER_FILE, own.encode().into())?)
-}
+/// Starts the line of the claim. Earlier releases take it for a member that they do not know.
+const CLAIM: &str = "claim ";
 
 /// A cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Owner {
-    cluster: Option<ClusterId>,
+    pub(super) cluster: Option<ClusterId>,
     /// Id and address of each member.
     members: Vec<String>,
+    pub(super) claim: Claim,
+}
+
+/// One taking of a store that had no marker file.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Claim {
+    pub(super) id: String,
+    /// The latest run or backup at that time, if it was ahead of the new owner's log.
+    pub(super) inherited: Option<String>,
 }
 
 impl Owner {
@@ -51,16 +45,24 @@ impl Owner {
         let line = |member: Member| format!("{} {}", member.id, member.address);
         let mut members: Vec<String> = members.into_iter().map(line).collect();
         members.sort();
-        Owner { cluster, members }
+        Owner {
+            cluster,
+            members,
+            claim: Claim::default(),
+        }
     }
 
-    fn read(store: &dyn Store) -> Result<Option<Owner>> {
+    pub(super) fn read(store: &dyn Store) -> Result<Option<Owner>> {
         Ok(store
             .get(CLUSTER_FILE, SMALL)?
             .and_then(|content| Owner::decode(&content)))
     }
 
-    fn check(&self, own: &Owner) -> Result<()> {
+    pub(super) fn write(&self, store: &dyn Store) -> Response<()> {
+        store.put(CLUSTER_FILE, self.encode().into())
+    }
+
+    pub(super) fn check(&self, own: &Owner) -> Result<()> {
         if !self
             .is(own.cluster)
             .unwrap_or_else(|| self.had(&own.members))
@@ -81,8 +83,16 @@ impl Owner {
             "-" => None,
             line => Some(ClusterId::decode(line.as_bytes())?),
         };
-        let members = lines.map(str::to_owned).collect();
-        Some(Owner { cluster, members })
+        let mut owner = Owner::new(cluster, Vec::new());
+        for line in lines {
+            if let Some(claim) = line.strip_prefix(CLAIM) {
+                let mut words = claim.split_whitespace().map(str::to_owned);
+                (owner.claim.id, owner.claim.inherited) = (words.next()?, words.next());
+            } else {
+                owner.members.push(line.to_owned());
+            }
+        }
+        Some(owner)
     }
 
     fn encode(&self) -> String {
@@ -93,6 +103,11 @@ impl Owner {
         for member in &self.members {
             let _ = writeln!(text, "{member}");
         }
+        let _ = match (&*self.claim.id, &self.claim.inherited) {
+            ("", _) => Ok(()),
+            (id, None) => writeln!(text, "{CLAIM}{id}"),
+            (id, Some(name)) => writeln!(text, "{CLAIM}{id} {name}"),
+        };
         text
     }
 
@@ -123,6 +138,10 @@ mod tests {
             let owner = Owner {
                 cluster,
                 members: vec![member(1), member(2)],
+                claim: Claim {
+                    id: "1f".to_owned(),
+                    inherited: cluster.map(|_| "run".to_owned()),
+                },
             };
             assert_eq!(
                 Owner::decode(owner.encode().as_bytes()),

@@ -61,7 +61,20 @@ impl Reporter {
     }
 
     pub(super) fn set_restorable(&self, run: Option<Run>) {
-        self.update(|state| state.restorable = run);
+        self.update(|state| {
+            // The time that has been reported depends on something that is now missing.
+            if run.is_none() && state.restorable == state.stored.map(|it| it.run) {
+                state.progress.metrics.restorable_until = None;
+            }
+            state.restorable = run;
+        });
+    }
+
+    pub(super) fn found_damage(&self, why: String) {
+        self.update(|state| {
+            (state.restorable, state.progress.metrics.restorable_until) = (None, None)
+        });
+        self.backup_failed(why);
     }
 
     pub(crate) fn stored(&self, position: Position) {

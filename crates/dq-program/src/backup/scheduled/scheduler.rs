@@ -6,7 +6,8 @@ use std::time::{Duration, Instant, SystemTime};
 use dq_vfs::Vfs;
 
 use super::full::{REPAIR, size};
-use super::{Context, POLL_INTERVAL, RETRY, caught, check_encryption, check_owner, claim};
+use super::scrub::Scrub;
+use super::{Context, POLL_INTERVAL, RETRY, caught, check_encryption};
 use crate::Result;
 use crate::backup::continuous::Position;
 use crate::backup::continuous::runs::Runs;
@@ -20,7 +21,10 @@ const REVIEW_INTERVAL: Duration = Duration::from_secs(5 * 60);
 /// How often it looks for another writer, and makes room if backups are failing.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The shortest delay before another attempt, and how often the store's id is read.
+/// How often a leader asks the other members for their options.
+const MEMBERS_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The shortest delay before another attempt, and how often a directory's id is read.
 const SECOND: Duration = Duration::from_secs(1);
 
 /// A full backup is due early once the ticks since the last one exceed both this many bytes and the data.
@@ -32,6 +36,7 @@ pub(super) struct Scheduler {
     /// Present if the backup is continuous.
     pub(super) ticker: Option<Arc<Ticker>>,
     pub(super) verified: Option<Verified>,
+    pub(super) scrub: Scrub,
     /// The delay after the next failure of a continuous backup.
     backoff: Duration,
     /// When the store last proved usable while there was nothing to back up.
@@ -53,6 +58,7 @@ impl Scheduler {
             context,
             vfs: Vfs::register()?,
             verified: None,
+            scrub: Scrub::default(),
             backoff: SECOND,
             probed: None,
         })
@@ -64,16 +70,32 @@ impl Scheduler {
         if let Err(error) = caught(|| self.clear_scratch().and_then(|()| self.newest())) {
             log::error!("cannot back up to {store} while this node leads: {error}");
         }
-        let ([mut attempt, mut upkept, mut identify], mut turn) = ([Instant::now(); 3], None);
+        let [began, mut attempt, mut upkept, mut identify, mut asked] = [Instant::now(); 5];
+        let (mut turn, mut is_identified) = (None, true);
         while context.sleep(POLL_INTERVAL) {
             let now = Instant::now();
-            if self.ticker.is_some() && now >= identify {
-                reporter.set_store(store.id().unwrap_or_default());
-                identify = now + SECOND;
+            if now >= identify {
+                let id = store.ensure_id();
+                if std::mem::replace(&mut is_identified, id.is_ok())
+                    && let Err(error) = &id
+                {
+                    log::warn!("cannot read the id of {store}: {error}");
+                }
+                reporter.set_store(id.unwrap_or_default());
+                // Requests to a bucket cost money, and only nodes that start together race to give it an id.
+                identify = now
+                    + match store.local() {
+                        Some(_) => SECOND,
+                        None => (now - began).clamp(SECOND, UPKEEP_INTERVAL),
+                    };
             }
             let Some(term) = context.source.term() else {
                 continue;
             };
+            if now - asked >= MEMBERS_INTERVAL {
+                asked = now;
+                self.review_members();
+            }
             if now - upkept >= UPKEEP_INTERVAL.min(context.settings.every) {
                 upkept = now;
                 if let Err(error) = caught(|| self.upkeep()) {
@@ -88,14 +110,27 @@ impl Scheduler {
         }
     }
 
+    /// Stops the ticks if they are plaintext, and another member has been given a key.
+    pub(super) fn review_members(&self) {
+        if let Ok(others) = self.context.source.others()
+            && let Some(ticker) = &self.ticker
+            && self.context.settings.recipients.is_empty()
+            && others.allow_plaintext().is_err()
+        {
+            ticker.end_run();
+        }
+    }
+
     pub(super) fn upkeep(&self) -> Result<()> {
+        self.is_in_charge()?;
         // The store may be full, even for a bridge.
         if self.context.reporter.is_failing()
             && let Some(newest) = self.newest()?
+            && !self.scrub.damaged.contains(&newest)
         {
             self.delete_old(&newest, Some(SystemTime::now()))?;
         }
-        self.is_in_charge().map(drop)
+        Ok(())
     }
 
     pub(super) fn is_in_charge(&self) -> Result<bool> {
@@ -151,7 +186,7 @@ impl Scheduler {
         if bytes == 0 || (self.ticker.is_some() && stored.is_none()) {
             return Ok(SECOND);
         }
-        claim(&*context.store, &*context.source)?;
+        context.ownership.claim()?;
         let newest = self.newest()?;
         let mut made = newest.map(|entry| entry.time);
         if let Some(end) = stored {
@@ -161,9 +196,7 @@ impl Scheduler {
                 return self.is_in_charge().map(|_| SECOND);
             }
             self.verified = self.verify(&runs, newest, end)?;
-            context
-                .reporter
-                .set_restorable(self.verified.as_ref().map(|_| end.run));
+
             let short = self
                 .verified
                 .as_ref()
@@ -171,11 +204,23 @@ impl Scheduler {
             made = short.map(|it| it.base.time.into());
         }
         let now = SystemTime::now();
+        let is_intact = match newest.filter(|_| stored.is_none() || self.verified.is_some()) {
+            Some(entry) => self.scrub.is_intact(&context, entry, stored, now),
+            None => Ok(false),
+        };
+        if let Ok(is_intact) = is_intact {
+            made = made.filter(|_| is_intact);
+            context
+                .reporter
+                .set_restorable(stored.filter(|_| is_intact).map(|it| it.run));
+        }
         // A backup dated in the future, by a wrong clock, must not stall the schedule.
         if let Some((entry, made)) = newest.zip(made.filter(|made| *made <= now + every))
             && let Ok(wait) = (made + every).duration_since(now)
             && self.has_the_recipients(&entry)?
         {
+            // Only now, since a backup that cannot be read must not stop the next one.
+            is_intact?;
             // The warning must outlast a restart or a change of leader.
             let name = entry.name();
             let warning = || {
@@ -186,6 +231,7 @@ impl Scheduler {
                 .set_failure((entry.state == State::Corrupt).then(warning));
             return Ok(wait);
         }
+        context.check_members()?;
         match check_encryption(&*context.store, &context.settings.recipients) {
             // A backup that cannot be read, such as an archived one, must not stop the next ones.
             Err(error) if error.is::<Unavailable>() => {
@@ -236,7 +282,7 @@ impl Scheduler {
     /// Returns the newest backup that has its files, and reports the time of the newest good one.
     pub(super) fn newest(&self) -> Result<Option<Entry>> {
         let context = &self.context;
-        if let Err(error) = check_owner(&*context.store, &*context.source) {
+        if let Err(error) = context.ownership.check() {
             // An outage says nothing about the backups.
             if !error.is::<Unavailable>() {
                 context.reporter.set_last_good(None);
@@ -258,7 +304,8 @@ impl Scheduler {
         };
         let mut whole = entries.into_iter().rev().filter(has_its_files).peekable();
         let newest = whole.peek().copied();
-        let good = whole.find(|entry| entry.state == State::Good);
+        let good =
+            whole.find(|entry| entry.state == State::Good && !self.scrub.damaged.contains(entry));
         context.reporter.set_last_good(good.map(|entry| {
             let position = self.backup(&entry).position().unwrap_or_default();
             position.map_or(entry.time, |position| position.time.into())

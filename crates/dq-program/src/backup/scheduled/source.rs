@@ -1,15 +1,19 @@
 //! Where a writer gets the databases from.
 
 use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use dq_client::Pool;
 use dq_server::{Meter, Node, Reader};
 use dq_vfs::Version;
+use dq_wire::BackupSettings;
 
-use super::{Owner, Progress};
+use super::members::{Others, Poll};
+use super::{Owner, Progress, Settings};
 use crate::Result;
+use crate::backup::store::Store;
 
 /// How long a quorum may take to confirm a sample.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(2500);
@@ -37,7 +41,41 @@ pub(crate) trait Source: Send + Sync {
 
     fn sample(&self) -> Result<Sample>;
 
+    /// Returns the log index, if it is known to cover everything that was committed before the call.
+    fn confirmed_index(&self) -> Result<Option<u64>> {
+        let sample = self.sample()?;
+        Ok(sample.term.map(|_| sample.index))
+    }
+
     fn owner(&self) -> Result<Owner>;
+
+    /// Returns the options of the other members, if this writer is one.
+    fn others(&self) -> Result<Others> {
+        Ok(Others::default())
+    }
+
+    /// Returns the data directory, if this writer is a node.
+    fn directory(&self) -> Option<&Path> {
+        None
+    }
+
+    /// Records that the log is behind the store with this claim. That is kept beside the leases, which no restore replaces.
+    fn record_refusal(&self, claim: &str) -> Result<()> {
+        let leases = self.leases()?;
+        leases.execute(
+            "CREATE TABLE IF NOT EXISTS backup_refusals (claim TEXT PRIMARY KEY)",
+            (),
+        )?;
+        leases.execute("INSERT OR IGNORE INTO backup_refusals VALUES (?)", (claim,))?;
+        Ok(())
+    }
+
+    fn was_refused(&self, claim: &str) -> Result<bool> {
+        let leases = self.leases()?;
+        let table = "SELECT count(*) FROM sqlite_schema WHERE name = 'backup_refusals'";
+        let row = "SELECT count(*) FROM backup_refusals WHERE claim = ?";
+        Ok(leases.query_one::<i64>(table, ())? > 0 && leases.query_one::<i64>(row, (claim,))? > 0)
+    }
 
     /// Connects to the database of the leases.
     fn leases(&self) -> Result<Pool>;
@@ -48,6 +86,11 @@ pub(crate) trait Source: Send + Sync {
 
 /// The node in this process, which writes backups while it leads.
 pub(super) struct Local {
+    id: u64,
+    directory: PathBuf,
+    settings: BackupSettings,
+    is_store_local: bool,
+    poll: Poll,
     meter: Meter,
     /// Its reads are confirmed by a quorum.
     reader: Reader,
@@ -57,8 +100,18 @@ pub(super) struct Local {
 }
 
 impl Local {
-    pub(super) fn new(node: &Node) -> Result<Local> {
+    pub(super) fn new(
+        node: &Node,
+        directory: &Path,
+        store: &dyn Store,
+        settings: &Settings,
+    ) -> Result<Local> {
         Ok(Local {
+            id: node.id(),
+            directory: directory.to_owned(),
+            settings: settings.to_wire(),
+            is_store_local: store.local().is_some(),
+            poll: Poll::default(),
             meter: node.meter().clone(),
             reader: node.reader("none")?.timeout(CONFIRM_TIMEOUT),
             leases: node.pool(dq_wire::lease::DATABASE),
@@ -93,12 +146,25 @@ impl Source for Local {
         Ok(Owner::new(cluster, self.pool.cluster().members()?))
     }
 
+    fn others(&self) -> Result<Others> {
+        self.poll.ask(&self.pool, self.id)
+    }
+
+    fn directory(&self) -> Option<&Path> {
+        Some(&self.directory)
+    }
+
     fn leases(&self) -> Result<Pool> {
         Ok(self.leases.clone())
     }
 
     fn report(&self, progress: &Progress) {
-        self.meter.set_backup_store(progress.store.clone());
+        let mut settings = self.settings.clone();
+        settings.store.clone_from(&progress.store);
+        self.meter.set_backup_settings(settings);
+        // dq 0.3 would compare the id of a bucket with its URL.
+        self.meter
+            .set_backup_store(progress.store.clone().filter(|_| self.is_store_local));
         self.meter.set_backups(progress.metrics);
         self.meter.set_backup_failure(progress.failure.clone());
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
-use std::time::Instant;
+use std::time::{Instant, SystemTime};
 use std::{fmt, fs};
 
 use bytes::Bytes;
@@ -12,6 +12,7 @@ use dq_raft::log::identity::ClusterId;
 use dq_raft::rng::Rng;
 use dq_vfs::{Page, PageNo, Version};
 
+use super::members::Others;
 use super::*;
 use crate::backup::continuous::Position;
 use crate::backup::continuous::history::History;
@@ -30,6 +31,7 @@ pub(crate) struct World {
     /// By log index.
     states: Mutex<Vec<Versions>>,
     objects: Mutex<BTreeMap<String, Bytes>>,
+    others: Mutex<Others>,
 }
 
 /// Runs before each request, with its number and a text like `PUT path`. The request fails if it returns false.
@@ -57,6 +59,7 @@ impl World {
             rng: Mutex::new(Rng::new(seed)),
             states: Mutex::new(vec![first]),
             objects: Mutex::default(),
+            others: Mutex::default(),
         })
     }
 
@@ -115,6 +118,7 @@ impl World {
                 recipients: Vec::new(),
             },
             reporter: Reporter::new(link.clone()),
+            ownership: Ownership::new(link.clone(), link.clone()),
             scratch: scratch.path().to_owned(),
             stop: crossbeam_channel::never(),
         }));
@@ -288,8 +292,16 @@ impl Source for Link {
         Ok(Owner::new(Some(ClusterId::new([1 << 16, 2])), Vec::new()))
     }
 
+    fn others(&self) -> Result<Others> {
+        Ok(lock(&self.world.others).clone())
+    }
+
+    fn was_refused(&self, _: &str) -> Result<bool> {
+        Ok(false)
+    }
+
     fn leases(&self) -> Result<dq_client::Pool> {
-        Err("these backups are not encrypted".into())
+        Err("this client may only read".into())
     }
 
     fn report(&self, progress: &Progress) {
@@ -398,8 +410,8 @@ fn latest_is_found_whichever_of_two_writers_stored_it() {
 }
 
 #[test]
-fn next_writer_makes_up_for_any_lost_or_truncated_object() {
-    for is_lost in [true, false] {
+fn next_writer_makes_up_for_any_lost_or_damaged_object() {
+    for damage in ["lost", "cut", "zeroed"] {
         for index in 0.. {
             let world = World::new(1);
             (0..2)
@@ -408,10 +420,14 @@ fn next_writer_makes_up_for_any_lost_or_truncated_object() {
             let Some(path) = world.paths("").into_iter().nth(index) else {
                 break;
             };
-            println!("{path}, lost: {is_lost}");
+            println!("{path}: {damage}");
             let content = lock(&world.objects).remove(&path).expect("listed");
-            if !is_lost {
-                lock(&world.objects).insert(path, content.slice(..content.len() / 2));
+            if damage != "lost" {
+                let mut left = content[..content.len() / 2].to_vec();
+                if damage == "zeroed" {
+                    left.resize(content.len(), 0);
+                }
+                lock(&world.objects).insert(path, left.into());
             }
             world.writer().work(&world).expect("backed up");
             world.restore_latest(healthy()).expect("restored");
@@ -423,7 +439,8 @@ fn next_writer_makes_up_for_any_lost_or_truncated_object() {
 fn latest_fails_while_a_new_stream_lacks_its_full_backup() {
     let world = World::new(1);
     world.writer().work(&world).expect("backed up");
-    // The log index goes back.
+    // The log index goes back, and the store is handed over.
+    lock(&world.objects).remove("dq-cluster");
     lock(&world.states).truncate(1);
     let writer = world.writer_with(DAILY, Box::new(|_, _, it| !it.starts_with("PUT 2")));
     writer.work(&world).expect_err("refused");
@@ -436,8 +453,90 @@ fn latest_fails_while_a_new_stream_lacks_its_full_backup() {
 }
 
 #[test]
+fn writer_whose_log_has_gone_back_neither_writes_nor_deletes() {
+    let world = World::new(1);
+    (0..3)
+        .try_for_each(|_| world.writer_with(ALWAYS, healthy()).work(&world))
+        .expect("backed up");
+    lock(&world.states).truncate(1);
+    let (before, writer) = (world.paths(""), world.writer_with(ALWAYS, healthy()));
+    // The log grows past the stored index meanwhile.
+    for _ in 0..10 {
+        let error = writer.work(&world).expect_err("refused");
+        dq_blackbox::assert_contains!(error.to_string(), "has gone back");
+        let scheduler = lock(&writer.scheduler);
+        scheduler.context.reporter.changes_failed(&*error);
+        scheduler.upkeep().expect_err("refused");
+    }
+    assert_eq!(world.paths(""), before);
+
+    // The handover outlasts a writer that ends before its first tick.
+    lock(&world.states).truncate(1);
+    lock(&world.objects).remove("dq-cluster");
+    writer.ticker().resume().expect("claimed");
+    world.writer().work(&world).expect("backed up");
+    world.restore_latest(healthy()).expect("restored");
+}
+
+#[test]
+fn longest_retention_and_any_key_of_a_member_apply() {
+    let world = World::new(1);
+    let writer = world.writer_with(ALWAYS, healthy());
+    let mut other = BackupSettings::default();
+    (other.keep, other.every_ms) = (1, DAILY.as_millis() as u64);
+    for (settings, kept) in [(Some(other.clone()), 4), (None, 8)] {
+        lock(&world.others).0.insert(2, settings);
+        (0..4)
+            .try_for_each(|_| writer.work(&world))
+            .expect("backed up");
+        assert_eq!(world.paths(".complete").len(), kept);
+    }
+    other.recipients.push("age1key".to_owned());
+    lock(&world.others).0.insert(2, Some(other));
+    let before = world.paths("");
+    lock(&writer.scheduler).review_members();
+    assert!(writer.work(&world).is_err() && !writer.ticker().flush());
+    assert_eq!(world.paths(""), before);
+}
+
+#[test]
+fn large_backup_is_read_again_by_its_age_and_not_by_each_writer() {
+    for damaged in ["/large", "/000000000002-"] {
+        let world = World::new(1);
+        let pages = scrub::CHEAP_BYTES as u32 / dq_vfs::PAGE_SIZE as u32;
+        lock(&world.states)[0].insert("large".into(), Version::empty(1).successor(2, &[], pages));
+        world.writer().work(&world).expect("backed up");
+        let frugal = world.writer_with(DAILY, Box::new(|_, _, it| !it.ends_with("/large")));
+        frugal.work(&world).expect("resumed");
+        let writer = world.writer();
+        writer.work(&world).expect("resumed");
+        let path = world.paths(damaged).remove(0);
+        lock(&world.objects)
+            .entry(path)
+            .and_modify(|it| *it = vec![1; it.len()].into());
+        {
+            let scheduler = &mut *lock(&writer.scheduler);
+            let entry = scheduler.newest().expect("listed").expect("a backup");
+            let (end, later) = (
+                scheduler.context.reporter.last_stored(),
+                SystemTime::now() + scrub::INTERVAL,
+            );
+            assert!(
+                !scheduler
+                    .scrub
+                    .is_intact(&scheduler.context, entry, end, later)
+                    .expect("read")
+            );
+        }
+        assert_eq!(lock(&writer.link.progress).metrics.restorable_until, None);
+        writer.work(&world).expect("backed up");
+        world.restore_latest(healthy()).expect("restored");
+    }
+}
+
+#[test]
 fn failed_request_is_never_taken_for_damage() {
-    for at in 0..30 {
+    for at in 0..60 {
         let world = World::new(1);
         (0..2)
             .try_for_each(|_| world.writer().work(&world))

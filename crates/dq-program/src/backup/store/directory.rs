@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::fs::{self, DirBuilder, File};
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -12,36 +12,32 @@ use bytes::Bytes;
 use dq_raft::log::identity::CLUSTER_FILE;
 use indicatif::HumanBytes;
 
-use super::{Entry, Item, Response, SMALL, State, Store, Unavailable, failed_at, join, random};
+use super::{
+    Entry, Item, Response, SMALL, Sink, State, Store, Unavailable, failed_at, join, random,
+};
 use crate::Result;
 use crate::backup::manifest::MANIFEST;
 use crate::backup::write::BackupDir;
 use crate::files::{UNFINISHED, parent};
-
-/// Holds a random number, since the same path may lead to another disk on each machine.
-const ID_FILE: &str = ".dq-store";
 
 /// Bytes that a backup leaves free on the data directory's disk.
 const FREE_MIN: u64 = 512 << 20;
 
 pub(crate) struct Directory {
     root: PathBuf,
-    /// The writer's own directory. A reader has none.
+    /// The data directory, if the writer is a node.
     data: Option<PathBuf>,
 }
 
 impl Directory {
     pub(crate) fn for_reading(root: &Path) -> Directory {
-        Directory {
-            root: root.to_owned(),
-            data: None,
-        }
+        Directory::new(root, None)
     }
 
-    pub(super) fn for_writing(root: &Path, data: &Path) -> Directory {
+    pub(super) fn new(root: &Path, data: Option<&Path>) -> Directory {
         Directory {
             root: root.to_owned(),
-            data: Some(data.to_owned()),
+            data: data.map(Path::to_owned),
         }
     }
 
@@ -87,11 +83,11 @@ fn is_in_run(path: &str) -> bool {
 
 impl Store for Directory {
     fn put(&self, path: &str, content: Bytes) -> Response<()> {
-        if let Some(data) = self.data.as_ref().filter(|_| path.contains('/')) {
+        if path.contains('/') {
             // An empty mount point would take the object too.
             let marker = self.root.join(CLUSTER_FILE);
             marker.metadata().map_err(failed_at(&marker))?;
-            check_free_space(&self.root, data, content.len() as u64)?;
+            check_free_space(&self.root, self.data.as_deref(), content.len() as u64)?;
         }
         let file = self.root.join(path);
         let unfinished = if is_in_run(path) {
@@ -145,13 +141,15 @@ impl Store for Directory {
         Some(&self.root)
     }
 
-    fn id(&self) -> Response<Option<String>> {
-        let id = self.get(ID_FILE, SMALL)?;
-        if id.is_none() && self.data.is_some() {
-            // Other nodes may do the same just now, so only the next call knows the result.
-            self.put(ID_FILE, format!("{:016x}\n", random()).into())?;
+    fn read(&self, path: &str, _: u64, sink: Sink<'_>) -> Response<()> {
+        let (path, mut buffer) = (self.root.join(path), vec![0; 256 << 10]);
+        let mut file = File::open(&path).map_err(failed_at(&path))?;
+        loop {
+            match file.read(&mut buffer).map_err(failed_at(&path))? {
+                0 => return Ok(()),
+                count => sink(&buffer[..count])?,
+            }
         }
-        Ok(id.map(|id| String::from_utf8_lossy(&id).chars().take(16).collect()))
     }
 
     fn backups(&self) -> Response<Vec<Entry>> {
@@ -205,12 +203,13 @@ impl fmt::Display for Directory {
 }
 
 /// Checks for free space, so that a backup does not fill a disk, least of all the node's own.
-pub(crate) fn check_free_space(directory: &Path, data: &Path, bytes: u64) -> Response<()> {
+pub(crate) fn check_free_space(directory: &Path, data: Option<&Path>, bytes: u64) -> Response<()> {
     let device = |path: &Path| Some(path.metadata().ok()?.dev());
     let system = nix::sys::statvfs::statvfs(directory).map_err(io::Error::from);
     let system = system.map_err(failed_at(directory))?;
     let free = system.blocks_available() as u64 * system.fragment_size() as u64;
-    let needed = bytes + FREE_MIN * u64::from(device(directory) == device(data));
+    let needed =
+        bytes + FREE_MIN * u64::from(data.is_some_and(|it| device(it) == device(directory)));
     if free >= needed {
         return Ok(());
     }

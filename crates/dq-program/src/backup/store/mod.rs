@@ -6,6 +6,7 @@
 //!   changes/         the ticks of a continuous backup
 //!   hashes/          its lists of page hashes
 //!   dq-cluster       the cluster that owns the store
+//!   .dq-store        a random id
 //! ```
 //!
 //! Other names are left alone. The marker holds a copy of the manifest, so a backup cannot lose its manifest and still
@@ -24,7 +25,6 @@ use std::sync::Arc;
 use std::{fmt, fs, io};
 
 use bytes::Bytes;
-use indicatif::ProgressBar;
 use ring::rand::{SystemRandom, generate};
 
 pub(super) use self::directory::{Directory, check_free_space};
@@ -38,6 +38,9 @@ use crate::files::{UNFINISHED, at};
 /// Suffix of the object that marks a backup as complete.
 const COMPLETE: &str = ".complete";
 
+/// Holds a random number, since the same path or bucket name may lead to another store on each machine.
+const ID_FILE: &str = ".dq-store";
+
 /// The size to expect of an object that has not been listed, such as a manifest.
 pub(super) const SMALL: u64 = 64 << 10;
 
@@ -46,6 +49,9 @@ pub(super) const SMALL: u64 = 64 << 10;
 pub(crate) struct Unavailable(pub(super) String);
 
 pub(crate) type Response<T> = Result<T, Unavailable>;
+
+/// Receives the parts of an object.
+pub(crate) type Sink<'a> = &'a mut dyn FnMut(&[u8]) -> Response<()>;
 
 /// A name in a listing.
 #[derive(Debug)]
@@ -60,7 +66,7 @@ pub(crate) trait Store: fmt::Display + Send + Sync {
     /// Writes an object atomically and durably.
     fn put(&self, path: &str, content: Bytes) -> Response<()>;
 
-    /// Reads an object of about this size, if it exists.
+    /// Reads an object if it exists. Its size is the listed one, or [`SMALL`].
     fn get(&self, path: &str, size: u64) -> Response<Option<Bytes>>;
 
     /// Lists what lies directly in a directory, in any order.
@@ -74,9 +80,9 @@ pub(crate) trait Store: fmt::Display + Send + Sync {
         self.put(path, fs::read(file).map_err(failed_at(file))?.into())
     }
 
-    /// Reads an object into a new file.
-    fn download(&self, path: &str, size: u64, file: &Path, _: &ProgressBar) -> Response<()> {
-        fs::write(file, self.get(path, size)?.unwrap_or_default()).map_err(failed_at(file))
+    /// Reads a listed object of any size, part by part.
+    fn read(&self, path: &str, size: u64, sink: Sink<'_>) -> Response<()> {
+        sink(&self.get(path, size)?.unwrap_or_default())
     }
 
     /// Aborts the uploads in flight that would leave parts behind, and prevents further ones.
@@ -89,7 +95,17 @@ pub(crate) trait Store: fmt::Display + Send + Sync {
 
     /// Returns a name that two machines agree on only if they share the store.
     fn id(&self) -> Response<Option<String>> {
-        Ok(Some(self.to_string()))
+        let id = self.get(ID_FILE, SMALL)?;
+        Ok(id.map(|id| String::from_utf8_lossy(&id).chars().take(16).collect()))
+    }
+
+    /// Like [`Store::id`], but gives the store one if necessary. A node that does the same just now may replace it.
+    fn ensure_id(&self) -> Response<Option<String>> {
+        if let Some(id) = self.id()? {
+            return Ok(Some(id));
+        }
+        self.put(ID_FILE, format!("{:016x}\n", random()).into())?;
+        self.id()
     }
 
     /// Returns the full backups, oldest first.
@@ -151,18 +167,22 @@ pub(crate) trait Store: fmt::Display + Send + Sync {
         // Two writers may choose a name in the same second. At most one finds its claim alone.
         let claim = format!("{name}/.writer-{:016x}", random());
         self.put(&claim, Bytes::from_static(b"\n"))?;
+        // A claim that may not be deleted does no harm, and expires with its backup.
+        let release = || drop(self.delete(&claim));
         if self.files(&name)?.len() > 1 {
-            self.delete(&claim)?;
+            release();
             return Ok(false);
         }
         let upload =
             |file: &Record| self.upload(&files.path().join(&file.path), &join(&name, &file.path));
         in_parallel(&files.manifest.files, |file| file.size, upload).collect::<Response<()>>()?;
-        self.delete(&claim)?;
+        release();
         let manifest = Bytes::from(files.manifest.encode()?);
         self.put(&join(&name, MANIFEST), manifest.clone())?;
         if !is_wanted()? {
-            self.delete_backup(entry)?;
+            if let Err(error) = self.delete_backup(entry) {
+                log::warn!("the abandoned backup {name} stays: {error}");
+            }
             return Ok(false);
         }
         self.put(&format!("{name}{COMPLETE}"), manifest)?;
@@ -204,16 +224,16 @@ pub(crate) fn parse(text: &str) -> Result<Location, String> {
 }
 
 impl Location {
-    /// Opens the store for a writer, without connecting. It does not fill the disk of the directory `data`.
-    pub(crate) fn for_writing(&self, data: &Path) -> Result<Arc<dyn Store>> {
+    /// Opens the store for a writer, without connecting. It does not fill the disk of a node's directory `data`.
+    pub(crate) fn for_writing(&self, data: Option<&Path>) -> Result<Arc<dyn Store>> {
         match self {
-            Location::Directory(root) => Ok(Arc::new(Directory::for_writing(root, data))),
+            Location::Directory(root) => Ok(Arc::new(Directory::new(root, data))),
             #[cfg(feature = "s3")]
-            Location::Bucket(url) => Ok(Arc::new(s3::Bucket::open(url, s3::RETRY_BRIEFLY)?)),
+            Location::Bucket(url) => Ok(Arc::new(s3::Bucket::open(url)?)),
         }
     }
 
-    /// Opens the store for a command, which waits for a short outage to end.
+    /// Opens the store for a command that only reads.
     pub(super) fn for_reading(&self) -> Result<Arc<dyn Store>> {
         match self {
             Location::Directory(root) if matches!(root.try_exists(), Ok(false)) => bail!(
@@ -222,7 +242,7 @@ impl Location {
             ),
             Location::Directory(root) => Ok(Arc::new(Directory::for_reading(root))),
             #[cfg(feature = "s3")]
-            Location::Bucket(url) => Ok(Arc::new(s3::Bucket::open(url, s3::RETRY_PATIENTLY)?)),
+            Location::Bucket(url) => Ok(Arc::new(s3::Bucket::open(url)?)),
         }
     }
 }

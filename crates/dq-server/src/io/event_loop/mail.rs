@@ -172,6 +172,7 @@ impl EventLoop {
             disk: None,
             certificates: Vec::new(),
             backups: None,
+            backup_settings: Default::default(),
             page_memory: dq_vfs::resident_bytes(),
             page_file: dq_vfs::page_file_bytes(),
         }

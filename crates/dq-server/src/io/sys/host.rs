@@ -4,8 +4,8 @@ use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard};
 
 use dq_tls::{Expiry, TlsConfig};
-use dq_wire::HostReport;
 use dq_wire::disk::names::LOCK_FILE;
+use dq_wire::{BackupSettings, HostReport};
 
 use super::threads::lock;
 use crate::metrics::{BackupMetrics, unix_seconds};
@@ -29,6 +29,7 @@ pub(crate) struct Backups {
     pub failure: Option<String>,
     /// The id of their store.
     pub store: Option<String>,
+    pub settings: BackupSettings,
 }
 
 impl Host {
@@ -89,6 +90,7 @@ impl Host {
         report.restorable_until = restorable.map(unix_seconds);
         report.backup_failure = backups.failure.clone();
         report.backup_store = backups.store.clone();
+        report.backup_settings = Some(backups.settings.clone());
         report
     }
 }

@@ -12,7 +12,8 @@ use rustls::RootCertStore;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
-use super::with_causes;
+use super::failure::with_causes;
+use super::transport::Connector;
 use crate::Result;
 
 /// The longest timeout of a request, unless AWS_TIMEOUT is set. It allows for one part over a slow uplink.
@@ -168,6 +169,7 @@ impl Settings {
         };
         builder
             .with_retry(once)
+            .with_http_connector(Connector)
             .with_bucket_name(bucket)
             .with_disable_bulk_delete(true)
             .build()
