@@ -43,6 +43,8 @@ use super::{PAGE_SIZE, reclaim};
 const SLAB_PAGES: usize = SLAB_SIZE / PAGE_SIZE - 1;
 /// Number of hot pages that are always kept (1 MiB).
 const HOT_MIN: usize = 256;
+/// Number of slabs that get their memory page by page, which keeps a small process small.
+const LAZY_SLABS: usize = 8;
 /// Maximum number of hot pages that are taken from the pool for release at a time (64 MiB).
 const COOL_BATCH_PAGES: usize = 16_384;
 
@@ -112,19 +114,24 @@ pub fn map_large_buffers() {
     #[cfg(target_env = "gnu")]
     unsafe {
         libc::mallopt(libc::M_MMAP_THRESHOLD, LARGE);
+        // Setting one threshold freezes the other at 128 KiB, and the buffers of every large request would be returned
+        // and faulted in again. This is the ratio that glibc keeps by itself.
+        libc::mallopt(libc::M_TRIM_THRESHOLD, 2 * LARGE);
     }
 }
 
 /// Minimum size of a buffer that is mapped separately.
 #[cfg(target_env = "gnu")]
-const LARGE: libc::c_int = 1 << 20;
+const LARGE: libc::c_int = 2 << 20;
 
 /// Allocates a page with unspecified content and a reference count of 1.
 ///
 /// Aborts the process if the operating system has no memory left, as other allocations do.
 pub(crate) fn allocate() -> NonNull<u8> {
     let mut pool = pool();
+    let slabs = pool.slabs.len();
     let page = pool.allocate();
+    let is_growing = pool.slabs.len() > slabs.max(LAZY_SLABS);
     let pending_error = pool.pending_error.take();
     drop(pool);
     if let Some(pending_error) = pending_error {
@@ -133,6 +140,9 @@ pub(crate) fn allocate() -> NonNull<u8> {
     let Some(page) = page else {
         handle_alloc_error(Layout::new::<[u8; PAGE_SIZE]>());
     };
+    if is_growing {
+        populate(slab_of(page.as_ptr() as usize));
+    }
     LIVE.fetch_add(1, Ordering::Relaxed);
     // SAFETY: the page was just handed out, so it lies in a mapped slab.
     unsafe { count(page) }.store(1, Ordering::Relaxed);
@@ -391,6 +401,22 @@ fn cool() {
         }
     }
 }
+
+/// Backs a new slab with memory in one call, which is cheaper than a fault for each page. Linux has it since 5.14.
+#[cfg(target_os = "linux")]
+fn populate(slab: usize) {
+    // SAFETY: this advice changes no content.
+    unsafe {
+        libc::madvise(
+            slab as *mut libc::c_void,
+            SLAB_SIZE,
+            libc::MADV_POPULATE_WRITE,
+        )
+    };
+}
+
+#[cfg(not(target_os = "linux"))]
+fn populate(_: usize) {}
 
 /// Returns memory to the operating system. It reads as zeros when it is used again.
 ///

@@ -1,10 +1,15 @@
 //! Framing of Raft messages on a stream: incremental decoding, and encoding without copying payloads.
 
 use std::fmt;
+use std::ops::Range;
 
 use bytes::{Buf, Bytes, BytesMut};
 use dq_raft::{Message, SnapshotMeta};
 use dq_wire::raft_rpc::{self, PAYLOAD_SIZE_MAX, Preamble};
+
+/// Messages of these sizes get their buffer at once, instead of being copied each time that it doubles. A larger one
+/// has to arrive before it is given memory.
+const PRESIZED: Range<usize> = 256 << 10..4 << 20;
 
 /// A complete message, or the header of a snapshot whose data follows.
 #[derive(Debug)]
@@ -67,6 +72,10 @@ pub fn take(buffer: &mut BytesMut) -> Result<Option<Received>, BadMessage> {
     }
     let size = header_end + payload_size as usize;
     if buffer.len() < size {
+        if buffer.capacity() < size && PRESIZED.contains(&size) {
+            // The read that completes it may bring the start of the next message.
+            buffer.reserve(size - buffer.len() + (64 << 10));
+        }
         return Ok(None);
     }
     let mut payload = buffer.split_to(size).freeze();
