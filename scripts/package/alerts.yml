@@ -92,3 +92,9 @@ groups:
         expr: increase(dq_leader_changes_total[1h]) > 5
         labels: {severity: warning}
         annotations: {summary: "The leader keeps changing; check for slow disks or overloaded CPUs, or raise --network-latency-ms"}
+      - alert: DqVolumeNoStandby
+        # Scrape `exec --metrics` of every instance, in a job that is not named like those of the nodes.
+        expr: dq_volume_standbys == 0 and dq_volume_active == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "The volume on {{ $labels.instance }} has no standby, so its application cannot fail over"}

@@ -199,3 +199,19 @@ tests:
         exp_alerts:
           - exp_labels: {job: dq, instance: c, severity: warning}
             exp_annotations: {summary: "Nothing is backed up while c leads, since it lacks --backup-to"}
+
+  - name: a volume loses its standbys one by one
+    interval: 1m
+    input_series:
+      - {series: 'dq_volume_active{job="gitea",instance="a"}', values: 1x30}
+      - {series: 'dq_volume_standbys{job="gitea",instance="a"}', values: 2 1x10 0x18}
+      # An instance that cannot fetch its copy.
+      - {series: 'dq_volume_active{job="gitea",instance="b"}', values: 0x30}
+      - {series: 'dq_volume_standbys{job="gitea",instance="b"}', values: 0x30}
+    alert_rule_test:
+      - {alertname: DqVolumeNoStandby, eval_time: 14m, exp_alerts: []}
+      - alertname: DqVolumeNoStandby
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {job: gitea, instance: a, severity: warning}
+            exp_annotations: {summary: "The volume on a has no standby, so its application cannot fail over"}

@@ -10,10 +10,12 @@ use crate::change::Change;
 use crate::files::Files;
 use crate::follower::Replica;
 use crate::marks::Marks;
-use crate::tree::Usage;
+use crate::tree::{NAME_BYTES, Usage};
 
 /// Larger writes go straight to the tables, so that they are sent only once.
 const ROW_BYTES_MAX: u64 = 192 << 10;
+/// Only a checkpoint frees the space of deleted files, in the cluster and on the standbys.
+const FREED_BYTES_MAX: u64 = 256 << 10;
 /// Limits the pause that a checkpoint causes.
 const CHECKPOINT_WEIGHT: u64 = 1 << 20;
 /// Limits what a successor has to replay.
@@ -34,12 +36,20 @@ pub(crate) struct Sealer {
     log_weight: u64,
     /// The tables have no inode with a higher number.
     last_stored: u64,
+    /// The size of the files in the tables.
+    stored_bytes: u64,
 }
 
 impl Sealer {
     /// Replays the log on a replica of the tables.
     pub(crate) fn replay(replica: &mut Replica, log: &[Change]) -> io::Result<Sealer> {
         let (mut logged, last_stored) = (Marks::default(), replica.tree.last);
+        let sizes = replica
+            .tree
+            .nodes
+            .values()
+            .map(|node| node.attributes.size + NAME_BYTES);
+        let stored_bytes = sizes.fold(0, u64::saturating_add);
         for change in log {
             replica.apply(change)?;
             logged.note(change);
@@ -50,15 +60,18 @@ impl Sealer {
             logged,
             log_weight,
             last_stored,
+            stored_bytes,
         })
     }
 
     pub(crate) fn seal(&mut self, files: &mut Files) -> io::Result<Batch> {
         let mut marks = mem::take(&mut files.marks);
+        files.sealed += 1;
         self.logged.extend(&marks);
         self.log_weight += marks.weight();
         let is_checkpoint = mem::take(&mut files.wants_checkpoint)
             || marks.written_bytes() > ROW_BYTES_MAX
+            || self.stored_bytes.saturating_sub(files.usage.bytes) > FREED_BYTES_MAX
             || self.logged.weight() > CHECKPOINT_WEIGHT
             || self.log_weight > LOG_WEIGHT_MAX;
         let Replica { tree, contents } = &mut files.replica;
@@ -66,6 +79,7 @@ impl Sealer {
         if is_checkpoint {
             (marks, self.log_weight) = (mem::take(&mut self.logged), 0);
             last_known = mem::replace(&mut self.last_stored, tree.last);
+            self.stored_bytes = files.usage.bytes;
         }
 
         let (mut changes, weight) = (Vec::new(), marks.weight());

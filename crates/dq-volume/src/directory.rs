@@ -1,18 +1,20 @@
-//! The directory underneath the mount. It holds the local copy, the local directories, and the originals of an import.
+//! The directory underneath the mount. It holds the local copy, the local directories, the originals of an import,
+//! and stray files.
 
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Component, Path, PathBuf};
 
-use dq_mount::local::{options, path_of};
+use dq_mount::local::{is_in_use, options, path_of};
 use nix::unistd::{AccessFlags, access};
 
 use crate::{Error, Result};
 
 pub(crate) const COPY: &str = ".dq-volume";
 pub(crate) const ORIGINALS: &str = "dq-imported";
-const RESERVED: [&str; 3] = [COPY, ORIGINALS, "lost+found"];
+const STRAYS: &str = "dq-stray";
+const RESERVED: [&str; 4] = [COPY, ORIGINALS, STRAYS, "lost+found"];
 
 /// A file in the copy that says which volume it belongs to.
 const IDENTITY: &str = "id";
@@ -20,7 +22,9 @@ const IDENTITY: &str = "id";
 const IMPORTED: &str = "imported";
 
 pub(crate) struct Directory {
+    /// For messages. It leads to the mount, so files are reached through [`Directory::bare`].
     pub(crate) path: PathBuf,
+    top: File,
     /// Relative paths, of which none is inside another.
     pub(crate) local: Vec<PathBuf>,
     /// It is locked.
@@ -49,6 +53,7 @@ impl Directory {
         match copy.try_lock() {
             Ok(()) => Ok(Directory {
                 path: path.to_owned(),
+                top: File::open(path).map_err(Error::at("open", path))?,
                 local,
                 copy,
             }),
@@ -60,11 +65,16 @@ impl Directory {
         }
     }
 
+    /// Returns a path that leads underneath the mount.
+    pub(crate) fn bare(&self, relative: impl AsRef<Path>) -> PathBuf {
+        path_of(&self.top).join(relative)
+    }
+
     /// Returns the id of the volume that this is a copy of.
     pub(crate) fn identity(&self) -> io::Result<Option<u64>> {
-        match fs::read_to_string(self.note(IDENTITY)) {
+        match fs::read(self.note(IDENTITY)) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            text => Ok(text?.trim().parse().ok()),
+            text => Ok(String::from_utf8_lossy(&text?).trim().parse().ok()),
         }
     }
 
@@ -84,7 +94,7 @@ impl Directory {
     pub(crate) fn list(&self, parent: &Path) -> Result<Vec<PathBuf>> {
         let (mut found, path) = (Vec::new(), self.path.join(parent));
         if !self.local.iter().any(|local| local == parent) {
-            for entry in fs::read_dir(&path).map_err(Error::at("read", &path))? {
+            for entry in fs::read_dir(self.bare(parent)).map_err(Error::at("read", &path))? {
                 found.push(parent.join(entry.map_err(Error::at("read", &path))?.file_name()));
             }
         }
@@ -98,13 +108,11 @@ impl Directory {
         self.leaves(|path| self.local.iter().any(|local| local.starts_with(path)))
     }
 
-    /// Returns what the mount would hide, other than directories.
+    /// Returns what the mount would hide, other than directories that can be read.
     pub(crate) fn strange_files(&self) -> Result<Vec<PathBuf>> {
         self.leaves(|path| {
-            self.path
-                .join(path)
-                .symlink_metadata()
-                .is_ok_and(|it| it.is_dir())
+            let path = self.bare(path);
+            !path.is_symlink() && fs::read_dir(path).is_ok()
         })
     }
 
@@ -122,16 +130,16 @@ impl Directory {
         Ok(found)
     }
 
-    /// Fails if [`Directory::move_originals`] would stop halfway.
-    pub(crate) fn check_movable(&self) -> Result<()> {
+    /// Fails if a program is using the files, or [`Directory::move_originals`] would stop halfway.
+    pub(crate) fn check_importable(&self) -> Result<()> {
         for (path, _) in dq_mount::mounts()? {
             if let Ok(relative) = path.strip_prefix(&self.path)
                 && path != self.path
                 && !relative.starts_with(COPY)
                 && !self.local.iter().any(|local| relative.starts_with(local))
-                && path.exists()
+                && self.bare(relative).exists()
             {
-                let why = if path.is_dir() {
+                let why = if self.bare(relative).is_dir() {
                     "it is a mount point: unmount it, or leave it out with --local"
                 } else {
                     "it is a mounted file: unmount it"
@@ -139,31 +147,81 @@ impl Directory {
                 return Err(Error::at("import", &path)(why));
             }
         }
-        for path in self.strangers()?.iter().map(|it| self.path.join(it)) {
+        for relative in self.strangers()? {
+            let path = self.bare(&relative);
             // Moving a directory changes its `..`.
             if path.is_dir() && !path.is_symlink() && access(&path, AccessFlags::W_OK).is_err() {
                 let why = "it has to move afterwards: let this user write to it";
-                return Err(Error::at("import", &path)(why));
+                return Err(Error::at("import", &self.path.join(relative))(why));
+            }
+        }
+        for relative in self.strange_files()? {
+            if self
+                .bare(&relative)
+                .symlink_metadata()
+                .is_ok_and(|it| it.is_file())
+            {
+                self.open_original(&relative)
+                    .map_err(Error::at("import", &self.path.join(&relative)))?;
             }
         }
         Ok(())
     }
 
-    /// Completes an import. It can be repeated, and never overwrites the originals of an earlier one.
-    pub(crate) fn move_originals(&self) -> Result<()> {
-        let originals = self.path.join(ORIGINALS);
-        open_private(&originals).map_err(Error::at("create", &originals))?;
-        for relative in self.strangers()? {
-            let (from, mut to) = (self.path.join(&relative), originals.join(&relative));
-            while to.symlink_metadata().is_ok() {
-                to.as_mut_os_string().push("~");
-            }
-            fs::create_dir_all(to.parent().unwrap_or(&originals))
-                .and_then(|()| fs::rename(&from, &to))
-                .map_err(Error::at("move away the imported", &from))?;
+    /// Opens a file to import, unless a program could go on writing to it.
+    pub(crate) fn open_original(&self, relative: &Path) -> io::Result<File> {
+        let file = options(libc::O_NOFOLLOW).open(self.bare(relative))?;
+        if is_in_use(&file)? {
+            return Err(io::Error::other(
+                "it is in use: stop the program that has it open",
+            ));
         }
-        File::open(&self.path)?.sync_all()?;
+        Ok(file)
+    }
+
+    /// Completes an import. It can be repeated.
+    pub(crate) fn move_originals(&self) -> Result<()> {
+        for relative in self.strangers()? {
+            self.move_into(ORIGINALS, &relative).map_err(Error::at(
+                "move away the imported",
+                &self.path.join(&relative),
+            ))?;
+        }
+        self.top.sync_all()?;
         Ok(fs::remove_file(self.note(IMPORTED))?)
+    }
+
+    /// Sets aside what was written to the bare directory. The mount hides it anyway, so it may also stay where it is.
+    pub(crate) fn move_strays(&self) -> Result<()> {
+        let files = self.strange_files()?;
+        for relative in self.strangers()? {
+            if files.iter().any(|file| file.starts_with(&relative)) {
+                let outcome = match self.move_into(STRAYS, &relative) {
+                    Ok(to) => format!(
+                        "moved it to {}, which is visible while exec is stopped",
+                        to.display()
+                    ),
+                    Err(error) => format!("cannot move it aside: {error}"),
+                };
+                log::warn!(
+                    "{} was written while the volume was not mounted, and is not part of it: {outcome}",
+                    self.path.join(relative).display()
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Moves a file or directory into one of the reserved directories, and returns its new path. It replaces nothing.
+    fn move_into(&self, reserved: &str, relative: &Path) -> io::Result<PathBuf> {
+        open_private(&self.bare(reserved))?;
+        let mut to = Path::new(reserved).join(relative);
+        while self.bare(&to).symlink_metadata().is_ok() {
+            to.as_mut_os_string().push("~");
+        }
+        fs::create_dir_all(self.bare(to.parent().expect("it is in a directory")))?;
+        fs::rename(self.bare(relative), self.bare(&to))?;
+        Ok(self.path.join(to))
     }
 
     fn note(&self, name: &str) -> PathBuf {
@@ -183,7 +241,7 @@ impl Drop for Directory {
     fn drop(&mut self) {
         // A directory that was refused is left as it was found.
         if !self.note(IDENTITY).exists() {
-            let _ = fs::remove_dir(self.path.join(COPY));
+            let _ = fs::remove_dir(self.bare(COPY));
         }
         // The sending thread has a duplicate of the descriptor, and may be waiting for the cluster.
         let _ = self.copy.unlock();

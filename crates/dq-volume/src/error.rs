@@ -25,6 +25,13 @@ impl Error {
         Error::Permanent(format!("the volume is corrupt: {what}: restore a backup"))
     }
 
+    /// The local copy is damaged, or its disk has failed.
+    pub(crate) fn fault(what: impl fmt::Display) -> Error {
+        Error::Permanent(format!(
+            "cannot use the local copy: {what} (check this machine's disk; the next start repairs the copy from the cluster)"
+        ))
+    }
+
     pub(crate) fn at<E: fmt::Display>(verb: &str, path: &Path) -> impl Fn(E) -> Error {
         move |error| Error::Permanent(format!("cannot {verb} {}: {error}", path.display()))
     }
@@ -62,10 +69,12 @@ impl From<dq_wire::DecodeError> for Error {
 
 impl From<io::Error> for Error {
     fn from(error: io::Error) -> Error {
-        let message = format!("cannot use the local copy: {error}");
         match error.kind() {
-            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => Error::DiskFull(message),
-            _ => Error::Permanent(message),
+            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
+                Error::DiskFull(format!("cannot use the local copy: {error}"))
+            }
+            io::ErrorKind::InvalidData => Error::fault(error),
+            _ => Error::Permanent(format!("cannot use the local copy: {error}")),
         }
     }
 }

@@ -4,11 +4,9 @@
 
 use std::collections::BTreeMap;
 use std::io::Result;
-use std::os::unix::fs::FileExt;
 
 use libc::{S_IFDIR, S_IFIFO, S_IFLNK, S_IFMT, S_IFREG, S_IFSOCK, S_ISGID};
 use nix::errno::Errno;
-use nix::fcntl::{FallocateFlags, fallocate};
 
 use crate::change::{Change, SIZE_MAX};
 use crate::follower::Replica;
@@ -49,6 +47,9 @@ pub(crate) struct Files {
     pub(crate) quota: u64,
     /// The changes since the last batch was sealed.
     pub(crate) marks: Marks,
+    /// How many batches have been sealed, and how many of them the cluster has.
+    pub(crate) sealed: u64,
+    pub(crate) stored: u64,
     pub(crate) wants_checkpoint: bool,
     pub(crate) is_importing: bool,
     /// What the current operation has to wait for.
@@ -64,6 +65,8 @@ impl Files {
             replica,
             quota,
             marks: Marks::default(),
+            sealed: 0,
+            stored: 0,
             wants_checkpoint: false,
             is_importing: false,
             wait: Wait::Nothing,
@@ -199,19 +202,14 @@ impl Files {
             .saturating_add(length)
             .max(self.replica.tree.size(ino));
         self.check_size(ino, size)?;
-        let file = self.replica.contents.get_or_create(ino)?;
-        fallocate(file, FallocateFlags::empty(), offset as _, length as _)?;
+        self.replica.contents.allocate(ino, offset, length)?;
         self.modify(ino, size)
     }
 
     /// Writes without regard to SQLite. The count is short if the local disk fills up.
     pub(crate) fn put(&mut self, ino: u64, offset: u64, data: &[u8]) -> Result<usize> {
         self.check_size(ino, offset.saturating_add(data.len() as u64))?;
-        let count = self
-            .replica
-            .contents
-            .get_or_create(ino)?
-            .write_at(data, offset)?;
+        let count = self.replica.contents.write_some(ino, offset, data)?;
         let end = offset + count as u64;
         if self.node(ino)?.links > 0 {
             self.marks.write(ino, offset..end);
@@ -264,11 +262,15 @@ impl Files {
     }
 
     /// Closes a writable descriptor, which was opened at this version. Any write since then counts, because the kernel
-    /// writes a mapping back through a descriptor of its choice.
+    /// writes a mapping back through a descriptor of its choice. A child process closes all that it inherits, so a file
+    /// whose changes are replicated must not wait for those of others.
     pub(crate) fn close(&mut self, ino: u64, version: u64) -> Result<()> {
         let node = self.node(ino)?;
         self.barrier_unless(
-            node.version == version || is_scratch(node) || self.transactions.contains_key(&ino),
+            node.version == version
+                || node.batch <= self.stored
+                || is_scratch(node)
+                || self.transactions.contains_key(&ino),
         );
         Ok(())
     }
@@ -375,6 +377,7 @@ impl Files {
         node.attributes.ctime = now();
         if node.links > 0 {
             self.marks.inode(ino);
+            node.batch = self.sealed + 1;
             if self.wait == Wait::Nothing {
                 self.wait = Wait::Room(ino);
             }

@@ -1,7 +1,7 @@
 //! The kernel's requests: passes each on to the replicated files or to the local ones.
 //!
-//! Every change goes through this mount, so the kernel may cache names, attributes and pages for as long as it likes. It
-//! also does all locking.
+//! Every change of a replicated file goes through this mount, so the kernel may cache its name, attributes and pages for
+//! as long as it likes. Local files are not cached, since they may be on a share. The kernel does all locking.
 
 mod reply;
 
@@ -9,25 +9,28 @@ use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io;
+use std::os::fd::AsRawFd;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::{FileExt, symlink};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::SystemTime;
 
 use dq_mount::local::{self, Changes, Entries, Local};
 use fuser::{
-    BsdFileFlags, Errno, FileAttr, FileHandle, FileType, Filesystem, INodeNo, InitFlags,
-    KernelConfig, LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData,
-    ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request, TimeOrNow,
-    WriteFlags,
+    BsdFileFlags, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, INodeNo,
+    InitFlags, KernelConfig, LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate,
+    ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request,
+    TimeOrNow, WriteFlags,
 };
 use libc::{S_IFDIR, S_IFLNK, S_IFMT};
 use nix::sys::stat::{Mode, SFlag, mknod};
 
-use self::reply::{Inode, READ_ONLY, Reply, Result, absent, attributes, entry, kind, localized};
-use crate::contents::read_padded;
+use self::reply::{
+    Inode, Opened, READ_ONLY, Reply, Result, absent, attributes, cached, entry, kind, localized,
+};
+use crate::contents::{Reading, read_padded};
 use crate::files::{Files, Place, Writer};
 use crate::lock;
 use crate::queue::Queue;
@@ -35,36 +38,56 @@ use crate::tree::{Attributes, NAME_BYTES, NAME_MAX, nanoseconds, now};
 
 /// The handle of a replicated file is its version when it was opened, or [`READ_ONLY`]. Other handles are keys of maps.
 pub(crate) struct Requests {
-    queue: Arc<Queue>,
-    local: Mutex<Local>,
-    /// The replicated directories in whose place a local one is shown.
-    covered: HashMap<u64, u64>,
-    /// Those directories and their ancestors. `--local` names a path, so they must not move.
-    pinned: HashSet<u64>,
+    /// It is empty on a standby.
+    served: Arc<OnceLock<Served>>,
+    local: Arc<Mutex<Local>>,
     local_files: Mutex<HashMap<FileHandle, Arc<File>>>,
+    local_flags: FopenFlags,
     listings: Mutex<HashMap<FileHandle, Entries>>,
     last_handle: AtomicU64,
-    /// Whether a file has been opened.
-    pub(crate) is_used: Arc<AtomicBool>,
+    /// Is told which thread opens a file.
+    opened: Box<dyn Fn(u32) + Send + Sync>,
+}
+
+/// The holder's files.
+pub(crate) struct Served {
+    pub(crate) queue: Arc<Queue>,
+    /// The replicated directories in whose place a local one is shown.
+    pub(crate) covered: HashMap<u64, u64>,
+    /// Those directories and their ancestors. `--local` names a path, so they must not move.
+    pub(crate) pinned: HashSet<u64>,
 }
 
 impl Requests {
     pub(crate) fn new(
-        queue: Arc<Queue>,
-        local: Local,
-        covered: HashMap<u64, u64>,
-        pinned: HashSet<u64>,
+        local: Arc<Mutex<Local>>,
+        served: Arc<OnceLock<Served>>,
+        opened: Box<dyn Fn(u32) + Send + Sync>,
     ) -> Requests {
         Requests {
-            queue,
-            local: Mutex::new(local),
-            covered,
-            pinned,
+            served,
+            local,
             local_files: Mutex::default(),
+            local_flags: FopenFlags::empty(),
             listings: Mutex::default(),
             last_handle: AtomicU64::new(0),
-            is_used: Arc::default(),
+            opened,
         }
+    }
+
+    fn served(&self) -> io::Result<&Served> {
+        self.served.get().ok_or(nix::Error::EREMOTE.into())
+    }
+
+    /// Runs an operation whose caller waits for nothing.
+    fn with_files<T>(&self, operation: impl FnOnce(&mut Files) -> T) -> io::Result<T> {
+        Ok(self.served()?.queue.with(operation))
+    }
+
+    /// Returns the replicated directory in whose place this local one is shown.
+    fn covered_by(&self, number: u64) -> Option<u64> {
+        let mut covered = self.served.get()?.covered.iter();
+        covered.find_map(|(ino, top)| (*top == number).then_some(*ino))
     }
 
     fn on_files<R: Reply>(
@@ -72,8 +95,12 @@ impl Requests {
         reply: R,
         operation: impl FnOnce(&mut Files) -> io::Result<R::Value>,
     ) {
-        self.queue
-            .call(operation, |result| reply.send(result.map_err(Errno::from)));
+        match self.served() {
+            Ok(Served { queue, .. }) => {
+                queue.call(operation, |result| reply.send(result.map_err(Errno::from)))
+            }
+            Err(error) => reply.send(Err(error.into())),
+        }
     }
 
     fn on_local<R: Reply>(&self, reply: R, operation: impl FnOnce(&mut Local) -> Result<R::Value>) {
@@ -99,10 +126,10 @@ impl Requests {
         FileHandle(self.last_handle.fetch_add(1, Relaxed))
     }
 
-    fn register(&self, file: Arc<File>) -> FileHandle {
+    fn register(&self, file: Arc<File>) -> Opened {
         let handle = self.new_handle();
         lock(&self.local_files).insert(handle, file);
-        handle
+        (handle, self.local_flags)
     }
 
     fn make(
@@ -161,27 +188,27 @@ impl Requests {
     fn movable<'a>(&self, files: &Files, parent: u64, name: &'a OsStr) -> io::Result<Place<'a>> {
         let place = (parent, name.as_bytes());
         match files.find(place)? {
-            Some(ino) if self.pinned.contains(&ino) => Err(nix::Error::EBUSY.into()),
+            Some(ino) if self.served()?.pinned.contains(&ino) => Err(nix::Error::EBUSY.into()),
             _ => Ok(place),
         }
     }
 
     fn look_up(&self, parent: u64, name: &OsStr) -> Result<FileAttr> {
-        self.queue
-            .with(|files| match files.find((parent, name.as_bytes()))? {
-                Some(ino) => match self.covered.get(&ino) {
-                    Some(number) => localized(lock(&self.local).attributes(*number)?),
-                    None => Ok(entry(files, ino)?),
-                },
-                None => Ok(absent()),
-            })
+        let Served { queue, covered, .. } = self.served()?;
+        queue.with(|files| match files.find((parent, name.as_bytes()))? {
+            Some(ino) => match covered.get(&ino) {
+                Some(number) => localized(lock(&self.local).attributes(*number)?),
+                None => Ok(entry(files, ino)?),
+            },
+            None => Ok(absent()),
+        })
     }
 
     fn list(&self, inode: INodeNo) -> Result<Entries> {
         let mut entries =
             Vec::from([".", ".."].map(|name| (name.into(), inode, FileType::Directory)));
         match Inode::of(inode) {
-            Inode::Replicated(parent) => self.queue.with(|files| {
+            Inode::Replicated(parent) => self.served()?.queue.with(|files| {
                 entries[1].1 = INodeNo(files.node(parent)?.parent);
                 for (name, ino) in files.replica.tree.children(parent) {
                     entries.push((
@@ -198,18 +225,27 @@ impl Requests {
     }
 
     /// Reads without the lock, since the disk may be slow.
-    fn read_replicated(&self, ino: u64, offset: u64, length: u32) -> Result<Vec<u8>> {
-        let (file, size) = self.queue.with(|files| {
-            (
-                files.replica.contents.get(ino),
-                files.replica.tree.size(ino),
-            )
+    fn read_replicated(&self, ino: u64, offset: u64, length: u32, reply: ReplyData) {
+        let available = |files: &Files| {
+            files
+                .replica
+                .tree
+                .size(ino)
+                .saturating_sub(offset)
+                .min(length.into())
+        };
+        let reading = self.with_files(|files| {
+            let length = available(files);
+            files.replica.contents.begin_read(ino, offset, length)
         });
-        Ok(read_padded(
-            file?.as_deref(),
-            offset,
-            size.saturating_sub(offset).min(length.into()),
-        )?)
+        match reading.flatten().and_then(Reading::run) {
+            Ok(data) => reply.data(&data),
+            // Only a read under the lock can tell damage from a write in between.
+            Err(_) => self.on_files(reply, |files| {
+                let length = available(files);
+                files.replica.contents.read(ino, offset, length)
+            }),
+        }
     }
 
     fn sync(&self, request: &Request, ino: u64, reply: ReplyEmpty) {
@@ -225,7 +261,13 @@ impl Filesystem for Requests {
         // A batch exceeds its limit by one write of each writer. The defaults work too.
         let _ = config.set_max_write(128 << 10);
         let _ = config.add_capabilities(InitFlags::FUSE_PARALLEL_DIROPS);
-        let _ = config.add_capabilities(InitFlags::FUSE_CACHE_SYMLINKS);
+        // Before Linux 6.6, a file that bypasses the cache cannot be mapped. There, each open drops its cached pages.
+        if config
+            .add_capabilities(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP)
+            .is_ok()
+        {
+            self.local_flags = FopenFlags::FOPEN_DIRECT_IO;
+        }
         Ok(())
     }
 
@@ -240,8 +282,8 @@ impl Filesystem for Requests {
 
     fn forget(&self, _: &Request, inode: INodeNo, lookups: u64) {
         match Inode::of(inode) {
-            Inode::Replicated(ino) => self.queue.with(|files| files.forget(ino, lookups)),
-            Inode::Local(number) if self.covered.values().any(|top| *top == number) => {}
+            Inode::Replicated(ino) => _ = self.with_files(|files| files.forget(ino, lookups)),
+            Inode::Local(number) if self.covered_by(number).is_some() => {}
             Inode::Local(number) => lock(&self.local).forget(number, lookups),
         }
     }
@@ -307,9 +349,9 @@ impl Filesystem for Requests {
                 };
                 let changed = lock(&self.local).change(number, file.as_deref(), &changes);
                 let found = changed.and_then(|()| localized(lock(&self.local).attributes(number)?));
-                match (found, self.covered.iter().find(|(_, top)| **top == number)) {
+                match (found, self.covered_by(number)) {
                     // A successor creates its own directory like the covered one.
-                    (Ok(found), Some((&ino, _))) => {
+                    (Ok(found), Some(ino)) => {
                         self.on_files(reply, |files| files.update(ino, set_access).map(|()| found))
                     }
                     (found, _) => reply.send(found),
@@ -320,9 +362,7 @@ impl Filesystem for Requests {
 
     fn readlink(&self, _: &Request, inode: INodeNo, reply: ReplyData) {
         match Inode::of(inode) {
-            Inode::Replicated(ino) => {
-                reply.send(self.read_replicated(ino, 0, libc::PATH_MAX as u32))
-            }
+            Inode::Replicated(ino) => self.read_replicated(ino, 0, libc::PATH_MAX as u32, reply),
             Inode::Local(number) => self.on_local(reply, |local| {
                 Ok(fs::read_link(local.path(number)?)?
                     .into_os_string()
@@ -428,7 +468,7 @@ impl Filesystem for Requests {
 
     fn create(
         &self,
-        _: &Request,
+        request: &Request,
         parent: INodeNo,
         name: &OsStr,
         mode: u32,
@@ -438,13 +478,13 @@ impl Filesystem for Requests {
         owner: Owner,
         reply: ReplyCreate,
     ) {
-        self.is_used.store(true, Relaxed);
+        (self.opened)(request.pid());
         match Inode::of(parent) {
             Inode::Replicated(parent) => self.on_files(reply, |files| {
                 let ino =
                     files.create((parent, name.as_bytes()), mode, (owner.uid, owner.gid), b"")?;
                 // A new file has version 1, so it counts as written.
-                Ok((entry(files, ino)?, FileHandle(0)))
+                Ok((entry(files, ino)?, cached(FileHandle(0))))
             }),
             Inode::Local(parent) => self.on_local(reply, |local| {
                 let open = |path: &Path| local::options(libc::O_RDWR).create_new(true).open(path);
@@ -457,20 +497,20 @@ impl Filesystem for Requests {
 
     fn open(
         &self,
-        _: &Request,
+        request: &Request,
         inode: INodeNo,
         OpenFlags(flags): OpenFlags,
         _: bool,
         reply: ReplyOpen,
     ) {
-        self.is_used.store(true, Relaxed);
+        (self.opened)(request.pid());
         match Inode::of(inode) {
             Inode::Replicated(_) if flags & libc::O_ACCMODE == libc::O_RDONLY => {
-                reply.send(Ok(READ_ONLY))
+                reply.send(Ok(cached(READ_ONLY)))
             }
-            Inode::Replicated(ino) => {
-                self.on_files(reply, |files| Ok(FileHandle(files.node(ino)?.version)))
-            }
+            Inode::Replicated(ino) => self.on_files(reply, |files| {
+                Ok(cached(FileHandle(files.node(ino)?.version)))
+            }),
             Inode::Local(number) => {
                 self.on_local(reply, |local| Ok(self.register(local.open(number, flags)?)))
             }
@@ -489,7 +529,7 @@ impl Filesystem for Requests {
         reply: ReplyData,
     ) {
         match Inode::of(inode) {
-            Inode::Replicated(ino) => reply.send(self.read_replicated(ino, offset, length)),
+            Inode::Replicated(ino) => self.read_replicated(ino, offset, length, reply),
             Inode::Local(_) => self.on_local_file(handle, reply, |file| {
                 let rest = file.metadata()?.len().saturating_sub(offset);
                 read_padded(Some(file), offset, rest.min(length.into()))
@@ -505,7 +545,7 @@ impl Filesystem for Requests {
         offset: u64,
         data: &[u8],
         flags: WriteFlags,
-        _: OpenFlags,
+        OpenFlags(open_flags): OpenFlags,
         _: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
@@ -519,6 +559,9 @@ impl Filesystem for Requests {
                 self.on_files(reply, |files| files.write(ino, offset, data, writer))
             }
             Inode::Local(_) => self.on_local_file(handle, reply, |file| {
+                if open_flags & libc::O_APPEND != 0 && writer != Writer::Mapping {
+                    return append(file, data);
+                }
                 file.write_all_at(data, offset).map(|()| data.len())
             }),
         }
@@ -588,14 +631,14 @@ impl Filesystem for Requests {
     ) {
         match Inode::of(inode) {
             Inode::Replicated(_) if handle == READ_ONLY => {}
-            Inode::Replicated(ino) => self.queue.with(|files| files.release(ino)),
+            Inode::Replicated(ino) => _ = self.with_files(|files| files.release(ino)),
             Inode::Local(_) => _ = lock(&self.local_files).remove(&handle),
         }
         reply.ok();
     }
 
     fn opendir(&self, _: &Request, _: INodeNo, _: OpenFlags, reply: ReplyOpen) {
-        reply.send(Ok(self.new_handle()));
+        reply.send(Ok((self.new_handle(), FopenFlags::empty())));
     }
 
     fn readdir(
@@ -660,8 +703,8 @@ impl Filesystem for Requests {
         let bytes = |blocks| blocks as u64 * disk.fragment_size() as u64;
         let (total, free) = match Inode::of(inode) {
             Inode::Replicated(_) => self
-                .queue
-                .with(|files| (files.quota, files.quota.saturating_sub(files.usage.bytes))),
+                .with_files(|files| (files.quota, files.quota.saturating_sub(files.usage.bytes)))
+                .unwrap_or_default(),
             Inode::Local(_) => (bytes(disk.blocks()), bytes(disk.blocks_free())),
         };
         let available = free.min(bytes(disk.blocks_available()));
@@ -676,4 +719,15 @@ impl Filesystem for Requests {
             UNIT as u32,
         );
     }
+}
+
+/// Writes at the real end of a local file. The kernel's offset is that of the last size that it has seen.
+fn append(file: &File, data: &[u8]) -> io::Result<usize> {
+    let part = libc::iovec {
+        iov_base: data.as_ptr().cast_mut().cast(),
+        iov_len: data.len(),
+    };
+    // SAFETY: the call only reads `part` and the bytes that it describes.
+    let count = unsafe { libc::pwritev2(file.as_raw_fd(), &part, 1, 0, libc::RWF_APPEND) };
+    usize::try_from(count).map_err(|_| io::Error::last_os_error())
 }

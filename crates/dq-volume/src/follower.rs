@@ -1,6 +1,6 @@
 //! Keeps a local copy equal to the tables, which hold the volume as of its last checkpoint.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::sync::Arc;
@@ -91,6 +91,8 @@ impl Follower {
                 for change in Codec::default().decode(blob(row, 2)?)? {
                     match change {
                         Change::Block { ino, n } => _ = self.stale.insert((ino, n)),
+                        // The same checkpoint names the block that this divides.
+                        Change::Truncate { ino, size } => self.replica.contents.cut(ino, size)?,
                         _ => self.replica.apply(&change)?,
                     }
                 }
@@ -127,32 +129,28 @@ impl Follower {
 
     /// Finds the blocks that differ. These include whatever a former holder had not replicated.
     fn compare_blocks(&mut self, database: &mut dyn Snapshot) -> Result<()> {
-        let mut hashes = BTreeMap::<(u64, u64), i64>::new();
-        database.scan("SELECT ino, n, hash FROM block", &mut |row| {
-            hashes.insert((number(row, 0)?, number(row, 1)?), number(row, 2)?);
-            Ok(())
-        })?;
-        self.stale.clear();
         let Replica { tree, contents } = &mut self.replica;
         for ino in contents.inodes() {
             let size = tree.size(ino);
             if size == 0 {
                 contents.remove(ino)?;
-                continue;
-            }
-            let length = contents.get_or_create(ino)?.metadata()?.len();
-            if length > size {
-                contents.truncate(ino, size)?;
-            }
-            for n in 0..length.min(size).div_ceil(BLOCK) {
-                let block = contents.read(ino, n * BLOCK, BLOCK.min(size - n * BLOCK))?;
-                if change::hash(&block) != hashes.remove(&(ino, n)) {
-                    self.stale.insert((ino, n));
-                }
+            } else if let Err(error) = contents.survey(ino, size) {
+                log::warn!(
+                    "fetching inode {ino} again, because its local copy cannot be read: {error}"
+                );
+                contents.remove(ino)?;
             }
         }
-        self.stale.extend(hashes.into_keys());
-        Ok(())
+        self.stale = contents.blocks().collect();
+        database.scan("SELECT ino, n, hash FROM block", &mut |row| {
+            let (ino, n) = (number(row, 0)?, number(row, 1)?);
+            if contents.hash_of(ino, n) == Some(number(row, 2)?) {
+                self.stale.remove(&(ino, n));
+            } else {
+                self.stale.insert((ino, n));
+            }
+            Ok(())
+        })
     }
 
     fn fetch_blocks(&mut self, database: &mut dyn Snapshot) -> Result<()> {
@@ -170,7 +168,7 @@ impl Follower {
                     (number(row, 0)?, number(row, 1)?, blob(row, 3)?);
                 let block = change::unpack_block(number(row, 2).ok(), packed)?;
                 let length = BLOCK.min(tree.size(ino) - n * BLOCK);
-                contents.write(ino, n * BLOCK, &block[..length as usize])?;
+                contents.replace(ino, n, &block[..length as usize])?;
                 self.stale.remove(&(ino, n));
                 self.metrics.fetched_bytes.add(packed.len() as u64);
                 Ok(())

@@ -30,12 +30,12 @@ impl Holder {
         Ok(())
     }
 
-    /// Mounts the volume on its directory.
+    /// Makes the volume's files appear in the mount.
     ///
     /// # Errors
-    /// FUSE is not available, or a local directory cannot be created.
-    pub fn mount(&self) -> Result<Mount> {
-        Mount::new(&self.queue, &self.directory)
+    /// A local directory cannot be created.
+    pub fn serve(&self, mount: &Mount) -> Result<()> {
+        mount.serve(&self.queue, &self.directory)
     }
 
     /// Sends the last changes, unless `should_stop` returns true first. Returns whether the cluster has them all.

@@ -5,9 +5,7 @@ use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, MetadataExt};
-use std::path::{Path, PathBuf};
-
-use dq_mount::local::{is_locked, options};
+use std::path::{Component, Path, PathBuf};
 
 use crate::directory::ORIGINALS;
 use crate::files::{Files, Wait};
@@ -32,11 +30,11 @@ pub(crate) fn run(holder: &Holder, should_stop: &dyn Fn() -> bool) -> Result<()>
         buffer: vec![0; 128 << 10],
     };
     import.clear().map_err(explain(top))?;
-    let mut pending = vec![(PathBuf::new(), ROOT, top.metadata()?)];
+    let mut pending = vec![(PathBuf::new(), ROOT, directory.bare("").metadata()?)];
     while let Some((relative, parent, metadata)) = pending.pop() {
         for relative in directory.list(&relative)? {
             let path = top.join(&relative);
-            let (ino, metadata) = import.add(parent, &path).map_err(explain(&path))?;
+            let (ino, metadata) = import.add(parent, &relative).map_err(explain(&path))?;
             if metadata.is_dir() {
                 pending.push((relative, ino, metadata));
             }
@@ -52,7 +50,7 @@ pub(crate) fn run(holder: &Holder, should_stop: &dyn Fn() -> bool) -> Result<()>
     holder.flush(should_stop, complete).map_err(explain(top))?;
     directory.move_originals()?;
     log::info!(
-        "imported {} files; the originals are in {}, which is hidden while the program runs",
+        "imported {} files; the originals are in {}, which is hidden while exec runs",
         holder.queue.with(|files| files.usage.files),
         top.join(ORIGINALS).display()
     );
@@ -69,7 +67,9 @@ impl Import<'_> {
             .try_for_each(|(parent, name, _)| self.call(|files| files.remove((*parent, name))))
     }
 
-    fn add(&mut self, parent: u64, path: &Path) -> io::Result<(u64, Metadata)> {
+    fn add(&mut self, parent: u64, relative: &Path) -> io::Result<(u64, Metadata)> {
+        let directory = &self.holder.directory;
+        let path = &directory.bare(relative);
         let metadata = path.symlink_metadata()?;
         let place = (parent, path.file_name().unwrap_or_default().as_bytes());
         let original = (metadata.dev(), metadata.ino());
@@ -79,12 +79,8 @@ impl Import<'_> {
         }
         let target = if metadata.is_symlink() {
             let target = fs::read_link(path)?;
-            // A dangling link leads into the nearest directory that exists.
-            let destination = path.with_file_name(&target);
-            let resolved = destination
-                .ancestors()
-                .find_map(|it| it.canonicalize().ok());
-            if !resolved.is_some_and(|it| it.starts_with(&self.holder.directory.path)) {
+            let path = directory.path.join(relative);
+            if !leads_into(&directory.path, &path.with_file_name(&target)) {
                 log::warn!(
                     "{} links to {}, which is outside the volume and is not replicated",
                     path.display(),
@@ -104,13 +100,7 @@ impl Import<'_> {
             )
         })?;
         if metadata.is_file() {
-            let file = options(libc::O_NOFOLLOW).open(path)?;
-            if is_locked(&file)? {
-                return Err(io::Error::other(
-                    "it is in use: stop the program that has it open",
-                ));
-            }
-            self.copy(&file, ino)?;
+            self.copy(&directory.open_original(relative)?, ino)?;
         }
         if !metadata.is_dir() && metadata.nlink() > 1 {
             self.linked.insert(original, ino);
@@ -154,6 +144,22 @@ impl Import<'_> {
             result
         })
     }
+}
+
+/// Returns whether a path leads into the mounted directory, within which nothing can be resolved yet.
+fn leads_into(top: &Path, path: &Path) -> bool {
+    let mut resolved = PathBuf::new();
+    for part in path.components() {
+        if part == Component::ParentDir {
+            resolved.pop();
+        } else {
+            resolved.push(part);
+        }
+        if !resolved.starts_with(top) {
+            resolved = resolved.canonicalize().unwrap_or(resolved);
+        }
+    }
+    resolved.starts_with(top)
 }
 
 fn explain(path: &Path) -> impl Fn(io::Error) -> Error {

@@ -29,7 +29,9 @@ mod import;
 mod marks;
 mod metrics;
 mod mount;
+mod namespace;
 mod queue;
+mod sender;
 mod snapshot;
 mod sqlite;
 mod standby;
@@ -37,12 +39,13 @@ mod store;
 #[cfg(test)]
 mod tests;
 mod tree;
+mod vacuum;
 
 pub use error::{Error, Result};
 pub use export::export;
 pub use holder::Holder;
 pub use metrics::Metrics;
-pub use mount::{Mount, check_mount};
+pub use mount::Mount;
 pub use snapshot::{Snapshot, usage};
 pub use standby::{Options, Standby};
 pub use tree::Usage;

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 #[derive(Debug, Default)]
 pub struct Metrics {
     pub(crate) active: Number,
+    standbys: Number,
     pub(crate) used_bytes: Number,
     pub(crate) quota_bytes: Number,
     pub(crate) queued_bytes: Number,
@@ -18,6 +19,13 @@ pub struct Metrics {
     pub(crate) barriers: Number,
     pub(crate) barrier_micros: Number,
     pub(crate) throttled_micros: Number,
+}
+
+impl Metrics {
+    /// Records how many instances could take over. The lease is up to the caller, and so is counting them.
+    pub fn set_standbys(&self, count: usize) {
+        self.standbys.set(count as u64);
+    }
 }
 
 #[derive(Debug, Default)]
@@ -44,6 +52,11 @@ impl fmt::Display for Metrics {
                 "dq_volume_active",
                 &self.active,
                 "1 on the holder, and 0 on a standby.",
+            ),
+            (
+                "dq_volume_standbys",
+                &self.standbys,
+                "Instances that are ready to take over.",
             ),
             (
                 "dq_volume_used_bytes",

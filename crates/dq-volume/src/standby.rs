@@ -14,12 +14,17 @@ use crate::queue::Queue;
 use crate::snapshot::{self, Head, Snapshot};
 use crate::store::{self, Store};
 use crate::tree::Attributes;
-use crate::{Error, Holder, Metrics, Result};
+use crate::vacuum::Vacuum;
+use crate::{Error, Holder, Metrics, Result, sender};
 
 /// The settings of an instance.
 pub struct Options {
     /// The volume's database.
     pub pool: Pool,
+    /// The same on the nearest node, from which a standby copies if it can.
+    pub nearest_pool: Pool,
+    /// The same without a request timeout, since rewriting the database can take long.
+    pub rewrite_pool: Pool,
     /// The full path of an existing directory.
     pub directory: PathBuf,
     /// Subdirectories whose contents are not replicated.
@@ -64,6 +69,15 @@ impl Standby {
         })
     }
 
+    /// Returns whether the directory has files but no copy. It may then be the wrong one, or in use, and should not be
+    /// mounted until [`Standby::catch_up`] has accepted it.
+    ///
+    /// # Errors
+    /// The directory cannot be read.
+    pub fn has_foreign_files(&self) -> Result<bool> {
+        Ok(self.id.is_none() && !self.directory.strange_files()?.is_empty())
+    }
+
     /// Updates the local copy, after creating the volume if there is none. Returns false if this instance must not
     /// take over, because another one's import is incomplete.
     ///
@@ -79,11 +93,16 @@ impl Standby {
                     && snapshot::identity(&mut *session)?.is_none()
                 {
                     self.check_files(Head::default())?;
-                    let root = Attributes::like(&self.directory.path.metadata()?);
+                    let root = Attributes::like(&self.directory.bare("").metadata()?);
                     let has_files = !self.directory.strange_files()?.is_empty();
                     store::create(&self.options.pool, &root, has_files)?;
                 }
-                self.follow(&mut *session.begin(TxMode::Deferred)?)?
+                match self.follow_nearest() {
+                    Err(Error::Transient(_)) => {
+                        self.follow(&mut *session.begin(TxMode::Deferred)?)?
+                    }
+                    result => result?,
+                }
             }
         };
         Ok(self.must_import || !head.is_importing)
@@ -125,14 +144,20 @@ impl Standby {
         let sealer = Sealer::replay(&mut replica, &log)?;
         let mut files = Files::new(replica, self.options.quota)?;
         files.is_importing = self.must_import;
-        let queue = Arc::new(Queue::new(files, self.options.metrics));
+        let queue = Arc::new(Queue::new(files, self.options.metrics, end));
         let holder = Holder {
             queue: queue.clone(),
             directory: self.directory,
         };
-        let thread = std::thread::Builder::new().name("dq-volume-send".to_owned());
-        thread.spawn(move || queue.send(sealer, store).unwrap_or_else(end))?;
+        let vacuum = Vacuum::new(self.options.pool, self.options.rewrite_pool);
+        sender::start(&queue, sealer, store, vacuum)?;
         Ok(holder)
+    }
+
+    /// Spares the leader and its link a second transfer of every block.
+    fn follow_nearest(&mut self) -> Result<Head> {
+        let mut session = self.options.nearest_pool.get()?;
+        self.follow(&mut *session.begin(TxMode::Deferred)?)
     }
 
     fn follow(&mut self, database: &mut dyn Snapshot) -> Result<Head> {
@@ -142,7 +167,7 @@ impl Standby {
         else {
             return Err(Error::Permanent(format!(
                 "{} is a copy of another volume, or of one that was deleted: check the volume's name and --server, or \
-                 remove that directory",
+                 use another directory. It may be the last copy of that volume's data",
                 copy.display()
             )));
         };
@@ -163,7 +188,18 @@ impl Standby {
         }
         self.options.metrics.used_bytes.set(head.usage.bytes);
         self.follower.catch_up(database)?;
-        self.seen = Some(head);
+        let is_empty = head.usage.files == 0 && !head.is_importing;
+        if self.seen.replace(head).is_none()
+            && self.options.import
+            && is_empty
+            && self.directory.strange_files()?.is_empty()
+        {
+            log::warn!(
+                "--import found no files in {}, so the volume is empty: if the application's data is elsewhere, import it \
+                 from there under another volume name",
+                self.directory.path.display()
+            );
+        }
         Ok(head)
     }
 
@@ -179,20 +215,27 @@ impl Standby {
         } else {
             self.directory.strange_files()?
         };
-        self.must_import = !strangers.is_empty();
+        let was_checked = std::mem::take(&mut self.must_import);
         let Some(example) = strangers.first() else {
             return Ok(());
         };
-        let advice = match (
-            self.options.import,
-            head.is_importing || head.usage.files == 0,
-        ) {
-            (true, true) => return self.directory.check_movable(),
-            (false, true) => ": pass --import to adopt the directory, or use an empty one",
-            (_, false) => {
-                ", which already has files: use an empty directory, or replace the volume with `dq-server volume delete` \
-                 and --import"
+        let is_vacant = head.is_importing || head.usage.files == 0;
+        if is_vacant && self.options.import {
+            if !was_checked {
+                self.directory.check_importable()?;
             }
+            self.must_import = true;
+            return Ok(());
+        }
+        // During an import, they may be its originals.
+        if self.id.is_some() && !head.is_importing {
+            return self.directory.move_strays();
+        }
+        let advice = if is_vacant {
+            ": pass --import to adopt the directory, or use an empty one"
+        } else {
+            ", which already has files: to stand by for it, move this directory's files elsewhere. To use these files \
+             instead, import them under another volume name"
         };
         let path = self.directory.path.join(example);
         Err(Error::Permanent(format!(

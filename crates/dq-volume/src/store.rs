@@ -51,19 +51,40 @@ pub(crate) fn create(pool: &Pool, root: &Attributes, is_importing: bool) -> Resu
 pub(crate) struct Store {
     pool: Pool,
     epoch: u64,
+    /// The last row, once all prepared batches are committed.
     head: Head,
     codec: Codec,
 }
 
 /// A transaction that can be sent any number of times, and takes effect at most once.
 pub(crate) struct Prepared {
+    pool: Pool,
     request: Request,
+    /// The last row of the log before it, and after it.
+    previous: Head,
     head: Head,
 }
 
 impl Prepared {
     pub(crate) fn size(&self) -> u64 {
         self.request.0.len() as u64
+    }
+
+    /// Sends it. It is refused unless the leader has executed the batch before it.
+    pub(crate) fn send(&self) -> Result<()> {
+        self.request.send(&self.pool)
+    }
+
+    /// Finds out what became of an attempt, once the batch before it is committed. Returns false if somebody else has
+    /// changed the log.
+    pub(crate) fn settle(&self, attempt: Result<()>) -> Result<bool> {
+        let Err(error) = attempt else { return Ok(true) };
+        match snapshot::head(&mut *self.pool.get()?)? {
+            // The response to this attempt or to an earlier one was lost. The next batch may have followed.
+            Some(head) if head.epoch == self.head.epoch && head.seq >= self.head.seq => Ok(true),
+            Some(head) if head == self.previous => Err(error),
+            _ => Ok(false),
+        }
     }
 }
 
@@ -77,13 +98,11 @@ impl Store {
             head,
             codec,
         };
-        let prepared = store.append(Request::new(false), head, Null);
-        prepared.request.send(&store.pool)?;
-        store.head = prepared.head;
+        store.append(Request::new(false), head, Null).send()?;
         Ok(store)
     }
 
-    /// Encodes a batch, which has to be committed before the next one is prepared.
+    /// Encodes the next batch.
     pub(crate) fn prepare(&mut self, batch: Batch) -> Prepared {
         let state = Head {
             is_importing: batch.is_importing,
@@ -95,7 +114,9 @@ impl Store {
             return self.append(Request::new(false), state, Blob(&changes));
         }
         self.codec = Codec::default();
-        let Prepared { mut request, head } = self.append(Request::new(true), state, Null);
+        let mut prepared = self.append(Request::new(true), state, Null);
+        let Prepared { request, head, .. } = &mut prepared;
+        request.0.reserve(batch.weight as usize * 9 / 8);
         request.add("DELETE FROM log WHERE seq < ?", &[int(head.seq)]);
         let changes = Vec::from_iter(
             batch
@@ -108,10 +129,10 @@ impl Store {
             &[int(self.epoch), Blob(&Codec::default().encode(&changes))],
         );
         request.add(TRIM, &[]);
-        Prepared { request, head }
+        prepared
     }
 
-    fn append(&self, mut request: Request, mut head: Head, changes: ValueRef<'_>) -> Prepared {
+    fn append(&mut self, mut request: Request, mut head: Head, changes: ValueRef<'_>) -> Prepared {
         (head.seq, head.epoch) = (self.head.seq + 1, self.epoch);
         let values = [
             int(self.head.seq),
@@ -123,30 +144,18 @@ impl Store {
             changes,
         ];
         request.add(APPEND, &values);
-        Prepared { request, head }
-    }
-
-    /// Makes one attempt. Returns false if somebody else has changed the log.
-    pub(crate) fn commit(&mut self, prepared: &Prepared) -> Result<bool> {
-        if let Err(error) = prepared.request.send(&self.pool) {
-            match self.read_head()? {
-                // The response to this attempt or to an earlier one was lost.
-                Some(head) if head == prepared.head => {}
-                Some(head) if head == self.head => return Err(error),
-                _ => return Ok(false),
-            }
+        let previous = std::mem::replace(&mut self.head, head);
+        Prepared {
+            pool: self.pool.clone(),
+            request,
+            previous,
+            head,
         }
-        self.head = prepared.head;
-        Ok(true)
     }
 
-    /// Returns whether the next commit would pass the fence.
+    /// Returns whether the next commit would pass the fence. No batch may be in flight.
     pub(crate) fn is_current(&self) -> Result<bool> {
-        Ok(self.read_head()? == Some(self.head))
-    }
-
-    fn read_head(&self) -> Result<Option<Head>> {
-        snapshot::head(&mut *self.pool.get()?)
+        Ok(snapshot::head(&mut *self.pool.get()?)? == Some(self.head))
     }
 }
 

@@ -75,6 +75,8 @@ pub(crate) struct Node {
     pub(crate) lookups: u64,
     /// Counts the changes of its content.
     pub(crate) version: u64,
+    /// The number of the batch that carries its latest change.
+    pub(crate) batch: u64,
 }
 
 #[derive(Debug, Default)]

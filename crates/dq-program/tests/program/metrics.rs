@@ -157,7 +157,8 @@ fn metrics_track_node_activity() {
     let alerts = include_str!("../../../../scripts/package/alerts.yml");
     let conditions: Vec<&str> = alerts
         .lines()
-        .filter(|line| line.contains("expr:"))
+        // The tests of volumes check the metrics of `exec`.
+        .filter(|line| line.contains("expr:") && !line.contains("dq_volume_"))
         .collect();
     assert!(conditions.len() >= 9);
     check_names(&conditions, &exported);

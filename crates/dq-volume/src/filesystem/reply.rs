@@ -99,10 +99,20 @@ pub(super) fn kind(node: &Node) -> FileType {
     }
 }
 
-fn open_flags(handle: FileHandle) -> FopenFlags {
+/// The handle of an open file, and how the kernel treats it.
+pub(super) type Opened = (FileHandle, FopenFlags);
+
+pub(super) fn cached(handle: FileHandle) -> Opened {
     let mut flags = FopenFlags::FOPEN_KEEP_CACHE;
     flags.set(FopenFlags::FOPEN_NOFLUSH, handle == READ_ONLY);
-    flags
+    (handle, flags)
+}
+
+fn lifetime(found: &FileAttr) -> &'static Duration {
+    match Inode::of(found.ino) {
+        Inode::Replicated(_) => &LIFETIME,
+        Inode::Local(_) => &Duration::ZERO,
+    }
 }
 
 pub(super) trait Reply: Send + 'static {
@@ -130,9 +140,9 @@ replies! {
     ReplyEmpty: |reply, (): ()| reply.ok();
     ReplyData: |reply, data: Vec<u8>| reply.data(&data);
     ReplyWrite: |reply, count: usize| reply.written(count as u32);
-    ReplyOpen: |reply, handle: FileHandle| reply.opened(handle, open_flags(handle));
-    ReplyAttr: |reply, found: FileAttr| reply.attr(&LIFETIME, &found);
-    ReplyEntry: |reply, found: FileAttr| reply.entry(&LIFETIME, &found, Generation(0));
-    ReplyCreate: |reply, (found, handle): (FileAttr, FileHandle)|
-        reply.created(&LIFETIME, &found, Generation(0), handle, open_flags(handle));
+    ReplyOpen: |reply, (handle, flags): Opened| reply.opened(handle, flags);
+    ReplyAttr: |reply, found: FileAttr| reply.attr(lifetime(&found), &found);
+    ReplyEntry: |reply, found: FileAttr| reply.entry(lifetime(&found), &found, Generation(0));
+    ReplyCreate: |reply, (found, (handle, flags)): (FileAttr, Opened)|
+        reply.created(lifetime(&found), &found, Generation(0), handle, flags);
 }

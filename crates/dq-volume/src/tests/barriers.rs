@@ -117,3 +117,19 @@ fn quota_refuses_growth_until_a_file_is_deleted() {
         write_file(files, "next", &[1; 2976]).unwrap();
     });
 }
+
+#[test]
+fn close_waits_only_while_its_file_has_unreplicated_changes() {
+    let lab = Lab::new();
+    let holder = lab.holder("a");
+    let [idle, sent, marked] = ["idle", "sent", "marked"].map(|name| save(&holder, name, b"x"));
+    lab.sql("CREATE TRIGGER stall BEFORE INSERT ON log BEGIN SELECT RAISE(ABORT, 'full'); END");
+    holder.queue.with(|files| files.put(sent, 0, b"y")).unwrap();
+    wait_until(|| lab.metrics.retries.get() > 0);
+    holder.queue.with(|files| {
+        files.put(marked, 0, b"y").unwrap();
+        let waits =
+            [idle, sent, marked].map(|ino| is_barrier(files, |it| it.close(ino, 0).unwrap()));
+        assert_eq!(waits, [false, true, true]);
+    });
+}

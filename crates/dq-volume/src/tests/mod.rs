@@ -1,9 +1,11 @@
 //! Tests against a node in this process. They call the operations that FUSE would, so they need no mount.
 
 mod barriers;
+mod damage;
 mod directories;
 mod model;
 mod replication;
+mod space;
 
 use std::collections::BTreeMap;
 use std::os::unix::ffi::OsStringExt;
@@ -21,7 +23,7 @@ use crate::files::Files;
 use crate::tree::ROOT;
 use crate::{Error, Holder, Metrics, Options, Result, Standby};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const PATIENCE: Duration = Duration::from_secs(120);
 const FILE: u32 = libc::S_IFREG | 0o644;
 
 struct Lab {
@@ -57,6 +59,8 @@ impl Lab {
     fn options(&self, machine: &str) -> Options {
         Options {
             pool: self.pool.clone(),
+            nearest_pool: self.pool.clone(),
+            rewrite_pool: self.pool.clone(),
             directory: self.directory(machine),
             local: Vec::new(),
             import: false,
@@ -112,6 +116,15 @@ fn promote(mut standby: Standby) -> (Holder, mpsc::Receiver<Error>) {
 fn timeout() -> impl Fn() -> bool {
     let start = Instant::now();
     move || start.elapsed() > PATIENCE
+}
+
+#[track_caller]
+fn wait_until(condition: impl Fn() -> bool) {
+    let is_late = timeout();
+    while !condition() {
+        assert!(!is_late(), "the deadline has expired");
+        std::thread::sleep(Duration::from_millis(10));
+    }
 }
 
 fn create(files: &mut Files, name: &str) -> u64 {

@@ -34,7 +34,7 @@ fn deposed_holder_neither_writes_nor_acknowledges() {
 }
 
 #[test]
-fn repeated_batch_takes_effect_once() {
+fn batches_take_effect_once_and_in_order() {
     let lab = Lab::new();
     lab.standby("a");
     let head = || {
@@ -43,16 +43,45 @@ fn repeated_batch_takes_effect_once() {
             .unwrap()
     };
     let mut store = Store::claim(lab.pool.clone(), head(), Codec::default()).unwrap();
-    let batch = Batch {
+    let batch = || Batch {
         changes: Vec::new(),
         is_checkpoint: true,
         is_importing: false,
         usage: head().usage,
         weight: 0,
     };
-    let prepared = store.prepare(batch);
-    assert!(store.commit(&prepared).unwrap() && store.commit(&prepared).unwrap());
-    assert_eq!(head().seq, 2);
+    let [first, second] = [(); 2].map(|()| store.prepare(batch()));
+    let early = second.send();
+    assert_eq!(head().seq, 1);
+    first.send().unwrap();
+    assert!(matches!(second.settle(early), Err(Error::Transient(_))));
+    for prepared in [&first, &second, &first, &second] {
+        assert!(prepared.settle(prepared.send()).unwrap());
+    }
+    assert_eq!(head().seq, 3);
+}
+
+#[test]
+fn upload_is_stored_whole_although_batches_are_refused() {
+    let lab = Lab::new();
+    let (holder, data) = (lab.holder("a"), noise(6 << 20));
+    let ino = save(&holder, "upload", &data[..1 << 20]);
+    lab.sql("CREATE TRIGGER stall BEFORE INSERT ON log BEGIN SELECT RAISE(ABORT, 'full'); END");
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            wait_until(|| lab.metrics.retries.get() > 1);
+            lab.sql("DROP TRIGGER stall");
+        });
+        for (part, n) in data.chunks(1 << 17).zip(0..) {
+            holder
+                .call(&timeout(), |files| files.put(ino, n << 17, part))
+                .unwrap();
+        }
+    });
+    holder
+        .call(&timeout(), |files| files.close(ino, 0))
+        .unwrap();
+    assert!(lab.export().unwrap()[Path::new("upload")].2 == data);
 }
 
 #[test]
@@ -110,11 +139,7 @@ fn large_writer_waits_for_a_stalled_cluster_and_small_one_does_not() {
     let write =
         |ino, offset, data: &[u8]| holder.call(&|| true, |files| files.put(ino, offset, data));
     write(small, 0, b"y").unwrap();
-    let is_late = timeout();
-    while lab.metrics.retries.get() == 0 {
-        assert!(!is_late());
-        std::thread::sleep(Duration::from_millis(10));
-    }
+    wait_until(|| lab.metrics.retries.get() > 0);
     assert!((0..20).any(|n| write(large, n << 17, &[1; 1 << 17]).is_err()));
     write(small, 0, b"z").unwrap();
     assert!(

@@ -22,6 +22,19 @@ pub(super) fn signal_descendants(signal: Signal) -> bool {
     !all.is_empty()
 }
 
+/// Returns whether a thread belongs to a process below this one.
+pub(super) fn is_descendant(thread: u32) -> bool {
+    // Unlike `stat`, this file can be read while the process waits for the mount within `execve`.
+    let parent = |id: &u32| {
+        let status = fs::read(format!("/proc/{id}/status")).ok()?;
+        let status = String::from_utf8_lossy(&status);
+        status
+            .lines()
+            .find_map(|line| line.strip_prefix("PPid:")?.trim().parse().ok())
+    };
+    std::iter::successors(parent(&thread), parent).any(|id| id == std::process::id())
+}
+
 /// The processes that a pause has stopped. Those that were stopped before it stay so after it.
 #[derive(Default)]
 pub(super) struct Pause(Vec<i32>);

@@ -1,5 +1,6 @@
 //! The process between `exec` and the program. It pauses the program and all its descendants while the lease is not
-//! renewed, even if `exec` is stopped, and kills them when `exec` dies. If the guard dies, `exec` kills them.
+//! renewed, even if `exec` is stopped, and when `exec` dies it kills them and releases the lease. If the guard dies,
+//! `exec` kills them.
 //!
 //! A parent-death signal alone would reach neither the children of a wrapper script nor a program that changes its
 //! user. A process group of its own would cut the program off from the terminal.
@@ -25,8 +26,9 @@ use nix::time::ClockId;
 use nix::unistd::{Pid, getppid, setpgid};
 
 use super::descendants::{Pause, signal_descendants};
+use super::lease::Release;
 use super::signals::Signals;
-use super::{FAILED, TICK};
+use super::{FAILED, TICK, program};
 use crate::Result;
 
 /// The binary is the guard when it is run under this name.
@@ -35,13 +37,16 @@ pub(crate) const NAME: &str = "dq-guard";
 /// How long a paused program, and the processes that a program leaves behind, have between SIGTERM and SIGKILL.
 const GRACE: Duration = Duration::from_secs(5);
 
+/// How long a dying `exec` may take to close all its descriptors. If it takes longer, its lease has to expire.
+const HANG_UP_MS: u8 = 20;
+
 /// The kinds of messages to the guard. A `u64` follows.
 const SIGNAL: u8 = 0;
 const DEADLINE: u8 = 1;
 
 /// A guard that has not started yet.
 pub(super) struct Guard {
-    /// The program inherits its environment and working directory.
+    /// The program inherits its environment and working directory. Any arguments are those of a [`Release`].
     pub(super) command: Command,
     control: Arc<Control>,
 }
@@ -94,16 +99,18 @@ impl Guard {
             }
         }
         self.control.start_sending_deadlines();
-        let guard = self.command.args(program).spawn();
+        let guard = self.command.arg("--").args(program).spawn();
         let mut guard = guard.map_err(|error| format!("cannot start /proc/self/exe: {error}"))?;
         // A request to stop that the program cannot handle, because it is paused.
         let mut stop: Option<(Signal, Instant)> = None;
         loop {
+            // This comes first, since `end` also makes the guard exit.
+            let exited = guard.try_wait()?;
             if let Some(reason) = self.control.end.get() {
                 kill_descendants();
                 bail!("{reason}, so the program was killed: run this command again to stand by");
             }
-            match guard.try_wait()?.map(|status| status.code()) {
+            match exited.map(|status| status.code()) {
                 Some(Some(code)) => return Ok(code as u8),
                 Some(None) => {
                     kill_descendants();
@@ -171,7 +178,7 @@ impl Control {
     /// Has the program killed, and makes [`Guard::run`] fail with this reason.
     pub(super) fn end(&self, reason: String) {
         self.end.get_or_init(|| reason);
-        self.deadline.store(0, Ordering::SeqCst);
+        self.signal(Signal::SIGKILL);
     }
 
     /// Fails with the reason that was given to [`Control::end`], if any.
@@ -194,19 +201,45 @@ pub(super) fn now_ms() -> u64 {
     Duration::from(ClockId::CLOCK_BOOTTIME.now().expect("the clock exists")).as_millis() as u64
 }
 
-/// The guard's `main`. Its arguments are the socket's descriptor, the program, and the program's arguments.
+/// The guard's `main`. Its arguments are the socket's descriptor, the options of a [`Release`] if there is a lease, `--`,
+/// the program, and the program's arguments.
 pub(crate) fn main() -> ExitCode {
-    let status = supervise();
-    kill_descendants();
-    ExitCode::from(status.unwrap_or_else(|error| {
-        log::error!("{error}");
-        FAILED
-    }))
-}
-
-fn supervise() -> Result<u8> {
     let mut arguments = std::env::args_os().skip(1);
     let descriptor = arguments.next().and_then(|it| it.to_str()?.parse().ok());
+    let release = Vec::from_iter(arguments.by_ref().take_while(|it| it != "--"));
+    let status = supervise(descriptor, arguments);
+    kill_descendants();
+    match status {
+        Ok(Some(status)) => return ExitCode::from(status),
+        Ok(None) => {
+            log::error!("dq-server exec has died, so the program was killed");
+            if !release.is_empty()
+                && let Err(error) = release_when_gone(&release)
+            {
+                log::warn!("cannot release the lease, so it has to expire: {error}");
+            }
+        }
+        Err(error) => log::error!("{error}"),
+    }
+    ExitCode::from(FAILED)
+}
+
+fn release_when_gone(options: &[OsString]) -> Result<()> {
+    let start = Instant::now();
+    while reap(|_, _| {}) {
+        if start.elapsed() > GRACE {
+            bail!("a process of the program has not ended");
+        }
+        kill_descendants();
+    }
+    Release::run(options)
+}
+
+/// Returns the program's exit status, or `None` if `exec` has died.
+fn supervise(
+    descriptor: Option<i32>,
+    mut arguments: impl Iterator<Item = OsString>,
+) -> Result<Option<u8>> {
     let (Some(descriptor @ 3..), Some(program)) = (descriptor, arguments.next()) else {
         bail!("only `dq-server exec` starts {NAME}");
     };
@@ -219,17 +252,7 @@ fn supervise() -> Result<u8> {
     let exits = SignalFd::with_flags(&Signal::SIGCHLD.into(), flags)?;
     let child = match spawn(Command::new(&program).args(arguments)) {
         Ok(child) => child,
-        Err(error) => {
-            log::error!(
-                "cannot run {}: {error}: check its path and permissions",
-                program.display()
-            );
-            return Ok(if error.kind() == io::ErrorKind::NotFound {
-                127
-            } else {
-                126
-            });
-        }
+        Err(error) => return Ok(Some(program::report(&program, &error))),
     };
     // Whatever kills or stops the whole job must spare the guard.
     setpgid(Pid::from_raw(0), Pid::from_raw(0))?;
@@ -244,14 +267,14 @@ fn supervise() -> Result<u8> {
         if events[0].any() == Some(true) {
             let mut message = [0; 9];
             if socket.read_exact(&mut message).is_err() {
-                bail!("dq-server exec has died, so the program was killed");
+                return Ok(None);
             }
             let [kind, value @ ..] = message;
             let value = u64::from_le_bytes(value);
             if kind == DEADLINE {
                 deadline = value;
             } else if value == Signal::SIGKILL as u64 {
-                return Ok(128 + Signal::SIGKILL as u8);
+                return Ok(Some(128 + Signal::SIGKILL as u8));
             } else if ended.is_none() {
                 let _ = kill(child, Signal::try_from(value as i32)?);
             }
@@ -286,9 +309,16 @@ fn supervise() -> Result<u8> {
         if let Some((status, time)) = ended
             && (!has_children || time.elapsed() > GRACE)
         {
-            return Ok(status);
+            // If `exec` is dying, the program may have exited because its mount went first.
+            return Ok((!hangs_up(&socket)).then_some(status));
         }
     }
+}
+
+/// Returns whether `exec` closes the connection within a moment.
+fn hangs_up(socket: &UnixStream) -> bool {
+    let mut event = [PollFd::new(socket.as_fd(), PollFlags::empty())];
+    poll(&mut event, HANG_UP_MS) == Ok(1)
 }
 
 fn spawn(command: &mut Command) -> io::Result<Pid> {

@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use dq_mount::local::is_locked;
+use dq_mount::local::is_in_use;
 use dq_sqlite_vfs::stubs;
 use nix::unistd::{AccessFlags, access};
 
@@ -92,7 +92,7 @@ pub(super) fn adopt(
                 path.display()
             );
         }
-        if is_locked(&File::open(&path)?)? {
+        if is_in_use(&File::open(&path)?)? {
             bail!(
                 "{} is in use: stop the program that has it open",
                 path.display()

@@ -6,10 +6,12 @@
 //! Clocks only decide when the [guard](super::guard) pauses the program. The data is protected by the leader, which
 //! checks the [`Fence`] of each commit.
 
+use std::ffi::OsString;
 use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
+use clap::Parser;
 use dq_client::{Pool, RetryPolicy};
 use dq_wire::codes::{ERROR, FULL};
 pub(super) use dq_wire::lease::DATABASE;
@@ -19,7 +21,8 @@ use ring::rand::{SystemRandom, generate};
 use super::guard::{Control, now_ms};
 use super::{Exec, TICK};
 use crate::Result;
-use crate::connect::{LEADER_TIMEOUT, quick};
+use crate::cmd::volume::instances;
+use crate::connect::{LEADER_TIMEOUT, Target, quick};
 
 /// How often a standby reads the lease.
 pub(super) const POLL: Duration = Duration::from_millis(250);
@@ -118,6 +121,24 @@ impl Candidate {
         &self.id
     }
 
+    /// Returns the options of a [`Release`] of this instance's lease.
+    pub(super) fn release_options(&self, target: &Target) -> Result<Vec<OsString>> {
+        let options = [
+            ("server", &target.server.join(",")),
+            ("lease", &self.name),
+            ("holder", &self.id),
+        ];
+        let mut options =
+            Vec::from(options.map(|(name, value)| format!("--{name}={value}").into()));
+        for (name, (_, path)) in ["--tls-cert", "--tls-key", "--tls-ca"]
+            .into_iter()
+            .zip(target.tls.variables())
+        {
+            options.extend([name.into(), std::path::absolute(path)?.into()]);
+        }
+        Ok(options)
+    }
+
     /// Makes other requests between two attempts. If they fail or are slow, so may the holder's renewals be.
     pub(super) fn meanwhile<T, E>(
         &mut self,
@@ -183,7 +204,8 @@ impl Candidate {
 
     fn renew_until_lost(mut self, control: &Control) {
         let ahead = intervals(INTERVALS - MARGIN - 1, self.duration_ms);
-        loop {
+        // An instance that has failed may hang on its disk before it can release the lease.
+        while control.check().is_ok() {
             let due = control.deadline().saturating_sub(ahead);
             thread::sleep(TICK);
             if now_ms() >= due && self.renew(control) == Some(false) {
@@ -292,5 +314,34 @@ impl Drop for Lease {
         {
             log::warn!("cannot release the lease {name:?}, so it has to expire: {error}");
         }
+    }
+}
+
+/// What the guard needs to release the lease of an `exec` that has died.
+#[derive(Parser)]
+#[command(no_binary_name = true)]
+pub(super) struct Release {
+    #[command(flatten)]
+    target: Target,
+    #[arg(long)]
+    lease: String,
+    #[arg(long)]
+    holder: String,
+}
+
+impl Release {
+    /// Takes the result of [`Candidate::release_options`].
+    pub(super) fn run(options: &[OsString]) -> Result<()> {
+        let Release {
+            target,
+            lease,
+            holder,
+        } = Release::try_parse_from(options)?;
+        let pool = quick(target.tls.client()?).connect_lazy(target.store(), DATABASE);
+        if pool.execute(RELEASE, (&lease, &holder))?.rows_affected == 1 {
+            log::info!("released the lease {lease:?}");
+        }
+        instances::remove(&pool, &holder);
+        Ok(())
     }
 }

@@ -1,7 +1,7 @@
 //! `dq-server exec`: runs an unmodified program on a volume, or with the cluster's databases as its SQLite files.
 //!
 //! There are three processes. This one serves the directory and renews the lease. Its child is the [`guard`], which
-//! starts the program, pauses it if the lease is not renewed, and ends it if this process dies.
+//! starts the program, pauses it if the lease is not renewed, and ends it and releases the lease if this process dies.
 
 mod access;
 mod descendants;
@@ -10,6 +10,7 @@ pub(crate) mod guard;
 mod import;
 mod lease;
 mod preload;
+mod program;
 mod signals;
 mod unused;
 mod volume;
@@ -129,6 +130,12 @@ impl Exec {
         let candidate = self.single.as_ref().map(|name| Candidate::new(self, name));
         let candidate = candidate.transpose()?;
         let fence = candidate.as_ref().map(Candidate::fence);
+        if let Some(candidate) = &candidate {
+            if let Some(status) = self.check_program(&guard, &directory) {
+                return Ok(status);
+            }
+            guard.command.args(candidate.release_options(&self.target)?);
+        }
         if !files.is_empty() {
             // Nothing is moved on a machine that then cannot mount.
             drop(self.mount(&directory, &control, None)?);
@@ -189,6 +196,11 @@ impl Exec {
         }
         drop(lease);
         status
+    }
+
+    /// Returns the exit status if the program cannot run.
+    fn check_program(&self, guard: &Guard, directory: &Path) -> Option<u8> {
+        program::check(&self.program[0], guard.command.get_current_dir(), directory)
     }
 
     fn reads(&self) -> Result<Reads> {

@@ -1,5 +1,6 @@
 //! The signals that `exec` passes on to the program, and what they do before it has started.
 
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{process, thread};
@@ -16,6 +17,7 @@ use nix::sys::signalfd::{SfdFlags, SignalFd};
 use crate::{Result, temporary};
 
 static IS_DEFERRED: AtomicBool = AtomicBool::new(false);
+static CLEAN_UP: OnceLock<Box<dyn Fn() + Send + Sync>> = OnceLock::new();
 
 pub(super) struct Signals {
     /// Each signal, and whether the terminal has sent it to the program too.
@@ -50,11 +52,19 @@ impl Signals {
                         let _ = sender.send((signal, is_shared));
                     } else if let Some(status) = stop_status(signal) {
                         let _no_more = temporary::delete_all();
+                        if let Some(clean_up) = CLEAN_UP.get() {
+                            clean_up();
+                        }
                         process::exit(status.into());
                     }
                 }
             })?;
         Ok(Signals { received })
+    }
+
+    /// Sets what to do before a stop ends the process at once.
+    pub(super) fn before_exit(&self, clean_up: impl Fn() + Send + Sync + 'static) {
+        CLEAN_UP.get_or_init(|| Box::new(clean_up));
     }
 
     /// Queues signals from now on, because there is something to clean up. Until then, a stop ends the process at once.

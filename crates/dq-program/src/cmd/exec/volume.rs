@@ -10,13 +10,15 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use clap::builder::{OsStringValueParser, TypedValueParser};
+use dq_client::{Config, RetryPolicy};
 use dq_server::internals::{MetricsEndpoint, page_memory};
-use dq_volume::{Error, Metrics, Standby};
+use dq_volume::{Error, Metrics, Mount, Standby};
 
 use super::guard::Guard;
 use super::lease::{Candidate, Lease, POLL};
 use super::signals::Signals;
-use super::{Exec, access, unused};
+use super::unused::{self, Openers};
+use super::{Exec, access};
 use crate::Result;
 use crate::cmd::volume::{database_name, instances::Registration};
 use crate::connect::{LEADER_TIMEOUT, quick};
@@ -81,11 +83,20 @@ pub(super) fn serve(
     run(exec, database, directory, guard, &stop).or_else(|error| stop.status.get().ok_or(error))
 }
 
-fn run(exec: &Exec, database: &str, directory: &Path, guard: Guard, stop: &Stop<'_>) -> Result<u8> {
+fn run(
+    exec: &Exec,
+    database: &str,
+    directory: &Path,
+    mut guard: Guard,
+    stop: &Stop<'_>,
+) -> Result<u8> {
     let metrics = Arc::<Metrics>::default();
-    let config = quick(exec.target.tls.client()?).request_timeout(Some(LEADER_TIMEOUT));
+    let config = quick(exec.target.tls.client()?);
+    let pool = |config: Config| config.connect_lazy(exec.target.store(), database);
     let mut standby = Standby::new(dq_volume::Options {
-        pool: config.connect_lazy(exec.target.store(), database),
+        pool: pool(config.clone().request_timeout(Some(LEADER_TIMEOUT))),
+        nearest_pool: pool(config.clone().read_only().retry(RetryPolicy::never())),
+        rewrite_pool: pool(config.request_timeout(None)),
         directory: directory.to_owned(),
         local: exec.volume.local.clone(),
         import: exec.import,
@@ -93,38 +104,51 @@ fn run(exec: &Exec, database: &str, directory: &Path, guard: Guard, stop: &Stop<
         metrics: metrics.clone(),
     })?;
     let endpoint = exec.volume.metrics.map(|address| {
+        let metrics = metrics.clone();
         MetricsEndpoint::start(address, move || Some(metrics.to_string()))
             .map_err(|error| format!("cannot serve metrics on {address}: {error}"))
     });
     let _endpoint = endpoint.transpose()?;
-    dq_volume::check_mount(directory)?;
+    let (control, openers) = (guard.control(), Arc::<Openers>::default());
+    let has_ended = || control.check().is_err();
+    let ender = control.clone();
+    let end = move |error: Error| ender.end(error.to_string());
+    let cover = || {
+        let openers = openers.clone();
+        Mount::new(directory, move |thread| openers.note(thread), end.clone())
+            .inspect(|mount| stop.signals.before_exit(mount.unmounter()))
+    };
+    let mount = (!standby.has_foreign_files()?).then(cover).transpose()?;
+    if let Some(status) = exec.check_program(&guard, directory) {
+        return Ok(status);
+    }
     access::check_rights(exec, &access::wait_for_cluster(exec)?)?;
-    let control = guard.control();
 
     // Only an instance that has caught up competes for the lease.
     stop.repeat(|| catch_up(&mut standby).map(|()| true))?;
     stop.signals.defer();
+    let mount = mount.map_or_else(cover, Ok)?;
     let mut candidate = Candidate::new(exec, database)?;
-    let _registration = Registration::keep(&exec.target, database, candidate.id())?;
+    guard.command.args(candidate.release_options(&exec.target)?);
+    let registration = Registration::keep(&exec.target, database, candidate.id(), metrics)?;
     stop.repeat(|| {
-        candidate.meanwhile(|| catch_up(&mut standby))?;
-        Ok(candidate.try_acquire(&control))
+        let result = candidate.meanwhile(|| catch_up(&mut standby));
+        registration.set_ready(result.is_ok());
+        result.map(|()| has_ended() || candidate.try_acquire(&control))
     })?;
+    control.check()?;
     let mut lease = Lease::keep(candidate, control.clone())?;
-    let has_ended = || control.check().is_err();
     stop.repeat(|| Ok(has_ended() || standby.claim(|| lease.confirm()).map(|()| true)?))?;
     control.check()?;
 
-    let ender = control.clone();
-    let holder = standby.promote(move |error| ender.end(error.to_string()))?;
+    let holder = standby.promote(end)?;
     let imported = holder.import(&|| has_ended() || stop.check(Duration::ZERO).is_err());
     control.check()?;
     imported?;
-    let mount = holder.mount()?;
+    holder.serve(&mount)?;
     stop.check(Duration::ZERO)?;
     let run = || guard.run(&exec.program, stop.signals);
-    let status = unused::watch(unused::FILES, directory, || mount.is_used(), run)??;
-    drop(mount);
+    let status = unused::watch(unused::FILES, directory, || openers.finish(), run)??;
 
     let exited = Instant::now();
     if !holder.finish(&|| {

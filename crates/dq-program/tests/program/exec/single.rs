@@ -267,3 +267,23 @@ fn lease_outlasts_a_rolling_restart_and_the_loss_of_its_table() {
     assert!(is_alive(program));
     assert!(!second.lines.try_iter().any(|it| it.contains("acquired")));
 }
+
+#[test]
+#[ignore = "needs sqlite3 and FUSE"]
+fn guard_releases_the_lease_of_a_killed_exec() {
+    in_both_modes(|mode| {
+        let server = testutil::single(&[]);
+        let machines = [(); 2].map(|()| Machine::new(mode, [&server]));
+        let first = instance(&machines[0], "1h");
+        let program = first.expect_pid("program ");
+        assert_eq!(
+            machines[1].exec(&["--single=app"], &["./missing"]).ends().0,
+            Some(127)
+        );
+        let second = instance(&machines[1], "1h");
+        second.expect("standing by");
+        first.signal(Signal::SIGKILL);
+        second.expect("program ");
+        assert!(!is_alive(program));
+    });
+}

@@ -21,11 +21,6 @@ fn wrong_directory_is_refused_and_left_alone() {
     refuses(&machine, &[], "by another `dq-server exec`");
     holder.finish();
 
-    // As if the program had been started without `exec`.
-    shell(machine.top(), "echo mine >stray");
-    refuses(&machine, &[], "does not belong to the volume");
-    shell(machine.top(), "rm stray");
-
     for (name, server) in [("other", &server), ("app", &other_cluster)] {
         machine.select(name, [server]);
         refuses(&machine, &[], "a copy of another volume");
@@ -241,6 +236,8 @@ fn revoked_certificate_ends_the_holder() {
     );
     let mut machine = Machine::with_volume("app", [&server]);
     machine.options.extend(files("app").arguments());
+    // The guard needs the certificate too, to release the lease.
+    machine.hold(&[LONG_LEASE]).crash();
     let mut holder = machine.hold(&[LONG_LEASE]);
     cert("revoke app.crt");
     holder.expect("CertificateRevoked), so the program was killed");

@@ -56,6 +56,7 @@ fn interrupted_import_starts_no_standby_and_can_be_repeated() {
     importer.crash();
     let standby = second.start(&[LONG_LEASE]);
     standby.expect("waiting for the import");
+    dq_mount::clean_up(&first.top()).expect("unmounted");
     shell(first.top(), "rm large");
     first.run(&["--import"], "true");
     let _holder = standby.active();

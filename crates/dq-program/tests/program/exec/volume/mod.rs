@@ -5,8 +5,10 @@
 mod bad_input;
 mod calls;
 mod full;
+mod handover;
 mod lifecycle;
 mod operations;
+mod outsiders;
 mod random;
 mod sqlite;
 

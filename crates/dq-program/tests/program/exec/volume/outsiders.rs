@@ -1,0 +1,165 @@
+//! Processes that `exec` has not started: cron jobs, daemons, and other users of a local directory.
+
+use std::os::unix::fs::FileExt;
+
+use dq_mount::local::path_of;
+
+use super::*;
+
+#[test]
+#[ignore = "needs root and FUSE"]
+fn directory_refuses_access_until_its_instance_holds_the_volume() {
+    let mut server = or_return!(node());
+    let [first, second] = [(); 2].map(|()| Machine::with_volume("app", [&server]));
+    let refuses = |machine: &Machine| {
+        for job in [
+            "echo >db/new",
+            "ls db",
+            "tar cf archive db",
+            "chmod 777 db",
+            "ls db/.dq-volume",
+        ] {
+            Command::new("sh")
+                .args(["-c", job])
+                .env("LC_ALL", "C")
+                .current_dir(&machine.root)
+                .fails_with("Object is remote");
+        }
+    };
+    let holder = first.hold(&[LONG_LEASE]);
+    let standby = second.stand_by(&[LONG_LEASE]);
+    refuses(&second);
+    holder.finish();
+    let holder = standby.active();
+    assert_eq!(shell(second.top(), "echo >new; ls -A"), "new\n");
+    holder.finish();
+
+    server.kill().expect("killed");
+    let mut waiting = first.start(&["--wait=1h"]);
+    waiting.expect("waiting for the cluster");
+    refuses(&first);
+    waiting.signal(Signal::SIGTERM);
+    assert_eq!(waiting.status(), Some(143));
+    assert!(!first.is_mounted());
+}
+
+#[test]
+#[ignore = "needs root and FUSE"]
+fn stray_files_are_kept_and_never_block_a_start() {
+    let server = or_return!(node());
+    let machine = Machine::with_volume("app", [&server]);
+    machine.run(&[], "mkdir data; echo real >data/file");
+    let start = |option, job: &str| {
+        shell(machine.top(), job);
+        let (status, output, errors) = machine.sh(&[option], "cat db/data/file").streams();
+        assert_eq!((status, output.as_str()), (Some(0), "real\n"), "{errors}");
+        errors
+    };
+    for (option, text) in [(LONG_LEASE, "one"), ("--import", "two")] {
+        assert_contains!(
+            start(option, &format!("mkdir data; echo {text} >data/file")),
+            "moved it to"
+        );
+    }
+    assert_eq!(
+        shell(machine.path("dq-stray"), "cat data/file data~/file"),
+        "one\ntwo\n"
+    );
+    assert_contains!(
+        start(LONG_LEASE, "rm -r dq-stray; touch dq-stray file"),
+        "cannot move it aside"
+    );
+}
+
+#[test]
+#[ignore = "needs root and FUSE"]
+fn import_reports_an_empty_directory_and_refuses_a_file_that_is_being_written() {
+    let server = or_return!(node());
+    let machine = Machine::with_volume("app", [&server]);
+    let warns = || {
+        machine
+            .sh(&["--import"], "true")
+            .ends()
+            .1
+            .contains("found no files")
+    };
+    assert!(warns());
+    let mut application = Command::new("sh");
+    application
+        .args([
+            "-c",
+            "exec 3>>db/records; echo PROGRAM RUNS; read _; echo last >&3",
+        ])
+        .current_dir(&machine.root);
+    let application = Running::start(application).active();
+    machine.refuses(&["--import"], "records: it is in use");
+    application.finish();
+    let _reader = File::open(machine.path("records")).expect("opened");
+    assert!(!warns());
+    assert_eq!(machine.run(&[], "cat records"), "last\n");
+    assert!(!warns());
+}
+
+#[test]
+#[ignore = "needs root and FUSE"]
+fn program_that_leaves_its_work_to_a_daemon_is_reported() {
+    let server = or_return!(node());
+    let machine = Machine::with_volume("app", [&server]);
+    let mut holder = machine.hold(&[LONG_LEASE]);
+    shell(machine.top(), "echo >file; cat file");
+    holder.send("");
+    holder.expect("leaves its work to a daemon");
+}
+
+#[test]
+#[ignore = "needs root and FUSE"]
+fn private_mount_namespace_is_reported() {
+    let server = or_return!(node());
+    let machine = Machine::with_volume("app", [&server]);
+    let exec = machine.sh(&[], "true");
+    for (propagation, warns) in [("slave", true), ("unchanged", false)] {
+        // The outer namespace is the machine's, and the inner one the service's.
+        let script = format!(
+            r#"mount --make-rshared /; unshare -m --propagation {propagation} "$0" "$@"; exit"#
+        );
+        let (status, text) = Command::new("unshare")
+            .args(["-m", "sh", "-ec", &script])
+            .arg(exec.get_program())
+            .args(exec.get_args())
+            .ends();
+        assert_eq!(
+            (status, text.contains("private mount namespace")),
+            (Some(0), warns),
+            "{text}"
+        );
+    }
+}
+
+#[test]
+#[ignore = "needs root and FUSE"]
+fn local_directory_shows_the_changes_of_others_at_once() {
+    let server = or_return!(node());
+    let machine = Machine::with_volume("app", [&server]);
+    let bare = File::open(machine.top()).expect("opened");
+    let _holder = machine.hold(&[LONG_LEASE, "--local=share"]);
+    let (inside, outside) = (machine.path("share"), path_of(&bare).join("share"));
+    shell(
+        &inside,
+        "echo one | tee list edited replaced gone; ln -s gone link; cat *",
+    );
+    let mut list = File::options()
+        .read(true)
+        .append(true)
+        .open(inside.join("list"))
+        .expect("opened");
+    shell(
+        &outside,
+        "echo two >>list; echo two 1<>edited; echo new >new; mv new replaced; rm gone link; ln -s list link",
+    );
+    list.write_all(b"three\n").expect("written");
+    let mut text = [0; 14];
+    list.read_exact_at(&mut text, 0).expect("read");
+    assert_eq!(&text, b"one\ntwo\nthree\n");
+    assert!(!inside.join("gone").exists());
+    assert_eq!(tree(inside), tree(outside));
+}
