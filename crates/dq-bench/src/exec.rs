@@ -54,6 +54,14 @@ impl Exec {
         Ok(kib.ok_or_else(|| self.failure())? / 1024)
     }
 
+    /// Stops `exec`, which to the others is the same as the loss of its machine.
+    pub(crate) fn silence(&self) -> io::Result<()> {
+        Ok(kill(
+            Pid::from_raw(self.child.id().cast_signed()),
+            Signal::SIGSTOP,
+        )?)
+    }
+
     /// Kills `exec`, and removes its dead mount.
     pub(crate) fn crash(mut self) -> io::Result<()> {
         self.child.kill()?;

@@ -142,6 +142,13 @@ impl<'m> Site<'m> {
         Ok(exec)
     }
 
+    /// Starts a volume's first instance again, as a standby.
+    fn rejoin(&self, name: &str) -> io::Result<Exec> {
+        let mut exec = self.exec(1, &[QUOTA], &format!("--volume={name}:"), name)?;
+        exec.wait_until_standing_by()?;
+        Ok(exec)
+    }
+
     /// Starts `exec` on the machine at this position after the leader's. The directory's path completes `mode`.
     fn exec(
         &self,

@@ -16,12 +16,13 @@ pub(super) fn measure(options: &Options, site: &Site<'_>) -> Result<String> {
     let columns = [
         "Import (s)",
         "Standby's first copy (s)",
-        "Takeover (s)",
+        "Takeover after a crash (s)",
+        "Takeover after silence (s)",
         "Holder's peak (MiB)",
         "Standby's peak (MiB)",
     ];
     let mut text = format!(
-        "A takeover lasts from the kill of the holder to the start of the standby's program, with the default lease.\n\n{}",
+        "A takeover lasts until the standby's program starts, with the default lease. In a crash, the holder's `exec` is killed. In silence, it stops responding, as when its machine fails.\n\n{}",
         document::head("Volume", columns)
     );
     for (at, &megabytes) in options.sizes.iter().enumerate() {
@@ -41,7 +42,7 @@ pub(super) fn measure(options: &Options, site: &Site<'_>) -> Result<String> {
         let (holder_mib, killed) = (holder.peak_mib()?, Instant::now());
         holder.crash()?;
         standby.wait_for_program()?;
-        let times = [imported - began, killed - imported, killed.elapsed()];
+        let mut times = vec![imported - began, killed - imported, killed.elapsed()];
 
         // Reading every file also counts the memory that serving them takes.
         for (path, content) in (0..files).map(|number| file(&standby.directory, number)) {
@@ -49,14 +50,22 @@ pub(super) fn measure(options: &Options, site: &Site<'_>) -> Result<String> {
                 return Err(format!("{} differs", path.display()).into());
             }
         }
-        let times = times.map(|it| format!("{:.1}", it.as_secs_f64()));
         let peaks = [holder_mib, standby.peak_mib()?].map(|it| it.to_string());
+
+        let mut former = site.rejoin(&name)?;
+        standby.silence()?;
+        let silenced = Instant::now();
+        let taken_over = former.wait_for_program().map(|()| silenced.elapsed());
+        standby.crash()?;
+        times.push(taken_over?);
+
+        let times = times.iter().map(|it| format!("{:.1}", it.as_secs_f64()));
         let label = format!(
             "{} MB in {} files",
             grouped(megabytes.into()),
             grouped(files as f64)
         );
-        text += &document::row(&label, times.iter().chain(&peaks));
+        text += &document::row(&label, times.chain(peaks));
     }
     Ok(text)
 }
