@@ -727,7 +727,18 @@ fn append(file: &File, data: &[u8]) -> io::Result<usize> {
         iov_base: data.as_ptr().cast_mut().cast(),
         iov_len: data.len(),
     };
+    // musl has no wrapper before 1.2.5. The zeros are the halves of the offset.
     // SAFETY: the call only reads `part` and the bytes that it describes.
-    let count = unsafe { libc::pwritev2(file.as_raw_fd(), &part, 1, 0, libc::RWF_APPEND) };
+    let count = unsafe {
+        libc::syscall(
+            libc::SYS_pwritev2,
+            file.as_raw_fd(),
+            &raw const part,
+            1_usize,
+            0_usize,
+            0_usize,
+            libc::RWF_APPEND,
+        )
+    };
     usize::try_from(count).map_err(|_| io::Error::last_os_error())
 }
