@@ -93,6 +93,10 @@ impl Settings {
         } else if begins_with(sql, &["CREATE", "ATTACH"])
             || self.has_objects && !in_transaction && begins_with(sql, &["DROP", "DETACH"])
         {
+            if session.is_closed() {
+                // Its result came from a receipt, which only a change to the main database has.
+                return;
+            }
             // Inside a transaction, a rollback may bring back what was dropped.
             let has_none = session
                 .query_one(COUNT_OBJECTS, ())

@@ -155,6 +155,19 @@ fn shell_does_not_repeat_a_write_whose_result_is_lost() {
 }
 
 #[test]
+fn shell_continues_after_a_create_whose_response_is_lost() {
+    let fixture = Fixture::start();
+    for script in [
+        "CREATE TABLE a (x); INSERT INTO t DEFAULT VALUES",
+        "CREATE TEMP TABLE b AS SELECT 7; INSERT INTO t SELECT * FROM b",
+    ] {
+        let server = fixture.server.address();
+        let mut shell = dq_server(["sql", "--server", server, "--database", "app", script]);
+        fixture.without_response(|| shell.succeeds());
+    }
+}
+
+#[test]
 fn outcome_is_unknown_after_a_timeout_or_a_cancellation() {
     let mut fixture = Fixture::start();
     let connect = |timeout| {
