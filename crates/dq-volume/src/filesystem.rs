@@ -559,10 +559,11 @@ impl Filesystem for Requests {
                 self.on_files(reply, |files| files.write(ino, offset, data, writer))
             }
             Inode::Local(_) => self.on_local_file(handle, reply, |file| {
-                if open_flags & libc::O_APPEND != 0 && writer != Writer::Mapping {
-                    return append(file, data);
-                }
-                file.write_all_at(data, offset).map(|()| data.len())
+                let flags = match writer {
+                    Writer::Thread(_) => open_flags,
+                    Writer::Mapping => 0,
+                };
+                write_local(file, offset, data, flags)
             }),
         }
     }
@@ -721,6 +722,21 @@ impl Filesystem for Requests {
     }
 }
 
+/// Writes to a local file as the flags of the program's descriptor ask.
+fn write_local(file: &File, offset: u64, data: &[u8], flags: i32) -> io::Result<usize> {
+    let count = if flags & libc::O_APPEND != 0 {
+        append(file, data)?
+    } else {
+        file.write_all_at(data, offset)?;
+        data.len()
+    };
+    // The kernel sends no sync after a write that bypasses its cache.
+    if flags & (libc::O_SYNC | libc::O_DSYNC) != 0 {
+        file.sync_all()?;
+    }
+    Ok(count)
+}
+
 /// Writes at the real end of a local file. The kernel's offset is that of the last size that it has seen.
 fn append(file: &File, data: &[u8]) -> io::Result<usize> {
     let part = libc::iovec {
@@ -741,4 +757,22 @@ fn append(file: &File, data: &[u8]) -> io::Result<usize> {
         )
     };
     usize::try_from(count).map_err(|_| io::Error::last_os_error())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn synchronous_write_to_a_local_file_is_synced() {
+        // It accepts every write, and refuses a sync.
+        let file = File::options().write(true).open("/dev/null").unwrap();
+        for flags in [0, libc::O_APPEND] {
+            assert_eq!(write_local(&file, 0, b"x", flags).unwrap(), 1);
+            for sync in [libc::O_SYNC, libc::O_DSYNC] {
+                let error = write_local(&file, 0, b"x", flags | sync).unwrap_err();
+                assert_eq!(error.raw_os_error(), Some(libc::EINVAL));
+            }
+        }
+    }
 }
