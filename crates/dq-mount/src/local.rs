@@ -44,6 +44,8 @@ struct Inode {
     paths: Vec<PathBuf>,
     lookups: u64,
     files: Vec<Weak<File>>,
+    /// Keeps a file that a rename has replaced, for the calls that have already looked it up.
+    replaced: Option<Arc<File>>,
 }
 
 /// The attributes that a request sets.
@@ -63,6 +65,7 @@ impl Local {
             paths: vec![PathBuf::new()],
             lookups: u64::MAX,
             files: vec![Arc::downgrade(&root)],
+            replaced: None,
         };
         Ok(Local {
             root,
@@ -126,7 +129,8 @@ impl Local {
     /// A descriptor of the inode itself, even if that is a symbolic link, or deleted but open.
     fn descriptor(&self, number: u64) -> Result<Arc<File>> {
         let inode = self.inodes.get(&number).ok_or(Errno::ENOENT)?;
-        match inode.files.iter().find_map(Weak::upgrade) {
+        let open = inode.files.iter().find_map(Weak::upgrade);
+        match open.or_else(|| inode.replaced.clone()) {
             Some(file) => Ok(file),
             None => {
                 let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
@@ -235,12 +239,19 @@ impl Local {
             self.relative(from.0)?.join(from.1),
             self.relative(to.0)?.join(to.1),
         );
+        let target = self.by_path.get(&to).copied();
+        let descriptor = target.and_then(|number| self.descriptor(number).ok());
         nix::fcntl::renameat(&self.root, &from, &self.root, &to).map_err(errno)?;
         if let Ok(replaced) = replaced {
             self.unlinked(&replaced);
         }
         let moved = self.detach(&from);
         self.detach(&to);
+        if let Some(inode) = target.and_then(|number| self.inodes.get_mut(&number))
+            && inode.paths.is_empty()
+        {
+            inode.replaced = descriptor;
+        }
         for (path, number) in moved {
             let path: PathBuf = to
                 .iter()
@@ -419,6 +430,22 @@ mod tests {
         local.forget(file, 3);
         local.forget(sub, 1);
         assert!(local.by_path.is_empty() && local.by_identity.is_empty());
+    }
+
+    #[test]
+    fn file_that_is_replaced_after_its_lookup_can_still_be_opened() {
+        let directory = tempfile::tempdir().unwrap();
+        let local = &mut Local::new(directory.path()).unwrap();
+        for name in ["old", "newer"] {
+            fs::write(directory.path().join(name), name).unwrap();
+        }
+        let old = number(local, 0, "old");
+        local
+            .rename((0, "newer".as_ref()), (0, "old".as_ref()))
+            .unwrap();
+        assert_eq!(local.attributes(old).unwrap().size, 3);
+        let file = local.open(old, libc::O_RDONLY).unwrap();
+        assert_eq!(io::read_to_string(&*file).unwrap(), "old");
     }
 
     #[test]
