@@ -24,9 +24,9 @@ pub(crate) struct Ownership {
 
 #[derive(Default)]
 struct Known {
-    /// The term in which the log was found to be current. It cannot go back within a term.
+    /// The term in which the log was found to be current, since the last call of [`Ownership::claim`].
     current_in: Option<u64>,
-    /// The claim under which it was found to be behind, in case the cluster could not record that.
+    /// The claim under which it was found to be behind, in case that could not be recorded anywhere.
     refused: Option<String>,
 }
 
@@ -46,22 +46,25 @@ impl Ownership {
             return Ok(());
         };
         owner.check(&self.source.owner()?)?;
-        self.check_log(&owner.claim, known)
+        self.check_log(&owner, known)
     }
 
     /// Like [`Ownership::check`], and also marks the store as this cluster's.
     pub(crate) fn claim(&self) -> Result<()> {
         let (store, known) = (&*self.store, &mut *lock(&self.known));
+        // A machine snapshot that includes memory takes the log back without a change of term.
+        known.current_in = None;
         let mut own = self.source.owner()?;
         let Some(before) = Owner::read(store)? else {
             own.claim = Claim {
                 id: format!("{:016x}", random()),
                 inherited: self.state_ahead()?,
+                is_refused: false,
             };
             return Ok(own.write(store)?);
         };
         before.check(&own)?;
-        self.check_log(&before.claim, known)?;
+        self.check_log(&before, known)?;
         (own.cluster, own.claim) = (own.cluster.or(before.cluster), before.claim.clone());
         // A locked bucket refuses this, but the old file still matches.
         if own != before
@@ -72,27 +75,39 @@ impl Ownership {
         Ok(())
     }
 
-    fn check_log(&self, claim: &Claim, known: &mut Known) -> Result<()> {
-        let term = self.source.term();
+    fn check_log(&self, owner: &Owner, known: &mut Known) -> Result<()> {
+        let (claim, term) = (&owner.claim, self.source.term());
         // A follower's log may lag.
         if term.is_none() || term == known.current_in {
             return Ok(());
         }
-        if known.refused.as_ref() != Some(&claim.id) && !self.source.was_refused(&claim.id)? {
+        if !claim.is_refused
+            && known.refused.as_ref() != Some(&claim.id)
+            && !self.source.was_refused(&claim.id)?
+        {
             let ahead = self.state_ahead()?;
             if ahead.is_none() || ahead == claim.inherited {
                 known.current_in = term;
                 return Ok(());
             }
             known.refused = Some(claim.id.clone());
-            if let Err(error) = self.source.record_refusal(&claim.id) {
-                log::warn!("cannot record in the cluster that its log has gone back: {error}");
+            if let Err(error) = self.record_refusal(owner) {
+                log::warn!("cannot record that the cluster's log has gone back: {error}");
             }
         }
         bail!(
             "the backups there have later data than this cluster, whose log has gone back, as after a start from an old \
              image or an empty disk: first restore what you need, and then delete {CLUSTER_FILE} there"
         )
+    }
+
+    /// Prefers the cluster, which may be a copy that must not stop its original. A read-only client has only the store.
+    fn record_refusal(&self, owner: &Owner) -> Response<()> {
+        self.source.record_refusal(&owner.claim.id).or_else(|_| {
+            let mut refused = owner.clone();
+            refused.claim.is_refused = true;
+            refused.write(&*self.store)
+        })
     }
 
     /// Returns the name of the store's latest run or backup, if the cluster's log has not reached its index.
@@ -113,10 +128,15 @@ fn latest(store: &dyn Store) -> Response<Option<(String, u64)>> {
     let mut backups = store.backups()?.into_iter();
     if let Some(entry) = backups.rfind(|it| it.state != State::Unfinished)
         && tick.is_none_or(|tick| tick.time < entry.time.into())
-        && let Ok(manifest) = Manifest::decode(&store.manifest(&entry.name())?.unwrap_or_default())
-        && manifest.changes.is_none()
     {
-        return Ok(manifest.index.map(|index| (entry.name(), index)));
+        // A backup that cannot be read must not stop the next ones.
+        let content = store.manifest(&entry.name()).unwrap_or_default();
+        let Ok(manifest) = Manifest::decode(&content.unwrap_or_default()) else {
+            return Ok(None);
+        };
+        if manifest.changes.is_none() {
+            return Ok(manifest.index.map(|index| (entry.name(), index)));
+        }
     }
     Ok(tick.map(|tick| (tick.run.into(), tick.index)))
 }

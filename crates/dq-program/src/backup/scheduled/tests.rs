@@ -468,6 +468,8 @@ fn writer_whose_log_has_gone_back_neither_writes_nor_deletes() {
         scheduler.context.reporter.changes_failed(&*error);
         scheduler.upkeep().expect_err("refused");
     }
+    // The refusal outlasts a writer that may not write to the cluster.
+    world.writer().work(&world).expect_err("refused");
     assert_eq!(world.paths(""), before);
 
     // The handover outlasts a writer that ends before its first tick.
@@ -476,6 +478,39 @@ fn writer_whose_log_has_gone_back_neither_writes_nor_deletes() {
     writer.ticker().resume().expect("claimed");
     world.writer().work(&world).expect("backed up");
     world.restore_latest(healthy()).expect("restored");
+}
+
+#[test]
+fn writer_is_refused_if_its_log_goes_back_within_a_term() {
+    let world = World::new(1);
+    let writer = world.writer();
+    (0..3)
+        .try_for_each(|_| writer.work(&world))
+        .expect("backed up");
+    // A snapshot with the machine's memory is resumed, and the jump of the clock ends the run.
+    lock(&world.states).truncate(1);
+    writer.ticker().end_run();
+    let before = world.paths("");
+    let error = writer.work(&world).expect_err("refused");
+    dq_blackbox::assert_contains!(error.to_string(), "has gone back");
+    assert_eq!(world.paths(""), before);
+}
+
+#[test]
+fn unreadable_manifest_does_not_stop_full_backups() {
+    let world = World::new(1);
+    world.write();
+    let back_up = |hook: Hook| {
+        let writer = world.writer_with(ALWAYS, hook);
+        let mut scheduler = lock(&writer.scheduler);
+        scheduler.ticker = None;
+        scheduler.back_up_if_due().expect("backed up");
+    };
+    back_up(healthy());
+    let read = format!("GET {}", world.paths(".complete")[0]);
+    let refuse = move |_: &Link, _: usize, request: &str| request != read.as_str();
+    back_up(Box::new(refuse));
+    assert_eq!(world.paths(".complete").len(), 2);
 }
 
 #[test]
