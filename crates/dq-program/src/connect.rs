@@ -77,11 +77,16 @@ impl Target {
 
 /// Names the option to change in an error about a node that requires a certificate, or does not name a leader.
 pub(crate) fn with_connection_advice(error: Box<dyn Error>) -> Box<dyn Error> {
-    match error.downcast_ref().and_then(dq_client::Error::obstacle) {
-Some(Obstacle::KnowsNoLeader) => format!("{error}. `dq-server status` says why; if it shows a leader, pass a voter as --server").into(),
-Some(Obstacle::TlsRequired) => format!("{error}: pass --tls-cert, --tls-key and --tls-ca; `dq-server cert client` issues a certificate").into(),
-_ => error,
-}
+    let advice = match error.downcast_ref().and_then(dq_client::Error::obstacle) {
+        Some(Obstacle::KnowsNoLeader) => {
+            ". `dq-server status` says why; if it shows a leader, pass a voter as --server"
+        }
+        Some(Obstacle::TlsRequired) => {
+            ": pass --tls-cert, --tls-key and --tls-ca; `dq-server cert client` issues a certificate"
+        }
+        _ => return error,
+    };
+    format!("{error}{advice}").into()
 }
 
 /// Sets all of a client's timeouts to [`REQUEST_TIMEOUT`].
