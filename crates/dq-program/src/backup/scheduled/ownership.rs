@@ -126,17 +126,18 @@ impl Ownership {
 fn latest(store: &dyn Store) -> Response<Option<(String, u64)>> {
     let tick = Runs::list(store)?.end(store)?.map(|(tick, _)| tick);
     let mut backups = store.backups()?.into_iter();
-    if let Some(entry) = backups.rfind(|it| it.state != State::Unfinished)
+    while let Some(entry) = backups.rfind(|it| it.state != State::Unfinished)
         && tick.is_none_or(|tick| tick.time < entry.time.into())
     {
-        // A backup that cannot be read must not stop the next ones.
+        // A backup that cannot be read must neither stop the next ones, nor hide the earlier ones.
         let content = store.manifest(&entry.name()).unwrap_or_default();
         let Ok(manifest) = Manifest::decode(&content.unwrap_or_default()) else {
-            return Ok(None);
+            continue;
         };
-        if manifest.changes.is_none() {
-            return Ok(manifest.index.map(|index| (entry.name(), index)));
+        if manifest.changes.is_some() {
+            break;
         }
+        return Ok(manifest.index.map(|index| (entry.name(), index)));
     }
     Ok(tick.map(|tick| (tick.run.into(), tick.index)))
 }

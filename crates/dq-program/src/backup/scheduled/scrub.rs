@@ -8,7 +8,7 @@ use super::Context;
 use crate::Result;
 use crate::backup::continuous::Position;
 use crate::backup::continuous::runs::{Runs, damaged_ticks};
-use crate::backup::store::Entry;
+use crate::backup::store::{Entry, Unavailable};
 use crate::backup::stored::Stored;
 
 pub(super) const INTERVAL: Duration = Duration::from_secs(6 * 60 * 60);
@@ -71,8 +71,13 @@ impl Scrub {
         let Some(manifest) = backup.manifest()? else {
             return Ok(None);
         };
+        // If a directory still serves the manifest, the fault lies in the file, as with a bad sector.
+        let unreadable = |error: Unavailable| match store.local() {
+            Some(_) if matches!(backup.manifest(), Ok(Some(_))) => Ok(vec![error.to_string()]),
+            _ => Err(error),
+        };
         if should_read(manifest.files.iter().map(|it| it.size).collect())
-            && let Some(why) = backup.changed(&manifest.files)?.first()
+            && let Some(why) = backup.changed(&manifest.files).or_else(unreadable)?.first()
         {
             self.damaged.push(entry);
             return Ok(Some(format!("{backup} is damaged: {why}")));

@@ -497,20 +497,26 @@ fn writer_is_refused_if_its_log_goes_back_within_a_term() {
 }
 
 #[test]
-fn unreadable_manifest_does_not_stop_full_backups() {
+fn unreadable_manifest_neither_stops_full_backups_nor_admits_an_old_log() {
     let world = World::new(1);
     world.write();
     let back_up = |hook: Hook| {
         let writer = world.writer_with(ALWAYS, hook);
         let mut scheduler = lock(&writer.scheduler);
         scheduler.ticker = None;
-        scheduler.back_up_if_due().expect("backed up");
+        scheduler.back_up_if_due()
     };
-    back_up(healthy());
-    let read = format!("GET {}", world.paths(".complete")[0]);
-    let refuse = move |_: &Link, _: usize, request: &str| request != read.as_str();
-    back_up(Box::new(refuse));
+    let refuse = |index: usize| -> Hook {
+        let read = format!("GET {}", world.paths(".complete")[index]);
+        Box::new(move |_, _, request| request != read.as_str())
+    };
+    back_up(healthy()).expect("backed up");
+    back_up(refuse(0)).expect("backed up");
     assert_eq!(world.paths(".complete").len(), 2);
+
+    lock(&world.states).truncate(1);
+    let error = back_up(refuse(1)).expect_err("refused");
+    dq_blackbox::assert_contains!(error.to_string(), "has gone back");
 }
 
 #[test]
