@@ -5,6 +5,7 @@ use std::fs;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
+use dq_blackbox::conformance::Connection;
 use dq_blackbox::directory::{self, Files, check_as, files, restore};
 use dq_blackbox::program::{Run, dq_server};
 use dq_blackbox::servers::{Kind, Options, Server, free_address};
@@ -370,10 +371,14 @@ fn repeated_change_is_not_taken_for_an_earlier_copy() {
     let dir = server.data_dir();
     let pool = pool([&server], "directories");
     pool.run("CREATE TABLE t (a); INSERT INTO t VALUES (5)");
+    // As a dqlite client, because a pool's receipts would make each entry unique.
+    let mut client = Connection::open(server.address(), TIMEOUT).expect("connects");
+    client.ask(r#"OPEN "directories" 0 """#).expect("opens");
     for _ in 0..3 {
-        pool.run("UPDATE t SET a = -a");
+        let update = client.ask(r#"EXEC_SQL "UPDATE t SET a = -a""#);
+        update.expect("responds");
     }
-    drop(pool);
+    drop((pool, client));
     server.stop().expect("stops");
 
     // Split the last segment so that both the first and the third update begin one.
