@@ -7,6 +7,7 @@
 
 use std::ffi::OsString;
 use std::io::{self, Read, Write};
+use std::net::Shutdown;
 use std::os::fd::{AsFd, AsRawFd, FromRawFd};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
@@ -37,12 +38,11 @@ pub(crate) const NAME: &str = "dq-guard";
 /// How long a paused program, and the processes that a program leaves behind, have between SIGTERM and SIGKILL.
 const GRACE: Duration = Duration::from_secs(5);
 
-/// How long a dying `exec` may take to close all its descriptors. If it takes longer, its lease has to expire.
-const HANG_UP_MS: u8 = 20;
-
 /// The kinds of messages to the guard. A `u64` follows.
 const SIGNAL: u8 = 0;
 const DEADLINE: u8 = 1;
+/// The response to [`is_exec_alive`].
+const ALIVE: u8 = 2;
 
 /// A guard that has not started yet.
 pub(super) struct Guard {
@@ -116,7 +116,7 @@ impl Guard {
                     kill_descendants();
                     bail!("the process {NAME} was killed, so the program was killed too");
                 }
-                None => {}
+                None => self.control.confirm_if_asked(),
             }
             if let Some((signal, is_for_program)) = signals.next(TICK) {
                 if is_for_program {
@@ -186,6 +186,12 @@ impl Control {
         self.end
             .get()
             .map_or(Ok(()), |reason| Err(reason.as_str().into()))
+    }
+
+    fn confirm_if_asked(&self) {
+        if matches!((&self.socket).read(&mut [0]), Ok(0)) {
+            self.send(ALIVE, 0);
+        }
     }
 
     fn send(&self, kind: u8, value: u64) {
@@ -309,16 +315,26 @@ fn supervise(
         if let Some((status, time)) = ended
             && (!has_children || time.elapsed() > GRACE)
         {
+            kill_descendants();
             // If `exec` is dying, the program may have exited because its mount went first.
-            return Ok((!hangs_up(&socket)).then_some(status));
+            return Ok(is_exec_alive(&socket).then_some(status));
         }
     }
 }
 
-/// Returns whether `exec` closes the connection within a moment.
-fn hangs_up(socket: &UnixStream) -> bool {
-    let mut event = [PollFd::new(socket.as_fd(), PollFlags::empty())];
-    poll(&mut event, HANG_UP_MS) == Ok(1)
+/// Asks by closing the guard's half of the connection. A killed process can keep its descriptors for a while, so only a
+/// response shows that `exec` will release the lease itself.
+fn is_exec_alive(mut socket: &UnixStream) -> bool {
+    let _ = socket.shutdown(Shutdown::Write);
+    // Wakes `exec` before its next tick.
+    let _ = kill(getppid(), Signal::SIGCHLD);
+    let mut message = [0; 9];
+    while socket.read_exact(&mut message).is_ok() {
+        if message[0] == ALIVE {
+            return true;
+        }
+    }
+    false
 }
 
 fn spawn(command: &mut Command) -> io::Result<Pid> {
@@ -371,6 +387,24 @@ fn kill_descendants() {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn exec_counts_as_alive_only_if_it_responds() {
+        for responds in [true, false] {
+            let (socket, theirs) = UnixStream::pair().unwrap();
+            let control = Control::new(socket).unwrap();
+            control.start_sending_deadlines();
+            control.confirm_if_asked();
+            let guard = thread::spawn(move || is_exec_alive(&theirs));
+            let asked = PollFd::new(control.socket.as_fd(), PollFlags::POLLIN);
+            assert_eq!(poll(&mut [asked], PollTimeout::NONE), Ok(1));
+            if responds {
+                control.confirm_if_asked();
+            }
+            drop(control);
+            assert_eq!(guard.join().unwrap(), responds);
+        }
+    }
 
     #[test]
     fn guard_that_starts_late_gets_the_latest_deadline() {
