@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use dq_client::{ErrorKind, Result, Session};
+use dq_client::{ErrorKind, Outcome, Result, Session};
 
 /// How long an HTTP write or a load waits at least for another client's open transaction, in ms.
 pub(crate) const BUSY_TIMEOUT_MS: u32 = 2500;
@@ -16,10 +16,17 @@ pub(crate) fn begin(session: &mut Session) -> Result<()> {
     if let Some((_, error)) = session.execute_each_waiting(&[BEGIN], BUSY_TIMEOUT_MS)? {
         return error.map_or(Ok(()), Err);
     }
-    let end = Instant::now() + Duration::from_millis(BUSY_TIMEOUT_MS.into());
+    retry_busy(BUSY_TIMEOUT_MS, || session.execute_batch(BEGIN))
+}
+
+/// Retries a statement while another client's transaction holds the write lock.
+pub(crate) fn retry_busy<T>(timeout_ms: u32, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
+    let end = Instant::now() + Duration::from_millis(timeout_ms.into());
     loop {
-        match session.execute_batch(BEGIN) {
-            Err(error) if error.kind() == ErrorKind::Busy && Instant::now() < end => {}
+        match attempt() {
+            Err(error)
+                if (error.kind(), error.outcome()) == (ErrorKind::Busy, Outcome::NotDone)
+                    && Instant::now() < end => {}
             done => return done,
         }
         std::thread::sleep(PAUSE);

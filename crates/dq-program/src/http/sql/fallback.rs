@@ -4,11 +4,11 @@
 //! connection is never reused. Nor can it classify a statement, so that is done by keywords.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use dq_client::batch::Encoded;
 use dq_client::{
-    Bindings, Connection, Error, ErrorKind, Outcome, Parameter, Params, Result, Session, ValueRef,
+    Bindings, Connection, Error, ErrorKind, Parameter, Params, Result, Session, ValueRef,
 };
 use dq_wire::batch::{self, Batch, Options, ResultsEncoder, Script};
 use dq_wire::codes::wire::ERROR;
@@ -18,14 +18,12 @@ use super::sessions::is_transient;
 use super::{CloseOnDrop, READONLY, UNKNOWN, types};
 use crate::sql::classify::{StatementKind, controls_transaction, foreign_keys};
 use crate::sql::splitter::begins_with;
+use crate::sql::write_lock::retry_busy;
 use crate::sql::{errors, splitter};
 
 const NOT_RUN: &str = "not run: the connection to the leader was lost";
 
 const FULL: &str = "the answer is too large: this statement and the rest have not run";
-
-/// The delay before retrying a statement that found the database locked.
-const BUSY_PAUSE: Duration = Duration::from_millis(20);
 
 /// The results, and the size of the column names that their rows will repeat.
 type Output<'o> = (&'o mut ResultsEncoder, &'o mut usize);
@@ -56,7 +54,9 @@ fn run_scripts(session: &mut Session, encoded: &Encoded) -> Result<Vec<u8>> {
             session.execute("PRAGMA foreign_keys = OFF", ())?;
         }
         let mode = if options.read_only { "" } else { " IMMEDIATE" };
-        retry_busy(&options, || session.execute(&format!("BEGIN{mode}"), ()))?;
+        retry_busy(options.busy_timeout_ms, || {
+            session.execute(&format!("BEGIN{mode}"), ())
+        })?;
     }
     let mut names_size = 0;
     for (index, script) in batch.scripts().enumerate() {
@@ -184,7 +184,7 @@ fn run_script(
             // A single statement cannot both switch this off and write, and a query is a single statement.
             session.execute("PRAGMA query_only = ON", ())?;
         }
-        let done = retry_busy(options, || {
+        let done = retry_busy(options.busy_timeout_ms, || {
             out.truncate(mark);
             *names_size = names_mark;
             let values = Values(script.parameters);
@@ -271,20 +271,6 @@ fn collect(
     }
     out.end_rows();
     Ok(())
-}
-
-/// Retries a statement while another client's transaction holds the write lock.
-fn retry_busy<T>(options: &Options, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
-    let end = Instant::now() + Duration::from_millis(options.busy_timeout_ms.into());
-    loop {
-        match attempt() {
-            Err(error)
-                if (error.kind(), error.outcome()) == (ErrorKind::Busy, Outcome::NotDone)
-                    && Instant::now() < end => {}
-            done => return done,
-        }
-        std::thread::sleep(BUSY_PAUSE);
-    }
 }
 
 struct Values<'a>(batch::Parameters<'a>);
