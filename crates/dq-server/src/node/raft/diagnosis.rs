@@ -206,11 +206,19 @@ impl<'a> Evidence<'a> {
             return None;
         }
         let others: Vec<&Server> = informed.into_iter().map(|(server, _)| server).collect();
-        Some(format!(
-            "removed from its cluster: {} it as a member; to join again, start it with --rejoin or in \
-             an empty directory",
-            format_servers(&others, ["does not list", "do not list"])
-        ))
+        let others = format_servers(&others, ["does not list", "do not list"]);
+        // Members without a leader may have missed this node's addition, and erasing it would then lose a voter.
+        Some(if self.is_dropped() == Some(true) {
+            format!(
+                "removed from its cluster: {others} it as a member; to join again, start it with --rejoin or in \
+                 an empty directory"
+            )
+        } else {
+            format!(
+                "no leader: {others} this node as a member, but may be out of date; keep this directory, and \
+                 read the other nodes' logs"
+            )
+        })
     }
 
     /// Returns whether the members that have a leader agree that this node gets no entries, if there are any.
@@ -581,6 +589,12 @@ mod tests {
         // A member that lags may not know of the addition yet.
         let responses = [response(2, 2, "vvv"), response(3, 0, "-vv")];
         assert_eq!(reason("vvv", &responses, 0), None);
+    }
+
+    #[test]
+    fn members_without_a_leader_do_not_prove_a_removal() {
+        let text = reason("vvv", &[response(3, 0, "-vv")], 0).expect("a reason");
+        assert!(text.contains("keep this directory"), "{text}");
     }
 
     #[test]
