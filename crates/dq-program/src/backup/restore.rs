@@ -51,8 +51,8 @@ pub(crate) struct Restore {
     /// incomplete data meanwhile, and an error leaves the database partly loaded.
     #[arg(long)]
     in_parts: bool,
-    /// Let --replace overwrite tables although an index of the file differs from what dq computes. This is for
-    /// applications that redefine a built-in function or collation, such as lower or NOCASE.
+    /// Allow --replace even if an index in the file differs from the one that dq would build. This is for applications
+    /// that redefine a built-in function or collation, such as lower or NOCASE.
     #[arg(long)]
     trust_indexes: bool,
     #[command(flatten)]

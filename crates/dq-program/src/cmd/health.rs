@@ -14,8 +14,8 @@ use crate::connect::{Tls, quick};
 
 #[derive(Debug, Args)]
 pub(crate) struct Health {
-    /// Address of the node. If the environment or the configuration file sets this address and a bind address, the
-    /// latter is tried first, so the name does not have to resolve.
+    /// Address of the node. If the environment or the configuration file gives this node a bind address, that is tried
+    /// first, so the host name does not have to resolve.
     #[arg(long, value_name = "HOST:PORT")]
     address: String,
     /// Configuration file of the node, for the addresses and certificates that are not set otherwise. Without

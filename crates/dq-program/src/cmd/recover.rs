@@ -38,8 +38,8 @@ pub(crate) struct Recover {
     /// Show the change without making it.
     #[arg(long)]
     dry_run: bool,
-    /// Override every reason for refusing that a run without this option lists. If you keep a member's address while the
-    /// other members are running, they stop permanently when they meet the recovered node.
+    /// Recover even if safety checks fail. Run without this option first to see which ones do. If you keep a member's
+    /// address while the other members are running, they stop permanently when they reach the recovered node.
     #[arg(long)]
     force: bool,
     #[command(flatten)]

@@ -73,8 +73,8 @@ pub(crate) struct Schedule {
     #[arg(long, value_name = "NUMBER", default_value_t = 7, requires = "backup_to",
           value_parser = clap::value_parser!(u32).range(1..))]
     backup_keep: u32,
-    /// Also back up what has changed this often, such as 1s, so that `dq-server restore --at` can go back to any time in
-    /// the last --backup-keep × --backup-every.
+    /// Also back up changes at this interval, such as 1s. `dq-server restore --at` can then go back to any time since
+    /// the oldest backup that is kept.
     #[arg(long, value_name = "DURATION", requires = "backup_to", value_parser = tick_interval)]
     backup_changes_every: Option<Duration>,
     /// Compress full backups with zstd.

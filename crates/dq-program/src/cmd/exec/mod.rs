@@ -68,8 +68,8 @@ pub(crate) struct Exec {
         hide_default_value = true
     )]
     prefix: String,
-    /// With `local`, reads take the first server's version without asking the leader. They are faster and need no leader,
-    /// but may miss writes through other nodes. The default is DQ_SQLITE_READS, or else `linearizable`.
+    /// With `local`, reads use the data of the first node in --server, without asking the leader. They are faster and
+    /// need no leader, but may miss writes through other nodes. The default is DQ_SQLITE_READS, or else `linearizable`.
     #[arg(long, value_name = "MODE")]
     reads: Option<Reads>,
     /// Load the directory's SQLite files into the cluster, or all of its files into a new volume. Nothing in the cluster is

@@ -159,11 +159,12 @@ pub(crate) struct Run {
           value_parser = Unit::KiB.within(0..=u64::MAX))]
     log_memory_kib: u64,
 
-    /// Minimum number of log entries between two snapshots, unless the disk is nearly full. Default: 1024 entries or 64
-    /// MiB, and as much log as there is data.
+    /// Minimum number of log entries between two snapshots, unless the disk is nearly full. By default, a snapshot is
+    /// taken once the log has grown by the size of the databases, and by at least 1024 entries or 64 MiB.
     #[arg(long, help_heading = "Raft log", value_name = "NUMBER")]
     snapshot_threshold: Option<u64>,
-    /// Number of log entries to keep before a snapshot, for lagging members. At least the threshold, and at least 4.
+    /// Number of log entries to keep after a snapshot has replaced them, so that lagging members can catch up. It must
+    /// be at least --snapshot-threshold, and at least 4.
     #[arg(
         long,
         help_heading = "Raft log",
