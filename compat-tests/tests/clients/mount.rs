@@ -229,7 +229,7 @@ fn compare_with_plain_files(version: &str) {
             .succeeds();
     }
     let server = testutil::single(&[]);
-    let settings = [("DQ_MOUNT_SEED", 1), ("DQ_MOUNT_STEPS", 30)];
+    let settings = [("DQ_SEED", 1), ("DQ_MOUNT_STEPS", 30)];
     machine
         .exec(server.address())
         .env("PYTHONPATH", packages)

@@ -1,10 +1,10 @@
 //! Clusters of C dqlite and dq under the faults of `dq-blackbox`, and guarantees for operators who replace one by
 //! the other.
 //!
-//! `DQ_FAULTS_SECONDS`, `DQ_FAULTS_SEED` and the others are as there:
+//! `DQ_FAULTS_SECONDS`, `DQ_SEED` and the others are as there:
 //!
 //! ```text
-//! DQ_FAULTS_SECONDS=3600 DQ_FAULTS_SEED=7 cargo test --workspace --test compat under_faults -- --nocapture
+//! DQ_FAULTS_SECONDS=3600 DQ_SEED=7 cargo test --workspace --test compat under_faults -- --nocapture
 //! ```
 
 use std::collections::BTreeSet;

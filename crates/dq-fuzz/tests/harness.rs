@@ -1,6 +1,6 @@
 //! Runs the fuzz targets on stable Rust: first the corpus, then random inputs.
 //!
-//! The random inputs are the same in every run. `DQ_FUZZ_SEED` sets a different first seed, `DQ_FUZZ_SECONDS` runs for
+//! The random inputs are the same in every run. `DQ_SEED` sets a different first seed, `DQ_FUZZ_SECONDS` runs for
 //! a time instead of a fixed count, and `DQ_FUZZ_TARGET` selects one target. A failure prints the seed of its input.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -87,14 +87,14 @@ fn corpus_of_directories_passes() {
 
 #[test]
 fn decoders_survive_corpus_and_mutations() {
-    let seed = number("DQ_FUZZ_SEED").unwrap_or(1);
+    let seed = number("DQ_SEED").unwrap_or(1);
     for (target, check) in decoders::ALL {
         for (name, input) in read_corpus(target) {
             named(&name, || check(&input));
         }
         let corpus = inputs(target);
         for seed in seed..seed + MUTATIONS {
-            let name = format!("DQ_FUZZ_SEED={seed} of {target}");
+            let name = format!("DQ_SEED={seed} of {target}");
             named(&name, || check(&random::input(seed, &corpus)));
         }
     }
@@ -103,7 +103,7 @@ fn decoders_survive_corpus_and_mutations() {
 #[test]
 fn random_inputs_never_panic_hang_or_lose_data() {
     let time = number("DQ_FUZZ_SECONDS").map(Duration::from_secs);
-    let first = number("DQ_FUZZ_SEED").unwrap_or(1);
+    let first = number("DQ_SEED").unwrap_or(1);
     let chosen = std::env::var("DQ_FUZZ_TARGET").ok();
     std::thread::scope(|scope| {
         for (target, run, _) in NODES {
@@ -148,7 +148,7 @@ fn run_random(target: &str, run: fn(&[u8]) -> Coverage, first: u64, time: Option
     let begun = Instant::now();
     let mut seed = first;
     while time.map_or(seed - first < count, |time| begun.elapsed() < time) {
-        let name = format!("DQ_FUZZ_SEED={seed} DQ_FUZZ_TARGET={target}");
+        let name = format!("DQ_SEED={seed} DQ_FUZZ_TARGET={target}");
         named(&name, || run(&random::input(seed, &corpus)));
         seed += 1;
     }

@@ -84,7 +84,7 @@ pub fn under_faults(nodes: &[Kind], replacing: bool, reads: &str, seconds: u64, 
     let shell = or_return!(find_in_path_or_skip("dqlite"));
     needs!("sqlite3");
     let reads = &std::env::var("DQ_FAULTS_READS").unwrap_or_else(|_| reads.to_owned());
-    let seed = setting("DQ_FAULTS_SEED").unwrap_or(seed);
+    let seed = setting("DQ_SEED").unwrap_or(seed);
     let nodes = &kinds_from_environment().unwrap_or_else(|| nodes.to_vec());
     let seconds = setting("DQ_FAULTS_SECONDS").unwrap_or(seconds);
     let name: String = nodes.iter().map(|kind| format!("{kind:?}-")).collect();

@@ -230,8 +230,8 @@ fn catch_up(location: &Location, writers: &[Writer; 2]) {
 
 /// Runs the seeded test, and restores about this many moments. `set_outage` makes the target fail, or work again.
 pub fn check_random_history(location: &Location, moments: usize, mut set_outage: impl FnMut(bool)) {
-    let seed = testutil::setting("DQ_BACKUP_SEED").unwrap_or(1);
-    println!("DQ_BACKUP_SEED={seed}");
+    let seed = testutil::setting("DQ_SEED").unwrap_or(1);
+    println!("DQ_SEED={seed}");
     let (mut rng, dir) = (Rng::new(seed), tempfile::tempdir().expect("a directory"));
     let skew = SKEW.as_secs() as i64;
     let mut servers = testutil::joined([(1, 0), (2, -skew), (3, skew)].map(|(id, skew)| {

@@ -41,8 +41,8 @@ impl Writer {
 /// Writes to three nodes, which are being backed up to `location`, through this many restarts and kills of the leader.
 /// Then every time has to restore exactly, from the one full backup.
 pub fn check_restarts(location: &Location, servers: &mut [Server], restarts: u32, kills: u32) {
-    let seed = testutil::setting("DQ_BACKUP_SEED").unwrap_or(1);
-    println!("DQ_BACKUP_SEED={seed}");
+    let seed = testutil::setting("DQ_SEED").unwrap_or(1);
+    println!("DQ_SEED={seed}");
     let mut rng = Rng::new(seed);
     let writers = [["a", "b"], ["c", "d"]].map(|names| Writer::new(servers, names));
     testutil::pool(&*servers, "idle").run_until_done("CREATE TABLE IF NOT EXISTS t (id, v)");

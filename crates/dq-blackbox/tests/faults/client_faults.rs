@@ -4,7 +4,7 @@
 //! applied](Outcome::NotDone) is retried, and so is also present once. One with an unknown outcome is present at most
 //! once. Some transactions fail halfway on purpose, and the application continues.
 //!
-//! A longer run: `DQ_FAULTS_SECONDS=600 DQ_FAULTS_SEED=7 cargo test --workspace --test faults client_faults::`.
+//! A longer run: `DQ_FAULTS_SECONDS=600 DQ_SEED=7 cargo test --workspace --test faults client_faults::`.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -190,7 +190,7 @@ fn disturb(servers: &mut [Server], rng: &mut Rng, round: usize, progress: &dyn F
 fn write_outcomes_are_accurate_under_faults() {
     needs!(Kind::Dq);
     let seconds = setting("DQ_FAULTS_SECONDS").unwrap_or(8);
-    let seed = setting("DQ_FAULTS_SEED").unwrap_or(1);
+    let seed = setting("DQ_SEED").unwrap_or(1);
     let mut servers = voters(&[Kind::Dq; 3], &Options::quick(1));
     let connect = |size| {
         within(20)

@@ -3,7 +3,7 @@
 //! For a longer run or another seed:
 //!
 //! ```text
-//! DQ_FAULTS_SECONDS=3600 DQ_FAULTS_SEED=7 cargo test --workspace --test faults \
+//! DQ_FAULTS_SECONDS=3600 DQ_SEED=7 cargo test --workspace --test faults \
 //!     three_nodes_under_faults_are_linearizable_with_quorum_reads -- --nocapture
 //! ```
 

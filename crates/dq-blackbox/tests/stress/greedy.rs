@@ -1,7 +1,7 @@
 //! Fairness: an ordinary client's small reads and writes are served while greedy clients run. There are one or forty of
 //! those, at the same address or another, using the wire protocol or HTTP.
 //!
-//! The first test applies the session fuzzer's oracle to the real binary. `DQ_GREEDY_SEED` sets the first seed, and
+//! The first test applies the session fuzzer's oracle to the real binary. `DQ_SEED` sets the first seed, and
 //! `DQ_GREEDY_SECONDS` continues with more. It prints the worst latencies, and fails if `DQ_GREEDY_MS` is set and
 //! exceeded.
 
@@ -214,7 +214,7 @@ fn ordinary_client_is_not_starved() {
     let mut checker = Checker::start();
     let mut slowest = 0;
     println!("longest times in ms: {SMALL:?}");
-    for seed in setting("DQ_GREEDY_SEED").unwrap_or(1).. {
+    for seed in setting("DQ_SEED").unwrap_or(1).. {
         let mut rng = Rng::new(seed);
         for via in [Via::Wire, Via::Http] {
             for (count, from) in [(1, HERE), (1, ELSEWHERE), (40, HERE), (40, ELSEWHERE)] {

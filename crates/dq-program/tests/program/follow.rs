@@ -1,4 +1,4 @@
-//! `dq-server backup --follow`. `DQ_BACKUP_SEED` selects the random history, and `DQ_BACKUP_MOMENTS` how many of its
+//! `dq-server backup --follow`. `DQ_SEED` selects the random history, and `DQ_BACKUP_MOMENTS` how many of its
 //! times are restored.
 
 use std::fs;

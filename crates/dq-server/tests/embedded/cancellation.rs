@@ -1,7 +1,7 @@
 //! Cancel safety of the async client: futures are dropped at random points, against a real node behind an unreliable
 //! network.
 //!
-//! For a different run: `DQ_CANCEL_SEED=7 DQ_CANCEL_CALLS=5000 cargo test --workspace --test embedded cancellation::`.
+//! For a different run: `DQ_SEED=7 DQ_CANCEL_CALLS=5000 cargo test --workspace --test embedded cancellation::`.
 #![cfg(feature = "tokio")]
 
 use std::collections::BTreeMap;
@@ -207,7 +207,7 @@ fn setting(name: &str) -> Option<u64> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn random_drops_leave_each_caller_its_own_result() {
-    let mut rng = Rng(setting("DQ_CANCEL_SEED").unwrap_or(1));
+    let mut rng = Rng(setting("DQ_SEED").unwrap_or(1));
     let calls = setting("DQ_CANCEL_CALLS").unwrap_or(400);
     let (node, _dir) = node_behind_proxy(rng.fork());
     let local = node.database("d").expect("it opens");

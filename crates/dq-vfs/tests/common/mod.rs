@@ -276,6 +276,6 @@ impl Random {
 /// Returns the seed and the number of steps of a random test, from the environment or the defaults.
 pub fn seed_and_steps(steps: u64) -> (u64, u64) {
     let read = |name| std::env::var(name).ok()?.parse().ok();
-    let seed = read("DQ_VFS_SEED").unwrap_or(1);
+    let seed = read("DQ_SEED").unwrap_or(1);
     (seed, read("DQ_VFS_STEPS").unwrap_or(steps))
 }

@@ -1,7 +1,7 @@
 //! Corrupt databases, as from a bad snapshot or a malicious peer. They must cause errors but never a crash, and all
 //! nodes must end up with the same pages.
 //!
-//! `DQ_VFS_SEED` and `DQ_VFS_STEPS` set the seed and the length of the random test.
+//! `DQ_SEED` and `DQ_VFS_STEPS` set the seed and the length of the random test.
 
 use dq_vfs::{Db, Page, PageNo, Version};
 
@@ -49,7 +49,7 @@ fn corrupt(version: &Version, random: &mut Random) -> Version {
 #[test]
 fn corrupt_databases_fail_cleanly() {
     let (seed, steps) = seed_and_steps(60);
-    println!("DQ_VFS_SEED={seed} DQ_VFS_STEPS={steps}");
+    println!("DQ_SEED={seed} DQ_VFS_STEPS={steps}");
     let mut random = Random::new(seed);
     let mut node = intact();
     let intact = node.head.clone();

@@ -4,7 +4,7 @@
 //! back, statements are interrupted, and limits are exceeded. Each transaction preserves an invariant, which must hold
 //! in every version. Every connection must read the same as a fresh one.
 //!
-//! `DQ_VFS_SEED` and `DQ_VFS_STEPS` set the seed and the length of the test.
+//! `DQ_SEED` and `DQ_VFS_STEPS` set the seed and the length of the test.
 
 use dq_vfs::{Access, Db, Step, Stmt, TxnState, Version, Write};
 
@@ -199,7 +199,7 @@ fn transaction(random: &mut Random) -> String {
 #[test]
 fn invariant_survives_connection_faults() {
     let (seed, steps) = seed_and_steps(1_500);
-    println!("DQ_VFS_SEED={seed} DQ_VFS_STEPS={steps}");
+    println!("DQ_SEED={seed} DQ_VFS_STEPS={steps}");
     let mut world = World::new(seed);
     for step in 0..steps {
         world.step();

@@ -1,6 +1,6 @@
 //! Connections that outlive a database's history must reload the schema from the next one.
 //!
-//! `DQ_VFS_SEED` and `DQ_VFS_STEPS` set the first of three seeds and the number of leader terms.
+//! `DQ_SEED` and `DQ_VFS_STEPS` set the first of three seeds and the number of leader terms.
 
 use dq_vfs::Version;
 
@@ -11,7 +11,7 @@ use crate::history_model;
 fn connections_match_sqlite_across_histories() {
     let (first, leaderships) = seed_and_steps(1_000);
     for seed in first..first + 3 {
-        println!("DQ_VFS_SEED={seed} DQ_VFS_STEPS={leaderships}");
+        println!("DQ_SEED={seed} DQ_VFS_STEPS={leaderships}");
         history_model::run(seed, leaderships);
     }
 }

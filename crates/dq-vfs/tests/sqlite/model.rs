@@ -1,7 +1,7 @@
 //! Differential test: random SQL on three connections, run on this VFS and on stock SQLite. Rows, error codes, messages
 //! and counters must match, and the databases must stay intact.
 //!
-//! `DQ_VFS_SEED` and `DQ_VFS_STEPS` set the seed and the length of the test.
+//! `DQ_SEED` and `DQ_VFS_STEPS` set the seed and the length of the test.
 
 use dq_vfs::{Db, Error, PageNo, Stmt, TxnState, Version};
 use std::collections::BTreeMap;
@@ -260,7 +260,7 @@ impl Model {
 }
 
 fn run(name: &str, auto_vacuum: &str, seed: u64, steps: u64) {
-    println!("DQ_VFS_SEED={seed} DQ_VFS_STEPS={steps}");
+    println!("DQ_SEED={seed} DQ_VFS_STEPS={steps}");
     let dir = TempDir::new(name);
     let mut node = Node::new();
     let setup = format!(

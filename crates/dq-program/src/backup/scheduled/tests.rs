@@ -321,12 +321,10 @@ enum Fate {
 
 /// Interrupts a writer at each of its requests: on an empty store, and while it resumes, backs up and deletes.
 fn interrupt_every_request(fate: Fate) {
-    let seed: u64 = dq_blackbox::testutil::setting("DQ_BACKUP_SEED").unwrap_or(1);
+    let seed: u64 = dq_blackbox::testutil::setting("DQ_SEED").unwrap_or(1);
     for rounds_before in [0, 2] {
         for at in 0.. {
-            println!(
-                "DQ_BACKUP_SEED={seed}: {fate:?} at request {at}, after {rounds_before} rounds"
-            );
+            println!("DQ_SEED={seed}: {fate:?} at request {at}, after {rounds_before} rounds");
             let world = World::new(seed * 1000 + at as u64);
             let predecessor = world.writer_with(ALWAYS, healthy());
             (0..rounds_before)

@@ -1,6 +1,6 @@
 //! `exec --volume` and `dq-server volume`, through FUSE and real nodes. A plain directory is the oracle.
 //!
-//! `DQ_VOLUME_SEED` seeds the random tests, and `DQ_VOLUME_STEPS` and `DQ_VOLUME_KILLS` set their length.
+//! `DQ_SEED` seeds the random tests, and `DQ_VOLUME_STEPS` and `DQ_VOLUME_KILLS` set their length.
 
 mod bad_input;
 mod calls;

@@ -9,8 +9,8 @@ use super::operations::{Operation, Session};
 use super::*;
 
 fn seeded() -> Rng {
-    let seed = setting("DQ_VOLUME_SEED").unwrap_or(1);
-    eprintln!("DQ_VOLUME_SEED={seed}");
+    let seed = setting("DQ_SEED").unwrap_or(1);
+    eprintln!("DQ_SEED={seed}");
     Rng::new(seed)
 }
 
