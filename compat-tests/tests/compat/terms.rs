@@ -1,12 +1,12 @@
 //! A single Raft message with an extreme term, from a non-member or in a member's name. The cluster must still accept
 //! writes, even after all nodes restart, and new nodes must be able to join.
 
-use dq_blackbox::hostile::Wire;
 use dq_blackbox::needs;
 use dq_blackbox::servers::{Kind, Options, Server};
 use dq_blackbox::testutil::{
     self, TIMEOUT, add_voters, kill_all, retry, start_all, store, voters, within,
 };
+use dq_blackbox::wire::Wire;
 use dq_client::{Cluster, Config};
 use dq_wire::raft_rpc::{self, Message, RequestVote};
 

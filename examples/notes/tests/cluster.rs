@@ -9,16 +9,14 @@ use std::process::{Child, Command, ExitStatus};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use dq_blackbox::servers::{Kind, free_address};
+use dq_blackbox::testutil::{TIMEOUT, wait_for};
 use dq_client::{Cluster, Config, MemStore, Pool, Role, Row};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
-
-/// A generous timeout for things that normally take seconds.
-const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Number of notes to write before killing the leader, and again afterwards.
 const NOTES: usize = 100;
@@ -43,13 +41,13 @@ impl Node {
     }
 
     fn wait_until_ready(&self) {
-        wait_until("it is ready", || {
+        wait_for(TIMEOUT, "it is ready", || {
             request_json(&self.http, "GET /notes", "").is_some()
         });
     }
 
     fn wait_for_exit(&mut self) -> ExitStatus {
-        wait_until("it exits", || {
+        wait_for(TIMEOUT, "it exits", || {
             self.process.try_wait().expect("a child").is_some()
         });
         self.process.wait().expect("it has ended")
@@ -68,14 +66,6 @@ fn free_addresses<const N: usize>() -> [String; N] {
     [(); N].map(|()| free_address().expect("a free port"))
 }
 
-fn wait_until(what: &str, mut is_there: impl FnMut() -> bool) {
-    let began = Instant::now();
-    while !is_there() {
-        assert!(began.elapsed() < TIMEOUT, "{what}");
-        thread::sleep(Duration::from_millis(50));
-    }
-}
-
 /// Starts three nodes, and waits until they are ready.
 fn start(dir: &Path) -> Vec<Node> {
     let free = free_addresses::<6>();
@@ -90,7 +80,7 @@ fn start(dir: &Path) -> Vec<Node> {
     let nodes: Vec<Node> = nodes.iter().zip(http).enumerate().map(start).collect();
     nodes.iter().for_each(Node::wait_until_ready);
     let cluster = Cluster::new(Config::new(), MemStore::new([&nodes[0].address]));
-    wait_until("all three vote", || {
+    wait_for(TIMEOUT, "all three vote", || {
         cluster
             .members()
             .is_ok_and(|all| all.iter().all(|member| member.role == Role::Voter))
@@ -174,10 +164,14 @@ fn acknowledged_notes_survive_a_leader_crash() {
     let http = nodes[0].http.clone();
     thread::spawn(move || follow(&http, |notes| events.send(notes).is_err()));
 
-    let wait_for = |count| wait_until(&format!("{count} notes"), || notes().len() >= count);
-    wait_for(NOTES);
+    let wait_for_notes = |count| {
+        wait_for(TIMEOUT, &format!("{count} notes"), || {
+            notes().len() >= count
+        })
+    };
+    wait_for_notes(NOTES);
     drop(leader);
-    wait_for(notes().len() + NOTES);
+    wait_for_notes(notes().len() + NOTES);
     is_over.store(true, Ordering::Relaxed);
     for writer in writers {
         writer.join().expect("no panic");
@@ -280,7 +274,7 @@ fn restart(node: &mut Node) {
     events
         .read_to_end(&mut Vec::new())
         .expect("the stream ends");
-    wait_until("the port is closed", || {
+    wait_for(TIMEOUT, "the port is closed", || {
         TcpStream::connect(&node.http).is_err()
     });
     slow.expect("it was accepted").finish(200);
@@ -298,7 +292,9 @@ fn rolling_restart_fails_no_accepted_request() {
     let notes = AtomicUsize::new(0);
     let wait_for_load = || {
         let goal = notes.load(Ordering::Relaxed) + 2 * USERS;
-        wait_until("more notes", || notes.load(Ordering::Relaxed) >= goal);
+        wait_for(TIMEOUT, "more notes", || {
+            notes.load(Ordering::Relaxed) >= goal
+        });
     };
     thread::scope(|scope| {
         // Every node is restarted, so at least one is the leader at the time.
@@ -361,7 +357,7 @@ fn dq_server_joins_and_serves_live_queries() {
     let watch = "GET /db/watch?db=notes&q=SELECT+text+FROM+note";
     let is_event = |line: &String| line.starts_with("data: ");
     let mut events = None;
-    wait_until("the first rows are sent", || {
+    wait_for(TIMEOUT, "the first rows are sent", || {
         let stream = send(&member.http, watch, "", "").ok();
         events = stream.map(|stream| BufReader::new(stream).lines().map_while(Result::ok));
         let first = events.as_mut().and_then(|lines| lines.find(is_event));

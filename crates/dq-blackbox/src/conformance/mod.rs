@@ -10,7 +10,7 @@ pub mod response;
 mod run;
 pub mod text;
 
-pub use connection::{Connection, Frame};
+pub use connection::Connection;
 pub use file::{Case, File, covers};
 pub use nodes::memory_dir;
 pub use run::Runner;

@@ -8,8 +8,9 @@ use dq_wire::header::response_type;
 use dq_wire::response::Dialect;
 use dq_wire::{Response, Rows, RowsEncoder, RowsEnd, ValueRef};
 
+use super::Result;
 use super::text::{hex, quote, show_values};
-use super::{Frame, Result};
+use crate::wire::Frame;
 
 /// Formats a message as one line. The line determines every byte except blob padding and file contents.
 ///

@@ -8,9 +8,10 @@ use dq_wire::header::response_type::{RESULT, ROWS};
 use super::nodes::Nodes;
 use super::response::{show, show_files, show_sizes};
 use super::text::{abbreviate, expand, hex, unquote, words};
-use super::{Case, Connection, Frame, Result, covers};
+use super::{Case, Connection, Result, covers};
 use crate::servers::Kind;
 use crate::testutil::TIMEOUT;
+use crate::wire::Frame;
 
 /// Runs cases one after another. Those without a `nodes` command share one node, each with a database of its own.
 #[derive(Debug)]

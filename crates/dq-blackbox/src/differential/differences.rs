@@ -4,8 +4,9 @@ use dq_wire::Response;
 use dq_wire::header::response_type;
 
 use super::drive::Exchange;
+use crate::conformance::covers;
 use crate::conformance::response::masked;
-use crate::conformance::{Frame, covers};
+use crate::wire::Frame;
 
 /// A known difference.
 pub(super) struct Difference {

@@ -6,8 +6,9 @@ use std::io;
 use dq_wire::Response;
 
 use super::program::{Ask, CONNECTIONS, Op};
-use crate::conformance::{Connection, Frame};
+use crate::conformance::Connection;
 use crate::testutil::TIMEOUT;
+use crate::wire::Frame;
 
 /// The id of a statement that does not exist.
 const NO_STATEMENT: u32 = 999_999;

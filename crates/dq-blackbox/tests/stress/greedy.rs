@@ -9,12 +9,12 @@ use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{Ipv4Addr, TcpStream};
 use std::time::{Duration, Instant};
 
-use dq_blackbox::hostile::{HANDSHAKE, Wire, connect_from, exec, open, query};
 use dq_blackbox::http::{JSON, begin, get, post, request, start_with};
 use dq_blackbox::program::{Run, dq_server};
 use dq_blackbox::rng::Rng;
 use dq_blackbox::servers::{Kind, Options, Server};
 use dq_blackbox::testutil::{TIMEOUT, pool, setting, wait_for};
+use dq_blackbox::wire::{HANDSHAKE, Wire, connect_from, exec, open, query};
 use dq_blackbox::{assert_contains, needs};
 
 const HERE: Ipv4Addr = Ipv4Addr::LOCALHOST;

@@ -3,10 +3,11 @@
 
 use std::net::Ipv4Addr;
 
-use dq_blackbox::hostile::{Vitals, Wire, exec, query, serves};
 use dq_blackbox::needs;
 use dq_blackbox::servers::{Kind, Server, skip};
 use dq_blackbox::testutil::{setting, single};
+use dq_blackbox::vitals::{Vitals, serves};
+use dq_blackbox::wire::{Wire, exec, query};
 use dq_wire::header::response_type::{RESULT, ROWS};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
@@ -84,7 +85,7 @@ fn idle_connections_cost_little_and_delay_no_client() {
             scope.spawn(move || {
                 for (number, wire) in wires.iter_mut().enumerate() {
                     let mut expect = |request: &[u8], kind| match wire.ask(request) {
-                        Ok(response) => assert_eq!(response.kind, kind, "{response:?}"),
+                        Ok(response) => assert_eq!(response.header.kind, kind, "{response:?}"),
                         Err(error) => panic!(
                             "connection {number} of part {part}: {error}; the server's log:\n{}",
                             server.log()

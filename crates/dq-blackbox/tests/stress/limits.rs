@@ -9,12 +9,13 @@ use std::net::{Ipv4Addr, TcpStream};
 use std::thread;
 use std::time::Duration;
 
-use dq_blackbox::hostile::{HANDSHAKE, Vitals, Wire, connect_from, exec, open, prepare, query};
 use dq_blackbox::http::{JSON, get, post, request, send, start_with, talk};
 use dq_blackbox::servers::{Kind, Options, Server, free_address};
 use dq_blackbox::small_disk::SmallDisk;
 use dq_blackbox::testutil::{self, Sql, TIMEOUT, fails_with, single};
 use dq_blackbox::tls::{Authority, Flaw};
+use dq_blackbox::vitals::Vitals;
+use dq_blackbox::wire::{HANDSHAKE, Wire, connect_from, exec, open, prepare, query};
 use dq_blackbox::{assert_contains, needs, or_return};
 use dq_client::{Config, Role};
 use dq_wire::header::Header;

@@ -4,9 +4,10 @@
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use dq_blackbox::hostile::{HANDSHAKE, Wire, exec, open, query, serves};
 use dq_blackbox::servers::{Kind, Server};
 use dq_blackbox::testutil::{self, Sql, single};
+use dq_blackbox::vitals::serves;
+use dq_blackbox::wire::{HANDSHAKE, Wire, exec, open, query};
 use dq_blackbox::{assert_contains, needs};
 
 /// A statement that never ends, in many steps.

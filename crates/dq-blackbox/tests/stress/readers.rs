@@ -1,9 +1,10 @@
 //! Long-running readers while all their data is overwritten: the old page versions that MVCC keeps are bounded, the
 //! oldest readers are aborted with an error, and no other client is affected.
 
-use dq_blackbox::hostile::{DATABASE, MORE, Response, Vitals, Wire, encoded, exec, query, serves};
 use dq_blackbox::servers::{Kind, Server};
 use dq_blackbox::testutil::single;
+use dq_blackbox::vitals::{Vitals, serves};
+use dq_blackbox::wire::{DATABASE, Frame, Wire, encoded, exec, query};
 use dq_blackbox::{assert_contains, needs};
 use dq_wire::Request;
 use dq_wire::header::response_type::{FAILURE, RESULT, ROWS};
@@ -44,14 +45,14 @@ fn rewrite(wire: &mut Wire) {
 }
 
 /// Reads rows up to their end, or to a failure.
-fn read_on(wire: &mut Wire, mut response: Response) -> Response {
-    while response.kind == ROWS && response.body.ends_with(&MORE) {
+fn read_on(wire: &mut Wire, mut response: Frame) -> Frame {
+    while response.is_part() {
         response = wire.response().expect("answered");
     }
     response
 }
 
-fn assert_evicted(response: &Response) {
+fn assert_evicted(response: &Frame) {
     let (code, text) = response.failure().expect("a failure");
     assert_eq!(code, 10, "{text}");
     assert_contains!(text, "too old");
@@ -75,7 +76,7 @@ fn old_page_limit_aborts_the_oldest_readers() {
     // A stream whose client does not read.
     let mut stream = Wire::open(&server).expect("opens");
     let first = stream.query(ALL);
-    assert!(first.body.ends_with(&MORE));
+    assert!(first.is_part());
     // An idle transaction.
     let mut idle = Wire::open(&server).expect("opens");
     idle.exec("BEGIN");
@@ -124,7 +125,7 @@ fn old_page_limit_aborts_the_oldest_readers() {
     unaware.exec("ROLLBACK");
     for wire in [&mut stream, &mut busy, &mut unaware] {
         let response = wire.query(ALL);
-        assert_ne!(read_on(wire, response).kind, FAILURE, "all rows");
+        assert_ne!(read_on(wire, response).header.kind, FAILURE, "all rows");
     }
     drop((stream, idle, unaware, both, busy, dump));
     before.returns(&server, SLACK).expect("nothing remains");
@@ -155,7 +156,7 @@ fn old_page_limit_spares_readers_that_pin_few_pages() {
         writer.expect(&bump, RESULT);
     }
     let last = read_on(&mut stream, first);
-    assert_eq!(last.kind, ROWS, "{:?}", last.failure());
+    assert_eq!(last.header.kind, ROWS, "{:?}", last.failure());
     let seen = idle.query("SELECT n FROM counter");
     assert_eq!(seen.body[24..32], 0u64.to_le_bytes(), "{seen:?}");
     idle.exec("COMMIT");

@@ -4,7 +4,6 @@
 use std::process::Command;
 use std::time::Instant;
 
-use dq_blackbox::hostile::{Wire, exec};
 use dq_blackbox::program::{Run, dq_server};
 use dq_blackbox::servers::{Kind, Options, Server};
 use dq_blackbox::small_disk::{SmallDisk, fill};
@@ -12,6 +11,7 @@ use dq_blackbox::testutil::{
     Sql, TIMEOUT, add_voters, cluster, fails_with, joined, lead_again, leader_of, pool_with, retry,
     start, wait_for, wait_for_log, wait_for_voters, within,
 };
+use dq_blackbox::wire::{Wire, exec};
 use dq_blackbox::{assert_contains, directory, http, needs, or_return};
 use dq_client::{Pool, RetryPolicy};
 

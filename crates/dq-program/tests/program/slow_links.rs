@@ -1,7 +1,6 @@
 //! Clusters whose links have little bandwidth or a long delay.
 
-use std::io::{self, Read, Write};
-use std::net::{Shutdown, TcpListener, TcpStream};
+use std::io::Read;
 use std::path::Path;
 use std::process::{Child, Stdio};
 use std::sync::Arc;
@@ -10,44 +9,21 @@ use std::thread;
 use std::time::Duration;
 
 use dq_blackbox::program::{Run, dq_server};
-use dq_blackbox::servers::{Kind, Options, Server, free_address, sqlite_extension};
+use dq_blackbox::proxy::Proxy;
+use dq_blackbox::servers::{Kind, Options, Server, sqlite_extension};
 use dq_blackbox::testutil::{self, Sql, TIMEOUT, add_voters, cluster, pool, wait_for};
 use dq_wire::{Header, Request};
 
 /// Starts three voters with an election timeout of 1.5 s. Whatever is sent to one passes through `delay` first.
-fn voters_behind(delay: impl Fn(&[u8]) + Clone + Send + 'static) -> [Server; 3] {
+fn voters_behind(delay: impl Fn(&[u8]) + Clone + Send + Sync + 'static) -> [Server; 3] {
     let servers = [1, 2, 3].map(|id| {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-        let (node, delay) = (free_address().expect("a port"), delay.clone());
-        let mut options = Options::default().id(id).with(&["--bind", &node]);
-        options.address = Some(listener.local_addr().expect("bound").to_string());
-        thread::spawn(move || {
-            for client in listener.incoming().flatten() {
-                let (node, delay) = (node.clone(), delay.clone());
-                thread::spawn(move || relay(&client, &TcpStream::connect(node)?, delay));
-            }
-        });
-        testutil::start(Kind::Dq, options.latency_ms(100))
+        let delay = delay.clone();
+        let proxy = Proxy::start(move |link| link.forward_bytes(&delay));
+        let options = Options::default().id(id).latency_ms(100);
+        testutil::start(Kind::Dq, proxy.in_front_of(options))
     });
     add_voters(&cluster(&servers[..1]), &servers[1..]);
     servers
-}
-
-fn relay(mut client: &TcpStream, mut node: &TcpStream, delay: impl Fn(&[u8])) -> io::Result<()> {
-    client.set_nodelay(true).and(node.set_nodelay(true))?;
-    // Any error means that one side has closed its connection.
-    thread::scope(|scope| {
-        scope.spawn(move || {
-            let _ = io::copy(&mut node, &mut client);
-            client.shutdown(Shutdown::Both)
-        });
-        let mut buffer = [0; 8192];
-        while let Ok(count @ 1..) = client.read(&mut buffer) {
-            delay(&buffer[..count]);
-            let _ = node.write_all(&buffer[..count]);
-        }
-        node.shutdown(Shutdown::Both)
-    })
 }
 
 /// Counts how often a node has become the leader or ceased to be it.

@@ -1,9 +1,9 @@
 //! Clients that block other writers with an abandoned transaction or unread rows. The blocked writers learn who holds
 //! the write lock, and eventually get it.
 
-use dq_blackbox::hostile::{Wire, exec};
 use dq_blackbox::servers::{Kind, Options, Server};
 use dq_blackbox::testutil::{Sql, TIMEOUT, pool, single, start, wait_for_log};
+use dq_blackbox::wire::{Wire, exec};
 use dq_blackbox::{assert_contains, needs};
 use dq_client::{Connection, ErrorKind};
 
@@ -66,7 +66,7 @@ fn dead_machine_does_not_get_the_write_lock_again() {
     use std::io::{Read, Write};
     use std::net::TcpStream;
 
-    use dq_blackbox::hostile::{HANDSHAKE, open};
+    use dq_blackbox::wire::{HANDSHAKE, open};
     use socket2::{SockFilter, SockRef};
 
     /// The BPF program `ret #0`, with which a socket drops every packet.

@@ -3,7 +3,6 @@
 #![allow(dead_code, reason = "each test file uses its part")]
 #![allow(unreachable_pub, reason = "a module of tests")]
 
-use std::net::TcpListener;
 use std::process::Command;
 use std::thread;
 use std::time::Duration;
@@ -40,8 +39,7 @@ pub fn in_own_process(test: impl FnOnce()) {
 
 /// Returns an address with a free port.
 pub fn address() -> String {
-    let free = TcpListener::bind("127.0.0.1:0").expect("a free port");
-    free.local_addr().expect("it is bound").to_string()
+    dq_blackbox::servers::free_address().expect("a free port")
 }
 
 /// Returns the builder of a node with its own directory and port.

@@ -7,12 +7,15 @@
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::io::{self, Read, Write};
-use std::net::{Shutdown, TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::pin::pin;
+use std::sync::Mutex;
 use std::task::Poll;
 use std::thread;
 use std::time::Duration;
 
+use dq_blackbox::proxy::Proxy;
+use dq_blackbox::testutil::setting;
 use dq_client::{AsyncConnection, AsyncPool, Config, ErrorKind, MemStore, Outcome, Result};
 use dq_server::{BindAddr, Node};
 use tempfile::TempDir;
@@ -41,29 +44,20 @@ impl Rng {
 }
 
 /// Starts a node whose address is that of a proxy, which delays, splits and cuts its responses.
-fn node_behind_proxy(mut rng: Rng) -> (Node, TempDir) {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+fn node_behind_proxy(rng: Rng) -> (Node, TempDir) {
+    let rng = Mutex::new(rng);
+    let proxy = Proxy::start_with(
+        |link| link.forward_bytes(|_| {}),
+        move |link| {
+            let rng = rng.lock().expect("not poisoned").fork();
+            pass_responses(&link.node, &link.client, rng)
+        },
+    );
     let (builder, dir) = common::builder(1);
-    let inner = common::address();
     let builder = builder
-        .address(listener.local_addr().expect("bound").to_string())
-        .bind(BindAddr::parse(&inner).expect("an address"));
-    let node = builder.start().expect("it starts");
-    thread::spawn(move || -> io::Result<()> {
-        loop {
-            let (client, server) = (listener.accept()?.0, TcpStream::connect(&inner)?);
-            client.set_nodelay(true)?;
-            server.set_nodelay(true)?;
-            let (mut from, mut to) = (client.try_clone()?, server.try_clone()?);
-            thread::spawn(move || (io::copy(&mut from, &mut to), to.shutdown(Shutdown::Both)));
-            let rng = rng.fork();
-            thread::spawn(move || {
-                let _ = pass_responses(&server, &client, rng);
-                client.shutdown(Shutdown::Both)
-            });
-        }
-    });
-    (node, dir)
+        .address(proxy.address)
+        .bind(BindAddr::parse(&proxy.node).expect("an address"));
+    (builder.start().expect("it starts"), dir)
 }
 
 fn pass_responses(mut server: &TcpStream, mut client: &TcpStream, mut rng: Rng) -> io::Result<()> {
@@ -199,10 +193,6 @@ fn check_error(error: &dq_client::Error, token: i64) {
     let is_cut = matches!(error.kind(), ErrorKind::Io | ErrorKind::Closed);
     let is_own = error.message() == format!("no such table: missing_{token}");
     assert!(is_cut || is_own, "{token} got {error:?}");
-}
-
-fn setting(name: &str) -> Option<u64> {
-    Some(std::env::var(name).ok()?.parse().expect(name))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

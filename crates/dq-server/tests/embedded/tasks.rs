@@ -193,12 +193,7 @@ async fn commit_inside_transaction_is_reported() {
 
 #[tokio::test]
 async fn bootstrap_node_is_ready_once_majority_votes() {
-    let free = [0; 3].map(|_| std::net::TcpListener::bind("127.0.0.1:0").expect("a free port"));
-    let addresses = free.each_ref().map(|one| {
-        let address = one.local_addr().expect("it is bound");
-        address.to_string()
-    });
-    drop(free);
+    let addresses = [(); 3].map(|()| common::address());
     let dirs = [0; 3].map(|_| tempfile::tempdir().expect("a directory"));
     let mut nodes = Vec::new();
     for (dir, address) in dirs.iter().zip(&addresses) {

@@ -3,15 +3,13 @@
 mod embedding;
 
 use std::fs::{self, File};
-use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Child, Command};
-use std::time::{Duration, Instant};
 
+use dq_blackbox::servers::free_address;
+use dq_blackbox::testutil::{TIMEOUT, wait_for, wait_until};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 mod single {
     use std::env::var;
@@ -47,11 +45,6 @@ fn with_documented_values(source: &str, dir: &str, address: &str) -> String {
         .replace("tests/readme/migrations", "migrations")
 }
 
-fn free_address() -> String {
-    let port = TcpListener::bind("127.0.0.2:0").expect("a port");
-    port.local_addr().expect("it is bound").to_string()
-}
-
 /// Returns a command that runs one of the programs above.
 fn program(name: &str, dir: &Path, address: &str) -> Command {
     let mut command = Command::new(std::env::current_exe().expect("it is known"));
@@ -73,7 +66,8 @@ fn both_readmes_have_this_program() {
 #[test]
 fn readme_program_keeps_its_notes_across_runs() {
     let dir = tempfile::tempdir().expect("a directory");
-    let mut command = program("single::program", &dir.path().join("new"), &free_address());
+    let address = free_address().expect("a port");
+    let mut command = program("single::program", &dir.path().join("new"), &address);
     for notes in [r#"[(1, "hello")]"#, r#"[(1, "hello"), (2, "hello")]"#] {
         let output = command.output().expect("it starts");
         let printed = String::from_utf8_lossy(&output.stdout);
@@ -94,16 +88,10 @@ impl Drop for Machine {
     }
 }
 
-fn wait_for(output: &Path, what: &str, mut holds: impl FnMut(&str) -> bool) {
-    let began = Instant::now();
-    loop {
-        let text = fs::read_to_string(output).expect("it is there");
-        if holds(&text) {
-            return;
-        }
-        assert!(began.elapsed() < TIMEOUT, "{what}: {text}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+#[track_caller]
+fn wait_for_output(output: &Path, wanted: &str) {
+    let read = || fs::read_to_string(output).expect("it is there");
+    wait_until(TIMEOUT, read, |text| text.contains(wanted));
 }
 
 /// Returns whether a process has a handler for SIGINT, without which Ctrl-C would kill it.
@@ -116,8 +104,7 @@ fn handles_ctrl_c(pid: Pid) -> bool {
 #[test]
 fn three_machines_show_all_notes_and_stop_at_ctrl_c() {
     let dir = tempfile::tempdir().expect("a directory");
-    let ports = [(); 3].map(|()| TcpListener::bind("127.0.0.2:0").expect("a port"));
-    let peers = ports.map(|port| port.local_addr().expect("it is bound").to_string());
+    let peers = [(); 3].map(|()| free_address().expect("a port"));
     let mut machines = [0, 1, 2].map(|at| {
         let output = dir.path().join(format!("{at}.txt"));
         let data = dir.path().join(at.to_string());
@@ -129,12 +116,12 @@ fn three_machines_show_all_notes_and_stop_at_ctrl_c() {
     });
     for (_, output) in &machines {
         let all = r#"Ok(["first", "first", "first"])"#;
-        wait_for(output, "three notes", |text| text.contains(all));
+        wait_for_output(output, all);
     }
     for (Machine(child), output) in &mut machines {
         let pid = Pid::from_raw(child.id().cast_signed());
-        wait_for(output, "a handler", |_| handles_ctrl_c(pid));
+        wait_for(TIMEOUT, "a handler", || handles_ctrl_c(pid));
         kill(pid, Signal::SIGINT).expect("it runs");
-        wait_for(output, "the end", |text| text.contains("1 passed"));
+        wait_for_output(output, "1 passed");
     }
 }

@@ -1,16 +1,13 @@
 //! Clusters in this process, each node with a VFS of its own.
 
-use std::net::TcpListener;
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use dq_blackbox::servers::free_address;
+pub(crate) use dq_blackbox::testutil::TIMEOUT;
 use dq_client::{Config, MemStore, Role};
 use dq_server::{Node, NodeBuilder};
 use rusqlite::Connection;
 use tempfile::TempDir;
-
-/// A generous timeout for events that take milliseconds on an idle machine.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Voters, of which the first one leads.
 pub(crate) struct Cluster {
@@ -33,7 +30,7 @@ impl Cluster {
             let node = Node::builder(dir.path().join(id.to_string())).id(id);
             // A busy machine must not cause elections.
             let node = node.network_latency(Duration::from_millis(300));
-            let node = node.address(free_address()).bootstrap(id == 1);
+            let node = node.address(free_address().unwrap()).bootstrap(id == 1);
             let node = settings(id, node).start().unwrap();
             if let Some(first) = nodes.first() {
                 let store = MemStore::new([first.address()]);
@@ -71,11 +68,6 @@ impl Cluster {
 
 fn vfs(node: &Node) -> String {
     format!("dq-{}", node.address())
-}
-
-pub(crate) fn free_address() -> String {
-    let free = TcpListener::bind("127.0.0.1:0").unwrap();
-    free.local_addr().unwrap().to_string()
 }
 
 #[track_caller]
@@ -117,13 +109,4 @@ pub(crate) fn reason(db: &Connection) -> String {
 pub(crate) fn assert_intact(db: &Connection) {
     let verdict = db.query_row("PRAGMA integrity_check", (), |row| row.get::<_, String>(0));
     assert_eq!(verdict.unwrap(), "ok");
-}
-
-#[track_caller]
-pub(crate) fn wait_for(what: &str, mut holds: impl FnMut() -> bool) {
-    let began = Instant::now();
-    while !holds() {
-        assert!(began.elapsed() < TIMEOUT, "timed out: {what}");
-        thread::sleep(Duration::from_millis(10));
-    }
 }

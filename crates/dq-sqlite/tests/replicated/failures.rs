@@ -84,7 +84,7 @@ pub(crate) fn content(db: &Connection) -> Vec<Vec<Value>> {
 #[test]
 fn failed_commits_are_errors_and_leave_the_connection_usable() {
     // With a current leader, all of these commits would succeed.
-    let (proxy, cluster) = behind_proxy(OldLeader::Both);
+    let (next_fault, cluster) = behind_proxy(OldLeader::Both);
     let outcomes = [
         (None, 0, true),
         (Some(Fault::Refusal), NOT_DONE, false),
@@ -102,9 +102,9 @@ fn failed_commits_are_errors_and_leave_the_connection_usable() {
                 run(&oracle, SETUP);
                 run(&db, &format!("PRAGMA {pragma}"));
 
-                *proxy.fault.lock().unwrap() = fault;
+                *next_fault.lock().unwrap() = fault;
                 assert_eq!(code(transaction(&db)), expected, "{case}");
-                assert_eq!(*proxy.fault.lock().unwrap(), None, "{case}");
+                assert_eq!(*next_fault.lock().unwrap(), None, "{case}");
                 assert!(db.is_autocommit(), "{case}");
                 assert_eq!(reason(&db).is_empty(), fault.is_none(), "{case}");
                 if takes_effect {

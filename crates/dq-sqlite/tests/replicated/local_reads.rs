@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use dq_blackbox::testutil::wait_for;
 use dq_client::{Config, ErrorKind, MemStore, Role};
 
-use crate::cluster::{Cluster, TIMEOUT, number, run, wait_for};
+use crate::cluster::{Cluster, TIMEOUT, number, run};
 use crate::proxy::{OldLeader, behind_proxy};
 
 /// Writes through each of two nodes in turn, and reads on another connection to the same node.
@@ -49,7 +50,7 @@ fn node_that_has_become_a_spare_reads_from_the_leader() {
         dq_client::Cluster::new(Config::new(), MemStore::new([cluster.node(0).address()]));
     members.assign(2, Role::Spare).unwrap();
     run(&cluster.open(0, "db"), "UPDATE t SET n = 2");
-    wait_for("the write is seen", || number(&db, sql) == 2);
+    wait_for(TIMEOUT, "the write is seen", || number(&db, sql) == 2);
     run(
         &db,
         "UPDATE t SET n = n + 1; BEGIN; SELECT n FROM t; UPDATE t SET n = n + 1; COMMIT",
@@ -61,7 +62,7 @@ fn node_that_has_become_a_spare_reads_from_the_leader() {
     );
 
     members.assign(2, Role::Standby).unwrap();
-    wait_for("the watch continues", || {
+    wait_for(TIMEOUT, "the watch continues", || {
         watch
             .wait::<i64>(TIMEOUT)
             .is_ok_and(|rows| rows == Some(vec![4]))

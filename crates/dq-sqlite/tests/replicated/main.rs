@@ -14,11 +14,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
+use dq_blackbox::servers::free_address;
+use dq_blackbox::testutil::wait_for;
 use dq_server::ReadMode;
 use rusqlite::functions::FunctionFlags;
 use rusqlite::{Connection, MAIN_DB, TransactionBehavior};
 
-use cluster::{Cluster, TIMEOUT, code, number, run, wait_for};
+use cluster::{Cluster, TIMEOUT, code, number, run};
 
 const ACCOUNTS: &str = "CREATE TABLE account (id INTEGER PRIMARY KEY, balance INTEGER NOT NULL);
                         INSERT INTO account VALUES (0, 100), (1, 100), (2, 100), (3, 100);
@@ -222,7 +224,7 @@ fn recreated_database_with_the_same_cookie_is_reloaded() {
     wire("CREATE TABLE a (n); CREATE TABLE b (n); INSERT INTO a VALUES (1)");
     assert_eq!(number(&db, "SELECT count(*) FROM a"), 1);
     // The cookie starts again once the leader has seen the last session of a deleted database close.
-    wait_for("the cookie is the same", || {
+    wait_for(TIMEOUT, "the cookie is the same", || {
         wire("BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT");
         thread::sleep(Duration::from_millis(100));
         wire("CREATE TABLE b (n); CREATE TABLE a (n)");
@@ -252,7 +254,7 @@ fn read_that_pins_too_many_old_pages_fails() {
         "PRAGMA cache_size = 10; BEGIN; SELECT count(*) FROM t",
     );
     let scan = "SELECT length(hex(data)) FROM t";
-    wait_for("the read is aborted", || {
+    wait_for(TIMEOUT, "the read is aborted", || {
         run(&writer, "UPDATE t SET data = randomblob(4000000)");
         reader.query_row(scan, (), |_| Ok(())).is_err()
     });
@@ -267,7 +269,7 @@ fn read_that_pins_too_many_old_pages_fails() {
 fn documented_example_runs() -> Result<(), Box<dyn std::error::Error>> {
     let dir = tempfile::tempdir()?;
     let builder = dq_server::Node::builder(dir.path());
-    let node = builder.address(cluster::free_address()).start()?;
+    let node = builder.address(free_address()?).start()?;
     include!("documented.rs");
     let text: String = node.reader("notes")?.query_one("SELECT * FROM note", ())?;
     assert_eq!(text, "hello");

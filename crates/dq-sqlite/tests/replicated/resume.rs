@@ -30,7 +30,7 @@ fn read(session: &mut PageSession, first: u32) -> Result<Vec<(u32, [u8; PAGE_SIZ
 
 #[test]
 fn interrupted_commit_takes_effect_once() {
-    let (proxy, cluster) = behind_proxy(OldLeader::Neither);
+    let (next_fault, cluster) = behind_proxy(OldLeader::Neither);
     let commits = || cluster.node(0).metrics().unwrap().counters.transactions;
     for (name, transaction) in TRANSACTIONS {
         for fault in [
@@ -47,12 +47,12 @@ fn interrupted_commit_takes_effect_once() {
             run(&db, SETUP);
             run(&oracle, SETUP);
             let before = commits();
-            *proxy.fault.lock().unwrap() = Some(fault);
+            *next_fault.lock().unwrap() = Some(fault);
             for db in [&db, &oracle] {
                 assert_eq!(code(transaction(db)), 0, "{case}: {}", reason(db));
                 run(db, "INSERT INTO other VALUES (1)");
             }
-            assert_eq!(*proxy.fault.lock().unwrap(), None, "{case}");
+            assert_eq!(*next_fault.lock().unwrap(), None, "{case}");
             assert_eq!(commits(), before + 2, "{case}");
             assert!(content(&db) == content(&oracle), "{case}");
             assert_intact(&db);
@@ -62,11 +62,11 @@ fn interrupted_commit_takes_effect_once() {
 
 #[test]
 fn outcome_stays_unknown_if_the_next_leader_is_old() {
-    let (proxy, cluster) = behind_proxy(OldLeader::Next);
+    let (next_fault, cluster) = behind_proxy(OldLeader::Next);
     let db = cluster.open(1, "d");
     run(&db, TABLES);
     for fault in [Fault::LostResponse, Fault::LostRequest] {
-        *proxy.fault.lock().unwrap() = Some(fault);
+        *next_fault.lock().unwrap() = Some(fault);
         assert_eq!(
             code(db.execute_batch("UPDATE a SET n = n + 1")),
             OUTCOME_UNKNOWN

@@ -8,8 +8,9 @@ use dq_wire::{Response, ValueRef};
 
 use super::program::{Ask, Program, Step};
 use super::{Cell, Outcome};
+use crate::conformance::Connection;
 use crate::conformance::text::quote;
-use crate::conformance::{Connection, Frame};
+use crate::wire::Frame;
 
 /// Longest wait for one response.
 const DEADLINE: Duration = Duration::from_secs(120);

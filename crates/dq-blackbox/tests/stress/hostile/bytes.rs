@@ -1,11 +1,10 @@
 //! Random bytes, truncated or slow sessions, fake peers and malformed SQL.
 
 use dq_blackbox::conformance::request::encode;
-use dq_blackbox::hostile::{
-    HANDSHAKE, MORE, Response, Wire, encoded, exec, prepare, query, serves,
-};
 use dq_blackbox::rng::Rng;
 use dq_blackbox::servers::Server;
+use dq_blackbox::vitals::serves;
+use dq_blackbox::wire::{HANDSHAKE, Wire, encoded, exec, prepare, query};
 use dq_wire::header::response_type::{EMPTY, ROWS};
 use dq_wire::{Request, raft_rpc};
 
@@ -109,7 +108,7 @@ fn session_may_arrive_byte_by_byte() {
             wire.send(&[byte]).expect("sent");
         }
         for kind in [1, 2, 4, 5, 6, 5, 7, 8, 8, 3, 10, 8, 9, 6, 7] {
-            assert_eq!(wire.response().expect("answered").kind, kind);
+            assert_eq!(wire.response().expect("answered").header.kind, kind);
         }
     });
 }
@@ -163,8 +162,8 @@ fn interrupt_storm_cancels_the_query_and_gets_all_responses() {
             let mut empties = 0;
             while empties < 1000 {
                 match wire.response().expect("answered") {
-                    Response { kind: EMPTY, .. } => empties += 1,
-                    Response { kind: ROWS, .. } if empties == 0 => {}
+                    response if response.header.kind == EMPTY => empties += 1,
+                    response if response.header.kind == ROWS && empties == 0 => {}
                     response
                         if empties == 0
                             && response.failure().is_some_and(|(code, _)| code == 9) => {}
@@ -221,11 +220,11 @@ fn malformed_sql_gets_a_response_and_keeps_the_connection() {
             let shown = String::from_utf8_lossy(&text[..text.len().min(40)]).into_owned();
             for request in [prepare(0, text), prepare(1, text), exec(text), query(text)] {
                 let mut response = wire.ask(&request).expect(&shown);
-                while response.kind == ROWS && response.body.ends_with(&MORE) {
+                while response.is_part() {
                     response = wire.response().expect(&shown);
                 }
                 assert!(
-                    matches!(response.kind, 0 | 5 | 6 | 7),
+                    matches!(response.header.kind, 0 | 5 | 6 | 7),
                     "{shown}: {response:?}"
                 );
             }
@@ -236,7 +235,7 @@ fn malformed_sql_gets_a_response_and_keeps_the_connection() {
         wire.send(&zeros).expect("sent");
         match wire.response() {
             Ok(response) => assert!(
-                response.failure().is_some() || response.kind == ROWS,
+                response.failure().is_some() || response.header.kind == ROWS,
                 "{response:?}"
             ),
             Err(_) => wire = Wire::open(server).expect("opens"),

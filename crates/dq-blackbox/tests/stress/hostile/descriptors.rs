@@ -3,11 +3,12 @@
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use dq_blackbox::hostile::{Vitals, Wire, exec, serves};
 use dq_blackbox::load::process::Usage;
 use dq_blackbox::needs;
 use dq_blackbox::servers::{Kind, Options, Server};
 use dq_blackbox::testutil::start;
+use dq_blackbox::vitals::{Vitals, serves};
+use dq_blackbox::wire::{Wire, exec};
 use dq_wire::header::response_type::RESULT;
 
 use super::SLACK;

@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
-use dq_blackbox::hostile::{
-    DATABASE, HANDSHAKE, Vitals, Wire, encoded, exec, prepare, query, query_with, serves,
-};
 use dq_blackbox::servers::Server;
 use dq_blackbox::testutil::{TIMEOUT, wait_for};
+use dq_blackbox::vitals::{Vitals, serves};
+use dq_blackbox::wire::{DATABASE, HANDSHAKE, Wire, encoded, exec, prepare, query, query_with};
 use dq_wire::header::response_type::{DB, ROWS, STMT};
 use dq_wire::{Request, ValueRef};
 
@@ -34,7 +33,7 @@ fn prepared_statements_are_limited_by_memory() {
         let mut hoarder = Wire::open(server).expect("opens");
         let mut prepared = 0;
         while prepared < 1000
-            && matches!(hoarder.ask(&prepare), Ok(response) if response.kind == STMT)
+            && matches!(hoarder.ask(&prepare), Ok(response) if response.header.kind == STMT)
         {
             prepared += 1;
         }
@@ -105,7 +104,7 @@ fn stalled_readers_hold_little_memory_and_can_resume() {
         // A client that begins to read late gets its rows.
         let first = &mut lazy[0];
         for _ in 0..200 {
-            assert_eq!(first.response().expect("answered").kind, ROWS);
+            assert_eq!(first.response().expect("answered").header.kind, ROWS);
         }
     });
 }
@@ -134,7 +133,7 @@ fn unread_responses_cause_backpressure() {
         before.bounds(server, SLACK);
         // Responses to all requests, in order, as soon as they are read.
         for _ in 0..2000 {
-            assert_eq!(clients[0].response().expect("answered").kind, ROWS);
+            assert_eq!(clients[0].response().expect("answered").header.kind, ROWS);
         }
     });
 }
@@ -160,7 +159,7 @@ fn half_sent_requests_over_the_bound_are_refused_largest_first() {
                     assert_eq!(text, "too many large requests at the same time");
                     refused += 1;
                 }
-                other => assert_eq!((other, response.kind), (None, ROWS)),
+                other => assert_eq!((other, response.header.kind), (None, ROWS)),
             }
             wire.expect(&small, ROWS);
         }

@@ -6,10 +6,11 @@ mod descriptors;
 mod memory;
 mod time;
 
-use dq_blackbox::hostile::{Vitals, Wire, serves};
 use dq_blackbox::needs;
 use dq_blackbox::servers::{Kind, Server};
 use dq_blackbox::testutil::single;
+use dq_blackbox::vitals::{Vitals, serves};
+use dq_blackbox::wire::Wire;
 
 const MIB: u64 = 1 << 20;
 

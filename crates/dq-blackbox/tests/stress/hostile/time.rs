@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use dq_blackbox::hostile::{Vitals, Wire, exec, query, serves};
 use dq_blackbox::needs;
 use dq_blackbox::servers::{Kind, Options};
 use dq_blackbox::testutil::{TIMEOUT, single, voters};
+use dq_blackbox::vitals::{Vitals, serves};
+use dq_blackbox::wire::{Wire, exec, query};
 use dq_wire::header::response_type::{RESULT, ROWS};
 
 use super::{ENDLESS, SLACK, SLOW, senders, under_attack};
@@ -32,7 +33,7 @@ fn half_closed_client_gets_its_response() {
         wire.send(&query(SLOW)).expect("sent");
         wire.end_sending().expect("connected");
         let response = wire.response().expect("answered");
-        assert_eq!(response.kind, ROWS, "{response:?}");
+        assert_eq!(response.header.kind, ROWS, "{response:?}");
         assert!(wire.is_hung_up());
     });
 }
@@ -94,7 +95,7 @@ fn long_statements_neither_depose_a_leader_nor_delay_clients() {
     reads.set_timeout(TIMEOUT).expect("set");
     for (wire, kind) in [(&mut reads, ROWS), (&mut writes, RESULT)] {
         let response = wire.response().expect("answered");
-        assert_eq!(response.kind, kind, "{response:?}");
+        assert_eq!(response.header.kind, kind, "{response:?}");
     }
     // The leader is still in its first term.
     for server in &servers {

@@ -51,7 +51,7 @@ fn ask_leader(files: &Files, server: &Server) -> io::Result<Frame> {
     let connection = ClientConnection::new(config.expect("they match").into(), name);
     let socket = std::net::TcpStream::connect(server.address())?;
     let mut stream = StreamOwned::new(connection.expect("a connection"), socket);
-    stream.write_all(&[&PROTOCOL_V1.to_le_bytes()[..], &encode(&Request::Leader)].concat())?;
+    stream.write_all(&[&PROTOCOL_V1.to_le_bytes()[..], &encoded(&Request::Leader)].concat())?;
     Frame::read(stream)
 }
 
@@ -98,11 +98,8 @@ fn certificate_with_rights_is_never_a_node() {
         "it states rights"
     );
     let (id, address) = (2, b"127.0.0.1:1");
-    let mut wire = Wire::connect(&files, &server).expect("connected");
-    assert!(
-        wire.ask(&encode(&Request::Connect { id, address }))
-            .is_err()
-    );
+    let mut wire = Wire::with_tls(&files, &server).expect("connected");
+    assert!(failure_of(&mut wire, &encoded(&Request::Connect { id, address })).is_err());
     wait_for_log(TIMEOUT, &server, "it presented a client certificate");
 }
 

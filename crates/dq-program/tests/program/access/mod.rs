@@ -11,14 +11,14 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 use std::process::Command;
 
-use dq_blackbox::conformance::Frame;
 use dq_blackbox::program::{Run, dq_server};
 use dq_blackbox::servers::{Kind, Options, Server};
 use dq_blackbox::testutil::{self, Sql, TIMEOUT, start};
-use dq_blackbox::tls::{Files, Secured};
+use dq_blackbox::tls::Files;
+use dq_blackbox::wire::{Frame, Wire, encoded, exec, prepare, query};
 use dq_client::{Cluster, Config, Pool};
 use dq_wire::header::PROTOCOL_V1;
-use dq_wire::{Params, Request, Response};
+use dq_wire::{Params, Request};
 use tempfile::TempDir;
 
 const NO_READ: &str = "not authorized: missing read access to database \"sales\"";
@@ -128,66 +128,37 @@ impl Ca {
 /// The code and message of a FAILURE.
 type Failure = (u64, String);
 
-/// A connection that sends requests as they are given.
-struct Wire(Secured);
-
-impl Wire {
-    fn connect(files: &Files, server: &Server) -> io::Result<Wire> {
-        let mut stream = files.connect(server.address())?;
-        stream.stream.set_read_timeout(Some(TIMEOUT))?;
-        stream.stream.set_nodelay(true)?;
-        stream.write_all(&PROTOCOL_V1.to_le_bytes())?;
-        Ok(Wire(stream))
-    }
-
-    /// Connects, and opens `sales` as go-dqlite does.
-    fn open(files: &Files, server: &Server) -> Wire {
-        let mut wire = Wire::connect(files, server).expect("connected");
-        assert_eq!(wire.ask(&open(b"sales", 0)).expect("a response"), None);
-        wire
-    }
-
-    /// Sends a message, and returns the last message of its response.
-    fn exchange(&mut self, message: &[u8]) -> io::Result<Frame> {
-        self.0.write_all(message)?;
-        loop {
-            let frame = Frame::read(&mut self.0)?;
-            if !frame.is_part() {
-                return Ok(frame);
-            }
-        }
-    }
-
-    /// Sends a message, and returns its failure if there is one. For a batch, that includes those of its statements.
-    fn ask(&mut self, message: &[u8]) -> io::Result<Option<Failure>> {
-        use dq_wire::batch::{Results, ScriptResult};
-
-        let frame = self.exchange(message)?;
-        let failure = |code, message: &[u8]| (code, String::from_utf8_lossy(message).into_owned());
-        if frame.header.kind == dq_wire::header::response_type::RESULTS {
-            let mut results = Results::decode(&frame.body).expect("results");
-            return Ok(
-                results.find_map(|result| match result.expect("a result").0 {
-                    ScriptResult::Failed { code, message, .. } => Some(failure(code, message)),
-                    _ => None,
-                }),
-            );
-        }
-        Ok(match frame.response() {
-            Ok(Response::Failure { code, message }) => Some(failure(code, message)),
-            _ => None,
-        })
-    }
-
-    fn execute(&mut self, sql: &str) -> Option<Failure> {
-        self.ask(&exec_sql(sql)).expect("a response")
-    }
+/// Connects, and opens `sales` as go-dqlite does.
+fn open_sales(files: &Files, server: &Server) -> Wire {
+    let mut wire = Wire::with_tls(files, server).expect("connected");
+    assert_eq!(
+        failure_of(&mut wire, &open(b"sales", 0)).expect("a response"),
+        None
+    );
+    wire
 }
 
-fn encode(request: &Request<'_>) -> Vec<u8> {
-    let mut message = Vec::new();
-    request.encode(&mut message);
-    message
+/// Sends a message, and returns its failure if there is one. For a batch, that includes those of its statements.
+fn failure_of(wire: &mut Wire, message: &[u8]) -> io::Result<Option<Failure>> {
+    use dq_wire::batch::{Results, ScriptResult};
+
+    let frame = wire.exchange(message)?;
+    if frame.header.kind != dq_wire::header::response_type::RESULTS {
+        return Ok(frame.failure());
+    }
+    let mut results = Results::decode(&frame.body).expect("results");
+    Ok(
+        results.find_map(|result| match result.expect("a result").0 {
+            ScriptResult::Failed { code, message, .. } => {
+                Some((code, String::from_utf8_lossy(message).into_owned()))
+            }
+            _ => None,
+        }),
+    )
+}
+
+fn execute(wire: &mut Wire, sql: &str) -> Option<Failure> {
+    failure_of(wire, &exec(sql)).expect("a response")
 }
 
 fn no_params() -> Params<'static> {
@@ -196,22 +167,7 @@ fn no_params() -> Params<'static> {
 
 fn open(name: &[u8], flags: u64) -> Vec<u8> {
     let vfs = b"";
-    encode(&Request::Open { name, flags, vfs })
-}
-
-fn prepare(sql: &str) -> Vec<u8> {
-    let (schema, db, sql) = (0, 0, sql.as_bytes());
-    encode(&Request::Prepare { schema, db, sql })
-}
-
-fn exec_sql(sql: &str) -> Vec<u8> {
-    let (db, sql, params) = (0, sql.as_bytes(), no_params());
-    encode(&Request::ExecSql { db, sql, params })
-}
-
-fn query_sql(sql: &str) -> Vec<u8> {
-    let (db, sql, params) = (0, sql.as_bytes(), no_params());
-    encode(&Request::QuerySql { db, sql, params })
+    encoded(&Request::Open { name, flags, vfs })
 }
 
 fn batch(sql: &str, read_only: bool) -> Vec<u8> {

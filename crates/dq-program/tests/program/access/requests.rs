@@ -4,10 +4,10 @@ use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use dq_blackbox::conformance::Frame;
 use dq_blackbox::servers::{Kind, Options, Server, free_address};
 use dq_blackbox::testutil::{self, Sql, TIMEOUT, fails_with, retry, wait_for_log};
 use dq_blackbox::tls::{Authority, Files, Flaw};
+use dq_blackbox::wire::Frame;
 use dq_blackbox::{assert_contains, http, needs};
 use dq_client::{Cluster, Config, ErrorKind, Right, Rights};
 use dq_wire::header::{PROTOCOL_V1, SCHEMA_DQ, request_type};
@@ -53,34 +53,34 @@ fn table() -> Vec<Row> {
 
     let (id, address, db) = (99, &b"127.0.0.1:1"[..], 0);
     let without_session = [
-        (encode(&R::Leader), Certificate),
-        (encode(&R::ReadIndex), Certificate),
-        (encode(&R::Client { id }), Certificate),
-        (encode(&R::Cluster { format: 1 }), Certificate),
-        (encode(&R::Databases), Certificate),
-        (encode(&R::Status), Certificate),
-        (encode(&R::Statements), Certificate),
-        (encode(&R::Describe { format: 0 }), Certificate),
-        (encode(&R::Identity), Certificate),
-        (encode(&R::Interrupt { db: 0 }), Certificate),
+        (encoded(&R::Leader), Certificate),
+        (encoded(&R::ReadIndex), Certificate),
+        (encoded(&R::Client { id }), Certificate),
+        (encoded(&R::Cluster { format: 1 }), Certificate),
+        (encoded(&R::Databases), Certificate),
+        (encoded(&R::Status), Certificate),
+        (encoded(&R::Statements), Certificate),
+        (encoded(&R::Describe { format: 0 }), Certificate),
+        (encoded(&R::Identity), Certificate),
+        (encoded(&R::Interrupt { db: 0 }), Certificate),
         (restrict(Rights::all()), Certificate),
         (open(b"sales", 0), Read),
         (open(b"sales", 1), Read),
-        (encode(&R::Dump { name: b"sales" }), Read),
-        (encode(&R::EndStatement { id: u64::MAX }), Admin),
-        (encode(&R::Add { id: 1, address }), Admin),
-        (encode(&R::Move { id, address }), Admin),
-        (encode(&R::Assign { id, role: 0 }), Admin),
-        (encode(&R::Promote { id }), Admin),
-        (encode(&R::Remove { id }), Admin),
-        (encode(&R::Transfer { id }), Admin),
-        (encode(&R::Weight { weight: 0 }), Admin),
-        (encode(&R::Connect { id, address }), Node),
+        (encoded(&R::Dump { name: b"sales" }), Read),
+        (encoded(&R::EndStatement { id: u64::MAX }), Admin),
+        (encoded(&R::Add { id: 1, address }), Admin),
+        (encoded(&R::Move { id, address }), Admin),
+        (encoded(&R::Assign { id, role: 0 }), Admin),
+        (encoded(&R::Promote { id }), Admin),
+        (encoded(&R::Remove { id }), Admin),
+        (encoded(&R::Transfer { id }), Admin),
+        (encoded(&R::Weight { weight: 0 }), Admin),
+        (encoded(&R::Connect { id, address }), Node),
     ];
     let with_session = [
-        (prepare(SELECT), Read),
+        (prepare(0, SELECT.as_bytes()), Read),
         (
-            encode(&R::Query {
+            encoded(&R::Query {
                 db,
                 stmt: 0,
                 params: no_params(),
@@ -88,7 +88,7 @@ fn table() -> Vec<Row> {
             Read,
         ),
         (
-            encode(&R::Query {
+            encoded(&R::Query {
                 db,
                 stmt: 1,
                 params: no_params(),
@@ -96,18 +96,18 @@ fn table() -> Vec<Row> {
             Write,
         ),
         (
-            encode(&R::Exec {
+            encoded(&R::Exec {
                 db,
                 stmt: 1,
                 params: no_params(),
             }),
             Write,
         ),
-        (encode(&R::Finalize { db, stmt: 0 }), Read),
-        (query_sql(SELECT), Read),
-        (query_sql(INSERT), Write),
-        (exec_sql("BEGIN; COMMIT"), Read),
-        (exec_sql(INSERT), Write),
+        (encoded(&R::Finalize { db, stmt: 0 }), Read),
+        (query(SELECT), Read),
+        (query(INSERT), Write),
+        (exec("BEGIN; COMMIT"), Read),
+        (exec(INSERT), Write),
         (batch(SELECT, true), Read),
         (batch(SELECT, false), Read),
         (batch(INSERT, false), Write),
@@ -186,11 +186,11 @@ fn every_page_request_needs_its_right() {
             .flat_map(|client| page_table().into_iter().map(move |row| (client, row)))
         {
             retry(TIMEOUT, || {
-                let mut wire = Wire::connect(&ca.files(name), server).expect("connected");
-                let mut ask = |message: &[u8]| wire.ask(message).expect("a response");
+                let mut wire = Wire::with_tls(&ca.files(name), server).expect("connected");
+                let mut ask = |message: &[u8]| failure_of(&mut wire, message).expect("a response");
                 let (name, vfs) = (b"sales", VFS_PAGES);
                 // A follower only opens a database read-only.
-                let opened = [0, 1].map(|flags| ask(&encode(&Request::Open { name, flags, vfs })));
+                let opened = [0, 1].map(|flags| ask(&encoded(&Request::Open { name, flags, vfs })));
                 let got = ask(&message);
                 let is_expected = match got.as_ref().map(|(code, _)| *code) {
                     code if has < Level::Read => {
@@ -215,12 +215,17 @@ fn restrict(rights: Rights) -> Vec<u8> {
 
 /// Checks one cell of the table. An error is worth another attempt, because leadership may move under load.
 fn check(row: &Row, mut wire: Wire, has: Level) -> Result<(), String> {
-    let mut ask = |message: &[u8]| wire.ask(message).map_err(|error| error.to_string());
+    let mut ask =
+        |message: &[u8]| failure_of(&mut wire, message).map_err(|error| error.to_string());
     let mut leads = false;
     if row.has_session {
         // A follower only opens a database read-only.
         leads = ask(&open(b"sales", 0))?.is_none();
-        for message in [open(b"sales", 1), prepare(SELECT), prepare(INSERT)] {
+        for message in [
+            open(b"sales", 1),
+            prepare(0, SELECT.as_bytes()),
+            prepare(0, INSERT.as_bytes()),
+        ] {
             ask(&message)?;
         }
     }
@@ -246,10 +251,9 @@ fn check(row: &Row, mut wire: Wire, has: Level) -> Result<(), String> {
 
 /// Returns whether a connection stays open after CONNECT, which has no response.
 fn is_taken_for_node(row: &Row, mut wire: Wire, timeout: Duration) -> bool {
-    let stream = &mut wire.0;
-    stream.stream.set_read_timeout(Some(timeout)).expect("set");
-    stream.write_all(&row.message).expect("sent");
-    let read = stream.read(&mut [0]);
+    wire.set_timeout(timeout).expect("set");
+    wire.send(&row.message).expect("sent");
+    let read = wire.read(&mut [0]);
     read.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
 }
 
@@ -260,7 +264,7 @@ fn every_request_needs_its_right() {
     let servers = ca.three();
     for server in &servers {
         for (name, has) in CLIENTS {
-            let connect = || Wire::connect(&ca.files(name), server).expect("connected");
+            let connect = || Wire::with_tls(&ca.files(name), server).expect("connected");
             for row in table() {
                 if row.needs == Level::Node && has >= Level::Admin {
                     let is_node = has == Level::Node;
@@ -298,7 +302,8 @@ fn no_request_passes_without_a_valid_certificate() {
     for server in &ca.three() {
         for row in table() {
             for files in [&ca.files("revoked"), &stranger] {
-                let got = Wire::connect(files, server).and_then(|mut wire| wire.ask(&row.message));
+                let got = Wire::with_tls(files, server)
+                    .and_then(|mut wire| failure_of(&mut wire, &row.message));
                 assert!(got.is_err(), "{files:?}: {:?}: {got:?}", row.message);
             }
             let mut plain = TcpStream::connect(server.address()).expect("connected");
@@ -325,12 +330,12 @@ fn table_has_every_request_type() {
     // It needs a session with an id, so `receipts.rs` checks its right.
     listed.push(key(dq_wire::receipts::RESOLVE, SCHEMA_DQ));
 
-    let connect = || Wire::connect(&ca.files("outsider"), &server).expect("connected");
+    let connect = || Wire::with_tls(&ca.files("outsider"), &server).expect("connected");
     let mut wire = connect();
     for kind in 0..=u8::MAX {
         for schema in [0, 1, SCHEMA_DQ] {
             let message = [[1, 0, 0, 0, kind, schema, 0, 0], [0; 8]].concat();
-            let got = wire.ask(&with_response(message));
+            let got = failure_of(&mut wire, &with_response(message));
             let is_unknown = matches!(&got, Ok(Some((_, why))) if why.starts_with("unrecognized"));
             assert!(
                 is_unknown != listed.contains(&key(kind, schema)) || is_unknown && schema == 1,
@@ -346,7 +351,7 @@ fn table_has_every_request_type() {
     for format in 2..=u64::from(u8::MAX) {
         let header = [1, 0, 0, 0, request_type::CLUSTER, SCHEMA_DQ, 0, 0];
         let message = [header, format.to_le_bytes()].concat();
-        let got = wire.ask(&message);
+        let got = failure_of(&mut wire, &message);
         let is_unknown = matches!(&got, Ok(Some((1005, _))));
         let is_listed = rows.iter().any(|row| row.message[4..16] == message[4..]);
         assert!(
@@ -428,12 +433,12 @@ fn restrict_only_narrows() {
     fails_with(23, cluster.dump_from(server.address(), "other"));
 
     for (name, first) in [("reader", Rights::all()), ("node1", reads())] {
-        let mut wire = Wire::connect(&ca.files(name), &server).expect("connected");
+        let mut wire = Wire::with_tls(&ca.files(name), &server).expect("connected");
         for message in [restrict(first), restrict(Rights::all()), open(b"sales", 0)] {
-            assert_eq!(wire.ask(&message).expect("a response"), None);
+            assert_eq!(failure_of(&mut wire, &message).expect("a response"), None);
         }
-        assert_eq!(wire.execute(INSERT), refused(NO_WRITE));
-        let late = wire.ask(&restrict(Rights::none())).expect("a response");
+        assert_eq!(execute(&mut wire, INSERT), refused(NO_WRITE));
+        let late = failure_of(&mut wire, &restrict(Rights::none())).expect("a response");
         assert_eq!(late.map(|(code, _)| code), Some(21));
     }
 }
@@ -461,11 +466,11 @@ fn refusals_are_counted_and_logged_at_a_limited_rate() {
     let ca = Ca::new();
     let metrics = free_address().expect("an address");
     let server: Server = ca.single(&["--metrics", &metrics]);
-    let mut wire = Wire::open(&ca.files("reader"), &server);
+    let mut wire = open_sales(&ca.files("reader"), &server);
     let took = testutil::time(|| {
         for _ in 0..100 {
             assert_eq!(
-                wire.execute("INSERT INTO t VALUES ('secret')"),
+                execute(&mut wire, "INSERT INTO t VALUES ('secret')"),
                 refused(NO_WRITE)
             );
         }

@@ -23,14 +23,14 @@ fn revocation_closes_connections_and_rolls_back() {
     needs!(Kind::Dq);
     let ca = Ca::new();
     let server = ca.single(&[]);
-    let mut reader = Wire::open(&ca.files("reader"), &server);
-    let mut writer = Wire::open(&ca.files("writer"), &server);
-    assert_eq!(writer.execute("BEGIN; DELETE FROM t"), None);
+    let mut reader = open_sales(&ca.files("reader"), &server);
+    let mut writer = open_sales(&ca.files("writer"), &server);
+    assert_eq!(execute(&mut writer, "BEGIN; DELETE FROM t"), None);
 
     ca.cert("revoke writer.crt")
         .succeeds_with("revoked writer.crt");
     wait_for_log(TIMEOUT, &server, "refused \"writer\" at 127.0.0.1:");
-    assert!(writer.ask(&exec_sql("COMMIT")).is_err());
+    assert!(failure_of(&mut writer, &exec("COMMIT")).is_err());
     is_revoked(&ca, "writer", &server);
     wait_for_log(
         TIMEOUT,
@@ -38,7 +38,7 @@ fn revocation_closes_connections_and_rolls_back() {
         "refused the revoked certificate of \"writer\"",
     );
     assert_eq!(
-        reader.ask(&query_sql("SELECT 1")).expect("still open"),
+        failure_of(&mut reader, &query("SELECT 1")).expect("still open"),
         None
     );
     let admin = ca.pool("admin", &server, "sales");

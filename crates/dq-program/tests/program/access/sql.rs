@@ -76,18 +76,22 @@ fn reader_cannot_write_or_hold_the_write_lock() {
     let cluster = ca.cluster("admin", &server);
     let state = || ["sales", "other"].map(|name| cluster.dump(name).expect("dumped"));
     let before = state();
-    let mut writer = Wire::open(&ca.files("writer"), &server);
+    let mut writer = open_sales(&ca.files("writer"), &server);
     for sql in WRITES.iter().chain(ATTEMPTS) {
-        for message in [exec_sql(sql), query_sql(sql), batch(sql, false)] {
+        for message in [exec(sql), query(sql), batch(sql, false)] {
             for prelude in ["", "BEGIN"] {
-                let mut reader = Wire::open(&ca.files("reader"), &server);
-                assert_eq!(reader.execute(prelude), None);
-                let got = reader.ask(&message).expect("a response");
+                let mut reader = open_sales(&ca.files("reader"), &server);
+                assert_eq!(execute(&mut reader, prelude), None);
+                let got = failure_of(&mut reader, &message).expect("a response");
                 if WRITES.contains(sql) {
                     assert_eq!(got, refused(NO_WRITE), "{sql}");
                 }
-                assert_eq!(writer.execute("BEGIN IMMEDIATE; ROLLBACK"), None, "{sql}");
-                reader.execute("COMMIT");
+                assert_eq!(
+                    execute(&mut writer, "BEGIN IMMEDIATE; ROLLBACK"),
+                    None,
+                    "{sql}"
+                );
+                execute(&mut reader, "COMMIT");
             }
         }
         assert!(state() == before, "{sql}");
@@ -115,19 +119,17 @@ fn session_cannot_reach_another_database() {
             "'oth' || 'er'",
             "(SELECT 'other')",
         ] {
-            let mut wire = Wire::open(&ca.files(name), &server);
+            let mut wire = open_sales(&ca.files(name), &server);
             assert!(
-                wire.execute(&format!("ATTACH {target} AS x")).is_some(),
+                execute(&mut wire, &format!("ATTACH {target} AS x")).is_some(),
                 "{target}"
             );
-            let got = wire
-                .ask(&query_sql("SELECT * FROM x.t"))
-                .expect("a response");
+            let got = failure_of(&mut wire, &query("SELECT * FROM x.t")).expect("a response");
             assert_eq!(got, Some((1, "no such table: x.t".to_owned())));
         }
         for database in ["other", "Sales", "sales ", "./sales", "file:sales", "*"] {
-            let mut wire = Wire::connect(&ca.files(name), &server).expect("connected");
-            let got = wire.ask(&open(database.as_bytes(), 0)).expect("a response");
+            let mut wire = Wire::with_tls(&ca.files(name), &server).expect("connected");
+            let got = failure_of(&mut wire, &open(database.as_bytes(), 0)).expect("a response");
             assert_eq!(got.map(|(code, _)| code), Some(23), "{database}");
         }
     }
@@ -151,23 +153,23 @@ fn only_an_administrator_deletes_or_replaces_a_database() {
     );
     let sales = ca.pool("reader", &server, "sales");
     for sql in [&replace, delete, &hidden] {
-        for message in [exec_sql(sql), batch(sql, false)] {
-            let mut writer = Wire::open(&ca.files("writer"), &server);
-            let got = writer.ask(&message).expect("a response");
+        for message in [exec(sql), batch(sql, false)] {
+            let mut writer = open_sales(&ca.files("writer"), &server);
+            let got = failure_of(&mut writer, &message).expect("a response");
             assert_eq!(got, refused(NO_ADMIN), "{:.60}", sql);
-            writer.execute("COMMIT");
+            execute(&mut writer, "COMMIT");
             assert_eq!(sales.number("SELECT a FROM t"), 1);
         }
     }
-    let mut writer = Wire::open(&ca.files("writer"), &server);
+    let mut writer = open_sales(&ca.files("writer"), &server);
     assert_eq!(
-        writer.execute("CREATE TABLE u (a); DROP TABLE u; VACUUM"),
+        execute(&mut writer, "CREATE TABLE u (a); DROP TABLE u; VACUUM"),
         None
     );
 
-    let mut admin = Wire::open(&ca.files("admin"), &server);
-    assert_eq!(admin.execute(&replace), None);
+    let mut admin = open_sales(&ca.files("admin"), &server);
+    assert_eq!(execute(&mut admin, &replace), None);
     assert_eq!(sales.number("SELECT a FROM t"), 2);
-    assert_eq!(admin.execute(delete), None);
+    assert_eq!(execute(&mut admin, delete), None);
     assert_eq!(cluster.database_names().expect("listed"), [b"other"]);
 }

@@ -8,7 +8,7 @@ use std::thread;
 use std::time::Duration;
 
 use dq_blackbox::program::{Run, dq_server};
-use dq_blackbox::servers::{Options, Server, free_address};
+use dq_blackbox::servers::{Options, Server};
 use dq_blackbox::testutil::{Sql, TIMEOUT, cluster, failure, patient, pool, store, wait_for};
 use dq_blackbox::{assert_contains, http};
 use dq_client::{AsyncPool, Batch, Error, Outcome, Pool, RetryPolicy, Role};
@@ -31,9 +31,7 @@ struct Fixture {
 
 impl Fixture {
     fn start() -> Fixture {
-        let relay = Relay::start(free_address().expect("a port"));
-        let mut options = Options::default().with(&["--bind", &relay.node]);
-        options.address = Some(relay.address.clone());
+        let (relay, options) = Relay::in_front_of(Options::default());
         let (server, http) = http::start_with(options);
         let pool = pool([&server], "app");
         pool.run("CREATE TABLE t (id INTEGER PRIMARY KEY)");

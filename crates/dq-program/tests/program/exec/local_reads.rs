@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
-use dq_blackbox::servers::free_address;
 use dq_client::pages::PageClient;
 use dq_client::{Config, Role};
 
@@ -23,12 +22,8 @@ struct Pair {
 impl Pair {
     fn start() -> Pair {
         let leader = testutil::single(&[]);
-        let relay = Relay::start(free_address().expect("a port"));
-        let mut options =
-            Options::default()
-                .id(2)
-                .with(&["--bind", &relay.node, "--snapshot-threshold=16"]);
-        options.address = Some(relay.address.clone());
+        let options = Options::default().id(2).with(&["--snapshot-threshold=16"]);
+        let (relay, options) = Relay::in_front_of(options);
         let standby = testutil::start(Kind::Dq, options);
         testutil::cluster([&leader])
             .add(2, standby.address(), Role::Standby)

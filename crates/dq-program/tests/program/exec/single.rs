@@ -4,7 +4,6 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use dq_blackbox::or_return;
-use dq_blackbox::servers::free_address;
 use dq_blackbox::small_disk::{SmallDisk, fill};
 
 use super::relay::Relay;
@@ -57,9 +56,7 @@ fn standby_starts_as_soon_as_the_holder_has_stopped() {
 #[ignore = "needs sqlite3 and FUSE"]
 fn commit_in_flight_changes_nothing_once_a_successor_has_started() {
     in_both_modes(|mode| {
-        let relay = Relay::start(free_address().expect("a port"));
-        let mut options = Options::default().with(&["--bind", &relay.node]);
-        options.address = Some(relay.address.clone());
+        let (relay, options) = Relay::in_front_of(Options::default());
         let server = testutil::start(Kind::Dq, options);
         testutil::pool([&server], "a").run("CREATE TABLE t (who)");
         let machines = [(); 2].map(|()| Machine::new(mode, [&server]));

@@ -2,12 +2,12 @@
 //! client sends the rest regardless. The statements that were reported as done are replayed on SQLite, and the tables
 //! must match.
 
-use dq_blackbox::hostile::{Wire, exec};
 use dq_blackbox::http::start_with;
 use dq_blackbox::needs;
 use dq_blackbox::program::{Run, dq_server};
 use dq_blackbox::servers::{Kind, Options, Server};
 use dq_blackbox::testutil::{Sql, TIMEOUT, cluster, pool, wait_until};
+use dq_blackbox::wire::{Wire, exec};
 use serde_json::{Value, json};
 
 use super::{ENDLESS, results};

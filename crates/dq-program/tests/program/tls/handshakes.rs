@@ -3,11 +3,10 @@
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, TcpStream};
 
-use dq_blackbox::conformance::Frame;
-use dq_blackbox::hostile::Wire;
 use dq_blackbox::servers::{Kind, Options, Server};
 use dq_blackbox::testutil::{TIMEOUT, start};
 use dq_blackbox::tls::{Files, Secured};
+use dq_blackbox::wire::{Frame, Wire};
 use dq_blackbox::{assert_contains, needs};
 use dq_wire::Request;
 use dq_wire::header::PROTOCOL_V1;

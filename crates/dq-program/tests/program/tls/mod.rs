@@ -6,10 +6,10 @@ mod handshakes;
 
 use std::io::{self, Read, Write};
 
-use dq_blackbox::conformance::Frame;
 use dq_blackbox::servers::{Kind, Options, Server, free_address};
 use dq_blackbox::testutil::{self, Sql, TIMEOUT, start};
 use dq_blackbox::tls::{Authority, Files, Flaw};
+use dq_blackbox::wire::Frame;
 use dq_blackbox::{assert_contains, needs};
 use dq_client::{Cluster, Config, Pool, Role};
 use dq_wire::header::PROTOCOL_V1;

@@ -1,25 +1,17 @@
-//! Misbehaving clients, and checks that the server releases its resources afterwards.
-//!
-//! [`Wire`] sends arbitrary bytes: truncated frames, endless requests, and requests whose responses are never read.
-//! [`Vitals`] is the resource usage of a server process, which must return to its baseline afterwards. Performance is
-//! not tested here.
+//! A client that sends any bytes: valid requests, truncated or endless ones, and ones whose responses it never reads.
 
-use std::fs;
-use std::io::{self, Read, Write};
+use std::io::{self, ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpStream};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use dq_wire::header::response_type::{FAILURE, RESULT, ROWS};
-use dq_wire::request::Request;
-use dq_wire::{ParamsBuf, ValueRef};
+use dq_tls::Session;
+use dq_wire::header::response_type::{DB, FAILURE, RESULT, ROWS};
+use dq_wire::{DecodeError, Header, ParamsBuf, Request, Response, ValueRef};
 use socket2::{Domain, Socket, Type};
 
-use crate::conformance::Frame;
 use crate::servers::Server;
-use crate::testutil::TIMEOUT;
-
-/// The polling interval.
-const POLL: Duration = Duration::from_millis(20);
+use crate::testutil::{TIMEOUT, name_timeout};
+use crate::tls::{Files, Secured};
 
 /// The protocol version, which is the first word sent on a connection.
 pub const HANDSHAKE: [u8; 8] = 1u64.to_le_bytes();
@@ -27,27 +19,59 @@ pub const HANDSHAKE: [u8; 8] = 1u64.to_le_bytes();
 /// The database that [`Wire::open`] opens.
 pub const DATABASE: &[u8] = b"hostile.db";
 
-/// The marker that ends a partial ROWS message.
-pub const MORE: [u8; 8] = [0xee; 8];
-
-/// A response.
+/// A message, with its header exactly as received.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Response {
-    /// The response's type.
-    pub kind: u8,
-    /// Everything after the header.
+pub struct Frame {
+    pub header: Header,
     pub body: Vec<u8>,
 }
 
-impl Response {
-    /// Returns code and text of a FAILURE.
-    pub fn failure(&self) -> Option<(u64, String)> {
-        if self.kind != 0 {
-            return None;
+impl Frame {
+    /// # Errors
+    /// The stream fails, or ends before the message does.
+    pub fn read(mut stream: impl Read) -> io::Result<Frame> {
+        let mut header = [0; Header::SIZE];
+        stream.read_exact(&mut header).map_err(name_timeout)?;
+        let header = Header::decode(&header).map_err(io::Error::other)?;
+        let (mut rest, mut body) = (stream.take(header.body_size()), Vec::new());
+        rest.read_to_end(&mut body).map_err(name_timeout)?;
+        if rest.limit() > 0 {
+            return Err(ErrorKind::UnexpectedEof.into());
         }
-        let (code, text) = self.body.split_first_chunk::<8>()?;
-        let text = String::from_utf8_lossy(text.split(|&byte| byte == 0).next()?);
-        Some((u64::from_le_bytes(*code), text.into_owned()))
+        Ok(Frame { header, body })
+    }
+
+    pub fn to_bytes(&self) -> Vec<u8> {
+        [&self.header.encode()[..], &self.body].concat()
+    }
+
+    /// # Errors
+    /// The message is not a valid response.
+    pub fn response(&self) -> Result<Response<'_>, DecodeError> {
+        Response::decode(&self.header, &self.body)
+    }
+
+    /// Returns the code and the text of a FAILURE.
+    pub fn failure(&self) -> Option<(u64, String)> {
+        let Ok(Response::Failure { code, message }) = self.response() else {
+            return None;
+        };
+        Some((code, String::from_utf8_lossy(message).into_owned()))
+    }
+
+    /// Returns whether this is a partial ROWS message, with more to follow.
+    pub fn is_part(&self) -> bool {
+        self.header.kind == ROWS && self.body.ends_with(&[0xee; 8])
+    }
+}
+
+impl From<&Response<'_>> for Frame {
+    fn from(response: &Response<'_>) -> Frame {
+        let mut bytes = Vec::new();
+        response.encode(&mut bytes);
+        let header = Header::decode(&bytes).expect("an encoded message has a header");
+        let body = bytes.split_off(Header::SIZE);
+        Frame { header, body }
     }
 }
 
@@ -55,6 +79,7 @@ impl Response {
 #[derive(Debug)]
 pub struct Wire {
     stream: TcpStream,
+    tls: Option<Session>,
 }
 
 impl Wire {
@@ -75,11 +100,23 @@ impl Wire {
         Wire::over(connect_from(server.address(), source)?.into())
     }
 
-    fn over(stream: TcpStream) -> io::Result<Wire> {
+    /// Connects with a certificate, and sends the protocol word.
+    ///
+    /// # Errors
+    /// The server does not accept the connection, or the TLS handshake fails.
+    pub fn with_tls(files: &Files, server: &Server) -> io::Result<Wire> {
+        let Secured { stream, session } = files.connect(server.address())?;
+        let mut wire = Wire::over(stream)?;
+        wire.tls = Some(session);
+        wire.send(&HANDSHAKE)?;
+        Ok(wire)
+    }
+
+    pub(crate) fn over(stream: TcpStream) -> io::Result<Wire> {
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(TIMEOUT))?;
         stream.set_write_timeout(Some(TIMEOUT))?;
-        Ok(Wire { stream })
+        Ok(Wire { stream, tls: None })
     }
 
     /// Connects, sends the protocol word and opens [`DATABASE`].
@@ -100,7 +137,7 @@ impl Wire {
         self.send(&HANDSHAKE)?;
         self.send(&open(DATABASE))?;
         match self.response()? {
-            Response { kind: 4, .. } => Ok(()),
+            response if response.header.kind == DB => Ok(()),
             other => Err(io::Error::other(format!("OPEN: {other:?}"))),
         }
     }
@@ -110,7 +147,7 @@ impl Wire {
     /// # Errors
     /// The server has closed, or does not read in time.
     pub fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.stream.write_all(bytes)
+        self.write_all(bytes)
     }
 
     /// Sends bytes until the server has closed, or has not read for `quiet`. Returns how many it
@@ -122,7 +159,7 @@ impl Wire {
         self.stream.set_write_timeout(Some(quiet))?;
         let mut sent = 0;
         while sent < bytes.len() {
-            match self.stream.write(&bytes[sent..]) {
+            match self.write(&bytes[sent..]) {
                 Ok(0) | Err(_) => break,
                 Ok(count) => sent += count,
             }
@@ -153,45 +190,55 @@ impl Wire {
         self.stream.set_nonblocking(true)?;
         let seen = self.stream.peek(&mut [0]);
         self.stream.set_nonblocking(false)?;
-        Ok(!seen.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock))
+        Ok(!seen.is_err_and(|error| error.kind() == ErrorKind::WouldBlock))
     }
 
     /// Reads one response.
     ///
     /// # Errors
     /// The server has closed, or does not respond in time.
-    pub fn response(&mut self) -> io::Result<Response> {
-        let Frame { header, body } = Frame::read(&self.stream)?;
-        let kind = header.kind;
-        Ok(Response { kind, body })
+    pub fn response(&mut self) -> io::Result<Frame> {
+        Frame::read(self)
     }
 
     /// Sends one request and reads one response.
     ///
     /// # Errors
     /// As [`Wire::response`].
-    pub fn ask(&mut self, request: &[u8]) -> io::Result<Response> {
+    pub fn ask(&mut self, request: &[u8]) -> io::Result<Frame> {
         self.send(request)?;
         self.response()
     }
 
+    /// Sends one request, reads its whole response, and returns the last message of that.
+    ///
+    /// # Errors
+    /// As [`Wire::response`].
+    pub fn exchange(&mut self, request: &[u8]) -> io::Result<Frame> {
+        let mut frame = self.ask(request)?;
+        while frame.is_part() {
+            frame = self.response()?;
+        }
+        Ok(frame)
+    }
+
     /// Sends one request, and returns the response, which has to be of this type.
     #[track_caller]
-    pub fn expect(&mut self, request: &[u8], kind: u8) -> Response {
+    pub fn expect(&mut self, request: &[u8], kind: u8) -> Frame {
         let response = self.ask(request).expect("answered");
-        assert_eq!(response.kind, kind, "{:?}", response.failure());
+        assert_eq!(response.header.kind, kind, "{:?}", response.failure());
         response
     }
 
     /// Runs statements, which have to succeed.
     #[track_caller]
-    pub fn exec(&mut self, sql: impl AsRef<[u8]>) -> Response {
+    pub fn exec(&mut self, sql: impl AsRef<[u8]>) -> Frame {
         self.expect(&exec(sql), RESULT)
     }
 
     /// Runs a query, which has to succeed, and returns its first rows.
     #[track_caller]
-    pub fn query(&mut self, sql: impl AsRef<[u8]>) -> Response {
+    pub fn query(&mut self, sql: impl AsRef<[u8]>) -> Frame {
         self.expect(&query(sql), ROWS)
     }
 
@@ -205,14 +252,11 @@ impl Wire {
     pub fn is_hung_up(&mut self) -> bool {
         let mut scratch = [0; 4096];
         loop {
-            match self.stream.read(&mut scratch) {
+            match self.read(&mut scratch) {
                 Ok(0) => return true,
                 Ok(_) => {}
                 Err(error) => {
-                    return !matches!(
-                        error.kind(),
-                        io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut
-                    );
+                    return !matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut);
                 }
             }
         }
@@ -224,6 +268,28 @@ impl Wire {
     /// The connection is closed.
     pub fn end_sending(&self) -> io::Result<()> {
         self.stream.shutdown(Shutdown::Write)
+    }
+}
+
+impl Read for Wire {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        match &self.tls {
+            Some(session) => session.read(&self.stream, into),
+            None => self.stream.read(into),
+        }
+    }
+}
+
+impl Write for Wire {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        match &self.tls {
+            Some(session) => session.write(&self.stream, bytes),
+            None => self.stream.write(bytes),
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 
@@ -271,92 +337,4 @@ pub fn query_with(sql: &[u8], values: &[ValueRef<'_>]) -> Vec<u8> {
     let (db, values) = (0, ParamsBuf::from_values(values));
     let params = values.as_params();
     encoded(&Request::QuerySql { db, sql, params })
-}
-
-/// The resource usage of a server process.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Vitals {
-    /// Memory in use, in bytes.
-    pub rss: u64,
-    /// Open files.
-    pub files: usize,
-    pub threads: usize,
-}
-
-impl Vitals {
-    /// Returns the present resources of the server.
-    ///
-    /// # Errors
-    /// It does not run.
-    pub fn of(server: &Server) -> io::Result<Vitals> {
-        let pid = server
-            .pid()
-            .ok_or_else(|| io::Error::other("the server does not run"))?;
-        let count = |dir: &str| Ok::<_, io::Error>(fs::read_dir(dir)?.count());
-        Ok(Vitals {
-            rss: crate::load::process::Usage::of(&[pid]).rss,
-            files: count(&format!("/proc/{pid}/fd"))?,
-            threads: count(&format!("/proc/{pid}/task"))?,
-        })
-    }
-
-    /// Asserts that the server's RSS has grown by less than `more` bytes since this sample.
-    #[track_caller]
-    pub fn bounds(self, server: &Server, more: u64) {
-        let now = Vitals::of(server).expect("runs");
-        assert!(now.rss < self.rss + more, "{self:?} {now:?}");
-    }
-
-    /// Waits until the server serves other clients and its usage is back to this baseline, give or take `slack` bytes.
-    ///
-    /// # Errors
-    /// That does not happen within [`TIMEOUT`].
-    pub fn returns(self, server: &Server, slack: u64) -> io::Result<()> {
-        let deadline = Instant::now() + TIMEOUT;
-        // A server at its connection limit must first notice that the clients have left.
-        while let Err(error) = serves(server) {
-            if Instant::now() > deadline {
-                return Err(error);
-            }
-            std::thread::sleep(POLL);
-        }
-        // Segments of the log are prepared and closed all the time.
-        const FILES_SLACK: usize = 4;
-        loop {
-            let now = Vitals::of(server)?;
-            if now.rss <= self.rss + slack
-                && now.files <= self.files + FILES_SLACK
-                && now.threads <= self.threads
-            {
-                return Ok(());
-            }
-            if Instant::now() > deadline {
-                return Err(io::Error::other(format!(
-                    "it had {self:?} and now has {now:?}; its log:\n{}",
-                    server.log()
-                )));
-            }
-            std::thread::sleep(POLL);
-        }
-    }
-}
-
-/// Checks that a new connection can write and read.
-///
-/// # Errors
-/// It cannot.
-pub fn serves(server: &Server) -> io::Result<()> {
-    let mut wire = Wire::open(server)?;
-    for request in [
-        exec("CREATE TABLE IF NOT EXISTS alive (n)"),
-        exec("INSERT INTO alive VALUES (1)"),
-        query("SELECT count(*) FROM alive"),
-        exec("DELETE FROM alive"),
-    ] {
-        let response = wire.ask(&request)?;
-        if !matches!(response.kind, 6 | 7) {
-            return Err(io::Error::other(format!("{response:?}")));
-        }
-    }
-    Ok(())
 }
