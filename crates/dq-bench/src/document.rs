@@ -35,7 +35,7 @@ impl Output {
 ///
 /// # Errors
 /// A file cannot be read or written.
-pub(crate) fn publish(docs: Option<&Path>, name: &str, text: &str) -> io::Result<()> {
+fn publish(docs: Option<&Path>, name: &str, text: &str) -> io::Result<()> {
     println!("{text}");
     let Some(docs) = docs else { return Ok(()) };
     let text = with_version(text.trim(), cfg!(debug_assertions));

@@ -130,8 +130,9 @@ impl Product {
     pub(crate) fn version(&self) -> String {
         let output =
             (self.path()).and_then(|path| Command::new(path).arg(self.version).output().ok());
-        let text = output.map(|output| output.stdout).unwrap_or_default();
-        let text = String::from_utf8_lossy(&text).into_owned();
+        // rqlite prints it to the standard error.
+        let text = output.map(|output| [output.stdout, output.stderr].concat());
+        let text = String::from_utf8_lossy(&text.unwrap_or_default()).into_owned();
         let is_version = |word: &&str| {
             let digits = word.trim_start_matches('v');
             digits.starts_with(|c: char| c.is_ascii_digit()) && digits.contains('.')

@@ -19,6 +19,7 @@ use crate::document;
 use crate::exec::Exec;
 use crate::network::machines::Machines;
 use crate::peers::product::{Cluster, DQ, Setup};
+use crate::rounds::Rounds;
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
@@ -32,8 +33,8 @@ pub(crate) struct Options {
     #[arg(long, value_name = "US", default_value_t = 1000)]
     round_trip: u32,
     /// Rounds of SQLite's loads, in each of which every directory has a turn.
-    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..))]
-    rounds: u16,
+    #[arg(long, default_value = "5")]
+    rounds: Rounds,
     /// Seconds of a turn of commits. Reads take a fifth of that.
     #[arg(long, value_name = "SECONDS", default_value = "0.5", value_parser = crate::seconds)]
     duration: Duration,
@@ -65,9 +66,8 @@ pub(crate) struct Options {
     /// Directory for the data.
     #[arg(long, value_name = "DIR", default_value = "target")]
     dir: PathBuf,
-    /// Record the results in this copy of the manual.
-    #[arg(long, value_name = "DIR", num_args = 0..=1, default_missing_value = "docs")]
-    update: Option<PathBuf>,
+    #[command(flatten)]
+    output: document::Output,
 }
 
 #[derive(Clone, Copy, ValueEnum)]
@@ -90,7 +90,7 @@ pub(crate) fn run(options: &Options) -> io::Result<()> {
         let text = text.map_err(|error| io::Error::other(error.to_string()))?;
         let text =
             format!("On a follower's machine, with round trips of {round_trip:.2} ms. {text}");
-        document::publish(options.update.as_deref(), name, &text)?;
+        options.output.publish(name, &text)?;
     }
     Ok(())
 }

@@ -8,6 +8,7 @@ use rusqlite::Connection;
 use super::{Options, Result, Site};
 use crate::document;
 use crate::measurements::{median, short};
+use crate::rounds::Rounds;
 
 const INSERT_ONE_MB: &str = "WITH s(n) AS (VALUES (1) UNION ALL SELECT n + 1 FROM s LIMIT 1000)
     INSERT INTO t SELECT randomblob(1000) FROM s;";
@@ -32,7 +33,7 @@ pub(super) fn measure(options: &Options, site: &Site<'_>) -> Result<String> {
     let (mount, volume) = (site.mount()?, site.holder("app")?);
     let dirs = [site.dir.path(), &mount.directory, &volume.directory];
     let mut text = format!(
-        "Medians of {} rounds, without a standby. Requests include those in the background, such as for the lease. Reads are from a cached database of {} MB.\n\n{}",
+        "Medians of {}, without a standby. Requests include those in the background, such as for the lease. Reads are from a cached database of {} MB.\n\n{}",
         options.rounds,
         options.database,
         document::head("Load", ["Plain directory", "Mount", "Volume"])
@@ -97,26 +98,25 @@ struct Cost {
 /// Repeats a step on each database in turn, and returns the medians of the rounds.
 fn compare(
     site: &Site<'_>,
-    rounds: u16,
+    rounds: Rounds,
     turn: Duration,
     dbs: &[Connection],
     step: impl Fn(&Connection) -> Result<()>,
 ) -> Result<Vec<Cost>> {
-    let mut samples = vec![(Vec::new(), Vec::new()); dbs.len()];
-    for _ in 0..rounds {
-        for (db, (seconds, requests)) in dbs.iter().zip(&mut samples) {
-            let (before, began, mut steps) = (site.cluster.requests()?, Instant::now(), 0);
-            while steps == 0 || began.elapsed() < turn {
-                step(db)?;
-                steps += 1;
-            }
-            seconds.push(began.elapsed().as_secs_f64() / f64::from(steps));
-            requests.push((site.cluster.requests()? - before) as f64 / f64::from(steps));
+    let samples = rounds.run(dbs, |db| -> Result<Cost> {
+        let (before, began, mut steps) = (site.cluster.requests()?, Instant::now(), 0);
+        while steps == 0 || began.elapsed() < turn {
+            step(db)?;
+            steps += 1;
         }
-    }
-    let cost = |(seconds, requests)| Cost {
-        seconds: median(seconds),
-        requests: median(requests),
+        Ok(Cost {
+            seconds: began.elapsed().as_secs_f64() / f64::from(steps),
+            requests: (site.cluster.requests()? - before) as f64 / f64::from(steps),
+        })
+    })?;
+    let medians = |costs: Vec<Cost>| Cost {
+        seconds: median(costs.iter().map(|it| it.seconds).collect()),
+        requests: median(costs.iter().map(|it| it.requests).collect()),
     };
-    Ok(samples.into_iter().map(cost).collect())
+    Ok(samples.into_iter().map(medians).collect())
 }
