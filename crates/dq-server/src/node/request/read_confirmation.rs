@@ -216,7 +216,12 @@ impl Replica {
     pub(crate) fn read_arrived(&mut self, id: ReadId) {
         self.leadership.reads.unasked.insert(id);
         self.start_confirming_reads();
-        self.release_ready_reads();
+        // Checking all waiting reads at each arrival would take quadratic time.
+        if let Some((request, _)) = self.leadership.reads.confirming.get(&id)
+            && self.raft.driver.read_state(request) == ReadState::Confirmed
+        {
+            self.release_ready_reads();
+        }
     }
 
     /// Handles another node's request for the read index.
@@ -234,10 +239,10 @@ impl Replica {
         let state = State::AwaitingRaft(RaftRequest::ReadIndex);
         conn.request = Some(Request::new(state, 0));
         self.read_arrived(conn.id);
-        // The read is checked once this connection is back in the table.
         if let Some((request, _)) = self.leadership.reads.confirming.get_mut(&conn.id) {
             request.follower = follower;
         }
+        self.release_ready_reads();
     }
 
     /// If this node is the leader, makes new reads wait for its leadership to be confirmed.
