@@ -66,6 +66,8 @@ struct State {
     idle: Vec<Idle>,
     /// Number of sessions, including idle ones and those being opened.
     open: usize,
+    /// Number of threads that wait for a session.
+    waiters: usize,
     /// Time of the last update of the node store.
     refreshed: Option<Instant>,
 }
@@ -406,8 +408,10 @@ impl Pool {
             if now >= deadline {
                 return Err(all_in_use(config.pool_size));
             }
+            state.waiters += 1;
             let waited = self.inner.returned.wait_timeout(state, deadline - now);
             state = waited.unwrap_or_else(PoisonError::into_inner).0;
+            state.waiters -= 1;
         }
     }
 

@@ -60,8 +60,11 @@ impl Drop for Connection {
                 }
             }
         }
-        drop(state);
-        self.pool.inner.returned.notify_one();
+        // A notification costs a system call even if nobody waits.
+        if state.waiters > 0 {
+            drop(state);
+            self.pool.inner.returned.notify_one();
+        }
     }
 }
 

@@ -298,6 +298,7 @@ impl NodeBuilder {
         };
         let mut event_loop = EventLoop::new(Parts {
             poll,
+            waker: mailbox.waker(),
             mail,
             reader_mail,
             listener,

@@ -1,6 +1,7 @@
 //! Messages from other threads to the event loop: a queue and a waker.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
 use dq_client::pipe::NodeEnd;
@@ -72,11 +73,37 @@ pub enum Mail {
     Refused(String),
 }
 
+/// Wakes the event loop only while it waits, which saves a system call for each mail to a busy loop.
+///
+/// Every access to the flag is a swap. So either a sender sees that the loop waits, or the loop sees the sender's mail.
+#[derive(Debug)]
+pub(crate) struct LoopWaker {
+    waker: Waker,
+    is_waiting: AtomicBool,
+}
+
+impl LoopWaker {
+    /// Runs the loop's `wait`, which must check for mail before it blocks.
+    pub(crate) fn while_waiting<T>(&self, wait: impl FnOnce() -> T) -> T {
+        self.is_waiting.swap(true, Ordering::SeqCst);
+        let result = wait();
+        self.is_waiting.swap(false, Ordering::SeqCst);
+        result
+    }
+
+    fn wake(&self) -> std::io::Result<()> {
+        if self.is_waiting.swap(false, Ordering::SeqCst) {
+            self.waker.wake()?;
+        }
+        Ok(())
+    }
+}
+
 /// The sending side; cheap to clone.
 #[derive(Debug)]
 pub struct Mailbox<M = Mail> {
     sender: Sender<M>,
-    waker: Arc<Waker>,
+    waker: Arc<LoopWaker>,
 }
 
 impl Clone for Mailbox {
@@ -90,8 +117,13 @@ impl Mailbox {
     /// Returns a mailbox that wakes with `waker`, and its receiving side.
     pub fn new(waker: Waker) -> (Mailbox, Receiver<Mail>) {
         let (sender, receiver) = unbounded();
-        let waker = Arc::new(waker);
+        let is_waiting = AtomicBool::new(false);
+        let waker = Arc::new(LoopWaker { waker, is_waiting });
         (Mailbox { sender, waker }, receiver)
+    }
+
+    pub(crate) fn waker(&self) -> Arc<LoopWaker> {
+        self.waker.clone()
     }
 
     /// Returns a mailbox that wakes no event loop, and its receiving side.
@@ -134,5 +166,32 @@ impl<M> Mailbox<M> {
             log::error!("cannot wake the event loop: {error}");
         }
         is_there
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use mio::{Events, Poll, Token};
+
+    use super::*;
+
+    #[test]
+    fn only_the_first_mail_of_a_wait_wakes_the_loop() {
+        let mut poll = Poll::new().unwrap();
+        let (mailbox, mail) = Mailbox::new(Waker::new(poll.registry(), Token(0)).unwrap());
+        let mut events = Events::with_capacity(1);
+        let mut wakes = || {
+            mailbox.send(Mail::CertificateRefused);
+            poll.poll(&mut events, Some(Duration::ZERO)).unwrap();
+            !events.is_empty()
+        };
+        for _ in 0..2 {
+            assert!(!wakes());
+            let woken = mailbox.waker().while_waiting(|| [wakes(), wakes()]);
+            assert_eq!(woken, [true, false]);
+        }
+        assert_eq!(mail.len(), 6);
     }
 }

@@ -13,6 +13,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use dq_raft::DataDir;
@@ -23,7 +24,7 @@ use mio::{Events, Interest, Poll, Token};
 use super::disk::background::Background;
 use super::disk::log_writer::LogWriterThread;
 use super::disk::snapshot_transfer::Receiver;
-use super::mailbox::Mail;
+use super::mailbox::{LoopWaker, Mail};
 use super::net::listener::{Listener, PendingConnections};
 use super::net::socket::{self, Socket, Sockets};
 use super::net::tls::Handshakes;
@@ -138,6 +139,7 @@ pub(crate) struct EventLoop {
 pub(crate) struct Parts {
     /// The poll, with the mailbox's waker registered as [`WAKER`].
     pub poll: Poll,
+    pub waker: Arc<LoopWaker>,
     /// Messages from other threads.
     pub mail: crossbeam_channel::Receiver<Mail>,
     pub reader_mail: crossbeam_channel::Receiver<ReaderMail>,
@@ -275,9 +277,7 @@ impl EventLoop {
                 break result;
             }
             self.due_at = self.parts.node.deadline();
-            let timeout = self.timeout(ended / 1000);
-            let waited = (self.busy_poll).wait(&mut self.parts.poll, &mut events, timeout, ended);
-            self.micros = match waited {
+            self.micros = match self.wait(&mut events, ended) {
                 Ok(micros) => micros,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => now_micros(),
                 Err(error) => break Err(LoopError::Poll(error)),
@@ -306,6 +306,17 @@ impl EventLoop {
             self.parts.workers.moved(now_ms(), moved, job.has_lock);
             self.feed(Input::Moved(job.conn));
         }
+    }
+
+    /// Waits for events, mail or the next deadline. `now` and the result are times in microseconds.
+    fn wait(&mut self, events: &mut Events, now: u64) -> io::Result<u64> {
+        let timeout = self.timeout(now / 1000);
+        let parts = &mut self.parts;
+        parts.waker.while_waiting(|| {
+            let has_mail = !parts.mail.is_empty() || !parts.reader_mail.is_empty();
+            let timeout = if has_mail { Duration::ZERO } else { timeout };
+            self.busy_poll.wait(&mut parts.poll, events, timeout, now)
+        })
     }
 
     fn timeout(&self, now: u64) -> Duration {
