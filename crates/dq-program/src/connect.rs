@@ -128,8 +128,8 @@ pub(crate) struct Tls {
 /// The option of the commands that can connect to LXD.
 #[derive(Debug, Args)]
 pub(crate) struct Lxd {
-    /// The servers are members of an LXD cluster. Give a member's server.crt, server.key and cluster.crt as --tls-cert,
-    /// --tls-key and --tls-ca.
+    /// The servers are members of an LXD or Incus cluster. Give a member's server.crt, server.key and cluster.crt as
+    /// --tls-cert, --tls-key and --tls-ca.
     #[arg(long, requires = "tls_cert")]
     lxd: bool,
 }
