@@ -109,7 +109,9 @@ impl Litestream {
     }
 
     fn verify(&self, checksum: i64) -> io::Result<()> {
-        let file = self.dir.path().join("restored");
+        // Checking the original first shows whether dq's database or Litestream's backup is at fault.
+        workload::verify(&self.dir.path().join("app"), checksum)?;
+        let file = self.dir.path().join("restored-by-litestream");
         let mut command = Command::new("litestream");
         command.args(["restore", "-o"]).arg(&file).arg(&self.url);
         command.succeeds();
