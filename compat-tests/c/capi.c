@@ -354,7 +354,6 @@ static void stop_does_not_wait_for_a_dial_but_destroy_does(void)
 	dqlite_node *n = new_node_at(1, "1", dir);
 	dqlite_node_info plain[2] = {{1, "1"}, {2, "2"}};
 	pthread_t thread;
-	double began;
 
 	CHECK_CODE(dqlite_node_set_bind_address(n, "@"), DQLITE_OK);
 	CHECK_CODE(dqlite_node_start(n), DQLITE_OK);
@@ -373,9 +372,8 @@ static void stop_does_not_wait_for_a_dial_but_destroy_does(void)
 		pthread_cond_wait(&dials.changed, &dials.lock);
 	}
 	pthread_mutex_unlock(&dials.lock);
-	began = now();
+	/* The dial is held until this has returned. */
 	CHECK_CODE(dqlite_node_stop(n), DQLITE_OK);
-	CHECK(now() - began < 2);
 	CHECK(dials.left == 0);
 	CHECK_CODE(dqlite_node_set_connect_func(n, NULL, NULL), DQLITE_OK);
 	CHECK(pthread_create(&thread, NULL, release, &dials) == 0);
@@ -389,7 +387,6 @@ static void stop_interrupts_a_statement_without_end(void)
 	unsigned char out[512], in[16];
 	dqlite_node *n = new_node();
 	size_t size;
-	double began;
 	int fd;
 
 	CHECK_CODE(dqlite_node_set_bind_address(n, "@"), DQLITE_OK);
@@ -402,13 +399,13 @@ static void stop_interrupts_a_statement_without_end(void)
 	send_request(fd, QUERY_SQL, out, size);
 	/* Other connections are served meanwhile. */
 	CHECK(ask(dqlite_node_get_bind_address(n), LEADER, 0, SERVER) == 1);
-	began = now();
 	CHECK_CODE(dqlite_node_stop(n), DQLITE_OK);
-	CHECK(now() - began < 3);
 	/* The interrupted request has an answer before the connection ends. */
 	CHECK(read(fd, in, sizeof in) == sizeof in && in[4] == 0);
 	close(fd);
 	dqlite_node_destroy(n);
+	/* A node also stops if a statement ignores the interrupt, but then its thread keeps running. */
+	CHECK(threads_beside_this_one() == 0);
 }
 
 int main(int argc, char **argv)

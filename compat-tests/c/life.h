@@ -51,6 +51,9 @@ static inline dqlite_node *new_node(void)
 	return new_node_at(1, "1", new_dir());
 }
 
+/* Seconds. A deadline only ends a test that hangs, so it suits any machine, also under valgrind. */
+#define TIMEOUT 120
+
 static inline double now(void)
 {
 	struct timespec t;
@@ -77,7 +80,7 @@ static inline int count_entries(const char *path)
 static inline int threads_beside_this_one(void)
 {
 	int others = 0;
-	for (int i = 0; i < 500; i++) {
+	for (double end = now() + TIMEOUT; now() < end;) {
 		others = count_entries("/proc/self/task") - 1;
 		if (others == 0) {
 			break;

@@ -40,14 +40,14 @@ static int voters_listed(const char *dir)
 	return count;
 }
 
-/* Returns the id of the leader, or 0 if no server knows one in time. */
-static uint64_t wait_leader(const char *address)
+/* Returns the id of the leader, or 0 if no server knows one in time. Asks each in turn, since a spare knows none. */
+static uint64_t wait_leader(char addresses[3][64])
 {
-	double end = now() + 30;
+	double end = now() + TIMEOUT;
 	uint64_t id = 0;
-	while (id == 0 && now() < end) {
+	for (int i = 0; id == 0 && now() < end; i++) {
 		usleep(20000);
-		id = ask(address, LEADER, 0, SERVER);
+		id = ask(addresses[i % 3], LEADER, 0, SERVER);
 	}
 	return id;
 }
@@ -73,9 +73,9 @@ static void servers_form_a_cluster_that_survives_a_full_stop(void)
 	CHECK(voters_listed(dirs[0]) == 1);
 
 	/* Role management makes all three voters; then one can be removed. */
-	double end = now() + 60;
+	double end = now() + TIMEOUT;
 	while (dqlite_server_handover(servers[0]) != 0 && now() < end) {
-		uint64_t leader = wait_leader(addresses[1]);
+		uint64_t leader = wait_leader(addresses);
 		if (leader != 0 && leader != ids[0]) {
 			break;
 		}
@@ -92,7 +92,7 @@ static void servers_form_a_cluster_that_survives_a_full_stop(void)
 		CHECK_CODE(dqlite_server_start(servers[i]), 0);
 		CHECK(dqlite_server_get_id(servers[i]) == ids[i]);
 	}
-	CHECK(wait_leader(addresses[0]) != 0 || wait_leader(addresses[1]) != 0);
+	CHECK(wait_leader(addresses) != 0);
 	for (int i = 0; i < 3; i++) {
 		dqlite_server_destroy(servers[i]);
 	}

@@ -47,6 +47,8 @@ fn check(sources: &[&str], library: &Path, options: &[&str], argument: &str) {
     std::fs::write(&suppressions, SAFE_RUST).expect("the file can be written");
     Command::new("valgrind")
         .arg(format!("--suppressions={}", suppressions.display()))
+        // valgrind runs one thread at a time, and by default a busy thread can starve the others for minutes.
+        .arg("--fair-sched=yes")
         .args(["--quiet", "--error-exitcode=9", "--leak-check=full"])
         .arg("--show-leak-kinds=definite")
         .arg("--errors-for-leak-kinds=definite")
