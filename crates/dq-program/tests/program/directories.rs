@@ -325,7 +325,7 @@ fn copy_twice(restarts: bool) {
 #[test]
 fn earlier_copy_is_noticed_after_its_entries_were_pruned() {
     needs!(Kind::Dq);
-    // The segment of the first run begins with the bootstrap, and its only transaction has no fingerprint.
+    // The transaction that creates a database has no fingerprint.
     copy_and_prune(false, "CREATE TABLE t AS SELECT 1 AS a");
     copy_and_prune(true, "CREATE TABLE t (a); INSERT INTO t VALUES (1)");
 }
@@ -339,10 +339,11 @@ fn copy_and_prune(restarts: bool, first_row: &str) {
     let (dir, pool) = (server.data_dir(), pool([&server], "directories"));
     pool.run(first_row);
     let mut mixed = files(&dir);
+    // All entries of the copy come before the first snapshot.
     let is_pruned = || {
         let oldest = directory::names(&dir).into_iter().min();
         let oldest = oldest.and_then(|name| FileName::parse(&name));
-        matches!(oldest, Some(FileName::ClosedSegment { first: 2.., .. }))
+        matches!(oldest, Some(FileName::ClosedSegment { first: 16.., .. }))
     };
     let (begun, mut rows) = (Instant::now(), 1);
     while !is_pruned() {

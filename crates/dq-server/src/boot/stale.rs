@@ -6,7 +6,7 @@ use dq_raft::{EntryKind, LogEntry, SnapshotError};
 
 use crate::io::disk::snapshot;
 use crate::node::databases::apply::{self, Change, Databases, Frames};
-use crate::node::databases::base_id;
+use crate::node::databases::{EMPTY_BASE, base_id};
 
 /// Returns an open segment that [may be stale](MaybeStale), and whose entries do not fit the state before them.
 ///
@@ -57,20 +57,20 @@ pub(super) fn find(analysis: &Analysis, mut initial: Databases) -> Option<&Maybe
         // The entry that creates a database has no fingerprint, so it also applies to one that exists.
         let mut entries = log.iter().filter(|it| segment.indexes.contains(&it.index));
         if let Some((entry, first)) = entries.find_map(|it| Some((it, frames(it)?)))
-            && first.tx_id == 0
-            && is_from_dq(log, entry)
+            && (first.tx_id == EMPTY_BASE || first.tx_id == 0 && is_from_dq(log, entry))
             && let Ok(before) = state_at(entry.index - 1)
         {
             return before
                 .iter()
-                .any(|(name, base)| *name == first.database && base_id(base) != 0);
+                .any(|(name, base)| *name == first.database && base_id(base) != EMPTY_BASE);
         }
         false
     })
 }
 
-/// Returns whether a dq leader made an entry, because a fingerprint follows its first occurrence in the same term. An
-/// earlier fingerprint would prove nothing: C dqlite, which writes none, continues the term if it is the only voter.
+/// Returns whether an entry with a `tx_id` of 0 comes from dq 0.3.0 or earlier, because a fingerprint follows its first
+/// occurrence in the same term. An earlier fingerprint would prove nothing: C dqlite, which writes none, continues the
+/// term if it is the only voter.
 fn is_from_dq(log: &[LogEntry], entry: &LogEntry) -> bool {
     log.iter()
         .filter(|it| it.term == entry.term)
@@ -82,5 +82,35 @@ fn frames(entry: &LogEntry) -> Option<Frames> {
     match (entry.kind == EntryKind::Command).then(|| apply::change(&entry.payload)) {
         Some(Ok(Change::Frames(frames))) => Some(frames),
         _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use dq_vfs::PAGE_SIZE;
+    use dq_wire::command::encode_frames_header;
+
+    use super::*;
+    use crate::node::databases::FINGERPRINT_TAG;
+
+    fn entry(term: u64, tx_id: u64) -> LogEntry {
+        let mut command = encode_frames_header(b"db", tx_id, [2].into_iter());
+        command.extend([0; PAGE_SIZE]);
+        LogEntry {
+            index: 1,
+            term,
+            kind: EntryKind::Command,
+            payload: Bytes::from(command).into(),
+        }
+    }
+
+    #[test]
+    fn unmarked_entry_is_from_dq_if_a_fingerprint_follows_in_its_term() {
+        let unmarked = || entry(2, 0);
+        let marked = |term| entry(term, FINGERPRINT_TAG);
+        assert!(is_from_dq(&[unmarked(), marked(2)], &unmarked()));
+        assert!(!is_from_dq(&[unmarked(), marked(3)], &unmarked()));
+        assert!(!is_from_dq(&[marked(2), unmarked()], &unmarked()));
     }
 }

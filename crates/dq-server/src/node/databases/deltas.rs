@@ -12,7 +12,7 @@ use dq_wire::page_delta::ZEROS;
 use dq_wire::pages::CommitId;
 
 use super::apply::EntryError;
-use super::base_id;
+use super::{EMPTY_BASE, base_id};
 
 fn old_page(base: &Version, number: PageNo) -> &[u8; PAGE_SIZE] {
     base.page(number).map_or(ZEROS, Page::bytes)
@@ -25,8 +25,8 @@ pub(crate) fn encode(
     pages: &BTreeMap<PageNo, Page>,
     id: Option<CommitId>,
 ) -> Option<Bytes> {
-    // A base without an id may differ between nodes.
-    if base_id(base) == 0 || pages.len() > Deltas::PAGES_MAX {
+    // An empty base may differ between nodes.
+    if base_id(base) == EMPTY_BASE || pages.len() > Deltas::PAGES_MAX {
         return None;
     }
     let changes = pages

@@ -183,6 +183,10 @@ impl DatabaseRegistry {
 /// Marks a FRAMES `tx_id` as a fingerprint of the base version. C dqlite writes 0 and never reads it.
 pub const FINGERPRINT_TAG: u64 = 1 << 56;
 
+/// The `tx_id` of an entry whose base version has no tables, and so no fingerprint. It tells such an entry from C
+/// dqlite's. Releases up to 0.3.0 write 0 instead, and ignore this value.
+pub(crate) const EMPTY_BASE: u64 = 1 << 57;
+
 /// A replicated database.
 #[derive(Debug)]
 pub struct Database {
@@ -233,7 +237,7 @@ impl Database {
 pub(crate) fn base_id(base: &Version) -> u64 {
     match base.page_count() {
         // Each node creates such a version independently when the database is opened, so it is not checked.
-        0 | 1 => 0,
+        0 | 1 => EMPTY_BASE,
         _ => FINGERPRINT_TAG | base.fingerprint(),
     }
 }
