@@ -336,6 +336,8 @@ fn copy_and_prune(restarts: bool, first_row: &str) {
         server.stop().expect("stops");
         lead_again(&mut server);
     }
+    // This database keeps a single page, so the segment's first transaction fits at any time.
+    pool([&server], "other").run("PRAGMA user_version = 1");
     let (dir, pool) = (server.data_dir(), pool([&server], "directories"));
     pool.run(first_row);
     let mut mixed = files(&dir);

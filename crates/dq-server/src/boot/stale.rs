@@ -3,6 +3,7 @@
 use dq_raft::disk::Disk;
 use dq_raft::log::recover::{Analysis, MaybeStale};
 use dq_raft::{EntryKind, LogEntry, SnapshotError};
+use dq_vfs::Version;
 
 use crate::io::disk::snapshot;
 use crate::node::databases::apply::{self, Change, Databases, Frames};
@@ -43,28 +44,23 @@ pub(super) fn find(analysis: &Analysis, mut initial: Databases) -> Option<&Maybe
     // A node drops these before it applies any entry.
     initial.retain(|(_, version)| !version.holds_nothing());
     let log = &analysis.recovered.entries;
-    let state_at = |last: u64| {
-        let mut databases = initial.clone();
+    analysis.maybe_stale.iter().find(|segment| {
+        let indexes = &segment.indexes;
+        // Only the first transaction is examined this way, because it takes a pass over the log.
+        let unmarked = (log.iter().filter(|it| indexes.contains(&it.index)))
+            .find_map(|it| Some((it, frames(it)?)))
+            .filter(|(entry, first)| first.tx_id == 0 && is_from_dq(log, entry))
+            .map(|(entry, _)| entry.index);
+        // The entry that creates a database has no fingerprint, so it would also apply to one that has tables.
+        let fits = |index: u64, frames: &Frames, base: &Version| {
+            let creates = frames.tx_id == EMPTY_BASE || unmarked == Some(index);
+            !creates || base_id(base) == EMPTY_BASE
+        };
         let entries = log
             .iter()
-            .filter(|it| it.index > snapshot_index && it.index <= last);
-        apply::replay(entries, &mut databases).map(|()| databases)
-    };
-    analysis.maybe_stale.iter().find(|segment| {
-        if let Err(error) = state_at(*segment.indexes.end()) {
-            return segment.indexes.contains(&error.index);
-        }
-        // The entry that creates a database has no fingerprint, so it also applies to one that exists.
-        let mut entries = log.iter().filter(|it| segment.indexes.contains(&it.index));
-        if let Some((entry, first)) = entries.find_map(|it| Some((it, frames(it)?)))
-            && (first.tx_id == EMPTY_BASE || first.tx_id == 0 && is_from_dq(log, entry))
-            && let Ok(before) = state_at(entry.index - 1)
-        {
-            return before
-                .iter()
-                .any(|(name, base)| *name == first.database && base_id(base) != EMPTY_BASE);
-        }
-        false
+            .filter(|it| it.index > snapshot_index && it.index <= *indexes.end());
+        apply::replay_checked(entries, &mut initial.clone(), fits)
+            .is_err_and(|error| indexes.contains(&error.index))
     })
 }
 

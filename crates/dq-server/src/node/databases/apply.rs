@@ -273,6 +273,15 @@ pub fn replay(
     entries: impl IntoIterator<Item: Borrow<LogEntry>>,
     databases: &mut Databases,
 ) -> Result<(), ReplayError> {
+    replay_checked(entries, databases, |_, _, _| true)
+}
+
+/// Like [`replay`], but also stops at an entry unless `fits` accepts its index, its pages and their base version.
+pub(crate) fn replay_checked(
+    entries: impl IntoIterator<Item: Borrow<LogEntry>>,
+    databases: &mut Databases,
+    fits: impl Fn(u64, &Frames, &Version) -> bool,
+) -> Result<(), ReplayError> {
     let mut unfinished = Unfinished::default();
     for entry in entries {
         let entry = entry.borrow();
@@ -298,6 +307,9 @@ pub fn replay(
             Some((_, version)) => version.clone(),
             None => Version::empty(1),
         };
+        if !fits(entry.index, &frames, &base) {
+            return Err(at(EntryError::Diverged));
+        }
         // Version numbers only need to increase.
         let number = base.number() + 1;
         let next = match frames.chunk {
