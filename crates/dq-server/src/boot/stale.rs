@@ -91,7 +91,7 @@ mod tests {
     use crate::node::databases::FINGERPRINT_TAG;
 
     fn entry(term: u64, tx_id: u64) -> LogEntry {
-        let mut command = encode_frames_header(b"db", tx_id, [2].into_iter());
+        let mut command = encode_frames_header(b"db", tx_id, [2]);
         command.extend([0; PAGE_SIZE]);
         LogEntry {
             index: 1,
