@@ -121,6 +121,8 @@ pub(crate) struct EventLoop {
     /// The sockets from `to_read` that are read in this iteration.
     reading: BTreeSet<ConnId>,
     accept_again_at: Option<u64>,
+    /// A failure to accept has been logged, and the backlog has not been emptied since.
+    accept_failing: bool,
     heap: Heap,
     /// Connections are being refused, and that has been logged.
     refusing: bool,
@@ -199,6 +201,7 @@ impl EventLoop {
             to_read: BTreeSet::new(),
             reading: BTreeSet::new(),
             accept_again_at: None,
+            accept_failing: false,
             heap: Heap::default(),
             refusing: false,
             transferring: Vec::new(),

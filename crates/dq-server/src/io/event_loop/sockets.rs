@@ -75,13 +75,18 @@ impl EventLoop {
                     }
                 }
                 Ok(None) => {}
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    self.accept_failing = false;
+                    return;
+                }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
                 Err(error) => {
                     // We have probably run out of descriptors or memory. The connection stays in the backlog, and
                     // retrying immediately would only burn CPU.
-                    log::warn!("cannot accept a connection, trying again: {error}");
+                    if !std::mem::replace(&mut self.accept_failing, true) {
+                        log::warn!("cannot accept a connection, trying again: {error}");
+                    }
                     self.accept_again_at = Some(now_ms() + ACCEPT_PAUSE_MS);
                     return;
                 }
