@@ -9,9 +9,11 @@ use crate::value::{ConversionError, Parameter, ToValue, ValueRef};
 /// Implemented for `()`, tuples of up to twelve values, slices, arrays and vectors, and the results of
 /// [`params!`](crate::params) and [`named!`](crate::named).
 ///
-/// Positional values are bound to `?1`, `?2` and so on. As in SQLite, named parameters are numbered too. If the SQL has
-/// several statements, they consume the values from left to right. The number of values must equal the number of
-/// parameters, or the call fails without executing anything.
+/// Positional values are bound to `?1`, `?2` and so on. As in SQLite, named parameters are numbered too, in the order in
+/// which they first appear. `$2` is such a name, so write `?2` for the second value.
+///
+/// If the SQL has several statements, they consume the values from left to right. The number of values must equal the
+/// number of parameters, or the call fails without executing anything.
 pub trait Params {
     /// Returns the values to bind.
     ///
@@ -140,6 +142,8 @@ impl Params for Named<'_> {
     fn bindings(&self) -> Result<Bindings<'_>> {
         let mut values = Vec::with_capacity(self.0.len());
         for &(name, value) in self.0 {
+            // `named!` passes a raw identifier as it is written.
+            let name = name.strip_prefix("r#").unwrap_or(name);
             let value = value.to_value().map_err(|error| bind_error(name, &error))?;
             values.push((name, value));
         }

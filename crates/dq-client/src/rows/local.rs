@@ -22,7 +22,10 @@ pub use crate::session::no_row;
 /// Fails if the number of values is wrong or a name is missing.
 pub fn bind<'v>(sql: &str, count: usize, given: &'v Bindings<'_>) -> Result<Vec<ValueRef<'v>>> {
     match given {
-        Bindings::Ordered(values) if values.len() == count => params::to_wire(values),
+        // A `$2` may come before its `$1`, which gets a warning.
+        Bindings::Ordered(values) if values.len() == count && !sql.contains("$2") => {
+            params::to_wire(values)
+        }
         _ => Script::new(sql).bind(given),
     }
 }

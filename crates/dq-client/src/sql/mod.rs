@@ -6,6 +6,8 @@
 mod parameters;
 mod tokens;
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use dq_wire::ValueRef;
 use dq_wire::sql::{self, ScanState, Transaction};
 
@@ -122,6 +124,15 @@ impl<'a> Script<'a> {
     /// # Errors
     /// The number of values is wrong, or a name is missing.
     pub(crate) fn bind<'v>(&self, given: &'v Bindings<'_>) -> Result<Vec<ValueRef<'v>>> {
+        static HAS_WARNED: AtomicBool = AtomicBool::new(false);
+        if let (Some(name), Bindings::Ordered(_)) = (self.parameters.misnumbered, given)
+            && !HAS_WARNED.swap(true, Ordering::Relaxed)
+        {
+            let (number, sql) = (&name[1..], self.sql);
+            log::warn!(
+                "SQLite binds {name} by where it first appears, not by its number: write ?{number} instead, in `{sql:.200}`"
+            );
+        }
         self.parameters.bind(given)
     }
 

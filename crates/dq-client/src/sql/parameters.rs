@@ -19,6 +19,8 @@ pub(super) struct Parameters<'a> {
     texts: Vec<&'a str>,
     /// Index of the current statement's first parameter.
     start: usize,
+    /// The first `$N` that does not get the Nth positional value.
+    pub(super) misnumbered: Option<&'a str>,
 }
 
 impl<'a> Parameters<'a> {
@@ -39,6 +41,12 @@ impl<'a> Parameters<'a> {
                 None => current.len(),
             },
         };
+        // A script may number its parameters throughout, or anew in each statement.
+        if let Some(Ok(number)) = text.strip_prefix('$').map(str::parse::<usize>)
+            && ![index + 1, self.start + index + 1].contains(&number)
+        {
+            self.misnumbered.get_or_insert(text);
+        }
         if index >= current.len() {
             self.texts.resize(self.start + index + 1, "");
         }
@@ -135,6 +143,30 @@ mod tests {
         let one = bound("SELECT ?", ());
         assert_eq!(one, Err("1 parameter in the SQL, 0 given".to_owned()));
         assert_eq!(bound("SELECT ?99999999999999999999, ?0", ()), Ok(vec![]));
+    }
+
+    #[test]
+    fn dollar_numbers_out_of_order_are_noticed() {
+        for (sql, want) in [
+            ("SELECT $2, $1", Some("$2")),
+            ("SELECT $1, $3", Some("$3")),
+            ("SELECT $1, $2, $1", None),
+            ("SELECT $1; SELECT $1", None),
+            ("SELECT $1; SELECT $2", None),
+            ("SELECT ?2, ?1, '$9'", None),
+        ] {
+            assert_eq!(Script::new(sql).parameters.misnumbered, want, "{sql}");
+            assert_eq!(bound(sql, (1, 2)), Ok(vec![1, 2]), "{sql}");
+        }
+    }
+
+    #[test]
+    fn named_takes_raw_identifiers() {
+        let r#type = 1;
+        assert_eq!(
+            bound("SELECT :type, :in", named! { r#type, r#in: 2 }),
+            Ok(vec![1, 2])
+        );
     }
 
     #[test]

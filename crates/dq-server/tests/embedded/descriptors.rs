@@ -17,10 +17,10 @@ const ROWS: usize = 32;
 const STALL: Duration = Duration::from_secs(3);
 
 /// No file can be opened while this exists, even if others are closed.
-struct Shortage(u64, u64);
+pub(crate) struct Shortage(u64, u64);
 
 impl Shortage {
-    fn begin() -> Shortage {
+    pub(crate) fn begin() -> Shortage {
         let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).expect("a limit");
         setrlimit(Resource::RLIMIT_NOFILE, 3, hard).expect("lowered");
         File::open("/dev/null").expect_err("no descriptor is left");

@@ -13,4 +13,5 @@ mod reader;
 mod stopping;
 mod tasks;
 mod temporary;
+mod warnings;
 mod watch;

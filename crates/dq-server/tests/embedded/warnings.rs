@@ -1,0 +1,70 @@
+//! Warnings that are logged once, however often their cause recurs.
+
+use std::net::SocketAddr;
+use std::sync::Mutex;
+use std::thread;
+use std::time::Duration;
+
+use dq_blackbox::testutil::{TIMEOUT, wait_for};
+use socket2::{Domain, Socket, Type};
+
+use crate::common::{alone, in_own_process};
+use crate::descriptors::Shortage;
+
+struct Warnings(Mutex<String>);
+
+impl Warnings {
+    fn capture() -> &'static Warnings {
+        static WARNINGS: Warnings = Warnings(Mutex::new(String::new()));
+        log::set_logger(&WARNINGS).expect("the first logger");
+        log::set_max_level(log::LevelFilter::Warn);
+        &WARNINGS
+    }
+
+    fn count(&self, text: &str) -> usize {
+        self.0.lock().expect("not poisoned").matches(text).count()
+    }
+}
+
+impl log::Log for Warnings {
+    fn enabled(&self, _: &log::Metadata<'_>) -> bool {
+        true
+    }
+
+    fn log(&self, record: &log::Record<'_>) {
+        *self.0.lock().expect("not poisoned") += &record.args().to_string();
+    }
+
+    fn flush(&self) {}
+}
+
+#[test]
+fn descriptor_shortage_is_logged_once() {
+    in_own_process(|| {
+        let (warnings, (node, _dir, _)) = (Warnings::capture(), alone());
+        let address: SocketAddr = node.address().parse().expect("an IP address");
+        let socket = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
+        let _shortage = Shortage::begin();
+        socket
+            .connect(&address.into())
+            .expect("it is in the backlog");
+        wait_for(TIMEOUT, "a warning", || warnings.count("cannot accept") > 0);
+        // The node tries several more times meanwhile.
+        thread::sleep(Duration::from_millis(500));
+        assert_eq!(warnings.count("cannot accept"), 1);
+    });
+}
+
+#[test]
+fn misnumbered_parameter_is_logged_once() {
+    in_own_process(|| {
+        let (warnings, (node, _dir, pool)) = (Warnings::capture(), alone());
+        let reader = node.reader("d").expect("it opens");
+        for (sql, difference, count) in [("SELECT ?2 - ?1", 2, 0), ("SELECT $2 - $1", -2, 1)] {
+            assert_eq!(reader.query_one::<i64>(sql, (1, 3)).expect(sql), difference);
+            assert_eq!(warnings.count("write ?2"), count);
+            assert_eq!(pool.query_one::<i64>(sql, (1, 3)).expect(sql), difference);
+            assert_eq!(warnings.count("write ?2"), count);
+        }
+    });
+}
