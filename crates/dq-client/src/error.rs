@@ -214,12 +214,21 @@ impl Error {
     }
 
     /// Corrects the error of a write whose outcome was unknown, now that a leader has ruled out that it commits.
-    pub(crate) fn not_committed(self) -> Error {
+    pub(crate) fn not_committed(mut self) -> Error {
+        self.message += "; the write was not committed";
         if self.kind == ErrorKind::LeadershipLost {
-            let message = format!("{}; the write was not committed", self.message);
-            return Error::failure(NOT_LEADER, message.as_bytes());
+            return Error::failure(NOT_LEADER, self.message.as_bytes());
         }
         self.with_outcome(Outcome::NotDone)
+    }
+
+    /// Adds the reason why the outcome of a write remains unknown.
+    pub(crate) fn unresolved(mut self, cause: &Error) -> Error {
+        self.message += &format!("; cannot find out the write's outcome: {cause}");
+        if cause.kind == ErrorKind::Closed {
+            (self.kind, self.code) = (cause.kind, cause.code);
+        }
+        self
     }
 
     /// Ties the outcome to that of the statement's transaction. The application may wrap this error in a type of its
@@ -232,6 +241,12 @@ impl Error {
 
     pub(crate) fn at_statement(mut self, index: usize) -> Error {
         self.statement = u32::try_from(index + 1).ok().and_then(NonZeroU32::new);
+        self
+    }
+
+    /// Prefixes the message with the statement of [`Config::setup`](crate::Config::setup) that has failed.
+    pub(crate) fn in_setup(mut self, statement: &str) -> Error {
+        self.message = format!("`{statement}` of Config::setup: {}", self.message);
         self
     }
 
@@ -262,20 +277,6 @@ impl Error {
                 | ErrorKind::Io
                 | ErrorKind::Timeout
                 | ErrorKind::Protocol
-                | ErrorKind::Closed
-        )
-    }
-
-    /// Returns whether a retry can succeed, on another connection or later.
-    pub(crate) fn is_transient(&self) -> bool {
-        matches!(
-            self.kind,
-            ErrorKind::NoLeader
-                | ErrorKind::NotLeader
-                | ErrorKind::LeadershipLost
-                | ErrorKind::Busy
-                | ErrorKind::Io
-                | ErrorKind::Timeout
                 | ErrorKind::Closed
         )
     }

@@ -196,6 +196,8 @@ pub use params::{Bindings, Named, Params};
 pub use pool::{Connection, Pool};
 pub use reports::{ActiveStatement, Database, DatabaseFile, Metadata, NodeStatus};
 pub use retry::RetryPolicy;
+#[doc(hidden)]
+pub use retry::{AttemptError, Attempts, RetryOn};
 pub use row::{ColumnIndex, FromRow, Row};
 #[doc(hidden)]
 pub use rows::local;

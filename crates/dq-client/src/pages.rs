@@ -36,6 +36,7 @@ use self::resume::{Grant, Resumed, Snapshot};
 use crate::conn::Conn;
 use crate::error::{Error, ErrorKind};
 use crate::leader::deadline;
+use crate::retry::RetryOn;
 
 /// The most pages in one request, which keeps it below the smallest request limit of a node.
 const PAGES_PER_REQUEST: usize = 128;
@@ -544,9 +545,9 @@ fn is_rejection(error: &Error) -> bool {
     REJECTIONS.contains(&error.sqlite_code().unwrap_or(0))
 }
 
-/// Returns whether another connection may do better.
+/// Returns whether another connection may do better. A commit is idempotent, because the leader recognizes its id.
 fn is_transient(error: &Error) -> bool {
-    error.ends_connection() && !is_final(error)
+    RetryOn::FailoverUnlessClosed.allows(error, true)
 }
 
 /// Converts the error of a transaction that has begun and has not committed. It is too late for "cannot open".

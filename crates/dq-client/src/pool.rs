@@ -457,7 +457,7 @@ impl Pool {
         let config = self.config();
         let mut session = Session::open(conn, &self.inner.database, config.read_only)?;
         if let Some(sql) = &config.setup {
-            session.execute_batch(sql)?;
+            session.set_up(sql)?;
         }
         let Inner {
             connector,

@@ -1,8 +1,51 @@
-//! Retry logic shared by the blocking and async pools, including the combined outcome of several attempts.
+//! The rule that decides whether a failed request may run again, and the backoff and combined outcome of several attempts.
 
 use std::time::{Duration, Instant};
 
+use dq_wire::codes::{AUTH, TOOBIG};
+
+use crate::Obstacle;
 use crate::error::{Error, ErrorKind, Outcome, Result};
+
+/// The failures that a client retries. These are all the differences between dq's clients.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RetryOn {
+    /// A lost connection or leader. HTTP and the shell report a locked database or a missing leader after one wait.
+    Failover,
+    /// The same, and also a locked database or a missing leader. The pools wait for those again.
+    Transient,
+    /// Like `Failover`, for page sessions, where [`ErrorKind::Closed`] means that the client itself cannot continue.
+    FailoverUnlessClosed,
+    /// Only a locked database, for a caller that stays on its session.
+    Busy,
+    /// Anything that needs no action from the user, whatever its outcome. A volume has no caller to report a failure
+    /// to, and its fence rejects a write that arrives twice.
+    AllButRefusals,
+}
+
+impl RetryOn {
+    /// Returns whether a request that has failed with `error` may run again. A read counts as idempotent.
+    pub fn allows(self, error: &Error, is_idempotent: bool) -> bool {
+        use ErrorKind::{Busy, Closed, Io, LeadershipLost, NoLeader, NotLeader, Timeout};
+        let is_safe = match error.outcome() {
+            Outcome::NotDone => true,
+            Outcome::Unknown => is_idempotent,
+            Outcome::Done => false,
+        };
+        let kind = error.kind();
+        let is_failover = matches!(kind, NotLeader | LeadershipLost | Io | Timeout | Closed);
+        match self {
+            RetryOn::Failover => is_safe && is_failover,
+            RetryOn::Transient => is_safe && (is_failover || matches!(kind, Busy | NoLeader)),
+            RetryOn::FailoverUnlessClosed => is_safe && is_failover && kind != Closed,
+            RetryOn::Busy => is_safe && kind == Busy,
+            RetryOn::AllButRefusals => match error.sqlite_code() {
+                Some(code) => !matches!(code & 0xff, AUTH | TOOBIG),
+                None => error.obstacle() != Some(Obstacle::CertificateRevoked),
+            },
+        }
+    }
+}
 
 /// The default for [`RetryPolicy::locked_max`]. A server with a busy timeout has already made the call wait that long.
 const LOCKED_MAX: Duration = Duration::from_secs(5);
@@ -53,7 +96,7 @@ impl RetryPolicy {
     }
 
     /// Also retries calls whose outcome is unknown. Use this only for calls that are safe to execute twice. If the
-    /// retries fail too, the outcome remains unknown.
+    /// retries fail too, the outcome remains unknown. A call that is known to have committed is never retried.
     pub fn idempotent(mut self) -> RetryPolicy {
         self.idempotent = true;
         self
@@ -66,28 +109,9 @@ impl RetryPolicy {
     }
 }
 
-/// The properties of an error that decide whether to retry.
-#[derive(Debug, Clone, Copy)]
-struct ErrorClass {
-    /// A retry can succeed, on another connection or later.
-    is_transient: bool,
-    /// Another transaction held a lock.
-    is_locked: bool,
-    outcome: Outcome,
-}
-
-impl From<&Error> for ErrorClass {
-    fn from(error: &Error) -> ErrorClass {
-        ErrorClass {
-            is_transient: error.is_transient(),
-            is_locked: error.kind() == ErrorKind::Busy,
-            outcome: error.outcome(),
-        }
-    }
-}
-
 /// The error of a failed attempt.
-pub(crate) enum AttemptError {
+#[derive(Debug)]
+pub enum AttemptError {
     /// The error's kind and outcome decide whether to retry.
     MaybeTransient(Error),
     /// Not retried, whatever the error's kind.
@@ -101,7 +125,9 @@ impl From<Error> for AttemptError {
 }
 
 /// The retry state of one call.
-pub(crate) struct Attempts {
+#[derive(Debug)]
+pub struct Attempts {
+    on: RetryOn,
     policy: RetryPolicy,
     failed: u32,
     began: Instant,
@@ -114,12 +140,20 @@ pub(crate) struct Attempts {
 impl Attempts {
     pub(crate) fn new(policy: RetryPolicy) -> Attempts {
         Attempts {
+            on: RetryOn::Transient,
             policy,
             failed: 0,
             began: Instant::now(),
             effective: None,
             slow_servers: Vec::new(),
         }
+    }
+
+    /// Begins a call that is retried only after a [failover](RetryOn::Failover), with the default backoff.
+    pub fn on_failover(is_idempotent: bool) -> Attempts {
+        let mut attempts = Attempts::new(RetryPolicy::default());
+        (attempts.on, attempts.policy.idempotent) = (RetryOn::Failover, is_idempotent);
+        attempts
     }
 
     /// Checks that the next attempt may run on this server. One that has timed out but still takes connections is alive,
@@ -141,10 +175,16 @@ impl Attempts {
     ///
     /// # Errors
     /// Returns the final error, with the combined outcome of all attempts, if the call should not be retried.
-    pub(crate) fn failed(&mut self, failed: AttemptError) -> Result<Duration> {
+    pub fn failed(&mut self, failed: AttemptError) -> Result<Duration> {
         let (pause, error) = match failed {
             AttemptError::MaybeTransient(error) => {
-                (self.pause_after(ErrorClass::from(&error)), error)
+                let has_waited = error.kind() == ErrorKind::Busy
+                    && self.began.elapsed() >= self.policy.locked_max;
+                let may_retry = self.on.allows(&error, self.policy.idempotent);
+                (
+                    self.next_pause().filter(|_| may_retry && !has_waited),
+                    error,
+                )
             }
             AttemptError::Permanent(error) => (None, error),
         };
@@ -177,22 +217,14 @@ impl Attempts {
         slow_server: Option<String>,
     ) -> Result<Duration, E> {
         self.slow_servers.extend(slow_server);
-        let class = ErrorClass {
-            is_transient,
-            is_locked: false,
-            outcome: Outcome::NotDone,
-        };
-        let pause = self.pause_after(class);
+        let pause = self.next_pause().filter(|_| is_transient);
         pause.ok_or_else(|| self.effective.take().map_or(error, E::from))
     }
 
-    /// Counts a failed attempt. Returns the pause before the next one, or `None` if the call is not to be retried.
-    fn pause_after(&mut self, class: ErrorClass) -> Option<Duration> {
+    /// Counts a failed attempt. Returns the pause before the next one, or `None` if it was the last.
+    fn next_pause(&mut self) -> Option<Duration> {
         self.failed += 1;
-        let is_harmless = class.outcome == Outcome::NotDone || self.policy.idempotent;
-        let has_waited = class.is_locked && self.began.elapsed() >= self.policy.locked_max;
-        (class.is_transient && is_harmless && !has_waited && self.failed < self.policy.attempts)
-            .then(|| self.policy.pause(self.failed))
+        (self.failed < self.policy.attempts).then(|| self.policy.pause(self.failed))
     }
 }
 
@@ -217,19 +249,20 @@ mod tests {
 
     #[test]
     fn busy_retries_stop_after_the_lock_timeout() {
-        let locked = ErrorClass {
-            is_transient: true,
-            is_locked: true,
-            outcome: Outcome::NotDone,
-        };
+        let error = |kind| Error::new(kind, "").into();
         let mut attempts = Attempts::new(RetryPolicy::default());
-        assert!(attempts.pause_after(locked).is_some());
+        assert!(attempts.failed(error(ErrorKind::Busy)).is_ok());
         attempts.began -= LOCKED_MAX;
-        assert_eq!(attempts.pause_after(locked), None);
-        let other = ErrorClass {
-            is_locked: false,
-            ..locked
-        };
-        assert!(attempts.pause_after(other).is_some());
+        assert!(attempts.failed(error(ErrorKind::Busy)).is_err());
+        assert!(attempts.failed(error(ErrorKind::Io)).is_ok());
+    }
+
+    #[test]
+    fn dead_connection_is_retried_once_the_write_is_ruled_out() {
+        let dead = || Error::new(ErrorKind::Timeout, "").with_outcome(Outcome::Unknown);
+        for on in [RetryOn::Failover, RetryOn::Transient] {
+            assert!(!on.allows(&dead(), false));
+            assert!(on.allows(&dead().not_committed(), false));
+        }
     }
 }

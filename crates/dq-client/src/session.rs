@@ -23,6 +23,7 @@ mod transactions;
 
 use std::sync::Arc;
 
+use dq_wire::codes::ERROR;
 use dq_wire::{Params as WireParams, Request, Response, ValueRef, encode_params, params_schema};
 
 use crate::conn::{Conn, Interrupt};
@@ -30,7 +31,7 @@ use crate::error::{Error, ErrorKind, Outcome, Result};
 use crate::params::Params;
 use crate::row::{FromRow, Row};
 use crate::rows::Rows;
-use crate::sql::{Kind, Script};
+use crate::sql::{Kind, Script, pragma};
 use crate::statement::{CachedStatements, Statement};
 use crate::transaction::{Admission, State, Transaction, TxMode};
 use crate::value::without_nul;
@@ -51,8 +52,9 @@ pub struct Done {
 /// A session does not retry or fail over. Once it [is closed](Session::is_closed), for example by a leader change, get
 /// a new one from the pool.
 ///
-/// If a write loses its connection or leader, the call waits up to [`Config::acquire_timeout`](crate::Config::acquire_timeout)
-/// for a leader that knows its outcome. It then returns the write's result, or an error with [`Outcome::NotDone`].
+/// If a write loses its connection or leader, the call waits for a leader that knows its outcome. It then returns the
+/// write's result, or an error with [`Outcome::NotDone`]. The wait is limited by the shorter of
+/// [`Config::acquire_timeout`](crate::Config::acquire_timeout) and [`Config::request_timeout`](crate::Config::request_timeout).
 #[derive(Debug)]
 pub struct Session {
     conn: Conn,
@@ -116,6 +118,21 @@ impl Session {
             cached: CachedStatements::default(),
             scratch: Vec::new(),
         })
+    }
+
+    /// Runs the SQL of [`Config::setup`](crate::Config::setup).
+    pub(crate) fn set_up(&mut self, sql: &str) -> Result<()> {
+        for statement in Script::new(sql).statements() {
+            let sql = statement.text.trim_end();
+            let done = match pragma(sql).map(|_| self.query(sql, ())?.each(|_| Ok(()))) {
+                // C dqlite refuses a query that has no result columns.
+                Some(Err(error)) if error.sqlite_code() == Some(ERROR) => self.execute_batch(sql),
+                Some(done) => done,
+                None => self.execute_batch(sql),
+            };
+            done.map_err(|error| error.in_setup(sql))?;
+        }
+        Ok(())
     }
 
     /// Returns the address of the server.

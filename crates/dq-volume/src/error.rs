@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::{fmt, io};
 
-use dq_client::Obstacle;
-use dq_wire::codes::{AUTH, CORRUPT, TOOBIG};
+use dq_client::RetryOn;
+use dq_wire::codes::CORRUPT;
 
 /// The result of an operation on a volume.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -51,12 +51,9 @@ impl From<dq_client::Error> for Error {
     fn from(error: dq_client::Error) -> Error {
         let message = error.to_string();
         match error.sqlite_code().map(|code| code & 0xff) {
-            Some(AUTH | TOOBIG) => Error::Permanent(message),
             Some(CORRUPT) => Error::corrupt(message),
-            None if error.obstacle() == Some(Obstacle::CertificateRevoked) => {
-                Error::Permanent(message)
-            }
-            _ => Error::Transient(message),
+            _ if RetryOn::AllButRefusals.allows(&error, true) => Error::Transient(message),
+            _ => Error::Permanent(message),
         }
     }
 }

@@ -19,7 +19,8 @@ const SCHEMA: &str = "
     CREATE TRIGGER record AFTER DELETE ON item BEGIN INSERT INTO history VALUES (old.id, old.value); END";
 
 /// With recursive triggers, REPLACE adds to the history. So the tables differ if a batch loses these settings.
-const SETUP: &str = "PRAGMA foreign_keys = ON; PRAGMA recursive_triggers = ON";
+const SETUP: &str =
+    "PRAGMA foreign_keys = ON; PRAGMA recursive_triggers = ON; PRAGMA secure_delete = ON";
 
 // In all statements, `?1` is an id and `?2` is any value.
 const WRITES: [&str; 9] = [

@@ -8,6 +8,7 @@ use super::work::{self, Checkout};
 use crate::error::{Error, ErrorKind, Outcome, Result};
 use crate::lock;
 use crate::params::Params;
+use crate::retry::RetryOn;
 use crate::row::FromRow;
 use crate::session::{Done, InterruptHandle, Session};
 use crate::sql::Script;
@@ -161,7 +162,9 @@ impl AsyncConnection {
         let mut state = lock(&self.shared.state);
         state.outcome = checkout.session().outcome_of_rollback();
         state.outcome_of_call = None;
-        state.has_transient_failure |= result.as_ref().is_err_and(Error::is_transient);
+        // Whether a retry is safe depends on the outcome of the whole transaction, which is checked after its rollback.
+        let is_transient = |error| RetryOn::Transient.allows(error, true);
+        state.has_transient_failure |= result.as_ref().is_err_and(is_transient);
         if let Some(server) = result.as_ref().err().and_then(Error::slow_server) {
             state.slow_server = Some(server.to_owned());
         }

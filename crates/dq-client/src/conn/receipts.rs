@@ -6,7 +6,7 @@
 
 use std::num::NonZeroU16;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use std::{fmt, thread};
 
 use dq_wire::Request;
@@ -16,6 +16,10 @@ use dq_wire::receipts::{Resolution, Resolve, SessionId, WriteId};
 use super::Conn;
 use crate::error::{Error, ErrorKind, Outcome, Result};
 use crate::leader::{self, Connector, IsCancelled};
+use crate::retry::RetryOn;
+
+/// How often the caller's limits are checked while a leader does not answer.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// What a connection needs in order to ask for the outcome of its writes.
 pub(super) struct Resolver {
@@ -26,6 +30,11 @@ pub(super) struct Resolver {
 impl Conn {
     /// Opens a database, and names the session if it may write. Servers that keep no receipts ignore the name.
     pub(crate) fn open_database(&mut self, name: &[u8], read_only: bool) -> Result<()> {
+        self.send_open(name, read_only)?;
+        self.receive().map(drop)
+    }
+
+    fn send_open(&mut self, name: &[u8], read_only: bool) -> Result<()> {
         let request = Request::Open {
             name,
             flags: u64::from(read_only),
@@ -43,7 +52,17 @@ impl Conn {
         })?;
         let sequence = NonZeroU16::MAX;
         self.last_write = id.map(|session| WriteId { session, sequence });
-        self.receive().map(drop)
+        Ok(())
+    }
+
+    /// Returns the body of the next response. A timeout ends the wait only once `is_over` returns true.
+    fn receive_while(&mut self, is_over: IsCancelled<'_>) -> Result<Vec<u8>> {
+        while let Err(error) = self.fill() {
+            if error.kind() != ErrorKind::Timeout || is_over() {
+                return Err(self.fail(error));
+            }
+        }
+        self.receive_with(|reply| Ok(reply.body.to_vec()))
     }
 
     /// Makes later writes find out their outcome through `connector` if their response is lost.
@@ -82,8 +101,9 @@ impl Conn {
         }
         resolver.connector.forget_leader(&self.address);
         let is_cancelled = || self.interrupt.lock().is_cancelled;
-        let Some(body) = resolver.ask(&resolve, &is_cancelled) else {
-            return Err(error);
+        let body = match resolver.ask(&resolve, self.timeout, &is_cancelled) {
+            Ok(body) => body,
+            Err(cause) => return Err(error.unresolved(&cause)),
         };
         match Resolution::decode(&body)? {
             Resolution::Unknown => Err(error),
@@ -101,34 +121,52 @@ impl Conn {
 }
 
 impl Resolver {
-    /// Returns the body of a leader's response, or `None` if no leader gives one in time.
-    fn ask(&self, resolve: &Resolve, is_cancelled: IsCancelled<'_>) -> Option<Vec<u8>> {
+    /// Returns the body of a leader's response. `timeout` is that of the lost request.
+    fn ask(
+        &self,
+        resolve: &Resolve,
+        timeout: Option<Duration>,
+        is_cancelled: IsCancelled<'_>,
+    ) -> Result<Vec<u8>> {
         let (connector, config) = (&self.connector, &self.connector.config);
-        let deadline = leader::deadline(config.acquire_timeout);
-        while Instant::now() < deadline && !is_cancelled() {
+        let timeout = timeout.unwrap_or(Duration::MAX);
+        let deadline = leader::deadline(timeout.min(config.acquire_timeout));
+        // The store of an embedded node fails once that node has ended.
+        let node_ended = || {
+            config
+                .gate
+                .as_ref()
+                .and_then(|_| connector.store.get().err())
+        };
+        let is_over = || Instant::now() >= deadline || is_cancelled() || node_ended().is_some();
+        while !is_cancelled() {
             let asked = connector
                 .connect_unless(deadline, is_cancelled)
                 .and_then(|mut conn| {
-                    let asked = self.ask_on(&mut conn, resolve, deadline);
+                    let asked = self.ask_on(&mut conn, resolve, &is_over);
                     asked.inspect_err(|_| connector.forget_leader(conn.address()))
                 });
             match asked {
-                Ok(body) => return Some(body),
-                Err(error) => {
+                Err(_) if is_cancelled() => break,
+                Err(error) if RetryOn::Transient.allows(&error, true) && !is_over() => {
                     log::debug!("cannot find out whether a write has committed: {error}");
-                    if !error.is_transient() {
-                        break;
-                    }
                 }
+                asked => return asked.map_err(|error| node_ended().unwrap_or(error)),
             }
             thread::sleep(config.backoff_min);
         }
-        None
+        Err(Error::new(ErrorKind::Io, "the call was cancelled"))
     }
 
-    fn ask_on(&self, conn: &mut Conn, resolve: &Resolve, deadline: Instant) -> Result<Vec<u8>> {
-        conn.set_timeout(Some(deadline.saturating_duration_since(Instant::now())))?;
-        conn.open_database(&self.database, false)?;
+    fn ask_on(
+        &self,
+        conn: &mut Conn,
+        resolve: &Resolve,
+        is_over: IsCancelled<'_>,
+    ) -> Result<Vec<u8>> {
+        conn.set_timeout(Some(CHECK_INTERVAL))?;
+        conn.send_open(&self.database, false)?;
+        conn.receive_while(is_over)?;
         if conn.protocol.position().is_none() {
             return Err(Error::new(
                 ErrorKind::Unsupported,
@@ -136,7 +174,7 @@ impl Resolver {
             ));
         }
         conn.send_with(|protocol, out| protocol.send_resolve(resolve, out))?;
-        conn.receive_with(|reply| Ok(reply.body.to_vec()))
+        conn.receive_while(is_over)
     }
 }
 

@@ -15,21 +15,18 @@
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use dq_client::{Cluster, Connection, ErrorKind, InterruptHandle, Pool, Rows, Session};
-use dq_wire::codes::{ABORT_ROLLBACK, INTERRUPT};
+use dq_client::{
+    Attempts, Cluster, Connection, ErrorKind, InterruptHandle, Outcome, Pool, RetryOn, Rows,
+    Session,
+};
+use dq_wire::codes::ABORT_ROLLBACK;
 
 use super::settings::Settings;
 use super::{ShellError, announce_wait};
 use crate::lock;
 use crate::sql::classify::{Effect, StatementKind, Transaction, foreign_keys};
-use crate::sql::errors::{explain, has_no_columns, is_in_doubt};
+use crate::sql::errors::{explain, has_no_columns};
 use crate::sql::splitter::{Statement, begins_with};
-
-/// Maximum attempts at a statement that no leader has accepted.
-const ATTEMPTS: u32 = 10;
-
-/// The pause between attempts grows by this much each time. The first ones are short, since the pool waits for a leader.
-const PAUSE: Duration = Duration::from_millis(20);
 
 /// After this time without a statement, the session is checked before it is used.
 const CHECK_AFTER: Duration = Duration::from_secs(1);
@@ -132,7 +129,7 @@ impl Link {
         &mut self,
         statements: &[Statement],
     ) -> (usize, Result<(), ShellError>) {
-        self.look();
+        self.drop_ended_session();
         let all: Vec<&str> = statements.iter().map(|it| it.sql.as_str()).collect();
         let uses_lost = all
             .iter()
@@ -182,14 +179,14 @@ impl Link {
         let (effect, kind) = (Effect::of(sql), StatementKind::of(sql));
         self.error_code = None;
         self.check_idle_session()?;
-        self.look();
+        self.drop_ended_session();
         if self.transaction == Transaction::Lost {
             return self.skip(&effect);
         }
         self.has_settings |= begins_with(sql, &["PRAGMA"]);
-        let mut attempt = 1;
+        let mut attempts = Attempts::on_failover(kind == StatementKind::Query);
+        self.session()?;
         let error = loop {
-            self.session()?;
             if let (Some(_), Some(session)) =
                 (self.settings.lost_function(sql), &mut self.connection)
             {
@@ -212,19 +209,30 @@ impl Link {
                 }
                 Err(error) => error,
             };
-            let may_have_run = is_in_doubt(&error) || error.outcome() == dq_client::Outcome::Done;
-            let harmless = !may_have_run || kind == StatementKind::Query;
-            let wanted = lock(&self.interrupt).state != Activity::Interrupted
-                && error.sqlite_code() != Some(INTERRUPT);
-            let again = wanted && harmless && self.has_ended() && !self.is_in_transaction();
-            if !again || attempt == ATTEMPTS {
+            // A statement cannot be repeated without the rest of its transaction.
+            if self.is_in_transaction() || self.is_interrupted() {
                 break error;
             }
-            log::debug!("attempt {attempt}: {error}");
-            std::thread::sleep(PAUSE * (attempt - 1));
-            attempt += 1;
+            match attempts.failed(error.into()) {
+                Ok(pause) => std::thread::sleep(pause),
+                Err(error) => break error,
+            }
+            self.session()?;
+            if self.is_interrupted() {
+                bail!("interrupted");
+            }
         };
         self.failed(effect, kind, &error)
+    }
+
+    fn is_interrupted(&self) -> bool {
+        lock(&self.interrupt).state == Activity::Interrupted
+    }
+
+    /// Returns `changes()` and `total_changes()`, each unless it was lost with a connection.
+    pub(super) fn changes(&mut self) -> [Option<i64>; 2] {
+        let session = self.connection.as_mut();
+        session.map_or([None; 2], |session| self.settings.changes(session))
     }
 
     /// Returns a failed statement's error, and records what became of the transaction.
@@ -235,17 +243,18 @@ impl Link {
         error: &dq_client::Error,
     ) -> Result<(), ShellError> {
         self.error_code = error.sqlite_code();
-        let interrupted = lock(&self.interrupt).state == Activity::Interrupted;
+        let interrupted = self.is_interrupted() && error.outcome() != Outcome::Done;
         let mut text = if interrupted && self.has_ended() {
             "interrupted".to_owned()
         } else {
             explain(error)
         };
-        if is_in_doubt(error) && kind != StatementKind::Query {
+        if error.outcome() == Outcome::Unknown && kind != StatementKind::Query {
             text += "; it may have been carried out all the same";
         }
         // At the prompt too, since the rest of the transaction may have been pasted already.
-        let is_skipped = error.kind() == ErrorKind::Busy;
+        let is_skipped = error.kind() == ErrorKind::Busy
+            || effect == Effect::Commits && RetryOn::Failover.allows(error, false);
         if self.has_open_transaction()
             && (is_skipped || error.sqlite_code() == Some(ABORT_ROLLBACK))
         {
@@ -333,13 +342,13 @@ impl Link {
     /// # Errors
     /// There is no leader, or the transaction's session has ended.
     pub(crate) fn session(&mut self) -> Result<&mut Session, ShellError> {
-        self.look();
+        self.drop_ended_session();
         if self.transaction == Transaction::Lost {
             return Err(ShellError::Statement(LOST.to_owned()));
         }
         let connection = match self.connection.take() {
             Some(connection) => connection,
-            None => self.connect()?,
+            None => self.connect(Attempts::on_failover(true))?,
         };
         Ok(self.connection.insert(connection))
     }
@@ -351,7 +360,7 @@ impl Link {
         }
     }
 
-    fn connect(&mut self) -> Result<Connection, ShellError> {
+    fn connect(&mut self, mut attempts: Attempts) -> Result<Connection, ShellError> {
         if let Some(lost) = self.settings.unrestorable() {
             self.is_stranded = true;
             bail!(
@@ -370,8 +379,11 @@ impl Link {
         self.runs_batches = self.queries_all;
         if let Err(error) = self.settings.restore(&mut connection) {
             connection.close();
-            // The next statement tries again.
-            bail!("cannot restore the settings on a new connection: {error}");
+            match attempts.failed(error.into()) {
+                Ok(pause) => std::thread::sleep(pause),
+                Err(error) => bail!("cannot restore the settings on a new connection: {error}"),
+            }
+            return self.connect(attempts);
         }
         lock(&self.interrupt).handle = Some(connection.interrupt_handle());
         Ok(connection)
@@ -386,7 +398,7 @@ impl Link {
             && let Some(session) = &mut self.connection
         {
             let _ = session.prepare("SELECT 1");
-            if lock(&self.interrupt).state == Activity::Interrupted {
+            if self.is_interrupted() {
                 bail!("interrupted");
             }
         }
@@ -394,7 +406,7 @@ impl Link {
     }
 
     /// Drops a session that has ended, and the transaction with it.
-    fn look(&mut self) {
+    fn drop_ended_session(&mut self) {
         if self.has_ended() {
             self.connection = None;
             if self.is_in_transaction() {

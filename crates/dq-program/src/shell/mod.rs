@@ -373,7 +373,7 @@ impl<'s, W: Write> Shell<'s, W> {
         let output = &mut self.output;
         let explained = plan::explained(&statement.sql);
         let substitutes = sqlite3_dump::substitute(&statement.sql);
-        let mut done = match substitutes.filter(|_| self.link.is_in_transaction()) {
+        let done = match substitutes.filter(|_| self.link.is_in_transaction()) {
             Some(all) => all.iter().try_for_each(|it| self.link.run(it, |_| Ok(()))),
             None => self.link.run_typed(&statement.sql, |rows| match explained {
                 Explained::Plan => output.plan(rows),
@@ -382,7 +382,7 @@ impl<'s, W: Write> Shell<'s, W> {
             }),
         };
         if self.changes && done.is_ok() {
-            done = self.write_changes();
+            self.write_changes()?;
         }
         if self.timer {
             let seconds = begun.elapsed().as_secs_f64();
@@ -397,14 +397,12 @@ impl<'s, W: Write> Shell<'s, W> {
         }
     }
 
-    fn write_changes(&mut self) -> Result<(), ShellError> {
-        let counts = self.texts("SELECT changes(), total_changes()")?;
-        if let Some([changes, total]) = counts.first().map(Vec::as_slice) {
-            let out = &mut self.output.out;
-            writeln!(out, "changes: {changes}   total_changes: {total}")?;
-            out.flush()?;
-        }
-        Ok(())
+    fn write_changes(&mut self) -> io::Result<()> {
+        let text = |count: Option<i64>| count.map_or("unknown".to_owned(), |it| it.to_string());
+        let [changes, total] = self.link.changes().map(text);
+        let out = &mut self.output.out;
+        writeln!(out, "changes: {changes}   total_changes: {total}")?;
+        out.flush()
     }
 
     /// Reports any error, and returns whether to continue.

@@ -1,7 +1,8 @@
 //! The state that a script has set on its connection. After a reconnect it is restored, or else the script cannot
 //! continue, since its statements would mean something else.
 //!
-//! A statement's keywords only say when to check. The values, and whether temporary objects exist, come from SQLite.
+//! A statement's keywords only say when to check. The values, and whether temporary objects exist, come from SQLite,
+//! unless the connection ends before it can answer.
 //!
 //! The values of `last_insert_rowid()`, `changes()` and `total_changes()` are lost, so a statement that calls them is
 //! rejected. A call hidden in an existing trigger, view or column default is not detected, and returns 0.
@@ -10,7 +11,7 @@ use std::collections::BTreeMap;
 
 use dq_client::Session;
 
-use crate::sql::classify::{calls, pragma};
+use crate::sql::classify::{calls, is_named, pragma, starts, tokens};
 use crate::sql::run_ignoring_rows;
 use crate::sql::splitter::{begins_with, is_in};
 
@@ -70,6 +71,8 @@ const COUNT_OBJECTS: &str = "SELECT (SELECT count(*) FROM sqlite_temp_master) + 
 #[derive(Debug, Default)]
 pub(super) struct Settings {
     values: BTreeMap<String, i64>,
+    /// A PRAGMA whose connection ended before its value could be read. The next connection runs it again.
+    unread: Option<String>,
     /// A setting that cannot be restored.
     unrestorable: Option<String>,
     /// There are temporary objects or attached databases.
@@ -87,21 +90,20 @@ impl Settings {
             let read = |session: &mut Session| session.query_one(&format!("PRAGMA {name}"), ());
             match is_in(&RESTORABLE, &name).then(|| read(session)) {
                 Some(Ok(value)) => drop(self.values.insert(name, value)),
+                // SQLite has ignored it.
+                Some(Err(_)) if in_transaction && name == "foreign_keys" => {}
+                Some(Err(_)) if session.is_closed() => self.unread = Some(sql.to_owned()),
                 _ if is_in(&STATELESS, &name) => {}
                 _ => self.unrestorable = Some(name),
             }
         } else if begins_with(sql, &["CREATE", "ATTACH"])
             || self.has_objects && !in_transaction && begins_with(sql, &["DROP", "DETACH"])
         {
-            if session.is_closed() {
-                // Its result came from a receipt, which only a change to the main database has.
-                return;
-            }
-            // Inside a transaction, a rollback may bring back what was dropped.
-            let has_none = session
-                .query_one(COUNT_OBJECTS, ())
-                .is_ok_and(|count: i64| count == 0);
-            self.has_objects = !has_none || self.has_objects && in_transaction;
+            self.has_objects = match session.query_one::<i64>(COUNT_OBJECTS, ()) {
+                // Inside a transaction, a rollback may bring back what was dropped.
+                Ok(count) => count > 0 || self.has_objects && in_transaction,
+                Err(_) => self.has_objects || creates_outside_main(sql),
+            };
         } else {
             self.observe_change(sql);
         }
@@ -147,7 +149,19 @@ impl Settings {
             // Some return their new value.
             run_ignoring_rows(session, &format!("PRAGMA {name} = {value}"))?;
         }
+        if let Some(sql) = self.unread.clone() {
+            run_ignoring_rows(session, &sql)?;
+            self.unread = None;
+            self.observe(session, &sql, false);
+        }
         Ok(())
+    }
+
+    /// Reads `changes()` and `total_changes()`, leaving out a value that was lost.
+    pub(super) fn changes(&self, session: &mut Session) -> [Option<i64>; 2] {
+        let counts = session.query_one::<(i64, i64)>("SELECT changes(), total_changes()", ());
+        let (changes, total) = counts.ok().unzip();
+        [(changes, 1), (total, 2)].map(|(count, at)| count.filter(|_| !self.lost_counters[at]))
     }
 
     /// Asks whether this session has a row id of its own by now. An INSERT need not have inserted anything.
@@ -163,6 +177,16 @@ impl Settings {
         lost.find(|(name, _)| calls(sql, name))
             .map(|(name, _)| name)
     }
+}
+
+/// Returns whether a statement attaches a database or creates a temporary object, on a connection that has neither.
+fn creates_outside_main(sql: &str) -> bool {
+    let head = tokens(sql).take_while(|token| !is_in(&["(", "AS", "ON"], token));
+    let mut pairs = head.zip(tokens(sql).skip(1));
+    starts(sql, &["ATTACH"])
+        || starts(sql, &["CREATE", "TEMP"])
+        || starts(sql, &["CREATE", "TEMPORARY"])
+        || pairs.any(|(name, next)| is_named(name, "temp") && next == ".")
 }
 
 /// Returns whether a statement depends on what its connection has changed before.

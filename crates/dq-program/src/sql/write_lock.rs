@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use dq_client::{ErrorKind, Outcome, Result, Session};
+use dq_client::{Result, RetryOn, Session};
 
 /// How long an HTTP write or a load waits at least for another client's open transaction, in ms.
 pub(crate) const BUSY_TIMEOUT_MS: u32 = 2500;
@@ -24,9 +24,7 @@ pub(crate) fn retry_busy<T>(timeout_ms: u32, mut attempt: impl FnMut() -> Result
     let end = Instant::now() + Duration::from_millis(timeout_ms.into());
     loop {
         match attempt() {
-            Err(error)
-                if (error.kind(), error.outcome()) == (ErrorKind::Busy, Outcome::NotDone)
-                    && Instant::now() < end => {}
+            Err(error) if RetryOn::Busy.allows(&error, false) && Instant::now() < end => {}
             done => return done,
         }
         std::thread::sleep(PAUSE);

@@ -300,12 +300,14 @@ fn client_settings_keep_the_nodes_pool_size() {
 fn setup_pragmas_reach_readers_and_watches() {
     let setup = "CREATE TABLE IF NOT EXISTS file (path TEXT DEFAULT '; PRAGMA busy_timeout;' UNIQUE);
                  PRAGMA user_version = 7; PRAGMA optimize = 0x10002; ATTACH '' AS side; PRAGMA side.cache_size = 9;
-                 /* the one that counts */ pragma Case_Sensitive_Like(ON)";
+                 PRAGMA secure_delete = ON; /* the one that counts */ pragma Case_Sensitive_Like(ON)";
     let (node, _dir, _) = alone_with(|node| node.client(dq_client::Config::new().setup(setup)));
     let (pool, reader) = (node.pool("d"), node.reader("d").expect("it opens"));
     execute(&pool, "INSERT INTO file VALUES ('docs/a'), ('Docs/b')");
     let sql = "SELECT count(*) FROM file WHERE path LIKE 'docs/%'";
     assert_eq!(pool.query_one::<i64>(sql, ()).expect(sql), 1);
+    let secure_delete = pool.query_one::<bool>("PRAGMA secure_delete", ());
+    assert!(secure_delete.expect("read"));
     for _ in 0..2 {
         assert_eq!(reader.query_one::<i64>(sql, ()).expect(sql), 1);
         // After a PRAGMA, the reader opens a new connection.
@@ -327,4 +329,6 @@ fn forbidden_setup_pragma_is_named() {
         error.to_string(),
         "`PRAGMA journal_mode = WAL` of Config::setup: not authorized (code 23)"
     );
+    let of_pool = node.pool("d").get().expect_err("it is refused");
+    assert_eq!(of_pool.to_string(), error.to_string());
 }

@@ -8,13 +8,13 @@ use std::time::Instant;
 
 use dq_client::batch::Encoded;
 use dq_client::{
-    Bindings, Connection, Error, ErrorKind, Parameter, Params, Result, Session, ValueRef,
+    Bindings, Connection, Error, ErrorKind, Outcome, Parameter, Params, Result, RetryOn, Session,
+    ValueRef,
 };
 use dq_wire::batch::{self, Batch, Options, ResultsEncoder, Script};
 use dq_wire::codes::wire::ERROR;
 use tokio::task::spawn_blocking;
 
-use super::sessions::is_transient;
 use super::{CloseOnDrop, READONLY, UNKNOWN, types};
 use crate::sql::classify::{StatementKind, controls_transaction, foreign_keys};
 use crate::sql::splitter::begins_with;
@@ -79,9 +79,9 @@ fn run_scripts(session: &mut Session, encoded: &Encoded) -> Result<Vec<u8>> {
             continue;
         };
         let has_no_effect = options.read_only || options.transaction;
-        let is_in_doubt = !has_no_effect && errors::is_in_doubt(&error);
-        let is_first = index == 0 && completed == 0 && !is_in_doubt;
-        if is_transient(&error) && (has_no_effect || is_first) {
+        let is_in_doubt = !has_no_effect && error.outcome() == Outcome::Unknown;
+        let is_first = index == 0 && completed == 0;
+        if RetryOn::Failover.allows(&error, has_no_effect) && (has_no_effect || is_first) {
             return Err(Error::new(error.kind(), error.to_string()));
         }
         let completed = if options.transaction { 0 } else { completed };
@@ -107,8 +107,11 @@ fn run_scripts(session: &mut Session, encoded: &Encoded) -> Result<Vec<u8>> {
     if options.transaction
         && let Err(error) = session.execute("COMMIT", ())
     {
+        if RetryOn::Failover.allows(&error, options.read_only) {
+            return Err(error);
+        }
         out.truncate(empty);
-        fail(&mut out, &error, errors::is_in_doubt(&error), 0);
+        fail(&mut out, &error, error.outcome() == Outcome::Unknown, 0);
     }
     Ok(out.finish().split_off(empty))
 }

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use dq_client::batch::{self, Encoded};
-use dq_client::{Config, Connection, Error, ErrorKind, Outcome, Pool, Result, Session};
+use dq_client::{Attempts, Config, Connection, Error, ErrorKind, Pool, Result, RetryOn, Session};
 use dq_wire::batch::{NO_LEADER, Options};
 use nix::sys::resource::{Resource, getrlimit};
 
@@ -30,12 +30,6 @@ const READER_POOL_SIZE: usize = 16;
 
 /// The time after which an unused session is closed.
 const IDLE: Duration = Duration::from_secs(60);
-
-/// The number of attempts at a batch that no leader has run.
-const ATTEMPTS: u32 = 8;
-
-/// Half the pause after the first attempt. It doubles each time.
-const PAUSE: Duration = Duration::from_millis(10);
 
 /// The number of queries that run at once after two disconnects each. A node closes connections when their responses
 /// exceed its memory together, and would do so again if all were repeated at once.
@@ -109,14 +103,14 @@ impl Sessions {
         has_sent_writes: &mut bool,
     ) -> Result<Vec<u8>> {
         let (database, max_age_ms) = (self.database(access), options.max_age_ms);
-        let (mut disconnects, mut _turn) = (0, None);
+        let (mut disconnects, mut turn) = (0, None);
         if batch.read_only && (max_age_ms > 0 || self.is_current(&database)) {
             match self.run_locally(&database, &batch).await {
                 Err(error) if max_age_ms > 0 && error.message() == NO_LEADER => {
                     let message = "stale read: this node has no leader to confirm its data";
                     return Err(Error::new(ErrorKind::NoLeader, message));
                 }
-                Err(error) if is_transient(&error) => {
+                Err(error) if RetryOn::Failover.allows(&error, true) => {
                     log::debug!("HTTP: sending the query to the leader instead: {error}");
                     disconnects += u32::from(is_disconnect(&error));
                     self.is_current.store(false, Ordering::Relaxed);
@@ -125,31 +119,24 @@ impl Sessions {
             }
         }
         let _permit = database.in_flight.acquire(client).await;
-        let mut attempt = 1;
+        let mut attempts = Attempts::on_failover(batch.read_only);
         loop {
             match run_on_leader(&database.leader, &batch, options, has_sent_writes).await {
-                Err(error)
-                    if is_transient(&error)
-                        && (batch.read_only || error.outcome() == Outcome::NotDone)
-                        && attempt < ATTEMPTS =>
-                {
-                    log::debug!("HTTP: attempt {attempt}: {error}");
-                    *has_sent_writes = false;
-                    if batch.read_only && is_disconnect(&error) {
-                        disconnects += 1;
-                        if disconnects == 2 {
-                            _turn = Some(self.repeats.acquire(client).await);
-                        }
-                    }
-                }
                 // An older leader cannot restrict a session or qualify columns, but may still confirm that this node is current.
                 Err(error) if batch.read_only && error.kind() == ErrorKind::Unsupported => {
                     return self.run_locally(&database, &batch).await.or(Err(error));
                 }
+                Err(error) => {
+                    disconnects += u32::from(batch.read_only && is_disconnect(&error));
+                    let pause = attempts.failed(error.into())?;
+                    *has_sent_writes = false;
+                    if disconnects == 2 && turn.is_none() {
+                        turn = Some(self.repeats.acquire(client).await);
+                    }
+                    tokio::time::sleep(pause).await;
+                }
                 done => return done,
             }
-            tokio::time::sleep(PAUSE * (1 << attempt)).await;
-            attempt += 1;
         }
     }
 
@@ -289,10 +276,4 @@ async fn check_qualifies_columns(connection: Connection) -> Result<Connection> {
 
 fn is_disconnect(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::Closed | ErrorKind::Io)
-}
-
-/// Returns whether a session failed for a reason that a new session may not run into.
-pub(super) fn is_transient(error: &Error) -> bool {
-    use ErrorKind::{Closed, Io, LeadershipLost, NotLeader};
-    matches!(error.kind(), Closed | Io | LeadershipLost | NotLeader)
 }

@@ -1,8 +1,8 @@
 //! A relay in front of a node, which can make it lag or seem older, delay a commit, or lose a message.
 
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
@@ -10,6 +10,7 @@ use dq_blackbox::proxy::{Link, Proxy};
 use dq_blackbox::servers::Options;
 use dq_blackbox::wire::Frame;
 use dq_wire::pages::{PageRequest, message_type};
+use dq_wire::receipts::RESOLVE;
 
 #[derive(Default)]
 pub(crate) struct Relay {
@@ -25,6 +26,12 @@ pub(crate) struct Relay {
     pub(crate) loses_write: AtomicBool,
     /// The response to the next such write is lost, with its connection.
     pub(crate) loses_response: AtomicBool,
+    /// A request that contains the first of these texts is lost, with its connection. Then the next text applies.
+    pub(crate) loses_texts: Mutex<Vec<&'static str>>,
+    /// A RESOLVE is dropped, and its connection stays open.
+    pub(crate) ignores_resolve: AtomicBool,
+    /// That has happened.
+    pub(crate) has_ignored_resolve: AtomicBool,
 }
 
 impl Relay {
@@ -48,6 +55,18 @@ impl Relay {
             message.clear();
             PageRequest::Pin { cached, seen: None }.encode(&mut message);
         }
+        if request.header.kind == RESOLVE && self.ignores_resolve.load(SeqCst) {
+            self.has_ignored_resolve.store(true, SeqCst);
+            return Ok(());
+        }
+        let mut texts = self.loses_texts.lock().expect("not poisoned");
+        if let Some(text) = texts.first()
+            && String::from_utf8_lossy(&request.body).contains(text)
+        {
+            texts.remove(0);
+            return Err(io::ErrorKind::ConnectionAborted.into());
+        }
+        drop(texts);
         if request.header.extra != 0 {
             if self.loses_write.swap(false, SeqCst) {
                 return Err(io::ErrorKind::ConnectionAborted.into());
