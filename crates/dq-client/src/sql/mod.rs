@@ -13,6 +13,7 @@ use dq_wire::sql::{self, ScanState, Transaction};
 
 use crate::error::Result;
 use crate::params::Bindings;
+pub(crate) use parameters::ParameterNames;
 use parameters::Parameters;
 use tokens::{Token, Tokens};
 
@@ -111,6 +112,10 @@ impl<'a> Script<'a> {
     /// Returns the statements in order.
     pub(crate) fn statements(&self) -> &[Statement<'a>] {
         &self.statements
+    }
+
+    pub(crate) fn parameter_names(&self) -> ParameterNames {
+        self.parameters.to_names()
     }
 
     /// Returns the 1-based line number on which a statement of this script begins.

@@ -3,6 +3,8 @@
 //! `?` and the first use of a name in a statement get the next number, whereas `?NNN` has an explicit one. A
 //! statement's parameter count is its highest number. The next statement's parameters follow.
 
+use std::ops::Deref;
+
 use dq_wire::ValueRef;
 
 use crate::error::{Error, ErrorKind, Result};
@@ -58,35 +60,56 @@ impl<'a> Parameters<'a> {
 
     /// See [`super::Script::bind`].
     pub(super) fn bind<'v>(&self, given: &'v Bindings<'_>) -> Result<Vec<ValueRef<'v>>> {
-        match given {
-            Bindings::Ordered(values) => {
-                let (count, given) = (self.texts.len(), values.len());
-                if count != given {
-                    let s = if count == 1 { "" } else { "s" };
-                    return Err(type_error(format!(
-                        "{count} parameter{s} in the SQL, {given} given"
-                    )));
-                }
-                to_wire(values)
+        bind(&self.texts, given)
+    }
+
+    pub(super) fn to_names(&self) -> ParameterNames {
+        ParameterNames(self.texts.iter().map(|&text| text.into()).collect())
+    }
+}
+
+/// The parameters of a script, kept for further runs of it.
+pub(crate) struct ParameterNames(Vec<Box<str>>);
+
+impl ParameterNames {
+    /// See [`super::Script::bind`].
+    pub(crate) fn bind<'v>(&self, given: &'v Bindings<'_>) -> Result<Vec<ValueRef<'v>>> {
+        bind(&self.0, given)
+    }
+}
+
+fn bind<'v>(
+    texts: &[impl Deref<Target = str>],
+    given: &'v Bindings<'_>,
+) -> Result<Vec<ValueRef<'v>>> {
+    match given {
+        Bindings::Ordered(values) => {
+            let (count, given) = (texts.len(), values.len());
+            if count != given {
+                let s = if count == 1 { "" } else { "s" };
+                return Err(type_error(format!(
+                    "{count} parameter{s} in the SQL, {given} given"
+                )));
             }
-            Bindings::Named(values) => {
-                let unknown = |name: &&str| !self.texts.iter().any(|text| is_named(text, name));
-                if let Some(name) = values.iter().map(|(name, _)| *name).find(unknown) {
-                    return Err(type_error(format!("no parameter {name} in the SQL")));
-                }
-                let value = |text: &&str| {
-                    if text.is_empty() {
-                        // The number is not used in the statement.
-                        return Ok(ValueRef::Null);
-                    }
-                    let (name, value) = values
-                        .iter()
-                        .find(|(name, _)| is_named(text, name))
-                        .ok_or_else(|| type_error(format!("no value for parameter {text}")))?;
-                    value.to_wire().map_err(|error| bind_error(name, &error))
-                };
-                self.texts.iter().map(value).collect()
+            to_wire(values)
+        }
+        Bindings::Named(values) => {
+            let unknown = |name: &&str| !texts.iter().any(|text| is_named(text, name));
+            if let Some(name) = values.iter().map(|(name, _)| *name).find(unknown) {
+                return Err(type_error(format!("no parameter {name} in the SQL")));
             }
+            let value = |text: &str| {
+                if text.is_empty() {
+                    // The number is not used in the statement.
+                    return Ok(ValueRef::Null);
+                }
+                let (name, value) = values
+                    .iter()
+                    .find(|(name, _)| is_named(text, name))
+                    .ok_or_else(|| type_error(format!("no value for parameter {text}")))?;
+                value.to_wire().map_err(|error| bind_error(name, &error))
+            };
+            texts.iter().map(|text| value(text)).collect()
         }
     }
 }

@@ -5,8 +5,9 @@
 mod results;
 mod run;
 
+use std::collections::BTreeMap;
 use std::fmt;
-use std::ops::{Bound, RangeBounds};
+use std::ops::{Bound, Range, RangeBounds};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use dq_wire::batch::{Counted, Expectation, Options, put_expectations, put_script};
@@ -17,7 +18,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::params::Params;
 use crate::row::FromRow;
 use crate::session::Done;
-use crate::sql::{Kind, Script, sets_foreign_keys};
+use crate::sql::{Kind, ParameterNames, Script, sets_foreign_keys};
 use crate::value::without_nul;
 use results::Output;
 pub use results::{BatchResults, Step};
@@ -25,6 +26,9 @@ pub(crate) use run::BatchRequest;
 
 /// The limit on the rows that a batch returns, in bytes. The leader keeps all of them in memory until it has committed.
 const ROWS_BYTES_MAX: u32 = 16 << 20;
+
+/// How many different SQL strings a batch remembers. SQL with inline values never recurs.
+const ANALYSED_MAX: usize = 256;
 
 /// The statements of a transaction that is sent to the leader in one request. Run it with
 /// [`Pool::batch`](crate::Pool::batch).
@@ -57,8 +61,17 @@ pub struct Batch {
     statements: Vec<Entry>,
     /// The encoded SQL and parameters.
     scripts: Vec<u8>,
+    analysed: BTreeMap<Box<str>, Analysis>,
     /// The first mistake in building the batch.
     error: Option<Error>,
+}
+
+/// What is needed to add a SQL string again.
+struct Analysis {
+    /// The statement within the string.
+    span: Range<usize>,
+    parameters: ParameterNames,
+    effect: Effect,
 }
 
 struct Entry {
@@ -82,6 +95,7 @@ impl Batch {
             id: NEXT_ID.fetch_add(1, Ordering::Relaxed),
             statements: Vec::new(),
             scripts: Vec::new(),
+            analysed: BTreeMap::new(),
             error: None,
         }
     }
@@ -164,6 +178,13 @@ impl Batch {
     }
 
     fn encode(&mut self, sql: &str, params: &dyn Params) -> Result<Effect> {
+        if let Some(known) = self.analysed.get(sql) {
+            let bindings = params.bindings()?;
+            let values = known.parameters.bind(&bindings)?.into_iter();
+            let text = &sql.as_bytes()[known.span.clone()];
+            put_script(&mut self.scripts, text, values.map(|value| (None, value)));
+            return Ok(known.effect);
+        }
         without_nul(sql)?;
         let script = Script::new(sql);
         let [statement] = script.statements() else {
@@ -192,6 +213,15 @@ impl Batch {
             .into_iter()
             .map(|value| (None, value));
         put_script(&mut self.scripts, statement.text.as_bytes(), values);
+        if self.analysed.len() < ANALYSED_MAX {
+            let start = statement.text.as_ptr().addr() - sql.as_ptr().addr();
+            let analysis = Analysis {
+                span: start..start + statement.text.len(),
+                parameters: script.parameter_names(),
+                effect,
+            };
+            self.analysed.insert(sql.into(), analysis);
+        }
         Ok(effect)
     }
 

@@ -26,6 +26,8 @@
 //!
 //! Queueing, timeouts, replication and holding back responses are the node's responsibility.
 
+use std::time::Duration;
+
 use dq_vfs::{MemoryBudget, Notice, Permit, Version, WriteSet};
 use dq_wire::ParamsBuf;
 use dq_wire::codes::wire::{CONSTRAINT, NOMEM};
@@ -36,7 +38,7 @@ use handle::{Prepared, RunLength, lookup};
 use run::Run;
 
 pub(crate) use handle::Handle;
-pub(crate) use run::batch::Batch;
+pub(crate) use run::batch::{Batch, Cursor};
 pub(crate) use values::{Classes, bindable};
 
 mod handle;
@@ -193,6 +195,12 @@ impl Text {
             rows: Rows::default(),
         })
     }
+
+    /// Moves on to another script.
+    fn restart(&mut self, sql: SqlText) {
+        (self.sql, self.offset, self.rows) = (sql, 0, Rows::default());
+        (self.current, self.kept) = (None, None);
+    }
 }
 
 /// Progress of an EXEC or QUERY of a prepared statement.
@@ -258,6 +266,8 @@ pub struct Rights {
     pub typed_null: TypedNull,
     /// The size of its [`MemoryBudget`], in bytes.
     pub values_max: usize,
+    /// For how long a batch may start further statements of its transaction. With zero, no clock is read.
+    pub time_slice: Duration,
 }
 
 /// How NULL is encoded in a column declared BOOLEAN, DATE, DATETIME or TIMESTAMP.

@@ -3,6 +3,7 @@
 use std::thread;
 use std::time::Duration;
 
+use dq_blackbox::testutil::wait_until;
 use dq_client::{Batch, Error, ErrorKind, Outcome, Pool, RetryPolicy, named};
 use dq_server::ReadMode;
 
@@ -216,9 +217,45 @@ fn endless() -> Batch {
 }
 
 #[test]
+fn slow_statement_among_short_ones_is_listed_timed_out_and_logged() {
+    const ENDLESS: &str =
+        "WITH RECURSIVE c(i) AS (SELECT 1 UNION ALL SELECT i FROM c) SELECT count(*) FROM c";
+    let limit = Duration::from_secs(2);
+    let (node, _dir, pool) =
+        common::alone_with(|it| it.statement_timeout(limit).slow_statements(limit / 2));
+    common::execute(&pool, TABLE);
+    let mut batch = Batch::new();
+    for value in 0..50 {
+        batch.execute(INSERT, (value,));
+    }
+    batch.query_one::<i64>(ENDLESS, ());
+    batch.execute(INSERT, (0,));
+    let error = thread::scope(|scope| {
+        let running = scope.spawn(|| pool.batch(batch));
+        let list = || {
+            pool.cluster()
+                .statements_at(node.address())
+                .unwrap()
+                .unwrap()
+        };
+        wait_until(common::TIMEOUT, list, |all| {
+            all.iter().any(|it| it.sql.as_deref() == Some(ENDLESS))
+        });
+        running.join().unwrap().unwrap_err()
+    });
+    assert_eq!(
+        (error.statement(), error.sqlite_code()),
+        (Some(50), Some(9))
+    );
+    let logged = node.metrics().unwrap().levels.slow_statements;
+    assert_eq!(logged.last().map(|it| &*it.sql), Some(ENDLESS));
+    assert_eq!(pool.query_optional::<i64>(IDS, ()).unwrap(), None);
+}
+
+#[test]
 fn outcomes_are_true_while_leadership_moves() {
     // So many that the leader handles other events in the middle of a batch.
-    const ROWS: i64 = 70;
+    const ROWS: i64 = 300;
     let (_nodes, _dirs, pool) = common::three(ReadMode::default());
     common::execute(&pool, TABLE);
     let write = |key: i64| {

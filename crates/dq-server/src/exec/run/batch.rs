@@ -1,4 +1,7 @@
-//! Runs a batch: the statements of its scripts in order, one per job, with all results in one message.
+//! Runs a batch: the statements of its scripts in order, with all results in one message.
+//!
+//! A job runs one statement or, within a write transaction, as many as start in its time slice. So a slow statement is
+//! always the last of its job, and the node can treat the job's time as that statement's.
 //!
 //! A statement that fails ends its job with [`Outcome::Failed`], as in any other request. The node decides whether that
 //! ends the request, or reports it with [`Batch::fail`] and runs the next job.
@@ -8,10 +11,12 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
-use bytes::Bytes;
-use dq_vfs::{Actions, ColumnRef, Db, MemoryBudget, Stmt};
+use bytes::{Buf, Bytes};
+use dq_vfs::{Actions, ColumnRef, Db, MemoryBudget, Stmt, TxnState};
 use dq_wire::batch::{
     self, Counted, Expectation, Expectations, Options, Parameters, Results, ResultsEncoder,
     ScriptResult, Scripts,
@@ -56,6 +61,7 @@ pub struct Batch {
     /// The SQL of the current script, or the batch's own BEGIN or COMMIT.
     pub(in crate::exec) text: Box<Text>,
     script: Progress,
+    pub(crate) cursor: Arc<Cursor>,
     results: Response,
     /// The last point at which no transaction was open.
     committed: Mark,
@@ -71,6 +77,29 @@ pub struct Batch {
     has_foreign_keys: bool,
 }
 
+/// Tells the node which script a job has moved on to, even while the job is running.
+#[derive(Debug)]
+pub(crate) struct Cursor {
+    scripts: Bytes,
+    /// The size of that script and all later ones, or 0 while the job is at its first statement.
+    left: AtomicUsize,
+}
+
+impl Cursor {
+    /// Returns the SQL of the script, unless the job is at its first statement.
+    pub(crate) fn sql(&self) -> Option<&[u8]> {
+        let start = self.scripts.len() - self.left.load(Ordering::Relaxed);
+        Some(Scripts(&self.scripts[start..]).next()?.sql)
+    }
+
+    /// Like [`Cursor::sql`], and resets the cursor for the next job.
+    pub(crate) fn take(&self) -> Option<SqlText> {
+        let sql = SqlText::within(&self.scripts, self.sql()?);
+        self.left.store(0, Ordering::Relaxed);
+        Some(sql)
+    }
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
     Begin,
@@ -82,6 +111,8 @@ enum Stage {
 /// The progress of the current script.
 #[derive(Debug, Default)]
 struct Progress {
+    /// The size of this script and all later ones.
+    left: usize,
     parameters: Bindings,
     expectation: Option<Expectation>,
     /// The number of its statements that have succeeded.
@@ -118,10 +149,15 @@ impl Batch {
     pub fn new(body: &Bytes, request: &batch::Batch<'_>) -> Box<Batch> {
         let options = request.options;
         let results = Response::default();
+        let scripts = body.slice_ref(request.scripts().0);
         let mut batch = Box::new(Batch {
             options,
             stage: Stage::Begin,
-            scripts: body.slice_ref(request.scripts().0),
+            cursor: Arc::new(Cursor {
+                scripts: scripts.clone(),
+                left: AtomicUsize::new(0),
+            }),
+            scripts,
             expectations: body.slice_ref(request.expectations().0),
             text: own_text(if options.read_only {
                 b"BEGIN\0"
@@ -224,12 +260,15 @@ impl Batch {
         self.script = Progress::default();
         if let Some(script) = scripts.next() {
             let sql = SqlText::within(&self.scripts, script.sql);
-            *self.text = *Text::new(sql, ParamsBuf::default());
+            self.text.restart(sql);
+            self.script.left = self.scripts.len();
             self.script.parameters.rest = self.scripts.slice_ref(script.parameters.0);
-            self.scripts = self.scripts.slice_ref(scripts.0);
+            let left = scripts.0.len();
+            keep_last(&mut self.scripts, left);
             let mut expectations = Expectations(&self.expectations);
             self.script.expectation = expectations.next();
-            self.expectations = self.expectations.slice_ref(expectations.0);
+            let left = expectations.0.len();
+            keep_last(&mut self.expectations, left);
             self.stage = Stage::Scripts;
         } else if self.options.transaction {
             self.text = own_text(b"COMMIT\0");
@@ -381,13 +420,18 @@ impl Response {
 }
 
 impl Run<'_> {
-    /// Runs the next statement of a batch. Returns the response if it was the last one.
+    /// Runs the next statements of a batch. Returns the response after the last one.
     pub(in crate::exec) fn batch(&mut self, handle: &mut Handle, batch: &mut Batch) -> Outcome {
         // Without the lock the VFS refuses every write, whatever the settings of the connection are.
         self.rights.has_write_lock &= !batch.options.read_only;
         self.rights.read_only |= batch.options.read_only;
+        let slice = self.rights.time_slice;
+        let slice_end =
+            (self.rights.has_write_lock && !slice.is_zero()).then(|| Instant::now() + slice);
         if batch.stage != Stage::End {
             batch.in_transaction = !handle.db.autocommit();
+        }
+        while batch.stage != Stage::End {
             if !batch.in_transaction && !batch.text.rows.streaming {
                 batch.committed = Mark {
                     size: batch.response_size(),
@@ -408,6 +452,19 @@ impl Run<'_> {
                     return outcome;
                 }
             }
+            // The batch's COMMIT gets a job of its own, so that the node can still cancel it.
+            let continues = batch.stage == Stage::Scripts
+                && batch.in_transaction
+                && slice_end.is_some_and(|end| Instant::now() < end)
+                && batch.unparsed_bytes() <= INLINE_TEXT_BYTES
+                && handle.db.txn_state() == TxnState::Write;
+            if !continues {
+                break;
+            }
+            batch
+                .cursor
+                .left
+                .store(batch.script.left, Ordering::Relaxed);
         }
         match batch.stage {
             Stage::End => batch.finish(&mut handle.db),
@@ -656,6 +713,10 @@ fn statement_size_max(sql: &[u8]) -> usize {
         }
     }
     sql.len()
+}
+
+fn keep_last(bytes: &mut Bytes, count: usize) {
+    bytes.advance(bytes.len() - count);
 }
 
 fn own_text(sql: &'static [u8]) -> Box<Text> {

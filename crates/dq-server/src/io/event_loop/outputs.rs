@@ -1,5 +1,7 @@
 //! Dispatches the node's outputs to sockets and threads.
 
+use std::time::Duration;
+
 use dq_raft::{DiskOp, HeartbeatSeq, Message, Persist};
 
 use super::{EventLoop, LoopError};
@@ -9,6 +11,9 @@ use crate::io::sys::clock::now_ms;
 use crate::node::raft::codec;
 use crate::node::sessions::connection::ConnId;
 use crate::node::{Input, Output};
+
+/// Long enough to amortise the cost of a job, and well below the resolution of statement timeouts and the slow log.
+const TIME_SLICE: Duration = Duration::from_micros(200);
 
 impl EventLoop {
     /// Executes the node's outputs, stopping at the first job that has to run on this thread.
@@ -122,6 +127,7 @@ impl EventLoop {
 
     fn execute(&mut self, conn: ConnId, mut job: Box<Job>) {
         job.rights.values_max = self.parts.values_max;
+        job.rights.time_slice = TIME_SLICE;
         if job.rights.inline {
             let is_penalised = self.parts.workers.any_penalised() && {
                 let client = self.client(conn);

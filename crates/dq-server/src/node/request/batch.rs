@@ -1,6 +1,6 @@
 //! Batch requests: a list of statements that the node runs on its own, without waiting for the client in between.
 //!
-//! Each statement is an ordinary job and, unless a transaction is open, an ordinary commit. The batch does not wait for
+//! Outside a transaction, each statement is an ordinary job and an ordinary commit. The batch does not wait for
 //! one commit before it runs the next statement, so its writes share log entries like those of different clients. The
 //! one response is held until all of them are committed.
 //!
@@ -10,6 +10,7 @@
 //! - A batch whose client has left stops at once.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use dq_vfs::{Db, PageNo, Version};
@@ -19,7 +20,7 @@ use super::execute::JobResult;
 use super::local_reads::NOT_REPLICATING;
 use super::{Executor, State};
 use crate::error::{EXEC_FAILED, FULL, INTERRUPTED, LEADERSHIP_LOST, NOT_LEADER};
-use crate::exec::{Batch, Handle, Outcome, Source, Work};
+use crate::exec::{Batch, Cursor, Handle, Outcome, Source, Work};
 use crate::node::sessions::connection::{Conn, ConnId};
 use crate::node::{Replica, RunTime};
 
@@ -29,10 +30,14 @@ const SLICE_MS: u64 = 50;
 /// One in this many jobs of a batch runs on a worker, so that the event loop ends its iteration and serves others.
 const INLINE_JOBS: u32 = 64;
 
+/// A job that has run several statements counts for this many.
+const LONG_JOB: u32 = 8;
+
 /// The node's record of a batch in flight.
 #[derive(Debug)]
 pub struct BatchState {
     pub(crate) options: Options,
+    pub(crate) cursor: Arc<Cursor>,
     /// The size of the response so far, in bytes.
     pub(crate) response_size: usize,
     /// When the request arrived, in milliseconds. Cleared when its first job starts.
@@ -91,11 +96,13 @@ impl Replica {
             return self.refuse(conn, NOT_LEADER.code, NO_LEADER);
         }
         conn.has_short_idle_timeout |= options.short_idle_timeout;
-        let work = Work::Batch(Batch::new(body, request));
+        let batch = Batch::new(body, request);
+        let (cursor, work) = (batch.cursor.clone(), Work::Batch(batch));
         self.statement(conn, 0, None, work, body.len());
         if let Some(request) = &mut conn.request {
             request.batch = Some(Box::new(BatchState {
                 options,
+                cursor,
                 response_size: 0,
                 arrived: Some(self.now),
                 is_confirmed: needs_index,
@@ -176,6 +183,10 @@ impl Replica {
             return Some(result);
         };
         state.response_size = batch.response_size();
+        if let Some(sql) = state.cursor.take() {
+            request.source = Some(Source::Text(sql));
+            request.yields += LONG_JOB - 1;
+        }
         if result.outcome.is_postponed() && !has_left {
             return Some(result);
         }
@@ -276,10 +287,12 @@ impl Replica {
         }
         request.source = work.source();
         request.time = RunTime::default();
-        request.yields = request.yields.wrapping_add(1);
-        let executor = match request.yields % INLINE_JOBS {
-            0 => Executor::Worker,
-            _ => Executor::EventLoop,
+        request.yields += 1;
+        let executor = if request.yields < INLINE_JOBS {
+            Executor::EventLoop
+        } else {
+            request.yields = 0;
+            Executor::Worker
         };
         let head = self.leadership.head(name);
         let others_wait = head.is_some_and(|head| head.lock.waiting() > 0);

@@ -5,6 +5,8 @@
 //! its transaction is open. Writes are pipelined: the lock is released before the response is sent, so the next writer
 //! runs on top of versions that are still being replicated.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use dq_vfs::{TxnState, Version, WriteSet};
 use dq_wire::codes;
@@ -165,6 +167,7 @@ impl Replica {
             inline,
             typed_null: session.typed_null,
             values_max: usize::MAX,
+            time_slice: Duration::ZERO,
         };
         let job = Job {
             session: session.serial,

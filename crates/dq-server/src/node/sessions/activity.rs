@@ -155,6 +155,9 @@ fn has_transaction(session: &Session) -> bool {
 
 /// Returns the beginning of the current statement's SQL.
 fn text(conn: &Conn) -> Option<&[u8]> {
+    if let Some(sql) = conn.batch().and_then(|batch| batch.cursor.sql()) {
+        return Some(beginning(sql));
+    }
     match conn.request.as_ref()?.source.as_ref()? {
         Source::Text(sql) => Some(beginning(sql.rest(0))),
         Source::Prepared(id) => {
