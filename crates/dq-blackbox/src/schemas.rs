@@ -285,3 +285,21 @@ impl Text {
         }
     }
 }
+
+/// Returns a script that creates this many tables as a large application has them, each with two indexes and a trigger.
+pub fn many_tables(count: usize) -> String {
+    let columns: String = (0..12)
+        .map(|i| format!(", column_{i} TEXT NOT NULL DEFAULT ''"))
+        .collect();
+    let table = |i| {
+        format!(
+        "CREATE TABLE t{i} (id INTEGER PRIMARY KEY, name TEXT UNIQUE{columns});
+         CREATE INDEX i{i} ON t{i} (column_0, column_1);
+         CREATE TRIGGER g{i} AFTER UPDATE ON t{i} WHEN new.name != old.name BEGIN INSERT INTO t0 (name) VALUES (old.name); END;"
+    )
+    };
+    format!(
+        "BEGIN; {} COMMIT",
+        (0..count).map(table).collect::<String>()
+    )
+}

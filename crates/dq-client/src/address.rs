@@ -136,6 +136,11 @@ impl Network {
         self.socket.as_fd()
     }
 
+    /// Makes the socket close with a reset, so that its port does not stay in TIME_WAIT. Unsent data is lost.
+    pub(crate) fn reset_on_close(&self) -> io::Result<()> {
+        self.socket.checked()?.set_linger(Some(Duration::ZERO))
+    }
+
     /// Sets the timeout of each read and write. `None` disables it.
     pub(crate) fn set_timeout(&self, timeout: Option<Duration>) -> io::Result<()> {
         // Zero would mean "no limit" to the system, whose resolution is one microsecond.

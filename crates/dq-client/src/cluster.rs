@@ -77,7 +77,7 @@ impl<'c> Cluster<'c> {
     /// Fails if no leader is found or the store cannot be written.
     pub fn members(&self) -> Result<Vec<Member>> {
         let members = members(&mut self.connect()?)?;
-        self.connector().store.set(&members)?;
+        self.connector().store().set(&members)?;
         Ok(members)
     }
 

@@ -157,6 +157,9 @@ impl Config {
     }
 
     /// Sets how long a connection may stay idle before the pool discards it instead of reusing it. Default: 60 s.
+    ///
+    /// An embedded node closes the expired connections of its pools and readers by itself. Other pools do so at their
+    /// next call.
     pub fn idle_timeout(mut self, timeout: Duration) -> Config {
         self.idle_timeout = timeout;
         self

@@ -65,15 +65,20 @@ pub struct Leader {
     pub address: String,
 }
 
-/// Finds and connects to the leader, following leadership changes.
+/// Opens connections to the leader, with one client's rights and timeouts.
 pub(crate) struct Connector {
     pub(crate) config: Config,
-    pub(crate) store: Box<dyn NodeStore>,
+    discovery: Arc<Discovery>,
+}
+
+/// Finds the leader and follows leadership changes, for any number of [`Connector`]s.
+pub(crate) struct Discovery {
+    /// How to reach and probe the members.
+    config: Config,
+    store: Box<dyn NodeStore>,
     /// The members that the store contained at the first search.
     seeds: Mutex<Vec<Member>>,
     state: Mutex<State>,
-    /// Signalled when a probe has a result for callers.
-    changed: Condvar,
     watchdog: Watchdog,
 }
 
@@ -82,8 +87,8 @@ struct State {
     leader: Option<String>,
     /// Round-trip time to the last known leader.
     round_trip: Duration,
-    /// Number of callers that wait for a leader.
-    waiters: usize,
+    /// The callers that wait for a leader. Each has its own condition, so that a new connection wakes only its owner.
+    waiters: Vec<Arc<Condvar>>,
     /// The connection on which a probe found the leader, kept until a caller takes it.
     found: Option<Conn>,
     search: Option<Search>,
@@ -114,14 +119,11 @@ enum Probed {
 
 impl Connector {
     pub(crate) fn new(config: Config, store: Box<dyn NodeStore>) -> Arc<Connector> {
-        Arc::new(Connector {
-            config,
-            store,
-            seeds: Mutex::default(),
-            state: Mutex::default(),
-            changed: Condvar::new(),
-            watchdog: Watchdog::default(),
-        })
+        Discovery::new(config.clone(), store).connector(config)
+    }
+
+    pub(crate) fn store(&self) -> &dyn NodeStore {
+        &*self.discovery.store
     }
 
     /// Returns a connection to the leader. Its requests fail as soon as the watchdog finds that the leader was
@@ -130,29 +132,51 @@ impl Connector {
     /// # Errors
     /// Returns [`ErrorKind::NoLeader`], with the last error from each address, if no leader is found before `deadline`.
     /// Also fails if the store cannot be read.
-    pub(crate) fn connect(self: &Arc<Self>, deadline: Instant) -> Result<Conn> {
+    pub(crate) fn connect(&self, deadline: Instant) -> Result<Conn> {
         self.connect_unless(deadline, &|| false)
     }
 
     /// Like [`Connector::connect`], but a cancellation ends the search.
     pub(crate) fn connect_unless(
-        self: &Arc<Self>,
+        &self,
         deadline: Instant,
         is_cancelled: IsCancelled<'_>,
     ) -> Result<Conn> {
         let mut conn = self
+            .discovery
             .find(deadline, is_cancelled)?
             .restricted(&self.config)?;
         conn.set_timeout(self.config.request_timeout)?;
         // A read-only session is not tied to the leader.
         if !self.config.read_only {
-            watchdog::watch(self, &mut conn);
+            watchdog::watch(&self.discovery, &mut conn);
         }
         Ok(conn)
     }
 
     /// Forgets the last known leader if it is at this address.
     pub(crate) fn forget_leader(&self, address: &str) {
+        self.discovery.forget_leader(address);
+    }
+}
+
+impl Discovery {
+    pub(crate) fn new(config: Config, store: Box<dyn NodeStore>) -> Arc<Discovery> {
+        Arc::new(Discovery {
+            config,
+            store,
+            seeds: Mutex::default(),
+            state: Mutex::default(),
+            watchdog: Watchdog::default(),
+        })
+    }
+
+    pub(crate) fn connector(self: &Arc<Self>, config: Config) -> Arc<Connector> {
+        let discovery = Arc::clone(self);
+        Arc::new(Connector { config, discovery })
+    }
+
+    fn forget_leader(&self, address: &str) {
         lock(&self.state).leader.take_if(|leader| leader == address);
     }
 
@@ -163,13 +187,14 @@ impl Connector {
 
     fn find(self: &Arc<Self>, deadline: Instant, is_cancelled: IsCancelled<'_>) -> Result<Conn> {
         let mut state = lock(&self.state);
-        let is_first = state.waiters == 0;
-        state.waiters += 1;
+        let is_first = state.waiters.is_empty();
+        let changed = Arc::new(Condvar::new());
+        state.waiters.push(Arc::clone(&changed));
         drop(state);
-        let found = self.wait_for_leader(deadline, is_cancelled, is_first);
+        let found = self.wait_for_leader(deadline, is_cancelled, is_first, &changed);
         let mut state = lock(&self.state);
-        state.waiters -= 1;
-        if state.waiters == 0 {
+        state.waiters.retain(|it| !Arc::ptr_eq(it, &changed));
+        if state.waiters.is_empty() {
             state.found = None;
         }
         found
@@ -181,6 +206,7 @@ impl Connector {
         deadline: Instant,
         is_cancelled: IsCancelled<'_>,
         mut is_urgent: bool,
+        changed: &Arc<Condvar>,
     ) -> Result<Conn> {
         let mut dial: Option<(String, Receiver<Conn>)> = None;
         let mut rounds_from = Instant::now();
@@ -207,7 +233,7 @@ impl Connector {
                 None => rounds_from = now,
                 Some(leader) if dial.as_ref().is_some_and(|(to, _)| *to == leader) => {}
                 Some(leader) => {
-                    dial = Some((leader.clone(), self.dial(leader)?));
+                    dial = Some((leader.clone(), self.dial(leader, Arc::clone(changed))?));
                     rounds_from = now + state.suspect_after();
                 }
             }
@@ -217,7 +243,7 @@ impl Connector {
                 is_urgent = false;
                 self.start_round(state)?
             } else {
-                let waited = self.changed.wait_timeout(state, pause.min(deadline - now));
+                let waited = changed.wait_timeout(state, pause.min(deadline - now));
                 waited.unwrap_or_else(PoisonError::into_inner).0
             };
         }
@@ -225,12 +251,12 @@ impl Connector {
 
     /// Connects to the last known leader in the background. If that fails, the leader is forgotten, and the channel
     /// closes.
-    fn dial(self: &Arc<Self>, address: String) -> Result<Receiver<Conn>> {
+    fn dial(self: &Arc<Self>, address: String, caller: Arc<Condvar>) -> Result<Receiver<Conn>> {
         let (sender, result) = mpsc::channel();
-        let connector = Arc::clone(self);
+        let discovery = Arc::clone(self);
         let spawned = spawn(move || {
-            let probed = probe(&connector.config, &address);
-            let mut state = lock(&connector.state);
+            let probed = probe(&discovery.config, &address);
+            let mut state = lock(&discovery.state);
             let is_current = state.leader.as_ref() == Some(&address);
             match probed {
                 Ok(Probed::Leads { conn, round_trip }) => {
@@ -243,11 +269,12 @@ impl Connector {
                 _ if is_current => {
                     log::debug!("the last leader, {address}, is gone");
                     state.leader = None;
+                    state.wake_all();
                 }
                 _ => {}
             }
             drop(sender);
-            connector.changed.notify_all();
+            caller.notify_one();
         });
         spawned.map_err(|error| Error::io("cannot start a thread", error))?;
         Ok(result)
@@ -267,7 +294,7 @@ impl Connector {
             Err(error) => {
                 // Wake the other callers so that they get this error immediately too.
                 state.search = None;
-                self.changed.notify_all();
+                state.wake_all();
                 return Err(error);
             }
         }
@@ -302,8 +329,8 @@ impl Connector {
         while search.in_flight.len() < self.config.probes
             && let Some(address) = search.queue.pop_front()
         {
-            let (connector, target) = (Arc::clone(self), address.clone());
-            match spawn(move || connector.probe_address(number, &target)) {
+            let (discovery, target) = (Arc::clone(self), address.clone());
+            match spawn(move || discovery.probe_address(number, &target)) {
                 Ok(()) => drop(search.in_flight.insert(address)),
                 Err(error) => {
                     let error = format!("cannot start a thread: {error}");
@@ -341,8 +368,8 @@ impl Connector {
             Ok(Probed::Leads { conn, round_trip }) => {
                 state.leader = Some(address.to_owned());
                 (state.round_trip, state.search) = (round_trip, None);
-                state.found = (state.waiters > 0).then_some(*conn);
-                return self.changed.notify_all();
+                state.found = (!state.waiters.is_empty()).then_some(*conn);
+                return state.wake_all();
             }
             Ok(Probed::Follows(Some(Leader { address, .. }))) => (
                 format!("reports that {address} is the leader"),
@@ -364,6 +391,10 @@ impl Connector {
 }
 
 impl State {
+    fn wake_all(&self) {
+        self.waiters.iter().for_each(|waiter| waiter.notify_one());
+    }
+
     fn suspect_after(&self) -> Duration {
         SUSPECT_AFTER + PROBE_ROUND_TRIPS * self.round_trip
     }

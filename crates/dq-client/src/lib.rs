@@ -170,7 +170,7 @@ mod stream;
 mod transaction;
 mod value;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 #[doc(hidden)]
 pub use address::{connect_tcp, endpoints};
@@ -193,6 +193,8 @@ pub use migrate::{MigrateError, Migration};
 #[doc(hidden)]
 pub use obstacle::Obstacle;
 pub use params::{Bindings, Named, Params};
+#[doc(hidden)]
+pub use pool::PoolGroup;
 pub use pool::{Connection, Pool};
 pub use reports::{ActiveStatement, Database, DatabaseFile, Metadata, NodeStatus};
 pub use retry::RetryPolicy;
@@ -217,6 +219,15 @@ pub use value::{ConversionError, FromValue, Parameter, ToValue, Value, ValueRef}
 /// consistent.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Adds a weak reference to a list. Dead ones are removed before the list grows, in amortised constant time.
+fn push_weak<T>(list: &mut Vec<Weak<T>>, new: &Arc<T>) {
+    if list.len() == list.capacity() {
+        list.retain(|it| it.strong_count() > 0);
+        list.reserve(list.len());
+    }
+    list.push(Arc::downgrade(new));
 }
 
 /// Compiles the README's example as a doctest.

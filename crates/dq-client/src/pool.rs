@@ -16,6 +16,7 @@
 //! that leaves the outcome unknown, the caller decides.
 
 mod connection;
+mod group;
 
 use std::fmt;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -23,6 +24,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 pub use self::connection::Connection;
+use self::group::Idle;
+pub use self::group::PoolGroup;
 use crate::cluster::{self, Cluster};
 use crate::config::Config;
 use crate::conn::Conn;
@@ -52,7 +55,10 @@ pub struct Pool {
 }
 
 struct Inner {
+    group: Arc<PoolGroup>,
     connector: Arc<Connector>,
+    /// The node that serves the sessions, if they are read-only and do not follow the leader.
+    node: Option<String>,
     /// Clients in other languages use names that are not UTF-8.
     database: Vec<u8>,
     state: Mutex<State>,
@@ -68,14 +74,15 @@ struct State {
     open: usize,
     /// Number of threads that wait for a session.
     waiters: usize,
-    /// Time of the last update of the node store.
-    refreshed: Option<Instant>,
 }
 
-#[derive(Debug)]
-struct Idle {
-    session: Session,
-    since: Instant,
+impl State {
+    /// Removes the idle sessions for which `is_old` holds, given the time of their last use.
+    fn remove_oldest(&mut self, is_old: impl Fn(Instant) -> bool) -> Vec<Idle> {
+        let count = self.idle.iter().take_while(|it| is_old(it.since)).count();
+        self.open -= count;
+        self.idle.drain(..count).collect()
+    }
 }
 
 impl Pool {
@@ -91,9 +98,20 @@ impl Pool {
     }
 
     pub(crate) fn new(config: Config, store: impl NodeStore + 'static, database: &[u8]) -> Pool {
+        PoolGroup::new(config.clone(), store, 0).pool(config, database)
+    }
+
+    fn in_group(
+        group: &Arc<PoolGroup>,
+        config: Config,
+        database: &[u8],
+        node: Option<String>,
+    ) -> Pool {
         let retry = config.retry;
         let inner = Inner {
-            connector: Connector::new(config, Box::new(store)),
+            group: Arc::clone(group),
+            connector: group.discovery.connector(config),
+            node,
             database: database.to_owned(),
             state: Mutex::default(),
             returned: Condvar::new(),
@@ -128,19 +146,26 @@ impl Pool {
     /// is found in time. Also fails if the database cannot be opened.
     pub fn get(&self) -> Result<Connection> {
         let _pass = self.enter()?;
-        self.get_unless(&|| false)
+        self.get_until(self.acquire_deadline(), &|| false)
     }
 
     /// Like [`Pool::get`], for a call that has already [entered](Pool::enter). A cancellation ends the search for a
     /// leader.
-    pub(crate) fn get_unless(&self, is_cancelled: IsCancelled<'_>) -> Result<Connection> {
+    pub(crate) fn get_until(
+        &self,
+        deadline: Instant,
+        is_cancelled: IsCancelled<'_>,
+    ) -> Result<Connection> {
         // None of the caller's statements has been sent yet.
-        self.find(is_cancelled)
+        self.find(deadline, is_cancelled)
             .map_err(|error| error.with_outcome(Outcome::NotDone))
     }
 
-    fn find(&self, is_cancelled: IsCancelled<'_>) -> Result<Connection> {
-        let deadline = leader::deadline(self.config().acquire_timeout);
+    pub(crate) fn acquire_deadline(&self) -> Instant {
+        leader::deadline(self.config().acquire_timeout)
+    }
+
+    fn find(&self, deadline: Instant, is_cancelled: IsCancelled<'_>) -> Result<Connection> {
         loop {
             let mut connection = match self.take(deadline)? {
                 Some(idle) => match self.confirm(idle) {
@@ -307,6 +332,29 @@ impl Pool {
         &self.inner.connector.config
     }
 
+    /// Returns whether any connection is open, idle or not.
+    #[doc(hidden)]
+    pub fn has_connections(&self) -> bool {
+        self.lock().open > 0
+    }
+
+    /// Returns the pool's group if a checkout would have to contact the leader, and not just wait for a connection to
+    /// come back.
+    #[cfg(feature = "tokio")]
+    pub(crate) fn group_if_connecting(&self) -> Option<&PoolGroup> {
+        let state = self.lock();
+        let is_exhausted = state.open - state.idle.len() >= self.config().pool_size;
+        (self.follows_leader() && !is_exhausted).then_some(&self.inner.group)
+    }
+
+    fn follows_leader(&self) -> bool {
+        self.inner.node.is_none()
+    }
+
+    fn needs_confirmation(&self, idle: &Idle) -> bool {
+        self.follows_leader() && idle.since.elapsed() >= CONFIRM_AFTER
+    }
+
     /// Returns the retry policy for a transaction.
     #[cfg(feature = "tokio")]
     pub(crate) fn transaction_policy(&self) -> RetryPolicy {
@@ -357,7 +405,8 @@ impl Pool {
         let _pass = self.enter()?;
         let mut attempts = Attempts::new(policy);
         loop {
-            let connection = self.get_unless(&|| false).map_err(AttemptError::Permanent);
+            let connection = self.get_until(self.acquire_deadline(), &|| false);
+            let connection = connection.map_err(AttemptError::Permanent);
             let result = connection.and_then(|mut connection| {
                 attempts.check_server(connection.address())?;
                 attempt(&mut connection)
@@ -376,14 +425,13 @@ impl Pool {
     /// Returns a connection if one is available without blocking.
     #[cfg(feature = "tokio")]
     pub(crate) fn get_now(&self) -> Option<Connection> {
-        let mut state = self.lock();
-        if self.is_refresh_due(&state) {
+        if self.is_refresh_due(*crate::lock(&self.inner.group.refreshed)) {
             return None;
         }
-        let idle = state
+        let idle = self
+            .lock()
             .idle
-            .pop_if(|idle| idle.since.elapsed() < CONFIRM_AFTER)?;
-        drop(state);
+            .pop_if(|idle| !self.needs_confirmation(idle))?;
         self.confirm(idle)
     }
 
@@ -392,12 +440,8 @@ impl Pool {
         let config = self.config();
         let mut state = self.lock();
         loop {
-            // The sessions that have been idle for longest are at the front.
             let now = Instant::now();
-            let idle_too_long = |idle: &&Idle| now - idle.since >= config.idle_timeout;
-            let expired = state.idle.iter().take_while(idle_too_long).count();
-            state.idle.drain(..expired);
-            state.open -= expired;
+            state.remove_oldest(|since| now - since >= config.idle_timeout);
             if let Some(idle) = state.idle.pop() {
                 return Ok(Some(idle));
             }
@@ -418,10 +462,11 @@ impl Pool {
     /// Checks an idle session, and closes it if it is no longer usable.
     fn confirm(&self, idle: Idle) -> Option<Connection> {
         let config = self.config();
+        let needs_confirmation = self.needs_confirmation(&idle);
         let mut connection = Connection::new(self, Some(idle.session));
         let good = if connection.is_stale() {
             false
-        } else if idle.since.elapsed() < CONFIRM_AFTER {
+        } else if !needs_confirmation {
             true
         } else {
             let conn = connection.conn();
@@ -439,9 +484,16 @@ impl Pool {
         Some(connection)
     }
 
-    /// Opens a session in the slot that [`Pool::take`] reserved. The outer error means that leader discovery failed.
+    /// Opens a session in the slot that [`Pool::take`] reserved. Only the inner error is worth another attempt.
     fn open(&self, deadline: Instant, is_cancelled: IsCancelled<'_>) -> Result<Result<Connection>> {
         let mut connection = Connection::new(self, None);
+        if let Some(node) = &self.inner.node {
+            let config = self.config();
+            let conn = Conn::connect(config, node, config.dial_timeout, config.request_timeout)?;
+            let session = Session::open(conn.restricted(config)?, &self.inner.database, true)?;
+            connection.session = Some(session);
+            return Ok(Ok(connection));
+        }
         let conn = self
             .inner
             .connector
@@ -468,22 +520,22 @@ impl Pool {
         Ok(session)
     }
 
-    fn is_refresh_due(&self, state: &State) -> bool {
+    fn is_refresh_due(&self, refreshed: Option<Instant>) -> bool {
         let is_old = |last: Instant| last.elapsed() >= self.config().refresh_interval;
-        state.refreshed.is_none_or(is_old)
+        self.follows_leader() && refreshed.is_none_or(is_old)
     }
 
     /// Updates the node store from the leader once per refresh interval.
     fn refresh(&self, connection: &mut Connection) {
         {
-            let mut state = self.lock();
-            if !self.is_refresh_due(&state) {
+            let mut refreshed = crate::lock(&self.inner.group.refreshed);
+            if !self.is_refresh_due(*refreshed) {
                 return;
             }
-            state.refreshed = Some(Instant::now());
+            *refreshed = Some(Instant::now());
         }
         let members = cluster::members(connection.conn());
-        if let Err(error) = members.and_then(|members| self.inner.connector.store.set(&members)) {
+        if let Err(error) = members.and_then(|members| self.inner.connector.store().set(&members)) {
             log::warn!("cannot update the node store: {error}");
         }
     }

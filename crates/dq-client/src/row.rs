@@ -55,6 +55,7 @@ pub trait ColumnIndex {
 }
 
 impl ColumnIndex for usize {
+    #[inline]
     fn index(&self, columns: &[Column]) -> Result<usize> {
         if *self < columns.len() {
             return Ok(*self);

@@ -302,6 +302,7 @@ impl Batch {
         (0..self.rows).map(|index| Row::new(self, index))
     }
 
+    #[inline]
     pub(crate) fn value(&self, row: usize, column: usize) -> ValueRef<'_> {
         match self.cells[row * self.columns.len() + column] {
             Cell::Plain(value) => value,

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   Database ── read() ──▶ AsyncReader ── confirmed by the leader? ─▶ SQLite: short reads on the task's thread,
-//!       │                                                             others on a blocking thread
+//!       │                                                             others in turn on read threads
 //!       └────── leader() ─▶ AsyncPool ── the client protocol ──▶ the leader, wherever it is
 //! ```
 //!
@@ -156,8 +156,8 @@ impl Database {
 
 /// A [`Reader`] for tasks on tokio: reads a database in this process. Part of a [`Database`].
 ///
-/// A lookup by row id or unique key runs on the task's thread if it took less than 100 µs last time. Other queries run on a
-/// blocking thread, and are interrupted if their future is dropped.
+/// A lookup by row id or unique key runs on the task's thread if it took less than 100 µs last time. Other queries take turns
+/// on the node's read threads, and are interrupted if their future is dropped.
 #[derive(Debug, Clone)]
 pub struct AsyncReader {
     reader: Reader,
@@ -278,9 +278,15 @@ impl AsyncReader {
             Ok(outcome) => return outcome.map_err(local::of_read),
             Err(reader) => reader,
         };
-        let (sql, ending) = (sql.to_owned(), CancelOnDrop::default());
+        let (text, ending) = (sql.to_owned(), CancelOnDrop::default());
         let reader = reader.or_interrupter(&ending.0);
-        let outcome = blocking(move || query(&reader, &sql, &values)).await?;
+        let stays_local = reader.stays_local();
+        let read = move || query(&reader, &text, &values);
+        let outcome = if stays_local {
+            self.reader.in_turn(sql, read).await?
+        } else {
+            blocking(read).await?
+        };
         outcome.map_err(local::of_read)
     }
 }

@@ -13,6 +13,7 @@ pub use crate::metrics::text::backup_metrics_text;
 pub use crate::offline;
 pub use crate::reader::Readers;
 pub use crate::reader::invalidation as watches;
+pub use crate::reader::pools::idle_connections_max;
 pub use crate::sql::leaves_no_trace;
 
 /// Statement execution.

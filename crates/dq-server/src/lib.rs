@@ -84,6 +84,7 @@ mod join;
 pub mod metrics;
 mod node;
 mod sql;
+mod statement_lru;
 
 // Hidden but public, because applications written for release 67be88e may use these paths.
 #[doc(hidden)]

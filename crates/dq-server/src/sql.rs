@@ -3,6 +3,8 @@
 //! Most properties are hints about cost and emptiness. A wrong hint costs a thread handoff but never gives a wrong
 //! result.
 
+use std::ffi::CStr;
+
 use bytes::Bytes;
 use dq_wire::sql::{Lexeme, lexemes};
 
@@ -35,10 +37,7 @@ impl SqlText {
 
 /// Returns the text up to its first NUL: SQLite reads no further.
 pub(crate) fn until_nul(text: &[u8]) -> &[u8] {
-    match text.iter().position(|&b| b == 0) {
-        Some(end) => &text[..end],
-        None => text,
-    }
+    CStr::from_bytes_until_nul(text).map_or(text, CStr::to_bytes)
 }
 
 /// Returns whether only whitespace, comments and semicolons remain before the end or the first NUL.

@@ -9,16 +9,16 @@ use std::process::{Child, Command, ExitStatus};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
 use std::thread;
-use std::time::Duration;
 
+use dq_blackbox::schemas::many_tables;
 use dq_blackbox::servers::{Kind, free_address};
-use dq_blackbox::testutil::{TIMEOUT, wait_for};
+use dq_blackbox::testutil::{TIMEOUT, setting, wait_for};
 use dq_client::{Cluster, Config, MemStore, Pool, Role, Row};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
 
-/// Number of notes to write before killing the leader, and again afterwards.
+/// The least number of notes to write before killing the leader, and again afterwards.
 const NOTES: usize = 100;
 
 /// One node of the service, killed when it is dropped.
@@ -128,12 +128,15 @@ fn follow(http: &str, mut done: impl FnMut(Vec<String>) -> bool) {
     panic!("the events have ended");
 }
 
+/// `DQ_NOTES_CLIENTS` sets the number of clients.
 #[test]
-fn acknowledged_notes_survive_a_leader_crash() {
+fn leader_crash_fails_no_request_and_loses_no_note() {
+    let clients = setting("DQ_NOTES_CLIENTS").unwrap_or(12) as usize;
     let dir = tempfile::tempdir().expect("a directory");
     let mut nodes = start(dir.path());
     let cluster = || MemStore::new(nodes.iter().map(|node| node.address.as_str()));
     let pool = Pool::connect(cluster(), "notes").expect("there is a leader");
+    pool.execute(&many_tables(300), ()).expect("created");
     let leader = Cluster::new(Config::new(), cluster())
         .leader()
         .expect("there is one");
@@ -152,14 +155,14 @@ fn acknowledged_notes_survive_a_leader_crash() {
                     return;
                 }
                 let text = format!("note {number} of {writer}");
-                match request_json(&http, "POST /notes", &json!({ "text": text }).to_string()) {
-                    Some(_) => drop(acknowledged.lock().expect("no panic").insert(text)),
-                    None => thread::sleep(Duration::from_millis(10)),
-                }
+                request_json(&http, "POST /notes", &json!({ "text": text }).to_string())
+                    .expect("written");
+                acknowledged.lock().expect("no panic").insert(text);
+                request_json(&http, "GET /notes", "").expect("listed");
             }
         })
     };
-    let writers: Vec<_> = (0..4).map(write).collect();
+    let writers: Vec<_> = (0..clients).map(write).collect();
     let (events, seen) = mpsc::channel();
     let http = nodes[0].http.clone();
     thread::spawn(move || follow(&http, |notes| events.send(notes).is_err()));
@@ -169,9 +172,9 @@ fn acknowledged_notes_survive_a_leader_crash() {
             notes().len() >= count
         })
     };
-    wait_for_notes(NOTES);
+    wait_for_notes(NOTES.max(5 * clients));
     drop(leader);
-    wait_for_notes(notes().len() + NOTES);
+    wait_for_notes(notes().len() + NOTES.max(5 * clients));
     is_over.store(true, Ordering::Relaxed);
     for writer in writers {
         writer.join().expect("no panic");

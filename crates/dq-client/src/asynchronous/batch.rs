@@ -2,14 +2,13 @@
 //!
 //! Dropping a future closes its connection, which cancels the batch on the server.
 
-use std::ops::DerefMut;
 use std::sync::Arc;
 
 use dq_wire::batch::{Batch, UNSUPPORTED};
 
+use super::connect::connect;
 use super::exchange::{NONBLOCKING_SEND_MAX, Readiness};
-use crate::config::Config;
-use crate::conn::{Conn, Received};
+use crate::conn::Received;
 use crate::error::{Error, ErrorKind, Outcome, Result};
 use crate::pool::{Connection, Pool};
 use crate::session::{InterruptHandle, Session};
@@ -36,34 +35,12 @@ impl Encoded {
     }
 }
 
-/// Opens a read-only session on a specific node, even if that node knows no leader.
-///
-/// # Errors
-/// Fails if the node is unreachable or the database name is invalid.
-pub async fn open_read_only(config: &Config, address: &str, database: &str) -> Result<Session> {
-    let (config, address, database) = (config.clone(), address.to_owned(), database.to_owned());
-    blocking(move || {
-        let conn = Conn::connect(&config, &address, config.dial_timeout, None)?;
-        Session::open(conn.restricted(&config)?, database.as_bytes(), true)
-    })
-    .await
-}
-
-/// Returns a session with the leader.
+/// Checks out a connection.
 ///
 /// # Errors
 /// As [`Pool::get`].
 pub async fn get(pool: &Pool) -> Result<Connection> {
-    if let Some(connection) = pool.get_now() {
-        return Ok(connection);
-    }
-    let pool = pool.clone();
-    blocking(move || pool.get()).await
-}
-
-/// Returns whether a session can run another batch.
-pub fn is_reusable(session: &Session) -> bool {
-    session.is_reusable() && !session.is_stale()
+    Ok(connect(pool, ()).await?.0)
 }
 
 /// Executes an isolated batch, and returns the session with the encoded results. The results are `None` if the server
@@ -71,10 +48,10 @@ pub fn is_reusable(session: &Session) -> bool {
 ///
 /// # Errors
 /// Fails if the request as a whole fails.
-pub async fn run<S>(mut session: S, batch: &Arc<Encoded>) -> Result<(S, Option<Vec<u8>>)>
-where
-    S: DerefMut<Target = Session> + Send + 'static,
-{
+pub async fn run(
+    mut session: Connection,
+    batch: &Arc<Encoded>,
+) -> Result<(Connection, Option<Vec<u8>>)> {
     if batch.body.len() <= NONBLOCKING_SEND_MAX {
         batch.send(&mut session)?;
     } else {
@@ -111,10 +88,7 @@ impl Drop for CloseOnDrop {
 }
 
 /// Receives the response for [`run`].
-fn finish<S: DerefMut<Target = Session>>(
-    mut session: S,
-    batch: &Encoded,
-) -> Result<(S, Option<Vec<u8>>)> {
+fn finish(mut session: Connection, batch: &Encoded) -> Result<(Connection, Option<Vec<u8>>)> {
     let results = match session.conn().receive_results() {
         Ok(results) => Some(results.as_bytes().to_vec()),
         Err(error) if error.sqlite_code() == Some(UNSUPPORTED as i32) => None,

@@ -140,7 +140,7 @@ impl AsyncConnection {
     ) -> Result<T> {
         let run = |mut checkout: Checkout| {
             lock(&self.shared.state).outcome_of_call = checkout.session().share_outcome();
-            work::run(move |_| Ok(checkout), f)
+            work::run(checkout, f)
         };
         self.with_checkout(false, run).await
     }

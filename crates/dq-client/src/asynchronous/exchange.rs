@@ -232,17 +232,13 @@ pub(super) async fn exchange<X: Exchange>(
     request: X,
 ) -> Result<(Checkout, Result<X::Output>)> {
     if !request.sends_without_blocking(checkout.session()) {
-        return work::run(move |_| Ok(checkout), move |session| request.run(session)).await;
+        return work::run(checkout, move |session| request.run(session)).await;
     }
     if let Err(error) = request.send(checkout.session()) {
         return Ok((checkout, Err(error)));
     }
     if !wait_for_response(&mut checkout).await {
-        let finished = work::run(
-            move |_| Ok(checkout),
-            move |session| request.finish(session),
-        )
-        .await;
+        let finished = work::run(checkout, move |session| request.finish(session)).await;
         // The request has been sent.
         return finished.map_err(|error| error.with_outcome(Outcome::Unknown));
     }

@@ -6,6 +6,7 @@
 //! The client is blocking inside, so that leader discovery, retries and open transactions are implemented only once.
 
 pub mod batch;
+mod connect;
 mod connection;
 mod exchange;
 mod transaction;
@@ -17,7 +18,6 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::config::Config;
 use crate::error::Result;
-use crate::leader::IsCancelled;
 use crate::migrate::{MigrateError, Migration};
 use crate::params::Params;
 use crate::pool::{Pool, all_in_use};
@@ -94,9 +94,7 @@ impl Config {
         database: &str,
     ) -> Result<AsyncPool> {
         let pool = AsyncPool::from(self.connect_lazy(store, database));
-        let permit = Arc::clone(&pool.permits).acquire_owned().await;
-        let permit = permit.expect("the semaphore is never closed");
-        pool.run_blocking(permit, |_| Ok(())).await?.1?;
+        pool.checkout().await?;
         Ok(pool)
     }
 }
@@ -247,7 +245,7 @@ impl AsyncPool {
         f: impl FnOnce(&mut Session) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let _pass = self.pool.enter()?;
-        let (_, result) = self.run_blocking(self.permit().await?, f).await?;
+        let (_, result) = work::run(self.checkout().await?, f).await?;
         result
     }
 
@@ -268,25 +266,8 @@ impl AsyncPool {
 
     /// Checks out a connection.
     async fn checkout(&self) -> Result<Checkout> {
-        let permit = self.permit().await?;
-        if let Some(connection) = self.pool.get_now() {
-            return Ok(Checkout::new(connection, permit));
-        }
-        let (checkout, _) = self.run_blocking(permit, |_| Ok(())).await?;
-        Ok(checkout)
-    }
-
-    /// Gets a connection and runs `f` with it, both on a blocking thread.
-    async fn run_blocking<T: Send + 'static>(
-        &self,
-        permit: OwnedSemaphorePermit,
-        f: impl FnOnce(&mut Session) -> Result<T> + Send + 'static,
-    ) -> Result<(Checkout, Result<T>)> {
-        let pool = self.pool.clone();
-        let get = move |is_cancelled: IsCancelled<'_>| {
-            Ok(Checkout::new(pool.get_unless(is_cancelled)?, permit))
-        };
-        work::run(get, f).await
+        let (connection, permit) = connect::connect(&self.pool, self.permit().await?).await?;
+        Ok(Checkout::new(connection, permit))
     }
 
     /// Executes the SQL, with the same retries as the blocking pool.

@@ -17,7 +17,6 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::JoinError;
 
 use crate::error::{Error, ErrorKind, Result};
-use crate::leader::IsCancelled;
 use crate::lock;
 use crate::pool::Connection;
 use crate::session::{InterruptHandle, Session};
@@ -82,18 +81,17 @@ impl CheckoutInner {
     }
 }
 
-/// Runs `work` with the connection that `get` returns. Dropping the future cancels the work.
+/// Runs `work` with a connection. Dropping the future cancels the work.
 ///
 /// # Errors
-/// `get` failed, or the runtime is shutting down.
+/// The runtime is shutting down.
 pub(super) async fn run<T: Send + 'static>(
-    get: impl FnOnce(IsCancelled<'_>) -> Result<Checkout> + Send + 'static,
+    mut checkout: Checkout,
     work: impl FnOnce(&mut Session) -> Result<T> + Send + 'static,
 ) -> Result<(Checkout, Result<T>)> {
     let progress = Arc::new(Progress::default());
     let mut cancel = CancelOnDrop(Some(Arc::clone(&progress)));
     let thread = blocking(move || {
-        let mut checkout = get(&|| lock(&progress.state).is_cancelled)?;
         if let Some(running) = progress.begin(checkout.session().interrupt_handle()) {
             let result = work(checkout.session());
             drop(running);

@@ -29,11 +29,11 @@ use std::time::{Duration, Instant};
 
 use dq_wire::Request;
 
-use super::{Connector, Probed, deadline, probe, register, spawn};
+use super::{Discovery, Probed, deadline, probe, register, spawn};
 use crate::conn::Conn;
 use crate::error::{Error, ErrorKind, Result};
-use crate::lock;
 use crate::stream::Stream;
+use crate::{lock, push_weak};
 
 /// The check interval. A request is overdue once two checks have seen it.
 const TICK: Duration = Duration::from_millis(25);
@@ -49,7 +49,7 @@ const NONE: u8 = 0;
 const SENT: u8 = 1;
 const SEEN: u8 = 2;
 
-/// The watched connections of one [`Connector`].
+/// The watched connections of one [`Discovery`].
 #[derive(Default)]
 pub(super) struct Watchdog {
     connections: Mutex<Vec<Weak<Watched>>>,
@@ -60,7 +60,7 @@ pub(super) struct Watchdog {
 /// The state that a connection shares with the watchdog.
 #[derive(Debug)]
 pub(crate) struct Watched {
-    connector: Weak<Connector>,
+    discovery: Weak<Discovery>,
     address: String,
     stream: Arc<Stream>,
     request: AtomicU8,
@@ -76,8 +76,8 @@ impl Watched {
         if self.is_running.load(SeqCst) || self.is_running.swap(true, SeqCst) {
             return;
         }
-        let connector = Weak::clone(&self.connector);
-        if let Err(error) = crate::signals::spawn("dq-client-watchdog", move || run(&connector)) {
+        let discovery = Weak::clone(&self.discovery);
+        if let Err(error) = crate::signals::spawn("dq-client-watchdog", move || run(&discovery)) {
             log::debug!("cannot watch the leader: cannot start a thread: {error}");
             self.is_running.store(false, SeqCst);
         }
@@ -130,34 +130,32 @@ impl Watchdog {
 }
 
 /// Watches a connection to the leader for as long as it is open.
-pub(super) fn watch(connector: &Arc<Connector>, conn: &mut Conn) {
+pub(super) fn watch(discovery: &Arc<Discovery>, conn: &mut Conn) {
     let watched = Arc::new(Watched {
-        connector: Arc::downgrade(connector),
+        discovery: Arc::downgrade(discovery),
         address: conn.address().to_owned(),
         stream: conn.shared_stream(),
         request: AtomicU8::new(NONE),
         successor: OnceLock::new(),
-        is_running: Arc::clone(&connector.watchdog.is_running),
+        is_running: Arc::clone(&discovery.watchdog.is_running),
     });
-    let mut all = lock(&connector.watchdog.connections);
-    all.retain(|conn| conn.strong_count() > 0);
-    all.push(Arc::downgrade(&watched));
+    push_weak(&mut lock(&discovery.watchdog.connections), &watched);
     conn.set_watched(watched);
 }
 
-fn run(connector: &Weak<Connector>) {
+fn run(discovery: &Weak<Discovery>) {
     let (mut heartbeats, mut idle_ticks, mut pause) = (None, 0, TICK);
     let mut confirm_at = deadline(CONFIRM_INTERVAL);
     loop {
         thread::sleep(pause);
-        let Some(connector) = connector.upgrade() else {
+        let Some(discovery) = discovery.upgrade() else {
             return;
         };
-        let watchdog = &connector.watchdog;
+        let watchdog = &discovery.watchdog;
         pause = TICK;
         let confirms = Instant::now() >= confirm_at;
         for address in watchdog.overdue() {
-            match check(&connector, &address, confirms, &mut heartbeats) {
+            match check(&discovery, &address, confirms, &mut heartbeats) {
                 Ok(true) => pause = super::SUSPECT_AFTER,
                 Ok(false) => {}
                 Err(error) => log::debug!("{address} does not respond: {error}"),
@@ -184,23 +182,23 @@ fn run(connector: &Weak<Connector>) {
 /// Checks on a server with an overdue request, and returns whether it responds. `heartbeats` is the connection of the
 /// last check. With `confirms`, a response is not enough if the server has lost its majority to another.
 fn check(
-    connector: &Arc<Connector>,
+    discovery: &Arc<Discovery>,
     address: &str,
     confirms: bool,
     heartbeats: &mut Option<Conn>,
 ) -> Result<bool> {
     // A single-member cluster has no node to fail over to.
-    if connector.members()?.iter().all(|member| member == address) {
+    if discovery.members()?.iter().all(|member| member == address) {
         return Ok(true);
     }
     let open = heartbeats.take().filter(|conn| conn.address() == address);
-    if let Ok(mut conn) = heartbeat(connector, address, open) {
+    if let Ok(mut conn) = heartbeat(discovery, address, open) {
         match confirms.then(|| conn.call(&Request::ReadIndex).map(drop)) {
             None | Some(Ok(())) => *heartbeats = Some(conn),
             Some(Err(error)) if error.kind() == ErrorKind::Timeout => {
-                if let Some(successor) = find_successor(connector, address)? {
-                    lock(&connector.state).leader = Some(successor.clone());
-                    connector.watchdog.shut_down(address, &successor);
+                if let Some(successor) = find_successor(discovery, address)? {
+                    lock(&discovery.state).leader = Some(successor.clone());
+                    discovery.watchdog.shut_down(address, &successor);
                     return Ok(false);
                 }
             }
@@ -209,31 +207,31 @@ fn check(
         }
         return Ok(true);
     }
-    connector.forget_leader(address);
-    let mut leader = connector.find(deadline(connector.config.probe_timeout()), &|| false)?;
+    discovery.forget_leader(address);
+    let mut leader = discovery.find(deadline(discovery.config.probe_timeout()), &|| false)?;
     if leader.address() == address {
         *heartbeats = Some(leader);
         return Ok(true);
     }
     if let Err(error) = confirm(&mut leader) {
-        connector.forget_leader(leader.address());
+        discovery.forget_leader(leader.address());
         return Err(error);
     }
-    connector.watchdog.shut_down(address, leader.address());
+    discovery.watchdog.shut_down(address, leader.address());
     Ok(false)
 }
 
 /// Returns the address of a confirmed leader other than `old`. The ordinary search would settle for that one's claim.
-fn find_successor(connector: &Arc<Connector>, old: &str) -> Result<Option<String>> {
+fn find_successor(discovery: &Arc<Discovery>, old: &str) -> Result<Option<String>> {
     let (sender, found) = mpsc::channel();
-    let mut others = BTreeSet::from_iter(connector.members()?);
+    let mut others = BTreeSet::from_iter(discovery.members()?);
     others.remove(old);
     for member in others {
-        let (connector, old, sender) = (Arc::clone(connector), old.to_owned(), sender.clone());
+        let (discovery, old, sender) = (Arc::clone(discovery), old.to_owned(), sender.clone());
         let ask = move || {
-            let probed = match probe(&connector.config, &member) {
+            let probed = match probe(&discovery.config, &member) {
                 Ok(Probed::Follows(Some(leader))) if leader.address != old => {
-                    probe(&connector.config, &leader.address)
+                    probe(&discovery.config, &leader.address)
                 }
                 probed => probed,
             };
@@ -247,15 +245,15 @@ fn find_successor(connector: &Arc<Connector>, old: &str) -> Result<Option<String
         spawn(ask).map_err(|error| Error::io("cannot start a thread", error))?;
     }
     drop(sender);
-    let timeout = CONFIRM_INTERVAL + 2 * connector.suspect_after();
+    let timeout = CONFIRM_INTERVAL + 2 * discovery.suspect_after();
     Ok(found.recv_timeout(timeout).ok())
 }
 
-fn heartbeat(connector: &Connector, address: &str, open: Option<Conn>) -> Result<Conn> {
-    let timeout = connector.suspect_after();
+fn heartbeat(discovery: &Discovery, address: &str, open: Option<Conn>) -> Result<Conn> {
+    let timeout = discovery.suspect_after();
     let mut conn = match open {
         Some(conn) => conn,
-        None => Conn::connect(&connector.config, address, timeout, None)?,
+        None => Conn::connect(&discovery.config, address, timeout, None)?,
     };
     conn.set_timeout(Some(timeout))?;
     register(&mut conn)?;

@@ -1,9 +1,8 @@
 //! A session checked out from a pool.
 
 use std::ops::{Deref, DerefMut};
-use std::time::Instant;
 
-use super::{Idle, Pool};
+use super::Pool;
 use crate::gate::{Gate, Pass};
 use crate::session::Session;
 
@@ -44,15 +43,16 @@ impl Drop for Connection {
         match self.session.take() {
             Some(mut session) if session.is_reusable() => {
                 session.conn().next_generation();
-                state.idle.push(Idle {
-                    session,
-                    since: Instant::now(),
-                });
+                state
+                    .idle
+                    .push(self.pool.inner.group.count_as_idle(session));
             }
             session => {
                 state.open -= 1;
                 // Whatever broke this session has probably broken the other sessions with that server too.
-                if let Some(ended) = session.filter(Session::is_closed) {
+                if let Some(ended) = session.filter(Session::is_closed)
+                    && self.pool.follows_leader()
+                {
                     let before = state.idle.len();
                     (state.idle).retain(|idle| idle.session.address() != ended.address());
                     state.open -= before - state.idle.len();
@@ -60,11 +60,13 @@ impl Drop for Connection {
                 }
             }
         }
+        let has_waiters = state.waiters > 0;
+        drop(state);
         // A notification costs a system call even if nobody waits.
-        if state.waiters > 0 {
-            drop(state);
+        if has_waiters {
             self.pool.inner.returned.notify_one();
         }
+        self.pool.inner.group.enforce_budget();
     }
 }
 

@@ -57,7 +57,14 @@ impl LocalRow {
         self.0.body.clear();
     }
 
+    /// Removes all values, and keeps at most `bytes` of their memory.
+    pub fn shrink_to(&mut self, bytes: usize) {
+        self.clear();
+        self.0.body.shrink_to(bytes);
+    }
+
     /// Appends the value of the next column.
+    #[inline]
     pub fn push(&mut self, value: ValueRef<'_>) {
         let body = &mut self.0.body;
         let copy = |bytes: &[u8]| {

@@ -115,7 +115,7 @@ impl Client {
         self.kept.clone()
     }
 
-    /// Counts the connection against the stream limit instead of the connection limit. It closes after this response.
+    /// Counts the connection against the stream limit. It is never evicted, and closes after this response.
     pub(super) fn begin_stream(&self, permit: Permit) {
         *lock(&self.stream) = Some(permit);
     }

@@ -5,14 +5,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use dq_client::{Cluster, Config, Member, Role};
+use dq_server::internals::Readers;
 use dq_server::{Meter, Metrics};
 use hyper::StatusCode;
 use serde::Serialize;
 use tokio::task::spawn_blocking;
 
 use super::cached::Cached;
+use super::connections::Refusals;
 use super::dashboard::history::Counters;
-use super::members::KnownNodes;
 use super::parameters::Parameters;
 use super::response::{Failure, HttpResponse, METRICS, indented, json, text, with_content};
 use crate::connect::{REQUEST_TIMEOUT, within};
@@ -38,7 +39,8 @@ pub(super) struct Health {
     cluster: Arc<Cluster<'static>>,
     /// For clients with other timeouts than `cluster`.
     config: Config,
-    known: KnownNodes,
+    readers: Readers,
+    pub(super) refusals: Arc<Refusals>,
     /// The node's own address.
     address: String,
     report: Cached<Result<Arc<Report>, String>>,
@@ -55,7 +57,7 @@ impl Health {
         meter: Meter,
         cluster: Arc<Cluster<'static>>,
         config: Config,
-        known: KnownNodes,
+        readers: Readers,
         address: String,
     ) -> Health {
         Health {
@@ -63,7 +65,8 @@ impl Health {
             metrics: Cached::new(METRICS_FRESH),
             cluster,
             config,
-            known,
+            readers,
+            refusals: Arc::default(),
             address,
             report: Cached::new(REPORT_FRESH),
             hurried_report: Cached::new(Duration::ZERO),
@@ -74,8 +77,13 @@ impl Health {
 
     /// Returns the node's metrics.
     pub(super) async fn read(&self) -> Result<Arc<Metrics>, Failure> {
-        let meter = self.meter.clone();
-        let read = self.metrics.get(move || meter.read().map(Arc::new)).await;
+        let (meter, refusals) = (self.meter.clone(), self.refusals.clone());
+        let read = move || {
+            let mut metrics = meter.read()?;
+            metrics.shell.refused += refusals.count();
+            Some(Arc::new(metrics))
+        };
+        let read = self.metrics.get(read).await;
         read.flatten()
             .ok_or_else(|| Failure::unavailable("the node is not responding"))
     }
@@ -104,7 +112,7 @@ impl Health {
         let (cluster, cached) = match timeout.filter(|it| !it.is_zero() && *it < REQUEST_TIMEOUT) {
             Some(timeout) => {
                 let config = within(self.config.clone(), timeout);
-                let cluster = Cluster::new(config, self.known.store());
+                let cluster = Cluster::new(config, self.readers.members());
                 (Arc::new(cluster), &self.hurried_report)
             }
             None => (self.cluster.clone(), &self.report),

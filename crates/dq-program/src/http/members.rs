@@ -1,12 +1,12 @@
-//! Leader discovery for HTTP's clients, and membership changes: `/remove` and `POST /leader`.
+//! Membership changes: `/remove` and `POST /leader`.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dq_client::{Cluster, Config, ErrorKind, MemStore, Member, NodeStore, Role};
-use dq_server::{Meter, Node};
+use dq_client::{Cluster, Config, ErrorKind};
+use dq_server::internals::Readers;
 use http_body_util::{BodyExt, Limited};
 use hyper::StatusCode;
 use hyper::body::Incoming;
@@ -23,61 +23,12 @@ const BODY_MAX: usize = 4096;
 
 const FORM: &str = "the body has to be {\"id\": \"ID\"}, with the id of a member";
 
-/// The nodes that can be asked for the leader.
-#[derive(Debug, Clone)]
-pub(super) struct KnownNodes {
-    meter: Meter,
-    addresses: Arc<[String]>,
-}
-
-impl KnownNodes {
-    pub(super) fn new(node: &Node) -> KnownNodes {
-        KnownNodes {
-            meter: node.meter().clone(),
-            addresses: node.readers().known().into(),
-        }
-    }
-
-    /// Returns a store for a client.
-    pub(super) fn store(&self) -> Store {
-        Store {
-            meter: self.meter.clone(),
-            members: MemStore::new(self.addresses.iter().cloned()),
-        }
-    }
-}
-
-/// The members that a client has learned of, plus the leader that this node knows. A non-voter knows the leader too
-/// but, as in C dqlite, does not tell clients.
-pub(super) struct Store {
-    meter: Meter,
-    members: MemStore,
-}
-
-impl NodeStore for Store {
-    fn get(&self) -> dq_client::Result<Vec<Member>> {
-        let mut members = self.members.get()?;
-        let leader = self.meter.status().and_then(|status| status.leader);
-        if let Some((id, address)) = leader
-            && !members.iter().any(|member| member.address == address)
-        {
-            let role = Role::Voter;
-            members.push(Member { id, address, role });
-        }
-        Ok(members)
-    }
-
-    fn set(&self, members: &[Member]) -> dq_client::Result<()> {
-        self.members.set(members)
-    }
-}
-
 /// Applies membership changes.
 pub(super) struct Membership(Arc<Cluster<'static>>);
 
 impl Membership {
-    pub(super) fn new(config: Config, known: &KnownNodes) -> Membership {
-        let cluster = Cluster::new(config, known.store());
+    pub(super) fn new(config: Config, readers: &Readers) -> Membership {
+        let cluster = Cluster::new(config, readers.members());
         Membership(Arc::new(cluster.timeout(Some(TIME))))
     }
 

@@ -15,6 +15,7 @@
 mod auth;
 mod cached;
 mod client;
+mod connections;
 mod csrf;
 mod dashboard;
 mod databases;
@@ -36,7 +37,7 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use dq_client::{Cluster, Config};
-use dq_server::internals::listener;
+use dq_server::internals::{idle_connections_max, listener};
 use dq_server::{FILES_RESERVED, Node, TlsConfig};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
@@ -46,7 +47,8 @@ use self::csrf::{CsrfGuard, host_of};
 use self::dashboard::Dashboard;
 use self::databases::Databases;
 use self::health::Health;
-use self::members::{KnownNodes, Membership};
+use self::members::Membership;
+use self::quota::FairSemaphore;
 use self::router::{Router, Scope};
 use self::server::Port;
 pub(crate) use self::server::Server;
@@ -56,14 +58,14 @@ use crate::connect::quick;
 /// Maximum concurrent connections on the metrics port.
 const HEALTH_CONNECTIONS_MAX: usize = 16;
 
-/// Maximum concurrent connections on the HTTP port, besides watch streams.
-const CONNECTIONS_MAX: usize = 128;
+/// Connections that the HTTP port holds besides watch streams, if the open file limit allows.
+const CONNECTIONS_MAX: u64 = 10_240;
+
+/// The same, however low that limit is.
+const CONNECTIONS_MIN: u64 = 128;
 
 /// Watch streams that are allowed however low the open file limit is.
 const STREAMS_MIN: u64 = 64;
-
-/// File descriptors that HTTP may use besides watch streams: for clients, and for connections to the leader.
-const FILES_MAX: u64 = (CONNECTIONS_MAX + sql::SESSIONS_MAX) as u64;
 
 /// How long SQL requests look for a leader; any election is over by then. It scales with the configured network
 /// latency.
@@ -118,8 +120,17 @@ pub(crate) struct Sockets<'o> {
     tls: Option<TlsConfig>,
     http: Option<(TcpListener, SocketAddr)>,
     metrics: Option<(TcpListener, SocketAddr)>,
-    /// The limit on watch streams.
+    capacity: Capacity,
+}
+
+/// What fits in HTTP's part of the open file limit.
+#[derive(Default)]
+struct Capacity {
+    /// Connections of clients, including watch streams.
+    connections: u64,
     streams: u64,
+    /// Connections to the leader.
+    sessions: u64,
 }
 
 impl Options {
@@ -157,30 +168,37 @@ impl Options {
             tls: tls.cloned(),
             http,
             metrics: open("metrics", &self.metrics)?,
-            streams: self
-                .http
-                .as_ref()
-                .map_or(0, |_| self.raise_file_limit_for_streams()),
+            capacity: match self.http {
+                Some(_) => self.raise_file_limit(),
+                None => Capacity::default(),
+            },
         })
     }
 
-    /// Raises the soft limit on open files as far as the watch streams need, and returns how many of them fit. They
-    /// must never take the descriptors that the node needs for its log.
-    fn raise_file_limit_for_streams(&self) -> u64 {
+    /// Raises the soft limit on open files as far as the clients need, and returns how many of them fit. They must never
+    /// take the descriptors that the node needs for its log.
+    fn raise_file_limit(&self) -> Capacity {
+        let wanted = CONNECTIONS_MAX + self.http_streams;
         // The node reserves at most half of the limit for itself and HTTP.
-        let others = FILES_RESERVED + FILES_MAX;
-        let needed = 2 * (others + self.http_streams);
+        let needed = 2 * (FILES_RESERVED + idle_connections_max(u64::MAX) as u64 + wanted);
         let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap_or_default();
         let raised = needed.min(hard).max(soft);
         let files = setrlimit(Resource::RLIMIT_NOFILE, raised, hard).map_or(soft, |()| raised);
-        let streams = (files / 2).saturating_sub(others).max(STREAMS_MIN);
-        if streams < self.http_streams {
+        let sessions = idle_connections_max(files) as u64;
+        let connections = (files / 2)
+            .saturating_sub(FILES_RESERVED + sessions)
+            .clamp(CONNECTIONS_MIN + STREAMS_MIN, wanted);
+        let streams = (connections - CONNECTIONS_MIN).min(self.http_streams);
+        if connections < wanted {
             log::info!(
-                "HTTP allows {streams} watch streams: for {}, raise the open file limit from {files} to {needed}",
-                self.http_streams
+                "HTTP allows {connections} connections, of which {streams} can be watch streams: for more, raise the open file limit from {files} to {needed}"
             );
         }
-        streams.min(self.http_streams)
+        Capacity {
+            connections,
+            streams,
+            sessions,
+        }
     }
 
     /// Returns whether SQL is served on this address, and logs what an operator should know about that.
@@ -219,7 +237,7 @@ fn is_loopback(address: SocketAddr) -> bool {
 impl Sockets<'_> {
     /// Returns how many file descriptors HTTP may use.
     pub(crate) fn files_max(&self) -> u64 {
-        FILES_MAX + self.streams
+        self.capacity.connections + self.capacity.sessions
     }
 
     /// Returns the URL that others should use for the node with this address.
@@ -275,7 +293,7 @@ impl Sockets<'_> {
                     .acquire_timeout(search)
                     .attempt_timeout(search);
                 databases = Some(Databases::new(config.clone(), node));
-                sql = Some(Sql::new(config, node, self.streams as usize));
+                sql = Some(Sql::new(config, node, self.capacity.streams as usize));
             }
             if tls.is_none() {
                 names = Some(options.names(node.address()));
@@ -284,15 +302,15 @@ impl Sockets<'_> {
                 listener,
                 tls,
                 scope: Scope::All,
-                connections_max: CONNECTIONS_MAX,
+                connections_max: self.capacity.connections as usize,
             });
         }
         if ports.is_empty() {
             return Ok(None);
         }
         let own = node.address().to_owned();
-        let (client, known) = (quick(client), KnownNodes::new(node));
-        let cluster = Arc::new(Cluster::new(client.clone(), known.store()));
+        let (client, readers) = (quick(client), node.readers());
+        let cluster = Arc::new(Cluster::new(client.clone(), readers.members()));
         let database = sql.is_some().then(|| options.http_database.clone());
         let site = Router {
             guard: CsrfGuard { names },
@@ -303,10 +321,11 @@ impl Sockets<'_> {
                 node.meter().clone(),
                 cluster,
                 client.clone(),
-                known.clone(),
+                readers.clone(),
                 own,
             ),
-            changes: Membership::new(client, &known),
+            changes: Membership::new(client, readers),
+            slow_routes: FairSemaphore::new(router::SLOW_ROUTES_MAX),
             sql,
             databases,
         };

@@ -16,12 +16,16 @@ use super::databases::Databases;
 use super::health::Health;
 use super::members::Membership;
 use super::parameters::Parameters;
+use super::quota::FairSemaphore;
 use super::response::{Failure, HttpResponse};
 use super::sql::{Endpoint, Sql};
 
 /// The header in which rqlite's clients look for its version, and the version whose API this is.
 const VERSION: HeaderName = HeaderName::from_static("x-rqlite-version");
 const RQLITE: &str = concat!("v10.0.0+dq.", env!("CARGO_PKG_VERSION"));
+
+/// How many requests without SQL may wait for another node at once, each on a thread. Others queue.
+pub(super) const SLOW_ROUTES_MAX: usize = 64;
 
 /// The routes that a connection may use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -83,6 +87,7 @@ pub(super) struct Router {
     pub(super) page: Dashboard,
     pub(super) health: Health,
     pub(super) changes: Membership,
+    pub(super) slow_routes: FairSemaphore,
     /// `None` if SQL is not allowed.
     pub(super) sql: Option<Sql>,
     /// As `sql`.
@@ -156,6 +161,15 @@ impl Router {
         access: &Access,
         client: &Client,
     ) -> Result<HttpResponse, Failure> {
+        let _turn = match handler {
+            Handler::StepDown | Handler::Remove => {
+                Some(self.slow_routes.acquire(client.address()).await)
+            }
+            Handler::Ready if parameters.has("sync") => {
+                Some(self.slow_routes.acquire(client.address()).await)
+            }
+            _ => None,
+        };
         match handler {
             Handler::Page => Ok(self.page.html()),
             Handler::PageFacts => Ok(self.page.facts(&*self.health.read().await?, access).await),

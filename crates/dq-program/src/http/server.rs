@@ -1,17 +1,15 @@
 //! Accepts HTTP/1.1 connections, with optional TLS, and enforces their limits.
 //!
-//! One thread serves all connections, and blocking work goes to its runtime's thread pool. At the connection limit, a
-//! new connection evicts an idle one, so idle connections never lock a client out. If none is idle, the new one may
-//! serve only probes. There are timeouts for the handshake, the request head, the body, and for a client that does not
-//! read its response. Watch streams have a limit of their own, and do not count as connections here.
+//! One thread serves all connections, and blocking work goes to its runtime's thread pool. There are timeouts for the
+//! handshake, the request head, the body, and for a client that does not read its response.
 
 use std::convert::Infallible;
-use std::net::{IpAddr, SocketAddr};
+use std::io;
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
-use std::{collections::HashMap, io};
 
 use dq_server::TlsConfig;
 use hyper::Request;
@@ -23,20 +21,19 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
-use tokio::task::{JoinHandle as Task, JoinSet, yield_now};
+use tokio::task::{JoinSet, yield_now};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::{TlsAcceptor, rustls};
 
 use super::auth::Gate;
 use super::client::Client;
+use super::connections::Connections;
 use super::dashboard::history;
-use super::router::{Router, Scope};
+use super::router::{Router, SLOW_ROUTES_MAX, Scope};
 
 /// Threads for blocking work, with a few spare for requests without SQL.
-const THREADS_MAX: usize = super::sql::THREADS_MAX + super::databases::THREADS_MAX + 8;
-
-/// Connections reserved for probes while all others have requests in flight.
-const RESERVE: usize = 16;
+const THREADS_MAX: usize =
+    super::sql::THREADS_MAX + super::databases::THREADS_MAX + SLOW_ROUTES_MAX + 8;
 
 /// Connections that may wait to be accepted. With the default of 128, the kernel drops many when browsers reconnect
 /// together.
@@ -130,9 +127,6 @@ fn run(
         tokio::spawn(async move {
             loop {
                 recorded.record().await;
-                if let Some(sql) = &recorded.sql {
-                    sql.close_idle();
-                }
                 sleep(history::INTERVAL).await;
             }
         });
@@ -149,31 +143,6 @@ fn run(
     runtime.shutdown_background();
 }
 
-/// An open connection.
-struct Open {
-    task: Task<()>,
-    client: Arc<Client>,
-    scope: Scope,
-}
-
-/// Closes an idle connection, if there is one: the oldest of the client that has the most. Probe connections go last.
-fn close_idle(open: &mut Vec<Open>) {
-    let mut counts: HashMap<IpAddr, usize> = HashMap::new();
-    for one in open.iter() {
-        *counts.entry(one.client.address()).or_default() += 1;
-    }
-    let idle = open.iter().enumerate();
-    let idle = idle.filter(|(_, one)| !one.client.is_waiting());
-    // `max_by_key` returns the last maximum, so iterate backwards to get the oldest.
-    let idle = idle.rev().max_by_key(|(_, one)| {
-        let count = counts[&one.client.address()];
-        (one.scope != Scope::Probes, count)
-    });
-    if let Some((at, _)) = idle {
-        open.remove(at).task.abort();
-    }
-}
-
 async fn listen(
     port: Port,
     site: Arc<Router>,
@@ -182,17 +151,15 @@ async fn listen(
     port.listener.set_nonblocking(true)?;
     socket2::SockRef::from(&port.listener).listen(BACKLOG)?;
     let listener = TcpListener::from_std(port.listener)?;
-    let mut open: Vec<Open> = Vec::new();
-    // Kept apart, so that accepting a connection does not scan thousands of them.
-    let mut streams: Vec<Task<()>> = Vec::new();
-    let reserve = match port.scope {
-        Scope::All => RESERVE,
-        Scope::Health | Scope::Probes => 0,
-    };
+    let refusals = site.health.refusals.clone();
+    let mut open = Connections::new(port.scope, port.connections_max, refusals);
     loop {
         let accepted = tokio::select! {
-            accepted = listener.accept() => accepted,
+            // Connections that have ended must not count against the limit.
+            biased;
             _ = stopping.changed() => break,
+            Some(()) = open.ended() => continue,
+            accepted = listener.accept() => accepted,
         };
         let (stream, peer) = match accepted {
             Ok(accepted) => accepted,
@@ -202,25 +169,8 @@ async fn listen(
                 continue;
             }
         };
-        open.retain(|one| !one.task.is_finished());
-        for one in open.extract_if(.., |one| one.client.is_stream()) {
-            if streams.len() == streams.capacity() {
-                streams.retain(|task| !task.is_finished());
-                streams.reserve(streams.len());
-            }
-            streams.push(one.task);
-        }
-        if open.len() + reserve >= port.connections_max {
-            close_idle(&mut open);
-        }
-        if open.len() >= port.connections_max {
+        let Some(scope) = open.admit() else {
             continue;
-        }
-        let others = open.iter().filter(|one| one.scope != Scope::Probes);
-        let scope = if others.count() + reserve < port.connections_max {
-            port.scope
-        } else {
-            Scope::Probes
         };
         let client = Arc::new(Client::new(peer, stopping.clone()));
         let connection = Connection {
@@ -230,22 +180,12 @@ async fn listen(
             client: client.clone(),
             stopping: stopping.clone(),
         };
-        let task = tokio::spawn(connection.serve(stream, port.tls.clone()));
-        open.push(Open {
-            task,
-            client,
-            scope,
-        });
+        open.spawn(client, scope, connection.serve(stream, port.tls.clone()));
         // Let it read its request. Otherwise a burst of connections would look idle, and evict each other.
         yield_now().await;
     }
     drop(listener);
-    let all = async {
-        for task in open.into_iter().map(|one| one.task).chain(streams) {
-            // The connection has logged its own errors.
-            let _ = task.await;
-        }
-    };
+    let all = async { while open.ended().await.is_some() {} };
     let _ = timeout(STOP + LAST_RESPONSES, all).await;
     Ok(())
 }

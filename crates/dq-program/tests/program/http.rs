@@ -1,6 +1,7 @@
 //! SQL and cluster status over HTTP, and fairness between HTTP clients. rqlite compatibility is tested in
 //! `http_rqlite.rs`.
 
+use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
@@ -391,7 +392,8 @@ const ENDLESS: &str =
 #[test]
 fn greedy_clients_do_not_starve_others() {
     needs!(Kind::Dq);
-    let (_server, http) = start(1);
+    // This leaves room for 192 connections.
+    let (_server, http) = start_with(Options::quick(1).open_files_max(512));
     create_table(&http);
     // They share one address, like clients behind a proxy, and use every available connection.
     let text = |path: &str, sql: &str| request("POST", path, &[JSON], &format!("[{sql:?}]"));
@@ -399,7 +401,7 @@ fn greedy_clients_do_not_starve_others() {
     let create = format!("CREATE TABLE t AS {ENDLESS}");
     let writes = text("/db/execute?db=other&timeout=5m", &create);
     let half = "POST /db/execute HTTP/1.1\r\nContent-Length: 16000000\r\n\r\n[";
-    for (count, text) in [(200, half), (40, &endless), (40, &writes), (150, &endless)] {
+    for (count, text) in [(200, half), (40, &endless), (40, &writes), (200, &endless)] {
         let _held = crowd(&http, count, text);
         for _ in 0..3 {
             check(&get(&http, "/readyz"), READY);
@@ -444,17 +446,88 @@ fn non_voters_find_the_leader() {
     }
 }
 
+fn metric(http: &str, name: &str) -> usize {
+    let all = get(http, "/metrics").body;
+    let value = |line: &str| line.strip_prefix(name)?.trim().parse().ok();
+    all.lines().find_map(value).expect(name)
+}
+
+#[test]
+fn hundreds_of_clients_keep_their_connections_and_take_turns() {
+    let (server, http) = start_with(Options::default());
+    create_table(&http);
+    let body = r#"["INSERT INTO t VALUES (1)"]"#;
+    let text = format!(
+        "POST /db/execute HTTP/1.1\r\n{JSON}\r\nContent-Length: {}\r\n\r\n{body}",
+        body.len()
+    );
+    let clients = Vec::from_iter((0..500).map(|_| begin(&http, "")));
+    for _ in 0..2 {
+        for mut client in &clients {
+            client.write_all(text.as_bytes()).expect("sent");
+        }
+        for client in &clients {
+            let mut response = Vec::new();
+            BufReader::new(client)
+                .read_until(b']', &mut response)
+                .expect("a response");
+            assert_contains!(String::from_utf8_lossy(&response), "\"rows_affected\":1");
+        }
+    }
+    assert_eq!(
+        pool([&server], "app").number("SELECT count(*) FROM t"),
+        1000
+    );
+    assert_eq!(metric(&http, "dq_connections_refused_total "), 0);
+}
+
+#[test]
+fn request_that_gets_no_turn_has_no_effect() {
+    let (server, http) = start_with(Options::default().with(&["--busy-timeout-ms", "600000"]));
+    create_table(&http);
+    let mut holder = pool([&server], "app").get().expect("a connection");
+    holder.execute("BEGIN IMMEDIATE", ()).expect("begun");
+    let text = request(
+        "POST",
+        "/db/execute?timeout=1h",
+        &[JSON],
+        r#"["INSERT INTO t VALUES (1)"]"#,
+    );
+    let waiting = crowd(&http, 200, &text);
+    wait_until(
+        TIMEOUT,
+        || get(&http, "/db/query?timeout=100ms&q=SELECT+1"),
+        |it| it.status == 503,
+    );
+    let late = post(&http, "/db/execute?timeout=100ms", r#"["DROP TABLE t"]"#);
+    assert_eq!(late.status, 503);
+    assert_contains!(late.body, "not started within 100ms");
+    check(
+        &post(&http, "/db/execute?db=other", r#"["CREATE TABLE t (a)"]"#),
+        DONE,
+    );
+    holder.execute("COMMIT", ()).expect("committed");
+    for mut client in waiting {
+        assert_contains!(talk(&mut client, b""), "\"rows_affected\":1");
+    }
+}
+
+#[test]
+fn connections_beyond_the_limit_are_counted_and_logged_once() {
+    let (server, http) = start_with(Options::quick(1).open_files_max(512));
+    let _idle = crowd(&http, 220, "");
+    wait_until(
+        TIMEOUT,
+        || metric(&http, "dq_connections_refused_total "),
+        |count| *count >= 220 - 192,
+    );
+    assert_eq!(server.log().matches("limit of 192 connections").count(), 1);
+}
+
 #[test]
 fn sessions_are_kept_for_many_databases_up_to_a_limit() {
     needs!(Kind::Dq);
     let (_server, http) = start_with(Options::quick(1).open_files_max(1024));
-    let metric = |name: &str| -> usize {
-        let all = get(&http, "/metrics").body;
-        let value = all
-            .lines()
-            .find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
-        value.expect(name)
-    };
     let visit = |databases: usize| {
         for name in 0..databases {
             let response = post(&http, &format!("/db/execute?db={name}"), r#"["SELECT 1"]"#);
@@ -462,12 +535,16 @@ fn sessions_are_kept_for_many_databases_up_to_a_limit() {
         }
     };
     visit(40);
-    wait_until(TIMEOUT, || metric("dq_connections "), |open| *open >= 40);
-    visit(200);
     wait_until(
         TIMEOUT,
-        || metric("dq_connections "),
-        |open| (100..150).contains(open),
+        || metric(&http, "dq_connections "),
+        |open| *open >= 40,
+    );
+    visit(300);
+    wait_until(
+        TIMEOUT,
+        || metric(&http, "dq_connections "),
+        |open| (180..220).contains(open),
     );
 }
 

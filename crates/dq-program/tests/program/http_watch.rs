@@ -257,8 +257,12 @@ fn streams_by_the_thousand_ignore_other_tables_and_all_get_changes() {
 fn streams_stay_within_the_open_file_limit() {
     needs!(Kind::Dq);
     let (server, http) = start_with(Options::quick(1).open_files_max(1024));
-    assert_contains!(server.log(), "allows 64 watch streams", "from 1024 to 9536");
-    let _open: Vec<Events> = (0..48)
+    assert_contains!(
+        server.log(),
+        "116 can be watch streams",
+        "from 1024 to 32704"
+    );
+    let _open: Vec<Events> = (0..87)
         .map(|_| Events::open(&http, "q=SELECT+1", ""))
         .collect();
     let refused = get(&http, "/db/watch?q=SELECT+1");

@@ -5,16 +5,19 @@
 //! makes SQLite re-prepare every statement.
 
 use std::collections::VecDeque;
-use std::hash::{DefaultHasher, Hash, Hasher};
+
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::handle::Prepared;
 use crate::sql;
+use crate::statement_lru::{Cached, StatementLru};
 
-/// The capacity of a connection's cache, in bytes.
-const BYTES_MAX: usize = 128 * 1024;
+/// The capacity of a connection's cache, in bytes: a few hundred statements. The node empties caches when its clients
+/// reach their memory limit.
+const BYTES_MAX: usize = 2 << 20;
 
 /// How many distinct SQL strings a connection remembers in order to detect a second use.
-const SEEN_MAX: usize = 32;
+const SEEN_MAX: usize = 1024;
 
 /// The longest SQL string that is cached, in bytes.
 const TEXT_MAX: usize = 16 * 1024;
@@ -22,11 +25,15 @@ const TEXT_MAX: usize = 16 * 1024;
 /// A connection's cached statements.
 #[derive(Debug, Default)]
 pub(super) struct StatementCache {
-    /// Each statement with its size in bytes, least recently used first.
-    kept: VecDeque<(Prepared, usize)>,
-    bytes: usize,
+    kept: StatementLru<Prepared>,
     /// Hashes of SQL strings that have been seen once.
-    seen: VecDeque<u64>,
+    seen: VecDeque<u32>,
+}
+
+impl Cached for Prepared {
+    fn sql(&self) -> &[u8] {
+        self.stmt.sql()
+    }
 }
 
 impl StatementCache {
@@ -35,11 +42,8 @@ impl StatementCache {
         if text.len() > TEXT_MAX || !sql::is_cacheable(text) {
             return false;
         }
-        let mut hasher = DefaultHasher::new();
-        text.hash(&mut hasher);
-        let hash = hasher.finish();
-        if let Some(found) = self.seen.iter().position(|seen| *seen == hash) {
-            self.seen.remove(found);
+        let hash = xxh3_64(text) as u32;
+        if self.seen.contains(&hash) {
             return true;
         }
         if self.seen.len() == SEEN_MAX {
@@ -52,35 +56,22 @@ impl StatementCache {
     /// Removes the statement for this SQL from the cache and returns it with its size. The caller puts it back after
     /// use.
     pub(super) fn take(&mut self, text: &[u8]) -> Option<(Prepared, usize)> {
-        let found = self
-            .kept
-            .iter()
-            .rposition(|(kept, _)| kept.stmt.sql() == text)?;
-        let (prepared, bytes) = self.kept.remove(found)?;
-        self.bytes -= bytes;
-        Some((prepared, bytes))
+        self.kept.take(text)
     }
 
     /// Caches a finished statement, evicting the least recently used ones if necessary.
     pub(super) fn keep(&mut self, mut prepared: Prepared, bytes: usize) {
         prepared.stmt.clear_bindings();
-        self.kept.push_back((prepared, bytes));
-        self.bytes += bytes;
-        while self.bytes > BYTES_MAX
-            && let Some((_, bytes)) = self.kept.pop_front()
-        {
-            self.bytes -= bytes;
-        }
+        self.kept.put(prepared, bytes, BYTES_MAX);
     }
 
     /// Returns the most recently cached statement.
     pub(super) fn last(&mut self) -> Option<&mut Prepared> {
-        self.kept.back_mut().map(|(prepared, _)| prepared)
+        self.kept.last()
     }
 
     /// Empties the cache.
     pub(super) fn clear(&mut self) {
-        self.bytes = 0;
         self.kept = Default::default();
     }
 }
@@ -127,8 +118,8 @@ mod tests {
             assert_eq!([(); 3].map(|()| call(&sql)), [false, false, true]);
         }
         assert!(!call("SELECT 1"));
-        assert!(!cache.kept.is_empty());
+        assert!(cache.last().is_some());
         cache.clear();
-        assert!(cache.kept.is_empty());
+        assert!(cache.last().is_none());
     }
 }

@@ -85,15 +85,18 @@ impl Classes {
         stmt: &'s Stmt,
         typed_null: TypedNull,
     ) -> impl ExactSizeIterator<Item = ValueRef<'s>> {
-        (0..stmt.column_count()).map(move |column| {
-            let class = self.classes.get(column).copied();
-            value(
-                stmt,
-                column,
-                class.unwrap_or(ColumnClass::Plain),
-                typed_null,
-            )
-        })
+        (0..stmt.column_count()).map(move |at| self.value(at, stmt.column(at), typed_null))
+    }
+
+    /// Returns the value of the column `at` in its wire representation.
+    pub(crate) fn value<'s>(
+        &self,
+        at: usize,
+        column: ColumnRef<'s>,
+        typed_null: TypedNull,
+    ) -> ValueRef<'s> {
+        let class = self.classes.get(at).copied();
+        value(column, class.unwrap_or(ColumnClass::Plain), typed_null)
     }
 }
 
@@ -110,17 +113,16 @@ pub(super) fn row_size(stmt: &Stmt) -> usize {
         .fold(0, usize::saturating_add)
 }
 
-/// Returns a column's value in its wire representation.
-fn value(stmt: &Stmt, column: usize, class: ColumnClass, typed_null: TypedNull) -> ValueRef<'_> {
-    match (stmt.column(column), class) {
+fn value(column: ColumnRef<'_>, class: ColumnClass, typed_null: TypedNull) -> ValueRef<'_> {
+    match (column, class) {
         (ColumnRef::Integer(v), ColumnClass::Date) => ValueRef::UnixTime(v),
         (ColumnRef::Integer(v), ColumnClass::Boolean) => ValueRef::Boolean(v.cast_unsigned()),
         (ColumnRef::Integer(v), ColumnClass::Plain) => ValueRef::Integer(v),
-        (ColumnRef::Text(t), _) if typed_null == TypedNull::Exact && t.contains(&0) => {
-            ValueRef::Blob(t)
-        }
-        (ColumnRef::Text(t), ColumnClass::Date) => ValueRef::Iso8601(sql::until_nul(t)),
-        (ColumnRef::Text(t), _) => ValueRef::Text(sql::until_nul(t)),
+        (ColumnRef::Text(all), _) => match sql::until_nul(all) {
+            text if typed_null == TypedNull::Exact && text.len() < all.len() => ValueRef::Blob(all),
+            text if class == ColumnClass::Date => ValueRef::Iso8601(text),
+            text => ValueRef::Text(text),
+        },
         (ColumnRef::Null, _) if typed_null != TypedNull::Default => ValueRef::Null,
         (ColumnRef::Null, ColumnClass::Date) => ValueRef::Iso8601(b""),
         (ColumnRef::Null, ColumnClass::Boolean) => ValueRef::Boolean(0),

@@ -98,7 +98,7 @@ impl NodeBuilder {
     }
 
     /// Configures the connections that [`Node::pool`](crate::Node::pool) opens: pool size, timeouts and retries. They
-    /// use the node's TLS settings. The default pool size is 64. The PRAGMAs of
+    /// use the node's TLS settings and dialer. The default pool size is 64. The PRAGMAs of
     /// [`Config::setup`](dq_client::Config::setup) also apply to the node's readers.
     pub fn client(mut self, client: dq_client::Config) -> NodeBuilder {
         self.client = client.or_pool_size(POOL_SIZE);
@@ -347,7 +347,7 @@ impl NodeBuilder {
     /// Enables the slow statement log, with a threshold in whole milliseconds. Slow statements are logged and listed in
     /// [`Levels::slow_statements`](crate::metrics::Levels::slow_statements). As in
     /// [`Counters::exec`](crate::metrics::Counters::exec), the time runs from receiving the whole request to sending
-    /// the last response.
+    /// the last response. The queries of readers and watches are logged too, with the time that they ran.
     pub fn slow_statements(mut self, from: Duration) -> NodeBuilder {
         self.settings.slow_statement_ms = Some(millis(from));
         self

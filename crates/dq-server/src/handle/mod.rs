@@ -24,6 +24,7 @@ use builder::millis;
 pub use error::{StartError, StopError};
 use ready::Bootstrap;
 pub use start::FILES_RESERVED;
+pub(crate) use start::open_file_limit;
 
 mod builder;
 mod error;

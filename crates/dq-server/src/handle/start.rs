@@ -43,12 +43,16 @@ pub const FILES_RESERVED: u64 = 64;
 /// How many bytes temporary files must leave free on the data directory's file system.
 const TEMP_DISK_FREE_MIN: u64 = 512 << 20;
 
-/// Returns how many connections the open file limit allows, if the host application needs `others` descriptors.
-fn files_for_connections(others: u64) -> usize {
+pub(crate) fn open_file_limit() -> u64 {
     use nix::sys::resource::{Resource, getrlimit};
 
     // If the limit is unknown, we rely on accepting being paused when it is reached.
-    let files = getrlimit(Resource::RLIMIT_NOFILE).map_or(u64::MAX, |(soft, _)| soft);
+    getrlimit(Resource::RLIMIT_NOFILE).map_or(u64::MAX, |(soft, _)| soft)
+}
+
+/// Returns how many connections the open file limit allows, if the host application needs `others` descriptors.
+fn files_for_connections(others: u64) -> usize {
+    let files = open_file_limit();
     let reserved = FILES_RESERVED.saturating_add(others).min(files / 2);
     usize::try_from(files - reserved).unwrap_or(usize::MAX)
 }
@@ -255,7 +259,7 @@ impl NodeBuilder {
             address: address.clone(),
             mailbox: mailbox.clone(),
         });
-        let pool_client = self.with_tls(self.client.clone().entrance(pipes.clone()));
+        let pool_client = self.with_transport(self.client.clone().entrance(pipes.clone()));
         let space = writer.snapshot_space();
         let log_writer = LogWriterThread::start(writer, mailbox.clone()).map_err(StartError::Io)?;
         let compression = if self.compress {
@@ -266,7 +270,13 @@ impl NodeBuilder {
         let disk = dir.disk().clone();
         let (reader_mailbox, reader_mail) = mailbox.sibling();
         let pragmas = self.client.setup_pragmas();
-        let readers = Arc::new(Shared::new(reader_mailbox, vfs.clone(), pragmas));
+        let readers = Arc::new(Shared::new(
+            &mailbox,
+            reader_mailbox,
+            vfs.clone(),
+            pragmas,
+            &self.settings,
+        ));
         let receiver = Receiver::new(disk.clone(), compression, vfs, mailbox.clone());
         let host = Arc::new(Host::new(self.dir.clone(), self.tls.clone()));
         let log = log_writer.queue();
@@ -357,15 +367,15 @@ impl NodeBuilder {
         self.dialer.clone().unwrap_or_else(|| Arc::new(PlainDialer))
     }
 
-    /// Returns the settings of a client that reaches other nodes in the same way as Raft does.
     fn peer_client(&self) -> Config {
-        self.with_tls(match &self.dialer {
-            Some(dialer) => Config::new().tunnel(Arc::new(Tunnel(dialer.clone()))),
-            None => Config::new(),
-        })
+        self.with_transport(Config::new())
     }
 
-    fn with_tls(&self, client: Config) -> Config {
+    /// Makes a client reach other nodes in the same way as Raft does.
+    fn with_transport(&self, mut client: Config) -> Config {
+        if let Some(dialer) = &self.dialer {
+            client = client.tunnel(Arc::new(Tunnel(dialer.clone())));
+        }
         match &self.tls {
             Some(tls) => client.tls(tls.clone()),
             None => client,

@@ -13,7 +13,7 @@ use mio::Waker;
 use super::net::dial::Link;
 use super::net::tls::Secured;
 use crate::exec::Finished;
-use crate::metrics::Metrics;
+use crate::metrics::{Metrics, SlowStatement};
 use crate::node::databases::apply::Databases;
 use crate::node::sessions::connection::ConnId;
 use crate::node::{BootstrapError, Input, Membership, ReceivedSnapshot, Status};
@@ -33,6 +33,8 @@ pub enum Mail {
     /// This session's statement started on a worker as a short read but turned out to be slow. It is paused until the
     /// reply says whether it may continue.
     Slow(u64, Sender<bool>),
+    /// A read of the host application belongs in the slow statement log.
+    SlowRead(SlowStatement),
     /// A dial has finished. Holds the peer's id, the attempt number and the result.
     Dialled(u64, u64, std::io::Result<Link>),
     /// A connection's TLS handshake has finished, or `None` if it failed.

@@ -15,16 +15,23 @@ use super::invalidation::PAGES_MAX;
 use super::mail::ReaderMail;
 use super::point_read::is_point_read;
 use super::shared::{Database, ReaderPin, Shared};
-use super::{Outcome, Take};
+use super::{Outcome, Take, warm_up};
 use crate::error::{INTERRUPTED, SNAPSHOT_TOO_OLD};
 use crate::exec::{Classes, TypedNull, bindable};
 use crate::sql;
+use crate::statement_lru::{Cached, StatementLru};
 
-/// The capacity of a connection's statement cache.
-const STATEMENTS_MAX: usize = 32;
+/// The capacity of a connection's statement cache, in bytes: about a thousand simple statements.
+const STATEMENTS_BYTES: usize = 4 << 20;
 
-/// A connection that uses more bytes than this drops its statements and page cache. Longer SQL is never cached.
-const MEMORY_MAX: usize = 1 << 20;
+/// The same while the node's readers exceed their memory limit.
+const STATEMENTS_BYTES_MIN: usize = 256 << 10;
+
+/// What a cached statement keeps of the buffer for its rows, in bytes.
+const ROW_BYTES: usize = 1024;
+
+/// A connection frees its page cache when that may have grown by this many bytes.
+const PAGE_CACHE_BYTES: usize = 1 << 20;
 
 /// The error message for trailing SQL after the first statement.
 const TAIL: &str = "nonempty statement tail";
@@ -46,13 +53,16 @@ pub(super) enum Pace {
 
 /// One connection. The field order makes its statements drop first.
 pub(super) struct Connection {
-    /// Least recently used first.
-    statements: Vec<Prepared>,
+    statements: StatementLru<Box<Prepared>>,
     db: Db,
     reader_pin: Arc<ReaderPin>,
     shared: Arc<Shared>,
     /// Its contribution to the readers' memory total, in bytes.
     counted: usize,
+    /// Its memory without statements and page cache, which is mostly the schema.
+    base_memory: usize,
+    /// How many sweeps have found it idle since its last read.
+    pub(super) idle_sweeps: u32,
     /// A statement may have changed the connection's state in a way that the next read would notice.
     is_dirty: bool,
     /// The [schema](Version::schema_id) of the version that was read last.
@@ -80,6 +90,12 @@ struct Prepared {
     is_point_read: Option<bool>,
 }
 
+impl Cached for Box<Prepared> {
+    fn sql(&self) -> &[u8] {
+        self.sql.as_bytes()
+    }
+}
+
 impl Connection {
     /// Opens a connection to a database.
     pub(super) fn open(shared: &Arc<Shared>, database: &Database) -> Result<Connection> {
@@ -91,11 +107,13 @@ impl Connection {
             .mailbox
             .send(ReaderMail::ReaderPin(reader_pin.clone()));
         let mut connection = Connection {
-            statements: Vec::new(),
+            statements: StatementLru::default(),
             db,
             reader_pin,
             shared: shared.clone(),
             counted: 0,
+            base_memory: 0,
+            idle_sweeps: 0,
             is_dirty: false,
             schema,
         };
@@ -165,7 +183,12 @@ impl Connection {
     }
 
     fn finish(&mut self, sql: &str, params: &Bindings<'_>, pace: Pace, take: Take<'_>) -> Outcome {
+        let began = self.shared.slow_log.as_ref().map(|_| Instant::now());
         let outcome = self.run(sql, params, pace, take);
+        let has_run = pace != Pace::Short || !outcome.as_ref().is_err_and(is_too_long);
+        if let (Some(log), Some(began), true) = (&self.shared.slow_log, began, has_run) {
+            log.record(self.reader_pin.database(), sql, began.elapsed());
+        }
         let in_transaction = self.is_dirty && !self.db.autocommit();
         if in_transaction {
             self.db.rollback();
@@ -230,7 +253,7 @@ impl Connection {
         let version = self.reader_pin.begin(database);
         let schema = version.schema_id();
         if std::mem::replace(&mut self.schema, schema) != schema {
-            self.statements.clear();
+            self.statements = StatementLru::default();
         }
         version
     }
@@ -241,24 +264,47 @@ impl Connection {
     }
 
     fn run(&mut self, sql: &str, params: &Bindings<'_>, pace: Pace, take: Take<'_>) -> Outcome {
-        let known = self.statements.iter().rposition(|known| *known.sql == *sql);
-        if pace == Pace::Short && !known.is_some_and(|at| self.statements[at].is_short) {
-            return Err(too_long());
-        }
-        match known {
-            Some(at) => self.statements[at..].rotate_left(1),
+        let cached = self.statements.take(sql.as_bytes());
+        let is_repeated = cached.is_some();
+        let (mut prepared, bytes) = match cached {
+            Some(cached) => cached,
+            None if pace == Pace::Short => return Err(too_long()),
             None => {
-                let prepared = self.prepare(sql)?;
-                if self.statements.len() >= STATEMENTS_MAX {
-                    self.statements.remove(0);
-                }
-                self.statements.push(prepared);
+                // The first statement since the connection was opened, or the schema changed, loads the schema.
+                let prepared = Box::new(match self.statements.bytes() {
+                    0 => warm_up(|| self.prepare(sql))?,
+                    _ => self.prepare(sql)?,
+                });
+                let bytes = prepared.stmt.memory() + sql.len() + ROW_BYTES;
+                (prepared, bytes)
             }
+        };
+        let outcome = match pace {
+            Pace::Short if !prepared.is_short => Err(too_long()),
+            // Recognising a point read means preparing it again, which is wasted on SQL that never recurs.
+            _ if !is_repeated => self.execute(&mut prepared, params, Pace::Free, take),
+            _ => self.execute(&mut prepared, params, pace, take),
+        };
+        let bytes_max = if self.shared.has_spare_memory() {
+            STATEMENTS_BYTES
+        } else {
+            STATEMENTS_BYTES_MIN
+        };
+        if !self.is_dirty {
+            self.statements.put(prepared, bytes, bytes_max);
         }
-        let last = self.statements.len() - 1;
-        let prepared = &mut self.statements[last];
+        outcome
+    }
+
+    fn execute(
+        &mut self,
+        prepared: &mut Prepared,
+        params: &Bindings<'_>,
+        pace: Pace,
+        take: Take<'_>,
+    ) -> Outcome {
         let began = (pace != Pace::Free).then(Instant::now);
-        let outcome = local::bind(sql, prepared.params, params)
+        let outcome = local::bind(&prepared.sql, prepared.params, params)
             .and_then(|values| bind(&mut prepared.stmt, &values))
             .and_then(|()| rows(prepared, take))
             .map_err(|error| {
@@ -270,6 +316,7 @@ impl Connection {
             });
         prepared.stmt.reset();
         prepared.stmt.clear_bindings();
+        prepared.row.shrink_to(ROW_BYTES);
         if let Some(began) = began {
             // An extension's functions may block.
             prepared.is_short = outcome.is_ok()
@@ -277,10 +324,7 @@ impl Connection {
                 && !self.is_dirty
                 && !self.db.is_extended()
                 && *(prepared.is_point_read)
-                    .get_or_insert_with(|| is_point_read(&mut self.db, sql));
-        }
-        if self.is_dirty || sql.len() >= MEMORY_MAX {
-            self.statements.pop();
+                    .get_or_insert_with(|| is_point_read(&mut self.db, &prepared.sql));
         }
         outcome
     }
@@ -321,10 +365,11 @@ impl Connection {
     /// Prepares the connection for the next read. Returns false if it cannot be reused.
     pub(super) fn settle(&mut self) -> bool {
         let mut memory = self.db.memory();
-        if memory > MEMORY_MAX {
-            self.statements.clear();
+        let statements = self.statements.bytes();
+        if memory > self.base_memory + statements + PAGE_CACHE_BYTES {
             self.db.shrink();
             memory = self.db.memory();
+            self.base_memory = memory.saturating_sub(statements);
         }
         self.count(memory);
         !self.is_dirty && !self.reader_pin.is_outdated()
@@ -373,9 +418,7 @@ fn rows(prepared: &mut Prepared, take: Take<'_>) -> Outcome {
     }
     while step == Step::Row {
         row.clear();
-        for value in classes.values(stmt, TypedNull::Exact) {
-            row.push(value);
-        }
+        stmt.for_each_column(|at, column| row.push(classes.value(at, column, TypedNull::Exact)));
         take(&row.row())?;
         step = stmt.step().map_err(of_sqlite)?;
     }
@@ -388,7 +431,6 @@ pub(super) fn too_long() -> Error {
 }
 
 /// Returns whether a read failed with [`too_long`].
-#[cfg(feature = "tokio")]
 pub(crate) fn is_too_long(error: &Error) -> bool {
     error.sqlite_code().map(i64::from) == Some(INTERRUPTED.cast_signed())
 }

@@ -1,17 +1,16 @@
-//! Runs a watch's query on a blocking thread.
+//! Runs a watch's query on one of the node's threads for watches.
 //!
 //! The run belongs to the watch rather than to the future that awaits it. An application that uses `select!` drops that
 //! future repeatedly, and a query that restarted each time might never finish.
 
 use std::any::Any;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll, ready};
 use std::thread;
 use std::time::Duration;
 
-use dq_client::{Result, local};
+use dq_client::Result;
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 
@@ -22,11 +21,7 @@ use crate::io::sys::threads::lock;
 /// How long an uncollected result is kept. It goes stale meanwhile, and pins a version of the database.
 const KEPT: Duration = Duration::from_secs(10);
 
-/// The most queries of a node's watches that run at once. One write can wake thousands of them, and the application
-/// needs tokio's blocking threads too.
-pub(super) const THREADS_MAX: usize = 32;
-
-/// A query's result or panic, or an error if the runtime did not run it.
+/// A query's result or panic, or an error if it could not run.
 type Finished = Result<thread::Result<Box<dyn Any + Send>>>;
 
 type Slot = Mutex<Option<Finished>>;
@@ -40,6 +35,7 @@ pub(super) struct LongRun {
 impl LongRun {
     pub(super) fn start<R: Send + 'static>(
         reader: &Reader,
+        sql: String,
         query: impl FnOnce(&Reader) -> R + Send + 'static,
     ) -> LongRun {
         let ending = CancelOnDrop::default();
@@ -47,15 +43,9 @@ impl LongRun {
         let (sender, done) = oneshot::channel();
         let task = tokio::spawn(async move {
             let _ending = ending;
-            let permit = Arc::clone(&reader.shared.watch_threads)
-                .acquire_owned()
-                .await;
-            let result = local::blocking(move || {
-                let _permit = permit;
-                // Forward a panic to the task that awaits the result.
-                catch_unwind(AssertUnwindSafe(|| {
-                    Box::new(query(&reader)) as Box<dyn Any + Send>
-                }))
+            let threads = Arc::clone(&reader.shared.watch_threads);
+            let result = threads.run(&sql, move || {
+                Box::new(query(&reader)) as Box<dyn Any + Send>
             });
             let slot = Arc::new(Mutex::new(Some(result.await)));
             if sender.send(Arc::downgrade(&slot)).is_ok() {

@@ -16,6 +16,8 @@ use crate::node::request::read_confirmation::ReadId;
 pub(crate) enum ReaderMail {
     /// The host application is opening a reader on this database.
     Reader(Bytes, Sender<Arc<Database>>),
+    /// Reply with the databases that may have idle connections.
+    Databases(Sender<Vec<Arc<Database>>>),
     /// Wake this when the database changes.
     Changes(Bytes, Arc<AtomicWaker>),
     /// The host application has run a watched query.

@@ -24,7 +24,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use dq_client::pages::PageClient;
-use dq_client::{Column, Config, ErrorKind, FromRow, MemStore, Params, Pool, Result, Row, local};
+use dq_client::{
+    Column, Config, ErrorKind, FromRow, MemStore, NodeStore, Params, Pool, PoolGroup, Result, Row,
+    local,
+};
 
 pub use changes::Changes;
 #[cfg(feature = "tokio")]
@@ -33,15 +36,19 @@ use connection::{Connection, Pace, ReadSet};
 #[cfg(feature = "tokio")]
 pub(crate) use interrupter::CancelOnDrop;
 pub use interrupter::Interrupter;
-use leader::Members;
 use mail::ReaderMail;
+use pools::Members;
 use shared::{Database, Shared};
 #[cfg(feature = "tokio")]
 pub use stream::WatchStream;
+#[cfg(feature = "tokio")]
+use threads::warm_up;
 pub use watch::Watch;
 
+use crate::handle::open_file_limit;
 use crate::io::sys::threads::lock;
 
+mod allowance;
 mod changes;
 mod connection;
 mod interrupter;
@@ -52,15 +59,18 @@ mod long_run;
 pub(crate) mod mail;
 pub mod pages;
 mod point_read;
+pub(crate) mod pools;
 pub(crate) mod registry;
 mod result_hash;
 pub(crate) mod shared;
 #[cfg(feature = "tokio")]
 mod stream;
+#[cfg(feature = "tokio")]
+mod threads;
 mod watch;
 
-/// The maximum number of idle connections per database. More are opened while more threads are reading.
-const IDLE_MAX: usize = 16;
+/// How many idle connections a database may keep even if the node's readers exceed their memory limit.
+const IDLE_MIN: usize = 16;
 
 /// How long a read waits for a leader by default.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -118,6 +128,7 @@ pub struct Readers {
     /// Settings of the connections to the leader.
     config: Arc<Config>,
     known: Arc<[String]>,
+    pools: Arc<OnceLock<Arc<PoolGroup>>>,
     page_client: Arc<OnceLock<PageClient>>,
 }
 
@@ -127,13 +138,25 @@ impl Readers {
             config: Arc::new(config.gate(shared.gate.clone())),
             shared,
             known: known.into(),
+            pools: Arc::default(),
             page_client: Arc::default(),
         }
     }
 
     /// See [`Node::pool`](crate::Node::pool).
     pub(crate) fn pool(&self, database: &str) -> Pool {
-        Config::clone(&self.config).connect_lazy(self.members(), database)
+        self.pools()
+            .pool(Config::clone(&self.config), database.as_bytes())
+    }
+
+    /// Returns the group of the pools in this node's process.
+    pub fn pools(&self) -> &Arc<PoolGroup> {
+        self.pools.get_or_init(|| {
+            let idle_max = pools::idle_connections_max(open_file_limit());
+            let group = PoolGroup::new(Config::clone(&self.config), self.members(), idle_max);
+            pools::start_sweeping(&self.shared, &group);
+            group
+        })
     }
 
     fn page_client(&self) -> &PageClient {
@@ -141,7 +164,8 @@ impl Readers {
         self.page_client.get_or_init(new)
     }
 
-    fn members(&self) -> Members {
+    /// Returns a node store that begins with the leader that this node knows.
+    pub fn members(&self) -> impl NodeStore + use<> {
         Members {
             store: MemStore::new(self.known.iter().cloned()),
             shared: self.shared.clone(),
@@ -150,12 +174,6 @@ impl Readers {
 
     pub(crate) fn shared(&self) -> &Shared {
         &self.shared
-    }
-
-    /// Returns the addresses of nodes that may know the leader, starting with this one.
-    #[doc(hidden)]
-    pub fn known(&self) -> &[String] {
-        &self.known
     }
 
     /// See [`Node::reader`](crate::Node::reader).
@@ -186,9 +204,8 @@ enum Freshness {
 }
 
 impl Reader {
-    /// Creates a reader and opens its first connection, which fails if SQLite rejects the name.
+    /// Creates a reader and makes sure that it has a connection, which fails if SQLite rejects the name.
     fn open(shared: Arc<Shared>, database: Arc<Database>, leader: Pool) -> Result<Reader> {
-        let connection = Connection::open(&shared, &database)?;
         let reader = Reader {
             shared,
             database,
@@ -198,7 +215,7 @@ impl Reader {
             pace: Pace::Free,
             leader,
         };
-        reader.keep(connection);
+        reader.keep(reader.connection()?);
         Ok(reader)
     }
 
@@ -350,6 +367,23 @@ impl Reader {
         }
     }
 
+    /// Runs a read of `sql` on the node's read threads, when it gets its turn. A panic propagates to the task.
+    #[cfg(feature = "tokio")]
+    pub(crate) async fn in_turn<T: Send + 'static>(
+        &self,
+        sql: &str,
+        read: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T> {
+        let result = self.shared.read_threads.run(sql, read).await?;
+        Ok(result.unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+    }
+
+    /// Returns whether a query runs here without waiting for another node.
+    #[cfg(feature = "tokio")]
+    pub(crate) fn stays_local(&self) -> bool {
+        matches!(self.freshness, Freshness::Local) && !self.shared.is_left_behind()
+    }
+
     /// Waits until [`Reader::local`] is fresh enough for this reader.
     #[cfg(feature = "tokio")]
     pub(crate) async fn confirmed(&self) -> Result<()> {
@@ -437,16 +471,23 @@ impl Reader {
         match idle {
             Some(connection) => Ok(connection),
             None if self.pace == Pace::Short => Err(connection::too_long()),
-            None => Connection::open(&self.shared, &self.database),
+            None => warm_up(|| Connection::open(&self.shared, &self.database)),
         }
     }
 
-    fn keep(&self, connection: Connection) {
+    fn keep(&self, mut connection: Connection) {
+        connection.idle_sweeps = 0;
         let mut idle = lock(&self.database.idle);
-        if idle.len() < IDLE_MAX {
+        if idle.len() < IDLE_MIN || self.shared.has_spare_memory() {
             idle.push(connection);
         }
     }
+}
+
+/// Only the reads of tasks take turns.
+#[cfg(not(feature = "tokio"))]
+fn warm_up<T>(work: impl FnOnce() -> T) -> T {
+    work()
 }
 
 impl fmt::Debug for Reader {

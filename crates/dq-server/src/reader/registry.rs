@@ -1,7 +1,7 @@
 //! The event loop's side of in-process reads: publishes new versions, delivers read confirmations and finds reads that
 //! pin old versions.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -9,6 +9,8 @@ use std::time::Duration;
 use atomic_waker::AtomicWaker;
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
+use dq_client::{Member, Role};
+use dq_raft::Driver;
 use dq_vfs::Version;
 
 use super::invalidation::{Bell, Confirmation, WatchId, Watched, Watches};
@@ -91,11 +93,11 @@ impl ConfirmationReceiver {
 pub(crate) struct ReaderRegistry {
     shared: Arc<Shared>,
     /// The databases that have been opened for reading.
-    databases: HashMap<Bytes, Arc<Database>>,
-    /// Their connections.
-    pins: Vec<Arc<ReaderPin>>,
-    /// Wakers for changes of databases.
-    watching: Vec<(Bytes, Arc<AtomicWaker>)>,
+    databases: HashMap<Bytes, Opened>,
+    /// Stays set when they are forgotten, because the published lease must still be kept up to date.
+    has_opened: bool,
+    /// The term whose leader has been published.
+    followed_term: u64,
     /// The watched queries, by database.
     watches: HashMap<Bytes, Watches>,
     confirmation: Confirmation,
@@ -103,8 +105,18 @@ pub(crate) struct ReaderRegistry {
     waiting: HashMap<ReadId, ConfirmationSender>,
     /// Reads that pin old versions and count towards the node's old-page limit.
     old: HashMap<ReadId, Arc<ReaderPin>>,
-    /// A connection was busy during the last scan, so it has to be scanned again.
-    needs_rescan: bool,
+    /// The databases that have to be scanned again, because a connection was busy during the last scan.
+    to_rescan: HashSet<Bytes>,
+}
+
+/// A database that has been opened for reading.
+#[derive(Debug)]
+struct Opened {
+    database: Arc<Database>,
+    /// Its connections.
+    pins: Vec<Arc<ReaderPin>>,
+    /// Wakers for its changes.
+    watching: Vec<Arc<AtomicWaker>>,
 }
 
 /// A read that pins an old version of its database.
@@ -116,35 +128,78 @@ impl ReaderRegistry {
         ReaderRegistry {
             shared,
             databases: HashMap::new(),
-            pins: Vec::new(),
-            watching: Vec::new(),
+            has_opened: false,
+            followed_term: 0,
             watches: HashMap::new(),
             confirmation: Confirmation::default(),
             waiting: HashMap::new(),
             old: HashMap::new(),
-            needs_rescan: false,
+            to_rescan: HashSet::new(),
         }
     }
 
-    /// Returns whether the host application has opened any reader.
+    /// Returns whether the host application has ever opened a reader.
     pub(crate) fn are_possible(&self) -> bool {
-        !self.databases.is_empty()
+        self.has_opened
     }
 
     /// Returns the shared state for readers of a database. `newest` supplies its version the first time it is opened.
     pub(crate) fn open(&mut self, name: Bytes, newest: impl FnOnce() -> Version) -> Arc<Database> {
-        // Drop databases that have no readers, which also closes their idle connections.
-        self.databases
-            .retain(|known, database| *known == name || database.is_in_use());
-        let new = |name: &Bytes| Arc::new(Database::new(name.clone(), newest()));
-        let database = self.databases.entry(name);
-        let database = database.or_insert_with_key(new);
-        database.clone()
+        self.has_opened = true;
+        if self.databases.len() == self.databases.capacity() && !self.databases.contains_key(&name)
+        {
+            self.sweep();
+            self.databases.reserve(self.databases.len());
+        }
+        let opened = self
+            .databases
+            .entry(name)
+            .or_insert_with_key(|name| Opened {
+                database: Arc::new(Database::new(name.clone(), newest())),
+                pins: Vec::new(),
+                watching: Vec::new(),
+            });
+        opened.database.clone()
+    }
+
+    /// Forgets the databases that have no readers. Returns all, so that the caller's thread can close their connections.
+    pub(crate) fn sweep(&mut self) -> Vec<Arc<Database>> {
+        let mut all = Vec::new();
+        self.databases.retain(|_, opened| {
+            let is_in_use = opened.database.is_in_use();
+            all.push(opened.database.clone());
+            is_in_use
+        });
+        all
+    }
+
+    /// Tells the node's pools about a new leader.
+    pub(crate) fn follow(&mut self, driver: &Driver) {
+        if driver.term() != self.followed_term
+            && let Some((id, address)) = driver.leader()
+        {
+            self.followed_term = driver.term();
+            let mut members = vec![Member {
+                id,
+                address,
+                role: Role::Voter,
+            }];
+            let servers = driver.configuration().servers.iter();
+            members.extend(servers.map(|it| Member {
+                id: it.id,
+                address: it.address.clone(),
+                role: it.role,
+            }));
+            self.shared.members.store(Arc::new(members));
+        }
     }
 
     /// Publishes a database's new version. Returns the reads that now pin an old one.
     pub(crate) fn applied(&mut self, name: &Bytes, version: Version) -> Vec<OldRead> {
-        let Some(database) = self.databases.get(name) else {
+        let Some(Opened {
+            database, watching, ..
+        }) = self.databases.get_mut(name)
+        else {
             return Vec::new();
         };
         let watches = self.watches.get_mut(name);
@@ -155,27 +210,25 @@ impl ReaderRegistry {
         } else {
             database.set_newest(version);
         }
-        self.watching.retain(|(watched, waker)| {
-            if watched == name {
-                waker.wake();
-            }
+        watching.retain(|waker| {
+            waker.wake();
             Arc::strong_count(waker) > 1
         });
-        self.scan(|pin| pin.database() == name)
+        self.scan(name)
     }
 
     /// Registers a waker for changes to a database. It stays registered for as long as the host application holds it.
     pub(crate) fn watch(&mut self, name: Bytes, waker: Arc<AtomicWaker>) {
         // The database may have changed since the caller last checked.
         waker.wake();
-        push_live(&mut self.watching, (name, waker), |(_, waker)| {
-            Arc::strong_count(waker) > 1
-        });
+        if let Some(opened) = self.databases.get_mut(&name) {
+            push_live(&mut opened.watching, waker, |it| Arc::strong_count(it) > 1);
+        }
     }
 
     /// Registers a watched query, to be notified when its result may have changed.
     pub(crate) fn watch_pages(&mut self, watched: Watched) {
-        if let Some(database) = self.databases.get(&watched.database) {
+        if let Some(Opened { database, .. }) = self.databases.get(&watched.database) {
             let watches = self.watches.entry(watched.database.clone());
             watches.or_default().add(watched, &database.newest());
         }
@@ -208,32 +261,36 @@ impl ReaderRegistry {
 
     /// Adds a connection that a reader has opened.
     pub(crate) fn opened(&mut self, pin: Arc<ReaderPin>) -> Vec<OldRead> {
-        self.pins.push(pin);
-        self.rescan()
+        let name = pin.database().clone();
+        if let Some(opened) = self.databases.get_mut(&name) {
+            opened.pins.push(pin);
+        }
+        self.scan(&name)
     }
 
-    /// Rescans all connections for reads that pin old versions.
+    /// Repeats the scans that met a busy connection.
     pub(crate) fn rescan(&mut self) -> Vec<OldRead> {
-        self.needs_rescan = false;
-        self.scan(|_| true)
+        let names = std::mem::take(&mut self.to_rescan);
+        names.iter().flat_map(|name| self.scan(name)).collect()
     }
 
     /// Returns whether a rescan may find more reads.
     pub(crate) fn needs_rescan(&self) -> bool {
-        self.needs_rescan
+        !self.to_rescan.is_empty()
     }
 
-    fn scan(&mut self, which: impl Fn(&ReaderPin) -> bool) -> Vec<OldRead> {
-        // Forget the connections that have been closed.
-        self.pins.retain(|pin| Arc::strong_count(pin) > 1);
+    /// Scans a database's connections for reads that pin old versions.
+    fn scan(&mut self, name: &Bytes) -> Vec<OldRead> {
         let mut found = Vec::new();
-        for pin in self.pins.iter().filter(|pin| which(pin)) {
-            let Some(database) = self.databases.get(pin.database()) else {
-                continue;
-            };
+        let Some(Opened { database, pins, .. }) = self.databases.get_mut(name) else {
+            return found;
+        };
+        // Forget the connections that have been closed.
+        pins.retain(|pin| Arc::strong_count(pin) > 1);
+        for pin in pins {
             match pin.inspect(&self.shared, database.number()) {
                 PinState::Nothing => {}
-                PinState::Contended => self.needs_rescan = true,
+                PinState::Contended => drop(self.to_rescan.insert(name.clone())),
                 PinState::Old(id, version) => {
                     self.old.insert(id, pin.clone());
                     found.push((id, pin.database().clone(), version));

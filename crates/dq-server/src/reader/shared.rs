@@ -16,18 +16,23 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use atomic_waker::AtomicWaker;
 use bytes::Bytes;
-use crossbeam_channel::RecvTimeoutError;
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use dq_client::gate::Gate;
-use dq_client::{Error, ErrorKind, Result};
+use dq_client::{Error, ErrorKind, Member, Result};
 use dq_vfs::{InterruptHandle, Version, Vfs};
 
+use super::allowance::Allowance;
 use super::connection::Connection;
 use super::mail::ReaderMail;
 use super::registry::{ConfirmationReceiver, ConfirmationSender};
-use crate::io::mailbox::Mailbox;
+#[cfg(feature = "tokio")]
+use super::threads::ReadThreads;
+use crate::config::Settings;
+use crate::io::mailbox::{Mail, Mailbox};
 use crate::io::sys::clock::now_micros;
 use crate::io::sys::threads::lock;
 use crate::node::request::read_confirmation::{NoReadIndex, PROGRAM_READS, ReadId};
+use crate::node::sessions::stats::log_slow_statement;
 
 /// State that all readers of a node share.
 #[derive(Debug)]
@@ -45,6 +50,11 @@ pub(crate) struct Shared {
     is_left_behind: AtomicBool,
     /// Set when the node has stopped, to its fatal error or an empty string.
     stopped: OnceLock<String>,
+    /// A channel whose sender is dropped then.
+    stop_signal: (Mutex<Option<Sender<()>>>, Receiver<()>),
+    /// The last leader that the node knew, followed by the members at that time.
+    pub(super) members: ArcSwap<Vec<Member>>,
+    pub(super) slow_log: Option<SlowLog>,
     /// Admits the calls of the node's pools.
     pub(crate) gate: Arc<Gate>,
     /// The wakers of all watches and `Changes`, whatever they are waiting for.
@@ -52,12 +62,33 @@ pub(crate) struct Shared {
     next_read: AtomicU64,
     /// Bytes that SQLite holds for readers' connections.
     pub(crate) memory: AtomicUsize,
+    /// Beyond this, readers keep fewer connections and statements.
+    memory_max: usize,
     /// The time (in microseconds) of the last confirmation request that failed because the leader runs C dqlite.
     unsupported_at: AtomicU64,
     pub(crate) watches: WatchCounts,
-    /// One permit for each blocking thread that watches may use.
+    pub(super) watch_allowance: Allowance,
     #[cfg(feature = "tokio")]
-    pub(super) watch_threads: Arc<tokio::sync::Semaphore>,
+    pub(super) watch_threads: Arc<ReadThreads>,
+    #[cfg(feature = "tokio")]
+    pub(super) read_threads: Arc<ReadThreads>,
+}
+
+/// The readers' end of the slow statement log.
+#[derive(Debug)]
+pub(super) struct SlowLog {
+    from: Duration,
+    node: Mailbox,
+}
+
+impl SlowLog {
+    /// Logs a read if it was slow.
+    pub(super) fn record(&self, database: &[u8], sql: &str, took: Duration) {
+        if took >= self.from {
+            let slow = log_slow_statement(database, sql.as_bytes(), took.as_micros() as u64);
+            self.node.send(Mail::SlowRead(slow));
+        }
+    }
 }
 
 /// Counters for a node's [watches](super::Watch).
@@ -89,7 +120,7 @@ pub(super) struct FreshnessCheck {
 pub(crate) struct Database {
     pub(super) name: Bytes,
     newest: ArcSwap<Version>,
-    /// Idle connections.
+    /// Idle connections, the most recently used one last.
     pub(super) idle: Mutex<Vec<Connection>>,
 }
 
@@ -124,8 +155,16 @@ pub(crate) enum PinState {
 }
 
 impl Shared {
-    /// Returns the state for readers of the node behind this mailbox.
-    pub(crate) fn new(mailbox: Mailbox<ReaderMail>, vfs: Arc<Vfs>, pragmas: Vec<String>) -> Shared {
+    /// Returns the state for readers of the node behind these mailboxes.
+    pub(crate) fn new(
+        node: &Mailbox,
+        mailbox: Mailbox<ReaderMail>,
+        vfs: Arc<Vfs>,
+        pragmas: Vec<String>,
+        settings: &Settings,
+    ) -> Shared {
+        let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+        let (running, stopped) = bounded(0);
         Shared {
             mailbox,
             vfs,
@@ -135,15 +174,34 @@ impl Shared {
             local_read_index: AtomicU64::new(0),
             is_left_behind: AtomicBool::new(false),
             stopped: OnceLock::new(),
+            stop_signal: (Mutex::new(Some(running)), stopped),
+            members: ArcSwap::default(),
+            slow_log: settings.slow_statement_ms.map(|ms| SlowLog {
+                from: Duration::from_millis(ms),
+                node: node.clone(),
+            }),
             gate: Arc::default(),
             woken_by_stop: Mutex::default(),
             next_read: AtomicU64::new(PROGRAM_READS),
             memory: AtomicUsize::new(0),
+            memory_max: settings.client_memory_max,
             unsupported_at: AtomicU64::new(0),
             watches: WatchCounts::default(),
+            watch_allowance: Allowance::new(cpus),
             #[cfg(feature = "tokio")]
-            watch_threads: Arc::new(tokio::sync::Semaphore::new(super::long_run::THREADS_MAX)),
+            watch_threads: ReadThreads::for_watches(cpus),
+            #[cfg(feature = "tokio")]
+            read_threads: ReadThreads::for_reads(cpus),
         }
+    }
+
+    pub(super) fn has_spare_memory(&self) -> bool {
+        self.memory.load(Ordering::Relaxed) <= self.memory_max
+    }
+
+    /// Returns a channel that is disconnected when the node stops.
+    pub(super) fn stop_signal(&self) -> Receiver<()> {
+        self.stop_signal.1.clone()
     }
 
     /// Sets the end of the read lease, in milliseconds. Everything that the node has applied must be visible to
@@ -164,6 +222,11 @@ impl Shared {
     pub(crate) fn stop(&self, why: &str) {
         let _ = self.stopped.set(why.to_owned());
         self.gate.close(self.stopped().message());
+        *lock(&self.stop_signal.0) = None;
+        #[cfg(feature = "tokio")]
+        for threads in [&self.read_threads, &self.watch_threads] {
+            threads.close();
+        }
         self.wake_all();
     }
 

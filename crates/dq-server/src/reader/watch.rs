@@ -43,9 +43,9 @@ const BURST: u64 = 1_000;
 /// A live query that delivers its rows again whenever they change. Created by [`Reader::watch`].
 ///
 /// It reports states, not events, so of several changes in quick succession only the last may be seen. Any node can
-/// watch, and sees a change once it is committed and applied there. Changes to other rows cost nothing unless they are
-/// on the same pages. Any read-only query works, but pass the time as a parameter instead of using `date('now')`, since
-/// the passage of time does not trigger a watch.
+/// watch, and sees a change once it is committed and applied there. The query runs again only if a page that it read has
+/// changed. Inserts of other rows can cause that too, by changing the inner pages of a table or index. Any read-only query
+/// works, but pass the time as a parameter instead of using `date('now')`, since the passage of time does not trigger a watch.
 ///
 /// An SQLite error is a result like any other: after `no such table`, the rows follow once the table exists. The same
 /// goes for rows that cannot be converted. With the `tokio` feature, `into_stream` turns a watch into a `Stream`.
@@ -65,7 +65,7 @@ const BURST: u64 = 1_000;
 ///
 /// Limits: 10,000 watches per node and 16 MiB per result. A query that reads more than 1,000 pages is rerun after every
 /// change to the database. A watch uses at most a tenth of a CPU: if a run takes 1 s of CPU time, the next one starts
-/// 10 s after it did.
+/// 10 s after it did. All watches of a node together get a quarter of the machine's CPUs, and run less often beyond that.
 pub struct Watch {
     reader: Reader,
     query: Arc<Query>,
@@ -168,7 +168,7 @@ impl Watch {
 
     /// Returns the rows on the first call, and afterwards whenever they have changed. This method is cancel safe.
     ///
-    /// As with [`AsyncReader`](crate::AsyncReader), a run that takes longer than 100 µs moves to a blocking thread. If
+    /// As with [`AsyncReader`](crate::AsyncReader), a run that takes longer than 100 µs moves to another thread. If
     /// the future is dropped, that run continues for the next call. It is cancelled when the watch is dropped.
     ///
     /// # Errors
@@ -206,7 +206,7 @@ impl Watch {
             }
             let query = self.query.clone();
             let rows = move |reader: &Reader| query.rows::<T>(reader);
-            self.long_run = Some(LongRun::start(&self.reader, rows));
+            self.long_run = Some(LongRun::start(&self.reader, self.query.sql.clone(), rows));
         }
         let (long_run, shared) = (self.long_run.as_mut()?, &self.reader.shared);
         let finished = std::future::poll_fn(|context| {
@@ -379,7 +379,11 @@ impl Watch {
         let shared = &self.reader.shared;
         shared.watches.runs.fetch_add(1, Ordering::Relaxed);
         self.paid_off_at = self.paid_off_at.max(run.began) + SHARE * run.cpu_time;
-        let rested = self.paid_off_at.saturating_sub(BURST);
+        let watches = shared.watches.open.load(Ordering::Relaxed);
+        let all_rested = shared
+            .watch_allowance
+            .charge(run.began, run.cpu_time, watches);
+        let rested = self.paid_off_at.saturating_sub(BURST).max(all_rested);
         self.not_before = rested.max(run.began.saturating_add(self.interval));
         let is_transient = run.outcome.as_ref().is_err_and(is_transient);
         let Some(read_set) = run.read_set.filter(|_| !is_transient) else {

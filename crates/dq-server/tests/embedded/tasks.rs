@@ -112,18 +112,38 @@ async fn only_point_reads_run_on_the_tasks_thread() {
 
 #[tokio::test]
 async fn dropped_read_is_cancelled() {
-    let (node, _dir, reader) = numbers().await;
-    let sql =
-        "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c) SELECT count(*) FROM c";
-    let read = reader.query_one::<i64>(sql, ());
-    let read = tokio::time::timeout(Duration::from_millis(100), read);
-    assert!(read.await.is_err(), "it has no end");
+    static LIVE: AtomicU32 = AtomicU32::new(0);
+    /// The first row of an endless query, which exists until that is cancelled.
+    struct First;
+    impl FromRow for First {
+        fn from_row(_: &Row<'_>) -> Result<First> {
+            LIVE.fetch_add(1, Ordering::SeqCst);
+            Ok(First)
+        }
+    }
+    impl Drop for First {
+        fn drop(&mut self) {
+            LIVE.fetch_sub(1, Ordering::SeqCst);
+        }
+    }
+    let running = |count| {
+        tokio::time::timeout(common::TIMEOUT, async move {
+            while LIVE.load(Ordering::SeqCst) != count {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        })
+    };
+
+    let (_node, _dir, reader) = numbers().await;
+    let sql = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c) SELECT n FROM c WHERE n = 1";
     let mut watch = reader.watch(sql, ()).expect("it is valid");
-    let next = tokio::time::timeout(Duration::from_millis(100), watch.next::<i64>());
-    assert!(next.await.is_err(), "nor has this");
+    tokio::select! {
+        _ = reader.query::<First>(sql, ()) => panic!("the read has ended"),
+        _ = watch.next::<First>() => panic!("the watch's run has ended"),
+        started = running(2) => started.expect("both start"),
+    }
     drop(watch);
-    node.stop_async().await.expect("stopped");
-    // The runtime waits for the threads of the reads.
+    running(0).await.expect("both end");
 }
 
 #[tokio::test]
@@ -335,7 +355,7 @@ async fn watches_share_a_bounded_number_of_threads() {
     impl FromRow for Among {
         fn from_row(_: &Row<'_>) -> Result<Among> {
             RUNNING.fetch_add(1, Ordering::SeqCst);
-            thread::sleep(Duration::from_millis(500));
+            thread::sleep(Duration::from_millis(100));
             Ok(Among(RUNNING.fetch_sub(1, Ordering::SeqCst)))
         }
     }

@@ -283,6 +283,15 @@ impl Stmt {
         steps.cast_unsigned()
     }
 
+    /// Returns the bytes that SQLite holds for the statement. The schema does not count.
+    pub fn memory(&self) -> usize {
+        let _entered = self.handle.enter();
+        // SAFETY: as above.
+        let bytes =
+            unsafe { sqlite::sqlite3_stmt_status(self.stmt, sqlite::SQLITE_STMTSTATUS_MEMUSED, 0) };
+        usize::try_from(bytes).unwrap_or(0)
+    }
+
     /// Runs the statement to its next row or to its end.
     ///
     /// After an error or the end, the next step runs the statement again. [`Stmt::reset`] ends it in any
@@ -354,7 +363,20 @@ impl Stmt {
     /// Returns the value of a column in the current row, counted from 0; NULL if there is no such column
     /// or no row.
     pub fn column(&self, index: usize) -> ColumnRef<'_> {
-        let _entered = self.handle.enter();
+        self.entered_column(&self.handle.enter(), index)
+    }
+
+    /// Passes each column of the current row to `take`, with its index. This locks the connection only once, so `take`
+    /// must not use SQLite.
+    pub fn for_each_column<'s>(&'s self, mut take: impl FnMut(usize, ColumnRef<'s>)) {
+        let entered = self.handle.enter();
+        for index in 0..self.shape.columns {
+            take(index, self.entered_column(&entered, index));
+        }
+    }
+
+    #[inline]
+    fn entered_column(&self, _entered: &Entered<'_>, index: usize) -> ColumnRef<'_> {
         let Ok(index) = c_int::try_from(index) else {
             return ColumnRef::Null;
         };

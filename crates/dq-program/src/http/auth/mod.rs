@@ -46,7 +46,7 @@ const NAME_MAX: usize = 256;
 const LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What a session may do in its database. Clients of one level share sessions, since they have the same rights there.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum Level {
     Read,
     Write,

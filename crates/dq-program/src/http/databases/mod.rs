@@ -29,7 +29,6 @@ use tokio::task::spawn_blocking;
 
 use super::auth::{Access, Level};
 use super::client::Client;
-use super::members::KnownNodes;
 use super::parameters::Parameters;
 use super::quota::FairSemaphore;
 use super::response::{Failure, HttpResponse, with_content};
@@ -66,7 +65,6 @@ pub(super) struct Databases {
 #[derive(Clone)]
 struct Source {
     config: Config,
-    known: KnownNodes,
     readers: Readers,
     meter: Meter,
 }
@@ -85,7 +83,6 @@ impl Databases {
     pub(super) fn new(config: Config, node: &Node) -> Databases {
         let source = Source {
             config: config.request_timeout(None),
-            known: KnownNodes::new(node),
             readers: node.readers().clone(),
             meter: node.meter().clone(),
         };
@@ -163,7 +160,7 @@ impl Source {
     /// Returns a pool for a database, which connects to the leader when it is used.
     fn lazy_pool(&self, database: &str) -> Pool {
         let config = self.config.clone();
-        config.connect_lazy(self.known.store(), database)
+        self.readers.pools().pool(config, database.as_bytes())
     }
 
     /// Finds a database and these of its tables, for a dump.
@@ -195,7 +192,7 @@ impl Source {
             let found = all.into_iter().find(|(found, _)| found == name.as_bytes());
             found.map(|(_, version)| version)
         } else {
-            let cluster = Cluster::new(self.config.clone(), self.known.store());
+            let cluster = Cluster::new(self.config.clone(), self.readers.members());
             backup::fetch(&cluster, name.as_bytes()).map_err(Failure::unavailable)?
         };
         version.ok_or_else(|| not_found("database", name))

@@ -11,7 +11,7 @@
 //! - `/db/query` never writes, so a browser may be led to it without harm.
 //! - A request that may have been executed gets status 200 and an error for its statements: rqlite's clients repeat a
 //!   request on another node after any other status.
-//! - The memory of requests and responses is bounded. Each connection has one request in flight.
+//! - The memory of requests and responses is bounded. So is the number of running requests; the others wait.
 
 mod fallback;
 mod results;
@@ -40,13 +40,10 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use self::results::{ResultFormat, Results};
-pub(super) use self::sessions::SESSIONS_MAX;
-use self::sessions::Sessions;
+use self::sessions::{REQUESTS_MAX, Sessions, Turn};
 use self::statement::{PARTS_MAX, Statements};
-use super::CONNECTIONS_MAX;
 use super::auth::{Access, Level, Permission};
 use super::client::{Client, STOPPING};
-use super::members::KnownNodes;
 use super::parameters::Parameters;
 use super::quota::{FairSemaphore, Permit, Quota};
 use super::response::{Failure, HttpResponse, RESPONSE_MAX, indented, json};
@@ -55,8 +52,8 @@ use crate::sql::errors::explain;
 use crate::sql::splitter;
 use crate::sql::write_lock::BUSY_TIMEOUT_MS;
 
-/// Maximum blocking threads. Each connection may need one, to find the leader or to send a large request.
-pub(super) const THREADS_MAX: usize = CONNECTIONS_MAX + watch::THREADS_MAX + watch::OPENING_MAX;
+/// Maximum blocking threads. Each running request may need one, to find the leader or to send a large request.
+pub(super) const THREADS_MAX: usize = REQUESTS_MAX + watch::THREADS_MAX + watch::OPENING_MAX;
 
 /// Maximum bytes of a request body.
 const BODY_MAX: usize = 16 << 20;
@@ -70,10 +67,10 @@ const MEMORY: usize = 256 << 20;
 /// Memory budget in bytes for the requests that are running, by [`working_memory`]. Others wait.
 const WORKING_MEMORY: usize = 256 << 20;
 
-/// A request that needs no more than this never waits. The connection limit bounds the sum of these.
+/// A request that needs no more than this never waits for memory. [`REQUESTS_MAX`] bounds the sum of these.
 const WORKING_MEMORY_FREE: usize = 512 << 10;
 
-/// A body reserves memory in steps of this many bytes. JSON larger than this is parsed and written on another thread.
+/// JSON of more than this many bytes is parsed and written on another thread.
 const CHUNK: usize = 64 << 10;
 
 /// Default timeout for a request's statements.
@@ -117,7 +114,11 @@ impl Sql {
         // Requests have a timeout of their own.
         let config = config.request_timeout(None);
         Sql {
-            sessions: Sessions::new(config, KnownNodes::new(node), node.address().to_owned()),
+            sessions: Sessions::new(
+                config,
+                node.readers().pools().clone(),
+                node.address().to_owned(),
+            ),
             readers: node.readers().clone(),
             streams: Quota::new(streams),
             queries: Quota::new(watch::WATCHES_MAX),
@@ -129,9 +130,22 @@ impl Sql {
         }
     }
 
-    /// Closes the sessions of the databases that are no longer in use.
-    pub(super) fn close_idle(&self) {
-        self.sessions.close_idle();
+    /// Waits until a request that arrived at `began` may run. It must keep the result until it has its response.
+    async fn turn(
+        &self,
+        began: Instant,
+        parameters: &Parameters,
+        access: &Access,
+        client: &Client,
+    ) -> Result<Turn, Failure> {
+        let limit = time(parameters)?;
+        let turn = self.sessions.turn(access, client.address());
+        let turn = client.until_stopped(timeout(limit.saturating_sub(began.elapsed()), turn));
+        turn.await?.map_err(|_| {
+            Failure::unavailable(format!(
+                "too many requests at the same time: not started within {limit:?}"
+            ))
+        })
     }
 
     /// Serves a query given in the URL.
@@ -143,12 +157,14 @@ impl Sql {
     ) -> Result<HttpResponse, Failure> {
         match parameters.get("q") {
             Some(sql) if !sql.is_empty() => {
+                let began = Instant::now();
+                let _turn = self.turn(began, parameters, access, client).await?;
                 let statements = Statements::from_text(sql.as_bytes()).map_err(Failure::bad)?;
                 (self.respond(
                     Endpoint::Query,
                     parameters,
                     &statements,
-                    Duration::ZERO,
+                    began.elapsed(),
                     access,
                     client,
                 ))
@@ -176,15 +192,16 @@ impl Sql {
         client.request_received();
         let (needed, body) =
             compute(body.len(), move || (working_memory(&body, is_text), body)).await?;
-        let (mut _working, mut waited) = (None, Duration::ZERO);
+        let (mut _working, began) = (None, Instant::now());
         if needed > WORKING_MEMORY_FREE {
-            let began = Instant::now();
             let turn = self.working_memory.acquire_many(client.address(), needed);
             let turn = client
                 .until_stopped(timeout(time(parameters)?, turn))
                 .await?;
-            (_working, waited) = (Some(turn.map_err(|_| overloaded())?), began.elapsed());
+            _working = Some(turn.map_err(|_| overloaded())?);
         }
+        let _turn = self.turn(began, parameters, access, client).await?;
+        let waited = began.elapsed();
         let parse = if is_text {
             Statements::from_text
         } else {
@@ -206,7 +223,7 @@ impl Sql {
         if body.size_hint().lower() > BODY_MAX as u64 {
             return Err(too_large());
         }
-        let permit = self.memory.try_acquire(client.address(), CHUNK);
+        let permit = self.memory.try_acquire(client.address(), 0);
         let (mut bytes, mut permit) = (Vec::new(), permit.ok_or_else(overloaded)?);
         while let Some(frame) = body.frame().await {
             let Ok(part) = frame.map_err(Failure::incomplete)?.into_data() else {
@@ -216,7 +233,7 @@ impl Sql {
             if size > BODY_MAX {
                 return Err(too_large());
             }
-            if !permit.grow(size.saturating_sub(permit.amount()).next_multiple_of(CHUNK)) {
+            if !permit.grow(size - permit.amount()) {
                 return Err(overloaded());
             }
             bytes.extend_from_slice(&part);
@@ -224,7 +241,7 @@ impl Sql {
         Ok(Buffer(bytes, Some(permit)))
     }
 
-    /// Runs statements. The time that they have `waited` for memory counts against their timeout.
+    /// Runs statements. The time that they have `waited` for their turn counts against their timeout.
     async fn respond(
         &self,
         endpoint: Endpoint,

@@ -2,34 +2,33 @@
 //! leader. Sessions are pooled per database and level of access, and restricted to both when they are opened. The node
 //! keeps their users apart.
 
+use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
 
 use dq_client::batch::{self, Encoded};
-use dq_client::{Attempts, Config, Connection, Error, ErrorKind, Pool, Result, RetryOn, Session};
+use dq_client::{Attempts, Config, Connection, Error, ErrorKind, Pool, PoolGroup, Result, RetryOn};
 use dq_wire::batch::{NO_LEADER, Options};
-use nix::sys::resource::{Resource, getrlimit};
+use tokio::sync::OwnedSemaphorePermit;
 
 use super::fallback;
 use crate::http::auth::{Access, Level};
-use crate::http::members::KnownNodes;
 use crate::http::quota::FairSemaphore;
 use crate::lock;
+
+/// The number of requests that run at once. Others wait.
+pub(super) const REQUESTS_MAX: usize = 256;
+
+/// The same for one database and level of access, so that a locked database cannot hold up the others.
+const DATABASE_REQUESTS_MAX: usize = 160;
 
 /// The number of requests for one database that are in flight to the leader. Others wait.
 const POOL_SIZE: usize = 96;
 
-/// The number of sessions that are kept for all databases together.
-pub(in crate::http) const SESSIONS_MAX: usize = 6 * POOL_SIZE;
-
 /// The same for clients that may only read. Their queries seldom need the leader, so their pools take little from those
 /// of writers.
 const READER_POOL_SIZE: usize = 16;
-
-/// The time after which an unused session is closed.
-const IDLE: Duration = Duration::from_secs(60);
 
 /// The number of queries that run at once after two disconnects each. A node closes connections when their responses
 /// exceed its memory together, and would do so again if all were repeated at once.
@@ -39,12 +38,11 @@ const REPEATS_MAX: usize = 4;
 #[derive(Debug)]
 pub(super) struct Sessions {
     config: Config,
-    members: KnownNodes,
+    pools: Arc<PoolGroup>,
     /// The address of this node.
     address: String,
-    /// The most recently used one is last.
-    databases: Mutex<Vec<Kept>>,
-    sessions_max: usize,
+    databases: Mutex<HashMap<(String, Level), Arc<Database>>>,
+    running: FairSemaphore,
     repeats: FairSemaphore,
     /// Whether this node's last attempt to confirm that it has all acknowledged writes succeeded. A spare never can,
     /// and neither can a follower of C dqlite.
@@ -52,41 +50,45 @@ pub(super) struct Sessions {
     is_probing: AtomicBool,
 }
 
-/// A database whose sessions are kept.
-#[derive(Debug)]
-struct Kept {
-    database: Arc<Database>,
-    /// How many sessions it counts for, which follows from the most requests that it has had at once.
-    sessions: usize,
-    used_at: Instant,
-}
-
 #[derive(Debug)]
 struct Database {
-    name: String,
-    level: Level,
-    /// Restricted to that level.
-    config: Config,
+    running: FairSemaphore,
     leader: Pool,
     in_flight: FairSemaphore,
-    /// Idle read-only sessions on this node, the most recently used one last.
-    local: Mutex<Vec<(Session, Instant)>>,
+    /// Read-only sessions on this node.
+    local: Pool,
+}
+
+/// Counts a request as running until it is dropped.
+pub(super) struct Turn {
+    _permits: [[OwnedSemaphorePermit; 2]; 2],
+    _database: Arc<Database>,
 }
 
 impl Sessions {
-    pub(super) fn new(config: Config, members: KnownNodes, address: String) -> Arc<Sessions> {
-        // A session with this node takes two file descriptors, and half of all are left to the node.
-        let files = getrlimit(Resource::RLIMIT_NOFILE).map_or(u64::MAX, |(soft, _)| soft);
+    pub(super) fn new(config: Config, pools: Arc<PoolGroup>, address: String) -> Arc<Sessions> {
         Arc::new(Sessions {
-            sessions_max: SESSIONS_MAX.min(files as usize / 4).max(POOL_SIZE),
             config,
-            members,
+            pools,
             address,
             databases: Mutex::default(),
+            running: FairSemaphore::new(REQUESTS_MAX),
             repeats: FairSemaphore::new(REPEATS_MAX),
             is_current: AtomicBool::new(false),
             is_probing: AtomicBool::new(false),
         })
+    }
+
+    /// Waits until a client's request may run.
+    pub(super) async fn turn(&self, access: &Access, client: IpAddr) -> Turn {
+        let database = self.database(access);
+        Turn {
+            _permits: [
+                database.running.acquire(client).await,
+                self.running.acquire(client).await,
+            ],
+            _database: database,
+        }
     }
 
     /// Runs a batch, and returns its encoded results. `options` are those of the batch. Dropping the future stops
@@ -150,17 +152,7 @@ impl Sessions {
     }
 
     async fn run_locally(&self, database: &Database, batch: &Arc<Encoded>) -> Result<Vec<u8>> {
-        let idle = std::iter::from_fn(|| lock(&database.local).pop());
-        let session = match idle.map(|(session, _)| session).find(batch::is_reusable) {
-            Some(session) => session,
-            None => batch::open_read_only(&database.config, &self.address, &database.name).await?,
-        };
-        let (session, results) = batch::run(Box::new(session), batch).await?;
-        let mut idle = lock(&database.local);
-        let now = Instant::now();
-        let expired = idle.partition_point(|(_, since)| now - *since > IDLE);
-        idle.drain(..expired);
-        idle.extend(batch::is_reusable(&session).then_some((*session, now)));
+        let (_, results) = batch::run(batch::get(&database.local).await?, batch).await?;
         results.ok_or_else(|| Error::new(ErrorKind::Unsupported, "this node runs no batches"))
     }
 
@@ -183,49 +175,31 @@ impl Sessions {
         is_current
     }
 
-    /// Closes the sessions of the databases that are no longer in use.
-    pub(super) fn close_idle(&self) {
-        lock(&self.databases)
-            .retain(|it| it.used_at.elapsed() < IDLE || Arc::strong_count(&it.database) > 1);
-    }
-
     fn database(&self, access: &Access) -> Arc<Database> {
         let (name, level) = (access.database(), access.level());
-        let mut all = lock(&self.databases);
-        let found = all
-            .iter()
-            .rposition(|it| it.database.name == name && it.database.level == level);
-        let (database, before) = match found.map(|at| all.remove(at)) {
-            Some(kept) => (kept.database, kept.sessions),
-            None => {
-                let config = level
-                    .restrict(&self.config, name)
-                    .pool_size(pool_size(level));
-                let database = Arc::new(Database {
-                    name: name.to_owned(),
-                    level,
-                    leader: config.clone().connect_lazy(self.members.store(), name),
-                    config,
-                    in_flight: FairSemaphore::new(pool_size(level)),
-                    local: Mutex::default(),
-                });
-                (database, 0)
-            }
-        };
-        // Each request in flight has a reference, and may leave one session with the leader and one with this node.
-        let sessions = (2 * Arc::strong_count(&database))
-            .min(pool_size(level))
-            .max(before);
-        all.push(Kept {
-            database: database.clone(),
-            sessions,
-            used_at: Instant::now(),
-        });
-        while sessions > before
-            && all.iter().map(|it| it.sessions).sum::<usize>() > self.sessions_max
-        {
-            all.remove(0);
+        let (key, mut all) = ((name.to_owned(), level), lock(&self.databases));
+        if let Some(database) = all.get(&key) {
+            return database.clone();
         }
+        // Forget unused databases before the map grows.
+        if all.len() == all.capacity() {
+            all.retain(|_, it| {
+                Arc::strong_count(it) > 1
+                    || it.leader.has_connections()
+                    || it.local.has_connections()
+            });
+            let kept = all.len();
+            all.reserve(kept);
+        }
+        let config = |size| level.restrict(&self.config, name).pool_size(size);
+        let (pools, name) = (&self.pools, name.as_bytes());
+        let database = Arc::new(Database {
+            running: FairSemaphore::new(DATABASE_REQUESTS_MAX),
+            leader: pools.pool(config(pool_size(level)), name),
+            in_flight: FairSemaphore::new(pool_size(level)),
+            local: pools.pool_at(config(REQUESTS_MAX), name, &self.address),
+        });
+        all.insert(key, database.clone());
         database
     }
 }

@@ -227,13 +227,13 @@ impl Run<'_> {
             return Ok(true);
         }
         self.admit_text(&mut handle.db);
-        let before = handle.db.memory();
         let prepared = handle.db.prepare(rest)?;
         let all = all.filter(|all| prepared.tail == all.len());
         let is_kept = all.is_some_and(|all| handle.cache.is_repeated(all));
         text.offset += prepared.tail;
         text.current = prepared.stmt.map(Prepared::new);
-        text.kept = is_kept.then(|| handle.db.memory().saturating_sub(before));
+        let kept = text.current.as_ref().filter(|_| is_kept);
+        text.kept = kept.map(|it| it.stmt.memory());
         Ok(text.current.is_some())
     }
 

@@ -45,6 +45,10 @@ impl EventLoop {
                 self.feed(Input::Finished(conn, finished));
             }
             Mail::Slow(session, resume) => self.parts.workers.paused(now_ms(), session, resume),
+            Mail::SlowRead(slow) => {
+                self.parts.node.measure(now_micros());
+                self.parts.node.add_slow_read(slow);
+            }
             Mail::Secured(secured) => {
                 if let Some(handshakes) = &mut self.parts.handshakes {
                     handshakes.ended();
@@ -125,6 +129,10 @@ impl EventLoop {
                     .open(name.clone(), || node.committed(&name));
                 // The caller is waiting for this reply.
                 let _ = reply.send(database);
+            }
+            ReaderMail::Databases(reply) => {
+                // The caller is waiting for this reply.
+                let _ = reply.send(self.parts.reads.sweep());
             }
             ReaderMail::Changes(name, waker) => self.parts.reads.watch(name, waker),
             ReaderMail::Watch(watched) => self.parts.reads.watch_pages(*watched),

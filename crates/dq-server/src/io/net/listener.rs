@@ -15,8 +15,8 @@ use mio::event::Source;
 use mio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use socket2::{Domain, SockAddr, Socket, Type};
 
-/// The listen backlog, as in C dqlite.
-const BACKLOG: i32 = 128;
+/// The listen backlog. After an election all pools reconnect together, and a dropped attempt costs its client a second.
+const BACKLOG: i32 = 4096;
 
 /// How long data sent to a peer may remain unacknowledged. Only Linux supports this limit.
 #[cfg(target_os = "linux")]

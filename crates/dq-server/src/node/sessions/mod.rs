@@ -20,7 +20,7 @@ use stats::Stats;
 pub(crate) mod activity;
 pub mod connection;
 pub(crate) mod memory;
-mod stats;
+pub(crate) mod stats;
 #[cfg(feature = "test-util")]
 mod usage;
 

@@ -54,28 +54,41 @@ impl Stats {
                     .unwrap_or_default()
             }
         };
-        let part = &sql[..sql.len().min(SLOW_BYTES_MAX)];
-        let dots = if part.len() < sql.len() { "…" } else { "" };
-        let sql: Arc<str> = format!("{}{dots}", String::from_utf8_lossy(part)).into();
-        let database: Arc<str> = String::from_utf8_lossy(&session.database).into();
-        log::info!(
-            "slow statement: {} ms on database {database:?}: {sql:?}",
-            duration_us / 1000
-        );
+        self.add_slow(log_slow_statement(&session.database, sql, duration_us));
+    }
+
+    fn add_slow(&mut self, slow: SlowStatement) {
         if self.slow.len() == SLOW_MAX {
             self.slow.pop_front();
         }
-        let slow = SlowStatement {
-            ago_us: 0,
-            duration_us,
-            database,
-            sql,
-        };
-        self.slow.push_back((now, slow));
+        self.slow.push_back((self.micros, slow));
+    }
+}
+
+/// Logs a slow statement, and returns its entry for the metrics.
+pub(crate) fn log_slow_statement(database: &[u8], sql: &[u8], duration_us: u64) -> SlowStatement {
+    let part = &sql[..sql.len().min(SLOW_BYTES_MAX)];
+    let dots = if part.len() < sql.len() { "…" } else { "" };
+    let sql: Arc<str> = format!("{}{dots}", String::from_utf8_lossy(part)).into();
+    let database: Arc<str> = String::from_utf8_lossy(database).into();
+    log::info!(
+        "slow statement: {} ms on database {database:?}: {sql:?}",
+        duration_us / 1000
+    );
+    SlowStatement {
+        ago_us: 0,
+        duration_us,
+        database,
+        sql,
     }
 }
 
 impl Replica {
+    /// Lists a slow read of the host application among the slow statements.
+    pub(crate) fn add_slow_read(&mut self, slow: SlowStatement) {
+        self.sessions.stats.add_slow(slow);
+    }
+
     /// Sets the current time in microseconds, for measuring durations. If it is never set, all durations are 0.
     pub fn measure(&mut self, micros: u64) {
         self.sessions.stats.micros = micros;

@@ -1,0 +1,76 @@
+//! What a node does for the pools in its process: it tells them the leader, and closes their idle connections.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use crossbeam_channel::RecvTimeoutError;
+use dq_client::{MemStore, Member, NodeStore, PoolGroup, Result};
+
+use super::mail::ReaderMail;
+use super::shared::Shared;
+use crate::io::sys::threads::{lock, named_thread};
+
+/// How often idle connections are checked within their timeout.
+const SWEEPS: u32 = 4;
+
+const SWEEP_INTERVAL_MIN: Duration = Duration::from_millis(100);
+
+/// Returns how many idle connections a node's pools keep in all, given the open file limit. With a fifth of it, a leader
+/// under the same limit can accept those of four other nodes.
+pub fn idle_connections_max(files: u64) -> usize {
+    (files / 5).min(2048) as usize
+}
+
+/// The member list for clients in the node's process. Once the node has stopped, a search for the leader fails
+/// immediately.
+pub(super) struct Members {
+    pub(super) store: MemStore,
+    pub(super) shared: Arc<Shared>,
+}
+
+impl NodeStore for Members {
+    fn get(&self) -> Result<Vec<Member>> {
+        self.shared.check_running()?;
+        // A standby knows the leader but, as in C dqlite, does not tell clients.
+        let mut members = Vec::clone(&self.shared.members.load());
+        members.extend(self.store.get()?);
+        Ok(members)
+    }
+
+    fn set(&self, members: &[Member]) -> Result<()> {
+        self.store.set(members)
+    }
+}
+
+/// Starts the thread that closes the expired connections of pools and readers. It ends with the node.
+pub(super) fn start_sweeping(shared: &Arc<Shared>, pools: &Arc<PoolGroup>) {
+    let interval = (pools.idle_timeout() / SWEEPS).max(SWEEP_INTERVAL_MIN);
+    let stopped = shared.stop_signal();
+    let (shared, pools) = (Arc::downgrade(shared), Arc::downgrade(pools));
+    let spawned = named_thread("dq-idle").spawn(move || {
+        while stopped.recv_timeout(interval) == Err(RecvTimeoutError::Timeout) {
+            sweep(&shared, &pools);
+        }
+    });
+    if let Err(error) = spawned {
+        log::warn!("idle connections stay open: cannot start a thread: {error}");
+    }
+}
+
+fn sweep(shared: &Weak<Shared>, pools: &Weak<PoolGroup>) {
+    let (Some(shared), Some(pools)) = (shared.upgrade(), pools.upgrade()) else {
+        return;
+    };
+    pools.close_expired();
+    let databases = shared.mailbox.ask(ReaderMail::Databases).recv();
+    for database in databases.unwrap_or_default() {
+        let mut idle = lock(&database.idle);
+        let expired = idle.extract_if(.., |connection| {
+            connection.idle_sweeps += 1;
+            connection.idle_sweeps > SWEEPS
+        });
+        let _expired: Vec<_> = expired.collect();
+        // Freeing a large schema takes milliseconds.
+        drop(idle);
+    }
+}

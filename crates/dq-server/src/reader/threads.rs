@@ -1,0 +1,338 @@
+//! The threads on which the reads of tasks take turns.
+//!
+//! Each running read needs a SQLite connection, and a new connection has to parse the schema. So only a few reads run at
+//! once, on connections that stay warm, and the others queue. Two rules keep slow reads from holding up short ones:
+//!
+//! - A read gives up its turn once it proves slow, and keeps only its thread. The turn goes to the newest read, since
+//!   the older ones may all be slow too.
+//! - The queue serves different statements in rotation, each for a time slice, however many reads of one statement are waiting.
+//!
+//! A semaphore in front of tokio's blocking threads would not do. It also grants turns to futures that nobody is polling,
+//! as in a buffered stream, and a read in the body of that stream's loop would then wait for ever.
+
+use std::cell::{Cell, OnceCell};
+use std::collections::VecDeque;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+use std::{fmt, io, thread};
+
+use dq_client::{Error, ErrorKind, Result};
+use hashlink::LinkedHashMap;
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::io::sys::threads::{lock, named_thread};
+
+/// A thread exits after this time without work.
+const KEEP_ALIVE: Duration = Duration::from_secs(10);
+
+/// For how long a thread stays with the reads of one statement while others wait.
+const TIME_SLICE: Duration = Duration::from_millis(2);
+
+thread_local! {
+    /// The queue that this thread serves.
+    static OWNER: OnceCell<Arc<ReadThreads>> = const { OnceCell::new() };
+    /// When this thread's turn began.
+    static TURN: Cell<Option<Instant>> = const { Cell::new(None) };
+}
+
+type Job = Box<dyn FnOnce() + Send>;
+
+/// A queue of reads, and the threads that run them.
+pub(super) struct ReadThreads {
+    /// How many reads run at once, not counting slow ones.
+    turns: usize,
+    slow_after: Duration,
+    threads_max: usize,
+    state: Mutex<State>,
+    wake: Condvar,
+}
+
+#[derive(Default)]
+struct State {
+    /// The waiting reads of each statement. The statement at the front is next.
+    queue: LinkedHashMap<u64, VecDeque<Job>>,
+    /// The statement of the read that was queued last.
+    newest: u64,
+    /// When each read that has a turn began, oldest first.
+    turns: VecDeque<Instant>,
+    /// Further turns, whose reads are [warming up](warm_up).
+    warming: usize,
+    threads: usize,
+    /// The threads that wait for [`ReadThreads::wake`].
+    sleeping: usize,
+    /// A thread has been woken or spawned, and has yet to look at the queue.
+    is_waking: bool,
+    /// A thread sleeps until the oldest turn expires.
+    has_timer: bool,
+    is_closed: bool,
+}
+
+impl ReadThreads {
+    /// Returns the threads for queries.
+    pub(super) fn for_reads(cpus: usize) -> Arc<ReadThreads> {
+        ReadThreads::new(cpus.max(2), Duration::from_millis(20), 512)
+    }
+
+    /// Returns the threads for watches. One write can wake thousands of them, and they must leave CPUs to the writers.
+    pub(super) fn for_watches(cpus: usize) -> Arc<ReadThreads> {
+        ReadThreads::new(cpus.div_ceil(4), Duration::from_millis(50), 32)
+    }
+
+    fn new(turns: usize, slow_after: Duration, threads_max: usize) -> Arc<ReadThreads> {
+        Arc::new(ReadThreads {
+            turns,
+            slow_after,
+            threads_max,
+            state: Mutex::default(),
+            wake: Condvar::new(),
+        })
+    }
+
+    /// Queues a read of `sql`, and returns its result or its panic. It is skipped if the future is dropped before it
+    /// starts.
+    ///
+    /// # Errors
+    /// No thread can be started.
+    pub(super) async fn run<T: Send + 'static>(
+        self: &Arc<Self>,
+        sql: &str,
+        read: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<thread::Result<T>> {
+        let ((sender, result), runtime) = (oneshot::channel(), Handle::current());
+        let job = Box::new(move || {
+            if !sender.is_closed() {
+                // Row conversions and SQL functions may expect the runtime, as on one of its blocking threads.
+                let _entered = runtime.enter();
+                // The caller may have gone meanwhile.
+                let _ = sender.send(catch_unwind(AssertUnwindSafe(read)));
+            }
+        });
+        self.push(xxh3_64(sql.as_bytes()), job).map_err(|error| {
+            Error::new(
+                ErrorKind::Io,
+                format!("cannot start a thread for a read: {error}"),
+            )
+        })?;
+        Ok(result.await.expect("a queued read always runs"))
+    }
+
+    /// Lets the threads exit as soon as they are idle.
+    pub(super) fn close(&self) {
+        lock(&self.state).is_closed = true;
+        self.wake.notify_all();
+    }
+
+    fn push(self: &Arc<Self>, statement: u64, job: Job) -> io::Result<()> {
+        let mut state = lock(&self.state);
+        if state.threads == 0 {
+            self.spawn(&mut state)?;
+        }
+        state.newest = statement;
+        match state.queue.get_mut(&statement) {
+            Some(waiting) => waiting.push_back(job),
+            None => drop(state.queue.insert(statement, VecDeque::from([job]))),
+        }
+        self.attend_queue(state);
+        Ok(())
+    }
+
+    /// Makes sure that a thread will start the next read, either now or when the oldest turn expires.
+    fn attend_queue(self: &Arc<Self>, mut state: MutexGuard<'_, State>) {
+        let is_timed = state.has_timer && state.turns_taken() >= self.turns;
+        if state.queue.is_empty() || state.is_waking || is_timed {
+            return;
+        }
+        if state.sleeping > 0 {
+            state.is_waking = true;
+            drop(state);
+            self.wake.notify_one();
+        } else if state.threads < self.threads_max
+            && let Err(error) = self.spawn(&mut state)
+        {
+            log::debug!("a read has to wait: cannot start a thread: {error}");
+        }
+    }
+
+    fn spawn(self: &Arc<Self>, state: &mut State) -> io::Result<()> {
+        let threads = Arc::clone(self);
+        named_thread("dq-read").spawn(move || threads.work())?;
+        state.threads += 1;
+        state.is_waking = true;
+        Ok(())
+    }
+
+    fn work(self: &Arc<Self>) {
+        OWNER.with(|owner| {
+            owner.get_or_init(|| Arc::clone(self));
+        });
+        // The statement that this thread has served last, and since when.
+        let (mut serving, mut since) = (None, Instant::now());
+        let mut state = lock(&self.state);
+        state.is_waking = false;
+        loop {
+            let (now, taken) = (Instant::now(), state.turns_taken());
+            state.turns.retain(|began| now - *began < self.slow_after);
+            if state.turns_taken() < self.turns && !state.queue.is_empty() {
+                let preferred = if state.turns_taken() < taken {
+                    let newest = state.newest;
+                    state.take(newest, VecDeque::pop_back)
+                } else {
+                    let serving = serving.filter(|_| now - since < TIME_SLICE);
+                    serving.and_then(|statement| state.take(statement, VecDeque::pop_front))
+                };
+                let job = preferred.or_else(|| {
+                    (serving, since) = (state.queue.keys().next().copied(), now);
+                    state.take(serving?, VecDeque::pop_front)
+                });
+                state.begin_turn(now);
+                self.attend_queue(state);
+                job.expect("a statement stays in the queue only while it has reads")();
+                state = lock(&self.state);
+                state.end_turn();
+                continue;
+            }
+            let is_timer = !state.queue.is_empty() && !state.has_timer;
+            // Sleepers are woken in rotation, so a trickle of reads would keep all threads of a burst alive.
+            let is_surplus = state.sleeping > 2 * self.turns;
+            let pause = if is_timer {
+                self.slow_after - (now - *state.turns.front().unwrap_or(&now))
+            } else if state.is_closed || is_surplus || now - since >= KEEP_ALIVE {
+                state.threads -= 1;
+                return;
+            } else {
+                KEEP_ALIVE
+            };
+            state.has_timer |= is_timer;
+            state.sleeping += 1;
+            let woken = self.wake.wait_timeout(state, pause);
+            state = woken.unwrap_or_else(PoisonError::into_inner).0;
+            state.sleeping -= 1;
+            state.has_timer &= !is_timer;
+            state.is_waking = false;
+        }
+    }
+}
+
+/// Runs `work`, which opens a connection or loads its schema. That time does not make a read slow. Otherwise a large schema
+/// would admit ever more reads, each of which loads it again.
+pub(super) fn warm_up<T>(work: impl FnOnce() -> T) -> T {
+    struct Warming(Arc<ReadThreads>);
+    impl Drop for Warming {
+        fn drop(&mut self) {
+            let mut state = lock(&self.0.state);
+            state.warming -= 1;
+            state.begin_turn(Instant::now());
+        }
+    }
+
+    let _warming = TURN.get().and_then(|_| {
+        let threads = OWNER.with(|owner| owner.get().cloned())?;
+        let mut state = lock(&threads.state);
+        state.end_turn();
+        state.warming += 1;
+        drop(state);
+        Some(Warming(threads))
+    });
+    work()
+}
+
+impl State {
+    fn turns_taken(&self) -> usize {
+        self.turns.len() + self.warming
+    }
+
+    fn begin_turn(&mut self, now: Instant) {
+        self.turns.push_back(now);
+        TURN.set(Some(now));
+    }
+
+    /// Ends this thread's turn, unless it has expired.
+    fn end_turn(&mut self) {
+        let own = TURN.take();
+        if let Some(at) = self.turns.iter().position(|began| Some(*began) == own) {
+            self.turns.remove(at);
+        }
+    }
+
+    /// Takes a read of this statement, and sends its others to the back of the queue.
+    fn take(&mut self, statement: u64, pop: fn(&mut VecDeque<Job>) -> Option<Job>) -> Option<Job> {
+        let mut waiting = self.queue.remove(&statement)?;
+        let job = pop(&mut waiting);
+        if !waiting.is_empty() {
+            self.queue.insert(statement, waiting);
+        }
+        job
+    }
+}
+
+impl fmt::Debug for ReadThreads {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ReadThreads").finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crossbeam_channel::{Receiver, Sender, unbounded};
+
+    use super::*;
+
+    const TIMEOUT: Duration = Duration::from_secs(120);
+
+    /// Queues a read of each statement. It reports its start, and runs until the returned sender is dropped.
+    fn queue(threads: &Arc<ReadThreads>, statements: &[u64]) -> (Receiver<u64>, Sender<()>) {
+        let ((report, started), (hold, released)) = (unbounded(), unbounded::<()>());
+        for &statement in statements {
+            let (report, released) = (report.clone(), released.clone());
+            let job = Box::new(move || {
+                report.send(statement).unwrap();
+                released.recv().unwrap_err();
+                thread::sleep(TIME_SLICE);
+            });
+            threads.push(statement, job).unwrap();
+        }
+        (started, hold)
+    }
+
+    #[test]
+    fn statements_take_turns_on_few_threads() {
+        let threads = ReadThreads::new(1, TIMEOUT, 512);
+        let (first, hold) = queue(&threads, &[0]);
+        first.recv_timeout(TIMEOUT).unwrap();
+        let (started, _) = queue(&threads, &[1, 1, 1, 1, 2, 2, 3]);
+        drop(hold);
+        assert_eq!(Vec::from_iter(started), [1, 2, 3, 1, 2, 1, 1]);
+        assert!(lock(&threads.state).threads <= 2);
+    }
+
+    #[test]
+    fn turn_lasts_through_a_warm_up_and_then_goes_to_the_newest_read() {
+        let threads = ReadThreads::new(1, Duration::from_millis(1), 2);
+        let (proceed, proceeds) = crossbeam_channel::bounded::<()>(0);
+        let job = Box::new(move || {
+            warm_up(|| proceeds.iter().take(2).count());
+            proceeds.recv().unwrap_err();
+        });
+        threads.push(0, job).unwrap();
+        proceed.send(()).unwrap();
+        let (started, _hold) = queue(&threads, &[1, 2, 3]);
+        started.recv_timeout(Duration::from_millis(50)).unwrap_err();
+        proceed.send(()).unwrap();
+        assert_eq!(started.recv_timeout(TIMEOUT), Ok(3));
+    }
+
+    #[test]
+    fn slow_reads_give_up_their_turns_up_to_the_thread_limit() {
+        let threads = ReadThreads::new(2, Duration::from_millis(1), 10);
+        let (started, hold) = queue(&threads, &[1; 30]);
+        for _ in 0..10 {
+            started.recv_timeout(TIMEOUT).unwrap();
+        }
+        assert_eq!(lock(&threads.state).threads, 10);
+        drop(hold);
+        assert_eq!(started.iter().count(), 20);
+    }
+}
