@@ -16,6 +16,7 @@ mod measurements;
 mod memory;
 mod network;
 mod nodelay;
+mod overhead;
 mod peers;
 mod reads;
 mod restart;
@@ -23,7 +24,6 @@ mod rounds;
 mod service;
 mod size;
 mod soak;
-mod sql;
 mod sqlite_api;
 mod stability;
 mod stall;
@@ -68,8 +68,10 @@ enum What {
     Memory(memory::Options),
     /// Reads a row by its key: in the process of a node of dq, and as a client of C dqlite.
     Reads(reads::Options),
-    /// Compares the CPU time of LIKE, JSON, FTS5 and a join with that of stock SQLite.
-    Sql(sql::Options),
+    /// Compares an embedded node with plain SQLite: many tables, statements and tasks, batches, and long queries.
+    Overhead(overhead::Options),
+    /// Runs only the long queries of `overhead`: LIKE, JSON, FTS5 and a join.
+    Sql(overhead::Options),
     /// Runs transactions through SQLite's own API, over the wire protocol, and on a plain file.
     SqliteApi(sqlite_api::Options),
     /// Writes to dq while a program watches no, a hundred and ten thousand queries.
@@ -159,7 +161,8 @@ fn main() -> ExitCode {
         Some(What::Stability(options)) => stability::run(options),
         Some(What::Memory(options)) => memory::run(options),
         Some(What::Reads(options)) => reads::run(options),
-        Some(What::Sql(options)) => sql::run(options),
+        Some(What::Sql(options)) => overhead::run_long_queries(options),
+        Some(What::Overhead(options)) => overhead::run(options),
         Some(What::SqliteApi(options)) => sqlite_api::run(options),
         Some(What::Watches(options)) => watches::run(options),
         Some(What::Peers(options)) => peers::run(options),

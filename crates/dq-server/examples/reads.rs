@@ -1,5 +1,4 @@
-//! Benchmarks point reads: in a node's process, as a client over loopback, and on plain in-memory SQLite through
-//! rusqlite.
+//! Benchmarks point reads: in a node's process at each read level, and as a client over loopback.
 //!
 //! `cargo run --release -p dq-server --features tokio --example reads` starts three nodes in this process and prints
 //! microseconds per read, for one thread and for four.
@@ -7,11 +6,9 @@
 mod common;
 
 use std::error::Error;
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use dq_server::ReadMode;
-use rusqlite::Connection;
 
 const ROWS: i64 = 10_000;
 const SQL: &str = "SELECT text FROM note WHERE id = ?";
@@ -20,25 +17,15 @@ const DURATION: Duration = Duration::from_secs(1);
 /// Reads rows by their key.
 type Read<'a> = &'a (dyn Fn(i64) -> dq_client::Result<Vec<String>> + Sync);
 
-/// The flag that makes this program measure plain SQLite. That needs a separate process, because a node sets
-/// process-wide SQLite options.
-const PLAIN: &str = "--plain-sqlite";
-
 const SCHEMA: &str = "CREATE TABLE note (id INTEGER PRIMARY KEY, text TEXT)";
 const FILL: &str = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ?) \
                     INSERT INTO note SELECT i, 'note ' || i FROM n";
 
 fn main() -> Result<(), Box<dyn Error>> {
-    if std::env::args().nth(1).is_some_and(|arg| arg == PLAIN) {
-        measure("plain SQLite in memory, through rusqlite", &read_plain)?;
-        return Ok(());
-    }
     println!(
         "{:<42} {:>10} {:>10}",
         "µs per read", "1 thread", "4 threads"
     );
-    let measured = Command::new(std::env::current_exe()?).arg(PLAIN).status()?;
-    assert!(measured.success(), "plain SQLite was measured");
     let runtime = tokio::runtime::Runtime::new()?;
     for (label, mode) in [("quorum", ReadMode::Quorum), ("lease", ReadMode::Lease)] {
         let dir = tempfile::tempdir()?;
@@ -68,23 +55,6 @@ fn main() -> Result<(), Box<dyn Error>> {
         drop(pool);
     }
     Ok(())
-}
-
-/// Reads from a thread-local in-memory database.
-fn read_plain(id: i64) -> dq_client::Result<Vec<String>> {
-    thread_local! {
-        static DATABASE: Connection = {
-            let database = Connection::open_in_memory().expect("SQLite works");
-            database.execute(SCHEMA, ()).expect("created");
-            database.execute(FILL, (ROWS,)).expect("filled");
-            database
-        };
-    }
-    DATABASE.with(|database| {
-        let mut statement = database.prepare_cached(SQL).expect("prepared");
-        let rows = statement.query_map((id,), |row| row.get(0)).expect("read");
-        Ok(rows.map(|text| text.expect("a text")).collect())
-    })
 }
 
 /// Reads on one thread and on four, and prints how long one read takes.
