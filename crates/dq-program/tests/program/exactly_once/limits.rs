@@ -65,8 +65,10 @@ fn timeouts_end_the_wait() {
     }
     let connections = configs.map(|config| connect(&fixture, config));
     fixture.server.kill().expect("killed");
-    for write in connections.map(write) {
-        gives_up(write, "no leader");
+    for connection in connections {
+        // Otherwise the request itself might time out.
+        wait_for(TIMEOUT, "the relay hangs up", || connection.is_stale());
+        gives_up(write(connection), "no leader");
     }
 }
 
