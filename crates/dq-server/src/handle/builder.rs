@@ -1,6 +1,6 @@
 //! The builder that configures a node.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -384,7 +384,17 @@ impl NodeBuilder {
         let addresses = std::iter::once(own).chain(self.search.addresses());
         // A bare IP address uses the default port.
         let mut full = addresses.filter(|address| address.parse::<IpAddr>().is_err());
-        full.try_for_each(|address| check(address).map_err(StartError::Config))
+        full.try_for_each(|address| check(address).map_err(StartError::Config))?;
+        let ip = own
+            .parse()
+            .or_else(|_| own.parse().map(|full: SocketAddr| full.ip()));
+        if ip.is_ok_and(|ip| ip.is_unspecified()) {
+            log::warn!(
+                "clients and nodes on other machines cannot connect to {own}: set --address (NodeBuilder::address) to \
+                 this machine's network address, and listen on all of its addresses with --bind (NodeBuilder::bind)"
+            );
+        }
+        Ok(())
     }
 
     pub(super) fn check(&self) -> Result<(), StartError> {

@@ -426,6 +426,30 @@ pub fn verdict(
     }
 }
 
+/// Decides whether a single node may start, given the `views` of the `peers` on its command line and of its former
+/// address. It has no members to ask, so only those can show that its directory is a copy.
+pub(super) fn verdict_of_peers(
+    local_node: &LocalNode,
+    peers: &BTreeSet<String>,
+    views: &[NodeView],
+    has_waited: bool,
+) -> Verdict {
+    let is_original =
+        |view: &&NodeView| local_node.shares_cluster_with(view) && view.id == Some(local_node.id);
+    if let Some(original) = views.iter().find(is_original) {
+        return Verdict::Refuse(copied(local_node.id, &original.address));
+    }
+    let is_silent_peer = |former: &&String| {
+        peers.contains(*former) && views.iter().all(|view| view.address != **former)
+    };
+    match local_node.moved_from().filter(is_silent_peer) {
+        Some(former) if !has_waited => Verdict::Wait(format!(
+            "waiting a few seconds for its peer {former}, in case this directory is a copy of that node's"
+        )),
+        _ => Verdict::Start,
+    }
+}
+
 /// Returns whether a node of this cluster knows another voter. If its log is more up to date, that proves that a sole
 /// voter's directory is an old copy: only the sole voter can have promoted that member, and it stores a change before
 /// sending it.

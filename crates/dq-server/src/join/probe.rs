@@ -1,5 +1,6 @@
 //! Probes other nodes about their cluster, and runs the checks that a member makes before starting Raft.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -174,8 +175,16 @@ pub(crate) fn check_before_start<'a>(
     dialer: &Arc<dyn Dial>,
 ) -> Result<bool, StartError> {
     let (probe, local_node) = (Probe::new(client, node), node.describe(false));
-    let earlier: Vec<&String> = given.chain(&node.earlier_addresses).collect();
-    let asked = plan::addresses_to_hear(&local_node, earlier.into_iter());
+    if let Some(former) = local_node.moved_from() {
+        log::warn!(
+            "node {}: its address has changed from {former} to {}; if no leader is elected, restart it with the former \
+             --address",
+            node.id,
+            node.address
+        );
+    }
+    let peers: BTreeSet<String> = given.filter(|it| **it != node.address).cloned().collect();
+    let asked = plan::addresses_to_hear(&local_node, peers.iter().chain(&node.earlier_addresses));
     let (began, mut is_logged) = (Instant::now(), false);
     loop {
         let has_waited = began.elapsed() >= LINGER;
@@ -195,7 +204,13 @@ pub(crate) fn check_before_start<'a>(
             2 * TIMEOUT,
             look,
         );
-        match plan::verdict(&local_node, node.log_end, &views, &responses, has_waited) {
+        let mut verdict = plan::verdict(&local_node, node.log_end, &views, &responses, has_waited);
+        if verdict == Verdict::Start && local_node.is_alone() && !peers.is_empty() {
+            let asked = BTreeSet::from_iter(peers.iter().chain(local_node.moved_from()).cloned());
+            let views = probe.ask_all(asked, TIMEOUT, Probe::cluster_view);
+            verdict = plan::verdict_of_peers(&local_node, &peers, &views, has_waited);
+        }
+        match verdict {
             Verdict::Start => return Ok(false),
             Verdict::CatchUp => return Ok(true),
             Verdict::Refuse(why) => return Err(StartError::Foreign(why)),
