@@ -101,7 +101,7 @@ def publish(pods):
 
 def wait_until_ready(pods):
     wait_for("all pods are ready", lambda: all(pod.passes("readinessProbe") for pod in pods))
-    wait_for("the cluster is healthy", lambda: "1 more voter may fail" in pods[0].exec("status", "--wait", "60").stdout)
+    wait_for("the cluster is healthy", lambda: "the loss of 1 voter." in pods[0].exec("status", "--wait", "60").stdout)
 
 
 def sql(pod, text, expected=""):

@@ -70,7 +70,7 @@ class Cluster:
 
     def settle(self) -> None:
         status = self.command("status")
-        wait_for("three nodes vote", lambda: b"1 more voter may fail" in subprocess.run(status, capture_output=True).stdout)
+        wait_for("three nodes vote", lambda: b"the loss of 1 voter." in subprocess.run(status, capture_output=True).stdout)
 
     def leader(self) -> int:
         metrics = [HTTP.open(f"http://127.0.0.1:{port}/metrics").read() for port in self.ports[3:]]

@@ -34,7 +34,7 @@ fn one_for_each(site: &mut Site) {
         site.expect(cert, &[("node1 10.0.0.1", &own)], &[]);
         site.start(machine, &run(), &[("node1", &format!("node{machine}"))]);
     }
-    site.expect(STATUS, &[], &["1 more voter may fail."]);
+    site.expect(STATUS, &[], &["the loss of 1 voter."]);
     site.expect("cat app1.crt ca.crt > app1-chain.crt", &[], &[]);
     let shell =
         r#"dqlite --cert app1-chain.crt --key app1.key -s 10.0.0.1:9000 demo "SELECT 6 * 7""#;
@@ -86,5 +86,5 @@ fn another_authority(site: &Site) {
     site.aside(&format!("! {status}"), "");
     site.aside("cp ca.crt old.crt && cp next/ca.crt new.crt", "");
     site.expect("cat old.crt new.crt > ca.crt", &[], &[]);
-    site.aside(&status, "1 more voter may fail.");
+    site.aside(&status, "the loss of 1 voter.");
 }

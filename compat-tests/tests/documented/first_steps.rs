@@ -33,7 +33,7 @@ fn the_first_steps_and_a_program_in_each_language() {
         site.start(machine, &join, &[]);
     }
     let status = "dq-server status --server 127.0.0.1:9001";
-    site.expect(status, &[], &["1 more voter may fail."]);
+    site.expect(status, &[], &["the loss of 1 voter."]);
     site.aside("curl http://127.0.0.1:4001", "<title>");
 
     // The programs know this member only, and have to find the leader.

@@ -30,7 +30,7 @@ fn the_tasks_of_an_operator() {
     }
     let server = [("dq-server", "DQ_SERVER=10.0.0.1:9000 dq-server")];
     let wait = "dq-server status --wait 60";
-    site.expect(wait, &server, &["1 more voter may fail."]);
+    site.expect(wait, &server, &["the loss of 1 voter."]);
 
     sql(&site);
     statements(&site);
@@ -121,7 +121,7 @@ fn help(site: &Site) {
 fn members(site: &mut Site) {
     site.lose(3);
     site.start(3, PEERS, &[]);
-    site.expect(STATUS, &[], &["1 more voter may fail."]);
+    site.expect(STATUS, &[], &["the loss of 1 voter."]);
 
     let old = site.id(3);
     site.lose(3);
@@ -129,7 +129,7 @@ fn members(site: &mut Site) {
     site.start(4, join, &[]);
     let replace = "dq-server member replace OLD-ID NEW-ID --server 10.0.0.1:9000";
     site.expect(replace, &[("OLD-ID", &old), ("NEW-ID", &site.id(4))], &[]);
-    site.expect(STATUS, &[], &["1 more voter may fail."]);
+    site.expect(STATUS, &[], &["the loss of 1 voter."]);
 
     site.start(3, PEERS, &[]);
     let again = site.id(3);
@@ -142,7 +142,7 @@ fn members(site: &mut Site) {
 fn http(site: &mut Site) {
     let run = "dq-server run --address 10.0.0.1:9000 --dir /var/lib/dq --http 127.0.0.1:4001";
     site.start(1, run, &[]);
-    site.expect(STATUS, &[], &["1 more voter may fail."]);
+    site.expect(STATUS, &[], &["the loss of 1 voter."]);
     let execute = r#"curl -H 'Content-Type: application/json' 'http://127.0.0.1:4001/db/execute' -d '["CREATE TABLE IF NOT EXISTS note (id INTEGER PRIMARY KEY, text TEXT)", ["INSERT INTO note (text) VALUES (?)", "from curl"]]'"#;
     site.expect(execute, &[], &[r#""last_insert_id":1"#]);
     let query = "curl -G 'http://127.0.0.1:4001/db/query' --data-urlencode 'q=SELECT * FROM note'";

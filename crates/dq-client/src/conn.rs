@@ -464,7 +464,13 @@ impl Conn {
     /// Returns whether the next message of the response has been received.
     fn has_reply(&mut self) -> Result<bool> {
         self.note_interrupt();
-        Ok(self.protocol.is_ready()?)
+        self.protocol.is_ready().map_err(|error| {
+            if self.protocol.unread().starts_with(b"HTTP/") {
+                let text = "this is an HTTP port: use the node's own address (its --address)";
+                return Error::new(ErrorKind::Protocol, text);
+            }
+            error.into()
+        })
     }
 
     /// Adds an INTERRUPT that a handle has sent to the outstanding requests. Its response cannot have been read

@@ -25,7 +25,7 @@ const ONLY_VOTERS: &str = "Only voters tell clients who the leader is";
 pub(crate) struct Target {
     /// Comma-separated members of the cluster. One voter that responds is enough. Default: DQ_SERVER from the
     /// environment, or else the node that /etc/dq/dq-server.toml configures.
-    #[arg(long, value_delimiter = ',', required = true, value_name = "HOST:PORT", value_parser = trimmed)]
+    #[arg(long, value_delimiter = ',', required = true, value_name = "HOST:PORT", value_parser = server_address)]
     pub(crate) server: Vec<String>,
     #[command(flatten)]
     pub(crate) tls: Tls,
@@ -101,6 +101,14 @@ pub(crate) fn within(config: Config, timeout: Duration) -> Config {
         .attempt_timeout(timeout)
         .acquire_timeout(timeout)
         .request_timeout(Some(timeout))
+}
+
+fn server_address(item: &str) -> Result<String, &'static str> {
+    let address = item.trim();
+    if address.contains("://") && !address.starts_with('@') {
+        return Err("expected HOST:PORT, not a URL: pass a node's --address, not its HTTP address");
+    }
+    Ok(address.to_owned())
 }
 
 /// Trims a list item, so that a space may follow each comma.

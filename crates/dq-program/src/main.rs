@@ -13,6 +13,7 @@ mod http;
 mod json;
 mod load;
 mod lock_holder;
+mod membership;
 mod progress;
 mod shell;
 mod sql;
@@ -20,6 +21,7 @@ mod sqlite_file;
 mod status;
 mod temporary;
 
+use std::io::Write;
 use std::process::ExitCode;
 
 use clap::builder::BoolishValueParser;
@@ -146,6 +148,7 @@ fn main() -> ExitCode {
         Command::Run(run) => logs::start(run.log_format),
         _ => logs::start_plain(),
     }
+    let is_node = matches!(command, Command::Run(_));
     let result = match command {
         #[cfg(target_os = "linux")]
         Command::Exec(exec) => return exec.run(),
@@ -172,7 +175,13 @@ fn main() -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            log::error!("{}", connect::with_connection_advice(error));
+            let error = connect::with_connection_advice(error);
+            if is_node {
+                log::error!("{error}");
+            } else {
+                // A failure to print cannot be reported.
+                let _ = writeln!(std::io::stderr(), "error: {error}");
+            }
             ExitCode::FAILURE
         }
     }

@@ -3,17 +3,19 @@
 use std::io::Write;
 
 use clap::{Subcommand, ValueEnum};
-use dq_client::Role;
+use dq_client::{Cluster, Role};
 use dq_server::internals::address::check_reachable;
 
-use crate::Result;
 use crate::connect::Target;
+use crate::status::Report;
+use crate::{Result, membership};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Member {
     /// Add a node that is running and waiting to be added.
     Add {
         /// Id of the node.
+        #[arg(value_parser = node_id)]
         id: u64,
         /// Address of the node: HOST:PORT or @NAME.
         address: String,
@@ -26,6 +28,7 @@ pub(crate) enum Member {
     /// Remove a member. It stays out until it is started with --rejoin or in an empty directory.
     Remove {
         /// Id of the member.
+        #[arg(value_parser = node_id)]
         id: u64,
         #[command(flatten)]
         target: Target,
@@ -37,8 +40,10 @@ pub(crate) enum Member {
     /// removed.
     Replace {
         /// Id of the old member.
+        #[arg(value_parser = node_id)]
         old: u64,
         /// Id of the new node.
+        #[arg(value_parser = node_id)]
         new: u64,
         /// Address of the new node, if it is not yet a member: HOST:PORT or @NAME. It must be running and waiting to be
         /// added.
@@ -49,6 +54,7 @@ pub(crate) enum Member {
     /// Change the address of a member that has moved. dq nodes do this themselves when they start.
     Move {
         /// Id of the member.
+        #[arg(value_parser = node_id)]
         id: u64,
         /// New address of the member: HOST:PORT or @NAME.
         address: String,
@@ -58,6 +64,7 @@ pub(crate) enum Member {
     /// Change the role of a member. With `--roles on` the leader may change it again.
     Role {
         /// Id of the member.
+        #[arg(value_parser = node_id)]
         id: u64,
         /// New role.
         #[arg(value_enum)]
@@ -68,6 +75,7 @@ pub(crate) enum Member {
     /// Transfer leadership to a voter.
     Lead {
         /// Id of the voter. Default: the leader chooses.
+        #[arg(value_parser = node_id)]
         id: Option<u64>,
         #[command(flatten)]
         target: Target,
@@ -97,12 +105,15 @@ impl From<RoleName> for Role {
 impl Member {
     pub(crate) fn run(&self) -> Result<()> {
         let target = self.target();
-        let done = self.change().map_err(|error| {
+        // One client for all requests remembers the other members, in case --server names the one that is removed.
+        let cluster = target.cluster()?;
+        let done = self.change(&cluster).map_err(|error| {
             let refusal = error.downcast_ref().and_then(dq_client::Error::sqlite_code);
             let reason = refusal.and_then(|_| self.explain_refusal());
             reason.map_or_else(|| target.with_advice(error), Into::into)
         })?;
-        writeln!(std::io::stdout(), "{done}\n\n{}", target.report()?)?;
+        let report = Report::of(&cluster, &target.server)?;
+        writeln!(std::io::stdout(), "{done}\n\n{report}")?;
         Ok(())
     }
 
@@ -144,16 +155,16 @@ impl Member {
     }
 
     /// Applies the change and returns a message for the operator.
-    fn change(&self) -> Result<String> {
+    fn change(&self, cluster: &Cluster<'_>) -> Result<String> {
         let target = self.target();
+        // For a new voter, the response comes only once it has caught up.
+        let patient = target.cluster()?.timeout(None);
         Ok(match self {
             Member::Add {
                 id, address, role, ..
             } => {
                 check_reachable(address)?;
-                // For a new voter, the response comes only once it has caught up.
-                let cluster = target.cluster()?.timeout(None);
-                cluster.add(*id, address, (*role).into())?;
+                patient.add(*id, address, (*role).into())?;
                 format!("node {id} at {address} is a member")
             }
             Member::Remove { id, force, .. } => {
@@ -162,27 +173,27 @@ impl Member {
                 {
                     return Err(why.into());
                 }
-                target.cluster()?.remove(*id)?;
+                membership::remove(cluster, &patient, *id)?;
                 format!("node {id} is no longer a member")
             }
             Member::Replace {
                 old, new, address, ..
             } => {
-                replace(target, *old, *new, address.as_deref())?;
+                prepare_replacement(target, &patient, *old, *new, address.as_deref())?;
+                membership::remove(cluster, &patient, *old)?;
                 format!("node {new} has replaced node {old}")
             }
             Member::Move { id, address, .. } => {
                 check_reachable(address)?;
-                target.cluster()?.change_address(*id, address)?;
+                cluster.change_address(*id, address)?;
                 format!("node {id} is at {address}")
             }
             Member::Role { id, role, .. } => {
                 let role = Role::from(*role);
-                target.cluster()?.timeout(None).assign(*id, role)?;
+                patient.assign(*id, role)?;
                 format!("node {id} is a {role}")
             }
             Member::Lead { id, .. } => {
-                let cluster = target.cluster()?;
                 let is_voter = |member: &&dq_client::Member| member.role == Role::Voter;
                 if id.is_none() && cluster.members()?.iter().filter(is_voter).count() < 2 {
                     bail!("the leader is the only voter: no other member can lead");
@@ -194,18 +205,32 @@ impl Member {
     }
 }
 
+fn node_id(text: &str) -> Result<u64, &'static str> {
+    text.parse().map_err(
+        |_| "expected a node id, not an address or a name: `dq-server status` lists the ids",
+    )
+}
+
 fn not_a_member(id: u64) -> String {
     format!("node {id} is not a member: `dq-server status` lists the ids")
 }
 
-/// Gives `new` at least the role of `old`, and removes `old`.
-fn replace(target: &Target, old: u64, new: u64, address: Option<&str>) -> Result<()> {
+/// Gives `new` at least the role of `old`, and checks that the cluster can do without `old`.
+fn prepare_replacement(
+    target: &Target,
+    patient: &Cluster<'_>,
+    old: u64,
+    new: u64,
+    address: Option<&str>,
+) -> Result<()> {
+    if old == new {
+        bail!("node {old} cannot replace itself");
+    }
     let report = target.report()?;
     let role = report.member(old).map(|member| member.role);
     let role = role.ok_or_else(|| not_a_member(old))?;
-    // For a new voter, the response comes only once it has caught up.
-    let cluster = target.cluster()?.timeout(None);
-    match (report.member(new), address) {
+    let successor = report.seen().iter().find(|seen| seen.member.id == new);
+    match (successor, address) {
         (None, None) => bail!("node {new} is not a member: give its address as well"),
         (None, Some(address)) => {
             check_reachable(address)?;
@@ -218,21 +243,20 @@ fn replace(target: &Target, old: u64, new: u64, address: Option<&str>) -> Result
                     "the node at {address} already belongs to a cluster: start it in an empty directory with --join"
                 );
             }
-            cluster.add(new, address, role)?;
+            patient.add(new, address, Role::Spare)?;
         }
-        // The leader may already have made a dead member a spare, and promoted the new one in its place.
-        (Some(member), _)
-            if member.role != role && member.role != Role::Voter && role != Role::Spare =>
-        {
-            cluster.assign(new, role)?
+        // The leader would promote a stopped standby that has the whole log, and could lose its majority by that.
+        (Some(seen), _) if seen.silence().is_some() => {
+            bail!(
+                "the new node does not respond: start node {new} at {}",
+                seen.member.address
+            )
         }
         (Some(_), _) => {}
     }
+    membership::promote(patient, new, role)?;
     if let Some(why) = target.report()?.objection_to_removal(old) {
         bail!("node {new} is now a {role}, but node {old} was not removed: {why}");
     }
-    if report.leader() == Some(old) {
-        target.cluster()?.transfer(None)?;
-    }
-    Ok(target.cluster()?.remove(old)?)
+    Ok(())
 }

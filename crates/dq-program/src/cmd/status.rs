@@ -6,7 +6,9 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 
+use crate::Result;
 use crate::connect::Target;
+use crate::status::Report;
 
 /// Polling interval of `--wait`.
 const WAIT_INTERVAL: Duration = Duration::from_millis(250);
@@ -30,14 +32,22 @@ pub(crate) struct Status {
 }
 
 impl Status {
-    pub(crate) fn run(&self) -> ExitCode {
+    /// Returns the report that ends the wait: the first settled one, or the last.
+    fn report(&self) -> Result<Report> {
         let began = Instant::now();
-        let wait_limit = self.wait.unwrap_or_default();
-        let is_settled = || self.target.report().is_ok_and(|report| report.is_settled());
-        while began.elapsed() < wait_limit && !is_settled() {
+        loop {
+            let report = self.target.report();
+            let is_late = began.elapsed() >= self.wait.unwrap_or_default();
+            if is_late || report.as_ref().is_ok_and(Report::is_settled) {
+                return report;
+            }
             std::thread::sleep(WAIT_INTERVAL);
         }
+    }
+
+    pub(crate) fn run(&self) -> ExitCode {
         loop {
+            let report = self.report();
             let mut out = io::stdout().lock();
             let written = if self.watch {
                 // Moves to the top and clears the screen.
@@ -45,7 +55,7 @@ impl Status {
             } else {
                 Ok(())
             };
-            let (shown, code) = match self.target.report() {
+            let (shown, code) = match report {
                 Ok(report) => {
                     let shown = if self.json {
                         writeln!(out, "{}", crate::json::to_string(&report.to_json()))
@@ -55,7 +65,7 @@ impl Status {
                     let has_timed_out = self.wait.is_some() && !report.is_settled();
                     (shown, report.exit_code().max(has_timed_out.into()))
                 }
-                Err(error) => (writeln!(io::stderr(), "{error}"), 2),
+                Err(error) => (writeln!(io::stderr(), "error: {error}"), 2),
             };
             if !self.watch || written.and(shown).and_then(|()| out.flush()).is_err() {
                 return ExitCode::from(code);

@@ -14,6 +14,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::response::{Failure, HttpResponse, json};
+use crate::membership;
 
 /// Timeout for a change. A voter that takes over may have to catch up first.
 const TIME: Duration = Duration::from_secs(30);
@@ -35,7 +36,10 @@ impl Membership {
     /// Removes the member that the body names.
     pub(super) async fn remove(&self, body: Incoming) -> Result<HttpResponse, Failure> {
         match named(body).await? {
-            Some(id) => self.run(move |cluster| cluster.remove(id)).await,
+            Some(id) => {
+                self.run(move |cluster| membership::remove(cluster, cluster, id))
+                    .await
+            }
             None => Err(Failure::bad(FORM)),
         }
     }
@@ -43,20 +47,24 @@ impl Membership {
     /// Transfers leadership to the voter that the body names or, without a body, to any other voter.
     pub(super) async fn step_down(&self, body: Incoming) -> Result<HttpResponse, Failure> {
         let id = named(body).await?;
-        self.run(move |cluster| cluster.transfer(id)).await
+        self.run(move |cluster| Ok(cluster.transfer(id)?)).await
     }
 
     async fn run(
         &self,
-        change: impl FnOnce(&Cluster<'_>) -> dq_client::Result<()> + Send + 'static,
+        change: impl FnOnce(&Cluster<'_>) -> crate::Result<()> + Send + 'static,
     ) -> Result<HttpResponse, Failure> {
         let cluster = self.0.clone();
-        match spawn_blocking(move || change(&cluster)).await {
-            Ok(Ok(())) => Ok(json("{}")),
-            Ok(Err(error)) if error.kind() == ErrorKind::NoLeader => {
-                Err(Failure::unavailable(error))
-            }
-            Ok(Err(error)) => Err(Failure::new(StatusCode::INTERNAL_SERVER_ERROR, error)),
+        let change = move || {
+            change(&cluster).map_err(|error| {
+                match error.downcast_ref().map(dq_client::Error::kind) {
+                    Some(ErrorKind::NoLeader) => Failure::unavailable(error),
+                    _ => Failure::new(StatusCode::INTERNAL_SERVER_ERROR, error),
+                }
+            })
+        };
+        match spawn_blocking(change).await {
+            Ok(result) => result.map(|()| json("{}")),
             Err(_) => Err(Failure::unavailable(
                 "internal error in dq-server: see its log",
             )),
@@ -77,7 +85,8 @@ async fn named(body: Incoming) -> Result<Option<u64>, Failure> {
         serde_json::from_slice(&body).map_err(|error| wrong(&error))?;
     match given.iter().next() {
         Some((name, id)) if name == "id" && given.len() == 1 => {
-            id.parse().map(Some).map_err(|error| wrong(&error))
+            let hint = "an id is a number, not an address; /nodes?nonvoters lists them";
+            id.parse().map(Some).map_err(|_| wrong(&hint))
         }
         _ => Err(Failure::bad(FORM)),
     }

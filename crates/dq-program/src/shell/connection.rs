@@ -80,8 +80,7 @@ pub(crate) struct Link {
 const LOST: &str = "the transaction is lost: statements are skipped up to COMMIT or ROLLBACK";
 
 /// Advice for when a cluster has lost its leader.
-const NO_LEADER: &str = "`dq-server status` names the nodes to start; use `dq-server recover` only \
-     if the majority is permanently lost";
+const NO_LEADER: &str = "`dq-server status` says what to do";
 
 impl Link {
     pub(crate) fn new(pool: Pool, interrupt: SharedInterrupt) -> Link {

@@ -4,87 +4,154 @@ use dq_client::{Member, Obstacle, Role};
 
 use super::{MemberState, Report, State, is, name};
 
+const RECOVER: &str = "if the majority is permanently lost, stop the node with the latest data, and run `dq-server recover` there";
+
 impl Report {
     /// Returns why a member must not be removed, if the remaining voters would not form a majority.
     pub(crate) fn objection_to_removal(&self, id: u64) -> Option<String> {
         if self.failure_tolerance().is_none() {
-            return Some(format!(
-                "the cluster has no majority, so no member can be removed: {}",
-                self.recovery_advice()
-            ));
+            return Some(format!("no member can be removed now. {}", self.verdict()));
         }
         let (all, responding) = self.voters_without(Some(id));
-        (responding < all / 2 + 1).then(|| {
+        // The only voter hands over to a successor.
+        (all > 0 && responding < all / 2 + 1).then(|| {
             format!(
-                "without node {id}, {responding} of {all} voters respond, so the cluster would have no majority: start \
-                 the others first, or remove those that are permanently lost; `member remove --force` removes it anyway"
+                "without node {id}, {responding} of {all} voters respond, so the cluster would have no majority: {}; `member \
+                 remove --force` removes it anyway",
+                self.steps().join("; ")
             )
         })
     }
 
-    /// Returns what to do when the majority is lost.
-    fn recovery_advice(&self) -> String {
-        let missing: Vec<String> = self.silent().map(name).collect();
-        let start = if missing.is_empty() {
-            String::new()
-        } else {
-            format!("start {}; ", missing.join(", "))
-        };
-        format!(
-            "{start}if the majority is permanently lost, stop the node with the latest data, and run `dq-server recover` there"
-        )
+    /// Returns the member that should take over from the only voter, or else what to do.
+    pub(crate) fn successor_of(&self, id: u64) -> Result<u64, String> {
+        let others = self.members.iter().filter(|seen| seen.member.id != id);
+        let healthy = others.filter(|seen| !self.is_unhealthy(seen));
+        match healthy.min_by_key(|seen| (seen.member.role == Role::Spare, self.lag(seen))) {
+            Some(seen) => Ok(seen.member.id),
+            None if self.members.len() == 1 => Err(format!(
+                "node {id} is the only member: add another node first, with `dq-server run --join`"
+            )),
+            None => Err(format!(
+                "node {id} is the only voter, and no other member can take over: {}",
+                self.steps().join("; ")
+            )),
+        }
     }
 
     /// Summarises the cluster's health and what to do next.
     pub(crate) fn verdict(&self) -> String {
-        let failure_tolerance = match self.failure_tolerance() {
+        if let Some(doubt) = self.doubt() {
+            return doubt;
+        }
+        let state = match self.failure_tolerance() {
             None => "The cluster has no majority".to_owned(),
+            Some(_) if self.leader().is_none() => "The cluster has no leader".to_owned(),
             Some(0) => "Losing a voter will stop writes".to_owned(),
-            Some(1) => "1 more voter may fail".to_owned(),
-            Some(count) => format!("{count} more voters may fail"),
+            Some(1) => "The cluster tolerates the loss of 1 voter".to_owned(),
+            Some(count) => format!("The cluster tolerates the loss of {count} voters"),
         };
-        let mut steps: Vec<String> = self.0.iter().filter_map(|seen| self.remedy(seen)).collect();
-        let is_gone = |seen: &&MemberState| !has_expired(seen);
-        let gone: Vec<&MemberState> = self.silent().filter(is_gone).collect();
-        // Voters that lost their logs wait for a leader, which cannot be elected without them.
-        let lacks_log = |seen: &MemberState| {
-            seen.member.role == Role::Voter
-                && seen.node.as_ref().is_some_and(|node| node.has_no_vote)
+        match self.exit_code() {
+            0 => format!("Healthy. {state}."),
+            _ => format!("{state}: {}.", self.steps().join("; ")),
+        }
+    }
+
+    /// Returns the verdict on a cluster that looks broken from here, but may well be working.
+    fn doubt(&self) -> Option<String> {
+        let gone = self.gone();
+        if gone.is_empty() {
+            return None;
+        }
+        let gone = names(&gone);
+        let leader = self.leader().filter(|_| self.has_distant_majority());
+        if let Some(leader) = leader.or(self.findings.distant_leader) {
+            return Some(format!(
+                "Node {leader} is reported to lead, but this machine cannot reach {gone}: clients must reach the \
+                 members at these addresses, so check the network, or run the command on a member's machine. If a node \
+                 has just stopped, start it."
+            ));
+        }
+        let roles: Vec<Role> = self.responding().map(|seen| seen.member.role).collect();
+        (!roles.is_empty() && roles.iter().all(|role| *role == Role::Spare)).then(|| {
+            format!(
+                "Only spares respond, and their member lists may be out of date: pass all current nodes as --server, \
+                 or start {gone}."
+            )
+        })
+    }
+
+    /// Returns whether the leader owes its majority to voters that do not respond to this machine.
+    fn has_distant_majority(&self) -> bool {
+        let unheard = self.leader_status().map_or(&[][..], |it| &it.silent);
+        let is_heard_voter = |seen: &&MemberState| {
+            seen.member.role == Role::Voter && !unheard.contains(&seen.member.id)
         };
-        let is_stuck = self.leader().is_none() && self.0.iter().any(lacks_log);
-        let has_disk_trouble = self.0.iter().any(|seen| seen.disk().is_some());
-        match (self.failure_tolerance(), gone.is_empty()) {
-            // A leader has a majority of running voters, so their disks need attention, not a recovery.
-            (None, false) if !has_disk_trouble || self.leader().is_none() => steps.push(self.recovery_advice()),
-            (None, true) if is_stuck => steps.push(self.recovery_advice()),
-            (_, false) => steps.push(match &gone[..] {
+        let distant = self.gone().into_iter().filter(is_heard_voter).count();
+        let near = self.responding().filter(is_heard_voter).count();
+        let (all, _) = self.voters_without(None);
+        near <= all / 2 && near + distant > all / 2
+    }
+
+    /// Returns the members that seem to be down.
+    fn gone(&self) -> Vec<&MemberState> {
+        let has_moved =
+            |seen: &MemberState| self.findings.moved.iter().any(|(it, _)| *it == seen.member);
+        self.silent()
+            .filter(|seen| !has_expired(seen) && !has_moved(seen))
+            .collect()
+    }
+
+    /// Returns what the operator should do.
+    fn steps(&self) -> Vec<String> {
+        let mut steps: Vec<String> = self
+            .members
+            .iter()
+            .filter_map(|seen| self.remedy(seen))
+            .collect();
+        let (has_leader, has_majority) =
+            (self.leader().is_some(), self.failure_tolerance().is_some());
+        let gone = self.gone();
+        if !gone.is_empty() {
+            let alternative = match gone[..] {
+                _ if !has_leader || !has_majority => String::new(),
                 [only] => format!(
-                    "start {}, or if it is permanently lost, run `dq-server member remove {}`",
-                    name(only),
+                    ", or if it is permanently lost, run `dq-server member remove {}`",
                     only.member.id
                 ),
-                several => format!(
-                    "start {}, or remove those that are permanently lost with `dq-server member remove ID`",
-                    Vec::from_iter(several.iter().copied().map(name)).join(", ")
-                ),
-            }),
-            (_, true) if self.leader().is_none() && steps.is_empty() => {
-                let reason = self.0.iter().find_map(MemberState::no_leader_because);
-                let unknown = "there is no leader yet: see the members' logs for the cause";
-                steps.push(reason.unwrap_or(unknown).to_owned());
-            }
-            (_, true) => {}
+                _ => {
+                    ", or remove those that are permanently lost with `dq-server member remove ID`"
+                        .to_owned()
+                }
+            };
+            steps.push(format!("start {}{alternative}", names(&gone)));
         }
-        if steps.is_empty() {
-            format!("{failure_tolerance}.")
-        } else {
-            format!("{failure_tolerance}: {}.", steps.join("; "))
+        // Voters that lost their logs wait for a leader, which cannot be elected without them.
+        let may_be_lost = !gone.is_empty() || self.members.iter().any(lacks_log);
+        let is_led = has_leader || self.findings.distant_leader.is_some();
+        if may_be_lost && !is_led && !has_majority && self.findings.moved.is_empty() {
+            // A spare or a removed node may not know that its list is old.
+            steps.push(
+                "if this member list is out of date, pass all current nodes as --server".to_owned(),
+            );
+            steps.push(RECOVER.to_owned());
         }
+        if steps.is_empty() && !has_leader {
+            let reason = self.members.iter().find_map(MemberState::no_leader_because);
+            let unknown = "wait for the election, or see the members' logs for the cause";
+            steps.push(reason.unwrap_or(unknown).to_owned());
+        }
+        steps
     }
 
     /// Returns the remedy for a member that is running but not doing its job.
     fn remedy(&self, seen: &MemberState) -> Option<String> {
-        let Member { id, address, role } = &seen.member;
+        let Member { id, address, .. } = &seen.member;
+        if let Some((_, new)) = self.findings.moved.iter().find(|(it, _)| it.id == *id) {
+            return Some(format!(
+                "node {id} has moved to {new}, which only a leader can record: restart it with --address {address}"
+            ));
+        }
         if has_expired(seen) {
             return Some(format!("give node {id} at {address} a new certificate"));
         }
@@ -98,10 +165,10 @@ impl Report {
             };
             return Some(format!("the disk of node {id} {}: {remedy}", is(disk)));
         }
-        if seen.silence().is_some() || *role != Role::Voter || self.acknowledges(seen) {
+        if seen.silence().is_some() || !self.fails(seen) {
             return None;
         }
-        Some(if seen.node.as_ref().is_some_and(|node| node.has_no_vote) {
+        Some(if lacks_log(seen) {
             format!("node {id} votes again once a leader has sent it the log")
         } else if self.is_behind(seen)
             && self.leader_report(seen).is_some_and(|it| it.is_catching_up)
@@ -117,6 +184,14 @@ impl Report {
             format!("node {id} at {address} is not following the leader{next}")
         })
     }
+}
+
+fn names(members: &[&MemberState]) -> String {
+    Vec::from_iter(members.iter().copied().map(name)).join(", ")
+}
+
+fn lacks_log(seen: &MemberState) -> bool {
+    seen.member.role == Role::Voter && seen.node.as_ref().is_some_and(|node| node.has_no_vote)
 }
 
 fn has_expired(seen: &MemberState) -> bool {

@@ -16,8 +16,8 @@ impl MemberState {
 impl Report {
     /// Returns each member whose backups go to another store than the leader's, with that store's id.
     pub(crate) fn unshared_backups(&self) -> impl Iterator<Item = (String, &str)> {
-        let leader = self.0.iter().find(|seen| seen.leads());
-        self.0.iter().filter_map(move |seen| {
+        let leader = self.members.iter().find(|seen| seen.leads());
+        self.members.iter().filter_map(move |seen| {
             let both = [seen, leader?];
             let [own, current] = match both.map(MemberState::backup_settings) {
                 [Some(own), Some(current)] => [own, current].map(|it| it.store.as_deref()),
@@ -30,14 +30,14 @@ impl Report {
     /// Names the members that differ from the leader, or from another member if the leader makes no backups.
     pub(super) fn backup_differences(&self) -> Vec<String> {
         let writers = self
-            .0
+            .members
             .iter()
             .filter_map(|seen| Some((seen, seen.backup_settings().filter(|it| it.is_on())?)));
         let Some((reference, wanted)) = writers.min_by_key(|(seen, _)| !seen.leads()) else {
             return Vec::new();
         };
         let mut notes = Vec::new();
-        for seen in self.0.iter().filter(|seen| seen.silence().is_none()) {
+        for seen in self.members.iter().filter(|seen| seen.silence().is_none()) {
             let mut note = |text: &str| notes.push(format!("{}: {text}", name(seen)));
             let own = match seen.backup_settings() {
                 Some(own) if own.is_on() => own,

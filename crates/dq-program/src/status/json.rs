@@ -48,7 +48,11 @@ impl Report {
             notes: self.notes(SystemTime::now()),
             last_backup: self.last_backup(),
             restorable_until: self.restorable_until(),
-            members: self.0.iter().map(|seen| self.member_json(seen)).collect(),
+            members: self
+                .members
+                .iter()
+                .map(|seen| self.member_json(seen))
+                .collect(),
         }
     }
 

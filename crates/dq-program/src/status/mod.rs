@@ -1,22 +1,22 @@
 //! The members of a cluster and their state, for `dq-server status`, the health routes and error messages.
 //!
 //! ```text
-//!   --server ─▶ member list, from the leader or any node ─▶ ask each member who leads ─▶ Report
+//!   --server ─▶ member list, from the leader or the newest log ─▶ ask each member who leads ─▶ Report
 //! ```
 
 use std::time::Duration;
 
-use dq_client::{Cluster, HostReport, Member, MemberReport, NodeStatus, Obstacle, Role, endpoints};
-
-use crate::Result;
+use dq_client::{Cluster, HostReport, Member, MemberReport, NodeStatus, Obstacle, Role};
 
 mod advice;
 mod backups;
 mod json;
 mod notes;
 mod output;
+mod survey;
 
 pub(crate) use json::ReportJson;
+use survey::Findings;
 
 /// A member's response.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -114,75 +114,34 @@ impl MemberState {
     }
 }
 
-/// The message for a node that responds but knows no members.
-const NO_CLUSTER: &str = "the node is running, but has no cluster yet: start all of its --peers, or the members at --join";
-
 /// The members and their responses.
 #[derive(Debug)]
-pub(crate) struct Report(Vec<MemberState>);
+pub(crate) struct Report {
+    members: Vec<MemberState>,
+    findings: Findings,
+}
 
 impl Report {
-    /// Queries every member of the cluster that these servers belong to.
-    ///
-    /// # Errors
-    /// No node responds.
-    pub(crate) fn of(cluster: &Cluster<'_>, servers: &[String]) -> Result<Report> {
-        let mut members = cluster.members().unwrap_or_default();
-        let (mut reasons, mut advice) = (Vec::new(), "");
-        for name in servers {
-            if !members.is_empty() {
-                break;
-            }
-            for address in &endpoints(name) {
-                match cluster.members_at(address) {
-                    Ok(found) if found.is_empty() => {
-                        reasons.push(format!("{address}: {NO_CLUSTER}"));
-                    }
-                    Ok(found) => {
-                        members = found;
-                        break;
-                    }
-                    Err(error) => {
-                        if error.obstacle() == Some(Obstacle::TlsRequired) {
-                            advice = ": pass --tls-cert, --tls-key and --tls-ca";
-                        }
-                        reasons.push(format!("{address}: {error}"));
-                    }
-                }
-            }
-        }
-        if members.is_empty() {
-            let reasons = reasons.join("; ");
-            bail!("cannot list the members: {reasons}{advice}");
-        }
-        Ok(Report(std::thread::scope(|scope| {
-            let ask = |member| scope.spawn(move || MemberState::ask(cluster, member));
-            let asked: Vec<_> = members.into_iter().map(ask).collect();
-            let responses = asked.into_iter().filter_map(|one| one.join().ok());
-            responses.collect()
-        })))
-    }
-
     /// Returns the members with their responses.
     pub(crate) fn seen(&self) -> &[MemberState] {
-        &self.0
+        &self.members
     }
 
     /// Returns the member that reports itself as the leader.
     pub(crate) fn leader(&self) -> Option<u64> {
-        Some(self.0.iter().find(|seen| seen.leads())?.member.id)
+        Some(self.members.iter().find(|seen| seen.leads())?.member.id)
     }
 
     /// Returns the member with this id.
     pub(crate) fn member(&self, id: u64) -> Option<&Member> {
-        let mut members = self.0.iter().map(|seen| &seen.member);
+        let mut members = self.members.iter().map(|seen| &seen.member);
         members.find(|member| member.id == id)
     }
 
     /// Returns what the leader says about itself and the others.
     fn leader_status(&self) -> Option<&NodeStatus> {
         let leader = self.leader()?;
-        let mut seen = self.0.iter();
+        let mut seen = self.members.iter();
         seen.find(|seen| seen.member.id == leader)?.node.as_ref()
     }
 
@@ -194,6 +153,10 @@ impl Report {
 
     /// Returns how many entries of the leader's log a member is missing or has not acknowledged.
     fn lag(&self, seen: &MemberState) -> Option<u64> {
+        // In a quiet cluster, a member that is down would look up to date.
+        if seen.silence().is_some() {
+            return None;
+        }
         let has = match self.leader_report(seen) {
             Some(member) => member.acknowledged_index,
             None => seen.node.as_ref()?.last_index,
@@ -207,8 +170,12 @@ impl Report {
         Some(Duration::from_millis(ms))
     }
 
+    fn responding(&self) -> impl Iterator<Item = &MemberState> {
+        self.members.iter().filter(|seen| seen.silence().is_none())
+    }
+
     fn silent(&self) -> impl Iterator<Item = &MemberState> {
-        self.0.iter().filter(|seen| seen.silence().is_some())
+        self.members.iter().filter(|seen| seen.silence().is_some())
     }
 
     /// Returns whether a voter acknowledges the leader's writes. It may respond to us and still not do so, if its disk
@@ -242,15 +209,17 @@ impl Report {
     pub(crate) fn is_settled(&self) -> bool {
         let follows =
             |seen: &MemberState| seen.member.role == Role::Spare || self.acknowledges(seen);
-        let is_complete = self.missing_members().is_none() && self.missing_voters().is_none();
-        self.exit_code() == 0 && is_complete && self.0.iter().all(follows)
+        let is_complete = !self.findings.is_changing
+            && self.missing_members().is_none()
+            && self.missing_voters().is_none();
+        self.exit_code() == 0 && is_complete && self.members.iter().all(follows)
     }
 
     /// Returns the number of voters and how many of them acknowledge writes, excluding the given member.
     fn voters_without(&self, id: Option<u64>) -> (usize, usize) {
         let is_voter =
             |seen: &&MemberState| seen.member.role == Role::Voter && Some(seen.member.id) != id;
-        let voters: Vec<&MemberState> = self.0.iter().filter(is_voter).collect();
+        let voters: Vec<&MemberState> = self.members.iter().filter(is_voter).collect();
         let good = voters.iter().filter(|seen| self.acknowledges(seen)).count();
         (voters.len(), good)
     }
@@ -261,14 +230,18 @@ impl Report {
         responding.checked_sub(all / 2 + 1)
     }
 
-    pub(crate) fn exit_code(&self) -> u8 {
-        let fails = |seen: &MemberState| match seen.member.role {
+    /// Returns whether a member is not doing what its role requires.
+    fn fails(&self, seen: &MemberState) -> bool {
+        match seen.member.role {
             Role::Voter => !self.acknowledges(seen),
             _ => self.is_unhealthy(seen),
-        };
+        }
+    }
+
+    pub(crate) fn exit_code(&self) -> u8 {
         match self.leader() {
             None => 2,
-            Some(_) => self.0.iter().any(fails).into(),
+            Some(_) => self.members.iter().any(|seen| self.fails(seen)).into(),
         }
     }
 }
@@ -332,7 +305,10 @@ pub(crate) mod tests {
                 node,
             }
         });
-        Report(members.collect())
+        Report {
+            members: members.collect(),
+            findings: Findings::default(),
+        }
     }
 
     #[track_caller]
@@ -350,7 +326,7 @@ pub(crate) mod tests {
             "2           10.0.0.2:9000  voter    0.1.0     2048 KiB      0  leads",
             "3           10.0.0.3:9000  voter    0.1.0     3072 KiB      1  follows node 2",
             "4           10.0.0.4:9000  spare    0.1.0     4096 KiB      2  reachable",
-            "1 more voter may fail.",
+            "Healthy. The cluster tolerates the loss of 1 voter.",
         ] {
             assert!(text.lines().any(|found| found == line), "{line}\n{text}");
         }
@@ -367,7 +343,7 @@ pub(crate) mod tests {
     #[test]
     fn report_shows_disk_problems() {
         let mut report = report("vvvvv", Some(2));
-        for (seen, disk) in report.0.iter_mut().zip(["full", "does not answer"]) {
+        for (seen, disk) in report.members.iter_mut().zip(["full", "does not answer"]) {
             if let Some(node) = &mut seen.node {
                 node.disk = Some(disk.to_owned());
             }
@@ -388,7 +364,7 @@ pub(crate) mod tests {
     fn voters_that_do_not_acknowledge_do_not_count() {
         let failure_tolerance = |change: fn(&mut MemberState, &mut NodeStatus)| {
             let mut report = report("vvv", Some(1));
-            for (at, seen) in report.0.iter_mut().enumerate() {
+            for (at, seen) in report.members.iter_mut().enumerate() {
                 let mut node = seen.node.take().expect("it answers");
                 // The leader reports on node 3, and node 3 on itself.
                 if at != 1 {
@@ -428,14 +404,14 @@ pub(crate) mod tests {
 
     #[test]
     fn lost_majority_suggests_recover() {
-        let lost = report("vVV", Some(1));
+        let lost = report("vVV", None);
         let why = lost.objection_to_removal(3).expect("there is no majority");
         for text in [why, lost.verdict()] {
             assert_has(&text, "`dq-server recover`");
             assert!(!text.contains("member remove"), "{text}");
         }
         let mut expired = report("vvV", Some(1));
-        expired.0[2].state =
+        expired.members[2].state =
             State::Unreachable(String::new(), Some(Obstacle::NodeCertificateOutOfDate));
         let text = expired.verdict();
         assert_has(&text, "give node 3 at 10.0.0.3:9000 a new certificate");
@@ -457,7 +433,7 @@ pub(crate) mod tests {
             (None, true, "reachable"),
         ] {
             let mut report = report("vvvb", Some(1));
-            responds_with(&mut report.0[3], |node| node.report.follows = follows);
+            responds_with(&mut report.members[3], |node| node.report.follows = follows);
             assert_eq!(report.is_settled(), is_settled, "{follows:?}");
             assert_has(&report.to_string(), &format!("3  {text}\n"));
         }
@@ -467,7 +443,7 @@ pub(crate) mod tests {
     fn empty_voters_are_not_a_majority() {
         for keeps_id in [true, false] {
             let mut report = report("vvv", None);
-            for seen in &mut report.0[1..] {
+            for seen in &mut report.members[1..] {
                 let id = if keeps_id { seen.member.id } else { 77 };
                 responds_with(seen, |node| {
                     (node.report.id, node.last_index, node.has_no_vote) = (Some(id), 0, true)
@@ -492,7 +468,47 @@ pub(crate) mod tests {
         assert_has(&why, "1 of 2 voters");
         assert_eq!(missing.objection_to_removal(3), None);
         assert_eq!(report("vvv", Some(1)).objection_to_removal(1), None);
-        assert!(report("vss", Some(1)).objection_to_removal(1).is_some());
+    }
+
+    #[test]
+    fn only_voter_is_succeeded_by_a_running_member() {
+        let successor = |roles| report(roles, Some(1)).successor_of(1);
+        assert_eq!(successor("vsb"), Ok(3));
+        assert_eq!(successor("vBs"), Ok(3));
+        assert_has(&successor("vB").expect_err("it is down"), "start node 2");
+        assert_has(&successor("v").expect_err("it is alone"), "only member");
+    }
+
+    #[test]
+    fn recover_is_not_suggested_if_the_cluster_may_work() {
+        let mut deserted = report("vVV", Some(1));
+        deserted.members[0]
+            .node
+            .as_mut()
+            .expect("it responds")
+            .silent = vec![2, 3];
+        for (report, advice) in [
+            (report("vVV", Some(1)), "this machine cannot reach"),
+            (deserted, "no majority: start node 2"),
+            (report("sVV", None), "may be out of date"),
+        ] {
+            let why = report.objection_to_removal(3).expect("too few respond");
+            for text in [why, report.verdict()] {
+                assert_has(&text, advice);
+                assert!(!text.contains("recover"), "{text}");
+            }
+        }
+    }
+
+    #[test]
+    fn unhealthy_standby_is_named() {
+        let mut report = report("vvvb", Some(1));
+        report.members[0].node.as_mut().expect("it responds").silent = vec![4];
+        assert_eq!(report.exit_code(), 1);
+        assert_has(
+            &report.verdict(),
+            "node 4 at 10.0.0.4:9000 is not following",
+        );
     }
 
     #[test]

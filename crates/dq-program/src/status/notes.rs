@@ -26,7 +26,7 @@ impl Report {
     /// Returns the warnings.
     pub(crate) fn notes(&self, now: SystemTime) -> Vec<String> {
         let mut notes = Vec::new();
-        for seen in &self.0 {
+        for seen in &self.members {
             let host = seen.host();
             let of_member = [
                 host.and_then(|host| low_disk(seen, host)),
@@ -54,7 +54,7 @@ impl Report {
 
     /// Returns the time of the last good backup, which not every member knows.
     pub(crate) fn last_backup(&self) -> Option<u64> {
-        let hosts = self.0.iter().filter_map(MemberState::host);
+        let hosts = self.members.iter().filter_map(MemberState::host);
         hosts.filter_map(|host| host.last_backup).max()
     }
 
@@ -66,7 +66,7 @@ impl Report {
         if let Some(leader) = leader.filter(|it| it.backup_failure.is_some()) {
             return leader.restorable_until;
         }
-        let times = self.0.iter().filter_map(|seen| {
+        let times = self.members.iter().filter_map(|seen| {
             let leads = self.leader() == Some(seen.member.id);
             Some((leads, seen.host()?.restorable_until?))
         });
@@ -100,8 +100,8 @@ impl Report {
     }
 
     fn long_lag(&self, seen: &MemberState) -> Option<String> {
-        // Spares get no data, and silent members are named elsewhere.
-        let is_expected = seen.member.role == Role::Spare || seen.silence().is_some();
+        // Spares get no data.
+        let is_expected = seen.member.role == Role::Spare;
         let lag = self
             .lag(seen)
             .filter(|lag| *lag > LAG_MAX && !is_expected)?;
@@ -113,7 +113,7 @@ impl Report {
     /// Reports a member that gives every client all rights. Any member serves dumps, so followers matter too, but only
     /// where certificates are known to be in use.
     fn unchecked_rights(&self, seen: &MemberState) -> Option<String> {
-        let mut hosts = self.0.iter().filter_map(MemberState::host);
+        let mut hosts = self.members.iter().filter_map(MemberState::host);
         let has_tls = hosts.any(|host| host.certificate.is_some());
         let leads = self.leader() == Some(seen.member.id);
         let software = match &seen.node {
@@ -130,7 +130,7 @@ impl Report {
 
     /// Reports why the leader writes whole pages although a member is configured for deltas.
     fn unused_deltas(&self) -> Option<String> {
-        let mut nodes = self.0.iter().filter_map(|seen| seen.node.as_ref());
+        let mut nodes = self.members.iter().filter_map(|seen| seen.node.as_ref());
         nodes.find(|node| node.report.page_deltas)?;
         let why = match self.leader_status().filter(|node| node.report.page_deltas) {
             Some(leader) => leader.report.no_deltas_because.clone()?,
@@ -150,18 +150,19 @@ impl Report {
     pub(super) fn missing_voters(&self) -> Option<String> {
         let wanted = self.leader_status()?.report.voters_wanted?;
         let is_voter = |seen: &&MemberState| seen.member.role == Role::Voter;
-        let missing = (wanted as usize).checked_sub(self.0.iter().filter(is_voter).count())?;
+        let missing =
+            (wanted as usize).checked_sub(self.members.iter().filter(is_voter).count())?;
         let ready = |seen: &&MemberState| !is_voter(seen) && seen.silence().is_none();
-        let next = self.0.iter().filter(ready).take(missing);
+        let next = self.members.iter().filter(ready).take(missing);
         let next: Vec<String> = next.map(|seen| seen.member.id.to_string()).collect();
         // Two voters survive no more failures than one.
-        if self.0.len() < 3 {
+        if self.members.len() < 3 {
             return None;
         }
         match &next[..] {
             [] => None,
             // The leader chooses, by more than is known here.
-            _ if self.0.iter().filter(ready).count() > missing => Some(format!(
+            _ if self.members.iter().filter(ready).count() > missing => Some(format!(
                 "the leader is about to promote {missing} of the other members to voter"
             )),
             [one] => Some(format!("node {one} is about to become a voter")),
@@ -228,7 +229,7 @@ mod tests {
     /// Returns the warnings for a cluster led by node 1, after applying a change to it.
     fn notes(roles: &str, change: impl Fn(u64, &mut NodeStatus, &mut HostReport)) -> Vec<String> {
         let mut report = report(roles, Some(1));
-        for seen in &mut report.0 {
+        for seen in &mut report.members {
             let Some(node) = &mut seen.node else { continue };
             let mut host = HostReport::default();
             (host.disk_free, host.disk_size) = (Some(50 << 30), Some(100 << 30));
@@ -292,7 +293,7 @@ mod tests {
         ));
 
         let mut all_c = report("vvv", Some(1));
-        all_c.0.iter_mut().for_each(|seen| seen.node = None);
+        all_c.members.iter_mut().for_each(|seen| seen.node = None);
         let found = all_c.notes(UNIX_EPOCH);
         assert_eq!(found.len(), 1);
         assert!(

@@ -10,9 +10,13 @@ use super::{Report, State, is, notes, size};
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let leader = self.leader();
-        let width = self.0.iter().map(|seen| seen.member.address.len()).max();
+        let width = self
+            .members
+            .iter()
+            .map(|seen| seen.member.address.len())
+            .max();
         let width = width.unwrap_or(0).max("ADDRESS".len());
-        let versions = self.0.iter().filter_map(|seen| seen.node.as_ref());
+        let versions = self.members.iter().filter_map(|seen| seen.node.as_ref());
         let version = versions.map(|node| release(node).len()).max();
         let version = version.unwrap_or(0).max("VERSION".len());
         writeln!(
@@ -20,7 +24,7 @@ impl fmt::Display for Report {
             "{:<10}  {:width$}  {:7}  {:version$}  {:>9}  {:>5}  STATE",
             "ID", "ADDRESS", "ROLE", "VERSION", "DATA", "LAG"
         )?;
-        for seen in &self.0 {
+        for seen in &self.members {
             let Member { id, address, role } = &seen.member;
             write!(f, "{id:<10}  {address:width$}  {:7}  ", role.to_string())?;
             let lag = self.lag(seen).map_or("-".to_owned(), |lag| lag.to_string());
@@ -48,14 +52,10 @@ impl fmt::Display for Report {
         }
         writeln!(f, "{}", self.verdict())?;
         if let Some(age) = self.restorable_age(SystemTime::now()) {
-            writeln!(
-                f,
-                "the backup is restorable up to {} ago",
-                notes::rough(age)
-            )?;
+            writeln!(f, "latest restore point: {} ago", notes::rough(age))?;
         }
         // Not a warning, but the check before a downgrade relies on it.
-        let mut nodes = self.0.iter().filter_map(|seen| seen.node.as_ref());
+        let mut nodes = self.members.iter().filter_map(|seen| seen.node.as_ref());
         if nodes.any(|node| node.report.page_deltas) {
             writeln!(f, "page deltas are turned on")?;
         }

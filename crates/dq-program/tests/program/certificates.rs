@@ -80,6 +80,6 @@ fn generated_certificates_work_with_openssl_and_a_cluster() {
     let status = format!("status --server {} {client}", first.address());
     testutil::wait_for(TIMEOUT, "three voters", || {
         let (_, text) = command(&program, dir, &status).outcome();
-        text.contains("1 more voter may fail.")
+        text.contains("Healthy. The cluster tolerates the loss of 1 voter.")
     });
 }

@@ -753,6 +753,50 @@ fn sole_voter_copy_waits_for_its_original() {
 }
 
 #[test]
+fn single_node_copy_asks_its_peers_for_the_original() {
+    needs!(Kind::Dq);
+    let mut machines = [Machine::new(&free_address().expect("a port"), &[])];
+    machines[0].start();
+    pool(&machines).run("CREATE TABLE t (a)");
+    let mut copy = stop_and_copy(&mut machines[0]);
+    let peers = format!("--peers={},{}", machines[0].address, copy.address);
+    (machines[0].arguments, copy.arguments) = (vec![peers.clone()], vec![peers]);
+    copy.start();
+    copy.waits_for("waiting a few seconds for its peer");
+    machines[0].start();
+    assert_contains!(copy.refusal(), "is already running at", "a copy");
+    assert!(!copy.log().contains("leader of term"));
+    // With a new node in the original's place, the directory has moved.
+    machines[0].kill();
+    machines[0].lose_directory();
+    machines[0].start();
+    copy.start();
+    assert_eq!(count(std::slice::from_ref(&copy)), 0);
+}
+
+#[test]
+fn renamed_nodes_are_told_their_former_addresses() {
+    needs!(Kind::Dq);
+    let mut machines = three();
+    let former = machines[0].address.clone();
+    let rename = |machines: &mut [Machine], from, to| {
+        machines.iter_mut().for_each(Machine::kill);
+        for machine in machines {
+            machine.address = machine.address.replace(from, to);
+            machine.start();
+        }
+    };
+    rename(&mut machines, "127.0.0.1", "localhost");
+    machines[0].waits_for(&format!("from {former} to {}", machines[0].address));
+    let is_up = |text: &String| text.matches("has moved to localhost").count() == 3;
+    let text = wait_until(TIMEOUT, || status(&machines).outcome().1, is_up);
+    assert_contains!(text, &format!("restart it with --address {former}"));
+    assert!(!text.contains("recover"), "{text}");
+    rename(&mut machines, "localhost", "127.0.0.1");
+    assert_eq!(count(&machines), 1);
+}
+
+#[test]
 fn moved_sole_voter_stops_on_sigterm_while_it_waits() {
     needs!(Kind::Dq);
     let mut machines = voter_and_standby();

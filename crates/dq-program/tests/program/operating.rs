@@ -5,13 +5,14 @@ use std::fs;
 use std::time::Duration;
 
 use dq_blackbox::program::{Run, dq_server};
+use dq_blackbox::proxy::Proxy;
 use dq_blackbox::servers::{Kind, Options, Server, free_address};
 use dq_blackbox::small_disk::{SmallDisk, fill};
 use dq_blackbox::testutil::{
     self, Sql, TIMEOUT, kill_all, pool, retry, start, start_all, wait_until,
 };
 use dq_blackbox::tls::{Authority, Files, Flaw};
-use dq_blackbox::{assert_contains, directory, needs, or_return};
+use dq_blackbox::{assert_contains, directory, http, needs, or_return};
 use dq_client::Config;
 
 /// Runs `dq-server` with these arguments on a cluster, and checks its exit status and these words.
@@ -39,7 +40,7 @@ fn status_waits_until_a_new_cluster_has_its_voters() {
         Server::start(Kind::Dq, options).expect("it starts")
     };
     let mut servers: Vec<Server> = (1..).zip(addresses).map(node).collect();
-    let complete = ["1 more voter may fail."];
+    let complete = ["Healthy. The cluster tolerates the loss of 1 voter."];
     expect("status --wait 60", &servers[0], 0, &complete);
     expect("status --wait 18446744073709551615", &servers[0], 0, &[]);
     servers[2].stop().expect("it stops");
@@ -50,14 +51,17 @@ fn status_and_member_commands_work(kind: Kind) {
     needs!(Kind::Dq, kind);
     let start = |id| start(kind, Options::quick(id));
     let mut servers: Vec<Server> = (1..=3).map(start).collect();
-    let first = ["leads", "Losing a voter will stop writes."];
+    let first = ["leads", "Healthy. Losing a voter will stop writes."];
     expect("status", &servers[0], 0, &first);
     for server in &servers[1..] {
         let (id, address) = (server.id(), server.address());
         let add = format!("member add {id} {address} --role voter");
         expect(&add, &servers[0], 0, &["is a member", address]);
     }
-    let three = ["follows node 1", "1 more voter may fail."];
+    let three = [
+        "follows node 1",
+        "Healthy. The cluster tolerates the loss of 1 voter.",
+    ];
     expect("status", &servers[2], 0, &three);
     let twice = "member add 2 127.0.0.1:1";
     expect(twice, &servers[0], 1, &["already in use"]);
@@ -68,7 +72,7 @@ fn status_and_member_commands_work(kind: Kind) {
 
     servers[2].kill().expect("killed");
     let gone = [
-        "unreachable",
+        " -  unreachable",
         "Losing a voter will stop writes: start node 3 at",
     ];
     expect("status", &servers[0], 1, &gone);
@@ -81,10 +85,9 @@ fn status_and_member_commands_work(kind: Kind) {
     let spare = ["node 1 is a spare"];
     expect("member role 1 spare", &servers[0], 0, &spare);
     servers[1].kill().expect("killed");
-    let lost = ["The cluster has no majority: start node 2"];
+    let lost = ["pass all current nodes as --server", "start node 2"];
     expect("status", &servers[0], 2, &lost);
-    let remedy = ["dq-server recover"];
-    expect("member remove 2 --force", &servers[0], 1, &remedy);
+    expect("member remove 2 --force", &servers[0], 1, &lost);
 }
 
 #[test]
@@ -96,6 +99,105 @@ fn status_and_member_commands_work_on_c_dqlite() {
 #[test]
 fn status_and_member_commands_work_on_dq() {
     status_and_member_commands_work(Kind::Dq);
+}
+
+fn only_voter_hands_over_when_it_is_removed(kind: Kind) {
+    needs!(Kind::Dq, kind);
+    let mut servers = [1, 2].map(|id| start(kind, Options::quick(id)));
+    pool(&servers[..1], "db").run("CREATE TABLE t AS SELECT 7 AS a");
+    expect("member remove 1", &servers[0], 1, &["the only member"]);
+    let add = format!("member add 2 {} --role standby", servers[1].address());
+    expect(&add, &servers[0], 0, &[]);
+    servers[1].kill().expect("killed");
+    for refused in ["member remove 1 --force", "member replace 1 2"] {
+        expect(refused, &servers[0], 1, &["start node 2"]);
+    }
+    start_all(&mut servers[1..]);
+    expect("status --wait 60", &servers[0], 0, &[]);
+    expect("member remove 1", &servers[0], 0, &["Healthy."]);
+    servers[0].kill().expect("killed");
+    assert_eq!(pool(&servers[1..], "db").number("SELECT a FROM t"), 7);
+}
+
+#[test]
+fn only_voter_hands_over_on_dq() {
+    only_voter_hands_over_when_it_is_removed(Kind::Dq);
+}
+
+#[test]
+#[ignore = "needs C dqlite"]
+fn only_voter_hands_over_on_c_dqlite() {
+    only_voter_hands_over_when_it_is_removed(Kind::C);
+}
+
+#[test]
+fn only_voter_hands_over_through_http() {
+    needs!(Kind::Dq);
+    let (mut voter, url) = http::start(1);
+    let spare = start(Kind::Dq, Options::quick(2));
+    pool([&voter], "db").run("CREATE TABLE t AS SELECT 7 AS a");
+    expect(&format!("member add 2 {}", spare.address()), &voter, 0, &[]);
+    let removed = http::ask(&url, "DELETE", "/remove", &[], r#"{"id": "1"}"#);
+    assert_eq!(removed.status, 200, "{removed:?}");
+    voter.kill().expect("killed");
+    assert_eq!(pool([&spare], "db").number("SELECT a FROM t"), 7);
+}
+
+#[test]
+fn mistaken_addresses_are_named() {
+    needs!(Kind::Dq);
+    let (server, http) = http::start(1);
+    dq_server(["status", "--server", &http]).fails_with("this is an HTTP port");
+    dq_server(["status", "--server", &format!("http://{http}")]).fails_with("not a URL");
+    for command in ["remove", "lead", "replace 1"] {
+        let arguments = format!("member {command} {}", server.address());
+        expect(&arguments, &server, 2, &["expected a node id"]);
+    }
+}
+
+#[test]
+fn status_through_a_forwarded_port_does_not_suggest_recover() {
+    needs!(Kind::Dq);
+    let mut proxy = Proxy::start(|link| link.forward_bytes(|_| {}));
+    let server = start(Kind::Dq, proxy.in_front_of(Options::quick(1)));
+    expect("status --wait 60", &server, 0, &[]);
+    proxy.refuse();
+    for command in ["status", "member remove 1"] {
+        let (_, text) = dq_server(command.split(' '))
+            .args(["--server", &proxy.node])
+            .ends();
+        assert_contains!(text, "this machine cannot reach node 1");
+        assert!(!text.contains("recover"), "{text}");
+    }
+}
+
+#[test]
+fn status_believes_the_newest_member_list() {
+    needs!(Kind::Dq);
+    let mut servers = [1, 2, 3, 4].map(|id| start(Kind::Dq, Options::quick(id)));
+    let add = |id: usize, role| {
+        format!(
+            "member add {id} {} --role {role}",
+            servers[id - 1].address()
+        )
+    };
+    expect(&add(2, "voter"), &servers[0], 0, &[]);
+    expect("member role 2 spare", &servers[0], 0, &[]);
+    expect(&add(3, "voter"), &servers[0], 0, &[]);
+    expect(&add(4, "standby"), &servers[0], 0, &[]);
+    expect("member remove 1", &servers[0], 0, &[]);
+    let listed = || testutil::cluster(&servers).members_at(servers[3].address());
+    let ids = || Vec::from_iter(listed().iter().flatten().map(|it| it.id));
+    wait_until(TIMEOUT, ids, |ids| *ids == [2, 3, 4]);
+    servers[0].kill().expect("killed");
+    servers[2].kill().expect("killed");
+    // The spare has never heard of node 3, and the standby has to notice that its leader is gone.
+    let given = [servers[1].address(), servers[3].address()].join(",");
+    wait_until(
+        TIMEOUT,
+        || output(&["status", "--server", &given]),
+        |text| text.contains("no majority: start node 3 at"),
+    );
 }
 
 #[test]
@@ -354,7 +456,9 @@ impl Operator {
     /// Waits until `status` wants nothing.
     #[track_caller]
     fn is_content(&self) {
-        let is_well = |text: &String| text.ends_with("\n1 more voter may fail.\n");
+        let is_well = |text: &String| {
+            text.ends_with("\nHealthy. The cluster tolerates the loss of 1 voter.\n")
+        };
         wait_until(TIMEOUT, || self.status(), is_well);
     }
 }

@@ -239,7 +239,7 @@ fn outage_is_reported_and_leaves_no_gap() {
     let shown = wait_until(TIMEOUT, status, |text| {
         text.contains("cannot store changes")
     });
-    assert_contains!(shown, "restorable up to");
+    assert_contains!(shown, "latest restore point: ");
     assert!(is_reported(first));
     set_outage(&location, false);
     let second = saved(&location, "second");

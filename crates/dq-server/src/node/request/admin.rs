@@ -122,7 +122,13 @@ impl Replica {
         let mut report = NodeReport::default();
         report.id = Some(self.settings.id);
         report.address = Some(self.settings.address.clone());
-        report.follows = Some(self.raft.driver.leader_id());
+        // Without a vote, Raft never forgets a leader that has stopped.
+        let is_led = self.raft.members.waiting.hears_leader();
+        report.follows = Some(if is_led {
+            self.raft.driver.leader_id()
+        } else {
+            0
+        });
         report.last_term = Some(self.raft.driver.log_end().0);
         report.checks_rights = true;
         report.page_deltas = self.settings.page_deltas;
