@@ -39,3 +39,4 @@ mod tls_algorithms;
 mod transactions;
 mod transfer;
 mod waiting;
+mod walk;

@@ -1,0 +1,244 @@
+//! A random walk between one and five members, by an operator who does whatever `status` and refusals advise.
+//!
+//! `DQ_SEED` chooses the walk, and `DQ_WALK_STEPS` its length. Elections are not seeded, so the advice can differ between runs.
+
+use std::collections::BTreeSet;
+
+use dq_blackbox::needs;
+use dq_blackbox::program::{Run, dq_server};
+use dq_blackbox::rng::Rng;
+use dq_blackbox::servers::Kind;
+use dq_blackbox::testutil::{TIMEOUT, retry, setting};
+use nix::sys::signal::Signal;
+use serde_json::Value;
+
+mod instance;
+
+use instance::{Instance, Result};
+
+const MEMBERS_MAX: usize = 5;
+
+#[derive(Debug, Clone, Copy)]
+enum Step {
+    Join,
+    Stop,
+    Restart,
+    Remove,
+    Replace,
+    /// Follow the advice of `status` until the cluster is healthy.
+    Repair,
+}
+
+struct Walk {
+    rng: Rng,
+    members: Vec<Instance>,
+    last_token: i64,
+    acknowledged: BTreeSet<i64>,
+}
+
+impl Walk {
+    fn choose_step(&mut self) -> Step {
+        let mut steps = vec![Step::Stop, Step::Restart];
+        if self.members.len() < MEMBERS_MAX {
+            steps.extend([Step::Join, Step::Join, Step::Join, Step::Replace]);
+        }
+        if self.members.len() > 1 {
+            steps.extend([Step::Remove; 2]);
+        }
+        if !self.members.iter().all(Instance::is_running) {
+            steps.push(Step::Repair);
+        }
+        *self.rng.pick(&steps)
+    }
+
+    fn take(&mut self, step: Step) {
+        let at = self.rng.below(self.members.len());
+        let id = self.members[at].id;
+        let signal = *self.rng.pick(&[Signal::SIGTERM, Signal::SIGKILL]);
+        match step {
+            Step::Join => _ = self.join(),
+            Step::Stop => self.members[at].stop(signal),
+            Step::Restart => {
+                self.members[at].stop(signal);
+                self.members[at].start();
+            }
+            Step::Remove => self.retire(id, &format!("member remove {id}")),
+            Step::Replace => {
+                let new = self.join();
+                self.retire(id, &format!("member replace {id} {new}"));
+            }
+            Step::Repair => self.repair(),
+        }
+    }
+
+    fn running(&self) -> impl Iterator<Item = &Instance> {
+        self.members.iter().filter(|it| it.is_running())
+    }
+
+    fn any_running_address(&mut self) -> String {
+        let addresses = Vec::from_iter(self.running().map(|it| it.address.clone()));
+        self.rng.pick(&addresses).clone()
+    }
+
+    /// Adds a node through any member, and returns its id.
+    fn join(&mut self) -> u64 {
+        let new = Instance::new(self.rng.percent(50), Some(self.any_running_address()));
+        let id = new.id;
+        self.members.push(new);
+        self.wait_until_ready();
+        id
+    }
+
+    /// Runs a command that removes a member, and then destroys that member.
+    fn retire(&mut self, id: u64, command: &str) {
+        let mut server = self.any_running_address();
+        retry(TIMEOUT, || {
+            let (succeeds, text) = dq_server(command.split(' '))
+                .args(["--server", &server])
+                .outcome();
+            eprintln!("$ {command} --server {server}\n{text}");
+            if succeeds {
+                return Ok(());
+            }
+            if let Some((_, voter)) = text.split_once("pass --server ") {
+                voter.trim().clone_into(&mut server);
+            } else if !self.start_as_advised(&text) {
+                // A node that has just started needs a moment.
+                let passing = ["wait for", "is not following the leader"];
+                assert!(
+                    passing.iter().any(|it| text.contains(it)),
+                    "no advice: {text}"
+                );
+            }
+            Err(text)
+        });
+        self.members.retain(|it| it.id != id);
+    }
+
+    fn repair(&mut self) {
+        let are_lost = self.rng.percent(50);
+        retry(TIMEOUT, || {
+            let advice = advice(&self.status());
+            eprintln!("{advice}");
+            let command = advice
+                .split('`')
+                .find_map(|it| it.strip_prefix("dq-server "));
+            let named = self.members.iter().find(|it| is_to_start(it, &advice));
+            match (command, named.map(|it| it.id)) {
+                (Some(command), Some(id)) if are_lost && command.starts_with("member") => {
+                    self.retire(id, &command.replace("ID", &id.to_string()));
+                }
+                _ => _ = self.start_as_advised(&advice),
+            }
+            advice.starts_with("Healthy").then_some(()).ok_or(advice)
+        });
+        assert!(self.members.iter().all(Instance::is_running));
+    }
+
+    /// Starts the nodes that the advice names, and returns whether there are any.
+    fn start_as_advised(&mut self, advice: &str) -> bool {
+        let mut has_started = false;
+        for member in self.members.iter_mut().filter(|it| is_to_start(it, advice)) {
+            member.start();
+            has_started = true;
+        }
+        has_started
+    }
+
+    fn status(&self) -> Value {
+        let all = Vec::from_iter(self.members.iter().map(|it| it.address.as_str())).join(",");
+        let (_, json, errors) = dq_server(["status", "--json", "--server", &all]).streams();
+        let status = serde_json::from_str(&json).unwrap_or(Value::String(errors));
+        if advice(&status).contains("dq-server recover") {
+            let are_all_up = self.members.iter().all(Instance::is_running);
+            assert!(status["leader"].is_null() && !are_all_up, "{status}");
+        }
+        status
+    }
+
+    /// Waits until the running instances are ready. Others are started only if the cluster cannot work without them.
+    fn wait_until_ready(&mut self) {
+        if self.running().next().is_none() {
+            self.members[0].start();
+        }
+        retry(TIMEOUT, || {
+            let status = self.status();
+            if !has_majority(&status) && self.start_as_advised(&advice(&status)) {
+                eprintln!("{}", advice(&status));
+            }
+            let listed = status["members"].as_array().into_iter().flatten();
+            let listed = listed.filter_map(|it| it["id"].as_u64());
+            if !has_majority(&status) || !listed.eq(self.members.iter().map(|it| it.id)) {
+                return Err(status.to_string());
+            }
+            self.running().try_for_each(|it| {
+                it.check_ready()
+                    .map_err(|error| format!("node {}: {error}\n{status}", it.id))
+            })
+        });
+    }
+
+    fn write_and_read_everywhere(&mut self) -> Result<()> {
+        for member in self.members.iter().filter(|it| it.is_running()) {
+            let named = |error| format!("node {}: {error}", member.id);
+            self.last_token += 1;
+            member
+                .write(&format!("INSERT INTO t VALUES ({})", self.last_token))
+                .map_err(named)?;
+            self.acknowledged.insert(self.last_token);
+            let rows = BTreeSet::from_iter(member.read("SELECT token FROM t").map_err(named)?);
+            let missing = Vec::from_iter(self.acknowledged.difference(&rows));
+            assert!(missing.is_empty(), "node {} lacks {missing:?}", member.id);
+        }
+        Ok(())
+    }
+
+    fn check(&mut self) {
+        self.wait_until_ready();
+        if let Err(error) = self.write_and_read_everywhere() {
+            // The leader may have promoted a member that had just stopped.
+            let status = self.status();
+            assert!(!has_majority(&status), "{error}\n{status}");
+            self.wait_until_ready();
+            self.write_and_read_everywhere()
+                .expect("it has a majority again");
+        }
+    }
+}
+
+fn advice(status: &Value) -> String {
+    status["advice"].as_str().unwrap_or_default().to_owned()
+}
+
+fn has_majority(status: &Value) -> bool {
+    !status["leader"].is_null() && !status["voters_that_may_fail"].is_null()
+}
+
+fn is_to_start(member: &Instance, advice: &str) -> bool {
+    let name = format!("node {} at {}", member.id, member.address);
+    !member.is_running() && advice.contains("start ") && advice.contains(&name)
+}
+
+#[test]
+fn advice_keeps_a_changing_cluster_working() {
+    needs!(Kind::Dq);
+    let seed = setting("DQ_SEED").unwrap_or(1);
+    let mut rng = Rng::new(seed);
+    let mut walk = Walk {
+        members: vec![Instance::new(rng.percent(50), None)],
+        rng,
+        last_token: 0,
+        acknowledged: BTreeSet::new(),
+    };
+    walk.wait_until_ready();
+    walk.members[0]
+        .write("CREATE TABLE t (token INTEGER PRIMARY KEY)")
+        .expect("it is ready");
+    for number in 1..=setting("DQ_WALK_STEPS").unwrap_or(8) {
+        let step = walk.choose_step();
+        let (running, all) = (walk.running().count(), walk.members.len());
+        eprintln!("DQ_SEED={seed}, step {number}: {step:?}, with {running} of {all} running");
+        walk.take(step);
+        walk.check();
+    }
+}
