@@ -44,8 +44,8 @@ struct Inode {
     paths: Vec<PathBuf>,
     lookups: u64,
     files: Vec<Weak<File>>,
-    /// Keeps a file that a rename has replaced, for the calls that have already looked it up.
-    replaced: Option<Arc<File>>,
+    /// Keeps a file that has lost its last path, for the calls that have already looked it up.
+    removed: Option<Arc<File>>,
 }
 
 /// The attributes that a request sets.
@@ -65,7 +65,7 @@ impl Local {
             paths: vec![PathBuf::new()],
             lookups: u64::MAX,
             files: vec![Arc::downgrade(&root)],
-            replaced: None,
+            removed: None,
         };
         Ok(Local {
             root,
@@ -130,7 +130,7 @@ impl Local {
     fn descriptor(&self, number: u64) -> Result<Arc<File>> {
         let inode = self.inodes.get(&number).ok_or(Errno::ENOENT)?;
         let open = inode.files.iter().find_map(Weak::upgrade);
-        match open.or_else(|| inode.replaced.clone()) {
+        match open.or_else(|| inode.removed.clone()) {
             Some(file) => Ok(file),
             None => {
                 let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
@@ -220,39 +220,38 @@ impl Local {
         Ok((self.look_up(parent, name)?, made))
     }
 
+    /// Takes a name from its file with `remove`, which deletes or replaces the entry.
     pub fn remove(
         &mut self,
         parent: u64,
         name: &OsStr,
-        remove: fn(PathBuf) -> io::Result<()>,
+        remove: impl FnOnce(PathBuf) -> io::Result<()>,
     ) -> Result<()> {
-        let removed = self.metadata(parent, name)?;
+        let before = self.metadata(parent, name);
+        let path = self.relative(parent)?.join(name);
+        let number = self.by_path.get(&path).copied();
+        let descriptor = number.and_then(|number| self.descriptor(number).ok());
         remove(self.path(parent)?.join(name))?;
-        self.unlinked(&removed);
-        self.detach(&self.relative(parent)?.join(name));
+        if let Ok(before) = before
+            && (before.is_dir() || before.nlink() <= 1)
+        {
+            self.by_identity.remove(&identity(&before));
+        }
+        self.detach(&path);
+        if let Some(inode) = number.and_then(|number| self.inodes.get_mut(&number))
+            && inode.paths.is_empty()
+        {
+            inode.removed = descriptor;
+        }
         Ok(())
     }
 
     pub fn rename(&mut self, from: (u64, &OsStr), to: (u64, &OsStr)) -> Result<()> {
-        let replaced = self.metadata(to.0, to.1);
-        let (from, to) = (
-            self.relative(from.0)?.join(from.1),
-            self.relative(to.0)?.join(to.1),
-        );
-        let target = self.by_path.get(&to).copied();
-        let descriptor = target.and_then(|number| self.descriptor(number).ok());
-        nix::fcntl::renameat(&self.root, &from, &self.root, &to).map_err(errno)?;
-        if let Ok(replaced) = replaced {
-            self.unlinked(&replaced);
-        }
-        let moved = self.detach(&from);
-        self.detach(&to);
-        if let Some(inode) = target.and_then(|number| self.inodes.get_mut(&number))
-            && inode.paths.is_empty()
-        {
-            inode.replaced = descriptor;
-        }
-        for (path, number) in moved {
+        let (source, target) = (self.path(from.0)?.join(from.1), to);
+        let from = self.relative(from.0)?.join(from.1);
+        let to = self.relative(to.0)?.join(to.1);
+        self.remove(target.0, target.1, |path| fs::rename(source, path))?;
+        for (path, number) in self.detach(&from) {
             let path: PathBuf = to
                 .iter()
                 .chain(path.iter().skip(from.iter().count()))
@@ -260,13 +259,6 @@ impl Local {
             self.attach(path, number);
         }
         Ok(())
-    }
-
-    /// Records that a file has lost a link. `before` is its metadata from before that.
-    fn unlinked(&mut self, before: &Metadata) {
-        if before.is_dir() || before.nlink() <= 1 {
-            self.by_identity.remove(&identity(before));
-        }
     }
 
     fn attach(&mut self, path: PathBuf, number: u64) {
@@ -433,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn file_that_is_replaced_after_its_lookup_can_still_be_opened() {
+    fn file_that_is_removed_after_its_lookup_can_still_be_opened() {
         let directory = tempfile::tempdir().unwrap();
         let local = &mut Local::new(directory.path()).unwrap();
         for name in ["old", "newer"] {
@@ -446,6 +438,11 @@ mod tests {
         assert_eq!(local.attributes(old).unwrap().size, 3);
         let file = local.open(old, libc::O_RDONLY).unwrap();
         assert_eq!(io::read_to_string(&*file).unwrap(), "old");
+
+        let newer = number(local, 0, "old");
+        local.remove(0, "old".as_ref(), fs::remove_file).unwrap();
+        let file = local.open(newer, libc::O_RDWR).unwrap();
+        assert_eq!(io::read_to_string(&*file).unwrap(), "newer");
     }
 
     #[test]

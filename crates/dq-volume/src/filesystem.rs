@@ -1,7 +1,6 @@
 //! The kernel's requests: passes each on to the replicated files or to the local ones.
 //!
-//! Every change of a replicated file goes through this mount, so the kernel may cache its name, attributes and pages for
-//! as long as it likes. Local files are not cached, since they may be on a share. The kernel does all locking.
+//! Every change goes through this mount, so the kernel may cache names, attributes and pages. It also does all locking.
 
 mod reply;
 
@@ -9,7 +8,6 @@ use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::AsRawFd;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::{FileExt, symlink};
 use std::path::{Path, PathBuf};
@@ -19,17 +17,15 @@ use std::time::SystemTime;
 
 use dq_mount::local::{self, Changes, Entries, Local};
 use fuser::{
-    BsdFileFlags, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, INodeNo,
-    InitFlags, KernelConfig, LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate,
-    ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request,
-    TimeOrNow, WriteFlags,
+    BsdFileFlags, Errno, FileAttr, FileHandle, FileType, Filesystem, INodeNo, InitFlags,
+    KernelConfig, LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData,
+    ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request, TimeOrNow,
+    WriteFlags,
 };
 use libc::{S_IFDIR, S_IFLNK, S_IFMT};
 use nix::sys::stat::{Mode, SFlag, mknod};
 
-use self::reply::{
-    Inode, Opened, READ_ONLY, Reply, Result, absent, attributes, cached, entry, kind, localized,
-};
+use self::reply::{Inode, READ_ONLY, Reply, Result, absent, attributes, entry, kind, localized};
 use crate::contents::{Reading, read_padded};
 use crate::files::{Files, Place, Writer};
 use crate::lock;
@@ -42,7 +38,6 @@ pub(crate) struct Requests {
     served: Arc<OnceLock<Served>>,
     local: Arc<Mutex<Local>>,
     local_files: Mutex<HashMap<FileHandle, Arc<File>>>,
-    local_flags: FopenFlags,
     listings: Mutex<HashMap<FileHandle, Entries>>,
     last_handle: AtomicU64,
     /// Is told which thread opens a file.
@@ -68,7 +63,6 @@ impl Requests {
             served,
             local,
             local_files: Mutex::default(),
-            local_flags: FopenFlags::empty(),
             listings: Mutex::default(),
             last_handle: AtomicU64::new(0),
             opened,
@@ -126,10 +120,10 @@ impl Requests {
         FileHandle(self.last_handle.fetch_add(1, Relaxed))
     }
 
-    fn register(&self, file: Arc<File>) -> Opened {
+    fn register(&self, file: Arc<File>) -> FileHandle {
         let handle = self.new_handle();
         lock(&self.local_files).insert(handle, file);
-        (handle, self.local_flags)
+        handle
     }
 
     fn make(
@@ -261,13 +255,7 @@ impl Filesystem for Requests {
         // A batch exceeds its limit by one write of each writer. The defaults work too.
         let _ = config.set_max_write(128 << 10);
         let _ = config.add_capabilities(InitFlags::FUSE_PARALLEL_DIROPS);
-        // Before Linux 6.6, a file that bypasses the cache cannot be mapped. There, each open drops its cached pages.
-        if config
-            .add_capabilities(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP)
-            .is_ok()
-        {
-            self.local_flags = FopenFlags::FOPEN_DIRECT_IO;
-        }
+        let _ = config.add_capabilities(InitFlags::FUSE_CACHE_SYMLINKS);
         Ok(())
     }
 
@@ -484,7 +472,7 @@ impl Filesystem for Requests {
                 let ino =
                     files.create((parent, name.as_bytes()), mode, (owner.uid, owner.gid), b"")?;
                 // A new file has version 1, so it counts as written.
-                Ok((entry(files, ino)?, cached(FileHandle(0))))
+                Ok((entry(files, ino)?, FileHandle(0)))
             }),
             Inode::Local(parent) => self.on_local(reply, |local| {
                 let open = |path: &Path| local::options(libc::O_RDWR).create_new(true).open(path);
@@ -506,11 +494,11 @@ impl Filesystem for Requests {
         (self.opened)(request.pid());
         match Inode::of(inode) {
             Inode::Replicated(_) if flags & libc::O_ACCMODE == libc::O_RDONLY => {
-                reply.send(Ok(cached(READ_ONLY)))
+                reply.send(Ok(READ_ONLY))
             }
-            Inode::Replicated(ino) => self.on_files(reply, |files| {
-                Ok(cached(FileHandle(files.node(ino)?.version)))
-            }),
+            Inode::Replicated(ino) => {
+                self.on_files(reply, |files| Ok(FileHandle(files.node(ino)?.version)))
+            }
             Inode::Local(number) => {
                 self.on_local(reply, |local| Ok(self.register(local.open(number, flags)?)))
             }
@@ -545,7 +533,7 @@ impl Filesystem for Requests {
         offset: u64,
         data: &[u8],
         flags: WriteFlags,
-        OpenFlags(open_flags): OpenFlags,
+        _: OpenFlags,
         _: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
@@ -559,11 +547,7 @@ impl Filesystem for Requests {
                 self.on_files(reply, |files| files.write(ino, offset, data, writer))
             }
             Inode::Local(_) => self.on_local_file(handle, reply, |file| {
-                let flags = match writer {
-                    Writer::Thread(_) => open_flags,
-                    Writer::Mapping => 0,
-                };
-                write_local(file, offset, data, flags)
+                file.write_all_at(data, offset).map(|()| data.len())
             }),
         }
     }
@@ -639,7 +623,7 @@ impl Filesystem for Requests {
     }
 
     fn opendir(&self, _: &Request, _: INodeNo, _: OpenFlags, reply: ReplyOpen) {
-        reply.send(Ok((self.new_handle(), FopenFlags::empty())));
+        reply.send(Ok(self.new_handle()));
     }
 
     fn readdir(
@@ -719,60 +703,5 @@ impl Filesystem for Requests {
             NAME_MAX as u32,
             UNIT as u32,
         );
-    }
-}
-
-/// Writes to a local file as the flags of the program's descriptor ask.
-fn write_local(file: &File, offset: u64, data: &[u8], flags: i32) -> io::Result<usize> {
-    let count = if flags & libc::O_APPEND != 0 {
-        append(file, data)?
-    } else {
-        file.write_all_at(data, offset)?;
-        data.len()
-    };
-    // The kernel sends no sync after a write that bypasses its cache.
-    if flags & (libc::O_SYNC | libc::O_DSYNC) != 0 {
-        file.sync_all()?;
-    }
-    Ok(count)
-}
-
-/// Writes at the real end of a local file. The kernel's offset is that of the last size that it has seen.
-fn append(file: &File, data: &[u8]) -> io::Result<usize> {
-    let part = libc::iovec {
-        iov_base: data.as_ptr().cast_mut().cast(),
-        iov_len: data.len(),
-    };
-    // musl has no wrapper before 1.2.5. The zeros are the halves of the offset.
-    // SAFETY: the call only reads `part` and the bytes that it describes.
-    let count = unsafe {
-        libc::syscall(
-            libc::SYS_pwritev2,
-            file.as_raw_fd(),
-            &raw const part,
-            1_usize,
-            0_usize,
-            0_usize,
-            libc::RWF_APPEND,
-        )
-    };
-    usize::try_from(count).map_err(|_| io::Error::last_os_error())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn synchronous_write_to_a_local_file_is_synced() {
-        // It accepts every write, and refuses a sync.
-        let file = File::options().write(true).open("/dev/null").unwrap();
-        for flags in [0, libc::O_APPEND] {
-            assert_eq!(write_local(&file, 0, b"x", flags).unwrap(), 1);
-            for sync in [libc::O_SYNC, libc::O_DSYNC] {
-                let error = write_local(&file, 0, b"x", flags | sync).unwrap_err();
-                assert_eq!(error.raw_os_error(), Some(libc::EINVAL));
-            }
-        }
     }
 }

@@ -227,12 +227,15 @@ impl Standby {
             self.must_import = true;
             return Ok(());
         }
-        // During an import, they may be its originals.
-        if self.id.is_some() && !head.is_importing {
+        // They may be the originals of an unfinished import, or the data that the user wants to import.
+        if self.id.is_some() && !head.is_importing && !self.options.import {
             return self.directory.move_strays();
         }
         let advice = if is_vacant {
             ": pass --import to adopt the directory, or use an empty one"
+        } else if self.id.is_some() {
+            ", which already has files: to use the volume's files, leave out --import, and give the usual --local options. \
+             To use this directory's files instead, delete .dq-volume in it, and import them under another volume name"
         } else {
             ", which already has files: to stand by for it, move this directory's files elsewhere. To use these files \
              instead, import them under another volume name"

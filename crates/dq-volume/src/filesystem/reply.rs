@@ -19,6 +19,8 @@ pub(super) type Result<T> = std::result::Result<T, fuser::Errno>;
 pub(super) const READ_ONLY: FileHandle = FileHandle(u64::MAX);
 
 const LIFETIME: Duration = Duration::from_secs(24 * 3600);
+/// A local directory may be a share, where others delete and replace files.
+const LOCAL_LIFETIME: Duration = Duration::from_secs(1);
 
 /// The bit that is set in the inode numbers of local files. Numbers stay exact in JavaScript.
 const LOCAL: u64 = 1 << 52;
@@ -99,19 +101,16 @@ pub(super) fn kind(node: &Node) -> FileType {
     }
 }
 
-/// The handle of an open file, and how the kernel treats it.
-pub(super) type Opened = (FileHandle, FopenFlags);
-
-pub(super) fn cached(handle: FileHandle) -> Opened {
+fn open_flags(handle: FileHandle) -> FopenFlags {
     let mut flags = FopenFlags::FOPEN_KEEP_CACHE;
     flags.set(FopenFlags::FOPEN_NOFLUSH, handle == READ_ONLY);
-    (handle, flags)
+    flags
 }
 
 fn lifetime(found: &FileAttr) -> &'static Duration {
     match Inode::of(found.ino) {
         Inode::Replicated(_) => &LIFETIME,
-        Inode::Local(_) => &Duration::ZERO,
+        Inode::Local(_) => &LOCAL_LIFETIME,
     }
 }
 
@@ -140,9 +139,9 @@ replies! {
     ReplyEmpty: |reply, (): ()| reply.ok();
     ReplyData: |reply, data: Vec<u8>| reply.data(&data);
     ReplyWrite: |reply, count: usize| reply.written(count as u32);
-    ReplyOpen: |reply, (handle, flags): Opened| reply.opened(handle, flags);
+    ReplyOpen: |reply, handle: FileHandle| reply.opened(handle, open_flags(handle));
     ReplyAttr: |reply, found: FileAttr| reply.attr(lifetime(&found), &found);
     ReplyEntry: |reply, found: FileAttr| reply.entry(lifetime(&found), &found, Generation(0));
-    ReplyCreate: |reply, (found, (handle, flags)): (FileAttr, Opened)|
-        reply.created(lifetime(&found), &found, Generation(0), handle, flags);
+    ReplyCreate: |reply, (found, handle): (FileAttr, FileHandle)|
+        reply.created(lifetime(&found), &found, Generation(0), handle, open_flags(handle));
 }

@@ -7,6 +7,7 @@ mod calls;
 mod full;
 mod handover;
 mod lifecycle;
+mod mapping;
 mod operations;
 mod outsiders;
 mod random;

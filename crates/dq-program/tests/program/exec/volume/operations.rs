@@ -1,4 +1,4 @@
-//! Random file operations. Each changes the directory with at most one system call.
+//! Random file operations. Each but `Map` changes the directory with at most one system call.
 
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -11,6 +11,7 @@ use nix::errno::Errno;
 use nix::libc::{O_CREAT, O_EXCL, O_TRUNC};
 
 use super::digest;
+use super::mapping::Mapping;
 
 const HANDLES: usize = 3;
 const PAGE: usize = 4096;
@@ -40,6 +41,11 @@ pub(super) enum Operation {
     Truncate {
         handle: usize,
         len: usize,
+    },
+    /// Changes a byte through a shared mapping, before and after a `pwrite` next to it.
+    Map {
+        handle: usize,
+        at: usize,
     },
     Sync(usize),
     Close(usize),
@@ -96,6 +102,14 @@ impl Operation {
             29 => Symlink(path, other),
             30 => SetMode(path, rng.below(0o10000)),
             _ => SetOwner(path, rng.below(3)),
+        }
+    }
+
+    /// Like [`Operation::random`], with mappings, whose writes a crash may reorder.
+    pub(super) fn random_or_mapped(rng: &mut Rng) -> Operation {
+        match Operation::random(rng) {
+            Write { handle, at, .. } if rng.percent(30) => Map { handle, at },
+            operation => operation,
         }
     }
 
@@ -186,6 +200,14 @@ impl Session {
                 let (mut bytes, it) = (vec![0; len], file(handle)?.metadata()?);
                 let count = file(handle)?.read_at(&mut bytes, at as u64)?;
                 return Ok(digest((&bytes[..count], it.len(), it.nlink())));
+            }
+            &Map { handle, at } => {
+                let mut mapping = Mapping::new(file(handle)?)?;
+                let at = at % mapping.bytes().len();
+                mapping.bytes()[at] ^= 1;
+                file(handle)?.write_all_at(b"written", at as u64 + 1)?;
+                mapping.bytes()[at] ^= 2;
+                return Ok(digest(mapping.bytes()));
             }
             &Truncate { handle, len } => file(handle)?.set_len(len as u64)?,
             &Sync(handle) => file(handle)?.sync_all()?,

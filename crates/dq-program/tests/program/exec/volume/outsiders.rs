@@ -1,9 +1,8 @@
 //! Processes that `exec` has not started: cron jobs, daemons, and other users of a local directory.
 
-use std::os::unix::fs::FileExt;
-
 use dq_mount::local::path_of;
 
+use super::mapping::Mapping;
 use super::*;
 
 #[test]
@@ -49,15 +48,15 @@ fn stray_files_are_kept_and_never_block_a_start() {
     let server = or_return!(node());
     let machine = Machine::with_volume("app", [&server]);
     machine.run(&[], "mkdir data; echo real >data/file");
-    let start = |option, job: &str| {
+    let start = |job: &str| {
         shell(machine.top(), job);
-        let (status, output, errors) = machine.sh(&[option], "cat db/data/file").streams();
+        let (status, output, errors) = machine.sh(&[LONG_LEASE], "cat db/data/file").streams();
         assert_eq!((status, output.as_str()), (Some(0), "real\n"), "{errors}");
         errors
     };
-    for (option, text) in [(LONG_LEASE, "one"), ("--import", "two")] {
+    for text in ["one", "two"] {
         assert_contains!(
-            start(option, &format!("mkdir data; echo {text} >data/file")),
+            start(&format!("mkdir data; echo {text} >data/file")),
             "moved it to"
         );
     }
@@ -66,9 +65,25 @@ fn stray_files_are_kept_and_never_block_a_start() {
         "one\ntwo\n"
     );
     assert_contains!(
-        start(LONG_LEASE, "rm -r dq-stray; touch dq-stray file"),
+        start("rm -r dq-stray; touch dq-stray file"),
         "cannot move it aside"
     );
+}
+
+#[test]
+#[ignore = "needs root and FUSE"]
+fn second_import_is_refused_and_the_advice_works() {
+    let server = or_return!(node());
+    let mut machine = Machine::with_volume("app", [&server]);
+    shell(machine.top(), "echo rehearsal >data");
+    machine.run(&["--import"], "true");
+    shell(machine.top(), "echo current >data");
+    let before = tree(machine.top());
+    machine.refuses(&["--import"], "delete .dq-volume");
+    assert_eq!(tree(machine.top()), before);
+    shell(machine.top(), "rm -r .dq-volume");
+    machine.select("other", [&server]);
+    assert_eq!(machine.run(&["--import"], "cat data"), "current\n");
 }
 
 #[test]
@@ -137,29 +152,27 @@ fn private_mount_namespace_is_reported() {
 
 #[test]
 #[ignore = "needs root and FUSE"]
-fn local_directory_shows_the_changes_of_others_at_once() {
+fn local_directory_caches_contents_and_notices_new_names() {
     let server = or_return!(node());
     let machine = Machine::with_volume("app", [&server]);
     let bare = File::open(machine.top()).expect("opened");
     let _holder = machine.hold(&[LONG_LEASE, "--local=share"]);
     let (inside, outside) = (machine.path("share"), path_of(&bare).join("share"));
-    shell(
-        &inside,
-        "echo one | tee list edited replaced gone; ln -s gone link; cat *",
-    );
-    let mut list = File::options()
+    shell(&inside, "echo one | tee edited replaced gone; cat *");
+    // The mapping keeps the kernel from evicting the page.
+    let file = File::options()
         .read(true)
-        .append(true)
-        .open(inside.join("list"))
-        .expect("opened");
+        .write(true)
+        .open(inside.join("edited"));
+    let mapping = Mapping::new(&file.expect("opened")).expect("mapped");
+    mapping.pin();
     shell(
         &outside,
-        "echo two >>list; echo two 1<>edited; echo new >new; mv new replaced; rm gone link; ln -s list link",
+        "echo two 1<>edited; echo new >new; mv new replaced; rm gone",
     );
-    list.write_all(b"three\n").expect("written");
-    let mut text = [0; 14];
-    list.read_exact_at(&mut text, 0).expect("read");
-    assert_eq!(&text, b"one\ntwo\nthree\n");
-    assert!(!inside.join("gone").exists());
-    assert_eq!(tree(inside), tree(outside));
+    assert_eq!(shell(&inside, "cat edited"), "one\n");
+    wait_for(TIMEOUT, "the names expire", || {
+        let is_replaced = fs::read(inside.join("replaced")).is_ok_and(|it| it == b"new\n");
+        is_replaced && !inside.join("gone").exists()
+    });
 }

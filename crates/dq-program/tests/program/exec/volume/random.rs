@@ -14,6 +14,32 @@ fn seeded() -> Rng {
     Rng::new(seed)
 }
 
+/// Runs the same operations in two directories.
+fn compare(top: &Path, plain: &Path, steps: u64, rng: &mut Rng) {
+    let mut sessions = [top, plain].map(Session::new);
+    for step in 1..=steps {
+        let operation = Operation::random_or_mapped(rng);
+        let [found, expected] = sessions.each_mut().map(|it| it.apply(&operation));
+        assert_eq!(found, expected, "step {step}: {operation:?}");
+        if step % 50 == 0 {
+            assert_eq!(tree(top), tree(plain), "step {step}");
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs root and FUSE"]
+fn local_operations_give_the_results_of_a_plain_directory() {
+    let (server, plain) = (or_return!(node()), TempDir::new().expect("a directory"));
+    let machine = Machine::with_volume("app", [&server]);
+    let holder = machine.hold(&[LONG_LEASE, "--local=cache"]);
+    let steps = setting("DQ_VOLUME_STEPS").unwrap_or(2000);
+    compare(&machine.path("cache"), plain.path(), steps, &mut seeded());
+    // Without the mount, this reads what has reached the disk.
+    holder.finish();
+    assert_eq!(tree(machine.path("cache")), tree(&plain));
+}
+
 #[test]
 #[ignore = "needs root and FUSE"]
 fn operations_give_the_results_of_a_plain_directory() {
@@ -28,20 +54,8 @@ fn operations_give_the_results_of_a_plain_directory() {
     {
         // It catches up while the files change.
         let standby = machines[1].start(&[LONG_LEASE]);
-        let mut sessions = [Session::new(machines[0].top()), Session::new(&plain)];
-        for step in 1..=STEPS_PER_HOLDER {
-            let operation = Operation::random(&mut rng);
-            let [found, expected] = sessions.each_mut().map(|it| it.apply(&operation));
-            assert_eq!(found, expected, "round {round}, step {step}: {operation:?}");
-            if step % 50 == 0 {
-                assert_eq!(
-                    tree(machines[0].top()),
-                    tree(&plain),
-                    "round {round}, step {step}"
-                );
-            }
-        }
-        drop(sessions);
+        eprintln!("round {round}");
+        compare(&machines[0].top(), plain.path(), STEPS_PER_HOLDER, &mut rng);
         let expected = tree_with_times(machines[0].top());
         holder.finish();
         holder = standby.active();
