@@ -39,6 +39,7 @@ ENABLED = false
 [log]
 LEVEL = warn
 """
+CONTROL = "Package: gitea\nVersion: 2\nArchitecture: all\nMaintainer: nobody\nDescription: Gitea\n"
 OLD_UNIT = "[Service]\nUser=git\nExecStart=gitea web --config /etc/gitea/app.ini\n[Install]\nWantedBy=multi-user.target\n"
 
 # The examples for HAProxy and keepalived already have the addresses of the page.
@@ -253,14 +254,22 @@ def check_job(site: Site) -> None:
 
 
 def check_upgrade(site: Site) -> None:
-    [restart] = blocks("Upgrade the application")
-    for machine in site.machines:
-        machine.run(f"install {SHARED}/gitea /usr/local/bin")
-    runs_new_file = "runuser -u git -- test /proc/$(pgrep --oldest --exact gitea)/exe -ef /usr/local/bin/gitea"
+    [steps] = blocks("Upgrade the application")
+    # Like most packages of a server, it owns the data directory.
+    site.machines[0].run(f"""mkdir -p /tmp/package/DEBIAN /tmp/package/var/lib/gitea; cd /tmp/package
+        cat >DEBIAN/control; install -D -t usr/local/bin {SHARED}/gitea
+        dpkg-deb -Znone --build . {SHARED}/gitea.deb""", CONTROL)
+
+    def upgrade(machine: Machine) -> None:
+        type_in(machine, f"cd {SHARED}\n{steps}")
+
     holder = site.settle()
-    assert not holder.passes(runs_new_file)
-    site.survives_command("Gitea is upgraded", holder, restart)
-    assert site.settle().passes(runs_new_file)
+    for machine in site.machines:
+        if machine != holder:
+            upgrade(machine)
+    assert site.settle() == holder
+    site.survives("Gitea is upgraded", lambda: upgrade(holder))
+    assert site.settle().passes("runuser -u git -- test /proc/$(pgrep --oldest --exact gitea)/exe -ef /usr/local/bin/gitea")
 
 
 def check(server: Path, tools: Path, root: Path) -> str:

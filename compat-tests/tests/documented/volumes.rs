@@ -63,7 +63,7 @@ fn an_application_fails_over_and_moves_out() {
     site.check_all_are_used();
 }
 
-/// Has systemd check the template with the page's settings, and runs its command.
+/// Has systemd check the template with the page's settings, and runs its commands.
 fn template(site: &Site) {
     let binary = Kind::Dq.program().expect("it is built");
     let unit = TEMPLATE.replace("/usr/bin/dq-server", &binary.to_string_lossy());
@@ -73,10 +73,22 @@ fn template(site: &Site) {
     let findings = site.aside(verify, "");
     assert!(!findings.contains("dq-volume@"), "{findings}");
 
-    let [defaults, start] = ["Environment=", "ExecStart="].map(|key| {
+    let [defaults, prepare, start] = ["Environment=", "ExecStartPre=-", "ExecStart="].map(|key| {
         let value = unit.lines().find_map(|line| line.strip_prefix(key));
-        value.expect("it is there").replace("%i", "gitea")
+        value
+            .expect("it is there")
+            .replace("%i", "gitea")
+            .replace("$$", "$")
     });
     let settings = "DQ_SERVER=10.0.0.1:9000 PROGRAM='cat /var/lib/gitea/starts'";
     site.aside(&format!("export {defaults} {settings}; {start}"), "1\n2\n");
+
+    // The preparation spares a live mount, and detaches a dead one.
+    let script = format!(
+        "export {defaults} DQ_SERVER=10.0.0.1:9000 PROGRAM='sleep 600'; {start} &
+        until test -e $DIRECTORY/starts; do kill -0 $! || exit; sleep 0.1; done
+        {prepare}; live=$(ls $DIRECTORY/starts); kill -KILL $!; wait
+        {prepare}; test -n \"$live\" && ls -A $DIRECTORY"
+    );
+    site.aside(&script, ".dq-volume");
 }
