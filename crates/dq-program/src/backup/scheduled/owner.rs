@@ -4,7 +4,6 @@
 //!   IDENTITY IDENTITY      twice, or `-` for a cluster that has none
 //!   ID ADDRESS             one line per member at the last backup
 //!   claim RANDOM [NAME]    absent if an earlier release wrote the file
-//!   refused                the log has gone back, and the cluster could not record that
 //! ```
 //!
 //! Two clusters sharing a store would delete each other's backups, or mistake them for their own. A cluster that C
@@ -23,7 +22,6 @@ use crate::backup::store::{Response, SMALL, Store};
 
 /// Starts the line of the claim. Earlier releases take it for a member that they do not know.
 const CLAIM: &str = "claim ";
-const REFUSED: &str = "refused";
 
 /// A cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,8 +38,6 @@ pub(super) struct Claim {
     pub(super) id: String,
     /// The latest run or backup at that time, if it was ahead of the new owner's log.
     pub(super) inherited: Option<String>,
-    /// A writer has found the log behind the store, and could not record that in the cluster.
-    pub(super) is_refused: bool,
 }
 
 impl Owner {
@@ -92,9 +88,8 @@ impl Owner {
             if let Some(claim) = line.strip_prefix(CLAIM) {
                 let mut words = claim.split_whitespace().map(str::to_owned);
                 (owner.claim.id, owner.claim.inherited) = (words.next()?, words.next());
-            } else if line == REFUSED {
-                owner.claim.is_refused = true;
             } else {
+                // The line `refused` of dq 0.4.0 matches no member, and the next update drops it.
                 owner.members.push(line.to_owned());
             }
         }
@@ -114,9 +109,6 @@ impl Owner {
             (id, None) => writeln!(text, "{CLAIM}{id}"),
             (id, Some(name)) => writeln!(text, "{CLAIM}{id} {name}"),
         };
-        if self.claim.is_refused {
-            let _ = writeln!(text, "{REFUSED}");
-        }
         text
     }
 
@@ -150,7 +142,6 @@ mod tests {
                 claim: Claim {
                     id: "1f".to_owned(),
                     inherited: cluster.map(|_| "run".to_owned()),
-                    is_refused: cluster.is_none(),
                 },
             };
             assert_eq!(

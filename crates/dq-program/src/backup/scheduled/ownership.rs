@@ -26,7 +26,7 @@ pub(crate) struct Ownership {
 struct Known {
     /// The term in which the log was found to be current, since the last call of [`Ownership::claim`].
     current_in: Option<u64>,
-    /// The claim under which it was found to be behind, in case that could not be recorded anywhere.
+    /// The claim under which it was found to be behind, in case that could not be recorded.
     refused: Option<String>,
 }
 
@@ -59,7 +59,6 @@ impl Ownership {
             own.claim = Claim {
                 id: format!("{:016x}", random()),
                 inherited: self.state_ahead()?,
-                is_refused: false,
             };
             return Ok(own.write(store)?);
         };
@@ -81,17 +80,15 @@ impl Ownership {
         if term.is_none() || term == known.current_in {
             return Ok(());
         }
-        if !claim.is_refused
-            && known.refused.as_ref() != Some(&claim.id)
-            && !self.source.was_refused(&claim.id)?
-        {
+        if known.refused.as_ref() != Some(&claim.id) && !self.source.was_refused(&claim.id)? {
             let ahead = self.state_ahead()?;
             if ahead.is_none() || ahead == claim.inherited {
                 known.current_in = term;
                 return Ok(());
             }
             known.refused = Some(claim.id.clone());
-            if let Err(error) = self.record_refusal(owner) {
+            // Not in the store, since this may be a copy whose original still writes there.
+            if let Err(error) = self.source.record_refusal(&claim.id) {
                 log::warn!("cannot record that the cluster's log has gone back: {error}");
             }
         }
@@ -99,15 +96,6 @@ impl Ownership {
             "the backups there have later data than this cluster, whose log has gone back, as after a start from an old \
              image or an empty disk: first restore what you need, and then delete {CLUSTER_FILE} there"
         )
-    }
-
-    /// Prefers the cluster, which may be a copy that must not stop its original. A read-only client has only the store.
-    fn record_refusal(&self, owner: &Owner) -> Response<()> {
-        self.source.record_refusal(&owner.claim.id).or_else(|_| {
-            let mut refused = owner.clone();
-            refused.claim.is_refused = true;
-            refused.write(&*self.store)
-        })
     }
 
     /// Returns the name of the store's latest run or backup, if the cluster's log has not reached its index.

@@ -457,7 +457,8 @@ fn writer_whose_log_has_gone_back_neither_writes_nor_deletes() {
         .try_for_each(|_| world.writer_with(ALWAYS, healthy()).work(&world))
         .expect("backed up");
     lock(&world.states).truncate(1);
-    let (before, writer) = (world.paths(""), world.writer_with(ALWAYS, healthy()));
+    let before = lock(&world.objects).clone();
+    let writer = world.writer_with(ALWAYS, healthy());
     // The log grows past the stored index meanwhile.
     for _ in 0..10 {
         let error = writer.work(&world).expect_err("refused");
@@ -466,9 +467,7 @@ fn writer_whose_log_has_gone_back_neither_writes_nor_deletes() {
         scheduler.context.reporter.changes_failed(&*error);
         scheduler.upkeep().expect_err("refused");
     }
-    // The refusal outlasts a writer that may not write to the cluster.
-    world.writer().work(&world).expect_err("refused");
-    assert_eq!(world.paths(""), before);
+    assert!(*lock(&world.objects) == before);
 
     // The handover outlasts a writer that ends before its first tick.
     lock(&world.states).truncate(1);
@@ -476,6 +475,17 @@ fn writer_whose_log_has_gone_back_neither_writes_nor_deletes() {
     writer.ticker().resume().expect("claimed");
     world.writer().work(&world).expect("backed up");
     world.restore_latest(healthy()).expect("restored");
+}
+
+#[test]
+fn refusal_that_an_earlier_release_left_in_the_store_is_dropped() {
+    let world = World::new(1);
+    world.writer().work(&world).expect("backed up");
+    let owner = lock(&world.objects)["dq-cluster"].clone();
+    let marked = [&owner[..], b"refused\n"].concat();
+    lock(&world.objects).insert("dq-cluster".to_owned(), marked.into());
+    world.writer().work(&world).expect("backed up");
+    assert_eq!(lock(&world.objects)["dq-cluster"], owner);
 }
 
 #[test]

@@ -42,7 +42,7 @@ impl Failure {
     pub(super) fn is_transient(&self) -> bool {
         match self {
             Failure::Refused { status, code, .. } => {
-                matches!(status.as_u16(), 408 | 429 | 500 | 502..)
+                matches!(status.as_u16(), 408 | 429 | 500 | 502..=506 | 508..)
                     || matches!(
                         &**code,
                         "InternalError" | "OperationAborted" | "RequestTimeout" | "SlowDown"
@@ -79,6 +79,7 @@ impl Failure {
                 (_, "InvalidRequest" | "MissingContentMD5") => {
                     "if the bucket has object lock, set AWS_CHECKSUM_ALGORITHM=SHA256"
                 }
+                (507, _) => "the store is full, so add space or keep fewer backups",
                 (413, _) | (_, "EntityTooLarge") => {
                     "let the store and its proxy accept requests of 8 MiB"
                 }
@@ -175,6 +176,7 @@ mod tests {
             (403, "InvalidObjectState", false, "archived"),
             (404, "NoSuchBucket", false, "create the bucket"),
             (413, "", false, "8 MiB"),
+            (507, "XMinioStorageFull", false, "is full"),
         ] {
             let message = "<Message>certificate redirect RequestTimeout</Message>";
             let body = format!("<Error><Code>{code}</Code>{message}</Error>");
