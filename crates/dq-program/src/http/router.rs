@@ -200,6 +200,10 @@ impl Router {
                     .send(parameters, parts.version, access, client)
                     .await
             }
+            // Commands call it `--database`. Ignoring it, like other unknown parameters, would replace the default database.
+            Handler::Load if parameters.has("database") => Err(Failure::bad(
+                "unknown parameter `database`: select the database with `db=NAME`; nothing was loaded",
+            )),
             Handler::Load => self.databases()?.load(body, access, client).await,
         }
     }

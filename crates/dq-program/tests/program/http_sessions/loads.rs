@@ -3,7 +3,7 @@
 use std::io::Read;
 use std::process::Command;
 
-use dq_blackbox::http::{Response, begin, get, parse, send, start, start_three, start_with};
+use dq_blackbox::http::{Response, begin, get, parse, post, send, start, start_three, start_with};
 use dq_blackbox::program::{Run, dq_server, sqlite3};
 use dq_blackbox::servers::{Kind, Options, Server};
 use dq_blackbox::testutil::{self, Sql, TIMEOUT, cluster, pool, wait_for};
@@ -42,6 +42,17 @@ fn download(http: &str, parameters: &str) -> Vec<u8> {
         &format!("Content-Length: {}\r\n", content.len())
     );
     content
+}
+
+#[test]
+fn load_refuses_the_parameter_database() {
+    needs!(Kind::Dq);
+    let (server, http) = start(1);
+    pool([&server], "app").run("CREATE TABLE mine AS SELECT 7");
+    let response = post(&http, "/db/load?database=staging", "DROP TABLE mine");
+    assert_eq!(response.status, 400);
+    assert_contains!(response.body, "db=NAME");
+    assert_eq!(pool([&server], "app").number("SELECT * FROM mine"), 7);
 }
 
 #[test]
