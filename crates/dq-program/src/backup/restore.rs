@@ -325,9 +325,8 @@ pub(crate) fn load(
     options: Options,
 ) -> Result<Counts> {
     warn(database, source);
-    let mut session = connect(target, database)?;
     let bar = progress::rows(&String::from_utf8_lossy(database));
-    let loaded = source.load(&mut session, options, &bar);
+    let loaded = source.load_any(|| connect(target, database), options, &bar);
     bar.finish_and_clear();
     loaded
 }

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use dq_client::{Session, Value};
 use dq_vfs::PAGE_SIZE;
+use dq_wire::codes::AUTH;
 use dq_wire::sqlite_header::PAGE_COUNT;
 use indicatif::{HumanBytes, ProgressBar};
 
@@ -35,6 +36,12 @@ pub(crate) fn are_supported(session: &mut Session) -> bool {
     let sql = "SELECT count(*) FROM pragma_function_list WHERE name = 'dq_put_pages'";
     let count = session.query_row(sql, (), |row| row.get::<i64>(0));
     matches!(count, Ok(Some(count)) if count > 0)
+}
+
+/// Returns whether a session lacks the right to send pages. Outside a transaction, the probe fails either way.
+pub(super) fn are_forbidden(session: &mut Session) -> bool {
+    let probe = session.query_row("SELECT dq_put_pages(1, x'')", (), |_| Ok(()));
+    probe.is_err_and(|error| error.sqlite_code() == Some(AUTH))
 }
 
 impl Image {

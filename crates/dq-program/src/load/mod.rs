@@ -3,7 +3,7 @@
 //! ```text
 //!   SQLite file ─▶ gunzip, roll back its journal ─▶ check ─▶ one transaction: its pages, or else INSERTs
 //!   SQL ─▶ one transaction on the leader
-//!           └─ if it cannot run there ─▶ scratch file ─▶ check ─▶ INSERTs, or else its pages and REINDEX
+//!           └─ if it cannot run there ─▶ scratch file ─▶ check ─▶ as above; the node rebuilds the indexes if its SQLite differs
 //! ```
 //!
 //! If the schema needs a collation or function that only the application has:
@@ -23,7 +23,7 @@ use std::error::Error;
 use std::fs::File;
 use std::path::Path;
 
-use dq_client::{Outcome, Session};
+use dq_client::{Connection, Outcome, Session};
 use dq_vfs::{PAGE_SIZE, Vfs};
 use dq_wire::codes::FULL;
 use indicatif::ProgressBar;
@@ -31,6 +31,7 @@ use indicatif::ProgressBar;
 use self::by_pages::Image;
 use self::input::{Input, is_database};
 pub(crate) use self::scratch::Scratch;
+use self::script::is_interrupted;
 pub(crate) use self::script::run_sql;
 use crate::Result;
 use crate::sql::write_lock;
@@ -39,6 +40,12 @@ use crate::sqlite_file::{Counts, Findings, SqliteFile};
 /// Describes a row that violates a foreign key, if there is one.
 pub(crate) const FIRST_ORPHAN: &str = "SELECT printf('FOREIGN KEY constraint failed: %s of table %s has no parent in %s', \
     ifnull('row ' || rowid, 'a row'), \"table\", parent) FROM pragma_foreign_key_check LIMIT 1";
+
+/// Describes what the keys of an index depend on: the release of SQLite, and the built-ins that an extension redefines.
+/// Every node has its own random functions.
+const DIALECT: &str = "SELECT concat(sqlite_version(), 'é' = 'É' COLLATE NOCASE, group_concat(name)) \
+    FROM (SELECT name FROM pragma_function_list WHERE name NOT IN ('random', 'randomblob') \
+    GROUP BY name HAVING min(builtin) < max(builtin))";
 
 const NOT_EMPTY: &str = "the database is not empty; nothing was loaded";
 
@@ -137,8 +144,33 @@ impl Source {
         SqliteFile::open(&Vfs::register()?, &self.input.path)
     }
 
-    /// Loads the file into the database that a session has open. The caller closes the session afterwards, which rolls
-    /// back what an error has left.
+    /// Like [`Source::load`], but also takes SQL. Only commands call it: on a node, the scratch file would evade the
+    /// statement timeout.
+    pub(crate) fn load_any(
+        &self,
+        connect: impl Fn() -> Result<Connection>,
+        options: Options,
+        bar: &ProgressBar,
+    ) -> Result<Counts> {
+        if self.form != Form::Sql {
+            return self.load(&mut *connect()?, options, bar);
+        }
+        bar.set_message("running its SQL");
+        let explain = |why| format!("it is not a database, and as SQL: {why}").into();
+        let mut session = connect()?;
+        if !options.in_parts && has_schema(&mut session).is_ok_and(|has| !has) {
+            match run_sql(self.path(), Scratch::create(u64::MAX), &mut session, true) {
+                Err(why) if is_interrupted(&*why) => log::warn!("{why}: trying a temporary file"),
+                done => return done.map_err(explain),
+            }
+        }
+        session.close();
+        let built = Scratch::create(u64::MAX)?.build(|it| it.run_all(File::open(self.path())?));
+        built.map_err(explain)?.load(&mut *connect()?, options, bar)
+    }
+
+    /// Loads an SQLite file into the database that a session has open. The caller closes the session afterwards, which
+    /// rolls back what an error has left.
     ///
     /// # Errors
     /// A [`dq_client::Error`] if the transaction cannot begin. Any other error says whether anything may have been loaded.
@@ -151,19 +183,10 @@ impl Source {
         // A corrupt database has no readable schema.
         let has_data = has_schema(session).unwrap_or(true);
         self.check_options(options, has_data)?;
-        if self.form == Form::Sql {
-            bar.set_message("running its SQL");
-            let scratch = Scratch::create(u64::MAX);
-            let loaded = if options.in_parts || has_data {
-                let built = scratch?.build(|it| it.run_all(File::open(self.path())?));
-                built.and_then(|built| built.load(session, options, bar))
-            } else {
-                run_sql(self.path(), scratch, session, true)
-            };
-            return loaded.map_err(|why| format!("it is not a database, and as SQL: {why}").into());
-        }
         let mut file = self.open()?;
-        let image = self.image(&mut file, session, options);
+        let must_index = self.form == Form::Built
+            && session.query_one(DIALECT, ()).ok() != Some(file.texts(DIALECT)?[0].concat());
+        let image = self.image(&mut file, session, options, must_index);
         // Rebuilding would sort by SQLite's collation, and the application might then miss rows.
         if let (Err(why), true, false) = (&image, self.has_other_order(), options.in_parts) {
             bail!(
@@ -197,7 +220,7 @@ impl Source {
         };
         commit(session, left)?;
         // A transaction that sends pages can do nothing else. REINDEX would not notice the new schema without a read.
-        if self.form == Form::Built && image.is_ok() {
+        if must_index && image.is_ok() {
             let rebuilt = has_schema(session).and_then(|_| session.execute("REINDEX", ()));
             rebuilt.map_err(|error| format!("it was loaded, but still needs REINDEX: {error}"))?;
         }
@@ -214,6 +237,7 @@ impl Source {
         file: &mut SqliteFile,
         session: &mut Session,
         options: Options,
+        must_index: bool,
     ) -> Result<(Image, Counts)> {
         if options.in_parts {
             bail!("of --in-parts");
@@ -225,7 +249,10 @@ impl Source {
         if !by_pages::are_supported(session) {
             bail!("the leader runs C dqlite or an earlier dq");
         }
-        if self.form == Form::Built && by_sql::is_possible(file, session)? {
+        if self.form == Form::Built && by_pages::are_forbidden(session) {
+            bail!("only an admin may send pages");
+        }
+        if must_index && by_sql::is_possible(file, session)? {
             bail!("the node has to compute its indexes");
         }
         if self.has_other_order() && file.texts("PRAGMA page_size")?[0][0] != PAGE_SIZE.to_string()

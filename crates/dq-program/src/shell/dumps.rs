@@ -1,11 +1,10 @@
 //! Loads the dumps in the shell's input whole or not at all.
 //!
-//! Every statement runs on the node as it comes. A transaction is also kept for as long as it could be a dump, that is,
-//! while it only creates objects, drops them and inserts rows. If one of its statements fails, the rest are held back:
+//! Every statement runs on the node as it comes. A transaction that [begins as dumps do](Attempt::is_atomic) is rolled
+//! back after an error, and any other goes on as a script.
 //!
-//! - If one of them is never part of a dump, the error is reported and the script goes on.
-//! - At the COMMIT, the error's [`Cause`] decides whether the transaction gets a second attempt. If that does not help,
-//!   one that [begins as dumps do](Attempt::is_atomic) is rolled back, and any other runs as a script.
+//! A transaction is also kept while it only creates objects, drops them and inserts rows. If one of its statements
+//! fails, the rest are held back. At the COMMIT, the error's [`Cause`] decides whether it gets a second attempt.
 
 use std::io::{self, BufReader, BufWriter, Seek, Write};
 use std::ops::Range;
@@ -39,6 +38,8 @@ pub(super) struct Attempt {
     pub(super) failure: Option<Failure>,
     is_begin_transaction: bool,
     starts_with_schema: bool,
+    /// All of it has been kept, so it can get a second attempt.
+    is_repeatable: bool,
 }
 
 pub(super) struct Failure {
@@ -65,19 +66,22 @@ impl Attempt {
             failure: None,
             is_begin_transaction,
             starts_with_schema: false,
+            is_repeatable: true,
         }
     }
 
     /// Returns whether it begins like the dumps of `sqlite3`, Python and DB Browser.
-    fn is_atomic(&self) -> bool {
+    pub(super) fn is_atomic(&self) -> bool {
         self.is_begin_transaction && self.starts_with_schema
     }
 
-    /// Keeps the next statement. Returns false if that shows the transaction to be an ordinary script.
+    /// Keeps the next statement. Returns false if that rules out a second attempt.
     fn keep(&mut self, Statement { sql, line }: &Statement, name: &str) -> bool {
-        self.starts_with_schema |= self.count == 1 && !begins_with(sql, &["DELETE", "INSERT"]);
+        let fits = self.is_repeatable && !name.is_empty() && fits_dump(sql) && !calls_counter(sql);
+        self.starts_with_schema |=
+            fits && self.count == 1 && !begins_with(sql, &["DELETE", "INSERT"]);
         let may_be_dump = self.count == 0 || self.is_begin_transaction || self.starts_with_schema;
-        if name.is_empty() || !may_be_dump || !fits_dump(sql) || calls_counter(sql) {
+        if !fits || !may_be_dump {
             return false;
         }
         if let Ok(kept) = &mut self.kept
@@ -120,7 +124,9 @@ impl<W: Write> Shell<'_, W> {
             return Ok(Next::End);
         }
         let commit = (effect == Effect::Commits).then(|| statement.clone());
-        match (self.run_or_queue(statement, name)?, commit) {
+        let next = self.run_or_queue(statement, name)?;
+        self.attempt.take_if(|_| effect == Effect::RollsBack);
+        match (next, commit) {
             (Next::Line, Some(commit)) => self.settle(&commit, name),
             (next, _) => Ok(next),
         }
@@ -148,17 +154,28 @@ impl<W: Write> Shell<'_, W> {
             text,
             cause,
         });
-        if attempt.is_atomic() || attempt.count > 0 && cause != Cause::Other {
+        let can_wait = attempt.is_atomic() || attempt.count > 0 && cause != Cause::Other;
+        if attempt.is_repeatable && can_wait {
             return Ok(Next::Line);
         }
         self.resume_script()
     }
 
-    /// Treats the open transaction as an ordinary script: reports its failure, and runs what was held back.
+    /// Rules out a second attempt, and reports any failure. A dump is then rolled back, and a script goes on.
     pub(super) fn resume_script(&mut self) -> io::Result<Next> {
+        if let Some(dump) = &mut self.attempt
+            && dump.is_atomic()
+            && dump.failure.is_none()
+        {
+            dump.is_repeatable = false;
+            return Ok(Next::Line);
+        }
         let Some((mut attempt, failure)) = self.take_failure() else {
             return Ok(Next::Line);
         };
+        if attempt.is_atomic() {
+            return self.abandon(&failure.location, failure.text);
+        }
         // The rest of such a dump must not be committed without its virtual tables.
         if failure.cause == Cause::Schema {
             self.link.lose_transaction();

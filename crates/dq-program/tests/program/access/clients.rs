@@ -74,4 +74,13 @@ fn writer_loads_a_dump_with_the_shell() {
                 CREATE TABLE p (a PRIMARY KEY); INSERT INTO p VALUES(7); COMMIT; SELECT a FROM c";
     let mut shell = ca.command("writer", &server, "sql");
     assert_eq!(shell.args(["--database=sales", dump]).succeeds(), "7\n");
+
+    // A writer may not send the pages of the file that this builds.
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    std::fs::write(&file, "CREATE TABLE t AS SELECT 8;").expect("written");
+    let mut restore = ca.command("writer", &server, "restore");
+    restore
+        .args(["--replace", "--database=sales"])
+        .arg(file.path())
+        .succeeds_with("1 rows");
 }

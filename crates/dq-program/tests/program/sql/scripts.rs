@@ -2,10 +2,10 @@
 
 use std::fs;
 
-use dq_blackbox::http::{post, start};
+use dq_blackbox::http::{post, start, start_with};
 use dq_blackbox::program::{Run, dq_server};
 use dq_blackbox::rng::Rng;
-use dq_blackbox::servers::Kind;
+use dq_blackbox::servers::{Kind, Options, Server};
 use dq_blackbox::testutil::{Sql, pool, setting, single};
 use dq_blackbox::{assert_contains, needs};
 use dq_client::Pool;
@@ -181,4 +181,55 @@ fn vacuum_of_a_load_affects_only_what_precedes_it() {
     let last = format!("{fill} PRAGMA auto_vacuum=FULL; VACUUM; ANALYZE;");
     assert_eq!(load("last", &last), [(1, 1)]);
     assert_eq!(load("first", &format!("VACUUM; {fill}")), [(7, 0)]);
+}
+
+/// Loads SQL into the database `app` with `import` or `restore`, and returns what the command says.
+#[track_caller]
+fn load_with(command: &str, server: &Server, sql: &str) -> String {
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    fs::write(&file, sql).expect("written");
+    let (succeeds, said) = dq_server(command.split(' '))
+        .args(["--server", server.address(), "--database=app"])
+        .arg(file.path())
+        .outcome();
+    assert!(succeeds, "{said}");
+    said
+}
+
+#[test]
+fn only_commands_load_a_dump_that_exceeds_the_statement_timeout() {
+    needs!(Kind::Dq);
+    let (server, http) = start_with(Options::quick(1).with(&["--statement-timeout=300ms"]));
+    // The costly expression stands for a large table, which grows until this machine needs long enough.
+    let mut dumps = (5..16).map(|power| {
+        format!(
+            "BEGIN TRANSACTION; CREATE TABLE t(a); {} CREATE INDEX i ON t(length(hex(zeroblob(2000000 + a)))); COMMIT;",
+            "INSERT INTO t VALUES(1);".repeat(1 << power)
+        )
+    });
+    let times_out = |dump: &String| {
+        let response = post(&http, &format!("/db/load?db={}", dump.len()), dump);
+        response.body.contains("statement timeout")
+    };
+    let dump = dumps.find(times_out).expect("the limit holds");
+    for command in ["import", "restore --replace"] {
+        let rows = dump.matches("INSERT").count();
+        assert_contains!(load_with(command, &server, &dump), &format!(" {rows} rows"));
+        assert_eq!(
+            pool([&server], "app").rows::<String>("SELECT name FROM sqlite_schema"),
+            ["t", "i"]
+        );
+    }
+}
+
+#[test]
+fn replacing_tables_keeps_the_header_that_the_script_sets() {
+    needs!(Kind::Dq);
+    let server = single(&[]);
+    pool([&server], "app").run("CREATE TABLE old(a)");
+    let sql = "PRAGMA encoding='UTF-16le'; PRAGMA auto_vacuum=2; CREATE TABLE t AS SELECT 'a' a;";
+    load_with("restore --replace", &server, sql);
+    let found = pool([&server], "app")
+        .rows::<(String, i64)>("SELECT hex(a), auto_vacuum FROM t, pragma_auto_vacuum");
+    assert_eq!(found, [("6100".to_owned(), 2)]);
 }

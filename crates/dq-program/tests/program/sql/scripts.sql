@@ -209,9 +209,32 @@ BEGIN TRANSACTION; CREATE TABLE p(id INTEGER PRIMARY KEY); CREATE TABLE c(p REFE
 -- gives: fails p()
 
 -- # A migration goes on, and runs each statement once
-BEGIN TRANSACTION; CREATE TABLE t(a NOT NULL); INSERT INTO "t" VALUES(1); INSERT INTO "t" VALUES(NULL);
-INSERT INTO "t" VALUES(2); INSERT INTO "t" VALUES(3); UPDATE t SET a = a * 10; COMMIT;
--- gives: fails t(10 20 30)
+BEGIN; CREATE TABLE p(id INTEGER PRIMARY KEY); CREATE TABLE c(p REFERENCES p); CREATE TABLE t(a);
+INSERT INTO "t" VALUES(1); INSERT INTO "c" VALUES(1); INSERT INTO "t" VALUES(2); UPDATE t SET a = a * 10; COMMIT;
+-- gives: fails c() p() t(10 20)
+-- load: ok c(1) p() t(10 20)
+
+-- # A dump with an UPDATE, loaded twice
+-- before: CREATE TABLE t(a); INSERT INTO t VALUES(500);
+PRAGMA foreign_keys=OFF; BEGIN TRANSACTION; CREATE TABLE t(a); INSERT INTO t VALUES(5); UPDATE t SET a = a * 100; COMMIT;
+-- gives: fails t(500)
+
+-- # A dump that fails after an UPDATE
+BEGIN TRANSACTION; CREATE TABLE t(a NOT NULL); INSERT INTO "t" VALUES(1); UPDATE t SET a = 2;
+INSERT INTO "t" VALUES(NULL); INSERT INTO "t" VALUES(3); COMMIT; CREATE TABLE later(a);
+-- gives: fails
+
+-- # A dump with a query gets no second attempt
+BEGIN TRANSACTION; CREATE TABLE c(p REFERENCES p); INSERT INTO "c" VALUES(1);
+CREATE TABLE p(id INTEGER PRIMARY KEY); INSERT INTO "p" VALUES(1); SELECT 1; COMMIT;
+-- gives: fails
+-- load: ok c(1) p(1)
+
+-- # A script goes on after the end of a dump
+BEGIN TRANSACTION; CREATE TABLE gone(a); ROLLBACK; DROP TABLE gone;
+BEGIN TRANSACTION; CREATE TABLE t(a); UPDATE t SET a = 2; COMMIT; DROP TABLE gone;
+BEGIN TRANSACTION; UPDATE t SET a = 3; DROP TABLE gone; INSERT INTO "t" VALUES(1); COMMIT;
+-- gives: fails t(1)
 -- load: fails
 
 -- # A table is rebuilt
