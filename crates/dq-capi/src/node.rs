@@ -16,8 +16,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use dq_raft::disk::Disk;
 use dq_raft::log::identity;
-use dq_raft::{DataDir, OpenError, RecoverError, RecoverOptions};
-use dq_server::internals::MetricsEndpoint;
+use dq_raft::{OpenError, RecoverError, RecoverOptions};
+use dq_server::internals::{MetricsEndpoint, directory};
 use dq_server::{
     BindAddr, BoundSocket, Dial, Node, NodeBuilder, PlainDialer, RoleTargets, StartError, UnixPeers,
 };
@@ -120,7 +120,7 @@ impl NodeObject {
             dq_vfs::use_sqlite_exclusively();
         }
         dq_vfs::check_sqlite().map_err(|why| error(String::from_utf8_lossy(&why.message)))?;
-        let disk = DataDir::look(&self.dir).map_err(|why| match why {
+        let disk = directory::look(&self.dir).map_err(|why| match why {
             OpenError::PathTooLong => error(format!("raft_uv_init(): {why}")),
             why => error(format!("raft_init(): io: {why}")),
         })?;
@@ -432,7 +432,7 @@ impl NodeObject {
     pub(crate) fn recover(&mut self, configuration: &Configuration) -> Result<()> {
         self.ensure_not_running()?;
         trace::begin();
-        let dir = DataDir::open(&self.dir).map_err(|why| match why {
+        let dir = directory::open(&self.dir).map_err(|why| match why {
             OpenError::Locked => error(why.to_string()),
             why => error(format!("raft_recover(): io: {why}")),
         })?;
@@ -456,7 +456,7 @@ impl NodeObject {
     /// Returns the index and term of the last entry in the directory.
     pub(crate) fn last_entry(&self) -> Result<(u64, u64)> {
         self.ensure_not_running()?;
-        let disk = DataDir::look(&self.dir).map_err(|why| error(format!("io: {why}")))?;
+        let disk = directory::look(&self.dir).map_err(|why| error(format!("io: {why}")))?;
         dq_raft::log::data_dir::last_entry(&disk, &self.recover_options())
             .map_err(|why| error(format!("io: {why}")))
     }

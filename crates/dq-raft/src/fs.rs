@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use dq_wire::disk::names::FileName;
 use nix::errno::Errno;
 
 use crate::disk::{Cause, Disk, DiskError, Listed, Operation, libc_errno};
@@ -22,6 +23,8 @@ use crate::disk::{Cause, Disk, DiskError, Listed, Operation, libc_errno};
 pub struct FsDisk {
     directory: Arc<PathBuf>,
     view: Option<View>,
+    /// Whether `view` is also used for files that a node would modify.
+    maps_open_segments: bool,
     /// The user and group that should own new files.
     owner: Option<(u32, u32)>,
     /// See [`FsDisk::wait_for_descriptors`].
@@ -60,6 +63,7 @@ impl FsDisk {
         Ok(FsDisk {
             directory: Arc::new(path.canonicalize()?),
             view: None,
+            maps_open_segments: false,
             owner: None,
             waits_for_descriptors: Arc::default(),
         })
@@ -68,7 +72,17 @@ impl FsDisk {
     /// Returns a copy of this disk that memory-maps large log files.
     pub(crate) fn with_view(&self, view: View) -> FsDisk {
         FsDisk {
+            maps_open_segments: true,
+            ..self.with_unlocked_view(view)
+        }
+    }
+
+    /// Returns a copy of this disk that memory-maps only closed segments, for use without the directory's lock. A running
+    /// node truncates its open segment, and reading the removed part of a mapping would kill this process.
+    pub fn with_unlocked_view(&self, view: View) -> FsDisk {
+        FsDisk {
             view: Some(view),
+            maps_open_segments: false,
             ..self.clone()
         }
     }
@@ -285,7 +299,10 @@ impl Disk for FsDisk {
     }
 
     fn view(&self, name: &str, size_max: u64) -> Result<Bytes, DiskError> {
-        if let Some(view) = self.view {
+        let is_closed = matches!(FileName::parse(name), Some(FileName::ClosedSegment { .. }));
+        if let Some(view) = self.view
+            && (is_closed || self.maps_open_segments)
+        {
             let file = self.open(name)?;
             let size = self.size(&file)?;
             if (VIEW_SIZE_MIN..=size_max).contains(&size)

@@ -3,7 +3,9 @@
 pub use crate::boot::{Boot, Loaded, stale_segment};
 pub use crate::config::Settings;
 pub use crate::handle::page_memory;
-pub use crate::io::disk::{lease_file as lease, snapshot, snapshot_transfer as receiver, storage};
+pub use crate::io::disk::{
+    directory, lease_file as lease, snapshot, snapshot_transfer as receiver, storage,
+};
 pub use crate::io::net::{dial as address, listener};
 pub use crate::io::peer::reconnect as outbound;
 pub use crate::io::sys::{clock, threads};

@@ -7,11 +7,10 @@ use std::sync::Arc;
 use dq_raft::disk::Disk;
 use dq_raft::log::recover::analyze;
 use dq_raft::log::{identity, succession};
-use dq_raft::{DataDir, DiskError, OpenError, RecoverError, RecoverOptions, SnapshotError};
+use dq_raft::{DiskError, OpenError, RecoverError, RecoverOptions, SnapshotError};
 use dq_vfs::Vfs;
 
-use crate::handle::load;
-use crate::io::disk::snapshot;
+use crate::io::disk::{directory, snapshot};
 use crate::node::databases;
 use crate::node::databases::apply::{self, Databases};
 
@@ -53,8 +52,7 @@ pub fn databases(dir: &Path, vfs: &Arc<Vfs>) -> Result<Databases, ReadError> {
 /// # Errors
 /// See [`ReadError`].
 pub fn read(dir: &Path, vfs: &Arc<Vfs>) -> Result<Contents, ReadError> {
-    let dir = DataDir::open_to_read(dir).map_err(ReadError::Directory)?;
-    let dir = dir.with_view(load::view);
+    let dir = directory::open_to_read(dir).map_err(ReadError::Directory)?;
     read_at(dir.disk(), u64::MAX, vfs)
 }
 

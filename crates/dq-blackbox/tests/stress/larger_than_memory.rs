@@ -3,12 +3,17 @@
 //! `DQ_MEMORY_MIB` sets that limit (default 80), and `DQ_DATA_MIB` the size of the data (default 1.5 times the limit).
 //! Run with `--nocapture` to see the timings.
 
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use dq_blackbox::memory_group::MemoryGroup;
+use dq_blackbox::program::Run;
 use dq_blackbox::servers::{Kind, Options, Server};
-use dq_blackbox::testutil::{Sql, TIMEOUT, pool_with, repeat_during, setting, store, time, within};
-use dq_blackbox::{needs, or_return};
+use dq_blackbox::testutil::{
+    Sql, TIMEOUT, lead_again, pool_with, repeat_during, setting, single, store, time, wait_for,
+    within,
+};
+use dq_blackbox::{directory, needs, or_return};
 use dq_client::{Cluster, Pool, Role};
 
 /// Digits of a row, such that one fills a page.
@@ -163,5 +168,39 @@ fn node_loads_joins_and_restarts_with_more_data_than_memory() {
         assert!(server.exit_status().expect("it runs").is_none());
         let log = server.log();
         assert!(!log.contains("ERROR"), "{log}");
+    }
+}
+
+#[test]
+fn check_and_recover_read_more_log_than_memory() {
+    needs!(Kind::Dq);
+    let allowed = setting("DQ_MEMORY_MIB").unwrap_or(80);
+    let data = setting("DQ_DATA_MIB").unwrap_or(allowed * 3 / 2);
+    let group = or_return!(MemoryGroup::new_or_skip(allowed << 20));
+    // After a crash, `check` replays a log whose beginning has been pruned.
+    let mut server = single(&["--snapshot-threshold", "4", "--snapshot-trailing", "4"]);
+    pool(&server).run("CREATE TABLE t (a)");
+    wait_for(TIMEOUT, "a pruned log", || {
+        pool(&server).run("REPLACE INTO t (rowid, a) VALUES (1, random())");
+        !directory::names(&server.data_dir())[0].starts_with("0000000000000001-")
+    });
+    server.stop().expect("it stops");
+    let no_snapshots = ["--snapshot-threshold=8000", "--snapshot-trailing=8000"];
+    server.set_arguments(no_snapshots.map(str::to_owned).to_vec());
+    lead_again(&mut server);
+    let filler = pool(&server);
+    for _ in 0..data {
+        filler.run("INSERT INTO t VALUES (zeroblob(1 << 20))");
+    }
+    server.kill().expect("killed");
+
+    let member = format!("--member=1={}", server.address());
+    for arguments in [&["check"][..], &["recover", &member]] {
+        Command::new("sh")
+            .args(["-c", r#"echo $$ > "$0" && exec "$@""#])
+            .args([group.members(), Kind::Dq.program().expect("it is built")])
+            .args(arguments)
+            .arg(server.data_dir())
+            .succeeds();
     }
 }

@@ -11,9 +11,9 @@ use clap::Args;
 use dq_client::{Cluster, MemStore, NodeStore, YamlStore, connect_tcp};
 use dq_raft::log::data_dir::check_members;
 use dq_raft::log::{identity, recover::analyze, succession};
-use dq_raft::{DataDir, RecoverError, RecoverOptions};
+use dq_raft::{RecoverError, RecoverOptions};
 use dq_server::internals::plan::{NodeView, objections_to_recovery};
-use dq_server::internals::{clock, snapshot};
+use dq_server::internals::{clock, directory, snapshot};
 use dq_wire::{Configuration, Role, Server};
 
 use crate::Result;
@@ -73,8 +73,7 @@ impl Recover {
         let wanted = self.wanted()?;
         let path = self.dir.display();
         let dir =
-            DataDir::look(&self.dir).and_then(|disk| DataDir::with_disk(disk.keeping_owner()));
-        let dir = dir.map_err(|error| locked(&error, &self.dir))?;
+            directory::open_to_repair(&self.dir).map_err(|error| locked(&error, &self.dir))?;
         let options = RecoverOptions::default();
         let analysis = analyze(dir.disk(), &options).map_err(|error| corrupt(&error, &self.dir))?;
         if analysis.recovered.term == 0 {
@@ -108,6 +107,13 @@ impl Recover {
             )?;
         }
         let old = identity::configuration(&analysis.recovered).unwrap_or_default();
+        if is_spare(node, &old, &wanted) {
+            writeln!(
+                text,
+                "warning: this is the directory of a spare, which receives no writes, so its data may be old: use a \
+                 voter's or a standby's, if one has survived"
+            )?;
+        }
         for (word, servers) in [("was", &old.servers), ("will be", &wanted.servers)] {
             for Server { id, address, role } in servers {
                 writeln!(text, "{word}: node {id} at {address}, {role}")?;
@@ -123,6 +129,8 @@ impl Recover {
         }
         io::stdout().write_all(text.as_bytes())?;
         let affected = succession::affected_addresses(dir.disk(), &analysis.recovered, &wanted)?;
+        // The recovery reads the log again.
+        drop(analysis);
         let (views, unclear) = self.probe(&affected, &wanted)?;
         let cluster = identity::ClusterId::read(dir.disk())?;
         let objections = objections_to_recovery(cluster, &wanted, &views);
@@ -236,6 +244,16 @@ impl Recover {
         check_members(&wanted)?;
         Ok(wanted)
     }
+}
+
+/// Returns whether the directory's own log lists its node as a spare. C dqlite does not record the `node`, but a sole new
+/// member has to be that one.
+fn is_spare(node: Option<u64>, old: &Configuration, wanted: &Configuration) -> bool {
+    let id = match (node, &wanted.servers[..]) {
+        (Some(id), _) | (None, &[Server { id, .. }]) => id,
+        (None, _) => return false,
+    };
+    old.server(id).is_some_and(|own| own.role == Role::Spare)
 }
 
 fn corrupt(error: &dyn std::fmt::Display, dir: &Path) -> String {

@@ -122,6 +122,22 @@ fn recovered_survivor_resumes_and_accepts_new_members() {
 }
 
 #[test]
+fn recovery_warns_about_a_spare() {
+    let mut servers = voters(&[Kind::Dq; 2], &Options::default());
+    let demoted = cluster(&servers).assign(2, Role::Spare);
+    demoted.expect("node 1 leads");
+    let listed = format!("{}, spare", servers[1].address());
+    let check = || dq_server(["check"]).arg(servers[1].data_dir()).outcome().1;
+    testutil::wait_until(testutil::TIMEOUT, check, |text| text.contains(&listed));
+    kill_all(&mut servers);
+    for (server, is_spare) in servers.iter().zip([false, true]) {
+        let member = format!("--member={}={}", server.id(), server.address());
+        let text = recover(&server.data_dir(), &["--dry-run", &member]).succeeds();
+        assert_eq!(text.contains("directory of a spare"), is_spare, "{text}");
+    }
+}
+
+#[test]
 #[ignore = "needs C dqlite"]
 fn c_survivor_continues_as_dq() {
     majority_is_lost(Kind::C, Kind::Dq);

@@ -151,6 +151,17 @@ fn view_maps_large_files_if_supported() {
 }
 
 #[test]
+fn unlocked_view_maps_only_closed_segments() {
+    let (_directory, disk) = disk();
+    let disk = disk.with_unlocked_view(|_, size| Ok(Bytes::from(vec![2; size])));
+    for (name, first) in [("0000000000000001-0000000000000002", 2), ("open-1", 0)] {
+        let file = disk.create(name).unwrap();
+        disk.truncate(&file, VIEW_SIZE_MIN).unwrap();
+        assert_eq!(disk.view(name, 1 << 30).unwrap()[0], first, "{name}");
+    }
+}
+
+#[test]
 fn read_rejects_oversized_file() {
     let (_directory, disk) = disk();
     let file = disk.create("f").unwrap();

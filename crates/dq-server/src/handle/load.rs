@@ -1,17 +1,14 @@
 //! Locks a node's data directory and determines the node's id before it starts.
 
-use std::fs::File;
-use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use bytes::Bytes;
 use dq_raft::log::identity;
 use dq_raft::log::recover::analyze;
 use dq_raft::{DataDir, FsDisk, OpenError, RecoverOptions};
-use dq_vfs::FileView;
 
 use super::error::StartError;
+use crate::io::disk::directory;
 use crate::io::sys::clock;
 
 /// The size of the in-memory log cache, in bytes. Older entries are only on disk.
@@ -25,11 +22,6 @@ const TRAILING_BYTES_MAX: u64 = 64 << 20;
 const LOCK_ATTEMPTS: u32 = 10;
 const LOCK_PAUSE: Duration = Duration::from_millis(50);
 
-/// Memory-maps a file. A log may be larger than memory, so its entries are applied straight from disk.
-pub(crate) fn view(file: &File, size: usize) -> io::Result<Bytes> {
-    Ok(Bytes::from_owner(FileView::new(file, size)?))
-}
-
 /// Returns the recovery options for startup.
 pub(crate) fn options(auto_recovery: bool) -> RecoverOptions {
     RecoverOptions {
@@ -42,16 +34,15 @@ pub(crate) fn options(auto_recovery: bool) -> RecoverOptions {
 
 /// Locks the directory. A node that has just been stopped may hold it for another moment.
 pub(crate) fn open(path: &Path) -> Result<DataDir<FsDisk>, StartError> {
-    let mut opened = DataDir::open(path);
+    let mut opened = directory::open(path);
     for _ in 0..LOCK_ATTEMPTS {
         if !matches!(opened, Err(OpenError::Locked)) {
             break;
         }
         std::thread::sleep(LOCK_PAUSE);
-        opened = DataDir::open(path);
+        opened = directory::open(path);
     }
-    let dir = opened.map_err(StartError::Directory)?;
-    Ok(dir.with_view(view))
+    opened.map_err(StartError::Directory)
 }
 
 /// Returns the id stored in a data directory, or a new random one if the directory is empty or does not exist.
@@ -59,7 +50,7 @@ pub(crate) fn id_in(path: &Path) -> Result<u64, StartError> {
     if !path.exists() {
         return Ok(fresh_id());
     }
-    let disk = DataDir::look(path).map_err(StartError::Directory)?;
+    let disk = directory::look(path).map_err(StartError::Directory)?;
     if let Some(id) = identity::read(&disk).map_err(StartError::disk)? {
         return Ok(id);
     }

@@ -9,10 +9,10 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
+use dq_raft::RecoverOptions;
 use dq_raft::log::check::{self, StartReport, Starter};
 use dq_raft::log::recover::analyze;
-use dq_raft::{FsDisk, RecoverOptions};
-use dq_server::internals::{snapshot, stale_segment};
+use dq_server::internals::{directory, snapshot, stale_segment};
 use dq_wire::disk::names::LOCK_FILE;
 
 use crate::lock_holder::holder;
@@ -24,6 +24,9 @@ const CORRUPT: u8 = 1;
 
 /// Exit status if the directory cannot be read.
 const UNREADABLE: u8 = 2;
+
+/// The memory for database pages, in bytes. They are only needed to try out a crashed node's last entries.
+const PAGE_MEMORY: usize = 16 << 20;
 
 #[derive(Debug, Args)]
 pub(crate) struct Check {
@@ -43,7 +46,7 @@ pub(crate) struct Check {
 impl Check {
     /// Prints the report. The exit code says whether the directory is intact.
     pub(crate) fn run(&self) -> ExitCode {
-        let disk = match FsDisk::new(&self.dir) {
+        let disk = match directory::look_to_read(&self.dir) {
             Ok(disk) => disk,
             Err(error) => return self.unreadable(&error),
         };
@@ -57,9 +60,14 @@ impl Check {
         report.examine_snapshots(&disk, &options, |name| {
             snapshot::examine_snapshot(&disk, name)
         });
-        // Any error of these two calls is in the report already.
-        if let Ok(analysis) = analyze(&disk, &options)
-            && let Ok(Some(stale)) = stale_segment(&disk, &analysis)
+        let holder = holder(&self.dir);
+        dq_vfs::limit_page_memory(PAGE_MEMORY, &self.spill_directory());
+        // Any error from here on is in the report already.
+        let analysis = analyze(&disk, &options);
+        // A running node has looked for a stale segment at its start, and needs the disk space that this would take.
+        if holder.is_none()
+            && let Ok(analysis) = &analysis
+            && let Ok(Some(stale)) = stale_segment(&disk, analysis)
         {
             report.start = StartReport::Refuses {
                 file: stale.file.clone(),
@@ -67,7 +75,6 @@ impl Check {
                 can_recover_automatically: false,
             };
         }
-        let holder = holder(&self.dir);
         let text = match (self.json, holder) {
             (true, holder) => json::report(&report, holder) + "\n",
             (false, None) => report.to_string(),
@@ -80,6 +87,14 @@ impl Check {
             Err(error) => self.unreadable(&error),
             Ok(()) if report.is_sound() => ExitCode::SUCCESS,
             Ok(()) => ExitCode::from(CORRUPT),
+        }
+    }
+
+    /// Returns where pages spill to an unlinked file: in the data directory, as the node's do, unless that is read-only.
+    fn spill_directory(&self) -> PathBuf {
+        match directory::look(&self.dir) {
+            Ok(_) => self.dir.clone(),
+            Err(_) => std::env::temp_dir(),
         }
     }
 
