@@ -6,6 +6,7 @@ mod client_outcomes;
 mod conformance;
 mod differential;
 mod durability;
+mod going_back;
 mod load;
 mod mixed;
 mod page_deltas;

@@ -50,7 +50,12 @@ fn intact_directory_exits_0_unchanged() {
         let before = state(copy.path());
         let shown = check(&[], copy.path(), 0);
         assert!(shown.contains("starts: term 1"), "{name}: {shown}");
+        assert!(shown.contains("C dqlite: can take over"), "{name}: {shown}");
         let shown = check(&["--json"], copy.path(), 0);
+        assert!(
+            shown.contains("\"c_dqlite_obstacle\":null"),
+            "{name}: {shown}"
+        );
         assert!(shown.starts_with("{\"sound\":true,"), "{name}: {shown}");
         assert!(shown.contains("\"starts\":true"), "{name}: {shown}");
         assert_eq!(state(copy.path()), before, "{name}");

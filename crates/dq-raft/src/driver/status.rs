@@ -168,6 +168,12 @@ impl Driver {
         found.map(|server| server.id)
     }
 
+    /// Returns a peer whose responses to this leader show that it runs C dqlite or cowsql.
+    pub fn peer_on_c_dqlite(&self) -> Option<u64> {
+        let mut peers = self.peers.iter();
+        peers.find_map(|(id, peer)| (peer.runs_dq == Some(false)).then_some(*id))
+    }
+
     /// Returns whether some dq peer has responded without advertising whether it reads multi-entry transactions. The
     /// caller has to find out and call [`Driver::found_pieces`].
     pub fn is_unsure_of_pieces(&self) -> bool {

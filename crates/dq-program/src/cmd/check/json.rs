@@ -21,6 +21,7 @@ struct Directory<'r> {
     set_aside: &'r [String],
     others: &'r [String],
     start: Start<'r>,
+    c_dqlite_obstacle: Option<&'r str>,
 }
 
 #[derive(Serialize)]
@@ -79,7 +80,11 @@ enum Start<'r> {
 }
 
 /// Formats a report. `holder` is the process that has locked the directory.
-pub(super) fn report(report: &Report, holder: Option<u32>) -> String {
+pub(super) fn report(
+    report: &Report,
+    holder: Option<u32>,
+    c_dqlite_obstacle: Option<&str>,
+) -> String {
     crate::json::to_string(&Directory {
         sound: report.is_sound(),
         in_use_by: holder,
@@ -95,6 +100,7 @@ pub(super) fn report(report: &Report, holder: Option<u32>) -> String {
         set_aside: &report.set_aside,
         others: &report.others,
         start: start(&report.start),
+        c_dqlite_obstacle,
     })
 }
 

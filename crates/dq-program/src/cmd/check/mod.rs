@@ -17,6 +17,7 @@ use dq_wire::disk::names::LOCK_FILE;
 
 use crate::lock_holder::holder;
 
+mod going_back;
 mod json;
 
 /// Exit status if something is corrupt.
@@ -57,8 +58,11 @@ impl Check {
             Ok(report) => report,
             Err(error) => return self.unreadable(&error),
         };
+        // The newest snapshot is examined last.
+        let mut sizes = snapshot::PageCounts::new();
         report.examine_snapshots(&disk, &options, |name| {
-            snapshot::examine_snapshot(&disk, name)
+            sizes = snapshot::page_counts(&disk, name)?;
+            Ok(())
         });
         let holder = holder(&self.dir);
         dq_vfs::limit_page_memory(PAGE_MEMORY, &self.spill_directory());
@@ -75,12 +79,18 @@ impl Check {
                 can_recover_automatically: false,
             };
         }
+        let log = analysis.as_ref().ok().map(|analysis| &analysis.recovered);
+        let obstacle = going_back::obstacle(&report, log, sizes);
+        let verdict = match &obstacle {
+            None => "C dqlite: can take over".to_owned(),
+            Some(why) => format!("C dqlite: cannot take over: {why}"),
+        };
         let text = match (self.json, holder) {
-            (true, holder) => json::report(&report, holder) + "\n",
-            (false, None) => report.to_string(),
+            (true, holder) => json::report(&report, holder, obstacle.as_deref()) + "\n",
+            (false, None) => format!("{report}{verdict}\n"),
             (false, Some(process)) => format!(
                 "{LOCK_FILE}: locked by process {process}: a node uses the directory, so this \
-                 report may be out of date\n{report}"
+                 report may be out of date\n{report}{verdict}\n"
             ),
         };
         match io::stdout().write_all(text.as_bytes()) {

@@ -12,7 +12,7 @@ use crossbeam_channel::{Sender, unbounded};
 use dq_raft::log::writer::SnapshotSpace;
 use dq_raft::{Compression, FsDisk, LogRange, LogReader, SnapshotMeta};
 
-use super::log_writer::LogQueue;
+use super::log_writer::{LogQueue, LogWriterThread};
 use super::snapshot_transfer::OutgoingSnapshot;
 use super::storage;
 use crate::io::mailbox::{Mail, Mailbox};
@@ -21,11 +21,14 @@ use crate::io::sys::host::Host;
 use crate::io::sys::threads;
 use crate::node::Input;
 use crate::node::databases::apply::Databases;
+use crate::node::databases::going_back::FinalSnapshot;
 
 /// Writes snapshots one at a time, and starts a thread for each snapshot transfer.
 #[derive(Debug)]
 pub(crate) struct Background {
     disk: FsDisk,
+    compression: Compression,
+    space: Arc<SnapshotSpace>,
     mailbox: Mailbox,
     work: Option<Sender<(Box<SnapshotMeta>, Databases)>>,
     thread: Option<JoinHandle<()>>,
@@ -51,11 +54,11 @@ impl Background {
     ) -> io::Result<Background> {
         dq_vfs::free_in_background();
         let (work, queue) = unbounded::<(Box<SnapshotMeta>, Databases)>();
-        let (target, failures) = (disk.clone(), mailbox.clone());
+        let (target, lent, failures) = (disk.clone(), space.clone(), mailbox.clone());
         let thread = threads::spawn("dq-snapshot", &mailbox, move || {
             for (meta, databases) in queue {
                 // The versions are dropped before reporting, so their memory is already free when the report arrives.
-                match storage::write_snapshot(&target, meta, databases, compression, &space) {
+                match storage::write_snapshot(&target, meta, databases, compression, &lent) {
                     Ok(publish) => log.push(publish),
                     Err(failed) => failures.report(failed),
                 }
@@ -63,6 +66,8 @@ impl Background {
         })?;
         Ok(Background {
             disk,
+            compression,
+            space,
             mailbox,
             work: Some(work),
             thread: Some(thread),
@@ -112,6 +117,27 @@ impl Background {
         if let Some(work) = &self.work {
             // The thread lives as long as the sender.
             let _ = work.send((meta, databases));
+        }
+    }
+
+    /// Writes a snapshot on this thread, after [`Background::stop`]. A failure is only logged, since the log is complete.
+    pub(crate) fn write_final_snapshot(&self, snapshot: FinalSnapshot, log: &mut LogWriterThread) {
+        if self.is_emptied() {
+            return;
+        }
+        let FinalSnapshot {
+            meta,
+            databases,
+            trailing,
+        } = snapshot;
+        let index = meta.index;
+        log::info!("writing snapshot {index} before stopping");
+        let written =
+            storage::write_snapshot(&self.disk, meta, databases, self.compression, &self.space);
+        if let Ok(publish) = written {
+            log.queue().push(publish);
+            // A node that is restarted often may never take a regular snapshot.
+            log.prune(index, trailing);
         }
     }
 

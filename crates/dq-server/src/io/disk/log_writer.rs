@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, TryRecvError, unbounded};
 use dq_raft::disk::Disk;
-use dq_raft::{DiskError, FsDisk, LogWriter, Persist};
+use dq_raft::{DiskError, DiskOp, FsDisk, LogWriter, Persist};
 
 use super::storage::{DiskWork, Log, SPACE_RETRY_MS};
 use crate::io::mailbox::{Mail, Mailbox};
@@ -77,6 +77,16 @@ impl LogWriterThread {
         self.asked = persist.id;
         // If the thread has exited, it has already reported why.
         let _ = self.work.send(Some(DiskWork::Persist(persist)));
+    }
+
+    /// Queues the removal of the files that a snapshot has replaced. While the node runs, Raft requests this.
+    pub(crate) fn prune(&mut self, snapshot_index: u64, trailing: u64) {
+        let ops = vec![DiskOp::Prune {
+            snapshot_index,
+            trailing,
+        }];
+        let id = self.asked + 1;
+        self.persist(Persist { id, ops });
     }
 
     /// Records that everything up to `id` has been reported durable.
@@ -162,7 +172,7 @@ fn next_work(
 #[cfg(test)]
 mod tests {
     use dq_raft::sim_disk::SimDisk;
-    use dq_raft::{DataDir, DiskOp, RecoverOptions};
+    use dq_raft::{DataDir, RecoverOptions};
 
     use super::*;
 

@@ -1,6 +1,6 @@
 //! Serialises databases into snapshot files and loads them back.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::io::{self, Read};
 
 use bytes::Bytes;
@@ -148,21 +148,35 @@ pub fn hand_on_snapshot(
 /// # Errors
 /// The same as when a node starts from the snapshot.
 pub fn examine_snapshot<D: Disk>(disk: &D, name: SnapshotName) -> Result<(), SnapshotError> {
+    page_counts(disk, name).map(drop)
+}
+
+/// The size of each database in pages, by name.
+pub type PageCounts = BTreeMap<Bytes, u64>;
+
+/// Like [`examine_snapshot`], but also returns the sizes of the databases.
+///
+/// # Errors
+/// See [`examine_snapshot`].
+pub fn page_counts<D: Disk>(disk: &D, name: SnapshotName) -> Result<PageCounts, SnapshotError> {
     let mut reader = SnapshotReader::open_named(disk, name)?;
     examine(&mut reader).map_err(|error| reader.damage(&error))
 }
 
-fn examine(stream: &mut impl Read) -> io::Result<()> {
+fn examine(stream: &mut impl Read) -> io::Result<PageCounts> {
+    let mut counts = PageCounts::new();
     for _ in 0..read_count(stream)? {
-        let (_, main_size, wal_size) = read_head(stream)?;
+        let (name, main_size, wal_size) = read_head(stream)?;
         let pages = main_size / PAGE_SIZE as u64 * PAGE_SIZE as u64;
         if io::copy(&mut stream.take(pages), &mut io::sink())? != pages {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        WalFrames::decode(&read_wal(stream, wal_size)?).map_err(invalid)?;
+        let wal = read_wal(stream, wal_size)?;
+        let in_wal = WalFrames::decode(&wal).map_err(invalid)?.database_pages();
+        counts.insert(name, in_wal.map_or(main_size / PAGE_SIZE as u64, u64::from));
     }
     io::copy(stream, &mut io::sink())?;
-    Ok(())
+    Ok(counts)
 }
 
 /// Reads the number of databases.

@@ -504,6 +504,11 @@ impl EventLoop {
         self.parts.dir.disk().wait_for_descriptors(false);
         self.parts.workers.stop();
         self.parts.background.stop();
+        if result.is_ok()
+            && let Some(snapshot) = self.parts.node.final_snapshot()
+        {
+            (self.parts.background).write_final_snapshot(snapshot, &mut self.parts.log_writer);
+        }
         let closed = match self.parts.log_writer.stop(result.is_ok()) {
             Ok(closed) => closed.map_err(LoopError::Disk),
             Err(_) => Err(LoopError::LogWriterPanicked),

@@ -21,6 +21,7 @@ use snapshots::Snapshots;
 pub mod apply;
 pub(crate) mod change_log;
 pub(crate) mod deltas;
+pub(crate) mod going_back;
 pub(crate) mod outcomes;
 pub(crate) mod pins;
 pub(crate) mod snapshots;
@@ -99,6 +100,9 @@ impl DatabaseRegistry {
             return false;
         };
         self.pins.moved(&database.committed, version);
+        if version.page_count() < database.committed.page_count() {
+            self.snapshots.last_shrink = Some(self.applied);
+        }
         // A reader of any database may move here from another node, so all of them share the memory for change logs.
         // Those that are known to have page clients get at least an eighth of it.
         let shares = if database.has_page_clients {

@@ -57,6 +57,10 @@ pub(crate) struct Snapshots {
     /// The log contains chunks of a completed transaction. C dqlite cannot read them and they use a lot of disk, so the
     /// next snapshot ignores the entry threshold.
     pub(crate) log_has_chunks: bool,
+    /// The last entry since the newest snapshot that made a database smaller. See [`super::going_back`].
+    pub(crate) last_shrink: Option<u64>,
+    /// The earliest time at which such an entry may cause a snapshot.
+    pub(crate) next_shrink_check: u64,
     /// When to start purging the log of page deltas, which takes snapshots.
     pub(crate) purge_deltas_at: Option<u64>,
     /// Verified snapshots from leaders that Raft has neither installed nor rejected. The same snapshot may arrive again
@@ -108,7 +112,7 @@ impl Replica {
         if self.databases.snapshots.running || self.failed || since == 0 || between_chunks {
             return;
         }
-        if self.databases.snapshots.wanted {
+        if self.databases.snapshots.wanted || self.poll_shrink() {
             self.databases.snapshots.wanted = false;
             return self.take_snapshot(applied);
         }
@@ -122,14 +126,22 @@ impl Replica {
         self.take_snapshot(applied);
     }
 
-    pub(crate) fn take_snapshot(&mut self, applied: u64) {
+    fn take_snapshot(&mut self, applied: u64) {
+        if let Some((meta, databases)) = self.begin_snapshot(applied) {
+            self.out.push_back(Output::Snapshot(meta, databases));
+        }
+    }
+
+    /// Returns the content of a snapshot, which the caller has to get written.
+    pub(super) fn begin_snapshot(
+        &mut self,
+        applied: u64,
+    ) -> Option<(Box<SnapshotMeta>, Databases)> {
         // Publishing it would fail on the missing segments, and stop the node.
         if self.raft.driver.disk_trouble() == Some(DiskTrouble::Emptied) {
-            return;
+            return None;
         }
-        let Some(term) = self.raft.driver.term_at(applied) else {
-            return;
-        };
+        let term = self.raft.driver.term_at(applied)?;
         let (configuration, configuration_index) = self.databases.snapshots.configuration.clone();
         let meta = SnapshotMeta {
             index: applied,
@@ -153,8 +165,8 @@ impl Replica {
         self.databases.snapshots.running = true;
         self.databases.snapshots.log_has_chunks = false;
         self.databases.snapshots.log_bytes = 0;
-        self.out
-            .push_back(Output::Snapshot(Box::new(meta), databases));
+        self.databases.snapshots.last_shrink = None;
+        Some((Box::new(meta), databases))
     }
 
     /// Immediately replaces a corrupt or unreadable snapshot. Otherwise a follower that needs it would have to wait for
@@ -246,6 +258,7 @@ impl Replica {
         self.databases.snapshots.index = meta.index;
         self.databases.snapshots.configuration = (meta.configuration, meta.configuration_index);
         self.databases.snapshots.log_bytes = 0;
+        self.databases.snapshots.last_shrink = None;
     }
 
     /// Records progress of a snapshot transfer, and cancels it if the peer no longer needs it.

@@ -62,6 +62,8 @@ pub(crate) struct Leader {
     pub(crate) liveness: Liveness,
     /// The databases whose writes are stalled.
     pub(crate) stalls: Stalls,
+    /// The warning that a database has shrunk in a mixed cluster has been logged.
+    pub(crate) has_warned_of_shrink: bool,
 }
 
 impl Leader {

@@ -200,6 +200,7 @@ impl Replica {
                 Err(why) => return self.fail(format!("entry {}: {why}", entry.index)),
             },
         };
+        self.warn_if_shrunk(&name);
         if entry.is_piece() {
             // This was the transaction's last chunk.
             self.databases.unfinished.end();

@@ -1,0 +1,147 @@
+//! C dqlite takes over the directories that `dq-server check` says it can, and a clean stop of dq leaves such a directory.
+
+use std::fs;
+
+use dq_blackbox::servers::{Kind, Options, Server};
+use dq_blackbox::testutil::*;
+use dq_blackbox::{assert_contains, directory, needs};
+
+const SCHEMA: &str = "CREATE TABLE t AS SELECT 0 AS n; CREATE TABLE big (a)";
+const GROW: &str = "INSERT INTO big VALUES (randomblob(60000))";
+const SHRINK: &str = "DELETE FROM big; VACUUM";
+
+/// Starts dq with its default snapshot settings. C dqlite will take snapshots often.
+fn node_with(statements: &[&str]) -> Server {
+    let often = ["--snapshot-threshold=8", "--snapshot-trailing=1024"];
+    let options = Options {
+        c_arguments: often.map(str::to_owned).to_vec(),
+        ..Options::default()
+    };
+    let server = start(Kind::Dq, options);
+    run(&server, statements);
+    server
+}
+
+fn run(server: &Server, statements: &[&str]) {
+    let pool = pool([server], "db");
+    for sql in statements {
+        pool.run(sql);
+    }
+}
+
+fn snapshots(server: &Server) -> Vec<String> {
+    directory::snapshots(&server.data_dir())
+}
+
+fn wait_for_snapshot(server: &Server) {
+    wait_for(TIMEOUT, "a snapshot", || !snapshots(server).is_empty());
+}
+
+/// Follows the advice of `check`.
+fn restart_and_stop(server: &mut Server) {
+    server.change_kind(Kind::Dq).expect("it is down");
+    lead_again(server);
+    server.stop().expect("it stops");
+}
+
+/// Checks that C dqlite writes, takes snapshots and restarts.
+fn go_back(server: &mut Server) {
+    assert_contains!(directory::check(server).1, "C dqlite: can take over");
+    server.change_kind(Kind::C).expect("it is down");
+    let mut writes = 0;
+    for _ in 0..2 {
+        let before = snapshots(server).pop();
+        lead_again(server);
+        let pool = pool([&*server], "db");
+        wait_for(TIMEOUT, "a snapshot by C dqlite", || {
+            pool.run("UPDATE t SET n = n + 1");
+            writes += 1;
+            snapshots(server).pop() != before
+        });
+        assert_eq!(pool.number("SELECT n FROM t"), writes);
+        pool.check_integrity();
+        server.kill().expect("killed");
+    }
+}
+
+#[test]
+fn vacuum_is_followed_by_a_snapshot() {
+    needs!(Kind::Dq, Kind::C);
+    let mut server = node_with(&[SCHEMA, GROW, SHRINK]);
+    wait_for_snapshot(&server);
+    server.kill().expect("killed");
+    go_back(&mut server);
+}
+
+#[test]
+fn auto_vacuum_waits_for_a_clean_stop() {
+    needs!(Kind::Dq, Kind::C);
+    let mut server = node_with(&["PRAGMA auto_vacuum = FULL; VACUUM", SCHEMA]);
+    run(&server, &[GROW, "DELETE FROM big"]);
+    wait_for_snapshot(&server);
+    let first = snapshots(&server).remove(0);
+    run(&server, &[GROW, "DELETE FROM big"].repeat(20));
+    assert!(snapshots(&server).contains(&first), "two more were taken");
+    server.stop().expect("it stops");
+    go_back(&mut server);
+}
+
+#[test]
+fn check_finds_a_shrink_after_a_crash() {
+    needs!(Kind::Dq, Kind::C);
+    let mut server = node_with(&[SCHEMA, GROW]);
+    server.stop().expect("it stops");
+    assert!(snapshots(&server).is_empty(), "nothing has shrunk");
+    server.set_arguments(vec!["--snapshot-threshold=1024".to_owned()]);
+    // The larger size is in the log at first, and then in the snapshot.
+    for _ in 0..3 {
+        lead_again(&mut server);
+        run(&server, &[SHRINK, GROW]);
+        server.kill().expect("killed");
+        assert_contains!(directory::check(&server).1, "shrinks database \"db\"");
+        restart_and_stop(&mut server);
+    }
+    assert_eq!(snapshots(&server).len(), 2, "a stop prunes too");
+    go_back(&mut server);
+}
+
+#[test]
+fn check_finds_an_interrupted_truncation() {
+    needs!(Kind::Dq, Kind::C);
+    let mut server = node_with(&[SCHEMA, GROW, SHRINK]);
+    server.stop().expect("it stops");
+    restart_and_stop(&mut server);
+    // A truncation writes a shorter copy of the last segment, and then removes the original.
+    let dir = server.data_dir();
+    let before = directory::files(&dir);
+    restart_and_stop(&mut server);
+    let is_segment = |(name, _): &(String, _)| name.starts_with('0');
+    let short = directory::files(&dir).into_iter().rfind(is_segment);
+    let (name, content) = short.expect("a start appends an entry");
+    directory::restore(&dir, &before);
+    lead_again(&mut server);
+    run(&server, &[GROW]);
+    server.stop().expect("it stops");
+    fs::write(dir.join(name), content).expect("written");
+
+    assert_contains!(directory::check(&server).1, "the log needs repairs");
+    server.change_kind(Kind::C).expect("it is down");
+    let refusal = server.start_again().expect_err("the segments overlap");
+    assert_contains!(refusal, "is past last snapshot");
+    restart_and_stop(&mut server);
+    go_back(&mut server);
+}
+
+#[test]
+fn shrinking_warns_once_in_a_mixed_cluster() {
+    needs!(Kind::Dq, Kind::C);
+    for (other, expected) in [(Kind::Dq, 0), (Kind::C, 1)] {
+        let mut servers = voters(&[Kind::Dq, other], &Options::default());
+        let warnings = |server: &Server| server.log().matches("has shrunk, and node 2").count();
+        run(&servers[0], &[SCHEMA, GROW]);
+        assert_eq!(warnings(&servers[0]), 0);
+        run(&servers[0], &[SHRINK, GROW, SHRINK]);
+        servers[0].stop().expect("it stops");
+        assert_eq!(warnings(&servers[0]), expected);
+    }
+}
