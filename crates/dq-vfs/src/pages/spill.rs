@@ -248,12 +248,13 @@ const ALL_FREE: [u64; SLAB_PAGES / 64] = [u64::MAX; SLAB_PAGES / 64];
 fn create_unlinked(directory: &Path) -> io::Result<File> {
     // If the process dies before the unlink, the next start removes files with this prefix.
     let path = directory.join(format!("tmp-pages-{}", std::process::id()));
+    // Others may be able to write to the directory, so never follow a link of that name.
+    let _ = std::fs::remove_file(&path);
     let file = OpenOptions::new()
         .mode(0o600)
         .read(true)
         .write(true)
-        .create(true)
-        .truncate(true)
+        .create_new(true)
         .open(&path)?;
     match std::fs::remove_file(&path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
