@@ -213,6 +213,15 @@ impl Testbed {
             Err(error) if old == Kind::C => self.note_c_end(node, &error.to_string()),
             ended => ended.expect("it ends well"),
         }
+        // As the manual advises, since C dqlite refuses the files of an interrupted truncation.
+        if new == Kind::C
+            && !crate::directory::check(&self.servers[node])
+                .1
+                .contains("can take over")
+        {
+            self.start_again(node);
+            self.servers[node].stop().expect("it ends well");
+        }
         let server = &mut self.servers[node];
         server.change_kind(new).expect("it has exited");
         self.start_again(node);
