@@ -10,6 +10,7 @@ use std::sync::OnceLock;
 use dq_blackbox::servers::{Kind, Options};
 
 mod backup;
+mod cowsql;
 mod demo;
 mod extensions;
 mod interface;

@@ -224,6 +224,11 @@ impl Server {
         self.options.arguments = arguments;
     }
 
+    /// Replaces the extra environment variables for the next start.
+    pub fn set_environment(&mut self, environment: Vec<(OsString, OsString)>) {
+        self.options.environment = environment;
+    }
+
     /// Changes the network latency setting for the next start.
     pub fn set_latency_ms(&mut self, latency_ms: Option<u32>) {
         self.options.latency_ms = latency_ms;

@@ -203,11 +203,12 @@ unsafe fn required<F: Copy>(handle: *mut c_void, name: &CStr) -> Result<F, Strin
 /// `F` must be the type of a function pointer with the symbol's signature.
 unsafe fn symbol<F: Copy>(handle: *mut c_void, name: &CStr) -> Option<F> {
     const { assert!(size_of::<F>() == size_of::<*mut c_void>()) };
+    // cowsql has the same functions under its own prefix.
+    let in_cowsql = CString::new(name.to_str().ok()?.replace("dqlite_", "cowsql_")).ok()?;
     // SAFETY: `handle` came from dlopen and is never closed.
-    let address = unsafe { libc::dlsym(handle, name.as_ptr()) };
-    if address.is_null() {
-        return None;
-    }
+    let look_up = |name: &CStr| unsafe { libc::dlsym(handle, name.as_ptr()) };
+    let mut addresses = [name, &in_cowsql].into_iter().map(look_up);
+    let address = addresses.find(|address| !address.is_null())?;
     // SAFETY: same size (asserted above); the caller promises that `F` fits the symbol.
     Some(unsafe { std::mem::transmute_copy(&address) })
 }
