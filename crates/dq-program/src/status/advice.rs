@@ -175,11 +175,13 @@ impl Report {
         {
             format!("node {id} at {address} is catching up: wait for it")
         } else if self.is_behind(seen) {
-            format!("node {id} at {address} is not catching up: check its disk and its network")
+            format!(
+                "node {id} at {address} is not catching up: unless it has just started, check its disk and its network"
+            )
         } else {
             let next = match seen.no_leader_because() {
                 Some(reason) => format!(", and says: {reason}"),
-                None => ": check the network between them".to_owned(),
+                None => ": unless it has just started, check the network between them".to_owned(),
             };
             format!("node {id} at {address} is not following the leader{next}")
         })

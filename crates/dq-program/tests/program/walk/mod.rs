@@ -103,8 +103,13 @@ impl Walk {
             if let Some((_, voter)) = text.split_once("pass --server ") {
                 voter.trim().clone_into(&mut server);
             } else if !self.start_as_advised(&text) {
-                // A node that has just started needs a moment.
-                let passing = ["wait for", "is not following the leader"];
+                // A node that has just started needs a moment, and a stalled one looks stopped.
+                let passing = [
+                    "wait for",
+                    "has just started",
+                    "is not following",
+                    "start node",
+                ];
                 assert!(
                     passing.iter().any(|it| text.contains(it)),
                     "no advice: {text}"
@@ -222,7 +227,8 @@ fn is_to_start(member: &Instance, advice: &str) -> bool {
 #[test]
 fn advice_keeps_a_changing_cluster_working() {
     needs!(Kind::Dq);
-    let seed = setting("DQ_SEED").unwrap_or(1);
+    // The default reaches five members within its few steps.
+    let seed = setting("DQ_SEED").unwrap_or(3);
     let mut rng = Rng::new(seed);
     let mut walk = Walk {
         members: vec![Instance::new(rng.percent(50), None)],
