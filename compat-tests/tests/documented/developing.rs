@@ -101,7 +101,9 @@ const BENCHMARKS: &[Step] = &[
     aside(r#"scripts/bench --update "$SCRATCH""#).after(BRIEFLY),
     aside(r#"ls "$SCRATCH/figures""#).prints(".csv"),
     documented("scripts/bench reads").prints(TABLE),
-    documented("scripts/bench sql").prints(TABLE),
+    documented("scripts/bench overhead")
+        .after("--rounds 1 --duration 0.1")
+        .prints(TABLE),
     documented("scripts/bench sqlite-api")
         .after("--rounds 1 --duration 0.05")
         .prints(TABLE),
