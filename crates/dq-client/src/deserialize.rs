@@ -13,30 +13,10 @@ use crate::value::{FromValue, ValueRef};
 /// Implements [`FromRow`](crate::FromRow) for types that implement `serde::Deserialize`. Columns are
 /// matched to fields by name.
 ///
-/// Prefer `#[derive(FromRow)]`. This macro follows `serde`'s rules, which have two traps:
+/// Requires the `serde` feature.
 ///
-/// - An `Option` field without a matching column is `None`, so a misspelt or forgotten column goes unnoticed.
-/// - JSON text is not parsed. A `serde_json::Value` field becomes a string, and is encoded twice when you store it
-///   again. [`column()`] avoids that.
-///
-/// ```
-/// use serde::Deserialize;
-///
-/// #[derive(Deserialize)]
-/// struct Note {
-///     id: i64,
-///     text: Option<String>,
-///     #[serde(default)]
-///     tags: String,
-/// }
-///
-/// dq_client::from_row!(Note);
-///
-/// # fn example(pool: &dq_client::Pool) -> dq_client::Result<()> {
-/// let note: Note = pool.query_one("SELECT id, text FROM note WHERE id = ?", (7,))?;
-/// # Ok(())
-/// # }
-/// ```
+/// It calls [`Row::deserialize`], and has the same traps.
+#[deprecated(note = "use #[derive(FromRow)], which reports missing columns and parses JSON")]
 #[macro_export]
 macro_rules! from_row {
     ($($t:ty),+ $(,)?) => {$(
@@ -49,8 +29,15 @@ macro_rules! from_row {
 }
 
 impl<'r> Row<'r> {
-    /// Deserializes the row into a struct by column name, or into a tuple by column position. The traps of
-    /// [`from_row!`](crate::from_row) apply.
+    /// Deserializes the row into a struct by column name, or into a tuple by column position.
+    ///
+    /// Requires the `serde` feature.
+    ///
+    /// Prefer `#[derive(FromRow)]`. This method follows `serde`'s rules, which have two traps:
+    ///
+    /// - An `Option` field without a matching column is `None`, so a misspelt or forgotten column goes unnoticed.
+    /// - JSON text is not parsed. A `serde_json::Value` field becomes a string, and is encoded twice when you store it
+    ///   again. [`column()`] avoids that.
     ///
     /// # Errors
     /// Returns [`ErrorKind::Type`](crate::ErrorKind::Type) if a value cannot be converted, or a field has no matching
@@ -66,6 +53,8 @@ impl<'r> Row<'r> {
 /// Deserializes a struct field with [`FromValue`] instead of `serde`. Use it for types whose `serde` format differs
 /// from the stored one, such as dates, times, UUIDs and JSON.
 ///
+/// Requires the `serde` feature.
+///
 /// ```
 /// use std::time::SystemTime;
 ///
@@ -74,7 +63,6 @@ impl<'r> Row<'r> {
 ///     #[serde(deserialize_with = "dq_client::column")]
 ///     created: SystemTime,
 /// }
-/// # dq_client::from_row!(Note);
 /// ```
 ///
 /// # Errors

@@ -4,8 +4,44 @@
 //! This crate discovers the leader, pools connections to it, and fails over when leadership changes. Every error tells
 //! you whether the failed statement took effect, so you know when it is safe to retry.
 //!
-//! Start with [`Pool`] to run SQL, [`Batch`] for a transaction in one request, [`Config`] for timeouts and TLS, and
-//! [`Cluster`] to manage membership.
+//! This program needs the `tokio` [feature](#features):
+//!
+#![cfg_attr(feature = "tokio", doc = "```no_run")]
+#![cfg_attr(not(feature = "tokio"), doc = "```ignore")]
+//! use dq_client::{AsyncPool, Batch, FromRow, MemStore};
+//!
+//! #[derive(Debug, FromRow)]
+//! struct Note {
+//!     id: i64,
+//!     text: String,
+//! }
+//!
+//! #[tokio::main]
+//! async fn main() -> dq_client::Result<()> {
+//!     let store = MemStore::new(["10.0.0.1:9000", "10.0.0.2:9000", "10.0.0.3:9000"]);
+//!     let db = AsyncPool::connect(store, "notes").await?;
+//!     db.execute("CREATE TABLE IF NOT EXISTS note (id INTEGER PRIMARY KEY, text TEXT)", ()).await?;
+//!
+//!     // A batch is a transaction that goes to the leader in one request.
+//!     let mut batch = Batch::new();
+//!     batch.execute("INSERT INTO note (text) VALUES (?)", ("hello",));
+//!     batch.execute("INSERT INTO note (text) VALUES (?)", ("world",));
+//!     db.batch(batch).await?;
+//!
+//!     let notes: Vec<Note> = db.query("SELECT id, text FROM note", ()).await?;
+//!     println!("{notes:?}");
+//!     Ok(())
+//! }
+//! ```
+//!
+//! Start with [`AsyncPool`] to run SQL, [`Batch`] for transactions, [`Config`] for timeouts and TLS, and [`Cluster`] to
+//! manage membership. To run a node inside your program, use the `dq-server` crate, which re-exports this one.
+//!
+#![cfg_attr(not(feature = "tokio"), doc = "[`AsyncPool`]: #features")]
+//!
+//! # Without tokio
+//!
+//! [`Pool`] is the blocking equivalent, and needs no feature.
 //!
 //! ```no_run
 //! use dq_client::{MemStore, Pool, RetryPolicy, params};
@@ -68,38 +104,14 @@
 //! # }
 //! ```
 //!
-#![cfg_attr(
-    feature = "tokio",
-    doc = r#"
-# Async
-
-[`AsyncPool`] is the equivalent of [`Pool`] for tokio. Dropping a future interrupts its statement.
-
-```no_run
-use dq_client::{AsyncPool, Error, MemStore};
-
-# async fn example() -> dq_client::Result<()> {
-let db = AsyncPool::connect(MemStore::new(["10.0.0.1:9000"]), "app.db").await?;
-let count = db.transaction(async |tx| {
-    tx.execute("INSERT INTO note (text) VALUES (?)", ("new",)).await?;
-    let count: i64 = tx.query_one("SELECT count(*) FROM note", ()).await?;
-    Ok::<_, Error>(count)
-});
-println!("{} notes", count.await?);
-# Ok(())
-# }
-```
-"#
-)]
-//!
 //! # Features
 //!
-//! All features are off by default.
+//! All features are off by default. `#[derive(FromRow)]` needs none.
 //!
 //! | Feature | Adds |
 //! |---|---|
 //! | `tokio` | `AsyncPool`, the async API |
-//! | `serde` | `from_row!`, which converts rows to structs that implement `Deserialize` |
+//! | `serde` | `Row::deserialize`, which converts rows to types that implement `Deserialize` |
 //! | `chrono`, `time` | these crates' date and time types, stored as text that SQLite's date functions understand |
 //! | `uuid` | `Uuid`, stored as a 16-byte blob |
 //! | `serde_json` | `Json<T>` and `serde_json::Value`, stored as text |

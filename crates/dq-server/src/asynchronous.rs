@@ -23,6 +23,8 @@ use crate::reader::{CancelOnDrop, Changes, Reader, Watch, is_too_long};
 
 /// A database in the cluster. Reads run in this process and writes run on the leader. Created by [`Node::database`].
 ///
+/// Requires the `tokio` feature.
+///
 /// Clones share their connections, so a web service can keep one in its application state.
 ///
 /// ```
@@ -155,6 +157,8 @@ impl Database {
 }
 
 /// A [`Reader`] for tasks on tokio: reads a database in this process. Part of a [`Database`].
+///
+/// Requires the `tokio` feature.
 ///
 /// A lookup by row id or unique key runs on the task's thread if it took less than 100 µs last time. Other queries take turns
 /// on the node's read threads, and are interrupted if their future is dropped.
@@ -301,6 +305,8 @@ impl From<Reader> for AsyncReader {
 impl NodeBuilder {
     /// The async version of [`NodeBuilder::start`].
     ///
+    /// Requires the `tokio` feature.
+    ///
     /// # Errors
     /// As [`NodeBuilder::start`].
     pub async fn start_async(self) -> Result<Node, StartError> {
@@ -311,6 +317,8 @@ impl NodeBuilder {
 
 impl Node {
     /// Waits without a timeout until the node is ready. See [`Node::wait_ready`]. The node logs what it is waiting for.
+    ///
+    /// Requires the `tokio` feature.
     ///
     /// # Errors
     /// As [`Node::wait_ready`], except `NoLeader`.
@@ -340,6 +348,8 @@ impl Node {
 
     /// Returns a handle to a database, which is created by its first write. Call this once and clone the handle.
     ///
+    /// Requires the `tokio` feature.
+    ///
     /// # Errors
     /// The name is not a valid database name, or the node has stopped.
     pub fn database(&self, name: &str) -> Result<Database> {
@@ -350,6 +360,8 @@ impl Node {
     }
 
     /// The async version of [`Node::stop`]. Dropping a node instead would block the thread until it has stopped.
+    ///
+    /// Requires the `tokio` feature.
     ///
     /// # Errors
     /// As [`Node::stop`].

@@ -1,46 +1,87 @@
 //! Replicated SQLite, embedded in your application. It uses Raft, so a three-node cluster survives the loss of any
 //! node.
 //!
-//! ```no_run
-//! use std::time::Duration;
+//! This program runs a single node. It needs the `tokio` [feature](#features).
 //!
+#![cfg_attr(feature = "tokio", doc = "```no_run")]
+#![cfg_attr(not(feature = "tokio"), doc = "```ignore")]
 //! use dq_server::Node;
 //!
-//! # fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! // Every machine runs the same code with its own address.
-//! let node = Node::builder("/var/lib/notes")
-//!     .address("10.0.0.2:9000")
-//!     .peers(["10.0.0.1:9000", "10.0.0.2:9000", "10.0.0.3:9000"])
-//!     .start()?;
-//! node.wait_ready(Duration::from_secs(60))?;
+//! #[tokio::main]
+//! async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     let node = Node::builder("/tmp/dq-notes").address("127.0.0.1:9100").start_async().await?;
+//!     node.ready().await?;
 //!
-//! // Writes go to the leader, wherever it is.
-//! let pool = node.pool("notes");
-//! pool.execute("CREATE TABLE IF NOT EXISTS note (id INTEGER PRIMARY KEY, text TEXT)", ())?;
-//! pool.execute("INSERT INTO note (text) VALUES (?)", ("first",))?;
+//!     let db = node.database("notes")?;
+//!     db.execute("CREATE TABLE IF NOT EXISTS note (id INTEGER PRIMARY KEY, text TEXT)", ()).await?;
+//!     db.execute("INSERT INTO note (text) VALUES (?)", ("hello",)).await?;
 //!
-//! // Reads run in this process and see every acknowledged write.
-//! let notes = node.reader("notes")?;
-//! let texts: Vec<String> = notes.query("SELECT text FROM note", (), |row| row.get("text"))?;
+//!     let notes: Vec<(i64, String)> = db.read().query("SELECT id, text FROM note", ()).await?;
+//!     println!("{notes:?}"); // [(1, "hello")]
+//!
+//!     node.stop_async().await?;
+//!     Ok(())
+//! }
+//! ```
+//!
+//! Add [`peers`](NodeBuilder::peers) to the builder and run it on three machines, and you have a cluster. Writes go to
+//! the leader, wherever it is. Reads run in this process, and see every acknowledged write. A node reports what it is
+//! waiting for through the `log` crate, so install a logger.
+//!
+//! # Batches and structs
+//!
+//! A [`Batch`](dq_client::Batch) is a transaction that goes to the leader in one request. To read rows into a struct,
+//! derive [`FromRow`](trait@dq_client::FromRow). Both come from the re-exported [`dq_client`], as do errors and parameters.
+//!
+#![cfg_attr(feature = "tokio", doc = "```")]
+#![cfg_attr(not(feature = "tokio"), doc = "```ignore")]
+//! // The derive needs `dq_client` itself in scope.
+//! use dq_server::dq_client::{self, Batch, FromRow};
+//!
+//! #[derive(FromRow)]
+//! struct Note {
+//!     id: i64,
+//!     text: String,
+//! }
+//!
+//! # #[tokio::main]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! # let node = dq_server::Node::temporary()?;
+//! # let db = node.database("notes")?;
+//! # db.execute("CREATE TABLE note (id INTEGER PRIMARY KEY, text TEXT)", ()).await?;
+//! let mut batch = Batch::new();
+//! batch.execute("DELETE FROM note", ());
+//! batch.execute("INSERT INTO note (text) VALUES (?)", ("a fresh start",));
+//! db.batch(batch).await?;
+//!
+//! let note: Note = db.read().query_one("SELECT id, text FROM note", ()).await?;
+//! assert_eq!((note.id, note.text.as_str()), (1, "a fresh start"));
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! | to | use |
-//! |---|---|
-//! | start a node, with peers and TLS | [`Node::builder`] |
-//! | start a node for a test | [`Node::temporary`] |
-//! | write, run transactions and migrations | [`Node::pool`] |
-//! | read | [`Node::reader`] |
-//! | get a query's rows again whenever they change | [`Reader::watch`] |
-#![cfg_attr(
-    feature = "tokio",
-    doc = " | do all of that on tokio, as `examples/notes` in the repository does | [`Node::database`] |"
-)]
-//! | find out whether a failed write took effect | [`dq_client::Error::outcome`] |
+//! # Where to look
 //!
-//! The error, parameter and row types come from [`dq_client`]. Depend on it directly to enable its features, such as
-//! `serde_json`. A node reports what it is waiting for through the `log` crate, so install a logger.
+//! | To | Use |
+//! |---|---|
+//! | Start a node, with peers and TLS | [`NodeBuilder`] |
+//! | Start a node for a test | [`Node::temporary`] |
+//! | Write, read, migrate the schema, and watch a query | [`Database`] |
+//! | Do the same without tokio | [`Node::pool`] and [`Node::reader`] |
+//! | Find out whether a failed write took effect | [`dq_client::Error::outcome`] |
+//!
+//! The repository has a guide that goes as far as deployment, `docs/EMBEDDING.md`, and a complete web service,
+//! `examples/notes`.
+//!
+//! # Features
+//!
+//! | Feature | Adds |
+//! |---|---|
+//! | `bundled-sqlite` (default) | SQLite, compiled in. Without it, the system library is linked. |
+//! | `tokio` | [`Database`] and the rest of the async API |
+//! | `chrono`, `serde`, `serde_json`, `time`, `uuid` | The conversions of the [client's features](dq_client#features) with these names |
+//!
+#![cfg_attr(not(feature = "tokio"), doc = "[`Database`]: #features")]
 //!
 //! # Guarantees
 //!

@@ -112,7 +112,10 @@ struct Note {
     due: Option<DateTime<Utc>>,
 }
 
-dq_client::from_row!(Note);
+#[expect(deprecated, reason = "programs written for earlier releases use it")]
+mod with_serde {
+    dq_client::from_row!(super::Note);
+}
 
 fn rows_become_structs(kind: Kind) {
     let (_server, pool) = or_return!(connected(kind));

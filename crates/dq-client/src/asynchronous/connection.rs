@@ -16,6 +16,8 @@ use crate::sql::Script;
 /// A connection from an [`AsyncPool`](crate::AsyncPool), or the handle to the transaction in
 /// [`AsyncPool::transaction`](crate::AsyncPool::transaction).
 ///
+/// Requires the `tokio` feature.
+///
 /// Clones share the connection, and their statements run one at a time. The connection returns to the pool when the
 /// last clone is dropped. Once a statement has been cancelled by dropping its future, or the transaction has ended,
 /// further calls fail with [`ErrorKind::Closed`].

@@ -34,6 +34,8 @@ use work::{Checkout, blocking};
 
 /// An async [`Pool`] for tokio. Clones share the same connections.
 ///
+/// Requires the `tokio` feature.
+///
 /// ```no_run
 /// use dq_client::{AsyncPool, Error, MemStore, named};
 ///

@@ -15,6 +15,8 @@ use crate::transaction::scope::{self, TransactionScope};
 
 /// An open transaction from [`AsyncPool::begin`]. It dereferences to an [`AsyncConnection`] for executing statements.
 ///
+/// Requires the `tokio` feature.
+///
 /// Dropping it without calling [`AsyncTransaction::commit`] rolls it back, even if the runtime is never driven again.
 #[derive(Debug)]
 pub struct AsyncTransaction {

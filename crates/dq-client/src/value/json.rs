@@ -9,6 +9,8 @@ use super::{ConversionError, FromValue, Parameter, ToValue, ValueRef};
 
 /// A value that is stored as JSON text. For a column that may be NULL, use `Option<Json<T>>`.
 ///
+/// Requires the `serde_json` feature.
+///
 /// To `serde` it looks like a plain `T`, so the same struct can be a row and the body of an HTTP request.
 ///
 /// ```

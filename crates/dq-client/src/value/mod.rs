@@ -50,6 +50,8 @@ pub enum Value {
 
 /// A type that can be bound to a parameter.
 ///
+/// The implementations for `chrono`, `serde_json`, `time` and `uuid` require the [features](crate#features) with those names.
+///
 /// ```
 /// use dq_client::{ConversionError, Parameter, ToValue};
 ///
@@ -74,6 +76,8 @@ pub trait ToValue {
 }
 
 /// A type that can be built from a column's value.
+///
+/// The implementations for `chrono`, `serde_json`, `time` and `uuid` require the [features](crate#features) with those names.
 #[diagnostic::on_unimplemented(
     note = "to read `{Self}` from a column, implement `FromValue` for it, or wrap it in `dq_client::Json`"
 )]

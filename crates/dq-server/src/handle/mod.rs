@@ -163,6 +163,8 @@ impl Node {
     /// Waits until the node has ended, because it was stopped or because it failed. A failed node does not recover, so
     /// exit and let your supervisor restart the process.
     ///
+    /// Requires the `tokio` feature.
+    ///
     /// The future is cancel-safe, and does not keep the node running.
     ///
     /// # Errors

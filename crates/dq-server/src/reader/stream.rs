@@ -13,12 +13,16 @@ use super::Watch;
 type Next<T> = Pin<Box<dyn Future<Output = (Watch, Result<Vec<T>>)> + Send>>;
 
 /// The results of a [`Watch`] as a [`Stream`]; created by [`Watch::into_stream`].
+///
+/// Requires the `tokio` feature.
 #[must_use = "streams do nothing unless polled"]
 pub struct WatchStream<T>(Option<Next<T>>);
 
 impl Watch {
     /// Returns a [`Stream`] of the results of [`Watch::next`], for combinators and server-sent events. Errors are items too.
     /// The stream ends after [`ErrorKind::Closed`], when the node has stopped.
+    ///
+    /// Requires the `tokio` feature.
     pub fn into_stream<T: FromRow + Send + 'static>(self) -> WatchStream<T> {
         WatchStream(Some(next(self)))
     }

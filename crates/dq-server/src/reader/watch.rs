@@ -168,6 +168,8 @@ impl Watch {
 
     /// Returns the rows on the first call, and afterwards whenever they have changed. This method is cancel safe.
     ///
+    /// Requires the `tokio` feature.
+    ///
     /// As with [`AsyncReader`](crate::AsyncReader), a run that takes longer than 100 µs moves to another thread. If
     /// the future is dropped, that run continues for the next call. It is cancelled when the watch is dropped.
     ///
@@ -226,10 +228,11 @@ impl Watch {
         }
     }
 
-    /// The blocking version of [`Watch::next`]. Returns `None` if nothing changed within `timeout`.
+    /// The blocking version of `next`. Returns `None` if nothing changed within `timeout`.
     ///
     /// # Errors
-    /// As [`Watch::next`].
+    /// Those of [`Reader::query`], and `NoLeader` if the rows may be stale. After any error except `Closed`, the next
+    /// call waits for the next result.
     pub fn wait<T: FromRow>(&mut self, timeout: Duration) -> Result<Option<Vec<T>>> {
         let began = Instant::now();
         while self.due_within(began, timeout)? {

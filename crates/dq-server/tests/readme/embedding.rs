@@ -5,7 +5,7 @@ use dq_server::{Database, Node};
 use crate::with_documented_values;
 
 /// The code blocks of the guide, in order.
-const EXAMPLES: [&str; 20] = [
+const EXAMPLES: [&str; 21] = [
     include_str!("guide/cluster.rs"),
     include_str!("migrations/0001_account.sql"),
     include_str!("migrations/0002_payment.sql"),
@@ -20,6 +20,7 @@ const EXAMPLES: [&str; 20] = [
     include_str!("guide/reads.rs"),
     include_str!("guide/watches.rs"),
     include_str!("guide/shutdown.rs"),
+    include_str!("guide/deployment.rs"),
     include_str!("guide/tests.rs"),
     include_str!("guide/job.sql"),
     include_str!("guide/periodic.rs"),
@@ -249,6 +250,70 @@ mod shutdown {
         run(fixture.node.clone(), service).await.unwrap();
         let ended = tokio::time::timeout(crate::TIMEOUT, endless).await;
         ended.expect("in time").expect("no panic").unwrap();
+    }
+}
+
+mod deployment {
+    use dq_blackbox::program::{self, Run};
+    use dq_blackbox::servers::free_address;
+
+    include!("guide/deployment.rs");
+
+    #[tokio::test]
+    async fn node_without_a_leader_is_live_but_not_ready() {
+        let dir = tempfile::tempdir().unwrap();
+        let [address, bind, absent] = [(); 3].map(|()| free_address().unwrap());
+        let peers = format!("{address},{absent}");
+        let node = start(dir.path(), &address, &bind, &peers).await.unwrap();
+        assert_eq!(node.local_addr().to_string(), bind);
+        assert!(!is_ready(&node).await);
+        assert!(!node.is_finished());
+    }
+
+    #[tokio::test]
+    async fn grows_to_three_nodes_and_removes_the_first() {
+        let root = tempfile::tempdir().unwrap();
+        let addresses = [(); 3].map(|()| free_address().unwrap());
+        let all = addresses.join(",");
+        let instance = async |at: usize, peers: &str| {
+            let (dir, address) = (root.path().join(at.to_string()), &addresses[at]);
+            let node = start(&dir, address, address, peers).await.unwrap();
+            let began = std::time::Instant::now();
+            while !is_ready(&node).await {
+                assert!(began.elapsed() < crate::TIMEOUT, "{:?}", node.status());
+            }
+            node
+        };
+        let write = async |node: &Node, sql: &str| {
+            let db = node.database("app").unwrap();
+            db.execute(sql, ()).await.unwrap();
+        };
+
+        let first = instance(0, &addresses[0]).await;
+        write(&first, "CREATE TABLE t AS SELECT 1 AS n").await;
+        let (second, third) = tokio::join!(instance(1, &all), instance(2, &all));
+        let status = || {
+            let output = program::dq_server(["status", "--server", &all]).output();
+            String::from_utf8(output.unwrap().stdout).unwrap()
+        };
+        crate::wait_until(crate::TIMEOUT, status, |text| {
+            text.contains("the loss of 1 voter")
+        });
+
+        let id = first.id().to_string();
+        program::dq_server(["member", "remove", &id, "--server", &all]).succeeds();
+        first.stop_async().await.unwrap();
+        write(&second, "INSERT INTO t VALUES (2)").await;
+
+        let reader = third.reader("app").unwrap().timeout(crate::TIMEOUT);
+        let sum = tokio::task::spawn_blocking(move || {
+            let mut sum = 0;
+            let read = reader.for_each("SELECT n FROM t", (), |row| {
+                row.get("n").map(|n: i64| sum += n)
+            });
+            read.map(|_| sum)
+        });
+        assert_eq!(sum.await.unwrap().unwrap(), 3);
     }
 }
 

@@ -1,5 +1,5 @@
-use dq_client::{FromRow, Json, Result};
 use dq_server::Database;
+use dq_server::dq_client::{self, FromRow, Json, Result};
 
 #[derive(FromRow)]
 struct Customer {
