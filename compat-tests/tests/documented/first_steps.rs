@@ -18,12 +18,12 @@ fn the_first_steps_and_a_program_in_each_language() {
     let mut site = Site::new(shares::first_steps());
     let first = "dq-server run --address 127.0.0.1:9001 --dir /tmp/dq-1 --http 127.0.0.1:4001";
     site.start(1, first, &[]);
-    let shell = "dq-server sql --server 127.0.0.1:9001 --database demo";
+    let shell = "dq-server sql --server 127.0.0.1:9001 --database app";
     let write = r#""CREATE TABLE t (name TEXT); INSERT INTO t VALUES ('first')""#;
     site.expect(&format!("{shell} {write}"), &[], &[]);
     // The README shows the output on a terminal.
     let read = format!(r#"{shell} "SELECT rowid, name FROM t""#);
-    let table = site.expect(&read, &[("demo", "demo --mode table")], &["first"]);
+    let table = site.expect(&read, &[("app", "app --mode table")], &["first"]);
     let shown: String = table.lines().map(|line| format!("    {line}\n")).collect();
     assert!(README.contains(&format!("{read}\n{shown}\n")), "{table}");
 
@@ -35,15 +35,20 @@ fn the_first_steps_and_a_program_in_each_language() {
     let status = "dq-server status --server 127.0.0.1:9001";
     site.expect(status, &[], &["the loss of 1 voter."]);
     site.aside("curl http://127.0.0.1:4001", "<title>");
+    // Without a name, HTTP and the dashboard use the database that the README has written to.
+    site.aside(
+        "curl http://127.0.0.1:4001/db/query?q=SELECT+name+FROM+t",
+        "first",
+    );
 
     // The programs know this member only, and have to find the leader.
     site.aside("dq-server member lead --server 127.0.0.1:9001", "");
     rust_program(&site);
     go_program(&site);
     python_program(&site);
-    let dqlite = r#"dqlite -s 127.0.0.1:9001 demo "SELECT * FROM note""#;
+    let dqlite = r#"dqlite -s 127.0.0.1:9001 app "SELECT * FROM note""#;
     site.expect(dqlite, &[], &["from Rust"]);
-    let members = "dqlite -s 127.0.0.1:9001,127.0.0.1:9002,127.0.0.1:9003 demo .cluster";
+    let members = "dqlite -s 127.0.0.1:9001,127.0.0.1:9002,127.0.0.1:9003 app .cluster";
     site.expect(members, &[], &["127.0.0.1:9003"]);
     site.check_all_are_used();
 }

@@ -188,8 +188,8 @@ fn recovery(site: &mut Site) {
     }
     let report = [&*format!("the directory of node {id}"), "last entry: term "];
     site.expect("dq-server check DIR", &[("DIR", "/var/lib/dq")], &report);
-    let recover = "dq-server recover /var/lib/dq --member 3=10.0.0.3:9000";
-    let member = [("3=10.0.0.3", &*format!("{id}=10.0.0.1"))];
+    let recover = "dq-server recover /var/lib/dq --member 3904417720=10.0.0.3:9000";
+    let member = [("3904417720=10.0.0.3", &*format!("{id}=10.0.0.1"))];
     site.expect(&format!("{recover} --dry-run"), &member, &[]);
     site.expect(recover, &member, &[]);
     let run = "dq-server run --address 10.0.0.1:9000 --dir /var/lib/dq --http 127.0.0.1:4001";

@@ -23,8 +23,8 @@ const ONLY_VOTERS: &str = "Only voters tell clients who the leader is";
 /// The cluster to connect to.
 #[derive(Debug, Args)]
 pub(crate) struct Target {
-    /// Comma-separated members of the cluster. One voter that responds is enough. Default: DQ_SERVER from the
-    /// environment, or else the node that /etc/dq/dq-server.toml configures.
+    /// Comma-separated members of the cluster. One voter that responds is enough. An address without a port uses 8080.
+    /// Default: DQ_SERVER from the environment, or else the node that /etc/dq/dq-server.toml configures.
     #[arg(long, value_delimiter = ',', required = true, value_name = "HOST:PORT", value_parser = server_address)]
     pub(crate) server: Vec<String>,
     #[command(flatten)]

@@ -55,7 +55,7 @@ const DEPTH_MAX: u32 = 20;
 pub(crate) struct Sql {
     #[command(flatten)]
     target: Target,
-    /// Name of the database. It is created with its first table.
+    /// Name of the database. It is created by its first write.
     #[arg(long, value_name = "NAME")]
     database: String,
     /// SQL to run instead of standard input; can be repeated.

@@ -39,7 +39,7 @@ pub(super) struct Options {
     /// Keep this subdirectory of the volume on each machine, for caches or logs; can be repeated.
     #[arg(long, value_name = "PATH", conflicts_with_all = ["mount", "preload"])]
     local: Vec<PathBuf>,
-    /// How much the volume may hold. Every voter stores all of it.
+    /// How much the volume may hold. Every node but a spare stores all of it.
     #[arg(long, value_name = "SIZE", default_value = "2G", conflicts_with_all = ["mount", "preload"], value_parser = page_memory::parse)]
     quota: u64,
     /// Serve the volume's Prometheus metrics at /metrics on this address.

@@ -177,7 +177,7 @@ pub(crate) struct Run {
     #[arg(long, help_heading = "Raft log")]
     page_deltas: bool,
     /// Set a corrupt tail of the log aside and start without it. This may lose acknowledged entries, so use it only if
-    /// the cluster's other members are intact.
+    /// there is no intact member or backup to restore from.
     #[arg(long, help_heading = "Raft log")]
     auto_recovery: bool,
 }
