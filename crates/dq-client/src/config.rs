@@ -112,14 +112,19 @@ impl Config {
 
     /// Sets how long a request may go without sending or receiving any data. `None` disables the timeout. Default: 60
     /// s. It does not apply to migrations.
+    ///
+    /// If a write loses its connection or leader, the clock starts again: the client tries to find out whether it has
+    /// committed for this long, or for the [acquire timeout](Config::acquire_timeout) if that is shorter.
     pub fn request_timeout(mut self, timeout: Option<Duration>) -> Config {
         self.request_timeout = timeout;
         self
     }
 
     /// Sets the overall timeout for getting a connection, including waiting for a free one and finding the leader.
-    /// A write that has lost its response also waits this long to find out whether it has committed.
     /// Default: 30 s.
+    ///
+    /// Like the [request timeout](Config::request_timeout), it also limits the wait for the outcome of a lost write,
+    /// counted from the loss.
     pub fn acquire_timeout(mut self, timeout: Duration) -> Config {
         self.acquire_timeout = timeout;
         self

@@ -246,12 +246,10 @@ impl Conn {
 
     /// Returns the error for a connection that the watchdog has shut down.
     fn deposed(&self, kind: ErrorKind) -> Option<Error> {
-        let (old, new) = (&self.address, self.watched.as_ref()?.successor()?);
-        let message = format!("{old} does not respond, and {new} has replaced it as the leader");
-        Some(Error::new(kind, message))
+        self.watched.as_ref()?.error(kind)
     }
 
-    /// Returns whether the watchdog has found the server unresponsive and replaced.
+    /// Returns whether the watchdog has given up on the server.
     pub(crate) fn is_deposed(&self) -> bool {
         self.deposed(ErrorKind::NotLeader).is_some()
     }

@@ -18,6 +18,8 @@ use dq_wire::codes::wire::{
 
 use crate::Obstacle;
 
+const NOT_COMMITTED: &str = "; the write was not committed";
+
 /// The result type of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
@@ -79,6 +81,8 @@ pub struct Error {
     kind: ErrorKind,
     code: Option<i32>,
     outcome: Outcome,
+    /// Whether a leader has confirmed that a lost write was not committed.
+    pub(crate) is_ruled_out: bool,
     /// Set when the transaction of the failed statement has been rolled back.
     rolled_back: Option<Arc<AtomicBool>>,
     message: String,
@@ -140,6 +144,7 @@ impl Error {
             kind,
             code: None,
             outcome: Outcome::NotDone,
+            is_ruled_out: false,
             rolled_back: None,
             message: message.into(),
             source: None,
@@ -215,11 +220,30 @@ impl Error {
 
     /// Corrects the error of a write whose outcome was unknown, now that a leader has ruled out that it commits.
     pub(crate) fn not_committed(mut self) -> Error {
-        self.message += "; the write was not committed";
+        self.message += NOT_COMMITTED;
         if self.kind == ErrorKind::LeadershipLost {
-            return Error::failure(NOT_LEADER, self.message.as_bytes());
+            self = Error::failure(NOT_LEADER, self.message.as_bytes());
         }
+        self.is_ruled_out = true;
         self.with_outcome(Outcome::NotDone)
+    }
+
+    /// Combines this error with what is known about an earlier attempt of the same call.
+    pub(crate) fn after(mut self, earlier: &Error) -> Error {
+        match (earlier.outcome(), self.outcome()) {
+            (Outcome::Unknown, Outcome::NotDone | Outcome::Unknown) => {
+                let doubt = "; an earlier attempt may have committed";
+                self.message = self.message.replace(NOT_COMMITTED, doubt);
+                self.with_outcome(Outcome::Unknown)
+            }
+            // A server's own error speaks for itself, and `OR FAIL` may have kept rows.
+            (_, Outcome::NotDone)
+                if earlier.is_ruled_out && !self.is_ruled_out && self.code.is_none() =>
+            {
+                self.not_committed()
+            }
+            _ => self,
+        }
     }
 
     /// Adds the reason why the outcome of a write remains unknown.

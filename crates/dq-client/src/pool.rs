@@ -145,12 +145,17 @@ impl Pool {
     /// Returns [`ErrorKind::Timeout`] if no connection becomes free in time, and [`ErrorKind::NoLeader`] if no leader
     /// is found in time. Also fails if the database cannot be opened.
     pub fn get(&self) -> Result<Connection> {
-        let _pass = self.enter()?;
-        self.get_until(self.acquire_deadline(), &|| false)
+        self.get_unless(&|| false)
     }
 
-    /// Like [`Pool::get`], for a call that has already [entered](Pool::enter). A cancellation ends the search for a
-    /// leader.
+    /// Like [`Pool::get`], but a cancellation ends the search for a leader.
+    #[doc(hidden)]
+    pub fn get_unless(&self, is_cancelled: IsCancelled<'_>) -> Result<Connection> {
+        let _pass = self.enter()?;
+        self.get_until(self.acquire_deadline(), is_cancelled)
+    }
+
+    /// Like [`Pool::get_unless`], for a call that has already [entered](Pool::enter).
     pub(crate) fn get_until(
         &self,
         deadline: Instant,

@@ -131,8 +131,8 @@ pub struct Attempts {
     policy: RetryPolicy,
     failed: u32,
     began: Instant,
-    /// The error of an earlier attempt that may have taken effect.
-    effective: Option<Error>,
+    /// The error of an earlier attempt that may have taken effect, or else of one that was ruled out.
+    earlier: Option<Error>,
     /// The servers on which an attempt has timed out.
     slow_servers: Vec<String>,
 }
@@ -144,7 +144,7 @@ impl Attempts {
             policy,
             failed: 0,
             began: Instant::now(),
-            effective: None,
+            earlier: None,
             slow_servers: Vec::new(),
         }
     }
@@ -188,9 +188,9 @@ impl Attempts {
             }
             AttemptError::Permanent(error) => (None, error),
         };
-        let error = match self.effective.as_ref().map(Error::outcome) {
-            Some(earlier) if error.outcome() != Outcome::Done => error.with_outcome(earlier),
-            _ => error,
+        let error = match &self.earlier {
+            Some(earlier) => error.after(earlier),
+            None => error,
         };
         let Some(pause) = pause else {
             return Err(error);
@@ -198,8 +198,8 @@ impl Attempts {
         log::debug!("{error}");
         self.slow_servers
             .extend(error.slow_server().map(str::to_owned));
-        if error.outcome() != Outcome::NotDone {
-            self.effective = Some(error);
+        if error.outcome() != Outcome::NotDone || error.is_ruled_out {
+            self.earlier = Some(error);
         }
         Ok(pause)
     }
@@ -218,7 +218,8 @@ impl Attempts {
     ) -> Result<Duration, E> {
         self.slow_servers.extend(slow_server);
         let pause = self.next_pause().filter(|_| is_transient);
-        pause.ok_or_else(|| self.effective.take().map_or(error, E::from))
+        let is_in_doubt = |earlier: &mut Error| earlier.outcome() != Outcome::NotDone;
+        pause.ok_or_else(|| self.earlier.take_if(is_in_doubt).map_or(error, E::from))
     }
 
     /// Counts a failed attempt. Returns the pause before the next one, or `None` if it was the last.

@@ -18,6 +18,8 @@
 //! request fails with an unknown outcome, because the new leader may have committed it. A leader that has stepped down is
 //! left to report the outcome itself.
 //!
+//! The exception is a client whose embedded node has ended. It cannot search, so one missed heartbeat ends its requests.
+//!
 //! The overhead is two atomic stores per request. The thread runs only while there are requests.
 
 use std::collections::BTreeSet;
@@ -64,8 +66,8 @@ pub(crate) struct Watched {
     address: String,
     stream: Arc<Stream>,
     request: AtomicU8,
-    /// The address of the new leader, once the stream has been shut down.
-    successor: OnceLock<String>,
+    /// Set once the stream has been shut down: the address of the new leader, or why none can be found any more.
+    successor: OnceLock<Result<String, String>>,
     is_running: Arc<AtomicBool>,
 }
 
@@ -88,9 +90,14 @@ impl Watched {
         self.request.store(NONE, SeqCst);
     }
 
-    /// Returns the address of the new leader, if the connection was shut down because of it.
-    pub(crate) fn successor(&self) -> Option<&str> {
-        self.successor.get().map(String::as_str)
+    /// Returns the error for a connection that was shut down. It has the given kind if there is a new leader.
+    pub(crate) fn error(&self, kind: ErrorKind) -> Option<Error> {
+        let (kind, why) = match self.successor.get()? {
+            Ok(new) => (kind, format!("{new} has replaced it as the leader")),
+            Err(ended) => (ErrorKind::Closed, ended.clone()),
+        };
+        let message = format!("{} does not respond, and {why}", self.address);
+        Some(Error::new(kind, message))
     }
 }
 
@@ -99,7 +106,7 @@ impl Watchdog {
     fn connections(&self) -> Vec<Arc<Watched>> {
         let all = lock(&self.connections);
         let open = all.iter().filter_map(Weak::upgrade);
-        open.filter(|conn| conn.successor().is_none()).collect()
+        open.filter(|conn| conn.successor.get().is_none()).collect()
     }
 
     fn has_requests(&self) -> bool {
@@ -119,10 +126,20 @@ impl Watchdog {
         servers
     }
 
+    /// Ends the overdue requests to a silent server, after the embedded node has ended.
+    fn abandon(&self, address: &str, ended: &Error) {
+        for conn in self.connections() {
+            let is_overdue = conn.address == address && conn.request.load(SeqCst) == SEEN;
+            if is_overdue && conn.successor.set(Err(ended.to_string())).is_ok() {
+                conn.stream.shut_down();
+            }
+        }
+    }
+
     fn shut_down(&self, address: &str, successor: &str) {
         log::debug!("{address} does not respond, and {successor} has replaced it as the leader");
         for conn in self.connections() {
-            if conn.address == address && conn.successor.set(successor.to_owned()).is_ok() {
+            if conn.address == address && conn.successor.set(Ok(successor.to_owned())).is_ok() {
                 conn.stream.shut_down();
             }
         }
@@ -188,7 +205,8 @@ fn check(
     heartbeats: &mut Option<Conn>,
 ) -> Result<bool> {
     // A single-member cluster has no node to fail over to.
-    if discovery.members()?.iter().all(|member| member == address) {
+    let members = discovery.members();
+    if matches!(&members, Ok(all) if all.iter().all(|it| it == address)) {
         return Ok(true);
     }
     let open = heartbeats.take().filter(|conn| conn.address() == address);
@@ -208,6 +226,10 @@ fn check(
         return Ok(true);
     }
     discovery.forget_leader(address);
+    if let Some(ended) = members.err().filter(|it| it.kind() == ErrorKind::Closed) {
+        discovery.watchdog.abandon(address, &ended);
+        return Err(ended);
+    }
     let mut leader = discovery.find(deadline(discovery.config.probe_timeout()), &|| false)?;
     if leader.address() == address {
         *heartbeats = Some(leader);

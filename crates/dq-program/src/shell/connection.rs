@@ -216,10 +216,15 @@ impl Link {
                 Ok(pause) => std::thread::sleep(pause),
                 Err(error) => break error,
             }
-            self.session()?;
-            if self.is_interrupted() {
-                bail!("interrupted");
+            let why = match self.session().err() {
+                Some(why) => why,
+                None if self.is_interrupted() => "interrupted".to_owned().into(),
+                None => continue,
+            };
+            if kind == StatementKind::Query || effect != Effect::None {
+                return Err(why);
             }
+            bail!("{why}; the write was not committed");
         };
         self.failed(effect, kind, &error)
     }
@@ -367,7 +372,9 @@ impl Link {
             );
         }
         let announced = self.announces_waits.then(announce_wait);
-        let mut connection = self.pool.get().map_err(|error| match error.kind() {
+        let found = self.pool.get_unless(&|| self.is_interrupted());
+        let mut connection = found.map_err(|error| match error.kind() {
+            _ if self.is_interrupted() => ShellError::Statement("interrupted".to_owned()),
             ErrorKind::NoLeader => ShellError::Statement(format!("{error}; {NO_LEADER}")),
             _ => error.into(),
         })?;

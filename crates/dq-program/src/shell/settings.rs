@@ -15,12 +15,13 @@ use crate::sql::classify::{calls, is_named, pragma, starts, tokens};
 use crate::sql::run_ignoring_rows;
 use crate::sql::splitter::{begins_with, is_in};
 
-/// Settings of a connection that can be read, and set again to the same number.
-const RESTORABLE: [&str; 19] = [
+/// Settings of a connection that can be read, and set again to the same value.
+const RESTORABLE: [&str; 21] = [
     "analysis_limit",
     "automatic_index",
     "cache_size",
     "cache_spill",
+    "case_sensitive_like",
     "cell_size_check",
     "count_changes",
     "empty_result_callbacks",
@@ -32,6 +33,7 @@ const RESTORABLE: [&str; 19] = [
     "query_only",
     "recursive_triggers",
     "reverse_unordered_selects",
+    "secure_delete",
     "short_column_names",
     "temp_store",
     "threads",
@@ -70,7 +72,7 @@ const COUNT_OBJECTS: &str = "SELECT (SELECT count(*) FROM sqlite_temp_master) + 
 /// The state of the script's connection.
 #[derive(Debug, Default)]
 pub(super) struct Settings {
-    values: BTreeMap<String, i64>,
+    values: BTreeMap<String, String>,
     /// A PRAGMA whose connection ended before its value could be read. The next connection runs it again.
     unread: Option<String>,
     /// A setting that cannot be restored.
@@ -87,8 +89,7 @@ impl Settings {
     /// Takes note of a statement that has succeeded on this session.
     pub(super) fn observe(&mut self, session: &mut Session, sql: &str, in_transaction: bool) {
         if let Some((name, Some(_))) = pragma(sql) {
-            let read = |session: &mut Session| session.query_one(&format!("PRAGMA {name}"), ());
-            match is_in(&RESTORABLE, &name).then(|| read(session)) {
+            match is_in(&RESTORABLE, &name).then(|| read(session, &name)) {
                 Some(Ok(value)) => drop(self.values.insert(name, value)),
                 // SQLite has ignored it.
                 Some(Err(_)) if in_transaction && name == "foreign_keys" => {}
@@ -177,6 +178,20 @@ impl Settings {
         lost.find(|(name, _)| calls(sql, name))
             .map(|(name, _)| name)
     }
+}
+
+/// Reads a setting, in the form that sets it again.
+fn read(session: &mut Session, name: &str) -> dq_client::Result<String> {
+    let sql = match name {
+        // This PRAGMA cannot be queried.
+        "case_sensitive_like" => "SELECT 'a' NOT LIKE 'A'".to_owned(),
+        _ => format!("PRAGMA {name}"),
+    };
+    Ok(match (name, session.query_one::<i64>(&sql, ())?) {
+        // SQLite would take the number for ON.
+        ("secure_delete", 2) => "FAST".to_owned(),
+        (_, value) => value.to_string(),
+    })
 }
 
 /// Returns whether a statement attaches a database or creates a temporary object, on a connection that has neither.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use dq_blackbox::assert_contains;
 use dq_blackbox::servers::free_address;
 use dq_blackbox::testutil::{TIMEOUT, retry, store, wait_for};
-use dq_client::{AsyncPool, Config, Connection, Error, ErrorKind, Outcome};
+use dq_client::{AsyncPool, Config, Connection, Error, ErrorKind, Outcome, RetryPolicy};
 use dq_server::Node;
 
 use super::{Fixture, INSERT};
@@ -111,7 +111,7 @@ fn end_of_the_embedded_node_ends_the_wait() {
         .start()
         .expect("it starts");
     let connect = || node.pool("app").get().expect("a connection");
-    let (first, second) = (connect(), connect());
+    let (first, second, third) = (connect(), connect(), connect());
     let waiting = stalled(&fixture, || write(first));
     node.stop().expect("it stops");
     assert_eq!(gives_up(waiting, "the node has stopped"), ErrorKind::Closed);
@@ -121,4 +121,40 @@ fn end_of_the_embedded_node_ends_the_wait() {
         gives_up(write(second), "the node has stopped"),
         ErrorKind::Closed
     );
+    // A silent leader does not even close the connection.
+    fixture.server.pause().expect("paused");
+    let kind = gives_up(write(third), "does not respond, and the node has stopped");
+    assert_eq!(kind, ErrorKind::Closed);
+    fixture.server.resume().expect("resumed");
+}
+
+#[test]
+fn final_error_covers_all_attempts() {
+    let fixture = Fixture::start();
+    let relay = &fixture.relay;
+    let config = unlimited().acquire_timeout(Duration::from_secs(2));
+    let config = config.retry(RetryPolicy::attempts(2));
+    let pool = config.connect_lazy(store([&fixture.server]), "app");
+    retry(TIMEOUT, || pool.get());
+
+    // The first attempt remains in doubt, and the second is ruled out.
+    let mut is_first = true;
+    let result = pool.transaction(RetryPolicy::attempts(2).idempotent(), |tx| {
+        tx.execute(INSERT, ())?;
+        relay.ignores_resolve.store(is_first, SeqCst);
+        relay.loses_response.store(is_first, SeqCst);
+        relay.loses_write.store(!is_first, SeqCst);
+        is_first = false;
+        Ok(())
+    });
+    let error = result.expect_err("both are lost");
+    assert_eq!((error.outcome(), fixture.count()), (Outcome::Unknown, 1));
+    assert_contains!(error.message(), "an earlier attempt may have committed");
+    assert!(!error.message().contains("not committed"), "{error}");
+
+    relay.ends_after_resolve.store(true, SeqCst);
+    relay.loses_write.store(true, SeqCst);
+    let error = pool.execute(INSERT, ()).expect_err("there is no leader");
+    assert_eq!(error.outcome(), Outcome::NotDone);
+    assert_contains!(error.message(), "no leader", "the write was not committed");
 }

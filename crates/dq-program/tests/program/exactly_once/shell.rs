@@ -1,8 +1,15 @@
 //! After it reconnects, the shell reports only real errors.
 
+use std::fs::{self, File};
+use std::io::Write;
 use std::sync::atomic::Ordering::SeqCst;
+use std::time::Duration;
 
 use dq_blackbox::assert_contains;
+use dq_blackbox::program::dq_server;
+use dq_blackbox::testutil::{TIMEOUT, wait_for};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 
 use super::{Fixture, INSERT};
 
@@ -82,4 +89,47 @@ fn lost_counters_are_no_error() {
         "changes: unknown   total_changes: unknown\nchanges: 1   total_changes: unknown\n"
     );
     assert_eq!((succeeds, fixture.count()), (true, 2));
+}
+
+#[test]
+fn settings_without_a_plain_value_are_restored() {
+    let script = format!(
+        "PRAGMA secure_delete = FAST; PRAGMA case_sensitive_like = ON; {INSERT}; \
+         PRAGMA secure_delete; SELECT 'a' LIKE 'A'"
+    );
+    let ended = losing(&Fixture::start(), &[INSERT], &script);
+    assert_eq!(ended, (true, "2\n2\n0\n".to_owned()));
+}
+
+#[test]
+fn ctrl_c_ends_the_search_for_a_leader() {
+    let fixture = Fixture::start();
+    fixture.relay.ends_after_resolve.store(true, SeqCst);
+    fixture.relay.loses_write.store(true, SeqCst);
+    let home = tempfile::tempdir().expect("a directory");
+    let errors = home.path().join("errors");
+    let terminal = nix::pty::openpty(None, None).expect("a terminal");
+    let server = fixture.server.address();
+    let mut shell = dq_server(["sql", "--server", server, "--database", "app"])
+        .env("TERM", "dumb")
+        .env("HOME", home.path())
+        .stdin(terminal.slave.try_clone().expect("a copy"))
+        .stdout(terminal.slave)
+        .stderr(File::create(&errors).expect("created"))
+        .spawn()
+        .expect("it starts");
+    let mut keyboard = File::from(terminal.master);
+    writeln!(keyboard, "{INSERT};").expect("typed");
+    let says = |text: &str| fs::read_to_string(&errors).is_ok_and(|all| all.contains(text));
+    wait_for(TIMEOUT, "the shell reconnects", || {
+        fixture.relay.has_ended.load(SeqCst) && says("no leader yet")
+    });
+    let pid = Pid::from_raw(shell.id().try_into().expect("a pid"));
+    kill(pid, Signal::SIGINT).expect("sent");
+    // The search would end by itself after 15 s.
+    wait_for(Duration::from_secs(12), "the shell gives up", || {
+        says("interrupted; the write was not committed")
+    });
+    shell.kill().expect("killed");
+    shell.wait().expect("it ends");
 }

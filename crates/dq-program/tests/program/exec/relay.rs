@@ -32,6 +32,10 @@ pub(crate) struct Relay {
     pub(crate) ignores_resolve: AtomicBool,
     /// That has happened.
     pub(crate) has_ignored_resolve: AtomicBool,
+    /// The next RESOLVE is the last request to get through.
+    pub(crate) ends_after_resolve: AtomicBool,
+    /// That has happened.
+    pub(crate) has_ended: AtomicBool,
 }
 
 impl Relay {
@@ -58,6 +62,10 @@ impl Relay {
         if request.header.kind == RESOLVE && self.ignores_resolve.load(SeqCst) {
             self.has_ignored_resolve.store(true, SeqCst);
             return Ok(());
+        }
+        let is_last = request.header.kind == RESOLVE && self.ends_after_resolve.load(SeqCst);
+        if self.has_ended.fetch_or(is_last, SeqCst) {
+            return Err(io::ErrorKind::ConnectionAborted.into());
         }
         let mut texts = self.loses_texts.lock().expect("not poisoned");
         if let Some(text) = texts.first()

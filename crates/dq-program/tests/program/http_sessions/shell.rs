@@ -39,11 +39,7 @@ fn reconnect_restores_settings_or_stops() {
     let twice = "DELETE FROM c; DELETE FROM c";
     for (before, after, reason) in [
         ("CREATE TABLE temp.c (p)", twice, "temporary tables"),
-        (
-            "PRAGMA case_sensitive_like = ON",
-            twice,
-            "PRAGMA case_sensitive_like",
-        ),
+        ("PRAGMA fullfsync = ON", twice, "PRAGMA fullfsync"),
         (
             "INSERT INTO p VALUES (2)",
             "DELETE FROM c WHERE p > last_insert_rowid()",
