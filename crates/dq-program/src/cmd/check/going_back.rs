@@ -8,6 +8,11 @@ use dq_wire::sqlite_header::PAGE_COUNT;
 
 const RESTART: &str = "start dq here, let it catch up, and stop it cleanly";
 
+/// A spare is not told which of its entries are committed, and a stopping node writes no large snapshot.
+const SNAPSHOT: &str = "start dq here, make it a standby if it is a spare, let it catch up, and stop it cleanly; with more \
+                        than 1 GiB of data, run it with --snapshot-threshold 1 until it takes one, after at most 64 MiB \
+                        of writes";
+
 /// Returns why some release cannot, and what to do about it. `log` is `None` if it is unreadable, and `sizes` are those in
 /// its snapshot.
 pub(super) fn obstacle(
@@ -28,7 +33,7 @@ pub(super) fn obstacle(
         return Some(format!("the log needs repairs; {RESTART}"));
     }
     let entry = unsupported_entry(log, sizes)?;
-    Some(format!("{entry}; to cover it with a snapshot, {RESTART}"))
+    Some(format!("{entry}; to cover it with a snapshot, {SNAPSHOT}"))
 }
 
 /// Describes an entry after the snapshot that some release cannot apply, preferring one that none can.
