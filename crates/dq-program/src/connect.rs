@@ -103,7 +103,8 @@ pub(crate) fn within(config: Config, timeout: Duration) -> Config {
         .request_timeout(Some(timeout))
 }
 
-fn server_address(item: &str) -> Result<String, &'static str> {
+/// Parses an item of `--server`.
+pub(crate) fn server_address(item: &str) -> Result<String, &'static str> {
     let address = item.trim();
     if address.contains("://") && !address.starts_with('@') {
         return Err("expected HOST:PORT, not a URL: pass a node's --address, not its HTTP address");

@@ -11,6 +11,15 @@ use crate::status::Report;
 const RETRIES: usize = 50;
 const PAUSE: Duration = Duration::from_millis(100);
 
+/// Refuses a removal that would stop the cluster. This allows more than `member remove`, because HTTP has no `--force`.
+pub(crate) fn check_removal(cluster: &Cluster<'_>, id: u64) -> Result<()> {
+    let report = Report::of(cluster, &[cluster.leader()?.address])?;
+    match report.objection_to_removal(id) {
+        Some(why) if report.depends_on(id) => Err(why.into()),
+        _ => Ok(()),
+    }
+}
+
 /// Removes a member. A leader first hands over, and if it is the only voter, another member is promoted for that.
 ///
 /// `patient` makes the promotion, to which the leader responds only once that member has caught up.

@@ -30,7 +30,7 @@ use dq_vfs::{Version, Vfs};
 
 use self::download::Download;
 use self::write::{BackupDir, Content, Written, write_file};
-use crate::connect::{LEADER_TIMEOUT, Lxd, Tls};
+use crate::connect::{LEADER_TIMEOUT, Lxd, Tls, server_address};
 use crate::files::{at, is_unfinished, parent};
 use crate::lock_holder::locked;
 use crate::{Result, progress, temporary};
@@ -61,7 +61,8 @@ pub(crate) struct Source {
         value_delimiter = ',',
         required_unless_present = "dir",
         conflicts_with = "dir",
-        value_name = "HOST:PORT"
+        value_name = "HOST:PORT",
+        value_parser = server_address
     )]
     server: Vec<String>,
     /// Data directory of a stopped node.

@@ -25,20 +25,29 @@ const BODY_MAX: usize = 4096;
 const FORM: &str = "the body has to be {\"id\": \"ID\"}, with the id of a member";
 
 /// Applies membership changes.
-pub(super) struct Membership(Arc<Cluster<'static>>);
+pub(super) struct Membership {
+    /// For asking the members, of which some may hang.
+    quick: Arc<Cluster<'static>>,
+    patient: Arc<Cluster<'static>>,
+}
 
 impl Membership {
     pub(super) fn new(config: Config, readers: &Readers) -> Membership {
-        let cluster = Cluster::new(config, readers.members());
-        Membership(Arc::new(cluster.timeout(Some(TIME))))
+        let quick = Arc::new(Cluster::new(config.clone(), readers.members()));
+        let patient = Arc::new(Cluster::new(config, readers.members()).timeout(Some(TIME)));
+        Membership { quick, patient }
     }
 
     /// Removes the member that the body names.
     pub(super) async fn remove(&self, body: Incoming) -> Result<HttpResponse, Failure> {
         match named(body).await? {
             Some(id) => {
-                self.run(move |cluster| membership::remove(cluster, cluster, id))
-                    .await
+                let quick = self.quick.clone();
+                self.run(move |cluster| {
+                    membership::check_removal(&quick, id)?;
+                    membership::remove(cluster, cluster, id)
+                })
+                .await
             }
             None => Err(Failure::bad(FORM)),
         }
@@ -54,7 +63,7 @@ impl Membership {
         &self,
         change: impl FnOnce(&Cluster<'_>) -> crate::Result<()> + Send + 'static,
     ) -> Result<HttpResponse, Failure> {
-        let cluster = self.0.clone();
+        let cluster = self.patient.clone();
         let change = move || {
             change(&cluster).map_err(|error| {
                 match error.downcast_ref().map(dq_client::Error::kind) {

@@ -6,6 +6,9 @@ use super::{MemberState, Report, State, is, name};
 
 const RECOVER: &str = "if the majority is permanently lost, stop the node with the latest data, and run `dq-server recover` there";
 
+/// Where the cluster may still be intact, the advice names the manual, with its precautions, instead of the command.
+const SEE_RECOVERY: &str = "see \"Recover from a lost majority\" in docs/OPERATING.md";
+
 impl Report {
     /// Returns why a member must not be removed, if the remaining voters would not form a majority.
     pub(crate) fn objection_to_removal(&self, id: u64) -> Option<String> {
@@ -21,6 +24,20 @@ impl Report {
                 self.steps().join("; ")
             )
         })
+    }
+
+    /// Returns whether too few voters would be working without this one. Those that are only catching up count as working.
+    pub(crate) fn depends_on(&self, id: u64) -> bool {
+        let unheard = self.leader_status().map_or(&[][..], |it| &it.silent);
+        let working = self.responding().filter(|seen| {
+            seen.member.role == Role::Voter
+                && seen.member.id != id
+                && seen.disk().is_none()
+                && !unheard.contains(&seen.member.id)
+        });
+        let (all, _) = self.voters_without(Some(id));
+        let is_voter = self.member(id).is_some_and(|it| it.role == Role::Voter);
+        is_voter && all > 0 && working.count() <= all / 2
     }
 
     /// Returns the member that should take over from the only voter, or else what to do.
@@ -64,19 +81,31 @@ impl Report {
             return None;
         }
         let gone = names(&gone);
+        if let Some(id) = self.findings.removed {
+            return Some(format!(
+                "Node {id} was removed from the cluster, so its member list may be out of date: pass all current \
+                 nodes as --server, or start {gone}."
+            ));
+        }
+        let if_lost = format!(" If the voters are permanently lost, {SEE_RECOVERY}.");
         let leader = self.leader().filter(|_| self.has_distant_majority());
         if let Some(leader) = leader.or(self.findings.distant_leader) {
+            let if_lost = if self.findings.is_unconfirmed {
+                if_lost.as_str()
+            } else {
+                ""
+            };
             return Some(format!(
                 "Node {leader} is reported to lead, but this machine cannot reach {gone}: clients must reach the \
                  members at these addresses, so check the network, or run the command on a member's machine. If a node \
-                 has just stopped, start it."
+                 has just stopped, start it.{if_lost}"
             ));
         }
         let roles: Vec<Role> = self.responding().map(|seen| seen.member.role).collect();
         (!roles.is_empty() && roles.iter().all(|role| *role == Role::Spare)).then(|| {
             format!(
                 "Only spares respond, and their member lists may be out of date: pass all current nodes as --server, \
-                 or start {gone}."
+                 or start {gone}.{if_lost}"
             )
         })
     }
@@ -135,6 +164,11 @@ impl Report {
                 "if this member list is out of date, pass all current nodes as --server".to_owned(),
             );
             steps.push(RECOVER.to_owned());
+        }
+        if !is_led && !has_majority && !self.findings.moved.is_empty() {
+            steps.push(format!(
+                "if most voters cannot return to their addresses, {SEE_RECOVERY}"
+            ));
         }
         if steps.is_empty() && !has_leader {
             let reason = self.members.iter().find_map(MemberState::no_leader_because);

@@ -471,6 +471,36 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn cluster_depends_only_on_voters_that_it_needs() {
+        for (roles, id, is_needed) in [
+            ("vvV", 1, true),
+            ("vvV", 3, false),
+            ("vV", 2, false),
+            ("vVs", 3, false),
+            ("vb", 1, false),
+        ] {
+            assert_eq!(
+                report(roles, Some(1)).depends_on(id),
+                is_needed,
+                "{roles} {id}"
+            );
+        }
+    }
+
+    #[test]
+    fn doubtful_verdicts_cover_lost_voters() {
+        let mut standby = report("Vb", Some(1));
+        standby.findings.distant_leader = Some(1);
+        assert!(!standby.verdict().contains("Recover"));
+        standby.findings.is_unconfirmed = true;
+        let mut moved = report("VB", None);
+        moved.findings.moved = vec![(moved.members[1].member.clone(), "new:1".to_owned())];
+        for report in [standby, moved, report("sVV", None)] {
+            assert_has(&report.verdict(), "Recover from a lost majority");
+        }
+    }
+
+    #[test]
     fn only_voter_is_succeeded_by_a_running_member() {
         let successor = |roles| report(roles, Some(1)).successor_of(1);
         assert_eq!(successor("vsb"), Ok(3));

@@ -21,6 +21,10 @@ const RETRIES: usize = 2;
 pub(super) struct Findings {
     /// A leader that some node is following, although it does not respond at its own address.
     pub(super) distant_leader: Option<u64>,
+    /// No voter names a leader. Up to dq 0.4, a standby goes on naming one that is lost.
+    pub(super) is_unconfirmed: bool,
+    /// A node that is no longer a member, if only such nodes respond.
+    pub(super) removed: Option<u64>,
     /// The members that are running with a different address, each with its new one.
     pub(super) moved: Vec<(Member, String)>,
     /// The leader's list is not known to be the same as before the members were asked.
@@ -90,6 +94,8 @@ impl Report {
             };
             let Some(leader) = report.leader().and_then(|id| report.member(id)) else {
                 report.findings.distant_leader = report.distant_leader(&views);
+                report.findings.is_unconfirmed = views.iter().all(|view| view.leader.is_none());
+                report.findings.removed = report.removed(&views);
                 report.findings.moved = moved(&members, &views);
                 return Ok(report);
             };
@@ -102,6 +108,17 @@ impl Report {
                 }
             }
         }
+    }
+
+    fn removed(&self, views: &[View]) -> Option<u64> {
+        let is_removed = |view: &View| {
+            view.status
+                .report
+                .id
+                .is_some_and(|id| self.member(id).is_none())
+        };
+        let first = views.first()?.status.report.id;
+        first.filter(|_| views.iter().all(is_removed))
     }
 
     fn distant_leader(&self, views: &[View]) -> Option<u64> {

@@ -144,11 +144,52 @@ fn only_voter_hands_over_through_http() {
 }
 
 #[test]
+fn http_refuses_a_removal_that_loses_the_majority() {
+    needs!(Kind::Dq);
+    let (mut servers, urls) = http::start_three();
+    servers[2].kill().expect("killed");
+    let remove = |id: u64| {
+        http::ask(
+            &urls[0],
+            "DELETE",
+            "/remove",
+            &[],
+            &format!(r#"{{"id": "{id}"}}"#),
+        )
+    };
+    for needed in [1, 2] {
+        let refused = wait_until(TIMEOUT, || remove(needed), |it| it.status != 503);
+        assert_eq!(refused.status, 500, "{refused:?}");
+        assert_contains!(refused.body, "node 3 at");
+    }
+    wait_until(TIMEOUT, || remove(3), |it| it.status == 200);
+    pool(&servers[..2], "db").run("CREATE TABLE t (a)");
+}
+
+#[test]
+fn status_of_a_removed_node_says_so() {
+    needs!(Kind::Dq);
+    let mut servers = testutil::voters(&[Kind::Dq; 2], &Options::default());
+    // A leader that removes itself is sure to have stored the change.
+    testutil::cluster(&servers).remove(1).expect("removed");
+    servers[1].kill().expect("killed");
+    expect("status", &servers[0], 2, &["Node 1 was removed"]);
+}
+
+#[test]
 fn mistaken_addresses_are_named() {
     needs!(Kind::Dq);
     let (server, http) = http::start(1);
     dq_server(["status", "--server", &http]).fails_with("this is an HTTP port");
-    dq_server(["status", "--server", &format!("http://{http}")]).fails_with("not a URL");
+    for command in [
+        "status",
+        "backup --database db -",
+        "export --database db --out -",
+    ] {
+        dq_server(command.split(' '))
+            .args(["--server", &format!("http://{http}")])
+            .fails_with("not a URL");
+    }
     for command in ["remove", "lead", "replace 1"] {
         let arguments = format!("member {command} {}", server.address());
         expect(&arguments, &server, 2, &["expected a node id"]);

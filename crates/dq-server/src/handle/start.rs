@@ -72,7 +72,7 @@ impl NodeBuilder {
     /// Starts the node. It is usable once it is [ready](Node::wait_ready), which a sole voter is as soon as this
     /// returns. A member of a cluster first checks with the other members that it may take part, waiting up to 2 s for
     /// them to respond. The sole voter of a multi-node cluster waits 10 s if its address has changed, in case it is a
-    /// copy.
+    /// copy. A single node waits as long for its former address to respond, if that is one of its peers.
     ///
     /// # Errors
     /// See [`StartError`]. No part of the node is left running.
