@@ -364,6 +364,11 @@ fn dump_is_indexed_with_the_functions_of_the_node() {
             delete(&server, "app");
         }
     }
+    // Unlike an index, a stored value cannot be corrected afterwards.
+    fs::write(path("app"), "CREATE TABLE t AS SELECT lower(21) + 0 a;").expect("written");
+    let mut import = dq_server(["import", "--database=app", "--server", server.address()]);
+    import.arg(path("app")).succeeds();
+    assert_eq!(pool([&server], "app").number("SELECT a FROM t"), 42);
 }
 
 /// Returns the path of sqlite-vec's library as its Python package gives it, which is without the suffix.

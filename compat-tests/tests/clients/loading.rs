@@ -287,11 +287,11 @@ fn doubtful_index_replaces_tables_only_if_it_is_trusted() {
 }
 
 #[test]
-fn script_that_begins_like_a_dump_runs_as_with_bail() {
+fn script_that_begins_like_a_dump_runs_as_usual() {
     needs!(Kind::Dq, "sqlite3");
     let site = Site::new();
     let dir = site.make("script", "");
-    let start = "BEGIN TRANSACTION;\nCREATE TABLE t\n(a UNIQUE);\n\nINSERT INTO t VALUES (1);";
+    let start = "BEGIN TRANSACTION;\nCREATE TABLE t\n(a UNIQUE);\n\nINSERT INTO t VALUES (1); INSERT INTO t VALUES (1);";
     let middles = [
         "SELECT 5;",
         "INSERT INTO t VALUES (last_insert_rowid() + 1);",
@@ -299,27 +299,18 @@ fn script_that_begins_like_a_dump_runs_as_with_bail() {
         "UPDATE t SET a = 2;",
         "CREATE TEMP TABLE t AS SELECT 3;",
     ];
-    let duplicate = "INSERT INTO t VALUES (7), (7);";
     for (number, middle) in middles.into_iter().enumerate() {
-        let name = number.to_string();
-        let load = |middle: &str| {
-            let script = format!("{start}\n{middle}\nCOMMIT; SELECT * FROM t");
-            fs::write(dir.join("in"), script).expect("written");
-            site.load(Shell, &dir, &name)
-        };
-        for failing in [
-            format!("{duplicate}\n{middle}"),
-            format!("{middle}\n.read absent"),
-        ] {
-            assert_contains!(load(&failing).1, "rolled back");
-        }
-        // This would fail if the table had been committed.
-        let loaded = load(middle);
+        fs::write(
+            dir.join("in"),
+            format!("{start}\n{middle}\nCOMMIT; SELECT * FROM t"),
+        )
+        .expect("written");
         let mut oracle = Command::new("sqlite3");
-        let want = oracle
+        let (_, want, _) = oracle
             .args([":memory:", ".read in"])
             .current_dir(&dir)
-            .succeeds();
-        assert_eq!(loaded, (true, want));
+            .streams();
+        let (_, text) = site.load(Shell, &dir, &number.to_string());
+        assert_contains!(text, &format!("{want}in:5: UNIQUE"));
     }
 }

@@ -229,11 +229,10 @@ fn name_of_file(path: &Path, selected: &[String]) -> Result<Vec<u8>> {
             let plain = name.strip_suffix(".gz").filter(|_| gzip::is_gzip(path));
             Ok(file_names::database(plain.unwrap_or(name)))
         }
-        _ => Err(format!(
+        _ => bail!(
             "{} is a single file: give --database only once",
             path.display()
-        )
-        .into()),
+        ),
     }
 }
 
@@ -325,8 +324,9 @@ pub(crate) fn load(
     options: Options,
 ) -> Result<Counts> {
     warn(database, source);
+    let mut session = connect(target, database)?;
     let bar = progress::rows(&String::from_utf8_lossy(database));
-    let loaded = source.load_any(|| connect(target, database), options, &bar);
+    let loaded = source.load(&mut session, options, &bar);
     bar.finish_and_clear();
     loaded
 }

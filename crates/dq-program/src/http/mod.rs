@@ -262,6 +262,7 @@ impl Sockets<'_> {
         self,
         node: &Node,
         latency: Option<Duration>,
+        statement_timeout: Duration,
     ) -> io::Result<Option<Server>> {
         let url = self.url(node.address());
         let (options, tls) = (self.options, self.tls);
@@ -292,7 +293,7 @@ impl Sockets<'_> {
                     .entrance(node.entrance())
                     .acquire_timeout(search)
                     .attempt_timeout(search);
-                databases = Some(Databases::new(config.clone(), node));
+                databases = Some(Databases::new(config.clone(), node, statement_timeout));
                 sql = Some(Sql::new(config, node, self.capacity.streams as usize));
             }
             if tls.is_none() {

@@ -3,7 +3,7 @@
 
 use std::fs::{self, File};
 use std::io::Read;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use dq_client::{Session, Value};
 use dq_vfs::PAGE_SIZE;
@@ -11,10 +11,10 @@ use dq_wire::codes::AUTH;
 use dq_wire::sqlite_header::PAGE_COUNT;
 use indicatif::{HumanBytes, ProgressBar};
 
-use super::input::with_suffix;
-use crate::files::{StagingDir, at};
+use super::input::{Input, with_suffix};
+use crate::Result;
+use crate::files::at;
 use crate::sqlite_file::SqliteFile;
-use crate::{Result, temporary};
 
 /// Pages per request: 1 MiB.
 const SENT_PAGES: usize = 256;
@@ -24,18 +24,15 @@ const HEADER: [u8; 4] = [0x10, 0, 1, 1];
 
 /// A file that consists of the pages of a database.
 pub(crate) struct Image {
-    path: PathBuf,
+    input: Input,
     /// Size of the database in bytes. The file may be longer, since SQLite can preallocate.
     bytes: u64,
-    /// Keeps a temporary copy alive.
-    _copy: Option<StagingDir>,
 }
 
 /// Returns whether the node behind a session accepts pages. C dqlite and older releases of dq accept only SQL.
 pub(crate) fn are_supported(session: &mut Session) -> bool {
     let sql = "SELECT count(*) FROM pragma_function_list WHERE name = 'dq_put_pages'";
-    let count = session.query_row(sql, (), |row| row.get::<i64>(0));
-    matches!(count, Ok(Some(count)) if count > 0)
+    session.query_one::<i64>(sql, ()).is_ok_and(|it| it > 0)
 }
 
 /// Returns whether a session lacks the right to send pages. Outside a transaction, the probe fails either way.
@@ -54,38 +51,32 @@ impl Image {
         let has = |suffix| with_suffix(path, suffix).exists();
         if begin[16..] == HEADER && !has("-journal") && !has("-wal") {
             let pages: u64 = file.texts("PRAGMA page_count")?[0][0].parse()?;
-            return Ok(Image {
-                path: path.to_owned(),
-                bytes: pages * PAGE_SIZE as u64,
-                _copy: None,
-            });
+            let (input, bytes) = (Input::at(path), pages * PAGE_SIZE as u64);
+            return Ok(Image { input, bytes });
         }
-        let directory = temporary::directory("copy")?;
-        let path = directory.path().join("copy");
+        let input = Input::temporary()?;
+        let path = &input.path;
         let page_size: usize = file.texts("PRAGMA page_size")?[0][0].parse()?;
         if page_size == PAGE_SIZE {
-            let copied = file.copy_to(&path);
+            let copied = file.copy_to(path);
             copied.map_err(|error| format!("cannot copy it to {}: {error}", path.display()))?;
         } else {
             file.run(&format!("PRAGMA page_size = {PAGE_SIZE}"))?;
-            file.vacuum_into(&path).map_err(|error| {
+            file.vacuum_into(path).map_err(|error| {
                 format!(
                     "its {page_size}-byte pages cannot be converted: {error}: run `PRAGMA journal_mode=DELETE; \
                      PRAGMA page_size={PAGE_SIZE}; VACUUM` on the file in its application"
                 )
             })?;
         }
-        Ok(Image {
-            bytes: fs::metadata(&path)?.len(),
-            path,
-            _copy: Some(directory),
-        })
+        let bytes = fs::metadata(path)?.len();
+        Ok(Image { input, bytes })
     }
 
     /// Sends all pages inside a transaction, whose COMMIT replaces the database with them.
     pub(crate) fn send(&self, session: &mut Session, bar: &ProgressBar) -> Result<()> {
-        let bytes = self.bytes;
-        let file = File::open(&self.path).map_err(|error| at(&self.path, &error))?;
+        let (path, bytes) = (&self.input.path, self.bytes);
+        let file = File::open(path).map_err(|error| at(path, &error))?;
         let mut file = file.take(bytes);
         let size = u32::try_from(bytes / PAGE_SIZE as u64)?;
         let mut next = 1;
@@ -93,7 +84,7 @@ impl Image {
             let mut pages = Vec::with_capacity(SENT_PAGES * PAGE_SIZE);
             let limit = (SENT_PAGES * PAGE_SIZE) as u64;
             let read = file.by_ref().take(limit).read_to_end(&mut pages);
-            read.map_err(|error| at(&self.path, &error))?;
+            read.map_err(|error| at(path, &error))?;
             if pages.is_empty() {
                 return Ok(());
             }

@@ -13,14 +13,21 @@ use crate::sqlite_file::SqliteFile;
 use crate::{Result, gzip, temporary};
 
 /// The user's own file, or a temporary one.
-pub(super) struct Input {
-    pub(super) path: PathBuf,
+pub(crate) struct Input {
+    pub(crate) path: PathBuf,
     _directory: Option<StagingDir>,
 }
 
 impl Input {
+    pub(super) fn at(path: &Path) -> Input {
+        Input {
+            path: path.to_owned(),
+            _directory: None,
+        }
+    }
+
     /// Chooses a path for a file that is deleted on drop.
-    pub(super) fn temporary() -> Result<Input> {
+    pub(crate) fn temporary() -> Result<Input> {
         let directory = temporary::directory("input")?;
         Ok(Input {
             path: directory.path().join("file"),
@@ -32,10 +39,7 @@ impl Input {
     pub(super) fn unpack(path: &Path) -> Result<Input> {
         // A journal is next to the target of a link.
         let mut input = match path.canonicalize() {
-            Ok(path) if path.is_file() => Input {
-                path,
-                _directory: None,
-            },
+            Ok(path) if path.is_file() => Input::at(&path),
             _ => {
                 let spooled = Input::temporary()?;
                 copy(path, &spooled.path)?;

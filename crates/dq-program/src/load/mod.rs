@@ -2,8 +2,7 @@
 //!
 //! ```text
 //!   SQLite file ─▶ gunzip, roll back its journal ─▶ check ─▶ one transaction: its pages, or else INSERTs
-//!   SQL ─▶ one transaction on the leader
-//!           └─ if it cannot run there ─▶ scratch file ─▶ check ─▶ as above; the node rebuilds the indexes if its SQLite differs
+//!   SQL ─▶ one transaction on the leader, or a scratch file ─▶ as above; the node reindexes it if its SQLite differs
 //! ```
 //!
 //! If the schema needs a collation or function that only the application has:
@@ -23,7 +22,7 @@ use std::error::Error;
 use std::fs::File;
 use std::path::Path;
 
-use dq_client::{Connection, Outcome, Session};
+use dq_client::{Outcome, Session};
 use dq_vfs::{PAGE_SIZE, Vfs};
 use dq_wire::codes::FULL;
 use indicatif::ProgressBar;
@@ -31,7 +30,6 @@ use indicatif::ProgressBar;
 use self::by_pages::Image;
 use self::input::{Input, is_database};
 pub(crate) use self::scratch::Scratch;
-use self::script::is_interrupted;
 pub(crate) use self::script::run_sql;
 use crate::Result;
 use crate::sql::write_lock;
@@ -144,32 +142,7 @@ impl Source {
         SqliteFile::open(&Vfs::register()?, &self.input.path)
     }
 
-    /// Like [`Source::load`], but also takes SQL. Only commands call it: on a node, the scratch file would evade the
-    /// statement timeout.
-    pub(crate) fn load_any(
-        &self,
-        connect: impl Fn() -> Result<Connection>,
-        options: Options,
-        bar: &ProgressBar,
-    ) -> Result<Counts> {
-        if self.form != Form::Sql {
-            return self.load(&mut *connect()?, options, bar);
-        }
-        bar.set_message("running its SQL");
-        let explain = |why| format!("it is not a database, and as SQL: {why}").into();
-        let mut session = connect()?;
-        if !options.in_parts && has_schema(&mut session).is_ok_and(|has| !has) {
-            match run_sql(self.path(), Scratch::create(u64::MAX), &mut session, true) {
-                Err(why) if is_interrupted(&*why) => log::warn!("{why}: trying a temporary file"),
-                done => return done.map_err(explain),
-            }
-        }
-        session.close();
-        let built = Scratch::create(u64::MAX)?.build(|it| it.run_all(File::open(self.path())?));
-        built.map_err(explain)?.load(&mut *connect()?, options, bar)
-    }
-
-    /// Loads an SQLite file into the database that a session has open. The caller closes the session afterwards, which
+    /// Loads the file into the database that a session has open. The caller closes the session afterwards, which
     /// rolls back what an error has left.
     ///
     /// # Errors
@@ -183,9 +156,26 @@ impl Source {
         // A corrupt database has no readable schema.
         let has_data = has_schema(session).unwrap_or(true);
         self.check_options(options, has_data)?;
+        if self.form == Form::Sql {
+            bar.set_message("running its SQL");
+            let explain = |why| format!("it is not a database, and as SQL: {why}").into();
+            let scratch = || Scratch::create(u64::MAX);
+            // A command's own file has no statement timeout. The leader has its extensions, and needs no TMPDIR.
+            let built = if options.in_parts || has_data {
+                scratch()?.build(|it| it.run_all(File::open(self.path())?))
+            } else if by_pages::are_supported(session)
+                && !by_pages::are_forbidden(session)
+                && has_our_dialect(session)
+                && let Ok(built) = scratch().and_then(|it| it.build_for(session, self.path()))
+            {
+                Ok(built)
+            } else {
+                return run_sql(self.path(), scratch(), session, true).map_err(explain);
+            };
+            return built.map_err(explain)?.load(session, options, bar);
+        }
         let mut file = self.open()?;
-        let must_index = self.form == Form::Built
-            && session.query_one(DIALECT, ()).ok() != Some(file.texts(DIALECT)?[0].concat());
+        let must_index = self.form == Form::Built && !has_our_dialect(session);
         let image = self.image(&mut file, session, options, must_index);
         // Rebuilding would sort by SQLite's collation, and the application might then miss rows.
         if let (Err(why), true, false) = (&image, self.has_other_order(), options.in_parts) {
@@ -265,6 +255,12 @@ impl Source {
         // writers need not wait.
         Ok((Image::of(file, &self.input.path)?, file.count()?))
     }
+}
+
+/// Returns whether the leader computes the same values as a scratch file.
+fn has_our_dialect(session: &mut Session) -> bool {
+    let ours = Scratch::create(u64::MAX).map(|mut it| it.query(DIALECT));
+    matches!((ours, session.query_optional(DIALECT, ())), (Ok(Ok(ours)), Ok(theirs)) if ours == theirs)
 }
 
 /// Commits a load. `left` says what remains of it if the node refuses.

@@ -2,10 +2,13 @@
 
 use std::fs::File;
 use std::io::Read;
+use std::path::Path;
+use std::time::{Duration, Instant};
 
 use dq_client::Session;
 use dq_vfs::{ColumnRef, Db, InterruptHandle, Step, Vfs};
 use dq_wire::codes::{CANTOPEN, FULL, IOERR};
+use tokio::task::JoinHandle;
 
 use super::input::Input;
 use super::{Form, Source, script};
@@ -20,15 +23,22 @@ pub(crate) struct Scratch {
     file: Input,
     /// The line that began the latest transaction.
     began_at: usize,
+    /// The statement timeout, or zero for none. It needs a Tokio runtime.
+    pub(crate) timeout: Duration,
 }
 
 impl Scratch {
     /// Creates a database that may grow to `bytes_max`.
     pub(crate) fn create(bytes_max: u64) -> Result<Scratch> {
-        let (file, began_at) = (Input::temporary()?, 0);
+        let file = Input::temporary()?;
         File::create_new(&file.path).map_err(|error| at(&file.path, &error))?;
         let db = Db::open_scratch_file(&Vfs::register()?, &file.path, bytes_max)?;
-        Ok(Scratch { db, file, began_at })
+        Ok(Scratch {
+            db,
+            file,
+            began_at: 0,
+            timeout: Duration::ZERO,
+        })
     }
 
     pub(crate) fn interrupt_handle(&self) -> InterruptHandle {
@@ -50,6 +60,12 @@ impl Scratch {
             Some(why) => bail!("the result is corrupt: {why}; nothing was loaded"),
             None => Ok(source),
         }
+    }
+
+    /// Builds the content of a database without tables from a file of SQL.
+    pub(super) fn build_for(mut self, session: &mut Session, sql: &Path) -> Result<Source> {
+        self.copy_header(session)?;
+        self.build(|it| it.run_all(File::open(sql)?))
     }
 
     /// Takes over what a database without tables may already have.
@@ -75,7 +91,17 @@ impl Scratch {
         if sql.contains('\0') {
             bail!("line {line}: the statement contains a NUL byte");
         }
-        let Err(error) = self.query(&sql) else {
+        let (began, limit, db) = (Instant::now(), self.timeout, self.interrupt_handle());
+        let stop = async move {
+            tokio::time::sleep(limit).await;
+            db.end();
+        };
+        let timer = (!limit.is_zero()).then(|| tokio::spawn(stop));
+        let ran = self.query(&sql);
+        if timer.inspect(JoinHandle::abort).is_some() && began.elapsed() >= limit {
+            bail!("line {line}: the statement has exceeded the statement timeout of {limit:?}");
+        }
+        let Err(error) = ran else {
             return Ok(());
         };
         let message = String::from_utf8_lossy(&error.message);

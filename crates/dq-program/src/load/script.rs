@@ -4,12 +4,11 @@
 //! the database is empty: the script then runs on a scratch file.
 
 use std::fs::File;
-use std::io;
 use std::path::Path;
 
 use dq_client::Session;
 use dq_vfs::{Db, Version, Vfs};
-use dq_wire::codes::{AUTH, ERROR, INTERRUPT};
+use dq_wire::codes::{AUTH, ERROR};
 use indicatif::ProgressBar;
 
 use super::{FIRST_ORPHAN, NOT_EMPTY, Options, Scratch, by_sql, commit, has_schema};
@@ -58,10 +57,7 @@ pub(crate) fn run_sql(
     if !script.needs_file || !script.was_empty || session.execute("ROLLBACK", ()).is_err() {
         return ran;
     }
-    let source = scratch?.build(|scratch| {
-        scratch.copy_header(session)?;
-        scratch.run_all(File::open(path)?)
-    })?;
+    let source = scratch?.build_for(session, path)?;
     source.load(session, Options::default(), &ProgressBar::hidden())
 }
 
@@ -181,7 +177,7 @@ impl Script<'_> {
             match self.session.query_optional::<String>(FIRST_ORPHAN, ()) {
                 Ok(None) => {}
                 Ok(Some(why)) => bail!("before line {line}: {why}; nothing was loaded"),
-                Err(error) => self.fail(&[], &error)?,
+                Err(error) => bail!("before line {line}: {error}; nothing was loaded"),
             }
         }
         self.run_alone("PRAGMA defer_foreign_keys=OFF", line)
@@ -275,21 +271,9 @@ impl Script<'_> {
         let hint = statements.iter().find_map(|it| hint::of(&it.sql));
         let hint = hint.map_or(super::hint(error).to_owned(), |hint| format!(": {hint}"));
         // An unclosed quote makes SQLite repeat the rest of the file.
-        let text = format!(
-            "{place}{:.500}; nothing was loaded{hint}",
-            error.to_string()
-        );
-        match error.sqlite_code() {
-            Some(INTERRUPT) => Err(io::Error::new(io::ErrorKind::Interrupted, text).into()),
-            _ => Err(text.into()),
-        }
+        let error = error.to_string();
+        bail!("{place}{error:.500}; nothing was loaded{hint}")
     }
-}
-
-/// Returns whether [`run_sql`] has failed because the node stopped a statement, as it does at its timeout.
-pub(super) fn is_interrupted(error: &(dyn std::error::Error + 'static)) -> bool {
-    error.downcast_ref().map(io::Error::kind) == Some(io::ErrorKind::Interrupted)
-        || error.downcast_ref().and_then(dq_client::Error::sqlite_code) == Some(INTERRUPT)
 }
 
 /// Counts the tables that a script has created, and the rows that they store.

@@ -1,7 +1,7 @@
 //! Loads the dumps in the shell's input whole or not at all.
 //!
 //! Every statement runs on the node as it comes. A transaction that [begins as dumps do](Attempt::is_atomic) is rolled
-//! back after an error, and any other goes on as a script.
+//! back after an error, unless it turns into a script before its first [row](is_dumped_row). Any other goes on.
 //!
 //! A transaction is also kept while it only creates objects, drops them and inserts rows. If one of its statements
 //! fails, the rest are held back. At the COMMIT, the error's [`Cause`] decides whether it gets a second attempt.
@@ -17,7 +17,7 @@ use super::settings::calls_counter;
 use super::{Next, Shell, ShellError, location};
 use crate::Result;
 use crate::load::{self, FIRST_ORPHAN, Options, Scratch};
-use crate::sql::classify::{Effect, fits_dump, starts};
+use crate::sql::classify::{Effect, fits_dump, starts, tokens};
 use crate::sql::hint;
 use crate::sql::splitter::{Statement, begins_with};
 
@@ -38,6 +38,8 @@ pub(super) struct Attempt {
     pub(super) failure: Option<Failure>,
     is_begin_transaction: bool,
     starts_with_schema: bool,
+    /// It is a dump, whatever follows.
+    has_rows: bool,
     /// All of it has been kept, so it can get a second attempt.
     is_repeatable: bool,
 }
@@ -66,20 +68,20 @@ impl Attempt {
             failure: None,
             is_begin_transaction,
             starts_with_schema: false,
+            has_rows: false,
             is_repeatable: true,
         }
     }
 
     /// Returns whether it begins like the dumps of `sqlite3`, Python and DB Browser.
-    pub(super) fn is_atomic(&self) -> bool {
+    fn is_atomic(&self) -> bool {
         self.is_begin_transaction && self.starts_with_schema
     }
 
     /// Keeps the next statement. Returns false if that rules out a second attempt.
-    fn keep(&mut self, Statement { sql, line }: &Statement, name: &str) -> bool {
+    fn keep(&mut self, Statement { sql, line }: &Statement, name: &str, keys_off: bool) -> bool {
         let fits = self.is_repeatable && !name.is_empty() && fits_dump(sql) && !calls_counter(sql);
-        self.starts_with_schema |=
-            fits && self.count == 1 && !begins_with(sql, &["DELETE", "INSERT"]);
+        self.starts_with_schema |= self.count == 1 && !begins_with(sql, &["DELETE", "INSERT"]);
         let may_be_dump = self.count == 0 || self.is_begin_transaction || self.starts_with_schema;
         if !fits || !may_be_dump {
             return false;
@@ -89,6 +91,7 @@ impl Attempt {
         {
             self.kept = Err(error.into());
         }
+        self.has_rows = self.has_rows || self.is_atomic() && is_dumped_row(sql, keys_off);
         self.count += 1;
         true
     }
@@ -112,6 +115,14 @@ impl Attempt {
     }
 }
 
+/// Tells a dump's INSERT from a migration's: `sqlite3` turns foreign keys off, and other tools quote the table's name.
+fn is_dumped_row(sql: &str, keys_off: bool) -> bool {
+    let mut rest = tokens(sql).skip(2);
+    starts(sql, &["INSERT", "INTO"])
+        && (keys_off || rest.next().is_some_and(|name| name.starts_with('"')))
+        && rest.any(|word| word.eq_ignore_ascii_case("VALUES"))
+}
+
 impl<W: Write> Shell<'_, W> {
     /// Runs the next statement of the input with this name, or holds it back.
     pub(super) fn accept(&mut self, statement: Statement, name: &str) -> io::Result<Next> {
@@ -119,7 +130,8 @@ impl<W: Write> Shell<'_, W> {
         if effect == Effect::Begins && !self.link.is_in_transaction() {
             self.attempt = Some(Attempt::new(starts(sql, &["BEGIN", "TRANSACTION"])));
         }
-        let is_kept = (self.attempt.as_mut()).is_some_and(|it| it.keep(&statement, name));
+        let keys_off = self.link.settings.has_keys_off();
+        let is_kept = (self.attempt.as_mut()).is_some_and(|it| it.keep(&statement, name, keys_off));
         if !is_kept && self.resume_script()? == Next::End {
             return Ok(Next::End);
         }
@@ -163,17 +175,18 @@ impl<W: Write> Shell<'_, W> {
 
     /// Rules out a second attempt, and reports any failure. A dump is then rolled back, and a script goes on.
     pub(super) fn resume_script(&mut self) -> io::Result<Next> {
-        if let Some(dump) = &mut self.attempt
-            && dump.is_atomic()
-            && dump.failure.is_none()
+        if let Some(dump) = (self.attempt.as_mut()).filter(|it| it.has_rows && it.failure.is_none())
         {
             dump.is_repeatable = false;
             return Ok(Next::Line);
         }
-        let Some((mut attempt, failure)) = self.take_failure() else {
+        let Some((mut attempt, mut failure)) = self.take_failure() else {
             return Ok(Next::Line);
         };
-        if attempt.is_atomic() {
+        if attempt.has_rows {
+            if failure.cause == Cause::Keys {
+                failure.text = format!("{}: a parent may come later: {KEYS_ADVICE}", failure.text);
+            }
             return self.abandon(&failure.location, failure.text);
         }
         // The rest of such a dump must not be committed without its virtual tables.
@@ -302,7 +315,7 @@ impl<W: Write> Shell<'_, W> {
     }
 
     /// Reports a dump's failure, and ends the input, which would expect the data to be there.
-    fn abandon(&mut self, location: &str, mut text: String) -> io::Result<Next> {
+    pub(super) fn abandon(&mut self, location: &str, mut text: String) -> io::Result<Next> {
         if self.link.is_in_transaction() {
             self.link.roll_back();
             text += "; the whole transaction is rolled back";

@@ -341,8 +341,12 @@ impl<'s, W: Write> Shell<'s, W> {
                 return Ok(Next::End);
             }
             let done = self.command(line);
-            let is_in_dump = self.attempt.as_ref().is_some_and(Attempt::is_atomic);
-            self.skips_input |= done.is_err() && (is_in_dump || commands::leaves_database(line));
+            if let Err(ShellError::Statement(text)) = &done
+                && self.attempt.take().is_some()
+            {
+                return self.abandon(&location(name, number), text.clone());
+            }
+            self.skips_input |= done.is_err() && commands::leaves_database(line);
             return self.conclude(&location(name, number), done);
         }
         splitter.push(number, line);

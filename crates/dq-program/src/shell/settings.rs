@@ -130,6 +130,10 @@ impl Settings {
         }
     }
 
+    pub(super) fn has_keys_off(&self) -> bool {
+        self.values.get("foreign_keys") == Some(&0)
+    }
+
     /// Returns the settings as one line of SQL.
     pub(super) fn as_sql(&self) -> String {
         let set = |(name, value)| format!("PRAGMA {name}={value};");

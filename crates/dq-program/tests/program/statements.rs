@@ -74,3 +74,25 @@ fn statements_can_be_listed_and_cancelled() {
     done.expect("it succeeds");
     assert_eq!(pool.number("SELECT sum(a) FROM t"), 2);
 }
+
+#[test]
+fn cancelled_import_does_not_start_again() {
+    needs!(Kind::Dq);
+    let (server, dir) = (
+        testutil::single(&[]),
+        tempfile::tempdir().expect("a directory"),
+    );
+    let file = dir.path().join("sql");
+    std::fs::write(&file, format!("CREATE TABLE t(a); {ENDLESS};")).expect("written");
+    let mut import = dq_server(["import", "--database=app", "--server", server.address()]);
+    // Without a scratch file, the SQL runs on the leader.
+    import.arg(file).env("TMPDIR", dir.path().join("absent"));
+    let import = thread::spawn(move || import.outcome());
+    end(&server, &id_of(&server, ["runs", "count(*) FROM n"])).succeeds();
+    let (succeeds, said) = import.join().expect("no panic");
+    assert!(!succeeds);
+    assert_contains!(
+        said.lines().last().expect("an error"),
+        "ended by an operator"
+    );
+}

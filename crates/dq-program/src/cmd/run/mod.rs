@@ -310,7 +310,7 @@ pub(crate) fn serve(run: &Run) -> Result<()> {
         );
     }
     let latency = run.network_latency_ms.map(Duration::from_millis);
-    let http = http.serve(&node, latency)?;
+    let http = http.serve(&node, latency, Duration::from_millis(run.statement_timeout))?;
     let announced = writeln!(std::io::stdout(), "listening on {}", node.local_addr());
     if let Err(error) = announced.and_then(|()| std::io::stdout().flush()) {
         // Standard output may be a file on a full disk, which should not stop the node from serving reads.

@@ -5,7 +5,7 @@
 
 use std::fs::File;
 use std::io::{self, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,12 +19,11 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::Databases;
-use crate::files::StagingDir;
 use crate::http::auth::Access;
 use crate::http::client::{Client, STOPPING};
 use crate::http::response::{Failure, HttpResponse, json};
 use crate::http::sql::{CloseOnDrop, refused};
-use crate::load::input::is_database;
+use crate::load::input::{Input, is_database};
 use crate::load::{Options, Scratch, Source, run_sql};
 use crate::{Result, gzip};
 
@@ -42,12 +41,6 @@ const PART_TIME: Duration = Duration::from_secs(30);
 
 /// How long a stopping node waits for the outcome of a load that it has cancelled.
 const CANCEL_TIME: Duration = Duration::from_secs(1);
-
-/// A temporary file, deleted with its directory on drop.
-pub(super) struct TempFile {
-    pub(super) path: PathBuf,
-    _directory: StagingDir,
-}
 
 impl Databases {
     /// Replaces a database with an SQLite file, or runs an SQL script on it. The session is not restricted, since
@@ -72,10 +65,11 @@ impl Databases {
             let scratch = Scratch::create(SCRATCH_MAX).map_err(Failure::unavailable)?;
             decompress(received).map(|file| (file, scratch, permit))
         });
-        let (received, scratch, permit) = client
+        let (received, mut scratch, permit) = client
             .until_stopped(plain)
             .await?
             .map_err(Failure::internal)??;
+        scratch.timeout = self.statement_timeout;
         let pool = self.source.lazy_pool(&name);
         let connection = client.until_stopped(connect(&pool)).await?;
         let mut connection = connection.map_err(|error| refused(&name, &error))?;
@@ -132,7 +126,7 @@ async fn connect(pool: &Pool) -> dq_client::Result<Connection> {
 }
 
 /// Writes a body to a temporary file.
-async fn receive(mut body: Incoming) -> Result<TempFile, Failure> {
+async fn receive(mut body: Incoming) -> Result<Input, Failure> {
     let (received, mut file) = temporary().map_err(of_disk)?;
     let mut left = BYTES_MAX;
     loop {
@@ -159,7 +153,7 @@ async fn receive(mut body: Incoming) -> Result<TempFile, Failure> {
 }
 
 /// Decompresses a gzipped upload. Doing that first verifies its checksum before other writers have to wait.
-fn decompress(mut file: TempFile) -> Result<TempFile, Failure> {
+fn decompress(mut file: Input) -> Result<Input, Failure> {
     if !gzip::is_gzip(&file.path) {
         return Ok(file);
     }
@@ -188,15 +182,9 @@ fn of_disk(error: io::Error) -> Failure {
 }
 
 /// Creates a file to write and read.
-pub(super) fn temporary() -> io::Result<(TempFile, File)> {
-    let directory = crate::temporary::directory("load");
-    let directory = directory.map_err(|error| io::Error::other(error.to_string()))?;
-    let path = directory.path().join("received");
-    let file = File::create_new(&path)?;
-    let received = TempFile {
-        path,
-        _directory: directory,
-    };
+pub(super) fn temporary() -> io::Result<(Input, File)> {
+    let received = Input::temporary().map_err(|error| io::Error::other(error.to_string()))?;
+    let file = File::create_new(&received.path)?;
     Ok((received, file))
 }
 

@@ -59,6 +59,7 @@ pub(super) struct Databases {
     sent: FairSemaphore,
     /// One database is loaded at a time.
     loaded: Arc<Semaphore>,
+    statement_timeout: Duration,
 }
 
 /// Where databases can be read from.
@@ -80,7 +81,7 @@ enum Found {
 
 impl Databases {
     /// `config` is that of a client of the cluster.
-    pub(super) fn new(config: Config, node: &Node) -> Databases {
+    pub(super) fn new(config: Config, node: &Node, statement_timeout: Duration) -> Databases {
         let source = Source {
             config: config.request_timeout(None),
             readers: node.readers().clone(),
@@ -90,6 +91,7 @@ impl Databases {
             source,
             sent: FairSemaphore::new(SENT_MAX),
             loaded: Arc::new(Semaphore::new(1)),
+            statement_timeout,
         }
     }
 

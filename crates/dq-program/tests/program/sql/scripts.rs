@@ -212,6 +212,10 @@ fn only_commands_load_a_dump_that_exceeds_the_statement_timeout() {
         response.body.contains("statement timeout")
     };
     let dump = dumps.find(times_out).expect("the limit holds");
+    // Changing the setting sends the load to a scratch file on the node.
+    let endless = "CREATE TABLE t(a); PRAGMA foreign_keys=ON;
+        WITH n(i) AS (SELECT 1 UNION ALL SELECT i FROM n) SELECT count(*) FROM n;";
+    assert!(times_out(&endless.to_owned()));
     for command in ["import", "restore --replace"] {
         let rows = dump.matches("INSERT").count();
         assert_contains!(load_with(command, &server, &dump), &format!(" {rows} rows"));
@@ -220,6 +224,32 @@ fn only_commands_load_a_dump_that_exceeds_the_statement_timeout() {
             ["t", "i"]
         );
     }
+}
+
+#[test]
+fn edited_dump_is_rolled_back_where_it_fails() {
+    needs!(Kind::Dq);
+    let server = single(&[]);
+    let run = |before: &str, middle: &str| {
+        let sql = format!(
+            "{before}BEGIN TRANSACTION; CREATE TABLE c(p REFERENCES p);\n{middle}\nCOMMIT;"
+        );
+        let (_, said) = shell(&server, "app").arg(sql).outcome();
+        let database = pool([&server], "app");
+        let content = content(&database);
+        database.run("DROP TABLE IF EXISTS c");
+        (said, content)
+    };
+    let keys_off = "PRAGMA foreign_keys=OFF;";
+    let (said, left) = run(keys_off, "INSERT INTO c VALUES(1);\n.read absent");
+    // The end of the input would be too late at the prompt.
+    assert_contains!(said, "-c:3: absent", "the whole transaction is rolled back");
+    assert_eq!(left, "");
+    assert_eq!(run("", ".read absent").1, " c()");
+
+    let child_first = r#"INSERT INTO "c" VALUES(1); CREATE TABLE p(a PRIMARY KEY); INSERT INTO "p" VALUES(2); UPDATE p SET a = 1;"#;
+    assert_contains!(run("", child_first).0, keys_off);
+    assert_eq!(run(keys_off, child_first).1, " c(1) p(1)");
 }
 
 #[test]

@@ -209,6 +209,23 @@ BEGIN TRANSACTION; CREATE TABLE p(id INTEGER PRIMARY KEY); CREATE TABLE c(p REFE
 -- gives: fails p()
 
 -- # A migration goes on, and runs each statement once
+BEGIN TRANSACTION; CREATE TABLE t(a NOT NULL); INSERT INTO t VALUES(1); INSERT INTO t VALUES(NULL);
+INSERT INTO t VALUES(2); INSERT INTO t VALUES(3); UPDATE t SET a = a * 10; COMMIT;
+-- gives: fails t(10 20 30)
+-- load: fails
+
+-- # A migration adds a column that exists
+BEGIN TRANSACTION; CREATE TABLE t(a, b); ALTER TABLE t ADD b; ALTER TABLE t ADD c; INSERT INTO "t" VALUES(1, 2, 3); COMMIT;
+-- gives: fails t(1,2,3)
+-- load: fails
+
+-- # A script rolls back its own errors
+BEGIN TRANSACTION; CREATE TABLE t(a UNIQUE); SAVEPOINT s; INSERT INTO t VALUES(1), (1); ROLLBACK TO s; COMMIT;
+BEGIN TRANSACTION; CREATE TABLE u(a UNIQUE); INSERT INTO u VALUES(1), (1); ROLLBACK; CREATE TABLE later(a);
+-- gives: fails later() t()
+-- load: fails
+
+-- # A migration goes on after an orphan
 BEGIN; CREATE TABLE p(id INTEGER PRIMARY KEY); CREATE TABLE c(p REFERENCES p); CREATE TABLE t(a);
 INSERT INTO "t" VALUES(1); INSERT INTO "c" VALUES(1); INSERT INTO "t" VALUES(2); UPDATE t SET a = a * 10; COMMIT;
 -- gives: fails c() p() t(10 20)
@@ -231,7 +248,7 @@ CREATE TABLE p(id INTEGER PRIMARY KEY); INSERT INTO "p" VALUES(1); SELECT 1; COM
 -- load: ok c(1) p(1)
 
 -- # A script goes on after the end of a dump
-BEGIN TRANSACTION; CREATE TABLE gone(a); ROLLBACK; DROP TABLE gone;
+BEGIN TRANSACTION; CREATE TABLE gone(a); INSERT INTO "gone" VALUES(1); ROLLBACK; DROP TABLE gone;
 BEGIN TRANSACTION; CREATE TABLE t(a); UPDATE t SET a = 2; COMMIT; DROP TABLE gone;
 BEGIN TRANSACTION; UPDATE t SET a = 3; DROP TABLE gone; INSERT INTO "t" VALUES(1); COMMIT;
 -- gives: fails t(1)
