@@ -131,7 +131,7 @@ impl Settings {
     }
 
     pub(super) fn has_keys_off(&self) -> bool {
-        self.values.get("foreign_keys") == Some(&0)
+        self.values.get("foreign_keys").is_some_and(|it| it == "0")
     }
 
     /// Returns the settings as one line of SQL.
