@@ -45,6 +45,9 @@ use crate::transaction::{Transaction, TxMode};
 /// After this much idle time, the server must confirm that it is still the leader.
 const CONFIRM_AFTER: Duration = Duration::from_secs(1);
 
+/// After this long without a new connection, idle ones make room for it.
+const MAKE_ROOM_AFTER: Duration = Duration::from_millis(250);
+
 /// A thread-safe pool of connections to one database, which follows the leader and retries transient failures.
 ///
 /// Cloning is cheap, and clones share the same connections.
@@ -499,10 +502,14 @@ impl Pool {
             connection.session = Some(session);
             return Ok(Ok(connection));
         }
-        let conn = self
-            .inner
-            .connector
-            .connect_unless(deadline, is_cancelled)?;
+        let began = Instant::now();
+        let each_round = || {
+            if began.elapsed() >= MAKE_ROOM_AFTER {
+                self.inner.group.make_room();
+            }
+            is_cancelled()
+        };
+        let conn = self.inner.connector.connect_unless(deadline, &each_round)?;
         Ok(self.begin(conn).map(|session| {
             connection.session = Some(session);
             connection

@@ -44,7 +44,8 @@ pub(crate) fn until_nul(text: &[u8]) -> &[u8] {
 ///
 /// We cannot ask SQLite, because it executes statements such as `PRAGMA foreign_keys = OFF` while preparing them.
 pub(crate) fn is_blank(text: &[u8]) -> bool {
-    skip_blank(text).is_empty()
+    // Most callers are at the end of the text.
+    matches!(text, [] | [0, ..]) || skip_blank(text).is_empty()
 }
 
 /// Returns whether the SQL is a PRAGMA followed by another statement. This must be rejected before the PRAGMA is

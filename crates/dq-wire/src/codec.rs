@@ -126,6 +126,7 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// `Incomplete` if fewer remain.
+    #[inline]
     pub fn bytes(&mut self, n: usize) -> Result<&'a [u8], DecodeError> {
         let rest = self.rest();
         match rest.get(..n) {
@@ -191,6 +192,7 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// `Incomplete` if fewer than 8 bytes remain.
+    #[inline]
     pub fn u64(&mut self) -> Result<u64, DecodeError> {
         Ok(u64::from_le_bytes(self.array()?))
     }
@@ -199,6 +201,7 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// `Incomplete` if fewer than 8 bytes remain.
+    #[inline]
     pub fn i64(&mut self) -> Result<i64, DecodeError> {
         Ok(i64::from_le_bytes(self.array()?))
     }
@@ -231,6 +234,7 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// `Malformed` if no buffer could hold that length, `Incomplete` if the input is truncated.
+    #[inline]
     pub fn blob(&mut self) -> Result<&'a [u8], DecodeError> {
         let mut ahead = self.clone();
         let len = ahead.u64()?;
@@ -265,16 +269,19 @@ pub fn put_u16(out: &mut Vec<u8>, value: u16) {
 }
 
 /// Appends four bytes.
+#[inline]
 pub fn put_u32(out: &mut Vec<u8>, value: u32) {
     out.extend_from_slice(&value.to_le_bytes());
 }
 
 /// Appends a word.
+#[inline]
 pub fn put_u64(out: &mut Vec<u8>, value: u64) {
     out.extend_from_slice(&value.to_le_bytes());
 }
 
 /// Appends a signed word.
+#[inline]
 pub fn put_i64(out: &mut Vec<u8>, value: i64) {
     out.extend_from_slice(&value.to_le_bytes());
 }

@@ -39,6 +39,7 @@ impl Connection {
 
 impl Drop for Connection {
     fn drop(&mut self) {
+        let mut lost_server = None;
         let mut state = self.pool.lock();
         match self.session.take() {
             Some(mut session) if session.is_reusable() => {
@@ -56,12 +57,16 @@ impl Drop for Connection {
                     let before = state.idle.len();
                     (state.idle).retain(|idle| idle.session.address() != ended.address());
                     state.open -= before - state.idle.len();
-                    self.pool.inner.connector.forget_leader(ended.address());
+                    lost_server = Some(ended.address().to_owned());
                 }
             }
         }
         let has_waiters = state.waiters > 0;
         drop(state);
+        // Not under the pool's lock, which a search may take while it holds its own.
+        if let Some(address) = lost_server {
+            self.pool.inner.connector.forget_leader(&address);
+        }
         // A notification costs a system call even if nobody waits.
         if has_waiters {
             self.pool.inner.returned.notify_one();

@@ -110,7 +110,17 @@ impl PoolGroup {
 
     /// Closes the least recently used connections if too many are idle. The caller must not have locked a pool.
     pub(super) fn enforce_budget(&self) {
-        if self.idle.load(Ordering::Relaxed) <= self.idle_max {
+        self.evict_beyond(self.idle_max);
+    }
+
+    /// Gives up half of the budget, for a caller that cannot get a new connection. Idle ones may have used up the leader's
+    /// limit, or the descriptors of this process.
+    pub(super) fn make_room(&self) {
+        self.evict_beyond(self.idle_max / 2);
+    }
+
+    fn evict_beyond(&self, idle_max: usize) {
+        if self.idle.load(Ordering::Relaxed) <= idle_max {
             return;
         }
         let pools = lock(&self.pools);
@@ -120,10 +130,10 @@ impl PoolGroup {
             idle.extend(state.idle.iter().map(|it| (it.since, Arc::clone(&pool))));
         }
         // Another thread may have been faster.
-        let Some(last) = idle.len().checked_sub(self.idle_max + 1) else {
+        let Some(last) = idle.len().checked_sub(idle_max + 1) else {
             return;
         };
-        let last = last + EVICTED_AHEAD.min(self.idle_max / 8);
+        let last = last + EVICTED_AHEAD.min(idle_max / 8);
         idle.select_nth_unstable_by_key(last, |(since, _)| *since);
         let mut evicted = Vec::new();
         for (newest, pool) in &idle[..=last] {

@@ -21,6 +21,7 @@ macro_rules! integers {
         }
 
         impl FromValue for $t {
+            #[inline]
             fn from_value(value: ValueRef<'_>) -> Result<$t> {
                 let n = integer(value)?;
                 <$t>::try_from(n).map_err(|_| {
@@ -33,6 +34,7 @@ macro_rules! integers {
 
 integers!(i8, i16, i32, i64, isize, u8, u16, u32, u64, usize);
 
+#[inline]
 fn integer(value: ValueRef<'_>) -> Result<i64> {
     match value {
         ValueRef::Integer(n) | ValueRef::UnixTime(n) => Ok(n),

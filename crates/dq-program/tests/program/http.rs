@@ -496,7 +496,7 @@ fn request_that_gets_no_turn_has_no_effect() {
     let waiting = crowd(&http, 200, &text);
     wait_until(
         TIMEOUT,
-        || get(&http, "/db/query?timeout=100ms&q=SELECT+1"),
+        || post(&http, "/db/execute?timeout=100ms", r#"["SELECT 1"]"#),
         |it| it.status == 503,
     );
     let late = post(&http, "/db/execute?timeout=100ms", r#"["DROP TABLE t"]"#);
@@ -506,6 +506,8 @@ fn request_that_gets_no_turn_has_no_effect() {
         &post(&http, "/db/execute?db=other", r#"["CREATE TABLE t (a)"]"#),
         DONE,
     );
+    let read = get(&http, "/db/query?level=none&q=SELECT+count(*)+FROM+t");
+    assert_contains!(read.body, "[[0]]");
     holder.execute("COMMIT", ()).expect("committed");
     for mut client in waiting {
         assert_contains!(talk(&mut client, b""), "\"rows_affected\":1");

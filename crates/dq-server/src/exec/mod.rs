@@ -99,8 +99,8 @@ impl Work {
     fn next<'a>(&'a self, handle: &'a Handle) -> Option<&'a Prepared> {
         match self {
             Work::Prepare { .. } => None,
-            Work::ExecText(text) | Work::QueryText(text) => text.current.as_ref(),
-            Work::Batch(batch) => batch.text.current.as_ref(),
+            Work::ExecText(text) | Work::QueryText(text) => text.current.as_deref(),
+            Work::Batch(batch) => batch.text.current.as_deref(),
             Work::Exec(call) | Work::Query(call) => handle.statement(call.id),
         }
     }
@@ -177,7 +177,7 @@ pub struct Text {
     sql: SqlText,
     offset: usize,
     params: ParamsBuf,
-    current: Option<Prepared>,
+    current: Option<Box<Prepared>>,
     /// The current statement's size in bytes, if it is the whole script and should be cached.
     kept: Option<usize>,
     rows: Rows,
@@ -419,6 +419,7 @@ fn run_with(job: Job, on_slow: Option<&Notice>) -> Finished {
         pinned: 0,
         in_transaction: false,
         more_follow: false,
+        is_continuing: false,
         write_sets: Vec::new(),
     };
     let (mut outcome, permit) = budget.apply(|| match &mut work {

@@ -4,10 +4,6 @@
 //! is only cached on its second use, since SQL with inline values may never recur. After a schema change, `dq-vfs`
 //! makes SQLite re-prepare every statement.
 
-use std::collections::VecDeque;
-
-use xxhash_rust::xxh3::xxh3_64;
-
 use super::handle::Prepared;
 use crate::sql;
 use crate::statement_lru::{Cached, StatementLru};
@@ -16,21 +12,16 @@ use crate::statement_lru::{Cached, StatementLru};
 /// reach their memory limit.
 const BYTES_MAX: usize = 2 << 20;
 
-/// How many distinct SQL strings a connection remembers in order to detect a second use.
-const SEEN_MAX: usize = 1024;
-
 /// The longest SQL string that is cached, in bytes.
 const TEXT_MAX: usize = 16 * 1024;
 
 /// A connection's cached statements.
 #[derive(Debug, Default)]
 pub(super) struct StatementCache {
-    kept: StatementLru<Prepared>,
-    /// Hashes of SQL strings that have been seen once.
-    seen: VecDeque<u32>,
+    kept: StatementLru<Box<Prepared>>,
 }
 
-impl Cached for Prepared {
+impl Cached for Box<Prepared> {
     fn sql(&self) -> &[u8] {
         self.stmt.sql()
     }
@@ -39,35 +30,24 @@ impl Cached for Prepared {
 impl StatementCache {
     /// Returns whether an uncached SQL string has been seen before and is worth caching.
     pub(super) fn is_repeated(&mut self, text: &[u8]) -> bool {
-        if text.len() > TEXT_MAX || !sql::is_cacheable(text) {
-            return false;
-        }
-        let hash = xxh3_64(text) as u32;
-        if self.seen.contains(&hash) {
-            return true;
-        }
-        if self.seen.len() == SEEN_MAX {
-            self.seen.pop_front();
-        }
-        self.seen.push_back(hash);
-        false
+        text.len() <= TEXT_MAX && sql::is_cacheable(text) && self.kept.was_seen(text)
     }
 
     /// Removes the statement for this SQL from the cache and returns it with its size. The caller puts it back after
     /// use.
-    pub(super) fn take(&mut self, text: &[u8]) -> Option<(Prepared, usize)> {
+    pub(super) fn take(&mut self, text: &[u8]) -> Option<(Box<Prepared>, usize)> {
         self.kept.take(text)
     }
 
     /// Caches a finished statement, evicting the least recently used ones if necessary.
-    pub(super) fn keep(&mut self, mut prepared: Prepared, bytes: usize) {
+    pub(super) fn keep(&mut self, mut prepared: Box<Prepared>, bytes: usize) {
         prepared.stmt.clear_bindings();
         self.kept.put(prepared, bytes, BYTES_MAX);
     }
 
     /// Returns the most recently cached statement.
     pub(super) fn last(&mut self) -> Option<&mut Prepared> {
-        self.kept.last()
+        self.kept.last().map(Box::as_mut)
     }
 
     /// Empties the cache.
@@ -88,7 +68,7 @@ mod tests {
         let was_kept = kept.is_some();
         let (prepared, bytes) = kept.unwrap_or_else(|| {
             let stmt = db.prepare(sql.as_bytes()).expect("valid").stmt;
-            (Prepared::new(stmt.expect("one")), 1000)
+            (Box::new(Prepared::new(stmt.expect("one"))), 1000)
         });
         if was_kept || cache.is_repeated(sql.as_bytes()) {
             cache.keep(prepared, bytes);

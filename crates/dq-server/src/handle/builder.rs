@@ -276,6 +276,8 @@ impl NodeBuilder {
     ///
     /// Over budget, large requests that are still arriving are rejected with code 7 (SQLITE_NOMEM), and clients that do
     /// not read large responses are disconnected, largest first. A single response is always allowed, however large.
+    ///
+    /// The same amount limits the schemas and statements of all sessions, and again the caches of this node's readers.
     pub fn client_memory(mut self, bytes: usize) -> NodeBuilder {
         self.settings.client_memory_max = bytes;
         self

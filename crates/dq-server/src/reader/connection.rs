@@ -24,8 +24,9 @@ use crate::statement_lru::{Cached, StatementLru};
 /// The capacity of a connection's statement cache, in bytes: about a thousand simple statements.
 const STATEMENTS_BYTES: usize = 4 << 20;
 
-/// The same while the node's readers exceed their memory limit.
-const STATEMENTS_BYTES_MIN: usize = 256 << 10;
+/// The same while the node's readers exceed their memory limit. A cache that is this full also takes a statement only at
+/// its second use, since SQL with inline values may never recur.
+const STATEMENTS_BYTES_MIN: usize = 128 << 10;
 
 /// What a cached statement keeps of the buffer for its rows, in bytes.
 const ROW_BYTES: usize = 1024;
@@ -272,7 +273,7 @@ impl Connection {
             None => {
                 // The first statement since the connection was opened, or the schema changed, loads the schema.
                 let prepared = Box::new(match self.statements.bytes() {
-                    0 => warm_up(|| self.prepare(sql))?,
+                    0 => warm_up(&self.reader_pin.database().clone(), || self.prepare(sql))?,
                     _ => self.prepare(sql)?,
                 });
                 let bytes = prepared.stmt.memory() + sql.len() + ROW_BYTES;
@@ -290,7 +291,10 @@ impl Connection {
         } else {
             STATEMENTS_BYTES_MIN
         };
-        if !self.is_dirty {
+        let is_wanted = is_repeated
+            || self.statements.bytes() + bytes <= STATEMENTS_BYTES_MIN
+            || self.statements.was_seen(sql.as_bytes());
+        if is_wanted && !self.is_dirty {
             self.statements.put(prepared, bytes, bytes_max);
         }
         outcome

@@ -44,7 +44,8 @@ impl LongRun {
         let task = tokio::spawn(async move {
             let _ending = ending;
             let threads = Arc::clone(&reader.shared.watch_threads);
-            let result = threads.run(&sql, move || {
+            let database = reader.database.name.clone();
+            let result = threads.run(&database, &sql, move || {
                 Box::new(query(&reader)) as Box<dyn Any + Send>
             });
             let slot = Arc::new(Mutex::new(Some(result.await)));

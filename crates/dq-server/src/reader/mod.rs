@@ -176,6 +176,12 @@ impl Readers {
         &self.shared
     }
 
+    /// Returns the addresses of nodes that may know the leader, starting with this one.
+    #[doc(hidden)]
+    pub fn known(&self) -> &[String] {
+        &self.known
+    }
+
     /// See [`Node::reader`](crate::Node::reader).
     ///
     /// # Errors
@@ -374,7 +380,8 @@ impl Reader {
         sql: &str,
         read: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T> {
-        let result = self.shared.read_threads.run(sql, read).await?;
+        let threads = &self.shared.read_threads;
+        let result = threads.run(&self.database.name, sql, read).await?;
         Ok(result.unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
     }
 
@@ -471,7 +478,9 @@ impl Reader {
         match idle {
             Some(connection) => Ok(connection),
             None if self.pace == Pace::Short => Err(connection::too_long()),
-            None => warm_up(|| Connection::open(&self.shared, &self.database)),
+            None => warm_up(&self.database.name, || {
+                Connection::open(&self.shared, &self.database)
+            }),
         }
     }
 
@@ -486,7 +495,7 @@ impl Reader {
 
 /// Only the reads of tasks take turns.
 #[cfg(not(feature = "tokio"))]
-fn warm_up<T>(work: impl FnOnce() -> T) -> T {
+fn warm_up<T>(_database: &[u8], work: impl FnOnce() -> T) -> T {
     work()
 }
 

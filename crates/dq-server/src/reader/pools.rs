@@ -15,8 +15,8 @@ const SWEEPS: u32 = 4;
 
 const SWEEP_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
-/// Returns how many idle connections a node's pools keep in all, given the open file limit. With a fifth of it, a leader
-/// under the same limit can accept those of four other nodes.
+/// Returns how many idle connections a node's pools keep in all, given the open file limit. The leader has to
+/// accept those of all other nodes, usually under the same limit.
 pub fn idle_connections_max(files: u64) -> usize {
     (files / 5).min(2048) as usize
 }

@@ -31,6 +31,9 @@ const KEEP_ALIVE: Duration = Duration::from_secs(10);
 /// For how long a thread stays with the reads of one statement while others wait.
 const TIME_SLICE: Duration = Duration::from_millis(2);
 
+/// Bounds the threads when many databases are cold at once.
+const WARM_UPS_PER_TURN: usize = 8;
+
 thread_local! {
     /// The queue that this thread serves.
     static OWNER: OnceCell<Arc<ReadThreads>> = const { OnceCell::new() };
@@ -38,7 +41,16 @@ thread_local! {
     static TURN: Cell<Option<Instant>> = const { Cell::new(None) };
 }
 
+/// What the queue tells reads apart by: the hashes of their database's name and of their SQL.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
+struct Statement {
+    database: u64,
+    sql: u64,
+}
+
 type Job = Box<dyn FnOnce() + Send>;
+
+type Pop = fn(&mut VecDeque<Job>) -> Option<Job>;
 
 /// A queue of reads, and the threads that run them.
 pub(super) struct ReadThreads {
@@ -53,13 +65,13 @@ pub(super) struct ReadThreads {
 #[derive(Default)]
 struct State {
     /// The waiting reads of each statement. The statement at the front is next.
-    queue: LinkedHashMap<u64, VecDeque<Job>>,
+    queue: LinkedHashMap<Statement, VecDeque<Job>>,
     /// The statement of the read that was queued last.
-    newest: u64,
+    newest: Statement,
     /// When each read that has a turn began, oldest first.
     turns: VecDeque<Instant>,
-    /// Further turns, whose reads are [warming up](warm_up).
-    warming: usize,
+    /// The database of each read that is [warming up](warm_up).
+    warming: Vec<u64>,
     threads: usize,
     /// The threads that wait for [`ReadThreads::wake`].
     sleeping: usize,
@@ -98,6 +110,7 @@ impl ReadThreads {
     /// No thread can be started.
     pub(super) async fn run<T: Send + 'static>(
         self: &Arc<Self>,
+        database: &[u8],
         sql: &str,
         read: impl FnOnce() -> T + Send + 'static,
     ) -> Result<thread::Result<T>> {
@@ -110,7 +123,11 @@ impl ReadThreads {
                 let _ = sender.send(catch_unwind(AssertUnwindSafe(read)));
             }
         });
-        self.push(xxh3_64(sql.as_bytes()), job).map_err(|error| {
+        let statement = Statement {
+            database: xxh3_64(database),
+            sql: xxh3_64(sql.as_bytes()),
+        };
+        self.push(statement, job).map_err(|error| {
             Error::new(
                 ErrorKind::Io,
                 format!("cannot start a thread for a read: {error}"),
@@ -125,7 +142,7 @@ impl ReadThreads {
         self.wake.notify_all();
     }
 
-    fn push(self: &Arc<Self>, statement: u64, job: Job) -> io::Result<()> {
+    fn push(self: &Arc<Self>, statement: Statement, job: Job) -> io::Result<()> {
         let mut state = lock(&self.state);
         if state.threads == 0 {
             self.spawn(&mut state)?;
@@ -141,7 +158,7 @@ impl ReadThreads {
 
     /// Makes sure that a thread will start the next read, either now or when the oldest turn expires.
     fn attend_queue(self: &Arc<Self>, mut state: MutexGuard<'_, State>) {
-        let is_timed = state.has_timer && state.turns_taken() >= self.turns;
+        let is_timed = state.has_timer && self.next_in_rotation(&state).is_none();
         if state.queue.is_empty() || state.is_waking || is_timed {
             return;
         }
@@ -154,6 +171,24 @@ impl ReadThreads {
         {
             log::debug!("a read has to wait: cannot start a thread: {error}");
         }
+    }
+
+    /// Returns whether a read of this statement may start. A warm-up takes a turn only from its own database.
+    fn has_turn(&self, state: &State, statement: &Statement) -> bool {
+        let own = state.warming.iter().filter(|it| **it == statement.database);
+        state.turns.len() + own.count() < self.turns
+    }
+
+    fn next_in_rotation(&self, state: &State) -> Option<Statement> {
+        if state.turns.len() >= self.turns || state.warming.len() >= WARM_UPS_PER_TURN * self.turns
+        {
+            return None;
+        }
+        state
+            .queue
+            .keys()
+            .copied()
+            .find(|it| self.has_turn(state, it))
     }
 
     fn spawn(self: &Arc<Self>, state: &mut State) -> io::Result<()> {
@@ -173,19 +208,21 @@ impl ReadThreads {
         let mut state = lock(&self.state);
         state.is_waking = false;
         loop {
-            let (now, taken) = (Instant::now(), state.turns_taken());
+            let (now, taken) = (Instant::now(), state.turns.len());
             state.turns.retain(|began| now - *began < self.slow_after);
-            if state.turns_taken() < self.turns && !state.queue.is_empty() {
-                let preferred = if state.turns_taken() < taken {
-                    let newest = state.newest;
-                    state.take(newest, VecDeque::pop_back)
+            if let Some(next) = self.next_in_rotation(&state) {
+                let (preferred, pop): (_, Pop) = if state.turns.len() < taken {
+                    (Some(state.newest), VecDeque::pop_back)
                 } else {
-                    let serving = serving.filter(|_| now - since < TIME_SLICE);
-                    serving.and_then(|statement| state.take(statement, VecDeque::pop_front))
+                    (
+                        serving.filter(|_| now - since < TIME_SLICE),
+                        VecDeque::pop_front,
+                    )
                 };
-                let job = preferred.or_else(|| {
-                    (serving, since) = (state.queue.keys().next().copied(), now);
-                    state.take(serving?, VecDeque::pop_front)
+                let preferred = preferred.filter(|it| self.has_turn(&state, it));
+                let job = preferred.and_then(|it| state.take(it, pop)).or_else(|| {
+                    (serving, since) = (Some(next), now);
+                    state.take(next, VecDeque::pop_front)
                 });
                 state.begin_turn(now);
                 self.attend_queue(state);
@@ -218,12 +255,14 @@ impl ReadThreads {
 
 /// Runs `work`, which opens a connection or loads its schema. That time does not make a read slow. Otherwise a large schema
 /// would admit ever more reads, each of which loads it again.
-pub(super) fn warm_up<T>(work: impl FnOnce() -> T) -> T {
-    struct Warming(Arc<ReadThreads>);
+pub(super) fn warm_up<T>(database: &[u8], work: impl FnOnce() -> T) -> T {
+    struct Warming(Arc<ReadThreads>, u64);
     impl Drop for Warming {
         fn drop(&mut self) {
             let mut state = lock(&self.0.state);
-            state.warming -= 1;
+            if let Some(at) = state.warming.iter().position(|it| *it == self.1) {
+                state.warming.swap_remove(at);
+            }
             state.begin_turn(Instant::now());
         }
     }
@@ -232,18 +271,15 @@ pub(super) fn warm_up<T>(work: impl FnOnce() -> T) -> T {
         let threads = OWNER.with(|owner| owner.get().cloned())?;
         let mut state = lock(&threads.state);
         state.end_turn();
-        state.warming += 1;
-        drop(state);
-        Some(Warming(threads))
+        let database = xxh3_64(database);
+        state.warming.push(database);
+        threads.attend_queue(state);
+        Some(Warming(threads, database))
     });
     work()
 }
 
 impl State {
-    fn turns_taken(&self) -> usize {
-        self.turns.len() + self.warming
-    }
-
     fn begin_turn(&mut self, now: Instant) {
         self.turns.push_back(now);
         TURN.set(Some(now));
@@ -258,7 +294,7 @@ impl State {
     }
 
     /// Takes a read of this statement, and sends its others to the back of the queue.
-    fn take(&mut self, statement: u64, pop: fn(&mut VecDeque<Job>) -> Option<Job>) -> Option<Job> {
+    fn take(&mut self, statement: Statement, pop: Pop) -> Option<Job> {
         let mut waiting = self.queue.remove(&statement)?;
         let job = pop(&mut waiting);
         if !waiting.is_empty() {
@@ -283,16 +319,21 @@ mod tests {
     const TIMEOUT: Duration = Duration::from_secs(120);
 
     /// Queues a read of each statement. It reports its start, and runs until the returned sender is dropped.
-    fn queue(threads: &Arc<ReadThreads>, statements: &[u64]) -> (Receiver<u64>, Sender<()>) {
+    fn queue(
+        threads: &Arc<ReadThreads>,
+        database: &[u8],
+        statements: &[u64],
+    ) -> (Receiver<u64>, Sender<()>) {
         let ((report, started), (hold, released)) = (unbounded(), unbounded::<()>());
-        for &statement in statements {
+        let database = xxh3_64(database);
+        for &sql in statements {
             let (report, released) = (report.clone(), released.clone());
             let job = Box::new(move || {
-                report.send(statement).unwrap();
+                report.send(sql).unwrap();
                 released.recv().unwrap_err();
                 thread::sleep(TIME_SLICE);
             });
-            threads.push(statement, job).unwrap();
+            threads.push(Statement { database, sql }, job).unwrap();
         }
         (started, hold)
     }
@@ -300,25 +341,27 @@ mod tests {
     #[test]
     fn statements_take_turns_on_few_threads() {
         let threads = ReadThreads::new(1, TIMEOUT, 512);
-        let (first, hold) = queue(&threads, &[0]);
+        let (first, hold) = queue(&threads, b"a", &[0]);
         first.recv_timeout(TIMEOUT).unwrap();
-        let (started, _) = queue(&threads, &[1, 1, 1, 1, 2, 2, 3]);
+        let (started, _) = queue(&threads, b"a", &[1, 1, 1, 1, 2, 2, 3]);
         drop(hold);
         assert_eq!(Vec::from_iter(started), [1, 2, 3, 1, 2, 1, 1]);
         assert!(lock(&threads.state).threads <= 2);
     }
 
     #[test]
-    fn turn_lasts_through_a_warm_up_and_then_goes_to_the_newest_read() {
+    fn warm_up_holds_only_its_database_and_an_expired_turn_goes_to_the_newest_read() {
         let threads = ReadThreads::new(1, Duration::from_millis(1), 2);
         let (proceed, proceeds) = crossbeam_channel::bounded::<()>(0);
         let job = Box::new(move || {
-            warm_up(|| proceeds.iter().take(2).count());
+            warm_up(b"a", || proceeds.iter().take(2).count());
             proceeds.recv().unwrap_err();
         });
-        threads.push(0, job).unwrap();
+        threads.push(Statement::default(), job).unwrap();
         proceed.send(()).unwrap();
-        let (started, _hold) = queue(&threads, &[1, 2, 3]);
+        let (other, _) = queue(&threads, b"b", &[1]);
+        other.recv_timeout(TIMEOUT).unwrap();
+        let (started, _hold) = queue(&threads, b"a", &[1, 2, 3]);
         started.recv_timeout(Duration::from_millis(50)).unwrap_err();
         proceed.send(()).unwrap();
         assert_eq!(started.recv_timeout(TIMEOUT), Ok(3));
@@ -327,7 +370,7 @@ mod tests {
     #[test]
     fn slow_reads_give_up_their_turns_up_to_the_thread_limit() {
         let threads = ReadThreads::new(2, Duration::from_millis(1), 10);
-        let (started, hold) = queue(&threads, &[1; 30]);
+        let (started, hold) = queue(&threads, b"a", &[1; 30]);
         for _ in 0..10 {
             started.recv_timeout(TIMEOUT).unwrap();
         }

@@ -101,6 +101,18 @@ fn pools_share_their_search_and_keep_the_connections_used_last() {
 }
 
 #[test]
+fn idle_connections_make_room_at_the_leaders_limit() {
+    let (node, _dir, _) = common::alone_with(|it| it.connections_max(30));
+    let own = node.pool("own");
+    let _in_process = Vec::from_iter((0..30).map(|_| own.get().unwrap()));
+    let group = PoolGroup::new(Config::new(), MemStore::new([node.address()]), 40);
+    let pools = Vec::from_iter((1..=50).map(|name| group.pool(Config::new(), &[name])));
+    for pool in &pools {
+        pool.get().unwrap();
+    }
+}
+
+#[test]
 fn idle_connections_expire_without_another_call() {
     let (builder, _dir) = common::builder(1);
     let config = Config::new().idle_timeout(Duration::from_millis(200));

@@ -87,24 +87,27 @@ fn statements_stay_prepared_beside_a_large_schema() {
         reader.query_optional::<String>(&sql, (1,)).unwrap();
         pool.query_optional::<String>(&sql, (1,)).unwrap();
     }
-    let with_runs = "SELECT count(*) FROM sqlite_stmt WHERE sql LIKE 'SELECT name %' AND run = ?";
-    assert_eq!(reader.query_one::<i64>(with_runs, (3,)).unwrap(), 300);
-    // The node keeps a statement from its second use.
-    assert_eq!(pool.query_one::<i64>(with_runs, (2,)).unwrap(), 300);
+    // A statement is kept from its second use at the latest.
+    let reused = "SELECT count(*) FROM sqlite_stmt WHERE sql LIKE 'SELECT name %' AND run >= 2";
+    assert_eq!(reader.query_one::<i64>(reused, ()).unwrap(), 300);
+    assert_eq!(pool.query_one::<i64>(reused, ()).unwrap(), 300);
 }
 
 #[test]
 fn statement_cache_is_bounded_and_keeps_what_recurs() {
     let node = Node::temporary().unwrap();
     let reader = node.reader("d").unwrap();
-    for n in 0..1000 {
-        for sql in ["SELECT 1", &format!("SELECT length('{n:8000}')")] {
-            reader.query_one::<i64>(sql, ()).unwrap();
+    for memory in [0..1 << 20, 2 << 20..5 << 20] {
+        for n in 0..500 {
+            for sql in ["SELECT 1", &format!("SELECT length('{n:8000}')")] {
+                reader.query_one::<i64>(sql, ()).unwrap();
+            }
         }
+        let used = node.metrics().unwrap().levels.sqlite_memory;
+        assert!(memory.contains(&used), "{used}");
     }
     let runs = "SELECT run FROM sqlite_stmt WHERE sql = 'SELECT 1'";
     assert_eq!(reader.query_one::<i64>(runs, ()).unwrap(), 1000);
-    assert!(node.metrics().unwrap().levels.sqlite_memory < 5 << 20);
 }
 
 #[tokio::test]

@@ -57,6 +57,7 @@ impl Handle {
     }
 
     /// Locks the connection for this thread. Waits only if a statement and its `Db` are used on different threads.
+    #[inline]
     pub(super) fn enter(&self) -> Entered<'_> {
         let serial = process::serial();
         while self.locked.swap(true, Ordering::Acquire) {
@@ -290,6 +291,7 @@ impl Entered<'_> {
 }
 
 impl Drop for Entered<'_> {
+    #[inline]
     fn drop(&mut self) {
         ffi::set_inside(self.outside);
         self.shared().memory.add_since(self.entered_at);

@@ -40,7 +40,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use self::results::{ResultFormat, Results};
-use self::sessions::{REQUESTS_MAX, Sessions, Turn};
+use self::sessions::{Lane, QUERIES_MAX, REQUESTS_MAX, Sessions, Turn};
 use self::statement::{PARTS_MAX, Statements};
 use super::auth::{Access, Level, Permission};
 use super::client::{Client, STOPPING};
@@ -53,7 +53,8 @@ use crate::sql::splitter;
 use crate::sql::write_lock::BUSY_TIMEOUT_MS;
 
 /// Maximum blocking threads. Each running request may need one, to find the leader or to send a large request.
-pub(super) const THREADS_MAX: usize = REQUESTS_MAX + watch::THREADS_MAX + watch::OPENING_MAX;
+pub(super) const THREADS_MAX: usize =
+    REQUESTS_MAX + QUERIES_MAX + watch::THREADS_MAX + watch::OPENING_MAX;
 
 /// Maximum bytes of a request body.
 const BODY_MAX: usize = 16 << 20;
@@ -67,7 +68,7 @@ const MEMORY: usize = 256 << 20;
 /// Memory budget in bytes for the requests that are running, by [`working_memory`]. Others wait.
 const WORKING_MEMORY: usize = 256 << 20;
 
-/// A request that needs no more than this never waits for memory. [`REQUESTS_MAX`] bounds the sum of these.
+/// A request that needs no more than this never waits for memory. The number of turns bounds the sum of these.
 const WORKING_MEMORY_FREE: usize = 512 << 10;
 
 /// JSON of more than this many bytes is parsed and written on another thread.
@@ -133,13 +134,19 @@ impl Sql {
     /// Waits until a request that arrived at `began` may run. It must keep the result until it has its response.
     async fn turn(
         &self,
+        endpoint: Endpoint,
         began: Instant,
         parameters: &Parameters,
         access: &Access,
         client: &Client,
     ) -> Result<Turn, Failure> {
         let limit = time(parameters)?;
-        let turn = self.sessions.turn(access, client.address());
+        let lane = match endpoint {
+            Endpoint::Query if max_age(parameters)? == Some(Duration::ZERO) => Lane::Query,
+            Endpoint::Query => Lane::StaleQuery,
+            Endpoint::Execute | Endpoint::Request => Lane::MayWrite,
+        };
+        let turn = self.sessions.turn(lane, access, client.address());
         let turn = client.until_stopped(timeout(limit.saturating_sub(began.elapsed()), turn));
         turn.await?.map_err(|_| {
             Failure::unavailable(format!(
@@ -158,7 +165,9 @@ impl Sql {
         match parameters.get("q") {
             Some(sql) if !sql.is_empty() => {
                 let began = Instant::now();
-                let _turn = self.turn(began, parameters, access, client).await?;
+                let _turn = self
+                    .turn(Endpoint::Query, began, parameters, access, client)
+                    .await?;
                 let statements = Statements::from_text(sql.as_bytes()).map_err(Failure::bad)?;
                 (self.respond(
                     Endpoint::Query,
@@ -200,7 +209,9 @@ impl Sql {
                 .await?;
             _working = Some(turn.map_err(|_| overloaded())?);
         }
-        let _turn = self.turn(began, parameters, access, client).await?;
+        let _turn = self
+            .turn(endpoint, began, parameters, access, client)
+            .await?;
         let waited = began.elapsed();
         let parse = if is_text {
             Statements::from_text

@@ -17,11 +17,15 @@ use crate::http::auth::{Access, Level};
 use crate::http::quota::FairSemaphore;
 use crate::lock;
 
-/// The number of requests that run at once. Others wait.
+/// The number of requests that may write and run at once. Others wait.
 pub(super) const REQUESTS_MAX: usize = 256;
 
 /// The same for one database and level of access, so that a locked database cannot hold up the others.
 const DATABASE_REQUESTS_MAX: usize = 160;
+
+/// The number of queries that run at once, and again of those that accept stale data. Each kind has its own turns, since it
+/// can succeed while the others wait for a lock or a leader.
+pub(super) const QUERIES_MAX: usize = 160;
 
 /// The number of requests for one database that are in flight to the leader. Others wait.
 const POOL_SIZE: usize = 96;
@@ -43,6 +47,8 @@ pub(super) struct Sessions {
     address: String,
     databases: Mutex<HashMap<(String, Level), Arc<Database>>>,
     running: FairSemaphore,
+    queries: FairSemaphore,
+    stale_queries: FairSemaphore,
     repeats: FairSemaphore,
     /// Whether this node's last attempt to confirm that it has all acknowledged writes succeeded. A spare never can,
     /// and neither can a follower of C dqlite.
@@ -61,8 +67,15 @@ struct Database {
 
 /// Counts a request as running until it is dropped.
 pub(super) struct Turn {
-    _permits: [[OwnedSemaphorePermit; 2]; 2],
-    _database: Arc<Database>,
+    _of_node: [OwnedSemaphorePermit; 2],
+    _of_database: Option<([OwnedSemaphorePermit; 2], Arc<Database>)>,
+}
+
+/// The queue in which a request waits for its turn.
+pub(super) enum Lane {
+    MayWrite,
+    Query,
+    StaleQuery,
 }
 
 impl Sessions {
@@ -73,6 +86,8 @@ impl Sessions {
             address,
             databases: Mutex::default(),
             running: FairSemaphore::new(REQUESTS_MAX),
+            queries: FairSemaphore::new(QUERIES_MAX),
+            stale_queries: FairSemaphore::new(QUERIES_MAX),
             repeats: FairSemaphore::new(REPEATS_MAX),
             is_current: AtomicBool::new(false),
             is_probing: AtomicBool::new(false),
@@ -80,14 +95,19 @@ impl Sessions {
     }
 
     /// Waits until a client's request may run.
-    pub(super) async fn turn(&self, access: &Access, client: IpAddr) -> Turn {
-        let database = self.database(access);
+    pub(super) async fn turn(&self, lane: Lane, access: &Access, client: IpAddr) -> Turn {
+        let (turns, _of_database) = match lane {
+            Lane::Query => (&self.queries, None),
+            Lane::StaleQuery => (&self.stale_queries, None),
+            Lane::MayWrite => {
+                let database = self.database(access);
+                let permits = database.running.acquire(client).await;
+                (&self.running, Some((permits, database)))
+            }
+        };
         Turn {
-            _permits: [
-                database.running.acquire(client).await,
-                self.running.acquire(client).await,
-            ],
-            _database: database,
+            _of_node: turns.acquire(client).await,
+            _of_database,
         }
     }
 
@@ -197,7 +217,7 @@ impl Sessions {
             running: FairSemaphore::new(DATABASE_REQUESTS_MAX),
             leader: pools.pool(config(pool_size(level)), name),
             in_flight: FairSemaphore::new(pool_size(level)),
-            local: pools.pool_at(config(REQUESTS_MAX), name, &self.address),
+            local: pools.pool_at(config(usize::MAX), name, &self.address),
         });
         all.insert(key, database.clone());
         database

@@ -453,12 +453,12 @@ impl Run<'_> {
                 }
             }
             // The batch's COMMIT gets a job of its own, so that the node can still cancel it.
-            let continues = batch.stage == Stage::Scripts
+            self.is_continuing = batch.stage == Stage::Scripts
                 && batch.in_transaction
                 && slice_end.is_some_and(|end| Instant::now() < end)
                 && batch.unparsed_bytes() <= INLINE_TEXT_BYTES
-                && handle.db.txn_state() == TxnState::Write;
-            if !continues {
+                && (self.is_continuing || handle.db.txn_state() == TxnState::Write);
+            if !self.is_continuing {
                 break;
             }
             batch
@@ -504,7 +504,7 @@ impl Run<'_> {
             batch.stage = Stage::End;
             return Ok(());
         }
-        if self.rights.has_write_lock && db.autocommit() && !prepared.needs_write_lock() {
+        if self.rights.has_write_lock && !prepared.needs_write_lock() && db.autocommit() {
             // The node takes the lock back first: other writers must not wait for a query.
             return Err(Outcome::Yield);
         }
@@ -801,7 +801,8 @@ impl Bindings {
             return Err(BindError::UnknownName(name.to_vec()));
         }
         self.taken += count;
-        self.rest = self.rest.slice_ref(positional.0);
+        let left = positional.0.len();
+        keep_last(&mut self.rest, left);
         Ok(())
     }
 }

@@ -27,6 +27,8 @@ pub(super) struct Run<'l> {
     pub(super) in_transaction: bool,
     /// The current statement is not the last one of its script.
     pub(super) more_follow: bool,
+    /// An earlier statement of this job has left a write transaction open, so its grant still applies.
+    pub(super) is_continuing: bool,
     pub(super) write_sets: Vec<WriteSet>,
 }
 
@@ -41,6 +43,9 @@ impl Run<'_> {
     /// Tells the VFS which version to pin and whether writes are allowed. An open transaction keeps its pin. Otherwise
     /// writes and the first read of an explicit transaction pin the head.
     fn grant(&mut self, db: &mut Db, writes: bool) {
+        if self.is_continuing {
+            return;
+        }
         let on_head = writes || !db.autocommit();
         let pin = if on_head {
             self.rights.head.clone()
@@ -231,7 +236,7 @@ impl Run<'_> {
         let all = all.filter(|all| prepared.tail == all.len());
         let is_kept = all.is_some_and(|all| handle.cache.is_repeated(all));
         text.offset += prepared.tail;
-        text.current = prepared.stmt.map(Prepared::new);
+        text.current = prepared.stmt.map(|stmt| Box::new(Prepared::new(stmt)));
         let kept = text.current.as_ref().filter(|_| is_kept);
         text.kept = kept.map(|it| it.stmt.memory());
         Ok(text.current.is_some())
@@ -279,7 +284,8 @@ impl Run<'_> {
         if rights.inline && prepared.is_slow() {
             return Err(Outcome::Elsewhere);
         }
-        self.in_transaction = !db.autocommit() && !prepared.stmt.actions().controls_transaction;
+        let is_open = self.is_continuing || !db.autocommit();
+        self.in_transaction = is_open && !prepared.stmt.actions().controls_transaction;
         self.notice_after(db, INLINE_STEPS);
         self.grant(db, prepared.writes() && self.rights.has_write_lock);
         Ok(())

@@ -96,6 +96,8 @@ pub(crate) struct EventLoop {
     parts: Parts,
     busy_poll: BusyPoll,
     sockets: Sockets,
+    /// How many of them are in memory. Those need no descriptor, and do not count against the limit.
+    pipes: usize,
     /// Connections that have not sent anything yet.
     pending: PendingConnections<ConnId>,
     next_conn: ConnId,
@@ -188,6 +190,7 @@ impl EventLoop {
             parts,
             busy_poll: BusyPoll::default(),
             sockets: Sockets::default(),
+            pipes: 0,
             pending: PendingConnections::default(),
             next_conn: FIRST_CONN,
             events: VecDeque::new(),

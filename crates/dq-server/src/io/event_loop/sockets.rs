@@ -42,7 +42,7 @@ impl EventLoop {
                         .handshakes
                         .as_ref()
                         .map_or(0, Handshakes::in_progress);
-                    let open = self.sockets.len() + handshakes;
+                    let open = self.sockets.len() - self.pipes + handshakes;
                     let full = open >= self.parts.connections_max;
                     if full && !self.refusing {
                         log::warn!(
@@ -131,6 +131,7 @@ impl EventLoop {
         let network = socket.network();
         socket.pending = Some(network);
         self.pending.insert(network, id);
+        self.pipes += usize::from(socket.is_pipe());
         self.sockets.insert(id, socket);
         self.feed(match peer {
             Some(peer) => {
@@ -291,6 +292,7 @@ impl EventLoop {
 
     pub(super) fn remove(&mut self, id: ConnId) {
         if let Some(mut socket) = self.sockets.remove(&id) {
+            self.pipes -= usize::from(socket.is_pipe());
             if let Some(network) = socket.pending {
                 self.pending.remove(network, id);
             }

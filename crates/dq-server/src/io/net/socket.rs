@@ -203,6 +203,10 @@ impl Socket {
         matches!(&self.stream, Stream::Pipe(pipe) if pipe.is_closed())
     }
 
+    pub(crate) fn is_pipe(&self) -> bool {
+        matches!(self.stream, Stream::Pipe(_))
+    }
+
     /// Like [`Socket::flush`], and registers for write events only while data remains. A unix socket reports
     /// writability whenever the other end reads, which would otherwise wake the event loop twice per request.
     pub(crate) fn flush_watched(&mut self, registry: &Registry) -> io::Result<()> {
