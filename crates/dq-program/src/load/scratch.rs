@@ -70,9 +70,9 @@ impl Scratch {
 
     /// Takes over what a database without tables may already have.
     pub(crate) fn copy_header(&mut self, session: &mut Session) -> Result<()> {
-        for name in ["auto_vacuum", "user_version", "application_id"] {
-            let value: i64 = session.query_one(&format!("SELECT * FROM pragma_{name}"), ())?;
-            if value != 0 {
+        for name in ["encoding", "auto_vacuum", "user_version", "application_id"] {
+            let sql = format!("SELECT quote({name}) FROM pragma_{name} WHERE {name} != 0");
+            if let Some(value) = session.query_optional::<String>(&sql, ())? {
                 self.query(&format!("PRAGMA {name}={value}"))?;
             }
         }

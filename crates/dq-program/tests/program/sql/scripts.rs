@@ -263,3 +263,12 @@ fn replacing_tables_keeps_the_header_that_the_script_sets() {
         .rows::<(String, i64)>("SELECT hex(a), auto_vacuum FROM t, pragma_auto_vacuum");
     assert_eq!(found, [("6100".to_owned(), 2)]);
 }
+
+#[test]
+fn import_keeps_the_encoding_of_an_emptied_database() {
+    let server = single(&[]);
+    let app = pool([&server], "app");
+    app.run("PRAGMA encoding='UTF-16le'; CREATE TABLE old(a); DROP TABLE old");
+    load_with("import", &server, "CREATE TABLE t AS SELECT 'a' a;");
+    assert_eq!(app.rows::<String>("SELECT hex(a) FROM t"), ["6100"]);
+}
