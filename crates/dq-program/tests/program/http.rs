@@ -454,6 +454,9 @@ fn metric(http: &str, name: &str) -> usize {
 
 #[test]
 fn hundreds_of_clients_keep_their_connections_and_take_turns() {
+    if !crate::http_watch::allow_streams(600) {
+        return;
+    }
     let (server, http) = start_with(Options::default());
     create_table(&http);
     let body = r#"["INSERT INTO t VALUES (1)"]"#;

@@ -194,7 +194,7 @@ fn watches_do_not_starve_other_requests() {
 }
 
 /// Lets this process open `count` streams, and returns whether a node may as well.
-fn allow_streams(count: u64) -> bool {
+pub(crate) fn allow_streams(count: u64) -> bool {
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).expect("a limit");
     setrlimit(Resource::RLIMIT_NOFILE, hard, hard).expect("may be raised");
     let is_enough = hard >= 4 * count;
