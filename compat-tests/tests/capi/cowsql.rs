@@ -45,7 +45,13 @@ fn migrate(servers: &mut [Server], lib: &Path, rows: &mut i64) {
         );
         write(servers, rows);
         wait_for(TIMEOUT, "the transfer", || {
-            let _ = cluster(&*servers).transfer(Some(servers[at].id()));
+            let transfer = cluster(&*servers).transfer(Some(servers[at].id()));
+            // A cowsql member that has just caught up may ignore transfers until it restarts, even in a cluster without dq.
+            if transfer.is_err() && !lib.starts_with(crate::library()) && leader_of(servers) != at {
+                servers[at].kill().expect("killed");
+                servers[at].start_again().expect("it starts");
+                write(servers, rows);
+            }
             leader_of(servers) == at
         });
         write(servers, rows);
