@@ -7,7 +7,7 @@ use std::{fmt, io};
 
 use dq_client::{Cluster, Config, Leader, MemStore};
 use dq_server::Dial;
-use dq_server::internals::address::Tunnel;
+use dq_server::internals::dial::Tunnel;
 
 /// Timeout for connecting and for each request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,4 +1,4 @@
-//! Drives the node into each of its memory limits. The harness checks `Node::usage` against the limits after every
+//! Drives the node into each of its memory limits. The harness checks `Replica::usage` against the limits after every
 //! step, so most of these tests only need to fill something up.
 
 use std::thread;

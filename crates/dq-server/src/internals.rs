@@ -3,18 +3,16 @@
 pub use crate::boot::{Boot, Loaded, stale_segment};
 pub use crate::config::Settings;
 pub use crate::handle::page_memory;
-pub use crate::io::disk::{
-    directory, lease_file as lease, snapshot, snapshot_transfer as receiver, storage,
-};
-pub use crate::io::net::{dial as address, listener};
-pub use crate::io::peer::reconnect as outbound;
+pub use crate::io::disk::{directory, lease_file, snapshot, snapshot_transfer, storage};
+pub use crate::io::net::{dial, listener};
+pub use crate::io::peer::reconnect;
 pub use crate::io::sys::{clock, threads};
 pub use crate::join::plan;
 pub use crate::metrics::endpoint::MetricsEndpoint;
 pub use crate::metrics::text::backup_metrics_text;
 pub use crate::offline;
 pub use crate::reader::Readers;
-pub use crate::reader::invalidation as watches;
+pub use crate::reader::invalidation;
 pub use crate::reader::pools::idle_connections_max;
 pub use crate::sql::leaves_no_trace;
 
@@ -25,12 +23,10 @@ pub mod exec {
 
 /// The state machine.
 pub mod node {
-    /// The earlier name of [`Replica`].
-    pub use crate::node::Replica as Node;
-    pub use crate::node::databases::{self as database, apply};
-    pub use crate::node::raft::codec as messages;
-    pub use crate::node::request::read_confirmation as reads;
-    pub use crate::node::sessions::connection as session;
+    pub use crate::node::databases::{self, apply};
+    pub use crate::node::raft::codec;
+    pub use crate::node::request::read_confirmation;
+    pub use crate::node::sessions::connection;
     pub use crate::node::{
         BootstrapError, IncomingSnapshotError, Input, Output, Polled, ProbeResponse,
         ReceivedSnapshot, Replica,

@@ -127,7 +127,7 @@ mod node;
 mod sql;
 mod statement_lru;
 
-// Hidden but public, because applications written for release 67be88e may use these paths.
+// Hidden but public, because applications written before 0.1 may use these paths.
 #[doc(hidden)]
 pub mod io;
 #[doc(hidden)]

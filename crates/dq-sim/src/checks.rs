@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use dq_raft::{Driver, EntryKind, LogEntry, Message, RaftRole, SnapshotMeta, Usage};
-use dq_server::internals::node::Node;
+use dq_server::internals::node::Replica;
 use dq_server::internals::node::apply;
 use dq_vfs::{Version, Vfs};
 use dq_wire::Configuration;
@@ -163,7 +163,7 @@ impl Checks {
     }
 
     /// Checks that the node's memory is within its bounds.
-    fn check_memory(&mut self, machine: &Node) -> Result<(), String> {
+    fn check_memory(&mut self, machine: &Replica) -> Result<(), String> {
         let mut at = 0;
         let mut beyond = None;
         machine.usage(|Usage { what, held, bound }| {
@@ -186,7 +186,7 @@ impl Checks {
     }
 
     /// Checks a node after a step.
-    pub(crate) fn check_node(&mut self, node: usize, machine: &Node) -> Result<(), String> {
+    pub(crate) fn check_node(&mut self, node: usize, machine: &Replica) -> Result<(), String> {
         let driver = machine.driver();
         self.check_term(node, driver)?;
         self.check_memory(machine)?;
@@ -305,7 +305,7 @@ impl Checks {
 
     /// Checks that after a restart, replaying the snapshot and log reproduces the databases that the node had at index
     /// `applied`. This does not depend on there being a leader.
-    pub(crate) fn check_disk(&self, machine: &Node, applied: u64) -> Result<(), String> {
+    pub(crate) fn check_disk(&self, machine: &Replica, applied: u64) -> Result<(), String> {
         let driver = machine.driver();
         let begin = driver.applied_index();
         // A step may apply several entries, so not all indexes are known.

@@ -15,7 +15,7 @@ use dq_raft::{
     SnapshotWriter,
 };
 use dq_server::internals::node::{IncomingSnapshotError, Input, Output};
-use dq_server::internals::receiver;
+use dq_server::internals::snapshot_transfer;
 pub use dq_server::internals::storage::DiskWork;
 use dq_server::internals::storage::{self, Log};
 use dq_vfs::{Version, Vfs};
@@ -154,7 +154,7 @@ impl Host {
         let received = SnapshotWriter::create(self.disk().clone(), meta, size, self.compression)
             .map_err(IncomingSnapshotError::Store)
             .and_then(|writer| {
-                receiver::receive(writer, size, &self.vfs, chunks.into_iter(), |_| ())
+                snapshot_transfer::receive(writer, size, &self.vfs, chunks.into_iter(), |_| ())
             });
         Some(Input::SnapshotReceived(conn, Box::new(received)))
     }

@@ -15,10 +15,10 @@ use dq_raft::{
     Bounds, Compression, DataDir, DiskError, DiskOp, OpenError, Options, ReadMode, RecoverError,
     RecoverOptions, SnapshotError,
 };
-use dq_server::internals::node::reads::NoReadIndex;
+use dq_server::internals::node::read_confirmation::NoReadIndex;
 use dq_server::internals::node::{self, Input};
-use dq_server::internals::outbound::Outbound;
 use dq_server::internals::plan::LocalNode;
+use dq_server::internals::reconnect::Outbound;
 use dq_server::internals::{Boot, Loaded, Settings};
 use dq_server::{RoleTargets, StartError};
 use dq_vfs::Vfs;
@@ -48,7 +48,7 @@ pub(crate) enum Mail {
 
 pub(crate) struct Process {
     /// The real state machine.
-    pub(crate) machine: node::Node,
+    pub(crate) machine: node::Replica,
     /// Set during cluster discovery.
     pub(crate) search: Option<Discovery>,
     /// The input queue.

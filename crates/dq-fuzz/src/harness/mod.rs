@@ -8,9 +8,9 @@ use bytes::Bytes;
 use dq_raft::sim_disk::{Loss, SimDisk};
 use dq_raft::{DataDir, DiskError, Message, Options, ReadMode, ReadOptions, Usage};
 use dq_server::internals::exec::Finished;
-use dq_server::internals::node::session::Origin;
-use dq_server::internals::node::{self, Input, Node, Polled};
-use dq_server::internals::{Boot, lease, offline};
+use dq_server::internals::node::connection::Origin;
+use dq_server::internals::node::{self, Input, Polled, Replica};
+use dq_server::internals::{Boot, lease_file, offline};
 use dq_sim::host::{Host, recover_options};
 use dq_vfs::{Version, Vfs};
 
@@ -37,7 +37,7 @@ const SENT_MAX: usize = 16;
 /// A node with its simulated environment.
 pub struct Harness {
     /// The node's state machine.
-    pub machine: Node,
+    pub machine: Replica,
     /// If set, jobs wait for [`Harness::run_job`] instead of running immediately.
     pub defer_jobs: bool,
     /// If set, disk completions wait for [`Harness::finish_disk`] instead of being reported immediately.
@@ -100,7 +100,7 @@ impl Harness {
         };
         if setup.lease {
             // Persist the longest lease up front.
-            expect_disk(lease::store(&disk, ReadOptions::lease_ms(&raft)));
+            expect_disk(lease_file::store(&disk, ReadOptions::lease_ms(&raft)));
         }
         let boot = Boot {
             raft,

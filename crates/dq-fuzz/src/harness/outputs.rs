@@ -3,7 +3,7 @@
 use bytes::BytesMut;
 use dq_raft::{DiskOp, Message, RaftRole, SnapshotReader};
 use dq_server::internals::exec::{Finished, Job};
-use dq_server::internals::node::messages::{self, Received};
+use dq_server::internals::node::codec::{self, Received};
 use dq_server::internals::node::{Input, Output, Polled};
 use dq_server::internals::{snapshot, storage};
 use dq_sim::host::{DiskWork, Left};
@@ -182,9 +182,9 @@ impl Harness {
                 snapshot::read_snapshot(&mut reader).expect("a snapshot on disk is intact");
             }
         }
-        let chunks = messages::encode(&message, size).expect("peers accept what is sent");
+        let chunks = codec::encode(&message, size).expect("peers accept what is sent");
         let mut bytes = BytesMut::from(&chunks.concat()[..]);
-        let taken = messages::take(&mut bytes).expect("peers can read it");
+        let taken = codec::take(&mut bytes).expect("peers can read it");
         match (taken, &message) {
             (Some(Received::Message(taken)), sent) => assert_eq!(taken, *sent),
             (

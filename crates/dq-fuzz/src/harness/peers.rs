@@ -5,7 +5,7 @@ use dq_raft::log::generation::Generation;
 use dq_raft::{
     AppendEntriesResult, Features, HeartbeatAck, Message, RequestVote, RequestVoteResult,
 };
-use dq_server::internals::node::messages;
+use dq_server::internals::node::codec;
 use dq_wire::{Configuration, Role, Server, raft_rpc};
 
 use super::Harness;
@@ -44,7 +44,7 @@ pub fn hello(id: u64) -> Vec<u8> {
 
 /// Encodes a message, excluding any snapshot data. The result is empty if peers would not accept the message.
 pub fn encoded(message: &Message, data_size: u64) -> Vec<u8> {
-    let chunks: Vec<Bytes> = messages::encode(message, data_size).unwrap_or_default();
+    let chunks: Vec<Bytes> = codec::encode(message, data_size).unwrap_or_default();
     chunks.concat()
 }
 

@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 use arbitrary::{Result, Unstructured};
 use bytes::Bytes;
 use dq_raft::Payload;
-use dq_server::internals::node::database::FINGERPRINT_TAG;
+use dq_server::internals::node::databases::FINGERPRINT_TAG;
 use dq_vfs::PAGE_SIZE;
 use dq_wire::disk::fsm_snapshot::{DatabaseHead, encode_database_head, encode_snapshot_head};
 use dq_wire::{Configuration, Role, Server, encode_frames_header};

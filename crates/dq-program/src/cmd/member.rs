@@ -4,7 +4,7 @@ use std::io::Write;
 
 use clap::{Subcommand, ValueEnum};
 use dq_client::{Cluster, Role};
-use dq_server::internals::address::check_reachable;
+use dq_server::internals::dial::check_reachable;
 
 use crate::connect::Target;
 use crate::status::Report;

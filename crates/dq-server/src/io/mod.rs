@@ -20,7 +20,7 @@ pub(crate) mod peer;
 pub(crate) mod pool;
 pub(crate) mod sys;
 
-// The paths that these modules had in earlier releases.
+// Only for programs written before 0.1, when these paths were public. dq's own code uses the modules' real names.
 pub use crate::reader::invalidation as watches;
 pub use disk::{lease_file as lease, snapshot, snapshot_transfer as receiver, storage};
 pub use net::{dial as address, dial, listener};

@@ -354,9 +354,9 @@ impl World {
                     }
                     Message::InstallSnapshot { term, meta }
                 }
-                None => match messages::take(&mut conn.buffer) {
-                    Ok(Some(messages::Received::Message(message))) => message,
-                    Ok(Some(messages::Received::Snapshot {
+                None => match codec::take(&mut conn.buffer) {
+                    Ok(Some(codec::Received::Message(message))) => message,
+                    Ok(Some(codec::Received::Snapshot {
                         term,
                         meta,
                         data_size,

@@ -44,7 +44,7 @@ impl World {
                 let address = address.to_owned();
                 self.defer(later, node, Deferred::CSendSnapshot(to, address, term));
             }
-            message => match messages::encode(&message, 0) {
+            message => match codec::encode(&message, 0) {
                 Some(chunks) => self.c_write(node, process, to, address, message, chunks),
                 None => self.fail_at(node, "a message is too large"),
             },
@@ -60,7 +60,7 @@ impl World {
         if let Some(meta) = disk.durable.snapshot.clone() {
             let data = Bytes::from(encode_snapshot(&disk.databases, &mut self.rng));
             let message = Message::InstallSnapshot { term, meta };
-            if let Some(mut encoded) = messages::encode(&message, data.len() as u64) {
+            if let Some(mut encoded) = codec::encode(&message, data.len() as u64) {
                 encoded.extend(chunks(&data));
                 self.c_write(node, &mut process, to, address, message, encoded);
             }

@@ -174,7 +174,7 @@ impl World {
             Verdict::Start => return true,
             Verdict::CatchUp if local_node.is_catching_up => return true,
             Verdict::CatchUp => {
-                // The same state as that of `Node::mark_as_old_copy`. If the disk fails, the next start tries again.
+                // The same state as that of `Replica::mark_as_old_copy`. If the disk fails, the next start tries again.
                 let _ = lost::store(&self.nodes[node].disk, Some((0, 0)));
                 self.boot_in(node, MS);
             }

@@ -1,7 +1,7 @@
 //! The simulation's event loop, which connects nodes, disks, links and clients in virtual time.
 //!
 //! ```text
-//!   events, by time ──▶ deliver bytes ──▶ a node's mail ──▶ turn: Node::step, outputs
+//!   events, by time ──▶ deliver bytes ──▶ a node's mail ──▶ turn: Replica::step, outputs
 //!        ▲                    │                                  │  │  │
 //!        │                    └──▶ a client's future             │  │  └─ links: delay, cuts
 //!        └── later ◀─────────────────────────────────────────────┘  └──── disk: queue, fsync
@@ -49,8 +49,8 @@ use dq_raft::rng::{Rng, mix};
 use dq_raft::sim_disk::{Loss, SimDisk};
 use dq_raft::{Message, SnapshotMeta};
 use dq_server::internals::exec::{self, Job};
-use dq_server::internals::node::messages;
-use dq_server::internals::node::session::Origin;
+use dq_server::internals::node::codec;
+use dq_server::internals::node::connection::Origin;
 use dq_server::internals::node::{Input, Output};
 use dq_server::internals::{snapshot, storage};
 use dq_vfs::{Version, Vfs};

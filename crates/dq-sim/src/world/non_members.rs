@@ -33,7 +33,7 @@ impl World {
         if !self.plan.spares_majority {
             self.checks[0].is_in_term(term - u64::from(pre_vote));
         }
-        let Some(chunks) = messages::encode(&request, 0) else {
+        let Some(chunks) = codec::encode(&request, 0) else {
             return false;
         };
         let link = self.open_link(End::Gone, node, node);

@@ -4,8 +4,8 @@
 //! append to, and are checked as part of the clients' history. Each list is watched after it is read, and the next read
 //! must find the same tokens unless the watch has fired.
 
-use dq_server::internals::node::reads::{NoReadIndex, PROGRAM_READS, ReadId};
-use dq_server::internals::watches::{Alarm, Bell, PAGES_MAX, Watched, Watches};
+use dq_server::internals::invalidation::{Alarm, Bell, PAGES_MAX, Watched, Watches};
+use dq_server::internals::node::read_confirmation::{NoReadIndex, PROGRAM_READS, ReadId};
 use dq_vfs::{ColumnRef, Db, PageNo, Step};
 use dq_wire::request::FollowerState;
 use dq_wire::{Header, Response};

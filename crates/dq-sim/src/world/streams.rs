@@ -46,7 +46,7 @@ impl World {
             return self.defer(later, node, send);
         }
         let numbered = message.is_numbered();
-        let Some(chunks) = messages::encode(&message, 0) else {
+        let Some(chunks) = codec::encode(&message, 0) else {
             return self.fail_at(node, "a message is too large");
         };
         if let Some(link) = process.outbound.moved(to, address) {
@@ -247,7 +247,7 @@ impl World {
             self.post(node, Mail::Input(Input::SnapshotUnreadable(index)));
         }
         let head = reader.as_ref().and_then(|reader| {
-            messages::encode(&Message::InstallSnapshot { term, meta }, reader.size())
+            codec::encode(&Message::InstallSnapshot { term, meta }, reader.size())
         });
         let (Some(there), Some(mut reader), Some(head)) = (there, reader, head) else {
             return self.post(node, Mail::Input(Input::SnapshotSent(to, false)));

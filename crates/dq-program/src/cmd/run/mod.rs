@@ -13,7 +13,7 @@ use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::{Args, ValueEnum};
 use crossbeam_channel::{Receiver, bounded, select_biased, unbounded};
 use dq_raft::{OpenError, RecoverError, SnapshotError};
-use dq_server::internals::address::check_reachable;
+use dq_server::internals::dial::check_reachable;
 use dq_server::{
     BOOTSTRAP_ID, BindAddr, Node, NodeBuilder, ReadMode, RoleTargets, StartError, TlsConfig,
 };
