@@ -256,11 +256,11 @@ func overTLS(dir string) {
 	c.closeAll(2)
 }
 
-// The dq-server at the path DQ_SERVER replaces one of the application's nodes: it gets a snapshot over TLS,
+// The dq-server at the path DQ_BINARY replaces one of the application's nodes: it gets a snapshot over TLS,
 // leads, and serves go-dqlite's client.
 func withServer(dir string, c *cluster, cert tls.Certificate, pool *x509.CertPool) {
-	program := os.Getenv("DQ_SERVER")
-	check(program != "", "DQ_SERVER is not set")
+	program := os.Getenv("DQ_BINARY")
+	check(program != "", "DQ_BINARY is not set")
 	must(c.apps[3].Handover(soon()))
 	must(c.apps[3].Close())
 	cli, _ := c.leader(1)

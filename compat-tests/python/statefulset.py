@@ -1,6 +1,6 @@
 """Runs the pods of a Kubernetes manifest in network namespaces, with the manifest's own arguments, variables and probes.
 
-    unshare --mount --net --pid --fork --kill-child --mount-proc python statefulset.py MANIFEST DQ_SERVER DIR
+    unshare --mount --net --pid --fork --kill-child --mount-proc python statefulset.py MANIFEST DQ_BINARY DIR
 
 A private /etc/hosts stands in for the cluster's DNS. Every pod gets a new IP address whenever it starts.
 """

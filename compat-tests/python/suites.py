@@ -1,6 +1,6 @@
 """Runs the Python packages' own tests, unchanged, against three nodes of ours.
 
-Usage: suites.py DQ_SERVER SOURCES [NAME...]     SOURCES: where the unpacked source packages are
+Usage: suites.py DQ_BINARY SOURCES [NAME...]     SOURCES: where the unpacked source packages are
 
 Some of the tests know the addresses 127.0.0.1:9001 to 9003 by heart, so run this in a network of its
 own: `scripts/python-suites` does. `suites.toml` says what has to come out; anything else, a test more
@@ -69,7 +69,7 @@ def run_suite(suite: dict, program: str, sources: Path) -> list[str]:
     """Runs one suite; what is not as it should be."""
     [source] = sources.glob(f"{suite['package']}-[0-9]*/")
     environment = os.environ | {
-        "DQ_SERVER": program,
+        "DQ_BINARY": program,
         "DQLITE_TEST_CLUSTER": NODES[0],
         "DQLITE_TEST_CLUSTER_NODES": ",".join(NODES),
         "PYTHONPATH": str(HERE),

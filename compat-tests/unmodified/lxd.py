@@ -1,5 +1,5 @@
 """lxd.py DIR: takes three members of Debian's LXD 5.0, on the libdqlite.so.0 in DIR, through the recoveries of its manual,
-and through a backup and a restore by the program in DQ_SERVER.
+and through a backup and a restore by the program in DQ_BINARY.
 
 It runs in namespaces of its own, so LXD reaches no network, and leaves no mount or process behind.
 """
@@ -96,7 +96,7 @@ def form_cluster(members: list[Member]) -> None:
 
 def restore_to_a_second(members: list[Member], store: Path) -> None:
     """Follows the cluster through a restart of its leader, and then undoes a mistake."""
-    member, program = members[1], os.environ["DQ_SERVER"]
+    member, program = members[1], os.environ["DQ_BINARY"]
     files = {"cert": "server.crt", "key": "server.key", "ca": "cluster.crt"}
     cluster = ["--lxd", "--server", member.address, *(f"--tls-{key}={member.dir / name}" for key, name in files.items())]
     store.mkdir()

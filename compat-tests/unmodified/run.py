@@ -1,4 +1,4 @@
-"""Runs SQLite drivers unmodified under `dq-server exec`. Usage: run.py DQ_SERVER TOOLS [NAME...]
+"""Runs SQLite drivers unmodified under `dq-server exec`. Usage: run.py DQ_BINARY TOOLS [NAME...]
 
 TOOLS is the directory that `install` has filled. A worker reads names, one per line. For each it inserts a row and
 increments a counter in one transaction, and prints `ok COUNTER` or `error REASON`.

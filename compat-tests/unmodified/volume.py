@@ -1,4 +1,4 @@
-"""Fails real applications over under `dq-server exec --volume`. Usage: volume.py DQ_SERVER TOOLS [NAME...]
+"""Fails real applications over under `dq-server exec --volume`. Usage: volume.py DQ_BINARY TOOLS [NAME...]
 
 TOOLS is the directory that `install-applications` has filled. This needs root. Everything runs in a network namespace of its
 own, so no application can reach anything else.

@@ -1,7 +1,7 @@
 """What the Python packages' own tests want of a helper that is not published with them: a handle on
 the running cluster. Written from how those tests use it; loaded as a pytest plugin by `suites.py`.
 
-The environment names the cluster: `DQLITE_TEST_CLUSTER_NODES`, and `DQ_SERVER`, the program that runs
+The environment names the cluster: `DQLITE_TEST_CLUSTER_NODES`, and `DQ_BINARY`, the program that runs
 one more node.
 """
 
@@ -96,7 +96,7 @@ class TestClusterControl:
         with tempfile.TemporaryDirectory(prefix="dq-spare-") as data:
             options = ["--id", str(SPARE_ID), "--address", SPARE_ADDRESS, "--dir", data]
             options += ["--join", leader, "--roles", "off", "--network-latency-ms", "50"]
-            node = subprocess.Popen([os.environ["DQ_SERVER"], "run", *options], stdout=subprocess.DEVNULL)
+            node = subprocess.Popen([os.environ["DQ_BINARY"], "run", *options], stdout=subprocess.DEVNULL)
             try:
 
                 async def is_member() -> bool:

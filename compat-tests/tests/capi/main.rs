@@ -57,7 +57,7 @@ fn build(script: &str, options: &[&str], name: &str) -> PathBuf {
         command.arg("--dev");
     }
     if let Some(program) = Kind::Dq.program() {
-        command.env("DQ_SERVER", program);
+        command.env("DQ_BINARY", program);
     }
     let status = command.args(options).arg(&out).status();
     let status = status.expect("bash runs");

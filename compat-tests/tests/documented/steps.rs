@@ -92,7 +92,7 @@ impl Step {
 
 /// Removes the variables that cargo and the scripts set for tests: with them, crates would be compiled again.
 fn as_typed(shell: &mut Command) -> &mut Command {
-    const SET: &str = "CARGO_PKG_ CARGO_MANIFEST_ LD_LIBRARY_PATH LIBSQLITE3_ SQLITE_ PROPTEST_ DQ_SERVER DQ_BUILT";
+    const SET: &str = "CARGO_PKG_ CARGO_MANIFEST_ LD_LIBRARY_PATH LIBSQLITE3_ SQLITE_ PROPTEST_ DQ_SERVER DQ_BINARY DQ_BUILT";
     for (name, _) in std::env::vars_os() {
         if SET
             .split(' ')

@@ -6,10 +6,10 @@ use std::error::Error;
 use std::io;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use dq_blackbox::program::dq_server;
 use dq_client::{Cluster, Config, MemStore, Pool, Role};
 use dq_server::{Node, ReadMode};
 
@@ -139,9 +139,7 @@ fn measure(options: &Options) -> Result<String> {
 
 fn mount(parent: &Path, node: &Node) -> Result<Exec> {
     let directory = parent.join("mounted");
-    // Not the harness's choice of program, since DQ_SERVER now names a node.
-    let mut command = Command::new(std::env::current_exe()?.with_file_name("dq-server"));
-    command.args(["exec", "--server", node.address(), "--mount"]);
+    let mut command = dq_server(["exec", "--server", node.address(), "--mount"]);
     let mut exec = Exec::start(command.arg(&directory), &directory)?;
     exec.wait_for_program()
         .map_err(|error| format!("cannot mount, so try --no-mount: {error}"))?;

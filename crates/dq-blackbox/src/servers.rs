@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   Server ── process ──> c-node --id --address --dir      (C dqlite, the library in DQLITE_LIB)
-//!     │                or dq-server run --id --address --dir         (dq, the program in DQ_SERVER)
+//!     │                or dq-server run --id --address --dir         (dq, the program in DQ_BINARY)
 //!     └── TempDir: data/   the node's directory, kept across restarts of the same `Server`
 //!                  log     stdout and stderr of every start, quoted when a start fails
 //! ```

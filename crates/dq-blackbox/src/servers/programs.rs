@@ -23,14 +23,11 @@ pub enum Kind {
 impl Kind {
     /// Returns the program that runs a node of this kind.
     ///
-    /// `DQ_SERVER` overrides this workspace's `dq-server`. Tests build the program, so only a benchmark can get `None`.
+    /// `DQ_BINARY` overrides this workspace's `dq-server`. Tests build the program, so only a benchmark can get `None`.
     pub fn program(self) -> Option<PathBuf> {
-        let name = match (self, env::var_os("DQ_SERVER")) {
-            // Users also set it to the addresses of their cluster.
-            (Kind::Dq, Some(path)) if !path.to_string_lossy().contains(':') => {
-                return Some(path.into());
-            }
-            (Kind::Dq, _) => "dq-server",
+        let name = match (self, env::var_os("DQ_BINARY")) {
+            (Kind::Dq, Some(path)) => return Some(path.into()),
+            (Kind::Dq, None) => "dq-server",
             (Kind::C, _) => "c-node",
         };
         // Cargo has built the binaries of the test's own package.
