@@ -160,6 +160,7 @@ impl<'c> Cluster<'c> {
     ///
     /// # Errors
     /// Fails if the node is unreachable.
+    #[cfg_attr(doc, doc(hidden))]
     pub fn leader_at(&self, address: &str) -> Result<Option<Leader>> {
         leader::leader(&mut self.connect_to(address)?)
     }
@@ -169,6 +170,7 @@ impl<'c> Cluster<'c> {
     ///
     /// # Errors
     /// Fails if the node is unreachable.
+    #[cfg_attr(doc, doc(hidden))]
     pub fn members_at(&self, address: &str) -> Result<Vec<Member>> {
         members(&mut self.connect_to(address)?)
     }
@@ -178,6 +180,7 @@ impl<'c> Cluster<'c> {
     ///
     /// # Errors
     /// Fails if the node is unreachable.
+    #[cfg_attr(doc, doc(hidden))]
     pub fn identity_at(&self, address: &str) -> Result<Option<[u64; 2]>> {
         identity(&mut self.connect_to(address)?)
     }
@@ -205,6 +208,7 @@ impl<'c> Cluster<'c> {
     ///
     /// # Errors
     /// See [`Cluster::databases`].
+    #[cfg_attr(doc, doc(hidden))]
     pub fn database_names(&self) -> Result<Vec<Vec<u8>>> {
         list_databases(&mut self.connect()?, |name, _| name.to_vec())
     }
@@ -295,6 +299,7 @@ impl<'c> Cluster<'c> {
     ///
     /// # Errors
     /// See [`Cluster::dump`].
+    #[cfg_attr(doc, doc(hidden))]
     pub fn dump_named(&self, database: &[u8]) -> Result<Vec<DatabaseFile>> {
         dump(&mut self.connect()?, database)
     }

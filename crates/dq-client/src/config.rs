@@ -281,6 +281,7 @@ impl Config {
     ///
     /// # Errors
     /// See [`Pool::connect`].
+    #[cfg_attr(doc, doc(hidden))]
     pub fn connect_named(self, store: impl NodeStore + 'static, name: &[u8]) -> Result<Pool> {
         let pool = Pool::new(self, store, name);
         pool.get()?;

@@ -167,6 +167,7 @@ mod params;
 #[doc(hidden)]
 pub mod pipe;
 mod pool;
+#[cfg_attr(doc, doc(hidden))]
 pub mod protocol;
 mod reports;
 mod retry;
@@ -197,8 +198,10 @@ pub use config::Config;
 pub use deserialize::column;
 pub use dq_derive::FromRow;
 pub use dq_tls::{Peer, TlsConfig, TlsError};
+pub use dq_wire::Role;
 pub use dq_wire::rights::{Right, Rights};
-pub use dq_wire::{HostReport, MemberReport, NodeReport, RequestReport, Role};
+#[cfg_attr(doc, doc(hidden))]
+pub use dq_wire::{HostReport, MemberReport, NodeReport, RequestReport};
 pub use error::{Error, ErrorKind, Outcome, Result};
 pub use leader::Leader;
 pub use migrate::{MigrateError, Migration};

@@ -95,6 +95,7 @@ impl InterruptHandle {
 
     /// Closes the session's connection if the interrupted statement is still running. The waiting call fails with
     /// [`Outcome::Unknown`]: the server aborts a read, but may still commit a write.
+    #[cfg_attr(doc, doc(hidden))]
     pub fn give_up(&self) {
         self.interrupt.give_up(self.generation);
     }
@@ -298,6 +299,7 @@ impl Session {
     }
 
     /// Returns whether the server has closed the idle connection, as far as the socket's state shows.
+    #[cfg_attr(doc, doc(hidden))]
     pub fn is_stale(&self) -> bool {
         self.conn.is_stale()
     }

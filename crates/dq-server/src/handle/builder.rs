@@ -213,6 +213,7 @@ impl NodeBuilder {
     /// Retains only as many trailing entries as fit in the size of the snapshot, but at least `threshold` of them if
     /// those fit in 64 MiB. Followers that need older entries are sent the snapshot. By default the limit is the size
     /// of the snapshot or 64 MiB, whichever is larger.
+    #[cfg_attr(doc, doc(hidden))]
     pub fn dynamic_trailing(mut self, on: bool) -> NodeBuilder {
         self.settings.snapshot_trailing_dynamic = on;
         self
@@ -356,6 +357,7 @@ impl NodeBuilder {
     }
 
     /// Sets the URL at which your application serves HTTP. The node advertises it to other nodes and clients.
+    #[cfg_attr(doc, doc(hidden))]
     pub fn http_url(mut self, url: impl Into<String>) -> NodeBuilder {
         self.settings.http_url = Some(url.into());
         self

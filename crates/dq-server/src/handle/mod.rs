@@ -211,6 +211,7 @@ impl Node {
     ///
     /// # Errors
     /// As [`Node::stop`]. The socket is closed.
+    #[cfg_attr(doc, doc(hidden))]
     pub fn stop_and_keep_socket(self) -> Result<Option<UnixListener>, StopError> {
         self.0.finish_own_calls();
         Ok(match self.0.end()? {

@@ -51,6 +51,7 @@ impl Meter {
 
     /// Returns a consistent view of all non-empty databases as applied on this node, or `None` if the node has stopped
     /// or does not respond. Holding the versions keeps their pages alive.
+    #[cfg_attr(doc, doc(hidden))]
     pub fn databases(&self) -> Option<Databases> {
         self.databases_with_status().map(|(_, databases)| databases)
     }
@@ -77,6 +78,7 @@ impl Meter {
     }
 
     /// Sets the state of backups that the metrics report.
+    #[cfg_attr(doc, doc(hidden))]
     pub fn set_backups(&self, backups: BackupMetrics) {
         self.host.backups().metrics = Some(backups);
         self.mailbox.send(Mail::Host(self.host.report()));
@@ -95,6 +97,7 @@ impl Meter {
     }
 
     /// Sets the error of the last backup for the status report. Pass `None` after a successful backup.
+    #[cfg_attr(doc, doc(hidden))]
     pub fn set_backup_failure(&self, why: Option<String>) {
         self.host.backups().failure = why;
         self.mailbox.send(Mail::Host(self.host.report()));
@@ -107,6 +110,7 @@ impl Meter {
     /// The right is missing. The refusal is [recorded](Meter::record_refusal), and the error is the message for the
     /// client.
     // The error stays a `String` for existing callers, which send it as it is.
+    #[cfg_attr(doc, doc(hidden))]
     pub fn require(&self, client: &str, rights: &Rights, right: Right<'_>) -> Result<(), String> {
         if rights.allows(right) {
             return Ok(());
@@ -117,6 +121,7 @@ impl Meter {
     }
 
     /// Counts a refusal in the node's metrics, and logs it at a limited rate. Neither argument may contain a secret.
+    #[cfg_attr(doc, doc(hidden))]
     pub fn record_refusal(&self, client: &str, why: &str) {
         let refusal = Input::Refusal(client.to_owned(), why.to_owned());
         self.mailbox.report(refusal);

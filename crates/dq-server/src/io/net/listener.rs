@@ -152,6 +152,7 @@ impl BoundSocket {
     ///
     /// # Errors
     /// Another socket bound to the same address is already listening.
+    #[cfg_attr(doc, doc(hidden))]
     pub fn listen(self, peers: UnixPeers) -> io::Result<Listener> {
         self.socket.set_nonblocking(true)?;
         self.socket.listen(BACKLOG)?;
