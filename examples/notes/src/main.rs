@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Parser;
-use dq_client::migrations;
+use dq_server::dq_client::migrations;
 use dq_server::{Database, Node, TlsConfig};
 use futures_util::FutureExt;
 use tokio::net::TcpListener;

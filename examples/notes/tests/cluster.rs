@@ -13,7 +13,7 @@ use std::thread;
 use dq_blackbox::schemas::many_tables;
 use dq_blackbox::servers::{Kind, free_address};
 use dq_blackbox::testutil::{TIMEOUT, setting, wait_for};
-use dq_client::{Cluster, Config, MemStore, Pool, Role, Row};
+use dq_server::dq_client::{Cluster, Config, MemStore, Pool, Role, Row};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};

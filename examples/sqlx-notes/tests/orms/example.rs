@@ -5,7 +5,7 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
 
-use dq_client::{Cluster, Config, MemStore};
+use dq_server::dq_client::{Cluster, Config, MemStore};
 
 use crate::nodes::{wait_for, wait_for_voters};
 

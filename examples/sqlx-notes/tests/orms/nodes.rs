@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use dq_client::{Cluster, Config, MemStore, Role};
+use dq_server::dq_client::{Cluster, Config, MemStore, Role};
 use dq_server::{BindAddr, BoundSocket, Node};
 use tempfile::TempDir;
 
