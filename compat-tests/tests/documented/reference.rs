@@ -41,13 +41,14 @@ fn the_options_of_the_reference_are_those_of_the_program() {
 
 #[test]
 fn the_figures_of_the_readme_are_the_measured_ones() {
-    let measured = include_str!("../../../docs/PERFORMANCE.md");
+    // Not every table separates thousands.
+    let measured = include_str!("../../../docs/PERFORMANCE.md").replace(',', "");
     let cells = section(README, "Performance").split("| ").skip(1);
     let figures = cells.filter(|cell| cell.starts_with(|c: char| c.is_ascii_digit()));
     let figures: Vec<&str> = figures.filter_map(|cell| cell.split(' ').next()).collect();
     assert!(figures.len() >= 8, "{figures:?}");
     for figure in figures {
-        let is_measured = measured.contains(&format!("| {figure} "));
+        let is_measured = measured.contains(&format!("| {} ", figure.replace(',', "")));
         assert!(
             is_measured,
             "README.md: {figure} is in no table of docs/PERFORMANCE.md"

@@ -17,7 +17,7 @@ const ROWS: u64 = 100_000;
 /// The number of rows in each watched result.
 const EACH: u64 = 10;
 
-const DURATION: Duration = Duration::from_secs(2);
+const DURATION: Duration = Duration::from_secs(3);
 
 /// The number of rounds. The median is reported.
 const ROUNDS: usize = 5;
@@ -36,6 +36,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     writer.execute(SCHEMA, ()).await?;
     writer.execute(FILL, (ROWS, EACH)).await?;
 
+    println!("Medians of {ROUNDS} rounds of {} s.\n", DURATION.as_secs());
     println!("| Watches | CPU time per write (µs) | Notifications per write |\n|---:|---:|---:|");
     for count in [0, 100, 10_000] {
         let (time, results) = measure(&writer, &nodes[1], count).await?;

@@ -9,7 +9,7 @@ use dq_client::{Batch, Pool, Result, RetryPolicy};
 
 use super::Options;
 use crate::document;
-use crate::measurements::median;
+use crate::measurements::{grouped, median, short};
 
 const INSERTS: usize = 100;
 const INSERT: &str = "INSERT INTO written (value) VALUES (?)";
@@ -52,15 +52,12 @@ pub(super) fn measure(options: &Options) -> io::Result<String> {
         options.duration.as_secs_f64(),
         document::head(
             "Server and interface",
-            ["Transactions/s", "Speed-up of batches"]
+            ["Transactions/s", "Times slower than a batch"]
         )
     );
     let rates: Vec<f64> = rates.into_iter().map(median).collect();
     for ((name, ..), rate) in subjects.iter().zip(&rates) {
-        text += &document::row(
-            name,
-            [format!("{rate:.0}"), format!("{:.2}", rates[0] / rate)],
-        );
+        text += &document::row(name, [grouped(*rate), short(rates[0] / rate)]);
     }
     Ok(text)
 }

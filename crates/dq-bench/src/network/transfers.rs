@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 
 use super::Options;
 use super::machines::Machines;
-use crate::measurements::median;
+use crate::measurements::{grouped, median, short};
 use crate::peers::client::{Connection, TIMEOUT};
 use crate::peers::product::{Cluster, DQ, Product};
 use crate::{document, in_parallel};
@@ -53,7 +53,7 @@ pub(super) fn measure(options: &Options) -> io::Result<String> {
     let heads = ROUND_TRIPS_MS.map(|ms| {
         [
             format!("{ms} ms apart (transfers/s)"),
-            "Speed-up of batches".to_owned(),
+            "Times slower than a batch".to_owned(),
         ]
     });
     let mut text = format!(
@@ -65,12 +65,9 @@ pub(super) fn measure(options: &Options) -> io::Result<String> {
     let embedded = ["Embedded, `db.batch`", "Embedded, `db.transaction`"].map(str::to_owned);
     let http = products.iter().map(|it| it.version() + ", HTTP");
     for (row, name) in embedded.into_iter().chain(http).enumerate() {
-        let cells = columns.iter().flat_map(|rates| {
-            [
-                format!("{:.0}", rates[row]),
-                format!("{:.2}", rates[0] / rates[row]),
-            ]
-        });
+        let cells = columns
+            .iter()
+            .flat_map(|rates| [grouped(rates[row]), short(rates[0] / rates[row])]);
         text += &document::row(&name, cells);
     }
     Ok(text)

@@ -17,12 +17,12 @@ pub(super) fn measure(options: &Options, site: &Site<'_>) -> Result<String> {
         "Import (s)",
         "Standby's first copy (s)",
         "Takeover after a crash (s)",
-        "Takeover after silence (s)",
+        "Takeover after a machine failure (s)",
         "Holder's peak (MiB)",
         "Standby's peak (MiB)",
     ];
     let mut text = format!(
-        "A takeover lasts until the standby's program starts, with the default lease. In a crash, the holder's `exec` is killed. In silence, it stops responding, as when its machine fails.\n\n{}",
+        "A takeover lasts until the standby's program starts, with the default lease. To simulate a crash, the holder's `exec` is killed. To simulate a machine failure, it stops responding.\n\n{}",
         document::head("Volume", columns)
     );
     for (at, &megabytes) in options.sizes.iter().enumerate() {
