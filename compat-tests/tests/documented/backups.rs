@@ -82,7 +82,7 @@ fn rebuild(site: &mut Site) {
     site.expect(
         "dq-server restore --server 10.0.0.1:9000 --latest /mnt/backup",
         &[],
-        &["app: 1 tables, 3 rows"],
+        &["app: 1 table, 3 rows"],
     );
     site.expect("rm /mnt/backup/dq-cluster", &[], &[]);
 }
@@ -96,7 +96,7 @@ fn decrypt(site: &Site) {
     site.expect(
         restore,
         &[("10m ago", &time), ("before", "decrypted")],
-        &["1 tables, 4 rows"],
+        &["1 table, 4 rows"],
     );
 
     site.expect(
@@ -136,6 +136,6 @@ fn single_backups(site: &Site) {
         "--replace --database app /backup/2026-12-18",
         "--database copy /backup/app.db",
     ] {
-        site.expect(&format!("{restore} {backup}"), &[], &["1 tables, 5 rows"]);
+        site.expect(&format!("{restore} {backup}"), &[], &["1 table, 5 rows"]);
     }
 }

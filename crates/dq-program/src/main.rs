@@ -187,6 +187,11 @@ fn main() -> ExitCode {
     }
 }
 
+/// Formats a count with its noun, as in "1 row" and "2 rows".
+fn counted(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
 /// Returns the command-line definition, with environment variables for the options of `run` and `health`.
 fn command_line() -> clap::Command {
     let with_variable = |option: Arg| {

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::error::Error;
 use std::ffi::CString;
+use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,9 +12,9 @@ use dq_vfs::{ColumnRef, Db, Step, Stmt, Vfs};
 use dq_wire::codes::ERROR;
 use dq_wire::sql::lexemes;
 
-use crate::Result;
 use crate::sql::literal::{literal, quoted};
 use crate::sql::splitter::is_in;
+use crate::{Result, counted};
 
 /// How those findings of SQLite's checks begin that do not depend on any collation or function.
 const STRUCTURAL: [&str; 2] = ["*** in database ", WRONG_COUNT];
@@ -83,6 +84,13 @@ pub(crate) enum Kind {
 pub(crate) struct Counts {
     pub(crate) tables: usize,
     pub(crate) rows: u64,
+}
+
+impl fmt::Display for Counts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let tables = counted(self.tables as u64, "table");
+        write!(f, "{tables}, {}", counted(self.rows, "row"))
+    }
 }
 
 /// What SQLite's check has found in a file that is not corrupt.

@@ -49,9 +49,10 @@ pub(crate) fn run(holder: &Holder, should_stop: &dyn Fn() -> bool) -> Result<()>
     let complete = |files: &mut Files| (files.is_importing, files.wants_checkpoint) = (false, true);
     holder.flush(should_stop, complete).map_err(explain(top))?;
     directory.move_originals()?;
+    let count = holder.queue.with(|files| files.usage.files);
     log::info!(
-        "imported {} files; the originals are in {}, which is hidden while exec runs",
-        holder.queue.with(|files| files.usage.files),
+        "imported {count} {}; the originals are in {}, which is hidden while exec runs",
+        if count == 1 { "file" } else { "files" },
         top.join(ORIGINALS).display()
     );
     Ok(())

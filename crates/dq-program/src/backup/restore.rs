@@ -312,6 +312,7 @@ fn connect(target: &Target, database: &[u8]) -> Result<Connection> {
 }
 
 /// Returns whether a database has tables or other objects.
+#[cfg(target_os = "linux")]
 pub(crate) fn has_schema(target: &Target, database: impl AsRef<[u8]>) -> Result<bool> {
     Ok(load::has_schema(&mut *connect(target, database.as_ref())?)?)
 }
@@ -379,9 +380,7 @@ fn restore(target: &Target, mut files: Vec<Checked<'_>>, options: Options) -> Re
     for Checked { name, path, source } in &files {
         let text = String::from_utf8_lossy(name);
         match load(target, name, source, options) {
-            Ok(Counts { tables, rows }) => {
-                writeln!(io::stdout(), "{text}: {tables} tables, {rows} rows")?;
-            }
+            Ok(counts) => writeln!(io::stdout(), "{text}: {counts}")?,
             Err(error) => {
                 let path = path.display();
                 failed.push(format!("{path} into database {text:?}: {error}"));

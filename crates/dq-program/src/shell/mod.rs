@@ -27,6 +27,8 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
 use dq_client::Pool;
+use dq_wire::codes::{AUTH, ERROR};
+use dq_wire::rights::REFUSAL_PREFIX;
 use encoding_rs::Encoding;
 
 use self::connection::Link;
@@ -40,7 +42,7 @@ use crate::sql::lines::read_line;
 use crate::sql::queue::Queue;
 use crate::sql::splitter::{BOM, Splitter, Statement};
 use crate::sql::{decode, errors, sqlite3_dump};
-use crate::temporary;
+use crate::{load, temporary};
 
 /// Exit status if a statement failed.
 const FAILED: u8 = 1;
@@ -111,6 +113,8 @@ struct Shell<'s, W> {
     connect: &'s dyn Fn(&str) -> dq_client::Result<Pool>,
     /// The name of the database.
     database: String,
+    /// Set once an error has made the shell check whether the database is empty.
+    database_checked: bool,
     output: Output<W>,
     /// The encoding of files, unless it is UTF-8.
     encoding: Option<&'static Encoding>,
@@ -147,13 +151,13 @@ impl Sql {
             // Before any other thread starts, so that only one thread receives the signal.
             terminal::on_interrupt(&interrupt);
         } else if let Err(error) = temporary::delete_on_signal() {
-            complain("dq-server sql", &error);
+            complain("error", &error);
             return ExitCode::from(FAILED);
         }
         let config = match self.target.leader_config() {
             Ok(config) => config.request_timeout(None).pool_size(1),
             Err(error) => {
-                complain("dq-server sql", &error);
+                complain("error", &error);
                 return ExitCode::from(UNREACHABLE);
             }
         };
@@ -165,7 +169,7 @@ impl Sql {
         let pool = match connected {
             Ok(pool) => pool,
             Err(error) => {
-                complain("dq-server sql", &self.target.with_advice(error.into()));
+                complain("error", &self.target.with_advice(error.into()));
                 return ExitCode::from(UNREACHABLE);
             }
         };
@@ -191,7 +195,7 @@ impl Sql {
             Err(error) => {
                 // A reader that closes its pipe, such as `head`, is not an error worth printing.
                 if error.kind() != io::ErrorKind::BrokenPipe {
-                    complain("standard output", &error);
+                    complain("error: standard output", &error);
                 }
                 ExitCode::from(FAILED)
             }
@@ -206,7 +210,7 @@ impl Sql {
         }
         for file in &self.files {
             let done = shell.run_file(file);
-            if shell.conclude("dq-server sql", done)? == Next::End {
+            if shell.conclude("error", done)? == Next::End {
                 return Ok(());
             }
         }
@@ -225,7 +229,7 @@ fn announce_wait() -> Sender<Infallible> {
             let limit = LEADER_TIMEOUT.as_secs();
             let text =
                 format!("no leader yet: waiting up to {limit} s; `dq-server status` says why");
-            complain("dq-server sql", &text);
+            complain("note", &text);
         }
     });
     connecting
@@ -243,6 +247,7 @@ impl<'s, W: Write> Shell<'s, W> {
             link,
             connect,
             database: database.to_owned(),
+            database_checked: false,
             output,
             encoding: None,
             queue: Queue::default(),
@@ -281,6 +286,7 @@ impl<'s, W: Write> Shell<'s, W> {
         }
         self.link.change_to((self.connect)(database)?);
         self.database = database.to_owned();
+        self.database_checked = false;
         Ok(())
     }
 
@@ -399,6 +405,23 @@ impl<'s, W: Write> Shell<'s, W> {
         match done {
             Err(ShellError::Statement(text)) => self.fail(&statement.sql, location, text),
             done => self.conclude(&location, done.map(|()| Next::Line)),
+        }
+    }
+
+    /// Returns a hint for the statement that has just failed with the message `text`.
+    fn hint_for_code(&mut self, text: &str) -> Option<String> {
+        match self.link.error_code? {
+            AUTH if !text.starts_with(REFUSAL_PREFIX) => {
+                Some("dq does not allow this statement".to_owned())
+            }
+            // Any name opens a database, so a mistyped one shows only as missing tables.
+            ERROR if !self.database_checked && !self.link.is_in_transaction() => {
+                self.database_checked = true;
+                let has_schema = load::has_schema(self.link.session().ok()?).ok()?;
+                let name = &self.database;
+                (!has_schema).then(|| format!("database {name:?} is empty or does not exist"))
+            }
+            _ => None,
         }
     }
 

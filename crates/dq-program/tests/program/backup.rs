@@ -168,7 +168,7 @@ fn leases_are_neither_backed_up_nor_restored() {
     cluster.execute(".dq-leases", "INSERT INTO t VALUES (1)");
     cluster.delete("app");
     let restored = cluster.command("restore", &old).ends();
-    assert_eq!(restored, (Some(0), "app: 1 tables, 0 rows\n".to_owned()));
+    assert_eq!(restored, (Some(0), "app: 1 table, 0 rows\n".to_owned()));
     let mut named = cluster.command(&format!("restore --replace {both}"), &old);
     named.succeeds_with("leases are never restored");
     assert_eq!(cluster.count(".dq-leases", "t"), 1);
@@ -599,7 +599,7 @@ fn restore_ignores_foreign_files_with_or_without_a_manifest() {
     fs::remove_file(all.join(MANIFEST)).expect("removed");
     restore.fails_with("notes");
     fs::remove_file(all.join("notes")).expect("removed");
-    let restored = "a: 1 tables, 0 rows\nadded: 1 tables, 0 rows\n";
+    let restored = "a: 1 table, 0 rows\nadded: 1 table, 0 rows\n";
     assert_eq!(restore.succeeds(), restored);
 }
 

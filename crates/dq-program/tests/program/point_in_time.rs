@@ -110,7 +110,7 @@ fn mistake_is_undone_to_the_millisecond() {
     restore(good, "--database app").fails_with("is not empty");
     restore(good, "--database app --database later --as x").fails_with("only once");
     restore(first, "--database later --as x").fails_with("there was no database \"later\"");
-    restore(good, "--database later --as x").succeeds_with("x: 1 tables, 1 rows");
+    restore(good, "--database later --as x").succeeds_with("x: 1 table, 1 row");
     restore(good, "--database app --as before")
         .succeeds_with(&format!("restored to {}", text(good)));
     assert_eq!([value("before"), value("app")], ["good", "bad"]);

@@ -109,7 +109,8 @@ impl Check {
     }
 
     fn unreadable(&self, error: &dyn fmt::Display) -> ExitCode {
-        log::error!("{}: {error}", self.dir.display());
+        // A failure to print cannot be reported.
+        let _ = writeln!(io::stderr(), "error: {}: {error}", self.dir.display());
         ExitCode::from(UNREADABLE)
     }
 }

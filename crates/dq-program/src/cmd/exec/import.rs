@@ -13,7 +13,6 @@ use crate::Result;
 use crate::backup::restore;
 use crate::load::input::with_suffix;
 use crate::load::{Options, Source};
-use crate::sqlite_file::Counts;
 
 /// The subdirectory for the originals.
 pub(super) const ORIGINALS: &str = "dq-imported";
@@ -102,7 +101,7 @@ pub(super) fn adopt(
     for name in names {
         let (path, database) = (directory.join(name), format!("{}{name}", exec.prefix));
         let shown = path.display();
-        let Counts { tables, rows } = Source::of_file(&path)
+        let counts = Source::of_file(&path)
             .and_then(|source| {
                 restore::load(
                     &exec.target,
@@ -116,7 +115,7 @@ pub(super) fn adopt(
             format!("{shown} was imported, but cannot be moved: {error}: move it away")
         })?;
         log::info!(
-            "imported {tables} tables and {rows} rows into {database:?}; the original is {}",
+            "imported {database:?} ({counts}); the original is {}",
             kept.display()
         );
     }

@@ -14,7 +14,7 @@ use super::{connect, database_name};
 use crate::backup::restore::Choice;
 use crate::connect::Target;
 use crate::sqlite_file::SqliteFile;
-use crate::{Result, temporary};
+use crate::{Result, counted, temporary};
 
 #[derive(Debug, Args)]
 #[command(mut_arg("server", |server| server.required(false).required_unless_present("from").conflicts_with_all(["from", "latest", "at", "identity"])))]
@@ -43,7 +43,11 @@ impl Export {
                 dq_volume::export(&mut *session.begin(TxMode::Deferred)?, &self.directory)?
             }
         };
-        Ok(writeln!(io::stdout(), "exported {files} files")?)
+        Ok(writeln!(
+            io::stdout(),
+            "exported {}",
+            counted(files, "file")
+        )?)
     }
 
     fn export_backup(&self, backup: &Path) -> Result<Usage> {
