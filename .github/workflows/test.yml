@@ -32,5 +32,7 @@ jobs:
           components: clippy, rustfmt
       # The README's command runs as a newcomer has it.
       - if: matrix.parts != 'unit'
-        uses: taiki-e/install-action@nextest
+        uses: taiki-e/install-action@v2
+        with:
+          tool: cargo-nextest,cargo-deny
       - run: scripts/test ${{ matrix.parts }}
