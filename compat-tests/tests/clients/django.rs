@@ -16,7 +16,7 @@ use std::{env, thread};
 use dq_blackbox::program::Run;
 use dq_blackbox::servers::{Kind, Options, Server, free_address, skip};
 use dq_blackbox::testutil::{self, TIMEOUT, leader_of, repeat_during, retry};
-use dq_blackbox::{http, needs, or_return};
+use dq_blackbox::{http, or_return};
 
 /// Django is slow on an overloaded machine.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(300);
@@ -176,7 +176,6 @@ fn texts(servers: &[Server], database: &str, sql: &str) -> BTreeSet<String> {
 
 #[test]
 fn site_fails_no_request_in_restarts_and_loses_no_write_in_crashes() {
-    needs!(Kind::Dq);
     let python = or_return!(Python::find());
     // Long timeouts, so that an overloaded machine rarely causes an election.
     let mut servers = testutil::voters(&[Kind::Dq; 3], &Options::default().latency_ms(200));
@@ -309,7 +308,6 @@ fn djangos_tests(python: &Python) -> PathBuf {
 #[test]
 #[ignore = "takes minutes, and downloads Django's tests; scripts/soak runs it"]
 fn djangos_own_tests_pass() {
-    needs!(Kind::Dq);
     let python = or_return!(Python::find());
     let tests = djangos_tests(&python);
     let servers = testutil::voters(&[Kind::Dq; 3], &Options::default().latency_ms(200));

@@ -9,7 +9,7 @@ use std::process::Command;
 use dq_blackbox::directory::names;
 use dq_blackbox::http::{begin, get, post, start_with};
 use dq_blackbox::program::{Run, dq_server, sqlite3};
-use dq_blackbox::servers::{Kind, Options, Server, skip};
+use dq_blackbox::servers::{Options, Server, skip};
 use dq_blackbox::testutil::{self, Sql, TIMEOUT, pool, single, wait_for};
 use dq_blackbox::{assert_contains, needs, or_return};
 
@@ -42,7 +42,7 @@ fn delete(server: &Server, database: &str) {
 
 #[test]
 fn own_schema_is_replicated_backed_up_and_restored_exactly() {
-    needs!(Kind::Dq, "python3");
+    needs!("python3");
     let dir = tempfile::tempdir().expect("a directory");
     let path = |name: &str| dir.path().join(name);
     application("make", &path("app"), "");
@@ -131,7 +131,7 @@ fn own_schema_is_replicated_backed_up_and_restored_exactly() {
 
 #[test]
 fn own_schema_is_imported_with_its_wal() {
-    needs!(Kind::Dq, "python3");
+    needs!("python3");
     let (dir, server) = (tempfile::tempdir().expect("a directory"), single(&[]));
     let (file, copy) = (dir.path().join("app"), dir.path().join("copy"));
     application("make", &file, "PRAGMA journal_mode = WAL");
@@ -150,7 +150,7 @@ fn own_schema_is_imported_with_its_wal() {
 
 #[test]
 fn own_schema_is_never_rebuilt_without_its_collation() {
-    needs!(Kind::Dq, "python3");
+    needs!("python3");
     let (dir, server) = (tempfile::tempdir().expect("a directory"), single(&[]));
     let file = dir.path().join("app");
     application("make", &file, "PRAGMA page_size = 1024");
@@ -162,7 +162,7 @@ fn own_schema_is_never_rebuilt_without_its_collation() {
 
 #[test]
 fn corruption_is_found_in_every_tree_of_an_own_schema() {
-    needs!(Kind::Dq, "python3");
+    needs!("python3");
     let (dir, server) = (tempfile::tempdir().expect("a directory"), single(&[]));
     let file = dir.path().join("app");
     application("make", &file, "");
@@ -184,7 +184,7 @@ fn corruption_is_found_in_every_tree_of_an_own_schema() {
 
 #[test]
 fn indexes_on_redefined_builtins_are_restored_as_they_are() {
-    needs!(Kind::Dq, "python3");
+    needs!("python3");
     let (dir, server) = (tempfile::tempdir().expect("a directory"), single(&[]));
     let script = "
 import sqlite3, sys
@@ -242,7 +242,7 @@ fn build(file: &Path, library: &Path, from: &str, to: &str) -> Option<String> {
 
 #[test]
 fn bad_extension_stops_the_start() {
-    needs!(Kind::Dq, "cc");
+    needs!("cc");
     let dir = tempfile::tempdir().expect("a directory");
     let build = |name, from, to| build(&source("c/extension.c"), &dir.path().join(name), from, to);
     let good = or_return!(build("good.so", "twice_init", "sqlite3_extension_init"));
@@ -275,7 +275,7 @@ fn bad_extension_stops_the_start() {
 
 #[test]
 fn overloaded_built_in_is_not_taken_for_corruption() {
-    needs!(Kind::Dq, "cc");
+    needs!("cc");
     let dir = tempfile::tempdir().expect("a directory");
     let path = |name: &str| dir.path().join(name);
     let code = fs::read_to_string(source("c/extension.c")).expect("it is there");
@@ -301,7 +301,7 @@ fn overloaded_built_in_is_not_taken_for_corruption() {
 
 #[test]
 fn dump_is_indexed_with_the_functions_of_the_node() {
-    needs!(Kind::Dq, "cc", "sqlite3");
+    needs!("cc", "sqlite3");
     let dir = tempfile::tempdir().expect("a directory");
     let path = |name: &str| dir.path().join(name);
     let code = fs::read_to_string(source("c/extension.c")).expect("it is there");
@@ -386,7 +386,6 @@ fn sqlite_vec() -> Option<String> {
 fn sqlite_vec_serves_wire_and_http_clients() {
     const NEAREST: &str = "SELECT rowid FROM items WHERE embedding MATCH '[1,1]' AND k = 1";
 
-    needs!(Kind::Dq);
     let library = or_return!(sqlite_vec());
     let start = |id| start_with(Options::default().id(id).with(&["--extension", &library]));
     let (servers, http): (Vec<Server>, Vec<String>) = (1..=2).map(start).unzip();

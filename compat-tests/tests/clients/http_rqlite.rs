@@ -19,7 +19,6 @@ fn run(http: &str, path: &str, json: &str) -> String {
 
 #[test]
 fn columns_report_declared_types() {
-    needs!(Kind::Dq);
     let (_servers, http) = start_three();
     let create = r#"["CREATE TABLE t (at DATETIME, day DATE, name VARCHAR(9), price DECIMAL(5, 2), a)",
         "INSERT INTO t VALUES ('2026-01-02 03:04:05', 1767323045, x'6162', 1.5, 'x'), ('soon', NULL, 'b', 2, x'00')"]"#;
@@ -46,7 +45,6 @@ fn columns_report_declared_types() {
 
 #[test]
 fn columns_are_qualified_with_their_tables() {
-    needs!(Kind::Dq);
     let (_server, http) = start(1);
     run(
         &http,
@@ -63,7 +61,7 @@ fn columns_are_qualified_with_their_tables() {
 
 #[test]
 fn parameters_that_cannot_be_honoured_are_refused() {
-    needs!(Kind::C, Kind::Dq);
+    needs!(Kind::C);
     let leader = testutil::start(Kind::C, Options::quick(1));
     let (member, http) = start(2);
     add_voters(&cluster([&leader]), std::slice::from_ref(&member));
@@ -90,7 +88,6 @@ fn parameters_that_cannot_be_honoured_are_refused() {
 
 #[test]
 fn query_explains_a_write_without_running_it() {
-    needs!(Kind::Dq);
     let (_server, http) = start(1);
     run(&http, "/db/execute", r#"["CREATE TABLE t AS SELECT 7 a"]"#);
     let explain = r#"["EXPLAIN QUERY PLAN DELETE FROM t WHERE a", "SELECT a FROM t"]"#;
@@ -99,7 +96,6 @@ fn query_explains_a_write_without_running_it() {
 
 #[test]
 fn status_key_selects_a_part() {
-    needs!(Kind::Dq);
     let (_server, http) = start(1);
     let id = || get(&http, "/status?key=store.leader.node_id").body;
     wait_until(TIMEOUT, id, |id| id.trim() == r#""1""#);
@@ -108,7 +104,6 @@ fn status_key_selects_a_part() {
 
 #[test]
 fn content_type_is_optional_and_other_levels_are_weak() {
-    needs!(Kind::Dq);
     let (_server, http) = start(1);
     let send = |path: &str, headers: &[&str], body: &str| ask(&http, "POST", path, headers, body);
     let response = send("/db/request", &[], r#"["SELECT 1 AS n"]"#);
@@ -132,7 +127,6 @@ fn content_type_is_optional_and_other_levels_are_weak() {
 
 #[test]
 fn changes_of_one_request_share_log_entries() {
-    needs!(Kind::Dq);
     let (server, http) = start(1);
     let commits = || {
         let metrics = get(&http, "/metrics").body;
@@ -209,7 +203,6 @@ fn upload(http: &str, path: &str, kind: &str, content: &[u8]) -> String {
 
 #[test]
 fn backup_and_load_support_files_and_sql() {
-    needs!(Kind::Dq);
     let (servers, http) = start_three();
     let create = r#"["CREATE TABLE t (a INTEGER PRIMARY KEY, b)", "CREATE TABLE u (a REFERENCES t)",
         "INSERT INTO t VALUES (1, 'it''s'), (2, randomblob(900000))", "INSERT INTO u VALUES (1)"]"#;
@@ -258,7 +251,6 @@ fn backup_and_load_support_files_and_sql() {
 
 #[test]
 fn stepdown_and_member_removal_work() {
-    needs!(Kind::Dq);
     let (_servers, http) = start_three();
     let leader = |http: &str| get(http, "/leader").body;
     let first = leader(&http[2]);
@@ -308,7 +300,6 @@ fn smoke(mut client: Command) {
 
 #[test]
 fn rqlite_python_client_works() {
-    needs!(Kind::Dq);
     let mut client = or_return!(testutil::python("pyrqlite"));
     client.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("python/rqlite.py"));
     smoke(client);
@@ -316,7 +307,6 @@ fn rqlite_python_client_works() {
 
 #[test]
 fn rqlite_sqlalchemy_dialect_works() {
-    needs!(Kind::Dq);
     let mut client = or_return!(testutil::python("sqlalchemy-rqlite"));
     client.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("python/rqlite_sqlalchemy.py"));
     smoke(client);
@@ -324,7 +314,6 @@ fn rqlite_sqlalchemy_dialect_works() {
 
 #[test]
 fn rqlite_go_client_and_golang_migrate_work() {
-    needs!(Kind::Dq);
     let go = or_return!(find_in_path_or_skip("go"));
     let directory = PathBuf::from(env!("CARGO_TARGET_TMPDIR"));
     let program = build_go(&go, "rqlite", &directory).unwrap_or_else(|error| panic!("{error}"));
@@ -333,7 +322,6 @@ fn rqlite_go_client_and_golang_migrate_work() {
 
 #[test]
 fn rqlite_javascript_client_works() {
-    needs!(Kind::Dq);
     let (Some(node), Some(npm)) = (find_in_path("node"), find_in_path("npm")) else {
         dq_blackbox::servers::skip("no node and npm in PATH");
         return;
@@ -357,7 +345,6 @@ fn rqlite_javascript_client_works() {
 
 #[test]
 fn followers_are_never_stale_except_at_level_none() {
-    needs!(Kind::Dq);
     let (servers, http) = start_three();
     let pool = pool(&servers, "fresh");
     pool.run("CREATE TABLE t AS SELECT 0 AS n");

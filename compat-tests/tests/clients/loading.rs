@@ -172,7 +172,7 @@ fn content(file: &Path) -> Vec<String> {
 
 #[test]
 fn each_kind_of_file_loads_as_in_sqlite3_or_not_at_all() {
-    needs!(Kind::Dq, "sqlite3", "python3", "gzip");
+    needs!("sqlite3", "python3", "gzip");
     sqlite_extension();
     let site = Site::new();
     for (number, (recipe, ways, outcome)) in KINDS.iter().enumerate() {
@@ -225,7 +225,7 @@ fn each_kind_of_file_loads_as_in_sqlite3_or_not_at_all() {
 
 #[test]
 fn dump_is_added_to_other_tables_whole_or_not_at_all() {
-    needs!(Kind::Dq, "sqlite3", "python3");
+    needs!("sqlite3", "python3");
     let site = Site::new();
     let database = pool([&site.server], "in");
     database.run("CREATE TABLE mine (a)");
@@ -264,7 +264,7 @@ fn dump_is_added_to_other_tables_whole_or_not_at_all() {
 
 #[test]
 fn doubtful_index_replaces_tables_only_if_it_is_trusted() {
-    needs!(Kind::Dq, "sqlite3");
+    needs!("sqlite3");
     let site = Site::new();
     let database = pool([&site.server], "in");
     database.run("CREATE TABLE mine AS SELECT 7");
@@ -288,7 +288,7 @@ fn doubtful_index_replaces_tables_only_if_it_is_trusted() {
 
 #[test]
 fn script_that_begins_like_a_dump_runs_as_usual() {
-    needs!(Kind::Dq, "sqlite3");
+    needs!("sqlite3");
     let site = Site::new();
     let dir = site.make("script", "");
     let start = "BEGIN TRANSACTION;\nCREATE TABLE t\n(a UNIQUE);\n\nINSERT INTO t VALUES (1); INSERT INTO t VALUES (1);";

@@ -37,8 +37,7 @@ struct Store {
 
 impl Store {
     fn start(tls: &[&Path]) -> Option<Store> {
-        let python = testutil::python("moto");
-        let mut python = python.filter(|_| Kind::Dq.available_or_skip())?;
+        let mut python = testutil::python("moto")?;
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("python/s3_server.py");
         python.arg("-B").arg(script).args(tls);
         let spawned = python.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();

@@ -54,14 +54,14 @@ fn starts_with(server: &mut Server, expected: RangeInclusive<i64>) {
 
 #[test]
 fn acknowledged_writes_survive_a_c_crash() {
-    needs!(Kind::C, Kind::Dq);
+    needs!(Kind::C);
     let mut server = rows_by_c(ROWS);
     starts_with(&mut server, ROWS..=ROWS);
 }
 
 #[test]
 fn garbage_behind_what_c_has_written_is_cut_off() {
-    needs!(Kind::C, Kind::Dq);
+    needs!(Kind::C);
     let mut server = rows_by_c(ROWS);
     let path = server.data_dir().join(open_in_use(&server.data_dir()));
     let mut bytes = fs::read(&path).expect("it can be read");
@@ -74,7 +74,7 @@ fn garbage_behind_what_c_has_written_is_cut_off() {
 
 #[test]
 fn corrupt_open_segment_before_an_intact_one_is_rejected() {
-    needs!(Kind::C, Kind::Dq);
+    needs!(Kind::C);
     let mut server = rows_by_c(ROWS);
     let dir = server.data_dir();
     let name = open_in_use(&dir);
@@ -89,7 +89,7 @@ fn corrupt_open_segment_before_an_intact_one_is_rejected() {
 
 #[test]
 fn closed_segment_with_extra_entries_is_rejected() {
-    needs!(Kind::C, Kind::Dq);
+    needs!(Kind::C);
     let mut server = rows_by_c(ROWS);
     // A start and a clean stop of C close the segment.
     server.change_kind(Kind::C).expect("it is down");
@@ -118,7 +118,7 @@ fn snapshot_index(dir: &Path) -> u64 {
 
 #[test]
 fn ambiguous_c_entries_are_rejected() {
-    needs!(Kind::C, Kind::Dq);
+    needs!(Kind::C);
     let mut server = rows_by_c(ROWS_WITH_SNAPSHOT);
     let dir = server.data_dir();
     let (snapshot, closed) = (snapshot_index(&dir), closed_segments(&dir));

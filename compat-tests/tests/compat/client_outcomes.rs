@@ -87,7 +87,7 @@ fn rebuilding_a_table_keeps_the_rows_that_refer_to_it(kind: Kind) {
 
 #[test]
 fn migration_with_collateral_damage_is_rejected() {
-    let server = or_return!(testutil::node(Kind::Dq));
+    let server = testutil::single(&[]);
     let pool = teams(&server, "game");
     let first = migration("1_coach", "CREATE TABLE coach (name)");
     for (sql, why) in [
@@ -243,7 +243,7 @@ fn migrations_neither_lose_children_nor_skip_cascades(kind: Kind) {
 
 #[test]
 fn rollback_to_is_refused_for_keys_of_the_same_migration() {
-    let server = or_return!(testutil::node(Kind::Dq));
+    let server = testutil::single(&[]);
     let sql = "CREATE TABLE team (id INTEGER PRIMARY KEY); CREATE TABLE player (team REFERENCES team ON DELETE CASCADE); \
                SAVEPOINT a; DROP TABLE player; ROLLBACK TO a; \
                CREATE TABLE new AS SELECT * FROM team; DROP TABLE team; ALTER TABLE new RENAME TO team";
@@ -254,7 +254,7 @@ fn rollback_to_is_refused_for_keys_of_the_same_migration() {
 
 #[test]
 fn rename_first_rebuild_is_rejected_without_child_rows() {
-    let server = or_return!(testutil::node(Kind::Dq));
+    let server = testutil::single(&[]);
     let pool = teams(&server, "game");
     pool.run("DELETE FROM player");
     let sql = "ALTER TABLE team RENAME TO Old; CREATE TABLE team (id INTEGER PRIMARY KEY, name); \
@@ -277,7 +277,7 @@ fn rename_first_rebuild_is_rejected_without_child_rows() {
 
 #[test]
 fn migration_may_contain_queries() {
-    let server = or_return!(testutil::node(Kind::Dq));
+    let server = testutil::single(&[]);
     let pool = teams(&server, "game");
     let sql = "DELETE FROM player; SELECT json(name) FROM team";
     pool.migrate(&[migration("1", sql)]).expect_err("not JSON");
@@ -288,7 +288,6 @@ fn migration_may_contain_queries() {
 
 #[test]
 fn scripts_and_migrations_follow_a_transfer() {
-    dq_blackbox::needs!(Kind::Dq);
     let servers = testutil::voters(&[Kind::Dq; 3], &Options::default());
     let (pool, cluster) = (pool(&servers, "app"), testutil::cluster(&servers));
     let transfer = || {
@@ -311,7 +310,7 @@ fn scripts_and_migrations_follow_a_transfer() {
 
 #[test]
 fn migration_waits_for_a_concurrent_one() {
-    let server = or_return!(testutil::node(Kind::Dq));
+    let server = testutil::single(&[]);
     let pool = teams(&server, "game");
     let mut other = pool.get().expect("a connection");
     let transaction = other.begin(TxMode::Immediate).expect("begun");
@@ -327,7 +326,7 @@ fn migration_waits_for_a_concurrent_one() {
 
 #[test]
 fn pool_rejects_a_script_that_would_not_commit() {
-    let server = or_return!(testutil::node(Kind::Dq));
+    let server = testutil::single(&[]);
     let pool = teams(&server, "game");
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     for sql in [
@@ -353,7 +352,7 @@ const NUMBERS: &str = "WITH n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHE
 /// (C dqlite does not undo such a statement if its client has got rows.)
 #[test]
 fn write_failure_after_first_rows_is_reported() {
-    let server = or_return!(testutil::node(Kind::Dq));
+    let server = testutil::single(&[]);
     let pool = teams(&server, "game");
     pool.run("CREATE TABLE match (team INTEGER REFERENCES team DEFERRABLE INITIALLY DEFERRED)");
     let insert = format!("{NUMBERS} INSERT INTO match SELECT i FROM n RETURNING team");
@@ -431,7 +430,7 @@ fn transaction_cannot_continue_after_automatic_rollback(kind: Kind) {
 /// (C dqlite notices an INTERRUPT only afterwards.)
 #[test]
 fn query_can_be_interrupted_before_its_first_row() {
-    let server = or_return!(testutil::node(Kind::Dq));
+    let server = testutil::single(&[]);
     let pool = pool([&server], "app");
     let mut connection = pool.get().expect("a connection");
     let handle = connection.interrupt_handle();
@@ -450,7 +449,7 @@ fn query_can_be_interrupted_before_its_first_row() {
 /// (C dqlite sends the part before the NUL.)
 #[test]
 fn text_with_nul_is_readable_only_as_bytes() {
-    let server = or_return!(testutil::node(Kind::Dq));
+    let server = testutil::single(&[]);
     let pool = pool([&server], "app");
     pool.run("CREATE TABLE t (a TEXT, d DATE)");
     pool.run("INSERT INTO t VALUES ('a' || char(0) || 'b', 'a' || char(0))");

@@ -31,7 +31,7 @@ fn start(kind: Kind) -> Server {
 
 #[test]
 fn random_requests_match_c_dqlite() {
-    needs!(Kind::C, Kind::Dq);
+    needs!(Kind::C);
     let target = std::env::var("DQ_C_TARGET").unwrap_or("c-1.11.1".to_owned());
     let budget = Budget {
         seed: first_seed(),
@@ -55,7 +55,6 @@ fn random_requests_match_c_dqlite() {
 
 #[test]
 fn connection_state_matches_sqlite() {
-    needs!(Kind::Dq);
     let first = first_seed();
     let count = testutil::setting("DQ_SESSIONS").unwrap_or(6);
     let ours = start(Kind::Dq);

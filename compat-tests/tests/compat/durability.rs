@@ -42,7 +42,6 @@ fn write(pool: &Pool, token: i64, acked: &Mutex<BTreeSet<i64>>) {
 
 #[test]
 fn crash_under_load_loses_no_acknowledged_write() {
-    needs!(Kind::Dq);
     let mut server = single(&[]);
     let setup = pool(&server);
     setup.run("CREATE TABLE left_half (token INTEGER PRIMARY KEY)");

@@ -66,7 +66,7 @@ fn go_back(server: &mut Server) {
 
 #[test]
 fn vacuum_is_followed_by_a_snapshot() {
-    needs!(Kind::Dq, Kind::C);
+    needs!(Kind::C);
     let mut server = node_with(&[SCHEMA, GROW, SHRINK]);
     wait_for_snapshot(&server);
     server.kill().expect("killed");
@@ -75,7 +75,7 @@ fn vacuum_is_followed_by_a_snapshot() {
 
 #[test]
 fn auto_vacuum_waits_for_a_clean_stop() {
-    needs!(Kind::Dq, Kind::C);
+    needs!(Kind::C);
     let mut server = node_with(&["PRAGMA auto_vacuum = FULL; VACUUM", SCHEMA]);
     run(&server, &[GROW, "DELETE FROM big"]);
     wait_for_snapshot(&server);
@@ -88,7 +88,7 @@ fn auto_vacuum_waits_for_a_clean_stop() {
 
 #[test]
 fn check_finds_a_shrink_after_a_crash() {
-    needs!(Kind::Dq, Kind::C);
+    needs!(Kind::C);
     let mut server = node_with(&[SCHEMA, GROW]);
     server.stop().expect("it stops");
     assert!(snapshots(&server).is_empty(), "nothing has shrunk");
@@ -107,7 +107,7 @@ fn check_finds_a_shrink_after_a_crash() {
 
 #[test]
 fn check_finds_an_interrupted_truncation() {
-    needs!(Kind::Dq, Kind::C);
+    needs!(Kind::C);
     let mut server = node_with(&[SCHEMA, GROW, SHRINK]);
     server.stop().expect("it stops");
     restart_and_stop(&mut server);
@@ -134,7 +134,7 @@ fn check_finds_an_interrupted_truncation() {
 
 #[test]
 fn shrinking_warns_once_in_a_mixed_cluster() {
-    needs!(Kind::Dq, Kind::C);
+    needs!(Kind::C);
     for (other, expected) in [(Kind::Dq, 0), (Kind::C, 1)] {
         let mut servers = voters(&[Kind::Dq, other], &Options::default());
         let warnings = |server: &Server| server.log().matches("has shrunk, and node 2").count();

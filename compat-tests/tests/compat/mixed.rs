@@ -151,7 +151,7 @@ fn leave_a_tail(testbed: &mut Testbed, databases: &[String]) {
 
 #[test]
 fn c_node_ignores_commit_ids_and_evictions() {
-    needs!(Kind::C, Kind::Dq);
+    needs!(Kind::C);
     // With two voters, the C node has to store every entry.
     let servers = voters(&[Kind::Dq, Kind::C], &Options::default());
     let (cluster, pool) = (cluster(&servers), pool(&servers, "d"));

@@ -45,7 +45,7 @@ fn wait_for_status(server: &Server, is_wanted: impl Fn(&str) -> bool) {
 
 #[test]
 fn cluster_turns_deltas_off_and_runs_on_c_dqlite() {
-    needs!(Kind::Dq, Kind::C);
+    needs!(Kind::C);
     let mut servers = voters(&[Kind::Dq; 3], &options());
     insert(&servers, 0..40);
     wait_for_status(&servers[0], |text| text.contains("deltas are turned on"));
@@ -77,7 +77,7 @@ fn cluster_turns_deltas_off_and_runs_on_c_dqlite() {
 
 #[test]
 fn c_dqlite_joins_a_cluster_with_deltas() {
-    needs!(Kind::Dq, Kind::C);
+    needs!(Kind::C);
     let mut servers = voters(&[Kind::Dq; 2], &options());
     insert(&servers, 0..30);
     assert_contains!(directory::check(&servers[0]).1, "page deltas: in ");

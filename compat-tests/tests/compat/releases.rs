@@ -10,11 +10,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::SystemTime;
 
+use dq_blackbox::assert_contains;
 use dq_blackbox::point_in_time::Location;
 use dq_blackbox::program::{Run, dq_server, sqlite3};
-use dq_blackbox::servers::{Kind, Options, Server};
+use dq_blackbox::servers::{Options, Server};
 use dq_blackbox::testutil::{Sql, lead_again, pool, single};
-use dq_blackbox::{assert_contains, needs};
 
 /// The databases of each directory, in the order of the dump.
 const DATABASES: [&str; 2] = ["shop", "other"];
@@ -84,7 +84,6 @@ fn open(archive: &Path, expected: &str) {
 
 #[test]
 fn directories_from_earlier_releases_open_intact() {
-    needs!(Kind::Dq);
     let expected = expected_dump();
     let mut opened = 0;
     for entry in fs::read_dir(releases()).expect("listed") {
@@ -99,7 +98,6 @@ fn directories_from_earlier_releases_open_intact() {
 
 #[test]
 fn backup_from_an_earlier_release_restores_intact() {
-    needs!(Kind::Dq);
     let dir = tempfile::tempdir().expect("created");
     let archive = releases().join("backups/e56f6730.tar.gz");
     let mut tar = Command::new("tar");
@@ -119,7 +117,6 @@ fn backup_from_an_earlier_release_restores_intact() {
 /// and 3 are in ticks.
 #[test]
 fn upgraded_node_continues_in_its_old_store() {
-    needs!(Kind::Dq);
     let mut server = single(&[]);
     server.stop().expect("stopped");
     fs::remove_dir_all(server.data_dir()).expect("removed");

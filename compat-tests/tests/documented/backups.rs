@@ -1,7 +1,6 @@
 //! The commands of docs/BACKUPS.md.
 
 use dq_blackbox::needs;
-use dq_blackbox::servers::Kind;
 
 use crate::commands::commands;
 use crate::pages::BACKUPS;
@@ -13,7 +12,7 @@ const COUNT: &str = "\"SELECT count(*) FROM customer\"";
 
 #[test]
 fn mistake_is_undone_and_lost_cluster_is_rebuilt() {
-    needs!(Kind::Dq, "sqlite3", "age", "zstd");
+    needs!("sqlite3", "age", "zstd");
     let mut site = Site::new(commands(BACKUPS));
     site.expect("age-keygen -o backup.key", &[], &[]);
     start(&mut site, RUN, &[]);

@@ -1,7 +1,6 @@
 //! The commands of docs/SECURITY.md.
 
 use dq_blackbox::needs;
-use dq_blackbox::servers::Kind;
 
 use crate::commands::commands;
 use crate::pages::SECURITY;
@@ -11,7 +10,7 @@ const STATUS: &str = "dq-server status --server 10.0.0.1:9000 --tls-cert app1.cr
 
 #[test]
 fn the_certificates_of_the_manual_admit_nodes_and_clients() {
-    needs!(Kind::Dq, "dqlite", "curl");
+    needs!("dqlite", "curl");
     let mut site = Site::new(commands(SECURITY));
     one_for_each(&mut site);
     restricted(&mut site);

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use dq_blackbox::program::Run;
-use dq_blackbox::servers::{Kind, find_in_path_or_skip, skip};
+use dq_blackbox::servers::{find_in_path_or_skip, skip};
 use dq_blackbox::{needs, or_return, testutil};
 
 use crate::pages::{CLIENTS, README, program};
@@ -14,7 +14,7 @@ use crate::site::Site;
 
 #[test]
 fn the_first_steps_and_a_program_in_each_language() {
-    needs!(Kind::Dq, "dqlite", "curl");
+    needs!("dqlite", "curl");
     let mut site = Site::new(shares::first_steps());
     let first = "dq-server run --address 127.0.0.1:9001 --dir /tmp/dq-1 --http 127.0.0.1:4001";
     site.start(1, first, &[]);

@@ -3,7 +3,6 @@
 use std::fs;
 
 use dq_blackbox::needs;
-use dq_blackbox::servers::Kind;
 use dq_client::{MemStore, Pool};
 
 use crate::pages::{HTTP, REFERENCE, program, section};
@@ -14,7 +13,7 @@ const CUSTOMERS: &str = r#"dq-server sql --server 10.0.0.1:9000 --database app -
 
 #[test]
 fn the_tasks_of_an_operator() {
-    needs!(Kind::Dq, "curl", "sqlite3");
+    needs!("curl", "sqlite3");
     let mut site = Site::new(shares::operating());
     let settings = section(REFERENCE, "Configuration file");
     let settings = settings

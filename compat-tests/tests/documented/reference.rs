@@ -4,15 +4,13 @@ use std::collections::BTreeSet;
 use std::fs;
 
 use dq_blackbox::program::{Run, dq_server};
-use dq_blackbox::servers::Kind;
-use dq_blackbox::{needs, restored};
+use dq_blackbox::restored;
 
 use crate::commands::names;
 use crate::pages::{README, REFERENCE, manual, pages, repository, section};
 
 #[test]
 fn the_options_of_the_reference_are_those_of_the_program() {
-    needs!(Kind::Dq);
     let printed = dq_server(["manual", "--options"]).succeeds();
     assert!(
         printed == pages()[&repository().join("docs/OPTIONS.md")],
@@ -91,7 +89,6 @@ fn the_messages_of_the_reference_are_in_the_source() {
 
 #[test]
 fn commands_that_the_manual_names_have_the_named_options() {
-    needs!(Kind::Dq);
     let names: BTreeSet<String> = manual().iter().flat_map(|text| names(text)).collect();
     assert!(names.len() > 20, "{names:?}");
     for name in &names {

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::process::Command;
 
 use dq_blackbox::program::Run;
-use dq_blackbox::servers::{Kind, skip, sqlite_extension};
+use dq_blackbox::servers::{skip, sqlite_extension};
 use dq_blackbox::testutil::{Sql, pool, single};
 use dq_blackbox::{assert_contains, needs};
 
@@ -13,7 +13,7 @@ use crate::pages::SQLITE_API;
 
 #[test]
 fn the_shell_runs_on_the_mount_and_on_the_extension() {
-    needs!(Kind::Dq, "sqlite3");
+    needs!("sqlite3");
     if File::options().write(true).open("/dev/fuse").is_err() {
         return skip("exec --mount needs /dev/fuse");
     }

@@ -22,7 +22,7 @@ while :; do sleep 0.1 || :; done
 
 #[test]
 fn an_application_fails_over_and_moves_out() {
-    needs!(Kind::Dq, "sqlite3", "systemd-analyze");
+    needs!("sqlite3", "systemd-analyze");
     if File::options().write(true).open("/dev/fuse").is_err() {
         return skip("a volume needs /dev/fuse");
     }

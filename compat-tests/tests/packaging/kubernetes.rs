@@ -37,7 +37,7 @@ fn manifests_match_the_kubernetes_schemas() {
 #[test]
 fn pods_survive_restarts_with_new_addresses() {
     let python = or_return!(testutil::python("PyYAML"));
-    needs!(Kind::Dq, "unshare", "nsenter", "ip", "curl");
+    needs!("unshare", "nsenter", "ip", "curl");
     let unshare = || {
         let mut command = Command::new("unshare");
         command.args([
@@ -68,7 +68,6 @@ fn pods_survive_restarts_with_new_addresses() {
 
 #[test]
 fn health_uses_the_bind_address_only_for_its_own_node() {
-    needs!(Kind::Dq);
     let server = testutil::single(&[]);
     let (up, down) = (server.address(), &*free_address().expect("a free port"));
     let health = |address: &str, bind: &str| {

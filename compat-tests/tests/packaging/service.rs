@@ -32,7 +32,6 @@ impl Drop for Running {
 
 #[test]
 fn systemd_is_notified_on_path_and_abstract_sockets() {
-    needs!(Kind::Dq);
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("notify").display().to_string();
     for (variable, socket) in [
@@ -61,7 +60,6 @@ fn systemd_is_notified_on_path_and_abstract_sockets() {
 
 #[test]
 fn systemd_syscall_filter_allows_a_node_to_run() {
-    needs!(Kind::Dq);
     if cfg!(not(target_arch = "x86_64")) || !Path::new("/usr/include/x86_64-linux-gnu").exists() {
         return dq_blackbox::servers::skip("the numbers of system calls are those of x86-64");
     }

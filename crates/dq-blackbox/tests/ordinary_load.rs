@@ -8,11 +8,11 @@ use std::sync::Barrier;
 use std::time::Duration;
 use std::{fs, thread};
 
+use dq_blackbox::or_return;
 use dq_blackbox::program::{Run, dq_server};
-use dq_blackbox::servers::{Kind, Options, Server};
+use dq_blackbox::servers::{Options, Server};
 use dq_blackbox::small_disk::SmallDisk;
 use dq_blackbox::testutil::{Sql, joined, kill_all, pool_with, repeat_during, setting, start_all};
-use dq_blackbox::{needs, or_return};
 use dq_client::{Config, Pool, RetryPolicy};
 
 /// Four times the 27 MB of data, plus 1 GiB.
@@ -106,7 +106,6 @@ fn wait_until_healthy(servers: &[Server]) {
 
 #[test]
 fn ordinary_load_fails_no_request_and_levels_off() {
-    needs!(Kind::Dq);
     let disks = (0..3).map(|_| SmallDisk::mount_or_skip(DISK));
     let disks: Vec<SmallDisk> = or_return!(disks.collect());
     let options = (1..)

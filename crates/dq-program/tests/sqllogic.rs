@@ -23,7 +23,7 @@ use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
 use common::Value;
-use dq_blackbox::servers::{Kind, Server};
+use dq_blackbox::servers::Server;
 use dq_blackbox::testutil::{pool, single};
 use dq_blackbox::{needs, restored};
 use dq_client::{Connection, ValueRef};
@@ -196,14 +196,13 @@ fn plain_sqlite_has_the_recorded_results() {
 
 #[test]
 fn dq_has_the_same_results_as_plain_sqlite() {
-    needs!(Kind::Dq);
     run_files_on_dq();
 }
 
 #[test]
 #[ignore = "needs sqlite3"]
 fn resulting_databases_survive_backup_and_restore() {
-    needs!(Kind::Dq, "sqlite3");
+    needs!("sqlite3");
     restored::check_all(&run_files_on_dq());
 }
 
@@ -266,7 +265,6 @@ fn statements_of(file: &Path) -> Vec<(String, String)> {
 #[ignore = "needs a corpus in DQ_SLT_DIR"]
 fn dq_matches_plain_sqlite_on_an_external_corpus() {
     let directory = std::env::var_os("DQ_SLT_DIR").expect("DQ_SLT_DIR is set");
-    needs!(Kind::Dq);
     let files = files_below(Path::new(&directory));
     assert!(!files.is_empty(), "no files in {}", directory.display());
     let server = single(&[]);

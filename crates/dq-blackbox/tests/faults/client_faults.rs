@@ -11,7 +11,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use dq_blackbox::needs;
 use dq_blackbox::rng::Rng;
 use dq_blackbox::servers::{Kind, Options, Server};
 use dq_blackbox::testutil::{
@@ -188,7 +187,6 @@ fn disturb(servers: &mut [Server], rng: &mut Rng, round: usize, progress: &dyn F
 
 #[test]
 fn write_outcomes_are_accurate_under_faults() {
-    needs!(Kind::Dq);
     let seconds = setting("DQ_FAULTS_SECONDS").unwrap_or(8);
     let seed = setting("DQ_SEED").unwrap_or(1);
     let mut servers = voters(&[Kind::Dq; 3], &Options::quick(1));

@@ -16,7 +16,7 @@ use dq_blackbox::servers::{Kind, Options, Server};
 use dq_blackbox::testutil::{
     Sql, TIMEOUT, lead_again, pool_with, retry, start, store, wait_for, within,
 };
-use dq_blackbox::{assert_contains, needs, or_return};
+use dq_blackbox::{assert_contains, or_return};
 use dq_client::{Pool, RetryPolicy};
 use dq_vfs::{Access, Db, Page, Step, TempStore, Version, Vfs, Write, limit_page_memory};
 
@@ -171,7 +171,6 @@ fn insert(server: &Server, acknowledged: &mut Vec<i64>, count: usize, size: u32)
 
 #[test]
 fn writes_after_a_failed_fsync_and_restart_are_durable() {
-    needs!(Kind::Dq);
     let disk = or_return!(ThinDisk::new_or_skip());
     let mut server = start(Kind::Dq, Options::default().parent_dir(&disk.data));
     pool(&server).run("CREATE TABLE t (n, content)");

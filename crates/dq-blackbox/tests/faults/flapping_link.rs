@@ -5,10 +5,10 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
+use dq_blackbox::http;
 use dq_blackbox::proxy::Proxy;
-use dq_blackbox::servers::{Kind, Options, Server};
+use dq_blackbox::servers::{Options, Server};
 use dq_blackbox::testutil::{self, TIMEOUT, add_voters, cluster, wait_for};
-use dq_blackbox::{http, needs};
 use socket2::SockRef;
 
 /// The connections that a proxy has accepted, with their first bytes. Those of a peer contain its address.
@@ -49,7 +49,6 @@ fn term(http: &str) -> u64 {
 
 #[test]
 fn flapping_link_of_one_follower_causes_no_election() {
-    needs!(Kind::Dq);
     let accepted: [Accepted; 3] = Default::default();
     let mut proxies = accepted.clone().map(Accepted::start_proxy);
     let start =

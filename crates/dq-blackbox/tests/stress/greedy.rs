@@ -9,13 +9,13 @@ use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{Ipv4Addr, TcpStream};
 use std::time::{Duration, Instant};
 
+use dq_blackbox::assert_contains;
 use dq_blackbox::http::{JSON, begin, get, post, request, start_with};
 use dq_blackbox::program::{Run, dq_server};
 use dq_blackbox::rng::Rng;
-use dq_blackbox::servers::{Kind, Options, Server};
+use dq_blackbox::servers::{Options, Server};
 use dq_blackbox::testutil::{TIMEOUT, pool, setting, wait_for};
 use dq_blackbox::wire::{HANDSHAKE, Wire, connect_from, exec, open, query};
-use dq_blackbox::{assert_contains, needs};
 
 const HERE: Ipv4Addr = Ipv4Addr::LOCALHOST;
 const ELSEWHERE: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
@@ -209,7 +209,6 @@ fn long_statements(server: &Server) -> usize {
 
 #[test]
 fn ordinary_client_is_not_starved() {
-    needs!(Kind::Dq);
     let end = Instant::now() + Duration::from_secs(setting("DQ_GREEDY_SECONDS").unwrap_or(0));
     let mut checker = Checker::start();
     let mut slowest = 0;
@@ -244,7 +243,6 @@ fn wait_for_writers(http: &str, count: usize) {
 
 #[test]
 fn http_writes_blocked_on_one_database_do_not_starve_another() {
-    needs!(Kind::Dq);
     let (server, http) = start_with(Options::quick(1).with(&["--busy-timeout-ms", "600000"]));
     let locked = "/db/execute?db=hostile.db";
     let other = "/db/execute?db=other&timeout=10s";
@@ -263,7 +261,6 @@ fn http_writes_blocked_on_one_database_do_not_starve_another() {
 
 #[test]
 fn http_writes_blocked_on_many_databases_do_not_starve_another() {
-    needs!(Kind::Dq);
     let (server, http) = start_with(Options::quick(1).with(&["--busy-timeout-ms", "600000"]));
     let single = r#"["CREATE TABLE t (a)"]"#;
     let several = r#"["CREATE TABLE u (a)", "CREATE TABLE v (a)"]"#;

@@ -3,8 +3,7 @@
 
 use std::net::Ipv4Addr;
 
-use dq_blackbox::needs;
-use dq_blackbox::servers::{Kind, Server, skip};
+use dq_blackbox::servers::{Server, skip};
 use dq_blackbox::testutil::{setting, single};
 use dq_blackbox::vitals::{Vitals, serves};
 use dq_blackbox::wire::{Wire, exec, query};
@@ -53,7 +52,6 @@ fn each(server: &Server, before: Vitals, what: &str, count: usize, most: u64) {
 
 #[test]
 fn idle_connections_cost_little_and_delay_no_client() {
-    needs!(Kind::Dq);
     let wanted = setting("DQ_IDLE_CONNECTIONS").map_or(FEWEST, |count| count as usize);
     let count = wanted.min(raise_file_limit().saturating_sub(OTHER_FILES));
     if count < FEWEST {

@@ -5,12 +5,12 @@
 
 use std::time::Duration;
 
-use dq_blackbox::servers::{Kind, Options, Server};
+use dq_blackbox::assert_contains;
+use dq_blackbox::servers::{Options, Server};
 use dq_blackbox::testutil::{
     self, Sql, check_log_is_cut, pool_with, repeat_during, retry, setting, start_as, store, time,
     within,
 };
-use dq_blackbox::{assert_contains, needs};
 use dq_client::{Cluster, Pool};
 
 /// Returns the peak of the process's memory so far, MiB.
@@ -34,7 +34,6 @@ fn elections(servers: &[Server]) -> usize {
 
 #[test]
 fn nodes_that_join_a_cluster_with_data_delay_no_client() {
-    needs!(Kind::Dq);
     let mib = setting("DQ_JOIN_MIB").unwrap_or(128);
     let arguments = ["--snapshot-threshold=64", "--snapshot-trailing=64"];
     let options = Options::default().with(&arguments);

@@ -41,7 +41,6 @@ fn write_concurrently<T>(servers: &[Server], statement: impl FnOnce() -> T) {
 /// Heartbeats queue behind the entry, which is larger than the limit of a stream's queue.
 #[test]
 fn largest_single_entry_replicates_on_one_stream() {
-    needs!(Kind::Dq);
     let servers = voters(&[Kind::Dq; 2], &Options::default());
     let large = long_timeout_pool(&servers);
     large.run("CREATE TABLE t (data)");
@@ -58,7 +57,6 @@ fn largest_single_entry_replicates_on_one_stream() {
 
 #[test]
 fn huge_transaction_replicates_and_vacuum_shrinks() {
-    needs!(Kind::Dq);
     let servers = voters(&[Kind::Dq; 2], &Options::default());
     let large = long_timeout_pool(&servers);
     large.run("CREATE TABLE t (id INTEGER PRIMARY KEY, digits TEXT)");
@@ -86,7 +84,7 @@ fn huge_transaction_replicates_and_vacuum_shrinks() {
 
 #[test]
 fn huge_transaction_fails_cleanly_with_a_c_member() {
-    needs!(Kind::Dq, Kind::C);
+    needs!(Kind::C);
     let servers = voters(&[Kind::Dq, Kind::C], &Options::default());
     let large = long_timeout_pool(&servers[..1]);
     large.run("CREATE TABLE t (id INTEGER PRIMARY KEY, digits TEXT)");

@@ -13,7 +13,7 @@ use dq_blackbox::testutil::{
     Sql, TIMEOUT, lead_again, pool_with, repeat_during, setting, single, store, time, wait_for,
     within,
 };
-use dq_blackbox::{directory, needs, or_return};
+use dq_blackbox::{directory, or_return};
 use dq_client::{Cluster, Pool, Role};
 
 /// Digits of a row, such that one fills a page.
@@ -110,7 +110,6 @@ fn lead(cluster: &Cluster<'_>, server: &Server) {
 
 #[test]
 fn node_loads_joins_and_restarts_with_more_data_than_memory() {
-    needs!(Kind::Dq);
     let allowed = setting("DQ_MEMORY_MIB").unwrap_or(80);
     let data = setting("DQ_DATA_MIB").unwrap_or(allowed * 3 / 2);
     let group = or_return!(MemoryGroup::new_or_skip(allowed << 20));
@@ -173,7 +172,6 @@ fn node_loads_joins_and_restarts_with_more_data_than_memory() {
 
 #[test]
 fn check_and_recover_read_more_log_than_memory() {
-    needs!(Kind::Dq);
     let allowed = setting("DQ_MEMORY_MIB").unwrap_or(80);
     let data = setting("DQ_DATA_MIB").unwrap_or(allowed * 3 / 2);
     let group = or_return!(MemoryGroup::new_or_skip(allowed << 20));

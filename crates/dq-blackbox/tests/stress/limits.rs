@@ -16,7 +16,7 @@ use dq_blackbox::testutil::{self, Sql, TIMEOUT, fails_with, single};
 use dq_blackbox::tls::{Authority, Flaw};
 use dq_blackbox::vitals::Vitals;
 use dq_blackbox::wire::{HANDSHAKE, Wire, connect_from, exec, open, prepare, query};
-use dq_blackbox::{assert_contains, needs, or_return};
+use dq_blackbox::{assert_contains, or_return};
 use dq_client::{Config, Role};
 use dq_wire::header::Header;
 use dq_wire::header::response_type::{DB, RESULT, ROWS, STMT};
@@ -34,7 +34,6 @@ fn query_of(size: u64) -> String {
 
 #[test]
 fn limits_match_the_manual() {
-    needs!(Kind::Dq);
     let server = single(&["--client-memory-mib=64"]);
     let pool = testutil::pool([&server], "app");
     let mut wire = Wire::open(&server).expect("opens");
@@ -99,14 +98,12 @@ fn check_connections(open_files: u32, arguments: &[&str], count: usize) {
 
 #[test]
 fn connections_are_limited_by_open_files() {
-    needs!(Kind::Dq);
     check_connections(64 + 100, &[], 100);
 }
 
 #[test]
 #[ignore = "needs more than 1,024 open files"]
 fn http_keeps_its_share_of_the_open_files() {
-    needs!(Kind::Dq);
     let http = free_address().expect("a port");
     let arguments = ["--http", &http, "--http-streams", "100"];
     check_connections(768 + 100 + 900, &arguments, 900);
@@ -115,7 +112,6 @@ fn http_keeps_its_share_of_the_open_files() {
 #[test]
 #[ignore = "takes up to 5 GB; reaches the limit of 65,536 where a process may open more files than that"]
 fn connections_are_limited_to_65536() {
-    needs!(Kind::Dq);
     let (_, most) = getrlimit(Resource::RLIMIT_NOFILE).expect("has a limit");
     let files = most.min(70_000);
     setrlimit(Resource::RLIMIT_NOFILE, files, most).expect("may be raised");
@@ -124,7 +120,7 @@ fn connections_are_limited_to_65536() {
 
 #[test]
 fn member_list_is_limited_to_1_mib() {
-    let server = or_return!(testutil::node(Kind::Dq));
+    let server = single(&[]);
     let cluster = testutil::cluster([&server]);
     // Abstract sockets with names that are too long for one: nothing is connected to.
     let address = |id: u64, length: usize| format!("@{id:0width$}", width = length - 1);
@@ -172,7 +168,6 @@ fn check_long_statements(hosts: impl Iterator<Item = u8>, writes: bool) {
 
 #[test]
 fn long_statements_are_limited_per_kind_and_address() {
-    needs!(Kind::Dq);
     for writes in [false, true] {
         check_long_statements(1..=128 + 1, writes);
         check_long_statements(std::iter::repeat_n(1, 64 + 1), writes);
@@ -195,7 +190,6 @@ pub(crate) fn metric(http: &str, name: &str) -> u64 {
 
 #[test]
 fn pages_over_the_memory_limit_spill_to_disk() {
-    needs!(Kind::Dq);
     let (server, http) = with_http(&["--memory", "4M"]);
     let pool = testutil::pool([&server], "app");
     pool.run("CREATE TABLE t (a)");
@@ -210,7 +204,6 @@ fn pages_over_the_memory_limit_spill_to_disk() {
 
 #[test]
 fn log_entries_over_the_cache_limit_are_read_from_disk() {
-    needs!(Kind::Dq);
     const LIMIT: u64 = 1 << 20;
     let (server, http) = with_http(&["--log-memory-kib", "1024"]);
     let pool = testutil::pool([&server], "app");
@@ -241,7 +234,6 @@ fn log_entries_over_the_cache_limit_are_read_from_disk() {
 
 #[test]
 fn sqlite_memory_limit_closes_the_largest_client() {
-    needs!(Kind::Dq);
     let (server, http) = with_http(&["--client-memory-mib", "8"]);
     let held = || metric(&http, "dq_memory_bytes{part=\"sqlite\"} ");
     // Half a MiB of parameters.
@@ -263,7 +255,6 @@ fn sqlite_memory_limit_closes_the_largest_client() {
 
 #[test]
 fn temp_tables_over_the_memory_limit_need_disk_space() {
-    needs!(Kind::Dq);
     let disk = or_return!(SmallDisk::mount_or_skip("512m"));
     let server = testutil::start(Kind::Dq, Options::default().parent_dir(disk.path()));
     let mut wire = Wire::open(&server).expect("opens");
@@ -281,7 +272,6 @@ fn temp_tables_over_the_memory_limit_need_disk_space() {
 #[test]
 #[ignore = "takes 6 GB"]
 fn row_is_limited_to_2_gib() {
-    needs!(Kind::Dq);
     let server = single(&[]);
     let mut wire = Wire::open(&server).expect("opens");
     let row = |bytes: u64| {
@@ -297,7 +287,6 @@ fn row_is_limited_to_2_gib() {
 #[test]
 #[ignore = "takes 1 GB"]
 fn transaction_is_limited_to_256_mib_while_a_member_is_down() {
-    needs!(Kind::Dq);
     let server = single(&[]);
     let silent = free_address().expect("a port");
     let added = testutil::cluster([&server]).add(2, &silent, Role::Standby);
@@ -319,7 +308,6 @@ fn transaction_is_limited_to_256_mib_while_a_member_is_down() {
 #[test]
 #[ignore = "writes 2 GiB"]
 fn http_upload_is_limited_to_1_gib() {
-    needs!(Kind::Dq);
     let (server, http) = with_http(&[]);
     let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path().join("small.db");
@@ -346,7 +334,6 @@ fn http_upload_is_limited_to_1_gib() {
 #[test]
 #[ignore = "depends on the clock"]
 fn http_head_and_body_time_out_after_30_s_each() {
-    needs!(Kind::Dq);
     let (_server, http) = with_http(&[]);
     let text = request("POST", "/db/query", &[JSON], r#"["SELECT 1"]"#);
     // The status of the response, if the request pauses at the end of its head and at the end of its body.
@@ -373,7 +360,6 @@ fn http_head_and_body_time_out_after_30_s_each() {
 #[test]
 #[ignore = "depends on the clock, and needs more than 2,048 open files"]
 fn tls_handshakes_are_limited_in_time_and_number() {
-    needs!(Kind::Dq);
     let directory = tempfile::tempdir().expect("a directory");
     let files = Authority::new().issue(directory.path(), &["127.0.0.1"], Flaw::None);
     let options = Options::default().tls(&files).open_files_max(4096);
@@ -403,7 +389,6 @@ fn tls_handshakes_are_limited_in_time_and_number() {
 
 #[test]
 fn http_requests_and_responses_are_limited_in_size() {
-    needs!(Kind::Dq);
     let (_server, http) = with_http(&[]);
     let status = |request: String| send(&http, request.as_bytes())[9..12].to_owned();
     let head = |size: usize| {
@@ -437,7 +422,6 @@ fn http_requests_and_responses_are_limited_in_size() {
 
 #[test]
 fn http_streams_and_their_queries_are_limited_in_number() {
-    needs!(Kind::Dq);
     let (_server, http) = with_http(&["--http-streams", "64"]);
     let mut open = Vec::new();
     let mut watch = |from: u8, queries: usize| {

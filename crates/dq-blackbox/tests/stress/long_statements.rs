@@ -4,11 +4,11 @@
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use dq_blackbox::servers::{Kind, Server};
+use dq_blackbox::assert_contains;
+use dq_blackbox::servers::Server;
 use dq_blackbox::testutil::{self, Sql, single};
 use dq_blackbox::vitals::serves;
 use dq_blackbox::wire::{HANDSHAKE, Wire, exec, open, query};
-use dq_blackbox::{assert_contains, needs};
 
 /// A statement that never ends, in many steps.
 const ENDLESS: &str =
@@ -37,7 +37,6 @@ fn has_responded(wire: &Wire) -> bool {
 
 #[test]
 fn endless_statements_block_neither_clients_nor_shutdown() {
-    needs!(Kind::Dq);
     for sql in queries() {
         let mut server = single(&[]);
         let mut busy = Wire::open(&server).expect("opens");
@@ -56,7 +55,6 @@ fn endless_statements_block_neither_clients_nor_shutdown() {
 
 #[test]
 fn endless_triggers_in_a_transaction_block_their_database_only() {
-    needs!(Kind::Dq);
     let mut server = single(&[]);
     let mut busy = Wire::open(&server).expect("opens");
     for sql in [
@@ -78,7 +76,6 @@ fn endless_triggers_in_a_transaction_block_their_database_only() {
 
 #[test]
 fn endless_readers_leave_workers_for_other_clients() {
-    needs!(Kind::Dq);
     let server = single(&[]);
     let mut writer = Wire::open(&server).expect("opens");
     writer.exec("CREATE TABLE t (a)");
@@ -102,7 +99,6 @@ fn endless_readers_leave_workers_for_other_clients() {
 
 #[test]
 fn timeout_error_names_the_timeout() {
-    needs!(Kind::Dq);
     let server = single(&["--statement-timeout", "300"]);
     let mut wire = Wire::open(&server).expect("opens");
     wire.exec("CREATE TABLE t (a)");
@@ -118,7 +114,6 @@ fn timeout_error_names_the_timeout() {
 
 #[test]
 fn timeout_leaves_a_transaction_that_can_be_rolled_back() {
-    needs!(Kind::Dq);
     let server = single(&["--statement-timeout", "300"]);
     let mut other = Wire::open(&server).expect("opens");
     other.exec("CREATE TABLE plain (id, west, east); CREATE VIRTUAL TABLE tree USING rtree (id, west, east)");
@@ -153,7 +148,6 @@ fn timeout_leaves_a_transaction_that_can_be_rolled_back() {
 
 #[test]
 fn session_recovers_from_an_aborted_transaction() {
-    needs!(Kind::Dq);
     let server = single(&["--statement-timeout", "300"]);
     let mut wire = Wire::open(&server).expect("opens");
     wire.exec("CREATE TABLE t (a)");
@@ -180,7 +174,6 @@ fn session_recovers_from_an_aborted_transaction() {
 
 #[test]
 fn full_database_aborts_the_whole_transaction() {
-    needs!(Kind::Dq);
     let server = single(&[]);
     let mut wire = Wire::open(&server).expect("opens");
     wire.exec("CREATE TABLE t (a); INSERT INTO t VALUES (1), (2)");
@@ -199,7 +192,6 @@ fn full_database_aborts_the_whole_transaction() {
 
 #[test]
 fn long_temp_write_leaves_the_write_lock_free() {
-    needs!(Kind::Dq);
     let server = single(&[]);
     let mut busy = Wire::open(&server).expect("opens");
     busy.send(&exec(format!("CREATE TEMP TABLE t AS {ENDLESS}")))
@@ -228,7 +220,6 @@ fn busiest_thread(server: &Server) -> (i64, i64) {
 
 #[test]
 fn priority_drops_for_crowded_reads_but_not_lock_holders() {
-    needs!(Kind::Dq);
     let padding = "x".repeat(70_000);
     for (request, is_lowered) in [
         (query(ENDLESS), true),
@@ -262,7 +253,6 @@ fn priority_drops_for_crowded_reads_but_not_lock_holders() {
 
 #[test]
 fn statement_with_a_comment_or_a_newline_is_known_to_be_long() {
-    needs!(Kind::Dq);
     let server = single(&[]);
     let tasks = format!("/proc/{}/task", server.pid().expect("it runs"));
     let mut wire = Wire::open(&server).expect("opens");
@@ -281,7 +271,6 @@ fn statement_with_a_comment_or_a_newline_is_known_to_be_long() {
 
 #[test]
 fn repeated_text_follows_a_replaced_view() {
-    needs!(Kind::Dq);
     let server = single(&[]);
     let [own, other] = [(); 2].map(|()| testutil::pool([&server], "app"));
     for percent in [16, 19, 7] {
@@ -296,7 +285,6 @@ fn repeated_text_follows_a_replaced_view() {
 
 #[test]
 fn memory_budget_does_not_let_the_rest_of_a_transaction_commit() {
-    needs!(Kind::Dq);
     let server = single(&["--client-memory-mib", "16"]);
     // Two long writes with large values take both permits of writers.
     let _hogs = ["one", "two"].map(|database| {

@@ -1,15 +1,13 @@
 //! Catching up from a log of page deltas, in which one message holds tens of thousands of pages.
 
 use dq_blackbox::http::start_with;
-use dq_blackbox::needs;
-use dq_blackbox::servers::{Kind, Options, Server};
+use dq_blackbox::servers::{Options, Server};
 use dq_blackbox::testutil::{Sql, add_voters, cluster, pool, wait_until_current};
 
 use crate::limits::metric;
 
 #[test]
 fn leader_stays_while_its_only_follower_catches_up() {
-    needs!(Kind::Dq);
     let options = Options::default().with(&["--page-deltas", "--snapshot-threshold", "8192"]);
     let start = |id| start_with(options.clone().id(id));
     let (mut servers, http): (Vec<Server>, Vec<String>) = (1..=3).map(start).unzip();

@@ -1,11 +1,11 @@
 //! Long-running readers while all their data is overwritten: the old page versions that MVCC keeps are bounded, the
 //! oldest readers are aborted with an error, and no other client is affected.
 
-use dq_blackbox::servers::{Kind, Server};
+use dq_blackbox::assert_contains;
+use dq_blackbox::servers::Server;
 use dq_blackbox::testutil::single;
 use dq_blackbox::vitals::{Vitals, serves};
 use dq_blackbox::wire::{DATABASE, Frame, Wire, encoded, exec, query};
-use dq_blackbox::{assert_contains, needs};
 use dq_wire::Request;
 use dq_wire::header::response_type::{FAILURE, RESULT, ROWS};
 
@@ -60,7 +60,6 @@ fn assert_evicted(response: &Frame) {
 
 #[test]
 fn old_page_limit_aborts_the_oldest_readers() {
-    needs!(Kind::Dq);
     let server = server();
     let mut writer = Wire::open(&server).expect("opens");
     writer.exec("CREATE TABLE t (a INTEGER PRIMARY KEY, b BLOB)");
@@ -133,7 +132,6 @@ fn old_page_limit_aborts_the_oldest_readers() {
 
 #[test]
 fn old_page_limit_spares_readers_that_pin_few_pages() {
-    needs!(Kind::Dq);
     let server = server();
     let mut writer = Wire::open(&server).expect("opens");
     for sql in [

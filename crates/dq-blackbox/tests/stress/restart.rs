@@ -6,8 +6,7 @@
 use std::hash::{DefaultHasher, Hasher};
 
 use dq_blackbox::directory::names;
-use dq_blackbox::needs;
-use dq_blackbox::servers::{Kind, Server};
+use dq_blackbox::servers::Server;
 use dq_blackbox::testutil::{Sql, lead_again, pool, setting, single, time};
 
 /// Amount of data, in MiB, unless `DQ_RESTART_MIB` is set.
@@ -80,7 +79,6 @@ fn large_snapshot_survives_stop_and_kill() {
 }
 
 fn fill_and_restart(arguments: &[&str]) {
-    needs!(Kind::Dq);
     let mib = setting("DQ_RESTART_MIB").unwrap_or(DEFAULT_MIB);
     let mut server = single(arguments);
     let rows = i64::try_from(mib << 20).expect("not that much") / ROW_BYTES;
@@ -101,7 +99,6 @@ fn fill_and_restart(arguments: &[&str]) {
 
 #[test]
 fn replay_keeps_only_the_newest_version() {
-    needs!(Kind::Dq);
     let mut server = single(&["--snapshot-threshold", "1024"]);
     let pool = pool([&server], "small");
     pool.run("CREATE TABLE t AS SELECT 0 AS a");

@@ -1,8 +1,6 @@
 //! Large sorts and temporary tables take disk space, not memory, and leave no files.
 
 use dq_blackbox::directory::names;
-use dq_blackbox::needs;
-use dq_blackbox::servers::Kind;
 use dq_blackbox::testutil::{Sql, pool_with, single, within};
 
 /// Memory limit of the node: 64 MiB of temporary files, SQLite's caches, the binary.
@@ -10,7 +8,6 @@ const PEAK_KIB: u64 = 200 << 10;
 
 #[test]
 fn large_sorts_use_temporary_files_instead_of_memory() {
-    needs!(Kind::Dq);
     let server = single(&[]);
     let pool = pool_with(within(600), [&server], "sorts");
     let rows = |count: u64| {

@@ -13,7 +13,7 @@ use dq_blackbox::program::{Run, dq_server, sqlite3};
 use dq_blackbox::restored::MANIFEST;
 use dq_blackbox::servers::{Kind, Options, Server};
 use dq_blackbox::testutil::{self, Sql, TIMEOUT, pool, single, voters, wait_for, wait_for_log};
-use dq_blackbox::{assert_contains, needs, or_return};
+use dq_blackbox::{assert_contains, needs};
 use tempfile::TempDir;
 
 /// A cluster, and a directory for its backups.
@@ -23,11 +23,11 @@ struct Setting {
 }
 
 impl Setting {
-    fn new() -> Option<Setting> {
-        Kind::Dq.available_or_skip().then(|| Setting {
+    fn new() -> Setting {
+        Setting {
             server: single(&[]),
             dir: tempfile::tempdir().expect("a directory"),
-        })
+        }
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -71,7 +71,7 @@ impl Setting {
 
 #[test]
 fn backup_and_restore_cover_all_databases() {
-    let cluster = or_return!(Setting::new());
+    let cluster = Setting::new();
     let directory = cluster.path("all");
     cluster.refuses("backup", &directory, "");
     for (database, rows) in [("app.db", 3), ("odd/name", 5)] {
@@ -155,7 +155,7 @@ fn backup_and_restore_cover_all_databases() {
 
 #[test]
 fn leases_are_neither_backed_up_nor_restored() {
-    let cluster = or_return!(Setting::new());
+    let cluster = Setting::new();
     for database in ["app", ".dq-leases"] {
         cluster.execute(database, "CREATE TABLE t (a)");
     }
@@ -177,7 +177,7 @@ fn leases_are_neither_backed_up_nor_restored() {
 #[test]
 #[ignore = "needs sqlite3"]
 fn restore_loads_a_large_database_in_parts() {
-    let cluster = or_return!(Setting::new());
+    let cluster = Setting::new();
     cluster.execute(
         "large",
         "CREATE TABLE t (a UNIQUE, b);
@@ -224,7 +224,6 @@ fn schedule(directory: &Path, every: &str, keep: &str) -> Options {
 
 #[test]
 fn scheduled_backups_continue_after_failover() {
-    needs!(Kind::Dq);
     let dir = tempfile::tempdir().expect("a directory");
     let directory = dir.path().join("backups");
     let mut servers = voters(&[Kind::Dq; 3], &schedule(&directory, "2s", "2"));
@@ -284,7 +283,6 @@ fn made(server: &Server) -> usize {
 
 #[test]
 fn retention_keeps_new_backups_despite_future_ones() {
-    needs!(Kind::Dq);
     let dir = tempfile::tempdir().expect("a directory");
     // The clock was wrong for a while, or the directory holds more backups than the retention limit.
     for day in ["2091-01-01", "2091-01-02", "2091-01-03"] {
@@ -302,7 +300,6 @@ fn retention_keeps_new_backups_despite_future_ones() {
 
 #[test]
 fn backup_directory_belongs_to_one_cluster() {
-    needs!(Kind::Dq);
     let dir = tempfile::tempdir().expect("a directory");
     // Earlier releases write no marker file.
     fs::create_dir(dir.path().join("2020-01-01T00-00-00Z")).expect("created");
@@ -325,7 +322,6 @@ fn backup_directory_belongs_to_one_cluster() {
 
 #[test]
 fn recovered_cluster_must_be_handed_the_location() {
-    needs!(Kind::Dq);
     let dir = tempfile::tempdir().expect("a directory");
     let mut server = scheduled(dir.path(), "1");
     wait_for(TIMEOUT, "a backup", || made(&server) >= 1);
@@ -345,7 +341,6 @@ fn recovered_cluster_must_be_handed_the_location() {
 
 #[test]
 fn node_from_an_old_image_must_be_handed_the_location() {
-    needs!(Kind::Dq);
     for changes in [&[][..], &["--backup-changes-every=20ms"]] {
         let dir = tempfile::tempdir().expect("a directory");
         let location = Location::directory(dir.path());
@@ -380,7 +375,6 @@ fn node_from_an_old_image_must_be_handed_the_location() {
 
 #[test]
 fn options_of_one_node_do_not_decide_for_the_cluster() {
-    needs!(Kind::Dq);
     let dir = tempfile::tempdir().expect("a directory");
     let (leader, http) = dq_blackbox::http::start_with(schedule(dir.path(), "1s", "1"));
     let add = |id, options: Options| {
@@ -415,7 +409,6 @@ fn options_of_one_node_do_not_decide_for_the_cluster() {
 
 #[test]
 fn backup_warns_if_its_certificate_may_not_read_everything() {
-    needs!(Kind::Dq);
     let dir = tempfile::tempdir().expect("a directory");
     let run = |line: &str| dq_server(line.split(' ')).current_dir(&dir).streams();
     for line in [
@@ -458,7 +451,6 @@ fn wait_for_status(server: &Server, part: &str) {
 
 #[test]
 fn status_warns_of_a_damaged_backup_after_a_restart() {
-    needs!(Kind::Dq);
     let dir = tempfile::tempdir().expect("a directory");
     let mut server = testutil::start(Kind::Dq, schedule(dir.path(), "1d", "1"));
     pool([&server], "app").run("CREATE TABLE t (a)");
@@ -472,7 +464,7 @@ fn status_warns_of_a_damaged_backup_after_a_restart() {
 
 #[test]
 fn one_database_goes_to_standard_output() {
-    let cluster = or_return!(Setting::new());
+    let cluster = Setting::new();
     cluster.execute("a\x1b", "CREATE TABLE t AS SELECT randomblob(1e6)");
     let (file, dash) = (cluster.path("file"), Path::new("-"));
     cluster.run("backup --database a\x1b", &file);
@@ -494,7 +486,7 @@ fn one_database_goes_to_standard_output() {
 
 #[test]
 fn backup_needs_less_memory_than_the_database() {
-    let cluster = or_return!(Setting::new());
+    let cluster = Setting::new();
     cluster.execute("app", "CREATE TABLE t (a)");
     cluster.execute("app", &"INSERT INTO t VALUES (zeroblob(4e6));".repeat(20));
     let mut command = cluster.command("backup --database app", Path::new("-"));
@@ -516,7 +508,7 @@ fn backup_needs_less_memory_than_the_database() {
 
 #[test]
 fn restore_rejects_incomplete_backups() {
-    let cluster = or_return!(Setting::new());
+    let cluster = Setting::new();
     for database in ["a", "b"] {
         cluster.execute(database, "CREATE TABLE t (a); INSERT INTO t VALUES (1)");
     }
@@ -551,7 +543,7 @@ fn restore_rejects_incomplete_backups() {
 
 #[test]
 fn restore_checks_the_manifest_first() {
-    let cluster = or_return!(Setting::new());
+    let cluster = Setting::new();
     for database in ["a", "b"] {
         cluster.execute(database, "CREATE TABLE t (a); INSERT INTO t VALUES ('x')");
     }
@@ -583,7 +575,7 @@ fn restore_checks_the_manifest_first() {
 
 #[test]
 fn restore_ignores_foreign_files_with_or_without_a_manifest() {
-    let cluster = or_return!(Setting::new());
+    let cluster = Setting::new();
     cluster.execute("a", "CREATE TABLE t (a)");
     let all = cluster.path("all");
     cluster.run("backup", &all);
@@ -605,7 +597,7 @@ fn restore_ignores_foreign_files_with_or_without_a_manifest() {
 
 #[test]
 fn latest_is_the_newest_good_backup() {
-    let cluster = or_return!(Setting::new());
+    let cluster = Setting::new();
     let location = cluster.dir.path();
     let list = || dq_server([OsStr::new("list-backups"), location.as_os_str()]);
     list().fails_with("has no scheduled backups");
@@ -650,7 +642,7 @@ fn latest_is_the_newest_good_backup() {
 
 #[test]
 fn latest_judges_only_the_selected_databases() {
-    let cluster = or_return!(Setting::new());
+    let cluster = Setting::new();
     cluster.execute("app", "CREATE TABLE t AS SELECT 1");
     cluster.execute(
         "broken",
@@ -670,7 +662,7 @@ fn latest_judges_only_the_selected_databases() {
 
 #[test]
 fn retention_does_not_count_a_backup_that_has_lost_files() {
-    let cluster = or_return!(Setting::new());
+    let cluster = Setting::new();
     cluster.execute("app", "CREATE TABLE t (a)");
     let day = |day: u32| cluster.path(&format!("2020-01-0{day}T00-00-00Z"));
     for path in [day(1), day(2), day(3)] {
@@ -692,7 +684,7 @@ fn retention_does_not_count_a_backup_that_has_lost_files() {
 
 #[test]
 fn backup_survives_a_concurrent_database_deletion() {
-    let cluster = or_return!(Setting::new());
+    let cluster = Setting::new();
     let fill = "CREATE TABLE t (a); INSERT INTO t VALUES (randomblob(30000000))";
     for database in ["a", "b", "c"] {
         cluster.execute(database, fill);
@@ -734,7 +726,7 @@ const UNUSUAL: [(&str, &[u8]); 6] = [
 #[test]
 #[ignore = "needs sqlite3"]
 fn unusual_schema_is_not_reported_as_corrupt() {
-    let cluster = or_return!(Setting::new());
+    let cluster = Setting::new();
     needs!("sqlite3");
     let made = cluster.path("made");
     fs::create_dir(&made).expect("created");

@@ -5,11 +5,11 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 
+use dq_blackbox::or_return;
 use dq_blackbox::program::Run;
 use dq_blackbox::servers::{Kind, Options, Server, find_in_path_or_skip};
 use dq_blackbox::testutil::{self, TIMEOUT, start};
 use dq_blackbox::tls::Files;
-use dq_blackbox::{needs, or_return};
 
 /// Returns a command that runs a program in a directory.
 fn command(program: &Path, dir: &Path, arguments: &str) -> Command {
@@ -29,7 +29,6 @@ fn files(dir: &Path, name: &str) -> Files {
 #[test]
 #[ignore = "needs openssl"]
 fn generated_certificates_work_with_openssl_and_a_cluster() {
-    needs!(Kind::Dq);
     let openssl = or_return!(find_in_path_or_skip("openssl"));
     let program = Kind::Dq.program().expect("it is built");
     let directory = tempfile::tempdir().expect("a directory");

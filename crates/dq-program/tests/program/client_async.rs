@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use dq_blackbox::servers::{Kind, Server};
-use dq_blackbox::{or_return, testutil};
+use dq_blackbox::servers::Server;
+use dq_blackbox::testutil;
 use dq_client::{AsyncPool, Error, RetryPolicy};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -20,7 +20,7 @@ async fn pool(server: &Server, size: usize) -> AsyncPool {
 
 #[tokio::test]
 async fn endless_queries_end_with_their_futures() {
-    let server = or_return!(testutil::node(Kind::Dq));
+    let server = testutil::single(&[]);
     let pool = pool(&server, 1).await;
     for sql in ["SELECT i FROM n", "SELECT count(*) FROM n"] {
         let sql = format!("{NUMBERS} {sql}");
@@ -38,7 +38,7 @@ async fn endless_queries_end_with_their_futures() {
 async fn cancelled_transactions_are_atomic() {
     const TASKS: u64 = 8;
     const TRANSFERS: u64 = 25;
-    let server = or_return!(testutil::node(Kind::Dq));
+    let server = testutil::single(&[]);
     let pool = pool(&server, 4).await;
     for sql in [
         "CREATE TABLE account (id INTEGER PRIMARY KEY, amount, moves)",

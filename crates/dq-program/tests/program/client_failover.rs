@@ -5,15 +5,13 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use dq_blackbox::http::{self, post};
-use dq_blackbox::needs;
 use dq_blackbox::program::dq_server;
-use dq_blackbox::servers::{Kind, Server};
+use dq_blackbox::servers::Server;
 use dq_blackbox::testutil::{self, TIMEOUT, failure, leader_of, wait_for};
 use dq_client::{ErrorKind, Outcome};
 
 #[test]
 fn pool_follows_a_new_leader() {
-    needs!(Kind::Dq);
     let (servers, _) = http::start_three();
     let pool = testutil::pool(&servers, "db");
     let mut session = pool.get().expect("a connection");
@@ -28,7 +26,6 @@ fn pool_follows_a_new_leader() {
 
 #[test]
 fn http_follows_a_new_leader() {
-    needs!(Kind::Dq);
     let (servers, addresses) = http::start_three();
     let leader = leader_of(&servers);
     let survivor = &addresses[(leader + 1) % 3];
@@ -66,14 +63,12 @@ fn insert_after_silence(silence: Duration) -> (String, Option<i64>) {
 
 #[test]
 fn shell_follows_a_new_leader() {
-    needs!(Kind::Dq);
     let written = insert_after_silence(Duration::ZERO);
     assert_eq!(written, (String::new(), Some(1)));
 }
 
 #[test]
 fn idle_shell_writes_to_the_new_leader() {
-    needs!(Kind::Dq);
     let written = insert_after_silence(Duration::from_secs(2));
     assert_eq!(written, (String::new(), Some(1)));
 }

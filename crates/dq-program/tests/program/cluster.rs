@@ -76,7 +76,6 @@ fn failover_loses_no_writes_with_five_nodes() {
 
 #[test]
 fn each_node_serves_clients_that_only_read() {
-    needs!(Kind::Dq);
     let mut servers = voters(&[Kind::Dq; 3], &Options::quick(1));
     let writer = pool(&servers);
     writer.run("CREATE TABLE t (token INTEGER PRIMARY KEY)");
@@ -126,7 +125,6 @@ fn failover_loses_no_writes_in_mixed_clusters() {
 #[test]
 fn clients_learn_the_next_leader_during_a_transfer() {
     const ENOUGH: Duration = Duration::from_millis(200);
-    needs!(Kind::Dq);
     let servers = voters(&[Kind::Dq; 3], &Options::quick(1));
     for _ in 0..10 {
         let before = leader_of(&servers);
@@ -165,7 +163,6 @@ fn wait_roles(cluster: &Cluster<'_>, roles: [Role; 4]) {
 
 #[test]
 fn roles_are_assigned_and_a_dead_voter_is_replaced() {
-    needs!(Kind::Dq);
     let mut servers = vec![start(Kind::Dq, Options::with_roles(1))];
     let first = servers[0].address().to_owned();
     for id in 2..=4 {
@@ -190,7 +187,6 @@ fn roles_are_assigned_and_a_dead_voter_is_replaced() {
 
 #[test]
 fn lagging_members_get_a_snapshot() {
-    needs!(Kind::Dq);
     let options = Options::quick(1).with(&["--snapshot-threshold=20", "--snapshot-trailing=20"]);
     let start = |id| start_as(id, &options);
     let mut servers: Vec<Server> = (1..=3).map(start).collect();
@@ -218,7 +214,6 @@ fn lagging_members_get_a_snapshot() {
 
 #[test]
 fn returning_member_catches_up_from_the_log_on_disk() {
-    needs!(Kind::Dq);
     let options = Options::quick(1).with(&["--log-memory-kib", "256"]);
     let mut servers = voters(&[Kind::Dq; 3], &options);
     let pool = pool(&servers);
@@ -287,7 +282,6 @@ fn under_writers(servers: &mut Vec<Server>, act: impl FnOnce(&mut Vec<Server>)) 
 #[test]
 #[ignore = "needs the dqlite shell"]
 fn a_cluster_grows_to_seven_and_shrinks_to_one_under_writers() {
-    needs!(Kind::Dq);
     let start = |id| start(Kind::Dq, Options::quick(id));
     let mut servers: Vec<Server> = (1..=7).map(start).collect();
     under_writers(&mut servers, |servers| {
@@ -311,7 +305,6 @@ fn a_cluster_grows_to_seven_and_shrinks_to_one_under_writers() {
 #[test]
 #[ignore = "needs the dqlite shell"]
 fn paused_leaders_and_followers_lose_no_acknowledged_write() {
-    needs!(Kind::Dq);
     let mut servers = voters(&[Kind::Dq; 3], &Options::quick(1));
     under_writers(&mut servers, |servers| {
         for round in 0..4 {
@@ -328,7 +321,6 @@ fn paused_leaders_and_followers_lose_no_acknowledged_write() {
 
 #[test]
 fn voters_spread_across_failure_domains_by_weight() {
-    needs!(Kind::Dq);
     let places = [("1", "0"), ("1", "9"), ("2", "0"), ("2", "0"), ("3", "0")];
     let options = (1..).zip(places).map(|(id, (domain, weight))| {
         Options::stock(id).with(&["--failure-domain", domain, "--weight", weight])
@@ -343,7 +335,6 @@ fn voters_spread_across_failure_domains_by_weight() {
 
 #[test]
 fn demoted_member_is_promoted_only_as_the_last_candidate() {
-    needs!(Kind::Dq);
     let mut servers = joined((1..=4).map(Options::stock));
     // Node 1 leads, so its successor has to know of the demotion.
     cluster(&servers).assign(1, Role::Standby).expect("demoted");
@@ -354,7 +345,6 @@ fn demoted_member_is_promoted_only_as_the_last_candidate() {
 
 #[test]
 fn follower_stops_if_the_majority_was_restored_from_older_copies() {
-    needs!(Kind::Dq);
     let options = Options::default().with(&["--snapshot-threshold", "8"]);
     let mut servers = voters(&[Kind::Dq; 3], &options);
     let pool = pool(&servers);

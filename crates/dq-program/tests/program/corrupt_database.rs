@@ -44,7 +44,6 @@ fn join_and_lead(leader: &Server, id: u64) -> Server {
 
 #[test]
 fn nodes_join_despite_constraint_violations() {
-    needs!(Kind::Dq);
     let backups = tempfile::tempdir().expect("a directory");
     let to = backups.path().to_str().expect("text");
     let options = options(1).with(&["--backup-to", to, "--backup-every", "1s"]);
@@ -88,7 +87,6 @@ fn endless_schema(first: &[u8; 4096]) -> Vec<[u8; 4096]> {
 
 #[test]
 fn endless_schema_stops_neither_a_restart_nor_a_backup() {
-    needs!(Kind::Dq);
     let mut server = testutil::start(Kind::Dq, options(1));
     pool(&server, "mine").run("CREATE TABLE t (a)");
     let client = PageClient::new(Config::new(), testutil::store([&server]));
@@ -121,7 +119,7 @@ fn endless_schema_stops_neither_a_restart_nor_a_backup() {
 #[test]
 #[ignore = "needs C dqlite"]
 fn corrupt_schema_is_reported_replicated_exported_and_deleted() {
-    needs!(Kind::Dq, Kind::C);
+    needs!(Kind::C);
     // A C dqlite node lets its client corrupt a database.
     let mut first = testutil::start(Kind::C, options(1));
     let mine = pool(&first, "mine");

@@ -71,7 +71,6 @@ fn is_refused_as(server: &Server, id: u64, address: &str, words: &[&str]) {
 
 #[test]
 fn foreign_directory_is_rejected_unmodified() {
-    needs!(Kind::Dq);
     let mut server = single(&[]);
     fill(&server);
     server.stop().expect("stops");
@@ -95,7 +94,7 @@ fn foreign_directory_is_rejected_unmodified() {
 #[test]
 #[ignore = "needs C dqlite"]
 fn foreign_c_directory_is_rejected() {
-    needs!(Kind::Dq, Kind::C);
+    needs!(Kind::C);
     let mut server = Server::start_single(Kind::C).expect("starts");
     fill(&server);
     server.kill().expect("killed");
@@ -109,7 +108,6 @@ fn foreign_c_directory_is_rejected() {
 
 #[test]
 fn removed_node_still_starts() {
-    needs!(Kind::Dq);
     let mut servers = voters(&[Kind::Dq; 2], &Options::quick(1));
     fill(&servers[0]);
     cluster(&servers[..1]).remove(2).expect("leaves");
@@ -124,7 +122,6 @@ fn removed_node_still_starts() {
 
 #[test]
 fn locked_directory_is_rejected_and_its_node_continues() {
-    needs!(Kind::Dq);
     let server = single(&[]);
     fill(&server);
     let process = format!("process {}", server.pid().expect("it runs"));
@@ -144,7 +141,6 @@ fn locked_directory_is_rejected_and_its_node_continues() {
 
 #[test]
 fn corrupt_snapshots_are_reported_unmodified() {
-    needs!(Kind::Dq);
     // Two snapshots, and a log that begins after the first entries.
     let mut server = single(&["--snapshot-threshold=50", "--snapshot-trailing=50"]);
     fill(&server);
@@ -215,7 +211,6 @@ fn corrupt_snapshots_are_reported_unmodified() {
 
 #[test]
 fn corrupt_snapshot_is_replaced_by_the_older_one_and_the_log() {
-    needs!(Kind::Dq);
     let mut server = single(&["--snapshot-threshold=50"]);
     fill(&server);
     server.stop().expect("stops");
@@ -247,7 +242,6 @@ fn corrupt_snapshot_is_replaced_by_the_older_one_and_the_log() {
 
 #[test]
 fn corrupt_segment_behind_a_sound_snapshot_is_set_aside() {
-    needs!(Kind::Dq);
     let mut server = single(&["--snapshot-threshold=50"]);
     fill(&server);
     server.stop().expect("stops");
@@ -276,7 +270,6 @@ fn corrupt_segment_behind_a_sound_snapshot_is_set_aside() {
 
 #[test]
 fn copy_over_an_earlier_copy_is_rejected_unmodified() {
-    needs!(Kind::Dq);
     copy_twice(false);
     copy_twice(true);
 }
@@ -324,7 +317,6 @@ fn copy_twice(restarts: bool) {
 
 #[test]
 fn earlier_copy_is_noticed_after_its_entries_were_pruned() {
-    needs!(Kind::Dq);
     // The transaction that creates a database has no fingerprint.
     copy_and_prune(false, "CREATE TABLE t AS SELECT 1 AS a");
     copy_and_prune(true, "CREATE TABLE t (a); INSERT INTO t VALUES (1)");
@@ -369,7 +361,6 @@ fn copy_and_prune(restarts: bool, first_row: &str) {
 
 #[test]
 fn repeated_change_is_not_taken_for_an_earlier_copy() {
-    needs!(Kind::Dq);
     let mut server = single(&[]);
     let dir = server.data_dir();
     let pool = pool([&server], "directories");

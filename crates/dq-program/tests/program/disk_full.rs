@@ -12,7 +12,7 @@ use dq_blackbox::testutil::{
     start, wait_for, wait_for_log, wait_for_voters, within,
 };
 use dq_blackbox::wire::{Wire, exec};
-use dq_blackbox::{assert_contains, directory, http, needs, or_return};
+use dq_blackbox::{assert_contains, directory, http, or_return};
 use dq_client::{Pool, RetryPolicy};
 
 fn pool(server: &Server) -> Pool {
@@ -25,9 +25,6 @@ fn pool(server: &Server) -> Pool {
 
 /// Starts a node on a file system of its own; `None` if none can be mounted.
 fn on_small_disk(arguments: &[&str]) -> Option<(SmallDisk, Server)> {
-    if !Kind::Dq.available_or_skip() {
-        return None;
-    }
     let small = SmallDisk::mount_or_skip("64m")?;
     let options = Options::default().with(arguments).parent_dir(small.path());
     let server = start(Kind::Dq, options);
@@ -156,7 +153,6 @@ fn transaction_larger_than_the_free_space_is_refused() {
 #[test]
 #[ignore = "needs root"]
 fn snapshot_that_does_not_fit_gives_way_to_bulk_writes() {
-    needs!(Kind::Dq);
     let small = or_return!(SmallDisk::mount_or_skip("300m"));
     let server = start(Kind::Dq, Options::default().parent_dir(small.path()));
     pool(&server).run("CREATE TABLE t (a)");
@@ -232,7 +228,6 @@ const MEGABYTE: &str = "INSERT INTO t VALUES (randomblob(1000000))";
 #[test]
 #[ignore = "needs root"]
 fn reads_continue_when_two_leaders_fill_up_in_turn() {
-    needs!(Kind::Dq);
     let mut small = or_return!(SmallCluster::start(["100m"; 3]));
     small.write_until_full(0);
     wait_for(TIMEOUT, "a transfer", || leader_of(&small.servers) != 0);
@@ -253,7 +248,6 @@ fn reads_continue_when_two_leaders_fill_up_in_turn() {
 #[test]
 #[ignore = "needs root"]
 fn writes_are_refused_when_both_followers_are_full() {
-    needs!(Kind::Dq);
     let small = or_return!(SmallCluster::start(["100m"; 3]));
     small.write_until_full(1);
     small.write_until_full(2);
@@ -264,7 +258,6 @@ fn writes_are_refused_when_both_followers_are_full() {
 #[test]
 #[ignore = "needs root"]
 fn write_too_large_for_the_followers_gets_an_error() {
-    needs!(Kind::Dq);
     let small = or_return!(SmallCluster::start(["200m", "32m", "32m"]));
     let large = "INSERT INTO t VALUES (zeroblob(50000000))";
     assert_contains!(
@@ -279,7 +272,6 @@ fn write_too_large_for_the_followers_gets_an_error() {
 #[test]
 #[ignore = "needs root"]
 fn standby_replaces_a_full_voter() {
-    needs!(Kind::Dq);
     let small = or_return!(SmallDisk::mount_or_skip("32m"));
     let servers = joined((1..=4).map(|id| match id {
         2 => Options::stock(id).parent_dir(small.path()),
@@ -296,7 +288,6 @@ fn standby_replaces_a_full_voter() {
 
 #[test]
 fn emptied_directory_refuses_writes_and_can_be_backed_up() {
-    needs!(Kind::Dq);
     let (server, http) = http::start(1);
     pool(&server).run("CREATE TABLE t AS SELECT 7 AS a");
     directory::restore(&server.data_dir(), &Default::default());

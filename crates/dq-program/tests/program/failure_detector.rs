@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use dq_blackbox::needs;
 use dq_blackbox::servers::{Kind, Options};
 use dq_blackbox::testutil::{Sql, leader_of, patient, pool_with, voters};
 
@@ -29,19 +28,16 @@ fn crash_is_detected(options: &Options, restarts_followers: bool) -> bool {
 
 #[test]
 fn crash_is_detected_by_default() {
-    needs!(Kind::Dq);
     assert!(crash_is_detected(&Options::default(), false));
 }
 
 #[test]
 fn crash_is_detected_after_idle_followers_restart() {
-    needs!(Kind::Dq);
     assert!(crash_is_detected(&Options::default(), true));
 }
 
 #[test]
 fn latency_setting_turns_the_detector_off() {
-    needs!(Kind::Dq);
     assert!(!crash_is_detected(
         &Options::default().latency_ms(50),
         false

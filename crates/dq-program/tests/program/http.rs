@@ -34,7 +34,6 @@ fn create_table(http: &str) {
 
 #[test]
 fn every_node_accepts_rqlite_requests() {
-    needs!(Kind::Dq);
     let (servers, http) = start_three();
     let follower = &http[1];
     let execute = |path: &str, json: &str| post(follower, &format!("/db/execute{path}"), json);
@@ -113,7 +112,7 @@ fn every_node_accepts_rqlite_requests() {
 #[test]
 #[ignore = "needs C dqlite"]
 fn follower_reads_are_fresh_under_a_c_leader() {
-    needs!(Kind::C, Kind::Dq);
+    needs!(Kind::C);
     let first = testutil::start(Kind::C, Options::quick(1));
     let (member, http) = start(2);
     add_voters(&cluster([&first]), std::slice::from_ref(&member));
@@ -143,7 +142,6 @@ fn follower_reads_are_fresh_under_a_c_leader() {
 
 #[test]
 fn queries_cannot_write_and_leave_nothing_behind() {
-    needs!(Kind::Dq);
     let (server, http) = start(1);
     let pool = pool([&server], "app");
     pool.run("CREATE TABLE t (a); INSERT INTO t VALUES (1)");
@@ -190,7 +188,6 @@ fn queries_cannot_write_and_leave_nothing_behind() {
 
 #[test]
 fn status_works_with_and_without_a_leader() {
-    needs!(Kind::Dq);
     let (mut servers, http) = start_three();
     let status = get(&http[2], "/status");
     assert!(
@@ -245,7 +242,6 @@ fn status_works_with_and_without_a_leader() {
 
 #[test]
 fn bad_requests_get_a_status_and_a_reason() {
-    needs!(Kind::Dq);
     let (_server, http) = start(1);
     let with = |headers: &[&str], body: &str| ask(&http, "POST", "/db/execute", headers, body);
     let query = |parameters: &str| get(&http, &format!("/db/query?{parameters}"));
@@ -289,7 +285,6 @@ fn bad_requests_get_a_status_and_a_reason() {
 
 #[test]
 fn disconnect_cancels_the_query() {
-    needs!(Kind::Dq);
     let (server, http) = start(1);
     let statements = |count: usize| {
         let list = || cluster([&server]).statements_at(server.address());
@@ -307,7 +302,6 @@ fn disconnect_cancels_the_query() {
 
 #[test]
 fn dashboard_lists_slow_statements_without_values() {
-    needs!(Kind::Dq);
     let (server, http) = start_with(Options::quick(1).with(&["--slow-statement-ms", "20"]));
     let page = get(&http, "/");
     assert_contains!(page.head, "Content-Security-Policy: default-src 'none'");
@@ -344,7 +338,6 @@ fn dashboard_lists_slow_statements_without_values() {
 
 #[test]
 fn http_uses_tls_when_the_node_does() {
-    needs!(Kind::Dq);
     let dir = tempfile::tempdir().expect("a directory");
     let authority = Authority::new();
     let path = |name: &str| dir.path().join(name);
@@ -368,7 +361,6 @@ fn http_uses_tls_when_the_node_does() {
 
 #[test]
 fn sql_is_off_by_default_on_public_addresses() {
-    needs!(Kind::Dq);
     for (arguments, status) in [(&[][..], 403), (&["--http-sql", "on"], 200)] {
         let http = free_address()
             .expect("a port")
@@ -391,7 +383,6 @@ const ENDLESS: &str =
 
 #[test]
 fn greedy_clients_do_not_starve_others() {
-    needs!(Kind::Dq);
     // This leaves room for 192 connections.
     let (_server, http) = start_with(Options::quick(1).open_files_max(512));
     create_table(&http);
@@ -418,7 +409,6 @@ fn greedy_clients_do_not_starve_others() {
 
 #[test]
 fn non_voters_find_the_leader() {
-    needs!(Kind::Dq);
     let (first, http) = start(1);
     create_table(&http);
     let (member, http) = start_with(Options::quick(2).with(&["--join", first.address()]));
@@ -531,7 +521,6 @@ fn connections_beyond_the_limit_are_counted_and_logged_once() {
 
 #[test]
 fn sessions_are_kept_for_many_databases_up_to_a_limit() {
-    needs!(Kind::Dq);
     let (_server, http) = start_with(Options::quick(1).open_files_max(1024));
     let visit = |databases: usize| {
         for name in 0..databases {
@@ -571,7 +560,6 @@ fn begin_endless_write(server: &Server, http: &str, comment: &str) -> TcpStream 
 
 #[test]
 fn bulk_requests_wait_for_memory_and_small_ones_do_not() {
-    needs!(Kind::Dq);
     let (server, http) = start(1);
     // These count like a million values, but cost nothing to run.
     let commas = ",".repeat(1_000_000);
@@ -591,7 +579,6 @@ fn bulk_requests_wait_for_memory_and_small_ones_do_not() {
 
 #[test]
 fn stopping_node_responds_to_unfinished_requests() {
-    needs!(Kind::Dq);
     let (mut server, http) = start(1);
     let mut write = begin_endless_write(&server, &http, "");
     let endless =
@@ -617,7 +604,6 @@ fn stopping_node_responds_to_unfinished_requests() {
 
 #[test]
 fn leader_and_nodes_need_not_wait_for_a_silent_member() {
-    needs!(Kind::Dq);
     let (server, http) = start(1);
     let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = silent.local_addr().expect("bound").to_string();
@@ -638,7 +624,6 @@ fn leader_and_nodes_need_not_wait_for_a_silent_member() {
 
 #[test]
 fn spare_forwards_queries_of_level_none() {
-    needs!(Kind::Dq);
     let leader = testutil::single(&[]);
     pool([&leader], "app").run("CREATE TABLE t AS SELECT 42");
     let (_spare, http) = start_with(Options::quick(2).with(&["--join", leader.address()]));

@@ -11,12 +11,12 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use dq_blackbox::assert_contains;
 use dq_blackbox::http::{JSON, Response, get, parse, request, start_with};
 use dq_blackbox::program::{Run, dq_server};
 use dq_blackbox::servers::{Kind, Options, Server, free_address};
 use dq_blackbox::testutil::{TIMEOUT, add_voters, store, wait_for_log, wait_until};
 use dq_blackbox::tls::Files;
-use dq_blackbox::{assert_contains, needs};
 use dq_client::{Cluster, Config};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
@@ -318,7 +318,6 @@ fn table_has_every_route() {
 
 #[test]
 fn every_route_checks_every_kind_of_client() {
-    needs!(Kind::Dq);
     const ALL: &str = "ui status ready query backup execute load remove leader-ops";
     // Each client, with what it may do with the database `sales`, and its status otherwise.
     let mut clients = vec![
@@ -392,7 +391,6 @@ fn every_route_checks_every_kind_of_client() {
 
 #[test]
 fn certificates_are_checked_without_password_file() {
-    needs!(Kind::Dq);
     let site = Site::with_tls(&[]);
     let (server, http) = start_with(site.options(1));
     let node = Node {
@@ -422,7 +420,6 @@ fn certificates_are_checked_without_password_file() {
 
 #[test]
 fn reader_cannot_write_by_any_sql() {
-    needs!(Kind::Dq);
     let site = Site::with_tls(&usual_users());
     let nodes = site.pair();
     let state = "SELECT (SELECT group_concat(a) FROM t), (SELECT group_concat(name) FROM sqlite_schema), * \
@@ -459,7 +456,6 @@ fn reader_cannot_write_by_any_sql() {
 
 #[test]
 fn pooled_sessions_carry_no_rights_or_state() {
-    needs!(Kind::Dq);
     let site = Site::with_tls(&usual_users());
     let nodes = site.pair();
     let delete = ["BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT"];
@@ -511,7 +507,6 @@ fn pooled_sessions_carry_no_rights_or_state() {
 
 #[test]
 fn each_request_of_connection_has_own_rights() {
-    needs!(Kind::Dq);
     let site = Site::plain(&usual_users());
     let node = site.single();
     let mut stream = node.connect(Anonymous);
@@ -535,7 +530,6 @@ fn each_request_of_connection_has_own_rights() {
 
 #[test]
 fn dashboard_shows_only_readable_databases() {
-    needs!(Kind::Dq);
     let site = Site::with_tls(&usual_users());
     let node = site.start(site.options(1).with(&["--slow-statement-ms", "1"]));
     node.fill();
@@ -579,7 +573,6 @@ fn dashboard_shows_only_readable_databases() {
 
 #[test]
 fn star_user_applies_to_every_request() {
-    needs!(Kind::Dq);
     let mut users = usual_users();
     users.push(
         json!({"username": "*", "perms": ["ready", "query", "join"], "databases": ["public"]}),
@@ -605,7 +598,6 @@ fn star_user_applies_to_every_request() {
 
 #[test]
 fn reload_closes_only_connections_that_lost_rights() {
-    needs!(Kind::Dq);
     let names = ["kept", "removed", "narrowed", "changed"];
     let mut users = usual_users();
     users.extend(names.map(|name| user(name, &["query"], &["sales"])));
@@ -670,7 +662,6 @@ fn reload_closes_only_connections_that_lost_rights() {
 
 #[test]
 fn refusals_are_explained_counted_and_logged_without_secrets() {
-    needs!(Kind::Dq);
     let site = Site::plain(&usual_users());
     let metrics = free_address().expect("a port");
     let mut options = site.options(1).with(&["--metrics", &metrics]);
@@ -726,7 +717,6 @@ fn hash_password(site: &Site, input: &str) -> Command {
 
 #[test]
 fn bcrypt_hashes_are_accepted() {
-    needs!(Kind::Dq);
     let site = Site::plain(&[]);
     for input in ["", "\n", "x\0x", &"x".repeat(73)] {
         hash_password(&site, input).fails_with("1 to 72 bytes long");
@@ -757,7 +747,6 @@ fn user_with(name: &str, password: &str) -> Value {
 
 #[test]
 fn hash_matches_only_whole_password() {
-    needs!(Kind::Dq);
     let long: &str = "x".repeat(73).leak();
     let site = Site::plain(&[]);
     let entry = |name, password| user_with(name, hash_password(&site, password).succeeds().trim());
@@ -776,7 +765,6 @@ fn hash_matches_only_whole_password() {
 
 #[test]
 fn hashes_are_not_taken_for_plain_passwords() {
-    needs!(Kind::Dq);
     let plain = ["$ecret", "pa$$word$", "{a b}", " spaced "];
     let site = Site::plain(&plain.map(|password| user_with(password, password)));
     let node = site.start(site.options(1));
@@ -807,7 +795,6 @@ fn hashes_are_not_taken_for_plain_passwords() {
 
 #[test]
 fn waiting_logins_do_not_lock_users_out() {
-    needs!(Kind::Dq);
     let slow = HASH.replacen("$10$", "$14$", 1);
     let site = Site::plain(&[user_with("slow", &slow), user_with("known", PASSWORD)]);
     let node = site.start(site.options(1));
@@ -824,7 +811,6 @@ fn waiting_logins_do_not_lock_users_out() {
 
 #[test]
 fn unknown_user_takes_as_long_as_costliest_hash() {
-    needs!(Kind::Dq);
     let entry = |cost| user_with(cost, &HASH.replacen("$10$", cost, 1));
     let site = Site::plain(&["$04$", "$12$", "$05$"].map(entry));
     let node = site.start(site.options(1));
@@ -836,7 +822,6 @@ fn unknown_user_takes_as_long_as_costliest_hash() {
 
 #[test]
 fn concurrent_first_logins_succeed() {
-    needs!(Kind::Dq);
     let site = Site::plain(&[user_with("new", HASH)]);
     let node = site.start(site.options(1));
     for mut stream in [User("new"); 100].map(|who| node.begin(who, "GET", "/", "")) {
@@ -855,7 +840,6 @@ fn wait_for_refusals(node: &Node<'_>, count: usize) {
 
 #[test]
 fn refused_certificates_are_counted_and_logged() {
-    needs!(Kind::Dq);
     let site = Site::with_tls(&usual_users());
     let node = site.start(site.options(1).with(&["--tls-require-rights"]));
     for (name, count) in [("unrestricted", 1), ("revoked", 2)] {
@@ -867,7 +851,6 @@ fn refused_certificates_are_counted_and_logged() {
 
 #[test]
 fn refused_statements_name_user_and_count_once() {
-    needs!(Kind::Dq);
     let site = Site::plain(&usual_users());
     let node = site.single();
     let delete = "BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT";
@@ -891,7 +874,6 @@ fn refused_statements_name_user_and_count_once() {
 
 #[test]
 fn start_fails_with_bad_file_or_unencrypted_passwords() {
-    needs!(Kind::Dq);
     let site = Site::plain(&[user("bob", &["write"], &[])]);
     let run = |file: &str, http: &str| {
         let mut command = dq_server(["run", "--address", &free_address().expect("a port")]);

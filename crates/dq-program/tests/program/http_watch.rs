@@ -9,7 +9,7 @@ use dq_blackbox::http::{
     Response, ask, begin, get, post, request, send, start, start_three, start_with,
 };
 use dq_blackbox::load::process::Usage;
-use dq_blackbox::servers::{Kind, Options, free_address};
+use dq_blackbox::servers::{Options, free_address};
 use dq_blackbox::testutil::{self, TIMEOUT};
 use dq_blackbox::{assert_contains, needs};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
@@ -89,7 +89,6 @@ fn rows(query: usize, column: &str, values: &str) -> String {
 
 #[test]
 fn watch_streams_changes_and_resumes_on_another_node() {
-    needs!(Kind::Dq);
     let (mut servers, http) = start_three();
     for sql in [
         "CREATE TABLE a (n INTEGER); INSERT INTO a VALUES (1)",
@@ -127,7 +126,6 @@ fn watch_streams_changes_and_resumes_on_another_node() {
 
 #[test]
 fn watch_rejects_bad_requests_and_waits_for_missing_tables() {
-    needs!(Kind::Dq);
     let (_server, http) = start(1);
     let check = |response: &Response, status: u16, part: &str| {
         assert_eq!(response.status, status, "{response:?}");
@@ -165,7 +163,6 @@ fn watch_rejects_bad_requests_and_waits_for_missing_tables() {
 
 #[test]
 fn watches_do_not_starve_other_requests() {
-    needs!(Kind::Dq);
     let (_server, http) = start_with(Options::quick(1).with(&["--http-streams", "200"]));
     let endless =
         "q=WITH+RECURSIVE+c(n)+AS+(SELECT+1+UNION+ALL+SELECT+n%2B1+FROM+c)+SELECT+max(n)+FROM+c";
@@ -228,7 +225,6 @@ const TWO_TABLES: &str = "CREATE TABLE a (n INTEGER); INSERT INTO a VALUES (1); 
 
 #[test]
 fn streams_by_the_thousand_ignore_other_tables_and_all_get_changes() {
-    needs!(Kind::Dq);
     if !allow_streams(2000) {
         return;
     }
@@ -255,7 +251,6 @@ fn streams_by_the_thousand_ignore_other_tables_and_all_get_changes() {
 
 #[test]
 fn streams_stay_within_the_open_file_limit() {
-    needs!(Kind::Dq);
     let (server, http) = start_with(Options::quick(1).open_files_max(1024));
     assert_contains!(
         server.log(),
@@ -275,7 +270,6 @@ fn streams_stay_within_the_open_file_limit() {
 #[ignore = "a benchmark"]
 fn idle_streams_benchmark() {
     const WRITES: u32 = 2000;
-    needs!(Kind::Dq);
     if !allow_streams(2000) {
         return;
     }
@@ -351,7 +345,7 @@ impl Drop for Nginx {
 #[test]
 #[ignore = "needs nginx"]
 fn nginx_passes_events_on_at_once() {
-    needs!(Kind::Dq, "nginx");
+    needs!("nginx");
     let (_server, http) = start(1);
     let nginx = Nginx::start(&http);
     execute(&http, TWO_TABLES);
@@ -365,7 +359,7 @@ fn nginx_passes_events_on_at_once() {
 #[test]
 #[ignore = "needs nginx"]
 fn nginx_serves_the_dashboard_below_a_path() {
-    needs!(Kind::Dq, "nginx");
+    needs!("nginx");
     let (_server, http) = start(1);
     let nginx = Nginx::start(&http);
     let page = get(&nginx.address, "/dq/").body;

@@ -3,7 +3,6 @@
 use std::path::Path;
 use std::process::Command;
 
-use dq_blackbox::needs;
 use dq_blackbox::program::Run;
 use dq_blackbox::servers::{Kind, Options, Server};
 use dq_blackbox::testutil::{self, Sql, TIMEOUT};
@@ -50,7 +49,6 @@ fn check_scattered_updates(server: &mut Server) {
 
 #[test]
 fn freed_pages_leave_neighbours_intact_and_return_memory() {
-    needs!(Kind::Dq);
     let dir = tempfile::tempdir().expect("created");
     for kernel_page in [4 << 10, 16 << 10, 64 << 10] {
         let mut server = start(kernel_page, dir.path(), &["--log-memory-kib", "64"]);
@@ -69,7 +67,6 @@ fn freed_pages_leave_neighbours_intact_and_return_memory() {
 
 #[test]
 fn page_file_works_with_any_kernel_page_size() {
-    needs!(Kind::Dq);
     let dir = tempfile::tempdir().expect("created");
     for kernel_page in [4 << 10, 16 << 10, 64 << 10] {
         check_scattered_updates(&mut start(kernel_page, dir.path(), &["--memory", "4M"]));

@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use dq_blackbox::directory::{self, content};
 use dq_blackbox::program::{Run, dq_server};
-use dq_blackbox::servers::{Kind, free_address};
+use dq_blackbox::servers::free_address;
 use dq_blackbox::testutil::{Sql, TIMEOUT, retry, wait_for, wait_until};
-use dq_blackbox::{assert_contains, http, needs};
+use dq_blackbox::{assert_contains, http};
 use dq_client::{Cluster, Config, MemStore, Member, Pool, Role};
 use dq_wire::raft_rpc::Greeting;
 use nix::sys::signal::{Signal, kill};
@@ -187,7 +187,6 @@ fn three() -> Vec<Machine> {
 
 #[test]
 fn peers_bootstrap_and_replace_a_lost_directory() {
-    needs!(Kind::Dq);
     let mut machines = three();
     for lost in 0..3 {
         let before = members(&machines);
@@ -210,7 +209,6 @@ fn peers_bootstrap_and_replace_a_lost_directory() {
 
 #[test]
 fn peers_alias_of_own_address_is_reported() {
-    needs!(Kind::Dq);
     let peer = free_address().expect("a port");
     let address = peer.replace("127.0.0.1", "localhost");
     let mut machine = Machine::new(&address, &["--peers", &peer]);
@@ -220,7 +218,6 @@ fn peers_alias_of_own_address_is_reported() {
 
 #[test]
 fn wiped_first_node_does_not_bootstrap_again() {
-    needs!(Kind::Dq);
     let first = free_address().expect("a port");
     let mut machines = vec![Machine::new(&first, &["--id", "1"])];
     for id in ["2", "3"] {
@@ -246,7 +243,6 @@ fn wiped_first_node_does_not_bootstrap_again() {
 
 #[test]
 fn duplicate_id_exits_and_names_the_owner() {
-    needs!(Kind::Dq);
     let machines = three();
     let member = members(&machines)[1].clone();
     let address = free_address().expect("a port");
@@ -270,7 +266,6 @@ fn duplicate_id_exits_and_names_the_owner() {
 
 #[test]
 fn live_member_keeps_its_address() {
-    needs!(Kind::Dq);
     let machines = three();
     let before = members(&machines);
     let member = &before[1];
@@ -325,13 +320,11 @@ fn left_out_members_end(are_first: bool) {
 
 #[test]
 fn excluded_members_exit_when_they_return() {
-    needs!(Kind::Dq);
     left_out_members_end(false);
 }
 
 #[test]
 fn excluded_members_exit_when_the_recovered_node_starts() {
-    needs!(Kind::Dq);
     left_out_members_end(true);
 }
 
@@ -356,7 +349,6 @@ fn grow_and_replace(survivor: Machine, id: u64) -> Vec<Machine> {
 
 #[test]
 fn excluded_members_do_not_start_after_the_recovered_node_was_replaced() {
-    needs!(Kind::Dq);
     let mut old = three();
     let id = member_at(&old, 0).id;
     old.iter_mut().for_each(Machine::kill);
@@ -374,7 +366,6 @@ fn excluded_members_do_not_start_after_the_recovered_node_was_replaced() {
 
 #[test]
 fn suspended_members_exit_after_a_recovery_with_a_mistyped_address() {
-    needs!(Kind::Dq);
     let mut old = three();
     let id = member_at(&old, 0).id;
     let mut survivor = old.remove(0);
@@ -396,7 +387,6 @@ fn suspended_members_exit_after_a_recovery_with_a_mistyped_address() {
 
 #[test]
 fn saved_copy_is_not_recovered_beside_the_recovered_cluster() {
-    needs!(Kind::Dq);
     let mut machines = three();
     let id = member_at(&machines, 0).id;
     machines.iter_mut().for_each(Machine::kill);
@@ -416,7 +406,6 @@ fn saved_copy_is_not_recovered_beside_the_recovered_cluster() {
 
 #[test]
 fn excluded_members_do_not_start_beside_a_relocated_recovery() {
-    needs!(Kind::Dq);
     let mut old = three();
     let id = member_at(&old, 0).id;
     old.iter_mut().for_each(Machine::kill);
@@ -435,7 +424,6 @@ fn excluded_members_do_not_start_beside_a_relocated_recovery() {
 
 #[test]
 fn test_cluster_does_not_speak_for_a_member_that_was_added_again() {
-    needs!(Kind::Dq);
     let mut healthy = three();
     let id = member_at(&healthy, 2).id;
     let mut staging = [healthy.remove(2)];
@@ -460,7 +448,6 @@ fn test_cluster_does_not_speak_for_a_member_that_was_added_again() {
 
 #[test]
 fn test_cluster_from_a_cold_copy_does_not_speak_for_its_original() {
-    needs!(Kind::Dq);
     let mut healthy = three();
     let id = member_at(&healthy, 0).id;
     healthy.iter_mut().for_each(Machine::kill);
@@ -523,7 +510,6 @@ fn status(machines: &[Machine]) -> Command {
 
 #[test]
 fn recovering_a_former_member_does_not_end_the_cluster() {
-    needs!(Kind::Dq);
     let mut machines = three();
     let id = member_at(&machines, 2).id;
     machines[2].kill();
@@ -546,7 +532,6 @@ fn recovering_a_former_member_does_not_end_the_cluster() {
 
 #[test]
 fn mistaken_recovery_is_undone_by_deleting_the_marker() {
-    needs!(Kind::Dq);
     let mut machines = three();
     let id = member_at(&machines, 2).id;
     machines[2].kill();
@@ -568,7 +553,6 @@ fn mistaken_recovery_is_undone_by_deleting_the_marker() {
 
 #[test]
 fn excluded_id_can_be_reused_and_lead() {
-    needs!(Kind::Dq);
     let mut machines = three();
     let [kept, left_out] = [0, 1].map(|node| member_at(&machines, node).id);
     machines.iter_mut().for_each(Machine::kill);
@@ -610,7 +594,6 @@ fn excluded_id_can_be_reused_and_lead() {
 
 #[test]
 fn recovered_member_is_rejected_at_its_old_address() {
-    needs!(Kind::Dq);
     let mut machines = three();
     let id = member_at(&machines, 2).id;
     machines[2].kill();
@@ -644,7 +627,6 @@ fn recovered_member_is_rejected_at_its_old_address() {
 
 #[test]
 fn recovery_is_allowed_when_live_voters_lost_their_logs() {
-    needs!(Kind::Dq);
     let mut machines = three();
     let id = member_at(&machines, 0).id;
     let client = cluster(&machines);
@@ -687,7 +669,6 @@ fn voter_and_standby() -> Vec<Machine> {
 
 #[test]
 fn commands_that_reach_only_a_standby_say_what_to_do() {
-    needs!(Kind::Dq);
     let machines = voter_and_standby();
     let target = ["--server", &machines[1].address, "--database", "demo"];
     let mut sql = dq_server(["sql", "-c", "SELECT 1"]);
@@ -711,7 +692,6 @@ fn stop_and_copy(original: &mut Machine) -> Machine {
 
 #[test]
 fn sole_voter_stale_copy_catches_up_instead_of_leading() {
-    needs!(Kind::Dq);
     let mut machines = voter_and_standby();
     let mut old = stop_and_copy(&mut machines[0]);
     old.address.clone_from(&machines[0].address);
@@ -734,7 +714,6 @@ fn sole_voter_stale_copy_catches_up_instead_of_leading() {
 
 #[test]
 fn sole_voter_copy_waits_for_its_original() {
-    needs!(Kind::Dq);
     let mut machines = voter_and_standby();
     let mut copy = stop_and_copy(&mut machines[0]);
     copy.start();
@@ -754,7 +733,6 @@ fn sole_voter_copy_waits_for_its_original() {
 
 #[test]
 fn single_node_copy_asks_its_peers_for_the_original() {
-    needs!(Kind::Dq);
     let mut machines = [Machine::new(&free_address().expect("a port"), &[])];
     machines[0].start();
     pool(&machines).run("CREATE TABLE t (a)");
@@ -776,7 +754,6 @@ fn single_node_copy_asks_its_peers_for_the_original() {
 
 #[test]
 fn renamed_nodes_are_told_their_former_addresses() {
-    needs!(Kind::Dq);
     let mut machines = three();
     let former = machines[0].address.clone();
     let rename = |machines: &mut [Machine], from, to| {
@@ -798,7 +775,6 @@ fn renamed_nodes_are_told_their_former_addresses() {
 
 #[test]
 fn moved_sole_voter_stops_on_sigterm_while_it_waits() {
-    needs!(Kind::Dq);
     let mut machines = voter_and_standby();
     let mut moved = stop_and_copy(&mut machines[0]);
     moved.start();
@@ -816,7 +792,6 @@ fn moved_sole_voter_stops_on_sigterm_while_it_waits() {
 
 #[test]
 fn sole_voter_copy_is_rejected_before_it_leads() {
-    needs!(Kind::Dq);
     let mut machines = voter_and_standby();
     let first = machines[0].address.clone();
     let mut copy = stop_and_copy(&mut machines[0]);
@@ -835,7 +810,6 @@ fn sole_voter_copy_is_rejected_before_it_leads() {
 
 #[test]
 fn status_names_recover_when_a_majority_has_lost_its_data() {
-    needs!(Kind::Dq);
     let mut machines = three();
     machines.iter_mut().for_each(Machine::kill);
     machines[1..].iter_mut().for_each(Machine::lose_directory);
@@ -847,7 +821,6 @@ fn status_names_recover_when_a_majority_has_lost_its_data() {
 
 #[test]
 fn readyz_sync_waits_until_the_node_has_the_data() {
-    needs!(Kind::Dq);
     let mut machines = three();
     let sql = "INSERT INTO t WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 5000) \
                SELECT randomblob(1000) FROM n";
@@ -874,7 +847,6 @@ fn readyz_sync_waits_until_the_node_has_the_data() {
 
 #[test]
 fn readyz_sync_fails_without_data_or_a_responsive_leader() {
-    needs!(Kind::Dq);
     let [first, second, address] = [(); 3].map(|()| free_address().expect("a port"));
     let mut standby = Machine::new(&second, &["--join", &first, "--http", &address]);
     standby.start();
@@ -896,7 +868,6 @@ fn readyz_sync_fails_without_data_or_a_responsive_leader() {
 
 #[test]
 fn stream_for_another_node_or_cluster_is_closed() {
-    needs!(Kind::Dq);
     let machines = three();
     let [sender, receiver] = [0, 1].map(|node| member_at(&machines, node));
     let identity = || {
@@ -954,7 +925,6 @@ fn with_hosts(hosts: &Path, command: &Command) -> Command {
 #[test]
 #[ignore = "needs root"]
 fn multi_address_name_works_except_in_peers() {
-    needs!(Kind::Dq);
     let root = TempDir::new().expect("there is room");
     let hosts = root.path().join("hosts");
     fs::write(&hosts, "127.0.0.1 db\n127.0.0.2 db\n127.0.0.3 db\n").expect("written");
@@ -1035,19 +1005,16 @@ fn first_node_gives_way(writes: bool) {
 
 #[test]
 fn empty_second_cluster_rejoins_on_restart() {
-    needs!(Kind::Dq);
     first_node_gives_way(false);
 }
 
 #[test]
 fn second_cluster_with_writes_exits_permanently() {
-    needs!(Kind::Dq);
     first_node_gives_way(true);
 }
 
 #[test]
 fn standalone_cluster_refuses_to_join_another() {
-    needs!(Kind::Dq);
     let machines = three();
     let mut own = Machine::new(&free_address().expect("a port"), &[]);
     own.start();
@@ -1066,7 +1033,6 @@ fn standalone_cluster_refuses_to_join_another() {
 
 #[test]
 fn joining_node_ignores_another_cluster_that_lists_its_address() {
-    needs!(Kind::Dq);
     let (mut wanted, mut other) = (voter_and_standby(), voter_and_standby());
     let before = members(&other);
     wait_for(TIMEOUT, "the standby has the log", || {
@@ -1091,7 +1057,6 @@ fn joining_node_ignores_another_cluster_that_lists_its_address() {
 
 #[test]
 fn moved_member_is_found_at_its_new_address() {
-    needs!(Kind::Dq);
     let mut machines = three();
     machines[2].kill();
     let former = machines[2].address.clone();
@@ -1108,7 +1073,6 @@ fn moved_member_is_found_at_its_new_address() {
 
 #[test]
 fn removed_node_does_not_rejoin_unasked() {
-    needs!(Kind::Dq);
     let mut machines = three();
     let cluster = cluster(&machines[..2]);
     let member = member_at(&machines, 2);
@@ -1126,7 +1090,6 @@ fn removed_node_does_not_rejoin_unasked() {
 
 #[test]
 fn membership_changes_are_serialised() {
-    needs!(Kind::Dq);
     let machines = three();
     let added: Vec<u64> = (100..120).collect();
     thread::scope(|scope| {

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 use std::net::TcpStream;
 
+use dq_blackbox::assert_contains;
 use dq_blackbox::http::{Response, crowd, get, parse, post, send};
 use dq_blackbox::servers::{Kind, Options, Server, free_address};
 use dq_blackbox::testutil::{self, Sql, TIMEOUT, add_voters, cluster, pool, retry, wait_until};
-use dq_blackbox::{assert_contains, needs};
 use dq_client::Pool;
 
 /// Starts a server. Returns it with the address of its metrics.
@@ -73,7 +73,6 @@ fn wait(address: &str, what: &str, holds: impl Fn(&BTreeMap<String, f64>) -> boo
 
 #[test]
 fn metrics_track_node_activity() {
-    needs!(Kind::Dq);
     let (server, metrics) = start(1);
     let pool = pool([&server], "db");
     pool.run("CREATE TABLE t (a UNIQUE)");
@@ -188,7 +187,6 @@ fn check_dashboard(pool: &Pool, exported: &BTreeSet<&str>) {
 
 #[test]
 fn metrics_show_replication_lag_and_elections() {
-    needs!(Kind::Dq);
     let (mut servers, metrics): (Vec<Server>, Vec<String>) = (1..=3).map(start).unzip();
     add_voters(&cluster(&servers[..1]), &servers[1..]);
     let pool = pool(&servers[..1], "db");
@@ -233,7 +231,6 @@ fn metrics_show_replication_lag_and_elections() {
 
 #[test]
 fn slow_and_hostile_scrapers_do_not_block_others() {
-    needs!(Kind::Dq);
     let (server, metrics) = start(1);
     let pool = pool([&server], "db");
     pool.run("CREATE TABLE t (a)");

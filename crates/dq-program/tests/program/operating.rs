@@ -28,7 +28,6 @@ fn expect(arguments: &str, server: &Server, status: i32, words: &[&str]) {
 
 #[test]
 fn status_waits_until_a_new_cluster_has_its_voters() {
-    needs!(Kind::Dq);
     let addresses = [(); 3].map(|()| free_address().expect("a port"));
     let peers = addresses.join(",");
     let node = |(id, address)| {
@@ -48,7 +47,7 @@ fn status_waits_until_a_new_cluster_has_its_voters() {
 }
 
 fn status_and_member_commands_work(kind: Kind) {
-    needs!(Kind::Dq, kind);
+    needs!(kind);
     let start = |id| start(kind, Options::quick(id));
     let mut servers: Vec<Server> = (1..=3).map(start).collect();
     let first = ["leads", "Healthy. Losing a voter will stop writes."];
@@ -102,7 +101,7 @@ fn status_and_member_commands_work_on_dq() {
 }
 
 fn only_voter_hands_over_when_it_is_removed(kind: Kind) {
-    needs!(Kind::Dq, kind);
+    needs!(kind);
     let mut servers = [1, 2].map(|id| start(kind, Options::quick(id)));
     pool(&servers[..1], "db").run("CREATE TABLE t AS SELECT 7 AS a");
     expect("member remove 1", &servers[0], 1, &["the only member"]);
@@ -132,7 +131,6 @@ fn only_voter_hands_over_on_c_dqlite() {
 
 #[test]
 fn only_voter_hands_over_through_http() {
-    needs!(Kind::Dq);
     let (mut voter, url) = http::start(1);
     let spare = start(Kind::Dq, Options::quick(2));
     pool([&voter], "db").run("CREATE TABLE t AS SELECT 7 AS a");
@@ -145,7 +143,6 @@ fn only_voter_hands_over_through_http() {
 
 #[test]
 fn http_refuses_a_removal_that_loses_the_majority() {
-    needs!(Kind::Dq);
     let (mut servers, urls) = http::start_three();
     servers[2].kill().expect("killed");
     let remove = |id: u64| {
@@ -168,7 +165,6 @@ fn http_refuses_a_removal_that_loses_the_majority() {
 
 #[test]
 fn status_of_a_removed_node_says_so() {
-    needs!(Kind::Dq);
     let mut servers = testutil::voters(&[Kind::Dq; 2], &Options::default());
     // A leader that removes itself is sure to have stored the change.
     testutil::cluster(&servers).remove(1).expect("removed");
@@ -178,7 +174,6 @@ fn status_of_a_removed_node_says_so() {
 
 #[test]
 fn mistaken_addresses_are_named() {
-    needs!(Kind::Dq);
     let (server, http) = http::start(1);
     dq_server(["status", "--server", &http]).fails_with("this is an HTTP port");
     for command in [
@@ -198,7 +193,6 @@ fn mistaken_addresses_are_named() {
 
 #[test]
 fn status_through_a_forwarded_port_does_not_suggest_recover() {
-    needs!(Kind::Dq);
     let mut proxy = Proxy::start(|link| link.forward_bytes(|_| {}));
     let server = start(Kind::Dq, proxy.in_front_of(Options::quick(1)));
     expect("status --wait 60", &server, 0, &[]);
@@ -214,7 +208,6 @@ fn status_through_a_forwarded_port_does_not_suggest_recover() {
 
 #[test]
 fn status_believes_the_newest_member_list() {
-    needs!(Kind::Dq);
     let mut servers = [1, 2, 3, 4].map(|id| start(Kind::Dq, Options::quick(id)));
     let add = |id: usize, role| {
         format!(
@@ -243,7 +236,6 @@ fn status_believes_the_newest_member_list() {
 
 #[test]
 fn replacing_a_spare_does_not_demote_its_successor() {
-    needs!(Kind::Dq);
     let servers = [1, 2, 3].map(|id| start(Kind::Dq, Options::quick(id)));
     for (id, role) in [(2, "spare"), (3, "voter")] {
         let add = format!(
@@ -269,7 +261,6 @@ fn replacing_a_spare_does_not_demote_its_successor() {
 
 #[test]
 fn members_are_replaced_and_moved() {
-    needs!(Kind::Dq);
     let start = |id| start(Kind::Dq, Options::quick(id));
     let mut servers: Vec<Server> = (1..=3).map(start).collect();
     let add = format!("member add 2 {} --role voter", servers[1].address());
@@ -303,7 +294,6 @@ fn members_are_replaced_and_moved() {
 
 #[test]
 fn a_node_that_fails_logs_its_last_events_as_json() {
-    needs!(Kind::Dq);
     let first = start(Kind::Dq, Options::quick(1));
     // Another node has this id.
     let options = Options::quick(1).with(&["--log-format", "json", "--join", first.address()]);
@@ -337,7 +327,6 @@ fn output(arguments: &[&str]) -> String {
 
 #[test]
 fn packaged_and_documented_settings_are_options_of_the_program() {
-    needs!(Kind::Dq);
     let packaged = include_str!("../../../../scripts/package/dq-server.toml");
     let packaged: Vec<&str> = packaged
         .lines()
@@ -382,7 +371,6 @@ fn packaged_and_documented_settings_are_options_of_the_program() {
 
 #[test]
 fn settings_that_cannot_work_are_named_with_their_value() {
-    needs!(Kind::Dq);
     let dir = tempfile::tempdir().expect("a directory");
     let dir = dir.path().to_str().expect("text");
     let taken = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
@@ -435,7 +423,6 @@ fn environment_variables_take_units() {
 
 #[test]
 fn the_deprecated_guide_option_writes_a_page() {
-    needs!(Kind::Dq);
     let dir = tempfile::tempdir().expect("a directory");
     std::fs::write(dir.path().join("guide.md"), ".dump \\\n").expect("written");
     dq_server(["manual", "--guide", "guide.md", "."])
@@ -507,7 +494,6 @@ impl Operator {
 #[test]
 #[ignore = "needs root"]
 fn each_symptom_in_the_manual_has_a_way_out() {
-    needs!(Kind::Dq);
     let disk = or_return!(SmallDisk::mount_or_skip("30g"));
     let directory = tempfile::tempdir().expect("a directory");
     let backups = directory.path().join("backups");

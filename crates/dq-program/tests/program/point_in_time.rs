@@ -11,7 +11,7 @@ use dq_blackbox::servers::{Kind, Options, Server};
 use dq_blackbox::testutil::{
     self, Sql, TIMEOUT, lead_again, pool, retry, wait_for, wait_for_log, wait_until,
 };
-use dq_blackbox::{assert_contains, http, needs};
+use dq_blackbox::{assert_contains, http};
 use tempfile::TempDir;
 
 const MILLISECOND: Duration = Duration::from_millis(1);
@@ -78,14 +78,12 @@ fn runs(location: &Location) -> Vec<PathBuf> {
 
 #[test]
 fn every_covered_moment_restores_to_a_state_that_existed() {
-    needs!(Kind::Dq);
     let (_dir, location) = location();
     check_random_history(&location, 60, |is_down| set_outage(&location, is_down));
 }
 
 #[test]
 fn mistake_is_undone_to_the_millisecond() {
-    needs!(Kind::Dq);
     let (_dir, location) = location();
     let server = node(&location, &[]);
     let first = save(&server, &location, "first");
@@ -122,7 +120,6 @@ fn mistake_is_undone_to_the_millisecond() {
 
 #[test]
 fn missing_cut_or_foreign_objects_and_uncovered_times_are_refused() {
-    needs!(Kind::Dq);
     let (_dir, location) = location();
     let mut server = node(&location, &[]);
     let times = ["0", "1", "2", "3"].map(|value| save(&server, &location, value));
@@ -187,7 +184,6 @@ fn missing_cut_or_foreign_objects_and_uncovered_times_are_refused() {
 
 #[test]
 fn lost_full_backup_is_bridged_from_the_one_before() {
-    needs!(Kind::Dq);
     let (_dir, location) = location();
     let mut server = node(&location, &["--backup-every=1s", "--backup-keep=1000"]);
     save(&server, &location, "first");
@@ -207,7 +203,6 @@ fn lost_full_backup_is_bridged_from_the_one_before() {
 
 #[test]
 fn stopping_node_backs_up_its_last_writes() {
-    needs!(Kind::Dq);
     let (_dir, location) = location();
     let mut server = testutil::start(Kind::Dq, location.options(Options::quick(1), "1m"));
     save(&server, &location, "first");
@@ -218,7 +213,6 @@ fn stopping_node_backs_up_its_last_writes() {
 
 #[test]
 fn outage_is_reported_and_leaves_no_gap() {
-    needs!(Kind::Dq);
     let (_dir, location) = location();
     let (server, address) = http::start_with(location.options(Options::quick(1), "20ms"));
     let status = || dq_server(["status", "--server", server.address()]).ends().1;
@@ -250,7 +244,6 @@ fn outage_is_reported_and_leaves_no_gap() {
 
 #[test]
 fn restarts_need_no_full_backup_and_leave_no_gap() {
-    needs!(Kind::Dq);
     let (_dir, location) = location();
     let mut server = node(&location, &["--backup-keep=1"]);
     let times = ["0", "1", "2", "3"].map(|value| {
@@ -270,7 +263,6 @@ fn restarts_need_no_full_backup_and_leave_no_gap() {
 
 #[test]
 fn latest_skips_an_unreadable_old_backup_but_not_a_later_one() {
-    needs!(Kind::Dq);
     let (_dir, location) = location();
     let mut server = node(&location, &[]);
     save(&server, &location, "first");
@@ -289,7 +281,6 @@ fn latest_skips_an_unreadable_old_backup_but_not_a_later_one() {
 
 #[test]
 fn stream_from_the_future_is_not_taken_for_later_than_a_plain_backup() {
-    needs!(Kind::Dq);
     let (dir, location) = location();
     let options = location.options(Options::quick(1), "20ms");
     let mut ahead = testutil::start(Kind::Dq, with_skew(options, 3600, dir.path()));
@@ -304,7 +295,6 @@ fn stream_from_the_future_is_not_taken_for_later_than_a_plain_backup() {
 
 #[test]
 fn ticks_expire_with_their_backups() {
-    needs!(Kind::Dq);
     let (_dir, location) = location();
     let mut server = node(&location, &["--backup-every=1s", "--backup-keep=2"]);
     save(&server, &location, "first");
@@ -330,7 +320,6 @@ fn ticks_expire_with_their_backups() {
 
 #[test]
 fn time_that_two_clocks_showed_restores_the_earlier_state() {
-    needs!(Kind::Dq);
     let (dir, location) = location();
     let first = node(&location, &[]);
     save(&first, &location, "good");
@@ -354,7 +343,6 @@ fn time_that_two_clocks_showed_restores_the_earlier_state() {
 
 #[test]
 fn deposed_leader_does_not_cover_the_time_that_it_slept() {
-    needs!(Kind::Dq);
     let (_dir, location) = location();
     let options = |id| location.options(Options::with_roles(id).latency_ms(100), "20ms");
     let mut servers = testutil::joined((1..=3).map(options));
@@ -373,7 +361,6 @@ fn deposed_leader_does_not_cover_the_time_that_it_slept() {
 
 #[test]
 fn leases_are_not_backed_up() {
-    needs!(Kind::Dq);
     let (dir, location) = location();
     let server = node(&location, &[]);
     for table in ["before_the_backup", "among_the_changes"] {
@@ -387,7 +374,6 @@ fn leases_are_not_backed_up() {
 
 #[test]
 fn corrupt_database_does_not_stop_the_backup_of_the_others() {
-    needs!(Kind::Dq);
     let (_dir, location) = location();
     let mut server = node(&location, &[]);
     pool([&server], "broken").run(
@@ -411,7 +397,6 @@ fn corrupt_database_does_not_stop_the_backup_of_the_others() {
 
 #[test]
 fn another_cluster_stores_no_changes() {
-    needs!(Kind::Dq);
     let (_dir, location) = location();
     let owner = node(&location, &[]);
     save(&owner, &location, "first");
@@ -431,7 +416,6 @@ fn another_cluster_stores_no_changes() {
 
 #[test]
 fn directory_that_the_leader_does_not_share_is_not_the_latest() {
-    needs!(Kind::Dq);
     let [(_dir, shared), (_other, own)] = [location(), location()];
     let other = testutil::start(Kind::Dq, own.options(Options::quick(2), "20ms"));
     let leader = node(&shared, &[]);
@@ -461,7 +445,6 @@ fn encrypted_backup_resumes_without_the_private_key_and_opens_only_with_it() {
     use age::secrecy::ExposeSecret;
     const SECRET: &str = "0f8e2c7a91d4";
 
-    needs!(Kind::Dq);
     let (dir, location) = location();
     let [(key, right), (_, wrong)] = ["right", "wrong"].map(|name| {
         let (key, file) = (age::x25519::Identity::generate(), dir.path().join(name));

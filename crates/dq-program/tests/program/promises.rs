@@ -7,7 +7,6 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use dq_blackbox::needs;
 use dq_blackbox::servers::{Kind, Options, Server, probe_leader};
 use dq_blackbox::testutil::{self, Sql, TIMEOUT, kill_all, pool, voters, wait_for, wait_until};
 
@@ -38,7 +37,6 @@ fn wait_for_promises(followers: &[Server]) {
 
 #[test]
 fn leases_survive_a_restart_with_a_shorter_timeout() {
-    needs!(Kind::Dq);
     let mut servers = voters(&[Kind::Dq; 3], &options());
     wait_for_promises(&servers[1..]);
     assert_eq!(
@@ -70,7 +68,6 @@ fn leases_survive_a_restart_with_a_shorter_timeout() {
 
 #[test]
 fn lease_file_write_is_retried() {
-    needs!(Kind::Dq);
     let servers = [1, 2].map(|id| testutil::start_as(id, &options()));
     // A file cannot replace a non-empty directory.
     let obstacle = promise_file(&servers[1]);
@@ -83,7 +80,6 @@ fn lease_file_write_is_retried() {
 
 #[test]
 fn lease_keeps_a_stopped_nodes_directory_locked() {
-    needs!(Kind::Dq);
     let mut servers = voters(&[Kind::Dq; 3], &options());
     wait_for_promises(&servers[1..]);
     let pool = pool(&servers[..1], "promises");
@@ -111,7 +107,6 @@ fn lease_keeps_a_stopped_nodes_directory_locked() {
 
 #[test]
 fn single_node_grants_no_lease_and_drops_earlier_ones() {
-    needs!(Kind::Dq);
     let mut servers = voters(&[Kind::Dq; 3], &options());
     let cluster = testutil::cluster(&servers);
     wait_for_promises(&servers[1..]);

@@ -151,7 +151,6 @@ fn c_runs_a_directory_recovered_by_dq() {
 
 #[test]
 fn two_survivors_continue_on_copies_of_the_longer_log() {
-    needs!(Kind::Dq);
     let mut servers = three(Kind::Dq);
     kill_all(&mut servers);
     let rank = |at: &usize| last_entry(&servers[*at]);
@@ -180,7 +179,6 @@ fn two_survivors_continue_on_copies_of_the_longer_log() {
 
 #[test]
 fn recovery_refuses_directories_that_it_would_corrupt() {
-    needs!(Kind::Dq);
     let mut server = single(&[]);
     let dir = server.data_dir();
     let member = format!("--member=1={}", server.address());
@@ -209,7 +207,6 @@ fn recovery_refuses_directories_that_it_would_corrupt() {
 
 #[test]
 fn recovery_refuses_a_listed_member_that_does_not_respond() {
-    needs!(Kind::Dq);
     let mut servers = three(Kind::Dq);
     kill_all(&mut servers);
     let members: Vec<String> = (servers.iter())
@@ -236,7 +233,6 @@ fn recovery_refuses_a_listed_member_that_does_not_respond() {
 #[test]
 #[ignore = "needs root"]
 fn recovery_by_root_keeps_the_owner_of_the_files() {
-    needs!(Kind::Dq);
     let (server, member) = stopped_with_table();
     let dir = server.data_dir();
     fs::remove_file(dir.join("dqlite-lock")).expect("removed");
@@ -254,7 +250,6 @@ fn recovery_by_root_keeps_the_owner_of_the_files() {
 
 #[test]
 fn recovery_rejects_a_corrupt_latest_snapshot() {
-    needs!(Kind::Dq);
     let mut server = single(&["--snapshot-threshold=4", "--snapshot-trailing=4"]);
     let pool = pool(&server);
     pool.run("CREATE TABLE t (a)");
@@ -274,7 +269,6 @@ fn recovery_rejects_a_corrupt_latest_snapshot() {
 
 #[test]
 fn incomplete_log_is_reported() {
-    needs!(Kind::Dq);
     let (server, member) = stopped_with_table();
     let dir = server.data_dir();
     let files = tempfile::tempdir().expect("a directory");
@@ -307,7 +301,7 @@ fn incomplete_log_is_reported() {
 #[test]
 #[ignore = "needs the dqlite shell"]
 fn recovery_matches_the_stock_shell() {
-    needs!("dqlite", Kind::Dq);
+    needs!("dqlite");
     let (mut server, member) = stopped_with_table();
     let members = [&member, "--member=9=127.0.0.1:9=spare"];
     recover(&server.data_dir(), &members).succeeds();

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use dq_blackbox::program::{Run, dq_server};
-use dq_blackbox::servers::{Kind, Server};
+use dq_blackbox::servers::Server;
 use dq_blackbox::testutil::{self, Sql, single};
 use dq_blackbox::{needs, restored, schemas};
 use dq_client::Config;
@@ -33,7 +33,7 @@ fn make(file: &Path, sql: &str) {
 #[test]
 #[ignore = "needs sqlite3"]
 fn random_databases_round_trip() {
-    needs!(Kind::Dq, "sqlite3");
+    needs!("sqlite3");
     let first = testutil::setting("DQ_SEED").unwrap_or(1);
     let count = testutil::setting("DQ_SEEDS").unwrap_or(2 * AT_ONCE);
     for begin in (first..first + count).step_by(AT_ONCE as usize) {
@@ -49,7 +49,7 @@ fn random_databases_round_trip() {
 #[test]
 #[ignore = "needs sqlite3"]
 fn extreme_database_names_round_trip() {
-    needs!(Kind::Dq, "sqlite3");
+    needs!("sqlite3");
     let server = single(&[]);
     let names: [Vec<u8>; 19] = [
         b"app".to_vec(),

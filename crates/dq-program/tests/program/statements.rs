@@ -3,11 +3,11 @@
 use std::process::Command;
 use std::thread;
 
+use dq_blackbox::assert_contains;
 use dq_blackbox::http::{get, start_with};
 use dq_blackbox::program::{Run, dq_server};
-use dq_blackbox::servers::{Kind, Options, Server};
+use dq_blackbox::servers::{Options, Server};
 use dq_blackbox::testutil::{self, Sql, TIMEOUT, fails_with, retry};
-use dq_blackbox::{assert_contains, needs};
 
 const ENDLESS: &str =
     "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n";
@@ -37,7 +37,6 @@ fn end(server: &Server, id: &str) -> Command {
 
 #[test]
 fn statements_can_be_listed_and_cancelled() {
-    needs!(Kind::Dq);
     let (server, http) = start_with(Options::quick(1).with(&["--busy-timeout-ms", "600000"]));
     let pool = testutil::pool([&server], "app");
     pool.run("CREATE TABLE t (a)");
@@ -77,7 +76,6 @@ fn statements_can_be_listed_and_cancelled() {
 
 #[test]
 fn cancelled_import_does_not_start_again() {
-    needs!(Kind::Dq);
     let (server, dir) = (
         testutil::single(&[]),
         tempfile::tempdir().expect("a directory"),

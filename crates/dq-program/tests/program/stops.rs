@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
-use dq_blackbox::needs;
 use dq_blackbox::servers::{Kind, Options, Server};
 use dq_blackbox::testutil::{
     Sql, cluster, leader_of, patient, pool_with, repeat_during, single, voters,
@@ -71,7 +70,6 @@ fn doubts(
 
 #[test]
 fn shutdown_under_load_acknowledges_committed_writes() {
-    needs!(Kind::Dq);
     let mut servers = [single(&[])];
     let doubts = doubts(&mut servers, 20, |servers, wait| {
         for _ in 0..5 {
@@ -85,7 +83,6 @@ fn shutdown_under_load_acknowledges_committed_writes() {
 
 #[test]
 fn transfer_under_load_acknowledges_committed_writes() {
-    needs!(Kind::Dq);
     let mut servers = voters(&[Kind::Dq; 3], &Options::default());
     let doubts = doubts(&mut servers, 8, |servers, wait| {
         for round in 0..16 {

@@ -1,10 +1,10 @@
 //! Clients that block other writers with an abandoned transaction or unread rows. The blocked writers learn who holds
 //! the write lock, and eventually get it.
 
+use dq_blackbox::assert_contains;
 use dq_blackbox::servers::{Kind, Options, Server};
 use dq_blackbox::testutil::{Sql, TIMEOUT, pool, single, start, wait_for_log};
 use dq_blackbox::wire::{Wire, exec};
-use dq_blackbox::{assert_contains, needs};
 use dq_client::{Connection, ErrorKind};
 
 /// Returns a node with these timeouts, in ms, and a connection whose transaction has written a row.
@@ -26,7 +26,6 @@ fn with_open_transaction(busy: u32, idle: u32) -> (Server, Connection) {
 
 #[test]
 fn idle_transaction_yields_to_another_writer() {
-    needs!(Kind::Dq);
     // Without a busy timeout, the writer is refused until the transaction has been idle for long enough.
     for busy in [0, 60_000] {
         let (server, mut holder) = with_open_transaction(busy, 300);
@@ -47,7 +46,6 @@ fn idle_transaction_yields_to_another_writer() {
 
 #[test]
 fn log_names_the_write_lock_holder() {
-    needs!(Kind::Dq);
     let (server, mut holder) = with_open_transaction(60_000, 0);
     let other = pool([&server], "app");
     let writer = std::thread::spawn(move || other.run("INSERT INTO t VALUES ('other')"));
@@ -72,7 +70,6 @@ fn dead_machine_does_not_get_the_write_lock_again() {
     /// The BPF program `ret #0`, with which a socket drops every packet.
     const DROP_ALL: [SockFilter; 1] = [SockFilter::new(0x06, 0, 0, 0)];
 
-    needs!(Kind::Dq);
     if !nix::unistd::geteuid().is_root() {
         return dq_blackbox::servers::skip("a filter on a TCP socket needs root");
     }
@@ -109,7 +106,6 @@ fn dead_machine_does_not_get_the_write_lock_again() {
 
 #[test]
 fn busy_error_names_the_write_lock_holder() {
-    needs!(Kind::Dq);
     let (server, mut holder) = with_open_transaction(1100, 60_000);
     let mut other = pool([&server], "app").get().expect("a connection");
     let refused = other.execute("INSERT INTO t VALUES ('other')", ());
@@ -126,7 +122,6 @@ fn busy_error_names_the_write_lock_holder() {
 
 #[test]
 fn unread_rows_yield_to_another_writer() {
-    needs!(Kind::Dq);
     // The other writer is refused after its timeout, or gets its turn after the first one's.
     for (busy, idle) in [(300, "60000"), (60_000, "300")] {
         let mut options = Options::default().with(&["--idle-transaction-timeout-ms", idle]);
@@ -156,7 +151,6 @@ fn unread_rows_yield_to_another_writer() {
 
 #[test]
 fn failed_commit_leaves_no_transaction_open() {
-    needs!(Kind::Dq);
     let server = single(&[]);
     let pool = pool([&server], "hostile.db");
     pool.run(
@@ -176,7 +170,6 @@ fn failed_commit_leaves_no_transaction_open() {
 
 #[test]
 fn full_socket_buffers_do_not_abort_a_transaction() {
-    needs!(Kind::Dq);
     let (_server, mut holder) = with_open_transaction(0, 0);
     // As much as the kernel may hold for a client that reads slowly.
     let sql = "SELECT zeroblob(100000) UNION ALL SELECT zeroblob(36 << 20)";

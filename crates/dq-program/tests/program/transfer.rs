@@ -82,7 +82,7 @@ impl Files {
 fn files() -> Option<Files> {
     find_in_path_or_skip("sqlite3")?;
     let dir = tempfile::tempdir().expect("a directory");
-    Kind::Dq.available_or_skip().then_some(Files { dir })
+    Some(Files { dir })
 }
 
 #[test]

@@ -1,12 +1,10 @@
 //! Nodes without a leader: their logs name the reason, and what is missing.
 
-use dq_blackbox::needs;
 use dq_blackbox::servers::{Kind, Options};
 use dq_blackbox::testutil::{self, TIMEOUT, kill_all, voters, wait_for, wait_for_log};
 
 #[test]
 fn node_without_quorum_logs_the_missing_voters() {
-    needs!(Kind::Dq);
     let mut servers = voters(&[Kind::Dq; 3], &Options::quick(1));
     kill_all(&mut servers[1..]);
     let (second, third) = (servers[1].address(), servers[2].address());
@@ -23,7 +21,6 @@ fn node_without_quorum_logs_the_missing_voters() {
 
 #[test]
 fn removed_node_logs_its_removal() {
-    needs!(Kind::Dq);
     let servers = voters(&[Kind::Dq; 3], &Options::quick(1));
     testutil::cluster(&servers[..2]).remove(3).expect("removed");
     let want = "removed from its cluster: node 1 at ";
@@ -32,7 +29,6 @@ fn removed_node_logs_its_removal() {
 
 #[test]
 fn unjoined_node_logs_that_it_was_never_added() {
-    needs!(Kind::Dq);
     let server = testutil::start_as(2, &Options::default());
     wait_for_log(TIMEOUT, &server, "no cluster yet: waiting to be added");
 }

@@ -1,8 +1,7 @@
 //! Reports about writers, readers and large values.
 
-use dq_blackbox::servers::Kind;
+use dq_blackbox::faults;
 use dq_blackbox::testutil::{Sql, TIMEOUT, pool_with, single};
-use dq_blackbox::{faults, needs};
 use dq_client::{Config, Outcome, TxMode};
 
 use super::{DATABASE, ask, pool_of};
@@ -16,7 +15,6 @@ fn long_timeout() -> Config {
 /// exceeded", "database is locked".
 #[test]
 fn each_of_many_concurrent_writers_gets_its_turn() {
-    needs!(Kind::Dq);
     let server = single(&[]);
     let addresses = [server.address().to_owned()];
     let setup = pool_of(&addresses);
@@ -39,7 +37,6 @@ fn each_of_many_concurrent_writers_gets_its_turn() {
 /// prevent that forever.
 #[test]
 fn a_long_reader_delays_no_writer_and_keeps_its_snapshot() {
-    needs!(Kind::Dq);
     let server = single(&["--snapshot-threshold", "50"]);
     let addresses = [server.address().to_owned()];
     let (writer, reader) = (pool_of(&addresses), pool_of(&addresses));
@@ -67,7 +64,6 @@ fn a_long_reader_delays_no_writer_and_keeps_its_snapshot() {
 /// canonical/dqlite#349: an empty or comment-only SQL string crashed the server.
 #[test]
 fn empty_sql_does_not_crash_the_server() {
-    needs!(Kind::Dq);
     let mut server = single(&[]);
     let pool = pool_of(&[server.address().to_owned()]);
     for text in [
@@ -95,7 +91,6 @@ fn empty_sql_does_not_crash_the_server() {
 /// canonical/dqlite#432: a 20 MB value gave "disk I/O error" and left the connection unusable.
 #[test]
 fn values_of_twenty_megabytes_are_stored() {
-    needs!(Kind::Dq);
     let server = single(&[]);
     let pool = pool_with(long_timeout(), [&server], DATABASE);
     pool.run("CREATE TABLE t (body BLOB)");
@@ -112,7 +107,6 @@ fn values_of_twenty_megabytes_are_stored() {
 /// canonical/dqlite#377, canonical/go-dqlite#210: with more than 255 parameters rows went missing.
 #[test]
 fn more_than_255_parameters_all_count() {
-    needs!(Kind::Dq);
     let server = single(&[]);
     let pool = pool_of(&[server.address().to_owned()]);
     pool.run("CREATE TABLE t (id INTEGER PRIMARY KEY)");

@@ -4,7 +4,6 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use dq_blackbox::load::process::Usage;
-use dq_blackbox::needs;
 use dq_blackbox::servers::{Kind, Options, Server};
 use dq_blackbox::testutil::start;
 use dq_blackbox::vitals::{Vitals, serves};
@@ -20,7 +19,6 @@ fn with_few_files() -> Server {
 
 #[test]
 fn descriptor_exhaustion_neither_stops_clients_nor_spins() {
-    needs!(Kind::Dq);
     let server = with_few_files();
     serves(&server).expect("serves");
     let before = Vitals::of(&server).expect("runs");
@@ -45,7 +43,6 @@ fn descriptor_exhaustion_neither_stops_clients_nor_spins() {
 
 #[test]
 fn silent_connections_are_evicted_for_clients() {
-    needs!(Kind::Dq);
     let server = with_few_files();
     let mut inside = Wire::open(&server).expect("opens");
     let early = Wire::connect(&server).expect("connects");

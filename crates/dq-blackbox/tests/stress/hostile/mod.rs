@@ -6,8 +6,7 @@ mod descriptors;
 mod memory;
 mod time;
 
-use dq_blackbox::needs;
-use dq_blackbox::servers::{Kind, Server};
+use dq_blackbox::servers::Server;
 use dq_blackbox::testutil::single;
 use dq_blackbox::vitals::{Vitals, serves};
 use dq_blackbox::wire::Wire;
@@ -32,7 +31,6 @@ const STREAM: &[u8] = b"WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n+1 FR
 /// Runs `attack` on a warmed-up server, passing it the baseline resource usage. Afterwards the server must return to
 /// that baseline, give or take `slack` bytes.
 fn under_attack(arguments: &[&str], slack: u64, attack: impl FnOnce(&Server, Vitals)) {
-    needs!(Kind::Dq);
     let server = single(arguments);
     serves(&server).expect("serves");
     let before = Vitals::of(&server).expect("runs");

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use dq_blackbox::needs;
 use dq_blackbox::servers::{Kind, Options};
 use dq_blackbox::testutil::{TIMEOUT, single, voters};
 use dq_blackbox::vitals::{Vitals, serves};
@@ -40,7 +39,6 @@ fn half_closed_client_gets_its_response() {
 
 #[test]
 fn shutdown_does_not_wait_for_an_endless_read() {
-    needs!(Kind::Dq);
     let mut server = single(&[]);
     let mut wire = Wire::open(&server).expect("opens");
     wire.send(&query(ENDLESS)).expect("sent");
@@ -66,7 +64,6 @@ fn huge_script_runs_to_completion() {
 
 #[test]
 fn long_statements_neither_depose_a_leader_nor_delay_clients() {
-    needs!(Kind::Dq);
     let mut servers = voters(&[Kind::Dq; 3], &Options::default().latency_ms(100));
     let leader = &servers[0];
     serves(leader).expect("serves");

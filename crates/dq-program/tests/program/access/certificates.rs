@@ -57,7 +57,6 @@ fn ask_leader(files: &Files, server: &Server) -> io::Result<Frame> {
 
 #[test]
 fn malformed_rights_grant_nothing() {
-    needs!(Kind::Dq);
     let ca = Ca::new();
     let server = ca.single(&[]);
     let good = issue(&ca, "good", &[b"spiffe://example/app", b"dq:read:sales"]);
@@ -85,7 +84,6 @@ fn malformed_rights_grant_nothing() {
 
 #[test]
 fn certificate_with_rights_is_never_a_node() {
-    needs!(Kind::Dq);
     let ca = Ca::new();
     let server = ca.single(&[]);
     issue(&ca, "plain", &[])
@@ -105,7 +103,6 @@ fn certificate_with_rights_is_never_a_node() {
 
 #[test]
 fn rights_can_be_required() {
-    needs!(Kind::Dq);
     let ca = Ca::new();
     let server = ca.single(&["--tls-require-rights"]);
     assert!(ask_leader(&ca.files("unstated"), &server).is_err());
@@ -123,7 +120,6 @@ fn rights_can_be_required() {
 
 #[test]
 fn cert_client_states_the_given_rights() {
-    needs!(Kind::Dq);
     let ca = Ca::new();
     let server = ca.single(&[]);
     let mut mixed = ca.cert("client mixed --read sales,other --write");
@@ -151,7 +147,7 @@ fn cert_client_states_the_given_rights() {
 #[test]
 #[ignore = "needs openssl"]
 fn nodes_without_usages_still_require_rights_of_nameless_clients() {
-    needs!(Kind::Dq, "openssl");
+    needs!("openssl");
     let ca = Ca::new();
     issue(&ca, "node1", &[]);
     let request = "req -x509 -noenc -newkey ec -pkeyopt ec_paramgen_curve:P-256 -CA ca.crt -CAkey ca.key \
@@ -169,7 +165,6 @@ fn nodes_without_usages_still_require_rights_of_nameless_clients() {
 
 #[test]
 fn ca_bundle_is_read_whole_or_refused() {
-    needs!(Kind::Dq);
     let cas = [Ca::new(), Ca::new()];
     let [old, new] = cas
         .each_ref()
@@ -203,7 +198,6 @@ fn ca_bundle_is_read_whole_or_refused() {
 
 #[test]
 fn cert_refuses_the_key_of_another_ca() {
-    needs!(Kind::Dq);
     let (ca, other) = (Ca::new(), Ca::new());
     fs::copy(other.path("ca.key"), ca.path("ca.key")).expect("copied");
     for arguments in ["client new", "node new"] {

@@ -3,15 +3,14 @@
 use std::fs;
 use std::path::Path;
 
+use dq_blackbox::or_return;
 use dq_blackbox::servers::find_in_path_or_skip;
-use dq_blackbox::{needs, or_return};
 
 use super::*;
 
 #[test]
 #[ignore = "needs the dqlite shell"]
 fn go_dqlite_shell_works_with_restricted_certificates() {
-    needs!(Kind::Dq);
     let program = or_return!(find_in_path_or_skip("dqlite"));
     let ca = Ca::new();
     let server = ca.single(&[]);
@@ -35,7 +34,6 @@ fn go_dqlite_shell_works_with_restricted_certificates() {
 #[test]
 #[ignore = "needs Python"]
 fn python_clients_work_with_restricted_certificates() {
-    needs!(Kind::Dq);
     let mut python = or_return!(testutil::python("dqlite-client"));
     let ca = Ca::new();
     let server = ca.single(&[]);
@@ -48,7 +46,6 @@ fn python_clients_work_with_restricted_certificates() {
 
 #[test]
 fn commands_work_within_the_rights() {
-    needs!(Kind::Dq);
     let ca = Ca::new();
     let server = ca.single(&[]);
     let command = |name, subcommand| ca.command(name, &server, subcommand);
@@ -67,7 +64,6 @@ fn commands_work_within_the_rights() {
 
 #[test]
 fn writer_loads_a_dump_with_the_shell() {
-    needs!(Kind::Dq);
     let ca = Ca::new();
     let server = ca.single(&[]);
     let dump = "DROP TABLE t; BEGIN TRANSACTION; CREATE TABLE c (a REFERENCES p); INSERT INTO \"c\" VALUES(7); \

@@ -178,7 +178,6 @@ fn with_response(mut message: Vec<u8>) -> Vec<u8> {
 
 #[test]
 fn every_page_request_needs_its_right() {
-    needs!(Kind::Dq);
     let ca = Ca::new();
     for server in &ca.three() {
         for ((name, has), (message, needs)) in CLIENTS
@@ -259,7 +258,6 @@ fn is_taken_for_node(row: &Row, mut wire: Wire, timeout: Duration) -> bool {
 
 #[test]
 fn every_request_needs_its_right() {
-    needs!(Kind::Dq);
     let ca = Ca::new();
     let servers = ca.three();
     for server in &servers {
@@ -291,7 +289,6 @@ fn every_request_needs_its_right() {
 
 #[test]
 fn no_request_passes_without_a_valid_certificate() {
-    needs!(Kind::Dq);
     let ca = Ca::new();
     ca.cert("client revoked --admin").succeeds();
     ca.cert("revoke revoked").succeeds();
@@ -319,7 +316,6 @@ fn no_request_passes_without_a_valid_certificate() {
 /// Asks the node itself which types it knows, so that this also covers those that are not variants of [`Request`].
 #[test]
 fn table_has_every_request_type() {
-    needs!(Kind::Dq);
     let ca = Ca::new();
     let server = ca.single(&[]);
     let key = |kind, schema| (kind, schema == SCHEMA_DQ && kind != request_type::CONNECT);
@@ -366,7 +362,6 @@ fn table_has_every_request_type() {
 
 #[test]
 fn lists_show_only_readable_databases() {
-    needs!(Kind::Dq);
     let ca = Ca::new();
     ca.cert("client auditor --read *").succeeds();
     let server = ca.single(&[]);
@@ -407,7 +402,6 @@ fn lists_show_only_readable_databases() {
 
 #[test]
 fn restrict_only_narrows() {
-    needs!(Kind::Dq);
     let ca = Ca::new();
     let server = ca.single(&[]);
     let reads = || Rights::none().with(Right::Read(b"sales"));
@@ -446,7 +440,7 @@ fn restrict_only_narrows() {
 #[test]
 #[ignore = "needs C dqlite"]
 fn c_leader_fails_restricted_sessions_and_is_reported() {
-    needs!(Kind::C, Kind::Dq);
+    needs!(Kind::C);
     let server = testutil::start(Kind::C, Options::default());
     let config = Config::new().restrict("bob", Rights::none().with_read_all());
     let error = config
@@ -462,7 +456,6 @@ fn c_leader_fails_restricted_sessions_and_is_reported() {
 
 #[test]
 fn refusals_are_counted_and_logged_at_a_limited_rate() {
-    needs!(Kind::Dq);
     let ca = Ca::new();
     let metrics = free_address().expect("an address");
     let server: Server = ca.single(&["--metrics", &metrics]);

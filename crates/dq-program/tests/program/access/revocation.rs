@@ -20,7 +20,6 @@ fn is_revoked(ca: &Ca, name: &str, server: &Server) {
 
 #[test]
 fn revocation_closes_connections_and_rolls_back() {
-    needs!(Kind::Dq);
     let ca = Ca::new();
     let server = ca.single(&[]);
     let mut reader = open_sales(&ca.files("reader"), &server);
@@ -53,7 +52,6 @@ fn revocation_closes_connections_and_rolls_back() {
 
 #[test]
 fn revoked_node_receives_no_more_data() {
-    needs!(Kind::Dq);
     let ca = Ca::new();
     let servers = ca.three();
     let cluster = ca.cluster("admin", &servers[0]);
@@ -80,7 +78,6 @@ fn revoked_node_receives_no_more_data() {
 
 #[test]
 fn revocation_does_not_wait_for_a_half_done_renewal() {
-    needs!(Kind::Dq);
     let ca = Ca::new();
     let server = ca.single(&[]);
     let own = fs::read(ca.path("node1.crt")).expect("it is there");
@@ -95,7 +92,6 @@ fn revocation_does_not_wait_for_a_half_done_renewal() {
 
 #[test]
 fn vanished_revocation_is_logged() {
-    needs!(Kind::Dq);
     let ca = Ca::new();
     ca.cert("revoke writer").succeeds();
     let server = ca.single(&[]);
@@ -110,7 +106,6 @@ fn vanished_revocation_is_logged() {
 
 #[test]
 fn revoked_page_client_is_not_told_to_retry() {
-    needs!(Kind::Dq);
     let ca = Ca::new();
     ca.cert("revoke writer").succeeds();
     let server = ca.single(&[]);
@@ -147,7 +142,6 @@ fn broken_lists(ca: &Ca) -> Vec<(Vec<u8>, &'static str)> {
 
 #[test]
 fn broken_list_fails_the_start_and_is_ignored_at_a_reload() {
-    needs!(Kind::Dq);
     let ca = Ca::new();
     ca.cert("revoke writer").succeeds();
     let server = ca.single(&[]);
@@ -186,7 +180,6 @@ fn broken_list_fails_the_start_and_is_ignored_at_a_reload() {
 
 #[test]
 fn removed_ca_is_distrusted_although_its_list_remains() {
-    needs!(Kind::Dq);
     let (ca, old) = (Ca::new(), Ca::new());
     let read = |ca: &Ca, name| fs::read(ca.path(name)).expect("it is there");
     let own = read(&ca, "ca.crt");
@@ -205,7 +198,7 @@ fn removed_ca_is_distrusted_although_its_list_remains() {
 #[test]
 #[ignore = "needs openssl"]
 fn revoked_intermediate_is_distrusted_although_it_is_in_the_ca_file() {
-    needs!(Kind::Dq, "openssl");
+    needs!("openssl");
     let ca = Ca::new();
     for arguments in [
         "-CA ca.crt -CAkey ca.key -subj /CN=middle -keyout middle.key -out middle.crt",
@@ -232,7 +225,6 @@ fn revoked_intermediate_is_distrusted_although_it_is_in_the_ca_file() {
 
 #[test]
 fn revoke_takes_only_certificates_of_its_ca() {
-    needs!(Kind::Dq);
     let (ca, other) = (Ca::new(), Ca::new());
     let before = fs::read(ca.path("ca.crl")).expect("it is there");
     let mut foreign = ca.cert("revoke reader");
@@ -248,7 +240,6 @@ fn revoke_takes_only_certificates_of_its_ca() {
 #[test]
 #[ignore = "needs openssl"]
 fn lists_are_interchangeable_with_openssl() {
-    needs!(Kind::Dq);
     let program = or_return!(find_in_path_or_skip("openssl"));
     let ca = Ca::new();
     let openssl = |arguments: &str| {

@@ -1,7 +1,5 @@
 //! No SQL gets around a missing right.
 
-use dq_blackbox::needs;
-
 use super::*;
 
 const SCHEMA: &str = "
@@ -69,7 +67,6 @@ const ATTEMPTS: &[&str] = &[
 
 #[test]
 fn reader_cannot_write_or_hold_the_write_lock() {
-    needs!(Kind::Dq);
     let ca = Ca::new();
     let server = ca.single(&[]);
     ca.pool("admin", &server, "sales").run(SCHEMA);
@@ -109,7 +106,6 @@ fn reader_cannot_write_or_hold_the_write_lock() {
 
 #[test]
 fn session_cannot_reach_another_database() {
-    needs!(Kind::Dq);
     let ca = Ca::new();
     let server = ca.single(&[]);
     for name in ["reader", "writer"] {
@@ -137,7 +133,6 @@ fn session_cannot_reach_another_database() {
 
 #[test]
 fn only_an_administrator_deletes_or_replaces_a_database() {
-    needs!(Kind::Dq);
     let ca = Ca::new();
     let server = ca.single(&[]);
     let cluster = ca.cluster("admin", &server);

@@ -6,10 +6,8 @@
 use std::path::Path;
 
 use dq_blackbox::http::start_three;
-use dq_blackbox::needs;
 use dq_blackbox::program::{Run, dq_server};
 use dq_blackbox::rng::Rng;
-use dq_blackbox::servers::Kind;
 use dq_blackbox::testutil::{self, Sql, pool};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OpenFlags};
@@ -375,7 +373,6 @@ fn random_script(rng: &mut Rng, client: usize, server: &str, file: &Path, databa
 
 #[test]
 fn random_requests_and_scripts_match_sqlite() {
-    needs!(Kind::Dq);
     let (servers, http) = start_three();
     let first = testutil::setting("DQ_SEED").unwrap_or(1);
     for seed in first..first + testutil::setting("DQ_SEEDS").unwrap_or(1) {

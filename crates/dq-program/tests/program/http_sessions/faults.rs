@@ -3,9 +3,8 @@
 //! must match.
 
 use dq_blackbox::http::start_with;
-use dq_blackbox::needs;
 use dq_blackbox::program::{Run, dq_server};
-use dq_blackbox::servers::{Kind, Options, Server};
+use dq_blackbox::servers::{Options, Server};
 use dq_blackbox::testutil::{Sql, TIMEOUT, cluster, pool, wait_until};
 use dq_blackbox::wire::{Wire, exec};
 use serde_json::{Value, json};
@@ -170,7 +169,6 @@ fn replay(all: &[String], errors: &[Option<String>]) -> i64 {
 }
 
 fn check(client: Client) {
-    needs!(Kind::Dq);
     for fault in [
         Fault::Timeout,
         Fault::Cancel,

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use dq_blackbox::http::{Response, begin, get, parse, post, send, start, start_three, start_with};
 use dq_blackbox::program::{Run, dq_server, sqlite3};
-use dq_blackbox::servers::{Kind, Options, Server};
+use dq_blackbox::servers::{Options, Server};
 use dq_blackbox::testutil::{self, Sql, TIMEOUT, cluster, pool, wait_for};
 use dq_blackbox::{assert_contains, needs, schemas};
 use serde_json::json;
@@ -46,7 +46,6 @@ fn download(http: &str, parameters: &str) -> Vec<u8> {
 
 #[test]
 fn load_refuses_the_parameter_database() {
-    needs!(Kind::Dq);
     let (server, http) = start(1);
     pool([&server], "app").run("CREATE TABLE mine AS SELECT 7");
     let response = post(&http, "/db/load?database=staging", "DROP TABLE mine");
@@ -57,7 +56,6 @@ fn load_refuses_the_parameter_database() {
 
 #[test]
 fn load_honours_or_refuses_transactions_and_pragmas() {
-    needs!(Kind::Dq);
     let (server, http) = start(1);
     let check = "SELECT (SELECT count(*) FROM p) * 10 + (SELECT count(*) FROM c)";
     for (number, (script, want)) in [
@@ -121,7 +119,6 @@ fn start_without_busy_timeout() -> (Server, String) {
 
 #[test]
 fn writers_wait_during_a_load() {
-    needs!(Kind::Dq);
     let (server, http) = start_without_busy_timeout();
     let mut writer = pool([&server], "app").get().expect("a session");
     writer.execute("CREATE TABLE t (a)", ()).expect("created");
@@ -139,7 +136,6 @@ fn writers_wait_during_a_load() {
 
 #[test]
 fn loads_and_restores_wait_for_an_open_transaction() {
-    needs!(Kind::Dq);
     let (server, http) = start_without_busy_timeout();
     let pool = pool([&server], "app");
     pool.run(FAMILY);
@@ -173,7 +169,6 @@ fn loads_and_restores_wait_for_an_open_transaction() {
 
 #[test]
 fn load_on_a_silent_follower_gives_way_to_writers() {
-    needs!(Kind::Dq);
     let (servers, http) = start_three();
     let pool = pool(&servers[..1], "app");
     pool.run("CREATE TABLE t (a)");
@@ -205,7 +200,6 @@ fn dump_with_counter(key: &str) -> String {
 
 #[test]
 fn dump_of_recent_sqlite3_loads_with_its_counters() {
-    needs!(Kind::Dq);
     let (server, http) = start(1);
     for (name, key) in [("a", "INTEGER PRIMARY KEY AUTOINCREMENT"), ("b", "")] {
         let response = load(&http, name, dump_with_counter(key).as_bytes());
@@ -228,7 +222,6 @@ fn dump_of_recent_sqlite3_loads_with_its_counters() {
 
 #[test]
 fn script_for_an_empty_database_is_confined_and_keeps_its_header() {
-    needs!(Kind::Dq);
     let (server, http) = start(1);
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("other");
@@ -257,7 +250,6 @@ fn script_for_an_empty_database_is_confined_and_keeps_its_header() {
 
 #[test]
 fn abandoned_script_makes_way_for_the_next_load() {
-    needs!(Kind::Dq);
     let (_server, http) = start(1);
     let endless =
         "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i FROM n) SELECT max(i) FROM n";
@@ -278,7 +270,6 @@ fn abandoned_script_makes_way_for_the_next_load() {
 
 #[test]
 fn shell_loads_a_dump_of_recent_sqlite3() {
-    needs!(Kind::Dq);
     let server = testutil::single(&[]);
     let dump = dump_with_counter("INTEGER PRIMARY KEY AUTOINCREMENT");
     dq_server([
@@ -299,7 +290,7 @@ fn shell_loads_a_dump_of_recent_sqlite3() {
 #[test]
 #[ignore = "needs gzip"]
 fn compressed_backups_load_unless_they_are_damaged() {
-    needs!(Kind::Dq, "gzip");
+    needs!("gzip");
     let (server, http) = start(1);
     pool([&server], "app").run(FAMILY);
     let tables = |name| pool([&server], name).number("SELECT count(*) FROM sqlite_schema");
@@ -335,7 +326,6 @@ fn compressed_backups_load_unless_they_are_damaged() {
 
 #[test]
 fn vacuumed_backup_has_no_deleted_rows() {
-    needs!(Kind::Dq);
     let (server, http) = start(1);
     let app = pool([&server], "app");
     app.run("CREATE TABLE t (a); INSERT INTO t VALUES (7), (printf('%.*c', 50000, 'x'))");
@@ -350,7 +340,6 @@ fn vacuumed_backup_has_no_deleted_rows() {
 
 #[test]
 fn oversized_load_is_refused_before_its_body() {
-    needs!(Kind::Dq);
     let (_server, http) = start(1);
     let head = b"POST /db/load HTTP/1.1\r\nConnection: close\r\nContent-Length: 5000000000\r\nExpect: 100-continue\r\n\r\n";
     assert_eq!(parse(&send(&http, head)).status, 413);
@@ -358,7 +347,6 @@ fn oversized_load_is_refused_before_its_body() {
 
 #[test]
 fn dump_of_a_missing_name_is_not_found() {
-    needs!(Kind::Dq);
     let (server, http) = start(1);
     pool([&server], "app").run(FAMILY);
     for names in ["db=absent", "tables=absent", "tables=p,absent"] {
@@ -374,7 +362,7 @@ fn dump_of_a_missing_name_is_not_found() {
 #[test]
 #[ignore = "needs sqlite3"]
 fn sessions_survive_a_load_with_another_encoding() {
-    needs!(Kind::Dq, "sqlite3");
+    needs!("sqlite3");
     let (_server, http) = start(1);
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("file");
@@ -398,7 +386,7 @@ fn sessions_survive_a_load_with_another_encoding() {
 #[test]
 #[ignore = "needs sqlite3"]
 fn dumps_of_random_databases_load() {
-    needs!(Kind::Dq, "sqlite3");
+    needs!("sqlite3");
     let (_server, http) = start(1);
     let dir = tempfile::tempdir().expect("a directory");
     let first = testutil::setting("DQ_SEED").unwrap_or(1);

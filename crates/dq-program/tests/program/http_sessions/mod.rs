@@ -144,7 +144,6 @@ fn follow_advice_on_foreign_keys(http: &str) {
 
 #[test]
 fn request_has_one_session_of_its_own() {
-    needs!(Kind::Dq);
     let (servers, http) = start_three();
     check_sessions(&http[1], &servers[0]);
 }
@@ -152,7 +151,7 @@ fn request_has_one_session_of_its_own() {
 #[test]
 #[ignore = "needs C dqlite"]
 fn request_has_one_session_when_c_dqlite_leads() {
-    needs!(Kind::C, Kind::Dq);
+    needs!(Kind::C);
     let leader = testutil::start(Kind::C, Options::quick(1));
     let (member, http) = start(2);
     add_voters(&cluster([&leader]), std::slice::from_ref(&member));
@@ -161,7 +160,6 @@ fn request_has_one_session_when_c_dqlite_leads() {
 
 #[test]
 fn explicit_transaction_must_end_in_its_request() {
-    needs!(Kind::Dq);
     let (server, http) = start(1);
     let pool = pool([&server], "app");
     pool.run(FAMILY);
@@ -185,7 +183,6 @@ fn explicit_transaction_must_end_in_its_request() {
 
 #[test]
 fn error_in_explicit_transaction_is_reported() {
-    needs!(Kind::Dq);
     let (server, http) = start(1);
     let pool = pool([&server], "app");
     pool.run("CREATE TABLE t (a UNIQUE)");
@@ -205,7 +202,6 @@ fn error_in_explicit_transaction_is_reported() {
 
 #[test]
 fn oversized_result_tells_the_outcome_of_its_transaction() {
-    needs!(Kind::Dq);
     let (server, http) = start(1);
     let pool = pool([&server], "app");
     pool.run("CREATE TABLE t (a)");
@@ -246,7 +242,6 @@ fn check_repeated_names(http: &str, leader: &Server) {
 
 #[test]
 fn request_runs_each_query_once() {
-    needs!(Kind::Dq);
     let (server, http) = start_with(Options::quick(1).with(&["--statement-timeout", "300"]));
     let pool = pool([&server], "app");
     pool.run("CREATE TABLE t (a)");
@@ -278,7 +273,6 @@ fn request_runs_each_query_once() {
 
 #[test]
 fn request_on_a_stale_node_sends_conditional_ddl_to_the_leader() {
-    needs!(Kind::Dq);
     let (leader, _) = start(1);
     let (_spare, http) = start_with(Options::quick(2).with(&["--join", leader.address()]));
     let pool = pool([&leader], "app");
@@ -295,7 +289,6 @@ fn request_on_a_stale_node_sends_conditional_ddl_to_the_leader() {
 
 #[test]
 fn transaction_keeps_the_write_lock_across_temp_writes() {
-    needs!(Kind::Dq);
     let (server, http) = start(1);
     let pool = pool([&server], "app");
     pool.run("CREATE TABLE t (a); INSERT INTO t VALUES (0)");
@@ -318,7 +311,7 @@ fn transaction_keeps_the_write_lock_across_temp_writes() {
 #[test]
 #[ignore = "needs C dqlite"]
 fn every_statement_has_a_result_when_c_dqlite_is_lost() {
-    needs!(Kind::C, Kind::Dq);
+    needs!(Kind::C);
     let mut leader = testutil::start(Kind::C, Options::quick(1));
     let (member, http) = start(2);
     add_voters(&cluster([&leader]), std::slice::from_ref(&member));
@@ -340,7 +333,6 @@ fn every_statement_has_a_result_when_c_dqlite_is_lost() {
 
 #[test]
 fn query_reads_the_journal_mode() {
-    needs!(Kind::Dq);
     let (_server, http) = start(1);
     let body = json!([
         "PRAGMA journal_mode",
@@ -355,7 +347,6 @@ fn query_reads_the_journal_mode() {
 
 #[test]
 fn parameters_must_match() {
-    needs!(Kind::Dq);
     let (_server, http) = start(1);
     let wrong = json!([
         ["SELECT ?"],
@@ -378,7 +369,6 @@ fn parameters_must_match() {
 
 #[test]
 fn statement_timeout_fails_one_statement_once() {
-    needs!(Kind::Dq);
     let (server, http) = start_with(Options::quick(1).with(&["--statement-timeout", "1000"]));
     let create = format!("CREATE TABLE u AS {ENDLESS}");
     let results = results(&http, "execute", &json!([create, "CREATE TABLE t (a)"]));
@@ -401,7 +391,6 @@ fn statement_timeout_fails_one_statement_once() {
 
 #[test]
 fn batch_stops_when_its_client_leaves() {
-    needs!(Kind::Dq);
     let (servers, http) = start_three();
     let pool = pool(&servers, "app");
     pool.run("CREATE TABLE t (a)");
@@ -434,7 +423,6 @@ fn batch_stops_when_its_client_leaves() {
 
 #[test]
 fn write_waits_for_another_transaction() {
-    needs!(Kind::Dq);
     let (server, http) = start(1);
     let pool = pool([&server], "app");
     pool.run("CREATE TABLE t (a)");
@@ -461,7 +449,6 @@ fn write_waits_for_another_transaction() {
 
 #[test]
 fn response_stays_within_its_limit() {
-    needs!(Kind::Dq);
     let (server, http) = start(1);
     let pool = pool([&server], "app");
     pool.run(&format!("CREATE TABLE t ({})", "x".repeat(100_000)));
@@ -489,7 +476,6 @@ fn response_stays_within_its_limit() {
 
 #[test]
 fn freshness_without_a_leader_is_a_stale_read() {
-    needs!(Kind::Dq);
     let (mut servers, http) = start_three();
     let query = |age: &str| {
         get(

@@ -3,10 +3,10 @@
 use std::io::{BufRead, BufReader, Write};
 use std::process::Stdio;
 
+use dq_blackbox::assert_contains;
 use dq_blackbox::program::{Run, dq_server};
-use dq_blackbox::servers::{Kind, Server};
+use dq_blackbox::servers::Server;
 use dq_blackbox::testutil::{Sql, lead_again, pool, single};
-use dq_blackbox::{assert_contains, needs};
 
 use super::{ENDLESS, FAMILY, REBUILD};
 
@@ -30,7 +30,6 @@ fn across_restart(server: &mut Server, before: &str, after: &str) -> String {
 
 #[test]
 fn reconnect_restores_settings_or_stops() {
-    needs!(Kind::Dq);
     let mut server = single(&[]);
     pool([&server], "app").run(FAMILY);
     // The second PRAGMA has no effect, and must have none afterwards either.
@@ -71,7 +70,6 @@ fn reconnect_restores_settings_or_stops() {
 
 #[test]
 fn batched_statements_run_once() {
-    needs!(Kind::Dq);
     let server = single(&[]);
     let script = "CREATE TABLE p (id INTEGER PRIMARY KEY, name UNIQUE); CREATE TABLE c (id INTEGER PRIMARY KEY, p);
         INSERT INTO p VALUES (7, 'x'); BEGIN;
@@ -94,7 +92,6 @@ fn batched_statements_run_once() {
 
 #[test]
 fn script_continues_after_a_transaction_that_the_node_has_aborted() {
-    needs!(Kind::Dq);
     let server = single(&["--statement-timeout", "1000"]);
     pool([&server], "app").run("CREATE VIRTUAL TABLE t USING rtree (id, west, east)");
     for rest in ["", "INSERT INTO t VALUES (2, 0, 0);"] {

@@ -93,7 +93,7 @@ fn settings_work_as_in_sqlite3() {
 
 #[test]
 fn shell_switches_databases_and_stops_on_request() {
-    let server = or_return!(testutil::node(Kind::Dq));
+    let server = testutil::single(&[]);
     let script = "CREATE TABLE first(a);\n.open other\nCREATE TABLE second(a);\n.tables\n\
                   .bail on\nnothing;\nSELECT 'never';\n";
     let (code, printed, said) = run(&mut shell(&server, "app"), script);
@@ -176,7 +176,7 @@ fn dump_includes_virtual_table_rows_and_terminates_comments() {
 
 #[test]
 fn errors_in_a_long_transaction_report_their_lines() {
-    let server = or_return!(testutil::node(Kind::Dq));
+    let server = testutil::single(&[]);
     let mut script = "CREATE TABLE t(a UNIQUE);\nBEGIN;\n".to_owned();
     for number in 3..=5000 {
         // Two lines are the same as the ones before.

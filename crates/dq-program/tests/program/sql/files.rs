@@ -107,7 +107,7 @@ fn import_columns_match_sqlite3() {
 
 #[test]
 fn import_rejects_ambiguous_files_and_suggests_an_option() {
-    let server = or_return!(testutil::node(Kind::Dq));
+    let server = testutil::single(&[]);
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("doubtful.csv");
     let (semicolon, comma, tab) = ("--separator ';'", "--separator ','", "--separator '\\t'");
@@ -179,7 +179,7 @@ fn import_rejects_ambiguous_files_and_suggests_an_option() {
 
 #[test]
 fn import_reports_the_line_of_a_rejected_row() {
-    let server = or_return!(testutil::node(Kind::Dq));
+    let server = testutil::single(&[]);
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("twice.csv");
     // Rows are sent in several parts, of which the last one is not full.
@@ -209,7 +209,7 @@ fn import_reports_the_line_of_a_rejected_row() {
 
 #[test]
 fn import_honours_the_row_separator() {
-    let server = or_return!(testutil::node(Kind::Dq));
+    let server = testutil::single(&[]);
     let file = tempfile::NamedTempFile::new().expect("a file");
     fs::write(&file, "a,b;1,2;3,4;\n").expect("written");
     let path = file.path().display();
@@ -223,7 +223,7 @@ fn import_honours_the_row_separator() {
 
 #[test]
 fn errors_name_causes_that_sqlite_does_not() {
-    let server = or_return!(testutil::node(Kind::Dq));
+    let server = testutil::single(&[]);
     for (sql, cause) in [
         ("-- From a web page.\nSELECT\u{a0}1", "a no-break space"),
         ("SELECT \u{2018}a\u{2019}", "a typographic quote"),
@@ -236,7 +236,7 @@ fn errors_name_causes_that_sqlite_does_not() {
 
 #[test]
 fn sql_files_are_read_in_any_saved_form() {
-    let server = or_return!(testutil::node(Kind::Dq));
+    let server = testutil::single(&[]);
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("a.sql");
     let text = "-- Größe\nCREATE TABLE t(a);\nCREATE TRIGGER r AFTER INSERT ON t BEGIN SELECT 1; SELECT 2; END;\n\
@@ -269,7 +269,7 @@ fn sql_files_are_read_in_any_saved_form() {
 
 #[test]
 fn seed_script_keeps_its_counters_and_foreign_keys() {
-    let server = or_return!(testutil::node(Kind::Dq));
+    let server = testutil::single(&[]);
     let script = "CREATE TABLE p (id INTEGER PRIMARY KEY); INSERT INTO p VALUES(5);
         BEGIN TRANSACTION; CREATE TABLE a (p); INSERT INTO a VALUES(last_insert_rowid()); COMMIT;
         BEGIN; CREATE TABLE b (p REFERENCES p); INSERT INTO b VALUES(7); INSERT INTO b VALUES(5), (5); COMMIT;
@@ -281,7 +281,7 @@ fn seed_script_keeps_its_counters_and_foreign_keys() {
 
 #[test]
 fn migration_with_foreign_keys_off_keeps_its_counters() {
-    let server = or_return!(testutil::node(Kind::Dq));
+    let server = testutil::single(&[]);
     let script =
         "PRAGMA foreign_keys=OFF; CREATE TABLE p (id INTEGER PRIMARY KEY); INSERT INTO p VALUES(5);
         BEGIN TRANSACTION; CREATE INDEX i ON p (id); COMMIT;
@@ -293,7 +293,7 @@ fn migration_with_foreign_keys_off_keeps_its_counters() {
 
 #[test]
 fn failed_import_keeps_the_transaction_or_reports_its_loss() {
-    let server = or_return!(testutil::node(Kind::Dq));
+    let server = testutil::single(&[]);
     let dir = tempfile::tempdir().expect("a directory");
     fs::write(dir.path().join("f"), "1\n2\n").expect("written");
     // Returns the messages of a script, and the rows of `mark` that it has committed.

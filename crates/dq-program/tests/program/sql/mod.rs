@@ -87,7 +87,6 @@ SELECT count(*)
   FROM item";
 
 fn the_same_is_printed(kind: Kind) {
-    needs!(Kind::Dq);
     let (sqlite3, server) = or_return!(start_with_sqlite3(kind));
     let want = run(Command::new(&sqlite3).arg(":memory:"), SCRIPT);
     let got = run(&mut shell(&server, "same"), SCRIPT);
@@ -111,7 +110,7 @@ fn the_same_is_printed(kind: Kind) {
 
 #[test]
 fn transaction_is_skipped_if_begin_fails() {
-    let server = or_return!(testutil::node(Kind::Dq));
+    let server = single(&[]);
     let pool = pool([&server], "busy");
     pool.run("CREATE TABLE t (a)");
     let mut session = pool.get().expect("a session");
@@ -191,7 +190,6 @@ fn dump_and_import_preserve_everything() {
 
 #[test]
 fn shell_follows_the_leader_only_between_transactions() {
-    needs!(Kind::Dq);
     let servers = voters(&[Kind::Dq; 3], &Options::quick(1));
     let first = servers[0].address();
     let lead = |id: &str| dq_server(["member", "lead", id, "--server", first]).succeeds();
@@ -225,7 +223,7 @@ fn shell_follows_the_leader_only_between_transactions() {
 #[test]
 #[ignore = "needs script"]
 fn busy_error_ends_the_transaction_of_a_file_read_at_the_prompt() {
-    needs!(Kind::Dq, "script");
+    needs!("script");
     let server = single(&[]);
     let pool = pool([&server], "app");
     pool.run("CREATE TABLE t (a)");
@@ -248,7 +246,6 @@ fn busy_error_ends_the_transaction_of_a_file_read_at_the_prompt() {
 
 #[test]
 fn foreign_keys_are_turned_off_before_begin_or_not_at_all() {
-    needs!(Kind::Dq);
     let server = single(&[]);
     let pool = pool([&server], "app");
     pool.run("CREATE TABLE p (a PRIMARY KEY); CREATE TABLE c (a REFERENCES p ON DELETE CASCADE)");
@@ -266,7 +263,6 @@ fn foreign_keys_are_turned_off_before_begin_or_not_at_all() {
 
 #[test]
 fn busy_import_ends_the_transaction_of_a_script() {
-    needs!(Kind::Dq);
     let server = single(&[]);
     let pool = pool([&server], "app");
     pool.run("CREATE TABLE t (a)");
@@ -282,7 +278,7 @@ fn busy_import_ends_the_transaction_of_a_script() {
 #[test]
 #[ignore = "needs script"]
 fn multiline_statement_prompts_for_each_line() {
-    needs!(Kind::Dq, "script");
+    needs!("script");
     let server = single(&[]);
     let program = Kind::Dq.program().expect("it is built");
     let shell = format!(

@@ -2,12 +2,12 @@
 
 use std::fs;
 
+use dq_blackbox::assert_contains;
 use dq_blackbox::http::{post, start, start_with};
 use dq_blackbox::program::{Run, dq_server};
 use dq_blackbox::rng::Rng;
-use dq_blackbox::servers::{Kind, Options, Server};
+use dq_blackbox::servers::{Options, Server};
 use dq_blackbox::testutil::{Sql, pool, setting, single};
-use dq_blackbox::{assert_contains, needs};
 use dq_client::Pool;
 use dq_wire::sql::{Lexeme, lexemes};
 
@@ -108,14 +108,12 @@ fn respell(sql: &str, rng: &mut Rng) -> String {
 
 #[test]
 fn scripts_give_their_recorded_rows() {
-    needs!(Kind::Dq);
     check_scripts("as written", str::to_owned);
 }
 
 /// `DQ_SEED` chooses the first spelling, `DQ_SEEDS` their number.
 #[test]
 fn respelled_scripts_give_the_same_rows() {
-    needs!(Kind::Dq);
     let first = setting("DQ_SEED").unwrap_or(1);
     for seed in first..first + setting("DQ_SEEDS").unwrap_or(2) {
         let mut rng = Rng::new(seed);
@@ -125,7 +123,6 @@ fn respelled_scripts_give_the_same_rows() {
 
 #[test]
 fn only_a_second_attempt_needs_temporary_space() {
-    needs!(Kind::Dq);
     let (server, dir) = (single(&[]), tempfile::tempdir().expect("a directory"));
     // More than the shell keeps in memory.
     let children = format!("INSERT INTO c VALUES(1 /*{}*/);\n", " ".repeat(100_000)).repeat(45);
@@ -149,7 +146,6 @@ fn only_a_second_attempt_needs_temporary_space() {
 
 #[test]
 fn failed_dump_names_its_line_and_the_advice_works() {
-    needs!(Kind::Dq);
     let server = single(&[]);
     let dump = "BEGIN TRANSACTION;\nCREATE TABLE c(a REFERENCES p);\nINSERT INTO c VALUES(1), (2);\n\
                 CREATE TABLE p(a PRIMARY KEY);\nINSERT INTO p VALUES(1);\nCOMMIT;";
@@ -169,7 +165,6 @@ fn failed_dump_names_its_line_and_the_advice_works() {
 
 #[test]
 fn vacuum_of_a_load_affects_only_what_precedes_it() {
-    needs!(Kind::Dq);
     let (server, http) = start(1);
     let load = |name: &str, sql: &str| {
         let response = post(&http, &format!("/db/load?db={name}"), sql);
@@ -198,7 +193,6 @@ fn load_with(command: &str, server: &Server, sql: &str) -> String {
 
 #[test]
 fn only_commands_load_a_dump_that_exceeds_the_statement_timeout() {
-    needs!(Kind::Dq);
     let (server, http) = start_with(Options::quick(1).with(&["--statement-timeout=300ms"]));
     // The costly expression stands for a large table, which grows until this machine needs long enough.
     let mut dumps = (5..16).map(|power| {
@@ -228,7 +222,6 @@ fn only_commands_load_a_dump_that_exceeds_the_statement_timeout() {
 
 #[test]
 fn edited_dump_is_rolled_back_where_it_fails() {
-    needs!(Kind::Dq);
     let server = single(&[]);
     let run = |before: &str, middle: &str| {
         let sql = format!(
@@ -254,7 +247,6 @@ fn edited_dump_is_rolled_back_where_it_fails() {
 
 #[test]
 fn replacing_tables_keeps_the_header_that_the_script_sets() {
-    needs!(Kind::Dq);
     let server = single(&[]);
     pool([&server], "app").run("CREATE TABLE old(a)");
     let sql = "PRAGMA encoding='UTF-16le'; PRAGMA auto_vacuum=2; CREATE TABLE t AS SELECT 'a' a;";

@@ -30,7 +30,6 @@ fn does_not_start(files: &Files, arguments: &[&str]) {
 
 #[test]
 fn client_certificate_cannot_act_as_a_node() {
-    needs!(Kind::Dq);
     let dir = TempDir::new().expect("a directory");
     let path = |name: &str| dir.path().join(name);
     let authority = Authority::new();
@@ -66,7 +65,6 @@ fn client_certificate_cannot_act_as_a_node() {
 
 #[test]
 fn clients_without_a_trusted_certificate_are_refused() {
-    needs!(Kind::Dq);
     let dir = TempDir::new().expect("a directory");
     let path = |name: &str| dir.path().join(name);
     let (ours, other) = (Authority::new(), Authority::new());
@@ -118,7 +116,6 @@ fn clients_without_a_trusted_certificate_are_refused() {
 
 #[test]
 fn running_node_reloads_valid_certificates() {
-    needs!(Kind::Dq);
     let dir = TempDir::new().expect("a directory");
     let (old, new) = (Authority::new(), Authority::new());
     let names = ["127.0.0.1"];
@@ -164,7 +161,6 @@ fn running_node_reloads_valid_certificates() {
 
 #[test]
 fn sighup_reloads_certificates_without_exiting() {
-    needs!(Kind::Dq);
     let (_dir, files) = certificate();
     let mut server = single(&files);
     let logs = |server: &Server, text: &str, count: usize| {
@@ -194,7 +190,6 @@ fn sighup_reloads_certificates_without_exiting() {
 #[test]
 #[ignore = "needs the dqlite shell"]
 fn shared_self_signed_certificate_works_until_it_expires() {
-    needs!(Kind::Dq);
     let dir = TempDir::new().expect("a directory");
     let files = Files::self_signed(&dir.path().join("one"), "cluster", Flaw::None);
     let server = single(&files);
@@ -244,7 +239,7 @@ fn documented_steps(section: &str) -> Vec<String> {
 #[test]
 #[ignore = "needs the dqlite shell"]
 fn documented_steps_produce_working_certificates() {
-    needs!(Kind::Dq, "dqlite");
+    needs!("dqlite");
     let dir = TempDir::new().expect("a directory");
     let steps = documented_steps("Issue certificates");
     let [authority, node, client, start, connect] = &steps[..] else {

@@ -3,11 +3,11 @@
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, TcpStream};
 
+use dq_blackbox::assert_contains;
 use dq_blackbox::servers::{Kind, Options, Server};
 use dq_blackbox::testutil::{TIMEOUT, start};
 use dq_blackbox::tls::{Files, Secured};
 use dq_blackbox::wire::{Frame, Wire};
-use dq_blackbox::{assert_contains, needs};
 use dq_wire::Request;
 use dq_wire::header::PROTOCOL_V1;
 
@@ -29,7 +29,6 @@ pub(crate) fn ends(mut stream: TcpStream) {
 
 #[test]
 fn unfinished_handshakes_time_out_and_free_their_slots() {
-    needs!(Kind::Dq);
     let (_dir, files) = certificate();
     let server = small(&files);
     let half: Vec<TcpStream> = (0..100)
@@ -93,7 +92,6 @@ impl<F> Write for Interrupted<'_, F> {
 
 #[test]
 fn silent_handshakes_from_one_address_evict_no_others() {
-    needs!(Kind::Dq);
     let (_dir, files) = certificate();
     let server = small(&files);
     let stream = raw(&server);
@@ -114,7 +112,6 @@ fn silent_handshakes_from_one_address_evict_no_others() {
 
 #[test]
 fn silent_handshakes_are_evicted_at_the_connection_limit() {
-    needs!(Kind::Dq);
     let (_dir, files) = certificate();
     let server = small(&files);
     let mut clients: Vec<Secured> = (0..48)
@@ -136,7 +133,6 @@ fn silent_handshakes_are_evicted_at_the_connection_limit() {
 
 #[test]
 fn hostile_tls_connections_harm_no_other_client() {
-    needs!(Kind::Dq);
     let (_dir, files) = certificate();
     let server = single(&files);
     // Garbage: from the first byte, behind a record's header, and a record of zeros.

@@ -6,11 +6,11 @@ mod handshakes;
 
 use std::io::{self, Read, Write};
 
+use dq_blackbox::assert_contains;
 use dq_blackbox::servers::{Kind, Options, Server, free_address};
 use dq_blackbox::testutil::{self, Sql, TIMEOUT, start};
 use dq_blackbox::tls::{Authority, Files, Flaw};
 use dq_blackbox::wire::Frame;
-use dq_blackbox::{assert_contains, needs};
 use dq_client::{Cluster, Config, Pool, Role};
 use dq_wire::header::PROTOCOL_V1;
 use dq_wire::{Request, Response};
@@ -72,7 +72,6 @@ fn is_refused(config: Config, server: &Server, why: &str) {
 
 #[test]
 fn tls_cluster_fails_over_and_sends_snapshots() {
-    needs!(Kind::Dq);
     let dir = TempDir::new().expect("a directory");
     let authority = Authority::new();
     let names = ["127.0.0.1", "node.example"];
@@ -130,7 +129,6 @@ fn tls_cluster_fails_over_and_sends_snapshots() {
 
 #[test]
 fn public_address_without_tls_logs_a_warning() {
-    needs!(Kind::Dq);
     for (host, warns) in [("127.0.0.1", false), ("0.0.0.0", true)] {
         let address = free_address().expect("one is free");
         let (_, port) = address.rsplit_once(':').expect("a port");

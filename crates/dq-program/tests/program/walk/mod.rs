@@ -4,10 +4,8 @@
 
 use std::collections::BTreeSet;
 
-use dq_blackbox::needs;
 use dq_blackbox::program::{Run, dq_server};
 use dq_blackbox::rng::Rng;
-use dq_blackbox::servers::Kind;
 use dq_blackbox::testutil::{TIMEOUT, retry, setting};
 use nix::sys::signal::Signal;
 use serde_json::Value;
@@ -226,7 +224,6 @@ fn is_to_start(member: &Instance, advice: &str) -> bool {
 
 #[test]
 fn advice_keeps_a_changing_cluster_working() {
-    needs!(Kind::Dq);
     // The default reaches five members within its few steps.
     let seed = setting("DQ_SEED").unwrap_or(3);
     let mut rng = Rng::new(seed);
