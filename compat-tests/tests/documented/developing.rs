@@ -65,9 +65,6 @@ fn the_commands_for_single_tests_succeed() {
 }
 
 const SUITES: &[Step] = &[
-    documented("cargo fmt --all --check"),
-    documented("cargo clippy --workspace --all-targets -- -D warnings"),
-    documented("cargo doc --workspace --no-deps"),
     documented("cargo test")
         .after("--test vectors")
         .prints("test result: ok"),
@@ -75,6 +72,7 @@ const SUITES: &[Step] = &[
     documented("cargo test --workspace --test mutants -- --ignored --nocapture")
         .after("log_contradicting_snapshot")
         .prints(ONE),
+    documented("cargo package --workspace").after("--allow-dirty"),
     documented("scripts/test lint").prints("all passed"),
 ];
 

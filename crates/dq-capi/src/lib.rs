@@ -36,10 +36,16 @@
 //!
 //! The raw VFS functions, which C dqlite has removed, are not provided.
 //!
-//! # Smaller differences from C dqlite
+//! # Differences from C dqlite
 //!
 //! | Case | C dqlite 1.18.6 | dq |
 //! |---|---|---|
+//! | Misuse, such as starting a node twice | Aborts, crashes or hangs | Returns an error with a message |
+//! | Starting a sole voter | Leads in the stored term | Starts a new term and appends an entry, so `describe_last_entry` reports a higher index and term |
+//! | `dqlite_node_set_block_size` | Sets the unit of log writes | No effect |
+//! | Long statements | Block heartbeats and all other work | Run on worker threads, whose number `dqlite_node_set_pool_thread_count` sets |
+//! | An unresponsive voter, with role management on | Demoted at once | Replaced first, then demoted |
+//! | Snapshots, unless the application sets their parameters | Every 1,024 entries | In proportion to the log |
 //! | Ports above 65535 | Wrap around | Rejected |
 //! | IPv6 peers, without a connect function | Unreachable | Supported |
 //! | `dqlite_node_recover_ext` on an unused directory | Succeeds, and the node can no longer start | Rejected |
@@ -47,6 +53,17 @@
 //! | `dqlite_node_enable_disk_mode` | Removed in 1.18.3 | No effect |
 //! | Servers that join through the `dqlite_server` functions | Stay spares, and cannot restart after the whole cluster has stopped | Are assigned roles, and restart normally |
 //! | Exported symbols | The API and dozens of internals | The API and `dqx_*` |
+//!
+//! # Further differences from cowsql
+//!
+//! | Case | cowsql 1.15 | dq |
+//! |---|---|---|
+//! | Version of the library, header and package | 1.15 | 1.18.6, with the functions that dqlite has added since. A program that calls those cannot go back. |
+//! | `cowsql_vfs_*`, which Incus does not use | Raw access to the VFS | Not provided |
+//! | Snapshots | Not compressed | Compressed. To go back, cowsql's libraft must be built with LZ4, as Debian's is. |
+//! | Free disk space | The leader refuses writes if most voters report too little | A dq member does not report its free space to a cowsql leader |
+//! | Surplus parameters in `Exec` | An error | Ignored |
+//! | `LIBCOWSQL_TRACE` | Any value logs everything | Selects a level, like `LIBDQLITE_TRACE` |
 
 #![allow(
     clippy::missing_safety_doc,

@@ -5,6 +5,12 @@
 //!   SQL ─▶ one transaction on the leader, or a scratch file ─▶ as above; the node reindexes it if its SQLite differs
 //! ```
 //!
+//! `import` tries a scratch file first, and runs the SQL on the leader if that fails. `restore` uses one when it loads
+//! SQL over existing tables, or in several parts. A dump with a virtual table always needs one, because it writes to the
+//! schema. The scratch file is sent as SQL if the client lacks admin access, or if the node has another release of
+//! SQLite or a redefined built-in function. The statement timeout then applies, and a replaced database keeps its
+//! `auto_vacuum` and `encoding`.
+//!
 //! If the schema needs a collation or function that only the application has:
 //!
 //! - Loading by SQL fails, so such a file needs a dq leader.

@@ -5,6 +5,13 @@
 //!
 //! A transaction is also kept while it only creates objects, drops them and inserts rows. If one of its statements
 //! fails, the rest are held back. At the COMMIT, the error's [`Cause`] decides whether it gets a second attempt.
+//!
+//! For users, this means:
+//!
+//! - A dump with dot commands or other statements, such as `UPDATE`, stays atomic only if it first inserts a row as
+//!   dumps do: with foreign keys off, or with the table's name in double quotes.
+//! - If a dump only creates, drops and inserts, a row may precede its parent. The second attempt checks foreign keys at
+//!   the commit, without actions such as `ON DELETE CASCADE`.
 
 use std::io::{self, BufReader, BufWriter, Seek, Write};
 use std::ops::Range;
