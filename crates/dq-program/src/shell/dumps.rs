@@ -153,7 +153,7 @@ impl<W: Write> Shell<'_, W> {
 
     /// Reports the error of a statement, unless the rest of its transaction decides what to do about it.
     pub(super) fn fail(&mut self, sql: &str, location: String, text: String) -> io::Result<Next> {
-        let hint = hint::of(sql).or_else(|| self.hint_for_code(&text));
+        let hint = hint::of(sql).or_else(|| self.hint_for_code(sql, &text));
         // A parent table or its unique index that does not exist yet has no code of its own.
         let may_be_key = self.link.error_code.take().is_some_and(|code| {
             code == CONSTRAINT_FOREIGNKEY

@@ -40,7 +40,7 @@ use crate::connect::{LEADER_TIMEOUT, Target};
 use crate::sql::decode::Text;
 use crate::sql::lines::read_line;
 use crate::sql::queue::Queue;
-use crate::sql::splitter::{BOM, Splitter, Statement};
+use crate::sql::splitter::{BOM, Splitter, Statement, begins_with, words};
 use crate::sql::{decode, errors, sqlite3_dump};
 use crate::{load, temporary};
 
@@ -409,13 +409,15 @@ impl<'s, W: Write> Shell<'s, W> {
     }
 
     /// Returns a hint for the statement that has just failed with the message `text`.
-    fn hint_for_code(&mut self, text: &str) -> Option<String> {
+    fn hint_for_code(&mut self, sql: &str, text: &str) -> Option<String> {
+        let needs_table = begins_with(sql, &["ALTER", "INSERT", "REPLACE", "UPDATE"])
+            || words(sql).any(|word| word.eq_ignore_ascii_case("FROM"));
         match self.link.error_code? {
             AUTH if !text.starts_with(REFUSAL_PREFIX) => {
                 Some("dq does not allow this statement".to_owned())
             }
             // Any name opens a database, so a mistyped one shows only as missing tables.
-            ERROR if !self.database_checked && !self.link.is_in_transaction() => {
+            ERROR if needs_table && !self.database_checked && !self.link.is_in_transaction() => {
                 self.database_checked = true;
                 let has_schema = load::has_schema(self.link.session().ok()?).ok()?;
                 let name = &self.database;

@@ -78,5 +78,5 @@ fn writer_loads_a_dump_with_the_shell() {
     restore
         .args(["--replace", "--database=sales"])
         .arg(file.path())
-        .succeeds_with("1 rows");
+        .succeeds_with(", 1 row\n");
 }

@@ -301,9 +301,11 @@ fn multiline_statement_prompts_for_each_line() {
 fn hints_name_a_missing_database_and_a_forbidden_statement() {
     let server = single(&[]);
     pool([&server], "app").run("CREATE TABLE t (a)");
-    let script = "SELECT * FROM u;\nATTACH 'x' AS x;\n.open ap\nSELECT * FROM t;\nDELETE FROM t;\n";
+    let script =
+        "SELECT * FROM u;\nATTACH 'x' AS x;\n.open ap\nCREAT; SELECT * FROM t;\nDELETE FROM t;\n";
     let errors = "stdin:1: no such table: u\n\
                   stdin:2: not authorized (code 23); dq does not allow this statement\n\
+                  stdin:4: near \"CREAT\": syntax error\n\
                   stdin:4: no such table: t; database \"ap\" is empty or does not exist\n\
                   stdin:5: no such table: t\n";
     assert_eq!(run(&mut shell(&server, "app"), script).2, errors);
@@ -316,7 +318,7 @@ fn commands_fail_with_a_plain_error() {
         "sql --database app --file absent",
         "import --database app absent",
         "restore absent",
-        "check --dir absent",
+        "check absent",
         "member remove 7",
     ] {
         let mut program = dq_server(command.split(' '));

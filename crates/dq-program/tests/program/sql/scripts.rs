@@ -212,7 +212,7 @@ fn only_commands_load_a_dump_that_exceeds_the_statement_timeout() {
     assert!(times_out(&endless.to_owned()));
     for command in ["import", "restore --replace"] {
         let rows = dump.matches("INSERT").count();
-        assert_contains!(load_with(command, &server, &dump), &format!(" {rows} rows"));
+        assert_contains!(load_with(command, &server, &dump), &format!(" {rows} row"));
         assert_eq!(
             pool([&server], "app").rows::<String>("SELECT name FROM sqlite_schema"),
             ["t", "i"]
