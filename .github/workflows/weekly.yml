@@ -38,4 +38,5 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: dtolnay/rust-toolchain@stable
-      - run: cargo package --workspace --locked
+      # Unlike `cargo package`, this leaves out the crates that are not published.
+      - run: cargo publish --workspace --dry-run --locked

@@ -72,7 +72,7 @@ const SUITES: &[Step] = &[
     documented("cargo test --workspace --test mutants -- --ignored --nocapture")
         .after("log_contradicting_snapshot")
         .prints(ONE),
-    documented("cargo package --workspace").after("--allow-dirty"),
+    documented("cargo publish --workspace --dry-run").after("--allow-dirty"),
     documented("scripts/test lint").prints("all passed"),
 ];
 
