@@ -116,17 +116,6 @@
 //! | `uuid` | `Uuid`, stored as a 16-byte blob |
 //! | `serde_json` | `Json<T>` and `serde_json::Value`, stored as text |
 //!
-//! # Layers
-//!
-//! ```text
-//!   AsyncPool          async interface to the pool; asynchronous/
-//!   Pool, Cluster      pooling, retries, membership; pool.rs, cluster.rs
-//!   Session            one database on one connection: Transaction, Statement, Rows
-//!   leader discovery   leader.rs, over a NodeStore; leader/watchdog.rs detects a failover
-//!   connection         blocking stream with timeouts; conn.rs, address.rs
-//!   protocol           sans-I/O state machine; protocol.rs, on dq-wire
-//! ```
-//!
 //! # Guarantees
 //!
 //! - `Ok` means that a write is committed, or is part of the open transaction. After an error, [`Error::outcome`] tells
@@ -144,6 +133,15 @@
 //! - Data from a server never causes a panic, and memory use is bounded by the amount of data received.
 
 #![forbid(unsafe_code)]
+
+// The layers of this crate:
+//
+//   AsyncPool          async interface to the pool; asynchronous/
+//   Pool, Cluster      pooling, retries, membership; pool.rs, cluster.rs
+//   Session            one database on one connection: Transaction, Statement, Rows
+//   leader discovery   leader.rs, over a NodeStore; leader/watchdog.rs detects a failover
+//   connection         blocking stream with timeouts; conn.rs, address.rs
+//   protocol           sans-I/O state machine; protocol.rs, on dq-wire
 
 mod address;
 #[cfg(feature = "tokio")]

@@ -14,7 +14,8 @@ use syn::{
     parse_macro_input, parse_quote_spanned,
 };
 
-/// Implements `FromRow` for a struct. The trait's documentation describes the `#[dq(…)]` attributes.
+/// Implements `FromRow` for a struct. The [trait's documentation](../dq_client/trait.FromRow.html) describes
+/// the `#[dq(…)]` attributes.
 #[proc_macro_derive(FromRow, attributes(dq))]
 pub fn derive_from_row(input: proc_macro::TokenStream) -> proc_macro::TokenStream {
     let input = parse_macro_input!(input as DeriveInput);

@@ -318,6 +318,8 @@ impl NodeBuilder {
 impl Node {
     /// Waits without a timeout until the node is ready. See [`Node::wait_ready`]. The node logs what it is waiting for.
     ///
+    /// Each call checks again, so within `tokio::time::timeout` it also serves as a readiness probe.
+    ///
     /// Requires the `tokio` feature.
     ///
     /// # Errors

@@ -68,6 +68,9 @@
 //! | Start a node for a test | [`Node::temporary`] |
 //! | Write, read, migrate the schema, and watch a query | [`Database`] |
 //! | Do the same without tokio | [`Node::pool`] and [`Node::reader`] |
+//! | Answer health checks | `Node::ready` or [`Node::wait_ready`] for readiness, and [`Node::is_finished`] for liveness |
+//! | Grow from one node to three | [`NodeBuilder::peers`] |
+//! | List or remove members | The commands `dq-server status` and `dq-server member`, or the blocking [`Cluster`](dq_client::Cluster) from `node.pool(name).cluster()` |
 //! | Find out whether a failed write took effect | [`dq_client::Error::outcome`] |
 //!
 //! The repository has a guide that goes as far as deployment, `docs/EMBEDDING.md`, and a complete web service,
@@ -79,7 +82,10 @@
 //! |---|---|
 //! | `bundled-sqlite` (default) | SQLite, compiled in. Without it, the system library is linked. |
 //! | `tokio` | [`Database`] and the rest of the async API |
-//! | `chrono`, `serde`, `serde_json`, `time`, `uuid` | The conversions of the [client's features](dq_client#features) with these names |
+//! | `serde_json` | `dq_client::Json<T>`, for JSON columns |
+//! | `chrono`, `serde`, `time`, `uuid` | The conversions of the [client's features](dq_client#features) with these names |
+//!
+//! `program` and `s3` have no effect, and `test-util` is for dq's own tests.
 //!
 #![cfg_attr(not(feature = "tokio"), doc = "[`Database`]: #features")]
 //!
@@ -90,27 +96,23 @@
 //! - No input from a socket or a file makes the process panic.
 //! - Every queue is bounded, either in bytes or by the number of connections.
 //! - A failed sync stops the node. The disk is only trusted again after a restart.
-//!
-//! # Internals
-//!
-//! A [`Node`] consists of an event loop thread, a log writer and a few SQL workers. It speaks C dqlite's protocols to
-//! clients and to other nodes.
-//!
-//! ```text
-//!   clients, peers            ┌─────────── node (no I/O) ───────────┐
-//!      │  bytes               │ request ──▶ leader ──▶ raft         │
-//!      ▼                      │    │          │          │          │
-//!   io::event_loop ──inputs──▶│ sessions   exec job   dq-raft       │
-//!      ▲   ▲   ▲  ◀──outputs──│ databases: committed versions       │
-//!      │   │   └ log writer   └─────────────────────────────────────┘
-//!      │   └ SQL workers                 dq-vfs: page versions
-//!      └ snapshots
-//! ```
-//!
-//! Other crates implement the message and file formats (`dq-wire`), the log and leader election (`dq-raft`), and page
-//! storage and the SQLite bindings (`dq-vfs`).
 
 #![forbid(unsafe_code)]
+
+// A `Node` consists of an event loop thread, a log writer and a few SQL workers. It speaks C dqlite's protocols to
+// clients and to other nodes.
+//
+//   clients, peers            ┌─────────── node (no I/O) ───────────┐
+//      │  bytes               │ request ──▶ leader ──▶ raft         │
+//      ▼                      │    │          │          │          │
+//   io::event_loop ──inputs──▶│ sessions   exec job   dq-raft       │
+//      ▲   ▲   ▲  ◀──outputs──│ databases: committed versions       │
+//      │   │   └ log writer   └─────────────────────────────────────┘
+//      │   └ SQL workers                 dq-vfs: page versions
+//      └ snapshots
+//
+// Other crates implement the message and file formats (`dq-wire`), the log and leader election (`dq-raft`), and page
+// storage and the SQLite bindings (`dq-vfs`).
 
 #[cfg(feature = "tokio")]
 mod asynchronous;

@@ -19,6 +19,8 @@ use crate::join;
 const POOL_SIZE: usize = 64;
 
 /// Configures and starts a node. Every setting except [`NodeBuilder::address`] has a default.
+///
+/// Some messages name an option of the `dq-server` binary, such as `--join`. Use the method with that name.
 #[derive(Debug, Clone)]
 #[must_use = "a builder does nothing until it is started"]
 pub struct NodeBuilder {
@@ -152,6 +154,8 @@ impl NodeBuilder {
 
     /// Sets how many voters and standbys the leader maintains. The default is three voters and up to three standbys.
     /// `None` leaves roles to clients. Use the same value on every node.
+    ///
+    /// With two members, only one votes, and losing it stops writes.
     pub fn roles(mut self, targets: impl Into<Option<RoleTargets>>) -> NodeBuilder {
         self.settings.roles = targets.into();
         self
@@ -311,6 +315,9 @@ impl NodeBuilder {
     /// Sets the addresses of all nodes in the cluster. Use the same list on every node. A node without data joins the
     /// cluster that any of them belongs to. If all of them respond and none has data, one of them bootstraps the
     /// cluster. A node that lists only its own address bootstraps right away.
+    ///
+    /// To grow a cluster, start the new nodes with the full list. The others need no restart, but give them the list for
+    /// their next start.
     pub fn peers<A: Into<String>>(mut self, nodes: impl IntoIterator<Item = A>) -> NodeBuilder {
         self.search.peers = Some(nodes.into_iter().map(Into::into).collect());
         self.bootstrap = false;

@@ -50,7 +50,8 @@ impl Node {
     /// all of its initial nodes. The node that bootstraps it also waits until a majority of them are voters.
     ///
     /// A spare receives no data, so it never becomes ready. With the default
-    /// [`NodeBuilder::roles`](crate::NodeBuilder::roles), the seventh node is a spare.
+    /// [`NodeBuilder::roles`](crate::NodeBuilder::roles), the seventh node is a spare. A node that was removed from its
+    /// cluster is not ready either, although its pools can still write through the leader.
     ///
     /// # Errors
     /// `NoLeader` on timeout, with the reason in the message. `Closed` if the node has stopped.

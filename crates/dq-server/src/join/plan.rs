@@ -284,8 +284,8 @@ pub fn next_step(
     }
     if has_log && !local_node.rejoin {
         return Step::Wait(format!(
-            "node {id} was removed from the cluster: to add it again, start it with --rejoin, or in an empty \
-             directory"
+            "node {id} was removed from the cluster: to add it again, start it with --rejoin (NodeBuilder::rejoin), \
+             or in an empty directory"
         ));
     }
     match neighbour {

@@ -426,8 +426,8 @@ impl Request<'_> {
             )),
             Ok(Err(NoReadIndex::Later)) | Err(RecvTimeoutError::Timeout) => {
                 let message = format!(
-                    "no leader has confirmed within {timeout:?} that the local data is current: try again, or read \
-                     possibly stale data with Reader::local"
+                    "no leader has confirmed within {timeout:?} that the local data is current: check that a majority \
+                     is running and that this node is still a member, or read possibly stale data with Reader::local"
                 );
                 Err(Error::new(ErrorKind::NoLeader, message))
             }

@@ -25,7 +25,7 @@ static IS_EXCLUSIVE: AtomicBool = AtomicBool::new(false);
 /// Declares that nothing else in this process uses SQLite, so that it may be tuned for many connections: no memory statistics,
 /// which take a global lock at each allocation, no preallocated caches, and no URI file names.
 ///
-/// Has no effect after the first [`Vfs`](crate::Vfs) was registered.
+/// Has no effect once a node has started, or any other `Vfs` has been registered.
 pub fn use_sqlite_exclusively() {
     IS_EXCLUSIVE.store(true, Ordering::Relaxed);
 }
@@ -130,7 +130,7 @@ fn has_mutexes() -> bool {
 pub type ExtensionInit =
     unsafe extern "C" fn(db: *mut c_void, error: *mut *mut c_char, api: *const c_void) -> c_int;
 
-/// An SQLite extension for every connection of a [`Vfs`](crate::Vfs): functions, collations, virtual
+/// An SQLite extension for every connection of a node: functions, collations, virtual
 /// tables. Like a loadable extension, it calls SQLite through the table in its arguments.
 #[derive(Clone, Copy, Debug)]
 pub struct Extension(ExtensionInit);

@@ -210,8 +210,8 @@ impl<'a> Evidence<'a> {
         // Members without a leader may have missed this node's addition, and erasing it would then lose a voter.
         Some(if self.is_dropped() == Some(true) {
             format!(
-                "removed from its cluster: {others} it as a member; to join again, start it with --rejoin or in \
-                 an empty directory"
+                "removed from its cluster: {others} it as a member; to join again, start it with --rejoin \
+                 (NodeBuilder::rejoin) or in an empty directory"
             )
         } else {
             format!(
