@@ -1,5 +1,5 @@
 //! A single-threaded storage layer for a node, used by the simulator and the fuzzers. It runs the same code as the
-//! server's I/O threads: [`storage`] and [`receiver`].
+//! server's I/O threads: [`storage`] and [`snapshot_transfer`].
 //!
 //! [`Host::execute`] handles the storage side of each node output. The caller remains responsible for connections,
 //! and decides when writes happen and are reported.
