@@ -149,7 +149,7 @@ fn node_loads_joins_and_restarts_with_more_data_than_memory() {
     assert!(log.contains("arrived"), "it got a snapshot: {log}");
     lead(&cluster, &joiner);
     took("joined", read_some(&joiner, rows));
-    let elections = || joiner.log().matches("leads term").count();
+    let elections = || joiner.log().matches(": leader of term").count();
     let before = elections();
     let clients = (allowed / SORT_MIB).min(SORTS_MAX);
     let most = sort(&joiner, &other_group, clients, rows) >> 20;

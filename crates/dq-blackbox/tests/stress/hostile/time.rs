@@ -100,7 +100,7 @@ fn long_statements_neither_depose_a_leader_nor_delay_clients() {
     }
     let log = leader.log();
     assert!(
-        log.contains("leads term") && !log.contains("leadership ended"),
+        log.contains(": leader of term") && !log.contains("no longer leader"),
         "{log}"
     );
     // Endless statements end with their clients, and with the node.

@@ -128,7 +128,6 @@ impl Replica {
             return;
         };
         self.leadership.reads.forget_nodes();
-        log::info!("node {}: leadership ended", self.settings.id);
         if self.leadership.is_about_to_transfer() {
             // Another node has taken over, which is what the transfer wanted.
             self.leadership.transfer.quiesce = None;

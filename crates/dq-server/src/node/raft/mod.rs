@@ -191,7 +191,6 @@ impl Replica {
                 self.raft.driver.configuration().name(leader)
             )),
             Effect::LeadershipBegan(leadership) => {
-                log::info!("node {}: leads term {}", self.settings.id, leadership.term);
                 self.sessions.stats.counters.leaderships += 1;
                 self.leadership.leader = Some(Leader::new(leadership.first_index));
             }
