@@ -84,13 +84,15 @@ const VALUES: [&str; 18] = [
     "CAST(x'ff41' AS TEXT)",
 ];
 
+const CONTENTLESS_FTS4: &str = "fts4(a, content='')";
+
 const MODULES: [&str; 9] = [
     "fts5(a, b)",
     "fts5(a, content='')",
     "fts5(a, prefix='1 2', detail=none, columnsize=0)",
     "fts5(a, content='t', content_rowid='b')",
     "fts4(a, b, notindexed=b)",
-    "fts4(a, content='')",
+    CONTENTLESS_FTS4,
     "fts3(a)",
     "rtree(id, a, b)",
     "rtree_i32(id, a, b, +extra TEXT)",
@@ -227,6 +229,10 @@ impl Text {
 
     fn create_virtual(&mut self) {
         let (name, module) = (self.name(), *self.rng.pick(&MODULES));
+        // SQLite itself cannot drop such a table: FTS4 puts the name into a `--` comment, which the newline ends.
+        if module == CONTENTLESS_FTS4 && name.contains('\n') {
+            return;
+        }
         self.add(&format!("CREATE VIRTUAL TABLE {name} USING {module}"));
         for (id, a) in [(1, "2"), (5, "7"), (9, "'the quick brown fox'")] {
             self.add(&format!("INSERT INTO {name}(rowid, a) VALUES ({id}, {a})"));

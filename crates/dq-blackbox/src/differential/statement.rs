@@ -278,7 +278,8 @@ impl Statements<'_> {
             3 => "pragma integrity_check".to_owned(),
             // Versions of SQLite visit the tables in different orders.
             4 => "select * from pragma_foreign_key_check order by 1, 2, 3, 4".to_owned(),
-            5 => format!("pragma index_list({table})"),
+            // In C dqlite, as in SQLite, the bare pragma misses a table that another connection has just created.
+            5 => format!("select * from pragma_index_list('{table}')"),
             // Not page_count: it depends on SQLite's version.
             6 => "pragma page_size".to_owned(),
             _ => format!("pragma table_info({table})"),

@@ -40,7 +40,9 @@ fn random_databases_round_trip() {
         let dir = tempfile::tempdir().expect("a directory");
         for seed in begin..(begin + AT_ONCE).min(first + count) {
             let file = dir.path().join(format!("seed {seed}"));
-            make(&file, &schemas::database(seed));
+            // Otherwise the script can alter a virtual table's shadow tables, which SQLite then reports as corruption.
+            let script = format!(".dbconfig defensive on\n{}", schemas::database(seed));
+            make(&file, &script);
         }
         restored::check_both_ways(dir.path());
     }
