@@ -482,6 +482,11 @@ fn c_leader_is_refused_until_it_hands_over() {
     testutil::retry(TIMEOUT, || {
         testutil::cluster(&bed.servers).transfer(Some(2))
     });
+    // The transfer needs only a majority, and a node refuses reads for as long as it follows C dqlite.
+    for server in &bed.servers[1..] {
+        let leader = bed.servers[1].address();
+        server.wait_leader(leader).expect("it learns of the leader");
+    }
     assert_eq!(programs[1].sql("UPDATE t SET n = 2; SELECT n FROM t"), "2");
 }
 
