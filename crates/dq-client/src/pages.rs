@@ -7,6 +7,7 @@
 //! from what the connection has (a pin and the lock). `resume` restores the latter from the former.
 
 mod client;
+mod commit;
 mod health;
 mod keepalive;
 mod local;
@@ -21,7 +22,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use dq_wire::codes::{BUSY, CANTOPEN, LEADERSHIP_LOST, NOT_LEADER};
+use dq_wire::codes::{BUSY, CANTOPEN, NOT_LEADER};
 use dq_wire::pages::{CommitId, Notification, PageRequest, PageResponse, SEEN_UNKNOWN};
 pub use dq_wire::pages::{NumberedPage, READ_PAGES_MAX, VersionId};
 use dq_wire::{PAGE_SIZE, Request};
@@ -32,14 +33,11 @@ pub use self::local::{Reads, Watermark};
 use self::locking::PendingLock;
 pub use self::observer::Observer;
 pub use self::owner::LockOwner;
-use self::resume::{Grant, Resumed, Snapshot};
+use self::resume::{Grant, Snapshot};
 use crate::conn::Conn;
 use crate::error::{Error, ErrorKind};
 use crate::leader::deadline;
 use crate::retry::RetryOn;
-
-/// The most pages in one request, which keeps it below the smallest request limit of a node.
-const PAGES_PER_REQUEST: usize = 128;
 
 /// The longest wait of one LOCK request, whose response also shows that the leader is alive.
 const LOCK_WAIT_MAX: Duration = Duration::from_secs(1);
@@ -286,110 +284,39 @@ impl PageSession {
         result.map_err(within_transaction)
     }
 
-    /// Commits pages in ascending order, and gives up the lock whatever the result. Returns the new version once a
-    /// quorum has stored it.
+    /// Reads pages of the pinned version in one round trip. It does not resume on another connection.
     ///
     /// # Errors
-    /// Code 10506 if the transaction may have been committed. Any other code means that it was not.
-    pub fn commit(
+    /// The pin or the connection is lost.
+    pub fn read_each(
         &mut self,
-        base: VersionId,
-        page_count: u32,
-        pages: &[NumberedPage<'_>],
-    ) -> Result<VersionId, PageError> {
-        self.commit_with(base, page_count, pages, false)
-    }
-
-    /// Like [`PageSession::commit`], and also tries to pin the new version. [`PageSession::pinned`] tells whether it did.
-    ///
-    /// # Errors
-    /// As [`PageSession::commit`].
-    pub fn commit_and_pin(
-        &mut self,
-        base: VersionId,
-        page_count: u32,
-        pages: &[NumberedPage<'_>],
-    ) -> Result<VersionId, PageError> {
-        self.commit_with(base, page_count, pages, true)
-    }
-
-    fn commit_with(
-        &mut self,
-        base: VersionId,
-        page_count: u32,
-        pages: &[NumberedPage<'_>],
-        pins: bool,
-    ) -> Result<VersionId, PageError> {
-        let mut parts = pages.chunks(PAGES_PER_REQUEST);
-        let pins = pins && self.grant.is_some();
-        let commit = PageRequest::Commit {
-            base,
-            pins,
-            page_count,
-            total: u32::try_from(pages.len()).unwrap_or(u32::MAX),
-            pages: parts.next_back().unwrap_or_default().to_vec(),
-            fence: self.client.config().fence.as_deref().cloned(),
-        };
-        let (mut is_in_doubt, mut applied) = (false, None);
-        let mut attempt = |session: &mut PageSession, until| {
-            if session.holder.is_none() {
-                match session.resume_write(until)? {
-                    Resumed::Committed(version) => return Ok(version),
-                    Resumed::NotCommitted(locked) => {
-                        is_in_doubt = false;
-                        locked?;
+        numbers: &[u32],
+        take: &mut dyn FnMut(u32, &[u8; PAGE_SIZE]),
+    ) -> Result<(), PageError> {
+        let runs = numbers.chunk_by(|a, b| a.checked_add(1) == Some(*b));
+        let runs = runs.flat_map(|run| run.chunks(READ_PAGES_MAX as usize));
+        let requests = Vec::from_iter(runs.map(|run| PageRequest::Read {
+            first: run[0],
+            count: run.len() as u32,
+        }));
+        if requests.is_empty() {
+            return Ok(());
+        }
+        let result = self.on_connection(|client, conn| {
+            conn.set_timeout(Some(client.config().acquire_timeout))?;
+            conn.send_pipelined(&requests)?;
+            requests.iter().try_for_each(|_| {
+                client.receive(conn, false, |response| {
+                    for (number, page) in response.pages {
+                        take(number, page);
                     }
-                }
-            }
-            for pages in parts.clone().map(<[_]>::to_vec) {
-                session.call(&PageRequest::Write { pages }, until, |_| ())?;
-            }
-            // Checking for a closed connection first keeps the outcome known, even if no leader can be asked.
-            if session.conn.as_ref().is_none_or(Conn::is_stale) {
-                session.disconnect();
-                return Err(lost_connection());
-            }
-            let committed = session.call(&commit, until, |response| {
-                applied = response.applied;
-                response.version
-            });
-            session.holder = None;
-            match &committed {
-                Ok(version) if pins => session.set_snapshot(*version),
-                Ok(_) => {}
-                Err(error) => {
-                    is_in_doubt = error.sqlite_code() != Some(NOT_LEADER) && !is_rejection(error)
-                }
-            }
-            committed
-        };
-        // A large commit may take longer than the timeout, which therefore starts again when its connection breaks.
-        let until = self.deadline();
-        let mut result = match self.holder {
-            Some(_) => attempt(self, until),
-            None => Err(lost_connection()),
-        };
-        let can_resume = |error: &Error| {
-            is_transient(error) && (error.kind() != ErrorKind::Timeout || Instant::now() < until)
-        };
-        if self.grant.is_some() && result.as_ref().is_err_and(can_resume) {
-            result = self.retry(attempt);
-        }
-        self.unlock();
-        if result.is_ok() {
-            self.record_seen(applied.unwrap_or(SEEN_UNKNOWN));
-        }
-        result.map_err(|error| {
-            if is_in_doubt {
-                let message =
-                    format!("the transaction may or may not have been committed: {error}");
-                return PageError {
-                    code: LEADERSHIP_LOST,
-                    message,
-                };
-            }
-            within_transaction(error)
-        })
+                })
+            })
+        });
+        // Even after a rejection, the other responses are still to come.
+        result
+            .inspect_err(|_| self.disconnect())
+            .map_err(within_transaction)
     }
 
     /// Gives up the lock or the place in its queue, if any, and waits until the leader has done so.

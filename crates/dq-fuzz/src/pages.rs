@@ -133,7 +133,9 @@ fn append_request(
             let status = harness.machine.status();
             let modes = [
                 LockMode::Plain,
-                LockMode::Pin(cached),
+                cached
+                    .filter(|it| it.page_count % 2 == 0)
+                    .map_or(LockMode::Pin(cached), LockMode::Complete),
                 LockMode::Upgrade(version),
             ];
             let (mut mode, wait_ms) = (*u.choose(&modes)?, number(u, 200)?);
@@ -341,6 +343,7 @@ impl Transaction {
             page_count,
             total,
             pages: parts.next_back().unwrap_or_default(),
+            next: CommitId::new(total.into()).filter(|_| total % 3 == 0),
             fence: None,
         };
         let writes = parts.map(|pages| PageRequest::Write { pages });

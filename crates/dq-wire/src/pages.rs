@@ -26,6 +26,9 @@ pub const SILENCE_MS: u64 = 3000;
 /// Stands for a log index that the client does not know. No node reaches it, so the request is linearizable.
 pub const SEEN_UNKNOWN: u64 = u64::MAX;
 
+/// In the word of a LOCK's commit id, the flag of [`LockMode::Complete`]. Nodes before 0.6 ignore it.
+const COMPLETE: u64 = 1 << 48;
+
 /// Message types.
 pub mod message_type {
     /// [`PageRequest::Pin`](super::PageRequest::Pin).
@@ -93,6 +96,9 @@ pub enum LockMode {
     Plain,
     /// A pin, as by [`PageRequest::Pin`] with this cached version.
     Pin(Option<VersionId>),
+    /// The same, for a client that has every page of this version. If few pages have changed or were added since, the
+    /// response lists them all with their contents. It needs a commit id.
+    Complete(VersionId),
     /// The client has already read this version. The request fails unless that is the latest and the lock is free.
     Upgrade(VersionId),
     /// The transaction was granted the lock on this version at this position, and has lost its connection.
@@ -162,7 +168,7 @@ pub enum PageRequest<'a> {
         /// The pages, in ascending order.
         pages: Vec<NumberedPage<'a>>,
     },
-    /// Commits a transaction, and gives up the lock.
+    /// Commits a transaction, and gives up the lock unless there is a next one.
     Commit {
         /// The version that the transaction has read.
         base: VersionId,
@@ -174,6 +180,8 @@ pub enum PageRequest<'a> {
         total: u32,
         /// Its last pages, in ascending order.
         pages: Vec<NumberedPage<'a>>,
+        /// Keeps the lock for a transaction with this id. Only for a node that [can](PageResponse::can_keep_lock).
+        next: Option<CommitId>,
         /// The lease that it depends on. Nodes up to 0.2 ignore it.
         fence: Option<Fence>,
     },
@@ -190,8 +198,10 @@ pub struct PageResponse<'a> {
     pub outdated: Option<Vec<u32>>,
     /// Pages of the version.
     pub pages: Vec<NumberedPage<'a>>,
-    /// The result of a LOCK with a commit id, if the node supports those.
+    /// The result of a LOCK with a commit id, if the node supports those, or of a COMMIT that has kept the lock.
     pub status: Option<LockStatus>,
+    /// With [`LockStatus::Granted`], whether the node lets a COMMIT keep the lock.
+    pub can_keep_lock: bool,
     /// A log index that includes the version, after a PIN with `seen` and the COMMIT of a LOCK with `seen`.
     pub applied: Option<u64>,
 }
@@ -226,7 +236,13 @@ impl<'a> PageRequest<'a> {
                     _ => return Err(r.malformed("lock mode", 4)),
                 };
                 let wait_ms = u32::try_from(r.u64()?).unwrap_or(u32::MAX);
-                let id = read_optional(r)?.and_then(CommitId::new);
+                let word = read_optional(r)?.unwrap_or(0);
+                let id = CommitId::new(word);
+                if let (LockMode::Pin(Some(cached)), Some(_), COMPLETE) =
+                    (mode, id, word & COMPLETE)
+                {
+                    mode = LockMode::Complete(cached);
+                }
                 let mut seen = None;
                 if mode == LockMode::Plain && id.is_some() && r.remaining() > 8 {
                     mode = LockMode::Resume(version, read_position(r)?);
@@ -251,6 +267,7 @@ impl<'a> PageRequest<'a> {
                     page_count: r.u32()?,
                     total: r.u32()?,
                     pages: read_pages(r)?,
+                    next: (flags & 2 != 0).then(|| read_commit_id(r)).transpose()?,
                     fence: (!r.is_empty()).then(|| read_fence(r)).transpose()?,
                 }
             }
@@ -289,13 +306,15 @@ impl<'a> PageRequest<'a> {
                 match *mode {
                     LockMode::Plain => put_version(out, None, 0),
                     LockMode::Pin(cached) => put_version(out, cached, 1),
+                    LockMode::Complete(cached) => put_version(out, Some(cached), 1),
                     LockMode::Upgrade(base) => put_version(out, Some(base), 2),
                     // An older node would close the connection at an unknown mode.
                     LockMode::Resume(base, _) => put_version(out, Some(base), 0),
                 }
                 put_u64(out, u64::from(*wait_ms));
                 if let Some(id) = id {
-                    put_u64(out, id.get());
+                    let is_complete = matches!(mode, LockMode::Complete(_));
+                    put_u64(out, id.get() | if is_complete { COMPLETE } else { 0 });
                     if let LockMode::Resume(_, granted) = mode {
                         put_position(out, *granted);
                     } else if let Some(seen) = seen {
@@ -314,12 +333,17 @@ impl<'a> PageRequest<'a> {
                 page_count,
                 total,
                 pages,
+                next,
                 fence,
             } => {
-                put_version(out, Some(*base), u32::from(*pins));
+                let flags = u32::from(*pins) | u32::from(next.is_some()) << 1;
+                put_version(out, Some(*base), flags);
                 put_u32(out, *page_count);
                 put_u32(out, *total);
                 put_pages(out, pages);
+                if let Some(next) = next {
+                    put_u64(out, next.get());
+                }
                 if let Some(fence) = fence {
                     put_blob(out, &fence.lease);
                     put_blob(out, &fence.holder);
@@ -343,6 +367,7 @@ impl<'a> PageResponse<'a> {
             outdated: None,
             pages: Vec::new(),
             status: None,
+            can_keep_lock: false,
             applied: None,
         }
     }
@@ -370,6 +395,7 @@ impl<'a> PageResponse<'a> {
                 Some(3) => Some(LockStatus::Evicted),
                 Some(_) => Some(LockStatus::Unknown),
             },
+            can_keep_lock: status == Some(0) && read_optional(r)?.is_some_and(|it| it & 1 != 0),
         })
     }
 
@@ -393,6 +419,9 @@ impl<'a> PageResponse<'a> {
             Some(LockStatus::Granted(position)) => {
                 put_u64(out, 0);
                 put_position(out, position);
+                if self.can_keep_lock {
+                    put_u64(out, 1);
+                }
             }
             Some(LockStatus::Committed) => put_u64(out, 1),
             Some(LockStatus::Overtaken) => put_u64(out, 2),
@@ -428,6 +457,10 @@ fn put_version(out: &mut Vec<u8>, version: Option<VersionId>, field: u32) {
 /// Reads a word, unless the message ends here.
 fn read_optional(r: &mut Reader<'_>) -> Result<Option<u64>, DecodeError> {
     (!r.is_empty()).then(|| r.u64()).transpose()
+}
+
+fn read_commit_id(r: &mut Reader<'_>) -> Result<CommitId, DecodeError> {
+    CommitId::new(r.u64()?).ok_or_else(|| r.malformed("commit id", 8))
 }
 
 fn read_fence(r: &mut Reader<'_>) -> Result<Fence, DecodeError> {
@@ -514,6 +547,7 @@ mod tests {
                 page_count: 10,
                 total: 4,
                 pages: pages.clone(),
+                next: CommitId::new(5),
                 fence: None,
             },
             PageRequest::Write { pages },
@@ -550,6 +584,7 @@ mod tests {
                 outdated,
                 pages: vec![(5, &[5; PAGE_SIZE])],
                 status,
+                can_keep_lock: matches!(status, Some(LockStatus::Granted(_))),
                 applied: None,
             };
             let mut message = Vec::new();

@@ -42,7 +42,27 @@ impl PageSession {
         cached: Option<VersionId>,
         wait: Duration,
     ) -> Result<Option<Update>, PageError> {
-        let granted = self.queue(LockMode::Pin(cached), wait)?;
+        self.queue_and_pin(LockMode::Pin(cached), wait)
+    }
+
+    /// Like [`PageSession::lock_and_pin`], for a caller that has all of `cached`. The changes may include new pages.
+    ///
+    /// # Errors
+    /// As [`PageSession::lock`].
+    pub fn lock_and_complete(
+        &mut self,
+        cached: VersionId,
+        wait: Duration,
+    ) -> Result<Option<Update>, PageError> {
+        self.queue_and_pin(LockMode::Complete(cached), wait)
+    }
+
+    fn queue_and_pin(
+        &mut self,
+        mode: LockMode,
+        wait: Duration,
+    ) -> Result<Option<Update>, PageError> {
+        let granted = self.queue(mode, wait)?;
         if let Some(update) = &granted {
             self.set_snapshot(update.version);
         }
@@ -69,6 +89,11 @@ impl PageSession {
     /// Returns whether the session has the lock or a place in its queue.
     pub fn is_queued(&self) -> bool {
         self.holder.is_some()
+    }
+
+    /// Returns whether the session has the lock from a leader that supports [`PageSession::commit_and_keep`].
+    pub fn can_keep_lock(&self) -> bool {
+        self.grant.is_some_and(|grant| grant.can_keep_lock)
     }
 
     fn queue(&mut self, mode: LockMode, wait: Duration) -> Result<Option<Update>, PageError> {
@@ -147,14 +172,17 @@ impl PageSession {
 
     fn receive_grant(&mut self, PendingLock { id, .. }: PendingLock) -> crate::Result<Update> {
         self.pending = None;
-        let (status, update) = self.on_connection(|client, conn| {
-            client.receive(conn, true, |it| (it.status, Update::new(it)))
+        let (status, can_keep_lock, update) = self.on_connection(|client, conn| {
+            client.receive(conn, true, |it| {
+                (it.status, it.can_keep_lock, Update::new(it))
+            })
         })?;
         self.grant = match status {
             Some(LockStatus::Granted(position)) => Some(Grant {
                 id,
                 base: update.version,
                 position,
+                can_keep_lock,
             }),
             _ => None,
         };

@@ -57,6 +57,8 @@ pub(super) struct Grant {
     pub(super) id: CommitId,
     pub(super) base: VersionId,
     pub(super) position: LogPosition,
+    /// Whether the leader that has granted it lets a commit keep the lock.
+    pub(super) can_keep_lock: bool,
 }
 
 /// What the leader has proved about a write transaction.
@@ -107,7 +109,9 @@ impl PageSession {
                 id,
                 seen: None,
             };
-            match self.call(&request, until, |it| (it.version, it.status)) {
+            match self.call(&request, until, |it| {
+                (it.version, it.status, it.can_keep_lock)
+            }) {
                 Err(error) if error.sqlite_code() == Some(BUSY) => {
                     if Instant::now() >= until {
                         break Err(cannot_resume("another writer has taken the lock"));
@@ -119,21 +123,25 @@ impl PageSession {
         };
         let not_committed = |why| Ok(Resumed::NotCommitted(Err(cannot_resume(why))));
         let ended = match response {
-            Ok((_, Some(LockStatus::Granted(position)))) => {
-                self.grant = Some(Grant { position, ..grant });
+            Ok((_, Some(LockStatus::Granted(position)), can_keep_lock)) => {
+                self.grant = Some(Grant {
+                    position,
+                    can_keep_lock,
+                    ..grant
+                });
                 return Ok(Resumed::NotCommitted(Ok(())));
             }
-            Ok((version, Some(LockStatus::Committed))) => Ok(Resumed::Committed(version)),
-            Ok((_, Some(LockStatus::Overtaken))) => {
+            Ok((version, Some(LockStatus::Committed), _)) => Ok(Resumed::Committed(version)),
+            Ok((_, Some(LockStatus::Overtaken), _)) => {
                 not_committed("another writer has committed since")
             }
-            Ok((_, Some(LockStatus::Evicted))) => not_committed(
+            Ok((_, Some(LockStatus::Evicted), _)) => not_committed(
                 "was ended by an operator, or for being silent while others waited to write",
             ),
-            Ok((_, Some(LockStatus::Unknown))) => Err(cannot_resume(
+            Ok((_, Some(LockStatus::Unknown), _)) => Err(cannot_resume(
                 "the leader's records do not reach back to its start",
             )),
-            Ok((_, None)) => Err(cannot_resume("the leader runs a release before 0.2")),
+            Ok((_, None, _)) => Err(cannot_resume("the leader runs a release before 0.2")),
             Err(error) => Err(error),
         };
         self.unlock();

@@ -57,10 +57,24 @@ fn page_messages_match_the_spec() {
                 page_count: 9,
                 total: 2,
                 pages: Vec::new(),
+                next: None,
                 fence: Some(Fence {
                     lease: b"app".into(),
                     holder: b"me".into(),
                 }),
+            },
+        ),
+        ("complete-lock", lock(LockMode::Complete(version), id)),
+        (
+            "keeping-commit",
+            PageRequest::Commit {
+                base: version,
+                pins: false,
+                page_count: 9,
+                total: 2,
+                pages: Vec::new(),
+                next: id,
+                fence: None,
             },
         ),
         ("notify", PageRequest::Notify(Notification::Release)),
@@ -80,6 +94,7 @@ fn page_messages_match_the_spec() {
         let response = PageResponse {
             outdated,
             status,
+            can_keep_lock: status.is_some(),
             applied,
             ..PageResponse::of(version)
         };

@@ -136,6 +136,7 @@ fn page_table() -> Vec<(Vec<u8>, Level)> {
         page_count: 1,
         total: 0,
         pages: Vec::new(),
+        next: None,
         fence: None,
     };
     let lock = |mode| PageRequest::Lock {

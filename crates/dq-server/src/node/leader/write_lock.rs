@@ -228,7 +228,7 @@ impl WriteLock {
     }
 
     /// Silence in the queue counts too, or each connection of a dead machine would block the others in turn.
-    fn grant_to_page_client(&mut self, now: u64, heard_at: u64) {
+    pub(crate) fn grant_to_page_client(&mut self, now: u64, heard_at: u64) {
         self.set_activity(Activity::PageClient {
             granted_at: now,
             heard_at,

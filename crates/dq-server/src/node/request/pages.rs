@@ -6,6 +6,8 @@
 //!   COMMIT ─▶ checks ─▶ new head, lock released ─▶ committed ──────────────▶ version
 //! ```
 //!
+//! A COMMIT can also keep the lock, and its response is then the grant for the client's next transaction.
+//!
 //! The node cannot hold back the rows and errors that such a client computes. Unlike a session that runs SQL, it
 //! therefore only ever sees committed versions, and its writes are not pipelined. A transaction that loses its
 //! connection continues as described in [`resume`](super::resume).
@@ -36,6 +38,9 @@ use crate::node::sessions::connection::Conn;
 /// A pin includes the contents of the changed pages if there are at most this many.
 const INLINE_PAGES_MAX: usize = 32;
 
+/// The same for [`LockMode::Complete`], where they save a round trip during which all other writers would wait.
+const COMPLETE_PAGES_MAX: usize = 128;
+
 /// The client has lost the lock, or never had it.
 const NOT_LOCKED: Refusal = Refusal {
     code: NOT_LEADER.code,
@@ -57,14 +62,16 @@ pub struct PageSession {
     written: Vec<(PageNo, Page)>,
     /// The id of the transaction, from the grant of the lock until its release.
     id: Option<CommitId>,
+    /// The id of the transaction for which the commit in flight keeps the lock.
+    next_id: Option<CommitId>,
     /// The commit in flight moves the pin to its version.
     pins_commit: bool,
     /// An operator has taken the last pin away.
     is_cancelled: bool,
     /// The last LOCK was that of a client with local reads.
     is_local_writer: bool,
-    /// The version that such a client's commit in flight produces.
-    local_commit: Option<VersionId>,
+    /// The version that the commit in flight produces, if its response has to name a log index.
+    indexed_commit: Option<VersionId>,
     pub(super) fence: SessionFence,
 }
 
@@ -159,6 +166,14 @@ fn pages_of(version: &Version, numbers: impl Iterator<Item = u32>) -> Vec<Number
     numbers.filter_map(page).collect()
 }
 
+/// Adds the pages by which a database has grown to a list of outdated ones, unless they are too many to send.
+fn add_new_pages(outdated: &mut Vec<u32>, before: u32, after: u32) {
+    if after.saturating_sub(before) as usize <= COMPLETE_PAGES_MAX {
+        outdated.retain(|number| *number <= before);
+        outdated.extend((before..after).map(|index| index + 1));
+    }
+}
+
 impl Conn {
     /// Returns the state of the session, if it was opened for page requests.
     pub(crate) fn pages(&mut self) -> Option<&mut PageSession> {
@@ -197,7 +212,7 @@ impl Replica {
             return;
         }
         if let Some(session) = conn.pages() {
-            session.local_commit = None;
+            session.indexed_commit = None;
         }
         let begins = matches!(request, PageRequest::Pin { .. } | PageRequest::Lock { .. });
         match (request, name) {
@@ -237,12 +252,13 @@ impl Replica {
                     page_count,
                     total,
                     pages,
+                    next,
                     fence,
                 },
                 Some(name),
             ) => {
                 if let Some(session) = conn.pages() {
-                    session.pins_commit = pins;
+                    (session.pins_commit, session.next_id) = (pins, next);
                     session.fence.set(fence);
                 }
                 if let Some(head) = self.add_pages(conn, &name, &pages) {
@@ -327,18 +343,16 @@ impl Replica {
         }
     }
 
-    /// Pins the committed version, and returns the response that brings a cache of `cached` up to date.
+    /// Pins the committed version, and adds to its response what brings a cache of `cached` up to date.
     fn pin(
         &mut self,
         conn: &mut Conn,
         name: &Bytes,
-        cached: Option<VersionId>,
-        status: Option<LockStatus>,
-        applied: Option<u64>,
+        (cached, is_complete): (Option<VersionId>, bool),
+        response: PageResponse<'_>,
     ) -> Vec<Bytes> {
         let version = canonical(self.committed(name));
-        let mut response = PageResponse::of(version_id(&version));
-        (response.status, response.applied) = (status, applied);
+        let mut response: PageResponse<'_> = response;
         let log = self.databases.by_name.get_mut(name).map(|database| {
             database.has_page_clients = true;
             &database.changes
@@ -351,10 +365,18 @@ impl Replica {
             }
             _ => None,
         };
-        if let Some(outdated) = &response.outdated
-            && outdated.len() <= INLINE_PAGES_MAX
-        {
-            response.pages = pages_of(&version, outdated.iter().copied());
+        if let (Some(cached), Some(outdated)) = (cached, &mut response.outdated) {
+            if is_complete {
+                add_new_pages(outdated, cached.page_count, version.page_count());
+            }
+            let most = if is_complete {
+                COMPLETE_PAGES_MAX
+            } else {
+                INLINE_PAGES_MAX
+            };
+            if outdated.len() <= most {
+                response.pages = pages_of(&version, outdated.iter().copied());
+            }
         }
         let response = encode(&response);
         self.set_pin(conn, name, version);
@@ -452,8 +474,11 @@ impl Replica {
                 if is_local {
                     self.leadership.reads.forget(SESSION_READS + conn.id);
                 }
-                let applied = is_local.then_some(self.databases.applied);
-                self.pin(conn, &name, cached, None, applied)
+                let response = PageResponse {
+                    applied: is_local.then_some(self.databases.applied),
+                    ..PageResponse::of(version_id(&self.committed(&name)))
+                };
+                self.pin(conn, &name, (cached, false), response)
             }
             PageWait::Lock { .. } if !self.is_lock_usable(conn, &name) => return false,
             PageWait::Lock { lock, .. } => {
@@ -481,17 +506,25 @@ impl Replica {
         if let Some(session) = conn.pages() {
             (session.id, session.is_local_writer) = (lock.id, lock.seen.is_some());
         }
+        let version = version_id(&self.committed(name));
+        let response = (lock.id).map_or(PageResponse::of(version), |_| self.granted(version));
+        match lock.mode {
+            LockMode::Pin(cached) => self.pin(conn, name, (cached, false), response),
+            LockMode::Complete(cached) => self.pin(conn, name, (Some(cached), true), response),
+            _ => encode(&response),
+        }
+    }
+
+    /// Returns the response that grants the lock to a transaction with an id.
+    fn granted(&self, version: VersionId) -> PageResponse<'static> {
         let position = LogPosition {
             term: self.raft.driver.term(),
             index: self.databases.applied,
         };
-        let status = lock.id.map(|_| LockStatus::Granted(position));
-        match lock.mode {
-            LockMode::Pin(cached) => self.pin(conn, name, cached, status, None),
-            _ => encode(&PageResponse {
-                status,
-                ..PageResponse::of(version_id(&self.committed(name)))
-            }),
+        PageResponse {
+            status: Some(LockStatus::Granted(position)),
+            can_keep_lock: true,
+            ..PageResponse::of(version)
         }
     }
 
@@ -654,7 +687,7 @@ impl Replica {
         self.pages_published(conn, name, &version);
     }
 
-    /// Passes the lock on, and responds to a commit once its version is committed.
+    /// Passes the lock on unless the client keeps it, and responds to a commit once its version is committed.
     pub(crate) fn pages_published(&mut self, conn: &mut Conn, name: &Bytes, version: &Version) {
         if let Some(id) = conn.pages().and_then(|session| session.id.take())
             && let Some(head) = self.leadership.head(name)
@@ -665,19 +698,29 @@ impl Replica {
         if conn.pages().is_some_and(|session| session.pins_commit) {
             self.set_pin(conn, name, version.clone());
         }
-        self.release_write_lock(conn, name, false);
-        let response = encode(&PageResponse::of(version_id(version)));
-        if let Some(session) = conn.pages().filter(|it| it.is_local_writer) {
-            session.local_commit = Some(version_id(version));
+        if let Some(session) = conn.pages() {
+            session.id = session.next_id.take();
+            let has_index = session.is_local_writer || session.id.is_some();
+            session.indexed_commit = has_index.then(|| version_id(version));
         }
+        if conn.commit_id().is_none() {
+            self.release_write_lock(conn, name, false);
+        }
+        let response = encode(&PageResponse::of(version_id(version)));
         hold(conn, version.number(), response);
         self.sessions.wake(conn);
     }
 
-    /// Returns the response to an applied commit of a client with local reads. It replaces the held one, which was
-    /// encoded before the commit had a log index.
-    pub(super) fn local_commit_response(&self, conn: &mut Conn) -> Option<Vec<Bytes>> {
-        let version = conn.pages()?.local_commit.take()?;
+    /// Returns the response to an applied commit that keeps the lock, or whose client has local reads. It replaces the
+    /// held one, which was encoded before the commit had a log index.
+    pub(super) fn indexed_commit_response(&mut self, conn: &mut Conn) -> Option<Vec<Bytes>> {
+        let version = conn.pages()?.indexed_commit.take()?;
+        let head = self.leadership.head_of(conn);
+        if let Some(head) = head.filter(|head| head.lock.is_held_by(conn.id)) {
+            // From here on the lock depends on the client again, which may go silent.
+            head.lock.grant_to_page_client(self.now, self.now);
+            return Some(encode(&self.granted(version)));
+        }
         Some(encode(&PageResponse {
             applied: Some(self.databases.applied),
             ..PageResponse::of(version)

@@ -70,7 +70,7 @@ impl Replica {
             && let State::AwaitingCommit { response, then, .. } =
                 std::mem::replace(state, State::Running)
         {
-            let response = self.local_commit_response(conn).unwrap_or(response);
+            let response = self.indexed_commit_response(conn).unwrap_or(response);
             let response = self.resolution(conn).unwrap_or(response);
             self.deliver(conn, response, then);
         }
