@@ -103,6 +103,8 @@ pub struct Plan {
     pub page_drops: u64,
     /// Per mille of their transactions that all make the same change, which undoes itself when it is repeated.
     pub page_flips: u64,
+    /// How many of a thousand page commits keep the lock for another transaction, as with group commit.
+    pub page_keeps: u64,
     /// Number of clients that lose responses and ask for their receipts.
     pub receipt_clients: usize,
     /// Run in-process reads on the nodes.
@@ -275,6 +277,7 @@ impl Plan {
             page_stalls: 0,
             page_drops: 0,
             page_flips: 0,
+            page_keeps: 0,
             receipt_clients: 0,
             program_reads,
             spares_majority: false,
@@ -342,6 +345,7 @@ impl Plan {
         plan.page_stalls = *rng.pick(&[0, 0, 20, 100]);
         plan.page_drops = *rng.pick(&[0, 50, 300]);
         plan.page_flips = *rng.pick(&[0, 300, 950]);
+        plan.page_keeps = *rng.aside(1).pick(&[0, 300, 700]);
         plan
     }
 

@@ -28,6 +28,12 @@ cases! {
     resumed_before_outcome_is_known: ResumeBeforeOutcome => |mutant| {
         is_found(mutant, 50, |seed| failure(seed, Plan::stress_page_resumption))
     };
+    kept_lock_keeps_its_commit_id: KeptLockKeepsId => |mutant| {
+        is_found(mutant, 10, |seed| failure(seed, |plan| plan.page_keeps = 700))
+    };
+    kept_lock_outlasts_silence: KeptLockIsNotWatched => |mutant| {
+        is_found(mutant, 20, |seed| failure(seed, |plan| (plan.page_keeps, plan.page_stalls) = (900, 300)))
+    };
     commit_of_another_client_taken_for_own: AnyCommitIsOurs => |mutant| {
         is_found(mutant, 50, |seed| failure(seed, Plan::stress_page_resumption))
     };

@@ -10,6 +10,7 @@
 //!   would fail.
 //! - Transactions resume after losing their connection. The log must have a commit's id once if its client was told
 //!   that it is done, and not at all if it was told that it is not. Content could not show that for [`FLIP`].
+//! - A commit that keeps the lock lets no other writer in, and the next transaction resumes under its own id.
 
 mod resume;
 
@@ -138,8 +139,12 @@ pub(crate) struct PageClient {
     drops: u64,
     /// See [`Plan::page_flips`].
     flips: u64,
+    /// See [`Plan::page_keeps`].
+    keeps: u64,
     /// The result of the last LOCK, if that had an id.
     grant: Option<Grant>,
+    /// The transaction for which the commit is to keep the lock. Its position is the best one known.
+    next: Option<Grant>,
     /// A larger transaction is replicated in chunks.
     chunks_above: usize,
     has_c_nodes: bool,
@@ -155,7 +160,9 @@ impl PageClient {
             stalls: plan.page_stalls,
             drops: plan.page_drops,
             flips: plan.page_flips,
+            keeps: plan.page_keeps,
             grant: None,
+            next: None,
             chunks_above: plan.limits.chunks,
             has_c_nodes: !plan.c_nodes.is_empty(),
         }
@@ -345,6 +352,11 @@ impl PageClient {
             0 => LockMode::Plain,
             _ => LockMode::Pin(self.cache.version),
         };
+        // Only the client that keeps locks has whole versions.
+        let mode = match mode {
+            LockMode::Pin(Some(cached)) if self.keeps > 0 => LockMode::Complete(cached),
+            _ => mode,
+        };
         let (began, id) = loop {
             let began = self.client.tick();
             let waits = [0, 5, self.client.timeout / MS / 4];
@@ -378,12 +390,34 @@ impl PageClient {
         self.change(&base).await
     }
 
-    /// Changes the version that the client has locked, and usually commits.
+    /// Runs transactions from the version that the client has locked, for as long as their commits keep the lock.
     async fn change(&mut self, base: &Version) -> Result<(), Failure> {
+        let mut base = base.clone();
+        while let Some(committed) = self.transact(&base).await? {
+            let Some(next) = self.next.take().filter(|_| self.client.should_continue()) else {
+                break;
+            };
+            self.count("page-transaction-after-keeping");
+            (self.grant, base) = (Some(next), committed);
+        }
+        Ok(())
+    }
+
+    /// Changes a version, and usually commits. Returns the new version if the client knows that it is committed.
+    async fn transact(&mut self, base: &Version) -> Result<Option<Version>, Failure> {
         let client = self.client.clone();
         if client.below(8) == 0 {
-            return Ok(()); // a rollback
+            return Ok(None); // a rollback
         }
+        let keeping = self
+            .grant
+            .filter(|_| self.keeps > 0 && client.below(1000) < self.keeps);
+        self.next = keeping.and_then(|grant| {
+            Some(Grant {
+                id: self.new_id()?,
+                ..grant
+            })
+        });
         let mut sql = Vec::new();
         let flips = client.database != SCRATCH && client.below(1000) < self.flips;
         let append = (client.database != SCRATCH && !flips).then(|| {
@@ -417,7 +451,7 @@ impl PageClient {
         if let Some((list, token)) = append {
             client.history(|h| h.append_ended(list, token, outcome));
         }
-        result
+        result.map(|()| (outcome == Outcome::Done).then_some(next))
     }
 
     /// Commits the difference between two versions, on as many connections as it takes. Keeps `outcome` up to date.
@@ -441,6 +475,11 @@ impl PageClient {
                     if version == id_of(next) && *outcome == Outcome::Unknown =>
                 {
                     *outcome = Outcome::Done;
+                    if self.next.is_some() {
+                        // Without the lock, the next transaction has to resume too.
+                        self.count("page-keeping-commit-resumed");
+                        self.client.close();
+                    }
                     return Ok(());
                 }
                 (version, LockStatus::Overtaken | LockStatus::Evicted) => {
@@ -483,6 +522,7 @@ impl PageClient {
             page_count: next.page_count(),
             total: pages.len() as u32,
             pages: last.to_vec(),
+            next: self.next.map(|next| next.id),
             fence: None,
         };
         let dies = client.below(20) == 0;
@@ -499,14 +539,21 @@ impl PageClient {
             self.count("page-holder-died");
             return Ok(());
         }
-        let result = client.call_pages(&request, |it| it.version).await;
+        let result = client
+            .call_pages(&request, |it| (it.version, it.status))
+            .await;
         *outcome = Outcome::of(&result);
         self.count(match outcome {
             Outcome::Done => "page-commit",
             Outcome::NotDone => "page-commit-not-done",
             Outcome::Unknown => "page-commit-unknown",
         });
-        let (found, expected) = (result?, id_of(next));
+        let ((found, status), expected) = (result?, id_of(next));
+        match (&mut self.next, status) {
+            (Some(next), Some(LockStatus::Granted(position))) => next.position = position,
+            (None, None) => {}
+            _ => return Err(self.violation(format!("the commit of {expected:?} got {status:?}"))),
+        }
         if found != expected {
             return Err(self.violation(format!("a commit of {expected:?} produced {found:?}")));
         }
@@ -517,6 +564,7 @@ impl PageClient {
                 pages.len() * PAGE_SIZE > self.chunks_above,
             ),
             ("page-commit-of-slow-holder", was_slow),
+            ("page-commit-kept-lock", self.next.is_some()),
         ] {
             if happened {
                 self.count(event);

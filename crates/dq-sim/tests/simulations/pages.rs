@@ -81,6 +81,22 @@ fn page_lock_is_lost_by_silence_and_kept_by_keepalives() {
 }
 
 #[test]
+fn page_commits_keep_the_lock_across_failovers() {
+    let events = [
+        "page-commit-in-chunks",
+        "page-commit-kept-lock",
+        "page-keeping-commit-resumed",
+        "page-resume-on-new-leader",
+        "page-resume-overtaken",
+        "page-transaction-after-keeping",
+    ];
+    check(&events, |plan| {
+        plan.stress_page_resumption();
+        (plan.page_keeps, plan.page_flips, plan.limits.chunks) = (700, 300, 16 << 10);
+    });
+}
+
+#[test]
 fn page_client_runs_are_deterministic() {
     let [one, other] = [(); 2].map(|()| dq_sim::run_with_page_clients(4, false));
     assert!(one.failures.is_empty(), "{:?}", one.failures);
