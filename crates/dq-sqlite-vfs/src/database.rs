@@ -308,8 +308,10 @@ impl Database {
             _ => snapshot.base.filter(|_| !is_published),
         };
         self.cached = snapshot.base;
-        if std::mem::take(&mut snapshot.holds_lock) {
-            self.source.unlock();
+        if std::mem::take(&mut snapshot.holds_lock)
+            && let Err(error) = self.source.end_unchanged()
+        {
+            self.late_error.get_or_insert(error);
         }
         if !self.holds_read_lock {
             self.end();
@@ -323,7 +325,8 @@ impl Database {
 
     /// The second phase of a commit, which follows the unlock.
     pub(crate) fn finish_commit(&mut self) -> Result<(), Error> {
-        self.late_error.take().map_or(Ok(()), Err)
+        let result = self.late_error.take().map_or(Ok(()), Err);
+        result.inspect_err(|error| self.source.commit_failed(error))
     }
 
     pub(crate) fn write_wal(
@@ -337,7 +340,9 @@ impl Database {
                 if let Some(frame) = self.wal.write(offset, data)?
                     && let Err(error) = self.commit(frame)
                 {
-                    return Err(self.commit_error(error, before, connection));
+                    let error = self.commit_error(error, before, connection);
+                    self.source.commit_failed(&error);
+                    return Err(error);
                 }
             }
             // SQLite rewrites checksums after the commit frame.

@@ -96,4 +96,4 @@ pub use dq_wire::pages::VersionId;
 pub use ffi::{register, register_directory, register_uris};
 pub use mounted::Mounted;
 pub use session::Session;
-pub use source::{Error, Pinned, Provider, Source};
+pub use source::{Error, Parameter, Pinned, Provider, Source};

@@ -80,6 +80,16 @@ pub trait Source: Send {
         true
     }
 
+    /// Reports a commit that has failed, here or before it got here. Some drivers ignore its result.
+    fn commit_failed(&self, _error: &Error) {}
+
+    /// Like [`unlock`](Self::unlock), at the end of a write transaction that has changed nothing. Fails if that
+    /// transaction has read changes that were then lost, which fails its `COMMIT`.
+    fn end_unchanged(&mut self) -> Result<(), Error> {
+        self.unlock();
+        Ok(())
+    }
+
     /// Gives up the lock or the position in the queue, if any, and keeps the pin.
     fn unlock(&mut self);
 
@@ -87,10 +97,26 @@ pub trait Source: Send {
     fn release(&mut self);
 }
 
+/// A parameter of a URI.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Parameter {
+    /// Its name.
+    pub name: String,
+    /// Its value. If the name is repeated, SQLite takes the first.
+    pub value: String,
+    /// The value as a boolean, if SQLite can read it as one.
+    pub flag: Option<bool>,
+}
+
 /// Creates the sources of a VFS.
 pub trait Provider: Send + Sync + 'static {
     /// Returns a source for a new connection to `database`. The source should connect lazily.
     fn open(&self, database: &str) -> Result<Box<dyn Source>, Error>;
+
+    /// Like [`open`](Self::open), with the parameters of the connection's URI.
+    fn open_with(&self, database: &str, _: &[Parameter]) -> Result<Box<dyn Source>, Error> {
+        self.open(database)
+    }
 
     /// The default of the URI parameter `dq_immediate`: whether every explicit transaction takes the
     /// write lock at its first read.

@@ -2,8 +2,8 @@
 //!
 //! [`register`] adds a VFS named `dq` to the SQLite that rusqlite, sqlx and diesel link. `file:NAME?vfs=dq` then opens
 //! the database `NAME`, on the leader or on a follower. Reads are linearizable and come from the node's memory. COMMIT
-//! returns once a quorum has the data on disk. With `&dq_reads=local`, reads take this node's version without asking the
-//! leader, and COMMIT also waits for this node.
+//! returns once a quorum has the data on disk. [`Options`] registers the VFS with group commit, local reads or immediate
+//! transactions, which most services want.
 //!
 //! ```
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -26,19 +26,28 @@
 //! Transactions continue on the next leader. A commit that does fail has the extended result code [`NOT_DONE`] or
 //! [`OUTCOME_UNKNOWN`], and `PRAGMA dq_error` gives the reason. The connection remains usable.
 //! `docs/SQLITE-API.md` in the repository lists the errors and limits.
+//!
+//! **Run a statement with `RETURNING` in a transaction, or read all its rows.** Otherwise SQLite returns the row before it
+//! commits, and sqlx's `fetch_one` and rusqlite's `query_row` ignore a commit that fails. Every failed commit is also
+//! logged as an error, through the `log` crate.
 
+mod ahead;
+mod options;
 mod source;
+mod turns;
+mod writers;
 
 use std::ffi::{c_char, c_int};
 use std::ptr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicPtr, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use dq_server::Node;
 pub use dq_sqlite_vfs::Error;
+pub use dq_sqlite_vfs::Reads;
 use libsqlite3_sys as sqlite;
 
-use source::NodeProvider;
+pub use options::Options;
 
 /// The extended result code of a transaction that failed without any effect. It is safe to run it again.
 pub const NOT_DONE: i32 = dq_sqlite_vfs::NOT_COMMITTED;
@@ -46,7 +55,7 @@ pub const NOT_DONE: i32 = dq_sqlite_vfs::NOT_COMMITTED;
 /// The extended result code of a commit that may or may not have taken effect.
 pub const OUTCOME_UNKNOWN: i32 = dq_sqlite_vfs::OUTCOME_UNKNOWN;
 
-/// Makes the node's databases available to this process's SQLite as `file:NAME?vfs=dq`.
+/// Makes the node's databases available to this process's SQLite as `file:NAME?vfs=dq`, with the default [`Options`].
 ///
 /// The node does not have to be ready. Calling this again with another node, such as a restarted one, affects the
 /// connections that are opened from then on.
@@ -54,7 +63,7 @@ pub const OUTCOME_UNKNOWN: i32 = dq_sqlite_vfs::OUTCOME_UNKNOWN;
 /// # Errors
 /// SQLite is older than 3.39, was compiled without extension support, or fails the VFS's self-test.
 pub fn register(node: &Node) -> Result<(), Error> {
-    register_as(node, "dq")
+    Options::new().register(node)
 }
 
 /// Like [`register`], with another name for the VFS. This lets one process use several nodes.
@@ -62,9 +71,7 @@ pub fn register(node: &Node) -> Result<(), Error> {
 /// # Errors
 /// As [`register`], or the name contains a NUL.
 pub fn register_as(node: &Node, vfs: &str) -> Result<(), Error> {
-    let provider = Arc::new(NodeProvider(node.readers().clone()));
-    // SAFETY: the table is a static of the linked SQLite.
-    unsafe { dq_sqlite_vfs::register(api_routines()?.cast(), vfs, provider) }
+    Options::new().register_as(node, vfs)
 }
 
 /// Returns the function table of the linked SQLite, which it reveals only to extensions.
@@ -98,4 +105,12 @@ fn api_routines() -> Result<*const sqlite::sqlite3_api_routines, Error> {
         return Err(Error::new(sqlite::SQLITE_ERROR, message));
     }
     Ok(api)
+}
+
+fn convert(error: dq_client::pages::PageError) -> Error {
+    Error::new(error.code, error.message)
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,114 +1,226 @@
 //! The page source of a connection in a node's process: local versions for reading, and the leader for writing.
 
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use dq_client::pages::{PageError, PageSession, Reads, VersionId};
+use dq_client::pages::{PageSession, VersionId};
 use dq_server::internals::Readers;
 use dq_server::reader::pages::{PageReader, PinnedVersion};
-use dq_sqlite_vfs::{Error, PAGE_SIZE, Pinned, Provider, Source};
+use dq_sqlite_vfs::{Error, PAGE_SIZE, Parameter, Pinned, Provider, Source};
+use dq_vfs::Version;
+
+use crate::turns::{Change, Writer};
+use crate::writers::{Finished, Grant, Writers};
+use crate::{Options, Reads, convert, lock};
 
 /// Opens the databases of a node.
-pub(crate) struct NodeProvider(pub(crate) Readers);
+pub(crate) struct NodeProvider {
+    readers: Readers,
+    options: Options,
+    /// By database and kind of reads. The two kinds are kept apart, because the leader confirms only one's grants.
+    writers: Mutex<BTreeMap<(String, &'static str), Weak<Writers>>>,
+}
+
+impl NodeProvider {
+    pub(crate) fn new(readers: Readers, options: Options) -> NodeProvider {
+        NodeProvider {
+            readers,
+            options,
+            writers: Mutex::default(),
+        }
+    }
+}
 
 impl Provider for NodeProvider {
     fn open(&self, database: &str) -> Result<Box<dyn Source>, Error> {
-        let (local, leader) = self.0.open_pages(database).map_err(convert)?;
+        self.open_with(database, &[])
+    }
+
+    fn open_with(
+        &self,
+        database: &str,
+        parameters: &[Parameter],
+    ) -> Result<Box<dyn Source>, Error> {
+        let options = self.options.overridden(parameters)?;
+        let (local, client) = self.readers.open_pages(database).map_err(convert)?;
+        let (mut all, key) = (
+            lock(&self.writers),
+            (database.to_owned(), options.reads.name()),
+        );
+        let writers = all.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let writers = Arc::new(Writers::new(client, database, options.reads));
+            all.retain(|_, other| other.strong_count() > 0);
+            all.insert(key, Arc::downgrade(&writers));
+            writers
+        });
         Ok(Box::new(NodeSource {
+            id: writers.add_connection(),
+            writers,
+            has_group_commit: options.has_group_commit,
             local,
-            leader,
+            leader: None,
+            is_remote: false,
+            stage: Stage::Reading,
             history: None,
         }))
+    }
+
+    fn is_immediate(&self) -> bool {
+        self.options.is_immediate
+    }
+
+    /// SQLite's own message is only "unable to open database file".
+    fn refused(&self, error: &Error) {
+        log::error!("cannot open a database: {}", error.message);
     }
 }
 
 struct NodeSource {
+    writers: Arc<Writers>,
+    id: Writer,
+    has_group_commit: bool,
     local: PageReader,
-    leader: PageSession,
+    /// The session with which the transaction holds the lock alone, or reads from the leader.
+    leader: Option<PageSession>,
+    /// Whether pages come from the leader, because this node lacks the version.
+    is_remote: bool,
+    stage: Stage,
     /// The history of the last version that was pinned.
     history: Option<u64>,
+}
+
+/// What a connection has to do with the other writers of its process.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    /// Nothing. It may hold the lock alone.
+    Reading,
+    Queued,
+    InTurn,
 }
 
 impl NodeSource {
     /// With local reads, brings this node and the watermark level with each other.
     fn catch_up(&self) -> Result<(), Error> {
-        if !self.leader.is_local() || self.local.is_left_behind() {
+        if self.writers.reads != Reads::Local || self.local.is_left_behind() {
             return Ok(());
         }
-        self.local
-            .await_watermark(self.leader.watermark())
-            .map_err(convert)
+        let watermark = self.writers.client.watermark();
+        self.local.await_watermark(watermark).map_err(convert)
     }
 
-    /// Starts a transaction whose pages come from the leader.
-    fn pin_remote(&mut self) -> Result<Pinned, Error> {
-        self.history = None;
-        Ok(Pinned {
-            version: self.leader.pin(None).map_err(convert)?.version,
-            is_descendant: false,
-        })
+    fn session(&mut self) -> &mut PageSession {
+        self.leader.get_or_insert_with(|| self.writers.session())
     }
 
-    fn adopt(&mut self, pinned: PinnedVersion) -> Pinned {
+    fn adopt(&mut self, version: VersionId, history: Option<u64>) -> Pinned {
+        let before = std::mem::replace(&mut self.history, history);
         Pinned {
-            version: pinned.id,
-            is_descendant: self.history.replace(pinned.history) == Some(pinned.history),
+            version,
+            is_descendant: history.is_some() && history == before,
+        }
+    }
+
+    fn pin_granted(&mut self, version: Version) -> Pinned {
+        let PinnedVersion { id, history } = self.local.pin_version(version);
+        self.adopt(id, Some(history))
+    }
+
+    /// Leaves the turn, if it is in one. Returns its version if a group has committed the transaction. Otherwise the
+    /// lock, if any, is now that of `leader`.
+    fn leave_turn(&mut self, change: Option<Change<'_>>) -> Result<Option<VersionId>, Error> {
+        match std::mem::replace(&mut self.stage, Stage::Reading) {
+            Stage::Reading => return Ok(None),
+            Stage::Queued if self.writers.leave(self.id) => return Ok(None),
+            Stage::Queued | Stage::InTurn => {}
+        }
+        // A later version can have the schema cookie of one that was lost, and another schema.
+        let finished = self.writers.finish(self.id, change);
+        match finished.inspect_err(|_| self.history = None)? {
+            Finished::Committed(version) => Ok(Some(version)),
+            Finished::Alone(session) => {
+                self.leader = Some(*session);
+                Ok(None)
+            }
+        }
+    }
+
+    /// Gives up the lock of `leader`, and the session itself unless the transaction reads through it.
+    fn unlock_session(&mut self) {
+        match self.leader.take_if(|_| !self.is_remote) {
+            Some(session) => self.writers.put_back(session),
+            None => self.leader.iter_mut().for_each(PageSession::unlock),
         }
     }
 }
 
 impl Source for NodeSource {
-    fn set_reads(&mut self, reads: Reads) {
-        self.leader.set_reads(reads);
-    }
-
     fn pin(&mut self) -> Result<Pinned, Error> {
         if self.local.is_left_behind() {
-            return self.pin_remote();
+            let version = self.session().pin(None).map_err(convert)?.version;
+            self.is_remote = true;
+            return Ok(self.adopt(version, None));
         }
-        let pinned = if self.leader.is_local() {
+        let PinnedVersion { id, history } = if self.writers.reads == Reads::Local {
             self.catch_up()?;
             self.local.pin_local()
         } else {
             self.local.pin().map_err(convert)?
         };
-        Ok(self.adopt(pinned))
+        Ok(self.adopt(id, Some(history)))
     }
 
     fn lock(&mut self, wait: Duration) -> Result<Option<Pinned>, Error> {
-        if !self.leader.is_queued() {
+        if self.stage != Stage::Queued {
             self.catch_up()?;
+            self.writers.enqueue(self.id, self.has_group_commit);
         }
-        let Some(locked) = self.leader.lock(wait).map_err(convert)? else {
+        self.stage = Stage::Reading;
+        let Some(grant) = (self.writers).lock(self.id, self.has_group_commit, wait, &self.local)?
+        else {
+            self.stage = Stage::Queued;
             return Ok(None);
         };
-        if self.local.is_left_behind() {
-            // The lock keeps the leader at this version, unless it is lost with the connection.
-            let pinned = self.pin_remote().inspect_err(|_| self.leader.release())?;
-            if pinned.version == locked {
-                return Ok(Some(pinned));
+        Ok(Some(match grant {
+            Grant::Turn(version) => {
+                self.stage = Stage::InTurn;
+                self.pin_granted(version)
             }
-            self.leader.release();
-            return Ok(None);
-        }
-        if let Some(pinned) = self.local.pin_locked(locked) {
-            return Ok(Some(self.adopt(pinned)));
-        }
-        // This node lags. It catches up without the lock, and the busy handler decides whether to try again.
-        self.leader.unlock();
-        self.local.pin().map_err(convert)?;
-        self.local.release();
-        Ok(None)
+            Grant::Alone(session, version) => {
+                self.leader = Some(session);
+                self.pin_granted(version)
+            }
+            Grant::Remote(session, version, history) => {
+                (self.leader, self.is_remote) = (Some(session), true);
+                self.local.follow(version);
+                self.adopt(version, history)
+            }
+        }))
     }
 
     fn upgrade(&mut self, base: VersionId) -> Result<(), Error> {
-        self.leader.upgrade(base).map_err(convert)
+        // A turn of this process holds the lock like any other writer, so only the leader has to be asked.
+        let upgraded = self.session().upgrade(base).map_err(convert);
+        upgraded.inspect_err(|_| self.unlock_session())?;
+        if let Some(session) = self
+            .leader
+            .take_if(|_| self.has_group_commit && !self.is_remote)
+        {
+            self.leader = self.writers.upgraded(self.id, session, base, &self.local);
+            if self.leader.is_none() {
+                self.stage = Stage::InTurn;
+            }
+        }
+        Ok(())
     }
 
     fn read(&mut self, number: u32, page: &mut [u8; PAGE_SIZE]) -> Result<(), Error> {
-        if self.leader.pinned().is_some() {
+        // A node that only lagged has usually caught up a round trip later.
+        self.is_remote = self.is_remote && !self.local.is_pinned();
+        if self.is_remote {
             page.fill(0);
             let mut take = |_, content: &[u8; PAGE_SIZE]| *page = *content;
-            return self.leader.read(number, 1, &mut take).map_err(convert);
+            return self.session().read(number, 1, &mut take).map_err(convert);
         }
         self.local.read(number, page).map_err(convert)
     }
@@ -119,10 +231,16 @@ impl Source for NodeSource {
         page_count: u32,
         pages: &[(u32, &[u8; PAGE_SIZE])],
     ) -> Result<VersionId, Error> {
-        let version = self
-            .leader
-            .commit(base, page_count, pages)
-            .map_err(convert)?;
+        let version = match self.leave_turn(Some((page_count, pages)))? {
+            Some(version) => version,
+            None => {
+                let result = self.session().commit(base, page_count, pages);
+                self.unlock_session();
+                let version = result.map_err(convert)?;
+                self.writers.committed(base, version, pages);
+                version
+            }
+        };
         // The commit stands even if this node is cut off. The next read then waits for it.
         let _ = self.catch_up();
         self.local.follow(version);
@@ -134,16 +252,34 @@ impl Source for NodeSource {
         false
     }
 
+    fn commit_failed(&self, error: &Error) {
+        log::error!(
+            "a commit to the database {:?} has failed: {error}",
+            self.writers.database
+        );
+    }
+
+    fn end_unchanged(&mut self) -> Result<(), Error> {
+        let result = self.leave_turn(None);
+        self.unlock_session();
+        result.map(drop)
+    }
+
     fn unlock(&mut self) {
-        self.leader.unlock();
+        // Only a transaction that has not begun to write ends here, and SQLite takes no error from it.
+        let _ = self.end_unchanged();
     }
 
     fn release(&mut self) {
-        self.leader.release();
+        self.is_remote = false;
+        self.unlock();
         self.local.release();
     }
 }
 
-fn convert(error: PageError) -> Error {
-    Error::new(error.code, error.message)
+impl Drop for NodeSource {
+    fn drop(&mut self) {
+        self.release();
+        self.writers.remove_connection(self.id);
+    }
 }

@@ -6,8 +6,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use dq_client::pages::{PageError, PageSession, VersionId, Watermark};
-use dq_vfs::{PAGE_SIZE, PageNo};
+use dq_client::pages::{PageClient, PageError, VersionId, Watermark};
+use dq_vfs::{PAGE_SIZE, PageNo, Version};
 
 use super::Readers;
 use super::mail::ReaderMail;
@@ -18,16 +18,13 @@ use crate::node::databases::change_log::{canonical, version_id};
 /// How long a transaction waits for a leader before it starts.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long this node may take to catch up while it holds the write lock, and so blocks the other writers.
-const LOCKED_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// Reads pages of one database for one SQLite connection.
 #[derive(Debug)]
 pub struct PageReader {
     shared: Arc<Shared>,
     database: Arc<Database>,
     pin: Arc<ReaderPin>,
-    /// The connection's commits under this pin that the pin has not moved to yet, oldest first.
+    /// The versions that the pin is to follow, oldest first.
     commits: Vec<VersionId>,
 }
 
@@ -40,6 +37,15 @@ pub struct PinnedVersion {
     pub history: u64,
 }
 
+impl From<&Version> for PinnedVersion {
+    fn from(version: &Version) -> PinnedVersion {
+        PinnedVersion {
+            id: version_id(version),
+            history: version.schema_id().0,
+        }
+    }
+}
+
 impl From<&Refusal> for PageError {
     fn from(refusal: &Refusal) -> PageError {
         PageError {
@@ -50,12 +56,12 @@ impl From<&Refusal> for PageError {
 }
 
 impl Readers {
-    /// Opens a database for page access, and returns its local reader and a session with the leader.
+    /// Opens a database for page access, and returns its local reader and the client that reaches the leader.
     ///
     /// # Errors
     /// The name is not valid for a database, or the node has stopped.
     #[doc(hidden)]
-    pub fn open_pages(&self, name: &str) -> Result<(PageReader, PageSession), PageError> {
+    pub fn open_pages(&self, name: &str) -> Result<(PageReader, PageClient), PageError> {
         if let Err(message) = crate::node::request::open::check_name(name.as_bytes()) {
             let message = message.to_string();
             return Err(PageError { code: 14, message });
@@ -69,7 +75,7 @@ impl Readers {
             pin,
             commits: Vec::new(),
         };
-        Ok((reader, self.page_client().writer(name)))
+        Ok((reader, self.page_client().clone()))
     }
 }
 
@@ -101,34 +107,36 @@ impl PageReader {
             .map_err(unconfirmed)
     }
 
-    /// Pins the version that the leader has granted the write lock on. Returns `None` if this node does not have it soon.
-    pub fn pin_locked(&mut self, locked: VersionId) -> Option<PinnedVersion> {
-        let mut pinned = self.pin_local();
-        if pinned.id != locked && self.shared.confirm(Duration::ZERO, LOCKED_TIMEOUT).is_ok() {
-            pinned = self.pin_local();
-        }
-        if pinned.id != locked {
-            self.release();
-            return None;
-        }
-        Some(pinned)
+    /// Returns this node's committed version, without pinning it.
+    pub fn applied(&self) -> Version {
+        canonical(self.database.newest())
+    }
+
+    /// Pins the result of [`PageReader::applied`], which may be [overlaid](Version::overlaid).
+    pub fn pin_version(&mut self, version: Version) -> PinnedVersion {
+        self.release();
+        let pinned = PinnedVersion::from(&version);
+        self.pin.begin_at(version);
+        pinned
     }
 
     /// Pins this node's committed version.
     pub fn pin_local(&mut self) -> PinnedVersion {
         self.release();
-        let version = self.pin.begin(&self.database);
-        PinnedVersion {
-            id: version_id(&version),
-            history: version.schema_id().0,
-        }
+        PinnedVersion::from(&self.pin.begin(&self.database))
     }
 
-    /// Moves the pin to a version that this connection has committed, once this node has applied it. An open cursor
-    /// would otherwise keep every page that its own connection replaces.
+    /// Moves the pin to a version that this connection has committed, or reads from the leader, once this node has
+    /// applied it. An open cursor would otherwise keep every page that its own connection replaces.
     pub fn follow(&mut self, committed: VersionId) {
         self.commits.push(committed);
         self.catch_up();
+    }
+
+    /// Returns whether there is a pin, which may have come from [`PageReader::follow`].
+    pub fn is_pinned(&mut self) -> bool {
+        self.catch_up();
+        self.pin.version().is_some()
     }
 
     fn catch_up(&mut self) {

@@ -517,6 +517,12 @@ impl ReaderPin {
         version
     }
 
+    /// Starts a read of a given version. If that is old already, the event loop finds it at the database's next change.
+    pub(super) fn begin_at(&self, version: Version) {
+        let known = None;
+        *lock(&self.reading) = Some(Reading { version, known });
+    }
+
     /// Moves the read to the database's newest version, if `accept` agrees.
     pub(super) fn advance(
         &self,

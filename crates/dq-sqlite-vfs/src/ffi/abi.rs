@@ -133,6 +133,7 @@ routines! {
     185 stmt_readonly: unsafe extern "C" fn(Statement) -> c_int,
     187 uri_boolean: unsafe extern "C" fn(Text, Text, c_int) -> c_int,
     189 uri_parameter: unsafe extern "C" fn(Text, Text) -> Text,
+    245 uri_key: unsafe extern "C" fn(Text, c_int) -> Text,
     248 filename_wal: unsafe extern "C" fn(Text) -> Text,
     251 database_file_object: unsafe extern "C" fn(Text) -> *mut RawFile,
     252 txn_state: unsafe extern "C" fn(Db, Text) -> c_int,

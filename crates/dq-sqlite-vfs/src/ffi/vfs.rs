@@ -8,7 +8,7 @@ use super::{catch, connection, file, lock};
 use crate::codes::{self, OK};
 use crate::database::{Database, Locking};
 use crate::names::Names;
-use crate::{Error, Provider};
+use crate::{Error, Parameter, Provider};
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
@@ -201,13 +201,11 @@ impl Vfs {
         } else {
             Locking::AtFirstWrite
         };
-        let mut source = provider.open(name)?;
-        // SAFETY: the path of a database carries its URI parameters, whose values are C strings.
-        let reads = unsafe {
-            let value = (self.api.uri_parameter)(path, c"dq_reads".as_ptr());
-            (!value.is_null()).then(|| CStr::from_ptr(value).to_string_lossy().parse())
-        };
-        match reads {
+        // SAFETY: the path is that of a database.
+        let parameters = unsafe { self.parameters(path) };
+        let mut source = provider.open_with(name, &parameters)?;
+        let reads = parameters.iter().find(|it| it.name == "dq_reads");
+        match reads.map(|it| it.value.parse()) {
             Some(Ok(reads)) => source.set_reads(reads),
             Some(Err(why)) => return refuse(&format!("dq_reads {why}")),
             None => {}
@@ -217,6 +215,31 @@ impl Vfs {
         // SAFETY: the caller's promise, and the VFS asks for files of the necessary size.
         unsafe { file::open_database(&self.api, path, file, database) };
         Ok(true)
+    }
+
+    /// # Safety
+    ///
+    /// `path` must be the name of a database that SQLite passed to `xOpen`.
+    unsafe fn parameters(&self, path: Text) -> Vec<Parameter> {
+        let api = &self.api;
+        // SAFETY: such a path carries its URI parameters, whose names and values are C strings.
+        unsafe {
+            let text = |text: Text| CStr::from_ptr(text).to_string_lossy().into_owned();
+            let names = (0..).map(|index| (api.uri_key)(path, index));
+            let parameter = |name: Text| {
+                // SQLite returns the default for a value that it cannot read.
+                let flags = [0, 1].map(|default| (api.uri_boolean)(path, name, default) != 0);
+                Parameter {
+                    name: text(name),
+                    value: text((api.uri_parameter)(path, name)),
+                    flag: (flags[0] == flags[1]).then_some(flags[0]),
+                }
+            };
+            names
+                .take_while(|name| !name.is_null())
+                .map(parameter)
+                .collect()
+        }
     }
 }
 

@@ -9,6 +9,8 @@ use dq_server::{Node, NodeBuilder};
 use rusqlite::Connection;
 use tempfile::TempDir;
 
+pub(crate) const GROUP_COMMIT: &str = "&dq_group_commit=1";
+
 /// Voters, of which the first one leads.
 pub(crate) struct Cluster {
     nodes: Vec<Option<Node>>,
@@ -52,6 +54,14 @@ impl Cluster {
 
     pub(crate) fn stop(&mut self, index: usize) {
         self.nodes[index].take().unwrap().stop().unwrap();
+    }
+
+    /// Returns how many requests of this type the first node has received.
+    pub(crate) fn requests(&self, kind: &str) -> u64 {
+        let metrics = self.node(0).metrics().unwrap().to_string();
+        let name = format!(r#"dq_requests_total{{type="{kind}"}} "#);
+        let count = metrics.lines().find_map(|line| line.strip_prefix(&name));
+        count.map_or(0, |count| count.parse().unwrap())
     }
 
     pub(crate) fn open(&self, node: usize, database: &str) -> Connection {

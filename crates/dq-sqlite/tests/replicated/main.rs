@@ -3,9 +3,13 @@
 mod cluster;
 mod failures;
 mod fence;
+mod group_commit;
+mod lagging;
 mod local_reads;
+mod options;
 mod proxy;
 mod resume;
+mod schedules;
 mod shared_cache;
 mod waiting;
 
@@ -20,7 +24,7 @@ use dq_server::ReadMode;
 use rusqlite::functions::FunctionFlags;
 use rusqlite::{Connection, MAIN_DB, TransactionBehavior};
 
-use cluster::{Cluster, TIMEOUT, code, number, run};
+use cluster::{Cluster, GROUP_COMMIT, TIMEOUT, code, number, run};
 
 const ACCOUNTS: &str = "CREATE TABLE account (id INTEGER PRIMARY KEY, balance INTEGER NOT NULL);
                         INSERT INTO account VALUES (0, 100), (1, 100), (2, 100), (3, 100);
@@ -53,13 +57,17 @@ fn transfer(writer: usize, n: usize) -> String {
 
 #[test]
 fn writers_on_all_nodes_and_on_the_wire_share_a_database() {
-    for mode in [ReadMode::Quorum, ReadMode::Lease] {
+    for (mode, parameters) in [
+        (ReadMode::Quorum, ""),
+        (ReadMode::Lease, ""),
+        (ReadMode::Quorum, GROUP_COMMIT),
+    ] {
         let cluster = Cluster::start(3, |node| node.read_mode(mode));
         let cluster = &cluster;
         thread::scope(|scope| {
             for writer in 0..6 {
                 scope.spawn(move || {
-                    let mut db = cluster.open(writer % 3, "bank");
+                    let mut db = cluster.open_with(writer % 3, "bank", parameters);
                     migrate(&mut db);
                     let elsewhere = cluster.open((writer + 1) % 3, "bank");
                     let count = format!("SELECT count(*) FROM transfer WHERE writer = {writer}");

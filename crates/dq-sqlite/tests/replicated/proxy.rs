@@ -34,7 +34,7 @@ pub(crate) enum OldLeader {
 }
 
 /// The fault that the next commit takes.
-type NextFault = Arc<Mutex<Option<Fault>>>;
+pub(crate) type NextFault = Arc<Mutex<Option<Fault>>>;
 
 /// Starts two nodes, with a proxy in front of the leader.
 pub(crate) fn behind_proxy(old: OldLeader) -> (NextFault, Cluster) {
@@ -44,14 +44,25 @@ pub(crate) fn behind_proxy(old: OldLeader) -> (NextFault, Cluster) {
         link.for_each_request(|request| forward(link, request, &fault, old))?;
         link.forward_bytes(|_| {})
     });
-    let cluster = Cluster::start_each(2, |id, node| match id {
-        1 => (node.address(&proxy.address)).bind(BindAddr::Tcp(proxy.node.parse().unwrap())),
-        _ => node,
-    });
-    (next_fault, cluster)
+    (next_fault, start_with(&proxy, 1, 2))
 }
 
-fn forward(link: &Link, frame: &Frame, fault: &NextFault, old: OldLeader) -> io::Result<()> {
+/// Starts a cluster in which the node with this id is behind the proxy.
+pub(crate) fn start_with(proxy: &Proxy, proxied: u64, size: u64) -> Cluster {
+    Cluster::start_each(size, |id, node| {
+        if id != proxied {
+            return node;
+        }
+        (node.address(&proxy.address)).bind(BindAddr::Tcp(proxy.node.parse().unwrap()))
+    })
+}
+
+pub(crate) fn forward(
+    link: &Link,
+    frame: &Frame,
+    fault: &NextFault,
+    old: OldLeader,
+) -> io::Result<()> {
     let mut message = frame.to_bytes();
     let request = PageRequest::from_message(&frame.header, &frame.body);
     if let Some(Ok(PageRequest::Lock { mode, wait_ms, .. })) = request

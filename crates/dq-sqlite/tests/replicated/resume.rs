@@ -6,7 +6,7 @@ use dq_sqlite::{NOT_DONE, OUTCOME_UNKNOWN};
 use dq_wire::PAGE_SIZE;
 use rusqlite::Connection;
 
-use crate::cluster::{Cluster, TIMEOUT, assert_intact, code, number, reason, run};
+use crate::cluster::{Cluster, GROUP_COMMIT, TIMEOUT, assert_intact, code, number, reason, run};
 use crate::failures::{SETUP, TRANSACTIONS, content};
 use crate::proxy::{Fault, OldLeader, behind_proxy};
 
@@ -30,6 +30,15 @@ fn read(session: &mut PageSession, first: u32) -> Result<Vec<(u32, [u8; PAGE_SIZ
 
 #[test]
 fn interrupted_commit_takes_effect_once() {
+    interrupt_commits("");
+}
+
+#[test]
+fn interrupted_commit_takes_effect_once_with_group_commit() {
+    interrupt_commits(GROUP_COMMIT);
+}
+
+fn interrupt_commits(parameters: &str) {
     let (next_fault, cluster) = behind_proxy(OldLeader::Neither);
     let commits = || cluster.node(0).metrics().unwrap().counters.transactions;
     for (name, transaction) in TRANSACTIONS {
@@ -41,7 +50,7 @@ fn interrupted_commit_takes_effect_once() {
         ] {
             let case = format!("{name}_{fault:?}").replace(' ', "_");
             let (db, oracle) = (
-                cluster.open(1, &case),
+                cluster.open_with(1, &case, parameters),
                 Connection::open_in_memory().unwrap(),
             );
             run(&db, SETUP);
@@ -147,8 +156,8 @@ fn cancelled_read_does_not_resume() {
 #[test]
 fn backfill_does_not_abort_its_own_cursor() {
     let cluster = Cluster::start(2, |node| node.old_pages_memory(1 << 20));
-    for node in 0..2 {
-        let db = cluster.open(node, &format!("d{node}"));
+    for (node, parameters) in [(0, ""), (1, ""), (1, GROUP_COMMIT)] {
+        let db = cluster.open_with(node, &format!("d{node}-{}", parameters.len()), parameters);
         run(
             &db,
             "PRAGMA cache_size = 10; CREATE TABLE t (n, data);

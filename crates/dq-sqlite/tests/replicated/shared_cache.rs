@@ -17,13 +17,8 @@ fn sessions<const N: usize>(cluster: &Cluster, capacity: usize) -> [Session; N] 
 }
 
 /// Reads 300 pages backwards, and returns them with the number of requests that it took.
-fn scan(cluster: &Cluster, session: &mut Session) -> (Vec<[u8; PAGE_SIZE]>, u32) {
-    let requests = || {
-        let metrics = cluster.node(0).metrics().unwrap().to_string();
-        let name = r#"dq_requests_total{type="page_read"} "#;
-        let count = metrics.lines().find_map(|line| line.strip_prefix(name));
-        count.map_or(0, |count| count.parse::<u32>().unwrap())
-    };
+fn scan(cluster: &Cluster, session: &mut Session) -> (Vec<[u8; PAGE_SIZE]>, u64) {
+    let requests = || cluster.requests("page_read");
     let (before, mut pages) = (requests(), vec![[0; PAGE_SIZE]; 300]);
     for (number, page) in (1..=300).rev().zip(&mut pages) {
         session.read(number, page).unwrap();

@@ -7,12 +7,7 @@ use crate::cluster::{Cluster, TIMEOUT, code, number, run, script};
 #[test]
 fn waiting_writer_does_not_poll_and_leaves_the_queue() {
     let cluster = Cluster::start(2, |node| node);
-    let requests = || -> u64 {
-        let metrics = cluster.node(0).metrics().unwrap().to_string();
-        let mut lines = metrics.lines();
-        let count = lines.find_map(|it| it.strip_prefix(r#"dq_requests_total{type="page_lock"} "#));
-        count.unwrap().parse().unwrap()
-    };
+    let requests = || cluster.requests("page_lock");
     let holder = cluster.open(0, "db");
     run(&holder, "CREATE TABLE t (n)");
     // One waits on a pipe, and the other on a socket.

@@ -109,6 +109,16 @@ impl Version {
         }
     }
 
+    /// Like [`Version::successor`], for a program's own SQLite that is ahead of its node. The result keeps this version's
+    /// number and count of replaced pages, so a pin of it ages like a pin of this one.
+    pub fn overlaid(&self, pages: &[(PageNo, Page)], page_count: u32) -> Version {
+        Version {
+            number: self.number,
+            replaced: self.replaced,
+            ..self.successor(internal_number(), pages, page_count)
+        }
+    }
+
     /// Creates the next version by applying a FRAMES log entry written by dq or C dqlite.
     ///
     /// As in dqlite since 1.18.2, the new size comes from page 1 of the entry. A size of 0, which

@@ -1,0 +1,487 @@
+//! Decides in which order the writers of one database run in this process, and which of them commit together.
+//!
+//! This is a state machine without threads, clocks or sockets. The writers' own threads poll it and do what it says.
+//!
+//! ```text
+//!   enqueue ─▶ admit ─┬─ Ask ─▶ granted ─┬─▶ commits alone
+//!                     └─ Run ────────────┴─▶ finish ─▶ advance ─┬─ Send ─▶ settle ─▶ Done
+//!                                                               └─ TakeOver ─▶ commits or unlocks alone
+//! ```
+//!
+//! One waiter at a time asks the leader for the lock. It can then name a recent version, and the grant has few pages.
+//!
+//! With group commit, a grant starts a *turn*, in which the waiters run one after another, each on the version of the one
+//! before. Those that have finished form a *group*, which is one commit to the leader. If a writer is still at work after
+//! a short pause, the group is sent without it, and keeps the lock for it.
+//!
+//! Invariants:
+//! - A turn has at most one writer at work, one group that is gathering, and one in flight.
+//! - A writer that has run on a group returns only when that group's outcome is known, and fails if the group does.
+//! - A writer runs only on a version that the leader confirms after the writer has arrived, with a grant or by accepting
+//!   a group. The lock may have been lost since any earlier confirmation, and then its reads would be stale.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::{Duration, Instant};
+
+use dq_client::pages::{NumberedPage, VersionId};
+use dq_vfs::Version;
+
+use crate::ahead::{Pages, copy, id_of, overlay};
+use crate::{Error, NOT_DONE};
+
+/// How long a finished transaction waits for later ones.
+const GATHER: Duration = Duration::from_millis(5);
+
+/// For how long a turn admits writers, so that other machines and dq's own clients get theirs.
+const TURN: Duration = Duration::from_millis(50);
+
+/// A turn admits no more writers once it has changed this many pages. A larger transaction is committed alone, so that
+/// its refusal fails no other.
+pub(crate) const TURN_PAGES: usize = 256;
+
+/// A request that takes this much longer than it may wait for the lock has no leader. The other waiters then ask for
+/// themselves, so that each gets the full time for a failover, and an error that says what is wrong.
+const OVERDUE: Duration = Duration::from_secs(1);
+
+/// Identifies a connection.
+pub(crate) type Writer = u64;
+
+/// The writers that wait or take part in a turn. `S` is a session with the leader.
+pub(crate) struct Turns<S> {
+    queue: VecDeque<Waiter<S>>,
+    /// How many writers have arrived so far.
+    arrivals: u64,
+    /// There are several while an earlier one is being committed, or has lost its lock unnoticed.
+    turns: Vec<Turn<S>>,
+    /// The results that their writers have yet to collect.
+    outcomes: BTreeMap<Writer, Result<VersionId, Error>>,
+    /// The writers that have to poll again.
+    pub(crate) woken: Vec<Writer>,
+}
+
+struct Waiter<S> {
+    id: Writer,
+    arrival: u64,
+    /// Whether it has group commit.
+    joins: bool,
+    request: Option<Request<S>>,
+}
+
+/// A place in the leader's queue.
+struct Request<S> {
+    /// `None` during a call.
+    session: Option<S>,
+    /// The grant confirms its version for the writers up to this arrival.
+    confirmed: u64,
+    /// Set during a call.
+    overdue_at: Option<Instant>,
+}
+
+struct Turn<S> {
+    /// `None` while a group is in flight.
+    session: Option<S>,
+    /// The version with all transactions that have finished.
+    head: Version,
+    /// As in [`Request`]. Sending a group raises it.
+    confirmed: u64,
+    closes_at: Instant,
+    served: Vec<Writer>,
+    /// The pages of the groups that were sent.
+    sent_pages: usize,
+    /// The writer that is at work, or is called to be. Without one, the turn ends with its last group.
+    holder: Option<Writer>,
+    /// The holder has finished, and takes the session over once the groups are settled.
+    is_ending: bool,
+    gathering: Option<Group>,
+    in_flight: Vec<Member>,
+}
+
+struct Group {
+    base: VersionId,
+    pages: Pages,
+    members: Vec<Member>,
+    due_at: Instant,
+}
+
+struct Member {
+    id: Writer,
+    /// The version after its transaction.
+    version: VersionId,
+    has_changes: bool,
+}
+
+/// What a waiter does next.
+pub(crate) enum Admission<S> {
+    /// It holds the lock in a turn, on this version.
+    Run(Version),
+    /// It asks the leader, with this session if that has a place in the leader's queue already.
+    Ask(Option<S>),
+    /// It polls again when it is woken, or at this time.
+    Wait(Instant),
+}
+
+/// What a writer does next that has finished its transaction in a turn.
+pub(crate) enum Step<S> {
+    /// It commits a group, and calls [`Turns::settle`].
+    Send(S, Commit),
+    /// Everything before it is committed, and the lock is its own. Its changes, if any, are in no group.
+    TakeOver(S),
+    /// It returns this result.
+    Done(Result<VersionId, Error>),
+    /// It polls again when it is woken, or at this time.
+    Wait(Option<Instant>),
+}
+
+/// A group as the leader sees it.
+pub(crate) struct Commit {
+    pub(crate) base: VersionId,
+    pub(crate) page_count: u32,
+    pub(crate) pages: Pages,
+    pub(crate) keeps_lock: bool,
+}
+
+/// The new size and the pages of a transaction.
+pub(crate) type Change<'a> = (u32, &'a [NumberedPage<'a>]);
+
+impl<S> Turns<S> {
+    pub(crate) fn new() -> Turns<S> {
+        Turns {
+            queue: VecDeque::new(),
+            arrivals: 0,
+            turns: Vec::new(),
+            outcomes: BTreeMap::new(),
+            woken: Vec::new(),
+        }
+    }
+
+    pub(crate) fn enqueue(&mut self, id: Writer, joins: bool) {
+        self.arrivals += 1;
+        self.queue.push_back(Waiter {
+            id,
+            arrival: self.arrivals,
+            joins,
+            request: None,
+        });
+    }
+
+    pub(crate) fn waiting(&self) -> usize {
+        self.queue.len()
+    }
+
+    /// Tells a waiter what to do. If it asks the leader, it waits there until `until` at most.
+    pub(crate) fn admit(&mut self, id: Writer, now: Instant, until: Instant) -> Admission<S> {
+        if let Some(head) = self.answer_call(id, now) {
+            return Admission::Run(head);
+        }
+        let at = self.position(id);
+        if self.queue[at].request.is_none()
+            && let Some(later) = self.blocked_until(at, now)
+        {
+            return Admission::Wait(later);
+        }
+        let request = self.queue[at].request.get_or_insert(Request {
+            session: None,
+            confirmed: self.arrivals,
+            overdue_at: None,
+        });
+        request.overdue_at = Some(until.max(now) + OVERDUE);
+        Admission::Ask(request.session.take())
+    }
+
+    /// If a turn has called this waiter, takes it from the queue and returns the version that it runs on.
+    pub(crate) fn answer_call(&mut self, id: Writer, now: Instant) -> Option<Version> {
+        let head = self
+            .turns
+            .iter()
+            .find(|it| it.holder == Some(id))?
+            .head
+            .clone();
+        self.queue.remove(self.position(id));
+        self.wake_first(now);
+        Some(head)
+    }
+
+    /// Returns when to look again, if the waiter at this position must not ask the leader yet.
+    fn blocked_until(&self, at: usize, now: Instant) -> Option<Instant> {
+        let mut requests = self
+            .queue
+            .iter()
+            .filter_map(|it| it.request.as_ref())
+            .peekable();
+        if requests.peek().is_some() {
+            let overdue_at = requests.filter_map(|it| it.overdue_at).min();
+            return Some(overdue_at.unwrap_or(now + OVERDUE)).filter(|at| *at > now);
+        }
+        if at > 0 {
+            return Some(now + OVERDUE);
+        }
+        let waiter = &self.queue[at];
+        let hoped_for = self.turns.iter().filter(|it| it.may_serve(waiter, now));
+        hoped_for.map(|turn| turn.closes_at).max()
+    }
+
+    /// Records that the leader has not granted the lock yet.
+    pub(crate) fn keep_place(&mut self, id: Writer, session: S) {
+        let request = self.request(id);
+        (request.session, request.overdue_at) = (Some(session), None);
+    }
+
+    /// Returns whether a waiter may use its grant. One that has inherited a request from before its arrival has to ask
+    /// once more.
+    pub(crate) fn accepts_grant(&mut self, id: Writer) -> bool {
+        let (arrival, arrivals) = (self.queue[self.position(id)].arrival, self.arrivals);
+        let request = self.request(id);
+        let is_confirmed = arrival <= request.confirmed;
+        if !is_confirmed {
+            request.confirmed = arrivals;
+        }
+        is_confirmed
+    }
+
+    /// Ends a waiter's request. With a session and the version that was granted to it, this starts a turn.
+    pub(crate) fn end_request(&mut self, id: Writer, now: Instant, turn: Option<(S, Version)>) {
+        let confirmed = self.request(id).confirmed;
+        self.queue.remove(self.position(id));
+        if let Some((session, head)) = turn {
+            self.turns
+                .push(Turn::new(id, now, session, head, confirmed));
+        }
+        self.wake_first(now);
+    }
+
+    /// Starts a turn for a transaction that has got the lock after reading. The leader confirms nothing for that.
+    pub(crate) fn upgraded(&mut self, id: Writer, now: Instant, session: S, head: Version) {
+        self.turns.push(Turn::new(id, now, session, head, 0));
+    }
+
+    /// Removes a waiter that gives up, and that no turn has called. Its place at the leader goes to the next one, or with
+    /// short busy timeouts nobody would ever get to the front. Returns the session if there is no next one.
+    pub(crate) fn leave(&mut self, id: Writer, now: Instant) -> Option<S> {
+        let request = self.queue.remove(self.position(id))?.request;
+        let is_called = |id| self.turns.iter().any(|turn| turn.holder == Some(id));
+        let heir = (self.queue.iter_mut()).find(|it| it.request.is_none() && !is_called(it.id));
+        match (request, heir) {
+            (Some(request), Some(heir)) => {
+                heir.request = Some(request);
+                self.woken.push(heir.id);
+                None
+            }
+            (request, _) => {
+                self.wake_first(now);
+                request?.session
+            }
+        }
+    }
+
+    /// Ends the holder's transaction, and calls the next waiter if the turn goes on.
+    pub(crate) fn finish(&mut self, id: Writer, now: Instant, change: Option<Change<'_>>) {
+        // Without its turn, it has an outcome already.
+        let Some(at) = self.turns.iter().position(|it| it.holder == Some(id)) else {
+            return;
+        };
+        let (turn, size) = (&self.turns[at], change.map_or(0, |(_, pages)| pages.len()));
+        let is_gathering = turn.gathering.is_some();
+        let is_confirmed =
+            |it: &Waiter<S>| is_gathering || size > 0 || it.arrival <= turn.confirmed;
+        let is_called = |id| self.turns.iter().any(|turn| turn.holder == Some(id));
+        let mut eligible = (self.queue.iter())
+            .filter(|it| turn.may_serve(it, now) && is_confirmed(it) && !is_called(it.id));
+        let has_room = turn.page_total() + size < TURN_PAGES;
+        let next = eligible.next().filter(|_| has_room).map(|it| it.id);
+
+        let turn = &mut self.turns[at];
+        if size > TURN_PAGES || next.is_none() && !is_gathering {
+            turn.is_ending = true;
+        } else {
+            if let Some(version) = turn.add(id, now, change) {
+                self.outcomes.insert(id, Ok(version));
+            }
+            turn.holder = next;
+            turn.served.extend(next);
+            self.woken.extend(next);
+        }
+        self.wake_first(now);
+    }
+
+    /// Tells a writer what to do after [`Turns::finish`].
+    pub(crate) fn advance(&mut self, id: Writer, now: Instant) -> Step<S> {
+        if let Some(outcome) = self.outcomes.remove(&id) {
+            return Step::Done(outcome);
+        }
+        let at = self.turn_of(id);
+        let turn = &mut self.turns[at];
+        let is_due = |group: &Group| turn.holder.is_none() || turn.is_ending || group.due_at <= now;
+        if let Some(group) = turn.gathering.as_ref().filter(|group| !is_due(group)) {
+            // One timer is enough. While a group is in flight, its end wakes this writer instead.
+            let keeps_time = group.members[0].id == id && turn.session.is_some();
+            return Step::Wait(keeps_time.then_some(group.due_at));
+        }
+        let Some(session) = turn.session.take() else {
+            return Step::Wait(None);
+        };
+        let Some(Group {
+            base,
+            mut pages,
+            members,
+            ..
+        }) = turn.gathering.take()
+        else {
+            self.turns.swap_remove(at);
+            return Step::TakeOver(session);
+        };
+        let page_count = turn.head.page_count();
+        pages.retain(|number, _| number.0 <= page_count);
+        turn.sent_pages += pages.len();
+        (turn.in_flight, turn.confirmed) = (members, self.arrivals);
+        let keeps_lock = turn.holder.is_some();
+        Step::Send(
+            session,
+            Commit {
+                base,
+                page_count,
+                pages,
+                keeps_lock,
+            },
+        )
+    }
+
+    /// Records the result of the group that this writer has sent. Returns the session if the turn is over.
+    pub(crate) fn settle(
+        &mut self,
+        id: Writer,
+        now: Instant,
+        session: S,
+        result: Result<(), Error>,
+    ) -> Option<S> {
+        let at = self.turn_of(id);
+        let turn = &mut self.turns[at];
+        let members = std::mem::take(&mut turn.in_flight);
+        let Err(error) = result else {
+            let next_sender = turn.gathering.as_ref().map(|group| group.members[0].id);
+            let next_sender = next_sender.or(turn.holder.filter(|_| turn.is_ending));
+            self.woken.extend(next_sender);
+            let is_over = turn.holder.is_none() && turn.gathering.is_none();
+            for member in members {
+                self.conclude(member.id, Ok(member.version));
+            }
+            if is_over {
+                self.turns.swap_remove(at);
+                return Some(session);
+            }
+            self.turns[at].session = Some(session);
+            return None;
+        };
+        let turn = self.turns.swap_remove(at);
+        let message = format!(
+            "the transaction ran on top of a commit that failed: {}",
+            error.message
+        );
+        let not_done = Error::new(NOT_DONE, message);
+        for member in members {
+            let error = if member.has_changes {
+                &error
+            } else {
+                &not_done
+            };
+            self.conclude(member.id, Err(error.clone()));
+        }
+        let later = turn.gathering.into_iter().flat_map(|group| group.members);
+        // A holder that has not answered its call has seen nothing, and goes on waiting.
+        let holder = (turn.holder).filter(|id| self.queue.iter().all(|it| it.id != *id));
+        for id in later.map(|member| member.id).chain(holder) {
+            self.conclude(id, Err(not_done.clone()));
+        }
+        self.wake_first(now);
+        Some(session)
+    }
+
+    fn conclude(&mut self, id: Writer, outcome: Result<VersionId, Error>) {
+        self.outcomes.insert(id, outcome);
+        self.woken.push(id);
+    }
+
+    /// Wakes the first waiter if it is to ask the leader.
+    fn wake_first(&mut self, now: Instant) {
+        if let Some(first) = self.queue.front()
+            && first.request.is_none()
+            && self.blocked_until(0, now).is_none()
+        {
+            self.woken.push(first.id);
+        }
+    }
+
+    fn position(&self, id: Writer) -> usize {
+        let at = self.queue.iter().position(|it| it.id == id);
+        at.expect("a writer stays in the queue until it runs or leaves")
+    }
+
+    fn request(&mut self, id: Writer) -> &mut Request<S> {
+        let at = self.position(id);
+        self.queue[at].request.as_mut().expect("it was told to ask")
+    }
+
+    fn turn_of(&self, id: Writer) -> usize {
+        let at = self.turns.iter().position(|turn| {
+            let gathered = turn.gathering.iter().flat_map(|group| &group.members);
+            turn.holder == Some(id) || gathered.chain(&turn.in_flight).any(|it| it.id == id)
+        });
+        at.expect("a writer belongs to its turn until it has an outcome")
+    }
+}
+
+impl<S> Turn<S> {
+    fn new(holder: Writer, now: Instant, session: S, head: Version, confirmed: u64) -> Turn<S> {
+        Turn {
+            session: Some(session),
+            head,
+            confirmed,
+            closes_at: now + TURN,
+            served: vec![holder],
+            sent_pages: 0,
+            holder: Some(holder),
+            is_ending: false,
+            gathering: None,
+            in_flight: Vec::new(),
+        }
+    }
+
+    fn may_serve(&self, waiter: &Waiter<S>, now: Instant) -> bool {
+        let is_open = self.holder.is_some() && !self.is_ending && now < self.closes_at;
+        is_open && waiter.joins && waiter.request.is_none() && !self.served.contains(&waiter.id)
+    }
+
+    fn page_total(&self) -> usize {
+        self.sent_pages + self.gathering.as_ref().map_or(0, |group| group.pages.len())
+    }
+
+    /// Adds a finished transaction to the group whose outcome is its own. Returns its version if there is none, because
+    /// it has neither made nor seen a pending change.
+    fn add(&mut self, id: Writer, now: Instant, change: Option<Change<'_>>) -> Option<VersionId> {
+        if let Some((page_count, pages)) = change {
+            let group = self.gathering.get_or_insert_with(|| Group {
+                base: id_of(&self.head),
+                pages: Pages::new(),
+                members: Vec::new(),
+                due_at: now + GATHER,
+            });
+            let pages = copy(pages);
+            self.head = overlay(&self.head, &pages, page_count);
+            group.pages.extend(pages);
+        }
+        let (version, has_changes) = (id_of(&self.head), change.is_some());
+        let members = match &mut self.gathering {
+            Some(group) => &mut group.members,
+            None if self.in_flight.is_empty() => return Some(version),
+            None => &mut self.in_flight,
+        };
+        members.push(Member {
+            id,
+            version,
+            has_changes,
+        });
+        None
+    }
+}

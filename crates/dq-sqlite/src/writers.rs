@@ -1,0 +1,357 @@
+//! The writers of one database in this process. They block here, and talk to the leader when [`Turns`] tells them to.
+//!
+//! There is no thread of its own, which would cost a lone writer two context switches for each request.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use dq_client::pages::{NumberedPage, PageClient, PageSession, Update, VersionId};
+use dq_server::reader::pages::{PageReader, PinnedVersion};
+use dq_vfs::{PAGE_SIZE, Page, PageNo, Version};
+
+use crate::ahead::{AHEAD_PAGES_MAX, Ahead, Pages, copy, id_of};
+use crate::turns::{Admission, Change, Commit, Step, TURN_PAGES, Turns, Writer};
+use crate::{Error, Reads, convert, lock};
+
+/// How many missing pages are fetched in one round trip, and in all for each writer that waits. Beyond that, it is cheaper
+/// to read only those that a transaction needs.
+const FETCH_PAGES: usize = 256;
+
+/// What the connections to one database share, if they have the same kind of reads.
+pub(crate) struct Writers {
+    pub(crate) client: PageClient,
+    pub(crate) database: String,
+    pub(crate) reads: Reads,
+    state: Mutex<State>,
+    ahead: Mutex<Ahead>,
+    idle: Mutex<Vec<PageSession>>,
+}
+
+struct State {
+    turns: Turns<Link>,
+    /// One for each connection, so that passing the lock on wakes one thread.
+    signals: BTreeMap<Writer, Arc<Condvar>>,
+    next_id: Writer,
+}
+
+/// A session that has the lock, or a place in its queue.
+struct Link {
+    session: PageSession,
+    /// The version that it has named in its request.
+    named: PinnedVersion,
+}
+
+impl Link {
+    fn new(session: PageSession, version: &Version) -> Link {
+        let named = PinnedVersion::from(version);
+        Link { session, named }
+    }
+}
+
+/// How a writer has got the lock.
+pub(crate) enum Grant {
+    /// In a turn, which it leaves with [`Writers::finish`].
+    Turn(Version),
+    /// For itself.
+    Alone(PageSession, Version),
+    /// For itself, on a version that this process lacks, and that the session has pinned. Its history is known if it
+    /// descends from a local one.
+    Remote(PageSession, VersionId, Option<u64>),
+}
+
+/// How a writer has left its turn.
+pub(crate) enum Finished {
+    /// Its transaction is committed, with this version.
+    Committed(VersionId),
+    /// It is the last, and has to commit or unlock with this session.
+    Alone(Box<PageSession>),
+}
+
+impl Writers {
+    pub(crate) fn new(client: PageClient, database: &str, reads: Reads) -> Writers {
+        Writers {
+            client,
+            database: database.to_owned(),
+            reads,
+            state: Mutex::new(State {
+                turns: Turns::new(),
+                signals: BTreeMap::new(),
+                next_id: 0,
+            }),
+            ahead: Mutex::default(),
+            idle: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn add_connection(&self) -> Writer {
+        let state = &mut *lock(&self.state);
+        state.next_id += 1;
+        state.signals.insert(state.next_id, Arc::default());
+        state.next_id
+    }
+
+    pub(crate) fn remove_connection(&self, id: Writer) {
+        lock(&self.state).signals.remove(&id);
+    }
+
+    /// Returns a session with the leader. They are pooled, because one can outlive the transaction that started a turn.
+    pub(crate) fn session(&self) -> PageSession {
+        let idle = lock(&self.idle).pop();
+        idle.unwrap_or_else(|| {
+            let mut session = self.client.writer(&self.database);
+            session.set_reads(self.reads);
+            session
+        })
+    }
+
+    /// Takes a session back, and gives up its lock and its pin.
+    pub(crate) fn put_back(&self, mut session: PageSession) {
+        session.release();
+        lock(&self.idle).push(session);
+    }
+
+    pub(crate) fn enqueue(&self, id: Writer, joins: bool) {
+        lock(&self.state).turns.enqueue(id, joins);
+    }
+
+    /// Waits for the lock. The writer stays in the queue only if the result is `Ok(None)`.
+    pub(crate) fn lock(
+        &self,
+        id: Writer,
+        joins: bool,
+        wait: Duration,
+        local: &PageReader,
+    ) -> Result<Option<Grant>, Error> {
+        let until = Instant::now() + wait;
+        let mut state = lock(&self.state);
+        loop {
+            let now = Instant::now();
+            let link = match state.turns.admit(id, now, until) {
+                Admission::Run(head) => {
+                    wake(state);
+                    return Ok(Some(Grant::Turn(head)));
+                }
+                Admission::Wait(_) if now >= until => return Ok(None),
+                Admission::Wait(later) => {
+                    state = self.wait(state, id, Some(later.min(until)));
+                    continue;
+                }
+                Admission::Ask(link) => link,
+            };
+            drop(state);
+            let mut link = link.unwrap_or_else(|| Link::new(self.session(), &self.latest(local)));
+            let left = until.saturating_duration_since(now);
+            let response = link.session.lock_and_complete(link.named.id, left);
+            state = lock(&self.state);
+            match response {
+                Ok(Some(update)) if state.turns.accepts_grant(id) => {
+                    let waiting = state.turns.waiting();
+                    drop(state);
+                    let version = self.complete(&mut link, &update, waiting, local);
+                    return Ok(Some(self.start(id, joins, link, &update, version)));
+                }
+                Ok(Some(_)) => state.turns.keep_place(id, link),
+                Ok(None) => {
+                    state.turns.keep_place(id, link);
+                    return Ok(None);
+                }
+                Err(error) => {
+                    state.turns.end_request(id, Instant::now(), None);
+                    wake(state);
+                    self.put_back(link.session);
+                    return Err(convert(error));
+                }
+            }
+        }
+    }
+
+    fn latest(&self, local: &PageReader) -> Version {
+        lock(&self.ahead).latest(local.applied())
+    }
+
+    /// Builds a granted version from this node's and the leader's pages, without waiting for this node.
+    fn complete(
+        &self,
+        link: &mut Link,
+        update: &Update,
+        waiting: usize,
+        local: &PageReader,
+    ) -> Option<Version> {
+        let (granted, mut changed) = (update.version, Pages::new());
+        let is_applied = || id_of(&local.applied()) == granted;
+        if !is_applied() {
+            let changes = update.changes.as_ref()?;
+            let sent = changes
+                .iter()
+                .filter_map(|(number, page)| Some((*number, page.as_deref()?)));
+            changed = copy(&Vec::from_iter(sent));
+            let kept = link.named.id.page_count.min(granted.page_count);
+            let outdated = changes
+                .iter()
+                .map(|(number, _)| *number)
+                .filter(|it| *it <= kept);
+            let needed = outdated.chain((kept..granted.page_count).map(|index| index + 1));
+            let most = (FETCH_PAGES * waiting).min(AHEAD_PAGES_MAX);
+            let missing = needed.filter(|number| !changed.contains_key(&PageNo(*number)));
+            let missing = Vec::from_iter(missing.take(most + 1));
+            if missing.len() > most {
+                return None;
+            }
+            let mut insert = |number, page: &[u8; PAGE_SIZE]| {
+                changed.insert(PageNo(number), Page::copy_from(page));
+            };
+            for part in missing.chunks(FETCH_PAGES).take_while(|_| !is_applied()) {
+                // The transaction then reads from the leader, which resumes it or reports the failure.
+                link.session.read_each(part, &mut insert).ok()?;
+            }
+        }
+        lock(&self.ahead).grant(local.applied(), granted, changed)
+    }
+
+    /// Uses a grant, for a turn if possible.
+    fn start(
+        &self,
+        id: Writer,
+        joins: bool,
+        link: Link,
+        update: &Update,
+        version: Option<Version>,
+    ) -> Grant {
+        let (grant, turn) = match version {
+            Some(head) if joins && link.session.can_keep_lock() => {
+                (Grant::Turn(head.clone()), Some((link, head)))
+            }
+            Some(version) => (Grant::Alone(link.session, version), None),
+            None => {
+                let history = update.changes.as_ref().map(|_| link.named.history);
+                (Grant::Remote(link.session, update.version, history), None)
+            }
+        };
+        let mut state = lock(&self.state);
+        state.turns.end_request(id, Instant::now(), turn);
+        wake(state);
+        grant
+    }
+
+    /// Starts a turn with a session that has upgraded on `base`. Returns the session if that is not possible.
+    pub(crate) fn upgraded(
+        &self,
+        id: Writer,
+        session: PageSession,
+        base: VersionId,
+        local: &PageReader,
+    ) -> Option<PageSession> {
+        let head = self.latest(local);
+        if !session.can_keep_lock() || id_of(&head) != base {
+            return Some(session);
+        }
+        let link = Link::new(session, &head);
+        lock(&self.state)
+            .turns
+            .upgraded(id, Instant::now(), link, head);
+        None
+    }
+
+    /// Leaves the queue. Returns false if a turn has just called the writer, which then has to [finish](Writers::finish).
+    pub(crate) fn leave(&self, id: Writer) -> bool {
+        let (mut state, now) = (lock(&self.state), Instant::now());
+        let has_left = state.turns.answer_call(id, now).is_none();
+        let link = has_left.then(|| state.turns.leave(id, now)).flatten();
+        wake(state);
+        if let Some(link) = link {
+            self.put_back(link.session);
+        }
+        has_left
+    }
+
+    /// Ends a transaction in a turn, and waits for the outcome of everything that it has written or seen.
+    pub(crate) fn finish(&self, id: Writer, change: Option<Change<'_>>) -> Result<Finished, Error> {
+        let mut state = lock(&self.state);
+        state.turns.finish(id, Instant::now(), change);
+        loop {
+            state = match state.turns.advance(id, Instant::now()) {
+                Step::Done(outcome) => {
+                    wake(state);
+                    return outcome.map(Finished::Committed);
+                }
+                Step::TakeOver(link) => {
+                    wake(state);
+                    return Ok(Finished::Alone(Box::new(link.session)));
+                }
+                Step::Wait(until) => self.wait(state, id, until),
+                Step::Send(mut link, commit) => {
+                    wake(state);
+                    let result = self.send(&mut link.session, commit);
+                    let mut state = lock(&self.state);
+                    let ended = state.turns.settle(id, Instant::now(), link, result);
+                    wake(state);
+                    if let Some(link) = ended {
+                        self.put_back(link.session);
+                    }
+                    lock(&self.state)
+                }
+            };
+        }
+    }
+
+    fn send(&self, session: &mut PageSession, commit: Commit) -> Result<(), Error> {
+        let pages = Vec::from_iter(commit.pages.iter().map(|(no, page)| (no.0, page.bytes())));
+        let result = if commit.keeps_lock {
+            session.commit_and_keep(commit.base, commit.page_count, &pages)
+        } else {
+            session.commit(commit.base, commit.page_count, &pages)
+        };
+        let version = result.map_err(convert)?;
+        lock(&self.ahead).commit(commit.base, version, commit.pages);
+        Ok(())
+    }
+
+    /// Records a commit that a writer has sent by itself, so that the next grant need not bring its pages back.
+    pub(crate) fn committed(
+        &self,
+        base: VersionId,
+        version: VersionId,
+        pages: &[NumberedPage<'_>],
+    ) {
+        if pages.len() <= TURN_PAGES {
+            lock(&self.ahead).commit(base, version, copy(pages));
+        }
+    }
+
+    /// Blocks until a writer is woken, or the time has come. It may return early.
+    fn wait<'a>(
+        &'a self,
+        state: MutexGuard<'a, State>,
+        id: Writer,
+        until: Option<Instant>,
+    ) -> MutexGuard<'a, State> {
+        if !state.turns.woken.is_empty() {
+            wake(state);
+            return lock(&self.state);
+        }
+        let signal = state.signals[&id].clone();
+        match until.map(|until| until.saturating_duration_since(Instant::now())) {
+            Some(left) => {
+                signal
+                    .wait_timeout(state, left)
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .0
+            }
+            None => signal.wait(state).unwrap_or_else(PoisonError::into_inner),
+        }
+    }
+}
+
+/// Unlocks the state, and then wakes the writers that have to look at it.
+fn wake(mut state: MutexGuard<'_, State>) {
+    let State { turns, signals, .. } = &mut *state;
+    let woken = Vec::from_iter(
+        turns
+            .woken
+            .drain(..)
+            .filter_map(|id| signals.get(&id).cloned()),
+    );
+    drop(state);
+    woken.iter().for_each(|signal| signal.notify_one());
+}
