@@ -4,6 +4,7 @@
 //! uses, so only packets between machines are delayed.
 
 mod django;
+mod drivers;
 mod inserts;
 pub(crate) mod machines;
 mod transfers;
@@ -30,7 +31,7 @@ pub(crate) struct Options {
         long,
         value_name = "NAME,NAME",
         value_delimiter = ',',
-        default_value = "requests,writers,django,transfers,inserts"
+        default_value = "requests,writers,django,transfers,drivers,inserts"
     )]
     tables: Vec<Table>,
     /// Round-trip time between two nodes, in microseconds.
@@ -64,6 +65,7 @@ enum Table {
     Writers,
     Django,
     Transfers,
+    Drivers,
     Inserts,
 }
 
@@ -116,6 +118,7 @@ fn measure(options: &Options, table: Table) -> io::Result<()> {
             ("django", machines.namespaces[follower].within(measure)?)
         }
         Table::Transfers => ("transfers", transfers::measure(options)?),
+        Table::Drivers => ("drivers", drivers::measure(options)?),
         Table::Inserts => ("batch-inserts", inserts::measure(options)?),
     };
     options.output.publish(name, &text)

@@ -22,19 +22,19 @@ const ROUND_TRIPS_MS: [u32; 2] = [2, 20];
 /// The number of concurrent clients on each machine. Client `n` moves money from account `n` to account `n + 100`.
 const TASKS: i64 = 16;
 
-const SCHEMA: [&str; 2] = [
+pub(super) const SCHEMA: [&str; 2] = [
     "CREATE TABLE account (id INTEGER PRIMARY KEY, balance INTEGER)",
     "WITH RECURSIVE c(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM c WHERE i < 1000) \
      INSERT INTO account SELECT i, 1000000 FROM c",
 ];
-const BALANCE: &str = "SELECT balance FROM account WHERE id = ?";
-const DEBIT: &str = "UPDATE account SET balance = balance - 1 WHERE id = ?";
-const CREDIT: &str = "UPDATE account SET balance = balance + 1 WHERE id = ?";
+pub(super) const BALANCE: &str = "SELECT balance FROM account WHERE id = ?";
+pub(super) const DEBIT: &str = "UPDATE account SET balance = balance - 1 WHERE id = ?";
+pub(super) const CREDIT: &str = "UPDATE account SET balance = balance + 1 WHERE id = ?";
 
 const PATH: &str = "/db/request?transaction";
 
 #[derive(Clone, Copy)]
-enum Api {
+pub(super) enum Api {
     Batch,
     Closure,
 }
@@ -80,10 +80,7 @@ fn rates(
     products: &[&'static Product],
 ) -> io::Result<Vec<f64>> {
     let dir = tempfile::tempdir_in(&options.dir)?;
-    let service = in_parallel((0..).zip(&machines.namespaces), |(at, namespace)| {
-        Instance::start(namespace, at, dir.path())
-    })?;
-    service[0].block_on(service[0].db.execute(&SCHEMA.join(";"), ()))?;
+    let service = start_service(machines, dir.path())?;
     let mut clusters = Vec::new();
     for product in products {
         let cluster = super::start(options, machines, product)?;
@@ -93,16 +90,28 @@ fn rates(
         clusters.push(cluster);
     }
     let rates = options.rounds.run(0..2 + clusters.len(), |at| match at {
-        0 => embedded(&service, Api::Batch, options.duration),
-        1 => embedded(&service, Api::Closure, options.duration),
+        0 => embedded(&service, Api::Batch, TASKS, options.duration),
+        1 => embedded(&service, Api::Closure, TASKS, options.duration),
         _ => over_http(&clusters[at - 2], options.duration),
     })?;
     Ok(rates.into_iter().map(median).collect())
 }
 
+/// Starts an instance on each machine, and creates the accounts.
+pub(super) fn start_service<'m>(
+    machines: &'m Machines,
+    dir: &Path,
+) -> io::Result<Vec<Instance<'m>>> {
+    let service = in_parallel((0..).zip(&machines.namespaces), |(at, namespace)| {
+        Instance::start(namespace, at, dir)
+    })?;
+    service[0].block_on(service[0].db.execute(&SCHEMA.join(";"), ()))?;
+    Ok(service)
+}
+
 /// One instance of the embedded service. All its threads are in the namespace of its machine.
-struct Instance<'m> {
-    namespace: &'m Namespace,
+pub(super) struct Instance<'m> {
+    pub(super) namespace: &'m Namespace,
     db: Database,
     runtime: Runtime,
     node: Option<Node>,
@@ -124,6 +133,10 @@ impl<'m> Instance<'m> {
         })
     }
 
+    pub(super) fn node(&self) -> &Node {
+        self.node.as_ref().expect("it is only taken to be dropped")
+    }
+
     fn block_on<T: Send>(
         &self,
         work: impl Future<Output = dq_client::Result<T>> + Send,
@@ -133,9 +146,9 @@ impl<'m> Instance<'m> {
     }
 
     /// Runs the tasks until `end`, each at least once, and returns the number of transfers.
-    fn load(&self, api: Api, end: Instant) -> io::Result<u32> {
+    fn load(&self, api: Api, tasks: i64, end: Instant) -> io::Result<u32> {
         self.block_on(async {
-            let tasks = (1..=TASKS).map(|from| task(self.db.clone(), api, from, end));
+            let tasks = (1..=tasks).map(|from| task(self.db.clone(), api, from, end));
             tasks
                 .collect::<JoinSet<_>>()
                 .join_all()
@@ -190,12 +203,19 @@ async fn transfer(db: &Database, api: Api, from: i64, to: i64) -> dq_client::Res
     }
 }
 
-fn embedded(service: &[Instance<'_>], api: Api, duration: Duration) -> io::Result<f64> {
+pub(super) fn embedded(
+    service: &[Instance<'_>],
+    api: Api,
+    tasks: i64,
+    duration: Duration,
+) -> io::Result<f64> {
     // One untimed transfer by each client opens its connection to the leader.
     rate(service, Duration::ZERO, |instance, end| {
-        instance.load(Api::Batch, end)
+        instance.load(Api::Batch, tasks, end)
     })?;
-    rate(service, duration, |instance, end| instance.load(api, end))
+    rate(service, duration, |instance, end| {
+        instance.load(api, tasks, end)
+    })
 }
 
 fn over_http(cluster: &Cluster, duration: Duration) -> io::Result<f64> {
@@ -220,7 +240,7 @@ fn over_http(cluster: &Cluster, duration: Duration) -> io::Result<f64> {
 }
 
 /// Runs `load` for all clients at once. Returns their transfers per second, up to the end of the last one.
-fn rate<C: Send>(
+pub(super) fn rate<C: Send>(
     clients: impl IntoIterator<Item = C>,
     duration: Duration,
     load: impl Fn(C, Instant) -> io::Result<u32> + Sync,
