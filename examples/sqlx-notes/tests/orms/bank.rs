@@ -53,6 +53,8 @@ impl Ledger {
 
 /// A connection pool on one node.
 pub(crate) trait Bank: Sync {
+    const HAS_GROUP_COMMIT: bool;
+
     fn connect(vfs: &str) -> Self;
 
     /// Applies the pending migrations.

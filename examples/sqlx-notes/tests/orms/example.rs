@@ -5,7 +5,7 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
 
-use dq_server::dq_client::{Cluster, Config, MemStore};
+use dq_server::dq_client::{Cluster, Config, MemStore, Pool};
 
 use crate::nodes::{wait_for, wait_for_voters};
 
@@ -49,7 +49,7 @@ fn free_addresses<const N: usize>() -> [String; N] {
 }
 
 #[test]
-fn single_instance_keeps_its_notes() {
+fn single_instance_keeps_its_notes_and_restarts_beside_a_newer_release() {
     let dir = tempfile::tempdir().expect("a directory");
     let [address] = free_addresses();
     for (note, all) in [
@@ -58,6 +58,11 @@ fn single_instance_keeps_its_notes() {
     ] {
         let mut instance = Instance::start(dir.path(), &address, &[]);
         assert_eq!(instance.enter(note), all);
+        let newer =
+            "INSERT INTO _sqlx_migrations (version, description, success, checksum, execution_time)
+                     SELECT max(version) + 1, 'newer', TRUE, x'00', 0 FROM _sqlx_migrations";
+        let pool = Pool::connect(MemStore::new([&address]), "notes").expect("a pool");
+        pool.execute(newer, ()).expect("it is recorded");
         // Waiting closes its input.
         assert!(instance.process.wait().expect("it ends").success());
     }

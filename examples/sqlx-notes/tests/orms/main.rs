@@ -36,7 +36,8 @@ macro_rules! scenarios {
 }
 
 scenarios! {
-    sqlx_defaults: crate::with_sqlx::Sqlx,
+    sqlx_defaults: crate::with_sqlx::Sqlx<false>,
+    sqlx_group_commit: crate::with_sqlx::Sqlx<true>,
     diesel_defaults: crate::with_diesel::Diesel<false>,
     diesel_tuned: crate::with_diesel::Diesel<true>
 }

@@ -62,7 +62,8 @@ impl Nodes {
             static COUNT: AtomicUsize = AtomicUsize::new(0);
             let vfs = format!("dq{}", COUNT.fetch_add(1, Ordering::Relaxed));
             node.wait_ready(TIMEOUT).expect("the node is ready");
-            dq_sqlite::register_as(node, &vfs).expect("the VFS registers");
+            let options = dq_sqlite::Options::new().group_commit(B::HAS_GROUP_COMMIT);
+            options.register_as(node, &vfs).expect("the VFS registers");
             B::connect(&vfs)
         };
         let banks = nodes.iter().map(connect).collect();

@@ -24,7 +24,8 @@ diesel::table! {
     }
 }
 
-/// By default diesel sets nothing, not even a busy timeout. With `TUNED`, connections get [`RecommendedPragmas`].
+/// By default diesel sets nothing, not even a busy timeout. With `TUNED`, connections get [`RecommendedPragmas`]
+/// and group commit.
 pub(crate) struct Diesel<const TUNED: bool>(Pool<ConnectionManager<SqliteConnection>>);
 
 /// The settings that diesel's documentation recommends for concurrent writers.
@@ -66,6 +67,8 @@ impl<const TUNED: bool> Diesel<TUNED> {
 }
 
 impl<const TUNED: bool> Bank for Diesel<TUNED> {
+    const HAS_GROUP_COMMIT: bool = TUNED;
+
     fn connect(vfs: &str) -> Self {
         let mut builder = Pool::builder();
         if TUNED {

@@ -8,7 +8,7 @@ use tokio::runtime::Runtime;
 
 use crate::bank::{Bank, Begin, Failure, Ledger, Result, parties};
 
-pub(crate) struct Sqlx {
+pub(crate) struct Sqlx<const GROUPED: bool> {
     pool: SqlitePool,
     migrator: Migrator,
     runtime: Runtime,
@@ -26,8 +26,10 @@ impl From<sqlx::Error> for Failure {
     }
 }
 
-impl Bank for Sqlx {
-    fn connect(vfs: &str) -> Sqlx {
+impl<const GROUPED: bool> Bank for Sqlx<GROUPED> {
+    const HAS_GROUP_COMMIT: bool = GROUPED;
+
+    fn connect(vfs: &str) -> Self {
         let runtime = Runtime::new().expect("a runtime");
         let pool = runtime.block_on(SqlitePool::connect(&format!("sqlite:bank?vfs={vfs}")));
         let migrations = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/orms/sqlx-migrations");
