@@ -32,11 +32,12 @@ use dq_vfs::Version;
 use crate::ahead::{Pages, copy, id_of, overlay};
 use crate::{Error, NOT_DONE};
 
-/// How long a finished transaction waits for later ones.
+/// How long a group waits for the writer that is at work. The pause starts again with each writer, because splitting a
+/// turn that makes progress would cost a second round of replication.
 const GATHER: Duration = Duration::from_millis(5);
 
 /// For how long a turn admits writers, so that other machines and dq's own clients get theirs.
-const TURN: Duration = Duration::from_millis(50);
+const TURN: Duration = Duration::from_millis(25);
 
 /// A turn admits no more writers once it has changed this many pages. A larger transaction is committed alone, so that
 /// its refusal fails no other.
@@ -465,7 +466,7 @@ impl<S> Turn<S> {
                 base: id_of(&self.head),
                 pages: Pages::new(),
                 members: Vec::new(),
-                due_at: now + GATHER,
+                due_at: now,
             });
             let pages = copy(pages);
             self.head = overlay(&self.head, &pages, page_count);
@@ -473,7 +474,10 @@ impl<S> Turn<S> {
         }
         let (version, has_changes) = (id_of(&self.head), change.is_some());
         let members = match &mut self.gathering {
-            Some(group) => &mut group.members,
+            Some(group) => {
+                group.due_at = now + GATHER;
+                &mut group.members
+            }
             None if self.in_flight.is_empty() => return Some(version),
             None => &mut self.in_flight,
         };
