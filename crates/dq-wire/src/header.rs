@@ -46,6 +46,13 @@ pub const fn is_identity(word: u64) -> bool {
     word >> 48 == 0x6471
 }
 
+/// Returns whether a cluster identity descends from `former` through one or more recoveries. Those keep the first word,
+/// and count up in the highest 16 bits of the second.
+pub const fn identity_succeeds(identity: [u64; 2], former: [u64; 2]) -> bool {
+    let recoveries = (identity[1] >> 48).wrapping_sub(former[1] >> 48) & 0xffff;
+    identity[0] == former[0] && 0 < recoveries && recoveries < 1 << 15
+}
+
 /// Request types. Type 2 was a heartbeat, which no server supports any more.
 pub mod request_type {
     #[cfg(doc)]

@@ -97,8 +97,7 @@ impl ClusterId {
 
     /// Returns whether this id descends from `former` through one or more recoveries.
     pub fn succeeds(self, former: ClusterId) -> bool {
-        let recoveries = (self.0[1] >> 48).wrapping_sub(former.0[1] >> 48) & 0xffff;
-        self.0[0] == former.0[0] && (1..1 << 15).contains(&recoveries)
+        dq_wire::header::identity_succeeds(self.0, former.0)
     }
 
     /// Returns whether this id and `other` may come from the same cluster, through any number of recoveries.
