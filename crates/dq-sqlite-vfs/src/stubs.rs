@@ -6,7 +6,7 @@
 
 use crate::{Error, codes};
 use dq_client::pages::{PageClient, Reads};
-use dq_client::{Config, MemStore, Rights};
+use dq_client::{Config, NodeStore, Rights};
 use dq_wire::sqlite_header;
 use nix::libc;
 use std::fs::{self, File, OpenOptions, Permissions};
@@ -31,7 +31,7 @@ const HIDDEN: &str = ".dq-";
 /// There is no leader, it cannot list databases, or it refuses the client.
 pub fn list(
     config: Config,
-    nodes: MemStore,
+    nodes: impl NodeStore + 'static,
     rights: &Rights,
     prefix: &str,
     reads: Reads,
