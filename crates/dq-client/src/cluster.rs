@@ -4,7 +4,6 @@ use std::io::Read;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dq_wire::header::is_identity;
 use dq_wire::{NodeReport, Request, Response, Role, ValueRef};
 
 use crate::config::Config;
@@ -12,6 +11,7 @@ use crate::conn::Conn;
 use crate::error::{Error, ErrorKind, Result};
 use crate::leader::{self, Connector, Leader};
 use crate::reports::{ActiveStatement, Database, DatabaseFile, Metadata, NodeStatus};
+use crate::roster::{Greeting, Roster};
 use crate::store::{Member, NodeStore};
 use crate::value::without_nul;
 
@@ -32,7 +32,7 @@ impl Cluster<'static> {
     /// Creates a client for the cluster whose members are in `store`. Does not connect yet.
     pub fn new(config: Config, store: impl NodeStore + 'static) -> Cluster<'static> {
         let timeout = config.request_timeout;
-        let connector = Connector::new(config, Box::new(store));
+        let connector = Connector::new(config, Roster::saved_in(store));
         Cluster {
             connector: ConnectorRef::Owned(connector),
             timeout,
@@ -77,7 +77,7 @@ impl<'c> Cluster<'c> {
     /// Fails if no leader is found or the store cannot be written.
     pub fn members(&self) -> Result<Vec<Member>> {
         let members = members(&mut self.connect()?)?;
-        self.connector().store().set(&members)?;
+        self.connector().roster().set(&members)?;
         Ok(members)
     }
 
@@ -182,7 +182,7 @@ impl<'c> Cluster<'c> {
     /// Fails if the node is unreachable.
     #[cfg_attr(doc, doc(hidden))]
     pub fn identity_at(&self, address: &str) -> Result<Option<[u64; 2]>> {
-        identity(&mut self.connect_to(address)?)
+        Ok(Greeting::ask(&mut self.connect_to(address)?)?.identity)
     }
 
     /// Sets the [weight](Metadata::weight) of the node at `address`. The setting lasts until the node restarts.
@@ -347,37 +347,21 @@ impl<'c> Cluster<'c> {
     }
 }
 
-/// Requests the cluster's identity from a server.
-pub(crate) fn identity(conn: &mut Conn) -> Result<Option<[u64; 2]>> {
-    match conn.call(&Request::Identity) {
-        Ok(reply) => match reply.response {
-            Response::Metadata {
-                failure_domain: high,
-                weight: low,
-            } => Ok(is_identity(high).then_some([high, low])),
-            _ => Err(protocol_error()),
-        },
-        // C dqlite does not support the request.
-        Err(error) if error.sqlite_code().is_some() => Ok(None),
-        Err(error) => Err(error),
-    }
-}
-
 /// Requests the members from a server.
 pub(crate) fn members(conn: &mut Conn) -> Result<Vec<Member>> {
     let Response::Servers { list } = conn.call(&Request::Cluster { format: 1 })?.response else {
         return Err(protocol_error());
     };
-    list.iter()
-        .map(|server| {
-            let address = str::from_utf8(server.address).map_err(|_| protocol_error())?;
-            Ok(Member {
-                id: server.id,
-                address: address.to_owned(),
-                role: server.role,
-            })
-        })
-        .collect()
+    list.iter().map(member).collect()
+}
+
+pub(crate) fn member(server: &dq_wire::response::ServerEntry<'_>) -> Result<Member> {
+    let address = str::from_utf8(server.address).map_err(|_| protocol_error())?;
+    Ok(Member {
+        id: server.id,
+        address: address.to_owned(),
+        role: server.role,
+    })
 }
 
 /// Lists the databases that a node has applied.

@@ -313,6 +313,11 @@ impl Conn {
         self.send_with(|protocol, out| protocol.send(request, out))
     }
 
+    /// Sends several requests at once. Each needs its own [`Conn::receive`].
+    pub(crate) fn send_all(&mut self, requests: &[Request<'_>]) -> Result<()> {
+        self.send_with(|protocol, out| requests.iter().for_each(|it| protocol.send(it, out)))
+    }
+
     /// Like [`Conn::send`], for a batch. [`Conn::receive_results`] returns its response.
     pub(crate) fn send_batch(&mut self, batch: &Batch<'_>) -> Result<()> {
         self.send_with(|protocol, out| protocol.send_batch(batch, out))
@@ -380,6 +385,20 @@ impl Conn {
     /// outcome is unknown, since the request has been sent.
     pub(crate) fn receive(&mut self) -> Result<Reply<'_>> {
         self.receive_with(RawReply::decode)
+    }
+
+    /// Like [`Conn::receive`], for a request that C dqlite may refuse. That leaves the connection usable.
+    pub(crate) fn receive_unless_refused(&mut self) -> Result<Option<Response<'_>>> {
+        if let Err(error) = self.fill() {
+            return Err(self.fail(error));
+        }
+        if self.protocol.peek_failure().is_none() {
+            return Ok(Some(self.receive()?.response));
+        }
+        self.protocol.raw_reply()?;
+        self.interrupt.lock().busy = false;
+        self.watched.iter().for_each(|watched| watched.end());
+        Ok(None)
     }
 
     /// Like [`Conn::receive`], for the response to a batch.

@@ -16,6 +16,9 @@
 //! dialled. If it reports a different one (say the store has a host name and the configuration an IP address), the
 //! client dials that address and asks again. With [`Config::read_only`], the first member that knows a leader is used.
 //!
+//! The same round trip asks for the server's members and identity. Whatever a server says counts only if the [`Roster`]
+//! admits it.
+//!
 //! Each probe runs on its own thread and rounds start on a timer, so an unresponsive member delays nobody: rounds skip
 //! it until its probe times out. Concurrent callers share the rounds, and all wake up when one succeeds.
 //!
@@ -37,7 +40,8 @@ use crate::address::endpoints;
 use crate::config::Config;
 use crate::conn::Conn;
 use crate::error::{Error, ErrorKind, Result};
-use crate::store::{Member, NodeStore};
+use crate::roster::{Contact, FOREIGN, Greeting, Roster};
+use crate::store::NodeStore;
 use crate::{Obstacle, lock};
 
 /// How long a leader may take to respond, on top of the network's delay, before the other members are asked.
@@ -75,9 +79,7 @@ pub(crate) struct Connector {
 pub(crate) struct Discovery {
     /// How to reach and probe the members.
     config: Config,
-    store: Box<dyn NodeStore>,
-    /// The members that the store contained at the first search.
-    seeds: Mutex<Vec<Member>>,
+    roster: Roster,
     state: Mutex<State>,
     watchdog: Watchdog,
 }
@@ -114,16 +116,19 @@ enum Probed {
         conn: Box<Conn>,
         round_trip: Duration,
     },
-    Follows(Option<Leader>),
+    Follows(Leader),
+    /// It names no leader, but these members may.
+    Leaderless(Vec<String>),
+    Foreign,
 }
 
 impl Connector {
-    pub(crate) fn new(config: Config, store: Box<dyn NodeStore>) -> Arc<Connector> {
-        Discovery::new(config.clone(), store).connector(config)
+    pub(crate) fn new(config: Config, roster: Roster) -> Arc<Connector> {
+        Discovery::new(config.clone(), roster).connector(config)
     }
 
-    pub(crate) fn store(&self) -> &dyn NodeStore {
-        &*self.discovery.store
+    pub(crate) fn roster(&self) -> &Roster {
+        &self.discovery.roster
     }
 
     /// Returns a connection to the leader. Its requests fail as soon as the watchdog finds that the leader was
@@ -161,11 +166,10 @@ impl Connector {
 }
 
 impl Discovery {
-    pub(crate) fn new(config: Config, store: Box<dyn NodeStore>) -> Arc<Discovery> {
+    pub(crate) fn new(config: Config, roster: Roster) -> Arc<Discovery> {
         Arc::new(Discovery {
             config,
-            store,
-            seeds: Mutex::default(),
+            roster,
             state: Mutex::default(),
             watchdog: Watchdog::default(),
         })
@@ -255,7 +259,7 @@ impl Discovery {
         let (sender, result) = mpsc::channel();
         let discovery = Arc::clone(self);
         let spawned = spawn(move || {
-            let probed = probe(&discovery.config, &address);
+            let probed = discovery.probe(&address);
             let mut state = lock(&discovery.state);
             let is_current = state.leader.as_ref() == Some(&address);
             match probed {
@@ -303,14 +307,7 @@ impl Discovery {
 
     /// Returns the addresses to ask: voters, standbys, spares.
     fn members(&self) -> Result<Vec<String>> {
-        let mut members = self.store.get()?;
-        // Always probe the seed addresses too, since every member in the store may have left the cluster since its last
-        // update.
-        let mut seeds = lock(&self.seeds);
-        if seeds.is_empty() {
-            seeds.clone_from(&members);
-        }
-        members.extend(seeds.iter().cloned());
+        let mut members = self.roster.get()?;
         members.sort_by_key(|member| member.role.to_wire());
         Ok(members.into_iter().map(|member| member.address).collect())
     }
@@ -354,7 +351,7 @@ impl Discovery {
         if !has_node {
             expand();
         }
-        let probed = probe(&self.config, address);
+        let probed = self.probe(address);
         if has_node && !matches!(probed, Ok(Probed::Leads { .. })) {
             expand();
         }
@@ -371,22 +368,59 @@ impl Discovery {
                 state.found = (!state.waiters.is_empty()).then_some(*conn);
                 return state.wake_all();
             }
-            Ok(Probed::Follows(Some(Leader { address, .. }))) => (
+            Ok(Probed::Follows(Leader { address, .. })) => (
                 format!("reports that {address} is the leader"),
                 None,
-                Some(address),
+                vec![address],
             ),
-            Ok(Probed::Follows(None)) => (
+            Ok(Probed::Leaderless(members)) => (
                 "knows no leader".to_owned(),
                 Some(Obstacle::KnowsNoLeader),
-                None,
+                members,
             ),
-            Err(error) => (error.to_string(), error.obstacle(), None),
+            Ok(Probed::Foreign) => (FOREIGN.to_owned(), None, Vec::new()),
+            Err(error) => (error.to_string(), error.obstacle(), Vec::new()),
         };
         log::debug!("{address}: {error}");
         search.in_flight.remove(address);
         search.errors.insert(address.to_owned(), (error, obstacle));
         self.enqueue(&mut state, named);
+    }
+
+    /// Asks a server who the leader is, and registers with it if it is the leader. In read-only mode, knowing a leader
+    /// is enough.
+    fn probe(&self, address: &str) -> Result<Probed> {
+        let (config, timeout) = (&self.config, self.config.probe_timeout());
+        let mut conn = Conn::connect(config, address, timeout, Some(timeout))?;
+        let began = Instant::now();
+        let mut greeting = Greeting::ask_with_leader(&mut conn)?;
+        let greeted = began.elapsed();
+        let contact = match receive_leader(&mut conn)? {
+            Some(leader) if leader.address == address => Contact::Leader,
+            Some(_) if config.read_only => Contact::Follower,
+            _ if !(self.roster).admit(config, address, &greeting, Contact::Passing) => {
+                return Ok(Probed::Foreign);
+            }
+            Some(leader) => return Ok(Probed::Follows(leader)),
+            None => {
+                // Only voters name the leader, and all those that the client knows may have been replaced.
+                let is_ours =
+                    greeting.identity.is_some() && greeting.identity == self.roster.identity();
+                let members =
+                    (greeting.members.into_iter()).filter(|_| is_ours && !config.read_only);
+                return Ok(Probed::Leaderless(members.map(|it| it.address).collect()));
+            }
+        };
+        let asked = Instant::now();
+        register(&mut conn)?;
+        // Take the faster of the two requests, in case the server stalled during one.
+        let round_trip = asked.elapsed().min(greeted);
+        greeting.is_c = !conn.has_exact_refusals;
+        if !self.roster.admit(config, address, &greeting, contact) {
+            return Ok(Probed::Foreign);
+        }
+        let conn = Box::new(conn);
+        Ok(Probed::Leads { conn, round_trip })
     }
 }
 
@@ -467,25 +501,6 @@ fn spawn(probe: impl FnOnce() + Send + 'static) -> io::Result<()> {
     crate::signals::spawn("dq-client-probe", probe)
 }
 
-/// Asks a server who the leader is, and registers with it if it is the leader. In read-only mode, knowing a leader is
-/// enough.
-fn probe(config: &Config, address: &str) -> Result<Probed> {
-    let timeout = config.probe_timeout();
-    let mut conn = Conn::connect(config, address, timeout, Some(timeout))?;
-    let began = Instant::now();
-    match leader(&mut conn)? {
-        Some(leader) if leader.address == address || config.read_only => {}
-        other => return Ok(Probed::Follows(other)),
-    }
-    let asked = Instant::now();
-    register(&mut conn)?;
-    Ok(Probed::Leads {
-        conn: Box::new(conn),
-        // Take the faster of the two requests, in case the server stalled during one.
-        round_trip: asked.elapsed().min(asked - began),
-    })
-}
-
 /// Sends CLIENT, which any server answers immediately and accepts repeatedly.
 fn register(conn: &mut Conn) -> Result<()> {
     let id = CLIENT_EXACT_REFUSALS;
@@ -497,7 +512,12 @@ fn register(conn: &mut Conn) -> Result<()> {
 
 /// Requests the leader from a server. Only voters report one.
 pub(crate) fn leader(conn: &mut Conn) -> Result<Option<Leader>> {
-    if let Response::Server { id, address } = conn.call(&Request::Leader)?.response
+    conn.send(&Request::Leader)?;
+    receive_leader(conn)
+}
+
+pub(crate) fn receive_leader(conn: &mut Conn) -> Result<Option<Leader>> {
+    if let Response::Server { id, address } = conn.receive()?.response
         && let Ok(address) = String::from_utf8(address.to_vec())
     {
         return Ok((!address.is_empty()).then_some(Leader { id, address }));

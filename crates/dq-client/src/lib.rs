@@ -139,7 +139,7 @@
 //   AsyncPool          async interface to the pool; asynchronous/
 //   Pool, Cluster      pooling, retries, membership; pool.rs, cluster.rs
 //   Session            one database on one connection: Transaction, Statement, Rows
-//   leader discovery   leader.rs, over a NodeStore; leader/watchdog.rs detects a failover
+//   leader discovery   leader.rs, over roster.rs; leader/watchdog.rs detects a failover
 //   connection         blocking stream with timeouts; conn.rs, address.rs
 //   protocol           sans-I/O state machine; protocol.rs, on dq-wire
 
@@ -169,6 +169,7 @@ mod pool;
 pub mod protocol;
 mod reports;
 mod retry;
+mod roster;
 mod row;
 mod rows;
 mod session;
@@ -213,6 +214,8 @@ pub use reports::{ActiveStatement, Database, DatabaseFile, Metadata, NodeStatus}
 pub use retry::RetryPolicy;
 #[doc(hidden)]
 pub use retry::{AttemptError, Attempts, RetryOn};
+#[doc(hidden)]
+pub use roster::{Identity, LocalNode, Roster};
 pub use row::{ColumnIndex, FromRow, Row};
 #[doc(hidden)]
 pub use rows::local;

@@ -8,8 +8,9 @@
 //! ```
 //!
 //! On checkout, the pool checks the socket to see that the server has not closed it. A session that has been idle for
-//! over a second also gets a health check, in which the server must confirm that it is still the leader. A session
-//! returns to the pool only if it has no outstanding response, no open transaction and no fatal error.
+//! over a second also gets a health check, in which the server must confirm that it is still the leader, and lists the
+//! members. A session returns to the pool only if it has no outstanding response, no open transaction and no fatal
+//! error.
 //!
 //! [`Pool::execute`], [`Pool::query`] and [`Pool::transaction`] retry statements that are known to have had no effect
 //! (see [`RetryPolicy`]). A write that loses its response first asks the leader whether it has committed. If even
@@ -26,7 +27,7 @@ use std::time::{Duration, Instant};
 pub use self::connection::Connection;
 use self::group::Idle;
 pub use self::group::PoolGroup;
-use crate::cluster::{self, Cluster};
+use crate::cluster::Cluster;
 use crate::config::Config;
 use crate::conn::Conn;
 use crate::error::{Error, ErrorKind, Outcome, Result};
@@ -34,6 +35,7 @@ use crate::gate::{Gate, Pass};
 use crate::leader::{self, Connector, IsCancelled};
 use crate::params::Params;
 use crate::retry::{AttemptError, Attempts, RetryPolicy};
+use crate::roster::{Contact, Greeting};
 use crate::row::{FromRow, Row};
 use crate::session::{Done, Session, no_row};
 use crate::sql::Script;
@@ -479,10 +481,17 @@ impl Pool {
         } else {
             let conn = connection.conn();
             // Use a short timeout, leaving time to find another server if this one hangs.
-            let asked = conn
-                .set_timeout(Some(config.probe_timeout()))
-                .and_then(|()| leader::leader(conn));
-            let leads = matches!(asked, Ok(Some(leader)) if config.read_only || leader.address == conn.address());
+            let asked = (conn.set_timeout(Some(config.probe_timeout())))
+                .and_then(|()| Greeting::ask_with_leader(conn))
+                .and_then(|greeting| Ok((greeting, leader::receive_leader(conn)?)));
+            let leads = match asked {
+                Ok((greeting, Some(leader)))
+                    if config.read_only || leader.address == conn.address() =>
+                {
+                    self.learn(conn, greeting)
+                }
+                _ => false,
+            };
             leads && conn.set_timeout(config.request_timeout).is_ok()
         };
         if !good {
@@ -532,22 +541,43 @@ impl Pool {
         Ok(session)
     }
 
+    /// Learns the members from an open session. Returns false if the client has moved to another cluster since.
+    fn learn(&self, conn: &Conn, mut greeting: Greeting) -> bool {
+        let (config, roster) = (self.config(), self.inner.connector.roster());
+        greeting.is_c = !conn.has_exact_refusals;
+        let contact = if config.read_only {
+            Contact::Follower
+        } else {
+            Contact::Leader
+        };
+        roster.admit(config, conn.address(), &greeting, contact)
+    }
+
     fn is_refresh_due(&self, refreshed: Option<Instant>) -> bool {
         let is_old = |last: Instant| last.elapsed() >= self.config().refresh_interval;
         self.follows_leader() && refreshed.is_none_or(is_old)
     }
 
-    /// Updates the node store from the leader once per refresh interval.
+    /// Asks for the members once per refresh interval, and saves them then or after a search has found new ones.
     fn refresh(&self, connection: &mut Connection) {
-        {
+        let is_due = {
             let mut refreshed = crate::lock(&self.inner.group.refreshed);
-            if !self.is_refresh_due(*refreshed) {
-                return;
+            let is_due = self.is_refresh_due(*refreshed);
+            if is_due {
+                *refreshed = Some(Instant::now());
             }
-            *refreshed = Some(Instant::now());
-        }
-        let members = cluster::members(connection.conn());
-        if let Err(error) = members.and_then(|members| self.inner.connector.store().set(&members)) {
+            is_due
+        };
+        let mut ask = || {
+            let conn = connection.conn();
+            let greeting = Greeting::ask(conn)?;
+            if !self.learn(conn, greeting) {
+                conn.mark_broken();
+            }
+            Ok(())
+        };
+        let asked = if is_due { ask() } else { Ok(()) };
+        if let Err(error) = asked.and_then(|()| self.inner.connector.roster().save(is_due)) {
             log::warn!("cannot update the node store: {error}");
         }
     }

@@ -136,7 +136,7 @@ impl Resolver {
             config
                 .gate
                 .as_ref()
-                .and_then(|_| connector.store().get().err())
+                .and_then(|_| connector.roster().given().err())
         };
         let is_over = || Instant::now() >= deadline || is_cancelled() || node_ended().is_some();
         while !is_cancelled() {

@@ -31,7 +31,7 @@ use std::time::{Duration, Instant};
 
 use dq_wire::Request;
 
-use super::{Discovery, Probed, deadline, probe, register, spawn};
+use super::{Discovery, Probed, deadline, register, spawn};
 use crate::conn::Conn;
 use crate::error::{Error, ErrorKind, Result};
 use crate::stream::Stream;
@@ -251,9 +251,9 @@ fn find_successor(discovery: &Arc<Discovery>, old: &str) -> Result<Option<String
     for member in others {
         let (discovery, old, sender) = (Arc::clone(discovery), old.to_owned(), sender.clone());
         let ask = move || {
-            let probed = match probe(&discovery.config, &member) {
-                Ok(Probed::Follows(Some(leader))) if leader.address != old => {
-                    probe(&discovery.config, &leader.address)
+            let probed = match discovery.probe(&member) {
+                Ok(Probed::Follows(leader)) if leader.address != old => {
+                    discovery.probe(&leader.address)
                 }
                 probed => probed,
             };

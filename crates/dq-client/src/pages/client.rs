@@ -10,14 +10,15 @@ use dq_wire::{Request, Response};
 use super::health::{Health, TIMEOUT_MAX};
 use super::keepalive::Keepalives;
 use super::{PageSession, Reads, Watermark};
-use crate::cluster::{list_databases, members};
+use crate::cluster::list_databases;
 use crate::config::Config;
 use crate::conn::Conn;
 use crate::error::{Error, ErrorKind};
 use crate::leader::{Connector, deadline};
 use crate::lock;
 use crate::protocol::Reply;
-use crate::store::{Member, NodeStore};
+use crate::roster::{Contact, FOREIGN, Greeting, Roster};
+use crate::store::NodeStore;
 
 /// The time that a node gets to respond even if the caller's deadline has passed, or the node is suspected.
 const GRACE: Duration = Duration::from_millis(250);
@@ -36,52 +37,18 @@ const COMMIT_TIME_PER_PAGE: Duration = Duration::from_millis(2);
 /// thread.
 #[derive(Clone)]
 pub struct PageClient {
-    nodes: Arc<Nodes>,
+    health: Arc<Mutex<Health>>,
     leader: Arc<Connector>,
     pub(super) keepalives: Arc<Keepalives>,
     watermark: Arc<Watermark>,
 }
 
-/// The nodes that the application has named, and the members that they have reported.
-struct Nodes {
-    named: Box<dyn NodeStore>,
-    reported: Mutex<Vec<Member>>,
-    health: Mutex<Health>,
-}
-
-impl Nodes {
-    fn all(&self) -> crate::Result<Vec<Member>> {
-        let mut all = self.named.get()?;
-        all.extend(lock(&self.reported).iter().cloned());
-        Ok(all)
-    }
-}
-
-/// The nodes, as the store in which a connector looks for the leader.
-struct Candidates(Arc<Nodes>);
-
-impl NodeStore for Candidates {
-    fn get(&self) -> crate::Result<Vec<Member>> {
-        self.0.all()
-    }
-
-    fn set(&self, members: &[Member]) -> crate::Result<()> {
-        *lock(&self.0.reported) = members.to_vec();
-        Ok(())
-    }
-}
-
 impl PageClient {
     /// Returns a client of the cluster that the nodes in `store` belong to. It learns of the other members from them.
     pub fn new(config: Config, store: impl NodeStore + 'static) -> PageClient {
-        let nodes = Arc::new(Nodes {
-            named: Box::new(store),
-            reported: Mutex::default(),
-            health: Mutex::default(),
-        });
         PageClient {
-            leader: Connector::new(config, Box::new(Candidates(nodes.clone()))),
-            nodes,
+            leader: Connector::new(config, Roster::given_by(store)),
+            health: Arc::default(),
             keepalives: Arc::default(),
             watermark: Arc::default(),
         }
@@ -122,6 +89,10 @@ impl PageClient {
 
     pub(super) fn config(&self) -> &Config {
         &self.leader.config
+    }
+
+    pub(super) fn roster(&self) -> &Roster {
+        self.leader.roster()
     }
 
     /// Opens a page session on a new connection: with the leader for a writer, and otherwise with any node.
@@ -174,8 +145,23 @@ impl PageClient {
         until: Instant,
     ) -> crate::Result<()> {
         conn.set_timeout(Some(self.timeout(conn, request, until)?))?;
-        conn.send_pages(request)
+        (self.refresh_before(request, conn))
+            .and_then(|()| conn.send_pages(request))
             .inspect_err(|error| self.record_if_timeout(conn, error))
+    }
+
+    /// Asks for the members once per refresh interval, since a connection can outlast all others that it began with.
+    fn refresh_before(&self, request: &PageRequest<'_>, conn: &mut Conn) -> crate::Result<()> {
+        let (config, roster) = (self.config(), self.roster());
+        if matches!(request, PageRequest::Pin { .. })
+            && roster.take_refresh(config.refresh_interval)
+        {
+            let greeting = Greeting::ask(conn)?;
+            if !roster.admit(config, conn.address(), &greeting, Contact::Follower) {
+                return Err(foreign(conn.address()));
+            }
+        }
+        Ok(())
     }
 
     /// Waits for the response. With `proves_health`, a success means that the node can start transactions.
@@ -203,7 +189,7 @@ impl PageClient {
 
     /// Returns the first node of the store, unless this connection leads there.
     pub(super) fn nearer_node(&self, conn: &Conn) -> Option<String> {
-        let first = self.nodes.named.get().ok()?.into_iter().next()?;
+        let first = self.roster().given().ok()?.into_iter().next()?;
         Some(first.address).filter(|address| address != conn.address())
     }
 
@@ -222,7 +208,7 @@ impl PageClient {
     ) -> crate::Result<Duration> {
         let (health, address, left) = (self.health(), conn.address(), time_left(until));
         let is_suspected = health.has_timed_out_since(address, conn.opened);
-        let is_alone = || lock(&self.nodes.reported).len() == 1;
+        let is_alone = || self.roster().member_count() == 1;
         let for_commit = self.config().acquire_timeout.max(GRACE);
         // The watchdog ends a writer's wait as soon as another node leads.
         Ok(match *request {
@@ -257,6 +243,7 @@ impl PageClient {
                     seen: None,
                 };
                 let pinned = (client.connect_to(&address, TIMEOUT_MAX))
+                    .and_then(|conn| conn.ok_or_else(|| foreign(&address)))
                     .and_then(|conn| client.open_on(conn, &database, false))
                     .and_then(|mut conn| conn.call_pages(&pin).map(drop));
                 if pinned.is_ok() {
@@ -266,32 +253,30 @@ impl PageClient {
         }
     }
 
-    fn connect_to(&self, address: &str, timeout: Duration) -> crate::Result<Conn> {
+    /// Connects to a node, and learns the members from it. Returns `None` if it belongs to another cluster.
+    fn connect_to(&self, address: &str, timeout: Duration) -> crate::Result<Option<Conn>> {
         let config = self.config();
-        Conn::connect(
-            config,
-            address,
-            config.dial_timeout.min(timeout),
-            Some(timeout),
-        )
+        let dial_timeout = config.dial_timeout.min(timeout);
+        let mut conn = Conn::connect(config, address, dial_timeout, Some(timeout))?;
+        let greeting = Greeting::ask(&mut conn)?;
+        let is_ours = (self.roster()).admit(config, address, &greeting, Contact::Follower);
+        Ok(is_ours.then_some(conn))
     }
 
     /// Connects to the first node that responds, starting with those that have not failed.
     fn connect_to_any(&self, until: Instant) -> crate::Result<Conn> {
-        let mut addresses = Vec::new();
-        for Member { address, .. } in self.nodes.all()? {
-            if !addresses.contains(&address) {
-                addresses.push(address);
-            }
-        }
+        let mut addresses = self.roster().addresses()?;
         self.health().rank(&mut addresses);
         let mut last = Error::new(ErrorKind::Closed, "the node store is empty");
-        let (mut refusal, mut has_timed_out) = (None, false);
+        let (mut refusal, mut stranger, mut has_timed_out) = (None, None, false);
         for address in addresses {
             let (began, timeout) = (Instant::now(), self.health().timeout(&address));
-            let conn = self.connect_to(&address, timeout.min(time_left(until)));
-            match conn.and_then(|conn| self.learn_members(conn)) {
-                Ok(conn) => return Ok(conn),
+            match self.connect_to(&address, timeout.min(time_left(until))) {
+                Ok(Some(conn)) => return Ok(conn),
+                Ok(None) => {
+                    last = foreign(&address);
+                    stranger = Some(foreign(&address));
+                }
                 Err(error) => last = error,
             }
             self.record_failure(&address, true);
@@ -307,12 +292,12 @@ impl PageClient {
             }
         }
         // Waiting for a failover cannot help if the nodes that are up reject the certificate.
-        Err(refusal.unwrap_or(last))
+        Err(refusal.or(stranger).unwrap_or(last))
     }
 
     pub(super) fn connect_to_leader(&self, until: Instant) -> crate::Result<Conn> {
         // Only voters name the leader, and the application may have named none.
-        if lock(&self.nodes.reported).is_empty() {
+        if self.roster().member_count() == 0 {
             self.connect_to_any(until)?;
         }
         let mut conn = self
@@ -327,18 +312,7 @@ impl PageClient {
                 }
             })?;
         conn.set_timeout(Some(time_left(until)))?;
-        self.learn_members(conn)
-    }
-
-    fn learn_members(&self, mut conn: Conn) -> crate::Result<Conn> {
-        self.refresh_members(&mut conn)?;
         Ok(conn)
-    }
-
-    pub(super) fn refresh_members(&self, conn: &mut Conn) -> crate::Result<Vec<Member>> {
-        let members = members(conn)?;
-        lock(&self.nodes.reported).clone_from(&members);
-        Ok(members)
     }
 
     /// Makes writers look for the leader again, and with `affects_readers`, makes readers prefer the other nodes.
@@ -350,8 +324,13 @@ impl PageClient {
     }
 
     fn health(&self) -> MutexGuard<'_, Health> {
-        lock(&self.nodes.health)
+        lock(&self.health)
     }
+}
+
+/// The error is transient, since a member may come back, or the client may move to that cluster.
+pub(super) fn foreign(address: &str) -> Error {
+    Error::new(ErrorKind::Io, format!("{address} {FOREIGN}"))
 }
 
 /// Rounded up to 10 ms, so that consecutive requests rarely have to change their socket's timeout.

@@ -8,11 +8,13 @@ use std::collections::BTreeMap;
 use dq_wire::pages::{Notification, PageRequest, READ_PAGES_MAX, VersionId};
 use dq_wire::{PAGE_SIZE, Request, Response};
 
+use super::client::foreign;
 use super::{PageClient, Update, lost_connection};
-use crate::cluster::{identity, list_databases, protocol_error};
+use crate::cluster::{list_databases, protocol_error};
 use crate::conn::Conn;
 use crate::error::Result;
 use crate::leader::deadline;
+use crate::roster::{Contact, Greeting};
 use crate::store::Member;
 
 /// The connections to a leader: one for the cluster's state, and one for each database.
@@ -51,7 +53,7 @@ impl Observer {
     /// # Errors
     /// The connection is lost.
     pub fn identity(&mut self) -> Result<Option<[u64; 2]>> {
-        identity(&mut self.leader)
+        Ok(self.greet()?.identity)
     }
 
     /// Returns the members, among which the client will look for the next leader.
@@ -59,7 +61,16 @@ impl Observer {
     /// # Errors
     /// The connection is lost.
     pub fn members(&mut self) -> Result<Vec<Member>> {
-        self.client.refresh_members(&mut self.leader)
+        Ok(self.greet()?.members)
+    }
+
+    fn greet(&mut self) -> Result<Greeting> {
+        let (greeting, client) = (Greeting::ask(&mut self.leader)?, &self.client);
+        let address = self.leader.address();
+        if !(client.roster()).admit(client.config(), address, &greeting, Contact::Leader) {
+            return Err(foreign(address));
+        }
+        Ok(greeting)
     }
 
     /// Returns an applied log index that includes every write acknowledged before the call.

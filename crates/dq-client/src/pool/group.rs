@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use super::{Inner, Pool};
 use crate::config::Config;
 use crate::leader::Discovery;
+use crate::roster::Roster;
 use crate::session::Session;
 use crate::store::NodeStore;
 use crate::stream::Stream;
@@ -61,7 +62,7 @@ impl PoolGroup {
             refreshed: Mutex::default(),
             #[cfg(feature = "tokio")]
             connecting: Arc::new(tokio::sync::Semaphore::new(CONNECTING_MAX)),
-            discovery: Discovery::new(config, Box::new(store)),
+            discovery: Discovery::new(config, Roster::saved_in(store)),
         })
     }
 

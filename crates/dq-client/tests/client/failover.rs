@@ -198,8 +198,8 @@ fn cancelled_search_lets_the_runtime_shut_down() {
 fn discovery_probes_are_shared_between_callers() {
     let probes = Arc::new(AtomicU32::new(0));
     let counted = Arc::clone(&probes);
-    let server = FakeServer::start(move |_| {
-        counted.fetch_add(1, SeqCst);
+    let server = FakeServer::start(move |request| {
+        (*request == Request::Leader).then(|| counted.fetch_add(1, SeqCst))?;
         let address = &b""[..];
         Some(Action::Send(response(&Response::Server { id: 0, address })))
     });

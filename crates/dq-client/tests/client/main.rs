@@ -9,4 +9,5 @@ mod derive_errors;
 mod failover;
 mod failures;
 mod fake;
+mod identity;
 mod outcomes;

@@ -227,7 +227,7 @@ fn success_response(request: &Request<'_>, address: &str) -> Vec<u8> {
         }),
         Request::Query { .. } | Request::QuerySql { .. } => rows(&[1], RowsEnd::Done),
         Request::Cluster { .. } => response(&Response::Servers { list: Vec::new() }),
-        Request::Describe { .. } => response(&Response::Metadata {
+        Request::Describe { .. } | Request::Identity => response(&Response::Metadata {
             failure_domain: 0,
             weight: 0,
         }),

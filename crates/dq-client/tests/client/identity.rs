@@ -1,0 +1,333 @@
+//! Which cluster a client talks to, when scripted servers change sides.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use dq_client::pages::PageClient;
+use dq_client::{
+    Cluster, Config, ErrorKind, Identity, LocalNode, MemStore, Member, Pool, Result, Role, Roster,
+};
+use dq_wire::response::ServerEntry;
+use dq_wire::{Request, Response};
+
+use crate::fake::{Action, FakeServer, config, refuse, response};
+
+const OURS: Identity = [0x6471_0000_0000_0001, 7];
+const RECOVERED: Identity = [OURS[0], 1 << 48 | 9];
+const OTHER: Identity = [0x6471_0000_0000_0002, 7];
+
+#[derive(Clone, Copy, PartialEq)]
+enum Kind {
+    Dq(Identity),
+    /// A dq node whose cluster has no identity yet.
+    Blank,
+    /// C dqlite 1.18, which refuses to tell an identity.
+    C,
+}
+
+struct Script {
+    kind: Kind,
+    leader: String,
+    members: Vec<(u64, String)>,
+}
+
+/// A server that closes its connections while it has no script.
+struct Node {
+    id: u64,
+    server: FakeServer,
+    script: Arc<Mutex<Option<Script>>>,
+}
+
+fn nodes<const N: usize>() -> [Node; N] {
+    std::array::from_fn(|index| {
+        let script = Arc::<Mutex<Option<Script>>>::default();
+        let current = Arc::clone(&script);
+        let server =
+            FakeServer::start(
+                move |request| match &*current.lock().expect("not poisoned") {
+                    Some(script) => script.respond(request),
+                    None => Some(Action::Close),
+                },
+            );
+        let id = index as u64 + 1;
+        Node { id, server, script }
+    })
+}
+
+impl Script {
+    fn respond(&self, request: &Request<'_>) -> Option<Action> {
+        let metadata = |[failure_domain, weight]: Identity| Response::Metadata {
+            failure_domain,
+            weight,
+        };
+        let members = self.members.iter().map(|(id, address)| ServerEntry {
+            id: *id,
+            address: address.as_bytes(),
+            role: Role::Voter,
+        });
+        let address = self.leader.as_bytes();
+        Some(Action::Send(response(&match (request, self.kind) {
+            (Request::Leader, _) => Response::Server { id: 1, address },
+            (Request::Cluster { .. }, _) => Response::Servers {
+                list: members.collect(),
+            },
+            (Request::Identity, Kind::Dq(identity)) => metadata(identity),
+            (Request::Identity, Kind::Blank) => metadata([0, 0]),
+            (Request::Identity, Kind::C) => {
+                return Some(refuse(1005, "unrecognized schema version"));
+            }
+            (&Request::Client { id }, Kind::Dq(_) | Kind::Blank) => {
+                Response::Welcome { heartbeat_ms: id }
+            }
+            _ => return None,
+        })))
+    }
+}
+
+impl Node {
+    fn run(&self, kind: Kind, leader: Option<&Node>, members: &[&Node]) {
+        *self.script.lock().expect("not poisoned") = Some(Script {
+            kind,
+            leader: leader.map(Node::address).unwrap_or_default(),
+            members: members.iter().map(|it| (it.id, it.address())).collect(),
+        });
+    }
+
+    fn lead(&self, kind: Kind, members: &[&Node]) {
+        self.run(kind, Some(self), members);
+    }
+
+    fn stop(&self) {
+        *self.script.lock().expect("not poisoned") = None;
+    }
+
+    fn address(&self) -> String {
+        self.server.address.clone()
+    }
+}
+
+/// Returns a pool that has reached the current leader, and opens a new connection for each call.
+fn pool(config: Config, given: &[&Node]) -> Pool {
+    let store = MemStore::new(given.iter().map(|it| it.address()));
+    let pool = config
+        .idle_timeout(Duration::ZERO)
+        .connect_lazy(store, "db");
+    eventually(|| pool.get().is_ok());
+    pool
+}
+
+/// Repeats an attempt whose short timeout a busy machine can exceed.
+#[track_caller]
+fn eventually(mut succeeds: impl FnMut() -> bool) {
+    assert!((0..200).any(|_| succeeds()));
+}
+
+/// The timeout leaves room for several surveys.
+fn hasty() -> Config {
+    config().acquire_timeout(Duration::from_millis(600))
+}
+
+#[track_caller]
+fn assert_refuses(pool: &Pool, foreign: &Node) {
+    let want = format!("{}: belongs to another cluster", foreign.address());
+    eventually(|| {
+        let error = pool.execute("INSERT", ()).expect_err("it has no leader");
+        assert_eq!(error.kind(), ErrorKind::NoLeader);
+        error.message().contains(&want)
+    });
+    assert_eq!(foreign.server.opened(), 0);
+}
+
+#[track_caller]
+fn assert_writes_to(pool: &Pool, leader: &Node) {
+    eventually(|| pool.execute("INSERT", ()).is_ok());
+    assert_eq!(leader.server.count("INSERT"), 1);
+}
+
+#[test]
+fn foreign_leader_is_refused_while_a_member_responds() {
+    for kind in [Kind::Dq(OTHER), Kind::Blank] {
+        let [a, b, c] = nodes();
+        a.lead(Kind::Dq(OURS), &[&a, &b, &c]);
+        let pool = pool(hasty(), &[&a]);
+        a.stop();
+        b.run(Kind::Dq(OURS), None, &[&a, &b, &c]);
+        c.lead(kind, &[&c]);
+        assert_refuses(&pool, &c);
+        b.lead(Kind::Dq(OURS), &[&a, &b, &c]);
+        assert_writes_to(&pool, &b);
+    }
+}
+
+#[test]
+fn cluster_at_a_removed_address_is_refused_while_all_members_are_down() {
+    let [a, removed] = nodes();
+    a.lead(Kind::Dq(OURS), &[&a]);
+    let pool = pool(hasty(), &[&removed, &a]);
+    a.stop();
+    removed.lead(Kind::Dq(OTHER), &[&removed]);
+    assert_refuses(&pool, &removed);
+}
+
+#[test]
+fn recovered_copy_of_a_removed_member_is_refused() {
+    let [a, b, removed] = nodes();
+    a.lead(Kind::Dq(OURS), &[&a, &b, &removed]);
+    let pool = pool(hasty(), &[&a]);
+    a.run(Kind::Dq(OURS), None, &[&a, &b]);
+    removed.lead(Kind::Dq(RECOVERED), &[&removed]);
+    assert_refuses(&pool, &removed);
+}
+
+#[test]
+fn recovery_is_followed_although_a_left_over_member_responds() {
+    let [a, b, c] = nodes();
+    a.lead(Kind::Dq(OURS), &[&a, &b, &c]);
+    let pool = pool(config(), &[&a]);
+    a.stop();
+    b.run(Kind::Dq(OURS), None, &[&a, &b, &c]);
+    c.lead(Kind::Dq(RECOVERED), &[&c]);
+    assert_writes_to(&pool, &c);
+}
+
+#[test]
+fn rebuilt_cluster_is_followed_and_reported_once() {
+    static REPORTS: Mutex<Vec<String>> = Mutex::new(Vec::new());
+    for kind in [Kind::Dq(OTHER), Kind::Blank] {
+        let [a, b] = nodes();
+        a.lead(Kind::Dq(OURS), &[&a, &b]);
+        let roster = Roster::new([a.address()]);
+        roster.report_with(|it| REPORTS.lock().expect("not poisoned").push(it.to_owned()));
+        let client = || {
+            Cluster::new(config(), roster.clone())
+                .leader()
+                .expect("found")
+        };
+        assert_eq!(client().address, a.address());
+        a.stop();
+        b.lead(kind, &[&b]);
+        for _ in 0..3 {
+            assert_eq!(client().address, b.address());
+        }
+        let reports = std::mem::take(&mut *REPORTS.lock().expect("not poisoned"));
+        assert!(
+            matches!(&reports[..], [one] if one.contains(&b.address())),
+            "{reports:?}"
+        );
+    }
+}
+
+#[test]
+fn member_without_an_identity_may_lead() {
+    for (kind, is_alone) in [(Kind::C, false), (Kind::C, true), (Kind::Blank, false)] {
+        let [a, b] = nodes();
+        a.lead(Kind::Dq(OURS), &[&a, &b]);
+        let pool = pool(config(), &[&a]);
+        a.run(Kind::Dq(OURS), Some(&b), &[&a, &b]);
+        b.lead(kind, &[&a, &b][usize::from(is_alone)..]);
+        assert_writes_to(&pool, &b);
+    }
+}
+
+#[test]
+fn client_of_c_dqlite_takes_any_leader() {
+    let [a, b] = nodes();
+    a.lead(Kind::C, &[&a]);
+    let pool = pool(config(), &[&a, &b]);
+    a.run(Kind::C, None, &[&a]);
+    b.lead(Kind::C, &[&b]);
+    assert_writes_to(&pool, &b);
+}
+
+/// A node in this process that knows these members and addresses.
+struct Local(Option<Identity>, Vec<Member>);
+
+impl LocalNode for Local {
+    fn members(&self) -> Result<Vec<Member>> {
+        Ok(self.1.clone())
+    }
+
+    fn identity(&self) -> Option<Identity> {
+        self.0
+    }
+}
+
+#[test]
+fn client_of_a_node_never_moves() {
+    for (identity, kind) in [(Some(OURS), Kind::Dq(OURS)), (None, Kind::C)] {
+        let [own, b] = nodes();
+        let members = [(own.id, &own), (0, &b)].map(|(id, node)| Member {
+            id,
+            address: node.address(),
+            role: Role::Voter,
+        });
+        let pool = hasty().connect_lazy(Roster::of_node(Local(identity, members.into())), "db");
+        for foreign in [Kind::Dq(RECOVERED), Kind::Blank] {
+            b.lead(foreign, &[&b]);
+            assert_refuses(&pool, &b);
+        }
+        b.lead(kind, &[&own, &b]);
+        assert_writes_to(&pool, &b);
+    }
+}
+
+#[test]
+fn member_that_names_no_leader_leads_to_the_others() {
+    let [a, b] = nodes();
+    a.lead(Kind::Dq(OURS), &[&a]);
+    let pool = pool(config(), &[&a]);
+    a.run(Kind::Dq(OURS), None, &[&a, &b]);
+    b.lead(Kind::Dq(OURS), &[&a, &b]);
+    assert_writes_to(&pool, &b);
+}
+
+#[test]
+fn unused_clients_share_what_another_has_learned() {
+    let [a, b] = nodes();
+    a.lead(Kind::Dq(OURS), &[&a, &b]);
+    let roster = Roster::new([a.address()]);
+    let unused = config().connect_lazy(roster.clone(), "db");
+    let pages = PageClient::new(hasty(), roster.clone());
+    Cluster::new(config(), roster).leader().expect("found");
+    a.lead(Kind::Dq(OTHER), &[&a]);
+    b.lead(Kind::Dq(OURS), &[&b]);
+    assert_writes_to(&unused, &b);
+
+    b.stop();
+    let want = format!("{} belongs to another cluster", a.address());
+    eventually(|| {
+        let error = pages.local_database_names().expect_err("no member is up");
+        error.message() == want
+    });
+    assert_eq!(a.server.opened(), 0);
+}
+
+#[test]
+fn greeting_takes_no_round_trip_of_its_own() {
+    // This server answers nothing until it has been asked for the leader.
+    let (address, mut held) = (Arc::new(Mutex::new(String::new())), Vec::new());
+    let own = Arc::clone(&address);
+    let server = FakeServer::start(move |request| {
+        let leader = own.lock().expect("not poisoned").clone();
+        let (kind, members) = (Kind::Dq(OURS), vec![(1, leader.clone())]);
+        let action = Script {
+            kind,
+            leader,
+            members,
+        }
+        .respond(request);
+        if let Some(Action::Send(bytes)) = action {
+            held.extend(bytes);
+        }
+        Some(Action::Send(match request {
+            Request::Leader | Request::Client { .. } => std::mem::take(&mut held),
+            _ => Vec::new(),
+        }))
+    });
+    address
+        .lock()
+        .expect("not poisoned")
+        .clone_from(&server.address);
+    let leader = Cluster::new(config(), server.store()).leader();
+    assert_eq!(leader.expect("found").address, server.address);
+}
