@@ -306,6 +306,9 @@ impl NodeBuilder {
             }
             _ => None,
         };
+        let mut reads = ReaderRegistry::new(readers.clone());
+        // The node's clients may start before the event loop's first turn has ended.
+        reads.follow(machine.driver(), machine.cluster_id());
         let mut event_loop = EventLoop::new(Parts {
             poll,
             waker: mailbox.waker(),
@@ -318,7 +321,7 @@ impl NodeBuilder {
             background: background.map_err(StartError::Io)?,
             peers,
             receiver,
-            reads: ReaderRegistry::new(readers.clone()),
+            reads,
             read_index,
             handshakes,
             dir,
@@ -348,7 +351,7 @@ impl NodeBuilder {
             meter: Meter::new(mailbox.clone(), host),
             mailbox,
             pipes,
-            readers: Readers::new(readers, pool_client, known),
+            readers: Readers::new(readers, pool_client, id, known),
             exit,
             temporary_dir: Mutex::default(),
         })))

@@ -25,7 +25,7 @@ use std::time::Duration;
 
 use dq_client::pages::PageClient;
 use dq_client::{
-    Column, Config, ErrorKind, FromRow, MemStore, NodeStore, Params, Pool, PoolGroup, Result, Row,
+    Column, Config, ErrorKind, FromRow, NodeStore, Params, Pool, PoolGroup, Result, Roster, Row,
     local,
 };
 
@@ -37,7 +37,7 @@ use connection::{Connection, Pace, ReadSet};
 pub(crate) use interrupter::CancelOnDrop;
 pub use interrupter::Interrupter;
 use mail::ReaderMail;
-use pools::Members;
+use pools::OwnNode;
 use shared::{Database, Shared};
 #[cfg(feature = "tokio")]
 pub use stream::WatchStream;
@@ -128,16 +128,23 @@ pub struct Readers {
     /// Settings of the connections to the leader.
     config: Arc<Config>,
     known: Arc<[String]>,
+    roster: Roster,
     pools: Arc<OnceLock<Arc<PoolGroup>>>,
     page_client: Arc<OnceLock<PageClient>>,
 }
 
 impl Readers {
-    pub(crate) fn new(shared: Arc<Shared>, config: Config, known: Vec<String>) -> Readers {
+    pub(crate) fn new(shared: Arc<Shared>, config: Config, id: u64, known: Vec<String>) -> Readers {
+        let known: Arc<[String]> = known.into();
         Readers {
+            roster: Roster::of_node(OwnNode {
+                id,
+                known: known.clone(),
+                shared: shared.clone(),
+            }),
             config: Arc::new(config.gate(shared.gate.clone())),
             shared,
-            known: known.into(),
+            known,
             pools: Arc::default(),
             page_client: Arc::default(),
         }
@@ -164,12 +171,10 @@ impl Readers {
         self.page_client.get_or_init(new)
     }
 
-    /// Returns a node store that begins with the leader that this node knows.
+    /// Returns a node store that begins with the leader that this node knows. Clients that use it stay within this
+    /// node's cluster.
     pub fn members(&self) -> impl NodeStore + use<> {
-        Members {
-            store: MemStore::new(self.known.iter().cloned()),
-            shared: self.shared.clone(),
-        }
+        self.roster.clone()
     }
 
     pub(crate) fn shared(&self) -> &Shared {

@@ -1,10 +1,10 @@
-//! What a node does for the pools in its process: it tells them the leader, and closes their idle connections.
+//! What a node does for the pools in its process: it tells them its cluster and the leader, and closes their idle connections.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crossbeam_channel::RecvTimeoutError;
-use dq_client::{MemStore, Member, NodeStore, PoolGroup, Result};
+use dq_client::{Identity, LocalNode, Member, PoolGroup, Result, Role};
 
 use super::mail::ReaderMail;
 use super::shared::Shared;
@@ -21,24 +21,39 @@ pub fn idle_connections_max(files: u64) -> usize {
     (files / 5).min(2048) as usize
 }
 
-/// The member list for clients in the node's process. Once the node has stopped, a search for the leader fails
-/// immediately.
-pub(super) struct Members {
-    pub(super) store: MemStore,
+/// What a node knows about its cluster, as last published by the event loop.
+#[derive(Debug, Default)]
+pub(super) struct ClusterView {
+    /// The leader, if the node has known one, followed by the members.
+    pub(super) members: Vec<Member>,
+    pub(super) identity: Option<Identity>,
+}
+
+/// The node, as the clients in its process see it. Once it has stopped, a search for the leader fails immediately.
+pub(super) struct OwnNode {
+    pub(super) id: u64,
+    /// The addresses that the node was started with, beginning with its own.
+    pub(super) known: Arc<[String]>,
     pub(super) shared: Arc<Shared>,
 }
 
-impl NodeStore for Members {
-    fn get(&self) -> Result<Vec<Member>> {
+impl LocalNode for OwnNode {
+    fn members(&self) -> Result<Vec<Member>> {
         self.shared.check_running()?;
         // A standby knows the leader but, as in C dqlite, does not tell clients.
-        let mut members = Vec::clone(&self.shared.members.load());
-        members.extend(self.store.get()?);
+        let mut members = self.shared.cluster.load().members.clone();
+        // A spare may have neither members nor an identity, and then recognises its cluster by being listed in it.
+        let mut own_id = Some(self.id);
+        members.extend(self.known.iter().map(|address| Member {
+            id: own_id.take().unwrap_or(0),
+            address: address.clone(),
+            role: Role::Voter,
+        }));
         Ok(members)
     }
 
-    fn set(&self, members: &[Member]) -> Result<()> {
-        self.store.set(members)
+    fn identity(&self) -> Option<Identity> {
+        self.shared.cluster.load().identity
     }
 }
 

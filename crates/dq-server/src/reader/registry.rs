@@ -11,9 +11,11 @@ use bytes::Bytes;
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use dq_client::{Member, Role};
 use dq_raft::Driver;
+use dq_raft::log::identity::ClusterId;
 use dq_vfs::Version;
 
 use super::invalidation::{Bell, Confirmation, WatchId, Watched, Watches};
+use super::pools::ClusterView;
 use super::shared::{Database, PinState, ReaderPin, Shared, WatchCounts, push_live};
 use crate::io::sys::clock::now_micros;
 use crate::node::request::read_confirmation::{NoReadIndex, ReadId};
@@ -96,8 +98,10 @@ pub(crate) struct ReaderRegistry {
     databases: HashMap<Bytes, Opened>,
     /// Stays set when they are forgotten, because the published lease must still be kept up to date.
     has_opened: bool,
-    /// The term whose leader has been published.
-    followed_term: u64,
+    /// The last leader that the node has known, and its term.
+    followed: Option<(u64, Member)>,
+    /// The index of the committed configuration and the identity, as they were last published.
+    published: Option<(u64, Option<ClusterId>)>,
     /// The watched queries, by database.
     watches: HashMap<Bytes, Watches>,
     confirmation: Confirmation,
@@ -129,7 +133,8 @@ impl ReaderRegistry {
             shared,
             databases: HashMap::new(),
             has_opened: false,
-            followed_term: 0,
+            followed: None,
+            published: None,
             watches: HashMap::new(),
             confirmation: Confirmation::default(),
             waiting: HashMap::new(),
@@ -173,25 +178,29 @@ impl ReaderRegistry {
         all
     }
 
-    /// Tells the node's pools about a new leader.
-    pub(crate) fn follow(&mut self, driver: &Driver) {
-        if driver.term() != self.followed_term
+    /// Tells the node's clients about a new leader, new members or the cluster's identity.
+    pub(crate) fn follow(&mut self, driver: &Driver, cluster: Option<ClusterId>) {
+        if (self.followed.as_ref()).is_none_or(|(term, _)| *term != driver.term())
             && let Some((id, address)) = driver.leader()
         {
-            self.followed_term = driver.term();
-            let mut members = vec![Member {
-                id,
-                address,
-                role: Role::Voter,
-            }];
-            let servers = driver.configuration().servers.iter();
-            members.extend(servers.map(|it| Member {
-                id: it.id,
-                address: it.address.clone(),
-                role: it.role,
-            }));
-            self.shared.members.store(Arc::new(members));
+            let role = Role::Voter;
+            self.followed = Some((driver.term(), Member { id, address, role }));
+            self.published = None;
         }
+        let current = (driver.committed_configuration().1, cluster);
+        if self.published.replace(current) == Some(current) {
+            return;
+        }
+        let mut members = Vec::from_iter(self.followed.iter().map(|(_, it)| it.clone()));
+        let servers = driver.configuration().servers.iter();
+        members.extend(servers.map(|it| Member {
+            id: it.id,
+            address: it.address.clone(),
+            role: it.role,
+        }));
+        let identity = cluster.map(|it| it.0);
+        let view = ClusterView { members, identity };
+        self.shared.cluster.store(Arc::new(view));
     }
 
     /// Publishes a database's new version. Returns the reads that now pin an old one.

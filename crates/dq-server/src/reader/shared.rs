@@ -18,12 +18,13 @@ use atomic_waker::AtomicWaker;
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use dq_client::gate::Gate;
-use dq_client::{Error, ErrorKind, Member, Result};
+use dq_client::{Error, ErrorKind, Result};
 use dq_vfs::{InterruptHandle, Version, Vfs};
 
 use super::allowance::Allowance;
 use super::connection::Connection;
 use super::mail::ReaderMail;
+use super::pools::ClusterView;
 use super::registry::{ConfirmationReceiver, ConfirmationSender};
 #[cfg(feature = "tokio")]
 use super::threads::ReadThreads;
@@ -52,8 +53,7 @@ pub(crate) struct Shared {
     stopped: OnceLock<String>,
     /// A channel whose sender is dropped then.
     stop_signal: (Mutex<Option<Sender<()>>>, Receiver<()>),
-    /// The last leader that the node knew, followed by the members at that time.
-    pub(super) members: ArcSwap<Vec<Member>>,
+    pub(super) cluster: ArcSwap<ClusterView>,
     pub(super) slow_log: Option<SlowLog>,
     /// Admits the calls of the node's pools.
     pub(crate) gate: Arc<Gate>,
@@ -175,7 +175,7 @@ impl Shared {
             is_left_behind: AtomicBool::new(false),
             stopped: OnceLock::new(),
             stop_signal: (Mutex::new(Some(running)), stopped),
-            members: ArcSwap::default(),
+            cluster: ArcSwap::default(),
             slow_log: settings.slow_statement_ms.map(|ms| SlowLog {
                 from: Duration::from_millis(ms),
                 node: node.clone(),

@@ -420,7 +420,8 @@ impl EventLoop {
         if self.parts.node.driver().leadership().is_none() {
             self.parts.peers.stop_keepalive();
         }
-        self.parts.reads.follow(self.parts.node.driver());
+        let node = &self.parts.node;
+        self.parts.reads.follow(node.driver(), node.cluster_id());
         let held = self.parts.node.held_bytes();
         self.heap.trim_after_peak(self.sockets.len(), held);
         // No timer is needed, because heartbeats wake the loop. If the disk hangs, no further report is requested.
