@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 use std::{io, thread};
 
-use dq_client::MemStore;
+use dq_client::Roster;
 use dq_client::pages::{PageClient, Reads};
 use dq_sqlite_vfs::{Cache, Error, PAGE_SIZE, Session, Source, VersionId};
 use fuser::{Errno, INodeNo};
@@ -105,13 +105,13 @@ impl Database {
 impl Cluster {
     pub(crate) fn new(
         options: Options,
+        roster: Roster,
         supervisor: Arc<dyn Supervisor>,
     ) -> io::Result<Arc<Cluster>> {
-        let nodes = || MemStore::new(options.nodes.clone());
         let cluster = Cluster {
-            client: PageClient::new(options.config.clone(), nodes()),
+            client: PageClient::new(options.config.clone(), roster.clone()),
             reads: options.reads,
-            leader: dq_client::Cluster::new(options.config, nodes()),
+            leader: dq_client::Cluster::new(options.config, roster),
             prefix: options.prefix,
             cache: Cache::new(options.cache_pages),
             supervisor,

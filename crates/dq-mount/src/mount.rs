@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::{fs, io, thread};
 
+use dq_client::Roster;
 use dq_client::pages::Reads;
 use fuser::{MountOption, Session, SessionACL, SessionUnmounter};
 
@@ -63,6 +64,21 @@ impl Mount {
         options: Options,
         supervisor: Arc<dyn Supervisor>,
     ) -> io::Result<Mount> {
+        let roster = Roster::new(options.nodes.clone());
+        Mount::with_roster(directory, options, roster, supervisor)
+    }
+
+    /// Like [`Mount::new`], for a process with other clients of the cluster. `roster` takes the place of [`Options::nodes`].
+    ///
+    /// # Errors
+    /// See [`Mount::new`].
+    #[doc(hidden)]
+    pub fn with_roster(
+        directory: &Path,
+        options: Options,
+        roster: Roster,
+        supervisor: Arc<dyn Supervisor>,
+    ) -> io::Result<Mount> {
         let explain = |error: io::Error, advice: &str| {
             let cause = error.to_string();
             let message = format!(
@@ -73,7 +89,8 @@ impl Mount {
             io::Error::new(error.kind(), message)
         };
         let local = Local::new(directory).map_err(|error| explain(error, ""))?;
-        let cluster = Cluster::new(options, supervisor).map_err(|error| explain(error, ""))?;
+        let cluster =
+            Cluster::new(options, roster, supervisor).map_err(|error| explain(error, ""))?;
         cluster
             .list()
             .map_err(|error| explain(io::Error::other(error), ""))?;

@@ -2,10 +2,11 @@
 
 use std::error::Error;
 use std::path::PathBuf;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use clap::Args;
-use dq_client::{Cluster, Config, ErrorKind, MemStore, Member, Obstacle};
+use dq_client::{Cluster, Config, ErrorKind, Member, Obstacle, Roster};
 use dq_server::{TlsConfig, TlsError};
 
 use crate::Result;
@@ -16,6 +17,11 @@ pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long commands that need a leader look for one. Any election is over by then.
 pub(crate) const LEADER_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// How often the pools that `exec` polls with ask for the members. Its other clients may be idle for months, and a script
+/// can replace all members within the default interval.
+#[cfg(target_os = "linux")]
+pub(crate) const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Why a client finds no leader through a standby or a spare. C dqlite behaves the same way.
 const ONLY_VOTERS: &str = "Only voters tell clients who the leader is";
@@ -29,6 +35,8 @@ pub(crate) struct Target {
     pub(crate) server: Vec<String>,
     #[command(flatten)]
     pub(crate) tls: Tls,
+    #[arg(skip)]
+    roster: OnceLock<Roster>,
 }
 
 impl Target {
@@ -40,9 +48,11 @@ impl Target {
             .attempt_timeout(LEADER_TIMEOUT))
     }
 
-    /// Returns the members given on the command line.
-    pub(crate) fn store(&self) -> MemStore {
-        MemStore::new(self.server.iter().cloned())
+    /// Returns the list of members that all clients of this command share. It starts with those on the command line.
+    pub(crate) fn store(&self) -> Roster {
+        self.roster
+            .get_or_init(|| Roster::new(&self.server))
+            .clone()
     }
 
     pub(crate) fn cluster(&self) -> Result<Cluster<'static>> {

@@ -1,6 +1,6 @@
 //! The environment variables. An empty one counts as unset.
 
-use dq_client::{Config, MemStore, Rights, TlsConfig};
+use dq_client::{Config, Rights, Roster, TlsConfig};
 use dq_sqlite_vfs::environment::{self, number, variable};
 use dq_sqlite_vfs::{Error, Reads};
 use dq_wire::codes::CANTOPEN;
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 pub(crate) struct Settings {
     pub(crate) config: Config,
-    pub(crate) nodes: MemStore,
+    pub(crate) nodes: Roster,
     pub(crate) cache_pages: usize,
 }
 
@@ -35,9 +35,14 @@ impl Settings {
         if let Some(tls) = tls()? {
             config = config.tls(tls);
         }
+        let nodes = Roster::new(nodes);
+        nodes.report_with(crate::stderr::report);
+        if let Some(identity) = variable(lease::CLUSTER_VARIABLE) {
+            nodes.inherit(&identity.to_string_lossy());
+        }
         Ok(Settings {
             config,
-            nodes: MemStore::new(nodes),
+            nodes,
             cache_pages: environment::cache_pages().map_err(invalid)?,
         })
     }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use dq_client::pages::{Observer, PageClient};
-use dq_client::{Config, MemStore, Pool};
+use dq_client::{Config, Pool, Roster};
 use dq_raft::log::identity::ClusterId;
 use dq_server::metrics::BackupMetrics;
 
@@ -21,6 +21,7 @@ const PIN_TIME_MAX: Duration = Duration::from_secs(5);
 
 pub(super) struct RemoteSource {
     config: Config,
+    roster: Roster,
     client: PageClient,
     /// Advances when the leader may have another history, so that the writer checks the store again. An election does
     /// not advance it.
@@ -43,9 +44,10 @@ struct State {
 
 impl RemoteSource {
     pub(super) fn connect(config: Config, servers: &[String]) -> Result<RemoteSource> {
-        let config = within(config, LEADER_TIMEOUT);
+        let (config, roster) = (within(config, LEADER_TIMEOUT), Roster::new(servers));
         let source = RemoteSource {
-            client: PageClient::new(config.clone(), MemStore::new(servers.iter().cloned())),
+            client: PageClient::new(config.clone(), roster.clone()),
+            roster,
             config,
             term: AtomicU64::new(0),
             state: Mutex::default(),
@@ -159,12 +161,8 @@ impl Source for RemoteSource {
     }
 
     fn leases(&self) -> Result<Pool> {
-        let members = self.with_leader(|_, leader| Ok(leader.members()?))?;
-        let store = MemStore::new(members.into_iter().map(|member| member.address));
-        Ok(self
-            .config
-            .clone()
-            .connect(store, dq_wire::lease::DATABASE)?)
+        let (config, roster) = (self.config.clone(), self.roster.clone());
+        Ok(config.connect(roster, dq_wire::lease::DATABASE)?)
     }
 
     fn report(&self, progress: &Progress) {

@@ -15,17 +15,14 @@ use crate::connect::quick;
 /// Returns a function that lists the file names of the program's databases.
 pub(super) fn lister(exec: &Exec) -> Result<impl Fn() -> dq_client::Result<Vec<String>> + use<>> {
     let (config, rights) = (quick(exec.target.tls.client()?), rights(exec)?);
-    let (nodes, prefix) = (exec.target.server.clone(), exec.prefix.clone());
+    let (nodes, prefix) = (exec.target.store(), exec.prefix.clone());
     // --single and --import must not take an existing database for missing.
     let is_local = exec.reads()? == Reads::Local
         && exec.single.is_none()
         && !exec.import
         && exec.volume.database().is_none();
     Ok(move || {
-        let list = |reads| {
-            let nodes = dq_client::MemStore::new(nodes.clone());
-            stubs::list(config.clone(), nodes, &rights, &prefix, reads)
-        };
+        let list = |reads| stubs::list(config.clone(), nodes.clone(), &rights, &prefix, reads);
         if is_local && let Ok(names) = list(Reads::Local) {
             return Ok(names);
         }

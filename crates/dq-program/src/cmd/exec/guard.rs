@@ -17,6 +17,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
+use dq_client::Roster;
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use nix::libc;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -43,12 +44,17 @@ const SIGNAL: u8 = 0;
 const DEADLINE: u8 = 1;
 /// The response to [`is_exec_alive`].
 const ALIVE: u8 = 2;
+/// Eight bytes of a text that ends with a NUL: the cluster's identity and its addresses, separated by commas.
+const CLUSTER: u8 = 3;
 
 /// A guard that has not started yet.
 pub(super) struct Guard {
     /// The program inherits its environment and working directory. Any arguments are those of a [`Release`].
     pub(super) command: Command,
     control: Arc<Control>,
+    roster: Roster,
+    /// What the guard has last been told about the cluster.
+    told: String,
 }
 
 /// The connection to the guard.
@@ -63,7 +69,7 @@ pub(super) struct Control {
 }
 
 impl Guard {
-    pub(super) fn new() -> Result<Guard> {
+    pub(super) fn new(roster: Roster) -> Result<Guard> {
         // The process ids of another namespace would name the wrong processes.
         if fs::read_link("/proc/self").ok() != Some(Pid::this().to_string().into()) {
             bail!("cannot track the program's processes: mount /proc for this PID namespace");
@@ -80,7 +86,12 @@ impl Guard {
             })
         };
         let control = Arc::new(Control::new(socket)?);
-        Ok(Guard { command, control })
+        Ok(Guard {
+            command,
+            control,
+            roster,
+            told: String::new(),
+        })
     }
 
     pub(super) fn control(&self) -> Arc<Control> {
@@ -99,6 +110,7 @@ impl Guard {
             }
         }
         self.control.start_sending_deadlines();
+        self.tell_cluster()?;
         let guard = self.command.arg("--").args(program).spawn();
         let mut guard = guard.map_err(|error| format!("cannot start /proc/self/exe: {error}"))?;
         // A request to stop that the program cannot handle, because it is paused.
@@ -118,6 +130,7 @@ impl Guard {
                 }
                 None => self.control.confirm_if_asked(),
             }
+            self.tell_cluster()?;
             if let Some((signal, is_for_program)) = signals.next(TICK) {
                 if is_for_program {
                     self.control.signal(signal);
@@ -136,6 +149,27 @@ impl Guard {
             }
         }
     }
+
+    /// Keeps the guard up to date, which may have to release the lease long after all members have been replaced.
+    fn tell_cluster(&mut self) -> Result<()> {
+        let addresses = self.roster.addresses()?.join(",");
+        let text = format!("{},{addresses}", self.roster.identity_text());
+        if text != self.told {
+            self.control.send_cluster(&text);
+            self.told = text;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the roster that the [`CLUSTER`] messages with these bytes describe.
+fn roster_from(received: &[u8]) -> Roster {
+    let text = String::from_utf8_lossy(received);
+    let mut items = text.trim_end_matches('\0').split(',');
+    let identity = items.next().unwrap_or_default();
+    let roster = Roster::new(items);
+    roster.inherit(identity);
+    roster
 }
 
 impl Control {
@@ -194,6 +228,17 @@ impl Control {
         }
     }
 
+    fn send_cluster(&self, text: &str) {
+        let mut messages = Vec::new();
+        for part in [text.as_bytes(), b"\0"].concat().chunks(8) {
+            messages.push(CLUSTER);
+            messages.extend(part);
+        }
+        messages.resize(messages.len().next_multiple_of(9), 0);
+        // A single write, so that no other thread's message gets in between.
+        let _ = (&self.socket).write_all(&messages);
+    }
+
     fn send(&self, kind: u8, value: u64) {
         let mut message = [kind; 9];
         message[1..].copy_from_slice(&value.to_le_bytes());
@@ -213,14 +258,15 @@ pub(crate) fn main() -> ExitCode {
     let mut arguments = std::env::args_os().skip(1);
     let descriptor = arguments.next().and_then(|it| it.to_str()?.parse().ok());
     let release = Vec::from_iter(arguments.by_ref().take_while(|it| it != "--"));
-    let status = supervise(descriptor, arguments);
+    let mut cluster = Vec::new();
+    let status = supervise(descriptor, arguments, &mut cluster);
     kill_descendants();
     match status {
         Ok(Some(status)) => return ExitCode::from(status),
         Ok(None) => {
             log::error!("dq-server exec has died, so the program was killed");
             if !release.is_empty()
-                && let Err(error) = release_when_gone(&release)
+                && let Err(error) = release_when_gone(&release, roster_from(&cluster))
             {
                 log::warn!("cannot release the lease, so it has to expire: {error}");
             }
@@ -230,7 +276,7 @@ pub(crate) fn main() -> ExitCode {
     ExitCode::from(FAILED)
 }
 
-fn release_when_gone(options: &[OsString]) -> Result<()> {
+fn release_when_gone(options: &[OsString], roster: Roster) -> Result<()> {
     let start = Instant::now();
     while reap(|_, _| {}) {
         if start.elapsed() > GRACE {
@@ -238,13 +284,14 @@ fn release_when_gone(options: &[OsString]) -> Result<()> {
         }
         kill_descendants();
     }
-    Release::run(options)
+    Release::run(options, roster)
 }
 
-/// Returns the program's exit status, or `None` if `exec` has died.
+/// Returns the program's exit status, or `None` if `exec` has died. `cluster` receives the latest [`CLUSTER`] text.
 fn supervise(
     descriptor: Option<i32>,
     mut arguments: impl Iterator<Item = OsString>,
+    cluster: &mut Vec<u8>,
 ) -> Result<Option<u8>> {
     let (Some(descriptor @ 3..), Some(program)) = (descriptor, arguments.next()) else {
         bail!("only `dq-server exec` starts {NAME}");
@@ -279,6 +326,11 @@ fn supervise(
             let value = u64::from_le_bytes(value);
             if kind == DEADLINE {
                 deadline = value;
+            } else if kind == CLUSTER {
+                if cluster.ends_with(&[0]) {
+                    cluster.clear();
+                }
+                cluster.extend(value.to_le_bytes());
             } else if value == Signal::SIGKILL as u64 {
                 return Ok(Some(128 + Signal::SIGKILL as u8));
             } else if ended.is_none() {

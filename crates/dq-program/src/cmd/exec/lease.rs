@@ -12,7 +12,7 @@ use std::thread;
 use std::time::Duration;
 
 use clap::Parser;
-use dq_client::{Pool, RetryPolicy};
+use dq_client::{Config, Pool, RetryPolicy, Roster};
 use dq_wire::codes::{ERROR, FULL};
 pub(super) use dq_wire::lease::DATABASE;
 use dq_wire::lease::Fence;
@@ -22,7 +22,7 @@ use super::guard::{Control, now_ms};
 use super::{Exec, TICK};
 use crate::Result;
 use crate::cmd::volume::instances;
-use crate::connect::{LEADER_TIMEOUT, Target, quick};
+use crate::connect::{LEADER_TIMEOUT, REFRESH_INTERVAL, Target, Tls, quick};
 
 /// How often a standby reads the lease.
 pub(super) const POLL: Duration = Duration::from_millis(250);
@@ -90,16 +90,19 @@ impl Candidate {
         let duration_ms = exec.lease.as_millis() as u64;
         let timeout = Duration::from_millis(intervals(REQUEST_TIMEOUT, duration_ms));
         let config = quick(exec.target.tls.client()?).retry(RetryPolicy::never());
-        let pool = |timeout| {
-            let config = config.clone().request_timeout(Some(timeout));
+        let pool = |config: Config, timeout| {
+            let config = config.request_timeout(Some(timeout));
             config.connect_lazy(exec.target.store(), DATABASE)
         };
         let random = generate(&SystemRandom::new()).map_err(|_| "no random numbers")?;
         let random = u64::from_le_bytes(random.expose());
         let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
         Ok(Candidate {
-            pool: pool(LEADER_TIMEOUT),
-            holder_pool: pool(timeout.min(LEADER_TIMEOUT)),
+            pool: pool(
+                config.clone().refresh_interval(REFRESH_INTERVAL),
+                LEADER_TIMEOUT,
+            ),
+            holder_pool: pool(config, timeout.min(LEADER_TIMEOUT)),
             name: format!("{}{name}", exec.prefix),
             id: format!("{}/{}/{random:016x}", host.trim(), std::process::id()),
             duration_ms,
@@ -123,11 +126,7 @@ impl Candidate {
 
     /// Returns the options of a [`Release`] of this instance's lease.
     pub(super) fn release_options(&self, target: &Target) -> Result<Vec<OsString>> {
-        let options = [
-            ("server", &target.server.join(",")),
-            ("lease", &self.name),
-            ("holder", &self.id),
-        ];
+        let options = [("lease", &self.name), ("holder", &self.id)];
         let mut options =
             Vec::from(options.map(|(name, value)| format!("--{name}={value}").into()));
         for (name, (_, path)) in ["--tls-cert", "--tls-key", "--tls-ca"]
@@ -322,7 +321,7 @@ impl Drop for Lease {
 #[command(no_binary_name = true)]
 pub(super) struct Release {
     #[command(flatten)]
-    target: Target,
+    tls: Tls,
     #[arg(long)]
     lease: String,
     #[arg(long)]
@@ -331,13 +330,9 @@ pub(super) struct Release {
 
 impl Release {
     /// Takes the result of [`Candidate::release_options`].
-    pub(super) fn run(options: &[OsString]) -> Result<()> {
-        let Release {
-            target,
-            lease,
-            holder,
-        } = Release::try_parse_from(options)?;
-        let pool = quick(target.tls.client()?).connect_lazy(target.store(), DATABASE);
+    pub(super) fn run(options: &[OsString], roster: Roster) -> Result<()> {
+        let Release { tls, lease, holder } = Release::try_parse_from(options)?;
+        let pool = quick(tls.client()?).connect_lazy(roster, DATABASE);
         if pool.execute(RELEASE, (&lease, &holder))?.rows_affected == 1 {
             log::info!("released the lease {lease:?}");
         }

@@ -107,7 +107,7 @@ impl Exec {
         // It may be in a dead mount, and has no path once that is detached.
         let current = std::env::current_dir().ok();
         let directory = directory::prepare(self, current.as_deref())?;
-        let mut guard = Guard::new()?;
+        let mut guard = Guard::new(self.target.store())?;
         raise_descriptor_limit(&mut guard.command)?;
         if let Some(current) = current.filter(|it| it.starts_with(&directory)) {
             // An inherited working directory would be the one underneath the mount.
@@ -230,12 +230,13 @@ impl Exec {
                 .client()?
                 .acquire_timeout(timeout)
                 .fence(fence),
-            nodes: self.target.server.clone(),
+            nodes: Vec::new(),
             reads: self.reads()?,
             prefix: self.prefix.clone(),
             cache_pages: environment::cache_pages()?,
         };
-        Ok(Some(Mount::new(directory, options, control.clone())?))
+        let mount = Mount::with_roster(directory, options, self.target.store(), control.clone())?;
+        Ok(Some(mount))
     }
 }
 

@@ -79,9 +79,11 @@ impl Preload {
         if let Some(others) = env::var_os("LD_PRELOAD") {
             libraries.extend([":".into(), others]);
         }
+        let roster = exec.target.store();
         command
             .env("LD_PRELOAD", libraries)
-            .env("DQ_SERVER", exec.target.server.join(","))
+            .env("DQ_SERVER", roster.addresses()?.join(","))
+            .env(lease::CLUSTER_VARIABLE, roster.identity_text())
             .env("DQ_SQLITE_DIR", &self.directory)
             .env("DQ_SQLITE_READS", exec.reads()?.name())
             .env("DQ_EXEC_DIR", &self.directory)

@@ -13,7 +13,7 @@ use dq_wire::lease::DATABASE;
 use serde::Serialize;
 
 use crate::Result;
-use crate::connect::{Target, quick};
+use crate::connect::{REFRESH_INTERVAL, Target, quick};
 
 const INTERVAL: Duration = Duration::from_secs(3);
 
@@ -37,6 +37,7 @@ impl Registration {
         metrics: Arc<Metrics>,
     ) -> Result<Registration> {
         let config = quick(target.tls.client()?).retry(RetryPolicy::never());
+        let config = config.refresh_interval(REFRESH_INTERVAL);
         let pool = config.connect_lazy(target.store(), DATABASE);
         let row = [id, database].map(str::to_owned);
         let mut is_listed = renew(&pool, &row, false);
