@@ -26,6 +26,7 @@ mod kernel_pages;
 mod membership;
 mod metrics;
 mod operating;
+mod own_cluster;
 mod point_in_time;
 mod promises;
 mod recovery;

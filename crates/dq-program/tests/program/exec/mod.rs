@@ -6,6 +6,7 @@ pub(crate) mod relay;
 mod single;
 mod volume;
 mod volume_backup;
+mod walk;
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Write};

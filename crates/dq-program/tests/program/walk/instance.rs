@@ -26,7 +26,7 @@ pub(super) struct Instance {
     pub(super) id: u64,
     pub(super) address: String,
     http: String,
-    join: Option<String>,
+    pub(super) join: Option<String>,
     is_embedded: bool,
     dir: TempDir,
     state: State,
@@ -34,10 +34,10 @@ pub(super) struct Instance {
 
 impl Instance {
     /// Starts an instance in an empty directory.
-    pub(super) fn new(is_embedded: bool, join: Option<String>) -> Instance {
+    pub(super) fn new(is_embedded: bool, address: String, join: Option<String>) -> Instance {
         let mut instance = Instance {
             id: 0,
-            address: free_address().expect("a port"),
+            address,
             http: free_address().expect("a port"),
             join,
             is_embedded,

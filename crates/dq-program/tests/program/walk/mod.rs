@@ -1,20 +1,28 @@
 //! A random walk between one and five members, by an operator who does whatever `status` and refusals advise.
 //!
+//! Clients run throughout. Once the original member has gone, another cluster starts at its address, and must get no writes.
+//!
 //! `DQ_SEED` chooses the walk, and `DQ_WALK_STEPS` its length. Elections are not seeded, so the advice can differ between runs.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 
 use dq_blackbox::program::{Run, dq_server};
 use dq_blackbox::rng::Rng;
-use dq_blackbox::testutil::{TIMEOUT, retry, setting};
+use dq_blackbox::servers::free_address;
+use dq_blackbox::testutil::{TIMEOUT, patient, retry, setting};
+use dq_client::{Cluster, MemStore};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
+mod clients;
 mod instance;
 
+pub(crate) use clients::{Client, Observer};
 use instance::{Instance, Result};
 
 const MEMBERS_MAX: usize = 5;
+
+const CREATE: &str = "CREATE TABLE t (id INTEGER PRIMARY KEY, v DEFAULT '')";
 
 #[derive(Debug, Clone, Copy)]
 enum Step {
@@ -27,14 +35,140 @@ enum Step {
     Repair,
 }
 
-struct Walk {
+pub(crate) struct Walk {
+    /// The clients that write after each step.
+    pub(crate) active: Vec<Client>,
+    /// Those that write only before the first step and after the last.
+    pub(crate) idle: Vec<Client>,
+    pub(crate) observers: Vec<Observer>,
+    /// The address of the original member, followed by those of all later ones.
+    pub(crate) addresses: Vec<String>,
+    unused_addresses: VecDeque<String>,
+    seed: u64,
     rng: Rng,
     members: Vec<Instance>,
+    /// It is stopped for as long as the original member has its address.
+    foreign: Instance,
     last_token: i64,
     acknowledged: BTreeSet<i64>,
 }
 
 impl Walk {
+    pub(crate) fn start() -> Walk {
+        // The default reaches five members within its few steps.
+        let seed = setting("DQ_SEED").unwrap_or(3);
+        let mut rng = Rng::new(seed);
+        let addresses = Vec::from_iter((0..=MEMBERS_MAX).map(|_| free_address().expect("a port")));
+        // It could not bootstrap later, because members go on dialling a removed one for a while.
+        let mut foreign = Instance::new(true, addresses[0].clone(), None);
+        retry(TIMEOUT, || foreign.check_ready());
+        foreign.write(CREATE).expect("it is ready");
+        foreign.stop(Signal::SIGTERM);
+        let mut walk = Walk {
+            active: Vec::new(),
+            idle: Vec::new(),
+            observers: Vec::new(),
+            members: vec![Instance::new(rng.percent(50), addresses[0].clone(), None)],
+            unused_addresses: addresses[1..].iter().cloned().collect(),
+            addresses,
+            seed,
+            rng,
+            foreign,
+            last_token: 0,
+            acknowledged: BTreeSet::new(),
+        };
+        walk.wait_until_ready();
+        walk.members[0].write(CREATE).expect("it is ready");
+        walk
+    }
+
+    /// Takes the random steps, and then sees to it that the original member is gone and that all clients have to search.
+    pub(crate) fn run(&mut self, default_steps: u64) {
+        self.write_through(|walk| &mut walk.idle);
+        self.write_through(|walk| &mut walk.active);
+        for number in 1..=setting("DQ_WALK_STEPS").unwrap_or(default_steps) {
+            let (step, seed) = (self.choose_step(), self.seed);
+            let (running, all) = (self.running().count(), self.members.len());
+            eprintln!("DQ_SEED={seed}, step {number}: {step:?}, with {running} of {all} running");
+            self.take(step);
+            self.check();
+            self.write_through(|walk| &mut walk.active);
+        }
+        self.members.iter_mut().for_each(Instance::start);
+        self.wait_until_ready();
+        if !self.foreign.is_running() {
+            let id = self.members[0].id;
+            let command = match self.members.len() {
+                MEMBERS_MAX => format!("member remove {id}"),
+                _ => format!("member replace {id} {}", self.join()),
+            };
+            self.retire(id, &command);
+            self.wait_until_ready();
+        }
+        let leader = self.status()["leader"].as_u64();
+        for member in self.members.iter_mut().filter(|it| Some(it.id) == leader) {
+            member.stop(Signal::SIGKILL);
+            member.start();
+        }
+        self.write_through(|walk| &mut walk.idle);
+        self.write_through(|walk| &mut walk.active);
+        self.let_clients_learn();
+    }
+
+    /// Checks that a row is in the cluster, and that the other cluster is untouched.
+    pub(crate) fn assert_stored(&mut self, token: i64) {
+        self.acknowledged.insert(token);
+        self.check();
+    }
+
+    /// Has each of these clients write a row.
+    fn write_through(&mut self, which: fn(&mut Walk) -> &mut Vec<Client>) {
+        let mut clients = std::mem::take(which(self));
+        for Client { name, execute } in &mut clients {
+            self.last_token += 1;
+            let token = self.last_token;
+            let sql = format!("INSERT OR IGNORE INTO t (id) VALUES ({token});");
+            let mut attempt = |walk: &Walk| {
+                execute(&sql);
+                let member = walk.running().next().expect("one is running");
+                let rows = member.read("SELECT id FROM t");
+                rows.is_ok_and(|rows| rows.contains(&token))
+            };
+            // The cluster may be electing a leader, or have promoted a member that had just stopped.
+            let is_stored = attempt(self) || {
+                self.wait_until_ready();
+                attempt(self)
+            };
+            self.assert_foreign_is_untouched(name);
+            assert!(is_stored, "{name} cannot write");
+            self.acknowledged.insert(token);
+        }
+        *which(self) = clients;
+    }
+
+    fn assert_foreign_is_untouched(&self, who: &str) {
+        let foreign = &self.foreign;
+        if foreign.is_running() {
+            let rows = foreign.read("SELECT id FROM t").expect("it works");
+            assert!(rows.is_empty(), "{who} wrote {rows:?} to another cluster");
+            let names = cluster_at(&foreign.address).database_names();
+            assert_eq!(names.expect("it works"), [b"app"], "after {who}");
+        }
+    }
+
+    /// Lets the clients hear of a change of members. The walk is faster than any operator.
+    fn let_clients_learn(&mut self) {
+        self.check();
+        let (ids, token) = (
+            Vec::from_iter(self.members.iter().map(|it| it.id)),
+            self.last_token,
+        );
+        self.write_through(|walk| &mut walk.active);
+        for observer in &mut self.observers {
+            observer(&ids, token);
+        }
+    }
+
     fn choose_step(&mut self) -> Step {
         let mut steps = vec![Step::Stop, Step::Restart];
         if self.members.len() < MEMBERS_MAX {
@@ -80,10 +214,18 @@ impl Walk {
 
     /// Adds a node through any member, and returns its id.
     fn join(&mut self) -> u64 {
-        let new = Instance::new(self.rng.percent(50), Some(self.any_running_address()));
+        let address = self
+            .unused_addresses
+            .pop_front()
+            .expect("one for each member");
+        let new = Instance::new(
+            self.rng.percent(50),
+            address,
+            Some(self.any_running_address()),
+        );
         let id = new.id;
         self.members.push(new);
-        self.wait_until_ready();
+        self.let_clients_learn();
         id
     }
 
@@ -115,7 +257,18 @@ impl Walk {
             }
             Err(text)
         });
-        self.members.retain(|it| it.id != id);
+        let at = self.members.iter().position(|it| it.id == id);
+        let address = self.members.remove(at.expect("a member")).address.clone();
+        if address != self.addresses[0] {
+            return self.unused_addresses.push_back(address);
+        }
+        self.let_clients_learn();
+        // A sole member refuses to start if its `--join` leads to another cluster.
+        for member in &mut self.members {
+            member.join.take_if(|it| *it == address);
+        }
+        self.foreign.start();
+        retry(TIMEOUT, || self.foreign.check_ready());
     }
 
     fn repair(&mut self) {
@@ -186,10 +339,10 @@ impl Walk {
             let named = |error| format!("node {}: {error}", member.id);
             self.last_token += 1;
             member
-                .write(&format!("INSERT INTO t VALUES ({})", self.last_token))
+                .write(&format!("INSERT INTO t (id) VALUES ({})", self.last_token))
                 .map_err(named)?;
             self.acknowledged.insert(self.last_token);
-            let rows = BTreeSet::from_iter(member.read("SELECT token FROM t").map_err(named)?);
+            let rows = BTreeSet::from_iter(member.read("SELECT id FROM t").map_err(named)?);
             let missing = Vec::from_iter(self.acknowledged.difference(&rows));
             assert!(missing.is_empty(), "node {} lacks {missing:?}", member.id);
         }
@@ -206,7 +359,12 @@ impl Walk {
             self.write_and_read_everywhere()
                 .expect("it has a majority again");
         }
+        self.assert_foreign_is_untouched("a node");
     }
+}
+
+fn cluster_at(address: &str) -> Cluster<'static> {
+    Cluster::new(patient(), MemStore::new([address]))
 }
 
 fn advice(status: &Value) -> String {
@@ -224,24 +382,7 @@ fn is_to_start(member: &Instance, advice: &str) -> bool {
 
 #[test]
 fn advice_keeps_a_changing_cluster_working() {
-    // The default reaches five members within its few steps.
-    let seed = setting("DQ_SEED").unwrap_or(3);
-    let mut rng = Rng::new(seed);
-    let mut walk = Walk {
-        members: vec![Instance::new(rng.percent(50), None)],
-        rng,
-        last_token: 0,
-        acknowledged: BTreeSet::new(),
-    };
-    walk.wait_until_ready();
-    walk.members[0]
-        .write("CREATE TABLE t (token INTEGER PRIMARY KEY)")
-        .expect("it is ready");
-    for number in 1..=setting("DQ_WALK_STEPS").unwrap_or(8) {
-        let step = walk.choose_step();
-        let (running, all) = (walk.running().count(), walk.members.len());
-        eprintln!("DQ_SEED={seed}, step {number}: {step:?}, with {running} of {all} running");
-        walk.take(step);
-        walk.check();
-    }
+    let mut walk = Walk::start();
+    clients::add(&mut walk);
+    walk.run(8);
 }

@@ -28,7 +28,7 @@ const SHORT_LEASE: &str = "--lease=3s";
 const LONG_LEASE: &str = "--lease=1h";
 
 /// Returns `None` if the test is skipped.
-fn needs_fuse() -> Option<()> {
+pub(super) fn needs_fuse() -> Option<()> {
     needs_system("root and FUSE");
     let device = File::options().write(true).open("/dev/fuse");
     if device.is_err() || !nix::unistd::geteuid().is_root() {
