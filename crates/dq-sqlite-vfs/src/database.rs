@@ -324,9 +324,16 @@ impl Database {
     }
 
     /// The second phase of a commit, which follows the unlock.
-    pub(crate) fn finish_commit(&mut self) -> Result<(), Error> {
-        let result = self.late_error.take().map_or(Ok(()), Err);
-        result.inspect_err(|error| self.source.commit_failed(error))
+    pub(crate) fn finish_commit(&mut self, connection: &impl Connection) -> Result<(), Error> {
+        let Some(mut error) = self.late_error.take() else {
+            return Ok(());
+        };
+        // The first phase has committed all other databases, whichever their order.
+        if connection.has_several_databases() {
+            error = partly_committed(error);
+        }
+        self.source.commit_failed(&error);
+        Err(error)
     }
 
     pub(crate) fn write_wal(
@@ -359,12 +366,8 @@ impl Database {
 
     /// Chooses how to report a failed commit. `before` is the state in which it was attempted.
     fn commit_error(&mut self, error: Error, before: Write, connection: &impl Connection) -> Error {
-        if error.code != crate::OUTCOME_UNKNOWN && connection.may_have_committed_another() {
-            let message = format!(
-                "another database of the transaction may have committed, but this one has not: {}",
-                error.message
-            );
-            return Error::new(crate::OUTCOME_UNKNOWN, message);
+        if connection.may_have_committed_another() {
+            return partly_committed(error);
         }
         // Only once, since an application may repeat a COMMIT for as long as it is busy.
         if error.code == crate::NOT_COMMITTED
@@ -529,6 +532,18 @@ fn lock_error(error: Error, connection: &impl Connection) -> Error {
     error
 }
 
+/// Adapts the error of a commit to a transaction whose other databases may have committed.
+fn partly_committed(error: Error) -> Error {
+    if error.code == crate::OUTCOME_UNKNOWN {
+        return error;
+    }
+    let message = format!(
+        "another database of the transaction may have committed, but this one has not: {}",
+        error.message
+    );
+    Error::new(crate::OUTCOME_UNKNOWN, message)
+}
+
 fn not_busy(error: Error, code: i32) -> Error {
     if codes::is_busy(error.code) {
         Error { code, ..error }
@@ -570,7 +585,7 @@ mod tests {
         assert!(memory.state().pages.is_empty());
         database.index.publish(1, 3);
         database.unlock_write();
-        let result = database.finish_commit();
+        let result = database.finish_commit(&Idle);
         (database, result)
     }
 

@@ -75,7 +75,7 @@ impl Mounted {
             self.set_header(header);
         }
         self.database.unlock_write();
-        self.database.finish_commit()
+        self.database.finish_commit(&Opaque)
     }
 
     /// Gives up the write lock without committing anything further.

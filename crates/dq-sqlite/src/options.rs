@@ -60,8 +60,9 @@ impl Options {
     /// `dq_group_commit`.
     ///
     /// `COMMIT` still returns only once a quorum has the transaction on disk. But a transaction that holds the write lock
-    /// can read this process's commits before they are durable. If a fault loses those, it fails with
-    /// [`NOT_DONE`](crate::NOT_DONE) if it commits a write. Otherwise it has seen rows that never existed.
+    /// can read this process's commits before they are durable. If a fault loses those, it has seen rows that never
+    /// existed, and its `COMMIT` fails with [`NOT_DONE`](crate::NOT_DONE). SQLite allows no such error for a transaction
+    /// that only reads and has the lock because of [`Options::immediate`], so run those on a read-only connection.
     pub fn group_commit(mut self, on: bool) -> Options {
         self.has_group_commit = on;
         self
@@ -94,8 +95,8 @@ impl Options {
                 "dq_reads" => self.reads = value.parse().map_err(invalid)?,
                 "dq_immediate" => self.is_immediate = flag()?,
                 "dq_group_commit" => self.has_group_commit = flag()?,
-                // As in SQLite, an unknown name is no error: the program may read the parameter itself.
-                _ if name.starts_with("dq_") => log::warn!(
+                // As in SQLite, an unknown name does not fail the open, since the program may read the parameter itself.
+                _ if name.starts_with("dq_") => log::error!(
                     "the URI parameter {name} is ignored: dq knows dq_reads, dq_immediate and dq_group_commit"
                 ),
                 _ => {}

@@ -267,7 +267,12 @@ impl Source for NodeSource {
 
     fn unlock(&mut self) {
         // Only a transaction that has not begun to write ends here, and SQLite takes no error from it.
-        let _ = self.end_unchanged();
+        if let Err(error) = self.end_unchanged() {
+            let database = &self.writers.database;
+            log::error!(
+                "a transaction on the database {database:?} may have read data that was not stored: {error}"
+            );
+        }
     }
 
     fn release(&mut self) {

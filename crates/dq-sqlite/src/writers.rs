@@ -132,9 +132,9 @@ impl Writers {
                     wake(state);
                     return Ok(Some(Grant::Turn(head)));
                 }
-                Admission::Wait(_) if now >= until => return Ok(None),
+                Admission::Busy => return Ok(None),
                 Admission::Wait(later) => {
-                    state = self.wait(state, id, Some(later.min(until)));
+                    state = self.wait(state, id, Some(later));
                     continue;
                 }
                 Admission::Ask(link) => link,

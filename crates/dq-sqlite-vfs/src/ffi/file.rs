@@ -269,7 +269,7 @@ unsafe extern "C" fn file_control(file: *mut RawFile, op: c_int, argument: *mut 
         abi::FCNTL_BUSYHANDLER => state.caller.busy_handler.set(argument.cast()),
         abi::FCNTL_COMMIT_PHASETWO => {
             return state.run(crate::OUTCOME_UNKNOWN, |database| {
-                database.finish_commit().map(|()| OK)
+                database.finish_commit(&state.caller).map(|()| OK)
             });
         }
         abi::FCNTL_PRAGMA => {

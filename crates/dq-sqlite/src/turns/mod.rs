@@ -59,6 +59,8 @@ pub(crate) struct Turns<S> {
     turns: Vec<Turn<S>>,
     /// The results that their writers have yet to collect.
     outcomes: BTreeMap<Writer, Result<VersionId, Error>>,
+    /// The waiters whose time is up, but who wait for the response to another's request.
+    await_response: Vec<Writer>,
     /// The writers that have to poll again.
     pub(crate) woken: Vec<Writer>,
 }
@@ -122,6 +124,8 @@ pub(crate) enum Admission<S> {
     Ask(Option<S>),
     /// It polls again when it is woken, or at this time.
     Wait(Instant),
+    /// Its time is up. It keeps its place until it leaves.
+    Busy,
 }
 
 /// What a writer does next that has finished its transaction in a turn.
@@ -154,6 +158,7 @@ impl<S> Turns<S> {
             arrivals: 0,
             turns: Vec::new(),
             outcomes: BTreeMap::new(),
+            await_response: Vec::new(),
             woken: Vec::new(),
         }
     }
@@ -172,7 +177,7 @@ impl<S> Turns<S> {
         self.queue.len()
     }
 
-    /// Tells a waiter what to do. If it asks the leader, it waits there until `until` at most.
+    /// Tells a waiter what to do that may wait for the lock until `until`.
     pub(crate) fn admit(&mut self, id: Writer, now: Instant, until: Instant) -> Admission<S> {
         if let Some(head) = self.answer_call(id, now) {
             return Admission::Run(head);
@@ -181,6 +186,21 @@ impl<S> Turns<S> {
         if self.queue[at].request.is_none()
             && let Some(later) = self.blocked_until(at, now)
         {
+            if now < until {
+                return Admission::Wait(later.min(until));
+            }
+            // Only the leader can tell that the lock is taken. Waiting for a leader must not use up the busy timeout.
+            let calls = self
+                .queue
+                .iter()
+                .filter_map(|it| it.request.as_ref()?.overdue_at);
+            if calls
+                .min()
+                .is_none_or(|overdue_at| now + OVERDUE < overdue_at)
+            {
+                return Admission::Busy;
+            }
+            self.await_response.push(id);
             return Admission::Wait(later);
         }
         let request = self.queue[at].request.get_or_insert(Request {
@@ -228,6 +248,7 @@ impl<S> Turns<S> {
     pub(crate) fn keep_place(&mut self, id: Writer, session: S) {
         let request = self.request(id);
         (request.session, request.overdue_at) = (Some(session), None);
+        self.woken.append(&mut self.await_response);
     }
 
     /// Returns whether a waiter may use its grant. One that has inherited a request from before its arrival has to ask
@@ -246,6 +267,7 @@ impl<S> Turns<S> {
     pub(crate) fn end_request(&mut self, id: Writer, now: Instant, turn: Option<(S, Version)>) {
         let confirmed = self.request(id).confirmed;
         self.queue.remove(self.position(id));
+        self.woken.append(&mut self.await_response);
         if let Some((session, head)) = turn {
             self.turns
                 .push(Turn::new(id, now, session, head, confirmed));

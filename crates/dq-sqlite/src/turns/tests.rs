@@ -192,7 +192,8 @@ impl World {
                     Stage::Idle
                 }
             },
-            Stage::Queued => match self.turns.admit(id, now, now) {
+            Stage::Queued => match self.turns.admit(id, now, now + OVERDUE * self.rng.below(2)) {
+                Admission::Busy => Stage::Queued,
                 Admission::Run(head) => Stage::Working(head, None),
                 Admission::Ask(session) => {
                     Stage::Asking(session.unwrap_or_else(|| self.next().into()))
@@ -349,6 +350,29 @@ impl World {
                 self.now = first.expect("a writer was not woken");
             }
         }
+    }
+}
+
+#[test]
+fn waiter_is_not_told_busy_before_a_leader_has_responded() {
+    let (mut turns, now) = (Turns::new(), Instant::now());
+    (1..=3).for_each(|id| turns.enqueue(id, false));
+    assert!(matches!(turns.admit(1, now, now), Admission::Ask(None)));
+    assert!(matches!(turns.admit(2, now, now), Admission::Wait(at) if at == now + OVERDUE));
+    turns.keep_place(1, "session");
+    assert_eq!(turns.woken, [2]);
+    assert!(matches!(turns.admit(2, now, now), Admission::Busy));
+
+    // The leader fails while the first one waits in its queue.
+    let due = now + GATHER;
+    assert!(matches!(turns.admit(1, now, due), Admission::Ask(Some(_))));
+    assert!(matches!(turns.admit(2, now, now), Admission::Busy));
+    assert!(matches!(turns.admit(2, due, due), Admission::Wait(_)));
+    for id in [3, 2] {
+        assert!(matches!(
+            turns.admit(id, due + OVERDUE, due),
+            Admission::Ask(None)
+        ));
     }
 }
 

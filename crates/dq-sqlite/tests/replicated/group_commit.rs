@@ -55,6 +55,15 @@ type Work<'a> = &'a (dyn Fn(&Connection) -> rusqlite::Result<()> + Sync);
 
 impl Lab {
     fn start() -> Lab {
+        Lab::start_with(|_| true)
+    }
+
+    /// Spares the commits that give up the lock. In these tests, a writer that got it instead would wait for the first.
+    fn for_kept_locks() -> Lab {
+        Lab::start_with(|commit| commit.keeps_lock)
+    }
+
+    fn start_with(is_target: fn(&Commit) -> bool) -> Lab {
         let traffic = Arc::<Mutex<Traffic>>::default();
         let seen = traffic.clone();
         let proxy = Proxy::start(move |link| {
@@ -68,7 +77,10 @@ impl Lab {
                         pages: total,
                         keeps_lock: next.is_some(),
                     });
-                    mishap = traffic.mishap.take();
+                    mishap = traffic
+                        .mishap
+                        .take()
+                        .filter(|_| traffic.commits.last().is_some_and(is_target));
                     traffic.is_resuming_refused = matches!(mishap, Some(Mishap::Unknown));
                 }
                 let old = if traffic.is_resuming_refused {
@@ -85,7 +97,8 @@ impl Lab {
                         PageRequest::Notify(Notification::Unlock).encode(&mut unlock);
                         link.send(&unlock)?;
                         let leader = MemStore::new([link.node.peer_addr()?.to_string()]);
-                        Pool::connect(leader, "d").unwrap()
+                        Pool::connect(leader, "d")
+                            .unwrap()
                             .execute(sql, ())
                             .unwrap();
                     }
@@ -222,7 +235,7 @@ fn lone_writer_takes_one_lock_and_one_commit() {
 
 #[test]
 fn commit_does_not_wait_for_a_later_transaction() {
-    let lab = Lab::start();
+    let lab = Lab::for_kept_locks();
     let mut dbs = lab.open();
     let (reader, returned) = (Mutex::new(lab.open::<1>()), Barrier::new(2));
     let first = |db: &Connection| {
@@ -315,7 +328,7 @@ fn every_member_of_a_lost_group_gets_its_true_outcome() {
 
 #[test]
 fn transaction_on_a_lost_group_fails_and_forgets_its_schema() {
-    let lab = Lab::start();
+    let lab = Lab::for_kept_locks();
     let mut dbs = lab.open();
     let returned = Barrier::new(2);
     let first = |db: &Connection| {
@@ -345,8 +358,42 @@ fn transaction_on_a_lost_group_fails_and_forgets_its_schema() {
     });
     run(&dbs[1], "INSERT INTO a VALUES (2)");
     let pool = lab.cluster.node(0).pool("d");
-    assert_eq!(pool.query("SELECT n FROM a", (), |row| row.get::<i64>(0)).unwrap(), [2]);
+    assert_eq!(
+        pool.query("SELECT n FROM a", (), |row| row.get::<i64>(0))
+            .unwrap(),
+        [2]
+    );
     assert_intact(&dbs[0]);
+}
+
+#[test]
+fn lost_group_does_not_deny_the_commit_of_an_attached_database() {
+    let lab = Lab::for_kept_locks();
+    let mut dbs = lab.open();
+    run(
+        &dbs[1],
+        "ATTACH 'other' AS other; CREATE TABLE other.copy (n)",
+    );
+    let returned = Barrier::new(2);
+    let first = |db: &Connection| {
+        let result = insert(1)(db);
+        returned.wait();
+        result
+    };
+    let second = |db: &Connection| {
+        run(
+            db,
+            "BEGIN IMMEDIATE; DELETE FROM copy; INSERT INTO copy SELECT n FROM t",
+        );
+        returned.wait();
+        script(db, "COMMIT")
+    };
+    let mishap = Mishap::Overtaken("INSERT INTO t (n) VALUES (9)");
+    wait_for(TIMEOUT, "the second runs on the first", || {
+        let (codes, commits) = lab.round(&mut dbs, Some(mishap), [&first, &second]);
+        commits[0].keeps_lock && codes == [NOT_DONE, OUTCOME_UNKNOWN]
+    });
+    assert_eq!(number(&dbs[1], "SELECT n FROM copy"), 1);
 }
 
 #[test]
