@@ -1,6 +1,6 @@
 //! Batch requests, step by step: when the response is sent, and what a failure implies about the statements.
 
-use dq_fuzz::harness::{Harness, Setup, exec};
+use dq_fuzz::harness::{Harness, MEMORY_MAX, Setup, exec};
 use dq_wire::batch::{Batch, Counted, Expectation, Options, put_expectations, put_script};
 use dq_wire::header::response_type::{FAILURE, RESULT, RESULTS};
 
@@ -171,4 +171,47 @@ fn long_batch_lets_a_waiting_writer_go_first() {
     };
     assert!((1..200).contains(&deleted), "{deleted}");
     assert_eq!(rows_found(&harness), 200 - deleted);
+}
+
+/// Starts a node whose database has a schema of which only a few copies fit within the memory limit.
+fn with_large_schema() -> (Harness, u64) {
+    let (mut harness, [first, _]) = start();
+    let columns: Vec<_> = (0..100)
+        .map(|n| format!("column_{n} DEFAULT {n}"))
+        .collect();
+    let table = |n| format!("CREATE TABLE t{n} ({});", columns.join(","));
+    let tables: String = (0..20).map(table).collect();
+    harness.write(first, &format!("BEGIN; {tables} COMMIT"));
+    (harness, first)
+}
+
+#[test]
+fn spare_sessions_give_up_their_memory_and_stay_usable() {
+    let (mut harness, working) = with_large_schema();
+    harness.write(working, "BEGIN; CREATE TEMP TABLE own (a)");
+    let spares = [(); 20].map(|()| harness.client("d"));
+    for spare in [spares, spares].concat() {
+        harness.send(spare, &batch(options(false), &["SELECT * FROM t"]));
+        harness.settle();
+        assert_eq!(harness.responses(spare), [RESULTS]);
+        assert!(harness.machine.held_bytes() <= MEMORY_MAX);
+    }
+    assert!(
+        harness.machine.held_bytes() > MEMORY_MAX / 2,
+        "the limit was reached"
+    );
+    harness.write(working, &format!("{INSERT}; DROP TABLE own; COMMIT"));
+}
+
+#[test]
+fn idle_connections_are_closed_before_one_in_a_transaction() {
+    let (mut harness, working) = with_large_schema();
+    harness.write(working, "BEGIN; CREATE TEMP TABLE own (a)");
+    let others = [(); 20].map(|()| harness.client("d"));
+    for other in others {
+        harness.exec(other, "DELETE FROM no_such_table");
+        harness.settle();
+    }
+    assert!(others.iter().any(|id| !harness.connections().contains(id)));
+    harness.write(working, &format!("{INSERT}; COMMIT"));
 }

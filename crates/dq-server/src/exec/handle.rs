@@ -113,6 +113,11 @@ impl Handle {
         self.statement(id).is_some()
     }
 
+    /// Returns whether the client has any prepared statement.
+    pub(crate) fn has_statements(&self) -> bool {
+        self.statements.iter().any(Option::is_some)
+    }
+
     /// Returns the SQL of a prepared statement.
     pub fn sql(&self, id: u32) -> Option<&[u8]> {
         self.statement(id).map(|prepared| prepared.stmt.sql())

@@ -129,18 +129,26 @@ impl Replica {
         if batch.is_confirmed {
             self.sessions.confirmed_at = self.sessions.confirmed_at.max(Some(arrived));
         }
-        if batch.options.isolated
-            && let Err(error) = self.renew_session(conn)
-        {
-            log::warn!("node {}: cannot renew a session: {error}", self.settings.id);
-            self.close_connection(conn);
-            return false;
-        }
-        true
+        conn.was_isolated = batch.options.isolated;
+        !conn.was_isolated || self.renew_session(conn, false)
     }
 
-    /// Resets the session's SQLite connection, or replaces it if SQLite says that it is not clean.
-    fn renew_session(&mut self, conn: &mut Conn) -> Result<(), dq_vfs::Error> {
+    /// Resets the session's SQLite connection. Replaces it if `must_replace` is set or SQLite says that it is not clean.
+    /// Returns false if the client's connection had to be closed.
+    pub(crate) fn renew_session(&mut self, conn: &mut Conn, must_replace: bool) -> bool {
+        let renewed = self.try_renew_session(conn, must_replace);
+        if let Err(error) = &renewed {
+            log::warn!("node {}: cannot renew a session: {error}", self.settings.id);
+            self.close_connection(conn);
+        }
+        renewed.is_ok()
+    }
+
+    fn try_renew_session(
+        &mut self,
+        conn: &mut Conn,
+        must_replace: bool,
+    ) -> Result<(), dq_vfs::Error> {
         let Some(session) = &mut conn.session else {
             return Ok(());
         };
@@ -153,7 +161,7 @@ impl Replica {
             Some(head) => &head.version,
             None => &database.committed,
         };
-        if handle.db().is_clean() && session.encoding == encoding(newest) {
+        if !must_replace && handle.db().is_clean() && session.encoding == encoding(newest) {
             return handle.db().reset_counters();
         }
         let mut db = Db::open(&self.databases.vfs, &session.database, newest.clone())?;
@@ -224,7 +232,7 @@ impl Replica {
         // If this fails, the next batch tries again before it runs.
         if is_isolated
             && handle.is_some_and(|handle| !handle.db().is_clean())
-            && self.renew_session(conn).is_ok()
+            && self.try_renew_session(conn, false).is_ok()
         {
             (result.in_transaction, result.writes) = (false, false);
         }

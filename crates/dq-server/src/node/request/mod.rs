@@ -328,6 +328,7 @@ impl Replica {
         match frame {
             Frame::Message(header, body) => {
                 conn.has_written = false;
+                conn.was_isolated = false;
                 if let Some(receipts) = conn.receipts() {
                     receipts.sequence = NonZeroU16::new(header.extra);
                 }

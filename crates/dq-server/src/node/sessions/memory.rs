@@ -8,8 +8,9 @@
 //!
 //! When a limit is exceeded, the connections that hold the most are shed first, so small requests keep working. A
 //! request that is still arriving is rejected and its remaining bytes are skipped, which keeps the connection usable.
-//! SQLite's memory is reduced by freeing caches. Connections are closed only as a last resort. A single response or
-//! message is always allowed, however large.
+//! SQLite's memory is reduced by closing the SQLite connections of spare sessions, which their clients do not notice, and
+//! then by freeing caches. Connections are closed only as a last resort. A single response or message is always allowed,
+//! however large.
 //!
 //! A connection is never closed between executing a write and sending its result, because go-dqlite would repeat the
 //! write. Such results have a total of their own, which is limited by refusing further writes.
@@ -29,6 +30,7 @@ use dq_wire::header::Header;
 use super::connection::{Conn, ConnId, SQLITE_BYTES, Stage, UNASKED_BYTES, UNSENT_BYTES};
 use crate::config::Settings;
 use crate::error::REQUEST_MEMORY_FULL;
+use crate::exec::Handle;
 use crate::node::request::State;
 use crate::node::{Output, Replica, Sessions};
 
@@ -106,6 +108,22 @@ impl Conn {
     /// Returns whether buffered input has to wait. Little of it is read ahead then.
     fn is_busy(&self) -> bool {
         self.request.is_some() || self.is_backed_up()
+    }
+
+    /// Returns its SQLite connection, if no request and no transaction is using it.
+    fn idle_handle(&self) -> Option<&Handle> {
+        let handle = self.session.as_ref()?.handle.as_deref()?;
+        let is_idle = self.request.is_none() && self.buffer.is_empty() && handle.autocommit();
+        is_idle.then_some(handle)
+    }
+
+    /// Returns whether its SQLite connection is only kept for reuse, and a new one would do as well.
+    fn is_spare(&self) -> bool {
+        self.was_isolated && self.idle_handle().is_some_and(|it| !it.has_statements())
+    }
+
+    fn has_caches(&self) -> bool {
+        self.session.as_ref().is_some_and(|it| it.has_caches)
     }
 
     fn free_caches(&mut self) {
@@ -196,25 +214,51 @@ impl Replica {
                 node.shed(conn, "messages from other nodes")
             });
         }
-        while self.sessions.held.sqlite > max {
-            let has_caches = |conn: &Conn| conn.session.as_ref().is_some_and(|it| it.has_caches);
-            let holders = self.sessions.iter().filter(|conn| conn.counted.sqlite > 0);
-            let Some(conn) = holders.max_by_key(|conn| (has_caches(conn), conn.counted.sqlite))
-            else {
-                break;
-            };
-            if has_caches(conn) {
-                self.with(conn.id, |_, conn| conn.free_caches());
-            } else if conn.request.is_some()
-                && self.sessions.too_large(max, |held| held.sqlite).is_none()
-            {
-                // A statement's current row can be as large as a response.
-                break;
-            } else {
-                self.with(conn.id, |node, conn| {
-                    node.shed(conn, "prepared statements and schemas")
-                });
-            }
+        while self.sessions.held.sqlite > max && self.reduce_sqlite_memory(max) {}
+    }
+
+    /// Takes the least disruptive step that frees some of SQLite's memory. Returns false if there is none.
+    fn reduce_sqlite_memory(&mut self, max: usize) -> bool {
+        let holders = || self.sessions.iter().filter(|conn| conn.counted.sqlite > 0);
+        let spares = holders().filter(|conn| conn.is_spare());
+        if let Some(oldest) = spares.min_by_key(|conn| conn.asked.1) {
+            self.with(oldest.id, Replica::shrink_spare);
+            return true;
+        }
+        let Some(largest) = holders().max_by_key(|conn| (conn.has_caches(), conn.counted.sqlite))
+        else {
+            return false;
+        };
+        if largest.has_caches() {
+            self.with(largest.id, |_, conn| conn.free_caches());
+            return true;
+        }
+        if largest.request.is_some() && self.sessions.too_large(max, |held| held.sqlite).is_none() {
+            // A statement's current row can be as large as a response.
+            return false;
+        }
+        // A pool reopens an idle connection, but a small one must not pay for a greedy client.
+        let is_alike = |conn: &&Conn| conn.counted.sqlite >= largest.counted.sqlite / 2;
+        let idle = holders()
+            .filter(is_alike)
+            .filter(|conn| conn.idle_handle().is_some());
+        let closed = idle
+            .max_by_key(|conn| conn.counted.sqlite)
+            .unwrap_or(largest);
+        self.with(closed.id, |node, conn| {
+            node.shed(conn, "prepared statements and schemas")
+        });
+        true
+    }
+
+    /// Frees a spare session's caches, or else its schema. The client's connection stays open, because a write may already
+    /// be on its way.
+    fn shrink_spare(&mut self, conn: &mut Conn) {
+        if conn.has_caches() {
+            conn.free_caches();
+        } else {
+            conn.was_isolated = false;
+            self.renew_session(conn, true);
         }
     }
 
