@@ -78,6 +78,7 @@ fn pages_spill_beyond_the_memory_limit() {
     assert_eq!(page_file_bytes(), 0);
     assert!(blocks() <= 3 * MIB, "{}", blocks());
 
+    check_writes_are_pages_and_runs();
     check_budget_does_not_block();
 
     for what in ["pages", "view"] {
@@ -88,6 +89,38 @@ fn pages_spill_beyond_the_memory_limit() {
         assert_eq!(child.status.code(), Some(1), "{stderr}");
         assert!(stderr.contains("cannot be read back"), "{stderr}");
     }
+}
+
+/// Returns the number of calls and of bytes that this thread has written, if the kernel counts them.
+fn written() -> Option<[usize; 2]> {
+    let counters = fs::read_to_string("/proc/thread-self/io").ok()?;
+    Some(["syscw: ", "wchar: "].map(|name| {
+        let value = counters.lines().find_map(|line| line.strip_prefix(name));
+        value.unwrap().parse().unwrap()
+    }))
+}
+
+/// Checks that a lone page costs one write of its size, and that a load takes far fewer calls than it has pages.
+fn check_writes_are_pages_and_runs() {
+    let _fills_the_memory = pages(0..8000);
+    let contents: Vec<_> = (0..1000).map(|n| [n as u8; PAGE_SIZE]).collect();
+    let start = written();
+    let _lone = Page::copy_from(b"lone");
+    let after_one = written();
+    let loaded = Page::copy_all(&contents);
+    if let (Some(start), Some(one), Some(all)) = (start, after_one, written()) {
+        assert_eq!([one[0] - start[0], one[1] - start[1]], [1, PAGE_SIZE]);
+        assert_eq!(all[1] - one[1], contents.len() * PAGE_SIZE);
+        assert!(all[0] - one[0] < 100, "{} calls", all[0] - one[0]);
+    }
+    assert!(loaded.iter().map(Page::bytes).eq(&contents));
+
+    // Scattered free pages, in memory and in the file.
+    let mut kept = pages(0..9000);
+    kept.retain(|page| number(page) % 7 > 2);
+    let loaded = Page::copy_all(&contents);
+    assert!(loaded.iter().map(Page::bytes).eq(&contents));
+    assert!(kept.iter().map(number).eq((0..9000).filter(|n| n % 7 > 2)));
 }
 
 /// Makes the kernel evict those pages of a version that are in the page file.

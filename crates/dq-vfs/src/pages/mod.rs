@@ -15,6 +15,10 @@ use std::sync::atomic::{Ordering, fence};
 /// Size of a page in bytes. dqlite supports no other size.
 pub const PAGE_SIZE: usize = 4096;
 
+/// The most pages that are written to the page file with one call (64 KiB). The kernel caches a run as one folio, and
+/// larger ones make each later write of a single page slower.
+const RUN_PAGES: usize = 16;
+
 /// The lock-byte page, at byte 2^30 of a database file. SQLite reserves it for file locks and never stores data in it.
 /// See <https://sqlite.org/fileformat2.html#the_lock_byte_page>.
 pub const PENDING_BYTE_PAGE: PageNo = PageNo(0x4000_0000 / PAGE_SIZE as u32 + 1);
@@ -45,15 +49,34 @@ unsafe impl Sync for Page {}
 impl Page {
     /// Copies `bytes` into a new page, padding with zeros or truncating to [`PAGE_SIZE`].
     pub fn copy_from(bytes: &[u8]) -> Page {
-        let page = slab::allocate();
-        let n = bytes.len().min(PAGE_SIZE);
-        // SAFETY: this function has exclusive access to the page until it returns. The page is PAGE_SIZE bytes long and
-        // newly allocated, so `bytes` cannot overlap it.
-        unsafe {
-            page.as_ptr().copy_from_nonoverlapping(bytes.as_ptr(), n);
-            page.as_ptr().add(n).write_bytes(0, PAGE_SIZE - n);
+        if let Some(whole) = bytes.first_chunk::<PAGE_SIZE>() {
+            // SAFETY: it has the size of a page.
+            return unsafe { Page::copy_from_raw(whole.as_ptr()) };
         }
-        Page(page)
+        let mut padded = [0; PAGE_SIZE];
+        padded[..bytes.len()].copy_from_slice(bytes);
+        Page::copy_from(&padded)
+    }
+
+    /// Copies consecutive pages. Those that become neighbours in the page file are written with one call.
+    pub fn copy_all(contents: &[[u8; PAGE_SIZE]]) -> Vec<Page> {
+        let mut pages = Vec::with_capacity(contents.len());
+        // A batch is filled before the next is allocated, while its memory is still in the processor's cache.
+        for mut contents in contents.chunks(RUN_PAGES) {
+            let first = pages.len();
+            pages.extend(contents.iter().map(|_| Page(slab::allocate())));
+            let are_neighbours = |one: &Page, next: &Page| {
+                next.0.addr().get() == one.0.addr().get() + PAGE_SIZE
+                    && spill::contains(one.0.addr().get())
+            };
+            for run in pages[first..].chunk_by_mut(are_neighbours) {
+                let (source, rest) = contents.split_at(run.len());
+                // SAFETY: the pages are new, and `source` has as many.
+                unsafe { fill(run, source.as_ptr().cast()) };
+                contents = rest;
+            }
+        }
+        pages
     }
 
     /// Copies [`PAGE_SIZE`] bytes, which may be uninitialised.
@@ -61,10 +84,10 @@ impl Page {
     /// # Safety
     /// `bytes` is valid for reads of [`PAGE_SIZE`] bytes.
     pub(crate) unsafe fn copy_from_raw(bytes: *const u8) -> Page {
-        let page = slab::allocate();
-        // SAFETY: guaranteed by the caller; the page is new, and only this function has it.
-        unsafe { page.as_ptr().copy_from_nonoverlapping(bytes, PAGE_SIZE) };
-        Page(page)
+        let mut page = Page(slab::allocate());
+        // SAFETY: guaranteed by the caller; the page is new.
+        unsafe { fill(std::slice::from_mut(&mut page), bytes) };
+        page
     }
 
     /// Returns the content.
@@ -88,6 +111,28 @@ impl Page {
         let mut word = [0; 4];
         word.copy_from_slice(&self.bytes()[offset..offset + 4]);
         u32::from_be_bytes(word)
+    }
+}
+
+/// Gives their content to one page in memory, or to a run of neighbours in the page file.
+///
+/// # Safety
+/// Nothing else refers to the pages, and `source` is valid for reads of their size.
+unsafe fn fill(run: &mut [Page], source: *const u8) {
+    let is_in_file = spill::contains(run[0].0.addr().get());
+    // SAFETY: guaranteed by the caller.
+    if is_in_file && unsafe { spill::write(run[0].0, source, run.len()) }.is_ok() {
+        return;
+    }
+    for (at, page) in run.iter_mut().enumerate() {
+        if is_in_file {
+            // On a full copy-on-write file system, even allocated blocks cannot be written.
+            *page = Page(slab::allocate_in_memory());
+        }
+        // SAFETY: guaranteed by the caller; the page is in memory, and new, so the source cannot overlap it.
+        unsafe {
+            (page.0.as_ptr()).copy_from_nonoverlapping(source.add(at * PAGE_SIZE), PAGE_SIZE)
+        };
     }
 }
 

@@ -128,9 +128,18 @@ const LARGE: libc::c_int = 2 << 20;
 ///
 /// Aborts the process if the operating system has no memory left, as other allocations do.
 pub(crate) fn allocate() -> NonNull<u8> {
+    allocate_page(true)
+}
+
+/// Like [`allocate`], but exceeds the memory limit instead of using the page file.
+pub(crate) fn allocate_in_memory() -> NonNull<u8> {
+    allocate_page(false)
+}
+
+fn allocate_page(may_spill: bool) -> NonNull<u8> {
     let mut pool = pool();
     let slabs = pool.slabs.len();
-    let page = pool.allocate();
+    let page = pool.allocate(may_spill);
     let is_growing = pool.slabs.len() > slabs.max(LAZY_SLABS);
     let pending_error = pool.pending_error.take();
     drop(pool);
@@ -265,13 +274,13 @@ impl Pool {
         self.file.as_ref().map_or(0, PageFile::live)
     }
 
-    fn allocate(&mut self) -> Option<NonNull<u8>> {
+    fn allocate(&mut self, may_spill: bool) -> Option<NonNull<u8>> {
         if let Some(address) = self.hot.pop_back() {
             return NonNull::new(address as *mut u8);
         }
         let base = match self.with_cold.first() {
             Some(base) => *base,
-            None => match self.allocate_in_file() {
+            None => match may_spill.then(|| self.allocate_in_file()).flatten() {
                 Some(page) => return Some(page),
                 None => self.add_slab()?,
             },

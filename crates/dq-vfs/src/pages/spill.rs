@@ -11,9 +11,12 @@
 //! The mapping is shared, so it is backed by the page cache and the kernel decides which pages stay resident. Reference
 //! counts are kept outside the file, because creating a version changes the counts of many pages that it never reads.
 //!
+//! The mapping is read-only, and pages are written with `pwrite`. A store through the mapping would dirty the whole folio
+//! around the page, and the kernel would write up to megabytes for it.
+//!
 //! Invariants:
-//! - A slab has disk blocks before its first page is allocated. Writing to a hole on a full disk would kill the process
-//!   with a signal.
+//! - A slab has disk blocks before its first page is allocated, so that a full disk is noticed while memory can still be
+//!   used instead.
 //! - At most one empty slab has disk blocks, apart from those whose blocks are being freed.
 //! - A process has one page file, and its mapping never moves, so page addresses can be looked up without a lock.
 //!
@@ -51,6 +54,7 @@ static MAPPING: OnceLock<Mapping> = OnceLock::new();
 
 /// The address range of the file.
 struct Mapping {
+    file: &'static File,
     base: usize,
     size: usize,
     counts: usize,
@@ -69,6 +73,38 @@ pub(crate) fn count<'a>(page: NonNull<u8>) -> Option<&'a AtomicU32> {
 pub(crate) fn contains(address: usize) -> bool {
     let mapping = MAPPING.get();
     mapping.is_some_and(|mapping| mapping.offset_of(address).is_some())
+}
+
+/// Writes the content of `count` neighbouring pages of the file, beginning with `first`.
+///
+/// # Errors
+/// The disk is full or has failed.
+///
+/// # Safety
+/// Nothing refers to the content of these pages, and `source` is valid for reads of their size.
+pub(crate) unsafe fn write(first: NonNull<u8>, source: *const u8, count: usize) -> io::Result<()> {
+    let mapping = MAPPING.get().expect("the pages are in the file");
+    let (offset, size) = (first.addr().get() - mapping.base, count * PAGE_SIZE);
+    let mut done = 0;
+    while done < size {
+        let at = (offset + done) as libc::off_t;
+        // SAFETY: guaranteed by the caller. The source may be uninitialised, so it cannot be passed as a slice.
+        let written = unsafe {
+            libc::pwrite(
+                mapping.file.as_raw_fd(),
+                source.add(done).cast(),
+                size - done,
+                at,
+            )
+        };
+        match usize::try_from(written).map_err(|_| io::Error::last_os_error()) {
+            Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+            Ok(written) => done += written,
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
 }
 
 /// Returns whether reading this page may block on the disk.
@@ -145,10 +181,16 @@ impl PageFile {
             unmap(base, size);
             unmap(counts, counts_size);
         })?;
-        let known = MAPPING.set(Mapping { base, size, counts });
+        let file: &File = Box::leak(Box::new(file));
+        let known = MAPPING.set(Mapping {
+            file,
+            base,
+            size,
+            counts,
+        });
         assert!(known.is_ok(), "a process has one page file");
         let mut pages = PageFile {
-            file: Box::leak(Box::new(file)),
+            file,
             base,
             // The last slab stays a hole: SQLite may read a little past the end of a page.
             slab_count: size / SLAB_SIZE - 1,
@@ -279,16 +321,19 @@ fn mapping_size(file: &File) -> io::Result<usize> {
     }
 }
 
-/// Maps a file from its start or, without a file, anonymous memory that is committed on first write.
+/// Maps a file for reading or, without a file, anonymous memory that is committed on first write.
 pub(crate) fn map(file: Option<&File>, size: usize) -> io::Result<usize> {
-    let (flags, descriptor) = match file {
-        Some(file) => (libc::MAP_SHARED, file.as_raw_fd()),
+    let (access, flags, descriptor) = match file {
+        Some(file) => (libc::PROT_READ, libc::MAP_SHARED, file.as_raw_fd()),
         None => {
             let memory = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
-            (memory | libc::MAP_NORESERVE, -1)
+            (
+                libc::PROT_READ | libc::PROT_WRITE,
+                memory | libc::MAP_NORESERVE,
+                -1,
+            )
         }
     };
-    let access = libc::PROT_READ | libc::PROT_WRITE;
     // SAFETY: a new mapping at an address of the kernel's choice.
     let address = unsafe { libc::mmap(std::ptr::null_mut(), size, access, flags, descriptor, 0) };
     if address == libc::MAP_FAILED {

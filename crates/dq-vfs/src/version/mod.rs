@@ -83,30 +83,29 @@ impl Version {
     /// Creates the next version by writing `pages` and setting the size to `page_count`. Ignores pages
     /// numbered 0 or beyond the new size.
     pub fn successor(&self, number: u64, pages: &[(PageNo, Page)], page_count: u32) -> Version {
-        let mut tree = self.tree.clone();
-        let mut replaced = self.replaced;
+        let mut next = self.clone();
+        next.advance(number, pages, page_count);
+        next
+    }
+
+    /// Turns this version into its [successor](Version::successor). Only the parts of the page table that another version
+    /// shares are copied.
+    fn advance(&mut self, number: u64, pages: &[(PageNo, Page)], page_count: u32) {
         if page_count < self.page_count {
-            tree.truncate(page_count);
-            replaced += u64::from(self.page_count - page_count);
+            self.tree.truncate(page_count);
+            self.replaced += u64::from(self.page_count - page_count);
         }
         for (page_no, page) in pages {
             if page_no.0 >= 1 && page_no.0 <= page_count {
-                replaced += u64::from(put(&mut tree, *page_no, page));
+                self.replaced += u64::from(put(&mut self.tree, *page_no, page));
             }
         }
-        Version {
-            number,
-            page_count,
-            // A single-page database may be followed by an unrelated one: each node creates and deletes databases
-            // locally, so their schema cookies can differ.
-            history: if self.page_count > 1 {
-                self.history
-            } else {
-                number
-            },
-            replaced,
-            tree,
+        // A single-page database may be followed by an unrelated one: each node creates and deletes databases
+        // locally, so their schema cookies can differ.
+        if self.page_count <= 1 {
+            self.history = number;
         }
+        (self.number, self.page_count) = (number, page_count);
     }
 
     /// Like [`Version::successor`], for a program's own SQLite that is ahead of its node. The result keeps this version's
@@ -124,8 +123,20 @@ impl Version {
     /// As in dqlite since 1.18.2, the new size comes from page 1 of the entry. A size of 0, which
     /// `PRAGMA delete_database` writes, means 1. If the entry has no page 1, the size does not change.
     pub fn apply(&self, number: u64, pages: &[(PageNo, Page)]) -> Result<Version, ApplyError> {
+        let mut next = self.clone();
+        next.apply_in_place(number, pages).map(|()| next)
+    }
+
+    /// Like [`Version::apply`], but replaces this version, which is much faster if it has no clone. An error leaves it
+    /// unchanged.
+    pub fn apply_in_place(
+        &mut self,
+        number: u64,
+        pages: &[(PageNo, Page)],
+    ) -> Result<(), ApplyError> {
         let page_count = self.size_after(pages)?;
-        Ok(self.successor(number, pages, page_count))
+        self.advance(number, pages, page_count);
+        Ok(())
     }
 
     /// Returns the size after applying `pages`.
@@ -279,6 +290,15 @@ impl Version {
         self.tree.sum() & ((1 << 56) - 1)
     }
 
+    /// Returns what a page with this number and content would add to the [fingerprint](Version::fingerprint).
+    pub fn hash_of(page_no: PageNo, content: &[u8]) -> u64 {
+        if page_no == PENDING_BYTE_PAGE || content == [0; PAGE_SIZE] {
+            0
+        } else {
+            xxh3_64_with_seed(content, u64::from(page_no.0))
+        }
+    }
+
     /// Returns what a page adds to the [fingerprint](Version::fingerprint), without reading the page.
     pub fn page_hash(&self, page_no: PageNo) -> u64 {
         let found = page_no
@@ -337,17 +357,12 @@ impl std::error::Error for ApplyError {}
 
 /// Inserts a page and its hash into the page table. Returns whether it replaced another page.
 fn put(tree: &mut Tree, page_no: PageNo, page: &Page) -> bool {
-    let bytes = page.bytes();
     // SQLite never writes the lock-byte page, so it always counts as zeros. An entry that includes it must produce the
     // same version as one that does not.
     if page_no == PENDING_BYTE_PAGE {
         return false;
     }
-    let hash = if *bytes == [0; PAGE_SIZE] {
-        0
-    } else {
-        xxh3_64_with_seed(bytes, u64::from(page_no.0))
-    };
+    let hash = Version::hash_of(page_no, page.bytes());
     tree.set(page_no.0 - 1, page.clone(), hash)
 }
 
