@@ -56,6 +56,9 @@ pub struct NodeReport {
     /// The node's log may contain page deltas.
     #[prost(bool, tag = "14")]
     pub log_has_deltas: bool,
+    /// The number of standbys that a leader maintains; absent like `voters_wanted`, and from dq up to 0.5.0.
+    #[prost(uint64, optional, tag = "15")]
+    pub standbys_wanted: Option<u64>,
 }
 
 /// Latency histograms of client requests. The buckets end at 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 25, 50, 100, 250, 500, 1000

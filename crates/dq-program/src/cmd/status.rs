@@ -26,23 +26,40 @@ pub(crate) struct Status {
     /// Refresh the report every two seconds, until interrupted.
     #[arg(long, conflicts_with = "json")]
     watch: bool,
-    /// Wait up to this long for all members to be up before reporting, such as 2m. A bare number is in seconds.
+    /// Wait up to this long for all nodes to have their roles and data before reporting, such as 2m. A bare number is in seconds.
     #[arg(long, value_name = "DURATION", conflicts_with = "watch", value_parser = crate::cmd::units::seconds)]
     wait: Option<Duration>,
 }
 
 impl Status {
-    /// Returns the report that ends the wait: the first settled one, or the last.
-    fn report(&self) -> Result<Report> {
+    /// Returns the report that ends the wait, which is the first settled one or the last, and whether the wait has timed out.
+    fn report(&self) -> Result<(Report, bool)> {
+        let Some(wait) = self.wait else {
+            return Ok((self.target.report()?, false));
+        };
         let began = Instant::now();
+        // Under load a member always lags a little, so it only has to reach what the leader had at one moment.
+        let mut goal = None;
         loop {
-            let report = self.target.report();
-            let is_late = began.elapsed() >= self.wait.unwrap_or_default();
-            if is_late || report.as_ref().is_ok_and(Report::is_settled) {
-                return report;
+            let had_goal = goal.is_some();
+            let report = self.report_with_joining();
+            let settled = report.as_ref().ok().filter(|report| report.is_settled());
+            goal = settled.map(|report| goal.or(report.last_index()).unwrap_or(0));
+            let is_done = settled
+                .zip(goal)
+                .is_some_and(|(it, goal)| it.has_replicated(goal));
+            let is_goal_new = goal.is_some() && !had_goal;
+            if is_done || began.elapsed() >= wait && !is_goal_new {
+                return Ok((report?, !is_done));
             }
             std::thread::sleep(WAIT_INTERVAL);
         }
+    }
+
+    fn report_with_joining(&self) -> Result<Report> {
+        let mut report = self.target.report()?;
+        report.find_joining(&self.target.cluster()?, &self.target.server);
+        Ok(report)
     }
 
     pub(crate) fn run(&self) -> ExitCode {
@@ -56,13 +73,12 @@ impl Status {
                 Ok(())
             };
             let (shown, code) = match report {
-                Ok(report) => {
+                Ok((report, has_timed_out)) => {
                     let shown = if self.json {
                         writeln!(out, "{}", crate::json::to_string(&report.to_json()))
                     } else {
                         write!(out, "{report}")
                     };
-                    let has_timed_out = self.wait.is_some() && !report.is_settled();
                     (shown, report.exit_code().max(has_timed_out.into()))
                 }
                 Err(error) => (writeln!(io::stderr(), "error: {error}"), 2),

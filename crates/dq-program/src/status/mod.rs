@@ -211,8 +211,22 @@ impl Report {
             |seen: &MemberState| seen.member.role == Role::Spare || self.acknowledges(seen);
         let is_complete = !self.findings.is_changing
             && self.missing_members().is_none()
-            && self.missing_voters().is_none();
+            && self.missing_voters().is_none()
+            && self.missing_standbys().is_none()
+            && self.findings.joining.is_empty();
         self.exit_code() == 0 && is_complete && self.members.iter().all(follows)
+    }
+
+    /// Returns the index of the leader's last entry. C dqlite does not report it.
+    pub(crate) fn last_index(&self) -> Option<u64> {
+        Some(self.leader_status()?.last_index)
+    }
+
+    /// Returns whether every voter and standby has the leader's log up to this index, as far as that is known.
+    pub(crate) fn has_replicated(&self, index: u64) -> bool {
+        let later = self.last_index().unwrap_or(0).saturating_sub(index);
+        let mut with_data = (self.members.iter()).filter(|seen| seen.member.role != Role::Spare);
+        with_data.all(|seen| self.lag(seen).is_none_or(|lag| lag <= later))
     }
 
     /// Returns the number of voters and how many of them acknowledge writes, excluding the given member.
@@ -437,6 +451,13 @@ pub(crate) mod tests {
             assert_eq!(report.is_settled(), is_settled, "{follows:?}");
             assert_has(&report.to_string(), &format!("3  {text}\n"));
         }
+    }
+
+    #[test]
+    fn replication_counts_standbys_but_not_spares() {
+        let report = report("vbs", Some(1));
+        assert_eq!(report.last_index(), Some(999));
+        assert!(report.has_replicated(998) && !report.has_replicated(999));
     }
 
     #[test]

@@ -16,7 +16,7 @@ const FREE_FOR_LOG: u64 = 64 << 20;
 /// Warn this long before a certificate expires.
 const CERTIFICATE: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
-/// A lag of this many entries is normal under load. At a few thousand, the member needs a snapshot.
+/// A lag of this many entries is normal under load.
 const LAG_MAX: u64 = 1000;
 
 /// Even an idle cluster extends its continuous backup once a minute.
@@ -48,7 +48,9 @@ impl Report {
         notes.extend(self.backup_differences());
         notes.extend(self.unused_deltas());
         notes.extend(self.missing_members());
-        notes.extend(self.missing_voters());
+        notes.extend(self.missing_voters().or_else(|| self.missing_standbys()));
+        let joining = self.findings.joining.iter();
+        notes.extend(joining.map(|address| format!("the node at {address} has not joined yet")));
         notes
     }
 
@@ -144,6 +146,28 @@ impl Report {
         let count = self.leader_status()?.report.members_awaited;
         (count > 0)
             .then(|| format!("the new cluster is still waiting for {count} of its --peers to join"))
+    }
+
+    /// Reports that a spare will be promoted to standby once it has the data.
+    pub(super) fn missing_standbys(&self) -> Option<String> {
+        let wanted = self.leader_status()?.report.standbys_wanted?;
+        let with_role = |role| {
+            let usable = self.responding().filter(|seen| seen.disk().is_none());
+            usable.filter(move |seen| seen.member.role == role)
+        };
+        let missing = (wanted as usize).saturating_sub(with_role(Role::Standby).count());
+        match Vec::from_iter(with_role(Role::Spare))[..] {
+            _ if missing == 0 => None,
+            [] => None,
+            [one] => Some(format!(
+                "node {} is about to become a standby",
+                one.member.id
+            )),
+            ref spares => Some(format!(
+                "the leader is about to promote {} of the spares to standby",
+                missing.min(spares.len())
+            )),
+        }
     }
 
     /// Reports which members will be promoted to voter once they have caught up.
@@ -334,5 +358,15 @@ mod tests {
         assert_eq!(unchanged("vs"), [""; 0]);
         let by_clients = notes("vss", |_, node, _| node.report.voters_wanted = None);
         assert_eq!(by_clients, [""; 0]);
+        let with_standby = |roles| notes(roles, |_, node, _| node.report.standbys_wanted = Some(1));
+        assert_eq!(with_standby("vs"), ["node 2 is about to become a standby"]);
+        assert_eq!(
+            with_standby("vvvBss"),
+            ["the leader is about to promote 1 of the spares to standby"]
+        );
+        assert_eq!(
+            [with_standby("vS"), with_standby("vvvbs")].concat(),
+            [""; 0]
+        );
     }
 }

@@ -29,6 +29,8 @@ pub(super) struct Findings {
     pub(super) moved: Vec<(Member, String)>,
     /// The leader's list is not known to be the same as before the members were asked.
     pub(super) is_changing: bool,
+    /// The given addresses at which a new node is running that is not a member yet.
+    pub(super) joining: Vec<String>,
 }
 
 /// The cluster, as one node sees it.
@@ -108,6 +110,21 @@ impl Report {
                 }
             }
         }
+    }
+
+    /// Looks for nodes among these servers that have yet to join. A node that was removed differs in having a log.
+    pub(crate) fn find_joining(&mut self, cluster: &Cluster<'_>, servers: &[String]) {
+        let mut others = ask_each(servers, |name| endpoints(name)).concat();
+        others.retain(|address| self.members.iter().all(|it| it.member.address != *address));
+        let if_joining = |address: &String| {
+            let status = cluster.status_at(address).ok()??;
+            let is_new = status.last_index == 0 && self.member(status.report.id?).is_none();
+            is_new.then(|| address.clone())
+        };
+        self.findings.joining = ask_each(&others, if_joining)
+            .into_iter()
+            .flatten()
+            .collect();
     }
 
     fn removed(&self, views: &[View]) -> Option<u64> {
