@@ -3,7 +3,7 @@
 //! The response has two files: the database, and its WAL, which only old releases of C dqlite fill.
 
 use std::fs::File;
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 use std::os::unix::fs::FileExt;
 
 use dq_client::Cluster;
@@ -13,18 +13,19 @@ use dq_wire::WORD;
 use dq_wire::codes::NO_SUCH_DATABASE;
 use dq_wire::disk::fsm_snapshot::WalFrames;
 
+use super::write::{JOURNAL_MODE_AT, ROLLBACK_JOURNAL};
 use crate::Result;
 
 /// A response whose next bytes are the database's pages.
 pub(crate) struct Download {
     body: io::BufReader<Box<dyn Read>>,
     /// The number of pages, without those that the WAL adds.
-    pub(super) page_count: u64,
+    pub(crate) page_count: u64,
 }
 
 impl Download {
     /// Requests the committed version of a database. Returns `None` if the leader says that it does not exist.
-    pub(super) fn start(cluster: &Cluster<'_>, name: &[u8]) -> Result<Option<Download>> {
+    pub(crate) fn start(cluster: &Cluster<'_>, name: &[u8]) -> Result<Option<Download>> {
         match cluster.stream_dump(name) {
             Ok(body) => Ok(Some(Download::new(body)?)),
             Err(error) if error.sqlite_code() == Some(NO_SUCH_DATABASE) => Ok(None),
@@ -47,7 +48,23 @@ impl Download {
 
     /// Receives the pages.
     pub(super) fn pages(&mut self) -> impl Iterator<Item = io::Result<[u8; PAGE_SIZE]>> {
-        (0..self.page_count).map(|_| array(&mut self.body))
+        (0..self.page_count).map(|_| array(&mut self.body).map_err(interrupted))
+    }
+
+    /// Passes the database on as a standalone file. This cannot apply a WAL, and withholds the last page if there is one,
+    /// so that the output does not look complete.
+    pub(crate) fn relay(mut self, out: &mut dyn Write) -> io::Result<()> {
+        for number in 1..=self.page_count {
+            let mut page: [u8; PAGE_SIZE] = array(&mut self.body).map_err(interrupted)?;
+            if number == 1 {
+                page[JOURNAL_MODE_AT..][..2].copy_from_slice(&ROLLBACK_JOURNAL);
+            }
+            if number == self.page_count && !self.wal()?.is_empty() {
+                return Err(io::Error::other("the leader has changed: try again"));
+            }
+            out.write_all(&page)?;
+        }
+        Ok(())
     }
 
     /// Receives the WAL, and applies it to the file that the pages were written to.
@@ -66,11 +83,11 @@ impl Download {
         file.set_len(u64::from(count) * PAGE_SIZE as u64)
     }
 
-    /// Receives the database into memory. Returns `None` if it has no pages, which is how C dqlite up to 1.18.2 reports
-    /// that it does not exist.
-    pub(super) fn into_version(mut self) -> io::Result<Option<Version>> {
-        let pages: Vec<_> = self.pages().collect::<io::Result<_>>()?;
-        let version = snapshot::image(pages.as_flattened(), &self.wal()?)?;
+    /// Receives the database into page memory. Returns `None` if it has no pages, which is how C dqlite up to 1.18.2
+    /// reports that it does not exist.
+    pub(crate) fn into_version(mut self) -> io::Result<Option<Version>> {
+        let main = snapshot::read_pages(&mut self.body, self.page_count).map_err(interrupted)?;
+        let version = snapshot::overlay(main, &self.wal()?)?;
         Ok(Some(version).filter(|version| version.page_count() > 0))
     }
 
@@ -93,6 +110,14 @@ fn array<const N: usize>(body: &mut impl Read) -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
     body.read_exact(&mut bytes)?;
     Ok(bytes)
+}
+
+/// A response cannot say why it ends early.
+fn interrupted(error: io::Error) -> io::Error {
+    io::Error::other(format!(
+        "the leader did not send the whole database: {error}. Try again, or raise its --old-pages-mib if its log says \
+         that it aborted the read"
+    ))
 }
 
 fn malformed(why: &str) -> io::Error {
@@ -135,6 +160,9 @@ mod tests {
         for end in [8, 20, 5000, message.len() - wal.len(), message.len() - 1] {
             assert!(write(end).is_err() && !path.exists(), "{end}");
         }
+        let (body, mut relayed) = (message[Header::SIZE..].to_vec(), Vec::new());
+        let download = Download::new(Box::new(io::Cursor::new(body))).expect("it has a head");
+        assert!(download.relay(&mut relayed).is_err() && relayed.len() == PAGE_SIZE);
         write(message.len()).expect("it is complete");
         let expected = [1, 7, 9].map(|fill| [fill; PAGE_SIZE]).concat();
         assert!(std::fs::read(&path).expect("written") == expected);

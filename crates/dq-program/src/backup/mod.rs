@@ -1,7 +1,7 @@
 //! `dq-server backup` and `export`: write databases as SQLite files, from a running cluster or a stopped node.
 
 mod continuous;
-mod download;
+pub(crate) mod download;
 pub(crate) mod dump;
 #[cfg_attr(not(feature = "encryption"), path = "encryption/disabled.rs")]
 mod encryption;
@@ -25,8 +25,7 @@ use std::sync::Arc;
 use clap::Args;
 use dq_client::{Cluster, ErrorKind, MemStore};
 use dq_server::internals::offline::{self, Contents};
-use dq_server::internals::page_memory;
-use dq_vfs::{Version, Vfs};
+use dq_vfs::Vfs;
 
 use self::download::Download;
 use self::write::{BackupDir, Content, Written, write_file};
@@ -37,6 +36,9 @@ use crate::{Result, progress, temporary};
 
 /// The path that stands for standard output.
 const STDOUT: &str = "-";
+
+/// The memory for the pages of a data directory that is being read, in bytes.
+const PAGE_MEMORY: usize = 64 << 20;
 
 /// Returns whether a database belongs in backups. The leases of `exec --single` do not: restoring an old one would start
 /// a second instance of a program.
@@ -258,10 +260,10 @@ impl Source {
         Ok((source, written))
     }
 
-    /// Reads the data directory, or connects to the cluster. Pages that do not fit in memory spill next to the output
+    /// Reads the data directory, or connects to the cluster. Pages beyond [`PAGE_MEMORY`] spill next to the output
     /// path, which must have free space anyway, whereas the data directory may be read-only.
     fn open(&self, vfs: &Arc<Vfs>, path: &Path) -> Result<Opened> {
-        page_memory::limit(None, parent(path))?;
+        dq_vfs::limit_page_memory(PAGE_MEMORY, parent(path));
         let Some(dir) = &self.dir else {
             let config = self.tls.client()?.acquire_timeout(LEADER_TIMEOUT);
             let store = MemStore::new(self.server.iter().cloned());
@@ -356,14 +358,6 @@ impl Opened {
 fn is_refusal(error: &(dyn Error + 'static)) -> bool {
     let error = error.downcast_ref::<dq_client::Error>();
     error.is_some_and(|error| error.sqlite_code().is_some())
-}
-
-/// Returns the committed version of a database from the leader. `None` if there is no such database.
-pub(crate) fn fetch(cluster: &Cluster<'_>, name: &[u8]) -> Result<Option<Version>> {
-    match Download::start(cluster, name)? {
-        Some(download) => Ok(download.into_version()?),
-        None => Ok(None),
-    }
 }
 
 /// Checks that a path does not exist, and that its parent directory does.

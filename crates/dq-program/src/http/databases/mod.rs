@@ -33,8 +33,9 @@ use super::parameters::Parameters;
 use super::quota::FairSemaphore;
 use super::response::{Failure, HttpResponse, with_content};
 use super::stream::Stream;
+use crate::backup::download::Download;
+use crate::backup::dump;
 use crate::backup::write::file_pages;
-use crate::backup::{self, dump};
 use crate::sqlite_file::SqliteFile;
 
 /// Maximum concurrent downloads. Others wait.
@@ -73,6 +74,8 @@ struct Source {
 /// A database that is about to be sent.
 enum Found {
     Pages(Version),
+    /// The pages that the leader is sending.
+    Relayed(Download),
     Sql(Pool, Vec<String>),
     /// Content that has been written out, and its size.
     Spooled(File, u64),
@@ -124,9 +127,9 @@ impl Databases {
             let mut found = if is_sql {
                 source.tables(&name, tables)
             } else if vacuum {
-                source.version(&name, newest).and_then(vacuumed)
+                source.pages(&name, newest).and_then(vacuumed)
             } else {
-                source.version(&name, newest).map(Found::Pages)
+                source.pages(&name, newest)
             };
             if compress {
                 found = found.map(|plain| Found::Gzip(Box::new(plain)));
@@ -185,19 +188,29 @@ impl Source {
         Ok(Found::Sql(pool, tables))
     }
 
-    /// Returns the committed version of a database: the newest one, or the local one.
-    fn version(&self, name: &str, newest: bool) -> Result<Version, Failure> {
+    /// Finds the committed version of a database: the newest one, or the local one.
+    fn pages(&self, name: &str, newest: bool) -> Result<Found, Failure> {
         let is_here = !newest || self.is_newest(name)?;
-        let version = if is_here {
+        let found = if is_here {
             let all = self.meter.databases();
             let all = all.ok_or_else(|| Failure::unavailable("the node is not responding"))?;
             let found = all.into_iter().find(|(found, _)| found == name.as_bytes());
-            found.map(|(_, version)| version)
+            found.map(|(_, version)| Found::Pages(version))
         } else {
-            let cluster = Cluster::new(self.config.clone(), self.readers.members());
-            backup::fetch(&cluster, name.as_bytes()).map_err(Failure::unavailable)?
+            self.leaders_pages(name).map_err(Failure::unavailable)?
         };
-        version.ok_or_else(|| not_found("database", name))
+        found.ok_or_else(|| not_found("database", name))
+    }
+
+    fn leaders_pages(&self, name: &str) -> crate::Result<Option<Found>> {
+        let cluster = Cluster::new(self.config.clone(), self.readers.members());
+        let runs_dq = cluster.status_at(&cluster.leader()?.address)?.is_some();
+        Ok(match Download::start(&cluster, name.as_bytes())? {
+            Some(download) if runs_dq => Some(Found::Relayed(download)),
+            // C dqlite may follow the pages with a WAL that changes them.
+            Some(download) => download.into_version()?.map(Found::Pages),
+            None => None,
+        })
     }
 
     /// Returns whether this node has every acknowledged write. A spare has no data, and a C dqlite leader cannot
@@ -218,10 +231,10 @@ impl Source {
 }
 
 /// Returns a copy of a database without free pages or remains of deleted rows.
-fn vacuumed(version: Version) -> Result<Found, Failure> {
+fn vacuumed(pages: Found) -> Result<Found, Failure> {
     let write = || {
         let (original, mut file) = load::temporary()?;
-        Found::Pages(version).write(&mut file)?;
+        pages.write(&mut file)?;
         let path = original.path.with_file_name("vacuumed");
         SqliteFile::open(&Vfs::register()?, &original.path)?.vacuum_into(&path)?;
         crate::Result::<_>::Ok(Found::Spooled(File::open(&path)?, path.metadata()?.len()))
@@ -245,6 +258,7 @@ impl Found {
     fn size(&self) -> Option<u64> {
         match self {
             Found::Pages(version) => Some(u64::from(version.page_count()) * PAGE_SIZE as u64),
+            Found::Relayed(download) => Some(download.page_count * PAGE_SIZE as u64),
             Found::Sql(..) | Found::Gzip(_) => None,
             Found::Spooled(_, size) => Some(*size),
         }
@@ -267,6 +281,7 @@ impl Found {
     fn write(self, out: &mut dyn Write) -> io::Result<()> {
         match self {
             Found::Pages(version) => file_pages(&version).try_for_each(|page| out.write_all(&page)),
+            Found::Relayed(download) => download.relay(out),
             Found::Spooled(mut file, _) => io::copy(&mut file, out).map(drop),
             Found::Gzip(plain) => {
                 // A dump writes single values, and each write to the encoder is expensive.

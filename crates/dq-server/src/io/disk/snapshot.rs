@@ -18,7 +18,7 @@ use dq_wire::disk::names::SnapshotName;
 use crate::node::databases::apply::Databases;
 
 /// Writes databases as a snapshot under temporary names, buffering only a few pages at a time. Returns `None` if the
-/// log has reclaimed the space.
+/// log has reclaimed the space, or the node has abandoned the snapshot.
 ///
 /// # Errors
 /// The disk failed.
@@ -214,38 +214,36 @@ fn read_head(stream: &mut impl Read) -> io::Result<(Bytes, u64, u64)> {
     }
 }
 
-/// Returns a database from the two files of a DUMP: the database file and its WAL.
-///
-/// # Errors
-/// `InvalidData` with the reason.
-pub fn image(main: &[u8], wal: &[u8]) -> io::Result<Version> {
-    let (pages, rest) = main.as_chunks::<PAGE_SIZE>();
-    if !rest.is_empty() {
-        return Err(invalid(
-            "the database size is not a multiple of the page size",
-        ));
-    }
-    let pages = pages.iter().map(|page| Page::copy_from(page));
-    overlay(Version::from_pages(1, pages), wal)
-}
-
 fn read_database(stream: &mut impl Read) -> io::Result<(Bytes, Version)> {
     let (name, main_size, wal_size) = read_head(stream)?;
-    let mut buffer = [0; PAGE_SIZE];
-    let mut failure = None;
-    let pages = (0..main_size / PAGE_SIZE as u64).map_while(|_| {
-        failure = stream.read_exact(&mut buffer).err();
-        failure.is_none().then(|| Page::copy_from(&buffer))
-    });
-    let version = Version::from_pages(1, pages);
-    if let Some(error) = failure {
-        return Err(error);
-    }
+    let version = read_pages(stream, main_size / PAGE_SIZE as u64)?;
     Ok((name, overlay(version, &read_wal(stream, wal_size)?)?))
 }
 
-/// Applies the WAL, where old releases keep pages that have not been checkpointed.
-fn overlay(version: Version, wal: &[u8]) -> io::Result<Version> {
+/// Reads a database file of `count` pages.
+///
+/// # Errors
+/// The stream failed or ended early.
+pub fn read_pages(stream: &mut impl Read, count: u64) -> io::Result<Version> {
+    /// Pages are read in runs, so that the page file needs few calls.
+    const RUN_PAGES: u64 = 64;
+
+    let mut buffer = vec![[0; PAGE_SIZE]; count.min(RUN_PAGES) as usize];
+    let mut failure = None;
+    let runs = (0..count).step_by(RUN_PAGES as usize).map_while(|first| {
+        let run = &mut buffer[..(count - first).min(RUN_PAGES) as usize];
+        failure = stream.read_exact(run.as_flattened_mut()).err();
+        failure.is_none().then(|| Page::copy_all(run))
+    });
+    let version = Version::from_pages(1, runs.flatten());
+    failure.map_or(Ok(version), Err)
+}
+
+/// Applies a WAL, where old releases keep pages that have not been checkpointed.
+///
+/// # Errors
+/// `InvalidData` with the reason.
+pub fn overlay(version: Version, wal: &[u8]) -> io::Result<Version> {
     let frames = WalFrames::decode(wal).map_err(invalid)?;
     let Some(count) = frames.database_pages() else {
         return Ok(version);

@@ -83,8 +83,13 @@ impl PinTracker {
 
     /// Records that a database has advanced to `newer`.
     pub(crate) fn moved(&mut self, older: &Version, newer: &Version) {
+        self.count_replaced(newer.replaced_since(older));
+    }
+
+    /// Records that a commit has replaced or removed this many pages.
+    pub(crate) fn count_replaced(&mut self, pages: u64) {
         if !self.by_version.is_empty() {
-            self.replaced += newer.replaced_since(older);
+            self.replaced += pages;
         }
     }
 
@@ -128,7 +133,10 @@ impl DatabaseRegistry {
     /// Updates a connection's pin after a statement has finished or paused.
     pub(crate) fn track(&mut self, conn: &mut Conn) {
         let (id, pins) = (conn.id, &mut self.pins);
-        if let Some(Dump { database, version }) = &conn.dumped {
+        if let Some(Dump {
+            database, version, ..
+        }) = &conn.dumped
+        {
             return pins.pin(id, database, version.clone());
         }
         let Some(session) = &mut conn.session else {

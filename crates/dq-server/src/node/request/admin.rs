@@ -2,34 +2,46 @@
 
 use bytes::Bytes;
 use dq_raft::{DiskTrouble, PeerProgress};
-use dq_vfs::Version;
-use dq_wire::header::BODY_SIZE_HARD_MAX;
+use dq_vfs::{PageNo, Version};
 use dq_wire::response::{FileHead, Response, encode_files};
 use dq_wire::rights::Right;
 use dq_wire::{MemberReport, NodeReport, RequestReport, RowsEncoder, RowsEnd, ValueRef};
 
 use crate::node::Replica;
-use crate::node::sessions::connection::{Conn, Stage};
+use crate::node::sessions::connection::{Conn, Stage, UNSENT_BYTES};
 
 /// The memory charged for each queued page of a dump, in bytes.
 const DUMPED_PAGE_BYTES: usize = 128;
+
+/// How many pages of a dump are queued at a time. They exceed the limit for unsent bytes, so no later request is handled
+/// before the last of them.
+const DUMPED_PAGES: u32 = 256;
+const _: () = assert!(DUMPED_PAGES as usize * dq_vfs::PAGE_SIZE > UNSENT_BYTES);
+
+/// The error message for a database that exceeds the protocol's largest message. It begins as C dqlite's does.
+const TOO_LARGE_TO_DUMP: &str = "failed to dump main database file: one response holds at most 32 GiB: \
+                                 use `dq-server backup --follow`, or GET /db/backup on a voter";
 
 /// A database dump that the client has not finished reading.
 #[derive(Debug)]
 pub struct Dump {
     pub(crate) database: Bytes,
     pub(crate) version: Version,
+    /// The number of pages that have been queued.
+    queued: u32,
+    /// What follows the pages, until it is queued.
+    tail: Option<Bytes>,
 }
 
 impl Dump {
-    /// Encodes the response (the database file and an empty WAL) without copying pages. Returns `None` if the database
-    /// is too large for one message.
-    fn encode(&self) -> Option<Vec<Bytes>> {
-        let wal_name = [&self.database[..], b"-wal"].concat();
-        let size = u64::from(self.version.page_count()) * dq_vfs::PAGE_SIZE as u64;
+    /// Begins a response with the database file and an empty WAL, and returns what precedes the pages. Returns `None` if
+    /// the database is too large for one message.
+    fn begin(database: &[u8], version: Version) -> Option<(Dump, Bytes)> {
+        let wal_name = [database, b"-wal"].concat();
+        let size = u64::from(version.page_count()) * dq_vfs::PAGE_SIZE as u64;
         let files = [
             FileHead {
-                name: &self.database,
+                name: database,
                 size,
             },
             FileHead {
@@ -37,14 +49,27 @@ impl Dump {
                 size: 0,
             },
         ];
-        let mut heads = encode_files(&files, BODY_SIZE_HARD_MAX)?
-            .into_iter()
-            .map(Bytes::from);
-        let mut chunks: Vec<Bytes> = heads.next().into_iter().collect();
-        let pages = self.version.pages();
-        chunks.extend(pages.map(|page| Bytes::from_owner(page.clone())));
-        chunks.extend(heads);
-        Some(chunks)
+        let mut heads = encode_files(&files, u64::MAX)?.into_iter().map(Bytes::from);
+        let head = heads.next()?;
+        let dump = Dump {
+            database: Bytes::copy_from_slice(database),
+            version,
+            queued: 0,
+            tail: heads.next(),
+        };
+        Some((dump, head))
+    }
+
+    /// Returns the next part of the response, without copying pages. It is empty after the last one.
+    fn next_part(&mut self) -> Vec<Bytes> {
+        let last = self.version.page_count().min(self.queued + DUMPED_PAGES);
+        let pages = (self.queued + 1..=last).filter_map(|no| self.version.page(PageNo(no)));
+        let mut chunks: Vec<Bytes> = pages.cloned().map(Bytes::from_owner).collect();
+        self.queued = last;
+        if last == self.version.page_count() {
+            chunks.extend(self.tail.take());
+        }
+        chunks
     }
 }
 
@@ -157,6 +182,7 @@ impl Replica {
             let peers = self.raft.driver.progress();
             report.members = peers.into_iter().map(member).collect();
             report.voters_wanted = self.settings.roles.map(|roles| roles.voters as u64);
+            report.standbys_wanted = self.settings.roles.map(|roles| roles.standbys as u64);
         }
         report
     }
@@ -211,19 +237,68 @@ impl Replica {
         let Some(database) = self.databases.by_name.get(name) else {
             return self.refuse(conn, 1002, "database does not exists");
         };
-        let dump = Dump {
-            database: Bytes::copy_from_slice(name),
-            version: database.committed.clone(),
+        let Some((mut dump, head)) = Dump::begin(name, database.committed.clone()) else {
+            return self.refuse(conn, 3, TOO_LARGE_TO_DUMP);
         };
-        let Some(chunks) = dump.encode() else {
-            return self.refuse(conn, 3, "failed to dump main database file");
-        };
+        let mut chunks = dump.next_part();
+        chunks.insert(0, head);
+        self.send_dumped(conn, dump, chunks);
+    }
+
+    /// Sends the next part of a dump, if there is one, after the socket has taken the previous one.
+    pub(crate) fn continue_dump(&mut self, conn: &mut Conn) {
+        if let Some(mut dump) = conn.dumped.take() {
+            let chunks = dump.next_part();
+            self.send_dumped(conn, dump, chunks);
+            self.databases.track(conn);
+        }
+    }
+
+    fn send_dumped(&mut self, conn: &mut Conn, dump: Dump, chunks: Vec<Bytes>) {
+        if chunks.is_empty() {
+            return;
+        }
         // The pages themselves are shared.
         let owed = chunks.len() * DUMPED_PAGE_BYTES;
         self.send_shared(conn, chunks, owed, false);
         if conn.is_backed_up() {
             conn.dumped = Some(dump);
             self.databases.track(conn);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dq_vfs::PAGE_SIZE;
+    use dq_wire::Header;
+
+    use super::*;
+
+    /// Returns a database of this size, whose pages are zeros that take no memory.
+    fn sparse(pages: u32) -> Version {
+        Version::empty(1).successor(2, &[], pages)
+    }
+
+    #[test]
+    fn dump_is_limited_only_by_the_format() {
+        let largest = (8 << 20) - 1;
+        let (_, head) = Dump::begin(b"app", sparse(largest)).expect("it fits");
+        let size = Header::decode(&head).expect("it has a header").body_size();
+        assert_eq!(size / PAGE_SIZE as u64, u64::from(largest));
+        assert!(Dump::begin(b"app", sparse(largest + 1)).is_none());
+    }
+
+    #[test]
+    fn dump_is_queued_in_parts() {
+        for pages in [1, DUMPED_PAGES, DUMPED_PAGES + 1, 5 * DUMPED_PAGES] {
+            let (mut dump, head) = Dump::begin(b"app", sparse(pages)).expect("it fits");
+            let parts = std::iter::repeat_with(|| dump.next_part());
+            let parts: Vec<_> = parts.take_while(|part| !part.is_empty()).collect();
+            assert_eq!(parts.len() as u32, pages.div_ceil(DUMPED_PAGES));
+            let sent = head.len() + parts.iter().flatten().map(Bytes::len).sum::<usize>();
+            let size = Header::decode(&head).expect("it has a header").body_size();
+            assert_eq!((sent - Header::SIZE) as u64, size);
         }
     }
 }

@@ -100,9 +100,7 @@ impl Replica {
     pub(crate) fn drained(&mut self, conn: &mut Conn) {
         conn.unsent = 0;
         conn.owed = 0;
-        if conn.dumped.take().is_some() {
-            self.databases.track(conn);
-        }
+        self.continue_dump(conn);
         match conn.state() {
             Some(State::Sending(_)) => self.sessions.make_ready(conn, Executor::Worker),
             Some(_) => {}
