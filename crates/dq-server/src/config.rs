@@ -39,6 +39,8 @@ pub struct Settings {
     pub snapshot_threshold: Option<u64>,
     /// How many entries are retained in the log behind a snapshot.
     pub snapshot_trailing: u64,
+    /// A leader also retains what a member that is down will need. Off if the number of entries was given explicitly.
+    pub log_awaits_absent: bool,
     /// Retain fewer entries if they take more memory than the snapshot.
     pub snapshot_trailing_dynamic: bool,
     /// The memory budget for all clients' requests, in bytes. Responses have a separate budget of the same size.
@@ -126,6 +128,7 @@ impl Settings {
             statement_timeout_ms: 0,
             snapshot_threshold: None,
             snapshot_trailing: 8192,
+            log_awaits_absent: true,
             snapshot_trailing_dynamic: false,
             client_memory_max: 256 << 20,
             peer_memory_max: 64 << 20,

@@ -160,6 +160,8 @@ impl StartArgs<'_> {
         settings.page_deltas = self.page_deltas;
         settings.snapshot_threshold = Some(plan.snapshot_threshold);
         settings.snapshot_trailing = plan.snapshot_trailing;
+        // Plans with a short log are meant to send snapshots.
+        settings.log_awaits_absent = plan.snapshot_trailing >= 500;
         settings
     }
 

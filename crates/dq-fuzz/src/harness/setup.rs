@@ -72,6 +72,7 @@ pub(super) fn settings(setup: Setup) -> Settings {
     let entries = if setup.short_log { 3 } else { 16 };
     settings.snapshot_threshold = Some(entries);
     settings.snapshot_trailing = entries;
+    settings.log_awaits_absent = false;
     settings.statement_timeout_ms = setup.statement_timeout_ms;
     settings.page_deltas = setup.page_deltas;
     settings.roles = setup.roles.then(RoleTargets::default);

@@ -168,7 +168,7 @@ impl Cluster {
         };
         node.disk.durable.snapshot = Some(meta.clone());
         let (entries, bytes) = (3, 1 << 16);
-        driver.snapshot_taken(meta, Trailing { entries, bytes });
+        driver.snapshot_taken(meta, Trailing::new(entries, bytes));
     }
 
     fn work_disk(&mut self, id: u64) {

@@ -58,10 +58,7 @@ impl Driver {
         let Some(meta) = newest.filter(|meta| meta.index >= index).cloned() else {
             return false;
         };
-        let trailing = Trailing {
-            entries: meta.index - index,
-            bytes: u64::MAX,
-        };
+        let trailing = Trailing::new(meta.index - index, u64::MAX);
         self.compact(meta, trailing, None);
         true
     }

@@ -21,6 +21,9 @@ impl Driver {
             trailing.entries = trailing.entries.min(snapshot_index.saturating_sub(last));
             let reads = |peer: &PeerState| peer.reads_chunks() != Some(false);
             needed = needed.filter(|_| self.peers.values().all(reads));
+        } else if trailing.awaits_absent {
+            let by_all = self.needed_by_all(snapshot_index, trailing);
+            needed = needed.into_iter().chain(by_all).min();
         }
         self.compact(meta, trailing, needed);
     }
@@ -78,6 +81,26 @@ impl Driver {
             peer.snapshot = None;
         }
         self.call(|raw| raw.report_snapshot(to, raft::SnapshotStatus::Failure));
+    }
+
+    /// Returns the lowest index at which a follower's log ends, silent or not. Those that need the snapshot anyway do not
+    /// count, so a dead member holds nothing back once it has missed more than the bound in bytes.
+    fn needed_by_all(&self, snapshot_index: u64, trailing: Trailing) -> Option<u64> {
+        self.leadership?;
+        let store = self.raw.store();
+        let needed = |progress: &raft::Progress| {
+            // One that has not responded in this term, such as the previous leader, is still probed at the term's
+            // beginning. It may have been a little behind by then.
+            let (end, margin) = match progress.matched {
+                0 => (progress.next_idx.saturating_sub(1), trailing.entries),
+                matched => (matched, 0),
+            };
+            let is_in_reach = end >= store.base()
+                && store.bytes_between(end + 1, snapshot_index) <= trailing.bytes;
+            is_in_reach.then(|| end.saturating_sub(margin))
+        };
+        let prs = self.raw.raft.prs();
+        prs.iter().filter_map(|(_, it)| needed(it)).min()
     }
 
     /// Returns the lowest match index among the followers heard from within an election timeout.

@@ -73,6 +73,19 @@ pub struct Trailing {
     /// An upper bound on their size in bytes, even if a follower needs them. Beyond this, sending a snapshot is
     /// cheaper.
     pub bytes: u64,
+    /// Whether to keep entries for silent followers too, if that spares them a snapshot.
+    pub awaits_absent: bool,
+}
+
+impl Trailing {
+    /// Keeps this many entries, and those that live followers need, within a bound in bytes.
+    pub const fn new(entries: u64, bytes: u64) -> Trailing {
+        Trailing {
+            entries,
+            bytes,
+            awaits_absent: false,
+        }
+    }
 }
 
 #[derive(Debug)]

@@ -168,7 +168,7 @@ fn random_messages_never_panic_or_revoke_entries() {
                     configuration_index,
                 };
                 let (entries, bytes) = (2, 100);
-                driver.snapshot_taken(meta, Trailing { entries, bytes });
+                driver.snapshot_taken(meta, Trailing::new(entries, bytes));
             }
         }
     }

@@ -202,14 +202,23 @@ impl NodeBuilder {
 
     /// Takes a snapshot every `threshold` entries (less often for large databases, and sooner if the disk is nearly
     /// full), and sets [`NodeBuilder::snapshot_trailing`]. By default, snapshots follow the size of the log instead.
-    pub fn snapshots(mut self, threshold: u64, trailing: u64) -> NodeBuilder {
+    pub fn snapshots(self, threshold: u64, trailing: u64) -> NodeBuilder {
+        self.snapshot_threshold(threshold)
+            .snapshot_trailing(trailing)
+    }
+
+    /// Sets only the threshold of [`NodeBuilder::snapshots`].
+    #[doc(hidden)]
+    pub fn snapshot_threshold(mut self, threshold: u64) -> NodeBuilder {
         self.settings.snapshot_threshold = Some(threshold);
-        self.snapshot_trailing(trailing)
+        self
     }
 
     /// Sets how many entries are retained behind a snapshot, for lagging members: at least 4, and at least the
-    /// threshold, or 1024 if there is none. The default is 8192.
+    /// threshold, or 1024 if there is none. By default it is 8192, and a leader also retains what a member that is down
+    /// has missed, up to the size of the databases.
     pub fn snapshot_trailing(mut self, entries: u64) -> NodeBuilder {
+        self.settings.log_awaits_absent = false;
         self.settings.snapshot_trailing = entries;
         self
     }

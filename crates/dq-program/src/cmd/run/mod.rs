@@ -164,14 +164,10 @@ pub(crate) struct Run {
     #[arg(long, help_heading = "Raft log", value_name = "NUMBER")]
     snapshot_threshold: Option<u64>,
     /// Number of log entries to keep after a snapshot has replaced them, so that lagging members can catch up. It must
-    /// be at least --snapshot-threshold, and at least 4.
-    #[arg(
-        long,
-        help_heading = "Raft log",
-        default_value_t = 8192,
-        value_name = "NUMBER"
-    )]
-    snapshot_trailing: u64,
+    /// be at least --snapshot-threshold, and at least 4. Default: 8192, and what a member that is down has missed, up to
+    /// the size of the databases.
+    #[arg(long, help_heading = "Raft log", value_name = "NUMBER")]
+    snapshot_trailing: Option<u64>,
     /// Log only the changes within each page, which saves disk writes and network traffic. C dqlite and dq up to 0.2.0
     /// cannot read such a log. Use the same setting on all nodes.
     #[arg(long, help_heading = "Raft log")]
@@ -232,7 +228,6 @@ fn settings(run: &Run, tls: Option<&TlsConfig>) -> Result<NodeBuilder> {
         .busy_timeout(Duration::from_millis(run.busy_timeout_ms))
         .idle_transaction_timeout(Duration::from_millis(run.idle_transaction_timeout_ms))
         .statement_timeout(Duration::from_millis(run.statement_timeout))
-        .snapshot_trailing(run.snapshot_trailing)
         .log_memory(run.log_memory_kib.saturating_mul(1024))
         .client_memory((run.client_memory_mib as usize) << 20)
         .old_pages_memory((run.old_pages_mib as usize) << 20)
@@ -261,7 +256,10 @@ fn settings(run: &Run, tls: Option<&TlsConfig>) -> Result<NodeBuilder> {
         builder = builder.extension(extension);
     }
     if let Some(threshold) = run.snapshot_threshold {
-        builder = builder.snapshots(threshold, run.snapshot_trailing);
+        builder = builder.snapshot_threshold(threshold);
+    }
+    if let Some(entries) = run.snapshot_trailing {
+        builder = builder.snapshot_trailing(entries);
     }
     if let Some(memory) = run.memory {
         builder = builder.memory(memory);

@@ -9,10 +9,7 @@ use crate::testutil::*;
 use crate::types::{DiskOp, LogEntry, Payload, Persist, Recovered, SnapshotMeta};
 
 /// More than any log in these tests holds.
-pub(super) const ALL_TRAILING: Trailing = Trailing {
-    entries: 1000,
-    bytes: 1 << 30,
-};
+pub(super) const ALL_TRAILING: Trailing = Trailing::new(1000, 1 << 30);
 
 /// Returns node 1 with this limit on its in-memory log.
 pub(super) fn with_log_limit(log_bytes_max: u64, recovered: Recovered) -> Driver {

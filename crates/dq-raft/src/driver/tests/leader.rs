@@ -319,7 +319,7 @@ fn compaction_keeps_entries_for_live_followers() {
         bench.durable();
         bench.acknowledge(2, 10);
         let meta = snapshot(20, 1, &voters(3));
-        let trailing = Trailing { entries: 3, bytes };
+        let trailing = Trailing::new(3, bytes);
         bench.driver.snapshot_taken(meta, trailing);
         let first = bench.driver.raw.raft.raft_log.first_index();
         bench.take();
@@ -334,6 +334,37 @@ fn compaction_keeps_entries_for_live_followers() {
     assert_eq!(taken(1 << 20), 11);
     assert_eq!(taken(100), 17, "four of 24 bytes");
     assert_eq!(taken(0), 21, "never above the snapshot");
+}
+
+#[test]
+fn compaction_keeps_entries_for_an_absent_follower_within_the_bound() {
+    // Node 2 falls silent, after it has acknowledged this index or before it has responded at all.
+    let first_kept = |acknowledged: Option<u64>, awaits_absent, bytes| {
+        let mut bench = Bench::leader_of_three(&[1; 20]);
+        bench.durable();
+        if let Some(index) = acknowledged {
+            bench.acknowledge(2, index);
+        }
+        let mut last = 22;
+        for number in 0..40 {
+            bench.acknowledge(3, last);
+            bench.pass(bench.driver.election_timeout_ms() / 10);
+            last = bench.propose(number);
+            bench.durable();
+        }
+        bench.acknowledge(3, last);
+        let trailing = Trailing {
+            entries: 3,
+            bytes,
+            awaits_absent,
+        };
+        bench.snapshot_taken(&snapshot(60, 2, &voters(3)), trailing);
+        bench.driver.raw.raft.raft_log.first_index()
+    };
+    assert_eq!(first_kept(Some(10), true, 1 << 20), 11);
+    assert_eq!(first_kept(None, true, 1 << 20), 22 - 3);
+    assert_eq!(first_kept(Some(10), false, 1 << 20), 58);
+    assert_eq!(first_kept(Some(10), true, 500), 58, "it needs the snapshot");
 }
 
 #[test]

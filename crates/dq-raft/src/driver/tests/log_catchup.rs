@@ -12,10 +12,7 @@ use crate::types::{DiskOp, LogEntry, LogRange};
 /// The size of a command in these tests, in bytes.
 const SIZE: usize = 300_000;
 
-const NO_TRAILING: Trailing = Trailing {
-    entries: 0,
-    bytes: 0,
-};
+const NO_TRAILING: Trailing = Trailing::new(0, 0);
 
 fn big(number: u8) -> crate::types::Payload {
     payload(vec![number; SIZE])
@@ -174,10 +171,7 @@ fn disk_reads_respect_send_window() {
 #[test]
 fn unreadable_entries_fall_back_to_snapshot() {
     let mut bench = leader(20);
-    let trailing = Trailing {
-        entries: 100,
-        bytes: u64::MAX,
-    };
+    let trailing = Trailing::new(100, u64::MAX);
     let old = snapshot(3, 2, &voters(3));
     bench.driver.snapshot_taken(old, trailing);
     bench.driver.unreachable(2);

@@ -25,6 +25,7 @@ pub enum Prepared {
 pub struct SnapshotSpace {
     in_use: Mutex<()>,
     is_reclaimed: AtomicBool,
+    is_abandoned: AtomicBool,
 }
 
 impl SnapshotSpace {
@@ -37,6 +38,16 @@ impl SnapshotSpace {
     /// Returns whether the log is waiting for the space.
     pub fn is_reclaimed(&self) -> bool {
         self.is_reclaimed.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether the node is stopping, and no longer wants the snapshot.
+    pub fn is_abandoned(&self) -> bool {
+        self.is_abandoned.load(Ordering::Relaxed)
+    }
+
+    /// Sets whether snapshots are to give up as they do when the space is reclaimed.
+    pub fn set_abandoned(&self, is_abandoned: bool) {
+        self.is_abandoned.store(is_abandoned, Ordering::Relaxed);
     }
 
     /// Cancels the snapshot in progress, if any, and waits until it is gone.

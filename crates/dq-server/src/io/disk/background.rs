@@ -2,11 +2,11 @@
 //! entries that are no longer cached.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
-use std::time::Instant;
+use std::time::{Duration, Instant};
+use std::{io, iter};
 
 use crossbeam_channel::{Sender, unbounded};
 use dq_raft::log::writer::SnapshotSpace;
@@ -22,6 +22,9 @@ use crate::io::sys::threads;
 use crate::node::Input;
 use crate::node::databases::apply::Databases;
 use crate::node::databases::going_back::FinalSnapshot;
+
+/// An unused log reader closes its segments after this long, so that their space is freed when they are deleted.
+const READER_IDLE: Duration = Duration::from_secs(5);
 
 /// Writes snapshots one at a time, and starts a thread for each snapshot transfer.
 #[derive(Debug)]
@@ -94,11 +97,14 @@ impl Background {
 
     fn start_reading(&self) -> Option<(Sender<LogRange>, JoinHandle<()>)> {
         let (reads, queue) = unbounded();
-        let mut reader = LogReader::new(self.disk.clone());
-        let mailbox = self.mailbox.clone();
+        let (disk, mailbox) = (self.disk.clone(), self.mailbox.clone());
         let read = move || {
-            for range in queue {
-                mailbox.report(storage::read_log(&mut reader, range));
+            for first in &queue {
+                let mut reader = LogReader::new(disk.clone());
+                let further = iter::from_fn(|| queue.recv_timeout(READER_IDLE).ok());
+                for range in iter::once(first).chain(further) {
+                    mailbox.report(storage::read_log(&mut reader, range));
+                }
             }
         };
         match threads::spawn("dq-read", &self.mailbox, read) {
@@ -226,8 +232,10 @@ impl Background {
         }
     }
 
-    /// Cancels snapshot transfers and waits for the remaining work.
-    pub(crate) fn stop(&mut self) {
+    /// Cancels snapshot transfers, and the snapshot that is being written unless told to finish it. Waits for the
+    /// remaining work.
+    pub(crate) fn stop(&mut self, finishes_snapshot: bool) {
+        self.space.set_abandoned(!finishes_snapshot);
         for cancelled in self.sending.values() {
             cancelled.store(true, Ordering::Relaxed);
         }
@@ -242,5 +250,6 @@ impl Background {
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
+        self.space.set_abandoned(false);
     }
 }

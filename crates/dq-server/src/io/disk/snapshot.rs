@@ -46,7 +46,7 @@ pub fn write_snapshot<D: Disk>(
     for (name, version) in databases {
         writer.write(&head_of(name, version).0)?;
         for page in version.scan() {
-            if space.is_reclaimed() {
+            if space.is_reclaimed() || space.is_abandoned() {
                 writer.abort();
                 return Ok(None);
             }

@@ -156,6 +156,10 @@ pub fn write_snapshot<D: Disk>(
     let write = || snapshot::write_snapshot(disk, (*meta).clone(), &databases, compression, space);
     let why = match space.lend(write) {
         Ok(Some(written)) => return Ok(DiskWork::Publish(Box::new(written))),
+        Ok(None) if space.is_abandoned() => {
+            log::info!("abandoned snapshot {} in order to stop", meta.index);
+            return Err(Input::SnapshotWritten(meta, false));
+        }
         Ok(None) => "the disk has no space for both; free some".to_owned(),
         Err(error) => error.to_string(),
     };

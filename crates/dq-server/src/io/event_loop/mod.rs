@@ -507,7 +507,7 @@ impl EventLoop {
         // Otherwise a thread that needs a file descriptor could never be joined.
         self.parts.dir.disk().wait_for_descriptors(false);
         self.parts.workers.stop();
-        self.parts.background.stop();
+        (self.parts.background).stop(self.parts.node.stop_awaits_snapshot());
         if result.is_ok()
             && let Some(snapshot) = self.parts.node.final_snapshot()
         {

@@ -15,6 +15,9 @@ const SHRINK_INTERVAL_MS: u64 = 60_000;
 /// The most data that a stopping node writes. Service managers kill a process that takes too long to stop.
 const FINAL_BYTES_MAX: u64 = 1 << 30;
 
+/// A stopping node finishes a snapshot of this much data, which takes no longer than the rest of the stop.
+const SMALL_BYTES_MAX: u64 = 16 << 20;
+
 /// A snapshot to write after the node has stopped.
 pub(crate) struct FinalSnapshot {
     pub(crate) meta: Box<SnapshotMeta>,
@@ -39,11 +42,18 @@ impl Replica {
         self.databases.snapshots.log_bytes >= self.databases.bytes()
     }
 
+    /// Returns whether a stop waits for the snapshot that is being written. The log is complete without it.
+    pub(crate) fn stop_awaits_snapshot(&self) -> bool {
+        let snapshots = &self.databases.snapshots;
+        snapshots.bytes <= SMALL_BYTES_MAX
+            || snapshots.is_for_going_back && snapshots.bytes <= FINAL_BYTES_MAX
+    }
+
     /// Returns the snapshot that C dqlite would need, if any. Call this after a clean stop.
     pub(crate) fn final_snapshot(&mut self) -> Option<FinalSnapshot> {
         let (applied, snapshots) = (self.databases.applied, &self.databases.snapshots);
         let since = applied.saturating_sub(snapshots.index);
-        let is_needed = snapshots.last_shrink.is_some() || snapshots.log_has_chunks;
+        let is_needed = snapshots.is_needed_for_going_back();
         let is_possible = since > 0 && self.databases.unfinished.is_none();
         if !is_needed || !is_possible || self.databases.bytes() > FINAL_BYTES_MAX {
             return None;

@@ -44,7 +44,9 @@ pub(crate) struct Snapshots {
     /// Bytes of entries applied since the last snapshot.
     pub(crate) log_bytes: u64,
     /// The total size of the databases in the last snapshot taken.
-    bytes: u64,
+    pub(super) bytes: u64,
+    /// That snapshot covers an entry that C dqlite cannot replay.
+    pub(super) is_for_going_back: bool,
     /// The applied index at which the log was last found too small for a snapshot. Avoids summing the database sizes
     /// again on every read.
     too_early_at: u64,
@@ -69,6 +71,11 @@ pub(crate) struct Snapshots {
 }
 
 impl Snapshots {
+    /// Returns whether C dqlite cannot replay some entry since the last snapshot.
+    pub(super) fn is_needed_for_going_back(&self) -> bool {
+        self.last_shrink.is_some() || self.log_has_chunks
+    }
+
     /// Counts an applied entry towards the next snapshot.
     pub(crate) fn count(&mut self, entry: &LogEntry) {
         let mut bytes = entry.payload.len();
@@ -163,6 +170,8 @@ impl Replica {
             .sum();
         self.databases.snapshots.bytes = pages * dq_vfs::PAGE_SIZE as u64;
         self.databases.snapshots.running = true;
+        self.databases.snapshots.is_for_going_back =
+            self.databases.snapshots.is_needed_for_going_back();
         self.databases.snapshots.log_has_chunks = false;
         self.databases.snapshots.log_bytes = 0;
         self.databases.snapshots.last_shrink = None;
@@ -196,11 +205,12 @@ impl Replica {
         self.sessions.stats.counters.snapshots_written += 1;
         self.databases.snapshots.is_space_outdated = true;
         self.databases.snapshots.index = self.databases.snapshots.index.max(meta.index);
-        let entries = self.settings.snapshot_trailing;
-        let bytes = self.trailing_bytes();
-        self.raft
-            .driver
-            .snapshot_taken(meta, Trailing { entries, bytes });
+        let trailing = Trailing {
+            entries: self.settings.snapshot_trailing,
+            bytes: self.trailing_bytes(),
+            awaits_absent: self.settings.log_awaits_absent,
+        };
+        self.raft.driver.snapshot_taken(meta, trailing);
         self.drive();
     }
 
