@@ -105,9 +105,10 @@ pub struct Frames {
 pub fn change(payload: &Payload) -> Result<Change, EntryError> {
     let bytes = payload.to_bytes();
     let command = Command::decode(&bytes).map_err(EntryError::Malformed)?;
-    // A snapshot containing a longer name could be written but never read back.
+    // A snapshot containing a longer name could be written but never read back. The name is copied because it
+    // lives as long as the database, and a slice would keep the entry's message or segment for that long.
     let database = |name: &[u8]| match name.len() {
-        ..=NAME_SIZE_MAX => Ok(bytes.slice_ref(name)),
+        ..=NAME_SIZE_MAX => Ok(Bytes::copy_from_slice(name)),
         _ => Err(EntryError::NameTooLong),
     };
     let (frames, chunk) = match command {
@@ -125,10 +126,9 @@ pub fn change(payload: &Payload) -> Result<Change, EntryError> {
         Command::Undo { .. } => return Ok(Change::Undo),
         Command::Open { .. } | Command::Checkpoint { .. } => return Ok(Change::Nothing),
     };
-    let mut pages = Vec::with_capacity(frames.len());
-    for (number, page) in frames.pages() {
-        pages.push((PageNo(number), Page::copy_from(page)));
-    }
+    let numbers = frames.pages().map(|(number, _)| PageNo(number));
+    let (contents, _) = frames.page_bytes().as_chunks();
+    let pages = numbers.zip(Page::copy_all(contents)).collect();
     Ok(Change::Frames(Frames {
         database: database(frames.name)?,
         tx_id: frames.tx_id,
@@ -152,12 +152,23 @@ impl Frames {
 
     /// Returns the version that results from applying the pages to `base`.
     pub fn apply_to(self, base: &Version, number: u64) -> Result<Version, EntryError> {
-        self.check_base(base)?;
+        let mut version = base.clone();
+        self.apply_in_place(&mut version, number).map(|()| version)
+    }
+
+    /// Like [`Frames::apply_to`], but replaces the version. An error leaves it unchanged.
+    pub(super) fn apply_in_place(
+        &self,
+        version: &mut Version,
+        number: u64,
+    ) -> Result<(), EntryError> {
+        self.check_base(version)?;
         if let Some(Ok(Command::Deltas(deltas))) = self.deltas.as_deref().map(Command::decode) {
-            return deltas::apply(&deltas, base, number);
+            *version = deltas::apply(&deltas, version, number)?;
+            return Ok(());
         }
-        base.apply(number, &self.pages)
-            .map_err(EntryError::BadPages)
+        let applied = version.apply_in_place(number, &self.pages);
+        applied.map_err(EntryError::BadPages)
     }
 }
 
@@ -349,6 +360,15 @@ mod tests {
 
     fn fills(version: &Version) -> Vec<u8> {
         version.pages().map(|page| page.bytes()[0]).collect()
+    }
+
+    #[test]
+    fn decoded_pages_and_name_do_not_keep_the_entry() {
+        let mut command = dq_wire::encode_frames_header(b"db", 0, [1]);
+        command.extend([0; PAGE_SIZE]);
+        let entry = Bytes::from(command);
+        let decoded = change(&entry.clone().into()).expect("it is valid");
+        assert!(entry.is_unique(), "{decoded:?}");
     }
 
     #[test]

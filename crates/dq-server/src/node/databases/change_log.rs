@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use dq_vfs::{PageNo, Version};
+use dq_vfs::{Page, PageNo, Version};
 use dq_wire::pages::VersionId;
 
 use crate::node::sessions::connection::ConnId;
@@ -55,6 +55,23 @@ pub(crate) struct ChangeLog {
     bookmarks: BTreeMap<ConnId, Bookmark>,
 }
 
+/// What a log needs to know about the version that a commit replaces.
+pub(crate) struct Base {
+    id: VersionId,
+    history: u64,
+    page_one: Option<Page>,
+}
+
+impl Base {
+    pub(crate) fn of(version: &Version) -> Base {
+        Base {
+            id: version_id(version),
+            history: version.schema_id().0,
+            page_one: version.page(PageNo(1)).cloned(),
+        }
+    }
+}
+
 /// The version that a session has pinned last.
 #[derive(Debug)]
 struct Bookmark {
@@ -66,21 +83,33 @@ struct Bookmark {
 impl ChangeLog {
     /// Records a commit, in a log that gets one of `shares` equal parts of the limits.
     pub(crate) fn record(&mut self, old: &Version, new: &Version, shares: usize) {
+        let pages = || old.changes_to(new);
+        self.record_pages(&Base::of(old), new, shares, new.replaced_since(old), pages);
+    }
+
+    /// Like [`ChangeLog::record`], without the old version. `pages` lists the `count` pages that were replaced or removed.
+    pub(crate) fn record_pages(
+        &mut self,
+        old: &Base,
+        new: &Version,
+        shares: usize,
+        count: u64,
+        pages: impl FnOnce() -> Vec<PageNo>,
+    ) {
         // A client that finds its version in the log also keeps its parsed schema, so the log must not reach back
         // across a deletion.
-        let is_related = old.schema_id().0 == new.schema_id().0 && !new.holds_nothing();
-        if !is_related || new.replaced_since(old) > COMMIT_PAGES_MAX.min(PAGES_MAX / shares) as u64
-        {
+        let is_related = old.history == new.schema_id().0 && !new.holds_nothing();
+        if !is_related || count > COMMIT_PAGES_MAX.min(PAGES_MAX / shares) as u64 {
             (self.changes, self.pages) = Default::default();
             self.forget_merged();
             return;
         }
-        let mut pages = old.changes_to(new);
-        // That leaves out the first page if only its counters have changed.
-        if pages.first() != Some(&PageNo(1)) && old.page(PageNo(1)) != new.page(PageNo(1)) {
+        let mut pages = pages();
+        // The first page counts whenever it differs, if only in its counters.
+        if pages.first() != Some(&PageNo(1)) && old.page_one.as_ref() != new.page(PageNo(1)) {
             pages.push(PageNo(1));
         }
-        self.changes.push_back((version_id(old), pages.len()));
+        self.changes.push_back((old.id, pages.len()));
         self.pages.extend(pages);
         while (self.changes.len() > CHANGES_MAX / shares || self.pages.len() > PAGES_MAX / shares)
             && let Some((base, count)) = self.changes.pop_front()

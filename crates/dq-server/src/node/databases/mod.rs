@@ -7,13 +7,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use dq_raft::SnapshotMeta;
-use dq_vfs::{Version, Vfs};
+use dq_vfs::{PageNo, Version, Vfs};
 
 use super::leader::Leader;
 use super::leader::head::Head;
 use super::sessions::connection::ConnId;
 use apply::{Databases, EntryError, Frames, Unfinished};
-use change_log::ChangeLog;
+use change_log::{Base, ChangeLog};
 use outcomes::Outcomes;
 use pins::PinTracker;
 use snapshots::Snapshots;
@@ -103,13 +103,7 @@ impl DatabaseRegistry {
         if version.page_count() < database.committed.page_count() {
             self.snapshots.last_shrink = Some(self.applied);
         }
-        // A reader of any database may move here from another node, so all of them share the memory for change logs.
-        // Those that are known to have page clients get at least an eighth of it.
-        let shares = if database.has_page_clients {
-            count.min(8)
-        } else {
-            count
-        };
+        let shares = database.change_log_shares(count);
         database
             .changes
             .record(&database.committed, version, shares);
@@ -126,6 +120,9 @@ impl DatabaseRegistry {
     ) -> Result<Option<(Bytes, Version)>, EntryError> {
         let number = self.next_version();
         let name = frames.database.clone();
+        if let Some(version) = self.apply_in_place(&frames, number)? {
+            return Ok(Some((name, version)));
+        }
         let base = match self.by_name.get(&name) {
             Some(database) => database.committed.clone(),
             None => Version::empty(self.next_version()),
@@ -141,6 +138,41 @@ impl DatabaseRegistry {
         database.or_insert_with(|| Database::new(base));
         self.commit(&name, &version);
         Ok(Some((name, version)))
+    }
+
+    /// Applies whole pages to an existing database without keeping its old version, and returns `None` for any other entry.
+    /// When a log is replayed, nothing else refers to that version, so its page table need not be copied.
+    fn apply_in_place(
+        &mut self,
+        frames: &Frames,
+        number: u64,
+    ) -> Result<Option<Version>, EntryError> {
+        let count = self.by_name.len();
+        let database = self.by_name.get_mut(&frames.database);
+        let Some(database) = database.filter(|_| frames.chunk.is_none() && frames.deltas.is_none())
+        else {
+            return Ok(None);
+        };
+        // The caller announces the new version instead.
+        self.unannounced.remove(&frames.database);
+        let (old, old_size) = (
+            Base::of(&database.committed),
+            database.committed.page_count(),
+        );
+        frames.apply_in_place(&mut database.committed, number)?;
+        let (new, shares) = (&database.committed, database.change_log_shares(count));
+        let kept = old_size.min(new.page_count());
+        if kept < old_size {
+            self.snapshots.last_shrink = Some(self.applied);
+        }
+        let written = frames.pages.iter().map(|(no, _)| *no);
+        let removed = (kept..old_size).map(|before| PageNo(before + 1));
+        let replaced = written.filter(|no| no.0 <= kept).chain(removed);
+        let pages = replaced.clone().count() as u64;
+        self.pins.count_replaced(pages);
+        let listed = || replaced.filter(|no| no.0 != 1).collect();
+        (database.changes).record_pages(&old, new, shares, pages, listed);
+        Ok(Some(new.clone()))
     }
 
     /// Drops a database if it is unused, and returns whether it did. `head` is the leader's head for it.
@@ -221,6 +253,18 @@ impl Database {
         }
     }
 
+    /// Returns into how many parts the memory for change logs is divided, of which this database gets one.
+    ///
+    /// A reader of any database may move here from another node, so all of them share that memory. Those that are known
+    /// to have page clients get at least an eighth of it.
+    fn change_log_shares(&self, databases: usize) -> usize {
+        if self.has_page_clients {
+            databases.min(8)
+        } else {
+            databases
+        }
+    }
+
     /// Returns the version to pin for a read outside a transaction. Reads are monotonic: a client that has seen a
     /// version keeps seeing it, even while it is still being replicated.
     pub(crate) fn read_pin<'a>(&'a self, head: Option<&'a Head>, seen: u64) -> &'a Version {
@@ -280,7 +324,7 @@ pub(crate) fn corruption_message(name: &[u8], error: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use dq_vfs::{PAGE_SIZE, Page, PageNo, WriteSet};
+    use dq_vfs::{PAGE_SIZE, Page, WriteSet};
     use dq_wire::Configuration;
 
     use super::{base_id, *};
@@ -346,6 +390,51 @@ mod tests {
         assert_eq!(committed, version.number());
         let again = databases.apply(1, entry(base_id(&base)));
         assert!(again.is_err(), "it was made on another version");
+    }
+
+    #[test]
+    fn entries_are_recorded_like_commits_and_spare_readers() {
+        let page = |fill: u8, size: u32| {
+            let mut bytes = [fill; PAGE_SIZE];
+            bytes[28..32].copy_from_slice(&size.to_be_bytes());
+            Page::copy_from(&bytes)
+        };
+        let first = Version::from_pages(1, (0..40).map(|_| page(1, 40)));
+        let [mut follower, mut leader] = [(); 2].map(|()| {
+            let vfs = Vfs::register().expect("SQLite starts");
+            let mut databases = DatabaseRegistry::new(vfs, vec![(name("db"), first.clone())], None);
+            databases.pins.pin(1, &name("db"), first.clone());
+            databases
+        });
+        let committed = |of: &DatabaseRegistry| of.by_name[&name("db")].committed.clone();
+        let steps: [(&[u32], u32); 4] = [(&[7, 30], 40), (&[1, 41], 41), (&[1, 3], 20), (&[2], 20)];
+        for (fill, (numbers, size)) in (2..).zip(steps) {
+            let pages = Vec::from_iter(numbers.iter().map(|no| (PageNo(*no), page(fill, size))));
+            let (old, number) = (committed(&leader), leader.next_version());
+            leader.commit(&name("db"), &old.successor(number, &pages, size));
+            let frames = Frames {
+                database: name("db"),
+                tx_id: base_id(&old),
+                chunk: None,
+                deltas: None,
+                pages,
+            };
+            follower.apply(1, frames).expect("it fits");
+            let [found, wanted] = [&follower, &leader].map(|it| {
+                let changes = &it.by_name[&name("db")].changes;
+                let changed = changes
+                    .since(change_log::version_id(&old))
+                    .expect("it is recent");
+                (
+                    base_id(&committed(it)),
+                    changed,
+                    it.pins.at_most(),
+                    it.snapshots.last_shrink,
+                )
+            });
+            assert_eq!(found, wanted, "{numbers:?}");
+        }
+        assert!(first.pages().all(|it| *it == page(1, 40)));
     }
 
     #[test]

@@ -79,6 +79,10 @@ pub fn take(buffer: &mut BytesMut) -> Result<Option<Received>, BadMessage> {
         return Ok(None);
     }
     let mut payload = buffer.split_to(size).freeze();
+    if size >= PRESIZED.end {
+        // Copy the rest, which would otherwise keep the large allocation for the life of the connection.
+        *buffer = BytesMut::from(&buffer[..]);
+    }
     payload.advance(header_end);
     Message::from_wire(message, preamble.seq, &payload)
         .map(|message| Some(Received::Message(message)))
@@ -180,6 +184,29 @@ mod tests {
             last_index: 8,
             last_term: 3,
         });
+    }
+
+    #[test]
+    fn buffer_does_not_keep_a_large_message() {
+        let entry = LogEntry {
+            index: 8,
+            term: 3,
+            kind: EntryKind::Command,
+            payload: Bytes::from(vec![0; PRESIZED.end]).into(),
+        };
+        let message = Message::AppendEntries(AppendEntries {
+            term: 3,
+            prev_index: 7,
+            prev_term: 2,
+            leader_commit: 7,
+            entries: vec![entry],
+            stamp: HeartbeatSeq::default(),
+        });
+        let mut buffer = BytesMut::from(&encode(&message, 0).expect("small enough").concat()[..]);
+        buffer.extend_from_slice(b"next");
+        assert!(take(&mut buffer).expect("it is valid").is_some());
+        assert_eq!(buffer, b"next"[..]);
+        assert!(!buffer.try_reclaim(PRESIZED.start));
     }
 
     #[test]
