@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use crate::program::dq_server;
@@ -20,6 +21,18 @@ pub fn names(dir: &Path) -> Vec<String> {
     let mut names: Vec<String> = names.map(|name| name.to_string_lossy().into()).collect();
     names.sort();
     names
+}
+
+/// Returns the disk space of a data directory, including the unlinked files that its node has open, in bytes.
+pub fn disk_bytes(dir: &Path, pid: u32) -> u64 {
+    let files = |dir: &Path| {
+        let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+        entries.filter_map(|entry| fs::metadata(entry.path()).ok())
+    };
+    let unlinked = files(Path::new(&format!("/proc/{pid}/fd"))).filter(|it| it.nlink() == 0);
+    // A file may be open twice.
+    let blocks = files(dir).chain(unlinked).map(|it| (it.ino(), it.blocks()));
+    BTreeMap::from_iter(blocks).values().sum::<u64>() * 512
 }
 
 /// Returns all files of a directory.

@@ -1,6 +1,7 @@
 //! Real nodes with large data, many connections, and greedy or hostile clients.
 
 mod greedy;
+mod growth;
 mod hostile;
 mod idle;
 mod joining;
