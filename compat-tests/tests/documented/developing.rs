@@ -133,7 +133,7 @@ const BENCHMARKS: &[Step] = &[
     documented("scripts/bench volume")
         .after("--rounds 1 --duration 0.05 --database 1 --large 1 --small 10 --sizes 1")
         .prints(TABLE),
-    documented("scripts/bench restart")
+    documented("scripts/bench growth")
         .after("--sizes 1 --writes 100")
         .prints(TABLE),
     documented("scripts/bench tls")

@@ -11,6 +11,7 @@ mod cluster;
 mod document;
 mod exec;
 mod failover;
+mod growth;
 mod load;
 mod measurements;
 mod memory;
@@ -19,7 +20,6 @@ mod nodelay;
 mod overhead;
 mod peers;
 mod reads;
-mod restart;
 mod rounds;
 mod service;
 mod size;
@@ -82,8 +82,9 @@ enum What {
     Network(network::Options),
     /// Counts the bytes that a small write sends to disk and to followers, on dq, C dqlite and etcd.
     Amplification(amplification::Options),
-    /// Times a follower that restarts and catches up, with and without page deltas.
-    Restart(restart::Options),
+    /// Measures restarts, catching up, small writes and disk space at two sizes, within and beyond --memory.
+    #[command(alias = "restart")]
+    Growth(growth::Options),
     /// Measures continuous backup: bytes uploaded next to Litestream, the cost for writers, and a restore.
     Backup(backup::Options),
     /// Compares throughput without TLS, with TLS, and with restricted rights.
@@ -168,7 +169,7 @@ fn main() -> ExitCode {
         Some(What::Peers(options)) => peers::run(options),
         Some(What::Network(options)) => network::run(options),
         Some(What::Amplification(options)) => amplification::run(options),
-        Some(What::Restart(options)) => restart::run(options),
+        Some(What::Growth(options)) => growth::run(options),
         Some(What::Backup(options)) => backup::run(options),
         Some(What::Tls(options)) => tls::run(options),
         Some(What::Volume(options)) => volume::run(options),
