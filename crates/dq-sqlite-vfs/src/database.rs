@@ -58,6 +58,9 @@ pub(crate) trait Connection {
     fn may_have_committed_another(&self) -> bool {
         false
     }
+    fn has_attached_database(&self) -> bool {
+        false
+    }
     /// Whether there is a temporary or an attached database.
     fn has_several_databases(&self) -> bool;
     fn is_in_explicit_transaction(&self) -> bool;
@@ -229,6 +232,7 @@ impl Database {
     /// Waits for the lock as long as the busy handler allows. A read lock cannot report
     /// `SQLITE_BUSY`, so after a timeout the transaction starts without the lock and fails later.
     fn queue(&mut self, connection: &impl Connection) -> Result<Option<Pinned>, Error> {
+        (self.source).set_has_attached(connection.has_attached_database());
         let mut wait = Some(Duration::ZERO);
         while let Some(duration) = wait {
             if let Some(pinned) = self.source.lock(duration)? {
@@ -255,6 +259,7 @@ impl Database {
         };
         self.reads_since_write = 0;
         if !snapshot.holds_lock {
+            (self.source).set_has_attached(connection.has_attached_database());
             let result = match snapshot.base {
                 Some(base) => self.source.upgrade(base),
                 None => Err(Error::new(
@@ -328,7 +333,7 @@ impl Database {
         let Some(mut error) = self.late_error.take() else {
             return Ok(());
         };
-        // The first phase has committed all other databases, whichever their order.
+        // The first phase may have committed any other database, whichever their order.
         if connection.has_several_databases() {
             error = partly_committed(error);
         }

@@ -46,6 +46,9 @@ pub trait Source: Send {
     /// Chooses what [`pin`](Self::pin) takes for the latest version. Called between transactions.
     fn set_reads(&mut self, _reads: Reads) {}
 
+    /// Says whether the connection has attached databases. Called before it asks for the lock.
+    fn set_has_attached(&mut self, _has_attached: bool) {}
+
     /// Starts a read transaction on the latest committed version. Retries through a failover, up to
     /// a timeout.
     fn pin(&mut self) -> Result<Pinned, Error>;

@@ -61,8 +61,10 @@ impl Options {
     ///
     /// `COMMIT` still returns only once a quorum has the transaction on disk. But a transaction that holds the write lock
     /// can read this process's commits before they are durable. If a fault loses those, it has seen rows that never
-    /// existed, and its `COMMIT` fails with [`NOT_DONE`](crate::NOT_DONE). SQLite allows no such error for a transaction
+    /// existed, and its `COMMIT` fails, normally with [`NOT_DONE`](crate::NOT_DONE). SQLite allows no such error for a transaction
     /// that only reads and has the lock because of [`Options::immediate`], so run those on a read-only connection.
+    ///
+    /// A connection with attached databases always commits alone.
     pub fn group_commit(mut self, on: bool) -> Options {
         self.has_group_commit = on;
         self

@@ -58,6 +58,7 @@ impl Provider for NodeProvider {
             id: writers.add_connection(),
             writers,
             has_group_commit: options.has_group_commit,
+            joins: false,
             local,
             leader: None,
             is_remote: false,
@@ -80,6 +81,8 @@ struct NodeSource {
     writers: Arc<Writers>,
     id: Writer,
     has_group_commit: bool,
+    /// Whether the next transaction takes part in a turn.
+    joins: bool,
     local: PageReader,
     /// The session with which the transaction holds the lock alone, or reads from the leader.
     leader: Option<PageSession>,
@@ -155,6 +158,11 @@ impl NodeSource {
 }
 
 impl Source for NodeSource {
+    /// Such a connection could copy pending rows to another database, whose commit a lost group cannot stop.
+    fn set_has_attached(&mut self, has_attached: bool) {
+        self.joins = self.has_group_commit && !has_attached;
+    }
+
     fn pin(&mut self) -> Result<Pinned, Error> {
         if self.local.is_left_behind() {
             let version = self.session().pin(None).map_err(convert)?.version;
@@ -173,11 +181,10 @@ impl Source for NodeSource {
     fn lock(&mut self, wait: Duration) -> Result<Option<Pinned>, Error> {
         if self.stage != Stage::Queued {
             self.catch_up()?;
-            self.writers.enqueue(self.id, self.has_group_commit);
+            self.writers.enqueue(self.id, self.joins);
         }
         self.stage = Stage::Reading;
-        let Some(grant) = (self.writers).lock(self.id, self.has_group_commit, wait, &self.local)?
-        else {
+        let Some(grant) = (self.writers).lock(self.id, self.joins, wait, &self.local)? else {
             self.stage = Stage::Queued;
             return Ok(None);
         };
@@ -202,10 +209,7 @@ impl Source for NodeSource {
         // A turn of this process holds the lock like any other writer, so only the leader has to be asked.
         let upgraded = self.session().upgrade(base).map_err(convert);
         upgraded.inspect_err(|_| self.unlock_session())?;
-        if let Some(session) = self
-            .leader
-            .take_if(|_| self.has_group_commit && !self.is_remote)
-        {
+        if let Some(session) = self.leader.take_if(|_| self.joins && !self.is_remote) {
             self.leader = self.writers.upgraded(self.id, session, base, &self.local);
             if self.leader.is_none() {
                 self.stage = Stage::InTurn;

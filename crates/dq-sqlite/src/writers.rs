@@ -3,6 +3,7 @@
 //! There is no thread of its own, which would cost a lone writer two context switches for each request.
 
 use std::collections::BTreeMap;
+use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -85,14 +86,14 @@ impl Writers {
     }
 
     pub(crate) fn add_connection(&self) -> Writer {
-        let state = &mut *lock(&self.state);
+        let state = &mut *self.state();
         state.next_id += 1;
         state.signals.insert(state.next_id, Arc::default());
         state.next_id
     }
 
     pub(crate) fn remove_connection(&self, id: Writer) {
-        lock(&self.state).signals.remove(&id);
+        self.state().signals.remove(&id);
     }
 
     /// Returns a session with the leader. They are pooled, because one can outlive the transaction that started a turn.
@@ -112,7 +113,7 @@ impl Writers {
     }
 
     pub(crate) fn enqueue(&self, id: Writer, joins: bool) {
-        lock(&self.state).turns.enqueue(id, joins);
+        self.state().turns.enqueue(id, joins);
     }
 
     /// Waits for the lock. The writer stays in the queue only if the result is `Ok(None)`.
@@ -124,14 +125,11 @@ impl Writers {
         local: &PageReader,
     ) -> Result<Option<Grant>, Error> {
         let until = Instant::now() + wait;
-        let mut state = lock(&self.state);
+        let mut state = self.state();
         loop {
             let now = Instant::now();
             let link = match state.turns.admit(id, now, until) {
-                Admission::Run(head) => {
-                    wake(state);
-                    return Ok(Some(Grant::Turn(head)));
-                }
+                Admission::Run(head) => return Ok(Some(Grant::Turn(head))),
                 Admission::Busy => return Ok(None),
                 Admission::Wait(later) => {
                     state = self.wait(state, id, Some(later));
@@ -143,7 +141,7 @@ impl Writers {
             let mut link = link.unwrap_or_else(|| Link::new(self.session(), &self.latest(local)));
             let left = until.saturating_duration_since(now);
             let response = link.session.lock_and_complete(link.named.id, left);
-            state = lock(&self.state);
+            state = self.state();
             match response {
                 Ok(Some(update)) if state.turns.accepts_grant(id) => {
                     let waiting = state.turns.waiting();
@@ -158,7 +156,7 @@ impl Writers {
                 }
                 Err(error) => {
                     state.turns.end_request(id, Instant::now(), None);
-                    wake(state);
+                    drop(state);
                     self.put_back(link.session);
                     return Err(convert(error));
                 }
@@ -228,9 +226,7 @@ impl Writers {
                 (Grant::Remote(link.session, update.version, history), None)
             }
         };
-        let mut state = lock(&self.state);
-        state.turns.end_request(id, Instant::now(), turn);
-        wake(state);
+        self.state().turns.end_request(id, Instant::now(), turn);
         grant
     }
 
@@ -247,18 +243,16 @@ impl Writers {
             return Some(session);
         }
         let link = Link::new(session, &head);
-        lock(&self.state)
-            .turns
-            .upgraded(id, Instant::now(), link, head);
+        self.state().turns.upgraded(id, Instant::now(), link, head);
         None
     }
 
     /// Leaves the queue. Returns false if a turn has just called the writer, which then has to [finish](Writers::finish).
     pub(crate) fn leave(&self, id: Writer) -> bool {
-        let (mut state, now) = (lock(&self.state), Instant::now());
+        let (mut state, now) = (self.state(), Instant::now());
         let has_left = state.turns.answer_call(id, now).is_none();
         let link = has_left.then(|| state.turns.leave(id, now)).flatten();
-        wake(state);
+        drop(state);
         if let Some(link) = link {
             self.put_back(link.session);
         }
@@ -267,29 +261,23 @@ impl Writers {
 
     /// Ends a transaction in a turn, and waits for the outcome of everything that it has written or seen.
     pub(crate) fn finish(&self, id: Writer, change: Option<Change<'_>>) -> Result<Finished, Error> {
-        let mut state = lock(&self.state);
+        let mut state = self.state();
         state.turns.finish(id, Instant::now(), change);
         loop {
             state = match state.turns.advance(id, Instant::now()) {
-                Step::Done(outcome) => {
-                    wake(state);
-                    return outcome.map(Finished::Committed);
-                }
-                Step::TakeOver(link) => {
-                    wake(state);
-                    return Ok(Finished::Alone(Box::new(link.session)));
-                }
+                Step::Done(outcome) => return outcome.map(Finished::Committed),
+                Step::TakeOver(link) => return Ok(Finished::Alone(Box::new(link.session))),
                 Step::Wait(until) => self.wait(state, id, until),
                 Step::Send(mut link, commit) => {
-                    wake(state);
+                    drop(state);
                     let result = self.send(&mut link.session, commit);
-                    let mut state = lock(&self.state);
+                    let mut state = self.state();
                     let ended = state.turns.settle(id, Instant::now(), link, result);
-                    wake(state);
+                    drop(state);
                     if let Some(link) = ended {
                         self.put_back(link.session);
                     }
-                    lock(&self.state)
+                    self.state()
                 }
             };
         }
@@ -319,39 +307,62 @@ impl Writers {
         }
     }
 
+    fn state(&self) -> Locked<'_> {
+        Locked(Some(lock(&self.state)))
+    }
+
     /// Blocks until a writer is woken, or the time has come. It may return early.
-    fn wait<'a>(
-        &'a self,
-        state: MutexGuard<'a, State>,
-        id: Writer,
-        until: Option<Instant>,
-    ) -> MutexGuard<'a, State> {
+    fn wait<'a>(&'a self, mut state: Locked<'a>, id: Writer, until: Option<Instant>) -> Locked<'a> {
         if !state.turns.woken.is_empty() {
-            wake(state);
-            return lock(&self.state);
+            drop(state);
+            return self.state();
         }
         let signal = state.signals[&id].clone();
-        match until.map(|until| until.saturating_duration_since(Instant::now())) {
-            Some(left) => {
-                signal
-                    .wait_timeout(state, left)
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .0
-            }
-            None => signal.wait(state).unwrap_or_else(PoisonError::into_inner),
-        }
+        let guard = state.0.take().expect("only waiting and dropping take it");
+        Locked(Some(
+            match until.map(|until| until.saturating_duration_since(Instant::now())) {
+                Some(left) => {
+                    signal
+                        .wait_timeout(guard, left)
+                        .unwrap_or_else(PoisonError::into_inner)
+                        .0
+                }
+                None => signal.wait(guard).unwrap_or_else(PoisonError::into_inner),
+            },
+        ))
     }
 }
 
-/// Unlocks the state, and then wakes the writers that have to look at it.
-fn wake(mut state: MutexGuard<'_, State>) {
-    let State { turns, signals, .. } = &mut *state;
-    let woken = Vec::from_iter(
-        turns
+/// The locked state. Unlocking it wakes the writers that have to look at it, so that no path can forget them.
+struct Locked<'a>(Option<MutexGuard<'a, State>>);
+
+impl Deref for Locked<'_> {
+    type Target = State;
+
+    fn deref(&self) -> &State {
+        self.0.as_ref().expect("only waiting and dropping take it")
+    }
+}
+
+impl DerefMut for Locked<'_> {
+    fn deref_mut(&mut self) -> &mut State {
+        self.0.as_mut().expect("only waiting and dropping take it")
+    }
+}
+
+impl Drop for Locked<'_> {
+    fn drop(&mut self) {
+        let Some(mut state) = self.0.take() else {
+            return;
+        };
+        let State { turns, signals, .. } = &mut *state;
+        let woken = turns
             .woken
             .drain(..)
-            .filter_map(|id| signals.get(&id).cloned()),
-    );
-    drop(state);
-    woken.iter().for_each(|signal| signal.notify_one());
+            .filter_map(|id| signals.get(&id).cloned());
+        let woken = Vec::from_iter(woken);
+        // A thread that woke up now would only block on the mutex.
+        drop(state);
+        woken.iter().for_each(|signal| signal.notify_one());
+    }
 }

@@ -152,12 +152,16 @@ impl Connection for Caller {
         })
     }
 
-    fn has_several_databases(&self) -> bool {
+    fn has_attached_database(&self) -> bool {
         // SAFETY: the connection is valid. Databases 0 and 1 are `main` and `temp`.
-        self.db().is_none_or(|db| unsafe {
-            !(self.api.db_name)(db, 2).is_null()
-                || !(self.api.db_filename)(db, c"temp".as_ptr()).is_null()
-        })
+        self.db()
+            .is_none_or(|db| unsafe { !(self.api.db_name)(db, 2).is_null() })
+    }
+
+    fn has_several_databases(&self) -> bool {
+        // SAFETY: the connection is valid.
+        let has_temp = |db| unsafe { !(self.api.db_filename)(db, c"temp".as_ptr()).is_null() };
+        self.has_attached_database() || self.db().is_some_and(has_temp)
     }
 
     fn is_in_explicit_transaction(&self) -> bool {

@@ -205,8 +205,16 @@ fn waiting_writers_share_one_commit_and_a_failed_one_takes_none_with_it() {
 }
 
 #[test]
-fn writers_commit_alone_without_the_option_or_with_an_old_leader() {
-    for (old, parameters) in [(OldLeader::Neither, ""), (OldLeader::Both, GROUP_COMMIT)] {
+fn writers_commit_alone_without_the_option_with_an_old_leader_or_after_attach() {
+    for (old, parameters, setup) in [
+        (OldLeader::Neither, "", "SELECT 1"),
+        (OldLeader::Both, GROUP_COMMIT, "SELECT 1"),
+        (
+            OldLeader::Neither,
+            GROUP_COMMIT,
+            "ATTACH ':memory:' AS other",
+        ),
+    ] {
         let (_, cluster) = behind_proxy(old);
         cluster
             .node(0)
@@ -214,6 +222,7 @@ fn writers_commit_alone_without_the_option_or_with_an_old_leader() {
             .execute("CREATE TABLE t (n)", ())
             .unwrap();
         let mut dbs = [(); 3].map(|()| cluster.open_with(1, "d", parameters));
+        dbs.iter().for_each(|db| run(db, setup));
         let codes = queue_up(&cluster, &mut dbs, [&insert(1), &insert(2), &insert(3)]);
         assert_eq!((codes, cluster.requests("page_commit")), ([0; 3], 3));
     }
@@ -370,10 +379,8 @@ fn transaction_on_a_lost_group_fails_and_forgets_its_schema() {
 fn lost_group_does_not_deny_the_commit_of_an_attached_database() {
     let lab = Lab::for_kept_locks();
     let mut dbs = lab.open();
-    run(
-        &dbs[1],
-        "ATTACH 'other' AS other; CREATE TABLE other.copy (n)",
-    );
+    let other = lab.cluster.open(1, "other");
+    run(&other, "CREATE TABLE copy (n)");
     let returned = Barrier::new(2);
     let first = |db: &Connection| {
         let result = insert(1)(db);
@@ -383,7 +390,7 @@ fn lost_group_does_not_deny_the_commit_of_an_attached_database() {
     let second = |db: &Connection| {
         run(
             db,
-            "BEGIN IMMEDIATE; DELETE FROM copy; INSERT INTO copy SELECT n FROM t",
+            "BEGIN IMMEDIATE; ATTACH 'other' AS other; DELETE FROM copy; INSERT INTO copy SELECT n FROM t",
         );
         returned.wait();
         script(db, "COMMIT")
@@ -391,9 +398,10 @@ fn lost_group_does_not_deny_the_commit_of_an_attached_database() {
     let mishap = Mishap::Overtaken("INSERT INTO t (n) VALUES (9)");
     wait_for(TIMEOUT, "the second runs on the first", || {
         let (codes, commits) = lab.round(&mut dbs, Some(mishap), [&first, &second]);
+        run(&dbs[1], "DETACH other");
         commits[0].keeps_lock && codes == [NOT_DONE, OUTCOME_UNKNOWN]
     });
-    assert_eq!(number(&dbs[1], "SELECT n FROM copy"), 1);
+    assert_eq!(number(&other, "SELECT n FROM copy"), 1);
 }
 
 #[test]
