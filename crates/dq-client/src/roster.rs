@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use std::{fmt, io};
 
 use dq_wire::header::{identity_succeeds, is_identity};
-use dq_wire::{Request, Response};
+use dq_wire::{Request, Response, Role};
 
 use crate::address::endpoints;
 use crate::cluster::protocol_error;
@@ -218,18 +218,32 @@ impl Roster {
         Ok(addresses)
     }
 
-    /// Returns the cluster's identity for [`Roster::inherit`] in another process. It is empty if none is known.
+    /// Returns the cluster's identity and members for [`Roster::inherit`] in another process, as `IDENTITY;ID=ADDRESS;…`.
+    /// It is empty if no identity is known.
     pub fn identity_text(&self) -> String {
-        let text = |[high, low]: Identity| format!("{high:016x}{low:016x}");
+        let entry = |it: &Member| format!(";{}={}", it.id, it.address);
+        let members = String::from_iter(self.state().latest().iter().map(entry));
+        let text = |[high, low]: Identity| format!("{high:016x}{low:016x}{members}");
         self.identity().map(text).unwrap_or_default()
     }
 
     /// Continues with the cluster that another process has reached. Text that is not an identity has no effect.
     pub fn inherit(&self, text: &str) {
-        if let Ok(number) = u128::from_str_radix(text, 16)
+        let (identity, members) = text.split_once(';').unwrap_or((text, ""));
+        let member = |entry: &str| {
+            let (id, address) = entry.split_once('=')?;
+            Some(Member {
+                id: id.parse().ok()?,
+                address: address.to_owned(),
+                role: Role::Voter,
+            })
+        };
+        if let Ok(number) = u128::from_str_radix(identity, 16)
             && is_identity((number >> 64) as u64)
         {
-            self.state().identity = Some([(number >> 64) as u64, number as u64]);
+            let mut state = self.state();
+            state.identity = Some([(number >> 64) as u64, number as u64]);
+            state.from_leader = members.split(';').filter_map(member).collect();
         }
     }
 
@@ -334,9 +348,13 @@ impl Roster {
         let Ok(known) = self.get() else {
             return false;
         };
-        let (members, seeds) = {
+        let (members, latest, seeds) = {
             let state = self.state();
-            (state.members(), state.seeds.clone())
+            (
+                state.members(),
+                state.latest().to_vec(),
+                state.seeds.clone(),
+            )
         };
         let given = match self.0.source {
             Source::Saved(_) => &seeds,
@@ -345,8 +363,8 @@ impl Roster {
         let is_recovery = other.succeeds(ours);
         // A cluster at an address that ours has given up was not rebuilt from it, however long ours is down. An address
         // that neither of them lists, such as the name of a service, says nothing.
-        let is_elsewhere = !members.is_empty()
-            && !other.has_any_address_of(&members)
+        let is_elsewhere = !latest.is_empty()
+            && !other.has_any_address_of(&latest)
             && other.has_any_address_of(given);
         if is_elsewhere && !is_recovery {
             return false;

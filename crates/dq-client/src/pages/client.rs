@@ -153,7 +153,7 @@ impl PageClient {
     /// Asks for the members once per refresh interval, since a connection can outlast all others that it began with.
     fn refresh_before(&self, request: &PageRequest<'_>, conn: &mut Conn) -> crate::Result<()> {
         let (config, roster) = (self.config(), self.roster());
-        if matches!(request, PageRequest::Pin { .. })
+        if matches!(request, PageRequest::Pin { .. } | PageRequest::Lock { .. })
             && roster.take_refresh(config.refresh_interval)
         {
             let greeting = Greeting::ask(conn)?;

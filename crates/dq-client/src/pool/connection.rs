@@ -30,6 +30,12 @@ impl Connection {
         self.pool.config().request_timeout
     }
 
+    /// Asks for the members if that is due. The pool does so at checkout, which a long-lived connection does not repeat.
+    #[doc(hidden)]
+    pub fn refresh_members(&mut self) {
+        self.pool.clone().refresh(self);
+    }
+
     /// Closes the connection instead of returning it to the pool. Use this if the next user must not see the session's
     /// settings or temporary tables.
     pub fn close(mut self) {

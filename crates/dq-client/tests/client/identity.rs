@@ -170,6 +170,42 @@ fn cluster_at_a_removed_address_is_refused_while_all_members_are_down() {
 }
 
 #[test]
+fn removal_counts_if_a_follower_or_a_parent_process_has_reported_it() {
+    let [a, removed] = nodes();
+    let given = [removed.address(), a.address()];
+    a.lead(Kind::Dq(OURS), &[&a, &removed]);
+    let roster = Roster::new(&given);
+    Cluster::new(config(), roster.clone())
+        .leader()
+        .expect("found");
+    let reader = config().read_only().connect_lazy(roster.clone(), "db");
+    a.run(Kind::Dq(OURS), Some(&removed), &[&a]);
+    eventually(|| reader.get().is_ok());
+    let child = Roster::new(&given);
+    child.inherit(&roster.identity_text());
+    a.stop();
+    removed.lead(Kind::Dq(OTHER), &[&removed]);
+    for roster in [roster, child] {
+        assert_refuses(&hasty().connect_lazy(roster, "db"), &removed);
+    }
+}
+
+#[test]
+fn connection_that_is_kept_learns_new_members() {
+    let [a, b] = nodes();
+    a.lead(Kind::Dq(OURS), &[&a]);
+    let roster = Roster::new([a.address()]);
+    let pool = (config().refresh_interval(Duration::ZERO)).connect_lazy(roster.clone(), "db");
+    let mut connection = pool.get().expect("connected");
+    a.lead(Kind::Dq(OURS), &[&a, &b]);
+    connection.refresh_members();
+    assert_eq!(
+        roster.addresses().expect("listed"),
+        [a.address(), b.address()]
+    );
+}
+
+#[test]
 fn recovered_copy_of_a_removed_member_is_refused() {
     let [a, b, removed] = nodes();
     a.lead(Kind::Dq(OURS), &[&a, &b, &removed]);

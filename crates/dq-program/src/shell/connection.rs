@@ -396,7 +396,7 @@ impl Link {
     }
 
     /// Sends a harmless request on an idle session. If its leader has been replaced meanwhile, that ends the session,
-    /// where a write would fail with an unknown outcome.
+    /// where a write would fail with an unknown outcome. Also keeps the list of members current.
     fn check_idle_session(&mut self) -> Result<(), ShellError> {
         let idle = std::mem::replace(&mut self.last_run, Instant::now()).elapsed();
         if idle >= CHECK_AFTER
@@ -407,6 +407,12 @@ impl Link {
             if self.is_interrupted() {
                 bail!("interrupted");
             }
+        }
+        if !self.is_in_transaction()
+            && !self.has_ended()
+            && let Some(connection) = &mut self.connection
+        {
+            connection.refresh_members();
         }
         Ok(())
     }
