@@ -227,7 +227,8 @@ impl Roster {
         self.identity().map(text).unwrap_or_default()
     }
 
-    /// Continues with the cluster that another process has reached. Text that is not an identity has no effect.
+    /// Continues with the cluster that another process has reached. Other text has no effect, and neither has a cluster
+    /// whose members are not all among the given addresses: this process has then been pointed at another one.
     pub fn inherit(&self, text: &str) {
         let (identity, members) = text.split_once(';').unwrap_or((text, ""));
         let member = |entry: &str| {
@@ -238,12 +239,16 @@ impl Roster {
                 role: Role::Voter,
             })
         };
+        let members = Vec::from_iter(members.split(';').filter_map(member));
+        let given = self.given().unwrap_or_default();
+        let is_given = |it: &Member| given.iter().any(|other| other.address == it.address);
         if let Ok(number) = u128::from_str_radix(identity, 16)
+            && members.iter().all(is_given)
             && is_identity((number >> 64) as u64)
         {
             let mut state = self.state();
             state.identity = Some([(number >> 64) as u64, number as u64]);
-            state.from_leader = members.split(';').filter_map(member).collect();
+            state.from_leader = members;
         }
     }
 

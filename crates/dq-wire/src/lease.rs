@@ -6,7 +6,7 @@ pub const DATABASE: &str = ".dq-leases";
 /// The environment variables in which `exec --preload` passes a [`Fence`] to the extension: its lease and its holder.
 pub const VARIABLES: [&str; 2] = ["DQ_EXEC_LEASE", "DQ_EXEC_HOLDER"];
 
-/// The environment variable in which `exec --preload` passes the identity of its cluster to the extension.
+/// The environment variable in which `exec --preload` passes the identity and members of its cluster to the extension.
 pub const CLUSTER_VARIABLE: &str = "DQ_EXEC_CLUSTER";
 
 /// The condition of a commit: the leader refuses it if the lease has another holder.

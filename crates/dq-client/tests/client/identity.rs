@@ -191,6 +191,22 @@ fn removal_counts_if_a_follower_or_a_parent_process_has_reported_it() {
 }
 
 #[test]
+fn child_process_with_other_addresses_inherits_nothing() {
+    let [first, second] = nodes();
+    first.lead(Kind::Dq(OURS), &[&first]);
+    second.lead(Kind::Dq(OTHER), &[&second]);
+    let (parent, child) = (
+        Roster::new([first.address()]),
+        Roster::new([second.address()]),
+    );
+    Cluster::new(config(), parent.clone())
+        .leader()
+        .expect("found");
+    child.inherit(&parent.identity_text());
+    assert_writes_to(&config().connect_lazy(child, "db"), &second);
+}
+
+#[test]
 fn connection_that_is_kept_learns_new_members() {
     let [a, b] = nodes();
     a.lead(Kind::Dq(OURS), &[&a]);
