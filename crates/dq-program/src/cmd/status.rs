@@ -13,6 +13,9 @@ use crate::status::Report;
 /// Polling interval of `--wait`.
 const WAIT_INTERVAL: Duration = Duration::from_millis(250);
 
+/// How long `--wait` allows for a node in `--server` to begin listening. After that, it may be one that was removed.
+const START_GRACE: Duration = Duration::from_secs(2);
+
 /// Refresh interval of `--watch`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -42,23 +45,24 @@ impl Status {
         let mut goal = None;
         loop {
             let had_goal = goal.is_some();
-            let report = self.report_with_joining();
+            let awaits_silent = began.elapsed() < wait.min(START_GRACE);
+            let report = self.report_with_joining(awaits_silent);
             let settled = report.as_ref().ok().filter(|report| report.is_settled());
             goal = settled.map(|report| goal.or(report.last_index()).unwrap_or(0));
             let is_done = settled
                 .zip(goal)
                 .is_some_and(|(it, goal)| it.has_replicated(goal));
             let is_goal_new = goal.is_some() && !had_goal;
-            if is_done || began.elapsed() >= wait && !is_goal_new {
+            if is_done || began.elapsed() >= wait && !is_goal_new && !awaits_silent {
                 return Ok((report?, !is_done));
             }
             std::thread::sleep(WAIT_INTERVAL);
         }
     }
 
-    fn report_with_joining(&self) -> Result<Report> {
+    fn report_with_joining(&self, awaits_silent: bool) -> Result<Report> {
         let mut report = self.target.report()?;
-        report.find_joining(&self.target.cluster()?, &self.target.server);
+        report.find_joining(&self.target.cluster()?, &self.target.server, awaits_silent);
         Ok(report)
     }
 

@@ -112,12 +112,21 @@ impl Report {
         }
     }
 
-    /// Looks for nodes among these servers that have yet to join. A node that was removed differs in having a log.
-    pub(crate) fn find_joining(&mut self, cluster: &Cluster<'_>, servers: &[String]) {
+    /// Looks for nodes among these servers that have yet to join. A node that was removed differs in having a log. With
+    /// `awaits_silent`, an address that does not respond counts too.
+    pub(crate) fn find_joining(
+        &mut self,
+        cluster: &Cluster<'_>,
+        servers: &[String],
+        awaits_silent: bool,
+    ) {
         let mut others = ask_each(servers, |name| endpoints(name)).concat();
         others.retain(|address| self.members.iter().all(|it| it.member.address != *address));
         let if_joining = |address: &String| {
-            let status = cluster.status_at(address).ok()??;
+            let Ok(status) = cluster.status_at(address) else {
+                return awaits_silent.then(|| address.clone());
+            };
+            let status = status?;
             let is_new = status.last_index == 0 && self.member(status.report.id?).is_none();
             is_new.then(|| address.clone())
         };

@@ -52,7 +52,7 @@ fn unsupported_entry(log: &Recovered, mut sizes: PageCounts) -> Option<String> {
         if let Ok(Command::Frames(frames)) = Command::decode(&bytes)
             && let Some((_, header)) = frames.pages().filter(|(number, _)| *number == 1).last()
             && let Some(size) = stated_size(header)
-            && let Some(before) = sizes.insert(bytes.slice_ref(frames.name), size)
+            && let Some(before) = sizes.insert(frames.name.to_vec().into(), size)
             && size < before
         {
             return Some(format!(

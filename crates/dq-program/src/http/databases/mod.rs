@@ -206,7 +206,11 @@ impl Source {
         let cluster = Cluster::new(self.config.clone(), self.readers.members());
         let runs_dq = cluster.status_at(&cluster.leader()?.address)?.is_some();
         Ok(match Download::start(&cluster, name.as_bytes())? {
-            Some(download) if runs_dq => Some(Found::Relayed(download)),
+            // The leader keeps old pages only up to a limit, so it must not wait for a slow client unless there is no space.
+            Some(download) if runs_dq => match Found::Relayed(download).spool() {
+                Ok(spooled) => Some(spooled),
+                Err(_) => Download::start(&cluster, name.as_bytes())?.map(Found::Relayed),
+            },
             // C dqlite may follow the pages with a WAL that changes them.
             Some(download) => download.into_version()?.map(Found::Pages),
             None => None,
