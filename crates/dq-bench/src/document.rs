@@ -46,10 +46,9 @@ fn publish(docs: Option<&Path>, name: &str, text: &str) -> io::Result<()> {
     }
 }
 
-/// Adds dq's version below a table, unless its heading has it. A debug build is always pointed out.
+/// Adds dq's version below a table, unless a column or a row is named after it. A debug build is always pointed out.
 fn with_version(text: &str, is_debug: bool) -> String {
-    let heading = text.lines().find(|line| line.starts_with('|'));
-    let mut ours = heading.unwrap_or_default().split("| dq ").skip(1);
+    let mut ours = text.split("| dq ").skip(1);
     if !is_debug && ours.any(|rest| rest.starts_with(|c: char| c.is_ascii_digit())) {
         return text.to_owned();
     }

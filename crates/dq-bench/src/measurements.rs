@@ -121,7 +121,7 @@ impl Table {
             "CPU µs per op, C / dq",
             "KiB written per op, C / dq",
         ];
-        let head = document::head_with_labels(&["data on", "workload"], columns);
+        let head = document::head("workload", columns);
         let mut text = format!("{caption}\n\n{head}");
         for &load in &self.order {
             for (base, server, remark) in [
@@ -171,12 +171,11 @@ impl Table {
             .map_or_else(String::new, |[low, middle, high]| {
                 format!("{} ({}–{})", short(middle), short(low), short(high))
             });
-        let written = match load.storage {
-            "memory" => String::new(),
-            _ => pair(|f| f.device_bytes, 1024.0),
+        let (place, written) = match load.storage {
+            "memory" => (" in memory", String::new()),
+            _ => ("", pair(|f| f.device_bytes, 1024.0)),
         };
         let cells = [
-            format!("{}{remark}", load.workload),
             load.connections.to_string(),
             speed(base),
             speed(server),
@@ -184,7 +183,7 @@ impl Table {
             pair(|f| f.cpu_us, 1.0),
             written,
         ];
-        document::row(load.storage, cells)
+        document::row(&format!("{}{place}{remark}", load.workload), cells)
     }
 
     /// Returns every round of every run as CSV.
@@ -275,7 +274,7 @@ mod tests {
         assert_eq!(table.ratios(LOAD, "C", "dq lease"), None);
         assert_eq!(table.median(LOAD, "C", |f| f.rate), Some(100.0));
         let text = table.markdown("caption");
-        assert!(text.starts_with("caption\n\n| data on |"), "{text}");
+        assert!(text.starts_with("caption\n\n| workload |"), "{text}");
         assert!(text.contains("| 3.0 (2.0–4.0) |"), "{text}");
     }
 

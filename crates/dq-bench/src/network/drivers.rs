@@ -67,7 +67,7 @@ pub(super) fn measure(options: &Options) -> io::Result<String> {
     };
     let rates = options.rounds.run_loads(&WRITERS, |_| SUBJECTS, turn)?;
     let mut text = format!(
-        "Transfers per second, by so many writers on each of three machines, {ROUND_TRIP_MS} ms apart. Medians of {} of {} s.\n\n{}",
+        "Transfers per second, by the number of writers on each of three machines, {ROUND_TRIP_MS} ms apart. Medians of {} of {} s.\n\n{}",
         options.rounds,
         options.duration.as_secs_f64(),
         document::head("Interface", WRITERS)
