@@ -72,7 +72,7 @@ fn statements(site: &Site) {
         "{} --server 10.0.0.1:9000",
         id.expect("a line begins with an id")
     );
-    site.expect("dq-server statements end 1-4711", &[("1-4711", &id)], &[]);
+    site.expect("dq-server statements end ID", &[("ID", &id)], &[]);
     site.expect(list, &[], &["No client has a statement"]);
 }
 

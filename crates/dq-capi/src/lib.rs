@@ -34,7 +34,8 @@
 //!   does. The application's extensions are then visible and its settings are left alone. If it has disabled mutexes,
 //!   statements run one at a time.
 //!
-//! The raw VFS functions, which C dqlite has removed, are not provided.
+//! The raw VFS functions (`dqlite_vfs_*`), which C dqlite had up to 1.18.1, are not provided. `dqlite.h` adds
+//! `dqx_node_set_weight`, `dqx_node_set_extension_init` and `dqx_set_log_func`.
 //!
 //! # Differences from C dqlite
 //!

@@ -52,6 +52,96 @@ use crate::reader::{CancelOnDrop, Changes, Reader, Watch, is_too_long};
 /// # Ok(())
 /// # }
 /// ```
+///
+/// # Read levels
+///
+/// A read can trade freshness for speed:
+///
+/// ```rust
+/// use std::time::Duration;
+///
+/// use dq_server::Database;
+/// use dq_server::dq_client::Result;
+///
+/// async fn totals(db: &Database) -> Result<[i64; 3]> {
+///     let sql = "SELECT coalesce(sum(balance), 0) FROM account";
+///     let latest = db.read().query_one(sql, ()).await?;
+///     let recent = db.read().at_most(Duration::from_millis(100)).query_one(sql, ()).await?;
+///     let local = db.read().local().query_one(sql, ()).await?;
+///     Ok([latest, recent, local])
+/// }
+/// ```
+///
+/// # Waiting for a change
+///
+/// ```rust
+/// use dq_server::Database;
+/// use dq_server::dq_client::Result;
+///
+/// /// Waits until an account holds at least `target`, without polling.
+/// async fn wait_for_balance(db: &Database, id: i64, target: i64) -> Result<()> {
+///     let mut watch = db.watch("SELECT balance FROM account WHERE id = ?", (id,))?;
+///     loop {
+///         let balances: Vec<i64> = watch.next().await?;
+///         if balances.iter().any(|balance| *balance >= target) {
+///             return Ok(());
+///         }
+///     }
+/// }
+/// ```
+///
+/// # Optimistic updates
+///
+/// To compute a write in Rust, use an optimistic update. Read without a lock, and let the batch check that what you read still holds:
+///
+/// ```rust
+/// use dq_server::Database;
+/// use dq_server::dq_client::{Batch, ErrorKind, Result};
+///
+/// async fn pay_interest(db: &Database, key: &str, id: i64, interest: fn(i64) -> i64) -> Result<()> {
+///     loop {
+///         let seen: i64 = db.read().query_one("SELECT balance FROM account WHERE id = ?", (id,)).await?;
+///         let amount = interest(seen);
+///
+///         let mut batch = Batch::new();
+///         let sql = "UPDATE account SET balance = ? WHERE id = ? AND balance = ?";
+///         batch.execute_one(sql, (seen + amount, id, seen));
+///         batch.execute("INSERT INTO payment VALUES (?, ?, ?)", (key, id, amount));
+///         match db.batch(batch).await {
+///             // Another writer has changed the balance, so start again.
+///             Err(error) if error.kind() == ErrorKind::RowCount => {}
+///             result => return result.map(drop),
+///         }
+///     }
+/// }
+/// ```
+///
+/// # Periodic work on one instance
+///
+/// Keep the schedule in a table:
+///
+/// ```sql
+/// CREATE TABLE job (name TEXT PRIMARY KEY, seconds INTEGER NOT NULL, due INTEGER NOT NULL);
+/// INSERT INTO job VALUES ('send reminders', 3600, 0);
+/// ```
+///
+/// Let every instance try to claim the job on a timer, say once a minute. When the job is due, the `UPDATE` changes a row for only
+/// one of them.
+///
+/// ```rust
+/// use dq_server::Database;
+/// use dq_server::dq_client::Result;
+///
+/// /// Returns whether this instance should run the job now.
+/// async fn claim(db: &Database, job: &str) -> Result<bool> {
+///     let sql = "UPDATE job SET due = unixepoch() + seconds WHERE name = ? AND due <= unixepoch()";
+///     Ok(db.execute(sql, (job,)).await?.rows_affected == 1)
+/// }
+/// ```
+///
+/// A run is skipped if its instance crashes after the claim. It may also be skipped if the claim's outcome is `Unknown`. A run that takes
+/// longer than the period can overlap with the next. Do not pick the instance by `status().leading`: during a partition, that can be true
+/// on two instances for several seconds.
 #[derive(Debug, Clone)]
 pub struct Database {
     reader: AsyncReader,

@@ -60,6 +60,27 @@
 //! # }
 //! ```
 //!
+//! # Without tokio
+//!
+//! The node runs on its own threads and needs no async runtime. Leave out the `tokio` feature, start the node with `start`, and
+//! use the blocking `Pool` and `Reader`. They also have batches, transactions, migrations, read levels and watches.
+//!
+//! ```rust
+//! use std::time::Duration;
+//!
+//! use dq_server::Node;
+//! use dq_server::dq_client::Result;
+//!
+//! fn count_visit(node: &Node) -> Result<i64> {
+//!     node.wait_ready(Duration::from_secs(60))?;
+//!     // In a service, create the pool and the reader once and keep them.
+//!     let (pool, reader) = (node.pool("visits"), node.reader("visits")?);
+//!     pool.execute("CREATE TABLE IF NOT EXISTS visit (time TEXT)", ())?;
+//!     pool.execute("INSERT INTO visit VALUES (datetime('now'))", ())?;
+//!     reader.query_one("SELECT count(*) FROM visit", ())
+//! }
+//! ```
+//!
 //! # Where to look
 //!
 //! | To | Use |
@@ -68,6 +89,8 @@
 //! | Start a node for a test | [`Node::temporary`] |
 //! | Write, read, migrate the schema, and watch a query | [`Database`] |
 //! | Do the same without tokio | [`Node::pool`] and [`Node::reader`] |
+//! | Add SQL functions | [`NodeBuilder::extension`] |
+//! | Save memory and locking, if nothing else in the program uses SQLite | [`use_sqlite_exclusively`], before the node starts |
 //! | Answer health checks | `Node::ready` or [`Node::wait_ready`] for readiness, and [`Node::is_finished`] for liveness |
 //! | Grow from one node to three | [`NodeBuilder::peers`] |
 //! | List or remove members | The commands `dq-server status` and `dq-server member`, or the blocking [`Cluster`](dq_client::Cluster) from `node.pool(name).cluster()` |

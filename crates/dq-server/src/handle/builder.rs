@@ -195,6 +195,36 @@ impl NodeBuilder {
     /// so replicas never call them to apply a write, but any member may become the leader.
     ///
     /// Call this once for each extension. They are initialised in that order.
+    ///
+    /// This example uses rusqlite with its `functions` feature:
+    ///
+    /// ```rust
+    /// use std::ffi::{c_char, c_int, c_void};
+    ///
+    /// use dq_server::{Extension, NodeBuilder};
+    /// use rusqlite::functions::FunctionFlags;
+    ///
+    /// /// SQLite's own `lower` only handles ASCII.
+    /// fn register(db: rusqlite::Connection) -> rusqlite::Result<()> {
+    ///     let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_DETERMINISTIC;
+    ///     db.create_scalar_function("unicode_lower", 1, flags, |call| {
+    ///         Ok(call.get::<Option<String>>(0)?.map(|text| text.to_lowercase()))
+    ///     })
+    /// }
+    ///
+    /// unsafe extern "C" fn init(db: *mut c_void, error: *mut *mut c_char, _: *const c_void) -> c_int {
+    ///     // SAFETY: the arguments come from the SQLite that dq and rusqlite share.
+    ///     unsafe { rusqlite::auto_extension::init_auto_extension(db.cast(), error, register) }
+    /// }
+    ///
+    /// fn with_functions(builder: NodeBuilder) -> NodeBuilder {
+    ///     // SAFETY: `init` only registers functions, and can run on any thread.
+    ///     builder.extension(unsafe { Extension::new(init) })
+    /// }
+    /// ```
+    ///
+    /// Give every node the same extensions, because writes and migrations run on whichever node leads. So **ship an extension one release
+    /// before the SQL that uses it**. Otherwise an old leader rejects the migration, and the first upgraded instance cannot start.
     pub fn extension(mut self, extension: dq_vfs::Extension) -> NodeBuilder {
         self.extensions.push(extension);
         self

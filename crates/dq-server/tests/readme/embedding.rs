@@ -1,11 +1,11 @@
-//! Runs the examples of docs/EMBEDDING.md against a real node. Each is a file in `guide/`.
+//! Runs the examples of docs/EMBEDDING.md and of the API documentation against a real node. Each is a file in `guide/`.
 
 use dq_server::{Database, Node};
 
 use crate::with_documented_values;
 
 /// The code blocks of the guide, in order.
-const EXAMPLES: [&str; 21] = [
+const EXAMPLES: [&str; 14] = [
     include_str!("guide/cluster.rs"),
     include_str!("migrations/0001_account.sql"),
     include_str!("migrations/0002_payment.sql"),
@@ -13,19 +13,12 @@ const EXAMPLES: [&str; 21] = [
     include_str!("guide/statements.rs"),
     include_str!("guide/structs.rs"),
     include_str!("guide/batches.rs"),
-    include_str!("guide/optimistic.rs"),
     include_str!("guide/transactions.rs"),
     include_str!("guide/outcomes.rs"),
     include_str!("guide/retries.rs"),
-    include_str!("guide/reads.rs"),
-    include_str!("guide/watches.rs"),
     include_str!("guide/shutdown.rs"),
     include_str!("guide/deployment.rs"),
     include_str!("guide/tests.rs"),
-    include_str!("guide/job.sql"),
-    include_str!("guide/periodic.rs"),
-    include_str!("guide/functions.rs"),
-    include_str!("guide/blocking.rs"),
     include_str!("guide/profile.toml"),
 ];
 
@@ -39,6 +32,32 @@ fn guide_shows_exactly_these_examples() {
     let tested =
         EXAMPLES.map(|text| with_documented_values(text, "/var/lib/notes", "10.0.0.1:9000"));
     assert_eq!(shown, tested);
+}
+
+#[test]
+fn api_documentation_shows_the_other_examples() {
+    let sources = concat!(
+        include_str!("../../src/lib.rs"),
+        include_str!("../../src/asynchronous.rs"),
+        include_str!("../../src/handle/builder.rs"),
+    );
+    let words = |text: &str| {
+        let is_text = |word: &&str| !matches!(*word, "///" | "//!");
+        let words: Vec<&str> = text.split_whitespace().filter(is_text).collect();
+        words.join(" ")
+    };
+    let shown = words(sources);
+    for example in [
+        include_str!("guide/reads.rs"),
+        include_str!("guide/watches.rs"),
+        include_str!("guide/optimistic.rs"),
+        include_str!("guide/job.sql"),
+        include_str!("guide/periodic.rs"),
+        include_str!("guide/functions.rs"),
+        include_str!("guide/blocking.rs"),
+    ] {
+        assert!(shown.contains(&words(example)), "{example}");
+    }
 }
 
 /// A single node and its database.
