@@ -26,6 +26,9 @@ const MARKER: &[u8] = b"BATCH";
 /// make them close the connection.
 const SCHEMA_CHECKED: u8 = 114;
 
+/// The same for [`Options::foreign_keys_off`].
+const SCHEMA_FOREIGN_KEYS: u8 = 115;
+
 /// Flag in the type code of a named parameter.
 const NAMED: u64 = 0x100;
 
@@ -45,7 +48,7 @@ pub const NOT_RUN: &str = "not run: an earlier error has ended the request";
 pub const LATE_FOREIGN_KEYS: &str = "PRAGMA foreign_keys has no effect once a transaction has \
     written: set it once, in the first statement of the request";
 
-/// The error message of an isolated batch that only switches foreign keys off.
+/// The error message of an isolated batch that only switches foreign keys.
 pub const LONE_FOREIGN_KEYS: &str = "PRAGMA foreign_keys has no effect on later requests: send it \
     first in the same request as the statements that need it, with `transaction`";
 
@@ -91,6 +94,8 @@ pub struct Options {
     /// Each script has an [`Expectation`], and behaves as it would in a request of its own on this session. Implies
     /// `transaction`.
     pub checked: bool,
+    /// An isolated batch starts with foreign keys off.
+    pub foreign_keys_off: bool,
     /// Maximum total size of the rows and error messages in the response, in bytes of content.
     pub rows_limit: u32,
     /// Each statement waits at least this long for another client's transaction, regardless of the node's busy timeout.
@@ -117,6 +122,7 @@ impl Options {
             self.short_idle_timeout,
             self.qualify_columns,
             self.checked,
+            self.foreign_keys_off,
         ];
         let flags = flags
             .iter()
@@ -143,7 +149,7 @@ impl Options {
             return Err(malformed_at("batch marker", 0));
         }
         let flags = reader.u32()?;
-        if flags >> 10 != 0 {
+        if flags >> 11 != 0 {
             return Err(reader.malformed("batch flags", 4));
         }
         let flag = |bit: u32| flags >> bit & 1 == 1;
@@ -159,6 +165,7 @@ impl Options {
             short_idle_timeout: flag(7),
             qualify_columns: flag(8),
             checked: flag(9),
+            foreign_keys_off: flag(10),
             rows_limit: reader.u32()?,
             busy_timeout_ms: reader.u32()?,
             max_age_ms: reader.u32()?,
@@ -246,8 +253,10 @@ impl<'a> Batch<'a> {
     /// Like [`Batch::decode`], for a whole message. Returns `None` if the message is not a batch.
     pub fn from_message(header: &Header, body: &'a [u8]) -> Option<Result<Batch<'a>, DecodeError>> {
         let read_only = header.kind == request_type::QUERY_SQL;
-        let is_batch = matches!(header.schema, SCHEMA_DQ | SCHEMA_CHECKED)
-            && (read_only || header.kind == request_type::EXEC_SQL);
+        let is_batch = matches!(
+            header.schema,
+            SCHEMA_DQ | SCHEMA_CHECKED | SCHEMA_FOREIGN_KEYS
+        ) && (read_only || header.kind == request_type::EXEC_SQL);
         is_batch.then(|| Batch::decode(body, read_only))
     }
 
@@ -258,7 +267,9 @@ impl<'a> Batch<'a> {
         } else {
             request_type::EXEC_SQL
         };
-        let schema = if self.options.checked {
+        let schema = if self.options.foreign_keys_off {
+            SCHEMA_FOREIGN_KEYS
+        } else if self.options.checked {
             SCHEMA_CHECKED
         } else {
             SCHEMA_DQ

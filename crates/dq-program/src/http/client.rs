@@ -25,7 +25,7 @@ pub(super) struct Client {
     last_access: Mutex<Option<Arc<Access>>>,
     /// A request has arrived completely and has no response yet.
     is_waiting: AtomicBool,
-    /// Cloned by long responses, which keep the connection busy after their handler returns.
+    /// Cloned by responses, which keep the connection busy after their handler returns.
     kept: Arc<()>,
     /// Set once the connection counts as a watch stream.
     stream: Mutex<Option<Permit>>,

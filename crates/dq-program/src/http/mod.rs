@@ -28,6 +28,7 @@ mod router;
 mod server;
 mod sql;
 mod stream;
+mod transport;
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
@@ -92,6 +93,9 @@ pub(crate) struct Options {
     /// Database for HTTP requests that do not name one.
     #[arg(long, value_name = "NAME", default_value = "app")]
     http_database: String,
+    /// Whether this node's SQL requests over HTTP start with foreign keys enforced. rqlite's default is off.
+    #[arg(long, value_enum, default_value_t = Switch::On, value_name = "MODE")]
+    http_foreign_keys: Switch,
     /// Comma-separated host names by which plain HTTP may be reached, besides those in --http and --address.
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     http_name: Vec<String>,
@@ -109,6 +113,12 @@ pub(crate) struct Options {
 enum SqlAccess {
     /// Only on a loopback address, with TLS, or with passwords.
     Auto,
+    On,
+    Off,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Switch {
     On,
     Off,
 }
@@ -294,7 +304,9 @@ impl Sockets<'_> {
                     .acquire_timeout(search)
                     .attempt_timeout(search);
                 databases = Some(Databases::new(config.clone(), node, statement_timeout));
-                sql = Some(Sql::new(config, node, self.capacity.streams as usize));
+                let foreign_keys = options.http_foreign_keys == Switch::On;
+                let streams = self.capacity.streams as usize;
+                sql = Some(Sql::new(config, node, streams, foreign_keys));
             }
             if tls.is_none() {
                 names = Some(options.names(node.address()));

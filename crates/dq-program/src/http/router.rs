@@ -145,6 +145,15 @@ impl Router {
             .gate
             .admit(&parts.headers, client, permission, database);
         let access = &*access.await?;
+        // Commands call it `--database`. If it were ignored like other unknown parameters, the wrong database would change.
+        if parameters
+            .all("database")
+            .any(|named| !named.is_empty() && named != database)
+        {
+            return Err(Failure::bad(
+                "unknown parameter `database`: select the database with `db=NAME`; nothing was done",
+            ));
+        }
         let handled = pin!(self.dispatch(handler, (&parts, body), &parameters, access, client));
         match handler {
             // These have to say whether they may have written.
@@ -200,10 +209,6 @@ impl Router {
                     .send(parameters, parts.version, access, client)
                     .await
             }
-            // Commands call it `--database`. Ignoring it, like other unknown parameters, would replace the default database.
-            Handler::Load if parameters.has("database") => Err(Failure::bad(
-                "unknown parameter `database`: select the database with `db=NAME`; nothing was loaded",
-            )),
             Handler::Load => self.databases()?.load(body, access, client).await,
         }
     }

@@ -30,6 +30,7 @@ use super::client::Client;
 use super::connections::Connections;
 use super::dashboard::history;
 use super::router::{Router, SLOW_ROUTES_MAX, Scope};
+use super::transport::Transport;
 
 /// Threads for blocking work, with a few spare for requests without SQL.
 const THREADS_MAX: usize =
@@ -260,7 +261,7 @@ impl Connection {
             .max_buf_size(HEAD_MAX)
             .max_header_size(HEAD_MAX)
             .title_case_headers(true)
-            .serve_connection(TokioIo::new(stream), service);
+            .serve_connection(TokioIo::new(Transport::new(stream, client)), service);
         let mut connection = pin!(connection);
         let ended = tokio::select! {
             ended = &mut connection => ended,

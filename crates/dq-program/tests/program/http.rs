@@ -520,6 +520,26 @@ fn connections_beyond_the_limit_are_counted_and_logged_once() {
 }
 
 #[test]
+fn connection_limit_spares_a_response_that_is_being_sent() {
+    let (_server, http) = start_with(Options::quick(1).open_files_max(512));
+    let path = "/db/query?q=SELECT+hex(zeroblob(7000000))";
+    let mut reader = begin(&http, &request("GET", path, &[], ""));
+    reader.peek(&mut [0]).expect("the response has begun");
+    let _idle = crowd(&http, 220, "");
+    wait_until(
+        TIMEOUT,
+        || metric(&http, "dq_connections_refused_total "),
+        |count| *count > 0,
+    );
+    let body = parse(&talk(&mut reader, b"")).body;
+    assert!(
+        body.len() > 14_000_000 && body.ends_with("]]}]}"),
+        "{} bytes",
+        body.len()
+    );
+}
+
+#[test]
 fn sessions_are_kept_for_many_databases_up_to_a_limit() {
     let (_server, http) = start_with(Options::quick(1).open_files_max(1024));
     let visit = |databases: usize| {

@@ -49,10 +49,10 @@ fn run_scripts(session: &mut Session, encoded: &Encoded) -> Result<Vec<u8>> {
     let mut out = ResultsEncoder::default();
     let empty = out.size();
     let keys = ForeignKeys::of(&batch);
+    if keys.are_off {
+        session.execute("PRAGMA foreign_keys = OFF", ())?;
+    }
     if options.transaction {
-        if keys.are_off {
-            session.execute("PRAGMA foreign_keys = OFF", ())?;
-        }
         let mode = if options.read_only { "" } else { " IMMEDIATE" };
         retry_busy(options.busy_timeout_ms, || {
             session.execute(&format!("BEGIN{mode}"), ())
@@ -122,9 +122,8 @@ fn statements(script: Script<'_>) -> Vec<String> {
 }
 
 /// What the `PRAGMA foreign_keys` statements of a batch amount to, by the rules of a node that runs batches.
-#[derive(Default)]
 struct ForeignKeys {
-    /// They are switched off before the first write.
+    /// They are off from the start, or switched off before a transaction's first write.
     are_off: bool,
     /// The index of the first script in which the PRAGMA cannot take effect, and its error.
     refusal: Option<(usize, &'static str)>,
@@ -134,7 +133,12 @@ impl ForeignKeys {
     fn of(batch: &Batch<'_>) -> ForeignKeys {
         let numbered = |(at, script)| statements(script).into_iter().map(move |sql| (at, sql));
         let mut all = batch.scripts().enumerate().flat_map(numbered).peekable();
-        let (mut keys, mut has_writes) = (ForeignKeys::default(), false);
+        let default = !batch.options.foreign_keys_off;
+        let mut keys = ForeignKeys {
+            are_off: !default,
+            refusal: None,
+        };
+        let mut has_writes = false;
         while keys.refusal.is_none()
             && let Some((at, sql)) = all.next()
         {
@@ -142,10 +146,11 @@ impl ForeignKeys {
             match foreign_keys(&sql) {
                 None if begins_with(&sql, &["PRAGMA"]) => {}
                 None => has_writes |= StatementKind::of(&sql) != StatementKind::Query,
-                Some(false) if is_last && !has_writes => {
+                Some(on) if on != default && is_last && !has_writes => {
                     keys.refusal = Some((at, batch::LONE_FOREIGN_KEYS));
                 }
-                Some(on) if !batch.options.transaction || on != keys.are_off || on && is_last => {}
+                Some(on) if !batch.options.transaction || on != keys.are_off => {}
+                Some(on) if is_last && (on || !default) => {}
                 Some(_) if has_writes => keys.refusal = Some((at, batch::LATE_FOREIGN_KEYS)),
                 Some(on) => keys.are_off = !on,
             }

@@ -107,11 +107,13 @@ pub(super) struct Sql {
     working_memory: FairSemaphore,
     /// The sequence number of the last `?queue` request.
     sequence: AtomicU64,
+    /// Whether a request starts with foreign keys on.
+    foreign_keys: bool,
 }
 
 impl Sql {
     /// `config` is that of a client of the cluster. `streams` limits the watch streams.
-    pub(super) fn new(config: Config, node: &Node, streams: usize) -> Sql {
+    pub(super) fn new(config: Config, node: &Node, streams: usize, foreign_keys: bool) -> Sql {
         // Requests have a timeout of their own.
         let config = config.request_timeout(None);
         Sql {
@@ -128,6 +130,7 @@ impl Sql {
             memory: Quota::new(MEMORY),
             working_memory: FairSemaphore::new(WORKING_MEMORY),
             sequence: AtomicU64::new(0),
+            foreign_keys,
         }
     }
 
@@ -276,6 +279,7 @@ impl Sql {
             read_only: endpoint == Endpoint::Query,
             isolated: true,
             transaction: parameters.has("transaction"),
+            foreign_keys_off: !self.foreign_keys,
             timings: form.timings,
             names_in_rows: form.associative,
             qualify_columns: endpoint != Endpoint::Execute && parameters.has("qualify_columns"),

@@ -45,12 +45,27 @@ fn download(http: &str, parameters: &str) -> Vec<u8> {
 }
 
 #[test]
-fn load_refuses_the_parameter_database() {
+fn parameter_database_must_name_the_database_in_use() {
     let (server, http) = start(1);
     pool([&server], "app").run("CREATE TABLE mine AS SELECT 7");
-    let response = post(&http, "/db/load?database=staging", "DROP TABLE mine");
-    assert_eq!(response.status, 400);
-    assert_contains!(response.body, "db=NAME");
+    let drop = r#"["DROP TABLE mine"]"#;
+    for response in [
+        post(&http, "/db/load?database=staging", "DROP TABLE mine"),
+        post(&http, "/db/execute?database=staging", drop),
+        post(&http, "/db/request?database=app&database=staging", drop),
+        get(&http, "/db/query?q=SELECT+1&db=staging&database=app"),
+        get(&http, "/db/watch?q=SELECT+1&database=staging"),
+        get(&http, "/db/backup?database=staging"),
+    ] {
+        assert_eq!(response.status, 400);
+        assert_contains!(response.body, "db=NAME");
+    }
+    for same in ["database=app", "db=other&database=other", "database="] {
+        assert_eq!(
+            get(&http, &format!("/db/query?q=SELECT+1&{same}")).status,
+            200
+        );
+    }
     assert_eq!(pool([&server], "app").number("SELECT * FROM mine"), 7);
 }
 

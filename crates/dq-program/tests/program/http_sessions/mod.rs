@@ -158,6 +158,48 @@ fn request_has_one_session_when_c_dqlite_leads() {
     check_sessions(&http, &leader);
 }
 
+/// Checks a follower that has `--http-foreign-keys off`. Its leader has no such option.
+fn check_foreign_keys_off(leader: &Server) {
+    let (member, http) = start_with(Options::quick(2).with(&["--http-foreign-keys", "off"]));
+    add_voters(&cluster([leader]), std::slice::from_ref(&member));
+    let pool = pool([leader], "app");
+    pool.run(FAMILY);
+    let (off, on) = ("PRAGMA foreign_keys = OFF", "PRAGMA foreign_keys = ON");
+    let orphan = "INSERT INTO c VALUES (99)";
+    for path in ["execute", "execute?transaction", "request"] {
+        let send = |body| results(&http, path, &body);
+        assert_contains!(errors(&send(json!([on])))[0], "in the same request");
+        assert_contains!(errors(&send(json!([on, orphan])))[1], "FOREIGN KEY");
+        // One statement per request, as Alembic sends them.
+        for step in REBUILD
+            .split(';')
+            .chain([off, orphan, "DELETE FROM c WHERE p = 99"])
+        {
+            assert_eq!(errors(&send(json!([step]))), [""], "{path}: {step}");
+        }
+        assert_eq!(pool.number("SELECT count(*) FROM c"), 1, "{path}");
+    }
+    let setting = results(
+        &http,
+        "query",
+        &json!(["SELECT * FROM pragma_foreign_keys"]),
+    );
+    assert_eq!(setting[0]["values"], json!([[0]]));
+    assert!(pool.execute(orphan, ()).is_err(), "only HTTP is affected");
+}
+
+#[test]
+fn foreign_keys_can_be_off_by_default() {
+    check_foreign_keys_off(&start(1).0);
+}
+
+#[test]
+#[ignore = "needs C dqlite"]
+fn foreign_keys_can_be_off_when_c_dqlite_leads() {
+    needs!(Kind::C);
+    check_foreign_keys_off(&testutil::start(Kind::C, Options::quick(1)));
+}
+
 #[test]
 fn explicit_transaction_must_end_in_its_request() {
     let (server, http) = start(1);

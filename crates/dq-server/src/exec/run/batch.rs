@@ -174,7 +174,7 @@ impl Batch {
             has_begun: false,
             ended_by: None,
             has_writes: false,
-            has_foreign_keys: true,
+            has_foreign_keys: !options.foreign_keys_off,
         });
         if !options.transaction {
             batch.next_script();
@@ -321,19 +321,20 @@ impl Batch {
             return Ok(());
         }
         let is_last = self.is_at_end_of_script() && self.scripts.is_empty();
-        if is_last && !on && !self.has_writes {
+        let is_default = on != self.options.foreign_keys_off;
+        if is_last && !is_default && !self.has_writes {
             return Err(Outcome::failed(ERROR, batch::LONE_FOREIGN_KEYS));
         }
         if !self.options.transaction {
             if db.autocommit() {
                 self.has_foreign_keys = on;
-            } else if !on && self.has_foreign_keys {
+            } else if on != self.has_foreign_keys && !(on && is_default) {
                 return Err(Outcome::failed(ERROR, FOREIGN_KEYS_AFTER_BEGIN));
             }
             return Ok(());
         }
         // Scripts commonly restore the default at their end, which is harmless.
-        if on == self.has_foreign_keys || on && is_last {
+        if on == self.has_foreign_keys || is_last && (on || is_default) {
             return Ok(());
         }
         if self.has_writes {
