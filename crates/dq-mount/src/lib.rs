@@ -26,8 +26,8 @@
 //!   transaction is noticed only at the close, and loses those commits.
 //! - An absent or empty file with a usual database extension looks like a link, and needs the cluster.
 //! - Databases belong to the owner of the directory. `chmod`, `cache=shared` and URI parameters for dq have no effect.
-//! - No file can be created beside a database's resolved path. A symbolic link of your own that leads out of the directory is
-//!   followed, and its target is not replicated.
+//! - No file can be created beside a database's resolved path, and `getcwd` fails in that hidden directory.
+//! - A symbolic link of your own that leads out of the directory is followed, and its target is not replicated.
 //! - The list of databases and their sizes can be a second old. Without `--prefix`, it includes every application's.
 
 #![cfg(target_os = "linux")]
@@ -47,6 +47,7 @@ mod reply;
 mod rollback;
 mod shared_memory;
 mod source;
+mod sweeper;
 mod tree;
 mod view;
 

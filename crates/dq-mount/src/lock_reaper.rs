@@ -19,7 +19,7 @@ pub(crate) struct Slot {
     pub(crate) reservation: Option<Arc<Reservation>>,
 }
 
-/// A lock or a place that SQLite has yet to claim.
+/// A write lock, or a place in its queue, that a session holds until SQLite retries the write.
 pub(crate) struct Reservation {
     deadline: Instant,
     database: usize,

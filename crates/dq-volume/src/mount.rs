@@ -24,7 +24,7 @@ use crate::queue::Queue;
 use crate::tree::{Attributes, ROOT};
 use crate::{Error, Result, lock, namespace};
 
-/// They wait only for the local disk.
+/// The threads that serve the kernel's requests. A few are enough, since they wait only for the local disk.
 const THREADS: usize = 4;
 
 /// A mounted directory, which is unmounted when this is dropped. Only other processes may use it.

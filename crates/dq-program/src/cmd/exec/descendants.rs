@@ -1,6 +1,8 @@
-//! Signals for all the processes below this one, which are found in `/proc`.
+//! Signals and reaps the processes below this one, which are found in `/proc`.
 
 use std::fs;
+use std::os::unix::process::ExitStatusExt;
+use std::process::ExitStatus;
 
 use nix::libc;
 use nix::sys::signal::{Signal, kill};
@@ -20,6 +22,20 @@ pub(super) fn signal_descendants(signal: Signal) -> bool {
         let _ = kill(Pid::from_raw(process.id), signal);
     }
     !all.is_empty()
+}
+
+/// Passes the children that have exited to `exited`. Returns whether any are left.
+pub(super) fn reap(mut exited: impl FnMut(Pid, ExitStatus)) -> bool {
+    loop {
+        let mut status = 0;
+        // nix's wrapper would lose a child that a real-time signal has killed.
+        // SAFETY: the pointer is valid.
+        let pid = unsafe { libc::waitpid(-1, &mut status, libc::WNOHANG) };
+        if pid <= 0 {
+            return pid == 0;
+        }
+        exited(Pid::from_raw(pid), ExitStatus::from_raw(status));
+    }
 }
 
 /// Returns whether a thread belongs to a process below this one.

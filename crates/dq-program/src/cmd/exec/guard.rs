@@ -10,7 +10,7 @@ use std::io::{self, Read, Write};
 use std::net::Shutdown;
 use std::os::fd::{AsFd, AsRawFd, FromRawFd};
 use std::os::unix::net::UnixStream;
-use std::os::unix::process::CommandExt;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Command, ExitCode};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -19,7 +19,6 @@ use std::{fs, thread};
 
 use dq_client::Roster;
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
-use nix::libc;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::prctl;
 use nix::sys::signal::{SigSet, Signal, kill};
@@ -27,7 +26,7 @@ use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::time::ClockId;
 use nix::unistd::{Pid, getppid, setpgid};
 
-use super::descendants::{Pause, signal_descendants};
+use super::descendants::{Pause, reap, signal_descendants};
 use super::lease::Release;
 use super::signals::Signals;
 use super::{FAILED, TICK, program};
@@ -112,12 +111,18 @@ impl Guard {
         self.control.start_sending_deadlines();
         self.tell_cluster()?;
         let guard = self.command.arg("--").args(program).spawn();
-        let mut guard = guard.map_err(|error| format!("cannot start /proc/self/exe: {error}"))?;
+        let guard = guard.map_err(|error| format!("cannot start /proc/self/exe: {error}"))?;
         // A request to stop that the program cannot handle, because it is paused.
         let mut stop: Option<(Signal, Instant)> = None;
         loop {
             // This comes first, since `end` also makes the guard exit.
-            let exited = guard.try_wait()?;
+            let mut exited = None;
+            // Process 1 of a container also inherits the orphans of others, such as health checks.
+            reap(|pid, status| {
+                if pid.as_raw() as u32 == guard.id() {
+                    exited = Some(status);
+                }
+            });
             if let Some(reason) = self.control.end.get() {
                 kill_descendants();
                 bail!("{reason}, so the program was killed: run this command again to stand by");
@@ -358,7 +363,9 @@ fn supervise(
         let _ = exits.read_signal();
         let has_children = reap(|pid, status| {
             if pid == child {
-                ended = Some((status, Instant::now()));
+                // As a shell reports it.
+                let code = status.code().or(status.signal().map(|signal| 128 + signal));
+                ended = Some((code.map_or(FAILED, |code| code as u8), Instant::now()));
                 if signal_descendants(Signal::SIGTERM) {
                     log::info!("the program has exited: ending the processes that it left behind");
                 }
@@ -403,25 +410,6 @@ fn spawn(command: &mut Command) -> io::Result<Pid> {
         })
     };
     Ok(Pid::from_raw(command.spawn()?.id() as i32))
-}
-
-/// Passes the children that have exited to `exited`, with their status as a shell gives it. Returns whether any are left.
-fn reap(mut exited: impl FnMut(Pid, u8)) -> bool {
-    loop {
-        let mut status = 0;
-        // nix's wrapper would lose a child that a real-time signal has killed.
-        // SAFETY: the pointer is valid.
-        let pid = unsafe { libc::waitpid(-1, &mut status, libc::WNOHANG) };
-        if pid <= 0 {
-            return pid == 0;
-        }
-        let code = if libc::WIFEXITED(status) {
-            libc::WEXITSTATUS(status)
-        } else {
-            128 + libc::WTERMSIG(status)
-        };
-        exited(Pid::from_raw(pid), code as u8);
-    }
 }
 
 /// Repeats SIGKILL, since a process may fork meanwhile. The wait is short: a killed process can remain in a request to

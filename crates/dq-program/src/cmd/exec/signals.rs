@@ -14,6 +14,7 @@ use nix::sys::signal::Signal::{
 use nix::sys::signal::{SigHandler, SigSet, signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 
+use super::descendants::reap;
 use crate::{Result, temporary};
 
 static IS_DEFERRED: AtomicBool = AtomicBool::new(false);
@@ -74,6 +75,8 @@ impl Signals {
 
     /// Returns the exit status if a stop is requested in time. Other signals are for a program, and there is none yet.
     pub(super) fn wait_for_stop(&self, timeout: Duration) -> Option<u8> {
+        // A standby that is process 1 inherits orphans too.
+        reap(|_, _| {});
         let first = self.received.recv_timeout(timeout).into_iter();
         first
             .chain(self.received.try_iter())

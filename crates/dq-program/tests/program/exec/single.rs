@@ -284,3 +284,35 @@ fn guard_releases_the_lease_of_a_killed_exec() {
         assert!(!is_alive(program));
     });
 }
+
+#[test]
+#[ignore = "needs root, sqlite3 and FUSE"]
+fn process_1_reaps_orphans_as_holder_and_as_standby() {
+    if !nix::unistd::geteuid().is_root() {
+        return skip("a PID namespace needs root");
+    }
+    in_both_modes(|mode| {
+        let server = testutil::single(&[]);
+        let machines = [(); 2].map(|()| Machine::new(mode, [&server]));
+        let mut containers = Vec::new();
+        for (machine, state) in machines.iter().zip(["is up", "standing by"]) {
+            let exec = machine.sh(&["--single=app", "--lease=1h"], "echo is up; read line");
+            let mut unshare = Command::new("unshare");
+            unshare.args(["--pid", "--kill-child", "--mount-proc"]);
+            unshare.arg(exec.get_program()).args(exec.get_args());
+            let container = Running::start(unshare);
+            container.expect(state);
+            let namespaces = format!("/proc/{}/ns", container.child.id());
+            // The process keeps its directory until it is reaped.
+            let check = "orphan=$(sh -c 'sleep 0.1 & echo $!'); while test -e /proc/$orphan; do sleep 0.05; done";
+            let mut enter = Command::new("nsenter");
+            enter.args([
+                format!("--pid={namespaces}/pid_for_children"),
+                format!("--mount={namespaces}/mnt"),
+            ]);
+            enter.args(["sh", "-ec", check]);
+            assert_eq!(Running::start(enter).status(), Some(0));
+            containers.push(container);
+        }
+    });
+}
