@@ -86,7 +86,7 @@ pub(crate) fn at(path: &Path, error: &io::Error) -> String {
         io::ErrorKind::PermissionDenied => ": give this process's user permission to write there",
         io::ErrorKind::ReadOnlyFilesystem => ": mount the file system for writing",
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-            ": free some space there, or choose another disk"
+            ": free some space or inodes there, or choose another disk"
         }
         _ => "",
     };

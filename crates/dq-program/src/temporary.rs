@@ -19,7 +19,8 @@ pub(crate) fn directory(purpose: &str) -> Result<StagingDir> {
     // In a container, a restarted process has the same pid as the one that crashed.
     let now = jiff::Timestamp::now().as_nanosecond();
     let name = format!("dq-{purpose}-{}-{now}", process::id());
-    let directory = StagingDir::create(&std::env::temp_dir().join(name))?;
+    let directory = StagingDir::create(&std::env::temp_dir().join(name))
+        .map_err(|error| format!("{error}, or set TMPDIR to another directory"))?;
     directories.insert(directory.path().to_owned());
     Ok(directory)
 }

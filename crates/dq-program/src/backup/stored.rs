@@ -17,7 +17,9 @@ use super::encryption::Identities;
 use super::manifest::{self, Manifest, Record};
 use super::packing::Packing;
 use super::restore::{Files, file_name};
-use super::store::{Directory, Entry, Response, State, Store, failed_at, in_parallel, join, parse};
+use super::store::{
+    Directory, Entry, Response, State, Store, Unavailable, failed_at, in_parallel, join, parse,
+};
 use super::{file_names, is_selected, list};
 use crate::files::{StagingDir, UNFINISHED, at, create_private};
 use crate::load::input::is_database;
@@ -218,7 +220,7 @@ impl Stored {
             return Ok(fetched);
         }
         let _spinner = progress::spinner("unpacking");
-        let (directory, mut files) = (temporary::directory("unpack")?, Vec::new());
+        let (directory, mut files) = (scratch("unpack")?, Vec::new());
         for (name, packed) in &fetched.files {
             let path = directory.path().join(files.len().to_string());
             packing.unpack(packed, &path, keys)?;
@@ -347,10 +349,7 @@ impl Stored {
                 .map(|(name, (path, _))| (name, directory.join(path)));
             return Ok(Fetched::new(files.collect(), None));
         }
-        let (downloads, bar) = (
-            temporary::directory("restore")?,
-            progress::bytes(&self.name),
-        );
+        let (downloads, bar) = (scratch("restore")?, progress::bytes(&self.name));
         bar.set_length(found.iter().map(|(_, (_, size))| size).sum());
         let numbered: Vec<_> = found.into_iter().enumerate().collect();
         let files = in_parallel(
@@ -379,6 +378,11 @@ impl fmt::Display for Stored {
             &self.name,
         ))
     }
+}
+
+/// Creates a temporary directory. A failure says nothing about the backup.
+fn scratch(purpose: &str) -> Response<StagingDir> {
+    temporary::directory(purpose).map_err(|error| Unavailable(error.to_string()))
 }
 
 fn wrong_checksum(database: &[u8]) -> String {

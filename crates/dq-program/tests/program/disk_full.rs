@@ -312,3 +312,32 @@ fn emptied_directory_refuses_writes_and_can_be_backed_up() {
     }
     assert_eq!(rows(&successor), [7]);
 }
+
+#[test]
+#[ignore = "needs root"]
+fn continuous_backup_leaves_the_node_its_inodes() {
+    let small = or_return!(SmallDisk::mount_or_skip("2g,nr_inodes=100"));
+    let store = small.path().join("store");
+    std::fs::create_dir(&store).expect("created");
+    let backups = [
+        "--backup-to",
+        &store.to_string_lossy(),
+        "--backup-changes-every",
+        "20ms",
+    ];
+    let server = start(
+        Kind::Dq,
+        Options::default().with(&backups).parent_dir(small.path()),
+    );
+    let pool = pool(&server);
+    pool.run("CREATE TABLE t (a)");
+    retry(TIMEOUT, || {
+        pool.run("INSERT INTO t VALUES (1)");
+        let log = server.log();
+        log.contains("free inodes").then_some(()).ok_or(log)
+    });
+    // More than the preallocated segments hold.
+    for _ in 0..40 {
+        pool.run("INSERT INTO t VALUES (zeroblob(1000000))");
+    }
+}

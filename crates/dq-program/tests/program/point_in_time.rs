@@ -532,3 +532,21 @@ fn encrypted_backup_resumes_without_the_private_key_and_opens_only_with_it() {
         );
     }
 }
+
+#[test]
+fn restore_does_not_blame_the_backup_for_tmpdir() {
+    let (dir, location) = location();
+    let server = node(&location, &["--backup-compress"]);
+    save(&server, &location, "good");
+    let mut restore = location.command(&[
+        "restore",
+        "--latest",
+        "--replace",
+        "--server",
+        server.address(),
+    ]);
+    let (status, _, errors) = restore.env("TMPDIR", dir.path().join("absent")).streams();
+    assert_eq!(status, Some(1), "{errors}");
+    assert_contains!(errors, "nothing was restored", "TMPDIR");
+    assert!(!errors.contains("cannot be read"), "{errors}");
+}

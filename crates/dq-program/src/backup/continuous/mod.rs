@@ -46,7 +46,7 @@ pub(crate) struct Position {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub(crate) struct Run {
-    /// Above that of all runs that its writer found. 0 for a stream of format 1, which has only the field `stream`.
+    /// The writer chooses a generation above those of all runs that it finds. It is 0 for a stream of format 1, which has only the field `stream`.
     pub(super) generation: u32,
     /// The log index at its start. It decides against a deposed leader whose bridge arrives late.
     pub(super) index: u64,

@@ -19,7 +19,7 @@ use crate::backup::stored::{Stored, quoted};
 use crate::backup::write::{BackupDir, Written, write_file};
 use crate::files::{StagingDir, UNFINISHED, at, parent};
 
-pub(super) const REPAIR: &str = "see \"Repair a corrupt database\" in docs/OPERATING.md";
+pub(super) const REPAIR: &str = "see \"Repair a corrupt database\" in docs/RECOVERY.md";
 
 /// The scratch directories for files that wait for their upload, and for a database before it is packed.
 const STAGE: &str = "backup";
@@ -118,6 +118,7 @@ impl Scheduler {
                 parent(files.path()),
                 self.context.source.directory(),
                 size(&versions),
+                versions.len(),
             )?;
         }
         let mut corrupt = Vec::new();
@@ -141,7 +142,12 @@ impl Scheduler {
             return files.write(&self.vfs, name, version, &bar);
         }
         // SQLite can only check a plain file, which must not touch the store. The packed one may share its disk.
-        check_free_space(scratch, self.context.source.directory(), 2 * bytes(version))?;
+        check_free_space(
+            scratch,
+            self.context.source.directory(),
+            2 * bytes(version),
+            2,
+        )?;
         let directory = StagingDir::create(&scratch.join(PLAIN))?;
         let plain = directory.path().join("database");
         let written = write_file(&self.vfs, version, &plain, &bar)?;

@@ -23,6 +23,9 @@ use crate::files::{UNFINISHED, parent};
 /// Bytes that a backup leaves free on the data directory's disk.
 const FREE_MIN: u64 = 512 << 20;
 
+/// The same for inodes, of which a continuous backup takes one a second. At most a quarter of all is left.
+const FREE_INODES_MIN: u64 = 10_000;
+
 pub(crate) struct Directory {
     root: PathBuf,
     /// The data directory, if the writer is a node.
@@ -87,7 +90,7 @@ impl Store for Directory {
             // An empty mount point would take the object too.
             let marker = self.root.join(CLUSTER_FILE);
             marker.metadata().map_err(failed_at(&marker))?;
-            check_free_space(&self.root, self.data.as_deref(), content.len() as u64)?;
+            check_free_space(&self.root, self.data.as_deref(), content.len() as u64, 1)?;
         }
         let file = self.root.join(path);
         let unfinished = if is_in_run(path) {
@@ -202,20 +205,34 @@ impl fmt::Display for Directory {
     }
 }
 
-/// Checks for free space, so that a backup does not fill a disk, least of all the node's own.
-pub(crate) fn check_free_space(directory: &Path, data: Option<&Path>, bytes: u64) -> Response<()> {
+/// Checks for free space and inodes, so that a backup does not fill a disk, least of all the node's own.
+pub(crate) fn check_free_space(
+    directory: &Path,
+    data: Option<&Path>,
+    bytes: u64,
+    files: usize,
+) -> Response<()> {
     let device = |path: &Path| Some(path.metadata().ok()?.dev());
+    let is_shared = data.is_some_and(|it| device(it) == device(directory));
     let system = nix::sys::statvfs::statvfs(directory).map_err(io::Error::from);
     let system = system.map_err(failed_at(directory))?;
     let free = system.blocks_available() as u64 * system.fragment_size() as u64;
-    let needed =
-        bytes + FREE_MIN * u64::from(data.is_some_and(|it| device(it) == device(directory)));
-    if free >= needed {
+    let needed = bytes + FREE_MIN * u64::from(is_shared);
+    // Btrfs reports no inodes at all, and network file systems may make up their counts. Only the node's disk needs a reserve.
+    let (inodes, free_inodes) = (system.files() as u64, system.files_available() as u64);
+    let needed_inodes = files as u64 + FREE_INODES_MIN.min(inodes / 4);
+    let shortage = if free < needed {
+        let (free, needed) = (HumanBytes(free), HumanBytes(needed));
+        format!("{free} free, and a backup needs {needed}: free some space there")
+    } else if is_shared && inodes > 0 && free_inodes < needed_inodes {
+        format!(
+            "{free_inodes} free inodes, and a backup needs {needed_inodes}: delete some files there"
+        )
+    } else {
         return Ok(());
-    }
-    let (directory, free, needed) = (directory.display(), HumanBytes(free), HumanBytes(needed));
+    };
     Err(Unavailable(format!(
-        "{directory} has {free} free, and a backup needs {needed}: free some space there, or enlarge the disk; the \
-         newest --backup-keep backups and all changes since then never expire"
+        "{} has {shortage}, or enlarge the disk; the newest --backup-keep backups and all changes since then never expire",
+        directory.display()
     )))
 }

@@ -125,7 +125,7 @@ impl<D: Disk> Log<D> {
         if std::mem::replace(&mut self.is_full, is_full) != is_full {
             if is_full {
                 log::warn!(
-                    "the disk is full: reads continue, but writes are refused until space is freed"
+                    "the disk is full: reads continue, but writes are refused until it has free space and inodes"
                 )
             } else {
                 log::warn!("the disk has space again")

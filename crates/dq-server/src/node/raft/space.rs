@@ -12,7 +12,7 @@ use crate::node::sessions::connection::Conn;
 /// How long writes in flight may go without progress once a majority is out of space. Most fit in preallocated space.
 const IN_FLIGHT_MS: u64 = 5_000;
 
-const DISK_FULL: &str = "the disk is full; free some space on it";
+const DISK_FULL: &str = "the disk is full; free some space or inodes on it";
 const DISK_HANGS: &str = "the disk does not answer; check the machine's storage";
 const MAJORITY_FULL: &str =
     "too few voters have disk space; free some on those that `dq-server status` names";
