@@ -3,6 +3,7 @@
 //! The code is generic over the disk, so the event loop, the simulator and the fuzzers all start nodes the same way.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::sync::Arc;
 
 use dq_raft::disk::Disk;
@@ -33,6 +34,8 @@ pub struct Boot<'a> {
     pub raft: Options,
     /// The node's address.
     pub address: &'a str,
+    /// The path of the data directory, for messages.
+    pub path: &'a Path,
     /// How reads are confirmed.
     pub read_mode: ReadMode,
     /// The term in which to bootstrap a new cluster if the directory is empty, or `None` not to bootstrap one.
@@ -75,7 +78,8 @@ impl Boot<'_> {
         if let Some(why) = succession::end(disk).map_err(StartError::disk)? {
             is_set_aside = offline::set_aside_if_unused(disk, id, now).map_err(StartError::disk)?;
             if !is_set_aside {
-                return Err(StartError::Foreign(format!("{ENDED_FILE}: {why}")));
+                let file = self.path.join(ENDED_FILE);
+                return Err(StartError::Foreign(format!("{}: {why}", file.display())));
             }
         }
         if is_set_aside {

@@ -212,6 +212,7 @@ impl Process {
         let dir = DataDir::with_disk(disk.clone()).map_err(StartError::Directory)?;
         let heartbeat_ms = plan.heartbeat_ms / command.options.divisor;
         let boot = Boot {
+            path: "data".as_ref(),
             raft: Options {
                 id: local_node.id,
                 election_timeout_ms: plan.election_ms / command.options.divisor,

@@ -6,6 +6,9 @@
 /// bytes are part of the protocol.
 pub const TLS_ONLY: &str = "this node takes connections with TLS only";
 
+/// What a node appends to the message of an error that has aborted the client's transaction.
+pub const ROLLBACK_ADVICE: &str = "; the transaction was rolled back: end it with ROLLBACK";
+
 // Patterns cannot contain casts, so each code is a constant of both types.
 macro_rules! codes {
     ($($(#[$doc:meta])* $name:ident = $value:expr,)*) => {

@@ -103,6 +103,7 @@ impl Harness {
             expect_disk(lease_file::store(&disk, ReadOptions::lease_ms(&raft)));
         }
         let boot = Boot {
+            path: "data".as_ref(),
             raft,
             address: "1",
             read_mode: if setup.lease {

@@ -114,6 +114,11 @@ impl Member {
         })?;
         let report = Report::of(&cluster, &target.server)?;
         writeln!(std::io::stdout(), "{done}\n\n{report}")?;
+        if let Member::Role { id, .. } = self
+            && let Some(why) = report.objection_to_role(*id)
+        {
+            log::warn!("{why}");
+        }
         Ok(())
     }
 

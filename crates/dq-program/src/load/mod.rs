@@ -164,7 +164,8 @@ impl Source {
         self.check_options(options, has_data)?;
         if self.form == Form::Sql {
             bar.set_message("running its SQL");
-            let explain = |why| format!("it is not a database, and as SQL: {why}").into();
+            let explain =
+                |why| format!("it is not a database file, so it was run as SQL: {why}").into();
             let scratch = || Scratch::create(u64::MAX);
             // A command's own file has no statement timeout. The leader has its extensions, and needs no TMPDIR.
             let built = if options.in_parts || has_data {

@@ -270,8 +270,11 @@ impl Script<'_> {
         };
         let hint = statements.iter().find_map(|it| hint::of(&it.sql));
         let hint = hint.map_or(super::hint(error).to_owned(), |hint| format!(": {hint}"));
+        // The transaction is the load's, not the user's.
+        let error = error
+            .to_string()
+            .replace(dq_wire::codes::ROLLBACK_ADVICE, "");
         // An unclosed quote makes SQLite repeat the rest of the file.
-        let error = error.to_string();
         bail!("{place}{error:.500}; nothing was loaded{hint}")
     }
 }

@@ -1,13 +1,14 @@
 //! Advice for the operator.
 
 use dq_client::{Member, Obstacle, Role};
+use dq_raft::DiskTrouble;
 
 use super::{MemberState, Report, State, is, name};
 
 const RECOVER: &str = "if the majority is permanently lost, stop the node with the latest data, and run `dq-server recover` there";
 
 /// Where the cluster may still be intact, the advice names the manual, with its precautions, instead of the command.
-const SEE_RECOVERY: &str = "see \"Recover from a lost majority\" in docs/OPERATING.md";
+const SEE_RECOVERY: &str = "see \"Recover from a lost majority\" in docs/RECOVERY.md";
 
 impl Report {
     /// Returns why a member must not be removed, if the remaining voters would not form a majority.
@@ -56,6 +57,48 @@ impl Report {
         }
     }
 
+    /// Returns a warning if automatic roles will undo the role that an operator has just given to a member.
+    pub(crate) fn objection_to_role(&self, id: u64) -> Option<String> {
+        let targets = &self.leader_status()?.report;
+        let voters_wanted = match targets.voters_wanted? {
+            _ if self.members.len() < 3 => 1,
+            wanted => wanted,
+        };
+        let usable = || self.responding().filter(|seen| seen.disk().is_none());
+        let others = |role| {
+            usable()
+                .filter(|it| it.member.role == role && it.member.id != id)
+                .count() as u64
+        };
+        let [voters, standbys, spares] = [Role::Voter, Role::Standby, Role::Spare].map(others);
+        // The leader fills a vacancy with another member if it can.
+        let replacements = voters + standbys + spares;
+        let change = match usable().find(|seen| seen.member.id == id)?.member.role {
+            Role::Voter if voters >= voters_wanted => {
+                format!("reduce the number of voters to {voters_wanted}")
+            }
+            Role::Voter => return None,
+            _ if replacements < voters_wanted => format!("make node {id} a voter"),
+            Role::Standby
+                if standbys.saturating_sub(voters_wanted.saturating_sub(voters))
+                    >= targets.standbys_wanted? =>
+            {
+                format!(
+                    "reduce the number of standbys to {}",
+                    targets.standbys_wanted?
+                )
+            }
+            Role::Spare if replacements - voters_wanted < targets.standbys_wanted? => {
+                format!("make node {id} a standby")
+            }
+            _ => return None,
+        };
+        Some(format!(
+            "roles are automatic, so in a few seconds the leader will {change}: for a lasting change, restart the nodes \
+             with --roles off"
+        ))
+    }
+
     /// Summarises the cluster's health and what to do next.
     pub(crate) fn verdict(&self) -> String {
         if let Some(doubt) = self.doubt() {
@@ -64,6 +107,9 @@ impl Report {
         let state = match self.failure_tolerance() {
             None => "The cluster has no majority".to_owned(),
             Some(_) if self.leader().is_none() => "The cluster has no leader".to_owned(),
+            Some(0) if self.voters_without(None).0 == 1 => {
+                "With one voter there is no failover".to_owned()
+            }
             Some(0) => "Losing a voter will stop writes".to_owned(),
             Some(1) => "The cluster tolerates the loss of 1 voter".to_owned(),
             Some(count) => format!("The cluster tolerates the loss of {count} voters"),
@@ -190,12 +236,12 @@ impl Report {
             return Some(format!("give node {id} at {address} a new certificate"));
         }
         if let Some(disk) = seen.disk() {
-            let remedy = match disk {
-                "full" => "free space there",
-                "has lost the data directory" => {
+            let remedy = match DiskTrouble::from_code(disk) {
+                Some(DiskTrouble::Full) => "free space or inodes there",
+                Some(DiskTrouble::Emptied) => {
                     "run `dq-server backup` now, and only then restart that node"
                 }
-                _ => "check the machine's storage",
+                Some(DiskTrouble::Hangs) | None => "check the machine's storage",
             };
             return Some(format!("the disk of node {id} {}: {remedy}", is(disk)));
         }

@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use dq_client::{Cluster, HostReport, Member, MemberReport, NodeStatus, Obstacle, Role};
+use dq_raft::DiskTrouble;
 
 mod advice;
 mod backups;
@@ -266,10 +267,7 @@ fn name(seen: &MemberState) -> String {
 
 /// Phrases a disk's state so that it can follow "its disk".
 fn is(disk: &str) -> String {
-    match disk {
-        "full" => "is full".to_owned(),
-        other => other.to_owned(),
-    }
+    DiskTrouble::from_code(disk).map_or_else(|| disk.to_owned(), |known| known.to_string())
 }
 
 /// Formats a number of bytes with a unit.
@@ -367,7 +365,7 @@ pub(crate) mod tests {
         for line in [
             "follows node 2; its disk is full",
             "leads; its disk does not answer",
-            "Losing a voter will stop writes: the disk of node 1 is full: free space there; the disk of node 2 does not answer: \
+            "Losing a voter will stop writes: the disk of node 1 is full: free space or inodes there; the disk of node 2 does not answer: \
              check the machine's storage.",
         ] {
             assert_has(&text, &format!("{line}\n"));

@@ -269,6 +269,33 @@ mod tests {
     }
 
     #[test]
+    fn role_that_will_not_last_is_a_warning() {
+        for (roles, voters, want) in [
+            ("vvv", Some(3), None),
+            ("vvvv", None, None),
+            ("vvvv", Some(3), Some("number of voters to 3")),
+            ("vv", Some(3), Some("number of voters to 1")),
+            ("vvb", Some(3), Some("make node 3 a voter")),
+            ("vvbb", Some(3), None),
+            ("vvvbb", Some(3), Some("number of standbys to 1")),
+            ("vvvs", Some(3), Some("make node 4 a standby")),
+            ("vvvbs", Some(3), None),
+        ] {
+            let mut report = report(roles, Some(1));
+            let leader = &mut report.members[0].node.as_mut().unwrap().report;
+            (leader.voters_wanted, leader.standbys_wanted) = (voters, Some(1));
+            let warning = report.objection_to_role(roles.len() as u64);
+            assert_eq!(warning.is_some(), want.is_some(), "{roles}: {warning:?}");
+            assert!(
+                warning
+                    .unwrap_or_default()
+                    .contains(want.unwrap_or_default()),
+                "{roles}"
+            );
+        }
+    }
+
+    #[test]
     fn stale_continuous_backup_is_a_warning() {
         let with_ages = |ages: [Option<u64>; 3]| {
             notes("vvv", |id, _, host| {

@@ -89,3 +89,21 @@ fn missing_directory_exits_2() {
     assert_eq!(check(&["--json"], &dir, 2), "");
     assert!(!dir.exists());
 }
+
+#[test]
+fn unused_directory_gets_no_verdict() {
+    let parent = tempfile::tempdir().expect("a directory can be made");
+    fs::create_dir(parent.path().join("global")).expect("created");
+    let unused = "the directory has never been used by a node";
+    let shown = check(&[], parent.path(), 0);
+    assert!(shown.contains(unused), "{shown}");
+    assert!(
+        !shown.contains("take over") && !shown.contains("Intact"),
+        "{shown}"
+    );
+    let shown = check(&["--json"], parent.path(), 0);
+    assert!(
+        shown.contains(&format!("\"c_dqlite_obstacle\":\"{unused}")),
+        "{shown}"
+    );
+}

@@ -273,3 +273,19 @@ fn slow_and_hostile_scrapers_do_not_block_others() {
         matches!(gone, Ok(0)) || gone.is_err_and(|e| e.kind() != std::io::ErrorKind::WouldBlock)
     );
 }
+
+#[test]
+fn database_counts_only_once_it_is_written() {
+    let (server, metrics) = start(1);
+    let mut unwritten = pool([&server], "absent").get().expect("a connection");
+    assert_eq!(
+        unwritten.query_one::<i64>("SELECT 1", ()).expect("it runs"),
+        1
+    );
+    pool([&server], "app").run("CREATE TABLE t (a)");
+    let samples = scrape(&metrics);
+    assert_eq!(
+        (samples["dq_databases"], samples["dq_database_bytes"]),
+        (1.0, 8192.0)
+    );
+}

@@ -50,7 +50,7 @@ fn status_and_member_commands_work(kind: Kind) {
     needs!(kind);
     let start = |id| start(kind, Options::quick(id));
     let mut servers: Vec<Server> = (1..=3).map(start).collect();
-    let first = ["leads", "Healthy. Losing a voter will stop writes."];
+    let first = ["leads", "Healthy. With one voter there is no failover."];
     expect("status", &servers[0], 0, &first);
     for server in &servers[1..] {
         let (id, address) = (server.id(), server.address());

@@ -53,6 +53,23 @@ pub enum DiskTrouble {
     Emptied,
 }
 
+impl DiskTrouble {
+    /// Returns its value in the `disk` column of STATUS. That is part of the protocol, unlike the wording of messages.
+    pub fn code(self) -> &'static str {
+        match self {
+            DiskTrouble::Full => "full",
+            DiskTrouble::Hangs => "does not answer",
+            DiskTrouble::Emptied => "has lost the data directory",
+        }
+    }
+
+    /// The inverse of [`DiskTrouble::code`]. Returns `None` for a problem that only a later release knows.
+    pub fn from_code(code: &str) -> Option<DiskTrouble> {
+        let all = [DiskTrouble::Full, DiskTrouble::Hangs, DiskTrouble::Emptied];
+        all.into_iter().find(|trouble| trouble.code() == code)
+    }
+}
+
 impl fmt::Display for DiskTrouble {
     /// Completes a sentence that begins with "the disk".
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -191,6 +191,7 @@ impl NodeBuilder {
                 log_bytes_max: self.log_memory,
             },
             address: &address,
+            path: &self.dir,
             read_mode: self.read_mode,
             bootstrap: bootstraps.then(|| fresh.map_or(1, ClusterId::first_term)),
             detects_moves: self.identity,

@@ -9,9 +9,9 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
-use dq_raft::RecoverOptions;
-use dq_raft::log::check::{self, StartReport, Starter};
+use dq_raft::log::check::{self, Report, StartReport, Starter};
 use dq_raft::log::recover::analyze;
+use dq_raft::{RecoverError, RecoverOptions};
 use dq_server::internals::{directory, snapshot, stale_segment};
 use dq_wire::disk::names::LOCK_FILE;
 
@@ -80,17 +80,30 @@ impl Check {
             };
         }
         let log = analysis.as_ref().ok().map(|analysis| &analysis.recovered);
-        let obstacle = going_back::obstacle(&report, log, sizes);
+        let is_unused = is_unused(&report);
+        let obstacle = if is_unused {
+            Some(RecoverError::NeverStarted.to_string())
+        } else {
+            going_back::obstacle(&report, log, sizes)
+        };
+        let summary = if report.is_sound() && !is_unused {
+            "Intact.\n"
+        } else {
+            ""
+        };
         let verdict = match &obstacle {
+            Some(why) if is_unused => {
+                format!("{why}, so there is nothing to check: a data directory holds `metadata1`")
+            }
             None => "C dqlite: can take over".to_owned(),
             Some(why) => format!("C dqlite: cannot take over: {why}"),
         };
         let text = match (self.json, holder) {
             (true, holder) => json::report(&report, holder, obstacle.as_deref()) + "\n",
-            (false, None) => format!("{report}{verdict}\n"),
+            (false, None) => format!("{summary}{report}{verdict}\n"),
             (false, Some(process)) => format!(
                 "{LOCK_FILE}: locked by process {process}: a node uses the directory, so this \
-                 report may be out of date\n{report}{verdict}\n"
+                 report may be out of date\n{summary}{report}{verdict}\n"
             ),
         };
         match io::stdout().write_all(text.as_bytes()) {
@@ -113,4 +126,13 @@ impl Check {
         let _ = writeln!(io::stderr(), "error: {}: {error}", self.dir.display());
         ExitCode::from(UNREADABLE)
     }
+}
+
+/// Returns whether no node has left a file here, as in the parent of a data directory.
+fn is_unused(report: &Report) -> bool {
+    report.is_sound()
+        && report.node.is_none()
+        && report.metadata.is_empty()
+        && report.snapshots.is_empty()
+        && report.segments.is_empty()
 }

@@ -392,8 +392,6 @@ fn explain(error: &StartError, run: &Run) -> String {
             let option = run.bind.as_ref().map_or("address", |_| "bind");
             format!("{error}: give --{option} an address of this machine, with a free port")
         }
-        // Some reasons begin with the bare name of a file in the directory.
-        StartError::Foreign(why) if why.starts_with("dq-") => format!("{dir}/{why}"),
         StartError::Recover(RecoverError::Corrupt { .. })
         | StartError::Snapshot(SnapshotError::Corrupt { .. }) => {
             format!(

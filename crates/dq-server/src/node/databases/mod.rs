@@ -82,9 +82,15 @@ impl DatabaseRegistry {
         node
     }
 
-    /// Returns the size of the committed versions, in bytes.
+    /// Returns the committed versions, without those of databases that exist only because a session has them open.
+    pub(crate) fn written(&self) -> impl Iterator<Item = &Version> {
+        let committed = self.by_name.values().map(|db| &db.committed);
+        committed.filter(|version| !version.holds_nothing())
+    }
+
+    /// Returns the size of the written databases, in bytes.
     pub(crate) fn bytes(&self) -> u64 {
-        let sizes = self.by_name.values().map(|db| db.committed.page_count());
+        let sizes = self.written().map(Version::page_count);
         sizes.map(u64::from).sum::<u64>() * dq_vfs::PAGE_SIZE as u64
     }
 

@@ -218,12 +218,7 @@ impl Replica {
             ValueRef::Integer(self.raft.driver.last_index() as i64),
             ValueRef::Integer(database_bytes),
             text_or_null(self.settings.http_url.as_deref()),
-            match self.raft.driver.disk_trouble() {
-                Some(DiskTrouble::Full) => ValueRef::Text(b"full"),
-                Some(DiskTrouble::Hangs) => ValueRef::Text(b"does not answer"),
-                Some(DiskTrouble::Emptied) => ValueRef::Text(b"has lost the data directory"),
-                None => ValueRef::Null,
-            },
+            text_or_null(self.raft.driver.disk_trouble().map(DiskTrouble::code)),
             ValueRef::Integer(self.settings.process as i64),
             text_or_null(silent.as_deref()),
             ValueRef::Integer(i64::from(!self.raft.driver.has_lost_log())),

@@ -33,7 +33,7 @@ pub(super) fn rollback_advice(conn: &Conn, code: u64) -> &'static str {
     // An isolated batch leaves no transaction to end.
     let is_isolated = conn.batch().is_some_and(|batch| batch.options.isolated);
     if code != ABORTED && !is_isolated && handle.is_some_and(|handle| handle.is_aborted()) {
-        "; the transaction was rolled back: end it with ROLLBACK"
+        dq_wire::codes::ROLLBACK_ADVICE
     } else {
         ""
     }
