@@ -9,6 +9,8 @@
 //!
 //! A semaphore in front of tokio's blocking threads would not do. It also grants turns to futures that nobody is polling,
 //! as in a buffered stream, and a read in the body of that stream's loop would then wait for ever.
+//!
+//! [`State`] makes all decisions. It has no threads or clock, so tests can run it on any schedule.
 
 use std::cell::{Cell, OnceCell};
 use std::collections::VecDeque;
@@ -54,16 +56,16 @@ type Pop = fn(&mut VecDeque<Job>) -> Option<Job>;
 
 /// A queue of reads, and the threads that run them.
 pub(super) struct ReadThreads {
-    /// How many reads run at once, not counting slow ones.
-    turns: usize,
-    slow_after: Duration,
-    threads_max: usize,
     state: Mutex<State>,
     wake: Condvar,
 }
 
 #[derive(Default)]
 struct State {
+    /// How many reads run at once, not counting slow ones.
+    turns_max: usize,
+    slow_after: Duration,
+    threads_max: usize,
     /// The waiting reads of each statement. The statement at the front is next.
     queue: LinkedHashMap<Statement, VecDeque<Job>>,
     /// The statement of the read that was queued last.
@@ -82,6 +84,30 @@ struct State {
     is_closed: bool,
 }
 
+/// What one thread remembers between its steps.
+struct Worker {
+    /// The statement that it has served last, and since when.
+    serving: Option<Statement>,
+    since: Instant,
+}
+
+/// What a thread does next.
+enum Step {
+    /// Run a read, whose turn has begun.
+    Run(Job),
+    Sleep {
+        pause: Duration,
+        is_timer: bool,
+    },
+    Exit,
+}
+
+/// How to get another thread to look at the queue.
+enum Call {
+    Wake,
+    Spawn,
+}
+
 impl ReadThreads {
     /// Returns the threads for queries.
     pub(super) fn for_reads(cpus: usize) -> Arc<ReadThreads> {
@@ -93,12 +119,14 @@ impl ReadThreads {
         ReadThreads::new(cpus.div_ceil(4), Duration::from_millis(50), 32)
     }
 
-    fn new(turns: usize, slow_after: Duration, threads_max: usize) -> Arc<ReadThreads> {
+    fn new(turns_max: usize, slow_after: Duration, threads_max: usize) -> Arc<ReadThreads> {
         Arc::new(ReadThreads {
-            turns,
-            slow_after,
-            threads_max,
-            state: Mutex::default(),
+            state: Mutex::new(State {
+                turns_max,
+                slow_after,
+                threads_max,
+                ..State::default()
+            }),
             wake: Condvar::new(),
         })
     }
@@ -147,55 +175,31 @@ impl ReadThreads {
         if state.threads == 0 {
             self.spawn(&mut state)?;
         }
-        state.newest = statement;
-        match state.queue.get_mut(&statement) {
-            Some(waiting) => waiting.push_back(job),
-            None => drop(state.queue.insert(statement, VecDeque::from([job]))),
-        }
+        state.push(statement, job);
         self.attend_queue(state);
         Ok(())
     }
 
     /// Makes sure that a thread will start the next read, either now or when the oldest turn expires.
     fn attend_queue(self: &Arc<Self>, mut state: MutexGuard<'_, State>) {
-        let is_timed = state.has_timer && self.next_in_rotation(&state).is_none();
-        if state.queue.is_empty() || state.is_waking || is_timed {
-            return;
+        match state.call() {
+            Some(Call::Wake) => {
+                drop(state);
+                self.wake.notify_one();
+            }
+            Some(Call::Spawn) => {
+                if let Err(error) = self.spawn(&mut state) {
+                    log::debug!("a read has to wait: cannot start a thread: {error}");
+                }
+            }
+            None => {}
         }
-        if state.sleeping > 0 {
-            state.is_waking = true;
-            drop(state);
-            self.wake.notify_one();
-        } else if state.threads < self.threads_max
-            && let Err(error) = self.spawn(&mut state)
-        {
-            log::debug!("a read has to wait: cannot start a thread: {error}");
-        }
-    }
-
-    /// Returns whether a read of this statement may start. A warm-up takes a turn only from its own database.
-    fn has_turn(&self, state: &State, statement: &Statement) -> bool {
-        let own = state.warming.iter().filter(|it| **it == statement.database);
-        state.turns.len() + own.count() < self.turns
-    }
-
-    fn next_in_rotation(&self, state: &State) -> Option<Statement> {
-        if state.turns.len() >= self.turns || state.warming.len() >= WARM_UPS_PER_TURN * self.turns
-        {
-            return None;
-        }
-        state
-            .queue
-            .keys()
-            .copied()
-            .find(|it| self.has_turn(state, it))
     }
 
     fn spawn(self: &Arc<Self>, state: &mut State) -> io::Result<()> {
         let threads = Arc::clone(self);
         named_thread("dq-read").spawn(move || threads.work())?;
-        state.threads += 1;
-        state.is_waking = true;
+        state.spawned();
         Ok(())
     }
 
@@ -203,52 +207,25 @@ impl ReadThreads {
         OWNER.with(|owner| {
             owner.get_or_init(|| Arc::clone(self));
         });
-        // The statement that this thread has served last, and since when.
-        let (mut serving, mut since) = (None, Instant::now());
         let mut state = lock(&self.state);
-        state.is_waking = false;
+        let mut worker = state.started(Instant::now());
         loop {
-            let (now, taken) = (Instant::now(), state.turns.len());
-            state.turns.retain(|began| now - *began < self.slow_after);
-            if let Some(next) = self.next_in_rotation(&state) {
-                let (preferred, pop): (_, Pop) = if state.turns.len() < taken {
-                    (Some(state.newest), VecDeque::pop_back)
-                } else {
-                    (
-                        serving.filter(|_| now - since < TIME_SLICE),
-                        VecDeque::pop_front,
-                    )
-                };
-                let preferred = preferred.filter(|it| self.has_turn(&state, it));
-                let job = preferred.and_then(|it| state.take(it, pop)).or_else(|| {
-                    (serving, since) = (Some(next), now);
-                    state.take(next, VecDeque::pop_front)
-                });
-                state.begin_turn(now);
-                self.attend_queue(state);
-                job.expect("a statement stays in the queue only while it has reads")();
-                state = lock(&self.state);
-                state.end_turn();
-                continue;
+            let now = Instant::now();
+            match state.step(&mut worker, now) {
+                Step::Run(job) => {
+                    TURN.set(Some(now));
+                    self.attend_queue(state);
+                    job();
+                    state = lock(&self.state);
+                    state.end_turn(TURN.take());
+                }
+                Step::Sleep { pause, is_timer } => {
+                    let woken = self.wake.wait_timeout(state, pause);
+                    state = woken.unwrap_or_else(PoisonError::into_inner).0;
+                    state.woke(is_timer);
+                }
+                Step::Exit => return,
             }
-            let is_timer = !state.queue.is_empty() && !state.has_timer;
-            // Sleepers are woken in rotation, so a trickle of reads would keep all threads of a burst alive.
-            let is_surplus = state.sleeping > 2 * self.turns;
-            let pause = if is_timer {
-                self.slow_after - (now - *state.turns.front().unwrap_or(&now))
-            } else if state.is_closed || is_surplus || now - since >= KEEP_ALIVE {
-                state.threads -= 1;
-                return;
-            } else {
-                KEEP_ALIVE
-            };
-            state.has_timer |= is_timer;
-            state.sleeping += 1;
-            let woken = self.wake.wait_timeout(state, pause);
-            state = woken.unwrap_or_else(PoisonError::into_inner).0;
-            state.sleeping -= 1;
-            state.has_timer &= !is_timer;
-            state.is_waking = false;
         }
     }
 }
@@ -260,19 +237,19 @@ pub(super) fn warm_up<T>(database: &[u8], work: impl FnOnce() -> T) -> T {
     impl Drop for Warming {
         fn drop(&mut self) {
             let mut state = lock(&self.0.state);
-            if let Some(at) = state.warming.iter().position(|it| *it == self.1) {
-                state.warming.swap_remove(at);
-            }
-            state.begin_turn(Instant::now());
+            let now = Instant::now();
+            state.end_warm_up(self.1, now);
+            TURN.set(Some(now));
+            // A read may have waited only for the limit on warm-ups.
+            self.0.attend_queue(state);
         }
     }
 
     let _warming = TURN.get().and_then(|_| {
         let threads = OWNER.with(|owner| owner.get().cloned())?;
         let mut state = lock(&threads.state);
-        state.end_turn();
         let database = xxh3_64(database);
-        state.warming.push(database);
+        state.begin_warm_up(database, TURN.take());
         threads.attend_queue(state);
         Some(Warming(threads, database))
     });
@@ -280,14 +257,111 @@ pub(super) fn warm_up<T>(database: &[u8], work: impl FnOnce() -> T) -> T {
 }
 
 impl State {
-    fn begin_turn(&mut self, now: Instant) {
-        self.turns.push_back(now);
-        TURN.set(Some(now));
+    fn push(&mut self, statement: Statement, job: Job) {
+        self.newest = statement;
+        match self.queue.get_mut(&statement) {
+            Some(waiting) => waiting.push_back(job),
+            None => drop(self.queue.insert(statement, VecDeque::from([job]))),
+        }
     }
 
-    /// Ends this thread's turn, unless it has expired.
-    fn end_turn(&mut self) {
-        let own = TURN.take();
+    /// Returns how to call another thread, if the queue needs one.
+    fn call(&mut self) -> Option<Call> {
+        let is_timed = self.has_timer && self.next_in_rotation().is_none();
+        if self.queue.is_empty() || self.is_waking || is_timed {
+            None
+        } else if self.sleeping > 0 {
+            self.is_waking = true;
+            Some(Call::Wake)
+        } else {
+            (self.threads < self.threads_max).then_some(Call::Spawn)
+        }
+    }
+
+    fn spawned(&mut self) {
+        self.threads += 1;
+        self.is_waking = true;
+    }
+
+    fn started(&mut self, now: Instant) -> Worker {
+        self.is_waking = false;
+        Worker {
+            serving: None,
+            since: now,
+        }
+    }
+
+    fn woke(&mut self, was_timer: bool) {
+        self.sleeping -= 1;
+        self.has_timer &= !was_timer;
+        self.is_waking = false;
+    }
+
+    /// Decides what a thread does that has just started, woken or finished a read.
+    fn step(&mut self, worker: &mut Worker, now: Instant) -> Step {
+        let taken = self.turns.len();
+        self.turns.retain(|began| now - *began < self.slow_after);
+        if let Some(next) = self.next_in_rotation() {
+            let (preferred, pop): (_, Pop) = if self.turns.len() < taken {
+                (Some(self.newest), VecDeque::pop_back)
+            } else {
+                let has_time = now - worker.since < TIME_SLICE;
+                (worker.serving.filter(|_| has_time), VecDeque::pop_front)
+            };
+            let preferred = preferred.filter(|it| self.has_turn(it));
+            let job = preferred.and_then(|it| self.take(it, pop)).or_else(|| {
+                (worker.serving, worker.since) = (Some(next), now);
+                self.take(next, VecDeque::pop_front)
+            });
+            self.turns.push_back(now);
+            return Step::Run(job.expect("a statement stays in the queue only while it has reads"));
+        }
+        let is_timer = !self.queue.is_empty() && !self.has_timer;
+        // Sleepers are woken in rotation, so a trickle of reads would keep all threads of a burst alive.
+        let is_surplus = self.sleeping > 2 * self.turns_max;
+        let pause = if is_timer {
+            self.slow_after - (now - *self.turns.front().unwrap_or(&now))
+        } else if self.is_closed || is_surplus || now - worker.since >= KEEP_ALIVE {
+            self.threads -= 1;
+            return Step::Exit;
+        } else {
+            KEEP_ALIVE
+        };
+        self.has_timer |= is_timer;
+        self.sleeping += 1;
+        Step::Sleep { pause, is_timer }
+    }
+
+    /// Returns whether a read of this statement may start. A warm-up takes a turn only from its own database.
+    fn has_turn(&self, statement: &Statement) -> bool {
+        let own = self.warming.iter().filter(|it| **it == statement.database);
+        self.turns.len() + own.count() < self.turns_max
+    }
+
+    fn next_in_rotation(&self) -> Option<Statement> {
+        if self.turns.len() >= self.turns_max
+            || self.warming.len() >= WARM_UPS_PER_TURN * self.turns_max
+        {
+            return None;
+        }
+        self.queue.keys().copied().find(|it| self.has_turn(it))
+    }
+
+    fn begin_warm_up(&mut self, database: u64, turn: Option<Instant>) {
+        self.end_turn(turn);
+        self.warming.push(database);
+    }
+
+    /// Gives the read a new turn, even if none is free.
+    fn end_warm_up(&mut self, database: u64, now: Instant) {
+        if let Some(at) = self.warming.iter().position(|it| *it == database) {
+            self.warming.swap_remove(at);
+        }
+        self.turns.push_back(now);
+    }
+
+    /// Ends the turn that began at this time, unless it has expired.
+    fn end_turn(&mut self, own: Option<Instant>) {
         if let Some(at) = self.turns.iter().position(|began| Some(*began) == own) {
             self.turns.remove(at);
         }
@@ -309,6 +383,9 @@ impl fmt::Debug for ReadThreads {
         f.debug_struct("ReadThreads").finish_non_exhaustive()
     }
 }
+
+#[cfg(test)]
+mod schedules;
 
 #[cfg(test)]
 mod tests {
