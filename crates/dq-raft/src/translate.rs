@@ -380,12 +380,13 @@ pub(crate) fn result_in(
             && result.rejected != follower.next_index.saturating_sub(1))
     {
         // The rejection is stale, or is about a liveness-only position. If we passed it on, raft-rs 0.7.0 would let
-        // `next_idx` drop to `matched` and below while probing.
+        // `next_idx` drop to `matched` and below while probing (tikv/raft-rs#557).
         steps.push(Step::Alive);
     } else {
         response.reject = true;
         response.index = result.rejected;
-        // A busy C dqlite follower reports 0.
+        // A busy C dqlite follower reports 0. raft-rs goes on at the lower of `index` and `reject_hint + 1`, so with both
+        // above `matched`, that bug is out of reach. Setting `log_term` would let raft-rs lower the hint again.
         response.reject_hint = result.last_index.min(view.last.index).max(follower.matched);
         steps.push(Step::Message(Box::new(response)));
     }

@@ -222,6 +222,19 @@ fn rejection_keeps_next_index_above_match() {
 }
 
 #[test]
+fn delayed_rejection_of_a_probe_keeps_next_index_above_match() {
+    let mut bench = Bench::leader_of_three(&[1, 1]);
+    bench.acknowledge(2, 4);
+    bench.propose(1);
+    // After a snapshot, the probe starts beyond the match.
+    let progress = bench.driver.raw.raft.mut_prs().get_mut(2).unwrap();
+    progress.become_snapshot(5);
+    progress.become_probe();
+    bench.receive(2, rejected(2, 5, 1));
+    assert_eq!(bench.driver.progress()[0].next_index, 5);
+}
+
+#[test]
 fn rejected_liveness_heartbeat_is_not_a_mismatch() {
     // While a peer is probed, heartbeats at the end of the log say nothing about its log.
     let mut bench = Bench::leader_of_three(&[1, 1, 1]);
