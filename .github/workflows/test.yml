@@ -36,3 +36,26 @@ jobs:
         with:
           tool: cargo-nextest,cargo-deny
       - run: scripts/test ${{ matrix.parts }}
+
+  # This job has not run yet: so far, these tests have only been type-checked for macOS, from Linux. Remove
+  # `continue-on-error` once it has passed.
+  macos:
+    runs-on: macos-latest
+    timeout-minutes: 60
+    continue-on-error: true
+    steps:
+      - uses: actions/checkout@v4
+      - uses: dtolnay/rust-toolchain@stable
+      # raft-rs needs protoc 3.x, and bundles none for Apple silicon. Release 21 is the last that calls itself 3.x.
+      - name: Install protoc 3.21
+        working-directory: ${{ runner.temp }}
+        run: |
+          curl -fsSLo protoc.zip https://github.com/protocolbuffers/protobuf/releases/download/v21.12/protoc-21.12-osx-aarch_64.zip
+          unzip -q protoc.zip -d protoc
+          echo "PROTOC=$PWD/protoc/bin/protoc" >>"$GITHUB_ENV"
+      # scripts/test needs Bash 5 and GNU tools. The usual 256 descriptors are too few for the tests' nodes.
+      - name: Test the library crates
+        run: |
+          ulimit -n 10240
+          cargo build --locked -p dq-program
+          DQ_BUILT=1 cargo test --locked --no-fail-fast --package=dq-{wire,raft,vfs,tls,client,server,sqlite,sqlite-vfs} --features dq-server/tokio

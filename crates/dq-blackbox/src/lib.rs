@@ -13,6 +13,7 @@
 pub mod conformance;
 pub mod differential;
 pub mod directory;
+#[cfg(target_os = "linux")]
 pub mod faults;
 pub mod http;
 pub mod load;

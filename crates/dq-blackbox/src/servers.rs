@@ -26,7 +26,6 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::{self, Signal};
-use nix::sys::wait::{Id, WaitPidFlag, waitid};
 use nix::unistd::Pid;
 use tempfile::TempDir;
 
@@ -375,10 +374,14 @@ impl Server {
     pub fn pause(&self) -> io::Result<()> {
         self.signal(Signal::SIGSTOP)?;
         // SIGSTOP is delivered to one thread, which then stops the others. They keep running until that thread is
-        // scheduled, so wait until the whole process has stopped.
-        let pid = self.process()?;
-        let stopped = WaitPidFlag::WSTOPPED | WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT;
-        waitid(Id::Pid(pid), stopped)?;
+        // scheduled, so wait until the whole process has stopped. nix has no `waitid` for macOS.
+        #[cfg(target_os = "linux")]
+        {
+            use nix::sys::wait::{Id, WaitPidFlag, waitid};
+
+            let stopped = WaitPidFlag::WSTOPPED | WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT;
+            waitid(Id::Pid(self.process()?), stopped)?;
+        }
         Ok(())
     }
 

@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use nix::sys::stat::{major, minor};
+use libc::{major, minor};
 
 /// Ticks per second in `/proc/PID/stat`: a constant of Linux's interface, independent of the
 /// kernel's clock.
@@ -74,7 +74,7 @@ impl Usage {
 pub fn device_bytes_written(dir: &Path) -> Option<u64> {
     /// The unit of the kernel's block statistics, for every device.
     const SECTOR_SIZE: u64 = 512;
-    let device = fs::metadata(dir).ok()?.dev();
+    let device = fs::metadata(dir).ok()?.dev() as libc::dev_t;
     let (major, minor) = (major(device), minor(device));
     let stat = fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/stat")).ok()?;
     let sectors: u64 = stat.split_ascii_whitespace().nth(6)?.parse().ok()?;

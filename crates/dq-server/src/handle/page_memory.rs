@@ -1,7 +1,8 @@
 //! The memory limit for database pages: either configured, or a share of the memory available to the process.
 //!
 //! Limits are read from cgroup v1 or v2, for the process's own group and all its ancestors. In a container the
-//! process's own path may not exist, in which case the root group is the container's.
+//! process's own path may not exist, in which case the root group is the container's. macOS has only the machine's
+//! size.
 
 use std::fmt;
 use std::fs::read_to_string;
@@ -111,16 +112,27 @@ fn limit_on(root: &Path, configured: Option<u64>) -> Result<usize, LimitError> {
     Ok(usize::try_from(bytes).unwrap_or(usize::MAX))
 }
 
+/// Returns the machine's memory in bytes.
+#[cfg(not(target_os = "macos"))]
+fn machine(root: &Path) -> Option<u64> {
+    let text = read_to_string(root.join("proc/meminfo")).ok()?;
+    let total = text
+        .lines()
+        .find_map(|line| line.strip_prefix("MemTotal:"))?;
+    let kib = total.trim().strip_suffix("kB")?.trim();
+    Some(kib.parse::<u64>().ok()? << 10)
+}
+
+#[cfg(target_os = "macos")]
+fn machine(_: &Path) -> Option<u64> {
+    use sysctl::{Ctl, Sysctl};
+
+    let size = Ctl::new("hw.memsize").and_then(|it| it.value_string());
+    size.ok()?.parse().ok()
+}
+
 /// Returns the memory available to this process under the machine's and the cgroups' limits, in bytes.
 fn allowed(root: &Path) -> Option<u64> {
-    let machine = read_to_string(root.join("proc/meminfo")).ok();
-    let machine = machine.and_then(|text| {
-        let total = text
-            .lines()
-            .find_map(|line| line.strip_prefix("MemTotal:"))?;
-        let kib = total.trim().strip_suffix("kB")?.trim();
-        Some(kib.parse::<u64>().ok()? << 10)
-    });
     let groups = read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
     let limits = groups.lines().filter_map(|line| {
         let mut parts = line.splitn(3, ':').skip(1);
@@ -142,7 +154,7 @@ fn allowed(root: &Path) -> Option<u64> {
             None
         }
     });
-    limits.chain(machine).min()
+    limits.chain(machine(root)).min()
 }
 
 /// Returns the lowest limit of this cgroup and its ancestors.
@@ -185,6 +197,12 @@ mod tests {
         }
     }
 
+    #[test]
+    fn size_of_this_machine_is_known() {
+        assert!(machine(Path::new("/")) > Some(BYTES_MIN));
+    }
+
+    #[cfg(target_os = "linux")]
     #[test]
     fn page_memory_is_half_of_lowest_limit() {
         let root = tempfile::tempdir().unwrap();

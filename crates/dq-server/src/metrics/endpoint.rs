@@ -4,12 +4,15 @@
 //! application's process.
 
 use std::io::{self, Read, Write};
-use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::net::{Shutdown, SocketAddr, TcpStream};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use mio::net::TcpListener;
+use mio::{Events, Interest, Poll, Token, Waker};
 use socket2::SockRef;
 
-use crate::io::sys::threads::named_thread;
+use crate::io::sys::threads::{lock, named_thread};
 
 /// How long a client may take to send its request, and how long a write may block.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -22,7 +25,15 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A running endpoint. Dropping it frees the port.
 #[derive(Debug)]
-pub struct MetricsEndpoint(TcpListener);
+pub struct MetricsEndpoint(Arc<Shared>);
+
+/// The thread waits in a poll, since macOS cannot end a blocked `accept` by shutting the listener down.
+#[derive(Debug)]
+struct Shared {
+    /// `None` once the endpoint is dropped.
+    listener: Mutex<Option<TcpListener>>,
+    waker: Waker,
+}
 
 impl MetricsEndpoint {
     /// Serves the text that `render` returns. `None` stands for a node that does not respond.
@@ -33,30 +44,44 @@ impl MetricsEndpoint {
         address: SocketAddr,
         render: impl Fn() -> Option<String> + Send + 'static,
     ) -> io::Result<MetricsEndpoint> {
-        let listener = TcpListener::bind(address)?;
-        let accepting = listener.try_clone()?;
+        let (mut listener, mut poll) = (TcpListener::bind(address)?, Poll::new()?);
+        poll.registry()
+            .register(&mut listener, Token(0), Interest::READABLE)?;
+        let shared = Arc::new(Shared {
+            listener: Mutex::new(Some(listener)),
+            waker: Waker::new(poll.registry(), Token(1))?,
+        });
+        let endpoint = MetricsEndpoint(Arc::clone(&shared));
         named_thread("dq-metrics").spawn(move || {
-            for stream in accepting.incoming() {
-                match stream.map(|stream| serve(stream, &render)) {
-                    Err(error) if error.kind() == io::ErrorKind::InvalidInput => return,
+            let accept = || lock(&shared.listener).as_ref().map(TcpListener::accept);
+            while let Some(accepted) = accept() {
+                match accepted.map(|(stream, _)| serve(stream.into(), &render)) {
+                    Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                        // Only a signal makes it fail.
+                        let _ = poll.poll(&mut Events::with_capacity(2), None);
+                    }
                     Err(_) => std::thread::sleep(RETRY_DELAY),
                     Ok(Err(error)) => log::debug!("a request for metrics failed: {error}"),
                     Ok(Ok(())) => {}
                 }
             }
         })?;
-        Ok(MetricsEndpoint(listener))
+        Ok(endpoint)
     }
 }
 
 impl Drop for MetricsEndpoint {
     fn drop(&mut self) {
-        // This makes `accept` fail with EINVAL, which stops the thread.
-        let _ = SockRef::from(&self.0).shutdown(Shutdown::Both);
+        if let Some(listener) = lock(&self.0.listener).take() {
+            // On Linux, this also stops any copy in a forked process.
+            let _ = SockRef::from(&listener).shutdown(Shutdown::Both);
+        }
+        let _ = self.0.waker.wake();
     }
 }
 
 fn serve(mut stream: TcpStream, render: &dyn Fn() -> Option<String>) -> io::Result<()> {
+    stream.set_nonblocking(false)?;
     let head = read_head(&mut stream)?;
     let is_scrape = head.starts_with(b"GET /metrics ") || head.starts_with(b"GET /metrics?");
     let (status, body) = match is_scrape.then(render) {
@@ -90,4 +115,25 @@ fn read_head(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
     }
     head.truncate(size);
     Ok(head)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dropping_frees_the_port_and_ends_the_thread() {
+        let address = dq_blackbox::servers::free_address().unwrap();
+        let (sender, renders) = std::sync::mpsc::channel();
+        let render = move || sender.send(()).ok().map(|()| "up 1".to_owned());
+        let endpoint = MetricsEndpoint::start(address.parse().unwrap(), render).unwrap();
+        for _ in 0..2 {
+            let mut stream = TcpStream::connect(&address).unwrap();
+            stream.write_all(b"GET /metrics HTTP/1.1\r\n\r\n").unwrap();
+            assert!(io::read_to_string(stream).unwrap().ends_with("up 1"));
+        }
+        drop(endpoint);
+        std::net::TcpListener::bind(&address).unwrap();
+        assert_eq!(renders.iter().count(), 2);
+    }
 }

@@ -36,7 +36,8 @@ fn node_listens_on_every_address_kind() {
                 let port = listener.local_addr().expect("it is bound").port();
                 address.replace(":0", &format!(":{port}"))
             }
-            _ => address.to_owned(),
+            _ if cfg!(target_os = "linux") => address.to_owned(),
+            _ => continue,
         };
         let start = || Node::builder(dir.path()).id(1).address(&address).start();
         let node = start().expect("it starts");

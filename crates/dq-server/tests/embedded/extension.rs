@@ -10,7 +10,7 @@ use rusqlite::auto_extension::init_auto_extension;
 use rusqlite::ffi;
 use rusqlite::functions::FunctionFlags;
 
-use crate::common::alone_with;
+use crate::common::{address, alone_with};
 
 /// Number of calls of `counted()`.
 static CALLS: AtomicU64 = AtomicU64::new(0);
@@ -50,7 +50,7 @@ fn function_is_called_once_per_row() {
     // SAFETY: `init` is an entry point, and can be called at any time.
     let extension = unsafe { Extension::new(init) };
     let node = Node::builder(dir.path())
-        .address("@dq-extension-test")
+        .address(address())
         .extension(extension)
         .start()
         .expect("it starts");

@@ -104,6 +104,7 @@ fn handles_ctrl_c(pid: Pid) -> bool {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
 fn three_machines_show_all_notes_and_stop_at_ctrl_c() {
     let dir = tempfile::tempdir().expect("a directory");
     let peers = [(); 3].map(|()| free_address().expect("a port"));

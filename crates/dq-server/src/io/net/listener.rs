@@ -22,6 +22,10 @@ const BACKLOG: i32 = 4096;
 #[cfg(target_os = "linux")]
 const PEER_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Whether a TCP socket that is bound but does not listen refuses connections. macOS ignores them, so that nodes that start
+/// together would wait for each other's timeouts.
+const BOUND_SOCKET_REFUSES: bool = !cfg!(target_os = "macos");
+
 /// The maximum length of an abstract unix socket name, in bytes.
 pub const ABSTRACT_NAME_MAX: usize = 107;
 
@@ -111,9 +115,12 @@ impl UnixPeers {
 }
 
 /// A socket that is bound but not yet listening. The address is reserved, and connection attempts are refused.
+///
+/// macOS cannot do both. There, a port that the kernel chose is reserved, and any other is free until the node listens.
 #[derive(Debug)]
 pub struct BoundSocket {
-    socket: Socket,
+    /// `None` if the port was released, so that connections are refused.
+    socket: Option<Socket>,
     addr: BindAddr,
 }
 
@@ -123,6 +130,14 @@ impl BoundSocket {
     /// # Errors
     /// The address is in use, or does not belong to this machine.
     pub fn bind(addr: &BindAddr) -> io::Result<BoundSocket> {
+        // Nobody knows yet of a port that the kernel chooses, and the kernel might give it to another socket.
+        let is_known = matches!(addr, BindAddr::Tcp(addr) if addr.port() != 0);
+        let (socket, addr) = BoundSocket::open(addr)?;
+        let socket = (BOUND_SOCKET_REFUSES || !is_known).then_some(socket);
+        Ok(BoundSocket { socket, addr })
+    }
+
+    fn open(addr: &BindAddr) -> io::Result<(Socket, BindAddr)> {
         match addr {
             BindAddr::Tcp(addr) => {
                 let socket = Socket::new(Domain::for_address(*addr), Type::STREAM, None)?;
@@ -130,7 +145,7 @@ impl BoundSocket {
                 socket.bind(&SockAddr::from(*addr))?;
                 let bound = socket.local_addr()?.as_socket();
                 let addr = BindAddr::Tcp(bound.unwrap_or(*addr));
-                Ok(BoundSocket { socket, addr })
+                Ok((socket, addr))
             }
             BindAddr::Abstract(name) => {
                 let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
@@ -138,7 +153,7 @@ impl BoundSocket {
                 let bound = socket.local_addr()?;
                 let name = bound.as_abstract_namespace().unwrap_or(name);
                 let addr = BindAddr::Abstract(name.to_vec());
-                Ok(BoundSocket { socket, addr })
+                Ok((socket, addr))
             }
         }
     }
@@ -154,13 +169,15 @@ impl BoundSocket {
     /// Another socket bound to the same address is already listening.
     #[cfg_attr(doc, doc(hidden))]
     pub fn listen(self, peers: UnixPeers) -> io::Result<Listener> {
-        self.socket.set_nonblocking(true)?;
-        self.socket.listen(BACKLOG)?;
+        let socket = match self.socket {
+            Some(socket) => socket,
+            None => BoundSocket::open(&self.addr)?.0,
+        };
+        socket.set_nonblocking(true)?;
+        socket.listen(BACKLOG)?;
         Ok(match self.addr {
-            BindAddr::Tcp(_) => Listener::Tcp(TcpListener::from_std(self.socket.into())),
-            BindAddr::Abstract(_) => {
-                Listener::Unix(UnixListener::from_std(self.socket.into()), peers)
-            }
+            BindAddr::Tcp(_) => Listener::Tcp(TcpListener::from_std(socket.into())),
+            BindAddr::Abstract(_) => Listener::Unix(UnixListener::from_std(socket.into()), peers),
         })
     }
 }
@@ -203,7 +220,7 @@ impl Listener {
         }
     }
 
-    /// Stops listening on TCP, including on any copy of the socket in a forked process. An abstract socket is returned
+    /// Closes a TCP socket. On Linux, any copy of it in a forked process stops listening too. An abstract socket is returned
     /// unchanged.
     pub(crate) fn close_tcp(self) -> Option<Listener> {
         let Listener::Tcp(listener) = &self else {
@@ -389,6 +406,19 @@ mod tests {
             peer.tcp_user_timeout().expect("can be asked"),
             Some(PEER_TIMEOUT)
         );
+    }
+
+    #[test]
+    fn connections_are_refused_until_the_socket_listens() {
+        let addr = resolve(&dq_blackbox::servers::free_address().unwrap()).unwrap();
+        let connect = || std::net::TcpStream::connect_timeout(&addr, Duration::from_secs(30));
+        let bound = BoundSocket::bind(&BindAddr::Tcp(addr)).unwrap();
+        assert_eq!(
+            connect().unwrap_err().kind(),
+            io::ErrorKind::ConnectionRefused
+        );
+        let _listener = bound.listen(UnixPeers::SameUser).unwrap();
+        connect().unwrap();
     }
 
     #[test]
