@@ -26,8 +26,11 @@
 //!   transaction is noticed only at the close, and loses those commits.
 //! - An absent or empty file with a usual database extension looks like a link, and needs the cluster.
 //! - Databases belong to the owner of the directory. `chmod`, `cache=shared` and URI parameters for dq have no effect.
-//! - No file can be created beside a database's resolved path, and `getcwd` fails in that hidden directory.
-//! - A symbolic link of your own that leads out of the directory is followed, and its target is not replicated.
+//! - No file can be created beside a database's resolved path. A symbolic link of your own that leads out of the directory is
+//!   followed, and its target is not replicated.
+//! - The kernel caches closed views until it needs the memory. The mount does not invalidate their names, because that
+//!   waits for the directory's lock, which a program holds until the mount replies: killed at that moment, `exec` might
+//!   never exit. It would also break `getcwd` in a database's resolved directory.
 //! - The list of databases and their sizes can be a second old. Without `--prefix`, it includes every application's.
 
 #![cfg(target_os = "linux")]
@@ -47,7 +50,6 @@ mod reply;
 mod rollback;
 mod shared_memory;
 mod source;
-mod sweeper;
 mod tree;
 mod view;
 

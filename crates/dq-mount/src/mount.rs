@@ -95,7 +95,7 @@ impl Mount {
             .list()
             .map_err(|error| explain(io::Error::other(error), ""))?;
         let notifier = Arc::default();
-        let tree = Tree::new(cluster.clone(), local, Arc::clone(&notifier))?;
+        let tree = Tree::new(cluster.clone(), local, Arc::clone(&notifier));
 
         let advice = format!(". {REQUIREMENTS}. Without FUSE, use --preload");
         let mut session = Session::new(Requests::new(tree), directory, &config(crate::THREADS))

@@ -13,7 +13,6 @@
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::{self, File};
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
@@ -24,7 +23,6 @@ use crate::cluster::{Cluster, Database, Status, may_be_database};
 use crate::inode::{Node, Part, ViewId};
 use crate::local::{self, Changes, Entries, Local};
 use crate::source::MountSource;
-use crate::sweeper::Sweeper;
 use crate::view::{Snapshot, View};
 use crate::{Result, lock, shared_memory};
 
@@ -43,8 +41,7 @@ pub(crate) struct Tree {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) kernel: Arc<OnceLock<Notifier>>,
     local: Mutex<Local>,
-    views: Arc<Mutex<Views>>,
-    sweeper: Sweeper,
+    views: Mutex<Views>,
 }
 
 #[derive(Default)]
@@ -102,20 +99,13 @@ impl Tree {
         cluster: Arc<Cluster>,
         local: Local,
         kernel: Arc<OnceLock<Notifier>>,
-    ) -> io::Result<Tree> {
-        let views = Arc::<Mutex<Views>>::default();
-        let swept = views.clone();
-        let is_open = move |id: &ViewId| {
-            let views = lock(&swept);
-            views.connections.contains_key(id) || views.snapshots.contains_key(id)
-        };
-        Ok(Tree {
+    ) -> Tree {
+        Tree {
             cluster,
-            sweeper: Sweeper::start(kernel.clone(), is_open)?,
             kernel,
             local: Mutex::new(local),
-            views,
-        })
+            views: Mutex::default(),
+        }
     }
 
     pub(crate) fn local(&self) -> MutexGuard<'_, Local> {
@@ -182,7 +172,6 @@ impl Tree {
             if let Some(view) = lock(&self.views).unopened.get_mut(&id) {
                 view.resolutions = view.resolutions.saturating_add(1);
             }
-            self.sweeper.add(id);
             return self.describe(id, Part::Directory, 0);
         }
         match self.database(name)? {
@@ -461,12 +450,8 @@ impl Tree {
             Handle::Connection(view, Part::Database) => {
                 views.connections.remove(&view.id);
                 views.adopted.retain(|_, id| *id != view.id);
-                self.sweeper.add(view.id);
             }
-            Handle::Snapshot(snapshot) => {
-                views.snapshots.remove(&snapshot.id);
-                self.sweeper.add(snapshot.id);
-            }
+            Handle::Snapshot(snapshot) => drop(views.snapshots.remove(&snapshot.id)),
             _ => {}
         }
     }
@@ -588,7 +573,7 @@ mod tests {
         let cluster =
             Cluster::new(options, dq_client::Roster::new([""; 0]), Arc::new(Silent)).unwrap();
         lock(&cluster.add("app").unwrap().status).is_stored = true;
-        Tree::new(cluster, Local::new(directory).unwrap(), Arc::default()).unwrap()
+        Tree::new(cluster, Local::new(directory).unwrap(), Arc::default())
     }
 
     #[test]

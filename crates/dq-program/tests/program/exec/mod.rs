@@ -361,23 +361,3 @@ fn copy_of_a_database_does_not_block_the_start() {
         assert!(!machine.path("dq-imported").exists());
     });
 }
-
-#[test]
-#[ignore = "needs sqlite3 and FUSE"]
-fn mount_makes_the_kernel_drop_unused_views() {
-    needs!("sqlite3");
-    if File::options().write(true).open("/dev/fuse").is_err() {
-        return skip("exec --mount needs /dev/fuse");
-    }
-    let server = testutil::single(&[]);
-    let machine = Machine::new("--mount", [&server]);
-    // The kernel shows an open directory as deleted once it has dropped the name.
-    let script = r#"dropped() { until readlink /proc/$$/fd/3 | grep -q deleted; do sleep 0.05; done; }
-        sqlite3 db/a.db 'CREATE TABLE t AS SELECT 7'
-        path=db/$(readlink db/a.db); exec 3<"${path%/*}"; dropped
-        echo "sees $(sqlite3 "$path" 'SELECT * FROM t')"
-        exec 4<db/a.db; path=$(readlink /proc/$$/fd/4); exec 3<"${path%/*}"; sleep 0.3; exec 4<&-; dropped"#;
-    let mut program = Running::start(machine.sh(&[], script));
-    assert_eq!(program.expect("sees "), "7");
-    assert_eq!(program.status(), Some(0));
-}

@@ -67,11 +67,6 @@ impl Conn {
         self.request.as_ref()?.batch.as_deref()
     }
 
-    fn has_batch_without_foreign_keys(&self) -> bool {
-        self.batch()
-            .is_some_and(|it| it.options.isolated && it.options.foreign_keys_off)
-    }
-
     /// Returns the client on whose behalf the request in flight was sent. Only this process and other nodes are
     /// believed: anyone else could get more than one share of the workers.
     pub(crate) fn on_behalf_of(&self) -> Option<IpAddr> {
@@ -141,13 +136,7 @@ impl Replica {
     /// Resets the session's SQLite connection. Replaces it if `must_replace` is set or SQLite says that it is not clean.
     /// Returns false if the client's connection had to be closed.
     pub(crate) fn renew_session(&mut self, conn: &mut Conn, must_replace: bool) -> bool {
-        let renewed = self.try_renew_session(conn, must_replace).and_then(|()| {
-            let is_off = conn.has_batch_without_foreign_keys();
-            match conn.session.as_mut().and_then(|it| it.handle.as_mut()) {
-                Some(handle) if is_off => handle.db().set_foreign_keys(false),
-                _ => Ok(()),
-            }
-        });
+        let renewed = self.try_renew_session(conn, must_replace);
         if let Err(error) = &renewed {
             log::warn!("node {}: cannot renew a session: {error}", self.settings.id);
             self.close_connection(conn);
@@ -173,7 +162,6 @@ impl Replica {
             None => &database.committed,
         };
         if !must_replace && handle.db().is_clean() && session.encoding == encoding(newest) {
-            handle.db().set_foreign_keys(true)?;
             return handle.db().reset_counters();
         }
         let mut db = Db::open(&self.databases.vfs, &session.database, newest.clone())?;
@@ -240,11 +228,10 @@ impl Replica {
     /// Drops what an isolated batch has left on its connection, such as temporary tables.
     fn end_batch(&mut self, conn: &mut Conn, mut result: JobResult) -> JobResult {
         let is_isolated = conn.batch().is_some_and(|batch| batch.options.isolated);
-        let is_switched = conn.has_batch_without_foreign_keys();
         let handle = conn.session.as_mut().and_then(|it| it.handle.as_mut());
         // If this fails, the next batch tries again before it runs.
         if is_isolated
-            && handle.is_some_and(|handle| is_switched || !handle.db().is_clean())
+            && handle.is_some_and(|handle| !handle.db().is_clean())
             && self.try_renew_session(conn, false).is_ok()
         {
             (result.in_transaction, result.writes) = (false, false);
