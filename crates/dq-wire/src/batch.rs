@@ -94,7 +94,7 @@ pub struct Options {
     /// Each script has an [`Expectation`], and behaves as it would in a request of its own on this session. Implies
     /// `transaction`.
     pub checked: bool,
-    /// An isolated batch starts with foreign keys off.
+    /// An isolated batch starts with foreign keys off. They may stay off until the session's next isolated batch.
     pub foreign_keys_off: bool,
     /// Maximum total size of the rows and error messages in the response, in bytes of content.
     pub rows_limit: u32,

@@ -191,6 +191,16 @@ fn check_foreign_keys_off(leader: &Server) {
 #[test]
 fn foreign_keys_can_be_off_by_default() {
     check_foreign_keys_off(&start(1).0);
+    // SQLite ignores this PRAGMA inside a transaction, and migrations often end with it.
+    let (_server, http) = start_with(Options::quick(1).with(&["--http-foreign-keys", "off"]));
+    let script = json!([
+        FAMILY,
+        "BEGIN",
+        REBUILD,
+        "PRAGMA foreign_keys = ON",
+        "COMMIT"
+    ]);
+    assert_eq!(errors(&results(&http, "execute", &script)), [""; 5]);
 }
 
 #[test]

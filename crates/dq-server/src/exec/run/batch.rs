@@ -328,7 +328,7 @@ impl Batch {
         if !self.options.transaction {
             if db.autocommit() {
                 self.has_foreign_keys = on;
-            } else if on != self.has_foreign_keys && !(on && is_default) {
+            } else if !on && self.has_foreign_keys {
                 return Err(Outcome::failed(ERROR, FOREIGN_KEYS_AFTER_BEGIN));
             }
             return Ok(());

@@ -149,6 +149,7 @@ impl Replica {
         conn: &mut Conn,
         must_replace: bool,
     ) -> Result<(), dq_vfs::Error> {
+        let foreign_keys = !conn.batch().is_some_and(|it| it.options.foreign_keys_off);
         let Some(session) = &mut conn.session else {
             return Ok(());
         };
@@ -162,9 +163,14 @@ impl Replica {
             None => &database.committed,
         };
         if !must_replace && handle.db().is_clean() && session.encoding == encoding(newest) {
+            // A change expires all prepared statements, so a batch does not restore the setting at its end.
+            handle.db().set_foreign_keys(foreign_keys)?;
             return handle.db().reset_counters();
         }
         let mut db = Db::open(&self.databases.vfs, &session.database, newest.clone())?;
+        if !foreign_keys {
+            db.set_foreign_keys(false)?;
+        }
         db.set_page_limit(session.transaction_limit);
         session.seen = session.seen.max(newest.number());
         session.encoding = encoding(newest);
