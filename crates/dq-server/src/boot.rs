@@ -153,7 +153,11 @@ impl Boot<'_> {
     ) -> Result<Databases, StartError> {
         let found = &analysis.recovered;
         if let Some(why) = identity::objection(recorded, self.raft.id, self.address, found) {
-            return Err(StartError::Foreign(why));
+            // An objection begins with the name of the identity file.
+            return Err(StartError::Foreign(format!(
+                "{}/{why}",
+                self.path.display()
+            )));
         }
         let databases = stale::initial_state(disk, analysis).map_err(StartError::Snapshot)?;
         match stale::find(analysis, databases.clone()) {
