@@ -20,7 +20,8 @@ const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     // dq logs every failed commit, including those that a driver ignores.
-    env_logger::init();
+    // The node's warnings say what it is waiting for, such as a peer that has not started.
+    env_logger::init_from_env(env_logger::Env::new().default_filter_or("warn"));
     let arguments: Vec<String> = std::env::args().collect();
     let [_, dir, address, peers @ ..] = arguments.as_slice() else {
         return Err("usage: sqlx-notes DIR ADDRESS [PEER...]".into());
