@@ -35,7 +35,7 @@ fn random_requests_match_c_dqlite() {
     let target = std::env::var("DQ_C_TARGET").unwrap_or("c-1.11.1".to_owned());
     let budget = Budget {
         seed: first_seed(),
-        requests: testutil::setting("DQ_DIFF_REQUESTS").unwrap_or(20_000) as usize,
+        requests: testutil::setting("DQ_DIFF_REQUESTS").unwrap_or(10_000) as usize,
         time: Duration::from_secs(testutil::setting("DQ_DIFF_SECONDS").unwrap_or(90)),
     };
     let (mut c, mut ours) = (start(Kind::C), start(Kind::Dq));

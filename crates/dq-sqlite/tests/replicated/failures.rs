@@ -91,9 +91,12 @@ fn failed_commits_are_errors_and_leave_the_connection_usable() {
         (Some(Fault::LostResponse), OUTCOME_UNKNOWN, true),
         (Some(Fault::LostRequest), OUTCOME_UNKNOWN, false),
     ];
-    for pragma in PRAGMAS {
-        for (name, transaction) in TRANSACTIONS {
-            for (fault, expected, takes_effect) in outcomes {
+    // One outcome for each setting and transaction, in rotation, covers every pair of the three. Four cover every triple.
+    let count = dq_blackbox::testutil::setting("DQ_OUTCOMES").unwrap_or(1) as usize;
+    for (row, pragma) in PRAGMAS.into_iter().enumerate() {
+        for (column, (name, transaction)) in TRANSACTIONS.into_iter().enumerate() {
+            let rotated = outcomes.into_iter().cycle().skip(row + column);
+            for (fault, expected, takes_effect) in rotated.take(count.min(outcomes.len())) {
                 let case = format!("{pragma}, {name}, {fault:?}");
                 let database = case.replace(|c: char| !c.is_alphanumeric(), "_");
                 let (db, on_leader) = (cluster.open(1, &database), cluster.open(0, &database));

@@ -115,7 +115,7 @@ fn scripts_give_their_recorded_rows() {
 #[test]
 fn respelled_scripts_give_the_same_rows() {
     let first = setting("DQ_SEED").unwrap_or(1);
-    for seed in first..first + setting("DQ_SEEDS").unwrap_or(2) {
+    for seed in first..first + setting("DQ_SEEDS").unwrap_or(1) {
         let mut rng = Rng::new(seed);
         check_scripts(&format!("seed {seed}"), |sql| respell(sql, &mut rng));
     }

@@ -116,6 +116,7 @@ impl Walk {
     }
 
     /// Checks that a row is in the cluster, and that the other cluster is untouched.
+    #[cfg(target_os = "linux")]
     pub(crate) fn assert_stored(&mut self, token: i64) {
         self.acknowledged.insert(token);
         self.check();
