@@ -113,6 +113,18 @@ fn only_voter_hands_over_when_it_is_removed(kind: Kind) {
     }
     start_all(&mut servers[1..]);
     expect("status --wait 60", &servers[0], 0, &[]);
+    if kind == Kind::C {
+        // `status` cannot tell whether a C leader has reconnected to its standby. Promoted before that, the standby does not
+        // learn that it is a voter, and the leader loses its majority. So wait until a change reaches it.
+        let admin = testutil::cluster(&servers[..1]);
+        let unused = free_address().expect("a port");
+        admin
+            .add(3, &unused, dq_client::Role::Spare)
+            .expect("added");
+        let members = || admin.members_at(servers[1].address()).expect("it responds");
+        wait_until(TIMEOUT, members, |all| all.len() == 3);
+        admin.remove(3).expect("removed");
+    }
     expect("member remove 1", &servers[0], 0, &["Healthy."]);
     servers[0].kill().expect("killed");
     assert_eq!(pool(&servers[1..], "db").number("SELECT a FROM t"), 7);
