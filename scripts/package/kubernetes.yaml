@@ -7,6 +7,7 @@
 # Applications in the same namespace need the label dq-client: "true", and connect to dq:9000.
 #
 # TLS is off. To enable it, mount the certificates from a Secret, and set DQ_TLS_CERT, DQ_TLS_KEY and DQ_TLS_CA.
+# In a running cluster, the update then stalls at the first pod: delete the other pods together.
 # Above six pods, remove `sync` from the readiness probe, because spares hold no data.
 apiVersion: v1
 kind: Service

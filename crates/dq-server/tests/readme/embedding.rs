@@ -5,7 +5,7 @@ use dq_server::{Database, Node};
 use crate::with_documented_values;
 
 /// The code blocks of the guide, in order.
-const EXAMPLES: [&str; 14] = [
+const EXAMPLES: [&str; 16] = [
     include_str!("guide/cluster.rs"),
     include_str!("migrations/0001_account.sql"),
     include_str!("migrations/0002_payment.sql"),
@@ -16,6 +16,8 @@ const EXAMPLES: [&str; 14] = [
     include_str!("guide/transactions.rs"),
     include_str!("guide/outcomes.rs"),
     include_str!("guide/retries.rs"),
+    include_str!("guide/reads.rs"),
+    include_str!("guide/watches.rs"),
     include_str!("guide/shutdown.rs"),
     include_str!("guide/deployment.rs"),
     include_str!("guide/tests.rs"),
