@@ -1,4 +1,4 @@
-//! Waits for a started node to become ready.
+//! Waits for a started node to become ready, or to catch up with its cluster.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -6,6 +6,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use dq_client::{Error, ErrorKind, Result};
+use dq_raft::ReadMode;
 use dq_wire::Role;
 
 use super::Node;
@@ -81,6 +82,46 @@ impl Node {
         }
     }
 
+    /// Waits until every local read in this process sees every write that was acknowledged before this call, through any
+    /// node. That covers [`Reader::local`](crate::Reader::local), and SQLite drivers with local reads. A transaction that
+    /// is already open keeps its snapshot.
+    ///
+    /// It takes one round trip, which concurrent callers share. Call it at the start of a web request, and the request's
+    /// queries need no round trips of their own.
+    ///
+    /// # Errors
+    /// - `NoLeader` on timeout: the node is cut off, lags behind or is a spare, or the cluster has no majority.
+    /// - `Unsupported` if the leader runs C dqlite, or the read mode is [`ReadMode::Leader`]. Neither confirms that the
+    ///   leader still leads.
+    /// - `Closed` if the node has stopped.
+    pub fn catch_up(&self, timeout: Duration) -> Result<()> {
+        self.check_can_catch_up()?;
+        let confirmed = self.readers().shared().confirm(Duration::ZERO, timeout);
+        confirmed.map_err(not_caught_up)
+    }
+
+    /// The async version of [`Node::catch_up`]. It uses no thread, and is cancel-safe.
+    ///
+    /// Requires the `tokio` feature.
+    ///
+    /// # Errors
+    /// As [`Node::catch_up`].
+    #[cfg(feature = "tokio")]
+    pub async fn catch_up_async(&self, timeout: Duration) -> Result<()> {
+        self.check_can_catch_up()?;
+        let confirmed = self.readers().shared().confirmed(Duration::ZERO, timeout);
+        confirmed.await.map_err(not_caught_up)
+    }
+
+    fn check_can_catch_up(&self) -> Result<()> {
+        let shared = self.readers().shared();
+        if shared.read_mode == ReadMode::Leader {
+            let message = "cannot catch up in ReadMode::Leader, which trusts a deposed leader: use ReadMode::Quorum";
+            return Err(Error::new(ErrorKind::Unsupported, message));
+        }
+        shared.check_running()
+    }
+
     /// Returns an error that explains why the node has no leader, if it knows why.
     fn not_ready(&self, timeout: Duration) -> Option<Error> {
         let why = self.status()?.waits_because?;
@@ -104,4 +145,14 @@ impl Node {
         }
         Ok(awaited.saturating_sub(voters))
     }
+}
+
+/// Replaces the advice for queries, which can be forwarded to a leader that runs C dqlite.
+fn not_caught_up(error: Error) -> Error {
+    if error.kind() != ErrorKind::Unsupported {
+        return error;
+    }
+    let message =
+        "cannot catch up with a leader that runs C dqlite: upgrade it, or transfer the leadership";
+    Error::new(ErrorKind::Unsupported, message)
 }

@@ -277,6 +277,7 @@ impl NodeBuilder {
             vfs.clone(),
             pragmas,
             &self.settings,
+            self.read_mode,
         ));
         let receiver = Receiver::new(disk.clone(), compression, vfs, mailbox.clone());
         let host = Arc::new(Host::new(self.dir.clone(), self.tls.clone()));

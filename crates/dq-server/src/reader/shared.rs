@@ -19,6 +19,7 @@ use bytes::Bytes;
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use dq_client::gate::Gate;
 use dq_client::{Error, ErrorKind, Result};
+use dq_raft::ReadMode;
 use dq_vfs::{InterruptHandle, Version, Vfs};
 
 use super::allowance::Allowance;
@@ -42,6 +43,7 @@ pub(crate) struct Shared {
     pub(super) vfs: Arc<Vfs>,
     /// The PRAGMA statements that configure each new connection.
     pub(super) pragmas: Vec<String>,
+    pub(crate) read_mode: ReadMode,
     /// The end of the leader's lease, in milliseconds. Reads that start before it need no confirmation.
     confirmed_until: AtomicU64,
     /// Every write acknowledged before this time (in microseconds) is applied here. 0 until the first confirmation.
@@ -162,6 +164,7 @@ impl Shared {
         vfs: Arc<Vfs>,
         pragmas: Vec<String>,
         settings: &Settings,
+        read_mode: ReadMode,
     ) -> Shared {
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);
         let (running, stopped) = bounded(0);
@@ -169,6 +172,7 @@ impl Shared {
             mailbox,
             vfs,
             pragmas,
+            read_mode,
             confirmed_until: AtomicU64::new(0),
             confirmed_at: AtomicU64::new(0),
             local_read_index: AtomicU64::new(0),
@@ -309,7 +313,7 @@ impl Shared {
         Ok(())
     }
 
-    pub(super) fn check_running(&self) -> Result<()> {
+    pub(crate) fn check_running(&self) -> Result<()> {
         match self.stopped.get() {
             Some(_) => Err(self.stopped()),
             None => Ok(()),

@@ -9,6 +9,7 @@ mod descriptors;
 mod earlier;
 mod embed;
 mod extension;
+mod local_reads;
 mod pools;
 mod reader;
 mod reader_load;

@@ -1,0 +1,41 @@
+//! How old a local read can be, and what a node says if it cannot catch up.
+
+use std::time::Duration;
+
+use dq_client::ErrorKind;
+use dq_server::{Node, ReadMode};
+
+use crate::common::{TIMEOUT, alone_with, execute, three};
+
+const READ: &str = "SELECT n FROM counter";
+
+/// The timeout of calls that cannot succeed.
+const BRIEFLY: Duration = Duration::from_millis(100);
+
+fn read(node: &Node) -> dq_client::Result<i64> {
+    let reader = node.reader("d")?.timeout(TIMEOUT);
+    reader.local().query_one(READ, ())
+}
+
+#[test]
+fn catching_up_shows_every_acknowledged_write_or_fails() {
+    let (mut nodes, _dirs, pool) = three(ReadMode::Quorum);
+    execute(&pool, "CREATE TABLE counter AS SELECT 0 AS n");
+    for (n, node) in (1..=30).zip(nodes.iter().cycle()) {
+        execute(&pool, "UPDATE counter SET n = n + 1");
+        node.catch_up(TIMEOUT).unwrap();
+        assert_eq!(read(node).unwrap(), n);
+    }
+    nodes.truncate(1);
+    let failure = || nodes[0].catch_up(BRIEFLY).unwrap_err().kind();
+    assert_eq!(failure(), ErrorKind::NoLeader);
+    nodes[0].clone().stop_and_keep_socket().unwrap();
+    assert_eq!(failure(), ErrorKind::Closed);
+}
+
+#[test]
+fn catching_up_needs_a_read_mode_that_confirms_the_leader() {
+    let (node, _dir, _) = alone_with(|node| node.read_mode(ReadMode::Leader));
+    let error = node.catch_up(TIMEOUT).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Unsupported);
+}
