@@ -56,6 +56,13 @@ enum Handler {
     Load,
 }
 
+impl Handler {
+    fn uses_database(self) -> bool {
+        use Handler::{Backup, Load, QueryInUrl, Sql, Watch};
+        matches!(self, QueryInUrl | Sql(_) | Watch | Backup | Load)
+    }
+}
+
 /// Every route, with the permission that it requires. No handler can be reached in any other way.
 #[rustfmt::skip]
 const ROUTES: &[(&str, &str, Permission, Handler)] = &[
@@ -146,10 +153,8 @@ impl Router {
             .admit(&parts.headers, client, permission, database);
         let access = &*access.await?;
         // Commands call it `--database`. If it were ignored like other unknown parameters, the wrong database would change.
-        if parameters
-            .all("database")
-            .any(|named| !named.is_empty() && named != database)
-        {
+        let mut named = parameters.all("database");
+        if handler.uses_database() && named.any(|it| !it.is_empty() && it != database) {
             return Err(Failure::bad(
                 "unknown parameter `database`: select the database with `db=NAME`; nothing was done",
             ));

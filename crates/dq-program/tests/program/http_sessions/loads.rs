@@ -60,6 +60,10 @@ fn parameter_database_must_name_the_database_in_use() {
         assert_eq!(response.status, 400);
         assert_contains!(response.body, "db=NAME");
     }
+    for path in ["readyz", "livez", "metrics", "status", "nodes", "leader"] {
+        let response = get(&http, &format!("/{path}?database=staging"));
+        assert_eq!(response.status, 200, "{path}: {}", response.body);
+    }
     for same in ["database=app", "db=other&database=other", "database="] {
         assert_eq!(
             get(&http, &format!("/db/query?q=SELECT+1&{same}")).status,
