@@ -1,7 +1,7 @@
 //! Cluster administration: membership, leadership transfer, status and dumps.
 
 use std::io::Read;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use dq_wire::{NodeReport, Request, Response, Role, ValueRef};
@@ -10,6 +10,7 @@ use crate::config::Config;
 use crate::conn::Conn;
 use crate::error::{Error, ErrorKind, Result};
 use crate::leader::{self, Connector, Leader};
+use crate::lock;
 use crate::reports::{ActiveStatement, Database, DatabaseFile, Metadata, NodeStatus};
 use crate::roster::{Greeting, Roster};
 use crate::store::{Member, NodeStore};
@@ -27,6 +28,10 @@ enum ConnectorRef<'c> {
     Owned(Arc<Connector>),
     Borrowed(&'c Arc<Connector>),
 }
+
+/// Holds the connection of [`Cluster::poll_status`] between calls.
+#[derive(Debug, Default)]
+pub struct KeptConnection(Mutex<Option<Conn>>);
 
 impl Cluster<'static> {
     /// Creates a client for the cluster whose members are in `store`. Does not connect yet.
@@ -218,9 +223,26 @@ impl<'c> Cluster<'c> {
     /// # Errors
     /// Fails if the node is unreachable.
     pub fn status_at(&self, address: &str) -> Result<Option<NodeStatus>> {
+        Cluster::status_on(&mut self.connect_to(address)?)
+    }
+
+    /// Like [`Cluster::status_at`], but reuses the connection of the last call if that went to the same address.
+    ///
+    /// # Errors
+    /// Fails if the node is unreachable.
+    #[doc(hidden)]
+    pub fn poll_status(&self, address: &str, kept: &KeptConnection) -> Result<Option<NodeStatus>> {
+        let last = lock(&kept.0).take();
+        let last = last.filter(|conn| conn.address() == address && !conn.is_stale());
+        let mut conn = last.map_or_else(|| self.connect_to(address), Ok)?;
+        let status = Cluster::status_on(&mut conn)?;
+        *lock(&kept.0) = Some(conn);
+        Ok(status)
+    }
+
+    fn status_on(conn: &mut Conn) -> Result<Option<NodeStatus>> {
         let mut status = NodeStatus::default();
-        let mut conn = self.connect_to(address)?;
-        let result = rows(&mut conn, &Request::Status, |names, row| {
+        let result = rows(conn, &Request::Status, |names, row| {
             for (name, value) in names.iter().zip(row) {
                 match (*name, value) {
                     (b"version", ValueRef::Text(text)) => status.version = lossy(text),

@@ -192,6 +192,8 @@ pub use asynchronous::batch;
 #[cfg(feature = "tokio")]
 pub use asynchronous::{AsyncConnection, AsyncPool, AsyncTransaction};
 pub use cluster::Cluster;
+#[doc(hidden)]
+pub use cluster::KeptConnection;
 pub use config::Config;
 #[cfg(feature = "serde")]
 pub use deserialize::column;

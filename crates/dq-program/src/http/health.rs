@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use dq_client::{Cluster, Config, Member, Role};
+use dq_client::{Cluster, Config, KeptConnection, Member, Role};
 use dq_server::internals::Readers;
 use dq_server::{Meter, Metrics};
 use hyper::StatusCode;
@@ -37,6 +37,8 @@ pub(super) struct Health {
     meter: Meter,
     metrics: Cached<Option<Arc<Metrics>>>,
     cluster: Arc<Cluster<'static>>,
+    /// The connection of `/readyz?sync`. Like those of Raft, it outlasts a failure of DNS.
+    to_leader: Arc<KeptConnection>,
     /// For clients with other timeouts than `cluster`.
     config: Config,
     readers: Readers,
@@ -64,6 +66,7 @@ impl Health {
             meter,
             metrics: Cached::new(METRICS_FRESH),
             cluster,
+            to_leader: Arc::default(),
             config,
             readers,
             refusals: Arc::default(),
@@ -190,18 +193,11 @@ impl Health {
         let (_, leader) = own.leader.ok_or(
             "the node is not receiving data: it is a spare, has not joined yet, or knows no leader",
         )?;
-        let cluster = self.cluster.clone();
-        let asked = spawn_blocking(move || {
-            cluster
-                .status_at(&leader)
-                .map_err(|error| error.to_string())
-        });
-        let asked = tokio::time::timeout(timeout.max(SYNC_TIMEOUT_MIN), asked).await;
-        let asked = asked.map_err(|_| "timed out waiting for the leader")?;
-        let goal = match asked.map_err(|error| error.to_string())?? {
-            Some(leader) => leader.last_index,
+        let goal = if own.leading {
+            own.last_index
+        } else {
             // C dqlite does not tell, but sends all that a follower lacks at once.
-            None => own.last_index.max(1),
+            (self.last_index_at(leader, timeout).await?).unwrap_or(own.last_index.max(1))
         };
         loop {
             let applied = status().await?.applied_index;
@@ -212,6 +208,21 @@ impl Health {
                 return Err(format!("the node has applied {applied} of {goal} entries"));
             }
             tokio::time::sleep(SYNC_POLL).await;
+        }
+    }
+
+    async fn last_index_at(
+        &self,
+        leader: String,
+        timeout: Duration,
+    ) -> Result<Option<u64>, String> {
+        let (cluster, kept) = (self.cluster.clone(), self.to_leader.clone());
+        let asked = spawn_blocking(move || cluster.poll_status(&leader, &kept));
+        let asked = tokio::time::timeout(timeout.max(SYNC_TIMEOUT_MIN), asked).await;
+        let asked = asked.map_err(|_| "timed out waiting for the leader")?;
+        match asked.map_err(|error| error.to_string())? {
+            Ok(status) => Ok(status.map(|it| it.last_index)),
+            Err(error) => Err(error.to_string()),
         }
     }
 

@@ -9,6 +9,7 @@ use dq_blackbox::http::{
     JSON, Response, ask, begin, crowd, get, parse, post, request, send, start, start_three,
     start_with, talk,
 };
+use dq_blackbox::proxy::Proxy;
 use dq_blackbox::servers::{Kind, Options, Server, free_address};
 use dq_blackbox::testutil::{self, Sql, TIMEOUT, add_voters, cluster, pool, retry, wait_until};
 use dq_blackbox::tls::{Authority, Flaw};
@@ -650,4 +651,22 @@ fn spare_forwards_queries_of_level_none() {
     let query = || post(&http, "/db/query?level=none", r#"["SELECT * FROM t"]"#);
     let response = wait_until(TIMEOUT, query, |response| response.status == 200);
     assert_contains!(response.body, "[[42]]");
+}
+
+/// When DNS fails, open connections keep working, but no node can be dialled.
+#[test]
+fn readyz_sync_needs_no_new_connection_to_the_leader() {
+    let mut proxy = Proxy::start(|link| link.forward_bytes(|_| ()));
+    let http = [(); 2].map(|()| free_address().expect("a port"));
+    let _servers = testutil::joined([
+        proxy.in_front_of(Options::stock(1).with(&["--http", &http[0]])),
+        Options::stock(2).with(&["--http", &http[1]]),
+    ]);
+    let probe = |http: &str| get(http, "/readyz?sync&noleader");
+    retry(TIMEOUT, || TcpStream::connect(&http[1]));
+    wait_until(TIMEOUT, || probe(&http[1]), |it| it.status == 200);
+    proxy.refuse();
+    for http in &http {
+        check(&probe(http), "[+]node ok\n[+]sync ok\n");
+    }
 }
