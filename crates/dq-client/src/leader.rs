@@ -106,8 +106,8 @@ struct Search {
     round: BTreeSet<String>,
     queue: VecDeque<String>,
     in_flight: BTreeSet<String>,
-    /// The last error of each address.
-    errors: BTreeMap<String, (String, Option<Obstacle>)>,
+    /// The last error of each address, and its time. The kind is [`ErrorKind::NoLeader`] if the server has responded.
+    errors: BTreeMap<String, (Error, Instant)>,
 }
 
 /// A server's response to a probe.
@@ -135,8 +135,8 @@ impl Connector {
     /// replaced.
     ///
     /// # Errors
-    /// Returns [`ErrorKind::NoLeader`], with the last error from each address, if no leader is found before `deadline`.
-    /// Also fails if the store cannot be read.
+    /// Returns [`ErrorKind::NoLeader`], with the last error from each address, if no leader is found before `deadline`,
+    /// or as soon as all of them say that the certificate is revoked. Also fails if the store cannot be read.
     pub(crate) fn connect(&self, deadline: Instant) -> Result<Conn> {
         self.connect_unless(deadline, &|| false)
     }
@@ -213,7 +213,8 @@ impl Discovery {
         changed: &Arc<Condvar>,
     ) -> Result<Conn> {
         let mut dial: Option<(String, Receiver<Conn>)> = None;
-        let mut rounds_from = Instant::now();
+        let began = Instant::now();
+        let mut rounds_from = began;
         let mut state = lock(&self.state);
         // Always try a known leader, even if the caller's deadline has passed.
         let deadline = match state.leader {
@@ -230,7 +231,8 @@ impl Discovery {
                 Some(Err(TryRecvError::Empty)) | None => {}
             }
             let now = Instant::now();
-            if now >= deadline || is_cancelled() {
+            let is_revoked = (state.search.as_ref()).is_some_and(|it| it.is_revoked_since(began));
+            if now >= deadline || is_cancelled() || is_revoked {
                 return Err(state.no_leader());
             }
             match state.leader.clone() {
@@ -330,8 +332,8 @@ impl Discovery {
             match spawn(move || discovery.probe_address(number, &target)) {
                 Ok(()) => drop(search.in_flight.insert(address)),
                 Err(error) => {
-                    let error = format!("cannot start a thread: {error}");
-                    search.errors.insert(address, (error, None));
+                    let error = Error::io("cannot start a thread", error);
+                    search.errors.insert(address, (error, Instant::now()));
                 }
             }
         }
@@ -361,7 +363,8 @@ impl Discovery {
         let Some(search) = &mut state.search else {
             return;
         };
-        let (error, obstacle, named) = match probed {
+        let responds = |text: &str| Error::new(ErrorKind::NoLeader, text);
+        let (error, named) = match probed {
             Ok(Probed::Leads { conn, round_trip }) => {
                 state.leader = Some(address.to_owned());
                 (state.round_trip, state.search) = (round_trip, None);
@@ -369,21 +372,19 @@ impl Discovery {
                 return state.wake_all();
             }
             Ok(Probed::Follows(Leader { address, .. })) => (
-                format!("reports that {address} is the leader"),
-                None,
+                responds(&format!("reports that {address} is the leader")),
                 vec![address],
             ),
             Ok(Probed::Leaderless(members)) => (
-                "knows no leader".to_owned(),
-                Some(Obstacle::KnowsNoLeader),
+                responds("knows no leader").with_obstacle(Some(Obstacle::KnowsNoLeader)),
                 members,
             ),
-            Ok(Probed::Foreign) => (FOREIGN.to_owned(), None, Vec::new()),
-            Err(error) => (error.to_string(), error.obstacle(), Vec::new()),
+            Ok(Probed::Foreign) => (responds(FOREIGN), Vec::new()),
+            Err(error) => (error, Vec::new()),
         };
         log::debug!("{address}: {error}");
         search.in_flight.remove(address);
-        search.errors.insert(address.to_owned(), (error, obstacle));
+        (search.errors).insert(address.to_owned(), (error, Instant::now()));
         self.enqueue(&mut state, named);
     }
 
@@ -421,6 +422,19 @@ impl Discovery {
         }
         let conn = Box::new(conn);
         Ok(Probed::Leads { conn, round_trip })
+    }
+}
+
+impl Search {
+    /// Returns whether every address has rejected the certificate as revoked. Earlier errors may concern another file.
+    fn is_revoked_since(&self, since: Instant) -> bool {
+        let is_revoked = |address: &String| {
+            self.errors.get(address).is_some_and(|(error, at)| {
+                *at >= since && error.obstacle() == Some(Obstacle::CertificateRevoked)
+            })
+        };
+        let pending = self.in_flight.iter().chain(&self.queue);
+        !self.errors.is_empty() && self.errors.keys().chain(pending).all(is_revoked)
     }
 }
 
@@ -471,24 +485,26 @@ impl State {
                 "no leader: timed out waiting for a response",
             );
         };
-        let silent = search.in_flight.iter();
-        let mut errors: BTreeMap<_, _> = silent
-            .map(|at| (at, "timed out waiting for a response"))
-            .collect();
-        errors.extend(
-            search
-                .errors
-                .iter()
-                .map(|(at, (error, _))| (at, error.as_str())),
-        );
-        if errors.is_empty() {
+        let silent = |at| (at, format!("{at}: timed out waiting for a response"));
+        let mut lines = BTreeMap::from_iter(search.in_flight.iter().map(silent));
+        for (at, (error, _)) in &search.errors {
+            // Errors of a connection begin with its address already.
+            let (prefix, error) = (format!("{at}: "), error.to_string());
+            lines.insert(at, format!("{prefix}{}", error.trim_start_matches(&prefix)));
+        }
+        if lines.is_empty() {
             return Error::new(ErrorKind::NoLeader, "the node store is empty");
         }
-        let line = |(address, error)| format!("{address}: {error}");
-        let errors: Vec<String> = errors.into_iter().map(line).collect();
-        let message = format!("no leader: {}", errors.join("; "));
-        let obstacles = search.errors.values().filter_map(|(_, obstacle)| *obstacle);
-        Error::new(ErrorKind::NoLeader, message).with_obstacle(obstacles.max())
+        let errors = || search.errors.values().map(|(error, _)| error);
+        let has_response = errors().any(|it| it.kind() == ErrorKind::NoLeader);
+        let cause = if errors().any(Error::is_tls) && !has_response {
+            "cannot connect with TLS"
+        } else {
+            "no leader"
+        };
+        let lines = Vec::from_iter(lines.into_values()).join("; ");
+        let obstacle = errors().filter_map(Error::obstacle).max();
+        Error::new(ErrorKind::NoLeader, format!("{cause}: {lines}")).with_obstacle(obstacle)
     }
 }
 

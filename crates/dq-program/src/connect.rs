@@ -70,7 +70,9 @@ impl Target {
     /// Adds advice to a "no leader" error.
     pub(crate) fn with_advice(&self, error: Box<dyn Error>) -> Box<dyn Error> {
         let kind = error.downcast_ref().map(dq_client::Error::kind);
+        let obstacle = error.downcast_ref().and_then(dq_client::Error::obstacle);
         if kind == Some(ErrorKind::NoLeader)
+            && obstacle != Some(Obstacle::CertificateRevoked)
             && let Ok(report) = self.report()
         {
             return match report.leader().and_then(|id| report.member(id)) {

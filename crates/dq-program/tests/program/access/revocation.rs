@@ -116,6 +116,24 @@ fn revoked_page_client_is_not_told_to_retry() {
     assert_contains!(read, "has been revoked");
 }
 
+#[test]
+fn revoked_client_does_not_wait_for_a_leader() {
+    let ca = Ca::new();
+    ca.cert("revoke writer").succeeds();
+    let server = ca.single(&[]);
+    let config = ca.config("writer").acquire_timeout(TIMEOUT);
+    let connect = || config.connect(testutil::store([&server]), "sales");
+    let waited = testutil::time(|| drop(connect().expect_err("revoked")));
+    assert!(waited < TIMEOUT, "it searched until its deadline");
+
+    let mut shell = ca.command("writer", &server, "sql");
+    let (succeeds, text) = shell.args(["--database=sales", "SELECT 1"]).outcome();
+    let error = text.lines().last().expect("an error");
+    assert_contains!(error, "our certificate has been revoked");
+    assert!(!succeeds && !error.contains("no leader"), "{text}");
+    assert_eq!(error.matches(server.address()).count(), 1, "{text}");
+}
+
 /// Returns broken lists, each with a part of its error message.
 fn broken_lists(ca: &Ca) -> Vec<(Vec<u8>, &'static str)> {
     let good = fs::read(ca.path("ca.crl")).expect("it is there");
