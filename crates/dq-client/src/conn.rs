@@ -27,6 +27,7 @@ use crate::config::Config;
 use crate::error::{Error, ErrorKind, Outcome, Result};
 use crate::leader::watchdog::Watched;
 use crate::protocol::{Protocol, RawReply, Reply};
+use crate::roster::Greeting;
 use crate::stream::Stream;
 use receipts::Resolver;
 
@@ -50,6 +51,8 @@ pub(crate) struct Conn {
     watched: Option<Arc<Watched>>,
     /// See [`CLIENT_EXACT_REFUSALS`](dq_wire::header::CLIENT_EXACT_REFUSALS).
     pub(crate) has_exact_refusals: bool,
+    /// What the server of a page session has said about its cluster, until it has served a request.
+    pub(crate) greeting: Option<Box<Greeting>>,
     resolver: Option<Resolver>,
     /// The id of the session, if it has one, and the last sequence number that it has used.
     last_write: Option<WriteId>,
@@ -208,6 +211,7 @@ impl Conn {
             interrupt: Arc::new(Interrupt(Mutex::new(state))),
             watched: None,
             has_exact_refusals: false,
+            greeting: None,
             resolver: None,
             last_write: None,
             next_receipt: None,

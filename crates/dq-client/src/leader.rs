@@ -405,10 +405,8 @@ impl Discovery {
             Some(leader) => return Ok(Probed::Follows(leader)),
             None => {
                 // Only voters name the leader, and all those that the client knows may have been replaced.
-                let is_ours =
-                    greeting.identity.is_some() && greeting.identity == self.roster.identity();
-                let members =
-                    (greeting.members.into_iter()).filter(|_| is_ours && !config.read_only);
+                let follows = self.roster.has_cluster() && !config.read_only;
+                let members = greeting.members.into_iter().filter(|_| follows);
                 return Ok(Probed::Leaderless(members.map(|it| it.address).collect()));
             }
         };

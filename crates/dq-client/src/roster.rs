@@ -3,9 +3,9 @@
 //! An address says little, since it can pass to another cluster once its member has been removed. So every new
 //! connection begins with a [`Greeting`], which the roster has to [admit](Roster::admit).
 //!
-//! A node's clients never leave its cluster. Other clients cannot tell a rebuilt or recovered cluster from a foreign one
-//! by looking at it, so they ask all known addresses, and move only if their own cluster has vanished. That happens in the
-//! background, while the caller goes on searching as it would during an election. `proto-spec/identity.md` has the rules.
+//! A node's clients never leave its cluster. For other clients, the cluster is the one that has served them. They cannot
+//! tell a rebuilt or recovered cluster from a foreign one by looking at it, so they ask all known addresses, and admit it
+//! only if their own has vanished. `proto-spec/identity.md` has the rules.
 
 use std::any::Any;
 use std::collections::BTreeSet;
@@ -22,13 +22,20 @@ use crate::config::Config;
 use crate::conn::Conn;
 use crate::error::Result;
 use crate::lock;
+use crate::signals::spawn;
 use crate::store::{MemStore, Member, NodeStore};
 
 /// The high and low 64 bits of a cluster's identity.
 pub type Identity = [u64; 2];
 
+/// What `recover` starts from if a cluster has no identity.
+const NO_IDENTITY: Identity = [0x6471 << 48, 0];
+
 /// The pause between two surveys. A search meets the same foreign node in each of its rounds.
 const SURVEY_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How long a survey waits after a recovery. The lost machines are silent, and every new child process has to ask them.
+const RECOVERY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// What an error says about a node that is not admitted, after its address.
 pub(crate) const FOREIGN: &str = "belongs to another cluster";
@@ -70,8 +77,13 @@ struct State {
     from_leader: Vec<Member>,
     /// The members according to another node, since then. It may have been removed, so it cannot overrule the leader.
     from_follower: Vec<Member>,
-    /// What a [`Source::Saved`] held when it was first read.
+    /// The addresses that the client was started with, and the most of them that the cluster has ever listed.
     seeds: Vec<Member>,
+    seeds_listed: usize,
+    /// When the cluster last served a new connection. Before the first time, the members are only places to search.
+    served: Option<Instant>,
+    /// The servers that may take the cluster's place, according to a survey since then.
+    successors: Vec<Greeting>,
     /// When a server last listed the members.
     refreshed: Option<Instant>,
     is_unsaved: bool,
@@ -81,7 +93,7 @@ struct State {
 }
 
 /// What a server says about its cluster.
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 pub(crate) struct Greeting {
     /// Empty if it has not joined one.
     pub(crate) members: Vec<Member>,
@@ -96,6 +108,8 @@ pub(crate) enum Contact {
     Leader,
     /// A member that serves reads.
     Follower,
+    /// The server will be asked for reads, but may be unable to serve any.
+    Untried,
     /// The server is only asked for the way to the leader.
     Passing,
 }
@@ -137,34 +151,36 @@ impl Greeting {
         })
     }
 
-    fn lists_any(&self, members: &[Member]) -> bool {
-        let is_listed = |member: &Member| {
-            (self.members.iter()).any(|it| it.id == member.id && it.address == member.address)
-        };
-        members.iter().any(is_listed)
+    fn lists(&self, member: &Member) -> bool {
+        (self.members.iter()).any(|it| it.id == member.id && it.address == member.address)
     }
 
-    fn has_any_address_of(&self, members: &[Member]) -> bool {
-        let is_listed =
-            |member: &Member| self.members.iter().any(|it| it.address == member.address);
-        members.iter().any(is_listed)
+    fn count_addresses(&self, of: &[Member]) -> usize {
+        let is_among = |it: &&Member| of.iter().any(|other| other.address == it.address);
+        self.members.iter().filter(is_among).count()
+    }
+
+    /// A new cluster gets its identity only with its first write or its second member.
+    fn is_new(&self) -> bool {
+        self.identity.is_none() && self.members.len() == 1 && !self.is_c
     }
 
     /// Returns whether the server can be part of the cluster with this identity and these members.
     fn may_belong_to(&self, identity: Option<Identity>, members: &[Member]) -> bool {
+        let mut known = members.iter().filter(|it| it.id != 0).peekable();
         match (identity, self.identity) {
             (Some(ours), Some(theirs)) => ours == theirs,
-            // A new cluster gets its identity only with its first write or its second member.
-            (Some(_), None) if self.members.len() == 1 && !self.is_c => false,
-            _ => {
-                let is_unknown = members.iter().all(|it| it.id == 0);
-                is_unknown || self.members.is_empty() || self.lists_any(members)
-            }
+            (Some(_), None) if self.is_new() => false,
+            (None, Some(_)) if self.members.len() == 1 => known.all(|it| self.lists(it)),
+            _ if self.members.is_empty() || known.peek().is_none() => true,
+            _ => known.any(|it| self.lists(it)),
         }
     }
 
-    fn succeeds(&self, former: Identity) -> bool {
-        (self.identity).is_some_and(|identity| identity_succeeds(identity, former))
+    /// Returns whether its cluster may have come from `former`, by a recovery or, without identities, by changing members.
+    fn succeeds(&self, former: Option<Identity>) -> bool {
+        let is_later = |identity| identity_succeeds(identity, former.unwrap_or(NO_IDENTITY));
+        self.identity.map_or(former.is_none(), is_later)
     }
 }
 
@@ -181,22 +197,14 @@ impl Roster {
 
     /// Returns `store` if it is a roster, and otherwise one that saves the members in it.
     pub(crate) fn saved_in(store: impl NodeStore + 'static) -> Roster {
-        Roster::shared_or(store, Source::Saved)
+        let shared = (&store as &dyn Any).downcast_ref().cloned();
+        shared.unwrap_or_else(|| Roster::from(Source::Saved(Box::new(store))))
     }
 
     /// Returns `store` if it is a roster, and otherwise one that only reads it.
     pub(crate) fn given_by(store: impl NodeStore + 'static) -> Roster {
-        Roster::shared_or(store, Source::Given)
-    }
-
-    fn shared_or(
-        store: impl NodeStore + 'static,
-        source: fn(Box<dyn NodeStore>) -> Source,
-    ) -> Roster {
-        match (&store as &dyn Any).downcast_ref::<Roster>() {
-            Some(roster) => roster.clone(),
-            None => Roster::from(source(Box::new(store))),
-        }
+        let shared = (&store as &dyn Any).downcast_ref().cloned();
+        shared.unwrap_or_else(|| Roster::from(Source::Given(Box::new(store))))
     }
 
     fn from(source: Source) -> Roster {
@@ -209,28 +217,24 @@ impl Roster {
     /// # Errors
     /// The node store cannot be read.
     pub fn addresses(&self) -> Result<Vec<String>> {
-        let mut addresses = Vec::new();
-        for Member { address, .. } in self.get()? {
-            if !addresses.contains(&address) {
-                addresses.push(address);
-            }
-        }
-        Ok(addresses)
+        let mut seen = BTreeSet::new();
+        let all = self.get()?.into_iter().map(|it| it.address);
+        Ok(all.filter(|it| seen.insert(it.clone())).collect())
     }
 
-    /// Returns the cluster's identity and members for [`Roster::inherit`] in another process, as `IDENTITY;ID=ADDRESS;…`.
-    /// It is empty if no identity is known.
+    /// Describes the cluster, if there is one yet, for [`Roster::inherit`], as `IDENTITY;SEEDS_LISTED;ID=ADDRESS;…`.
     pub fn identity_text(&self) -> String {
+        let ([high, low], state) = (self.identity().unwrap_or_default(), self.state());
         let entry = |it: &Member| format!(";{}={}", it.id, it.address);
-        let members = String::from_iter(self.state().latest().iter().map(entry));
-        let text = |[high, low]: Identity| format!("{high:016x}{low:016x}{members}");
-        self.identity().map(text).unwrap_or_default()
+        let members = String::from_iter(state.latest().iter().map(entry));
+        let text = |_| format!("{high:016x}{low:016x};{}{members}", state.seeds_listed);
+        state.served.map(text).unwrap_or_default()
     }
 
     /// Continues with the cluster that another process has reached. Other text has no effect, and neither has a cluster
     /// whose members are not all among the given addresses: this process has then been pointed at another one.
     pub fn inherit(&self, text: &str) {
-        let (identity, members) = text.split_once(';').unwrap_or((text, ""));
+        let (identity, rest) = text.split_once(';').unwrap_or((text, ""));
         let member = |entry: &str| {
             let (id, address) = entry.split_once('=')?;
             Some(Member {
@@ -239,16 +243,16 @@ impl Roster {
                 role: Role::Voter,
             })
         };
-        let members = Vec::from_iter(members.split(';').filter_map(member));
+        let members = Vec::from_iter(rest.split(';').filter_map(member));
         let given = self.given().unwrap_or_default();
         let is_given = |it: &Member| given.iter().any(|other| other.address == it.address);
         if let Ok(number) = u128::from_str_radix(identity, 16)
             && members.iter().all(is_given)
-            && is_identity((number >> 64) as u64)
         {
-            let mut state = self.state();
-            state.identity = Some([(number >> 64) as u64, number as u64]);
-            state.from_leader = members;
+            let (mut state, high) = (self.state(), (number >> 64) as u64);
+            state.identity = is_identity(high).then_some([high, number as u64]);
+            state.seeds_listed = rest.split(';').find_map(|it| it.parse().ok()).unwrap_or(0);
+            (state.from_leader, state.served) = (members, Some(Instant::now()));
         }
     }
 
@@ -261,11 +265,16 @@ impl Roster {
         lock(&self.0.state)
     }
 
-    pub(crate) fn identity(&self) -> Option<Identity> {
+    fn identity(&self) -> Option<Identity> {
         match &self.0.source {
             Source::Node(node) => node.identity(),
             _ => self.state().identity,
         }
+    }
+
+    /// Returns whether the client has a cluster yet. Until then, it admits any server.
+    pub(crate) fn has_cluster(&self) -> bool {
+        self.identity().is_some() || self.state().served.is_some()
     }
 
     /// Returns the addresses that come first, whatever the members are.
@@ -283,11 +292,8 @@ impl Roster {
 
     /// Returns whether the members are due to be asked for again, which the caller then has to do.
     pub(crate) fn take_refresh(&self, interval: Duration) -> bool {
-        let mut state = self.state();
-        let due = state
-            .refreshed
-            .as_mut()
-            .filter(|at| at.elapsed() >= interval);
+        let refreshed = &mut self.state().refreshed;
+        let due = refreshed.as_mut().filter(|at| at.elapsed() >= interval);
         due.map(|at| *at = Instant::now()).is_some()
     }
 
@@ -310,78 +316,38 @@ impl Roster {
             return belongs;
         }
         let mut state = self.state();
-        let ours = state.identity;
-        match ours.filter(|_| !greeting.may_belong_to(ours, &state.members())) {
-            None => {
-                state.learn(greeting, contact);
-                return true;
-            }
-            Some(ours) if state.is_survey_due() && !greeting.members.is_empty() => {
-                let (roster, config) = (self.clone(), config.clone());
-                let (address, greeting) = (address.to_owned(), greeting.clone());
-                let survey = move || roster.move_if_vanished(&config, ours, &address, &greeting);
-                state.is_surveying = spawn(survey).is_ok();
-            }
-            Some(_) => {}
+        let is_admitted = state.admit(address, greeting, contact);
+        if is_admitted || !state.is_survey_due() || greeting.members.is_empty() {
+            return is_admitted;
         }
+        let (timeout, met) = (config.probe_timeout(), greeting.clone());
+        if greeting.succeeds(state.identity) {
+            state.is_surveying = true;
+            drop(state);
+            // Otherwise the caller would go on to wait for the lost machines, one by one.
+            self.survey(config, timeout.min(RECOVERY_TIMEOUT), met);
+            return self.state().admit(address, greeting, contact);
+        }
+        let (roster, config) = (self.clone(), config.clone());
+        let survey = move || roster.survey(&config, timeout, met);
+        state.is_surveying = spawn("dq-client-probe", survey).is_ok();
         false
     }
 
-    /// Moves to the cluster of the server at `address`, if that has taken the place of `ours`.
-    fn move_if_vanished(&self, config: &Config, ours: Identity, address: &str, other: &Greeting) {
-        let is_replaced = self.is_replaced(config, ours, other);
+    /// Asks all known addresses, and notes which servers may take the cluster's place.
+    fn survey(&self, config: &Config, timeout: Duration, met: Greeting) {
+        let (began, members) = (Instant::now(), self.state().members());
+        let greet = |known| greet_all(config, timeout, &[known, members].concat()).ok();
+        let servers = self.get().ok().and_then(greet);
         let mut state = self.state();
         (state.is_surveying, state.surveyed) = (false, Some(Instant::now()));
-        if !is_replaced {
-            return;
+        if let Some(mut servers) = servers.filter(|_| state.served < Some(began)) {
+            // A spare lists no members, and can neither serve nor bring its cluster back.
+            servers.retain(|it| !it.members.is_empty());
+            servers.push(met);
+            let successors = servers.iter().filter(|it| state.yields_to(it, &servers));
+            state.successors = successors.cloned().collect();
         }
-        (state.identity, state.from_leader) = (None, Vec::new());
-        state.learn(other, Contact::Follower);
-        let how = if other.succeeds(ours) {
-            "has been recovered"
-        } else {
-            "no longer responds"
-        };
-        let message = format!("the cluster {how}: continuing with the new cluster at {address}");
-        match state.report {
-            Some(report) => report(&message),
-            None => log::warn!("{message}"),
-        }
-    }
-
-    fn is_replaced(&self, config: &Config, ours: Identity, other: &Greeting) -> bool {
-        let Ok(known) = self.get() else {
-            return false;
-        };
-        let (members, latest, seeds) = {
-            let state = self.state();
-            (
-                state.members(),
-                state.latest().to_vec(),
-                state.seeds.clone(),
-            )
-        };
-        let given = match self.0.source {
-            Source::Saved(_) => &seeds,
-            _ => &known,
-        };
-        let is_recovery = other.succeeds(ours);
-        // A cluster at an address that ours has given up was not rebuilt from it, however long ours is down. An address
-        // that neither of them lists, such as the name of a service, says nothing.
-        let is_elsewhere = !latest.is_empty()
-            && !other.has_any_address_of(&latest)
-            && other.has_any_address_of(given);
-        if is_elsewhere && !is_recovery {
-            return false;
-        }
-        let addresses = known.iter().chain(&members).map(|it| it.address.clone());
-        let remains = |server: Greeting| {
-            let has_joined = server.identity.is_some() || !server.members.is_empty();
-            // A node whose own member has been recovered is left over, and stops once it notices.
-            let is_left_over = is_recovery && server.lists_any(&other.members);
-            has_joined && server.may_belong_to(Some(ours), &members) && !is_left_over
-        };
-        !survey(config, addresses.collect()).any(|asked| asked.is_err() || asked.is_ok_and(remains))
     }
 
     /// Saves the members in the application's store if they have changed. With `always`, it does so in any case.
@@ -404,15 +370,14 @@ impl NodeStore for Roster {
     fn get(&self) -> Result<Vec<Member>> {
         let mut all = self.given()?;
         let mut state = self.state();
-        if let Source::Saved(_) = self.0.source {
-            // Every member in the store may have left the cluster since its last update.
-            if state.seeds.is_empty() {
-                state.seeds.clone_from(&all);
-            }
-            all.extend(state.seeds.iter().cloned());
-        } else {
-            all.extend(state.members());
+        if state.seeds.is_empty() {
+            state.seeds.clone_from(&all);
         }
+        all.extend(match self.0.source {
+            // Every member in the store may have left the cluster since its last update.
+            Source::Saved(_) => state.seeds.clone(),
+            _ => state.members(),
+        });
         Ok(all)
     }
 
@@ -443,11 +408,56 @@ impl State {
         }
     }
 
+    fn includes(&self, server: &Greeting) -> bool {
+        self.served.is_none() || server.may_belong_to(self.identity, &self.members())
+    }
+
+    fn admit(&mut self, address: &str, server: &Greeting, contact: Contact) -> bool {
+        if !self.includes(server) {
+            let is_part_of = |it: &Greeting| server.may_belong_to(it.identity, &it.members);
+            let is_successor = self.successors.iter().any(is_part_of);
+            if !is_successor || matches!(contact, Contact::Untried | Contact::Passing) {
+                return is_successor;
+            }
+            let how = match server.identity {
+                Some(_) if server.succeeds(self.identity) => "has been recovered",
+                _ => "no longer responds",
+            };
+            let text = format!("the cluster {how}: continuing with the new cluster at {address}");
+            self.report.unwrap_or(|text| log::warn!("{text}"))(&text);
+            (self.identity, self.from_leader, self.seeds_listed) = (None, Vec::new(), 0);
+        }
+        self.learn(server, contact);
+        true
+    }
+
+    /// Returns whether the cluster of `other` may take this one's place, while these servers respond.
+    fn yields_to(&self, other: &Greeting, servers: &[Greeting]) -> bool {
+        let is_apart = |server: &Greeting| !other.members.iter().any(|it| server.lists(it));
+        if other.succeeds(self.identity) {
+            // A node whose own member has gone on without it is left over.
+            return !servers.iter().any(|it| self.includes(it) && is_apart(it));
+        }
+        let remains = |it| self.includes(it) || it.succeeds(self.identity) && is_apart(it);
+        // Of two clusters at different addresses, the client was meant for the one that has more of its seeds. If the
+        // other has none, it was reached by another name, such as that of a service.
+        let is_elsewhere = other.count_addresses(self.latest()) == 0
+            && (1..=self.seeds_listed).contains(&other.count_addresses(&self.seeds));
+        !is_elsewhere && !servers.iter().any(remains)
+    }
+
     fn learn(&mut self, greeting: &Greeting, contact: Contact) {
         if contact == Contact::Passing || greeting.members.is_empty() {
             return;
         }
-        self.identity = self.identity.or(greeting.identity);
+        if contact != Contact::Untried {
+            self.identity = self.identity.or(greeting.identity);
+            (self.served, self.successors) = (Some(Instant::now()), Vec::new());
+            // A new cluster may be unrecognisable by the next time, with an identity and another member.
+            if !greeting.is_new() {
+                self.seeds_listed = self.seeds_listed.max(greeting.count_addresses(&self.seeds));
+            }
+        }
         self.refreshed = Some(Instant::now());
         if self.latest() != greeting.members {
             self.is_unsaved = true;
@@ -467,29 +477,17 @@ impl State {
     }
 }
 
-/// Greets all servers at once, and yields those that respond. An error means that one could not be asked.
-fn survey(
-    config: &Config,
-    addresses: BTreeSet<String>,
-) -> impl Iterator<Item = io::Result<Greeting>> + use<> {
+/// Greets all servers at once, and returns those that respond. An error means that one could not be asked.
+fn greet_all(config: &Config, timeout: Duration, servers: &[Member]) -> io::Result<Vec<Greeting>> {
     let (sender, responses) = mpsc::channel();
-    // Sending fails once the caller has heard enough.
-    for address in addresses.iter().flat_map(|it| endpoints(it)) {
+    let addresses = BTreeSet::from_iter(servers.iter().map(|it| it.address.as_str()));
+    for address in addresses.into_iter().flat_map(endpoints) {
         let (config, respond) = (config.clone(), sender.clone());
-        let ask = move || {
-            let timeout = config.probe_timeout();
+        spawn("dq-client-probe", move || {
             let conn = Conn::connect(&config, &address, timeout, Some(timeout));
-            if let Ok(greeting) = conn.and_then(|mut conn| Greeting::ask(&mut conn)) {
-                let _ = respond.send(Ok(greeting));
-            }
-        };
-        if let Err(error) = spawn(ask) {
-            let _ = sender.send(Err(error));
-        }
+            let _ = respond.send(conn.and_then(|mut conn| Greeting::ask(&mut conn)));
+        })?;
     }
-    responses.into_iter()
-}
-
-fn spawn(work: impl FnOnce() + Send + 'static) -> io::Result<()> {
-    crate::signals::spawn("dq-client-probe", work)
+    drop(sender);
+    Ok(responses.into_iter().flatten().collect())
 }

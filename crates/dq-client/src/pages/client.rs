@@ -155,13 +155,23 @@ impl PageClient {
         let (config, roster) = (self.config(), self.roster());
         if matches!(request, PageRequest::Pin { .. } | PageRequest::Lock { .. })
             && roster.take_refresh(config.refresh_interval)
+            && !self.greet(conn)?
         {
-            let greeting = Greeting::ask(conn)?;
-            if !roster.admit(config, conn.address(), &greeting, Contact::Follower) {
-                return Err(foreign(conn.address()));
-            }
+            return Err(foreign(conn.address()));
         }
         Ok(())
+    }
+
+    /// Learns the members from a node, and returns whether it may be used.
+    fn greet(&self, conn: &mut Conn) -> crate::Result<bool> {
+        let greeting = Greeting::ask(conn)?;
+        let is_admitted = self.admit(conn.address(), &greeting, Contact::Untried);
+        conn.greeting = Some(Box::new(greeting));
+        Ok(is_admitted)
+    }
+
+    fn admit(&self, address: &str, greeting: &Greeting, contact: Contact) -> bool {
+        (self.roster()).admit(self.config(), address, greeting, contact)
     }
 
     /// Waits for the response. With `proves_health`, a success means that the node can start transactions.
@@ -171,7 +181,15 @@ impl PageClient {
         proves_health: bool,
         take: impl FnOnce(PageResponse<'_>) -> T,
     ) -> crate::Result<T> {
-        let result = conn.receive_pages().map(take);
+        // The first response makes the node's cluster that of the client, unless another has served it meanwhile.
+        let untried = (conn.greeting.clone()).map(|it| (conn.address().to_owned(), it));
+        let result = conn.receive_pages().and_then(|response| match untried {
+            Some((address, greeting)) if !self.admit(&address, &greeting, Contact::Follower) => {
+                Err(foreign(&address))
+            }
+            _ => Ok(take(response)),
+        });
+        conn.greeting.take_if(|_| result.is_ok());
         match &result {
             Ok(_) if proves_health => self.health().record_success(conn.address()),
             Ok(_) => {}
@@ -258,9 +276,7 @@ impl PageClient {
         let config = self.config();
         let dial_timeout = config.dial_timeout.min(timeout);
         let mut conn = Conn::connect(config, address, dial_timeout, Some(timeout))?;
-        let greeting = Greeting::ask(&mut conn)?;
-        let is_ours = (self.roster()).admit(config, address, &greeting, Contact::Follower);
-        Ok(is_ours.then_some(conn))
+        Ok(self.greet(&mut conn)?.then_some(conn))
     }
 
     /// Connects to the first node that responds, starting with those that have not failed.

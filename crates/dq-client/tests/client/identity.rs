@@ -1,5 +1,6 @@
 //! Which cluster a client talks to, when scripted servers change sides.
 
+use std::net::TcpListener;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -14,6 +15,8 @@ use crate::fake::{Action, FakeServer, config, refuse, response};
 
 const OURS: Identity = [0x6471_0000_0000_0001, 7];
 const RECOVERED: Identity = [OURS[0], 1 << 48 | 9];
+/// A cluster that had no identity before its recovery.
+const RECOVERED_FROM_C: Identity = [0x6471 << 48, 1 << 48 | 9];
 const OTHER: Identity = [0x6471_0000_0000_0002, 7];
 
 #[derive(Clone, Copy, PartialEq)]
@@ -114,6 +117,20 @@ fn pool(config: Config, given: &[&Node]) -> Pool {
         .connect_lazy(store, "db");
     eventually(|| pool.get().is_ok());
     pool
+}
+
+/// Returns a roster that has reached the current leader.
+fn served(given: &[&Node]) -> Roster {
+    let roster = Roster::new(given.iter().map(|it| it.address()));
+    let cluster = Cluster::new(config(), roster.clone());
+    cluster.leader().expect("found");
+    roster
+}
+
+fn child_of(parent: &Roster) -> Roster {
+    let child = Roster::new(parent.addresses().expect("listed"));
+    child.inherit(&parent.identity_text());
+    child
 }
 
 /// Repeats an attempt whose short timeout a busy machine can exceed.
@@ -282,13 +299,112 @@ fn member_without_an_identity_may_lead() {
 }
 
 #[test]
-fn client_of_c_dqlite_takes_any_leader() {
+fn client_of_c_dqlite_takes_any_leader_once_its_members_are_gone() {
     let [a, b] = nodes();
     a.lead(Kind::C, &[&a]);
-    let pool = pool(config(), &[&a, &b]);
+    let pool = pool(hasty(), &[&a, &b]);
     a.run(Kind::C, None, &[&a]);
     b.lead(Kind::C, &[&b]);
+    assert_refuses(&pool, &b);
+    a.stop();
     assert_writes_to(&pool, &b);
+}
+
+/// The client has missed the removal, and the other cluster's node even has the removed member's id.
+#[test]
+fn cluster_without_an_identity_is_recognised_by_its_members() {
+    for foreign in [OTHER, RECOVERED_FROM_C] {
+        let [a, b, removed] = nodes();
+        a.lead(Kind::Blank, &[&a, &b, &removed]);
+        let parent = served(&[&a]);
+        let pools = [child_of(&parent), parent].map(|it| hasty().connect_lazy(it, "db"));
+        a.run(Kind::Blank, None, &[&a, &b]);
+        removed.lead(Kind::Dq(foreign), &[&removed]);
+        for pool in &pools {
+            assert_refuses(pool, &removed);
+        }
+        b.lead(Kind::Blank, &[&a, &b]);
+        assert_writes_to(&pools[0], &b);
+    }
+}
+
+#[test]
+fn cluster_without_an_identity_is_found_after_all_members_were_replaced() {
+    let [a, b, c, d] = nodes();
+    a.lead(Kind::C, &[&a, &b]);
+    let pool = pool(config(), &[&a, &b, &c]);
+    a.lead(Kind::Dq(OTHER), &[&a]);
+    b.run(Kind::C, None, &[&b, &c]);
+    c.lead(Kind::Blank, &[&c, &d]);
+    assert_writes_to(&pool, &c);
+}
+
+#[test]
+fn new_cluster_is_found_after_its_only_member_was_replaced() {
+    let [a, b] = nodes();
+    a.lead(Kind::Blank, &[&a]);
+    let pool = pool(config(), &[&a, &b]);
+    a.stop();
+    b.lead(Kind::Dq(OURS), &[&b]);
+    assert_writes_to(&pool, &b);
+}
+
+#[test]
+fn client_that_began_with_a_stranger_returns_once_it_has_stopped() {
+    for kind in [Kind::Dq(OURS), Kind::C] {
+        let [removed, a, b] = nodes();
+        removed.lead(Kind::Dq(OTHER), &[&removed]);
+        let roster = served(&[&removed, &a, &b]);
+        removed.stop();
+        a.lead(kind, &[&a, &b]);
+        assert_writes_to(&config().connect_lazy(roster.clone(), "db"), &a);
+        a.stop();
+        removed.lead(Kind::Dq(OTHER), &[&removed]);
+        assert_refuses(&hasty().connect_lazy(roster, "db"), &removed);
+    }
+}
+
+#[test]
+fn cluster_that_has_shrunk_does_not_yield_to_one_at_its_former_addresses() {
+    let [a, b, c] = nodes();
+    a.lead(Kind::Dq(OURS), &[&a, &b, &c]);
+    let parent = served(&[&a, &b, &c]);
+    a.lead(Kind::Dq(OURS), &[&a]);
+    assert_writes_to(&config().connect_lazy(parent.clone(), "db"), &a);
+    a.stop();
+    b.lead(Kind::Dq(OTHER), &[&b, &c]);
+    for roster in [child_of(&parent), parent] {
+        assert_refuses(&hasty().connect_lazy(roster, "db"), &b);
+    }
+}
+
+#[test]
+fn leaderless_stranger_does_not_capture_a_client_during_an_outage() {
+    let [a, left_over] = nodes();
+    a.lead(Kind::Dq(OURS), &[&a]);
+    let pool = pool(hasty(), &[&left_over, &a]);
+    a.stop();
+    left_over.run(Kind::Dq(OTHER), None, &[&a, &left_over]);
+    eventually(|| (pool.get()).is_err_and(|it| it.message().contains("knows no leader")));
+    a.lead(Kind::Dq(OURS), &[&a]);
+    assert_writes_to(&pool, &a);
+}
+
+#[test]
+fn recovery_waits_for_neither_a_spare_nor_a_silent_machine() {
+    for (before, after) in [(Kind::Dq(OURS), RECOVERED), (Kind::C, RECOVERED_FROM_C)] {
+        let [a, spare] = nodes();
+        let silent = TcpListener::bind("127.0.0.1:0").expect("a port");
+        a.lead(before, &[&a, &spare]);
+        let address = silent.local_addr().expect("bound").to_string();
+        let roster = Roster::new([a.address(), spare.address(), address]);
+        roster.inherit(&served(&[&a]).identity_text());
+        spare.run(before, None, &[]);
+        a.lead(Kind::Dq(after), &[&a]);
+        let hour = Duration::from_secs(3600);
+        let config = hasty().dial_timeout(hour).attempt_timeout(hour);
+        assert_writes_to(&config.connect_lazy(roster, "db"), &a);
+    }
 }
 
 /// A node in this process that knows these members and addresses.

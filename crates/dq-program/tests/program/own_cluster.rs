@@ -133,6 +133,32 @@ fn page_session_learns_of_members_that_joined_after_it_connected() {
 }
 
 #[test]
+fn page_client_is_not_captured_by_a_node_that_cannot_serve() {
+    let mut lost = testutil::voters(&[Kind::Dq; 2], &Options::quick(1));
+    testutil::kill_all(&mut lost);
+    lost[0].start_again().expect("it starts");
+    let rebuilt = cluster_at(&free_address().expect("a port"));
+    let client = || PageClient::new(testutil::patient(), testutil::store([&lost[0], &rebuilt]));
+    client().reader("app").pin(None).expect("pinned");
+    client().writer("app").lock(TIMEOUT).expect("locked");
+}
+
+#[test]
+fn page_client_stays_with_the_cluster_that_has_served_a_read() {
+    let [mut own, foreign] = [(); 2].map(|()| cluster_at(&free_address().expect("a port")));
+    foreign.pause().expect("paused");
+    let config = Config::new().acquire_timeout(Duration::from_millis(600));
+    let client = PageClient::new(config, testutil::store([&own, &foreign]));
+    retry(TIMEOUT, || client.reader("app").pin(None).map(drop));
+    own.kill().expect("killed");
+    foreign.resume().expect("resumed");
+    wait_for(TIMEOUT, "the refusal", || {
+        let error = client.reader("app").pin(None).expect_err("it is down");
+        error.message.contains("belongs to another cluster")
+    });
+}
+
+#[test]
 fn shell_follows_a_rebuilt_cluster_and_says_so_once() {
     let address = free_address().expect("a port");
     let server = cluster_at(&address);

@@ -3,6 +3,7 @@
 use std::rc::Rc;
 
 use dq_blackbox::or_return;
+use dq_blackbox::servers::Kind;
 
 use super::volume::needs_fuse;
 use super::*;
@@ -24,7 +25,7 @@ fn standbys_take_over_after_all_members_were_replaced() {
     needs!("sqlite3");
     or_return!(needs_fuse());
     sqlite_extension();
-    let mut walk = Walk::start();
+    let mut walk = Walk::start(Kind::Dq);
     let (first, all) = (walk.addresses[0].clone(), walk.addresses.join(","));
     let machine = |mode: &str, servers: &str| {
         let mut machine = Machine::new("", []);
@@ -86,4 +87,15 @@ fn standbys_take_over_after_all_members_were_replaced() {
     }
     walk.assert_stored(-1);
     walk.assert_stored(-2);
+
+    drop(pairs);
+    let mount = machine("--mount=", &all);
+    walk.outlast_foreign(|_| {
+        vec![
+            Client::shell("the late extension", sqlite3()),
+            Client::shell("the late mount", mount.exec(&[], &["sqlite3", "db/app"])),
+        ]
+    });
+    // The mount has to end before its directory is deleted.
+    walk.active.clear();
 }

@@ -4,10 +4,10 @@ use std::error::Error;
 use std::process::{Child, Stdio};
 use std::time::Duration;
 
-use dq_blackbox::http;
 use dq_blackbox::program::{Run, dq_server};
-use dq_blackbox::servers::free_address;
+use dq_blackbox::servers::{Server, free_address};
 use dq_blackbox::testutil::{TIMEOUT, cluster, retry};
+use dq_blackbox::{directory, http};
 use dq_server::Node;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -26,6 +26,8 @@ pub(super) struct Instance {
     pub(super) id: u64,
     pub(super) address: String,
     http: String,
+    /// A directory of C dqlite does not record its node's id.
+    given_id: Option<u64>,
     pub(super) join: Option<String>,
     is_embedded: bool,
     dir: TempDir,
@@ -35,17 +37,32 @@ pub(super) struct Instance {
 impl Instance {
     /// Starts an instance in an empty directory.
     pub(super) fn new(is_embedded: bool, address: String, join: Option<String>) -> Instance {
-        let mut instance = Instance {
+        let mut instance = Instance::stopped(is_embedded, address, join);
+        instance.start();
+        instance
+    }
+
+    /// Stops a node of C dqlite, and starts an instance with its data.
+    pub(super) fn migrate(is_embedded: bool, mut server: Server) -> Instance {
+        server.stop().expect("it stops");
+        let mut instance = Instance::stopped(is_embedded, server.address().to_owned(), None);
+        instance.given_id = Some(server.id());
+        directory::restore(instance.dir.path(), &directory::files(&server.data_dir()));
+        instance.start();
+        instance
+    }
+
+    fn stopped(is_embedded: bool, address: String, join: Option<String>) -> Instance {
+        Instance {
             id: 0,
+            given_id: None,
             address,
             http: free_address().expect("a port"),
             join,
             is_embedded,
             dir: TempDir::new().expect("there is room"),
             state: State::Stopped,
-        };
-        instance.start();
-        instance
+        }
     }
 
     pub(super) fn is_running(&self) -> bool {
@@ -64,11 +81,15 @@ impl Instance {
             if let Some(member) = &self.join {
                 builder = builder.join([member]);
             }
+            if let Some(id) = self.given_id {
+                builder = builder.id(id);
+            }
             self.state = State::Embedded(builder.start().expect("it starts"));
         } else {
             let mut command = dq_server(["run", "--address", &self.address, "--http", &self.http]);
             command.arg("--dir").arg(self.dir.path());
             command.args(self.join.iter().flat_map(|member| ["--join", member]));
+            command.args(self.given_id.map(|id| format!("--id={id}")));
             self.state = State::Standalone(command.stdout(Stdio::null()).starts());
             retry(TIMEOUT, || std::net::TcpStream::connect(&self.http));
         }

@@ -1,6 +1,7 @@
 //! A random walk between one and five members, by an operator who does whatever `status` and refusals advise.
 //!
 //! Clients run throughout. Once the original member has gone, another cluster starts at its address, and must get no writes.
+//! Clients that start while only that cluster is up do use it, and must find their own once it has stopped.
 //!
 //! `DQ_SEED` chooses the walk, and `DQ_WALK_STEPS` its length. Elections are not seeded, so the advice can differ between runs.
 
@@ -8,8 +9,8 @@ use std::collections::{BTreeSet, VecDeque};
 
 use dq_blackbox::program::{Run, dq_server};
 use dq_blackbox::rng::Rng;
-use dq_blackbox::servers::free_address;
-use dq_blackbox::testutil::{TIMEOUT, patient, retry, setting};
+use dq_blackbox::servers::{Kind, Options, free_address};
+use dq_blackbox::testutil::{self, Sql, TIMEOUT, patient, retry, setting};
 use dq_client::{Cluster, MemStore};
 use nix::sys::signal::Signal;
 use serde_json::Value;
@@ -54,7 +55,8 @@ pub(crate) struct Walk {
 }
 
 impl Walk {
-    pub(crate) fn start() -> Walk {
+    /// Starts with a new node of dq, or with two that have taken over from C dqlite and so have no identity.
+    pub(crate) fn start(origin: Kind) -> Walk {
         // The default reaches five members within its few steps.
         let seed = setting("DQ_SEED").unwrap_or(3);
         let mut rng = Rng::new(seed);
@@ -64,12 +66,16 @@ impl Walk {
         retry(TIMEOUT, || foreign.check_ready());
         foreign.write(CREATE).expect("it is ready");
         foreign.stop(Signal::SIGTERM);
+        let members = match origin {
+            Kind::Dq => vec![Instance::new(rng.percent(50), addresses[0].clone(), None)],
+            Kind::C => migrated(&addresses[..2], &mut rng),
+        };
         let mut walk = Walk {
             active: Vec::new(),
             idle: Vec::new(),
             observers: Vec::new(),
-            members: vec![Instance::new(rng.percent(50), addresses[0].clone(), None)],
-            unused_addresses: addresses[1..].iter().cloned().collect(),
+            unused_addresses: addresses[members.len()..].iter().cloned().collect(),
+            members,
             addresses,
             seed,
             rng,
@@ -78,7 +84,11 @@ impl Walk {
             acknowledged: BTreeSet::new(),
         };
         walk.wait_until_ready();
-        walk.members[0].write(CREATE).expect("it is ready");
+        if origin == Kind::Dq {
+            walk.members[0].write(CREATE).expect("it is ready");
+        }
+        let identity = testutil::cluster([]).identity_at(&walk.addresses[0]);
+        assert_eq!(identity.expect("it runs").is_none(), origin == Kind::C);
         walk
     }
 
@@ -112,6 +122,28 @@ impl Walk {
         }
         self.write_through(|walk| &mut walk.idle);
         self.write_through(|walk| &mut walk.active);
+        self.let_clients_learn();
+    }
+
+    /// Starts clients while only the other cluster is up. Then stops that one, and checks that every client works.
+    pub(crate) fn outlast_foreign(&mut self, latecomers: impl FnOnce(&Walk) -> Vec<Client>) {
+        // With one address in each cluster, a client could not tell which one it was meant for.
+        if self.members.len() == 1 {
+            self.join();
+        }
+        for member in &mut self.members {
+            member.stop(Signal::SIGKILL);
+        }
+        for (mut client, token) in latecomers(self).into_iter().zip(1..) {
+            (client.execute)(&format!("INSERT INTO t (id) VALUES ({token});"));
+            let rows = self.foreign.read("SELECT id FROM t").expect("it works");
+            assert!(rows.contains(&token), "{} has not strayed", client.name);
+            self.active.push(client);
+        }
+        self.foreign.stop(Signal::SIGTERM);
+        self.members.iter_mut().for_each(Instance::start);
+        self.check();
+        self.write_through(|walk| &mut walk.idle);
         self.let_clients_learn();
     }
 
@@ -364,6 +396,20 @@ impl Walk {
     }
 }
 
+/// Creates a cluster of C dqlite with the table, and switches its nodes to dq.
+fn migrated(addresses: &[String], rng: &mut Rng) -> Vec<Instance> {
+    let start = |(id, address): (u64, &String)| {
+        let mut options = Options::default().id(id);
+        options.address = Some(address.clone());
+        testutil::start(Kind::C, options)
+    };
+    let servers = Vec::from_iter((1..).zip(addresses).map(start));
+    testutil::add_voters(&testutil::cluster(&servers), &servers[1..]);
+    testutil::pool(&servers, "app").run(CREATE);
+    let migrate = |server| Instance::migrate(rng.percent(50), server);
+    servers.into_iter().map(migrate).collect()
+}
+
 fn cluster_at(address: &str) -> Cluster<'static> {
     Cluster::new(patient(), MemStore::new([address]))
 }
@@ -381,9 +427,22 @@ fn is_to_start(member: &Instance, advice: &str) -> bool {
     !member.is_running() && advice.contains("start ") && advice.contains(&name)
 }
 
+fn walk_from(origin: Kind, default_steps: u64) {
+    let mut walk = Walk::start(origin);
+    clients::add(&mut walk);
+    walk.run(default_steps);
+    walk.outlast_foreign(clients::latecomers);
+}
+
 #[test]
 fn advice_keeps_a_changing_cluster_working() {
-    let mut walk = Walk::start();
-    clients::add(&mut walk);
-    walk.run(8);
+    walk_from(Kind::Dq, 8);
+}
+
+#[test]
+#[ignore = "needs C dqlite"]
+fn advice_keeps_a_cluster_from_c_dqlite_working() {
+    if Kind::C.available_or_skip() {
+        walk_from(Kind::C, 4);
+    }
 }
