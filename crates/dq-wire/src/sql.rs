@@ -3,8 +3,10 @@
 //! The client, the node and the shell all use it to find statement boundaries and keywords, so that they agree.
 
 mod classify;
+mod pattern;
 
 pub use classify::*;
+pub use pattern::pattern;
 
 /// The kind of a token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -4,7 +4,6 @@
 //! this node, and nothing else.
 
 pub(super) mod history;
-mod pattern;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -149,7 +148,7 @@ fn slow_statements(metrics: &Metrics) -> Vec<SlowStatement<'_>> {
             ms: one.duration_us as f64 / 1000.0,
             database: &one.database,
             sql: &one.sql,
-            pattern: pattern::pattern(&one.sql),
+            pattern: dq_wire::sql::pattern(&one.sql),
         }
     });
     statements.collect()

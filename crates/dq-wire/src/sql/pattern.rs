@@ -1,9 +1,9 @@
-//! Normalises SQL, so that the dashboard can group statements that differ only in their literals.
+//! Normalises SQL, to group statements that differ only in their literals, and to log them without data.
 
-use dq_wire::sql::{Lexeme, first, is_name};
+use super::{Lexeme, first, is_name};
 
 /// Returns a statement with `?` for each string, blob and number, and one space for each run of whitespace and comments.
-pub(super) fn pattern(sql: &str) -> String {
+pub fn pattern(sql: &str) -> String {
     let (mut out, mut rest) = (String::new(), sql);
     while let Some((lexeme, mut length)) = first(rest.as_bytes()) {
         // A sign belongs to its number only where it cannot be a subtraction.
