@@ -585,7 +585,15 @@ impl Conn {
             for request in requests {
                 protocol.send_pages(request, out);
             }
-        })
+        })?;
+        // An idle connection should not keep the megabytes of its largest commit.
+        self.out.shrink_to(1 << 20);
+        Ok(())
+    }
+
+    /// Keeps the watchdog's eye on the leader after one of the responses to pipelined requests.
+    pub(crate) fn expect_another(&self) {
+        self.watched.iter().for_each(|watched| watched.begin());
     }
 
     pub(crate) fn receive_pages(&mut self) -> Result<PageResponse<'_>> {

@@ -8,6 +8,7 @@
 
 mod client;
 mod commit;
+mod confirm;
 mod health;
 mod keepalive;
 mod local;
@@ -28,6 +29,7 @@ pub use dq_wire::pages::{NumberedPage, READ_PAGES_MAX, VersionId};
 use dq_wire::{PAGE_SIZE, Request};
 
 pub use self::client::PageClient;
+pub use self::confirm::{OwnNode, Unconfirmed};
 use self::keepalive::Holder;
 pub use self::local::{Reads, Watermark};
 use self::locking::PendingLock;
@@ -118,6 +120,10 @@ pub struct PageSession {
     database: String,
     is_writer: bool,
     reads: Reads,
+    timeout: Duration,
+    own_node: Option<Arc<dyn OwnNode>>,
+    /// Whether the lock waits for the leader's confirmation even with local reads.
+    confirms_locks: bool,
     conn: Option<Conn>,
     /// The node that the application prefers, if the connection leads to another.
     nearer_node: Option<String>,
@@ -137,6 +143,9 @@ pub struct PageSession {
 impl PageSession {
     fn new(client: PageClient, database: &str, is_writer: bool) -> PageSession {
         PageSession {
+            timeout: client.config().acquire_timeout,
+            own_node: None,
+            confirms_locks: false,
             client,
             database: database.to_owned(),
             is_writer,
@@ -156,6 +165,11 @@ impl PageSession {
     /// Sets the read mode of the following transactions.
     pub fn set_reads(&mut self, reads: Reads) {
         self.reads = reads;
+    }
+
+    /// Sets how long the session waits for the cluster, in place of its client's acquire timeout.
+    pub fn set_timeout(&mut self, timeout: Duration) {
+        self.timeout = timeout;
     }
 
     /// Sets for whom the following locks are taken.
@@ -302,10 +316,12 @@ impl PageSession {
         if requests.is_empty() {
             return Ok(());
         }
+        let timeout = self.timeout.max(client::GRACE);
         let result = self.on_connection(|client, conn| {
-            conn.set_timeout(Some(client.config().acquire_timeout))?;
+            conn.set_timeout(Some(timeout))?;
             conn.send_pipelined(&requests)?;
             requests.iter().try_for_each(|_| {
+                conn.expect_another();
                 client.receive(conn, false, |response| {
                     for (number, page) in response.pages {
                         take(number, page);
@@ -372,7 +388,7 @@ impl PageSession {
     }
 
     fn deadline(&self) -> Instant {
-        deadline(self.client.config().acquire_timeout)
+        deadline(self.timeout)
     }
 
     /// Connects if necessary and makes an attempt, again and again through a failover, up to the timeout.

@@ -156,6 +156,7 @@ fn append_request(
                 wait_ms,
                 id,
                 seen: None,
+                follower: None,
             }
         }
         5 => PageRequest::Notify(*u.choose(&[
@@ -191,6 +192,7 @@ fn whole_transaction(u: &mut Unstructured<'_>, harness: &mut Harness) -> Result<
         wait_ms,
         id,
         seen: None,
+        follower: None,
     }
     .encode(&mut bytes);
     let id = harness.connect();

@@ -9,6 +9,7 @@ use crate::codec::{DecodeError, Reader, put_blob, put_u32, put_u64};
 use crate::command::PAGE_SIZE;
 use crate::header::{Header, begin_message, finish_message};
 use crate::lease::Fence;
+use crate::request::FollowerState;
 
 /// The VFS name in [`Request::Open`](crate::Request::Open) that opens a session for page requests instead of SQL.
 pub const VFS_PAGES: &[u8] = b"dq pages";
@@ -162,6 +163,9 @@ pub enum PageRequest<'a> {
         /// A leader that has applied this log index grants the lock without being confirmed. It needs `id`, and does not
         /// apply to [`LockMode::Resume`].
         seen: Option<u64>,
+        /// The state of the client's own node after the writer has arrived, which can confirm the leader without a
+        /// heartbeat. It needs `seen`, and does not apply to [`LockMode::Plain`]. Nodes before 0.7 ignore it.
+        follower: Option<FollowerState>,
     },
     /// Sends some pages of a large transaction ahead of its commit.
     Write {
@@ -202,6 +206,8 @@ pub struct PageResponse<'a> {
     pub status: Option<LockStatus>,
     /// With [`LockStatus::Granted`], whether the node lets a COMMIT keep the lock.
     pub can_keep_lock: bool,
+    /// With the grant of a LOCK, whether the leader has been confirmed since the request. Nodes before 0.7 never say so.
+    pub is_confirmed: bool,
     /// A log index that includes the version, after a PIN with `seen` and the COMMIT of a LOCK with `seen`.
     pub applied: Option<u64>,
 }
@@ -254,6 +260,9 @@ impl<'a> PageRequest<'a> {
                     wait_ms,
                     id,
                     seen,
+                    follower: (seen.is_some() && !r.is_empty())
+                        .then(|| FollowerState::decode(r))
+                        .transpose()?,
                 }
             }
             message_type::WRITE => PageRequest::Write {
@@ -302,6 +311,7 @@ impl<'a> PageRequest<'a> {
                 wait_ms,
                 id,
                 seen,
+                follower,
             } => {
                 match *mode {
                     LockMode::Plain => put_version(out, None, 0),
@@ -319,6 +329,12 @@ impl<'a> PageRequest<'a> {
                         put_position(out, *granted);
                     } else if let Some(seen) = seen {
                         put_u64(out, *seen);
+                        // In mode 0, further words mean that the transaction resumes.
+                        if let Some(state) = follower.filter(|_| *mode != LockMode::Plain) {
+                            for word in [state.id, state.term, state.commit_index] {
+                                put_u64(out, word);
+                            }
+                        }
                     }
                 }
                 message_type::LOCK
@@ -368,6 +384,7 @@ impl<'a> PageResponse<'a> {
             pages: Vec::new(),
             status: None,
             can_keep_lock: false,
+            is_confirmed: false,
             applied: None,
         }
     }
@@ -382,8 +399,7 @@ impl<'a> PageResponse<'a> {
         let outdated = (0..r.count(8)?).map(|_| read_number(r));
         let outdated = outdated.collect::<Result<_, _>>()?;
         let (pages, status) = (read_pages(r)?, read_optional(r)?);
-        Ok(PageResponse {
-            version,
+        let mut response = PageResponse {
             outdated: (is_known != 0).then_some(outdated),
             pages,
             applied: (status == Some(5)).then(|| r.u64()).transpose()?,
@@ -395,8 +411,13 @@ impl<'a> PageResponse<'a> {
                 Some(3) => Some(LockStatus::Evicted),
                 Some(_) => Some(LockStatus::Unknown),
             },
-            can_keep_lock: status == Some(0) && read_optional(r)?.is_some_and(|it| it & 1 != 0),
-        })
+            ..PageResponse::of(version)
+        };
+        if status == Some(0) {
+            let flags = read_optional(r)?.unwrap_or(0);
+            (response.can_keep_lock, response.is_confirmed) = (flags & 1 != 0, flags & 2 != 0);
+        }
+        Ok(response)
     }
 
     /// Appends the message, header included.
@@ -419,8 +440,9 @@ impl<'a> PageResponse<'a> {
             Some(LockStatus::Granted(position)) => {
                 put_u64(out, 0);
                 put_position(out, position);
-                if self.can_keep_lock {
-                    put_u64(out, 1);
+                let flags = u64::from(self.can_keep_lock) | u64::from(self.is_confirmed) << 1;
+                if flags != 0 {
+                    put_u64(out, flags);
                 }
             }
             Some(LockStatus::Committed) => put_u64(out, 1),
@@ -528,6 +550,7 @@ mod tests {
             wait_ms: 25,
             id: None,
             seen: None,
+            follower: None,
         };
         let cached = Some(VERSION);
         for request in [
@@ -585,6 +608,7 @@ mod tests {
                 pages: vec![(5, &[5; PAGE_SIZE])],
                 status,
                 can_keep_lock: matches!(status, Some(LockStatus::Granted(_))),
+                is_confirmed: matches!(status, Some(LockStatus::Granted(_))),
                 applied: None,
             };
             let mut message = Vec::new();

@@ -232,11 +232,7 @@ impl<'a> Request<'a> {
         Ok(match header.kind {
             request_type::LEADER => match (schema, r.u64()?) {
                 (0, _) => Request::Leader,
-                (_, FORMAT_FOLLOWER) => Request::FollowerReadIndex(FollowerState {
-                    id: r.u64()?,
-                    term: r.u64()?,
-                    commit_index: r.u64()?,
-                }),
+                (_, FORMAT_FOLLOWER) => Request::FollowerReadIndex(FollowerState::decode(&mut r)?),
                 _ => Request::ReadIndex,
             },
             request_type::CLIENT => Request::Client { id: r.u64()? },
@@ -456,6 +452,16 @@ pub struct FollowerState {
     pub term: u64,
     /// The last entry that it has and knows to be committed.
     pub commit_index: u64,
+}
+
+impl FollowerState {
+    pub(crate) fn decode(r: &mut Reader<'_>) -> Result<FollowerState, DecodeError> {
+        Ok(FollowerState {
+            id: r.u64()?,
+            term: r.u64()?,
+            commit_index: r.u64()?,
+        })
+    }
 }
 
 /// The format word of [`Request::FollowerReadIndex`].

@@ -21,7 +21,7 @@ use crate::roster::{Contact, FOREIGN, Greeting, Roster};
 use crate::store::NodeStore;
 
 /// The time that a node gets to respond even if the caller's deadline has passed, or the node is suspected.
-const GRACE: Duration = Duration::from_millis(250);
+pub(super) const GRACE: Duration = Duration::from_millis(250);
 
 /// A transaction may not survive a move to another node, so its reads wait longer than its start. So does the start
 /// of a local read, because programs only see each other's writes while they stay on one node.
@@ -29,9 +29,6 @@ const READ_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long a writer looks for the leader before it checks whether any node accepts it.
 const LEADER_SEARCH: Duration = Duration::from_secs(1);
-
-/// A commit gets this much extra time for each page, which allows for replication at 2 MB/s.
-const COMMIT_TIME_PER_PAGE: Duration = Duration::from_millis(2);
 
 /// Opens page sessions. Clones share leader discovery, the knowledge of failed nodes, the watermark and the keepalive
 /// thread.
@@ -137,7 +134,7 @@ impl PageClient {
         }
     }
 
-    /// Sends a request, and sets the timeout that its kind warrants. `until` does not apply to a commit.
+    /// Sends a request, and sets the timeout that its kind warrants.
     pub(super) fn send(
         &self,
         conn: &mut Conn,
@@ -227,7 +224,6 @@ impl PageClient {
         let (health, address, left) = (self.health(), conn.address(), time_left(until));
         let is_suspected = health.has_timed_out_since(address, conn.opened);
         let is_alone = || self.roster().member_count() == 1;
-        let for_commit = self.config().acquire_timeout.max(GRACE);
         // The watchdog ends a writer's wait as soon as another node leads.
         Ok(match *request {
             PageRequest::Pin { .. } | PageRequest::Read { .. } if is_alone() => left,
@@ -241,10 +237,6 @@ impl PageClient {
                 health.timeout(address).max(READ_TIMEOUT).min(left)
             }
             PageRequest::Lock { wait_ms, .. } => left + Duration::from_millis(wait_ms.into()),
-            PageRequest::Write { .. } => for_commit,
-            PageRequest::Commit { total, .. } => {
-                for_commit.saturating_add(COMMIT_TIME_PER_PAGE * total)
-            }
             _ => left,
         })
     }
@@ -350,7 +342,7 @@ pub(super) fn foreign(address: &str) -> Error {
 }
 
 /// Rounded up to 10 ms, so that consecutive requests rarely have to change their socket's timeout.
-fn time_left(until: Instant) -> Duration {
+pub(super) fn time_left(until: Instant) -> Duration {
     let left = until.saturating_duration_since(Instant::now()).max(GRACE);
     Duration::new(
         left.as_secs(),

@@ -1,10 +1,13 @@
 //! Sends a commit, on as many connections as it takes to learn its outcome.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use dq_wire::codes::{LEADERSHIP_LOST, NOT_LEADER};
-use dq_wire::pages::{LockStatus, NumberedPage, PageRequest, SEEN_UNKNOWN, VersionId};
+use dq_wire::pages::{
+    LockStatus, NumberedPage, PageRequest, PageResponse, SEEN_UNKNOWN, VersionId,
+};
 
+use super::client::GRACE;
 use super::resume::{Grant, Resumed};
 use super::{
     PageError, PageSession, is_rejection, is_transient, lost_connection, new_commit_id,
@@ -15,6 +18,12 @@ use crate::error::{Error, ErrorKind};
 
 /// The most pages in one request, which keeps it below the smallest request limit of a node.
 const PAGES_PER_REQUEST: usize = 128;
+
+/// The most pages that are sent without waiting for a response. They take 8 MiB to encode.
+const PAGES_PER_ROUND_TRIP: usize = 16 * PAGES_PER_REQUEST;
+
+/// A commit gets this much extra time for each page, which allows for replication at 2 MB/s.
+const COMMIT_TIME_PER_PAGE: Duration = Duration::from_millis(2);
 
 /// What a session wants to have after a commit.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -73,7 +82,11 @@ impl PageSession {
         pages: &[NumberedPage<'_>],
         then: Then,
     ) -> Result<VersionId, PageError> {
-        let mut parts = pages.chunks(PAGES_PER_REQUEST);
+        let mut rounds = pages.chunks(PAGES_PER_ROUND_TRIP);
+        let mut parts = rounds
+            .next_back()
+            .unwrap_or_default()
+            .chunks(PAGES_PER_REQUEST);
         let last = parts.next_back().unwrap_or_default();
         let first_grant = self.grant;
         let pins = then == Then::Pin && first_grant.is_some();
@@ -93,8 +106,8 @@ impl PageSession {
                     }
                 }
             }
-            for pages in parts.clone().map(<[_]>::to_vec) {
-                session.call(&PageRequest::Write { pages }, until, |_| ())?;
+            for round in rounds.clone() {
+                session.call_all(round.chunks(PAGES_PER_REQUEST).map(write), |_| ())?;
             }
             // Checking for a closed connection first keeps the outcome known, even if no leader can be asked.
             if session.conn.as_ref().is_none_or(Conn::is_stale) {
@@ -110,7 +123,8 @@ impl PageSession {
                 next: next.filter(|_| session.can_keep_lock()),
                 fence: session.client.config().fence.as_deref().cloned(),
             };
-            let committed = session.call(&commit, until, |response| {
+            let requests = parts.clone().map(write).chain([commit]);
+            let committed = session.call_all(requests, |response| {
                 applied = response.applied;
                 if let Some(LockStatus::Granted(position)) = response.status {
                     (applied, kept_at) = (Some(position.index), Some(position));
@@ -147,7 +161,10 @@ impl PageSession {
                 base: *version,
                 position: kept_at.unwrap_or(grant.position),
                 can_keep_lock: kept_at.is_some(),
+                is_confirmed: true,
             });
+            // As for any other grant.
+            self.watermark().raise(applied.unwrap_or(SEEN_UNKNOWN));
         } else {
             self.unlock();
         }
@@ -166,4 +183,42 @@ impl PageSession {
             within_transaction(error)
         })
     }
+
+    /// Sends requests of a commit in one round trip. Returns the first error, or passes the last response to `take`.
+    fn call_all<'p, T>(
+        &mut self,
+        requests: impl Iterator<Item = PageRequest<'p>>,
+        take: impl FnOnce(PageResponse<'_>) -> T,
+    ) -> crate::Result<T> {
+        let requests = Vec::from_iter(requests);
+        let replication = match requests.last() {
+            Some(PageRequest::Commit { total, .. }) => COMMIT_TIME_PER_PAGE * *total,
+            _ => Duration::ZERO,
+        };
+        let timeout = self.timeout.max(GRACE).saturating_add(replication);
+        let result = self.on_connection(|client, conn| {
+            conn.set_timeout(Some(timeout))?;
+            conn.send_pipelined(&requests)?;
+            for later in (1..requests.len()).rev() {
+                if let Err(error) = client.receive(conn, true, |_| ()) {
+                    // A refusal has ended the transaction, so the node refuses the rest. The rollback needs the pin.
+                    if !(0..later).all(|_| matches!(conn.receive_unless_refused(), Ok(None))) {
+                        conn.mark_broken();
+                    }
+                    return Err(error);
+                }
+                conn.expect_another();
+            }
+            client.receive(conn, true, take)
+        });
+        if self.conn.as_ref().is_some_and(Conn::is_broken) {
+            self.disconnect();
+        }
+        result
+    }
+}
+
+fn write<'p>(pages: &[NumberedPage<'p>]) -> PageRequest<'p> {
+    let pages = pages.to_vec();
+    PageRequest::Write { pages }
 }

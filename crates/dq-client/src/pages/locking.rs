@@ -158,11 +158,23 @@ impl PageSession {
     ) -> crate::Result<PendingLock> {
         // An abandoned attempt may still be granted the lock, so it must not share its id with this one.
         let id = new_commit_id()?;
+        let follower = self
+            .own_node
+            .as_ref()
+            .and_then(|node| node.follower_state());
+        let seen = match (self.is_local(), mode) {
+            (true, _) if self.confirms_locks => Some(SEEN_UNKNOWN),
+            (true, _) => Some(self.watermark().get()),
+            // The node's state comes after this field. These values mean the same as leaving it out.
+            (false, LockMode::Upgrade(_)) => follower.and(Some(0)),
+            (false, _) => follower.and(Some(SEEN_UNKNOWN)),
+        };
         let request = PageRequest::Lock {
             mode,
             wait_ms: lock_wait_ms(wait),
             id: Some(id),
-            seen: self.is_local().then(|| self.watermark().get()),
+            seen,
+            follower,
         };
         self.start_keepalives()?;
         self.on_connection(|client, conn| client.send(conn, &request, until))?;
@@ -170,23 +182,40 @@ impl PageSession {
         Ok(*self.pending.insert(PendingLock { mode, id, sent }))
     }
 
-    fn receive_grant(&mut self, PendingLock { id, .. }: PendingLock) -> crate::Result<Update> {
+    fn receive_grant(
+        &mut self,
+        PendingLock { id, mode, .. }: PendingLock,
+    ) -> crate::Result<Update> {
         self.pending = None;
-        let (status, can_keep_lock, update) = self.on_connection(|client, conn| {
-            client.receive(conn, true, |it| {
-                (it.status, it.can_keep_lock, Update::new(it))
-            })
-        })?;
+        let (status, can_keep_lock, is_confirmed, update) =
+            self.on_connection(|client, conn| {
+                client.receive(conn, true, |it| {
+                    (
+                        it.status,
+                        it.can_keep_lock,
+                        it.is_confirmed,
+                        Update::new(it),
+                    )
+                })
+            })?;
+        // A leader before 0.7 waits for its confirmation too, but does not say so.
+        let has_waited =
+            !matches!(mode, LockMode::Upgrade(_)) && (!self.is_local() || self.confirms_locks);
         self.grant = match status {
             Some(LockStatus::Granted(position)) => Some(Grant {
                 id,
                 base: update.version,
                 position,
                 can_keep_lock,
+                is_confirmed: is_confirmed || has_waited,
             }),
             _ => None,
         };
-        self.record_seen(self.grant.map_or(SEEN_UNKNOWN, |it| it.position.index));
+        match self.grant {
+            // Whatever its own kind of reads, the holder may look at the data through a connection with local ones.
+            Some(grant) => self.watermark().raise(grant.position.index),
+            None => self.record_seen(SEEN_UNKNOWN),
+        }
         Ok(update)
     }
 }

@@ -59,6 +59,8 @@ pub(super) struct Grant {
     pub(super) position: LogPosition,
     /// Whether the leader that has granted it lets a commit keep the lock.
     pub(super) can_keep_lock: bool,
+    /// Whether that leader has been confirmed since the request, so that `base` was really the latest version.
+    pub(super) is_confirmed: bool,
 }
 
 /// What the leader has proved about a write transaction.
@@ -108,6 +110,7 @@ impl PageSession {
                 wait_ms,
                 id,
                 seen: None,
+                follower: None,
             };
             match self.call(&request, until, |it| {
                 (it.version, it.status, it.can_keep_lock)
@@ -127,6 +130,7 @@ impl PageSession {
                 self.grant = Some(Grant {
                     position,
                     can_keep_lock,
+                    is_confirmed: true,
                     ..grant
                 });
                 return Ok(Resumed::NotCommitted(Ok(())));

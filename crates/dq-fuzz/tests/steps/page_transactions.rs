@@ -40,6 +40,7 @@ fn lock(mode: LockMode, id: u64) -> PageRequest<'static> {
         wait_ms,
         id,
         seen: None,
+        follower: None,
     }
 }
 

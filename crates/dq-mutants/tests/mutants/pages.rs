@@ -13,6 +13,12 @@ cases! {
     lock_granted_by_deposed_leader: GrantUnconfirmed => |mutant| {
         is_found(mutant, 200, |seed| failure(seed, paused_leaders))
     };
+    deposed_leader_claims_confirmation: GrantClaimsConfirmation => |mutant| {
+        is_found(mutant, 200, |seed| failure(seed, paused_leaders))
+    };
+    lock_confirmed_by_node_in_later_term: LockOfAnyTerm => |mutant| {
+        is_found(mutant, 200, |seed| failure(seed, paused_leaders))
+    };
     change_log_without_first_page: ForgetPageOne => |mutant| {
         is_found(mutant, 10, |seed| failure(seed, |_| ()))
     };

@@ -11,6 +11,7 @@
 //! - Transactions resume after losing their connection. The log must have a commit's id once if its client was told
 //!   that it is done, and not at all if it was told that it is not. Content could not show that for [`FLIP`].
 //! - A commit that keeps the lock lets no other writer in, and the next transaction resumes under its own id.
+//! - A grant that says that its leader is confirmed is linearizable, whether a heartbeat or the client's node has done that.
 
 mod resume;
 
@@ -19,8 +20,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use dq_vfs::{Access, ColumnRef, Db, PAGE_SIZE, Page, PageNo, Step, Version, Write};
 use dq_wire::pages::{
     CommitId, LockMode, LockStatus, Notification, NumberedPage, PageRequest, PageResponse,
-    READ_PAGES_MAX, SILENCE_MS, VersionId,
+    READ_PAGES_MAX, SEEN_UNKNOWN, SILENCE_MS, VersionId,
 };
+use dq_wire::request::FollowerState;
 
 use self::resume::Grant;
 use super::{MAIN, MONEY, SCRATCH, check_failure, parse_tokens};
@@ -56,6 +58,8 @@ pub(crate) struct Observations {
     latest: BTreeMap<Vec<u8>, VersionId>,
     /// What clients have concluded about their commits.
     outcomes: Vec<(CommitId, Outcome)>,
+    /// The state of the node in whose process the running client is, if any.
+    pub(crate) own_node: Option<FollowerState>,
     /// Coverage counters.
     pub(crate) counts: BTreeMap<&'static str, u64>,
 }
@@ -143,6 +147,8 @@ pub(crate) struct PageClient {
     keeps: u64,
     /// The result of the last LOCK, if that had an id.
     grant: Option<Grant>,
+    /// Whether that grant has said that the leader is confirmed.
+    is_confirmed: bool,
     /// The transaction for which the commit is to keep the lock. Its position is the best one known.
     next: Option<Grant>,
     /// A larger transaction is replicated in chunks.
@@ -162,6 +168,7 @@ impl PageClient {
             flips: plan.page_flips,
             keeps: plan.page_keeps,
             grant: None,
+            is_confirmed: false,
             next: None,
             chunks_above: plan.limits.chunks,
             has_c_nodes: !plan.c_nodes.is_empty(),
@@ -232,6 +239,7 @@ impl PageClient {
         );
         let take = |response: PageResponse<'_>| {
             if let PageRequest::Lock { id, .. } = request {
+                self.is_confirmed = response.is_confirmed;
                 self.grant = match (id, response.status) {
                     (Some(id), Some(LockStatus::Granted(position))) => Some(Grant { id, position }),
                     _ => None,
@@ -336,6 +344,7 @@ impl PageClient {
                 wait_ms: 0,
                 id: self.new_id(),
                 seen: None,
+                follower: None,
             })
             .await?;
         if granted != id_of(&base) {
@@ -357,8 +366,13 @@ impl PageClient {
             LockMode::Pin(Some(cached)) if self.keeps > 0 => LockMode::Complete(cached),
             _ => mode,
         };
-        let (began, id) = loop {
-            let began = self.client.tick();
+        let mut began = self.client.tick();
+        let is_local = began.is_multiple_of(3);
+        let (follower, id) = loop {
+            if !matches!(mode, LockMode::Complete(_)) {
+                began = self.client.tick();
+            }
+            let follower = self.client.shared.borrow().pages.own_node;
             let waits = [0, 5, self.client.timeout / MS / 4];
             let wait_ms = waits[self.client.below(3) as usize] as u32;
             match self
@@ -366,7 +380,12 @@ impl PageClient {
                     mode,
                     wait_ms,
                     id: self.new_id(),
-                    seen: None,
+                    seen: if is_local {
+                        Some(0)
+                    } else {
+                        follower.and(Some(SEEN_UNKNOWN))
+                    },
+                    follower,
                 })
                 .await
             {
@@ -377,7 +396,7 @@ impl PageClient {
                     self.count("page-lock-polled");
                     self.client.sleep(self.client.below(4 * MS) + 1).await;
                 }
-                result => break (began, result?),
+                result => break (follower, result?),
             }
         };
         let is_cached =
@@ -386,7 +405,14 @@ impl PageClient {
             return Err(self.violation(format!("the database changed under a lock on {id:?}")));
         }
         let base = self.load(id, false).await?;
-        self.record_read(&base, began)?;
+        if is_local && !self.is_confirmed {
+            self.count("page-lock-unconfirmed");
+        } else {
+            if is_local && follower.is_some() {
+                self.count("page-lock-confirmed-without-waiting");
+            }
+            self.record_read(&base, began)?;
+        }
         self.change(&base).await
     }
 

@@ -135,6 +135,13 @@ impl World {
         };
         let port = self.tasks[index].client.port.clone();
         port.borrow_mut().now = self.now;
+        if self.tasks[index].client.vfs == dq_wire::pages::VFS_PAGES {
+            // Most page clients run in the process of a node.
+            let own = self.nodes.get(index % (self.nodes.len() + 1));
+            let process = own.and_then(|node| node.process.as_ref());
+            self.shared.borrow_mut().pages.own_node =
+                process.and_then(|it| it.machine.driver().follower_state());
+        }
         let context = &mut Context::from_waker(Waker::noop());
         if future.as_mut().poll(context).is_pending() {
             self.tasks[index].future = Some(future);

@@ -38,7 +38,9 @@ fn page_clients_are_linearizable_across_failovers() {
         "page-commit-not-done",
         "page-commit-unknown",
         "page-holder-died",
+        "page-lock-confirmed-without-waiting",
         "page-lock-polled",
+        "page-lock-unconfirmed",
         "page-lock-upgraded",
         "page-read",
     ];

@@ -76,6 +76,7 @@ pub(crate) fn forward(
             wait_ms,
             id,
             seen: None,
+            follower: None,
         }
         .encode(&mut message);
     }

@@ -27,6 +27,7 @@ fn page_messages_match_the_spec() {
         wait_ms,
         id,
         seen: None,
+        follower: None,
     };
     for (name, request) in [
         ("pin", PageRequest::Pin { cached, seen: None }),
@@ -44,6 +45,21 @@ fn page_messages_match_the_spec() {
                 wait_ms,
                 id,
                 seen: Some(7),
+                follower: None,
+            },
+        ),
+        (
+            "follower-lock",
+            PageRequest::Lock {
+                mode,
+                wait_ms,
+                id,
+                seen: Some(u64::MAX),
+                follower: Some(dq_wire::request::FollowerState {
+                    id: 3,
+                    term: 2,
+                    commit_index: 7,
+                }),
             },
         ),
         ("read", PageRequest::Read { first: 3, count: 8 }),

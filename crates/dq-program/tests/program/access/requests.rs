@@ -144,6 +144,7 @@ fn page_table() -> Vec<(Vec<u8>, Level)> {
         wait_ms: 0,
         id: None,
         seen: None,
+        follower: None,
     };
     let rows = [
         (

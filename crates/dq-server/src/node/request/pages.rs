@@ -15,6 +15,7 @@
 use std::fmt;
 
 use bytes::Bytes;
+use dq_raft::{ReadRequest, ReadState};
 use dq_vfs::{PAGE_SIZE, PENDING_BYTE_PAGE, Page, PageNo, Version, WriteSet};
 use dq_wire::Header;
 use dq_wire::codes::wire::{BUSY_SNAPSHOT, CORRUPT};
@@ -22,6 +23,7 @@ use dq_wire::pages::{
     CommitId, LockMode, LockStatus, LogPosition, Notification, NumberedPage, PageRequest,
     PageResponse, READ_PAGES_MAX, VersionId,
 };
+use dq_wire::request::FollowerState;
 use dq_wire::sqlite_header;
 
 use super::access::required_for_pages;
@@ -38,8 +40,9 @@ use crate::node::sessions::connection::Conn;
 /// A pin includes the contents of the changed pages if there are at most this many.
 const INLINE_PAGES_MAX: usize = 32;
 
-/// The same for [`LockMode::Complete`], where they save a round trip during which all other writers would wait.
-const COMPLETE_PAGES_MAX: usize = 128;
+/// The same for [`LockMode::Complete`], where they save a round trip during which all other writers would wait. It covers
+/// a full group of commits from each of two other processes.
+const COMPLETE_PAGES_MAX: usize = 512;
 
 /// The client has lost the lock, or never had it.
 const NOT_LOCKED: Refusal = Refusal {
@@ -60,6 +63,8 @@ pub struct PageSession {
     pub(crate) pin: Option<Version>,
     /// The pages of the next commit that have arrived so far.
     written: Vec<(PageNo, Page)>,
+    /// What confirms the leader for the next grant, from the LOCK until then.
+    ticket: Option<ReadRequest>,
     /// The id of the transaction, from the grant of the lock until its release.
     id: Option<CommitId>,
     /// The id of the transaction for which the commit in flight keeps the lock.
@@ -81,6 +86,7 @@ pub struct PageLock {
     pub(super) mode: LockMode,
     pub(super) id: Option<CommitId>,
     seen: Option<u64>,
+    follower: Option<FollowerState>,
 }
 
 /// What a page request is waiting for.
@@ -234,10 +240,21 @@ impl Replica {
                     wait_ms,
                     id,
                     seen,
+                    follower,
                 },
                 Some(name),
             ) => {
-                self.begin_lock(conn, &name, PageLock { mode, id, seen }, wait_ms);
+                self.begin_lock(
+                    conn,
+                    &name,
+                    PageLock {
+                        mode,
+                        id,
+                        seen,
+                        follower,
+                    },
+                    wait_ms,
+                );
             }
             (PageRequest::Write { pages }, Some(name)) => {
                 if let Some(head) = self.add_pages(conn, &name, &pages) {
@@ -310,7 +327,7 @@ impl Replica {
     /// Gives up a page session's lock or its place in the queue, and drops the pages that it has sent.
     fn unlock_pages(&mut self, conn: &mut Conn, name: &Bytes) {
         if let Some(session) = conn.pages() {
-            (session.written, session.id) = (Vec::new(), None);
+            (session.written, session.id, session.ticket) = (Vec::new(), None, None);
         }
         if let Some(head) = self.leadership.head(name) {
             head.lock.leave(conn.id);
@@ -447,18 +464,34 @@ impl Replica {
             }
         }
         let mut request = Request::new(State::Pages(PageWait::Lock { lock, until }), 0);
-        // The client may return what it reads without ever committing. For an upgrade, its pin was confirmed.
-        if !is_upgrade {
-            request.ticket = self.raft.driver.read_request(self.now);
-        }
-        // A client with local reads accepts that. If this leader has been replaced, the commit finds out.
-        if lock.seen.is_some_and(|seen| seen <= self.databases.applied) {
-            request.ticket = None;
+        let ticket = self.lock_ticket(conn, lock);
+        // The client may return what it reads without ever committing. For an upgrade, its pin was confirmed. A client
+        // with local reads accepts old data, and learns from its commit or asks later whether this leader was replaced.
+        let applied = self.databases.applied;
+        if lock.seen.map_or(!is_upgrade, |seen| seen > applied) {
+            request.ticket = ticket;
         }
         conn.request = Some(request);
         if conn.withdraws_lock_request() {
             self.sessions.schedule_check(conn, self.now);
         }
+    }
+
+    /// Returns the state that the writers in this node's process send with a LOCK.
+    pub(crate) fn follower_state(&self) -> Option<FollowerState> {
+        self.raft.driver.follower_state()
+    }
+
+    /// Returns what confirms the leader for a LOCK, and keeps it for the grant.
+    fn lock_ticket(&self, conn: &mut Conn, lock: PageLock) -> Option<ReadRequest> {
+        let mut ticket = self.raft.driver.read_request(self.now)?;
+        ticket.follower = lock.follower;
+        let kept = &mut conn.pages()?.ticket;
+        // In the other modes, a client may keep its place for a transaction that begins later.
+        if !matches!(lock.mode, LockMode::Complete(_)) {
+            *kept = None;
+        }
+        Some(*kept.get_or_insert(ticket))
     }
 
     /// Advances a page request. Returns whether it has a response to send.
@@ -507,7 +540,11 @@ impl Replica {
             (session.id, session.is_local_writer) = (lock.id, lock.seen.is_some());
         }
         let version = version_id(&self.committed(name));
-        let response = (lock.id).map_or(PageResponse::of(version), |_| self.granted(version));
+        let mut response = (lock.id).map_or(PageResponse::of(version), |_| self.granted(version));
+        let is_held_back = conn.request.as_ref().is_some_and(|it| it.ticket.is_some());
+        let ticket = conn.pages().and_then(|session| session.ticket.take());
+        let state = ticket.map(|ticket| self.raft.driver.read_state(&ticket));
+        response.is_confirmed = is_held_back || state == Some(ReadState::Confirmed);
         match lock.mode {
             LockMode::Pin(cached) => self.pin(conn, name, (cached, false), response),
             LockMode::Complete(cached) => self.pin(conn, name, (Some(cached), true), response),

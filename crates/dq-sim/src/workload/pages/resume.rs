@@ -39,6 +39,7 @@ impl PageClient {
             wait_ms: (self.client.timeout / MS / 4) as u32,
             id: Some(id),
             seen: None,
+            follower: None,
         };
         while self.client.should_continue() {
             self.connect(true).await?;
