@@ -25,7 +25,7 @@ const SQLITE_FULL: i32 = 13;
 
 pub(crate) struct Cluster {
     pub(crate) client: PageClient,
-    reads: Reads,
+    pub(crate) reads: Reads,
     leader: dq_client::Cluster<'static>,
     prefix: String,
     cache: Arc<Cache>,
@@ -237,6 +237,7 @@ impl Cluster {
             None => {
                 let mut session = Session::new(&self.client, &name, &self.cache);
                 session.set_reads(self.reads);
+                session.confirm_locks();
                 session
             }
         }

@@ -2,6 +2,9 @@
 //!
 //! SQLite takes every failed lock for a busy one. So other failures are put off until the read or the commit.
 //!
+//! A write that changes no page has no commit, and SQLite ignores the result of its unlock. With local reads, the lock
+//! therefore has to confirm the leader, and counts as busy if there is none.
+//!
 //! A file system cannot see that a transaction is going to write, and a writer that pins first and locks later could
 //! lose to a faster one for ever. So the retry of a writer that has lost queues for the lock before it pins. That is a
 //! guess, so the first wait is short, and whatever SQLite does not claim soon is given back.
@@ -13,7 +16,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use dq_sqlite_vfs::{Error, NOT_COMMITTED, PAGE_SIZE, Pinned, Session, Source, VersionId};
+use dq_sqlite_vfs::{Error, NOT_COMMITTED, PAGE_SIZE, Pinned, Reads, Session, Source, VersionId};
 use dq_wire::codes::{BUSY, is_busy};
 
 use crate::cluster::{Cluster, Database};
@@ -34,6 +37,7 @@ pub(crate) struct MountSource {
     slot: Arc<Mutex<Slot>>,
     pin_error: Option<Error>,
     lock_error: Option<Error>,
+    no_leader: Option<NoLeader>,
     failed_pins: u64,
     /// When the last transaction could not get the lock, and which version it had read.
     lost: Option<(Instant, VersionId)>,
@@ -42,6 +46,14 @@ pub(crate) struct MountSource {
     reserved: Reserved,
     /// Whether a pin that SQLite has not seen found that the database may have been replaced.
     may_be_replaced: bool,
+}
+
+/// A lock that was reported as busy for want of a leader.
+struct NoLeader {
+    at: Instant,
+    error: Error,
+    /// SQLite has asked again. The next pin then fails, or each of its attempts would wait for a leader.
+    is_retried: bool,
 }
 
 /// What the slot's reservation stands for, while there is one.
@@ -64,6 +76,7 @@ impl MountSource {
             slot: Arc::default(),
             pin_error: None,
             lock_error: None,
+            no_leader: None,
             failed_pins: 0,
             lost: None,
             stuck_at: None,
@@ -82,6 +95,10 @@ impl MountSource {
 
     /// Pins the latest version, without putting off a failure.
     pub(crate) fn try_pin(&mut self) -> Result<Pinned, Error> {
+        self.no_leader.take_if(|it| it.at.elapsed() >= RETRY_WITHIN);
+        if let Some(failed) = self.no_leader.take_if(|it| it.is_retried) {
+            return Err(failed.error);
+        }
         let has_place = self.claim().is_some();
         let mut pinned = match self.lost.take() {
             Some((at, base)) if has_place || at.elapsed() < RETRY_WITHIN => {
@@ -189,7 +206,26 @@ impl Source for MountSource {
         if self.lock_error.is_some() {
             return Ok(());
         }
+        if let Some(failed) = self
+            .no_leader
+            .as_mut()
+            .filter(|it| it.at.elapsed() < RETRY_WITHIN)
+        {
+            failed.is_retried = true;
+            return Err(Error::new(BUSY, &failed.error.message));
+        }
         match self.try_upgrade(base) {
+            Err(error) if error.code == NOT_COMMITTED && self.cluster.reads == Reads::Local => {
+                let busy = Error::new(BUSY, &error.message);
+                self.cluster
+                    .report(format!("{}: {}", self.database.name, error.message));
+                self.no_leader = Some(NoLeader {
+                    at: Instant::now(),
+                    error,
+                    is_retried: false,
+                });
+                return Err(busy);
+            }
             Err(error) if is_busy(error.code) => {
                 self.lost = Some((Instant::now(), base));
                 return Err(error);

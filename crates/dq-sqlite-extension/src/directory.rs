@@ -3,7 +3,7 @@
 
 use crate::settings::{self, Settings};
 use crate::{remote, stderr};
-use dq_sqlite_vfs::{Error, Provider, Source, stubs};
+use dq_sqlite_vfs::{Error, Parameters, Provider, Source, stubs};
 use dq_wire::codes::CANTOPEN;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -29,10 +29,10 @@ pub(crate) struct Databases {
 }
 
 impl Provider for Databases {
-    fn open(&self, database: &str) -> Result<Box<dyn Source>, Error> {
+    fn open(&self, database: &str, parameters: Parameters) -> Result<Box<dyn Source>, Error> {
         #[cfg(target_os = "linux")]
         dq_sqlite_vfs::usage::report();
-        remote::Cluster.open(database)
+        remote::Cluster.open(database, parameters)
     }
 
     fn is_immediate(&self) -> bool {
@@ -41,6 +41,10 @@ impl Provider for Databases {
 
     fn prefix(&self) -> &str {
         &self.prefix
+    }
+
+    fn ignored(&self, message: &str) {
+        remote::Cluster.ignored(message);
     }
 
     fn refused(&self, error: &Error) {

@@ -3,7 +3,8 @@
 use crate::process::Process;
 use crate::{directory, settings, stderr};
 use dq_sqlite_vfs::{
-    Error, NOT_COMMITTED, PAGE_SIZE, Pinned, Provider, Reads, Session, Source, VersionId,
+    Error, NOT_COMMITTED, PAGE_SIZE, Parameters, Pinned, Provider, Reads, Session, Source,
+    VersionId,
 };
 use std::time::Duration;
 
@@ -11,10 +12,10 @@ use std::time::Duration;
 pub(crate) struct Cluster;
 
 impl Provider for Cluster {
-    fn open(&self, database: &str) -> Result<Box<dyn Source>, Error> {
+    fn open(&self, database: &str, parameters: Parameters) -> Result<Box<dyn Source>, Error> {
         Ok(Box::new(Remote {
             database: database.to_owned(),
-            reads: settings::reads()?,
+            reads: parameters.reads.unwrap_or(settings::reads()?),
             session: None,
             has_pinned: false,
         }))
@@ -22,6 +23,10 @@ impl Provider for Cluster {
 
     fn is_immediate(&self) -> bool {
         settings::is_immediate()
+    }
+
+    fn ignored(&self, message: &str) {
+        stderr::report(message);
     }
 
     fn refused(&self, error: &Error) {
@@ -98,10 +103,6 @@ fn report(error: &Error) {
 }
 
 impl Source for Remote {
-    fn set_reads(&mut self, reads: Reads) {
-        self.reads = reads;
-    }
-
     fn pin(&mut self) -> Result<Pinned, Error> {
         let pinned = self.session()?.pin().inspect_err(report)?;
         self.adopt(pinned)
@@ -133,6 +134,15 @@ impl Source for Remote {
                 report(error);
             }
         })
+    }
+
+    fn end_unchanged(&mut self) -> Result<(), Error> {
+        self.own_session().map_or(Ok(()), Session::end_unchanged)
+    }
+
+    fn confirm_unchanged(&mut self) -> Result<(), Error> {
+        self.own_session()
+            .map_or(Ok(()), Session::confirm_unchanged)
     }
 
     fn unlock(&mut self) {

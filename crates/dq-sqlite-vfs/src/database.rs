@@ -46,6 +46,15 @@ pub(crate) trait Connection {
     fn running_write(&self) -> Option<Statement> {
         None
     }
+    /// The SQL of a running write with a `RETURNING` clause, without its literals.
+    fn running_returning(&self) -> Option<String> {
+        None
+    }
+    fn is_query_only(&self) -> bool {
+        false
+    }
+    /// Makes the next `ROLLBACK` succeed even if SQLite has rolled back by then.
+    fn let_rollback_succeed(&self) {}
     /// A hash of the SQL of a running statement.
     fn running_query(&self) -> Option<u64> {
         None
@@ -121,6 +130,8 @@ pub(crate) struct Database {
     reads_since_write: u32,
     /// The failure of a commit that was only noticed at the unlock.
     late_error: Option<Error>,
+    /// The last write transaction has ended without sending a commit.
+    is_unchanged: bool,
 }
 
 impl Database {
@@ -141,6 +152,7 @@ impl Database {
             failed_upgrade: None,
             reads_since_write: 0,
             late_error: None,
+            is_unchanged: false,
         }
     }
 
@@ -169,6 +181,7 @@ impl Database {
         let is_explicit = connection.is_in_explicit_transaction();
         let first_query = is_explicit.then(|| connection.running_query()).flatten();
         let granted = if self.should_lock_first(connection, first_query) {
+            check_returning(&*self.source, connection)?;
             match self.queue(connection) {
                 // The transaction may not write after all. If it does, it gets the error then.
                 Err(error) if REFUSALS.contains(&error.code) => None,
@@ -217,7 +230,9 @@ impl Database {
             .is_some_and(|(_, at)| at.elapsed() < RETRY_WITHIN);
         let retried = self.expects_retry.take();
         if is_retry
-            || (self.locking == Locking::AtFirstRead && connection.is_in_explicit_transaction())
+            || (self.locking == Locking::AtFirstRead
+                && connection.is_in_explicit_transaction()
+                && !connection.is_query_only())
             || (retried.is_some() && retried == connection.running_write())
         {
             return true;
@@ -257,6 +272,7 @@ impl Database {
         let Some(snapshot) = &mut self.snapshot else {
             return Ok(());
         };
+        check_returning(&*self.source, connection)?;
         self.reads_since_write = 0;
         if !snapshot.holds_lock {
             (self.source).set_has_attached(connection.has_attached_database());
@@ -313,13 +329,31 @@ impl Database {
             _ => snapshot.base.filter(|_| !is_published),
         };
         self.cached = snapshot.base;
-        if std::mem::take(&mut snapshot.holds_lock)
+        self.is_unchanged = std::mem::take(&mut snapshot.holds_lock);
+        if self.is_unchanged
             && let Err(error) = self.source.end_unchanged()
         {
             self.late_error.get_or_insert(error);
         }
         if !self.holds_read_lock {
             self.end();
+        }
+    }
+
+    /// Prepares for the driver's `ROLLBACK`, if SQLite may answer this error by ending an explicit transaction.
+    pub(crate) fn failed(&self, error: &Error, connection: &impl Connection) {
+        if self.source.keeps_failed_commit_open() || codes::is_busy(error.code) {
+            return;
+        }
+        // During COMMIT, the connection is already back in autocommit mode.
+        let may_roll_back = if connection.is_in_explicit_transaction() {
+            matches!(error.code & 0xff, codes::IOERR | codes::FULL)
+        } else {
+            connection.is_ending_transaction()
+        };
+        if may_roll_back {
+            connection.let_rollback_succeed();
+            self.source.trace_replaced(error);
         }
     }
 
@@ -330,6 +364,9 @@ impl Database {
 
     /// The second phase of a commit, which follows the unlock.
     pub(crate) fn finish_commit(&mut self, connection: &impl Connection) -> Result<(), Error> {
+        if std::mem::take(&mut self.is_unchanged) && self.late_error.is_none() {
+            self.late_error = self.source.confirm_unchanged().err();
+        }
         let Some(mut error) = self.late_error.take() else {
             return Ok(());
         };
@@ -528,6 +565,14 @@ impl Drop for Database {
     }
 }
 
+/// Outside a transaction, SQLite hands out the rows of `RETURNING` before it commits.
+fn check_returning(source: &dyn Source, connection: &impl Connection) -> Result<(), Error> {
+    if connection.is_in_explicit_transaction() {
+        return Ok(());
+    }
+    (connection.running_returning()).map_or(Ok(()), |sql| source.allow_returning(&sql))
+}
+
 /// Keeps an explicit transaction open when no leader is found. With a busy code, SQLite would run the
 /// busy handler, and wait for a leader again at each of its attempts.
 fn lock_error(error: Error, connection: &impl Connection) -> Error {
@@ -582,7 +627,10 @@ mod tests {
 
     /// Commits page 2 as a SQLite would that writes a whole frame in one call.
     fn commit_in_one_write(memory: &Memory) -> (Database, Result<(), Error>) {
-        let mut database = Database::new(memory.open("test").unwrap(), Locking::AtFirstWrite);
+        let mut database = Database::new(
+            memory.open("test", Default::default()).unwrap(),
+            Locking::AtFirstWrite,
+        );
         database.lock_read(&Idle).unwrap();
         database.lock_write(&Idle).unwrap();
         let frame = [&[0, 0, 0, 2, 0, 0, 0, 3][..], &[0; 16], &[7; PAGE_SIZE]].concat();

@@ -25,7 +25,7 @@
 //! `SQLITE_BUSY` if the lock is held and `SQLITE_BUSY_SNAPSHOT` if its version is outdated. So that
 //! a retry succeeds, a transaction that starts with the same query within 2 s takes the lock at once.
 //! The URI parameter `dq_immediate=1` makes every `BEGIN` do so, at the price that read-only ones
-//! queue too.
+//! queue too, unless the connection was opened read-only or has set `PRAGMA query_only`.
 //!
 //! # Errors
 //!
@@ -96,4 +96,4 @@ pub use dq_wire::pages::VersionId;
 pub use ffi::{register, register_directory, register_uris};
 pub use mounted::Mounted;
 pub use session::Session;
-pub use source::{Error, Parameter, Pinned, Provider, Source};
+pub use source::{Error, Parameters, Pinned, Provider, Source};

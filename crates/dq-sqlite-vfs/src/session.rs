@@ -3,7 +3,7 @@
 use crate::cache::{Cache, View};
 use crate::read_ahead::ReadAhead;
 use crate::{Error, NOT_COMMITTED, PAGE_SIZE, Pinned, Reads, Source, VersionId};
-use dq_client::pages::{LockOwner, PageClient, PageError, PageSession, Update};
+use dq_client::pages::{LockOwner, PageClient, PageError, PageSession, Unconfirmed, Update};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,6 +22,8 @@ pub struct Session {
     /// The history of the previous transaction's version.
     history: Option<u64>,
     read_ahead: ReadAhead,
+    /// The grant of the last write that changed nothing.
+    unconfirmed: Option<Unconfirmed>,
 }
 
 impl Session {
@@ -36,7 +38,21 @@ impl Session {
             behind: None,
             history: None,
             read_ahead: ReadAhead::default(),
+            unconfirmed: None,
         }
+    }
+
+    /// Chooses what [`Source::pin`] takes for the latest version. Called between transactions.
+    pub fn set_reads(&mut self, reads: Reads) {
+        self.reader.set_reads(reads);
+        self.writer.set_reads(reads);
+        self.latest.set_local(reads == Reads::Local);
+    }
+
+    /// Makes the lock wait for the leader's confirmation even with local reads, for a caller that cannot fail a write
+    /// which has changed nothing.
+    pub fn confirm_locks(&mut self) {
+        self.writer.confirm_locks();
     }
 
     /// Gives up the pin that [`Source::pin`] took, but keeps the position in the lock's queue.
@@ -76,12 +92,6 @@ impl Session {
 }
 
 impl Source for Session {
-    fn set_reads(&mut self, reads: Reads) {
-        self.reader.set_reads(reads);
-        self.writer.set_reads(reads);
-        self.latest.set_local(reads == Reads::Local);
-    }
-
     fn pin(&mut self) -> Result<Pinned, Error> {
         let update = self
             .reader
@@ -180,6 +190,17 @@ impl Source for Session {
         // The commit stands even if no node responds. The next local read then waits for it.
         let _ = self.reader.catch_up();
         Ok(version)
+    }
+
+    fn end_unchanged(&mut self) -> Result<(), Error> {
+        self.unconfirmed = self.writer.unconfirmed();
+        self.unlock();
+        Ok(())
+    }
+
+    fn confirm_unchanged(&mut self) -> Result<(), Error> {
+        let grant = self.unconfirmed.take();
+        grant.map_or(Ok(()), |grant| self.writer.confirm(grant).map_err(convert))
     }
 
     fn unlock(&mut self) {

@@ -43,9 +43,6 @@ impl std::error::Error for Error {}
 
 /// One SQLite connection's access to one replicated database.
 pub trait Source: Send {
-    /// Chooses what [`pin`](Self::pin) takes for the latest version. Called between transactions.
-    fn set_reads(&mut self, _reads: Reads) {}
-
     /// Says whether the connection has attached databases. Called before it asks for the lock.
     fn set_has_attached(&mut self, _has_attached: bool) {}
 
@@ -78,9 +75,19 @@ pub trait Source: Send {
     ) -> Result<VersionId, Error>;
 
     /// Whether a `COMMIT` that was not done leaves its transaction open, and reports `SQLITE_BUSY`.
-    /// Some drivers never notice that SQLite has rolled back.
+    /// Some drivers never notice that SQLite has rolled back. If not, the VFS lets their `ROLLBACK` succeed instead, for
+    /// which it takes over the connection's trace callback.
     fn keeps_failed_commit_open(&self) -> bool {
         true
+    }
+
+    /// Reports that this error has cost the connection its trace callback.
+    fn trace_replaced(&self, _error: &Error) {}
+
+    /// Decides on a statement that would return rows before it commits. Called before it takes the lock, perhaps twice,
+    /// with `?` in place of its literals.
+    fn allow_returning(&self, _sql: &str) -> Result<(), Error> {
+        Ok(())
     }
 
     /// Reports a commit that has failed, here or before it got here. Some drivers ignore its result.
@@ -93,6 +100,12 @@ pub trait Source: Send {
         Ok(())
     }
 
+    /// Follows [`end_unchanged`](Self::end_unchanged) if the transaction commits. Fails unless its version is known to
+    /// have been the latest. A rollback does not wait for that.
+    fn confirm_unchanged(&mut self) -> Result<(), Error> {
+        Ok(())
+    }
+
     /// Gives up the lock or the position in the queue, if any, and keeps the pin.
     fn unlock(&mut self);
 
@@ -100,25 +113,25 @@ pub trait Source: Send {
     fn release(&mut self);
 }
 
-/// A parameter of a URI.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Parameter {
-    /// Its name.
-    pub name: String,
-    /// Its value. If the name is repeated, SQLite takes the first.
-    pub value: String,
-    /// The value as a boolean, if SQLite can read it as one.
-    pub flag: Option<bool>,
+/// What a connection's URI has set, to override the provider's defaults.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Parameters {
+    /// `dq_reads`
+    pub reads: Option<Reads>,
+    /// `dq_immediate`
+    pub is_immediate: Option<bool>,
+    /// `dq_group_commit`
+    pub has_group_commit: Option<bool>,
 }
 
 /// Creates the sources of a VFS.
 pub trait Provider: Send + Sync + 'static {
     /// Returns a source for a new connection to `database`. The source should connect lazily.
-    fn open(&self, database: &str) -> Result<Box<dyn Source>, Error>;
+    fn open(&self, database: &str, parameters: Parameters) -> Result<Box<dyn Source>, Error>;
 
-    /// Like [`open`](Self::open), with the parameters of the connection's URI.
-    fn open_with(&self, database: &str, _: &[Parameter]) -> Result<Box<dyn Source>, Error> {
-        self.open(database)
+    /// Whether the URI parameter `dq_group_commit` has any effect.
+    fn supports_group_commit(&self) -> bool {
+        false
     }
 
     /// The default of the URI parameter `dq_immediate`: whether every explicit transaction takes the
@@ -134,4 +147,7 @@ pub trait Provider: Send + Sync + 'static {
 
     /// Reports why a file was not opened. There is no connection yet that could be asked.
     fn refused(&self, _error: &Error) {}
+
+    /// Reports a URI parameter that has no effect.
+    fn ignored(&self, _message: &str) {}
 }

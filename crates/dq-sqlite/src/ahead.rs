@@ -78,6 +78,10 @@ impl Ahead {
             self.id = Some(id);
             self.pages.extend(changed);
         }
+        // Writers that read first never call `latest`, which drops what the node has applied.
+        if self.pages.len() > AHEAD_PAGES_MAX {
+            *self = Ahead::default();
+        }
     }
 }
 
@@ -117,6 +121,19 @@ mod tests {
                 let granted = ahead.grant(history[applied].clone(), id_of(&next), changed);
                 assert!(granted.unwrap().pages().eq(next.pages()));
             }
+        }
+    }
+
+    #[test]
+    fn overlay_stays_bounded_without_grants() {
+        let page = Page::copy_from(&[1]);
+        let mut ahead = Ahead::default();
+        let mut base = id_of(&ahead.latest(Version::from_pages(1, [page.clone()])));
+        for page_count in 2..2 * AHEAD_PAGES_MAX as u32 {
+            let id = VersionId { page_count, ..base };
+            ahead.commit(base, id, Pages::from([(PageNo(page_count), page.clone())]));
+            assert!(ahead.pages.len() <= AHEAD_PAGES_MAX);
+            base = id;
         }
     }
 

@@ -32,6 +32,7 @@
 //! logged as an error, through the `log` crate.
 
 mod ahead;
+mod mutex;
 mod options;
 mod source;
 mod turns;
@@ -40,7 +41,6 @@ mod writers;
 use std::ffi::{c_char, c_int};
 use std::ptr;
 use std::sync::atomic::{AtomicPtr, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use dq_server::Node;
 pub use dq_sqlite_vfs::Error;
@@ -109,8 +109,4 @@ fn api_routines() -> Result<*const sqlite::sqlite3_api_routines, Error> {
 
 fn convert(error: dq_client::pages::PageError) -> Error {
     Error::new(error.code, error.message)
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

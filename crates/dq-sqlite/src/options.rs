@@ -1,10 +1,9 @@
-//! The settings of a VFS, and the URI parameters that override them.
+//! The settings of a VFS.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use dq_server::Node;
-use dq_sqlite_vfs::Parameter;
-use libsqlite3_sys::SQLITE_CANTOPEN;
 
 use crate::source::NodeProvider;
 use crate::{Error, Reads, api_routines};
@@ -18,22 +17,36 @@ use crate::{Error, Reads, api_routines};
 /// # let node = dq_server::Node::builder(dir.path()).address(address).start()?;
 /// use dq_sqlite::{Options, Reads};
 ///
-/// Options::new().group_commit(true).immediate(true).reads(Reads::Local).register(&node)?;
+/// Options::new().strict_returning(true).group_commit(true).immediate(true).reads(Reads::Local).register(&node)?;
 /// let writer = rusqlite::Connection::open("file:notes?vfs=dq")?;
 /// let current = rusqlite::Connection::open("file:notes?vfs=dq&mode=ro&dq_reads=linearizable")?;
 /// # Ok(())
 /// # }
 /// ```
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[must_use = "the options take effect when they are registered"]
 pub struct Options {
     pub(crate) reads: Reads,
     pub(crate) is_immediate: bool,
     pub(crate) has_group_commit: bool,
+    pub(crate) is_returning_strict: bool,
+    pub(crate) timeout: Duration,
+}
+
+impl Default for Options {
+    fn default() -> Options {
+        Options {
+            reads: Reads::default(),
+            is_immediate: false,
+            has_group_commit: false,
+            is_returning_strict: false,
+            timeout: Duration::from_secs(30),
+        }
+    }
 }
 
 impl Options {
-    /// Returns the defaults: linearizable reads, deferred transactions, and no group commit.
+    /// Returns the defaults: linearizable reads, deferred transactions, no group commit, and a timeout of 30 s.
     pub fn new() -> Options {
         Options::default()
     }
@@ -50,7 +63,8 @@ impl Options {
     /// Makes every `BEGIN` take the write lock at its first read. The URI parameter is `dq_immediate`.
     ///
     /// A transaction that reads and then writes will wait for other writers instead of failing with `SQLITE_BUSY`.
-    /// Transactions that only read wait too, unless their connection is read-only.
+    /// Transactions that only read wait too, and hold the lock, unless their connection was opened read-only or has set
+    /// `PRAGMA query_only`.
     pub fn immediate(mut self, on: bool) -> Options {
         self.is_immediate = on;
         self
@@ -70,6 +84,28 @@ impl Options {
         self
     }
 
+    /// Refuses a statement with `RETURNING` outside a transaction, with code 3 (`SQLITE_PERM`), and logs what to write
+    /// instead. Without this option, each such statement is logged once, as a warning.
+    ///
+    /// SQLite returns its rows before it commits. sqlx's `fetch_one`, rusqlite's `query_row` and Diesel's `get_result`
+    /// then ignore a commit that fails, so after a fault they report a row that was never stored. Fetching all rows is
+    /// safe, but is refused too, because dq cannot know in advance that the caller will.
+    pub fn strict_returning(mut self, on: bool) -> Options {
+        self.is_returning_strict = on;
+        self
+    }
+
+    /// Sets how long a statement waits for the cluster before it fails. The default is 30 s.
+    ///
+    /// It limits each wait: for a read to be confirmed, for a leader, and for a commit. The time for which another writer
+    /// holds the lock counts towards the connection's busy timeout instead. A commit that runs out of time can fail with
+    /// [`OUTCOME_UNKNOWN`](crate::OUTCOME_UNKNOWN), so allow a few seconds for a failover.
+    pub fn timeout(mut self, timeout: Duration) -> Options {
+        // `Duration::MAX` cannot be added to a time.
+        self.timeout = timeout.min(Duration::from_secs(u32::MAX.into()));
+        self
+    }
+
     /// Like [`register`](crate::register), with these options.
     ///
     /// # Errors
@@ -86,24 +122,5 @@ impl Options {
         let provider = Arc::new(NodeProvider::new(node.readers().clone(), self));
         // SAFETY: the table is a static of the linked SQLite.
         unsafe { dq_sqlite_vfs::register(api_routines()?.cast(), vfs, provider) }
-    }
-
-    /// Returns the options of a connection with these URI parameters.
-    pub(crate) fn overridden(mut self, parameters: &[Parameter]) -> Result<Options, Error> {
-        for Parameter { name, value, flag } in parameters {
-            let invalid = |why: String| Error::new(SQLITE_CANTOPEN, format!("{name} {why}"));
-            let flag = || flag.ok_or_else(|| invalid(format!("must be 1 or 0, not {value:?}")));
-            match name.as_str() {
-                "dq_reads" => self.reads = value.parse().map_err(invalid)?,
-                "dq_immediate" => self.is_immediate = flag()?,
-                "dq_group_commit" => self.has_group_commit = flag()?,
-                // As in SQLite, an unknown name does not fail the open, since the program may read the parameter itself.
-                _ if name.starts_with("dq_") => log::error!(
-                    "the URI parameter {name} is ignored: dq knows dq_reads, dq_immediate and dq_group_commit"
-                ),
-                _ => {}
-            }
-        }
-        Ok(self)
     }
 }

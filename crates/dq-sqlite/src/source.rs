@@ -1,25 +1,28 @@
 //! The page source of a connection in a node's process: local versions for reading, and the leader for writing.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, Weak};
+mod databases;
+mod returning;
+
+use std::sync::Arc;
 use std::time::Duration;
 
-use dq_client::pages::{PageSession, VersionId};
+use dq_client::pages::{PageSession, Unconfirmed, VersionId};
 use dq_server::internals::Readers;
 use dq_server::reader::pages::{PageReader, PinnedVersion};
-use dq_sqlite_vfs::{Error, PAGE_SIZE, Parameter, Pinned, Provider, Source};
+use dq_sqlite_vfs::{Error, PAGE_SIZE, Parameters, Pinned, Provider, Source};
 use dq_vfs::Version;
 
+use self::databases::Database;
+use self::returning::Warnings;
 use crate::turns::{Change, Writer};
 use crate::writers::{Finished, Grant, Writers};
-use crate::{Options, Reads, convert, lock};
+use crate::{NOT_DONE, Options, Reads, convert};
 
 /// Opens the databases of a node.
 pub(crate) struct NodeProvider {
     readers: Readers,
     options: Options,
-    /// By database and kind of reads. The two kinds are kept apart, because the leader confirms only one's grants.
-    writers: Mutex<BTreeMap<(String, &'static str), Weak<Writers>>>,
+    warnings: Arc<Warnings>,
 }
 
 impl NodeProvider {
@@ -27,44 +30,45 @@ impl NodeProvider {
         NodeProvider {
             readers,
             options,
-            writers: Mutex::default(),
+            warnings: Arc::default(),
         }
     }
 }
 
 impl Provider for NodeProvider {
-    fn open(&self, database: &str) -> Result<Box<dyn Source>, Error> {
-        self.open_with(database, &[])
-    }
-
-    fn open_with(
-        &self,
-        database: &str,
-        parameters: &[Parameter],
-    ) -> Result<Box<dyn Source>, Error> {
-        let options = self.options.overridden(parameters)?;
-        let (local, client) = self.readers.open_pages(database).map_err(convert)?;
-        let (mut all, key) = (
-            lock(&self.writers),
-            (database.to_owned(), options.reads.name()),
-        );
-        let writers = all.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let writers = Arc::new(Writers::new(client, database, options.reads));
-            all.retain(|_, other| other.strong_count() > 0);
-            all.insert(key, Arc::downgrade(&writers));
-            writers
-        });
+    fn open(&self, name: &str, parameters: Parameters) -> Result<Box<dyn Source>, Error> {
+        let options = Options {
+            reads: parameters.reads.unwrap_or(self.options.reads),
+            has_group_commit: parameters
+                .has_group_commit
+                .unwrap_or(self.options.has_group_commit),
+            ..self.options
+        };
+        let (local, client) = self.readers.open_pages(name).map_err(convert)?;
+        let (database, writers) = Database::open(name, options, &local, client);
         Ok(Box::new(NodeSource {
             id: writers.add_connection(),
+            database,
             writers,
-            has_group_commit: options.has_group_commit,
+            options,
+            warnings: self.warnings.clone(),
             joins: false,
             local,
             leader: None,
             is_remote: false,
             stage: Stage::Reading,
             history: None,
+            last_remote: None,
+            unconfirmed: None,
         }))
+    }
+
+    fn supports_group_commit(&self) -> bool {
+        true
+    }
+
+    fn ignored(&self, message: &str) {
+        log::warn!("{message}");
     }
 
     fn is_immediate(&self) -> bool {
@@ -78,10 +82,12 @@ impl Provider for NodeProvider {
 }
 
 struct NodeSource {
+    database: Arc<Database>,
     writers: Arc<Writers>,
     id: Writer,
-    has_group_commit: bool,
-    /// Whether the next transaction takes part in a turn.
+    options: Options,
+    warnings: Arc<Warnings>,
+    /// Whether the next transaction may commit together with others.
     joins: bool,
     local: PageReader,
     /// The session with which the transaction holds the lock alone, or reads from the leader.
@@ -91,6 +97,10 @@ struct NodeSource {
     stage: Stage,
     /// The history of the last version that was pinned.
     history: Option<u64>,
+    /// That version, if it was the leader's.
+    last_remote: Option<VersionId>,
+    /// The grant of the last write that changed nothing.
+    unconfirmed: Option<Unconfirmed>,
 }
 
 /// What a connection has to do with the other writers of its process.
@@ -109,7 +119,9 @@ impl NodeSource {
             return Ok(());
         }
         let watermark = self.writers.client.watermark();
-        self.local.await_watermark(watermark).map_err(convert)
+        self.local
+            .await_watermark(watermark, self.options.timeout)
+            .map_err(convert)
     }
 
     fn session(&mut self) -> &mut PageSession {
@@ -117,11 +129,29 @@ impl NodeSource {
     }
 
     fn adopt(&mut self, version: VersionId, history: Option<u64>) -> Pinned {
+        self.last_remote = None;
         let before = std::mem::replace(&mut self.history, history);
         Pinned {
             version,
             is_descendant: history.is_some() && history == before,
         }
+    }
+
+    /// Pins the leader's version, and learns whether it descends from the last one. If each version seemed unrelated,
+    /// SQLite would find another schema cookie at every attempt to run a statement, and give up.
+    fn pin_remote(&mut self) -> Result<Pinned, Error> {
+        let known = self.last_remote.or_else(|| {
+            let latest = PinnedVersion::from(&self.writers.latest(&self.local));
+            (self.history == Some(latest.history)).then_some(latest.id)
+        });
+        let update = self.session().pin(known).map_err(convert)?;
+        let (version, is_descendant) = (update.version, update.changes.is_some());
+        self.history = self.history.filter(|_| is_descendant);
+        (self.is_remote, self.last_remote) = (true, Some(version));
+        Ok(Pinned {
+            version,
+            is_descendant,
+        })
     }
 
     fn pin_granted(&mut self, version: Version) -> Pinned {
@@ -160,35 +190,36 @@ impl NodeSource {
 impl Source for NodeSource {
     /// Such a connection could copy pending rows to another database, whose commit a lost group cannot stop.
     fn set_has_attached(&mut self, has_attached: bool) {
-        self.joins = self.has_group_commit && !has_attached;
+        self.joins = self.options.has_group_commit && !has_attached;
     }
 
     fn pin(&mut self) -> Result<Pinned, Error> {
+        self.local.check_running().map_err(convert)?;
+        self.database.await_holder(self.options.timeout)?;
         if self.local.is_left_behind() {
-            let version = self.session().pin(None).map_err(convert)?.version;
-            self.is_remote = true;
-            return Ok(self.adopt(version, None));
+            return self.pin_remote();
         }
         let PinnedVersion { id, history } = if self.writers.reads == Reads::Local {
             self.catch_up()?;
             self.local.pin_local()
         } else {
-            self.local.pin().map_err(convert)?
+            self.local.pin(self.options.timeout).map_err(convert)?
         };
         Ok(self.adopt(id, Some(history)))
     }
 
     fn lock(&mut self, wait: Duration) -> Result<Option<Pinned>, Error> {
+        self.local.check_running().map_err(convert)?;
         if self.stage != Stage::Queued {
             self.catch_up()?;
             self.writers.enqueue(self.id, self.joins);
         }
         self.stage = Stage::Reading;
-        let Some(grant) = (self.writers).lock(self.id, self.joins, wait, &self.local)? else {
+        let Some(grant) = (self.writers).lock(self.id, wait, &self.local)? else {
             self.stage = Stage::Queued;
             return Ok(None);
         };
-        Ok(Some(match grant {
+        let pinned = match grant {
             Grant::Turn(version) => {
                 self.stage = Stage::InTurn;
                 self.pin_granted(version)
@@ -200,12 +231,29 @@ impl Source for NodeSource {
             Grant::Remote(session, version, history) => {
                 (self.leader, self.is_remote) = (Some(session), true);
                 self.local.follow(version);
-                self.adopt(version, history)
+                // The grant only relates the version to this node's, which may be older than the leader remembers.
+                if history.is_none() && self.last_remote.is_some() {
+                    let pinned = self.pin_remote()?;
+                    if pinned.version != version {
+                        return Err(Error::new(
+                            NOT_DONE,
+                            "the write lock was lost before the transaction began",
+                        ));
+                    }
+                    pinned
+                } else {
+                    let pinned = self.adopt(version, history);
+                    self.last_remote = Some(version);
+                    pinned
+                }
             }
-        }))
+        };
+        self.local.check_running().map_err(convert)?;
+        Ok(Some(pinned))
     }
 
     fn upgrade(&mut self, base: VersionId) -> Result<(), Error> {
+        self.local.check_running().map_err(convert)?;
         // A turn of this process holds the lock like any other writer, so only the leader has to be asked.
         let upgraded = self.session().upgrade(base).map_err(convert);
         upgraded.inspect_err(|_| self.unlock_session())?;
@@ -251,9 +299,25 @@ impl Source for NodeSource {
         Ok(version)
     }
 
-    /// This crate's API promises [`crate::NOT_DONE`], from which the Rust drivers recover.
+    /// This crate's API promises [`NOT_DONE`].
     fn keeps_failed_commit_open(&self) -> bool {
         false
+    }
+
+    fn trace_replaced(&self, error: &Error) {
+        log::warn!(
+            "a transaction on the database {:?} has failed: {error}. To let its ROLLBACK succeed, dq has removed the \
+             connection's trace callback, if it had one",
+            self.writers.database
+        );
+    }
+
+    fn allow_returning(&self, sql: &str) -> Result<(), Error> {
+        if self.options.is_returning_strict {
+            return Err(returning::refuse(sql));
+        }
+        self.warnings.warn(sql);
+        Ok(())
     }
 
     fn commit_failed(&self, error: &Error) {
@@ -265,8 +329,19 @@ impl Source for NodeSource {
 
     fn end_unchanged(&mut self) -> Result<(), Error> {
         let result = self.leave_turn(None);
+        // In a turn, only the writer that takes the session over can have run on an unconfirmed grant.
+        self.unconfirmed = self.leader.as_ref().and_then(PageSession::unconfirmed);
         self.unlock_session();
         result.map(drop)
+    }
+
+    fn confirm_unchanged(&mut self) -> Result<(), Error> {
+        let Some(grant) = self.unconfirmed.take() else {
+            return Ok(());
+        };
+        let result = self.session().confirm(grant);
+        self.unlock_session();
+        result.map_err(convert)
     }
 
     fn unlock(&mut self) {
@@ -290,5 +365,6 @@ impl Drop for NodeSource {
     fn drop(&mut self) {
         self.release();
         self.writers.remove_connection(self.id);
+        self.database.linger();
     }
 }

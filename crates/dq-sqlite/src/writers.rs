@@ -7,23 +7,26 @@ use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use dq_client::pages::{NumberedPage, PageClient, PageSession, Update, VersionId};
+use dq_client::pages::{NumberedPage, OwnNode, PageClient, PageSession, Update, VersionId};
 use dq_server::reader::pages::{PageReader, PinnedVersion};
 use dq_vfs::{PAGE_SIZE, Page, PageNo, Version};
 
 use crate::ahead::{AHEAD_PAGES_MAX, Ahead, Pages, copy, id_of};
+use crate::mutex::lock;
 use crate::turns::{Admission, Change, Commit, Step, TURN_PAGES, Turns, Writer};
-use crate::{Error, Reads, convert, lock};
+use crate::{Error, NOT_DONE, Options, Reads, convert};
 
-/// How many missing pages are fetched in one round trip, and in all for each writer that waits. Beyond that, it is cheaper
-/// to read only those that a transaction needs.
+/// How many missing pages are fetched in one round trip, and in all for each writer that waits, on top of what a grant
+/// can bring. Beyond that, it is cheaper to read only those that a transaction needs.
 const FETCH_PAGES: usize = 256;
 
-/// What the connections to one database share, if they have the same kind of reads.
+/// What the connections to one database share, if they have the same kind of reads and the same timeout.
 pub(crate) struct Writers {
     pub(crate) client: PageClient,
     pub(crate) database: String,
     pub(crate) reads: Reads,
+    pub(crate) timeout: Duration,
+    node: Arc<dyn OwnNode>,
     state: Mutex<State>,
     ahead: Mutex<Ahead>,
     idle: Mutex<Vec<PageSession>>,
@@ -34,6 +37,14 @@ struct State {
     /// One for each connection, so that passing the lock on wakes one thread.
     signals: BTreeMap<Writer, Arc<Condvar>>,
     next_id: Writer,
+}
+
+impl State {
+    fn add_signal(&mut self) -> Writer {
+        self.next_id += 1;
+        self.signals.insert(self.next_id, Arc::default());
+        self.next_id
+    }
 }
 
 /// A session that has the lock, or a place in its queue.
@@ -70,11 +81,18 @@ pub(crate) enum Finished {
 }
 
 impl Writers {
-    pub(crate) fn new(client: PageClient, database: &str, reads: Reads) -> Writers {
+    pub(crate) fn new(
+        client: PageClient,
+        node: Arc<dyn OwnNode>,
+        database: &str,
+        options: Options,
+    ) -> Writers {
         Writers {
             client,
             database: database.to_owned(),
-            reads,
+            reads: options.reads,
+            timeout: options.timeout,
+            node,
             state: Mutex::new(State {
                 turns: Turns::new(),
                 signals: BTreeMap::new(),
@@ -86,10 +104,7 @@ impl Writers {
     }
 
     pub(crate) fn add_connection(&self) -> Writer {
-        let state = &mut *self.state();
-        state.next_id += 1;
-        state.signals.insert(state.next_id, Arc::default());
-        state.next_id
+        self.state().add_signal()
     }
 
     pub(crate) fn remove_connection(&self, id: Writer) {
@@ -102,6 +117,8 @@ impl Writers {
         idle.unwrap_or_else(|| {
             let mut session = self.client.writer(&self.database);
             session.set_reads(self.reads);
+            session.set_timeout(self.timeout);
+            session.set_own_node(self.node.clone());
             session
         })
     }
@@ -112,6 +129,28 @@ impl Writers {
         lock(&self.idle).push(session);
     }
 
+    /// Holds a read back for as long as [`Turns::hold_read`] says.
+    pub(crate) fn await_holder(&self, timeout: Duration) -> Result<(), Error> {
+        let mut state = self.state();
+        if !state.turns.has_holder_ahead() {
+            return Ok(());
+        }
+        // The reader's connection may belong to other writers.
+        let (id, until) = (state.add_signal(), Instant::now() + timeout);
+        state.turns.hold_read(id);
+        while state.turns.is_read_held(id) && Instant::now() < until {
+            state = self.wait(state, id, Some(until));
+        }
+        state.signals.remove(&id);
+        if state.turns.is_read_held(id) {
+            let message = format!(
+                "the read has waited {timeout:?} for the cluster to store this process's pending commits"
+            );
+            return Err(Error::new(NOT_DONE, message));
+        }
+        Ok(())
+    }
+
     pub(crate) fn enqueue(&self, id: Writer, joins: bool) {
         self.state().turns.enqueue(id, joins);
     }
@@ -120,7 +159,6 @@ impl Writers {
     pub(crate) fn lock(
         &self,
         id: Writer,
-        joins: bool,
         wait: Duration,
         local: &PageReader,
     ) -> Result<Option<Grant>, Error> {
@@ -147,7 +185,7 @@ impl Writers {
                     let waiting = state.turns.waiting();
                     drop(state);
                     let version = self.complete(&mut link, &update, waiting, local);
-                    return Ok(Some(self.start(id, joins, link, &update, version)));
+                    return Ok(Some(self.start(id, link, &update, version)));
                 }
                 Ok(Some(_)) => state.turns.keep_place(id, link),
                 Ok(None) => {
@@ -164,7 +202,8 @@ impl Writers {
         }
     }
 
-    fn latest(&self, local: &PageReader) -> Version {
+    /// Returns the latest committed version of which this process has every page.
+    pub(crate) fn latest(&self, local: &PageReader) -> Version {
         lock(&self.ahead).latest(local.applied())
     }
 
@@ -190,7 +229,7 @@ impl Writers {
                 .map(|(number, _)| *number)
                 .filter(|it| *it <= kept);
             let needed = outdated.chain((kept..granted.page_count).map(|index| index + 1));
-            let most = (FETCH_PAGES * waiting).min(AHEAD_PAGES_MAX);
+            let most = (2 * TURN_PAGES + FETCH_PAGES * waiting).min(AHEAD_PAGES_MAX);
             let missing = needed.filter(|number| !changed.contains_key(&PageNo(*number)));
             let missing = Vec::from_iter(missing.take(most + 1));
             if missing.len() > most {
@@ -208,17 +247,11 @@ impl Writers {
     }
 
     /// Uses a grant, for a turn if possible.
-    fn start(
-        &self,
-        id: Writer,
-        joins: bool,
-        link: Link,
-        update: &Update,
-        version: Option<Version>,
-    ) -> Grant {
+    fn start(&self, id: Writer, link: Link, update: &Update, version: Option<Version>) -> Grant {
+        let is_confirmed = link.session.unconfirmed().is_none();
         let (grant, turn) = match version {
-            Some(head) if joins && link.session.can_keep_lock() => {
-                (Grant::Turn(head.clone()), Some((link, head)))
+            Some(head) if link.session.can_keep_lock() => {
+                (Grant::Turn(head.clone()), Some((link, head, is_confirmed)))
             }
             Some(version) => (Grant::Alone(link.session, version), None),
             None => {
@@ -283,7 +316,8 @@ impl Writers {
         }
     }
 
-    fn send(&self, session: &mut PageSession, commit: Commit) -> Result<(), Error> {
+    /// Commits a group. Returns whether the session still has the lock.
+    fn send(&self, session: &mut PageSession, commit: Commit) -> Result<bool, Error> {
         let pages = Vec::from_iter(commit.pages.iter().map(|(no, page)| (no.0, page.bytes())));
         let result = if commit.keeps_lock {
             session.commit_and_keep(commit.base, commit.page_count, &pages)
@@ -292,7 +326,7 @@ impl Writers {
         };
         let version = result.map_err(convert)?;
         lock(&self.ahead).commit(commit.base, version, commit.pages);
-        Ok(())
+        Ok(session.can_keep_lock())
     }
 
     /// Records a commit that a writer has sent by itself, so that the next grant need not bring its pages back.
@@ -356,6 +390,9 @@ impl Drop for Locked<'_> {
             return;
         };
         let State { turns, signals, .. } = &mut *state;
+        if cfg!(debug_assertions) && !std::thread::panicking() {
+            turns.assert_invariants();
+        }
         let woken = turns
             .woken
             .drain(..)

@@ -3,20 +3,20 @@
 //! Pages are read from this node's memory, and confirmed like the queries of a [`Reader`](super::Reader). The write lock
 //! and commits go through a session with the leader, wherever it is.
 
+pub(super) mod follower;
+
 use std::sync::Arc;
 use std::time::Duration;
 
-use dq_client::pages::{PageClient, PageError, VersionId, Watermark};
+use dq_client::pages::{OwnNode, PageClient, PageError, VersionId, Watermark};
 use dq_vfs::{PAGE_SIZE, PageNo, Version};
+use dq_wire::request::FollowerState;
 
 use super::Readers;
 use super::mail::ReaderMail;
 use super::shared::{Database, ReaderPin, Shared};
 use crate::error::{NOT_LEADER, Refusal, SNAPSHOT_TOO_OLD};
 use crate::node::databases::change_log::{canonical, version_id};
-
-/// How long a transaction waits for a leader before it starts.
-const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Reads pages of one database for one SQLite connection.
 #[derive(Debug)]
@@ -55,6 +55,13 @@ impl From<&Refusal> for PageError {
     }
 }
 
+impl OwnNode for Shared {
+    fn follower_state(&self) -> Option<FollowerState> {
+        // After a stop, the node may have been started again, and have voted.
+        self.follower.get().filter(|_| self.check_running().is_ok())
+    }
+}
+
 impl Readers {
     /// Opens a database for page access, and returns its local reader and the client that reaches the leader.
     ///
@@ -80,6 +87,19 @@ impl Readers {
 }
 
 impl PageReader {
+    /// Returns what lets a session state this node's term. While it exists, no other node has its address in memory.
+    pub fn node(&self) -> Arc<dyn OwnNode> {
+        self.shared.clone()
+    }
+
+    /// Checks that the node is running.
+    ///
+    /// # Errors
+    /// It has stopped.
+    pub fn check_running(&self) -> Result<(), PageError> {
+        Ok(self.shared.check_running()?)
+    }
+
     /// Returns whether this node's data is no longer kept current, so that pages have to come from the leader.
     pub fn is_left_behind(&self) -> bool {
         self.shared.is_left_behind()
@@ -89,10 +109,10 @@ impl PageReader {
     ///
     /// # Errors
     /// No leader confirms the version in time, the leader runs C dqlite, or the node has stopped.
-    pub fn pin(&mut self) -> Result<PinnedVersion, PageError> {
+    pub fn pin(&mut self, timeout: Duration) -> Result<PinnedVersion, PageError> {
         self.shared.check_running()?;
-        let confirmed = self.shared.confirm(Duration::ZERO, TIMEOUT);
-        confirmed.map_err(unconfirmed)?;
+        let confirmed = self.shared.confirm(Duration::ZERO, timeout);
+        confirmed.map_err(|error| unconfirmed(error, timeout))?;
         Ok(self.pin_local())
     }
 
@@ -100,11 +120,15 @@ impl PageReader {
     ///
     /// # Errors
     /// As [`PageReader::pin`], but a node that has done so needs no leader.
-    pub fn await_watermark(&self, watermark: &Watermark) -> Result<(), PageError> {
+    pub fn await_watermark(
+        &self,
+        watermark: &Watermark,
+        timeout: Duration,
+    ) -> Result<(), PageError> {
         self.shared.check_running()?;
         watermark
-            .read(|seen| Ok((self.shared.catch_up(seen, TIMEOUT)?, ())))
-            .map_err(unconfirmed)
+            .read(|seen| Ok((self.shared.catch_up(seen, timeout)?, ())))
+            .map_err(|error| unconfirmed(error, timeout))
     }
 
     /// Returns this node's committed version, without pinning it.
@@ -171,12 +195,12 @@ impl PageReader {
     }
 }
 
-fn unconfirmed(error: dq_client::Error) -> PageError {
+fn unconfirmed(error: dq_client::Error, timeout: Duration) -> PageError {
     match error.kind() {
         dq_client::ErrorKind::NoLeader => PageError {
             code: NOT_LEADER.code as i32,
             message: format!(
-                "no leader has confirmed within {TIMEOUT:?} that this node's data is current: check that a \
+                "no leader has confirmed within {timeout:?} that this node's data is current: check that a \
                      majority is running, and that this node is not a spare"
             ),
         },

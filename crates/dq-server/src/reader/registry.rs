@@ -343,6 +343,11 @@ impl ReaderRegistry {
         self.shared.confirm_no_later_than(time);
     }
 
+    /// Publishes the node's term, at the same moment.
+    pub(crate) fn set_follower_state(&self, state: Option<dq_wire::request::FollowerState>) {
+        self.shared.follower.set(state);
+    }
+
     /// Sets the end of that lease, once all outputs have been executed.
     pub(crate) fn confirm_until(&self, time: u64) {
         self.shared.confirm_until(time);

@@ -25,6 +25,7 @@ use dq_vfs::{InterruptHandle, Version, Vfs};
 use super::allowance::Allowance;
 use super::connection::Connection;
 use super::mail::ReaderMail;
+use super::pages::follower::PublishedState;
 use super::pools::ClusterView;
 use super::registry::{ConfirmationReceiver, ConfirmationSender};
 #[cfg(feature = "tokio")]
@@ -55,6 +56,7 @@ pub(crate) struct Shared {
     stopped: OnceLock<String>,
     /// A channel whose sender is dropped then.
     stop_signal: (Mutex<Option<Sender<()>>>, Receiver<()>),
+    pub(super) follower: PublishedState,
     pub(super) cluster: ArcSwap<ClusterView>,
     pub(super) slow_log: Option<SlowLog>,
     /// Admits the calls of the node's pools.
@@ -179,6 +181,7 @@ impl Shared {
             is_left_behind: AtomicBool::new(false),
             stopped: OnceLock::new(),
             stop_signal: (Mutex::new(Some(running)), stopped),
+            follower: PublishedState::default(),
             cluster: ArcSwap::default(),
             slow_log: settings.slow_statement_ms.map(|ms| SlowLog {
                 from: Duration::from_millis(ms),

@@ -1,7 +1,7 @@
 //! The part of SQLite's ABI that the VFS uses, from `sqlite3.h` and `sqlite3ext.h`.
 
 use crate::{Error, codes};
-use std::ffi::{CString, c_char, c_int, c_void};
+use std::ffi::{CString, c_char, c_int, c_uint, c_void};
 
 /// 3.39 added `sqlite3_db_name`.
 const OLDEST_VERSION: c_int = 3_039_000;
@@ -16,6 +16,8 @@ pub(super) const TXN_WRITE: c_int = 2;
 pub(super) const SHM_LOCK: c_int = 2;
 pub(super) const SHM_SHARED: c_int = 4;
 pub(super) const IOCAP_POWERSAFE_OVERWRITE: c_int = 0x1000;
+pub(super) const TRACE_STMT: c_uint = 1;
+pub(super) const FCNTL_FILE_POINTER: c_int = 7;
 pub(super) const FCNTL_PRAGMA: c_int = 14;
 pub(super) const FCNTL_BUSYHANDLER: c_int = 15;
 pub(super) const FCNTL_COMMIT_PHASETWO: c_int = 22;
@@ -29,6 +31,9 @@ pub(super) type Statement = *mut c_void;
 pub(super) type Text = *const c_char;
 pub(super) type RowCallback =
     unsafe extern "C" fn(*mut c_void, c_int, *const Text, *const Text) -> c_int;
+type TraceCallback = unsafe extern "C" fn(c_uint, *const c_void, Statement, Text) -> c_int;
+/// `sqlite3_trace_v2`
+type SetTrace = unsafe extern "C" fn(Db, c_uint, Option<TraceCallback>, *const c_void) -> c_int;
 
 /// `sqlite3_file`
 #[repr(C)]
@@ -93,6 +98,8 @@ macro_rules! routines {
             address: usize,
             /// Whether errors stay out of SQLite's log.
             pub(super) is_quiet: bool,
+            /// `None` if SQLite was built with `SQLITE_OMIT_TRACE`.
+            pub(super) trace_v2: Option<SetTrace>,
             $(pub(super) $name: $type,)*
         }
 
@@ -106,6 +113,7 @@ macro_rules! routines {
                     Some(Api {
                         address: table.addr(),
                         is_quiet: false,
+                        trace_v2: table.add(214).cast::<Option<SetTrace>>().read(),
                         $($name: table.add($index).cast::<Option<$type>>().read()?,)*
                     })
                 }
@@ -117,9 +125,11 @@ macro_rules! routines {
 routines! {
     16 close: unsafe extern "C" fn(Db) -> c_int,
     22 column_count: unsafe extern "C" fn(Statement) -> c_int,
+    49 db_handle: unsafe extern "C" fn(Statement) -> Db,
     55 exec: unsafe extern "C" fn(Db, Text, Option<RowCallback>, *mut c_void, *mut *mut c_char) -> c_int,
     60 get_autocommit: unsafe extern "C" fn(Db) -> c_int,
     69 mprintf: unsafe extern "C" fn(Text, ...) -> *mut c_char,
+    127 file_control: unsafe extern "C" fn(Db, Text, c_int, *mut c_void) -> c_int,
     135 open_v2: unsafe extern "C" fn(Text, *mut Db, c_int, Text) -> c_int,
     141 vfs_find: unsafe extern "C" fn(Text) -> *mut RawVfs,
     142 vfs_register: unsafe extern "C" fn(*mut RawVfs, c_int) -> c_int,

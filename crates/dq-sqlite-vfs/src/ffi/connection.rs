@@ -1,7 +1,9 @@
 //! Queries about the connection that is calling the VFS, and its busy handler.
 
 use super::abi::{self, Api, Db, Text};
+use super::{file, rollback};
 use crate::database::{Connection, Statement};
+use dq_wire::sql::{begins_with, pattern, words};
 use std::cell::Cell;
 use std::ffi::{CStr, c_int, c_void};
 use std::hash::{DefaultHasher, Hasher};
@@ -118,6 +120,30 @@ impl Running<'_> {
 }
 
 impl Connection for Caller {
+    fn running_returning(&self) -> Option<String> {
+        self.find_running(|it| {
+            let sql =
+                (!it.is_read_only && it.has_columns).then(|| String::from_utf8_lossy(it.sql))?;
+            // PRAGMA, EXPLAIN and some forms of ALTER TABLE have columns too.
+            let returns = begins_with(&sql, &LOCKING_KEYWORDS)
+                && words(&sql).any(|word| word.eq_ignore_ascii_case("RETURNING"));
+            returns.then(|| pattern(&sql))
+        })
+    }
+
+    fn is_query_only(&self) -> bool {
+        // SAFETY: the connection is valid.
+        self.db()
+            .is_some_and(|db| unsafe { file::is_query_only(self.api, db) })
+    }
+
+    fn let_rollback_succeed(&self) {
+        if let Some(db) = self.db() {
+            // SAFETY: the connection is valid.
+            unsafe { rollback::expect(self.api, db) }
+        }
+    }
+
     fn running_write(&self) -> Option<Statement> {
         self.find_running(|it| {
             (!it.is_read_only).then(|| Statement {

@@ -3,7 +3,7 @@
 //! SQLite calls each method with a file that this module opened, and with pointers that are valid as
 //! `sqlite3_io_methods` documents. It never calls two methods of one database concurrently.
 
-use super::abi::{self, Api, IoMethods, RawFile, Text};
+use super::abi::{self, Api, Db, IoMethods, RawFile, Text};
 use super::catch;
 use super::connection::Caller;
 use crate::codes::{self, OK};
@@ -34,6 +34,8 @@ struct State {
     caller: Caller,
     database: RefCell<Database>,
     last_error: RefCell<String>,
+    /// Follows the pragma, since SQLite has no function that returns the setting.
+    is_query_only: Cell<bool>,
 }
 
 impl State {
@@ -47,7 +49,7 @@ impl State {
         let result = catch(panic_code, || match self.database.try_borrow_mut() {
             Ok(mut database) => {
                 is_consequence = database.has_write_failed();
-                method(&mut database)
+                method(&mut database).inspect_err(|error| database.failed(error, &self.caller))
             }
             Err(_) => Err(Error::new(
                 codes::MISUSE,
@@ -72,10 +74,39 @@ impl State {
         if name.eq_ignore_ascii_case(b"dq_error") {
             return Some(self.last_error.borrow().clone());
         }
+        if let Some(value) = value.filter(|_| name.eq_ignore_ascii_case(b"query_only")) {
+            self.is_query_only.set(is_true(value));
+        }
         let (_, only_mode) = [("journal_mode", "wal"), ("locking_mode", "normal")]
             .into_iter()
             .find(|(pragma, _)| name.eq_ignore_ascii_case(pragma.as_bytes()))?;
         (!value?.eq_ignore_ascii_case(only_mode.as_bytes())).then(|| only_mode.to_owned())
+    }
+}
+
+/// Reads the value of a boolean pragma.
+fn is_true(value: &[u8]) -> bool {
+    let mut digits = value.iter().take_while(|byte| byte.is_ascii_digit());
+    let is_word = |word: &&str| value.eq_ignore_ascii_case(word.as_bytes());
+    digits.any(|digit| *digit != b'0') || ["on", "yes", "true"].iter().any(is_word)
+}
+
+/// Returns whether a connection has set `PRAGMA query_only`, of which SQLite tells only its main database.
+///
+/// # Safety
+///
+/// `db` must be an open connection of this SQLite.
+pub(super) unsafe fn is_query_only(api: &Api, db: Db) -> bool {
+    let mut main: *mut RawFile = ptr::null_mut();
+    // SAFETY: SQLite answers this itself, with a file whose methods prove its type.
+    unsafe {
+        (api.file_control)(
+            db,
+            ptr::null(),
+            abi::FCNTL_FILE_POINTER,
+            (&raw mut main).cast(),
+        );
+        !main.is_null() && ptr::eq((*main).methods, &DATABASE) && state(main).is_query_only.get()
     }
 }
 
@@ -92,6 +123,7 @@ pub(super) unsafe fn open_database(
         caller: Caller::new(api, path),
         database: RefCell::new(database),
         last_error: RefCell::default(),
+        is_query_only: Cell::new(false),
     }));
     // SAFETY: the caller's promise.
     unsafe {

@@ -3,7 +3,9 @@
 mod abi;
 mod connection;
 mod file;
+mod rollback;
 pub(crate) mod self_test;
+mod uri;
 mod vfs;
 
 use crate::names::{Directory, Names};

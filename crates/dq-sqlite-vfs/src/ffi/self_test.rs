@@ -201,7 +201,7 @@ impl State {
 }
 
 impl Provider for Memory {
-    fn open(&self, _: &str) -> Result<Box<dyn Source>, Error> {
+    fn open(&self, _: &str, _: crate::Parameters) -> Result<Box<dyn Source>, Error> {
         Ok(Box::new(self.clone()))
     }
 }

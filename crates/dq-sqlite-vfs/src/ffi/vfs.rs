@@ -4,11 +4,11 @@
 //! as `sqlite3_vfs` documents.
 
 use super::abi::{self, Api, RawFile, RawVfs, Text};
-use super::{catch, connection, file, lock};
+use super::{catch, connection, file, lock, uri};
 use crate::codes::{self, OK};
 use crate::database::{Database, Locking};
 use crate::names::Names;
-use crate::{Error, Parameter, Provider};
+use crate::{Error, Provider};
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
@@ -180,10 +180,9 @@ impl Vfs {
             return refuse("a replicated database has no rollback journal");
         }
         // SAFETY: the path of a database carries its URI parameters.
-        let is_set = |parameter: &CStr, default: bool| unsafe {
-            (self.api.uri_boolean)(path, parameter.as_ptr(), default.into()) != 0
-        };
-        if is_set(c"immutable", false) || is_set(c"nolock", false) {
+        let is_set =
+            |parameter: &CStr| unsafe { (self.api.uri_boolean)(path, parameter.as_ptr(), 0) != 0 };
+        if is_set(c"immutable") || is_set(c"nolock") {
             return refuse("a replicated database cannot be opened with immutable or nolock");
         }
         if self.names.needs_uri_support(bytes) {
@@ -194,52 +193,23 @@ impl Vfs {
         };
         let provider = lock(&self.provider).clone();
         let name = &format!("{}{name}", provider.prefix());
+        // SAFETY: the path is that of a database.
+        let parameters = match unsafe { uri::parameters(&self.api, path, &*provider) } {
+            Ok(parameters) => parameters,
+            Err(why) => return refuse(&why),
+        };
         let locking = if flags & abi::OPEN_READWRITE == 0 {
             Locking::Never
-        } else if is_set(c"dq_immediate", provider.is_immediate()) {
+        } else if parameters.is_immediate.unwrap_or(provider.is_immediate()) {
             Locking::AtFirstRead
         } else {
             Locking::AtFirstWrite
         };
-        // SAFETY: the path is that of a database.
-        let parameters = unsafe { self.parameters(path) };
-        let mut source = provider.open_with(name, &parameters)?;
-        let reads = parameters.iter().find(|it| it.name == "dq_reads");
-        match reads.map(|it| it.value.parse()) {
-            Some(Ok(reads)) => source.set_reads(reads),
-            Some(Err(why)) => return refuse(&format!("dq_reads {why}")),
-            None => {}
-        }
-        let database = Database::new(source, locking);
+        let database = Database::new(provider.open(name, parameters)?, locking);
         self.names.prepare_stub(bytes, name)?;
         // SAFETY: the caller's promise, and the VFS asks for files of the necessary size.
         unsafe { file::open_database(&self.api, path, file, database) };
         Ok(true)
-    }
-
-    /// # Safety
-    ///
-    /// `path` must be the name of a database that SQLite passed to `xOpen`.
-    unsafe fn parameters(&self, path: Text) -> Vec<Parameter> {
-        let api = &self.api;
-        // SAFETY: such a path carries its URI parameters, whose names and values are C strings.
-        unsafe {
-            let text = |text: Text| CStr::from_ptr(text).to_string_lossy().into_owned();
-            let names = (0..).map(|index| (api.uri_key)(path, index));
-            let parameter = |name: Text| {
-                // SQLite returns the default for a value that it cannot read.
-                let flags = [0, 1].map(|default| (api.uri_boolean)(path, name, default) != 0);
-                Parameter {
-                    name: text(name),
-                    value: text((api.uri_parameter)(path, name)),
-                    flag: (flags[0] == flags[1]).then_some(flags[0]),
-                }
-            };
-            names
-                .take_while(|name| !name.is_null())
-                .map(parameter)
-                .collect()
-        }
     }
 }
 

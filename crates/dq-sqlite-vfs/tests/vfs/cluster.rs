@@ -137,7 +137,7 @@ impl Cluster {
 }
 
 impl Provider for Cluster {
-    fn open(&self, _: &str) -> Result<Box<dyn Source>, Error> {
+    fn open(&self, _: &str, _: dq_sqlite_vfs::Parameters) -> Result<Box<dyn Source>, Error> {
         let id = NEXT_ID.fetch_add(1, SeqCst);
         Ok(Box::new(Session {
             cluster: self.clone(),

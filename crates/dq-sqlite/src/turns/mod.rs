@@ -10,16 +10,23 @@
 //!
 //! One waiter at a time asks the leader for the lock. It can then name a recent version, and the grant has few pages.
 //!
-//! With group commit, a grant starts a *turn*, in which the waiters run one after another, each on the version of the one
-//! before. Those that have finished form a *group*, which is one commit to the leader. If a writer is still at work after
-//! a short pause, the group is sent without it, and keeps the lock for it.
+//! A grant starts a *turn*, in which the waiters run one after another. The turn serves everyone who was waiting when it
+//! began, as the leader's own queue would have. Otherwise a process would get one transaction for each long one of another.
 //!
-//! Invariants:
+//! With group commit, each runs on the version of the one before, and later arrivals are admitted for a short time. Those
+//! that have finished form a *group*, which is one commit to the leader. If a writer is still at work after a short pause,
+//! the group is sent without it, and keeps the lock for it. A writer without group commit is a group of its own, and the
+//! turn *pauses* before and after it until nothing is pending.
+//!
+//! Invariants, of which `invariants.rs` asserts those that show in the state:
 //! - A turn has at most one writer at work, one group that is gathering, and one in flight.
 //! - A writer that has run on a group returns only when that group's outcome is known, and fails if the group does.
 //! - A writer runs only on a version that the leader confirms after the writer has arrived, with a grant or by accepting
-//!   a group. The lock may have been lost since any earlier confirmation, and then its reads would be stale.
+//!   a group. The lock may have been lost since any earlier confirmation, and then its reads would be stale. The
+//!   exception is the first writer on an unconfirmed grant. If it changes nothing, it takes the session over, to confirm it.
+//! - A read that the writer at work may be waiting for sees everything that this writer has seen.
 
+mod invariants;
 #[cfg(test)]
 mod tests;
 
@@ -36,11 +43,12 @@ use crate::{Error, NOT_DONE};
 /// turn that makes progress would cost a second round of replication.
 const GATHER: Duration = Duration::from_millis(5);
 
-/// For how long a turn admits writers, so that other machines and dq's own clients get theirs.
+/// For how long a turn admits later arrivals, so that other machines and dq's own clients get theirs. A group waits
+/// no longer than this and one pause.
 const TURN: Duration = Duration::from_millis(25);
 
-/// A turn admits no more writers once it has changed this many pages. A larger transaction is committed alone, so that
-/// its refusal fails no other.
+/// A turn admits no later arrivals once it has changed this many pages, and a group no more members. A larger
+/// transaction is committed alone, so that its refusal fails no other.
 pub(crate) const TURN_PAGES: usize = 256;
 
 /// A request that takes this much longer than it may wait for the lock has no leader. The other waiters then ask for
@@ -55,6 +63,8 @@ pub(crate) struct Turns<S> {
     queue: VecDeque<Waiter<S>>,
     /// How many writers have arrived so far.
     arrivals: u64,
+    /// The waiters up to this arrival have been passed over by a grant that could not be shared. Each asks for itself.
+    passed_over: u64,
     /// There are several while an earlier one is being committed, or has lost its lock unnoticed.
     turns: Vec<Turn<S>>,
     /// The results that their writers have yet to collect.
@@ -90,12 +100,22 @@ struct Turn<S> {
     head: Version,
     /// As in [`Request`]. Sending a group raises it.
     confirmed: u64,
+    /// The writers up to this arrival were waiting when it began, and are served however long that takes.
+    owed: u64,
     closes_at: Instant,
+    /// If it has called nobody by then, the first waiter asks the leader, which may have taken the lock away.
+    stalls_at: Instant,
     served: Vec<Writer>,
     /// The pages of the groups that were sent.
     sent_pages: usize,
     /// The writer that is at work, or is called to be. Without one, the turn ends with its last group.
     holder: Option<Writer>,
+    /// Whether the holder has group commit.
+    holder_joins: bool,
+    /// There is no holder, but the next is called once the groups are settled.
+    is_paused: bool,
+    /// The reads that wait until the holder has finished, or the groups are settled.
+    held_reads: Vec<Writer>,
     /// The holder has finished, and takes the session over once the groups are settled.
     is_ending: bool,
     gathering: Option<Group>,
@@ -106,6 +126,7 @@ struct Group {
     base: VersionId,
     pages: Pages,
     members: Vec<Member>,
+    began: Instant,
     due_at: Instant,
 }
 
@@ -156,6 +177,7 @@ impl<S> Turns<S> {
         Turns {
             queue: VecDeque::new(),
             arrivals: 0,
+            passed_over: 0,
             turns: Vec::new(),
             outcomes: BTreeMap::new(),
             await_response: Vec::new(),
@@ -175,6 +197,23 @@ impl<S> Turns<S> {
 
     pub(crate) fn waiting(&self) -> usize {
         self.queue.len()
+    }
+
+    /// Returns whether a writer is at work on commits that a read would not see yet.
+    pub(crate) fn has_holder_ahead(&self) -> bool {
+        self.turns.iter().any(|turn| turn.is_ahead(&self.queue))
+    }
+
+    /// Holds back a read that begins now, since it may be on behalf of such a writer, which would then overwrite what it
+    /// has missed. It is woken once that writer has finished without it, or the commits are settled.
+    pub(crate) fn hold_read(&mut self, id: Writer) {
+        for turn in self.turns.iter_mut().filter(|it| it.is_ahead(&self.queue)) {
+            turn.held_reads.push(id);
+        }
+    }
+
+    pub(crate) fn is_read_held(&self, id: Writer) -> bool {
+        self.turns.iter().any(|turn| turn.held_reads.contains(&id))
     }
 
     /// Tells a waiter what to do that may wait for the lock until `until`.
@@ -227,6 +266,9 @@ impl<S> Turns<S> {
 
     /// Returns when to look again, if the waiter at this position must not ask the leader yet.
     fn blocked_until(&self, at: usize, now: Instant) -> Option<Instant> {
+        if self.queue[at].arrival <= self.passed_over {
+            return None;
+        }
         let mut requests = self
             .queue
             .iter()
@@ -241,7 +283,14 @@ impl<S> Turns<S> {
         }
         let waiter = &self.queue[at];
         let hoped_for = self.turns.iter().filter(|it| it.may_serve(waiter, now));
-        hoped_for.map(|turn| turn.closes_at).max()
+        let until = |turn: &Turn<S>| {
+            if waiter.arrival <= turn.owed {
+                turn.stalls_at
+            } else {
+                turn.closes_at
+            }
+        };
+        hoped_for.map(until).max().filter(|at| *at > now)
     }
 
     /// Records that the leader has not granted the lock yet.
@@ -263,21 +312,40 @@ impl<S> Turns<S> {
         is_confirmed
     }
 
-    /// Ends a waiter's request. With a session and the version that was granted to it, this starts a turn.
-    pub(crate) fn end_request(&mut self, id: Writer, now: Instant, turn: Option<(S, Version)>) {
-        let confirmed = self.request(id).confirmed;
-        self.queue.remove(self.position(id));
+    /// Ends a waiter's request. This starts a turn if there is a session, with the version that was granted to it, and
+    /// whether the leader was confirmed.
+    pub(crate) fn end_request(
+        &mut self,
+        id: Writer,
+        now: Instant,
+        turn: Option<(S, Version, bool)>,
+    ) {
+        let (confirmed, at) = (self.request(id).confirmed, self.position(id));
+        let holder_joins = self.queue[at].joins;
+        self.queue.remove(at);
         self.woken.append(&mut self.await_response);
-        if let Some((session, head)) = turn {
-            self.turns
-                .push(Turn::new(id, now, session, head, confirmed));
+        match turn {
+            Some((session, head, is_confirmed)) => self.turns.push(Turn {
+                confirmed: if is_confirmed { confirmed } else { 0 },
+                owed: self.arrivals,
+                holder_joins,
+                ..Turn::new(id, now, session, head)
+            }),
+            None => self.pass_over(self.arrivals),
         }
         self.wake_first(now);
     }
 
+    fn pass_over(&mut self, arrival: u64) {
+        let newly = self.passed_over + 1..=arrival;
+        let waiters = self.queue.iter().filter(|it| newly.contains(&it.arrival));
+        self.woken.extend(waiters.map(|it| it.id));
+        self.passed_over = self.passed_over.max(arrival);
+    }
+
     /// Starts a turn for a transaction that has got the lock after reading. The leader confirms nothing for that.
     pub(crate) fn upgraded(&mut self, id: Writer, now: Instant, session: S, head: Version) {
-        self.turns.push(Turn::new(id, now, session, head, 0));
+        self.turns.push(Turn::new(id, now, session, head));
     }
 
     /// Removes a waiter that gives up, and that no turn has called. Its place at the leader goes to the next one, or with
@@ -307,26 +375,45 @@ impl<S> Turns<S> {
         };
         let (turn, size) = (&self.turns[at], change.map_or(0, |(_, pages)| pages.len()));
         let is_gathering = turn.gathering.is_some();
-        let is_confirmed =
-            |it: &Waiter<S>| is_gathering || size > 0 || it.arrival <= turn.confirmed;
-        let is_called = |id| self.turns.iter().any(|turn| turn.holder == Some(id));
-        let mut eligible = (self.queue.iter())
-            .filter(|it| turn.may_serve(it, now) && is_confirmed(it) && !is_called(it.id));
-        let has_room = turn.page_total() + size < TURN_PAGES;
-        let next = eligible.next().filter(|_| has_room).map(|it| it.id);
+        let next = self
+            .next_waiter(turn, now, size)
+            .map(|it| (it.id, it.joins));
 
         let turn = &mut self.turns[at];
-        if size > TURN_PAGES || next.is_none() && !is_gathering {
+        self.woken.append(&mut turn.held_reads);
+        if size > TURN_PAGES {
+            turn.is_ending = true;
+            let owed = turn.owed;
+            self.pass_over(owed);
+        } else if next.is_none() && !is_gathering {
             turn.is_ending = true;
         } else {
             if let Some(version) = turn.add(id, now, change) {
                 self.outcomes.insert(id, Ok(version));
             }
-            turn.holder = next;
-            turn.served.extend(next);
-            self.woken.extend(next);
+            turn.holder = None;
+            if let Some((next, joins)) = next {
+                let may_share = joins && turn.holder_joins && turn.gathered_pages() < TURN_PAGES;
+                turn.is_paused = turn.has_pending() && !may_share;
+                if !turn.is_paused {
+                    turn.call(next, joins, now);
+                    self.woken.push(next);
+                }
+            }
         }
         self.wake_first(now);
+    }
+
+    /// Returns whom a turn serves next, after a transaction with this many pages.
+    fn next_waiter(&self, turn: &Turn<S>, now: Instant, size: usize) -> Option<&Waiter<S>> {
+        let has_room = turn.sent_pages + turn.gathered_pages() + size < TURN_PAGES;
+        let will_send = turn.gathering.is_some() || size > 0;
+        self.queue.iter().find(|it| {
+            turn.may_serve(it, now)
+                && (has_room || it.arrival <= turn.owed)
+                && (will_send || it.arrival <= turn.confirmed)
+                && self.turns.iter().all(|other| other.holder != Some(it.id))
+        })
     }
 
     /// Tells a writer what to do after [`Turns::finish`].
@@ -359,7 +446,7 @@ impl<S> Turns<S> {
         pages.retain(|number, _| number.0 <= page_count);
         turn.sent_pages += pages.len();
         (turn.in_flight, turn.confirmed) = (members, self.arrivals);
-        let keeps_lock = turn.holder.is_some();
+        let keeps_lock = turn.holder.is_some() || turn.is_paused;
         Step::Send(
             session,
             Commit {
@@ -371,33 +458,29 @@ impl<S> Turns<S> {
         )
     }
 
-    /// Records the result of the group that this writer has sent. Returns the session if the turn is over.
+    /// Records the result of the group that this writer has sent, which says whether the session still has the lock.
+    /// Returns the session if the turn is over.
     pub(crate) fn settle(
         &mut self,
         id: Writer,
         now: Instant,
         session: S,
-        result: Result<(), Error>,
+        result: Result<bool, Error>,
     ) -> Option<S> {
         let at = self.turn_of(id);
         let turn = &mut self.turns[at];
         let members = std::mem::take(&mut turn.in_flight);
-        let Err(error) = result else {
-            let next_sender = turn.gathering.as_ref().map(|group| group.members[0].id);
-            let next_sender = next_sender.or(turn.holder.filter(|_| turn.is_ending));
-            self.woken.extend(next_sender);
-            let is_over = turn.holder.is_none() && turn.gathering.is_none();
-            for member in members {
-                self.conclude(member.id, Ok(member.version));
+        let error = match result {
+            Ok(has_lock) => {
+                for member in members {
+                    self.conclude(member.id, Ok(member.version));
+                }
+                return self.go_on(at, now, session, has_lock);
             }
-            if is_over {
-                self.turns.swap_remove(at);
-                return Some(session);
-            }
-            self.turns[at].session = Some(session);
-            return None;
+            Err(error) => error,
         };
         let turn = self.turns.swap_remove(at);
+        self.woken.extend(turn.held_reads);
         let message = format!(
             "the transaction ran on top of a commit that failed: {}",
             error.message
@@ -419,6 +502,29 @@ impl<S> Turns<S> {
         }
         self.wake_first(now);
         Some(session)
+    }
+
+    /// Continues a turn after one of its groups has committed. Returns the session if the turn is over.
+    fn go_on(&mut self, at: usize, now: Instant, session: S, has_lock: bool) -> Option<S> {
+        let turn = &self.turns[at];
+        let next = (turn.is_paused && has_lock).then(|| self.next_waiter(turn, now, 0));
+        let next = next.flatten().map(|it| (it.id, it.joins));
+        let turn = &mut self.turns[at];
+        if let Some(group) = &turn.gathering {
+            self.woken.push(group.members[0].id);
+        } else if let Some(holder) = turn.holder {
+            self.woken.append(&mut turn.held_reads);
+            self.woken.extend(turn.is_ending.then_some(holder));
+        } else if let Some((next, joins)) = next {
+            turn.call(next, joins, now);
+            self.woken.push(next);
+        } else {
+            self.turns.swap_remove(at);
+            self.wake_first(now);
+            return Some(session);
+        }
+        turn.session = Some(session);
+        None
     }
 
     fn conclude(&mut self, id: Writer, outcome: Result<VersionId, Error>) {
@@ -456,15 +562,20 @@ impl<S> Turns<S> {
 }
 
 impl<S> Turn<S> {
-    fn new(holder: Writer, now: Instant, session: S, head: Version, confirmed: u64) -> Turn<S> {
+    fn new(holder: Writer, now: Instant, session: S, head: Version) -> Turn<S> {
         Turn {
             session: Some(session),
             head,
-            confirmed,
+            confirmed: 0,
+            owed: 0,
+            stalls_at: now + TURN,
             closes_at: now + TURN,
             served: vec![holder],
             sent_pages: 0,
             holder: Some(holder),
+            holder_joins: true,
+            is_paused: false,
+            held_reads: Vec::new(),
             is_ending: false,
             gathering: None,
             in_flight: Vec::new(),
@@ -472,12 +583,31 @@ impl<S> Turn<S> {
     }
 
     fn may_serve(&self, waiter: &Waiter<S>, now: Instant) -> bool {
-        let is_open = self.holder.is_some() && !self.is_ending && now < self.closes_at;
-        is_open && waiter.joins && waiter.request.is_none() && !self.served.contains(&waiter.id)
+        let is_open = self.is_paused || self.holder.is_some() && !self.is_ending;
+        let is_in_time = waiter.joins && self.holder_joins && now < self.closes_at;
+        let is_admitted =
+            waiter.arrival <= self.owed || is_in_time && !self.served.contains(&waiter.id);
+        is_open && is_admitted && waiter.request.is_none()
     }
 
-    fn page_total(&self) -> usize {
-        self.sent_pages + self.gathering.as_ref().map_or(0, |group| group.pages.len())
+    fn call(&mut self, id: Writer, joins: bool, now: Instant) {
+        (self.holder, self.holder_joins) = (Some(id), joins);
+        (self.is_paused, self.stalls_at) = (false, now + TURN);
+        self.served.push(id);
+    }
+
+    fn has_pending(&self) -> bool {
+        self.gathering.is_some() || !self.in_flight.is_empty()
+    }
+
+    /// Returns whether its holder has answered its call, and is at work on pending commits.
+    fn is_ahead(&self, queue: &VecDeque<Waiter<S>>) -> bool {
+        let has_answered = |id| queue.iter().all(|it| it.id != id);
+        self.has_pending() && !self.is_ending && self.holder.is_some_and(has_answered)
+    }
+
+    fn gathered_pages(&self) -> usize {
+        self.gathering.as_ref().map_or(0, |group| group.pages.len())
     }
 
     /// Adds a finished transaction to the group whose outcome is its own. Returns its version if there is none, because
@@ -488,6 +618,7 @@ impl<S> Turn<S> {
                 base: id_of(&self.head),
                 pages: Pages::new(),
                 members: Vec::new(),
+                began: now,
                 due_at: now,
             });
             let pages = copy(pages);
@@ -497,7 +628,7 @@ impl<S> Turn<S> {
         let (version, has_changes) = (id_of(&self.head), change.is_some());
         let members = match &mut self.gathering {
             Some(group) => {
-                group.due_at = now + GATHER;
+                group.due_at = now.min(group.began + TURN) + GATHER;
                 &mut group.members
             }
             None if self.in_flight.is_empty() => return Some(version),

@@ -11,7 +11,9 @@ use dq_vfs::{PAGE_SIZE, Page, PageNo};
 
 use super::*;
 
-const WRITERS: usize = 6;
+const WRITERS: usize = 7;
+/// The first so many have no group commit.
+const LONERS: usize = 2;
 const UNKNOWN: i32 = crate::OUTCOME_UNKNOWN;
 
 fn tokens(version: &Version) -> Vec<u16> {
@@ -55,6 +57,8 @@ enum Stage {
     Asking(u32),
     /// It has a version, and its own session unless it is in a turn.
     Working(Version, Option<u32>),
+    /// It reads through another connection, while it works on this version in a turn or without the lock.
+    Reading(Option<Version>),
     Finished(Version, Option<Changed>),
     Sending(Version, Option<Changed>, u32, Commit),
 }
@@ -68,6 +72,8 @@ struct Connection {
     must_see: usize,
     /// It does not finish until all earlier transactions have returned.
     is_waiting_for_others: bool,
+    /// Whether its own grant came from a leader that may have been replaced.
+    is_unconfirmed: bool,
     token: u16,
 }
 
@@ -81,6 +87,8 @@ struct World {
     queue: VecDeque<u32>,
     /// The grants that are on their way.
     grants: BTreeMap<u32, Version>,
+    /// What a replaced leader takes for the latest version.
+    stale: Option<Version>,
     /// The last session and the last token.
     counter: u16,
     stored: BTreeSet<u16>,
@@ -128,7 +136,14 @@ impl World {
 
     /// Ends a transaction that had the lock to itself.
     fn end_alone(&mut self, at: usize, session: u32, seen: &Version, changed: Option<Changed>) {
-        let result = changed.as_ref().map_or(Ok(()), |changed| {
+        // This stands for the confirmation, which only a writer that has the session can ask for.
+        let is_stale = self.connections[at].is_unconfirmed && id_of(seen) != id_of(&self.committed);
+        let unchanged = if is_stale {
+            Err(Error::new(NOT_DONE, "stale"))
+        } else {
+            Ok(())
+        };
+        let result = changed.as_ref().map_or(unchanged, |changed| {
             let (base, page_count, pages) = (id_of(seen), changed.0, copy(&changed.pages()));
             self.commit(
                 session,
@@ -171,14 +186,47 @@ impl World {
     }
 
     fn step(&mut self, at: usize) {
-        let (id, now, joins) = (at as Writer, self.now, at > 0);
+        let (id, now, joins) = (at as Writer, self.now, at >= LONERS);
+        self.connections[at].asleep = None;
         self.connections[at].stage = match std::mem::take(&mut self.connections[at].stage) {
+            Stage::Idle if self.rng.percent(10) => {
+                self.turns.hold_read(id);
+                Stage::Reading(None)
+            }
+            Stage::Working(seen, None) if self.rng.percent(10) => {
+                self.turns.hold_read(id);
+                Stage::Reading(Some(seen))
+            }
+            Stage::Reading(seen) if self.turns.is_read_held(id) => {
+                self.events.insert("read held");
+                self.connections[at].asleep = Some(None);
+                Stage::Reading(seen)
+            }
+            Stage::Reading(None) => Stage::Idle,
+            Stage::Reading(Some(seen)) => {
+                let is_doomed = self.turns.outcomes.get(&id).is_some_and(Result::is_err);
+                assert!(
+                    is_doomed || tokens(&self.committed).starts_with(&tokens(&seen)),
+                    "the read misses what its writer sees"
+                );
+                Stage::Working(seen, None)
+            }
             Stage::Idle => {
                 self.connections[at].token = self.next();
                 self.connections[at].must_see = tokens(&self.committed).len();
                 self.connections[at].is_waiting_for_others = self.rng.percent(15);
-                self.turns.enqueue(id, joins);
-                Stage::Queued
+                self.connections[at].is_unconfirmed = false;
+                if joins && self.queue.is_empty() && self.rng.percent(40) {
+                    self.events.insert("upgrade");
+                    let session = self.next().into();
+                    self.queue.push_back(session);
+                    let version = self.unconfirmed(at, session, self.committed.clone());
+                    self.turns.upgraded(id, now, session, version.clone());
+                    Stage::Working(version, None)
+                } else {
+                    self.turns.enqueue(id, joins);
+                    Stage::Queued
+                }
             }
             Stage::Queued if self.rng.percent(3) => match self.turns.answer_call(id, now) {
                 Some(head) => {
@@ -194,7 +242,11 @@ impl World {
             },
             Stage::Queued => match self.turns.admit(id, now, now + OVERDUE * self.rng.below(2)) {
                 Admission::Busy => Stage::Queued,
-                Admission::Run(head) => Stage::Working(head, None),
+                Admission::Run(head) => {
+                    self.events.extend((!joins).then_some("lock passed on"));
+                    assert!(joins || tokens(&self.committed).starts_with(&tokens(&head)));
+                    Stage::Working(head, None)
+                }
                 Admission::Ask(session) => {
                     Stage::Asking(session.unwrap_or_else(|| self.next().into()))
                 }
@@ -229,26 +281,47 @@ impl World {
             Stage::Sending(seen, changed, session, commit) => {
                 let result = self.commit(session, &commit);
                 self.events.extend(result.is_err().then_some("group lost"));
-                let ended = self.turns.settle(id, now, session, result);
-                assert!(
-                    ended.is_none_or(|session| !self.queue.contains(&session)),
-                    "a lock is left behind"
-                );
+                let has_lock = self.queue.contains(&session);
+                let is_paused = self.turns.turns[self.turns.turn_of(id)].is_paused;
+                if let Some(session) =
+                    self.turns
+                        .settle(id, now, session, result.map(|()| has_lock))
+                {
+                    // The waiter for which a turn has paused may have left.
+                    assert!(is_paused || !has_lock, "a lock is left behind");
+                    self.release(session);
+                }
                 Stage::Finished(seen, changed)
             }
         };
+        self.turns.assert_invariants();
         for id in std::mem::take(&mut self.turns.woken) {
             self.connections[id as usize].asleep = None;
         }
     }
 
+    /// Returns the version of an unconfirmed grant. Sometimes it is that of a replaced leader, whose lock is worthless.
+    fn unconfirmed(&mut self, at: usize, session: u32, version: Version) -> Version {
+        self.connections[at].is_unconfirmed = true;
+        let Some(stale) = self.stale.take() else {
+            return version;
+        };
+        self.events.insert("stale grant");
+        self.release(session);
+        stale
+    }
+
     fn ask(&mut self, at: usize, session: u32) -> Stage {
         let id = at as Writer;
         match self.grants.remove(&session) {
-            Some(version) if self.turns.accepts_grant(id) => {
-                let turn = (at > 0).then(|| (session, version.clone()));
+            Some(mut version) if self.turns.accepts_grant(id) => {
+                let (is_confirmed, is_shared) = (self.rng.percent(80), self.rng.percent(95));
+                if !is_confirmed {
+                    version = self.unconfirmed(at, session, version);
+                }
+                let turn = is_shared.then(|| (session, version.clone(), is_confirmed));
                 self.turns.end_request(id, self.now, turn);
-                return Stage::Working(version, (at == 0).then_some(session));
+                return Stage::Working(version, (!is_shared).then_some(session));
             }
             Some(_) => drop(self.events.insert("inherited grant")),
             None if !self.queue.contains(&session) => self.queue.push_back(session),
@@ -267,7 +340,11 @@ impl World {
                 assert!(commit.pages.len() < 2 * TURN_PAGES);
                 let turn = &self.turns.turns[self.turns.turn_of(at as Writer)];
                 assert_eq!(BTreeSet::from_iter(&turn.served).len(), turn.served.len());
-                assert!(!turn.served.contains(&0), "that one has no group commit");
+                let has_loner = turn.in_flight.iter().any(|it| it.id < LONERS as Writer);
+                assert!(
+                    !has_loner || turn.in_flight.len() == 1,
+                    "that one has no group commit"
+                );
                 for member in turn.in_flight.iter().filter(|it| it.id != at as Writer) {
                     if let Stage::Finished(_, Some(other)) =
                         &self.connections[member.id as usize].stage
@@ -300,6 +377,7 @@ impl World {
 
     /// The holder loses its lock without noticing, and a writer on another machine commits.
     fn overtake(&mut self) {
+        self.stale = Some(self.committed.clone());
         let token = self.next();
         let changed = Changed::new(&self.committed, token, 3);
         self.committed = overlay(&self.committed, &copy(&changed.pages()), 3);
@@ -377,6 +455,42 @@ fn waiter_is_not_told_busy_before_a_leader_has_responded() {
 }
 
 #[test]
+fn grant_serves_everyone_who_waited_for_it_however_slow_they_are() {
+    for (joins, size) in [(false, 2), (true, 2), (true, TURN_PAGES as u32)] {
+        let (mut turns, mut now) = (Turns::new(), Instant::now());
+        let mut head = Version::from_pages(1, [Page::copy_from(b"header"), Page::copy_from(&[])]);
+        (1..=5).for_each(|id| turns.enqueue(id, joins));
+        assert!(matches!(turns.admit(1, now, now), Admission::Ask(None)));
+        turns.end_request(1, now, Some(((), head.clone(), true)));
+        turns.enqueue(6, joins);
+        for id in 1..5 {
+            now += 2 * TURN;
+            let changed = Changed::new(&head, id as u16, head.page_count() + size - 1);
+            turns.finish(id, now, Some((changed.0, &changed.pages())));
+            now += GATHER;
+            assert!(matches!(turns.advance(id, now), Step::Send((), commit) if commit.keeps_lock));
+            assert_eq!(turns.settle(id, now, (), Ok(true)), None);
+            head = turns.answer_call(id + 1, now).unwrap();
+        }
+        turns.finish(5, now, None);
+        assert!(matches!(turns.advance(5, now), Step::TakeOver(())));
+        assert!(matches!(turns.admit(6, now, now), Admission::Ask(None)));
+    }
+}
+
+#[test]
+fn waiters_queue_at_the_leader_after_a_grant_that_cannot_be_shared() {
+    let (mut turns, now) = (Turns::<()>::new(), Instant::now());
+    (1..=3).for_each(|id| turns.enqueue(id, true));
+    assert!(matches!(turns.admit(1, now, now), Admission::Ask(None)));
+    turns.end_request(1, now, None);
+    for id in [3, 2] {
+        assert!(turns.woken.contains(&id));
+        assert!(matches!(turns.admit(id, now, now), Admission::Ask(None)));
+    }
+}
+
+#[test]
 fn random_schedules_keep_every_promise() {
     let mut events = BTreeSet::new();
     let first = setting("DQ_SEED").unwrap_or(0);
@@ -390,6 +504,7 @@ fn random_schedules_keep_every_promise() {
             committed: Version::from_pages(1, [Page::copy_from(b"header"), Page::copy_from(&[])]),
             queue: VecDeque::new(),
             grants: BTreeMap::new(),
+            stale: None,
             counter: 0,
             stored: BTreeSet::new(),
             unknown: BTreeSet::new(),
@@ -412,9 +527,16 @@ fn random_schedules_keep_every_promise() {
         events = world.events;
     }
     assert!(
-        events
-            .iter()
-            .eq(&["group lost", "inherited grant", "large group", "lock kept"]),
+        events.iter().eq(&[
+            "group lost",
+            "inherited grant",
+            "large group",
+            "lock kept",
+            "lock passed on",
+            "read held",
+            "stale grant",
+            "upgrade"
+        ]),
         "{events:?}"
     );
 }

@@ -200,7 +200,14 @@ fn waiting_writers_share_one_commit_and_a_failed_one_takes_none_with_it() {
             &insert(2),
         ];
         let (codes, commits) = lab.round(&mut dbs, None, work);
-        commits.len() == 1 && (codes, lab.rows()) == ([0, 2067, 0, 0, 0, 2067], vec![1, 2, 20])
+        // A waiter can be passed by the others, which changes who fails and what is counted.
+        let rows = lab.rows();
+        assert_eq!(
+            [codes[0] + codes[1], codes[2] + codes[5], codes[3], codes[4]],
+            [2067, 2067, 0, 0]
+        );
+        assert!(matches!(rows[..], [0, 1, 2] | [1, 2, 10 | 20]), "{rows:?}");
+        commits.len() == 1 && (codes, rows) == ([0, 2067, 0, 0, 0, 2067], vec![1, 2, 20])
     });
 }
 
@@ -280,6 +287,36 @@ fn commit_does_not_wait_for_a_later_transaction() {
             assert_eq!((codes, lab.rows()), ([0, 0], vec![1, 2]));
             commits[0].keeps_lock
         });
+    }
+}
+
+#[test]
+fn read_through_another_connection_loses_no_update() {
+    let cluster = Cluster::start(2, |node| node);
+    // sqlx takes no URI parameters, so its read pool has a VFS of its own.
+    dq_sqlite::register_as(cluster.node(1), "read-pool").unwrap();
+    for (writes, reads) in [
+        ("local", "local"),
+        ("local", "linearizable"),
+        ("linearizable", "local"),
+    ] {
+        let name = format!("{writes}-{reads}");
+        let open = || cluster.open_with(1, &name, &format!("{GROUP_COMMIT}&dq_reads={writes}"));
+        run(&open(), "CREATE TABLE t AS SELECT 0 AS n");
+        thread::scope(|scope| {
+            for writer in [(); 6].map(|()| open()) {
+                let uri = format!("file:{name}?vfs=read-pool&mode=ro&dq_reads={reads}");
+                let reader = Connection::open(uri).unwrap();
+                scope.spawn(move || {
+                    for _ in 0..10 {
+                        run(&writer, "BEGIN IMMEDIATE");
+                        let n = number(&reader, "SELECT n FROM t");
+                        run(&writer, &format!("UPDATE t SET n = {n} + 1; COMMIT"));
+                    }
+                });
+            }
+        });
+        assert_eq!(number(&open(), "SELECT n FROM t"), 60, "{name}");
     }
 }
 

@@ -44,17 +44,17 @@ fn writer_does_not_wait_for_its_node() {
             cluster.requests("page_read") - reads
         };
         assert_eq!(
-            [1, 100, 100, 100].map(&mut reads_after),
+            [1, 100, 100, 500].map(&mut reads_after),
             [0; 4],
             "the grant has them"
         );
         assert!(
-            (1..10).contains(&reads_after(200)),
+            (1..15).contains(&reads_after(600)),
             "they are fetched in runs"
         );
         assert_eq!(reads_after(1), 0, "the process keeps what its node lacks");
         assert!(
-            (1..20).contains(&reads_after(1000)),
+            (1..20).contains(&reads_after(1500)),
             "only those that it reads"
         );
         assert_eq!(applied(), before);

@@ -1,6 +1,7 @@
 //! rusqlite on clusters of embedded nodes.
 
 mod cluster;
+mod confirmation;
 mod failures;
 mod fence;
 mod group_commit;
@@ -9,6 +10,8 @@ mod local_reads;
 mod options;
 mod proxy;
 mod resume;
+mod rollback;
+mod round_trips;
 mod schedules;
 mod shared_cache;
 mod waiting;
@@ -191,6 +194,7 @@ fn connections_recover_on_the_new_leader() {
     let read = on_stopped.execute_batch("SELECT * FROM t");
     assert_eq!(code(read), 14);
     assert!(cluster::reason(&on_stopped).contains("the node has stopped"));
+    assert_eq!(code(on_stopped.execute_batch("BEGIN IMMEDIATE")), 14);
 }
 
 #[test]

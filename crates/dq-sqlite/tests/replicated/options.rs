@@ -6,7 +6,7 @@ use std::time::Duration;
 use dq_sqlite::{Options, Reads};
 use rusqlite::Connection;
 
-use crate::cluster::{Cluster, code, number, run, script};
+use crate::cluster::{Cluster, code, number, reason, run, script};
 use crate::proxy::{Fault, OldLeader, behind_proxy};
 
 struct Log(Mutex<Vec<String>>);
@@ -54,7 +54,12 @@ fn options_apply_unless_the_uri_overrides_them() {
     let other = cluster.open(0, "d");
     other.busy_timeout(Duration::ZERO).unwrap();
     run(&open(""), "CREATE TABLE t AS SELECT 1 AS n");
-    for (parameters, expected) in [("", 5), ("&dq_immediate=off", 0), ("&mode=ro", 0)] {
+    for (parameters, expected) in [
+        ("", 5),
+        ("&dq_immediate=off", 0),
+        ("&dq_immediate=t", 5),
+        ("&mode=ro", 0),
+    ] {
         let db = open(parameters);
         run(&db, "BEGIN; SELECT * FROM t");
         assert_eq!(
@@ -62,6 +67,21 @@ fn options_apply_unless_the_uri_overrides_them() {
             expected,
             "{parameters}"
         );
+    }
+
+    let db = open("");
+    run(&db, "ATTACH 'e' AS e; CREATE TABLE e.t (n)");
+    run(&other, "ATTACH 'e' AS e");
+    for (value, expected) in [("ON", 0), ("0", 5), ("'true'", 0), ("no", 5), ("1", 0)] {
+        run(
+            &db,
+            &format!("PRAGMA Query_Only = {value}; BEGIN; SELECT * FROM main.t, e.t"),
+        );
+        assert_eq!(number(&db, "PRAGMA query_only") == 1, expected == 0);
+        for sql in ["UPDATE main.t SET n = 1", "DELETE FROM e.t"] {
+            assert_eq!(code(script(&other, sql)), expected, "{value}: {sql}");
+        }
+        run(&db, "COMMIT");
     }
 
     // Only a local read works without a leader.
@@ -80,7 +100,7 @@ fn invalid_option_is_refused_by_name() {
             14,
             r#"dq_group_commit must be 1 or 0, not "maybe""#,
         ),
-        ("dq_immediate", 14, r#"dq_immediate must be 1 or 0, not """#),
+        ("dq_immediate", 0, r#"dq_immediate must be 1 or 0, not """#),
         (
             "dq_reads=near",
             14,
@@ -109,4 +129,56 @@ fn commit_that_the_driver_ignores_is_logged() {
         }
     });
     assert_eq!((failures, number(&db, "SELECT count(*) FROM t")), (3, 0));
+}
+
+#[test]
+fn returning_outside_a_transaction_gets_one_warning_without_its_literals() {
+    let cluster = Cluster::start(1, |node| node);
+    run(&cluster.open(0, "d"), "CREATE TABLE token (text)");
+    let warnings = logged("INSERT INTO token VALUES (?) RETURNING rowid", || {
+        for n in 1..=3 {
+            let (db, sql) = (
+                cluster.open(0, "d"),
+                format!("INSERT INTO token VALUES ('secret {n}') RETURNING rowid"),
+            );
+            assert_eq!(number(&db, &sql), n);
+            run(
+                &db,
+                "BEGIN; UPDATE token SET text = 1 RETURNING text; COMMIT",
+            );
+        }
+    });
+    assert_eq!(warnings, 1);
+    assert_eq!(
+        ["secret", "UPDATE token"].map(|text| logged(text, || ())),
+        [0, 0]
+    );
+}
+
+#[test]
+fn strict_returning_refuses_before_the_lock() {
+    let cluster = Cluster::start(1, |node| node);
+    let options = Options::new().strict_returning(true).timeout(Duration::MAX);
+    options.register_as(cluster.node(0), "refusing").unwrap();
+    let db = Connection::open("file:d?vfs=refusing").unwrap();
+    run(&db, "CREATE TABLE s AS SELECT 1 AS n");
+    for sql in [
+        "INSERT INTO s VALUES (2) RETURNING n",
+        "/* a comment makes it read first */ update s SET n = 2 returning *",
+        "WITH c AS (SELECT 1) DELETE FROM s RETURNING n",
+    ] {
+        let locks = cluster.requests("page_lock");
+        let refusals = logged("strict_returning refuses", || ());
+        assert_eq!(code(script(&db, sql)), 3, "{sql}");
+        assert_eq!(logged("strict_returning refuses", || ()), refusals + 1);
+        assert!(reason(&db).contains("between BEGIN and COMMIT"));
+        assert_eq!(cluster.requests("page_lock"), locks);
+        assert_eq!(number(&db, "SELECT sum(n) FROM s"), 1);
+        run(
+            &db,
+            &format!("EXPLAIN {sql}; BEGIN; {sql}; ROLLBACK; SAVEPOINT a; {sql}; ROLLBACK"),
+        );
+    }
+    run(&db, "INSERT INTO s VALUES ('RETURNING'); ALTER TABLE s ADD m CHECK (m > 0); ALTER TABLE s RENAME TO r;
+              PRAGMA incremental_vacuum; PRAGMA optimize; PRAGMA journal_mode = WAL; VACUUM");
 }

@@ -171,6 +171,29 @@ fn idle_program_stays_on_its_node_after_a_restart() {
 
 #[test]
 #[ignore = "needs sqlite3 and FUSE"]
+fn unchanged_write_fails_on_an_unconfirmed_leader() {
+    in_both_modes(|mode| {
+        let pair = Pair::start();
+        testutil::cluster([&pair.leader])
+            .assign(2, Role::Voter)
+            .expect("promoted");
+        let machine = Machine::new(mode, [&pair.leader]);
+        let delete =
+            "sqlite3 -cmd '.timeout 600000' db/db 'SELECT n FROM t' 'DELETE FROM t WHERE n = 2'";
+        machine.sh(&[LOCAL], delete).succeeds();
+        pair.relay.lags.store(true, SeqCst);
+        let (status, output, errors) = machine
+            .sh(&[LOCAL], delete)
+            .env("DQ_SQLITE_TIMEOUT_MS", "2000")
+            .streams();
+        assert_eq!((status, output.as_str()), (Some(10), "1\n"), "{errors}");
+        pair.relay.lags.store(false, SeqCst);
+        machine.sh(&[LOCAL], delete).succeeds();
+    });
+}
+
+#[test]
+#[ignore = "needs sqlite3 and FUSE"]
 fn writer_starts_from_the_latest_version() {
     in_both_modes(|mode| {
         let pair = Pair::start();

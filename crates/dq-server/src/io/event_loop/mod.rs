@@ -460,12 +460,14 @@ impl EventLoop {
         self.lower_confirmation();
     }
 
-    /// Shortens the readers' lease if the node's has shrunk. This must happen before any output that could let another
-    /// node change the databases.
+    /// Shortens the readers' lease if the node's has shrunk, and publishes its term. This must happen before any output
+    /// that could let another node change the databases.
     fn lower_confirmation(&self) {
         if self.parts.reads.are_possible() {
             let until = self.parts.node.reads_confirmed_until();
             self.parts.reads.confirm_no_later_than(until);
+            let state = self.parts.node.follower_state();
+            self.parts.reads.set_follower_state(state);
         }
     }
 
