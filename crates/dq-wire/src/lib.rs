@@ -91,7 +91,9 @@ pub use command::{
 pub use configuration::{Configuration, Role, Server};
 pub use entry::{EntryHeader, EntryKind};
 pub use header::{Header, PROTOCOL_LEGACY, PROTOCOL_V1};
-pub use report::{BackupSettings, HostReport, MemberReport, NodeReport, RequestReport};
+pub use report::{
+    BackupSettings, BlockerReport, HostReport, MemberReport, NodeReport, RequestReport,
+};
 pub use request::{Request, RequestError};
 pub use response::Response;
 pub use rows::{Rows, RowsEncoder, RowsEnd};

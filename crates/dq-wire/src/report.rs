@@ -59,6 +59,24 @@ pub struct NodeReport {
     /// The number of standbys that a leader maintains; absent like `voters_wanted`, and from dq up to 0.5.0.
     #[prost(uint64, optional, tag = "15")]
     pub standbys_wanted: Option<u64>,
+    /// The clients that have kept other writers from a write lock for at least 10 s; only from a leader.
+    #[prost(message, repeated, tag = "16")]
+    pub blockers: Vec<BlockerReport>,
+}
+
+/// A client that blocks other writers. Its database is left out, because reports are passed on to users who may not see it.
+#[derive(Clone, PartialEq, Eq, Message)]
+#[non_exhaustive]
+pub struct BlockerReport {
+    /// The id of its connection in the list of statements.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// Its address, as in that list.
+    #[prost(string, tag = "2")]
+    pub client: String,
+    /// Milliseconds since it first kept another writer from the lock.
+    #[prost(uint64, tag = "3")]
+    pub ms: u64,
 }
 
 /// Latency histograms of client requests. The buckets end at 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 25, 50, 100, 250, 500, 1000

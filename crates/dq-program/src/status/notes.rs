@@ -41,6 +41,7 @@ impl Report {
                 notes.push(format!("{}: {note}", name(seen)));
             }
         }
+        notes.extend(self.members.iter().flat_map(blockers));
         notes.extend(self.stale_changes(now));
         notes.extend(self.unshared_backups().map(|(member, _)| {
             format!("{member}: its backup location is not shared with the leader, and lacks the latest changes")
@@ -196,6 +197,21 @@ impl Report {
             )),
         }
     }
+}
+
+/// Reports the clients that block other writers on a leader.
+fn blockers(seen: &MemberState) -> impl Iterator<Item = String> {
+    let blockers = seen.node.iter().flat_map(|node| &node.report.blockers);
+    blockers.map(move |blocker| {
+        format!(
+            "a transaction of {} has blocked other writers for {}: see `dq-server statements`, or roll it back with \
+             `dq-server statements end {}-{}`",
+            blocker.client,
+            rough(Duration::from_millis(blocker.ms)),
+            seen.member.id,
+            blocker.id
+        )
+    })
 }
 
 /// Reports a member that has page deltas turned off, but cannot be downgraded yet.

@@ -8,6 +8,10 @@ use dq_blackbox::http::{get, start_with};
 use dq_blackbox::program::{Run, dq_server};
 use dq_blackbox::servers::{Options, Server};
 use dq_blackbox::testutil::{self, Sql, TIMEOUT, fails_with, retry};
+use dq_blackbox::wire::{HANDSHAKE, Wire, encoded};
+use dq_wire::Request;
+use dq_wire::header::response_type;
+use dq_wire::pages::{LockMode, Notification, PageRequest, VFS_PAGES, message_type};
 
 const ENDLESS: &str =
     "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n";
@@ -72,6 +76,87 @@ fn statements_can_be_listed_and_cancelled() {
     let done = pool.get().expect("a connection").execute(insert, ());
     done.expect("it succeeds");
     assert_eq!(pool.number("SELECT sum(a) FROM t"), 2);
+}
+
+fn ages_ms(server: &Server) -> Vec<u128> {
+    let statements = testutil::cluster([server]).statements_at(server.address());
+    let statements = statements.expect("it responds").expect("it runs dq");
+    statements.iter().map(|it| it.age.as_millis()).collect()
+}
+
+#[test]
+fn forgotten_transactions_show_their_age_and_are_named() {
+    // Writers are refused instead of waiting, so none of them is ever 10 s old.
+    let server = testutil::single(&[]);
+    let pools = ["sql", "pages"].map(|name| testutil::pool([&server], name));
+    for pool in &pools {
+        pool.run("CREATE TABLE t (a)");
+    }
+    let mut sql = pools[0].get().expect("a connection");
+    sql.execute("BEGIN IMMEDIATE", ()).expect("begun");
+    let page_request = |request: PageRequest<'_>| {
+        let mut bytes = Vec::new();
+        request.encode(&mut bytes);
+        bytes
+    };
+    let [mut pages, mut rival] = [(); 2].map(|()| {
+        let mut wire = Wire::connect(&server).expect("connects");
+        wire.send(&HANDSHAKE).expect("sent");
+        let (name, flags, vfs) = (b"pages", 0, VFS_PAGES);
+        wire.expect(
+            &encoded(&Request::Open { name, flags, vfs }),
+            response_type::DB,
+        );
+        wire
+    });
+    let lock = page_request(PageRequest::Lock {
+        mode: LockMode::Pin(None),
+        wait_ms: 0,
+        id: None,
+        seen: None,
+    });
+    pages.expect(&lock, message_type::PAGES);
+    assert_eq!(rival.refusal(&lock).0, 5);
+    drop(rival);
+    fails_with(
+        5,
+        pools[0]
+            .get()
+            .expect("a connection")
+            .execute("INSERT INTO t VALUES (1)", ()),
+    );
+
+    let status = || dq_server(["status", "--server", server.address()]).outcome();
+    testutil::wait_for(TIMEOUT, "both are logged", || {
+        sql.execute("DELETE FROM t", ()).expect("it is open");
+        pages
+            .send(&page_request(PageRequest::Notify(Notification::Keepalive)))
+            .expect("sent");
+        server
+            .log()
+            .matches("have waited 10 s for the client")
+            .count()
+            == 2
+    });
+    assert!(matches!(ages_ms(&server)[..], [a, b] if a.min(b) >= 9900));
+    let (is_healthy, text) = status();
+    assert!(is_healthy, "{text}");
+    assert_contains!(text, "- a transaction of 127.0.0.1:");
+    for database in ["sql", "pages"] {
+        let id = id_of(&server, ["has a transaction open", database]);
+        assert_contains!(text, &format!("`dq-server statements end {id}`"));
+    }
+
+    end(
+        &server,
+        &id_of(&server, ["has a transaction open", "pages"]),
+    )
+    .succeeds();
+    sql.execute("COMMIT", ()).expect("it is open");
+    let began = std::time::Instant::now();
+    sql.execute("BEGIN IMMEDIATE", ()).expect("begun");
+    assert!(ages_ms(&server)[0] <= began.elapsed().as_millis() + 5000);
+    assert!(!status().1.contains("blocked"));
 }
 
 #[test]

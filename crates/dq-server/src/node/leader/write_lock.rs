@@ -61,6 +61,8 @@ struct Holder {
     activity: Activity,
     /// It has asked for a short idle transaction timeout.
     has_short_idle_timeout: bool,
+    /// When it first kept another writer from the lock. The queue does not show this, because writers give up and retry.
+    contended_since: Option<u64>,
 }
 
 /// What the holder is doing. Times are in milliseconds.
@@ -145,6 +147,7 @@ impl WriteLock {
             conn,
             activity: Activity::Running,
             has_short_idle_timeout: false,
+            contended_since: None,
         });
     }
 
@@ -155,6 +158,22 @@ impl WriteLock {
             holder.activity = Activity::Idle { since };
             holder.has_short_idle_timeout = has_short_idle_timeout;
         }
+    }
+
+    /// Returns when the holder first kept another writer from the lock.
+    pub(crate) fn contended_since(&self) -> Option<u64> {
+        self.holder?.contended_since
+    }
+
+    fn record_contention(&mut self, now: u64) {
+        if let Some(holder) = &mut self.holder {
+            holder.contended_since.get_or_insert(now);
+        }
+    }
+
+    /// Returns whether a connection holds the lock or waits for it.
+    pub(crate) fn involves(&self, id: ConnId) -> bool {
+        self.is_held_by(id) || self.waiters.iter().any(|waiter| waiter.conn == id)
     }
 
     pub(crate) fn first_waiter(&self) -> Option<ConnId> {
@@ -212,7 +231,7 @@ impl WriteLock {
     pub(crate) fn take_or_queue_page_client(&mut self, now: u64, id: ConnId) -> bool {
         if self.take_if_free(id) {
             self.grant_to_page_client(now, now);
-        } else if self.is_held_by(id) || self.waiters.iter().any(|waiter| waiter.conn == id) {
+        } else if self.involves(id) {
             self.heard_from(now, id);
         } else {
             self.waiters.push_back(Waiter {
@@ -222,6 +241,7 @@ impl WriteLock {
                 timeout_ms: u64::MAX,
                 heard_at: Some(now),
             });
+            self.record_contention(now);
             self.start_grace(now);
         }
         self.is_held_by(id)
@@ -275,6 +295,9 @@ impl WriteLock {
             && let Some(waiter) = self.waiters.pop_front()
         {
             self.grant(waiter.conn);
+            if !self.waiters.is_empty() {
+                self.record_contention(now);
+            }
             if let Some(heard_at) = waiter.heard_at {
                 self.grant_to_page_client(now, heard_at);
             }
@@ -487,6 +510,7 @@ impl Replica {
         if has_capacity && lock.take_if_free(conn.id) {
             return self.sessions.make_ready(conn, Executor::EventLoop);
         }
+        lock.record_contention(now);
         let idle_holder = lock.clients_to_probe(now).next();
         self.out
             .extend(idle_holder.map(|(id, seconds)| Output::ProbeClient(id, seconds)));
@@ -713,6 +737,23 @@ mod tests {
             why.ends_with("2000 ms for a majority of the voters"),
             "{why}"
         );
+    }
+
+    #[test]
+    fn contention_outlasts_a_waiter_but_not_the_holder() {
+        let mut lock = WriteLock::default();
+        lock.take_or_queue_page_client(0, 1);
+        assert_eq!(lock.contended_since(), None);
+        lock.take_or_queue_page_client(10, 2);
+        lock.leave(2);
+        lock.take_or_queue_page_client(20, 3);
+        lock.take_or_queue_page_client(20, 4);
+        assert_eq!(lock.contended_since(), Some(10));
+        for (holder, since) in [(1, Some(30)), (3, None)] {
+            lock.release(30, holder);
+            lock.grant_next(30);
+            assert_eq!(lock.contended_since(), since);
+        }
     }
 
     #[test]

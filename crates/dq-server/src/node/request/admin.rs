@@ -143,7 +143,7 @@ impl Replica {
     }
 
     /// Returns this node's report about itself. New information belongs here rather than in a new STATUS column.
-    fn report(&self) -> NodeReport {
+    fn report(&self, asker: &Conn) -> NodeReport {
         let mut report = NodeReport::default();
         report.id = Some(self.settings.id);
         report.address = Some(self.settings.address.clone());
@@ -156,6 +156,7 @@ impl Replica {
         });
         report.last_term = Some(self.raft.driver.log_end().0);
         report.checks_rights = true;
+        report.blockers = self.blockers(asker);
         report.page_deltas = self.settings.page_deltas;
         report.no_deltas_because = self.why_no_deltas();
         report.log_has_deltas = self.raft.driver.deltas_term().is_some();
@@ -201,7 +202,7 @@ impl Replica {
             b"votes",
             b"report",
         ];
-        let report = self.report().write();
+        let report = self.report(conn).write();
         let leader = self.leadership.leader.as_ref();
         let silent = leader.map(|leader| {
             let ids = leader.liveness.silent().map(|id| id.to_string());

@@ -333,6 +333,9 @@ impl Replica {
                     receipts.sequence = NonZeroU16::new(header.extra);
                 }
                 conn.asked = (header.kind, self.sessions.stats.micros);
+                if !self.continues_transaction(conn) {
+                    conn.began = conn.asked.1;
+                }
                 self.sessions.stats.counters.request(header.kind);
                 self.handle(conn, header, &body);
                 if conn.request.is_none() {
@@ -379,7 +382,16 @@ impl Replica {
         if let Some(request) = PageRequest::from_message(&header, body) {
             conn.used = true;
             return match request {
-                Ok(request) => self.page_request(conn, request),
+                Ok(request) => {
+                    // A commit may keep the pin or the lock for the next transaction.
+                    if matches!(
+                        request,
+                        PageRequest::Pin { .. } | PageRequest::Commit { .. }
+                    ) {
+                        conn.began = conn.asked.1;
+                    }
+                    self.page_request(conn, request)
+                }
                 Err(_) => self.close_connection(conn),
             };
         }

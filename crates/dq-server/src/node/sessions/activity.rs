@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use dq_wire::response::Response;
 use dq_wire::rights::Right;
-use dq_wire::{Role, RowsEncoder, RowsEnd, ValueRef};
+use dq_wire::{BlockerReport, Role, RowsEncoder, RowsEnd, ValueRef};
 
 use super::connection::{Conn, ConnId, Session};
 use crate::exec::Source;
@@ -48,10 +48,7 @@ impl Replica {
         listed.retain(|one| conn.access.allows(Right::Read(one.database)));
         listed.sort_by_key(|one| Reverse(one.ms));
         for one in listed {
-            let client = match one.conn.on_behalf_of() {
-                Some(client) => client.to_string(),
-                None => one.conn.origin.to_string(),
-            };
+            let client = client_name(one.conn);
             rows.push_row(&[
                 ValueRef::Integer(one.conn.id as i64),
                 ValueRef::Text(client.as_bytes()),
@@ -85,7 +82,18 @@ impl Replica {
             conn,
             database,
             state,
-            ms: self.sessions.stats.micros.saturating_sub(conn.asked.1) / 1000,
+            ms: self.sessions.stats.micros.saturating_sub(conn.began) / 1000,
+        })
+    }
+
+    /// Returns whether a connection's next request belongs to a transaction that has already begun. A page client also
+    /// sends requests while it waits for the write lock.
+    pub(crate) fn continues_transaction(&mut self, conn: &Conn) -> bool {
+        conn.session.as_ref().is_some_and(|session| {
+            has_transaction(session)
+                || session.pages.is_some()
+                    && (self.leadership.head_of(conn))
+                        .is_some_and(|head| head.lock.involves(conn.id))
         })
     }
 
@@ -144,6 +152,13 @@ impl Replica {
             }
         });
         self.respond(conn, &Response::Empty);
+    }
+}
+
+fn client_name(conn: &Conn) -> String {
+    match conn.on_behalf_of() {
+        Some(client) => client.to_string(),
+        None => conn.origin.to_string(),
     }
 }
 
@@ -230,12 +245,40 @@ impl Replica {
             };
             return Some(format!("{voters}: see `dq-server status`"));
         }
-        head.lock.first_waiter().filter(|id| is_old(*id))?;
+        if self.blocker_of(head).is_none() {
+            head.lock.first_waiter().filter(|id| is_old(*id))?;
+        }
         let holder = self.sessions.get(head.lock.holder()?)?;
         Some(format!(
             "the client {}: see `dq-server statements`",
-            holder.origin
+            client_name(holder)
         ))
+    }
+
+    /// Returns the holder of a write lock that has kept other writers out for too long, and for how many milliseconds.
+    fn blocker_of(&self, head: &Head) -> Option<(&Conn, u64)> {
+        let ms = self.now.saturating_sub(head.lock.contended_since()?);
+        let holder = self.sessions.get(head.lock.holder()?)?;
+        // A holder that waits for replication is not to blame.
+        let awaits_commit = || head.awaiting.iter().any(|(_, id)| *id == holder.id);
+        (ms >= STALL_SECONDS * 1000 && !awaits_commit()).then_some((holder, ms))
+    }
+
+    /// Returns the clients that block writes to the databases that `asker` may read.
+    pub(crate) fn blockers(&self, asker: &Conn) -> Vec<BlockerReport> {
+        let Some(leader) = &self.leadership.leader else {
+            return Vec::new();
+        };
+        let stalled = leader.stalls.databases.iter();
+        stalled
+            .filter(|name| asker.access.allows(Right::Read(name)))
+            .filter_map(|name| self.blocker_of(leader.heads.get(name)?))
+            .map(|(holder, ms)| {
+                let mut blocker = BlockerReport::default();
+                (blocker.id, blocker.client, blocker.ms) = (holder.id, client_name(holder), ms);
+                blocker
+            })
+            .collect()
     }
 
     /// Returns the names of the voters that have not acknowledged the first uncommitted entry.

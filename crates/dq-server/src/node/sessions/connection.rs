@@ -108,6 +108,8 @@ pub struct Conn {
     pub leaves_at: Option<u64>,
     /// The type of the last request, and when it was fully received, in microseconds.
     pub asked: (u8, u64),
+    /// When the first request of the open transaction was received, or else the last request, in microseconds.
+    pub began: u64,
     /// The latest request was an isolated batch, as those of HTTP are, so the SQLite connection has no state to lose.
     pub was_isolated: bool,
     /// The client has asked for a short idle transaction timeout.
