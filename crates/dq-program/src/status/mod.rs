@@ -159,8 +159,9 @@ impl Report {
             return None;
         }
         let has = match self.leader_report(seen) {
-            Some(member) => member.acknowledged_index,
-            None => seen.node.as_ref()?.last_index,
+            // A new leader reports 0 until the member has responded to it.
+            Some(member) if member.acknowledged_index > 0 => member.acknowledged_index,
+            _ => seen.node.as_ref()?.last_index,
         };
         Some(self.leader_status()?.last_index.saturating_sub(has))
     }
@@ -227,7 +228,10 @@ impl Report {
     pub(crate) fn has_replicated(&self, index: u64) -> bool {
         let later = self.last_index().unwrap_or(0).saturating_sub(index);
         let mut with_data = (self.members.iter()).filter(|seen| seen.member.role != Role::Spare);
-        with_data.all(|seen| self.lag(seen).is_none_or(|lag| lag <= later))
+        with_data.all(|seen| match self.leader_report(seen) {
+            Some(member) => member.acknowledged_index >= index,
+            None => self.lag(seen).is_none_or(|lag| lag <= later),
+        })
     }
 
     /// Returns the number of voters and how many of them acknowledge writes, excluding the given member.
@@ -456,6 +460,17 @@ pub(crate) mod tests {
         let report = report("vbs", Some(1));
         assert_eq!(report.last_index(), Some(999));
         assert!(report.has_replicated(998) && !report.has_replicated(999));
+    }
+
+    #[test]
+    fn new_leader_causes_no_false_lag_and_ends_no_wait() {
+        let mut report = report("vv", Some(1));
+        let mut unheard = MemberReport::default();
+        unheard.id = 2;
+        let leader = report.members[0].node.as_mut().expect("it responds");
+        leader.report.members = vec![unheard];
+        assert_eq!(report.lag(&report.members[1]), Some(1));
+        assert!(!report.has_replicated(998));
     }
 
     #[test]

@@ -112,8 +112,8 @@ impl Report {
         }
     }
 
-    /// Looks for nodes among these servers that have yet to join. A node that was removed differs in having a log. With
-    /// `awaits_silent`, an address that does not respond counts too.
+    /// Looks for nodes among these servers that have yet to join. A node that was removed differs in having a log or, if it
+    /// was a spare, a cluster identity. With `awaits_silent`, an address that does not respond counts too.
     pub(crate) fn find_joining(
         &mut self,
         cluster: &Cluster<'_>,
@@ -128,7 +128,8 @@ impl Report {
             };
             let status = status?;
             let is_new = status.last_index == 0 && self.member(status.report.id?).is_none();
-            is_new.then(|| address.clone())
+            let has_joined = || matches!(cluster.identity_at(address), Ok(Some(_)));
+            (is_new && !has_joined()).then(|| address.clone())
         };
         self.findings.joining = ask_each(&others, if_joining)
             .into_iter()

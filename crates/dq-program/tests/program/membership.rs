@@ -1088,6 +1088,37 @@ fn removed_node_does_not_rejoin_unasked() {
     assert_eq!(count(&machines), 1);
 }
 
+/// Starts a cluster in which only an operator assigns roles.
+fn with_manual_roles(count: usize) -> Vec<Machine> {
+    let addresses = Vec::from_iter((0..count).map(|_| free_address().expect("a port")));
+    let arguments = ["--roles", "off", "--peers", &addresses.join(",")];
+    let mut machines = Vec::from_iter(addresses.iter().map(|it| Machine::new(it, &arguments)));
+    // The first address bootstraps the cluster.
+    machines.sort_by(|a, b| a.address.cmp(&b.address));
+    machines.iter_mut().for_each(Machine::start);
+    for machine in &machines[1..] {
+        machine.waits_for("joined the cluster");
+    }
+    machines
+}
+
+#[test]
+fn status_does_not_wait_for_a_removed_spare() {
+    let machines = with_manual_roles(2);
+    wait_for(TIMEOUT, "the spare has finished joining", || {
+        matches!(
+            cluster(&machines).identity_at(&machines[1].address),
+            Ok(Some(_))
+        )
+    });
+    cluster(&machines)
+        .remove(member_at(&machines, 1).id)
+        .expect("removed");
+    let servers = format!("{},{}", machines[0].address, machines[1].address);
+    dq_server(["status", "--wait", "60", "--server", &servers]).succeeds();
+    assert_eq!(members(&machines).len(), 1);
+}
+
 #[test]
 fn membership_changes_are_serialised() {
     let machines = three();
