@@ -1024,6 +1024,10 @@ fn standalone_cluster_refuses_to_join_another() {
     own.arguments = vec!["--join".to_owned(), machines[0].address.clone()];
     own.start();
     assert_contains!(own.refusal(), "a cluster of its own");
+    assert_contains!(
+        own.log(),
+        "to keep its data, start this node without --peers and --join"
+    );
     assert_eq!(members(&machines).len(), 3);
     // Without --join it continues.
     own.arguments.clear();
@@ -1117,6 +1121,30 @@ fn status_does_not_wait_for_a_removed_spare() {
     let servers = format!("{},{}", machines[0].address, machines[1].address);
     dq_server(["status", "--wait", "60", "--server", &servers]).succeeds();
     assert_eq!(members(&machines).len(), 1);
+}
+
+#[test]
+fn replacement_inherits_a_manual_role() {
+    let mut machines = with_manual_roles(4);
+    for (node, role) in [(1, Role::Voter), (2, Role::Voter), (3, Role::Standby)] {
+        cluster(&machines)
+            .assign(member_at(&machines, node).id, role)
+            .expect("assigned");
+    }
+    for node in [2, 3] {
+        let former = member_at(&machines, node);
+        machines[node].kill();
+        machines[node].lose_directory();
+        machines[node].start();
+        let succeeds = |it: &Member| {
+            it.id != former.id && it.address == former.address && it.role == former.role
+        };
+        wait_until(
+            TIMEOUT,
+            || members(&machines),
+            |all| all.iter().any(succeeds),
+        );
+    }
 }
 
 #[test]

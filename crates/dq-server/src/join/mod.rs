@@ -26,7 +26,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, bounded, select};
-use dq_client::{Config, Member, Role, endpoints};
+use dq_client::{Cluster, Config, Member, Role, endpoints};
 use dq_raft::FsDisk;
 use dq_raft::log::generation::Generation;
 use dq_raft::log::identity::ClusterId;
@@ -160,6 +160,7 @@ pub(crate) fn start(
         local_node,
         node,
         claimant: None,
+        inherited_role: None,
         mailbox,
         searches,
         began: Instant::now(),
@@ -195,6 +196,8 @@ struct Joiner {
     founding: Bootstrap,
     /// The last node that listed this one as a member while it had no cluster.
     claimant: Option<String>,
+    /// The role of the member that this node has replaced, if the leader does not assign roles itself.
+    inherited_role: Option<Role>,
     probe: Probe,
     mailbox: Mailbox,
     /// The node is not a member yet.
@@ -347,7 +350,7 @@ impl Joiner {
     }
 
     /// Takes the next step towards joining the cluster with these members.
-    fn approach(&self, members: Vec<Member>) -> Result<bool, Waiting> {
+    fn approach(&mut self, members: Vec<Member>) -> Result<bool, Waiting> {
         let cluster = self.probe.cluster(members);
         let found = probe::find(&cluster)?;
         let LocalNode { id, address, .. } = &self.local_node;
@@ -364,13 +367,23 @@ impl Joiner {
                 if let Some(id) = found.cluster {
                     self.mailbox.send(Mail::Cluster(id));
                 }
+                let own = found.members.iter().find(|member| member.id == *id);
+                if let Some(own) = own {
+                    self.take_inherited_role(&cluster, own.role)?;
+                }
                 return Ok(true);
             }
             Step::Add => cluster.add(*id, address, Role::Spare)?,
             Step::Replace { former } => {
                 log::info!("node {id}: replacing node {former}, which had the same address");
+                let leader = cluster.status_at(&cluster.leader()?.address)?;
+                if leader.is_none_or(|status| status.report.voters_wanted.is_none()) {
+                    let former = found.members.iter().find(|member| member.id == former);
+                    self.inherited_role = former.map(|member| member.role);
+                }
                 cluster.remove(former)?;
                 cluster.add(*id, address, Role::Spare)?;
+                self.take_inherited_role(&cluster, Role::Spare)?;
             }
             Step::Move => {
                 cluster.change_address(*id, address)?;
@@ -385,6 +398,20 @@ impl Joiner {
         }
         log::info!("node {id}: joined the cluster");
         Ok(false)
+    }
+
+    /// Asks the leader to promote this node from its `current` role to the inherited one. A future voter is a standby
+    /// first, so that it keeps receiving data if the promotion times out, and `status --wait` waits for it.
+    fn take_inherited_role(&self, cluster: &Cluster<'_>, current: Role) -> dq_client::Result<()> {
+        let steps: &[Role] = match (current, self.inherited_role) {
+            (Role::Spare, Some(Role::Voter)) => &[Role::Standby, Role::Voter],
+            (Role::Spare, Some(Role::Standby)) => &[Role::Standby],
+            (Role::Standby, Some(Role::Voter)) => &[Role::Voter],
+            _ => &[],
+        };
+        steps
+            .iter()
+            .try_for_each(|role| cluster.assign(self.local_node.id, *role))
     }
 
     /// Asks the event loop to bootstrap a cluster.

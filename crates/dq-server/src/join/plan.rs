@@ -769,9 +769,12 @@ fn foreign(local_node: &LocalNode, found: &Found) -> Option<String> {
         ));
     };
     Some(format!(
-        "this directory has a cluster of its own (node {} at {}) and cannot join another: start this node in an empty \
-         directory, or without --join",
-        alone.id, alone.address
+        "this directory has a cluster of its own (node {} at {}) and cannot join the one of {}: to keep its data, \
+         start this node without --peers and --join. To join that cluster instead, move this directory aside, and \
+         start the node in an empty one",
+        alone.id,
+        alone.address,
+        list(&found.members)
     ))
 }
 
