@@ -6,7 +6,6 @@ mod common;
 mod backup;
 mod cmd;
 mod connect;
-mod files;
 mod gzip;
 mod help;
 mod http;
@@ -17,7 +16,6 @@ mod membership;
 mod progress;
 mod shell;
 mod sql;
-mod sqlite_file;
 mod status;
 mod temporary;
 
@@ -26,6 +24,7 @@ use std::process::ExitCode;
 
 use clap::builder::BoolishValueParser;
 use clap::{Arg, ArgAction, CommandFactory, FromArgMatches, Parser, Subcommand};
+use dq_backup::internals::{files, sqlite_file};
 
 use crate::backup::restore;
 use crate::cmd::run::{self, Run, config_file, logs};
@@ -148,6 +147,7 @@ fn main() -> ExitCode {
         Command::Run(run) => logs::start(run.log_format),
         _ => logs::start_plain(),
     }
+    dq_backup::internals::progress::set_observer(&progress::Bars);
     let is_node = matches!(command, Command::Run(_));
     let result = match command {
         #[cfg(target_os = "linux")]

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use dq_backup::internals::progress::{Observer, Task};
 use indicatif::{ProgressBar, ProgressStyle};
 
 /// Redraw interval, for steps whose progress cannot be measured.
@@ -24,7 +25,7 @@ pub(crate) fn rows(database: &str) -> ProgressBar {
 }
 
 /// Returns a bar that counts the steps of a task.
-pub(crate) fn steps(task: &str, count: usize) -> ProgressBar {
+fn steps(task: &str, count: usize) -> ProgressBar {
     let bar = bar(task, "{prefix} {wide_bar} {human_pos}/{human_len} {eta}");
     bar.set_length(count as u64);
     bar
@@ -43,4 +44,38 @@ fn bar(database: &str, template: &str) -> ProgressBar {
         bar.enable_steady_tick(TICK);
     }
     bar
+}
+
+/// Shows the tasks of `dq-backup`.
+pub(crate) struct Bars;
+
+impl Observer for Bars {
+    fn bytes(&self, name: &str) -> Box<dyn Task> {
+        Box::new(Bar(bytes(name)))
+    }
+
+    fn steps(&self, name: &str, count: usize) -> Box<dyn Task> {
+        Box::new(Bar(steps(name, count)))
+    }
+
+    fn unmeasured(&self, name: &str) -> Box<dyn Task> {
+        Box::new(Bar(spinner(name)))
+    }
+}
+
+/// Shows one of those tasks, until it is dropped.
+pub(crate) struct Bar(pub(crate) ProgressBar);
+
+impl Task for Bar {
+    fn set_length(&self, length: u64) {
+        self.0.set_length(length);
+    }
+
+    fn advance(&self, amount: u64) {
+        self.0.inc(amount);
+    }
+
+    fn set_phase(&self, phase: &'static str) {
+        self.0.set_message(phase);
+    }
 }

@@ -5,12 +5,9 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use clap::Args;
+use dq_backup::internals::store::{self, Entry, Location, State, Store, Unavailable};
+use dq_backup::internals::{History, Period, RETRY, Stored};
 
-use super::continuous::history::History;
-use super::continuous::periods::Period;
-use super::scheduled::RETRY;
-use super::store::{self, Entry, Location, State, Store, Unavailable};
-use super::stored::Stored;
 use crate::{Result, progress};
 
 #[derive(Debug, Args)]
@@ -204,18 +201,4 @@ pub(super) fn latest(
         }
     }
     bail!("{store} has no good backup: {advice}")
-}
-
-/// Fails if a location that was given as one backup holds scheduled backups instead.
-pub(super) fn refuse_schedule(store: &dyn Store) -> Result<()> {
-    let mut entries = store.backups()?;
-    entries.retain(|entry| entry.state != State::Unfinished);
-    match entries.iter().max_by_key(|entry| entry.time) {
-        None => Ok(()),
-        Some(newest) => bail!(
-            "{store} is not a backup, but holds scheduled backups, of which {} is the newest: add --latest, or \
-             append a name from `dq-server list-backups {store}`",
-            newest.name()
-        ),
-    }
 }

@@ -1,20 +1,10 @@
 //! `dq-server backup` and `export`: write databases as SQLite files, from a running cluster or a stopped node.
 
-mod continuous;
-pub(crate) mod download;
 pub(crate) mod dump;
-#[cfg_attr(not(feature = "encryption"), path = "encryption/disabled.rs")]
-mod encryption;
-mod file_names;
 mod follow;
 pub(crate) mod list;
-mod manifest;
-mod packing;
+pub(crate) mod options;
 pub(crate) mod restore;
-pub(crate) mod scheduled;
-mod store;
-mod stored;
-pub(crate) mod write;
 
 use std::error::Error;
 use std::fs::File;
@@ -23,15 +13,17 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::Args;
+use dq_backup::internals::{
+    BackupDir, Content, Download, Written, file_names, is_user_data, write_file,
+};
 use dq_client::{Cluster, ErrorKind, MemStore};
 use dq_server::internals::offline::{self, Contents};
 use dq_vfs::Vfs;
 
-use self::download::Download;
-use self::write::{BackupDir, Content, Written, write_file};
 use crate::connect::{LEADER_TIMEOUT, Lxd, Tls, server_address};
 use crate::files::{at, is_unfinished, parent};
 use crate::lock_holder::locked;
+use crate::progress::Bar;
 use crate::{Result, progress, temporary};
 
 /// The path that stands for standard output.
@@ -39,20 +31,6 @@ const STDOUT: &str = "-";
 
 /// The memory for the pages of a data directory that is being read, in bytes.
 const PAGE_MEMORY: usize = 64 << 20;
-
-/// Returns whether a database belongs in backups. The leases of `exec --single` do not: restoring an old one would start
-/// a second instance of a program.
-fn is_user_data(database: &[u8]) -> bool {
-    database != dq_wire::lease::DATABASE.as_bytes()
-}
-
-/// Returns whether a restore covers a database. No selection means all user data.
-fn is_selected(selected: &[String], database: &[u8]) -> bool {
-    match selected {
-        [] => is_user_data(database),
-        names => names.iter().any(|name| name.as_bytes() == database),
-    }
-}
 
 /// The cluster or directory that databases are read from.
 #[derive(Debug, Args)]
@@ -189,9 +167,9 @@ impl Backup {
                     continue;
                 }
             };
-            let bar = progress::bytes(&printable(&text));
+            let bar = Bar(progress::bytes(&printable(&text)));
             let file = directory.write(vfs, name, content, &bar)?;
-            bar.finish_and_clear();
+            bar.0.finish_and_clear();
             written += 1;
             corrupt += usize::from(!report(io::stdout(), &text, &file)?);
         }
@@ -254,9 +232,9 @@ impl Source {
         let vfs = Vfs::register()?;
         let source = self.open(&vfs, path)?;
         let content = source.required(name)?;
-        let bar = progress::bytes(&printable(name));
+        let bar = Bar(progress::bytes(&printable(name)));
         let written = write_file(&vfs, content, path, &bar)?;
-        bar.finish_and_clear();
+        bar.0.finish_and_clear();
         Ok((source, written))
     }
 

@@ -6,16 +6,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use dq_backup::internals::store::{self, Entry};
+use dq_backup::internals::{
+    BackupDir, Fetched, Files, History, Identities, Stored, Time, file_name, file_names,
+    is_user_data, quoted, replay,
+};
 use dq_client::Connection;
 
-use super::continuous::history::History;
-use super::continuous::replay::replay;
-use super::continuous::time::Time;
-use super::encryption::Identities;
-use super::store::{self, Entry};
-use super::stored::{Fetched, Stored, quoted};
-use super::write::BackupDir;
-use super::{check_new_path, file_names, is_user_data, list, printable};
+use super::{check_new_path, list, printable};
 use crate::connect::{Lxd, Target};
 use crate::files::is_unfinished;
 use crate::load::{self, Options, Source};
@@ -24,9 +22,6 @@ use crate::{Result, gzip, progress, temporary};
 
 /// Request timeout. Committing a large database takes a while.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(600);
-
-/// Files, with the names of their databases, which need not be UTF-8.
-pub(crate) type Files = Vec<(Vec<u8>, PathBuf)>;
 
 #[derive(Debug, Args)]
 #[command(mut_arg("server", |server| server.required(false).required_unless_present("to")))]
@@ -347,17 +342,6 @@ fn check_is_file(path: &Path) -> Result<()> {
         }
         Err(error) => bail!("cannot read {name}: {error}: check the path and its permissions"),
     }
-}
-
-pub(super) fn file_name(path: &Path) -> Result<&str> {
-    let name = path.file_name().and_then(|name| name.to_str());
-    name.ok_or_else(|| {
-        format!(
-            "{}: its name is not valid UTF-8: use --database",
-            path.display()
-        )
-        .into()
-    })
 }
 
 /// Loads files into databases, after checking that every database may be overwritten. A failure in one database does not

@@ -1,15 +1,15 @@
 //! Turns what the user has given into a file that SQLite can read, without changing the original.
 
 use std::fs::File;
-use std::io::{self, Read};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use dq_vfs::{Db, Vfs};
 use dq_wire::codes::{CANTOPEN, READONLY};
-use dq_wire::sqlite_header::MAGIC;
 
 use crate::files::{StagingDir, at};
 use crate::sqlite_file::SqliteFile;
+pub(crate) use crate::sqlite_file::is_database;
 use crate::{Result, gzip, temporary};
 
 /// The user's own file, or a temporary one.
@@ -100,15 +100,6 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
         File::open(from).map_err(|error| format!("cannot read {}: {error}", from.display()))?;
     let copied = File::create_new(to).and_then(|mut copy| io::copy(&mut source, &mut copy));
     copied.map(drop).map_err(|error| at(to, &error).into())
-}
-
-/// Returns whether a file starts with SQLite's magic string.
-pub(crate) fn is_database(path: &Path) -> Result<bool> {
-    let mut begin = Vec::new();
-    File::open(path)
-        .and_then(|file| file.take(MAGIC.len() as u64).read_to_end(&mut begin))
-        .map_err(|error| at(path, &error))?;
-    Ok(begin == MAGIC)
 }
 
 /// Returns the path of a database's WAL or journal.

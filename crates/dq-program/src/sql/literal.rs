@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+pub(crate) use dq_backup::internals::sqlite_file::{literal, quoted};
 use dq_client::ValueRef;
 
 use super::format::{enclosed, is_null, plain};
@@ -16,16 +17,6 @@ const KEYWORDS: &str = " ABORT ACTION ADD AFTER ALL ALTER ALWAYS ANALYZE AND AS 
     OVER PARTITION PLAN PRAGMA PRECEDING PRIMARY QUERY RAISE RANGE RECURSIVE REFERENCES REGEXP REINDEX RELEASE RENAME \
     REPLACE RESTRICT RETURNING RIGHT ROLLBACK ROW ROWS SAVEPOINT SELECT SET TABLE TEMP TEMPORARY THEN TIES TO TRANSACTION \
     TRIGGER UNBOUNDED UNION UNIQUE UPDATE USING VACUUM VALUES VIEW VIRTUAL WHEN WHERE WINDOW WITH WITHOUT ";
-
-/// Quotes a name as an SQL identifier.
-pub(crate) fn quoted(name: &str) -> String {
-    format!("\"{}\"", name.replace('"', "\"\""))
-}
-
-/// Quotes a string as an SQL literal.
-pub(crate) fn literal(text: &str) -> String {
-    format!("'{}'", text.replace('\'', "''"))
-}
 
 /// Returns a name as an SQL identifier, in quotes only if it needs them.
 pub(crate) fn name(name: &str) -> String {

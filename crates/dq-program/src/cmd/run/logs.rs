@@ -55,7 +55,9 @@ struct Event {
 
 /// Sets up logging for commands other than `run`: plain text and no ring buffer.
 pub(crate) fn start_plain() {
-    builder().init();
+    let lines = builder().build();
+    log::set_max_level(lines.filter());
+    log::set_boxed_logger(Box::new(StableTargets(lines))).expect("it is the first logger");
 }
 
 /// Sets up logging for a node.
@@ -73,7 +75,7 @@ pub(crate) fn start(format: Format) {
         last: Mutex::default(),
     });
     let level = logs.lines.filter().max(LevelFilter::Debug);
-    if log::set_logger(logs).is_ok() {
+    if log::set_boxed_logger(Box::new(StableTargets(logs))).is_ok() {
         log::set_max_level(level);
     }
     let default = std::panic::take_hook();
@@ -137,6 +139,29 @@ impl Log for Logs {
 
     fn flush(&self) {
         self.lines.flush();
+    }
+}
+
+/// Logs the events of `dq_backup` as those of `dq_server::backup`, the target that operators have in their filters.
+struct StableTargets<L>(L);
+
+impl<L: Log> Log for StableTargets<L> {
+    fn enabled(&self, metadata: &Metadata<'_>) -> bool {
+        self.0.enabled(metadata)
+    }
+
+    fn log(&self, record: &Record<'_>) {
+        let Some(module) = record.target().strip_prefix("dq_backup") else {
+            return self.0.log(record);
+        };
+        let target = format!("dq_server::backup{module}");
+        let mut renamed = Record::builder();
+        renamed.level(record.level()).target(&target);
+        self.0.log(&renamed.args(*record.args()).build());
+    }
+
+    fn flush(&self) {
+        self.0.flush();
     }
 }
 

@@ -21,7 +21,7 @@ use dq_wire::disk::names::LOCK_FILE;
 use nix::sys::signal::{SigSet, Signal};
 
 use super::units::Unit;
-use crate::backup::scheduled::Schedule;
+use crate::backup::options::Schedule;
 use crate::connect::{Tls, trimmed};
 use crate::lock_holder::holder;
 use crate::{Result, http};

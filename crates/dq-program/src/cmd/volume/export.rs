@@ -58,7 +58,7 @@ impl Export {
             .first()
             .ok_or("there is no volume of this name")?;
         let usage = dq_volume::export(
-            &mut SqliteFile::open(&Vfs::register()?, path)?,
+            &mut BackupFile(SqliteFile::open(&Vfs::register()?, path)?),
             &self.directory,
         )?;
         if let Some(time) = &fetched.time {
@@ -68,13 +68,16 @@ impl Export {
     }
 }
 
-impl Snapshot for SqliteFile {
+/// A volume's database in a backup.
+struct BackupFile(SqliteFile);
+
+impl Snapshot for BackupFile {
     fn scan(
         &mut self,
         sql: &str,
         each: &mut dyn FnMut(&[ValueRef<'_>]) -> dq_volume::Result<()>,
     ) -> dq_volume::Result<()> {
-        let mut statement = self.prepare(sql).map_err(unreadable)?;
+        let mut statement = self.0.prepare(sql).map_err(unreadable)?;
         while statement.step().map_err(unreadable)? == Step::Row {
             let value = |index| match statement.column(index) {
                 ColumnRef::Null => ValueRef::Null,

@@ -15,6 +15,7 @@ use std::io::{self, BufWriter, Seek, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
+use dq_backup::internals::{Download, file_pages};
 use dq_client::{Cluster, Config, ErrorKind, Pool};
 use dq_server::internals::Readers;
 use dq_server::{Meter, Node};
@@ -33,9 +34,7 @@ use super::parameters::Parameters;
 use super::quota::FairSemaphore;
 use super::response::{Failure, HttpResponse, with_content};
 use super::stream::Stream;
-use crate::backup::download::Download;
 use crate::backup::dump;
-use crate::backup::write::file_pages;
 use crate::sqlite_file::SqliteFile;
 
 /// Maximum concurrent downloads. Others wait.

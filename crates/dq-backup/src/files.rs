@@ -1,0 +1,145 @@
+//! Files and directories that get their final name only once they are durable, and the wording of I/O errors and sizes.
+
+use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::{fmt, io};
+
+use crate::Result;
+
+/// Suffix of a file or directory that is still being written.
+pub(crate) const UNFINISHED: &str = ".unfinished";
+
+/// A directory that is being written. It is deleted on drop unless it was finished.
+#[derive(Debug)]
+pub struct StagingDir {
+    path: PathBuf,
+    is_finished: bool,
+}
+
+impl StagingDir {
+    /// Creates the directory under the temporary name for this path.
+    pub(crate) fn create(path: &Path) -> Result<StagingDir> {
+        let path = unfinished(path);
+        let made = DirBuilder::new().mode(0o700).create(&path);
+        made.map_err(|error| create_error(&path, &error))?;
+        Ok(StagingDir {
+            path,
+            is_finished: false,
+        })
+    }
+
+    /// Returns the temporary path.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Renames the directory to its final path.
+    pub(crate) fn finish(mut self, path: &Path) -> Result<()> {
+        rename(&self.path, path)?;
+        self.is_finished = true;
+        Ok(())
+    }
+}
+
+impl Drop for StagingDir {
+    fn drop(&mut self) {
+        if !self.is_finished {
+            // The error that caused the drop is the one worth reporting.
+            let _ = fs::remove_dir_all(&self.path);
+        }
+    }
+}
+
+pub(crate) fn create_private(path: &Path) -> io::Result<File> {
+    let mut options = OpenOptions::new();
+    options.write(true).create_new(true).mode(0o600).open(path)
+}
+
+/// Returns whether a path has the suffix of something that was never completed.
+pub fn is_unfinished(path: &Path) -> bool {
+    let name = path.file_name().map(|name| name.as_encoded_bytes());
+    name.is_some_and(|name| name.ends_with(UNFINISHED.as_bytes()))
+}
+
+/// Returns the temporary name of a path that is being written.
+pub(crate) fn unfinished(path: &Path) -> PathBuf {
+    let mut name = path.components().as_path().as_os_str().to_owned();
+    name.push(UNFINISHED);
+    PathBuf::from(name)
+}
+
+pub(crate) fn create_error(path: &Path, error: &io::Error) -> String {
+    match error.kind() {
+        io::ErrorKind::AlreadyExists => format!(
+            "{} already exists: another backup is writing it, or was interrupted; delete it if none is running",
+            path.display()
+        ),
+        _ => at(path, error),
+    }
+}
+
+/// Formats an I/O error with its path and, where possible, what to do about it.
+pub fn at(path: &Path, error: &io::Error) -> String {
+    let advice = match error.kind() {
+        io::ErrorKind::NotFound => ": create the directory, or mount its disk",
+        io::ErrorKind::PermissionDenied => ": give this process's user permission to write there",
+        io::ErrorKind::ReadOnlyFilesystem => ": mount the file system for writing",
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
+            ": free some space or inodes there, or choose another disk"
+        }
+        _ => "",
+    };
+    format!("{}: {error}{advice}", path.display())
+}
+
+/// Returns the directory that contains a path.
+pub fn parent(path: &Path) -> &Path {
+    let parent = path.parent();
+    let named = parent.filter(|parent| !parent.as_os_str().is_empty());
+    named.unwrap_or(Path::new("."))
+}
+
+/// Gives a path its final name, durably.
+pub(crate) fn rename(from: &Path, to: &Path) -> Result<()> {
+    let named = || {
+        if to.symlink_metadata().is_ok() {
+            return Err(io::ErrorKind::AlreadyExists.into());
+        }
+        if from.is_dir() {
+            File::open(from)?.sync_all()?;
+        }
+        fs::rename(from, to)?;
+        File::open(parent(to))?.sync_all()
+    };
+    named().map_err(|error: io::Error| at(to, &error).into())
+}
+
+/// Displays a size with a binary unit, as in "1.50 MiB".
+pub(crate) struct HumanBytes(pub(crate) u64);
+
+impl fmt::Display for HumanBytes {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let power = self.0.max(1).ilog(1024);
+        let unit = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"][power as usize];
+        let (amount, decimals) = (
+            self.0 as f64 / 1024_u64.pow(power) as f64,
+            if power == 0 { 0 } else { 2 },
+        );
+        write!(f, "{amount:.decimals$} {unit}")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sizes_have_binary_units() {
+        let texts = [0, 1023, 1024, 3 << 19, u64::MAX].map(|bytes| HumanBytes(bytes).to_string());
+        assert_eq!(
+            texts,
+            ["0 B", "1023 B", "1.00 KiB", "1.50 MiB", "16.00 EiB"]
+        );
+    }
+}

@@ -1,0 +1,41 @@
+//! What the commands of the `dq-server` binary need besides the public API. Not a stable API.
+
+pub use crate::continuous::history::History;
+pub use crate::continuous::periods::Period;
+pub use crate::continuous::replay::replay;
+pub use crate::continuous::time::Time;
+pub use crate::download::Download;
+pub use crate::encryption::{Identities, Recipient};
+pub use crate::follow::source::RemoteSource;
+pub use crate::scheduled::{
+    INCOMPLETE, POLL_INTERVAL, RETRY, Settings, Writer, check_interval, check_tick_interval,
+};
+pub use crate::selection::is_user_data;
+pub use crate::stored::{Fetched, Files, Stored, file_name, quoted};
+pub use crate::write::{BackupDir, Content, Written, file_pages, write_file};
+
+pub mod file_names {
+    pub use crate::file_names::{database, encoded};
+}
+
+pub mod files {
+    pub use crate::files::{StagingDir, at, is_unfinished, parent};
+}
+
+pub mod progress {
+    pub use crate::progress::{Observer, Task, set_observer};
+}
+
+pub mod sqlite_file {
+    pub use crate::sqlite_file::{
+        Counts, Findings, Kind, SqliteFile, Table, is_database, literal, quoted,
+    };
+}
+
+pub mod store {
+    pub use crate::store::{Entry, Location, State, Store, Unavailable, parse};
+}
+
+pub mod temporary {
+    pub use crate::temporary::{delete_all, directory};
+}

@@ -1,0 +1,163 @@
+//! The marker file that says which cluster owns a backup store.
+//!
+//! ```text
+//!   IDENTITY IDENTITY      twice, or `-` for a cluster that has none
+//!   ID ADDRESS             one line per member at the last backup
+//!   claim RANDOM [NAME]    absent if an earlier release wrote the file
+//! ```
+//!
+//! Two clusters sharing a store would delete each other's backups, or mistake them for their own. A cluster that C
+//! dqlite bootstrapped has no identity, and a node may not know its cluster's yet. In that case the cluster owns the
+//! store if one of its members is listed in the file.
+//!
+//! A recovered cluster is another cluster. It may be a test copy, with the original still running.
+
+use std::fmt::Write;
+
+use dq_client::Member;
+use dq_raft::log::identity::{CLUSTER_FILE, ClusterId};
+
+use crate::Result;
+use crate::store::{Response, SMALL, Store};
+
+/// Starts the line of the claim. Earlier releases take it for a member that they do not know.
+const CLAIM: &str = "claim ";
+
+/// A cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Owner {
+    pub(super) cluster: Option<ClusterId>,
+    /// Id and address of each member.
+    members: Vec<String>,
+    pub(super) claim: Claim,
+}
+
+/// One taking of a store that had no marker file.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Claim {
+    pub(super) id: String,
+    /// The latest run or backup at that time, if it was ahead of the new owner's log.
+    pub(super) inherited: Option<String>,
+}
+
+impl Owner {
+    pub(crate) fn new(cluster: Option<ClusterId>, members: Vec<Member>) -> Owner {
+        let line = |member: Member| format!("{} {}", member.id, member.address);
+        let mut members: Vec<String> = members.into_iter().map(line).collect();
+        members.sort();
+        Owner {
+            cluster,
+            members,
+            claim: Claim::default(),
+        }
+    }
+
+    pub(super) fn read(store: &dyn Store) -> Result<Option<Owner>> {
+        Ok(store
+            .get(CLUSTER_FILE, SMALL)?
+            .and_then(|content| Owner::decode(&content)))
+    }
+
+    pub(super) fn write(&self, store: &dyn Store) -> Response<()> {
+        store.put(CLUSTER_FILE, self.encode().into())
+    }
+
+    pub(super) fn check(&self, own: &Owner) -> Result<()> {
+        if !self
+            .is(own.cluster)
+            .unwrap_or_else(|| self.had(&own.members))
+        {
+            bail!(
+                "the backups there are those of another cluster, or of this one before a recovery: give this one its \
+                 own location, or, if the other one is gone, first restore what you need, and then delete \
+                 {CLUSTER_FILE} there"
+            );
+        }
+        Ok(())
+    }
+
+    /// Parses the file, or returns `None` if it is corrupt.
+    fn decode(content: &[u8]) -> Option<Owner> {
+        let mut lines = std::str::from_utf8(content).ok()?.lines();
+        let cluster = match lines.next()? {
+            "-" => None,
+            line => Some(ClusterId::decode(line.as_bytes())?),
+        };
+        let mut owner = Owner::new(cluster, Vec::new());
+        for line in lines {
+            if let Some(claim) = line.strip_prefix(CLAIM) {
+                let mut words = claim.split_whitespace().map(str::to_owned);
+                (owner.claim.id, owner.claim.inherited) = (words.next()?, words.next());
+            } else {
+                // The line `refused` of dq 0.4.0 matches no member, and the next update drops it.
+                owner.members.push(line.to_owned());
+            }
+        }
+        Some(owner)
+    }
+
+    fn encode(&self) -> String {
+        let mut text = match self.cluster {
+            Some(cluster) => cluster.encode(),
+            None => "-\n".to_owned(),
+        };
+        for member in &self.members {
+            let _ = writeln!(text, "{member}");
+        }
+        let _ = match (&*self.claim.id, &self.claim.inherited) {
+            ("", _) => Ok(()),
+            (id, None) => writeln!(text, "{CLAIM}{id}"),
+            (id, Some(name)) => writeln!(text, "{CLAIM}{id} {name}"),
+        };
+        text
+    }
+
+    /// Returns whether the owner is the cluster with this identity. `None` if an identity is missing and the members
+    /// have to decide.
+    fn is(&self, cluster: Option<ClusterId>) -> Option<bool> {
+        match (self.cluster, cluster?) {
+            (Some(owner), cluster) => Some(owner == cluster),
+            (None, cluster) => cluster.is_after_recovery().then_some(false),
+        }
+    }
+
+    /// Returns whether one of these was a member.
+    fn had(&self, members: &[String]) -> bool {
+        members.iter().any(|member| self.members.contains(member))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn owner_matches_by_identity_or_members() {
+        let member = |id: u64| format!("{id} 10.0.0.{id}:9000");
+        let ids = [ClusterId::new([1 << 16, 2]), ClusterId::new([3 << 16, 4])];
+        for cluster in [None, Some(ids[0])] {
+            let owner = Owner {
+                cluster,
+                members: vec![member(1), member(2)],
+                claim: Claim {
+                    id: "1f".to_owned(),
+                    inherited: cluster.map(|_| "run".to_owned()),
+                },
+            };
+            assert_eq!(
+                Owner::decode(owner.encode().as_bytes()),
+                Some(owner.clone())
+            );
+            assert_eq!(owner.is(Some(ids[1])), cluster.map(|_| false));
+            assert_eq!(owner.is(Some(ids[0])), cluster.map(|_| true));
+            assert_eq!(owner.is(None), None);
+            let recovered = ClusterId::after_recovery(Some(ids[0]), 7);
+            assert_eq!(owner.is(Some(recovered)), Some(false));
+            assert!(owner.had(&[member(3), member(2)]));
+            assert!(!owner.had(&[member(3), "1 10.0.0.2:9000".to_owned()]));
+        }
+        for corrupt in ["", "x", "1 2\n"] {
+            assert_eq!(Owner::decode(corrupt.as_bytes()), None, "{corrupt:?}");
+        }
+    }
+}

@@ -1,0 +1,171 @@
+//! Where a writer gets the databases from.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use dq_client::Pool;
+use dq_server::{Meter, Node, Reader};
+use dq_vfs::Version;
+use dq_wire::BackupSettings;
+
+use super::members::{Others, Poll};
+use super::{Owner, Progress, Settings};
+use crate::Result;
+use crate::store::Store;
+
+/// How long a quorum may take to confirm a sample.
+const CONFIRM_TIMEOUT: Duration = Duration::from_millis(2500);
+
+const SILENT: &str = "the node is not responding";
+
+/// All databases at one moment, by name.
+pub(crate) type Versions = BTreeMap<Bytes, Version>;
+
+/// A committed state of the cluster.
+pub(crate) struct Sample {
+    /// As in [`Source::term`], but `None` unless the state is known to be the cluster's latest.
+    pub(crate) term: Option<u64>,
+    /// The applied log index.
+    pub(crate) index: u64,
+    pub(crate) versions: Versions,
+    /// The versions hold no later commit.
+    pub(crate) taken: Instant,
+}
+
+/// A cluster, as seen by one of its nodes or by a client.
+pub(crate) trait Source: Send + Sync {
+    /// Returns a number while this process should write backups. When it changes, the writer starts over from the store.
+    fn term(&self) -> Option<u64>;
+
+    fn sample(&self) -> Result<Sample>;
+
+    /// Returns the log index, if it is known to cover everything that was committed before the call.
+    fn confirmed_index(&self) -> Result<Option<u64>> {
+        let sample = self.sample()?;
+        Ok(sample.term.map(|_| sample.index))
+    }
+
+    fn owner(&self) -> Result<Owner>;
+
+    /// Returns the options of the other members, if this writer is one.
+    fn others(&self) -> Result<Others> {
+        Ok(Others::default())
+    }
+
+    /// Returns the data directory, if this writer is a node.
+    fn directory(&self) -> Option<&Path> {
+        None
+    }
+
+    /// Records that the log is behind the store with this claim. That is kept beside the leases, which no restore replaces.
+    fn record_refusal(&self, claim: &str) -> Result<()> {
+        let leases = self.leases()?;
+        leases.execute(
+            "CREATE TABLE IF NOT EXISTS backup_refusals (claim TEXT PRIMARY KEY)",
+            (),
+        )?;
+        leases.execute("INSERT OR IGNORE INTO backup_refusals VALUES (?)", (claim,))?;
+        Ok(())
+    }
+
+    fn was_refused(&self, claim: &str) -> Result<bool> {
+        let leases = self.leases()?;
+        let table = "SELECT count(*) FROM sqlite_schema WHERE name = 'backup_refusals'";
+        let row = "SELECT count(*) FROM backup_refusals WHERE claim = ?";
+        Ok(leases.query_one::<i64>(table, ())? > 0 && leases.query_one::<i64>(row, (claim,))? > 0)
+    }
+
+    /// Connects to the database of the leases.
+    fn leases(&self) -> Result<Pool>;
+
+    /// Shows the operator how the backups are doing.
+    fn report(&self, progress: &Progress);
+}
+
+/// The node in this process, which writes backups while it leads.
+pub(super) struct Local {
+    id: u64,
+    directory: PathBuf,
+    settings: BackupSettings,
+    is_store_local: bool,
+    poll: Poll,
+    meter: Meter,
+    /// Its reads are confirmed by a quorum.
+    reader: Reader,
+    leases: Pool,
+    /// Only used for cluster requests, so its database is never opened.
+    pool: Pool,
+}
+
+impl Local {
+    pub(super) fn new(
+        node: &Node,
+        directory: &Path,
+        store: &dyn Store,
+        settings: &Settings,
+    ) -> Result<Local> {
+        Ok(Local {
+            id: node.id(),
+            directory: directory.to_owned(),
+            settings: settings.to_wire(),
+            is_store_local: store.local().is_some(),
+            poll: Poll::default(),
+            meter: node.meter().clone(),
+            reader: node.reader("none")?.timeout(CONFIRM_TIMEOUT),
+            leases: node.pool(dq_wire::lease::DATABASE),
+            pool: node.pool("none"),
+        })
+    }
+}
+
+impl Source for Local {
+    fn term(&self) -> Option<u64> {
+        let status = self.meter.status()?;
+        status.leading.then_some(status.term)
+    }
+
+    fn sample(&self) -> Result<Sample> {
+        let asked = Instant::now();
+        let read = self.reader.for_each("SELECT 1", (), |_| Ok(()));
+        let (status, databases) = self.meter.databases_with_status().ok_or(SILENT)?;
+        let taken = Instant::now();
+        // The process may have been paused after the read.
+        let is_confirmed = read.is_ok() && taken - asked <= 2 * CONFIRM_TIMEOUT;
+        Ok(Sample {
+            term: (status.leading && is_confirmed).then_some(status.term),
+            index: status.applied_index,
+            versions: databases.into_iter().collect(),
+            taken,
+        })
+    }
+
+    fn owner(&self) -> Result<Owner> {
+        let cluster = self.meter.cluster_id().ok_or(SILENT)?;
+        Ok(Owner::new(cluster, self.pool.cluster().members()?))
+    }
+
+    fn others(&self) -> Result<Others> {
+        self.poll.ask(&self.pool, self.id)
+    }
+
+    fn directory(&self) -> Option<&Path> {
+        Some(&self.directory)
+    }
+
+    fn leases(&self) -> Result<Pool> {
+        Ok(self.leases.clone())
+    }
+
+    fn report(&self, progress: &Progress) {
+        let mut settings = self.settings.clone();
+        settings.store.clone_from(&progress.store);
+        self.meter.set_backup_settings(settings);
+        // dq 0.3 would compare the id of a bucket with its URL.
+        self.meter
+            .set_backup_store(progress.store.clone().filter(|_| self.is_store_local));
+        self.meter.set_backups(progress.metrics);
+        self.meter.set_backup_failure(progress.failure.clone());
+    }
+}

@@ -1,0 +1,121 @@
+//! The `--backup-…` options of `dq-server run`, and the parsers that `backup --follow` shares with them.
+
+use std::ffi::OsStr;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::builder::TypedValueParser;
+use clap::error::{ContextKind, ContextValue};
+use clap::{Arg, Args, Command};
+use dq_backup::internals::store::{self, Location, Store};
+use dq_backup::internals::{Recipient, Settings, Writer, check_interval, check_tick_interval};
+use dq_server::Node;
+
+use crate::Result;
+
+#[derive(Debug, Args)]
+pub(crate) struct Schedule {
+    /// Back up all databases regularly, to this directory or to s3://BUCKET/PREFIX. The leader takes the backups, so
+    /// every node needs the same option and access to the same directory. `dq-server restore` loads one.
+    #[arg(long, value_name = "DIR|URL", value_parser = store::parse)]
+    backup_to: Option<Location>,
+    /// Time between two backups, such as 30m, 6h or 1d.
+    #[arg(long, value_name = "DURATION", default_value = "1d", requires = "backup_to", value_parser = interval)]
+    backup_every: Duration,
+    /// Number of good backups to keep. Older ones are deleted after a new one is complete.
+    #[arg(long, value_name = "NUMBER", default_value_t = 7, requires = "backup_to",
+          value_parser = clap::value_parser!(u32).range(1..))]
+    backup_keep: u32,
+    /// Also back up changes at this interval, such as 1s. `dq-server restore --at` can then go back to any time since
+    /// the oldest backup that is kept.
+    #[arg(long, value_name = "DURATION", requires = "backup_to", value_parser = tick_interval)]
+    backup_changes_every: Option<Duration>,
+    /// Compress full backups with zstd.
+    #[arg(long, requires = "backup_to")]
+    backup_compress: bool,
+    /// Encrypt backups to these comma-separated public keys from `age-keygen`. Any one of the private keys restores them.
+    #[arg(long, value_name = "KEY", value_delimiter = ',', requires = "backup_to", value_parser = PublicKey,
+          hide_env_values = true)]
+    backup_encrypt_to: Vec<Recipient>,
+}
+
+/// Parses a public key. Its errors leave out the value, which may be the private key.
+#[derive(Clone)]
+pub(super) struct PublicKey;
+
+impl TypedValueParser for PublicKey {
+    type Value = Recipient;
+
+    fn parse_ref(
+        &self,
+        command: &Command,
+        option: Option<&Arg>,
+        value: &OsStr,
+    ) -> Result<Recipient, clap::Error> {
+        let parsed = Recipient::parse.parse_ref(command, option, value);
+        parsed.map_err(|mut error| {
+            error.insert(
+                ContextKind::InvalidValue,
+                ContextValue::String("(not shown)".to_owned()),
+            );
+            error
+        })
+    }
+}
+
+pub(super) fn tick_interval(text: &str) -> Result<Duration, &'static str> {
+    let parsed = humantime::parse_duration(text);
+    check_tick_interval(
+        parsed.map_err(|_| "a duration is a number with a unit, such as 1s or 10s")?,
+    )
+}
+
+pub(super) fn interval(text: &str) -> Result<Duration, &'static str> {
+    let parsed = humantime::parse_duration(text);
+    check_interval(parsed.map_err(|_| "a duration is a number with a unit, such as 30m, 6h or 1d")?)
+}
+
+impl Schedule {
+    /// Opens the store if `--backup-to` is set, without connecting.
+    ///
+    /// # Errors
+    /// The S3 settings are invalid or incomplete.
+    pub(crate) fn store(&self, dir: &Path) -> Result<Option<Arc<dyn Store>>> {
+        self.backup_to
+            .as_ref()
+            .map(|it| it.for_writing(Some(dir)))
+            .transpose()
+    }
+
+    /// Starts a node's writer if there is a store.
+    pub(crate) fn start(
+        &self,
+        store: Option<Arc<dyn Store>>,
+        node: &Node,
+        dir: &Path,
+    ) -> Result<Option<Writer>> {
+        let Some(store) = store else { return Ok(None) };
+        let settings = Settings {
+            every: self.backup_every,
+            keep: self.backup_keep,
+            changes_every: self.backup_changes_every,
+            compress: self.backup_compress,
+            recipients: self.backup_encrypt_to.clone(),
+        };
+        Writer::on_node(node, dir, store, settings).map(Some)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn intervals_have_a_unit() {
+        assert_eq!(interval("6h"), Ok(Duration::from_secs(6 * 3600)));
+        for text in ["6", "0s", "10ms", "2000years", "often"] {
+            assert!(interval(text).is_err(), "{text}");
+        }
+    }
+}
