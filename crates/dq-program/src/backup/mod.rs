@@ -18,6 +18,7 @@ use dq_backup::internals::{
 };
 use dq_client::{Cluster, ErrorKind, MemStore};
 use dq_server::internals::offline::{self, Contents};
+use dq_server::internals::page_memory;
 use dq_vfs::Vfs;
 
 use crate::connect::{LEADER_TIMEOUT, Lxd, Tls, server_address};
@@ -28,9 +29,6 @@ use crate::{Result, progress, temporary};
 
 /// The path that stands for standard output.
 const STDOUT: &str = "-";
-
-/// The memory for the pages of a data directory that is being read, in bytes.
-const PAGE_MEMORY: usize = 64 << 20;
 
 /// The cluster or directory that databases are read from.
 #[derive(Debug, Args)]
@@ -238,10 +236,10 @@ impl Source {
         Ok((source, written))
     }
 
-    /// Reads the data directory, or connects to the cluster. Pages beyond [`PAGE_MEMORY`] spill next to the output
-    /// path, which must have free space anyway, whereas the data directory may be read-only.
+    /// Reads the data directory, or connects to the cluster. Pages beyond half of the memory spill next to the output
+    /// path, since the data directory may be read-only.
     fn open(&self, vfs: &Arc<Vfs>, path: &Path) -> Result<Opened> {
-        dq_vfs::limit_page_memory(PAGE_MEMORY, parent(path));
+        page_memory::limit(None, parent(path))?;
         let Some(dir) = &self.dir else {
             let config = self.tls.client()?.acquire_timeout(LEADER_TIMEOUT);
             let store = MemStore::new(self.server.iter().cloned());

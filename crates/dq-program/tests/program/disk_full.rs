@@ -99,6 +99,26 @@ fn read_only_directory_can_be_checked_and_exported() {
 
 #[test]
 #[ignore = "needs root"]
+fn export_needs_room_only_for_its_database() {
+    let target = or_return!(SmallDisk::mount_or_skip("16m"));
+    let mut server = start(Kind::Dq, Options::default());
+    pool(&server).run("CREATE TABLE t AS SELECT zeroblob(10 << 20)");
+    let other = pool_with(within(TIMEOUT.as_secs()), [&server], "other");
+    for table in 0..10 {
+        other.run(&format!(
+            "CREATE TABLE t{table} AS SELECT zeroblob(8 << 20)"
+        ));
+    }
+    server.stop().expect("stops");
+    dq_server(["export", "--database", "full", "--dir"])
+        .arg(server.data_dir())
+        .arg("--out")
+        .arg(target.path().join("copy.db"))
+        .succeeds();
+}
+
+#[test]
+#[ignore = "needs root"]
 fn a_full_disk_refuses_writes_and_serves_reads() {
     let (small, server) = or_return!(on_small_disk(&[]));
     let pool = pool(&server);
