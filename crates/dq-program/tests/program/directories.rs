@@ -316,6 +316,37 @@ fn copy_twice(restarts: bool) {
 }
 
 #[test]
+fn copy_that_missed_a_segment_fails_the_check() {
+    let mut server = single(&[]);
+    let dir = server.data_dir();
+    pool([&server], "directories").run("CREATE TABLE t (a)");
+    for _ in 0..2 {
+        server.stop().expect("stops");
+        lead_again(&mut server);
+        pool([&server], "directories").run("INSERT INTO t VALUES (1)");
+    }
+    server.kill().expect("killed");
+    fs::write(dir.join("notes.txt"), "").expect("written");
+    assert_contains!(
+        directory::check(&server).1,
+        "Intact.",
+        ": 1 entry of",
+        "dq-cluster: part of the node's state",
+        "notes.txt: not part of the log"
+    );
+
+    // A program that copies a running node's files misses a segment that is renamed meanwhile.
+    let closed = directory::names(&dir)
+        .into_iter()
+        .rfind(|it| it.starts_with('0'));
+    let closed = closed.expect("there is a segment");
+    fs::remove_file(dir.join(closed)).expect("removed");
+    let (starts, text) = directory::check(&server);
+    assert!(!starts && !text.contains("Intact."), "{text}");
+    assert_contains!(text, "open-1 does not fit", "copy it again");
+}
+
+#[test]
 fn earlier_copy_is_noticed_after_its_entries_were_pruned() {
     // The transaction that creates a database has no fingerprint.
     copy_and_prune(false, "CREATE TABLE t AS SELECT 1 AS a");

@@ -13,12 +13,24 @@ use crate::log::format;
 use crate::log::identity;
 use crate::log::listing::Listing;
 use crate::log::load::{last_nonzero, read_closed_segment};
+use crate::log::lost::LOST_LOG_FILE;
 use crate::log::plan::{FileOp, Segment};
 use crate::log::recover::{RecoverError, RecoverOptions, Suspect, analyze, read_snapshot_meta};
 use crate::log::snapshot::{SnapshotError, SnapshotReader};
 use crate::log::succession;
 use crate::log::torn;
 use crate::types::LogEntry;
+
+/// The files in which a node keeps state outside of its log.
+const STATE_FILES: [&str; 6] = [
+    identity::CLUSTER_FILE,
+    LOST_LOG_FILE,
+    succession::ENDED_FILE,
+    succession::LEFT_OUT_FILE,
+    succession::RENEW_FILE,
+    // The lease file of `dq-server`.
+    "dq-promise",
+];
 
 /// The result of checking a data directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -412,12 +424,13 @@ impl fmt::Display for Report {
         for snapshot in &self.snapshots {
             write!(f, "{}: ", FileName::Snapshot(snapshot.name))?;
             match (&snapshot.members, &snapshot.data) {
+                (Ok(1), Ok(size)) => writeln!(f, "{size} bytes, 1 member")?,
                 (Ok(members), Ok(size)) => writeln!(f, "{size} bytes, {members} members")?,
                 (Err(problem), _) | (_, Err(problem)) => writeln!(f, "CORRUPT: {problem}")?,
             }
         }
         for segment in &self.segments {
-            write!(f, "{}: {} entries", segment.file, segment.entries)?;
+            write!(f, "{}: {}", segment.file, counted_entries(segment.entries))?;
             if let Some((lowest, highest)) = segment.terms {
                 write!(f, " of terms {lowest} to {highest}")?;
             }
@@ -426,10 +439,13 @@ impl fmt::Display for Report {
                 None => writeln!(f, ", {} bytes", segment.size)?,
             }
         }
+        let (own, foreign): (Vec<_>, Vec<_>) =
+            (self.others.iter().cloned()).partition(|file| STATE_FILES.contains(&file.as_str()));
         for (files, what) in [
+            (&own, "part of the node's state"),
             (&self.leftovers, "leftover file, deleted at the next start"),
             (&self.set_aside, "set aside by an earlier start"),
-            (&self.others, "not part of the log"),
+            (&foreign, "not part of the log"),
         ] {
             for file in files {
                 writeln!(f, "{file}: {what}")?;
@@ -438,7 +454,8 @@ impl fmt::Display for Report {
         if let count @ 1.. = self.delta_entries() {
             writeln!(
                 f,
-                "page deltas: in {count} entries, which C dqlite and dq up to 0.2.0 cannot read"
+                "page deltas: in {}, which C dqlite and dq up to 0.2.0 cannot read",
+                counted_entries(count)
             )?;
         }
         if let Some((index, term)) = self.last {
@@ -446,6 +463,10 @@ impl fmt::Display for Report {
         }
         self.start.fmt(f)
     }
+}
+
+fn counted_entries(count: u64) -> String {
+    format!("{count} {}", if count == 1 { "entry" } else { "entries" })
 }
 
 impl fmt::Display for StartReport {

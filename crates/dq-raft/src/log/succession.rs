@@ -20,11 +20,11 @@ pub const ENDED_FILE: &str = "dq-ended";
 
 /// A record of the last recovery, which dq wrote before 0.2. It is never read, but must not outlive that recovery, in
 /// case the node is downgraded.
-const LEFT_OUT_FILE: &str = "dq-left-out";
+pub(super) const LEFT_OUT_FILE: &str = "dq-left-out";
 
 /// An intent marker that exists while the log is being set aside, so that the next start finishes the job after a
 /// crash. Earlier releases wrote it while the node was running.
-const RENEW_FILE: &str = "dq-renew";
+pub(super) const RENEW_FILE: &str = "dq-renew";
 
 /// Reads a small text file, replacing invalid UTF-8. Returns `None` if it does not exist.
 fn read<D: Disk>(disk: &D, name: &str) -> Result<Option<String>, DiskError> {

@@ -9,25 +9,23 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
-use dq_raft::log::check::{self, Report, StartReport, Starter};
+use dq_raft::log::check::{self, Report, Starter};
 use dq_raft::log::recover::analyze;
 use dq_raft::{RecoverError, RecoverOptions};
-use dq_server::internals::{directory, snapshot, stale_segment};
+use dq_server::internals::{directory, page_memory, snapshot};
 use dq_wire::disk::names::LOCK_FILE;
 
 use crate::lock_holder::holder;
 
 mod going_back;
 mod json;
+mod replay;
 
 /// Exit status if something is corrupt.
 const CORRUPT: u8 = 1;
 
 /// Exit status if the directory cannot be read.
 const UNREADABLE: u8 = 2;
-
-/// The memory for database pages, in bytes. They are only needed to try out a crashed node's last entries.
-const PAGE_MEMORY: usize = 16 << 20;
 
 #[derive(Debug, Args)]
 pub(crate) struct Check {
@@ -65,19 +63,17 @@ impl Check {
             Ok(())
         });
         let holder = holder(&self.dir);
-        dq_vfs::limit_page_memory(PAGE_MEMORY, &self.spill_directory());
+        if let Err(error) = page_memory::limit(None, &self.spill_directory()) {
+            return self.unreadable(&error);
+        }
         // Any error from here on is in the report already.
         let analysis = analyze(&disk, &options);
-        // A running node has looked for a stale segment at its start, and needs the disk space that this would take.
+        // A running node has applied its log, and needs the memory and disk space that this would take.
         if holder.is_none()
             && let Ok(analysis) = &analysis
-            && let Ok(Some(stale)) = stale_segment(&disk, analysis)
+            && let Some(refusal) = replay::refusal(&disk, analysis)
         {
-            report.start = StartReport::Refuses {
-                file: stale.file.clone(),
-                detail: stale.error().to_string(),
-                can_recover_automatically: false,
-            };
+            report.start = refusal;
         }
         let log = analysis.as_ref().ok().map(|analysis| &analysis.recovered);
         let is_unused = is_unused(&report);
