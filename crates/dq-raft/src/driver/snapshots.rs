@@ -21,7 +21,7 @@ impl Driver {
             trailing.entries = trailing.entries.min(snapshot_index.saturating_sub(last));
             let reads = |peer: &PeerState| peer.reads_chunks() != Some(false);
             needed = needed.filter(|_| self.peers.values().all(reads));
-        } else if trailing.awaits_absent {
+        } else if trailing.entries_for_absent > 0 {
             let by_all = self.needed_by_all(snapshot_index, trailing);
             needed = needed.into_iter().chain(by_all).min();
         }
@@ -84,7 +84,7 @@ impl Driver {
     }
 
     /// Returns the lowest index at which a follower's log ends, silent or not. Those that need the snapshot anyway do not
-    /// count, so a dead member holds nothing back once it has missed more than the bound in bytes.
+    /// count, so a dead member holds nothing back once it has missed more than either bound.
     fn needed_by_all(&self, snapshot_index: u64, trailing: Trailing) -> Option<u64> {
         self.leadership?;
         let store = self.raw.store();
@@ -96,6 +96,7 @@ impl Driver {
                 matched => (matched, 0),
             };
             let is_in_reach = end >= store.base()
+                && snapshot_index.saturating_sub(end) <= trailing.entries_for_absent
                 && store.bytes_between(end + 1, snapshot_index) <= trailing.bytes;
             is_in_reach.then(|| end.saturating_sub(margin))
         };

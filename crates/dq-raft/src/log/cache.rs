@@ -73,8 +73,8 @@ pub struct Trailing {
     /// An upper bound on their size in bytes, even if a follower needs them. Beyond this, sending a snapshot is
     /// cheaper.
     pub bytes: u64,
-    /// Whether to keep entries for silent followers too, if that spares them a snapshot.
-    pub awaits_absent: bool,
+    /// The most entries to keep for a silent follower, if that spares it a snapshot.
+    pub entries_for_absent: u64,
 }
 
 impl Trailing {
@@ -83,7 +83,7 @@ impl Trailing {
         Trailing {
             entries,
             bytes,
-            awaits_absent: false,
+            entries_for_absent: 0,
         }
     }
 }

@@ -352,7 +352,7 @@ fn compaction_keeps_entries_for_live_followers() {
 #[test]
 fn compaction_keeps_entries_for_an_absent_follower_within_the_bound() {
     // Node 2 falls silent, after it has acknowledged this index or before it has responded at all.
-    let first_kept = |acknowledged: Option<u64>, awaits_absent, bytes| {
+    let first_kept = |acknowledged: Option<u64>, entries_for_absent, bytes| {
         let mut bench = Bench::leader_of_three(&[1; 20]);
         bench.durable();
         if let Some(index) = acknowledged {
@@ -369,15 +369,16 @@ fn compaction_keeps_entries_for_an_absent_follower_within_the_bound() {
         let trailing = Trailing {
             entries: 3,
             bytes,
-            awaits_absent,
+            entries_for_absent,
         };
         bench.snapshot_taken(&snapshot(60, 2, &voters(3)), trailing);
         bench.driver.raw.raft.raft_log.first_index()
     };
-    assert_eq!(first_kept(Some(10), true, 1 << 20), 11);
-    assert_eq!(first_kept(None, true, 1 << 20), 22 - 3);
-    assert_eq!(first_kept(Some(10), false, 1 << 20), 58);
-    assert_eq!(first_kept(Some(10), true, 500), 58, "it needs the snapshot");
+    assert_eq!(first_kept(Some(10), 50, 1 << 20), 11);
+    assert_eq!(first_kept(Some(10), 49, 1 << 20), 58, "too many entries");
+    assert_eq!(first_kept(None, 50, 1 << 20), 22 - 3);
+    assert_eq!(first_kept(Some(10), 0, 1 << 20), 58);
+    assert_eq!(first_kept(Some(10), 50, 500), 58, "it needs the snapshot");
 }
 
 #[test]

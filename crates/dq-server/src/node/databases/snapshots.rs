@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use dq_raft::{DiskTrouble, LogEntry, SnapshotMeta, Trailing};
 use dq_vfs::Version;
-use dq_wire::{Command, Configuration};
+use dq_wire::{Command, Configuration, PAGE_SIZE};
 
 use super::Database;
 use super::apply::{Databases, Unfinished};
@@ -208,10 +208,20 @@ impl Replica {
         let trailing = Trailing {
             entries: self.settings.snapshot_trailing,
             bytes: self.trailing_bytes(),
-            awaits_absent: self.settings.log_awaits_absent,
+            entries_for_absent: self.entries_for_absent(),
         };
         self.raft.driver.snapshot_taken(meta, trailing);
         self.drive();
+    }
+
+    /// Returns how many entries to retain for a member that is down. Each counts as a page, since even a small delta
+    /// takes memory here, and as long as a page to apply there.
+    fn entries_for_absent(&self) -> u64 {
+        if self.settings.log_awaits_absent {
+            self.databases.snapshots.bytes / PAGE_SIZE as u64
+        } else {
+            0
+        }
     }
 
     /// Returns how many bytes of log to retain behind a snapshot. A follower that is missing more log than the size of
