@@ -61,6 +61,7 @@ pub mod pages;
 mod point_read;
 pub(crate) mod pools;
 pub(crate) mod registry;
+mod replay;
 mod result_hash;
 pub(crate) mod shared;
 #[cfg(feature = "tokio")]
@@ -243,6 +244,9 @@ impl Reader {
     /// Returns a reader of this node's data, however stale it is. On a partitioned follower, the data is as old as the
     /// last contact with the leader. It sends no requests, so it works without a leader.
     ///
+    /// After a restart, queries wait until the node has replayed its log, which takes a leader. If none appears within
+    /// 5 s, they read the node's last snapshot, and can return older data than before the restart.
+    ///
     /// Only a node that has become a spare, or cannot store the log, forwards these queries to the leader.
     #[must_use = "this reader stays as it is"]
     pub fn local(&self) -> Reader {
@@ -393,12 +397,17 @@ impl Reader {
     /// Returns whether a query runs here without waiting for another node.
     #[cfg(feature = "tokio")]
     pub(crate) fn stays_local(&self) -> bool {
-        matches!(self.freshness, Freshness::Local) && !self.shared.is_left_behind()
+        matches!(self.freshness, Freshness::Local)
+            && !self.shared.is_left_behind()
+            && !self.shared.awaits_replay()
     }
 
     /// Waits until [`Reader::local`] is fresh enough for this reader.
     #[cfg(feature = "tokio")]
     pub(crate) async fn confirmed(&self) -> Result<()> {
+        if matches!(self.freshness, Freshness::Local) {
+            self.shared.replayed(self.timeout).await?;
+        }
         match self.freshness {
             Freshness::AtMost(age) => self.shared.confirmed(age, self.timeout).await,
             Freshness::Local if self.shared.is_left_behind() => {
@@ -412,7 +421,12 @@ impl Reader {
     fn read(&self, sql: &str, params: &dyn Params, take: Take<'_>) -> Outcome {
         let bindings = params.bindings()?;
         self.shared.check_running()?;
-        // A short query runs on a task, which must not block.
+        let confirmed = match self.freshness {
+            Freshness::AtMost(age) => self.shared.confirm(age, self.timeout),
+            // A short query runs on a task, which has waited already and must not block.
+            Freshness::Local if self.pace == Pace::Short => Ok(()),
+            Freshness::Local => self.shared.await_replay(self.timeout),
+        };
         if matches!(self.freshness, Freshness::Local)
             && self.shared.is_left_behind()
             && !matches!(self.pace, Pace::Short)
@@ -420,9 +434,7 @@ impl Reader {
         {
             return leader::read(&self.leader, sql, params, take);
         }
-        if let Freshness::AtMost(age) = self.freshness
-            && let Err(error) = self.shared.confirm(age, self.timeout)
-        {
+        if let Err(error) = confirmed {
             return if error.kind() == ErrorKind::Unsupported && self.is_query(sql)? {
                 leader::read(&self.leader, sql, params, take)
             } else {

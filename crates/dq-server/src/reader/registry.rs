@@ -18,6 +18,7 @@ use super::invalidation::{Bell, Confirmation, WatchId, Watched, Watches};
 use super::pools::ClusterView;
 use super::shared::{Database, PinState, ReaderPin, Shared, WatchCounts, push_live};
 use crate::io::sys::clock::now_micros;
+use crate::node::Replica;
 use crate::node::request::read_confirmation::{NoReadIndex, ReadId};
 
 /// The sending half of a one-shot channel for a read confirmation.
@@ -363,6 +364,13 @@ impl ReaderRegistry {
     /// Publishes whether the node's data is no longer kept current.
     pub(crate) fn set_left_behind(&self, is_left_behind: bool) {
         self.shared.set_left_behind(is_left_behind);
+    }
+
+    /// Publishes what even the first reader has to know, once all outputs have been executed.
+    pub(crate) fn observe(&self, node: &Replica) {
+        if self.shared.awaits_replay() && !node.awaits_replay() {
+            self.shared.awaits_replay.store(false, Ordering::Release);
+        }
     }
 
     /// Records the node's fatal error, for readers to report.

@@ -52,6 +52,7 @@ pub(crate) struct Shared {
     /// A log index whose versions readers can see, or 0 if the node serves no local reads.
     pub(super) local_read_index: AtomicU64,
     is_left_behind: AtomicBool,
+    pub(super) awaits_replay: AtomicBool,
     /// Set when the node has stopped, to its fatal error or an empty string.
     stopped: OnceLock<String>,
     /// A channel whose sender is dropped then.
@@ -179,6 +180,7 @@ impl Shared {
             confirmed_at: AtomicU64::new(0),
             local_read_index: AtomicU64::new(0),
             is_left_behind: AtomicBool::new(false),
+            awaits_replay: AtomicBool::new(true),
             stopped: OnceLock::new(),
             stop_signal: (Mutex::new(Some(running)), stopped),
             follower: PublishedState::default(),

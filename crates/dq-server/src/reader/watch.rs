@@ -314,6 +314,9 @@ impl Watch {
         // A local watch would otherwise stay silent for ever on a node that gets no more data.
         let age = (self.age).or(shared.is_left_behind().then_some(micros(CONFIRM)));
         if age.is_none() {
+            if shared.awaits_replay() {
+                return Ok(Next::Wait(now + micros(super::replay::CHECK_INTERVAL)));
+            }
             (self.check, self.is_confirmed) = (None, true);
         }
         if let Some(age) = age {

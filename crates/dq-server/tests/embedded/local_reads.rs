@@ -1,5 +1,6 @@
 //! How old a local read can be, and what a node says if it cannot catch up.
 
+use std::thread;
 use std::time::Duration;
 
 use dq_client::ErrorKind;
@@ -38,4 +39,34 @@ fn catching_up_needs_a_read_mode_that_confirms_the_leader() {
     let (node, _dir, _) = alone_with(|node| node.read_mode(ReadMode::Leader));
     let error = node.catch_up(TIMEOUT).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unsupported);
+}
+
+#[test]
+fn restart_takes_no_read_back_in_time_unless_there_is_no_leader() {
+    let (mut nodes, dirs, pool) = three(ReadMode::Quorum);
+    execute(&pool, "CREATE TABLE counter AS SELECT 7 AS n");
+    let restart = |node: Node| {
+        let builder = Node::builder(dirs[2].path()).id(3).address(node.address());
+        drop(node);
+        builder.start().unwrap()
+    };
+    nodes[2].catch_up(TIMEOUT).unwrap();
+    let node = restart(nodes.remove(2));
+    thread::scope(|scope| {
+        scope.spawn(|| assert_eq!(read(&node).unwrap(), 7));
+        #[cfg(feature = "tokio")]
+        scope.spawn(|| {
+            let reader = node.database("d").unwrap().read().local();
+            let runtime = tokio::runtime::Runtime::new().unwrap();
+            let n: i64 = runtime.block_on(reader.query_one(READ, ())).unwrap();
+            assert_eq!(n, 7);
+        });
+        let mut watch = node.reader("d").unwrap().local().watch(READ, ()).unwrap();
+        assert_eq!(watch.wait::<i64>(TIMEOUT).unwrap(), Some(vec![7]));
+    });
+
+    drop(nodes);
+    let node = restart(node);
+    let reader = node.reader("d").unwrap().local().timeout(BRIEFLY);
+    assert_eq!(reader.query_one::<i64>("SELECT 1", ()).unwrap(), 1);
 }

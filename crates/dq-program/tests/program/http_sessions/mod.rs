@@ -527,6 +527,26 @@ fn response_stays_within_its_limit() {
 }
 
 #[test]
+fn level_none_waits_for_the_replay_unless_there_is_no_leader() {
+    let (mut servers, http) = start_three();
+    pool(&servers, "app").run("CREATE TABLE t AS SELECT 42");
+    let query = |sql: &str| get(&http[1], &format!("/db/query?db=app&level=none&q={sql}")).body;
+    let read = || query("SELECT+*+FROM+t");
+    wait_until(TIMEOUT, read, |body| body.contains("[[42]]"));
+    let start = |servers: &mut [Server]| {
+        testutil::start_all(servers);
+        testutil::retry(TIMEOUT, || std::net::TcpStream::connect(&http[1]));
+    };
+    testutil::kill_all(&mut servers[1..2]);
+    start(&mut servers[1..2]);
+    assert_contains!(read(), "[[42]]");
+
+    testutil::kill_all(&mut servers);
+    start(&mut servers[1..2]);
+    assert_contains!(query("SELECT+1"), "[[1]]");
+}
+
+#[test]
 fn freshness_without_a_leader_is_a_stale_read() {
     let (mut servers, http) = start_three();
     let query = |age: &str| {

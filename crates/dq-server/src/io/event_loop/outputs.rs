@@ -123,6 +123,9 @@ impl EventLoop {
             let index = self.parts.node.local_read_index();
             self.parts.reads.set_local_read_index(index);
         }
+        if self.job.is_none() {
+            self.parts.reads.observe(&self.parts.node);
+        }
     }
 
     fn execute(&mut self, conn: ConnId, mut job: Box<Job>) {

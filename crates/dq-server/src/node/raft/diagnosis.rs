@@ -61,6 +61,11 @@ impl LeaderWait {
         self.since.is_none()
     }
 
+    /// Returns since when the node has been without a leader, if it is.
+    pub(crate) fn since(&self) -> Option<u64> {
+        self.since
+    }
+
     /// Returns whether the leader has stopped replicating to this node, whatever its own log says.
     pub(crate) fn is_dropped(&self) -> bool {
         self.is_dropped

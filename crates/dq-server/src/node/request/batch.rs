@@ -44,6 +44,8 @@ pub struct BatchState {
     arrived: Option<u64>,
     /// It has waited for a read index.
     is_confirmed: bool,
+    /// It accepts local data, but has arrived before the node had replayed its log.
+    pub(super) awaits_replay: bool,
     /// When its first statement since it last released the write lock finished, in milliseconds.
     locked_at: Option<u64>,
     /// When the current statement started, in microseconds.
@@ -106,6 +108,7 @@ impl Replica {
                 response_size: 0,
                 arrived: Some(self.now),
                 is_confirmed: needs_index,
+                awaits_replay: is_local && !needs_index && self.awaits_replay(),
                 locked_at: None,
                 statement_began: self.sessions.stats.micros,
                 longest: None,
@@ -115,7 +118,8 @@ impl Replica {
 
     /// Returns whether a read-only session's request accepts the local data without confirmation.
     pub(crate) fn accepts_local_data(conn: &Conn) -> bool {
-        conn.batch().is_some_and(|batch| !batch.is_confirmed)
+        conn.batch()
+            .is_some_and(|batch| !batch.is_confirmed && !batch.awaits_replay)
     }
 
     /// Prepares the session for the first job of a batch. Returns false if the request has ended instead.

@@ -3,12 +3,18 @@
 //! A page client names the highest log index that it has seen, and is served at once if that is applied here.
 //! Otherwise it waits for that index or for an ordinary [confirmation](super::read_confirmation), whichever comes
 //! first. The index alone might never be reached, since it may be unknown or belong to the log before a restore.
+//!
+//! A restarted node is back at its snapshot until a leader tells it what is committed. Page clients always wait for that
+//! replay. Other local reads are promised to work without a leader, so they wait only if one appears in time.
 
 use dq_wire::Role;
 
 use super::read_confirmation::ReadId;
 use crate::error::{NOT_LEADER, Refusal};
 use crate::node::Replica;
+
+/// How long a restarted node waits for a leader before it serves local reads from its snapshot.
+const REPLAY_WAIT_MS: u64 = 5_000;
 
 /// Sends the client of a local read to another node.
 pub(super) const NOT_REPLICATING: Refusal = Refusal {
@@ -40,9 +46,31 @@ impl Replica {
         let (driver, applied) = (&self.raft.driver, self.databases.applied);
         let mut members = driver.committed_configuration().0.servers.iter();
         let gets_data = members.any(|it| it.id == self.settings.id && it.role != Role::Spare);
-        let has_replayed = (driver.term_at(applied)?, applied) >= self.raft.log_end_at_start;
-        let is_complete = has_replayed && !driver.has_lost_log();
+        let is_complete =
+            driver.term_at(applied).is_some() && self.has_replayed() && !driver.has_lost_log();
         (gets_data && is_complete && self.is_replicating()).then_some(applied)
+    }
+
+    fn has_replayed(&self) -> bool {
+        let applied = self.databases.applied;
+        let term = self
+            .raft
+            .driver
+            .term_at(applied)
+            .unwrap_or(self.raft.log_end_at_start.0);
+        (term, applied) >= self.raft.log_end_at_start
+    }
+
+    /// Returns whether local reads of SQL have to wait, because they could see older data than before the restart.
+    pub(crate) fn awaits_replay(&self) -> bool {
+        !self.has_replayed()
+            && self.is_replicating()
+            && self.replay_deadline().is_none_or(|at| self.now < at)
+    }
+
+    /// Returns when they stop waiting, unless there is a leader.
+    pub(super) fn replay_deadline(&self) -> Option<u64> {
+        Some(self.raft.members.waiting.since()? + REPLAY_WAIT_MS)
     }
 
     /// Returns whether a local read by a client that has seen this index can be served now.

@@ -33,7 +33,7 @@ use dq_wire::request::FollowerState;
 use dq_wire::response::Response;
 
 use super::pages::{LEADER_UNSUPPORTED, PageWait};
-use super::{RaftRequest, Request, State};
+use super::{Executor, RaftRequest, Request, State};
 use crate::error::NOT_LEADER;
 use crate::node::sessions::connection::{Conn, ConnId};
 use crate::node::{Output, Replica};
@@ -397,7 +397,9 @@ impl Replica {
 
     /// Starts a statement in a read-only session. Returns whether it can run immediately.
     pub(crate) fn begin_read_only_statement(&mut self, conn: &mut Conn) -> bool {
-        let until = self.now + READ_TIMEOUT_MS;
+        let awaits_replay = conn.batch().is_some_and(|batch| batch.awaits_replay);
+        let until = self.replay_deadline().filter(|_| awaits_replay);
+        let until = until.unwrap_or(self.now + READ_TIMEOUT_MS);
         let handle = conn.session.as_ref().and_then(|s| s.handle.as_ref());
         let in_transaction = handle.is_some_and(|handle| handle.txn_state() != TxnState::None);
         if in_transaction {
@@ -414,9 +416,21 @@ impl Replica {
         false
     }
 
-    /// Rejects a statement whose read could not be confirmed, so that the client can try another node.
+    /// Rejects a statement whose read could not be confirmed, so that the client can try another node. A local read
+    /// runs instead, if it no longer has to wait for the replay.
     pub(crate) fn read_is_refused(&mut self, conn: &mut Conn) {
         self.leadership.reads.forget(SESSION_READS + conn.id);
+        if conn.batch().is_some_and(|batch| batch.awaits_replay)
+            && !self.awaits_replay()
+            && self.is_replicating()
+            && let Some(request) = &mut conn.request
+            && matches!(request.state, State::AwaitingIndex { .. })
+        {
+            request
+                .state
+                .advance(|work| State::Ready(work, Executor::EventLoop));
+            return self.sessions.wake(conn);
+        }
         if let Some(State::AwaitingIndex { .. } | State::Pages(PageWait::Index { .. })) =
             conn.state()
         {
