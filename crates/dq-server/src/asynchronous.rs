@@ -415,14 +415,15 @@ impl Node {
     /// # Errors
     /// As [`Node::wait_ready`], except `NoLeader`.
     pub async fn ready(&self) -> Result<()> {
+        let (shared, mut has_warned) = (self.readers().shared(), false);
         loop {
-            match self
-                .readers()
-                .shared()
-                .confirmed(Duration::ZERO, ROUND)
-                .await
-            {
-                Err(error) if error.kind() == ErrorKind::NoLeader => {}
+            match shared.confirmed(Duration::ZERO, ROUND).await {
+                Err(error) if error.kind() == ErrorKind::NoLeader => {
+                    // The node itself logs every other reason. Being a spare is only a problem for those who wait.
+                    if shared.is_spare() && !std::mem::replace(&mut has_warned, true) {
+                        log::warn!("node {}: {error}", self.id());
+                    }
+                }
                 // The leader runs C dqlite, so readers forward their queries to it.
                 Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(()),
                 Err(error) => return Err(error),
@@ -464,4 +465,4 @@ impl Node {
 }
 
 /// The interval at which [`Node::ready`] retries.
-const ROUND: Duration = Duration::from_secs(60);
+const ROUND: Duration = Duration::from_secs(15);

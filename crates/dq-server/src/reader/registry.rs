@@ -368,6 +368,10 @@ impl ReaderRegistry {
 
     /// Publishes what even the first reader has to know, once all outputs have been executed.
     pub(crate) fn observe(&self, node: &Replica) {
+        let is_spare = node.is_idle_spare();
+        if self.shared.is_spare() != is_spare {
+            self.shared.is_spare.store(is_spare, Ordering::Relaxed);
+        }
         if self.shared.awaits_replay() && !node.awaits_replay() {
             self.shared.awaits_replay.store(false, Ordering::Release);
         }

@@ -52,6 +52,7 @@ pub(crate) struct Shared {
     /// A log index whose versions readers can see, or 0 if the node serves no local reads.
     pub(super) local_read_index: AtomicU64,
     is_left_behind: AtomicBool,
+    pub(super) is_spare: AtomicBool,
     pub(super) awaits_replay: AtomicBool,
     /// Set when the node has stopped, to its fatal error or an empty string.
     stopped: OnceLock<String>,
@@ -181,6 +182,7 @@ impl Shared {
             local_read_index: AtomicU64::new(0),
             is_left_behind: AtomicBool::new(false),
             awaits_replay: AtomicBool::new(true),
+            is_spare: AtomicBool::new(false),
             stopped: OnceLock::new(),
             stop_signal: (Mutex::new(Some(running)), stopped),
             follower: PublishedState::default(),
@@ -242,6 +244,11 @@ impl Shared {
     /// Returns whether the node's data is no longer kept current, because it has become a spare or cannot store the log.
     pub(super) fn is_left_behind(&self) -> bool {
         self.is_left_behind.load(Ordering::Acquire)
+    }
+
+    /// Returns whether the node knows that it is a spare.
+    pub(crate) fn is_spare(&self) -> bool {
+        self.is_spare.load(Ordering::Relaxed)
     }
 
     pub(super) fn set_left_behind(&self, is_left_behind: bool) {
@@ -433,6 +440,11 @@ impl Request<'_> {
                 ErrorKind::Unsupported,
                 "the leader runs C dqlite, so only queries can be forwarded to it: SELECT, WITH, VALUES or EXPLAIN",
             )),
+            Err(RecvTimeoutError::Timeout) if self.shared.is_spare() => {
+                let message = "this node is a spare, and receives no data unless it is promoted: if the cluster has all \
+                               its voters and standbys, allow more standbys with NodeBuilder::roles on every node";
+                Err(Error::new(ErrorKind::NoLeader, message))
+            }
             Ok(Err(NoReadIndex::Later)) | Err(RecvTimeoutError::Timeout) => {
                 let message = format!(
                     "no leader has confirmed within {timeout:?} that the local data is current: check that a majority \

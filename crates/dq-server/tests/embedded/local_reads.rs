@@ -3,10 +3,11 @@
 use std::thread;
 use std::time::Duration;
 
+use dq_blackbox::testutil::wait_for;
 use dq_client::ErrorKind;
-use dq_server::{Node, ReadMode};
+use dq_server::{Node, ReadMode, RoleTargets};
 
-use crate::common::{TIMEOUT, alone_with, execute, three};
+use crate::common::{TIMEOUT, alone_with, builder, execute, three};
 
 const READ: &str = "SELECT n FROM counter";
 
@@ -69,4 +70,16 @@ fn restart_takes_no_read_back_in_time_unless_there_is_no_leader() {
     let node = restart(node);
     let reader = node.reader("d").unwrap().local().timeout(BRIEFLY);
     assert_eq!(reader.query_one::<i64>("SELECT 1", ()).unwrap(), 1);
+}
+
+#[test]
+fn spare_says_why_it_is_not_ready() {
+    let (voters, standbys) = (1, 0);
+    let (first, _dir, _) = alone_with(|node| node.roles(RoleTargets { voters, standbys }));
+    let (spare, _dir) = builder(2);
+    let spare = spare.join([first.address()]).start().unwrap();
+    wait_for(TIMEOUT, "the error names the cause", || {
+        let why = spare.wait_ready(BRIEFLY).unwrap_err().to_string();
+        why.contains("this node is a spare") && why.contains("NodeBuilder::roles")
+    });
 }

@@ -79,6 +79,10 @@ impl LeaderWait {
         self.described = Some(now);
     }
 
+    fn is_polled(&self, now: u64) -> bool {
+        self.described.is_some_and(|at| now < at + REPEAT_MS)
+    }
+
     fn begin(&mut self, now: u64) {
         if self.since.is_none() {
             self.since = Some(now);
@@ -142,8 +146,7 @@ impl Raft {
         };
         let is_dropped = seen.is_dropped().unwrap_or(self.members.waiting.is_dropped);
         self.members.waiting.is_dropped = is_dropped;
-        let described = self.members.waiting.described;
-        let is_spare = described.is_some_and(|at| now < at + REPEAT_MS);
+        let is_spare = self.members.waiting.is_polled(now);
         let is_searching = settings.searches && !self.members.waiting.was_led;
         let reason = match (seen.configuration.servers.is_empty(), seen.removed()) {
             (true, _) if is_spare || is_searching => None,
@@ -174,6 +177,14 @@ impl Raft {
 }
 
 impl Replica {
+    /// Returns whether this node gets no data because it is a spare. A new spare has no log that would tell it so, but
+    /// only members are polled.
+    pub(crate) fn is_idle_spare(&self) -> bool {
+        let waiting = &self.raft.members.waiting;
+        let is_new = self.raft.driver.last_index() == 0 && waiting.is_polled(self.now);
+        !waiting.hears_leader() && waiting.reason.is_none() && (is_new || waiting.is_dropped)
+    }
+
     /// Polls the members to find out why there is no leader, if a poll is due.
     pub(crate) fn diagnose_missing_leader(&mut self) {
         self.raft.watch_leader(self.now, self.settings.id);
