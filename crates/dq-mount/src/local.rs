@@ -13,10 +13,10 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::UNIX_EPOCH;
 
+pub use dq_sqlite_vfs::originals::is_in_use;
 use fuser::{Errno, FileAttr, FileType, INodeNo, Owner, TimeOrNow};
-use nix::fcntl::{AT_FDCWD, FcntlArg, OFlag, fcntl, openat};
+use nix::fcntl::{AT_FDCWD, OFlag, openat};
 use nix::sys::stat::{Mode, UtimensatFlags, utimensat};
-use nix::sys::statfs::{NFS_SUPER_MAGIC, fstatfs};
 use nix::sys::time::TimeSpec;
 
 use crate::Result;
@@ -306,40 +306,6 @@ impl Local {
 /// Returns the number of the file whose attributes have this inode.
 pub fn number(inode: INodeNo) -> Result<u64> {
     Node::of(inode).local()
-}
-
-/// Returns whether a program has a file locked, or open for writing. `file` must be open only for reading.
-pub fn is_in_use(file: &File) -> io::Result<bool> {
-    Ok(is_locked(file)? || has_writer(file))
-}
-
-/// The kernel refuses a read lease while a file is open for writing. It tells only the owner and root.
-fn has_writer(file: &File) -> bool {
-    /// The libc crate lacks it for glibc.
-    const F_SETSIG: i32 = 10;
-    let set = |command, value: i32| {
-        // SAFETY: the commands below take only an integer.
-        nix::Error::result(unsafe { libc::fcntl(file.as_raw_fd(), command, value) })
-    };
-    // A writer that comes during the lease would end this process with SIGIO, whereas SIGURG is ignored.
-    let leased = set(F_SETSIG, libc::SIGURG).and_then(|_| set(libc::F_SETLEASE, libc::F_RDLCK));
-    let _ = set(libc::F_SETLEASE, libc::F_UNLCK);
-    // NFS also refuses whenever the server has not delegated the file.
-    leased == Err(nix::Error::EAGAIN)
-        && fstatfs(file).is_ok_and(|it| it.filesystem_type() != NFS_SUPER_MAGIC)
-}
-
-/// SQLite holds a lock during a transaction, and in WAL mode for as long as the database is open.
-fn is_locked(file: &File) -> io::Result<bool> {
-    let mut lock = libc::flock {
-        l_type: libc::F_WRLCK as _,
-        l_whence: libc::SEEK_SET as _,
-        l_start: 0,
-        l_len: 0,
-        l_pid: 0,
-    };
-    fcntl(file, FcntlArg::F_GETLK(&mut lock))?;
-    Ok(i32::from(lock.l_type) != libc::F_UNLCK)
 }
 
 pub fn path_of(file: &File) -> PathBuf {

@@ -78,6 +78,8 @@ mod ffi;
 mod first_page;
 mod mounted;
 mod names;
+#[doc(hidden)]
+pub mod originals;
 mod read_ahead;
 mod session;
 mod source;

@@ -1,24 +1,17 @@
 //! `--import`: moves the SQLite files that are already in the directory into the cluster.
 
-use std::fs::{self, File};
-use std::io;
+use std::fs::File;
 use std::path::{Path, PathBuf};
 
-use dq_mount::local::is_in_use;
+pub(super) use dq_sqlite_vfs::originals::ORIGINALS;
+use dq_sqlite_vfs::originals::{is_in_use, move_aside};
 use dq_sqlite_vfs::stubs;
 use nix::unistd::{AccessFlags, access};
 
 use super::Exec;
 use crate::Result;
 use crate::backup::restore;
-use crate::load::input::with_suffix;
 use crate::load::{Options, Source};
-
-/// The subdirectory for the originals.
-pub(super) const ORIGINALS: &str = "dq-imported";
-
-/// The suffixes of a database's files, with the database first. Without its WAL it would look complete but be outdated.
-const SUFFIXES: [&str; 4] = ["", "-wal", "-journal", "-shm"];
 
 /// Returns the names of the SQLite files that have to be imported, and fails if there are any without `--import`.
 pub(super) fn candidates(
@@ -111,7 +104,8 @@ pub(super) fn adopt(
                 )
             })
             .map_err(|error| format!("cannot import {shown}: {error}; the file is unchanged"))?;
-        let kept = move_aside(directory, name).map_err(|error| {
+        let created = super::directory::create(&directory.join(ORIGINALS));
+        let kept = created.and_then(|()| move_aside(&path)).map_err(|error| {
             format!("{shown} was imported, but cannot be moved: {error}: move it away")
         })?;
         log::info!(
@@ -120,29 +114,4 @@ pub(super) fn adopt(
         );
     }
     Ok(())
-}
-
-/// Never overwrites the original of an earlier import.
-fn move_aside(directory: &Path, name: &str) -> io::Result<PathBuf> {
-    let originals = directory.join(ORIGINALS);
-    super::directory::create(&originals)?;
-    let mut kept = originals.join(name);
-    for number in 2.. {
-        if kept.symlink_metadata().is_err() {
-            break;
-        }
-        kept = originals.join(format!("{name}.{number}"));
-    }
-    for suffix in SUFFIXES {
-        match fs::rename(
-            with_suffix(&directory.join(name), suffix),
-            with_suffix(&kept, suffix),
-        ) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            result => result?,
-        }
-    }
-    File::open(originals)?.sync_all()?;
-    File::open(directory)?.sync_all()?;
-    Ok(kept)
 }
