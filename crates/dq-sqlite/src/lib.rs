@@ -32,6 +32,8 @@
 //! logged as an error, through the `log` crate.
 
 mod ahead;
+mod import;
+mod lock;
 mod mutex;
 mod options;
 mod source;
@@ -47,6 +49,8 @@ pub use dq_sqlite_vfs::Error;
 pub use dq_sqlite_vfs::Reads;
 use libsqlite3_sys as sqlite;
 
+pub use import::import;
+pub use lock::{LockGuard, lock};
 pub use options::Options;
 
 /// The extended result code of a transaction that failed without any effect. It is safe to run it again.

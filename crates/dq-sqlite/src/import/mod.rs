@@ -1,0 +1,149 @@
+//! Moves a service's SQLite file into the cluster.
+//!
+//! The file is copied and checked, its pages are sent as one commit, and only then is it moved aside. So after a kill,
+//! the file is where it was, or the cluster has all of it, or both.
+
+mod image;
+
+use std::fmt::Display;
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use dq_server::Node;
+use dq_server::reader::pages::PageReader;
+use dq_sqlite_vfs::PAGE_SIZE;
+use dq_sqlite_vfs::originals::move_aside;
+use dq_vfs::PageNo;
+use libsqlite3_sys::{SQLITE_BUSY, SQLITE_CANTOPEN, SQLITE_CONSTRAINT};
+
+use self::image::{Image, has_schema};
+use crate::lock::{catch_up, lock_database};
+use crate::{Error, convert};
+
+/// How long the import waits for another writer of the database.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Loads the SQLite file at `path` into a database that has no tables, and returns whether there was anything to load.
+///
+/// The import is one transaction. It includes the file's WAL, and converts any page size. Afterwards the file moves,
+/// unchanged, to the subdirectory `dq-imported` of its directory. Without a file, or with one that has no tables, this
+/// does nothing, so the call can stay in your start-up code.
+///
+/// Call it before you open the database, and **start the instance that has the file first**. Otherwise another instance's
+/// migrations create tables, and the import is refused.
+///
+/// It blocks, and needs memory of up to three times the size of the file. Beside the file, it needs space for one copy,
+/// or for two if the page size is not 4096.
+///
+/// ```no_run
+/// # fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let node = dq_server::Node::temporary()?;
+/// dq_sqlite::import(&node, "notes", "/var/lib/notes/notes.db")?;
+/// let db = rusqlite::Connection::open("file:notes?vfs=dq")?;
+/// # Ok(())
+/// # }
+/// ```
+///
+/// # Errors
+/// The file is corrupt (code 11), is no database (26), is open in a program (5), or cannot be read or moved (14). The
+/// database already has other content (19). Or the cluster is unavailable. After any error, it is safe to call this again.
+pub fn import(node: &Node, database: &str, path: impl AsRef<Path>) -> Result<bool, Error> {
+    let path = path.as_ref();
+    let imported = import_file(node, database, path);
+    imported.map_err(|error| context(format_args!("cannot import {}", path.display()), error))
+}
+
+fn import_file(node: &Node, database: &str, path: &Path) -> Result<bool, Error> {
+    if !path.try_exists().map_err(io_error)? {
+        log::info!("nothing to import: {} does not exist", path.display());
+        return Ok(false);
+    }
+    // Instances on one machine may be given the same file. The caller may hold any of the public locks.
+    let _guard = lock_database(node, ".dq-import".to_owned())?;
+    // A WAL is next to the target of a link.
+    let path = match path.canonicalize() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+        path => path.map_err(io_error)?,
+    };
+    let image = Image::of(&path)?;
+    if !has_schema(image.first_page()) {
+        log::info!("nothing to import: {} has no tables", path.display());
+        return Ok(false);
+    }
+    store(node, database, image)?;
+    let kept = move_aside(&path).map_err(io_error);
+    let kept = kept.map_err(|error| {
+        context(
+            "the cluster has its data, but the file cannot be moved away",
+            error,
+        )
+    })?;
+    log::info!("imported {database:?}; the original is {}", kept.display());
+    catch_up(node)
+        .map_err(|error| context("the cluster has its data, but this node lags", error))?;
+    Ok(true)
+}
+
+fn store(node: &Node, database: &str, mut image: Image) -> Result<(), Error> {
+    let (mut local, client) = node.readers().open_pages(database).map_err(convert)?;
+    let mut session = client.writer(database);
+    if session.lock(BUSY_TIMEOUT).map_err(convert)?.is_none() {
+        return Err(Error::new(
+            SQLITE_BUSY,
+            format!("the database {database:?} is locked"),
+        ));
+    }
+    catch_up(node)?;
+    let base = local.pin_local().id;
+    let mut page = [0; PAGE_SIZE];
+    local.read(1, &mut page).map_err(convert)?;
+    if !has_schema(&page) {
+        // Connections that have seen the empty database must reload its schema.
+        image.set_schema_cookie(&page, 1);
+        let pages = Vec::from_iter(image.pages());
+        let committed = session.commit(base, image.page_count(), &pages);
+        return committed.map(drop).map_err(convert);
+    }
+    session.unlock();
+    // An earlier import may have been killed after its commit.
+    image.set_schema_cookie(&page, 0);
+    for (number, imported) in image.pages() {
+        local.read(number, &mut page).map_err(convert)?;
+        if page != *imported {
+            let message = format!(
+                "the cluster's database {database:?} already has tables, and nothing was changed: move the file away to \
+                 use that database, or replace the database with the file by running `dq-server restore --replace`"
+            );
+            return Err(Error::new(SQLITE_CONSTRAINT, message));
+        }
+    }
+    Ok(())
+}
+
+/// Warns if a program opens an empty database where it would have opened a file without `vfs=dq`.
+pub(crate) fn warn_of_ignored_file(database: &str, local: &PageReader) {
+    let version = local.applied();
+    if version
+        .page(PageNo(1))
+        .is_some_and(|page| has_schema(page.bytes()))
+    {
+        return;
+    }
+    // Only the size is checked, since opening and closing the file would release this process's locks on it.
+    let file = Path::new(database).metadata();
+    if file.is_ok_and(|file| file.is_file() && file.len() > 0 && file.len().is_multiple_of(512)) {
+        log::warn!(
+            "the replicated database {database:?} is empty, and the file ./{database} is not used: to load its data, call \
+             dq_sqlite::import before you open the database"
+        );
+    }
+}
+
+fn io_error(error: io::Error) -> Error {
+    Error::new(SQLITE_CANTOPEN, error.to_string())
+}
+
+fn context(what: impl Display, error: Error) -> Error {
+    Error::new(error.code, format!("{what}: {}", error.message))
+}

@@ -1,0 +1,169 @@
+//! `dq_sqlite::import`. The example's tests kill it.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::fs;
+use std::path::Path;
+use std::thread;
+
+use dq_blackbox::assert_contains;
+use dq_sqlite::import;
+use rusqlite::Connection;
+use rusqlite::functions::FunctionFlags;
+use tempfile::{TempDir, tempdir};
+
+use crate::cluster::{Cluster, assert_intact, number, run};
+
+const DATA: &str = "CREATE TABLE t (n, text);
+    WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 200)
+    INSERT INTO t SELECT i, hex(randomblob(300)) FROM n;
+    DELETE FROM t WHERE n % 2; PRAGMA user_version = 7";
+
+fn files(dir: &Path) -> BTreeMap<OsString, Vec<u8>> {
+    let entries = fs::read_dir(dir).unwrap().map(Result::unwrap);
+    entries
+        .map(|it| (it.file_name(), fs::read(it.path()).unwrap()))
+        .collect()
+}
+
+fn copy_of(dir: &Path) -> TempDir {
+    let copy = TempDir::with_prefix("it's ?#% ").unwrap();
+    for (name, content) in files(dir) {
+        fs::write(copy.path().join(name), content).unwrap();
+    }
+    copy
+}
+
+fn extend(db: &Connection) {
+    db.create_collation("backwards", |a, b| b.cmp(a)).unwrap();
+    let flags = FunctionFlags::SQLITE_DETERMINISTIC;
+    db.create_scalar_function("twice", 1, flags, |it| Ok(2 * it.get::<i64>(0)?))
+        .unwrap();
+}
+
+/// Returns a directory with `app.db`, as a crash after these statements leaves it.
+fn crashed_after(sql: &str) -> TempDir {
+    let dir = tempdir().unwrap();
+    let db = Connection::open(dir.path().join("app.db")).unwrap();
+    extend(&db);
+    run(&db, sql);
+    copy_of(dir.path())
+}
+
+#[test]
+fn every_kind_of_file_arrives_whole_and_is_kept_aside() {
+    let cluster = Cluster::start(2, |node| node);
+    let unfinished = "PRAGMA cache_size = 1; BEGIN; UPDATE t SET n = -1";
+    let cases = [
+        format!("PRAGMA journal_mode = WAL; {DATA}; {unfinished}"),
+        format!("{DATA}; {unfinished}"),
+        format!("PRAGMA page_size = 512; {DATA}"),
+        format!("PRAGMA page_size = 65536; PRAGMA journal_mode = WAL; {DATA}"),
+        format!(
+            "PRAGMA auto_vacuum = FULL; PRAGMA encoding = 'UTF-16'; PRAGMA page_size = 1024; {DATA}"
+        ),
+        format!("{DATA}; CREATE VIRTUAL TABLE f USING fts5(a); INSERT INTO f VALUES ('a')"),
+        format!(
+            "{DATA}; CREATE TABLE w (k COLLATE backwards PRIMARY KEY) WITHOUT ROWID; INSERT INTO w VALUES ('a'), ('b')"
+        ),
+        format!(
+            "{DATA}; CREATE INDEX i ON t (twice(n)); CREATE TABLE g (a, b AS (twice(a)) NOT NULL)"
+        ),
+    ];
+    for (index, sql) in cases.iter().enumerate() {
+        let (dir, name) = (crashed_after(sql), format!("db{index}"));
+        let (before, again) = (files(dir.path()), copy_of(dir.path()));
+        let load = |dir: &TempDir| import(cluster.node(1), &name, dir.path().join("app.db"));
+        assert_eq!([load(&dir), load(&dir)], [Ok(true), Ok(false)], "{sql}");
+        assert!(files(&dir.path().join("dq-imported")) == before, "{sql}");
+        assert_eq!(fs::read_dir(&dir).unwrap().count(), 1, "{sql}");
+
+        let db = cluster.open_with(1, &name, "&dq_reads=local");
+        extend(&db);
+        assert_eq!(
+            number(&db, "SELECT count(*) FROM t WHERE n = rowid"),
+            100,
+            "{sql}"
+        );
+        assert_eq!(number(&db, "PRAGMA user_version"), 7);
+        assert_eq!(
+            load(&again),
+            Ok(true),
+            "as after a kill before the move: {sql}"
+        );
+        run(&db, "INSERT INTO t SELECT * FROM t");
+        assert_intact(&db);
+    }
+}
+
+#[test]
+fn bad_file_is_refused_by_name_and_nothing_changes() {
+    let cluster = Cluster::start(1, |node| node);
+    let content = |sql: &str| fs::read(crashed_after(sql).path().join("app.db")).unwrap();
+    let damaged = |mut bytes: Vec<u8>| {
+        bytes[2 * 4096..3 * 4096].fill(0xff);
+        bytes
+    };
+    let sound = content(DATA);
+    let extended = content(&format!(
+        "{DATA}; CREATE TABLE g (a, b AS (twice(a)) NOT NULL)"
+    ));
+    let dir = tempdir().unwrap();
+    let path = dir.path().join("app.db");
+    let refusal = || {
+        let before = files(dir.path());
+        let error = import(cluster.node(0), "db", &path).unwrap_err();
+        assert_contains!(error.message, "app.db");
+        assert!(files(dir.path()) == before);
+        error
+    };
+    for (bytes, code) in [
+        (Vec::new(), 26),
+        (DATA.into(), 26),
+        (sound[..8192].into(), 11),
+        (sound[..sound.len() - 1].into(), 11),
+        (damaged(sound.clone()), 11),
+        (damaged(extended), 11),
+        (
+            damaged(content(&format!(
+                "{DATA}; CREATE INDEX i ON t (text COLLATE backwards)"
+            ))),
+            11,
+        ),
+        (
+            damaged(content(&format!(
+                "{DATA}; ALTER TABLE t ADD b AS (twice(n)) NOT NULL"
+            ))),
+            11,
+        ),
+    ] {
+        fs::write(&path, bytes).unwrap();
+        assert_eq!(refusal().code, code, "{}", refusal());
+    }
+    fs::write(&path, sound).unwrap();
+    if cfg!(target_os = "linux") {
+        let _open = Connection::open(&path).unwrap();
+        assert_contains!(refusal().message, "in use");
+    }
+    let db = cluster.open(0, "db");
+    assert_eq!(number(&db, "SELECT count(*) FROM sqlite_schema"), 0);
+
+    run(&db, "CREATE TABLE kept AS SELECT 1");
+    assert_contains!(refusal().message, "move the file away", "restore --replace");
+    run(&db, "DROP TABLE kept");
+    assert_eq!(import(cluster.node(0), "db", &path), Ok(true));
+    assert_eq!(number(&db, "SELECT count(*) FROM t"), 100);
+}
+
+#[test]
+fn instances_with_the_same_file_load_it_once() {
+    let (cluster, dir) = (&Cluster::start(3, |node| node), crashed_after(DATA));
+    let path = &dir.path().join("app.db");
+    let mut loaded = thread::scope(|scope| {
+        let threads =
+            [0, 1, 2].map(|node| scope.spawn(move || import(cluster.node(node), "db", path)));
+        threads.map(|thread| thread.join().unwrap().unwrap())
+    });
+    loaded.sort_unstable();
+    assert_eq!(loaded, [false, false, true]);
+}
