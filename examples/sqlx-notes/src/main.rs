@@ -1,14 +1,18 @@
-//! Stores each line of its input as a note, and prints all notes.
+//! A web service on sqlx, whose SQLite database is replicated to each of its instances.
+
+mod web;
 
 use std::error::Error;
-use std::path::Path;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use clap::Parser;
 use dq_server::Node;
 use dq_sqlite::{Options, Reads};
-use sqlx::SqlitePool;
-use sqlx::migrate::Migrator;
 use sqlx::sqlite::{SqliteConnectOptions, SqlitePoolOptions};
+
+use web::App;
 
 /// One group commit has at most one transaction of each connection, so more connections commit more.
 const WRITERS: u32 = 16;
@@ -17,60 +21,72 @@ const READERS: u32 = 8;
 /// An instance that freezes while it holds the write lock keeps it for about 3 s.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// A note-taking service. To form a cluster, run it on three machines with the same --peers.
+#[derive(Parser)]
+struct Arguments {
+    /// This node's data directory.
+    #[arg(long)]
+    dir: PathBuf,
+    /// The address that other nodes use to reach this one: HOST:PORT.
+    #[arg(long)]
+    address: String,
+    /// Addresses of all nodes, separated by commas.
+    #[arg(long, value_delimiter = ',')]
+    peers: Vec<String>,
+    /// The address to serve HTTP on.
+    #[arg(long)]
+    http: SocketAddr,
+    /// The SQLite file that the service has used so far. If it exists, it is loaded and moved aside.
+    #[arg(long, default_value = "notes.db")]
+    import: PathBuf,
+}
+
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    // dq logs every failed commit, including those that a driver ignores.
-    // The node's warnings say what it is waiting for, such as a peer that has not started.
-    env_logger::init_from_env(env_logger::Env::new().default_filter_or("warn"));
-    let arguments: Vec<String> = std::env::args().collect();
-    let [_, dir, address, peers @ ..] = arguments.as_slice() else {
-        return Err("usage: sqlx-notes DIR ADDRESS [PEER...]".into());
-    };
-    let builder = Node::builder(dir).address(address).peers(peers);
-    let node = builder.start_async().await?;
+    // dq logs what the node is waiting for, and the reason for every failed commit.
+    env_logger::init_from_env(env_logger::Env::new().default_filter_or("info"));
+    let arguments = Arguments::parse();
+    let builder = Node::builder(&arguments.dir).address(&arguments.address);
+    let node = builder.peers(&arguments.peers).start_async().await?;
     node.ready().await?;
+
+    let app = open(&node, &arguments.import).await?;
+    tokio::select! {
+        served = web::serve(arguments.http, app) => served?,
+        // A failed node does not recover. Exit with its error, so that a supervisor restarts the process.
+        ended = node.stopped() => ended?,
+    }
+    // If the node leads, this hands over leadership.
+    Ok(node.stop_async().await?)
+}
+
+async fn open(node: &Node, old_file: &Path) -> Result<App, Box<dyn Error>> {
     Options::new()
+        .strict_returning(true) // refuse statements whose failed commit a driver would ignore
         .group_commit(true) // concurrent writers share a round trip
         .immediate(true) // a transaction that reads before it writes waits instead of failing
-        .reads(Reads::Local) // no round trip, but other instances' writes arrive a moment later
-        .register(&node)?;
+        .reads(Reads::Local) // no round trip, because each request catches up first
+        .register(node)?;
 
-    // From here on, this is an ordinary sqlx program. With a pool of their own, reads never queue behind waiting writers.
+    // With a pool of their own, reads never take the write lock, and never queue behind waiting writers.
     let url: SqliteConnectOptions = "sqlite:notes?vfs=dq".parse()?;
     let pool = |size| SqlitePoolOptions::new().max_connections(size);
     let writers = pool(WRITERS).connect_lazy_with(url.clone().busy_timeout(BUSY_TIMEOUT));
     let readers = pool(READERS).connect_lazy_with(url.read_only(true));
-    migrate(&writers).await?;
 
-    eprintln!("Type a note and press Enter. Ctrl-D quits.");
-    for line in std::io::stdin().lines() {
-        eprintln!("Stored note {}.", add_note(&writers, &line?).await?);
-        let select = sqlx::query_as("SELECT id, text FROM note ORDER BY id");
-        let notes: Vec<(i64, String)> = select.fetch_all(&readers).await?;
-        println!("{notes:?}");
-    }
-
-    writers.close().await;
-    readers.close().await;
-    Ok(node.stop_async().await?)
-}
-
-async fn migrate(writers: &SqlitePool) -> Result<(), Box<dyn Error>> {
-    let migrations = Path::new(env!("CARGO_MANIFEST_DIR")).join("migrations");
-    let mut migrator = Migrator::new(migrations).await?;
+    // Instances may start at once. These two calls block, which does no harm before the service is up.
+    let guard = dq_sqlite::lock(node, "migrations")?;
+    dq_sqlite::import(node, "notes", old_file)?;
     // During a deploy, this release may restart after the next one has added migrations.
-    migrator.set_ignore_missing(true);
-    // sqlx takes no lock for migrations on SQLite, and several instances may start at once.
-    let mut transaction = writers.begin_with("BEGIN IMMEDIATE").await?;
-    migrator.run(&mut transaction).await?;
-    Ok(transaction.commit().await?)
-}
+    sqlx::migrate!()
+        .set_ignore_missing(true)
+        .run(&writers)
+        .await?;
+    drop(guard);
 
-async fn add_note(writers: &SqlitePool, text: &str) -> sqlx::Result<i64> {
-    // Outside a transaction, `fetch_one` would return the id even if the commit then failed.
-    let mut transaction = writers.begin().await?;
-    let insert = sqlx::query_scalar("INSERT INTO note (text) VALUES (?) RETURNING id");
-    let id = insert.bind(text).fetch_one(&mut *transaction).await?;
-    transaction.commit().await?;
-    Ok(id)
+    Ok(App {
+        node: node.clone(),
+        writers,
+        readers,
+    })
 }

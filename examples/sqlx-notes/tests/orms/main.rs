@@ -4,6 +4,7 @@
 
 mod bank;
 mod example;
+mod migrators;
 mod nodes;
 mod scenarios;
 mod with_diesel;

@@ -6,12 +6,18 @@ use std::time::{Duration, Instant};
 
 use dq_server::dq_client::{Cluster, Config, MemStore, Role};
 use dq_server::{BindAddr, BoundSocket, Node};
+use dq_sqlite::Options;
 use tempfile::TempDir;
 
 use crate::bank::Bank;
 
 /// A generous timeout for things that normally take seconds.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Returns how often to repeat the tests that depend on timing.
+pub(crate) fn rounds() -> u32 {
+    std::env::var("DQ_ROUNDS").map_or(2, |rounds| rounds.parse().expect("a number"))
+}
 
 #[track_caller]
 pub(crate) fn wait_for(what: &str, mut holds: impl FnMut() -> bool) {
@@ -40,6 +46,12 @@ pub(crate) struct Nodes {
 impl Nodes {
     /// Starts the cluster, and returns it with a pool on each node.
     pub(crate) fn start<B: Bank>() -> (Nodes, Vec<B>) {
+        let nodes = Nodes::without_vfs();
+        let names = nodes.register(Options::new().group_commit(B::HAS_GROUP_COMMIT));
+        (nodes, names.iter().map(|vfs| B::connect(vfs)).collect())
+    }
+
+    pub(crate) fn without_vfs() -> Nodes {
         let dir = tempfile::tempdir().expect("a directory");
         let any_port = BindAddr::parse("127.0.0.1:0").expect("an address");
         let sockets = [(); 3].map(|()| BoundSocket::bind(&any_port).expect("a free port"));
@@ -57,17 +69,23 @@ impl Nodes {
         };
         let nodes: Vec<Node> = sockets.into_iter().zip(&addresses).map(start).collect();
         wait_for_voters(&addresses);
+        Nodes { nodes, _dir: dir }
+    }
 
-        let connect = |node: &Node| {
+    /// Registers a VFS for each node, and returns their names.
+    pub(crate) fn register(&self, options: Options) -> Vec<String> {
+        let register = |node: &Node| {
             static COUNT: AtomicUsize = AtomicUsize::new(0);
             let vfs = format!("dq{}", COUNT.fetch_add(1, Ordering::Relaxed));
             node.wait_ready(TIMEOUT).expect("the node is ready");
-            let options = dq_sqlite::Options::new().group_commit(B::HAS_GROUP_COMMIT);
             options.register_as(node, &vfs).expect("the VFS registers");
-            B::connect(&vfs)
+            vfs
         };
-        let banks = nodes.iter().map(connect).collect();
-        (Nodes { nodes, _dir: dir }, banks)
+        self.nodes.iter().map(register).collect()
+    }
+
+    pub(crate) fn all(&self) -> &[Node] {
+        &self.nodes
     }
 
     pub(crate) fn leader(&self) -> usize {
