@@ -114,6 +114,7 @@ fn forgotten_transactions_show_their_age_and_are_named() {
         wait_ms: 0,
         id: None,
         seen: None,
+        follower: None,
     });
     pages.expect(&lock, message_type::PAGES);
     assert_eq!(rival.refusal(&lock).0, 5);
