@@ -5,7 +5,7 @@ use std::sync::{Mutex, PoisonError};
 use dq_blackbox::or_return;
 
 use crate::machine::Machine;
-use crate::pages::{CLIENTS, EMBEDDING, README, program};
+use crate::pages::{CLIENTS, EMBEDDING, README, program, section};
 use crate::steps::{Step, aside, documented};
 
 pub(crate) const ALL: &[&[Step]] = &[
@@ -27,7 +27,7 @@ fn follow(steps: &[Step]) {
     let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
     let machine = or_return!(Machine::boot());
     let programs = [
-        ("NODE_IN_RUST", program(README, "rust")),
+        ("NODE_IN_RUST", program(section(README, "Embed it"), "rust")),
         ("CLUSTER_IN_RUST", program(EMBEDDING, "rust")),
         ("CLIENT_IN_RUST", program(CLIENTS, "rust")),
         ("CLIENT_IN_PYTHON", program(CLIENTS, "python")),

@@ -3,7 +3,8 @@
 //! [`register`] adds a VFS named `dq` to the SQLite that rusqlite, sqlx and diesel link. `file:NAME?vfs=dq` then opens
 //! the database `NAME`, on the leader or on a follower. Reads are linearizable and come from the node's memory. COMMIT
 //! returns once a quorum has the data on disk. [`Options`] registers the VFS with group commit, local reads or immediate
-//! transactions, which most services want.
+//! transactions, which most services want. [`import()`] loads an existing file, and [`lock()`] lets instances run their
+//! migrations one at a time.
 //!
 //! ```
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -25,11 +26,11 @@
 //!
 //! Transactions continue on the next leader. A commit that does fail has the extended result code [`NOT_DONE`] or
 //! [`OUTCOME_UNKNOWN`], and `PRAGMA dq_error` gives the reason. The connection remains usable.
-//! `docs/SQLITE-API.md` in the repository lists the errors and limits.
+//! `docs/DRIVERS.md` in the repository is the guide to porting a service.
 //!
 //! **Run a statement with `RETURNING` in a transaction, or read all its rows.** Otherwise SQLite returns the row before it
-//! commits, and sqlx's `fetch_one` and rusqlite's `query_row` ignore a commit that fails. Every failed commit is also
-//! logged as an error, through the `log` crate.
+//! commits, and sqlx's `fetch_one` and rusqlite's `query_row` ignore a commit that fails. [`Options::strict_returning`]
+//! refuses such statements. Every failed commit is also logged as an error, through the `log` crate.
 
 mod ahead;
 mod import;

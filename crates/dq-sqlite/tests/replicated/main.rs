@@ -281,14 +281,30 @@ fn read_that_pins_too_many_old_pages_fails() {
 
 #[test]
 fn documented_example_runs() -> Result<(), Box<dyn std::error::Error>> {
-    let dir = tempfile::tempdir()?;
-    let builder = dq_server::Node::builder(dir.path());
-    let node = builder.address(free_address()?).start()?;
-    include!("documented.rs");
-    let text: String = node.reader("notes")?.query_one("SELECT * FROM note", ())?;
-    assert_eq!(text, "hello");
+    let root = tempfile::tempdir()?;
+    let (dir, old_file) = (root.path().join("dq"), root.path().join("notes.db"));
+    run(
+        &Connection::open(&old_file)?,
+        "CREATE TABLE old AS SELECT 'old' AS text",
+    );
+    let migrate = |db: &mut Connection| db.execute_batch("ALTER TABLE old RENAME TO note");
+    let address = free_address()?;
+    let peers = [address.clone()];
+    let node = include!("documented.rs");
+    let text: String = node
+        .reader("notes")?
+        .query_one("SELECT group_concat(text) FROM note", ())?;
+    assert_eq!(text, "old,hello");
 
-    let example = include_str!("documented.rs").trim_matches(['{', '}', '\n']);
-    assert!(include_str!("../../../../docs/SQLITE-API.md").contains(example));
+    let guide = include_str!("../../../../docs/DRIVERS.md");
+    let blocks = guide.split("```rust\n").skip(1);
+    let blocks = Vec::from_iter(blocks.filter_map(|rest| rest.split("```").next()));
+    let [set_up, middleware] = blocks.try_into().expect("two blocks");
+    assert_eq!(
+        include_str!("documented.rs"),
+        format!("{{\n{set_up}node\n}}\n")
+    );
+    assert!(include_str!("../../../../README.md").contains(set_up));
+    assert!(include_str!("../../../../examples/sqlx-notes/src/web.rs").contains(middleware));
     Ok(())
 }
