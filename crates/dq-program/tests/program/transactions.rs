@@ -3,7 +3,7 @@
 
 use dq_blackbox::assert_contains;
 use dq_blackbox::servers::{Kind, Options, Server};
-use dq_blackbox::testutil::{Sql, TIMEOUT, pool, single, start, wait_for_log};
+use dq_blackbox::testutil::{Sql, TIMEOUT, fails_with, joined, pool, single, start, wait_for_log};
 use dq_blackbox::wire::{Wire, exec};
 use dq_client::{Connection, ErrorKind};
 
@@ -42,6 +42,38 @@ fn idle_transaction_yields_to_another_writer() {
         assert_eq!(rows.expect("read"), "other");
         assert_contains!(server.log(), "closed the connection of 127.0.0.1:");
     }
+}
+
+#[test]
+fn transaction_ends_when_a_members_machine_freezes() {
+    // Without a busy timeout, the other writer never waits in the queue.
+    let servers = joined(
+        (1..=2).map(|id| Options::with_roles(id).with(&["--idle-transaction-timeout-ms", "1h"])),
+    );
+    let pool = pool(&servers[..1], "app");
+    pool.run("CREATE TABLE t (a)");
+    let mut holder = pool.get().expect("a connection");
+    for sql in ["BEGIN", "INSERT INTO t VALUES ('lost')"] {
+        holder.execute(sql, ()).expect(sql);
+    }
+    dq_blackbox::testutil::wait_until_current(&servers[1]);
+    servers[1].pause().expect("paused");
+    pool.run_until_done("INSERT INTO t VALUES ('other')");
+    assert_contains!(
+        servers[0].log(),
+        "rolled back the transaction of 127.0.0.1:",
+        "since node 2 at"
+    );
+
+    let late = "INSERT INTO t VALUES ('late')";
+    assert_contains!(
+        fails_with(516, holder.execute(late, ())),
+        "machine stopped responding"
+    );
+    for sql in [late, "COMMIT"] {
+        fails_with(516, holder.execute(sql, ()));
+    }
+    assert_eq!(pool.rows::<String>("SELECT a FROM t"), ["other"]);
 }
 
 #[test]

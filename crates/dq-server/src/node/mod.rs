@@ -202,6 +202,7 @@ impl Replica {
         self.respond_to_deferred_leader_requests();
         self.end_head_starts();
         self.end_idle_transactions();
+        self.end_lost_transactions();
         self.probe_lock_holders();
         self.expire_waiters(None);
         self.refuse_late_changes();

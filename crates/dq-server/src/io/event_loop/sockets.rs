@@ -127,6 +127,7 @@ impl EventLoop {
         let origin = Origin {
             address: socket.address(),
             may_be_node,
+            is_in_process: socket.is_pipe(),
         };
         let network = socket.network();
         socket.pending = Some(network);

@@ -15,12 +15,14 @@ use super::sessions::connection::ConnId;
 use crate::config::Settings;
 use head::Head;
 use large_transaction::LargeTransaction;
+use lost_machines::LostMachines;
 use pipeline::Pipeline;
 
 mod congestion;
 pub(crate) mod head;
 mod large_transaction;
 pub(crate) mod leadership_change;
+mod lost_machines;
 pub(crate) mod pipeline;
 pub(crate) mod transfer;
 pub(crate) mod write_lock;
@@ -60,6 +62,8 @@ pub(crate) struct Leader {
     pub(crate) stuck_at: Option<(u64, u64)>,
     /// Which members are silent or lagging.
     pub(crate) liveness: Liveness,
+    /// The members whose machines seem to have died, along with their clients.
+    pub(crate) lost_machines: LostMachines,
     /// The databases whose writes are stalled.
     pub(crate) stalls: Stalls,
     /// The warning that a database has shrunk in a mixed cluster has been logged.

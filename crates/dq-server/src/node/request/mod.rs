@@ -223,6 +223,7 @@ impl State {
 
 impl Replica {
     pub(crate) fn received(&mut self, conn: &mut Conn, bytes: &[u8]) {
+        conn.heard_at = self.now;
         let bytes = conn.take_rest(bytes);
         conn.buffer.extend_from_slice(bytes);
         if conn.request.is_some() || conn.is_backed_up() {

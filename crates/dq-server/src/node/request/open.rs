@@ -311,6 +311,9 @@ impl Replica {
         let id = conn.id;
         if let Stage::Peer { id: peer, .. } = conn.stage {
             self.raft.driver.stream_closed(self.now, peer);
+            if let Some(leader) = &mut self.leadership.leader {
+                leader.lost_machines.stream_closed(self.now, peer);
+            }
         }
         if let Some(leader) = &mut self.leadership.leader {
             leader.forget(id);

@@ -98,6 +98,7 @@ impl Replica {
 
     /// Handles a drained socket, which can now take more rows or another response.
     pub(crate) fn drained(&mut self, conn: &mut Conn) {
+        conn.heard_at = self.now;
         conn.unsent = 0;
         conn.owed = 0;
         self.continue_dump(conn);
@@ -159,6 +160,7 @@ impl Replica {
     ) {
         conn.unsent += chunks.iter().map(Bytes::len).sum::<usize>();
         conn.owed += owed;
+        conn.sent_at = self.now;
         let notify = notify || conn.is_backed_up() || conn.owed > UNASKED_BYTES;
         self.out.push_back(Output::Send {
             conn: conn.id,

@@ -49,6 +49,8 @@ pub struct Origin {
     pub address: Option<SocketAddr>,
     /// Whether it may send CONNECT and then Raft messages. False if it presented a client-only certificate.
     pub may_be_node: bool,
+    /// It is a client in the node's own process.
+    pub is_in_process: bool,
 }
 
 impl Default for Origin {
@@ -56,6 +58,7 @@ impl Default for Origin {
         Origin {
             address: None,
             may_be_node: true,
+            is_in_process: false,
         }
     }
 }
@@ -110,6 +113,10 @@ pub struct Conn {
     pub asked: (u8, u64),
     /// When the first request of the open transaction was received, or else the last request, in microseconds.
     pub began: u64,
+    /// When the client last sent or took bytes, in milliseconds.
+    pub heard_at: u64,
+    /// When the node last sent it a response, in milliseconds.
+    pub sent_at: u64,
     /// The latest request was an isolated batch, as those of HTTP are, so the SQLite connection has no state to lose.
     pub was_isolated: bool,
     /// The client has asked for a short idle transaction timeout.
