@@ -379,6 +379,7 @@ fn expected(request: &Request<'_>) -> Expected {
         | Request::Promote { .. }
         | Request::Remove { .. }
         | Request::Transfer { .. }
+        | Request::Handover { .. }
         | Request::Weight { .. } => response_type::EMPTY,
         Request::Interrupt { .. } | Request::Connect { .. } => {
             unreachable!("not sent through send()")

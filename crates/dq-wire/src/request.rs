@@ -148,6 +148,13 @@ pub enum Request<'a> {
         /// Its ID in the response to [`Request::Statements`].
         id: u64,
     },
+    /// Give the vote of a stopping node to a standby, encoded like [`Request::Databases`].
+    Handover {
+        /// Its node id.
+        id: u64,
+        /// The term of the leader that it asks.
+        term: u64,
+    },
     /// Transfer leadership.
     Transfer {
         /// Node id of the new leader, or 0 for any.
@@ -305,6 +312,10 @@ impl<'a> Request<'a> {
                     (SCHEMA_DQ, FORMAT_DATABASES) => Request::Databases,
                     (SCHEMA_DQ, FORMAT_STATUS) => Request::Status,
                     (SCHEMA_DQ, FORMAT_STATEMENTS) => Request::Statements,
+                    (SCHEMA_DQ, FORMAT_HANDOVER) => Request::Handover {
+                        id: r.u64()?,
+                        term: r.u64()?,
+                    },
                     _ => Request::Cluster { format },
                 }
             }
@@ -344,6 +355,7 @@ impl<'a> Request<'a> {
             Request::Cluster { .. }
             | Request::Databases
             | Request::Status
+            | Request::Handover { .. }
             | Request::Statements => request_type::CLUSTER,
             Request::Transfer { .. } => request_type::TRANSFER,
             Request::Describe { .. } | Request::Identity => request_type::DESCRIBE,
@@ -419,6 +431,12 @@ impl<'a> Request<'a> {
                 schema = SCHEMA_DQ;
                 put_u64(out, FORMAT_STATUS);
             }
+            Request::Handover { id, term } => {
+                schema = SCHEMA_DQ;
+                for word in [FORMAT_HANDOVER, *id, *term] {
+                    put_u64(out, word);
+                }
+            }
             Request::Statements => {
                 schema = SCHEMA_DQ;
                 put_u64(out, FORMAT_STATEMENTS);
@@ -475,6 +493,9 @@ const FORMAT_STATUS: u64 = 114;
 
 /// The format word of [`Request::Statements`].
 const FORMAT_STATEMENTS: u64 = 115;
+
+/// The format word of [`Request::Handover`]. 116 is that of [`Restrict`](crate::rights::Restrict).
+const FORMAT_HANDOVER: u64 = 117;
 
 /// Checks that the request type supports the schema. CONNECT leaves the client protocol, so its schema is ignored.
 fn check_schema(header: &Header) -> Result<(), RequestError> {

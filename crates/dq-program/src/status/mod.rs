@@ -75,7 +75,7 @@ impl MemberState {
             };
             return (State::Unreachable(why, None), None);
         }
-        // Only voters name the leader to clients.
+        // With manual roles, and up to dq 0.6, only voters name the leader to clients.
         let follows = report.and_then(|report| report.follows);
         let follows = follows.filter(|id| *id != 0 && member.role == Role::Standby);
         (State::Responds(leader.or(follows)), node)

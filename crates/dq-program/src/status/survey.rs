@@ -37,7 +37,7 @@ pub(super) struct Findings {
 struct View {
     members: Vec<Member>,
     identity: Option<[u64; 2]>,
-    /// The leader that it names to clients, if it is a voter.
+    /// The leader that it names to clients. Not every standby does.
     leader: Option<u64>,
     /// All defaults for C dqlite.
     status: NodeStatus,

@@ -669,7 +669,15 @@ fn voter_and_standby() -> Vec<Machine> {
 
 #[test]
 fn commands_that_reach_only_a_standby_say_what_to_do() {
-    let machines = voter_and_standby();
+    let machines = with_manual_roles(2);
+    cluster(&machines)
+        .assign(member_at(&machines, 1).id, Role::Standby)
+        .expect("assigned");
+    wait_for(TIMEOUT, "it has the log", || {
+        cluster(&machines)
+            .members_at(&machines[1].address)
+            .is_ok_and(|known| known == members(&machines))
+    });
     let target = ["--server", &machines[1].address, "--database", "demo"];
     let mut sql = dq_server(["sql", "-c", "SELECT 1"]);
     sql.args(target)

@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use dq_blackbox::servers::{Kind, Options, Server};
 use dq_blackbox::testutil::{
-    Sql, cluster, leader_of, patient, pool_with, repeat_during, single, voters,
+    Sql, cluster, joined, leader_of, patient, pool_with, repeat_during, single, start, voters,
+    wait_until_current,
 };
-use dq_client::{Outcome, Pool};
+use dq_client::{Outcome, Pool, Role};
 
 fn pool(servers: &[Server]) -> Pool {
     pool_with(patient(), servers, "stops")
@@ -99,4 +100,48 @@ fn transfer_under_load_acknowledges_committed_writes() {
         }
     });
     assert_eq!(doubts, 0);
+}
+
+/// Stops a node, and checks that it has left this many voters besides itself.
+fn stop_without_a_vote(servers: &mut [Server], at: usize, count: usize) {
+    servers[at].stop().expect("stops");
+    let mut voters = cluster(&*servers).members().expect("there is a leader");
+    voters.retain(|member| member.role == Role::Voter);
+    let has_vote = voters.iter().any(|member| member.id == servers[at].id());
+    assert!(voters.len() == count && !has_vote, "{voters:?}");
+}
+
+#[test]
+fn rolling_restart_under_load_keeps_all_votes_on_running_nodes() {
+    for (nodes, voters) in [(5, 3), (2, 1)] {
+        let mut servers = joined((1..=nodes).map(Options::stock));
+        let doubts = doubts(&mut servers, 2, |servers, wait| {
+            for at in 0..servers.len() {
+                servers.iter().for_each(wait_until_current);
+                stop_without_a_vote(servers, at, voters);
+                wait();
+                servers[at].start_again().expect("starts again");
+            }
+        });
+        assert_eq!(doubts, 0);
+        // A client that knows a single node still finds the leader, whatever role that node has now.
+        for server in servers.chunks(1) {
+            pool(server).run("DELETE FROM t");
+        }
+    }
+}
+
+#[test]
+fn rolling_replacement_keeps_the_majority() {
+    let mut servers = joined((1..=3).map(Options::stock));
+    pool(&servers).run("CREATE TABLE t AS SELECT 1 AS a");
+    for (old, id) in [(1, 4), (0, 5), (2, 6)] {
+        let options = Options::stock(id).with(&["--join", servers[2].address()]);
+        servers.push(start(Kind::Dq, options));
+        wait_until_current(&servers[servers.len() - 1]);
+        stop_without_a_vote(&mut servers, old, 3);
+    }
+    let pool = pool(&servers[3..]);
+    pool.run("INSERT INTO t VALUES (2)");
+    assert_eq!(pool.number("SELECT sum(a) FROM t"), 3);
 }

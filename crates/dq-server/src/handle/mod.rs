@@ -40,7 +40,7 @@ pub const BOOTSTRAP_ID: u64 = 0x2dc1_7185_8c31_55be;
 /// How long a stop waits for the calls of the node's own pools.
 const OWN_CALLS: Duration = Duration::from_secs(5);
 
-/// How long a stop waits for another node to take over leadership.
+/// How long a stop waits for another node to take over the vote and the leadership.
 const HAND_OVER: Duration = Duration::from_secs(5);
 
 /// A running node. Clones are handles to the same node, which stops when the last one is dropped. Its pools and
@@ -184,7 +184,8 @@ impl Node {
     }
 
     /// Stops the node gracefully, for all clones of this handle. If it leads, it first transfers leadership to another
-    /// voter, so clients are disrupted for only milliseconds.
+    /// voter, so clients are disrupted for only milliseconds. With automatic [roles](NodeBuilder::roles), a voter also
+    /// hands its vote to a standby that has caught up, and becomes a standby itself.
     ///
     /// The application's own calls finish first, on a follower too. The node's pools refuse new calls with `Closed`, and
     /// it waits up to 5 s for those in progress and for connections that are checked out.
@@ -209,7 +210,8 @@ impl Node {
     #[doc(hidden)]
     pub fn stop_with(self, last: impl FnOnce()) -> Result<(), StopError> {
         self.0.finish_own_calls();
-        if self.hand_over(HAND_OVER) {
+        let departed = self.0.mailbox.ask(Mail::Depart);
+        if departed.recv_timeout(HAND_OVER).unwrap_or(false) {
             log::debug!("node {}: not the leader any more, stopping", self.0.id);
         }
         last();

@@ -53,6 +53,8 @@ pub enum Mail {
     Host(HostReport),
     /// Transfer leadership; the reply says whether that worked.
     Transfer(Sender<bool>),
+    /// The same, and hand over the vote too.
+    Depart(Sender<bool>),
     /// Reply with the node's status.
     Status(Sender<Status>),
     /// Reply with the node's metrics.

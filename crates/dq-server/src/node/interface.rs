@@ -69,6 +69,11 @@ pub enum Input<'a> {
     ReadIndex(usize, Result<u64, NoReadIndex>),
     /// If this node leads, transfer leadership so that it can be stopped. The reply is [`Output::Transferred`].
     Transfer,
+    /// Like [`Input::Transfer`], but a voter also hands its vote to a standby.
+    Depart,
+    /// The result of the [`Output::AskHandover`] for this term: false if that leader has gone, so that the next one has
+    /// to be asked.
+    HandoverAnswered(u64, bool),
     /// Stop gracefully: reject new requests, complete those in flight, then emit [`Output::Stopped`].
     Stop,
     /// A new stream to this peer is open.
@@ -148,6 +153,8 @@ pub enum Output {
     /// Ask these members for their metadata (DESCRIBE), leader (LEADER) and configuration (CLUSTER), and reply with
     /// [`Input::Polled`].
     Poll(Vec<(u64, String)>),
+    /// Send HANDOVER to the leader of this term at this address, and reply with [`Input::HandoverAnswered`].
+    AskHandover(String, u64),
     /// A database has reached this version. Responses that depend on it come after this output.
     Applied(Bytes, Version),
     /// The applied versions are recent enough for this read by the host application, or that could not be confirmed.

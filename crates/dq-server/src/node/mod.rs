@@ -173,13 +173,22 @@ impl Replica {
             }
             Input::ReadIndex(slot, response) => self.read_index_received(slot, response),
             Input::Transfer => self.transfer_away(),
+            Input::Depart => self.depart(),
+            Input::HandoverAnswered(term, is_final) => self.handover_answered(term, is_final),
             Input::Stop => self.stop(),
-            Input::PeerConnected(id) => self.raft.driver.connected(id),
+            Input::PeerConnected(id) => {
+                self.record_reachable(id, true);
+                self.raft.driver.connected(id);
+            }
             Input::PeerLost(id) => {
+                self.record_reachable(id, false);
                 self.raft.driver.unreachable(id);
                 self.drive();
             }
-            Input::DialFailed(id) => self.raft.driver.dial_failed(id),
+            Input::DialFailed(id) => {
+                self.record_reachable(id, false);
+                self.raft.driver.dial_failed(id);
+            }
             Input::SnapshotProgress(id) => self.snapshot_progressed(id),
             Input::SnapshotUnreadable(index) => self.snapshot_unreadable(index),
             Input::SnapshotSent(id, sent) => self.snapshot_sent(id, sent),
@@ -221,6 +230,7 @@ impl Replica {
         self.drive();
         // Send the responses that are ready first, because a graceful stop waits for them.
         self.serve_runnable();
+        self.advance_handovers();
         self.poll_quiesce();
         if let Some(leader) = &mut self.leadership.leader {
             leader.forget_empty_queues();
@@ -285,6 +295,7 @@ impl Replica {
             self.leadership.deadline(&self.settings),
             self.raft.members.waiting.deadline(),
             self.poll_deadline(),
+            self.handover_deadline(),
         ];
         earliest(parts).unwrap_or(u64::MAX)
     }

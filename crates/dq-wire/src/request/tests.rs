@@ -141,6 +141,7 @@ proptest! {
             Request::Databases,
             Request::Status,
             Request::Statements,
+            Request::Handover { id: a, term: b },
             Request::EndStatement { id: a },
             Request::Transfer { id: a },
             Request::Describe { format: a },

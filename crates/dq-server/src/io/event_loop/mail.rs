@@ -83,6 +83,10 @@ impl EventLoop {
                 self.transferring.push(reply);
                 self.feed(Input::Transfer);
             }
+            Mail::Depart(reply) => {
+                self.transferring.push(reply);
+                self.feed(Input::Depart);
+            }
             Mail::Status(reply) => {
                 // The caller may have gone.
                 let _ = reply.send(self.parts.node.status());

@@ -91,6 +91,9 @@ impl EventLoop {
                 Output::SnapshotData(conn, bytes) => self.parts.receiver.data(conn, bytes),
                 Output::CancelSnapshot(to) => self.parts.background.cancel_snapshot(to),
                 Output::Poll(members) => self.parts.peers.poll(members),
+                Output::AskHandover(address, term) => {
+                    self.parts.peers.ask_handover(address, self.parts.id, term);
+                }
                 Output::Applied(name, version) => {
                     let old = self.parts.reads.applied(&name, version);
                     self.hold(old);

@@ -1,5 +1,6 @@
 //! Outgoing traffic to other nodes: Raft streams, probes and read index requests.
 
+mod handover;
 mod keepalive;
 pub(crate) mod probe;
 pub(crate) mod read_index;

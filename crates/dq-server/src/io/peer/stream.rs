@@ -310,6 +310,11 @@ impl Peers {
         probe::start(self.connector.clone(), self.mailbox.clone(), members);
     }
 
+    /// Asks the leader of `term` to give away the vote of this node, which has this id.
+    pub(crate) fn ask_handover(&self, address: String, id: u64, term: u64) {
+        super::handover::start(self.connector.clone(), &self.mailbox, address, id, term);
+    }
+
     /// Returns what a thread needs to open a stream for a snapshot.
     pub(crate) fn connector(&self) -> Connector {
         self.connector.clone()

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use dq_vfs::Version;
 
 use super::raft::diagnosis::Liveness;
+use super::raft::handover::Handovers;
 use super::request::read_confirmation::UnconfirmedReads;
 use super::sessions::activity::Stalls;
 use super::sessions::connection::ConnId;
@@ -49,6 +50,8 @@ pub(crate) struct Leader {
     pub(crate) awaiting_change: BTreeSet<ConnId>,
     /// When those changes are rejected, in milliseconds.
     pub(crate) change_due: u64,
+    /// The voters that are stopping.
+    pub(crate) handovers: Handovers,
     /// Responses waiting for the leadership to be confirmed.
     pub(crate) unconfirmed: UnconfirmedReads,
     /// Transactions that need several entries. They are replicated one at a time.

@@ -122,14 +122,23 @@ impl Replica {
         self.respond(conn, &response);
     }
 
-    /// Returns the leader to report for LEADER. Only voters report one, and not while transferring leadership.
+    /// Returns the leader to report for LEADER. There is none while leadership is being transferred.
+    ///
+    /// In C dqlite only voters report one. With automatic roles, so does a standby that hears the leader: any restart can
+    /// turn a voter into a standby, and clients may know no other address.
     ///
     /// A voter that is demoted to spare keeps reporting the leader briefly. In C dqlite it never learns of the demotion
     /// and carries on until the leader times out. Clients that know no other server rely on this, such as a go-dqlite
     /// application that has just transferred leadership.
     pub(crate) fn known_leader(&self, legacy: bool) -> Option<(u64, String)> {
         let voter = self.now < self.leadership.transfer.votes_until;
-        if !(voter || legacy) || self.raft.driver.transferring() {
+        let driver = &self.raft.driver;
+        let is_recent = |at| self.now < at + driver.election_timeout_ms() / 2;
+        let own = driver.configuration().server(self.settings.id);
+        let is_led_standby = self.settings.roles.is_some()
+            && own.is_some_and(|own| own.role == Role::Standby)
+            && driver.leader_heard_at().is_some_and(is_recent);
+        if !(voter || is_led_standby || legacy) || self.raft.driver.transferring() {
             return None;
         }
         let (id, address) = self.raft.driver.leader()?;

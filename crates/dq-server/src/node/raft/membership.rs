@@ -12,6 +12,7 @@ use dq_wire::{Header, Role};
 
 use super::cluster_identity::{Identity, Meeting, meet};
 use super::diagnosis::LeaderWait;
+use super::handover::Departure;
 use super::roles::{Polled, RoleManager};
 use crate::config::Settings;
 use crate::error::NOT_LEADER;
@@ -27,6 +28,8 @@ const CHANGE_WAIT_MS: u64 = 1_000;
 pub(crate) struct Members {
     /// Manages their roles while this node is the leader.
     pub(crate) roles: RoleManager,
+    /// Set while this node hands over its vote in order to stop.
+    pub(crate) departure: Option<Departure>,
     /// The weight that this node reports.
     pub(crate) weight: u64,
     /// Why this node has no leader.

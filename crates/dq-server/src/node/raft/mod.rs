@@ -15,6 +15,7 @@ pub(crate) mod cluster_identity;
 pub mod codec;
 mod deltas;
 pub(crate) mod diagnosis;
+pub(crate) mod handover;
 pub(crate) mod inbound;
 pub(crate) mod membership;
 pub(crate) mod roles;

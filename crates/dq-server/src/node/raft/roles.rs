@@ -142,7 +142,7 @@ impl RoleManager {
     }
 
     /// Remembers an operator's demotion in a committed change. Every node derives this from the log, because the demoted
-    /// member may be the leader. Role management itself only demotes to spare, and only members beyond the targets.
+    /// member may be the leader. Role management and handovers only demote members beyond the targets.
     pub(crate) fn record_change(
         &mut self,
         before: &Configuration,
@@ -152,8 +152,9 @@ impl RoleManager {
         let count = |role| after.servers.iter().filter(|it| it.role == role).count();
         for old in &before.servers {
             let by_operator = match (old.role, after.server(old.id).map(|new| new.role)) {
-                (Role::Voter, Some(Role::Standby)) => true,
-                (Role::Voter, Some(Role::Spare)) => count(Role::Voter) < targets.voters,
+                (Role::Voter, Some(Role::Standby | Role::Spare)) => {
+                    count(Role::Voter) < targets.voters
+                }
                 (Role::Standby, Some(Role::Spare)) => count(Role::Standby) < targets.standbys,
                 _ => false,
             };
@@ -227,6 +228,24 @@ impl Replica {
         if driver.majority_lacks_space() && driver.commit_index() < driver.last_index() {
             return;
         }
+        // A former leader that is stopping leaves one voter too many, and is about to ask for its own demotion.
+        let wanted = voters_wanted(driver.configuration().servers.len(), &targets);
+        let has_surplus = self.ids_with(Role::Voter).count() > wanted;
+        if self.leadership.serving().is_some_and(|leader| {
+            leader.handovers.is_active() || has_surplus && self.now < leader.serving_since + POLL_MS
+        }) {
+            return;
+        }
+        let Some(views) = self.member_views().into_iter().collect::<Option<Vec<_>>>() else {
+            return; // a member has not been polled yet
+        };
+        if let Some(change) = next_change(&views, self.settings.id, &targets) {
+            self.change_role(change);
+        }
+    }
+
+    /// Returns the leader's view of each member, or `None` for one that has not been polled yet.
+    pub(super) fn member_views(&self) -> Vec<Option<MemberView>> {
         let members = self.raft.driver.configuration();
         let view = |server: &Server| {
             let known = match self.raft.members.roles.members.get(&server.id) {
@@ -260,12 +279,11 @@ impl Replica {
                     + DEMOTION_SETBACKS * u32::from(is_demoted),
             })
         };
-        let Some(views) = members.servers.iter().map(view).collect::<Option<Vec<_>>>() else {
-            return; // a member has not been polled yet
-        };
-        let Some(change) = next_change(&views, self.settings.id, &targets) else {
-            return;
-        };
+        members.servers.iter().map(view).collect()
+    }
+
+    /// Starts a change, unless it is already in progress.
+    pub(super) fn change_role(&mut self, change: RoleChange) {
         let is_same =
             |(_, other): (_, RoleChange)| (other.id, other.role) == (change.id, change.role);
         if self.raft.members.roles.changing.is_some_and(is_same) {
@@ -334,6 +352,15 @@ pub(crate) struct RoleChange {
     pub why: &'static str,
 }
 
+/// Returns how many of so many members should vote.
+pub(super) fn voters_wanted(members: usize, targets: &RoleTargets) -> usize {
+    if members < 3 {
+        1
+    } else {
+        targets.voters.max(1)
+    }
+}
+
 /// Returns the next change, if any. `members` is in the order of the configuration; `me` is the leader.
 pub(crate) fn next_change(
     members: &[MemberView],
@@ -347,11 +374,7 @@ pub(crate) fn next_change(
             why,
         })
     };
-    let voters_wanted = if members.len() < 3 {
-        1
-    } else {
-        targets.voters.max(1)
-    };
+    let voters_wanted = voters_wanted(members.len(), targets);
     let online = |role| members.iter().filter(move |m| m.role == role && m.online);
     let voters = online(Role::Voter).count();
 
@@ -428,7 +451,7 @@ fn rank(member: &MemberView, members: &[MemberView], wanted: Role) -> (u32, usiz
     )
 }
 
-fn best<'a>(
+pub(super) fn best<'a>(
     candidates: impl Iterator<Item = &'a MemberView>,
     members: &[MemberView],
     wanted: Role,

@@ -108,6 +108,7 @@ pub(super) fn required<'a>(request: &Request<'a>) -> Option<Right<'a>> {
         | Request::Promote { .. }
         | Request::Remove { .. }
         | Request::Transfer { .. }
+        | Request::Handover { .. }
         | Request::Weight { .. }
         | Request::EndStatement { .. } => Some(Right::Admin),
     }

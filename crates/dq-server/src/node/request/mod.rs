@@ -156,6 +156,8 @@ pub enum RaftRequest {
     Membership(Option<ChangeToken>),
     /// READ_INDEX.
     ReadIndex,
+    /// HANDOVER.
+    Handover,
 }
 
 impl Request {
@@ -461,6 +463,7 @@ impl Replica {
             | WireRequest::Promote { .. }
             | WireRequest::Remove { .. }
             | WireRequest::Transfer { .. } => self.change_members(conn, header, body, &request),
+            WireRequest::Handover { id, term } => self.handle_handover(conn, id, term),
             WireRequest::Dump { name } => self.dump(conn, name),
             WireRequest::Cluster { format } => self.send_members(conn, format),
             WireRequest::Databases => self.list_databases(conn),
