@@ -11,6 +11,7 @@ use std::task::Poll;
 
 use bytes::{Bytes, BytesMut};
 use dq_raft::rng::Rng;
+use dq_server::internals::node::Input;
 use dq_wire::{PROTOCOL_V1, ParamsBuf, Request, Value, ValueRef};
 
 use crate::checks::history::{History, Outcome};
@@ -94,6 +95,8 @@ pub(crate) struct Shared {
     pub(crate) pages: Observations,
     /// Coverage counters of the clients that ask for receipts.
     pub(crate) receipts: BTreeMap<&'static str, u64>,
+    /// Responses to HANDOVER, each with the node and the incarnation that has asked.
+    pub(crate) handovers: Vec<(usize, u64, Input<'static>)>,
     /// See [`Plan::bursts`](crate::Plan::bursts).
     pub(crate) bursts: (u64, u64),
     /// Print requests and responses.

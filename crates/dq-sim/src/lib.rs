@@ -47,6 +47,7 @@ use dq_vfs::{Vfs, World as SqlWorld};
 
 pub use plan::{Fault, Limits, OPERATOR_ERRORS, Plan};
 pub use trace::print_log;
+pub use world::departures::Departure;
 
 /// The result of a seed.
 #[derive(Debug, Clone, Default)]

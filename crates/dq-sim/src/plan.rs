@@ -7,6 +7,7 @@ use dq_raft::ReadMode;
 use dq_raft::c_node::Program;
 use dq_raft::rng::Rng;
 
+use crate::Departure;
 pub(crate) use faults::FAULTS;
 pub use faults::{Fault, OPERATOR_ERRORS};
 
@@ -130,6 +131,8 @@ pub struct Plan {
     pub lost_questions: u64,
     /// After [`Fault::LeftOut`], the recovered node has a new id, so its identity names none of the others' members.
     pub new_id_after_recovery: bool,
+    /// A scenario that runs instead of the faults.
+    pub departure: Option<Departure>,
 }
 
 /// Bounds on the memory of nodes.
@@ -288,6 +291,7 @@ impl Plan {
             early_log: false,
             lost_questions,
             new_id_after_recovery: false,
+            departure: None,
         };
         let mut others = rng.aside(6);
         plan.choose_programs(&mut others);
@@ -335,6 +339,31 @@ impl Plan {
             c_library: false,
             lost_questions: 0,
             ..Plan::new(rng)
+        }
+    }
+
+    /// Returns the plan of five nodes with the default settings, of which some leave in this way.
+    pub fn with_departure(rng: &mut Rng, departure: Departure) -> Plan {
+        let has_timeout = departure != Departure::DeadHolderWithoutTimeout;
+        Plan {
+            nodes: 5,
+            roles: true,
+            mode: *rng.pick(&[ReadMode::Quorum, ReadMode::Lease]),
+            busy_timeout_ms: 5000,
+            idle_transaction_timeout_ms: if has_timeout { 60_000 } else { 0 },
+            think: 500 * MS,
+            // They can keep a standby from catching up for seconds.
+            overlaps: 0,
+            pipelines: 0,
+            loyal: 1,
+            interrupts: 0,
+            program_reads: false,
+            snapshot_threshold: 100,
+            snapshot_trailing: 500,
+            bursts: (SECOND, SECOND),
+            chaos: 0,
+            departure: Some(departure),
+            ..Plan::with_default_timeouts(rng, &[])
         }
     }
 

@@ -16,6 +16,7 @@ mod c_nodes;
 mod c_streams;
 mod clients;
 mod corruption;
+pub(crate) mod departures;
 mod discovery;
 mod disks;
 mod events;
@@ -423,6 +424,9 @@ impl World {
     pub(crate) fn run(&mut self) {
         if self.plan.faults == [Fault::RepeatedRecovery] {
             return self.run_recoveries();
+        }
+        if let Some(Err(why)) = self.plan.departure.map(|it| self.run_departure(it)) {
+            return self.fail(why);
         }
         while let Some((time, event)) = self.events.pop() {
             self.now = time;

@@ -466,6 +466,7 @@ impl World {
                 self.dial(node, process);
             }
             Output::Poll(members) => self.ask_members(node, &members),
+            Output::AskHandover(address, term) => self.ask_handover(node, address, term),
             Output::Applied(name, version) => {
                 self.record_applied(&name, &version);
                 process.readers.applied(name, version);

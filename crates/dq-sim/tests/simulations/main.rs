@@ -1,6 +1,7 @@
 //! Short simulator runs with fixed seeds.
 
 mod clusters;
+mod departures;
 mod failover;
 mod pages;
 mod proofs;
