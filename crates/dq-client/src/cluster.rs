@@ -161,7 +161,7 @@ impl<'c> Cluster<'c> {
         }
     }
 
-    /// Returns the leader according to the node at `address`. Only voters report one.
+    /// Returns the leader according to the node at `address`. Voters report one, and so do standbys if roles are automatic.
     ///
     /// # Errors
     /// Fails if the node is unreachable.

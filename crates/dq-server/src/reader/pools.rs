@@ -40,7 +40,7 @@ pub(super) struct OwnNode {
 impl LocalNode for OwnNode {
     fn members(&self) -> Result<Vec<Member>> {
         self.shared.check_running()?;
-        // A standby knows the leader but, as in C dqlite, does not tell clients.
+        // A standby knows the leader but, with manual roles, does not tell clients.
         let mut members = self.shared.cluster.load().members.clone();
         // A spare may have neither members nor an identity, and then recognises its cluster by being listed in it.
         let mut own_id = Some(self.id);
