@@ -14,6 +14,11 @@ pub use crate::selection::is_user_data;
 pub use crate::stored::{Fetched, Files, Stored, file_name, quoted};
 pub use crate::write::{BackupDir, Content, Written, file_pages, write_file};
 
+/// Checks the settings as a start does, for a node that has not started yet.
+pub fn check_settings(builder: crate::BackupBuilder) -> Result<(), crate::Error> {
+    builder.open(None).map(drop)
+}
+
 pub mod file_names {
     pub use crate::file_names::{database, encoded};
 }

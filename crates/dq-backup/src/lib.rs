@@ -1,4 +1,26 @@
 //! Scheduled and continuous backups of a dq node, to a directory or to S3.
+//!
+//! Start a [`Backup`] with the same settings on every node. The one that leads writes the backups, on threads of its own,
+//! so no async runtime is needed. `dq-server status` and the node's metrics show how they are doing, and `dq-server restore`
+//! restores them.
+//!
+//! ```no_run
+//! # use std::time::Duration;
+//! # fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! # let node = dq_server::Node::temporary()?;
+//! let settings = dq_backup::Backup::builder("/mnt/backup").changes_every(Duration::from_secs(1));
+//! let backup = settings.start(&node)?;
+//! // Serve requests. Then, in place of `node.stop()`:
+//! backup.stop_node(node)?;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! | Feature | Adds |
+//! |---|---|
+//! | `s3` | Locations of the form `s3://BUCKET/PREFIX` |
+//! | `encryption` | Support for [`BackupBuilder::encrypt_to`] |
+//! | `tokio` | `Backup::stop_node_async` |
 
 #![forbid(unsafe_code)]
 
@@ -12,6 +34,7 @@ mod encryption;
 mod file_names;
 mod files;
 mod follow;
+mod handle;
 #[doc(hidden)]
 pub mod internals;
 mod manifest;
@@ -26,4 +49,5 @@ mod temporary;
 mod write;
 
 use crate::common::{Result, lock};
+pub use crate::handle::{Backup, BackupBuilder, Error};
 use crate::selection::{is_selected, is_user_data};

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use super::store::{Response, Unavailable};
 use crate::Result;
 
-const DISABLED: &str = "dq-server was built without encryption (cargo feature `encryption`)";
+const DISABLED: &str = "dq was built without encryption (cargo feature `encryption`)";
 
 /// A public key.
 #[derive(Debug, Clone)]

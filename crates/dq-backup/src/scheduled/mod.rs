@@ -19,7 +19,7 @@ pub(crate) mod tests;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use dq_server::Node;
@@ -30,7 +30,8 @@ pub(crate) use self::ownership::Ownership;
 pub(crate) use self::reporter::Progress;
 use self::reporter::Reporter;
 use self::scheduler::Scheduler;
-pub(crate) use self::source::{Sample, Source, Versions};
+pub(crate) use self::source::{Local, Sample, Source, Versions};
+use super::continuous::Run;
 use super::continuous::ticker::{HEARTBEAT, Ticker};
 use super::encryption::Recipient;
 use super::manifest::Manifest;
@@ -48,8 +49,8 @@ const INTERVAL_MAX: Duration = Duration::from_secs(366 * 24 * 60 * 60);
 /// The minimum of `--backup-changes-every`.
 const TICK_INTERVAL_MIN: Duration = Duration::from_millis(10);
 
-/// How long a stopping leader waits for a successor, as in [`Node::stop`].
-const HAND_OVER: Duration = Duration::from_secs(5);
+/// How long a stopping leader waits for the first full backup of its stream.
+const BASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum delay before retrying a failed backup. Also the clock skew tolerated between nodes.
 pub const RETRY: Duration = Duration::from_secs(5 * 60);
@@ -145,19 +146,6 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Starts the writer of a node whose data is in `dir`.
-    pub fn on_node(
-        node: &Node,
-        dir: &Path,
-        store: Arc<dyn Store>,
-        settings: Settings,
-    ) -> Result<Writer> {
-        let source = source::Local::new(node, dir, &*store, &settings)?;
-        // The leader needs these options, even if the store does not respond.
-        source.report(&Progress::default());
-        Writer::start(Arc::new(source), store, settings, dir)
-    }
-
     /// # Errors
     /// A thread cannot be started. A problem with the store is only reported, and the writer keeps trying.
     pub(crate) fn start(
@@ -210,19 +198,33 @@ impl Writer {
     }
 
     /// Stops the node, and backs up its last changes.
-    pub fn stop_node(&self, node: Node) -> Result<()> {
+    pub(crate) fn stop_node(&self, node: Node) -> Result<()> {
         let Some(ticker) = &self.ticker else {
             return Ok(node.stop()?);
         };
         // Only a leader can begin a run, and a successor may never come.
-        if !ticker.prepare_to_stop() {
+        if !ticker.prepare_to_stop() || !self.wait_for_base(ticker) {
             log::warn!("{INCOMPLETE}");
         }
-        node.hand_over(HAND_OVER);
-        ticker.flush();
-        let stopped = node.stop_and_keep_socket();
+        let stopped = node.stop_with(|| {
+            ticker.flush();
+        });
         ticker.drain();
-        Ok(stopped.map(drop)?)
+        Ok(stopped?)
+    }
+
+    /// Waits a few seconds for the first full backup of a new stream, whose ticks are of no use without it. Returns false
+    /// if it gives up.
+    fn wait_for_base(&self, ticker: &Ticker) -> bool {
+        let (reporter, began) = (&self.context.reporter, Instant::now());
+        let lacks_base = |run: Run| run.first == 0 && !reporter.has_base(run);
+        while ticker.position().is_some_and(|tick| lacks_base(tick.run)) {
+            if reporter.is_failing() || began.elapsed() >= BASE_TIMEOUT {
+                return false;
+            }
+            self.context.sleep(POLL_INTERVAL);
+        }
+        true
     }
 }
 
@@ -262,6 +264,5 @@ pub(crate) fn check_encryption(store: &dyn Store, recipients: &[Recipient]) -> R
 /// Turns a panic, which has already been logged, into an error.
 pub(crate) fn caught<T>(run: impl FnOnce() -> Result<T>) -> Result<T> {
     let caught = catch_unwind(AssertUnwindSafe(run));
-    caught
-        .unwrap_or_else(|_| Err("this is a bug in dq-server; please report the panic above".into()))
+    caught.unwrap_or_else(|_| Err("this is a bug in dq; please report the panic above".into()))
 }

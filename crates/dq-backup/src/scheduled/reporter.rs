@@ -107,6 +107,11 @@ impl Reporter {
         state.stored.map(|it| it.run) == state.restorable
     }
 
+    /// Returns whether this run is known to follow a full backup.
+    pub(super) fn has_base(&self, run: Run) -> bool {
+        lock(&self.state).restorable == Some(run)
+    }
+
     pub(crate) fn are_changes_failing(&self) -> bool {
         lock(&self.state).changes_failure.is_some()
     }

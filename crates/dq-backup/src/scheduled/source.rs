@@ -2,18 +2,20 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use dq_client::Pool;
+use dq_server::metrics::BackupMetrics;
 use dq_server::{Meter, Node, Reader};
 use dq_vfs::Version;
 use dq_wire::BackupSettings;
 
 use super::members::{Others, Poll};
 use super::{Owner, Progress, Settings};
-use crate::Result;
 use crate::store::Store;
+use crate::{Result, lock};
 
 /// How long a quorum may take to confirm a sample.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(2500);
@@ -85,7 +87,7 @@ pub(crate) trait Source: Send + Sync {
 }
 
 /// The node in this process, which writes backups while it leads.
-pub(super) struct Local {
+pub(crate) struct Local {
     id: u64,
     directory: PathBuf,
     settings: BackupSettings,
@@ -97,10 +99,12 @@ pub(super) struct Local {
     leases: Pool,
     /// Only used for cluster requests, so its database is never opened.
     pool: Pool,
+    /// The last report, or `None` once the writer is detached.
+    reported: Mutex<Option<BackupMetrics>>,
 }
 
 impl Local {
-    pub(super) fn new(
+    pub(crate) fn new(
         node: &Node,
         directory: &Path,
         store: &dyn Store,
@@ -116,14 +120,31 @@ impl Local {
             reader: node.reader("none")?.timeout(CONFIRM_TIMEOUT),
             leases: node.pool(dq_wire::lease::DATABASE),
             pool: node.pool("none"),
+            reported: Mutex::new(Some(BackupMetrics::default())),
         })
+    }
+
+    /// Ends the writer's turn and its reports for good, since its threads may outlive it. A node that goes on must not
+    /// appear to be backed up.
+    pub(crate) fn detach(&self) {
+        const WHY: &str =
+            "the program has dropped its `Backup`, so nothing is backed up while this node leads";
+        let mut metrics = lock(&self.reported).take().unwrap_or_default();
+        metrics.failures += 1;
+        self.meter.set_backup_settings(BackupSettings::default());
+        self.meter.set_backup_store(None);
+        self.meter.set_backups(metrics);
+        self.meter.set_backup_failure(Some(WHY.to_owned()));
+        if self.meter.status().is_some() {
+            log::warn!("{WHY}");
+        }
     }
 }
 
 impl Source for Local {
     fn term(&self) -> Option<u64> {
         let status = self.meter.status()?;
-        status.leading.then_some(status.term)
+        (status.leading && lock(&self.reported).is_some()).then_some(status.term)
     }
 
     fn sample(&self) -> Result<Sample> {
@@ -159,6 +180,11 @@ impl Source for Local {
     }
 
     fn report(&self, progress: &Progress) {
+        let mut reported = lock(&self.reported);
+        let Some(metrics) = &mut *reported else {
+            return;
+        };
+        *metrics = progress.metrics;
         let mut settings = self.settings.clone();
         settings.store.clone_from(&progress.store);
         self.meter.set_backup_settings(settings);

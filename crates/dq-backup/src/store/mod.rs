@@ -215,7 +215,7 @@ pub fn parse(text: &str) -> Result<Location, String> {
         #[cfg(feature = "s3")]
         Some(("s3", _)) => Ok(Location::Bucket(text.to_owned())),
         #[cfg(not(feature = "s3"))]
-        Some(("s3", _)) => Err("dq-server was built without S3 (cargo feature `s3`)".to_owned()),
+        Some(("s3", _)) => Err("dq was built without S3 (cargo feature `s3`)".to_owned()),
         Some((scheme, _)) => {
             bail!("{scheme}: is not supported: give a directory or s3://BUCKET/PREFIX")
         }

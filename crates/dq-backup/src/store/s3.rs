@@ -55,6 +55,8 @@ const PAGE_KEYS: usize = 1000;
 /// How long a stopping node waits for the store to abort an upload.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(10);
 
+const AWS_SECRET_LENGTH: usize = 40;
+
 /// A prefix of a bucket.
 pub(super) struct Bucket {
     store: AmazonS3,
@@ -76,6 +78,16 @@ impl Bucket {
     pub(super) fn open(url: &str) -> Result<Bucket> {
         let location = url.strip_prefix("s3://").unwrap_or(url);
         let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
+        // Every message shows the URL. A secret key of AWS may have a slash, and then ends in the prefix.
+        let password = location
+            .split_once('@')
+            .and_then(|(user, _)| user.split_once(':'));
+        let has_aws_secret = password.is_some_and(|(_, it)| it.len() == AWS_SECRET_LENGTH);
+        if bucket.contains('@') || (bucket.contains(':') && has_aws_secret) {
+            bail!(
+                "the backup location must not contain credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
+            );
+        }
         let named = |error: Box<dyn Error>| format!("{url}: {error}");
         let settings = Settings::new(std::env::vars_os()).map_err(named)?;
         let store = settings.client(bucket).map_err(named)?;

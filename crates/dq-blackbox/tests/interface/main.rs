@@ -58,3 +58,8 @@ fn server_api_matches_snapshot() {
 fn sqlite_api_matches_snapshot() {
     check("dq-sqlite");
 }
+
+#[test]
+fn backup_api_matches_snapshot() {
+    check("dq-backup");
+}

@@ -1,16 +1,13 @@
 //! The `--backup-…` options of `dq-server run`, and the parsers that `backup --follow` shares with them.
 
 use std::ffi::OsStr;
-use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 use clap::builder::TypedValueParser;
 use clap::error::{ContextKind, ContextValue};
 use clap::{Arg, Args, Command};
-use dq_backup::internals::store::{self, Location, Store};
-use dq_backup::internals::{Recipient, Settings, Writer, check_interval, check_tick_interval};
-use dq_server::Node;
+use dq_backup::internals::{Recipient, check_interval, check_settings, check_tick_interval, store};
+use dq_backup::{Backup, BackupBuilder};
 
 use crate::Result;
 
@@ -18,8 +15,8 @@ use crate::Result;
 pub(crate) struct Schedule {
     /// Back up all databases regularly, to this directory or to s3://BUCKET/PREFIX. The leader takes the backups, so
     /// every node needs the same option and access to the same directory. `dq-server restore` loads one.
-    #[arg(long, value_name = "DIR|URL", value_parser = store::parse)]
-    backup_to: Option<Location>,
+    #[arg(long, value_name = "DIR|URL", value_parser = location)]
+    backup_to: Option<String>,
     /// Time between two backups, such as 30m, 6h or 1d.
     #[arg(long, value_name = "DURATION", default_value = "1d", requires = "backup_to", value_parser = interval)]
     backup_every: Duration,
@@ -64,6 +61,10 @@ impl TypedValueParser for PublicKey {
     }
 }
 
+fn location(text: &str) -> Result<String, String> {
+    store::parse(text).map(|_| text.to_owned())
+}
+
 pub(super) fn tick_interval(text: &str) -> Result<Duration, &'static str> {
     let parsed = humantime::parse_duration(text);
     check_tick_interval(
@@ -77,33 +78,26 @@ pub(super) fn interval(text: &str) -> Result<Duration, &'static str> {
 }
 
 impl Schedule {
-    /// Opens the store if `--backup-to` is set, without connecting.
+    /// Returns the settings if `--backup-to` is set.
     ///
     /// # Errors
     /// The S3 settings are invalid or incomplete.
-    pub(crate) fn store(&self, dir: &Path) -> Result<Option<Arc<dyn Store>>> {
-        self.backup_to
-            .as_ref()
-            .map(|it| it.for_writing(Some(dir)))
-            .transpose()
-    }
-
-    /// Starts a node's writer if there is a store.
-    pub(crate) fn start(
-        &self,
-        store: Option<Arc<dyn Store>>,
-        node: &Node,
-        dir: &Path,
-    ) -> Result<Option<Writer>> {
-        let Some(store) = store else { return Ok(None) };
-        let settings = Settings {
-            every: self.backup_every,
-            keep: self.backup_keep,
-            changes_every: self.backup_changes_every,
-            compress: self.backup_compress,
-            recipients: self.backup_encrypt_to.clone(),
+    pub(crate) fn builder(&self) -> Result<Option<BackupBuilder>> {
+        let Some(location) = &self.backup_to else {
+            return Ok(None);
         };
-        Writer::on_node(node, dir, store, settings).map(Some)
+        let mut builder = Backup::builder(location)
+            .every(self.backup_every)
+            .keep(self.backup_keep)
+            .compress(self.backup_compress);
+        if let Some(interval) = self.backup_changes_every {
+            builder = builder.changes_every(interval);
+        }
+        for key in &self.backup_encrypt_to {
+            builder = builder.encrypt_to(key.to_string());
+        }
+        check_settings(builder.clone())?;
+        Ok(Some(builder))
     }
 }
 

@@ -12,6 +12,7 @@ mod cluster;
 mod corrupt_database;
 mod directories;
 mod disk_full;
+mod embedded_backup;
 #[cfg(target_os = "linux")]
 mod exactly_once;
 #[cfg(target_os = "linux")]

@@ -550,3 +550,19 @@ fn restore_does_not_blame_the_backup_for_tmpdir() {
     assert_contains!(errors, "nothing was restored", "TMPDIR");
     assert!(!errors.contains("cannot be read"), "{errors}");
 }
+
+#[test]
+fn log_filter_selects_the_messages_of_backups() {
+    let (_dir, location) = location();
+    let mut options = location.options(Options::quick(1), "20ms");
+    let filter = "dq_server::backup::scheduled=info";
+    options.environment.push(("RUST_LOG".into(), filter.into()));
+    let server = testutil::start(Kind::Dq, options);
+    write([&server], "first");
+    wait_for_log(
+        TIMEOUT,
+        &server,
+        "dq_server::backup::scheduled::full] backup ",
+    );
+    assert!(!server.log().contains("a new stream"), "{}", server.log());
+}

@@ -1,6 +1,7 @@
 //! Gives other threads access to a node's metrics and databases. It adds disk, certificate and backup metrics to those
 //! of the event loop.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -75,6 +76,18 @@ impl Meter {
     #[doc(hidden)]
     pub fn cluster_id(&self) -> Option<Option<ClusterId>> {
         self.ask(Mail::ClusterId)
+    }
+
+    /// Returns the absolute path of the data directory.
+    #[doc(hidden)]
+    pub fn directory(&self) -> &Path {
+        &self.host.dir
+    }
+
+    /// Returns whether backups are running on this node.
+    #[doc(hidden)]
+    pub fn has_backups(&self) -> bool {
+        self.host.backups().settings.is_on()
     }
 
     /// Sets the state of backups that the metrics report.

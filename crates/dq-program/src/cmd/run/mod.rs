@@ -285,7 +285,7 @@ pub(crate) fn serve(run: &Run) -> Result<()> {
     let signals = signal_channel(signals)?;
 
     let tls = tls_config(run)?;
-    let backup_store = run.backups.store(&run.dir)?;
+    let backups = run.backups.builder()?;
     let mut builder = settings(run, tls.as_ref())?;
     let http = run.http.bind(tls.as_ref())?;
     if let Some(url) = http.url(&run.address) {
@@ -315,7 +315,7 @@ pub(crate) fn serve(run: &Run) -> Result<()> {
         log::warn!("cannot write to standard output: {error}");
     }
     systemd::notify("READY=1");
-    let backups = run.backups.start(backup_store, &node, &run.dir)?;
+    let backups = backups.map(|it| it.start(&node)).transpose()?;
 
     loop {
         // Poll, so that the process exits if the node fails.
@@ -330,7 +330,7 @@ pub(crate) fn serve(run: &Run) -> Result<()> {
                 systemd::notify("STOPPING=1");
                 drop(http);
                 let id = node.id();
-                match &backups {
+                match backups {
                     Some(backups) => backups.stop_node(node)?,
                     None => node.stop()?,
                 }
