@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Parser;
+use dq_backup::Backup;
 use dq_server::Node;
 use dq_sqlite::{Options, Reads};
 use sqlx::sqlite::{SqliteConnectOptions, SqlitePoolOptions};
@@ -39,6 +40,12 @@ struct Arguments {
     /// The SQLite file that the service has used so far. If it exists, it is loaded and moved aside.
     #[arg(long, default_value = "notes.db")]
     import: PathBuf,
+    /// Back up every second, to a directory that all instances share, or to s3://BUCKET/PREFIX.
+    #[arg(long)]
+    backup_to: Option<String>,
+    /// Encrypt the backups to this public key from `age-keygen`.
+    #[arg(long, requires = "backup_to")]
+    backup_encrypt_to: Option<String>,
 }
 
 #[tokio::main]
@@ -48,6 +55,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let arguments = Arguments::parse();
     let builder = Node::builder(&arguments.dir).address(&arguments.address);
     let node = builder.peers(&arguments.peers).start_async().await?;
+    let backup = start_backup(&node, &arguments)?;
     node.ready().await?;
 
     let app = open(&node, &arguments.import).await?;
@@ -56,8 +64,23 @@ async fn main() -> Result<(), Box<dyn Error>> {
         // A failed node does not recover. Exit with its error, so that a supervisor restarts the process.
         ended = node.stopped() => ended?,
     }
-    // If the node leads, this hands over leadership.
-    Ok(node.stop_async().await?)
+    // If the node leads, this hands over leadership, and the backup stores the last changes.
+    match backup {
+        Some(backup) => backup.stop_node_async(node).await?,
+        None => node.stop_async().await?,
+    }
+    Ok(())
+}
+
+fn start_backup(node: &Node, arguments: &Arguments) -> Result<Option<Backup>, dq_backup::Error> {
+    let Some(location) = &arguments.backup_to else {
+        return Ok(None);
+    };
+    let mut settings = Backup::builder(location).changes_every(Duration::from_secs(1));
+    if let Some(key) = &arguments.backup_encrypt_to {
+        settings = settings.encrypt_to(key);
+    }
+    settings.start(node).map(Some)
 }
 
 async fn open(node: &Node, old_file: &Path) -> Result<App, Box<dyn Error>> {

@@ -15,7 +15,7 @@ use sqlx::sqlite::{SqliteConnectOptions, SqliteConnection};
 use crate::nodes::{TIMEOUT, rounds, wait_for, wait_for_voters};
 
 /// A running instance, killed when it is dropped.
-struct Instance {
+pub(crate) struct Instance {
     process: Child,
     log: PathBuf,
 }
@@ -23,7 +23,17 @@ struct Instance {
 impl Instance {
     /// Starts an instance whose working directory is `dir`.
     fn start(dir: &Path, address: &str, peers: &[String]) -> Instance {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_sqlx-notes"));
+        let command = Command::new(env!("CARGO_BIN_EXE_sqlx-notes"));
+        Instance::spawn(command, dir, address, peers)
+    }
+
+    /// Like [`Instance::start`], for a command that has further options, or for `dq-server run`.
+    pub(crate) fn spawn(
+        mut command: Command,
+        dir: &Path,
+        address: &str,
+        peers: &[String],
+    ) -> Instance {
         command.args([
             "--dir",
             address,
@@ -50,7 +60,7 @@ impl Instance {
     }
 
     /// Waits until the instance serves, and returns the status and the body of its response.
-    fn request(&mut self, line: &str, body: &str) -> (u16, String) {
+    pub(crate) fn request(&mut self, line: &str, body: &str) -> (u16, String) {
         let mut http = None;
         wait_for("it serves", || {
             let (ended, log) = (self.process.try_wait().expect("a child"), self.log());
@@ -73,7 +83,7 @@ impl Instance {
     }
 
     /// Repeats a request that was turned away for want of a leader, as a load balancer would.
-    fn ask(&mut self, line: &str, body: &str) -> String {
+    pub(crate) fn ask(&mut self, line: &str, body: &str) -> String {
         let mut response = (0, String::new());
         wait_for("it has caught up", || {
             response = self.request(line, body);
@@ -83,7 +93,7 @@ impl Instance {
         response.1
     }
 
-    fn terminate(mut self) {
+    pub(crate) fn terminate(mut self) {
         let kill = format!("kill -TERM {}", self.process.id());
         Command::new("sh")
             .args(["-c", &kill])
@@ -105,7 +115,7 @@ impl Drop for Instance {
     }
 }
 
-fn free_addresses<const N: usize>() -> [String; N] {
+pub(crate) fn free_addresses<const N: usize>() -> [String; N] {
     let free = [(); N].map(|()| TcpListener::bind("127.0.0.1:0").expect("a free port"));
     free.map(|socket| socket.local_addr().expect("it is bound").to_string())
 }

@@ -2,6 +2,7 @@
 //!
 //! Both implement the same small bank, and run the same scenarios.
 
+mod backups;
 mod bank;
 mod example;
 mod migrators;
