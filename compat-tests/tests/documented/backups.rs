@@ -3,7 +3,7 @@
 use dq_blackbox::needs;
 
 use crate::commands::commands;
-use crate::pages::BACKUPS;
+use crate::pages::{BACKUPS, program};
 use crate::site::{STATUS, Site};
 
 const RUN: &str = "dq-server run --address 10.0.0.1:9000 --dir /var/lib/dq --peers 10.0.0.1:9000,10.0.0.2:9000,10.0.0.3:9000 --backup-to /mnt/backup --backup-changes-every 1s";
@@ -24,6 +24,12 @@ fn mistake_is_undone_and_lost_cluster_is_rebuilt() {
     follow(&mut site);
     single_backups(&site);
     site.check_all_are_used();
+}
+
+#[test]
+fn embedded_example_is_the_doctest_of_its_crate() {
+    let source = include_str!("../../../crates/dq-backup/src/lib.rs").replace("//! ", "");
+    assert!(source.contains(program(BACKUPS, "rust")));
 }
 
 fn start(site: &mut Site, run: &str, values: &[(&str, &str)]) {
