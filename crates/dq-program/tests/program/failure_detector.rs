@@ -3,23 +3,35 @@
 use std::time::Duration;
 
 use dq_blackbox::servers::{Kind, Options};
-use dq_blackbox::testutil::{Sql, leader_of, patient, pool_with, voters};
+use dq_blackbox::testutil::{Sql, TIMEOUT, leader_of, patient, pool_with, voters, wait_for};
 
 /// Kills the leader of three, and returns whether a survivor has noticed that before its election timeout.
 fn crash_is_detected(options: &Options, restarts_followers: bool) -> bool {
-    let mut servers = voters(&[Kind::Dq; 3], options);
+    let mut options = options.clone();
+    options
+        .environment
+        .push(("RUST_LOG".into(), "info,dq_raft::driver=debug".into()));
+    let mut servers = voters(&[Kind::Dq; 3], &options);
     pool_with(patient(), &servers, "db").run("CREATE TABLE t (n)");
     let leader = leader_of(&servers);
-    if restarts_followers {
-        for follower in [(leader + 1) % 3, (leader + 2) % 3] {
-            let address = servers[leader].address().to_owned();
-            servers[follower].stop().expect("it stops");
-            servers[follower].start_again().expect("it starts");
-            servers[follower].wait_leader(&address).expect("it follows");
+    let address = servers[leader].address().to_owned();
+    for follower in [(leader + 1) % 3, (leader + 2) % 3] {
+        let (follower, mut earlier) = (&mut servers[follower], 0);
+        if restarts_followers {
+            follower.stop().expect("it stops");
+            earlier = follower.log().len();
+            follower.start_again().expect("it starts");
+            follower.wait_leader(&address).expect("it follows");
+        }
+        if options.latency_ms.is_none() {
+            wait_for(TIMEOUT, "a fast heartbeat arrives", || {
+                follower.log()[earlier..].contains("the failure detector watches")
+            });
+        } else {
+            // Nothing should arrive, so there is no event to wait for.
+            std::thread::sleep(Duration::from_secs(1));
         }
     }
-    // Nothing shows from outside that the voters have received a fast heartbeat.
-    std::thread::sleep(Duration::from_secs(2));
     servers.remove(leader).kill().expect("it can be killed");
     pool_with(patient(), &servers, "db").run("INSERT INTO t VALUES (1)");
     let mut logs = servers.iter().map(|server| server.log());

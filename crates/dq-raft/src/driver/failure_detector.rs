@@ -235,6 +235,10 @@ impl Driver {
         detector.retry = None;
         (detector.watch).take_if(|watch| !is_sender(watch) || watch.marked_at + MARK_MS < now);
         if append.stamp == HeartbeatSeq::FAST_HEARTBEAT {
+            if detector.watch.is_none() {
+                let id = self.options.id;
+                ::log::debug!("node {id}: the failure detector watches node {from}");
+            }
             let watch = detector.watch.get_or_insert(Watch {
                 leader: from,
                 term: append.term,

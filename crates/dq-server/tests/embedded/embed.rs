@@ -32,7 +32,17 @@ fn node_listens_on_every_address_kind() {
         // Clients get this address, so it has to be the real one: find a free port first.
         let address = match BindAddr::parse(address).expect("an address") {
             BindAddr::Tcp(addr) => {
-                let listener = std::net::TcpListener::bind(addr).expect("it can be bound");
+                let listener = match std::net::TcpListener::bind(addr) {
+                    // Not a failure even in CI: many containers have no IPv6.
+                    Err(error) if addr.is_ipv6() => {
+                        let line = format!("SKIPPED: a node on {address}: {error}\n");
+                        std::io::stderr()
+                            .write_all(line.as_bytes())
+                            .expect("stderr is open");
+                        continue;
+                    }
+                    bound => bound.expect("it can be bound"),
+                };
                 let port = listener.local_addr().expect("it is bound").port();
                 address.replace(":0", &format!(":{port}"))
             }

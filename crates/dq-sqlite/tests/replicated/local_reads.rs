@@ -36,7 +36,10 @@ fn local_reads_see_their_nodes_writes_with_an_older_leader() {
 
 #[test]
 fn node_that_has_become_a_spare_reads_from_the_leader() {
-    let cluster = Cluster::start(2, |node| node.network_latency(Duration::from_millis(70)));
+    // With automatic roles, the leader would promote the spare again.
+    let cluster = Cluster::start(2, |node| {
+        node.roles(None).network_latency(Duration::from_millis(70))
+    });
     let (db, sql) = (
         cluster.open_with(1, "db", "&dq_reads=local"),
         "SELECT n FROM t",
