@@ -1,0 +1,103 @@
+//! The scenarios, and what they need from a driver.
+
+mod cluster;
+mod network;
+pub(crate) mod scenarios;
+mod service;
+mod with_rusqlite;
+
+use std::time::{Duration, Instant};
+
+/// Only ends a test that hangs.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
+
+pub(crate) const INSERT: &str = "INSERT INTO entry (id) VALUES (?)";
+pub(crate) const INSERT_RETURNING: &str = "INSERT INTO entry (id) VALUES (?) RETURNING id";
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Failure {
+    /// SQLite's result code.
+    Code(i32),
+    /// An error of the driver or its pool.
+    Other(String),
+}
+
+pub(crate) type Result<T = ()> = std::result::Result<T, Failure>;
+
+/// The statements of a transaction. It commits if they succeed, and rolls back otherwise.
+pub(crate) type Body<'a> = &'a mut dyn FnMut(&mut dyn Session) -> Result;
+
+/// A connection pool, used in the way that the driver's documentation shows.
+pub(crate) trait Driver: Send + Sync {
+    /// `path` is a URI without its scheme. `is_guarded` asks for the check of pooled connections that the manual
+    /// recommends for nested transactions, if the driver needs one.
+    fn connect(path: &str, size: u32, is_guarded: bool) -> Self
+    where
+        Self: Sized;
+
+    /// Runs statements outside a transaction.
+    fn run(&self, body: Body<'_>) -> Result;
+
+    fn immediate_transaction(&self, body: Body<'_>) -> Result;
+
+    /// Returns what the driver reports for one of SQLite's extended codes.
+    fn reports(&self, code: i32) -> Failure {
+        Failure::Code(code)
+    }
+
+    /// Whether [`Session::insert_and_fetch`] is one statement with `RETURNING`, rather than an insert and a query.
+    fn uses_returning(&self) -> bool {
+        true
+    }
+}
+
+/// A pool, a connection or an open transaction.
+pub(crate) trait Session {
+    fn insert(&mut self, id: i64) -> Result;
+
+    /// Inserts a row, and gets its id back with the driver's call for a single row.
+    fn insert_and_fetch(&mut self, id: i64) -> Result<i64>;
+
+    /// Runs a statement, and discards its rows.
+    fn execute(&mut self, sql: &'static str) -> Result;
+
+    /// Runs a transaction, which is nested if one is open.
+    fn transaction(&mut self, body: Body<'_>) -> Result;
+}
+
+/// Repeats `attempt` until it succeeds.
+#[track_caller]
+fn retry<T, E: std::fmt::Debug>(mut attempt: impl FnMut() -> std::result::Result<T, E>) -> T {
+    let began = Instant::now();
+    loop {
+        match attempt() {
+            Ok(value) => return value,
+            Err(error) => assert!(began.elapsed() < TIMEOUT, "timeout: {error:?}"),
+        }
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+/// Defines a test of this driver for each scenario.
+macro_rules! tests {
+    ($driver:ty) => {
+        $crate::suite::tests!($driver:
+            lost_lock,
+            unknown_outcome,
+            #[ignore = "needs root"]
+            full_disk,
+            strict_returning,
+            partitions_under_load
+        );
+    };
+    ($driver:ty: $($(#[$attribute:meta])* $scenario:ident),*) => {$(
+        #[test]
+        $(#[$attribute])*
+        fn $scenario() {
+            $crate::suite::scenarios::$scenario(|path, size, is_guarded| {
+                Box::new(<$driver>::connect(path, size, is_guarded))
+            });
+        }
+    )*};
+}
+pub(crate) use tests;
