@@ -10,11 +10,12 @@ use crate::pages::{
 use crate::{developing, installing};
 
 /// Scripts that run the tests, or run alongside them, and a file that calls each.
-const CALLED: [(&str, &str); 4] = [
+const CALLED: [(&str, &str); 5] = [
     ("scripts/test", ".ci/run"),
     ("scripts/setup", "scripts/test"),
     ("scripts/demo", "compat-tests/tests/capi/package.rs"),
     ("scripts/go-suites", "scripts/test"),
+    ("scripts/rust-drivers", "scripts/test"),
 ];
 
 /// The command that runs the ignored tests.
@@ -72,6 +73,11 @@ fn the_manual_has_no_program_without_a_test() {
     let mut found: Vec<&str> = found.filter(|language| *language != "text").collect();
     found.sort_unstable();
     // `installing` runs C, Python and both in Rust; `first_steps` Go and Python; `operating` the request of JavaScript.
-    // dq-sqlite runs its example.
-    assert_eq!(found, ["c", "go", "js", "python", "rust", "rust", "rust"]);
+    // dq-sqlite runs the set-up that the README and the guide to drivers share, and finds the guide's middleware in the example.
+    assert_eq!(
+        found,
+        [
+            "c", "go", "js", "python", "rust", "rust", "rust", "rust", "rust"
+        ]
+    );
 }
