@@ -20,7 +20,8 @@ jobs:
           - lint system compat
           - faults stress simulator
           - clients capi packaging
-          - embedding mutants msrv macos
+          - embedding
+          - mutants msrv macos
     # The tests run against Debian 12's C dqlite, need Python 3.13, and create network namespaces and loop devices.
     container:
       image: python:3.13-bookworm
@@ -30,12 +31,19 @@ jobs:
       - uses: dtolnay/rust-toolchain@stable
         with:
           components: clippy, rustfmt
+      # Keeps the compiled dependencies, for each compiler and lock file.
+      - uses: Swatinem/rust-cache@v2
+        with:
+          key: ${{ matrix.parts }}
+          save-if: ${{ github.ref == 'refs/heads/main' }}
       # The README's command runs as a newcomer has it.
       - if: matrix.parts != 'unit'
         uses: taiki-e/install-action@v2
         with:
           tool: cargo-nextest,cargo-deny
       - run: scripts/test ${{ matrix.parts }}
+      # The cache would keep these directories without their files.
+      - run: rm -rf target/python target/tools target/tmp
 
   # This job has not run yet: so far, these tests have only been type-checked for macOS, from Linux. Remove
   # `continue-on-error` once it has passed.
@@ -46,6 +54,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: dtolnay/rust-toolchain@stable
+      - uses: Swatinem/rust-cache@v2
       # raft-rs needs protoc 3.x, and bundles none for Apple silicon. Release 21 is the last that calls itself 3.x.
       - name: Install protoc 3.21
         working-directory: ${{ runner.temp }}

@@ -23,6 +23,17 @@ jobs:
       # The log shows each command with its seed.
       - run: scripts/soak seeds 60
 
+  rust-drivers:
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    container:
+      image: python:3.13-bookworm
+      options: --privileged
+    steps:
+      - uses: actions/checkout@v4
+      - uses: dtolnay/rust-toolchain@stable
+      - run: scripts/soak rust-drivers
+
   dependencies:
     runs-on: ubuntu-latest
     timeout-minutes: 10

@@ -1,0 +1,26 @@
+version: 2
+
+updates:
+  - package-ecosystem: cargo
+    directories: [/, /examples/sqlx-notes]
+    schedule:
+      interval: monthly
+    # Raising a requirement would restrict the programs that depend on dq, so that stays a manual decision.
+    versioning-strategy: lockfile-only
+    allow:
+      - dependency-type: all
+    ignore:
+      # Later versions build ICU.
+      - dependency-name: idna_adapter
+    # One pull request, in which the part `msrv` of the tests checks the oldest supported Rust.
+    groups:
+      crates:
+        patterns: ["*"]
+
+  - package-ecosystem: github-actions
+    directory: /
+    schedule:
+      interval: monthly
+    groups:
+      actions:
+        patterns: ["*"]
