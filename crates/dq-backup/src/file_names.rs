@@ -20,7 +20,7 @@ pub(crate) fn file(database: &[u8]) -> PathBuf {
     visible(encoded(database, is_special))
 }
 
-/// Like [`file`], for an object store. Some stores turn a backslash into a slash, and their listings are XML, which
+/// Like [`file()`], for an object store. Some stores turn a backslash into a slash, and their listings are XML, which
 /// loses white space at the end and cannot hold all characters. A name that is too long is replaced by its hash, so
 /// only the manifest has it.
 pub(crate) fn object(database: &[u8]) -> PathBuf {

@@ -66,7 +66,7 @@ pub trait Store: fmt::Display + Send + Sync {
     /// Writes an object atomically and durably.
     fn put(&self, path: &str, content: Bytes) -> Response<()>;
 
-    /// Reads an object if it exists. Its size is the listed one, or [`SMALL`].
+    /// Reads an object if it exists. Its size is the listed one, or `SMALL`.
     fn get(&self, path: &str, size: u64) -> Response<Option<Bytes>>;
 
     /// Lists what lies directly in a directory, in any order.
