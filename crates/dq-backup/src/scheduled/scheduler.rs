@@ -7,7 +7,7 @@ use dq_vfs::Vfs;
 
 use super::full::{REPAIR, size};
 use super::scrub::Scrub;
-use super::{Context, POLL_INTERVAL, RETRY, caught, check_encryption};
+use super::{Context, Owner, POLL_INTERVAL, RETRY, caught, check_encryption};
 use crate::Result;
 use crate::continuous::Position;
 use crate::continuous::runs::Runs;
@@ -41,6 +41,9 @@ pub(super) struct Scheduler {
     backoff: Duration,
     /// When the store last proved usable while there was nothing to back up.
     probed: Option<Instant>,
+    /// The cluster as it was last seen, and when it was last asked for.
+    owner: Option<Owner>,
+    owner_asked: Instant,
 }
 
 /// Ticks that have been seen to follow a full backup, and need not be listed again.
@@ -61,6 +64,8 @@ impl Scheduler {
             scrub: Scrub::default(),
             backoff: SECOND,
             probed: None,
+            owner: None,
+            owner_asked: Instant::now(),
         })
     }
 
@@ -103,11 +108,27 @@ impl Scheduler {
                 }
             }
             let current = (term, reporter.last_stored().map(|tick| tick.run));
-            if turn.replace(current) != Some(current) || now >= attempt {
+            if turn.replace(current) != Some(current) || now >= attempt || self.has_new_members() {
                 let wait = self.attempt().min(REVIEW_INTERVAL);
                 attempt = Instant::now() + wait;
             }
         }
+    }
+
+    /// Returns whether the members of a cluster without an identity have changed. The store knows such a cluster only by
+    /// its members, so an attempt has to record them before the last of the old ones is replaced.
+    fn has_new_members(&mut self) -> bool {
+        let has_identity = self.owner.as_ref().is_some_and(|it| it.cluster.is_some());
+        if has_identity || self.owner_asked.elapsed() < SECOND {
+            return false;
+        }
+        let asked = self.context.source.owner();
+        self.owner_asked = Instant::now();
+        asked.is_ok_and(|owner| {
+            let is_new = owner.cluster.is_none() && self.owner.as_ref() != Some(&owner);
+            self.owner = Some(owner);
+            is_new
+        })
     }
 
     /// Stops the ticks if they are plaintext, and another member has been given a key.

@@ -1,5 +1,6 @@
 //! The clients of the walk that need neither root nor other programs.
 
+use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -7,7 +8,7 @@ use std::time::Duration;
 use dq_blackbox::point_in_time::Location;
 use dq_blackbox::point_in_time::follower::Follower;
 use dq_blackbox::program::{Run, dq_server};
-use dq_blackbox::testutil::{TIMEOUT, retry};
+use dq_blackbox::testutil::{TIMEOUT, retry, wait_until};
 use dq_client::{Config, MemStore};
 use tempfile::TempDir;
 
@@ -61,9 +62,9 @@ impl Drop for Shell {
 }
 
 /// A client can only learn of members while it is in use. So those that sleep, or refresh their list at their own pace,
-/// get all addresses, and the others only the first.
+/// get all addresses, and the others only those of the first members.
 pub(super) fn add(walk: &mut Walk) {
-    let (first, all) = (&walk.addresses[..1], &walk.addresses);
+    let (first, all) = (&walk.addresses[..walk.members.len()], &walk.addresses);
     let shell = || dq_server(["sql", "--database", "app", "--server", &all.join(",")]);
     let eager = Config::new().refresh_interval(Duration::ZERO);
     walk.active.push(Client::pool("a pool", eager, first));
@@ -76,8 +77,14 @@ pub(super) fn add(walk: &mut Walk) {
     let location = Location::directory(dir.path());
     let running = (Follower::start(&location, &first[0], "20ms", &[]), dir);
     running.0.wait_for_log(" is in /");
-    walk.observers.push(Box::new(move |_, token| {
-        let _running = &running;
+    walk.observers.push(Box::new(move |members, token| {
+        let (_, dir) = &running;
+        // The store knows a cluster without an identity by its members.
+        let read = || fs::read_to_string(dir.path().join("dq-cluster")).expect("claimed");
+        wait_until(TIMEOUT, read, |owner| {
+            let is_listed = |id: &u64| owner.contains(&format!("\n{id} "));
+            !owner.starts_with('-') || members.iter().all(is_listed)
+        });
         retry(TIMEOUT, || match location.restore(None)?.0.get("app") {
             Some(rows) if rows.contains_key(&token) => Ok(()),
             _ => Err(format!("the backup lacks row {token}")),
