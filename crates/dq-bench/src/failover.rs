@@ -6,6 +6,7 @@
 //! lasts from the failure to the first acknowledged write.
 //!
 //! A second table has a go-dqlite application on dq's C library and on the original. It is measured like the pool.
+//! go-dqlite waits for a silent leader until a request's own deadline, so the application sets one.
 //!
 //! SIGKILL is a crashed process, whose machine still responds. SIGSTOP stands for a machine that has gone silent.
 
@@ -13,6 +14,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Mutex, OnceLock};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -21,7 +23,8 @@ use clap::{Args, ValueEnum};
 use dq_blackbox::servers::{self, Kind, Server, probe_leader_briefly};
 use dq_blackbox::testutil;
 use dq_client::{Config, Pool, RetryPolicy};
-use nix::sys::signal::Signal;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 
 use crate::load::{C, DQ_DEFAULT, DQ_LEASE, Variant, start_cluster};
 use crate::measurements::{median, short};
@@ -83,6 +86,7 @@ struct Round {
     silence_ms: f64,
     transfer_ms: Option<f64>,
     stop_ms: Option<f64>,
+    silent_holder_ms: Option<f64>,
     /// CPU time of the three in ms per second.
     idle_ms: f64,
 }
@@ -97,6 +101,19 @@ const ROWS: [(&str, Metric); 5] = [
     ("planned transfer, ms", |round| round.transfer_ms),
     ("the leader is stopped (SIGTERM), ms", |round| round.stop_ms),
     ("idle: CPU ms per s, all three", |round| Some(round.idle_ms)),
+];
+
+const GO_ROWS: [(&str, Metric); 3] = [
+    ("the leader's process crashes, ms", |round| {
+        Some(round.crash_ms)
+    }),
+    (
+        "the leader goes silent; requests time out after 20 s, ms",
+        |round| Some(round.silence_ms),
+    ),
+    ("a follower goes silent inside a transaction, ms", |round| {
+        round.silent_holder_ms
+    }),
 ];
 
 /// A column of the table.
@@ -170,45 +187,88 @@ fn compare_libraries(options: &Options) -> io::Result<()> {
     let rounds = options.rounds;
     let libraries = names.iter().zip([Some(dq.as_path()), None]);
     let seen = rounds.run(libraries, |(name, library)| {
-        let crash_ms = go_gap(&program, library, &options.dir)?;
-        eprintln!("go-dqlite on {name}: {crash_ms:.0} ms");
-        io::Result::Ok(Round {
-            crash_ms,
+        let gap = |fault| go_gap(&program, library, &options.dir, fault);
+        let round = Round {
+            crash_ms: gap(GoFault::LeaderCrash)?,
+            silence_ms: gap(GoFault::SilentLeader)?,
+            silent_holder_ms: Some(gap(GoFault::SilentHolder)?),
             ..Round::default()
-        })
+        };
+        eprintln!("go-dqlite on {name}: {round:.0?}");
+        io::Result::Ok(round)
     })?;
-    let (name, metric) = ROWS[0];
     let text = format!(
         "Time without writes in a go-dqlite application on either library; median (worst) of {rounds}.\n\n{}{}",
         document::head("Event", names),
-        row(name, metric, &seen)
+        GO_ROWS
+            .map(|(name, metric)| row(name, metric, &seen))
+            .concat()
     );
     options.output.publish("failover-go", &text)
 }
 
-/// Kills the leader of three Go processes, and returns the milliseconds for which a writer in another one pauses.
-fn go_gap(program: &Path, library: Option<&Path>, dir: &Path) -> io::Result<f64> {
+/// What happens to one of three Go processes.
+#[derive(Clone, Copy, PartialEq)]
+enum GoFault {
+    LeaderCrash,
+    SilentLeader,
+    /// A follower goes silent inside its application's transaction.
+    SilentHolder,
+}
+
+/// Returns the milliseconds for which a fault pauses a writer on a follower, or infinity if that exceeds [`TIMEOUT`].
+fn go_gap(program: &Path, library: Option<&Path>, dir: &Path, fault: GoFault) -> io::Result<f64> {
     let mut cluster = cluster::Cluster::start(program, library, 3, dir)?;
     let leader = cluster.leader()?;
     let mut leader = cluster.members.remove(leader);
+    let mut follower = cluster.members.remove(1);
+    if fault == GoFault::SilentHolder {
+        follower.prepare("hold", 1, TIMEOUT.as_secs_f64())?;
+        follower.response()?;
+    }
     let writer = &mut cluster.members[0];
-    writer.prepare("pulse", 1, TIMEOUT.as_secs_f64())?;
+    writer.prepare("pulse", 1, 2.0 * TIMEOUT.as_secs_f64())?;
     writer.response()?;
     writer.go()?;
-    let mut acknowledged = || match writer.response()?.trim() {
-        "written" => Ok(Instant::now()),
-        _ => Err(io::Error::other("rows are not acknowledged")),
+    let signal = |pid: u32, signal| kill(Pid::from_raw(pid.cast_signed()), signal);
+    let (writer_pid, (sender, acknowledged)) = (writer.pid(), mpsc::channel());
+    let mut measure = || {
+        let mut rows = vec![
+            acknowledged
+                .recv_timeout(TIMEOUT)
+                .map_err(io::Error::other)?,
+        ];
+        thread::sleep(Duration::from_secs(2));
+        let went = Instant::now();
+        match fault {
+            GoFault::LeaderCrash => leader.kill()?,
+            GoFault::SilentLeader => signal(leader.pid(), Signal::SIGSTOP)?,
+            GoFault::SilentHolder => {
+                follower.go()?;
+                follower.response()?;
+                signal(follower.pid(), Signal::SIGSTOP)?;
+            }
+        }
+        rows.extend(acknowledged.try_iter());
+        for _ in 0..ROWS_AROUND {
+            match acknowledged.recv_timeout(TIMEOUT) {
+                Err(RecvTimeoutError::Timeout) => return Ok(f64::INFINITY),
+                row => rows.push(row.map_err(io::Error::other)?),
+            }
+        }
+        io::Result::Ok(longest(&rows, went).as_secs_f64() * 1000.0)
     };
-    let mut rows = vec![acknowledged()?];
-    while rows[0].elapsed() < Duration::from_secs(2) {
-        rows.push(acknowledged()?);
-    }
-    let went = Instant::now();
-    leader.kill()?;
-    for _ in 0..ROWS_AROUND {
-        rows.push(acknowledged()?);
-    }
-    Ok(longest(&rows, went).as_secs_f64() * 1000.0)
+    thread::scope(|scope| {
+        scope.spawn(move || {
+            while writer.response().is_ok_and(|line| line.trim() == "written")
+                && sender.send(Instant::now()).is_ok()
+            {}
+        });
+        let gap = measure();
+        // This ends the thread.
+        signal(writer_pid, Signal::SIGKILL)?;
+        gap
+    })
 }
 
 fn compare_servers(options: &Options) -> io::Result<()> {
@@ -245,10 +305,17 @@ fn compare_servers(options: &Options) -> io::Result<()> {
 
 /// Returns a line of the table, from the rounds of each subject.
 fn row(name: &str, metric: Metric, subjects: &[Vec<Round>]) -> String {
+    let text = |ms: f64| {
+        if ms.is_finite() {
+            short(ms)
+        } else {
+            format!("over {}", TIMEOUT.as_millis())
+        }
+    };
     let cell = |rounds: &Vec<Round>| {
         let values: Vec<f64> = rounds.iter().filter_map(metric).collect();
         match values.iter().copied().reduce(f64::max) {
-            Some(worst) => format!("{} ({})", short(median(values)), short(worst)),
+            Some(worst) => format!("{} ({})", text(median(values)), text(worst)),
             None => "–".to_owned(),
         }
     };
@@ -347,6 +414,7 @@ fn measure_pool(options: &Options, variant: Variant, latency_ms: Option<u32>) ->
         silence_ms: gap(&pool, || servers[at].pause())?,
         transfer_ms: Some(transfer_ms),
         stop_ms: Some(stop_ms),
+        silent_holder_ms: None,
         idle_ms,
     })
 }
