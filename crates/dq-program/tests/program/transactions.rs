@@ -3,7 +3,9 @@
 
 use dq_blackbox::assert_contains;
 use dq_blackbox::servers::{Kind, Options, Server};
-use dq_blackbox::testutil::{Sql, TIMEOUT, fails_with, joined, pool, single, start, wait_for_log};
+use dq_blackbox::testutil::{
+    Sql, TIMEOUT, cluster, fails_with, joined, pool, single, start, wait_for, wait_for_log,
+};
 use dq_blackbox::wire::{Wire, exec};
 use dq_client::{Connection, ErrorKind};
 
@@ -202,13 +204,19 @@ fn failed_commit_leaves_no_transaction_open() {
 
 #[test]
 fn full_socket_buffers_do_not_abort_a_transaction() {
-    let (_server, mut holder) = with_open_transaction(0, 0);
+    let (server, mut holder) = with_open_transaction(0, 0);
     // As much as the kernel may hold for a client that reads slowly.
     let sql = "SELECT zeroblob(100000) UNION ALL SELECT zeroblob(36 << 20)";
     let mut rows = holder.query(sql, ()).expect("it runs");
     rows.next().expect("a row");
     // The second row is on its way before the INTERRUPT.
-    std::thread::sleep(std::time::Duration::from_millis(300));
+    let operator = cluster([&server]);
+    wait_for(TIMEOUT, "the statement has stopped running", || {
+        let listed = operator
+            .statements_at(server.address())
+            .expect("it answers");
+        listed.iter().flatten().any(|it| it.state != "runs")
+    });
     drop(rows);
     holder.execute("COMMIT", ()).expect("it is still open");
 }
