@@ -52,7 +52,7 @@ impl Session {
     /// Makes the lock wait for the leader's confirmation even with local reads, for a caller that cannot fail a write
     /// which has changed nothing.
     pub fn confirm_locks(&mut self) {
-        self.writer.confirm_locks();
+        self.writer.confirm_locks(true);
     }
 
     /// Gives up the pin that [`Source::pin`] took, but keeps the position in the lock's queue.

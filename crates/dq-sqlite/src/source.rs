@@ -4,6 +4,7 @@ mod databases;
 mod returning;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use dq_client::pages::{PageSession, Unconfirmed, VersionId};
@@ -57,6 +58,7 @@ impl Provider for NodeProvider {
             leader: None,
             is_remote: false,
             stage: Stage::Reading,
+            holding: None,
             history: None,
             last_remote: None,
             unconfirmed: None,
@@ -95,6 +97,8 @@ struct NodeSource {
     /// Whether pages come from the leader, because this node lacks the version.
     is_remote: bool,
     stage: Stage,
+    /// See [`Writers::holders`].
+    holding: Option<Arc<()>>,
     /// The history of the last version that was pinned.
     history: Option<u64>,
     /// That version, if it was the leader's.
@@ -162,6 +166,7 @@ impl NodeSource {
     /// Leaves the turn, if it is in one. Returns its version if a group has committed the transaction. Otherwise the
     /// lock, if any, is now that of `leader`.
     fn leave_turn(&mut self, change: Option<Change<'_>>) -> Result<Option<VersionId>, Error> {
+        self.holding = None;
         match std::mem::replace(&mut self.stage, Stage::Reading) {
             Stage::Reading => return Ok(None),
             Stage::Queued if self.writers.leave(self.id) => return Ok(None),
@@ -195,7 +200,7 @@ impl Source for NodeSource {
 
     fn pin(&mut self) -> Result<Pinned, Error> {
         self.local.check_running().map_err(convert)?;
-        self.database.await_holder(self.options.timeout)?;
+        self.database.await_holder(self.options)?;
         if self.local.is_left_behind() {
             return self.pin_remote();
         }
@@ -219,6 +224,7 @@ impl Source for NodeSource {
             self.stage = Stage::Queued;
             return Ok(None);
         };
+        self.holding = Some(self.writers.holders.clone());
         let pinned = match grant {
             Grant::Turn(version) => {
                 self.stage = Stage::InTurn;
@@ -257,6 +263,10 @@ impl Source for NodeSource {
         // A turn of this process holds the lock like any other writer, so only the leader has to be asked.
         let upgraded = self.session().upgrade(base).map_err(convert);
         upgraded.inspect_err(|_| self.unlock_session())?;
+        self.leader
+            .iter()
+            .for_each(|it| self.writers.record_grant(it));
+        self.holding = Some(self.writers.holders.clone());
         if let Some(session) = self.leader.take_if(|_| self.joins && !self.is_remote) {
             self.leader = self.writers.upgraded(self.id, session, base, &self.local);
             if self.leader.is_none() {
@@ -339,6 +349,7 @@ impl Source for NodeSource {
         let Some(grant) = self.unconfirmed.take() else {
             return Ok(());
         };
+        self.writers.wants_confirmation.store(true, SeqCst);
         let result = self.session().confirm(grant);
         self.unlock_session();
         result.map_err(convert)

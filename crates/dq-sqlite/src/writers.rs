@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -30,6 +31,12 @@ pub(crate) struct Writers {
     state: Mutex<State>,
     ahead: Mutex<Ahead>,
     idle: Mutex<Vec<PageSession>>,
+    /// A transaction keeps a clone while it has the lock.
+    pub(crate) holders: Arc<()>,
+    /// The log index of the latest grant.
+    granted: AtomicU64,
+    /// A write that changed nothing has had to confirm the leader by itself.
+    pub(crate) wants_confirmation: AtomicBool,
 }
 
 struct State {
@@ -100,6 +107,9 @@ impl Writers {
             }),
             ahead: Mutex::default(),
             idle: Mutex::default(),
+            holders: Arc::default(),
+            granted: AtomicU64::default(),
+            wants_confirmation: AtomicBool::default(),
         }
     }
 
@@ -126,6 +136,7 @@ impl Writers {
     /// Takes a session back, and gives up its lock and its pin.
     pub(crate) fn put_back(&self, mut session: PageSession) {
         session.release();
+        session.confirm_locks(false);
         lock(&self.idle).push(session);
     }
 
@@ -149,6 +160,18 @@ impl Writers {
             return Err(Error::new(NOT_DONE, message));
         }
         Ok(())
+    }
+
+    /// Records the grant that a session has just got.
+    pub(crate) fn record_grant(&self, session: &PageSession) {
+        self.granted.store(session.granted_index(), SeqCst);
+    }
+
+    /// Makes a local read wait for the version on which a writer is at work. A writer with local reads has seen to that.
+    pub(crate) fn show_grant(&self) {
+        if self.reads != Reads::Local && Arc::strong_count(&self.holders) > 1 {
+            self.client.watermark().raise(self.granted.load(SeqCst));
+        }
     }
 
     pub(crate) fn enqueue(&self, id: Writer, joins: bool) {
@@ -175,8 +198,14 @@ impl Writers {
                 }
                 Admission::Ask(link) => link,
             };
+            let has_company = state.turns.waiting() > 1;
             drop(state);
-            let mut link = link.unwrap_or_else(|| Link::new(self.session(), &self.latest(local)));
+            let mut link = link.unwrap_or_else(|| {
+                let mut session = self.session();
+                // Workers that poll an empty queue then share one confirmation, and one turn.
+                session.confirm_locks(self.wants_confirmation.swap(false, SeqCst) && has_company);
+                Link::new(session, &self.latest(local))
+            });
             let left = until.saturating_duration_since(now);
             let response = link.session.lock_and_complete(link.named.id, left);
             state = self.state();
@@ -248,6 +277,7 @@ impl Writers {
 
     /// Uses a grant, for a turn if possible.
     fn start(&self, id: Writer, link: Link, update: &Update, version: Option<Version>) -> Grant {
+        self.record_grant(&link.session);
         let is_confirmed = link.session.unconfirmed().is_none();
         let (grant, turn) = match version {
             Some(head) if link.session.can_keep_lock() => {
@@ -326,6 +356,9 @@ impl Writers {
         };
         let version = result.map_err(convert)?;
         lock(&self.ahead).commit(commit.base, version, commit.pages);
+        if commit.keeps_lock {
+            self.record_grant(session);
+        }
         Ok(session.can_keep_lock())
     }
 

@@ -163,8 +163,6 @@ impl PageSession {
                 can_keep_lock: kept_at.is_some(),
                 is_confirmed: true,
             });
-            // As for any other grant.
-            self.watermark().raise(applied.unwrap_or(SEEN_UNKNOWN));
         } else {
             self.unlock();
         }

@@ -33,8 +33,8 @@ impl PageSession {
 
     /// Makes the lock wait for the leader's confirmation even with local reads. A leader before 0.7 still grants an
     /// upgrade without it.
-    pub fn confirm_locks(&mut self) {
-        self.confirms_locks = true;
+    pub fn confirm_locks(&mut self, on: bool) {
+        self.confirms_locks = on;
     }
 
     /// Returns the grant that the session holds, unless its leader is confirmed.

@@ -96,6 +96,13 @@ impl PageSession {
         self.grant.is_some_and(|grant| grant.can_keep_lock)
     }
 
+    /// Returns a log index that includes the version on which the session holds the lock, or [`SEEN_UNKNOWN`].
+    pub fn granted_index(&self) -> u64 {
+        // After a commit that could not keep the lock, the position is that of the earlier grant.
+        let grant = self.grant.filter(|grant| grant.can_keep_lock);
+        grant.map_or(SEEN_UNKNOWN, |grant| grant.position.index)
+    }
+
     fn queue(&mut self, mode: LockMode, wait: Duration) -> Result<Option<Update>, PageError> {
         let end = deadline(wait);
         loop {
@@ -182,10 +189,7 @@ impl PageSession {
         Ok(*self.pending.insert(PendingLock { mode, id, sent }))
     }
 
-    fn receive_grant(
-        &mut self,
-        PendingLock { id, mode, .. }: PendingLock,
-    ) -> crate::Result<Update> {
+    fn receive_grant(&mut self, PendingLock { id, .. }: PendingLock) -> crate::Result<Update> {
         self.pending = None;
         let (status, can_keep_lock, is_confirmed, update) =
             self.on_connection(|client, conn| {
@@ -198,24 +202,19 @@ impl PageSession {
                     )
                 })
             })?;
-        // A leader before 0.7 waits for its confirmation too, but does not say so.
-        let has_waited =
-            !matches!(mode, LockMode::Upgrade(_)) && (!self.is_local() || self.confirms_locks);
+        // With linearizable reads, any leader confirms the grant, or has confirmed the pin before an upgrade.
+        let is_confirmed = is_confirmed || !self.is_local();
         self.grant = match status {
             Some(LockStatus::Granted(position)) => Some(Grant {
                 id,
                 base: update.version,
                 position,
                 can_keep_lock,
-                is_confirmed: is_confirmed || has_waited,
+                is_confirmed,
             }),
             _ => None,
         };
-        match self.grant {
-            // Whatever its own kind of reads, the holder may look at the data through a connection with local ones.
-            Some(grant) => self.watermark().raise(grant.position.index),
-            None => self.record_seen(SEEN_UNKNOWN),
-        }
+        self.record_seen(self.grant.map_or(SEEN_UNKNOWN, |it| it.position.index));
         Ok(update)
     }
 }

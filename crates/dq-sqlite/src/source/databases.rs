@@ -13,7 +13,7 @@ use dq_server::reader::pages::PageReader;
 
 use crate::mutex::lock;
 use crate::writers::Writers;
-use crate::{Error, Options};
+use crate::{Error, Options, Reads};
 
 /// How long a database keeps its sessions after a connection has closed.
 const LINGER: Duration = Duration::from_secs(10);
@@ -63,10 +63,15 @@ impl Database {
     }
 
     /// Waits until a read that begins now can see what the holder of the lock sees.
-    pub(super) fn await_holder(&self, timeout: Duration) -> Result<(), Error> {
+    pub(super) fn await_holder(&self, options: Options) -> Result<(), Error> {
         let all = lock(&self.0).clone();
-        all.iter()
-            .try_for_each(|writers| writers.await_holder(timeout))
+        for writers in all.iter() {
+            writers.await_holder(options.timeout)?;
+            if options.reads == Reads::Local {
+                writers.show_grant();
+            }
+        }
+        Ok(())
     }
 
     /// Keeps the database for the next connection.

@@ -27,6 +27,9 @@ fn writer_does_not_wait_for_its_node() {
         );
         assert_eq!(number(&lagging, "SELECT n FROM counter"), 0);
 
+        let local = cluster.open_with(2, name, "&dq_reads=local");
+        assert_eq!(number(&local, "SELECT n FROM counter"), 0);
+
         let closed = gate.write().unwrap();
         let applied = || cluster.node(2).status().unwrap().applied_index;
         let (before, mut total) = (applied(), 0);
@@ -58,6 +61,11 @@ fn writer_does_not_wait_for_its_node() {
             "only those that it reads"
         );
         assert_eq!(applied(), before);
+        assert_eq!(
+            number(&local, "SELECT n FROM counter"),
+            0,
+            "local reads go on"
+        );
         drop(closed);
 
         assert_eq!(number(&lagging, "SELECT n FROM counter"), 7);
