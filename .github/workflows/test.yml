@@ -17,7 +17,7 @@ jobs:
       matrix:
         parts:
           - unit
-          - lint system compat
+          - lint system compat embedding
           - faults stress simulator
           - clients capi packaging
           - embedding

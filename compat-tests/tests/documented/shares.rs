@@ -74,10 +74,11 @@ fn the_manual_has_no_program_without_a_test() {
     found.sort_unstable();
     // `installing` runs C, Python and both in Rust; `first_steps` Go and Python; `operating` the request of JavaScript.
     // dq-sqlite runs the set-up that the README and the guide to drivers share, and finds the guide's middleware in the example.
+    // `backups` compares the block of its page with a doctest.
     assert_eq!(
         found,
         [
-            "c", "go", "js", "python", "rust", "rust", "rust", "rust", "rust"
+            "c", "go", "js", "python", "rust", "rust", "rust", "rust", "rust", "rust"
         ]
     );
 }
