@@ -17,7 +17,7 @@ jobs:
       matrix:
         parts:
           - unit
-          - lint system compat embedding
+          - lint system compat
           - faults stress simulator
           - clients capi packaging
           - embedding
