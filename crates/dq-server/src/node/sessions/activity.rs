@@ -271,6 +271,8 @@ impl Replica {
         };
         let stalled = leader.stalls.databases.iter();
         stalled
+            // The locks of `dq-sqlite` are meant to be held for long. Ending one would let a second migrator start.
+            .filter(|name| !name.starts_with(b".dq-"))
             .filter(|name| asker.access.allows(Right::Read(name)))
             .filter_map(|name| self.blocker_of(leader.heads.get(name)?))
             .map(|(holder, ms)| {
