@@ -195,7 +195,7 @@ pub(crate) fn strict_returning(connect: Connect) {
     }
 }
 
-/// Three instances share a database, each with several callers, while the leader and a follower are cut off in turn.
+/// Three instances share a database, each with several callers, and are cut off in turn, beginning with the leader.
 pub(crate) fn partitions_under_load(connect: Connect) {
     const CALLERS: u32 = 3;
     const MIX: [Request; 7] = [
@@ -207,18 +207,20 @@ pub(crate) fn partitions_under_load(connect: Connect) {
         NestedRollback,
         Autocommit,
     ];
-    let cuts = std::env::var("DQ_PARTITIONS").map_or(2, |count| count.parse().unwrap());
+    let cuts = std::env::var("DQ_PARTITIONS").map_or(3, |count| count.parse().unwrap());
     let cluster = Cluster::start(3);
     let database = create_database(&cluster.nodes[0]);
-    let open = |node| {
-        let driver = connect(&register(node, &database, tuned()), CALLERS, false);
+    // Without group commit, the writers of a process pass the lock on in another way.
+    let options = [tuned(), Options::new().strict_returning(true), tuned()];
+    let open = |(node, options)| {
+        let driver = connect(&register(node, &database, options), CALLERS, false);
         (
             node,
             Service::new(database.clone(), driver),
             AtomicUsize::new(0),
         )
     };
-    let instances: Vec<_> = cluster.nodes.iter().map(open).collect();
+    let instances: Vec<_> = cluster.nodes.iter().zip(options).map(open).collect();
     let await_commits = |except: Option<u64>| {
         for (node, _, commits) in instances.iter().filter(|it| Some(it.0.id()) != except) {
             let goal = commits.load(Relaxed) + 10;
@@ -249,8 +251,7 @@ pub(crate) fn partitions_under_load(connect: Connect) {
             }
         }
         await_commits(None);
-        for cut in 0..cuts {
-            let (node, _) = cluster.pick(cut % 2 == 0);
+        for node in cluster.nodes.iter().cycle().take(cuts) {
             cluster.cut_off(node);
             await_commits(Some(node.id()));
             cluster.heal();
