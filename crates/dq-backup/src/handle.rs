@@ -21,6 +21,8 @@ use crate::store::{self, Location, Store};
 pub struct Backup {
     source: Arc<Local>,
     writer: Writer,
+    /// The backup is continuous, and [`Backup::stop_node`] has not been called.
+    owes_last_changes: bool,
 }
 
 impl Backup {
@@ -42,11 +44,15 @@ impl Backup {
     }
 
     /// Stops the node as [`Node::stop`] does. With [`BackupBuilder::changes_every`], a leader also stores its last changes.
-    /// If the store does not take them within a few seconds, it logs a warning and stops anyway.
+    /// If the store does not take them within a few seconds, it logs a warning and stops anyway. Without
+    /// `changes_every`, this neither makes a backup nor finishes one.
+    ///
+    /// To stop a whole cluster with all its writes in the backup, stop the leader last.
     ///
     /// # Errors
     /// As [`Node::stop`].
-    pub fn stop_node(self, node: Node) -> Result<(), Error> {
+    pub fn stop_node(mut self, node: Node) -> Result<(), Error> {
+        self.owes_last_changes = false;
         self.writer.stop_node(node).map_err(Error::new)
     }
 
@@ -66,6 +72,11 @@ impl Backup {
 impl Drop for Backup {
     fn drop(&mut self) {
         self.source.detach();
+        if self.owes_last_changes {
+            log::warn!(
+                "the backup has ended without an orderly stop through `Backup::stop_node`, so it may lack the last changes"
+            );
+        }
     }
 }
 
@@ -142,11 +153,16 @@ impl BackupBuilder {
         let source = Arc::new(Local::new(node, dir, &*store, &settings).map_err(Error::new)?);
         // The leader needs these options, even if the store does not respond.
         source.report(&Progress::default());
+        let owes_last_changes = settings.changes_every.is_some();
         let started = Writer::start(source.clone(), store, settings, dir);
         let writer = started
             .inspect_err(|_| source.detach())
             .map_err(Error::new)?;
-        Ok(Backup { source, writer })
+        Ok(Backup {
+            source,
+            writer,
+            owes_last_changes,
+        })
     }
 
     /// Checks the settings, and opens the store without connecting.

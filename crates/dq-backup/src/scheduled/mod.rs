@@ -206,8 +206,14 @@ impl Writer {
         if !ticker.prepare_to_stop() || !self.wait_for_base(ticker) {
             log::warn!("{INCOMPLETE}");
         }
+        let meter = node.meter().clone();
+        let followed = meter.status().filter(|it| !it.leading).map(|it| it.term);
         let stopped = node.stop_with(|| {
-            ticker.flush();
+            // If all nodes stop together, a follower can be elected while it stops, when it is too late to begin a run.
+            let term = meter.status().map(|it| it.term);
+            if !ticker.flush() && followed.is_some() && followed != term {
+                log::warn!("{INCOMPLETE}");
+            }
         });
         ticker.drain();
         Ok(stopped?)

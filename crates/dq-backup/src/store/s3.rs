@@ -83,7 +83,11 @@ impl Bucket {
             .split_once('@')
             .and_then(|(user, _)| user.split_once(':'));
         let has_aws_secret = password.is_some_and(|(_, it)| it.len() == AWS_SECRET_LENGTH);
-        if bucket.contains('@') || (bucket.contains(':') && has_aws_secret) {
+        // Ceph has names of the form `tenant:bucket`, but a bucket's name has no capital letters.
+        let is_secret = |(_, name): (&str, &str)| {
+            has_aws_secret || password.is_some() && name.contains(char::is_uppercase)
+        };
+        if bucket.contains('@') || bucket.split_once(':').is_some_and(is_secret) {
             bail!(
                 "the backup location must not contain credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
             );

@@ -142,6 +142,7 @@ fn invalid_settings_are_named_without_their_secrets() {
         ("location", Backup::builder("")),
         ("location", Backup::builder("ftp://id:HUSH@127.0.0.1")),
         ("location", Backup::builder("s3://id:HUSH@bucket")),
+        ("location", Backup::builder("s3://id:HUSH/HUSH@bucket")),
         ("location", Backup::builder(with_slash)),
     ] {
         let error = builder.start(&node).expect_err(name).to_string();
