@@ -145,3 +145,22 @@ fn rolling_replacement_keeps_the_majority() {
     pool.run("INSERT INTO t VALUES (2)");
     assert_eq!(pool.number("SELECT sum(a) FROM t"), 3);
 }
+
+#[test]
+fn restart_gives_no_vote_to_a_heavier_standby() {
+    let mut servers = joined([
+        Options::stock(1),
+        Options::stock(2).with(&["--weight", "100"]),
+    ]);
+    servers.iter().for_each(wait_until_current);
+    servers[0].stop().expect("stops");
+    servers[0].start_again().expect("starts again");
+    let members = cluster(&servers).members().expect("there is a leader");
+    assert!(
+        members
+            .iter()
+            .map(|it| it.role)
+            .eq([Role::Voter, Role::Standby]),
+        "{members:?}"
+    );
+}

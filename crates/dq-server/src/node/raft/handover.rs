@@ -87,6 +87,10 @@ impl Handovers {
         !self.queue.is_empty()
     }
 
+    pub(super) fn is_absent(&self, id: u64) -> bool {
+        self.absent.contains(&id)
+    }
+
     fn add(&mut self, now: u64, id: u64, conn: Option<ConnId>) {
         self.absent.insert(id);
         self.queue.push(Handover {
@@ -280,11 +284,25 @@ impl Replica {
 
     fn next_promotion_step(&self, leader: &Leader, handover: Handover) -> Step {
         let driver = &self.raft.driver;
+        let views = Vec::from_iter(self.member_views().into_iter().flatten());
+        let weight = |id| {
+            views
+                .iter()
+                .find(|view| view.id == id)
+                .map(|view| view.weight)
+        };
+        // Nothing would move the vote back after a restart, so a slow or distant standby would keep it.
+        let is_heavier = |id| {
+            weight(id)
+                .zip(weight(handover.id))
+                .is_some_and(|(new, old)| new > old)
+        };
         let mut standbys = driver.progress();
         standbys.retain(|peer| {
             let heard_at = peer.last_contact_ms.unwrap_or(0).max(leader.serving_since);
             let is_heard = self.now < heard_at + driver.election_timeout_ms().max(BARRIER_MS);
             is_heard
+                && !is_heavier(peer.id)
                 && self.ids_with(Role::Standby).any(|id| id == peer.id)
                 && !leader.handovers.absent.contains(&peer.id)
         });
@@ -307,8 +325,7 @@ impl Replica {
         if standbys.len() < all && waited < CHOICE_MS {
             return Step::Wait;
         }
-        let views = self.member_views().into_iter().flatten();
-        let staying = Vec::from_iter(views.filter(|view| view.id != handover.id));
+        let staying = Vec::from_iter(views.into_iter().filter(|view| view.id != handover.id));
         let candidates = staying
             .iter()
             .filter(|view| standbys.iter().any(|peer| peer.id == view.id));

@@ -267,11 +267,15 @@ impl Replica {
             let leader = self.leadership.leader.as_ref();
             let struggles = self.raft.driver.reports_disk_trouble(server.id)
                 || leader.is_some_and(|leader| leader.liveness.is_behind(server.id));
+            // There is no stream to a spare, so only the polls tell whether that runs.
+            let is_absent = server.role != Role::Spare
+                && leader.is_some_and(|it| it.handovers.is_absent(server.id));
             let is_demoted = self.raft.members.roles.demoted.contains_key(&server.id);
             Some(MemberView {
                 id: server.id,
                 role: server.role,
                 online: known.misses < MISSES,
+                responds: known.misses == 0 && !is_absent,
                 domain: known.domain,
                 weight: known.weight,
                 setbacks: known.failures(self.now)
@@ -333,6 +337,9 @@ pub(crate) struct MemberView {
     pub role: Role,
     /// Whether the member responds to polls and can store entries.
     pub online: bool,
+    /// Whether nothing suggests that it has just stopped. In an idle cluster its log would still look current, and giving
+    /// it a vote would only enlarge the quorum.
+    pub responds: bool,
     /// The failure domain: members of one domain may fail together.
     pub domain: u64,
     /// The weight; lighter members are preferred.
@@ -379,7 +386,9 @@ pub(crate) fn next_change(
     let voters = online(Role::Voter).count();
 
     if voters < voters_wanted {
-        let candidates = members.iter().filter(|m| m.online && m.role != Role::Voter);
+        let candidates = members
+            .iter()
+            .filter(|m| m.responds && m.role != Role::Voter);
         if let Some(member) = best(candidates, members, Role::Voter) {
             return change(member, Role::Voter, "too few voters");
         }
@@ -408,7 +417,7 @@ pub(crate) fn next_change(
         let in_domain = |domain| online(Role::Voter).filter(|m| m.domain == domain).count();
         let crowded = online(Role::Voter).any(|m| in_domain(m.domain) > 1);
         let missing = members.iter().filter(|m| {
-            m.online && m.setbacks == 0 && m.role != Role::Voter && in_domain(m.domain) == 0
+            m.responds && m.setbacks == 0 && m.role != Role::Voter && in_domain(m.domain) == 0
         });
         if let (true, Some(member)) = (crowded, best(missing, members, Role::Voter)) {
             return change(member, Role::Voter, "no voter in its failure domain");
@@ -473,7 +482,7 @@ mod tests {
     use super::*;
 
     /// Parses `1:v 2:b,d1,w2 3:s,off`: id, role (v voter, b standby, s spare), domain, weight, setbacks (f),
-    /// offline.
+    /// just stopped (gone), offline.
     fn members(text: &str) -> Vec<MemberView> {
         let member = |word: &str| {
             let (id, rest) = word.split_once(':').expect("id:role");
@@ -488,6 +497,7 @@ mod tests {
                 id,
                 role,
                 online: true,
+                responds: true,
                 domain: 0,
                 weight: 0,
                 setbacks: 0,
@@ -497,7 +507,8 @@ mod tests {
                     ("d", n) => view.domain = n.parse().expect("a number"),
                     ("w", n) => view.weight = n.parse().expect("a number"),
                     ("f", n) => view.setbacks = n.parse().expect("a number"),
-                    _ => view.online = false,
+                    ("g", "one") => view.responds = false,
+                    _ => (view.online, view.responds) = (false, false),
                 }
             }
             view
@@ -568,6 +579,12 @@ mod tests {
         check(3, 1, 1, "1:v 2:v 3:b,off", "");
         check(3, 1, 1, "1:v 2:v 3:b,d1 4:b,d2,off", "3:v");
         check(3, 1, 1, "1:v 2:v 3:v 4:b,off 5:s", "4:s 5:b");
+    }
+
+    #[test]
+    fn member_that_has_just_stopped_gets_no_vote() {
+        check(3, 3, 1, "1:v 2:b,gone 3:v,off 4:v 5:b", "3:s 5:v");
+        check(3, 3, 1, "1:v,d1 2:b,d2,gone 3:v,d3 4:v,d1", "");
     }
 
     #[test]
