@@ -1,8 +1,7 @@
 //! A lock across the cluster, for work that one instance at a time should do outside any transaction.
 //!
-//! It is the write lock of a database that is never written. Only the leader knows who holds that, so two rules carry it
-//! over to the next leader: the holder keeps asking for it, and a waiter that gets it from a new leader hands it back
-//! for a moment.
+//! It is the write lock of a database that is never written. Only the leader knows who holds that, so the holder keeps
+//! resuming its transaction, and a new leader reserves databases with these names for it.
 
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::thread;
@@ -19,9 +18,6 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How often the holder makes sure that the current leader knows of it.
 const RENEW_INTERVAL: Duration = Duration::from_millis(100);
-
-/// How long waiters leave the lock to its former holder after a change of leader.
-const HEAD_START: Duration = Duration::from_secs(3);
 
 /// After this long in the queue, the wait is logged.
 const NOTICE_AFTER: Duration = Duration::from_secs(5);
@@ -41,7 +37,7 @@ pub struct LockGuard {
 /// reads or writes. In async code, call it before you start serving, or in `spawn_blocking`.
 ///
 /// The lock has no time limit. It ends when the guard is dropped, or with its process. After a change of leader, the
-/// instances that were waiting give the holder 3 s to claim it again.
+/// holder has 3 s to claim it again.
 ///
 /// **A holder that is suspended or cut off for about 3 s loses the lock** to a waiting instance. It logs a warning if it
 /// notices, but nothing stops its work once it is back. A migration can then run twice, unless it inserts its version
@@ -72,25 +68,15 @@ pub fn lock(node: &Node, name: &str) -> Result<LockGuard, Error> {
 pub(crate) fn lock_database(node: &Node, database: String) -> Result<LockGuard, Error> {
     let (_, client) = node.readers().open_pages(&database).map_err(convert)?;
     let mut session = client.writer(&database);
-    let current_term = || catch_up(node).map(|()| node.status().map(|status| status.term));
-    loop {
-        let term = current_term()?;
-        if session.lock(NOTICE_AFTER).map_err(convert)?.is_none() {
-            log::warn!(
-                "waiting for the lock {database:?}: `dq-server statements` shows who holds it"
-            );
-            while session.lock(NOTICE_AFTER).map_err(convert)?.is_none() {}
-        }
-        if current_term()? == term {
-            break;
-        }
-        session.unlock();
-        thread::sleep(HEAD_START);
+    catch_up(node)?;
+    if session.lock(NOTICE_AFTER).map_err(convert)?.is_none() {
+        log::warn!("waiting for the lock {database:?}: `dq-server statements` shows who holds it");
+        while session.lock(NOTICE_AFTER).map_err(convert)?.is_none() {}
     }
     let (_release, released) = mpsc::channel();
     let thread = thread::Builder::new().name("dq-lock".to_owned());
     match thread.spawn(move || hold(session, &database, &released)) {
-        Ok(_) => Ok(LockGuard { _release }),
+        Ok(_) => catch_up(node).map(|()| LockGuard { _release }),
         Err(error) => Err(Error::new(
             SQLITE_NOMEM,
             format!("cannot start a thread: {error}"),
@@ -107,14 +93,14 @@ pub(crate) fn catch_up(node: &Node) -> Result<(), Error> {
 fn hold(mut session: PageSession, database: &str, released: &Receiver<()>) {
     let mut has_warned = false;
     while released.recv_timeout(RENEW_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-        let why = match session.lock(NOTICE_AFTER) {
-            Ok(Some(_)) => continue,
-            Ok(None) => "another instance has it".to_owned(),
-            Err(error) => error.message,
+        let Err(why) = session.renew_lock() else {
+            continue;
         };
         if !std::mem::replace(&mut has_warned, true) {
             log::warn!("this instance has lost the lock {database:?}: {why}");
         }
+        // Queueing again at least keeps further instances out. The loss has been reported.
+        let _ = session.lock(NOTICE_AFTER);
     }
     session.unlock();
 }

@@ -6,7 +6,7 @@ use std::time::Instant;
 use dq_wire::codes::BUSY;
 use dq_wire::pages::{CommitId, LockMode, LockStatus, LogPosition, PageRequest, VersionId};
 
-use super::{PageSession, lock_wait_ms};
+use super::{PageError, PageSession, lock_wait_ms};
 use crate::error::{Error, ErrorKind};
 
 /// The version that a transaction reads. After a reconnection, its pages come from a newer one that shares them.
@@ -71,6 +71,18 @@ pub(super) enum Resumed {
 }
 
 impl PageSession {
+    /// Makes sure that the current leader knows of this session's lock, and claims it back if necessary.
+    ///
+    /// # Errors
+    /// The lock is lost, or no leader is found in time.
+    pub fn renew_lock(&mut self) -> Result<(), PageError> {
+        let renewed = self.retry(|session, until| match session.resume_write(until)? {
+            Resumed::NotCommitted(locked) => locked,
+            Resumed::Committed(_) => Err(cannot_resume("has committed")),
+        });
+        Ok(renewed?)
+    }
+
     /// Pins the latest version in place of the transaction's.
     pub(super) fn resume_read(
         &mut self,

@@ -30,6 +30,15 @@ fn holders_take_turns_and_see_each_others_writes() {
 
 #[test]
 fn holder_keeps_the_lock_when_the_leader_stops() {
+    lose_leader(true);
+}
+
+#[test]
+fn caller_after_a_change_of_leader_waits_for_the_holder() {
+    lose_leader(false);
+}
+
+fn lose_leader(is_waiting_before: bool) {
     let mut cluster = Cluster::start(3, |node| node);
     let nodes = [1, 2].map(|index| cluster.node(index).clone());
     let members = dq_client::Cluster::new(
@@ -45,14 +54,19 @@ fn holder_keeps_the_lock_when_the_leader_stops() {
     let is_taken = AtomicBool::new(false);
     thread::scope(|scope| {
         let guard = dq_sqlite::lock(&nodes[0], "db").unwrap();
+        if !is_waiting_before {
+            cluster.stop(0);
+        }
         scope.spawn(|| {
             let _guard = dq_sqlite::lock(&nodes[1], "db").unwrap();
             is_taken.store(true, SeqCst);
         });
-        wait_for(TIMEOUT, "the second caller waits", || {
-            has_waiter(cluster.node(0))
-        });
-        cluster.stop(0);
+        if is_waiting_before {
+            wait_for(TIMEOUT, "the second caller waits", || {
+                has_waiter(cluster.node(0))
+            });
+            cluster.stop(0);
+        }
         wait_for(TIMEOUT, "it waits at the next leader", || {
             is_taken.load(SeqCst) || nodes.iter().any(has_waiter)
         });

@@ -37,7 +37,7 @@ pub(crate) mod pages;
 pub mod read_confirmation;
 pub(crate) mod receipts;
 pub(crate) mod response;
-mod resume;
+pub(crate) mod resume;
 
 /// The heartbeat timeout reported in the response to CLIENT. It is not enforced.
 const HEARTBEAT_MS: u64 = 15_000;

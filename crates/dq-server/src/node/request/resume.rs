@@ -25,6 +25,14 @@ use crate::node::sessions::connection::Conn;
 /// How long after a failover a write lock is reserved for its former holder.
 const HEAD_START_MS: u64 = 500;
 
+/// The same for a lock of `dq-sqlite`, whose holder may need a while to notice a silent leader.
+const NAMED_LOCK_HEAD_START_MS: u64 = 3_000;
+
+/// Returns whether a database stands for `dq_sqlite::lock` or its import. It is never written, and locked for long.
+pub(crate) fn is_named_lock(database: &[u8]) -> bool {
+    database.starts_with(b".dq-lock-") || database == b".dq-import"
+}
+
 /// SQL sessions only wait for a former holder if a page client has written to their database this recently.
 const RECENT_WRITE_MS: u64 = 60_000;
 
@@ -114,7 +122,13 @@ impl Replica {
     /// Returns until when a database's lock is reserved, as the first writer of this leadership opens it. The leader
     /// does not know whether the lock was held, so it waits wherever page clients are at work.
     pub(super) fn head_start(&self, name: &Bytes, for_pages: bool) -> Option<u64> {
-        let until = self.leadership.serving()?.serving_since + HEAD_START_MS;
+        let since = self.leadership.serving()?.serving_since;
+        if is_named_lock(name) {
+            let has_others = self.raft.driver.configuration().servers.len() > 1;
+            return Some(since + NAMED_LOCK_HEAD_START_MS)
+                .filter(|until| has_others && self.now < *until);
+        }
+        let until = since + HEAD_START_MS;
         let database = self.databases.by_name.get(name)?;
         let is_recent = |at| self.now < at + RECENT_WRITE_MS;
         let has_page_writers = for_pages || database.page_commit_at.is_some_and(is_recent);

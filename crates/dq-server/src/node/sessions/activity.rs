@@ -14,6 +14,7 @@ use crate::node::Replica;
 use crate::node::leader::head::Head;
 use crate::node::request::open::OpenRequest;
 use crate::node::request::pages::PageWait;
+use crate::node::request::resume::is_named_lock;
 use crate::node::request::{State, Task};
 use crate::sql::until_nul;
 
@@ -272,7 +273,7 @@ impl Replica {
         let stalled = leader.stalls.databases.iter();
         stalled
             // The locks of `dq-sqlite` are meant to be held for long. Ending one would let a second migrator start.
-            .filter(|name| !name.starts_with(b".dq-"))
+            .filter(|name| !is_named_lock(name))
             .filter(|name| asker.access.allows(Right::Read(name)))
             .filter_map(|name| self.blocker_of(leader.heads.get(name)?))
             .map(|(holder, ms)| {
