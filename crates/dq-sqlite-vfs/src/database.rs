@@ -162,6 +162,7 @@ impl Database {
         if self.snapshot.is_none() {
             self.begin(connection).map_err(|error| {
                 self.source.release();
+                self.source.begin_failed(&error);
                 // On SQLITE_BUSY, SQLite would try the other read locks, a hundred times.
                 lock_error(not_busy(error, crate::NOT_COMMITTED), connection)
             })?;

@@ -81,6 +81,9 @@ pub trait Source: Send {
         true
     }
 
+    /// Reports why a transaction could not begin. Most drivers show only "disk I/O error".
+    fn begin_failed(&self, _error: &Error) {}
+
     /// Reports that this error has cost the connection its trace callback.
     fn trace_replaced(&self, _error: &Error) {}
 

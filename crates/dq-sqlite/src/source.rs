@@ -314,6 +314,16 @@ impl Source for NodeSource {
         false
     }
 
+    fn begin_failed(&self, error: &Error) {
+        // Each of these has waited for the timeout, which limits their rate.
+        if error.code == NOT_DONE {
+            log::warn!(
+                "a statement on the database {:?} was not run: {error}",
+                self.writers.database
+            );
+        }
+    }
+
     fn trace_replaced(&self, error: &Error) {
         log::warn!(
             "a transaction on the database {:?} has failed: {error}. To let its ROLLBACK succeed, dq has removed the \

@@ -55,9 +55,23 @@ pub fn import(node: &Node, database: &str, path: impl AsRef<Path>) -> Result<boo
 }
 
 fn import_file(node: &Node, database: &str, path: &Path) -> Result<bool, Error> {
-    if !path.try_exists().map_err(io_error)? {
-        log::info!("nothing to import: {} does not exist", path.display());
-        return Ok(false);
+    let size = match path.metadata() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+        file => Some(file.map_err(io_error)?.len()),
+    };
+    let (local, _) = node.readers().open_pages(database).map_err(convert)?;
+    match (size, has_tables(&local)) {
+        // Any tool that looks at the old path after the import leaves an empty file there.
+        (None | Some(0), true) => return Ok(false),
+        (None, false) => {
+            let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+            log::warn!(
+                "the database {database:?} starts empty, because there is no {} to import",
+                path.display()
+            );
+            return Ok(false);
+        }
+        (Some(_), _) => {}
     }
     // Instances on one machine may be given the same file. The caller may hold any of the public locks.
     let _guard = lock_database(node, ".dq-import".to_owned())?;
@@ -75,7 +89,7 @@ fn import_file(node: &Node, database: &str, path: &Path) -> Result<bool, Error> 
     let kept = move_aside(&path).map_err(io_error);
     let kept = kept.map_err(|error| {
         context(
-            "the cluster has its data, but the file cannot be moved away",
+            "the cluster has its data, but the file cannot be moved away, so move or unmount it yourself and start again",
             error,
         )
     })?;
@@ -113,7 +127,8 @@ fn store(node: &Node, database: &str, mut image: Image) -> Result<(), Error> {
         if page != *imported {
             let message = format!(
                 "the cluster's database {database:?} already has tables, and nothing was changed: move the file away to \
-                 use that database, or replace the database with the file by running `dq-server restore --replace`"
+                 use that database, or replace the database with the file by running `dq-server restore --replace`; \
+                 keep its -wal file beside it"
             );
             return Err(Error::new(SQLITE_CONSTRAINT, message));
         }
@@ -121,20 +136,27 @@ fn store(node: &Node, database: &str, mut image: Image) -> Result<(), Error> {
     Ok(())
 }
 
-/// Warns if a program opens an empty database where it would have opened a file without `vfs=dq`.
-pub(crate) fn warn_of_ignored_file(database: &str, local: &PageReader) {
+fn has_tables(local: &PageReader) -> bool {
     let version = local.applied();
-    if version
+    version
         .page(PageNo(1))
         .is_some_and(|page| has_schema(page.bytes()))
-    {
+}
+
+/// Warns if a program opens an empty database where it would have opened a file without `vfs=dq`.
+pub(crate) fn warn_of_ignored_file(database: &str, local: &PageReader) {
+    if has_tables(local) {
         return;
     }
     // Only the size is checked, since opening and closing the file would release this process's locks on it.
-    let file = Path::new(database).metadata();
-    if file.is_ok_and(|file| file.is_file() && file.len() > 0 && file.len().is_multiple_of(512)) {
+    let has_pages = |name: &String| {
+        let file = Path::new(name).metadata();
+        file.is_ok_and(|file| file.is_file() && file.len() > 0 && file.len().is_multiple_of(512))
+    };
+    let names = ["", ".db", ".sqlite", ".sqlite3"].map(|suffix| format!("{database}{suffix}"));
+    if let Some(file) = names.into_iter().find(has_pages) {
         log::warn!(
-            "the replicated database {database:?} is empty, and the file ./{database} is not used: to load its data, call \
+            "the replicated database {database:?} is empty, and the file ./{file} is not used: to load its data, call \
              dq_sqlite::import before you open the database"
         );
     }

@@ -77,6 +77,8 @@ fn every_kind_of_file_arrives_whole_and_is_kept_aside() {
         assert_eq!([load(&dir), load(&dir)], [Ok(true), Ok(false)], "{sql}");
         assert!(files(&dir.path().join("dq-imported")) == before, "{sql}");
         assert_eq!(fs::read_dir(&dir).unwrap().count(), 1, "{sql}");
+        fs::write(dir.path().join("app.db"), "").unwrap();
+        assert_eq!(load(&dir), Ok(false), "a tool has looked at the old path");
 
         let db = cluster.open_with(1, &name, "&dq_reads=local");
         extend(&db);
