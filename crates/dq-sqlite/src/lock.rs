@@ -97,10 +97,13 @@ fn hold(mut session: PageSession, database: &str, released: &Receiver<()>) {
             continue;
         };
         if !std::mem::replace(&mut has_warned, true) {
-            log::warn!("this instance has lost the lock {database:?}: {why}");
+            log::warn!("this instance may have lost the lock {database:?}: {why}");
         }
-        // Queueing again at least keeps further instances out. The loss has been reported.
-        let _ = session.lock(NOTICE_AFTER);
+        // Without a leader the session keeps its grant, and with it its claim. Otherwise, queueing again at least keeps
+        // further instances out. The loss has been reported.
+        if !session.can_keep_lock() {
+            let _ = session.lock(NOTICE_AFTER);
+        }
     }
     session.unlock();
 }

@@ -60,6 +60,10 @@ fn import_file(node: &Node, database: &str, path: &Path) -> Result<bool, Error> 
         file => Some(file.map_err(io_error)?.len()),
     };
     let (local, _) = node.readers().open_pages(database).map_err(convert)?;
+    if !has_tables(&local) {
+        // The node may only just have started.
+        catch_up(node)?;
+    }
     match (size, has_tables(&local)) {
         // Any tool that looks at the old path after the import leaves an empty file there.
         (None | Some(0), true) => return Ok(false),
