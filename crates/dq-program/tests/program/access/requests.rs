@@ -74,6 +74,7 @@ fn table() -> Vec<Row> {
         (encoded(&R::Promote { id }), Admin),
         (encoded(&R::Remove { id }), Admin),
         (encoded(&R::Transfer { id }), Admin),
+        (encoded(&R::Handover { id, term: 0 }), Admin),
         (encoded(&R::Weight { weight: 0 }), Admin),
         (encoded(&R::Connect { id, address }), Node),
     ];
