@@ -86,7 +86,9 @@ fn is_lost_client(conn: &Conn, now: u64, lost_at: u64, silence_ms: u64) -> bool 
     let is_silent = conn.heard_at <= lost_at + silence_ms / 4;
     // A client in the queue had nothing to say. It gets little time, since a whole pool of dead ones may be queued.
     let had_time = now >= conn.sent_at + silence_ms / 6;
-    runs_sql && !conn.origin.is_in_process && is_awaited && is_silent && had_time
+    // A load over HTTP has a limit of a few seconds already.
+    let is_exempt = conn.origin.is_in_process || conn.has_short_idle_timeout;
+    runs_sql && !is_exempt && is_awaited && is_silent && had_time
 }
 
 impl Replica {
