@@ -135,7 +135,7 @@ impl World {
         };
         let port = self.tasks[index].client.port.clone();
         port.borrow_mut().now = self.now;
-        if self.tasks[index].client.vfs == dq_wire::pages::VFS_PAGES {
+        if self.plan.page_clients > 0 {
             // Most page clients run in the process of a node.
             let own = self.nodes.get(index % (self.nodes.len() + 1));
             let process = own.and_then(|node| node.process.as_ref());
