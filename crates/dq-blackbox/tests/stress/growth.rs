@@ -110,7 +110,8 @@ fn member_that_misses_a_snapshot_catches_up_from_the_log() {
     let added = cluster([&leader]).add(member.id(), member.address(), Role::Standby);
     added.expect("it joins");
     let large = pool([&leader], "db");
-    fill(&large, 40);
+    // The leader keeps at most one entry for each page of data.
+    fill(&large, 48);
     status_waits([&leader, &member]);
     member.stop().expect("it stops");
     // More entries than are kept by their number. Writes to different databases share a sync, but not an entry.
