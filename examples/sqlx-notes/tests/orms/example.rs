@@ -278,7 +278,7 @@ fn migration_lock_ends_with_its_process() {
     blocker.execute("BEGIN IMMEDIATE", ()).expect("it begins");
     let instance = Instance::start(dir.path(), &addresses[1], &addresses);
     wait_for("it has the lock", || {
-        instance.log().contains("nothing to import")
+        instance.log().contains("starts empty")
     });
     let next = thread::spawn(move || dq_sqlite::lock(&node, "migrations").map(drop));
     drop(instance);
