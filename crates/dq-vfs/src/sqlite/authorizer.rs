@@ -54,7 +54,10 @@ pub(super) unsafe extern "C" fn authorize(
         return sqlite::SQLITE_OK;
     }
     (shared.effects).record(action, [first, argument], database, !trigger.is_null());
-    if action == sqlite::SQLITE_PRAGMA && is_ignored(first.unwrap_or_default(), argument) {
+    if action == sqlite::SQLITE_PRAGMA
+        && let Some(pragma) = first
+        && (is_ignored(pragma, argument) || sets_encoding_too_late(shared, pragma, argument))
+    {
         return sqlite::SQLITE_IGNORE;
     }
     // Also reached through `pragma_page_count` and views of it, which prepare the PRAGMA each time they are read.
@@ -136,6 +139,16 @@ fn is_ignored(pragma: &[u8], argument: Option<&[u8]>) -> bool {
         || is(b"soft_heap_limit")
         || is(b"hard_heap_limit")
         || (is(b"cache_size") || is(b"default_cache_size")) && cache_bytes(argument) > CACHE_MAX
+}
+
+/// Returns whether a PRAGMA sets the encoding of a database that already has one, which should have no effect.
+///
+/// SQLite obeys it if the schema is loaded and has no tables left, and then writes text that contradicts the header, so that
+/// no other connection can read it. Here the schema is always loaded before a client's first statement.
+fn sets_encoding_too_late(shared: &Shared, pragma: &[u8], argument: Option<&[u8]>) -> bool {
+    pragma.eq_ignore_ascii_case(b"encoding")
+        && argument.is_some()
+        && (shared.connection.borrow().main()).is_some_and(|version| version.encoding() != 0)
 }
 
 /// Converts a `cache_size` argument to bytes. Positive values are pages and negative values are KiB.

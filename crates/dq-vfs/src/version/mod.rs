@@ -21,7 +21,7 @@ pub(crate) mod read_set;
 use std::fmt;
 use std::ops::Range;
 
-use dq_wire::sqlite_header::{self, FORMAT, PAGE_COUNT, PREFIX, SCHEMA_COOKIE};
+use dq_wire::sqlite_header::{self, ENCODING, FORMAT, PAGE_COUNT, PREFIX, SCHEMA_COOKIE};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::connection::internal_number;
@@ -210,6 +210,11 @@ impl Version {
     pub(crate) fn schema_cookie(&self) -> u32 {
         self.page(PageNo(1))
             .map_or(0, |page| page.be32(SCHEMA_COOKIE))
+    }
+
+    /// Returns the text encoding in the header. It is 0 until the first table is created, and outlasts the last one.
+    pub fn encoding(&self) -> u32 {
+        self.page(PageNo(1)).map_or(0, |page| page.be32(ENCODING))
     }
 
     /// Returns the size of the database in pages.
@@ -417,7 +422,7 @@ fn empty_page_one() -> [u8; PAGE_SIZE] {
 /// is replaced entirely.
 pub(crate) fn deleted_page_one(old: &Page) -> Page {
     let mut bytes = empty_page_one();
-    let (schema_format, encoding) = (old.be32(44), old.be32(56));
+    let (schema_format, encoding) = (old.be32(44), old.be32(ENCODING));
     if old.bytes()[..24] == *PREFIX && schema_format <= 4 && encoding <= 3 {
         bytes[..100].copy_from_slice(&old.bytes()[..100]);
     }

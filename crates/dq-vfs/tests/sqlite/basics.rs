@@ -226,3 +226,23 @@ fn reprepared_statement_gets_new_columns() {
     assert_eq!((stmt.column_count(), stmt.reprepared()), (2, 1));
     assert_eq!((stmt.sql(), stmt.param_count()), (sql.as_bytes(), 1));
 }
+
+#[test]
+fn emptied_database_keeps_its_encoding() {
+    let delete = "BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT";
+    for (first, second, bytes) in [("UTF-8", "UTF-16le", "61"), ("UTF-16le", "UTF-8", "6100")] {
+        for empty in ["DROP TABLE old", delete] {
+            for (begin, commit) in [("", ""), ("BEGIN IMMEDIATE;", "; COMMIT")] {
+                let (mut node, _) = Node::with(&format!(
+                    "PRAGMA encoding = '{first}'; CREATE TABLE old (a); {empty}"
+                ));
+                let fill = format!(
+                    "{begin} PRAGMA encoding = '{second}'; CREATE TABLE t AS SELECT 'a' a{commit}"
+                );
+                node.must(&mut node.open(), &fill);
+                let stored = node.must(&mut node.open(), "SELECT hex(a) FROM t");
+                assert_eq!(stored, [[Value::from(bytes)]], "{empty}; {fill}");
+            }
+        }
+    }
+}

@@ -29,7 +29,8 @@ fn content(database: &Pool) -> String {
 /// Runs each script as `spell` writes it.
 fn check_scripts(label: &str, mut spell: impl FnMut(&str) -> String) {
     let ((server, http), dir) = (start(1), tempfile::tempdir().expect("a directory"));
-    for case in include_str!("scripts.sql").split("\n-- # ").skip(1) {
+    let cases = include_str!("scripts.sql").split("\n-- # ");
+    for (index, case) in cases.enumerate().skip(1) {
         let (title, script) = case.split_once('\n').expect("a script");
         let field = |name: &str| script.lines().find_map(|line| line.strip_prefix(name));
         let parts: Vec<String> = script.split("-- next file\n").map(&mut spell).collect();
@@ -42,25 +43,27 @@ fn check_scripts(label: &str, mut spell: impl FnMut(&str) -> String) {
             if way == "import" && before.is_some() {
                 continue;
             }
-            let database = pool([&server], "app");
+            // A deleted database keeps its encoding until the node has seen its last connection close.
+            let name = format!("{way}{index}");
+            let database = pool([&server], &name);
             before.map(|sql| database.run(sql));
             let (succeeds, said) = match way {
                 "shell" => {
-                    let mut shell = shell(&server, "app");
+                    let mut shell = shell(&server, &name);
                     for (number, part) in parts.iter().enumerate() {
                         shell.arg("-f").arg(write(&number.to_string(), part));
                     }
                     shell.outcome()
                 }
                 "http" => {
-                    let response = post(&http, "/db/load?db=app", &whole);
+                    let response = post(&http, &format!("/db/load?db={name}"), &whole);
                     (response.status == 200, response.body)
                 }
-                _ => dq_server(["import", "--server", server.address(), "--database=app"])
+                _ => dq_server(["import", "--server", server.address(), "--database", &name])
                     .arg(write("whole", &whole))
                     .outcome(),
             };
-            let database = pool([&server], "app");
+            let database = pool([&server], &name);
             let got = if succeeds { "ok" } else { "fails" }.to_owned() + &content(&database);
             let want = field("-- load: ")
                 .filter(|_| way != "shell")

@@ -13,7 +13,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use dq_vfs::{Db, PageNo, Version};
+use dq_vfs::Db;
 use dq_wire::batch::{self, NO_LEADER, Options};
 
 use super::execute::JobResult;
@@ -52,11 +52,6 @@ pub struct BatchState {
     statement_began: u64,
     /// The longest statement so far and its duration. It represents the request in the slow statement log.
     longest: Option<(u64, Source)>,
-}
-
-/// Returns the text encoding in the header of a database. A SQLite connection cannot follow a change of it.
-pub(crate) fn encoding(version: &Version) -> u8 {
-    version.page(PageNo(1)).map_or(0, |page| page.bytes()[59])
 }
 
 impl Conn {
@@ -166,7 +161,7 @@ impl Replica {
             Some(head) => &head.version,
             None => &database.committed,
         };
-        if !must_replace && handle.db().is_clean() && session.encoding == encoding(newest) {
+        if !must_replace && handle.db().is_clean() && session.encoding == newest.encoding() {
             // A change expires all prepared statements, so a batch does not restore the setting at its end.
             handle.db().set_foreign_keys(foreign_keys)?;
             return handle.db().reset_counters();
@@ -177,7 +172,7 @@ impl Replica {
         }
         db.set_page_limit(session.transaction_limit);
         session.seen = session.seen.max(newest.number());
-        session.encoding = encoding(newest);
+        session.encoding = newest.encoding();
         session.interrupt = db.interrupt_handle();
         session.handle = Some(Box::new(Handle::new(db)));
         session.proven = false;

@@ -163,7 +163,7 @@ impl Replica {
                 return self.close_connection(conn);
             }
         };
-        let encoding = super::batch::encoding(&committed);
+        let encoding = committed.encoding();
         let limit = self.transaction_limit();
         db.set_page_limit(limit);
         if let Some(database) = self.databases.by_name.get_mut(&name) {

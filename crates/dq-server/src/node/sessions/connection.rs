@@ -189,8 +189,8 @@ pub struct Session {
     pub transaction_limit: usize,
     /// It was opened read-only and needs no leader.
     pub read_only: bool,
-    /// The text encoding that the database had when the SQLite connection was opened.
-    pub encoding: u8,
+    /// The text encoding that the database had when the SQLite connection was opened. SQLite cannot follow a change of it.
+    pub encoding: u32,
     /// The beginning of each prepared statement's SQL, by id, for the activity listing.
     pub texts: BTreeMap<u32, Box<[u8]>>,
 }
