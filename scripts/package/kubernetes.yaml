@@ -61,7 +61,7 @@ spec:
                   matchLabels: {app.kubernetes.io/name: dq}
       containers:
         - name: dq
-          image: registry.example/dq:0.6.0
+          image: registry.example/dq:0.7.0
           args: [run]
           env:
             - name: POD

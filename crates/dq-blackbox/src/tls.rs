@@ -52,7 +52,7 @@ impl Authority {
     pub fn new() -> Authority {
         let mut params = CertificateParams::new(Vec::new()).expect("no names are good names");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let key = KeyPair::generate().expect("a key can be made");
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key can be made");
         let certificate = params.self_signed(&key).expect("it signs");
         Authority {
             pem: certificate.pem(),
@@ -83,7 +83,7 @@ impl Authority {
                 params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
             }
         }
-        let key = KeyPair::generate().expect("a key can be made");
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key can be made");
         let certificate = params.signed_by(&key, &self.issuer).expect("it signs");
         Files::write(dir, &certificate.pem(), &key.serialize_pem(), &self.pem)
     }
@@ -106,7 +106,7 @@ impl Files {
         if flaw == Flaw::Expired {
             params.not_after = date_time_ymd(2001, 1, 1);
         }
-        let key = KeyPair::generate().expect("a key can be made");
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key can be made");
         let pem = params.self_signed(&key).expect("it signs").pem();
         Files::write(dir, &pem, &key.serialize_pem(), &pem)
     }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use dq_wire::rights::Rights;
 use rustls::client::Resumption;
-use rustls::crypto::{CryptoProvider, ring};
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, DnsName, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::NoServerSessionStorage;
@@ -460,7 +460,7 @@ impl Files {
         for authority in &trusted {
             roots.add(authority.clone()).map_err(authorities_error)?;
         }
-        let provider = Arc::new(ring::default_provider());
+        let provider = Arc::new(crate::provider());
         // rustls gives the same error whatever is wrong with the key.
         provider
             .key_provider

@@ -58,3 +58,12 @@ pub use rustls::{
     AlertDescription, CertificateError, ClientConnection, Connection, Error, ServerConnection,
 };
 pub use session::Session;
+
+/// Returns the cryptography that rustls uses. That is ring's, which builds much faster than AWS-LC.
+#[allow(
+    deprecated,
+    reason = "it has no post-quantum key exchange, as docs/SECURITY.md says"
+)]
+fn provider() -> rustls::crypto::CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}

@@ -8,7 +8,6 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use rustls::CommonState;
-use rustls::crypto::ring;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
 use x509_parser::asn1_rs::{BitString, FromDer, Sequence};
@@ -193,7 +192,7 @@ impl Signed {
         let Ok(authority) = webpki::RawPublicKeyEntity::try_from(&key) else {
             return false;
         };
-        let supported = ring::default_provider().signature_verification_algorithms;
+        let supported = crate::provider().signature_verification_algorithms;
         supported.all.iter().any(|algorithm| {
             *algorithm.signature_alg_id() == *self.algorithm
                 && authority

@@ -374,7 +374,6 @@ mod tests {
     use rcgen::{
         BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     };
-    use rustls::crypto::ring;
 
     use super::*;
 
@@ -409,7 +408,7 @@ mod tests {
             roots.add(self.certificate.clone()).expect("an authority");
             let node_name =
                 node_name.map(|name| ServerName::try_from(name.to_owned()).expect("a name"));
-            let provider = Arc::new(ring::default_provider());
+            let provider = Arc::new(crate::provider());
             let trusted = vec![self.certificate.clone()];
             Verifier::new(roots, trusted, slice::from_ref(own), node_name, &provider).expect("good")
         }

@@ -87,7 +87,7 @@ impl fmt::Display for Time {
 
 impl From<Time> for SystemTime {
     fn from(time: Time) -> SystemTime {
-        time.0.into()
+        SystemTime::try_from(time.0).expect("64 bits of seconds hold any timestamp")
     }
 }
 

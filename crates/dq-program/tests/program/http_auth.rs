@@ -196,11 +196,9 @@ impl Node<'_> {
             let mut roots = RootCertStore::empty();
             let ca = CertificateDer::from_pem_file(self.site.path("ca.crt"));
             roots.add(ca.expect("a certificate")).expect("a CA");
-            Arc::new(
-                ClientConfig::builder()
-                    .with_root_certificates(roots)
-                    .with_no_client_auth(),
-            )
+            #[allow(deprecated, reason = "the same provider as in dq-tls")]
+            let builder = ClientConfig::builder();
+            Arc::new(builder.with_root_certificates(roots).with_no_client_auth())
         };
         let tls = ClientConnection::new(config, "127.0.0.1".try_into().expect("an address"));
         Box::new(StreamOwned::new(tls.expect("a connection"), socket))

@@ -74,6 +74,7 @@ impl Settings {
         }
         self.check_complete()?;
         // A provider that is already installed will do.
+        #[allow(deprecated, reason = "the same provider as in dq-tls")]
         let _ = rustls::crypto::ring::default_provider().install_default();
         let options = self.options()?;
         let error = match self.build(bucket, options.clone(), None) {

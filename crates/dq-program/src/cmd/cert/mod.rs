@@ -142,7 +142,7 @@ impl Cert {
 
 impl Authority {
     fn create(&self) -> Result<()> {
-        let (mut params, key) = (authority(), KeyPair::generate()?);
+        let (mut params, key) = (authority(), new_key()?);
         set_validity(&mut params, self.days)?;
         let files = Files::new(&self.out, "ca");
         files.write(&params.self_signed(&key)?.pem(), &key.serialize_pem())?;
@@ -173,7 +173,7 @@ impl Leaf {
         set_validity(&mut params, self.days)?;
 
         let ca = Files::new(&self.ca, "ca");
-        let key = KeyPair::generate()?;
+        let key = new_key()?;
         let certificate = params.signed_by(&key, &ca.issuer()?)?;
         let files = Files::new(&self.out, &self.name);
         files.write(&certificate.pem(), &key.serialize_pem())?;
@@ -209,9 +209,14 @@ fn authority() -> CertificateParams {
     params
 }
 
+/// Generates a key. rcgen's default curve depends on its version, and P-384 makes each handshake several times as costly.
+fn new_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+}
+
 /// Makes a certificate valid for this many days, starting yesterday to allow for clock skew.
 fn set_validity(params: &mut CertificateParams, days: i32) -> Result<()> {
-    let today = Timestamp::now().to_zoned(TimeZone::UTC).date();
+    let today = Timestamp::now().to_zoned_datetime(TimeZone::UTC).date();
     let midnight =
         |date: Date| date_time_ymd(date.year().into(), date.month() as u8, date.day() as u8);
     params.not_before = midnight(today.checked_sub(1.day())?);

@@ -45,6 +45,7 @@ fn ask_leader(files: &Files, server: &Server) -> io::Result<Frame> {
     let mut roots = RootCertStore::empty();
     roots.add(read(&files.ca)).expect("a CA");
     let key = PrivateKeyDer::from_pem_file(&files.key).expect("a key");
+    #[allow(deprecated, reason = "the same provider as in dq-tls")]
     let config = ClientConfig::builder().with_root_certificates(roots);
     let config = config.with_client_auth_cert(vec![read(&files.cert)], key);
     let name = "dq".try_into().expect("a name");
