@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use dq_blackbox::http::{ask, begin, get, parse, post, send, start, start_three, start_with};
+use dq_blackbox::metrics::metric;
 use dq_blackbox::program::Run;
 use dq_blackbox::servers::{Kind, Options, find_in_path, find_in_path_or_skip};
 use dq_blackbox::testutil::{self, Sql, TIMEOUT, add_voters, build_go, cluster, pool, wait_until};
@@ -128,14 +129,7 @@ fn content_type_is_optional_and_other_levels_are_weak() {
 #[test]
 fn changes_of_one_request_share_log_entries() {
     let (server, http) = start(1);
-    let commits = || {
-        let metrics = get(&http, "/metrics").body;
-        let line = metrics
-            .lines()
-            .find_map(|line| line.strip_prefix("dq_commit_index "));
-        line.and_then(|count| count.parse::<u64>().ok())
-            .expect("a number")
-    };
+    let commits = || metric(&http, "dq_commit_index");
     let create = r#"["CREATE TABLE t (a INTEGER PRIMARY KEY ON CONFLICT ROLLBACK, b UNIQUE)",
         "CREATE TABLE child (a REFERENCES t DEFERRABLE INITIALLY DEFERRED)"]"#;
     run(&http, "/db/execute", create);

@@ -18,6 +18,7 @@ pub mod faults;
 pub mod http;
 pub mod load;
 pub mod memory_group;
+pub mod metrics;
 pub mod point_in_time;
 mod ports;
 pub mod program;

@@ -6,6 +6,7 @@ use std::thread;
 use std::time::Duration;
 
 use dq_blackbox::http;
+use dq_blackbox::metrics::metric;
 use dq_blackbox::proxy::Proxy;
 use dq_blackbox::servers::{Options, Server};
 use dq_blackbox::testutil::{self, TIMEOUT, add_voters, cluster, wait_for};
@@ -42,9 +43,7 @@ impl Accepted {
 }
 
 fn term(http: &str) -> u64 {
-    let metrics = http::get(http, "/metrics").body;
-    let value = |line: &str| line.strip_prefix("dq_term ")?.parse().ok();
-    metrics.lines().find_map(value).expect("it has a term")
+    metric(http, "dq_term")
 }
 
 #[test]

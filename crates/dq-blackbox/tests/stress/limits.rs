@@ -183,9 +183,7 @@ pub(crate) fn metric(http: &str, name: &str) -> u64 {
     // The node may be collecting older values at this moment, and responds with them for 10 ms after that has ended.
     get(http, "/metrics");
     thread::sleep(Duration::from_millis(10));
-    let metrics = get(http, "/metrics").body;
-    let value = metrics.lines().find_map(|line| line.strip_prefix(name));
-    value.expect(name).trim().parse().expect("a number")
+    dq_blackbox::metrics::metric(http, name)
 }
 
 #[test]
@@ -195,9 +193,9 @@ fn pages_over_the_memory_limit_spill_to_disk() {
     pool.run("CREATE TABLE t (a)");
     // The log keeps a few replaced pages.
     pool.run("INSERT INTO t VALUES (zeroblob(1000 * 4092))");
-    assert_eq!(metric(&http, "dq_page_file_bytes "), 0);
+    assert_eq!(metric(&http, "dq_page_file_bytes"), 0);
     pool.run("INSERT INTO t VALUES (printf('%.*c', 25 * 4092, 'x'))");
-    assert!((1..=25 * 4096).contains(&metric(&http, "dq_page_file_bytes ")));
+    assert!((1..=25 * 4096).contains(&metric(&http, "dq_page_file_bytes")));
     let letters = "SELECT length(a) FROM t WHERE rowid = 2 AND trim(a, 'x') = ''";
     assert_eq!(pool.number(letters), 25 * 4092);
 }
@@ -208,7 +206,7 @@ fn log_entries_over_the_cache_limit_are_read_from_disk() {
     let (server, http) = with_http(&["--log-memory-kib", "1024"]);
     let pool = testutil::pool([&server], "app");
     pool.run("CREATE TABLE t (a)");
-    let held = || metric(&http, "dq_memory_bytes{part=\"log\"} ");
+    let held = || metric(&http, "dq_memory_bytes{part=\"log\"}");
     let write = || pool.run("INSERT INTO t VALUES (zeroblob(10 * 4092))");
     let before = held();
     write();
@@ -229,13 +227,13 @@ fn log_entries_over_the_cache_limit_are_read_from_disk() {
     testutil::retry(TIMEOUT, || testutil::cluster(&servers).transfer(Some(2)));
     let count = testutil::pool(&servers[1..], "app").number("SELECT count(*) FROM t");
     assert_eq!(count, rows as i64 + 3);
-    assert_eq!(metric(&http, "dq_snapshot_index "), 0);
+    assert_eq!(metric(&http, "dq_snapshot_index"), 0);
 }
 
 #[test]
 fn sqlite_memory_limit_closes_the_largest_client() {
     let (server, http) = with_http(&["--client-memory-mib", "8"]);
-    let held = || metric(&http, "dq_memory_bytes{part=\"sqlite\"} ");
+    let held = || metric(&http, "dq_memory_bytes{part=\"sqlite\"}");
     // Half a MiB of parameters.
     let statement = prepare(0, b"SELECT ?9999");
     let [mut small, mut large] = [(); 2].map(|()| Wire::open(&server).expect("opens"));

@@ -21,7 +21,7 @@ fn leader_stays_while_its_only_follower_catches_up() {
     wait_until_current(&servers[2]);
     servers[2].kill().expect("killed");
 
-    let log_bytes = || metric(&http[0], "dq_log_written_bytes_total ");
+    let log_bytes = || metric(&http[0], "dq_log_written_bytes_total");
     let (full_window, mut pages) = (log_bytes() + (8 << 20), 0);
     while log_bytes() < full_window {
         for _ in 0..10 {
@@ -31,15 +31,15 @@ fn leader_stays_while_its_only_follower_catches_up() {
     }
     assert!(pages >= 80_000, "{pages} pages in 8 MiB");
 
-    let term = metric(&http[0], "dq_term ");
+    let term = metric(&http[0], "dq_term");
     servers[2].start_again().expect("it starts");
     servers[1].kill().expect("killed");
     pool.run("UPDATE t SET n = 0");
     wait_until_current(&servers[2]);
-    assert_eq!(metric(&http[2], "dq_term "), term);
+    assert_eq!(metric(&http[2], "dq_term"), term);
     assert_eq!(
-        metric(&http[2], "dq_snapshots_total{what=\"installed\"} "),
+        metric(&http[2], "dq_snapshots_total{what=\"installed\"}"),
         0
     );
-    assert_eq!(metric(&http[0], "dq_page_deltas "), 1);
+    assert_eq!(metric(&http[0], "dq_page_deltas"), 1);
 }

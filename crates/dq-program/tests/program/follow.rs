@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::SystemTime;
 
 use dq_blackbox::directory::names;
-use dq_blackbox::http::get;
+use dq_blackbox::metrics::{metric, scrape};
 use dq_blackbox::point_in_time::Location;
 use dq_blackbox::point_in_time::follower::Follower;
 use dq_blackbox::point_in_time::restarts::check_restarts;
@@ -81,17 +81,6 @@ fn signal_stores_the_last_changes_and_the_next_process_continues() {
     assert_eq!(follower.stop(), Some(1));
 }
 
-/// Returns the value of the metric whose name and labels end with this text.
-fn metric(address: &str, end: &str) -> Option<u64> {
-    let body = get(address, "/metrics").body;
-    let mut samples = body.lines().filter_map(|line| line.split_once(' '));
-    samples
-        .find(|(name, _)| name.ends_with(end))?
-        .1
-        .parse()
-        .ok()
-}
-
 #[test]
 fn idle_cluster_is_only_asked_for_its_index_and_metrics_show_the_coverage() {
     let [http, metrics] = [(); 2].map(|()| free_address().expect("a port"));
@@ -108,7 +97,7 @@ fn idle_cluster_is_only_asked_for_its_index_and_metrics_show_the_coverage() {
         &["--metrics", &metrics],
     );
     follower.wait_for_log(" is in /");
-    let requests = |kind| metric(&http, &format!("requests_total{{type=\"{kind}\"}}")).expect(kind);
+    let requests = |kind| metric(&http, &format!("dq_requests_total{{type=\"{kind}\"}}"));
     let (pins, polls) = (requests("page_pin"), requests("leader"));
     wait_until(TIMEOUT, || requests("leader"), |count| *count > polls + 10);
     assert_eq!(requests("page_pin"), pins);
@@ -117,8 +106,10 @@ fn idle_cluster_is_only_asked_for_its_index_and_metrics_show_the_coverage() {
     let covered = covered
         .duration_since(SystemTime::UNIX_EPOCH)
         .expect("later");
-    let shown = || metric(&metrics, "dq_backup_restorable_timestamp_seconds");
-    wait_until(TIMEOUT, shown, |time| *time == Some(covered.as_secs()));
+    let shown = || scrape(&metrics).remove("dq_backup_restorable_timestamp_seconds");
+    wait_until(TIMEOUT, shown, |time| {
+        *time == Some(covered.as_secs() as f64)
+    });
 }
 
 #[test]

@@ -9,6 +9,7 @@ use dq_blackbox::http::{
     JSON, Response, ask, begin, crowd, get, parse, post, request, send, start, start_three,
     start_with, talk,
 };
+use dq_blackbox::metrics::metric;
 use dq_blackbox::proxy::Proxy;
 use dq_blackbox::servers::{Kind, Options, Server, free_address};
 use dq_blackbox::testutil::{self, Sql, TIMEOUT, add_voters, cluster, pool, retry, wait_until};
@@ -437,12 +438,6 @@ fn non_voters_find_the_leader() {
     }
 }
 
-fn metric(http: &str, name: &str) -> usize {
-    let all = get(http, "/metrics").body;
-    let value = |line: &str| line.strip_prefix(name)?.trim().parse().ok();
-    all.lines().find_map(value).expect(name)
-}
-
 #[test]
 fn hundreds_of_clients_keep_their_connections_and_take_turns() {
     if !crate::http_watch::allow_streams(600) {
@@ -472,7 +467,7 @@ fn hundreds_of_clients_keep_their_connections_and_take_turns() {
         pool([&server], "app").number("SELECT count(*) FROM t"),
         1000
     );
-    assert_eq!(metric(&http, "dq_connections_refused_total "), 0);
+    assert_eq!(metric(&http, "dq_connections_refused_total"), 0);
 }
 
 #[test]
@@ -514,7 +509,7 @@ fn connections_beyond_the_limit_are_counted_and_logged_once() {
     let _idle = crowd(&http, 220, "");
     wait_until(
         TIMEOUT,
-        || metric(&http, "dq_connections_refused_total "),
+        || metric(&http, "dq_connections_refused_total"),
         |count| *count >= 220 - 192,
     );
     assert_eq!(server.log().matches("limit of 192 connections").count(), 1);
@@ -529,7 +524,7 @@ fn connection_limit_spares_a_response_that_is_being_sent() {
     let _idle = crowd(&http, 220, "");
     wait_until(
         TIMEOUT,
-        || metric(&http, "dq_connections_refused_total "),
+        || metric(&http, "dq_connections_refused_total"),
         |count| *count > 0,
     );
     let body = parse(&talk(&mut reader, b"")).body;
@@ -552,13 +547,13 @@ fn sessions_are_kept_for_many_databases_up_to_a_limit() {
     visit(40);
     wait_until(
         TIMEOUT,
-        || metric(&http, "dq_connections "),
+        || metric(&http, "dq_connections"),
         |open| *open >= 40,
     );
     visit(300);
     wait_until(
         TIMEOUT,
-        || metric(&http, "dq_connections "),
+        || metric(&http, "dq_connections"),
         |open| (180..220).contains(open),
     );
 }

@@ -9,6 +9,7 @@ use dq_blackbox::http::{
     Response, ask, begin, get, post, request, send, start, start_three, start_with,
 };
 use dq_blackbox::load::process::Usage;
+use dq_blackbox::metrics::metric;
 use dq_blackbox::servers::{Options, free_address};
 use dq_blackbox::testutil::{self, TIMEOUT};
 use dq_blackbox::{assert_contains, needs};
@@ -213,12 +214,6 @@ fn open_many(http: &str, count: usize, values: &str) -> Vec<Events> {
         events.expect(&rows(0, "n", values));
     }
     all
-}
-
-fn metric(http: &str, name: &str) -> u64 {
-    let text = get(http, "/metrics").body;
-    let value = |line: &str| line.strip_prefix(name)?.trim().parse().ok();
-    text.lines().find_map(value).expect("the metric")
 }
 
 const TWO_TABLES: &str = "CREATE TABLE a (n INTEGER); INSERT INTO a VALUES (1); CREATE TABLE b (m INTEGER); INSERT INTO b VALUES (1)";

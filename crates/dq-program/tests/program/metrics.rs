@@ -1,11 +1,11 @@
 //! Metrics over HTTP: valid text, correct numbers, and misbehaving clients that harm no others.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io::Read;
 use std::net::TcpStream;
 
-use dq_blackbox::assert_contains;
-use dq_blackbox::http::{Response, crowd, get, parse, post, send};
+use dq_blackbox::http::{crowd, get, parse, post, send};
+use dq_blackbox::metrics::{Samples, scrape};
 use dq_blackbox::servers::{Kind, Options, Server, free_address};
 use dq_blackbox::testutil::{self, Sql, TIMEOUT, add_voters, cluster, pool, retry, wait_until};
 use dq_client::Pool;
@@ -17,54 +17,8 @@ fn start(id: u64) -> (Server, String) {
     (testutil::start(Kind::Dq, options), metrics)
 }
 
-/// Returns all samples by name and labels. Malformed text fails the test.
-fn scrape(address: &str) -> BTreeMap<String, f64> {
-    let Response { status, head, body } = get(address, "/metrics");
-    assert_eq!(status, 200, "{head}");
-    assert_contains!(head, "text/plain; version=0.0.4");
-    let (mut families, mut samples) = (BTreeMap::new(), BTreeMap::new());
-    let mut family = String::new();
-    for line in body.lines() {
-        let words: Vec<&str> = line.splitn(4, ' ').collect();
-        match words[..] {
-            ["#", "HELP", name, help] => {
-                assert!(!help.is_empty() && !families.contains_key(name), "{line}");
-                family = name.to_owned();
-            }
-            ["#", "TYPE", name, kind] => {
-                assert_eq!(name, family, "right behind its help");
-                assert!(["gauge", "counter", "histogram"].contains(&kind), "{line}");
-                families.insert(family.clone(), kind.to_owned());
-            }
-            _ => {
-                let (key, value) = line.rsplit_once(' ').expect("a name and a value");
-                let value: f64 = value.parse().expect("a number");
-                let name = key.split('{').next().expect("a name");
-                let labels = &key[name.len()..];
-                assert!(labels.is_empty() || labels.starts_with('{') && labels.ends_with('}'));
-                let of = match families[&family].as_str() {
-                    "histogram" => ["_bucket", "_sum", "_count"]
-                        .iter()
-                        .find_map(|part| name.strip_suffix(part))
-                        .expect("part of a histogram"),
-                    _ => name,
-                };
-                assert_eq!(of, family, "below its own head");
-                assert!(
-                    samples.insert(key.to_owned(), value).is_none(),
-                    "twice: {line}"
-                );
-            }
-        }
-    }
-    for (name, kind) in &families {
-        assert_eq!(kind == "counter", name.ends_with("_total"), "{name}");
-    }
-    samples
-}
-
 /// Scrapes until `holds` is true.
-fn wait(address: &str, what: &str, holds: impl Fn(&BTreeMap<String, f64>) -> bool) {
+fn wait(address: &str, what: &str, holds: impl Fn(&Samples) -> bool) {
     retry(TIMEOUT, || {
         let samples = scrape(address);
         holds(&samples).then_some(()).ok_or((what, samples))
@@ -88,7 +42,7 @@ fn metrics_track_node_activity() {
     let twice = pool.execute("INSERT INTO t VALUES (1)", ());
     assert!(twice.is_err());
     assert_eq!(pool.rows::<i64>("SELECT a FROM t").len(), 3);
-    let asked = |samples: &BTreeMap<String, f64>| samples["dq_requests_total{type=\"query_sql\"}"];
+    let asked = |samples: &Samples| samples["dq_requests_total{type=\"query_sql\"}"];
     wait(&metrics, "counted", |samples| {
         asked(samples) > asked(&before)
     });

@@ -3,11 +3,13 @@
 #![allow(dead_code, reason = "each test file uses its part")]
 #![allow(unreachable_pub, reason = "a module of tests")]
 
+pub mod voters;
+
 use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
-use dq_client::{Cluster, Config, MemStore, Pool, Role};
+use dq_client::{MemStore, Pool};
 use dq_server::{Node, NodeBuilder, ReadMode};
 use tempfile::TempDir;
 
@@ -86,23 +88,12 @@ pub fn leader(nodes: &[Node]) -> Option<usize> {
 }
 
 /// Starts three voters, and returns them with a pool of connections to their leader.
-pub fn three(mode: ReadMode) -> (Vec<Node>, Vec<TempDir>, Pool) {
-    let (mut nodes, mut dirs) = (Vec::new(), Vec::new());
-    for id in 1..=3 {
-        let (builder, dir) = builder(id);
-        let builder = builder
-            .bootstrap(id == 1)
-            .network_latency(Duration::from_millis(20))
-            .read_mode(mode);
-        nodes.push(builder.start().expect("it starts"));
-        dirs.push(dir);
-    }
-    let store = || MemStore::new(nodes.iter().map(Node::address).collect::<Vec<_>>());
-    let cluster = Cluster::new(Config::default(), store());
-    for node in &nodes[1..] {
-        let added = cluster.add(node.id(), node.address(), Role::Voter);
-        added.expect("it is added");
-    }
-    let pool = Pool::connect(store(), "d").expect("the settings are fine");
-    (nodes, dirs, pool)
+pub fn three(mode: ReadMode) -> (Vec<Node>, TempDir, Pool) {
+    let dir = tempfile::tempdir().expect("a directory");
+    let nodes = voters::start(dir.path(), 3, |_, node| {
+        node.address(address()).read_mode(mode).start()
+    });
+    let store = MemStore::new(nodes.iter().map(Node::address));
+    let pool = Pool::connect(store, "d").expect("the settings are fine");
+    (nodes, dir, pool)
 }

@@ -7,7 +7,7 @@ use dq_blackbox::testutil::wait_for;
 use dq_client::ErrorKind;
 use dq_server::{Node, ReadMode, RoleTargets};
 
-use crate::common::{TIMEOUT, alone_with, builder, execute, three};
+use crate::common::{TIMEOUT, alone_with, builder, execute, three, voters};
 
 const READ: &str = "SELECT n FROM counter";
 
@@ -21,7 +21,7 @@ fn read(node: &Node) -> dq_client::Result<i64> {
 
 #[test]
 fn catching_up_shows_every_acknowledged_write_or_fails() {
-    let (mut nodes, _dirs, pool) = three(ReadMode::Quorum);
+    let (mut nodes, _dir, pool) = three(ReadMode::Quorum);
     execute(&pool, "CREATE TABLE counter AS SELECT 0 AS n");
     for (n, node) in (1..=30).zip(nodes.iter().cycle()) {
         execute(&pool, "UPDATE counter SET n = n + 1");
@@ -44,12 +44,12 @@ fn catching_up_needs_a_read_mode_that_confirms_the_leader() {
 
 #[test]
 fn restart_takes_no_read_back_in_time_unless_there_is_no_leader() {
-    let (mut nodes, dirs, pool) = three(ReadMode::Quorum);
+    let (mut nodes, dir, pool) = three(ReadMode::Quorum);
     execute(&pool, "CREATE TABLE counter AS SELECT 7 AS n");
     let restart = |node: Node| {
-        let builder = Node::builder(dirs[2].path()).id(3).address(node.address());
+        let address = node.address().to_owned();
         drop(node);
-        builder.start().unwrap()
+        voters::restart(dir.path(), 3, &address)
     };
     nodes[2].catch_up(TIMEOUT).unwrap();
     let node = restart(nodes.remove(2));

@@ -13,7 +13,7 @@ const READ: &str = "SELECT n FROM counter";
 /// Checks that each node's reader sees each number as soon as its write is acknowledged, while leaders transfer
 /// leadership and stop.
 fn acknowledged_writes_are_seen_everywhere(mode: ReadMode) {
-    let (mut nodes, _dirs, pool) = three(mode);
+    let (mut nodes, _dir, pool) = three(mode);
     execute(&pool, "CREATE TABLE counter (n INTEGER)");
     execute(&pool, "INSERT INTO counter VALUES (0)");
     let mut acknowledged = 0;
@@ -58,7 +58,7 @@ fn acknowledged_writes_are_seen_on_every_node_with_leases() {
 
 #[test]
 fn reads_without_quorum_must_allow_stale_data() {
-    let (mut nodes, _dirs, pool) = three(ReadMode::Quorum);
+    let (mut nodes, _dir, pool) = three(ReadMode::Quorum);
     execute(&pool, "CREATE TABLE counter (n INTEGER)");
     execute(&pool, "INSERT INTO counter VALUES (7)");
     let last = nodes.pop().expect("there are three");

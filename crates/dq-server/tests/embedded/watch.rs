@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use dq_client::ErrorKind;
 use dq_server::{Node, ReadMode, Watch};
 
-use crate::common::{self, TIMEOUT, alone, execute, leader, three};
+use crate::common::{self, TIMEOUT, alone, execute, leader, three, voters};
 
 const TOTAL: &str = "SELECT ifnull(sum(n), 0) FROM counter";
 
@@ -29,7 +29,7 @@ fn runs(node: &Node) -> u64 {
 
 #[test]
 fn watch_follows_writes_across_leader_changes() {
-    let (mut nodes, _dirs, pool) = three(ReadMode::Quorum);
+    let (mut nodes, _dir, pool) = three(ReadMode::Quorum);
     execute(&pool, "CREATE TABLE counter (n INTEGER)");
     execute(&pool, "INSERT INTO counter VALUES (0)");
     let sql = "SELECT n FROM counter WHERE n >= ?";
@@ -121,7 +121,7 @@ fn watch_ignores_changes_to_other_pages() {
 
 #[test]
 fn watch_reports_lost_quorum() {
-    let (mut nodes, dirs, pool) = three(ReadMode::Quorum);
+    let (mut nodes, dir, pool) = three(ReadMode::Quorum);
     execute(&pool, "CREATE TABLE counter (n INTEGER)");
     execute(&pool, "INSERT INTO counter VALUES (7)");
     let last = nodes.pop().expect("there are three");
@@ -141,11 +141,8 @@ fn watch_reports_lost_quorum() {
     assert!(local.wait::<i64>(MOMENT).expect("it never asks").is_none());
 
     // The rows are the same, but confirmed again.
-    let restart = |(index, address): (usize, &String)| {
-        let builder = Node::builder(dirs[index].path()).id(index as u64 + 1);
-        builder.address(address).start().expect("it starts")
-    };
-    let _others: Vec<Node> = others.iter().enumerate().map(restart).collect();
+    let restart = |(id, address): (u64, &String)| voters::restart(dir.path(), id, address);
+    let _others: Vec<Node> = (1..).zip(&others).map(restart).collect();
     let began = Instant::now();
     let rows = loop {
         match watch.wait::<i64>(TIMEOUT) {

@@ -1,13 +1,13 @@
 //! Clusters in this process, each node with a VFS of its own.
 
-use std::time::Duration;
-
+use dq_blackbox::metrics;
 use dq_blackbox::servers::free_address;
 pub(crate) use dq_blackbox::testutil::TIMEOUT;
-use dq_client::{Config, MemStore, Role};
 use dq_server::{Node, NodeBuilder};
 use rusqlite::Connection;
 use tempfile::TempDir;
+
+use crate::voters;
 
 pub(crate) const GROUP_COMMIT: &str = "&dq_group_commit=1";
 
@@ -27,20 +27,11 @@ impl Cluster {
         settings: impl Fn(u64, NodeBuilder) -> NodeBuilder,
     ) -> Cluster {
         let dir = tempfile::tempdir().unwrap();
-        let mut nodes: Vec<Node> = Vec::new();
-        for id in 1..=size {
-            let node = Node::builder(dir.path().join(id.to_string())).id(id);
-            // A busy machine must not cause elections.
-            let node = node.network_latency(Duration::from_millis(300));
-            let node = node.address(free_address().unwrap()).bootstrap(id == 1);
-            let node = settings(id, node).start().unwrap();
-            if let Some(first) = nodes.first() {
-                let store = MemStore::new([first.address()]);
-                let cluster = dq_client::Cluster::new(Config::new(), store);
-                cluster.add(id, node.address(), Role::Voter).unwrap();
-            }
-            dq_sqlite::register_as(&node, &vfs(&node)).unwrap();
-            nodes.push(node);
+        let nodes = voters::start(dir.path(), size, |id, node| {
+            settings(id, node.address(free_address().unwrap())).start()
+        });
+        for node in &nodes {
+            dq_sqlite::register_as(node, &vfs(node)).unwrap();
         }
         Cluster {
             nodes: nodes.into_iter().map(Some).collect(),
@@ -58,10 +49,9 @@ impl Cluster {
 
     /// Returns how many requests of this type the first node has received.
     pub(crate) fn requests(&self, kind: &str) -> u64 {
-        let metrics = self.node(0).metrics().unwrap().to_string();
-        let name = format!(r#"dq_requests_total{{type="{kind}"}} "#);
-        let count = metrics.lines().find_map(|line| line.strip_prefix(&name));
-        count.map_or(0, |count| count.parse().unwrap())
+        let samples = metrics::parse(&self.node(0).metrics().unwrap().to_string());
+        let name = format!(r#"dq_requests_total{{type="{kind}"}}"#);
+        samples.get(&name).map_or(0, |count| *count as u64)
     }
 
     pub(crate) fn open(&self, node: usize, database: &str) -> Connection {

@@ -16,6 +16,8 @@ mod rollback;
 mod round_trips;
 mod schedules;
 mod shared_cache;
+#[path = "../../../dq-server/tests/common/voters.rs"]
+mod voters;
 mod waiting;
 
 use std::sync::Arc;

@@ -8,6 +8,8 @@ mod example;
 mod migrators;
 mod nodes;
 mod scenarios;
+#[path = "../../../../crates/dq-server/tests/common/voters.rs"]
+mod voters;
 mod with_diesel;
 mod with_sqlx;
 

@@ -4,12 +4,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use dq_server::Node;
 use dq_server::dq_client::{Cluster, Config, MemStore, Role};
-use dq_server::{BindAddr, BoundSocket, Node};
 use dq_sqlite::Options;
 use tempfile::TempDir;
 
 use crate::bank::Bank;
+use crate::voters;
 
 /// A generous timeout for things that normally take seconds.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
@@ -53,22 +54,10 @@ impl Nodes {
 
     pub(crate) fn without_vfs() -> Nodes {
         let dir = tempfile::tempdir().expect("a directory");
-        let any_port = BindAddr::parse("127.0.0.1:0").expect("an address");
-        let sockets = [(); 3].map(|()| BoundSocket::bind(&any_port).expect("a free port"));
-        let addresses = sockets
-            .each_ref()
-            .map(|socket| socket.local_addr().to_string());
-        let start = |(socket, address): (BoundSocket, &String)| {
-            Node::builder(dir.path().join(address))
-                .address(address)
-                .peers(&addresses)
-                // Long timeouts, so that an overloaded machine causes no election.
-                .network_latency(Duration::from_millis(500))
-                .start_on(socket)
-                .expect("the node starts")
-        };
-        let nodes: Vec<Node> = sockets.into_iter().zip(&addresses).map(start).collect();
-        wait_for_voters(&addresses);
+        let nodes = voters::start(dir.path(), 3, |_, node| {
+            let (socket, address) = voters::bind();
+            node.address(address).start_on(socket)
+        });
         Nodes { nodes, _dir: dir }
     }
 

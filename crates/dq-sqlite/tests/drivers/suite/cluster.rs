@@ -5,12 +5,11 @@ use std::io;
 use std::process::Command;
 use std::sync::Arc;
 
-use dq_server::dq_client::{self, Config, MemStore, Role};
-use dq_server::{BindAddr, BoundSocket, Node};
+use dq_server::Node;
 use tempfile::TempDir;
 
 use super::network::{Dialer, Network};
-use super::{TIMEOUT, retry};
+use super::{TIMEOUT, retry, voters};
 
 pub(super) struct Cluster {
     pub(super) nodes: Vec<Node>,
@@ -25,23 +24,13 @@ impl Cluster {
 
     fn start_in(dir: TempDir, size: u64) -> Cluster {
         let network = Arc::<Network>::default();
-        let start = |id: u64| {
-            let socket = BoundSocket::bind(&BindAddr::parse("127.0.0.1:0").unwrap()).unwrap();
-            let (network, address) = (network.clone(), socket.local_addr().to_string());
-            Node::builder(dir.path().join(id.to_string()))
-                .id(id)
-                .bootstrap(id == 1)
-                .roles(None)
+        let nodes = voters::start_with_default_timeouts(dir.path(), size, |_, node| {
+            let (network, (socket, address)) = (network.clone(), voters::bind());
+            node.roles(None)
                 .address(&address)
                 .dialer(Dialer { network, address })
                 .start_on(socket)
-                .unwrap()
-        };
-        let nodes: Vec<Node> = (1..=size).map(start).collect();
-        let members = dq_client::Cluster::new(Config::new(), MemStore::new([nodes[0].address()]));
-        for node in &nodes[1..] {
-            members.add(node.id(), node.address(), Role::Voter).unwrap();
-        }
+        });
         Cluster {
             nodes,
             network,

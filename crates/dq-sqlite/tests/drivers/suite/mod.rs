@@ -4,6 +4,8 @@ mod cluster;
 mod network;
 pub(crate) mod scenarios;
 mod service;
+#[path = "../../../../dq-server/tests/common/voters.rs"]
+mod voters;
 mod with_rusqlite;
 
 use std::time::{Duration, Instant};

@@ -2,6 +2,7 @@
 
 use std::io::ErrorKind;
 
+use dq_blackbox::metrics::metric;
 use dq_blackbox::rng::Rng;
 use dq_blackbox::servers::free_address;
 use dq_blackbox::small_disk::{SmallDisk, fill};
@@ -111,7 +112,7 @@ fn full_cluster_makes_barriers_wait() {
     });
     holder.send("");
     wait_for(TIMEOUT, "a batch is refused", || {
-        metric(&metrics, "dq_volume_retries_total") > 1.0
+        metric(&metrics, "dq_volume_retries_total") > 1
     });
     assert_eq!(shell(machine.top(), "cat old"), "text\n");
     assert!(!holder.lines.try_iter().any(|it| it == "acknowledged"));

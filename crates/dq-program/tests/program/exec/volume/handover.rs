@@ -1,5 +1,6 @@
 //! A holder that cannot do its job hands over. The leases are too long to expire.
 
+use dq_blackbox::metrics::metric;
 use dq_blackbox::servers::free_address;
 use dq_mount::local::path_of;
 
@@ -81,7 +82,7 @@ fn holder_counts_its_standbys() {
     let _holder = first.hold(&[LONG_LEASE, "--metrics", &metrics]);
     let standby = second.stand_by(&[LONG_LEASE]);
     let count = || metric(&metrics, "dq_volume_standbys");
-    wait_for(TIMEOUT, "it is counted", || count() == 1.0);
+    wait_for(TIMEOUT, "it is counted", || count() == 1);
     standby.signal(Signal::SIGTERM);
-    wait_for(TIMEOUT, "it is gone", || count() == 0.0);
+    wait_for(TIMEOUT, "it is gone", || count() == 0);
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use dq_blackbox::metrics::metric;
 use dq_blackbox::servers::free_address;
 use serde_json::{Value, json};
 
@@ -155,7 +156,9 @@ fn idle_volume_writes_nothing_and_standby_is_warm() {
     shell(first.top(), "head -c 3MB /dev/urandom >file");
     let fetched = || metric(&metrics, "dq_volume_fetched_bytes_total");
     // Up to 1 MiB may be among the recent changes, which are only read at the takeover.
-    wait_for(TIMEOUT, "the standby has the file", || fetched() > 1.8e6);
+    wait_for(TIMEOUT, "the standby has the file", || {
+        fetched() > 1_800_000
+    });
 
     let stored = |name: &str| {
         let file = first.root.path().join(name);
@@ -176,11 +179,11 @@ fn idle_volume_writes_nothing_and_standby_is_warm() {
     assert_eq!(stored("after.db"), before);
 
     let before = fetched();
-    assert_eq!(metric(&metrics, "dq_volume_active"), 0.0);
+    assert_eq!(metric(&metrics, "dq_volume_active"), 0);
     holder.finish();
     let _holder = standby.active();
-    assert_eq!(metric(&metrics, "dq_volume_active"), 1.0);
-    assert!(fetched() - before < 1.3e6);
+    assert_eq!(metric(&metrics, "dq_volume_active"), 1);
+    assert!(fetched() - before < 1_300_000);
 }
 
 #[test]
@@ -198,9 +201,9 @@ fn outage_delays_barriers_but_not_reads() {
     server.kill().expect("killed");
     holder.send("");
     wait_for(TIMEOUT, "the close waits", || {
-        metric(&metrics, "dq_volume_waiting_calls") > 0.0
+        metric(&metrics, "dq_volume_waiting_calls") > 0
     });
-    assert!(metric(&metrics, "dq_volume_queued_bytes") > 0.0);
+    assert!(metric(&metrics, "dq_volume_queued_bytes") > 0);
     assert_eq!(shell(machine.top(), "cat old"), "text\n");
     assert!(!holder.lines.try_iter().any(|it| it == "acknowledged"));
     testutil::lead_again(&mut server);

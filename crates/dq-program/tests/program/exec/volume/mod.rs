@@ -173,11 +173,3 @@ fn digest(content: impl Hash) -> u64 {
     content.hash(&mut hasher);
     hasher.finish()
 }
-
-/// Returns a metric of the instance with this `--metrics`.
-#[track_caller]
-fn metric(address: &str, name: &str) -> f64 {
-    let page = dq_blackbox::http::get(address, "/metrics").body;
-    let value = |line: &str| line.strip_prefix(name)?.rsplit(' ').next()?.parse().ok();
-    page.lines().find_map(value).expect(name)
-}
