@@ -22,6 +22,8 @@ pub const CHANGE_COUNTER: usize = 24;
 pub const PAGE_COUNT: usize = 28;
 /// The offset of the schema cookie.
 pub const SCHEMA_COOKIE: usize = 40;
+/// The offset of the schema format number.
+pub const SCHEMA_FORMAT: usize = 44;
 /// The offset of the text encoding.
 pub const ENCODING: usize = 56;
 /// The offset of the change counter for which the page count is valid.

@@ -6,8 +6,8 @@ use std::ffi::{c_char, c_int, c_void};
 use libsqlite3_sys as sqlite;
 
 use super::stmt::string;
-use crate::PAGE_SIZE;
 use crate::connection::shared::Shared;
+use crate::{PAGE_SIZE, Version};
 
 /// PRAGMAs that are always refused.
 const REFUSED: [&[u8]; 4] = [
@@ -148,7 +148,7 @@ fn is_ignored(pragma: &[u8], argument: Option<&[u8]>) -> bool {
 fn sets_encoding_too_late(shared: &Shared, pragma: &[u8], argument: Option<&[u8]>) -> bool {
     pragma.eq_ignore_ascii_case(b"encoding")
         && argument.is_some()
-        && (shared.connection.borrow().main()).is_some_and(|version| version.encoding() != 0)
+        && (shared.connection.borrow().main()).is_some_and(Version::is_encoding_fixed)
 }
 
 /// Converts a `cache_size` argument to bytes. Positive values are pages and negative values are KiB.

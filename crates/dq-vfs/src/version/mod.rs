@@ -21,7 +21,9 @@ pub(crate) mod read_set;
 use std::fmt;
 use std::ops::Range;
 
-use dq_wire::sqlite_header::{self, ENCODING, FORMAT, PAGE_COUNT, PREFIX, SCHEMA_COOKIE};
+use dq_wire::sqlite_header::{
+    self, ENCODING, FORMAT, PAGE_COUNT, PREFIX, SCHEMA_COOKIE, SCHEMA_FORMAT,
+};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::connection::internal_number;
@@ -215,6 +217,13 @@ impl Version {
     /// Returns the text encoding in the header. It is 0 until the first table is created, and outlasts the last one.
     pub fn encoding(&self) -> u32 {
         self.page(PageNo(1)).map_or(0, |page| page.be32(ENCODING))
+    }
+
+    /// Returns whether a new table leaves the header's encoding as it is. SQLite writes that field only together with the
+    /// schema format, which is 0 in a new database, and after a VACUUM without tables.
+    pub(crate) fn is_encoding_fixed(&self) -> bool {
+        self.page(PageNo(1))
+            .is_some_and(|page| page.be32(SCHEMA_FORMAT) != 0)
     }
 
     /// Returns the size of the database in pages.
@@ -422,7 +431,7 @@ fn empty_page_one() -> [u8; PAGE_SIZE] {
 /// is replaced entirely.
 pub(crate) fn deleted_page_one(old: &Page) -> Page {
     let mut bytes = empty_page_one();
-    let (schema_format, encoding) = (old.be32(44), old.be32(ENCODING));
+    let (schema_format, encoding) = (old.be32(SCHEMA_FORMAT), old.be32(ENCODING));
     if old.bytes()[..24] == *PREFIX && schema_format <= 4 && encoding <= 3 {
         bytes[..100].copy_from_slice(&old.bytes()[..100]);
     }

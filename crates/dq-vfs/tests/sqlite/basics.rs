@@ -246,3 +246,12 @@ fn emptied_database_keeps_its_encoding() {
         }
     }
 }
+
+#[test]
+fn vacuum_lets_an_emptied_database_change_its_encoding() {
+    let (mut node, _) = Node::with("CREATE TABLE old (a); DROP TABLE old; VACUUM");
+    let fill = "PRAGMA encoding = 'UTF-16le'; CREATE TABLE t AS SELECT 'a' a";
+    node.must(&mut node.open(), fill);
+    let stored = node.must(&mut node.open(), "SELECT hex(a) FROM t");
+    assert_eq!(stored, [[Value::from("6100")]]);
+}
