@@ -2,6 +2,7 @@ version: 2
 
 updates:
   - package-ecosystem: cargo
+    # The weekly workflow tries the newest drivers for compat-tests/rust-drivers.
     directories: [/, /examples/sqlx-notes]
     schedule:
       interval: monthly
