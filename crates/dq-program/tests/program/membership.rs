@@ -469,6 +469,8 @@ fn survives_test_cluster_at(vacated: &str, healthy: &mut [Machine], staging: &[M
         let mut logs = healthy.iter().map(Machine::log);
         logs.any(|log| log.contains("was recovered from this one"))
     });
+    // Only a member that has had a leader logs its loss.
+    assert_eq!(count(healthy), 1);
     for node in 0..2 {
         let other = &healthy[1 - node];
         let (other_address, logged) = (other.address.clone(), other.log().len());

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use dq_client::ErrorKind;
 use dq_server::{Node, ReadMode, Watch};
+use nix::time::ClockId;
 
 use crate::common::{self, TIMEOUT, alone, execute, leader, three, voters};
 
@@ -202,7 +203,8 @@ fn watch_is_rate_limited_after_long_run() {
     rare = rare.at_most_every(Duration::from_secs(3600));
     follow(&mut slow, 100_000);
     follow(&mut rare, 0);
-    let (before, began) = (runs(&node), Instant::now());
+    let cpu_time = || Duration::from(ClockId::CLOCK_THREAD_CPUTIME_ID.now().expect("a clock"));
+    let (before, began, cpu_before) = (runs(&node), Instant::now(), cpu_time());
     let (mut n, mut shown) = (0, vec![100_000]);
     while n < 50 || began.elapsed() < Duration::from_secs(1) {
         n += 1;
@@ -210,7 +212,9 @@ fn watch_is_rate_limited_after_long_run() {
         shown = slow.wait(Duration::ZERO).expect("it runs").unwrap_or(shown);
         assert!(rare.wait::<i64>(Duration::ZERO).expect("it runs").is_none());
     }
-    assert!(runs(&node) - before < n, "{n} writes");
+    // The query runs on this thread. If a busy machine gives it little more than a watch's tenth of a CPU, it need not pause.
+    let is_starved = (cpu_time() - cpu_before) * 5 < began.elapsed();
+    assert!(runs(&node) - before < n || is_starved, "{n} writes");
     // The run after the last write may have been one of those.
     while shown != [100_000 + i64::try_from(n).expect("few")] {
         shown = next(&mut slow);

@@ -490,7 +490,7 @@ impl EventLoop {
         self.parts.node.interrupt_all();
         // Send new clients to another node right away. An abstract socket is handed back to the host application.
         let kept = self.parts.listener.close_tcp();
-        socket::close_lingering(self.parts.poll, self.sockets);
+        socket::close_lingering(self.parts.poll, self.sockets, socket::LINGER_MS);
         if let Some(handshakes) = &mut self.parts.handshakes {
             handshakes.stop();
         }

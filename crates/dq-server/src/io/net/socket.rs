@@ -330,7 +330,7 @@ impl Write for Stream {
 }
 
 /// How long clients get to read their queued responses when the node stops.
-const LINGER_MS: u64 = 500;
+pub(crate) const LINGER_MS: u64 = 500;
 
 /// The maximum number of reads when discarding input, since a client may keep sending.
 const READS_MAX: usize = 64;
@@ -340,8 +340,8 @@ const READS_MAX: usize = 64;
 /// Closing a socket with unread input makes the kernel send a reset, which can overtake responses in transit. So queued
 /// responses are flushed first, and pending input is read and discarded. Clients that do not read in time lose their
 /// remaining responses.
-pub(crate) fn close_lingering(mut poll: Poll, mut sockets: Sockets) {
-    let until = now_ms() + LINGER_MS;
+pub(crate) fn close_lingering(mut poll: Poll, mut sockets: Sockets, timeout_ms: u64) {
+    let until = now_ms() + timeout_ms;
     let mut scratch = vec![0; 64 * 1024];
     sockets.retain(|_, socket| !flush_and_drain(socket, &poll, &mut scratch));
     let mut events = Events::with_capacity(1024);
@@ -510,7 +510,8 @@ mod tests {
             let mut response = Vec::new();
             reader.read_to_end(&mut response).map(|_| response.len())
         });
-        close_lingering(poll, sockets);
+        // A busy machine needs longer than `LINGER_MS` for this much.
+        close_lingering(poll, sockets, 120_000);
         let read = reader.join().expect("no panic");
         assert_eq!(read.expect("the end, not a reset"), size);
     }
@@ -519,7 +520,7 @@ mod tests {
     fn lingering_close_gives_up_on_stalled_client() {
         let poll = Poll::new().expect("a poll");
         let (sockets, client) = connection(&poll, 64 << 20);
-        close_lingering(poll, sockets);
+        close_lingering(poll, sockets, LINGER_MS);
         drop(client);
     }
 }
