@@ -464,13 +464,13 @@ fn test_cluster_from_a_cold_copy_does_not_speak_for_its_original() {
 
 /// Adds a node to `staging` at the address of a stopped member, and restarts the two `healthy` members in turn.
 fn survives_test_cluster_at(vacated: &str, healthy: &mut [Machine], staging: &[Machine]) {
+    // Both must be running by now: a member refuses to start if the test cluster is all that it finds.
+    assert_eq!(count(healthy), 1);
     let _added = join_at(vacated, staging);
     wait_for(TIMEOUT, "the cluster meets the test cluster", || {
         let mut logs = healthy.iter().map(Machine::log);
         logs.any(|log| log.contains("was recovered from this one"))
     });
-    // Only a member that has had a leader logs its loss.
-    assert_eq!(count(healthy), 1);
     for node in 0..2 {
         let other = &healthy[1 - node];
         let (other_address, logged) = (other.address.clone(), other.log().len());
