@@ -59,7 +59,7 @@ pub use rustls::{
 };
 pub use session::Session;
 
-/// Returns the cryptography that rustls uses. That is ring's, which builds much faster than AWS-LC.
+/// Returns the cryptography that rustls uses.
 #[allow(
     deprecated,
     reason = "it has no post-quantum key exchange, as docs/SECURITY.md says"
