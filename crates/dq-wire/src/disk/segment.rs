@@ -139,7 +139,10 @@ impl<'a> Batches<'a> {
 
     /// Returns true if only zeros follow the batches read so far: the rest was never written.
     pub fn rest_is_zero(&self) -> bool {
-        self.segment[self.offset..].iter().all(|&byte| byte == 0)
+        // Open segments have megabytes of zeros, and slices compare much faster than single bytes.
+        const ZEROS: &[u8] = &[0; 4096];
+        let mut blocks = self.segment[self.offset..].chunks(ZEROS.len());
+        blocks.all(|block| ZEROS.starts_with(block))
     }
 }
 
@@ -261,6 +264,16 @@ mod tests {
         assert_eq!(batches.by_ref().filter(Result::is_ok).count(), 2);
         assert_eq!(batches.offset(), used);
         assert!(!batches.rest_is_zero());
+    }
+
+    #[test]
+    fn one_byte_is_found_anywhere_among_zeros() {
+        let (mut segment, offset) = (vec![0; 10_000], 8);
+        for at in 0..segment.len() {
+            segment[at] = 1;
+            assert_eq!(Batches::at(&segment, offset).rest_is_zero(), at < offset);
+            segment[at] = 0;
+        }
     }
 
     #[test]
