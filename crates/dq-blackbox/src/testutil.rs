@@ -106,16 +106,18 @@ macro_rules! on_both {
 /// Retries `attempt` until it succeeds, for at most `limit`.
 #[track_caller]
 pub fn retry<T, E: Debug>(limit: Duration, mut attempt: impl FnMut() -> Result<T, E>) -> T {
-    let deadline = Instant::now() + limit;
+    let began = Instant::now();
     loop {
         match attempt() {
             Ok(value) => return value,
             Err(error) => assert!(
-                Instant::now() < deadline,
+                began.elapsed() < limit,
                 "the deadline of {limit:?} expired: {error:?}"
             ),
         }
-        thread::sleep(Duration::from_millis(10));
+        // An attempt may start a process or connect to every node, so steady polling would take the CPUs from the other tests.
+        let pause = began.elapsed() / 4;
+        thread::sleep(pause.clamp(Duration::from_millis(10), Duration::from_millis(200)));
     }
 }
 

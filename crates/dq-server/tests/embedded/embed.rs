@@ -1,16 +1,22 @@
 //! Tests of an embedded node: starting, using and stopping it through the library.
 
+use std::ffi::{c_char, c_int, c_void};
 use std::fs::OpenOptions;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
+use dq_blackbox::testutil::{StopOnDrop, TIMEOUT, wait_for};
 use dq_client::{Cluster, Config, MemStore, Role, TxMode};
-use dq_server::{BindAddr, Dial, Node, PlainDialer, StartError};
+use dq_server::{BindAddr, Dial, Extension, Node, PlainDialer, StartError};
 use dq_wire::header::request_type;
+use rusqlite::auto_extension::init_auto_extension;
+use rusqlite::functions::FunctionFlags;
 
 use crate::common::{address, alone, alone_with, builder, connect, execute};
 
@@ -186,29 +192,40 @@ fn script_keeps_write_lock_between_writes() {
 
 #[test]
 fn stop_does_not_wait_for_sql_function() {
+    static HAS_BEGUN: AtomicBool = AtomicBool::new(false);
+    static MAY_RETURN: AtomicBool = AtomicBool::new(false);
+    static HAS_RETURNED: AtomicBool = AtomicBool::new(false);
+
+    /// Adds `stuck()`. SQLite cannot interrupt a call of a function.
+    unsafe extern "C" fn init(db: *mut c_void, error: *mut *mut c_char, _: *const c_void) -> c_int {
+        let add = |db: rusqlite::Connection| {
+            db.create_scalar_function("stuck", 0, FunctionFlags::default(), |_| {
+                let _returning = StopOnDrop(&HAS_RETURNED);
+                HAS_BEGUN.store(true, SeqCst);
+                wait_for(TIMEOUT, "the test's end", || MAY_RETURN.load(SeqCst));
+                Ok(0)
+            })
+        };
+        // SAFETY: the arguments come from SQLite.
+        unsafe { init_auto_extension(db.cast(), error, add) }
+    }
+
+    let _release = StopOnDrop(&MAY_RETURN);
     let dir = tempfile::tempdir().expect("a directory");
-    let start = || Node::builder(dir.path()).id(1).address(address()).start();
+    let builder = || Node::builder(dir.path()).id(1).address(address());
+    // SAFETY: `init` is an entry point, and can be called at any time.
+    let start = || builder().extension(unsafe { Extension::new(init) }).start();
     let node = start().expect("it starts");
     let pool = connect(&node);
-    let client = std::thread::spawn(move || {
-        // Half a minute, in one call that cannot be interrupted.
-        let array = "'[' || replace(hex(zeroblob(5000000)), '00', '0,') || '0]'";
-        let sql = format!("SELECT json_extract({array}{})", ", '$[#-1]'".repeat(999));
-        pool.query(&sql, (), |row| row.get::<i64>(0))
-    });
-    let begun = |node: &Node| {
-        let requests = node.metrics().expect("it runs").counters.requests;
-        let kinds = [request_type::QUERY, request_type::QUERY_SQL];
-        kinds.iter().any(|kind| requests[usize::from(*kind)] > 0)
-    };
-    while !begun(&node) {
-        std::thread::yield_now();
-    }
+    // On one connection, because the pool would look for another leader and try again.
+    let client = std::thread::spawn(move || pool.get()?.query_one::<i64>("SELECT stuck()", ()));
+    wait_for(TIMEOUT, "the call", || HAS_BEGUN.load(SeqCst));
     use_it(&node);
     node.stop().expect("it stops");
+    use_it(&start().expect("the directory is free"));
+    assert!(!HAS_RETURNED.load(SeqCst), "the node has waited");
     let outcome = client.join().expect("no panic");
     assert!(outcome.is_err(), "it has not ended: {outcome:?}");
-    use_it(&start().expect("the directory is free"));
 }
 
 #[test]
@@ -229,9 +246,9 @@ fn corrupt_snapshot_is_retaken_for_follower() {
     }
     // Wait for the newest snapshot to be published and the oldest to be removed.
     let newest = format!("-{}-", metrics().levels.snapshot_index);
-    while !snapshots().iter().any(|name| name.contains(&newest)) {
-        std::thread::yield_now();
-    }
+    wait_for(TIMEOUT, "the newest snapshot", || {
+        snapshots().iter().any(|name| name.contains(&newest))
+    });
     let before = written();
     for file in snapshots() {
         let Ok(file) = OpenOptions::new().write(true).open(file) else {

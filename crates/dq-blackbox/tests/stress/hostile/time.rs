@@ -83,7 +83,7 @@ fn long_statements_neither_depose_a_leader_nor_delay_clients() {
     writes.send(&exec(&insert)).expect("sent");
     let mut others = Wire::open(leader).expect("opens");
     let mut served = 0;
-    reads.set_timeout(Duration::from_millis(1)).expect("set");
+    reads.set_timeout(Duration::from_millis(20)).expect("set");
     while !reads.is_readable() {
         others.query("SELECT count(*) FROM alive");
         served += 1;
