@@ -188,6 +188,7 @@ fn main() -> ExitCode {
 }
 
 /// Formats a count with its noun, as in "1 row" and "2 rows".
+#[cfg(target_os = "linux")]
 fn counted(count: u64, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }

@@ -313,6 +313,12 @@ mod tests {
     use super::*;
 
     #[test]
+    fn keys_are_p256() {
+        let key = new_key().expect("a key can be made");
+        assert_eq!(key.algorithm(), &rcgen::PKCS_ECDSA_P256_SHA256);
+    }
+
+    #[test]
     fn hosts_are_names_or_addresses() {
         for host in ["db1.example", "*.example", "10.0.0.1", "fd00::1", "dq"] {
             assert_eq!(check_host(host), Ok(()));
