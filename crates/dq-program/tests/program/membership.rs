@@ -1070,6 +1070,43 @@ fn joining_node_ignores_another_cluster_that_lists_its_address() {
 }
 
 #[test]
+fn last_member_ignores_a_new_cluster_where_it_once_joined() {
+    let mut machines = voter_and_standby();
+    let (first, entrance) = (member_at(&machines, 0), member_at(&machines, 1));
+    let address = free_address().expect("a port");
+    machines.push(Machine::new(&address, &["--join", &entrance.address]));
+    machines[2].start();
+    machines[2].waits_for("joined the cluster");
+    // The new node would ask it again in a second, to confirm that it has joined.
+    machines[1].kill();
+
+    let last = member_at(&machines, 2);
+    let cluster = cluster(&machines);
+    for leaving in [entrance.id, first.id] {
+        wait_for(TIMEOUT, "the member has left", || {
+            // Each step fails while the leader changes a role itself.
+            if leaving == first.id {
+                let _ = cluster.assign(last.id, Role::Voter);
+                let _ = cluster.transfer(Some(last.id));
+            }
+            let _ = cluster.remove(leaving);
+            let members = cluster.members();
+            members.is_ok_and(|members| members.iter().all(|member| member.id != leaving))
+        });
+    }
+    machines[0].kill();
+
+    let mut stranger = [Machine::new(&entrance.address, &[])];
+    stranger[0].start();
+    pool(&stranger).run("CREATE TABLE theirs (a)");
+    // Leave time for two rounds of probes, in which nothing must happen.
+    thread::sleep(Duration::from_secs(3));
+    let log = machines[2].log();
+    assert!(!log.contains("is stopping: "), "{log}");
+    assert_eq!(count(&machines[2..]), 0);
+}
+
+#[test]
 fn moved_member_is_found_at_its_new_address() {
     let mut machines = three();
     machines[2].kill();

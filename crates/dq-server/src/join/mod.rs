@@ -357,12 +357,15 @@ impl Joiner {
         let has_waited = self.began.elapsed() >= LINGER;
         let known = self.mailbox.ask(Mail::Membership).recv_timeout(TIMEOUT);
         let known = known.map_err(|_| Waiting::EventLoopBusy)?;
-        match next_step(
-            &self.local_node.when_joining(&known),
-            &found,
-            has_waited,
-            |address| self.probe.at(address),
-        ) {
+        let joining = self.local_node.when_joining(&known);
+        if self.local_node.members.servers.is_empty() && joining.is_alone() {
+            // It has joined, and the other members have left before a round could confirm that. Whatever runs at their
+            // addresses now is not the cluster that the operator meant, and is no reason to stop the last member.
+            return Ok(true);
+        }
+        match next_step(&joining, &found, has_waited, |address| {
+            self.probe.at(address)
+        }) {
             Step::Done => {
                 if let Some(id) = found.cluster {
                     self.mailbox.send(Mail::Cluster(id));
