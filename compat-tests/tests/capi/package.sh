@@ -26,6 +26,8 @@ unset LD_LIBRARY_PATH
 echo "#!/bin/sh
 exit 101" >/usr/sbin/policy-rc.d
 chmod +x /usr/sbin/policy-rc.d
+# Otherwise each installation updates the index of all manual pages.
+rm -f /var/lib/man-db/auto-update
 
 # The library for Incus satisfies its dependency, and leaves C dqlite in place.
 apt-get install -q -y /tmp/libcowsql0-dq_*.deb
