@@ -502,6 +502,8 @@ found! {
         plan.add_mistake(Fault::StuckStandby);
     };
     stuck_promotion_blocks_operator: PromotionLocksOut within 10, |plan| {
+        // A standby reports its hung disk after two election timeouts, and from then on no promotion begins.
+        plan.election_ms = 2500;
         plan.think = 500 * MS;
         plan.add_mistake(Fault::StuckStandby);
     };
