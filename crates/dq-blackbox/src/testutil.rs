@@ -116,8 +116,10 @@ pub fn retry<T, E: Debug>(limit: Duration, mut attempt: impl FnMut() -> Result<T
             ),
         }
         // An attempt may start a process or connect to every node, so steady polling would take the CPUs from the other tests.
+        // Release builds are for benchmarks, which time some of their waits.
+        let longest = Duration::from_millis(if cfg!(debug_assertions) { 200 } else { 10 });
         let pause = began.elapsed() / 4;
-        thread::sleep(pause.clamp(Duration::from_millis(10), Duration::from_millis(200)));
+        thread::sleep(pause.clamp(Duration::from_millis(10), longest));
     }
 }
 
