@@ -19,8 +19,8 @@ fn start() -> (Cluster, Arc<RwLock<()>>) {
         link.forward_bytes(|_| drop(entry.read()))
     });
     let cluster = Cluster::start_each(2, |id, node| {
-        // The leader must not step down meanwhile.
-        let node = node.network_latency(Duration::from_secs(2));
+        // The leader must neither step down meanwhile, nor demote the other voter.
+        let node = node.network_latency(Duration::from_secs(2)).roles(None);
         match id {
             1 => node,
             _ => (node.address(&proxy.address)).bind(BindAddr::Tcp(proxy.node.parse().unwrap())),
