@@ -27,13 +27,13 @@ SUITE_DEADLINE_S = 600
 
 
 @contextlib.contextmanager
-def cluster(program: str, options: list[str]) -> Iterator[None]:
+def cluster(program: str) -> Iterator[None]:
     """Three voters, the first of which leads."""
     with tempfile.TemporaryDirectory(prefix="dq-python-") as directory, contextlib.ExitStack() as stack:
         for number, address in enumerate(NODES, 1):
             command = [program, "run", "--id", str(number), "--address", address]
             command += ["--dir", f"{directory}/{number}", "--roles", "off"]
-            command += ["--network-latency-ms", "50", *options]
+            command += ["--network-latency-ms", "50"]
             if number > 1:
                 command += ["--join", NODES[0]]
             log = stack.enter_context(open(f"{directory}/log{number}", "wb"))
@@ -144,7 +144,7 @@ def main() -> None:
     for suite in suites:
         if names and suite["name"] not in names:
             continue
-        with cluster(program, suite["options"]):
+        with cluster(program):
             for line in run_suite(suite, program, sources):
                 bad = True
                 print(f"    {line}")

@@ -72,7 +72,7 @@ pub struct Settings {
     /// The number of nodes that bootstrap the cluster together, or 0 if unknown.
     pub first_members: usize,
     /// Send NULL in columns declared BOOLEAN, DATE, DATETIME or TIMESTAMP as NULL, not as false or an
-    /// empty date.
+    /// empty date, even to clients that name a VFS.
     pub null_in_typed_columns: bool,
     /// The failure domain that DESCRIBE reports.
     pub failure_domain: u64,

@@ -153,7 +153,7 @@ impl Play<'_> {
                 let connection = Connection::open(address, TIMEOUT)?;
                 self.connections.insert(prefix.to_owned(), connection);
                 if verb == "open" {
-                    let open = format!("OPEN \"{}\" 0 \"\"", self.database);
+                    let open = format!("OPEN \"{}\" 0 \"volatile\"", self.database);
                     let mut response = self.command(prefix, &open)?;
                     response.retain(|line| line != "DB 0");
                     return Ok(response);

@@ -53,7 +53,9 @@ impl Player {
     fn run(&mut self, address: &str, database: &str, ops: &[Op]) -> io::Result<()> {
         for connection in 0..CONNECTIONS {
             self.connections.push(Connection::open(address, TIMEOUT)?);
-            self.send(connection, format!("OPEN \"{database}\" 0 \"\""), None)?;
+            // With go-dqlite's VFS name, dq encodes NULL as C dqlite does.
+            let open = format!("OPEN \"{database}\" 0 \"volatile\"");
+            self.send(connection, open, None)?;
             self.settle()?;
         }
         for op in ops {

@@ -161,8 +161,9 @@ impl NodeBuilder {
         self
     }
 
-    /// Sets whether NULL in a column declared BOOLEAN, DATE, DATETIME or TIMESTAMP is sent as NULL. By default it is
-    /// sent as false or as an empty date, as C dqlite 1.18.6 does. Use the same value on every node.
+    /// Sets whether NULL in a column declared BOOLEAN, DATE, DATETIME or TIMESTAMP is sent as NULL to go-dqlite,
+    /// which by default gets false or an empty date, as from C dqlite 1.18.6. Python and Rust clients always get NULL.
+    /// Use the same value on every node.
     pub fn null_in_typed_columns(mut self, on: bool) -> NodeBuilder {
         self.settings.null_in_typed_columns = on;
         self

@@ -137,8 +137,9 @@ pub(crate) struct Run {
     #[arg(long, help_heading = "SQL", value_name = "FILE", value_delimiter = ',',
           value_parser = OsStringValueParser::new().map(PathBuf::from))]
     extension: Vec<PathBuf>,
-    /// Send NULL in columns declared BOOLEAN, DATE, DATETIME or TIMESTAMP as NULL. By default it is sent as false or as
-    /// an empty date, as in C dqlite 1.18.6. Use the same setting on all nodes.
+    /// Send NULL in columns declared BOOLEAN, DATE, DATETIME or TIMESTAMP as NULL to go-dqlite too, which by default gets
+    /// false or an empty date, as from C dqlite 1.18.6. Python and Rust clients always get NULL. Use the same setting on
+    /// all nodes.
     #[arg(long, help_heading = "SQL")]
     null_in_typed_columns: bool,
 

@@ -91,7 +91,9 @@ impl OpenRequest {
         check_name(name)?;
         let typed_null = if vfs == VFS_PLAIN_NULL {
             TypedNull::Exact
-        } else if null_in_typed_columns {
+        } else if null_in_typed_columns || vfs.is_empty() {
+            // The Python packages name no VFS, and expect NULL. go-dqlite names one, and its programs may rely on
+            // C dqlite's substitutes.
             TypedNull::Null
         } else {
             TypedNull::Default
