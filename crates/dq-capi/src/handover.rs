@@ -5,6 +5,7 @@
 //! 2. If it is a voter, it asks the new leader to promote a reachable non-voter and to demote this node to a spare.
 //!
 //! As in C dqlite, the handover fails if no other member can take over, but only after transferring everything it can.
+//! Members that run dq are preferred in both steps.
 
 use std::sync::Arc;
 use std::thread;
@@ -52,7 +53,7 @@ fn hand_over(dialer: Arc<dyn Dial>, id: u64, address: &str) -> Result<(), Error>
     let mut promoted = false;
     if leads {
         let voter = |server: &&Member| server.role == Role::Voter;
-        let next = match first_reachable(cluster, members.iter().filter(voter), id) {
+        let next = match best_reachable(cluster, members.iter().filter(voter), id) {
             Some(next) => next,
             None => {
                 let next = candidate(cluster, &members, id)?;
@@ -118,22 +119,27 @@ fn retry<T>(deadline: Instant, mut step: impl FnMut() -> Result<T, Error>) -> Re
     }
 }
 
-/// Returns a member that can replace this node as a voter. Standbys come first, since they already have the data.
+/// Returns a member that can replace this node as a voter. Standbys come before spares, since they already have the data.
 fn candidate(cluster: &Cluster<'_>, members: &[Member], id: u64) -> Result<Member, Error> {
     let with = |role: Role| members.iter().filter(move |server| server.role == role);
-    first_reachable(cluster, with(Role::Standby).chain(with(Role::Spare)), id)
+    best_reachable(cluster, with(Role::Standby).chain(with(Role::Spare)), id)
         .ok_or(Error::NoVoterCandidate)
 }
 
-/// Returns the first of these servers, other than this node, that responds.
-fn first_reachable<'a>(
+/// Returns the first of these servers, other than this node, that responds and runs dq, or else the first that responds.
+fn best_reachable<'a>(
     cluster: &Cluster<'_>,
-    mut servers: impl Iterator<Item = &'a Member>,
+    servers: impl Iterator<Item = &'a Member>,
     id: u64,
 ) -> Option<Member> {
-    servers
-        .find(|server| server.id != id && cluster.leader_at(&server.address).is_ok())
-        .cloned()
+    let mut first = None;
+    for server in servers.filter(|it| it.id != id && cluster.leader_at(&it.address).is_ok()) {
+        if matches!(cluster.status_at(&server.address), Ok(Some(_))) {
+            return Some(server.clone());
+        }
+        first.get_or_insert(server);
+    }
+    first.cloned()
 }
 
 #[cfg(test)]

@@ -27,7 +27,7 @@ const WORKLOADS: u64 = 6;
 /// The parameters of a run, generated from its seed. Times are in microseconds unless stated otherwise.
 #[derive(Debug, Clone)]
 pub struct Plan {
-    /// Number of nodes: 1, 3 or 5.
+    /// Number of nodes: 1, 3 or 5, except in some departures.
     pub nodes: usize,
     /// How nodes confirm reads.
     pub mode: ReadMode,
@@ -342,11 +342,13 @@ impl Plan {
         }
     }
 
-    /// Returns the plan of five nodes with the default settings, of which some leave in this way.
+    /// Returns the plan of a cluster with the default settings, whose nodes leave in this way.
     pub fn with_departure(rng: &mut Rng, departure: Departure) -> Plan {
         let has_timeout = departure != Departure::DeadHolderWithoutTimeout;
+        let (nodes, c_nodes) = departure.nodes();
         Plan {
-            nodes: 5,
+            nodes,
+            c_nodes,
             roles: true,
             mode: *rng.pick(&[ReadMode::Quorum, ReadMode::Lease]),
             busy_timeout_ms: 5000,

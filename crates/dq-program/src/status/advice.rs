@@ -45,7 +45,11 @@ impl Report {
     pub(crate) fn successor_of(&self, id: u64) -> Result<u64, String> {
         let others = self.members.iter().filter(|seen| seen.member.id != id);
         let healthy = others.filter(|seen| !self.is_unhealthy(seen));
-        match healthy.min_by_key(|seen| (seen.member.role == Role::Spare, self.lag(seen))) {
+        let rank = |seen: &&MemberState| {
+            let is_spare = seen.member.role == Role::Spare;
+            (seen.runs_c_dqlite(), is_spare, self.lag(seen))
+        };
+        match healthy.min_by_key(rank) {
             Some(seen) => Ok(seen.member.id),
             None if self.members.len() == 1 => Err(format!(
                 "node {id} is the only member: add another node first, with `dq-server run --join`"

@@ -88,6 +88,11 @@ impl MemberState {
         self.member.role == Role::Standby && !self.node.as_ref().is_some_and(tells)
     }
 
+    /// Returns whether the member responds, but without details.
+    fn runs_c_dqlite(&self) -> bool {
+        self.silence().is_none() && self.node.is_none()
+    }
+
     /// Returns whether the member reports itself as the leader.
     pub(crate) fn leads(&self) -> bool {
         self.state == State::Responds(Some(self.member.id))
@@ -354,6 +359,15 @@ pub(crate) mod tests {
         assert_eq!(lost.exit_code(), 2);
         let text = lost.verdict();
         assert!(text.starts_with("The cluster has no majority: start node 2"));
+    }
+
+    #[test]
+    fn successor_of_the_only_voter_runs_dq_if_possible() {
+        let mut report = report("vbb", Some(1));
+        report.members[1].node = None;
+        assert_eq!(report.successor_of(1), Ok(3));
+        report.members.pop();
+        assert_eq!(report.successor_of(1), Ok(2));
     }
 
     #[test]

@@ -102,32 +102,30 @@ fn transfer_under_load_acknowledges_committed_writes() {
     assert_eq!(doubts, 0);
 }
 
-/// Stops a node, and checks that it has left this many voters besides itself.
-fn stop_without_a_vote(servers: &mut [Server], at: usize, count: usize) {
+/// Stops a node, and checks that it has left three voters besides itself.
+fn stop_without_a_vote(servers: &mut [Server], at: usize) {
     servers[at].stop().expect("stops");
     let mut voters = cluster(&*servers).members().expect("there is a leader");
     voters.retain(|member| member.role == Role::Voter);
     let has_vote = voters.iter().any(|member| member.id == servers[at].id());
-    assert!(voters.len() == count && !has_vote, "{voters:?}");
+    assert!(voters.len() == 3 && !has_vote, "{voters:?}");
 }
 
 #[test]
 fn rolling_restart_under_load_keeps_all_votes_on_running_nodes() {
-    for (nodes, voters) in [(5, 3), (2, 1)] {
-        let mut servers = joined((1..=nodes).map(Options::stock));
-        let doubts = doubts(&mut servers, 2, |servers, wait| {
-            for at in 0..servers.len() {
-                servers.iter().for_each(wait_until_current);
-                stop_without_a_vote(servers, at, voters);
-                wait();
-                servers[at].start_again().expect("starts again");
-            }
-        });
-        assert_eq!(doubts, 0);
-        // A client that knows a single node still finds the leader, whatever role that node has now.
-        for server in servers.chunks(1) {
-            pool(server).run("DELETE FROM t");
+    let mut servers = joined((1..=5).map(Options::stock));
+    let doubts = doubts(&mut servers, 2, |servers, wait| {
+        for at in 0..servers.len() {
+            servers.iter().for_each(wait_until_current);
+            stop_without_a_vote(servers, at);
+            wait();
+            servers[at].start_again().expect("starts again");
         }
+    });
+    assert_eq!(doubts, 0);
+    // A client that knows a single node still finds the leader, whatever role that node has now.
+    for server in servers.chunks(1) {
+        pool(server).run("DELETE FROM t");
     }
 }
 
@@ -139,7 +137,7 @@ fn rolling_replacement_keeps_the_majority() {
         let options = Options::stock(id).with(&["--join", servers[2].address()]);
         servers.push(start(Kind::Dq, options));
         wait_until_current(&servers[servers.len() - 1]);
-        stop_without_a_vote(&mut servers, old, 3);
+        stop_without_a_vote(&mut servers, old);
     }
     let pool = pool(&servers[3..]);
     pool.run("INSERT INTO t VALUES (2)");
@@ -147,20 +145,25 @@ fn rolling_replacement_keeps_the_majority() {
 }
 
 #[test]
-fn restart_gives_no_vote_to_a_heavier_standby() {
-    let mut servers = joined([
-        Options::stock(1),
-        Options::stock(2).with(&["--weight", "100"]),
-    ]);
+fn restart_leaves_the_vote_of_a_pair_in_place() {
+    let mut servers = joined((1..=2).map(Options::stock));
     servers.iter().for_each(wait_until_current);
     servers[0].stop().expect("stops");
     servers[0].start_again().expect("starts again");
     let members = cluster(&servers).members().expect("there is a leader");
-    assert!(
-        members
-            .iter()
-            .map(|it| it.role)
-            .eq([Role::Voter, Role::Standby]),
-        "{members:?}"
-    );
+    let roles = Vec::from_iter(members.iter().map(|member| member.role));
+    assert_eq!(roles, [Role::Voter, Role::Standby]);
+    servers[1].stop().expect("stops");
+    pool(&servers[..1]).run("CREATE TABLE t (a)");
+}
+
+#[test]
+fn restart_gives_no_vote_to_a_heavier_standby() {
+    let heavy = Options::stock(4).with(&["--weight", "100"]);
+    let mut servers = joined((1..=3).map(Options::stock).chain([heavy]));
+    servers.iter().for_each(wait_until_current);
+    // A node that was away for long would be replaced anyway, so only the handover itself is examined.
+    servers[0].stop().expect("stops");
+    let logs = String::from_iter(servers.iter().map(Server::log));
+    assert!(!logs.contains("a voter is stopping"), "{logs}");
 }

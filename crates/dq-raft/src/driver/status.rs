@@ -168,10 +168,16 @@ impl Driver {
         found.map(|server| server.id)
     }
 
-    /// Returns a peer whose responses to this leader show that it runs C dqlite or cowsql.
+    /// Returns whether a peer's responses to this leader show that it runs C dqlite or cowsql.
+    pub fn runs_c_dqlite(&self, id: u64) -> bool {
+        let peer = self.peers.get(&id);
+        peer.is_some_and(|peer| peer.runs_dq == Some(false))
+    }
+
+    /// Returns any peer that [runs C dqlite](Driver::runs_c_dqlite).
     pub fn peer_on_c_dqlite(&self) -> Option<u64> {
-        let mut peers = self.peers.iter();
-        peers.find_map(|(id, peer)| (peer.runs_dq == Some(false)).then_some(*id))
+        let mut ids = self.peers.keys().copied();
+        ids.find(|id| self.runs_c_dqlite(*id))
     }
 
     /// Returns whether some dq peer has responded without advertising whether it reads multi-entry transactions. The

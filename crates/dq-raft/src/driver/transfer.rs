@@ -2,6 +2,7 @@
 
 use super::{ChangeError, Driver, Effect};
 use crate::membership::{is_voter, voters};
+use crate::translate::PeerState;
 
 /// The leadership transfer in progress.
 #[derive(Clone, Copy)]
@@ -19,8 +20,8 @@ pub(super) enum Transfer {
 }
 
 impl Driver {
-    /// Transfers leadership to a voter. An `id` of 0 prefers those that can store entries, then the one heard from
-    /// most recently, then the most up to date. Nothing can be proposed until [`Effect::TransferDone`].
+    /// Transfers leadership to a voter. An `id` of 0 picks the first of [`Driver::successors`]. Nothing can be proposed
+    /// until [`Effect::TransferDone`].
     ///
     /// # Errors
     /// See [`ChangeError`]. Later failures are reported by [`Effect::TransferDone`].
@@ -51,16 +52,29 @@ impl Driver {
             let is_other_voter = id != self.options.id && is_voter(self.configuration(), id);
             return is_other_voter.then_some(id).ok_or(ChangeError::BadId);
         }
-        voters(self.configuration())
-            .filter(|id| *id != self.options.id)
-            .max_by_key(|id| {
-                (
-                    self.can_store(*id),
-                    self.contacts.get(id),
-                    self.matched(*id),
-                )
-            })
-            .ok_or(ChangeError::NotFound)
+        let best = self.successors().first().copied();
+        best.ok_or(ChangeError::NotFound)
+    }
+
+    /// Returns the other voters, starting with the best one to lead next. Those that can store entries come first, then
+    /// those that run dq, then the one heard from most recently, and then the most up to date.
+    pub fn successors(&self) -> Vec<u64> {
+        // A dq node that has just gone away, or is receiving a snapshot, would only make the transfer fail.
+        let is_ready_dq = |peer: &PeerState| {
+            peer.runs_dq == Some(true) && !peer.is_new && peer.snapshot.is_none()
+        };
+        let mut others =
+            Vec::from_iter(voters(self.configuration()).filter(|id| *id != self.options.id));
+        others.sort_by_key(|id| {
+            (
+                self.can_store(*id),
+                self.peers.get(id).is_some_and(is_ready_dq),
+                self.contacts.get(id),
+                self.matched(*id),
+            )
+        });
+        others.reverse();
+        others
     }
 
     /// Advances a transfer. The target is told to campaign once a quorum knows that its leases are released, or when

@@ -186,7 +186,7 @@ async fn restore(client: &Client, shape: Shape) {
                     role: u64::from(wanted(position) == Some(Role::Standby)),
                 },
             }
-        } else if shape == Shape::Managed && voters < ids.len().min(3) {
+        } else if shape == Shape::Managed && ids.len() >= 3 && voters < 3 {
             client.sleep(100 * MS).await;
             continue;
         } else {

@@ -32,6 +32,27 @@ pub enum Departure {
     CrashInHandover,
     /// All nodes stop at about the same time.
     AllAtOnce,
+    /// The only voter of two nodes is restarted.
+    Pair,
+    /// The leader is restarted, and the only standby runs C dqlite.
+    CStandby,
+    /// The dq nodes are restarted in turn, and one of two standbys runs C dqlite.
+    MixedStandbys,
+    /// The leader of three voters is restarted, and one of the others runs C dqlite.
+    CVoter,
+}
+
+impl Departure {
+    /// Returns the number of nodes, and the 1-based numbers of those that run C dqlite.
+    pub(crate) fn nodes(self) -> (usize, Vec<usize>) {
+        match self {
+            Departure::Pair => (2, Vec::new()),
+            Departure::CVoter => (3, vec![3]),
+            Departure::CStandby => (4, vec![4]),
+            Departure::MixedStandbys => (5, vec![4]),
+            _ => (5, Vec::new()),
+        }
+    }
 }
 
 impl World {
@@ -46,7 +67,8 @@ impl World {
         let later = self.rng.between(SECOND, 2 * SECOND);
         self.pass(later)?;
         match departure {
-            Departure::RollingRestart => self.restart_in_turn(),
+            Departure::RollingRestart | Departure::MixedStandbys => self.restart_in_turn(),
+            Departure::Pair | Departure::CStandby | Departure::CVoter => self.restart_leaders(),
             Departure::TwoVoters => self.stop_two_voters(),
             Departure::CrashInHandover => self.crash_in_handover(),
             Departure::AllAtOnce => self.stop_all_at_once(),
@@ -105,10 +127,39 @@ impl World {
 
     fn restart_in_turn(&mut self) -> Outcome {
         for node in 0..self.plan.nodes {
+            if self.nodes[node].is_c {
+                continue;
+            }
             self.stop_after(0, node);
             self.expect_handover(&[node])?;
+            let voters = self.with_role(Role::Voter);
+            if voters.iter().any(|voter| self.nodes[*voter].is_c) {
+                return Err("C dqlite has been given a vote".to_owned());
+            }
             self.heal();
             self.expect(5 * SECOND, "it returns", World::has_roles)?;
+        }
+        Ok(())
+    }
+
+    /// Restarts the leader a few times, in a cluster where no standby should get its vote.
+    fn restart_leaders(&mut self) -> Outcome {
+        let voters = self.with_role(Role::Voter);
+        for _ in 0..3 {
+            let leader = self.leader().ok_or("there is no leader")?;
+            self.stop_after(0, leader);
+            self.expect(SECOND, "the leader stops", |it| !it.nodes[leader].runs())?;
+            if self.leader().is_some_and(|next| self.nodes[next].is_c) {
+                return Err("C dqlite has been made the leader".to_owned());
+            }
+            self.heal();
+            self.expect(10 * SECOND, "it returns", World::has_roles)?;
+            let later = self.rng.between(SECOND, 2 * SECOND);
+            self.pass(later)?;
+            let now = self.with_role(Role::Voter);
+            if now != voters {
+                return Err(format!("the votes have moved from {voters:?} to {now:?}"));
+            }
         }
         Ok(())
     }
@@ -197,19 +248,23 @@ impl World {
             .collect()
     }
 
-    fn has_voters_without(&self, nodes: &[usize]) -> bool {
-        let voters = self.with_role(Role::Voter);
-        voters.len() == 3 && !nodes.iter().any(|node| voters.contains(node))
+    fn voters_wanted(&self) -> usize {
+        if self.plan.nodes < 3 { 1 } else { 3 }
     }
 
-    /// Returns whether three nodes vote, the others are standbys, and all know the leader.
+    fn has_voters_without(&self, nodes: &[usize]) -> bool {
+        let voters = self.with_role(Role::Voter);
+        voters.len() == self.voters_wanted() && !nodes.iter().any(|node| voters.contains(node))
+    }
+
+    /// Returns whether enough nodes vote, the others are standbys, and all dq nodes know the leader.
     fn has_roles(&self) -> bool {
         let led = self
             .processes()
             .filter(|it| it.machine.driver().leader_id() != 0);
         self.has_voters_without(&[])
-            && self.with_role(Role::Standby).len() == self.plan.nodes - 3
-            && led.count() == self.plan.nodes
+            && self.with_role(Role::Standby).len() == self.plan.nodes - self.voters_wanted()
+            && led.count() == self.plan.nodes - self.plan.c_nodes.len()
     }
 
     fn pass(&mut self, micros: u64) -> Outcome {

@@ -54,3 +54,19 @@ fn cluster_recovers_from_a_crash_in_a_handover() {
 fn all_nodes_stop_at_once_and_return() {
     run(Departure::AllAtOnce, 12);
 }
+
+#[test]
+fn pair_keeps_its_vote_in_place() {
+    run(Departure::Pair, 3);
+}
+
+#[test]
+fn standby_on_c_dqlite_gets_no_vote() {
+    run(Departure::CStandby, 3);
+    run(Departure::MixedStandbys, 3);
+}
+
+#[test]
+fn stopping_leader_prefers_a_dq_voter() {
+    run(Departure::CVoter, 4);
+}

@@ -225,6 +225,27 @@ fn transfer_fails_after_election_timeout() {
 }
 
 #[test]
+fn transfer_prefers_a_dq_voter_while_it_is_there() {
+    let mut bench = Bench::leader_of_three(&[]);
+    let hear_dq_and_then_c = |bench: &mut Bench| {
+        bench.echo(2, 2, 0, 0);
+        bench.pass(10);
+        bench.acknowledge(3, 2);
+    };
+    hear_dq_and_then_c(&mut bench);
+    assert_eq!(bench.driver.transfer_target(0), Ok(2));
+    bench.input(|driver, _| driver.unreachable(2));
+    assert_eq!(bench.driver.successors(), [3, 2], "its stream has broken");
+    hear_dq_and_then_c(&mut bench);
+    assert_eq!(bench.driver.successors(), [2, 3]);
+    for _ in 0..10 {
+        bench.pass(50);
+        bench.acknowledge(3, 2);
+    }
+    assert_eq!(bench.driver.successors(), [3, 2], "it is silent");
+}
+
+#[test]
 fn transfer_fails_if_target_disconnects() {
     let mut bench = Bench::leader_of_three(&[1]);
     bench.acknowledge(2, 2);

@@ -8,6 +8,10 @@
 //! Only a standby that has stored the barrier is promoted, which shows that it runs now and has caught up. The stopping
 //! node becomes a standby, so that the leader keeps the log for it in case it is only restarting.
 //!
+//! Nothing moves a vote back after a restart, so it moves only where that helps. A pair keeps its only vote on the server
+//! that had it, since losing the replica would otherwise stop the cluster. A standby that runs C dqlite gets no vote this
+//! way, because it could then lead, and it would never hand the vote on.
+//!
 //! The leader derives each step from the configuration, so its successor can carry on. After a crash at any point there
 //! is at most one voter too many, which role management corrects.
 //!
@@ -113,7 +117,8 @@ impl Replica {
         if self.raft.members.departure.is_some() {
             return;
         }
-        if self.settings.roles.is_none() || !has_standby || !votes {
+        let is_pair = self.raft.driver.configuration().servers.len() < 3;
+        if self.settings.roles.is_none() || is_pair || !has_standby || !votes {
             return self.transfer_away();
         }
         self.raft.members.departure = Some(Departure {
@@ -183,9 +188,8 @@ impl Replica {
         let Some(leader) = &self.leadership.leader else {
             return;
         };
-        let preferred = self.raft.driver.transfer_target(0).into_iter();
         let stays = |id: &u64| !leader.handovers.absent.contains(id);
-        let target = preferred.chain(self.ids_with(Role::Voter)).find(stays);
+        let target = self.raft.driver.successors().into_iter().find(stays);
         if let Some(Err(error)) = target.map(|id| self.transfer(id)) {
             log::debug!(
                 "node {}: cannot transfer leadership: {error}",
@@ -303,6 +307,7 @@ impl Replica {
             let is_heard = self.now < heard_at + driver.election_timeout_ms().max(BARRIER_MS);
             is_heard
                 && !is_heavier(peer.id)
+                && !driver.runs_c_dqlite(peer.id)
                 && self.ids_with(Role::Standby).any(|id| id == peer.id)
                 && !leader.handovers.absent.contains(&peer.id)
         });
