@@ -14,6 +14,7 @@ mod load;
 mod lock_holder;
 mod membership;
 mod progress;
+mod settings;
 mod shell;
 mod sql;
 mod status;

@@ -21,9 +21,9 @@ use dq_client::{
 };
 use dq_wire::codes::ABORT_ROLLBACK;
 
-use super::settings::Settings;
 use super::{ShellError, announce_wait};
 use crate::lock;
+use crate::settings::Settings;
 use crate::sql::classify::{Effect, StatementKind, Transaction, foreign_keys};
 use crate::sql::errors::{explain, has_no_columns};
 use crate::sql::splitter::{Statement, begins_with};

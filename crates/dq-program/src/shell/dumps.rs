@@ -20,10 +20,10 @@ use dq_wire::codes::{CONSTRAINT, ERROR};
 use indicatif::ProgressBar;
 use tempfile::SpooledTempFile;
 
-use super::settings::calls_counter;
 use super::{Next, Shell, ShellError, location};
 use crate::Result;
 use crate::load::{self, FIRST_ORPHAN, Options, Scratch};
+use crate::settings::calls_counter;
 use crate::sql::classify::{Effect, fits_dump, starts, tokens};
 use crate::sql::hint;
 use crate::sql::splitter::{Statement, begins_with};

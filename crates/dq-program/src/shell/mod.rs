@@ -13,7 +13,6 @@ mod csv_import;
 mod dumps;
 mod output;
 mod queue;
-mod settings;
 mod terminal;
 
 use std::convert::Infallible;

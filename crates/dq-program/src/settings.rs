@@ -71,7 +71,7 @@ const COUNT_OBJECTS: &str = "SELECT (SELECT count(*) FROM sqlite_temp_master) + 
 
 /// The state of the script's connection.
 #[derive(Debug, Default)]
-pub(super) struct Settings {
+pub(crate) struct Settings {
     values: BTreeMap<String, String>,
     /// A PRAGMA whose connection ended before its value could be read. The next connection runs it again.
     unread: Option<String>,
@@ -87,7 +87,7 @@ pub(super) struct Settings {
 
 impl Settings {
     /// Takes note of a statement that has succeeded on this session.
-    pub(super) fn observe(&mut self, session: &mut Session, sql: &str, in_transaction: bool) {
+    pub(crate) fn observe(&mut self, session: &mut Session, sql: &str, in_transaction: bool) {
         if let Some((name, Some(_))) = pragma(sql) {
             match is_in(&RESTORABLE, &name).then(|| read(session, &name)) {
                 Some(Ok(value)) => drop(self.values.insert(name, value)),
@@ -111,7 +111,7 @@ impl Settings {
     }
 
     /// As [`Settings::observe`], for a statement that is not DDL or a PRAGMA.
-    pub(super) fn observe_change(&mut self, sql: &str) {
+    pub(crate) fn observe_change(&mut self, sql: &str) {
         let inserts = begins_with(sql, &["INSERT", "REPLACE"]);
         let changes = inserts || begins_with(sql, &["UPDATE", "DELETE"]);
         // A WITH clause may belong to any of them.
@@ -123,30 +123,30 @@ impl Settings {
     }
 
     /// Returns what a new connection could not have, if there is such a thing.
-    pub(super) fn unrestorable(&self) -> Option<String> {
+    pub(crate) fn unrestorable(&self) -> Option<String> {
         match &self.unrestorable {
             Some(name) => Some(format!("PRAGMA {name}")),
             None => (self.has_objects).then(|| "temporary tables or attached databases".to_owned()),
         }
     }
 
-    pub(super) fn has_keys_off(&self) -> bool {
+    pub(crate) fn has_keys_off(&self) -> bool {
         self.values.get("foreign_keys").is_some_and(|it| it == "0")
     }
 
     /// Returns the settings as one line of SQL.
-    pub(super) fn as_sql(&self) -> String {
+    pub(crate) fn as_sql(&self) -> String {
         let set = |(name, value)| format!("PRAGMA {name}={value};");
         self.values.iter().map(set).collect()
     }
 
     /// Records that the script's latest changes were made on another connection.
-    pub(super) fn lose_counters(&mut self) {
+    pub(crate) fn lose_counters(&mut self) {
         self.lost_counters = [true; 3];
     }
 
     /// Gives a new connection the settings of the last one.
-    pub(super) fn restore(&mut self, session: &mut Session) -> dq_client::Result<()> {
+    pub(crate) fn restore(&mut self, session: &mut Session) -> dq_client::Result<()> {
         for (lost, counter) in self.lost_counters.iter_mut().zip(&mut self.counters) {
             *lost |= std::mem::take(counter);
         }
@@ -163,20 +163,20 @@ impl Settings {
     }
 
     /// Reads `changes()` and `total_changes()`, leaving out a value that was lost.
-    pub(super) fn changes(&self, session: &mut Session) -> [Option<i64>; 2] {
+    pub(crate) fn changes(&self, session: &mut Session) -> [Option<i64>; 2] {
         let counts = session.query_one::<(i64, i64)>("SELECT changes(), total_changes()", ());
         let (changes, total) = counts.ok().unzip();
         [(changes, 1), (total, 2)].map(|(count, at)| count.filter(|_| !self.lost_counters[at]))
     }
 
     /// Asks whether this session has a row id of its own by now. An INSERT need not have inserted anything.
-    pub(super) fn check_row_id(&mut self, session: &mut Session) {
+    pub(crate) fn check_row_id(&mut self, session: &mut Session) {
         let id = session.query_one("SELECT last_insert_rowid()", ());
         self.lost_counters[0] &= !id.is_ok_and(|id: i64| id != 0);
     }
 
     /// Returns the function that a statement calls for a value that was lost with an earlier connection.
-    pub(super) fn lost_function(&self, sql: &str) -> Option<&'static str> {
+    pub(crate) fn lost_function(&self, sql: &str) -> Option<&'static str> {
         let functions = COUNTERS.into_iter();
         let mut lost = functions.zip(self.lost_counters).filter(|(_, lost)| *lost);
         lost.find(|(name, _)| calls(sql, name))
@@ -209,6 +209,6 @@ fn creates_outside_main(sql: &str) -> bool {
 }
 
 /// Returns whether a statement depends on what its connection has changed before.
-pub(super) fn calls_counter(sql: &str) -> bool {
+pub(crate) fn calls_counter(sql: &str) -> bool {
     COUNTERS.iter().any(|name| calls(sql, name))
 }
