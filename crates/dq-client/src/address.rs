@@ -18,9 +18,7 @@
 
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
-#[cfg(feature = "tokio")]
-use std::os::fd::BorrowedFd;
-use std::os::fd::{AsFd, AsRawFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::time::{Duration, Instant};
 
 use dq_tls::{Session, TlsConfig};
@@ -121,7 +119,6 @@ impl Network {
     }
 
     /// Reads the available data without blocking.
-    #[cfg(feature = "tokio")]
     pub(crate) fn read_now(&self, buf: &mut [u8]) -> io::Result<usize> {
         let mut socket = NonBlocking(&self.socket);
         match &self.tls {
@@ -131,7 +128,6 @@ impl Network {
     }
 
     /// Returns the socket, so that the caller can poll it for readability.
-    #[cfg(feature = "tokio")]
     pub(crate) fn socket(&self) -> BorrowedFd<'_> {
         self.socket.as_fd()
     }
@@ -195,6 +191,12 @@ impl Network {
         }
     }
 
+    /// Tells the server that nothing more will be sent. Only [`Network::read_now`] may follow.
+    pub(crate) fn end_sending(&self) -> io::Result<()> {
+        self.close();
+        self.socket.checked()?.shutdown(std::net::Shutdown::Write)
+    }
+
     /// Reads, blocking until data is available.
     pub(crate) fn read(&self, buf: &mut [u8]) -> io::Result<usize> {
         match &self.tls {
@@ -245,17 +247,14 @@ impl Write for Corked<'_> {
 }
 
 /// Adapts a blocking socket so that reads do not block.
-#[cfg(feature = "tokio")]
 struct NonBlocking<'a>(&'a Socket);
 
-#[cfg(feature = "tokio")]
 impl Read for NonBlocking<'_> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         Ok(recv(self.0.as_raw_fd(), buf, MsgFlags::MSG_DONTWAIT)?)
     }
 }
 
-#[cfg(feature = "tokio")]
 impl Write for NonBlocking<'_> {
     fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
         Uninterrupted(self.0).write(buf)

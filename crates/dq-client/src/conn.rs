@@ -11,6 +11,7 @@
 //! network can therefore take as long as it needs, while an unresponsive server is still detected.
 
 mod receipts;
+pub mod relay;
 
 use std::io::{self, Read, Write};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -423,13 +424,13 @@ impl Conn {
                 );
                 return Err(Error::new(ErrorKind::Protocol, message));
             }
-            self.recover_response(error)?;
+            self.recover_response(error, &|| false)?;
         } else if self.receipt.is_some()
             && let Some((LEADERSHIP_LOST, message)) = self.protocol.peek_failure()
         {
             let error = Error::failure(LEADERSHIP_LOST, message);
             let error = self.fail(error);
-            self.recover_response(error)?;
+            self.recover_response(error, &|| false)?;
         }
         let mut state = self.interrupt.lock();
         if state.busy && state.sent {
@@ -553,7 +554,7 @@ impl Conn {
     }
 
     /// Sends DUMP on an idle connection, and returns the body of the response without buffering it.
-    pub(crate) fn into_dump(mut self, name: &[u8]) -> Result<impl Read + use<>> {
+    pub(crate) fn into_dump(mut self, name: &[u8]) -> Result<io::Take<impl Read + use<>>> {
         self.send(&Request::Dump { name })?;
         while self.protocol.unread().len() < Header::SIZE {
             if let Err(error) = fill_once(|into| (&*self.stream).read(into), &mut self.protocol) {

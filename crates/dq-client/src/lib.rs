@@ -140,7 +140,7 @@
 //   Pool, Cluster      pooling, retries, membership; pool.rs, cluster.rs
 //   Session            one database on one connection: Transaction, Statement, Rows
 //   leader discovery   leader.rs, over roster.rs; leader/watchdog.rs detects a failover
-//   connection         blocking stream with timeouts; conn.rs, address.rs
+//   connection         blocking stream with timeouts; conn.rs, address.rs; conn/relay.rs serves the proxy
 //   protocol           sans-I/O state machine; protocol.rs, on dq-wire
 
 mod address;
@@ -195,6 +195,8 @@ pub use cluster::Cluster;
 #[doc(hidden)]
 pub use cluster::KeptConnection;
 pub use config::Config;
+#[doc(hidden)]
+pub use conn::relay;
 #[cfg(feature = "serde")]
 pub use deserialize::column;
 pub use dq_derive::FromRow;

@@ -110,7 +110,12 @@ impl Session {
     /// Opens a database on a connection to the leader, or to any node if `read_only` is set.
     pub(crate) fn open(mut conn: Conn, database: &[u8], read_only: bool) -> Result<Session> {
         conn.open_database(without_nul(database)?, read_only)?;
-        Ok(Session {
+        Ok(Session::on(conn))
+    }
+
+    /// Wraps a connection, on which the caller opens the database.
+    pub(crate) fn on(conn: Conn) -> Session {
+        Session {
             may_check_batches: conn.has_exact_refusals,
             conn,
             transaction: State::default(),
@@ -118,7 +123,7 @@ impl Session {
             must_discard: false,
             cached: CachedStatements::default(),
             scratch: Vec::new(),
-        })
+        }
     }
 
     /// Runs the SQL of [`Config::setup`](crate::Config::setup).
@@ -280,6 +285,10 @@ impl Session {
 
     pub(crate) fn conn(&mut self) -> &mut Conn {
         &mut self.conn
+    }
+
+    pub(crate) fn into_conn(self) -> Conn {
+        self.conn
     }
 
     /// Returns whether the session can go back to the pool: it expects no response, no transaction is open, and its

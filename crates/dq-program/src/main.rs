@@ -14,6 +14,7 @@ mod load;
 mod lock_holder;
 mod membership;
 mod progress;
+mod proxy;
 mod settings;
 mod shell;
 mod sql;
@@ -54,6 +55,15 @@ enum Command {
     /// Durations and sizes take a unit, as in 500ms, 30s, 64M or 4G. A bare number is in the unit that ends the option's
     /// name.
     Run(Box<Run>),
+    /// Give go-dqlite, Python and other dqlite clients one address that survives a failover.
+    ///
+    /// The proxy holds no data. It claims to be the leader, forwards requests to the real one, and carries each session
+    /// over to the next. A write in flight runs once. Run it on the application's machine, because a client may repeat a
+    /// write if the proxy itself dies.
+    ///
+    /// SIGTERM and SIGINT stop it, and give open transactions 5 s. The exit status is 0 after that, 1 if it cannot start,
+    /// and 2 if an option is invalid.
+    Proxy(proxy::Options),
     /// Run an unmodified program with a replicated directory, or with the cluster's databases as its SQLite files.
     ///
     /// Signals are passed on. The exit status is the program's, or 128 plus the signal that ended it. It is 125 if exec
@@ -161,6 +171,7 @@ fn main() -> ExitCode {
         Command::Statements(statements) => statements.run(),
         Command::Member(member) => member.run(),
         Command::Run(run) => run::serve(&run),
+        Command::Proxy(proxy) => proxy.run(),
         Command::Health(health) => health.run(),
         Command::Recover(recover) => recover.run(),
         Command::Backup(backup) => backup.run(),

@@ -1,5 +1,5 @@
-//! The state that a script has set on its connection. After a reconnect it is restored, or else the script cannot
-//! continue, since its statements would mean something else.
+//! The state that statements have left on a connection of the shell or the proxy. After a reconnect it is restored, or
+//! else the client cannot continue, since its statements would mean something else.
 //!
 //! A statement's keywords only say when to check. The values, and whether temporary objects exist, come from SQLite,
 //! unless the connection ends before it can answer.
@@ -8,12 +8,17 @@
 //! rejected. A call hidden in an existing trigger, view or column default is not detected, and returns 0.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use dq_client::Session;
 
 use crate::sql::classify::{calls, is_named, pragma, starts, tokens};
 use crate::sql::run_ignoring_rows;
-use crate::sql::splitter::{begins_with, is_in};
+use crate::sql::splitter::{begins_with, is_in, statements};
+
+/// After this long without a request, a session gets a harmless one before it is used. If its leader has gone meanwhile,
+/// that ends the session, where a write could fail with an unknown outcome.
+pub(crate) const CHECK_AFTER: Duration = Duration::from_secs(1);
 
 /// Settings of a connection that can be read, and set again to the same value.
 const RESTORABLE: [&str; 21] = [
@@ -64,17 +69,26 @@ const STATELESS: [&str; 18] = [
 ];
 
 /// The functions whose values end with a connection.
-const COUNTERS: [&str; 3] = ["last_insert_rowid", "changes", "total_changes"];
+const COUNTERS: [&str; 3] = ["last_insert_rowid", "changes", TOTAL_CHANGES];
+
+/// The one whose value no statement replaces.
+pub(crate) const TOTAL_CHANGES: &str = "total_changes";
 
 const COUNT_OBJECTS: &str = "SELECT (SELECT count(*) FROM sqlite_temp_master) + \
     (SELECT count(*) FROM pragma_database_list WHERE name NOT IN ('main', 'temp'))";
 
-/// The state of the script's connection.
+/// For use inside a transaction, in which [`COUNT_OBJECTS`] would take the snapshot early, and so fail a later write.
+const COUNT_TEMPORARY: &str = "SELECT count(*) FROM sqlite_temp_master";
+
+/// The statements after which the last temporary object may be gone for good.
+const REMOVES_OBJECTS: [&str; 6] = ["COMMIT", "DETACH", "DROP", "END", "RELEASE", "ROLLBACK"];
+
+/// The state of a client's connection.
 #[derive(Debug, Default)]
 pub(crate) struct Settings {
     values: BTreeMap<String, String>,
-    /// A PRAGMA whose connection ended before its value could be read. The next connection runs it again.
-    unread: Option<String>,
+    /// The PRAGMAs whose connection ended before their values could be read. The next connection runs them again.
+    unread: Vec<String>,
     /// A setting that cannot be restored.
     unrestorable: Option<String>,
     /// There are temporary objects or attached databases.
@@ -93,16 +107,22 @@ impl Settings {
                 Some(Ok(value)) => drop(self.values.insert(name, value)),
                 // SQLite has ignored it.
                 Some(Err(_)) if in_transaction && name == "foreign_keys" => {}
-                Some(Err(_)) if session.is_closed() => self.unread = Some(sql.to_owned()),
+                Some(Err(_)) if session.is_closed() => self.unread.push(sql.to_owned()),
                 _ if is_in(&STATELESS, &name) => {}
                 _ => self.unrestorable = Some(name),
             }
         } else if begins_with(sql, &["CREATE", "ATTACH"])
-            || self.has_objects && !in_transaction && begins_with(sql, &["DROP", "DETACH"])
+            || self.has_objects && !in_transaction && begins_with(sql, &REMOVES_OBJECTS)
         {
-            self.has_objects = match session.query_one::<i64>(COUNT_OBJECTS, ()) {
-                // Inside a transaction, a rollback may bring back what was dropped.
-                Ok(count) => count > 0 || self.has_objects && in_transaction,
+            let (query, has_others) = if in_transaction {
+                // A rollback may bring back what was dropped.
+                let has_others = self.has_objects || begins_with(sql, &["ATTACH"]);
+                (COUNT_TEMPORARY, has_others)
+            } else {
+                (COUNT_OBJECTS, false)
+            };
+            self.has_objects = match session.query_one::<i64>(query, ()) {
+                Ok(count) => count > 0 || has_others,
                 Err(_) => self.has_objects || creates_outside_main(sql),
             };
         } else {
@@ -110,10 +130,24 @@ impl Settings {
         }
     }
 
+    /// As [`Settings::observe`], for a statement that may or may not have run, such as one of a script that has failed.
+    pub(crate) fn observe_possible(&mut self, session: &mut Session, sql: &str) {
+        if let Some((name, Some(_))) = pragma(sql) {
+            match is_in(&RESTORABLE, &name).then(|| read(session, &name)) {
+                Some(Ok(value)) => drop(self.values.insert(name, value)),
+                _ if is_in(&STATELESS, &name) => {}
+                _ => self.unrestorable = Some(name),
+            }
+        } else {
+            let lost = self.lost_counters;
+            self.observe(session, sql, true);
+            self.lost_counters = lost;
+        }
+    }
+
     /// As [`Settings::observe`], for a statement that is not DDL or a PRAGMA.
     pub(crate) fn observe_change(&mut self, sql: &str) {
-        let inserts = begins_with(sql, &["INSERT", "REPLACE"]);
-        let changes = inserts || begins_with(sql, &["UPDATE", "DELETE"]);
+        let (inserts, changes) = sets_counters(sql);
         // A WITH clause may belong to any of them.
         let may_change = begins_with(sql, &["WITH"]);
         for (at, is_set) in [inserts, changes, changes].into_iter().enumerate() {
@@ -154,10 +188,13 @@ impl Settings {
             // Some return their new value.
             run_ignoring_rows(session, &format!("PRAGMA {name} = {value}"))?;
         }
-        if let Some(sql) = self.unread.clone() {
-            run_ignoring_rows(session, &sql)?;
-            self.unread = None;
-            self.observe(session, &sql, false);
+        let unread = self.unread.clone();
+        for sql in &unread {
+            run_ignoring_rows(session, sql)?;
+        }
+        self.unread.clear();
+        for sql in &unread {
+            self.observe(session, sql, false);
         }
         Ok(())
     }
@@ -169,19 +206,39 @@ impl Settings {
         [(changes, 1), (total, 2)].map(|(count, at)| count.filter(|_| !self.lost_counters[at]))
     }
 
-    /// Asks whether this session has a row id of its own by now. An INSERT need not have inserted anything.
-    pub(crate) fn check_row_id(&mut self, session: &mut Session) {
+    /// Like [`Settings::lost_function`], but first asks whether this session has a row id of its own by now. An earlier
+    /// INSERT need not have inserted anything.
+    pub(crate) fn check_functions(
+        &mut self,
+        session: &mut Session,
+        script: &str,
+    ) -> Option<&'static str> {
+        self.lost_function(script)?;
         let id = session.query_one("SELECT last_insert_rowid()", ());
         self.lost_counters[0] &= !id.is_ok_and(|id: i64| id != 0);
+        self.lost_function(script)
     }
 
-    /// Returns the function that a statement calls for a value that was lost with an earlier connection.
-    pub(crate) fn lost_function(&self, sql: &str) -> Option<&'static str> {
-        let functions = COUNTERS.into_iter();
-        let mut lost = functions.zip(self.lost_counters).filter(|(_, lost)| *lost);
-        lost.find(|(name, _)| calls(sql, name))
-            .map(|(name, _)| name)
+    /// Returns the function that a script calls for a value that was lost with an earlier connection, and that the
+    /// script does not set first.
+    pub(crate) fn lost_function(&self, script: &str) -> Option<&'static str> {
+        let mut lost = self.lost_counters;
+        if lost == [false; 3] {
+            return None;
+        }
+        statements(script).find_map(|sql| {
+            let called = (0..3).find(|&at| lost[at] && calls(sql, COUNTERS[at]));
+            let (inserts, changes) = sets_counters(sql);
+            lost = [lost[0] && !inserts, lost[1] && !changes, lost[2]];
+            called.map(|at| COUNTERS[at])
+        })
     }
+}
+
+/// Returns whether a statement sets `last_insert_rowid()`, and whether it sets `changes()`.
+fn sets_counters(sql: &str) -> (bool, bool) {
+    let inserts = begins_with(sql, &["INSERT", "REPLACE"]);
+    (inserts, inserts || begins_with(sql, &["UPDATE", "DELETE"]))
 }
 
 /// Reads a setting, in the form that sets it again.

@@ -30,17 +30,19 @@ pub(super) struct Resolver {
 impl Conn {
     /// Opens a database, and names the session if it may write. Servers that keep no receipts ignore the name.
     pub(crate) fn open_database(&mut self, name: &[u8], read_only: bool) -> Result<()> {
-        self.send_open(name, read_only)?;
+        self.send_open(name, u64::from(read_only), VFS_PLAIN_NULL, !read_only)?;
         self.receive().map(drop)
     }
 
-    fn send_open(&mut self, name: &[u8], read_only: bool) -> Result<()> {
-        let request = Request::Open {
-            name,
-            flags: u64::from(read_only),
-            vfs: VFS_PLAIN_NULL,
-        };
-        let id = (self.has_exact_refusals && !read_only)
+    pub(super) fn send_open(
+        &mut self,
+        name: &[u8],
+        flags: u64,
+        vfs: &[u8],
+        is_named: bool,
+    ) -> Result<()> {
+        let request = Request::Open { name, flags, vfs };
+        let id = (self.has_exact_refusals && is_named)
             .then(new_session_id)
             .flatten();
         self.send_with(|protocol, out| {
@@ -87,10 +89,15 @@ impl Conn {
     }
 
     /// Handles the loss of the response to the request in flight. On success, that response is ready to be received.
+    /// Like an interrupt handle, `gives_up` can end the wait for a leader.
     ///
     /// # Errors
     /// Returns `error`, with the outcome of the request as far as it can be found out.
-    pub(super) fn recover_response(&mut self, error: Error) -> Result<()> {
+    pub(super) fn recover_response(
+        &mut self,
+        error: Error,
+        gives_up: IsCancelled<'_>,
+    ) -> Result<()> {
         let error = error.with_outcome(Outcome::Unknown);
         let (Some(resolve), Some(resolver)) = (self.receipt.take(), &self.resolver) else {
             return Err(error);
@@ -100,7 +107,7 @@ impl Conn {
             return Err(error);
         }
         resolver.connector.forget_leader(&self.address);
-        let is_cancelled = || self.interrupt.lock().is_cancelled;
+        let is_cancelled = || gives_up() || self.interrupt.lock().is_cancelled;
         let body = match resolver.ask(&resolve, self.timeout, &is_cancelled) {
             Ok(body) => body,
             Err(cause) => return Err(error.unresolved(&cause)),
@@ -165,7 +172,7 @@ impl Resolver {
         is_over: IsCancelled<'_>,
     ) -> Result<Vec<u8>> {
         conn.set_timeout(Some(CHECK_INTERVAL))?;
-        conn.send_open(&self.database, false)?;
+        conn.send_open(&self.database, 0, VFS_PLAIN_NULL, true)?;
         conn.receive_while(is_over)?;
         if conn.protocol.position().is_none() {
             return Err(Error::new(

@@ -13,7 +13,7 @@
 //! session gets the previous one's settings. If that is impossible, all statements are refused.
 
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use dq_client::{
     Attempts, Cluster, Connection, ErrorKind, InterruptHandle, Outcome, Pool, RetryOn, Rows,
@@ -23,13 +23,10 @@ use dq_wire::codes::ABORT_ROLLBACK;
 
 use super::{ShellError, announce_wait};
 use crate::lock;
-use crate::settings::Settings;
+use crate::settings::{CHECK_AFTER, Settings};
 use crate::sql::classify::{Effect, StatementKind, Transaction, foreign_keys};
 use crate::sql::errors::{explain, has_no_columns};
 use crate::sql::splitter::{Statement, begins_with};
-
-/// After this time without a statement, the session is checked before it is used.
-const CHECK_AFTER: Duration = Duration::from_secs(1);
 
 /// State that the shell shares with the thread that handles SIGINT.
 #[derive(Default)]
@@ -186,12 +183,9 @@ impl Link {
         let mut attempts = Attempts::on_failover(kind == StatementKind::Query);
         self.session()?;
         let error = loop {
-            if let (Some(_), Some(session)) =
-                (self.settings.lost_function(sql), &mut self.connection)
+            if let Some(session) = &mut self.connection
+                && let Some(function) = self.settings.check_functions(session, sql)
             {
-                self.settings.check_row_id(session);
-            }
-            if let Some(function) = self.settings.lost_function(sql) {
                 bail!(
                     "the value of {function}() was lost with an earlier connection, or with that of a dump"
                 );
@@ -395,8 +389,7 @@ impl Link {
         Ok(connection)
     }
 
-    /// Sends a harmless request on an idle session. If its leader has been replaced meanwhile, that ends the session,
-    /// where a write would fail with an unknown outcome. Also keeps the list of members current.
+    /// Checks a session that has been [idle](CHECK_AFTER), and keeps the list of members current.
     fn check_idle_session(&mut self) -> Result<(), ShellError> {
         let idle = std::mem::replace(&mut self.last_run, Instant::now()).elapsed();
         if idle >= CHECK_AFTER

@@ -121,6 +121,22 @@ pub(crate) fn split(text: &str) -> impl Iterator<Item = Statement> {
     std::iter::from_fn(move || splitter.next().or_else(|| splitter.rest()))
 }
 
+/// Like [`split`], but without copying, and without line numbers.
+pub(crate) fn statements(text: &str) -> impl Iterator<Item = &str> {
+    let mut tokens = sql::lexemes(text.as_bytes()).filter(|(lexeme, _)| !lexeme.is_blank());
+    std::iter::from_fn(move || {
+        let (_, mut span) = tokens.find(|(lexeme, _)| *lexeme != Lexeme::Other(b';'))?;
+        let mut state = ScanState::Start.after(&text[span.clone()]);
+        while state != ScanState::Start
+            && let Some((_, token)) = tokens.next()
+        {
+            span.end = token.end;
+            state = state.after(&text[token]);
+        }
+        Some(&text[span])
+    })
+}
+
 /// Terminates a statement from the schema. SQLite preserves a trailing comment, which could swallow the semicolon.
 pub(crate) fn ended(sql: &str) -> String {
     let mut splitter = Splitter::default();
@@ -148,6 +164,8 @@ mod tests {
         found.extend(splitter.rest());
         let found: Vec<_> = found.iter().map(|one| (one.line, &*one.sql)).collect();
         assert_eq!(found, want);
+        let texts = want.iter().map(|(_, sql)| *sql);
+        assert_eq!(Vec::from_iter(statements(text)), Vec::from_iter(texts));
     }
 
     #[test]

@@ -280,11 +280,7 @@ fn settings(run: &Run, tls: Option<&TlsConfig>) -> Result<NodeBuilder> {
 
 /// Runs a node until a signal stops it, or it fails.
 pub(crate) fn serve(run: &Run) -> Result<()> {
-    // Block these before any thread starts, so that only the signal thread receives them.
-    let signals = SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP]);
-    signals.thread_block()?;
-    let signals = signal_channel(signals)?;
-
+    let signals = signal_channel()?;
     let tls = tls_config(run)?;
     let backups = run.backups.builder()?;
     let mut builder = settings(run, tls.as_ref())?;
@@ -436,8 +432,11 @@ fn exit_on_signal<T>(
     })
 }
 
-/// Starts a thread that forwards these signals, which all threads must have blocked.
-fn signal_channel(signals: SigSet) -> std::io::Result<Receiver<Signal>> {
+/// Starts a thread that forwards SIGTERM, SIGINT and SIGHUP. Call this before any other thread starts, so that they all
+/// inherit the blocked signals.
+pub(crate) fn signal_channel() -> std::io::Result<Receiver<Signal>> {
+    let signals = SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP]);
+    signals.thread_block()?;
     let (sender, arrived) = unbounded();
     let pass_on = move || {
         while let Ok(signal) = signals.wait()

@@ -246,7 +246,7 @@ impl Listener {
 ///
 /// The probe time is jittered so that thousands of clients that go idle together are not probed together. A loopback
 /// interface queues only a thousand packets, and the last probes would be dropped every time.
-fn watch(stream: &impl AsFd) {
+pub fn watch(stream: &impl AsFd) {
     // Consecutively opened descriptors have consecutive numbers, which spreads them evenly.
     let spread = stream.as_fd().as_raw_fd() as u64 % 8;
     let keepalive = socket2::TcpKeepalive::new()
@@ -259,7 +259,7 @@ fn watch(stream: &impl AsFd) {
 
 /// Probes a client every second, and gives up after `seconds`. The kernel sends no probes while data is unacknowledged, so
 /// `limits_delivery` applies the same timeout to that data.
-pub(super) fn start_probing(stream: &impl AsFd, seconds: u32, limits_delivery: bool) {
+pub fn start_probing(stream: &impl AsFd, seconds: u32, limits_delivery: bool) {
     let keepalive = socket2::TcpKeepalive::new()
         .with_time(Duration::from_secs(1))
         .with_interval(Duration::from_secs(1))
@@ -273,7 +273,7 @@ pub(super) fn start_probing(stream: &impl AsFd, seconds: u32, limits_delivery: b
 }
 
 /// Undoes [`start_probing`].
-pub(super) fn stop_probing(stream: &impl AsFd) {
+pub fn stop_probing(stream: &impl AsFd) {
     watch(stream);
     #[cfg(target_os = "linux")]
     let _ = socket2::SockRef::from(stream).set_tcp_user_timeout(None);
@@ -290,7 +290,7 @@ pub fn watch_peer(stream: &impl AsFd) {
 /// The source network of a connection: an IPv4 address, an IPv6 /64 prefix (which often belongs to a single machine),
 /// or the local machine for unix sockets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Network(Option<IpAddr>);
+pub struct Network(Option<IpAddr>);
 
 impl Network {
     /// This machine.
@@ -321,7 +321,7 @@ impl From<IpAddr> for Network {
 /// At the connection limit, the one with the lowest key (the oldest) in the largest group is evicted. A flood of silent
 /// connections from one address therefore evicts itself rather than other clients.
 #[derive(Debug)]
-pub(crate) struct PendingConnections<K> {
+pub struct PendingConnections<K> {
     networks: BTreeMap<Network, BTreeSet<K>>,
     /// Each network with its connection count and lowest key. The last entry is the largest network.
     sizes: BTreeSet<(usize, Reverse<K>, Network)>,
@@ -338,18 +338,18 @@ impl<K> Default for PendingConnections<K> {
 
 impl<K: Copy + Ord> PendingConnections<K> {
     /// Adds a connection.
-    pub(crate) fn insert(&mut self, network: Network, key: K) {
+    pub fn insert(&mut self, network: Network, key: K) {
         self.change(network, |keys| keys.insert(key));
     }
 
     /// Removes a connection, if it is there.
-    pub(crate) fn remove(&mut self, network: Network, key: K) {
+    pub fn remove(&mut self, network: Network, key: K) {
         self.change(network, |keys| keys.remove(&key));
     }
 
     /// Returns the connection to evict: the lowest key of the largest network. Ties between networks also go to the
     /// lowest key.
-    pub(crate) fn first_to_close(&self) -> Option<K> {
+    pub fn first_to_close(&self) -> Option<K> {
         self.sizes.last().map(|(_, Reverse(key), _)| *key)
     }
 
