@@ -2,6 +2,7 @@
 
 mod django;
 mod extensions;
+mod failover;
 mod http_rqlite;
 mod loading;
 mod mount;

@@ -39,8 +39,10 @@ mod pauses;
 pub mod plan;
 mod run;
 mod shell;
+pub mod sidecar;
 mod sqlite_api;
 mod testbed;
+pub mod writers;
 
 pub use run::possible;
 pub use testbed::{CUT, Testbed, connect, short_timeouts};
