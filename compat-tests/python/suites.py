@@ -1,4 +1,4 @@
-"""Runs the Python packages' own tests, unchanged, against three nodes of ours.
+"""Runs the Python packages' own tests, unchanged, against three nodes of ours, directly or through a proxy.
 
 Usage: suites.py DQ_BINARY SOURCES [NAME...]     SOURCES: where the unpacked source packages are
 
@@ -23,24 +23,39 @@ from dqlitewire import NodeRole
 
 HERE = Path(__file__).resolve().parent
 NODES = ["127.0.0.1:9001", "127.0.0.1:9002", "127.0.0.1:9003"]
+# A proxy takes the address that the tests know, so that none of them gets past it.
+PROXY = NODES[0]
+NODES_BEHIND_PROXY = ["127.0.0.1:9021", "127.0.0.1:9022", "127.0.0.1:9023"]
 SUITE_DEADLINE_S = 600
 
 
 @contextlib.contextmanager
-def cluster(program: str) -> Iterator[None]:
+def cluster(program: str, nodes: list[str]) -> Iterator[None]:
     """Three voters, the first of which leads."""
     with tempfile.TemporaryDirectory(prefix="dq-python-") as directory, contextlib.ExitStack() as stack:
-        for number, address in enumerate(NODES, 1):
+        for number, address in enumerate(nodes, 1):
             command = [program, "run", "--id", str(number), "--address", address]
             command += ["--dir", f"{directory}/{number}", "--roles", "off"]
             command += ["--network-latency-ms", "50"]
             if number > 1:
-                command += ["--join", NODES[0]]
+                command += ["--join", nodes[0]]
             log = stack.enter_context(open(f"{directory}/log{number}", "wb"))
             node = subprocess.Popen(command, stdout=log, stderr=log)
             stack.callback(stop, node)
-        asyncio.run(form())
+        asyncio.run(form(nodes))
         yield
+
+
+@contextlib.contextmanager
+def proxy(program: str, nodes: list[str]) -> Iterator[None]:
+    command = [program, "proxy", "--listen", PROXY, "--server", ",".join(nodes)]
+    process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+    try:
+        control = dqlitetestlib.TestClusterControl([PROXY])
+        asyncio.run(dqlitetestlib.eventually(control.current_leader_node, "the proxy names a leader"))
+        yield
+    finally:
+        stop(process)
 
 
 def stop(node: subprocess.Popen[bytes]) -> None:
@@ -52,11 +67,11 @@ def stop(node: subprocess.Popen[bytes]) -> None:
         node.wait()
 
 
-async def form() -> None:
-    control = dqlitetestlib.TestClusterControl(NODES)
+async def form(nodes: list[str]) -> None:
+    control = dqlitetestlib.TestClusterControl(nodes)
 
     async def all_joined() -> bool:
-        return len(await control.cluster_info()) == len(NODES)
+        return len(await control.cluster_info()) == len(nodes)
 
     await dqlitetestlib.eventually(all_joined, "three members")
     for node_id in (2, 3):
@@ -65,13 +80,14 @@ async def form() -> None:
         await control.wait_for_role(node_id, NodeRole.VOTER)
 
 
-def run_suite(suite: dict, program: str, sources: Path) -> list[str]:
+def run_suite(suite: dict, program: str, sources: Path, nodes: list[str]) -> list[str]:
     """Runs one suite; what is not as it should be."""
     [source] = sources.glob(f"{suite['package']}-[0-9]*/")
     environment = os.environ | {
         "DQ_BINARY": program,
         "DQLITE_TEST_CLUSTER": NODES[0],
-        "DQLITE_TEST_CLUSTER_NODES": ",".join(NODES),
+        "DQLITE_TEST_CLUSTER_NODES": PROXY if suite.get("proxy") else ",".join(nodes),
+        "DQ_TEST_MEMBERS": ",".join(nodes),
         "PYTHONPATH": str(HERE),
     }
     with tempfile.TemporaryDirectory() as directory:
@@ -144,8 +160,9 @@ def main() -> None:
     for suite in suites:
         if names and suite["name"] not in names:
             continue
-        with cluster(program):
-            for line in run_suite(suite, program, sources):
+        nodes = NODES_BEHIND_PROXY if suite.get("proxy") else NODES
+        with cluster(program, nodes), proxy(program, nodes) if suite.get("proxy") else contextlib.nullcontext():
+            for line in run_suite(suite, program, sources, nodes):
                 bad = True
                 print(f"    {line}")
     sys.exit(1 if bad else 0)

@@ -1,7 +1,7 @@
 """What the Python packages' own tests want of a helper that is not published with them: a handle on
 the running cluster. Written from how those tests use it; loaded as a pytest plugin by `suites.py`.
 
-The environment names the cluster: `DQLITE_TEST_CLUSTER_NODES`, and `DQ_BINARY`, the program that runs
+The environment names the cluster: `DQ_TEST_MEMBERS`, and `DQ_BINARY`, the program that runs
 one more node.
 """
 

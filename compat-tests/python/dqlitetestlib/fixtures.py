@@ -9,5 +9,5 @@ from dqlitetestlib import TestClusterControl
 
 @pytest.fixture
 def cluster_control() -> TestClusterControl:
-    nodes = os.environ["DQLITE_TEST_CLUSTER_NODES"].split(",")
+    nodes = os.environ["DQ_TEST_MEMBERS"].split(",")
     return TestClusterControl(nodes)
