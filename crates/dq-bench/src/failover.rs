@@ -6,7 +6,8 @@
 //! lasts from the failure to the first acknowledged write.
 //!
 //! A second table has a go-dqlite application on dq's C library and on the original. It is measured like the pool.
-//! go-dqlite waits for a silent leader until a request's own deadline, so the application sets one.
+//! go-dqlite waits for a silent leader until a request's own deadline, so the application sets one. The third table is
+//! that of [`proxy`].
 //!
 //! SIGKILL is a crashed process, whose machine still responds. SIGSTOP stands for a machine that has gone silent.
 
@@ -30,7 +31,7 @@ use crate::load::{C, DQ_DEFAULT, DQ_LEASE, Variant, start_cluster};
 use crate::measurements::{median, short};
 use crate::peers::product::{Cluster, DQ, ETCD, Product, Setup};
 use crate::rounds::Rounds;
-use crate::{cluster, document};
+use crate::{cluster, document, proxy};
 
 /// Rounds, timeouts, and data directories.
 #[derive(Args)]
@@ -64,6 +65,8 @@ enum Table {
     Servers,
     /// A go-dqlite application, always with default settings.
     Go,
+    /// go-dqlite and dqlite-client, directly and through `dq-server proxy`, always with default settings.
+    Proxy,
 }
 
 /// Longest wait for a leader, and for a row.
@@ -171,11 +174,16 @@ pub(crate) fn c_version() -> io::Result<String> {
 }
 
 pub(crate) fn run(options: &Options) -> io::Result<()> {
-    if options.only != Some(Table::Go) {
+    let is_wanted = |table| options.only.is_none_or(|only| only == table);
+    if is_wanted(Table::Servers) {
         compare_servers(options)?;
     }
-    if options.only != Some(Table::Servers) {
+    if is_wanted(Table::Go) {
         compare_libraries(options)?;
+    }
+    if is_wanted(Table::Proxy) {
+        let text = proxy::measure(options.rounds, &options.dir)?;
+        options.output.publish("failover-proxy", &text)?;
     }
     Ok(())
 }
@@ -515,7 +523,7 @@ fn gap(pool: &Pool, happens: impl FnOnce() -> io::Result<()>) -> io::Result<f64>
 }
 
 /// Returns the longest time between two rows of which the second came after `went`.
-fn longest(rows: &[Instant], went: Instant) -> Duration {
+pub(crate) fn longest(rows: &[Instant], went: Instant) -> Duration {
     let pairs = rows.windows(2).filter(|pair| pair[1] > went);
     let gaps = pairs.map(|pair| pair[1].duration_since(pair[0]));
     gaps.max().unwrap_or_default()

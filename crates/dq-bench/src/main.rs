@@ -19,6 +19,7 @@ mod network;
 mod nodelay;
 mod overhead;
 mod peers;
+mod proxy;
 mod reads;
 mod rounds;
 mod service;
