@@ -1,7 +1,8 @@
 """Runs the pods of a Kubernetes manifest in network namespaces, with the manifest's own arguments, variables and probes.
 
-    unshare --mount --net --pid --fork --kill-child --mount-proc python statefulset.py MANIFEST DQ_BINARY DIR
+    unshare --mount --net --pid --fork --kill-child --mount-proc python statefulset.py MANIFEST DQ_BINARY DIR SIDECAR
 
+SIDECAR is the part of an application's pod template that runs a proxy. The script's own network stands in for that pod.
 A private /etc/hosts stands in for the cluster's DNS. Every pod gets a new IP address whenever it starts.
 """
 
@@ -23,6 +24,8 @@ objects = {item["kind"]: item for item in yaml.safe_load_all(Path(MANIFEST).read
 service, stateful_set = objects["Service"], objects["StatefulSet"]["spec"]
 (container,) = stateful_set["template"]["spec"]["containers"]
 DOMAIN = f"{stateful_set['serviceName']}.{NAMESPACE}.svc"
+application = yaml.safe_load(sys.argv[4])
+(sidecar,) = application["spec"]["initContainers"]
 serials = itertools.count(2)
 
 
@@ -95,7 +98,8 @@ class Pod:
 
 
 def publish(pods):
-    lines = [f"{pod.ip} {pod.name}.{DOMAIN}\n{pod.ip} {DOMAIN}\n" for pod in pods]
+    # The short name is what a pod's search domains resolve.
+    lines = [f"{pod.ip} {pod.name}.{DOMAIN} {pod.name}.{stateful_set['serviceName']}\n{pod.ip} {DOMAIN}\n" for pod in pods]
     (DIR / "hosts").write_text("127.0.0.1 localhost\n" + "".join(lines))
 
 
@@ -112,6 +116,12 @@ def sql(pod, text, expected=""):
     wait_for(f"{text} succeeds", succeeds)
 
 
+def sql_through_sidecar(text: str, expected: str) -> None:
+    address = sidecar["args"][sidecar["args"].index("--listen") + 1]
+    command = [PROGRAM, "sql", "--server", address, "--database", "app", "--bail", "--mode", "list", "-c", text]
+    wait_for("the sidecar serves", lambda: expected in subprocess.run(command, capture_output=True, text=True).stdout)
+
+
 def main():
     # What this script assumes about the controllers: pods start together, and get their names before they are ready.
     assert stateful_set["podManagementPolicy"] == "Parallel"
@@ -119,6 +129,8 @@ def main():
     assert service["spec"]["clusterIP"] == "None" and service["spec"]["publishNotReadyAddresses"]
     labels = stateful_set["template"]["metadata"]["labels"]
     assert service["spec"]["selector"] == labels == objects["PodDisruptionBudget"]["spec"]["selector"]["matchLabels"]
+    admitted = objects["NetworkPolicy"]["spec"]["ingress"][0]["from"]
+    assert {"podSelector": {"matchLabels": application["metadata"]["labels"]}} in admitted
 
     sh("ip link set lo up && ip link add pods type bridge && ip address add 10.0.0.1/24 dev pods")
     sh("ip link set pods address 02:00:00:00:00:01 up")
@@ -127,6 +139,10 @@ def main():
     (DIR / "nsswitch.conf").write_text("hosts: files\n")
     for name in ("hosts", "host.conf", "nsswitch.conf"):
         subprocess.run(["mount", "--bind", DIR / name, f"/etc/{name}"], check=True)
+
+    # The application may start before the cluster.
+    with open(DIR / "sidecar.log", "w") as log:
+        subprocess.Popen([PROGRAM, *sidecar["args"]], stdout=log, stderr=log)
 
     # Before any name resolves, pods are alive but not ready.
     pods = [Pod(ordinal) for ordinal in range(stateful_set["replicas"])]
@@ -137,6 +153,7 @@ def main():
     publish(pods)
     wait_until_ready(pods)
     sql(pods[0], "CREATE TABLE IF NOT EXISTS t (a PRIMARY KEY)")
+    sql_through_sidecar("SELECT 'rows: ' || count(*) FROM t", "rows: 0")
 
     # A rolling update, in which DNS lags behind each pod.
     for pod in reversed(pods):
@@ -163,6 +180,7 @@ def main():
     publish(pods)
     wait_until_ready(pods)
     sql(pods[0], "SELECT 'rows: ' || count(*) FROM t", f"rows: {len(pods)}")
+    sql_through_sidecar("SELECT 'rows: ' || count(*) FROM t", f"rows: {len(pods)}")
     print("all steps passed")
 
 

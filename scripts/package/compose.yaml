@@ -3,8 +3,9 @@
 #   podman compose -f scripts/package/compose.yaml up --build --detach
 #   podman compose -f scripts/package/compose.yaml exec dq1 dq-server status --server dq1:9000
 #
-# Applications in the same network connect to dq1:9000, dq2:9000 and dq3:9000. Other machines need addresses that they can
-# reach, and certificates.
+# Programs on the host connect to the proxy at 127.0.0.1:9010, as those of docs/CLIENTS.md do. Containers in the same network
+# connect to dq1:9000, dq2:9000 and dq3:9000, or run a proxy of their own. Other machines need addresses that they can reach,
+# and certificates.
 x-node: &node
   image: dq
   restart: unless-stopped
@@ -39,6 +40,17 @@ services:
     hostname: dq3
     environment: { <<: *options, DQ_ADDRESS: "dq3:9000" }
     volumes: ["dq3:/data"]
+  proxy:
+    <<: *node
+    pull_policy: never
+    depends_on: [dq1]
+    # A published port does not arrive at the container's loopback address. With a certificate, the proxy accepts no other,
+    # so run it in your program's own network then.
+    command: [proxy, --listen, "0.0.0.0:9010", --advertise, "127.0.0.1:9010", --server, "dq1:9000,dq2:9000,dq3:9000"]
+    # Only on loopback, because whoever can connect can read and erase every database.
+    ports: ["127.0.0.1:9010:9010"]
+    # The image's check is for a node.
+    healthcheck: { disable: true }
 
 volumes:
   dq1:

@@ -4,7 +4,8 @@
 #   kubectl apply -f scripts/package/kubernetes.yaml
 #   kubectl exec dq-0 -- dq-server status --wait 60
 #
-# Applications in the same namespace need the label dq-client: "true", and connect to dq:9000.
+# Applications in the same namespace need the label dq-client: "true", and connect to dq:9000. For Go and Python programs,
+# docs/CLIENTS.md has a sidecar.
 #
 # TLS is off. To enable it, mount the certificates from a Secret, and set DQ_TLS_CERT, DQ_TLS_KEY and DQ_TLS_CA.
 # In a running cluster, the update then stalls at the first pod: delete the other pods together.

@@ -6,9 +6,9 @@ use std::process::Command;
 
 use dq_blackbox::program::Run;
 use dq_blackbox::servers::{find_in_path_or_skip, skip};
-use dq_blackbox::{needs, or_return, testutil};
+use dq_blackbox::{assert_contains, needs, or_return, testutil};
 
-use crate::pages::{CLIENTS, README, program};
+use crate::pages::{CLIENTS, README, program, section};
 use crate::shares;
 use crate::site::Site;
 
@@ -41,13 +41,15 @@ fn the_first_steps_and_a_program_in_each_language() {
         "first",
     );
 
-    // The programs know this member only, and have to find the leader.
+    // The programs that connect directly know this member only, and have to find the leader.
     site.aside("dq-server member lead --server 127.0.0.1:9001", "");
     rust_program(&site);
-    go_program(&site);
-    python_program(&site);
-    let dqlite = r#"dqlite -s 127.0.0.1:9001 app "SELECT * FROM note""#;
+    let proxy = "dq-server proxy --listen 127.0.0.1:9010 --server 127.0.0.1:9001,127.0.0.1:9002,127.0.0.1:9003";
+    site.start(4, proxy, &[]);
+    let dqlite = r#"dqlite -s 127.0.0.1:9010 app "SELECT * FROM note""#;
     site.expect(dqlite, &[], &["from Rust"]);
+    go_programs(&site);
+    python_programs(&site);
     let members = "dqlite -s 127.0.0.1:9001,127.0.0.1:9002,127.0.0.1:9003 app .cluster";
     site.expect(members, &[], &["127.0.0.1:9003"]);
     site.check_all_are_used();
@@ -75,24 +77,40 @@ fn rust_program(site: &Site) {
     command.succeeds_with("from Rust");
 }
 
-/// Runs the program in Go with Debian's packages.
-fn go_program(site: &Site) {
+/// Runs the program in Go with Debian's packages: through the proxy, and directly with the dial function.
+fn go_programs(site: &Site) {
     const PACKAGES: &str = "/usr/share/gocode";
     let packages = Path::new(PACKAGES).join("src/github.com/canonical/go-dqlite");
     let go = or_return!(find_in_path_or_skip("go"));
     if !packages.is_dir() {
         return skip("no golang-github-canonical-go-dqlite-dev");
     }
-    let file = site.root.path().join("main.go");
-    fs::write(&file, site.here(1, program(CLIENTS, "go"))).expect("written");
-    let mut command = Command::new(go);
-    let command = command.arg("run").arg(file).current_dir(&site.root);
-    let command = command.env("GO111MODULE", "off").env("GOPATH", PACKAGES);
-    command.succeeds_with("from Go");
+    let run = |texts: &[&str]| {
+        let mut command = Command::new(&go);
+        command.arg("run").current_dir(&site.root);
+        for (number, text) in texts.iter().enumerate() {
+            let file = site.root.path().join(format!("{number}.go"));
+            fs::write(&file, site.here(1, text)).expect("written");
+            command.arg(file);
+        }
+        command.env("GO111MODULE", "off").env("GOPATH", PACKAGES);
+        command.succeeds()
+    };
+    let main = program(CLIENTS, "go");
+    assert_contains!(run(&[main]), "from Go");
+    let direct = main
+        .replace(":9010", ":9001")
+        .replace("New(store)", "New(store, driver.WithDialFunc(dial))");
+    assert_contains!(direct, ":9001", "(dial)");
+    let dial = program(section(CLIENTS, "Connect without a proxy"), "go");
+    assert_contains!(run(&[&direct, dial]), "from Go, from Go");
 }
 
-fn python_program(site: &Site) {
-    let mut python = or_return!(testutil::python("dqlite-client"));
-    let text = site.here(1, program(CLIENTS, "python"));
-    python.args(["-c", &text]).succeeds_with("from Python");
+fn python_programs(site: &Site) {
+    let (_, sqlalchemy) = CLIENTS.split_once("### SQLAlchemy").expect("it is there");
+    for (page, row) in [(CLIENTS, "from Python"), (sqlalchemy, "from SQLAlchemy")] {
+        let mut python = or_return!(testutil::python("dqlite-client and SQLAlchemy"));
+        let text = site.here(1, program(page, "python"));
+        python.args(["-c", &text]).succeeds_with(row);
+    }
 }

@@ -51,6 +51,7 @@ const TARBALL: &[Step] = &[
     documented("ln -sf /opt/dq/bin/dq-server /usr/bin/dq-server"),
     aside("dq-server run --address 127.0.0.1:9001 --dir /tmp/dq-1").after(IN_BACKGROUND),
     aside("dq-server status --server 127.0.0.1:9001 --wait 60"),
+    aside("dq-server proxy --listen 127.0.0.1:9010 --server 127.0.0.1:9001").after(IN_BACKGROUND),
     aside("${DQ_PYTHON:-python3.13} -m venv /opt/python"),
     documented("pip install dqlite-client")
         .before(". /opt/python/bin/activate;")

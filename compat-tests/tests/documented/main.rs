@@ -13,6 +13,7 @@ mod first_steps;
 mod installing;
 mod links;
 mod machine;
+mod migrations;
 mod operating;
 mod pages;
 mod reference;

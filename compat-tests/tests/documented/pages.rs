@@ -59,7 +59,7 @@ pub(crate) fn section<'a>(page: &'a str, title: &str) -> &'a str {
     rest.split("\n## ").next().unwrap_or_default()
 }
 
-/// Returns the program in a language that a page has.
+/// Returns the first program in a language that a page has.
 pub(crate) fn program<'a>(page: &'a str, language: &str) -> &'a str {
     let (_, rest) = page
         .split_once(&format!("```{language}\n"))

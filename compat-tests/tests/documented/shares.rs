@@ -73,12 +73,14 @@ fn the_manual_has_no_program_without_a_test() {
     let mut found: Vec<&str> = found.filter(|language| *language != "text").collect();
     found.sort_unstable();
     // `installing` runs C, Python and both in Rust; `first_steps` Go and Python; `operating` the request of JavaScript.
+    // `migrations` runs the recipe for Alembic, and the test `packaging` the sidecar for Kubernetes.
     // dq-sqlite runs the set-up that the README and the guide to drivers share, and finds the guide's middleware in the example.
     // `backups` compares the block of its page with a doctest.
     assert_eq!(
         found,
         [
-            "c", "go", "js", "python", "rust", "rust", "rust", "rust", "rust", "rust"
+            "c", "go", "go", "js", "python", "python", "python", "rust", "rust", "rust", "rust",
+            "rust", "rust", "yaml"
         ]
     );
 }

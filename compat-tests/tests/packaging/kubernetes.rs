@@ -2,12 +2,12 @@
 //!
 //! The manifest tests need `DQ_PYTHON`, a Python with the packages in `python/requirements.txt`.
 
-use std::process::Command;
-
+use dq_blackbox::or_return;
 use dq_blackbox::program::{Run, dq_server};
 use dq_blackbox::servers::{Kind, free_address};
 use dq_blackbox::testutil::{self, TIMEOUT, wait_for};
-use dq_blackbox::{needs, or_return};
+
+use crate::containers::{example, isolated_python};
 
 const MANIFEST: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
@@ -15,11 +15,14 @@ const MANIFEST: &str = concat!(
 );
 const STATEFUL_SET: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/python/statefulset.py");
 
-/// Validates each object against the newest schema that the package bundles. Unknown fields are errors.
+/// Validates each object, and a pod with the manual's sidecar, against the newest schema that the package bundles.
+/// Unknown fields are errors.
 const VALIDATE: &str = "
 import sys, yaml
 from kubernetes_validate import utils
-for item in yaml.safe_load_all(open(sys.argv[1])):
+pod = {'apiVersion': 'v1', 'kind': 'Pod', **yaml.safe_load(sys.argv[2])}
+pod['spec']['containers'] = [{'name': 'application'}]
+for item in [*yaml.safe_load_all(open(sys.argv[1])), pod]:
     utils.validate(item, utils.latest_version(), strict=True)
     print(item['kind'])
 ";
@@ -27,42 +30,24 @@ for item in yaml.safe_load_all(open(sys.argv[1])):
 #[test]
 fn manifests_match_the_kubernetes_schemas() {
     let mut python = or_return!(testutil::python("kubernetes-validate"));
-    let kinds = python.args(["-c", VALIDATE, MANIFEST]).succeeds();
+    let kinds = python
+        .args(["-c", VALIDATE, MANIFEST, example("yaml")])
+        .succeeds();
     assert_eq!(
         kinds,
-        "Service\nStatefulSet\nPodDisruptionBudget\nNetworkPolicy\n"
+        "Service\nStatefulSet\nPodDisruptionBudget\nNetworkPolicy\nPod\n"
     );
 }
 
 #[test]
 fn pods_survive_restarts_with_new_addresses() {
-    let python = or_return!(testutil::python("PyYAML"));
-    needs!("unshare", "nsenter", "ip", "curl");
-    let unshare = || {
-        let mut command = Command::new("unshare");
-        command.args([
-            "--mount",
-            "--net",
-            "--pid",
-            "--fork",
-            "--kill-child",
-            "--mount-proc",
-        ]);
-        command
-    };
-    if !unshare()
-        .args(["ip", "link", "add", "pods", "type", "bridge"])
-        .outcome()
-        .0
-    {
-        return dq_blackbox::servers::skip("namespaces and a bridge need root");
-    }
+    let mut python = or_return!(isolated_python());
     let dir = tempfile::tempdir().expect("a directory");
-    unshare()
-        .arg(python.get_program())
+    python
         .args([STATEFUL_SET, MANIFEST])
         .arg(Kind::Dq.program().expect("it is built"))
         .arg(dir.path())
+        .arg(example("yaml"))
         .succeeds_with("all steps passed");
 }
 
