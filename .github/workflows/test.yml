@@ -22,12 +22,18 @@ jobs:
           - clients capi packaging
           - embedding
           - mutants msrv macos
+          - upgrade
     # The tests run against Debian 12's C dqlite, need Python 3.13, and create network namespaces and loop devices.
     container:
       image: python:3.13-bookworm
       options: --privileged
     steps:
+      # The part `upgrade` builds the previous release from the history, all of which a depth of 0 fetches.
       - uses: actions/checkout@v4
+        with:
+          fetch-depth: ${{ matrix.parts == 'upgrade' && '0' || '1' }}
+      # The container's user does not own the checkout.
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: dtolnay/rust-toolchain@stable
         with:
           components: clippy, rustfmt
@@ -43,7 +49,7 @@ jobs:
           tool: cargo-nextest,cargo-deny
       - run: scripts/test ${{ matrix.parts }}
       # The cache would keep these directories without their files.
-      - run: rm -rf target/python target/tools target/tmp
+      - run: rm -rf target/previous target/python target/tools target/tmp
 
   # This job has not run yet: so far, these tests have only been type-checked for macOS, from Linux. Remove
   # `continue-on-error` once it has passed.

@@ -35,7 +35,8 @@ use crate::tls;
 use probe::ask_leader;
 pub use probe::{probe_leader, probe_leader_briefly};
 pub use programs::{
-    Kind, find_in_path, find_in_path_or_skip, needs_system, skip, sqlite_extension,
+    Kind, Substitute, c_library, find_in_path, find_in_path_or_skip, needs_system, notes_example,
+    skip, sqlite_extension,
 };
 
 /// The polling interval.
@@ -68,6 +69,8 @@ pub struct Options {
     pub environment: Vec<(OsString, OsString)>,
     /// The node's certificate, which this module also uses for its own requests; no TLS if `None`.
     pub tls: Option<tls::Files>,
+    /// The program to run instead of [`Kind::program`].
+    pub substitute: Option<Substitute>,
     /// The startup timeout.
     pub deadline: Duration,
 }
@@ -87,6 +90,7 @@ impl Default for Options {
             memory_group: None,
             environment: Vec::new(),
             tls: None,
+            substitute: None,
             deadline: TIMEOUT,
         }
     }
@@ -183,7 +187,8 @@ impl Server {
             dir,
             child: None,
         };
-        if kind == Kind::Dq && alone {
+        // A substitute may not know today's formats, so it creates its own directory.
+        if kind == Kind::Dq && alone && server.options.substitute.is_none() {
             // Bootstrap here, to skip the wait in which `dq-server` listens for members of an existing cluster.
             let options = dq_raft::RecoverOptions::default();
             let term = dq_raft::log::generation::skip_ahead(0, 4710);
@@ -228,6 +233,11 @@ impl Server {
         self.options.environment = environment;
     }
 
+    /// Replaces the program for the next start.
+    pub fn set_substitute(&mut self, substitute: Option<Substitute>) {
+        self.options.substitute = substitute;
+    }
+
     /// Changes the network latency setting for the next start.
     pub fn set_latency_ms(&mut self, latency_ms: Option<u32>) {
         self.options.latency_ms = latency_ms;
@@ -241,10 +251,13 @@ impl Server {
         if self.child.is_some() {
             return Err(io::Error::other("the server runs already"));
         }
-        let program = self
-            .kind
-            .program()
-            .ok_or_else(|| io::Error::other(format!("no program for {:?}", self.kind)))?;
+        let program = match &self.options.substitute {
+            Some(Substitute::Build(path) | Substitute::Notes(path)) => path.clone(),
+            None => self
+                .kind
+                .program()
+                .ok_or_else(|| io::Error::other(format!("no program for {:?}", self.kind)))?,
+        };
         let log = OpenOptions::new()
             .create(true)
             .append(true)
@@ -264,30 +277,7 @@ impl Server {
             shell.args(["-c", &limited]).arg(&program);
             shell
         };
-        let (latency, busy_timeout) = match self.kind {
-            Kind::C => ("--latency", "--busy-timeout"),
-            Kind::Dq => ("--network-latency-ms", "--busy-timeout-ms"),
-        };
-        if self.kind == Kind::Dq {
-            command.arg("run");
-            if !self.options.has_own_busy_timeout {
-                command.env("DQ_BUSY_TIMEOUT_MS", "0");
-            }
-        }
-        command.args(["--id", &self.options.id.to_string()]);
-        command.args(["--address", &self.address]);
-        command.arg("--dir").arg(self.data_dir());
-        if let Some(latency_ms) = self.options.latency_ms {
-            command.args([latency, &latency_ms.to_string()]);
-        }
-        if let Some(busy_timeout_ms) = self.options.busy_timeout_ms {
-            command.args([busy_timeout, &busy_timeout_ms.to_string()]);
-        }
-        command.args(match self.kind {
-            Kind::C => &self.options.c_arguments,
-            Kind::Dq => &self.options.arguments,
-        });
-        command.args(self.options.tls.iter().flat_map(tls::Files::arguments));
+        self.add_arguments(&mut command);
         command.envs(self.options.environment.iter().cloned());
         command
             .stdin(Stdio::null())
@@ -449,6 +439,42 @@ impl Server {
     /// Returns the process's output, including that from before restarts.
     pub fn log(&self) -> String {
         String::from_utf8_lossy(&fs::read(self.log_path()).unwrap_or_default()).into_owned()
+    }
+
+    fn add_arguments(&self, command: &mut Command) {
+        if let Some(Substitute::Notes(_)) = self.options.substitute {
+            command.args(["--address", &self.address]);
+            command.arg("--dir").arg(self.data_dir());
+            command.args(&self.options.arguments);
+            if let Some(tls::Files { cert, key, ca }) = &self.options.tls {
+                command.arg("--tls").args([cert, key, ca]);
+            }
+            return;
+        }
+        let (latency, busy_timeout) = match self.kind {
+            Kind::C => ("--latency", "--busy-timeout"),
+            Kind::Dq => ("--network-latency-ms", "--busy-timeout-ms"),
+        };
+        if self.kind == Kind::Dq {
+            command.arg("run");
+            if !self.options.has_own_busy_timeout {
+                command.env("DQ_BUSY_TIMEOUT_MS", "0");
+            }
+        }
+        command.args(["--id", &self.options.id.to_string()]);
+        command.args(["--address", &self.address]);
+        command.arg("--dir").arg(self.data_dir());
+        if let Some(latency_ms) = self.options.latency_ms {
+            command.args([latency, &latency_ms.to_string()]);
+        }
+        if let Some(busy_timeout_ms) = self.options.busy_timeout_ms {
+            command.args([busy_timeout, &busy_timeout_ms.to_string()]);
+        }
+        command.args(match self.kind {
+            Kind::C => &self.options.c_arguments,
+            Kind::Dq => &self.options.arguments,
+        });
+        command.args(self.options.tls.iter().flat_map(tls::Files::arguments));
     }
 
     fn log_path(&self) -> PathBuf {

@@ -53,6 +53,15 @@ impl Kind {
     }
 }
 
+/// A program that runs a node in place of [`Kind::program`].
+#[derive(Debug, Clone)]
+pub enum Substitute {
+    /// Another build of the same program, such as that of an earlier release.
+    Build(PathBuf),
+    /// The example `notes`. Its embedded node chooses its own id, and takes no latency or busy timeout.
+    Notes(PathBuf),
+}
+
 static HAS_C_DQLITE: LazyLock<bool> = LazyLock::new(|| {
     let libraries = Command::new("/sbin/ldconfig").arg("-p").output();
     env::var_os("DQLITE_LIB").is_some()
@@ -66,6 +75,22 @@ static HAS_C_DQLITE: LazyLock<bool> = LazyLock::new(|| {
 /// If the build fails.
 pub fn sqlite_extension() -> PathBuf {
     built("libdq_sqlite.so", &["--lib"]).expect("libdq_sqlite.so is built")
+}
+
+/// Builds dq's `libdqlite.so`, and returns its path.
+///
+/// # Panics
+/// If the build fails.
+pub fn c_library() -> PathBuf {
+    built("libdqlite.so", &["--lib"]).expect("libdqlite.so is built")
+}
+
+/// Builds the example `notes`, and returns its path.
+///
+/// # Panics
+/// If the build fails.
+pub fn notes_example() -> PathBuf {
+    built("notes", &["--bin", "notes"]).expect("notes is built")
 }
 
 /// Declares that a test needs root or a system package. This keeps such a test out of the everyday run even if its

@@ -11,6 +11,7 @@ use std::ptr;
 type CreateFn = unsafe extern "C" fn(u64, *const c_char, *const c_char, *mut *mut c_void) -> c_int;
 type NodeFn = unsafe extern "C" fn(*mut c_void) -> c_int;
 type SetTextFn = unsafe extern "C" fn(*mut c_void, *const c_char) -> c_int;
+type SetIntFn = unsafe extern "C" fn(*mut c_void, c_int) -> c_int;
 type SetUintFn = unsafe extern "C" fn(*mut c_void, c_uint) -> c_int;
 type SetTwoUintsFn = unsafe extern "C" fn(*mut c_void, c_uint, c_uint) -> c_int;
 type DestroyFn = unsafe extern "C" fn(*mut c_void);
@@ -28,6 +29,9 @@ pub(crate) struct Library {
     set_snapshot_params: SetTwoUintsFn,
     /// Absent before 1.18.2.
     set_busy_timeout: Option<SetUintFn>,
+    /// Absent in 1.11, like the next one.
+    enable_role_management: Option<NodeFn>,
+    set_target_standbys: Option<SetIntFn>,
     errmsg: ErrmsgFn,
     version: VersionFn,
 }
@@ -53,6 +57,8 @@ impl Library {
                 set_network_latency_ms: required(handle, c"dqlite_node_set_network_latency_ms")?,
                 set_snapshot_params: required(handle, c"dqlite_node_set_snapshot_params")?,
                 set_busy_timeout: symbol(handle, c"dqlite_node_set_busy_timeout"),
+                enable_role_management: symbol(handle, c"dqlite_node_enable_role_management"),
+                set_target_standbys: symbol(handle, c"dqlite_node_set_target_standbys"),
                 errmsg: required(handle, c"dqlite_node_errmsg")?,
                 version: required(handle, c"dqlite_version_number")?,
             })
@@ -130,6 +136,21 @@ impl Node<'_> {
         // SAFETY: `raw` is a live node.
         let rc = unsafe { set(self.raw, timeout_ms) };
         self.check("dqlite_node_set_busy_timeout", rc)
+    }
+
+    /// Turns on role management, which is an error if the library does not have it.
+    pub(crate) fn manage_roles(&mut self, standbys: u8) -> Result<(), String> {
+        let library = self.library;
+        let (enable, set_standbys) = library
+            .enable_role_management
+            .zip(library.set_target_standbys)
+            .ok_or("this library has no role management")?;
+        // SAFETY: `raw` is a live node that does not run yet.
+        let rc = unsafe { set_standbys(self.raw, standbys.into()) };
+        self.check("dqlite_node_set_target_standbys", rc)?;
+        // SAFETY: as above.
+        let rc = unsafe { enable(self.raw) };
+        self.check("dqlite_node_enable_role_management", rc)
     }
 
     /// Starts the node; returns when it listens.

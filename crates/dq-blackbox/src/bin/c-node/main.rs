@@ -42,6 +42,9 @@ struct Options {
     /// Entries to keep in the log after a snapshot; at least the threshold.
     #[arg(long, value_name = "N", requires = "snapshot_threshold")]
     snapshot_trailing: Option<u32>,
+    /// Let the leader assign the roles, with up to this many standbys (not in 1.11).
+    #[arg(long, value_name = "N")]
+    standbys: Option<u8>,
 }
 
 fn main() -> ExitCode {
@@ -79,6 +82,9 @@ fn run(options: &Options) -> Result<(), String> {
         (options.snapshot_threshold, options.snapshot_trailing)
     {
         node.set_snapshots(threshold, trailing)?;
+    }
+    if let Some(standbys) = options.standbys {
+        node.manage_roles(standbys)?;
     }
     node.start()?;
 

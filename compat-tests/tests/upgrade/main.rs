@@ -1,0 +1,144 @@
+//! Clusters go from the previous release to today's code and back, node by node and under load, as the manual describes.
+//! After each restart, every node must have every acknowledged row, the roles must be right, and backups must go on.
+//!
+//! `scripts/test upgrade` builds the previous release, and names its directory in `DQ_PREVIOUS_RELEASE`. `DQ_UPGRADE_MIB`
+//! adds that much data. The nodes inherit the environment, so a variable such as `DQ_MEMORY` sets an option on those
+//! that know it.
+
+mod checks;
+mod deployment;
+mod load;
+
+use std::thread;
+
+use dq_blackbox::servers::Server;
+use dq_blackbox::testutil::{TIMEOUT, repeat_during, wait_until};
+
+use deployment::{Deployment, Host, Release, SNAPSHOT_ENTRIES, Transport};
+use load::Load;
+
+/// The signal that ends each node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Signal {
+    Term,
+    Kill,
+}
+
+const WRITERS: usize = 3;
+
+fn upgrade_and_go_back(host: Host, size: usize, signal: Signal, transport: Transport) {
+    let mut deployment = Deployment::start(host, size, transport);
+    let load = Load::new(&deployment);
+    repeat_during([|| load.write(); WRITERS], || {
+        check(&deployment, &load, None);
+        for release in [Release::Current, Release::Previous] {
+            for node in 0..size {
+                println!("node {node} goes to {release:?}");
+                choose_leader(&deployment, node);
+                let voters = restart(&mut deployment, &load, node, release, signal);
+                check(&deployment, &load, voters.as_deref());
+            }
+        }
+    });
+    checks::backup_is_one_stream(&deployment);
+}
+
+/// Lets the two releases take turns as the leader, so that each sees the other one stop and return. The nodes before
+/// `next` have been restarted already.
+fn choose_leader(deployment: &Deployment, next: usize) {
+    let candidates = if next.is_multiple_of(2) {
+        next..deployment.nodes.len()
+    } else {
+        0..next
+    };
+    let voters = deployment.wait_for_roles();
+    if let Some(&node) = voters.iter().find(|node| candidates.contains(node)) {
+        deployment.make_leader(node);
+    }
+}
+
+/// Restarts a node on `release`. Returns the voters, unless the restart may have changed them.
+fn restart(
+    deployment: &mut Deployment,
+    load: &Load,
+    node: usize,
+    release: Release,
+    signal: Signal,
+) -> Option<Vec<usize>> {
+    let voters = deployment.wait_for_roles();
+    load.wait_for_every_route();
+    let end = match signal {
+        Signal::Term => Server::stop,
+        Signal::Kill => Server::kill,
+    };
+    end(&mut deployment.nodes[node]).unwrap_or_else(|error| panic!("{error}"));
+    let is_only_voter = voters == [node];
+    if !is_only_voter {
+        // Enough for the node to need a snapshot, even if the writers share entries.
+        load.wait_for_writes(2 * SNAPSHOT_ENTRIES * WRITERS);
+    }
+    deployment.start_again(node, release);
+
+    // The node stopped as the previous release, and today's code cannot prevent what that does: 0.7.0 gives away the
+    // only vote of a pair. An operator would move it back. On the way back, today's code stops and gets no such help.
+    if is_only_voter && signal == Signal::Term && release == Release::Current {
+        let move_back = || {
+            deployment.make_leader(node);
+            deployment.wait_for_roles()
+        };
+        wait_until(TIMEOUT, move_back, |found| *found == voters);
+    }
+    // Among more than three nodes, a standby takes the place of a voter that is away.
+    (deployment.nodes.len() <= 3).then_some(voters)
+}
+
+/// Runs the checks side by side, so that one failure does not hide another.
+fn check(deployment: &Deployment, load: &Load, voters: Option<&[usize]>) {
+    load.wait_for_every_route();
+    let outcomes = load.outcomes();
+    thread::scope(|scope| {
+        scope.spawn(|| checks::nodes_have_the_rows(deployment, &outcomes));
+        scope.spawn(|| checks::roles_are_right(deployment, voters));
+        scope.spawn(|| checks::backup_has_the_rows(deployment, &outcomes));
+    });
+}
+
+macro_rules! scenarios {
+    ($($name:ident: $host:ident, $size:literal, $signal:ident, $transport:ident;)*) => {$(
+        #[test]
+        #[ignore = "needs the previous release: run scripts/test upgrade"]
+        fn $name() {
+            upgrade_and_go_back(Host::$host, $size, Signal::$signal, Transport::$transport);
+        }
+    )*};
+}
+
+// The C library has no TLS of its own.
+scenarios! {
+    servers_1_stopped: Server, 1, Term, Plain;
+    servers_1_killed_with_tls: Server, 1, Kill, Tls;
+    servers_2_stopped: Server, 2, Term, Plain;
+    servers_2_killed_with_tls: Server, 2, Kill, Tls;
+    servers_3_stopped_with_tls: Server, 3, Term, Tls;
+    servers_3_killed: Server, 3, Kill, Plain;
+    servers_5_stopped_with_tls: Server, 5, Term, Tls;
+    servers_5_killed: Server, 5, Kill, Plain;
+
+    embedded_1_stopped_with_tls: Embedded, 1, Term, Tls;
+    embedded_1_killed: Embedded, 1, Kill, Plain;
+    embedded_2_stopped_with_tls: Embedded, 2, Term, Tls;
+    embedded_2_killed: Embedded, 2, Kill, Plain;
+    embedded_3_stopped: Embedded, 3, Term, Plain;
+    embedded_3_killed_with_tls: Embedded, 3, Kill, Tls;
+    embedded_5_stopped: Embedded, 5, Term, Plain;
+    embedded_5_killed_with_tls: Embedded, 5, Kill, Tls;
+
+    library_1_stopped: Library, 1, Term, Plain;
+    library_1_killed: Library, 1, Kill, Plain;
+    library_2_stopped: Library, 2, Term, Plain;
+    library_2_killed: Library, 2, Kill, Plain;
+    library_3_stopped: Library, 3, Term, Plain;
+    library_3_killed: Library, 3, Kill, Plain;
+    library_5_stopped: Library, 5, Term, Plain;
+    library_5_killed: Library, 5, Kill, Plain;
+}
