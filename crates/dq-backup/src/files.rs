@@ -1,9 +1,12 @@
 //! Files and directories that get their final name only once they are durable, and the wording of I/O errors and sizes.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::io::Read;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
+
+use dq_wire::sqlite_header::MAGIC;
 
 use crate::Result;
 
@@ -54,6 +57,15 @@ impl Drop for StagingDir {
 pub(crate) fn create_private(path: &Path) -> io::Result<File> {
     let mut options = OpenOptions::new();
     options.write(true).create_new(true).mode(0o600).open(path)
+}
+
+/// Returns whether a file starts with SQLite's magic string.
+pub fn is_database(path: &Path) -> Result<bool> {
+    let mut begin = Vec::new();
+    File::open(path)
+        .and_then(|file| file.take(MAGIC.len() as u64).read_to_end(&mut begin))
+        .map_err(|error| at(path, &error))?;
+    Ok(begin == MAGIC)
 }
 
 /// Returns whether a path has the suffix of something that was never completed.

@@ -32,9 +32,8 @@ pub mod progress {
 }
 
 pub mod sqlite_file {
-    pub use crate::sqlite_file::{
-        Counts, Findings, Kind, SqliteFile, Table, is_database, literal, quoted,
-    };
+    pub use crate::files::is_database;
+    pub use dq_vfs::sqlite_file::{Counts, Findings, Kind, SqliteFile, Table, literal, quoted};
 }
 
 pub mod store {

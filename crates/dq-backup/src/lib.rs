@@ -42,7 +42,6 @@ mod packing;
 mod progress;
 mod scheduled;
 mod selection;
-mod sqlite_file;
 mod store;
 mod stored;
 mod temporary;

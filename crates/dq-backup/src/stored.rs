@@ -20,8 +20,7 @@ use super::store::{
     Directory, Entry, Response, State, Store, Unavailable, failed_at, in_parallel, join, parse,
 };
 use super::{file_names, is_selected};
-use crate::files::{StagingDir, UNFINISHED, at, create_private};
-use crate::sqlite_file::is_database;
+use crate::files::{StagingDir, UNFINISHED, at, create_private, is_database};
 use crate::{Result, progress, temporary};
 
 /// Suffixes of the auxiliary files that SQLite keeps next to a database.

@@ -13,6 +13,7 @@ use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use dq_vfs::sqlite_file::SqliteFile;
 use dq_vfs::{PAGE_SIZE, Version, Vfs};
 
 use super::download::Download;
@@ -23,7 +24,6 @@ use crate::files::{
     StagingDir, UNFINISHED, at, create_error, create_private, parent, rename, unfinished,
 };
 use crate::progress::Task;
-use crate::sqlite_file::SqliteFile;
 
 /// Bytes between two syncs. This bounds how long a node on the same disk can be stalled.
 const SYNC_INTERVAL: usize = 16 << 20;

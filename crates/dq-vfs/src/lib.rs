@@ -70,6 +70,8 @@ mod ffi;
 mod functions;
 mod pages;
 mod sqlite;
+#[doc(hidden)]
+pub mod sqlite_file;
 mod version;
 
 pub use connection::shared::Notice;

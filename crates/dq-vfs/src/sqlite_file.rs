@@ -1,22 +1,19 @@
-//! Reads an SQLite database file.
+//! Reads and checks an SQLite database file, for backups, restores and imports. Not a stable API.
 
 use std::collections::BTreeSet;
 use std::error::Error;
 use std::ffi::CString;
 use std::fmt;
-use std::fs::File;
-use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use dq_vfs::{ColumnRef, Db, Step, Stmt, Vfs};
 use dq_wire::codes::ERROR;
 use dq_wire::sql::{is_in, lexemes};
-use dq_wire::sqlite_header::MAGIC;
 
-use crate::Result;
-use crate::files::at;
+use crate::{ColumnRef, Db, Step, Stmt, Vfs};
+
+type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
 /// How those findings of SQLite's checks begin that do not depend on any collation or function.
 const STRUCTURAL: [&str; 2] = ["*** in database ", WRONG_COUNT];
@@ -167,7 +164,7 @@ impl SqliteFile {
         };
         loop {
             let Some(loaded) = file.db.load_schema(SCHEMA_TIME_LIMIT) else {
-                bail!("its schema is malformed, and cannot be read to its end");
+                return Err("its schema is malformed, and cannot be read to its end".into());
             };
             let error = loaded.err();
             let mut has_added = false;
@@ -184,7 +181,7 @@ impl SqliteFile {
     }
 
     /// Adds a stub for the function that an error names after `marker`. Returns false if there is none to add.
-    fn add_stub(&mut self, error: &dq_vfs::Error, marker: &str) -> Result<bool> {
+    fn add_stub(&mut self, error: &crate::Error, marker: &str) -> Result<bool> {
         let message = String::from_utf8_lossy(&error.message);
         let name = message.split_once(marker).map(|(_, name)| name);
         match name.and_then(|name| CString::new(name.strip_suffix("()")?).ok()) {
@@ -200,7 +197,9 @@ impl SqliteFile {
     /// Fails if the schema's expressions would give wrong results, so that nothing may be rebuilt from them.
     pub fn refuse_stubs(&self) -> Result<()> {
         match self.stubs.first() {
-            Some(name) => bail!("its schema needs another function {name:?} than SQLite's"),
+            Some(name) => {
+                Err(format!("its schema needs another function {name:?} than SQLite's").into())
+            }
             None => Ok(()),
         }
     }
@@ -243,7 +242,7 @@ impl SqliteFile {
             let finding = match check.column(0) {
                 ColumnRef::Text(b"ok") => continue,
                 ColumnRef::Text(text) => String::from_utf8_lossy(text),
-                _ => bail!("SQLite gives no reason"),
+                _ => return Err("SQLite gives no reason".into()),
             };
             // A file in which this fails is certainly corrupt.
             let indexes =
@@ -329,7 +328,7 @@ impl SqliteFile {
             let Err(error) = self.verify(b"PRAGMA quick_check(1)") else {
                 return Ok(());
             };
-            let Some(failure) = error.downcast_ref::<dq_vfs::Error>() else {
+            let Some(failure) = error.downcast_ref::<crate::Error>() else {
                 // SQLite reports these findings first. The others are about values, which the stubs get wrong.
                 let finding = error.to_string();
                 let is_structural = STRUCTURAL.iter().any(|start| finding.starts_with(start));
@@ -482,15 +481,6 @@ impl SqliteFile {
     }
 }
 
-/// Returns whether a file starts with SQLite's magic string.
-pub fn is_database(path: &Path) -> Result<bool> {
-    let mut begin = Vec::new();
-    File::open(path)
-        .and_then(|file| file.take(MAGIC.len() as u64).read_to_end(&mut begin))
-        .map_err(|error| at(path, &error))?;
-    Ok(begin == MAGIC)
-}
-
 /// Quotes a name as an SQL identifier.
 pub fn quoted(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
@@ -543,7 +533,7 @@ fn mismatched_index(finding: &str) -> Option<&str> {
 
 /// Returns whether a statement failed because a function, collation or module of the schema is missing.
 fn is_missing_extension(error: &(dyn Error + 'static)) -> bool {
-    let error = error.downcast_ref::<dq_vfs::Error>();
+    let error = error.downcast_ref::<crate::Error>();
     // SQLite returns this code for a statement that needs a missing function, collation or module.
     error.is_some_and(|error| error.code & 0xff == ERROR)
 }
