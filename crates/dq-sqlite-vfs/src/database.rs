@@ -33,6 +33,10 @@ const RETRY_WITHIN: Duration = Duration::from_secs(2);
 /// The codes with which a source refuses writes but not reads: read-only, disk full and not authorized.
 const REFUSALS: [i32; 3] = [8, 13, 23];
 
+/// Besides `VACUUM`, the statements in which SQLite runs SQL of its own, and afterwards puts the trace mask back:
+/// `PRAGMA optimize`, and `CREATE TABLE` with generated columns.
+const RESTORE_TRACE_MASK: [&str; 2] = ["CREATE", "PRAGMA"];
+
 /// A running statement that is not read-only.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Statement {
@@ -55,6 +59,10 @@ pub(crate) trait Connection {
     }
     /// Makes the next `ROLLBACK` succeed even if SQLite has rolled back by then.
     fn let_rollback_succeed(&self) {}
+    /// Whether the first keyword of a running statement is one of these.
+    fn is_running(&self, _keywords: &[&str]) -> bool {
+        false
+    }
     /// A hash of the SQL of a running statement.
     fn running_query(&self) -> Option<u64> {
         None
@@ -132,6 +140,8 @@ pub(crate) struct Database {
     late_error: Option<Error>,
     /// The last write transaction has ended without sending a commit.
     is_unchanged: bool,
+    /// The statement that is failing may undo [`Connection::let_rollback_succeed`] before it ends.
+    may_lose_trace: bool,
 }
 
 impl Database {
@@ -153,6 +163,7 @@ impl Database {
             reads_since_write: 0,
             late_error: None,
             is_unchanged: false,
+            may_lose_trace: false,
         }
     }
 
@@ -171,10 +182,14 @@ impl Database {
         Ok(())
     }
 
-    pub(crate) fn unlock_read(&mut self) {
+    pub(crate) fn unlock_read(&mut self, connection: &impl Connection) {
         self.holds_read_lock = false;
         if self.write.is_none() && !self.expects_relock {
             self.end();
+            // The outermost statement ends the transaction, so the mask is back by now. It may be a query of `pragma_optimize`.
+            if std::mem::take(&mut self.may_lose_trace) && !connection.is_running(&["ROLLBACK"]) {
+                connection.let_rollback_succeed();
+            }
         }
     }
 
@@ -342,7 +357,7 @@ impl Database {
     }
 
     /// Prepares for the driver's `ROLLBACK`, if SQLite may answer this error by ending an explicit transaction.
-    pub(crate) fn failed(&self, error: &Error, connection: &impl Connection) {
+    pub(crate) fn failed(&mut self, error: &Error, connection: &impl Connection) {
         if self.source.keeps_failed_commit_open() || codes::is_busy(error.code) {
             return;
         }
@@ -352,8 +367,11 @@ impl Database {
         } else {
             connection.is_ending_transaction()
         };
-        if may_roll_back {
+        // `VACUUM` runs only outside a transaction. The one that is open is its own, and gets no `ROLLBACK`.
+        if may_roll_back && !connection.is_running(&["VACUUM"]) {
             connection.let_rollback_succeed();
+            self.may_lose_trace =
+                self.snapshot.is_some() && connection.is_running(&RESTORE_TRACE_MASK);
             self.source.trace_replaced(error);
         }
     }

@@ -46,7 +46,7 @@ impl Mounted {
 
     /// Gives up the read lock.
     pub fn unlock_read(&mut self) {
-        self.database.unlock_read();
+        self.database.unlock_read(&Opaque);
     }
 
     /// Takes the write lock, under a read lock.

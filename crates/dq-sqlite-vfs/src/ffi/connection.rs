@@ -153,6 +153,11 @@ impl Connection for Caller {
         })
     }
 
+    fn is_running(&self, keywords: &[&str]) -> bool {
+        let matches = |it: Running<'_>| begins_with(&String::from_utf8_lossy(it.sql), keywords);
+        self.find_running(|it| matches(it).then_some(())).is_some()
+    }
+
     fn running_query(&self) -> Option<u64> {
         self.find_running(|it| Some(it.sql_hash()))
     }

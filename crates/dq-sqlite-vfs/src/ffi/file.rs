@@ -372,7 +372,7 @@ unsafe extern "C" fn shm_lock(
         let (is_lock, is_shared) = (flags & abi::SHM_LOCK != 0, flags & abi::SHM_SHARED != 0);
         match (slot, is_shared, is_lock) {
             (FIRST_READ_SLOT.., true, true) => database.lock_read(&state.caller)?,
-            (FIRST_READ_SLOT.., true, false) => database.unlock_read(),
+            (FIRST_READ_SLOT.., true, false) => database.unlock_read(&state.caller),
             (WRITE_SLOT, false, true) => database.lock_write(&state.caller)?,
             (WRITE_SLOT, false, false) => database.unlock_write(),
             // The other locks protect the WAL index, which is private.

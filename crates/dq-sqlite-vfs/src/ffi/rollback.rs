@@ -5,6 +5,9 @@
 //!
 //! SQLite has one such callback for each connection, and no way to read it, so the application loses its own. The
 //! authorizer would work too, but the application's may guard something.
+//!
+//! Some statements save the mask of traced events and restore it when they end, but not the function. A callback that
+//! is installed meanwhile is therefore called for the application's events.
 
 use super::abi::{self, Api, Db, Statement, Text};
 use dq_wire::sql::Effect;
@@ -31,11 +34,15 @@ pub(super) unsafe fn expect(api: &'static Api, db: Db) {
 }
 
 unsafe extern "C" fn before_statement(
-    _: c_uint,
+    event: c_uint,
     api: *const c_void,
     statement: Statement,
     sql: Text,
 ) -> c_int {
+    // Other events have other arguments. With the mask of `sqlite3_trace`, this one is the context, an even address.
+    if event != abi::TRACE_STMT {
+        return 0;
+    }
     // SAFETY: SQLite passes the context from `expect`, and a statement that is starting with its text. It has not looked
     // at the transaction yet, and its mutex is recursive.
     unsafe {
