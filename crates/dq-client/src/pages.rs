@@ -19,7 +19,7 @@ mod owner;
 mod resume;
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -39,6 +39,7 @@ use self::resume::{Grant, Snapshot};
 use crate::conn::Conn;
 use crate::error::{Error, ErrorKind};
 use crate::leader::deadline;
+use crate::leader::watchdog::Watched;
 use crate::retry::RetryOn;
 
 /// The longest wait of one LOCK request, whose response also shows that the leader is alive.
@@ -46,6 +47,12 @@ const LOCK_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// How long an unlock waits for the leader, before it closes the connection instead.
 const UNLOCK_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// After the leader has been unreachable for this long, a new connection is faster than TCP's next retransmission.
+const PATIENCE: Duration = Duration::from_secs(1);
+
+/// A commit can itself hold up the heartbeats on a slow link. So each page adds the time that it takes at 1 Mbit/s.
+const PATIENCE_PER_PAGE: Duration = Duration::from_millis(32);
 
 /// The codes with which a node rejects a page request and stays in step with the client: busy, read-only, snapshot too
 /// old, corrupt, full, not authorized and stale snapshot.
@@ -125,6 +132,10 @@ pub struct PageSession {
     /// Whether the lock waits for the leader's confirmation even with local reads.
     confirms_locks: bool,
     conn: Option<Conn>,
+    /// The watchdog's view of a writer's connection.
+    watched: Weak<Watched>,
+    /// The watchdog has ended an attempt of the current call. The next is left alone, since it may only be slow.
+    was_shut_down: bool,
     /// The node that the application prefers, if the connection leads to another.
     nearer_node: Option<String>,
     pending: Option<PendingLock>,
@@ -151,6 +162,8 @@ impl PageSession {
             is_writer,
             reads: Reads::default(),
             conn: None,
+            watched: Weak::new(),
+            was_shut_down: false,
             nearer_node: None,
             pending: None,
             holder: None,
@@ -405,7 +418,10 @@ impl PageSession {
                         thread::sleep(self.client.config().backoff_min);
                     }
                 }
-                result => return result,
+                result => {
+                    self.was_shut_down = false;
+                    return result;
+                }
             }
         }
     }
@@ -413,7 +429,9 @@ impl PageSession {
     fn connect(&mut self, until: Instant) -> crate::Result<()> {
         if self.conn.is_none() {
             let conn = self.client.open(&self.database, self.is_writer, until)?;
-            if !self.is_writer {
+            if self.is_writer {
+                self.watched = self.client.watched(&conn);
+            } else {
                 self.nearer_node = self.client.nearer_node(&conn);
             }
             self.conn = Some(conn);
@@ -449,11 +467,24 @@ impl PageSession {
         &mut self,
         exchange: impl FnOnce(&PageClient, &mut Conn) -> crate::Result<T>,
     ) -> crate::Result<T> {
+        self.on_connection_with(Some(PATIENCE), exchange)
+    }
+
+    /// Like [`PageSession::on_connection`], with the argument of [`Watched::set_patience`].
+    fn on_connection_with<T>(
+        &mut self,
+        patience: Option<Duration>,
+        exchange: impl FnOnce(&PageClient, &mut Conn) -> crate::Result<T>,
+    ) -> crate::Result<T> {
         let conn = self.conn.as_mut().ok_or_else(lost_connection)?;
+        if let Some(watched) = self.watched.upgrade() {
+            watched.set_patience(patience.filter(|_| !self.was_shut_down));
+        }
         let result = exchange(&self.client, conn);
         if let Err(error) = &result
             && !is_rejection(error)
         {
+            self.was_shut_down |= conn.is_deposed();
             // A node that has handed over still serves readers. So does one that restarted while the session was idle.
             let was_closed = error.sqlite_code().is_none() && error.kind() != ErrorKind::Timeout;
             let may_serve = self.is_writer || was_closed && self.has_pinned_before && !self.has_pin;

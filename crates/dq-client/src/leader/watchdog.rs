@@ -18,20 +18,22 @@
 //! request fails with an unknown outcome, because the new leader may have committed it. A leader that has stepped down is
 //! left to report the outcome itself.
 //!
-//! The exception is a client whose embedded node has ended. It cannot search, so one missed heartbeat ends its requests.
+//! There are two exceptions. A client whose embedded node has ended cannot search, so one missed heartbeat ends its
+//! requests. And TCP retransmits ever more rarely while the network is cut, so a request can stay stuck for as long again.
+//! A page session can resume, so its connection is shut down if the leader answers again, but not that request.
 //!
 //! The overhead is two atomic stores per request. The thread runs only while there are requests.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering::SeqCst;
-use std::sync::atomic::{AtomicBool, AtomicU8};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
 use std::sync::{Arc, Mutex, OnceLock, Weak, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use dq_wire::Request;
 
-use super::{Discovery, Probed, deadline, register, spawn};
+use super::{Connector, Discovery, Probed, deadline, register, spawn};
 use crate::conn::Conn;
 use crate::error::{Error, ErrorKind, Result};
 use crate::stream::Stream;
@@ -51,6 +53,13 @@ const NONE: u8 = 0;
 const SENT: u8 = 1;
 const SEEN: u8 = 2;
 
+/// How long one search lasts while a request could resume, in units of the time that a heartbeat gets. The search goes on
+/// at the next check, but its probes wait for TCP too, so only a new heartbeat shows at once that the leader is back.
+const SHORT_SEARCH: u32 = 4;
+
+/// The value of [`Watched::patience_ms`] for a request that cannot resume.
+const ENDLESS: u64 = u64::MAX;
+
 /// The watched connections of one [`Discovery`].
 #[derive(Default)]
 pub(super) struct Watchdog {
@@ -66,12 +75,46 @@ pub(crate) struct Watched {
     address: String,
     stream: Arc<Stream>,
     request: AtomicU8,
-    /// Set once the stream has been shut down: the address of the new leader, or why none can be found any more.
-    successor: OnceLock<Result<String, String>>,
+    /// How long the server must have been silent for the request to count as stuck.
+    patience_ms: AtomicU64,
+    silence: Mutex<Silence>,
+    /// Set once the stream has been shut down.
+    verdict: OnceLock<Verdict>,
     is_running: Arc<AtomicBool>,
 }
 
+/// Whether the server has missed heartbeats during a request.
+#[derive(Debug, Clone, Copy)]
+enum Silence {
+    None,
+    Since(Instant),
+    /// It has for too long, and has answered one since. The request has until the next, in case the server was paused.
+    Ended,
+}
+
+/// Why a connection was shut down.
+#[derive(Debug)]
+enum Verdict {
+    /// This address has the new leader.
+    Replaced(String),
+    /// No leader can be found any more, for this reason.
+    Abandoned(String),
+    Stuck,
+}
+
 impl Watched {
+    /// Lets the following requests be ended if they outlast a silence of the server that is at least this long.
+    pub(crate) fn set_patience(&self, patience: Option<Duration>) {
+        let ms = patience.map_or(ENDLESS, |it| it.as_millis() as u64);
+        self.patience_ms.store(ms, SeqCst);
+    }
+
+    fn shut_down(&self, verdict: Verdict) {
+        if self.verdict.set(verdict).is_ok() {
+            self.stream.shut_down();
+        }
+    }
+
     /// Notes that a request is about to be sent.
     pub(crate) fn begin(&self) {
         self.request.store(SENT, SeqCst);
@@ -90,11 +133,12 @@ impl Watched {
         self.request.store(NONE, SeqCst);
     }
 
-    /// Returns the error for a connection that was shut down. It has the given kind if there is a new leader.
+    /// Returns the error for a connection that was shut down. It has the given kind if another connection may do better.
     pub(crate) fn error(&self, kind: ErrorKind) -> Option<Error> {
-        let (kind, why) = match self.successor.get()? {
-            Ok(new) => (kind, format!("{new} has replaced it as the leader")),
-            Err(ended) => (ErrorKind::Closed, ended.clone()),
+        let (kind, why) = match self.verdict.get()? {
+            Verdict::Replaced(new) => (kind, format!("{new} has replaced it as the leader")),
+            Verdict::Abandoned(ended) => (ErrorKind::Closed, ended.clone()),
+            Verdict::Stuck => (kind, "only new connections reach it".to_owned()),
         };
         let message = format!("{} does not respond, and {why}", self.address);
         Some(Error::new(kind, message))
@@ -106,7 +150,7 @@ impl Watchdog {
     fn connections(&self) -> Vec<Arc<Watched>> {
         let all = lock(&self.connections);
         let open = all.iter().filter_map(Weak::upgrade);
-        open.filter(|conn| conn.successor.get().is_none()).collect()
+        open.filter(|conn| conn.verdict.get().is_none()).collect()
     }
 
     fn has_requests(&self) -> bool {
@@ -119,6 +163,9 @@ impl Watchdog {
         let mut servers = Vec::new();
         for conn in self.connections() {
             let before = conn.request.compare_exchange(SENT, SEEN, SeqCst, SeqCst);
+            if before.is_ok() {
+                *lock(&conn.silence) = Silence::None;
+            }
             if before == Err(SEEN) && !servers.contains(&conn.address) {
                 servers.push(conn.address.clone());
             }
@@ -129,20 +176,39 @@ impl Watchdog {
     /// Ends the overdue requests to a silent server, after the embedded node has ended.
     fn abandon(&self, address: &str, ended: &Error) {
         for conn in self.connections() {
-            let is_overdue = conn.address == address && conn.request.load(SeqCst) == SEEN;
-            if is_overdue && conn.successor.set(Err(ended.to_string())).is_ok() {
-                conn.stream.shut_down();
+            if conn.address == address && conn.request.load(SeqCst) == SEEN {
+                conn.shut_down(Verdict::Abandoned(ended.to_string()));
             }
         }
+    }
+
+    /// Returns the connections to a server whose request is overdue, and could resume on another.
+    fn resumable(&self, address: &str) -> Vec<Arc<Watched>> {
+        let mut all = self.connections();
+        all.retain(|conn| {
+            conn.address == address
+                && conn.request.load(SeqCst) == SEEN
+                && conn.patience_ms.load(SeqCst) != ENDLESS
+        });
+        all
     }
 
     fn shut_down(&self, address: &str, successor: &str) {
         log::debug!("{address} does not respond, and {successor} has replaced it as the leader");
         for conn in self.connections() {
-            if conn.address == address && conn.successor.set(Ok(successor.to_owned())).is_ok() {
-                conn.stream.shut_down();
+            if conn.address == address {
+                conn.shut_down(Verdict::Replaced(successor.to_owned()));
             }
         }
+    }
+}
+
+impl Connector {
+    /// Returns what one of its connections shares with the watchdog.
+    pub(crate) fn watched(&self, conn: &Conn) -> Weak<Watched> {
+        let (all, stream) = (self.discovery.watchdog.connections(), conn.shared_stream());
+        let found = all.iter().find(|it| Arc::ptr_eq(&it.stream, &stream));
+        found.map(Arc::downgrade).unwrap_or_default()
     }
 }
 
@@ -153,7 +219,9 @@ pub(super) fn watch(discovery: &Arc<Discovery>, conn: &mut Conn) {
         address: conn.address().to_owned(),
         stream: conn.shared_stream(),
         request: AtomicU8::new(NONE),
-        successor: OnceLock::new(),
+        patience_ms: AtomicU64::new(ENDLESS),
+        silence: Mutex::new(Silence::None),
+        verdict: OnceLock::new(),
         is_running: Arc::clone(&discovery.watchdog.is_running),
     });
     push_weak(&mut lock(&discovery.watchdog.connections), &watched);
@@ -206,12 +274,16 @@ fn check(
 ) -> Result<bool> {
     // A single-member cluster has no node to fail over to.
     let members = discovery.members();
-    if matches!(&members, Ok(all) if all.iter().all(|it| it == address)) {
+    let is_alone = matches!(&members, Ok(all) if all.iter().all(|it| it == address));
+    let can_resume = !discovery.watchdog.resumable(address).is_empty();
+    if is_alone && !can_resume {
         return Ok(true);
     }
     let open = heartbeats.take().filter(|conn| conn.address() == address);
+    let sent = Instant::now();
     if let Ok(mut conn) = heartbeat(discovery, address, open) {
-        match confirms.then(|| conn.call(&Request::ReadIndex).map(drop)) {
+        record_answer(discovery, address);
+        match (confirms && !is_alone).then(|| conn.call(&Request::ReadIndex).map(drop)) {
             None | Some(Ok(())) => *heartbeats = Some(conn),
             Some(Err(error)) if error.kind() == ErrorKind::Timeout => {
                 if let Some(successor) = find_successor(discovery, address)? {
@@ -230,8 +302,19 @@ fn check(
         discovery.watchdog.abandon(address, &ended);
         return Err(ended);
     }
-    let mut leader = discovery.find(deadline(discovery.config.probe_timeout()), &|| false)?;
+    for conn in discovery.watchdog.resumable(address) {
+        let mut silence = lock(&conn.silence);
+        if matches!(*silence, Silence::None) {
+            *silence = Silence::Since(sent);
+        }
+    }
+    let mut timeout = discovery.config.probe_timeout();
+    if can_resume {
+        timeout = timeout.min(SHORT_SEARCH * discovery.suspect_after());
+    }
+    let mut leader = discovery.find(deadline(timeout), &|| false)?;
     if leader.address() == address {
+        record_answer(discovery, address);
         *heartbeats = Some(leader);
         return Ok(true);
     }
@@ -241,6 +324,27 @@ fn check(
     }
     discovery.watchdog.shut_down(address, leader.address());
     Ok(false)
+}
+
+/// Notes that a server has answered, and ends the requests that are stuck although it does.
+fn record_answer(discovery: &Discovery, address: &str) {
+    for conn in discovery.watchdog.resumable(address) {
+        let patience = Duration::from_millis(conn.patience_ms.load(SeqCst));
+        let mut silence = lock(&conn.silence);
+        match *silence {
+            Silence::Since(since) if since.elapsed() >= patience => *silence = Silence::Ended,
+            Silence::Since(_) | Silence::None => *silence = Silence::None,
+            Silence::Ended => {
+                log::debug!("{address} responds again, but not on a connection from before");
+                // The probes of the search are stuck in the same way, and its rounds would skip this server.
+                let mut state = lock(&discovery.state);
+                state.search = None;
+                state.wake_all();
+                drop(state);
+                conn.shut_down(Verdict::Stuck);
+            }
+        }
+    }
 }
 
 /// Returns the address of a confirmed leader other than `old`. The ordinary search would settle for that one's claim.

@@ -1,7 +1,7 @@
 //! Chooses a node for a page session, connects to it, and decides how long to wait for it.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, Instant};
 
 use dq_wire::pages::{PAGE_SESSION_ID, PageRequest, PageResponse, VFS_PAGES};
@@ -14,6 +14,7 @@ use crate::cluster::list_databases;
 use crate::config::Config;
 use crate::conn::Conn;
 use crate::error::{Error, ErrorKind};
+use crate::leader::watchdog::Watched;
 use crate::leader::{Connector, deadline};
 use crate::lock;
 use crate::protocol::Reply;
@@ -90,6 +91,10 @@ impl PageClient {
 
     pub(super) fn roster(&self) -> &Roster {
         self.leader.roster()
+    }
+
+    pub(super) fn watched(&self, conn: &Conn) -> Weak<Watched> {
+        self.leader.watched(conn)
     }
 
     /// Opens a page session on a new connection: with the leader for a writer, and otherwise with any node.

@@ -10,8 +10,8 @@ use dq_wire::pages::{
 use super::client::GRACE;
 use super::resume::{Grant, Resumed};
 use super::{
-    PageError, PageSession, is_rejection, is_transient, lost_connection, new_commit_id,
-    within_transaction,
+    PATIENCE, PATIENCE_PER_PAGE, PageError, PageSession, is_rejection, is_transient,
+    lost_connection, new_commit_id, within_transaction,
 };
 use crate::conn::Conn;
 use crate::error::{Error, ErrorKind};
@@ -194,7 +194,14 @@ impl PageSession {
             _ => Duration::ZERO,
         };
         let timeout = self.timeout.max(GRACE).saturating_add(replication);
-        let result = self.on_connection(|client, conn| {
+        let pages = requests.iter().map(|request| match request {
+            PageRequest::Write { pages } | PageRequest::Commit { pages, .. } => pages.len() as u32,
+            _ => 0,
+        });
+        let patience = PATIENCE + PATIENCE_PER_PAGE * pages.sum::<u32>() + replication;
+        // Without a grant, the outcome could not be learnt on another connection.
+        let patience = self.grant.map(|_| patience);
+        let result = self.on_connection_with(patience, |client, conn| {
             conn.set_timeout(Some(timeout))?;
             conn.send_pipelined(&requests)?;
             for later in (1..requests.len()).rev() {

@@ -1,14 +1,20 @@
 //! Transactions that lose their connection or their leader.
 
+use std::io;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use dq_blackbox::proxy::Proxy;
 use dq_client::pages::{PageClient, PageSession};
 use dq_client::{Config, MemStore};
 use dq_sqlite::{NOT_DONE, OUTCOME_UNKNOWN};
 use dq_wire::PAGE_SIZE;
+use dq_wire::pages::message_type;
 use rusqlite::Connection;
 
 use crate::cluster::{Cluster, GROUP_COMMIT, TIMEOUT, assert_intact, code, number, reason, run};
 use crate::failures::{SETUP, TRANSACTIONS, content};
-use crate::proxy::{Fault, OldLeader, behind_proxy};
+use crate::proxy::{Fault, OldLeader, behind_proxy, start_with};
 
 /// Puts table `a` on page 2, and `b` on page 3.
 const TABLES: &str = "CREATE TABLE a (n); CREATE TABLE b (n); INSERT INTO a VALUES (0)";
@@ -66,6 +72,55 @@ fn interrupt_commits(parameters: &str) {
             assert!(content(&db) == content(&oracle), "{case}");
             assert_intact(&db);
         }
+    }
+}
+
+#[test]
+fn request_that_stays_stuck_after_a_cut_resumes_on_a_new_connection() {
+    /// The state of the network, which a request of a given type cuts.
+    #[derive(Clone, Copy)]
+    enum Cut {
+        At(u8),
+        /// It has swallowed that request, and none since.
+        Begun,
+        Since(Instant),
+        Healed,
+    }
+    for size in [1, 2] {
+        let state = Arc::new(Mutex::new(Cut::Healed));
+        let network = Arc::clone(&state);
+        let proxy = Proxy::start(move |link| {
+            link.for_each_request(|request| {
+                let mut cut = network.lock().unwrap();
+                *cut = match *cut {
+                    Cut::At(kind) if kind == request.header.kind => Cut::Begun,
+                    Cut::Begun => Cut::Since(Instant::now()),
+                    Cut::Since(since) if since.elapsed() > Duration::from_secs(2) => Cut::Healed,
+                    other => other,
+                };
+                if matches!(*cut, Cut::At(_) | Cut::Healed) {
+                    return link.send(&request.to_bytes());
+                }
+                drop(cut);
+                // TCP never gets round to retransmitting on this connection.
+                io::copy(&mut &link.client, &mut io::sink())?;
+                Err(io::ErrorKind::ConnectionAborted.into())
+            })?;
+            link.forward_bytes(|_| {})
+        });
+        let cluster = start_with(&proxy, 1, size);
+        let db = cluster.open(0, "d");
+        run(&db, TABLES);
+        let mut writer = client(&cluster, 0).writer("d");
+        writer.set_timeout(TIMEOUT);
+
+        *state.lock().unwrap() = Cut::At(message_type::LOCK);
+        let base = writer.lock_and_pin(None, TIMEOUT).unwrap().unwrap().version;
+        let (_, page) = read(&mut writer, 2).unwrap()[0];
+        *state.lock().unwrap() = Cut::At(message_type::COMMIT);
+        writer.commit(base, base.page_count, &[(3, &page)]).unwrap();
+        assert!(matches!(*state.lock().unwrap(), Cut::Healed));
+        assert_eq!(number(&db, "SELECT count(*) FROM b"), 1);
     }
 }
 
