@@ -5,6 +5,7 @@ mod deltas;
 mod disconnects;
 mod leaderless;
 mod limits;
+mod named_locks;
 mod page_transactions;
 mod pipelining;
 mod regressions;

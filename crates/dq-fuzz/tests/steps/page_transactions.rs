@@ -16,8 +16,12 @@ fn node() -> Harness {
 }
 
 fn open(harness: &mut Harness) -> u64 {
+    open_database(harness, b"d")
+}
+
+pub(crate) fn open_database(harness: &mut Harness, name: &[u8]) -> u64 {
     let id = harness.connect();
-    let (name, flags, vfs) = (b"d", 0, VFS_PAGES);
+    let (flags, vfs) = (0, VFS_PAGES);
     harness.send(id, &PROTOCOL_V1.to_le_bytes());
     harness.send(id, &request(&Request::Open { name, flags, vfs }));
     harness.settle();
@@ -25,7 +29,7 @@ fn open(harness: &mut Harness) -> u64 {
     id
 }
 
-fn call(harness: &mut Harness, id: u64, request: &PageRequest<'_>) -> Vec<u8> {
+pub(crate) fn call(harness: &mut Harness, id: u64, request: &PageRequest<'_>) -> Vec<u8> {
     let mut bytes = Vec::new();
     request.encode(&mut bytes);
     harness.send(id, &bytes);
@@ -33,7 +37,7 @@ fn call(harness: &mut Harness, id: u64, request: &PageRequest<'_>) -> Vec<u8> {
     harness.responses(id)
 }
 
-fn lock(mode: LockMode, id: u64) -> PageRequest<'static> {
+pub(crate) fn lock(mode: LockMode, id: u64) -> PageRequest<'static> {
     let (wait_ms, id) = (0, CommitId::new(id));
     PageRequest::Lock {
         mode,

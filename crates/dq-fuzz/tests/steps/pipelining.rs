@@ -12,7 +12,7 @@ const NOT_EXECUTED: (u8, u64) = (FAILURE, 10250);
 const UNKNOWN: (u8, u64) = (FAILURE, 10506);
 
 /// Starts the leader of two voters, with table `t` and `N` clients.
-fn start<const N: usize>() -> (Harness, [u64; N]) {
+pub(crate) fn start<const N: usize>() -> (Harness, [u64; N]) {
     let mut harness = Harness::start(Setup::of(0, true));
     let clients = [(); N].map(|()| harness.client("d"));
     harness.write(clients[0], "CREATE TABLE t (a)");

@@ -1,12 +1,27 @@
 //! `dq_sqlite::lock`. The example's tests run the real migrators under it, and kill its holder.
 
+use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::thread;
 
+use dq_blackbox::proxy::Proxy;
 use dq_blackbox::testutil::wait_for;
 use dq_client::{Config, MemStore};
+use dq_server::Node;
+use dq_wire::pages::message_type;
 
-use crate::cluster::{Cluster, TIMEOUT, number, run};
+use crate::cluster::{Cluster, TIMEOUT, code, number, run, script};
+use crate::options::logged;
+use crate::proxy::start_with;
+
+/// Returns whether a writer is queued on this node.
+fn has_waiter(node: &Node) -> bool {
+    let members = dq_client::Cluster::new(Config::new(), MemStore::new([node.address()]));
+    let statements = members.statements_at(node.address()).unwrap().unwrap();
+    let mut states = statements.iter().map(|it| &it.state);
+    states.any(|state| state.starts_with("waits to write, after"))
+}
 
 #[test]
 fn holders_take_turns_and_see_each_others_writes() {
@@ -41,16 +56,6 @@ fn caller_after_a_change_of_leader_waits_for_the_holder() {
 fn lose_leader(is_waiting_before: bool) {
     let mut cluster = Cluster::start(3, |node| node);
     let nodes = [1, 2].map(|index| cluster.node(index).clone());
-    let members = dq_client::Cluster::new(
-        Config::new(),
-        MemStore::new(nodes.iter().map(|it| it.address())),
-    );
-    let has_waiter = |node: &dq_server::Node| {
-        let statements = members.statements_at(node.address()).unwrap().unwrap();
-        statements
-            .iter()
-            .any(|it| it.state.starts_with("waits to write, after"))
-    };
     let is_taken = AtomicBool::new(false);
     thread::scope(|scope| {
         let guard = dq_sqlite::lock(&nodes[0], "db").unwrap();
@@ -74,4 +79,76 @@ fn lose_leader(is_waiting_before: bool) {
         drop(guard);
     });
     assert!(is_taken.load(SeqCst));
+}
+
+#[test]
+fn holder_that_has_lost_the_lock_says_so() {
+    let is_cut = Arc::new(AtomicBool::new(false));
+    let breaks = Arc::clone(&is_cut);
+    let proxy = Proxy::start(move |link| {
+        link.for_each_request(|request| {
+            if request.header.kind == message_type::LOCK && breaks.load(SeqCst) {
+                return Err(io::ErrorKind::ConnectionAborted.into());
+            }
+            link.send(&request.to_bytes())
+        })?;
+        link.forward_bytes(|_| {})
+    });
+    let cluster = start_with(&proxy, 1, 2);
+    let warnings = || logged(r#"may have lost the lock ".dq-lock-lost.db""#, || ());
+    let guard = dq_sqlite::lock(cluster.node(1), "lost").unwrap();
+    assert_eq!(warnings(), 0);
+    is_cut.store(true, SeqCst);
+    // The leader's own instance does not go through the proxy. It is done before the holder is back.
+    drop(dq_sqlite::lock(cluster.node(0), "lost").unwrap());
+    is_cut.store(false, SeqCst);
+    wait_for(TIMEOUT, "the holder warns", || warnings() > 0);
+    drop(guard);
+    drop(dq_sqlite::lock(cluster.node(0), "lost").unwrap());
+}
+
+#[test]
+fn waiting_call_ends_with_its_node() {
+    let mut cluster = Cluster::start(3, |node| node);
+    let _guard = dq_sqlite::lock(cluster.node(0), "db").unwrap();
+    let node = cluster.node(2).clone();
+    let waiter = thread::spawn(move || dq_sqlite::lock(&node, "db").map(drop));
+    wait_for(TIMEOUT, "it waits", || has_waiter(cluster.node(0)));
+    cluster.stop(2);
+    wait_for(TIMEOUT, "the call ends", || waiter.is_finished());
+    assert_eq!(waiter.join().unwrap().unwrap_err().code, 14);
+    assert!(!has_waiter(cluster.node(0)));
+}
+
+#[test]
+fn migration_beside_a_writer_needs_an_immediate_connection() {
+    let cluster = &Cluster::start(2, |node| node);
+    let immediate = dq_sqlite::Options::new().immediate(true);
+    immediate.register_as(cluster.node(1), "migrator").unwrap();
+    let _guard = dq_sqlite::lock(cluster.node(1), "migrations").unwrap();
+    let write = || run(&cluster.open(0, "db"), "INSERT INTO t VALUES (1)");
+    // The first half finds nothing to drop, so it only reads.
+    let (first, second) = (
+        "BEGIN; DROP INDEX IF EXISTS i",
+        "CREATE INDEX i ON t (n); COMMIT",
+    );
+
+    // The lock does not change how a transaction begins.
+    let db = cluster.open(1, "db");
+    run(&db, &format!("CREATE TABLE t (n); {first}"));
+    write();
+    assert_eq!(code(script(&db, second)), 517);
+    run(&db, "ROLLBACK");
+
+    let migrator = rusqlite::Connection::open("file:db?vfs=migrator").unwrap();
+    migrator.busy_timeout(TIMEOUT).unwrap();
+    run(&migrator, first);
+    thread::scope(|scope| {
+        let writer = scope.spawn(write);
+        wait_for(TIMEOUT, "the writer has come", || {
+            writer.is_finished() || has_waiter(cluster.node(0))
+        });
+        run(&migrator, second);
+    });
+    assert_eq!(number(&db, "SELECT count(*) FROM t INDEXED BY i"), 2);
 }

@@ -26,7 +26,7 @@ impl log::Log for Log {
 }
 
 /// Runs `act`, and returns how many lines with this text the crate has logged.
-fn logged(text: &str, act: impl FnOnce()) -> usize {
+pub(crate) fn logged(text: &str, act: impl FnOnce()) -> usize {
     static LOG: Log = Log(Mutex::new(Vec::new()));
     static INSTALL: Once = Once::new();
     INSTALL.call_once(|| {

@@ -40,7 +40,8 @@ pub(crate) struct Leader {
     pub(crate) serving_since: u64,
     /// The databases that sessions may write, by name.
     pub(crate) heads: BTreeMap<Bytes, Head>,
-    /// The databases whose write lock has waiters, or had some during this loop iteration. Only these have deadlines.
+    /// The databases whose write lock has waiters or is reserved for the holder that this leader has taken it from, or
+    /// for which that was so during this loop iteration. Only these have deadlines.
     pub(crate) contended: BTreeSet<Bytes>,
     /// The writes that are not applied yet.
     pub(crate) pipeline: Pipeline,
@@ -113,11 +114,17 @@ impl Leader {
         deadlines.min()
     }
 
-    /// Stops tracking databases whose write lock has no waiters.
+    /// Returns whether a database's write lock is reserved, and the end of that is a deadline.
+    pub(crate) fn awaits_claim(&self, name: &Bytes) -> bool {
+        let is_reserved = |head: &Head| head.lock.reserved_until.is_some();
+        self.contended.contains(name) && self.heads.get(name).is_some_and(is_reserved)
+    }
+
+    /// Stops tracking databases whose write lock has neither waiters nor a reservation.
     pub(crate) fn forget_empty_queues(&mut self) {
-        let has_queue = |head: &Head| head.lock.waiting() > 0;
+        let is_wanted = |head: &Head| head.lock.waiting() > 0 || head.lock.reserved_until.is_some();
         self.contended
-            .retain(|name| self.heads.get(name).is_some_and(has_queue));
+            .retain(|name| self.heads.get(name).is_some_and(is_wanted));
     }
 
     /// Returns whether any executed write is not applied yet.

@@ -16,6 +16,7 @@ use dq_wire::pages::SILENCE_MS;
 use super::head::Head;
 use crate::config::Settings;
 use crate::error::{BUSY, FULL, INTERRUPTED, READ_ONLY, RESULT_MEMORY_FULL};
+use crate::node::request::resume::is_named_lock;
 use crate::node::request::{Executor, State};
 use crate::node::sessions::activity::CANCELLED_BY_OPERATOR;
 use crate::node::sessions::connection::{Conn, ConnId};
@@ -48,7 +49,7 @@ pub(crate) struct WriteLock {
     holder: Option<Holder>,
     /// When a waiting page client last started [`RESUME_GRACE_MS`].
     grace_since: u64,
-    /// Until this time, the lock is only granted to a client that held it under an earlier leader.
+    /// Until this time, the lock is only granted to a client that has held it, and resumes its transaction.
     pub(crate) reserved_until: Option<u64>,
     /// The waiting requests, in FIFO order.
     waiters: VecDeque<Waiter>,
@@ -578,7 +579,7 @@ impl Replica {
     /// Hands the write lock to the first waiter if it is free. Otherwise wakes the holder, which may be waiting for
     /// capacity.
     pub(crate) fn next_writer(&mut self, name: &Bytes) {
-        let has_capacity = self.has_write_capacity();
+        let has_capacity = self.has_write_capacity() || is_named_lock(name);
         let Some(head) = self.leadership.head(name) else {
             return;
         };
@@ -677,9 +678,10 @@ impl Replica {
             let head = leader.heads.get_mut(name)?;
             let is_silent = head.lock.heard_at().is_some();
             let holder = head.lock.take_idle_holder(now, timeout_ms)?;
-            Some((holder, head.lock.idle_timeout(timeout_ms), is_silent))
+            let timeout_ms = head.lock.idle_timeout(timeout_ms);
+            Some((holder, timeout_ms, is_silent, is_named_lock(name)))
         });
-        for (id, timeout_ms, is_silent) in idle.collect::<Vec<_>>() {
+        for (id, timeout_ms, is_silent, is_named) in idle.collect::<Vec<_>>() {
             let Some(conn) = self.sessions.get(id) else {
                 continue;
             };
@@ -695,7 +697,12 @@ impl Replica {
                 self.settings.id,
                 conn.origin
             );
-            self.with(id, Replica::evict);
+            if is_named {
+                // The lock is now reserved for it, so it must be able to resume.
+                self.with(id, Replica::abort_connection);
+            } else {
+                self.with(id, Replica::evict);
+            }
         }
     }
 }

@@ -241,6 +241,7 @@ impl Replica {
         };
         let (id, name) = (conn.id, &name);
         self.databases.left(id, name);
+        self.reserve_named_lock(conn, name);
         if let Some(head) = self.leadership.head(name) {
             head.forget(id);
             if head.lock.release(self.now, id) {
@@ -254,6 +255,10 @@ impl Replica {
     /// one new name after another.
     pub(crate) fn drop_if_unused(&mut self, name: &Bytes) {
         let mut leader = self.leadership.leader.as_mut();
+        // The end of the reservation calls this again.
+        if leader.as_ref().is_some_and(|it| it.awaits_claim(name)) {
+            return;
+        }
         let head = leader.as_ref().and_then(|leader| leader.heads.get(name));
         if self.databases.drop_if_unused(name, head)
             && let Some(leader) = &mut leader

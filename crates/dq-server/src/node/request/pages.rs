@@ -30,6 +30,7 @@ use super::access::required_for_pages;
 use super::fence::SessionFence;
 use super::local_reads::NOT_REPLICATING;
 use super::read_confirmation::{READ_TIMEOUT_MS, SESSION_READS};
+use super::resume::is_named_lock;
 use super::{Request, State};
 use crate::error::{BUSY, FULL, INTERRUPTED, NOT_LEADER, READ_ONLY, Refusal, SNAPSHOT_TOO_OLD};
 use crate::node::Replica;
@@ -313,9 +314,9 @@ impl Replica {
                     head.lock.heard_from(self.now, conn.id);
                 }
             }
-            Notification::Unlock => self.unlock_pages(conn, name),
+            Notification::Unlock => self.give_up_lock(conn, name),
             Notification::Release => {
-                self.unlock_pages(conn, name);
+                self.give_up_lock(conn, name);
                 if let Some(session) = conn.pages() {
                     session.pin = None;
                 }
@@ -324,8 +325,14 @@ impl Replica {
         }
     }
 
-    /// Gives up a page session's lock or its place in the queue, and drops the pages that it has sent.
+    /// Like [`Replica::give_up_lock`], when the client has not asked for it.
     fn unlock_pages(&mut self, conn: &mut Conn, name: &Bytes) {
+        self.reserve_named_lock(conn, name);
+        self.give_up_lock(conn, name);
+    }
+
+    /// Gives up a page session's lock or its place in the queue, and drops the pages that it has sent.
+    fn give_up_lock(&mut self, conn: &mut Conn, name: &Bytes) {
         if let Some(session) = conn.pages() {
             (session.written, session.id, session.ticket) = (Vec::new(), None, None);
         }
@@ -437,7 +444,7 @@ impl Replica {
             conn.request = Some(request);
             return hold(conn, 0, encode(&response));
         }
-        if self.raft.driver.is_out_of_space() {
+        if self.raft.driver.is_out_of_space() && !is_named_lock(name) {
             return self.reject_write(conn, name, FULL.code, &self.raft.no_space_message());
         }
         let Some(leader) = &mut self.leadership.leader else {
@@ -570,7 +577,7 @@ impl Replica {
         if !self.leadership.holds_write_lock(conn.id, name) {
             return false;
         }
-        if self.leadership.is_backpressured(&self.settings) {
+        if self.leadership.is_backpressured(&self.settings) && !is_named_lock(name) {
             self.leadership.record_backpressure(name.clone());
             return false;
         }

@@ -10,6 +10,9 @@
 //! - It cannot on a later leader, because the response waits until this one is confirmed.
 //! - It cannot on this leader once the new session holds the lock and the head is committed, or once the committed
 //!   version differs from the base. The lock is only granted on a committed head, so the commit would have come first.
+//!
+//! The holder of a named lock resumes all the time. Its work goes on if it loses the lock, so that stays reserved for it
+//! whenever it has not unlocked it itself.
 
 use bytes::Bytes;
 use dq_raft::{EntryKind, LogEntry};
@@ -25,8 +28,9 @@ use crate::node::sessions::connection::Conn;
 /// How long after a failover a write lock is reserved for its former holder.
 const HEAD_START_MS: u64 = 500;
 
-/// The same for a lock of `dq-sqlite`, whose holder may need a while to notice a silent leader.
-const NAMED_LOCK_HEAD_START_MS: u64 = 3_000;
+/// The same for a lock of `dq-sqlite`, whose holder may need a while to notice a silent leader or a broken connection.
+/// `dq-sqlite` relies on this time to tell whether it may have lost a lock.
+const NAMED_LOCK_RESERVED_MS: u64 = 3_000;
 
 /// Returns whether a database stands for `dq_sqlite::lock` or its import. It is never written, and locked for long.
 pub(crate) fn is_named_lock(database: &[u8]) -> bool {
@@ -73,14 +77,30 @@ impl Replica {
             head.lock.move_to_front(conn.id);
         }
         let holder = self.leadership.lock_holder(name);
-        match holder.and_then(|holder| self.sessions.get(holder)) {
-            // The client has given up on that connection, but this node has not noticed.
-            Some(former)
-                if id.is_some() && former.commit_id() == id && former.request.is_none() =>
-            {
-                self.with(former.id, Replica::abort_connection);
+        // The client has given up on that connection, but this node has not noticed.
+        if let Some(former) = holder.and_then(|holder| self.sessions.get(holder))
+            && id.is_some()
+            && former.commit_id() == id
+            && former.request.is_none()
+        {
+            self.with(former.id, Replica::abort_connection);
+            // That has reserved a named lock, for this very client.
+            if let Some(head) = self.leadership.head(name) {
+                head.lock.reserved_until = None;
             }
-            _ => self.next_writer(name),
+        }
+        self.next_writer(name);
+    }
+
+    /// Reserves a named lock that is about to be taken from this connection, against its client's will.
+    pub(super) fn reserve_named_lock(&mut self, conn: &Conn, name: &Bytes) {
+        if let Some(leader) = &mut self.leadership.leader
+            && let Some(head) = leader.heads.get_mut(name)
+            && head.lock.is_held_by(conn.id)
+            && is_named_lock(name)
+        {
+            head.lock.reserved_until = Some(self.now + NAMED_LOCK_RESERVED_MS);
+            leader.contended.insert(name.clone());
         }
     }
 
@@ -125,7 +145,7 @@ impl Replica {
         let since = self.leadership.serving()?.serving_since;
         if is_named_lock(name) {
             let has_others = self.raft.driver.configuration().servers.len() > 1;
-            return Some(since + NAMED_LOCK_HEAD_START_MS)
+            return Some(since + NAMED_LOCK_RESERVED_MS)
                 .filter(|until| has_others && self.now < *until);
         }
         let until = since + HEAD_START_MS;
@@ -140,18 +160,29 @@ impl Replica {
 
     /// Passes on the reserved locks that nobody has reclaimed in time.
     pub(crate) fn end_head_starts(&mut self) {
+        let is_transferring = self.is_transferring();
         let Some(leader) = &mut self.leadership.leader else {
             return;
         };
         let mut ended = Vec::new();
         for name in &leader.contended {
-            let head = leader.heads.get_mut(name);
-            if head.is_some_and(|head| head.lock.expire_reservation(self.now)) {
+            let Some(head) = leader.heads.get_mut(name) else {
+                continue;
+            };
+            // Nobody can claim a lock during a transfer, which may fail.
+            if let Some(until) = &mut head.lock.reserved_until
+                && is_transferring
+                && is_named_lock(name)
+            {
+                *until = self.now + NAMED_LOCK_RESERVED_MS;
+            }
+            if head.lock.expire_reservation(self.now) {
                 ended.push(name.clone());
             }
         }
         for name in ended {
             self.next_writer(&name);
+            self.drop_if_unused(&name);
         }
     }
 }

@@ -101,6 +101,7 @@ impl Replica {
         ));
         let is_unused = |(name, database): &(&Bytes, &Database)| {
             database.is_unused(leader.and_then(|leader| leader.heads.get(*name)))
+                && !leader.is_some_and(|leader| leader.awaits_claim(name))
         };
         let unused = self.databases.by_name.iter().filter(is_unused).count();
         see(usage("databases without content and user", unused, 0));
