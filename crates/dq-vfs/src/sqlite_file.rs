@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::error::Error;
 use std::ffi::CString;
 use std::fmt;
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -145,23 +146,33 @@ pub struct SqliteFile {
     path: PathBuf,
     /// The functions that have been replaced by stubs, whose results are wrong.
     stubs: Vec<CString>,
+    is_trusted: bool,
 }
 
 impl SqliteFile {
     /// Opens a file. If it is not a database, the first statement fails.
     pub fn open(vfs: &Arc<Vfs>, path: &Path) -> Result<SqliteFile> {
-        SqliteFile::with(Db::open_file(vfs, path)?, vfs, path)
+        SqliteFile::with(Db::open_file(vfs, path)?, vfs, path, false)
+    }
+
+    /// Like [`SqliteFile::open`], for this program's own file, whose schema may use any function.
+    pub fn open_trusted(vfs: &Arc<Vfs>, path: &Path) -> Result<SqliteFile> {
+        SqliteFile::with(Db::open_file(vfs, path)?, vfs, path, true)
     }
 
     /// Loads the schema. SQLite calls it malformed if it uses an overload of a built-in function, such as ICU's
     /// `lower(text, locale)`, so these get stubs.
-    fn with(db: Db, vfs: &Arc<Vfs>, path: &Path) -> Result<SqliteFile> {
+    fn with(db: Db, vfs: &Arc<Vfs>, path: &Path, is_trusted: bool) -> Result<SqliteFile> {
         let mut file = SqliteFile {
             db,
             vfs: Arc::clone(vfs),
             path: path.to_owned(),
             stubs: Vec::new(),
+            is_trusted,
         };
+        if is_trusted {
+            file.run("PRAGMA trusted_schema = ON")?;
+        }
         loop {
             let Some(loaded) = file.db.load_schema(SCHEMA_TIME_LIMIT) else {
                 return Err("its schema is malformed, and cannot be read to its end".into());
@@ -318,7 +329,7 @@ impl SqliteFile {
     /// Opens the file again. Virtual tables are then not checked, but their shadow tables are.
     fn without_modules(&self) -> Result<SqliteFile> {
         let db = Db::open_file_without_modules(&self.vfs, &self.path)?;
-        SqliteFile::with(db, &self.vfs, &self.path)
+        SqliteFile::with(db, &self.vfs, &self.path, self.is_trusted)
     }
 
     /// Checks all B-trees and the freelist, with stubs for the missing collations and functions.
@@ -369,8 +380,10 @@ impl SqliteFile {
     /// Rebuilds the database in a new temporary file.
     pub fn vacuum_into(&mut self, path: &Path) -> Result<()> {
         self.refuse_stubs()?;
-        let name = path.to_str().ok_or("TMPDIR is not valid UTF-8")?;
-        self.run(&format!("VACUUM INTO {}", literal(name)))
+        // The path need not be UTF-8.
+        let parts = Vec::from_iter(path.as_os_str().as_bytes().split(|byte| *byte == b'\''));
+        let sql = [&b"VACUUM INTO '"[..], &parts.join(&b"''"[..]), b"'"].concat();
+        self.rows(&sql).map(drop)
     }
 
     /// Prepares one statement.

@@ -1,38 +1,31 @@
 //! Turns a SQLite file into the checked pages of a replicated database. SQLite only ever opens a copy of it.
 
+use std::fmt::Display;
 use std::fs::{self, DirBuilder, File};
 use std::io;
-use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::time::Duration;
 
 use dq_client::pages::NumberedPage;
 use dq_sqlite_vfs::originals::{is_in_use, with_suffix};
-use dq_vfs::{ColumnRef, Db, PAGE_SIZE, PENDING_BYTE_PAGE, Step, Vfs};
+use dq_vfs::sqlite_file::SqliteFile;
+use dq_vfs::{Db, PAGE_SIZE, PENDING_BYTE_PAGE, Vfs};
 use dq_wire::sqlite_header::{self, CHANGE_COUNTER, FORMAT, PAGE_COUNT, SCHEMA_COOKIE, VALID_FOR};
 use libsqlite3_sys::{SQLITE_BUSY, SQLITE_CORRUPT, SQLITE_ERROR, SQLITE_FULL, SQLITE_NOTADB};
 
-use super::{context, io_error};
+use super::io_error;
 use crate::Error;
-
-/// A corrupt schema can be endless.
-const SCHEMA_TIME_LIMIT: Duration = Duration::from_secs(10);
 
 /// The content of a database: at least one page.
 pub(super) struct Image(Vec<u8>);
 
 impl Image {
-    /// Reads the database at an absolute path.
+    /// Reads the database at an absolute path. Each error says how to get the data loaded.
     pub(super) fn of(path: &Path) -> Result<Image, Error> {
         // SQLite takes an empty file for an empty database, but it is more likely the remains of a failed copy.
         let file = path.metadata().map_err(io_error)?;
         if !file.is_file() || file.len() < sqlite_header::SIZE as u64 {
-            return Err(Error::new(
-                SQLITE_NOTADB,
-                "it is empty, or not a database file",
-            ));
+            return Err(not_a_database());
         }
         if File::open(path)
             .and_then(|file| is_in_use(&file))
@@ -40,38 +33,54 @@ impl Image {
         {
             return Err(Error::new(
                 SQLITE_BUSY,
-                "it is in use: stop the program that has it open",
+                "it is in use: stop the program that has it open, and start again",
             ));
         }
-        let scratch = Scratch::with_copy(path).map_err(io_error);
-        let scratch = scratch
-            .map_err(|error| context("cannot make a working copy in its directory", error))?;
-        let (vfs, mut copy) = (Vfs::register().map_err(sqlite_error)?, scratch.copy());
+        let scratch = Scratch::with_copy(path).map_err(|error| {
+            let Error { code, message } = io_error(error);
+            let message = format!(
+                "cannot make a working copy in its directory: {message}: move it, with its -wal file, to a writable \
+                 directory that has space for a copy, and import it from there"
+            );
+            Error::new(code, message)
+        })?;
+        let (vfs, mut copy) = (Vfs::register().map_err(refusal)?, scratch.copy());
         // Closing the only connection also checkpoints the WAL, but reports no failure.
-        Db::recover_file(&vfs, &copy).map_err(sqlite_error)?;
+        Db::recover_file(&vfs, &copy).map_err(refusal)?;
         if with_suffix(&copy, "-wal")
             .metadata()
             .is_ok_and(|wal| wal.len() > 0)
         {
             return Err(Error::new(
                 SQLITE_FULL,
-                "its WAL cannot be applied: it is damaged, or the disk is full",
+                "its WAL cannot be applied: free some space on its disk, or if the WAL is damaged, run \
+                 `sqlite3 FILE .recover | sqlite3 NEW`, and import NEW",
             ));
         }
 
-        let mut db = configure(Db::open_file(&vfs, &copy))?;
-        let page_size = number(&mut db, b"PRAGMA page_size")?;
-        let mut size = page_size * number(&mut db, b"PRAGMA page_count")?;
+        let mut file = SqliteFile::open_trusted(&vfs, &copy).map_err(refusal)?;
+        let page_size = number(&mut file, "PRAGMA page_size")?;
+        let mut size = page_size * number(&mut file, "PRAGMA page_count")?;
         if copy.metadata().map_err(io_error)?.len() < size {
             return Err(corrupt("its end is missing"));
         }
-        check(&mut db, &vfs, &copy)?;
+        let findings = file.check().map_err(refusal)?;
         if page_size != PAGE_SIZE as u64 {
+            if findings.has_other_order {
+                return Err(unconverted(
+                    &"an index has another order than dq's SQLite gives it",
+                ));
+            }
             copy = scratch.0.join("converted");
-            convert_page_size(&mut db, &copy)?;
+            (file.run(&format!("PRAGMA page_size = {PAGE_SIZE}")))
+                .and_then(|()| file.vacuum_into(&copy))
+                .map_err(|error| unconverted(&error))?;
             size = copy.metadata().map_err(io_error)?.len();
         }
-        drop(db);
+        drop(file);
+        if let Some(warning) = findings.index_warning() {
+            log::warn!("importing {}: {warning}", path.display());
+        }
         let mut bytes = fs::read(copy).map_err(io_error)?;
         // SQLite can preallocate.
         bytes.truncate(size as usize);
@@ -152,92 +161,44 @@ impl Drop for Scratch {
     }
 }
 
-fn configure(opened: Result<Db, dq_vfs::Error>) -> Result<Db, Error> {
-    let mut db = opened.map_err(sqlite_error)?;
-    // It is the application's own file, and a row that fails a CHECK is not corruption.
-    query(&mut db, b"PRAGMA trusted_schema = ON")?;
-    query(&mut db, b"PRAGMA ignore_check_constraints = ON")?;
-    let loaded = db.load_schema(SCHEMA_TIME_LIMIT);
-    loaded
-        .ok_or_else(|| corrupt("its schema has no end"))?
-        .map_err(sqlite_error)?;
-    Ok(db)
-}
-
-/// Runs SQLite's integrity check, as far as it works without the functions and collations that the application defines.
-fn check(db: &mut Db, vfs: &Arc<Vfs>, path: &Path) -> Result<(), Error> {
-    if can_verify(db, "PRAGMA integrity_check(1)")? {
-        return Ok(());
-    }
-    let open = || configure(Db::open_file_without_modules(vfs, path));
-    let (mut plain, mut stubbed) = (open()?, open()?);
-    stubbed.stub_collations().map_err(sqlite_error)?;
-    let tables =
-        "SELECT quote(name) FROM pragma_table_list WHERE schema = 'main' AND type = 'table'";
-    // With stubs, the quick check would find the rows of these out of order.
-    let without_rowid = query(&mut plain, format!("{tables} AND wr").as_bytes())?;
-    for table in query(&mut plain, tables.as_bytes())? {
-        let is_checked = can_verify(&mut plain, &format!("PRAGMA integrity_check({table})"))?
-            || !without_rowid.contains(&table)
-                && can_verify(&mut stubbed, &format!("PRAGMA quick_check({table})"))?;
-        if !is_checked {
-            // Counting at least walks its B-tree.
-            can_verify(
-                &mut stubbed,
-                &format!("SELECT 'ok', count(*) FROM {table} NOT INDEXED"),
-            )?;
-        }
-    }
-    Ok(())
-}
-
-/// Fails with the first finding of a check. Returns false if it needs a missing function, collation or module.
-fn can_verify(db: &mut Db, sql: &str) -> Result<bool, Error> {
-    match query(db, sql.as_bytes()) {
-        Err(error) if error.code & 0xff == SQLITE_ERROR => Ok(false),
-        findings => match findings?.iter().find(|finding| *finding != "ok") {
-            Some(finding) => Err(corrupt(&finding.replace('\n', " "))),
-            None => Ok(true),
-        },
-    }
-}
-
-fn convert_page_size(db: &mut Db, to: &Path) -> Result<(), Error> {
-    let parts = Vec::from_iter(to.as_os_str().as_bytes().split(|byte| *byte == b'\''));
-    let vacuum = [&b"VACUUM INTO '"[..], &parts.join(&b"''"[..]), b"'"].concat();
-    query(db, format!("PRAGMA page_size = {PAGE_SIZE}").as_bytes())?;
-    query(db, &vacuum).map(drop).map_err(|Error { code, message }| {
-        let message = format!(
-            "its page size cannot be converted: {message}: run `PRAGMA journal_mode=DELETE; PRAGMA page_size={PAGE_SIZE}; \
-             VACUUM` on the file in its application"
-        );
-        Error::new(code, message)
-    })
-}
-
-/// Returns the first column of each row, as text.
-fn query(db: &mut Db, sql: &[u8]) -> Result<Vec<String>, Error> {
-    let statement = db.prepare(sql).map_err(sqlite_error)?.stmt;
-    let (mut statement, mut rows) = (statement.expect("the text has a statement"), Vec::new());
-    while statement.step().map_err(sqlite_error)? == Step::Row {
-        rows.push(match statement.column(0) {
-            ColumnRef::Text(text) => String::from_utf8_lossy(text).into_owned(),
-            ColumnRef::Integer(number) => number.to_string(),
-            _ => String::new(),
-        });
-    }
-    Ok(rows)
-}
-
-fn number(db: &mut Db, sql: &[u8]) -> Result<u64, Error> {
-    let number = query(db, sql)?.concat().parse();
+fn number(file: &mut SqliteFile, sql: &str) -> Result<u64, Error> {
+    let number = file.texts(sql).map_err(refusal)?.concat().concat().parse();
     number.map_err(|_| corrupt("its size is invalid"))
 }
 
-fn corrupt(why: &str) -> Error {
-    Error::new(SQLITE_CORRUPT, format!("it is corrupt: {why}"))
+/// Converts a failure of SQLite, or a finding of its check.
+fn refusal(error: impl Into<Box<dyn std::error::Error>>) -> Error {
+    let error = error.into();
+    match error.downcast_ref::<dq_vfs::Error>().map(|it| it.code) {
+        Some(SQLITE_NOTADB) => not_a_database(),
+        Some(code) if code & 0xff != SQLITE_CORRUPT => Error::new(
+            code,
+            format!("{error}: if that persists, load the file with `dq-server restore`"),
+        ),
+        _ => corrupt(&error.to_string().replace('\n', " ")),
+    }
 }
 
-fn sqlite_error(error: dq_vfs::Error) -> Error {
-    Error::new(error.code, String::from_utf8_lossy(&error.message))
+fn not_a_database() -> Error {
+    Error::new(
+        SQLITE_NOTADB,
+        "it is empty, or not a database file: unpack or decrypt it, or turn an SQL dump into a database with \
+         `sqlite3 NEW <FILE`, and import NEW; to start without its data, move it away",
+    )
+}
+
+fn corrupt(why: &str) -> Error {
+    let message = format!(
+        "it is corrupt: {why}: use a sound copy, or save what can be read with `sqlite3 FILE .recover | sqlite3 NEW`, and \
+         import NEW"
+    );
+    Error::new(SQLITE_CORRUPT, message)
+}
+
+fn unconverted(why: &dyn Display) -> Error {
+    let message = format!(
+        "its page size cannot be converted: {why}: run `PRAGMA journal_mode=DELETE; PRAGMA page_size={PAGE_SIZE}; VACUUM` \
+         on the file in its application"
+    );
+    Error::new(SQLITE_ERROR, message)
 }

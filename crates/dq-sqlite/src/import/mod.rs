@@ -18,7 +18,7 @@ use dq_vfs::PageNo;
 use libsqlite3_sys::{SQLITE_BUSY, SQLITE_CANTOPEN, SQLITE_CONSTRAINT};
 
 use self::image::{Image, has_schema};
-use crate::lock::{catch_up, lock_database};
+use crate::lock::{catch_up, lock_database, wait_for_lock};
 use crate::{Error, convert};
 
 /// How long the import waits for another writer of the database.
@@ -32,6 +32,9 @@ const BUSY_TIMEOUT: Duration = Duration::from_secs(30);
 ///
 /// Call it before you open the database, and **start the instance that has the file first**. Otherwise another instance's
 /// migrations create tables, and the import is refused.
+///
+/// The file is checked as by `dq-server restore`. An index on a function or collation that the program redefines, such as
+/// `lower` or `NOCASE`, only causes a warning.
 ///
 /// It blocks, and needs memory of up to three times the size of the file. Beside the file, it needs space for one copy,
 /// or for two if the page size is not 4096.
@@ -106,10 +109,12 @@ fn import_file(node: &Node, database: &str, path: &Path) -> Result<bool, Error> 
 fn store(node: &Node, database: &str, mut image: Image) -> Result<(), Error> {
     let (mut local, client) = node.readers().open_pages(database).map_err(convert)?;
     let mut session = client.writer(database);
-    if session.lock(BUSY_TIMEOUT).map_err(convert)?.is_none() {
+    if !wait_for_lock(&mut session, &local, BUSY_TIMEOUT)? {
         return Err(Error::new(
             SQLITE_BUSY,
-            format!("the database {database:?} is locked"),
+            format!(
+                "the database {database:?} is locked: end the transaction that `dq-server statements` shows, and start again"
+            ),
         ));
     }
     catch_up(node)?;

@@ -13,6 +13,7 @@ use rusqlite::functions::FunctionFlags;
 use tempfile::{TempDir, tempdir};
 
 use crate::cluster::{Cluster, assert_intact, number, run};
+use crate::options::logged;
 
 const DATA: &str = "CREATE TABLE t (n, text);
     WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 200)
@@ -99,6 +100,48 @@ fn every_kind_of_file_arrives_whole_and_is_kept_aside() {
 }
 
 #[test]
+fn index_on_a_redefined_function_or_collation_is_loaded_with_a_warning() {
+    let redefine = |db: &Connection| {
+        db.create_collation("NOCASE", |a, b| b.cmp(a)).unwrap();
+        let flags = FunctionFlags::SQLITE_DETERMINISTIC;
+        db.create_scalar_function("lower", 1, flags, |it| {
+            Ok(it.get::<String>(0)?.to_lowercase())
+        })
+        .unwrap();
+    };
+    let cluster = Cluster::start(1, |node| node);
+    for (name, key, page_size) in [
+        ("by_function", "lower(name)", 4096),
+        ("by_function_converted", "lower(name)", 1024),
+        ("by_collation", "name COLLATE NOCASE", 4096),
+        ("by_collation_converted", "name COLLATE NOCASE", 1024),
+    ] {
+        let dir = tempdir().unwrap();
+        let path = dir.path().join("app.db");
+        let change = |sql: &str| {
+            let db = Connection::open(&path).unwrap();
+            redefine(&db);
+            run(&db, sql);
+        };
+        change(&format!(
+            "PRAGMA page_size = {page_size}; CREATE TABLE user (name); CREATE INDEX {name} ON user ({key});
+             INSERT INTO user VALUES ('Émile'), ('bo'), ('Al')"
+        ));
+        let load = || import(cluster.node(0), name, &path);
+        if name == "by_collation_converted" {
+            let message = load().unwrap_err().message;
+            change(message.split('`').nth(1).expect("it names a remedy"));
+        }
+        let remedy = format!("REINDEX \"{name}\"");
+        assert_eq!(logged(&remedy, || assert_eq!(load(), Ok(true))), 1);
+        let db = cluster.open(0, name);
+        redefine(&db);
+        assert_eq!(number(&db, "SELECT count(*) FROM user"), 3);
+        assert_intact(&db);
+    }
+}
+
+#[test]
 fn bad_file_is_refused_by_name_and_nothing_changes() {
     let cluster = Cluster::start(1, |node| node);
     let content = |sql: &str| fs::read(crashed_after(sql).path().join("app.db")).unwrap();
@@ -141,6 +184,7 @@ fn bad_file_is_refused_by_name_and_nothing_changes() {
     ] {
         fs::write(&path, bytes).unwrap();
         assert_eq!(refusal().code, code, "{}", refusal());
+        assert_contains!(refusal().message, "sqlite3 ", "import NEW");
     }
     fs::write(&path, sound).unwrap();
     if cfg!(target_os = "linux") {
