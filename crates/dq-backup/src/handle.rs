@@ -47,7 +47,7 @@ impl Backup {
     /// If the store does not take them within a few seconds, it logs a warning and stops anyway. Without
     /// `changes_every`, this neither makes a backup nor finishes one.
     ///
-    /// To stop a whole cluster with all its writes in the backup, stop the leader last.
+    /// To stop a whole cluster with all its writes in the backup, end the traffic two intervals earlier, or stop the leader last.
     ///
     /// # Errors
     /// As [`Node::stop`].

@@ -410,16 +410,21 @@ impl Ticker {
                 active.record(Time::of(sample.taken), sample, take, &self.queue)
             }
             Ok(sample) => {
-                // A successor may never come. In another term, though, the source may be another cluster.
-                let is_recent =
-                    sample.term.is_none() && sample.taken - active.sampled <= CONFIRMED_FOR;
-                let time = Time::of(sample.taken);
-                let is_taken = is_recent
-                    && active
-                        .record(time, sample, Take::Always, &self.queue)
-                        .is_ok();
-                *slot = None;
-                return is_taken;
+                // A successor may never come, and a node that is elected again may be stopping.
+                if sample.term.is_some() && !self.context.source.is_one_cluster() {
+                    *slot = None;
+                    return false;
+                }
+                let closed = if sample.taken - active.sampled <= CONFIRMED_FOR {
+                    active.record(Time::of(sample.taken), sample, Take::Always, &self.queue)
+                } else {
+                    Err("the term has ended too long ago for a last tick".into())
+                };
+                if closed.is_ok() {
+                    *slot = None;
+                    return true;
+                }
+                closed
             }
         };
         if let Err(why) = &recorded {
@@ -560,6 +565,22 @@ mod tests {
                 .is_parent_of(&ticker.position().expect("resumed").run)
         );
         world.check(true);
+    }
+
+    #[test]
+    fn node_that_is_elected_again_takes_the_last_tick_of_its_run() {
+        for is_node in [true, false] {
+            let world = World::new(1);
+            let writer = world.writer();
+            writer.work(&world).expect("backed up");
+            world.write();
+            writer.begin_another_term(is_node);
+            let ticker = writer.ticker();
+            assert_eq!((ticker.flush(), ticker.position()), (is_node, None));
+            assert_eq!(ticker.queue.len(), usize::from(is_node));
+            ticker.store().expect("stored");
+            world.check(is_node);
+        }
     }
 
     #[test]

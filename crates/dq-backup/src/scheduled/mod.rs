@@ -207,11 +207,17 @@ impl Writer {
             log::warn!("{INCOMPLETE}");
         }
         let meter = node.meter().clone();
-        let followed = meter.status().filter(|it| !it.leading).map(|it| it.term);
+        let before = meter.status();
         let stopped = node.stop_with(|| {
-            // If all nodes stop together, a follower can be elected while it stops, when it is too late to begin a run.
-            let term = meter.status().map(|it| it.term);
-            if !ticker.flush() && followed.is_some() && followed != term {
+            if ticker.flush() {
+                return;
+            }
+            // If all nodes stop together, any of them can be elected while it stops, when it is too late to begin a run.
+            // A leader that has only handed over has already taken its last tick, or has warned.
+            let was_elected = before.zip(meter.status()).is_some_and(|(before, now)| {
+                now.term != before.term && (now.leading || !before.leading)
+            });
+            if was_elected || ticker.position().is_some() {
                 log::warn!("{INCOMPLETE}");
             }
         });

@@ -43,6 +43,11 @@ pub(crate) trait Source: Send + Sync {
 
     fn sample(&self) -> Result<Sample>;
 
+    /// Returns whether the samples of all terms are states of one cluster. A client may have reached another.
+    fn is_one_cluster(&self) -> bool {
+        false
+    }
+
     /// Returns the log index, if it is known to cover everything that was committed before the call.
     fn confirmed_index(&self) -> Result<Option<u64>> {
         let sample = self.sample()?;
@@ -160,6 +165,10 @@ impl Source for Local {
             versions: databases.into_iter().collect(),
             taken,
         })
+    }
+
+    fn is_one_cluster(&self) -> bool {
+        true
     }
 
     fn owner(&self) -> Result<Owner> {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::SeqCst};
 use std::time::{Instant, SystemTime};
 use std::{fmt, fs};
 
@@ -41,6 +41,8 @@ type Hook = Box<dyn Fn(&Link, usize, &str) -> bool + Send + Sync>;
 struct Link {
     world: Arc<World>,
     is_deposed: AtomicBool,
+    term: AtomicU64,
+    is_node: AtomicBool,
     requests: AtomicUsize,
     hook: Hook,
     progress: Mutex<Progress>,
@@ -95,6 +97,8 @@ impl World {
         Arc::new(Link {
             world: self.clone(),
             is_deposed: false.into(),
+            term: 1.into(),
+            is_node: false.into(),
             requests: 0.into(),
             hook,
             progress: Mutex::default(),
@@ -198,6 +202,12 @@ impl Process {
         lock(&self.scheduler).ticker.clone().expect("continuous")
     }
 
+    /// Changes the term, as when a node is elected again or a client finds a new leader.
+    pub(crate) fn begin_another_term(&self, is_node: bool) {
+        self.link.is_node.store(is_node, SeqCst);
+        self.link.term.fetch_add(1, SeqCst);
+    }
+
     /// Does one round of what the three threads do, while the cluster writes.
     pub(crate) fn work(&self, world: &World) -> Result<()> {
         let ticker = self.ticker();
@@ -272,7 +282,11 @@ impl fmt::Display for Link {
 
 impl Source for Link {
     fn term(&self) -> Option<u64> {
-        (!self.is_deposed.load(SeqCst)).then_some(1)
+        (!self.is_deposed.load(SeqCst)).then(|| self.term.load(SeqCst))
+    }
+
+    fn is_one_cluster(&self) -> bool {
+        self.is_node.load(SeqCst)
     }
 
     fn sample(&self) -> Result<Sample> {
