@@ -37,7 +37,7 @@ pub mod sqlite_file {
 }
 
 pub mod store {
-    pub use crate::store::{Entry, Location, State, Store, Unavailable, parse};
+    pub use crate::store::{Entry, Location, State, Store, Unavailable, parse, refuse_secrets};
 }
 
 pub mod temporary {

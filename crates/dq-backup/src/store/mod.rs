@@ -17,6 +17,7 @@ mod entry;
 mod parallel;
 #[cfg(feature = "s3")]
 mod s3;
+mod secrets;
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -30,6 +31,7 @@ use ring::rand::{SystemRandom, generate};
 pub(crate) use self::directory::{Directory, check_free_space};
 pub use self::entry::{Entry, State};
 pub(crate) use self::parallel::in_parallel;
+pub use self::secrets::refuse_secrets;
 use super::manifest::{MANIFEST, Record};
 use super::write::BackupDir;
 use crate::Result;
@@ -209,9 +211,18 @@ pub enum Location {
     Bucket(String),
 }
 
-/// Parses the value of `--backup-to`.
+/// Parses the value of `--backup-to`. Its errors leave out the value, which may have a secret.
 pub fn parse(text: &str) -> Result<Location, String> {
+    refuse_secrets(text)?;
+    let has_bucket = |rest: &str| {
+        let bucket = rest.split('/').next().unwrap_or_default();
+        let is_allowed = |it: char| it.is_ascii_alphanumeric() || ".-_:".contains(it);
+        !bucket.is_empty() && bucket.chars().all(is_allowed)
+    };
     match text.split_once("://") {
+        Some(("s3", rest)) if !has_bucket(rest) => {
+            bail!("what follows s3:// is not a bucket name: give s3://BUCKET/PREFIX")
+        }
         #[cfg(feature = "s3")]
         Some(("s3", _)) => Ok(Location::Bucket(text.to_owned())),
         #[cfg(not(feature = "s3"))]

@@ -55,8 +55,6 @@ const PAGE_KEYS: usize = 1000;
 /// How long a stopping node waits for the store to abort an upload.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(10);
 
-const AWS_SECRET_LENGTH: usize = 40;
-
 /// A prefix of a bucket.
 pub(super) struct Bucket {
     store: AmazonS3,
@@ -74,24 +72,10 @@ pub(super) struct Bucket {
 }
 
 impl Bucket {
-    /// Opens `s3://BUCKET/PREFIX`, without connecting.
+    /// Opens an `s3://BUCKET/PREFIX` that [`parse`](super::parse) has accepted, without connecting.
     pub(super) fn open(url: &str) -> Result<Bucket> {
         let location = url.strip_prefix("s3://").unwrap_or(url);
         let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
-        // Every message shows the URL. A secret key of AWS may have a slash, and then ends in the prefix.
-        let password = location
-            .split_once('@')
-            .and_then(|(user, _)| user.split_once(':'));
-        let has_aws_secret = password.is_some_and(|(_, it)| it.len() == AWS_SECRET_LENGTH);
-        // Ceph has names of the form `tenant:bucket`, but a bucket's name has no capital letters.
-        let is_secret = |(_, name): (&str, &str)| {
-            has_aws_secret || password.is_some() && name.contains(char::is_uppercase)
-        };
-        if bucket.contains('@') || bucket.split_once(':').is_some_and(is_secret) {
-            bail!(
-                "the backup location must not contain credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
-            );
-        }
         let named = |error: Box<dyn Error>| format!("{url}: {error}");
         let settings = Settings::new(std::env::vars_os()).map_err(named)?;
         let store = settings.client(bucket).map_err(named)?;

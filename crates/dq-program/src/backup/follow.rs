@@ -18,7 +18,7 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::{SigSet, Signal};
 
 use super::Source;
-use super::options::{PublicKey, interval, tick_interval};
+use super::options::{Unshown, interval, tick_interval};
 use crate::connect::{LEADER_TIMEOUT, within};
 use crate::{Result, temporary};
 
@@ -45,7 +45,7 @@ pub(super) struct Follow {
     #[arg(long, requires = "follow")]
     compress: bool,
     /// Encrypt everything to these comma-separated age public keys.
-    #[arg(long, value_name = "RECIPIENT", value_delimiter = ',', requires = "follow", value_parser = PublicKey)]
+    #[arg(long, value_name = "RECIPIENT", value_delimiter = ',', requires = "follow", value_parser = Unshown(Recipient::parse))]
     encrypt_to: Vec<Recipient>,
     /// Memory for the copy of the databases. The rest of it is kept in TMPDIR.
     #[arg(long, value_name = "SIZE", default_value = "64M", requires = "follow", value_parser = page_memory::parse)]

@@ -8,12 +8,13 @@ use clap::Args;
 use dq_backup::internals::store::{self, Entry, Location, State, Store, Unavailable};
 use dq_backup::internals::{History, Period, RETRY, Stored};
 
+use super::options::Unshown;
 use crate::{Result, progress};
 
 #[derive(Debug, Args)]
 pub(crate) struct ListBackups {
     /// The value of --backup-to: a directory, or s3://BUCKET/PREFIX.
-    #[arg(value_name = "DIR|URL", value_parser = store::parse)]
+    #[arg(value_name = "DIR|URL", value_parser = Unshown(store::parse))]
     location: Location,
     /// Read all backups and changes, and check their checksums. This needs no private key.
     #[arg(long)]

@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use clap::Args;
 use dq_backup::internals::{
-    BackupDir, Content, Download, Written, file_names, is_user_data, write_file,
+    BackupDir, Content, Download, Written, file_names, is_user_data, store, write_file,
 };
 use dq_client::{Cluster, ErrorKind, MemStore};
 use dq_server::internals::offline::{self, Contents};
@@ -81,6 +81,11 @@ pub(crate) struct Export {
 impl Backup {
     pub(crate) fn run(mut self) -> Result<()> {
         self.lxd.apply_to(&mut self.source.tls);
+        // Without --follow, any other text is the name of a new file.
+        let text = self.path.to_string_lossy();
+        if self.follow.follow || text.contains("://") {
+            store::refuse_secrets(&text)?;
+        }
         if self.follow.follow {
             return self.follow.run(&self.source, &self.path);
         }

@@ -15,7 +15,7 @@ use crate::Result;
 pub(crate) struct Schedule {
     /// Back up all databases regularly, to this directory or to s3://BUCKET/PREFIX. The leader takes the backups, so
     /// every node needs the same option and access to the same directory. `dq-server restore` loads one.
-    #[arg(long, value_name = "DIR|URL", value_parser = location)]
+    #[arg(long, value_name = "DIR|URL", value_parser = Unshown(location), hide_env_values = true)]
     backup_to: Option<String>,
     /// Time between two backups, such as 30m, 6h or 1d.
     #[arg(long, value_name = "DURATION", default_value = "1d", requires = "backup_to", value_parser = interval)]
@@ -32,25 +32,25 @@ pub(crate) struct Schedule {
     #[arg(long, requires = "backup_to")]
     backup_compress: bool,
     /// Encrypt backups to these comma-separated public keys from `age-keygen`. Any one of the private keys restores them.
-    #[arg(long, value_name = "KEY", value_delimiter = ',', requires = "backup_to", value_parser = PublicKey,
+    #[arg(long, value_name = "KEY", value_delimiter = ',', requires = "backup_to", value_parser = Unshown(Recipient::parse),
           hide_env_values = true)]
     backup_encrypt_to: Vec<Recipient>,
 }
 
-/// Parses a public key. Its errors leave out the value, which may be the private key.
+/// A parser whose errors leave out the value, which may be a private key or a URL with credentials.
 #[derive(Clone)]
-pub(super) struct PublicKey;
+pub(super) struct Unshown<P>(pub(super) P);
 
-impl TypedValueParser for PublicKey {
-    type Value = Recipient;
+impl<P: TypedValueParser> TypedValueParser for Unshown<P> {
+    type Value = P::Value;
 
     fn parse_ref(
         &self,
         command: &Command,
         option: Option<&Arg>,
         value: &OsStr,
-    ) -> Result<Recipient, clap::Error> {
-        let parsed = Recipient::parse.parse_ref(command, option, value);
+    ) -> Result<P::Value, clap::Error> {
+        let parsed = self.0.parse_ref(command, option, value);
         parsed.map_err(|mut error| {
             error.insert(
                 ContextKind::InvalidValue,

@@ -151,6 +151,7 @@ impl Restore {
 impl Choice {
     /// Returns the selected databases, or all if none is selected, from a store, one backup or one file.
     pub(crate) fn fetch(&self, path: &Path, selected: &[String]) -> Result<Fetched> {
+        store::refuse_secrets(&path.to_string_lossy())?;
         // The path may be a symbolic link or `.`.
         let real = path.canonicalize();
         let is_unfinished = is_unfinished(path) || real.is_ok_and(|path| is_unfinished(&path));

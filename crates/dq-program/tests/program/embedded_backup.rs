@@ -126,6 +126,77 @@ fn dropped_handle_is_reported_until_another_one_starts() {
 }
 
 #[test]
+fn location_with_a_secret_is_refused_and_never_shown() {
+    let (node, _, dir) = set_up();
+    let (data, out) = (dir.path().join("data"), dir.path().join("out"));
+    let [data, out] = [&data, &out].map(|it| it.to_str().expect("text"));
+    // The control character makes each one invalid in any case, so that no request can be sent.
+    for location in [
+        "s3://id:hush@bucket/\n",
+        "s3://id:hush/hush@bucket/\n",
+        "s3://id:/hush%40bucket/\n",
+        "s3://id%3Ahush%40bucket/\n",
+        "s3://id:hushHUSH/bucket/\n",
+        "s3://ID/hush@bucket/\n",
+        "s3://hush@bucket/\n",
+        "s3:///id:hush@bucket/\n",
+        "s3://bucket/\n?secret_key=hush",
+        "S3://id:hush@bucket/\n",
+        " s3://id:hush@bucket/\n",
+        "s3:/id:hush@bucket/\n",
+        "id:hush@bucket/\n",
+        "id:hush@s3://bucket/\n",
+        "https://id:hush@127.0.0.1:1/\n",
+    ] {
+        let builder = Backup::builder(location);
+        let (shown, error) = (
+            format!("{builder:?}"),
+            builder.start(&node).expect_err(location),
+        );
+        let mut outputs = vec![shown, error.to_string()];
+        let mut commands = vec![
+            vec![
+                "run",
+                "--dir",
+                data,
+                "--address",
+                node.address(),
+                "--backup-to",
+            ],
+            vec!["list-backups"],
+            vec!["restore", "--to", out],
+            vec!["restore", "--latest", "--server", node.address()],
+            vec!["backup", "--follow", "--server", node.address()],
+        ];
+        if location.contains("://") {
+            commands.push(vec!["backup", "--server", node.address()]);
+        }
+        for command in commands {
+            let (succeeds, output) = dq_server(&command).arg(location).outcome();
+            assert!(!succeeds, "{command:?} {location:?}");
+            outputs.push(output);
+        }
+        for output in outputs {
+            let is_right = output.contains("credentials") && !output.contains("hush");
+            assert!(is_right, "{location:?}: {output}");
+        }
+    }
+    let help = dq_server(["run", "--help"])
+        .env("DQ_BACKUP_TO", "s3://id:hush@bucket")
+        .succeeds();
+    assert!(!help.contains("hush"), "{help}");
+    for location in [
+        "s3://bucket/me@host:1",
+        "s3://tenant:bucket/a",
+        "/mnt/a:b@c",
+        "./a:b@c",
+    ] {
+        let shown = format!("{:?}", Backup::builder(location));
+        assert!(!shown.contains("credentials"), "{location}: {shown}");
+    }
+}
+
+#[test]
 fn invalid_settings_are_named_without_their_secrets() {
     let (node, location, _dir) = set_up();
     let valid = || continuous(&location);

@@ -69,9 +69,6 @@ impl Settings {
     }
 
     pub(super) fn client(&self, bucket: &str) -> Result<AmazonS3> {
-        if bucket.is_empty() || !is_word(bucket, ".-_:") {
-            bail!("{bucket:?} is not a bucket name: give s3://BUCKET/PREFIX");
-        }
         self.check_complete()?;
         // A provider that is already installed will do.
         #[allow(deprecated, reason = "the same provider as in dq-tls")]
