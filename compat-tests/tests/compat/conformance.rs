@@ -6,13 +6,28 @@ use std::sync::Mutex;
 use std::time::Instant;
 use std::{env, fs, thread};
 
-use dq_blackbox::conformance::{Case, File, Runner};
+use dq_blackbox::conformance::{Case, File, PROXY, Runner};
 use dq_blackbox::directory::names;
 use dq_blackbox::needs;
 use dq_blackbox::servers::Kind;
 
 /// Cases that run at the same time on each kind of server: most of them wait for timers.
 const AT_ONCE: usize = 4;
+
+/// The cases that a proxy answers differently, or that do not apply to it, with the reason.
+const NOT_THROUGH_PROXY: [(&str, &str); 5] = [
+    ("20b,29b,48,126b,217", "they ask a follower"),
+    ("55,222-233", "a proxy refuses changes to the members"),
+    (
+        "220-221,234-240",
+        "they ask other nodes, or expect the errors of a failover, which a proxy hides",
+    ),
+    (
+        "188",
+        "the node sees the half-close only after it has queued the write, and then takes it for a cancellation",
+    ),
+    ("241", "a proxy does not take Raft's connections"),
+];
 
 fn files() -> Vec<(PathBuf, File)> {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("conformance");
@@ -31,12 +46,19 @@ fn number(id: &str) -> u32 {
     digits.parse().expect("a case has a number")
 }
 
-fn is_selected(case: &Case) -> bool {
+/// Returns whether a case is in a list such as `7,20b,30-39`.
+fn is_in(list: &str, case: &Case) -> bool {
     let selects = |part: &str| match part.split_once('-') {
         Some((first, last)) => (number(first)..=number(last)).contains(&number(&case.id)),
         None => part == case.id || part == number(&case.id).to_string(),
     };
-    env::var("DQ_CASES").map_or(true, |selection| selection.split(',').any(selects))
+    list.split(',').any(selects)
+}
+
+fn is_selected(case: &Case, server: &str) -> bool {
+    let differs = |(list, _): &(&str, &str)| is_in(list, case);
+    env::var("DQ_CASES").map_or(true, |list| is_in(&list, case))
+        && !(server == PROXY && NOT_THROUGH_PROXY.iter().any(differs))
 }
 
 fn run_all(kind: Kind, server: &str) {
@@ -44,7 +66,7 @@ fn run_all(kind: Kind, server: &str) {
     let rewrite = env::var("DQ_REWRITE").is_ok_and(|name| name == server);
     let mut files = files();
     let cases = files.iter_mut().flat_map(|(_, file)| &mut file.cases);
-    let cases = Mutex::new(cases.filter(|case| is_selected(case)));
+    let cases = Mutex::new(cases.filter(|case| is_selected(case, server)));
     let next = || cases.lock().expect("no thread panics with it").next();
     let work = || {
         let (mut runner, mut failures) = (Runner::new(kind, server, rewrite), String::new());
@@ -88,4 +110,9 @@ fn c_dqlite_matches_recorded_responses() {
 #[test]
 fn dq_matches_recorded_responses() {
     run_all(Kind::Dq, "dq");
+}
+
+#[test]
+fn proxy_matches_recorded_responses() {
+    run_all(Kind::Dq, PROXY);
 }

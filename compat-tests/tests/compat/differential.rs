@@ -1,4 +1,4 @@
-//! Random requests to C dqlite and dq: see `dq_blackbox::differential`.
+//! Random requests to C dqlite, dq and its proxy: see `dq_blackbox::differential`.
 //!
 //! `DQ_SEED`, `DQ_DIFF_REQUESTS` and `DQ_DIFF_SECONDS` set the seed of the first program and the
 //! limits. `DQ_SESSIONS` is the number of sessions for SQLite itself. `DQLITE_LIB` and `DQ_C_TARGET`
@@ -21,6 +21,14 @@ fn first_seed() -> u64 {
     seed
 }
 
+fn budget() -> Budget {
+    Budget {
+        seed: first_seed(),
+        requests: testutil::setting("DQ_DIFF_REQUESTS").unwrap_or(10_000) as usize,
+        time: Duration::from_secs(testutil::setting("DQ_DIFF_SECONDS").unwrap_or(90)),
+    }
+}
+
 fn start(kind: Kind) -> Server {
     let options = Options {
         parent_dir: memory_dir(),
@@ -33,11 +41,7 @@ fn start(kind: Kind) -> Server {
 fn random_requests_match_c_dqlite() {
     needs!(Kind::C);
     let target = std::env::var("DQ_C_TARGET").unwrap_or("c-1.11.1".to_owned());
-    let budget = Budget {
-        seed: first_seed(),
-        requests: testutil::setting("DQ_DIFF_REQUESTS").unwrap_or(10_000) as usize,
-        time: Duration::from_secs(testutil::setting("DQ_DIFF_SECONDS").unwrap_or(90)),
-    };
+    let budget = budget();
     let (mut c, mut ours) = (start(Kind::C), start(Kind::Dq));
     let summary = run(&mut c, &target, &mut ours, budget).unwrap_or_else(|how| panic!("{how}"));
     println!("seed {}: {summary}", budget.seed);
@@ -51,6 +55,21 @@ fn random_requests_match_c_dqlite() {
         "most requests succeed, or little was compared: {summary}"
     );
     restored::check_all(&ours);
+}
+
+#[test]
+fn random_requests_match_through_a_proxy() {
+    let budget = budget();
+    let (mut direct, hidden) = (start(Kind::Dq), start(Kind::Dq));
+    let mut proxy = testutil::proxy([&hidden]);
+    // No known difference applies to this name, so the responses have to be the same bytes.
+    let summary = run(&mut direct, "dq", &mut proxy, budget).unwrap_or_else(|how| panic!("{how}"));
+    println!("seed {}: {summary}", budget.seed);
+    assert_eq!(summary.c_deaths + summary.c_stalls, 0, "{summary}");
+    assert!(
+        summary.failures * 3 < summary.requests,
+        "most requests succeed, or little was compared: {summary}"
+    );
 }
 
 #[test]

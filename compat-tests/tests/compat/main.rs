@@ -10,6 +10,7 @@ mod going_back;
 mod load;
 mod mixed;
 mod page_deltas;
+mod proxy;
 mod releases;
 mod servers;
 mod shell;

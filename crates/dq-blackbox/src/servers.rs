@@ -16,6 +16,7 @@
 
 mod probe;
 mod programs;
+mod proxy;
 
 use std::ffi::OsString;
 use std::fs::{self, OpenOptions};

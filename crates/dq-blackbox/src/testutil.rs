@@ -224,6 +224,14 @@ pub fn single(arguments: &[&str]) -> Server {
     start(Kind::Dq, Options::default().with(arguments))
 }
 
+/// Starts `dq-server proxy` for these servers, and waits until it has found their leader.
+#[track_caller]
+pub fn proxy<'s>(servers: impl IntoIterator<Item = &'s Server>) -> Server {
+    let proxy = Server::start_proxy(servers, Options::default()).expect("the proxy starts");
+    proxy.wait_leader(proxy.address()).expect("it has a leader");
+    proxy
+}
+
 /// Starts a dq node with this id.
 #[track_caller]
 pub fn start_as(id: u64, options: &Options) -> Server {

@@ -45,7 +45,7 @@ impl Connection {
     }
 
     /// Writes the queued bytes. A server may close a connection at any time: the next read reports that.
-    pub(super) fn flush(&mut self) {
+    pub fn flush(&mut self) {
         let queued = std::mem::take(&mut self.queued);
         let mut writes = queued.chunks(self.write_size);
         let _ = writes.try_for_each(|bytes| self.wire.get_mut().send(bytes));
@@ -58,7 +58,7 @@ impl Connection {
     }
 
     /// Reads one message. Returns `None` if the connection was closed or reset first.
-    pub(super) fn read(&mut self) -> io::Result<Option<Frame>> {
+    pub fn read(&mut self) -> io::Result<Option<Frame>> {
         self.flush();
         match self.wire.fill_buf() {
             Ok([]) => return Ok(None),

@@ -15,5 +15,8 @@ pub use file::{Case, File, covers};
 pub use nodes::memory_dir;
 pub use run::Runner;
 
+/// The name of a dq node that the cases reach through `dq-server proxy`.
+pub const PROXY: &str = "proxy";
+
 /// A result whose error is only ever displayed.
 pub type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;

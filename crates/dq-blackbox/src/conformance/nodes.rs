@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::response::show;
-use super::{Connection, Result};
+use super::{Connection, PROXY, Result};
 use crate::servers::{Kind, Options, Server};
 use crate::testutil::{TIMEOUT, wait_for};
 
@@ -17,6 +17,8 @@ const CLUSTER_LATENCY_MS: u32 = 50;
 #[derive(Debug)]
 pub(super) struct Nodes {
     pub(super) servers: BTreeMap<&'static str, Server>,
+    /// The `dq-server proxy` through which the case reaches L, if there is one.
+    proxy: Option<Server>,
     /// The setting of the case, or zero.
     pub(super) busy_timeout: Duration,
 }
@@ -56,16 +58,24 @@ impl Nodes {
             }
         }
         let busy_timeout = Duration::from_millis(options.busy_timeout_ms.unwrap_or(0).into());
+        let proxy =
+            (server == PROXY).then(|| Server::start_proxy(servers.values(), Options::default()));
         let mut nodes = Nodes {
             servers,
+            proxy: proxy.transpose()?,
             busy_timeout,
         };
         nodes.command("leader", "L")?;
+        if let Some(proxy) = &nodes.proxy {
+            proxy.wait_leader(proxy.address())?;
+        }
         Ok(nodes)
     }
 
     pub(super) fn address(&self, letter: &str) -> Result<&str> {
-        Ok(self.servers.get(letter).ok_or("no such node")?.address())
+        let proxy = self.proxy.as_ref().filter(|_| letter == "L");
+        let node = proxy.or(self.servers.get(letter));
+        Ok(node.ok_or("no such node")?.address())
     }
 
     /// Runs a command that is about one node.
@@ -84,7 +94,7 @@ impl Nodes {
             _ => {
                 let runs = |node: &&Server| node.id() <= 3 && node.pid().is_some();
                 for voter in self.servers.values().filter(runs) {
-                    voter.wait_leader(self.address(letter)?)?;
+                    voter.wait_leader(self.servers[letter].address())?;
                 }
             }
         }
@@ -93,7 +103,8 @@ impl Nodes {
 
     /// Fails with the tail of the log if any node has crashed.
     pub(super) fn check_alive(&mut self) -> Result<()> {
-        for (letter, node) in &mut self.servers {
+        let proxy = self.proxy.iter_mut().map(|proxy| (&PROXY, proxy));
+        for (letter, node) in self.servers.iter_mut().chain(proxy) {
             if let Some(status) = node.exit_status()? {
                 let log = node.log();
                 let lines: Vec<_> = log.lines().collect();

@@ -121,8 +121,9 @@ impl Play<'_> {
             let has_prefix = line.get(1..3) == Some(": ");
             let (prefix, command) = line.split_at(if has_prefix { 3 } else { 0 });
             let mut names = vec![("$db".to_owned(), self.database.clone())];
-            for (letter, node) in &self.nodes().servers {
-                names.push((format!("${letter}"), node.address().to_owned()));
+            let nodes = self.nodes();
+            for letter in nodes.servers.keys() {
+                names.push((format!("${letter}"), nodes.address(letter)?.to_owned()));
             }
             let responses = expand(command, &names).and_then(|full| self.command(prefix, &full));
             for response in responses.map_err(|error| format!("{line}: {error}"))? {

@@ -6,3 +6,4 @@ mod flapping_link;
 mod left_behind;
 mod linearizability;
 mod upstream;
+mod vanished_client;

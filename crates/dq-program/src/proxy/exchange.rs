@@ -65,8 +65,9 @@ impl<'a, 'c> Call<'a, 'c> {
         }
     }
 
-    /// Sends a request, and passes on its response. The last part stays in the client's output, and this returns the offset
-    /// at which its last message begins there. If the connection is lost, the response comes from the request's receipt.
+    /// Sends the client's request, and passes on its response. The last part stays in the client's output, and this returns
+    /// the offset at which its last message begins there. If the connection is lost, the response comes from the request's
+    /// receipt.
     pub(super) fn exchange(
         &mut self,
         relay: &mut Relay,
@@ -75,45 +76,57 @@ impl<'a, 'c> Call<'a, 'c> {
     ) -> Result<usize, Broken> {
         let is_query = matches!(request, Request::Query { .. } | Request::QuerySql { .. });
         relay.send(request, commits)?;
-        loop {
-            let error = match relay.take(&mut self.client.output) {
-                Ok(Some(last)) => return Ok(last),
-                Ok(None) => match self.wait(relay, is_query)? {
-                    Ok(()) => continue,
-                    Err(error) => error,
-                },
-                Err(error) => error,
-            };
-            relay.recover(error, &|| self.gives_up())?;
-        }
+        self.receive(relay, |client, relay| {
+            if is_query && client.has_interrupt() {
+                relay.interrupt();
+            }
+            if client.has_sent_all() {
+                relay.half_close();
+            }
+            Ok(())
+        })
     }
 
-    /// Like [`Call::exchange`], for a request of the proxy's own whose response is one message. Returns that message, which
-    /// the client does not get.
+    /// Sends a request that commits nothing and whose response is one message. Returns that message, which the client does
+    /// not get.
     pub(super) fn ask(
         &mut self,
         relay: &mut Relay,
         request: &Request<'_>,
     ) -> Result<Vec<u8>, Broken> {
-        let last = self.exchange(relay, request, Commits::Never)?;
+        relay.send(request, Commits::Never)?;
+        let last = self.receive(relay, |client, _| {
+            if client.has_sent_all() && client.has_left() {
+                return Err(Failure::Close);
+            }
+            Ok(())
+        })?;
         Ok(self.client.output.split_off(last))
     }
 
-    /// Sends the rows so far, passes on what the client has asked for meanwhile, and waits for either side.
-    fn wait(&mut self, relay: &mut Relay, is_query: bool) -> Result<Result<(), Error>, Failure> {
-        self.client.flush()?;
-        if let Some(why) = self.why_hopeless() {
-            return Ok(Err(Error::new(ErrorKind::NoLeader, why)));
-        }
-        if is_query && self.client.has_interrupt() {
-            relay.interrupt();
-        }
-        if self.client.has_sent_all() {
-            relay.half_close();
-        }
-        match relay.wait(self.client.interest(), TICK) {
-            Ok(events) => self.client.read_ahead(events).map(Ok),
-            Err(error) => Ok(Err(error)),
+    /// Passes on a response. Before each wait, `react` acts on what the client has sent meanwhile.
+    fn receive(
+        &mut self,
+        relay: &mut Relay,
+        react: impl Fn(&Client<'_>, &mut Relay) -> Result<(), Failure>,
+    ) -> Result<usize, Broken> {
+        loop {
+            let waited = match relay.take(&mut self.client.output) {
+                Ok(Some(last)) => return Ok(last),
+                Ok(None) => {
+                    self.client.flush().map_err(Failure::from)?;
+                    react(self.client, relay)?;
+                    match self.why_hopeless() {
+                        Some(why) => Err(Error::new(ErrorKind::NoLeader, why)),
+                        None => relay.wait(self.client.interest(), TICK),
+                    }
+                }
+                Err(error) => Err(error),
+            };
+            match waited {
+                Ok(events) => self.client.read_ahead(events)?,
+                Err(error) => relay.recover(error, &|| self.gives_up())?,
+            }
         }
     }
 

@@ -207,10 +207,7 @@ impl<'c> Server<'c> {
     /// Handles RESTRICT. Every later connection to a leader begins with it.
     fn restrict(&mut self, restrict: Restrict) -> Result<(), Failure> {
         if self.session.is_some() {
-            return Err(Failure::new(
-                MISUSE,
-                "rights cannot change once a database is open",
-            ));
+            return Err(Failure::new(MISUSE, "RESTRICT must come before OPEN"));
         }
         self.route.restrict(restrict);
         self.client.respond(&Response::Empty);

@@ -1,24 +1,26 @@
 //! What the SQL of a request does to its session's transaction, which the protocol does not tell.
 
 use dq_client::relay::Commits;
+use dq_wire::sql;
 
 use crate::sql::classify::{Effect, StatementKind};
 use crate::sql::splitter::statements;
 
 /// The transaction of a session, as the leader has it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Transaction {
     None,
     /// Open since a BEGIN.
     Begun,
-    /// Open, but a savepoint may have begun it, so that RELEASE would commit.
+    /// Open since the first of these savepoints.
+    Saved(Vec<String>),
+    /// Open after a script that has failed at an unknown point, so any RELEASE may commit it.
     Releasable,
     /// The leader has to be asked.
     Unknown,
 }
 
 /// The effect of a request with any number of statements.
-#[derive(Debug, PartialEq, Eq)]
 pub(super) struct Script {
     pub(super) commits: Commits,
     /// The transaction if it succeeds.
@@ -31,37 +33,38 @@ pub(super) struct Script {
 
 impl Transaction {
     /// Returns the state after a statement that has succeeded.
-    pub(super) fn after(self, effect: &Effect) -> Transaction {
-        match (effect, self) {
-            (Effect::Begins, _) => Transaction::Begun,
-            (Effect::Commits | Effect::RollsBack, _) => Transaction::None,
-            (Effect::Savepoint(_), Transaction::None | Transaction::Unknown) => {
-                Transaction::Releasable
-            }
-            (Effect::Release(_), Transaction::Releasable) => Transaction::Unknown,
-            _ => self,
+    pub(super) fn after(self, effect: Effect) -> Transaction {
+        let before = match (&effect, self) {
+            (Effect::Begins, _) => return Transaction::Begun,
+            (Effect::Commits | Effect::RollsBack, _) => return Transaction::None,
+            (Effect::Release(_), Transaction::Releasable) => return Transaction::Unknown,
+            (Effect::Savepoint(_), Transaction::Unknown) => return Transaction::Releasable,
+            (_, Transaction::None) => sql::Transaction::None,
+            (_, Transaction::Saved(names)) => sql::Transaction::Open(names),
+            (_, unchanged) => return unchanged,
+        };
+        match effect.on(before) {
+            sql::Transaction::Open(names) => Transaction::Saved(names),
+            sql::Transaction::None | sql::Transaction::Lost => Transaction::None,
         }
     }
 }
 
 impl Script {
-    pub(super) fn new(sql: &str, before: Transaction) -> Script {
-        let (mut after, mut only, mut count) = (before, None, 0);
+    pub(super) fn new(sql: &str, before: &Transaction) -> Script {
+        let (mut after, mut only, mut count) = (before.clone(), None, 0);
         let (mut may_commit, mut controls_transaction) = (false, false);
         for statement in statements(sql) {
             let effect = Effect::of(statement);
-            may_commit |= match (&effect, after) {
-                (Effect::Commits, _) => true,
-                (Effect::Release(_), state) => state != Transaction::Begun,
-                (Effect::None, Transaction::None | Transaction::Unknown) => {
-                    StatementKind::of(statement) != StatementKind::Query
-                }
-                _ => false,
-            };
             controls_transaction |= effect != Effect::None;
-            after = after.after(&effect);
+            let rolls_back = effect == Effect::RollsBack;
+            after = after.after(effect);
+            // Whatever leaves no transaction open has committed, unless it had nothing to commit.
+            may_commit |= matches!(after, Transaction::None | Transaction::Unknown)
+                && !rolls_back
+                && StatementKind::of(statement) != StatementKind::Query;
             count += 1;
-            only = (count == 1).then_some(effect);
+            only = (count == 1).then_some(statement);
         }
         let commits = match (may_commit, count) {
             (false, _) => Commits::Never,
@@ -72,7 +75,7 @@ impl Script {
             commits,
             after,
             controls_transaction,
-            only,
+            only: only.map(Effect::of),
         }
     }
 }
@@ -84,7 +87,8 @@ mod tests {
     #[test]
     fn only_what_can_outlast_its_connection_counts_as_a_commit() {
         use Commits::{Never, Once, Repeatedly};
-        use Transaction::{Begun, None, Releasable, Unknown};
+        use Transaction::{Begun, None, Releasable, Saved, Unknown};
+        let saved = |names: &[&str]| Saved(names.iter().map(|it| it.to_string()).collect());
         let trigger = "CREATE TRIGGER t AFTER INSERT ON u BEGIN SELECT 1; END";
         for (before, sql, commits, after) in [
             (None, " ; -- nothing", Never, None),
@@ -94,7 +98,9 @@ mod tests {
             (None, trigger, Once, None),
             (None, ";/**/begin; DELETE FROM t", Never, Begun),
             (None, "BEGIN; DELETE FROM t; END", Repeatedly, None),
-            (None, "SAVEPOINT a", Never, Releasable),
+            (None, "SAVEPOINT a", Never, saved(&["a"])),
+            (saved(&["a", "b"]), "RELEASE b", Never, saved(&["a"])),
+            (saved(&["a", "b"]), "RELEASE [A]", Once, None),
             (Begun, trigger, Never, Begun),
             (Begun, "COMMIT;", Once, None),
             (Begun, "ROLLBACK", Never, None),
@@ -103,7 +109,7 @@ mod tests {
             (Begun, "SAVEPOINT a; RELEASE a", Never, Begun),
             (Releasable, "RELEASE a", Once, Unknown),
         ] {
-            let script = Script::new(sql, before);
+            let script = Script::new(sql, &before);
             assert_eq!((script.commits, script.after), (commits, after), "{sql}");
         }
     }

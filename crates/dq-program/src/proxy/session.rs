@@ -155,7 +155,7 @@ impl Session {
         sql: &[u8],
     ) -> Result<(), Failure> {
         let text = String::from_utf8_lossy(sql);
-        let script = Script::new(&text, self.transaction);
+        let script = Script::new(&text, &self.transaction);
         if script.commits != Commits::Never && self.responded_at.elapsed() >= CHECK_AFTER {
             // The response also brings a recent log position, from which on the next leader knows all receipts.
             let id = CLIENT_EXACT_REFUSALS;
@@ -256,16 +256,12 @@ impl Session {
                 Some(id) => id,
                 None => {
                     let (schema, db, sql) = (0, 0, &*statement.sql);
-                    let last = call.exchange(
-                        relay,
-                        &Request::Prepare { schema, db, sql },
-                        Commits::Never,
-                    )?;
-                    let Some(Response::Stmt { id, .. }) = decode(&call.client.output[last..])
-                    else {
-                        return Ok(last);
+                    let message = call.ask(relay, &Request::Prepare { schema, db, sql })?;
+                    let Some(Response::Stmt { id, .. }) = decode(&message) else {
+                        let start = call.client.output.len();
+                        call.client.output.extend(message);
+                        return Ok(start);
                     };
-                    call.client.output.truncate(last);
                     *statement.prepared.insert(id)
                 }
             };
@@ -345,9 +341,9 @@ impl Session {
     /// Records what a script has left on the session. `failure` is its code if it has failed.
     fn observe(&mut self, sql: &str, script: &Script, failure: Option<u64>) {
         if let Some(relay) = &mut self.relay {
-            let mut transaction = self.transaction;
+            let mut transaction = self.transaction.clone();
             for statement in statements(sql) {
-                transaction = transaction.after(&Effect::of(statement));
+                transaction = transaction.after(Effect::of(statement));
                 let (session, is_open) = (relay.session(), transaction != Transaction::None);
                 match failure {
                     None => self.settings.observe(session, statement, is_open),
@@ -357,11 +353,11 @@ impl Session {
                 }
             }
         }
-        self.transaction = match failure {
-            None => script.after,
-            Some(_) if script.controls_transaction => Transaction::Unknown,
-            Some(_) => self.transaction,
-        };
+        if failure.is_none() {
+            self.transaction = script.after.clone();
+        } else if script.controls_transaction {
+            self.transaction = Transaction::Unknown;
+        }
     }
 
     /// Ends the session on the leader after a script that has or may have taken effect.
@@ -372,7 +368,7 @@ impl Session {
             }
         }
         // A client that may believe in an open transaction must not go on without it.
-        (self.transaction, self.begin) = (script.after, None);
+        (self.transaction, self.begin) = (script.after.clone(), None);
         Failure::in_doubt(error)
     }
 }

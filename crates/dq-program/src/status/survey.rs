@@ -79,7 +79,7 @@ impl Report {
     /// Queries every member of the cluster that these servers belong to.
     ///
     /// # Errors
-    /// No node responds.
+    /// No node responds, or the server is a proxy.
     pub(crate) fn of(cluster: &Cluster<'_>, servers: &[String]) -> Result<Report> {
         let (mut members, views) = match cluster.members() {
             Ok(members) if !members.is_empty() => (members, Vec::new()),
@@ -88,6 +88,13 @@ impl Report {
                 (newest_list(&views).to_vec(), views)
             }
         };
+        // A proxy lists itself as the only member, and would pass for a healthy node of C dqlite.
+        if let [only] = &members[..]
+            && let Err(refusal) = cluster.status_at(&only.address)
+            && refusal.kind() == dq_client::ErrorKind::Sql
+        {
+            bail!("{}: {}", only.address, refusal.message());
+        }
         let mut retries = 0..RETRIES;
         loop {
             let mut report = Report {

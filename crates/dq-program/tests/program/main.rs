@@ -30,6 +30,8 @@ mod operating;
 mod own_cluster;
 mod point_in_time;
 mod promises;
+#[cfg(target_os = "linux")]
+mod proxy;
 mod recovery;
 mod restored;
 mod slow_links;

@@ -3,12 +3,13 @@
 use dq_blackbox::conformance::request::encode;
 use dq_blackbox::rng::Rng;
 use dq_blackbox::servers::Server;
+use dq_blackbox::testutil::{proxy, single};
 use dq_blackbox::vitals::serves;
 use dq_blackbox::wire::{HANDSHAKE, Wire, encoded, exec, prepare, query};
-use dq_wire::header::response_type::{EMPTY, ROWS};
+use dq_wire::header::response_type::{EMPTY, FAILURE, ROWS};
 use dq_wire::{Request, raft_rpc};
 
-use super::{SLACK, STREAM, senders, under_attack};
+use super::{SLACK, STREAM, attack_on, senders, under_attack};
 
 /// Sends bytes, and then no more. Returns whether the server hangs up, which it may do before their end.
 fn hangs_up_after(server: &Server, bytes: &[u8]) -> bool {
@@ -102,12 +103,19 @@ fn a_session_may_be_cut_anywhere() {
 
 #[test]
 fn session_may_arrive_byte_by_byte() {
-    under_attack(&[], SLACK, |server, _| {
+    let node = single(&[]);
+    check_byte_by_byte(&node, EMPTY);
+    check_byte_by_byte(&proxy([&node]), FAILURE);
+}
+
+/// `weight` is the type of the server's response to WEIGHT.
+fn check_byte_by_byte(server: &Server, weight: u8) {
+    attack_on(server, SLACK, |server, _| {
         let mut wire = Wire::connect(server).expect("connects");
         for byte in session() {
             wire.send(&[byte]).expect("sent");
         }
-        for kind in [1, 2, 4, 5, 6, 5, 7, 8, 8, 3, 10, 8, 9, 6, 7] {
+        for kind in [1, 2, 4, 5, 6, 5, 7, 8, 8, 3, 10, weight, 9, 6, 7] {
             assert_eq!(wire.response().expect("answered").header.kind, kind);
         }
     });

@@ -5,21 +5,27 @@ use std::time::Duration;
 
 use dq_blackbox::load::process::Usage;
 use dq_blackbox::servers::{Kind, Options, Server};
-use dq_blackbox::testutil::start;
+use dq_blackbox::testutil::{single, start};
 use dq_blackbox::vitals::{Vitals, serves};
 use dq_blackbox::wire::{Wire, exec};
 use dq_wire::header::response_type::RESULT;
 
 use super::SLACK;
 
-/// Starts a server that can open few files.
-fn with_few_files() -> Server {
-    start(Kind::Dq, Options::default().open_files_max(128))
+/// Calls `check` with a node that can open few files, and then with such a proxy.
+fn with_few_files(check: fn(Server)) {
+    let options = Options::default().open_files_max(128);
+    check(start(Kind::Dq, options.clone()));
+    let node = single(&[]);
+    check(Server::start_proxy([&node], options).expect("the proxy starts"));
 }
 
 #[test]
 fn descriptor_exhaustion_neither_stops_clients_nor_spins() {
-    let server = with_few_files();
+    with_few_files(exhaust_descriptors);
+}
+
+fn exhaust_descriptors(server: Server) {
     serves(&server).expect("serves");
     let before = Vitals::of(&server).expect("runs");
     let mut inside = Wire::open(&server).expect("opens");
@@ -43,7 +49,10 @@ fn descriptor_exhaustion_neither_stops_clients_nor_spins() {
 
 #[test]
 fn silent_connections_are_evicted_for_clients() {
-    let server = with_few_files();
+    with_few_files(crowd_with_silent_connections);
+}
+
+fn crowd_with_silent_connections(server: Server) {
     let mut inside = Wire::open(&server).expect("opens");
     let early = Wire::connect(&server).expect("connects");
     let other = Ipv4Addr::new(127, 0, 0, 2);

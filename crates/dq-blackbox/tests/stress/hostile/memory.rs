@@ -1,15 +1,16 @@
 //! Memory limits for statements, requests and unread responses.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use dq_blackbox::servers::Server;
-use dq_blackbox::testutil::{TIMEOUT, wait_for};
+use dq_blackbox::testutil::{TIMEOUT, proxy, single, wait_for};
 use dq_blackbox::vitals::{Vitals, serves};
 use dq_blackbox::wire::{DATABASE, HANDSHAKE, Wire, encoded, exec, prepare, query, query_with};
 use dq_wire::header::response_type::{DB, ROWS, STMT};
 use dq_wire::{Request, ValueRef};
 
-use super::{MIB, SLACK, STREAM, senders, under_attack};
+use super::{MIB, SLACK, STREAM, attack_on, senders, under_attack};
 
 #[test]
 fn a_closed_connection_frees_thousands_of_statements() {
@@ -25,7 +26,7 @@ fn a_closed_connection_frees_thousands_of_statements() {
 
 #[test]
 fn prepared_statements_are_limited_by_memory() {
-    under_attack(&["--client-memory-mib=32"], SLACK, |server, _| {
+    attack_on(&single(&["--client-memory-mib=32"]), SLACK, |server, _| {
         // A few bytes of text, and half a MiB of parameters.
         let prepare = prepare(0, b"SELECT ?9999");
         let mut well_behaved = Wire::open(server).expect("opens");
@@ -43,8 +44,26 @@ fn prepared_statements_are_limited_by_memory() {
 }
 
 #[test]
+fn proxy_limits_the_sql_of_prepared_statements() {
+    // The node closes the hoarder's connection now and then, but the proxy opens another, and keeps the statements.
+    let node = single(&["--client-memory-mib=32"]);
+    attack_on(&proxy([&node]), SLACK, |server, before| {
+        let large = [b"SELECT 1 /*".to_vec(), vec![b'-'; 8 << 20], b"*/".to_vec()];
+        let large = prepare(0, &large.concat());
+        let mut hoarder = Wire::open(server).expect("opens");
+        for _ in 0..32 {
+            hoarder.expect(&large, STMT);
+        }
+        assert_eq!(hoarder.refusal(&large).0, 7);
+        before.bounds(server, 256 * MIB + SLACK);
+        let mut well_behaved = Wire::open(server).expect("opens");
+        well_behaved.expect(&prepare(0, b"SELECT 1"), STMT);
+    });
+}
+
+#[test]
 fn disconnect_frees_unread_rows() {
-    under_attack(&[], SLACK, |server, before| {
+    attack_on(&single(&[]), SLACK, |server, before| {
         let mut writer = Wire::open(server).expect("opens");
         writer.exec(
             "CREATE TABLE large AS WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n+1 FROM c \
@@ -78,7 +97,7 @@ fn huge_value_is_freed_without_a_disconnect() {
 
 #[test]
 fn oversized_row_is_rejected_without_effect() {
-    under_attack(&[], SLACK, |server, _| {
+    attack_on(&single(&[]), SLACK, |server, _| {
         let mut wire = Wire::open(server).expect("opens");
         // SQLite fills gigabytes first, which is slow on a busy machine.
         wire.set_timeout(5 * TIMEOUT).expect("set");
@@ -140,7 +159,19 @@ fn unread_responses_cause_backpressure() {
 
 #[test]
 fn half_sent_requests_over_the_bound_are_refused_largest_first() {
-    under_attack(&["--client-memory-mib=32"], SLACK, |server, before| {
+    let node = single(&["--client-memory-mib=32"]);
+    check_half_sent_requests(&node, 32, 18..20);
+}
+
+#[test]
+fn half_sent_requests_over_the_bound_of_a_proxy_are_refused() {
+    let node = single(&[]);
+    check_half_sent_requests(&proxy([&node]), 256, 8..20);
+}
+
+/// Lets 20 clients send most of a request of 20 MiB, to a server whose limit is `limit_mib`.
+fn check_half_sent_requests(server: &Server, limit_mib: u64, refusals: Range<i32>) {
+    attack_on(server, SLACK, |server, before| {
         let blob = vec![7; 20 << 20];
         let request = query_with(b"SELECT length(?)", &[ValueRef::Blob(&blob)]);
         let (most, rest) = request.split_at(request.len() - 1000);
@@ -150,7 +181,7 @@ fn half_sent_requests_over_the_bound_are_refused_largest_first() {
         well_behaved.send(&small[..20]).expect("sent");
         let mut senders = senders(server, 20, most);
         serves(server).expect("serves");
-        before.bounds(server, 32 * MIB + SLACK);
+        before.bounds(server, limit_mib * MIB + SLACK);
         let mut refused = 0;
         for wire in &mut senders {
             let response = wire.ask(rest).expect("answered");
@@ -163,7 +194,7 @@ fn half_sent_requests_over_the_bound_are_refused_largest_first() {
             }
             wire.expect(&small, ROWS);
         }
-        assert!((18..20).contains(&refused), "{refused} of 20 refused");
+        assert!(refusals.contains(&refused), "{refused} of 20 refused");
         well_behaved.expect(&small[20..], ROWS);
     });
 }

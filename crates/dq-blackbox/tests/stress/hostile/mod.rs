@@ -1,4 +1,4 @@
-//! Hostile and broken clients: other clients are served meanwhile, and afterwards the server uses
+//! Hostile and broken clients of a node or a proxy: other clients are served meanwhile, and afterwards the server uses
 //! no more resources than before.
 
 mod bytes;
@@ -7,7 +7,7 @@ mod memory;
 mod time;
 
 use dq_blackbox::servers::Server;
-use dq_blackbox::testutil::single;
+use dq_blackbox::testutil::{proxy, single};
 use dq_blackbox::vitals::{Vitals, serves};
 use dq_blackbox::wire::Wire;
 
@@ -30,12 +30,19 @@ const STREAM: &[u8] = b"WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n+1 FR
 
 /// Runs `attack` on a warmed-up server, passing it the baseline resource usage. Afterwards the server must return to
 /// that baseline, give or take `slack` bytes.
-fn under_attack(arguments: &[&str], slack: u64, attack: impl FnOnce(&Server, Vitals)) {
-    let server = single(arguments);
-    serves(&server).expect("serves");
-    let before = Vitals::of(&server).expect("runs");
-    attack(&server, before);
-    before.returns(&server, slack).expect("nothing remains");
+fn attack_on(server: &Server, slack: u64, attack: impl FnOnce(&Server, Vitals)) {
+    serves(server).expect("serves");
+    let before = Vitals::of(server).expect("runs");
+    attack(server, before);
+    before.returns(server, slack).expect("nothing remains");
+}
+
+/// Attacks a node with these arguments, and then a proxy in front of another.
+fn under_attack(arguments: &[&str], slack: u64, attack: impl Fn(&Server, Vitals)) {
+    attack_on(&single(arguments), slack, &attack);
+    eprintln!("through a proxy");
+    let node = single(arguments);
+    attack_on(&proxy([&node]), slack, &attack);
 }
 
 /// Returns `count` clients that have sent these bytes and read no response.

@@ -1,0 +1,55 @@
+//! Runs `dq-server proxy` as a [`Server`], so that whatever tests a node through its address can test a proxy too.
+
+use std::fs::File;
+use std::io;
+use std::process::{Command, Stdio};
+
+use tempfile::TempDir;
+
+use super::{Kind, Options, Server, free_address};
+
+impl Server {
+    /// Starts a proxy for these servers, and waits until it responds to requests, with or without a leader. Of the options,
+    /// it takes the address, the open file limit and the certificate. It cannot be started again.
+    ///
+    /// # Errors
+    /// As [`Server::start`].
+    pub fn start_proxy<'s>(
+        servers: impl IntoIterator<Item = &'s Server>,
+        mut options: Options,
+    ) -> io::Result<Server> {
+        let servers = Vec::from_iter(servers.into_iter().map(Server::address)).join(",");
+        let address = options.address.clone().map_or_else(free_address, Ok)?;
+        let program = Kind::Dq.program().ok_or(io::ErrorKind::NotFound)?;
+        let limit = options
+            .open_files_max
+            .map(|count| format!("ulimit -n {count}; "));
+        let script = format!("set -e; {}exec \"$0\" \"$@\"", limit.unwrap_or_default());
+        let mut command = Command::new("sh");
+        command.args(["-c", &script]).arg(program);
+        command.args(["proxy", "--listen", &address, "--server", &servers]);
+        // The certificate is for the nodes. The proxy itself listens without TLS.
+        command.args(
+            options
+                .tls
+                .take()
+                .iter()
+                .flat_map(|files| files.arguments()),
+        );
+        let mut proxy = Server {
+            kind: Kind::Dq,
+            options,
+            address,
+            dir: TempDir::with_prefix("dq-proxy-")?,
+            child: None,
+        };
+        let log = File::create(proxy.log_path())?;
+        command
+            .stdin(Stdio::null())
+            .stdout(log.try_clone()?)
+            .stderr(log);
+        proxy.child = Some(command.spawn()?);
+        proxy.wait_for_response()?;
+        Ok(proxy)
+    }
+}

@@ -1,0 +1,221 @@
+//! Starting and stopping a proxy, its certificate, and the commands that meet it.
+
+use std::io::{BufRead, BufReader};
+use std::process::Stdio;
+
+use dq_blackbox::assert_contains;
+use dq_blackbox::conformance::Connection;
+use dq_blackbox::program::{Run, dq_server};
+use dq_blackbox::servers::{Kind, Options, Server, free_address};
+use dq_blackbox::testutil::{
+    Sql, TIMEOUT, cluster, lead_again, pool, proxy, single, start, wait_for, wait_for_log,
+};
+use dq_blackbox::tls::{Authority, Flaw};
+use dq_blackbox::wire::{Wire, query};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+use super::{Client, Fixture};
+
+const INSERT: &str = "INSERT INTO t (n) VALUES (1)";
+
+#[test]
+fn starts_while_the_cluster_is_down() {
+    let mut node = single(&[]);
+    node.stop().expect("stops");
+    let proxy = Server::start_proxy([&node], Options::default()).expect("starts");
+    assert_eq!(Client::connect(&proxy).ask("LEADER"), r#"SERVER 0 """#);
+    wait_for_log(
+        TIMEOUT,
+        &proxy,
+        &format!("cannot use --server {}", node.address()),
+    );
+    lead_again(&mut node);
+    proxy.wait_leader(proxy.address()).expect("it has a leader");
+    Client::open(&proxy).run("CREATE TABLE t (n)");
+}
+
+#[test]
+fn names_the_advertised_address() {
+    let node = single(&[]);
+    let mut command = dq_server([
+        "proxy",
+        "--listen",
+        "127.0.0.1:0",
+        "--advertise",
+        "db.example:1234",
+    ]);
+    let mut proxy = command
+        .args(["--server", node.address()])
+        .stdout(Stdio::piped())
+        .starts();
+    let mut line = String::new();
+    let read = BufReader::new(proxy.stdout.take().expect("piped")).read_line(&mut line);
+    let answers = read.map(|_| {
+        let address = line.trim_end().trim_start_matches("listening on ");
+        let mut client = Client(Connection::open(address, TIMEOUT).expect("connects"));
+        // This waits for the leader.
+        ["OPEN \"app\" 0 \"\"", "LEADER", "CLUSTER 1"].map(|request| client.ask(request))
+    });
+    proxy.kill().expect("killed");
+    proxy.wait().expect("it ends");
+    let wanted = [
+        "DB 0",
+        r#"SERVER 1 "db.example:1234""#,
+        r#"SERVERS 1 "db.example:1234" 0"#,
+    ];
+    assert_eq!(answers.expect("it listens"), wanted);
+}
+
+#[test]
+fn wrong_options_are_refused_by_name() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let files = Authority::new().issue(dir.path(), &["app"], Flaw::ClientsOnly);
+    let (taken, own) = (single(&[]), free_address().expect("a port"));
+    let proxy =
+        |listen: &str, server: &str| dq_server(["proxy", "--listen", listen, "--server", server]);
+    proxy("0.0.0.0:0", &own)
+        .args(files.arguments())
+        .fails_with("only on a loopback address");
+    proxy("9100", &own).fails_with("--listen 9100");
+    proxy(taken.address(), &own).fails_with(&format!("cannot listen on {}", taken.address()));
+    proxy(&own, &own).fails_with("the proxy's own address");
+    proxy(&own, taken.address())
+        .args(["--advertise", "0.0.0.0:9100"])
+        .fails_with("clients cannot connect to 0.0.0.0:9100");
+    std::fs::remove_file(&files.key).expect("removed");
+    proxy(&own, taken.address())
+        .args(files.arguments())
+        .fails_with("key.pem");
+}
+
+#[test]
+fn lends_its_certificate_and_reports_a_wrong_one() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let authority = Authority::new();
+    let files = authority.issue(&dir.path().join("node"), &["127.0.0.1"], Flaw::None);
+    let node = start(Kind::Dq, Options::default().tls(&files));
+    let start = |options| Server::start_proxy([&node], options).expect("starts");
+    let with = |authority: &Authority, name| {
+        Options::default().tls(&authority.issue(
+            &dir.path().join(name),
+            &["app"],
+            Flaw::ClientsOnly,
+        ))
+    };
+    let warning = format!("cannot use --server {}", node.address());
+    for (options, cause) in [
+        (Options::default(), "--tls-cert"),
+        (with(&Authority::new(), "other"), "certificate"),
+    ] {
+        let proxy = start(options);
+        wait_for_log(TIMEOUT, &proxy, &warning);
+        assert_contains!(proxy.log(), cause);
+    }
+
+    let proxy = start(with(&authority, "client"));
+    check_large_values(&proxy);
+    let mut wire = Wire::open(&proxy).expect("opens");
+    wire.send(&query("SELECT 1")).expect("sent");
+    wire.end_sending().expect("connected");
+    assert_eq!(wire.response().expect("answered").failure(), None);
+}
+
+/// Reads values of many sizes around those at which the proxy stops holding a whole message.
+fn check_large_values(proxy: &Server) {
+    let pool = pool([proxy], "app");
+    pool.run("CREATE TABLE v (data)");
+    let sizes = [
+        0, 4000, 65_400, 65_500, 65_536, 65_600, 1_000_003, 7, 300_000,
+    ];
+    let values = sizes.map(|size| Vec::from_iter((0..size).map(|at| (at % 251) as u8)));
+    for value in &values {
+        let returned =
+            pool.query_one::<Vec<u8>>("INSERT INTO v VALUES (?) RETURNING data", (value,));
+        assert!(returned.expect("stored") == *value);
+    }
+    assert!(pool.rows::<Vec<u8>>("SELECT data FROM v") == values);
+    let files = pool.cluster().dump("app").expect("dumped");
+    assert_eq!(
+        files[0].data.len() as i64,
+        4096 * pool.number("PRAGMA page_count")
+    );
+}
+
+#[test]
+fn large_values_pass_unchanged() {
+    let node = single(&[]);
+    check_large_values(&proxy([&node]));
+}
+
+#[test]
+fn shell_works_and_the_operator_is_sent_to_a_member() {
+    let fixture = Fixture::start();
+    let command = |arguments: &[&str]| {
+        let mut command = dq_server(arguments);
+        command.args(["--server", fixture.proxy.address()]);
+        command
+    };
+    let script = format!("BEGIN; {INSERT}; {INSERT}; COMMIT; SELECT count(*) FROM t");
+    fixture.lose_response();
+    let printed = command(&["sql", "--database", "app", &script, ".databases"]).succeeds();
+    assert_eq!((&*printed, fixture.count()), ("2\napp|8192\n", 2));
+
+    let other = free_address().expect("a port");
+    for arguments in [
+        &["status"][..],
+        &["member", "remove", "1"],
+        &["member", "add", "2", &other],
+    ] {
+        command(arguments).fails_with("this address is a proxy");
+    }
+    let mut client = fixture.client();
+    for request in [
+        "ADD 2 \"x:1\"",
+        "ASSIGN 1 2",
+        "REMOVE 1",
+        "TRANSFER 0",
+        "WEIGHT 1",
+    ] {
+        assert_contains!(
+            client.ask(request),
+            "FAILURE 1 ",
+            "does not change the cluster's members"
+        );
+    }
+}
+
+#[test]
+fn sigterm_lets_transactions_finish_and_never_leaves_a_write_unanswered() {
+    let mut fixture = Fixture::start();
+    let [mut idle, mut quick, mut slow, mut waiting] = [(); 4].map(|()| fixture.client());
+    let other = pool([&fixture.node], "other");
+    let mut holder = other.get().expect("a connection");
+    holder.execute_batch("BEGIN IMMEDIATE").expect("begun");
+    let mut blocked = Client::connect(&fixture.proxy);
+    assert_eq!(blocked.ask(r#"OPEN "other" 0 """#), "DB 0");
+    blocked.send(r#"EXEC_SQL "CREATE TABLE t (n)""#);
+    slow.run("BEGIN");
+    quick.run(&format!("BEGIN; {INSERT}"));
+    waiting.send(&format!("EXEC_SQL {INSERT:?}"));
+    wait_for(TIMEOUT, "the writes have arrived", || {
+        let statements = cluster([&fixture.node]).statements_at(fixture.node.address());
+        let statements = statements.expect("listed").expect("it is dq");
+        statements.iter().filter(|it| it.sql.is_some()).count() == 2
+    });
+
+    let pid = Pid::from_raw(fixture.proxy.pid().expect("runs").cast_signed());
+    kill(pid, Signal::SIGTERM).expect("sent");
+    assert!(idle.is_closed());
+    quick.run("COMMIT");
+    assert!(quick.is_closed());
+    assert_eq!(waiting.response(), "RESULT 2 1");
+    assert_contains!(
+        blocked.response(),
+        "FAILURE 10 ",
+        "may have been carried out"
+    );
+    assert!(slow.is_closed());
+    fixture.proxy.stop().expect("its exit status is 0");
+    assert_eq!(fixture.count(), 2);
+}

@@ -1,0 +1,298 @@
+//! What becomes of a session's state and its request when its connection to the leader is lost.
+
+use std::sync::atomic::Ordering::SeqCst;
+
+use dq_blackbox::assert_contains;
+use dq_blackbox::conformance::response::show;
+use dq_blackbox::testutil::{Sql, fails_with, lead_again, patient, pool_with};
+use dq_client::{Right, Rights};
+
+use super::Fixture;
+
+const INSERT: &str = "INSERT INTO t (n) VALUES (1)";
+
+/// Returns more than a receipt holds.
+const LARGE_INSERT: &str = "INSERT INTO t (n) VALUES (1) RETURNING zeroblob(5000)";
+
+#[test]
+fn write_runs_once_and_returns_its_result() {
+    let fixture = Fixture::start();
+    let mut client = fixture.client();
+    assert_eq!(client.ask(&format!("PREPARE {INSERT:?}")), "STMT 0 0 0");
+    let requests = [
+        format!("EXEC_SQL {INSERT:?}"),
+        "EXEC 0".to_owned(),
+        format!("EXEC_SQL \"BEGIN; {INSERT}; COMMIT\""),
+        format!("EXEC_SQL \"SAVEPOINT a; {INSERT}; RELEASE a\""),
+    ];
+    let mut ids = 1..;
+    for loss in [&fixture.relay.loses_write, &fixture.relay.loses_response] {
+        for (request, id) in requests.iter().zip(&mut ids) {
+            loss.store(true, SeqCst);
+            assert_eq!(client.ask(request), format!("RESULT {id} 1"), "{request}");
+            assert!(!loss.load(SeqCst), "{request} asks for a receipt");
+            assert_eq!(fixture.count(), id);
+        }
+    }
+    fixture.lose_response();
+    let returned = client.query(&format!("{INSERT} RETURNING id"));
+    assert_eq!((&*returned, fixture.count()), ("ROWS \"id\" | i9", 9));
+}
+
+#[test]
+fn commit_in_flight_is_answered_from_its_receipt() {
+    let fixture = Fixture::start();
+    let mut client = fixture.client();
+    for (begin, end) in [("BEGIN", "COMMIT"), ("SAVEPOINT a", "RELEASE a")] {
+        client.run(begin);
+        client.run(INSERT);
+        fixture.lose_response();
+        client.run(end);
+    }
+    assert_eq!(fixture.count(), 2);
+
+    client.run("BEGIN");
+    client.run(INSERT);
+    fixture.lose("COMMIT");
+    assert_contains!(
+        client.exec("COMMIT"),
+        "FAILURE 10250",
+        "nothing of it was committed"
+    );
+    assert!(client.is_closed());
+    assert_eq!(fixture.count(), 2);
+}
+
+#[test]
+fn lost_result_gets_a_code_that_no_driver_retries() {
+    let fixture = Fixture::start();
+    let mut client = fixture.client();
+    fixture.lose_response();
+    assert_contains!(
+        client.query(LARGE_INSERT),
+        "FAILURE 10 ",
+        "was carried out, but"
+    );
+    client.run(INSERT);
+    assert_eq!(fixture.count(), 2);
+}
+
+#[test]
+fn transaction_that_has_only_begun_goes_on() {
+    let fixture = Fixture::start();
+    let mut client = fixture.client();
+    client.run("BEGIN IMMEDIATE");
+    assert_eq!(client.ask(&format!("PREPARE {INSERT:?}")), "STMT 0 0 0");
+    for text in ["VALUES (2)", "BEGIN IMMEDIATE", "VALUES (2)"] {
+        fixture.lose(text);
+    }
+    client.run("INSERT INTO t (n) VALUES (2)");
+    assert_eq!(client.ask("EXEC 0"), "RESULT 2 1");
+    assert_eq!(fixture.count(), 0, "the writes are part of the transaction");
+    client.run("COMMIT");
+    assert_eq!(fixture.count(), 2);
+}
+
+#[test]
+fn no_statement_of_a_lost_transaction_commits_on_its_own() {
+    let fixture = Fixture::start();
+    let script = format!("BEGIN; {INSERT}; SELECT no_such_column");
+    for before in [
+        &["BEGIN", INSERT][..],
+        &["BEGIN", "SELECT 1 FROM t"],
+        &["SAVEPOINT a", "SAVEPOINT b", INSERT, "RELEASE b"],
+        &["BEGIN", INSERT, "ROLLBACK misspelt"],
+        &["BEGIN", INSERT, "INSERT INTO t VALUES (1, 1)"],
+        &[&script],
+    ] {
+        let mut client = fixture.client();
+        before.iter().for_each(|sql| drop(client.exec(sql)));
+        fixture.lose("VALUES (2)");
+        assert_contains!(client.exec("INSERT INTO t (n) VALUES (2)"), "FAILURE 10250");
+        assert!(client.is_closed(), "{before:?}");
+        assert_eq!(fixture.count(), 0, "{before:?}");
+    }
+}
+
+#[test]
+fn transaction_that_has_ended_is_not_taken_for_lost() {
+    let fixture = Fixture::start();
+    let mut client = fixture.client();
+    let conflict = "INSERT OR ROLLBACK INTO t VALUES (-1, 1), (-1, 1)";
+    for (before, count) in [
+        &["BEGIN", conflict][..],
+        &["BEGIN", conflict, "ROLLBACK"],
+        &["SAVEPOINT a", "RELEASE a"],
+        &["BEGIN misspelt"],
+    ]
+    .into_iter()
+    .zip(1..)
+    {
+        before.iter().for_each(|sql| drop(client.exec(sql)));
+        fixture.lose(INSERT);
+        client.run(INSERT);
+        assert_eq!(fixture.count(), count, "{before:?}");
+    }
+
+    client.run("BEGIN; DELETE FROM t");
+    fixture.lose("ROLLBACK");
+    client.run("ROLLBACK");
+    client.run(INSERT);
+    assert_eq!(fixture.count(), 5);
+}
+
+#[test]
+fn settings_and_statements_survive_a_restart() {
+    let mut fixture = Fixture::start();
+    fixture.pool.run("CREATE TABLE b AS SELECT 1 AS gone; CREATE TABLE c (v BOOLEAN); INSERT INTO c VALUES (NULL)");
+    let mut client = fixture.client();
+    client.run("PRAGMA foreign_keys = OFF; BEGIN; PRAGMA foreign_keys = ON; COMMIT");
+    assert_contains!(
+        client.exec("PRAGMA recursive_triggers = ON; misspelt"),
+        "FAILURE 1 "
+    );
+    assert_contains!(client.exec("PRAGMA analysis_limit = 400"), "rows yielded");
+    assert_contains!(client.exec("PRAGMA journal_mode = DELETE"), "FAILURE 23 ");
+    for (sql, id) in [
+        "SELECT 0",
+        "SELECT * FROM c",
+        "SELECT * FROM b",
+        "PRAGMA legacy_alter_table = ON",
+    ]
+    .iter()
+    .zip(0..)
+    {
+        assert_eq!(
+            client.ask(&format!("PREPARE {sql:?}")),
+            format!("STMT 0 {id} 0")
+        );
+    }
+    let typed_null = client.ask("QUERY 1");
+    fixture.pool.run("DROP TABLE b");
+
+    fixture.node.stop().expect("stops");
+    assert_eq!(client.ask("FINALIZE 0"), "EMPTY");
+    lead_again(&mut fixture.node);
+    assert_eq!(
+        client.ask("QUERY 1"),
+        typed_null,
+        "the VFS name is the same"
+    );
+    assert_contains!(client.ask("QUERY 2"), "no such table: b");
+    assert_contains!(client.ask("QUERY 0"), "FAILURE 12 ");
+    for (name, value) in [
+        ("foreign_keys", 0),
+        ("recursive_triggers", 1),
+        ("analysis_limit", 400),
+        ("legacy_alter_table", 1),
+    ] {
+        let read = client.query(&format!("PRAGMA {name}"));
+        assert_eq!(read, format!("ROWS {name:?} | i{value}"));
+    }
+}
+
+#[test]
+fn state_that_cannot_be_restored_fails_visibly() {
+    let fixture = Fixture::start();
+    for (before, lost) in [
+        ("CREATE TEMP TABLE t (id, n)", "temporary tables"),
+        (
+            "BEGIN; CREATE TEMP TABLE t (id, n); COMMIT",
+            "temporary tables",
+        ),
+        ("CREATE TEMP TABLE t (id, n); misspelt", "temporary tables"),
+        ("ATTACH '' AS side", "attached databases"),
+        ("PRAGMA max_page_count = 1000", "PRAGMA max_page_count"),
+    ] {
+        let mut client = fixture.client();
+        client.exec(before);
+        fixture.lose(INSERT);
+        assert_contains!(client.exec(INSERT), "FAILURE 14 ", "was not run", lost);
+        assert!(client.is_closed(), "{before}");
+    }
+    assert_eq!(fixture.count(), 0);
+
+    let mut client = fixture.client();
+    for sql in ["BEGIN", "CREATE TEMP TABLE u (n)", "DROP TABLE u", "COMMIT"] {
+        client.run(sql);
+    }
+    fixture.lose(INSERT);
+    client.run(INSERT);
+    assert_eq!(fixture.count(), 1);
+}
+
+#[test]
+fn temporary_table_does_not_start_the_snapshot() {
+    let fixture = Fixture::start();
+    let mut client = fixture.client();
+    client.run("BEGIN");
+    client.run("CREATE TEMP TABLE u (n)");
+    // The proxy has finished with the previous request once it answers this one.
+    client.ask("CLIENT 0");
+    fixture.pool.run(INSERT);
+    client.run(INSERT);
+}
+
+#[test]
+fn lost_counters_are_refused_until_they_are_set_again() {
+    let fixture = Fixture::start();
+    let mut client = fixture.client();
+    fixture.lose_response();
+    client.run(INSERT);
+    let child = "INSERT INTO t (n) VALUES (last_insert_rowid())";
+    assert_contains!(
+        client.exec(child),
+        "FAILURE 1 ",
+        "last_insert_rowid() was lost"
+    );
+    assert_contains!(client.query("SELECT changes()"), "changes() was lost");
+    client.run(&format!("{INSERT}; {child}"));
+    assert_eq!(fixture.pool.rows::<i64>("SELECT n FROM t"), [1, 1, 2]);
+    assert_eq!(
+        client.query("SELECT last_insert_rowid() AS a, changes() AS b"),
+        r#"ROWS "a" "b" | i3 i1"#
+    );
+    assert_contains!(
+        client.query("SELECT total_changes()"),
+        "total_changes() was lost"
+    );
+    assert!(client.is_closed());
+}
+
+#[test]
+fn query_runs_again_only_if_it_has_sent_no_rows() {
+    let mut fixture = Fixture::start();
+    let mut client = fixture.client();
+    fixture.lose("SELECT 7");
+    assert_eq!(client.query("SELECT 7"), r#"ROWS "7" | i7"#);
+
+    let endless = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c) SELECT n FROM c";
+    client.send(&format!("QUERY_SQL {endless:?}"));
+    assert!(client.0.read().expect("answered").expect("open").is_part());
+    fixture.node.kill().expect("killed");
+    let mut last = client.0.read().expect("answered").expect("open");
+    while last.is_part() {
+        last = client.0.read().expect("answered").expect("open");
+    }
+    assert_contains!(
+        show(&last),
+        "FAILURE 10250",
+        "the rest of the rows was lost"
+    );
+}
+
+#[test]
+fn restricted_rights_stay_restricted() {
+    let fixture = Fixture::start();
+    let rights = Rights::none().with(Right::Read(b"app"));
+    let reader = pool_with(
+        patient().restrict("reader", rights),
+        [&fixture.proxy],
+        "app",
+    );
+    fixture.lose("SELECT 7");
+    assert_eq!(reader.number("SELECT 7"), 7);
+    fails_with(23, reader.execute(INSERT, ()));
+    fails_with(23, reader.cluster().dump("other"));
+    assert_eq!(fixture.count(), 0);
+}
