@@ -58,7 +58,8 @@ async def keep_writing(writer: int, write: Write, stop: threading.Event) -> None
             # SQLAlchemy wraps the driver's error.
             code = getattr(getattr(error, "orig", error), "code", None)
             outcome = f"error {code if isinstance(code, int) else 0} {error!r}"
-        print(writer, call, outcome, flush=True)
+        # In one write, so that a kill cannot leave half a line.
+        os.write(sys.stdout.fileno(), f"{writer} {call} {outcome}\n".encode())
         await asyncio.sleep(int(PAUSE_MS) / 1000)
 
 
