@@ -9,5 +9,6 @@ mod named_locks;
 mod page_transactions;
 mod pipelining;
 mod regressions;
+mod replay;
 mod schemas;
 mod shutdown;

@@ -245,7 +245,8 @@ impl Reader {
     /// last contact with the leader. It sends no requests, so it works without a leader.
     ///
     /// After a restart, queries wait until the node has replayed its log, which takes a leader. If none appears within
-    /// 5 s, they read the node's last snapshot, and can return older data than before the restart.
+    /// 5 s, or it has to send a snapshot, they read the node's own last snapshot from then on, and can return older data
+    /// than before the restart.
     ///
     /// Only a node that has become a spare, or cannot store the log, forwards these queries to the leader.
     #[must_use = "this reader stays as it is"]

@@ -196,6 +196,7 @@ impl Replica {
                         left: data_size,
                         pending: 0,
                     });
+                    self.raft.was_sent_snapshot |= term >= self.raft.driver.term();
                     self.sessions.receivers.insert(id);
                     self.limit_incoming_snapshots(conn);
                     self.out

@@ -6,6 +6,7 @@
 //!
 //! A restarted node is back at its snapshot until a leader tells it what is committed. Page clients always wait for that
 //! replay. Other local reads are promised to work without a leader, so they wait only if one appears in time.
+//! A node that is sent a snapshot replays nothing, possibly for minutes, so it is treated like one without a leader.
 
 use dq_wire::Role;
 
@@ -13,7 +14,7 @@ use super::read_confirmation::ReadId;
 use crate::error::{NOT_LEADER, Refusal};
 use crate::node::Replica;
 
-/// How long a restarted node waits for a leader before it serves local reads from its snapshot.
+/// How long a restarted node waits for its replay to begin before it serves local reads from its snapshot.
 const REPLAY_WAIT_MS: u64 = 5_000;
 
 /// Sends the client of a local read to another node.
@@ -62,15 +63,19 @@ impl Replica {
     }
 
     /// Returns whether local reads of SQL have to wait, because they could see older data than before the restart.
-    pub(crate) fn awaits_replay(&self) -> bool {
+    pub fn awaits_replay(&self) -> bool {
         !self.has_replayed()
             && self.is_replicating()
             && self.replay_deadline().is_none_or(|at| self.now < at)
     }
 
-    /// Returns when they stop waiting, unless there is a leader.
+    /// Returns when they stop waiting, unless a leader is replaying the log to this node.
     pub(super) fn replay_deadline(&self) -> Option<u64> {
-        Some(self.raft.members.waiting.since()? + REPLAY_WAIT_MS)
+        let since = match self.raft.was_sent_snapshot {
+            true => self.raft.started_at,
+            false => self.raft.members.waiting.since()?,
+        };
+        Some(since + REPLAY_WAIT_MS)
     }
 
     /// Returns whether a local read by a client that has seen this index can be served now.

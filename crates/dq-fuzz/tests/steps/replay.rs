@@ -1,0 +1,70 @@
+//! How long a restarted follower holds local reads back.
+
+use dq_fuzz::harness::{Harness, Setup, encoded, hello, voters};
+use dq_raft::{AppendEntries, HeartbeatSeq, LogEntry, Message, SnapshotMeta, testutil};
+
+/// Sends an append of node 2, which leads term 1.
+fn append(harness: &mut Harness, prev_index: u64, leader_commit: u64, entries: Vec<LogEntry>) {
+    let message = AppendEntries {
+        term: 1,
+        prev_index,
+        prev_term: prev_index.min(1),
+        leader_commit,
+        entries,
+        stamp: HeartbeatSeq::default(),
+    };
+    harness.send_from_peer(2, &Message::AppendEntries(message));
+    harness.turn();
+}
+
+/// Returns node 1 of three after a restart, with two entries to replay.
+fn restarted() -> Harness {
+    let mut harness = Harness::start(Setup::of(0, false));
+    for (index, ids) in [(1, &[2, 3][..]), (2, &[1, 2, 3])] {
+        let change = testutil::change(index, 1, &voters(ids));
+        append(&mut harness, index - 1, 2, vec![change]);
+    }
+    harness.restart();
+    harness
+}
+
+/// Lets time pass with heartbeats that are ahead of the node's log, and so commit nothing.
+fn hear_leader_for(harness: &mut Harness, seconds: u64) {
+    for _ in 0..2 * seconds {
+        append(harness, 100, 100, Vec::new());
+        harness.pass(500);
+    }
+    assert_eq!(harness.machine.driver().leader_id(), 2);
+}
+
+#[test]
+fn local_reads_wait_for_the_log_while_there_is_a_leader() {
+    let mut harness = restarted();
+    hear_leader_for(&mut harness, 20);
+    assert!(harness.machine.awaits_replay());
+    append(&mut harness, 2, 2, Vec::new());
+    assert!(!harness.machine.awaits_replay());
+}
+
+#[test]
+fn local_reads_wait_five_seconds_for_a_snapshot() {
+    let mut harness = restarted();
+    hear_leader_for(&mut harness, 2);
+    let meta = SnapshotMeta {
+        index: 90,
+        term: 1,
+        timestamp: 0,
+        configuration: voters(&[1, 2, 3]),
+        configuration_index: 2,
+    };
+    let head = encoded(&Message::InstallSnapshot { term: 1, meta }, 1 << 20);
+    let stream = harness.connect_peer(2);
+    harness.send(stream, &[hello(2), head].concat());
+    hear_leader_for(&mut harness, 2);
+    assert!(harness.machine.awaits_replay());
+    hear_leader_for(&mut harness, 2);
+    assert!(!harness.machine.awaits_replay());
+    harness.close(stream);
+    hear_leader_for(&mut harness, 1);
+    assert!(!harness.machine.awaits_replay(), "it will be sent again");
+}
