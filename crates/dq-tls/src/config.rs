@@ -11,11 +11,13 @@ use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, DnsName, PrivateKeyDer, ServerName, UnixTime};
-use rustls::server::NoServerSessionStorage;
+use rustls::server::danger::ClientCertVerifier;
+use rustls::server::{ClientHello, NoServerSessionStorage};
 use rustls::{ClientConfig, CommonState, RootCertStore, ServerConfig};
 
 use crate::expiry::{Expiry, ExpiryTracker};
 use crate::explain::{SUPPORTED_KEYS, explain};
+use crate::groups::Servers;
 use crate::peer::{self, Peer};
 use crate::revocation::{CertificateId, Revocations};
 use crate::verify::{OptionalCertificate, Verifier};
@@ -78,8 +80,8 @@ struct Credentials {
 /// The parsed files.
 struct Loaded {
     credentials: Credentials,
-    server: Arc<ServerConfig>,
-    server_with_optional_certificate: Arc<ServerConfig>,
+    server: Servers,
+    server_with_optional_certificate: Servers,
     client: Arc<ClientConfig>,
     verifier: Arc<Verifier>,
     /// When the certificate expires, and the CAs too if they are in a separate file.
@@ -227,12 +229,32 @@ impl TlsConfig {
 
     /// Returns the configuration for accepting connections.
     pub fn server(&self) -> Arc<ServerConfig> {
-        Arc::clone(&self.loaded().server)
+        Arc::clone(&self.loaded().server.with_all_groups)
     }
 
     /// Like [`TlsConfig::server`], but clients may connect without a certificate. One that is presented must be valid.
     pub fn server_with_optional_certificate(&self) -> Arc<ServerConfig> {
-        Arc::clone(&self.loaded().server_with_optional_certificate)
+        Arc::clone(
+            &self
+                .loaded()
+                .server_with_optional_certificate
+                .with_all_groups,
+        )
+    }
+
+    /// Like [`TlsConfig::server`] or [`TlsConfig::server_with_optional_certificate`], but takes the key exchange group
+    /// that this client prefers, which saves a round trip.
+    #[doc(hidden)]
+    pub fn server_for(
+        &self,
+        hello: &ClientHello<'_>,
+        needs_certificate: bool,
+    ) -> Arc<ServerConfig> {
+        let loaded = self.loaded();
+        match needs_certificate {
+            true => loaded.server.for_client(hello),
+            false => loaded.server_with_optional_certificate.for_client(hello),
+        }
     }
 
     /// Returns the peer of an established connection, or `None` if it presented no certificate.
@@ -487,16 +509,17 @@ impl Files {
         });
         is_revoked |= has_revoked_ca && was_accepted && rejection.take().is_some();
 
-        let server = |clients| {
-            let mut server = ServerConfig::builder_with_provider(Arc::clone(&provider))
-                .with_safe_default_protocol_versions()
-                .map_err(certificate_error)?
-                .with_client_cert_verifier(clients)
-                .with_single_cert(chain.clone(), key.clone_key())
-                .map_err(certificate_error)?;
-            server.session_storage = Arc::new(NoServerSessionStorage {});
-            server.send_tls13_tickets = 0;
-            Ok(Arc::new(server))
+        let server = |clients: Arc<dyn ClientCertVerifier>| {
+            Servers::new(&provider, |provider| {
+                let mut server = ServerConfig::builder_with_provider(Arc::new(provider))
+                    .with_safe_default_protocol_versions()?
+                    .with_client_cert_verifier(Arc::clone(&clients))
+                    .with_single_cert(chain.clone(), key.clone_key())?;
+                server.session_storage = Arc::new(NoServerSessionStorage {});
+                server.send_tls13_tickets = 0;
+                Ok(server)
+            })
+            .map_err(certificate_error)
         };
         let optional = OptionalCertificate {
             verifier: Arc::clone(&verifier),

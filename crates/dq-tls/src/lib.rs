@@ -17,6 +17,7 @@
 //!      ├── client()   for the connecting side
 //!      └── connect()  handshake on a blocking socket: Session (session.rs)
 //!   certificate verification: verify.rs     error messages: explain.rs     expiry warnings: expiry.rs
+//!   key exchange: groups.rs
 //! ```
 //!
 //! A client certificate may state its holder's rights ([`Peer`]), and a [revocation list](TlsConfig::revocation_list)
@@ -44,6 +45,7 @@
 mod config;
 mod expiry;
 mod explain;
+mod groups;
 mod peer;
 mod revocation;
 mod session;
@@ -54,6 +56,8 @@ pub use expiry::Expiry;
 pub use explain::{cause, explain, is_tls};
 pub use peer::Peer;
 pub use revocation::Revocations;
+#[doc(hidden)]
+pub use rustls::server::Acceptor;
 pub use rustls::{
     AlertDescription, CertificateError, ClientConnection, Connection, Error, ServerConnection,
 };
@@ -65,5 +69,8 @@ pub use session::Session;
     reason = "it has no post-quantum key exchange, as docs/SECURITY.md says"
 )]
 fn provider() -> rustls::crypto::CryptoProvider {
-    rustls::crypto::ring::default_provider()
+    rustls::crypto::CryptoProvider {
+        kx_groups: groups::GROUPS.to_vec(),
+        ..rustls::crypto::ring::default_provider()
+    }
 }

@@ -23,7 +23,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
 use tokio::task::{JoinSet, yield_now};
 use tokio::time::{Instant, sleep, timeout};
-use tokio_rustls::{TlsAcceptor, rustls};
+use tokio_rustls::{LazyConfigAcceptor, rustls};
 
 use super::auth::Gate;
 use super::client::Client;
@@ -217,12 +217,13 @@ impl Connection {
     }
 
     async fn serve_tls(self, stream: TcpStream, tls: &TlsConfig) -> Result<(), String> {
-        let config = if self.site.gate.has_passwords() {
-            tls.server_with_optional_certificate()
-        } else {
-            tls.server()
+        let needs_certificate = !self.site.gate.has_passwords();
+        let handshake = async {
+            let begun = LazyConfigAcceptor::new(dq_tls::Acceptor::default(), stream).await?;
+            let config = tls.server_for(&begun.client_hello(), needs_certificate);
+            begun.into_stream(config).await
         };
-        let stream = timeout(HANDSHAKE, TlsAcceptor::from(config).accept(stream)).await;
+        let stream = timeout(HANDSHAKE, handshake).await;
         let stream = stream.map_err(|_| "the TLS handshake timed out")?;
         let refuse = |why: String| {
             self.site.gate.refuse_certificate(&self.client, &why);

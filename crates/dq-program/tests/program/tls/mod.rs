@@ -2,6 +2,7 @@
 //! rejected clients do not affect others.
 
 mod certificates;
+mod groups;
 mod handshakes;
 
 use std::io::{self, Read, Write};

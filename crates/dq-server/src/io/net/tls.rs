@@ -284,6 +284,8 @@ struct Handshake {
 enum State {
     /// Nothing has arrived yet.
     Silent,
+    /// The ClientHello is arriving. The configuration depends on it.
+    Greeting(Box<dq_tls::Acceptor>),
     Handshaking(Box<ServerConnection>),
     /// Rejected and told why. Holds the number of input bytes discarded since.
     Refused(usize),
@@ -502,7 +504,7 @@ impl Handshake {
     fn stage(&self) -> Stage {
         match self.state {
             State::Silent => Stage::Silent,
-            State::Handshaking(_) => Stage::Handshaking,
+            State::Greeting(_) | State::Handshaking(_) => Stage::Handshaking,
             State::Refused(_) => Stage::Refused,
         }
     }
@@ -530,14 +532,45 @@ impl Handshake {
                     let _ = self.stream.write(&response);
                     return Err(HandshakeError::NotTls);
                 }
-                let connection = ServerConnection::new(tls.server())
-                    .map_err(|error| HandshakeError::Tls(explain(&error)))?;
-                self.state = State::Handshaking(Box::new(connection));
-                self.drive_tls()
+                self.state = State::Greeting(Box::default());
+                self.read_hello(tls)
             }
+            State::Greeting(_) => self.read_hello(tls),
             State::Handshaking(_) => self.drive_tls(),
             State::Refused(skipped) => Ok(self.skip(skipped)),
         }
+    }
+
+    fn read_hello(&mut self, tls: &TlsConfig) -> Result<Progress, HandshakeError> {
+        let State::Greeting(acceptor) = &mut self.state else {
+            return Ok(Progress::Gone);
+        };
+        let answered = loop {
+            match acceptor.read_tls(&mut self.stream) {
+                Ok(0) => return Err(HandshakeError::Closed),
+                Ok(_) => {}
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    return Ok(Progress::Pending);
+                }
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+                Err(error) => return Err(HandshakeError::Io(error)),
+            }
+            match acceptor.accept() {
+                Ok(None) => {}
+                Ok(Some(accepted)) => {
+                    let config = tls.server_for(&accepted.client_hello(), true);
+                    break accepted.into_connection(config);
+                }
+                Err(refusal) => break Err(refusal),
+            }
+        };
+        let connection = answered.map_err(|(error, mut alert)| {
+            // The alert tells the remote end the reason.
+            let _ = alert.write_all(&mut self.stream);
+            HandshakeError::Tls(explain(&error))
+        })?;
+        self.state = State::Handshaking(Box::new(connection));
+        self.drive_tls()
     }
 
     fn drive_tls(&mut self) -> Result<Progress, HandshakeError> {
