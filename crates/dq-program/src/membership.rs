@@ -1,8 +1,9 @@
 //! Membership changes that take several requests, for `dq-server member` and for HTTP.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use dq_client::{Cluster, ErrorKind, Member, Role};
+use dq_raft::ChangeError;
 
 use crate::Result;
 use crate::status::Report;
@@ -10,6 +11,9 @@ use crate::status::Report;
 /// How often a change is tried again, and after what pause, if another one gets in its way.
 const RETRIES: usize = 50;
 const PAUSE: Duration = Duration::from_millis(100);
+
+/// How long a change of role waits for another change, which may include sending all data to a new voter.
+const OTHER_CHANGE_WAIT: Duration = Duration::from_secs(300);
 
 /// Refuses a removal that would stop the cluster. This allows more than `member remove`, because HTTP has no `--force`.
 pub(crate) fn check_removal(cluster: &Cluster<'_>, id: u64) -> Result<()> {
@@ -45,6 +49,34 @@ pub(crate) fn remove(cluster: &Cluster<'_>, patient: &Cluster<'_>, id: u64) -> R
         }
         Ok(cluster.remove(id)?)
     })
+}
+
+/// Gives a member this role, unless it has it. A node that replaces another asks for that one's role by itself, so this
+/// waits for a change in progress.
+pub(crate) fn assign(patient: &Cluster<'_>, id: u64, role: Role) -> Result<()> {
+    let mut busy_since = None;
+    loop {
+        // The member list includes uncommitted changes, so it only counts once the leader has said that none is open.
+        let Err(error) = patient.assign(id, role) else {
+            return Ok(());
+        };
+        if error.kind() != ErrorKind::Busy {
+            let is_refusal = error.sqlite_code() == Some(ChangeError::BadRole.code() as i32);
+            let has_role = |it: &Member| (it.id, it.role) == (id, role);
+            return match is_refusal && patient.members()?.iter().any(has_role) {
+                true => Ok(()),
+                false => Err(error.into()),
+            };
+        }
+        let since = busy_since.get_or_insert_with(|| {
+            log::info!("waiting for another change of the membership");
+            Instant::now()
+        });
+        if since.elapsed() >= OTHER_CHANGE_WAIT {
+            return Err(error.into());
+        }
+        std::thread::sleep(PAUSE);
+    }
 }
 
 /// Gives a member at least this role.

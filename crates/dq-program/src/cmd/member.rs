@@ -145,9 +145,6 @@ impl Member {
             return Some(not_a_member(id));
         };
         match self {
-            Member::Role { role, .. } if member.role == Role::from(*role) => {
-                Some(format!("node {id} is already a {}", member.role))
-            }
             Member::Lead { .. } if member.role != Role::Voter => Some(format!(
                 "node {id} is a {}, and only a voter can lead: run `dq-server member role {id} voter` first",
                 member.role
@@ -195,7 +192,7 @@ impl Member {
             }
             Member::Role { id, role, .. } => {
                 let role = Role::from(*role);
-                patient.assign(*id, role)?;
+                membership::assign(&patient, *id, role)?;
                 format!("node {id} is a {role}")
             }
             Member::Lead { id, .. } => {

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::io::{BufRead, BufReader};
+use std::process::Stdio;
 use std::time::Duration;
 
 use dq_blackbox::program::{Run, dq_server};
@@ -13,7 +15,7 @@ use dq_blackbox::testutil::{
 };
 use dq_blackbox::tls::{Authority, Files, Flaw};
 use dq_blackbox::{assert_contains, directory, http, needs, or_return};
-use dq_client::Config;
+use dq_client::{Config, ErrorKind, Role};
 
 /// Runs `dq-server` with these arguments on a cluster, and checks its exit status and these words.
 #[track_caller]
@@ -24,6 +26,33 @@ fn expect(arguments: &str, server: &Server, status: i32, words: &[&str]) {
     for word in words {
         assert_contains!(text, word);
     }
+}
+
+#[test]
+fn change_of_role_waits_for_a_promotion_in_progress() {
+    // With these timeouts, the leader does not give up on the paused node.
+    let servers = [1, 2].map(|id| start(Kind::Dq, Options::default().id(id).latency_ms(2000)));
+    let cluster = testutil::cluster(&servers[..1]).timeout(None);
+    (cluster.add(2, servers[1].address(), Role::Spare)).expect("added");
+    servers[1].pause().expect("paused");
+    std::thread::scope(|scope| {
+        let promotion = scope.spawn(|| {
+            retry(TIMEOUT, || cluster.assign(2, Role::Voter));
+        });
+        testutil::wait_for(TIMEOUT, "the promotion", || {
+            (cluster.assign(77, Role::Voter)).is_err_and(|it| it.kind() == ErrorKind::Busy)
+        });
+        let mut command = dq_server(["member", "role", "2", "voter"]);
+        let command = command.args(["--server", servers[0].address()]);
+        let mut child = command.stderr(Stdio::piped()).spawn().expect("it starts");
+        let mut log = BufReader::new(child.stderr.take().expect("piped"));
+        let mut line = String::new();
+        log.read_line(&mut line).expect("text");
+        servers[1].resume().expect("resumed");
+        assert_contains!(line, "waiting for another change");
+        assert!(child.wait().expect("it ends").success());
+        promotion.join().expect("no panic");
+    });
 }
 
 #[test]
@@ -295,7 +324,17 @@ fn members_are_replaced_and_moved() {
     expect(&again, &servers[1], 1, &["already belongs to a cluster"]);
 
     let spare = ["node 2 is a spare"];
-    expect("member role 2 spare", &servers[2], 0, &spare);
+    // The second time, it has the role already.
+    for _ in 0..2 {
+        expect("member role 2 spare", &servers[2], 0, &spare);
+    }
+    expect(
+        "member role 3 voter",
+        &servers[2],
+        0,
+        &["node 3 is a voter"],
+    );
+    expect("member role 3 spare", &servers[2], 1, &[]);
     servers[1].kill().expect("killed");
     let moved = [
         "node 2 is at 127.0.0.1:1",
