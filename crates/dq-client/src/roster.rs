@@ -37,6 +37,9 @@ const SURVEY_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a survey waits after a recovery. The lost machines are silent, and every new child process has to ask them.
 const RECOVERY_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// How long the cluster has to be gone before one at other addresses takes its place. It may only be restarting.
+const ABSENCE: Duration = Duration::from_secs(30);
+
 /// What an error says about a node that is not admitted, after its address.
 pub(crate) const FOREIGN: &str = "belongs to another cluster";
 
@@ -84,6 +87,8 @@ struct State {
     served: Option<Instant>,
     /// The servers that may take the cluster's place, according to a survey since then.
     successors: Vec<Greeting>,
+    /// Since when every survey has found the cluster gone, and another that could take its place.
+    gone_since: Option<Instant>,
     /// When a server last listed the members.
     refreshed: Option<Instant>,
     is_unsaved: bool,
@@ -181,6 +186,10 @@ impl Greeting {
     fn succeeds(&self, former: Option<Identity>) -> bool {
         let is_later = |identity| identity_succeeds(identity, former.unwrap_or(NO_IDENTITY));
         self.identity.map_or(former.is_none(), is_later)
+    }
+
+    fn is_recovery_of(&self, former: Option<Identity>) -> bool {
+        self.identity.is_some() && self.succeeds(former)
     }
 }
 
@@ -345,8 +354,7 @@ impl Roster {
             // A spare lists no members, and can neither serve nor bring its cluster back.
             servers.retain(|it| !it.members.is_empty());
             servers.push(met);
-            let successors = servers.iter().filter(|it| state.yields_to(it, &servers));
-            state.successors = successors.cloned().collect();
+            state.choose_successors(&servers);
         }
     }
 
@@ -419,9 +427,9 @@ impl State {
             if !is_successor || matches!(contact, Contact::Untried | Contact::Passing) {
                 return is_successor;
             }
-            let how = match server.identity {
-                Some(_) if server.succeeds(self.identity) => "has been recovered",
-                _ => "no longer responds",
+            let how = match server.is_recovery_of(self.identity) {
+                true => "has been recovered",
+                false => "no longer responds",
             };
             let text = format!("the cluster {how}: continuing with the new cluster at {address}");
             self.report.unwrap_or(|text| log::warn!("{text}"))(&text);
@@ -429,6 +437,21 @@ impl State {
         }
         self.learn(server, contact);
         true
+    }
+
+    /// Notes which of the servers that respond may take the cluster's place.
+    fn choose_successors(&mut self, servers: &[Greeting]) {
+        let candidates = servers.iter().filter(|it| self.yields_to(it, servers));
+        let mut successors = Vec::from_iter(candidates.cloned());
+        let since = self.gone_since.unwrap_or_else(Instant::now);
+        self.gone_since = (!successors.is_empty()).then_some(since);
+        if since.elapsed() < ABSENCE {
+            // Unless it is a recovery or has a member's address, nothing shows that the own cluster has ended.
+            successors.retain(|it| {
+                it.is_recovery_of(self.identity) || it.count_addresses(self.latest()) > 0
+            });
+        }
+        self.successors = successors;
     }
 
     /// Returns whether the cluster of `other` may take this one's place, while these servers respond.
@@ -453,6 +476,7 @@ impl State {
         if contact != Contact::Untried {
             self.identity = self.identity.or(greeting.identity);
             (self.served, self.successors) = (Some(Instant::now()), Vec::new());
+            self.gone_since = None;
             // A new cluster may be unrecognisable by the next time, with an identity and another member.
             if !greeting.is_new() {
                 self.seeds_listed = self.seeds_listed.max(greeting.count_addresses(&self.seeds));

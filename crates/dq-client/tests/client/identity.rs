@@ -2,7 +2,7 @@
 
 use std::net::TcpListener;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use dq_client::pages::PageClient;
 use dq_client::{
@@ -162,6 +162,56 @@ fn assert_writes_to(pool: &Pool, leader: &Node) {
 }
 
 #[test]
+fn restart_does_not_send_a_client_to_a_cluster_at_other_addresses() {
+    let kinds = [(Kind::Dq(OURS), Kind::Dq(OTHER)), (Kind::C, Kind::C)];
+    for ((ours, theirs), is_alias) in kinds.into_iter().flat_map(|it| [(it, false), (it, true)]) {
+        let [a, alias, b, c] = nodes();
+        let given = if is_alias { &alias } else { &a };
+        alias.run(ours, Some(&a), &[&a]);
+        a.lead(ours, &[&a]);
+        let pool = pool(hasty(), &[given, &b, &c]);
+        a.stop();
+        alias.stop();
+        b.lead(theirs, &[&b, &c]);
+        for _ in 0..2 {
+            assert_refuses(&pool, &b);
+        }
+        alias.run(ours, Some(&a), &[&a]);
+        a.lead(ours, &[&a]);
+        assert_writes_to(&pool, &a);
+    }
+}
+
+#[test]
+fn cluster_at_other_addresses_is_followed_after_30_s_of_one_absence() {
+    let [a, b, c] = nodes();
+    a.lead(Kind::Dq(OURS), &[&a]);
+    let roster = served(&[&a, &b, &c]);
+    b.lead(Kind::Dq(OTHER), &[&b, &c]);
+    let pool = (hasty().idle_timeout(Duration::ZERO)).connect_lazy(roster.clone(), "db");
+    a.stop();
+    assert_refuses(&pool, &b);
+    std::thread::sleep(Duration::from_secs(2));
+    let returned = Instant::now();
+    a.lead(Kind::Dq(OURS), &[&a]);
+    assert_writes_to(&pool, &a);
+    a.stop();
+    assert_writes_to(&config().connect_lazy(roster, "db"), &b);
+    assert!(returned.elapsed() >= Duration::from_secs(30));
+}
+
+#[test]
+fn recovery_at_a_new_address_is_followed_at_once() {
+    let [a, b] = nodes();
+    a.lead(Kind::Dq(OURS), &[&a]);
+    let roster = served(&[&a, &b]);
+    a.stop();
+    b.lead(Kind::Dq(RECOVERED), &[&b]);
+    // Each attempt is a new client, which has not waited at all.
+    eventually(|| hasty().connect_lazy(child_of(&roster), "db").get().is_ok());
+}
+
+#[test]
 fn foreign_leader_is_refused_while_a_member_responds() {
     for kind in [Kind::Dq(OTHER), Kind::Blank] {
         let [a, b, c] = nodes();
@@ -302,12 +352,12 @@ fn member_without_an_identity_may_lead() {
 fn client_of_c_dqlite_takes_any_leader_once_its_members_are_gone() {
     let [a, b] = nodes();
     a.lead(Kind::C, &[&a]);
-    let pool = pool(hasty(), &[&a, &b]);
+    let roster = served(&[&a, &b]);
     a.run(Kind::C, None, &[&a]);
     b.lead(Kind::C, &[&b]);
-    assert_refuses(&pool, &b);
+    assert_refuses(&hasty().connect_lazy(roster.clone(), "db"), &b);
     a.stop();
-    assert_writes_to(&pool, &b);
+    assert_writes_to(&config().connect_lazy(roster, "db"), &b);
 }
 
 /// The client has missed the removal, and the other cluster's node even has the removed member's id.
@@ -351,7 +401,7 @@ fn new_cluster_is_found_after_its_only_member_was_replaced() {
 
 #[test]
 fn client_that_began_with_a_stranger_returns_once_it_has_stopped() {
-    for kind in [Kind::Dq(OURS), Kind::C] {
+    let check = |kind| {
         let [removed, a, b] = nodes();
         removed.lead(Kind::Dq(OTHER), &[&removed]);
         let roster = served(&[&removed, &a, &b]);
@@ -361,7 +411,11 @@ fn client_that_began_with_a_stranger_returns_once_it_has_stopped() {
         a.stop();
         removed.lead(Kind::Dq(OTHER), &[&removed]);
         assert_refuses(&hasty().connect_lazy(roster, "db"), &removed);
-    }
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(|| check(Kind::Dq(OURS)));
+        check(Kind::C);
+    });
 }
 
 #[test]

@@ -50,6 +50,7 @@ pub(crate) struct Walk {
     members: Vec<Instance>,
     /// It is stopped for as long as the original member has its address.
     foreign: Instance,
+    has_identity: bool,
     last_token: i64,
     acknowledged: BTreeSet<i64>,
 }
@@ -80,6 +81,7 @@ impl Walk {
             seed,
             rng,
             foreign,
+            has_identity: origin == Kind::Dq,
             last_token: 0,
             acknowledged: BTreeSet::new(),
         };
@@ -120,6 +122,10 @@ impl Walk {
             member.stop(Signal::SIGKILL);
             member.start();
         }
+        if !self.has_identity {
+            // All the members that an idle client knows may have been replaced.
+            self.wait_for_clients(|walk| &mut walk.idle);
+        }
         self.write_through(|walk| &mut walk.idle);
         self.write_through(|walk| &mut walk.active);
         self.let_clients_learn();
@@ -143,6 +149,7 @@ impl Walk {
         self.foreign.stop(Signal::SIGTERM);
         self.members.iter_mut().for_each(Instance::start);
         self.check();
+        self.wait_for_clients(|walk| &mut walk.active);
         self.write_through(|walk| &mut walk.idle);
         self.let_clients_learn();
     }
@@ -152,6 +159,26 @@ impl Walk {
     pub(crate) fn assert_stored(&mut self, token: i64) {
         self.acknowledged.insert(token);
         self.check();
+    }
+
+    /// Waits until each of these clients has written a row. Those that have to change clusters take 30 s, so they take turns.
+    fn wait_for_clients(&mut self, which: fn(&mut Walk) -> &mut Vec<Client>) {
+        let mut clients = std::mem::take(which(self));
+        let mut waiting = Vec::from_iter(clients.iter_mut().zip(self.last_token + 1..));
+        self.last_token += waiting.len() as i64;
+        retry(2 * TIMEOUT, || {
+            waiting.retain_mut(|(client, token)| {
+                (client.execute)(&format!("INSERT OR IGNORE INTO t (id) VALUES ({token});"));
+                self.assert_foreign_is_untouched(client.name);
+                let member = self.running().next().expect("one is running");
+                let rows = member.read("SELECT id FROM t");
+                let is_stored = rows.is_ok_and(|rows| rows.contains(token));
+                self.acknowledged.extend(is_stored.then_some(*token));
+                !is_stored
+            });
+            (waiting.first()).map_or(Ok(()), |(it, _)| Err(format!("{} cannot write", it.name)))
+        });
+        *which(self) = clients;
     }
 
     /// Has each of these clients write a row.
