@@ -1,5 +1,5 @@
 /*
- * The C API of dqlite 1.18.6, as implemented by the dq project's libdqlite.so.0.
+ * The C API of dqlite 1.18.7, as implemented by the dq project's libdqlite.so.0.
  *
  * These rules apply to all functions:
  *
@@ -41,7 +41,7 @@ extern "C" {
 
 #define DQLITE_VERSION_MAJOR 1
 #define DQLITE_VERSION_MINOR 18
-#define DQLITE_VERSION_RELEASE 6
+#define DQLITE_VERSION_RELEASE 7
 #define DQLITE_VERSION_NUMBER \
 	(DQLITE_VERSION_MAJOR * 10000 + DQLITE_VERSION_MINOR * 100 + DQLITE_VERSION_RELEASE)
 

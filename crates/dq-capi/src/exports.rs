@@ -35,15 +35,15 @@ unsafe impl Sync for StaticText {}
 /// The dqlite version whose API this implements, followed by this library's own version.
 #[unsafe(no_mangle)]
 pub static dqlite_version_string: StaticText = StaticText(
-    concat!("1.18.6@dq-", env!("CARGO_PKG_VERSION"), "\0")
+    concat!("1.18.7@dq-", env!("CARGO_PKG_VERSION"), "\0")
         .as_ptr()
         .cast(),
 );
 
-/// Returns the dqlite version whose API this implements: 1.18.6.
+/// Returns the dqlite version whose API this implements: 1.18.7.
 #[unsafe(no_mangle)]
 pub extern "C" fn dqlite_version_number() -> c_int {
-    11806
+    11807
 }
 
 /// Returns a node ID derived from an address and the current time.

@@ -1,4 +1,4 @@
-//! `libdqlite.so.0`: the C API of dqlite 1.18.6, implemented in Rust.
+//! `libdqlite.so.0`: the C API of dqlite 1.18.7, implemented in Rust.
 //!
 //! Applications built against C dqlite, such as go-dqlite and its users, run on this library unchanged. The header,
 //! `include/dqlite.h`, states the caller's obligations once for all functions: handles come from this library and are
@@ -59,7 +59,7 @@
 //!
 //! | Case | cowsql 1.15 | dq |
 //! |---|---|---|
-//! | Version of the library, header and package | 1.15 | 1.18.6, with the functions that dqlite has added since. A program that calls those cannot go back. |
+//! | Version of the library, header and package | 1.15 | 1.18.7, with the functions that dqlite has added since. A program that calls those cannot go back. |
 //! | `cowsql_vfs_*`, which Incus does not use | Raw access to the VFS | Not provided |
 //! | Snapshots | Not compressed | Compressed. To go back, cowsql's libraft must be built with LZ4, as Debian's is. |
 //! | Free disk space | The leader refuses writes if most voters report too little | A dq member does not report its free space to a cowsql leader |

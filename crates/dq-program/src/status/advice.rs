@@ -1,7 +1,8 @@
 //! Advice for the operator.
 
-use dq_client::{Member, Obstacle, Role};
+use dq_client::{Member, NodeStatus, Obstacle, Role};
 use dq_raft::DiskTrouble;
+use dq_wire::raft_rpc::PAYLOAD_SIZE_MAX;
 
 use super::{MemberState, Report, State, is, name};
 
@@ -228,6 +229,12 @@ impl Report {
         steps
     }
 
+    /// Returns whether a member runs C dqlite, and there is more data than its recent releases accept in a snapshot.
+    fn may_refuse_snapshot(&self, seen: &MemberState) -> bool {
+        let is_large = |leader: &NodeStatus| leader.database_bytes > PAYLOAD_SIZE_MAX;
+        seen.runs_c_dqlite() && self.leader_status().is_some_and(is_large)
+    }
+
     /// Returns the remedy for a member that is running but not doing its job.
     fn remedy(&self, seen: &MemberState) -> Option<String> {
         let Member { id, address, .. } = &seen.member;
@@ -258,6 +265,11 @@ impl Report {
             && self.leader_report(seen).is_some_and(|it| it.is_catching_up)
         {
             format!("node {id} at {address} is catching up: wait for it")
+        } else if self.is_behind(seen) && self.may_refuse_snapshot(seen) {
+            format!(
+                "node {id} at {address} is not catching up: C dqlite 1.18.7 and later accept no snapshot above 500 MiB, so \
+                 unless it runs an earlier release, replace it with a dq node"
+            )
         } else if self.is_behind(seen) {
             format!(
                 "node {id} at {address} is not catching up: unless it has just started, check its disk and its network"

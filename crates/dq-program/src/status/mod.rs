@@ -371,6 +371,23 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn advice_names_the_snapshot_limit_of_c_dqlite() {
+        for (runs_c, mib, advice) in [
+            (true, 501, "no snapshot above 500 MiB"),
+            (true, 470, "check its disk"),
+            (false, 501, "check its disk"),
+        ] {
+            let mut report = report("vb", Some(1));
+            let mut member = MemberReport::default();
+            (member.id, member.is_behind) = (2, true);
+            let leader = report.members[0].node.as_mut().expect("it answers");
+            (leader.database_bytes, leader.report.members) = (mib << 20, vec![member]);
+            report.members[1].node.take_if(|_| runs_c);
+            assert_has(&report.verdict(), advice);
+        }
+    }
+
+    #[test]
     fn report_shows_disk_problems() {
         let mut report = report("vvvvv", Some(2));
         for (seen, disk) in report.members.iter_mut().zip(["full", "does not answer"]) {

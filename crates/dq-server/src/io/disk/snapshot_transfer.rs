@@ -174,7 +174,8 @@ fn add_size_hint(error: io::Error, size: u64) -> io::Error {
     if !is_closed || size <= C_SNAPSHOT_BYTES_MAX {
         return error;
     }
-    let why = "C dqlite 1.18.8 accepts 500 MiB at most, so replace such a node with a dq node";
+    let why =
+        "C dqlite 1.18.7 and later accept 500 MiB at most, so replace such a node with a dq node";
     io::Error::new(error.kind(), format!("{error}; {why}"))
 }
 
