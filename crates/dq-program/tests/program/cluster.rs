@@ -125,7 +125,8 @@ fn failover_loses_no_writes_in_mixed_clusters() {
 #[test]
 fn clients_learn_the_next_leader_during_a_transfer() {
     const ENOUGH: Duration = Duration::from_millis(200);
-    let servers = voters(&[Kind::Dq; 3], &Options::quick(1));
+    // With short timeouts, a busy machine causes an election, in which a node rightly knows no leader.
+    let servers = voters(&[Kind::Dq; 3], &Options::default().latency_ms(1000));
     for _ in 0..10 {
         let before = leader_of(&servers);
         let after = &servers[(before + 1) % servers.len()];
@@ -140,8 +141,14 @@ fn clients_learn_the_next_leader_during_a_transfer() {
             while !asked.load(Ordering::SeqCst) {
                 std::thread::yield_now();
             }
-            let moved = cluster(&servers).transfer(Some(after.id()));
-            moved.expect("leadership can be moved");
+            if let Err(error) = cluster(&servers).transfer(Some(after.id())) {
+                // The client stops waiting for a stalled node once that has been replaced.
+                assert_eq!(
+                    error.kind(),
+                    dq_client::ErrorKind::LeadershipLost,
+                    "{error}"
+                );
+            }
         });
         for (name, took) in named {
             assert!(

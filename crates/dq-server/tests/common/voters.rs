@@ -33,6 +33,12 @@ pub(crate) fn start_with_default_timeouts(
     let mut nodes: Vec<Node> = Vec::new();
     for id in 1..=size {
         let builder = Node::builder(directory(dir, id)).id(id).bootstrap(id == 1);
+        // With automatic roles, the leader of a pair would demote the other voter after a few seconds.
+        let builder = if size == 2 {
+            builder.roles(None)
+        } else {
+            builder
+        };
         let node = launch(id, builder).expect("the node starts");
         if let Some(first) = nodes.first() {
             let cluster = Cluster::new(Config::new(), MemStore::new([first.address()]));

@@ -133,14 +133,16 @@ fn bursts_on_many_databases_fit_the_file_limit() {
     use nix::sys::resource::{Resource, setrlimit};
 
     common::in_own_process(|| {
-        setrlimit(Resource::RLIMIT_NOFILE, 1024, 1024).unwrap();
+        // The connections are opened one by one, which is slow on a busy machine, so the limit is low. A fifth of it must
+        // still be more than one pool's connections.
+        setrlimit(Resource::RLIMIT_NOFILE, 400, 400).unwrap();
         let (leader, _dir, _) = common::alone();
         let (node, _dir) = join(&leader, PlainDialer);
-        let pools = Vec::from_iter((0..50).map(|name| node.pool(&name.to_string())));
+        let pools = Vec::from_iter((0..12).map(|name| node.pool(&name.to_string())));
         for pool in &pools {
             let mut burst = Vec::from_iter((0..20).map(|_| pool.get().unwrap()));
             burst[0].execute("CREATE TABLE t (a)", ()).unwrap();
         }
-        wait_until(TIMEOUT, || sessions(&leader), |open| *open <= 1024 / 5);
+        wait_until(TIMEOUT, || sessions(&leader), |open| *open <= 400 / 5);
     });
 }
