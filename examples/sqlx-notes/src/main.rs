@@ -90,21 +90,26 @@ async fn open(node: &Node, old_file: &Path) -> Result<App, Box<dyn Error>> {
         .immediate(true) // a transaction that reads before it writes waits instead of failing
         .reads(Reads::Local) // no round trip, because each request catches up first
         .register(node)?;
+    // Whatever the options above, the migrator needs `immediate`: other instances write while it runs.
+    (Options::new().immediate(true)).register_as(node, "dq-immediate")?;
 
     // With a pool of their own, reads never take the write lock, and never queue behind waiting writers.
     let url: SqliteConnectOptions = "sqlite:notes?vfs=dq".parse()?;
+    let url = url.busy_timeout(BUSY_TIMEOUT);
     let pool = |size| SqlitePoolOptions::new().max_connections(size);
-    let writers = pool(WRITERS).connect_lazy_with(url.clone().busy_timeout(BUSY_TIMEOUT));
-    let readers = pool(READERS).connect_lazy_with(url.read_only(true));
+    let writers = pool(WRITERS).connect_lazy_with(url.clone());
+    let readers = pool(READERS).connect_lazy_with(url.clone().read_only(true));
 
     // Instances may start at once. These two calls block, which does no harm before the service is up.
     let guard = dq_sqlite::lock(node, "migrations")?;
     dq_sqlite::import(node, "notes", old_file)?;
+    let migrator = pool(1).connect_with(url.vfs("dq-immediate")).await?;
     // During a deploy, this release may restart after the next one has added migrations.
     sqlx::migrate!()
         .set_ignore_missing(true)
-        .run(&writers)
+        .run(&migrator)
         .await?;
+    migrator.close().await;
     drop(guard);
 
     Ok(App {

@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::Path;
 use std::sync::Barrier;
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::thread;
 
 use diesel::Connection;
@@ -11,8 +12,9 @@ use dq_sqlite::{Options, Reads};
 use rusqlite_migration::{M, Migrations};
 use sqlx::SqlitePool;
 use sqlx::migrate::Migrator;
+use sqlx::sqlite::SqliteConnectOptions;
 
-use crate::nodes::{Nodes, rounds};
+use crate::nodes::{Nodes, TIMEOUT, rounds, wait_for};
 
 const BOOKS: &str = "CREATE TABLE author (id INTEGER PRIMARY KEY, name TEXT);
     CREATE TABLE book (author INTEGER REFERENCES author ON DELETE CASCADE);
@@ -34,7 +36,11 @@ fn check(rebuilds: usize, migrate: impl Fn(&str) + Sync) {
         .immediate(true)
         .reads(Reads::Local);
     let (nodes, start) = (Nodes::without_vfs(), Barrier::new(3));
-    for (kind, options) in [("default", Options::new()), ("tuned", tuned)] {
+    for (kind, options) in [
+        ("default", Options::new()),
+        ("immediate", Options::new().immediate(true)),
+        ("tuned", tuned),
+    ] {
         let names = nodes.register(options);
         for round in 0..rounds() {
             let database = format!("{kind}{round}");
@@ -93,6 +99,53 @@ fn sqlx_rebuilds_a_table_in_three_ways() {
             migrator.run(&pool).await.expect("they apply");
             pool.close().await;
         });
+    });
+}
+
+#[test]
+fn sqlx_migrates_beside_writers_with_default_options() {
+    let nodes = Nodes::without_vfs();
+    let ordinary = nodes.register(Options::new());
+    let immediate = nodes.register(Options::new().immediate(true));
+    let open = |vfs: &str| {
+        let db = rusqlite::Connection::open(format!("file:busy?vfs={vfs}")).expect("it opens");
+        db.busy_timeout(TIMEOUT).expect("it is set");
+        db
+    };
+    (open(&ordinary[2]).execute_batch("CREATE TABLE note (text)")).expect("a table");
+    let dir = tempfile::tempdir().expect("a directory");
+    for n in 1..=10 {
+        // The first statement finds nothing to drop, so it only reads.
+        let sql = format!("DROP INDEX IF EXISTS i{n}; CREATE INDEX i{n} ON note (text);");
+        write(dir.path(), &format!("{n}_index.sql"), &sql);
+    }
+    let writes = AtomicUsize::new(0);
+    thread::scope(|scope| {
+        let migrator = scope.spawn(|| {
+            wait_for("the others write", || writes.load(SeqCst) > 0);
+            let _guard = dq_sqlite::lock(&nodes.all()[2], "migrations").expect("the lock");
+            let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+            runtime.block_on(async {
+                let url = format!("sqlite:busy?vfs={}", immediate[2]);
+                let url: SqliteConnectOptions = url.parse().expect("a URL");
+                let pool = SqlitePool::connect_with(url.busy_timeout(TIMEOUT)).await;
+                let migrator = Migrator::new(dir.path()).await.expect("the migrations");
+                migrator
+                    .run(&pool.expect("a pool"))
+                    .await
+                    .expect("they apply");
+            });
+        });
+        let writers = [open(&ordinary[0]), open(&ordinary[1])];
+        for db in writers
+            .iter()
+            .cycle()
+            .take_while(|_| !migrator.is_finished())
+        {
+            db.execute("INSERT INTO note VALUES ('')", ())
+                .expect("a write");
+            writes.fetch_add(1, SeqCst);
+        }
     });
 }
 
