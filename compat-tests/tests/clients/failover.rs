@@ -11,7 +11,6 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use dq_blackbox::faults::network::Rule;
-use dq_blackbox::faults::sidecar::Sidecar;
 use dq_blackbox::faults::writers::{Call, Client, SCHEMA, Style, Writers};
 use dq_blackbox::faults::{self, CUT, Testbed};
 use dq_blackbox::rng::Rng;
@@ -193,7 +192,7 @@ fn writes_through_the_proxy_run_once_whichever_node_fails() {
     // With frequent snapshots, a restarted node knows the outcomes of recent writes only.
     let arguments = ["--roles=off", "--snapshot-threshold=256"];
     let testbed = Testbed::start(NODES, 0, &arguments, seed);
-    let proxy = Sidecar::start(&testbed.addresses()).expect("the proxy starts");
+    let proxy = testutil::proxy(&testbed.servers);
     let start = |(client, styles): (Client, &[Style])| {
         testutil::pool(&testbed.servers, client.name).run_until_done(SCHEMA);
         let mut command = client.command(&[proxy.address().to_owned()], client.name, PAUSE);
@@ -233,5 +232,9 @@ fn writes_through_the_proxy_run_once_whichever_node_fails() {
         let wrong = violations(&calls, &writers.styles, rows);
         found.extend(wrong.iter().map(|what| format!("{name}: {what}")));
     }
-    assert!(found.is_empty(), "seed {seed}:\n{}", found.join("\n"));
+    let (found, log) = (found.join("\n"), proxy.log());
+    assert!(
+        found.is_empty(),
+        "seed {seed}:\n{found}\nthe proxy's log:\n{log}"
+    );
 }

@@ -2,7 +2,6 @@
 
 #![cfg(target_os = "linux")]
 
-use dq_blackbox::faults::sidecar::Sidecar;
 use dq_blackbox::program::Run;
 use dq_blackbox::servers::Kind;
 use dq_blackbox::testutil::{self, Sql};
@@ -14,7 +13,7 @@ use crate::pages::{CLIENTS, program, repository, section};
 fn the_recipe_for_alembic_keeps_the_rows_of_other_tables() {
     needs!(Kind::Dq);
     let server = testutil::single(&[]);
-    let proxy = Sidecar::start(&[server.address().to_owned()]).expect("the proxy starts");
+    let proxy = testutil::proxy([&server]);
     let recipe = program(section(CLIENTS, "Migrations"), "python");
     // The second shows that the migration does drop the table, and that the manual's warning is needed.
     let careless = recipe.replace("foreign_keys = OFF", "foreign_keys = ON");

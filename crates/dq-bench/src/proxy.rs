@@ -9,7 +9,6 @@ use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use dq_blackbox::faults::sidecar::Sidecar;
 use dq_blackbox::faults::writers::{Call, Client, SCHEMA, Style, Writers};
 use dq_blackbox::servers::{self, Server};
 use dq_blackbox::testutil::{self, Sql, TIMEOUT, wait_for};
@@ -48,14 +47,14 @@ const EVENTS: [(&str, Event); 3] = [
 
 /// Three nodes with default settings, and a proxy for them.
 struct Site {
-    proxy: Sidecar,
+    proxy: Server,
     servers: Vec<Server>,
 }
 
 impl Site {
     fn start(dir: &Path) -> io::Result<Site> {
         let servers = start_cluster(DQ_DEFAULT, 3, dir, servers::Options::default());
-        let proxy = Sidecar::start(&addresses(&servers))?;
+        let proxy = testutil::proxy(&servers);
         Ok(Site { proxy, servers })
     }
 
@@ -229,18 +228,18 @@ fn idle_memory(dir: &Path) -> io::Result<f64> {
     let site = Site::start(dir)?;
     let connections = (0..IDLE_CONNECTIONS).map(|_| query(&site.proxy, "SELECT 1"));
     let _open = connections.collect::<io::Result<Vec<_>>>()?;
-    memory_mib(&site.proxy, "VmRSS:")
+    memory_mib(&site.proxy, "VmRSS")
 }
 
 /// Returns the proxy's peak resident memory in MiB, after it has passed a large result on.
 fn peak_memory(dir: &Path) -> io::Result<f64> {
     let site = Site::start(dir)?;
     query(&site.proxy, LARGE_RESULT)?;
-    memory_mib(&site.proxy, "VmHWM:")
+    memory_mib(&site.proxy, "VmHWM")
 }
 
 /// Runs a query on a new connection, discards its rows, and returns the connection.
-fn query(proxy: &Sidecar, sql: &str) -> io::Result<TcpStream> {
+fn query(proxy: &Server, sql: &str) -> io::Result<TcpStream> {
     let mut stream = TcpStream::connect(proxy.address())?;
     stream.set_read_timeout(Some(TIMEOUT))?;
     let open = [&wire::HANDSHAKE[..], &wire::open(b"memory")].concat();
@@ -257,10 +256,6 @@ fn query(proxy: &Sidecar, sql: &str) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-fn memory_mib(proxy: &Sidecar, counter: &str) -> io::Result<f64> {
-    let status = std::fs::read_to_string(format!("/proc/{}/status", proxy.pid()))?;
-    let line = status.lines().find_map(|line| line.strip_prefix(counter));
-    let kib = line.and_then(|line| line.split_whitespace().next()?.parse::<f64>().ok());
-    let kib = kib.ok_or_else(|| io::Error::other(format!("no {counter} in {status}")))?;
-    Ok(kib / 1024.0)
+fn memory_mib(proxy: &Server, counter: &str) -> io::Result<f64> {
+    Ok(proxy.memory_kib(counter)? as f64 / 1024.0)
 }

@@ -39,7 +39,6 @@ mod pauses;
 pub mod plan;
 mod run;
 mod shell;
-pub mod sidecar;
 mod sqlite_api;
 mod testbed;
 pub mod writers;
