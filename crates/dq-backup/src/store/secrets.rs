@@ -2,6 +2,11 @@
 
 use std::path::Path;
 
+const AWS_SECRET_LENGTH: usize = 40;
+
+/// Parts of the names of parameters that hold credentials.
+const SECRET_NAMES: [&str; 7] = ["auth", "cred", "key", "pass", "secret", "sig", "token"];
+
 /// Fails if a URL or a path seems to contain credentials. The error does not show it.
 pub fn refuse_secrets(location: &str) -> Result<(), String> {
     let has_secret = match location.split_once("://") {
@@ -26,22 +31,30 @@ fn is_in_url(rest: &str) -> bool {
     let has_capitals = |text: &str| text.contains(char::is_uppercase);
     // Ceph has names of the form `tenant:bucket`, but their second part has no capital letters.
     let after_colon = bucket.split_once(':').map(|(_, it)| it);
-    let may_be_user = after_colon.is_some() || has_capitals(bucket);
+    // A prefix may have an `@`, and backups may already be there, so that alone proves nothing.
+    let is_user = |(user, _): (&str, &str)| match (after_colon, user.split_once(':')) {
+        (Some(name), Some((_, password))) => {
+            name.is_empty() || has_capitals(bucket) || password.len() == AWS_SECRET_LENGTH
+        }
+        _ => has_capitals(bucket) && user.len() == AWS_SECRET_LENGTH,
+    };
     bucket.contains(['@', '%'])
         || after_colon.is_some_and(has_capitals)
-        || may_be_user && (rest.contains('@') || rest.contains("%40"))
-        || has_query(rest)
+        || (rest.split_once('@').or(rest.split_once("%40"))).is_some_and(is_user)
+        || has_secret_parameter(rest)
 }
 
 /// Recognizes `KEY:SECRET@bucket` or `s3:/KEY:SECRET@bucket`, which would pass for relative paths.
 fn is_mistyped_url(path: &str) -> bool {
     let after_colon = path.split_once(':').map(|(_, it)| it);
-    after_colon.is_some_and(|it| it.contains('@') || has_query(it))
+    after_colon.is_some_and(|it| it.contains('@') || has_secret_parameter(it))
         && !path.starts_with(['/', '.'])
         && !Path::new(path).exists()
 }
 
-/// Other programs take keys as parameters, and so does a presigned URL.
-fn has_query(text: &str) -> bool {
-    text.split_once('?').is_some_and(|(_, it)| it.contains('='))
+/// Other programs take keys as parameters, and so does a presigned URL. Any other parameter is just part of the prefix.
+fn has_secret_parameter(text: &str) -> bool {
+    let query = text.split_once('?').map_or("", |(_, it)| it).to_lowercase();
+    let mut parameters = query.split(['&', ';']).filter_map(|it| it.split_once('='));
+    parameters.any(|(name, _)| SECRET_NAMES.iter().any(|part| name.contains(part)))
 }

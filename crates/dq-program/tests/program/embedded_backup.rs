@@ -133,11 +133,11 @@ fn location_with_a_secret_is_refused_and_never_shown() {
     // The control character makes each one invalid in any case, so that no request can be sent.
     for location in [
         "s3://id:hush@bucket/\n",
-        "s3://id:hush/hush@bucket/\n",
+        "s3://ID:hush/hush@bucket/\n",
         "s3://id:/hush%40bucket/\n",
         "s3://id%3Ahush%40bucket/\n",
         "s3://id:hushHUSH/bucket/\n",
-        "s3://ID/hush@bucket/\n",
+        "s3://Ab/hush0123456789012345678901234567890ab@bucket/\n",
         "s3://hush@bucket/\n",
         "s3:///id:hush@bucket/\n",
         "s3://bucket/\n?secret_key=hush",
@@ -187,7 +187,9 @@ fn location_with_a_secret_is_refused_and_never_shown() {
     assert!(!help.contains("hush"), "{help}");
     for location in [
         "s3://bucket/me@host:1",
-        "s3://tenant:bucket/a",
+        "s3://tenant:bucket/me@host",
+        "s3://Bucket/me@host",
+        "s3://bucket/a?region=eu",
         "/mnt/a:b@c",
         "./a:b@c",
     ] {
