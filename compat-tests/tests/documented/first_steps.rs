@@ -77,7 +77,7 @@ fn rust_program(site: &Site) {
     command.succeeds_with("from Rust");
 }
 
-/// Runs the program in Go with Debian's packages: through the proxy, and directly with the dial function.
+/// Runs the program in Go with Debian's packages: through the proxy, directly with the dial function, and as a migrator.
 fn go_programs(site: &Site) {
     const PACKAGES: &str = "/usr/share/gocode";
     let packages = Path::new(PACKAGES).join("src/github.com/canonical/go-dqlite");
@@ -104,6 +104,19 @@ fn go_programs(site: &Site) {
     assert_contains!(direct, ":9001", "(dial)");
     let dial = program(section(CLIENTS, "Connect without a proxy"), "go");
     assert_contains!(run(&[&direct, dial]), "from Go, from Go");
+    // Without idle connections, each statement gets a new one.
+    let migrator = main
+        .replace(
+            r#""dqlite", dqlite)"#,
+            r#""dqlite", withoutForeignKeys{dqlite})"#,
+        )
+        .replace("defer db.Close()", "db.SetMaxIdleConns(0)")
+        .replace(
+            "SELECT group_concat(text, ', ') FROM note",
+            "PRAGMA foreign_keys",
+        );
+    let driver = program(section(CLIENTS, "Migrations"), "go");
+    assert_eq!(run(&[&migrator, driver]), "0\n");
 }
 
 fn python_programs(site: &Site) {

@@ -166,7 +166,14 @@ impl Session {
             Err(Broken::Leader(error)) if error.outcome() != Outcome::NotDone => {
                 return Err(self.lose_response(&text, &script, &error));
             }
-            Err(broken) => return Err(given_up(broken)),
+            Err(broken) => {
+                if self.relay.is_none() {
+                    // After a failed COMMIT, a pool reuses the connection for statements that it expects to commit by
+                    // themselves, so the transaction must not begin again.
+                    self.begin = None;
+                }
+                return Err(given_up(broken));
+            }
         };
         let failure = failure_code(&call.client.output[last..]);
         // What follows may ask the leader, and the client need not wait for that.

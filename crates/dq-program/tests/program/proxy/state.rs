@@ -94,6 +94,18 @@ fn transaction_that_has_only_begun_goes_on() {
 }
 
 #[test]
+fn transaction_is_not_begun_again_after_the_proxy_has_given_up() {
+    let fixture = Fixture::start();
+    let mut client = fixture.client();
+    client.run("BEGIN");
+    // As many as a request has attempts.
+    (0..10).for_each(|_| fixture.lose("COMMIT"));
+    assert_contains!(client.exec("COMMIT"), "FAILURE 14 ");
+    assert_contains!(client.exec(INSERT), "FAILURE 10250");
+    assert_eq!(fixture.count(), 0);
+}
+
+#[test]
 fn no_statement_of_a_lost_transaction_commits_on_its_own() {
     let fixture = Fixture::start();
     let script = format!("BEGIN; {INSERT}; SELECT no_such_column");
