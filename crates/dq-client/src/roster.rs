@@ -7,6 +7,8 @@
 //! tell a rebuilt or recovered cluster from a foreign one by looking at it, so they ask all known addresses, and admit it
 //! only if their own has vanished. `proto-spec/identity.md` has the rules.
 
+mod absence;
+
 use std::any::Any;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, mpsc};
@@ -16,6 +18,7 @@ use std::{fmt, io};
 use dq_wire::header::{identity_succeeds, is_identity};
 use dq_wire::{Request, Response, Role};
 
+use self::absence::Absence;
 use crate::address::endpoints;
 use crate::cluster::protocol_error;
 use crate::config::Config;
@@ -36,9 +39,6 @@ const SURVEY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long a survey waits after a recovery. The lost machines are silent, and every new child process has to ask them.
 const RECOVERY_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// How long the cluster has to be gone before one at other addresses takes its place. It may only be restarting.
-const ABSENCE: Duration = Duration::from_secs(30);
 
 /// What an error says about a node that is not admitted, after its address.
 pub(crate) const FOREIGN: &str = "belongs to another cluster";
@@ -87,8 +87,8 @@ struct State {
     served: Option<Instant>,
     /// The servers that may take the cluster's place, according to a survey since then.
     successors: Vec<Greeting>,
-    /// Since when every survey has found the cluster gone, and another that could take its place.
-    gone_since: Option<Instant>,
+    /// Set while every survey finds the cluster gone, and another that could take its place.
+    absence: Option<Absence>,
     /// When a server last listed the members.
     refreshed: Option<Instant>,
     is_unsaved: bool,
@@ -354,7 +354,7 @@ impl Roster {
             // A spare lists no members, and can neither serve nor bring its cluster back.
             servers.retain(|it| !it.members.is_empty());
             servers.push(met);
-            state.choose_successors(&servers);
+            state.choose_successors(&servers, began);
         }
     }
 
@@ -423,13 +423,15 @@ impl State {
     fn admit(&mut self, address: &str, server: &Greeting, contact: Contact) -> bool {
         if !self.includes(server) {
             let is_part_of = |it: &Greeting| server.may_belong_to(it.identity, &it.members);
-            let is_successor = self.successors.iter().any(is_part_of);
+            let is_successor =
+                (self.successors.iter()).any(|it| is_part_of(it) && self.has_ended(it));
             if !is_successor || matches!(contact, Contact::Untried | Contact::Passing) {
                 return is_successor;
             }
-            let how = match server.is_recovery_of(self.identity) {
-                true => "has been recovered",
-                false => "no longer responds",
+            let how = if server.is_recovery_of(self.identity) {
+                "has been recovered"
+            } else {
+                "no longer responds"
             };
             let text = format!("the cluster {how}: continuing with the new cluster at {address}");
             self.report.unwrap_or(|text| log::warn!("{text}"))(&text);
@@ -439,19 +441,20 @@ impl State {
         true
     }
 
-    /// Notes which of the servers that respond may take the cluster's place.
-    fn choose_successors(&mut self, servers: &[Greeting]) {
-        let candidates = servers.iter().filter(|it| self.yields_to(it, servers));
-        let mut successors = Vec::from_iter(candidates.cloned());
-        let since = self.gone_since.unwrap_or_else(Instant::now);
-        self.gone_since = (!successors.is_empty()).then_some(since);
-        if since.elapsed() < ABSENCE {
-            // Unless it is a recovery or has a member's address, nothing shows that the own cluster has ended.
-            successors.retain(|it| {
-                it.is_recovery_of(self.identity) || it.count_addresses(self.latest()) > 0
-            });
-        }
-        self.successors = successors;
+    /// Notes which of the servers that have responded to a survey may take the cluster's place.
+    fn choose_successors(&mut self, servers: &[Greeting], began: Instant) {
+        let successors = servers.iter().filter(|it| self.yields_to(it, servers));
+        self.successors = successors.cloned().collect();
+        let absence = Absence::after_survey(self.absence, began, Instant::now());
+        self.absence = (!self.successors.is_empty()).then_some(absence);
+    }
+
+    /// Returns whether the cluster has ended, given one of its successors. Unless that is a recovery or has a member's
+    /// address, only time can show it.
+    fn has_ended(&self, successor: &Greeting) -> bool {
+        successor.is_recovery_of(self.identity)
+            || successor.count_addresses(self.latest()) > 0
+            || self.absence.is_some_and(|it| it.is_final(Instant::now()))
     }
 
     /// Returns whether the cluster of `other` may take this one's place, while these servers respond.
@@ -476,7 +479,7 @@ impl State {
         if contact != Contact::Untried {
             self.identity = self.identity.or(greeting.identity);
             (self.served, self.successors) = (Some(Instant::now()), Vec::new());
-            self.gone_since = None;
+            self.absence = None;
             // A new cluster may be unrecognisable by the next time, with an identity and another member.
             if !greeting.is_new() {
                 self.seeds_listed = self.seeds_listed.max(greeting.count_addresses(&self.seeds));
