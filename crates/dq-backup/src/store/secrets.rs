@@ -34,9 +34,9 @@ fn is_in_url(rest: &str) -> bool {
     // A prefix may have an `@`, and backups may already be there, so that alone proves nothing.
     let is_user = |(user, _): (&str, &str)| match (after_colon, user.split_once(':')) {
         (Some(name), Some((_, password))) => {
-            name.is_empty() || has_capitals(bucket) || password.len() == AWS_SECRET_LENGTH
+            name.is_empty() || has_capitals(bucket) || looks_generated(password)
         }
-        _ => has_capitals(bucket) && user.len() == AWS_SECRET_LENGTH,
+        _ => has_capitals(bucket) && looks_generated(user),
     };
     bucket.contains(['@', '%'])
         || after_colon.is_some_and(has_capitals)
@@ -44,7 +44,12 @@ fn is_in_url(rest: &str) -> bool {
         || has_secret_parameter(rest)
 }
 
-/// Recognizes `KEY:SECRET@bucket` or `s3:/KEY:SECRET@bucket`, which would pass for relative paths.
+/// Returns whether a text has the length of an AWS secret, or is Base64 with padding.
+fn looks_generated(text: &str) -> bool {
+    text.len() == AWS_SECRET_LENGTH || text.ends_with('=')
+}
+
+/// Recognizes `KEY:SECRET@bucket`, `s3:/KEY:SECRET@bucket` and rclone's `:s3,secret_access_key=…:bucket`, which would pass for relative paths.
 fn is_mistyped_url(path: &str) -> bool {
     let after_colon = path.split_once(':').map(|(_, it)| it);
     after_colon.is_some_and(|it| it.contains('@') || has_secret_parameter(it))
@@ -54,7 +59,8 @@ fn is_mistyped_url(path: &str) -> bool {
 
 /// Other programs take keys as parameters, and so does a presigned URL. Any other parameter is just part of the prefix.
 fn has_secret_parameter(text: &str) -> bool {
-    let query = text.split_once('?').map_or("", |(_, it)| it).to_lowercase();
-    let mut parameters = query.split(['&', ';']).filter_map(|it| it.split_once('='));
-    parameters.any(|(name, _)| SECRET_NAMES.iter().any(|part| name.contains(part)))
+    let text = text.to_lowercase();
+    let parameters = text.split(['?', '&', ';', ',']).skip(1);
+    let mut names = parameters.filter_map(|it| Some(it.split_once('=')?.0));
+    names.any(|name| SECRET_NAMES.iter().any(|part| name.contains(part)))
 }
