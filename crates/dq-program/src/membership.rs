@@ -63,9 +63,10 @@ pub(crate) fn assign(patient: &Cluster<'_>, id: u64, role: Role) -> Result<()> {
         if error.kind() != ErrorKind::Busy {
             let is_refusal = error.sqlite_code() == Some(ChangeError::BadRole.code() as i32);
             let has_role = |it: &Member| (it.id, it.role) == (id, role);
-            return match is_refusal && patient.members()?.iter().any(has_role) {
-                true => Ok(()),
-                false => Err(error.into()),
+            return if is_refusal && patient.members()?.iter().any(has_role) {
+                Ok(())
+            } else {
+                Err(error.into())
             };
         }
         let since = busy_since.get_or_insert_with(|| {

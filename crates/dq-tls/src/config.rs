@@ -251,9 +251,10 @@ impl TlsConfig {
         needs_certificate: bool,
     ) -> Arc<ServerConfig> {
         let loaded = self.loaded();
-        match needs_certificate {
-            true => loaded.server.for_client(hello),
-            false => loaded.server_with_optional_certificate.for_client(hello),
+        if needs_certificate {
+            loaded.server.for_client(hello)
+        } else {
+            loaded.server_with_optional_certificate.for_client(hello)
         }
     }
 

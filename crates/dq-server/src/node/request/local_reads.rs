@@ -71,9 +71,10 @@ impl Replica {
 
     /// Returns when they stop waiting, unless a leader is replaying the log to this node.
     pub(super) fn replay_deadline(&self) -> Option<u64> {
-        let since = match self.raft.was_sent_snapshot {
-            true => self.raft.started_at,
-            false => self.raft.members.waiting.since()?,
+        let since = if self.raft.was_sent_snapshot {
+            self.raft.started_at
+        } else {
+            self.raft.members.waiting.since()?
         };
         Some(since + REPLAY_WAIT_MS)
     }
