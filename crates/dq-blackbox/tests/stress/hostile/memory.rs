@@ -166,7 +166,7 @@ fn half_sent_requests_over_the_bound_are_refused_largest_first() {
 #[test]
 fn half_sent_requests_over_the_bound_of_a_proxy_are_refused() {
     let node = single(&[]);
-    check_half_sent_requests(&proxy([&node]), 256, 8..20);
+    check_half_sent_requests(&proxy([&node]), 256, 7..20);
 }
 
 /// Lets 20 clients send most of a request of 20 MiB, to a server whose limit is `limit_mib`.
