@@ -85,6 +85,7 @@ pub use ffi::process::{
 };
 pub use ffi::vfs::{SystemWorld, Vfs, World, seed_randomness};
 pub use pages::mmap::FileView;
+pub use pages::read_ahead::ReadAhead;
 pub use pages::reclaim::free_in_background;
 #[cfg(feature = "test-util")]
 pub use pages::slab::pages_freed_here;

@@ -5,9 +5,11 @@
 mod common;
 
 use std::fs::{self, File};
+use std::hint::black_box;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::{Duration, Instant};
 
 use common::{Node, Value};
 use dq_vfs::{
@@ -16,7 +18,7 @@ use dq_vfs::{
 
 const MIB: usize = 1 << 20;
 
-/// Environment variable that tells a child process which mapped file to truncate.
+/// Environment variable that tells a child process what to test.
 const CHILD: &str = "DQ_TEST_LOSE";
 
 fn pages(numbers: std::ops::Range<u32>) -> Vec<Page> {
@@ -47,6 +49,7 @@ fn blocks() -> usize {
 fn pages_spill_beyond_the_memory_limit() {
     match std::env::var(CHILD).as_deref() {
         Ok("pages") => return read_truncated_pages(),
+        Ok("address space") => return spill_with_little_address_space(),
         Ok(_) => return read_truncated_view(),
         Err(_) => {}
     }
@@ -80,11 +83,17 @@ fn pages_spill_beyond_the_memory_limit() {
 
     check_writes_are_pages_and_runs();
     check_budget_does_not_block();
+    check_lookups_read_one_page_and_scans_read_ahead();
 
-    for what in ["pages", "view"] {
+    let run_child = |what| {
         let mut child = Command::new(std::env::current_exe().unwrap());
         child.args(["--exact", "pages_spill_beyond_the_memory_limit"]);
-        let child = child.env(CHILD, what).output().unwrap();
+        child.env(CHILD, what).output().unwrap()
+    };
+    let child = run_child("address space");
+    assert!(child.status.success(), "{child:?}");
+    for what in ["pages", "view"] {
+        let child = run_child(what);
         let stderr = String::from_utf8_lossy(&child.stderr).into_owned();
         assert_eq!(child.status.code(), Some(1), "{stderr}");
         assert!(stderr.contains("cannot be read back"), "{stderr}");
@@ -162,6 +171,85 @@ fn check_budget_does_not_block() {
     let all = Ok(vec![vec![Value::Integer(8000)]]);
     assert_eq!(read(None), (all.clone(), false, false));
     assert_eq!(read(Some(1 << 30)), (all, false, false));
+}
+
+/// Returns the pages of a version that are not in memory.
+fn evicted(version: &Version) -> Vec<u32> {
+    let is_evicted = |page: &Page| {
+        let (address, mut found) = (page.bytes().as_ptr().cast_mut().cast(), 0);
+        // SAFETY: the page is mapped, and `found` holds the result for one kernel page.
+        assert_eq!(unsafe { libc::mincore(address, 1, &mut found) }, 0);
+        found & 1 == 0
+    };
+    let numbered = (1..).zip(version.pages());
+    numbered
+        .filter_map(|(no, page)| is_evicted(page).then_some(no))
+        .collect()
+}
+
+fn check_lookups_read_one_page_and_scans_read_ahead() {
+    // SAFETY: it has no preconditions.
+    if unsafe { libc::sysconf(libc::_SC_PAGESIZE) } as usize != PAGE_SIZE {
+        // The kernel cannot load or evict a single database page.
+        return;
+    }
+    let _fills_the_memory = pages(0..8000);
+    let (mut node, mut db) = Node::with("CREATE TABLE t (i INTEGER PRIMARY KEY, x, padding)");
+    let rows = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 3000)";
+    node.must(
+        &mut db,
+        &format!("INSERT INTO t {rows} SELECT i, 0, zeroblob(3900) FROM n"),
+    );
+    // Updates scatter the pages over the file.
+    for rest in [3, 0, 5, 1, 6, 4, 2] {
+        node.must(&mut db, &format!("UPDATE t SET x = 1 WHERE i % 7 = {rest}"));
+    }
+    node.log.clear();
+    let file = File::open(page_file().unwrap()).unwrap();
+    file.sync_all().unwrap();
+    let mut loaded_by = |sql: &str, at_least: usize| {
+        // Only pages that have been touched can be paged out.
+        node.head
+            .pages()
+            .for_each(|page| _ = black_box(number(page)));
+        page_out(&node.head);
+        let before = evicted(&node.head).len();
+        assert!(before > 2000, "only {before} pages were evicted");
+        node.must(&mut db, sql);
+        let loaded = || before.saturating_sub(evicted(&node.head).len());
+        // Prefetching is asynchronous.
+        let deadline = Instant::now() + Duration::from_secs(60);
+        while loaded() < at_least {
+            assert!(Instant::now() < deadline, "{sql} loaded {} pages", loaded());
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        loaded()
+    };
+    // Page 1, the root, an interior page and a leaf, and a leaf for each further row.
+    let lookups = loaded_by("SELECT x FROM t WHERE i IN (1500, 1600, 1700)", 1);
+    assert!(lookups <= 8, "{lookups} pages");
+    for order in ["i > 1500 ORDER BY i", "i < 1500 ORDER BY i DESC"] {
+        let scan = loaded_by(&format!("SELECT x FROM t WHERE {order} LIMIT 200"), 260);
+        assert!(scan <= 410, "{scan} pages");
+    }
+}
+
+/// Checks that pages spill in a process whose address space is smaller than the file system.
+fn spill_with_little_address_space() {
+    let limit = libc::rlimit {
+        rlim_cur: 2 << 30,
+        rlim_max: 2 << 30,
+    };
+    // SAFETY: `limit` is valid for a read.
+    assert_eq!(unsafe { libc::setrlimit(libc::RLIMIT_AS, &limit) }, 0);
+    limit_page_memory(MIB, &std::env::temp_dir());
+    let pages = pages(0..5000);
+    assert!(page_file_bytes() > 16 * MIB);
+    assert!(pages.iter().map(number).eq(0..5000));
+    assert!(
+        Vec::<u8>::new().try_reserve(256 * MIB).is_ok(),
+        "no address space is left"
+    );
 }
 
 /// Returns a file, and a view of its first million bytes.

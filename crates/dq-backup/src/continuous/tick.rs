@@ -10,7 +10,7 @@ use std::io::{self, BufReader, Read, Write};
 use std::os::unix::fs::FileExt;
 
 use bytes::Bytes;
-use dq_vfs::{PAGE_SIZE, PageNo, Version};
+use dq_vfs::{PAGE_SIZE, PageNo, ReadAhead, Version};
 use dq_wire::page_delta::{self, ZEROS};
 use dq_wire::pages::VersionId;
 use dq_wire::tick::{self, ABSENT, Change, ChangeHead, Parts, Tick, TickHead};
@@ -56,7 +56,8 @@ impl Before<'_> {
             Before::Pages(versions) => {
                 let old = versions.get(database);
                 let mut numbers = candidates(old, new);
-                numbers.retain(|number| page(old, *number) != page(Some(new), *number));
+                let (mut before, mut after) = (page_reader(old), page_reader(Some(new)));
+                numbers.retain(|number| before(*number) != after(*number));
                 (numbers, old)
             }
             Before::Hashes(all) => {
@@ -152,8 +153,9 @@ pub(super) fn encode(
         head(position).encode(&mut piece);
         for (change, old, new, numbers) in changes {
             change.encode(&mut piece);
+            let (mut old, mut new) = (page_reader(old), page_reader(new));
             for number in numbers {
-                let delta = page_delta::encode(page(old, number), page(new, number), &mut buffer);
+                let delta = page_delta::encode(old(number), new(number), &mut buffer);
                 tick::encode_page(&mut piece, number, delta);
                 size += piece.len();
                 if size > limit {
@@ -219,9 +221,16 @@ fn seal(
     Ok(out.into_boxed_slice().into())
 }
 
-fn page(version: Option<&Version>, number: u32) -> &[u8; PAGE_SIZE] {
-    let page = version.and_then(|version| version.page(PageNo(number)));
-    page.map_or(ZEROS, |page| page.bytes())
+/// Returns a function that gives the content of a page, or zeros if there is none.
+fn page_reader<'a>(version: Option<&'a Version>) -> impl FnMut(u32) -> &'a [u8; PAGE_SIZE] {
+    let mut read_ahead = ReadAhead::default();
+    move |number| {
+        let page = version.and_then(|version| {
+            read_ahead.record(version, PageNo(number));
+            version.page(PageNo(number))
+        });
+        page.map_or(ZEROS, |page| page.bytes())
+    }
 }
 
 /// Returns the pages of `new` that may differ from those of `old`, in order.
@@ -347,7 +356,7 @@ mod tests {
     #[test]
     fn ticks_and_bridges_reproduce_growth_counters_holes_and_deletion() {
         let created = Version::empty(1).successor(2, &[filled(2, 2), filled(3, 3)], 3);
-        let mut first = *page(Some(&created), 1);
+        let mut first = *page_reader(Some(&created))(1);
         first[27] += 1;
         let counted = (PageNo(1), Page::copy_from(&first));
         let grown = created.successor(3, &[counted, filled(4, 4)], 4);

@@ -64,6 +64,7 @@ impl Mirror {
     ) -> Result<Version> {
         while !self.missing.is_empty() {
             let numbers: Vec<u32> = self.missing.iter().take(BATCH_PAGES).copied().collect();
+            self.version.prefetch(numbers.iter().copied().map(PageNo));
             let mut pages = Vec::new();
             read(&numbers, &mut |number, content| {
                 pages.extend(self.if_changed(number, content));

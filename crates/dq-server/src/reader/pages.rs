@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dq_client::pages::{OwnNode, PageClient, PageError, VersionId, Watermark};
-use dq_vfs::{PAGE_SIZE, PageNo, Version};
+use dq_vfs::{PAGE_SIZE, PageNo, ReadAhead, Version};
 use dq_wire::request::FollowerState;
 
 use super::Readers;
@@ -26,6 +26,7 @@ pub struct PageReader {
     pin: Arc<ReaderPin>,
     /// The versions that the pin is to follow, oldest first.
     commits: Vec<VersionId>,
+    read_ahead: ReadAhead,
 }
 
 /// A version that a [`PageReader`] has pinned.
@@ -81,6 +82,7 @@ impl Readers {
             database,
             pin,
             commits: Vec::new(),
+            read_ahead: ReadAhead::default(),
         };
         Ok((reader, self.page_client().clone()))
     }
@@ -181,6 +183,7 @@ impl PageReader {
     pub fn read(&mut self, number: u32, into: &mut [u8; PAGE_SIZE]) -> Result<(), PageError> {
         self.catch_up();
         let version = self.pin.version().ok_or(&SNAPSHOT_TOO_OLD)?;
+        self.read_ahead.record(&version, PageNo(number));
         match canonical(version).page(PageNo(number)) {
             Some(page) => into.copy_from_slice(page.bytes()),
             None => into.fill(0),

@@ -52,7 +52,7 @@ use log::error;
 
 use crate::version::builder::{Replacement, ReplacementError, all_pages};
 use crate::version::{corrupt_page_one, deleted_page_one};
-use crate::{PAGE_SIZE, Page, PageNo, Version};
+use crate::{PAGE_SIZE, Page, PageNo, ReadAhead, Version};
 use wal::{Part, WAL_HEADER_SIZE, Wal, commit_size, frame_page_no};
 use wal_index::{HEADER_SIZE, Region};
 
@@ -167,6 +167,7 @@ pub(crate) struct Connection {
     /// Whether SQLite has started to commit the open transaction.
     committing: bool,
     mmap_size: i64,
+    read_ahead: ReadAhead,
 }
 
 impl Connection {
@@ -194,6 +195,7 @@ impl Connection {
             replacement: Replacement::default(),
             committing: false,
             mmap_size: i64::MAX,
+            read_ahead: ReadAhead::default(),
         }
     }
 
@@ -579,6 +581,19 @@ impl Connection {
         } else {
             version.page(page_no)
         }
+    }
+
+    /// Records that SQLite reads this page of the main file.
+    pub(crate) fn read_ahead(&mut self, page_no: PageNo) {
+        let granted = self.grant.as_ref().map(|grant| &grant.pin);
+        if let Some(version) = self.pin.as_ref().or(granted) {
+            self.read_ahead.record(version, page_no);
+        }
+    }
+
+    /// Records that SQLite reads the WAL at this offset.
+    pub(crate) fn read_ahead_in_wal(&mut self, offset: u64) {
+        self.wal.read_ahead(offset);
     }
 
     /// Returns a pointer to the page at `offset`. SQLite releases it with `unfetch` before the version is unpinned.

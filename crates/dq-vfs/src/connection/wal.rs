@@ -21,7 +21,7 @@ pub(crate) use dq_wire::wal::{FRAME_HEADER_SIZE, WAL_HEADER_SIZE, commit_size, f
 use dq_wire::wal::{FRAME_SIZE, Location};
 
 use crate::pages::reclaim;
-use crate::{PAGE_SIZE, Page, PageNo};
+use crate::{PAGE_SIZE, Page, PageNo, ReadAhead};
 
 /// From this many frames (256 MiB), a transaction needs more disk space for the Raft log than is normally reserved.
 pub(crate) const LARGE_FRAMES: usize = 65_536;
@@ -51,6 +51,7 @@ pub(crate) struct Wal {
     published: usize,
     /// Number of uncommitted frames at which the distinct pages are counted again.
     recount_at: usize,
+    read_ahead: ReadAhead,
 }
 
 #[derive(Default)]
@@ -148,6 +149,20 @@ impl Wal {
         let frames = (index + 1).saturating_sub(self.published);
         let due = frames >= LARGE_FRAMES && frames.is_multiple_of(SPACE_CHECK_INTERVAL);
         due.then_some((frames * PAGE_SIZE) as u64)
+    }
+
+    /// Records a read at `offset`. A transaction that is larger than the memory reads its own frames from the page file.
+    pub(crate) fn read_ahead(&mut self, offset: u64) {
+        let (Location::FrameHeader(index, _) | Location::Page(index, _)) =
+            Location::of(offset as usize)
+        else {
+            return;
+        };
+        // SQLite numbers frames with 32 bits.
+        if let Some(indexes) = self.read_ahead.advance(index as u32) {
+            let frames = indexes.map_while(|index| self.frames.get(index as usize));
+            Page::prefetch(frames.filter_map(|frame| frame.page.as_ref()));
+        }
     }
 
     /// Passes up to `amount` bytes from `offset` to `sink` in chunks, each with its position in the result. Returns the

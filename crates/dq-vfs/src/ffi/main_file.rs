@@ -42,7 +42,7 @@ unsafe extern "C" fn x_read(
     };
     // SAFETY: guaranteed by the caller.
     let shared = unsafe { shared(file) };
-    let connection = shared.connection.borrow();
+    let mut connection = shared.connection.borrow_mut();
     if connection.main().is_none() {
         return sqlite::SQLITE_IOERR_READ;
     }
@@ -56,6 +56,7 @@ unsafe extern "C" fn x_read(
         let Some(page_no) = page_no.map(PageNo) else {
             break;
         };
+        connection.read_ahead(page_no);
         let Some(page) = connection.main_page(page_no) else {
             break;
         };
@@ -278,9 +279,9 @@ unsafe extern "C" fn x_fetch(
     }
     if page.is_some() {
         // `fetch` returns whole pages below 2^32 only.
-        shared
-            .reads
-            .note(PageNo((offset / PAGE_SIZE as i64) as u32 + 1));
+        let page_no = PageNo((offset / PAGE_SIZE as i64) as u32 + 1);
+        shared.reads.note(page_no);
+        connection.read_ahead(page_no);
     }
     // SAFETY: guaranteed by the caller. On null, SQLite falls back to xRead. It never writes through the pointer.
     unsafe { result.write(page.map_or(std::ptr::null_mut(), |page| page.as_ptr().cast())) };

@@ -30,7 +30,8 @@ unsafe extern "C" fn x_read(
         return sqlite::SQLITE_IOERR_READ;
     };
     // SAFETY: guaranteed by the caller.
-    let connection = unsafe { shared(file) }.connection.borrow();
+    let mut connection = unsafe { shared(file) }.connection.borrow_mut();
+    connection.read_ahead_in_wal(offset);
     let have = connection.wal().read(offset, amount, |at, chunk| {
         // SAFETY: the chunks lie within `amount`, and frames do not overlap SQLite's buffers.
         unsafe { deliver(buffer, at, chunk) };

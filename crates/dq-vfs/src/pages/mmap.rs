@@ -175,7 +175,7 @@ pub(crate) fn kernel_page_start(address: usize) -> usize {
 }
 
 /// Number of pages that are prefetched together (256 KiB).
-const PREFETCH_PAGES: u32 = 64;
+pub(crate) const PREFETCH_PAGES: u32 = 64;
 
 /// Returns all pages of a version in order.
 pub(crate) fn scan(version: &Version) -> impl Iterator<Item = &Page> {
@@ -199,9 +199,7 @@ impl<'a> PrefetchBatch<'a> {
         let pages: Vec<&Page> = pages.collect();
         let on_disk = |page: &&Page| spill::is_on_disk(page.address());
         let prefetched: Vec<&Page> = pages.iter().copied().filter(on_disk).collect();
-        for page in &prefetched {
-            spill::advise(page.address(), libc::MADV_WILLNEED);
-        }
+        Page::prefetch(prefetched.iter().copied());
         PrefetchBatch {
             pages: pages.into_iter(),
             prefetched,

@@ -4,6 +4,7 @@
 //! structures are [freed in the background](reclaim).
 
 pub(crate) mod mmap;
+pub(crate) mod read_ahead;
 pub(crate) mod reclaim;
 pub(crate) mod slab;
 pub(crate) mod spill;
@@ -94,6 +95,15 @@ impl Page {
     pub fn bytes(&self) -> &[u8; PAGE_SIZE] {
         // SAFETY: the page lives as long as `self`, and is never written to once it is shared.
         unsafe { self.0.cast::<[u8; PAGE_SIZE]>().as_ref() }
+    }
+
+    /// Starts to load those of the pages that are in the page file, without waiting for them.
+    ///
+    /// Call it before reading a batch of pages. Otherwise the disk reads them one at a time.
+    pub fn prefetch<'a>(pages: impl IntoIterator<Item = &'a Page>) {
+        if spill::exists() {
+            spill::prefetch(pages.into_iter().map(Page::address));
+        }
     }
 
     /// Returns the address of the content.

@@ -11,6 +11,9 @@
 //! The mapping is shared, so it is backed by the page cache and the kernel decides which pages stay resident. Reference
 //! counts are kept outside the file, because creating a version changes the counts of many pages that it never reads.
 //!
+//! A fault reads only its own page, so that its neighbours do not evict the working set. Whatever reads many pages has to
+//! [prefetch] them, or use a [`ReadAhead`](crate::ReadAhead).
+//!
 //! The mapping is read-only, and pages are written with `pwrite`. A store through the mapping would dirty the whole folio
 //! around the page, and the kernel would write up to megabytes for it.
 //!
@@ -47,8 +50,11 @@ use super::{PAGE_SIZE, slab};
 const SLAB_SIZE: usize = 1 << 20;
 const SLAB_PAGES: usize = SLAB_SIZE / PAGE_SIZE;
 
-/// Maximum size of the file. Every Linux file system supports it, and it is a small part of the address space.
+/// Maximum size of the file. Every Linux file system supports it.
 const SIZE_MAX: u64 = 1 << 40;
+
+/// Linux cuts a request to prefetch down to the disk's read-ahead size, which is 128 KiB by default.
+const PREFETCH_BYTES_MAX: usize = 128 << 10;
 
 static MAPPING: OnceLock<Mapping> = OnceLock::new();
 
@@ -67,6 +73,11 @@ pub(crate) fn count<'a>(page: NonNull<u8>) -> Option<&'a AtomicU32> {
     let count = mapping.counts + within / PAGE_SIZE * size_of::<AtomicU32>();
     // SAFETY: counts are mapped for every page of the file, aligned, and never unmapped.
     Some(unsafe { &*(count as *const AtomicU32) })
+}
+
+/// Returns whether this process has a page file.
+pub(crate) fn exists() -> bool {
+    MAPPING.get().is_some()
 }
 
 /// Returns whether this address is in a page of the file.
@@ -115,6 +126,22 @@ pub(crate) fn is_on_disk(page: NonNull<u8>) -> bool {
     contains(address)
         && unsafe { libc::mincore(kernel_page_start(address) as _, 1, &mut found) } == 0
         && found & 1 == 0
+}
+
+/// Starts to read those of the pages that are in the file, with one call for each run of neighbours.
+pub(crate) fn prefetch(pages: impl Iterator<Item = NonNull<u8>>) {
+    let in_file = pages
+        .map(|page| page.addr().get())
+        .filter(|it| contains(*it));
+    let mut starts: Vec<usize> = in_file.map(kernel_page_start).collect();
+    starts.sort_unstable();
+    starts.dedup();
+    let size = kernel_page_size();
+    let runs = starts.chunk_by(|one, next| one + size == *next);
+    for run in runs.flat_map(|run| run.chunks(PREFETCH_BYTES_MAX.div_ceil(size))) {
+        // SAFETY: the file is never unmapped, and this advice changes no content.
+        unsafe { libc::madvise(run[0] as _, run.len() * size, libc::MADV_WILLNEED) };
+    }
 }
 
 /// Calls `madvise` for the kernel page that contains `page`, which also affects its neighbours. The advice is only a
@@ -169,11 +196,13 @@ impl PageFile {
     /// The directory is not writable, or its file system is full or lacks a required feature.
     pub(crate) fn create(directory: &Path) -> io::Result<PageFile> {
         let file = create_unlinked(directory)?;
-        let size = mapping_size(&file)?;
-        file.set_len(size as u64)?;
+        let wanted = mapping_size(&file)?;
+        file.set_len(wanted as u64)?;
         allocate_blocks(&file, 0, SLAB_SIZE)?;
         mmap::install_sigbus_handler()?;
-        let base = map(Some(&file), size)?;
+        let (base, size) = map_up_to(&file, wanted)?;
+        // SAFETY: the mapping was just created, and this advice changes no content.
+        unsafe { libc::madvise(base as _, size, libc::MADV_RANDOM) };
         let counts_size = size / PAGE_SIZE * size_of::<AtomicU32>();
         let counts = map(None, counts_size).inspect_err(|_| unmap(base, size))?;
         let watched = file.try_clone().and_then(watch_writeback);
@@ -321,6 +350,23 @@ fn mapping_size(file: &File) -> io::Result<usize> {
     }
 }
 
+/// Maps the first `size` bytes of the page file, or fewer if the process would be left with less address space than the
+/// mapping takes. A Raspberry Pi has only 512 GiB. Returns the address and the size.
+fn map_up_to(file: &File, mut size: usize) -> io::Result<(usize, usize)> {
+    loop {
+        match map(Some(file), 2 * size) {
+            Ok(base) => {
+                unmap(base + size, size);
+                return Ok((base, size));
+            }
+            Err(error) if error.kind() == io::ErrorKind::OutOfMemory && size >= 4 * SLAB_SIZE => {
+                size = size / SLAB_SIZE / 2 * SLAB_SIZE;
+            }
+            Err(error) => return Err(error),
+        }
+    }
+}
+
 /// Maps a file for reading or, without a file, anonymous memory that is committed on first write.
 pub(crate) fn map(file: Option<&File>, size: usize) -> io::Result<usize> {
     let (access, flags, descriptor) = match file {
@@ -343,9 +389,9 @@ pub(crate) fn map(file: Option<&File>, size: usize) -> io::Result<usize> {
     }
 }
 
-/// Undoes [`map`] for a mapping that was never used.
+/// Undoes [`map`] for a range that was never used.
 fn unmap(address: usize, size: usize) {
-    // SAFETY: the range is a whole mapping, to which nothing refers.
+    // SAFETY: the range is mapped, and nothing refers to it.
     unsafe { libc::munmap(address as *mut libc::c_void, size) };
 }
 

@@ -27,7 +27,7 @@ use dq_wire::sqlite_header::{
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::connection::internal_number;
-use crate::pages::mmap;
+use crate::pages::mmap::{self, PREFETCH_PAGES};
 use crate::{PAGE_SIZE, PENDING_BYTE_PAGE, Page, PageNo};
 use radix::Tree;
 
@@ -69,9 +69,14 @@ impl Version {
     pub fn from_pages(number: u64, pages: impl IntoIterator<Item = Page>) -> Version {
         let mut tree = Tree::default();
         let mut page_count = 0;
-        for page in pages {
-            page_count += 1;
-            put(&mut tree, PageNo(page_count), &page);
+        let mut pages = pages.into_iter().fuse().peekable();
+        while pages.peek().is_some() {
+            let batch = Vec::from_iter(pages.by_ref().take(PREFETCH_PAGES as usize));
+            Page::prefetch(&batch);
+            for page in &batch {
+                page_count += 1;
+                put(&mut tree, PageNo(page_count), page);
+            }
         }
         Version {
             number,
@@ -97,9 +102,15 @@ impl Version {
             self.tree.truncate(page_count);
             self.replaced += u64::from(self.page_count - page_count);
         }
-        for (page_no, page) in pages {
-            if page_no.0 >= 1 && page_no.0 <= page_count {
-                self.replaced += u64::from(put(&mut self.tree, *page_no, page));
+        for batch in pages.chunks(PREFETCH_PAGES as usize) {
+            // Hashing reads the pages, and those of a large transaction may have been evicted since they were written.
+            if batch.len() < pages.len() {
+                Page::prefetch(batch.iter().map(|(_, page)| page));
+            }
+            for (page_no, page) in batch {
+                if page_no.0 >= 1 && page_no.0 <= page_count {
+                    self.replaced += u64::from(put(&mut self.tree, *page_no, page));
+                }
             }
         }
         // A single-page database may be followed by an unrelated one: each node creates and deletes databases
@@ -239,6 +250,11 @@ impl Version {
             return None;
         }
         Some(self.tree.get(page_no.0 - 1).unwrap_or_else(|| zero_page()))
+    }
+
+    /// [Prefetches](Page::prefetch) the pages with these numbers. Ignores numbers that the version does not have.
+    pub fn prefetch(&self, numbers: impl IntoIterator<Item = PageNo>) {
+        Page::prefetch(numbers.into_iter().filter_map(|page_no| self.page(page_no)));
     }
 
     /// Returns how many pages the versions after `older`, up to and including this one, have replaced or removed. This

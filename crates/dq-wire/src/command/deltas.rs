@@ -81,7 +81,7 @@ impl<'a> Deltas<'a> {
     /// A delta does not decode. The error is the number of its first page.
     pub fn expand<'p>(
         &self,
-        old_page: impl Fn(u32) -> &'p Page,
+        mut old_page: impl FnMut(u32) -> &'p Page,
         mut emit: impl FnMut(u32, &[u8]),
     ) -> Result<(), u32> {
         let mut old = Vec::with_capacity(self.pages.len().min(GROUP) * PAGE_SIZE);

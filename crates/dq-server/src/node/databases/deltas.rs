@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use dq_vfs::{PAGE_SIZE, Page, PageNo, Version};
+use dq_vfs::{PAGE_SIZE, Page, PageNo, ReadAhead, Version};
 use dq_wire::command::{Deltas, encode_deltas, set_commit_id};
 use dq_wire::page_delta::ZEROS;
 use dq_wire::pages::CommitId;
@@ -49,8 +49,12 @@ pub(super) fn apply(
     number: u64,
 ) -> Result<Version, EntryError> {
     let mut pages = Vec::with_capacity(deltas.page_count());
+    let mut read_ahead = ReadAhead::default();
     let expanded = deltas.expand(
-        |no| old_page(base, PageNo(no)),
+        |no| {
+            read_ahead.record(base, PageNo(no));
+            old_page(base, PageNo(no))
+        },
         |no, page| pages.push((PageNo(no), Page::copy_from(page))),
     );
     expanded.map_err(|no| EntryError::BadDelta(PageNo(no)))?;

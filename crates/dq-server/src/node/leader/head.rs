@@ -270,12 +270,18 @@ impl CommitBatch {
     }
 }
 
+/// An entry with fewer pages comes from transactions that have only just written them, so they are still resident.
+const PREFETCH_MIN: usize = 64;
+
 /// Returns an entry's payload, sharing the pages instead of copying them.
 pub(crate) fn payload<'a>(
     head: impl Into<Bytes>,
-    pages: impl ExactSizeIterator<Item = &'a Page>,
+    pages: impl ExactSizeIterator<Item = &'a Page> + Clone,
     trailer: Option<Bytes>,
 ) -> Payload {
+    if pages.len() >= PREFETCH_MIN {
+        Page::prefetch(pages.clone());
+    }
     let mut chunks = Vec::with_capacity(2 + pages.len());
     chunks.push(head.into());
     chunks.extend(pages.cloned().map(Bytes::from_owner));

@@ -64,6 +64,7 @@ impl Dump {
     fn next_part(&mut self) -> Vec<Bytes> {
         let last = self.version.page_count().min(self.queued + DUMPED_PAGES);
         let pages = (self.queued + 1..=last).filter_map(|no| self.version.page(PageNo(no)));
+        dq_vfs::Page::prefetch(pages.clone());
         let mut chunks: Vec<Bytes> = pages.cloned().map(Bytes::from_owner).collect();
         self.queued = last;
         if last == self.version.page_count() {

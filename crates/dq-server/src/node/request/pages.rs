@@ -168,7 +168,11 @@ fn encode(response: &PageResponse<'_>) -> Vec<Bytes> {
     vec![bytes.into()]
 }
 
-fn pages_of(version: &Version, numbers: impl Iterator<Item = u32>) -> Vec<NumberedPage<'_>> {
+fn pages_of(
+    version: &Version,
+    numbers: impl Iterator<Item = u32> + Clone,
+) -> Vec<NumberedPage<'_>> {
+    version.prefetch(numbers.clone().map(PageNo));
     let page = |number| Some((number, version.page(PageNo(number))?.bytes()));
     numbers.filter_map(page).collect()
 }
