@@ -2,6 +2,7 @@
 
 use std::ffi::OsStr;
 use std::io::{BufRead, BufReader};
+use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
@@ -12,6 +13,17 @@ use crate::servers::{Kind, needs_system};
 pub fn dq_server(arguments: impl IntoIterator<Item = impl AsRef<OsStr>>) -> Command {
     let mut command = Command::new(Kind::Dq.program().expect("dq-server is built"));
     command.args(arguments);
+    command
+}
+
+/// Returns a command that runs `dq-server exec` with these arguments, in a process group of its own.
+///
+/// The program's parent is in another group, so its exit can orphan the group that it is in, as under `setsid`. The
+/// kernel then sends that group SIGHUP and SIGCONT, which would resume the nodes that other tests have paused.
+#[track_caller]
+pub fn dq_exec(arguments: impl IntoIterator<Item = impl AsRef<OsStr>>) -> Command {
+    let mut command = dq_server(["exec"]);
+    command.args(arguments).process_group(0);
     command
 }
 

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 use std::thread;
 use std::time::Duration;
 
-use dq_blackbox::program::{Run, dq_server};
+use dq_blackbox::program::{Run, dq_exec};
 use dq_blackbox::proxy::Proxy;
 use dq_blackbox::servers::{Kind, Options, Server, sqlite_extension};
 use dq_blackbox::testutil::{self, Sql, TIMEOUT, add_voters, cluster, pool, wait_for};
@@ -34,13 +34,7 @@ fn leader_changes(server: &Server) -> usize {
 /// Starts a program under a short lease. It succeeds at the end of its input.
 fn start_single(server: &Server, dir: &Path) -> Child {
     sqlite_extension();
-    let mut exec = dq_server([
-        "exec",
-        "--single=app",
-        "--lease=3s",
-        "--server",
-        server.address(),
-    ]);
+    let mut exec = dq_exec(["--single=app", "--lease=3s", "--server", server.address()]);
     exec.arg("--preload")
         .arg(dir)
         .args(["--", "sh", "-c", "echo; cat"]);

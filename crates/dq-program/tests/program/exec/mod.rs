@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use crossbeam_channel::Receiver;
-use dq_blackbox::program::{Run, dq_server};
+use dq_blackbox::program::{Run, dq_exec, dq_server};
 use dq_blackbox::servers::{Kind, Options, Server, skip, sqlite_extension};
 use dq_blackbox::testutil::{self, Sql, TIMEOUT, wait_for};
 use dq_blackbox::tls::Files;
@@ -59,8 +59,8 @@ impl Machine {
     }
 
     fn exec(&self, options: &[&str], program: &[&str]) -> Command {
-        let mut command = dq_server(["exec"]);
-        command.args(&self.options).args(options).arg("--");
+        let mut command = dq_exec(&self.options);
+        command.args(options).arg("--");
         command.args(program).current_dir(&self.root);
         command
     }

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use dq_blackbox::point_in_time::Location;
 use dq_blackbox::point_in_time::follower::next_second;
-use dq_blackbox::program::{Run, dq_server};
+use dq_blackbox::program::{Run, dq_exec};
 use dq_blackbox::servers::{Kind, Options, skip};
 use dq_blackbox::testutil::{self, TIMEOUT, wait_for};
 use tempfile::TempDir;
@@ -24,7 +24,7 @@ fn idle_volume_stores_nothing_and_is_restored_to_a_chosen_second() {
     let location = Location::directory(&dir.path().join("store"));
     let server = testutil::start(Kind::Dq, location.options(Options::quick(1), "50ms"));
     let exec = |script: &str| {
-        let mut exec = dq_server(["exec", "--server", server.address(), "--lease=3s"]);
+        let mut exec = dq_exec(["--server", server.address(), "--lease=3s"]);
         exec.args(["--volume=app:data", "--", "sh", "-ec", script]);
         exec.current_dir(&dir);
         exec
