@@ -69,7 +69,7 @@ impl Runs {
     }
 }
 
-/// Reads that move away from a position in small steps.
+/// Reads that move away from a position in small steps, and use at least half of the pages on their way.
 #[derive(Debug, Clone, Copy)]
 struct Run {
     start: u32,
@@ -97,12 +97,17 @@ impl Run {
         }
         self.ahead = self.ahead.saturating_sub(position.abs_diff(self.front));
         self.front = position;
-        self.length = WINDOW_MAX.min(self.length + 1);
+        self.length = self.length.saturating_add(1);
+        if position.abs_diff(self.start) / 2 >= self.length {
+            // It skips most pages, such as those of a large column that it does not select.
+            *self = Run::at(position);
+        }
+        let window = self.length.min(WINDOW_MAX);
         // Refilling at the half keeps the disk busy while the reader works, and the requests large.
-        if self.length < SCAN_MIN || self.ahead > self.length / 2 {
+        if self.length < SCAN_MIN || self.ahead > window / 2 {
             return None;
         }
-        let (near, far) = (self.ahead + 1, self.length);
+        let (near, far) = (self.ahead + 1, window);
         self.ahead = far;
         Some(if position > self.start {
             position.saturating_add(near)..=position.saturating_add(far)
@@ -138,6 +143,16 @@ mod tests {
         assert_eq!(missed_and_wasted(scattered(5000)), (5000, 0));
         // The roots of small tables are neighbours, and are read over and over.
         assert_eq!(missed_and_wasted([2, 3, 4].repeat(100)), (3, 0));
+    }
+
+    #[test]
+    fn reads_that_skip_most_pages_request_nothing() {
+        for step in 3..12 {
+            let sparse = (0..1000).map(|n| 10 + n * step);
+            assert_eq!(missed_and_wasted(sparse.clone()), (1000, 0));
+            let (missed, _) = missed_and_wasted(sparse.chain(11 + 999 * step..50_000));
+            assert!(missed <= 1004, "{missed}");
+        }
     }
 
     #[test]
