@@ -111,7 +111,9 @@ fn chunked_transactions_respect_older_members() {
 #[test]
 fn page_deltas_come_and_go_among_older_members() {
     let reports = check(|seed, plan| {
-        plan.page_deltas = 600;
+        plan.page_deltas = 800;
+        // In a shorter run, most seeds never make the older node a spare under a leader that writes deltas.
+        plan.chaos = 24_000_000;
         plan.c_nodes = vec![3];
         if seed % 4 == 0 {
             plan.early_nodes = vec![(3, Program::DqWithPieces)];
