@@ -237,6 +237,9 @@ fn database_counts_only_once_it_is_written() {
         1
     );
     pool([&server], "app").run("CREATE TABLE t (a)");
+    wait(&metrics, "the table", |samples| {
+        samples["dq_database_bytes"] >= 8192.0
+    });
     let samples = scrape(&metrics);
     assert_eq!(
         (samples["dq_databases"], samples["dq_database_bytes"]),
