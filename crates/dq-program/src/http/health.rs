@@ -13,6 +13,7 @@ use tokio::task::spawn_blocking;
 
 use super::cached::Cached;
 use super::connections::Refusals;
+use super::dashboard::Headline;
 use super::dashboard::history::Counters;
 use super::parameters::Parameters;
 use super::response::{Failure, HttpResponse, METRICS, indented, json, text, with_content};
@@ -248,6 +249,7 @@ impl Health {
         };
         let status = Status {
             cluster: report.to_json(),
+            headline: Headline::of(&report),
             store: Store { leader },
         };
         let Some(key) = parameters.get("key").filter(|key| !key.is_empty()) else {
@@ -302,6 +304,7 @@ impl Health {
 #[derive(Serialize)]
 struct Status<'r> {
     cluster: ReportJson<'r>,
+    headline: Headline,
     store: Store<'r>,
 }
 

@@ -55,6 +55,11 @@ impl Report {
         notes
     }
 
+    /// Returns whether a client's transaction has kept other writers out for long.
+    pub(crate) fn has_blockers(&self) -> bool {
+        self.members.iter().flat_map(blockers).next().is_some()
+    }
+
     /// Returns the time of the last good backup, which not every member knows.
     pub(crate) fn last_backup(&self) -> Option<u64> {
         let hosts = self.members.iter().filter_map(MemberState::host);

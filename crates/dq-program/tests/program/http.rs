@@ -234,6 +234,7 @@ fn status_works_with_and_without_a_leader() {
     assert_eq!(get(&http[1], "/livez").status, 200);
     let status = get(&http[1], "/status?pretty");
     assert!(status.body.contains("\"leader\": null"), "{status:?}");
+    assert!(status.body.contains(r#""level": "critical""#), "{status:?}");
     let refused = post(&http[1], "/db/execute", r#"["INSERT INTO t VALUES (8)"]"#);
     assert!(
         refused.status == 503 && refused.body.contains("no leader"),

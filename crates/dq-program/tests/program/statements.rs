@@ -87,7 +87,7 @@ fn ages_ms(server: &Server) -> Vec<u128> {
 #[test]
 fn forgotten_transactions_show_their_age_and_are_named() {
     // Writers are refused instead of waiting, so none of them is ever 10 s old.
-    let server = testutil::single(&[]);
+    let (server, http) = start_with(Options::default());
     let pools = ["sql", "pages"].map(|name| testutil::pool([&server], name));
     for pool in &pools {
         pool.run("CREATE TABLE t (a)");
@@ -128,11 +128,20 @@ fn forgotten_transactions_show_their_age_and_are_named() {
     );
 
     let status = || dq_server(["status", "--server", server.address()]).outcome();
-    testutil::wait_for(TIMEOUT, "both are logged", || {
+    let headline = || get(&http, "/status?key=headline").body;
+    let mut stay_active = || {
         sql.execute("DELETE FROM t", ()).expect("it is open");
         pages
             .send(&page_request(PageRequest::Notify(Notification::Keepalive)))
             .expect("sent");
+    };
+    testutil::wait_for(TIMEOUT, "the dashboard warns", || {
+        stay_active();
+        headline().contains(r#""level":"warning""#)
+    });
+    assert_contains!(headline(), "blocking other writers");
+    testutil::wait_for(TIMEOUT, "both are logged", || {
+        stay_active();
         server
             .log()
             .matches("have waited 10 s for the client")
@@ -158,6 +167,9 @@ fn forgotten_transactions_show_their_age_and_are_named() {
     sql.execute("BEGIN IMMEDIATE", ()).expect("begun");
     assert!(ages_ms(&server)[0] <= began.elapsed().as_millis() + 5000);
     assert!(!status().1.contains("blocked"));
+    testutil::wait_for(TIMEOUT, "the dashboard's warning ends", || {
+        headline().contains(r#""level":"ok","text":"Healthy."#)
+    });
 }
 
 #[test]

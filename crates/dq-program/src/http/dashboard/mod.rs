@@ -22,6 +22,7 @@ use super::cached::Cached;
 use super::response::{HTML, HttpResponse, json, with_content};
 use crate::cmd::statements;
 use crate::cmd::statements::StatementJson;
+use crate::status::Report;
 
 const PAGE: &str = include_str!("page.html");
 
@@ -110,6 +111,29 @@ impl Dashboard {
             sql,
             statements: statements.as_deref(),
         }))
+    }
+}
+
+/// The line at the top of the dashboard, which `/status` carries.
+#[derive(Serialize)]
+pub(super) struct Headline {
+    level: &'static str,
+    text: String,
+}
+
+impl Headline {
+    pub(super) fn of(report: &Report) -> Headline {
+        let (level, text) = match report.exit_code() {
+            // The members are healthy, but whoever looks here is probably asking why writes fail.
+            0 if report.has_blockers() => (
+                "warning",
+                "An open transaction is blocking other writers.".to_owned(),
+            ),
+            0 => ("ok", report.verdict()),
+            _ if report.leader().is_none() => ("critical", report.verdict()),
+            _ => ("warning", report.verdict()),
+        };
+        Headline { level, text }
     }
 }
 
