@@ -5,7 +5,7 @@ use std::sync::{Mutex, PoisonError};
 use dq_blackbox::or_return;
 
 use crate::machine::Machine;
-use crate::pages::{CLIENTS, EMBEDDING, README, program, section};
+use crate::pages::{CLIENTS, EMBEDDING, README, program};
 use crate::steps::{Step, aside, documented};
 
 pub(crate) const ALL: &[&[Step]] = &[
@@ -26,8 +26,11 @@ fn follow(steps: &[Step]) {
     static TURN: Mutex<()> = Mutex::new(());
     let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
     let machine = or_return!(Machine::boot());
+    let crate_readme = include_str!("../../../crates/dq-server/README.md");
     let programs = [
-        ("NODE_IN_RUST", program(section(README, "Embed it"), "rust")),
+        ("NODE_IN_RUST", program(crate_readme, "rust")),
+        ("RUSQLITE_IN_RUST", program(README, "rust")),
+        ("RUSQLITE_DEPENDENCIES", program(README, "toml")),
         ("CLUSTER_IN_RUST", program(EMBEDDING, "rust")),
         ("CLIENT_IN_RUST", program(CLIENTS, "rust")),
         ("CLIENT_IN_PYTHON", program(CLIENTS, "python")),
@@ -86,6 +89,7 @@ fn the_static_program_runs_without_libraries() {
 }
 
 /// The beginning of a command in one of the reader's own projects.
+const IN_FIRST: &str = "export CARGO_TARGET_DIR=$PWD/target/reader; cd /opt/first;";
 const IN_NODE: &str = "export CARGO_TARGET_DIR=$PWD/target/reader; cd /opt/node;";
 const IN_CLIENT: &str = "export CARGO_TARGET_DIR=$PWD/target/reader; cd /opt/client;";
 
@@ -127,6 +131,14 @@ fn installed_binaries_have_the_same_parameter_limit() {
 
 const CRATES: &[Step] = &[
     CLONE,
+    aside(r#"cargo new /opt/first; printf %s "$RUSQLITE_IN_RUST" >/opt/first/src/main.rs"#),
+    // A new manifest ends with the heading of the dependencies.
+    aside(r#"printf %s "$RUSQLITE_DEPENDENCIES" | sed '1d; s,URL,file:///opt/dq,' >>Cargo.toml"#)
+        .before(IN_FIRST),
+    aside("cargo run")
+        .before(IN_FIRST)
+        .prints("notes: 1")
+        .online(),
     aside(r#"cargo new /opt/node; printf %s "$NODE_IN_RUST" >/opt/node/src/main.rs"#),
     documented("cargo add --git URL dq-server --features tokio")
         .with(CLONE_URL)

@@ -26,7 +26,7 @@ fn the_options_of_the_reference_are_those_of_the_program() {
     };
     let mut known = words(&printed);
     known.extend(words(section(REFERENCE, "Shell")));
-    let others = "--api --cacert --cert --cflags --data-urlencode --db --decompress --decrypt --delete --eh-frame-hdr --git --help --key --libs --nodes --now \
+    let others = "--api --cacert --cert --cflags --data-urlencode --db --decompress --decrypt --delete --eh-frame-hdr --features --git --help --key --libs --nodes --now \
                   --cgroups --name --network --open --quiet --release --rm --rqlite --strip-components --system-sqlite --target --update --work-path";
     known.extend(words(others));
     for (path, page) in pages() {

@@ -60,7 +60,9 @@ fn the_listed_commands_are_in_the_manual() {
         let mut code = text
             .lines()
             .filter(|line| !line.trim_start().starts_with('#'));
-        assert!(code.any(|line| line.contains(script)), "{caller}: {script}");
+        // One call can name several parts.
+        let calls = |line: &str| script.split(' ').all(|word| line.contains(word));
+        assert!(code.any(calls), "{caller}: {script}");
     }
 }
 
@@ -74,13 +76,14 @@ fn the_manual_has_no_program_without_a_test() {
     found.sort_unstable();
     // `installing` runs C, Python and both in Rust; `first_steps` Go and Python; `operating` the request of JavaScript.
     // `migrations` runs the recipe for Alembic, and the test `packaging` the sidecar for Kubernetes.
-    // dq-sqlite runs the set-up that the README and the guide to drivers share, and finds the guide's middleware in the example.
+    // dq-sqlite runs the README's program and the set-up of the guide to drivers, and finds the guide's middleware in the example.
+    // `installing` builds the README's program with the dependencies in TOML.
     // `backups` compares the block of its page with a doctest.
     assert_eq!(
         found,
         [
             "c", "go", "go", "go", "js", "python", "python", "python", "rust", "rust", "rust",
-            "rust", "rust", "rust", "yaml"
+            "rust", "rust", "toml", "yaml"
         ]
     );
 }

@@ -1,4 +1,4 @@
-//! Runs the Rust programs of the README and of docs/EMBEDDING.md. Only their directories and addresses are replaced.
+//! Runs the Rust programs of this crate's README and of docs/EMBEDDING.md. Only their directories and addresses are replaced.
 
 mod embedding;
 
@@ -56,11 +56,10 @@ fn program(name: &str, dir: &Path, address: &str) -> Command {
 }
 
 #[test]
-fn both_readmes_and_the_front_page_have_this_program() {
+fn the_readme_and_the_front_page_have_this_program() {
     let source = include_str!("program.rs");
     let documented = with_documented_values(source, "/tmp/dq-notes", "127.0.0.1:9100");
     assert!(include_str!("../../README.md").contains(&documented));
-    assert!(include_str!("../../../../README.md").contains(&documented));
     let front_page = include_str!("../../src/lib.rs").replace("//! ", "");
     assert!(front_page.replace("//!", "").contains(&documented));
 }

@@ -11,6 +11,7 @@ mod local_reads;
 mod lock;
 mod options;
 mod proxy;
+mod readme;
 mod resume;
 mod rollback;
 mod round_trips;
@@ -306,7 +307,6 @@ fn documented_example_runs() -> Result<(), Box<dyn std::error::Error>> {
         include_str!("documented.rs"),
         format!("{{\n{set_up}node\n}}\n")
     );
-    assert!(include_str!("../../../../README.md").contains(set_up));
     assert!(include_str!("../../../../examples/sqlx-notes/src/web.rs").contains(middleware));
     Ok(())
 }

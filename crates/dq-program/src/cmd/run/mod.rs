@@ -169,8 +169,8 @@ pub(crate) struct Run {
     /// the size of the databases.
     #[arg(long, help_heading = "Raft log", value_name = "NUMBER")]
     snapshot_trailing: Option<u64>,
-    /// Log only the changes within each page, which saves disk writes and network traffic. C dqlite and dq up to 0.2.0
-    /// cannot read such a log. Use the same setting on all nodes.
+    /// Log only the changes within each page, which saves disk writes and network traffic. C dqlite cannot read such a
+    /// log. Use the same setting on all nodes.
     #[arg(long, help_heading = "Raft log")]
     page_deltas: bool,
     /// Set a corrupt tail of the log aside and start without it. This may lose acknowledged entries, so use it only if
