@@ -86,8 +86,7 @@ fn the_commands_for_many_tests_succeed() {
 const TABLE: &str = "|--";
 
 /// Options for one round of a tenth of a second.
-const BRIEFLY: &str =
-    "--rounds 1 --duration 0.1 --warm-up 0 --size 1 --workloads insert --connections 1";
+const BRIEFLY: &str = "--rounds 1 --duration 0.1 --warm-up 0 --workloads insert --connections 1";
 
 const BENCHMARKS: &[Step] = &[
     documented("scripts/bench --help").prints("failover"),
@@ -98,25 +97,14 @@ const BENCHMARKS: &[Step] = &[
     aside(r#"cp docs/PERFORMANCE.md "$SCRATCH""#),
     aside(r#"scripts/bench --update "$SCRATCH""#).after(BRIEFLY),
     aside(r#"ls "$SCRATCH/figures""#).prints(".csv"),
-    documented("scripts/bench reads").prints(TABLE),
     documented("scripts/bench overhead")
         .after("--rounds 1 --duration 0.1")
         .prints(TABLE),
     documented("scripts/bench sqlite-api")
         .after("--rounds 1 --duration 0.05")
         .prints(TABLE),
-    documented("scripts/bench watches").prints(TABLE),
     documented("scripts/bench memory")
-        .after("--sizes 0.1 --duration 1")
-        .prints(TABLE),
-    documented("scripts/bench stall")
-        .after("--size 10")
-        .prints(TABLE),
-    documented("scripts/bench service")
-        .after("--rounds 1 --duration 0.1 --nodes 1 --only create")
-        .prints(TABLE),
-    documented("scripts/bench soak")
-        .after("--minutes 0.5 --interval 10")
+        .after("--sizes 0.1 --duration 0.1")
         .prints(TABLE),
     documented("scripts/bench failover")
         .after("--rounds 1 --latency 20 --idle 1")
@@ -128,16 +116,13 @@ const BENCHMARKS: &[Step] = &[
         .after("--stores dq --writes 100 --objects 10")
         .prints(TABLE),
     documented("scripts/bench backup")
-        .after("--size 1 --seconds 1 --rounds 2 --duration 1 --large 10 --minutes 2")
+        .after("--size 1 --seconds 1")
         .prints(TABLE),
     documented("scripts/bench volume")
         .after("--rounds 1 --duration 0.05 --database 1 --large 1 --small 10 --sizes 1")
         .prints(TABLE),
     documented("scripts/bench growth")
         .after("--sizes 1 --writes 100")
-        .prints(TABLE),
-    documented("scripts/bench tls")
-        .after("--rounds 1 --duration 0.1")
         .prints(TABLE),
     documented("scripts/bench peers")
         .after("--rounds 1 --duration 0.1")

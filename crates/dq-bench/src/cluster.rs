@@ -4,7 +4,6 @@ use std::io::{self, BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
-use dq_blackbox::load::process::device_bytes_written;
 use dq_blackbox::servers::free_address;
 use dq_blackbox::testutil::{TIMEOUT, wait_for};
 use dq_blackbox::tls::{Authority, Files, Flaw};
@@ -119,7 +118,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Starts a process, which joins the others or returns to them, and waits until it is a member.
+    /// Starts a process, which joins the others, and waits until it is a member.
     fn spawn(&self, address: String) -> io::Result<Member> {
         let dir = self.dir.path().join(&address);
         std::fs::create_dir_all(&dir)?;
@@ -129,15 +128,11 @@ impl Cluster {
             None => command.env_remove("LD_LIBRARY_PATH"),
         };
         let Files { cert, key, ca } = &self.files;
-        let others = self
-            .members
-            .iter()
-            .filter(|member| member.address != address);
         let mut child = command
             .arg(dir)
             .arg(&address)
             .args([cert, key, ca])
-            .args(others.map(|member| &member.address))
+            .args(self.members.iter().map(|member| &member.address))
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()?;
@@ -167,19 +162,5 @@ impl Cluster {
         let leader = client.leader().map_err(io::Error::other)?;
         let position = addresses.position(|address| *address == leader.address);
         position.ok_or_else(|| io::Error::other("the leader is not a member"))
-    }
-
-    /// Kills a process, and starts it again.
-    pub(crate) fn restart(&mut self, index: usize) -> io::Result<()> {
-        let address = self.members[index].address.clone();
-        self.members[index].kill()?;
-        self.members[index].child.wait()?;
-        self.members[index] = self.spawn(address)?;
-        Ok(())
-    }
-
-    /// Returns the bytes that have been written to the device of the cluster's data.
-    pub(crate) fn device_bytes(&self) -> u64 {
-        device_bytes_written(self.dir.path()).unwrap_or_default()
     }
 }

@@ -8,7 +8,7 @@ use std::fs::File;
 use std::io;
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use clap::Args;
 use dq_blackbox::load::process::{Usage, device_bytes_written};
@@ -18,11 +18,9 @@ use dq_blackbox::testutil::{Sql, cluster, start_as, wait_for};
 use dq_blackbox::{directory, http};
 use dq_client::{Pool, Role};
 
+use crate::document;
 use crate::measurements::short;
-use crate::size::{ROWS_PER_MIB, connect, restart};
-use crate::{document, stall};
-
-const TIMEOUT: Duration = Duration::from_secs(600);
+use crate::node::{ROWS_PER_MIB, TIMEOUT, connect, restart, snapshot_under_way, wait_for_snapshot};
 
 /// Rows that a statement inserts or updates at a time.
 const BATCH_ROWS: u64 = 64;
@@ -176,7 +174,7 @@ impl Table {
         let (pool, dir) = (connect(server)?, server.data_dir());
         let newest = || directory::snapshots(&dir).pop();
         let before = newest();
-        while newest() == before && !stall::snapshot_under_way(&dir).unwrap_or(true) {
+        while newest() == before && !snapshot_under_way(&dir).unwrap_or(true) {
             self.update(&pool, 1, BATCH_ROWS);
         }
         wait_for_snapshot(server);
@@ -198,11 +196,5 @@ fn written(dir: &Path) -> io::Result<u64> {
 fn wait_until_current(address: &str) {
     wait_for(TIMEOUT, "the member is current", || {
         TcpStream::connect(address).is_ok() && http::get(address, "/readyz?sync").status == 200
-    });
-}
-
-fn wait_for_snapshot(server: &Server) {
-    wait_for(TIMEOUT, "no snapshot is being written", || {
-        stall::snapshot_under_way(&server.data_dir()).is_ok_and(|is| !is)
     });
 }

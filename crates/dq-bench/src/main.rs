@@ -1,6 +1,6 @@
 //! `dq-bench`: C dqlite and dq, measured in turn on one machine.
 //!
-//! Each subcommand is a module of the same name, and prints Markdown. Without one, `load.rs` and `size.rs` run.
+//! Each subcommand is a module of the same name, and prints Markdown. Without one, `load.rs` runs.
 //!
 //! `rounds.rs` decides the order of the runs. `document.rs` formats the tables and, with `--update`, records them in the
 //! manual.
@@ -16,21 +16,15 @@ mod load;
 mod measurements;
 mod memory;
 mod network;
+mod node;
 mod nodelay;
 mod overhead;
 mod peers;
 mod proxy;
-mod reads;
 mod rounds;
-mod service;
-mod size;
-mod soak;
 mod sqlite_api;
 mod stability;
-mod stall;
-mod tls;
 mod volume;
-mod watches;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -55,41 +49,32 @@ struct Command {
 
 #[derive(Subcommand)]
 enum What {
-    /// Writes steadily while a snapshot of a large database is taken, and measures the delays of writers.
-    Stall(stall::Options),
-    /// Runs a load like those of Kubernetes and LXD, with go-dqlite, on Debian's library and on dq's.
-    Service(service::Options),
-    /// Runs such a load for hours, while nodes are killed and suspended.
-    Soak(soak::Options),
     /// Changes the leader of three nodes in several ways, and measures the interruption of writes.
     Failover(failover::Options),
     /// Counts the leader changes of dq and of etcd under stress, and fails if dq has more. Needs root.
     Stability(stability::Options),
-    /// Runs dq with databases of several times the memory that it may use.
+    /// Compares dq with plain SQLite under the same memory limit: reads, starts, updates and disk space. Needs root.
     Memory(memory::Options),
-    /// Reads a row by its key: in the process of a node of dq, and as a client of C dqlite.
-    Reads(reads::Options),
+    /// The process in which `memory` runs plain SQLite.
+    #[command(hide = true)]
+    PlainSqlite { file: PathBuf },
     /// Compares an embedded node with plain SQLite: many tables, statements and tasks, batches, and long queries.
     Overhead(overhead::Options),
     /// Runs only the long queries of `overhead`: LIKE, JSON, FTS5 and a join.
     Sql(overhead::Options),
     /// Runs transactions through SQLite's own API, over the wire protocol, and on a plain file.
     SqliteApi(sqlite_api::Options),
-    /// Writes to dq while a program watches no, a hundred and ten thousand queries.
-    Watches(watches::Options),
     /// Measures dq against rqlite, etcd and hiqlite, each with three nodes: those that are installed.
     Peers(peers::Options),
-    /// Measures dq, etcd and a Django page with 1 ms between the nodes, concurrent writers with 20 ms, and batches. Needs root.
+    /// Measures a Django page, batches, SQLite drivers and PostgreSQL with a delay between the nodes. Needs root.
     Network(network::Options),
     /// Counts the bytes that a small write sends to disk and to followers, on dq, C dqlite and etcd.
     Amplification(amplification::Options),
     /// Measures restarts, catching up, small writes and disk space at two sizes, within and beyond --memory.
     #[command(alias = "restart")]
     Growth(growth::Options),
-    /// Measures continuous backup: bytes uploaded next to Litestream, the cost for writers, and a restore.
+    /// Measures the bytes that a continuous backup uploads, next to Litestream if it is in PATH.
     Backup(backup::Options),
-    /// Compares throughput without TLS, with TLS, and with restricted rights.
-    Tls(tls::Options),
     /// Measures a volume beside a plain directory and the mount, with 1 ms between the machines. Needs root.
     Volume(volume::Options),
 }
@@ -118,9 +103,6 @@ struct Compare {
     /// Nodes of each cluster, all of them voters: one table for each number.
     #[arg(long, value_name = "N,N", value_delimiter = ',', default_value = "1")]
     nodes: Vec<u64>,
-    /// MiB of data for memory and restart times on one node; 0 leaves this table out.
-    #[arg(long, value_name = "MIB", default_value_t = 200)]
-    size: u64,
     /// Directory on a disk.
     #[arg(long, value_name = "DIR", default_value = "target")]
     disk: PathBuf,
@@ -156,23 +138,18 @@ fn main() -> ExitCode {
     let command = Command::parse();
     let done = match &command.what {
         None => compare(&command.compare),
-        Some(What::Stall(options)) => stall::run(options),
-        Some(What::Service(options)) => service::run(options),
-        Some(What::Soak(options)) => soak::run(options),
         Some(What::Failover(options)) => failover::run(options),
         Some(What::Stability(options)) => stability::run(options),
         Some(What::Memory(options)) => memory::run(options),
-        Some(What::Reads(options)) => reads::run(options),
+        Some(What::PlainSqlite { file }) => memory::plain::serve(file),
         Some(What::Sql(options)) => overhead::run_long_queries(options),
         Some(What::Overhead(options)) => overhead::run(options),
         Some(What::SqliteApi(options)) => sqlite_api::run(options),
-        Some(What::Watches(options)) => watches::run(options),
         Some(What::Peers(options)) => peers::run(options),
         Some(What::Network(options)) => network::run(options),
         Some(What::Amplification(options)) => amplification::run(options),
         Some(What::Growth(options)) => growth::run(options),
         Some(What::Backup(options)) => backup::run(options),
-        Some(What::Tls(options)) => tls::run(options),
         Some(What::Volume(options)) => volume::run(options),
     };
     match done {
@@ -195,12 +172,6 @@ fn compare(options: &Compare) -> io::Result<()> {
         options
             .output
             .record_rounds(&plural(nodes.max(1)), &values.csv())?;
-    }
-    if options.size > 0 && options.nodes.contains(&1) {
-        let sizes = size::measure(options)?;
-        let text = size::markdown(options.size, &sizes);
-        options.output.publish("size", &text)?;
-        options.output.record_rounds("size", &size::csv(&sizes))?;
     }
     Ok(())
 }

@@ -215,14 +215,6 @@ pub(crate) fn median_ratio(values: &[f64], bases: &[f64]) -> f64 {
     median(values.iter().zip(bases).map(ratio).collect())
 }
 
-/// Returns the mean of two or more values, and its standard error.
-pub(crate) fn mean_and_error(values: Vec<f64>) -> (f64, f64) {
-    let count = values.len() as f64;
-    let mean = values.iter().sum::<f64>() / count;
-    let squares: f64 = values.iter().map(|value| (value - mean).powi(2)).sum();
-    (mean, (squares / (count - 1.0) / count).sqrt())
-}
-
 /// Returns a value with two significant digits.
 pub(crate) fn short(value: f64) -> String {
     match value.abs() {
@@ -309,11 +301,6 @@ mod tests {
         assert!(lines[3].starts_with("disk,insert,64,dq,2,3.000,"), "{csv}");
         let fields = |line: &str| line.split(',').count();
         assert!(lines.iter().all(|line| fields(line) == fields(lines[0])));
-    }
-
-    #[test]
-    fn the_standard_error_uses_the_sample_variance() {
-        assert_eq!(mean_and_error(vec![1.0, 1.0, 1.0, 9.0]), (3.0, 2.0));
     }
 
     #[test]

@@ -13,8 +13,6 @@ use std::str::FromStr;
 pub(crate) struct Rounds(usize);
 
 impl Rounds {
-    pub(crate) const ONE: Rounds = Rounds(1);
-
     /// Measures each subject once in each round. Returns the results as `[subject][round]`.
     pub(crate) fn run<S, T, E>(
         self,

@@ -16,7 +16,7 @@ use super::VALUE_BYTES;
 use crate::load::{C, DQ_DEFAULT, DQ_DELTAS, start_cluster};
 use crate::peers::client::{Connection, TIMEOUT};
 use crate::peers::product::{Cluster, DQ, ETCD, Setup};
-use crate::{nodelay, size};
+use crate::{node, nodelay};
 
 #[derive(Clone, Copy, ValueEnum)]
 pub(super) enum Store {
@@ -70,7 +70,7 @@ impl Store {
         };
         let servers = start_cluster(variant, 3, dir, options);
         let create = "CREATE TABLE t (id INTEGER PRIMARY KEY, v BLOB)";
-        execute(&size::connect(&servers[0])?, create, ())?;
+        execute(&node::connect(&servers[0])?, create, ())?;
         Ok(Nodes::Sql(servers))
     }
 }
@@ -78,7 +78,7 @@ impl Store {
 impl Nodes {
     pub(super) fn connect(&self) -> io::Result<Client> {
         match self {
-            Nodes::Sql(servers) => size::connect(&servers[0]).map(Client::Sql),
+            Nodes::Sql(servers) => node::connect(&servers[0]).map(Client::Sql),
             Nodes::Etcd(etcd) => etcd.connect(etcd.first_leader, TIMEOUT).map(Client::Etcd),
         }
     }

@@ -3,10 +3,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use dq_blackbox::load::process::Usage;
 use dq_blackbox::program::dq_server;
 use dq_blackbox::restored::MANIFEST;
 use dq_blackbox::servers::{Kind, Options, Server};
@@ -16,26 +14,19 @@ use tempfile::TempDir;
 
 use super::workload;
 
-pub(super) const DATABASE: &str = "app";
+const DATABASE: &str = "app";
 
 /// Longest wait for a backup.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(300);
 
 pub(super) struct Node {
-    pub(super) server: Server,
+    server: Server,
     dir: TempDir,
-}
-
-/// The cost of a restore, and the size of its result.
-pub(super) struct Restored {
-    pub(super) time: Duration,
-    pub(super) rss_peak: u64,
-    pub(super) bytes: u64,
 }
 
 impl Node {
     /// Starts a node with so many MB of data, and waits for their full backup.
-    pub(super) fn start(parent: &Path, mb: u32, changes_every: Option<&str>) -> io::Result<Node> {
+    pub(super) fn start(parent: &Path, mb: u32) -> io::Result<Node> {
         let dir = tempfile::tempdir_in(parent.canonicalize()?)?;
         let setup = Options {
             deadline: TIMEOUT,
@@ -50,9 +41,10 @@ impl Node {
         // Backups begin only now, or the data would be uploaded as changes.
         node.server.kill()?;
         std::fs::create_dir(node.store())?;
-        let mut arguments = vec![format!("--backup-to={}", node.store().display())];
-        arguments.extend(changes_every.map(|time| format!("--backup-changes-every={time}")));
-        node.server.set_arguments(arguments);
+        node.server.set_arguments(vec![
+            format!("--backup-to={}", node.store().display()),
+            "--backup-changes-every=1s".to_owned(),
+        ]);
         node.server.start_again()?;
         wait_for(TIMEOUT, "a full backup", || node.full_backups() > 0);
         Ok(node)
@@ -72,7 +64,7 @@ impl Node {
         self.dir.path().join("store")
     }
 
-    pub(super) fn full_backups(&self) -> usize {
+    fn full_backups(&self) -> usize {
         let backups = published(&self.store());
         backups.filter(|dir| dir.join(MANIFEST).exists()).count()
     }
@@ -83,38 +75,20 @@ impl Node {
     }
 
     /// Restores the latest state to a file, and compares that with the node's.
-    pub(super) fn restore(&self) -> io::Result<Restored> {
-        restore(self.dir.path(), &self.store(), self.checksum()?)
+    pub(super) fn verify(&self) -> io::Result<()> {
+        let scratch = tempfile::tempdir_in(self.dir.path())?;
+        let target = scratch.path().join("restored");
+        let status = dq_server(["restore", "--latest", "--to"])
+            .args([&target, &self.store()])
+            .env("TMPDIR", scratch.path())
+            .env_remove("DQ_SERVER")
+            .stdout(Stdio::null())
+            .status()?;
+        if !status.success() {
+            return Err(io::Error::other("the restore failed"));
+        }
+        workload::verify(&target.join(DATABASE), self.checksum()?)
     }
-}
-
-/// Restores the latest state to a temporary file in `dir`, and verifies its checksum.
-pub(super) fn restore(dir: &Path, store: &Path, checksum: i64) -> io::Result<Restored> {
-    let scratch = tempfile::tempdir_in(dir)?;
-    let target = scratch.path().join("restored");
-    let (began, mut rss_peak) = (Instant::now(), 0);
-    let mut child = dq_server(["restore", "--latest", "--to"])
-        .args([target.as_path(), store])
-        .env("TMPDIR", scratch.path())
-        .env_remove("DQ_SERVER")
-        .stdout(Stdio::null())
-        .spawn()?;
-    // The peak that `wait` reports would include this process's memory at the time of the fork.
-    while child.try_wait()?.is_none() {
-        thread::sleep(Duration::from_millis(10));
-        rss_peak = rss_peak.max(Usage::of(&[child.id()]).rss_peak);
-    }
-    let time = began.elapsed();
-    if !child.wait()?.success() {
-        return Err(io::Error::other("the restore failed"));
-    }
-    let file = target.join(DATABASE);
-    workload::verify(&file, checksum)?;
-    Ok(Restored {
-        time,
-        rss_peak,
-        bytes: file.metadata()?.len(),
-    })
 }
 
 /// Lists a directory that may not exist yet, without the temporary files of dq and Litestream.

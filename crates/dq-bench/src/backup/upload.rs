@@ -24,7 +24,7 @@ const SETTLE: Duration = Duration::from_secs(3);
 
 pub(super) fn measure(options: &Options) -> io::Result<String> {
     let litestream = Litestream::start(&options.dir, options.size)?;
-    let node = Node::start(&options.dir, options.size, Some("1s"))?;
+    let node = Node::start(&options.dir, options.size)?;
     let uploaded = || {
         sleep(SETTLE);
         let theirs = litestream.as_ref().map_or(Ok(0), Litestream::uploaded)?;
@@ -54,7 +54,7 @@ pub(super) fn measure(options: &Options) -> io::Result<String> {
     let after = uploaded()?;
     let [ours, theirs] = [0, 1].map(|at| (after[at] - before[at]) as f64 / f64::from(updates));
     let cells = |bytes| [grouped(bytes), short(bytes / ours)];
-    node.restore()?;
+    node.verify()?;
     text += &document::row(&DQ.version(), cells(ours));
     if let Some(litestream) = &litestream {
         litestream.verify(node.checksum()?)?;
