@@ -71,6 +71,18 @@ fn earliest<const N: usize>(times: [Option<u64>; N]) -> Option<u64> {
     times.into_iter().min().filter(|time| *time < u64::MAX)
 }
 
+/// Marks a branch that the callers have ruled out, because `fact` holds. With debug assertions, it panics. Otherwise it
+/// returns nothing or false, so that one request is stuck instead of the whole node.
+#[cold]
+#[track_caller]
+fn ruled_out<T: Default>(fact: &str) -> T {
+    if cfg!(debug_assertions) {
+        panic!("assertion failed: {fact}");
+    }
+    log::error!("internal error, please report it: assertion failed: {fact}");
+    T::default()
+}
+
 /// The state machine of one node. See the module documentation.
 pub struct Replica {
     now: u64,

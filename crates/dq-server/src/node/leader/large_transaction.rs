@@ -25,7 +25,7 @@ use crate::exec::{Finished, Outcome};
 use crate::node::databases::apply::Frames;
 use crate::node::databases::base_id;
 use crate::node::sessions::connection::{Conn, ConnId};
-use crate::node::{Leadership, Replica};
+use crate::node::{Leadership, Replica, ruled_out};
 
 /// A transaction that is replicated as several entries.
 #[derive(Debug)]
@@ -238,7 +238,7 @@ impl Replica {
         };
         let large = self.leadership.pop_large();
         let (Some(large), Some(head)) = (large, self.leadership.head(&name)) else {
-            return;
+            return ruled_out("a last chunk has a transaction and a head");
         };
         head.publish_last_chunk(begin, &pages, version.clone());
         self.with(large.conn, |node, conn| {
@@ -276,7 +276,7 @@ impl Replica {
     /// Fails the first large transaction, and tells all nodes to discard its chunks. A page client is told `why`.
     fn abort_large(&mut self, why: &Refusal) {
         let Some(large) = self.leadership.pop_large() else {
-            return;
+            return ruled_out("only a queued transaction is aborted");
         };
         // A job's connection still references the pages, and frees them on a thread that can afford the time.
         drop(large.write_set);

@@ -19,6 +19,7 @@ use crate::node::{Output, Replica};
 /// A machine counts as lost after an election timeout of silence, but no sooner than this. The writers that wait for it
 /// then get the lock before the default busy timeout.
 const SILENCE_MS_MIN: u64 = 3_000;
+const _: () = assert!(SILENCE_MS_MIN < super::write_lock::DEFAULT_BUSY_TIMEOUT_MS);
 
 const TAKEN_FOR_LOST: Refusal = Refusal {
     code: ABORTED,

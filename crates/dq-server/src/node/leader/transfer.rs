@@ -195,6 +195,9 @@ const COMMIT_MS: u64 = 3_000;
 /// request, which would otherwise get no response.
 const REFUSE_MS: u64 = 50;
 
+// These count from the same moment, and a statement or a transaction that finishes still has to commit.
+const _: () = assert!(STATEMENT_MS <= PAGE_TRANSACTION_MS && PAGE_TRANSACTION_MS < COMMIT_MS);
+
 /// What happens once in-flight work has drained.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AfterQuiesce {

@@ -20,7 +20,7 @@ use crate::node::request::resume::is_named_lock;
 use crate::node::request::{Executor, State};
 use crate::node::sessions::activity::CANCELLED_BY_OPERATOR;
 use crate::node::sessions::connection::{Conn, ConnId};
-use crate::node::{Leadership, Output, Replica};
+use crate::node::{Leadership, Output, Replica, ruled_out};
 
 /// After this long without a request, a client that blocks writers is probed, and busy errors name it.
 const IDLE_HOLDER_MS: u64 = 1000;
@@ -42,6 +42,16 @@ const PAGE_CLIENT_GRACE_MS: u64 = 5000;
 /// The last part of [`SILENCE_MS`], which only starts once a waiter is heard. The two may have been paused together, and
 /// then the holder needs time for a keepalive.
 const RESUME_GRACE_MS: u64 = 1000;
+
+/// The busy timeout of a node whose operator has not set one. Dead holders are noticed before it expires.
+pub(crate) const DEFAULT_BUSY_TIMEOUT_MS: u64 = 5000;
+
+const _: () = {
+    assert!(IDLE_HOLDER_MS < DEFAULT_BUSY_TIMEOUT_MS);
+    assert!(0 < WAITER_UNREACHABLE_S && WAITER_UNREACHABLE_S < HOLDER_UNREACHABLE_S);
+    assert!(HOLDER_UNREACHABLE_S as u64 * 1000 < DEFAULT_BUSY_TIMEOUT_MS);
+    assert!(RESUME_GRACE_MS < SILENCE_MS && SILENCE_MS < PAGE_CLIENT_GRACE_MS);
+};
 
 /// The write lock of a database.
 #[derive(Debug, Default)]
@@ -438,7 +448,7 @@ impl Leadership {
     /// others too.
     pub(crate) fn record_unread_rows(&mut self, now: u64, conn: &mut Conn) {
         let Some(request) = &mut conn.request else {
-            return;
+            return ruled_out("rows belong to a request");
         };
         let since = *request.unread_since.get_or_insert(now);
         if let Some(head) = self.head_of(conn)
@@ -485,7 +495,7 @@ impl Replica {
         let busy_timeout_ms = self.settings.busy_timeout_ms.max(own_timeout_ms.into());
         let idle_timeout_ms = self.settings.idle_transaction_timeout_ms;
         let Some(head) = self.leadership.head_of(conn) else {
-            return;
+            return ruled_out("a session that may write has a head");
         };
         if head.lock.is_held_by(conn.id) {
             return self.sessions.make_ready(conn, Executor::EventLoop);
@@ -500,7 +510,7 @@ impl Replica {
             return self.refuse_write(conn, RESULT_MEMORY_FULL.code, RESULT_MEMORY_FULL.message);
         }
         let Some(head) = self.leadership.head_of(conn) else {
-            return;
+            return ruled_out("a session that may write has a head");
         };
         if stale {
             // Its snapshot is stale, so SQLite would reject the write even with the lock. The transaction stays open,
@@ -597,7 +607,7 @@ impl Replica {
     /// whether it did.
     pub(crate) fn use_write_lock(&mut self, conn: &mut Conn) -> bool {
         let (Some(session), Some(request)) = (&conn.session, &mut conn.request) else {
-            return false;
+            return ruled_out("a request that waits for the write lock has a session");
         };
         let name = &session.database;
         if !self.leadership.holds_write_lock(conn.id, name) {

@@ -25,6 +25,9 @@ const REPEAT_MS: u64 = 60_000;
 /// How long an election may take before a reachable majority without a leader is reported.
 const ELECTION_MS: u64 = 30_000;
 
+// The interval grows from `POLL_MS` to `REPEAT_MS`, and a slow election is only noticed at a poll.
+const _: () = assert!(FIRST_POLL_MS < POLL_MS && POLL_MS < ELECTION_MS && POLL_MS < REPEAT_MS);
+
 /// Tracks a period without a leader.
 #[derive(Debug, Default)]
 pub(crate) struct LeaderWait {
@@ -337,6 +340,7 @@ const CHECK_INTERVAL_MS: u64 = 1_000;
 
 /// A member counts as silent after two election timeouts without a message, but no sooner than this.
 const SILENCE_MS_MIN: u64 = 5_000;
+const _: () = assert!(CHECK_INTERVAL_MS < SILENCE_MS_MIN);
 
 /// A leader's record of which members are silent or lagging.
 #[derive(Debug, Default)]

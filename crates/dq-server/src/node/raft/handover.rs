@@ -29,7 +29,7 @@ use crate::error::NOT_LEADER;
 use crate::node::leader::Leader;
 use crate::node::request::{RaftRequest, Request, State};
 use crate::node::sessions::connection::{Conn, ConnId};
-use crate::node::{Output, Replica};
+use crate::node::{Output, Replica, ruled_out};
 
 /// How long a handover may take. A stop waits a second longer, in which a leader can still transfer its leadership.
 pub(crate) const HANDOVER_MS: u64 = 4_000;
@@ -45,6 +45,12 @@ const NEXT_LEADER_MS: u64 = 1_000;
 
 /// The interval at which these limits are checked.
 const CHECK_MS: u64 = 50;
+
+// Each of these waits has to fit into the next.
+const _: () = {
+    assert!(CHECK_MS < CHOICE_MS && CHOICE_MS < BARRIER_MS && BARRIER_MS < HANDOVER_MS);
+    assert!(CHECK_MS < NEXT_LEADER_MS && NEXT_LEADER_MS < HANDOVER_MS);
+};
 
 /// The state of this node's own handover. Times are in milliseconds.
 #[derive(Debug)]
@@ -362,7 +368,7 @@ impl Replica {
     /// Removes the first handover from the queue, and answers it.
     fn end_handover(&mut self, is_final: bool) {
         let Some(leader) = &mut self.leadership.leader else {
-            return;
+            return ruled_out("only a leader has handovers");
         };
         match leader.handovers.queue.remove(0).conn {
             Some(id) => self.with(id, |node, conn| {

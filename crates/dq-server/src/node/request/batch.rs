@@ -22,7 +22,7 @@ use super::{Executor, State};
 use crate::error::{EXEC_FAILED, FULL, INTERRUPTED, LEADERSHIP_LOST, NOT_LEADER};
 use crate::exec::{Batch, Cursor, Handle, Outcome, Source, Work};
 use crate::node::sessions::connection::{Conn, ConnId};
-use crate::node::{Replica, RunTime};
+use crate::node::{Replica, RunTime, ruled_out};
 
 /// The time slice after which a batch lets waiting writers go first.
 const SLICE_MS: u64 = 50;
@@ -150,10 +150,12 @@ impl Replica {
     ) -> Result<(), dq_vfs::Error> {
         let foreign_keys = !conn.batch().is_some_and(|it| it.options.foreign_keys_off);
         let Some(session) = &mut conn.session else {
+            ruled_out::<()>("only a session is renewed");
             return Ok(());
         };
         let database = self.databases.by_name.get(&session.database);
         let (Some(database), Some(handle)) = (database, &mut session.handle) else {
+            ruled_out::<()>("a session has its database and SQLite connection between jobs");
             return Ok(());
         };
         let head = self.leadership.head(&session.database);
@@ -287,10 +289,10 @@ impl Replica {
     fn next_in_batch(&mut self, conn: &mut Conn, name: &Bytes, has_written: bool) {
         let handle = conn.session.as_ref().and_then(|it| it.handle.as_deref());
         let (Some(request), Some(handle)) = (&mut conn.request, handle) else {
-            return;
+            return ruled_out("a batch has the SQLite connection between its jobs");
         };
         let (Some(state), State::Ready(work, _)) = (&mut request.batch, &mut request.state) else {
-            return;
+            return ruled_out("a batch is ready between its jobs");
         };
         if let (true, Work::Batch(batch)) = (request.is_cancelled, &mut *work) {
             batch.cancel(

@@ -18,7 +18,7 @@ use crate::exec::{Finished, Handle, Job, Outcome, Rights, Work};
 use crate::node::leader::head::PublishError;
 use crate::node::sessions::activity;
 use crate::node::sessions::connection::{Conn, Session};
-use crate::node::{Leadership, Output, Replica, RunTime};
+use crate::node::{Leadership, Output, Replica, RunTime, ruled_out};
 
 /// A job's outcome, and the state it left the client's transaction in.
 pub(crate) struct JobResult {
@@ -67,7 +67,7 @@ impl Replica {
     pub(crate) fn begin(&mut self, conn: &mut Conn) -> bool {
         let reads_here = conn.is_read_only();
         let Some(request) = &mut conn.request else {
-            return false;
+            return ruled_out("only a request begins");
         };
         let needs_leader = match &request.state {
             State::AwaitingLeader(Task::Open(opening)) => !opening.read_only,
@@ -94,7 +94,10 @@ impl Replica {
             State::AwaitingLeader(Task::Change(header, body)) => {
                 self.change_again(conn, header, &body);
             }
-            other => request.state = other,
+            other => {
+                request.state = other;
+                return ruled_out("a request begins only once");
+            }
         }
         false
     }
@@ -105,10 +108,10 @@ impl Replica {
             return;
         }
         let (Some(session), Some(request)) = (&conn.session, &conn.request) else {
-            return;
+            return ruled_out("a request that is ready has a session");
         };
         let (State::Ready(work, executor), Some(handle)) = (&request.state, &session.handle) else {
-            return;
+            return ruled_out("a request that is ready has its work and the SQLite connection");
         };
         let inline = *executor == Executor::EventLoop && !work.is_large();
         // Take the lock speculatively, which saves a writing statement a second job.
@@ -126,16 +129,16 @@ impl Replica {
     fn send_job(&mut self, conn: &mut Conn, inline: bool) {
         let may_write = conn.may_write();
         let (Some(session), Some(request)) = (&mut conn.session, &mut conn.request) else {
-            return;
+            return ruled_out("a job has a session and a request");
         };
         let Some((read_pin, head)) = self.versions_for_job(session) else {
-            return;
+            return ruled_out("a session's database exists");
         };
         let Some(work) = request.state.take_work() else {
-            return;
+            return ruled_out("a request that is ready has its work");
         };
         let Some(mut handle) = session.handle.take() else {
-            return;
+            return ruled_out("a session runs one job at a time");
         };
         if !conn.access.allows(Right::Admin) {
             handle.db().forbid_replacement();
@@ -254,7 +257,7 @@ impl Replica {
             *message = self.deny(conn, Right::Admin).into();
         }
         let Some(result) = self.reclaim_job(conn, handle, work, outcome) else {
-            return;
+            return ruled_out("a request lasts as long as its job, unless the session is closed");
         };
         let session = conn.session.as_mut();
         let outdated = session.is_some_and(|session| std::mem::take(&mut session.outdated));
@@ -320,7 +323,7 @@ impl Replica {
             && !self.raft.driver.is_out_of_space()
             && self.leadership.holds_write_lock(conn.id, name);
         let Some(request) = &mut conn.request else {
-            return;
+            return ruled_out("a job that has been reclaimed has a request");
         };
         match result.outcome {
             Outcome::Yield if waits => {
@@ -428,9 +431,8 @@ impl Replica {
         }
         for write_set in write_sets {
             let number = self.databases.next_version();
-            let Some(head) = self.leadership.head(name) else {
-                break;
-            };
+            let head = self.leadership.head(name);
+            let head = head.expect("the write sets are based on it");
             if !head.lock.is_held_by(conn.id) {
                 return Err(PublishError::NotLocked);
             }

@@ -33,10 +33,10 @@ use super::read_confirmation::{READ_TIMEOUT_MS, SESSION_READS};
 use super::resume::is_named_lock;
 use super::{Request, State};
 use crate::error::{BUSY, FULL, INTERRUPTED, NOT_LEADER, READ_ONLY, Refusal, SNAPSHOT_TOO_OLD};
-use crate::node::Replica;
 use crate::node::databases::change_log::{canonical, version_id};
 use crate::node::sessions::activity::CANCELLED_BY_OPERATOR;
 use crate::node::sessions::connection::Conn;
+use crate::node::{Replica, ruled_out};
 
 /// A pin includes the contents of the changed pages if there are at most this many.
 const INLINE_PAGES_MAX: usize = 32;
@@ -508,7 +508,7 @@ impl Replica {
     /// Advances a page request. Returns whether it has a response to send.
     pub(crate) fn advance_page_request(&mut self, conn: &mut Conn, wait: PageWait) -> bool {
         let Some(name) = conn.session.as_ref().map(|it| it.database.clone()) else {
-            return false;
+            return ruled_out("a page request ends with its session");
         };
         let response = match wait {
             PageWait::Index { is_ready, .. } if !is_ready => return false,
@@ -587,7 +587,7 @@ impl Replica {
         }
         let committed = self.committed(name).number();
         let Some(head) = self.leadership.head(name) else {
-            return false;
+            return ruled_out("a write lock that is held has a head");
         };
         let is_committed = head.version.number() <= committed;
         if is_committed {
@@ -602,7 +602,7 @@ impl Replica {
     /// Fails a waiting page request if it has timed out or is no longer wanted.
     pub(crate) fn check_page_request(&mut self, conn: &mut Conn, wait: PageWait) {
         let Some(name) = conn.session.as_ref().map(|it| it.database.clone()) else {
-            return;
+            return ruled_out("a page request ends with its session");
         };
         let is_cancelled = conn.request.as_ref().is_some_and(|it| it.is_cancelled);
         if is_cancelled || conn.eof || conn.gone {

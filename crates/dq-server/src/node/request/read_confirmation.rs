@@ -46,6 +46,7 @@ pub(crate) const READ_INDEX_SLOTS: usize = 8;
 
 /// A statement is rejected if the local data cannot be confirmed as current within this time.
 pub(super) const READ_TIMEOUT_MS: u64 = 3000;
+const _: () = assert!(READ_INDEX_RETRY_MS < READ_TIMEOUT_MS);
 
 /// Identifies a read. A read from another node uses its connection id, a session's read adds [`SESSION_READS`] to its
 /// connection id, and the host application's reads start at [`PROGRAM_READS`].

@@ -13,7 +13,7 @@ use crate::error::{ABORTED, INTERRUPTED, LEADERSHIP_LOST, NOT_LEADER, Refusal};
 use crate::exec::{Outcome, Work};
 use crate::node::sessions::activity::CANCELLED_BY_OPERATOR;
 use crate::node::sessions::connection::{Conn, UNASKED_BYTES};
-use crate::node::{Output, Replica};
+use crate::node::{Output, Replica, ruled_out};
 
 /// Error codes that can be sent immediately, because they reveal nothing about uncommitted data.
 const DATA_FREE_CODES: [u64; 4] = [5, 517, 10250, 10506];
@@ -43,10 +43,10 @@ impl Replica {
     /// Sends a held response if it is ready. Otherwise registers the session for the event it is waiting for.
     pub(crate) fn try_respond(&mut self, conn: &mut Conn) {
         let (Some(session), Some(request)) = (&conn.session, &conn.request) else {
-            return;
+            return ruled_out("a held response has a session");
         };
         let State::AwaitingCommit { version, .. } = request.state else {
-            return;
+            return ruled_out("only a held response is sent from here");
         };
         if let Some(database) = self.databases.by_name.get(&session.database)
             && version > database.committed.number()
@@ -279,14 +279,14 @@ impl Replica {
         let (in_transaction, writing) = (result.in_transaction, result.writes);
         let has_failed = matches!(result.outcome, Outcome::Failed { .. });
         let Some(reply) = self.reply(conn, name, result.outcome) else {
-            return;
+            return ruled_out("a job that is postponed has no response to hold");
         };
         let (last, data_free) = (reply.is_last, reply.is_data_free);
         if last {
             self.complete_receipt(conn, &reply.bytes, has_failed);
         }
         let (Some(session), Some(request)) = (&conn.session, &mut conn.request) else {
-            return;
+            return ruled_out("a job that has been reclaimed has a session and a request");
         };
         request.sent_rows |= !last;
         // Applying an entry that was proposed for this request also confirms the leader.

@@ -31,6 +31,7 @@ const HEAD_START_MS: u64 = 500;
 /// The same for a lock of `dq-sqlite`, whose holder may need a while to notice a silent leader or a broken connection.
 /// `dq-sqlite` relies on this time to tell whether it may have lost a lock.
 const NAMED_LOCK_RESERVED_MS: u64 = 3_000;
+const _: () = assert!(HEAD_START_MS <= NAMED_LOCK_RESERVED_MS);
 
 /// Returns whether a database stands for `dq_sqlite::lock` or its import. It is never written, and locked for long.
 pub(crate) fn is_named_lock(database: &[u8]) -> bool {
