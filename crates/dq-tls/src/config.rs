@@ -243,8 +243,7 @@ impl TlsConfig {
     }
 
     /// Like [`TlsConfig::server`] or [`TlsConfig::server_with_optional_certificate`], but takes the key exchange group
-    /// that this client prefers, which saves a round trip.
-    #[doc(hidden)]
+    /// that this client prefers, which saves a round trip. An [`Acceptor`](crate::Acceptor) reads `hello` from the client.
     pub fn server_for(
         &self,
         hello: &ClientHello<'_>,

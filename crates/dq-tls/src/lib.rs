@@ -56,7 +56,6 @@ pub use expiry::Expiry;
 pub use explain::{cause, explain, is_tls};
 pub use peer::Peer;
 pub use revocation::Revocations;
-#[doc(hidden)]
 pub use rustls::server::Acceptor;
 pub use rustls::{
     AlertDescription, CertificateError, ClientConnection, Connection, Error, ServerConnection,

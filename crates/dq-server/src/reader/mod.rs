@@ -183,7 +183,6 @@ impl Readers {
     }
 
     /// Returns the addresses of nodes that may know the leader, starting with this one.
-    #[doc(hidden)]
     pub fn known(&self) -> &[String] {
         &self.known
     }

@@ -68,7 +68,6 @@ impl Readers {
     ///
     /// # Errors
     /// The name is not valid for a database, or the node has stopped.
-    #[doc(hidden)]
     pub fn open_pages(&self, name: &str) -> Result<(PageReader, PageClient), PageError> {
         if let Err(message) = crate::node::request::open::check_name(name.as_bytes()) {
             let message = message.to_string();
