@@ -23,6 +23,7 @@ jobs:
           - embedding
           - mutants msrv macos
           - upgrade
+          - upstream
     # The tests run against Debian 12's C dqlite, need Python 3.13, and create network namespaces and loop devices.
     container:
       image: python:3.13-bookworm
@@ -49,7 +50,20 @@ jobs:
           tool: cargo-nextest,cargo-deny
       - run: scripts/test ${{ matrix.parts }}
       # The cache would keep these directories without their files.
-      - run: rm -rf target/previous target/python target/tools target/tmp
+      - run: rm -rf target/previous target/python target/tools target/tmp target/upstream
+
+  # The README's command on 64-bit Arm.
+  arm64:
+    runs-on: ubuntu-24.04-arm
+    timeout-minutes: 90
+    container: rust:1-bookworm
+    steps:
+      - uses: actions/checkout@v4
+      - uses: Swatinem/rust-cache@v2
+        with:
+          save-if: ${{ github.ref == 'refs/heads/main' }}
+      - run: scripts/test unit
+      - run: rm -rf target/tmp
 
   # This job has not run yet: so far, these tests have only been type-checked for macOS, from Linux. Remove
   # `continue-on-error` once it has passed.

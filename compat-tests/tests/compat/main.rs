@@ -15,3 +15,4 @@ mod releases;
 mod servers;
 mod shell;
 mod terms;
+mod upstream;

@@ -44,16 +44,21 @@ struct Session {
     prepared: Vec<(usize, bool, usize)>,
 }
 
-/// Returns a program of `length` requests.
+/// The servers that survive an `INSERT OR FAIL` that stores a row and then fails. C dqlite 1.18.7 hangs after one, and
+/// releases that have not been tried are spared it too.
+const SURVIVE_OR_FAIL: [&str; 2] = ["dq", "c-1.11.1"];
+
+/// Returns a program of `length` requests, for a comparison with `target`.
 ///
 /// It avoids requests that end C dqlite 1.11.1's process or make it hang: RETURNING, statements
 /// that change something sent as queries, VACUUM, use of finalized statements.
-pub(super) fn generate(seed: u64, length: usize) -> Vec<Op> {
+pub(super) fn generate(seed: u64, length: usize, target: &str) -> Vec<Op> {
     let mut rng = Rng::new(seed);
     let mut statements = Statements {
         rng: &mut rng,
         schema: Schema::default(),
         params_percent: 60,
+        uses_or_fail: SURVIVE_OR_FAIL.contains(&target),
     };
     let mut sessions: [Session; CONNECTIONS] = Default::default();
     let mut ops = Vec::with_capacity(length);
@@ -214,14 +219,14 @@ mod tests {
 
     #[test]
     fn generator_is_deterministic() {
-        let printed = |seed| format!("{:?}", generate(seed, 300));
+        let printed = |seed| format!("{:?}", generate(seed, 300, "dq"));
         assert_eq!(printed(5), printed(5));
         assert_ne!(printed(5), printed(6));
     }
 
     #[test]
     fn generator_covers_all_request_kinds_on_all_connections() {
-        let ops = generate(1, 2000);
+        let ops = generate(1, 2000, "dq");
         for connection in 0..CONNECTIONS {
             let of = |is: fn(&Ask) -> bool| {
                 ops.iter()

@@ -96,7 +96,7 @@ pub fn run(
     while summary.requests < budget.requests && start.elapsed() < budget.time {
         let first = budget.seed.wrapping_add(summary.programs as u64);
         let programs: Vec<_> = (0..AT_ONCE)
-            .map(|i| generate(first.wrapping_add(i), PROGRAM_LENGTH))
+            .map(|i| generate(first.wrapping_add(i), PROGRAM_LENGTH, target))
             .collect();
         let mut bench = Bench {
             c,

@@ -31,6 +31,8 @@ pub(super) struct Statements<'r> {
     pub(super) schema: Schema,
     /// The percentage of values that are bound as parameters.
     pub(super) params_percent: usize,
+    /// Whether to use `INSERT OR FAIL`, which keeps the rows that it stored before its error.
+    pub(super) uses_or_fail: bool,
 }
 
 impl Statements<'_> {
@@ -85,7 +87,8 @@ impl Statements<'_> {
         let verb = match self.rng.below(14) {
             0 => "insert or replace",
             1 => "insert or ignore",
-            2 => "insert or fail",
+            2 if self.uses_or_fail => "insert or fail",
+            2 => "insert or abort",
             3 => "insert or rollback",
             4 => "replace",
             _ => "insert",

@@ -23,13 +23,16 @@ pub enum Kind {
 impl Kind {
     /// Returns the program that runs a node of this kind.
     ///
-    /// `DQ_BINARY` overrides this workspace's `dq-server`. Tests build the program, so only a benchmark can get `None`.
+    /// `DQ_BINARY` overrides this workspace's `dq-server`, and `DQ_C_NODE` its `c-node`. Tests build the program, so only a
+    /// benchmark can get `None`.
     pub fn program(self) -> Option<PathBuf> {
-        let name = match (self, env::var_os("DQ_BINARY")) {
-            (Kind::Dq, Some(path)) => return Some(path.into()),
-            (Kind::Dq, None) => "dq-server",
-            (Kind::C, _) => "c-node",
+        let (name, variable) = match self {
+            Kind::Dq => ("dq-server", "DQ_BINARY"),
+            Kind::C => ("c-node", "DQ_C_NODE"),
         };
+        if let Some(path) = env::var_os(variable) {
+            return Some(path.into());
+        }
         // Cargo has built the binaries of the test's own package.
         let own = env::var_os(format!("CARGO_BIN_EXE_{name}"));
         own.map(PathBuf::from)
