@@ -10,8 +10,9 @@ use crate::pages::{
 use crate::{developing, installing};
 
 /// Scripts that run the tests, or run alongside them, and a file that calls each.
-const CALLED: [(&str, &str); 5] = [
+const CALLED: [(&str, &str); 6] = [
     ("scripts/test", ".ci/run"),
+    ("scripts/test upstream", "scripts/soak"),
     ("scripts/setup", "scripts/test"),
     ("scripts/demo", "compat-tests/tests/capi/package.rs"),
     ("scripts/go-suites", "scripts/test"),
