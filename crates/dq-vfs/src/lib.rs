@@ -84,13 +84,15 @@ pub use ffi::process::{
     Extension, ExtensionInit, check_sqlite, is_single_threaded, use_sqlite_exclusively,
 };
 pub use ffi::vfs::{SystemWorld, Vfs, World, seed_randomness};
+pub use pages::file::PageFile;
 pub use pages::mmap::FileView;
 pub use pages::read_ahead::ReadAhead;
 pub use pages::reclaim::free_in_background;
 #[cfg(feature = "test-util")]
 pub use pages::slab::pages_freed_here;
 pub use pages::slab::{
-    limit_page_memory, live_pages, map_large_buffers, page_file_bytes, resident_bytes, trim_heap,
+    limit_page_memory, live_pages, map_large_buffers, page_file_bytes, pages_exceed_memory,
+    resident_bytes, trim_heap,
 };
 pub use pages::{PAGE_SIZE, PENDING_BYTE_PAGE, Page, PageNo};
 pub use sqlite::db::{Db, Prepared, SCHEMA_STEPS, TxnState};
@@ -99,4 +101,5 @@ pub use sqlite::interrupt::InterruptHandle;
 pub use sqlite::reuse::{Actions, is_true};
 pub use sqlite::stmt::{BindRef, ColumnRef, Step, Stmt};
 pub use version::builder::PartialVersion;
+pub use version::stored::Admit;
 pub use version::{ApplyError, Version};

@@ -597,16 +597,31 @@ impl Connection {
     }
 
     /// Returns a pointer to the page at `offset`. SQLite releases it with `unfetch` before the version is unpinned.
-    pub(crate) fn fetch(&mut self, offset: u64, amount: usize) -> Option<NonNull<u8>> {
-        if amount > PAGE_SIZE || !offset.is_multiple_of(PAGE_SIZE as u64) {
-            return None;
+    ///
+    /// # Errors
+    /// `refuses` has returned true for the page, which has not been read.
+    pub(crate) fn fetch(
+        &mut self,
+        offset: u64,
+        amount: usize,
+        refuses: impl FnOnce(&Page) -> bool,
+    ) -> Result<Option<NonNull<u8>>, Code> {
+        let is_page = amount <= PAGE_SIZE && offset.is_multiple_of(PAGE_SIZE as u64);
+        let number = u32::try_from(offset / PAGE_SIZE as u64 + 1);
+        let (true, Some(pin), Ok(page_no)) = (is_page, &self.pin, number.map(PageNo)) else {
+            return Ok(None);
+        };
+        let Some(page) = pin.unread_page(page_no) else {
+            return Ok(None);
+        };
+        if refuses(page) {
+            return Err(Code(sqlite::SQLITE_INTERRUPT));
         }
-        let page_no = u32::try_from(offset / PAGE_SIZE as u64)
-            .ok()?
-            .checked_add(1)?;
-        let page = self.pin.as_ref()?.page(PageNo(page_no))?;
+        if page.is_unchecked() {
+            pin.page(page_no);
+        }
         self.fetched += 1;
-        Some(NonNull::from(page.bytes()).cast())
+        Ok(Some(page.address()))
     }
 
     pub(crate) fn unfetch(&mut self) {

@@ -8,8 +8,7 @@ use sqlite::{sqlite3_file, sqlite3_io_methods};
 
 use super::{COMMON_METHODS, code, deliver, finish_read, shared};
 use crate::connection::wal_index::REGION_SIZE;
-use crate::pages::spill;
-use crate::{PAGE_SIZE, PageNo};
+use crate::{PAGE_SIZE, Page, PageNo};
 
 pub(crate) static METHODS: sqlite3_io_methods = sqlite3_io_methods {
     iVersion: 3,
@@ -260,23 +259,21 @@ unsafe extern "C" fn x_fetch(
     // SAFETY: guaranteed by the caller.
     let shared = unsafe { shared(file) };
     let mut connection = shared.connection.borrow_mut();
-    let page = match (u64::try_from(offset), usize::try_from(amount)) {
-        (Ok(offset), Ok(amount)) => connection.fetch(offset, amount),
-        _ => None,
-    };
     // A write transaction is allowed to block, since rolling it back would need its pages anyway.
-    let refused = page.filter(|page| {
-        shared.budget.is_set()
-            && (shared.budget.notifies() || !connection.is_writing())
-            && spill::is_on_disk(*page)
-            && shared.budget.refuse_to_wait()
-    });
-    if refused.is_some() {
-        connection.unfetch();
-        // SAFETY: guaranteed by the caller.
-        unsafe { result.write(std::ptr::null_mut()) };
-        return sqlite::SQLITE_INTERRUPT;
-    }
+    let may_block = !shared.budget.is_set() || !shared.budget.notifies() && connection.is_writing();
+    let refuses = |page: &Page| !may_block && page.is_on_disk() && shared.budget.refuse_to_wait();
+    let fetched = match (u64::try_from(offset), usize::try_from(amount)) {
+        (Ok(offset), Ok(amount)) => connection.fetch(offset, amount, refuses),
+        _ => Ok(None),
+    };
+    let page = match fetched {
+        Ok(page) => page,
+        Err(code) => {
+            // SAFETY: guaranteed by the caller.
+            unsafe { result.write(std::ptr::null_mut()) };
+            return code.0;
+        }
+    };
     if page.is_some() {
         // `fetch` returns whole pages below 2^32 only.
         let page_no = PageNo((offset / PAGE_SIZE as i64) as u32 + 1);

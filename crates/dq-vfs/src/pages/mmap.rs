@@ -11,13 +11,15 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
+use std::ops::RangeInclusive;
 use std::os::fd::AsRawFd;
+use std::ptr::NonNull;
 use std::sync::{LazyLock, Mutex, OnceLock, PoisonError, TryLockError};
 
 use super::{PAGE_SIZE, Page, PageNo, spill};
 use crate::Version;
 
-/// The size of each live view, keyed by its address.
+/// The size of each live view and page file, keyed by its address.
 static VIEWS: Mutex<BTreeMap<usize, usize>> = Mutex::new(BTreeMap::new());
 
 /// A read-only memory mapping of the start of a file.
@@ -57,8 +59,7 @@ impl FileView {
         // SAFETY: the mapping was just created. Without this advice the kernel does little readahead.
         unsafe { libc::madvise(address, size, libc::MADV_SEQUENTIAL) };
         let base = address as usize;
-        let mut views = VIEWS.lock().unwrap_or_else(PoisonError::into_inner);
-        views.insert(base, size);
+        add_view(base, size);
         Ok(FileView { base, size })
     }
 }
@@ -72,14 +73,24 @@ impl AsRef<[u8]> for FileView {
 
 impl Drop for FileView {
     fn drop(&mut self) {
-        let mut views = VIEWS.lock().unwrap_or_else(PoisonError::into_inner);
-        views.remove(&self.base);
+        remove_view(self.base);
         // SAFETY: this view owns the mapping, and nothing refers to it any more.
         unsafe { libc::munmap(self.base as *mut libc::c_void, self.size) };
     }
 }
 
-/// Returns whether the address lies in a [`FileView`]. Safe in a signal handler: it neither sleeps nor allocates.
+/// Tells the SIGBUS handler about a mapping.
+pub(super) fn add_view(base: usize, size: usize) {
+    let mut views = VIEWS.lock().unwrap_or_else(PoisonError::into_inner);
+    views.insert(base, size);
+}
+
+pub(super) fn remove_view(base: usize) {
+    let mut views = VIEWS.lock().unwrap_or_else(PoisonError::into_inner);
+    views.remove(&base);
+}
+
+/// Returns whether the address lies in a view. Safe in a signal handler: it neither sleeps nor allocates.
 fn is_in_view(address: usize) -> bool {
     let views = loop {
         match VIEWS.try_lock() {
@@ -94,7 +105,7 @@ fn is_in_view(address: usize) -> bool {
     before.is_some_and(|(base, size)| address - base < *size)
 }
 
-/// Installs a SIGBUS handler that prints a message and exits with status 1 if a page of the [page file](spill) or of a
+/// Installs a SIGBUS handler that prints a message and exits with status 1 if a page of the [spill] file, a page file or a
 /// [`FileView`] cannot be read. Any other SIGBUS goes to the previous handler.
 pub(crate) fn install_sigbus_handler() -> io::Result<()> {
     if PREVIOUS_ACTION.get().is_some() {
@@ -174,6 +185,30 @@ pub(crate) fn kernel_page_start(address: usize) -> usize {
     address & !(kernel_page_size() - 1)
 }
 
+/// Returns whether the kernel has a mapped page in its cache. If it does not say, the page counts as resident.
+pub(super) fn is_resident(page: NonNull<u8>) -> bool {
+    let (start, mut found) = (kernel_page_start(page.addr().get()), 0);
+    // SAFETY: `found` holds the result for one kernel page.
+    let status = unsafe { libc::mincore(start as _, 1, &mut found) };
+    status != 0 || found & 1 != 0
+}
+
+/// Starts to read mapped pages, with one call for each run of neighbours.
+pub(super) fn prefetch(pages: impl Iterator<Item = NonNull<u8>>) {
+    /// Linux cuts a request down to the disk's read-ahead size, which is 128 KiB by default.
+    const BYTES_MAX: usize = 128 << 10;
+
+    let mut starts = Vec::from_iter(pages.map(|page| kernel_page_start(page.addr().get())));
+    starts.sort_unstable();
+    starts.dedup();
+    let size = kernel_page_size();
+    let runs = starts.chunk_by(|one, next| one + size == *next);
+    for run in runs.flat_map(|run| run.chunks(BYTES_MAX.div_ceil(size))) {
+        // SAFETY: this advice changes no content.
+        unsafe { libc::madvise(run[0] as _, run.len() * size, libc::MADV_WILLNEED) };
+    }
+}
+
 /// Number of pages that are prefetched together (256 KiB).
 pub(crate) const PREFETCH_PAGES: u32 = 64;
 
@@ -184,24 +219,25 @@ pub(crate) fn scan(version: &Version) -> impl Iterator<Item = &Page> {
         let last = version
             .page_count()
             .min(first.saturating_add(PREFETCH_PAGES - 1));
-        PrefetchBatch::new((first..=last).filter_map(|page_no| version.page(PageNo(page_no))))
+        PrefetchBatch::new(version, first..=last)
     })
 }
 
 struct PrefetchBatch<'a> {
-    pages: std::vec::IntoIter<&'a Page>,
+    version: &'a Version,
+    numbers: RangeInclusive<u32>,
     /// The pages that were not resident and had to be prefetched.
     prefetched: Vec<&'a Page>,
 }
 
 impl<'a> PrefetchBatch<'a> {
-    fn new(pages: impl Iterator<Item = &'a Page>) -> PrefetchBatch<'a> {
-        let pages: Vec<&Page> = pages.collect();
-        let on_disk = |page: &&Page| spill::is_on_disk(page.address());
-        let prefetched: Vec<&Page> = pages.iter().copied().filter(on_disk).collect();
+    fn new(version: &'a Version, numbers: RangeInclusive<u32>) -> PrefetchBatch<'a> {
+        let pages = (numbers.clone()).filter_map(|page_no| version.unread_page(PageNo(page_no)));
+        let prefetched: Vec<&Page> = pages.filter(|page| page.is_on_disk()).collect();
         Page::prefetch(prefetched.iter().copied());
         PrefetchBatch {
-            pages: pages.into_iter(),
+            version,
+            numbers,
             prefetched,
         }
     }
@@ -217,14 +253,16 @@ impl<'a> Iterator for PrefetchBatch<'a> {
     type Item = &'a Page;
 
     fn next(&mut self) -> Option<&'a Page> {
-        self.pages.next()
+        self.version.page(PageNo(self.numbers.next()?))
     }
 }
 
 impl Drop for PrefetchBatch<'_> {
     fn drop(&mut self) {
         for page in &self.prefetched {
-            spill::advise(page.address(), COLD);
+            let start = kernel_page_start(page.address().addr().get());
+            // SAFETY: this advice changes no content.
+            unsafe { libc::madvise(start as _, kernel_page_size(), COLD) };
         }
     }
 }

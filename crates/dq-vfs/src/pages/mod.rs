@@ -1,8 +1,9 @@
 //! Immutable, reference-counted database pages, and the memory behind them.
 //!
-//! Pages come from a [slab allocator](slab) and [spill] to a memory-mapped file beyond the memory limit. Large
-//! structures are [freed in the background](reclaim).
+//! Pages come from a [slab allocator](slab) and [spill] to a memory-mapped file beyond the memory limit. A checkpoint
+//! copies them to its node's [page file](mod@file). Large structures are [freed in the background](reclaim).
 
+pub(crate) mod file;
 pub(crate) mod mmap;
 pub(crate) mod read_ahead;
 pub(crate) mod reclaim;
@@ -11,12 +12,12 @@ pub(crate) mod spill;
 
 use std::fmt;
 use std::ptr::NonNull;
-use std::sync::atomic::{Ordering, fence};
+use std::sync::atomic::{AtomicU32, Ordering, fence};
 
 /// Size of a page in bytes. dqlite supports no other size.
 pub const PAGE_SIZE: usize = 4096;
 
-/// The most pages that are written to the page file with one call (64 KiB). The kernel caches a run as one folio, and
+/// The most pages that are written to a file with one call (64 KiB). The kernel caches a run as one folio, and
 /// larger ones make each later write of a single page slower.
 const RUN_PAGES: usize = 16;
 
@@ -40,7 +41,10 @@ impl fmt::Display for PageNo {
 ///
 /// Cloning costs one atomic increment. A page is always followed by at least 256 bytes of mapped memory, because SQLite
 /// may read slightly past the end of a page in a corrupt database.
-pub struct Page(NonNull<u8>);
+pub struct Page(
+    /// The address of the content. That is a multiple of the page size, so the low bits hold the *tag* of a page file, or 0.
+    NonNull<u8>,
+);
 
 // SAFETY: the bytes never change once the page is made, and the count is atomic.
 unsafe impl Send for Page {}
@@ -59,7 +63,7 @@ impl Page {
         Page::copy_from(&padded)
     }
 
-    /// Copies consecutive pages. Those that become neighbours in the page file are written with one call.
+    /// Copies consecutive pages. Those that become neighbours in the spill file are written with one call.
     pub fn copy_all(contents: &[[u8; PAGE_SIZE]]) -> Vec<Page> {
         let mut pages = Vec::with_capacity(contents.len());
         // A batch is filled before the next is allocated, while its memory is still in the processor's cache.
@@ -94,21 +98,63 @@ impl Page {
     /// Returns the content.
     pub fn bytes(&self) -> &[u8; PAGE_SIZE] {
         // SAFETY: the page lives as long as `self`, and is never written to once it is shared.
-        unsafe { self.0.cast::<[u8; PAGE_SIZE]>().as_ref() }
+        unsafe { self.address().cast::<[u8; PAGE_SIZE]>().as_ref() }
     }
 
-    /// Starts to load those of the pages that are in the page file, without waiting for them.
+    /// Starts to load those of the pages that are in a file, without waiting for them.
     ///
     /// Call it before reading a batch of pages. Otherwise the disk reads them one at a time.
     pub fn prefetch<'a>(pages: impl IntoIterator<Item = &'a Page>) {
-        if spill::exists() {
-            spill::prefetch(pages.into_iter().map(Page::address));
+        if any_in_file() {
+            let mapped = pages.into_iter().filter(|page| page.is_in_file());
+            mmap::prefetch(mapped.map(Page::address));
         }
     }
 
     /// Returns the address of the content.
     pub(crate) fn address(&self) -> NonNull<u8> {
-        self.0
+        // SAFETY: the tag is an offset into the page.
+        unsafe { self.0.sub(self.tag()) }
+    }
+
+    fn tag(&self) -> usize {
+        self.0.addr().get() % PAGE_SIZE
+    }
+
+    /// Returns the page file and the slot that hold this page, if it has been stored.
+    pub(crate) fn home(&self) -> Option<(&file::Mapping, usize)> {
+        self.is_stored().then(|| {
+            // SAFETY: the page's slot is a user of the mapping.
+            let mapping = unsafe { file::mapping(self.tag()) };
+            (mapping, mapping.slot_of(self))
+        })
+    }
+
+    /// Returns whether the page is in a page file.
+    pub(crate) fn is_stored(&self) -> bool {
+        self.tag() != 0
+    }
+
+    /// Returns whether the page is in a page file, and has not been checked against its hash there.
+    pub(crate) fn is_unchecked(&self) -> bool {
+        (self.home()).is_some_and(|(file, slot)| !file.is_checked(slot).load(Ordering::Relaxed))
+    }
+
+    fn is_in_file(&self) -> bool {
+        self.is_stored() || spill::contains(self.0.addr().get())
+    }
+
+    /// Returns whether reading this page may block on the disk.
+    pub(crate) fn is_on_disk(&self) -> bool {
+        self.is_in_file() && !mmap::is_resident(self.address())
+    }
+
+    fn count(&self) -> &AtomicU32 {
+        match self.home() {
+            Some((file, slot)) => file.count(slot),
+            // SAFETY: `self` keeps the page alive.
+            None => unsafe { slab::count(self.0) },
+        }
     }
 
     /// Returns whether both refer to the same allocation, which is stronger than having equal content.
@@ -124,7 +170,12 @@ impl Page {
     }
 }
 
-/// Gives their content to one page in memory, or to a run of neighbours in the page file.
+/// Returns whether some pages of this process may be in a file.
+pub(crate) fn any_in_file() -> bool {
+    spill::exists() || file::used_slots() > 0
+}
+
+/// Gives their content to one page in memory, or to a run of neighbours in the spill file.
 ///
 /// # Safety
 /// Nothing else refers to the pages, and `source` is valid for reads of their size.
@@ -148,8 +199,7 @@ unsafe fn fill(run: &mut [Page], source: *const u8) {
 
 impl Clone for Page {
     fn clone(&self) -> Page {
-        // SAFETY: `self` keeps the page alive.
-        let before = unsafe { slab::count(self.0) }.fetch_add(1, Ordering::Relaxed);
+        let before = self.count().fetch_add(1, Ordering::Relaxed);
         // As in `Arc`: this many references must be a leak, and an overflow would free a page that is in use.
         assert!(before < u32::MAX / 2);
         Page(self.0)
@@ -158,11 +208,15 @@ impl Clone for Page {
 
 impl Drop for Page {
     fn drop(&mut self) {
-        // SAFETY: `self` keeps the page alive until the count is decremented. Only the last reference brings it to zero
-        // and frees the page.
+        if self.count().fetch_sub(1, Ordering::Release) != 1 {
+            return;
+        }
+        fence(Ordering::Acquire);
+        // SAFETY: this was the last reference.
         unsafe {
-            if slab::count(self.0).fetch_sub(1, Ordering::Release) == 1 {
-                fence(Ordering::Acquire);
+            if self.is_stored() {
+                file::free(self);
+            } else {
                 slab::free(self.0);
             }
         }

@@ -5,7 +5,7 @@
 
 use std::ops::RangeInclusive;
 
-use super::spill;
+use super::any_in_file;
 use crate::{PageNo, Version};
 
 /// The largest step within a run. The leaves of a table are interspersed with those of its indexes.
@@ -36,7 +36,7 @@ impl ReadAhead {
     /// Records a read at this position of any sequence of pages. Returns the positions to prefetch, which may lie beyond
     /// its end.
     pub(crate) fn advance(&mut self, position: u32) -> Option<RangeInclusive<u32>> {
-        spill::exists().then(|| self.0.get_or_insert_default().advance(position))?
+        any_in_file().then(|| self.0.get_or_insert_default().advance(position))?
     }
 }
 

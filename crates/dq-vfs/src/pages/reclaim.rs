@@ -72,6 +72,13 @@ pub(crate) fn free(garbage: impl Send + 'static) {
     }
 }
 
+/// Drops a value on this thread, however long that takes.
+pub(crate) fn free_here<T>(garbage: T) {
+    let was_set = IS_RECLAIM_THREAD.replace(true);
+    drop(garbage);
+    IS_RECLAIM_THREAD.set(was_set);
+}
+
 fn run() {
     IS_RECLAIM_THREAD.set(true);
     let guard = PanicGuard;

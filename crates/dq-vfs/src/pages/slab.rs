@@ -36,8 +36,8 @@ use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use super::mmap::{kernel_page_size, kernel_page_start};
-use super::spill::{self, PageFile};
-use super::{PAGE_SIZE, reclaim};
+use super::spill::{self, SpillFile};
+use super::{PAGE_SIZE, file, reclaim};
 
 /// Number of pages in a slab that hold data; the last one holds the reference counts.
 const SLAB_PAGES: usize = SLAB_SIZE / PAGE_SIZE - 1;
@@ -49,6 +49,7 @@ const LAZY_SLABS: usize = 8;
 const COOL_BATCH_PAGES: usize = 16_384;
 
 static POOL: Mutex<Pool> = Mutex::new(Pool::new());
+/// The number of live pages in slabs and in the spill file.
 static LIVE: AtomicUsize = AtomicUsize::new(0);
 
 #[cfg(feature = "test-util")]
@@ -58,7 +59,7 @@ thread_local! {
 
 /// Returns the number of pages in use in this process, each counted once even if versions share it.
 pub fn live_pages() -> usize {
-    LIVE.load(Ordering::Relaxed)
+    LIVE.load(Ordering::Relaxed) + file::used_slots()
 }
 
 /// Returns the number of pages that this thread has freed, for tests of [`free_in_background`](crate::free_in_background).
@@ -67,16 +68,23 @@ pub fn pages_freed_here() -> u64 {
     FREED.get()
 }
 
-/// Returns the bytes of page memory that this process holds, for live and hot pages. Pages in the
-/// [file](page_file_bytes) do not count.
+/// Returns the bytes of page memory that this process holds, for live and hot pages. Pages in
+/// [files](page_file_bytes) do not count.
 pub fn resident_bytes() -> usize {
     let pool = pool();
-    (live_pages() + pool.hot.len()).saturating_sub(pool.in_file()) * PAGE_SIZE
+    (LIVE.load(Ordering::Relaxed) + pool.hot.len()).saturating_sub(pool.in_file()) * PAGE_SIZE
 }
 
-/// Returns the bytes of live pages that are in the page file.
+/// Returns the bytes of live pages that are in the spill file, or in a [`PageFile`](crate::PageFile).
 pub fn page_file_bytes() -> usize {
-    pool().in_file() * PAGE_SIZE
+    (pool().in_file() + file::used_slots()) * PAGE_SIZE
+}
+
+/// Returns whether the pages of this process do not all fit into the [memory limit](limit_page_memory), so that reading
+/// one may take the disk.
+pub fn pages_exceed_memory() -> bool {
+    let pool = pool();
+    pool.in_file() > 0 || file::used_slots() / SLAB_PAGES >= pool.slabs_max.max(1)
 }
 
 /// Limits the memory for the pages of all databases of this process to `bytes`, rounded up to whole MiB.
@@ -131,7 +139,7 @@ pub(crate) fn allocate() -> NonNull<u8> {
     allocate_page(true)
 }
 
-/// Like [`allocate`], but exceeds the memory limit instead of using the page file.
+/// Like [`allocate`], but exceeds the memory limit instead of using the spill file.
 pub(crate) fn allocate_in_memory() -> NonNull<u8> {
     allocate_page(false)
 }
@@ -186,7 +194,7 @@ pub(crate) unsafe fn free(page: NonNull<u8>) {
     }
 }
 
-/// Tells the page file whether the disk blocks of an empty slab could be freed.
+/// Tells the spill file whether the disk blocks of an empty slab could be freed.
 pub(crate) fn blocks_freed(slab: usize, freed: bool) {
     if let Some(file) = &mut pool().file {
         file.blocks_freed(slab, freed);
@@ -246,7 +254,7 @@ struct Pool {
     slabs_max: usize,
     /// Directory for the file, which is created when it is first needed.
     directory: Option<PathBuf>,
-    file: Option<PageFile>,
+    file: Option<SpillFile>,
     /// Whether the last attempt to allocate a page in the file failed.
     is_file_full: bool,
     /// An error to be logged after the lock is released.
@@ -271,7 +279,7 @@ impl Pool {
 
     /// Returns the number of live pages in the file.
     fn in_file(&self) -> usize {
-        self.file.as_ref().map_or(0, PageFile::live)
+        self.file.as_ref().map_or(0, SpillFile::live)
     }
 
     fn allocate(&mut self, may_spill: bool) -> Option<NonNull<u8>> {
@@ -307,7 +315,7 @@ impl Pool {
         let directory = self.directory.as_ref()?;
         let allocated = match &mut self.file {
             Some(file) => file.allocate(),
-            None => PageFile::create(directory).and_then(|file| self.file.insert(file).allocate()),
+            None => SpillFile::create(directory).and_then(|file| self.file.insert(file).allocate()),
         };
         if let Err(error) = &allocated
             && !self.is_file_full
@@ -443,8 +451,12 @@ fn slab_of(page: usize) -> usize {
 
 /// Returns the log message for pages that exceed the memory limit.
 fn spill_error_message(directory: &Path, slabs_max: usize, error: &io::Error) -> String {
+    let advice = match error.kind() {
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => "; free disk space",
+        _ => "",
+    };
     format!(
-        "cannot spill database pages to {}, so they exceed the memory limit of {} MiB: {error}; free disk space",
+        "cannot spill database pages to {}, so they exceed the memory limit of {} MiB: {error}{advice}",
         directory.display(),
         slabs_max * (SLAB_SIZE >> 20)
     )

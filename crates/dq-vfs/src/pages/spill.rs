@@ -1,4 +1,4 @@
-//! The page file: pages beyond the memory limit spill to an unlinked, memory-mapped file.
+//! The spill file: pages beyond the memory limit spill to an unlinked, memory-mapped file.
 //!
 //! ```text
 //!  address space, as large as the file system      counts, in ordinary memory
@@ -12,7 +12,7 @@
 //! counts are kept outside the file, because creating a version changes the counts of many pages that it never reads.
 //!
 //! A fault reads only its own page, so that its neighbours do not evict the working set. Whatever reads many pages has to
-//! [prefetch] them, or use a [`ReadAhead`](crate::ReadAhead).
+//! [prefetch](super::Page::prefetch) them, or use a [`ReadAhead`](crate::ReadAhead).
 //!
 //! The mapping is read-only, and pages are written with `pwrite`. A store through the mapping would dirty the whole folio
 //! around the page, and the kernel would write up to megabytes for it.
@@ -21,10 +21,10 @@
 //! - A slab has disk blocks before its first page is allocated, so that a full disk is noticed while memory can still be
 //!   used instead.
 //! - At most one empty slab has disk blocks, apart from those whose blocks are being freed.
-//! - A process has one page file, and its mapping never moves, so page addresses can be looked up without a lock.
+//! - A process has one spill file, and its mapping never moves, so page addresses can be looked up without a lock.
 //!
 //! The kernel writes dirty pages back asynchronously. If writeback fails, it still marks them clean, and after eviction
-//! they read as zeros or as their old content. Normally only a sync reports this, but neither the page file nor
+//! they read as zeros or as their old content. Normally only a sync reports this, but neither the spill file nor
 //! SQLite's temporary files are ever synced. [`check_writeback`] polls for the error instead.
 //!
 //! Anonymous memory is used first, because the kernel writes a dirty mapped page to disk within seconds, even when memory
@@ -43,8 +43,7 @@ use std::sync::atomic::AtomicU32;
 use std::thread;
 use std::time::Duration;
 
-use super::mmap::{self, kernel_page_size, kernel_page_start};
-use super::{PAGE_SIZE, slab};
+use super::{PAGE_SIZE, mmap, slab};
 
 /// Disk blocks are allocated and freed in units of this many bytes.
 const SLAB_SIZE: usize = 1 << 20;
@@ -52,9 +51,6 @@ const SLAB_PAGES: usize = SLAB_SIZE / PAGE_SIZE;
 
 /// Maximum size of the file. Every Linux file system supports it.
 const SIZE_MAX: u64 = 1 << 40;
-
-/// Linux cuts a request to prefetch down to the disk's read-ahead size, which is 128 KiB by default.
-const PREFETCH_BYTES_MAX: usize = 128 << 10;
 
 static MAPPING: OnceLock<Mapping> = OnceLock::new();
 
@@ -75,7 +71,7 @@ pub(crate) fn count<'a>(page: NonNull<u8>) -> Option<&'a AtomicU32> {
     Some(unsafe { &*(count as *const AtomicU32) })
 }
 
-/// Returns whether this process has a page file.
+/// Returns whether this process has a spill file.
 pub(crate) fn exists() -> bool {
     MAPPING.get().is_some()
 }
@@ -118,40 +114,6 @@ pub(crate) unsafe fn write(first: NonNull<u8>, source: *const u8, count: usize) 
     Ok(())
 }
 
-/// Returns whether reading this page may block on the disk.
-pub(crate) fn is_on_disk(page: NonNull<u8>) -> bool {
-    let address = page.as_ptr() as usize;
-    let mut found = 0;
-    // SAFETY: pages of the file are mapped, and `found` holds the result for one kernel page.
-    contains(address)
-        && unsafe { libc::mincore(kernel_page_start(address) as _, 1, &mut found) } == 0
-        && found & 1 == 0
-}
-
-/// Starts to read those of the pages that are in the file, with one call for each run of neighbours.
-pub(crate) fn prefetch(pages: impl Iterator<Item = NonNull<u8>>) {
-    let in_file = pages
-        .map(|page| page.addr().get())
-        .filter(|it| contains(*it));
-    let mut starts: Vec<usize> = in_file.map(kernel_page_start).collect();
-    starts.sort_unstable();
-    starts.dedup();
-    let size = kernel_page_size();
-    let runs = starts.chunk_by(|one, next| one + size == *next);
-    for run in runs.flat_map(|run| run.chunks(PREFETCH_BYTES_MAX.div_ceil(size))) {
-        // SAFETY: the file is never unmapped, and this advice changes no content.
-        unsafe { libc::madvise(run[0] as _, run.len() * size, libc::MADV_WILLNEED) };
-    }
-}
-
-/// Calls `madvise` for the kernel page that contains `page`, which also affects its neighbours. The advice is only a
-/// hint, so errors are ignored.
-pub(crate) fn advise(page: NonNull<u8>, advice: libc::c_int) {
-    let start = kernel_page_start(page.as_ptr() as usize);
-    // SAFETY: the page is live and therefore mapped, and callers never give advice that changes its content.
-    unsafe { libc::madvise(start as _, kernel_page_size(), advice) };
-}
-
 impl Mapping {
     fn offset_of(&self, address: usize) -> Option<usize> {
         let within = address.wrapping_sub(self.base);
@@ -159,8 +121,8 @@ impl Mapping {
     }
 }
 
-/// The page file and its free lists.
-pub(crate) struct PageFile {
+/// The spill file and its free lists.
+pub(crate) struct SpillFile {
     /// Stays open for the life of the process, like its mapping.
     file: &'static File,
     base: usize,
@@ -189,20 +151,18 @@ impl Drop for EmptySlab {
     }
 }
 
-impl PageFile {
-    /// Creates the process's page file in `directory` and allocates disk blocks for the first slab.
+impl SpillFile {
+    /// Creates the process's spill file in `directory` and allocates disk blocks for the first slab.
     ///
     /// # Errors
     /// The directory is not writable, or its file system is full or lacks a required feature.
-    pub(crate) fn create(directory: &Path) -> io::Result<PageFile> {
+    pub(crate) fn create(directory: &Path) -> io::Result<SpillFile> {
         let file = create_unlinked(directory)?;
         let wanted = mapping_size(&file)?;
         file.set_len(wanted as u64)?;
         allocate_blocks(&file, 0, SLAB_SIZE)?;
         mmap::install_sigbus_handler()?;
-        let (base, size) = map_up_to(&file, wanted)?;
-        // SAFETY: the mapping was just created, and this advice changes no content.
-        unsafe { libc::madvise(base as _, size, libc::MADV_RANDOM) };
+        let (base, size) = map_up_to(&file, 2 * SLAB_SIZE, wanted)?;
         let counts_size = size / PAGE_SIZE * size_of::<AtomicU32>();
         let counts = map(None, counts_size).inspect_err(|_| unmap(base, size))?;
         let watched = file.try_clone().and_then(watch_writeback);
@@ -217,8 +177,8 @@ impl PageFile {
             size,
             counts,
         });
-        assert!(known.is_ok(), "a process has one page file");
-        let mut pages = PageFile {
+        assert!(known.is_ok(), "a process has one spill file");
+        let mut pages = SpillFile {
             file,
             base,
             // The last slab stays a hole: SQLite may read a little past the end of a page.
@@ -259,7 +219,7 @@ impl PageFile {
         Ok(NonNull::new(address as *mut u8).expect("no mapping begins at 0"))
     }
 
-    /// Frees an unreferenced page that came from [`allocate`](PageFile::allocate). If its slab is no longer needed,
+    /// Frees an unreferenced page that came from [`allocate`](SpillFile::allocate). If its slab is no longer needed,
     /// returns it so that the caller can drop it after unlocking the pool.
     pub(crate) fn free(&mut self, address: usize) -> Option<EmptySlab> {
         let within = address - self.base;
@@ -303,7 +263,7 @@ impl PageFile {
             .take_while(|(position, number)| position == *number)
             .count();
         if gap >= self.slab_count {
-            return Err(io::ErrorKind::StorageFull.into());
+            return Err(io::ErrorKind::FileTooLarge.into());
         }
         allocate_blocks(self.file, gap * SLAB_SIZE, SLAB_SIZE)?;
         self.slabs.insert(gap, ALL_FREE);
@@ -333,9 +293,17 @@ fn create_unlinked(directory: &Path) -> io::Result<File> {
     }
 }
 
-/// Returns the size to map: that of the file system, capped by `RLIMIT_FSIZE` and [`SIZE_MAX`].
+/// Returns the size to map: that of the file system, up to [`size_max`].
 fn mapping_size(file: &File) -> io::Result<usize> {
     let (size, _) = file_system_space(file)?;
+    match (size as usize).min(size_max()?) / SLAB_SIZE {
+        0 | 1 => Err(io::ErrorKind::StorageFull.into()),
+        slabs => Ok(slabs * SLAB_SIZE),
+    }
+}
+
+/// Returns the largest size of a file of pages: [`SIZE_MAX`], or `RLIMIT_FSIZE` if that is less.
+pub(super) fn size_max() -> io::Result<usize> {
     // SAFETY: both fields are integers, for which zero is valid.
     let mut limit: libc::rlimit = unsafe { std::mem::zeroed() };
     // SAFETY: `limit` is valid for a write.
@@ -343,28 +311,31 @@ fn mapping_size(file: &File) -> io::Result<usize> {
         return Err(io::Error::last_os_error());
     }
     // Writing beyond the limit would kill the process with SIGXFSZ.
-    let size = size.min(limit.rlim_cur).clamp(0, SIZE_MAX) / SLAB_SIZE as u64;
-    match size {
-        0 | 1 => Err(io::ErrorKind::StorageFull.into()),
-        slabs => Ok(slabs as usize * SLAB_SIZE),
-    }
+    Ok(limit.rlim_cur.min(SIZE_MAX) as usize / SLAB_SIZE * SLAB_SIZE)
 }
 
-/// Maps the first `size` bytes of the page file, or fewer if the process would be left with less address space than the
-/// mapping takes. A Raspberry Pi has only 512 GiB. Returns the address and the size.
-fn map_up_to(file: &File, mut size: usize) -> io::Result<(usize, usize)> {
-    loop {
+/// Maps `wanted` bytes of a file of pages for random access. It maps fewer, down to `least`, if the process would be left
+/// with less address space than the mapping takes. A Raspberry Pi has only 512 GiB. Returns the address and the size.
+pub(super) fn map_up_to(file: &File, least: usize, wanted: usize) -> io::Result<(usize, usize)> {
+    let mut size = wanted;
+    let (base, size) = loop {
+        if size <= least {
+            break (map(Some(file), least)?, least);
+        }
         match map(Some(file), 2 * size) {
             Ok(base) => {
                 unmap(base + size, size);
-                return Ok((base, size));
+                break (base, size);
             }
-            Err(error) if error.kind() == io::ErrorKind::OutOfMemory && size >= 4 * SLAB_SIZE => {
+            Err(error) if error.kind() == io::ErrorKind::OutOfMemory => {
                 size = size / SLAB_SIZE / 2 * SLAB_SIZE;
             }
             Err(error) => return Err(error),
         }
-    }
+    };
+    // SAFETY: the mapping was just created, and this advice changes no content.
+    unsafe { libc::madvise(base as _, size, libc::MADV_RANDOM) };
+    Ok((base, size))
 }
 
 /// Maps a file for reading or, without a file, anonymous memory that is committed on first write.
@@ -389,8 +360,8 @@ pub(crate) fn map(file: Option<&File>, size: usize) -> io::Result<usize> {
     }
 }
 
-/// Undoes [`map`] for a range that was never used.
-fn unmap(address: usize, size: usize) {
+/// Undoes [`map`] for a range that nothing refers to.
+pub(super) fn unmap(address: usize, size: usize) {
     // SAFETY: the range is mapped, and nothing refers to it.
     unsafe { libc::munmap(address as *mut libc::c_void, size) };
 }
@@ -452,7 +423,7 @@ fn write_zeros(file: &File, offset: usize, size: usize) -> io::Result<()> {
 
 /// Frees the disk blocks of a range, which then reads as zeros. Returns whether it succeeded.
 #[cfg(not(target_os = "macos"))]
-fn punch_hole(file: &File, offset: usize, size: usize) -> bool {
+pub(super) fn punch_hole(file: &File, offset: usize, size: usize) -> bool {
     let punch = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
     let (offset, size) = (offset as libc::off_t, size as libc::off_t);
     // SAFETY: the descriptor is open.
@@ -461,7 +432,7 @@ fn punch_hole(file: &File, offset: usize, size: usize) -> bool {
 
 /// Frees the disk blocks of a range, which then reads as zeros. Returns whether it succeeded.
 #[cfg(target_os = "macos")]
-fn punch_hole(file: &File, offset: usize, size: usize) -> bool {
+pub(super) fn punch_hole(file: &File, offset: usize, size: usize) -> bool {
     let hole = libc::fpunchhole_t {
         fp_flags: 0,
         reserved: 0,

@@ -2,7 +2,7 @@
 //!
 //! A [`PartialVersion`] collects a transaction that is replicated in chunks. No reader sees it before the last chunk,
 //! so its size can be arbitrary until then: it grows as pages arrive and is set at the end. Its pages count against the
-//! memory limit and spill to the page file like any others.
+//! memory limit and spill like any others.
 //!
 //! A [`Replacement`] collects the pages that a client sends to replace a whole database on commit.
 

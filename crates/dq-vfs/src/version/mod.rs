@@ -17,6 +17,7 @@
 pub(crate) mod builder;
 mod radix;
 pub(crate) mod read_set;
+pub(crate) mod stored;
 
 use std::fmt;
 use std::ops::Range;
@@ -29,7 +30,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use crate::connection::internal_number;
 use crate::pages::mmap::{self, PREFETCH_PAGES};
 use crate::{PAGE_SIZE, PENDING_BYTE_PAGE, Page, PageNo};
-use radix::Tree;
+use radix::{Entry, Tree};
 
 /// An immutable state of a database. Clones share its pages.
 #[derive(Clone)]
@@ -221,19 +222,18 @@ impl Version {
 
     /// Returns the counter that SQLite increments on every schema change.
     pub(crate) fn schema_cookie(&self) -> u32 {
-        self.page(PageNo(1))
-            .map_or(0, |page| page.be32(SCHEMA_COOKIE))
+        self.page_one().map_or(0, |page| page.be32(SCHEMA_COOKIE))
     }
 
     /// Returns the text encoding in the header. It is 0 until the first table is created, and outlasts the last one.
     pub fn encoding(&self) -> u32 {
-        self.page(PageNo(1)).map_or(0, |page| page.be32(ENCODING))
+        self.page_one().map_or(0, |page| page.be32(ENCODING))
     }
 
     /// Returns whether a new table leaves the header's encoding as it is. SQLite writes that field only together with the
     /// schema format, which is 0 in a new database, and after a VACUUM without tables.
     pub(crate) fn is_encoding_fixed(&self) -> bool {
-        self.page(PageNo(1))
+        self.page_one()
             .is_some_and(|page| page.be32(SCHEMA_FORMAT) != 0)
     }
 
@@ -244,17 +244,40 @@ impl Version {
 
     /// Returns the page with this number, or `None` for 0 and beyond the end.
     ///
-    /// The lock-byte page, which SQLite never writes, is all zeros.
+    /// The lock-byte page, which SQLite never writes, is all zeros. A page in a [`PageFile`](crate::PageFile) is read,
+    /// and if it does not match its hash, the process prints a message and exits with status 1.
     pub fn page(&self, page_no: PageNo) -> Option<&Page> {
-        if page_no.0 < 1 || page_no.0 > self.page_count {
-            return None;
+        let Some(entry) = self.entry(page_no) else {
+            return self.unread_page(page_no);
+        };
+        if entry.0.is_stored() {
+            stored::check(page_no, entry);
         }
-        Some(self.tree.get(page_no.0 - 1).unwrap_or_else(|| zero_page()))
+        Some(&entry.0)
+    }
+
+    /// Like [`Version::page`], but neither reads nor checks the page.
+    pub(crate) fn unread_page(&self, page_no: PageNo) -> Option<&Page> {
+        let is_inside = (1..=self.page_count).contains(&page_no.0);
+        is_inside.then(|| self.entry(page_no).map_or_else(|| zero_page(), |it| &it.0))
+    }
+
+    fn entry(&self, page_no: PageNo) -> Option<&Entry> {
+        self.tree.with_hash(page_no.0.checked_sub(1)?)
+    }
+
+    /// Returns the page with the header, which almost every request looks at.
+    fn page_one(&self) -> Option<&Page> {
+        self.page_in_place(PageNo(1))
     }
 
     /// [Prefetches](Page::prefetch) the pages with these numbers. Ignores numbers that the version does not have.
     pub fn prefetch(&self, numbers: impl IntoIterator<Item = PageNo>) {
-        Page::prefetch(numbers.into_iter().filter_map(|page_no| self.page(page_no)));
+        Page::prefetch(
+            numbers
+                .into_iter()
+                .filter_map(|page_no| self.unread_page(page_no)),
+        );
     }
 
     /// Returns how many pages the versions after `older`, up to and including this one, have replaced or removed. This
@@ -271,7 +294,8 @@ impl Version {
     /// one shares them. Runs in time proportional to the result.
     pub fn pages_not_in(&self, newer: &Version) -> u64 {
         let mut count = 0;
-        self.tree.difference(&newer.tree, &mut |_| count += 1);
+        self.tree
+            .difference(&newer.tree, is_unchanged, &mut |_| count += 1);
         count
     }
 
@@ -283,7 +307,7 @@ impl Version {
     pub fn changes_to(&self, newer: &Version) -> Vec<PageNo> {
         let mut pages = Vec::new();
         let mut found = |position| pages.push(PageNo(position + 1));
-        self.tree.difference(&newer.tree, &mut found);
+        self.tree.difference(&newer.tree, is_unchanged, &mut found);
         if pages.first() == Some(&PageNo(1)) && self.has_schema_of(newer) {
             pages.remove(0);
         }
@@ -293,7 +317,7 @@ impl Version {
     /// Returns whether page 1 is the same, ignoring the fields that any transaction may update: the change counter, the
     /// size, the freelist and the SQLite version.
     fn has_schema_of(&self, other: &Version) -> bool {
-        let (Some(here), Some(there)) = (self.page(PageNo(1)), other.page(PageNo(1))) else {
+        let (Some(here), Some(there)) = (self.page_one(), other.page_one()) else {
             return false;
         };
         let (here, there) = (here.bytes(), there.bytes());
@@ -309,7 +333,7 @@ impl Version {
         (1..=self.page_count).filter_map(|page_no| self.page(PageNo(page_no)))
     }
 
-    /// Like [`Version::pages`], but for a single pass: pages read from the page file do not evict the working set.
+    /// Like [`Version::pages`], but for a single pass: pages read from a file do not evict the working set.
     pub fn scan(&self) -> impl Iterator<Item = &Page> {
         mmap::scan(self)
     }
@@ -331,26 +355,19 @@ impl Version {
 
     /// Returns what a page adds to the [fingerprint](Version::fingerprint), without reading the page.
     pub fn page_hash(&self, page_no: PageNo) -> u64 {
-        let found = page_no
-            .0
-            .checked_sub(1)
-            .and_then(|at| self.tree.with_hash(at));
-        found.map_or(0, |(_, hash)| *hash)
+        self.entry(page_no).map_or(0, |(_, hash)| *hash)
     }
 
     /// Returns whether the database is as `PRAGMA delete_database` leaves it: one page whose header states
     /// the size 0. SQLite itself never writes that, and the next write to the database changes it.
     pub fn is_empty_database(&self) -> bool {
-        self.page_count <= 1
-            && self
-                .page(PageNo(1))
-                .is_none_or(|page| size_field(page) == 0)
+        self.page_count <= 1 && self.page_one().is_none_or(|page| size_field(page) == 0)
     }
 
     /// Returns whether page 1 has the header of a replicated database. With another page size or journal mode,
     /// SQLite would use its files in ways that the VFS does not support.
     pub(crate) fn has_valid_header(&self) -> bool {
-        self.page(PageNo(1)).is_some_and(|page| {
+        self.page_one().is_some_and(|page| {
             has_valid_header_prefix(page) && size_field(page) <= self.page_count
         })
     }
@@ -358,8 +375,7 @@ impl Version {
     /// Returns whether the database has no content because it was deleted or never written to.
     pub fn holds_nothing(&self) -> bool {
         let as_opened = |page: &Page| *page.bytes() == empty_page_one();
-        self.is_empty_database()
-            || self.page_count == 1 && self.page(PageNo(1)).is_some_and(as_opened)
+        self.is_empty_database() || self.page_count == 1 && self.page_one().is_some_and(as_opened)
     }
 }
 
@@ -384,6 +400,11 @@ impl fmt::Display for ApplyError {
 }
 
 impl std::error::Error for ApplyError {}
+
+/// Returns whether a page has at most been [relocated](Version::relocate).
+fn is_unchanged((page, hash): &Entry, (other, other_hash): &Entry) -> bool {
+    page.is_same(other) || hash == other_hash && (page.is_stored() || other.is_stored())
+}
 
 /// Inserts a page and its hash into the page table. Returns whether it replaced another page.
 fn put(tree: &mut Tree, page_no: PageNo, page: &Page) -> bool {

@@ -29,6 +29,12 @@ const WIDTH: usize = 1 << BITS;
 /// Maximum number of leaves that a drop frees inline (4 MiB of pages).
 const INLINE_FREE_MAX: usize = 64;
 
+/// A page and its hash.
+pub(crate) type Entry = (Page, u64);
+
+/// Decides whether two entries at the same position count as one.
+type IsShared = fn(&Entry, &Entry) -> bool;
+
 #[derive(Clone, Default)]
 pub(crate) struct Tree {
     root: Option<Arc<Node>>,
@@ -45,7 +51,7 @@ struct Node {
 #[derive(Clone)]
 enum Children {
     Inner([Option<Arc<Node>>; WIDTH]),
-    Leaf([Option<(Page, u64)>; WIDTH]),
+    Leaf([Option<Entry>; WIDTH]),
 }
 
 impl Tree {
@@ -54,11 +60,11 @@ impl Tree {
         self.root.as_ref().map_or(0, |root| root.sum)
     }
 
-    pub(crate) fn get(&self, position: u32) -> Option<&Page> {
-        self.with_hash(position).map(|(page, _)| page)
+    pub(crate) fn is_same(&self, other: &Tree) -> bool {
+        self.root.as_ref().map(Arc::as_ptr) == other.root.as_ref().map(Arc::as_ptr)
     }
 
-    pub(crate) fn with_hash(&self, position: u32) -> Option<&(Page, u64)> {
+    pub(crate) fn with_hash(&self, position: u32) -> Option<&Entry> {
         if !fits(position, self.height) {
             return None;
         }
@@ -96,7 +102,7 @@ impl Tree {
 
     /// Calls `found`, in order, with the position of each page that `other` does not share. Shared subtrees are
     /// skipped, so the cost is proportional to the difference.
-    pub(crate) fn difference(&self, other: &Tree, found: &mut dyn FnMut(u32)) {
+    pub(crate) fn difference(&self, other: &Tree, is_shared: IsShared, found: &mut dyn FnMut(u32)) {
         let mut height = self.height;
         let (mut here, mut there) = (self.root.as_ref(), other.root.as_ref());
         let mut rest = Vec::new();
@@ -114,12 +120,36 @@ impl Tree {
             };
             there = nodes[0].as_ref();
         }
-        difference_below(here, there, height, 0, found);
+        difference_below(here, there, height, 0, is_shared, found);
         for (height, nodes) in rest.into_iter().rev() {
             for (i, node) in (0..).zip(nodes).skip(1) {
-                difference_below(node.as_ref(), None, height - 1, i << (BITS * height), found);
+                difference_below(
+                    node.as_ref(),
+                    None,
+                    height - 1,
+                    i << (BITS * height),
+                    is_shared,
+                    found,
+                );
             }
         }
+    }
+
+    /// Replaces each page that is shared with `from` by the one in `to`, which has the same shape and content.
+    pub(crate) fn relocate(&mut self, from: &Tree, to: &Tree) {
+        // This tree is lower only if it is unrelated.
+        let Some(growth) = self.height.checked_sub(from.height) else {
+            return;
+        };
+        let mut slot = &mut self.root;
+        for _ in 0..growth {
+            let children = slot.as_mut().map(|node| &mut Arc::make_mut(node).children);
+            let Some(Children::Inner(nodes)) = children else {
+                return;
+            };
+            slot = &mut nodes[0];
+        }
+        relocate_below(slot, from.root.as_ref(), to.root.as_ref());
     }
 
     /// Removes all pages from position `end` on.
@@ -178,6 +208,7 @@ fn difference_below(
     there: Option<&Arc<Node>>,
     level: u32,
     start: u32,
+    is_shared: IsShared,
     found: &mut dyn FnMut(u32),
 ) {
     let Some(here) = here else { return };
@@ -194,7 +225,7 @@ fn difference_below(
             for (i, node) in nodes.iter().enumerate() {
                 let other = others.and_then(|others| others[i].as_ref());
                 let start = start + ((i as u32) << (BITS * level));
-                difference_below(node.as_ref(), other, level - 1, start, found);
+                difference_below(node.as_ref(), other, level - 1, start, is_shared, found);
             }
         }
         Children::Leaf(pages) => {
@@ -202,16 +233,49 @@ fn difference_below(
                 Some(Children::Leaf(others)) => Some(others),
                 _ => None,
             };
-            for (i, (page, _)) in (0..)
+            for (i, entry) in (0..)
                 .zip(pages)
                 .filter_map(|(i, page)| Some((i, page.as_ref()?)))
             {
                 let other = others.and_then(|others| others[i as usize].as_ref());
-                if other.is_none_or(|(other, _)| !page.is_same(other)) {
+                if other.is_none_or(|other| !is_shared(entry, other)) {
                     found(start + i);
                 }
             }
         }
+    }
+}
+
+fn relocate_below(slot: &mut Option<Arc<Node>>, from: Option<&Arc<Node>>, to: Option<&Arc<Node>>) {
+    let (Some(node), Some(from), Some(to)) = (slot, from, to) else {
+        return;
+    };
+    if Arc::ptr_eq(from, to) {
+        return;
+    }
+    if Arc::ptr_eq(node, from) {
+        return *node = Arc::clone(to);
+    }
+    match (
+        &mut Arc::make_mut(node).children,
+        &from.children,
+        &to.children,
+    ) {
+        (Children::Inner(nodes), Children::Inner(from), Children::Inner(to)) => {
+            for ((slot, from), to) in nodes.iter_mut().zip(from).zip(to) {
+                relocate_below(slot, from.as_ref(), to.as_ref());
+            }
+        }
+        (Children::Leaf(entries), Children::Leaf(from), Children::Leaf(to)) => {
+            for ((entry, from), to) in entries.iter_mut().zip(from).zip(to) {
+                if let (Some(entry), Some(from), Some(to)) = (entry, from, to)
+                    && entry.0.is_same(&from.0)
+                {
+                    entry.0 = to.0.clone();
+                }
+            }
+        }
+        _ => unreachable!("the nodes are on one level"),
     }
 }
 

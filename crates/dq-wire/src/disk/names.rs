@@ -8,6 +8,9 @@ use std::fmt;
 /// The file that a node locks (`flock`) while it uses the directory.
 pub const LOCK_FILE: &str = "dqlite-lock";
 
+/// The file that holds the pages which a [checkpoint](super::checkpoint) names.
+pub const PAGE_FILE: &str = "dq-pages";
+
 /// Names of this length in bytes or more are ignored.
 const SIZE_END: usize = 128;
 
