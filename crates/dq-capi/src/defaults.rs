@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use dq_server::ReadMode;
+use dq_server::internals::page_memory;
 
 /// How long a writer waits for another client's open transaction, in ms. 0 behaves like C dqlite.
 const BUSY_TIMEOUT: &str = "DQ_BUSY_TIMEOUT_MS";
@@ -24,6 +25,9 @@ const METRICS_ADDRESS: &str = "DQ_METRICS_ADDRESS";
 
 /// Whether the log carries page deltas: `true` or `1`, `false` or `0`.
 const PAGE_DELTAS: &str = "DQ_PAGE_DELTAS";
+
+/// The size of the data above which snapshots are checkpoints, such as `4G`, or `never`.
+const CHECKPOINT_ABOVE: &str = "DQ_CHECKPOINT_ABOVE";
 
 /// The default busy timeout. The environment or the application can override it.
 const BUSY_TIMEOUT_MS: u64 = 5000;
@@ -72,6 +76,12 @@ pub(crate) fn page_deltas() -> bool {
         _ => None,
     };
     value(PAGE_DELTAS, parse, false)
+}
+
+/// C dqlite cannot load a checkpoint, so by default only data that exceeds the memory limit gets one.
+pub(crate) fn checkpoint_above() -> u64 {
+    let parse = |text: &str| page_memory::parse_threshold(text).ok();
+    value(CHECKPOINT_ABOVE, parse, page_memory::default_limit())
 }
 
 fn read_mode_of(text: &str) -> Option<ReadMode> {

@@ -349,6 +349,7 @@ impl NodeObject {
             .idle_transaction_timeout(defaults::idle_transaction_timeout())
             .read_mode(defaults::read_mode())
             .page_deltas(defaults::page_deltas())
+            .checkpoint_above(Some(defaults::checkpoint_above()))
             // C dqlite has no such limit, so applications have no way to raise it.
             .client_memory(isize::MAX as usize)
             .outlasts_lease(false)

@@ -19,6 +19,7 @@
 
 use std::fmt;
 use std::io::IoSlice;
+use std::path::Path;
 
 use bytes::Bytes;
 use dq_wire::disk::names;
@@ -85,6 +86,11 @@ pub trait Disk: Clone + fmt::Debug {
 
     /// Makes creations, renames and removals durable.
     fn sync_directory(&self) -> Result<(), DiskError>;
+
+    /// Returns the path of the directory, if it is on a real file system. Without one, there can be no page file.
+    fn directory(&self) -> Option<&Path> {
+        None
+    }
 
     /// Returns the content of a file that will never be modified again, except to truncate its unused tail. The content
     /// may be memory-mapped, in which case a later disk failure terminates the process.

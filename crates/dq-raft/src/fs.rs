@@ -298,6 +298,10 @@ impl Disk for FsDisk {
             .map_err(|e| error(Operation::Truncate, &file.name, &e))
     }
 
+    fn directory(&self) -> Option<&Path> {
+        Some(self.path())
+    }
+
     fn view(&self, name: &str, size_max: u64) -> Result<Bytes, DiskError> {
         let is_closed = matches!(FileName::parse(name), Some(FileName::ClosedSegment { .. }));
         if let Some(view) = self.view

@@ -12,13 +12,16 @@ use dq_raft::log::recover::Analysis;
 use dq_raft::log::succession::{self, ENDED_FILE};
 use dq_raft::{
     DataDir, Driver, LogWriter, Options, ReadMode, ReadOptions, RecoverError, RecoverOptions,
-    SnapshotError, SnapshotMeta,
+    SnapshotMeta,
 };
 use dq_vfs::Vfs;
 use dq_wire::Configuration;
+use dq_wire::disk::names::SnapshotName;
 
 use crate::config::Settings;
 use crate::handle::StartError;
+use crate::io::disk::checkpoint::list::{self, Opener};
+use crate::io::disk::checkpoint::{Checkpoint, Checkpoints, name_of};
 use crate::io::disk::lease_file;
 use crate::node::databases::apply::Databases;
 use crate::node::{Replica, Start};
@@ -63,6 +66,8 @@ pub struct Loaded<D: Disk> {
     pub cluster: Option<ClusterId>,
     databases: Databases,
     snapshot: Option<SnapshotMeta>,
+    is_checkpoint: bool,
+    checkpoint: Option<(SnapshotName, Checkpoint)>,
 }
 
 impl Boot<'_> {
@@ -94,8 +99,10 @@ impl Boot<'_> {
             ..self.recover.clone()
         };
         let inspect = |found: &Analysis| self.inspect(disk, recorded, found);
-        let (mut recovered, mut writer, databases) = match dir.recover_after(&options, inspect) {
-            Err(StartError::Snapshot(damage @ SnapshotError::Corrupt { .. })) => {
+        let (mut recovered, mut writer, (databases, checkpoint)) = match dir
+            .recover_after(&options, inspect)
+        {
+            Err(StartError::Snapshot(damage)) if damage.may_be_set_aside() => {
                 match dir.recover_after(&options.without_newest_snapshot(&damage), inspect) {
                     Err(
                         StartError::Recover(RecoverError::Corrupt { .. }) | StartError::Snapshot(_),
@@ -105,6 +112,10 @@ impl Boot<'_> {
             }
             opened => opened,
         }?;
+        if checkpoint.is_some() {
+            // The slots that only an older one names are about to be reused.
+            writer.remove_older_snapshots().map_err(StartError::disk)?;
+        }
         if let Some(term) = self.bootstrap.filter(|_| recovered.term == 0) {
             drop(writer);
             dir.bootstrap_in_term(id, self.address, term, &self.recover)?;
@@ -136,6 +147,8 @@ impl Boot<'_> {
                 .map_err(StartError::disk)?,
             cluster: ClusterId::read(disk).map_err(StartError::disk)?,
             databases,
+            is_checkpoint: checkpoint.is_some(),
+            checkpoint,
             snapshot: recovered.snapshot.clone(),
             driver: Driver::new(self.raft, recovered)
                 .map_err(|error| StartError::Corrupt(error.to_string()))?
@@ -150,7 +163,7 @@ impl Boot<'_> {
         disk: &D,
         recorded: Option<u64>,
         analysis: &Analysis,
-    ) -> Result<Databases, StartError> {
+    ) -> Result<(Databases, Option<(SnapshotName, Checkpoint)>), StartError> {
         let found = &analysis.recovered;
         if let Some(why) = identity::objection(recorded, self.raft.id, self.address, found) {
             // An objection begins with the name of the identity file.
@@ -159,15 +172,31 @@ impl Boot<'_> {
                 self.path.display()
             )));
         }
-        let databases = stale::initial_state(disk, analysis).map_err(StartError::Snapshot)?;
+        let newest = found.snapshot.as_ref().map(name_of);
+        let checkpoint = newest.filter(|name| list::is_checkpoint(disk, *name));
+        let checkpoint = checkpoint.map(|name| Ok((name, list::load(disk, name, Opener::Node)?)));
+        let checkpoint = checkpoint.transpose().map_err(StartError::Snapshot)?;
+        let databases = match &checkpoint {
+            Some((_, checkpoint)) => checkpoint.databases.clone(),
+            None => stale::initial_state(disk, analysis).map_err(StartError::Snapshot)?,
+        };
         match stale::find(analysis, databases.clone()) {
             Some(stale) => Err(stale.error().into()),
-            None => Ok(databases),
+            None => Ok((databases, checkpoint)),
         }
     }
 }
 
 impl<D: Disk> Loaded<D> {
+    /// Returns the keeper of the directory's page file, which writes checkpoints of more than `above` bytes.
+    ///
+    /// # Panics
+    /// If the loaded checkpoint has already been given to another.
+    pub fn checkpoints(&mut self, disk: &D, above: u64) -> Checkpoints<D> {
+        assert_eq!(self.is_checkpoint, self.checkpoint.is_some());
+        Checkpoints::new(disk.clone(), above, self.checkpoint.take())
+    }
+
     /// Returns the state machine, not yet started, and the log writer. `fresh` is the identity to assign if the cluster
     /// has none yet.
     pub fn machine(
@@ -183,6 +212,9 @@ impl<D: Disk> Loaded<D> {
             databases: self.databases,
             snapshot: self.snapshot,
         });
+        if self.is_checkpoint {
+            machine.loaded_checkpoint();
+        }
         machine.identify(self.cluster, fresh);
         (machine, self.writer)
     }

@@ -39,6 +39,8 @@ pub struct Settings {
     pub snapshot_threshold: Option<u64>,
     /// How many entries are retained in the log behind a snapshot.
     pub snapshot_trailing: u64,
+    /// The size of the data in bytes above which snapshots are checkpoints. `u64::MAX` means never.
+    pub checkpoint_above: u64,
     /// A leader also retains what a member that is down will need. Off if the number of entries was given explicitly.
     pub log_awaits_absent: bool,
     /// Retain fewer entries if they take more memory than the snapshot.
@@ -86,8 +88,14 @@ pub struct Settings {
     pub process: u64,
     /// The latest host report, for STATUS.
     pub host: Option<HostReport>,
-    /// Pages spill to the page file, so a write takes disk space there as well as in the log.
+    /// The pages exceed the memory limit, so a write takes disk space for them as well as in the log.
     pub spills_pages: bool,
+}
+
+/// Returns whether a snapshot of `bytes` is a checkpoint. A node that has one keeps to them down to half of the threshold,
+/// or data near that size would be copied back and forth.
+pub(crate) fn wants_checkpoint(above: u64, has_checkpoint: bool, bytes: u64) -> bool {
+    bytes > if has_checkpoint { above / 2 } else { above }
 }
 
 impl Settings {
@@ -128,6 +136,7 @@ impl Settings {
             statement_timeout_ms: 0,
             snapshot_threshold: None,
             snapshot_trailing: 8192,
+            checkpoint_above: u64::MAX,
             log_awaits_absent: true,
             snapshot_trailing_dynamic: false,
             client_memory_max: 256 << 20,

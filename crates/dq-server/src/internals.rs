@@ -3,7 +3,9 @@
 pub use crate::boot::{Boot, Loaded, stale_segment};
 pub use crate::config::Settings;
 pub use crate::handle::page_memory;
-pub use crate::io::disk::{directory, lease_file, snapshot, snapshot_transfer, storage};
+pub use crate::io::disk::{
+    checkpoint, directory, lease_file, snapshot, snapshot_transfer, storage,
+};
 pub use crate::io::net::{dial, listener};
 pub use crate::io::peer::reconnect;
 pub use crate::io::sys::{clock, threads};

@@ -107,7 +107,7 @@ fn read_at<D: Disk>(disk: &D, last: u64, vfs: &Arc<Vfs>) -> Result<Contents, Rea
         ..RecoverOptions::default()
     };
     match read_with(disk, last, vfs, &options) {
-        Err(ReadError::Snapshot(damage @ SnapshotError::Corrupt { .. })) => {
+        Err(ReadError::Snapshot(damage)) if damage.may_be_set_aside() => {
             read_with(disk, last, vfs, &options.without_newest_snapshot(&damage))
                 .inspect(|_| log::warn!("replayed the log instead of a corrupt snapshot: {damage}"))
                 .map_err(|_| ReadError::Snapshot(damage))

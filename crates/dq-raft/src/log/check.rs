@@ -6,7 +6,7 @@ use std::io::Read;
 use bytes::Bytes;
 use dq_wire::Server;
 use dq_wire::disk::metadata::Metadata;
-use dq_wire::disk::names::{FileName, SnapshotName};
+use dq_wire::disk::names::{FileName, PAGE_FILE, SnapshotName};
 
 use crate::disk::{Disk, DiskError};
 use crate::log::format;
@@ -22,7 +22,8 @@ use crate::log::torn;
 use crate::types::LogEntry;
 
 /// The files in which a node keeps state outside of its log.
-const STATE_FILES: [&str; 6] = [
+const STATE_FILES: [&str; 7] = [
+    PAGE_FILE,
     identity::CLUSTER_FILE,
     LOST_LOG_FILE,
     succession::ENDED_FILE,
@@ -206,8 +207,19 @@ impl Report {
         mut examine: impl FnMut(SnapshotName) -> Result<(), SnapshotError>,
     ) {
         for snapshot in self.snapshots.iter_mut().filter(|s| s.data.is_ok()) {
-            if let Err(error) = examine(snapshot.name) {
-                snapshot.data = Err(error.to_string());
+            let Err(error) = examine(snapshot.name) else {
+                continue;
+            };
+            snapshot.data = Err(error.to_string());
+            if let SnapshotError::Corrupt { file, detail } = &error
+                && !error.may_be_set_aside()
+                && matches!(self.start, StartReport::Starts { snapshot: used, .. } if used == Some(snapshot.name))
+            {
+                self.start = StartReport::Refuses {
+                    file: file.clone(),
+                    detail: detail.clone(),
+                    can_recover_automatically: false,
+                };
             }
         }
         self.account_for_snapshot_data(disk, options);

@@ -206,7 +206,8 @@ pub fn publish_snapshot(snapshots: &[SnapshotName], snapshot: SnapshotName) -> V
     ops
 }
 
-fn remove_snapshots(snapshots: &[SnapshotName]) -> Vec<FileOp> {
+/// Returns the plan that durably removes snapshots.
+pub(crate) fn remove_snapshots(snapshots: &[SnapshotName]) -> Vec<FileOp> {
     let mut ops = Vec::new();
     for snapshot in snapshots {
         let files = format::snapshot_files(*snapshot);

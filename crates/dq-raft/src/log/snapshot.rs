@@ -286,6 +286,14 @@ pub enum SnapshotError {
     Disk(DiskError),
 }
 
+impl SnapshotError {
+    /// Returns whether the snapshot's own file is corrupt, so that a start may set it aside if the log can replace it. A
+    /// page file that does not fit shows that the directory was copied wrongly, which is for the operator to put right.
+    pub fn may_be_set_aside(&self) -> bool {
+        matches!(self, SnapshotError::Corrupt { file, .. } if file != names::PAGE_FILE)
+    }
+}
+
 impl fmt::Display for SnapshotError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -8,7 +8,7 @@
 
 mod forced;
 
-use dq_wire::disk::names::FileName;
+use dq_wire::disk::names::{FileName, PAGE_FILE};
 
 use super::identity::CLUSTER_FILE;
 use super::lost::LOST_LOG_FILE;
@@ -70,7 +70,13 @@ pub fn finish_setting_aside<D: Disk>(disk: &D, now_nanos: u64) -> Result<bool, D
     if read(disk, RENEW_FILE)?.is_none() {
         return Ok(false);
     }
-    let markers = [CLUSTER_FILE, ENDED_FILE, LEFT_OUT_FILE, LOST_LOG_FILE];
+    let markers = [
+        CLUSTER_FILE,
+        ENDED_FILE,
+        LEFT_OUT_FILE,
+        LOST_LOG_FILE,
+        PAGE_FILE,
+    ];
     for Listed { name, .. } in disk.list()? {
         if FileName::parse(&name).is_some() || markers.contains(&name.as_str()) {
             disk.rename(&name, &format!("aside-{now_nanos}-{name}"))?;

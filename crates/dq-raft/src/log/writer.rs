@@ -208,6 +208,18 @@ impl<D: Disk> LogWriter<D> {
         Ok(Published::Newest)
     }
 
+    /// Removes all snapshots but the newest, for a caller that cannot fall back on them.
+    ///
+    /// # Errors
+    /// See [`LogWriter::write`].
+    pub fn remove_older_snapshots(&mut self) -> Result<(), DiskError> {
+        self.unless_failed(|writer| {
+            let snapshots = &mut writer.files.snapshots;
+            let older = Vec::from_iter(snapshots.drain(..snapshots.len().saturating_sub(1)));
+            execute(&writer.disk, &plan::remove_snapshots(&older))
+        })
+    }
+
     /// Makes the cluster's identity durable. Returns false if there is no space for it, even without the preallocated
     /// segments.
     ///

@@ -39,6 +39,7 @@ pub struct NodeBuilder {
     pub(super) outlasts_lease: bool,
     pub(super) log_memory: u64,
     pub(super) memory: Option<u64>,
+    pub(super) checkpoint_above: Option<u64>,
     pub(super) bootstrap: bool,
     pub(super) dialer: Option<Arc<dyn Dial>>,
     pub(super) tls: Option<TlsConfig>,
@@ -52,7 +53,7 @@ impl NodeBuilder {
     pub(super) fn new(dir: PathBuf) -> NodeBuilder {
         let settings = Settings {
             roles: Some(RoleTargets::default()),
-            busy_timeout_ms: 5000,
+            busy_timeout_ms: crate::node::leader::write_lock::DEFAULT_BUSY_TIMEOUT_MS,
             ..Settings::new(0, "")
         };
         NodeBuilder {
@@ -71,6 +72,7 @@ impl NodeBuilder {
             outlasts_lease: true,
             log_memory: super::load::LOG_BYTES_MAX,
             memory: None,
+            checkpoint_above: None,
             bootstrap: true,
             dialer: None,
             tls: None,
@@ -275,9 +277,20 @@ impl NodeBuilder {
     /// pages in and out as needed. All nodes in a process share the limit and the file, and the last node started sets
     /// the limit.
     ///
-    /// If a page cannot be read back from disk, the process prints a message and exits with status 1.
+    /// If a page cannot be read back from disk intact, the process prints a message and exits with status 1.
     pub fn memory(mut self, bytes: u64) -> NodeBuilder {
         self.memory = Some(bytes);
+        self
+    }
+
+    /// Sets the size of the databases, in bytes, above which the node keeps their pages in the file `dq-pages`. Its snapshots
+    /// are then *checkpoints*, which store only the changed pages, and a start does not read the data. The default is 1 GiB
+    /// or the [memory limit](NodeBuilder::memory), whichever is less.
+    ///
+    /// C dqlite and dq 0.7.0 cannot open such a directory. With `None`, the node writes no checkpoint, and replaces the one
+    /// that it starts from by an ordinary snapshot.
+    pub fn checkpoint_above(mut self, bytes: Option<u64>) -> NodeBuilder {
+        self.checkpoint_above = Some(bytes.unwrap_or(u64::MAX));
         self
     }
 

@@ -84,6 +84,22 @@ pub fn limit(configured: Option<u64>, directory: &Path) -> Result<(), String> {
     Ok(())
 }
 
+/// Returns the limit in bytes that applies unless one is configured.
+pub fn default_limit() -> u64 {
+    limit_on(Path::new("/"), None).map_or(u64::MAX, |bytes| bytes as u64)
+}
+
+/// Like [`parse`], but also accepts `never`, which exceeds every size.
+///
+/// # Errors
+/// A message for the user.
+pub fn parse_threshold(text: &str) -> Result<u64, String> {
+    match text {
+        "never" => Ok(u64::MAX),
+        size => parse(size).map_err(|why| format!("{why}, or never")),
+    }
+}
+
 /// Returns how many bytes of memory SQLite's temporary files may use in this process.
 pub(crate) fn for_temporary_files() -> u64 {
     temp_limit_on(Path::new("/"))

@@ -16,8 +16,10 @@ use super::{BOOTSTRAP_ID, Node, NodeBuilder, Running, StartError, load, page_mem
 use crate::boot::Boot;
 use crate::config::Settings;
 use crate::io::disk::background::Background;
+use crate::io::disk::checkpoint::Checkpoints;
 use crate::io::disk::log_writer::LogWriterThread;
 use crate::io::disk::snapshot_transfer::Receiver;
+use crate::io::disk::storage::Log;
 use crate::io::event_loop::watchdog::Watchdog;
 use crate::io::event_loop::{EventLoop, Parts, WAKER};
 use crate::io::mailbox::Mailbox;
@@ -39,6 +41,9 @@ use crate::{join, node};
 /// The number of file descriptors that clients may not use. Writes would stall if the log could not open its next
 /// segment.
 pub const FILES_RESERVED: u64 = 64;
+
+/// By default, snapshots of more data than this are checkpoints, even if the data fits in memory.
+const CHECKPOINT_ABOVE: u64 = 1 << 30;
 
 /// How many bytes temporary files must leave free on the data directory's file system.
 const TEMP_DISK_FREE_MIN: u64 = 512 << 20;
@@ -63,6 +68,7 @@ struct Prepared {
     vfs: Arc<Vfs>,
     dir: DataDir,
     writer: LogWriter<FsDisk>,
+    checkpoints: Arc<Checkpoints<FsDisk>>,
     /// The node's description for cluster discovery.
     candidate: join::Candidate,
     searches: bool,
@@ -219,8 +225,13 @@ impl NodeBuilder {
             dir: self.dir.clone(),
         };
         let searches = self.identity && self.search.is_needed(&candidate);
+        let memory = || self.memory.unwrap_or_else(page_memory::default_limit);
+        let checkpoint_above =
+            (self.checkpoint_above).unwrap_or_else(|| memory().min(CHECKPOINT_ABOVE));
+        let checkpoints = Arc::new(loaded.checkpoints(dir.disk(), checkpoint_above));
         let settings = Settings {
             searches,
+            checkpoint_above,
             process: candidate.process,
             ..self.settings.clone()
         };
@@ -230,6 +241,7 @@ impl NodeBuilder {
             vfs,
             dir,
             writer,
+            checkpoints,
             candidate,
             searches,
         })
@@ -247,6 +259,7 @@ impl NodeBuilder {
             vfs,
             dir,
             writer,
+            checkpoints,
             candidate,
             searches,
         } = prepared;
@@ -262,7 +275,8 @@ impl NodeBuilder {
         });
         let pool_client = self.with_transport(self.client.clone().entrance(pipes.clone()));
         let space = writer.snapshot_space();
-        let log_writer = LogWriterThread::start(writer, mailbox.clone()).map_err(StartError::Io)?;
+        let log = Log::new(writer).beside(&checkpoints);
+        let log_writer = LogWriterThread::start(log, mailbox.clone()).map_err(StartError::Io)?;
         let compression = if self.compress {
             Compression::Lz4
         } else {
@@ -279,11 +293,24 @@ impl NodeBuilder {
             &self.settings,
             self.read_mode,
         ));
-        let receiver = Receiver::new(disk.clone(), compression, vfs, mailbox.clone());
+        let receiver = Receiver::new(
+            disk.clone(),
+            checkpoints.clone(),
+            compression,
+            vfs,
+            mailbox.clone(),
+        );
         let host = Arc::new(Host::new(self.dir.clone(), self.tls.clone()));
         let log = log_writer.queue();
-        let background =
-            Background::start(disk, compression, log, space, host.clone(), mailbox.clone());
+        let background = Background::start(
+            disk,
+            checkpoints,
+            compression,
+            log,
+            space,
+            host.clone(),
+            mailbox.clone(),
+        );
         let (election_ms, heartbeat_ms) = self.timeouts();
         let connector = Connector::new(id, &address, self.peer_dialer(), self.tls.clone());
         let read_index = ReadIndexClient::new(connector.clone(), election_ms, mailbox.clone());

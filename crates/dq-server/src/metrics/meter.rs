@@ -1,6 +1,7 @@
 //! Gives other threads access to a node's metrics and databases. It adds disk, certificate and backup metrics to those
 //! of the event loop.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +10,7 @@ use crossbeam_channel::Sender;
 use dq_raft::log::identity::ClusterId;
 use dq_raft::log::reserve::RESERVE_FILE;
 use dq_wire::BackupSettings;
-use dq_wire::disk::names::FileName;
+use dq_wire::disk::names::{FileName, PAGE_FILE};
 use dq_wire::rights::{Right, Rights};
 
 use super::{BackupMetrics, DiskMetrics, Metrics};
@@ -153,15 +154,21 @@ impl Meter {
                 continue;
             };
             let name = entry.file_name();
+            let is_page_file = entry.file_name() == PAGE_FILE;
             let part = match name.to_str().and_then(FileName::parse) {
                 _ if name == RESERVE_FILE => &mut disk.log,
                 Some(FileName::OpenSegment { .. } | FileName::ClosedSegment { .. }) => {
                     &mut disk.log
                 }
                 Some(FileName::Snapshot(_) | FileName::SnapshotMeta(_)) => &mut disk.snapshots,
+                _ if is_page_file => &mut disk.snapshots,
                 _ => &mut disk.other,
             };
-            *part += metadata.len();
+            // Only the page file has holes.
+            *part += match is_page_file {
+                true => metadata.blocks() * 512,
+                false => metadata.len(),
+            };
         }
         (_, disk.free) = self.host.disk()?;
         Some(disk)

@@ -6,6 +6,7 @@ use dq_raft::{LogEntry, LogRange, Persist, SnapshotMeta};
 use dq_vfs::Version;
 use dq_wire::request::FollowerState;
 
+use super::databases::relocation::Relocation;
 use super::request::access::Access;
 use super::request::read_confirmation::{NoReadIndex, ReadId};
 use super::sessions::connection::{ConnId, Origin};
@@ -50,6 +51,8 @@ pub enum Input<'a> {
     LogRead(LogRange, Option<Vec<LogEntry>>),
     /// A snapshot is on disk, or could not be written.
     SnapshotWritten(Box<SnapshotMeta>, bool),
+    /// A checkpoint has stored these versions.
+    PagesStored(Vec<Relocation>),
     /// This lease bound is durable, or `None` if [`Output::StoreLease`] failed.
     LeaseStored(Option<u64>),
     /// This many more bytes of an incoming snapshot have been stored.

@@ -173,6 +173,7 @@ impl Replica {
             }
             Input::SnapshotWritten(meta, written) => self.snapshot_written(*meta, written),
             Input::LeaseStored(bound_ms) => self.raft.lease_stored(now, bound_ms),
+            Input::PagesStored(relocations) => self.relocate(relocations),
             Input::SnapshotStored(id, size) => {
                 self.with(id, |node, conn| node.snapshot_stored(conn, size));
             }

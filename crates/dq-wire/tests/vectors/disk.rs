@@ -1,6 +1,7 @@
 //! The examples of files and log entries.
 
 use dq_wire::command::encode_deltas;
+use dq_wire::disk::checkpoint;
 use dq_wire::disk::fsm_snapshot::{
     DatabaseHead, DatabaseImage, decode_snapshot, encode_database_head, encode_snapshot_head,
 };
@@ -103,6 +104,31 @@ fn snapshots_and_commands(examples: &mut Examples) {
         encode_database_head(&mut out, &head);
     }
     assert_eq!(out, snapshot);
+
+    let entry = |slot, hash| Some(checkpoint::StoredPage { slot, hash });
+    let pages = [
+        entry(2, 0x1111_1111_1111_1111),
+        entry(0, 0x2222_2222_2222_2222),
+        None,
+    ];
+    let mut out = [checkpoint::FORMAT, 1u64.to_le_bytes()].concat();
+    out.extend(checkpoint::encode_entry(pages[0]));
+    let head = DatabaseHead {
+        name: b"one",
+        main_size: 2 * 4096,
+        wal_size: 0,
+    };
+    encode_database_head(&mut out, &head);
+    out.extend(
+        pages[1..]
+            .iter()
+            .flat_map(|it| checkpoint::encode_entry(*it)),
+    );
+    assert_eq!(out, examples.take("checkpoint"));
+    assert_eq!(
+        pages.map(|it| checkpoint::decode_entry(checkpoint::encode_entry(it))),
+        pages
+    );
 
     let head = examples.take("command-frames-head");
     assert_eq!(encode_frames_header(b"test.db", 0, [1, 5]), head);

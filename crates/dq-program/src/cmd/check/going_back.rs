@@ -8,6 +8,9 @@ use dq_wire::sqlite_header::PAGE_COUNT;
 
 const RESTART: &str = "start dq here, let it catch up, and stop it cleanly";
 
+const CHECKPOINT: &str = "the snapshot is a checkpoint, which dq 0.7.0 cannot read either; run dq here with \
+                          --checkpoint-above never (DQ_CHECKPOINT_ABOVE=never for the C library) until it has deleted dq-pages";
+
 /// A spare is not told which of its entries are committed, and a stopping node writes no large snapshot.
 const SNAPSHOT: &str = "start dq here, make it a standby if it is a spare, let it catch up, and stop it cleanly; with more \
                         than 1 GiB of data, run it with --snapshot-threshold 1 until it takes one, after at most 64 MiB \
@@ -19,12 +22,16 @@ pub(super) fn obstacle(
     report: &Report,
     log: Option<&Recovered>,
     sizes: PageCounts,
+    is_checkpoint: bool,
 ) -> Option<String> {
     let (StartReport::Starts { notes, .. }, Some(log), true) =
         (&report.start, log, report.is_sound())
     else {
         return Some("the directory is not intact".to_owned());
     };
+    if is_checkpoint {
+        return Some(CHECKPOINT.to_owned());
+    }
     if report.delta_entries() > 0 {
         return Some("the log has page deltas; turn them off first".to_owned());
     }

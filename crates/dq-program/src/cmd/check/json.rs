@@ -14,6 +14,7 @@ struct Directory<'r> {
     last_index: Option<u64>,
     last_term: Option<u64>,
     delta_entries: u64,
+    checkpoint: bool,
     metadata: Vec<Metadata<'r>>,
     snapshots: Vec<Snapshot<'r>>,
     segments: Vec<Segment<'r>>,
@@ -83,6 +84,7 @@ enum Start<'r> {
 pub(super) fn report(
     report: &Report,
     holder: Option<u32>,
+    is_checkpoint: bool,
     c_dqlite_obstacle: Option<&str>,
 ) -> String {
     crate::json::to_string(&Directory {
@@ -93,6 +95,7 @@ pub(super) fn report(
         last_index: report.last.map(|(index, _)| index),
         last_term: report.last.map(|(_, term)| term),
         delta_entries: report.delta_entries(),
+        checkpoint: is_checkpoint,
         metadata: report.metadata.iter().map(metadata).collect(),
         snapshots: report.snapshots.iter().map(snapshot).collect(),
         segments: report.segments.iter().map(segment).collect(),

@@ -57,10 +57,14 @@ impl Check {
             Err(error) => return self.unreadable(&error),
         };
         // The newest snapshot is examined last.
-        let mut sizes = snapshot::PageCounts::new();
+        let (mut sizes, mut is_checkpoint) = (snapshot::PageCounts::new(), false);
         report.examine_snapshots(&disk, &options, |name| {
-            sizes = snapshot::page_counts(&disk, name)?;
-            Ok(())
+            is_checkpoint = snapshot::is_checkpoint(&disk, name);
+            match snapshot::page_counts(&disk, name) {
+                // A running node has replaced the checkpoint meanwhile, and reuses its slots.
+                Err(_) if is_checkpoint && !snapshot::is_checkpoint(&disk, name) => Ok(()),
+                counted => counted.map(|counts| sizes = counts),
+            }
         });
         let holder = holder(&self.dir);
         if let Err(error) = page_memory::limit(None, &self.spill_directory()) {
@@ -80,7 +84,7 @@ impl Check {
         let obstacle = if is_unused {
             Some(RecoverError::NeverStarted.to_string())
         } else {
-            going_back::obstacle(&report, log, sizes)
+            going_back::obstacle(&report, log, sizes, is_checkpoint)
         };
         let summary = if report.is_sound() && !is_unused {
             "Intact.\n"
@@ -95,7 +99,9 @@ impl Check {
             Some(why) => format!("C dqlite: cannot take over: {why}"),
         };
         let text = match (self.json, holder) {
-            (true, holder) => json::report(&report, holder, obstacle.as_deref()) + "\n",
+            (true, holder) => {
+                json::report(&report, holder, is_checkpoint, obstacle.as_deref()) + "\n"
+            }
             (false, None) => format!("{summary}{report}{verdict}\n"),
             (false, Some(process)) => format!(
                 "{LOCK_FILE}: locked by process {process}: a node uses the directory, so this \

@@ -147,6 +147,11 @@ pub(crate) struct Run {
     /// half of the machine's memory or of the cgroup's limit.
     #[arg(long, help_heading = "Memory", value_name = "SIZE", value_parser = dq_server::internals::page_memory::parse)]
     memory: Option<u64>,
+    /// Size of the databases above which their pages are kept in the file dq-pages, so that a snapshot stores only what has
+    /// changed, and a start does not read the data. C dqlite and dq 0.7.0 cannot open the directory until the node has run
+    /// with `never`. Default: 1G or --memory, whichever is less.
+    #[arg(long, help_heading = "Memory", value_name = "SIZE", value_parser = dq_server::internals::page_memory::parse_threshold)]
+    checkpoint_above: Option<u64>,
     /// Memory for all clients' requests together. Unread responses may use the same amount again.
     #[arg(long, help_heading = "Memory", default_value = "256M", value_name = "SIZE",
           value_parser = Unit::MiB.within(1..=u32::MAX.into()))]
@@ -161,7 +166,8 @@ pub(crate) struct Run {
     log_memory_kib: u64,
 
     /// Minimum number of log entries between two snapshots, unless the disk is nearly full. By default, a snapshot is
-    /// taken once the log has grown by the size of the databases, and by at least 1024 entries or 64 MiB.
+    /// taken once the log has grown by the size of the databases, and by at least 1024 entries or 64 MiB. Above
+    /// --checkpoint-above, a 64th of that size is enough, or 64 MiB if that is more.
     #[arg(long, help_heading = "Raft log", value_name = "NUMBER")]
     snapshot_threshold: Option<u64>,
     /// Number of log entries to keep after a snapshot has replaced them, so that lagging members can catch up. It must
@@ -264,6 +270,9 @@ fn settings(run: &Run, tls: Option<&TlsConfig>) -> Result<NodeBuilder> {
     }
     if let Some(memory) = run.memory {
         builder = builder.memory(memory);
+    }
+    if let Some(bytes) = run.checkpoint_above {
+        builder = builder.checkpoint_above(Some(bytes));
     }
     if let Some(slow) = run.slow_statement_ms {
         builder = builder.slow_statements(Duration::from_millis(slow));

@@ -12,9 +12,10 @@ use crossbeam_channel::{Sender, unbounded};
 use dq_raft::log::writer::SnapshotSpace;
 use dq_raft::{Compression, FsDisk, LogRange, LogReader, SnapshotMeta};
 
+use super::checkpoint::Checkpoints;
 use super::log_writer::{LogQueue, LogWriterThread};
 use super::snapshot_transfer::OutgoingSnapshot;
-use super::storage;
+use super::storage::{self, write_snapshot_or_checkpoint};
 use crate::io::mailbox::{Mail, Mailbox};
 use crate::io::peer::stream::Peers;
 use crate::io::sys::host::Host;
@@ -30,6 +31,7 @@ const READER_IDLE: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub(crate) struct Background {
     disk: FsDisk,
+    checkpoints: Arc<Checkpoints<FsDisk>>,
     compression: Compression,
     space: Arc<SnapshotSpace>,
     mailbox: Mailbox,
@@ -49,6 +51,7 @@ impl Background {
     /// publishes them in order with its other work.
     pub(crate) fn start(
         disk: FsDisk,
+        checkpoints: Arc<Checkpoints<FsDisk>>,
         compression: Compression,
         log: LogQueue,
         space: Arc<SnapshotSpace>,
@@ -57,18 +60,25 @@ impl Background {
     ) -> io::Result<Background> {
         dq_vfs::free_in_background();
         let (work, queue) = unbounded::<(Box<SnapshotMeta>, Databases)>();
-        let (target, lent, failures) = (disk.clone(), space.clone(), mailbox.clone());
+        let (target, lent, reports) = (disk.clone(), space.clone(), mailbox.clone());
+        let keeper = checkpoints.clone();
         let thread = threads::spawn("dq-snapshot", &mailbox, move || {
             for (meta, databases) in queue {
                 // The versions are dropped before reporting, so their memory is already free when the report arrives.
-                match storage::write_snapshot(&target, meta, databases, compression, &lent) {
+                let (to, report) = ((&target, &*keeper), |input| reports.report(input));
+                match write_snapshot_or_checkpoint(to, meta, databases, compression, &lent, report)
+                {
                     Ok(publish) => log.push(publish),
-                    Err(failed) => failures.report(failed),
+                    Err(failed) => reports.report(failed),
+                }
+                if let Some(error) = keeper.failed_sync() {
+                    reports.send(Mail::DiskFailed(error.clone()));
                 }
             }
         })?;
         Ok(Background {
             disk,
+            checkpoints,
             compression,
             space,
             mailbox,
@@ -138,8 +148,9 @@ impl Background {
         } = snapshot;
         let index = meta.index;
         log::info!("writing snapshot {index} before stopping");
+        let to = (&self.disk, &*self.checkpoints);
         let written =
-            storage::write_snapshot(&self.disk, meta, databases, self.compression, &self.space);
+            write_snapshot_or_checkpoint(to, meta, databases, self.compression, &self.space, drop);
         if let Ok(publish) = written {
             log.queue().push(publish);
             // A node that is restarted often may never take a regular snapshot.
@@ -167,10 +178,12 @@ impl Background {
         self.host.is_emptied()
     }
 
-    /// Collects a host report on another thread. The caller waits for it before requesting another.
+    /// Tidies the page file and collects a host report, on another thread. The caller waits for it before requesting another.
     pub(crate) fn refresh_host_report(&self) {
         let (host, mailbox) = (Arc::clone(&self.host), self.mailbox.clone());
+        let checkpoints = Arc::clone(&self.checkpoints);
         let report = move || {
+            checkpoints.tidy();
             if host.is_emptied() {
                 mailbox.report(Input::DirectoryEmptied);
             }
@@ -192,6 +205,7 @@ impl Background {
     ) {
         let (connector, mailbox) = (peers.connector(), self.mailbox.clone());
         let (disk, address) = (self.disk.clone(), address.to_owned());
+        let checkpoints = Arc::clone(&self.checkpoints);
         self.cancel_snapshot(to);
         let cancelled = Arc::new(AtomicBool::new(false));
         self.sending.insert(to, cancelled.clone());
@@ -204,7 +218,7 @@ impl Background {
                 reported: Instant::now(),
                 unreadable: false,
             };
-            let sent = sending.send(&disk, &connector, &address, term, meta);
+            let sent = sending.send((&disk, &checkpoints), &connector, &address, term, meta);
             if cancelled.load(Ordering::Relaxed) {
                 return;
             }
@@ -230,6 +244,14 @@ impl Background {
         if let Some(cancelled) = self.sending.remove(&to) {
             cancelled.store(true, Ordering::Relaxed);
         }
+    }
+
+    /// Ends all changes to the page file, once the log writer has stopped. A failed disk is left untouched.
+    pub(crate) fn close(&self, is_healthy: bool) {
+        if is_healthy {
+            self.checkpoints.tidy();
+        }
+        self.checkpoints.close();
     }
 
     /// Cancels snapshot transfers, and the snapshot that is being written unless told to finish it. Waits for the

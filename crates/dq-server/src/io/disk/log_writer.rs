@@ -46,10 +46,9 @@ impl LogWriterThread {
     /// Preallocates log space and starts the thread. A full disk is reported first, because a node must not accept
     /// writes that it cannot store.
     pub(crate) fn start(
-        writer: LogWriter<FsDisk>,
+        mut log: Log<FsDisk>,
         mailbox: Mailbox,
     ) -> std::io::Result<LogWriterThread> {
-        let mut log = Log::new(writer);
         let prepared = log.prepare(|input| mailbox.report(input));
         prepared.map_err(std::io::Error::other)?;
         let (work, queue) = unbounded();

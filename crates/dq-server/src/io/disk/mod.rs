@@ -1,6 +1,7 @@
-//! Disk I/O: the log writer, snapshots and their transfer between nodes, and the lease file.
+//! Disk I/O: the log writer, snapshots, checkpoints and their transfer between nodes, and the lease file.
 
 pub(crate) mod background;
+pub mod checkpoint;
 pub mod directory;
 pub mod lease_file;
 pub(crate) mod log_writer;

@@ -1,7 +1,10 @@
-//! Serialises databases into snapshot files and loads them back.
+//! Serialises databases into snapshot files and loads them back. The functions that read a file also accept a
+//! [checkpoint](super::checkpoint).
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, HashSet};
 use std::io::{self, Read};
+use std::iter;
 
 use bytes::Bytes;
 use dq_raft::disk::Disk;
@@ -15,7 +18,10 @@ use dq_wire::disk::fsm_snapshot::{
 };
 use dq_wire::disk::names::SnapshotName;
 
-use crate::node::databases::apply::Databases;
+pub use super::checkpoint::list::is_checkpoint;
+use super::checkpoint::list::{self, Opener};
+use super::checkpoint::name_of;
+use crate::node::databases::apply::{Databases, data_bytes};
 
 /// Writes databases as a snapshot under temporary names, buffering only a few pages at a time. Returns `None` if the
 /// log has reclaimed the space, or the node has abandoned the snapshot.
@@ -29,31 +35,42 @@ pub fn write_snapshot<D: Disk>(
     compression: Compression,
     space: &SnapshotSpace,
 ) -> Result<Option<SnapshotMeta>, SnapshotError> {
-    let head_of = |name: &Bytes, version: &Version| {
-        let main_size = u64::from(version.page_count()) * PAGE_SIZE as u64;
-        // The WAL section stays empty, because some releases of C dqlite require that.
-        (database_head(name, main_size, 0), main_size)
-    };
-    let mut head = Vec::new();
-    encode_snapshot_head(&mut head, databases.len() as u64);
-    let mut size = head.len() as u64;
-    for (name, version) in databases {
-        let (head, main_size) = head_of(name, version);
-        size += head.len() as u64 + main_size;
-    }
-    let mut writer = SnapshotWriter::create(disk.clone(), meta, size, compression)?;
-    writer.write(&head)?;
-    for (name, version) in databases {
-        writer.write(&head_of(name, version).0)?;
-        for page in version.scan() {
-            if space.is_reclaimed() || space.is_abandoned() {
-                writer.abort();
-                return Ok(None);
-            }
-            writer.write(page.as_ref())?;
+    let mut writer =
+        SnapshotWriter::create(disk.clone(), meta, image_size(databases), compression)?;
+    for part in image(databases) {
+        if space.is_reclaimed() || space.is_abandoned() {
+            writer.abort();
+            return Ok(None);
         }
+        writer.write(&part)?;
     }
     writer.finish().map(Some)
+}
+
+/// Returns the data of a snapshot that contains its pages, in parts.
+pub fn image(databases: &[(Bytes, Version)]) -> impl Iterator<Item = Cow<'_, [u8]>> {
+    let parts = databases.iter().flat_map(|(name, version)| {
+        let pages = version.scan().map(|page| Cow::Borrowed(page.as_ref()));
+        iter::once(head_of(name, version).into()).chain(pages)
+    });
+    iter::once(snapshot_head(databases).into()).chain(parts)
+}
+
+/// Returns the size of that data in bytes.
+pub fn image_size(databases: &[(Bytes, Version)]) -> u64 {
+    let heads = databases.iter().map(|(name, it)| head_of(name, it).len());
+    (snapshot_head(databases).len() + heads.sum::<usize>()) as u64 + data_bytes(databases)
+}
+
+fn snapshot_head(databases: &[(Bytes, Version)]) -> Vec<u8> {
+    let mut head = Vec::new();
+    encode_snapshot_head(&mut head, databases.len() as u64);
+    head
+}
+
+pub(super) fn head_of(name: &[u8], version: &Version) -> Vec<u8> {
+    // The WAL section stays empty, because some releases of C dqlite require that.
+    database_head(name, u64::from(version.page_count()) * PAGE_SIZE as u64, 0)
 }
 
 fn database_head(name: &[u8], main_size: u64, wal_size: u64) -> Vec<u8> {
@@ -73,10 +90,20 @@ fn database_head(name: &[u8], main_size: u64, wal_size: u64) -> Vec<u8> {
 /// # Errors
 /// The stream failed, or the data is corrupt (`InvalidData`).
 pub fn read_snapshot(stream: &mut impl Read) -> io::Result<Databases> {
+    read_snapshot_with(stream, read_pages)
+}
+
+/// Like [`read_snapshot`], but has `read_pages` read each database file.
+pub(super) fn read_snapshot_with<R: Read>(
+    stream: &mut R,
+    mut read_pages: impl FnMut(&mut R, u64) -> io::Result<Version>,
+) -> io::Result<Databases> {
     let mut databases = Databases::new();
     let mut names = HashSet::new();
     for _ in 0..read_count(stream)? {
-        let (name, version) = read_database(stream)?;
+        let (name, main_size, wal_size) = read_head(stream)?;
+        let version = read_pages(stream, main_size / PAGE_SIZE as u64)?;
+        let version = overlay(version, &read_wal(stream, wal_size)?)?;
         if !names.insert(name.clone()) {
             return Err(invalid("a database name occurs twice"));
         }
@@ -93,6 +120,9 @@ pub fn read_snapshot(stream: &mut impl Read) -> io::Result<Databases> {
 /// # Errors
 /// The disk failed, or the file is invalid; the error names it.
 pub fn load_snapshot<D: Disk>(disk: &D, meta: &SnapshotMeta) -> Result<Databases, SnapshotError> {
+    if is_checkpoint(disk, name_of(meta)) {
+        return Ok(list::load(disk, name_of(meta), Opener::Tool)?.databases);
+    }
     let mut reader = SnapshotReader::open(disk, meta)?;
     read_snapshot(&mut reader).map_err(|error| reader.damage(&error))
 }
@@ -109,6 +139,9 @@ pub fn open_to_send<D: Disk>(
     meta: &SnapshotMeta,
 ) -> Result<SnapshotReader<D>, SnapshotError> {
     let reader = SnapshotReader::open(disk, meta)?;
+    if is_checkpoint(disk, name_of(meta)) {
+        return Err(reader.damage(&invalid("a checkpoint cannot be sent as it is")));
+    }
     if !reader.is_compressed() {
         let mut validator = SnapshotReader::open(disk, meta)?;
         examine(&mut validator).map_err(|error| validator.damage(&error))?;
@@ -146,7 +179,7 @@ pub fn hand_on_snapshot(
 /// Validates a snapshot without loading it into memory.
 ///
 /// # Errors
-/// The same as when a node starts from the snapshot.
+/// The same as when a node starts from the snapshot, or uses any page of a checkpoint.
 pub fn examine_snapshot<D: Disk>(disk: &D, name: SnapshotName) -> Result<(), SnapshotError> {
     page_counts(disk, name).map(drop)
 }
@@ -159,6 +192,9 @@ pub type PageCounts = BTreeMap<Bytes, u64>;
 /// # Errors
 /// See [`examine_snapshot`].
 pub fn page_counts<D: Disk>(disk: &D, name: SnapshotName) -> Result<PageCounts, SnapshotError> {
+    if is_checkpoint(disk, name) {
+        return list::verify(disk, name);
+    }
     let mut reader = SnapshotReader::open_named(disk, name)?;
     examine(&mut reader).map_err(|error| reader.damage(&error))
 }
@@ -195,7 +231,7 @@ fn read_wal(stream: &mut impl Read, size: u64) -> io::Result<Vec<u8>> {
 }
 
 /// Reads the name of a database and the sizes of its two parts.
-fn read_head(stream: &mut impl Read) -> io::Result<(Bytes, u64, u64)> {
+pub(super) fn read_head(stream: &mut impl Read) -> io::Result<(Bytes, u64, u64)> {
     // The name has no length prefix, so read until the header is complete.
     let mut head = Vec::new();
     loop {
@@ -212,12 +248,6 @@ fn read_head(stream: &mut impl Read) -> io::Result<(Bytes, u64, u64)> {
             Err(error) => return Err(invalid(error)),
         }
     }
-}
-
-fn read_database(stream: &mut impl Read) -> io::Result<(Bytes, Version)> {
-    let (name, main_size, wal_size) = read_head(stream)?;
-    let version = read_pages(stream, main_size / PAGE_SIZE as u64)?;
-    Ok((name, overlay(version, &read_wal(stream, wal_size)?)?))
 }
 
 /// Reads a database file of `count` pages.
@@ -259,7 +289,7 @@ pub fn overlay(version: Version, wal: &[u8]) -> io::Result<Version> {
     Ok(version.successor(1, &pages, count))
 }
 
-fn invalid(error: impl std::fmt::Display) -> io::Error {
+pub(super) fn invalid(error: impl std::fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error.to_string())
 }
 

@@ -1,9 +1,11 @@
 //! Snapshot transfer between nodes: sending a snapshot to a lagging peer, and receiving one from the leader.
 //!
 //! Each transfer has its own thread and stream. The receiver stores the data and loads the databases in a single pass.
+//! A checkpoint travels as an ordinary snapshot, and each side decides for itself how it stores one.
 
+use std::borrow::Cow;
 use std::collections::HashMap;
-use std::io::{self, Read, Write};
+use std::io::{self, Cursor, Read, Write};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -14,6 +16,7 @@ use dq_raft::disk::Disk;
 use dq_raft::{Compression, FsDisk, Message, SnapshotMeta, SnapshotWriter, discard_snapshot};
 use dq_vfs::Vfs;
 
+use super::checkpoint::Checkpoints;
 use super::snapshot;
 use crate::io::mailbox::{Mail, Mailbox};
 use crate::io::net::dial::Connector;
@@ -35,6 +38,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub struct Receiver {
     disk: FsDisk,
+    checkpoints: Arc<Checkpoints<FsDisk>>,
     compression: Compression,
     vfs: Arc<Vfs>,
     mailbox: Mailbox,
@@ -45,12 +49,14 @@ impl Receiver {
     /// Returns a receiver that writes snapshots to `disk` under temporary names.
     pub fn new(
         disk: FsDisk,
+        checkpoints: Arc<Checkpoints<FsDisk>>,
         compression: Compression,
         vfs: Arc<Vfs>,
         mailbox: Mailbox,
     ) -> Receiver {
         Receiver {
             disk,
+            checkpoints,
             compression,
             vfs,
             mailbox,
@@ -63,12 +69,26 @@ impl Receiver {
         let (sender, chunks) = unbounded();
         let (disk, compression) = (self.disk.clone(), self.compression);
         let (vfs, mailbox) = (self.vfs.clone(), self.mailbox.clone());
+        let checkpoints = Arc::clone(&self.checkpoints);
         let store = move || {
             let stored = |size| mailbox.report(Input::SnapshotStored(conn, size));
-            let writer = SnapshotWriter::create(disk, meta, size, compression);
-            let received = writer
-                .map_err(IncomingSnapshotError::Store)
-                .and_then(|writer| receive(writer, size, &vfs, chunks.iter(), stored));
+            let received = match checkpoints.begin(size).transpose() {
+                Some(begun) => {
+                    let mut stream = Stream::new(chunks.iter(), size, |chunk| {
+                        stored(chunk.len());
+                        Ok(())
+                    });
+                    (begun.and_then(|begun| begun.receive(meta, &mut stream)))
+                        .inspect(|(_, databases)| databases::log_damages(databases, &vfs))
+                        .map_err(IncomingSnapshotError::Load)
+                }
+                None => SnapshotWriter::create(disk, meta, size, compression)
+                    .map_err(IncomingSnapshotError::Store)
+                    .and_then(|writer| receive(writer, size, &vfs, chunks.iter(), stored)),
+            };
+            if let Some(error) = checkpoints.failed_sync() {
+                mailbox.send(Mail::DiskFailed(error.clone()));
+            }
             mailbox.send(Mail::SnapshotReceived(conn, Box::new(received)));
         };
         match threads::spawn(&format!("dq-receive-{conn}"), &self.mailbox, store) {
@@ -107,45 +127,50 @@ impl Receiver {
 /// # Errors
 /// Why the snapshot is unusable. Its files are removed.
 pub fn receive<D: Disk>(
-    writer: SnapshotWriter<D>,
+    mut writer: SnapshotWriter<D>,
     size: u64,
     vfs: &Arc<Vfs>,
     chunks: impl Iterator<Item = Bytes>,
-    stored: impl FnMut(usize),
+    mut stored: impl FnMut(usize),
 ) -> ReceivedSnapshot {
-    let mut stream = Stream {
-        chunks,
-        current: Bytes::new(),
-        left: size,
-        stored,
-        writer,
-    };
-    match snapshot::read_snapshot(&mut stream) {
+    let loaded = snapshot::read_snapshot(&mut Stream::new(chunks, size, |chunk| {
+        writer.write(chunk).map_err(io::Error::other)?;
+        stored(chunk.len());
+        Ok(())
+    }));
+    match loaded {
         Ok(databases) => {
             databases::log_damages(&databases, vfs);
-            let meta = stream
-                .writer
-                .finish()
-                .map_err(IncomingSnapshotError::Store)?;
+            let meta = writer.finish().map_err(IncomingSnapshotError::Store)?;
             Ok((meta, databases))
         }
         Err(error) => {
-            stream.writer.abort();
+            writer.abort();
             Err(IncomingSnapshotError::Load(error))
         }
     }
 }
 
-/// A reader over the incoming chunks that writes each one to disk before returning its bytes.
-struct Stream<D: Disk, I, F> {
+/// A reader over the incoming chunks that passes each one to `take` before returning its bytes.
+struct Stream<I, F> {
     chunks: I,
     current: Bytes,
     left: u64,
-    stored: F,
-    writer: SnapshotWriter<D>,
+    take: F,
 }
 
-impl<D: Disk, I: Iterator<Item = Bytes>, F: FnMut(usize)> Read for Stream<D, I, F> {
+impl<I, F: FnMut(&[u8]) -> io::Result<()>> Stream<I, F> {
+    fn new(chunks: I, size: u64, take: F) -> Stream<I, F> {
+        Stream {
+            chunks,
+            current: Bytes::new(),
+            left: size,
+            take,
+        }
+    }
+}
+
+impl<I: Iterator<Item = Bytes>, F: FnMut(&[u8]) -> io::Result<()>> Read for Stream<I, F> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.current.is_empty() {
             if self.left == 0 {
@@ -153,12 +178,27 @@ impl<D: Disk, I: Iterator<Item = Bytes>, F: FnMut(usize)> Read for Stream<D, I, 
             }
             self.current = self.chunks.next().ok_or(io::ErrorKind::UnexpectedEof)?;
             self.left = self.left.saturating_sub(self.current.len() as u64);
-            self.writer.write(&self.current).map_err(io::Error::other)?;
-            (self.stored)(self.current.len());
+            (self.take)(&self.current)?;
         }
         let size = buffer.len().min(self.current.len());
         self.current.copy_to_slice(&mut buffer[..size]);
         Ok(size)
+    }
+}
+
+/// A reader over the parts of an [image](snapshot::image), with what is left of the current one.
+struct Concatenated<'a, I>(I, Cursor<Cow<'a, [u8]>>);
+
+impl<'a, I: Iterator<Item = Cow<'a, [u8]>>> Read for Concatenated<'a, I> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let mut filled = self.1.read(buffer)?;
+        while filled < buffer.len()
+            && let Some(part) = self.0.next()
+        {
+            self.1 = Cursor::new(part);
+            filled += self.1.read(&mut buffer[filled..])?;
+        }
+        Ok(filled)
     }
 }
 
@@ -192,17 +232,30 @@ pub(super) struct OutgoingSnapshot<'a> {
 impl OutgoingSnapshot<'_> {
     pub(super) fn send(
         &mut self,
-        disk: &FsDisk,
+        (disk, checkpoints): (&FsDisk, &Checkpoints<FsDisk>),
         connector: &Connector,
         address: &str,
         term: u64,
         meta: SnapshotMeta,
     ) -> io::Result<()> {
-        // If the file is gone, a newer snapshot has replaced it, and reporting it as unreadable is harmless.
-        self.unreadable = true;
-        let mut reader = snapshot::open_to_send(disk, &meta).map_err(io::Error::other)?;
-        self.unreadable = false;
-        let size = reader.size();
+        let checkpoint = checkpoints.get(&meta);
+        let (size, mut reader): (u64, Box<dyn Read>) = match &checkpoint {
+            Some(checkpoint) => {
+                let parts = snapshot::image(&checkpoint.databases);
+                let reader = Concatenated(parts, Cursor::default());
+                (
+                    snapshot::image_size(&checkpoint.databases),
+                    Box::new(reader),
+                )
+            }
+            None => {
+                let opened = snapshot::open_to_send(disk, &meta);
+                // If the file is gone, a newer snapshot has replaced it, and reporting it as unreadable is harmless.
+                self.unreadable = opened.is_err();
+                let reader = opened.map_err(io::Error::other)?;
+                (reader.size(), Box::new(reader))
+            }
+        };
         let head = codec::encode(&Message::InstallSnapshot { term, meta }, size)
             .ok_or_else(|| io::Error::other("larger than peers accept"))?;
         log::info!("sending a snapshot of {size} bytes to node {}", self.to);

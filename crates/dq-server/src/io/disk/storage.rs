@@ -3,6 +3,9 @@
 //! The event loop runs them on a real disk, and the simulator and fuzzers on an in-memory one. Callers only choose the
 //! thread and the timing.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use bytes::Bytes;
 use dq_raft::disk::Disk;
 use dq_raft::log::identity::ClusterId;
@@ -12,8 +15,11 @@ use dq_raft::{
 };
 use dq_vfs::Version;
 
+use super::checkpoint::Checkpoints;
 use super::{lease_file, snapshot};
 use crate::node::Input;
+use crate::node::databases::apply::data_bytes;
+use crate::node::databases::relocation::Relocation;
 
 /// How often a full disk is checked for free space.
 pub const SPACE_RETRY_MS: u64 = 1000;
@@ -49,6 +55,8 @@ pub struct Log<D: Disk> {
     /// An identity for which there was no space. That must not stop a node that has been started on a full disk to serve
     /// reads. The disk counts as full until the identity is stored.
     unstored_cluster: Option<ClusterId>,
+    /// See [`Checkpoints::presence`].
+    has_checkpoint: Arc<AtomicBool>,
 }
 
 impl<D: Disk> Log<D> {
@@ -58,6 +66,16 @@ impl<D: Disk> Log<D> {
             writer,
             is_full: false,
             unstored_cluster: None,
+            has_checkpoint: Arc::default(),
+        }
+    }
+
+    /// Returns a log that keeps only the newest snapshot while one is a checkpoint. Holding the slots of an older one would
+    /// cost as much space as was written since, and an ordinary snapshot next to it as much as all data.
+    pub fn beside(self, checkpoints: &Checkpoints<D>) -> Log<D> {
+        Log {
+            has_checkpoint: checkpoints.presence(),
+            ..self
         }
     }
 
@@ -97,6 +115,9 @@ impl<D: Disk> Log<D> {
         }
         if !batch.is_empty() {
             report(Input::Durable(self.writer.write(&batch)?));
+        }
+        if self.has_checkpoint.load(Ordering::Acquire) {
+            self.writer.remove_older_snapshots()?;
         }
         Ok(())
     }
@@ -156,16 +177,41 @@ pub fn write_snapshot<D: Disk>(
     let write = || snapshot::write_snapshot(disk, (*meta).clone(), &databases, compression, space);
     let why = match space.lend(write) {
         Ok(Some(written)) => return Ok(DiskWork::Publish(Box::new(written))),
-        Ok(None) if space.is_abandoned() => {
-            log::info!("abandoned snapshot {} in order to stop", meta.index);
-            return Err(Input::SnapshotWritten(meta, false));
-        }
         Ok(None) => "the disk has no space for both; free some".to_owned(),
         Err(error) => error.to_string(),
     };
+    Err(not_written(meta, space, &why))
+}
+
+/// Like [`write_snapshot`], but writes a checkpoint if the databases are large, and reports where their pages now are.
+pub fn write_snapshot_or_checkpoint<D: Disk>(
+    (disk, checkpoints): (&D, &Checkpoints<D>),
+    meta: Box<SnapshotMeta>,
+    databases: Vec<(Bytes, Version)>,
+    compression: Compression,
+    space: &SnapshotSpace,
+    report: impl FnOnce(Input<'static>),
+) -> Result<DiskWork, Input<'static>> {
+    let Some(begun) = checkpoints.begin(data_bytes(&databases)).transpose() else {
+        return write_snapshot(disk, meta, databases, compression, space);
+    };
+    match space.lend(|| begun?.write((*meta).clone(), &databases, space)) {
+        Ok((written, stored)) => {
+            report(Input::PagesStored(Relocation::between(databases, stored)));
+            Ok(DiskWork::Publish(Box::new(written)))
+        }
+        Err(error) => Err(not_written(meta, space, &error.to_string())),
+    }
+}
+
+fn not_written(meta: Box<SnapshotMeta>, space: &SnapshotSpace, why: &str) -> Input<'static> {
     let index = meta.index;
-    log::error!("cannot write snapshot {index}, the log keeps growing: {why}");
-    Err(Input::SnapshotWritten(meta, false))
+    if space.is_abandoned() {
+        log::info!("abandoned snapshot {index} in order to stop");
+    } else {
+        log::error!("cannot write snapshot {index}, the log keeps growing: {why}");
+    }
+    Input::SnapshotWritten(meta, false)
 }
 
 /// Makes a new lease bound durable. Without one, no leases are granted and reads are confirmed by a quorum.

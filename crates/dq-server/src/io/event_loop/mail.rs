@@ -76,8 +76,7 @@ impl EventLoop {
                     // Reports about backups must not postpone the periodic one, which also checks the directory.
                     (now_ms() + HOST_REPORT_INTERVAL_MS).min(self.next_host_report)
                 };
-                let spills_pages = dq_vfs::page_file_bytes() > 0;
-                self.parts.node.set_host(report, spills_pages);
+                (self.parts.node).set_host(report, dq_vfs::pages_exceed_memory());
             }
             Mail::Transfer(reply) => {
                 self.transferring.push(reply);

@@ -519,6 +519,9 @@ impl EventLoop {
             Ok(closed) => closed.map_err(LoopError::Disk),
             Err(_) => Err(LoopError::LogWriterPanicked),
         };
+        self.parts
+            .background
+            .close(result.is_ok() && closed.is_ok());
         // Unlock the directory last, once the log writer is done with it.
         drop(self.parts.dir);
         result.and(closed).map(|()| kept)

@@ -276,6 +276,12 @@ impl Unfinished {
 /// A list of databases, each with its name and one version.
 pub type Databases = Vec<(Bytes, Version)>;
 
+/// Returns the total size of the databases in bytes.
+pub(crate) fn data_bytes(databases: &[(Bytes, Version)]) -> u64 {
+    let pages = databases.iter().map(|(_, it)| u64::from(it.page_count()));
+    pages.sum::<u64>() * dq_vfs::PAGE_SIZE as u64
+}
+
 /// Applies log entries to `databases` in order, without running a node.
 ///
 /// # Errors

@@ -2,11 +2,12 @@
 //!
 //! C dqlite before 1.18.2 and cowsql never truncate a database. After an entry that shrinks one, they find its size at
 //! odds with its header, and can take no more snapshots. No release can apply a chunked transaction. Neither entry is
-//! replayed once a snapshot covers it.
+//! replayed once a snapshot covers it. Nor can they load a checkpoint, which an ordinary snapshot has to replace.
 
 use dq_raft::SnapshotMeta;
 
 use super::apply::Databases;
+use crate::config::wants_checkpoint;
 use crate::node::Replica;
 
 /// The least time between two snapshots for shrunken databases. With `auto_vacuum`, every commit may shrink one.
@@ -27,6 +28,14 @@ pub(crate) struct FinalSnapshot {
 }
 
 impl Replica {
+    /// Records that the node's snapshot is a checkpoint, which it replaces at once if its settings call for none.
+    pub(crate) fn loaded_checkpoint(&mut self) {
+        if !wants_checkpoint(self.settings.checkpoint_above, true, self.databases.bytes()) {
+            self.databases.snapshots.has_unwanted_checkpoint = true;
+            self.databases.snapshots.replace_newest();
+        }
+    }
+
     /// Returns whether to take a snapshot now because a database has shrunk. Like a regular one, it must not be larger
     /// than the log that it replaces, and it respects a configured threshold. No timer is needed, because heartbeats wake
     /// the loop.

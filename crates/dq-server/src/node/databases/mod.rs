@@ -24,6 +24,7 @@ pub(crate) mod deltas;
 pub(crate) mod going_back;
 pub(crate) mod outcomes;
 pub(crate) mod pins;
+pub mod relocation;
 pub(crate) mod snapshots;
 
 /// SQLITE_CORRUPT and SQLITE_NOTADB.

@@ -8,7 +8,7 @@ use dq_vfs::Version;
 use dq_wire::{Command, Configuration, PAGE_SIZE};
 
 use super::Database;
-use super::apply::{Databases, Unfinished};
+use super::apply::{Databases, Unfinished, data_bytes};
 use super::outcomes::Outcomes;
 use crate::config::Settings;
 use crate::node::{Output, Replica};
@@ -27,10 +27,24 @@ const DELTA_BYTES: usize = 1024;
 /// This much log justifies a snapshot, however few entries it has.
 const SNAPSHOT_LOG_BYTES: u64 = 64 << 20;
 
+/// Behind a checkpoint, the entries that no member is known to need take at most this many bytes.
+const CHECKPOINT_TRAILING_BYTES: u64 = 256 << 20;
+
+/// Returns how much log justifies a snapshot of `data_bytes`, which is also about the space that the snapshot takes. A
+/// checkpoint costs only the changed pages, and a list of 0.3 % of the data.
+fn snapshot_interval(settings: &Settings, data_bytes: u64) -> u64 {
+    if data_bytes > settings.checkpoint_above {
+        SNAPSHOT_LOG_BYTES.max(data_bytes / 64).min(data_bytes)
+    } else {
+        data_bytes
+    }
+}
+
 /// Returns whether the disk will soon be too full for a snapshot of `data_bytes`, and for the log that is written
 /// meanwhile.
 fn is_space_short(settings: &Settings, data_bytes: u64) -> bool {
-    let needed = data_bytes + data_bytes / 2 + 4 * SNAPSHOT_LOG_BYTES;
+    let snapshot = snapshot_interval(settings, data_bytes);
+    let needed = snapshot + snapshot / 2 + 4 * SNAPSHOT_LOG_BYTES;
     settings.disk_free().is_some_and(|free| free < needed)
 }
 
@@ -59,6 +73,8 @@ pub(crate) struct Snapshots {
     /// The log contains chunks of a completed transaction. C dqlite cannot read them and they use a lot of disk, so the
     /// next snapshot ignores the entry threshold.
     pub(crate) log_has_chunks: bool,
+    /// The node has started from a checkpoint that its settings do not call for, and has not begun to replace it.
+    pub(super) has_unwanted_checkpoint: bool,
     /// The last entry since the newest snapshot that made a database smaller. See [`super::going_back`].
     pub(crate) last_shrink: Option<u64>,
     /// The earliest time at which such an entry may cause a snapshot.
@@ -71,9 +87,15 @@ pub(crate) struct Snapshots {
 }
 
 impl Snapshots {
-    /// Returns whether C dqlite cannot replay some entry since the last snapshot.
+    /// Returns whether C dqlite cannot replay some entry since the last snapshot, or is meant to load a checkpoint.
     pub(super) fn is_needed_for_going_back(&self) -> bool {
-        self.last_shrink.is_some() || self.log_has_chunks
+        self.last_shrink.is_some() || self.log_has_chunks || self.has_unwanted_checkpoint
+    }
+
+    /// Asks for a snapshot even if nothing has been applied since the newest one, which counts as none from here on.
+    pub(super) fn replace_newest(&mut self) {
+        self.index = self.index.saturating_sub(1);
+        self.wanted = true;
     }
 
     /// Counts an applied entry towards the next snapshot.
@@ -103,7 +125,7 @@ impl Snapshots {
         } else if settings.snapshot_threshold.is_some() {
             has_entries && is_worthwhile
         } else {
-            self.log_bytes >= data_bytes
+            self.log_bytes >= snapshot_interval(settings, data_bytes)
         }
     }
 }
@@ -164,15 +186,12 @@ impl Replica {
             .map(|(name, database)| (name.clone(), database.committed.clone()))
             .filter(|(_, version)| !version.holds_nothing())
             .collect();
-        let pages: u64 = databases
-            .iter()
-            .map(|(_, version)| u64::from(version.page_count()))
-            .sum();
-        self.databases.snapshots.bytes = pages * dq_vfs::PAGE_SIZE as u64;
+        self.databases.snapshots.bytes = data_bytes(&databases);
         self.databases.snapshots.running = true;
         self.databases.snapshots.is_for_going_back =
             self.databases.snapshots.is_needed_for_going_back();
         self.databases.snapshots.log_has_chunks = false;
+        self.databases.snapshots.has_unwanted_checkpoint = false;
         self.databases.snapshots.log_bytes = 0;
         self.databases.snapshots.last_shrink = None;
         Some((Box::new(meta), databases))
@@ -188,9 +207,7 @@ impl Replica {
             "node {}: snapshot {index} is unreadable, taking a new one; check the disk",
             self.settings.id
         );
-        // An unreadable snapshot counts as none.
-        self.databases.snapshots.index = index.saturating_sub(1);
-        self.databases.snapshots.wanted = true;
+        self.databases.snapshots.replace_newest();
         self.drive();
     }
 
@@ -206,12 +223,28 @@ impl Replica {
         self.databases.snapshots.is_space_outdated = true;
         self.databases.snapshots.index = self.databases.snapshots.index.max(meta.index);
         let trailing = Trailing {
-            entries: self.settings.snapshot_trailing,
+            entries: self.trailing_entries(meta.index),
             bytes: self.trailing_bytes(),
             entries_for_absent: self.entries_for_absent(),
         };
         self.raft.driver.snapshot_taken(meta, trailing);
         self.drive();
+    }
+
+    /// Returns how many entries to retain behind the snapshot at `index` in any case. Behind a checkpoint, large ones would
+    /// double the directory, so fewer are kept unless their number was given explicitly.
+    fn trailing_entries(&self, index: u64) -> u64 {
+        let (settings, mut entries) = (&self.settings, self.settings.snapshot_trailing);
+        if self.databases.snapshots.bytes > settings.checkpoint_above && settings.log_awaits_absent
+        {
+            let bytes = |entries| {
+                (self.raft.driver).entries_bytes(index.saturating_sub(entries) + 1, index)
+            };
+            while bytes(entries) > CHECKPOINT_TRAILING_BYTES {
+                entries -= entries.div_ceil(8);
+            }
+        }
+        entries
     }
 
     /// Returns how many entries to retain for a member that is down. Each counts as a page, since even a small delta
@@ -328,6 +361,17 @@ mod tests {
         assert!(is_due(None, 1024, 4, 1, 9000));
         assert!(!is_due(None, 60_000, 999, 1000, 9000));
         assert!(is_due(None, 60_000, 1000, 1000, 9000));
+    }
+
+    #[test]
+    fn checkpoints_follow_a_64th_of_the_data() {
+        let settings = Settings {
+            checkpoint_above: 1 << 30,
+            ..Settings::new(1, "1")
+        };
+        for (data, log) in [(1024, 1024), (1025, 64), (4096, 64), (16_384, 256)] {
+            assert_eq!(snapshot_interval(&settings, data << 20), log << 20);
+        }
     }
 
     #[test]

@@ -63,8 +63,9 @@ impl Dump {
     /// Returns the next part of the response, without copying pages. It is empty after the last one.
     fn next_part(&mut self) -> Vec<Bytes> {
         let last = self.version.page_count().min(self.queued + DUMPED_PAGES);
-        let pages = (self.queued + 1..=last).filter_map(|no| self.version.page(PageNo(no)));
-        dq_vfs::Page::prefetch(pages.clone());
+        let numbers = (self.queued + 1..=last).map(PageNo);
+        self.version.prefetch(numbers.clone());
+        let pages = numbers.filter_map(|no| self.version.page(no));
         let mut chunks: Vec<Bytes> = pages.cloned().map(Bytes::from_owner).collect();
         self.queued = last;
         if last == self.version.page_count() {
