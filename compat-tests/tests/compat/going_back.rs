@@ -145,3 +145,64 @@ fn shrinking_warns_once_in_a_mixed_cluster() {
         assert_eq!(warnings(&servers[0]), expected);
     }
 }
+
+/// Snapshots are frequent, and checkpoints wherever dq runs.
+fn with_checkpoints() -> Options {
+    let often = ["--snapshot-threshold=8", "--snapshot-trailing=8"];
+    let options = Options {
+        c_arguments: often.map(str::to_owned).to_vec(),
+        ..Options::default()
+    };
+    options.with(&often).with(&["--checkpoint-above=4K"])
+}
+
+#[test]
+fn checkpoint_is_refused_until_a_run_with_never() {
+    needs!(Kind::C);
+    let mut server = start(Kind::Dq, with_checkpoints());
+    run(&server, &[SCHEMA, GROW]);
+    run(&server, &["UPDATE big SET a = randomblob(60000)"; 10]);
+    wait_for_snapshot(&server);
+    server.stop().expect("it stops");
+    assert_contains!(
+        directory::check(&server).1,
+        "cannot take over: the snapshot is a checkpoint"
+    );
+    let before = directory::content(&server.data_dir());
+    server.change_kind(Kind::C).expect("it is down");
+    server.start_again().expect_err("C dqlite refuses it");
+    assert!(directory::content(&server.data_dir()) == before);
+
+    server.set_arguments(vec!["--checkpoint-above=never".to_owned()]);
+    server.change_kind(Kind::Dq).expect("it is down");
+    lead_again(&mut server);
+    wait_for_log(TIMEOUT, &server, "deleted dq-pages");
+    server.stop().expect("it stops");
+    go_back(&mut server);
+}
+
+#[test]
+fn snapshots_travel_between_checkpoints_and_c_dqlite() {
+    needs!(Kind::C);
+    for [first, second] in [[Kind::Dq, Kind::C], [Kind::C, Kind::Dq]] {
+        let leader = start(first, with_checkpoints());
+        run(&leader, &[SCHEMA, GROW]);
+        retry(TIMEOUT, || {
+            run(&leader, &["UPDATE big SET a = randomblob(60000)"]);
+            check_log_is_cut(&leader)
+        });
+        let content = "SELECT hex(a) FROM big";
+        let expected: Vec<String> = pool([&leader], "db").rows(content);
+        let servers = [leader, start(second, with_checkpoints().id(2))];
+        add_voters(&cluster(&servers), &servers[1..]);
+        retry(TIMEOUT, || cluster(&servers).transfer(Some(2)));
+        servers[1]
+            .wait_leader(servers[1].address())
+            .expect("it leads");
+        assert_eq!(pool([&servers[1]], "db").rows::<String>(content), expected);
+        for server in &servers {
+            let has_page_file = server.data_dir().join("dq-pages").exists();
+            assert_eq!(has_page_file, server.kind() == Kind::Dq);
+        }
+    }
+}

@@ -2,6 +2,7 @@
 
 use std::env;
 use std::ffi::OsString;
+use std::io;
 use std::path::PathBuf;
 use std::process::Command;
 use std::thread;
@@ -12,8 +13,11 @@ use dq_blackbox::program::Run;
 use dq_blackbox::servers::{
     Kind, Options, Server, Substitute, c_library, free_address, notes_example,
 };
-use dq_blackbox::testutil::{TIMEOUT, patient, retry, store, wait_for, wait_until};
+use dq_blackbox::testutil::{
+    TIMEOUT, check_log_is_cut, patient, retry, store, wait_for, wait_until,
+};
 use dq_blackbox::tls::{Authority, Files, Flaw};
+use dq_blackbox::{assert_contains, directory};
 use dq_client::{Cluster, Config, Role};
 use tempfile::TempDir;
 
@@ -79,6 +83,8 @@ pub(crate) struct Deployment {
     /// The HTTP addresses of embedded nodes.
     pub(crate) services: Vec<String>,
     pub(crate) backups: Location,
+    /// The setting for nodes that run today's code.
+    pub(crate) checkpoint_above: Option<&'static str>,
     host: Host,
     tls: Option<Files>,
     follower: Option<Follower>,
@@ -95,6 +101,7 @@ impl Deployment {
             nodes: Vec::new(),
             services: free(if host == Host::Embedded { size } else { 0 }),
             backups: Location::directory(&dir.path().join("backups")),
+            checkpoint_above: None,
             host,
             tls: (transport == Transport::Tls).then(issue),
             follower: None,
@@ -165,13 +172,51 @@ impl Deployment {
 
     /// Starts a node that has ended, with the same command but on `release`.
     pub(crate) fn start_again(&mut self, node: usize, release: Release) {
-        let (substitute, environment) = release.launcher(self.host);
+        let above = self
+            .checkpoint_above
+            .filter(|_| release == Release::Current);
+        let started = self.launch(node, release, above);
+        started.unwrap_or_else(|error| panic!("{error}"));
+        self.wait_until_ready(release);
+    }
+
+    fn launch(
+        &mut self,
+        node: usize,
+        release: Release,
+        checkpoint_above: Option<&str>,
+    ) -> io::Result<()> {
+        let (substitute, mut environment) = release.launcher(self.host);
+        environment.extend(checkpoint_above.map(|it| ("DQ_CHECKPOINT_ABOVE".into(), it.into())));
         let server = &mut self.nodes[node];
         server.set_substitute(substitute);
         server.set_environment(environment);
-        let started = server.start_again();
+        server.start_again()
+    }
+
+    /// Waits until a node has a checkpoint that its log cannot replace.
+    pub(crate) fn wait_for_checkpoint(&self, node: usize) {
+        let dir = self.nodes[node].data_dir();
+        wait_for(TIMEOUT, "a checkpoint", || {
+            dir.join("dq-pages").exists()
+                && directory::snapshots(&dir).len() == 1
+                && check_log_is_cut(&self.nodes[node]).is_ok()
+        });
+    }
+
+    /// Checks that the previous release refuses the directory of a node that has ended, and then runs it with `never`.
+    pub(crate) fn replace_checkpoint(&mut self, node: usize) {
+        let dir = self.nodes[node].data_dir();
+        let before = directory::content(&dir);
+        let refusal = self.launch(node, Release::Previous, None);
+        assert_contains!(refusal.expect_err("it is refused").to_string(), "snapshot");
+        assert!(directory::content(&dir) == before, "nothing was changed");
+        let started = self.launch(node, Release::Current, Some("never"));
         started.unwrap_or_else(|error| panic!("{error}"));
-        self.wait_until_ready(release);
+        wait_for(TIMEOUT, "an ordinary snapshot", || {
+            !dir.join("dq-pages").exists()
+        });
+        self.wait_until_ready(Release::Current);
     }
 
     /// Waits until the release's `status --wait` succeeds, as the manual asks between two restarts.

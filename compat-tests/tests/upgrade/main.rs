@@ -27,7 +27,11 @@ enum Signal {
 const WRITERS: usize = 3;
 
 fn upgrade_and_go_back(host: Host, size: usize, signal: Signal, transport: Transport) {
-    let mut deployment = Deployment::start(host, size, transport);
+    go_there_and_back(Deployment::start(host, size, transport), signal);
+}
+
+fn go_there_and_back(mut deployment: Deployment, signal: Signal) {
+    let size = deployment.nodes.len();
     let load = Load::new(&deployment);
     repeat_during([|| load.write(); WRITERS], || {
         check(&deployment, &load, None);
@@ -71,7 +75,15 @@ fn restart(
         Signal::Term => Server::stop,
         Signal::Kill => Server::kill,
     };
+    let has_checkpoint = release == Release::Previous && deployment.checkpoint_above.is_some();
+    if has_checkpoint {
+        deployment.wait_for_checkpoint(node);
+    }
     end(&mut deployment.nodes[node]).unwrap_or_else(|error| panic!("{error}"));
+    if has_checkpoint {
+        deployment.replace_checkpoint(node);
+        end(&mut deployment.nodes[node]).unwrap_or_else(|error| panic!("{error}"));
+    }
     let is_only_voter = voters == [node];
     if !is_only_voter {
         // Enough for the node to need a snapshot, even if the writers share entries.
@@ -111,6 +123,21 @@ macro_rules! scenarios {
             upgrade_and_go_back(Host::$host, $size, Signal::$signal, Transport::$transport);
         }
     )*};
+}
+
+/// Today's nodes have more data than the threshold for checkpoints, and exchange snapshots with the previous release.
+#[test]
+#[ignore = "needs the previous release: run scripts/test upgrade"]
+fn data_above_the_threshold_for_checkpoints() {
+    for (host, size, signal) in [
+        (Host::Server, 1, Signal::Term),
+        (Host::Server, 3, Signal::Kill),
+        (Host::Library, 3, Signal::Term),
+    ] {
+        let mut deployment = Deployment::start(host, size, Transport::Plain);
+        deployment.checkpoint_above = Some("4K");
+        go_there_and_back(deployment, signal);
+    }
 }
 
 // The C library has no TLS of its own.

@@ -32,6 +32,7 @@ pub mod host;
 mod net;
 mod node;
 mod plan;
+pub mod power_cuts;
 pub mod proofs;
 mod trace;
 mod workload;

@@ -93,10 +93,13 @@ pub(super) fn run(settings: &Settings) -> Report {
     // Snapshot often, so that returning nodes find the log compacted and need a snapshot transfer.
     let c_arguments = ["--snapshot-threshold", "256", "--snapshot-trailing", "256"];
     let http_address = format!("0.0.0.0:{}", http::PORT);
+    // Odd seeds meet checkpoints, and even ones ordinary snapshots.
+    let above = ["never", "0K"][(settings.seed % 2) as usize];
     let arguments = [
-        ["--roles", "off", "--reads", &settings.reads],
-        ["--http", &http_address, "--http-sql", "on"],
-        c_arguments,
+        &["--checkpoint-above", above][..],
+        &["--roles", "off", "--reads", &settings.reads],
+        &["--http", &http_address, "--http-sql", "on"],
+        &c_arguments,
     ]
     .concat();
     // C dqlite has no HTTP API, and may crash.

@@ -16,7 +16,7 @@ use dq_blackbox::servers::{Kind, Options, Server};
 use dq_blackbox::testutil::{
     Sql, TIMEOUT, lead_again, pool_with, retry, start, store, wait_for, within,
 };
-use dq_blackbox::{assert_contains, or_return};
+use dq_blackbox::{assert_contains, directory, or_return};
 use dq_client::{Pool, RetryPolicy};
 use dq_vfs::{Access, Db, Page, Step, TempStore, Version, Vfs, Write, limit_page_memory};
 
@@ -104,6 +104,16 @@ impl ThinDisk {
         let full = (0..).find_map(|at| ballast.write_all_at(&page, at * BLOCK).err());
         let full = full.map(|error| error.kind());
         assert_eq!(full, Some(io::ErrorKind::StorageFull));
+    }
+
+    /// Takes space from the pool for all blocks of a file that nobody is writing.
+    fn provision(&self, file: &Path) {
+        let content = fs::read(file).expect("it is read");
+        let file = OpenOptions::new().write(true).open(file).expect("it opens");
+        (file
+            .write_all_at(&content, 0)
+            .and_then(|()| file.sync_all()))
+        .expect("it is written");
     }
 
     fn relieve(&self) {
@@ -199,6 +209,54 @@ fn writes_after_a_failed_fsync_and_restart_are_durable() {
     lead_again(&mut server);
     let rows: Vec<i64> = pool(&server).rows("SELECT n FROM t ORDER BY n");
     assert_eq!(rows, acknowledged);
+}
+
+#[test]
+fn failed_sync_of_the_page_file_stops_the_node_and_loses_nothing() {
+    let disk = or_return!(ThinDisk::new_or_skip());
+    let checkpoints = ["--checkpoint-above", "0K", "--snapshot-threshold", "40"];
+    let mut server = start(
+        Kind::Dq,
+        Options::default().with(&checkpoints).parent_dir(&disk.data),
+    );
+    pool(&server).run("CREATE TABLE t (n, content)");
+    let mut acknowledged = Vec::new();
+    insert(&server, &mut acknowledged, 50, 20_000);
+    wait_for(TIMEOUT, "a checkpoint", || {
+        !directory::snapshots(&server.data_dir()).is_empty()
+    });
+    insert(&server, &mut acknowledged, 20, 40_000);
+    // Space for the log, but none for the pages of the next checkpoint.
+    for name in directory::names(&server.data_dir()) {
+        if name.starts_with("open-") {
+            disk.provision(&server.data_dir().join(name));
+        }
+    }
+    disk.exhaust();
+    insert(&server, &mut acknowledged, 40, 100);
+    wait_for(TIMEOUT, "the node ends", || {
+        server.exit_status().is_ok_and(|status| status.is_some())
+    });
+    assert_contains!(server.log(), "is stopping: ");
+    assert_contains!(server.log(), "sync dq-pages: ");
+    server.kill().expect("it has ended");
+    disk.relieve();
+
+    // The next checkpoint takes the slots whose content is only in the cache.
+    let before = directory::snapshots(&server.data_dir());
+    lead_again(&mut server);
+    let last = pool(&server).number("SELECT max(n) FROM t");
+    acknowledged.extend((acknowledged.len() as i64 + 1)..=last);
+    wait_for(TIMEOUT, "a checkpoint", || {
+        insert(&server, &mut acknowledged, 1, 20_000);
+        directory::snapshots(&server.data_dir()).last() != before.last()
+    });
+    server.kill().expect("killed");
+    disk.mount_again();
+    lead_again(&mut server);
+    let rows: Vec<i64> = pool(&server).rows("SELECT n FROM t ORDER BY n");
+    assert_eq!(rows, acknowledged);
+    pool(&server).check_integrity();
 }
 
 /// Environment variable for a child process that keeps pages in this directory.

@@ -6,6 +6,7 @@ use dq_raft::log::snapshot::{Compression, SnapshotWriter};
 use dq_raft::sim_disk::{Fault, Loss, SimDisk};
 use dq_raft::{DiskOp, EntryKind, LogEntry, Persist, SnapshotMeta, testutil};
 use dq_sim::host::recover_options;
+use dq_sim::power_cuts;
 
 use crate::{cases, is_found};
 
@@ -15,6 +16,12 @@ const ENTRIES: u64 = 12;
 cases! {
     log_contradicting_snapshot_kept: KeepOldLog => |mutant| {
         is_found(mutant, 40, install_and_cut_power);
+    };
+    checkpoint_of_unsynced_pages: CheckpointUnsynced => |mutant| {
+        is_found(mutant, 5, |seed| power_cuts::run(seed).err());
+    };
+    named_slot_reused: ReuseNamedSlots => |mutant| {
+        is_found(mutant, 5, |seed| power_cuts::run(seed).err());
     };
 }
 

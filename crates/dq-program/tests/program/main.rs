@@ -6,6 +6,7 @@ mod access;
 mod backup;
 mod certificates;
 mod check;
+mod checkpoints;
 mod client_async;
 mod client_failover;
 mod cluster;

@@ -5,6 +5,7 @@ mod common;
 
 mod batch;
 mod cancellation;
+mod checkpoints;
 mod descriptors;
 mod earlier;
 mod embed;

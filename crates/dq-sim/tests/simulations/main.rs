@@ -1,5 +1,6 @@
 //! Short simulator runs with fixed seeds.
 
+mod checkpoints;
 mod clusters;
 mod departures;
 mod failover;
