@@ -165,9 +165,10 @@ impl Meter {
                 _ => &mut disk.other,
             };
             // Only the page file has holes.
-            *part += match is_page_file {
-                true => metadata.blocks() * 512,
-                false => metadata.len(),
+            *part += if is_page_file {
+                metadata.blocks() * 512
+            } else {
+                metadata.len()
             };
         }
         (_, disk.free) = self.host.disk()?;

@@ -258,8 +258,11 @@ impl Version {
 
     /// Like [`Version::page`], but neither reads nor checks the page.
     pub(crate) fn unread_page(&self, page_no: PageNo) -> Option<&Page> {
-        let is_inside = (1..=self.page_count).contains(&page_no.0);
-        is_inside.then(|| self.entry(page_no).map_or_else(|| zero_page(), |it| &it.0))
+        match self.entry(page_no) {
+            Some((page, _)) => Some(page),
+            None if (1..=self.page_count).contains(&page_no.0) => Some(zero_page()),
+            None => None,
+        }
     }
 
     fn entry(&self, page_no: PageNo) -> Option<&Entry> {

@@ -191,3 +191,76 @@ pub(super) fn check(page_no: PageNo, (page, hash): &Entry) {
     };
     mmap::exit_with_message(message.as_bytes());
 }
+
+#[cfg(test)]
+mod tests {
+    use std::fs::{self, File};
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// The new size, and the numbers of some pages to write.
+    type Step = (u32, Vec<u32>);
+
+    fn advance(version: &Version, (size, numbers): &Step) -> Version {
+        let number = version.number() + 1;
+        let page = |no: &u32| (PageNo(*no), Page::copy_from(&number.to_le_bytes()));
+        version.successor(number, &Vec::from_iter(numbers.iter().map(page)), *size)
+    }
+
+    fn steps() -> impl Strategy<Value = Step> {
+        // Around the sizes at which the page table gains a level.
+        let size = prop_oneof![1..20_u32, 250..270_u32];
+        (
+            size,
+            prop::collection::vec(prop_oneof![1..20_u32, 240..270_u32], 0..30),
+        )
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(48))]
+
+        #[test]
+        fn relocation_moves_exactly_the_unchanged_pages(
+            rounds in prop::collection::vec((steps(), steps(), any::<bool>()), 1..5),
+        ) {
+            let path = std::env::temp_dir().join(format!("dq-stored-{}", std::process::id()));
+            File::create(&path).unwrap();
+            let file = PageFile::open(&path).unwrap();
+            fs::remove_file(path).unwrap();
+            let (mut live, mut earlier) = (Version::from_pages(1, []), None::<Version>);
+            for (before, during, relocates) in rounds {
+                let original = advance(&live, &before);
+                let mut written = 0;
+                let stored = file.store(&original, earlier.as_ref(), &mut |slots| {
+                    written += slots.len();
+                    Ok(())
+                });
+                let stored = stored.unwrap();
+                let is_new = |no: &PageNo| {
+                    let hash = original.page_hash(*no);
+                    hash != 0 && earlier.as_ref().is_none_or(|it| it.page_hash(*no) != hash)
+                };
+                prop_assert_eq!(written, (1..270).map(PageNo).filter(is_new).count());
+                let loaded = file.load(file.list(&stored)).unwrap();
+                prop_assert!(loaded.pages().eq(original.pages()));
+                prop_assert_eq!(loaded.fingerprint(), original.fingerprint());
+
+                let unmoved = advance(&original, &during);
+                live = unmoved.clone();
+                if relocates {
+                    live.relocate(&original, &stored);
+                    prop_assert!(live.pages().eq(unmoved.pages()));
+                    prop_assert_eq!(original.changes_to(&live), original.changes_to(&unmoved));
+                    for no in (1..270).map(PageNo).filter(|no| live.page_hash(*no) != 0) {
+                        let is_unchanged = live.page_hash(no) == original.page_hash(no);
+                        prop_assert_eq!(live.page(no).unwrap().is_stored(), is_unchanged);
+                    }
+                }
+                earlier = Some(stored);
+                file.trim();
+            }
+        }
+    }
+}

@@ -87,9 +87,11 @@ impl<'a, D: Disk> PageWriter<'a, D> {
         gives_up: &dyn Fn() -> bool,
     ) -> io::Result<Version> {
         let file = self.file.clone();
-        file.store(version, earlier, &mut |slots| match gives_up() {
-            true => Err(io::ErrorKind::StorageFull.into()),
-            false => self.admit(slots),
+        file.store(version, earlier, &mut |slots| {
+            if gives_up() {
+                return Err(io::ErrorKind::StorageFull.into());
+            }
+            self.admit(slots)
         })
     }
 
@@ -104,10 +106,10 @@ impl<'a, D: Disk> PageWriter<'a, D> {
 
     fn finish(&mut self) -> io::Result<()> {
         self.sync()?;
-        match self.file.is_linked()? {
-            true => Ok(()),
-            false => Err(io::Error::other(format!("{PAGE_FILE} has been deleted"))),
+        if !self.file.is_linked()? {
+            return Err(io::Error::other(format!("{PAGE_FILE} has been deleted")));
         }
+        Ok(())
     }
 
     fn sync(&mut self) -> io::Result<()> {
