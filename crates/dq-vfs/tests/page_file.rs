@@ -13,7 +13,8 @@ use std::time::{Duration, Instant};
 
 use common::{Node, Value};
 use dq_vfs::{
-    FileView, PAGE_SIZE, Page, Version, limit_page_memory, page_file_bytes, resident_bytes,
+    FileView, PAGE_SIZE, Page, PageNo, PartialVersion, Version, limit_page_memory, live_pages,
+    page_file_bytes, resident_bytes,
 };
 
 const MIB: usize = 1 << 20;
@@ -50,6 +51,7 @@ fn pages_spill_beyond_the_memory_limit() {
     match std::env::var(CHILD).as_deref() {
         Ok("pages") => return read_truncated_pages(),
         Ok("address space") => return spill_with_little_address_space(),
+        Ok("bulk") => return spill_bulk_transactions(),
         Ok(_) => return read_truncated_view(),
         Err(_) => {}
     }
@@ -90,8 +92,10 @@ fn pages_spill_beyond_the_memory_limit() {
         child.args(["--exact", "pages_spill_beyond_the_memory_limit"]);
         child.env(CHILD, what).output().unwrap()
     };
-    let child = run_child("address space");
-    assert!(child.status.success(), "{child:?}");
+    for what in ["address space", "bulk"] {
+        let child = run_child(what);
+        assert!(child.status.success(), "{child:?}");
+    }
     for what in ["pages", "view"] {
         let child = run_child(what);
         let stderr = String::from_utf8_lossy(&child.stderr).into_owned();
@@ -249,6 +253,43 @@ fn spill_with_little_address_space() {
     assert!(
         Vec::<u8>::new().try_reserve(256 * MIB).is_ok(),
         "no address space is left"
+    );
+}
+
+/// Checks that a transaction far above the limit leaves the memory free, in each form that a node holds it in.
+fn spill_bulk_transactions() {
+    limit_page_memory(2 * MIB, &std::env::temp_dir());
+    let in_memory = || live_pages() - page_file_bytes() / PAGE_SIZE;
+    let (mut node, mut db) = Node::with("CREATE TABLE t (x)");
+    let rows = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 3000)";
+    node.must(
+        &mut db,
+        &format!("INSERT INTO t {rows} SELECT randomblob(3900) FROM n"),
+    );
+    assert!(in_memory() < 20, "{} pages", in_memory());
+
+    let contents = Vec::from_iter(node.head.pages().map(|page| *page.bytes()));
+    let mut partial = PartialVersion::new(&Version::empty(1));
+    for (first, chunk) in (1..).step_by(100).zip(contents.chunks(100)) {
+        let pages = Vec::from_iter((first..).map(PageNo).zip(Page::copy_all(chunk)));
+        partial.add(&pages).unwrap();
+    }
+    assert!(in_memory() < 20, "{} pages", in_memory());
+    assert!(partial.finish(2).unwrap().pages().eq(node.head.pages()));
+
+    node.must(&mut db, "BEGIN IMMEDIATE");
+    for (first, chunk) in (1..).step_by(100).zip(contents.chunks(100)) {
+        let hex = String::from_iter(chunk.as_flattened().iter().map(|it| format!("{it:02x}")));
+        node.must(&mut db, &format!("SELECT dq_put_pages({first}, x'{hex}')"));
+    }
+    node.must(&mut db, "COMMIT");
+    assert!(in_memory() < 20, "{} pages", in_memory());
+    assert!(
+        node.head
+            .pages()
+            .map(Page::bytes)
+            .skip(1)
+            .eq(&contents[1..])
     );
 }
 

@@ -21,6 +21,7 @@ pub(crate) use dq_wire::wal::{FRAME_HEADER_SIZE, WAL_HEADER_SIZE, commit_size, f
 use dq_wire::wal::{FRAME_SIZE, Location};
 
 use crate::pages::reclaim;
+use crate::pages::slab::bulk_pages;
 use crate::{PAGE_SIZE, Page, PageNo, ReadAhead};
 
 /// From this many frames (256 MiB), a transaction needs more disk space for the Raft log than is normally reserved.
@@ -106,8 +107,22 @@ impl Wal {
 
     /// Writes the page of a frame. Returns false if the frame belongs to an earlier commit.
     pub(crate) fn set_frame_page(&mut self, index: usize, page: Page) -> bool {
-        let frame = self.uncommitted_frame(index);
-        frame.map(|frame| frame.page = Some(page)).is_some()
+        let Some(frame) = self.uncommitted_frame(index) else {
+            return false;
+        };
+        let is_new = frame.page.replace(page).is_none();
+        if let Some(excess) = (index - self.published).checked_sub(bulk_pages()) {
+            let first = if excess == 0 && is_new {
+                self.published
+            } else {
+                index
+            };
+            let frames = self.frames[first..=index].iter_mut();
+            frames
+                .filter_map(|it| it.page.as_mut())
+                .for_each(Page::spill);
+        }
+        true
     }
 
     /// Returns a frame of the open transaction. As in a sparse file, unwritten frames read as zeros.
@@ -151,7 +166,7 @@ impl Wal {
         due.then_some((frames * PAGE_SIZE) as u64)
     }
 
-    /// Records a read at `offset`. A transaction that is larger than the memory reads its own frames from the page file.
+    /// Records a read at `offset`. A transaction that is larger than the memory reads its own frames from the spill file.
     pub(crate) fn read_ahead(&mut self, offset: u64) {
         let (Location::FrameHeader(index, _) | Location::Page(index, _)) =
             Location::of(offset as usize)

@@ -95,6 +95,17 @@ impl Page {
         page
     }
 
+    /// Replaces a page in memory by a copy in the spill file, if that has room.
+    pub(crate) fn spill(&mut self) {
+        if !self.is_in_file()
+            && let Some(copy) = slab::allocate_in_file().map(Page)
+            // SAFETY: the copy is new.
+            && unsafe { spill::write(copy.0, self.0.as_ptr(), 1) }.is_ok()
+        {
+            *self = copy;
+        }
+    }
+
     /// Returns the content.
     pub fn bytes(&self) -> &[u8; PAGE_SIZE] {
         // SAFETY: the page lives as long as `self`, and is never written to once it is shared.

@@ -48,9 +48,13 @@ const LAZY_SLABS: usize = 8;
 /// Maximum number of hot pages that are taken from the pool for release at a time (64 MiB).
 const COOL_BATCH_PAGES: usize = 16_384;
 
+/// See [`bulk_pages`].
+const BULK_FACTOR: usize = 4;
+
 static POOL: Mutex<Pool> = Mutex::new(Pool::new());
 /// The number of live pages in slabs and in the spill file.
 static LIVE: AtomicUsize = AtomicUsize::new(0);
+static BULK_PAGES: AtomicUsize = AtomicUsize::new(usize::MAX);
 
 #[cfg(feature = "test-util")]
 thread_local! {
@@ -97,6 +101,13 @@ pub fn limit_page_memory(bytes: usize, directory: &Path) {
     let mut pool = pool();
     pool.slabs_max = bytes.div_ceil(SLAB_SIZE);
     pool.directory = Some(directory.to_owned());
+    BULK_PAGES.store(bytes / PAGE_SIZE * BULK_FACTOR, Ordering::Relaxed);
+}
+
+/// Returns the size in pages from which a transaction [spills](super::Page::spill) all of them. Its first pages are no more
+/// useful than the others, and their memory is needed to keep track of them all, which takes up to 2 % of their size.
+pub(crate) fn bulk_pages() -> usize {
+    BULK_PAGES.load(Ordering::Relaxed)
 }
 
 /// Returns the C allocator's free memory to the operating system.
@@ -144,6 +155,12 @@ pub(crate) fn allocate_in_memory() -> NonNull<u8> {
     allocate_page(false)
 }
 
+/// Like [`allocate`], but only in the spill file. Returns `None` if there is none, or the disk is full.
+pub(crate) fn allocate_in_file() -> Option<NonNull<u8>> {
+    let page = pool().file.as_mut()?.allocate().ok()?;
+    Some(begin_life(page))
+}
+
 fn allocate_page(may_spill: bool) -> NonNull<u8> {
     let mut pool = pool();
     let slabs = pool.slabs.len();
@@ -160,6 +177,10 @@ fn allocate_page(may_spill: bool) -> NonNull<u8> {
     if is_growing {
         populate(slab_of(page.as_ptr() as usize));
     }
+    begin_life(page)
+}
+
+fn begin_life(page: NonNull<u8>) -> NonNull<u8> {
     LIVE.fetch_add(1, Ordering::Relaxed);
     // SAFETY: the page was just handed out, so it lies in a mapped slab.
     unsafe { count(page) }.store(1, Ordering::Relaxed);

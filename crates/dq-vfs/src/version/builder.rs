@@ -6,15 +6,18 @@
 //!
 //! A [`Replacement`] collects the pages that a client sends to replace a whole database on commit.
 
-use super::{has_valid_header_prefix, restored_page_one, size_after, size_field};
+use super::{has_valid_header_prefix, is_unchanged, restored_page_one, size_after, size_field};
+use crate::pages::slab::bulk_pages;
 use crate::{ApplyError, PAGE_SIZE, Page, PageNo, Version};
 
 /// A version that is still receiving pages.
 #[derive(Clone, Debug)]
 pub struct PartialVersion {
     version: Version,
-    /// Size of the database before the transaction.
-    base_size: u32,
+    /// The database before the transaction.
+    base: Version,
+    /// The number of pages added so far.
+    added: usize,
     /// The size field of the new page 1, if there is one.
     stated_size: Option<u32>,
 }
@@ -24,7 +27,8 @@ impl PartialVersion {
     pub fn new(base: &Version) -> PartialVersion {
         PartialVersion {
             version: base.clone(),
-            base_size: base.page_count(),
+            base: base.clone(),
+            added: 0,
             stated_size: None,
         }
     }
@@ -44,6 +48,16 @@ impl PartialVersion {
             size = size.max(page_no.0);
         }
         self.version = self.version.successor(self.version.number(), pages, size);
+        let was_bulk = self.added > bulk_pages();
+        self.added += pages.len();
+        if was_bulk {
+            self.version
+                .spill(pages.iter().map(|(page_no, _)| page_no.0 - 1));
+        } else if self.added > bulk_pages() {
+            let mut own = Vec::new();
+            (self.version.tree).difference(&self.base.tree, is_unchanged, &mut |at| own.push(at));
+            self.version.spill(own);
+        }
         Ok(())
     }
 
@@ -52,13 +66,25 @@ impl PartialVersion {
     /// # Errors
     /// The database grows, but its last page is missing.
     pub fn finish(self, number: u64) -> Result<Version, ApplyError> {
-        let page_count = size_after(self.base_size, self.stated_size);
+        let page_count = size_after(self.base.page_count(), self.stated_size);
         if page_count > self.version.page_count() {
             return Err(ApplyError::LastPageMissing { page_count });
         }
         let version = self.version.successor(number, &[], page_count);
         // Start a new history: a chunk may already have started one under the base's number.
         Ok(version.with_number(number))
+    }
+}
+
+impl Version {
+    /// [Spills](Page::spill) the pages at these positions.
+    fn spill(&mut self, positions: impl IntoIterator<Item = u32>) {
+        for position in positions {
+            if let Some((mut page, hash)) = self.tree.with_hash(position).cloned() {
+                page.spill();
+                self.tree.set(position, page, hash);
+            }
+        }
     }
 }
 
@@ -94,12 +120,17 @@ impl Replacement {
                 "dq_put_pages needs whole 4096-byte pages, starting at page 1 and without gaps",
             ));
         };
+        let was_bulk = self.0.len() > bulk_pages();
         for (offset, page) in bytes.chunks(PAGE_SIZE).enumerate() {
             let page = Page::copy_from(page);
             match self.0.get_mut(start + offset) {
                 Some(existing) => *existing = page,
                 None => self.0.push(page),
             }
+        }
+        if self.0.len() > bulk_pages() {
+            let first = if was_bulk { start } else { 0 };
+            self.0[first..].iter_mut().for_each(Page::spill);
         }
         Ok(())
     }
