@@ -16,7 +16,7 @@ use dq_raft::{
 };
 use dq_vfs::Vfs;
 use dq_wire::Configuration;
-use dq_wire::disk::names::SnapshotName;
+use dq_wire::disk::names::{PAGE_FILE, SnapshotName};
 
 use crate::config::Settings;
 use crate::handle::StartError;
@@ -112,8 +112,8 @@ impl Boot<'_> {
             }
             opened => opened,
         }?;
-        if checkpoint.is_some() {
-            // The slots that only an older one names are about to be reused.
+        if disk.directory().is_some() && disk.open(PAGE_FILE).is_ok() {
+            // An older snapshot may be a checkpoint, whose slots are about to be reused or deleted.
             writer.remove_older_snapshots().map_err(StartError::disk)?;
         }
         if let Some(term) = self.bootstrap.filter(|_| recovered.term == 0) {

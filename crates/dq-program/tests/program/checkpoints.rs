@@ -269,6 +269,7 @@ fn flipped_bit_reaches_no_client_backup_or_follower() {
     let (code, said) = dq_server(["check", text(&dir)]).ends();
     assert_eq!(code, Some(1));
     assert_contains!(said, "of database \"db\" does not match its hash");
+    assert_contains!(said, "\nstarts: ");
     let export = ["export", "--database", "db", "--out", text(&out)];
     assert!(!dq_server(export).args(["--dir", text(&dir)]).outcome().0 && !out.exists());
 
@@ -305,16 +306,17 @@ fn flipped_bit_reaches_no_client_backup_or_follower() {
 
 #[test]
 fn page_that_rots_after_its_first_use_is_not_replicated() {
-    let (mut server, expected) = stopped_node();
-    lead_again(&mut server);
-    assert_eq!(rows(&pool([&server], "db")), expected);
-    flip_bit(&server);
-    assert!(
-        once(&server)
-            .execute("UPDATE t SET n = 1 WHERE id = 150", ())
-            .is_err()
-    );
-    check_exits_over_damage(&mut server);
+    for sql in [
+        "UPDATE t SET n = 1 WHERE id = 150",
+        "INSERT INTO busy SELECT x || '' FROM t WHERE id = 150",
+    ] {
+        let (mut server, expected) = stopped_node();
+        lead_again(&mut server);
+        assert_eq!(rows(&pool([&server], "db")), expected);
+        flip_bit(&server);
+        assert!(once(&server).execute(sql, ()).is_err(), "{sql}");
+        check_exits_over_damage(&mut server);
+    }
 }
 
 #[test]
@@ -430,13 +432,23 @@ fn full_disk_postpones_a_checkpoint() {
         updates += i64::from(pool.execute("UPDATE t SET n = n + 1", ()).is_ok());
         server.log().contains("cannot write snapshot")
     });
-    server.kill().expect("killed");
-    lead_again(&mut server);
     assert_eq!(pool.number("SELECT min(n) FROM t"), updates);
 
-    fs::remove_file(ballast).expect("it is removed");
+    // No write is needed for another attempt.
+    let before = newest_snapshot(&server);
+    fs::remove_file(&ballast).expect("it is removed");
+    wait_for(TIMEOUT, "a checkpoint", || {
+        newest_snapshot(&server) != before
+    });
     retry(TIMEOUT, || pool.execute("UPDATE t SET n = n + 1", ()));
-    snapshot(&pool, &server);
+    server.kill().expect("killed");
+
+    fill(&ballast);
+    server.set_arguments(options("never").arguments);
+    lead_again(&mut server);
+    assert_eq!(pool.number("SELECT min(n) FROM t"), updates + 1);
+    fs::remove_file(&ballast).expect("it is removed");
+    wait_for_log(TIMEOUT, &server, "deleted dq-pages");
     server.kill().expect("killed");
     lead_again(&mut server);
     assert_eq!(pool.number("SELECT min(n) FROM t"), updates + 1);

@@ -255,6 +255,11 @@ impl Run {
                 self.count("power cuts");
                 let checked = self.check(&MirroredDisk::new(disk.fork()), least);
                 checked.map_err(|why| format!("{why}, after losing {loss:?} at step {number}"))?;
+                if loss == Loss::Everything && disk.open(PAGE_FILE).is_ok() {
+                    let started = Node::start(disk.fork())?;
+                    (self.check(&started.disk, least))
+                        .map_err(|why| format!("{why}, after a start"))?;
+                }
                 crashed.push(disk);
             }
         }
@@ -268,7 +273,7 @@ impl Run {
         if last < acknowledged {
             return Err(format!("the log ends at {last}, before {acknowledged}"));
         }
-        if let Some(name) = analysis.snapshots().last() {
+        for name in analysis.snapshots() {
             snapshot::examine_snapshot(disk, *name).map_err(|why| why.to_string())?;
         }
         let found = offline::databases_at(disk, last, &self.vfs).map_err(|why| why.to_string())?;

@@ -617,7 +617,8 @@ impl Connection {
         if refuses(page) {
             return Err(Code(sqlite::SQLITE_INTERRUPT));
         }
-        if page.is_unchecked() {
+        // What a writer reads may end up on every node.
+        if page.is_unchecked() || page.is_stored() && self.writing.is_some() {
             pin.page(page_no);
         }
         self.fetched += 1;

@@ -157,7 +157,9 @@ impl Page {
 
     /// Returns whether reading this page may block on the disk.
     pub(crate) fn is_on_disk(&self) -> bool {
-        self.is_in_file() && !mmap::is_resident(self.address())
+        // Asking the kernel costs more than reading a cached page.
+        let is_cached = self.is_stored() && !self.is_unchecked() && slab::stored_pages_fit();
+        !is_cached && self.is_in_file() && !mmap::is_resident(self.address())
     }
 
     fn count(&self) -> &AtomicU32 {

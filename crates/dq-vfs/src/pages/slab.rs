@@ -54,7 +54,8 @@ const BULK_FACTOR: usize = 4;
 static POOL: Mutex<Pool> = Mutex::new(Pool::new());
 /// The number of live pages in slabs and in the spill file.
 static LIVE: AtomicUsize = AtomicUsize::new(0);
-static BULK_PAGES: AtomicUsize = AtomicUsize::new(usize::MAX);
+/// The memory limit in pages, for those who must not wait for the pool.
+static LIMIT: AtomicUsize = AtomicUsize::new(usize::MAX);
 
 #[cfg(feature = "test-util")]
 thread_local! {
@@ -87,8 +88,7 @@ pub fn page_file_bytes() -> usize {
 /// Returns whether the pages of this process do not all fit into the [memory limit](limit_page_memory), so that reading
 /// one may take the disk.
 pub fn pages_exceed_memory() -> bool {
-    let pool = pool();
-    pool.in_file() > 0 || file::used_slots() / SLAB_PAGES >= pool.slabs_max.max(1)
+    pool().in_file() > 0 || !stored_pages_fit()
 }
 
 /// Limits the memory for the pages of all databases of this process to `bytes`, rounded up to whole MiB.
@@ -101,13 +101,18 @@ pub fn limit_page_memory(bytes: usize, directory: &Path) {
     let mut pool = pool();
     pool.slabs_max = bytes.div_ceil(SLAB_SIZE);
     pool.directory = Some(directory.to_owned());
-    BULK_PAGES.store(bytes / PAGE_SIZE * BULK_FACTOR, Ordering::Relaxed);
+    LIMIT.store(bytes / PAGE_SIZE, Ordering::Relaxed);
 }
 
 /// Returns the size in pages from which a transaction [spills](super::Page::spill) all of them. Its first pages are no more
 /// useful than the others, and their memory is needed to keep track of them all, which takes up to 2 % of their size.
 pub(crate) fn bulk_pages() -> usize {
-    BULK_PAGES.load(Ordering::Relaxed)
+    LIMIT.load(Ordering::Relaxed).saturating_mul(BULK_FACTOR)
+}
+
+/// Returns whether the memory limit would hold all pages of the page files, so that the kernel can be expected to keep them.
+pub(crate) fn stored_pages_fit() -> bool {
+    file::used_slots() <= LIMIT.load(Ordering::Relaxed)
 }
 
 /// Returns the C allocator's free memory to the operating system.

@@ -1,7 +1,7 @@
 //! Versions whose pages are in a [`PageFile`]: storing, loading, and checking pages against their hashes.
 //!
 //! A start reads no page, so damage is found when a page is used. [`Version::page`] checks it every time, which covers all
-//! that SQLite is about to change, and all that is sent or backed up. Reads in place check it only the first time.
+//! that a write transaction reads, and all that is sent or backed up. A read transaction checks it only the first time.
 
 use std::io::{self, Read};
 use std::sync::atomic::Ordering;

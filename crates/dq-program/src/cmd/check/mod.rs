@@ -58,6 +58,7 @@ impl Check {
         };
         // The newest snapshot is examined last.
         let (mut sizes, mut is_checkpoint) = (snapshot::PageCounts::new(), false);
+        let unexamined = report.start.clone();
         report.examine_snapshots(&disk, &options, |name| {
             is_checkpoint = snapshot::is_checkpoint(&disk, name);
             match snapshot::page_counts(&disk, name) {
@@ -72,6 +73,15 @@ impl Check {
         }
         // Any error from here on is in the report already.
         let analysis = analyze(&disk, &options);
+        // A start does not read every page of a checkpoint.
+        if is_checkpoint
+            && !report.is_sound()
+            && let Ok(analysis) = &analysis
+            && let Some(meta) = &analysis.recovered.snapshot
+            && snapshot::load_snapshot(&disk, meta).is_ok()
+        {
+            report.start = unexamined;
+        }
         // A running node has applied its log, and needs the memory and disk space that this would take.
         if holder.is_none()
             && let Ok(analysis) = &analysis

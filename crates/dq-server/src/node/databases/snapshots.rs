@@ -1,6 +1,7 @@
 //! Snapshot policy: when to take one, how much log to retain, and installing one received from the leader.
 
 use std::collections::BTreeSet;
+use std::mem::take;
 
 use bytes::Bytes;
 use dq_raft::{DiskTrouble, LogEntry, SnapshotMeta, Trailing};
@@ -48,6 +49,20 @@ fn is_space_short(settings: &Settings, data_bytes: u64) -> bool {
     settings.disk_free().is_some_and(|free| free < needed)
 }
 
+/// The least time before a failed snapshot is tried again. It doubles with each further failure.
+const RETRY_MS: u64 = 2_000;
+
+/// What the snapshots since the last successful one were meant to achieve.
+#[derive(Debug, Default)]
+struct Attempts {
+    /// Bytes of entries that they would have covered.
+    log_bytes: u64,
+    replace_checkpoint: bool,
+    failures: u32,
+    /// When the next one may begin, if the last one has failed.
+    retry_at: Option<u64>,
+}
+
 /// A node's snapshots.
 #[derive(Debug, Default)]
 pub(crate) struct Snapshots {
@@ -64,10 +79,11 @@ pub(crate) struct Snapshots {
     /// The applied index at which the log was last found too small for a snapshot. Avoids summing the database sizes
     /// again on every read.
     too_early_at: u64,
-    /// The free space was last measured before the newest snapshot had replaced older files.
+    /// The free space was last measured before the newest snapshot had replaced older files, or had failed.
     pub(crate) is_space_outdated: bool,
     /// A snapshot is being written.
     pub(crate) running: bool,
+    attempts: Attempts,
     /// A follower needs a newer snapshot than the current one.
     pub(crate) wanted: bool,
     /// The log contains chunks of a completed transaction. C dqlite cannot read them and they use a lot of disk, so the
@@ -109,6 +125,20 @@ impl Snapshots {
         self.log_bytes += bytes as u64 + ENTRY_BYTES;
     }
 
+    /// Returns whether to repeat a failed snapshot, because the disk now has room for it. Waiting until the next one is due
+    /// would let the log take that room.
+    fn is_retry_due(&self, settings: &Settings, now: u64) -> bool {
+        if self.attempts.retry_at.is_none_or(|at| now < at) || self.is_space_outdated {
+            return false;
+        }
+        let needed = if self.bytes > settings.checkpoint_above {
+            self.bytes.min(self.attempts.log_bytes + self.log_bytes)
+        } else {
+            self.bytes
+        };
+        settings.disk_free().is_some_and(|free| free > needed)
+    }
+
     /// Returns whether the log, which has grown by `entries` since the last snapshot, justifies another.
     ///
     /// Waiting for as much log as there is data keeps the cost of a write independent of the data's size, and the
@@ -141,7 +171,8 @@ impl Replica {
         if self.databases.snapshots.running || self.failed || since == 0 || between_chunks {
             return;
         }
-        if self.databases.snapshots.wanted || self.poll_shrink() {
+        let is_retry = (self.databases.snapshots).is_retry_due(&self.settings, self.now);
+        if self.databases.snapshots.wanted || is_retry || self.poll_shrink() {
             self.databases.snapshots.wanted = false;
             return self.take_snapshot(applied);
         }
@@ -190,10 +221,12 @@ impl Replica {
         self.databases.snapshots.running = true;
         self.databases.snapshots.is_for_going_back =
             self.databases.snapshots.is_needed_for_going_back();
-        self.databases.snapshots.log_has_chunks = false;
-        self.databases.snapshots.has_unwanted_checkpoint = false;
-        self.databases.snapshots.log_bytes = 0;
-        self.databases.snapshots.last_shrink = None;
+        let snapshots = &mut self.databases.snapshots;
+        snapshots.attempts.log_bytes += take(&mut snapshots.log_bytes);
+        snapshots.attempts.replace_checkpoint = take(&mut snapshots.has_unwanted_checkpoint);
+        snapshots.attempts.retry_at = None;
+        snapshots.log_has_chunks = false;
+        snapshots.last_shrink = None;
         Some((Box::new(meta), databases))
     }
 
@@ -212,15 +245,20 @@ impl Replica {
     }
 
     pub(crate) fn snapshot_written(&mut self, meta: SnapshotMeta, written: bool) {
-        self.databases.snapshots.running = false;
+        let snapshots = &mut self.databases.snapshots;
+        (snapshots.running, snapshots.is_space_outdated) = (false, true);
         if !written {
             self.sessions.stats.counters.snapshots_failed += 1;
             // A purge would otherwise try again at once.
-            self.databases.snapshots.purge_deltas_at = None;
+            snapshots.purge_deltas_at = None;
+            let attempts = &mut snapshots.attempts;
+            snapshots.has_unwanted_checkpoint = attempts.replace_checkpoint;
+            attempts.retry_at = Some(self.now + (RETRY_MS << attempts.failures.min(10)));
+            attempts.failures += 1;
             return;
         }
         self.sessions.stats.counters.snapshots_written += 1;
-        self.databases.snapshots.is_space_outdated = true;
+        snapshots.attempts = Attempts::default();
         self.databases.snapshots.index = self.databases.snapshots.index.max(meta.index);
         let trailing = Trailing {
             entries: self.trailing_entries(meta.index),
@@ -289,7 +327,7 @@ impl Replica {
         arrived.retain(|(arrived, _)| arrived.index > meta.index);
         // Open sessions use versions that are unrelated to the new ones, so their clients have to reconnect.
         self.with_each(|_, conn| conn.session.is_some(), Replica::close_connection);
-        let old = std::mem::take(&mut self.databases.by_name);
+        let old = take(&mut self.databases.by_name);
         let mut gone: BTreeSet<Bytes> = old.into_keys().collect();
         // A C dqlite leader may send databases that were opened but never written.
         let filled = |(_, version): &(Bytes, Version)| !version.holds_nothing();
@@ -311,6 +349,7 @@ impl Replica {
         self.databases.snapshots.index = meta.index;
         self.databases.snapshots.configuration = (meta.configuration, meta.configuration_index);
         self.databases.snapshots.log_bytes = 0;
+        self.databases.snapshots.attempts = Attempts::default();
         self.databases.snapshots.last_shrink = None;
     }
 
