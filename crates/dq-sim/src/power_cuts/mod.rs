@@ -35,7 +35,7 @@ mod disk;
 
 const NAMES: [&str; 2] = ["one", "two"];
 const PAGES_MAX: u64 = 16;
-const CHECKPOINT_ABOVE: u64 = 14 * PAGE_SIZE as u64;
+const CHECKPOINT_ABOVE: u64 = 12 * PAGE_SIZE as u64;
 const SEGMENT_SIZE: u64 = 32 << 10;
 const ACTIONS: usize = 30;
 
@@ -60,6 +60,9 @@ pub fn run(seed: u64) -> Result<Coverage, String> {
     for _ in 0..ACTIONS {
         let acknowledged = run.node.log.writer.last_index();
         run.act();
+        if run.rng.percent(50) {
+            run.tidy();
+        }
         let crashed = run.cut_power_at_each_step(acknowledged)?;
         if run.rng.percent(10) {
             run.restart(crashed)?;
@@ -126,8 +129,7 @@ impl Run {
     fn act(&mut self) {
         match self.rng.below(10) {
             0..4 => self.write(),
-            4 => self.receive(),
-            5 => self.tidy(),
+            4 | 5 => self.receive(),
             _ => match self.node.unpublished.take() {
                 Some(work) => self.publish(work),
                 None => self.take_snapshot(),
@@ -202,7 +204,6 @@ impl Run {
             snapshot_index,
             trailing: 0,
         });
-        self.tidy();
     }
 
     fn tidy(&mut self) {

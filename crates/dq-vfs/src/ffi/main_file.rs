@@ -261,7 +261,12 @@ unsafe extern "C" fn x_fetch(
     let mut connection = shared.connection.borrow_mut();
     // A write transaction is allowed to block, since rolling it back would need its pages anyway.
     let may_block = !shared.budget.is_set() || !shared.budget.notifies() && connection.is_writing();
-    let refuses = |page: &Page| !may_block && page.is_on_disk() && shared.budget.refuse_to_wait();
+    let refuses = |page: &Page| {
+        !may_block
+            && !page.is_likely_cached()
+            && page.is_on_disk()
+            && shared.budget.refuse_to_wait()
+    };
     let fetched = match (u64::try_from(offset), usize::try_from(amount)) {
         (Ok(offset), Ok(amount)) => connection.fetch(offset, amount, refuses),
         _ => Ok(None),

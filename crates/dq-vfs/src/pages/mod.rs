@@ -157,9 +157,13 @@ impl Page {
 
     /// Returns whether reading this page may block on the disk.
     pub(crate) fn is_on_disk(&self) -> bool {
-        // Asking the kernel costs more than reading a cached page.
-        let is_cached = self.is_stored() && !self.is_unchecked() && slab::stored_pages_fit();
-        !is_cached && self.is_in_file() && !mmap::is_resident(self.address())
+        self.is_in_file() && !mmap::is_resident(self.address())
+    }
+
+    /// Returns whether the page has been read from a page file that fits in memory, so that the kernel should still have it.
+    /// Asking the kernel costs more than reading a cached page.
+    pub(crate) fn is_likely_cached(&self) -> bool {
+        self.is_stored() && !self.is_unchecked() && slab::stored_pages_fit()
     }
 
     fn count(&self) -> &AtomicU32 {
