@@ -17,6 +17,9 @@ use crate::io::sys::clock;
 /// Sync after this many pages (16 MiB), so that the log's small syncs never wait for a whole checkpoint.
 const SYNC_PAGES: usize = (16 << 20) / PAGE_SIZE;
 
+/// A write that does not continue the previous one keeps the disk busy like this many more pages.
+const SEEK_PAGES: usize = 8;
+
 /// Writes to the page file on one thread.
 #[derive(Debug)]
 pub(super) struct PageWriter<'a, D: Disk> {
@@ -100,7 +103,8 @@ impl<'a, D: Disk> PageWriter<'a, D> {
         if self.unsynced >= SYNC_PAGES {
             self.sync()?;
         }
-        self.unsynced += slots.len();
+        let seeks = slots.windows(2).filter(|pair| pair[0] + 1 != pair[1]);
+        self.unsynced += slots.len() + seeks.count() * SEEK_PAGES;
         Ok(())
     }
 
