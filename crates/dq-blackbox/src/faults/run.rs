@@ -93,8 +93,9 @@ pub(super) fn run(settings: &Settings) -> Report {
     // Snapshot often, so that returning nodes find the log compacted and need a snapshot transfer.
     let c_arguments = ["--snapshot-threshold", "256", "--snapshot-trailing", "256"];
     let http_address = format!("0.0.0.0:{}", http::PORT);
-    // Odd seeds meet checkpoints, and even ones ordinary snapshots.
-    let above = ["never", "0K"][(settings.seed % 2) as usize];
+    // Odd seeds meet checkpoints, unless C dqlite has to take the directories over.
+    let has_checkpoints = settings.seed % 2 == 1 && !settings.replacing;
+    let above = if has_checkpoints { "0K" } else { "never" };
     let arguments = [
         &["--checkpoint-above", above][..],
         &["--roles", "off", "--reads", &settings.reads],
