@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 use dq_blackbox::program::{Run, dq_server};
 use dq_blackbox::servers::{Kind, Options, Server};
@@ -93,7 +94,7 @@ fn check_exits_over_damage(server: &mut Server) {
 }
 
 fn once(server: &Server) -> Pool {
-    let config = within(5).acquire_timeout(std::time::Duration::from_secs(2));
+    let config = within(5).acquire_timeout(Duration::from_secs(2));
     pool_with(config.retry(RetryPolicy::never()), [server], "db")
 }
 
@@ -137,7 +138,24 @@ fn smaller_data_gets_ordinary_snapshots() {
 }
 
 #[test]
-fn checkpoint_frees_the_memory_and_spares_a_reader() {
+fn checkpoint_moves_the_pages_from_memory_to_the_file() {
+    const BYTES: u64 = 8 << 20;
+
+    let http = dq_blackbox::servers::free_address().expect("a port");
+    let server = start(Kind::Dq, options("256K").with(&["--http", &http]));
+    let pool = pool([&server], "db");
+    load(&pool);
+    pool.run(&format!("CREATE TABLE big AS SELECT zeroblob({BYTES})"));
+    snapshot(&pool, &server);
+    let metric = |name| dq_blackbox::metrics::metric(&http, name);
+    let stored = || metric("dq_disk_bytes{part=\"snapshots\"}");
+    wait_for(TIMEOUT, "the pages move", || {
+        metric("dq_memory_bytes{part=\"pages\"}") < BYTES / 2 && stored() > BYTES
+    });
+}
+
+#[test]
+fn slots_of_a_reader_are_kept_until_it_ends() {
     let metrics = dq_blackbox::servers::free_address().expect("a port");
     let server = start(Kind::Dq, options("256K").with(&["--http", &metrics]));
     let pool = pool([&server], "db");
