@@ -62,12 +62,13 @@ fn rows(pool: &Pool) -> Vec<(i64, i64, String)> {
     pool.rows("SELECT * FROM t")
 }
 
-/// Returns a stopped node with a checkpoint, and its rows.
+/// Returns a stopped node with a checkpoint that its log cannot replace, and its rows.
 fn stopped_node() -> (Server, Vec<(i64, i64, String)>) {
     let mut server = start(Kind::Dq, options("256K"));
     let pool = pool([&server], "db");
     load(&pool);
     snapshot(&pool, &server);
+    retry(TIMEOUT, || check_log_is_cut(&server));
     let rows = rows(&pool);
     server.stop().expect("it stops");
     assert!(page_file(&server).exists());
@@ -343,7 +344,7 @@ fn each_member_stores_a_received_snapshot_in_its_own_way() {
     let pool = pool([&leader], "db");
     load(&pool);
     snapshot(&pool, &leader);
-    check_log_is_cut(&leader).expect("a new member needs the snapshot");
+    retry(TIMEOUT, || check_log_is_cut(&leader));
     let mut members = [(2, "256K"), (3, "never")].map(|(id, above)| start_as(id, &options(above)));
     add_voters(&cluster([&leader]), &members);
     for (member, is_checkpoint) in members.iter_mut().zip([true, false]) {
