@@ -32,13 +32,12 @@ fn upstream_is_only_fetched_from_a_mirror_that_apt_verifies() {
     let why = refusal(dir.path(), "");
     assert!(why.ends_with("no mirror"), "{why}");
 
-    let release = fs::read_to_string("/etc/os-release").unwrap();
-    let mut lines = release.lines();
-    let codename = lines.find_map(|line| line.strip_prefix("VERSION_CODENAME="));
-    let mirror = dir.path().join("mirror");
-    let source = format!("deb file:{} {} main", mirror.display(), codename.unwrap());
+    let [vendor, mirror] = ["vendor", "mirror"].map(|name| dir.path().join(name));
+    let line = |path: &Path| format!("deb file:{} stable main\n", path.display());
+    let source = line(&vendor) + &line(&mirror);
     let why = refusal(dir.path(), &source);
     assert!(why.ends_with("that apt can verify"), "no suite: {why}");
+    assert!(why.contains(mirror.to_str().unwrap()), "{why}");
 
     let suite = mirror.join("dists/testing");
     fs::create_dir_all(&suite).unwrap();
