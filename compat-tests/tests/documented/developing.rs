@@ -91,9 +91,11 @@ const BRIEFLY: &str = "--rounds 1 --duration 0.1 --warm-up 0 --workloads insert 
 const BENCHMARKS: &[Step] = &[
     documented("scripts/bench --help").prints("failover"),
     documented("scripts/bench").after(BRIEFLY).prints(TABLE),
-    documented("scripts/bench --nodes 1,3")
-        .after(BRIEFLY)
-        .prints(TABLE),
+    documented(
+        "scripts/bench --quick --nodes 3 --nodelay --only disk --connections 1,64 --workloads insert,read,batch-tx",
+    )
+    .after("--rounds 1 --duration 0.1 --warm-up 0")
+    .prints(TABLE),
     aside(r#"cp docs/PERFORMANCE.md "$SCRATCH""#),
     aside(r#"scripts/bench --update "$SCRATCH""#).after(BRIEFLY),
     aside(r#"ls "$SCRATCH/figures""#).prints(".csv"),

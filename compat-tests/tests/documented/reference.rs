@@ -27,7 +27,8 @@ fn the_options_of_the_reference_are_those_of_the_program() {
     let mut known = words(&printed);
     known.extend(words(section(REFERENCE, "Shell")));
     let others = "--api --cacert --cert --cflags --data-urlencode --db --decompress --decrypt --delete --eh-frame-hdr --features --git --help --key --libs --nodes --now \
-                  --cgroups --name --network --open --quiet --release --rm --rqlite --strip-components --system-sqlite --target --update --work-path";
+                  --cgroups --name --network --open --quiet --release --rm --rqlite --strip-components --system-sqlite --target --update --work-path \
+                  --connections --nodelay --only --quick --workloads";
     known.extend(words(others));
     for (path, page) in pages() {
         if path.starts_with(repository().join("docs")) && !path.ends_with("TESTING.md") {
