@@ -4,8 +4,21 @@ use std::path::Path;
 
 const AWS_SECRET_LENGTH: usize = 40;
 
-/// Parts of the names of parameters that hold credentials.
-const SECRET_NAMES: [&str; 7] = ["auth", "cred", "key", "pass", "secret", "sig", "token"];
+const MIN_ACCESS_KEY_ID_LENGTH: usize = 16;
+
+/// How the names of parameters that hold credentials end. A prefix may well have `keyspace=` or `author=`.
+const SECRET_NAMES: [&str; 10] = [
+    "auth",
+    "authorization",
+    "credentials",
+    "key",
+    "pass",
+    "password",
+    "secret",
+    "sig",
+    "signature",
+    "token",
+];
 
 /// Fails if a URL or a path seems to contain credentials. The error does not show it.
 pub fn refuse_secrets(location: &str) -> Result<(), String> {
@@ -29,7 +42,9 @@ fn is_in_url(rest: &str) -> bool {
         .find(|it| !it.is_empty())
         .unwrap_or_default();
     let has_capitals = |text: &str| text.contains(char::is_uppercase);
-    // Ceph has names of the form `tenant:bucket`, but their second part has no capital letters.
+    // Ceph has names of the form `tenant:bucket`, so a colon alone proves nothing.
+    let is_key_pair =
+        |(id, secret): (&str, &str)| id.len() >= MIN_ACCESS_KEY_ID_LENGTH && has_capitals(secret);
     let after_colon = bucket.split_once(':').map(|(_, it)| it);
     // A prefix may have an `@`, and backups may already be there, so that alone proves nothing.
     let is_user = |(user, _): (&str, &str)| match (after_colon, user.split_once(':')) {
@@ -39,7 +54,7 @@ fn is_in_url(rest: &str) -> bool {
         _ => has_capitals(bucket) && looks_generated(user),
     };
     bucket.contains(['@', '%'])
-        || after_colon.is_some_and(has_capitals)
+        || bucket.split_once(':').is_some_and(is_key_pair)
         || (rest.split_once('@').or(rest.split_once("%40"))).is_some_and(is_user)
         || has_secret_parameter(rest)
 }
@@ -62,5 +77,5 @@ fn has_secret_parameter(text: &str) -> bool {
     let text = text.to_lowercase();
     let parameters = text.split(['?', '&', ';', ',']).skip(1);
     let mut names = parameters.filter_map(|it| Some(it.split_once('=')?.0));
-    names.any(|name| SECRET_NAMES.iter().any(|part| name.contains(part)))
+    names.any(|name| SECRET_NAMES.iter().any(|end| name.ends_with(end)))
 }

@@ -136,7 +136,7 @@ fn location_with_a_secret_is_refused_and_never_shown() {
         "s3://ID:hush/hush@bucket/\n",
         "s3://id:/hush%40bucket/\n",
         "s3://id%3Ahush%40bucket/\n",
-        "s3://id:hushHUSH/bucket/\n",
+        "s3://ID0123456789ABCD:hushHUSH/bucket/\n",
         "s3://Ab/hush0123456789012345678901234567890ab@bucket/\n",
         "s3://hush@bucket/\n",
         "s3:///id:hush@bucket/\n",
@@ -191,6 +191,8 @@ fn location_with_a_secret_is_refused_and_never_shown() {
     for location in [
         "s3://bucket/me@host:1",
         "s3://tenant:bucket/me@host",
+        "s3://tenant:Backups/app",
+        "s3://bucket/env=prod,keyspace=users;author=ops",
         "s3://Bucket/me@host",
         "s3://bucket/a?region=eu",
         "/mnt/a:b@c",
