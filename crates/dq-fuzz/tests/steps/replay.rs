@@ -1,7 +1,11 @@
 //! How long a restarted follower holds local reads back.
 
-use dq_fuzz::harness::{Harness, Setup, encoded, hello, voters};
+use dq_fuzz::harness::{Harness, Setup, encoded, hello, request, voters};
 use dq_raft::{AppendEntries, HeartbeatSeq, LogEntry, Message, SnapshotMeta, testutil};
+use dq_wire::batch::{Batch, Options, put_script};
+use dq_wire::error::NOT_LEADER;
+use dq_wire::header::{PROTOCOL_V1, response_type};
+use dq_wire::request::Request;
 
 /// Sends an append of node 2, which leads term 1.
 fn append(harness: &mut Harness, prev_index: u64, leader_commit: u64, entries: Vec<LogEntry>) {
@@ -37,6 +41,41 @@ fn hear_leader_for(harness: &mut Harness, seconds: u64) {
     assert_eq!(harness.machine.driver().leader_id(), 2);
 }
 
+/// Sends the head of a snapshot, and returns its connection.
+fn begin_snapshot(harness: &mut Harness) -> u64 {
+    let meta = SnapshotMeta {
+        index: 90,
+        term: 1,
+        timestamp: 0,
+        configuration: voters(&[1, 2, 3]),
+        configuration_index: 2,
+    };
+    let head = encoded(&Message::InstallSnapshot { term: 1, meta }, 1 << 20);
+    let stream = harness.connect_peer(2);
+    harness.send(stream, &[hello(2), head].concat());
+    stream
+}
+
+/// Connects a client that sends a query as HTTP's `level=none` does.
+fn read_locally(harness: &mut Harness) -> u64 {
+    let (name, flags, vfs) = (b"app", 1, b"");
+    let mut bytes = PROTOCOL_V1.to_le_bytes().to_vec();
+    bytes.extend(request(&Request::Open { name, flags, vfs }));
+    let options = Options {
+        read_only: true,
+        max_age_ms: u32::MAX,
+        ..Options::default()
+    };
+    let mut body = options.begin();
+    put_script(&mut body, b"SELECT 1", []);
+    let batch = Batch::decode(&body, true).expect("it is valid");
+    batch.encode(&mut bytes);
+    let id = harness.connect();
+    harness.send(id, &bytes);
+    harness.settle();
+    id
+}
+
 #[test]
 fn local_reads_wait_for_the_log_while_there_is_a_leader() {
     let mut harness = restarted();
@@ -50,16 +89,7 @@ fn local_reads_wait_for_the_log_while_there_is_a_leader() {
 fn local_reads_wait_five_seconds_for_a_snapshot() {
     let mut harness = restarted();
     hear_leader_for(&mut harness, 2);
-    let meta = SnapshotMeta {
-        index: 90,
-        term: 1,
-        timestamp: 0,
-        configuration: voters(&[1, 2, 3]),
-        configuration_index: 2,
-    };
-    let head = encoded(&Message::InstallSnapshot { term: 1, meta }, 1 << 20);
-    let stream = harness.connect_peer(2);
-    harness.send(stream, &[hello(2), head].concat());
+    let stream = begin_snapshot(&mut harness);
     hear_leader_for(&mut harness, 2);
     assert!(harness.machine.awaits_replay());
     hear_leader_for(&mut harness, 2);
@@ -67,4 +97,25 @@ fn local_reads_wait_five_seconds_for_a_snapshot() {
     harness.close(stream);
     hear_leader_for(&mut harness, 1);
     assert!(!harness.machine.awaits_replay(), "it will be sent again");
+}
+
+#[test]
+fn clients_are_referred_to_the_leader_that_sends_a_snapshot() {
+    let referred = [(response_type::DB, 0), (response_type::FAILURE, NOT_LEADER)];
+    let mut harness = restarted();
+    hear_leader_for(&mut harness, 1);
+    let early = read_locally(&mut harness);
+    begin_snapshot(&mut harness);
+    hear_leader_for(&mut harness, 10);
+    assert_eq!(harness.results(early), referred);
+    let late = read_locally(&mut harness);
+    assert_eq!(harness.results(late), referred);
+
+    // Without a leader, old data is the best there is.
+    for _ in 0..20 {
+        harness.pass(500);
+    }
+    let alone = read_locally(&mut harness);
+    let responses = harness.responses(alone);
+    assert_eq!(responses, [response_type::DB, response_type::ROWS]);
 }

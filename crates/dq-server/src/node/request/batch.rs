@@ -85,6 +85,9 @@ impl Replica {
         if is_local && !self.is_replicating() {
             return self.refuse_with(conn, &NOT_REPLICATING);
         }
+        if is_local && self.awaits_snapshot() {
+            return self.refuse_with(conn, &NOT_LEADER);
+        }
         let age = self.sessions.confirmed_at.map(|at| self.now - at);
         let is_recent = options.max_age_ms == u32::MAX
             || age.is_some_and(|age| age < u64::from(options.max_age_ms));

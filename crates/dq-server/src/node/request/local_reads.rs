@@ -6,7 +6,8 @@
 //!
 //! A restarted node is back at its snapshot until a leader tells it what is committed. Page clients always wait for that
 //! replay. Other local reads are promised to work without a leader, so they wait only if one appears in time.
-//! A node that is sent a snapshot replays nothing, possibly for minutes, so it is treated like one without a leader.
+//! A node that is sent a snapshot replays nothing, possibly for minutes. It refers clients to the leader. Readers in its
+//! own process have nowhere else to go, so for them it is like a node without a leader.
 
 use dq_wire::Role;
 
@@ -69,7 +70,15 @@ impl Replica {
             && self.replay_deadline().is_none_or(|at| self.now < at)
     }
 
-    /// Returns when they stop waiting, unless a leader is replaying the log to this node.
+    /// Returns whether the node could serve older data than before its restart until a snapshot has arrived, while a leader
+    /// has the current data.
+    pub(super) fn awaits_snapshot(&self) -> bool {
+        self.raft.was_sent_snapshot
+            && !self.has_replayed()
+            && self.raft.members.waiting.hears_leader()
+    }
+
+    /// Returns when local reads stop waiting, unless a leader is replaying the log to this node.
     pub(super) fn replay_deadline(&self) -> Option<u64> {
         let since = if self.raft.was_sent_snapshot {
             self.raft.started_at

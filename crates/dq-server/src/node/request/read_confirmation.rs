@@ -423,6 +423,7 @@ impl Replica {
         self.leadership.reads.forget(SESSION_READS + conn.id);
         if conn.batch().is_some_and(|batch| batch.awaits_replay)
             && !self.awaits_replay()
+            && !self.awaits_snapshot()
             && self.is_replicating()
             && let Some(request) = &mut conn.request
             && matches!(request.state, State::AwaitingIndex { .. })
