@@ -9,6 +9,9 @@ const TOTAL: Duration = Duration::from_secs(30);
 /// If it had to ask throughout, a client that is rarely used would always time out just too early.
 const WATCHED: Duration = Duration::from_secs(10);
 
+/// A client with a shorter timeout and few calls never asks for that long. This many attempts with idle time between them count instead.
+const ATTEMPTS: u32 = 3;
+
 /// A longer pause between two surveys means that the client was idle.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
@@ -19,6 +22,8 @@ pub(super) struct Absence {
     /// The first one since the client was last idle.
     watched_since: Instant,
     last: Instant,
+    /// The number of runs of surveys, between which the client was idle.
+    attempts: u32,
 }
 
 impl Absence {
@@ -29,6 +34,7 @@ impl Absence {
             first: before.map_or(ended, |it| it.first),
             watched_since: watched.map_or(ended, |it| it.watched_since),
             last: ended,
+            attempts: before.map_or(0, |it| it.attempts) + u32::from(watched.is_none()),
         }
     }
 
@@ -36,7 +42,7 @@ impl Absence {
     pub(super) fn is_final(&self, now: Instant) -> bool {
         self.is_current(now)
             && self.last - self.first >= TOTAL
-            && self.last - self.watched_since >= WATCHED
+            && (self.last - self.watched_since >= WATCHED || self.attempts >= ATTEMPTS)
     }
 
     fn is_current(&self, now: Instant) -> bool {
@@ -66,5 +72,13 @@ mod tests {
         assert!(!is_final(&[(0, 30)], 3600));
         assert!(!is_final(&[(0, 29), (3600, 3609)], 3609));
         assert!(is_final(&[(0, 29), (3600, 3610)], 3610));
+    }
+
+    #[test]
+    fn client_with_short_and_rare_calls_gives_its_cluster_up() {
+        assert!(!is_final(&[(0, 2), (10, 12), (20, 22)], 22));
+        assert!(is_final(&[(0, 2), (10, 12), (20, 22), (30, 30)], 30));
+        assert!(!is_final(&[(0, 2), (600, 602)], 602));
+        assert!(is_final(&[(0, 2), (600, 602), (1200, 1200)], 1200));
     }
 }
