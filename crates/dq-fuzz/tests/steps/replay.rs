@@ -3,7 +3,7 @@
 use dq_fuzz::harness::{Harness, Setup, encoded, hello, request, voters};
 use dq_raft::{AppendEntries, HeartbeatSeq, LogEntry, Message, SnapshotMeta, testutil};
 use dq_wire::batch::{Batch, Options, put_script};
-use dq_wire::error::NOT_LEADER;
+use dq_wire::codes::wire::NOT_LEADER;
 use dq_wire::header::{PROTOCOL_V1, response_type};
 use dq_wire::request::Request;
 
@@ -117,5 +117,5 @@ fn clients_are_referred_to_the_leader_that_sends_a_snapshot() {
     }
     let alone = read_locally(&mut harness);
     let responses = harness.responses(alone);
-    assert_eq!(responses, [response_type::DB, response_type::ROWS]);
+    assert_eq!(responses, [response_type::DB, response_type::RESULTS]);
 }
