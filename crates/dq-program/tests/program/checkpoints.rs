@@ -473,3 +473,23 @@ fn full_disk_postpones_a_checkpoint() {
     assert_eq!(pool.number("SELECT min(n) FROM t"), updates + 1);
     pool.check_integrity();
 }
+
+#[test]
+#[ignore = "needs root"]
+fn data_that_fits_only_compressed_keeps_to_ordinary_snapshots() {
+    let small = or_return!(SmallDisk::mount_or_skip("64m"));
+    let server = start(Kind::Dq, options("48M").parent_dir(small.path()));
+    let pool = pool([&server], "db");
+    load(&pool);
+    for _ in 0..16 {
+        let insert = "INSERT INTO t (x) VALUES (zeroblob(4 << 20))";
+        retry(TIMEOUT, || pool.execute(insert, ()));
+    }
+    snapshot(&pool, &server);
+    assert!(!page_file(&server).exists());
+
+    small.resize("256m");
+    snapshot(&pool, &server);
+    assert!(page_file(&server).exists());
+    pool.check_integrity();
+}

@@ -1,6 +1,6 @@
 //! Host health information: free disk space, certificate expiry and backups.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard};
 
 use dq_tls::{Expiry, TlsConfig};
@@ -55,10 +55,7 @@ impl Host {
 
     /// Returns the size and free space of the directory's file system, in bytes.
     pub(crate) fn disk(&self) -> Option<(u64, u64)> {
-        let system = nix::sys::statvfs::statvfs(&self.dir).ok()?;
-        let block = system.fragment_size() as u64;
-        let (all, free) = (system.blocks() as u64, system.blocks_available() as u64);
-        Some((all.saturating_mul(block), free.saturating_mul(block)))
+        disk_space(&self.dir)
     }
 
     /// Returns whether the directory has been emptied or removed. Writes to open files still succeed then.
@@ -93,6 +90,14 @@ impl Host {
         report.backup_settings = Some(backups.settings.clone());
         report
     }
+}
+
+/// Returns the size and free space of a directory's file system, in bytes.
+pub(crate) fn disk_space(dir: &Path) -> Option<(u64, u64)> {
+    let system = nix::sys::statvfs::statvfs(dir).ok()?;
+    let block = system.fragment_size() as u64;
+    let (all, free) = (system.blocks() as u64, system.blocks_available() as u64);
+    Some((all.saturating_mul(block), free.saturating_mul(block)))
 }
 
 #[cfg(test)]

@@ -24,6 +24,7 @@ use dq_wire::disk::names::{self, FileName, PAGE_FILE, SnapshotName};
 
 use super::snapshot;
 use crate::config::wants_checkpoint;
+use crate::io::sys::host::disk_space;
 use crate::io::sys::threads::lock;
 use crate::node::databases::apply::Databases;
 use writer::PageWriter;
@@ -109,6 +110,11 @@ impl<D: Disk> Checkpoints<D> {
         if state.is_closed || !wants_checkpoint(self.above, !state.held.is_empty(), bytes) {
             return Ok(None);
         }
+        // The first checkpoint stores every page in full. An ordinary snapshot is compressed, and may still fit.
+        if state.held.is_empty() && self.lacks_space_for(bytes) {
+            log::warn!("no space for {PAGE_FILE}, so this snapshot contains all data");
+            return Ok(None);
+        }
         let pages = match self.page_writer(&mut state) {
             Err(error) if state.file.is_none() => {
                 log::warn!("cannot use {PAGE_FILE}, so this snapshot contains all data: {error}");
@@ -124,6 +130,12 @@ impl<D: Disk> Checkpoints<D> {
             pages,
             checkpoints: self,
         }))
+    }
+
+    /// A file system that does not know its size reports zero.
+    fn lacks_space_for(&self, bytes: u64) -> bool {
+        let space = self.disk.directory().and_then(disk_space);
+        space.is_some_and(|(size, free)| size > 0 && free < bytes)
     }
 
     fn page_writer(&self, state: &mut State) -> io::Result<PageWriter<'_, D>> {
