@@ -65,7 +65,8 @@ fn every_session_learns_that_the_database_was_replaced() {
 
 #[test]
 fn writer_reads_from_its_own_node_unless_that_lags_or_fails() {
-    let mut cluster = Cluster::start(3, |node| node);
+    // The leader would promote the spare again, which would then no longer lag.
+    let mut cluster = Cluster::start(3, |node| node.roles(None));
     let pool = cluster.node(0).pool("d");
     pool.execute(TABLE, ()).unwrap();
     let store = |node| MemStore::new([cluster.node(node).address()]);
@@ -82,7 +83,9 @@ fn writer_reads_from_its_own_node_unless_that_lags_or_fails() {
     on_leader.release();
 
     lagging.lock(TIMEOUT).unwrap().unwrap();
-    assert!(scan(&cluster, &mut lagging) == from_leader);
+    let (pages, requests) = scan(&cluster, &mut lagging);
+    assert!(pages == from_leader.0);
+    assert_eq!(requests, from_leader.1);
     lagging.release();
 
     // A linearizable read waits until the node is current.
