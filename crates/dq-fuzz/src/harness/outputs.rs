@@ -102,6 +102,8 @@ impl Harness {
             }
             // The harness has no cluster discovery.
             Output::Applied(..) | Output::Claimed(_) | Output::Redial(_) => {}
+            // The leader never responds.
+            Output::AskReadIndex(..) => {}
             _ => {
                 unreachable!("the harness makes no in-process reads, and the host handles the rest")
             }
