@@ -21,7 +21,7 @@ use dq_wire::disk::names::{PAGE_FILE, SnapshotName};
 use crate::config::Settings;
 use crate::handle::StartError;
 use crate::io::disk::checkpoint::list::{self, Opener};
-use crate::io::disk::checkpoint::{Checkpoint, Checkpoints, name_of};
+use crate::io::disk::checkpoint::{Checkpoint, Checkpoints, hard_links, name_of};
 use crate::io::disk::lease_file;
 use crate::node::databases::apply::Databases;
 use crate::node::{Replica, Start};
@@ -98,6 +98,9 @@ impl Boot<'_> {
             auto_recovery: self.recover.auto_recovery && recorded.is_none_or(|owner| owner == id),
             ..self.recover.clone()
         };
+        if let Some(directory) = disk.directory() {
+            hard_links::unshare(directory).map_err(StartError::Io)?;
+        }
         let inspect = |found: &Analysis| self.inspect(disk, recorded, found);
         let (mut recovered, mut writer, (databases, checkpoint)) = match dir
             .recover_after(&options, inspect)

@@ -230,6 +230,23 @@ fn copied_directory_can_be_checked_exported_recovered_and_started() {
 }
 
 #[test]
+fn hard_link_to_the_page_file_keeps_its_content() {
+    let (mut server, _) = stopped_node();
+    let link = server.data_dir().join("linked-copy");
+    fs::hard_link(page_file(&server), &link).expect("it is linked");
+    let before = fs::read(&link).expect("it is read");
+    lead_again(&mut server);
+    let pool = pool([&server], "db");
+    pool.run("UPDATE t SET n = 1");
+    snapshot(&pool, &server);
+    server.kill().expect("killed");
+    assert!(fs::read(&link).expect("it is read") == before);
+    lead_again(&mut server);
+    assert_eq!(pool.number("SELECT min(n) FROM t"), 1);
+    pool.check_integrity();
+}
+
+#[test]
 fn page_file_that_does_not_fit_is_refused_by_name() {
     let (mut server, _) = stopped_node();
     let older = fs::read(page_file(&server)).expect("it is read");
@@ -477,19 +494,19 @@ fn full_disk_postpones_a_checkpoint() {
 #[test]
 #[ignore = "needs root"]
 fn data_that_fits_only_compressed_keeps_to_ordinary_snapshots() {
-    let small = or_return!(SmallDisk::mount_or_skip("64m"));
-    let server = start(Kind::Dq, options("48M").parent_dir(small.path()));
+    let small = or_return!(SmallDisk::mount_or_skip("96m"));
+    let server = start(Kind::Dq, options("56M").parent_dir(small.path()));
     let pool = pool([&server], "db");
     load(&pool);
-    for _ in 0..16 {
-        let insert = "INSERT INTO t (x) VALUES (zeroblob(4 << 20))";
-        retry(TIMEOUT, || pool.execute(insert, ()));
-    }
-    snapshot(&pool, &server);
+    let grow = || pool.execute("INSERT INTO t (x) VALUES (zeroblob(4 << 20))", ());
+    wait_for(TIMEOUT, "more data than the disk holds", || {
+        grow().is_ok() && pool.number("PRAGMA page_count") * 4096 > 96 << 20
+    });
     assert!(!page_file(&server).exists());
 
-    small.resize("256m");
-    snapshot(&pool, &server);
-    assert!(page_file(&server).exists());
+    small.resize("400m");
+    wait_for(TIMEOUT, "a checkpoint", || {
+        grow().is_ok() && page_file(&server).exists()
+    });
     pool.check_integrity();
 }

@@ -29,6 +29,7 @@ use crate::io::sys::threads::lock;
 use crate::node::databases::apply::Databases;
 use writer::PageWriter;
 
+pub(crate) mod hard_links;
 mod invariants;
 pub(crate) mod list;
 mod writer;
