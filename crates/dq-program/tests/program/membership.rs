@@ -1073,6 +1073,10 @@ fn joining_node_ignores_another_cluster_that_lists_its_address() {
 fn last_member_ignores_a_new_cluster_where_it_once_joined() {
     let mut machines = voter_and_standby();
     let (first, entrance) = (member_at(&machines, 0), member_at(&machines, 1));
+    // With a third member, the leader would promote the standby, and lose its majority when that is killed.
+    machines[0].kill();
+    machines[0].arguments = vec!["--roles".to_owned(), "off".to_owned()];
+    machines[0].start();
     let address = free_address().expect("a port");
     machines.push(Machine::new(&address, &["--join", &entrance.address]));
     machines[2].start();
