@@ -29,6 +29,7 @@ pub(crate) fn unshare(directory: &Path) -> io::Result<()> {
         File::open(directory)?.sync_all()
     };
     replace().map_err(|error| {
+        // There may be no copy yet, and a later start deletes one that is left.
         let _ = fs::remove_file(&copy);
         let path = path.display();
         let why = format!("{path} has another hard link, and cannot be copied: {error}; remove that link or free some space");
