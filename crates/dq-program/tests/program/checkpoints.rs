@@ -504,7 +504,12 @@ fn data_that_fits_only_compressed_keeps_to_ordinary_snapshots() {
     });
     assert!(!page_file(&server).exists());
 
-    small.resize("400m");
+    // The pages would fit now, but leave little for the log.
+    small.resize("200m");
+    snapshot(&pool, &server);
+    assert!(!page_file(&server).exists());
+
+    small.resize("600m");
     wait_for(TIMEOUT, "a checkpoint", || {
         grow().is_ok() && page_file(&server).exists()
     });

@@ -34,6 +34,9 @@ mod invariants;
 pub(crate) mod list;
 mod writer;
 
+/// The most free space that a first checkpoint must leave. It is less than the manual tells operators to keep.
+const HEADROOM_MAX: u64 = 512 << 20;
+
 /// The content of a checkpoint.
 #[derive(Debug)]
 pub struct Checkpoint {
@@ -133,10 +136,11 @@ impl<D: Disk> Checkpoints<D> {
         }))
     }
 
-    /// A file system that does not know its size reports zero.
+    /// Beside the pages, the log and the next checkpoint's changes need room. A file system that does not know its size reports zero.
     fn lacks_space_for(&self, bytes: u64) -> bool {
+        let needed = bytes.saturating_add(bytes.min(HEADROOM_MAX));
         let space = self.disk.directory().and_then(disk_space);
-        space.is_some_and(|(size, free)| size > 0 && free < bytes)
+        space.is_some_and(|(size, free)| size > 0 && free < needed)
     }
 
     fn page_writer(&self, state: &mut State) -> io::Result<PageWriter<'_, D>> {
