@@ -7,12 +7,18 @@ const AWS_SECRET_LENGTH: usize = 40;
 const MIN_ACCESS_KEY_ID_LENGTH: usize = 16;
 
 /// How the names of parameters that hold credentials end. A prefix may well have `keyspace=` or `author=`.
-const SECRET_NAMES: [&str; 10] = [
+const SECRET_NAMES: [&str; 16] = [
     "auth",
     "authorization",
+    "credential",
     "credentials",
+    "creds",
     "key",
+    "key_base64",
+    "key_id",
     "pass",
+    "passphrase",
+    "passwd",
     "password",
     "secret",
     "sig",

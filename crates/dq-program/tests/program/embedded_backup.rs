@@ -144,6 +144,8 @@ fn location_with_a_secret_is_refused_and_never_shown() {
         "s3://bucket/\n&secret_key=hush",
         "s3://id:hush/hush==@bucket/\n",
         ":s3,secret_access_key=hush:bucket/\n",
+        ":s3,sse_customer_key_base64=hush:bucket/\n",
+        "s3://bucket/a?passphrase=hush\n",
         "S3://id:hush@bucket/\n",
         " s3://id:hush@bucket/\n",
         "s3:/id:hush@bucket/\n",
