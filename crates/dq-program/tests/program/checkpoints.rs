@@ -505,8 +505,12 @@ fn data_that_fits_only_compressed_keeps_to_ordinary_snapshots() {
     assert!(!page_file(&server).exists());
 
     // The pages would fit now, but leave little for the log.
-    small.resize("200m");
-    snapshot(&pool, &server);
+    small.resize("190m");
+    let before = newest_snapshot(&server);
+    let rewrite = "UPDATE busy SET x = printf('%.4000000c', hex(randomblob(1)))";
+    wait_for(TIMEOUT, "a snapshot", || {
+        pool.execute(rewrite, ()).is_ok() && newest_snapshot(&server) != before
+    });
     assert!(!page_file(&server).exists());
 
     small.resize("600m");
