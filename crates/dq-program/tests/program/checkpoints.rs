@@ -504,18 +504,38 @@ fn data_that_fits_only_compressed_keeps_to_ordinary_snapshots() {
     });
     assert!(!page_file(&server).exists());
 
-    // The pages would fit now, but leave little for the log.
-    small.resize("190m");
-    let before = newest_snapshot(&server);
-    let rewrite = "UPDATE busy SET x = printf('%.4000000c', hex(randomblob(1)))";
-    wait_for(TIMEOUT, "a snapshot", || {
-        pool.execute(rewrite, ()).is_ok() && newest_snapshot(&server) != before
-    });
-    assert!(!page_file(&server).exists());
-
     small.resize("600m");
     wait_for(TIMEOUT, "a checkpoint", || {
         grow().is_ok() && page_file(&server).exists()
     });
+    pool.check_integrity();
+}
+
+#[test]
+#[ignore = "needs root"]
+fn rewrites_go_on_where_a_first_checkpoint_would_fit_but_not_later_ones() {
+    // With the default intervals, 48 MiB take about 200 MiB in checkpoints and log, and 150 MiB without checkpoints.
+    let small = or_return!(SmallDisk::mount_or_skip("192m"));
+    let options = Options::default().with(&["--checkpoint-above", "32M"]);
+    let server = start(Kind::Dq, options.parent_dir(small.path()));
+    let config = within(TIMEOUT.as_secs()).retry(RetryPolicy::never());
+    let pool = pool_with(config, [&server], "db");
+    pool.run("CREATE TABLE t (id INTEGER PRIMARY KEY, x)");
+    let is_temporary =
+        |file: fs::DirEntry| (file.file_name().to_string_lossy()).starts_with("tmp-snapshot");
+    for letter in 'a'..='e' {
+        for first in (0..12).map(|part| part * 1024) {
+            pool.run(&format!(
+                "WITH RECURSIVE c(i) AS (SELECT 0 UNION ALL SELECT i + 1 FROM c LIMIT 1024)
+                 REPLACE INTO t SELECT {first} + i, printf('%.3500c', '{letter}') || hex(randomblob(150)) FROM c"
+            ));
+            // A writer that outruns the snapshots would fill any small disk.
+            wait_for(TIMEOUT, "no snapshot is being written", || {
+                let files = fs::read_dir(server.data_dir()).expect("the directory");
+                !files.flatten().any(is_temporary)
+            });
+        }
+    }
+    assert!(newest_snapshot(&server).is_some());
     pool.check_integrity();
 }

@@ -136,9 +136,10 @@ impl<D: Disk> Checkpoints<D> {
         }))
     }
 
-    /// Beside the pages, the log and the next checkpoint's changes need room. A file system that does not know its size reports zero.
+    /// Beside the pages, the log and the changes of the next checkpoints need room: three times the data, if all of it is rewritten.
+    /// A file system that does not know its size reports zero.
     fn lacks_space_for(&self, bytes: u64) -> bool {
-        let needed = bytes.saturating_add(bytes.min(HEADROOM_MAX));
+        let needed = bytes.saturating_add(bytes.saturating_mul(3).min(HEADROOM_MAX));
         let space = self.disk.directory().and_then(disk_space);
         space.is_some_and(|(size, free)| size > 0 && free < needed)
     }
