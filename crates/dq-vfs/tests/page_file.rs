@@ -5,7 +5,8 @@
 mod common;
 
 use std::fs::{self, File};
-use std::hint::black_box;
+use std::ops::Range;
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -22,7 +23,7 @@ const MIB: usize = 1 << 20;
 /// Environment variable that tells a child process what to test.
 const CHILD: &str = "DQ_TEST_LOSE";
 
-fn pages(numbers: std::ops::Range<u32>) -> Vec<Page> {
+fn pages(numbers: Range<u32>) -> Vec<Page> {
     numbers
         .map(|number| Page::copy_from(&number.to_le_bytes()))
         .collect()
@@ -136,15 +137,57 @@ fn check_writes_are_pages_and_runs() {
     assert!(kept.iter().map(number).eq((0..9000).filter(|n| n % 7 > 2)));
 }
 
-/// Makes the kernel evict those pages of a version that are in the page file.
-fn page_out(version: &Version) {
-    for page in version.pages() {
-        // SAFETY: it has no preconditions.
-        let kernel_page = unsafe { libc::sysconf(libc::_SC_PAGESIZE) } as usize;
-        let address = (page.bytes().as_ptr().addr() & !(kernel_page - 1)) as *mut libc::c_void;
-        // SAFETY: these pages are mapped. For a shared mapping, this only drops the kernel's cache; anonymous memory
-        // is at most swapped out.
-        unsafe { libc::madvise(address, PAGE_SIZE, libc::MADV_PAGEOUT) };
+/// Returns the addresses at which the page file is mapped.
+fn mapping() -> Range<usize> {
+    let maps = fs::read_to_string("/proc/self/maps").unwrap();
+    let line = maps.lines().find(|line| line.contains("tmp-pages-"));
+    let mut numbers = line.unwrap().split(['-', ' ']);
+    let mut next = || usize::from_str_radix(numbers.next().unwrap(), 16).unwrap();
+    next()..next()
+}
+
+/// Makes the kernel evict all pages of a version that are in the page file, and returns their number.
+///
+/// `MADV_PAGEOUT` would not do: it skips pages that were never read, and large folios that it cannot split.
+fn page_out(version: &Version) -> usize {
+    let (file, mapping) = (File::open(page_file().unwrap()).unwrap(), mapping());
+    let is_in_file = |page: &&Page| mapping.contains(&page.bytes().as_ptr().addr());
+    let count = version.pages().filter(is_in_file).count();
+    file.sync_all().unwrap();
+    // The kernel skips a page that is being read ahead.
+    wait_until("all pages are evicted", || {
+        // SAFETY: the mapping is shared and read-only, so neither advice changes its content.
+        unsafe {
+            libc::madvise(mapping.start as _, mapping.len(), libc::MADV_DONTNEED);
+            libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED);
+        }
+        evicted(version) >= count
+    });
+    count
+}
+
+/// Returns how many pages of a version are not in memory.
+fn evicted(version: &Version) -> usize {
+    let is_evicted = |page: &&Page| {
+        let address = page.bytes().as_ptr().addr() & !(kernel_page_size() - 1);
+        let mut found = 0;
+        // SAFETY: the page is mapped, and `found` holds the result for one kernel page.
+        assert_eq!(unsafe { libc::mincore(address as _, 1, &mut found) }, 0);
+        found & 1 == 0
+    };
+    version.pages().filter(is_evicted).count()
+}
+
+fn kernel_page_size() -> usize {
+    // SAFETY: it has no preconditions.
+    unsafe { libc::sysconf(libc::_SC_PAGESIZE) as usize }
+}
+
+fn wait_until(what: &str, mut is_done: impl FnMut() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while !is_done() {
+        assert!(Instant::now() < deadline, "timed out: {what}");
+        std::thread::sleep(Duration::from_millis(10));
     }
 }
 
@@ -155,10 +198,7 @@ fn check_budget_does_not_block() {
     let insert = format!("INSERT INTO t {rows} SELECT i, zeroblob(3900) FROM n");
     node.must(&mut db, &insert);
     node.log.clear();
-    assert!(page_file_bytes() > MIB);
-    let file = File::open(page_file().unwrap()).unwrap();
-    file.sync_all().unwrap();
-    page_out(&node.head);
+    assert!(page_out(&node.head) > 2000);
 
     let begin = |page: &Page| page.bytes()[..100].to_vec();
     let scanned: Vec<_> = node.head.scan().step_by(700).map(begin).collect();
@@ -173,27 +213,15 @@ fn check_budget_does_not_block() {
     };
     assert_eq!(read(Some(1 << 30)), (Err(9), true, true));
     let all = Ok(vec![vec![Value::Integer(8000)]]);
-    assert_eq!(read(None), (all.clone(), false, false));
-    assert_eq!(read(Some(1 << 30)), (all, false, false));
-}
-
-/// Returns the pages of a version that are not in memory.
-fn evicted(version: &Version) -> Vec<u32> {
-    let is_evicted = |page: &Page| {
-        let (address, mut found) = (page.bytes().as_ptr().cast_mut().cast(), 0);
-        // SAFETY: the page is mapped, and `found` holds the result for one kernel page.
-        assert_eq!(unsafe { libc::mincore(address, 1, &mut found) }, 0);
-        found & 1 == 0
-    };
-    let numbered = (1..).zip(version.pages());
-    numbered
-        .filter_map(|(no, page)| is_evicted(page).then_some(no))
-        .collect()
+    // The kernel may evict a page again between the two reads.
+    wait_until("resident pages are read within the budget", || {
+        assert_eq!(read(None), (all.clone(), false, false));
+        read(Some(1 << 30)) == (all.clone(), false, false)
+    });
 }
 
 fn check_lookups_read_one_page_and_scans_read_ahead() {
-    // SAFETY: it has no preconditions.
-    if unsafe { libc::sysconf(libc::_SC_PAGESIZE) } as usize != PAGE_SIZE {
+    if kernel_page_size() != PAGE_SIZE {
         // The kernel cannot load or evict a single database page.
         return;
     }
@@ -209,24 +237,13 @@ fn check_lookups_read_one_page_and_scans_read_ahead() {
         node.must(&mut db, &format!("UPDATE t SET x = 1 WHERE i % 7 = {rest}"));
     }
     node.log.clear();
-    let file = File::open(page_file().unwrap()).unwrap();
-    file.sync_all().unwrap();
     let mut loaded_by = |sql: &str, at_least: usize| {
-        // Only pages that have been touched can be paged out.
-        node.head
-            .pages()
-            .for_each(|page| _ = black_box(number(page)));
-        page_out(&node.head);
-        let before = evicted(&node.head).len();
-        assert!(before > 2000, "only {before} pages were evicted");
+        let before = page_out(&node.head);
+        assert!(before > 2000, "only {before} pages are in the file");
         node.must(&mut db, sql);
-        let loaded = || before.saturating_sub(evicted(&node.head).len());
+        let loaded = || before.saturating_sub(evicted(&node.head));
         // Prefetching is asynchronous.
-        let deadline = Instant::now() + Duration::from_secs(60);
-        while loaded() < at_least {
-            assert!(Instant::now() < deadline, "{sql} loaded {} pages", loaded());
-            std::thread::sleep(Duration::from_millis(10));
-        }
+        wait_until(sql, || loaded() >= at_least);
         loaded()
     };
     // Page 1, the root, an interior page and a leaf, and a leaf for each further row.
