@@ -493,28 +493,8 @@ fn full_disk_postpones_a_checkpoint() {
 
 #[test]
 #[ignore = "needs root"]
-fn data_that_fits_only_compressed_keeps_to_ordinary_snapshots() {
-    let small = or_return!(SmallDisk::mount_or_skip("96m"));
-    let server = start(Kind::Dq, options("56M").parent_dir(small.path()));
-    let pool = pool([&server], "db");
-    load(&pool);
-    let grow = || pool.execute("INSERT INTO t (x) VALUES (zeroblob(4 << 20))", ());
-    wait_for(TIMEOUT, "more data than the disk holds", || {
-        grow().is_ok() && pool.number("PRAGMA page_count") * 4096 > 96 << 20
-    });
-    assert!(!page_file(&server).exists());
-
-    small.resize("600m");
-    wait_for(TIMEOUT, "a checkpoint", || {
-        grow().is_ok() && page_file(&server).exists()
-    });
-    pool.check_integrity();
-}
-
-#[test]
-#[ignore = "needs root"]
-fn rewrites_go_on_where_a_first_checkpoint_would_fit_but_not_later_ones() {
-    // With the default intervals, 48 MiB take about 200 MiB in checkpoints and log, and 150 MiB without checkpoints.
+fn snapshots_stay_ordinary_until_there_is_room_for_checkpoints() {
+    // These 48 MiB and their log take about 200 MiB with checkpoints, and 150 MiB with compressed snapshots.
     let small = or_return!(SmallDisk::mount_or_skip("192m"));
     let options = Options::default().with(&["--checkpoint-above", "32M"]);
     let server = start(Kind::Dq, options.parent_dir(small.path()));
@@ -523,7 +503,7 @@ fn rewrites_go_on_where_a_first_checkpoint_would_fit_but_not_later_ones() {
     pool.run("CREATE TABLE t (id INTEGER PRIMARY KEY, x)");
     let is_temporary =
         |file: fs::DirEntry| (file.file_name().to_string_lossy()).starts_with("tmp-snapshot");
-    for letter in 'a'..='e' {
+    let rewrite = |letter: char| {
         for first in (0..12).map(|part| part * 1024) {
             pool.run(&format!(
                 "WITH RECURSIVE c(i) AS (SELECT 0 UNION ALL SELECT i + 1 FROM c LIMIT 1024)
@@ -535,7 +515,12 @@ fn rewrites_go_on_where_a_first_checkpoint_would_fit_but_not_later_ones() {
                 !files.flatten().any(is_temporary)
             });
         }
-    }
-    assert!(newest_snapshot(&server).is_some());
+    };
+    ('a'..='e').for_each(rewrite);
+    assert!(newest_snapshot(&server).is_some() && !page_file(&server).exists());
+
+    small.resize("600m");
+    ('f'..='g').for_each(rewrite);
+    wait_for(TIMEOUT, "a checkpoint", || page_file(&server).exists());
     pool.check_integrity();
 }
