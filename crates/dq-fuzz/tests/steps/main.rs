@@ -8,6 +8,7 @@ mod limits;
 mod named_locks;
 mod page_transactions;
 mod pipelining;
+mod read_transactions;
 mod regressions;
 mod replay;
 mod schemas;

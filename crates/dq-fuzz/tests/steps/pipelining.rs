@@ -26,7 +26,7 @@ pub(crate) fn start<const N: usize>() -> (Harness, [u64; N]) {
 }
 
 /// Lets the follower accept everything for a while.
-fn replicate(harness: &mut Harness) {
+pub(crate) fn replicate(harness: &mut Harness) {
     for _ in 0..50 {
         harness.pass(10);
         while harness.respond_to_oldest(PeerResponse::Yes) {}

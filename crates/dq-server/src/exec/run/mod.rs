@@ -52,7 +52,8 @@ impl Run<'_> {
         } else {
             self.rights.read_pin.clone()
         };
-        self.pinned = self.pinned.max(pin.number());
+        // The response depends on the version that is read, however far the head has moved on since it was pinned.
+        self.pinned = self.pinned.max(db.pinned().unwrap_or(pin.number()));
         let write = match (self.rights.has_write_lock && on_head, self.rights.refuse) {
             (true, Some(code)) => Write::Refuse { code },
             (true, None) => Write::Slot {

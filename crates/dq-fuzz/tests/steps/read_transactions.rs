@@ -1,0 +1,26 @@
+//! What the responses of a read transaction wait for, behind a follower that responds only when the test says so.
+
+use dq_fuzz::harness::{Harness, query};
+use dq_wire::header::response_type::{RESULT, ROWS};
+
+use crate::pipelining::{replicate, start};
+
+fn read(harness: &mut Harness, id: u64) {
+    harness.send(id, &query("SELECT count(*) FROM t"));
+    harness.turn();
+}
+
+#[test]
+fn queries_do_not_wait_for_commits_after_their_snapshot() {
+    let (mut harness, [reader, writer]) = start();
+    harness.exec(reader, "BEGIN");
+    replicate(&mut harness);
+    read(&mut harness, reader);
+    replicate(&mut harness);
+    assert_eq!(harness.responses(reader), [RESULT, ROWS]);
+
+    harness.exec(writer, "INSERT INTO t VALUES (1)");
+    read(&mut harness, reader);
+    assert_eq!(harness.responses(reader), [ROWS]);
+    assert_eq!(harness.responses(writer), []);
+}
