@@ -56,6 +56,11 @@ pub(crate) fn is_pragma_with_tail(text: &[u8]) -> bool {
     semicolon.is_some_and(|(_, span)| !is_blank(&rest[span.end..]))
 }
 
+/// Returns whether the statement is a PRAGMA. The authorizer cannot tell it from those that a virtual table runs.
+pub(crate) fn is_pragma(text: &[u8]) -> bool {
+    after_pragma(text).is_some()
+}
+
 /// If the statement is a PRAGMA, returns what follows the keyword. SQLite executes some pragmas even under EXPLAIN.
 fn after_pragma(text: &[u8]) -> Option<&[u8]> {
     let mut text = skip_blank(text);

@@ -5,7 +5,9 @@ use std::io;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::differences::{Comparison, DIFFERENCES, Past, compare, is_locked, may_leave_lock};
+use super::differences::{
+    Comparison, DIFFERENCES, Past, compare, is_locked, is_refreshed, may_leave_lock,
+};
 use super::drive::{Exchange, Played, play};
 use super::program::{CONNECTIONS, Op, generate};
 use super::shrink::shrink;
@@ -208,7 +210,8 @@ impl Bench<'_> {
                 }
                 // One side has run a write that the other has refused, so the rest cannot be compared.
                 Comparison::Different
-                    if locks_may_differ && is_locked(theirs) != is_locked(mine) =>
+                    if locks_may_differ && is_locked(theirs) != is_locked(mine)
+                        || is_refreshed(theirs, mine) =>
                 {
                     break;
                 }

@@ -20,6 +20,8 @@ pub(super) struct Connection {
     partial: Vec<u8>,
     /// Complete responses: the type, and the error code or number of changed rows.
     pub(super) responses: Vec<(u8, u64)>,
+    /// The same responses in full, if the test has asked for them.
+    pub(super) messages: Option<Vec<(Header, Vec<u8>)>>,
     /// Whether the node wants to be notified when the client reads.
     pub(super) notify: bool,
     pub(super) reading: bool,
@@ -77,6 +79,9 @@ impl Connection {
                 _ => 0,
             };
             self.responses.push((kind, value));
+            if let Some(messages) = &mut self.messages {
+                messages.push((header, body.to_vec()));
+            }
             at = start + size;
         }
         self.partial.drain(..at);

@@ -13,6 +13,7 @@ use dq_server::internals::node::{self, Input, Polled, Replica};
 use dq_server::internals::{Boot, lease_file, offline};
 use dq_sim::host::{Host, recover_options};
 use dq_vfs::{Version, Vfs};
+use dq_wire::Header;
 
 use crate::coverage::Coverage;
 pub(crate) use client::open;
@@ -327,6 +328,13 @@ impl Harness {
         connection.map_or(Vec::new(), |connection| {
             std::mem::take(&mut connection.responses)
         })
+    }
+
+    /// Returns the responses that a client has received since the last call, in full. The first call starts to keep them.
+    pub fn messages(&mut self, id: u64) -> Vec<(Header, Vec<u8>)> {
+        let connection = self.connections.get_mut(&id);
+        let messages = connection.and_then(|connection| connection.messages.replace(Vec::new()));
+        messages.unwrap_or_default()
     }
 
     /// Tells the node whether the disk is full.

@@ -6,7 +6,7 @@ use dq_wire::header::response_type::{FAILURE, RESULT, RESULTS};
 
 const INSERT: &str = "INSERT INTO t VALUES (1)";
 
-fn batch(options: Options, statements: &[&str]) -> Vec<u8> {
+pub(crate) fn batch(options: Options, statements: &[&str]) -> Vec<u8> {
     let mut body = options.begin();
     if options.checked {
         let one_row = Expectation {

@@ -1,6 +1,6 @@
 //! What the responses of a read transaction wait for, behind a follower that responds only when the test says so.
 
-use dq_fuzz::harness::{Harness, query};
+use dq_fuzz::harness::{Harness, Setup, query};
 use dq_wire::header::response_type::{RESULT, ROWS};
 
 use crate::pipelining::{replicate, start};
@@ -22,5 +22,20 @@ fn queries_do_not_wait_for_commits_after_their_snapshot() {
     harness.exec(writer, "INSERT INTO t VALUES (1)");
     read(&mut harness, reader);
     assert_eq!(harness.responses(reader), [ROWS]);
+    assert_eq!(harness.responses(writer), []);
+}
+
+#[test]
+fn first_query_reads_committed_data_instead_of_waiting() {
+    // A sole voter needs nobody to confirm that it leads.
+    let mut harness = Harness::start(Setup::of(0, true));
+    let [reader, writer] = [(); 2].map(|()| harness.client("d"));
+    harness.write(writer, "CREATE TABLE t (a)");
+    harness.defer_disk = true;
+    harness.exec(writer, "INSERT INTO t VALUES (1)");
+    harness.exec(reader, "BEGIN");
+    read(&mut harness, reader);
+    harness.exec(reader, "COMMIT");
+    assert_eq!(harness.responses(reader), [RESULT, ROWS, RESULT]);
     assert_eq!(harness.responses(writer), []);
 }

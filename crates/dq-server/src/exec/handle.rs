@@ -3,6 +3,7 @@
 use dq_vfs::{Db, InterruptHandle, Stmt, TxnState};
 
 use super::statement_cache::StatementCache;
+use super::transcript::Transcript;
 use super::{Classes, INLINE_STEPS};
 use crate::sql;
 
@@ -12,6 +13,7 @@ pub struct Handle {
     pub(super) db: Db,
     pub(super) statements: Vec<Option<Prepared>>,
     pub(super) cache: StatementCache,
+    pub(super) transcript: Transcript,
 }
 
 #[derive(Debug)]
@@ -80,6 +82,7 @@ impl Handle {
             db,
             statements: Vec::new(),
             cache: StatementCache::default(),
+            transcript: Transcript::default(),
         }
     }
 
@@ -108,6 +111,11 @@ impl Handle {
         self.db.is_aborted()
     }
 
+    /// Returns whether the transaction can be refreshed if it is stale.
+    pub(crate) fn can_refresh(&self) -> bool {
+        self.transcript.record().is_some()
+    }
+
     /// Returns whether a prepared statement has this id.
     pub fn has_statement(&self, id: u32) -> bool {
         self.statement(id).is_some()
@@ -132,15 +140,16 @@ impl Handle {
             .is_some()
     }
 
-    /// Frees the statement cache and the page cache.
+    /// Frees the statement cache, the page cache and the transaction's transcript.
     pub fn free_caches(&mut self) {
+        self.transcript.take();
         self.cache.clear();
         self.db.shrink();
     }
 
-    /// Returns the bytes that SQLite holds for the connection, its prepared statements included.
+    /// Returns the bytes that SQLite holds for the connection, its prepared statements and the transcript included.
     pub fn memory(&self) -> usize {
-        self.db.memory()
+        self.db.memory() + self.transcript.memory()
     }
 
     pub(super) fn statement(&self, id: u32) -> Option<&Prepared> {

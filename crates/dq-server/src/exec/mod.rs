@@ -20,7 +20,7 @@
 //! - A statement runs exactly once. If it turns out to be slow on the event loop, or has to wait for the disk, it keeps
 //!   its thread and the event loop moves to another one (see [`run_with_notice`]). Aborting and restarting it would be
 //!   observable, because SQLite swallows the error in places and functions may have side effects. Only a statement that
-//!   was slow before starts on a worker.
+//!   was slow before starts on a worker. The exception is a query without effects, which a [refresh](run::refresh) repeats.
 //! - At most one statement per job commits. The job then returns [`Outcome::Yield`], so that the node can create a
 //!   version before the next statement runs on top of it.
 //!
@@ -44,6 +44,7 @@ pub(crate) use values::{Classes, bindable};
 mod handle;
 mod run;
 mod statement_cache;
+mod transcript;
 mod values;
 
 /// A ROWS message ends once it reaches this size. C dqlite does the same, using the OS page size.
@@ -248,9 +249,9 @@ pub struct Job {
 /// The versions a job may read, whether it may write, and its limits.
 #[derive(Debug)]
 pub struct Rights {
-    /// The version pinned by a read outside an explicit transaction.
+    /// The version pinned by a read outside an explicit transaction, or in one that can be refreshed.
     pub read_pin: Version,
-    /// The version pinned by a write, or by the first read of an explicit transaction.
+    /// The version pinned by a write, or by the first read of any other explicit transaction.
     pub head: Version,
     /// The session holds the write lock, at least until the job returns.
     pub has_write_lock: bool,
@@ -268,6 +269,8 @@ pub struct Rights {
     pub values_max: usize,
     /// For how long a batch may start further statements of its transaction. With zero, no clock is read.
     pub time_slice: Duration,
+    /// Returns the thread's CPU time in microseconds. Without it, only its steps limit a refresh.
+    pub cpu_clock: Option<fn() -> u64>,
 }
 
 /// How NULL is encoded in a column declared BOOLEAN, DATE, DATETIME or TIMESTAMP.
@@ -353,6 +356,17 @@ impl Outcome {
     }
 }
 
+/// What has become of a stale transaction that wanted to write. Unless it is `Done`, the write gets code 517.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Refresh {
+    /// It has moved to the head.
+    Done,
+    /// Its queries have other results there.
+    Conflict,
+    /// Its queries cannot be repeated safely or within the limits, or it has not got the write lock.
+    Abandoned,
+}
+
 /// A completed job.
 #[derive(Debug)]
 pub struct Finished {
@@ -368,6 +382,8 @@ pub struct Finished {
     pub write_sets: Vec<WriteSet>,
     /// Highest version number that the job pinned; 0 if it pinned none.
     pub pinned: u64,
+    /// Set if the job has met a stale transaction.
+    pub refresh: Option<Refresh>,
     /// The permit that allowed the job to exceed the memory budget.
     pub permit: Option<Permit>,
 }
@@ -419,16 +435,29 @@ fn run_with(job: Job, on_slow: Option<&Notice>) -> Finished {
         pinned: 0,
         in_transaction: false,
         more_follow: false,
+        batch_continues: false,
         is_continuing: false,
         write_sets: Vec::new(),
+        transcript: std::mem::take(&mut handle.transcript),
+        timed_since: None,
+        wants_refresh: false,
+        refresh: None,
     };
-    let (mut outcome, permit) = budget.apply(|| match &mut work {
-        Work::Prepare { sql, tail } => run.prepare(&mut handle, sql, *tail),
-        Work::ExecText(text) => run.exec_text(&mut handle, text),
-        Work::Exec(call) => run.exec(&mut handle, call),
-        Work::QueryText(text) => run.query_text(&mut handle, text),
-        Work::Query(call) => run.query(&mut handle, call),
-        Work::Batch(batch) => run.batch(&mut handle, batch),
+    let (mut outcome, permit) = budget.apply(|| {
+        loop {
+            let outcome = match &mut work {
+                Work::Prepare { sql, tail } => run.prepare(&mut handle, sql, *tail),
+                Work::ExecText(text) => run.exec_text(&mut handle, text),
+                Work::Exec(call) => run.exec(&mut handle, call),
+                Work::QueryText(text) => run.query_text(&mut handle, text),
+                Work::Query(call) => run.query(&mut handle, call),
+                Work::Batch(batch) => run.batch(&mut handle, batch),
+            };
+            if !std::mem::take(&mut run.wants_refresh) {
+                break outcome;
+            }
+            run.refresh = Some(run.refresh(&mut handle));
+        }
     });
     if let Outcome::Failed { code, message, .. } = &mut outcome {
         if *code == NOMEM && MemoryBudget::was_exceeded() {
@@ -443,6 +472,10 @@ fn run_with(job: Job, on_slow: Option<&Notice>) -> Finished {
         }
     }
     handle.db.set_budget(None);
+    run.stop_timing();
+    if run.transcript.record().is_some() && !handle.autocommit() {
+        handle.transcript = run.transcript;
+    }
     let mut write_sets = run.write_sets;
     write_sets.append(&mut handle.db.take_captures());
     let pinned = handle.db.pinned().unwrap_or(0).max(run.pinned);
@@ -453,6 +486,7 @@ fn run_with(job: Job, on_slow: Option<&Notice>) -> Finished {
         outcome,
         write_sets,
         pinned,
+        refresh: run.refresh,
         permit,
     }
 }

@@ -4,17 +4,25 @@ use dq_vfs::{BindRef, ColumnRef, Stmt};
 use dq_wire::{ParamsBuf, ValueRef};
 
 use super::TypedNull;
+use super::transcript::Transcript;
 use crate::sql;
 
 pub(super) struct BindFailed;
 
 /// Binds as many values as the statement has parameters; missing ones stay NULL.
-pub(super) fn bind(stmt: &mut Stmt, params: &mut ParamsBuf) -> Result<(), BindFailed> {
+pub(super) fn bind(
+    stmt: &mut Stmt,
+    params: &mut ParamsBuf,
+    transcript: &mut Transcript,
+) -> Result<(), BindFailed> {
+    let mut record = transcript.parameters_of(stmt);
     for index in 1..=stmt.param_count() {
         let Some(value) = params.next_value() else {
             break;
         };
-        let value = bindable(value.map_err(|_| BindFailed)?).ok_or(BindFailed)?;
+        let value = value.map_err(|_| BindFailed)?;
+        record(value);
+        let value = bindable(value).ok_or(BindFailed)?;
         stmt.bind(index, value).map_err(|_| BindFailed)?;
     }
     Ok(())
@@ -34,8 +42,12 @@ pub(crate) fn bindable(value: ValueRef<'_>) -> Option<BindRef<'_>> {
 }
 
 /// Like [`bind`], but surplus values are an error.
-pub(super) fn bind_query(stmt: &mut Stmt, params: &mut ParamsBuf) -> Result<(), BindFailed> {
-    bind(stmt, params)?;
+pub(super) fn bind_query(
+    stmt: &mut Stmt,
+    params: &mut ParamsBuf,
+    transcript: &mut Transcript,
+) -> Result<(), BindFailed> {
+    bind(stmt, params, transcript)?;
     match params.next_value() {
         None => Ok(()),
         Some(_) => Err(BindFailed),

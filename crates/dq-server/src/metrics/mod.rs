@@ -13,6 +13,7 @@ use dq_wire::header::request_type;
 use dq_wire::pages::message_type;
 use dq_wire::receipts::Resolution;
 
+use crate::exec::Refresh;
 use crate::node::Status;
 
 pub(crate) mod endpoint;
@@ -71,6 +72,9 @@ pub struct Counters {
     /// Writes whose client lost the response and asked this node for the outcome: those that had committed, those that
     /// had not, and those that remained unknown.
     pub resolutions: [u64; 3],
+    /// Transactions that wanted to write after another one had committed: those that were refreshed, those whose queries had other
+    /// results by then, and those for which that was not found out. The last two got code 517.
+    pub refreshes: [u64; 3],
     /// The latency of PREPARE requests, from being fully received to the response.
     pub prepare: Histogram,
     /// The latency of EXEC and EXEC_SQL requests, including waits for other writers, the disk and the network.
@@ -115,6 +119,15 @@ impl Counters {
             Resolution::Committed(_) => *committed += 1,
             Resolution::NotCommitted => *not_committed += 1,
             Resolution::Unknown => *unknown += 1,
+        }
+    }
+
+    pub(crate) fn refresh(&mut self, refresh: Refresh) {
+        let [done, conflict, abandoned] = &mut self.refreshes;
+        match refresh {
+            Refresh::Done => *done += 1,
+            Refresh::Conflict => *conflict += 1,
+            Refresh::Abandoned => *abandoned += 1,
         }
     }
 

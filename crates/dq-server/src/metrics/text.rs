@@ -123,6 +123,12 @@ impl Metrics {
             "Writes whose client lost the response and asked for the outcome.",
         )
         .by("outcome", outcomes.into_iter().zip(counters.resolutions));
+        let outcomes = ["refreshed", "conflict", "abandoned"];
+        out.counter(
+            "dq_refreshes_total",
+            "Transactions that wanted to write after their snapshot had become stale.",
+        )
+        .by("outcome", outcomes.into_iter().zip(counters.refreshes));
         out.histogram("dq_request_seconds", "Time from a request to its response.");
         out.buckets("type=\"prepare\"", &counters.prepare);
         out.buckets("type=\"exec\"", &counters.exec);

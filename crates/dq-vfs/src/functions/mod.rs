@@ -17,7 +17,11 @@ type Call =
 /// The names and arities of a connection's non-built-in functions: those from extensions, including any that the
 /// application registered with `sqlite3_auto_extension`.
 #[derive(Default)]
-pub(crate) struct Registered(Vec<(CString, c_int)>);
+pub(crate) struct Registered {
+    functions: Vec<(CString, c_int)>,
+    /// The modules of virtual tables, if they have been listed. Each may be a table-valued function.
+    modules: Vec<CString>,
+}
 
 impl Registered {
     /// Lists the functions of a connection, without loading the schema.
@@ -25,38 +29,73 @@ impl Registered {
     /// # Safety
     /// The connection is open, and used by this thread only.
     pub(crate) unsafe fn on(db: *mut sqlite::sqlite3) -> Result<Registered, c_int> {
-        const NAME: c_int = 0;
         const BUILTIN: c_int = 1;
         const ARGUMENTS: c_int = 4;
-        let (sql, mut stmt) = (c"PRAGMA function_list", null_mut());
-        let mut found = Vec::new();
-        // SAFETY: guaranteed by the caller. Names are copied before the next step.
-        let rc = unsafe {
-            match sqlite::sqlite3_prepare_v2(db, sql.as_ptr(), -1, &mut stmt, null_mut()) {
-                sqlite::SQLITE_OK => {}
-                rc => return Err(rc),
-            }
-            while sqlite::sqlite3_step(stmt) == sqlite::SQLITE_ROW {
-                let name = sqlite::sqlite3_column_text(stmt, NAME);
-                if sqlite::sqlite3_column_int(stmt, BUILTIN) == 0 && !name.is_null() {
+        let mut registered = Registered::default();
+        // SAFETY: guaranteed by the caller.
+        unsafe {
+            list(db, c"PRAGMA function_list", |name, stmt| {
+                if sqlite::sqlite3_column_int(stmt, BUILTIN) == 0 {
                     let arguments = sqlite::sqlite3_column_int(stmt, ARGUMENTS);
-                    found.push((CStr::from_ptr(name.cast()).to_owned(), arguments));
+                    registered.functions.push((name.to_owned(), arguments));
                 }
-            }
-            sqlite::sqlite3_finalize(stmt)
-        };
-        (rc == sqlite::SQLITE_OK)
-            .then_some(Registered(found))
-            .ok_or(rc)
+            })?;
+        }
+        Ok(registered)
     }
 
-    /// Returns whether one of them handles calls with this name and number of arguments.
+    /// Lists the modules too.
+    ///
+    /// # Safety
+    /// As for [`Registered::on`].
+    pub(crate) unsafe fn add_modules(&mut self, db: *mut sqlite::sqlite3) -> Result<(), c_int> {
+        let add = |name: &CStr, _| self.modules.push(name.to_owned());
+        // SAFETY: guaranteed by the caller.
+        unsafe { list(db, c"PRAGMA module_list", add) }
+    }
+
+    /// Returns whether one of the functions handles calls with this name and number of arguments.
     pub(crate) fn has(&self, name: &CStr, arguments: c_int) -> bool {
-        self.0.iter().any(|(known, takes)| {
+        self.functions.iter().any(|(known, takes)| {
             known.to_bytes().eq_ignore_ascii_case(name.to_bytes())
                 && (*takes == arguments || *takes < 0)
         })
     }
+
+    pub(crate) fn has_function(&self, name: &[u8]) -> bool {
+        (self.functions.iter()).any(|(known, _)| known.to_bytes().eq_ignore_ascii_case(name))
+    }
+
+    pub(crate) fn has_module(&self, name: &[u8]) -> bool {
+        (self.modules.iter()).any(|known| known.to_bytes().eq_ignore_ascii_case(name))
+    }
+}
+
+/// Runs a PRAGMA whose first column is a name. Passes each name to `take`, along with the statement on its row.
+///
+/// # Safety
+/// The connection is open, and used by this thread only.
+unsafe fn list(
+    db: *mut sqlite::sqlite3,
+    sql: &CStr,
+    mut take: impl FnMut(&CStr, *mut sqlite::sqlite3_stmt),
+) -> Result<(), c_int> {
+    let mut stmt = null_mut();
+    // SAFETY: guaranteed by the caller. A name is only borrowed until the next step.
+    let rc = unsafe {
+        match sqlite::sqlite3_prepare_v2(db, sql.as_ptr(), -1, &mut stmt, null_mut()) {
+            sqlite::SQLITE_OK => {}
+            rc => return Err(rc),
+        }
+        while sqlite::sqlite3_step(stmt) == sqlite::SQLITE_ROW {
+            let name = sqlite::sqlite3_column_text(stmt, 0);
+            if !name.is_null() {
+                take(CStr::from_ptr(name.cast()), stmt);
+            }
+        }
+        sqlite::sqlite3_finalize(stmt)
+    };
+    (rc == sqlite::SQLITE_OK).then_some(()).ok_or(rc)
 }
 
 /// Registers a function with this name, arity and flags. Returns SQLite's result code.

@@ -155,11 +155,15 @@ impl Db {
             sqlite::sqlite3_db_config(db, sqlite::SQLITE_DBCONFIG_LOOKASIDE, no_buffer, zero, zero);
             // Let SQLite read pages in place through xFetch.
             check(entered.execute(c"PRAGMA mmap_size=9223372036854775807"))?;
-            let registered = Registered::on(db).map_err(Error::from_code)?;
+            let mut registered = Registered::on(db).map_err(Error::from_code)?;
             check(math::complete(db, &registered))?;
             check(random::add(db, &registered))?;
             check(admin::register_put_pages(db, shared))?;
             check(admin::register_declared_types(db))?;
+            if entered.shared().is_extended {
+                registered.add_modules(db).map_err(Error::from_code)?;
+            }
+            (entered.shared().effects.registered).get_or_init(|| registered);
             for option in [
                 sqlite::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE,
                 sqlite::SQLITE_DBCONFIG_ENABLE_FKEY,

@@ -1,7 +1,7 @@
 //! Connection reuse: tracks what statements have done to a connection, so that it can be pooled and given to another
 //! client.
 
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
 use std::ffi::{c_int, c_void};
 
 use libsqlite3_sys as sqlite;
@@ -32,6 +32,10 @@ pub struct Actions {
     pub begins: bool,
     /// It is ROLLBACK.
     pub rolls_back: bool,
+    /// It is SAVEPOINT, RELEASE or ROLLBACK TO.
+    pub controls_savepoint: bool,
+    /// It calls a function that is not built into SQLite's core, and may therefore have any effect.
+    pub calls_extension: bool,
     /// It switches foreign keys off, which has no effect inside a transaction.
     pub disables_foreign_keys: bool,
     /// It switches them on.
@@ -47,6 +51,8 @@ pub(crate) struct StatementEffects {
     is_configured: Cell<bool>,
     /// The value of `sqlite3_total_changes` when the current client took over the connection.
     changes_before: Cell<c_int>,
+    /// What extensions had added to the connection when it was opened.
+    pub(super) registered: OnceCell<Registered>,
 }
 
 impl StatementEffects {
@@ -73,14 +79,17 @@ impl StatementEffects {
                 actions.begins = operation == Some(b"BEGIN");
                 actions.rolls_back = operation == Some(b"ROLLBACK");
             }
-            (
-                sqlite::SQLITE_READ
-                | sqlite::SQLITE_SELECT
-                | sqlite::SQLITE_FUNCTION
-                | sqlite::SQLITE_RECURSIVE
-                | sqlite::SQLITE_SAVEPOINT,
-                _,
-            )
+            (sqlite::SQLITE_SAVEPOINT, _) => actions.controls_savepoint = true,
+            (sqlite::SQLITE_FUNCTION, [_, name]) => {
+                let registered = self.registered.get().zip(name);
+                actions.calls_extension |=
+                    registered.is_some_and(|(it, name)| it.has_function(name));
+            }
+            (sqlite::SQLITE_READ, [table, _]) => {
+                let registered = self.registered.get().zip(table);
+                actions.calls_extension |= registered.is_some_and(|(it, name)| it.has_module(name));
+            }
+            (sqlite::SQLITE_SELECT | sqlite::SQLITE_RECURSIVE, _)
             | (sqlite::SQLITE_PRAGMA, [_, None]) => {}
             _ => {
                 actions.configures = true;

@@ -309,8 +309,12 @@ impl Stmt {
             return self.step_in_aborted_transaction(&entered);
         }
         entered.refresh_schema()?;
+        let noted = &entered.shared().effects.actions;
+        noted.take();
         // SAFETY: the statement is open, and this thread has entered its connection.
         let rc = unsafe { sqlite::sqlite3_step(self.stmt) };
+        // SQLite may have prepared it again, for a view that has changed.
+        self.actions.calls_extension |= noted.get().calls_extension;
         // SAFETY: as above.
         self.shape = unsafe { Shape::of(self.stmt) };
         if self.actions.changes_schema && !self.shape.readonly {

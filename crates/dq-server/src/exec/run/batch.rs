@@ -28,6 +28,7 @@ use dq_wire::{ParamsBuf, ValueRef};
 use super::{Run, Stepped, UNEXPECTED_ROWS, end_statement, undo};
 use crate::error::{INTERRUPTED, READ_ONLY};
 use crate::exec::handle::{Handle, Prepared};
+use crate::exec::transcript::Transcript;
 use crate::exec::{INLINE_TEXT_BYTES, Outcome, Rows, Text, TypedNull, bindable};
 use crate::sql::{self, SqlText};
 
@@ -481,12 +482,16 @@ impl Run<'_> {
             self.prepare_in_batch(handle, batch)?;
         }
         let has_result = batch.stage == Stage::Scripts && batch.is_at_end_of_script();
+        self.batch_continues = !has_result || !batch.scripts.is_empty();
         let Some(prepared) = &mut batch.text.current else {
             batch.script.check(0)?;
             batch.results.encoder.done(0, 0);
             batch.advance();
             return Ok(());
         };
+        if batch.options.prepare_only || batch.options.stop_at_rows {
+            self.transcript.add_preparation(prepared.stmt.sql());
+        }
         if batch.options.prepare_only && batch.stage == Stage::Scripts {
             if prepared.writes() {
                 batch.fail(READ_ONLY.code, READ_ONLY.message.as_bytes(), true);
@@ -566,7 +571,10 @@ impl Run<'_> {
             batch.apply_foreign_keys(&mut handle.db, actions)?;
         }
         let stmt = batch.text.current.as_mut().map(|current| &mut current.stmt);
-        let bound = batch.script.parameters.bind(stmt, is_last);
+        let bound = batch
+            .script
+            .parameters
+            .bind(stmt, is_last, &mut self.transcript);
         bound.map_err(|error| Outcome::failed(ERROR, &error.to_string()))
     }
 
@@ -769,7 +777,12 @@ struct Bindings {
 
 impl Bindings {
     /// Binds every parameter of a statement. The last statement of a script must leave no value unused.
-    fn bind(&mut self, mut stmt: Option<&mut Stmt>, is_last: bool) -> Result<(), BindError> {
+    fn bind(
+        &mut self,
+        mut stmt: Option<&mut Stmt>,
+        is_last: bool,
+        transcript: &mut Transcript,
+    ) -> Result<(), BindError> {
         while let mut parameters = Parameters(&self.rest)
             && let Some((Some(name), _)) = parameters.next()
         {
@@ -783,8 +796,9 @@ impl Bindings {
             expected: self.taken + count,
             given: self.taken + Parameters(&self.rest).count(),
         };
+        let mut record = stmt.as_deref().map(|stmt| transcript.parameters_of(stmt));
         for index in 1..=count {
-            let Some(stmt) = stmt.as_deref_mut() else {
+            let (Some(stmt), Some(record)) = (stmt.as_deref_mut(), &mut record) else {
                 break;
             };
             let value = if self.named.is_empty() {
@@ -792,6 +806,7 @@ impl Bindings {
             } else {
                 value_of(&mut self.named, stmt.param_name(index).unwrap_or(b"?"))?
             };
+            record(value);
             let value = bindable(value).ok_or(BindError::InvalidType)?;
             stmt.bind(index, value).map_err(BindError::Sqlite)?;
         }

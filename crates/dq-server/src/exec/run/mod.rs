@@ -6,14 +6,16 @@ use dq_vfs::{
 use dq_wire::{RowsEncoder, RowsEnd};
 
 use super::handle::{Handle, Prepared, lookup};
+use super::transcript::Transcript;
 use super::values::{bind, bind_query, row_size};
 use super::{
     Call, HUGE_ROWS_BYTES, INLINE_STEPS, NOMEM, Outcome, RETURNING_BYTES, ROW_BYTES_MAX,
-    ROWS_JOB_BYTES, ROWS_MESSAGE_BYTES, Rights, Rows, STATEMENTS_PER_JOB, Text, TypedNull,
+    ROWS_JOB_BYTES, ROWS_MESSAGE_BYTES, Refresh, Rights, Rows, STATEMENTS_PER_JOB, Text, TypedNull,
 };
 use crate::sql::{self, SqlText};
 
 pub(super) mod batch;
+pub(super) mod refresh;
 
 const UNEXPECTED_ROWS: &str = "rows yielded when none expected for EXEC request";
 
@@ -27,9 +29,18 @@ pub(super) struct Run<'l> {
     pub(super) in_transaction: bool,
     /// The current statement is not the last one of its script.
     pub(super) more_follow: bool,
+    /// The current statement is not the last one of its batch.
+    pub(super) batch_continues: bool,
     /// An earlier statement of this job has left a write transaction open, so its grant still applies.
     pub(super) is_continuing: bool,
     pub(super) write_sets: Vec<WriteSet>,
+    /// The connection's transcript, for the duration of the job.
+    pub(super) transcript: Transcript,
+    /// The thread's CPU time when a query of the transcript started or resumed.
+    pub(super) timed_since: Option<u64>,
+    /// The next statement has been postponed until the transaction is refreshed.
+    pub(super) wants_refresh: bool,
+    pub(super) refresh: Option<Refresh>,
 }
 
 /// The result of [`Run::step`].
@@ -41,12 +52,17 @@ enum Stepped {
 
 impl Run<'_> {
     /// Tells the VFS which version to pin and whether writes are allowed. An open transaction keeps its pin. Otherwise
-    /// writes and the first read of an explicit transaction pin the head.
+    /// a write pins the head, and so does the first read of an explicit transaction, unless a refresh can take it there later.
     fn grant(&mut self, db: &mut Db, writes: bool) {
         if self.is_continuing {
             return;
         }
-        let on_head = writes || !db.autocommit();
+        // Rows from the head would have to wait for its commit. If the request goes on, nobody waits for them, and the
+        // head is less likely to conflict.
+        let reads_committed = self.transcript.record().is_some()
+            && !(self.more_follow || self.batch_continues)
+            && self.pinned <= self.rights.read_pin.number();
+        let on_head = writes || !(reads_committed || db.autocommit());
         let pin = if on_head {
             self.rights.head.clone()
         } else {
@@ -73,6 +89,7 @@ impl Run<'_> {
         if !want_tail && sql::is_pragma_with_tail(sql.rest(0)) {
             return Outcome::failed(1, "nonempty statement tail");
         }
+        self.transcript.add_preparation(sql.rest(0));
         self.admit_text(&mut handle.db);
         let prepared = match handle.db.prepare(sql.rest(0)) {
             Ok(prepared) => prepared,
@@ -107,7 +124,7 @@ impl Run<'_> {
                     Err(error) => return Outcome::sqlite(error),
                 }
                 if let Some(current) = &mut text.current
-                    && bind(&mut current.stmt, &mut text.params).is_err()
+                    && bind(&mut current.stmt, &mut text.params, &mut self.transcript).is_err()
                 {
                     return Outcome::failed(1, "bind parameters");
                 }
@@ -146,7 +163,7 @@ impl Run<'_> {
             return Outcome::failed(12, "no statement with the given id");
         };
         if !call.bound {
-            if bind(&mut prepared.stmt, &mut call.params).is_err() {
+            if bind(&mut prepared.stmt, &mut call.params, &mut self.transcript).is_err() {
                 prepared.stmt.clear_bindings();
                 return Outcome::failed(1, "bind parameters");
             }
@@ -180,7 +197,7 @@ impl Run<'_> {
                 return Outcome::failed(1, "nonempty statement tail");
             }
             if let Some(current) = &mut text.current
-                && bind_query(&mut current.stmt, &mut text.params).is_err()
+                && bind_query(&mut current.stmt, &mut text.params, &mut self.transcript).is_err()
             {
                 return Outcome::failed(10, "leader exec failed");
             }
@@ -203,7 +220,7 @@ impl Run<'_> {
             return Outcome::failed(12, "no statement with the given id");
         };
         if !call.bound {
-            if bind_query(&mut prepared.stmt, &mut call.params).is_err() {
+            if bind_query(&mut prepared.stmt, &mut call.params, &mut self.transcript).is_err() {
                 prepared.stmt.clear_bindings();
                 return Outcome::failed(10, "leader exec failed");
             }
@@ -233,7 +250,8 @@ impl Run<'_> {
             return Ok(true);
         }
         self.admit_text(&mut handle.db);
-        let prepared = handle.db.prepare(rest)?;
+        let prepared = handle.db.prepare(rest);
+        let prepared = prepared.inspect_err(|_| self.transcript.add_preparation(rest))?;
         let all = all.filter(|all| prepared.tail == all.len());
         let is_kept = all.is_some_and(|all| handle.cache.is_repeated(all));
         text.offset += prepared.tail;
@@ -265,6 +283,7 @@ impl Run<'_> {
         if begins && !may_be_probe && db.is_aborted() {
             db.rollback();
         }
+        self.stop_timing();
         let rights = &self.rights;
         // A later statement of the script may write back what this one stages in a TEMP table.
         let locks_temp = rights.read_only || self.more_follow;
@@ -285,11 +304,32 @@ impl Run<'_> {
         if rights.inline && prepared.is_slow() {
             return Err(Outcome::Elsewhere);
         }
+        if prepared.needs_write_lock() {
+            self.admit_write(db)?;
+        }
         let is_open = self.is_continuing || !db.autocommit();
+        if !is_open {
+            self.transcript.restart(prepared, !self.rights.read_only);
+        }
+        self.transcript.add_statement(prepared);
+        self.start_timing(prepared);
         self.in_transaction = is_open && !prepared.stmt.actions().controls_transaction;
         self.notice_after(db, INLINE_STEPS);
         self.grant(db, prepared.writes() && self.rights.has_write_lock);
         Ok(())
+    }
+
+    /// Starts to measure a query of the transcript.
+    fn start_timing(&mut self, prepared: &Prepared) {
+        if prepared.has_columns && self.transcript.record().is_some() {
+            self.timed_since = self.rights.cpu_clock.map(|now| now());
+        }
+    }
+
+    pub(super) fn stop_timing(&mut self) {
+        if let (Some(since), Some(now)) = (self.timed_since.take(), self.rights.cpu_clock) {
+            self.transcript.add_time(now().saturating_sub(since));
+        }
     }
 
     /// Steps the statement once. If SQLite needed the write lock to start it, the statement is reset.
@@ -298,6 +338,7 @@ impl Run<'_> {
         while !prepared.has_columns && stepped == Ok(Step::Row) {
             stepped = prepared.stmt.step();
         }
+        self.transcript.add_step(prepared, &stepped);
         match stepped {
             Ok(Step::Row) => Stepped::Row,
             Ok(Step::Done) => Stepped::Done,
@@ -307,6 +348,7 @@ impl Run<'_> {
                 if wanted_write && !prepared.wrote {
                     // Its version and access depend on whether it writes, so it has to start over.
                     prepared.wrote = true;
+                    self.transcript.take();
                     Stepped::Stop(Outcome::NeedWriteLock)
                 } else {
                     Stepped::Stop(Outcome::sqlite(error))
@@ -355,6 +397,7 @@ impl Run<'_> {
         if rows.streaming {
             self.in_transaction = !db.autocommit();
             self.grant(db, prepared.needs_write_lock());
+            self.start_timing(prepared);
             if std::mem::take(&mut rows.is_ahead) {
                 return Stepped::Row;
             }

@@ -7,7 +7,7 @@ use dq_raft::{DiskOp, HeartbeatSeq, Message, Persist};
 use super::{EventLoop, LoopError};
 use crate::exec::Job;
 use crate::io::disk::storage::DiskWork;
-use crate::io::sys::clock::now_ms;
+use crate::io::sys::clock::{now_ms, thread_cpu_micros};
 use crate::node::raft::codec;
 use crate::node::sessions::connection::ConnId;
 use crate::node::{Input, Output};
@@ -134,6 +134,7 @@ impl EventLoop {
     fn execute(&mut self, conn: ConnId, mut job: Box<Job>) {
         job.rights.values_max = self.parts.values_max;
         job.rights.time_slice = TIME_SLICE;
+        job.rights.cpu_clock = Some(thread_cpu_micros);
         if job.rights.inline {
             let is_penalised = self.parts.workers.any_penalised() && {
                 let client = self.client(conn);

@@ -16,6 +16,7 @@ use dq_wire::pages::SILENCE_MS;
 use super::head::Head;
 use crate::config::Settings;
 use crate::error::{BUSY, FULL, INTERRUPTED, READ_ONLY, RESULT_MEMORY_FULL};
+use crate::exec::{Handle, Refresh};
 use crate::node::request::resume::is_named_lock;
 use crate::node::request::{Executor, State};
 use crate::node::sessions::activity::CANCELLED_BY_OPERATOR;
@@ -482,7 +483,7 @@ impl Replica {
     }
 
     /// Acquires the write lock for a request, or queues the request.
-    pub(crate) fn want_write_lock(&mut self, conn: &mut Conn, stale: bool) {
+    pub(crate) fn want_write_lock(&mut self, conn: &mut Conn) {
         if !conn.may_write() {
             return self.deny_write(conn);
         }
@@ -512,10 +513,10 @@ impl Replica {
         let Some(head) = self.leadership.head_of(conn) else {
             return ruled_out("a session that may write has a head");
         };
-        if stale {
-            // Its snapshot is stale, so SQLite would reject the write even with the lock. The transaction stays open,
-            // and the client has to roll it back.
-            return self.refuse_write(conn, BUSY_SNAPSHOT, BUSY.message);
+        let handle = conn.session.as_ref().and_then(|it| it.handle.as_deref());
+        if conn.is_stale() && !handle.is_some_and(Handle::can_refresh) {
+            // SQLite would reject the write even with the lock.
+            return self.refuse_busy(conn, BUSY.message);
         }
         let lock = &mut head.lock;
         if has_capacity && lock.take_if_free(conn.id) {
@@ -530,7 +531,7 @@ impl Replica {
         let is_held = lock.busy_since().is_some_and(|since| since <= now);
         let has_left = conn.eof || conn.gone;
         if has_left || is_held && busy_timeout_ms == 0 && !must_yield {
-            return self.refuse_write(conn, BUSY.code, BUSY.message);
+            return self.refuse_busy(conn, BUSY.message);
         }
         let crowded = lock.holder.is_none();
         lock.queue(now, conn.id, own_timeout_ms.into());
@@ -542,6 +543,17 @@ impl Replica {
             if crowded {
                 leader.backpressured.insert(session.database.clone());
             }
+        }
+    }
+
+    /// Fails a write that does not get the lock. Its transaction stays open. If that is stale, the code tells the client to roll it
+    /// back rather than try the statement again.
+    fn refuse_busy(&mut self, conn: &mut Conn, message: &str) {
+        if conn.is_stale() {
+            self.sessions.stats.counters.refresh(Refresh::Abandoned);
+            self.refuse_write(conn, BUSY_SNAPSHOT, BUSY.message);
+        } else {
+            self.refuse_write(conn, BUSY.code, message);
         }
     }
 
@@ -656,9 +668,7 @@ impl Replica {
             expired.extend(late.into_iter().map(|id| (id, message.clone())));
         }
         for (id, message) in expired {
-            self.with(id, |node, conn| {
-                node.refuse_write(conn, BUSY.code, &message)
-            });
+            self.with(id, |node, conn| node.refuse_busy(conn, &message));
         }
     }
 

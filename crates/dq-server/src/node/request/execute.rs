@@ -26,8 +26,6 @@ pub(crate) struct JobResult {
     pub(crate) in_transaction: bool,
     /// The transaction has written.
     pub(crate) writes: bool,
-    /// The transaction is read-only so far, and its version is no longer the newest.
-    is_stale: bool,
 }
 
 /// How many jobs of one script may run on the event loop. The rest go through a worker, for fairness.
@@ -171,6 +169,7 @@ impl Replica {
             typed_null: session.typed_null,
             values_max: usize::MAX,
             time_slice: Duration::ZERO,
+            cpu_clock: None,
         };
         let job = Job {
             session: session.serial,
@@ -181,7 +180,7 @@ impl Replica {
         self.out.push_back(Output::Execute(conn.id, Box::new(job)));
     }
 
-    /// Returns the versions that a job may pin: one for reads outside a transaction, and one for everything else.
+    /// Returns the versions that a job may pin: one for reads that need not see the head, and the head.
     fn versions_for_job(&self, session: &Session) -> Option<(Version, Version)> {
         let name = &session.database;
         let database = self.databases.by_name.get(name)?;
@@ -214,8 +213,12 @@ impl Replica {
             mut outcome,
             write_sets,
             pinned,
+            refresh,
             permit: _,
         } = finished;
+        if let Some(refresh) = refresh {
+            self.sessions.stats.counters.refresh(refresh);
+        }
         // Ignore a job from an earlier session. Leadership ended while it ran, and the client already has its response.
         let Some(session) = conn
             .session
@@ -292,7 +295,7 @@ impl Replica {
         let transaction = handle.txn_state();
         // A session that cannot run another statement cannot commit, so it must not keep the write lock.
         let writes = transaction == TxnState::Write && !session.is_void;
-        let is_stale = transaction == TxnState::Read
+        request.is_stale = transaction == TxnState::Read
             && handle.db().pinned().is_some_and(|pin| {
                 let head = self.leadership.head(&session.database);
                 head.is_some_and(|head| head.version.number() != pin)
@@ -313,7 +316,6 @@ impl Replica {
             outcome,
             in_transaction,
             writes,
-            is_stale,
         })
     }
 
@@ -342,7 +344,7 @@ impl Replica {
                 };
                 self.sessions.make_ready(conn, executor);
             }
-            Outcome::NeedWriteLock => self.want_write_lock(conn, result.is_stale),
+            Outcome::NeedWriteLock => self.want_write_lock(conn),
             Outcome::ReleaseWriteLock => {
                 self.release_write_lock(conn, name, false);
                 self.sessions.make_ready(conn, Executor::EventLoop);

@@ -67,6 +67,8 @@ pub struct Request {
     /// The remaining rows can be dropped between jobs. The statement is a query, but its transaction may have written,
     /// and interrupting a running step could roll that back.
     pub may_be_cut: bool,
+    /// After the last job, the transaction had only read, and its version was no longer the head.
+    pub is_stale: bool,
     /// Where to find the SQL.
     pub source: Option<Source>,
     /// An operator has cancelled the request.
@@ -174,6 +176,7 @@ impl Request {
             unread_since: None,
             only_reads: false,
             may_be_cut: false,
+            is_stale: false,
             source: None,
             is_cancelled: false,
             batch: None,

@@ -219,6 +219,13 @@ impl Conn {
         self.session.as_ref().is_some_and(|s| s.read_only)
     }
 
+    /// Returns whether the request in flight belongs to a [stale](Request::is_stale) transaction.
+    pub fn is_stale(&self) -> bool {
+        self.request
+            .as_ref()
+            .is_some_and(|request| request.is_stale)
+    }
+
     /// Takes the protocol word off the buffer, once it has arrived. Returns false if the protocol is unknown.
     pub fn handshake(&mut self) -> bool {
         let Some(word) = self.buffer.first_chunk::<8>() else {
