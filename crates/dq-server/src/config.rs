@@ -35,6 +35,8 @@ pub struct Settings {
     pub idle_transaction_timeout_ms: u64,
     /// How long a statement may run off the event loop before it is interrupted. 0 means no limit.
     pub statement_timeout_ms: u64,
+    /// Inside a write transaction, report changed rows without waiting for other clients' commits.
+    pub early_results: bool,
     /// The minimum number of entries between two snapshots. Without one, snapshots follow the size of the log.
     pub snapshot_threshold: Option<u64>,
     /// How many entries are retained in the log behind a snapshot.
@@ -134,6 +136,7 @@ impl Settings {
             busy_timeout_ms: 0,
             idle_transaction_timeout_ms: 60_000,
             statement_timeout_ms: 0,
+            early_results: false,
             snapshot_threshold: None,
             snapshot_trailing: 8192,
             checkpoint_above: u64::MAX,

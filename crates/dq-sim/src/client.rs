@@ -93,8 +93,8 @@ pub(crate) struct Shared {
     pub(crate) deleted: u64,
     /// What page clients are checked against, and what they have done.
     pub(crate) pages: Observations,
-    /// Coverage counters of the clients that ask for receipts.
-    pub(crate) receipts: BTreeMap<&'static str, u64>,
+    /// Coverage counters of the other clients.
+    pub(crate) events: BTreeMap<&'static str, u64>,
     /// Responses to HANDOVER, each with the node and the incarnation that has asked.
     pub(crate) handovers: Vec<(usize, u64, Input<'static>)>,
     /// See [`Plan::bursts`](crate::Plan::bursts).
@@ -237,6 +237,11 @@ impl Client {
             database,
             ..self.clone()
         }
+    }
+
+    /// Counts an event that a test wants to have covered.
+    pub(crate) fn count(&self, event: &'static str) {
+        *self.shared.borrow_mut().events.entry(event).or_default() += 1;
     }
 
     /// Counts a completed operation, for the liveness check.

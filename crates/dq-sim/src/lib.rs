@@ -172,8 +172,11 @@ pub fn run_plan(seed: u64, plan: Plan, rng: Rng, verbose: bool) -> Report {
         let unfinished = begun.saturating_sub(ended);
         let [pipelined, replaced] = world.checks[0].pipelined();
         let of_pages = std::mem::take(&mut world.shared.borrow_mut().pages.counts);
-        let of_receipts = std::mem::take(&mut world.shared.borrow_mut().receipts);
-        for (what, count) in of_pages.into_iter().chain(of_receipts).chain([
+        let of_others = std::mem::take(&mut world.shared.borrow_mut().events);
+        let running = world.nodes.iter().filter_map(|slot| slot.process.as_ref());
+        let refreshed = running.map(|it| it.machine.counters().refreshes[0]).sum();
+        for (what, count) in of_pages.into_iter().chain(of_others).chain([
+            ("transaction-refreshed", refreshed),
             ("pipelined-entry", pipelined),
             ("pipelined-entry-replaced", replaced),
             ("entry-with-deltas", world.checks[0].with_deltas),

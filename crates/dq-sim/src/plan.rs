@@ -37,6 +37,8 @@ pub struct Plan {
     pub heartbeat_ms: u64,
     /// `busy_timeout` of the nodes, ms.
     pub busy_timeout_ms: u64,
+    /// Nodes report changed rows before earlier commits are durable.
+    pub early_results: bool,
     /// Timeout for an idle transaction that blocks others, ms.
     pub idle_transaction_timeout_ms: u64,
     /// Shortest and longest delay of a message.
@@ -108,6 +110,8 @@ pub struct Plan {
     pub page_keeps: u64,
     /// Number of clients that lose responses and ask for their receipts.
     pub receipt_clients: usize,
+    /// Number of clients whose transactions read before they write, and act on what they are told.
+    pub transaction_clients: usize,
     /// Run in-process reads on the nodes.
     pub program_reads: bool,
     /// Bounds on the memory of nodes.
@@ -200,6 +204,7 @@ impl Plan {
         let c_library = rng.aside(6).chance(350);
         let lost_questions = *rng.aside(7).pick(&[0, 0, 0, 300]);
         let page_deltas = *rng.aside(8).pick(&[0, 0, 500, 1000]);
+        let early_results = c_library || rng.aside(9).chance(300);
         let nodes = *rng.pick(&[1, 3, 3, 3, 3, 5]);
         let mode = match *rng.pick(&[ReadMode::Quorum, ReadMode::Quorum, ReadMode::Lease]) {
             _ if c_library => ReadMode::Lease,
@@ -246,6 +251,7 @@ impl Plan {
                 _ if c_library => 5000,
                 timeout => timeout,
             },
+            early_results,
             idle_transaction_timeout_ms,
             delay: (*rng.pick(&[20, 100]), delay_max),
             disk: (30, disk_max),
@@ -282,6 +288,7 @@ impl Plan {
             page_flips: 0,
             page_keeps: 0,
             receipt_clients: 0,
+            transaction_clients: 0,
             program_reads,
             spares_majority: false,
             leaders_disks: false,
@@ -405,6 +412,17 @@ impl Plan {
         self.stress_page_resumption();
         (self.receipt_clients, self.page_clients, self.interrupts) = (8, 0, 0);
         (self.chaos, self.program_reads) = (4000 * MS, false);
+    }
+
+    /// Leaves only clients with interactive transactions, under leaders that are often deposed with commits in flight.
+    pub fn stress_transactions(&mut self, early_results: bool) {
+        self.stress_receipts();
+        (self.transaction_clients, self.receipt_clients) = (8, 0);
+        (self.early_results, self.busy_timeout_ms) = (early_results, 5000);
+        // A leader that holds a lease, or needs none for a transaction that it has confirmed, goes on when it is cut off.
+        (self.mode, self.think) = (ReadMode::Lease, 10 * MS);
+        (self.snapshot_threshold, self.snapshot_trailing) = (100, 500);
+        (self.chaos, self.fault_interval) = (2000 * MS, 200 * MS);
     }
 
     /// Returns a plan that injects one operator error repeatedly, among other faults.

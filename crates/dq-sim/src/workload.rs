@@ -6,6 +6,7 @@ pub(crate) mod pages;
 pub(crate) mod pipeline;
 pub(crate) mod receipts;
 pub(crate) mod sticky_client;
+pub(crate) mod transactions;
 
 use dq_wire::Value;
 

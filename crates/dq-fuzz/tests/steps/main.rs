@@ -3,6 +3,7 @@
 mod batches;
 mod deltas;
 mod disconnects;
+mod early_results;
 mod leaderless;
 mod limits;
 mod named_locks;

@@ -22,7 +22,7 @@ fn queries_do_not_wait_for_commits_after_their_snapshot() {
     harness.exec(writer, "INSERT INTO t VALUES (1)");
     read(&mut harness, reader);
     assert_eq!(harness.responses(reader), [ROWS]);
-    assert_eq!(harness.responses(writer), []);
+    assert!(harness.responses(writer).is_empty());
 }
 
 #[test]
@@ -37,5 +37,5 @@ fn first_query_reads_committed_data_instead_of_waiting() {
     read(&mut harness, reader);
     harness.exec(reader, "COMMIT");
     assert_eq!(harness.responses(reader), [RESULT, ROWS, RESULT]);
-    assert_eq!(harness.responses(writer), []);
+    assert!(harness.responses(writer).is_empty());
 }

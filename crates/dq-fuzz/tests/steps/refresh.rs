@@ -262,9 +262,9 @@ fn random_histories_are_serializable() {
             .ok()
             .map(|it| it.parse().expect("a number"))
     };
-    let count = number("DQ_SERIAL_SEEDS").unwrap_or(8);
-    let seeds = number("DQ_SEED").map_or(1..=count, |seed| seed..=seed);
-    for seed in seeds {
+    let count = number("DQ_SEEDS").unwrap_or(8);
+    let first = number("DQ_SEED").unwrap_or(1);
+    for seed in first..first + count {
         let refreshes = serial_order::run(seed).unwrap_or_else(|why| panic!("seed {seed}: {why}"));
         assert!(!refreshes.contains(&0), "seed {seed}: {refreshes:?}");
     }

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use dq_fuzz::harness::{Harness, Setup, prepare, request};
-use dq_raft::Rng;
+use dq_raft::rng::Rng;
 use dq_wire::request::Request;
 use dq_wire::{ParamsBuf, Response, RowsEnd, Value, ValueRef};
 use rusqlite::Connection;
@@ -311,7 +311,7 @@ impl Client {
             let plain = statement
                 .on_plain_sqlite(&self.plain)
                 .unwrap_or_else(|error| {
-                    let code = error.sqlite_error().map_or(1, |it| it.extended_code);
+                    let code = error.sqlite_error().map_or(1, |it| it.extended_code.get());
                     Told::Failed(code.unsigned_abs().into())
                 });
             if !statement.agrees(told, &plain) {
@@ -328,7 +328,7 @@ impl Client {
 /// Runs a seed. Returns the node's counts of refreshes, or the first difference.
 pub(crate) fn run(seed: u64) -> Result<[u64; 3], String> {
     let mut rng = Rng::new(seed);
-    let mut harness = Harness::start(Setup::of(*rng.pick(&[0, 32]), true));
+    let mut harness = Harness::start(Setup::of(*rng.pick(&[0, 32, 128]), true));
     harness.machine.set_busy_timeout(60_000);
     let directory = tempfile::tempdir().expect("a temporary directory");
     let mut clients = [0, 1, 2, 3].map(|number| {

@@ -14,6 +14,7 @@ mod receipts;
 mod recovery;
 mod sessions;
 mod simulator;
+mod transactions;
 
 use std::ops::RangeInclusive;
 use std::panic::{self, AssertUnwindSafe};
@@ -152,6 +153,7 @@ fn each_mutant_can_be_made_and_has_a_case() {
         recovery::MUTANTS,
         sessions::MUTANTS,
         simulator::MUTANTS,
+        transactions::MUTANTS,
     ]
     .concat();
     cases.sort_unstable();

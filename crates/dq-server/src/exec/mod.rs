@@ -367,6 +367,18 @@ pub enum Refresh {
     Abandoned,
 }
 
+/// How much a response tells about the data that its statements ran on, from least to most.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Disclosure {
+    /// No statement has run.
+    #[default]
+    Nothing,
+    /// Only that a transaction has begun or has changed rows, with their count and the last row id.
+    Progress,
+    /// Anything else: rows, an error, a count of zero, or the end of a transaction.
+    Data,
+}
+
 /// A completed job.
 #[derive(Debug)]
 pub struct Finished {
@@ -384,6 +396,8 @@ pub struct Finished {
     pub pinned: u64,
     /// Set if the job has met a stale transaction.
     pub refresh: Option<Refresh>,
+    /// What the job's statements add to the response.
+    pub disclosure: Disclosure,
     /// The permit that allowed the job to exceed the memory budget.
     pub permit: Option<Permit>,
 }
@@ -442,6 +456,7 @@ fn run_with(job: Job, on_slow: Option<&Notice>) -> Finished {
         timed_since: None,
         wants_refresh: false,
         refresh: None,
+        disclosure: Disclosure::Nothing,
     };
     let (mut outcome, permit) = budget.apply(|| {
         loop {
@@ -460,6 +475,7 @@ fn run_with(job: Job, on_slow: Option<&Notice>) -> Finished {
         }
     });
     if let Outcome::Failed { code, message, .. } = &mut outcome {
+        run.disclosure = Disclosure::Data;
         if *code == NOMEM && MemoryBudget::was_exceeded() {
             *message = b"out of memory: the values in running statements have reached --client-memory-mib; try again later".to_vec();
         }
@@ -487,6 +503,7 @@ fn run_with(job: Job, on_slow: Option<&Notice>) -> Finished {
         write_sets,
         pinned,
         refresh: run.refresh,
+        disclosure: run.disclosure,
         permit,
     }
 }

@@ -154,6 +154,16 @@ impl NodeBuilder {
         self
     }
 
+    /// Sets whether a statement that has changed rows in a transaction returns without waiting for other clients' commits, so that
+    /// transactions share syncs. It is off by default. Use the same value on every node.
+    ///
+    /// If the leader then fails, the count of rows or the row id may have come from a commit that is lost. Such a transaction
+    /// never commits, so act on them only after `COMMIT`. This does not apply to programs that run their own SQLite.
+    pub fn early_results(mut self, on: bool) -> NodeBuilder {
+        self.settings.early_results = on;
+        self
+    }
+
     /// Sets how many voters and standbys the leader maintains. The default is three voters and up to three standbys.
     /// `None` leaves roles to clients. Use the same value on every node.
     ///

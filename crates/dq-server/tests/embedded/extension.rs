@@ -3,14 +3,14 @@
 use std::ffi::{c_char, c_int, c_void};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use dq_client::{MemStore, Pool};
+use dq_client::{MemStore, Pool, TxMode};
 use dq_server::Extension;
 use dq_server::Node;
 use rusqlite::auto_extension::init_auto_extension;
 use rusqlite::ffi;
 use rusqlite::functions::FunctionFlags;
 
-use crate::common::{address, alone_with};
+use crate::common::{address, alone_with, execute};
 
 /// Number of calls of `counted()`.
 static CALLS: AtomicU64 = AtomicU64::new(0);
@@ -98,4 +98,57 @@ fn each_extension_is_added_in_order() {
     let sql = "SELECT number1() || number2() || latest()";
     assert_eq!(pool.query_one::<String>(sql, ()).expect(sql), "122");
     assert_eq!(reader.query_one::<String>(sql, ()).expect(sql), "122");
+}
+
+/// Adds the function `next()`, which has an effect although its result is always the same.
+unsafe extern "C" fn effectful(
+    db: *mut c_void,
+    error: *mut *mut c_char,
+    _api: *const c_void,
+) -> c_int {
+    let add = |db: rusqlite::Connection| {
+        db.create_scalar_function("next", 0, FunctionFlags::default(), |_| {
+            EFFECTS.fetch_add(1, Ordering::Relaxed);
+            Ok(1)
+        })
+    };
+    // SAFETY: the arguments come from SQLite.
+    unsafe { init_auto_extension(db.cast(), error, add) }
+}
+
+/// Number of calls of `next()`.
+static EFFECTS: AtomicU64 = AtomicU64::new(0);
+
+#[test]
+fn refresh_repeats_neither_a_function_of_the_application_nor_a_slow_query() {
+    // SAFETY: it is an entry point, and can be called at any time.
+    let extension = unsafe { Extension::new(effectful) };
+    let (node, _dir, pool) = alone_with(|node| node.extension(extension));
+    execute(
+        &pool,
+        "CREATE TABLE t (a); INSERT INTO t VALUES (1); CREATE TABLE other (a)",
+    );
+    execute(&pool, "CREATE VIEW v AS SELECT 1 FROM t");
+    let mut session = pool.get().expect("a connection");
+    let mut write_after = |query: &str, change: &str| {
+        let mut tx = session.begin(TxMode::Deferred).expect("it begins");
+        assert_eq!(tx.query_one::<i64>(query, ()).expect(query), 1);
+        execute(&pool, change);
+        let written = tx.execute("UPDATE t SET a = 1", ());
+        written.err().and_then(|error| error.sqlite_code())
+    };
+    let (view, insert) = ("SELECT * FROM v", "INSERT INTO other VALUES (1)");
+    // From the second time on, the node caches the statement.
+    assert_eq!([(); 3].map(|()| write_after(view, insert)), [None; 3]);
+    let redefine = "DROP VIEW v; CREATE VIEW v AS SELECT next() FROM t";
+    assert_eq!(write_after(view, redefine), Some(517));
+    assert_eq!(EFFECTS.load(Ordering::Relaxed), 0);
+    assert_eq!(write_after(view, insert), Some(517));
+    assert_eq!(write_after("SELECT NEXT() FROM t", insert), Some(517));
+    assert_eq!(EFFECTS.load(Ordering::Relaxed), 2);
+
+    // It takes few steps, but a billion comparisons.
+    let slow = "SELECT printf('%.*c', 100000, 'a') NOT LIKE '%' || printf('%.*c', 10000, 'a') || 'b' FROM t";
+    assert_eq!(write_after(slow, insert), Some(517));
+    assert_eq!(node.metrics().expect("it runs").counters.refreshes[0], 3);
 }

@@ -164,14 +164,6 @@ impl<'c> Session<'c> {
 
 /// Asks leaders until one responds, and records the outcome of the tokens.
 async fn resolve(client: &Client, resolve: Resolve, tokens: &[i64]) {
-    let count = |event| {
-        *client
-            .shared
-            .borrow_mut()
-            .receipts
-            .entry(event)
-            .or_default() += 1
-    };
     while let Some(mut session) = Session::open(client).await {
         let Some(body) = session.ask(resolve).await else {
             client.sleep(client.below(30 * MS) + MS).await;
@@ -181,9 +173,9 @@ async fn resolve(client: &Client, resolve: Resolve, tokens: &[i64]) {
         client.trace(|| format!("learns that {tokens:?} are {resolution:?}"));
         let is_new_term = session.position.term != resolve.since.term;
         match resolution {
-            Resolution::Unknown => count("receipt-unknown"),
+            Resolution::Unknown => client.count("receipt-unknown"),
             Resolution::NotCommitted => {
-                count(if is_new_term {
+                client.count(if is_new_term {
                     "receipt-absent-in-new-term"
                 } else {
                     "receipt-absent"
@@ -192,7 +184,7 @@ async fn resolve(client: &Client, resolve: Resolve, tokens: &[i64]) {
                 session.check_other_log(resolve).await;
             }
             Resolution::Committed([]) => {
-                count("receipt-without-response");
+                client.count("receipt-without-response");
                 client.end_tokens(tokens, Outcome::Done);
             }
             // A script whose second statement has failed.
@@ -200,7 +192,7 @@ async fn resolve(client: &Client, resolve: Resolve, tokens: &[i64]) {
                 client.end_tokens(&tokens[..1], Outcome::Done);
             }
             Resolution::Committed(response) => {
-                count(if is_new_term {
+                client.count(if is_new_term {
                     "receipt-found-in-new-term"
                 } else {
                     "receipt-found"

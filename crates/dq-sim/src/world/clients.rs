@@ -4,7 +4,7 @@ use super::*;
 use crate::workload::admin::{self, Shape};
 use crate::workload::pages::PageClient;
 use crate::workload::{MAIN, SCRATCH};
-use crate::workload::{interrupts, pipeline, receipts, sticky_client};
+use crate::workload::{interrupts, pipeline, receipts, sticky_client, transactions};
 
 impl World {
     pub(crate) fn spawn<F: Future<Output = ()> + 'static>(
@@ -89,6 +89,10 @@ impl World {
         }
         for _ in 0..self.plan.receipt_clients {
             self.spawn(MAIN, timeout, |c| receipts::receipts(c, think));
+        }
+        let early = self.plan.early_results;
+        for _ in 0..self.plan.transaction_clients {
+            self.spawn(MAIN, timeout, |c| transactions::run(c, think, early));
         }
         let plan = self.plan.clone();
         for number in 0..plan.page_clients {

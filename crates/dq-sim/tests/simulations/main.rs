@@ -9,3 +9,4 @@ mod proofs;
 mod reads;
 mod receipts;
 mod seeds;
+mod transactions;

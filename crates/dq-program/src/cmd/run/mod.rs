@@ -118,6 +118,10 @@ pub(crate) struct Run {
     #[arg(long, help_heading = "SQL", default_value = "5s", value_name = "DURATION",
           value_parser = Unit::Ms.within(0..=u64::MAX))]
     busy_timeout_ms: u64,
+    /// In a transaction, report changed rows without waiting for other clients' commits, so that transactions share syncs. A
+    /// transaction that never commits may then have seen a count or a row id from a lost commit.
+    #[arg(long, help_heading = "SQL")]
+    early_results: bool,
     /// How long a client may leave a transaction idle while other writers wait, before its connection is closed. 0 means
     /// no limit.
     #[arg(long, help_heading = "SQL", default_value = "60s", value_name = "DURATION",
@@ -240,6 +244,7 @@ fn settings(run: &Run, tls: Option<&TlsConfig>) -> Result<NodeBuilder> {
         .old_pages_memory((run.old_pages_mib as usize) << 20)
         .auto_recovery(run.auto_recovery)
         .read_mode(run.reads.into())
+        .early_results(run.early_results)
         .null_in_typed_columns(run.null_in_typed_columns)
         .page_deltas(run.page_deltas)
         .roles((run.roles == Roles::On).then(RoleTargets::default))

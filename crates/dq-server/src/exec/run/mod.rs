@@ -9,8 +9,9 @@ use super::handle::{Handle, Prepared, lookup};
 use super::transcript::Transcript;
 use super::values::{bind, bind_query, row_size};
 use super::{
-    Call, HUGE_ROWS_BYTES, INLINE_STEPS, NOMEM, Outcome, RETURNING_BYTES, ROW_BYTES_MAX,
-    ROWS_JOB_BYTES, ROWS_MESSAGE_BYTES, Refresh, Rights, Rows, STATEMENTS_PER_JOB, Text, TypedNull,
+    Call, Disclosure, HUGE_ROWS_BYTES, INLINE_STEPS, NOMEM, Outcome, RETURNING_BYTES,
+    ROW_BYTES_MAX, ROWS_JOB_BYTES, ROWS_MESSAGE_BYTES, Refresh, Rights, Rows, STATEMENTS_PER_JOB,
+    Text, TypedNull,
 };
 use crate::sql::{self, SqlText};
 
@@ -41,6 +42,7 @@ pub(super) struct Run<'l> {
     /// The next statement has been postponed until the transaction is refreshed.
     pub(super) wants_refresh: bool,
     pub(super) refresh: Option<Refresh>,
+    pub(super) disclosure: Disclosure,
 }
 
 /// The result of [`Run::step`].
@@ -339,6 +341,13 @@ impl Run<'_> {
             stepped = prepared.stmt.step();
         }
         self.transcript.add_step(prepared, &stepped);
+        let is_progress = stepped.is_ok() && has_made_progress(db, prepared);
+        let disclosure = if is_progress {
+            Disclosure::Progress
+        } else {
+            Disclosure::Data
+        };
+        self.disclosure = self.disclosure.max(disclosure);
         match stepped {
             Ok(Step::Row) => Stepped::Row,
             Ok(Step::Done) => Stepped::Done,
@@ -479,6 +488,17 @@ impl Run<'_> {
         let done = false;
         Outcome::Rows { messages, done }
     }
+}
+
+/// Returns whether a statement that has succeeded tells its client only of [progress](Disclosure::Progress).
+fn has_made_progress(db: &Db, prepared: &Prepared) -> bool {
+    if prepared.has_columns || db.autocommit() {
+        return false;
+    }
+    let actions = prepared.stmt.actions();
+    // After any other statement, SQLite's count is still that of an earlier one.
+    let is_dml = actions.changes_rows && !actions.configures && prepared.writes();
+    actions.begins || is_dml && db.changes() != 0
 }
 
 /// Finishes the script's current statement, and caches it if it is likely to be used again.

@@ -214,6 +214,7 @@ impl Replica {
             write_sets,
             pinned,
             refresh,
+            disclosure,
             permit: _,
         } = finished;
         if let Some(refresh) = refresh {
@@ -230,6 +231,9 @@ impl Replica {
         session.seen = session.seen.max(pinned);
         session.proven &= !handle.autocommit();
         let name = session.database.clone();
+        if let Some(request) = &mut conn.request {
+            request.disclosure = request.disclosure.max(disclosure);
+        }
         if !self.has_space_for(&write_sets) {
             // SQLite believes it has committed.
             self.close_session(conn);

@@ -18,7 +18,7 @@ use dq_wire::{Params, ParamsBuf};
 
 use super::sessions::connection::{Conn, Frame, READ_AHEAD_BYTES, Stage, UNASKED_BYTES};
 use super::{Output, Replica};
-use crate::exec::{Call, Source, Text, Work};
+use crate::exec::{Call, Disclosure, Source, Text, Work};
 use crate::sql::SqlText;
 use batch::BatchState;
 use interrupt::{DISCONNECT_GRACE_MS, RunTime};
@@ -69,6 +69,8 @@ pub struct Request {
     pub may_be_cut: bool,
     /// After the last job, the transaction had only read, and its version was no longer the head.
     pub is_stale: bool,
+    /// What the response tells about the data, so far.
+    pub disclosure: Disclosure,
     /// Where to find the SQL.
     pub source: Option<Source>,
     /// An operator has cancelled the request.
@@ -177,6 +179,7 @@ impl Request {
             only_reads: false,
             may_be_cut: false,
             is_stale: false,
+            disclosure: Disclosure::Nothing,
             source: None,
             is_cancelled: false,
             batch: None,

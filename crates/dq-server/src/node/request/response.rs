@@ -2,6 +2,10 @@
 //!
 //! A response waits until the versions it depends on are committed and the leader is confirmed. Further rows also wait
 //! for the client to read the earlier ones.
+//!
+//! With [early results](crate::config::Settings::early_results), a write transaction is told of its own progress without waiting
+//! for the commits that it builds on. It would wait with the write lock held, so no two transactions could share a sync. Whatever
+//! ends the transaction does wait, and fails if those commits are lost.
 
 use bytes::Bytes;
 use dq_raft::ReadState;
@@ -10,7 +14,7 @@ use dq_wire::response::Response;
 use super::execute::JobResult;
 use super::{Executor, Request, State};
 use crate::error::{ABORTED, INTERRUPTED, LEADERSHIP_LOST, NOT_LEADER, Refusal};
-use crate::exec::{Outcome, Work};
+use crate::exec::{Disclosure, Outcome, Work};
 use crate::node::sessions::activity::CANCELLED_BY_OPERATOR;
 use crate::node::sessions::connection::{Conn, UNASKED_BYTES};
 use crate::node::{Output, Replica, ruled_out};
@@ -293,7 +297,15 @@ impl Replica {
         if data_free || request.published > 0 || (in_transaction && session.proven) {
             request.ticket = None;
         }
-        let version = if data_free { 0 } else { session.seen };
+        let is_early = self.settings.early_results
+            && writing
+            && request.published == 0
+            && request.disclosure == Disclosure::Progress;
+        let version = if data_free || is_early {
+            0
+        } else {
+            session.seen
+        };
         request.state = State::AwaitingCommit {
             version,
             response: vec![reply.bytes.into()],

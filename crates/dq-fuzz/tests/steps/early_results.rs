@@ -1,0 +1,103 @@
+//! Which responses of a write transaction wait for the commit that it builds on, while that commit is in flight.
+
+use dq_fuzz::harness::{Harness, Setup, exec, prepare, query};
+use dq_wire::batch::Options;
+use dq_wire::header::response_type::RESULT;
+
+use crate::batches::batch;
+
+const INSERT: &str = "INSERT INTO t VALUES (NULL, 0)";
+const NO_ROWS: &str = "DELETE FROM t WHERE k = 0";
+
+/// Starts a node whose disk has not finished a commit of the row 1.
+fn start<const N: usize>(early_results: bool) -> (Harness, [u64; N]) {
+    let mut harness = Harness::start(Setup {
+        early_results,
+        ..Setup::of(0, true)
+    });
+    let (other, clients) = (harness.client("d"), [(); N].map(|()| harness.client("d")));
+    harness.write(other, "CREATE TABLE t (k INTEGER PRIMARY KEY, v)");
+    harness.defer_disk = true;
+    harness.exec(other, INSERT);
+    (harness, clients)
+}
+
+/// Sends requests one after the other. Returns how many of them get their response before the commit is durable.
+fn count_early(early_results: bool, requests: &[Vec<u8>]) -> usize {
+    let (mut harness, [id]) = start(early_results);
+    harness.send(id, &requests.concat());
+    harness.turn();
+    let early = harness.responses(id).len();
+    harness.settle();
+    assert_eq!(early + harness.responses(id).len(), requests.len());
+    early
+}
+
+#[test]
+fn progress_is_reported_early_only_on_request() {
+    let requests = [
+        exec("BEGIN"),
+        query("SELECT 1 FROM t WHERE k = 0"),
+        exec(INSERT),
+        exec("UPDATE t SET v = 1; DELETE FROM t"),
+        batch(Options::default(), &[INSERT, INSERT]),
+    ];
+    assert_eq!(count_early(false, &requests), 2);
+    assert_eq!(count_early(true, &requests), 5);
+    let immediate = [exec("BEGIN IMMEDIATE"), exec(INSERT)];
+    assert_eq!(count_early(false, &immediate), 0);
+    assert_eq!(count_early(true, &immediate), 2);
+}
+
+#[test]
+fn everything_else_waits() {
+    let touch = "UPDATE t SET v = v";
+    for request in [
+        exec(NO_ROWS),
+        exec("INSERT INTO t VALUES (1, 0)"),
+        exec("INSERT INTO missing VALUES (1)"),
+        // These repeat the count of the statement before them.
+        exec("CREATE TABLE IF NOT EXISTS t (a)"),
+        exec("CREATE TABLE u (a)"),
+        exec("SELECT 1 FROM t WHERE k = 0"),
+        exec("COMMIT"),
+        exec("ROLLBACK"),
+        exec("ROLLBACK; BEGIN IMMEDIATE"),
+        exec(&format!("{INSERT}; COMMIT; BEGIN; {INSERT}")),
+        prepare("SELECT * FROM t"),
+        query("SELECT * FROM t"),
+        query(&format!("{INSERT} RETURNING k")),
+        batch(Options::default(), &[NO_ROWS, INSERT]),
+        batch(Options::default(), &[INSERT, "SELECT * FROM missing"]),
+    ] {
+        let requests = [exec("BEGIN"), exec(touch), request];
+        assert_eq!(
+            count_early(true, &requests),
+            2,
+            "{}",
+            requests[2].escape_ascii()
+        );
+    }
+    // It changes no page, and commits by itself.
+    assert_eq!(count_early(true, &[exec(touch)]), 0);
+    assert_eq!(
+        count_early(true, &[exec(&format!("{touch}; BEGIN IMMEDIATE"))]),
+        0
+    );
+}
+
+#[test]
+fn transactions_share_an_entry() {
+    let (mut harness, clients) = start::<3>(true);
+    let before = harness.machine.status().last_index;
+    for id in clients {
+        harness.exec(id, "BEGIN");
+        harness.send(id, &query("SELECT v FROM t WHERE k = 0"));
+        harness.exec(id, INSERT);
+        assert_eq!(harness.responses(id).len(), 3);
+        harness.exec(id, "COMMIT");
+    }
+    harness.settle();
+    assert_eq!(clients.map(|id| harness.responses(id)), [[RESULT]; 3]);
+    assert_eq!(harness.machine.status().last_index, before + 1);
+}

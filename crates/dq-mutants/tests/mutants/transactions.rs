@@ -1,0 +1,32 @@
+//! Mutants that let a transaction act on data that has changed, or on a commit that is lost.
+
+#[path = "../../../dq-fuzz/tests/steps/serial_order.rs"]
+mod serial_order;
+
+use dq_sim::{Plan, seeded};
+
+use crate::{cases, is_found};
+
+cases! {
+    refreshed_transaction_differs_from_sqlite: RefreshUncompared => |mutant| compare(mutant);
+    refresh_ignores_column_names: RefreshIgnoresColumns => |mutant| compare(mutant);
+    refused_transaction_loses_its_snapshot: ConflictStaysOnHead => |mutant| compare(mutant);
+    refreshed_transaction_loses_an_update: RefreshUncompared => |mutant| simulate(mutant, false);
+    commit_answered_early: EarlyCommit => |mutant| simulate(mutant, true);
+    rollback_answered_early: EarlyRollback => |mutant| simulate(mutant, true);
+    zero_count_answered_early: EarlyZeroCount => |mutant| simulate(mutant, true);
+    early_results_without_the_setting: EarlyResultsUnasked => |mutant| simulate(mutant, false);
+}
+
+fn compare(mutant: &str) {
+    is_found(mutant, 50, |seed| serial_order::run(seed).err());
+}
+
+fn simulate(mutant: &str, early_results: bool) {
+    is_found(mutant, 100, |seed| {
+        let mut plan = Plan::with_default_timeouts(&mut seeded(seed), &[]);
+        plan.stress_transactions(early_results);
+        let report = dq_sim::run_plan(seed, plan, seeded(!seed), false);
+        report.failures.into_iter().next()
+    });
+}
