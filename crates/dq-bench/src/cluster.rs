@@ -1,4 +1,5 @@
-//! Processes of `go/service`, each a node and its clients, which form a cluster on the installed C library or on dq's.
+//! Go processes, each a node and its clients, which form a cluster on a C library. The program is `go/service`, or another
+//! with the same arguments and commands.
 
 use std::io::{self, BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
@@ -28,21 +29,23 @@ pub(crate) fn build(dir: &Path) -> io::Result<PathBuf> {
     Ok(program)
 }
 
-/// Returns a directory below `dir` in which programs find the C library that was built with this program.
-pub(crate) fn library(dir: &Path) -> io::Result<PathBuf> {
+/// Returns a directory below `dir` in which programs and the linker find dq's C library: `file`, or else the one that was
+/// built with this program.
+pub(crate) fn library(dir: &Path, file: Option<&Path>) -> io::Result<PathBuf> {
     let built = std::env::current_exe()?.with_file_name("libdqlite.so");
+    let file = file.unwrap_or(&built);
     let ours = dir.canonicalize()?.join("bench-capi");
     std::fs::create_dir_all(&ours)?;
-    std::fs::copy(&built, ours.join("libdqlite.so.0"))
-        .map_err(|error| io::Error::other(format!("{}: {error}", built.display())))?;
+    let code = std::fs::read(file)
+        .map_err(|error| io::Error::other(format!("{}: {error}", file.display())))?;
+    for name in ["libdqlite.so", "libdqlite.so.0"] {
+        std::fs::write(ours.join(name), &code)?;
+    }
     Ok(ours)
 }
 
-/// Processes of `go/service` that form a cluster. Their data goes with them.
+/// Processes that form a cluster. Their data goes with them.
 pub(crate) struct Cluster {
-    program: PathBuf,
-    /// Directory of dq's library; `None` for the installed one.
-    library: Option<PathBuf>,
     files: Files,
     pub(crate) members: Vec<Member>,
     dir: tempfile::TempDir,
@@ -82,6 +85,12 @@ impl Member {
         writeln!(self.commands)
     }
 
+    /// Sends a command, and returns its response.
+    pub(crate) fn ask(&mut self, command: &str) -> io::Result<String> {
+        writeln!(self.commands, "{command}")?;
+        self.response()
+    }
+
     /// Returns the next line of the process.
     pub(crate) fn response(&mut self) -> io::Result<String> {
         let mut line = String::new();
@@ -96,37 +105,40 @@ impl Member {
 }
 
 impl Cluster {
+    /// Starts members on loopback. `library` is the directory of dq's, or `None` for the installed one.
     pub(crate) fn start(
         program: &Path,
         library: Option<&Path>,
         nodes: usize,
         dir: &Path,
     ) -> io::Result<Cluster> {
-        let dir = tempfile::Builder::new().prefix("service").tempdir_in(dir)?;
-        let files = Authority::new().issue(dir.path(), &["cluster", "127.0.0.1"], Flaw::None);
-        let mut cluster = Cluster {
-            program: program.to_owned(),
-            library: library.map(Path::to_owned),
-            files,
-            members: Vec::new(),
-            dir,
-        };
+        let mut cluster = Cluster::new(dir, &["127.0.0.1"])?;
         for _ in 0..nodes {
-            let member = cluster.spawn(free_address()?)?;
-            cluster.members.push(member);
+            let mut command = Command::new(program);
+            match library {
+                Some(dir) => command.env("LD_LIBRARY_PATH", dir),
+                None => command.env_remove("LD_LIBRARY_PATH"),
+            };
+            cluster.add(command, free_address()?)?;
         }
         Ok(cluster)
     }
 
+    /// Returns a cluster without members, and with a certificate for these hosts.
+    pub(crate) fn new(dir: &Path, hosts: &[&str]) -> io::Result<Cluster> {
+        let dir = tempfile::Builder::new().prefix("service").tempdir_in(dir)?;
+        let names = [&["cluster"], hosts].concat();
+        Ok(Cluster {
+            files: Authority::new().issue(dir.path(), &names, Flaw::None),
+            members: Vec::new(),
+            dir,
+        })
+    }
+
     /// Starts a process, which joins the others, and waits until it is a member.
-    fn spawn(&self, address: String) -> io::Result<Member> {
+    pub(crate) fn add(&mut self, mut command: Command, address: String) -> io::Result<()> {
         let dir = self.dir.path().join(&address);
         std::fs::create_dir_all(&dir)?;
-        let mut command = Command::new(&self.program);
-        match &self.library {
-            Some(dir) => command.env("LD_LIBRARY_PATH", dir),
-            None => command.env_remove("LD_LIBRARY_PATH"),
-        };
         let Files { cert, key, ca } = &self.files;
         let mut child = command
             .arg(dir)
@@ -147,7 +159,8 @@ impl Cluster {
             address,
         };
         member.response()?;
-        Ok(member)
+        self.members.push(member);
+        Ok(())
     }
 
     /// Waits until all members vote, and returns the position of the leader.

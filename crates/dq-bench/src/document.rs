@@ -18,7 +18,17 @@ pub(crate) struct Output {
 impl Output {
     /// See [`publish`].
     pub(crate) fn publish(&self, name: &str, text: &str) -> io::Result<()> {
-        publish(self.update.as_deref(), name, text)
+        self.publish_for_build(name, text, cfg!(debug_assertions))
+    }
+
+    /// Like [`Output::publish`], for a build of dq that may differ from this program's.
+    pub(crate) fn publish_for_build(
+        &self,
+        name: &str,
+        text: &str,
+        is_debug: bool,
+    ) -> io::Result<()> {
+        publish(self.update.as_deref(), name, text, is_debug)
     }
 
     /// Records the individual rounds behind a table.
@@ -35,10 +45,10 @@ impl Output {
 ///
 /// # Errors
 /// A file cannot be read or written.
-fn publish(docs: Option<&Path>, name: &str, text: &str) -> io::Result<()> {
+fn publish(docs: Option<&Path>, name: &str, text: &str, is_debug: bool) -> io::Result<()> {
     println!("{text}");
     let Some(docs) = docs else { return Ok(()) };
-    let text = with_version(text.trim(), cfg!(debug_assertions));
+    let text = with_version(text.trim(), is_debug);
     let page = docs.join("PERFORMANCE.md");
     match replaced(&fs::read_to_string(&page)?, name, &text) {
         Some(new) => fs::write(page, new),
@@ -137,7 +147,7 @@ mod tests {
         let docs = tempfile::tempdir()?;
         fs::write(docs.path().join("PERFORMANCE.md"), "text\n")?;
         let table = format!("Caption.\n\n{}{}", head("", ["dq"]), row("a, \"b\"", [1]));
-        publish(Some(docs.path()), "x", &table)?;
+        publish(Some(docs.path()), "x", &table, false)?;
         let written = fs::read_to_string(docs.path().join("figures/x.csv"))?;
         let expected = "# Caption.\n,dq\n\"a, \"\"b\"\"\",1\n# Measured with ";
         assert!(written.starts_with(expected), "{written}");

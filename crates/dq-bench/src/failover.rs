@@ -190,7 +190,7 @@ pub(crate) fn run(options: &Options) -> io::Result<()> {
 
 fn compare_libraries(options: &Options) -> io::Result<()> {
     let program = cluster::build(&options.dir)?;
-    let dq = cluster::library(&options.dir)?;
+    let dq = cluster::library(&options.dir, None)?;
     let names = ["dq".to_owned(), format!("C dqlite {}", c_version()?)];
     let rounds = options.rounds;
     let libraries = names.iter().zip([Some(dq.as_path()), None]);

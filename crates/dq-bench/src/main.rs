@@ -6,6 +6,7 @@
 //! manual.
 
 mod amplification;
+mod app;
 mod backup;
 mod cluster;
 mod document;
@@ -20,6 +21,7 @@ mod node;
 mod nodelay;
 mod overhead;
 mod peers;
+mod preload;
 mod proxy;
 mod rounds;
 mod sqlite_api;
@@ -49,6 +51,8 @@ struct Command {
 
 #[derive(Subcommand)]
 enum What {
+    /// Runs a go-dqlite application with transactions like Juju's and LXD's on both C libraries. Needs root.
+    App(app::Options),
     /// Changes the leader of three nodes in several ways, and measures the interruption of writes.
     Failover(failover::Options),
     /// Counts the leader changes of dq and of etcd under stress, and fails if dq has more. Needs root.
@@ -138,6 +142,7 @@ fn main() -> ExitCode {
     let command = Command::parse();
     let done = match &command.what {
         None => compare(&command.compare),
+        Some(What::App(options)) => app::run(options),
         Some(What::Failover(options)) => failover::run(options),
         Some(What::Stability(options)) => stability::run(options),
         Some(What::Memory(options)) => memory::run(options),

@@ -4,7 +4,8 @@
 use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+
+use crate::preload;
 
 const SOURCE: &str = include_str!("nodelay.c");
 
@@ -13,20 +14,7 @@ const SOURCE: &str = include_str!("nodelay.c");
 /// # Errors
 /// There is no C compiler, or it fails.
 pub(crate) fn build(dir: &Path) -> io::Result<PathBuf> {
-    let source = dir.join("dq-nodelay.c");
-    std::fs::write(&source, SOURCE)?;
-    let library = dir.join("dq-nodelay.so");
-    let status = Command::new("cc")
-        .args(["-shared", "-fPIC", "-O2", "-Wall", "-Werror", "-o"])
-        .arg(&library)
-        .arg(&source)
-        .arg("-ldl")
-        .status()?;
-    if status.success() {
-        library.canonicalize()
-    } else {
-        Err(io::Error::other(format!("cc ended with {status}")))
-    }
+    preload::build(dir, "dq-nodelay", SOURCE)
 }
 
 /// Returns the environment variables that preload it.

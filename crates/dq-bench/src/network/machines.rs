@@ -40,6 +40,18 @@ impl Machines {
         });
     }
 
+    /// Drops all packets to and from a machine.
+    pub(crate) fn cut_off(&self, at: usize) {
+        let cut = Rule {
+            cut: true,
+            ..Rule::default()
+        };
+        for other in 0..self.namespaces.len() {
+            self.network.set(at, other, cut);
+            self.network.set(other, at, cut);
+        }
+    }
+
     /// Measures the median round trip of a datagram.
     pub(crate) fn round_trip_us(&self) -> io::Result<f64> {
         let bind = |at: u8| {
