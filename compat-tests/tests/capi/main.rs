@@ -14,11 +14,13 @@ mod cowsql;
 mod demo;
 mod extensions;
 mod interface;
+mod member;
 mod memory;
 mod monitoring;
 mod package;
 mod recovery;
 mod scenario;
+mod silent_leader;
 mod sql;
 mod stock;
 

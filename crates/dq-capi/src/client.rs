@@ -10,7 +10,7 @@ use dq_server::Dial;
 use dq_server::internals::dial::Tunnel;
 
 /// Timeout for connecting and for each request.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why a request to the cluster failed.
 #[derive(Debug)]

@@ -29,6 +29,9 @@ const PAGE_DELTAS: &str = "DQ_PAGE_DELTAS";
 /// The size of the data above which snapshots are checkpoints, such as `4G`, or `never`.
 const CHECKPOINT_ABOVE: &str = "DQ_CHECKPOINT_ABOVE";
 
+/// Whether to reset the process's connections to a silent former leader: `true` or `1`, `false` or `0`.
+const RESET_SILENT_LEADER: &str = "DQ_RESET_SILENT_LEADER";
+
 /// The default busy timeout. The environment or the application can override it.
 const BUSY_TIMEOUT_MS: u64 = 5000;
 
@@ -53,6 +56,15 @@ fn millis(name: &str, default: u64) -> Duration {
     Duration::from_millis(value(name, |text| text.parse().ok(), default))
 }
 
+fn flag(name: &str, default: bool) -> bool {
+    let parse = |text: &str| match text {
+        "true" | "1" => Some(true),
+        "false" | "0" => Some(false),
+        _ => None,
+    };
+    value(name, parse, default)
+}
+
 pub(crate) fn busy_timeout() -> Duration {
     millis(BUSY_TIMEOUT, BUSY_TIMEOUT_MS)
 }
@@ -70,12 +82,11 @@ pub(crate) fn metrics_address() -> Option<SocketAddr> {
 }
 
 pub(crate) fn page_deltas() -> bool {
-    let parse = |text: &str| match text {
-        "true" | "1" => Some(true),
-        "false" | "0" => Some(false),
-        _ => None,
-    };
-    value(PAGE_DELTAS, parse, false)
+    flag(PAGE_DELTAS, false)
+}
+
+pub(crate) fn reset_silent_leader() -> bool {
+    flag(RESET_SILENT_LEADER, false)
 }
 
 /// C dqlite cannot load a checkpoint, so by default only data that exceeds the memory limit gets one.
@@ -104,6 +115,7 @@ mod tests {
         assert_eq!(idle_transaction_timeout(), Duration::from_secs(60));
         assert_eq!(read_mode(), ReadMode::Lease);
         assert!(!page_deltas());
+        assert!(!reset_silent_leader());
         assert_eq!(read_mode_of("quorum"), Some(ReadMode::Quorum));
         assert_eq!(read_mode_of("Lease"), None);
     }

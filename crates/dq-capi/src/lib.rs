@@ -13,6 +13,7 @@
 //!            ├── dial       the application's connect function
 //!            ├── address    parsing of bind addresses
 //!            ├── linger     keeps a stopped node's address open for go-dqlite
+//!            ├── silent_leader   resets the application's connections to a silent former leader
 //!            └── handover   ── client ──▶ the cluster, over the wire
 //!          extensions   functions that C dqlite does not have
 //!          server   dqlite_server: a node that persists its identity and the member list
@@ -88,4 +89,5 @@ mod node_id;
 mod owner;
 mod server;
 pub mod server_exports;
+mod silent_leader;
 mod trace;

@@ -29,7 +29,7 @@ use crate::address;
 use crate::code::{Result, error, misuse};
 use crate::dial::{Dialer, SharedDialer};
 use crate::handover::Handover;
-use crate::{defaults, linger, trace};
+use crate::{defaults, linger, silent_leader, trace};
 
 /// Maximum network latency: one hour.
 const LATENCY_MS_MAX: u64 = 3_600_000;
@@ -47,6 +47,7 @@ pub(crate) struct NodeObject {
     dir: PathBuf,
     state: State,
     metrics: Option<MetricsEndpoint>,
+    leader_watch: Option<silent_leader::Watch>,
     bind: Option<Bound>,
     dialer: Option<Arc<Dialer>>,
     latency_ms: Option<u64>,
@@ -93,6 +94,7 @@ impl NodeObject {
             dir,
             state: State::New,
             metrics: None,
+            leader_watch: None,
             bind: None,
             dialer: None,
             latency_ms: None,
@@ -331,6 +333,9 @@ impl NodeObject {
                 }
             }
         }
+        if defaults::reset_silent_leader() {
+            self.leader_watch = silent_leader::Watch::start(&node, self.effective_dialer());
+        }
         self.state = State::Running(Box::new(node));
         Ok(())
     }
@@ -401,6 +406,7 @@ impl NodeObject {
             return Ok(());
         };
         self.metrics = None;
+        self.leader_watch = None;
         if let Some(dialer) = &self.dialer {
             dialer.close();
         }
