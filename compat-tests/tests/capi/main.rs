@@ -12,6 +12,7 @@ use dq_blackbox::servers::{Kind, Options};
 mod backup;
 mod cowsql;
 mod demo;
+mod early_results;
 mod extensions;
 mod interface;
 mod member;

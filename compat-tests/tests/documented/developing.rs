@@ -99,6 +99,9 @@ const BENCHMARKS: &[Step] = &[
     aside(r#"cp docs/PERFORMANCE.md "$SCRATCH""#),
     aside(r#"scripts/bench --update "$SCRATCH""#).after(BRIEFLY),
     aside(r#"ls "$SCRATCH/figures""#).prints(".csv"),
+    documented("scripts/bench app")
+        .after("--rounds 1 --duration 0.1")
+        .prints(TABLE),
     documented("scripts/bench overhead")
         .after("--rounds 1 --duration 0.1")
         .prints(TABLE),

@@ -352,6 +352,7 @@ impl NodeObject {
             .auto_recovery(self.auto_recovery)
             .busy_timeout(self.busy_timeout)
             .idle_transaction_timeout(defaults::idle_transaction_timeout())
+            .early_results(defaults::early_results())
             .read_mode(defaults::read_mode())
             .page_deltas(defaults::page_deltas())
             .checkpoint_above(Some(defaults::checkpoint_above()))
