@@ -11,9 +11,10 @@ mod absence;
 
 use std::any::Any;
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, mpsc};
 use std::time::{Duration, Instant};
-use std::{fmt, io};
+use std::{fmt, fs, io};
 
 use dq_wire::header::{identity_succeeds, is_identity};
 use dq_wire::{Request, Response, Role};
@@ -89,6 +90,10 @@ struct State {
     successors: Vec<Greeting>,
     /// Set while every survey finds the cluster gone, and another that could take its place.
     absence: Option<Absence>,
+    /// Set once another cluster has taken the first one's place.
+    has_moved: bool,
+    /// The file in which the parent process describes its cluster after such a move.
+    parents_file: Option<PathBuf>,
     /// When a server last listed the members.
     refreshed: Option<Instant>,
     is_unsaved: bool,
@@ -152,6 +157,26 @@ impl Greeting {
         Ok(Greeting {
             members,
             identity,
+            is_c: false,
+        })
+    }
+
+    /// Reads the cluster in a [`Roster::identity_text`].
+    fn parse(text: &str) -> Option<Greeting> {
+        let (identity, rest) = text.split_once(';').unwrap_or((text, ""));
+        let member = |entry: &str| {
+            let (id, address) = entry.split_once('=')?;
+            Some(Member {
+                id: id.parse().ok()?,
+                address: address.to_owned(),
+                role: Role::Voter,
+            })
+        };
+        let number = u128::from_str_radix(identity, 16).ok()?;
+        let high = (number >> 64) as u64;
+        Some(Greeting {
+            members: rest.split(';').filter_map(member).collect(),
+            identity: is_identity(high).then_some([high, number as u64]),
             is_c: false,
         })
     }
@@ -243,26 +268,26 @@ impl Roster {
     /// Continues with the cluster that another process has reached. Other text has no effect, and neither has a cluster
     /// whose members are not all among the given addresses: this process has then been pointed at another one.
     pub fn inherit(&self, text: &str) {
-        let (identity, rest) = text.split_once(';').unwrap_or((text, ""));
-        let member = |entry: &str| {
-            let (id, address) = entry.split_once('=')?;
-            Some(Member {
-                id: id.parse().ok()?,
-                address: address.to_owned(),
-                role: Role::Voter,
-            })
-        };
-        let members = Vec::from_iter(rest.split(';').filter_map(member));
         let given = self.given().unwrap_or_default();
         let is_given = |it: &Member| given.iter().any(|other| other.address == it.address);
-        if let Ok(number) = u128::from_str_radix(identity, 16)
-            && members.iter().all(is_given)
-        {
-            let (mut state, high) = (self.state(), (number >> 64) as u64);
-            state.identity = is_identity(high).then_some([high, number as u64]);
-            state.seeds_listed = rest.split(';').find_map(|it| it.parse().ok()).unwrap_or(0);
-            (state.from_leader, state.served) = (members, Some(Instant::now()));
+        if let Some(cluster) = Greeting::parse(text).filter(|it| it.members.iter().all(is_given)) {
+            let mut state = self.state();
+            let mut numbers = text.split(';').skip(1).flat_map(str::parse);
+            (state.identity, state.seeds_listed) = (cluster.identity, numbers.next().unwrap_or(0));
+            (state.from_leader, state.served) = (cluster.members, Some(Instant::now()));
         }
+    }
+
+    /// After [`Roster::inherit`], also admits the cluster whose [`Roster::identity_text`] the parent process writes to this
+    /// file once it [has moved](Roster::has_moved). A short process cannot watch its cluster for long enough to give it up.
+    pub fn follow_parent(&self, file: PathBuf) {
+        let mut state = self.state();
+        state.parents_file = state.served.map(|_| file);
+    }
+
+    /// Returns whether another cluster has taken the place of the first one.
+    pub fn has_moved(&self) -> bool {
+        self.state().has_moved
     }
 
     /// Reports a move to another cluster through this function, for a process that has no log.
@@ -325,7 +350,14 @@ impl Roster {
             return belongs;
         }
         let mut state = self.state();
-        let is_admitted = state.admit(address, greeting, contact);
+        let mut is_admitted = state.admit(address, greeting, contact);
+        if !is_admitted && let Some(file) = state.parents_file.clone() {
+            // Reading may block.
+            drop(state);
+            let text = fs::read_to_string(file).unwrap_or_default();
+            state = self.state();
+            is_admitted = state.follow_parent(&text, greeting, contact);
+        }
         if is_admitted || !state.is_survey_due() || greeting.members.is_empty() {
             return is_admitted;
         }
@@ -435,10 +467,26 @@ impl State {
             };
             let text = format!("the cluster {how}: continuing with the new cluster at {address}");
             self.report.unwrap_or(|text| log::warn!("{text}"))(&text);
-            (self.identity, self.from_leader, self.seeds_listed) = (None, Vec::new(), 0);
+            self.leave_cluster();
         }
         self.learn(server, contact);
         true
+    }
+
+    /// Admits a foreign server if it belongs to the cluster that the parent process has moved to, which `text` describes.
+    fn follow_parent(&mut self, text: &str, server: &Greeting, contact: Contact) -> bool {
+        let cluster = Greeting::parse(text).filter(|it| !it.members.is_empty());
+        let belongs = cluster.is_some_and(|it| server.may_belong_to(it.identity, &it.members));
+        if belongs && matches!(contact, Contact::Leader | Contact::Follower) {
+            self.leave_cluster();
+            self.learn(server, contact);
+        }
+        belongs
+    }
+
+    fn leave_cluster(&mut self) {
+        (self.identity, self.from_leader, self.seeds_listed) = (None, Vec::new(), 0);
+        self.has_moved = true;
     }
 
     /// Notes which of the servers that have responded to a survey may take the cluster's place.

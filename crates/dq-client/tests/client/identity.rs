@@ -201,6 +201,26 @@ fn cluster_at_other_addresses_is_followed_after_30_s_of_one_absence() {
 }
 
 #[test]
+fn child_process_follows_only_the_cluster_that_its_parent_has_moved_to() {
+    let [a, b, c] = nodes();
+    a.lead(Kind::Dq(OURS), &[&a]);
+    let child = child_of(&served(&[&a, &b, &c]));
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    child.follow_parent(file.path().to_owned());
+    let pool = hasty().connect_lazy(child, "db");
+    a.stop();
+    b.lead(Kind::Dq(OTHER), &[&b]);
+    assert_refuses(&pool, &b);
+
+    c.lead(Kind::Dq([OTHER[0] + 1, 7]), &[&c]);
+    std::fs::write(&file, served(&[&c]).identity_text()).expect("written");
+    c.stop();
+    assert_refuses(&pool, &b);
+    c.lead(Kind::Dq([OTHER[0] + 1, 7]), &[&c]);
+    assert_writes_to(&pool, &c);
+}
+
+#[test]
 fn recovery_at_a_new_address_is_followed_at_once() {
     let [a, b] = nodes();
     a.lead(Kind::Dq(OURS), &[&a]);

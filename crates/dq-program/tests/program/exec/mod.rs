@@ -335,6 +335,36 @@ fn preload_follows_the_directory_while_the_program_runs() {
 
 #[test]
 #[ignore = "needs sqlite3 and FUSE"]
+fn new_processes_follow_exec_to_a_rebuilt_cluster() {
+    needs!("sqlite3");
+    sqlite_extension();
+    let (mut lost, rebuilt) = (testutil::single(&[]), testutil::single(&[]));
+    testutil::pool([&lost], "app").run("CREATE TABLE t AS SELECT 'lost'");
+    testutil::pool([&rebuilt], "app").run("CREATE TABLE t AS SELECT 'rebuilt'");
+    rebuilt.pause().expect("paused");
+    let machine = Machine::new("--preload", [&lost, &rebuilt]);
+    let jobs = "while read _; do echo job $(sqlite3 db/app 'SELECT * FROM t' 2>&1); done";
+    let mut running = Running::start(machine.sh(&[], jobs));
+    running.send("");
+    assert_eq!(running.expect("job "), "lost");
+
+    // A new cluster that has the old one's address is followed at once. Without it, each process would wait for 30 s.
+    lost.kill().expect("killed");
+    let mut options = Options::default().id(2);
+    options.address = Some(lost.address().to_owned());
+    let mut heir = testutil::start(Kind::Dq, options);
+    rebuilt.resume().expect("resumed");
+    let cluster = testutil::cluster([&rebuilt]);
+    (cluster.add(2, heir.address(), dq_client::Role::Standby)).expect("added");
+    running.expect("continuing with the new cluster");
+    cluster.remove(2).expect("removed");
+    heir.kill().expect("killed");
+    running.send("");
+    assert_eq!(running.expect("job "), "rebuilt");
+}
+
+#[test]
+#[ignore = "needs sqlite3 and FUSE"]
 fn database_in_a_subdirectory_is_reported() {
     in_both_modes(|mode| {
         let server = testutil::single(&[]);
