@@ -167,7 +167,11 @@ impl<'c> Cluster<'c> {
     /// Fails if the node is unreachable.
     #[cfg_attr(doc, doc(hidden))]
     pub fn leader_at(&self, address: &str) -> Result<Option<Leader>> {
-        leader::leader(&mut self.connect_to(address)?)
+        let mut conn = self.connect_to(address)?;
+        // If LEADER came first, a proxy would keep the request waiting through an election.
+        conn.send_all(&[Request::Client { id: 0 }, Request::Leader])?;
+        conn.receive()?;
+        leader::receive_leader(&mut conn)
     }
 
     /// Returns the members according to the node at `address`. The list is empty if the node has not joined a cluster

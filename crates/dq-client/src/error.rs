@@ -213,6 +213,10 @@ impl Error {
         self.source.as_ref().map(io::Error::kind) == Some(io::ErrorKind::InvalidData)
     }
 
+    pub(crate) fn is_connection_refused(&self) -> bool {
+        (self.source.as_ref()).is_some_and(|it| it.kind() == io::ErrorKind::ConnectionRefused)
+    }
+
     pub(crate) fn with_outcome(mut self, outcome: Outcome) -> Error {
         (self.outcome, self.rolled_back) = (outcome, None);
         self

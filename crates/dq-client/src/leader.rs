@@ -184,6 +184,21 @@ impl Discovery {
         lock(&self.state).leader.take_if(|leader| leader == address);
     }
 
+    /// Returns false if the current search has heard from the machines at most addresses, so that the lack of a leader is
+    /// not this client's alone.
+    pub(crate) fn is_cut_off(&self) -> bool {
+        let state = lock(&self.state);
+        let Some(search) = &state.search else {
+            return true;
+        };
+        let pending = search.in_flight.iter().chain(&search.queue);
+        let all = BTreeSet::from_iter(search.errors.keys().chain(pending));
+        let heard = search.errors.values().filter(|(error, _)| {
+            error.kind() == ErrorKind::NoLeader || error.is_connection_refused()
+        });
+        2 * heard.count() <= all.len()
+    }
+
     /// Returns the time within which a healthy leader responds to a probe.
     fn suspect_after(&self) -> Duration {
         lock(&self.state).suspect_after()

@@ -89,7 +89,7 @@ enum Command {
     ///
     /// The exit status is 0 if all members respond, 1 if not, and 2 if an option is invalid.
     Statements(statements::Statements),
-    /// Check that a node responds.
+    /// Check that a node or a proxy responds, and say whether it has a leader.
     ///
     /// The exit status is 0 if it does, with or without a leader, and 1 if not. Options can be set with the same
     /// environment variables as for `run`: --address as DQ_ADDRESS.

@@ -45,28 +45,9 @@ const RESTORABLE: [&str; 21] = [
     "trusted_schema",
 ];
 
-/// PRAGMAs with an argument that leave nothing on the connection, or nothing that outlasts its transaction. Any that is
-/// in neither list counts as a setting that cannot be restored.
-const STATELESS: [&str; 18] = [
-    "application_id",
-    "auto_vacuum",
-    "defer_foreign_keys",
-    "encoding",
-    "foreign_key_check",
-    "foreign_key_list",
-    "incremental_vacuum",
-    "index_info",
-    "index_list",
-    "index_xinfo",
-    "integrity_check",
-    "optimize",
-    "quick_check",
-    "table_info",
-    "table_list",
-    "table_xinfo",
-    "user_version",
-    "writable_schema",
-];
+/// The setting that limits later statements, and cannot be restored. Any other PRAGMA is refused or ignored, is stored in
+/// the database, or ends with its transaction.
+const UNRESTORABLE: &str = "max_page_count";
 
 /// The functions whose values end with a connection.
 const COUNTERS: [&str; 3] = ["last_insert_rowid", "changes", TOTAL_CHANGES];
@@ -108,7 +89,7 @@ impl Settings {
                 // SQLite has ignored it.
                 Some(Err(_)) if in_transaction && name == "foreign_keys" => {}
                 Some(Err(_)) if session.is_closed() => self.unread.push(sql.to_owned()),
-                _ if is_in(&STATELESS, &name) => {}
+                None if name != UNRESTORABLE => {}
                 _ => self.unrestorable = Some(name),
             }
         } else if begins_with(sql, &["CREATE", "ATTACH"])
@@ -135,7 +116,7 @@ impl Settings {
         if let Some((name, Some(_))) = pragma(sql) {
             match is_in(&RESTORABLE, &name).then(|| read(session, &name)) {
                 Some(Ok(value)) => drop(self.values.insert(name, value)),
-                _ if is_in(&STATELESS, &name) => {}
+                None if name != UNRESTORABLE => {}
                 _ => self.unrestorable = Some(name),
             }
         } else {

@@ -1,15 +1,16 @@
 //! Runs `dq-server proxy` as a [`Server`], so that whatever tests a node through its address can test a proxy too.
 
 use std::fs::File;
-use std::io;
 use std::process::{Command, Stdio};
+use std::time::Instant;
+use std::{io, thread};
 
 use tempfile::TempDir;
 
-use super::{Kind, Options, Server, free_address};
+use super::{Kind, Options, POLL, Server, free_address};
 
 impl Server {
-    /// Starts a proxy for these servers, and waits until it responds to requests, with or without a leader. Of the options,
+    /// Starts a proxy for these servers, and waits until it listens, with or without a leader. Of the options,
     /// it takes the address, the open file limit and the certificate. It cannot be started again.
     ///
     /// # Errors
@@ -49,7 +50,14 @@ impl Server {
             .stdout(log.try_clone()?)
             .stderr(log);
         proxy.child = Some(command.spawn()?);
-        proxy.wait_for_response()?;
+        // Without a leader, it would keep a request for the leader waiting.
+        let deadline = Instant::now() + proxy.options.deadline;
+        while !proxy.log().contains("listening on ") {
+            if proxy.exit_status()?.is_some() || Instant::now() > deadline {
+                return Err(proxy.failure("the proxy does not listen"));
+            }
+            thread::sleep(POLL);
+        }
         Ok(proxy)
     }
 }

@@ -10,8 +10,10 @@ use std::time::{Duration, Instant};
 use std::{fmt, thread};
 
 use dq_wire::Request;
+use dq_wire::codes::AUTH;
 use dq_wire::header::VFS_PLAIN_NULL;
 use dq_wire::receipts::{Resolution, Resolve, SessionId, WriteId};
+use dq_wire::rights::Right;
 
 use super::Conn;
 use crate::error::{Error, ErrorKind, Outcome, Result};
@@ -25,6 +27,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) struct Resolver {
     connector: Arc<Connector>,
     database: Vec<u8>,
+    /// Whether the session has the right to write. A later connection may present another certificate.
+    may_write: bool,
 }
 
 impl Conn {
@@ -69,7 +73,11 @@ impl Conn {
 
     /// Makes later writes find out their outcome through `connector` if their response is lost.
     pub(crate) fn resolve_through(&mut self, connector: &Arc<Connector>, database: &[u8]) {
+        let (config, right) = (&connector.config, Right::Write(database));
+        let may_write = (config.tls.as_ref()).is_none_or(|tls| tls.rights().allows(right))
+            && (config.restriction.as_ref()).is_none_or(|it| it.rights.allows(right));
         self.resolver = Some(Resolver {
+            may_write,
             connector: Arc::clone(connector),
             database: database.to_owned(),
         });
@@ -110,6 +118,10 @@ impl Conn {
         let is_cancelled = || gives_up() || self.interrupt.lock().is_cancelled;
         let body = match resolver.ask(&resolve, self.timeout, &is_cancelled) {
             Ok(body) => body,
+            // RESOLVE needs the right to write. The refusal shows that the cluster enforces it, so nothing was written.
+            Err(cause) if cause.sqlite_code() == Some(AUTH) && !resolver.may_write => {
+                return Err(error.not_committed());
+            }
             Err(cause) => return Err(error.unresolved(&cause)),
         };
         match Resolution::decode(&body)? {

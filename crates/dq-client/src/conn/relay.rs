@@ -57,6 +57,7 @@ pub struct Relay {
     connector: Arc<Connector>,
     session: Session,
     exchange: Exchange,
+    holds_messages: bool,
 }
 
 /// The state of the latest request.
@@ -91,6 +92,11 @@ impl Route {
         self.connector = self.discovery.connector(config);
     }
 
+    /// Returns whether the search for the leader may be failing only because it cannot reach the members.
+    pub fn is_cut_off(&self) -> bool {
+        self.discovery.is_cut_off()
+    }
+
     /// Connects to the leader.
     ///
     /// # Errors
@@ -101,6 +107,7 @@ impl Route {
             connector: Arc::clone(&self.connector),
             session: Session::on(conn),
             exchange: Exchange::default(),
+            holds_messages: false,
         })
     }
 }
@@ -152,6 +159,11 @@ impl Relay {
     /// The server's refusal, or the connection is lost.
     pub fn into_dump(self, name: &[u8]) -> Result<io::Take<impl Read + use<>>> {
         self.session.into_conn().into_dump(name)
+    }
+
+    /// Sets whether [`Relay::take`] waits for whole messages even if the request commits nothing.
+    pub fn hold_messages(&mut self, holds: bool) {
+        self.holds_messages = holds;
     }
 
     /// Sends a request. It must not be INTERRUPT or CONNECT.
@@ -218,6 +230,7 @@ impl Relay {
             exchange.has_rows = true;
         }
         if exchange.commits == Commits::Never
+            && !self.holds_messages
             && conn.protocol.take_part(out, exchange.is_within_message)
         {
             (exchange.has_rows, exchange.is_within_message) = (true, true);

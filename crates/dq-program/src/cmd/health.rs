@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use dq_client::{Cluster, MemStore};
+use dq_wire::codes::ERROR;
 
 use crate::Result;
 use crate::cmd::run::config_file::{self, SERVICE_FILE};
@@ -14,7 +15,7 @@ use crate::connect::{Tls, quick};
 
 #[derive(Debug, Args)]
 pub(crate) struct Health {
-    /// Address of the node. If the environment or the configuration file gives this node a bind address, that is tried
+    /// Address of the node or proxy. If the environment or the configuration file gives this node a bind address, that is tried
     /// first, so the host name does not have to resolve.
     #[arg(long, value_name = "HOST:PORT")]
     address: String,
@@ -27,20 +28,27 @@ pub(crate) struct Health {
 }
 
 impl Health {
-    /// Asks the node who leads. A node without a leader counts as healthy, since restarting it would not help.
+    /// Asks the node or proxy who leads. One without a leader counts as healthy, since restarting it would not help.
     pub(crate) fn run(&self) -> Result<()> {
         let config = quick(self.tls.client()?);
         let cluster = Cluster::new(config, MemStore::new([self.address.clone()]));
-        let leader = match self.local_address() {
-            // A certificate without a DNS name is valid only for the advertised address.
-            Some(local) => cluster
-                .leader_at(&local)
-                .or_else(|error| cluster.leader_at(&self.address).map_err(|_| error))?,
-            None => cluster.leader_at(&self.address)?,
+        let ask = |address: &str| -> dq_client::Result<_> {
+            let leader = cluster.leader_at(address)?;
+            // A proxy names itself as the leader. Unlike any node, it refuses STATUS with this code.
+            let is_proxy = (cluster.status_at(address))
+                .is_err_and(|refusal| refusal.sqlite_code() == Some(ERROR));
+            Ok((leader, is_proxy))
         };
-        let text = match leader {
-            Some(leader) => format!("node {} at {} leads", leader.id, leader.address),
-            None => "the node is up, but knows no leader".to_owned(),
+        let answer = match self.local_address() {
+            // A certificate without a DNS name is valid only for the advertised address.
+            Some(local) => ask(&local).or_else(|error| ask(&self.address).map_err(|_| error))?,
+            None => ask(&self.address)?,
+        };
+        let text = match answer {
+            (Some(_), true) => "the proxy is up, and reaches a leader".to_owned(),
+            (None, true) => "the proxy is up, but reaches no leader: its log says why".to_owned(),
+            (Some(leader), false) => format!("node {} at {} leads", leader.id, leader.address),
+            (None, false) => "the node is up, but knows no leader".to_owned(),
         };
         Ok(writeln!(io::stdout(), "{text}")?)
     }

@@ -198,6 +198,8 @@ impl Member {
             Member::Lead { id, .. } => {
                 let is_voter = |member: &&dq_client::Member| member.role == Role::Voter;
                 if id.is_none() && cluster.members()?.iter().filter(is_voter).count() < 2 {
+                    // This fails for a proxy, which lists only itself.
+                    Report::of(cluster, &target.server)?;
                     bail!("the leader is the only voter: no other member can lead");
                 }
                 cluster.transfer(*id)?;

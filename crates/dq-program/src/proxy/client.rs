@@ -213,14 +213,20 @@ impl<'c> Client<'c> {
         self.ended_at.get().is_some_and(is_last)
     }
 
-    /// Returns whether the client has probably gone, so that nothing more should be started for it.
-    pub(super) fn has_left(&self) -> bool {
+    /// Returns whether the client has closed its socket, or half of it.
+    pub(super) fn has_stopped_sending(&self) -> bool {
         let flags = MsgFlags::MSG_PEEK | MsgFlags::MSG_DONTWAIT;
         match recv(self.socket.as_raw_fd(), &mut [0], flags) {
             Ok(1..) | Err(Errno::EWOULDBLOCK | Errno::EINTR) => {}
             Ok(0) | Err(_) => self.note_end(),
         }
-        (self.ended_at.get()).is_some_and(|at| at.elapsed() >= DISCONNECT_GRACE)
+        self.ended_at.get().is_some()
+    }
+
+    /// Returns whether the client has probably gone, so that nothing is worth waiting for.
+    pub(super) fn has_left(&self) -> bool {
+        self.has_stopped_sending()
+            && (self.ended_at.get()).is_some_and(|at| at.elapsed() >= DISCONNECT_GRACE)
     }
 
     fn note_end(&self) {

@@ -17,6 +17,12 @@ const TICK: Duration = Duration::from_millis(100);
 /// The pause after a leader has turned a new session away, as it does while it hands over.
 const CONNECT_PAUSE: Duration = Duration::from_millis(10);
 
+/// How long LEADER waits for an election. Told that there is no leader, go-dqlite backs off for up to a second.
+const LEADER_WAIT: Duration = Duration::from_secs(1);
+
+/// How long it waits at most. Python asks only three times, and go-dqlite allows 15 s for the response.
+const LEADER_WAIT_MAX: Duration = Duration::from_secs(10);
+
 /// A client's request, through all its attempts.
 pub(super) struct Call<'a, 'c> {
     proxy: &'a Proxy,
@@ -41,6 +47,26 @@ impl<'a, 'c> Call<'a, 'c> {
             client,
             began: Instant::now(),
         }
+    }
+
+    /// Returns whether there is a leader, or one appears in time.
+    ///
+    /// A client that lists several proxies waits for this one's response, so a proxy that may be cut off gives it soon. It
+    /// cannot always tell, which is why it also does so once the outage has lasted longer than any call waits.
+    pub(super) fn await_leader(&self, is_patient: bool) -> bool {
+        let leadership = &self.proxy.leadership;
+        while !leadership.wait(LEADER_WAIT) {
+            if !is_patient
+                || self.route.is_cut_off()
+                || self.began.elapsed() >= LEADER_WAIT_MAX
+                || leadership.lost_for() >= PATIENCE
+                || self.client.has_stopped_sending()
+                || self.proxy.connections.is_stopping()
+            {
+                return false;
+            }
+        }
+        true
     }
 
     /// Connects to the leader and calls `begin`, and does both again if that leader is lost meanwhile.

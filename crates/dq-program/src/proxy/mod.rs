@@ -10,11 +10,13 @@
 //! sees it come and go. The threads share only the search for the leader, and the limits.
 //!
 //! go-dqlite repeats a statement after a closed connection, and after the codes 0, 12, 10250 and 10506. So **a request that
-//! may have taken effect is never answered in one of those ways**.
+//! may have taken effect, or that belongs to a transaction, is never answered in one of those ways**. The exception is a
+//! COMMIT that has failed, which does nothing on another connection.
 
 mod budget;
 mod client;
 mod connections;
+mod driver;
 mod exchange;
 mod failure;
 mod leadership;
@@ -39,7 +41,7 @@ use socket2::{Domain, Socket, Type};
 use self::connections::Connections;
 use self::leadership::Leadership;
 use crate::Result;
-use crate::cmd::run::signal_channel;
+use crate::cmd::run::{signal_channel, systemd};
 use crate::connect::{REQUEST_TIMEOUT, Target, with_connection_advice, within};
 
 /// How long a request waits for a leader.
@@ -102,6 +104,7 @@ impl Options {
         if let Err(error) = writeln!(io::stdout(), "listening on {address}") {
             log::warn!("cannot write to standard output: {error}");
         }
+        systemd::notify("READY=1");
 
         for signal in signals {
             if signal != Signal::SIGHUP {
@@ -110,6 +113,7 @@ impl Options {
             }
             tls.iter().for_each(|tls| tls.reload());
         }
+        systemd::notify("STOPPING=1");
         proxy.connections.begin_stopping();
         // This frees the port for the next proxy. Where a listener cannot be shut down, new connections are closed instead.
         let _ = socket2::SockRef::from(&listener).shutdown(std::net::Shutdown::Read);

@@ -2,7 +2,6 @@
 
 use std::io::{self, Read};
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use dq_client::relay::{Commits, Route};
 use dq_wire::codes::wire::{BUSY, ERROR, MISUSE, NOTFOUND, PARSE, PROTOCOL};
@@ -25,9 +24,6 @@ const ID: u64 = 1;
 /// What a node reports to CLIENT.
 const HEARTBEAT_MS: u64 = 15_000;
 
-/// How long LEADER waits for an election. Told that there is no leader, go-dqlite backs off for up to a second.
-const LEADER_WAIT: Duration = Duration::from_secs(1);
-
 /// How much of a dump is held at a time.
 const DUMP_BYTES: u64 = 64 * 1024;
 
@@ -38,6 +34,7 @@ struct Server<'c> {
     /// The proxy's address, as this client can reach it.
     address: String,
     is_legacy: bool,
+    has_answered: bool,
     route: Route,
     session: Option<Session>,
 }
@@ -64,6 +61,7 @@ impl<'c> Server<'c> {
             client,
             address: proxy.advertised.clone().unwrap_or_else(local),
             is_legacy,
+            has_answered: false,
             route: proxy.route.clone(),
             session: None,
         })
@@ -72,6 +70,11 @@ impl<'c> Server<'c> {
     /// Answers one request. Returns whether the connection stays open.
     fn answer_next(&mut self) -> bool {
         let handled = self.receive().and_then(|message| self.handle(&message));
+        self.has_answered = true;
+        let handled = handled.map_err(|failure| match &mut self.session {
+            Some(session) => session.settle(failure),
+            None => failure,
+        });
         let (code, message, stays_open) = match handled {
             Ok(()) => return self.client.finish().is_ok(),
             Err(Failure::Close) => return false,
@@ -147,7 +150,8 @@ impl<'c> Server<'c> {
             Request::Dump { name } => return dump(call, name),
             Request::Databases => return list_databases(call),
             Request::Leader => {
-                let has_leader = self.proxy.leadership.wait(LEADER_WAIT);
+                // dq's own clients begin with other requests, and keep asking by themselves.
+                let has_leader = call.await_leader(!self.has_answered);
                 let (id, address) = if has_leader {
                     (ID, address)
                 } else {

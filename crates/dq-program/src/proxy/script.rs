@@ -1,24 +1,9 @@
 //! What the SQL of a request does to its session's transaction, which the protocol does not tell.
 
 use dq_client::relay::Commits;
-use dq_wire::sql;
+use dq_wire::sql::{Effect, StatementKind, Transaction};
 
-use crate::sql::classify::{Effect, StatementKind};
 use crate::sql::splitter::statements;
-
-/// The transaction of a session, as the leader has it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Transaction {
-    None,
-    /// Open since a BEGIN.
-    Begun,
-    /// Open since the first of these savepoints.
-    Saved(Vec<String>),
-    /// Open after a script that has failed at an unknown point, so any RELEASE may commit it.
-    Releasable,
-    /// The leader has to be asked.
-    Unknown,
-}
 
 /// The effect of a request with any number of statements.
 pub(super) struct Script {
@@ -27,44 +12,27 @@ pub(super) struct Script {
     pub(super) after: Transaction,
     /// A statement begins or ends a transaction or a savepoint.
     pub(super) controls_transaction: bool,
-    /// The effect of its statement, if it has exactly one.
-    pub(super) only: Option<Effect>,
-}
-
-impl Transaction {
-    /// Returns the state after a statement that has succeeded.
-    pub(super) fn after(self, effect: Effect) -> Transaction {
-        let before = match (&effect, self) {
-            (Effect::Begins, _) => return Transaction::Begun,
-            (Effect::Commits | Effect::RollsBack, _) => return Transaction::None,
-            (Effect::Release(_), Transaction::Releasable) => return Transaction::Unknown,
-            (Effect::Savepoint(_), Transaction::Unknown) => return Transaction::Releasable,
-            (_, Transaction::None) => sql::Transaction::None,
-            (_, Transaction::Saved(names)) => sql::Transaction::Open(names),
-            (_, unchanged) => return unchanged,
-        };
-        match effect.on(before) {
-            sql::Transaction::Open(names) => Transaction::Saved(names),
-            sql::Transaction::None | sql::Transaction::Lost => Transaction::None,
-        }
-    }
+    /// The effect of its first statement.
+    pub(super) first: Effect,
+    /// It has exactly one statement.
+    pub(super) is_single: bool,
 }
 
 impl Script {
     pub(super) fn new(sql: &str, before: &Transaction) -> Script {
-        let (mut after, mut only, mut count) = (before.clone(), None, 0);
+        let (mut after, mut first, mut count) = (before.clone(), None, 0);
         let (mut may_commit, mut controls_transaction) = (false, false);
         for statement in statements(sql) {
             let effect = Effect::of(statement);
             controls_transaction |= effect != Effect::None;
             let rolls_back = effect == Effect::RollsBack;
-            after = after.after(effect);
+            after = effect.on(after);
             // Whatever leaves no transaction open has committed, unless it had nothing to commit.
             may_commit |= matches!(after, Transaction::None | Transaction::Unknown)
                 && !rolls_back
                 && StatementKind::of(statement) != StatementKind::Query;
             count += 1;
-            only = (count == 1).then_some(statement);
+            first.get_or_insert(statement);
         }
         let commits = match (may_commit, count) {
             (false, _) => Commits::Never,
@@ -75,7 +43,8 @@ impl Script {
             commits,
             after,
             controls_transaction,
-            only: only.map(Effect::of),
+            first: first.map_or(Effect::None, Effect::of),
+            is_single: count == 1,
         }
     }
 }
@@ -87,8 +56,8 @@ mod tests {
     #[test]
     fn only_what_can_outlast_its_connection_counts_as_a_commit() {
         use Commits::{Never, Once, Repeatedly};
-        use Transaction::{Begun, None, Releasable, Saved, Unknown};
-        let saved = |names: &[&str]| Saved(names.iter().map(|it| it.to_string()).collect());
+        use Transaction::{None, Open, Releasable, Unknown};
+        let open = |names: &[&str]| Open(names.iter().map(|it| it.to_string()).collect());
         let trigger = "CREATE TRIGGER t AFTER INSERT ON u BEGIN SELECT 1; END";
         for (before, sql, commits, after) in [
             (None, " ; -- nothing", Never, None),
@@ -96,17 +65,17 @@ mod tests {
             (None, "WITH a AS (SELECT 1) DELETE FROM t", Once, None),
             (None, "SELECT ';commit'; DELETE FROM t", Repeatedly, None),
             (None, trigger, Once, None),
-            (None, ";/**/begin; DELETE FROM t", Never, Begun),
+            (None, ";/**/begin; DELETE FROM t", Never, open(&[])),
             (None, "BEGIN; DELETE FROM t; END", Repeatedly, None),
-            (None, "SAVEPOINT a", Never, saved(&["a"])),
-            (saved(&["a", "b"]), "RELEASE b", Never, saved(&["a"])),
-            (saved(&["a", "b"]), "RELEASE [A]", Once, None),
-            (Begun, trigger, Never, Begun),
-            (Begun, "COMMIT;", Once, None),
-            (Begun, "ROLLBACK", Never, None),
-            (Begun, "ROLLBACK TO a; DELETE FROM t", Never, Begun),
-            (Begun, "ROLLBACK; DELETE FROM t", Repeatedly, None),
-            (Begun, "SAVEPOINT a; RELEASE a", Never, Begun),
+            (None, "SAVEPOINT a", Never, open(&["a"])),
+            (open(&["a", "b"]), "RELEASE b", Never, open(&["a"])),
+            (open(&["a", "b"]), "RELEASE [A]", Once, None),
+            (open(&[]), trigger, Never, open(&[])),
+            (open(&[]), "COMMIT;", Once, None),
+            (open(&[]), "ROLLBACK", Never, None),
+            (open(&[]), "ROLLBACK TO a; DELETE FROM t", Never, open(&[])),
+            (open(&[]), "ROLLBACK; DELETE FROM t", Repeatedly, None),
+            (open(&[]), "SAVEPOINT a; RELEASE a", Never, open(&[])),
             (Releasable, "RELEASE a", Once, Unknown),
         ] {
             let script = Script::new(sql, &before);

@@ -5,9 +5,9 @@
 //! | The database, the VFS name and the rights | Sent again. |
 //! | Prepared statements | Prepared again when they are used. |
 //! | PRAGMAs, temporary objects and counters | Restored or refused by [`Settings`]. |
-//! | A transaction that has only begun | Begun again. When a leader fails, most writers are waiting for the lock. |
-//! | A transaction that has done more | Lost. Only ROLLBACK succeeds, and anything else closes the connection. |
-//! | A request in flight | Answered from its receipt if it has committed. Otherwise it runs again, unless it has sent rows. |
+//! | A transaction that has only run a deferred BEGIN | Begun again. When a leader fails, most writers are waiting for the lock. |
+//! | A transaction that has the lock or a snapshot | Lost. Only ROLLBACK succeeds. Anything else closes the connection, unless it is go-dqlite's. |
+//! | A request in flight | Answered from its receipt if it has committed. Otherwise it runs again, unless it has sent rows or its client has gone. |
 
 use std::rc::Rc;
 use std::thread;
@@ -15,16 +15,20 @@ use std::time::Instant;
 
 use dq_client::relay::{Commits, Relay};
 use dq_client::{Attempts, Error, Outcome};
-use dq_wire::codes::wire::{AUTH, CANTOPEN, ERROR};
+use dq_wire::codes::ROLLBACK_ADVICE;
+use dq_wire::codes::wire::{
+    ABORT_ROLLBACK, AUTH, BUSY_SNAPSHOT, CANTOPEN, ERROR, NOMEM, NOT_LEADER,
+};
 use dq_wire::header::{CLIENT_EXACT_REFUSALS, response_type};
+use dq_wire::sql::{Effect, Transaction, is_deferred_begin, pragma};
 use dq_wire::{Header, ParamsBuf, Request, Response};
 
+use super::driver::Driver;
 use super::exchange::{Broken, Call, decode};
 use super::failure::Failure;
-use super::script::{Script, Transaction};
+use super::script::Script;
 use super::statements::Statements;
 use crate::settings::{CHECK_AFTER, Settings, TOTAL_CHANGES};
-use crate::sql::classify::{Effect, pragma};
 use crate::sql::splitter::statements;
 
 /// No VFS name that means anything to a node is this long.
@@ -37,10 +41,14 @@ const PROBE: &[u8] = b"SELECT 1 WHERE 0; BEGIN; ROLLBACK";
 const TRANSACTION_LOST: &str =
     "the transaction was lost with its connection to the leader, and nothing of it was committed";
 
+const ROLLED_BACK: &str =
+    "the transaction was rolled back after an earlier error: end it with ROLLBACK";
+
 pub(super) struct Session {
     database: Vec<u8>,
     flags: u64,
     vfs: Vec<u8>,
+    driver: Driver,
     /// The session on the leader, unless it has ended.
     relay: Option<Relay>,
     /// When that last responded.
@@ -48,8 +56,10 @@ pub(super) struct Session {
     statements: Statements,
     settings: Settings,
     transaction: Transaction,
-    /// The statement that has begun the transaction, until another runs.
-    begin: Option<Vec<u8>>,
+    /// The transaction has run nothing but a deferred BEGIN, so it has promised nothing.
+    has_only_begun: bool,
+    /// The client has been told that the transaction is lost.
+    is_loss_reported: bool,
 }
 
 impl Session {
@@ -66,17 +76,45 @@ impl Session {
             database: name.to_owned(),
             flags,
             vfs: vfs.to_owned(),
+            driver: Driver::of(vfs),
             relay: Some(relay),
             responded_at: Instant::now(),
             statements: Statements::new(),
             settings: Settings::default(),
             transaction: Transaction::None,
-            begin: None,
+            has_only_begun: false,
+            is_loss_reported: false,
         })
     }
 
     pub(super) fn is_in_transaction(&self) -> bool {
         self.transaction != Transaction::None
+    }
+
+    /// Adapts a failure of the proxy's own to the transaction that it interrupts, so that both sides agree on its state.
+    pub(super) fn settle(&mut self, failure: Failure) -> Failure {
+        match failure {
+            _ if !self.is_in_transaction() => failure,
+            // As in SQLite and on a node.
+            Failure::Refuse(NOMEM, why) => {
+                self.abort_transaction();
+                Failure::Refuse(NOMEM, why + ROLLBACK_ADVICE)
+            }
+            Failure::RefuseAndClose(NOT_LEADER, why) if self.driver == Driver::Go => {
+                let is_news = self.transaction != Transaction::Lost || !self.is_loss_reported;
+                self.abort_transaction();
+                if is_news {
+                    // Programs run their transaction again after this code, and some know it only by SQLite's text.
+                    Failure::Refuse(BUSY_SNAPSHOT, format!("database is locked: {why}"))
+                } else {
+                    Failure::new(ABORT_ROLLBACK, ROLLED_BACK)
+                }
+            }
+            Failure::RefuseAndClose(code, why) if self.driver == Driver::Go => {
+                Failure::Refuse(code, why)
+            }
+            _ => failure,
+        }
     }
 
     /// Handles PREPARE.
@@ -89,8 +127,13 @@ impl Session {
         self.statements.reserve(sql.len())?;
         let request = Request::Prepare { schema, db: 0, sql };
         let prepared = self.retry(|session| {
-            let relay = session.connected(call)?;
-            call.ask(relay, &request)
+            if !session.is_connected() {
+                if let Some(message) = session.prepare_end_of_lost_transaction(schema, sql) {
+                    return Ok(message);
+                }
+                session.reconnect(call)?;
+            }
+            call.ask(session.relay.as_mut().expect("it is connected"), &request)
         });
         let response = prepared
             .map_err(given_up)
@@ -104,7 +147,9 @@ impl Session {
                     let first = tail
                         .and_then(|tail| sql.get(..tail as usize))
                         .unwrap_or(sql);
-                    let id = self.statements.insert(first, id);
+                    let id = self
+                        .statements
+                        .insert(first, self.relay.is_some().then_some(id));
                     call.client.respond(&Response::Stmt {
                         db,
                         id,
@@ -125,6 +170,23 @@ impl Session {
             self.settings.observe_possible(relay.session(), &sql);
         }
         Ok(())
+    }
+
+    /// Returns the response to a PREPARE of a statement with which go-dqlite can leave a lost transaction.
+    fn prepare_end_of_lost_transaction(&self, schema: u8, sql: &[u8]) -> Option<Vec<u8>> {
+        let script = Script::new(&String::from_utf8_lossy(sql), &self.transaction);
+        let ends = script.is_single && script.after != Transaction::Lost;
+        (self.driver == Driver::Go && self.transaction == Transaction::Lost && ends).then(|| {
+            let mut message = Vec::new();
+            let response = Response::Stmt {
+                db: 0,
+                id: 0,
+                params: 0,
+                tail: (schema > 0).then_some(sql.len() as u64),
+            };
+            response.encode(&mut message);
+            message
+        })
     }
 
     /// Handles FINALIZE, which needs no leader.
@@ -166,37 +228,67 @@ impl Session {
             Err(Broken::Leader(error)) if error.outcome() != Outcome::NotDone => {
                 return Err(self.lose_response(&text, &script, &error));
             }
-            Err(broken) => {
-                if self.relay.is_none() {
-                    // After a failed COMMIT, a pool reuses the connection for statements that it expects to commit by
-                    // themselves, so the transaction must not begin again.
-                    self.begin = None;
-                }
-                return Err(given_up(broken));
-            }
+            Err(broken) => return Err(self.give_up(&script, broken)),
         };
         let failure = failure_code(&call.client.output[last..]);
         // What follows may ask the leader, and the client need not wait for that.
         call.client.flush()?;
-        let was_in_transaction = self.is_in_transaction();
+        self.has_only_begun = !self.is_in_transaction()
+            && failure.is_none()
+            && script.is_single
+            && is_deferred_begin(&text);
         self.observe(&text, &script, failure);
-        let has_begun =
-            !was_in_transaction && failure.is_none() && script.only == Some(Effect::Begins);
-        self.begin = has_begun.then(|| sql.to_owned());
         if self.transaction == Transaction::Unknown || failure.is_some() && self.is_in_transaction()
         {
-            // An error may or may not have ended the transaction. Without an answer, it counts as lost.
-            match self.ask_if_connected(call, &exec(PROBE, &ParamsBuf::default()))? {
-                Some(message) if failure_code(&message).is_none() => {
-                    self.transaction = Transaction::None
-                }
-                _ if self.transaction == Transaction::Unknown => {
-                    self.transaction = Transaction::Releasable
-                }
-                _ => {}
-            }
+            self.probe_transaction(call, failure)?;
         }
         Ok(())
+    }
+
+    /// Asks whether the transaction is still open, which neither the SQL nor the code of its `failure` tells.
+    fn probe_transaction(
+        &mut self,
+        call: &mut Call<'_, '_>,
+        failure: Option<u64>,
+    ) -> Result<(), Failure> {
+        // Without an answer, it counts as lost.
+        let Some(message) = self.ask_if_connected(call, &exec(PROBE, &ParamsBuf::default()))?
+        else {
+            return Ok(());
+        };
+        match failure_code(&message) {
+            None => self.transaction = Transaction::None,
+            // Later writes would join a transaction that nobody ends, as after a read that has timed out.
+            Some(ERROR) if failure.is_some_and(|code| self.driver.assumes_rollback(code)) => {
+                self.abort_transaction();
+            }
+            Some(_) if self.transaction == Transaction::Unknown => {
+                self.transaction = Transaction::Releasable;
+            }
+            Some(_) => {}
+        }
+        Ok(())
+    }
+
+    /// Returns the failure of a script that had no effect.
+    fn give_up(&mut self, script: &Script, broken: Broken) -> Failure {
+        let mut failure = given_up(broken);
+        if self.relay.is_some() {
+            return failure;
+        }
+        self.lose_transaction();
+        if self.driver == Driver::Go
+            && self.transaction == Transaction::Lost
+            && script.is_single
+            && script.first == Effect::Commits
+        {
+            if self.is_loss_reported {
+                failure = Failure::new(ABORT_ROLLBACK, TRANSACTION_LOST);
+            }
+            // After a failed COMMIT, the pool reuses the connection without a ROLLBACK.
+            self.transaction = Transaction::None;
+        }
+        failure
     }
 
     /// Repeats an attempt for as long as it loses its leader without any effect.
@@ -233,19 +325,35 @@ impl Session {
         sql: &str,
         script: &Script,
     ) -> Result<usize, Broken> {
-        if script.only == Some(Effect::RollsBack)
-            && self.is_in_transaction()
-            && !self.is_connected()
-        {
-            let start = call.client.output.len();
-            call.client.respond(&Response::Result {
-                last_insert_id: 0,
-                rows_affected: 0,
-            });
-            return Ok(start);
+        let is_late = !self.is_connected();
+        if is_late {
+            match script.first {
+                Effect::RollsBack if self.is_in_transaction() && script.is_single => {
+                    let start = call.client.output.len();
+                    call.client.respond(&Response::Result {
+                        last_insert_id: 0,
+                        rows_affected: 0,
+                    });
+                    return Ok(start);
+                }
+                // It gets an empty transaction to roll back, so that the rest of the script can run.
+                Effect::RollsBack if self.is_in_transaction() => {
+                    (self.transaction, self.has_only_begun) = (Transaction::Open(Vec::new()), true);
+                }
+                // As on a node, a new transaction needs no ROLLBACK first.
+                Effect::Begins
+                    if self.transaction == Transaction::Lost && self.is_loss_reported =>
+                {
+                    self.transaction = Transaction::None;
+                }
+                _ => {}
+            }
+            self.reconnect(call)?;
         }
-        self.connected(call)?;
-        let relay = self.relay.as_mut().expect("it has just connected");
+        // Within a message, a loss could only be reported by closing the connection.
+        let holds_messages = self.driver == Driver::Go && self.is_in_transaction();
+        let relay = self.relay.as_mut().expect("it is connected");
+        relay.hold_messages(holds_messages);
         if let Some(function) = self.settings.check_functions(relay.session(), sql) {
             let why = format!(
                 "the value of {function}() was lost with an earlier connection to the leader"
@@ -273,19 +381,16 @@ impl Session {
                 }
             };
         }
+        // A driver closes its connection when a call times out, and its program may have written something newer since.
+        if is_late && call.client.has_stopped_sending() {
+            return Err(Failure::Close.into());
+        }
         call.exchange(relay, &request, script.commits)
     }
 
-    /// Returns the session on the leader. If the last one has ended, this opens another with the same state.
-    fn connected(&mut self, call: &mut Call<'_, '_>) -> Result<&mut Relay, Broken> {
-        if !self.is_connected() {
-            self.reconnect(call)?;
-        }
-        Ok(self.relay.as_mut().expect("it has just connected"))
-    }
-
+    /// Opens a session on the leader with the same state as the one that has ended.
     fn reconnect(&mut self, call: &mut Call<'_, '_>) -> Result<(), Broken> {
-        if self.is_in_transaction() && self.begin.is_none() {
+        if self.transaction == Transaction::Lost {
             return Err(Failure::start_over(TRANSACTION_LOST).into());
         }
         if let Some(lost) = self.settings.unrestorable() {
@@ -300,8 +405,8 @@ impl Session {
             self.settings.restore(relay.session())?;
             Ok(relay)
         })?;
-        if let Some(begin) = &self.begin {
-            let message = call.ask(&mut relay, &exec(begin, &ParamsBuf::default()))?;
+        if self.is_in_transaction() {
+            let message = call.ask(&mut relay, &exec(b"BEGIN", &ParamsBuf::default()))?;
             if failure_code(&message).is_some() {
                 return Err(Failure::start_over(TRANSACTION_LOST).into());
             }
@@ -320,8 +425,26 @@ impl Session {
     }
 
     fn disconnect(&mut self) -> Option<Relay> {
+        if !self.has_only_begun {
+            self.lose_transaction();
+        }
         self.statements.unprepare();
         self.relay.take()
+    }
+
+    /// Notes that the transaction, if there is one, cannot go on.
+    fn lose_transaction(&mut self) {
+        self.has_only_begun = false;
+        if !matches!(self.transaction, Transaction::None | Transaction::Lost) {
+            (self.transaction, self.is_loss_reported) = (Transaction::Lost, false);
+        }
+    }
+
+    /// Rolls the transaction back, for an error that tells the client so.
+    fn abort_transaction(&mut self) {
+        self.lose_transaction();
+        self.disconnect();
+        self.is_loss_reported = true;
     }
 
     /// Sends a request of the proxy's own. Returns `None` if the session on the leader has ended.
@@ -350,19 +473,19 @@ impl Session {
         if let Some(relay) = &mut self.relay {
             let mut transaction = self.transaction.clone();
             for statement in statements(sql) {
-                transaction = transaction.after(Effect::of(statement));
+                transaction = Effect::of(statement).on(transaction);
                 let (session, is_open) = (relay.session(), transaction != Transaction::None);
                 match failure {
                     None => self.settings.observe(session, statement, is_open),
                     // Drivers try PRAGMAs that dq refuses, such as `journal_mode`, and ignore the error.
-                    Some(AUTH) if script.only.is_some() => {}
+                    Some(AUTH) if script.is_single => {}
                     Some(_) => self.settings.observe_possible(session, statement),
                 }
             }
         }
         if failure.is_none() {
             self.transaction = script.after.clone();
-        } else if script.controls_transaction {
+        } else if script.controls_transaction && (self.is_in_transaction() || !script.is_single) {
             self.transaction = Transaction::Unknown;
         }
     }
@@ -375,7 +498,8 @@ impl Session {
             }
         }
         // A client that may believe in an open transaction must not go on without it.
-        (self.transaction, self.begin) = (script.after.clone(), None);
+        self.transaction = script.after.clone();
+        self.lose_transaction();
         Failure::in_doubt(error)
     }
 }

@@ -46,7 +46,7 @@ impl Statements {
     }
 
     /// Adds a statement for which memory was reserved. As on a node, it gets the lowest free id.
-    pub(super) fn insert(&mut self, sql: &[u8], prepared: u32) -> u32 {
+    pub(super) fn insert(&mut self, sql: &[u8], prepared: Option<u32>) -> u32 {
         let free = self.by_id.iter().position(Option::is_none);
         let id = free.unwrap_or_else(|| {
             self.by_id.push(None);
@@ -54,7 +54,7 @@ impl Statements {
         });
         self.by_id[id] = Some(Statement {
             sql: sql.into(),
-            prepared: Some(prepared),
+            prepared,
         });
         self.bytes += sql.len() + OVERHEAD;
         u32::try_from(id).expect("fewer than 2^32 statements fit in the budget")

@@ -12,6 +12,10 @@ pub enum Transaction {
     Open(Vec<String>),
     /// Ended by a failure, but the script has not reached its COMMIT or ROLLBACK yet.
     Lost,
+    /// Open after a script that has failed at an unknown point, so any RELEASE may commit it.
+    Releasable,
+    /// It may be open, and only the server can tell.
+    Unknown,
 }
 
 /// The effect of a successful statement on the transaction.
@@ -72,6 +76,12 @@ pub fn controls_transaction(sql: &str) -> bool {
     Effect::of(sql) != Effect::None
 }
 
+/// Returns whether a statement is a BEGIN that takes neither a lock nor a snapshot.
+pub fn is_deferred_begin(sql: &str) -> bool {
+    let takes_lock = |mode| is_in(&["EXCLUSIVE", "IMMEDIATE"], mode);
+    Effect::of(sql) == Effect::Begins && !words(sql).nth(1).is_some_and(takes_lock)
+}
+
 /// Returns a PRAGMA's name in lower case, and its argument. SQLite executes some PRAGMAs even under EXPLAIN.
 pub fn pragma(sql: &str) -> Option<(String, Option<&str>)> {
     let tokens = lexemes(sql.as_bytes()).filter(|(lexeme, _)| !lexeme.is_blank());
@@ -112,6 +122,8 @@ impl Effect {
         let mut names = match (&self, before) {
             (Effect::Begins, _) => return Transaction::Open(Vec::new()),
             (Effect::Commits | Effect::RollsBack, _) => return Transaction::None,
+            (Effect::Release(_), Transaction::Releasable) => return Transaction::Unknown,
+            (Effect::Savepoint(_), Transaction::Unknown) => return Transaction::Releasable,
             (Effect::Savepoint(_), Transaction::None) => Vec::new(),
             (_, Transaction::Open(names)) if !names.is_empty() => names,
             (_, before) => return before,

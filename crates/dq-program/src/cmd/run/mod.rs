@@ -3,7 +3,7 @@
 pub(crate) mod config_file;
 mod extensions;
 pub(crate) mod logs;
-mod systemd;
+pub(crate) mod systemd;
 
 use std::io::Write;
 use std::path::PathBuf;

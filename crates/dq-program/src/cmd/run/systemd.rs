@@ -8,11 +8,11 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
 /// Sends a state such as `READY=1`, if this process was started as a service of type `notify`.
-pub(super) fn notify(state: &str) {
+pub(crate) fn notify(state: &str) {
     if let Some(socket) = std::env::var_os("NOTIFY_SOCKET")
         && let Err(error) = send(&socket, state)
     {
-        log::warn!("cannot tell systemd that the node is ready or stopping: {error}");
+        log::warn!("cannot tell systemd that the service is ready or stopping: {error}");
     }
 }
 

@@ -3,6 +3,7 @@
 mod failover;
 mod operating;
 mod state;
+mod transactions;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
@@ -42,8 +43,16 @@ impl Fixture {
         }
     }
 
+    /// Opens the database as go-dqlite does.
     fn client(&self) -> Client {
         Client::open(&self.proxy)
+    }
+
+    /// Opens it as the Python packages do.
+    fn python(&self) -> Client {
+        let mut client = Client::connect(&self.proxy);
+        assert_eq!(client.ask(r#"OPEN "app" 0 """#), "DB 0");
+        client
     }
 
     /// Makes the next request with this text end its connection to the leader, before it gets there.

@@ -2,6 +2,7 @@
 
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
+use std::time::Duration;
 
 use dq_blackbox::assert_contains;
 use dq_blackbox::conformance::Connection;
@@ -11,7 +12,8 @@ use dq_blackbox::testutil::{
     Sql, TIMEOUT, cluster, lead_again, pool, proxy, single, start, wait_for, wait_for_log,
 };
 use dq_blackbox::tls::{Authority, Flaw};
-use dq_blackbox::wire::{Wire, query};
+use dq_blackbox::wire::{HANDSHAKE, Wire, encoded, query};
+use dq_wire::Request;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -24,15 +26,43 @@ fn starts_while_the_cluster_is_down() {
     let mut node = single(&[]);
     node.stop().expect("stops");
     let proxy = Server::start_proxy([&node], Options::default()).expect("starts");
-    assert_eq!(Client::connect(&proxy).ask("LEADER"), r#"SERVER 0 """#);
     wait_for_log(
         TIMEOUT,
         &proxy,
         &format!("cannot use --server {}", node.address()),
     );
+    let health = || dq_server(["health", "--address", proxy.address()]).succeeds();
+    assert_contains!(health(), "the proxy is up, but reaches no leader");
+
+    // Python gives up after three responses without a leader. Each of these checks waits for a second.
+    let mut patient = Wire::connect(&proxy).expect("connects");
+    patient.send(&HANDSHAKE).expect("sent");
+    patient.send(&encoded(&Request::Leader)).expect("sent");
+    health();
+    health();
+    patient.set_timeout(Duration::from_millis(1)).expect("set");
+    assert!(!patient.is_readable());
+
     lead_again(&mut node);
     proxy.wait_leader(proxy.address()).expect("it has a leader");
+    assert_eq!(health(), "the proxy is up, and reaches a leader\n");
     Client::open(&proxy).run("CREATE TABLE t (n)");
+}
+
+#[test]
+fn proxy_that_is_cut_off_lets_clients_try_another() {
+    let node = single(&[]);
+    node.pause().expect("paused");
+    let proxy = Server::start_proxy([&node], Options::default()).expect("starts");
+    let [mut first, mut later] = [(); 2].map(|()| Client::connect(&proxy));
+    first.send("LEADER");
+    // Each of these waits for a second.
+    later.ask("CLIENT 0");
+    for _ in 0..4 {
+        assert_eq!(later.ask("LEADER"), r#"SERVER 0 """#);
+    }
+    node.resume().expect("resumed");
+    assert_eq!(first.response(), r#"SERVER 0 """#);
 }
 
 #[test]
@@ -164,6 +194,7 @@ fn shell_works_and_the_operator_is_sent_to_a_member() {
     let other = free_address().expect("a port");
     for arguments in [
         &["status"][..],
+        &["member", "lead"],
         &["member", "remove", "1"],
         &["member", "add", "2", &other],
     ] {

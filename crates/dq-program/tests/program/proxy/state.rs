@@ -5,7 +5,9 @@ use std::sync::atomic::Ordering::SeqCst;
 use dq_blackbox::assert_contains;
 use dq_blackbox::conformance::response::show;
 use dq_blackbox::testutil::{Sql, fails_with, lead_again, patient, pool_with};
+use dq_blackbox::wire::{HANDSHAKE, Wire, exec, open};
 use dq_client::{Right, Rights};
+use dq_wire::header::response_type::DB;
 
 use super::Fixture;
 
@@ -78,79 +80,47 @@ fn lost_result_gets_a_code_that_no_driver_retries() {
 }
 
 #[test]
-fn transaction_that_has_only_begun_goes_on() {
+fn write_is_not_sent_again_once_its_client_has_gone() {
     let fixture = Fixture::start();
-    let mut client = fixture.client();
-    client.run("BEGIN IMMEDIATE");
-    assert_eq!(client.ask(&format!("PREPARE {INSERT:?}")), "STMT 0 0 0");
-    for text in ["VALUES (2)", "BEGIN IMMEDIATE", "VALUES (2)"] {
-        fixture.lose(text);
-    }
-    client.run("INSERT INTO t (n) VALUES (2)");
-    assert_eq!(client.ask("EXEC 0"), "RESULT 2 1");
-    assert_eq!(fixture.count(), 0, "the writes are part of the transaction");
-    client.run("COMMIT");
-    assert_eq!(fixture.count(), 2);
-}
-
-#[test]
-fn transaction_is_not_begun_again_after_the_proxy_has_given_up() {
-    let fixture = Fixture::start();
-    let mut client = fixture.client();
-    client.run("BEGIN");
-    // As many as a request has attempts.
-    (0..10).for_each(|_| fixture.lose("COMMIT"));
-    assert_contains!(client.exec("COMMIT"), "FAILURE 14 ");
-    assert_contains!(client.exec(INSERT), "FAILURE 10250");
+    let mut wire = Wire::connect(&fixture.proxy).expect("connects");
+    wire.send(&HANDSHAKE).expect("sent");
+    wire.expect(&open(b"app"), DB);
+    fixture.lose(INSERT);
+    // The proxy cannot tell this from a closed connection, and the test can still see a response.
+    fixture.proxy.pause().expect("paused");
+    wire.send(&exec(INSERT)).expect("sent");
+    wire.end_sending().expect("connected");
+    fixture.proxy.resume().expect("resumed");
+    assert!(wire.response().is_err(), "the write has been answered");
     assert_eq!(fixture.count(), 0);
 }
 
 #[test]
-fn no_statement_of_a_lost_transaction_commits_on_its_own() {
+fn reader_is_never_told_that_it_may_have_written() {
     let fixture = Fixture::start();
-    let script = format!("BEGIN; {INSERT}; SELECT no_such_column");
-    for before in [
-        &["BEGIN", INSERT][..],
-        &["BEGIN", "SELECT 1 FROM t"],
-        &["SAVEPOINT a", "SAVEPOINT b", INSERT, "RELEASE b"],
-        &["BEGIN", INSERT, "ROLLBACK misspelt"],
-        &["BEGIN", INSERT, "INSERT INTO t VALUES (1, 1)"],
-        &[&script],
-    ] {
-        let mut client = fixture.client();
-        before.iter().for_each(|sql| drop(client.exec(sql)));
-        fixture.lose("VALUES (2)");
-        assert_contains!(client.exec("INSERT INTO t (n) VALUES (2)"), "FAILURE 10250");
-        assert!(client.is_closed(), "{before:?}");
-        assert_eq!(fixture.count(), 0, "{before:?}");
+    for server in [&fixture.proxy, &fixture.node] {
+        let config = patient().restrict("reader", Rights::none().with(Right::Read(b"app")));
+        let reader = pool_with(config, [server], "app");
+        fixture.relay.loses_write.store(true, SeqCst);
+        assert_eq!(reader.number("PRAGMA user_version"), 0);
+        assert!(!fixture.relay.loses_write.load(SeqCst));
     }
 }
 
 #[test]
-fn transaction_that_has_ended_is_not_taken_for_lost() {
+fn no_pragma_but_one_fails_a_later_statement() {
     let fixture = Fixture::start();
     let mut client = fixture.client();
-    let conflict = "INSERT OR ROLLBACK INTO t VALUES (-1, 1), (-1, 1)";
-    for (before, count) in [
-        &["BEGIN", conflict][..],
-        &["BEGIN", conflict, "ROLLBACK"],
-        &["SAVEPOINT a", "RELEASE a"],
-        &["BEGIN misspelt"],
-    ]
-    .into_iter()
-    .zip(1..)
-    {
-        before.iter().for_each(|sql| drop(client.exec(sql)));
-        fixture.lose(INSERT);
-        client.run(INSERT);
-        assert_eq!(fixture.count(), count, "{before:?}");
+    client.exec("PRAGMA foreign_keys = OFF; PRAGMA journal_mode = WAL");
+    let mut names = fixture.pool.rows::<String>("PRAGMA pragma_list");
+    names.retain(|name| name != "max_page_count");
+    names.push("unknown_to_sqlite".to_owned());
+    for name in names {
+        client.query(&format!("PRAGMA {name} = 0"));
     }
-
-    client.run("BEGIN; DELETE FROM t");
-    fixture.lose("ROLLBACK");
-    client.run("ROLLBACK");
+    fixture.lose(INSERT);
     client.run(INSERT);
-    assert_eq!(fixture.count(), 5);
+    assert_eq!(fixture.count(), 1);
 }
 
 #[test]

@@ -1,0 +1,253 @@
+//! What each driver is told about a transaction that cannot go on.
+
+use dq_blackbox::assert_contains;
+use dq_blackbox::servers::Server;
+use dq_blackbox::testutil::{Sql, TIMEOUT, pool, proxy, single, wait_for};
+use dq_blackbox::wire::{HANDSHAKE, Wire, encoded, exec, query};
+use dq_wire::Request;
+use dq_wire::header::response_type::DB;
+
+use super::{Client, Fixture};
+
+const INSERT: &str = "INSERT INTO t (n) VALUES (1)";
+
+const LATER: &str = "INSERT INTO t (n) VALUES (2)";
+
+const MIB: usize = 1 << 20;
+
+const ENDLESS: &str = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c)";
+
+impl Fixture {
+    /// Returns a Go client that has just been told of the loss of its transaction.
+    fn with_lost_transaction(&self) -> Client {
+        let mut client = self.client();
+        client.run(&format!("BEGIN; {INSERT}"));
+        self.lose(LATER);
+        assert_contains!(client.exec(LATER), "FAILURE 517 ", "database is locked");
+        client
+    }
+}
+
+#[test]
+fn deferred_transaction_that_has_only_begun_goes_on() {
+    let fixture = Fixture::start();
+    let mut client = fixture.client();
+    client.run("BEGIN DEFERRED TRANSACTION");
+    assert_eq!(client.ask(&format!("PREPARE {INSERT:?}")), "STMT 0 0 0");
+    for text in [LATER, "BEGIN", LATER] {
+        fixture.lose(text);
+    }
+    client.run(LATER);
+    assert_eq!(client.ask("EXEC 0"), "RESULT 2 1");
+    assert_eq!(fixture.count(), 0, "the writes are part of the transaction");
+    client.run("COMMIT");
+    assert_eq!(fixture.count(), 2);
+}
+
+#[test]
+fn client_that_was_given_the_lock_learns_of_its_loss() {
+    let fixture = Fixture::start();
+    for begin in ["BEGIN IMMEDIATE", "begin/**/exclusive transaction"] {
+        for (mut client, code) in [(fixture.client(), "517"), (fixture.python(), "10250")] {
+            // Until it has the lock, it has been promised nothing.
+            fixture.lose(begin);
+            client.run(begin);
+            fixture.lose(INSERT);
+            assert_contains!(client.exec(INSERT), &format!("FAILURE {code} "));
+            assert_eq!(fixture.count(), 0);
+        }
+    }
+}
+
+#[test]
+fn no_statement_of_a_lost_transaction_commits_on_its_own() {
+    let fixture = Fixture::start();
+    let script = format!("BEGIN; {INSERT}; SELECT no_such_column");
+    for before in [
+        &["BEGIN", INSERT][..],
+        &["BEGIN", "SELECT 1 FROM t"],
+        &["SAVEPOINT a", "SAVEPOINT b", INSERT, "RELEASE b"],
+        &["BEGIN", INSERT, "ROLLBACK misspelt"],
+        &["BEGIN", INSERT, "INSERT INTO t VALUES (1, 1)"],
+        &["BEGIN", "CREATE TEMP TABLE u (n)"],
+        &[&script],
+    ] {
+        let lose = |mut client: Client| {
+            before.iter().for_each(|sql| drop(client.exec(sql)));
+            fixture.lose(LATER);
+            (client.exec(&format!("{LATER}; COMMIT")), client)
+        };
+        let (response, mut python) = lose(fixture.python());
+        assert_contains!(response, "FAILURE 10250 ");
+        assert!(python.is_closed(), "{before:?}");
+
+        // After that code or a closed connection, go-dqlite would run the statement on another one.
+        let (response, mut go) = lose(fixture.client());
+        assert_contains!(response, "FAILURE 517 ", "nothing of it was committed");
+        for request in ["EXEC_SQL", "QUERY_SQL", "PREPARE"] {
+            assert_contains!(go.ask(&format!("{request} {LATER:?}")), "FAILURE 516 ");
+        }
+        assert_eq!(fixture.count(), 0, "{before:?}");
+    }
+}
+
+#[test]
+fn go_leaves_a_lost_transaction_as_on_a_node() {
+    let fixture = Fixture::start();
+    let ends: [fn(&mut Client); 5] = [
+        |client| client.run("ROLLBACK"),
+        |client| client.run("ROLLBACK; BEGIN; COMMIT"),
+        |client| client.run("BEGIN; COMMIT"),
+        |client| assert_contains!(client.exec("COMMIT"), "FAILURE 516 "),
+        |client| {
+            assert_eq!(client.ask(r#"PREPARE "ROLLBACK""#), "STMT 0 0 0");
+            assert_eq!(client.ask("EXEC 0"), "RESULT 0 0");
+        },
+    ];
+    for (end, count) in ends.into_iter().zip(1..) {
+        let mut client = fixture.with_lost_transaction();
+        end(&mut client);
+        client.run(INSERT);
+        assert_eq!(fixture.count(), count);
+
+        client.run("BEGIN IMMEDIATE");
+        fixture.lose(LATER);
+        assert_contains!(client.exec(LATER), "FAILURE 517 ");
+    }
+}
+
+#[test]
+fn go_keeps_its_connection_whatever_else_its_transaction_has_lost() {
+    let fixture = Fixture::start();
+    let mut client = fixture.client();
+    client.run("CREATE TEMP TABLE u (n)");
+    client.run("BEGIN");
+    fixture.lose(INSERT);
+    assert_contains!(client.exec(INSERT), "FAILURE 14 ", "temporary tables");
+    assert_contains!(client.exec(INSERT), "FAILURE 517 ");
+
+    let mut client = fixture.with_lost_transaction();
+    client.run("BEGIN");
+    assert_contains!(client.query("SELECT total_changes()"), "FAILURE 1 ");
+    client.run(INSERT);
+    assert_eq!(fixture.count(), 0);
+}
+
+#[test]
+fn go_keeps_its_connection_if_rows_are_cut_short() {
+    let mut fixture = Fixture::start();
+    let mut wire = opened(&fixture.proxy, b"volatile");
+    wire.exec("BEGIN");
+    // A row is larger than the sockets' buffers, so the node dies while the first is on its way to the client.
+    let sql = format!("{ENDLESS} SELECT zeroblob(40000000) FROM c");
+    wire.send(&query(sql)).expect("sent");
+    assert!(wire.is_readable());
+    fixture.node.kill().expect("killed");
+    let mut frames = std::iter::repeat_with(|| wire.response().expect("it is open"));
+    let failure = frames.find_map(|frame| frame.failure());
+    assert_eq!(failure.expect("the rows are endless").0, 517);
+    assert_eq!(wire.refusal(&exec(INSERT)).0, 516);
+}
+
+#[test]
+fn transaction_is_not_begun_again_after_the_proxy_has_given_up() {
+    let fixture = Fixture::start();
+    let give_up = |mut client: Client| {
+        client.run("BEGIN");
+        // As many as a request has attempts.
+        (0..10).for_each(|_| fixture.lose("COMMIT"));
+        assert_contains!(client.exec("COMMIT"), "FAILURE 14 ");
+        client
+    };
+    assert_contains!(give_up(fixture.python()).exec(INSERT), "FAILURE 10250");
+    assert_eq!(fixture.count(), 0);
+    // Go's pool takes the transaction for ended.
+    give_up(fixture.client()).run(INSERT);
+    assert_eq!(fixture.count(), 1);
+}
+
+#[test]
+fn transaction_that_has_ended_is_not_taken_for_lost() {
+    let fixture = Fixture::start();
+    let mut client = fixture.client();
+    let conflict = "INSERT OR ROLLBACK INTO t VALUES (-1, 1), (-1, 1)";
+    for (before, count) in [
+        &["BEGIN", conflict][..],
+        &["BEGIN", conflict, "ROLLBACK"],
+        &["SAVEPOINT a", "RELEASE a"],
+        &["BEGIN misspelt"],
+    ]
+    .into_iter()
+    .zip(1..)
+    {
+        before.iter().for_each(|sql| drop(client.exec(sql)));
+        fixture.lose(INSERT);
+        client.run(INSERT);
+        assert_eq!(fixture.count(), count, "{before:?}");
+    }
+
+    client.run("BEGIN; DELETE FROM t");
+    fixture.lose("ROLLBACK");
+    client.run("ROLLBACK");
+    client.run(INSERT);
+    assert_eq!(fixture.count(), 5);
+}
+
+#[test]
+fn python_is_right_that_a_timeout_ends_its_transaction() {
+    let node = single(&["--statement-timeout", "1s"]);
+    let (proxy, direct) = (proxy([&node]), pool([&node], "app"));
+    direct.run("CREATE TABLE t (n)");
+    let mut wire = opened(&proxy, b"");
+    wire.exec(format!("BEGIN; {INSERT}"));
+    let slow = query(format!("{ENDLESS} SELECT max(n) FROM c"));
+    assert_eq!(wire.refusal(&slow).0, 9);
+    assert_eq!(wire.refusal(&exec(LATER)).0, 10250);
+    direct.run("DROP TABLE t");
+}
+
+#[test]
+fn request_that_a_node_has_no_memory_for_ends_its_transaction() {
+    let node = single(&["--client-memory-mib=32"]);
+    check_refusal(&node, &node, [12, 30], 516);
+}
+
+#[test]
+fn request_that_a_proxy_has_no_memory_for_ends_its_transaction() {
+    let node = single(&[]);
+    check_refusal(&proxy([&node]), &node, [250, 30], 10250);
+}
+
+/// Opens the database with a VFS name. That of the Python packages is empty.
+fn opened(server: &Server, vfs: &[u8]) -> Wire {
+    let mut wire = Wire::connect(server).expect("connects");
+    wire.send(&HANDSHAKE).expect("sent");
+    let (name, flags) = (&b"app"[..], 0);
+    let request = Request::Open { name, flags, vfs };
+    wire.expect(&encoded(&request), DB);
+    wire
+}
+
+/// Sends a request in a transaction while another client is sending one, with these sizes in MiB. Python takes code 7 for a
+/// rollback, so its next statement must not join the transaction.
+fn check_refusal(server: &Server, node: &Server, [other, own]: [usize; 2], next_code: u64) {
+    let large = |mib| exec(format!("{INSERT} --{}", " ".repeat(mib * MIB)));
+    let direct = pool([node], "app");
+    direct.run("CREATE TABLE t (n)");
+    let memory = || server.memory_kib("VmRSS").expect("it runs") as usize * 1024;
+    let (mut greedy, before) = (opened(server, b""), memory());
+    greedy.send(&large(other)[..other * MIB]).expect("sent");
+    wait_for(TIMEOUT, "it has arrived", || {
+        memory() > before + (other - 4) * MIB
+    });
+
+    let mut wire = opened(server, b"");
+    wire.exec(format!("BEGIN; {INSERT}"));
+    let (code, message) = wire.refusal(&large(own));
+    assert_eq!(code, 7, "{message}");
+    assert_contains!(message, "the transaction was rolled back");
+    // The lock is free.
+    direct.run(LATER);
+    assert_eq!(wire.refusal(&exec(INSERT)).0, next_code);
+    assert_eq!(direct.rows::<i64>("SELECT n FROM t"), [2]);
+}
