@@ -14,13 +14,16 @@ import dqliteclient
 CLIENT, SERVERS, DATABASE, PAUSE_MS, *STYLES = sys.argv[1:]
 TIMEOUT = float(os.environ.get("WRITER_TIMEOUT", dqliteclient.DEFAULT_TIMEOUT_SECONDS))
 INSERT = "INSERT INTO t (writer, call) VALUES (?, ?)"
+# How long a transaction pauses, and the deadline of a hasty call, in seconds.
+MOMENT = 0.1
 
 # Takes the values of a row, and returns the id of the last row that it has inserted.
 type Write = Callable[[tuple[int, int]], Awaitable[int]]
 
 
 async def with_client() -> dict[str, Write]:
-    pool = await dqliteclient.create_pool(SERVERS.split(","), database=DATABASE, max_size=len(STYLES), timeout=TIMEOUT)
+    # The holder of the lock reads on a second connection.
+    pool = await dqliteclient.create_pool(SERVERS.split(","), database=DATABASE, max_size=len(STYLES) + 1, timeout=TIMEOUT)
 
     async def statement(values: tuple[int, int]) -> int:
         return (await pool.execute(INSERT, values))[0]
@@ -30,7 +33,30 @@ async def with_client() -> dict[str, Write]:
             await db.execute(INSERT, values)
             return (await db.execute(INSERT, values))[0]
 
-    return {"statement": statement, "transaction": transaction}
+    # The pool rolls back what these two leave open.
+    async def scripted(values: tuple[int, int]) -> int:
+        async with pool.acquire() as db:
+            await db.execute("BEGIN")
+            await db.execute(INSERT, values)
+            await asyncio.sleep(MOMENT)
+            row_id, _ = await db.execute(INSERT, values)
+            await db.execute("COMMIT")
+            return row_id
+
+    async def locked(values: tuple[int, int]) -> int:
+        async with pool.acquire() as db:
+            await db.execute("BEGIN IMMEDIATE")
+            next_id = await pool.fetchval("SELECT coalesce(max(id), 0) + 1 FROM t")
+            await asyncio.sleep(MOMENT)
+            await db.execute(INSERT, values)
+            await db.execute("COMMIT")
+            return next_id
+
+    async def hasty(values: tuple[int, int]) -> int:
+        async with asyncio.timeout(MOMENT):
+            return await statement(values)
+
+    return {"statement": statement, "transaction": transaction, "scripted": scripted, "locked": locked, "hasty": hasty}
 
 
 async def with_sqlalchemy() -> dict[str, Write]:

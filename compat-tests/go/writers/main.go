@@ -23,6 +23,9 @@ import (
 
 const insert = "INSERT INTO t (writer, call) VALUES (?, ?)"
 
+// How long a transaction pauses, and the deadline of a hasty call.
+const moment = 100 * time.Millisecond
+
 // A write returns the id of the last row that it has inserted.
 type write func(writer, call int) (int64, error)
 
@@ -60,6 +63,21 @@ func newWrite(db *sql.DB, style string) (write, error) {
 		}, nil
 	case "transaction":
 		return func(writer, call int) (int64, error) { return transaction(db, writer, call) }, nil
+	case "scripted":
+		own, err := sql.Open("dqlite", os.Args[3])
+		if err != nil {
+			return nil, err
+		}
+		own.SetMaxOpenConns(1)
+		return func(writer, call int) (int64, error) { return scripted(own, writer, call) }, nil
+	case "hasty":
+		return func(writer, call int) (int64, error) {
+			ctx, cancel := context.WithTimeout(context.Background(), moment)
+			defer cancel()
+			return rowID(db.ExecContext(ctx, insert, writer, call))
+		}, nil
+	case "locked":
+		return func(writer, call int) (int64, error) { return locked(db, writer, call) }, nil
 	}
 	return nil, fmt.Errorf("no such style: %s", style)
 }
@@ -78,6 +96,46 @@ func transaction(db *sql.DB, writer, call int) (int64, error) {
 		return 0, err
 	}
 	return id, tx.Commit()
+}
+
+func scripted(db *sql.DB, writer, call int) (int64, error) {
+	if _, err := db.Exec("BEGIN"); err != nil {
+		return 0, err
+	}
+	defer db.Exec("ROLLBACK")
+	if _, err := db.Exec(insert, writer, call); err != nil {
+		return 0, err
+	}
+	time.Sleep(moment)
+	id, err := rowID(db.Exec(insert, writer, call))
+	if err != nil {
+		return 0, err
+	}
+	_, err = db.Exec("COMMIT")
+	return id, err
+}
+
+func locked(db *sql.DB, writer, call int) (int64, error) {
+	ctx := context.Background()
+	conn, err := db.Conn(ctx)
+	if err != nil {
+		return 0, err
+	}
+	defer conn.Close()
+	if _, err := conn.ExecContext(ctx, "BEGIN IMMEDIATE"); err != nil {
+		return 0, err
+	}
+	defer conn.ExecContext(ctx, "ROLLBACK")
+	var next int64
+	if err := db.QueryRow("SELECT coalesce(max(id), 0) + 1 FROM t").Scan(&next); err != nil {
+		return 0, err
+	}
+	time.Sleep(moment)
+	if _, err := conn.ExecContext(ctx, insert, writer, call); err != nil {
+		return 0, err
+	}
+	_, err = conn.ExecContext(ctx, "COMMIT")
+	return next, err
 }
 
 func rowID(result sql.Result, err error) (int64, error) {

@@ -23,6 +23,9 @@ const NODES: usize = 3;
 /// The time between two calls of a writer.
 const PAUSE: Duration = Duration::from_millis(100);
 
+/// The same for those that pause inside their transactions instead.
+const SHORT_PAUSE: Duration = Duration::from_millis(1);
+
 const BUSY: i32 = 5;
 
 /// The proxy's code for a write whose outcome it does not know.
@@ -64,9 +67,9 @@ fn random_fault(rng: &mut Rng) -> Fault {
     }
 }
 
-/// A cluster, and the applications by the names of their clients, which are also those of their databases.
+/// A cluster, and the applications by the names of their databases.
 struct Scene {
-    applications: BTreeMap<&'static str, Writers>,
+    applications: BTreeMap<String, Writers>,
     testbed: Testbed,
 }
 
@@ -141,10 +144,11 @@ fn violation(call: &Call, style: Style, ids: &[i64]) -> Option<&'static str> {
         Ok(_) => None,
         // One node fails at a time, so the next leader always knows.
         Err((UNKNOWN_OUTCOME, _)) => Some("the outcome is unknown"),
+        Err(_) if style == Style::Hasty && ids.len() < 2 => None,
         Err(_) if !ids.is_empty() => Some("failed, but stored"),
         // On a busy machine, a transaction can hold the lock for longer than the others wait.
         Err((BUSY, _)) => None,
-        Err(_) if style == Style::Transaction => None,
+        Err(_) if matches!(style, Style::Transaction | Style::Scripted | Style::Locked) => None,
         Err(_) => Some("a single statement failed"),
     }
 }
@@ -156,10 +160,15 @@ fn violations(calls: &[Call], styles: &[Style], rows: Vec<(i64, usize, usize)>) 
         stored.entry((writer, call)).or_default().push(id);
     }
     let mut found = Vec::new();
+    // The newest row of each writer's calls so far.
+    let mut newest = vec![0; styles.len()];
     for call in calls {
         let ids = stored.remove(&(call.writer, call.number));
         let (style, ids) = (styles[call.writer], ids.unwrap_or_default());
-        if let Some(what) = violation(call, style, &ids) {
+        let is_overtaken = call.result.is_ok() && ids.first() < Some(&newest[call.writer]);
+        newest[call.writer] = ids.iter().copied().fold(newest[call.writer], i64::max);
+        let order = is_overtaken.then_some("an earlier call was applied after this one");
+        if let Some(what) = violation(call, style, &ids).or(order) {
             found.push(format!("{what}: {style:?}, {call:?}, rows {ids:?}"));
         }
     }
@@ -169,7 +178,7 @@ fn violations(calls: &[Call], styles: &[Style], rows: Vec<(i64, usize, usize)>) 
 
 #[test]
 fn writes_through_the_proxy_run_once_whichever_node_fails() {
-    use Style::{Prepared, Returning, Statement, Transaction};
+    use Style::{Hasty, Locked, Prepared, Returning, Scripted, Statement, Transaction};
 
     let python = or_return!(testutil::python("dqlite-client and SQLAlchemy"));
     needs!(Kind::Dq, "go");
@@ -180,11 +189,21 @@ fn writes_through_the_proxy_run_once_whichever_node_fails() {
     let programs = tempfile::tempdir().expect("a directory");
     let [go1, go3] = Client::in_go(programs.path()).expect("the Go program is built");
     let [dqlite_client, sqlalchemy] = Client::in_python(Path::new(python.get_program()));
-    let clients: [(Client, &[Style]); 4] = [
-        (go1, &[Statement, Prepared, Returning, Transaction]),
-        (go3, &[Statement, Prepared, Returning, Transaction]),
-        (dqlite_client, &[Statement, Transaction]),
-        (sqlalchemy, &[Transaction, Transaction]),
+    let in_go = [Statement, Prepared, Returning, Transaction, Hasty, Hasty];
+    let clients: [(&Client, &[Style], Duration); 8] = [
+        (&go1, &in_go, PAUSE),
+        (&go3, &in_go, PAUSE),
+        (
+            &dqlite_client,
+            &[Statement, Transaction, Hasty, Hasty],
+            PAUSE,
+        ),
+        (&sqlalchemy, &[Transaction, Transaction], PAUSE),
+        // These hold the lock nearly all the time, so they have databases of their own.
+        (&go1, &[Scripted], SHORT_PAUSE),
+        (&go3, &[Scripted], SHORT_PAUSE),
+        (&go3, &[Locked, Locked], SHORT_PAUSE),
+        (&dqlite_client, &[Locked, Locked, Scripted], SHORT_PAUSE),
     ];
 
     let seed = setting("DQ_SEED").unwrap_or(1);
@@ -193,11 +212,12 @@ fn writes_through_the_proxy_run_once_whichever_node_fails() {
     let arguments = ["--roles=off", "--snapshot-threshold=256"];
     let testbed = Testbed::start(NODES, 0, &arguments, seed);
     let proxy = testutil::proxy(&testbed.servers);
-    let start = |(client, styles): (Client, &[Style])| {
-        testutil::pool(&testbed.servers, client.name).run_until_done(SCHEMA);
-        let mut command = client.command(&[proxy.address().to_owned()], client.name, PAUSE);
+    let start = |(client, styles, pause): (&Client, &[Style], Duration)| {
+        let database = format!("{}-{:?}", client.name, styles[0]);
+        testutil::pool(&testbed.servers, &database).run_until_done(SCHEMA);
+        let mut command = client.command(&[proxy.address().to_owned()], &database, pause);
         command.env("WRITER_TIMEOUT", TIMEOUT.as_secs().to_string());
-        (client.name, Writers::start(command, styles))
+        (database, Writers::start(command, styles))
     };
     let mut scene = Scene {
         applications: clients.map(start).into(),

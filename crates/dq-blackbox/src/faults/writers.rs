@@ -24,7 +24,7 @@ use crate::testutil::{TIMEOUT, wait_for};
 pub const SCHEMA: &str =
     "CREATE TABLE IF NOT EXISTS t (id INTEGER PRIMARY KEY, writer INTEGER, call INTEGER)";
 
-/// How a writer makes its calls. Python has only statements and transactions, and SQLAlchemy only the latter.
+/// How a writer makes its calls. Python prepares and returns nothing, and SQLAlchemy has only `Transaction`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Style {
     Statement,
@@ -32,12 +32,22 @@ pub enum Style {
     /// A query that inserts a row, and returns its id.
     Returning,
     Transaction,
+    /// A transaction that is begun and ended in SQL, and pauses between its rows. In Go, its pool does not know of it.
+    Scripted,
+    /// A statement whose deadline is shorter than a failover.
+    Hasty,
+    /// Takes the write lock, reads the last id on another connection, pauses, and inserts a row. It reports the id that the
+    /// row must have got if nobody else has written meanwhile.
+    Locked,
 }
 
 impl Style {
     /// Returns the number of rows that a call inserts.
     pub fn rows(self) -> usize {
-        if self == Style::Transaction { 2 } else { 1 }
+        match self {
+            Style::Transaction | Style::Scripted => 2,
+            _ => 1,
+        }
     }
 }
 
