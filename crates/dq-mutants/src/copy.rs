@@ -1,9 +1,10 @@
-//! Copies the source tree with all mutants woven in, and builds the test binary from the copy.
+//! Copies the source tree with all mutants woven in, and builds the test binary and `dq-server` from the copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::OnceLock;
 use std::{env, fs, io};
 
 use crate::{read, root, woven};
@@ -15,9 +16,37 @@ const SETTINGS: [&str; 3] = [".cargo", "Cargo.lock", "Cargo.toml"];
 /// within its workspace, so with the same paths the two workspaces would overwrite each other's artifacts.
 const MOVED: &str = "mutants";
 
+/// The manifest of `dq-server`, and its name in the copy. With the same name, it would replace the intact program in the
+/// target directory.
+const SERVER_MANIFEST: &str = "crates/dq-program/Cargo.toml";
+const SERVER: &str = "dq-server-mutants";
+
 /// Builds the `mutants` test binary with all mutants, using the calling test's target directory and profile, and
 /// returns its path. `scratch` is `CARGO_TARGET_TMPDIR`.
 pub fn build(scratch: &Path) -> Result<PathBuf, String> {
+    build_target(scratch, copied(scratch)?, &["--test", "mutants"], "mutants")
+}
+
+/// Like [`build`], for `dq-server`.
+pub fn build_server(scratch: &Path) -> Result<PathBuf, String> {
+    // Selecting a test enables the features of dev-dependencies, so both builds share all their crates.
+    let targets = ["--test", "mutants", "--bin", SERVER];
+    build_target(scratch, copied(scratch)?, &targets, SERVER)
+}
+
+/// Builds a test binary of the intact workspace, and the programs of its package.
+pub fn build_intact_test(scratch: &Path, name: &str) -> Result<PathBuf, String> {
+    build_target(scratch, &root(), &["--test", name], name)
+}
+
+/// Returns the directory of the copy, which the first call brings up to date.
+fn copied(scratch: &Path) -> Result<&'static Path, String> {
+    static COPY: OnceLock<Result<PathBuf, String>> = OnceLock::new();
+    let copy = COPY.get_or_init(|| copy_tree(scratch));
+    copy.as_deref().map_err(String::clone)
+}
+
+fn copy_tree(scratch: &Path) -> Result<PathBuf, String> {
     let copy = scratch.join("mutants");
     let mut changed = woven(&read()?)?;
     let manifest = fs::read_to_string(root().join("Cargo.toml"));
@@ -27,15 +56,29 @@ pub fn build(scratch: &Path) -> Result<PathBuf, String> {
         text.replace(&format!("\"{part}"), &format!("\"{MOVED}/{part}"))
     });
     changed.insert(PathBuf::from("Cargo.toml"), moved);
+    let server = fs::read_to_string(root().join(SERVER_MANIFEST));
+    let server = server.map_err(|why| format!("{SERVER_MANIFEST}: {why}"))?;
+    let renamed = server.replace("= \"dq-server\"", &format!("= \"{SERVER}\""));
+    changed.insert(PathBuf::from(SERVER_MANIFEST), renamed);
     let settings = SETTINGS.iter().map(|part| (part, copy.clone()));
     let members = members.iter().map(|part| (part, copy.join(MOVED)));
     for (part, to) in settings.chain(members) {
         mirror(&root(), &to, Path::new(part), &changed)
             .map_err(|why| format!("cannot copy {part} to {}: {why}", to.display()))?;
     }
+    Ok(copy)
+}
+
+/// Builds these targets of a workspace, and returns the path of the one with this name.
+fn build_target(
+    scratch: &Path,
+    workspace: &Path,
+    targets: &[&str],
+    name: &str,
+) -> Result<PathBuf, String> {
     let mut cargo = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     // Unify features across the whole workspace, so that dependencies are shared with other workspace builds.
-    cargo.args(["test", "--workspace", "--test", "mutants", "--no-run"]);
+    cargo.args(["build", "--workspace"]).args(targets);
     cargo.args(["--locked", "--message-format=json-render-diagnostics"]);
     cargo.args(["--config", ".cargo/optimized.toml"]);
     if !cfg!(debug_assertions) {
@@ -49,15 +92,23 @@ pub fn build(scratch: &Path) -> Result<PathBuf, String> {
             cargo.env_remove(&name);
         }
     }
-    let output = cargo.current_dir(&copy).stderr(Stdio::inherit()).output();
+    let output = cargo
+        .current_dir(workspace)
+        .stderr(Stdio::inherit())
+        .output();
     let output = output.map_err(|why| format!("cannot run cargo: {why}"))?;
     let messages = String::from_utf8_lossy(&output.stdout);
-    let program = messages
-        .split_once("\"executable\":\"")
-        .and_then(|(_, rest)| rest.split_once('"'));
+    let is_about_it = |line: &&str| line.contains(&format!("\"name\":\"{name}\""));
+    let program = messages.lines().filter(is_about_it).find_map(|line| {
+        let (_, rest) = line.split_once("\"executable\":\"")?;
+        rest.split_once('"')
+    });
     match program.filter(|_| output.status.success()) {
         Some((path, _)) => Ok(PathBuf::from(path)),
-        None => Err(format!("cannot build {}: see above", copy.display())),
+        None => Err(format!(
+            "cannot build {name} in {}: see above",
+            workspace.display()
+        )),
     }
 }
 

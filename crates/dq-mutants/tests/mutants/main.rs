@@ -4,6 +4,7 @@
 //! own process. With `--nocapture` it prints the seed that catches each mutant. `DQ_SIM_VERBOSE=3` also prints the
 //! events of seed 3.
 
+mod clients;
 mod disk;
 mod driver;
 mod histories;
@@ -144,6 +145,7 @@ fn each_mutant_can_be_made_and_has_a_case() {
         panic!("{why}");
     }
     let mut cases = [
+        clients::MUTANTS,
         disk::MUTANTS,
         driver::MUTANTS,
         histories::MUTANTS,
