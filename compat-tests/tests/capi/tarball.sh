@@ -11,7 +11,7 @@ PATH=$PWD/bin:/usr/bin:/bin
 
 for file in LICENSE-MIT LICENSE-APACHE LICENSE-THIRD-PARTY share/man/man1/dq-server.1.gz \
     share/bash-completion/completions/dq-server share/examples/dq-server.service share/examples/dq-volume@.service \
-    share/examples/haproxy.cfg share/examples/keepalived.conf; do
+    share/examples/dq-proxy.service share/examples/haproxy.cfg share/examples/keepalived.conf; do
     test -s "$file"
 done
 test "$(readelf --sections bin/dq-server | grep -c symtab)" = 0

@@ -48,6 +48,8 @@ fn the_first_steps_and_a_program_in_each_language() {
     site.start(4, proxy, &[]);
     let dqlite = r#"dqlite -s 127.0.0.1:9010 app "SELECT * FROM note""#;
     site.expect(dqlite, &[], &["from Rust"]);
+    let health = "dq-server health --address 127.0.0.1:9010";
+    site.expect(health, &[], &["the proxy is up, and reaches a leader"]);
     go_programs(&site);
     python_programs(&site);
     let members = "dqlite -s 127.0.0.1:9001,127.0.0.1:9002,127.0.0.1:9003 app .cluster";
@@ -77,7 +79,8 @@ fn rust_program(site: &Site) {
     command.succeeds_with("from Rust");
 }
 
-/// Runs the program in Go with Debian's packages: through the proxy, directly with the dial function, and as a migrator.
+/// Runs the program in Go with Debian's packages: through the proxy, directly with the dial function, as a migrator, and
+/// with the recipes.
 fn go_programs(site: &Site) {
     const PACKAGES: &str = "/usr/share/gocode";
     let packages = Path::new(PACKAGES).join("src/github.com/canonical/go-dqlite");
@@ -117,6 +120,14 @@ fn go_programs(site: &Site) {
         );
     let driver = program(section(CLIENTS, "Migrations"), "go");
     assert_eq!(run(&[&migrator, driver]), "0\n");
+
+    let numbered = "UPDATE note SET text = ?2 WHERE id = ?1";
+    assert_contains!(CLIENTS, numbered);
+    let (_, differences) = CLIENTS.split_once("`sql.Named`").expect("it is there");
+    let checks = include_str!("../../go/recipes/checks.go");
+    let call = format!("fmt.Println(checkRecipes(db, transact, {numbered:?}))");
+    let main = main.replace("fmt.Println(notes)", &call);
+    assert_eq!(run(&[&main, program(differences, "go"), checks]), "<nil>\n");
 }
 
 fn python_programs(site: &Site) {

@@ -190,6 +190,10 @@ const SERVICE: &[Step] = &[
     aside("stat -c %U /var/lib/dq/metadata1").prints("dq"),
     aside("systemctl kill --signal KILL dq-server"),
     HAS_ITS_ROW,
+    aside(r#"printf '#!/bin/sh\necho DQ_SERVER=10.0.0.1:9000 >"$1"' >/usr/local/bin/editor"#),
+    documented("editor /etc/default/dq-proxy"),
+    documented("systemctl enable --now dq-proxy"),
+    aside("dq-server sql --server 127.0.0.1:9010 --database app 'SELECT * FROM t'").prints("kept"),
     // An upgrade restarts the node.
     aside(r#"test "$before" != "$(systemctl show -P MainPID dq-server)""#)
         .before("before=$(systemctl show -P MainPID dq-server); apt reinstall -y ./target/dist/dq-server_*.deb;"),
@@ -200,7 +204,7 @@ const SERVICE: &[Step] = &[
     aside("systemctl restart dq-server"),
     HAS_ITS_ROW,
     aside("timeout 60 sh -c 'until ls /mnt/backup/*Z/app*; do sleep 0.1; done'"),
-    aside("apt remove -y dq-server; test -e /var/lib/dq/metadata1; ! systemctl is-active dq-server"),
+    aside("apt remove -y dq-server; test -e /var/lib/dq/metadata1; ! systemctl is-active dq-server dq-proxy"),
 ];
 
 #[test]

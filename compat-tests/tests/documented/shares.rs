@@ -83,8 +83,8 @@ fn the_manual_has_no_program_without_a_test() {
     assert_eq!(
         found,
         [
-            "c", "go", "go", "go", "js", "python", "python", "python", "rust", "rust", "rust",
-            "rust", "rust", "toml", "yaml"
+            "c", "go", "go", "go", "go", "js", "python", "python", "python", "rust", "rust",
+            "rust", "rust", "rust", "toml", "yaml"
         ]
     );
 }

@@ -1,4 +1,4 @@
-//! The packaged service: `dq-server` notifies systemd, and runs with the system calls that the unit allows.
+//! The packaged services: `dq-server` notifies systemd, and runs with the system calls that their units allow.
 
 use std::fs;
 use std::os::linux::net::SocketAddrExt;
@@ -7,9 +7,9 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use dq_blackbox::needs;
-use dq_blackbox::program::dq_server;
+use dq_blackbox::program::{Run, dq_server};
 use dq_blackbox::servers::{Kind, free_address};
-use dq_blackbox::testutil::{Sql, TIMEOUT, wait_for};
+use dq_blackbox::testutil::{Sql, TIMEOUT, single, wait_for};
 use dq_client::{Config, MemStore};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -17,6 +17,10 @@ use nix::unistd::Pid;
 const UNIT: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
     "/../scripts/package/dq-server.service"
+);
+const PROXY_UNIT: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/../scripts/package/dq-proxy.service"
 );
 const UNDER_FILTER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/python/under_filter.py");
 
@@ -109,4 +113,41 @@ fn systemd_syscall_filter_allows_a_node_to_run() {
     kill(id, Signal::SIGTERM).expect("it runs");
     let ended = node.0.wait().expect("it ends");
     assert!(ended.success(), "{ended}: {}", log());
+}
+
+#[test]
+fn proxy_runs_as_its_unit_says() {
+    if cfg!(not(target_arch = "x86_64")) || !Path::new("/usr/include/x86_64-linux-gnu").exists() {
+        return dq_blackbox::servers::skip("the numbers of system calls are those of x86-64");
+    }
+    needs!("python3", "systemd-analyze");
+    let dir = tempfile::tempdir().expect("a directory");
+    let binary = Kind::Dq.program().expect("it is built");
+    let unit = fs::read_to_string(PROXY_UNIT).expect("it is text");
+    let unit = unit.replace("/usr/bin/dq-server", &binary.to_string_lossy());
+    let copy = dir.path().join("dq-proxy.service");
+    fs::write(&copy, &unit).expect("written");
+    let mut verify = Command::new("systemd-analyze");
+    let (is_valid, findings) = verify.args(["verify", "--man=no"]).arg(copy).outcome();
+    assert!(is_valid && !findings.contains("dq-proxy"), "{findings}");
+
+    let path = dir.path().join("notify");
+    let socket = UnixDatagram::bind(&path).expect("bound");
+    socket.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
+    let (node, address) = (single(&[]), free_address().expect("a free port"));
+    let start = unit.lines().find_map(|it| it.strip_prefix("ExecStart="));
+    let script = format!(r#"exec python3 "$@" {}"#, start.expect("it is there"));
+    let mut command = Command::new("sh");
+    command.args(["-c", &script, "sh", UNDER_FILTER, PROXY_UNIT]);
+    command.envs([("LISTEN", &*address), ("DQ_SERVER", node.address())]);
+    let mut proxy = Running(command.env("NOTIFY_SOCKET", path).starts());
+    let mut message = [0; 8];
+    socket.recv(&mut message).expect("a notification");
+    assert_eq!(&message, b"READY=1\n");
+
+    let config = Config::new().acquire_timeout(TIMEOUT);
+    let pool = config.connect(MemStore::new([address]), "db");
+    pool.expect("connects").run("CREATE TABLE t (n)");
+    kill(Pid::from_raw(proxy.0.id().cast_signed()), Signal::SIGTERM).expect("it runs");
+    assert!(proxy.0.wait().expect("it ends").success());
 }
