@@ -138,8 +138,13 @@ fn is_function(line: &str) -> bool {
         return false;
     };
     const MODIFIERS: [&str; 5] = ["async", "const", "extern", "\"C\"", "unsafe"];
+    // A visibility such as `pub(in crate::exec)` has two words.
+    let before = match before.trim_start().strip_prefix("pub(") {
+        Some(rest) => rest.split_once(')').map_or(rest, |(_, after)| after),
+        None => before,
+    };
     let mut words = before.split_whitespace();
-    words.all(|word| word.starts_with("pub") || MODIFIERS.contains(&word))
+    words.all(|word| word == "pub" || MODIFIERS.contains(&word))
 }
 
 #[cfg(test)]
