@@ -34,7 +34,7 @@ fn is_reported_early(variable: Option<&str>) -> bool {
         scope.spawn(move || other.execute("INSERT INTO other VALUES (1)", ()));
         wait_for(TIMEOUT, "the other commit is in flight", || {
             let metrics = get(&metrics, "/metrics").body;
-            metrics.contains("\ndq_commits_waiting 1\n")
+            metrics.contains("\ndq_waiting{for=\"commit\"} 1\n")
         });
         let inserted = tx.execute("INSERT INTO t VALUES (1)", ());
         if inserted.is_ok() {
