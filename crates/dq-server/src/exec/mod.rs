@@ -482,7 +482,7 @@ fn run_with(job: Job, on_slow: Option<&Notice>) -> Finished {
         // A client expects a rollback only where its own SQL asks for one, with OR ROLLBACK or RAISE(ROLLBACK).
         if run.in_transaction && handle.db.autocommit() && *code & 0xff != CONSTRAINT {
             handle.db.abort_transaction();
-        } else if run.in_transaction && *code == FULL.code {
+        } else if run.in_transaction && [FULL.code, NOMEM].contains(code) {
             // SQLite undoes only the statement if that happens to have a journal, which the client cannot tell.
             handle.db.revoke_transaction(None);
         }
