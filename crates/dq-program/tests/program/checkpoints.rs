@@ -341,8 +341,9 @@ fn flipped_bit_reaches_no_client_backup_or_follower() {
 }
 
 #[test]
-fn page_that_rots_after_its_first_use_is_not_replicated() {
+fn page_that_rots_after_its_first_use_is_neither_served_nor_replicated() {
     for sql in [
+        "SELECT x FROM t WHERE id = 150",
         "UPDATE t SET n = 1 WHERE id = 150",
         "INSERT INTO busy SELECT x || '' FROM t WHERE id = 150",
     ] {

@@ -617,9 +617,9 @@ impl Connection {
         if refuses(page) {
             return Err(Code(sqlite::SQLITE_INTERRUPT));
         }
-        // What a writer reads may end up on every node.
-        if page.is_unchecked() || page.is_stored() && self.writing.is_some() {
+        if page.is_stored() {
             pin.page(page_no);
+            page.note_cached();
         }
         self.fetched += 1;
         Ok(Some(page.address()))

@@ -27,7 +27,7 @@ use super::{PAGE_SIZE, Page, RUN_PAGES, mmap, reclaim, spill};
 /// Disk blocks are freed in groups of this many slots (256 KiB), which limits the file's fragmentation.
 const GROUP_SLOTS: usize = 64;
 
-/// Memory for each slot: its reference count, and whether it has been checked.
+/// Memory for each slot: its reference count, and whether it has been in the cache.
 const STATE_BYTES: usize = size_of::<AtomicU32>() + size_of::<AtomicBool>();
 
 /// The mappings, indexed by the tag in their pages' addresses. The first is not used.
@@ -261,7 +261,7 @@ impl PageFile {
             if let Some(is_hole) = space.is_hole.get_mut(slot / GROUP_SLOTS) {
                 *is_hole = false;
             }
-            mapping.is_checked(slot).store(false, Ordering::Relaxed);
+            mapping.was_cached(slot).store(false, Ordering::Relaxed);
             self.refer_to(slot)
         };
         Ok(slots.into_iter().map(take).collect())
@@ -350,8 +350,8 @@ impl Mapping {
         unsafe { &*(self.states as *const AtomicU32).add(slot) }
     }
 
-    /// Returns the flag that says that a slot's content has matched its hash.
-    pub(crate) fn is_checked(&self, slot: usize) -> &AtomicBool {
+    /// Returns the hint that reading a slot need not wait for the disk. It says nothing about the content.
+    pub(crate) fn was_cached(&self, slot: usize) -> &AtomicBool {
         debug_assert!(slot < self.capacity);
         let flags = self.states + self.capacity * size_of::<AtomicU32>();
         // SAFETY: as for the counts.

@@ -146,11 +146,6 @@ impl Page {
         self.tag() != 0
     }
 
-    /// Returns whether the page is in a page file, and has not been checked against its hash there.
-    pub(crate) fn is_unchecked(&self) -> bool {
-        (self.home()).is_some_and(|(file, slot)| !file.is_checked(slot).load(Ordering::Relaxed))
-    }
-
     fn is_in_file(&self) -> bool {
         self.is_stored() || spill::contains(self.0.addr().get())
     }
@@ -163,7 +158,19 @@ impl Page {
     /// Returns whether the page has been read from a page file that fits in memory, so that the kernel should still have it.
     /// Asking the kernel costs more than reading a cached page.
     pub(crate) fn is_likely_cached(&self) -> bool {
-        self.is_stored() && !self.is_unchecked() && slab::stored_pages_fit()
+        let was_cached =
+            |(file, slot): (&file::Mapping, _)| file.was_cached(slot).load(Ordering::Relaxed);
+        self.home().is_some_and(was_cached) && slab::stored_pages_fit()
+    }
+
+    /// Records that a statement has read the page, for [`Page::is_likely_cached`].
+    pub(crate) fn note_cached(&self) {
+        // Threads that only load the flag can share its cache line.
+        if let Some((file, slot)) = self.home()
+            && !file.was_cached(slot).load(Ordering::Relaxed)
+        {
+            file.was_cached(slot).store(true, Ordering::Relaxed);
+        }
     }
 
     fn count(&self) -> &AtomicU32 {

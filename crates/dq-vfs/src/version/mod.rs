@@ -42,6 +42,31 @@ pub struct Version {
     /// Number of pages that this version and its predecessors have replaced or removed.
     replaced: u64,
     tree: Tree,
+    /// Almost every request needs these fields, and reading them from a stored page would mean hashing it. `None` if there
+    /// is no page 1, or if it was damaged when the version was loaded.
+    header: Option<Header>,
+}
+
+/// The fields of page 1 that this crate looks at.
+#[derive(Clone, Copy)]
+struct Header {
+    schema_cookie: u32,
+    encoding: u32,
+    page_count: u32,
+    has_schema_format: bool,
+    has_valid_prefix: bool,
+}
+
+impl Header {
+    fn of(page_one: &Page) -> Header {
+        Header {
+            schema_cookie: page_one.be32(SCHEMA_COOKIE),
+            encoding: page_one.be32(ENCODING),
+            page_count: size_field(page_one),
+            has_schema_format: page_one.be32(SCHEMA_FORMAT) != 0,
+            has_valid_prefix: has_valid_header_prefix(page_one),
+        }
+    }
 }
 
 /// The reason why pages cannot be applied to a version.
@@ -71,6 +96,7 @@ impl Version {
         let mut tree = Tree::default();
         let mut page_count = 0;
         let mut pages = pages.into_iter().fuse().peekable();
+        let header = pages.peek().map(Header::of);
         while pages.peek().is_some() {
             let batch = Vec::from_iter(pages.by_ref().take(PREFETCH_PAGES as usize));
             Page::prefetch(&batch);
@@ -85,6 +111,7 @@ impl Version {
             history: number,
             replaced: 0,
             tree,
+            header,
         }
     }
 
@@ -102,6 +129,7 @@ impl Version {
         if page_count < self.page_count {
             self.tree.truncate(page_count);
             self.replaced += u64::from(self.page_count - page_count);
+            self.header = self.header.filter(|_| page_count > 0);
         }
         for batch in pages.chunks(PREFETCH_PAGES as usize) {
             // Hashing reads the pages, and those of a large transaction may have been evicted since they were written.
@@ -111,6 +139,9 @@ impl Version {
             for (page_no, page) in batch {
                 if page_no.0 >= 1 && page_no.0 <= page_count {
                     self.replaced += u64::from(put(&mut self.tree, *page_no, page));
+                    if page_no.0 == 1 {
+                        self.header = Some(Header::of(page));
+                    }
                 }
             }
         }
@@ -222,19 +253,18 @@ impl Version {
 
     /// Returns the counter that SQLite increments on every schema change.
     pub(crate) fn schema_cookie(&self) -> u32 {
-        self.page_one().map_or(0, |page| page.be32(SCHEMA_COOKIE))
+        self.header().map_or(0, |header| header.schema_cookie)
     }
 
     /// Returns the text encoding in the header. It is 0 until the first table is created, and outlasts the last one.
     pub fn encoding(&self) -> u32 {
-        self.page_one().map_or(0, |page| page.be32(ENCODING))
+        self.header().map_or(0, |header| header.encoding)
     }
 
     /// Returns whether a new table leaves the header's encoding as it is. SQLite writes that field only together with the
     /// schema format, which is 0 in a new database, and after a VACUUM without tables.
     pub(crate) fn is_encoding_fixed(&self) -> bool {
-        self.page_one()
-            .is_some_and(|page| page.be32(SCHEMA_FORMAT) != 0)
+        self.header().is_some_and(|header| header.has_schema_format)
     }
 
     /// Returns the size of the database in pages.
@@ -269,9 +299,18 @@ impl Version {
         self.tree.with_hash(page_no.0.checked_sub(1)?)
     }
 
-    /// Returns the page with the header, which almost every request looks at.
+    /// Returns page 1, unless it is missing or damaged.
     fn page_one(&self) -> Option<&Page> {
-        self.page_in_place(PageNo(1))
+        let page = self.unread_page(PageNo(1))?;
+        (!page.is_stored() || self.is_intact(PageNo(1))).then_some(page)
+    }
+
+    fn header(&self) -> Option<Header> {
+        self.header.or_else(|| self.read_header())
+    }
+
+    fn read_header(&self) -> Option<Header> {
+        self.page_one().map(Header::of)
     }
 
     /// [Prefetches](Page::prefetch) the pages with these numbers. Ignores numbers that the version does not have.
@@ -364,15 +403,14 @@ impl Version {
     /// Returns whether the database is as `PRAGMA delete_database` leaves it: one page whose header states
     /// the size 0. SQLite itself never writes that, and the next write to the database changes it.
     pub fn is_empty_database(&self) -> bool {
-        self.page_count <= 1 && self.page_one().is_none_or(|page| size_field(page) == 0)
+        self.page_count == 0
+            || self.page_count == 1 && self.header().is_some_and(|header| header.page_count == 0)
     }
 
     /// Returns whether page 1 has the header of a replicated database. With another page size or journal mode,
     /// SQLite would use its files in ways that the VFS does not support.
     pub(crate) fn has_valid_header(&self) -> bool {
-        self.page_one().is_some_and(|page| {
-            has_valid_header_prefix(page) && size_field(page) <= self.page_count
-        })
+        (self.header()).is_some_and(|it| it.has_valid_prefix && it.page_count <= self.page_count)
     }
 
     /// Returns whether the database has no content because it was deleted or never written to.

@@ -1,10 +1,9 @@
 //! Versions whose pages are in a [`PageFile`]: storing, loading, and checking pages against their hashes.
 //!
-//! A start reads no page, so damage is found when a page is used. [`Version::page`] checks it every time, which covers all
-//! that a write transaction reads, and all that is sent or backed up. A read transaction checks it only the first time.
+//! A start reads no page, so damage is found when a page is used. It is checked every time, because the kernel may have
+//! evicted it and read it again since the last.
 
 use std::io::{self, Read};
-use std::sync::atomic::Ordering;
 
 use dq_wire::disk::checkpoint::StoredPage;
 
@@ -152,19 +151,13 @@ impl Version {
         entry.is_none_or(|(page, hash)| Version::hash_of(page_no, page.bytes()) == *hash)
     }
 
-    /// Like [`Version::page`], but checks the page only if that has not been done since it was loaded or stored.
-    pub(crate) fn page_in_place(&self, page_no: PageNo) -> Option<&Page> {
-        let page = self.unread_page(page_no)?;
-        if page.is_unchecked() {
-            return self.page(page_no);
-        }
-        Some(page)
-    }
-
     fn push(&mut self, entry: Option<Entry>) {
         self.page_count += 1;
         if let Some((page, hash)) = entry.filter(|_| self.page_count != PENDING_BYTE_PAGE.0) {
             self.tree.set(self.page_count - 1, page, hash);
+        }
+        if self.page_count == 1 {
+            self.header = self.read_header();
         }
     }
 }
@@ -174,9 +167,6 @@ impl Version {
 pub(super) fn check(page_no: PageNo, (page, hash): &Entry) {
     let home = page.home();
     if Version::hash_of(page_no, page.bytes()) == *hash {
-        if let Some((file, slot)) = home {
-            file.is_checked(slot).store(true, Ordering::Relaxed);
-        }
         return;
     }
     let message = match home {
