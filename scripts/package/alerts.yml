@@ -50,6 +50,15 @@ groups:
         expr: dq_disk_full == 1
         labels: {severity: critical}
         annotations: {summary: "The disk on {{ $labels.instance }} is full"}
+      - alert: DqPagesDamaged
+        expr: dq_damaged_pages > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: "{{ $value }} pages on {{ $labels.instance }} are damaged, and no other member has them"}
+      - alert: DqPagesRepaired
+        expr: increase(dq_repaired_pages_total[1h]) > 0
+        labels: {severity: warning}
+        annotations: {summary: "The disk on {{ $labels.instance }} has damaged pages, which were repaired; check it"}
       - alert: DqDiskLow
         # A snapshot needs as much space as the databases.
         expr: dq_disk_free_bytes < 1073741824 or dq_disk_free_bytes < dq_database_bytes

@@ -45,6 +45,9 @@ pub struct Record {
     /// Of the file as it is stored, so that checking it needs no key.
     pub size: u64,
     pub(crate) sha256: String,
+    /// The database had a damaged page, and the file is only a note about that.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) damaged: bool,
 }
 
 impl Manifest {
@@ -71,6 +74,7 @@ impl Manifest {
             path,
             size,
             sha256,
+            damaged: false,
         });
     }
 

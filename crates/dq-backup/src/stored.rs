@@ -210,6 +210,13 @@ impl Stored {
         packing: &Packing,
         keys: &Identities,
     ) -> Result<Fetched> {
+        if let Some(record) = records.iter().find(|it| it.damaged) {
+            bail!(
+                "{self} lacks database {}, which had a damaged page: restore it from an earlier backup, and select the \
+                 others with --database",
+                quoted(&record.database())
+            );
+        }
         packing.check_key(&self.to_string(), keys)?;
         self.refuse(&self.missing(records)?)?;
         let paths = records

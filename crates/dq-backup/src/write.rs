@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use dq_vfs::sqlite_file::SqliteFile;
-use dq_vfs::{PAGE_SIZE, Version, Vfs};
+use dq_vfs::{DamagedPage, PAGE_SIZE, Page, PageNo, Version, Vfs};
 
 use super::download::Download;
 use super::file_names;
@@ -35,8 +35,10 @@ pub(crate) const ROLLBACK_JOURNAL: [u8; 2] = [1, 1];
 
 /// A database to write.
 pub enum Content {
-    /// One that is in page memory.
+    /// One that no node is using. Its damaged pages are written as they are.
     Version(Version),
+    /// A running node's database of this name. A damaged page that is not repaired in time is a [`DamagedPage`] error.
+    Live(Vec<u8>, Version),
     /// One that the leader is sending.
     Download(Download),
 }
@@ -63,6 +65,8 @@ pub struct Written {
     pub bytes: u64,
     /// The first corruption that SQLite found in the file.
     pub corruption: Option<String>,
+    /// The pages that were damaged on disk, which SQLite may not notice.
+    pub damaged: Vec<PageNo>,
     /// A finding of SQLite's check that does not mean corruption.
     pub warning: Option<String>,
 }
@@ -135,6 +139,21 @@ impl BackupDir {
         self.manifest.add(name, path, 0, String::new());
     }
 
+    /// Adds a database that could not be read. Its file is a note, which no release of dq takes for a database.
+    pub(crate) fn add_damaged(&mut self, page: &DamagedPage) -> Result<()> {
+        self.add(&page.database, |path| {
+            let note = format!("Not backed up: {page}\n");
+            let written = create_private(path).and_then(|mut file| file.write_all(note.as_bytes()));
+            written.map_err(|error| at(path, &error).into())
+        })?;
+        self.manifest
+            .files
+            .last_mut()
+            .expect("it was just added")
+            .damaged = true;
+        Ok(())
+    }
+
     /// Durably writes the manifest, after the last database.
     pub fn write_manifest(&self) -> Result<()> {
         let (path, content) = (self.path().join(MANIFEST), self.manifest.encode()?);
@@ -202,8 +221,12 @@ fn write_through(
     task: &dyn Task,
 ) -> Result<Written> {
     let file = create_private(unfinished).map_err(|error| create_error(unfinished, &error))?;
-    let written: Result<Written> = write_content(content, &file, task)
-        .map_err(|error| at(path, &error).into())
+    let mut damaged = Vec::new();
+    let written: Result<Written> = write_content(content, &file, task, &mut damaged)
+        .map_err(|error| match error.downcast::<DamagedPage>() {
+            Ok(page) => page.into(),
+            Err(error) => at(path, &error).into(),
+        })
         .and_then(|bytes| {
             drop(file);
             task.set_phase("checking");
@@ -211,6 +234,7 @@ fn write_through(
             rename(unfinished, path)?;
             Ok(Written {
                 bytes,
+                damaged,
                 corruption: checked.as_ref().err().map(ToString::to_string),
                 warning: checked.unwrap_or_default().warning(),
             })
@@ -223,14 +247,30 @@ fn write_through(
 }
 
 /// Durably writes a database, and returns its size.
-fn write_content(content: Content, file: &File, task: &dyn Task) -> io::Result<u64> {
+fn write_content(
+    content: Content,
+    file: &File,
+    task: &dyn Task,
+    damaged: &mut Vec<PageNo>,
+) -> io::Result<u64> {
     match content {
-        Content::Version(version) => write_pages(
-            version.page_count().into(),
-            file_pages(&version).map(Ok),
-            file,
-            task,
-        )?,
+        Content::Version(version) => {
+            let pages = (1..)
+                .zip(version.scan_as_found())
+                .map(|(number, (page, is_intact))| {
+                    damaged.extend((!is_intact).then_some(PageNo(number)));
+                    Ok(file_page(number, page))
+                });
+            write_pages(version.page_count().into(), pages, file, task)?;
+        }
+        Content::Live(name, version) => {
+            write_pages(
+                version.page_count().into(),
+                file_pages(&name, &version),
+                file,
+                task,
+            )?;
+        }
         Content::Download(mut download) => {
             write_pages(download.page_count, download.pages(), file, task)?;
             download.apply_wal(file)?;
@@ -286,14 +326,21 @@ impl Write for Syncing<'_> {
 }
 
 /// Returns a database's pages as they appear in a standalone file.
-pub fn file_pages(version: &Version) -> impl Iterator<Item = [u8; PAGE_SIZE]> {
-    version.scan().enumerate().map(|(index, page)| {
-        let mut page = *page.bytes();
-        if index == 0 {
-            page[JOURNAL_MODE_AT..][..2].copy_from_slice(&ROLLBACK_JOURNAL);
-        }
-        page
-    })
+pub fn file_pages(
+    name: &[u8],
+    version: &Version,
+) -> impl Iterator<Item = io::Result<[u8; PAGE_SIZE]>> {
+    (1..)
+        .zip(version.scan(name))
+        .map(|(number, page)| Ok(file_page(number, page?)))
+}
+
+fn file_page(number: u32, page: &Page) -> [u8; PAGE_SIZE] {
+    let mut page = *page.bytes();
+    if number == 1 {
+        page[JOURNAL_MODE_AT..][..2].copy_from_slice(&ROLLBACK_JOURNAL);
+    }
+    page
 }
 
 #[cfg(test)]

@@ -28,7 +28,7 @@ use crate::node::{Replica, Start};
 use crate::offline;
 pub use stale::stale_segment;
 
-mod stale;
+pub(crate) mod stale;
 
 /// Describes the node that is starting, and how to recover its directory.
 #[derive(Debug)]

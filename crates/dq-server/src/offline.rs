@@ -7,12 +7,16 @@ use std::sync::Arc;
 use dq_raft::disk::Disk;
 use dq_raft::log::recover::analyze;
 use dq_raft::log::{identity, succession};
-use dq_raft::{DiskError, OpenError, RecoverError, RecoverOptions, SnapshotError};
+use dq_raft::{
+    DiskError, EntryKind, LogEntry, OpenError, RecoverError, RecoverOptions, SnapshotError,
+};
 use dq_vfs::Vfs;
 
+use crate::boot::stale;
+use crate::io::disk::checkpoint::list::Opener;
 use crate::io::disk::{directory, snapshot};
 use crate::node::databases;
-use crate::node::databases::apply::{self, Databases};
+use crate::node::databases::apply::{self, Databases, EntryError};
 
 /// An error from reading a directory's databases.
 #[derive(Debug)]
@@ -47,13 +51,14 @@ pub fn databases(dir: &Path, vfs: &Arc<Vfs>) -> Result<Databases, ReadError> {
     Ok(read(dir, vfs)?.databases)
 }
 
-/// Reads the databases of a stopped node, with a warning if the log is known to be incomplete.
+/// Reads the databases of a stopped node, with a warning if the log is known to be incomplete. They may have damaged
+/// pages.
 ///
 /// # Errors
 /// See [`ReadError`].
 pub fn read(dir: &Path, vfs: &Arc<Vfs>) -> Result<Contents, ReadError> {
     let dir = directory::open_to_read(dir).map_err(ReadError::Directory)?;
-    read_at(dir.disk(), u64::MAX, vfs)
+    read_at(dir.disk(), u64::MAX, vfs, Opener::Salvage)
 }
 
 /// Returns the databases on a disk: its newest snapshot plus the following entries up to `last`. Takes no lock and
@@ -62,7 +67,7 @@ pub fn read(dir: &Path, vfs: &Arc<Vfs>) -> Result<Contents, ReadError> {
 /// # Errors
 /// See [`ReadError`].
 pub fn databases_at<D: Disk>(disk: &D, last: u64, vfs: &Arc<Vfs>) -> Result<Databases, ReadError> {
-    Ok(read_at(disk, last, vfs)?.databases)
+    Ok(read_at(disk, last, vfs, Opener::Tool)?.databases)
 }
 
 /// Moves the log aside if node `id` is its only member and it contains no database. Returns whether it did.
@@ -101,17 +106,26 @@ pub fn set_aside_if_unused<D: Disk>(disk: &D, id: u64, now_nanos: u64) -> Result
     Ok(true)
 }
 
-fn read_at<D: Disk>(disk: &D, last: u64, vfs: &Arc<Vfs>) -> Result<Contents, ReadError> {
+fn read_at<D: Disk>(
+    disk: &D,
+    last: u64,
+    vfs: &Arc<Vfs>,
+    opener: Opener,
+) -> Result<Contents, ReadError> {
     let options = RecoverOptions {
         trailing_bytes_max: 0,
         ..RecoverOptions::default()
     };
-    match read_with(disk, last, vfs, &options) {
-        Err(ReadError::Snapshot(damage)) if damage.may_be_set_aside() => {
-            read_with(disk, last, vfs, &options.without_newest_snapshot(&damage))
-                .inspect(|_| log::warn!("replayed the log instead of a corrupt snapshot: {damage}"))
-                .map_err(|_| ReadError::Snapshot(damage))
-        }
+    match read_with(disk, last, vfs, opener, &options) {
+        Err(ReadError::Snapshot(damage)) if damage.may_be_set_aside() => read_with(
+            disk,
+            last,
+            vfs,
+            opener,
+            &options.without_newest_snapshot(&damage),
+        )
+        .inspect(|_| log::warn!("replayed the log instead of a corrupt snapshot: {damage}"))
+        .map_err(|_| ReadError::Snapshot(damage)),
         contents => contents,
     }
 }
@@ -120,15 +134,17 @@ fn read_with<D: Disk>(
     disk: &D,
     last: u64,
     vfs: &Arc<Vfs>,
+    opener: Opener,
     options: &RecoverOptions,
 ) -> Result<Contents, ReadError> {
     let analysis = analyze(disk, options).map_err(ReadError::Recover)?;
-    let missing = analysis.missing_entries();
+    let mut missing = analysis.missing_entries();
     let recovered = analysis.recovered;
     let mut databases = match &recovered.snapshot {
         None => Databases::new(),
         Some(meta) => {
-            let databases = snapshot::load_snapshot(disk, meta).map_err(ReadError::Snapshot)?;
+            let databases =
+                snapshot::load_snapshot_as(disk, meta, opener).map_err(ReadError::Snapshot)?;
             databases::log_damages(&databases, vfs);
             databases
         }
@@ -138,10 +154,37 @@ fn read_with<D: Disk>(
     let snapshot_index = recovered.snapshot.as_ref().map_or(0, |meta| meta.index);
     let entries = recovered.entries.iter();
     let entries = entries.filter(|entry| (snapshot_index + 1..=last).contains(&entry.index));
-    apply::replay(entries, &mut databases)
-        .map_err(|error| ReadError::Corrupt(error.to_string()))?;
+    let mut entries = Vec::from_iter(entries);
+    let initial = databases.clone();
+    while let Err(error) = apply::replay(entries.iter().copied(), &mut databases) {
+        // A database whose delta cannot be applied stays as it was before, and the others go on.
+        let stuck = entries
+            .iter()
+            .find(|it| it.index == error.index)
+            .and_then(|it| database_of(it));
+        let (Some(stuck), EntryError::DamagedBase(_), Opener::Salvage) =
+            (stuck, error.cause, opener)
+        else {
+            return Err(ReadError::Corrupt(error.to_string()));
+        };
+        entries.retain(|it| it.index < error.index || database_of(it).as_ref() != Some(&stuck));
+        let name = String::from_utf8_lossy(&stuck);
+        let warning = format!(
+            "database {name:?} lacks its changes from entry {} on, whose delta needs a damaged page",
+            error.index
+        );
+        missing =
+            Some(missing.map_or_else(|| warning.clone(), |other| format!("{other}; {warning}")));
+        databases.clone_from(&initial);
+    }
     databases.retain(|(_, version)| !version.is_empty_database());
     Ok(Contents { databases, missing })
+}
+
+/// Returns the name of the database that an entry changes.
+fn database_of(entry: &LogEntry) -> Option<Vec<u8>> {
+    let command = (entry.kind == EntryKind::Command).then(|| entry.payload.to_bytes())?;
+    Some(stale::target(&command)?.0.to_vec())
 }
 
 impl fmt::Display for ReadError {

@@ -84,6 +84,7 @@ pub use ffi::process::{
     Extension, ExtensionInit, check_sqlite, is_single_threaded, use_sqlite_exclusively,
 };
 pub use ffi::vfs::{SystemWorld, Vfs, World, seed_randomness};
+pub use pages::damage::{DamagedPage, DamagedSlot, page_list};
 pub use pages::file::PageFile;
 pub use pages::mmap::FileView;
 pub use pages::read_ahead::ReadAhead;

@@ -201,7 +201,13 @@ fn check_budget_does_not_block() {
     assert!(page_out(&node.head) > 2000);
 
     let begin = |page: &Page| page.bytes()[..100].to_vec();
-    let scanned: Vec<_> = node.head.scan().step_by(700).map(begin).collect();
+    let scanned: Vec<_> = node
+        .head
+        .scan(b"db")
+        .flatten()
+        .step_by(700)
+        .map(begin)
+        .collect();
     assert!(node.head.pages().step_by(700).map(begin).eq(scanned));
     page_out(&node.head);
 

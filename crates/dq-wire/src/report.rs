@@ -126,6 +126,9 @@ pub struct HostReport {
     /// How this node makes backups while it leads; absent up to dq 0.3.
     #[prost(message, optional, tag = "10")]
     pub backup_settings: Option<BackupSettings>,
+    /// The number of stored pages that are known to be damaged, and have not been repaired.
+    #[prost(uint64, tag = "11")]
+    pub damaged_pages: u64,
 }
 
 /// The backup options of a node. All have their default values if it makes no backups.

@@ -56,8 +56,8 @@ impl Before<'_> {
             Before::Pages(versions) => {
                 let old = versions.get(database);
                 let mut numbers = candidates(old, new);
-                let (mut before, mut after) = (page_reader(old), page_reader(Some(new)));
-                numbers.retain(|number| before(*number) != after(*number));
+                let hash = |version: &Version, number| version.page_hash(PageNo(number));
+                numbers.retain(|no| old.map_or(0, |old| hash(old, *no)) != hash(new, *no));
                 (numbers, old)
             }
             Before::Hashes(all) => {
@@ -153,9 +153,12 @@ pub(super) fn encode(
         head(position).encode(&mut piece);
         for (change, old, new, numbers) in changes {
             change.encode(&mut piece);
-            let (mut old, mut new) = (page_reader(old), page_reader(new));
+            let (mut old, mut new) = (
+                page_reader(change.database, old),
+                page_reader(change.database, new),
+            );
             for number in numbers {
-                let delta = page_delta::encode(old(number), new(number), &mut buffer);
+                let delta = page_delta::encode(old(number)?, new(number)?, &mut buffer);
                 tick::encode_page(&mut piece, number, delta);
                 size += piece.len();
                 if size > limit {
@@ -222,14 +225,19 @@ fn seal(
 }
 
 /// Returns a function that gives the content of a page, or zeros if there is none.
-fn page_reader<'a>(version: Option<&'a Version>) -> impl FnMut(u32) -> &'a [u8; PAGE_SIZE] {
+fn page_reader<'a>(
+    name: &[u8],
+    version: Option<&'a Version>,
+) -> impl FnMut(u32) -> io::Result<&'a [u8; PAGE_SIZE]> {
     let mut read_ahead = ReadAhead::default();
     move |number| {
-        let page = version.and_then(|version| {
-            read_ahead.record(version, PageNo(number));
-            version.page(PageNo(number))
-        });
-        page.map_or(ZEROS, |page| page.bytes())
+        let Some(version) = version else {
+            return Ok(ZEROS);
+        };
+        read_ahead.record(version, PageNo(number));
+        Ok(version
+            .read(name, PageNo(number))?
+            .map_or(ZEROS, |page| page.bytes()))
     }
 }
 
@@ -356,7 +364,7 @@ mod tests {
     #[test]
     fn ticks_and_bridges_reproduce_growth_counters_holes_and_deletion() {
         let created = Version::empty(1).successor(2, &[filled(2, 2), filled(3, 3)], 3);
-        let mut first = *page_reader(Some(&created))(1);
+        let mut first = *created.page(PageNo(1)).expect("a page").bytes();
         first[27] += 1;
         let counted = (PageNo(1), Page::copy_from(&first));
         let grown = created.successor(3, &[counted, filled(4, 4)], 4);

@@ -7,7 +7,7 @@
 use std::time::SystemTime;
 use std::{fs, io};
 
-use dq_vfs::{PAGE_SIZE, Version};
+use dq_vfs::{DamagedPage, PAGE_SIZE, Version};
 
 use super::scheduler::Scheduler;
 use super::{Versions, retention};
@@ -17,7 +17,7 @@ use crate::packing::pack;
 use crate::progress::Unobserved;
 use crate::store::{Entry, State, check_free_space};
 use crate::stored::{Stored, quoted};
-use crate::write::{BackupDir, Written, write_file};
+use crate::write::{BackupDir, Content, Written, write_file};
 
 pub(super) const REPAIR: &str = "see \"Repair a corrupt database\" in docs/RECOVERY.md";
 
@@ -123,7 +123,16 @@ impl Scheduler {
         }
         let mut corrupt = Vec::new();
         for (name, version) in versions {
-            let (written, name) = (self.write_one(files, &name, &version)?, quoted(&name));
+            let (written, name) = (self.write_one(files, &name, &version), quoted(&name));
+            let written = match written {
+                Ok(written) => written,
+                Err(error) => {
+                    let page = error.downcast::<DamagedPage>()?;
+                    files.add_damaged(&page)?;
+                    corrupt.push(format!("{name} (left out, since {page})"));
+                    continue;
+                }
+            };
             if let Some(warning) = written.warning {
                 log::warn!("database {name} is usable, but SQLite's check reports: {warning}");
             }
@@ -134,8 +143,9 @@ impl Scheduler {
 
     fn write_one(&self, files: &mut BackupDir, name: &[u8], version: &Version) -> Result<Written> {
         let (settings, scratch) = (&self.context.settings, &self.context.scratch);
+        let content = Content::Live(name.to_vec(), version.clone());
         if files.manifest.packing.is_plain() {
-            return files.write(&self.vfs, name, version, &Unobserved);
+            return files.write(&self.vfs, name, content, &Unobserved);
         }
         // SQLite can only check a plain file, which must not touch the store. The packed one may share its disk.
         check_free_space(
@@ -146,7 +156,7 @@ impl Scheduler {
         )?;
         let directory = StagingDir::create(&scratch.join(PLAIN))?;
         let plain = directory.path().join("database");
-        let written = write_file(&self.vfs, version, &plain, &Unobserved)?;
+        let written = write_file(&self.vfs, content, &plain, &Unobserved)?;
         files.add(name, |to| {
             let packed = pack(&plain, to, settings.compress, &settings.recipients);
             packed.map_err(|error| at(to, &error).into())

@@ -149,9 +149,12 @@ impl World {
             .iter()
             .map(|(name, file)| (name.clone(), fs::read(file).expect("restored")));
         let state = lock(&self.states)[end.index as usize].clone();
-        let wanted = state
-            .iter()
-            .map(|(name, it)| (name.to_vec(), file_pages(it).collect::<Vec<_>>().concat()));
+        let wanted = state.iter().map(|(name, it)| {
+            (
+                name.to_vec(),
+                file_pages(name, it).flatten().collect::<Vec<_>>().concat(),
+            )
+        });
         assert!(found.eq(wanted), "{end:?}");
         Ok(())
     }

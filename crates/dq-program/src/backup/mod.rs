@@ -19,7 +19,7 @@ use dq_backup::internals::{
 use dq_client::{Cluster, ErrorKind, MemStore};
 use dq_server::internals::offline::{self, Contents};
 use dq_server::internals::page_memory;
-use dq_vfs::Vfs;
+use dq_vfs::{Vfs, page_list};
 
 use crate::connect::{LEADER_TIMEOUT, Lxd, Tls, server_address};
 use crate::files::{at, is_unfinished, parent};
@@ -92,8 +92,8 @@ impl Backup {
         let path = self.path.display();
         let (source, corrupt, unread) = match &self.database[..] {
             [name] => {
-                let (source, is_intact) = self.source.write_one(name, &self.path)?;
-                (source, usize::from(!is_intact), Vec::new())
+                let (source, written) = self.source.write_one(name, &self.path)?;
+                (source, usize::from(!is_intact(&written)), Vec::new())
             }
             _ if self.path == Path::new(STDOUT) => bail!(
                 "standard output takes one database: name it with --database, or give a directory"
@@ -171,10 +171,19 @@ impl Backup {
                 }
             };
             let bar = Bar(progress::bytes(&printable(&text)));
-            let file = directory.write(vfs, name, content, &bar)?;
+            let file = directory.write(vfs, name, content, &bar);
             bar.0.finish_and_clear();
+            let file = match file.map_err(|error| source.explain(name, error)) {
+                Err(error) if is_refusal(&*error) => {
+                    unread.push(format!("{text:?} ({error})"));
+                    directory.record_missing(name);
+                    continue;
+                }
+                file => file?,
+            };
             written += 1;
-            corrupt += usize::from(!report(io::stdout(), &text, &file)?);
+            report(io::stdout(), &text, &file)?;
+            corrupt += usize::from(!is_intact(&file));
         }
         match (written, &unread[..]) {
             (0, []) => bail!("there are no databases"),
@@ -190,10 +199,17 @@ impl Backup {
 
 impl Export {
     /// Like a backup of one database, except that corruption is not a failure: a repair needs the file as it is.
+    /// Damaged pages are one, because nothing in the file may show that they are wrong.
     pub(crate) fn run(&self) -> Result<()> {
-        let (source, _) = self.source.write_one(&self.database, &self.out)?;
+        let (source, written) = self.source.write_one(&self.database, &self.out)?;
         if let Some(missing) = source.missing() {
             writeln!(io::stderr(), "warning: {missing}")?;
+        }
+        if !written.damaged.is_empty() {
+            bail!(
+                "{}: written, but with damaged pages: see \"Damaged pages\" in docs/RECOVERY.md",
+                self.out.display()
+            );
         }
         Ok(())
     }
@@ -209,11 +225,12 @@ impl Source {
                 .is_none_or(|tls| tls.rights().reads_all()))
     }
 
-    /// Writes one database to a file or to standard output. Returns the source, and whether the database is intact.
-    fn write_one(&self, name: &str, path: &Path) -> Result<(Opened, bool)> {
+    /// Writes one database to a file or to standard output. Returns the source, and what was written.
+    fn write_one(&self, name: &str, path: &Path) -> Result<(Opened, Written)> {
         if path != Path::new(STDOUT) {
             let (source, written) = self.write_file(name, path)?;
-            return Ok((source, report(io::stdout(), name, &written)?));
+            report(io::stdout(), name, &written)?;
+            return Ok((source, written));
         }
         if io::stdout().is_terminal() {
             bail!("standard output is a terminal: redirect it, or give a file name");
@@ -227,7 +244,8 @@ impl Source {
         drop(directory);
         let copied = io::copy(&mut file, &mut io::stdout()).and_then(|_| io::stdout().flush());
         copied.map_err(|error| format!("standard output: {error}"))?;
-        Ok((source, report(io::stderr(), name, &written)?))
+        report(io::stderr(), name, &written)?;
+        Ok((source, written))
     }
 
     fn write_file(&self, name: &str, path: &Path) -> Result<(Opened, Written)> {
@@ -236,7 +254,8 @@ impl Source {
         let source = self.open(&vfs, path)?;
         let content = source.required(name)?;
         let bar = Bar(progress::bytes(&printable(name)));
-        let written = write_file(&vfs, content, path, &bar)?;
+        let written = write_file(&vfs, content, path, &bar)
+            .map_err(|error| source.explain(name.as_bytes(), error))?;
         bar.0.finish_and_clear();
         Ok((source, written))
     }
@@ -300,7 +319,7 @@ impl Opened {
             .content(name.as_bytes())?
             .filter(|content| match content {
                 Content::Version(version) => version.page_count() > 1 || is_listed(),
-                Content::Download(_) => true,
+                Content::Live(..) | Content::Download(_) => true,
             });
         content.ok_or_else(|| self.without(name).into())
     }
@@ -319,6 +338,13 @@ impl Opened {
                 Ok(found.map(|(_, version)| version.into()))
             }
         }
+    }
+
+    /// Returns the reason why a download has failed. A leader that meets a damaged page in the middle of a dump can only
+    /// close the connection, but it refuses the next request with the reason.
+    fn explain(&self, name: &[u8], error: Box<dyn Error>) -> Box<dyn Error> {
+        let refusal = self.content(name).err().filter(|it| is_refusal(&**it));
+        refusal.unwrap_or(error)
     }
 
     /// Returns the error for a missing database, listing those that exist.
@@ -362,8 +388,12 @@ fn printable(name: &str) -> String {
     file_names::encoded(name.as_bytes(), char::is_control)
 }
 
-/// Prints the result for one database. Returns false if it is corrupt.
-fn report(mut out: impl Write, name: &str, written: &Written) -> Result<bool> {
+fn is_intact(written: &Written) -> bool {
+    written.corruption.is_none() && written.damaged.is_empty()
+}
+
+/// Prints the result for one database.
+fn report(mut out: impl Write, name: &str, written: &Written) -> Result<()> {
     writeln!(out, "{}: {} bytes", printable(name), written.bytes)?;
     if let Some(warning) = &written.warning {
         writeln!(
@@ -377,5 +407,12 @@ fn report(mut out: impl Write, name: &str, written: &Written) -> Result<bool> {
             "warning: database {name:?} is corrupt, and written as it is: {corruption}"
         )?;
     }
-    Ok(written.corruption.is_none())
+    if !written.damaged.is_empty() {
+        let pages = page_list(written.damaged.iter().copied());
+        writeln!(
+            io::stderr(),
+            "warning: database {name:?} is damaged on disk, and written as it is: {pages}"
+        )?;
+    }
+    Ok(())
 }

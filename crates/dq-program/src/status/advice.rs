@@ -189,6 +189,12 @@ impl Report {
             .iter()
             .filter_map(|seen| self.remedy(seen))
             .collect();
+        let damaged = self.members.iter().filter(|seen| seen.damaged_pages() > 0);
+        steps.extend(damaged.map(|seen| {
+            let (id, count) = (seen.member.id, seen.damaged_pages());
+            let pages = if count == 1 { "page" } else { "pages" };
+            format!("node {id} has {count} damaged {pages} that it has not repaired: see \"Damaged pages\" in docs/RECOVERY.md")
+        }));
         let (has_leader, has_majority) =
             (self.leader().is_some(), self.failure_tolerance().is_some());
         let gone = self.gone();

@@ -36,6 +36,7 @@ struct MemberJson<'r> {
     disk_size: Option<u64>,
     certificate_expires: Option<u64>,
     silent_ms: Option<u128>,
+    damaged_pages: Option<u64>,
 }
 
 impl Report {
@@ -78,6 +79,7 @@ impl Report {
             disk_size: host.and_then(|host| host.disk_size),
             certificate_expires: host.and_then(|host| host.certificate_expires),
             silent_ms: self.silent_for(seen).map(|time| time.as_millis()),
+            damaged_pages: host.map(|host| host.damaged_pages),
         }
     }
 }

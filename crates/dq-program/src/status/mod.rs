@@ -38,6 +38,10 @@ pub(crate) struct MemberState {
 }
 
 impl MemberState {
+    fn damaged_pages(&self) -> u64 {
+        self.host().map_or(0, |host| host.damaged_pages)
+    }
+
     pub(crate) fn ask(cluster: &Cluster<'_>, member: Member) -> MemberState {
         let (state, node) = match cluster.leader_at(&member.address) {
             Ok(leader) => {
@@ -265,7 +269,11 @@ impl Report {
     pub(crate) fn exit_code(&self) -> u8 {
         match self.leader() {
             None => 2,
-            Some(_) => self.members.iter().any(|seen| self.fails(seen)).into(),
+            Some(_) => self
+                .members
+                .iter()
+                .any(|seen| self.fails(seen) || seen.damaged_pages() > 0)
+                .into(),
         }
     }
 }

@@ -1,7 +1,7 @@
-//! Nodes that keep their pages in `dq-pages`: restarts, copies, transfers, damage, and the way back.
+//! Nodes that keep their pages in `dq-pages`: restarts, copies, transfers, and the way back.
 
-use std::fs::{self, File};
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -14,32 +14,29 @@ use dq_blackbox::testutil::{
     retry, start, start_as, store, voters, wait_for, wait_for_log, wait_until_current, within,
 };
 use dq_blackbox::{assert_contains, directory, or_return};
-use dq_client::{Config, Pool, RetryPolicy, Role};
+use dq_client::{Config, FromRow, Pool, RetryPolicy};
 
-const PAGE_FILE: &str = "dq-pages";
+pub(crate) const PAGE_FILE: &str = "dq-pages";
 
 /// Each row fills a page.
-const ROWS: u64 = 200;
+pub(crate) const ROWS: u64 = 200;
 
-/// Text that only the page of row 150 contains.
-const MARK: &[u8] = b"row 150 ";
-
-fn options(above: &str) -> Options {
+pub(crate) fn options(above: &str) -> Options {
     let often = ["--snapshot-threshold", "4", "--snapshot-trailing", "4"];
     Options::default()
         .with(&often)
         .with(&["--checkpoint-above", above])
 }
 
-fn page_file(server: &Server) -> PathBuf {
+pub(crate) fn page_file(server: &Server) -> PathBuf {
     server.data_dir().join(PAGE_FILE)
 }
 
-fn newest_snapshot(server: &Server) -> Option<String> {
+pub(crate) fn newest_snapshot(server: &Server) -> Option<String> {
     directory::snapshots(&server.data_dir()).pop()
 }
 
-fn load(pool: &Pool) {
+pub(crate) fn load(pool: &Pool) {
     pool.run(&format!(
         "CREATE TABLE t (id INTEGER PRIMARY KEY, n, x); CREATE TABLE busy AS SELECT x'' AS x;
          WITH RECURSIVE c(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM c WHERE i < {ROWS})
@@ -48,7 +45,7 @@ fn load(pool: &Pool) {
 }
 
 /// Writes to another table until the server has taken two snapshots, so that the second covers all earlier writes.
-fn snapshot(pool: &Pool, server: &Server) {
+pub(crate) fn snapshot(pool: &Pool, server: &Server) {
     for _ in 0..2 {
         let before = newest_snapshot(server);
         wait_for(TIMEOUT, "a snapshot", || {
@@ -58,12 +55,12 @@ fn snapshot(pool: &Pool, server: &Server) {
     }
 }
 
-fn rows(pool: &Pool) -> Vec<(i64, i64, String)> {
+pub(crate) fn rows(pool: &Pool) -> Vec<(i64, i64, String)> {
     pool.rows("SELECT * FROM t")
 }
 
 /// Returns a stopped node with a checkpoint that its log cannot replace, and its rows.
-fn stopped_node() -> (Server, Vec<(i64, i64, String)>) {
+pub(crate) fn stopped_node() -> (Server, Vec<(i64, i64, String)>) {
     let mut server = start(Kind::Dq, options("256K"));
     let pool = pool([&server], "db");
     load(&pool);
@@ -75,31 +72,12 @@ fn stopped_node() -> (Server, Vec<(i64, i64, String)>) {
     (server, rows)
 }
 
-fn flip_bit(server: &Server) {
-    let content = fs::read(page_file(server)).expect("it is read");
-    let at = content.windows(MARK.len()).position(|it| it == MARK);
-    let at = at.expect("the row is there") + MARK.len();
-    let file = File::options().write(true).open(page_file(server));
-    let written = file.and_then(|it| it.write_all_at(&[content[at] ^ 1], at as u64));
-    written.expect("it is written");
-}
-
-#[track_caller]
-fn check_exits_over_damage(server: &mut Server) {
-    let status = retry(TIMEOUT, || {
-        server.exit_status().expect("known").ok_or("it runs")
-    });
-    assert_eq!(status.code(), Some(1));
-    assert_contains!(server.log(), "dq-pages: slot ");
-    server.kill().expect("it has ended");
-}
-
-fn once(server: &Server) -> Pool {
+pub(crate) fn once(server: &Server) -> Pool {
     let config = within(5).acquire_timeout(Duration::from_secs(2));
     pool_with(config.retry(RetryPolicy::never()), [server], "db")
 }
 
-fn text(path: &Path) -> &str {
+pub(crate) fn text(path: &Path) -> &str {
     path.to_str().expect("temporary paths are UTF-8")
 }
 
@@ -294,66 +272,39 @@ fn page_file_that_is_deleted_under_a_node_is_written_again() {
     server.kill().expect("killed");
     lead_again(&mut server);
     assert_eq!(rows(&pool([&server], "db")), expected);
+
+    // There is no further checkpoint that would notice it.
+    fs::remove_file(page_file(&server)).expect("it is removed");
+    server.stop().expect("it stops");
+    lead_again(&mut server);
+    assert_eq!(rows(&pool([&server], "db")), expected);
 }
 
 #[test]
-fn flipped_bit_reaches_no_client_backup_or_follower() {
-    let (mut server, _) = stopped_node();
-    flip_bit(&server);
-    let scratch = tempfile::tempdir().expect("a directory");
-    let (dir, out) = (server.data_dir(), scratch.path().join("out"));
-    let (code, said) = dq_server(["check", text(&dir)]).ends();
-    assert_eq!(code, Some(1));
-    assert_contains!(said, "of database \"db\" does not match its hash");
-    assert_contains!(said, "\nstarts: ");
-    let export = ["export", "--database", "db", "--out", text(&out)];
-    assert!(!dq_server(export).args(["--dir", text(&dir)]).outcome().0 && !out.exists());
-
-    for sql in [
-        "SELECT x FROM t WHERE id = 150",
-        "UPDATE t SET n = 1 WHERE id = 150",
-    ] {
-        lead_again(&mut server);
-        assert_eq!(once(&server).number("SELECT n FROM t WHERE id = 1"), 0);
-        assert!(once(&server).execute(sql, ()).is_err(), "{sql}");
-        check_exits_over_damage(&mut server);
-    }
-
-    lead_again(&mut server);
-    let mut exporter = dq_server(export)
-        .args(["--server", server.address()])
+fn node_starts_under_a_data_limit() {
+    let (server, expected) = stopped_node();
+    let (dir, program) = (server.data_dir(), Kind::Dq.program().expect("it is built"));
+    let mut node = Command::new("sh")
+        .args([
+            "-c",
+            "ulimit -d 1048576 && exec \"$@\"",
+            "sh",
+            text(&program),
+        ])
+        .args([
+            "run",
+            "--id",
+            "1",
+            "--address",
+            server.address(),
+            "--dir",
+            text(&dir),
+        ])
+        .args(["--checkpoint-above", "256K"])
         .starts();
-    check_exits_over_damage(&mut server);
-    let _ = exporter.kill();
-    assert!(!exporter.wait().expect("it ends").success() && !out.exists());
-
-    lead_again(&mut server);
-    check_log_is_cut(&server).expect("a new member needs the snapshot");
-    let follower = start_as(2, &options("256K"));
-    // The leader may end before it responds.
-    let _ = dq_client::Cluster::new(within(2), store([&server])).add(
-        2,
-        follower.address(),
-        Role::Standby,
-    );
-    check_exits_over_damage(&mut server);
-    assert_eq!(newest_snapshot(&follower), None);
-}
-
-#[test]
-fn page_that_rots_after_its_first_use_is_neither_served_nor_replicated() {
-    for sql in [
-        "SELECT x FROM t WHERE id = 150",
-        "UPDATE t SET n = 1 WHERE id = 150",
-        "INSERT INTO busy SELECT x || '' FROM t WHERE id = 150",
-    ] {
-        let (mut server, expected) = stopped_node();
-        lead_again(&mut server);
-        assert_eq!(rows(&pool([&server], "db")), expected);
-        flip_bit(&server);
-        assert!(once(&server).execute(sql, ()).is_err(), "{sql}");
-        check_exits_over_damage(&mut server);
-    }
+    let found = pool([&server], "db").query("SELECT * FROM t", (), <(i64, i64, String)>::from_row);
+    node.kill().and_then(|()| node.wait()).expect("it ends");
+    assert_eq!(found.expect("it serves"), expected);
 }
 
 #[test]

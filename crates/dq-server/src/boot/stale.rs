@@ -14,7 +14,7 @@ use dq_wire::Command;
 use dq_wire::sqlite_header::PAGE_COUNT;
 
 use crate::io::disk::snapshot;
-use crate::node::databases::apply::{self, Change, Databases, Frames};
+use crate::node::databases::apply::{self, Change, Databases, EntryError, Frames};
 use crate::node::databases::{EMPTY_BASE, FINGERPRINT_TAG, base_id};
 
 /// The most pages that a transaction may remove from a database for its result to be derived from hashes (4 GiB).
@@ -75,8 +75,9 @@ pub(super) fn find(analysis: &Analysis, mut initial: Databases) -> Option<&Maybe
         let entries = log
             .iter()
             .filter(|it| it.index > snapshot_index && it.index <= *indexes.end());
-        apply::replay_checked(entries, &mut initial.clone(), fits)
-            .is_err_and(|error| indexes.contains(&error.index))
+        apply::replay_checked(entries, &mut initial.clone(), fits).is_err_and(|error| {
+            indexes.contains(&error.index) && !matches!(error.cause, EntryError::DamagedBase(_))
+        })
     })
 }
 
@@ -107,7 +108,7 @@ fn commands(entries: &[LogEntry]) -> impl Iterator<Item = Bytes> {
 }
 
 /// Returns the database that a command writes to, and the [`base_id`] that it states.
-fn target(command: &[u8]) -> Option<(&[u8], u64)> {
+pub(crate) fn target(command: &[u8]) -> Option<(&[u8], u64)> {
     match Command::decode(command).ok()? {
         Command::Frames(frames) => Some((frames.name, frames.tx_id)),
         Command::Piece(chunk) => Some((chunk.frames.name, chunk.frames.tx_id)),

@@ -287,7 +287,7 @@ impl NodeBuilder {
     /// pages in and out as needed. All nodes in a process share the limit and the file, and the last node started sets
     /// the limit.
     ///
-    /// If a page cannot be read back from disk intact, the process prints a message and exits with status 1.
+    /// If the disk fails to read such a page back, the process prints a message and exits with status 1.
     pub fn memory(mut self, bytes: u64) -> NodeBuilder {
         self.memory = Some(bytes);
         self

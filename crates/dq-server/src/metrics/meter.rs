@@ -91,6 +91,15 @@ impl Meter {
         self.host.backups().settings.is_on()
     }
 
+    /// Returns whether some stored pages are known to be damaged.
+    #[doc(hidden)]
+    pub fn has_damaged_pages(&self) -> bool {
+        self.host
+            .damaged_pages
+            .load(std::sync::atomic::Ordering::Relaxed)
+            > 0
+    }
+
     /// Sets the state of backups that the metrics report.
     #[cfg_attr(doc, doc(hidden))]
     pub fn set_backups(&self, backups: BackupMetrics) {

@@ -252,6 +252,10 @@ pub struct ShellMetrics {
     pub watch_runs: u64,
     /// How many of those runs produced a new result.
     pub watch_results: u64,
+    /// The number of pages in `dq-pages` that are known to be damaged, and have not been repaired.
+    pub damaged_pages: u64,
+    /// How many damaged pages have been repaired.
+    pub repaired_pages: u64,
 }
 
 /// The disk space of a data directory.

@@ -215,6 +215,16 @@ impl Metrics {
             "Database pages that have spilled to a file.",
         )
         .is(self.page_file);
+        out.gauge(
+            "dq_damaged_pages",
+            "Stored pages that are damaged, and not repaired.",
+        )
+        .is(self.shell.damaged_pages);
+        out.counter(
+            "dq_repaired_pages_total",
+            "Damaged pages that were repaired.",
+        )
+        .is(self.shell.repaired_pages);
         if let Some(disk) = &self.disk {
             let parts = [
                 ("log", disk.log),

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use dq_raft::log::identity::ClusterId;
 use dq_raft::{LogEntry, LogRange, Persist, SnapshotMeta};
-use dq_vfs::Version;
+use dq_vfs::{PageNo, Version};
 use dq_wire::request::FollowerState;
 
 use super::databases::relocation::Relocation;
@@ -51,8 +51,10 @@ pub enum Input<'a> {
     LogRead(LogRange, Option<Vec<LogEntry>>),
     /// A snapshot is on disk, or could not be written.
     SnapshotWritten(Box<SnapshotMeta>, bool),
-    /// A checkpoint has stored these versions.
+    /// The snapshot that is being written is a checkpoint, and has stored these versions.
     PagesStored(Vec<Relocation>),
+    /// The checkpoint at this index names damaged pages that no member has supplied. Each has its database and its hash.
+    PagesDamaged(u64, Vec<(Bytes, PageNo, u64)>),
     /// This lease bound is durable, or `None` if [`Output::StoreLease`] failed.
     LeaseStored(Option<u64>),
     /// This many more bytes of an incoming snapshot have been stored.
@@ -89,7 +91,7 @@ pub enum Input<'a> {
     SnapshotProgress(u64),
     /// The snapshot transfer to this peer has ended. True if the whole snapshot was sent.
     SnapshotSent(u64, bool),
-    /// The snapshot at this index could not be read back intact for sending.
+    /// The snapshot at this index cannot be read back intact.
     SnapshotUnreadable(u64),
     /// The loop iteration has delivered all its inputs: propose the batches they produced.
     TurnEnd,

@@ -174,6 +174,7 @@ impl Replica {
             Input::SnapshotWritten(meta, written) => self.snapshot_written(*meta, written),
             Input::LeaseStored(bound_ms) => self.raft.lease_stored(now, bound_ms),
             Input::PagesStored(relocations) => self.relocate(relocations),
+            Input::PagesDamaged(index, pages) => self.pages_damaged(index, &pages),
             Input::SnapshotStored(id, size) => {
                 self.with(id, |node, conn| node.snapshot_stored(conn, size));
             }

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use dq_client::pages::{OwnNode, PageClient, PageError, VersionId, Watermark};
 use dq_vfs::{PAGE_SIZE, PageNo, ReadAhead, Version};
+use dq_wire::codes::IOERR;
 use dq_wire::request::FollowerState;
 
 use super::Readers;
@@ -91,6 +92,11 @@ impl PageReader {
     /// Returns what lets a session state this node's term. While it exists, no other node has its address in memory.
     pub fn node(&self) -> Arc<dyn OwnNode> {
         self.shared.clone()
+    }
+
+    /// Returns the name of the database.
+    pub fn database(&self) -> &[u8] {
+        &self.database.name
     }
 
     /// Checks that the node is running.
@@ -178,12 +184,17 @@ impl PageReader {
     /// Copies a page of the pinned version. Pages beyond its end are zeros.
     ///
     /// # Errors
-    /// The node has taken the pin away because it kept too many old pages.
+    /// The node has taken the pin away because it kept too many old pages, or the page is damaged.
     pub fn read(&mut self, number: u32, into: &mut [u8; PAGE_SIZE]) -> Result<(), PageError> {
         self.catch_up();
         let version = self.pin.version().ok_or(&SNAPSHOT_TOO_OLD)?;
         self.read_ahead.record(&version, PageNo(number));
-        match canonical(version).page(PageNo(number)) {
+        let version = canonical(version);
+        let page = version.read(&self.database.name, PageNo(number));
+        match page.map_err(|page| PageError {
+            code: IOERR,
+            message: page.to_string(),
+        })? {
             Some(page) => into.copy_from_slice(page.bytes()),
             None => into.fill(0),
         }

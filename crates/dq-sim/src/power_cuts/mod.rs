@@ -221,7 +221,7 @@ impl Run {
             let pages = (0..size).map(|_| Page::copy_from(&self.random_page(size)));
             (Bytes::from(name), Version::from_pages(1, pages))
         }));
-        let data = Vec::from_iter(snapshot::image(&sent)).concat();
+        let data = Vec::from_iter(snapshot::image(&sent).flatten()).concat();
         let meta = meta_at(self.node.log.writer.last_index() + 5);
         let begun = self.node.checkpoints.begin(data.len() as u64);
         let Some(begun) = begun.expect("no fault") else {

@@ -147,9 +147,11 @@ fn store(node: &Node, database: &str, mut image: Image) -> Result<(), Error> {
 
 fn has_tables(local: &PageReader) -> bool {
     let version = local.applied();
-    version
-        .page(PageNo(1))
-        .is_some_and(|page| has_schema(page.bytes()))
+    // A database whose first page is damaged must not be taken for an empty one.
+    let page_one = version.read(local.database(), PageNo(1));
+    page_one.map_or(true, |page| {
+        page.is_some_and(|page| has_schema(page.bytes()))
+    })
 }
 
 /// Warns if a program opens an empty database where it would have opened a file without `vfs=dq`.

@@ -1,5 +1,7 @@
 //! Clusters in this process, each node with a VFS of its own.
 
+use std::path::PathBuf;
+
 use dq_blackbox::metrics;
 use dq_blackbox::servers::free_address;
 pub(crate) use dq_blackbox::testutil::TIMEOUT;
@@ -14,7 +16,7 @@ pub(crate) const GROUP_COMMIT: &str = "&dq_group_commit=1";
 /// Voters, of which the first one leads.
 pub(crate) struct Cluster {
     nodes: Vec<Option<Node>>,
-    _dir: TempDir,
+    dir: TempDir,
 }
 
 impl Cluster {
@@ -35,12 +37,16 @@ impl Cluster {
         }
         Cluster {
             nodes: nodes.into_iter().map(Some).collect(),
-            _dir: dir,
+            dir,
         }
     }
 
     pub(crate) fn node(&self, index: usize) -> &Node {
         self.nodes[index].as_ref().unwrap()
+    }
+
+    pub(crate) fn directory(&self, index: usize) -> PathBuf {
+        self.dir.path().join((index + 1).to_string())
     }
 
     pub(crate) fn stop(&mut self, index: usize) {

@@ -2,6 +2,7 @@
 
 mod cluster;
 mod confirmation;
+mod damage;
 mod failures;
 mod fence;
 mod group_commit;

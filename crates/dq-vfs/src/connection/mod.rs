@@ -52,7 +52,8 @@ use log::error;
 
 use crate::version::builder::{Replacement, ReplacementError, all_pages};
 use crate::version::{corrupt_page_one, deleted_page_one};
-use crate::{PAGE_SIZE, Page, PageNo, ReadAhead, Version};
+use crate::{DamagedPage, PAGE_SIZE, Page, PageNo, ReadAhead, Version};
+use shared::StepBudget;
 use wal::{Part, WAL_HEADER_SIZE, Wal, commit_size, frame_page_no};
 use wal_index::{HEADER_SIZE, Region};
 
@@ -168,6 +169,10 @@ pub(crate) struct Connection {
     committing: bool,
     mmap_size: i64,
     read_ahead: ReadAhead,
+    /// The name under which damaged pages are reported for repair.
+    database: Option<Box<[u8]>>,
+    /// The last damaged page that SQLite has been refused.
+    damaged: Option<DamagedPage>,
 }
 
 impl Connection {
@@ -196,6 +201,8 @@ impl Connection {
             committing: false,
             mmap_size: i64::MAX,
             read_ahead: ReadAhead::default(),
+            database: None,
+            damaged: None,
         }
     }
 
@@ -301,6 +308,18 @@ impl Connection {
 
     pub(crate) fn take_wanted_write(&mut self) -> bool {
         std::mem::take(&mut self.wanted_write)
+    }
+
+    pub(crate) fn set_database(&mut self, name: Option<&[u8]>) {
+        self.database = name.map(Box::from);
+    }
+
+    pub(crate) fn has_met_damage(&self) -> bool {
+        self.damaged.is_some()
+    }
+
+    pub(crate) fn take_damaged(&mut self) -> Option<DamagedPage> {
+        self.damaged.take()
     }
 
     pub(crate) fn set_page_limit(&mut self, pages: usize) {
@@ -573,13 +592,31 @@ impl Connection {
             .or_else(|| self.grant.as_ref().map(|grant| &grant.pin))
     }
 
-    /// Returns a page of the main file as SQLite sees it.
+    /// Checks a page of the main file against its hash. If it is damaged, this waits for a repair if the budget allows it.
+    pub(crate) fn check(&mut self, page_no: PageNo, budget: &StepBudget) -> Result<(), Code> {
+        let Some(version) = self.main().filter(|it| !it.is_intact(page_no)) else {
+            return Ok(());
+        };
+        if let Some(database) = &self.database {
+            let read = match version.try_read(database, page_no) {
+                Err(page) if page.is_being_repaired && budget.may_wait() => {
+                    version.read(database, page_no)
+                }
+                read => read,
+            };
+            let Err(page) = read else { return Ok(()) };
+            self.damaged = Some(page);
+        }
+        Err(Code(sqlite::SQLITE_IOERR))
+    }
+
+    /// Returns a page of the main file as SQLite sees it, which the caller has [checked](Connection::check).
     pub(crate) fn main_page(&self, page_no: PageNo) -> Option<&Page> {
         let version = self.main()?;
         if page_no == PageNo(1) && !version.has_valid_header() {
             Some(corrupt_page_one())
         } else {
-            version.page(page_no)
+            version.unread_page(page_no)
         }
     }
 
@@ -599,11 +636,12 @@ impl Connection {
     /// Returns a pointer to the page at `offset`. SQLite releases it with `unfetch` before the version is unpinned.
     ///
     /// # Errors
-    /// `refuses` has returned true for the page, which has not been read.
+    /// `refuses` has returned true for the page, which has not been read, or the page is damaged.
     pub(crate) fn fetch(
         &mut self,
         offset: u64,
         amount: usize,
+        budget: &StepBudget,
         refuses: impl FnOnce(&Page) -> bool,
     ) -> Result<Option<NonNull<u8>>, Code> {
         let is_page = amount <= PAGE_SIZE && offset.is_multiple_of(PAGE_SIZE as u64);
@@ -617,12 +655,13 @@ impl Connection {
         if refuses(page) {
             return Err(Code(sqlite::SQLITE_INTERRUPT));
         }
+        let address = page.address();
         if page.is_stored() {
-            pin.page(page_no);
             page.note_cached();
+            self.check(page_no, budget)?;
         }
         self.fetched += 1;
-        Ok(Some(page.address()))
+        Ok(Some(address))
     }
 
     pub(crate) fn unfetch(&mut self) {
@@ -708,7 +747,7 @@ impl Connection {
             let bytes = *page.bytes();
             [&bytes[..24], &bytes[32..92], &bytes[100..]].concat()
         };
-        let old = self.pin.as_ref().and_then(|pin| pin.page(PageNo(1)));
+        let old = self.pin.as_ref().and_then(Version::page_one);
         old.is_some_and(|old| rest(old) == rest(new))
     }
 
@@ -727,7 +766,8 @@ impl Connection {
 
     /// Returns the latest page 1, from the WAL or else from the pinned version.
     fn page_one(&self) -> Option<&Page> {
-        let pinned = || self.pin.as_ref()?.page(PageNo(1));
+        // The transaction has read page 1, but the disk may have damaged it since.
+        let pinned = || (self.pin.as_ref()?.page_one()).or_else(|| Some(corrupt_page_one()));
         self.wal.page_one().or_else(pinned)
     }
 

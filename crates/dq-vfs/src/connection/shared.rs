@@ -152,6 +152,11 @@ impl StepBudget {
         refuses
     }
 
+    /// Called before a statement waits for a repair. Returns false if it must not, because it has a budget and no callback.
+    pub(crate) fn may_wait(&self) -> bool {
+        !self.is_set() || self.notify()
+    }
+
     /// Returns whether a statement that exceeds the budget continues after a callback.
     pub(crate) fn notifies(&self) -> bool {
         self.notice.borrow().is_some()

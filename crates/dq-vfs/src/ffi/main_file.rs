@@ -8,6 +8,7 @@ use sqlite::{sqlite3_file, sqlite3_io_methods};
 
 use super::{COMMON_METHODS, code, deliver, finish_read, shared};
 use crate::connection::wal_index::REGION_SIZE;
+use crate::version::corrupt_page_one;
 use crate::{PAGE_SIZE, Page, PageNo};
 
 pub(crate) static METHODS: sqlite3_io_methods = sqlite3_io_methods {
@@ -56,7 +57,16 @@ unsafe extern "C" fn x_read(
             break;
         };
         connection.read_ahead(page_no);
-        let Some(page) = connection.main_page(page_no) else {
+        // Opening a connection reads the header, and must neither wait nor fail. A transaction reads it again.
+        let is_opening = page_no == PageNo(1) && amount < PAGE_SIZE;
+        let page = if is_opening && connection.main().is_some_and(|it| !it.is_intact(page_no)) {
+            Some(corrupt_page_one())
+        } else if let Err(code) = connection.check(page_no, &shared.budget) {
+            return code.0;
+        } else {
+            connection.main_page(page_no)
+        };
+        let Some(page) = page else {
             break;
         };
         shared.reads.note(page_no);
@@ -268,7 +278,7 @@ unsafe extern "C" fn x_fetch(
             && shared.budget.refuse_to_wait()
     };
     let fetched = match (u64::try_from(offset), usize::try_from(amount)) {
-        (Ok(offset), Ok(amount)) => connection.fetch(offset, amount, refuses),
+        (Ok(offset), Ok(amount)) => connection.fetch(offset, amount, &shared.budget, refuses),
         _ => Ok(None),
     };
     let page = match fetched {

@@ -11,7 +11,8 @@
 //! lock on the file, and whoever opens the file next only appends to it until it is the only holder.
 //!
 //! Invariants:
-//! - Only a slot whose count is 0 is written to or loses its disk blocks, and only under the lock on [`Space`].
+//! - Only a slot whose count is 0 is written to or loses its disk blocks, and only under the lock on [`Space`]. The
+//!   exception is a [repair], which writes what the slot was meant to hold.
 //! - The file is one page longer than its last slot, because SQLite may read slightly past the end of a page.
 
 use std::fs::{File, OpenOptions};
@@ -22,7 +23,11 @@ use std::ptr::{self, NonNull};
 use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicU32, AtomicUsize, Ordering, fence};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use super::damage::Damages;
+use super::spill::SLAB_SIZE;
 use super::{PAGE_SIZE, Page, RUN_PAGES, mmap, reclaim, spill};
+
+mod repair;
 
 /// Disk blocks are freed in groups of this many slots (256 KiB), which limits the file's fragmentation.
 const GROUP_SLOTS: usize = 64;
@@ -70,7 +75,7 @@ struct Space {
 /// A mapped file, and the state of its slots.
 pub(crate) struct Mapping {
     file: File,
-    pub(crate) path: PathBuf,
+    path: PathBuf,
     base: usize,
     /// The number of slots that are mapped, which may lie beyond the end of the file.
     capacity: usize,
@@ -82,6 +87,7 @@ pub(crate) struct Mapping {
     lowest_freed: AtomicUsize,
     /// Whether there may be disk blocks to free.
     is_untrimmed: AtomicBool,
+    pub(crate) damages: Damages,
 }
 
 impl PageFile {
@@ -109,12 +115,30 @@ impl PageFile {
         mmap::install_sigbus_handler()?;
         let least = pages.max(1) * PAGE_SIZE;
         // The mapping cannot move, and the file system may be enlarged.
-        let wanted = if is_writable { spill::size_max()? } else { 0 };
-        let (base, size) = spill::map_up_to(&file, least, wanted)?;
+        let mut wanted = if is_writable { spill::size_max()? } else { 0 };
+        let (base, size, states) = loop {
+            let (base, size) = spill::map_up_to(&file, least, wanted)?;
+            // The states count against `RLIMIT_DATA` and strict overcommit. They take at most an eighth of what is left.
+            let bytes = (size / PAGE_SIZE * STATE_BYTES).next_multiple_of(mmap::kernel_page_size());
+            let reserved = if size > least { 8 * bytes } else { bytes };
+            match spill::map(None, reserved) {
+                Ok(states) => {
+                    if reserved > bytes {
+                        spill::unmap(states + bytes, reserved - bytes);
+                    }
+                    break (base, size, states);
+                }
+                Err(error) => {
+                    spill::unmap(base, size);
+                    if error.kind() != io::ErrorKind::OutOfMemory || size <= least {
+                        return Err(error);
+                    }
+                    wanted = size / SLAB_SIZE / 2 * SLAB_SIZE;
+                }
+            }
+        };
         let capacity = size / PAGE_SIZE;
-        let states = spill::map(None, capacity * STATE_BYTES);
-        let states = states.inspect_err(|_| spill::unmap(base, size))?;
-        mmap::add_view(base, size);
+        mmap::add_view(base, size, path);
         let mapping = Box::into_raw(Box::new(Mapping {
             file,
             path: path.to_owned(),
@@ -124,6 +148,7 @@ impl PageFile {
             users: AtomicUsize::new(1),
             lowest_freed: AtomicUsize::new(usize::MAX),
             is_untrimmed: AtomicBool::new(true),
+            damages: Damages::default(),
         }));
         let takes = |entry: &AtomicPtr<Mapping>| {
             let (success, failure) = (Ordering::AcqRel, Ordering::Relaxed);
@@ -171,6 +196,7 @@ impl PageFile {
     /// Waits for a write in progress, and makes later ones fail. The pages stay readable.
     pub fn close(&self) {
         self.space().is_writable = false;
+        self.set_repairer(None);
     }
 
     /// Drops something that holds stored versions, and has returned their disk space by the time it returns.
@@ -257,11 +283,13 @@ impl PageFile {
             space.slots = end;
         }
         space.cursor = end;
+        let mut damages = mapping.damages.lock();
         let take = |slot: usize| {
             if let Some(is_hole) = space.is_hole.get_mut(slot / GROUP_SLOTS) {
                 *is_hole = false;
             }
             mapping.was_cached(slot).store(false, Ordering::Relaxed);
+            damages.slots.remove(&(slot as u32));
             self.refer_to(slot)
         };
         Ok(slots.into_iter().map(take).collect())

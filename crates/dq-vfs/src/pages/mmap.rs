@@ -13,14 +13,15 @@ use std::fs::File;
 use std::io;
 use std::ops::RangeInclusive;
 use std::os::fd::AsRawFd;
+use std::path::{Path, PathBuf};
 use std::ptr::NonNull;
 use std::sync::{LazyLock, Mutex, OnceLock, PoisonError, TryLockError};
 
 use super::{PAGE_SIZE, Page, PageNo, spill};
 use crate::Version;
 
-/// The size of each live view and page file, keyed by its address.
-static VIEWS: Mutex<BTreeMap<usize, usize>> = Mutex::new(BTreeMap::new());
+/// The size and the path of each live view and page file, keyed by its address.
+static VIEWS: Mutex<BTreeMap<usize, (usize, PathBuf)>> = Mutex::new(BTreeMap::new());
 
 /// A read-only memory mapping of the start of a file.
 ///
@@ -59,7 +60,12 @@ impl FileView {
         // SAFETY: the mapping was just created. Without this advice the kernel does little readahead.
         unsafe { libc::madvise(address, size, libc::MADV_SEQUENTIAL) };
         let base = address as usize;
-        add_view(base, size);
+        let path = std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()));
+        add_view(
+            base,
+            size,
+            path.as_deref().unwrap_or("a log segment".as_ref()),
+        );
         Ok(FileView { base, size })
     }
 }
@@ -80,9 +86,9 @@ impl Drop for FileView {
 }
 
 /// Tells the SIGBUS handler about a mapping.
-pub(super) fn add_view(base: usize, size: usize) {
+pub(super) fn add_view(base: usize, size: usize, path: &Path) {
     let mut views = VIEWS.lock().unwrap_or_else(PoisonError::into_inner);
-    views.insert(base, size);
+    views.insert(base, (size, path.to_owned()));
 }
 
 pub(super) fn remove_view(base: usize) {
@@ -90,8 +96,8 @@ pub(super) fn remove_view(base: usize) {
     views.remove(&base);
 }
 
-/// Returns whether the address lies in a view. Safe in a signal handler: it neither sleeps nor allocates.
-fn is_in_view(address: usize) -> bool {
+/// Ends the process if the address lies in a view. Safe in a signal handler: it neither sleeps nor allocates.
+fn exit_if_in_view(address: usize) {
     let views = loop {
         match VIEWS.try_lock() {
             Ok(views) => break views,
@@ -102,8 +108,13 @@ fn is_in_view(address: usize) -> bool {
         }
     };
     let before = views.range(..=address).next_back();
-    before.is_some_and(|(base, size)| address - base < *size)
+    if let Some((_, (_, path))) = before.filter(|(base, (size, _))| address - *base < *size) {
+        exit_with_message(&[path.as_os_str().as_encoded_bytes(), UNREADABLE]);
+    }
 }
+
+const UNREADABLE: &[u8] =
+    b": a mapped file cannot be read back: the disk failed or the file was truncated. Exiting; check the disk\n";
 
 /// Installs a SIGBUS handler that prints a message and exits with status 1 if a page of the [spill] file, a page file or a
 /// [`FileView`] cannot be read. Any other SIGBUS goes to the previous handler.
@@ -135,29 +146,29 @@ pub(crate) fn install_sigbus_handler() -> io::Result<()> {
     }
 }
 
-/// Writes `message` to standard error and exits with status 1. Async-signal-safe.
-pub(crate) fn exit_with_message(message: &[u8]) -> ! {
-    // SAFETY: the message is valid for reads of its length.
-    unsafe {
-        libc::write(libc::STDERR_FILENO, message.as_ptr().cast(), message.len());
-        libc::_exit(1);
+/// Writes the parts of a message to standard error and exits with status 1. Async-signal-safe.
+pub(crate) fn exit_with_message(parts: &[&[u8]]) -> ! {
+    for part in parts {
+        // SAFETY: the part is valid for reads of its length.
+        unsafe { libc::write(libc::STDERR_FILENO, part.as_ptr().cast(), part.len()) };
     }
+    // SAFETY: it has no preconditions.
+    unsafe { libc::_exit(1) }
 }
 
 /// The previous action for SIGBUS.
 static PREVIOUS_ACTION: OnceLock<libc::sigaction> = OnceLock::new();
 
 extern "C" fn on_sigbus(signal: i32, info: *mut libc::siginfo_t, _context: *mut libc::c_void) {
-    const MESSAGE: &[u8] =
-        b"a mapped file cannot be read back: the disk failed or the file was truncated. Exiting; check the disk\n";
-
     // SAFETY: the kernel passes a valid `info`. `write`, `_exit`, `sigaction` and `raise` are async-signal-safe, and
     // `PREVIOUS_ACTION` was set before this handler was installed.
     unsafe {
         let is_fault = (*info).si_code > 0;
         let address = (*info).si_addr() as usize;
-        if is_fault && (spill::contains(address) || is_in_view(address)) {
-            exit_with_message(MESSAGE);
+        if is_fault && spill::contains(address) {
+            exit_with_message(&[b"the spill file", UNREADABLE]);
+        } else if is_fault {
+            exit_if_in_view(address);
         }
         // On return, the faulting instruction runs again and triggers the previous handler.
         if let Some(before) = PREVIOUS_ACTION.get() {
@@ -212,8 +223,8 @@ pub(super) fn prefetch(pages: impl Iterator<Item = NonNull<u8>>) {
 /// Number of pages that are prefetched together (256 KiB).
 pub(crate) const PREFETCH_PAGES: u32 = 64;
 
-/// Returns all pages of a version in order.
-pub(crate) fn scan(version: &Version) -> impl Iterator<Item = &Page> {
+/// Returns the numbers of all pages of a version in order, for a caller that reads each as it gets the number.
+pub(crate) fn scan(version: &Version) -> impl Iterator<Item = PageNo> {
     let first_pages = (1..=version.page_count()).step_by(PREFETCH_PAGES as usize);
     first_pages.flat_map(|first| {
         let last = version
@@ -224,7 +235,6 @@ pub(crate) fn scan(version: &Version) -> impl Iterator<Item = &Page> {
 }
 
 struct PrefetchBatch<'a> {
-    version: &'a Version,
     numbers: RangeInclusive<u32>,
     /// The pages that were not resident and had to be prefetched.
     prefetched: Vec<&'a Page>,
@@ -236,7 +246,6 @@ impl<'a> PrefetchBatch<'a> {
         let prefetched: Vec<&Page> = pages.filter(|page| page.is_on_disk()).collect();
         Page::prefetch(prefetched.iter().copied());
         PrefetchBatch {
-            version,
             numbers,
             prefetched,
         }
@@ -249,11 +258,11 @@ const COLD: libc::c_int = libc::MADV_COLD;
 #[cfg(not(target_os = "linux"))]
 const COLD: libc::c_int = libc::MADV_NORMAL;
 
-impl<'a> Iterator for PrefetchBatch<'a> {
-    type Item = &'a Page;
+impl Iterator for PrefetchBatch<'_> {
+    type Item = PageNo;
 
-    fn next(&mut self) -> Option<&'a Page> {
-        self.version.page(PageNo(self.numbers.next()?))
+    fn next(&mut self) -> Option<PageNo> {
+        self.numbers.next().map(PageNo)
     }
 }
 

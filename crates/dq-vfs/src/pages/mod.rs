@@ -3,6 +3,7 @@
 //! Pages come from a [slab allocator](slab) and [spill] to a memory-mapped file beyond the memory limit. A checkpoint
 //! copies them to its node's [page file](mod@file). Large structures are [freed in the background](reclaim).
 
+pub(crate) mod damage;
 pub(crate) mod file;
 pub(crate) mod mmap;
 pub(crate) mod read_ahead;

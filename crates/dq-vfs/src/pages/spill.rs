@@ -46,7 +46,7 @@ use std::time::Duration;
 use super::{PAGE_SIZE, mmap, slab};
 
 /// Disk blocks are allocated and freed in units of this many bytes.
-const SLAB_SIZE: usize = 1 << 20;
+pub(super) const SLAB_SIZE: usize = 1 << 20;
 const SLAB_PAGES: usize = SLAB_SIZE / PAGE_SIZE;
 
 /// Maximum size of the file. Every Linux file system supports it.
@@ -486,7 +486,7 @@ fn watch_writeback(file: File) -> io::Result<()> {
                 let why = format!(
                     "database pages cannot be written to the disk: {error}. Exiting; check the disk\n"
                 );
-                mmap::exit_with_message(why.as_bytes());
+                mmap::exit_with_message(&[why.as_bytes()]);
             }
         }
     });

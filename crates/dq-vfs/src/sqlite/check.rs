@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use libsqlite3_sys as sqlite;
 
-use crate::{Access, ColumnRef, Db, Error, PageNo, Step, Version, Vfs, Write};
+use crate::{Access, ColumnRef, Db, Error, Step, Version, Vfs, Write};
 
 impl Db {
     /// Loads the schema, or returns `None` after roughly one to three times `limit`. A few corrupt pages can lead to the
@@ -30,22 +30,26 @@ impl Db {
 }
 
 impl Version {
-    /// Opens a connection with a grant to read this version.
+    /// Opens a connection with a grant to read this version. `name` is not the database's, so it reports no page for repair.
     pub(crate) fn open_to_read(&self, vfs: &Arc<Vfs>, name: &[u8]) -> Result<Db, Error> {
         let mut db = Db::open(vfs, name, self.clone())?;
+        db.handle.enter().connection().set_database(None);
         let (pin, write) = (self.clone(), Write::None);
         db.grant(Access { pin, write });
         Ok(db)
     }
 
     /// Checks that SQLite can read the schema, without executing anything in it. It gives up without an error on a
-    /// schema that takes long to load, or is not in memory.
+    /// schema that takes long to load, is not in memory, or has a damaged page.
     ///
     /// # Errors
     /// SQLite's error for the corruption.
     pub fn check_schema(&self, vfs: &Arc<Vfs>) -> Result<(), Error> {
         let mut db = self.open_to_read(vfs, b"check_schema")?;
-        db.load_schema(Duration::from_millis(250)).unwrap_or(Ok(()))
+        match db.load_schema(Duration::from_millis(250)) {
+            Some(Err(error)) if error.code != sqlite::SQLITE_IOERR => Err(error),
+            _ => Ok(()),
+        }
     }
 
     /// Checks that this is a valid database of the kind that dqlite replicates: 4096-byte pages, WAL mode,
@@ -54,7 +58,7 @@ impl Version {
     /// Reads the whole database. The error is SQLite's, or SQLITE_CORRUPT (11) with the first problem
     /// as its message.
     pub fn quick_check(&self, vfs: &Arc<Vfs>) -> Result<(), Error> {
-        let header = self.page(PageNo(1)).map(|page| &page.bytes()[16..20]);
+        let header = self.page_one().map(|page| &page.bytes()[16..20]);
         if header != Some(&[0x10, 0x00, 2, 2]) {
             return Err(Error::from_code(sqlite::SQLITE_NOTADB));
         }

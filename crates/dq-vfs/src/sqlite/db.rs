@@ -53,7 +53,8 @@ pub enum TxnState {
 impl Db {
     /// Opens a connection to a database in the state `initial`.
     ///
-    /// `name` is the database's key, 1 to 504 bytes long. It only appears in `PRAGMA database_list`. Names that are
+    /// `name` is the database's key, 1 to 504 bytes long. It appears in `PRAGMA database_list`, and in the error for a
+    /// [damaged page](crate::DamagedPage), which is SQLITE_IOERR (10). Names that are
     /// special to SQLite (`:memory:`, or ending in `-wal` or `-journal`) and names containing a NUL fail with
     /// SQLITE_CANTOPEN (14).
     ///
@@ -72,6 +73,7 @@ impl Db {
         if name.is_empty() || is_too_long || special || name.contains(&0) {
             return Err(cannot_open());
         }
+        let database = name;
         // Where SQLite would parse the name as a URI, pass a URI whose path is the name.
         let (name, uri_flag) = if !vfs.names_are_plain && name.starts_with(b"file:") {
             let path: String = name.iter().map(|byte| format!("%{byte:02X}")).collect();
@@ -89,6 +91,7 @@ impl Db {
 
         let mut shared = Box::new(Shared::new(vfs.names_are_plain, vfs.temp.clone()));
         shared.is_extended = !vfs.extensions.is_empty();
+        shared.connection.borrow_mut().set_database(Some(database));
         shared.connection.borrow_mut().grant(Access {
             pin: initial,
             write: Write::None,
@@ -248,6 +251,7 @@ impl Db {
             return Err(Error::from_code(sqlite::SQLITE_TOOBIG));
         };
         let entered = self.handle.enter();
+        entered.connection().take_damaged();
         entered.refresh_schema()?;
         entered.switch_syncs_off()?;
         entered.shared().effects.actions.take();

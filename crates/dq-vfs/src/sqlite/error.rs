@@ -5,6 +5,8 @@ use std::fmt;
 
 use libsqlite3_sys as sqlite;
 
+use crate::DamagedPage;
+
 /// An error reported by SQLite.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Error {
@@ -42,6 +44,16 @@ impl Error {
                 code,
                 message: message.to_bytes().to_vec(),
             }
+        }
+    }
+}
+
+impl From<DamagedPage> for Error {
+    fn from(page: DamagedPage) -> Error {
+        Error {
+            // Drivers take the extended codes for a lost leader, and SQLITE_CORRUPT for a database that is beyond repair.
+            code: sqlite::SQLITE_IOERR,
+            message: page.to_string().into(),
         }
     }
 }

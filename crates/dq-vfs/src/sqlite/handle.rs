@@ -191,9 +191,18 @@ impl Entered<'_> {
     pub(super) fn check(&self, rc: c_int) -> Result<(), Error> {
         match rc {
             sqlite::SQLITE_OK => Ok(()),
-            // SAFETY: the connection is open, and this thread has entered it.
-            rc => Err(unsafe { Error::last(self.db(), rc) }),
+            rc => Err(self.error(rc)),
         }
+    }
+
+    /// Returns the error for the result code of the last call on the connection.
+    pub(super) fn error(&self, rc: c_int) -> Error {
+        // SAFETY: the connection is open, and this thread has entered it.
+        let last = || unsafe { Error::last(self.db(), rc) };
+        // A virtual table may turn the I/O error into one that calls the database corrupt.
+        let may_be_damage = matches!(rc & 0xff, sqlite::SQLITE_IOERR | sqlite::SQLITE_CORRUPT);
+        let damaged = self.connection().take_damaged().filter(|_| may_be_damage);
+        damaged.map_or_else(last, Error::from)
     }
 
     /// Rolls back the open explicit transaction, if any.

@@ -308,6 +308,7 @@ impl Stmt {
         if entered.shared().is_aborted.get() && !is_ping(self.sql()) {
             return self.step_in_aborted_transaction(&entered);
         }
+        entered.connection().take_damaged();
         entered.refresh_schema()?;
         let noted = &entered.shared().effects.actions;
         noted.take();
@@ -331,10 +332,19 @@ impl Stmt {
                 unsafe { sqlite::sqlite3_reset(self.stmt) };
                 Err(Error::from_code(sqlite::SQLITE_INTERRUPT))
             }
+            // `PRAGMA integrity_check` would report a damaged page as a corrupt database.
+            sqlite::SQLITE_ROW | sqlite::SQLITE_DONE
+                if self.shape.readonly
+                    && self.shape.columns > 0
+                    && entered.connection().has_met_damage() =>
+            {
+                // SAFETY: as above.
+                unsafe { sqlite::sqlite3_reset(self.stmt) };
+                Err(entered.error(sqlite::SQLITE_IOERR))
+            }
             sqlite::SQLITE_ROW => Ok(Step::Row),
             sqlite::SQLITE_DONE => Ok(Step::Done),
-            // SAFETY: the connection is open, and this thread has entered it.
-            rc => Err(unsafe { Error::last(entered.db(), rc) }),
+            rc => Err(entered.error(rc)),
         }
     }
 

@@ -28,7 +28,7 @@ use dq_wire::sqlite_header::{
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::connection::internal_number;
-use crate::pages::mmap::{self, PREFETCH_PAGES};
+use crate::pages::mmap::PREFETCH_PAGES;
 use crate::{PAGE_SIZE, PENDING_BYTE_PAGE, Page, PageNo};
 use radix::{Entry, Tree};
 
@@ -274,16 +274,13 @@ impl Version {
 
     /// Returns the page with this number, or `None` for 0 and beyond the end.
     ///
-    /// The lock-byte page, which SQLite never writes, is all zeros. A page in a [`PageFile`](crate::PageFile) is read,
-    /// and if it does not match its hash, the process prints a message and exits with status 1.
+    /// The lock-byte page, which SQLite never writes, is all zeros.
+    ///
+    /// # Panics
+    /// If the page is damaged. Use [`Version::read`] for a version that may have pages in a [`PageFile`](crate::PageFile).
     pub fn page(&self, page_no: PageNo) -> Option<&Page> {
-        let Some(entry) = self.entry(page_no) else {
-            return self.unread_page(page_no);
-        };
-        if entry.0.is_stored() {
-            stored::check(page_no, entry);
-        }
-        Some(&entry.0)
+        assert!(self.is_intact(page_no), "page {page_no} is damaged");
+        self.unread_page(page_no)
     }
 
     /// Like [`Version::page`], but neither reads nor checks the page.
@@ -300,9 +297,8 @@ impl Version {
     }
 
     /// Returns page 1, unless it is missing or damaged.
-    fn page_one(&self) -> Option<&Page> {
-        let page = self.unread_page(PageNo(1))?;
-        (!page.is_stored() || self.is_intact(PageNo(1))).then_some(page)
+    pub(crate) fn page_one(&self) -> Option<&Page> {
+        (self.unread_page(PageNo(1))).filter(|_| self.is_intact(PageNo(1)))
     }
 
     fn header(&self) -> Option<Header> {
@@ -370,14 +366,9 @@ impl Version {
             && self.has_valid_header() == other.has_valid_header()
     }
 
-    /// Returns all pages in order, from page 1.
+    /// Returns all pages in order, from page 1. Like [`Version::page`], it panics at a damaged one.
     pub fn pages(&self) -> impl Iterator<Item = &Page> {
         (1..=self.page_count).filter_map(|page_no| self.page(PageNo(page_no)))
-    }
-
-    /// Like [`Version::pages`], but for a single pass: pages read from a file do not evict the working set.
-    pub fn scan(&self) -> impl Iterator<Item = &Page> {
-        mmap::scan(self)
     }
 
     /// Returns a 56-bit fingerprint of the content: the sum, modulo 2^56, of each page's XXH3-64 hash seeded with its

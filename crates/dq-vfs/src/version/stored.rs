@@ -4,22 +4,29 @@
 //! evicted it and read it again since the last.
 
 use std::io::{self, Read};
+use std::sync::OnceLock;
+use std::time::Instant;
 
 use dq_wire::disk::checkpoint::StoredPage;
 
 use super::radix::{Entry, Tree};
 use crate::pages::mmap::{self, PREFETCH_PAGES};
-use crate::{PAGE_SIZE, PENDING_BYTE_PAGE, Page, PageFile, PageNo, Version};
+use crate::{
+    DamagedPage, DamagedSlot, PAGE_SIZE, PENDING_BYTE_PAGE, Page, PageFile, PageNo, Version,
+};
 
 /// Gets the slots that are about to be written. An error ends the work.
 pub type Admit<'a> = &'a mut dyn FnMut(&[u32]) -> io::Result<()>;
+
+/// Stands in for the pages that a [salvaged](PageFile::salvage) file has lost with its end.
+static LOST: OnceLock<Page> = OnceLock::new();
 
 impl PageFile {
     /// Returns a version with the same content and number, all of whose pages are in this file. It takes time in proportion
     /// to the difference from `earlier`, a version of the same database that has been stored in this file.
     ///
     /// # Errors
-    /// The disk is full or has failed, or `admit` has refused. The slots that were written are free again.
+    /// The disk is full or has failed, `admit` has refused, or a page in another file is damaged. The slots that were written are free again.
     pub fn store(
         &self,
         version: &Version,
@@ -47,7 +54,7 @@ impl PageFile {
             for &position in batch {
                 let entry = entry_at(position);
                 // The log that could repair it is about to be deleted.
-                check(PageNo(position + 1), entry);
+                check_before_storing(PageNo(position + 1), entry)?;
                 match twin_at(position).filter(|twin| twin.0 == entry.0) {
                     // The version has missed its relocation.
                     Some((twin, hash)) => _ = stored.tree.set(position, twin.clone(), *hash),
@@ -130,6 +137,27 @@ impl PageFile {
         }
         Some(version)
     }
+
+    /// Like [`PageFile::load`], but the pages that the file is too short for are damaged ones, and hold zeros.
+    pub fn salvage(&self, pages: impl IntoIterator<Item = Option<StoredPage>>) -> Version {
+        let mut version = Version::from_pages(1, []);
+        for page in pages {
+            let page_no = PageNo(version.page_count + 1);
+            version.push(page.map(|StoredPage { slot, hash }| {
+                // The last slot cannot be read in place without the padding that follows it.
+                let copy = || {
+                    self.read_slot(slot)
+                        .filter(|it| Version::hash_of(page_no, it) == hash)
+                };
+                let page = self
+                    .page_at(slot)
+                    .or_else(|| Some(Page::copy_from(&copy()?)));
+                let lost = || LOST.get_or_init(|| Page::copy_from(&[])).clone();
+                (page.unwrap_or_else(lost), hash)
+            }));
+        }
+        version
+    }
 }
 
 impl Version {
@@ -145,10 +173,70 @@ impl Version {
         self.tree.is_same(&other.tree)
     }
 
-    /// Returns whether a page matches its hash. Unlike [`Version::page`], this survives a mismatch.
+    /// Returns whether the first page is in a [`PageFile`], as all pages of a checkpoint are.
+    pub fn is_stored(&self) -> bool {
+        self.unread_page(PageNo(1)).is_some_and(Page::is_stored)
+    }
+
+    /// Returns whether a page can be trusted. Only one in a [`PageFile`] is read for that.
     pub fn is_intact(&self, page_no: PageNo) -> bool {
-        let entry = self.entry(page_no);
-        entry.is_none_or(|(page, hash)| Version::hash_of(page_no, page.bytes()) == *hash)
+        (self.entry(page_no)).is_none_or(|entry| is_intact(page_no, entry))
+    }
+
+    /// Like [`Version::page`], for a version that may have pages in a [`PageFile`]. It does not wait for a repair.
+    ///
+    /// # Errors
+    /// The page is damaged. It has been reported for repair, as one of `database`.
+    pub fn try_read(&self, database: &[u8], page_no: PageNo) -> Result<Option<&Page>, DamagedPage> {
+        match self.entry(page_no) {
+            Some(entry) if is_intact(page_no, entry) => Ok(Some(&entry.0)),
+            Some(_) => Err(self.report_damage(database, page_no, true)),
+            None => Ok(self.unread_page(page_no)),
+        }
+    }
+
+    /// Like [`Version::try_read`], but waits a few seconds for a repair.
+    ///
+    /// # Errors
+    /// The page is still damaged.
+    pub fn read(&self, database: &[u8], page_no: PageNo) -> Result<Option<&Page>, DamagedPage> {
+        self.try_read(database, page_no).or_else(|_| {
+            if let Some((file, slot)) = self.unread_page(page_no).and_then(Page::home) {
+                file.damages.await_repair(slot as u32);
+            }
+            self.try_read(database, page_no)
+        })
+    }
+
+    /// [Reads](Version::read) all pages in order, in a single pass: pages from a file do not evict the working set.
+    pub fn scan(&self, database: &[u8]) -> impl Iterator<Item = Result<&Page, DamagedPage>> {
+        mmap::scan(self).filter_map(|page_no| self.read(database, page_no).transpose())
+    }
+
+    /// Like [`Version::scan`], but returns damaged pages as they are. Each page comes with whether it is intact.
+    pub fn scan_as_found(&self) -> impl Iterator<Item = (&Page, bool)> {
+        mmap::scan(self).filter_map(|no| Some((self.unread_page(no)?, self.is_intact(no))))
+    }
+
+    /// Reports a page for repair. `is_needed` says that a reader wants it now.
+    #[cold]
+    pub fn report_damage(&self, database: &[u8], page_no: PageNo, is_needed: bool) -> DamagedPage {
+        let home = self.unread_page(page_no).and_then(Page::home);
+        let is_being_repaired = home.is_some_and(|(file, slot)| {
+            file.damages.record(DamagedSlot {
+                slot: slot as u32,
+                database: database.into(),
+                page_no,
+                hash: self.page_hash(page_no),
+                is_needed,
+                awaited_since: Some(Instant::now()),
+            })
+        });
+        DamagedPage {
+            database: database.into(),
+            page_no,
+            is_being_repaired,
+        }
     }
 
     fn push(&mut self, entry: Option<Entry>) {
@@ -162,29 +250,33 @@ impl Version {
     }
 }
 
-/// Ends the process if a page does not match its hash. Like an unreadable page, it cannot be replaced here, and the caller
-/// may be any thread of the application.
-pub(super) fn check(page_no: PageNo, (page, hash): &Entry) {
-    let home = page.home();
-    if Version::hash_of(page_no, page.bytes()) == *hash {
-        return;
+fn is_intact(page_no: PageNo, (page, hash): &Entry) -> bool {
+    if page.is_stored() {
+        Version::hash_of(page_no, page.bytes()) == *hash
+    } else {
+        LOST.get().is_none_or(|lost| !lost.is_same(page))
     }
-    let message = match home {
-        Some((file, slot)) => format!(
-            "{}: slot {slot} does not hold page {page_no} of its database: the file is damaged, or from another copy of the \
-             directory. Exiting; check the disk, and replace this member or restore a backup\n",
-            file.path.display()
-        ),
-        None => format!(
-            "page {page_no} of a database has been damaged. Exiting; check the memory and the disk\n"
-        ),
-    };
-    mmap::exit_with_message(message.as_bytes());
+}
+
+/// Checks a page wherever it is. If it is in memory, nothing in the process can be trusted, and a restart replays the log.
+fn check_before_storing(page_no: PageNo, (page, hash): &Entry) -> io::Result<()> {
+    if Version::hash_of(page_no, page.bytes()) == *hash {
+        return Ok(());
+    }
+    let what = format!("page {page_no} of a database has been damaged");
+    if page.is_stored() {
+        return Err(io::Error::other(what));
+    }
+    mmap::exit_with_message(&[
+        what.as_bytes(),
+        b". Exiting; check the memory and the disk\n",
+    ]);
 }
 
 #[cfg(test)]
 mod tests {
     use std::fs::{self, File};
+    use std::os::unix::fs::FileExt;
 
     use proptest::prelude::*;
 
@@ -206,6 +298,27 @@ mod tests {
             size,
             prop::collection::vec(prop_oneof![1..20_u32, 240..270_u32], 0..30),
         )
+    }
+
+    #[test]
+    fn repair_takes_only_the_content_with_the_right_hash() {
+        let path = std::env::temp_dir().join(format!("dq-repair-{}", std::process::id()));
+        let behind = File::create(&path).unwrap();
+        let file = PageFile::open(&path).unwrap();
+        let original =
+            Version::from_pages(1, [1, 2].map(|fill| Page::copy_from(&[fill; PAGE_SIZE])));
+        let stored = file.store(&original, None, &mut |_| Ok(())).unwrap();
+        behind.write_all_at(&[9], PAGE_SIZE as u64).unwrap();
+        assert_eq!(file.scrub(&stored, 1..=2), [PageNo(2)]);
+        fs::remove_file(path).unwrap();
+        assert!(stored.read(b"db", PageNo(2)).is_err());
+
+        // The content of another page, and a slot that is not damaged.
+        let wrong = [(1, [1; PAGE_SIZE]), (0, [2; PAGE_SIZE])];
+        assert!(file.repair(&wrong).unwrap().is_empty());
+        assert_eq!(file.read_slot(1).unwrap()[..2], [9, 2]);
+        assert_eq!(file.repair(&[(1, [2; PAGE_SIZE])]).unwrap().len(), 1);
+        assert!(stored.pages().eq(original.pages()) && file.damaged_slots().is_empty());
     }
 
     proptest! {

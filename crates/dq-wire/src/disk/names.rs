@@ -11,6 +11,9 @@ pub const LOCK_FILE: &str = "dqlite-lock";
 /// The file that holds the pages which a [checkpoint](super::checkpoint) names.
 pub const PAGE_FILE: &str = "dq-pages";
 
+/// The file that tells a starting node that [`PAGE_FILE`] may have damaged pages.
+pub const DAMAGE_FILE: &str = "dq-damaged";
+
 /// Names of this length in bytes or more are ignored.
 const SIZE_END: usize = 128;
 

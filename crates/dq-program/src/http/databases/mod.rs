@@ -72,7 +72,7 @@ struct Source {
 
 /// A database that is about to be sent.
 enum Found {
-    Pages(Version),
+    Pages(String, Version),
     /// The pages that the leader is sending.
     Relayed(Download),
     Sql(Pool, Vec<String>),
@@ -194,7 +194,13 @@ impl Source {
             let all = self.meter.databases();
             let all = all.ok_or_else(|| Failure::unavailable("the node is not responding"))?;
             let found = all.into_iter().find(|(found, _)| found == name.as_bytes());
-            found.map(|(_, version)| Found::Pages(version))
+            // Once the response has begun, it cannot name the page.
+            if let Some((_, version)) = found.as_ref().filter(|_| self.meter.has_damaged_pages())
+                && let Some(Err(page)) = version.scan(name.as_bytes()).find(Result::is_err)
+            {
+                return Err(Failure::unavailable(page.to_string()));
+            }
+            found.map(|(_, version)| Found::Pages(name.to_owned(), version))
         } else {
             self.leaders_pages(name).map_err(Failure::unavailable)?
         };
@@ -211,7 +217,9 @@ impl Source {
                 Err(_) => Download::start(&cluster, name.as_bytes())?.map(Found::Relayed),
             },
             // C dqlite may follow the pages with a WAL that changes them.
-            Some(download) => download.into_version()?.map(Found::Pages),
+            Some(download) => download
+                .into_version()?
+                .map(|version| Found::Pages(name.to_owned(), version)),
             None => None,
         })
     }
@@ -260,7 +268,7 @@ impl Found {
     /// Returns the size in bytes, if it is known beforehand.
     fn size(&self) -> Option<u64> {
         match self {
-            Found::Pages(version) => Some(u64::from(version.page_count()) * PAGE_SIZE as u64),
+            Found::Pages(_, version) => Some(u64::from(version.page_count()) * PAGE_SIZE as u64),
             Found::Relayed(download) => Some(download.page_count * PAGE_SIZE as u64),
             Found::Sql(..) | Found::Gzip(_) => None,
             Found::Spooled(_, size) => Some(*size),
@@ -283,7 +291,9 @@ impl Found {
 
     fn write(self, out: &mut dyn Write) -> io::Result<()> {
         match self {
-            Found::Pages(version) => file_pages(&version).try_for_each(|page| out.write_all(&page)),
+            Found::Pages(name, version) => {
+                file_pages(name.as_bytes(), &version).try_for_each(|page| out.write_all(&page?))
+            }
             Found::Relayed(download) => download.relay(out),
             Found::Spooled(mut file, _) => io::copy(&mut file, out).map(drop),
             Found::Gzip(plain) => {

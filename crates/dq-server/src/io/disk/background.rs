@@ -13,6 +13,7 @@ use dq_raft::log::writer::SnapshotSpace;
 use dq_raft::{Compression, FsDisk, LogRange, LogReader, SnapshotMeta};
 
 use super::checkpoint::Checkpoints;
+use super::checkpoint::repair::Repairer;
 use super::log_writer::{LogQueue, LogWriterThread};
 use super::snapshot_transfer::OutgoingSnapshot;
 use super::storage::{self, write_snapshot_or_checkpoint};
@@ -39,7 +40,8 @@ pub(crate) struct Background {
     thread: Option<JoinHandle<()>>,
     /// The log reader thread, started the first time a follower lags.
     reads: Option<(Sender<LogRange>, JoinHandle<()>)>,
-    host: Arc<Host>,
+    pub(crate) host: Arc<Host>,
+    pub(crate) repairer: Repairer,
     /// Threads that store the lease bound and the cluster identity. Some may have finished.
     storing: Vec<JoinHandle<()>>,
     /// The cancellation flag of the latest snapshot transfer to each peer.
@@ -77,6 +79,7 @@ impl Background {
             }
         })?;
         Ok(Background {
+            repairer: Repairer::new(checkpoints.clone(), host.clone(), mailbox.clone()),
             disk,
             checkpoints,
             compression,
@@ -178,6 +181,11 @@ impl Background {
         self.host.is_emptied()
     }
 
+    /// Returns whether the page file that a start would need has been deleted. This waits for the disk.
+    pub(crate) fn is_checkpoint_lost(&self) -> bool {
+        self.checkpoints.lost().is_some()
+    }
+
     /// Tidies the page file and collects a host report, on another thread. The caller waits for it before requesting another.
     pub(crate) fn refresh_host_report(&self) {
         let (host, mailbox) = (Arc::clone(&self.host), self.mailbox.clone());
@@ -186,6 +194,8 @@ impl Background {
             checkpoints.tidy();
             if host.is_emptied() {
                 mailbox.report(Input::DirectoryEmptied);
+            } else if let Some(index) = checkpoints.lost() {
+                mailbox.report(Input::SnapshotUnreadable(index));
             }
             mailbox.send(Mail::Host(host.report()));
         };

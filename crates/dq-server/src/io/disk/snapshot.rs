@@ -10,24 +10,24 @@ use bytes::Bytes;
 use dq_raft::disk::Disk;
 use dq_raft::log::writer::SnapshotSpace;
 use dq_raft::{Compression, SnapshotError, SnapshotMeta, SnapshotReader, SnapshotWriter};
-use dq_vfs::{PAGE_SIZE, Page, PageNo, Version};
+use dq_vfs::{DamagedPage, PAGE_SIZE, Page, PageNo, Version};
 use dq_wire::DecodeError;
 use dq_wire::disk::fsm_snapshot::{
     DatabaseHead, NAME_SIZE_MAX, WalFrames, decode_database_head, decode_snapshot_head,
     encode_database_head, encode_snapshot_head,
 };
-use dq_wire::disk::names::SnapshotName;
+use dq_wire::disk::names::{PAGE_FILE, SnapshotName};
 
 pub use super::checkpoint::list::is_checkpoint;
 use super::checkpoint::list::{self, Opener};
-use super::checkpoint::name_of;
+use super::checkpoint::{Verifier, name_of};
 use crate::node::databases::apply::{Databases, data_bytes};
 
 /// Writes databases as a snapshot under temporary names, buffering only a few pages at a time. Returns `None` if the
 /// log has reclaimed the space, or the node has abandoned the snapshot.
 ///
 /// # Errors
-/// The disk failed.
+/// The disk failed, or a page is damaged.
 pub fn write_snapshot<D: Disk>(
     disk: &D,
     meta: SnapshotMeta,
@@ -42,18 +42,29 @@ pub fn write_snapshot<D: Disk>(
             writer.abort();
             return Ok(None);
         }
-        writer.write(&part)?;
+        match part {
+            Ok(part) => writer.write(&part)?,
+            Err(page) => {
+                writer.abort();
+                let (file, detail) = (PAGE_FILE.to_owned(), page.to_string());
+                return Err(SnapshotError::Corrupt { file, detail });
+            }
+        }
     }
     writer.finish().map(Some)
 }
 
 /// Returns the data of a snapshot that contains its pages, in parts.
-pub fn image(databases: &[(Bytes, Version)]) -> impl Iterator<Item = Cow<'_, [u8]>> {
+pub fn image(
+    databases: &[(Bytes, Version)],
+) -> impl Iterator<Item = Result<Cow<'_, [u8]>, DamagedPage>> {
     let parts = databases.iter().flat_map(|(name, version)| {
-        let pages = version.scan().map(|page| Cow::Borrowed(page.as_ref()));
-        iter::once(head_of(name, version).into()).chain(pages)
+        let pages = version
+            .scan(name)
+            .map(|page| Ok(Cow::Borrowed(page?.as_ref())));
+        iter::once(Ok(head_of(name, version).into())).chain(pages)
     });
-    iter::once(snapshot_head(databases).into()).chain(parts)
+    iter::once(Ok(snapshot_head(databases).into())).chain(parts)
 }
 
 /// Returns the size of that data in bytes.
@@ -120,8 +131,16 @@ pub(super) fn read_snapshot_with<R: Read>(
 /// # Errors
 /// The disk failed, or the file is invalid; the error names it.
 pub fn load_snapshot<D: Disk>(disk: &D, meta: &SnapshotMeta) -> Result<Databases, SnapshotError> {
+    load_snapshot_as(disk, meta, Opener::Tool)
+}
+
+pub(crate) fn load_snapshot_as<D: Disk>(
+    disk: &D,
+    meta: &SnapshotMeta,
+    opener: Opener,
+) -> Result<Databases, SnapshotError> {
     if is_checkpoint(disk, name_of(meta)) {
-        return Ok(list::load(disk, name_of(meta), Opener::Tool)?.databases);
+        return Ok(list::load(disk, name_of(meta), opener)?.databases);
     }
     let mut reader = SnapshotReader::open(disk, meta)?;
     read_snapshot(&mut reader).map_err(|error| reader.damage(&error))
@@ -193,7 +212,8 @@ pub type PageCounts = BTreeMap<Bytes, u64>;
 /// See [`examine_snapshot`].
 pub fn page_counts<D: Disk>(disk: &D, name: SnapshotName) -> Result<PageCounts, SnapshotError> {
     if is_checkpoint(disk, name) {
-        return list::verify(disk, name);
+        let verdict = Verifier::default().verify(disk, name)?;
+        return verdict.damage.map_or(Ok(verdict.sizes), Err);
     }
     let mut reader = SnapshotReader::open_named(disk, name)?;
     examine(&mut reader).map_err(|error| reader.damage(&error))

@@ -14,7 +14,7 @@ use bytes::{Buf, Bytes};
 use crossbeam_channel::{Sender, unbounded};
 use dq_raft::disk::Disk;
 use dq_raft::{Compression, FsDisk, Message, SnapshotMeta, SnapshotWriter, discard_snapshot};
-use dq_vfs::Vfs;
+use dq_vfs::{DamagedPage, Vfs};
 
 use super::checkpoint::Checkpoints;
 use super::snapshot;
@@ -189,13 +189,13 @@ impl<I: Iterator<Item = Bytes>, F: FnMut(&[u8]) -> io::Result<()>> Read for Stre
 /// A reader over the parts of an [image](snapshot::image), with what is left of the current one.
 struct Concatenated<'a, I>(I, Cursor<Cow<'a, [u8]>>);
 
-impl<'a, I: Iterator<Item = Cow<'a, [u8]>>> Read for Concatenated<'a, I> {
+impl<'a, I: Iterator<Item = Result<Cow<'a, [u8]>, DamagedPage>>> Read for Concatenated<'a, I> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let mut filled = self.1.read(buffer)?;
         while filled < buffer.len()
             && let Some(part) = self.0.next()
         {
-            self.1 = Cursor::new(part);
+            self.1 = Cursor::new(part?);
             filled += self.1.read(&mut buffer[filled..])?;
         }
         Ok(filled)
@@ -270,7 +270,8 @@ impl OutgoingSnapshot<'_> {
             stream_is_open = written.is_ok();
             written
         });
-        self.unreadable = stream_is_open && handed_on.is_err();
+        // A new checkpoint would name the same damaged page.
+        self.unreadable = checkpoint.is_none() && stream_is_open && handed_on.is_err();
         handed_on.map_err(|error| add_size_hint(error, size))?;
         let mut chunk = [0; 256];
         // The peer reads all the data before it sees our shutdown. A dq node closes its side once it has verified and

@@ -165,7 +165,7 @@ impl EventLoop {
         let mut levels = self.parts.node.levels();
         levels.sqlite_memory += self.parts.reads.memory();
         levels.statement_memory = levels.sqlite_memory;
-        let watches = self.parts.reads.watch_counts();
+        let (watches, host) = (self.parts.reads.watch_counts(), &self.parts.background.host);
         Metrics {
             id: self.parts.id,
             address: self.parts.address.clone(),
@@ -178,6 +178,8 @@ impl EventLoop {
                 watches: watches.open.load(Ordering::Relaxed),
                 watch_runs: watches.runs.load(Ordering::Relaxed),
                 watch_results: watches.results.load(Ordering::Relaxed),
+                damaged_pages: host.damaged_pages.load(Ordering::Relaxed),
+                repaired_pages: host.repaired_pages.load(Ordering::Relaxed),
                 ..self.metrics.clone()
             },
             disk: None,

@@ -422,6 +422,7 @@ impl EventLoop {
         }
         let node = &self.parts.node;
         self.parts.reads.follow(node.driver(), node.cluster_id());
+        (self.parts.background.repairer).follow(self.parts.id, node.driver(), &self.parts.peers);
         let held = self.parts.node.held_bytes();
         self.heap.trim_after_peak(self.sockets.len(), held);
         // No timer is needed, because heartbeats wake the loop. If the disk hangs, no further report is requested.
@@ -488,6 +489,7 @@ impl EventLoop {
         // Tell readers right away that no new versions will come.
         drop((self.parts.reads, self.parts.mail, self.parts.reader_mail));
         self.parts.node.interrupt_all();
+        self.parts.background.repairer.stop();
         // Send new clients to another node right away. An abstract socket is handed back to the host application.
         let kept = self.parts.listener.close_tcp();
         socket::close_lingering(self.parts.poll, self.sockets, socket::LINGER_MS);
@@ -510,8 +512,9 @@ impl EventLoop {
         self.parts.dir.disk().wait_for_descriptors(false);
         self.parts.workers.stop();
         (self.parts.background).stop(self.parts.node.stop_awaits_snapshot());
+        let is_checkpoint_lost = self.parts.background.is_checkpoint_lost();
         if result.is_ok()
-            && let Some(snapshot) = self.parts.node.final_snapshot()
+            && let Some(snapshot) = self.parts.node.final_snapshot(is_checkpoint_lost)
         {
             (self.parts.background).write_final_snapshot(snapshot, &mut self.parts.log_writer);
         }

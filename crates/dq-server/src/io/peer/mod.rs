@@ -2,6 +2,7 @@
 
 mod handover;
 mod keepalive;
+pub(crate) mod page_source;
 pub(crate) mod probe;
 pub(crate) mod read_index;
 pub mod reconnect;

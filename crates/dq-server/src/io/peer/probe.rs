@@ -123,6 +123,19 @@ fn read_status(mut rows: Rows<'_>, probed: &mut ProbeResponse) {
     }
 }
 
+/// Reads the next response.
+pub(super) fn receive(stream: &mut Link) -> io::Result<(Header, Vec<u8>)> {
+    let mut head = [0; Header::SIZE];
+    stream.read_exact(&mut head)?;
+    let header = Header::decode(&head).map_err(io::Error::other)?;
+    let size = header
+        .checked_body_size(RESPONSE_BYTES_MAX)
+        .map_err(io::Error::other)?;
+    let mut body = vec![0; size];
+    stream.read_exact(&mut body)?;
+    Ok((header, body))
+}
+
 /// Sends pipelined requests over the client protocol, and passes each response to `take`.
 pub(crate) fn exchange(
     stream: &mut Link,
@@ -135,14 +148,7 @@ pub(crate) fn exchange(
     }
     stream.write_all(&bytes)?;
     for _ in requests {
-        let mut head = [0; Header::SIZE];
-        stream.read_exact(&mut head)?;
-        let header = Header::decode(&head).map_err(io::Error::other)?;
-        let size = header
-            .checked_body_size(RESPONSE_BYTES_MAX)
-            .map_err(io::Error::other)?;
-        let mut body = vec![0; size];
-        stream.read_exact(&mut body)?;
+        let (header, body) = receive(stream)?;
         take(Response::decode(&header, &body).map_err(io::Error::other)?)?;
     }
     Ok(())

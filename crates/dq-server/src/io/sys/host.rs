@@ -1,6 +1,7 @@
-//! Host health information: free disk space, certificate expiry and backups.
+//! Host health information: free disk space, certificate expiry, damaged pages and backups.
 
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
 use dq_tls::{Expiry, TlsConfig};
@@ -19,6 +20,9 @@ pub(crate) struct Host {
     pub dir: PathBuf,
     tls: Option<TlsConfig>,
     backups: Mutex<Backups>,
+    /// The number of stored pages that are known to be damaged, and of those that have been repaired.
+    pub damaged_pages: AtomicU64,
+    pub repaired_pages: AtomicU64,
 }
 
 /// The state of the backups that the host application takes, if any.
@@ -40,6 +44,8 @@ impl Host {
             dir: std::path::absolute(&dir).unwrap_or(dir),
             tls,
             backups: Mutex::default(),
+            damaged_pages: AtomicU64::new(0),
+            repaired_pages: AtomicU64::new(0),
         }
     }
 
@@ -81,6 +87,7 @@ impl Host {
             report.certificate = Some(first.file.display().to_string());
             report.certificate_expires = Some(unix_seconds(first.at));
         }
+        report.damaged_pages = self.damaged_pages.load(Ordering::Relaxed);
         let backups = self.backups();
         report.last_backup = backups.metrics.and_then(|m| m.last_good).map(unix_seconds);
         let restorable = backups.metrics.and_then(|m| m.restorable_until);

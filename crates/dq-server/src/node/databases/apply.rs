@@ -27,6 +27,8 @@ pub enum EntryError {
     BadChunk(ApplyError),
     /// The delta of this page cannot be decoded.
     BadDelta(PageNo),
+    /// The old content of this page, which its delta needs, is damaged on disk.
+    DamagedBase(PageNo),
     /// The deltas do not produce the version that the leader had.
     WrongResult,
     /// A chunk was expected.
@@ -46,6 +48,10 @@ impl fmt::Display for EntryError {
             Self::BadPages(error) => write!(f, "cannot be applied: {error:?}"),
             Self::BadChunk(error) => write!(f, "cannot be applied: {error}"),
             Self::BadDelta(page) => write!(f, "the delta of page {page} is corrupt"),
+            Self::DamagedBase(page) => write!(
+                f,
+                "its delta needs page {page}, which is damaged on disk: see \"Damaged pages\" in docs/RECOVERY.md"
+            ),
             Self::WrongResult => f.write_str("its page deltas do not produce the leader's data"),
             Self::NotAChunk => f.write_str("not a chunk of a transaction"),
             Self::NotLastChunk => f.write_str("not the last chunk of a transaction"),

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use dq_vfs::{Page, PageNo, Version};
+use dq_vfs::{PageNo, Version};
 use dq_wire::pages::VersionId;
 
 use crate::node::sessions::connection::ConnId;
@@ -59,7 +59,8 @@ pub(crate) struct ChangeLog {
 pub(crate) struct Base {
     id: VersionId,
     history: u64,
-    page_one: Option<Page>,
+    /// The hash of page 1.
+    page_one: u64,
 }
 
 impl Base {
@@ -67,7 +68,7 @@ impl Base {
         Base {
             id: version_id(version),
             history: version.schema_id().0,
-            page_one: version.page(PageNo(1)).cloned(),
+            page_one: version.page_hash(PageNo(1)),
         }
     }
 }
@@ -106,7 +107,7 @@ impl ChangeLog {
         }
         let mut pages = pages();
         // The first page counts whenever it differs, if only in its counters.
-        if pages.first() != Some(&PageNo(1)) && old.page_one.as_ref() != new.page(PageNo(1)) {
+        if pages.first() != Some(&PageNo(1)) && old.page_one != new.page_hash(PageNo(1)) {
             pages.push(PageNo(1));
         }
         self.changes.push_back((old.id, pages.len()));

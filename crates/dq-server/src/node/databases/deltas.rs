@@ -1,12 +1,12 @@
 //! Turns the pages of a commit into deltas against the version before it, and back.
 //!
-//! Old pages come from the snapshot and the log, never from a file that is updated in place. So a torn write cannot damage
-//! them, and the log needs no full page images.
+//! Old pages come from the snapshot and the log, never from a slot that is updated in place. So a torn write cannot damage
+//! them, and the log needs no full page images. If the disk damages one, its delta cannot be applied.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use dq_vfs::{PAGE_SIZE, Page, PageNo, ReadAhead, Version};
+use dq_vfs::{DamagedPage, PAGE_SIZE, Page, PageNo, ReadAhead, Version};
 use dq_wire::command::{Deltas, encode_deltas, set_commit_id};
 use dq_wire::page_delta::ZEROS;
 use dq_wire::pages::CommitId;
@@ -14,8 +14,12 @@ use dq_wire::pages::CommitId;
 use super::apply::EntryError;
 use super::{EMPTY_BASE, base_id};
 
-fn old_page(base: &Version, number: PageNo) -> &[u8; PAGE_SIZE] {
-    base.page(number).map_or(ZEROS, Page::bytes)
+fn old_page<'a>(
+    name: &[u8],
+    base: &'a Version,
+    number: PageNo,
+) -> Result<&'a [u8; PAGE_SIZE], DamagedPage> {
+    Ok(base.try_read(name, number)?.map_or(ZEROS, Page::bytes))
 }
 
 /// Returns the DELTAS command for the pages that turn `base` into `result`, or `None` if they should be sent whole.
@@ -31,7 +35,8 @@ pub(crate) fn encode(
     }
     let changes = pages
         .iter()
-        .map(|(no, page)| (no.0, old_page(base, *no), page.bytes()));
+        .map(|(no, page)| Some((no.0, old_page(name, base, *no).ok()?, page.bytes())));
+    let changes = changes.collect::<Option<Vec<_>>>()?.into_iter();
     let mut command = encode_deltas(name, (base.fingerprint(), result.fingerprint()), changes);
     if let Some(id) = id {
         set_commit_id(&mut command, id);
@@ -49,14 +54,20 @@ pub(super) fn apply(
     number: u64,
 ) -> Result<Version, EntryError> {
     let mut pages = Vec::with_capacity(deltas.page_count());
-    let mut read_ahead = ReadAhead::default();
+    let (mut read_ahead, mut damaged) = (ReadAhead::default(), None);
     let expanded = deltas.expand(
         |no| {
             read_ahead.record(base, PageNo(no));
-            old_page(base, PageNo(no))
+            old_page(deltas.name, base, PageNo(no)).unwrap_or_else(|page| {
+                damaged.get_or_insert(page.page_no);
+                ZEROS
+            })
         },
         |no, page| pages.push((PageNo(no), Page::copy_from(page))),
     );
+    if let Some(page_no) = damaged {
+        return Err(EntryError::DamagedBase(page_no));
+    }
     expanded.map_err(|no| EntryError::BadDelta(PageNo(no)))?;
     let version = base.apply(number, &pages).map_err(EntryError::BadPages)?;
     if version.fingerprint() != deltas.after {

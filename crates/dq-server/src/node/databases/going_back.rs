@@ -7,6 +7,7 @@
 use dq_raft::SnapshotMeta;
 
 use super::apply::Databases;
+use super::snapshots::Kind;
 use crate::config::wants_checkpoint;
 use crate::node::Replica;
 
@@ -30,6 +31,7 @@ pub(crate) struct FinalSnapshot {
 impl Replica {
     /// Records that the node's snapshot is a checkpoint, which it replaces at once if its settings call for none.
     pub(crate) fn loaded_checkpoint(&mut self) {
+        self.databases.snapshots.kind = Kind::Checkpoint;
         if !wants_checkpoint(self.settings.checkpoint_above, true, self.databases.bytes()) {
             self.databases.snapshots.has_unwanted_checkpoint = true;
             self.databases.snapshots.replace_newest();
@@ -58,19 +60,23 @@ impl Replica {
             || snapshots.is_for_going_back && snapshots.bytes <= FINAL_BYTES_MAX
     }
 
-    /// Returns the snapshot that C dqlite would need, if any. Call this after a clean stop.
-    pub(crate) fn final_snapshot(&mut self) -> Option<FinalSnapshot> {
+    /// Returns the snapshot that C dqlite would need, if any, or that any start needs because the page file has been
+    /// deleted. Call this after a clean stop.
+    pub(crate) fn final_snapshot(&mut self, is_checkpoint_lost: bool) -> Option<FinalSnapshot> {
         let (applied, snapshots) = (self.databases.applied, &self.databases.snapshots);
         let since = applied.saturating_sub(snapshots.index);
-        let is_needed = snapshots.is_needed_for_going_back();
-        let is_possible = since > 0 && self.databases.unfinished.is_none();
-        if !is_needed || !is_possible || self.databases.bytes() > FINAL_BYTES_MAX {
+        let is_for_going_back = snapshots.is_needed_for_going_back()
+            && since > 0
+            && self.databases.bytes() <= FINAL_BYTES_MAX;
+        if !(is_for_going_back || is_checkpoint_lost) || !self.databases.unfinished.is_none() {
             return None;
         }
         let trailing = if snapshots.log_has_chunks {
             0
-        } else {
+        } else if is_for_going_back {
             since.min(self.settings.snapshot_trailing)
+        } else {
+            self.settings.snapshot_trailing
         };
         let (meta, databases) = self.begin_snapshot(applied)?;
         Some(FinalSnapshot {

@@ -237,6 +237,8 @@ pub struct Database {
     pub committed: Version,
     /// Corruption in this database has already been logged.
     pub damage_logged: bool,
+    /// The damaged page at which the last dump that failed has done so.
+    pub(crate) failed_dump: Option<PageNo>,
     /// The number of client connections that have the database open.
     pub opens: usize,
     /// Its recent changes.
@@ -253,6 +255,7 @@ impl Database {
         Database {
             committed: version,
             damage_logged: false,
+            failed_dump: None,
             opens: 0,
             changes: ChangeLog::default(),
             has_page_clients: false,

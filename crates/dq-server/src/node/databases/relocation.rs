@@ -22,7 +22,7 @@ pub struct Relocation {
 
 impl Relocation {
     /// Pairs the databases with their stored versions, leaving out those that had no page to store.
-    pub(crate) fn between(databases: Databases, stored: Databases) -> Vec<Relocation> {
+    pub fn between(databases: Databases, stored: Databases) -> Vec<Relocation> {
         let pairs = databases.into_iter().zip(stored);
         let all = pairs.map(|((name, original), (_, stored))| Relocation {
             name,
@@ -35,6 +35,7 @@ impl Relocation {
 
 impl Replica {
     pub(crate) fn relocate(&mut self, relocations: Vec<Relocation>) {
+        self.databases.snapshots.has_stored_pages = true;
         for Relocation {
             name,
             original,

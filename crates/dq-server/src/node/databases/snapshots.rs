@@ -5,13 +5,13 @@ use std::mem::take;
 
 use bytes::Bytes;
 use dq_raft::{DiskTrouble, LogEntry, SnapshotMeta, Trailing};
-use dq_vfs::Version;
+use dq_vfs::{PageNo, Version};
 use dq_wire::{Command, Configuration, PAGE_SIZE};
 
 use super::Database;
 use super::apply::{Databases, Unfinished, data_bytes};
 use super::outcomes::Outcomes;
-use crate::config::Settings;
+use crate::config::{Settings, wants_checkpoint};
 use crate::node::{Output, Replica};
 
 /// However small the snapshot is, up to this many bytes of log are retained behind it for followers.
@@ -31,22 +31,15 @@ const SNAPSHOT_LOG_BYTES: u64 = 64 << 20;
 /// Behind a checkpoint, the entries that no member is known to need take at most this many bytes.
 const CHECKPOINT_TRAILING_BYTES: u64 = 256 << 20;
 
-/// Returns how much log justifies a snapshot of `data_bytes`, which is also about the space that the snapshot takes. A
-/// checkpoint costs only the changed pages, and a list of 0.3 % of the data.
-fn snapshot_interval(settings: &Settings, data_bytes: u64) -> u64 {
-    if data_bytes > settings.checkpoint_above {
-        SNAPSHOT_LOG_BYTES.max(data_bytes / 64).min(data_bytes)
-    } else {
-        data_bytes
-    }
-}
-
-/// Returns whether the disk will soon be too full for a snapshot of `data_bytes`, and for the log that is written
-/// meanwhile.
-fn is_space_short(settings: &Settings, data_bytes: u64) -> bool {
-    let snapshot = snapshot_interval(settings, data_bytes);
-    let needed = snapshot + snapshot / 2 + 4 * SNAPSHOT_LOG_BYTES;
-    settings.disk_free().is_some_and(|free| free < needed)
+/// The kind of a snapshot, as the I/O layer has reported it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Kind {
+    /// It contains its pages.
+    #[default]
+    Full,
+    /// The same, although the data called for a checkpoint. The disk has no room for one, or cannot map files.
+    Fallback,
+    Checkpoint,
 }
 
 /// The least time before a failed snapshot is tried again. It doubles with each further failure.
@@ -74,6 +67,10 @@ pub(crate) struct Snapshots {
     pub(crate) log_bytes: u64,
     /// The total size of the databases in the last snapshot taken.
     pub(super) bytes: u64,
+    /// The kind of the newest snapshot.
+    pub(super) kind: Kind,
+    /// The snapshot that is being written has stored its pages in the page file.
+    pub(super) has_stored_pages: bool,
     /// That snapshot covers an entry that C dqlite cannot replay.
     pub(super) is_for_going_back: bool,
     /// The applied index at which the log was last found too small for a snapshot. Avoids summing the database sizes
@@ -103,6 +100,40 @@ pub(crate) struct Snapshots {
 }
 
 impl Snapshots {
+    /// Records the kind of the newest snapshot, which has `data_bytes`.
+    fn set_kind(&mut self, settings: &Settings, is_checkpoint: bool, data_bytes: u64) {
+        self.kind = match is_checkpoint {
+            true => Kind::Checkpoint,
+            false if data_bytes > settings.checkpoint_above => Kind::Fallback,
+            false => Kind::Full,
+        };
+    }
+
+    /// Returns whether a snapshot of `data_bytes` would be a checkpoint, if the disk stays as it is.
+    fn expects_checkpoint(&self, settings: &Settings, data_bytes: u64) -> bool {
+        let has_checkpoint = self.kind == Kind::Checkpoint;
+        self.kind != Kind::Fallback
+            && wants_checkpoint(settings.checkpoint_above, has_checkpoint, data_bytes)
+    }
+
+    /// Returns how much log justifies a snapshot of `data_bytes`, which is also about the space that the snapshot takes. A
+    /// checkpoint costs only the changed pages, and a list of 0.3 % of the data.
+    fn interval(&self, settings: &Settings, data_bytes: u64) -> u64 {
+        if self.expects_checkpoint(settings, data_bytes) {
+            SNAPSHOT_LOG_BYTES.max(data_bytes / 64).min(data_bytes)
+        } else {
+            data_bytes
+        }
+    }
+
+    /// Returns whether the disk will soon be too full for a snapshot of `data_bytes`, and for the log that is written
+    /// meanwhile.
+    fn is_space_short(&self, settings: &Settings, data_bytes: u64) -> bool {
+        let snapshot = self.interval(settings, data_bytes);
+        let needed = snapshot + snapshot / 2 + 4 * SNAPSHOT_LOG_BYTES;
+        settings.disk_free().is_some_and(|free| free < needed)
+    }
+
     /// Returns whether C dqlite cannot replay some entry since the last snapshot, or is meant to load a checkpoint.
     pub(super) fn is_needed_for_going_back(&self) -> bool {
         self.last_shrink.is_some() || self.log_has_chunks || self.has_unwanted_checkpoint
@@ -131,7 +162,7 @@ impl Snapshots {
         if self.attempts.retry_at.is_none_or(|at| now < at) || self.is_space_outdated {
             return false;
         }
-        let needed = if self.bytes > settings.checkpoint_above {
+        let needed = if self.expects_checkpoint(settings, self.bytes) {
             self.bytes.min(self.attempts.log_bytes + self.log_bytes)
         } else {
             self.bytes
@@ -150,12 +181,14 @@ impl Snapshots {
         }
         let data_bytes = data_bytes();
         let is_worthwhile = self.log_bytes >= (data_bytes / 2).min(SNAPSHOT_LOG_BYTES);
-        if self.log_has_chunks || !self.is_space_outdated && is_space_short(settings, data_bytes) {
+        if self.log_has_chunks
+            || !self.is_space_outdated && self.is_space_short(settings, data_bytes)
+        {
             is_worthwhile
         } else if settings.snapshot_threshold.is_some() {
             has_entries && is_worthwhile
         } else {
-            self.log_bytes >= snapshot_interval(settings, data_bytes)
+            self.log_bytes >= self.interval(settings, data_bytes)
         }
     }
 }
@@ -244,9 +277,25 @@ impl Replica {
         self.drive();
     }
 
+    /// Takes a checkpoint if the log has replaced one of the damaged pages that the one at `index` names. The other members
+    /// cannot supply such a page any more, and the new checkpoint does not need it.
+    pub(crate) fn pages_damaged(&mut self, index: u64, pages: &[(Bytes, PageNo, u64)]) {
+        let is_replaced = |(name, page_no, hash): &(Bytes, PageNo, u64)| {
+            let database = self.databases.by_name.get(name);
+            database.is_none_or(|it| it.committed.page_hash(*page_no) != *hash)
+        };
+        let snapshots = &self.databases.snapshots;
+        let is_idle = !snapshots.running && snapshots.attempts.retry_at.is_none();
+        if index == snapshots.index && is_idle && pages.iter().any(is_replaced) {
+            self.databases.snapshots.wanted = true;
+            self.drive();
+        }
+    }
+
     pub(crate) fn snapshot_written(&mut self, meta: SnapshotMeta, written: bool) {
         let snapshots = &mut self.databases.snapshots;
         (snapshots.running, snapshots.is_space_outdated) = (false, true);
+        let is_checkpoint = take(&mut snapshots.has_stored_pages);
         if !written {
             self.sessions.stats.counters.snapshots_failed += 1;
             // A purge would otherwise try again at once.
@@ -259,6 +308,9 @@ impl Replica {
         }
         self.sessions.stats.counters.snapshots_written += 1;
         snapshots.attempts = Attempts::default();
+        if meta.index >= snapshots.index {
+            snapshots.set_kind(&self.settings, is_checkpoint, snapshots.bytes);
+        }
         self.databases.snapshots.index = self.databases.snapshots.index.max(meta.index);
         let trailing = Trailing {
             entries: self.trailing_entries(meta.index),
@@ -273,8 +325,7 @@ impl Replica {
     /// double the directory, so fewer are kept unless their number was given explicitly.
     fn trailing_entries(&self, index: u64) -> u64 {
         let (settings, mut entries) = (&self.settings, self.settings.snapshot_trailing);
-        if self.databases.snapshots.bytes > settings.checkpoint_above && settings.log_awaits_absent
-        {
+        if self.databases.snapshots.kind == Kind::Checkpoint && settings.log_awaits_absent {
             let bytes = |entries| {
                 (self.raft.driver).entries_bytes(index.saturating_sub(entries) + 1, index)
             };
@@ -305,7 +356,7 @@ impl Replica {
             at_least = at_least.min(self.raft.driver.entries_bytes(first, last));
         }
         let data_bytes = self.databases.snapshots.bytes;
-        if is_space_short(&self.settings, data_bytes) {
+        if (self.databases.snapshots).is_space_short(&self.settings, data_bytes) {
             at_least
         } else {
             at_least.max(data_bytes)
@@ -325,6 +376,8 @@ impl Replica {
         let (_, databases) = arrived.swap_remove(position);
         // Older snapshots that Raft had started to install are now obsolete.
         arrived.retain(|(arrived, _)| arrived.index > meta.index);
+        let is_checkpoint = databases.iter().any(|(_, version)| version.is_stored());
+        (self.databases.snapshots).set_kind(&self.settings, is_checkpoint, data_bytes(&databases));
         // Open sessions use versions that are unrelated to the new ones, so their clients have to reconnect.
         self.with_each(|_, conn| conn.session.is_some(), Replica::close_connection);
         let old = take(&mut self.databases.by_name);
@@ -409,7 +462,28 @@ mod tests {
             ..Settings::new(1, "1")
         };
         for (data, log) in [(1024, 1024), (1025, 64), (4096, 64), (16_384, 256)] {
-            assert_eq!(snapshot_interval(&settings, data << 20), log << 20);
+            assert_eq!(
+                Snapshots::default().interval(&settings, data << 20),
+                log << 20
+            );
+        }
+    }
+
+    #[test]
+    fn interval_follows_the_kind_that_was_written() {
+        let settings = Settings {
+            checkpoint_above: 1 << 30,
+            ..Settings::new(1, "1")
+        };
+        for (is_checkpoint, data, log) in [
+            (true, 600, 64),
+            (true, 500, 500),
+            (false, 600, 600),
+            (false, 2000, 2000),
+        ] {
+            let mut snapshots = Snapshots::default();
+            snapshots.set_kind(&settings, is_checkpoint, data << 20);
+            assert_eq!(snapshots.interval(&settings, data << 20), log << 20);
         }
     }
 

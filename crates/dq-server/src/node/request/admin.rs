@@ -2,11 +2,13 @@
 
 use bytes::Bytes;
 use dq_raft::{DiskTrouble, PeerProgress};
-use dq_vfs::{PageNo, Version};
+use dq_vfs::{DamagedPage, PageNo, Version};
+use dq_wire::codes::wire::IOERR;
 use dq_wire::response::{FileHead, Response, encode_files};
 use dq_wire::rights::Right;
 use dq_wire::{MemberReport, NodeReport, RequestReport, RowsEncoder, RowsEnd, ValueRef};
 
+use super::pages::{REPAIR_POLL_MS, REPAIR_WAIT_MS};
 use crate::node::Replica;
 use crate::node::sessions::connection::{Conn, Stage, UNSENT_BYTES};
 
@@ -29,14 +31,19 @@ pub struct Dump {
     pub(crate) version: Version,
     /// The number of pages that have been queued.
     queued: u32,
-    /// What follows the pages, until it is queued.
+    /// What precedes the pages and what follows them, until it is queued.
+    head: Option<Bytes>,
     tail: Option<Bytes>,
+    /// The page at which an earlier dump has failed. If it is read first, the response can still say so.
+    suspect: Option<PageNo>,
+    /// Until when it waits for the repair of a page, in milliseconds.
+    pub(super) waits_until: Option<u64>,
 }
 
 impl Dump {
-    /// Begins a response with the database file and an empty WAL, and returns what precedes the pages. Returns `None` if
-    /// the database is too large for one message.
-    fn begin(database: &[u8], version: Version) -> Option<(Dump, Bytes)> {
+    /// Begins a response with the database file and an empty WAL. Returns `None` if the database is too large for one
+    /// message.
+    fn begin(database: &[u8], version: Version, suspect: Option<PageNo>) -> Option<Dump> {
         let wal_name = [database, b"-wal"].concat();
         let size = u64::from(version.page_count()) * dq_vfs::PAGE_SIZE as u64;
         let files = [
@@ -50,28 +57,34 @@ impl Dump {
             },
         ];
         let mut heads = encode_files(&files, u64::MAX)?.into_iter().map(Bytes::from);
-        let head = heads.next()?;
-        let dump = Dump {
+        Some(Dump {
             database: Bytes::copy_from_slice(database),
             version,
             queued: 0,
+            head: heads.next(),
             tail: heads.next(),
-        };
-        Some((dump, head))
+            suspect,
+            waits_until: None,
+        })
     }
 
     /// Returns the next part of the response, without copying pages. It is empty after the last one.
-    fn next_part(&mut self) -> Vec<Bytes> {
+    fn next_part(&mut self) -> Result<Vec<Bytes>, DamagedPage> {
+        let read = |page_no| self.version.try_read(&self.database, page_no);
+        self.suspect.map(read).transpose()?;
         let last = self.version.page_count().min(self.queued + DUMPED_PAGES);
         let numbers = (self.queued + 1..=last).map(PageNo);
         self.version.prefetch(numbers.clone());
-        let pages = numbers.filter_map(|no| self.version.page(no));
-        let mut chunks: Vec<Bytes> = pages.cloned().map(Bytes::from_owner).collect();
-        self.queued = last;
+        // All are read before the first error is returned, so that they are repaired together.
+        let mut chunks = Vec::from_iter(self.head.clone());
+        for page in Vec::from_iter(numbers.map(read)) {
+            chunks.extend(page?.cloned().map(Bytes::from_owner));
+        }
+        (self.queued, self.head, self.suspect) = (last, None, None);
         if last == self.version.page_count() {
             chunks.extend(self.tail.take());
         }
-        chunks
+        Ok(chunks)
     }
 }
 
@@ -235,24 +248,47 @@ impl Replica {
         let Some(database) = self.databases.by_name.get(name) else {
             return self.refuse(conn, 1002, "database does not exists");
         };
-        let Some((mut dump, head)) = Dump::begin(name, database.committed.clone()) else {
+        let Some(dump) = Dump::begin(name, database.committed.clone(), database.failed_dump) else {
             return self.refuse(conn, 3, TOO_LARGE_TO_DUMP);
         };
-        let mut chunks = dump.next_part();
-        chunks.insert(0, head);
-        self.send_dumped(conn, dump, chunks);
+        self.send_dumped(conn, dump);
     }
 
     /// Sends the next part of a dump, if there is one, after the socket has taken the previous one.
     pub(crate) fn continue_dump(&mut self, conn: &mut Conn) {
-        if let Some(mut dump) = conn.dumped.take() {
-            let chunks = dump.next_part();
-            self.send_dumped(conn, dump, chunks);
+        if let Some(dump) = conn.dumped.take() {
+            self.send_dumped(conn, dump);
             self.databases.track(conn);
         }
     }
 
-    fn send_dumped(&mut self, conn: &mut Conn, dump: Dump, chunks: Vec<Bytes>) {
+    /// Makes a dump wait for the repair of a page, or fails it.
+    fn dump_is_damaged(&mut self, conn: &mut Conn, mut dump: Dump, page: &DamagedPage) {
+        let until = *dump.waits_until.get_or_insert(self.now + REPAIR_WAIT_MS);
+        if page.is_being_repaired && self.now < until {
+            conn.dumped = Some(dump);
+            self.databases.track(conn);
+            return self
+                .sessions
+                .schedule_check(conn, self.now + REPAIR_POLL_MS);
+        }
+        if let Some(database) = self.databases.by_name.get_mut(&dump.database) {
+            database.failed_dump = Some(page.page_no);
+        }
+        if dump.head.is_some() {
+            self.refuse(conn, IOERR, &page.to_string());
+        } else {
+            log::error!("node {}: cannot finish a dump: {page}", self.settings.id);
+            self.abort_connection(conn);
+        }
+    }
+
+    fn send_dumped(&mut self, conn: &mut Conn, mut dump: Dump) {
+        let chunks = match dump.next_part() {
+            Ok(chunks) => chunks,
+            Err(page) => return self.dump_is_damaged(conn, dump, &page),
+        };
+        dump.waits_until = None;
         if chunks.is_empty() {
             return;
         }
@@ -281,21 +317,24 @@ mod tests {
     #[test]
     fn dump_is_limited_only_by_the_format() {
         let largest = (8 << 20) - 1;
-        let (_, head) = Dump::begin(b"app", sparse(largest)).expect("it fits");
+        let dump = Dump::begin(b"app", sparse(largest), None).expect("it fits");
+        let head = dump.head.expect("nothing is queued");
         let size = Header::decode(&head).expect("it has a header").body_size();
         assert_eq!(size / PAGE_SIZE as u64, u64::from(largest));
-        assert!(Dump::begin(b"app", sparse(largest + 1)).is_none());
+        assert!(Dump::begin(b"app", sparse(largest + 1), None).is_none());
     }
 
     #[test]
     fn dump_is_queued_in_parts() {
         for pages in [1, DUMPED_PAGES, DUMPED_PAGES + 1, 5 * DUMPED_PAGES] {
-            let (mut dump, head) = Dump::begin(b"app", sparse(pages)).expect("it fits");
-            let parts = std::iter::repeat_with(|| dump.next_part());
+            let mut dump = Dump::begin(b"app", sparse(pages), None).expect("it fits");
+            let parts = std::iter::repeat_with(|| dump.next_part().expect("it is intact"));
             let parts: Vec<_> = parts.take_while(|part| !part.is_empty()).collect();
             assert_eq!(parts.len() as u32, pages.div_ceil(DUMPED_PAGES));
-            let sent = head.len() + parts.iter().flatten().map(Bytes::len).sum::<usize>();
-            let size = Header::decode(&head).expect("it has a header").body_size();
+            let sent = parts.iter().flatten().map(Bytes::len).sum::<usize>();
+            let size = Header::decode(&parts[0][0])
+                .expect("it has a header")
+                .body_size();
             assert_eq!((sent - Header::SIZE) as u64, size);
         }
     }

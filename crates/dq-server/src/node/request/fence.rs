@@ -69,7 +69,8 @@ impl Replica {
 
 fn has_other_holder(vfs: &Arc<Vfs>, leases: &Version, fence: &Fence) -> Result<bool, Error> {
     // With a budget, SQLite would fail at a page that has been spilled to disk.
-    for page in (1..=LOADED_PAGES_MAX).map_while(|no| leases.page(PageNo(no))) {
+    let pages = (1..=LOADED_PAGES_MAX.min(leases.page_count())).map(PageNo);
+    for page in pages.filter_map(|no| leases.try_read(DATABASE.as_bytes(), no).ok()?) {
         black_box(page.bytes()[0]);
     }
     let mut db = Db::open(vfs, DATABASE.as_bytes(), leases.clone())?;

@@ -26,7 +26,7 @@ use crate::node::{Output, Replica};
 const NAME_BYTES_MAX: usize = 504;
 
 /// Flags of OPEN, with the values of SQLITE_OPEN_READONLY and SQLITE_OPEN_READWRITE.
-const READ_ONLY: u64 = 1;
+pub(crate) const READ_ONLY: u64 = 1;
 const READ_WRITE: u64 = 2;
 
 /// A valid OPEN request.

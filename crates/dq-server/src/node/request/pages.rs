@@ -16,9 +16,9 @@ use std::fmt;
 
 use bytes::Bytes;
 use dq_raft::{ReadRequest, ReadState};
-use dq_vfs::{PAGE_SIZE, PENDING_BYTE_PAGE, Page, PageNo, Version, WriteSet};
+use dq_vfs::{DamagedPage, PAGE_SIZE, PENDING_BYTE_PAGE, Page, PageNo, Version, WriteSet};
 use dq_wire::Header;
-use dq_wire::codes::wire::{BUSY_SNAPSHOT, CORRUPT};
+use dq_wire::codes::wire::{BUSY_SNAPSHOT, CORRUPT, IOERR};
 use dq_wire::pages::{
     CommitId, LockMode, LockStatus, LogPosition, Notification, NumberedPage, PageRequest,
     PageResponse, READ_PAGES_MAX, VersionId,
@@ -44,6 +44,14 @@ const INLINE_PAGES_MAX: usize = 32;
 /// The same for [`LockMode::Complete`], where they save a round trip during which all other writers would wait. It covers
 /// a full group of commits from each of two other processes.
 const COMPLETE_PAGES_MAX: usize = 512;
+
+/// How long a request waits for the repair of a page, in milliseconds. Meanwhile a client cannot be heard, and must not
+/// lose its lock for that.
+pub(super) const REPAIR_WAIT_MS: u64 = 2500;
+const _: () = assert!(REPAIR_WAIT_MS < dq_wire::pages::SILENCE_MS);
+
+/// How often it looks at the page again.
+pub(super) const REPAIR_POLL_MS: u64 = 5;
 
 /// The client has lost the lock, or never had it.
 const NOT_LOCKED: Refusal = Refusal {
@@ -107,6 +115,8 @@ pub enum PageWait {
         /// When it fails if it is still in the queue, in milliseconds.
         until: u64,
     },
+    /// READ is waiting for the repair of a page.
+    Repair { first: u32, count: u32, until: u64 },
 }
 
 /// Why a client's pages were rejected.
@@ -168,13 +178,20 @@ fn encode(response: &PageResponse<'_>) -> Vec<Bytes> {
     vec![bytes.into()]
 }
 
-fn pages_of(
-    version: &Version,
+fn pages_of<'a>(
+    name: &[u8],
+    version: &'a Version,
     numbers: impl Iterator<Item = u32> + Clone,
-) -> Vec<NumberedPage<'_>> {
+) -> Result<Vec<NumberedPage<'a>>, DamagedPage> {
     version.prefetch(numbers.clone().map(PageNo));
-    let page = |number| Some((number, version.page(PageNo(number))?.bytes()));
-    numbers.filter_map(page).collect()
+    let page = |number| {
+        Ok(version
+            .try_read(name, PageNo(number))?
+            .map(|it| (number, it.bytes())))
+    };
+    // All are read before the first error is returned, so that they are repaired together.
+    let pages = Vec::from_iter(numbers.map(page).filter_map(Result::transpose));
+    pages.into_iter().collect()
 }
 
 /// Adds the pages by which a database has grown to a list of outdated ones, unless they are too many to send.
@@ -205,6 +222,14 @@ impl Conn {
         };
         let mut next = self.buffer.chunks(Header::SIZE + 8).map_while(notification);
         next.any(|what| matches!(what, Notification::Unlock | Notification::Release))
+    }
+
+    /// Returns whether the last message of the client, which is still to be handled, gives up its pin. A member that asks
+    /// for pages says in this way that it does not want to wait for a repair.
+    fn is_about_to_release(&self) -> bool {
+        let mut release = Vec::new();
+        PageRequest::Notify(Notification::Release).encode(&mut release);
+        self.buffer.ends_with(&release)
     }
 
     /// Returns the id of the page transaction that has been granted the write lock on this connection.
@@ -238,7 +263,9 @@ impl Replica {
             (_, None) if conn.session.is_none() => self.refuse_with(conn, &NOT_LEADER),
             (_, None) => self.refuse(conn, 12, "the database was not opened for page requests"),
             (PageRequest::Pin { cached, seen }, Some(_)) => self.begin_pin(conn, cached, seen),
-            (PageRequest::Read { first, count }, Some(_)) => self.read_pages(conn, first, count),
+            (PageRequest::Read { first, count }, Some(name)) => {
+                self.read_pages(conn, &name, (first, count), self.now + REPAIR_WAIT_MS);
+            }
             (
                 PageRequest::Lock {
                     mode,
@@ -403,7 +430,9 @@ impl Replica {
                 INLINE_PAGES_MAX
             };
             if outdated.len() <= most {
-                response.pages = pages_of(&version, outdated.iter().copied());
+                // If one is damaged, the client has to READ them.
+                response.pages =
+                    pages_of(name, &version, outdated.iter().copied()).unwrap_or_default();
             }
         }
         let response = encode(&response);
@@ -421,7 +450,8 @@ impl Replica {
         }
     }
 
-    fn read_pages(&mut self, conn: &mut Conn, first: u32, count: u32) {
+    /// Responds to a READ, or makes it wait for a repair until this time.
+    fn read_pages(&mut self, conn: &mut Conn, name: &[u8], (first, count): (u32, u32), until: u64) {
         if conn.pages().is_some_and(|session| session.is_cancelled) {
             return self.refuse(conn, SNAPSHOT_TOO_OLD.code, CANCELLED_BY_OPERATOR);
         }
@@ -430,8 +460,25 @@ impl Replica {
         };
         let mut response = PageResponse::of(version_id(&version));
         let end = first.saturating_add(count.min(READ_PAGES_MAX));
-        response.pages = pages_of(&version, first..end);
-        self.send(conn, encode(&response), false);
+        match pages_of(name, &version, first..end) {
+            Ok(pages) => {
+                response.pages = pages;
+                self.send(conn, encode(&response), false);
+            }
+            Err(page)
+                if page.is_being_repaired && self.now < until && !conn.is_about_to_release() =>
+            {
+                let wait = PageWait::Repair {
+                    first,
+                    count,
+                    until,
+                };
+                conn.request = Some(Request::new(State::Pages(wait), 0));
+                self.sessions
+                    .schedule_check(conn, self.now + REPAIR_POLL_MS);
+            }
+            Err(page) => self.refuse(conn, IOERR, &page.to_string()),
+        }
     }
 
     fn begin_lock(&mut self, conn: &mut Conn, name: &Bytes, lock: PageLock, wait_ms: u32) {
@@ -511,6 +558,7 @@ impl Replica {
             return ruled_out("a page request ends with its session");
         };
         let response = match wait {
+            PageWait::Repair { .. } => return false,
             PageWait::Index { is_ready, .. } if !is_ready => return false,
             PageWait::Index {
                 cached, is_local, ..
@@ -610,6 +658,17 @@ impl Replica {
             return self.finish_failed(conn, INTERRUPTED, CANCELLED_BY_OPERATOR);
         }
         match wait {
+            PageWait::Repair {
+                first,
+                count,
+                until,
+            } => {
+                conn.request = None;
+                self.read_pages(conn, &name, (first, count), until);
+                if conn.request.is_none() {
+                    self.sessions.wake_for_next(conn);
+                }
+            }
             PageWait::Index { until, .. } | PageWait::Lock { until, .. }
                 if until > self.now && !conn.withdraws_lock_request() =>
             {

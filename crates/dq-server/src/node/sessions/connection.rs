@@ -301,7 +301,7 @@ impl Conn {
 
     /// Returns whether too many responses are unsent to accept another request.
     pub fn is_backed_up(&self) -> bool {
-        self.unsent > UNSENT_BYTES
+        self.unsent > UNSENT_BYTES || self.dumped.is_some()
     }
 
     /// Returns the type of the message at the front of the buffer, if it is complete.

@@ -1,36 +1,76 @@
-//! Writes, loads and verifies a checkpoint's file: the list of its pages, in the format of [`dq_wire::disk::checkpoint`].
+//! Writes and loads a checkpoint's file: the list of its pages, in the format of [`dq_wire::disk::checkpoint`].
 
 use std::collections::HashSet;
-use std::fs::File;
 use std::io::{self, BufReader, Read};
-use std::os::unix::fs::FileExt;
+use std::iter;
 use std::path::PathBuf;
-use std::{fmt, iter};
 
 use bytes::Bytes;
-use dq_raft::disk::Disk;
-use dq_raft::{Compression, SnapshotError, SnapshotMeta, SnapshotReader, SnapshotWriter};
+use dq_raft::disk::{Cause, Disk, Operation};
+use dq_raft::{
+    Compression, DiskError, SnapshotError, SnapshotMeta, SnapshotReader, SnapshotWriter,
+};
 use dq_vfs::{PAGE_SIZE, PageFile, PageNo, Version};
 use dq_wire::disk::checkpoint::{ENTRY_SIZE, FORMAT, StoredPage, decode_entry, encode_entry};
 use dq_wire::disk::names::{FileName, PAGE_FILE, SnapshotName};
+use nix::errno::Errno;
 
 use super::Checkpoint;
-use crate::io::disk::snapshot::{PageCounts, head_of, invalid, read_head};
+use crate::io::disk::snapshot::{head_of, invalid, read_head};
 
-/// How many pages [`verify`] sorts by slot at a time, and how many it reads with one call.
-const SORTED_PAGES: usize = 1 << 16;
-const READ_PAGES: usize = 64;
+/// How many pages are checked at a time after the seal has failed its check.
+const CHECKED_PAGES: u32 = 4096;
 
-const TOO_SHORT: &str = "is too short";
+/// Why a page file cannot be used.
+#[derive(Debug)]
+pub(super) enum Fault {
+    TooShort,
+    /// The seal and this page do not match their hashes.
+    Foreign(Bytes, PageNo),
+    Io(io::ErrorKind, Option<i32>),
+}
+
+impl From<&io::Error> for Fault {
+    fn from(error: &io::Error) -> Fault {
+        Fault::Io(error.kind(), error.raw_os_error())
+    }
+}
+
+impl Fault {
+    /// Only a fault of the content is corruption. Lack of memory, of permission or of `mmap` is not.
+    pub(super) fn error(self, name: SnapshotName) -> SnapshotError {
+        let why = match self {
+            Fault::TooShort => "is too short".to_owned(),
+            Fault::Foreign(database, page_no) => format!(
+                "is damaged, or from another copy of the directory: neither its seal nor page {page_no} of database {:?} \
+                 matches its hash",
+                String::from_utf8_lossy(&database)
+            ),
+            Fault::Io(io::ErrorKind::NotFound, _) => "is missing".to_owned(),
+            Fault::Io(_, code) => {
+                let cause = Cause::Os(code.unwrap_or(Errno::ENOTSUP as i32));
+                return DiskError::new(Operation::Open, PAGE_FILE, cause).into();
+            }
+        };
+        let list = FileName::Snapshot(name);
+        SnapshotError::Corrupt {
+            file: PAGE_FILE.to_owned(),
+            detail: format!("{PAGE_FILE}, which holds the data of {list}, {why}"),
+        }
+    }
+}
 
 /// The entries of a database's pages.
-type Entries<'a> = &'a mut dyn Iterator<Item = Option<StoredPage>>;
+pub(super) type Entries<'a> = &'a mut dyn Iterator<Item = Option<StoredPage>>;
 
-/// Whether the page file is opened by its node, or by something that only reads.
+/// Who opens the page file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Opener {
     Node,
+    /// Something that only reads, and refuses what a node would.
     Tool,
+    /// Something that only reads, and takes whatever is left.
+    Salvage,
 }
 
 /// Creates the temporary file for a checkpoint of these databases. It is always compressed, for the sake of the checksum.
@@ -71,7 +111,7 @@ pub fn is_checkpoint<D: Disk>(disk: &D, name: SnapshotName) -> bool {
     reader.is_ok_and(|mut it| it.read_exact(&mut format).is_ok()) && format == FORMAT
 }
 
-/// Loads a checkpoint. Of the page file, it reads only the seal and the first page of each database.
+/// Loads a checkpoint. Of the page file, it reads only the first page of each database, and the seal if that is intact.
 pub(crate) fn load<D: Disk>(
     disk: &D,
     name: SnapshotName,
@@ -79,16 +119,16 @@ pub(crate) fn load<D: Disk>(
 ) -> Result<Checkpoint, SnapshotError> {
     let open = |path: PathBuf| match opener {
         Opener::Node => PageFile::open(&path),
-        Opener::Tool => PageFile::open_to_read(&path),
+        Opener::Tool | Opener::Salvage => PageFile::open_to_read(&path),
     };
     let file = page_file_path(disk).and_then(open);
     let (mut seal, mut databases) = (None, Vec::new());
     read(disk, name, |database, entries| {
-        let file = file.as_ref().map_err(unreadable)?;
-        let version = file.load(entries).ok_or(TOO_SHORT)?;
-        if !version.is_intact(PageNo(1)) {
-            return Err(mismatch(database, 1));
-        }
+        let file = file.as_ref()?;
+        let version = match opener {
+            Opener::Node | Opener::Tool => file.load(entries).ok_or(Fault::TooShort)?,
+            Opener::Salvage => file.salvage(entries),
+        };
         match database {
             Some(database) => databases.push((database.clone(), version)),
             None => seal = Some((file.clone(), version)),
@@ -96,52 +136,47 @@ pub(crate) fn load<D: Disk>(
         Ok(())
     })?;
     let (file, seal) = seal.expect("the list begins with the seal");
-    if opener == Opener::Node {
-        // The directory may just have been copied here.
-        disk.sync_data(&disk.open(PAGE_FILE)?)?;
-    }
-    Ok(Checkpoint {
+    let checkpoint = Checkpoint {
         file,
         seal,
         databases,
-    })
-}
-
-/// Checks every page of a checkpoint against its hash, and returns the sizes of the databases. The page file is not mapped,
-/// because a running node may shorten it.
-pub(crate) fn verify<D: Disk>(disk: &D, name: SnapshotName) -> Result<PageCounts, SnapshotError> {
-    let file = page_file_path(disk).and_then(File::open);
-    let (mut counts, mut buffer) = (PageCounts::new(), vec![[0; PAGE_SIZE]; READ_PAGES]);
-    read(disk, name, |database, entries| {
-        let file = file.as_ref().map_err(unreadable)?;
-        let mut count = 0;
-        let mut pages = entries.filter_map(|page| {
-            count += 1;
-            Some((count, page?))
-        });
-        loop {
-            let mut batch = Vec::from_iter(pages.by_ref().take(SORTED_PAGES));
-            if batch.is_empty() {
-                break;
-            }
-            batch.sort_unstable_by_key(|(_, page)| page.slot);
-            let runs = batch.chunk_by(|(_, one), (_, next)| one.slot + 1 == next.slot);
-            for run in runs.flat_map(|run| run.chunks(READ_PAGES)) {
-                let offset = u64::from(run[0].1.slot) * PAGE_SIZE as u64;
-                let contents = &mut buffer[..run.len()];
-                let was_read = file.read_exact_at(contents.as_flattened_mut(), offset);
-                was_read.map_err(|error| unreadable(&error))?;
-                for ((number, page), content) in run.iter().zip(contents) {
-                    if Version::hash_of(PageNo(*number), content) != page.hash {
-                        return Err(mismatch(database, *number));
-                    }
-                }
+    };
+    if let Some((database, page_no)) = sign_of_other_copy(&checkpoint, opener) {
+        return Err(Fault::Foreign(database.clone(), page_no).error(name));
+    }
+    if opener == Opener::Node {
+        // The directory may just have been copied here.
+        disk.sync_data(&disk.open(PAGE_FILE)?)?;
+        for (database, version) in &checkpoint.databases {
+            if !version.is_intact(PageNo(1)) {
+                version.report_damage(database, PageNo(1), true);
             }
         }
-        counts.extend(database.map(|name| (name.clone(), count.into())));
-        Ok(())
-    })?;
-    Ok(counts)
+    }
+    Ok(checkpoint)
+}
+
+/// Returns a page that shows that the page file may belong to another checkpoint.
+///
+/// The seal can be damaged like any other slot, and then the pages have to vouch for the file. A node needs all of them to
+/// match. A salvage, which lists those that do not, needs only the first page of some database.
+fn sign_of_other_copy(checkpoint: &Checkpoint, opener: Opener) -> Option<(&Bytes, PageNo)> {
+    let mut databases = checkpoint.databases.iter();
+    if checkpoint.seal.is_intact(PageNo(1)) {
+        None
+    } else if opener == Opener::Salvage {
+        let is_unknown = databases.clone().all(|(_, it)| !it.is_intact(PageNo(1)));
+        let (first, _) = databases.next().filter(|_| is_unknown)?;
+        Some((first, PageNo(1)))
+    } else {
+        databases.find_map(|(database, version)| {
+            let mut firsts = (1..=version.page_count()).step_by(CHECKED_PAGES as usize);
+            firsts.find_map(|first| {
+                let numbers = first..=first.saturating_add(CHECKED_PAGES - 1);
+                Some((database, *checkpoint.file.scrub(version, numbers).first()?))
+            })
+        })
+    }
 }
 
 /// Returns the slots that a snapshot names, if it is a checkpoint whose page file is in place.
@@ -157,10 +192,10 @@ pub(super) fn slots<D: Disk>(disk: &D, name: SnapshotName) -> Option<Vec<u32>> {
 
 /// Passes the seal's entry to `visit`, and then those of each database with its name. `visit` may find fault with the page
 /// file. That is reported only if the list turns out to be intact, since its checksum is at the end.
-fn read<D: Disk>(
+pub(super) fn read<D: Disk>(
     disk: &D,
     name: SnapshotName,
-    mut visit: impl FnMut(Option<&Bytes>, Entries<'_>) -> Result<(), String>,
+    mut visit: impl FnMut(Option<&Bytes>, Entries<'_>) -> Result<(), Fault>,
 ) -> Result<(), SnapshotError> {
     let mut reader = SnapshotReader::open_named(disk, name)?;
     let mut stream = BufReader::new(&mut reader);
@@ -199,34 +234,10 @@ fn read<D: Disk>(
         io::copy(&mut stream, &mut io::sink())
     };
     read_all().map_err(|error| reader.damage(&error))?;
-    fault.map_or(Ok(()), |why| {
-        Err(SnapshotError::Corrupt {
-            file: PAGE_FILE.to_owned(),
-            detail: format!(
-                "{PAGE_FILE}, which holds the data of {}, {why}",
-                FileName::Snapshot(name)
-            ),
-        })
-    })
+    fault.map_or(Ok(()), |fault| Err(fault.error(name)))
 }
 
 pub(super) fn page_file_path<D: Disk>(disk: &D) -> io::Result<PathBuf> {
     let directory = disk.directory().ok_or(io::ErrorKind::Unsupported)?;
     Ok(directory.join(PAGE_FILE))
-}
-
-fn unreadable(error: &io::Error) -> String {
-    match error.kind() {
-        io::ErrorKind::NotFound => "is missing".to_owned(),
-        io::ErrorKind::UnexpectedEof => TOO_SHORT.to_owned(),
-        _ => format!("cannot be read: {error}"),
-    }
-}
-
-fn mismatch(database: Option<&Bytes>, page_no: impl fmt::Display) -> String {
-    let why = "is damaged, or from another copy of the directory";
-    match database.map(|name| String::from_utf8_lossy(name)) {
-        Some(name) => format!("{why}: page {page_no} of database {name:?} does not match its hash"),
-        None => why.to_owned(),
-    }
 }

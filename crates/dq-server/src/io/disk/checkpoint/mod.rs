@@ -11,6 +11,7 @@
 //! start finds, its slots are intact. Everything else in the page file is garbage.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::io::{self, Read};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -19,7 +20,7 @@ use bytes::Bytes;
 use dq_raft::disk::Disk;
 use dq_raft::log::writer::SnapshotSpace;
 use dq_raft::{DiskError, SnapshotMeta};
-use dq_vfs::{PageFile, Version};
+use dq_vfs::{Notice, PageFile, Version};
 use dq_wire::disk::names::{self, FileName, PAGE_FILE, SnapshotName};
 
 use super::snapshot;
@@ -27,11 +28,15 @@ use crate::config::wants_checkpoint;
 use crate::io::sys::host::disk_space;
 use crate::io::sys::threads::lock;
 use crate::node::databases::apply::Databases;
+pub use verify::{Verdict, Verifier};
 use writer::PageWriter;
 
 pub(crate) mod hard_links;
 mod invariants;
 pub(crate) mod list;
+pub(crate) mod repair;
+mod scrub;
+mod verify;
 mod writer;
 
 /// The most free space that a first checkpoint must leave. It is less than the manual tells operators to keep.
@@ -58,7 +63,7 @@ pub struct Checkpoints<D: Disk> {
     failed_sync: OnceLock<DiskError>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct State {
     file: Option<PageFile>,
     /// Deleted page files that versions still read.
@@ -66,7 +71,21 @@ struct State {
     held: BTreeMap<SnapshotName, Arc<Checkpoint>>,
     /// The number of checkpoints that are being written.
     writers: usize,
+    /// What each page file calls when it has a damaged slot.
+    repairer: Option<Notice>,
     is_closed: bool,
+}
+
+impl State {
+    fn files(&self) -> Vec<PageFile> {
+        Vec::from_iter(self.file.iter().chain(&self.retired).cloned())
+    }
+}
+
+impl fmt::Debug for State {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.held.keys()).finish()
+    }
 }
 
 impl<D: Disk> Checkpoints<D> {
@@ -103,6 +122,27 @@ impl<D: Disk> Checkpoints<D> {
     /// Returns a checkpoint that has been written or loaded, unless it has been deleted.
     pub fn get(&self, meta: &SnapshotMeta) -> Option<Arc<Checkpoint>> {
         lock(&self.state).held.get(&name_of(meta)).cloned()
+    }
+
+    /// Returns the newest checkpoint, which may not have been published yet.
+    fn newest(&self) -> Option<(SnapshotName, Arc<Checkpoint>)> {
+        let state = lock(&self.state);
+        let (name, checkpoint) = state.held.last_key_value()?;
+        Some((*name, checkpoint.clone()))
+    }
+
+    /// Returns the index of the newest checkpoint if its page file has been deleted or replaced.
+    pub(crate) fn lost(&self) -> Option<u64> {
+        let (name, checkpoint) = self.newest()?;
+        matches!(checkpoint.file.is_linked(), Ok(false)).then_some(name.index)
+    }
+
+    fn set_repairer(&self, repairer: Option<Notice>) {
+        let mut state = lock(&self.state);
+        for file in state.files() {
+            file.set_repairer(repairer.clone());
+        }
+        state.repairer = repairer;
     }
 
     /// Begins a checkpoint, or returns `None` if a snapshot of this many bytes should contain its pages.
@@ -157,6 +197,7 @@ impl<D: Disk> Checkpoints<D> {
                 self.remove_page_file();
                 self.disk.create(PAGE_FILE).map_err(io::Error::other)?;
                 let file = PageFile::open(&list::page_file_path(&self.disk)?)?;
+                file.set_repairer(state.repairer.clone());
                 state.file.insert(file).clone()
             }
         };
@@ -189,7 +230,7 @@ impl<D: Disk> Checkpoints<D> {
             }
         }
         state.retired.retain(|file| !file.is_unused());
-        let files = Vec::from_iter(state.file.iter().chain(&state.retired).cloned());
+        let files = state.files();
         drop(state);
         for checkpoint in gone.into_values() {
             checkpoint.file.clone().discard(checkpoint);
