@@ -11,6 +11,7 @@ mod client_async;
 mod client_failover;
 mod cluster;
 mod corrupt_database;
+mod damaged_pages;
 mod directories;
 mod disk_full;
 mod embedded_backup;

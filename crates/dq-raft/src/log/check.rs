@@ -6,7 +6,7 @@ use std::io::Read;
 use bytes::Bytes;
 use dq_wire::Server;
 use dq_wire::disk::metadata::Metadata;
-use dq_wire::disk::names::{FileName, PAGE_FILE, SnapshotName};
+use dq_wire::disk::names::{DAMAGE_FILE, FileName, PAGE_FILE, SnapshotName};
 
 use crate::disk::{Disk, DiskError};
 use crate::log::format;
@@ -22,8 +22,9 @@ use crate::log::torn;
 use crate::types::LogEntry;
 
 /// The files in which a node keeps state outside of its log.
-const STATE_FILES: [&str; 7] = [
+const STATE_FILES: [&str; 8] = [
     PAGE_FILE,
+    DAMAGE_FILE,
     identity::CLUSTER_FILE,
     LOST_LOG_FILE,
     succession::ENDED_FILE,
@@ -349,7 +350,10 @@ fn check_snapshot<D: Disk>(disk: &D, name: SnapshotName) -> Result<SnapshotRepor
         Err(RecoverError::Disk(error)) => return Err(error),
         meta => meta.map_err(|e| e.to_string()),
     };
-    let data = SnapshotReader::open_named(disk, name).map_err(|e| e.to_string());
+    let data = match SnapshotReader::open_named(disk, name) {
+        Err(SnapshotError::Disk(error)) => return Err(error),
+        opened => opened.map_err(|e| e.to_string()),
+    };
     let data = data.and_then(|mut reader| {
         let mut buffer = vec![0; 64 << 10];
         let mut total = 0;
@@ -393,7 +397,7 @@ fn check_open<D: Disk>(disk: &D, file: String, size: u64) -> Result<SegmentRepor
                 report.problem = Some(format!("damaged batch at byte {}{why}", decoded.end));
             }
         }
-        Err(_) if content.iter().all(|byte| *byte == 0) => {}
+        Err(_) if torn::is_first_write_torn(&content) => {}
         Err(error) => report.problem = Some(error.to_string()),
     }
     Ok(report)

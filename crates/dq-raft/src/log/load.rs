@@ -375,11 +375,8 @@ fn read_open_segment<D: Disk>(disk: &D, counter: u64) -> Result<OpenContent, Rec
     };
     let Ok(end) = format::valid_size(&content) else {
         return match content.first_chunk().map(|word| u64::from_le_bytes(*word)) {
-            // A torn first write may be missing its first sector, which includes the first batch header.
-            Some(0) if torn::lacks_only_format_word(&content, last_byte + 1) => {
-                Err(corrupt(format!("{name}: the format version is missing")))
-            }
-            Some(0) | None => Ok(OpenContent::Torn),
+            _ if torn::is_first_write_torn(&content) => Ok(OpenContent::Torn),
+            Some(0) | None => Err(corrupt(format!("{name}: the format version is missing"))),
             Some(other) => Err(corrupt(format!(
                 "{name}: unexpected format version {other}"
             ))),
@@ -407,7 +404,7 @@ fn read_open_segment<D: Disk>(disk: &D, counter: u64) -> Result<OpenContent, Rec
 }
 
 /// Returns the position of the last nonzero byte. It compares whole blocks, since an open segment is mostly zeros.
-pub(crate) fn last_nonzero(content: &[u8]) -> Option<usize> {
+pub fn last_nonzero(content: &[u8]) -> Option<usize> {
     const ZEROS: [u8; 4096] = [0; 4096];
 
     let mut end = content.len();

@@ -41,3 +41,5 @@ pub mod snapshot;
 pub mod succession;
 mod torn;
 pub mod writer;
+
+pub use load::last_nonzero;

@@ -60,10 +60,23 @@ pub(crate) fn corruption(content: &[u8], end: usize, used: usize) -> Option<&'st
 
 /// Returns whether a segment's format word is missing although its sector, or a later batch, was written. All bytes
 /// from `used` on are zero.
-pub(crate) fn lacks_only_format_word(content: &[u8], used: usize) -> bool {
+fn lacks_only_format_word(content: &[u8], used: usize) -> bool {
     let head = SEGMENT_HEAD.len();
     let first_sector = &content[head.min(used)..SECTOR.min(used)];
     first_sector.iter().any(|byte| *byte != 0) || batch_follows(content, head, used)
+}
+
+/// Returns whether a segment has no format word because its first write, if any, has lost the first sector.
+pub(crate) fn is_first_write_torn(content: &[u8]) -> bool {
+    match (
+        content.first_chunk::<WORD>(),
+        super::load::last_nonzero(content),
+    ) {
+        (Some(word), Some(last)) => {
+            *word == [0; WORD] && !lacks_only_format_word(content, last + 1)
+        }
+        _ => true,
+    }
 }
 
 /// Returns where the batch header at `start` ends according to its entry count, or where the count itself ends if it is

@@ -1,7 +1,7 @@
 //! `dq-server check`: reports the contents of a data directory, as text or JSON.
 //!
-//! It only reads and takes no lock, so it can run on the directory of a running node. The report on files that are
-//! being written may then be wrong.
+//! It only reads and takes no lock, so it can run on the directory of a running node. It then reports on the files as
+//! they were at one moment.
 
 use std::fmt;
 use std::io::{self, Write as _};
@@ -9,16 +9,20 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
+use dq_raft::disk::Disk;
 use dq_raft::log::check::{self, Report, Starter};
 use dq_raft::log::recover::analyze;
-use dq_raft::{RecoverError, RecoverOptions};
+use dq_raft::{DiskError, FsDisk, RecoverError, RecoverOptions, SnapshotError};
 use dq_server::internals::{directory, page_memory, snapshot};
 use dq_wire::disk::names::LOCK_FILE;
 
 use crate::lock_holder::holder;
+use frozen::Frozen;
 
+mod frozen;
 mod going_back;
 mod json;
+mod pages;
 mod replay;
 
 /// Exit status if something is corrupt.
@@ -49,43 +53,72 @@ impl Check {
             Ok(disk) => disk,
             Err(error) => return self.unreadable(&error),
         };
+        let holder = holder(&self.dir);
+        let beside_node = || self.check(&Frozen::of(&disk)?, &disk, holder);
+        let checked = match holder.is_none().then(|| self.check(&disk, &disk, None)) {
+            None => beside_node(),
+            // The lock of a node in another container does not show.
+            Some(Err(error)) if error.is_not_found() => beside_node(),
+            Some(checked) => checked,
+        };
+        checked.unwrap_or_else(|error| self.unreadable(&error))
+    }
+
+    /// Checks the files of `disk`, which stands for `live` while the process `holder` uses that.
+    fn check(
+        &self,
+        disk: &impl Disk,
+        live: &FsDisk,
+        holder: Option<u32>,
+    ) -> Result<ExitCode, DiskError> {
         let starter = self.id.zip(self.address.clone());
         let starter = starter.map(|(id, address)| Starter { id, address });
         let options = RecoverOptions::default();
-        let mut report = match check::check_for(&disk, &options, starter.as_ref()) {
-            Ok(report) => report,
-            Err(error) => return self.unreadable(&error),
-        };
+        let mut report = check::check_for(disk, &options, starter.as_ref())?;
         // The newest snapshot is examined last.
         let (mut sizes, mut is_checkpoint) = (snapshot::PageCounts::new(), false);
-        let unexamined = report.start.clone();
-        report.examine_snapshots(&disk, &options, |name| {
-            is_checkpoint = snapshot::is_checkpoint(&disk, name);
-            match snapshot::page_counts(&disk, name) {
-                // A running node has replaced the checkpoint meanwhile, and reuses its slots.
-                Err(_) if is_checkpoint && !snapshot::is_checkpoint(&disk, name) => Ok(()),
-                counted => counted.map(|counts| sizes = counts),
+        let (mut damage, mut unread) = (None, None);
+        let newest = report.snapshots.last().map(|it| it.name);
+        report.examine_snapshots(disk, &options, |name| {
+            is_checkpoint = snapshot::is_checkpoint(disk, name);
+            let counted = if !is_checkpoint {
+                snapshot::page_counts(disk, name)
+            } else if Some(name) != newest {
+                // Its slots may have been reused, and a start deletes it.
+                return Ok(());
+            } else if let Some(found) = pages::verify(disk, live, name) {
+                found.map(|verdict| {
+                    damage = verdict.damage;
+                    verdict.sizes
+                })
+            } else {
+                unread = Some(
+                    "the running node replaces its checkpoints faster than they can be read"
+                        .to_owned(),
+                );
+                return Ok(());
+            };
+            if let Err(SnapshotError::Disk(error)) = &counted {
+                unread = Some(error.to_string());
             }
+            counted.map(|counts| sizes = counts)
         });
-        let holder = holder(&self.dir);
+        if let Some(why) = unread {
+            return Ok(self.unreadable(&why));
+        }
+        // It does not keep a node from starting.
+        if let Some((damage, newest)) = damage.zip(report.snapshots.last_mut()) {
+            newest.data = Err(damage.to_string());
+        }
         if let Err(error) = page_memory::limit(None, &self.spill_directory()) {
-            return self.unreadable(&error);
+            return Ok(self.unreadable(&error));
         }
         // Any error from here on is in the report already.
-        let analysis = analyze(&disk, &options);
-        // A start does not read every page of a checkpoint.
-        if is_checkpoint
-            && !report.is_sound()
-            && let Ok(analysis) = &analysis
-            && let Some(meta) = &analysis.recovered.snapshot
-            && snapshot::load_snapshot(&disk, meta).is_ok()
-        {
-            report.start = unexamined;
-        }
+        let analysis = analyze(disk, &options);
         // A running node has applied its log, and needs the memory and disk space that this would take.
         if holder.is_none()
             && let Ok(analysis) = &analysis
-            && let Some(refusal) = replay::refusal(&disk, analysis)
+            && let Some(refusal) = replay::refusal(disk, analysis)
         {
             report.start = refusal;
         }
@@ -118,11 +151,11 @@ impl Check {
                  report may be out of date\n{summary}{report}{verdict}\n"
             ),
         };
-        match io::stdout().write_all(text.as_bytes()) {
+        Ok(match io::stdout().write_all(text.as_bytes()) {
             Err(error) => self.unreadable(&error),
             Ok(()) if report.is_sound() => ExitCode::SUCCESS,
             Ok(()) => ExitCode::from(CORRUPT),
-        }
+        })
     }
 
     /// Returns where pages spill to an unlinked file: in the data directory, as the node's do, unless that is read-only.

@@ -4,7 +4,7 @@ use dq_raft::disk::Disk;
 use dq_raft::log::check::StartReport;
 use dq_raft::log::plan::FileOp;
 use dq_raft::log::recover::Analysis;
-use dq_server::internals::node::apply::{self, Databases, ReplayError};
+use dq_server::internals::node::apply::{self, Databases, EntryError, ReplayError};
 use dq_server::internals::{snapshot, stale_segment};
 
 /// Returns why a node could not apply this log. A corrupt snapshot is left to the check of the files.
@@ -14,10 +14,13 @@ pub(super) fn refusal(disk: &impl Disk, analysis: &Analysis) -> Option<StartRepo
         None => {
             let error = first_error(disk, analysis)?;
             let file = file_of(analysis, error.index).unwrap_or_default();
-            let detail = format!(
-                "{file} does not fit the data before it ({error}); if the directory was copied while its node was \
-                 running, stop the node and copy it again"
-            );
+            let detail = match error.cause {
+                EntryError::DamagedBase(_) => format!("{file} cannot be applied: {error}"),
+                _ => format!(
+                    "{file} does not fit the data before it ({error}); if the directory was copied while its node was \
+                     running, stop the node and copy it again"
+                ),
+            };
             (file, detail)
         }
     };

@@ -1,0 +1,492 @@
+//! A disk damages `dq-pages`: no client gets a wrong value, a cluster repairs the pages, and a single node gives up the rest.
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+
+use dq_blackbox::metrics::metric;
+use dq_blackbox::program::{Run, dq_server, sqlite3};
+use dq_blackbox::servers::{Kind, Options, Server, free_address};
+use dq_blackbox::testutil::{
+    Sql, TIMEOUT, add_voters, fails_with, lead_again, pool, pool_with, retry, start, start_as,
+    store, voters, wait_for, wait_for_log, within,
+};
+use dq_blackbox::tls::{Authority, Flaw};
+use dq_blackbox::{assert_contains, directory};
+use dq_client::pages::PageClient;
+use dq_client::{Cluster, Config, FromRow, Pool, RetryPolicy, Role};
+
+use crate::checkpoints::{
+    ROWS, load, newest_snapshot, once, options, page_file, rows, snapshot, stopped_node, text,
+};
+
+const PAGE: usize = 4096;
+
+/// The end of the message about a page of the database `db`.
+const NAMED: &str = "of database \"db\" is damaged on disk";
+
+/// Returns where a text begins in each slot that has it. Free slots may hold old copies of a page.
+fn places(content: &[u8], mark: &[u8]) -> Vec<usize> {
+    let place = |(slot, page): (usize, &[u8])| {
+        Some(slot * PAGE + page.windows(mark.len()).position(|it| it == mark)?)
+    };
+    let places = Vec::from_iter(content.chunks(PAGE).enumerate().filter_map(place));
+    assert!(!places.is_empty(), "the page is stored");
+    places
+}
+
+fn overwrite(server: &Server, at: usize, bytes: &[u8]) {
+    let file = File::options().write(true).open(page_file(server));
+    let written = file.and_then(|it| it.write_all_at(bytes, at as u64));
+    written.expect("it is written");
+}
+
+/// Flips a bit behind each of these texts.
+fn flip_bits(server: &Server, marks: impl IntoIterator<Item = String>) {
+    let content = fs::read(page_file(server)).expect("it is read");
+    for mark in marks {
+        for at in places(&content, mark.as_bytes()) {
+            overwrite(server, at + mark.len(), &[content[at + mark.len()] ^ 1]);
+        }
+    }
+}
+
+fn damage_rows(server: &Server, ids: impl IntoIterator<Item = u64>) {
+    flip_bits(server, ids.into_iter().map(|id| format!("row {id} ")));
+}
+
+fn damage_first_page(server: &Server) {
+    flip_bits(server, ["CREATE TABLE busy".to_owned()]);
+}
+
+/// A seal has 16 random bytes, and zeros after them.
+fn damage_seal(server: &Server) {
+    let content = fs::read(page_file(server)).expect("it is read");
+    for (slot, page) in content.chunks(PAGE).enumerate() {
+        if page[8..16] != [0; 8] && page[16..].iter().all(|byte| *byte == 0) {
+            overwrite(server, slot * PAGE + 100, &[1]);
+        }
+    }
+}
+
+fn check(server: &Server) -> (Option<i32>, String) {
+    dq_server(["check"]).arg(server.data_dir()).ends()
+}
+
+fn wait_until_intact(server: &Server) {
+    retry(TIMEOUT, || match check(server) {
+        (Some(0), _) => Ok(()),
+        other => Err(other),
+    });
+}
+
+fn status(server: &Server) -> (Option<i32>, String) {
+    dq_server(["status", "--server", server.address()]).ends()
+}
+
+fn export(server: &Server, database: &str, out: &Path) -> (Option<i32>, String) {
+    let mut command = dq_server(["export", "--database", database, "--out", text(out)]);
+    command.arg("--dir").arg(server.data_dir()).ends()
+}
+
+/// Returns a pool that reports every error, and writes the rows to the checkpoints of all servers.
+fn loaded(config: Config, servers: &[Server]) -> Pool {
+    let pool = pool_with(config.retry(RetryPolicy::never()), servers, "db");
+    load(&pool);
+    servers.iter().for_each(|server| snapshot(&pool, server));
+    pool
+}
+
+fn three_nodes() -> (Vec<Server>, Pool) {
+    let servers = voters(&[Kind::Dq; 3], &options("256K"));
+    let pool = loaded(within(TIMEOUT.as_secs()), &servers);
+    (servers, pool)
+}
+
+/// Returns a stopped node with the databases `db` and `other`.
+fn two_databases() -> (Server, Vec<(i64, i64, String)>) {
+    let (mut server, expected) = stopped_node();
+    lead_again(&mut server);
+    pool([&server], "other").run("CREATE TABLE kept AS SELECT 7 AS n");
+    snapshot(&pool([&server], "db"), &server);
+    server.stop().expect("it stops");
+    (server, expected)
+}
+
+#[test]
+fn cluster_under_load_repairs_its_pages_and_no_client_notices() {
+    let (mut servers, pool) = three_nodes();
+    let expected = rows(&pool);
+    let elections = |servers: &[Server]| {
+        Vec::from_iter(servers.iter().map(|it| it.log().matches("term").count()))
+    };
+    let before = elections(&servers);
+    let is_done = AtomicBool::new(false);
+    thread::scope(|scope| {
+        scope.spawn(|| {
+            while !is_done.load(Ordering::Relaxed) {
+                pool.run("UPDATE busy SET x = (SELECT x || random() FROM t WHERE id = 1 + abs(random()) % 200)");
+            }
+        });
+        // Every page is damaged on two nodes, and intact on the third.
+        for (node, server) in (0..).zip(&servers) {
+            damage_rows(server, (101..=150).filter(|id| id % 3 != node));
+        }
+        let local = |server| {
+            let config = within(TIMEOUT.as_secs())
+                .retry(RetryPolicy::never())
+                .read_only();
+            config.connect(store([server]), "db")?.query(
+                "SELECT * FROM t",
+                (),
+                <(i64, i64, String)>::from_row,
+            )
+        };
+        let found = Vec::from_iter(servers.iter().map(local));
+        is_done.store(true, Ordering::Relaxed);
+        for found in found {
+            assert!(found.expect("it is read") == expected);
+        }
+    });
+    for server in &servers {
+        wait_until_intact(server);
+        assert_contains!(server.log(), "of database \"db\" from node ");
+    }
+    assert_eq!(elections(&servers), before);
+    for server in &mut servers {
+        assert_eq!(server.exit_status().expect("it is known"), None);
+    }
+}
+
+#[test]
+fn one_damaged_page_leads_to_the_repair_of_those_that_nobody_reads() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let files = Authority::new().issue(dir.path(), &["127.0.0.1"], Flaw::None);
+    let secure = |id| options("256K").tls(&files).id(id);
+    let servers = [1, 2].map(|id| start(Kind::Dq, secure(id)));
+    let config = within(TIMEOUT.as_secs()).tls(files.config());
+    add_voters(
+        &Cluster::new(config.clone(), store(&servers[..1])),
+        &servers[1..],
+    );
+    let pool = loaded(config, &servers);
+
+    let content = fs::read(page_file(&servers[0])).expect("it is read");
+    for id in 50..=150 {
+        for at in places(&content, format!("row {id} ").as_bytes()) {
+            overwrite(&servers[0], at / PAGE * PAGE, &[0; PAGE]);
+        }
+    }
+    assert_eq!(pool.number("SELECT length(x) FROM t WHERE id = 100"), 3008);
+    wait_for_log(TIMEOUT, &servers[0], "checked all pages");
+    wait_until_intact(&servers[0]);
+    assert_contains!(servers[0].log(), "from node 2");
+}
+
+#[test]
+fn dumps_and_page_clients_wait_for_a_repair() {
+    let (servers, _) = three_nodes();
+    let scratch = tempfile::tempdir().expect("a directory");
+    let export = |name: &str| {
+        let out = scratch.path().join(name);
+        dq_server([
+            "export",
+            "--database",
+            "db",
+            "--server",
+            servers[0].address(),
+            "--out",
+            text(&out),
+        ])
+        .succeeds();
+        fs::read(out).expect("it is read")
+    };
+    let intact = export("intact");
+    damage_rows(&servers[0], [150]);
+    assert!(export("repaired") == intact);
+
+    wait_for_log(TIMEOUT, &servers[0], "checked all pages");
+    damage_rows(&servers[0], [20]);
+    let number = places(&intact, b"row 20 ")[0] / PAGE;
+    let mut session = PageClient::new(within(TIMEOUT.as_secs()), store(&servers[..1])).writer("db");
+    session.pin(None).expect("it is pinned");
+    let mut found = Vec::<u8>::new();
+    let read = session.read(number as u32 + 1, 1, &mut |_, page| found.extend(page));
+    read.expect("it is read");
+    assert!(found == intact[number * PAGE..][..PAGE]);
+}
+
+#[test]
+fn member_starts_with_a_damaged_first_page_and_drops_pages_that_the_log_replaces() {
+    let options =
+        Options::default().with(&["--snapshot-threshold", "4", "--checkpoint-above", "256K"]);
+    let mut servers = voters(&[Kind::Dq; 3], &options);
+    let pool = loaded(within(TIMEOUT.as_secs()), &servers);
+    servers[2].stop().expect("it stops");
+    damage_first_page(&servers[2]);
+    damage_rows(&servers[2], [10, 150]);
+    pool.run("UPDATE t SET n = 1 WHERE id = 150");
+    assert!(directory::check(&servers[2]).0, "it starts");
+
+    servers[2].start_again().expect("it starts");
+    wait_until_intact(&servers[2]);
+    let local = Config::new()
+        .read_only()
+        .connect(store([&servers[2]]), "db");
+    assert_eq!(rows(&local.expect("it serves reads")), rows(&pool));
+    wait_for(TIMEOUT, "the cluster is healthy", || {
+        status(&servers[0]).0 == Some(0)
+    });
+}
+
+#[test]
+fn repair_passes_over_a_silent_member_and_waits_for_one_that_is_down() {
+    let mut servers = voters(&[Kind::Dq; 3], &options("256K"));
+    let pool = loaded(within(TIMEOUT.as_secs()), &servers);
+    let (expected, query) = (rows(&pool), "SELECT length(x) FROM t WHERE id = 150");
+    servers[1].pause().expect("it is paused");
+    damage_rows(&servers[0], [150]);
+    assert_eq!(pool.number(query), 3008);
+    servers[1].resume().expect("it goes on");
+
+    servers[2].stop().expect("it stops");
+    servers[..2].iter().for_each(|it| damage_rows(it, [150]));
+    assert_contains!(
+        fails_with(10, pool.query_one::<i64>(query, ())).to_string(),
+        NAMED
+    );
+    servers[2].start_again().expect("it starts");
+    servers.iter().for_each(wait_until_intact);
+    assert_eq!(rows(&pool), expected);
+}
+
+#[test]
+fn single_node_fails_only_what_needs_the_page_and_remembers_it() {
+    let (mut server, expected) = two_databases();
+    let (metrics, scratch) = (
+        free_address().expect("a port"),
+        tempfile::tempdir().expect("a directory"),
+    );
+    server.set_arguments(options("256K").with(&["--http", &metrics]).arguments);
+    lead_again(&mut server);
+    assert_eq!(rows(&pool([&server], "db")), expected);
+    damage_rows(&server, [150]);
+
+    let db = once(&server);
+    for sql in [
+        "SELECT x FROM t WHERE id = 150",
+        "UPDATE t SET n = 1 WHERE id = 150",
+        "INSERT INTO busy SELECT x || '' FROM t WHERE id = 150",
+    ] {
+        assert_contains!(fails_with(10, db.execute(sql, ())).to_string(), NAMED);
+    }
+    let checked = db.query_one::<String>("PRAGMA integrity_check", ());
+    assert_contains!(fails_with(10, checked).to_string(), NAMED);
+    db.run("UPDATE t SET n = 1 WHERE id = 1");
+    assert_eq!(pool([&server], "other").number("SELECT n FROM kept"), 7);
+
+    let out = scratch.path().join("out");
+    dq_server([
+        "export",
+        "--database",
+        "db",
+        "--server",
+        server.address(),
+        "--out",
+        text(&out),
+    ])
+    .fails_with(NAMED);
+    assert!(!out.exists());
+
+    for _ in 0..2 {
+        wait_for(TIMEOUT, "status reports it", || {
+            let (code, said) = status(&server);
+            code == Some(1) && said.contains("node 1 has 1 damaged page")
+        });
+        assert_eq!(metric(&metrics, "dq_damaged_pages"), 1);
+        assert!(!server.log().contains("is corrupt"), "{}", server.log());
+        server.kill().expect("killed");
+        lead_again(&mut server);
+    }
+
+    let follower = start_as(2, &options("256K"));
+    // The member never catches up.
+    let _ = Cluster::new(within(1), store([&server])).add(2, follower.address(), Role::Standby);
+    wait_for_log(TIMEOUT, &server, &format!("{}: page ", follower.address()));
+    assert_eq!(newest_snapshot(&follower), None);
+
+    // The same bit again.
+    damage_rows(&server, [150]);
+    wait_for(TIMEOUT, "the repair is counted", || {
+        metric(&metrics, "dq_repaired_pages_total") == 1
+    });
+    wait_for(TIMEOUT, "the damage is gone", || {
+        metric(&metrics, "dq_damaged_pages") == 0
+    });
+}
+
+#[test]
+fn download_that_ends_at_a_damaged_page_names_it_and_the_other_databases_are_written() {
+    let server = start(Kind::Dq, options("256K"));
+    let pool_of = |name| pool([&server], name);
+    // The damaged page is not in the first part of the response.
+    pool_of("db").run("CREATE TABLE first AS SELECT zeroblob(2000000)");
+    pool_of("other").run("CREATE TABLE kept AS SELECT 7 AS n");
+    load(&pool_of("db"));
+    snapshot(&pool_of("db"), &server);
+    damage_rows(&server, [150]);
+    let scratch = tempfile::tempdir().expect("a directory");
+    let out = scratch.path().join("backup");
+    dq_server(["backup", "--server", server.address(), text(&out)]).fails_with(NAMED);
+    assert!(out.join("other").exists() && !out.join("db").exists());
+}
+
+#[test]
+fn scheduled_backups_of_the_other_databases_go_on() {
+    let (mut server, _) = two_databases();
+    damage_rows(&server, [150]);
+    let scratch = tempfile::tempdir().expect("a directory");
+    let at = |name: &str| scratch.path().join(name);
+    let store = at("store");
+    fs::create_dir(&store).expect("it is made");
+    server.set_arguments(
+        options("256K")
+            .with(&["--backup-to", text(&store)])
+            .arguments,
+    );
+    lead_again(&mut server);
+    wait_for_log(TIMEOUT, &server, "(left out, since page ");
+
+    let restore = |database: &str| {
+        let mut command = dq_server(["restore", "--latest", "--database", database, "--to"]);
+        command.arg(at(database)).arg(&store).outcome()
+    };
+    let (is_restored, said) = restore("other");
+    assert!(is_restored, "{said}");
+    assert!(!restore("db").0 && !at("db").exists());
+    assert_eq!(pool([&server], "other").number("SELECT n FROM kept"), 7);
+}
+
+#[test]
+fn damage_elsewhere_in_the_file_keeps_no_database_from_being_exported() {
+    let (mut server, _) = two_databases();
+    let (intact, scratch) = (
+        directory::files(&server.data_dir()),
+        tempfile::tempdir().expect("a directory"),
+    );
+    fn cut_last_row_off(server: &Server) {
+        let content = fs::read(page_file(server)).expect("it is read");
+        let first_lost = places(&content, b"row 200 ")[0] / PAGE;
+        fs::write(page_file(server), &content[..first_lost * PAGE]).expect("it is written");
+    }
+    let cases: [(fn(&Server), bool); 3] = [
+        (damage_first_page, true),
+        (cut_last_row_off, false),
+        (damage_seal, true),
+    ];
+    for (number, (damage, starts)) in cases.into_iter().enumerate() {
+        directory::restore(&server.data_dir(), &intact);
+        damage(&server);
+        let out = |name: &str| scratch.path().join(format!("{name}-{number}"));
+        let (code, said) = export(&server, "db", &out("db"));
+        assert_eq!(code, Some(i32::from(number < 2)), "{said}");
+        assert_eq!(
+            said.contains("written as it is: page"),
+            number < 2,
+            "{said}"
+        );
+        assert!(out("db").exists());
+        if starts {
+            assert_eq!(export(&server, "other", &out("other")).0, Some(0));
+        }
+        assert_eq!(check(&server).0, Some(1));
+        assert_eq!(directory::check(&server).0, starts);
+        assert_eq!(server.start_again().is_ok(), starts);
+        if starts {
+            assert_eq!(pool([&server], "other").number("SELECT n FROM kept"), 7);
+        }
+        if number == 2 {
+            wait_until_intact(&server);
+        }
+        server.kill().expect("it has ended");
+    }
+}
+
+#[test]
+fn check_reads_all_pages_beside_a_busy_node() {
+    let server = start(Kind::Dq, options("256K"));
+    let pool = loaded(within(TIMEOUT.as_secs()), std::slice::from_ref(&server));
+    let is_done = AtomicBool::new(false);
+    let [intact, damaged] = thread::scope(|scope| {
+        scope.spawn(|| {
+            while !is_done.load(Ordering::Relaxed) {
+                pool.run("UPDATE busy SET x = randomblob(100000)");
+            }
+        });
+        let intact = [(); 2].map(|()| check(&server));
+        damage_rows(&server, [150]);
+        let damaged = [(); 2].map(|()| check(&server));
+        is_done.store(true, Ordering::Relaxed);
+        [intact, damaged]
+    });
+    for (code, said) in intact {
+        assert_eq!(code, Some(0), "{said}");
+    }
+    for (code, said) in damaged {
+        assert_eq!(code, Some(1), "{said}");
+        assert_contains!(said, "of database \"db\" does not match its hash\n");
+        assert_contains!(said, "\nstarts: ");
+    }
+}
+
+/// Follows "Damaged pages" in RECOVERY.md.
+#[test]
+#[ignore = "needs sqlite3"]
+fn intact_rows_are_salvaged() {
+    let (mut server, mut expected) = stopped_node();
+    damage_rows(&server, [150]);
+    let scratch = tempfile::tempdir().expect("a directory");
+    let (file, new) = (scratch.path().join("file"), scratch.path().join("new"));
+    let (code, said) = export(&server, "db", &file);
+    assert_eq!(code, Some(1), "{said}");
+    let (_, listed) = said
+        .split_once("written as it is: page ")
+        .expect("it is listed");
+    let number = listed.lines().next().expect("a number");
+
+    let guide = include_str!("../../../../docs/RECOVERY.md");
+    let (_, section) = guide.split_once("## Damaged pages").expect("it is there");
+    let commands = section
+        .lines()
+        .filter_map(|line| line.strip_prefix("       "));
+    for command in commands.filter(|command| !command.starts_with("dq-server")) {
+        let command = command
+            .replace("FILE", text(&file))
+            .replace("NEW", text(&new));
+        Command::new("sh")
+            .args(["-c", &command.replace("PAGE", number)])
+            .succeeds();
+    }
+    assert_eq!(
+        sqlite3(&new, "SELECT count(*) FROM t"),
+        format!("{}\n", ROWS - 1)
+    );
+
+    lead_again(&mut server);
+    pool([&server], "db").run("BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT");
+    dq_server([
+        "import",
+        "--server",
+        server.address(),
+        "--database",
+        "db",
+        text(&new),
+    ])
+    .succeeds();
+    expected.retain(|(id, ..)| *id != 150);
+    assert_eq!(rows(&pool([&server], "db")), expected);
+    wait_until_intact(&server);
+}
