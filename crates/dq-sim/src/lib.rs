@@ -31,6 +31,7 @@ mod client;
 pub mod host;
 mod net;
 mod node;
+mod page_file;
 mod plan;
 pub mod power_cuts;
 pub mod proofs;

@@ -27,6 +27,7 @@ use dq_wire::disk::names::SnapshotName;
 use crate::checks::messages::OnDisk;
 use crate::host::{DiskWork, Host, recover_options};
 use crate::net::LinkId;
+use crate::page_file::SimPageFile;
 use crate::plan::DEFAULT_ELECTION_MS;
 use crate::plan::Plan;
 use crate::world::reads::{ReadIndexRequest, Readers};
@@ -54,6 +55,8 @@ pub(crate) struct Process {
     /// The input queue.
     pub(crate) mail: VecDeque<Mail>,
     pub(crate) host: Host,
+    /// Set if the node takes checkpoints.
+    pub(crate) page_file: Option<SimPageFile>,
     pub(crate) disk_queue: VecDeque<DiskWork>,
     /// The in-flight disk work.
     pub(crate) disk_running: Option<Running>,
@@ -161,6 +164,9 @@ impl StartArgs<'_> {
         settings.page_deltas = self.page_deltas;
         settings.snapshot_threshold = Some(plan.snapshot_threshold);
         settings.snapshot_trailing = plan.snapshot_trailing;
+        if plan.checkpoints {
+            settings.checkpoint_above = 0;
+        }
         // Plans with a short log are meant to send snapshots.
         settings.log_awaits_absent = plan.snapshot_trailing >= 500;
         settings
@@ -241,6 +247,9 @@ impl Process {
         let stored = BTreeMap::from([(hard_state.0, loaded.writer.last_index())]);
         let settings = command.settings();
         let fresh = command.fresh;
+        let page_file = plan
+            .checkpoints
+            .then(|| SimPageFile::new(command.seed ^ command.now));
         let search = command.search(&loaded);
         let (machine, writer) = loaded.machine(settings, vfs.clone(), fresh);
         Ok(Process {
@@ -248,6 +257,7 @@ impl Process {
             search,
             mail: VecDeque::new(),
             host: Host::new(dir, writer, vfs.clone(), Compression::Lz4),
+            page_file,
             disk_queue: VecDeque::new(),
             disk_running: None,
             accepted: BTreeMap::new(),

@@ -49,6 +49,8 @@ pub struct Plan {
     pub snapshot_threshold: u64,
     /// Entries kept before a snapshot.
     pub snapshot_trailing: u64,
+    /// Snapshots are checkpoints, whose pages the disk damages now and then.
+    pub checkpoints: bool,
     /// Size of log segments.
     pub segment_size: u64,
     /// Per mille of statements that are moved to a worker and take longer.
@@ -257,6 +259,7 @@ impl Plan {
             disk: (30, disk_max),
             snapshot_threshold,
             snapshot_trailing: snapshot_threshold + *rng.pick(&[0, 10, 500]),
+            checkpoints: false,
             segment_size: *rng.pick(&[32 << 10, 64 << 10, 256 << 10]),
             deferred: *rng.pick(&[0, 50, 500]),
             deferred_for: *rng.pick(&[MS, 20 * MS, 2 * election_ms * MS]),

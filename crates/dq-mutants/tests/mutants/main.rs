@@ -5,6 +5,7 @@
 //! events of seed 3.
 
 mod clients;
+mod damage;
 mod disk;
 mod driver;
 mod histories;

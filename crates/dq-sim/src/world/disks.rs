@@ -126,8 +126,12 @@ impl World {
         self.trace(|| format!("n{} writes a snapshot at {}", node + 1, meta.index));
         let checks = &self.checks[self.nodes[node].cluster];
         self.require(node, checks.check_snapshot(&meta, &databases));
-        let flow = match process.host.write_snapshot(meta, databases) {
+        let flow = match process.host.write_snapshot(meta, databases.clone()) {
             Ok(work) => {
+                if let Some(file) = &mut process.page_file {
+                    *self.sites.entry("checkpoints".to_owned()).or_default() += 1;
+                    process.mail.push_back(Mail::Input(file.store(databases)));
+                }
                 process.disk_queue.push_back(work);
                 self.start_disk(node, &mut process)
             }

@@ -481,7 +481,7 @@ impl World {
     fn later(&mut self, node: usize, later: Deferred) {
         match later {
             Deferred::Job(conn, job) => {
-                let finished = Box::new(exec::run(*job));
+                let finished = self.run_job(None, *job);
                 self.post(node, Mail::Input(Input::Finished(conn, finished)));
             }
             Deferred::Snapshot(meta, databases) => self.snapshot_due(node, meta, databases),

@@ -4,6 +4,7 @@ use super::operator_errors::FOREVER;
 use super::reads::Readers;
 use super::*;
 use crate::checks::directory;
+use crate::page_file::SimPageFile;
 
 impl Slot {
     fn next_incarnation(&mut self) {
@@ -331,8 +332,34 @@ impl World {
         input: Input<'_>,
     ) -> ControlFlow<Crash> {
         let local = self.nodes[node].clock.millis(self.now);
-        process.machine.step(local, input);
+        // A node cannot apply a delta to a damaged page.
+        match (process.page_file.as_mut()).filter(|_| self.plan.page_deltas == 0) {
+            Some(file) if matches!(input, Input::Bytes(_, bytes) if is_page_read(bytes)) => {
+                let met = file.around_step(|| process.machine.step(local, input));
+                *self
+                    .sites
+                    .entry("damaged-pages-of-requests".to_owned())
+                    .or_default() += met;
+            }
+            _ => process.machine.step(local, input),
+        }
         self.execute_outputs(node, process)
+    }
+
+    pub(super) fn run_job(
+        &mut self,
+        file: Option<&mut SimPageFile>,
+        job: Job,
+    ) -> Box<exec::Finished> {
+        let Some(file) = file else {
+            return Box::new(exec::run(job));
+        };
+        let (finished, met) = file.around_job(|| exec::run(job));
+        *self
+            .sites
+            .entry("damaged-pages-of-jobs".to_owned())
+            .or_default() += met;
+        Box::new(finished)
     }
 
     /// Executes outputs in order, as the real event loop does.
@@ -398,7 +425,7 @@ impl World {
         let local = self.nodes[node].clock.millis(self.now);
         let late = self.nodes[node].jobs_late_until.saturating_sub(self.now);
         if late == 0 && job.rights.inline && !self.rng.chance(self.plan.deferred) {
-            let finished = Box::new(exec::run(*job));
+            let finished = self.run_job(process.page_file.as_mut(), *job);
             return process.machine.step(local, Input::Finished(conn, finished));
         }
         if std::mem::take(&mut job.rights.inline) {
@@ -408,7 +435,7 @@ impl World {
         if self.rng.chance(500) {
             self.defer(later, node, Deferred::Job(conn, job));
         } else {
-            let finished = Box::new(exec::run(*job));
+            let finished = self.run_job(process.page_file.as_mut(), *job);
             self.mail_after(later, node, Mail::Input(Input::Finished(conn, finished)));
         }
     }
@@ -487,4 +514,11 @@ impl World {
         }
         ControlFlow::Continue(())
     }
+}
+
+/// Returns whether these bytes begin with a request that the node answers with pages.
+fn is_page_read(bytes: &[u8]) -> bool {
+    use dq_wire::pages::message_type::{PIN, READ};
+
+    dq_wire::Header::decode(bytes).is_ok_and(|header| [PIN, READ].contains(&header.kind))
 }

@@ -128,3 +128,21 @@ fn page_deltas_come_and_go_among_older_members() {
         assert!(reports.iter().any(has_it), "no {event}");
     }
 }
+
+#[test]
+fn checkpoints_with_damaged_pages_change_no_result() {
+    let reports = check(|_, plan| {
+        (plan.checkpoints, plan.page_deltas) = (true, 0);
+        (plan.snapshot_threshold, plan.snapshot_trailing) = (8, 18);
+        plan.page_clients = 2;
+    });
+    for site in [
+        "checkpoints",
+        "damaged-pages-of-jobs",
+        "damaged-pages-of-requests",
+    ] {
+        let count: u64 = reports.iter().filter_map(|it| it.sites.get(site)).sum();
+        println!("{site}: {count}");
+        assert!(count > 0, "no {site}");
+    }
+}
