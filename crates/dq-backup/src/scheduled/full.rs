@@ -79,6 +79,10 @@ impl Scheduler {
         if !corrupt.is_empty() {
             entry.state = State::Corrupt;
         }
+        let extent = match files.manifest.files.iter().any(|it| it.damaged) {
+            true => "the intact databases",
+            false => "all databases",
+        };
         let is_wanted = || Ok(self.is_in_charge()? && self.newest()? == before);
         if !store.publish(files, &entry, &is_wanted)? {
             log::info!("backup abandoned: another node leads, and will take the next one");
@@ -99,9 +103,7 @@ impl Scheduler {
         self.newest()?;
         if !corrupt.is_empty() {
             let corrupt = corrupt.join(", ");
-            bail!(
-                "{name} has all databases, but these are corrupt: {corrupt}; repair them, {REPAIR}"
-            );
+            bail!("{name} has {extent}, but these are corrupt: {corrupt}; repair them, {REPAIR}");
         }
         let (size, took) = (
             HumanBytes(bytes),

@@ -147,6 +147,7 @@ fn each_mutant_can_be_made_and_has_a_case() {
     }
     let mut cases = [
         clients::MUTANTS,
+        damage::MUTANTS,
         disk::MUTANTS,
         driver::MUTANTS,
         histories::MUTANTS,

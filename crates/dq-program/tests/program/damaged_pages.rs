@@ -227,6 +227,7 @@ fn member_starts_with_a_damaged_first_page_and_drops_pages_that_the_log_replaces
     let pool = loaded(within(TIMEOUT.as_secs()), &servers);
     servers[2].stop().expect("it stops");
     damage_first_page(&servers[2]);
+    damage_seal(&servers[2]);
     damage_rows(&servers[2], [10, 150]);
     pool.run("UPDATE t SET n = 1 WHERE id = 150");
     assert!(directory::check(&servers[2]).0, "it starts");
@@ -240,6 +241,24 @@ fn member_starts_with_a_damaged_first_page_and_drops_pages_that_the_log_replaces
     wait_for(TIMEOUT, "the cluster is healthy", || {
         status(&servers[0]).0 == Some(0)
     });
+}
+
+#[test]
+fn member_starts_with_a_hole_that_has_taken_the_seal() {
+    let (mut servers, pool) = three_nodes();
+    servers[2].stop().expect("it stops");
+    let content = fs::read(page_file(&servers[2])).expect("it is read");
+    let kept = places(&content, b"row 150 ")[0] / PAGE * PAGE;
+    overwrite(&servers[2], 0, &vec![0; content.len()]);
+    overwrite(&servers[2], kept, &content[kept..][..PAGE]);
+    assert!(directory::check(&servers[2]).0, "it starts");
+
+    servers[2].start_again().expect("it starts");
+    wait_until_intact(&servers[2]);
+    let local = Config::new()
+        .read_only()
+        .connect(store([&servers[2]]), "db");
+    assert_eq!(rows(&local.expect("it serves reads")), rows(&pool));
 }
 
 #[test]

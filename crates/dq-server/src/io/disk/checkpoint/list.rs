@@ -15,11 +15,8 @@ use dq_wire::disk::checkpoint::{ENTRY_SIZE, FORMAT, StoredPage, decode_entry, en
 use dq_wire::disk::names::{FileName, PAGE_FILE, SnapshotName};
 use nix::errno::Errno;
 
-use super::Checkpoint;
+use super::{Checkpoint, Verifier};
 use crate::io::disk::snapshot::{head_of, invalid, read_head};
-
-/// How many pages are checked at a time after the seal has failed its check.
-const CHECKED_PAGES: u32 = 4096;
 
 /// Why a page file cannot be used.
 #[derive(Debug)]
@@ -111,7 +108,8 @@ pub fn is_checkpoint<D: Disk>(disk: &D, name: SnapshotName) -> bool {
     reader.is_ok_and(|mut it| it.read_exact(&mut format).is_ok()) && format == FORMAT
 }
 
-/// Loads a checkpoint. Of the page file, it reads only the first page of each database, and the seal if that is intact.
+/// Loads a checkpoint. Of the page file, it reads only the seal and the first page of each database, unless the seal is
+/// damaged.
 pub(crate) fn load<D: Disk>(
     disk: &D,
     name: SnapshotName,
@@ -141,8 +139,16 @@ pub(crate) fn load<D: Disk>(
         seal,
         databases,
     };
-    if let Some((database, page_no)) = sign_of_other_copy(&checkpoint, opener) {
-        return Err(Fault::Foreign(database.clone(), page_no).error(name));
+    if !checkpoint.seal.is_intact(PageNo(1)) {
+        // The seal can be damaged like any other slot, and then the pages have to vouch for the file. A salvage lists those
+        // that do not match, so one that does is enough for it.
+        let has_match = |(_, version): &(Bytes, Version)| {
+            let mut numbers = (1..=version.page_count()).map(PageNo);
+            numbers.any(|no| version.page_hash(no) != 0 && version.is_intact(no))
+        };
+        if opener != Opener::Salvage || !checkpoint.databases.iter().any(has_match) {
+            Verifier::default().verify(disk, name)?;
+        }
     }
     if opener == Opener::Node {
         // The directory may just have been copied here.
@@ -154,29 +160,6 @@ pub(crate) fn load<D: Disk>(
         }
     }
     Ok(checkpoint)
-}
-
-/// Returns a page that shows that the page file may belong to another checkpoint.
-///
-/// The seal can be damaged like any other slot, and then the pages have to vouch for the file. A node needs all of them to
-/// match. A salvage, which lists those that do not, needs only the first page of some database.
-fn sign_of_other_copy(checkpoint: &Checkpoint, opener: Opener) -> Option<(&Bytes, PageNo)> {
-    let mut databases = checkpoint.databases.iter();
-    if checkpoint.seal.is_intact(PageNo(1)) {
-        None
-    } else if opener == Opener::Salvage {
-        let is_unknown = databases.clone().all(|(_, it)| !it.is_intact(PageNo(1)));
-        let (first, _) = databases.next().filter(|_| is_unknown)?;
-        Some((first, PageNo(1)))
-    } else {
-        databases.find_map(|(database, version)| {
-            let mut firsts = (1..=version.page_count()).step_by(CHECKED_PAGES as usize);
-            firsts.find_map(|first| {
-                let numbers = first..=first.saturating_add(CHECKED_PAGES - 1);
-                Some((database, *checkpoint.file.scrub(version, numbers).first()?))
-            })
-        })
-    }
 }
 
 /// Returns the slots that a snapshot names, if it is a checkpoint whose page file is in place.

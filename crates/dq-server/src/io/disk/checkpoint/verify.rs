@@ -17,6 +17,9 @@ use crate::io::disk::snapshot::PageCounts;
 const SORTED_PAGES: usize = 1 << 16;
 const READ_PAGES: usize = 64;
 
+/// A seal has this many random bytes, and zeros after them.
+const SEAL_BYTES: usize = 16;
+
 /// What a checkpoint's pages are like.
 #[derive(Debug, Default)]
 pub struct Verdict {
@@ -45,40 +48,38 @@ impl Verifier {
         name: SnapshotName,
     ) -> Result<Verdict, SnapshotError> {
         let file = list::page_file_path(disk).and_then(File::open);
-        let (mut sizes, mut is_seal_damaged) = (PageCounts::new(), false);
-        let (mut first, mut damaged) = (None::<(Bytes, PageNo)>, 0);
+        let (mut sizes, mut seal, mut pages) =
+            (PageCounts::new(), Tally::default(), Tally::default());
         list::read(disk, name, |database, entries| {
             let file = file.as_ref()?;
             let mut count = 0;
-            let mut pages = entries.filter_map(|page| {
+            let mut entries = entries.filter_map(|page| {
                 count += 1;
                 Some((PageNo(count), page?))
             });
             loop {
-                let batch = Vec::from_iter(pages.by_ref().take(SORTED_PAGES));
+                let batch = Vec::from_iter(entries.by_ref().take(SORTED_PAGES));
                 if batch.is_empty() {
                     break;
                 }
-                let mismatches = self.mismatches(file, batch)?;
-                match (database, mismatches.iter().min()) {
-                    (_, None) => {}
-                    (None, Some(_)) => is_seal_damaged = true,
-                    (Some(database), Some(page_no)) => {
-                        first.get_or_insert_with(|| (database.clone(), *page_no));
-                        damaged += mismatches.len();
-                    }
+                match database {
+                    Some(database) => self.compare(file, database, batch, &mut pages)?,
+                    None => self.compare(file, &Bytes::new(), batch, &mut seal)?,
                 }
             }
             sizes.extend(database.map(|name| (name.clone(), count.into())));
             Ok(())
         })?;
-        let what = match (first, is_seal_damaged) {
-            (Some((database, page_no)), true) => {
+        // Another copy of the file has other pages in the place of these. A hole has zeros, and leaves some pages alone.
+        let is_known = seal.damaged == seal.with_intact_start
+            || pages.damaged == pages.zeroed && pages.has_match;
+        let what = match pages.first {
+            Some((database, page_no)) if !is_known => {
                 return Err(Fault::Foreign(database, page_no).error(name));
             }
-            (Some((database, page_no)), false) => {
+            Some((database, page_no)) => {
                 let database = String::from_utf8_lossy(&database);
-                let others = match damaged - 1 {
+                let others = match pages.damaged - 1 {
                     0 => String::new(),
                     others => format!(", nor do {others} more"),
                 };
@@ -86,8 +87,7 @@ impl Verifier {
                     "page {page_no} of database {database:?} does not match its hash{others}"
                 ))
             }
-            (None, true) => Some("its seal does not match its hash".to_owned()),
-            (None, false) => None,
+            None => (seal.damaged > 0).then(|| "its seal does not match its hash".to_owned()),
         };
         let list = FileName::Snapshot(name);
         let damage = what.map(|what| SnapshotError::Corrupt {
@@ -97,12 +97,14 @@ impl Verifier {
         Ok(Verdict { sizes, damage })
     }
 
-    /// Returns the pages that do not match their hash, or that the disk cannot read.
-    fn mismatches(
+    /// Compares pages with their hashes. One that the disk cannot read counts as zeroed.
+    fn compare(
         &mut self,
         file: &File,
+        database: &Bytes,
         mut pages: Vec<(PageNo, StoredPage)>,
-    ) -> Result<Vec<PageNo>, Fault> {
+        tally: &mut Tally,
+    ) -> Result<(), Fault> {
         // As at a start, the last slot must be followed by a page of padding.
         let size = file.metadata().map_err(|error| Fault::from(&error))?.len();
         let slots = (size as usize / PAGE_SIZE).saturating_sub(1);
@@ -110,26 +112,51 @@ impl Verifier {
             return Err(Fault::TooShort);
         }
         self.matched.resize(self.matched.len().max(slots), 0);
+        let listed = pages.len();
         pages.retain(|(_, page)| page.hash == 0 || self.matched[page.slot as usize] != page.hash);
+        tally.has_match |= pages.len() < listed;
         pages.sort_unstable_by_key(|(_, page)| page.slot);
         let read = |slot: u32, into: &mut [u8]| {
             (file.read_exact_at(into, u64::from(slot) * PAGE_SIZE as u64)).is_ok()
         };
         let mut buffer = vec![[0; PAGE_SIZE]; pages.len().min(READ_PAGES)];
-        let mut mismatches = Vec::new();
         let runs = pages.chunk_by(|(_, one), (_, next)| one.slot + 1 == next.slot);
         for run in runs.flat_map(|run| run.chunks(READ_PAGES)) {
             let contents = &mut buffer[..run.len()];
             let is_run_read = read(run[0].1.slot, contents.as_flattened_mut());
             for ((page_no, page), content) in run.iter().zip(contents) {
-                let is_read = is_run_read || read(page.slot, content);
-                if is_read && Version::hash_of(*page_no, content) == page.hash {
-                    self.matched[page.slot as usize] = page.hash;
-                } else {
-                    mismatches.push(*page_no);
+                if !is_run_read && !read(page.slot, content) {
+                    content.fill(0);
                 }
+                if Version::hash_of(*page_no, content) == page.hash {
+                    self.matched[page.slot as usize] = page.hash;
+                    tally.has_match |= page.hash != 0;
+                    continue;
+                }
+                tally
+                    .first
+                    .get_or_insert_with(|| (database.clone(), *page_no));
+                tally.damaged += 1;
+                tally.zeroed += u64::from(*content == [0; PAGE_SIZE]);
+                content[SEAL_BYTES..].fill(0);
+                tally.with_intact_start +=
+                    u64::from(Version::hash_of(*page_no, content) == page.hash);
             }
         }
-        Ok(mismatches)
+        Ok(())
     }
+}
+
+/// The result of comparing pages with their hashes.
+#[derive(Default)]
+struct Tally {
+    /// A page with content has matched.
+    has_match: bool,
+    /// The first damaged page.
+    first: Option<(Bytes, PageNo)>,
+    damaged: u64,
+    /// How many of them are all zeros.
+    zeroed: u64,
+    /// How many of them are seals whose random bytes are intact.
+    with_intact_start: u64,
 }
