@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use dq_vfs::{TxnState, Version, WriteSet};
 use dq_wire::codes;
+use dq_wire::header::request_type;
 use dq_wire::rights::{NOT_AUTHORIZED, Right};
 
 use super::{Executor, Request, State, Task};
@@ -17,7 +18,7 @@ use crate::error::{EXEC_FAILED, FULL, INTERRUPTED, NOT_LEADER, Refusal};
 use crate::exec::{Finished, Handle, Job, Outcome, Rights, Work};
 use crate::node::leader::head::PublishError;
 use crate::node::sessions::activity;
-use crate::node::sessions::connection::{Conn, Session};
+use crate::node::sessions::connection::{Conn, Session, suggests_rollback};
 use crate::node::{Leadership, Output, Replica, RunTime, ruled_out};
 
 /// A job's outcome, and the state it left the client's transaction in.
@@ -285,6 +286,7 @@ impl Replica {
         work: Work,
         outcome: Outcome,
     ) -> Option<JobResult> {
+        let client_interrupts = conn.peek_kind() == Some(request_type::INTERRUPT);
         let (session, request) = (conn.session.as_mut()?, conn.request.as_mut()?);
         request.time.pause(self.now);
         let was_interrupted = matches!(
@@ -295,6 +297,17 @@ impl Replica {
             }
         );
         session.is_void |= was_interrupted && !handle.db().clear_interrupt();
+        // SQLite keeps the transaction of an interrupted read, and the client's later writes would join it.
+        if let Outcome::Failed { code, .. } = outcome
+            && session.infers_rollback
+            && suggests_rollback(code)
+            && !client_interrupts
+            && request.batch.is_none()
+            && !handle.is_aborted()
+        {
+            session.proven = false;
+            handle.db().revoke_transaction(None);
+        }
         let in_transaction = !handle.autocommit();
         let transaction = handle.txn_state();
         // A session that cannot run another statement cannot commit, so it must not keep the write lock.

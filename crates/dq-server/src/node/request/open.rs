@@ -36,6 +36,8 @@ pub struct OpenRequest {
     pub name: Bytes,
     /// How NULL is encoded in boolean and date columns.
     pub typed_null: TypedNull,
+    /// See [`Session::infers_rollback`].
+    pub infers_rollback: bool,
     /// The database is opened read-only.
     pub read_only: bool,
     /// It is opened for page requests instead of SQL.
@@ -102,6 +104,7 @@ impl OpenRequest {
             // Copy the name, because a slice would keep the whole request alive for as long as the database exists.
             name: Bytes::copy_from_slice(name),
             typed_null,
+            infers_rollback: vfs.is_empty(),
             read_only: only_reads(flags),
             for_pages: vfs == VFS_PAGES,
             id: None,
@@ -186,6 +189,7 @@ impl Replica {
             serial: self.sessions.opened,
             database: name,
             typed_null: opening.typed_null,
+            infers_rollback: opening.infers_rollback,
             interrupt: db.interrupt_handle(),
             handle: (!opening.for_pages).then(|| Box::new(Handle::new(db))),
             pages: opening.for_pages.then(Box::default),

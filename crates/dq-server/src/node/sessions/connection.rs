@@ -168,6 +168,8 @@ pub struct Session {
     pub receipts: Option<ReceiptSession>,
     /// How NULL is encoded in boolean and date columns.
     pub typed_null: TypedNull,
+    /// The client is Python's, which sends no ROLLBACK after a code that [suggests one](suggests_rollback).
+    pub infers_rollback: bool,
     /// Interrupts the running statement.
     pub interrupt: InterruptHandle,
     /// Bytes that SQLite holds for the session, as of the last request.
@@ -319,4 +321,11 @@ impl Session {
             self.sqlite = handle.memory();
         }
     }
+}
+
+/// Returns whether SQLite may have rolled back the transaction of a statement that fails with this code.
+pub fn suggests_rollback(code: u64) -> bool {
+    use dq_wire::codes::wire::{ABORT_ROLLBACK, CORRUPT, FULL, INTERRUPT, IOERR, NOMEM};
+    let codes = [ABORT_ROLLBACK, CORRUPT, FULL, INTERRUPT, IOERR, NOMEM];
+    codes.iter().any(|other| other & 0xff == code & 0xff)
 }
