@@ -57,12 +57,14 @@ impl Preload {
         exec: &Exec,
         fence: Option<Fence>,
         command: &mut Command,
-    ) -> Result<()> {
+    ) -> Result<SuccessorGuard> {
         let mut known = wait_for_cluster(exec)?;
         known.iter().try_for_each(|name| self.create_stub(name))?;
         let (this, list) = (self.clone(), lister(exec)?);
-        let mut successor = Successor::new(&self.directory, exec.target.store());
+        let successor = Successor::new(&self.directory, exec.target.store());
         command.env(lease::SUCCESSOR_VARIABLE, &successor.path);
+        let successor = Arc::new(Mutex::new(Some(successor)));
+        let guard = SuccessorGuard(Arc::clone(&successor));
         thread::Builder::new()
             .name("dq-stubs".to_owned())
             .spawn(move || {
@@ -70,7 +72,9 @@ impl Preload {
                     thread::sleep(SCAN_INTERVAL);
                     this.report_ordinary_databases();
                     let Ok(names) = list() else { continue };
-                    if let Err(error) = successor.publish() {
+                    if let Some(successor) = &mut *lock(&successor)
+                        && let Err(error) = successor.publish()
+                    {
                         let path = successor.path.display();
                         log::warn!(
                             "cannot tell new processes of the new cluster in {path}: {error}"
@@ -104,7 +108,7 @@ impl Preload {
         for (name, path) in exec.target.tls.variables() {
             command.env(name, std::path::absolute(path)?);
         }
-        Ok(())
+        Ok(guard)
     }
 
     pub(super) fn report_ordinary_databases(&self) {
@@ -146,7 +150,7 @@ struct Successor {
 
 impl Successor {
     fn new(directory: &Path, roster: Roster) -> Successor {
-        // An earlier `exec` may have left its file, and containers can have equal process ids.
+        // An earlier `exec` that was killed may have left its file, and containers can have equal process ids.
         let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
         Successor {
             path: directory.join(format!(".dq-cluster-{}-{now}", process::id())),
@@ -165,6 +169,18 @@ impl Successor {
             self.published = text;
         }
         Ok(())
+    }
+}
+
+/// Removes the file on drop, and keeps it from being written again.
+pub(super) struct SuccessorGuard(Arc<Mutex<Option<Successor>>>);
+
+impl Drop for SuccessorGuard {
+    fn drop(&mut self) {
+        if let Some(successor) = lock(&self.0).take() {
+            // Usually there is none.
+            let _ = fs::remove_file(successor.path);
+        }
     }
 }
 

@@ -361,6 +361,13 @@ fn new_processes_follow_exec_to_a_rebuilt_cluster() {
     heir.kill().expect("killed");
     running.send("");
     assert_eq!(running.expect("job "), "rebuilt");
+
+    drop(running.child.stdin.take());
+    assert_eq!(running.status(), Some(0));
+    for entry in std::fs::read_dir(machine.path("")).expect("listed") {
+        let name = entry.expect("an entry").file_name();
+        assert!(!name.to_string_lossy().starts_with(".dq-cluster-"));
+    }
 }
 
 #[test]
