@@ -44,6 +44,8 @@ pub(crate) struct Conn {
     out: Vec<u8>,
     /// Statements whose FINALIZE is sent with the next request.
     to_finalize: Vec<u32>,
+    /// How often requests have been sent.
+    sends: u64,
     broken: bool,
     /// A deferred stream error, which the next call returns.
     lost: Option<io::Error>,
@@ -207,6 +209,7 @@ impl Conn {
             protocol,
             out,
             to_finalize: Vec::new(),
+            sends: 0,
             broken: false,
             lost: None,
             interrupt: Arc::new(Interrupt(Mutex::new(state))),
@@ -330,6 +333,7 @@ impl Conn {
 
     fn send_with(&mut self, encode: impl FnOnce(&mut Protocol, &mut Vec<u8>)) -> Result<()> {
         self.receipt = self.next_receipt.take();
+        self.sends += 1;
         // The rest of an abandoned response would be mistaken for the response to this request.
         self.broken |= self.protocol.owes_reply();
         if self.broken {

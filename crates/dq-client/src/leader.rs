@@ -184,19 +184,26 @@ impl Discovery {
         lock(&self.state).leader.take_if(|leader| leader == address);
     }
 
-    /// Returns false if the current search has heard from the machines at most addresses, so that the lack of a leader is
-    /// not this client's alone.
-    pub(crate) fn is_cut_off(&self) -> bool {
+    /// Returns false if the current search has heard from most addresses, and none names a leader, so that the lack of one
+    /// is not this client's alone.
+    ///
+    /// A refused connection comes from a stopped node or from a firewall. It counts if another member responds, or with
+    /// `trusts_refusals`.
+    pub(crate) fn is_cut_off(&self, trusts_refusals: bool) -> bool {
         let state = lock(&self.state);
         let Some(search) = &state.search else {
             return true;
         };
         let pending = search.in_flight.iter().chain(&search.queue);
         let all = BTreeSet::from_iter(search.errors.keys().chain(pending));
-        let heard = search.errors.values().filter(|(error, _)| {
-            error.kind() == ErrorKind::NoLeader || error.is_connection_refused()
-        });
-        2 * heard.count() <= all.len()
+        let errors = || search.errors.values().map(|(error, _)| error);
+        let responses = || errors().filter(|it| it.kind() == ErrorKind::NoLeader);
+        let mut heard = responses().count();
+        if heard > 0 || trusts_refusals {
+            heard += errors().filter(|it| it.is_connection_refused()).count();
+        }
+        2 * heard <= all.len()
+            || responses().any(|it| it.obstacle() != Some(Obstacle::KnowsNoLeader))
     }
 
     /// Returns the time within which a healthy leader responds to a probe.

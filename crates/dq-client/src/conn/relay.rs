@@ -93,8 +93,10 @@ impl Route {
     }
 
     /// Returns whether the search for the leader may be failing only because it cannot reach the members.
-    pub fn is_cut_off(&self) -> bool {
-        self.discovery.is_cut_off()
+    ///
+    /// A firewall can refuse connections as a stopped node does. If no member responds, `trusts_refusals` decides.
+    pub fn is_cut_off(&self, trusts_refusals: bool) -> bool {
+        self.discovery.is_cut_off(trusts_refusals)
     }
 
     /// Connects to the leader.
@@ -128,6 +130,11 @@ impl Relay {
     /// Returns the session, for queries of the proxy's own. It does not know the relayed client's transaction.
     pub fn session(&mut self) -> &mut Session {
         &mut self.session
+    }
+
+    /// Returns a number that grows with each request, including those of [`Relay::session`].
+    pub fn requests_sent(&mut self) -> u64 {
+        self.session.conn().sends
     }
 
     /// Checks that the server still leads, and learns the members from it. Returns the cluster's identity.

@@ -1,6 +1,6 @@
 //! The clients whose reactions to an error the proxy has to allow for.
 
-use dq_wire::codes::wire::{ABORT_ROLLBACK, CORRUPT, FULL, INTERRUPT, IOERR, NOMEM};
+use dq_server::internals::node::connection::suggests_rollback;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Driver {
@@ -24,8 +24,6 @@ impl Driver {
 
     /// Returns whether it concludes from this code that its transaction has ended, and so sends no ROLLBACK or COMMIT.
     pub(super) fn assumes_rollback(self, code: u64) -> bool {
-        let is_alike = |other: u64| other & 0xff == code & 0xff;
-        let codes = [ABORT_ROLLBACK, CORRUPT, FULL, INTERRUPT, IOERR, NOMEM];
-        self == Driver::Python && codes.into_iter().any(is_alike)
+        self == Driver::Python && suggests_rollback(code)
     }
 }

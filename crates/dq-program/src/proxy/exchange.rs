@@ -1,5 +1,6 @@
 //! Passes one request to the leader and its response back, while watching the client.
 
+use std::net::SocketAddr;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -53,11 +54,15 @@ impl<'a, 'c> Call<'a, 'c> {
     ///
     /// A client that lists several proxies waits for this one's response, so a proxy that may be cut off gives it soon. It
     /// cannot always tell, which is why it also does so once the outage has lasted longer than any call waits.
-    pub(super) fn await_leader(&self, is_patient: bool) -> bool {
+    ///
+    /// If all members refuse connections, they are down or behind a firewall. Go and Python ask alike, so the proxy's
+    /// `address` decides: one on the program's own machine is the only one that it lists.
+    pub(super) fn await_leader(&self, is_patient: bool, address: &str) -> bool {
+        let is_local = (address.parse()).is_ok_and(|it: SocketAddr| it.ip().is_loopback());
         let leadership = &self.proxy.leadership;
         while !leadership.wait(LEADER_WAIT) {
             if !is_patient
-                || self.route.is_cut_off()
+                || self.route.is_cut_off(is_local)
                 || self.began.elapsed() >= LEADER_WAIT_MAX
                 || leadership.lost_for() >= PATIENCE
                 || self.client.has_stopped_sending()

@@ -151,7 +151,7 @@ impl<'c> Server<'c> {
             Request::Databases => return list_databases(call),
             Request::Leader => {
                 // dq's own clients begin with other requests, and keep asking by themselves.
-                let has_leader = call.await_leader(!self.has_answered);
+                let has_leader = call.await_leader(!self.has_answered, &self.address);
                 let (id, address) = if has_leader {
                     (ID, address)
                 } else {

@@ -44,6 +44,9 @@ const TRANSACTION_LOST: &str =
 const ROLLED_BACK: &str =
     "the transaction was rolled back after an earlier error: end it with ROLLBACK";
 
+const NOT_COMMITTED: &str =
+    "the transaction was rolled back after an earlier error, and nothing of it was committed";
+
 pub(super) struct Session {
     database: Vec<u8>,
     flags: u64,
@@ -60,6 +63,10 @@ pub(super) struct Session {
     has_only_begun: bool,
     /// The client has been told that the transaction is lost.
     is_loss_reported: bool,
+    /// How many requests the relay had sent after the client's last one. Any more were the proxy's own.
+    forwarded: u64,
+    /// The connection has to end, once go-dqlite has left its transaction.
+    is_spent: bool,
 }
 
 impl Session {
@@ -71,12 +78,13 @@ impl Session {
         vfs: &[u8],
     ) -> Result<Session, Failure> {
         let vfs = &vfs[..vfs.len().min(VFS_BYTES_MAX)];
-        let relay = call.connect(|mut relay| relay.open(name, flags, vfs).map(|()| relay))?;
+        let mut relay = call.connect(|mut relay| relay.open(name, flags, vfs).map(|()| relay))?;
         Ok(Session {
             database: name.to_owned(),
             flags,
             vfs: vfs.to_owned(),
             driver: Driver::of(vfs),
+            forwarded: relay.requests_sent(),
             relay: Some(relay),
             responded_at: Instant::now(),
             statements: Statements::new(),
@@ -84,11 +92,18 @@ impl Session {
             transaction: Transaction::None,
             has_only_begun: false,
             is_loss_reported: false,
+            is_spent: false,
         })
     }
 
     pub(super) fn is_in_transaction(&self) -> bool {
         self.transaction != Transaction::None
+    }
+
+    /// Returns whether a lost transaction is refused as on a node, and not by closing the connection. Other drivers than
+    /// go-dqlite get that far only after the proxy's own rollback.
+    fn outlives_transaction(&self) -> bool {
+        self.driver == Driver::Go || self.transaction == Transaction::Lost && self.is_loss_reported
     }
 
     /// Adapts a failure of the proxy's own to the transaction that it interrupts, so that both sides agree on its state.
@@ -100,7 +115,7 @@ impl Session {
                 self.abort_transaction();
                 Failure::Refuse(NOMEM, why + ROLLBACK_ADVICE)
             }
-            Failure::RefuseAndClose(NOT_LEADER, why) if self.driver == Driver::Go => {
+            Failure::RefuseAndClose(NOT_LEADER, why) if self.outlives_transaction() => {
                 let is_news = self.transaction != Transaction::Lost || !self.is_loss_reported;
                 self.abort_transaction();
                 if is_news {
@@ -135,6 +150,7 @@ impl Session {
             }
             call.ask(session.relay.as_mut().expect("it is connected"), &request)
         });
+        self.note_forwarded();
         let response = prepared
             .map_err(given_up)
             .map(|message| match decode(&message) {
@@ -172,11 +188,11 @@ impl Session {
         Ok(())
     }
 
-    /// Returns the response to a PREPARE of a statement with which go-dqlite can leave a lost transaction.
+    /// Returns the response to a PREPARE of a statement with which the client can leave a lost transaction.
     fn prepare_end_of_lost_transaction(&self, schema: u8, sql: &[u8]) -> Option<Vec<u8>> {
         let script = Script::new(&String::from_utf8_lossy(sql), &self.transaction);
         let ends = script.is_single && script.after != Transaction::Lost;
-        (self.driver == Driver::Go && self.transaction == Transaction::Lost && ends).then(|| {
+        (self.outlives_transaction() && self.transaction == Transaction::Lost && ends).then(|| {
             let mut message = Vec::new();
             let response = Response::Stmt {
                 db: 0,
@@ -193,6 +209,7 @@ impl Session {
     pub(super) fn finalize(&mut self, call: &mut Call<'_, '_>, id: u32) -> Result<(), Failure> {
         if let Some(stmt) = self.statements.remove(id)? {
             self.ask_if_connected(call, &Request::Finalize { db: 0, stmt })?;
+            self.note_forwarded();
         }
         call.client.respond(&Response::Empty);
         Ok(())
@@ -216,6 +233,10 @@ impl Session {
         request: &Request<'_>,
         sql: &[u8],
     ) -> Result<(), Failure> {
+        if self.is_spent && !self.is_in_transaction() {
+            let why = "total_changes() needs a new connection";
+            return Err(Failure::start_over(why));
+        }
         let text = String::from_utf8_lossy(sql);
         let script = Script::new(&text, &self.transaction);
         if script.commits != Commits::Never && self.responded_at.elapsed() >= CHECK_AFTER {
@@ -230,6 +251,7 @@ impl Session {
             }
             Err(broken) => return Err(self.give_up(&script, broken)),
         };
+        self.note_forwarded();
         let failure = failure_code(&call.client.output[last..]);
         // What follows may ask the leader, and the client need not wait for that.
         call.client.flush()?;
@@ -245,6 +267,10 @@ impl Session {
         Ok(())
     }
 
+    fn note_forwarded(&mut self) {
+        self.forwarded = self.relay.as_mut().map_or(0, Relay::requests_sent);
+    }
+
     /// Asks whether the transaction is still open, which neither the SQL nor the code of its `failure` tells.
     fn probe_transaction(
         &mut self,
@@ -258,7 +284,7 @@ impl Session {
         };
         match failure_code(&message) {
             None => self.transaction = Transaction::None,
-            // Later writes would join a transaction that nobody ends, as after a read that has timed out.
+            // C dqlite and dq 0.8 keep the transaction of a read that has timed out, and later writes would join it.
             Some(ERROR) if failure.is_some_and(|code| self.driver.assumes_rollback(code)) => {
                 self.abort_transaction();
             }
@@ -277,13 +303,13 @@ impl Session {
             return failure;
         }
         self.lose_transaction();
-        if self.driver == Driver::Go
+        if self.outlives_transaction()
             && self.transaction == Transaction::Lost
             && script.is_single
             && script.first == Effect::Commits
         {
             if self.is_loss_reported {
-                failure = Failure::new(ABORT_ROLLBACK, TRANSACTION_LOST);
+                failure = Failure::new(ABORT_ROLLBACK, NOT_COMMITTED);
             }
             // After a failed COMMIT, the pool reuses the connection without a ROLLBACK.
             self.transaction = Transaction::None;
@@ -325,7 +351,7 @@ impl Session {
         sql: &str,
         script: &Script,
     ) -> Result<usize, Broken> {
-        let is_late = !self.is_connected();
+        let mut is_late = !self.is_connected();
         if is_late {
             match script.first {
                 Effect::RollsBack if self.is_in_transaction() && script.is_single => {
@@ -358,8 +384,9 @@ impl Session {
             let why = format!(
                 "the value of {function}() was lost with an earlier connection to the leader"
             );
+            // A pool would otherwise keep a connection on which this can never work again.
+            self.is_spent |= function == TOTAL_CHANGES;
             return Err(Broken::Call(match function {
-                // A pool would otherwise keep a connection on which this can never work again.
                 TOTAL_CHANGES => Failure::RefuseAndClose(ERROR, why),
                 _ => Failure::Refuse(ERROR, why),
             }));
@@ -381,6 +408,9 @@ impl Session {
                 }
             };
         }
+        // As on a node, a half-close cancels no write that goes out at once, or that has more requests behind it.
+        let has_waited = relay.requests_sent() != self.forwarded;
+        is_late |= has_waited && script.commits != Commits::Never && !call.client.has_input();
         // A driver closes its connection when a call times out, and its program may have written something newer since.
         if is_late && call.client.has_stopped_sending() {
             return Err(Failure::Close.into());

@@ -66,8 +66,26 @@ fn proxy_that_is_cut_off_lets_clients_try_another() {
 }
 
 #[test]
-fn names_the_advertised_address() {
-    let node = single(&[]);
+fn shared_proxy_whose_connections_are_all_refused_lets_clients_try_another() {
+    // To the proxy, this looks like a firewall that rejects.
+    let mut node = single(&[]);
+    node.stop().expect("stops");
+    let address = node.address().to_owned();
+    let response = with_advertising_proxy(&address, |proxy| {
+        let connect = || Client(Connection::open(proxy, TIMEOUT).expect("connects"));
+        let (mut first, mut later) = (connect(), connect());
+        first.send("LEADER");
+        later.ask("CLIENT 0");
+        // Each of these waits for a second.
+        (0..2).for_each(|_| drop(later.ask("LEADER")));
+        lead_again(&mut node);
+        first.response()
+    });
+    assert_eq!(response, r#"SERVER 0 """#);
+}
+
+/// Calls `work` with the address of a proxy that advertises `db.example:1234`.
+fn with_advertising_proxy<T>(server: &str, work: impl FnOnce(&str) -> T) -> T {
     let mut command = dq_server([
         "proxy",
         "--listen",
@@ -76,25 +94,31 @@ fn names_the_advertised_address() {
         "db.example:1234",
     ]);
     let mut proxy = command
-        .args(["--server", node.address()])
+        .args(["--server", server])
         .stdout(Stdio::piped())
         .starts();
     let mut line = String::new();
     let read = BufReader::new(proxy.stdout.take().expect("piped")).read_line(&mut line);
-    let answers = read.map(|_| {
-        let address = line.trim_end().trim_start_matches("listening on ");
+    let result = read.map(|_| work(line.trim_end().trim_start_matches("listening on ")));
+    proxy.kill().expect("killed");
+    proxy.wait().expect("it ends");
+    result.expect("it listens")
+}
+
+#[test]
+fn names_the_advertised_address() {
+    let node = single(&[]);
+    let answers = with_advertising_proxy(node.address(), |address| {
         let mut client = Client(Connection::open(address, TIMEOUT).expect("connects"));
         // This waits for the leader.
         ["OPEN \"app\" 0 \"\"", "LEADER", "CLUSTER 1"].map(|request| client.ask(request))
     });
-    proxy.kill().expect("killed");
-    proxy.wait().expect("it ends");
     let wanted = [
         "DB 0",
         r#"SERVER 1 "db.example:1234""#,
         r#"SERVERS 1 "db.example:1234" 0"#,
     ];
-    assert_eq!(answers.expect("it listens"), wanted);
+    assert_eq!(answers, wanted);
 }
 
 #[test]

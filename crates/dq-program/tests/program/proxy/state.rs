@@ -96,6 +96,30 @@ fn write_is_not_sent_again_once_its_client_has_gone() {
 }
 
 #[test]
+fn write_that_has_waited_is_not_sent_once_its_client_has_gone() {
+    let fixture = Fixture::start();
+    let waits: [fn(&mut Wire); 3] = [
+        // The proxy checks an idle session first.
+        |_| std::thread::sleep(std::time::Duration::from_millis(1100)),
+        // After these responses, it asks for the setting and for the transaction's state.
+        |wire| _ = wire.exec("PRAGMA foreign_keys = OFF"),
+        |wire| _ = wire.refusal(&exec("BEGIN; ROLLBACK; SELECT no_such_column")),
+    ];
+    for wait in waits {
+        let mut wire = Wire::connect(&fixture.proxy).expect("connects");
+        wire.send(&HANDSHAKE).expect("sent");
+        wire.expect(&open(b"app"), DB);
+        wait(&mut wire);
+        fixture.proxy.pause().expect("paused");
+        wire.send(&exec(INSERT)).expect("sent");
+        wire.end_sending().expect("connected");
+        fixture.proxy.resume().expect("resumed");
+        assert!(wire.response().is_err(), "the write has been answered");
+        assert_eq!(fixture.count(), 0);
+    }
+}
+
+#[test]
 fn reader_is_never_told_that_it_may_have_written() {
     let fixture = Fixture::start();
     for server in [&fixture.proxy, &fixture.node] {

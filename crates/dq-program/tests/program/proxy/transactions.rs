@@ -5,6 +5,7 @@ use dq_blackbox::servers::Server;
 use dq_blackbox::testutil::{Sql, TIMEOUT, pool, proxy, single, wait_for};
 use dq_blackbox::wire::{HANDSHAKE, Wire, encoded, exec, query};
 use dq_wire::Request;
+use dq_wire::header::VFS_PLAIN_NULL;
 use dq_wire::header::response_type::DB;
 
 use super::{Client, Fixture};
@@ -131,6 +132,10 @@ fn go_keeps_its_connection_whatever_else_its_transaction_has_lost() {
     assert_contains!(client.query("SELECT total_changes()"), "FAILURE 1 ");
     client.run(INSERT);
     assert_eq!(fixture.count(), 0);
+    // Once the transaction is over, the pool is made to replace it.
+    client.run("ROLLBACK");
+    assert_contains!(client.exec("BEGIN"), "FAILURE 10250 ");
+    assert!(client.is_closed());
 }
 
 #[test]
@@ -198,24 +203,39 @@ fn python_is_right_that_a_timeout_ends_its_transaction() {
     let node = single(&["--statement-timeout", "1s"]);
     let (proxy, direct) = (proxy([&node]), pool([&node], "app"));
     direct.run("CREATE TABLE t (n)");
-    let mut wire = opened(&proxy, b"");
-    wire.exec(format!("BEGIN; {INSERT}"));
-    let slow = query(format!("{ENDLESS} SELECT max(n) FROM c"));
-    assert_eq!(wire.refusal(&slow).0, 9);
-    assert_eq!(wire.refusal(&exec(LATER)).0, 10250);
-    direct.run("DROP TABLE t");
+    let time_out = |server, vfs| {
+        let mut wire = opened(server, vfs);
+        wire.exec(format!("BEGIN; {INSERT}"));
+        let slow = query(format!("{ENDLESS} SELECT max(n) FROM c"));
+        assert_eq!(wire.refusal(&slow).0, 9);
+        wire
+    };
+    for server in [&node, &proxy] {
+        let mut python = time_out(server, b"");
+        assert_eq!(python.refusal(&exec(LATER)).0, 516);
+        // The lock is free.
+        direct.run(LATER);
+        python.exec(format!("BEGIN; {LATER}; COMMIT"));
+    }
+    assert_eq!(direct.rows::<i64>("SELECT n FROM t"), [2; 4]);
+
+    // The other drivers keep their transaction, as in SQLite.
+    for vfs in [b"volatile", VFS_PLAIN_NULL] {
+        time_out(&node, vfs).exec("COMMIT");
+    }
+    assert_eq!(direct.number("SELECT count(*) FROM t WHERE n = 1"), 2);
 }
 
 #[test]
 fn request_that_a_node_has_no_memory_for_ends_its_transaction() {
     let node = single(&["--client-memory-mib=32"]);
-    check_refusal(&node, &node, [12, 30], 516);
+    check_refusal(&node, &node, [12, 30]);
 }
 
 #[test]
 fn request_that_a_proxy_has_no_memory_for_ends_its_transaction() {
     let node = single(&[]);
-    check_refusal(&proxy([&node]), &node, [250, 30], 10250);
+    check_refusal(&proxy([&node]), &node, [250, 30]);
 }
 
 /// Opens the database with a VFS name. That of the Python packages is empty.
@@ -230,7 +250,7 @@ fn opened(server: &Server, vfs: &[u8]) -> Wire {
 
 /// Sends a request in a transaction while another client is sending one, with these sizes in MiB. Python takes code 7 for a
 /// rollback, so its next statement must not join the transaction.
-fn check_refusal(server: &Server, node: &Server, [other, own]: [usize; 2], next_code: u64) {
+fn check_refusal(server: &Server, node: &Server, [other, own]: [usize; 2]) {
     let large = |mib| exec(format!("{INSERT} --{}", " ".repeat(mib * MIB)));
     let direct = pool([node], "app");
     direct.run("CREATE TABLE t (n)");
@@ -248,6 +268,8 @@ fn check_refusal(server: &Server, node: &Server, [other, own]: [usize; 2], next_
     assert_contains!(message, "the transaction was rolled back");
     // The lock is free.
     direct.run(LATER);
-    assert_eq!(wire.refusal(&exec(INSERT)).0, next_code);
+    assert_eq!(wire.refusal(&exec(INSERT)).0, 516);
+    assert_eq!(wire.refusal(&exec("COMMIT")).0, 516);
     assert_eq!(direct.rows::<i64>("SELECT n FROM t"), [2]);
+    wire.exec(LATER);
 }
