@@ -158,6 +158,24 @@ fn nothing_is_reset_without_an_election_or_after_a_handover() {
 }
 
 #[test]
+fn idle_connections_to_a_former_leader_are_reset_once_it_freezes() {
+    let (hosts, _network) = or_return!(hosts(1));
+    let addresses = [1, 2, 3].map(|n| format!("127.0.0.1:900{n}"));
+    let members = cluster(&hosts, &addresses, Transport::Plain, |_| true);
+    let [former, leader, other] = &members[..] else {
+        unreachable!("there are three")
+    };
+    make_leader(former, [leader, other]);
+    write(other, "before");
+    make_leader(leader, [former, other]);
+    thread::sleep(LONG_ENOUGH);
+    assert!(!other.log().contains(RESET));
+    former.signal(Signal::SIGSTOP);
+    write(other, "after");
+    assert_contains!(other.log(), &format!("{} {RESET}", former.address));
+}
+
+#[test]
 fn calls_go_on_on_a_member_that_was_demoted() {
     let (hosts, _network) = or_return!(hosts(1));
     let addresses = [1, 2, 3, 4].map(|n| format!("127.0.0.1:900{n}"));

@@ -13,9 +13,9 @@
 //! A voter or standby learns of an election from its node, and probes only the leader. A spare gets no heartbeats, so it
 //! probes all voters, and believes the one that names itself.
 //!
-//! A replaced leader is forgotten at its first sign of life, which after a planned handover is the next probe. Until
-//! then, and only while it is silent, its connections are reset. That includes new ones, because go-dqlite dials the old
-//! leader again, and waits for it even after it has found the new one.
+//! While a replaced leader is silent, its connections are reset. That includes new ones, because go-dqlite dials the old
+//! leader again, and waits for it even after it has found the new one. One that still responds, as after a planned handover,
+//! stays watched until its process ends, since idle connections in the application's pools still lead to it.
 
 mod probe;
 mod sockets;
@@ -41,7 +41,7 @@ const TICK: Duration = Duration::from_millis(100);
 /// a probe get through once the member is back.
 const QUIET: Duration = Duration::from_millis(250);
 
-/// How long after the election connections are reset.
+/// For how long connections are reset, from the election or the member's last response after it.
 const WINDOW: Duration = Duration::from_secs(60);
 
 /// After this many ticks without a leader that confirms its role, a node considers that it may have become a spare.
@@ -109,7 +109,7 @@ struct Watcher {
     members: Vec<Member>,
     /// By address.
     probes: BTreeMap<String, Probe>,
-    /// The former leaders that have shown no sign of life since they were replaced, by address.
+    /// The former leaders to which the application may still have connections, by address.
     replaced: BTreeMap<String, Replaced>,
 }
 
@@ -245,8 +245,9 @@ impl Watcher {
 
 /// A former leader.
 struct Replaced {
+    /// When it was replaced, or has last responded since.
     since: Instant,
-    /// Its [signs of life](Probe::signs_of_life) when it was replaced.
+    /// Its [signs of life](Probe::signs_of_life) at that time.
     signs_of_life: u64,
     /// When each connection that is still being established was first seen, by cookie. The kernel does not tell.
     connecting: BTreeMap<u64, Instant>,
@@ -269,6 +270,10 @@ impl Replaced {
     /// Resets the connections to it if it is silent. Returns whether to go on.
     fn tick(&mut self, id: u64, address: &str, probe: &Probe) -> bool {
         let is_alive = probe.signs_of_life() != self.signs_of_life;
+        if is_alive && self.count == 0 && probe.is_connected() {
+            *self = Replaced::new(probe);
+            return true;
+        }
         if is_alive || self.since.elapsed() > WINDOW {
             let state = if is_alive { "back" } else { "still silent" };
             if self.count > 0 {

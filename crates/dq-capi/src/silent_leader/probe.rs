@@ -93,6 +93,10 @@ impl Probe {
         self.0.lock().is_silent()
     }
 
+    pub(super) fn is_connected(&self) -> bool {
+        self.0.lock().socket.is_some()
+    }
+
     /// Returns a number that grows whenever the member responds, or promptly closes or refuses a connection.
     pub(super) fn signs_of_life(&self) -> u64 {
         self.0.lock().signs_of_life
