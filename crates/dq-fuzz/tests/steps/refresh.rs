@@ -242,17 +242,21 @@ fn stale_transaction_that_gets_no_lock_is_told_to_start_over() {
 }
 
 #[test]
-fn rollback_after_a_conflict_waits_for_its_cause() {
-    let (mut harness, [id, other]) = start();
-    harness.defer_disk = true;
-    harness.exec(other, SAME_ROW);
-    harness.exec(id, "BEGIN");
-    harness.send(id, &query(READ));
-    harness.exec(id, WRITE);
-    harness.exec(id, "ROLLBACK");
-    assert_eq!(harness.results(id).last(), Some(&STALE));
-    harness.settle();
-    assert_eq!(harness.responses(id), [RESULT]);
+fn rollback_after_a_refusal_waits_until_a_retry_can_succeed() {
+    // An UPDATE takes the free lock before it is prepared, and a statement that begins with WITH asks for it afterwards.
+    let late_write = &format!("WITH c AS (SELECT 1) {WRITE}")[..];
+    let pragma = "PRAGMA user_version";
+    for (second, write) in [(READ, WRITE), (pragma, WRITE), (pragma, late_write)] {
+        let (mut harness, [id, other]) = start();
+        harness.defer_disk = true;
+        harness.exec(other, SAME_ROW);
+        let attempt = [exec("BEGIN"), query(READ), query(second), exec(write)].concat();
+        harness.send(id, &[&attempt[..], &exec("ROLLBACK"), &attempt].concat());
+        harness.turn();
+        assert_eq!(harness.results(id)[3..], [STALE]);
+        harness.settle();
+        assert_eq!(harness.results(id).last(), Some(&WRITTEN));
+    }
 }
 
 #[test]

@@ -35,6 +35,8 @@ impl Run<'_> {
         if !self.is_stale(db) {
             return Ok(());
         }
+        // Also if the write is refused, so that the ROLLBACK waits until the client's next attempt can read the head.
+        self.pinned = self.pinned.max(self.rights.head.number());
         let Some(record) = self.transcript.record() else {
             // SQLite refuses the write.
             self.refresh.get_or_insert(Refresh::Abandoned);
@@ -67,8 +69,6 @@ impl Run<'_> {
         if history != old_history || !has_same_schema && record.depends_on_schema {
             return Refresh::Abandoned;
         }
-        // Also after a conflict, so that the ROLLBACK waits until the client's next attempt can read what it conflicted with.
-        self.pinned = self.pinned.max(head.number());
         db.set_budget(None);
         let Ok(defers) = defers_foreign_keys(db) else {
             return Refresh::Abandoned;

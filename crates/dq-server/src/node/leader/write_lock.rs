@@ -551,6 +551,11 @@ impl Replica {
     fn refuse_busy(&mut self, conn: &mut Conn, message: &str) {
         if conn.is_stale() {
             self.sessions.stats.counters.refresh(Refresh::Abandoned);
+            // The ROLLBACK then waits for the head. An immediate retry would otherwise read the same stale version again.
+            let head = self.leadership.head_of(conn).map(|it| it.version.number());
+            if let (Some(session), Some(head)) = (&mut conn.session, head) {
+                session.seen = session.seen.max(head);
+            }
             self.refuse_write(conn, BUSY_SNAPSHOT, BUSY.message);
         } else {
             self.refuse_write(conn, BUSY.code, message);
