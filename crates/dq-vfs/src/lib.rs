@@ -74,7 +74,7 @@ mod sqlite;
 pub mod sqlite_file;
 mod version;
 
-pub use connection::shared::Notice;
+pub use connection::shared::{Deadline, Notice};
 pub use connection::temp::TempStore;
 pub use connection::{Access, Write, WriteSet};
 #[allow(deprecated)]

@@ -150,5 +150,9 @@ fn refresh_repeats_neither_a_function_of_the_application_nor_a_slow_query() {
     // It takes few steps, but a billion comparisons.
     let slow = "SELECT printf('%.*c', 100000, 'a') NOT LIKE '%' || printf('%.*c', 10000, 'a') || 'b' FROM t";
     assert_eq!(write_after(slow, insert), Some(517));
+    // This one is slow only on the head, where it would take minutes within the budget of steps.
+    let growing = "SELECT count(*) = 0 FROM other WHERE a > 1 AND printf('%.*c', a, 'a') LIKE '%' || printf('%.*c', a / 10, 'a') || 'b'";
+    let grow = "WITH RECURSIVE c(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM c WHERE i < 50000) INSERT INTO other SELECT 5000 FROM c";
+    assert_eq!(write_after(growing, grow), Some(517));
     assert_eq!(node.metrics().expect("it runs").counters.refreshes[0], 3);
 }

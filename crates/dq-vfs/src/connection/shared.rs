@@ -82,6 +82,22 @@ impl Shared {
 /// A callback that is invoked when a statement turns out to be slow.
 pub type Notice = Arc<dyn Fn() + Send + Sync>;
 
+/// A time on the caller's clock.
+#[derive(Clone, Copy, Debug)]
+pub struct Deadline {
+    /// Returns the current time.
+    pub clock: fn() -> u64,
+    /// The last time that is not too late.
+    pub at: u64,
+}
+
+impl Deadline {
+    /// Returns whether the time has passed.
+    pub fn has_passed(&self) -> bool {
+        (self.clock)() > self.at
+    }
+}
+
 /// The virtual machine steps that statements may still take. A statement with a budget does not block on disk I/O
 /// either.
 #[derive(Default)]
@@ -89,6 +105,8 @@ pub(crate) struct StepBudget {
     left: Cell<Option<u64>>,
     /// Called when the budget runs out, or before blocking on disk I/O. The statement then continues without a budget.
     notice: RefCell<Option<Notice>>,
+    /// Also ends the budget.
+    pub(crate) deadline: Cell<Option<Deadline>>,
     /// Number of steps between two calls of the progress handler.
     period: Cell<u64>,
     exhausted: Cell<bool>,
@@ -100,6 +118,7 @@ impl StepBudget {
     /// Sets the budget. Returns the interval, in steps, at which SQLite must call [`StepBudget::spend`].
     pub(crate) fn set(&self, steps: Option<u64>, notice: Option<Notice>) -> i32 {
         self.notice.replace(notice);
+        self.deadline.set(None);
         self.exhausted.set(false);
         self.refused.set(false);
         self.left.set(steps);
@@ -116,7 +135,8 @@ impl StepBudget {
         };
         let left = left.saturating_sub(self.period.get());
         self.left.set(Some(left));
-        if left == 0 && !self.notify() {
+        let is_spent = left == 0 || self.deadline.get().is_some_and(|it| it.has_passed());
+        if is_spent && !self.notify() {
             self.exhausted.set(true);
         }
         self.exhausted.get()

@@ -9,7 +9,7 @@ use libsqlite3_sys as sqlite;
 use super::authorizer::authorize;
 use super::handle::{Handle, on_autovacuum, on_commit, on_progress};
 use super::stmt::Stmt;
-use crate::connection::shared::{Notice, Shared};
+use crate::connection::shared::{Deadline, Notice, Shared};
 use crate::connection::{Access, Write, WriteSet};
 use crate::ffi;
 use crate::ffi::alloc::Mark;
@@ -428,6 +428,11 @@ impl Db {
     /// spill a sort. Write transactions do block for pages.
     pub fn set_budget(&mut self, steps: Option<u64>) {
         self.limit_steps(steps, None);
+    }
+
+    /// Makes the current budget end at a deadline too, since a step can take any time. That is checked every thousand steps.
+    pub fn set_deadline(&mut self, deadline: Option<Deadline>) {
+        self.handle.enter().shared().budget.deadline.set(deadline);
     }
 
     /// Like [`Db::set_budget`], but a statement that exceeds the budget or is about to block on disk I/O continues.

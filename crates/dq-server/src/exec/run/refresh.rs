@@ -12,7 +12,7 @@
 //! With the same results, the client would have sent the same requests had it begun on the head, so histories stay serializable.
 //! The queries are repeated on the client's own connection, which has its TEMP tables and settings, and without the right to write.
 
-use dq_vfs::{Access, ColumnRef, Db, Step, TxnState, Version, Write};
+use dq_vfs::{Access, ColumnRef, Db, Deadline, Step, TxnState, Version, Write};
 use dq_wire::codes::BUSY_SNAPSHOT;
 
 use super::{Run, run_plain};
@@ -22,9 +22,10 @@ use crate::exec::statement_cache::StatementCache;
 use crate::exec::transcript::{Query, Record, Results, is_repeatable};
 use crate::exec::{Outcome, Refresh, bindable};
 
-/// The step budget of the repeated queries, which may have far more to do on the head. It amounts to some 50 ms. With a budget,
-/// they do not wait for the disk either.
+/// The budget of the repeated queries, which may have far more to do on the head: steps, and CPU time in microseconds. With a
+/// budget, they do not wait for the disk either.
 const STEPS_MAX: u64 = 2_000_000;
+const CPU_MICROS_MAX: u64 = 100_000;
 
 /// Queries that have taken more CPU time than this, in microseconds, are repeated on a worker.
 const INLINE_MICROS: u64 = 500;
@@ -76,11 +77,17 @@ impl Run<'_> {
         let mut refresh = Refresh::Abandoned;
         if begin_again(db, head, &record, defers).is_ok() {
             db.set_budget(Some(STEPS_MAX));
+            let deadline = self.rights.cpu_clock.map(|clock| Deadline {
+                clock,
+                at: clock() + CPU_MICROS_MAX,
+            });
+            db.set_deadline(deadline);
             // Only a newly prepared statement tells what it calls under another schema.
             let cache = has_same_schema.then_some(cache);
-            refresh = match repeat_all(db, cache, &record) {
+            refresh = match repeat_all(db, cache, &record, deadline) {
                 _ if db.over_budget() => Refresh::Abandoned,
                 Some(results) if results.is_same_as(&record.results) => Refresh::Done,
+                None if deadline.is_some_and(|it| it.has_passed()) => Refresh::Abandoned,
                 _ => Refresh::Conflict,
             };
             db.set_budget(None);
@@ -136,14 +143,19 @@ fn begin_again(
     }
 }
 
-/// Runs the queries again. Returns `None` if one of them cannot have had the same result.
+/// Runs the queries again. Returns `None` if one of them cannot have had the same result, or the time is up.
 fn repeat_all(
     db: &mut Db,
     mut cache: Option<&mut StatementCache>,
     record: &Record,
+    deadline: Option<Deadline>,
 ) -> Option<Results> {
     let mut results = Results::default();
     for query in &record.queries {
+        // SQLite does not look at the budget in a query of few steps.
+        if deadline.is_some_and(|it| it.has_passed()) {
+            return None;
+        }
         let kept = cache.as_mut().and_then(|cache| cache.take(&query.sql));
         let (mut prepared, bytes) = match kept {
             Some((prepared, bytes)) => (prepared, Some(bytes)),
