@@ -157,6 +157,8 @@ mod error;
 pub mod gate;
 mod leader;
 mod lxd;
+#[doc(hidden)]
+pub mod memory;
 mod migrate;
 mod obstacle;
 #[doc(hidden)]

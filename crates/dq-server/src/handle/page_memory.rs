@@ -1,12 +1,10 @@
 //! The memory limit for database pages: either configured, or a share of the memory available to the process.
-//!
-//! Limits are read from cgroup v1 or v2, for the process's own group and all its ancestors. In a container the
-//! process's own path may not exist, in which case the root group is the container's. macOS has only the machine's
-//! size.
 
 use std::fmt;
-use std::fs::read_to_string;
 use std::path::Path;
+
+#[cfg(not(target_os = "macos"))]
+use dq_client::memory::allowed;
 
 /// The default limit, as a divisor of the available memory. The rest is left for requests and responses, SQLite, the
 /// log, other processes and the page cache.
@@ -128,59 +126,13 @@ fn limit_on(root: &Path, configured: Option<u64>) -> Result<usize, LimitError> {
     Ok(usize::try_from(bytes).unwrap_or(usize::MAX))
 }
 
-/// Returns the machine's memory in bytes.
-#[cfg(not(target_os = "macos"))]
-fn machine(root: &Path) -> Option<u64> {
-    let text = read_to_string(root.join("proc/meminfo")).ok()?;
-    let total = text
-        .lines()
-        .find_map(|line| line.strip_prefix("MemTotal:"))?;
-    let kib = total.trim().strip_suffix("kB")?.trim();
-    Some(kib.parse::<u64>().ok()? << 10)
-}
-
+/// macOS has only the machine's size.
 #[cfg(target_os = "macos")]
-fn machine(_: &Path) -> Option<u64> {
+fn allowed(_: &Path) -> Option<u64> {
     use sysctl::{Ctl, Sysctl};
 
     let size = Ctl::new("hw.memsize").and_then(|it| it.value_string());
     size.ok()?.parse().ok()
-}
-
-/// Returns the memory available to this process under the machine's and the cgroups' limits, in bytes.
-fn allowed(root: &Path) -> Option<u64> {
-    let groups = read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
-    let limits = groups.lines().filter_map(|line| {
-        let mut parts = line.splitn(3, ':').skip(1);
-        let (controllers, path) = (parts.next()?, parts.next()?);
-        if controllers.is_empty() {
-            // Above `memory.high` the kernel throttles the process.
-            let limit = |file| lowest(&root.join("sys/fs/cgroup"), path, file);
-            limit("memory.max")
-                .into_iter()
-                .chain(limit("memory.high"))
-                .min()
-        } else if controllers.split(',').any(|name| name == "memory") {
-            lowest(
-                &root.join("sys/fs/cgroup/memory"),
-                path,
-                "memory.limit_in_bytes",
-            )
-        } else {
-            None
-        }
-    });
-    limits.chain(machine(root)).min()
-}
-
-/// Returns the lowest limit of this cgroup and its ancestors.
-fn lowest(top: &Path, path: &str, file: &str) -> Option<u64> {
-    let group = top.join(path.trim_start_matches('/'));
-    let groups = group.ancestors().take_while(|group| group.starts_with(top));
-    // If there is no limit, the file contains `max` or does not exist.
-    let limits =
-        groups.filter_map(|group| read_to_string(group.join(file)).ok()?.trim().parse().ok());
-    limits.min()
 }
 
 #[cfg(test)]
@@ -215,7 +167,7 @@ mod tests {
 
     #[test]
     fn size_of_this_machine_is_known() {
-        assert!(machine(Path::new("/")) > Some(BYTES_MIN));
+        assert!(allowed(Path::new("/")) > Some(BYTES_MIN));
     }
 
     #[cfg(target_os = "linux")]

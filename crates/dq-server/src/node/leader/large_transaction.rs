@@ -11,8 +11,8 @@
 //! decides what happens to the chunks: see [`Unfinished`](crate::node::databases::apply::Unfinished).
 //!
 //! An entry is sent, stored and applied as a unit, so a large one delays every client and takes memory on every node. dq accepts
-//! that up to 256 MiB, because C dqlite can read such entries. It cannot read chunks, so they need dq on every voter and
-//! standby.
+//! that up to 256 MiB, or less on a small machine, because C dqlite can read such entries. It cannot read chunks, so they need dq on every
+//! voter and standby.
 
 use bytes::Bytes;
 use dq_raft::EntryKind;

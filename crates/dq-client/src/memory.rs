@@ -1,0 +1,63 @@
+//! How much memory this process may use, for the sizes that must be smaller on a small machine.
+//!
+//! Limits are read from cgroup v1 or v2, for the process's own group and all its ancestors. In a container the
+//! process's own path may not exist, in which case the root group is the container's.
+
+use std::fs::read_to_string;
+use std::path::Path;
+
+/// Returns how many bytes a single piece of bulk work may keep on the heap, such as a log entry that is being received.
+///
+/// Half of the memory holds pages, and a quarter is left to the kernel's cache and the application. A node needs 32 MiB of
+/// the rest whatever it does.
+pub fn for_bulk_work() -> usize {
+    let bytes = allowed(Path::new("/")).map_or(u64::MAX, |all| (all / 4).saturating_sub(32 << 20));
+    usize::try_from(bytes.max(8 << 20)).unwrap_or(usize::MAX)
+}
+
+/// Returns the machine's memory in bytes.
+fn machine(root: &Path) -> Option<u64> {
+    let text = read_to_string(root.join("proc/meminfo")).ok()?;
+    let total = text
+        .lines()
+        .find_map(|line| line.strip_prefix("MemTotal:"))?;
+    let kib = total.trim().strip_suffix("kB")?.trim();
+    Some(kib.parse::<u64>().ok()? << 10)
+}
+
+/// Returns the memory available to this process under the machine's and the cgroups' limits, in bytes. `root` is the root of the
+/// file system. Only Linux has these files.
+pub fn allowed(root: &Path) -> Option<u64> {
+    let groups = read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
+    let limits = groups.lines().filter_map(|line| {
+        let mut parts = line.splitn(3, ':').skip(1);
+        let (controllers, path) = (parts.next()?, parts.next()?);
+        if controllers.is_empty() {
+            // Above `memory.high` the kernel throttles the process.
+            let limit = |file| lowest(&root.join("sys/fs/cgroup"), path, file);
+            limit("memory.max")
+                .into_iter()
+                .chain(limit("memory.high"))
+                .min()
+        } else if controllers.split(',').any(|name| name == "memory") {
+            lowest(
+                &root.join("sys/fs/cgroup/memory"),
+                path,
+                "memory.limit_in_bytes",
+            )
+        } else {
+            None
+        }
+    });
+    limits.chain(machine(root)).min()
+}
+
+/// Returns the lowest limit of this cgroup and its ancestors.
+fn lowest(top: &Path, path: &str, file: &str) -> Option<u64> {
+    let group = top.join(path.trim_start_matches('/'));
+    let groups = group.ancestors().take_while(|group| group.starts_with(top));
+    // If there is no limit, the file contains `max` or does not exist.
+    let limits =
+        groups.filter_map(|group| read_to_string(group.join(file)).ok()?.trim().parse().ok());
+    limits.min()
+}
