@@ -96,6 +96,15 @@ pub fn encode_hashes(out: &mut Vec<u8>, hashes: &[u8]) {
     out.extend_from_slice(hashes);
 }
 
+/// Makes all that has been appended to a tick since [`encode_hashes`] count as its hashes.
+///
+/// # Panics
+/// `tick` does not begin with what that function appends.
+pub fn end_hashes(tick: &mut [u8]) {
+    let (length, hashes) = tick[TWO_PARTS.len()..].split_at_mut(4);
+    length.copy_from_slice(&(hashes.len() as u32).to_le_bytes());
+}
+
 impl TickHead {
     /// Appends the start of a tick. Any number of changes may follow.
     pub fn encode(&self, out: &mut Vec<u8>) {
@@ -140,6 +149,31 @@ impl<'a> Tick<'a> {
     /// # Errors
     /// The input is truncated, has another format, or has a page that is out of order or beyond its database's end.
     pub fn decode(bytes: &'a [u8]) -> Result<Tick<'a>, DecodeError> {
+        let (head, mut rest) = Changes::decode(bytes)?;
+        let mut changes = Vec::new();
+        while let Some(head) = rest.next_change()? {
+            let pages = std::iter::from_fn(|| rest.next_page().transpose());
+            let pages = pages.collect::<Result<_, _>>()?;
+            changes.push(Change { head, pages });
+        }
+        Ok(Tick { head, changes })
+    }
+}
+
+/// Decodes a tick piece by piece. A [`Tick`] would take twice the memory of a hash list.
+#[derive(Debug)]
+pub struct Changes<'a> {
+    reader: Reader<'a>,
+    /// Within a change, the number of the last page and the size of the database.
+    within: Option<(u32, u32)>,
+}
+
+impl<'a> Changes<'a> {
+    /// Decodes the head of a tick without its checksum.
+    ///
+    /// # Errors
+    /// As for [`Tick::decode`].
+    pub fn decode(bytes: &'a [u8]) -> Result<(TickHead, Changes<'a>), DecodeError> {
         let mut reader = Reader::new(bytes);
         if reader.bytes(MAGIC.len())? != MAGIC {
             return Err(reader.malformed("magic number", 4));
@@ -152,33 +186,48 @@ impl<'a> Tick<'a> {
             number: reader.u64()?,
             time: reader.i64()?,
         };
-        let mut changes = Vec::new();
-        while !reader.is_empty() {
-            changes.push(decode_change(&mut reader)?);
-        }
-        Ok(Tick { head, changes })
+        let within = None;
+        Ok((head, Changes { reader, within }))
     }
-}
 
-fn decode_change<'a>(reader: &mut Reader<'a>) -> Result<Change<'a>, DecodeError> {
-    let length = reader.u32()?;
-    let head = ChangeHead {
-        database: reader.bytes(length as usize)?,
-        before: decode_version(reader)?,
-        after: decode_version(reader)?,
-    };
-    let (mut pages, mut previous) = (Vec::new(), 0);
-    loop {
-        let number = reader.u32()?;
+    /// Moves on to the next change, if there is one.
+    ///
+    /// # Errors
+    /// As for [`Tick::decode`].
+    pub fn next_change(&mut self) -> Result<Option<ChangeHead<'a>>, DecodeError> {
+        while self.next_page()?.is_some() {}
+        let reader = &mut self.reader;
+        if reader.is_empty() {
+            return Ok(None);
+        }
+        let length = reader.u32()?;
+        let head = ChangeHead {
+            database: reader.bytes(length as usize)?,
+            before: decode_version(reader)?,
+            after: decode_version(reader)?,
+        };
+        self.within = Some((0, head.after.page_count));
+        Ok(Some(head))
+    }
+
+    /// Returns the next page of the current change, as in [`Change::pages`].
+    ///
+    /// # Errors
+    /// As for [`Tick::decode`].
+    pub fn next_page(&mut self) -> Result<Option<(u32, &'a [u8])>, DecodeError> {
+        let Some((previous, page_count)) = self.within.take() else {
+            return Ok(None);
+        };
+        let number = self.reader.u32()?;
         if number == 0 {
-            return Ok(Change { head, pages });
+            return Ok(None);
         }
-        if number <= previous || number > head.after.page_count {
-            return Err(reader.malformed("page number", 4));
+        if number <= previous || number > page_count {
+            return Err(self.reader.malformed("page number", 4));
         }
-        let length = reader.u16()?;
-        pages.push((number, reader.bytes(length.into())?));
-        previous = number;
+        self.within = Some((number, page_count));
+        let length = self.reader.u16()?;
+        Ok(Some((number, self.reader.bytes(length.into())?)))
     }
 }
 

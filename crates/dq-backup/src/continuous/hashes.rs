@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use dq_wire::pages::VersionId;
-use dq_wire::tick::{ABSENT, Change};
+use dq_wire::tick::{ABSENT, ChangeHead, Changes};
 
 use crate::Result;
 
@@ -13,16 +13,20 @@ use crate::Result;
 pub(super) struct Hashes(pub(super) BTreeMap<Bytes, (VersionId, Vec<u64>)>);
 
 impl Hashes {
-    /// Applies a change whose blocks are hashes.
-    pub(super) fn apply(&mut self, change: &Change<'_>) -> Result<()> {
-        let (name, after) = (change.head.database, change.head.after);
+    /// Applies the change that `changes` is at, whose blocks are hashes.
+    pub(super) fn apply(
+        &mut self,
+        change: ChangeHead<'_>,
+        changes: &mut Changes<'_>,
+    ) -> Result<()> {
+        let (name, after) = (change.database, change.after);
         let (before, mut hashes) = self.0.remove(name).unwrap_or((ABSENT, Vec::new()));
-        if before != change.head.before {
+        if before != change.before {
             bail!("it changes another version of a database");
         }
         hashes.try_reserve((after.page_count as usize).saturating_sub(hashes.len()))?;
         hashes.resize(after.page_count as usize, 0);
-        for &(number, hash) in &change.pages {
+        while let Some((number, hash)) = changes.next_page()? {
             hashes[number as usize - 1] = u64::from_le_bytes(hash.try_into()?);
         }
         if after != ABSENT {

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use dq_vfs::{PAGE_SIZE, PageNo, ReadAhead, Version};
 use dq_wire::page_delta::{self, ZEROS};
 use dq_wire::pages::VersionId;
-use dq_wire::tick::{self, ABSENT, Change, ChangeHead, Parts, Tick, TickHead};
+use dq_wire::tick::{self, ABSENT, Change, ChangeHead, Changes, Parts, Tick, TickHead};
 use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -147,30 +147,34 @@ pub(super) fn encode(
         tick::encode_end_of_change(&mut hashes);
         changes.push((change, old, new, numbers));
     }
-    let sealed = seal(&hashes, keys, |out| {
-        let (mut piece, mut buffer, mut size) =
-            (Vec::new(), [0; page_delta::MAX_SIZE], hashes.len());
-        head(position).encode(&mut piece);
-        for (change, old, new, numbers) in changes {
-            change.encode(&mut piece);
-            let (mut old, mut new) = (
-                page_reader(change.database, old),
-                page_reader(change.database, new),
-            );
-            for number in numbers {
-                let delta = page_delta::encode(old(number)?, new(number)?, &mut buffer);
-                tick::encode_page(&mut piece, number, delta);
-                size += piece.len();
-                if size > limit {
-                    return Err(io::ErrorKind::FileTooLarge.into());
+    let sealed = seal(
+        keys,
+        |out| out.write_all(&hashes),
+        |out| {
+            let (mut piece, mut buffer, mut size) =
+                (Vec::new(), [0; page_delta::MAX_SIZE], hashes.len());
+            head(position).encode(&mut piece);
+            for (change, old, new, numbers) in changes {
+                change.encode(&mut piece);
+                let (mut old, mut new) = (
+                    page_reader(change.database, old),
+                    page_reader(change.database, new),
+                );
+                for number in numbers {
+                    let delta = page_delta::encode(old(number)?, new(number)?, &mut buffer);
+                    tick::encode_page(&mut piece, number, delta);
+                    size += piece.len();
+                    if size > limit {
+                        return Err(io::ErrorKind::FileTooLarge.into());
+                    }
+                    out.write_all(&piece)?;
+                    piece.clear();
                 }
-                out.write_all(&piece)?;
-                piece.clear();
+                tick::encode_end_of_change(&mut piece);
             }
-            tick::encode_end_of_change(&mut piece);
-        }
-        out.write_all(&piece)
-    });
+            out.write_all(&piece)
+        },
+    );
     match sealed {
         Err(error) if error.kind() == io::ErrorKind::FileTooLarge => Ok(None),
         sealed => Ok(Some(sealed?).filter(|object| object.len() <= limit)),
@@ -183,21 +187,27 @@ pub(super) fn encode_hash_list(
     versions: &Versions,
     keys: &Keys,
 ) -> Result<Bytes> {
-    let mut hashes = Vec::new();
-    head(position).encode(&mut hashes);
-    for (database, version) in versions {
-        let change = ChangeHead {
-            database,
-            before: ABSENT,
-            after: id(version),
-        };
-        change.encode(&mut hashes);
-        for number in 1..=version.page_count() {
-            encode_hash(&mut hashes, version, number);
+    // The list takes 0.34 % of the data, so it is built in place.
+    let write_hashes = |out: &mut dyn Write| {
+        let mut piece = Vec::new();
+        head(position).encode(&mut piece);
+        for (database, version) in versions {
+            let change = ChangeHead {
+                database,
+                before: ABSENT,
+                after: id(version),
+            };
+            change.encode(&mut piece);
+            for number in 1..=version.page_count() {
+                encode_hash(&mut piece, version, number);
+                out.write_all(&piece)?;
+                piece.clear();
+            }
+            tick::encode_end_of_change(&mut piece);
         }
-        tick::encode_end_of_change(&mut hashes);
-    }
-    Ok(seal(&hashes, keys, |_| Ok(()))?)
+        out.write_all(&piece)
+    };
+    Ok(seal(keys, write_hashes, |_| Ok(()))?)
 }
 
 fn encode_hash(out: &mut Vec<u8>, version: &Version, number: u32) {
@@ -210,13 +220,14 @@ fn encode_hash(out: &mut Vec<u8>, version: &Version, number: u32) {
 
 /// Encrypts and joins the two parts, and appends the checksum.
 fn seal(
-    hashes: &[u8],
     keys: &Keys,
+    write_hashes: impl FnOnce(&mut dyn Write) -> io::Result<()>,
     write_pages: impl FnOnce(&mut dyn Write) -> io::Result<()>,
 ) -> io::Result<Bytes> {
-    let (mut first, mut out) = (Vec::new(), Vec::new());
-    encrypt(&keys.hashes, &mut first, |out| out.write_all(hashes))?;
-    tick::encode_hashes(&mut out, &first);
+    let mut out = Vec::new();
+    tick::encode_hashes(&mut out, &[]);
+    encrypt(&keys.hashes, &mut out, write_hashes)?;
+    tick::end_hashes(&mut out);
     encrypt(&keys.pages, &mut out, write_pages)?;
     let checksum = digest(&SHA256, &out);
     out.extend_from_slice(checksum.as_ref());
@@ -276,9 +287,12 @@ pub(super) fn apply_hashes(
 ) -> Result<()> {
     let hashes = decrypt(parts(object)?.hashes, key);
     let hashes = hashes.map_err(|_| "its hashes are encrypted with another key")?;
-    changes(position, &hashes)?
-        .iter()
-        .try_for_each(|change| to.apply(change))
+    let (found, mut changes) = Changes::decode(&hashes)?;
+    check_head(position, found)?;
+    while let Some(change) = changes.next_change()? {
+        to.apply(change, &mut changes)?;
+    }
+    Ok(())
 }
 
 /// Verifies a tick as far as that is possible without a key.
@@ -310,10 +324,15 @@ fn decrypt<'a>(part: &'a [u8], keys: &Identities) -> Result<Cow<'a, [u8]>> {
 
 fn changes<'a>(position: &Position, part: &'a [u8]) -> Result<Vec<Change<'a>>> {
     let tick = Tick::decode(part)?;
-    if tick.head != head(position) {
+    check_head(position, tick.head)?;
+    Ok(tick.changes)
+}
+
+fn check_head(position: &Position, found: TickHead) -> Result<()> {
+    if found != head(position) {
         bail!("it holds the changes of another time or stream");
     }
-    Ok(tick.changes)
+    Ok(())
 }
 
 /// Applies a change to a file that holds the version before it.

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::resume::{self, Tip};
 use super::runs::Runs;
 use super::tick::{self, Before, Keys};
-use super::uploader::{Kind, QUEUE_MAX, Queue};
+use super::uploader::{Kind, Queue};
 use super::{Position, Run, Time};
 use crate::encryption::Identities;
 use crate::files::HumanBytes;
@@ -264,10 +264,13 @@ impl Ticker {
                     &Before::Pages(same),
                     same,
                     &active.keys,
-                    QUEUE_MAX,
+                    self.queue.capacity,
                 )?;
-                self.queue
-                    .push(Kind::Tick, active.last, object.ok_or_else(overflow)?);
+                self.queue.push(
+                    Kind::Tick,
+                    active.last,
+                    object.ok_or_else(|| overflow(&self.queue))?,
+                );
                 active.list_hashes(&self.queue)?;
             }
         }
@@ -463,7 +466,7 @@ impl Active {
             tip.ticks.len(),
             tip.ticks.iter().map(|tick| tick.size).sum(),
         );
-        self.push(first, object.ok_or_else(overflow)?, queue)?;
+        self.push(first, object.ok_or_else(|| overflow(queue))?, queue)?;
         Ok(parent.time)
     }
 
@@ -505,17 +508,15 @@ impl Active {
             queue.room(),
         )?;
         self.sample = sample;
-        self.push(position, object.ok_or_else(overflow)?, queue)
+        self.push(position, object.ok_or_else(|| overflow(queue))?, queue)
     }
 
     fn push(&mut self, position: Position, object: Bytes, queue: &Queue) -> Result<()> {
         let (ticks, bytes) = (self.unlisted.0 + 1, self.unlisted.1 + object.len() as u64);
         (self.last, self.unlisted) = (position, (ticks, bytes));
         queue.push(Kind::Tick, position, object);
-        // During an outage, lists would take the room of ticks.
-        if (ticks >= UNLISTED_TICKS_MAX || bytes >= UNLISTED_BYTES_MAX)
-            && queue.len() <= 2 * BACKLOG
-        {
+        // During an outage, lists would pile up in memory.
+        if (ticks >= UNLISTED_TICKS_MAX || bytes >= UNLISTED_BYTES_MAX) && !queue.has_list() {
             self.list_hashes(queue)?;
         }
         Ok(())
@@ -529,10 +530,10 @@ impl Active {
     }
 }
 
-fn overflow() -> String {
+fn overflow(queue: &Queue) -> String {
     format!(
         "more than {} of changes would have to wait in memory",
-        HumanBytes(QUEUE_MAX as u64)
+        HumanBytes(queue.capacity as u64)
     )
 }
 
@@ -565,6 +566,30 @@ mod tests {
                 .is_parent_of(&ticker.position().expect("resumed").run)
         );
         world.check(true);
+    }
+
+    #[test]
+    fn hash_list_takes_no_room_from_ticks() {
+        let world = World::new(1);
+        let writer = world.writer();
+        writer.work(&world).expect("backed up");
+        let ticker = writer.ticker();
+        let mut active = lock(&ticker.active).take().expect("begun");
+        let queue = Queue::default();
+        queue.push(
+            Kind::HashList,
+            active.last,
+            vec![0; 2 * queue.capacity].into(),
+        );
+        active.unlisted.0 = UNLISTED_TICKS_MAX;
+        world.write();
+        let sample = ticker.context.sample().expect("sampled");
+        let recorded = active.record(Time::now(), sample, Take::IfChanged, &queue);
+        assert_eq!(
+            recorded.ok().map(|()| queue.len()),
+            Some(2),
+            "a tick, and no second list"
+        );
     }
 
     #[test]

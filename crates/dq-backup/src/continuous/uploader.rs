@@ -13,8 +13,8 @@ use crate::lock;
 use crate::scheduled::Context;
 use crate::store::{Response, Store};
 
-/// The most memory that waiting ticks may use, in bytes.
-pub(super) const QUEUE_MAX: usize = 256 << 20;
+/// The most memory that waiting ticks may use on any machine, in bytes.
+const QUEUE_MAX: usize = 256 << 20;
 
 /// What a waiting object costs besides its content, in bytes.
 const OVERHEAD: usize = 256;
@@ -26,8 +26,9 @@ pub(super) enum Kind {
 }
 
 /// What is not stored yet. The ticks of an ended run stay, since they extend what can be restored.
-#[derive(Default)]
 pub(super) struct Queue {
+    /// The most memory that waiting ticks may use, in bytes. Hash lists grow with the data, and do not count.
+    pub(super) capacity: usize,
     waiting: Mutex<Waiting>,
     changed: Condvar,
     /// Held by the thread that is storing the first object.
@@ -37,7 +38,20 @@ pub(super) struct Queue {
 #[derive(Default)]
 struct Waiting {
     objects: VecDeque<(Kind, Position, Bytes)>,
+    /// The memory of the ticks among them.
     bytes: usize,
+}
+
+impl Default for Queue {
+    fn default() -> Queue {
+        Queue {
+            // The other half is for the transaction that the tick comes from.
+            capacity: QUEUE_MAX.min(dq_client::memory::for_bulk_work() / 2),
+            waiting: Mutex::default(),
+            changed: Condvar::new(),
+            turn: Mutex::default(),
+        }
+    }
 }
 
 impl Queue {
@@ -47,12 +61,19 @@ impl Queue {
 
     /// Returns the size of the largest tick that fits.
     pub(super) fn room(&self) -> usize {
-        QUEUE_MAX.saturating_sub(lock(&self.waiting).bytes + OVERHEAD)
+        self.capacity
+            .saturating_sub(lock(&self.waiting).bytes + OVERHEAD)
+    }
+
+    /// Returns whether a hash list is waiting.
+    pub(super) fn has_list(&self) -> bool {
+        let waiting = lock(&self.waiting);
+        (waiting.objects.iter()).any(|(kind, ..)| *kind == Kind::HashList)
     }
 
     pub(super) fn push(&self, kind: Kind, position: Position, object: Bytes) {
         let mut waiting = lock(&self.waiting);
-        waiting.bytes += object.len() + OVERHEAD;
+        waiting.bytes += cost(kind, &object);
         waiting.objects.push_back((kind, position, object));
         self.changed.notify_all();
     }
@@ -78,7 +99,7 @@ impl Queue {
             else {
                 break;
             };
-            let size = object.len();
+            let cost = cost(kind, &object);
             match kind {
                 Kind::Tick => store.put(&position.path(), object)?,
                 Kind::HashList => {
@@ -90,11 +111,19 @@ impl Queue {
             }
             context.reporter.stored(position);
             let mut waiting = lock(&self.waiting);
-            waiting.bytes -= size + OVERHEAD;
+            waiting.bytes -= cost;
             waiting.objects.pop_front();
             self.changed.notify_all();
         }
         Ok(())
+    }
+}
+
+/// Returns how much of the queue's capacity an object takes.
+fn cost(kind: Kind, object: &Bytes) -> usize {
+    match kind {
+        Kind::Tick => object.len() + OVERHEAD,
+        Kind::HashList => 0,
     }
 }
 
