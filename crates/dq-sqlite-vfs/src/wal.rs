@@ -6,9 +6,12 @@
 //! Rollback mode would be simpler, but `locking_mode=EXCLUSIVE` can be set past the VFS, and then gives stale reads
 //! without an error. In WAL mode the VFS can refuse that.
 
-use crate::{Error, PAGE_SIZE, codes};
+mod storage;
+
+use crate::{Error, PAGE_SIZE};
 use dq_wire::wal::{self, FRAME_HEADER_SIZE, FRAME_SIZE, Location, WAL_HEADER_SIZE};
 use std::collections::BTreeMap;
+use storage::{Page, Storage, no_memory};
 
 /// How many frames an idle connection keeps capacity for.
 const RETAINED_FRAMES: usize = 1024;
@@ -32,13 +35,14 @@ enum Half {
 struct StoredFrame {
     header: [u8; FRAME_HEADER_SIZE],
     /// `None` until it is written, and once a later transaction has committed the same page.
-    page: Option<Box<[u8; PAGE_SIZE]>>,
+    page: Option<Page>,
 }
 
 #[derive(Default)]
 pub(crate) struct Wal {
     header: [u8; WAL_HEADER_SIZE],
     frames: Vec<StoredFrame>,
+    storage: Storage,
     len: usize,
     /// The latest frame of each page among the first `pruned` frames.
     latest: BTreeMap<u32, usize>,
@@ -98,8 +102,8 @@ impl Wal {
                     None => &ZEROS[at..FRAME_HEADER_SIZE],
                 },
                 Location::Page(index, at) => {
-                    let page = self.frames.get(index).and_then(|it| it.page.as_deref());
-                    &page.unwrap_or(&ZEROS)[at..]
+                    let page = self.frames.get(index).and_then(|it| it.page.as_ref());
+                    &page.map_or(&ZEROS, Page::bytes)[at..]
                 }
             };
             let count = part.len().min(length - done);
@@ -109,30 +113,38 @@ impl Wal {
         length == buffer.len()
     }
 
-    /// Copies `data` into the WAL. Returns `None` if there is no memory for it.
-    fn store(&mut self, mut offset: usize, mut data: &[u8]) -> Option<()> {
+    /// Copies `data` into the WAL.
+    fn store(&mut self, mut offset: usize, mut data: &[u8]) -> Result<(), Error> {
         let count = (offset + data.len())
             .saturating_sub(WAL_HEADER_SIZE)
             .div_ceil(FRAME_SIZE);
         if let Some(growth) = count.checked_sub(self.frames.len()) {
-            self.frames.try_reserve(growth).ok()?;
+            self.frames.try_reserve(growth).map_err(|_| no_memory())?;
             self.frames.resize_with(count, StoredFrame::default);
         }
         while !data.is_empty() {
-            let part = match Location::of(offset) {
-                Location::Header(at) => &mut self.header[at..],
-                Location::FrameHeader(index, at) => &mut self.frames[index].header[at..],
-                Location::Page(index, at) => match &mut self.frames[index].page {
-                    Some(page) => &mut page[at..],
-                    none => &mut none.insert(new_page()?)[at..],
-                },
+            let fill = |part: &mut [u8]| {
+                let count = part.len().min(data.len());
+                part[..count].copy_from_slice(&data[..count]);
+                count
             };
-            let count = part.len().min(data.len());
-            part[..count].copy_from_slice(&data[..count]);
+            let count = match Location::of(offset) {
+                Location::Header(at) => fill(&mut self.header[at..]),
+                Location::FrameHeader(index, at) => fill(&mut self.frames[index].header[at..]),
+                Location::Page(index, at) => {
+                    let part = &data[..data.len().min(PAGE_SIZE - at)];
+                    let frame = index.saturating_sub(self.earlier_frames as usize);
+                    match &mut self.frames[index].page {
+                        Some(page) => page.write(at, part)?,
+                        none => *none = Some(self.storage.allocate(frame, at, part)?),
+                    }
+                    part.len()
+                }
+            };
             (offset, data) = (offset + count, &data[count..]);
         }
         self.len = self.len.max(offset);
-        Some(())
+        Ok(())
     }
 
     /// Stores `data`, and returns the commit frame that it completes, if any.
@@ -141,12 +153,7 @@ impl Wal {
         offset: usize,
         data: &[u8],
     ) -> Result<Option<CommitFrame>, Error> {
-        self.store(offset, data).ok_or_else(|| {
-            Error::new(
-                codes::IOERR_NOMEM,
-                "the transaction does not fit into memory",
-            )
-        })?;
+        self.store(offset, data)?;
 
         let previous = self.previous_write.take();
         let (index, half) = match (Location::of(offset), data.len()) {
@@ -194,6 +201,7 @@ impl Wal {
             .saturating_sub(WAL_HEADER_SIZE)
             .div_ceil(FRAME_SIZE);
         self.frames.truncate(count);
+        self.storage.release();
         self.prune();
     }
 
@@ -205,19 +213,11 @@ impl Wal {
     fn frame(&self, index: usize) -> Option<Frame<'_>> {
         let frame = self.frames.get(index)?;
         Some(Frame {
-            page: frame.page.as_deref()?,
+            page: frame.page.as_ref()?.bytes(),
             page_number: wal::frame_page_no(&frame.header),
             page_count: wal::commit_size(&frame.header),
         })
     }
-}
-
-/// Allocates a page, without aborting the process if that fails.
-fn new_page() -> Option<Box<[u8; PAGE_SIZE]>> {
-    let mut page = Vec::new();
-    page.try_reserve_exact(PAGE_SIZE).ok()?;
-    page.extend_from_slice(&[0; PAGE_SIZE]);
-    page.into_boxed_slice().try_into().ok()
 }
 
 struct Frame<'a> {
@@ -243,6 +243,37 @@ mod tests {
             &[fill; PAGE_SIZE],
         )
         .unwrap()
+    }
+
+    #[test]
+    fn spilled_pages_read_like_those_on_the_heap() {
+        let [mut heap, mut spilled] = [usize::MAX, 3].map(|heap_frames| {
+            let mut wal = Wal::default();
+            wal.storage.heap_frames = heap_frames;
+            wal
+        });
+        // This takes two mappings. Frames are then overwritten, and a write straddles two of them.
+        let count = 17_000;
+        for wal in [&mut heap, &mut spilled] {
+            for index in (0..count).chain((0..count).step_by(7)) {
+                header(wal, index, 1 + index as u32, 0);
+                page(wal, index, (index + wal.len()) as u8);
+            }
+            let straddling = WAL_HEADER_SIZE + 10 * FRAME_SIZE - 100;
+            wal.write(straddling, &[9; 300]).unwrap();
+        }
+        assert!(matches!(spilled.frames[3].page, Some(Page::Spilled(..))));
+        let content = |wal: &Wal| {
+            let mut content = vec![0; wal.len()];
+            assert!(wal.read(0, &mut content));
+            content
+        };
+        assert!(content(&heap) == content(&spilled));
+        let commit = CommitFrame {
+            number: count as u32,
+            page_count: count as u32,
+        };
+        assert!(heap.pages(commit).unwrap() == spilled.pages(commit).unwrap());
     }
 
     #[test]
