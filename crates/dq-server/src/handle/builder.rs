@@ -352,7 +352,7 @@ impl NodeBuilder {
     }
 
     /// Sets the memory budget for old pages across all databases, in bytes (at least 1 MiB). The default is 256 MiB.
-    /// Old pages are those that only readers of earlier versions still need. Over budget, the oldest reader is aborted
+    /// Old pages are those that only readers of earlier versions still need. Those on the disk count only if it has less than 1 GiB free. Over budget, the oldest reader is aborted
     /// with code 10. If it is in a transaction, that is rolled back and its next request fails with the reason.
     pub fn old_pages_memory(mut self, bytes: usize) -> NodeBuilder {
         self.settings.old_pages_max = bytes;

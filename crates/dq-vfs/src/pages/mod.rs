@@ -147,7 +147,7 @@ impl Page {
         self.tag() != 0
     }
 
-    fn is_in_file(&self) -> bool {
+    pub(crate) fn is_in_file(&self) -> bool {
         self.is_stored() || spill::contains(self.0.addr().get())
     }
 

@@ -337,6 +337,17 @@ impl Version {
         count
     }
 
+    /// Like [`Version::pages_not_in`], but counts the pages in memory and those in a file separately.
+    pub fn placed_pages_not_in(&self, newer: &Version) -> (u64, u64) {
+        let (mut in_memory, mut in_file) = (0, 0);
+        let mut count = |position| match self.entry(PageNo(position + 1)) {
+            Some((page, _)) if page.is_in_file() => in_file += 1,
+            _ => in_memory += 1,
+        };
+        self.tree.difference(&newer.tree, is_unchanged, &mut count);
+        (in_memory, in_file)
+    }
+
     /// Returns the pages of this version that `newer` has replaced or removed, in order. Runs in time proportional to
     /// the result.
     ///

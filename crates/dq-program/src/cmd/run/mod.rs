@@ -160,7 +160,7 @@ pub(crate) struct Run {
     #[arg(long, help_heading = "Memory", default_value = "256M", value_name = "SIZE",
           value_parser = Unit::MiB.within(1..=u32::MAX.into()))]
     client_memory_mib: u64,
-    /// Memory for old pages that only long-running readers still need. Above it, the oldest reader fails with code 10.
+    /// Memory for old pages that only long-running readers still need. Above it, the oldest reader fails with code 10. Pages on the disk count only if it has less than 1 GiB free.
     #[arg(long, help_heading = "Memory", default_value = "256M", value_name = "SIZE",
           value_parser = Unit::MiB.within(1..=u32::MAX.into()))]
     old_pages_mib: u64,

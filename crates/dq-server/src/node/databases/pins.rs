@@ -8,6 +8,8 @@
 //! is done lazily. Old pages can grow by at most the number of replaced pages, which each version records, and they are
 //! only counted when that estimate exceeds the limit.
 //!
+//! The limit is one of memory. Old pages in the page file or the spill file only count once the disk is short of room.
+//!
 //! Uncommitted versions are not old, and snapshots being written are not readers, so neither is counted.
 //!
 //! [`Settings::old_pages_max`]: crate::config::Settings::old_pages_max
@@ -24,6 +26,12 @@ use crate::node::request::read_confirmation::PROGRAM_READS;
 use crate::node::sessions::connection::{Conn, ConnId};
 use crate::node::{DatabaseRegistry, Output, Replica};
 
+/// With less free space than this, in bytes, old pages on the disk count like those in memory.
+const DISK_RESERVE: u64 = 1 << 30;
+
+/// This many pages on the disk take a page of memory, for their entries in a page table.
+const ENTRIES_PER_PAGE: u64 = 128;
+
 /// The version that each reader has pinned.
 #[derive(Debug, Default)]
 pub(crate) struct PinTracker {
@@ -34,6 +42,8 @@ pub(crate) struct PinTracker {
     replaced: u64,
     /// Old pages at the last count.
     counted: u64,
+    /// Further ones on the disk, which did not count then.
+    on_disk: u64,
 }
 
 #[derive(Debug)]
@@ -72,7 +82,7 @@ impl PinTracker {
         }
         if self.by_version.is_empty() {
             self.replaced = 0;
-            self.counted = 0;
+            (self.counted, self.on_disk) = (0, 0);
         }
     }
 
@@ -105,11 +115,14 @@ impl PinTracker {
     }
 
     /// Counts the pages that only old pinned versions contain, and returns the oldest reader that pins any.
-    fn count<'a>(&mut self, committed: impl Fn(&Bytes) -> Option<&'a Version>) -> Option<ConnId> {
+    fn count<'a>(
+        &mut self,
+        has_disk_room: bool,
+        committed: impl Fn(&Bytes) -> Option<&'a Version>,
+    ) -> Option<ConnId> {
         let mut newer: BTreeMap<&Bytes, &Version> = BTreeMap::new();
         let mut oldest = None;
-        self.counted = 0;
-        self.replaced = 0;
+        (self.counted, self.on_disk, self.replaced) = (0, 0, 0);
         for ((number, id), pin) in self.by_version.iter().rev() {
             let Some(current) = committed(&pin.database) else {
                 continue;
@@ -118,7 +131,14 @@ impl PinTracker {
                 continue;
             }
             let next = newer.insert(&pin.database, &pin.version);
-            let pages = pin.version.pages_not_in(next.unwrap_or(current));
+            let (in_memory, in_file) = pin.version.placed_pages_not_in(next.unwrap_or(current));
+            let exempt = if has_disk_room {
+                in_file - in_file / ENTRIES_PER_PAGE
+            } else {
+                0
+            };
+            let pages = in_memory + in_file - exempt;
+            self.on_disk += exempt;
             self.counted += pages;
             // Readers of the same version are equally old, and its pages are freed when the last of them finishes.
             if pages > 0 || oldest.is_some_and(|(other, _)| other == *number) {
@@ -165,13 +185,21 @@ impl Replica {
     /// Aborts the oldest readers until the old pages are within the limit.
     pub(crate) fn evict_old_readers(&mut self) {
         let limit = (self.settings.old_pages_max / PAGE_SIZE) as u64;
-        if !self.databases.pins.is_due(limit) {
+        let pins = &mut self.databases.pins;
+        let has_disk_room = self
+            .settings
+            .disk_free()
+            .is_some_and(|free| free >= DISK_RESERVE);
+        if !has_disk_room {
+            pins.replaced += std::mem::take(&mut pins.on_disk);
+        }
+        if !pins.is_due(limit) {
             return;
         }
         loop {
             let databases = &self.databases.by_name;
             let committed = |name: &Bytes| databases.get(name).map(|database| &database.committed);
-            let oldest = self.databases.pins.count(committed);
+            let oldest = self.databases.pins.count(has_disk_room, committed);
             if self.databases.pins.counted <= limit {
                 return;
             }
@@ -280,16 +308,16 @@ mod tests {
         assert_eq!(pins.at_most(), 25);
         assert!(pins.is_due(24) && !pins.is_due(25));
         let committed = |_: &Bytes| Some(&third);
-        assert_eq!(pins.count(committed), Some(7), "the oldest");
+        assert_eq!(pins.count(true, committed), Some(7), "the oldest");
         assert_eq!(pins.counted, 10 + 15);
         pins.unpin(7);
-        assert_eq!(pins.count(committed), Some(8));
+        assert_eq!(pins.count(true, committed), Some(8));
         assert_eq!(pins.counted, 10 + 15);
         pins.unpin(8);
-        assert_eq!(pins.count(committed), Some(9));
+        assert_eq!(pins.count(true, committed), Some(9));
         assert_eq!(pins.counted, 15);
         pins.unpin(9);
-        assert_eq!((pins.count(committed), pins.at_most()), (None, 0));
+        assert_eq!((pins.count(true, committed), pins.at_most()), (None, 0));
     }
 
     #[test]
@@ -307,7 +335,7 @@ mod tests {
                 Some(&newer)
             }
         };
-        assert_eq!(pins.count(committed), Some(2));
+        assert_eq!(pins.count(true, committed), Some(2));
         assert_eq!(pins.counted, 50);
     }
 
@@ -322,7 +350,7 @@ mod tests {
             pins.moved(&current, &next);
             current = next;
             if pins.is_due(20) {
-                pins.count(|_| Some(&current));
+                pins.count(true, |_| Some(&current));
                 assert_eq!(pins.counted, 4);
             }
         }
