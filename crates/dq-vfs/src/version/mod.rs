@@ -318,6 +318,12 @@ impl Version {
         );
     }
 
+    /// Returns whether reading any of these pages may block on the disk.
+    pub fn is_any_on_disk(&self, numbers: impl IntoIterator<Item = PageNo>) -> bool {
+        let mut pages = numbers.into_iter().filter_map(|no| self.unread_page(no));
+        pages.any(Page::is_on_disk)
+    }
+
     /// Returns how many pages the versions after `older`, up to and including this one, have replaced or removed. This
     /// is an O(1) upper bound for [`Version::pages_not_in`].
     pub fn replaced_since(&self, older: &Version) -> u64 {

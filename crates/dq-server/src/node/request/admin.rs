@@ -8,7 +8,7 @@ use dq_wire::response::{FileHead, Response, encode_files};
 use dq_wire::rights::Right;
 use dq_wire::{MemberReport, NodeReport, RequestReport, RowsEncoder, RowsEnd, ValueRef};
 
-use super::pages::{REPAIR_POLL_MS, REPAIR_WAIT_MS};
+use super::pages::{DISK_POLL_MS, REPAIR_POLL_MS, REPAIR_WAIT_MS};
 use crate::node::Replica;
 use crate::node::sessions::connection::{Conn, Stage, UNSENT_BYTES};
 
@@ -36,7 +36,7 @@ pub struct Dump {
     tail: Option<Bytes>,
     /// The page at which an earlier dump has failed. If it is read first, the response can still say so.
     suspect: Option<PageNo>,
-    /// Until when it waits for the repair of a page, in milliseconds.
+    /// Until when it waits for the pages of its next part, to be loaded or repaired, in milliseconds.
     pub(super) waits_until: Option<u64>,
 }
 
@@ -68,13 +68,17 @@ impl Dump {
         })
     }
 
+    fn next_numbers(&self) -> impl DoubleEndedIterator<Item = PageNo> + Clone + use<> {
+        let last = self.version.page_count().min(self.queued + DUMPED_PAGES);
+        (self.queued + 1..=last).map(PageNo)
+    }
+
     /// Returns the next part of the response, without copying pages. It is empty after the last one.
     fn next_part(&mut self) -> Result<Vec<Bytes>, DamagedPage> {
         let read = |page_no| self.version.try_read(&self.database, page_no);
         self.suspect.map(read).transpose()?;
-        let last = self.version.page_count().min(self.queued + DUMPED_PAGES);
-        let numbers = (self.queued + 1..=last).map(PageNo);
-        self.version.prefetch(numbers.clone());
+        let numbers = self.next_numbers();
+        let last = numbers.clone().next_back().map_or(self.queued, |no| no.0);
         // All are read before the first error is returned, so that they are repaired together.
         let mut chunks = Vec::from_iter(self.head.clone());
         for page in Vec::from_iter(numbers.map(read)) {
@@ -256,21 +260,30 @@ impl Replica {
 
     /// Sends the next part of a dump, if there is one, after the socket has taken the previous one.
     pub(crate) fn continue_dump(&mut self, conn: &mut Conn) {
-        if let Some(dump) = conn.dumped.take() {
-            self.send_dumped(conn, dump);
-            self.databases.track(conn);
+        let Some(mut dump) = conn.dumped.take() else {
+            return;
+        };
+        if dump.waits_until.is_none() && dump.queued < dump.version.page_count() {
+            // A client that reads as fast as the node writes would otherwise keep the event loop to itself.
+            dump.waits_until = Some(self.now + REPAIR_WAIT_MS);
+            dump.version.prefetch(dump.next_numbers());
+            return self.postpone_dump(conn, dump, 0);
         }
+        self.send_dumped(conn, dump);
+        self.databases.track(conn);
+    }
+
+    fn postpone_dump(&mut self, conn: &mut Conn, dump: Dump, ms: u64) {
+        conn.dumped = Some(dump);
+        self.databases.track(conn);
+        self.sessions.schedule_check(conn, self.now + ms);
     }
 
     /// Makes a dump wait for the repair of a page, or fails it.
     fn dump_is_damaged(&mut self, conn: &mut Conn, mut dump: Dump, page: &DamagedPage) {
         let until = *dump.waits_until.get_or_insert(self.now + REPAIR_WAIT_MS);
         if page.is_being_repaired && self.now < until {
-            conn.dumped = Some(dump);
-            self.databases.track(conn);
-            return self
-                .sessions
-                .schedule_check(conn, self.now + REPAIR_POLL_MS);
+            return self.postpone_dump(conn, dump, REPAIR_POLL_MS);
         }
         if let Some(database) = self.databases.by_name.get_mut(&dump.database) {
             database.failed_dump = Some(page.page_no);
@@ -284,6 +297,12 @@ impl Replica {
     }
 
     fn send_dumped(&mut self, conn: &mut Conn, mut dump: Dump) {
+        // The kernel loads the pages meanwhile. If it has not by the deadline, it may have evicted them again.
+        let until = *dump.waits_until.get_or_insert(self.now + REPAIR_WAIT_MS);
+        if self.now < until && dump.version.is_any_on_disk(dump.next_numbers().rev()) {
+            dump.version.prefetch(dump.next_numbers());
+            return self.postpone_dump(conn, dump, DISK_POLL_MS);
+        }
         let chunks = match dump.next_part() {
             Ok(chunks) => chunks,
             Err(page) => return self.dump_is_damaged(conn, dump, &page),

@@ -53,6 +53,12 @@ const _: () = assert!(REPAIR_WAIT_MS < dq_wire::pages::SILENCE_MS);
 /// How often it looks at the page again.
 pub(super) const REPAIR_POLL_MS: u64 = 5;
 
+/// How often a bulk read looks whether the kernel has loaded its pages, so that the event loop does not wait for the disk.
+pub(super) const DISK_POLL_MS: u64 = 1;
+
+/// A READ of more pages than this is such a read. For fewer, looking again would take longer than the disk.
+const BULK_PAGES: u32 = 16;
+
 /// The client has lost the lock, or never had it.
 const NOT_LOCKED: Refusal = Refusal {
     code: NOT_LEADER.code,
@@ -115,8 +121,8 @@ pub enum PageWait {
         /// When it fails if it is still in the queue, in milliseconds.
         until: u64,
     },
-    /// READ is waiting for the repair of a page.
-    Repair { first: u32, count: u32, until: u64 },
+    /// READ is waiting for its pages to be loaded or repaired.
+    Read { first: u32, count: u32, until: u64 },
 }
 
 /// Why a client's pages were rejected.
@@ -450,7 +456,7 @@ impl Replica {
         }
     }
 
-    /// Responds to a READ, or makes it wait for a repair until this time.
+    /// Responds to a READ, or makes it wait for its pages until this time.
     fn read_pages(&mut self, conn: &mut Conn, name: &[u8], (first, count): (u32, u32), until: u64) {
         if conn.pages().is_some_and(|session| session.is_cancelled) {
             return self.refuse(conn, SNAPSHOT_TOO_OLD.code, CANCELLED_BY_OPERATOR);
@@ -460,25 +466,28 @@ impl Replica {
         };
         let mut response = PageResponse::of(version_id(&version));
         let end = first.saturating_add(count.min(READ_PAGES_MAX));
-        match pages_of(name, &version, first..end) {
-            Ok(pages) => {
-                response.pages = pages;
-                self.send(conn, encode(&response), false);
+        let may_wait = self.now < until && !conn.is_about_to_release();
+        let numbers = (first..end).map(PageNo);
+        let poll_ms = if may_wait && count > BULK_PAGES && version.is_any_on_disk(numbers.clone()) {
+            version.prefetch(numbers);
+            DISK_POLL_MS
+        } else {
+            match pages_of(name, &version, first..end) {
+                Ok(pages) => {
+                    response.pages = pages;
+                    return self.send(conn, encode(&response), false);
+                }
+                Err(page) if may_wait && page.is_being_repaired => REPAIR_POLL_MS,
+                Err(page) => return self.refuse(conn, IOERR, &page.to_string()),
             }
-            Err(page)
-                if page.is_being_repaired && self.now < until && !conn.is_about_to_release() =>
-            {
-                let wait = PageWait::Repair {
-                    first,
-                    count,
-                    until,
-                };
-                conn.request = Some(Request::new(State::Pages(wait), 0));
-                self.sessions
-                    .schedule_check(conn, self.now + REPAIR_POLL_MS);
-            }
-            Err(page) => self.refuse(conn, IOERR, &page.to_string()),
-        }
+        };
+        let wait = PageWait::Read {
+            first,
+            count,
+            until,
+        };
+        conn.request = Some(Request::new(State::Pages(wait), 0));
+        self.sessions.schedule_check(conn, self.now + poll_ms);
     }
 
     fn begin_lock(&mut self, conn: &mut Conn, name: &Bytes, lock: PageLock, wait_ms: u32) {
@@ -558,7 +567,7 @@ impl Replica {
             return ruled_out("a page request ends with its session");
         };
         let response = match wait {
-            PageWait::Repair { .. } => return false,
+            PageWait::Read { .. } => return false,
             PageWait::Index { is_ready, .. } if !is_ready => return false,
             PageWait::Index {
                 cached, is_local, ..
@@ -658,7 +667,7 @@ impl Replica {
             return self.finish_failed(conn, INTERRUPTED, CANCELLED_BY_OPERATOR);
         }
         match wait {
-            PageWait::Repair {
+            PageWait::Read {
                 first,
                 count,
                 until,

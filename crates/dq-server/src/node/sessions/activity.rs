@@ -113,7 +113,7 @@ impl Replica {
                     None => "waits to write".to_owned(),
                 };
             }
-            State::Pages(PageWait::Repair { .. }) => "waits for the repair of a page",
+            State::Pages(PageWait::Read { .. }) => "waits for the repair of a page",
             State::AwaitingCommit { .. } => "commits",
             State::Sending(_) => "waits for its client to read rows",
         };
