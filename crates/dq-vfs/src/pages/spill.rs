@@ -334,7 +334,12 @@ pub(super) fn map_up_to(file: &File, least: usize, wanted: usize) -> io::Result<
         }
     };
     // SAFETY: the mapping was just created, and this advice changes no content.
-    unsafe { libc::madvise(base as _, size, libc::MADV_RANDOM) };
+    unsafe {
+        libc::madvise(base as _, size, libc::MADV_RANDOM);
+        // A core dump would include a nameless file, with its holes, and this one is as long as its file system.
+        #[cfg(target_os = "linux")]
+        libc::madvise(base as _, size, libc::MADV_DONTDUMP);
+    }
     Ok((base, size))
 }
 

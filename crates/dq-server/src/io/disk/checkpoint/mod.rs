@@ -73,6 +73,8 @@ struct State {
     writers: usize,
     /// What each page file calls when it has a damaged slot.
     repairer: Option<Notice>,
+    /// The data has outgrown the largest page file that this process can have.
+    is_outgrown: bool,
     is_closed: bool,
 }
 
@@ -154,6 +156,12 @@ impl<D: Disk> Checkpoints<D> {
         if state.is_closed || !wants_checkpoint(self.above, !state.held.is_empty(), bytes) {
             return Ok(None);
         }
+        if state.is_outgrown {
+            log::warn!(
+                "{PAGE_FILE} is at this process's limit for address space or file size, so this snapshot contains all data"
+            );
+            return Ok(None);
+        }
         // The first checkpoint stores every page in full. An ordinary snapshot is compressed, and may still fit.
         if state.held.is_empty() && self.lacks_space_for(bytes) {
             log::warn!("no space for {PAGE_FILE}, so this snapshot contains all data");
@@ -202,6 +210,11 @@ impl<D: Disk> Checkpoints<D> {
             }
         };
         PageWriter::new(&self.disk, file, &self.failed_sync)
+    }
+
+    /// Makes the next snapshots ordinary ones if this error would hit every checkpoint.
+    fn record_failure(&self, error: &io::Error) {
+        lock(&self.state).is_outgrown |= error.kind() == io::ErrorKind::FileTooLarge;
     }
 
     fn hold(&self, name: SnapshotName, checkpoint: Checkpoint) {
@@ -300,7 +313,8 @@ impl<D: Disk> Begun<'_, D> {
         // Holding it for the whole transfer would save nothing.
         self.earlier = None;
         let received =
-            snapshot::read_snapshot_with(stream, |it, count| self.pages.receive(it, count))?;
+            snapshot::read_snapshot_with(stream, |it, count| self.pages.receive(it, count));
+        let received = received.inspect_err(|error| self.checkpoints.record_failure(error))?;
         // The WAL of an old release has left some pages in memory.
         self.complete(meta, &received, &|| false)
     }
@@ -318,6 +332,7 @@ impl<D: Disk> Begun<'_, D> {
             Ok(checkpoint) => checkpoint,
             Err(error) => {
                 list.abort();
+                self.checkpoints.record_failure(&error);
                 return Err(error);
             }
         };
