@@ -60,8 +60,8 @@ groups:
         labels: {severity: warning}
         annotations: {summary: "The disk on {{ $labels.instance }} has damaged pages, which were repaired; check it"}
       - alert: DqDiskLow
-        # A snapshot needs as much space as the databases.
-        expr: dq_disk_free_bytes < 1073741824 or dq_disk_free_bytes < dq_database_bytes
+        # A snapshot needs as much space as the databases, unless it is a checkpoint.
+        expr: dq_disk_free_bytes < 536870912 or (dq_disk_free_bytes < dq_database_bytes unless dq_checkpoints == 1)
         for: 5m
         labels: {severity: warning}
         annotations: {summary: "The disk on {{ $labels.instance }} has only {{ $value | humanize1024 }}B free"}

@@ -62,6 +62,9 @@ pub struct NodeReport {
     /// The clients that have kept other writers from a write lock for at least 10 s; only from a leader.
     #[prost(message, repeated, tag = "16")]
     pub blockers: Vec<BlockerReport>,
+    /// The node's newest snapshot is a checkpoint. dq 0.8.0 does not say so.
+    #[prost(bool, tag = "17")]
+    pub has_checkpoint: bool,
 }
 
 /// A client that blocks other writers. Its database is left out, because reports are passed on to users who may not see it.

@@ -37,6 +37,7 @@ struct MemberJson<'r> {
     certificate_expires: Option<u64>,
     silent_ms: Option<u128>,
     damaged_pages: Option<u64>,
+    checkpoints: Option<bool>,
 }
 
 impl Report {
@@ -80,6 +81,7 @@ impl Report {
             certificate_expires: host.and_then(|host| host.certificate_expires),
             silent_ms: self.silent_for(seen).map(|time| time.as_millis()),
             damaged_pages: host.map(|host| host.damaged_pages),
+            checkpoints: seen.has_checkpoint(),
         }
     }
 }

@@ -38,6 +38,10 @@ pub(crate) struct MemberState {
 }
 
 impl MemberState {
+    fn has_checkpoint(&self) -> Option<bool> {
+        self.node.as_ref().map(|node| node.report.has_checkpoint)
+    }
+
     fn damaged_pages(&self) -> u64 {
         self.host().map_or(0, |host| host.damaged_pages)
     }

@@ -7,7 +7,7 @@ use dq_client::{HostReport, Role};
 use super::{MemberState, Report, name, size};
 
 /// A large disk is low on space below this many free bytes, and a small one below a quarter of its size. Large
-/// databases need more, since a snapshot is as large as they are.
+/// databases need more, since a snapshot is as large as they are, unless it is a checkpoint.
 const FREE_MIN: u64 = 1 << 30;
 
 /// Any disk is low below this many free bytes, which the next log segments need.
@@ -235,7 +235,11 @@ fn low_disk(seen: &MemberState, host: &HostReport) -> Option<String> {
     let (free, all) = (host.disk_free?, host.disk_size?);
     // A full disk is already reported in the table.
     let node = seen.node.as_ref().filter(|node| node.disk.is_none())?;
-    let snapshot = node.database_bytes;
+    let snapshot = if node.report.has_checkpoint {
+        0
+    } else {
+        node.database_bytes
+    };
     let is_low = free < (all / 4).clamp(FREE_FOR_LOG, FREE_MIN).max(snapshot);
     let (free, all) = (size(free), size(all));
     is_low
@@ -381,6 +385,7 @@ mod tests {
             let found = notes("v", |_, node, host| {
                 (host.disk_free, host.disk_size) = (Some(free << 20), Some(all << 20));
                 node.database_bytes = data << 20;
+                node.report.has_checkpoint = data > 1024;
             });
             !found.is_empty()
         };
@@ -389,6 +394,7 @@ mod tests {
         assert!(is_low(200, 512, 250), "a snapshot does not fit");
         assert!(is_low(40, 64, 1), "the log does not fit");
         assert!(!is_low(1100, 100_000, 1));
+        assert!(!is_low(3500, 19_000, 15_000), "the recommended size");
     }
 
     #[test]

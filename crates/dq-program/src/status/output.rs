@@ -59,6 +59,14 @@ impl fmt::Display for Report {
         if nodes.any(|node| node.report.page_deltas) {
             writeln!(f, "page deltas are turned on")?;
         }
+        let with_checkpoint = self
+            .members
+            .iter()
+            .filter(|seen| seen.has_checkpoint() == Some(true));
+        let ids = Vec::from_iter(with_checkpoint.map(|seen| seen.member.id.to_string()));
+        if !ids.is_empty() {
+            writeln!(f, "nodes that take checkpoints: {}", ids.join(", "))?;
+        }
         for note in self.notes(SystemTime::now()) {
             writeln!(f, "- {note}")?;
         }

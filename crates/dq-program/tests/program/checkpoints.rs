@@ -107,6 +107,26 @@ fn data_survives_restarts_and_the_file_stays_small() {
 }
 
 #[test]
+fn first_checkpoint_is_announced() {
+    for (above, count) in [("100K", 1), ("never", 0)] {
+        let server = start(Kind::Dq, options(above));
+        let pool = pool([&server], "app");
+        load(&pool);
+        snapshot(&pool, &server);
+        assert_eq!(
+            server.log().matches("wrote a first checkpoint").count(),
+            count
+        );
+        let (_, status) = dq_server(["status", "--server", server.address()]).outcome();
+        assert_eq!(
+            status.matches("nodes that take checkpoints: 1\n").count(),
+            count,
+            "{status}"
+        );
+    }
+}
+
+#[test]
 fn smaller_data_gets_ordinary_snapshots() {
     let server = start(Kind::Dq, options("2M"));
     let pool = pool([&server], "db");

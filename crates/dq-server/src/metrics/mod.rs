@@ -216,6 +216,8 @@ pub struct Levels {
     pub unstored_memory: u64,
     /// Index of the newest snapshot.
     pub snapshot_index: u64,
+    /// That snapshot is a checkpoint.
+    pub has_checkpoint: bool,
     /// This node leads, and replicates pages as deltas.
     pub writes_page_deltas: bool,
     /// Writes are refused because the disk is full.

@@ -150,6 +150,11 @@ impl Metrics {
             "1 if this node leads and writes page deltas.",
         )
         .is(u8::from(levels.writes_page_deltas));
+        out.gauge(
+            "dq_checkpoints",
+            "1 if this node's snapshots are checkpoints.",
+        )
+        .is(u8::from(levels.has_checkpoint));
         out.histogram("dq_loop_turn_seconds", "Duration of event loop iterations.")
             .buckets("", &shell.turn);
         let outcomes = [

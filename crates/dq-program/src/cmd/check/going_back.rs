@@ -9,7 +9,8 @@ use dq_wire::sqlite_header::PAGE_COUNT;
 const RESTART: &str = "start dq here, let it catch up, and stop it cleanly";
 
 const CHECKPOINT: &str = "the snapshot is a checkpoint, which dq 0.7.0 cannot read either; run dq here with \
-                          --checkpoint-above never (DQ_CHECKPOINT_ABOVE=never for the C library) until it has deleted dq-pages";
+                          --checkpoint-above never (DQ_CHECKPOINT_ABOVE=never for the C library, \
+                          NodeBuilder::checkpoint_above(None) for an embedded node) until it has deleted dq-pages";
 
 /// A spare is not told which of its entries are committed, and a stopping node writes no large snapshot.
 const SNAPSHOT: &str = "start dq here, make it a standby if it is a spare, let it catch up, and stop it cleanly; with more \

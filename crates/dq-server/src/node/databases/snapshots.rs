@@ -109,11 +109,15 @@ impl Snapshots {
         };
     }
 
+    /// Returns whether the newest snapshot is a checkpoint.
+    pub(crate) fn has_checkpoint(&self) -> bool {
+        self.kind == Kind::Checkpoint
+    }
+
     /// Returns whether a snapshot of `data_bytes` would be a checkpoint, if the disk stays as it is.
     fn expects_checkpoint(&self, settings: &Settings, data_bytes: u64) -> bool {
-        let has_checkpoint = self.kind == Kind::Checkpoint;
         self.kind != Kind::Fallback
-            && wants_checkpoint(settings.checkpoint_above, has_checkpoint, data_bytes)
+            && wants_checkpoint(settings.checkpoint_above, self.has_checkpoint(), data_bytes)
     }
 
     /// Returns how much log justifies a snapshot of `data_bytes`, which is also about the space that the snapshot takes. A

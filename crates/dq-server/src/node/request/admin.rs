@@ -179,6 +179,7 @@ impl Replica {
         report.page_deltas = self.settings.page_deltas;
         report.no_deltas_because = self.why_no_deltas();
         report.log_has_deltas = self.raft.driver.deltas_term().is_some();
+        report.has_checkpoint = self.databases.snapshots.has_checkpoint();
         report.host = self.settings.host.clone();
         let counters = self.counters();
         let mut requests = RequestReport::default();

@@ -142,6 +142,7 @@ impl Replica {
             uncommitted_memory: self.leadership.uncommitted_bytes(),
             unstored_memory: self.raft.driver.unstored_bytes(),
             snapshot_index: self.databases.snapshots.index,
+            has_checkpoint: self.databases.snapshots.has_checkpoint(),
             writes_page_deltas: self.writes_deltas(),
             disk_full: self.raft.driver.is_disk_full(),
             cannot_store: self.raft.why_not_storing(),

@@ -339,6 +339,13 @@ impl<D: Disk> Begun<'_, D> {
         match list::write(list, &checkpoint) {
             Ok(meta) => {
                 let stored = checkpoint.databases.clone();
+                if lock(&self.checkpoints.state).held.is_empty() {
+                    log::warn!(
+                        "wrote a first checkpoint: the data is now in {PAGE_FILE}, which C dqlite and dq 0.7.0 cannot read. To go back \
+                         to them, set --checkpoint-above never (DQ_CHECKPOINT_ABOVE=never in the C library, \
+                         NodeBuilder::checkpoint_above(None) in Rust)"
+                    );
+                }
                 self.checkpoints.hold(name_of(&meta), checkpoint);
                 Ok((meta, stored))
             }
