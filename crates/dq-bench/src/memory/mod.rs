@@ -4,7 +4,7 @@
 //! client: dq over its protocol, and SQLite through a pipe. Files are dropped from the page cache before each start.
 //!
 //! Bytes come from `/proc/PID/io`, so other processes do not distort them. The kernel charges a whole folio for each write
-//! to it, which makes the bytes written an upper bound.
+//! to it, which makes the bytes written an upper bound. Requests are counted by the disk, so they include those of other processes.
 
 pub(crate) mod plain;
 mod store;
@@ -76,6 +76,7 @@ impl Column {
         duration: Duration,
         mut next: impl FnMut() -> Query,
     ) -> io::Result<()> {
+        let requests_before = store::read_requests(&store.dir())?;
         let (before, began, mut count) = (Cost::of(store.pid())?, Instant::now(), 0);
         while count == 0 || began.elapsed() < duration {
             next().run(store)?;
@@ -85,6 +86,8 @@ impl Column {
         let kib = (Cost::of(store.pid())?.read - before.read) / 1024.0;
         self.add(what, "ms", millis / f64::from(count));
         self.add(what, "KiB read", kib / f64::from(count));
+        let requests = store::read_requests(&store.dir())? - requests_before;
+        self.add(what, "disk requests", requests / f64::from(count));
         Ok(())
     }
 
@@ -189,6 +192,15 @@ fn measure(store: &mut dyn Store, workload: &Workload, duration: Duration) -> io
 
     store.kill()?;
     column.add_start("A start after SIGKILL", store)?;
+
+    store.execute("VACUUM")?;
+    store.settle();
+    store.stop()?;
+    store::drop_from_cache(&store.dir())?;
+    store.start()?;
+    column.add_reads("A cold scan of a quarter after VACUUM", store, once, || {
+        workload.scan()
+    })?;
     Ok(column)
 }
 

@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use dq_blackbox::load::process::Usage;
@@ -10,6 +11,7 @@ use dq_blackbox::servers::{Kind, Options, Server};
 use dq_blackbox::testutil::wait_for;
 use dq_client::Pool;
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
+use nix::sys::stat::{major, minor};
 
 use crate::node::{TIMEOUT, connect, wait_for_snapshot};
 
@@ -49,6 +51,20 @@ impl Cost {
             written: usage.disk_bytes as f64,
         })
     }
+}
+
+/// Returns how many read requests the disk under a directory has completed.
+pub(super) fn read_requests(dir: &Path) -> io::Result<f64> {
+    let device = fs::metadata(dir)?.dev();
+    let path = format!("/sys/dev/block/{}:{}/stat", major(device), minor(device));
+    let text = fs::read_to_string(&path).unwrap_or_default();
+    let count = text
+        .split_whitespace()
+        .next()
+        .and_then(|it| it.parse().ok());
+    count.ok_or_else(|| {
+        io::Error::other(format!("{path} is missing: choose a --dir on a plain disk"))
+    })
 }
 
 /// Drops a directory's files from the page cache, as a reboot would.
