@@ -12,4 +12,5 @@ mod long_statements;
 mod page_deltas;
 mod readers;
 mod restart;
+mod small_machines;
 mod sorting;
