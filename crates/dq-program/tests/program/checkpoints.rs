@@ -280,7 +280,9 @@ fn damaged_list_is_blamed_on_the_snapshot() {
     let middle = content.len() / 2;
     content[middle] ^= 0x40;
     fs::write(server.data_dir().join(&name), content).expect("it is written");
-    assert!(!directory::is_refused(&mut server, &name).contains(PAGE_FILE));
+    let mentions = server.log().matches(PAGE_FILE).count();
+    directory::is_refused(&mut server, &name);
+    assert_eq!(server.log().matches(PAGE_FILE).count(), mentions);
 }
 
 #[test]
