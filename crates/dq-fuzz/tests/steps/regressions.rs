@@ -271,3 +271,20 @@ fn writers_on_different_databases_share_the_free_space() {
     assert!((8 << 20..=16 << 20).contains(&admitted), "{admitted} bytes");
     assert_eq!(harness.results(clients[29]), [(response_type::FAILURE, 13)]);
 }
+
+/// A client that read as fast as the node wrote had the event loop to itself until the end of the dump.
+#[test]
+fn dump_yields_to_other_clients() {
+    let mut harness = Harness::start(Setup::of(0, true));
+    let (dumper, other) = (harness.client("d"), harness.client("d"));
+    harness.write(dumper, "CREATE TABLE t AS SELECT zeroblob(3000000)");
+    harness.send(dumper, &harness::request(&Request::Dump { name: b"d" }));
+    harness.send(other, &harness::query("SELECT 1"));
+    harness.turn();
+    assert_eq!(harness.responses(other), [response_type::ROWS]);
+    assert_eq!(harness.responses(dumper), []);
+    for _ in 0..10 {
+        harness.pass(1);
+    }
+    assert_eq!(harness.responses(dumper), [response_type::FILES]);
+}

@@ -178,6 +178,36 @@ fn slots_of_a_reader_are_kept_until_it_ends() {
 }
 
 #[test]
+fn old_pages_in_the_file_do_not_end_a_reader() {
+    let mut server = start(Kind::Dq, options("256K").with(&["--old-pages-mib=1"]));
+    let pool = pool([&server], "db");
+    load(&pool);
+    pool.run("CREATE TABLE big AS SELECT randomblob(4000000) AS x");
+    snapshot(&pool, &server);
+    // After a start, no copy of these pages is left in memory.
+    server.stop().expect("it stops");
+    lead_again(&mut server);
+
+    let mut reader = pool.get().expect("a connection");
+    reader.execute("BEGIN", ()).expect("begun");
+    let mut read = || reader.query_one::<Vec<u8>>("SELECT x FROM big", ());
+    let before = read().expect("read");
+    pool.run("UPDATE big SET x = randomblob(4000000)");
+    assert!(read().expect("it is not ended") == before);
+}
+
+#[test]
+fn core_dump_leaves_out_the_page_file() {
+    let (mut server, _) = stopped_node();
+    lead_again(&mut server);
+    let path = format!("/proc/{}/smaps", server.pid().expect("it runs"));
+    let maps = fs::read_to_string(path).expect("it is read");
+    let mut lines = maps.lines().skip_while(|line| !line.ends_with(PAGE_FILE));
+    let flags = lines.find(|line| line.starts_with("VmFlags:"));
+    assert_contains!(flags.expect("the file is mapped"), " dd");
+}
+
+#[test]
 fn copied_directory_can_be_checked_exported_recovered_and_started() {
     let (mut server, expected) = stopped_node();
     let scratch = tempfile::tempdir().expect("a directory");

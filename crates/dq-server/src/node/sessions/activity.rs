@@ -113,7 +113,9 @@ impl Replica {
                     None => "waits to write".to_owned(),
                 };
             }
-            State::Pages(PageWait::Read { .. }) => "waits for pages from the disk or another member",
+            State::Pages(PageWait::Read { .. }) => {
+                "waits for pages from the disk or another member"
+            }
             State::AwaitingCommit { .. } => "commits",
             State::Sending(_) => "waits for its client to read rows",
         };
