@@ -35,9 +35,9 @@ pub(crate) const ROLLBACK_JOURNAL: [u8; 2] = [1, 1];
 
 /// A database to write.
 pub enum Content {
-    /// One that no node is using. Its damaged pages are written as they are.
+    /// One whose damaged pages are written as they are.
     Version(Version),
-    /// A running node's database of this name. A damaged page that is not repaired in time is a [`DamagedPage`] error.
+    /// A node's database of this name. A damaged page that is not repaired in time is a [`DamagedPage`] error.
     Live(Vec<u8>, Version),
     /// One that the leader is sending.
     Download(Download),

@@ -19,7 +19,7 @@ use dq_backup::internals::{
 use dq_client::{Cluster, ErrorKind, MemStore};
 use dq_server::internals::offline::{self, Contents};
 use dq_server::internals::page_memory;
-use dq_vfs::{Vfs, page_list};
+use dq_vfs::{DamagedPage, Vfs, page_list};
 
 use crate::connect::{LEADER_TIMEOUT, Lxd, Tls, server_address};
 use crate::files::{at, is_unfinished, parent};
@@ -92,8 +92,12 @@ impl Backup {
         let path = self.path.display();
         let (source, corrupt, unread) = match &self.database[..] {
             [name] => {
-                let (source, written) = self.source.write_one(name, &self.path)?;
-                (source, usize::from(!is_intact(&written)), Vec::new())
+                let (source, written) = self.source.write_one(name, &self.path, Damage::Refuse)?;
+                (
+                    source,
+                    usize::from(written.corruption.is_some()),
+                    Vec::new(),
+                )
             }
             _ if self.path == Path::new(STDOUT) => bail!(
                 "standard output takes one database: name it with --database, or give a directory"
@@ -104,7 +108,7 @@ impl Backup {
             names => {
                 check_new_path(&self.path)?;
                 let vfs = Vfs::register()?;
-                let source = self.source.open(&vfs, &self.path)?;
+                let source = self.source.open(&vfs, &self.path, Damage::Refuse)?;
                 if names.is_empty() && !self.source.reads_all()? {
                     writeln!(
                         io::stderr(),
@@ -117,9 +121,11 @@ impl Backup {
         };
         if !unread.is_empty() {
             let unread = unread.join(", ");
-            bail!(
-                "{path}: written, but without {unread}: for a complete backup, stop a node and give its directory as --dir"
-            );
+            let advice = match self.source.dir {
+                Some(_) => "back up another node, or see \"Damaged pages\" in docs/RECOVERY.md",
+                None => "for a complete backup, stop a node and give its directory as --dir",
+            };
+            bail!("{path}: written, but without {unread}: {advice}");
         }
         match (corrupt, source.missing()) {
             (0, None) => Ok(()),
@@ -132,8 +138,7 @@ impl Backup {
         }
     }
 
-    /// Writes the named databases, or all of them. Returns how many are corrupt, and those that the leader refused to
-    /// send.
+    /// Writes the named databases, or all of them. Returns how many are corrupt, and those that could not be read.
     fn write_directory(
         &self,
         vfs: &Arc<Vfs>,
@@ -183,7 +188,7 @@ impl Backup {
             };
             written += 1;
             report(io::stdout(), &text, &file)?;
-            corrupt += usize::from(!is_intact(&file));
+            corrupt += usize::from(file.corruption.is_some());
         }
         match (written, &unread[..]) {
             (0, []) => bail!("there are no databases"),
@@ -201,7 +206,9 @@ impl Export {
     /// Like a backup of one database, except that corruption is not a failure: a repair needs the file as it is.
     /// Damaged pages are one, because nothing in the file may show that they are wrong.
     pub(crate) fn run(&self) -> Result<()> {
-        let (source, written) = self.source.write_one(&self.database, &self.out)?;
+        let (source, written) =
+            self.source
+                .write_one(&self.database, &self.out, Damage::Salvage)?;
         if let Some(missing) = source.missing() {
             writeln!(io::stderr(), "warning: {missing}")?;
         }
@@ -226,9 +233,9 @@ impl Source {
     }
 
     /// Writes one database to a file or to standard output. Returns the source, and what was written.
-    fn write_one(&self, name: &str, path: &Path) -> Result<(Opened, Written)> {
+    fn write_one(&self, name: &str, path: &Path, damage: Damage) -> Result<(Opened, Written)> {
         if path != Path::new(STDOUT) {
-            let (source, written) = self.write_file(name, path)?;
+            let (source, written) = self.write_file(name, path, damage)?;
             report(io::stdout(), name, &written)?;
             return Ok((source, written));
         }
@@ -239,7 +246,7 @@ impl Source {
         temporary::delete_on_signal()?;
         let directory = temporary::directory("backup")?;
         let path = directory.path().join("database");
-        let (source, written) = self.write_file(name, &path)?;
+        let (source, written) = self.write_file(name, &path, damage)?;
         let mut file = File::open(&path).map_err(|error| at(&path, &error))?;
         drop(directory);
         let copied = io::copy(&mut file, &mut io::stdout()).and_then(|_| io::stdout().flush());
@@ -248,10 +255,10 @@ impl Source {
         Ok((source, written))
     }
 
-    fn write_file(&self, name: &str, path: &Path) -> Result<(Opened, Written)> {
+    fn write_file(&self, name: &str, path: &Path, damage: Damage) -> Result<(Opened, Written)> {
         check_new_path(path)?;
         let vfs = Vfs::register()?;
-        let source = self.open(&vfs, path)?;
+        let source = self.open(&vfs, path, damage)?;
         let content = source.required(name)?;
         let bar = Bar(progress::bytes(&printable(name)));
         let written = write_file(&vfs, content, path, &bar)
@@ -262,7 +269,7 @@ impl Source {
 
     /// Reads the data directory, or connects to the cluster. Pages beyond half of the memory spill next to the output
     /// path, since the data directory may be read-only.
-    fn open(&self, vfs: &Arc<Vfs>, path: &Path) -> Result<Opened> {
+    fn open(&self, vfs: &Arc<Vfs>, path: &Path, damage: Damage) -> Result<Opened> {
         page_memory::limit(None, parent(path))?;
         let Some(dir) = &self.dir else {
             let config = self.tls.client()?.acquire_timeout(LEADER_TIMEOUT);
@@ -273,13 +280,22 @@ impl Source {
             offline::ReadError::Directory(error) => locked(&error, dir),
             error => format!("{error} (in {})", dir.display()),
         })?;
-        Ok(Opened::Directory(contents))
+        Ok(Opened::Directory(contents, damage))
     }
+}
+
+/// What becomes of a database in a data directory that has damaged pages.
+#[derive(Clone, Copy)]
+enum Damage {
+    /// It is not written, because a restore could not tell that its values are wrong.
+    Refuse,
+    /// It is written as it is.
+    Salvage,
 }
 
 enum Opened {
     Cluster(Cluster<'static>),
-    Directory(Contents),
+    Directory(Contents, Damage),
 }
 
 impl Opened {
@@ -287,7 +303,7 @@ impl Opened {
     fn missing(&self) -> Option<&str> {
         match self {
             Opened::Cluster(_) => None,
-            Opened::Directory(contents) => contents.missing.as_deref(),
+            Opened::Directory(contents, _) => contents.missing.as_deref(),
         }
     }
 
@@ -300,7 +316,7 @@ impl Opened {
                     _ => error.into(),
                 })
             }
-            Opened::Directory(contents) => {
+            Opened::Directory(contents, _) => {
                 let names = contents.databases.iter();
                 Ok(names.map(|(name, _)| name.to_vec()).collect())
             }
@@ -333,9 +349,12 @@ impl Opened {
                 Some(small) if small.page_count <= 1 => small.into_version()?.map(Content::Version),
                 download => download.map(Content::Download),
             }),
-            Opened::Directory(contents) => {
+            Opened::Directory(contents, damage) => {
                 let found = contents.databases.iter().find(|(found, _)| *found == name);
-                Ok(found.map(|(_, version)| version.into()))
+                Ok(found.map(|(_, version)| match damage {
+                    Damage::Refuse => Content::Live(name.to_vec(), version.clone()),
+                    Damage::Salvage => version.into(),
+                }))
             }
         }
     }
@@ -361,10 +380,10 @@ impl Opened {
     }
 }
 
-/// Returns whether the leader refused just this request, so that others may still succeed.
+/// Returns whether just this database cannot be read, so that others may still succeed.
 fn is_refusal(error: &(dyn Error + 'static)) -> bool {
-    let error = error.downcast_ref::<dq_client::Error>();
-    error.is_some_and(|error| error.sqlite_code().is_some())
+    let from_leader = error.downcast_ref::<dq_client::Error>();
+    error.is::<DamagedPage>() || from_leader.is_some_and(|error| error.sqlite_code().is_some())
 }
 
 /// Checks that a path does not exist, and that its parent directory does.
@@ -386,10 +405,6 @@ fn check_new_path(path: &Path) -> Result<()> {
 /// Encodes the control characters in a database's name, which any client can choose.
 fn printable(name: &str) -> String {
     file_names::encoded(name.as_bytes(), char::is_control)
-}
-
-fn is_intact(written: &Written) -> bool {
-    written.corruption.is_none() && written.damaged.is_empty()
 }
 
 /// Prints the result for one database.
