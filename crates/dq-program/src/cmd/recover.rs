@@ -80,10 +80,11 @@ impl Recover {
             bail!("{path}: {}", RecoverError::NeverStarted);
         }
         // A node starts from the newest snapshot.
-        if let Some(name) = analysis.snapshots().last() {
-            let examined = snapshot::examine_snapshot(dir.disk(), *name);
-            examined.map_err(|error| corrupt(&error, &self.dir))?;
-        }
+        let damage = match analysis.snapshots().last() {
+            Some(name) => snapshot::examine_for_start(dir.disk(), *name)
+                .map_err(|error| corrupt(&error, &self.dir))?,
+            None => None,
+        };
         let node = identity::read(dir.disk())?;
         if let Some(id) = node
             && !wanted.servers.iter().any(|server| server.id == id)
@@ -104,6 +105,12 @@ impl Recover {
             writeln!(
                 text,
                 "warning: {missing}: use another survivor, if there is one"
+            )?;
+        }
+        if let Some(damage) = damage {
+            writeln!(
+                text,
+                "warning: {damage}: use another survivor, if there is one"
             )?;
         }
         let old = identity::configuration(&analysis.recovered).unwrap_or_default();

@@ -203,6 +203,20 @@ pub fn examine_snapshot<D: Disk>(disk: &D, name: SnapshotName) -> Result<(), Sna
     page_counts(disk, name).map(drop)
 }
 
+/// Like [`examine_snapshot`], but damaged pages, with which a node starts, are returned instead of being an error.
+///
+/// # Errors
+/// The same as when a node starts from the snapshot.
+pub fn examine_for_start<D: Disk>(
+    disk: &D,
+    name: SnapshotName,
+) -> Result<Option<SnapshotError>, SnapshotError> {
+    if is_checkpoint(disk, name) {
+        return Ok(Verifier::default().verify(disk, name)?.damage);
+    }
+    examine_snapshot(disk, name).map(|()| None)
+}
+
 /// The size of each database in pages, by name.
 pub type PageCounts = BTreeMap<Bytes, u64>;
 

@@ -153,7 +153,10 @@ impl<D: Disk> Checkpoints<D> {
     /// The page file cannot be opened.
     pub fn begin(&self, bytes: u64) -> io::Result<Option<Begun<'_, D>>> {
         let mut state = lock(&self.state);
-        if state.is_closed || !wants_checkpoint(self.above, !state.held.is_empty(), bytes) {
+        // An ordinary snapshot would fail at a damaged page, which a checkpoint only has to name.
+        let is_damaged = (state.file.iter()).any(|file| !file.damaged_slots().is_empty());
+        let is_wanted = wants_checkpoint(self.above, !state.held.is_empty(), bytes);
+        if state.is_closed || !(is_wanted || is_damaged) {
             return Ok(None);
         }
         if state.is_outgrown {
