@@ -184,6 +184,8 @@ fn salvage(site: &Site) {
     let file = ("FILE", "salvaged.db");
     let export = "dq-server export --dir /var/lib/dq --database NAME --out FILE";
     site.expect(export, &[("NAME", "app"), file], &[]);
+    let look = "sqlite3 FILE 'SELECT name, pagetype FROM dbstat WHERE pageno = PAGE' 'PRAGMA user_version'";
+    site.expect(look, &[file, ("PAGE", "2")], &["|leaf"]);
     let clear = "dd if=/dev/zero of=FILE bs=4096 seek=$((PAGE - 1)) count=1 conv=notrunc";
     site.expect(clear, &[file, ("PAGE", "2")], &[]);
     let copy = "sqlite3 FILE .dump | sed 's/^ROLLBACK; -- due to errors$/COMMIT;/' | sqlite3 NEW";

@@ -364,6 +364,56 @@ fn download_that_ends_at_a_damaged_page_names_it_and_the_other_databases_are_wri
 }
 
 #[test]
+fn backup_of_a_directory_leaves_a_damaged_database_out() {
+    let (server, _) = two_databases();
+    damage_rows(&server, [150]);
+    let scratch = tempfile::tempdir().expect("a directory");
+    let (dir, out) = (server.data_dir(), scratch.path().join("backup"));
+    let backup = ["backup", "--dir", text(&dir), text(&out)];
+    dq_server(backup).arg("--database=db").fails_with(NAMED);
+    assert!(!out.exists());
+    dq_server(backup).fails_with(NAMED);
+    assert!(out.join("other").exists() && !out.join("db").exists());
+}
+
+#[test]
+fn snapshots_go_on_once_damaged_data_is_below_the_threshold() {
+    let (mut server, _) = two_databases();
+    damage_rows(&server, [150]);
+    server.set_arguments(options("1G").arguments);
+    lead_again(&mut server);
+    snapshot(&pool([&server], "db"), &server);
+    assert!(page_file(&server).exists());
+}
+
+#[test]
+fn survivor_with_a_damaged_page_can_be_recovered() {
+    let (mut server, _) = two_databases();
+    damage_rows(&server, [150]);
+    let (dir, member) = (server.data_dir(), format!("1={}", server.address()));
+    let (code, said) = dq_server(["recover", text(&dir), "--member", &member]).ends();
+    assert_eq!(code, Some(0), "{said}");
+    assert_contains!(said, "use another survivor");
+    lead_again(&mut server);
+    assert_eq!(pool([&server], "other").number("SELECT n FROM kept"), 7);
+}
+
+#[test]
+fn followers_with_page_deltas_survive_a_change_to_a_damaged_page() {
+    let servers = voters(&[Kind::Dq; 3], &options("256K").with(&["--page-deltas"]));
+    let pool = loaded(within(TIMEOUT.as_secs()), &servers);
+    damage_rows(&servers[1], [7]);
+    damage_rows(&servers[2], [7]);
+    for _ in 0..2 {
+        pool.run("UPDATE t SET n = n + 1 WHERE id = 7");
+    }
+    for follower in &servers[1..] {
+        snapshot(&pool, follower);
+        wait_until_intact(follower);
+    }
+}
+
+#[test]
 fn scheduled_backups_of_the_other_databases_go_on() {
     let (mut server, _) = two_databases();
     damage_rows(&server, [150]);

@@ -324,6 +324,12 @@ impl Version {
         pages.any(Page::is_on_disk)
     }
 
+    /// Returns whether any of these pages is in a page file.
+    pub fn is_any_stored(&self, numbers: impl IntoIterator<Item = PageNo>) -> bool {
+        let mut pages = numbers.into_iter().filter_map(|no| self.unread_page(no));
+        pages.any(Page::is_stored)
+    }
+
     /// Returns how many pages the versions after `older`, up to and including this one, have replaced or removed. This
     /// is an O(1) upper bound for [`Version::pages_not_in`].
     pub fn replaced_since(&self, older: &Version) -> u64 {

@@ -1,7 +1,8 @@
 //! Turns the pages of a commit into deltas against the version before it, and back.
 //!
 //! Old pages come from the snapshot and the log, never from a slot that is updated in place. So a torn write cannot damage
-//! them, and the log needs no full page images. If the disk damages one, its delta cannot be applied.
+//! them. But a delta cannot be applied if the disk has damaged its old page, which no other member has by then. So the first
+//! change to a page after a checkpoint is sent whole, and deltas refer only to pages that were written recently.
 
 use std::collections::BTreeMap;
 
@@ -31,6 +32,9 @@ pub(crate) fn encode(
 ) -> Option<Bytes> {
     // An empty base may differ between nodes.
     if base_id(base) == EMPTY_BASE || pages.len() > Deltas::PAGES_MAX {
+        return None;
+    }
+    if base.is_any_stored(pages.keys().copied()) {
         return None;
     }
     let changes = pages
