@@ -38,7 +38,11 @@ fn reconnect_restores_settings_or_stops() {
     let twice = "DELETE FROM c; DELETE FROM c";
     for (before, after, reason) in [
         ("CREATE TABLE temp.c (p)", twice, "temporary tables"),
-        ("PRAGMA fullfsync = ON", twice, "PRAGMA fullfsync"),
+        (
+            "PRAGMA max_page_count = 999",
+            twice,
+            "PRAGMA max_page_count",
+        ),
         (
             "INSERT INTO p VALUES (2)",
             "DELETE FROM c WHERE p > last_insert_rowid()",
