@@ -184,7 +184,7 @@ fn salvage(site: &Site) {
     let file = ("FILE", "salvaged.db");
     let export = "dq-server export --dir /var/lib/dq --database NAME --out FILE";
     site.expect(export, &[("NAME", "app"), file], &[]);
-    let look = "sqlite3 FILE 'SELECT name, pagetype FROM dbstat WHERE pageno = PAGE' 'PRAGMA user_version'";
+    let look = "sqlite3 FILE 'PRAGMA user_version' 'SELECT name, pagetype FROM dbstat WHERE pageno = PAGE'";
     site.expect(look, &[file, ("PAGE", "2")], &["|leaf"]);
     let clear = "dd if=/dev/zero of=FILE bs=4096 seek=$((PAGE - 1)) count=1 conv=notrunc";
     site.expect(clear, &[file, ("PAGE", "2")], &[]);
