@@ -198,12 +198,14 @@ impl Discovery {
         let all = BTreeSet::from_iter(search.errors.keys().chain(pending));
         let errors = || search.errors.values().map(|(error, _)| error);
         let responses = || errors().filter(|it| it.kind() == ErrorKind::NoLeader);
+        let refusals = errors().filter(|it| it.is_connection_refused()).count();
         let mut heard = responses().count();
         if heard > 0 || trusts_refusals {
-            heard += errors().filter(|it| it.is_connection_refused()).count();
+            heard += refusals;
         }
-        2 * heard <= all.len()
-            || responses().any(|it| it.obstacle() != Some(Obstacle::KnowsNoLeader))
+        // Until their election timeout, followers also name a leader that has stopped.
+        let names_leader = responses().any(|it| it.obstacle() != Some(Obstacle::KnowsNoLeader));
+        2 * heard <= all.len() || names_leader && refusals == 0
     }
 
     /// Returns the time within which a healthy leader responds to a probe.

@@ -137,6 +137,11 @@ impl Settings {
         self.lost_counters[1] &= !changes;
     }
 
+    /// Returns whether a new connection would behave the same.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.values.is_empty() && self.unread.is_empty() && self.unrestorable().is_none()
+    }
+
     /// Returns what a new connection could not have, if there is such a thing.
     pub(crate) fn unrestorable(&self) -> Option<String> {
         match &self.unrestorable {

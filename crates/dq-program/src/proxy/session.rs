@@ -384,12 +384,14 @@ impl Session {
             let why = format!(
                 "the value of {function}() was lost with an earlier connection to the leader"
             );
-            // A pool would otherwise keep a connection on which this can never work again.
-            self.is_spent |= function == TOTAL_CHANGES;
-            return Err(Broken::Call(match function {
-                TOTAL_CHANGES => Failure::RefuseAndClose(ERROR, why),
-                _ => Failure::Refuse(ERROR, why),
-            }));
+            // A pool would otherwise keep a connection on which this can never work again. But Go's would silently run the
+            // next statement on one without the settings.
+            if function == TOTAL_CHANGES && (self.driver != Driver::Go || self.settings.is_empty())
+            {
+                self.is_spent = true;
+                return Err(Failure::RefuseAndClose(ERROR, why).into());
+            }
+            return Err(Failure::Refuse(ERROR, why).into());
         }
         let mut request = request.clone();
         if let Request::Exec { stmt, .. } | Request::Query { stmt, .. } = &mut request {

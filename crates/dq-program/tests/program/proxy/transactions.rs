@@ -139,6 +139,21 @@ fn go_keeps_its_connection_whatever_else_its_transaction_has_lost() {
 }
 
 #[test]
+fn go_keeps_a_connection_with_settings_that_has_lost_total_changes() {
+    let fixture = Fixture::start();
+    let mut client = fixture.client();
+    client.run("PRAGMA foreign_keys = OFF");
+    client.run(&format!("BEGIN; {INSERT}"));
+    fixture.lose(LATER);
+    assert_contains!(client.exec(LATER), "FAILURE 517 ");
+    client.run("ROLLBACK");
+    client.run(INSERT);
+    assert_contains!(client.query("SELECT total_changes()"), "FAILURE 1 ");
+    client.run(INSERT);
+    assert_eq!(fixture.count(), 2);
+}
+
+#[test]
 fn go_keeps_its_connection_if_rows_are_cut_short() {
     let mut fixture = Fixture::start();
     let mut wire = opened(&fixture.proxy, b"volatile");
