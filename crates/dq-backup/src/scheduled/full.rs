@@ -79,9 +79,10 @@ impl Scheduler {
         if !corrupt.is_empty() {
             entry.state = State::Corrupt;
         }
-        let extent = match files.manifest.files.iter().any(|it| it.damaged) {
-            true => "the intact databases",
-            false => "all databases",
+        let extent = if files.manifest.files.iter().any(|it| it.damaged) {
+            "the intact databases"
+        } else {
+            "all databases"
         };
         let is_wanted = || Ok(self.is_in_charge()? && self.newest()? == before);
         if !store.publish(files, &entry, &is_wanted)? {

@@ -89,6 +89,8 @@ enum Told {
     Failed(u64),
 }
 
+type Message = (dq_wire::Header, Vec<u8>);
+
 struct Client {
     id: u64,
     /// Its counterpart on plain SQLite.
@@ -98,7 +100,7 @@ struct Client {
     /// The rest of its transaction.
     script: VecDeque<Statement>,
     /// The statement in flight, and the messages of its response so far.
-    asked: Option<(Statement, Vec<(dq_wire::Header, Vec<u8>)>)>,
+    asked: Option<(Statement, Vec<Message>)>,
     told: Vec<(Statement, Told)>,
 }
 
@@ -134,7 +136,7 @@ impl Statement {
             return Ok(self.result(db.changes(), db.last_insert_rowid()));
         }
         let mut stmt = db.prepare(self.sql)?;
-        let names: Vec<Vec<u8>> = stmt.column_names().into_iter().map(Vec::from).collect();
+        let names: Vec<Vec<u8>> = stmt.column_names().map(Vec::from).collect();
         let rows = stmt.query_map(parameters, |row| {
             let value = |at| match row.get_ref_unwrap(at) {
                 SqliteValue::Null => Value::Null,

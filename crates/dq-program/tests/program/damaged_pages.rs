@@ -451,8 +451,8 @@ fn damage_elsewhere_in_the_file_keeps_no_database_from_being_exported() {
         let first_lost = places(&content, b"row 200 ")[0] / PAGE;
         fs::write(page_file(server), &content[..first_lost * PAGE]).expect("it is written");
     }
-    let cases: [(fn(&Server), bool); 3] = [
-        (damage_first_page, true),
+    let cases = [
+        (damage_first_page as fn(&Server), true),
         (cut_last_row_off, false),
         (damage_seal, true),
     ];
