@@ -6,7 +6,7 @@
 use std::fs::{self, File, OpenOptions};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::ptr::NonNull;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
@@ -20,9 +20,12 @@ use crate::{Error, PAGE_SIZE, codes};
 const REGION_PAGES: usize = 16 * 1024;
 const REGION_BYTES: usize = REGION_PAGES * PAGE_SIZE;
 
-/// How many frames of a transaction stay on the heap. A node in the same process needs as much for its backup.
+/// How many frames of a transaction stay on the heap. A node in the same process needs memory for its backup too.
 static HEAP_FRAMES: LazyLock<usize> =
     LazyLock::new(|| dq_client::memory::for_bulk_work() / 2 / PAGE_SIZE);
+
+/// Without a temporary file, as in a container with a read-only root, this many times as much may stay on the heap.
+const WITHOUT_FILE: usize = 4;
 
 /// The content of a frame.
 pub(super) enum Page {
@@ -62,10 +65,12 @@ impl Default for Storage {
 impl Storage {
     /// Returns a page for the frame at this position in its transaction. It holds `data` at `at`, and otherwise zeros.
     pub(super) fn allocate(&mut self, frame: usize, at: usize, data: &[u8]) -> Result<Page, Error> {
-        let mut page = if frame < self.heap_frames {
-            Page::Heap(heap_page().ok_or_else(no_memory)?)
-        } else {
-            self.spilled_page().map_err(no_space)?
+        let on_heap = || heap_page().map(Page::Heap).ok_or_else(no_memory);
+        let mut page = match (frame >= self.heap_frames).then(|| self.spilled_page()) {
+            None => on_heap()?,
+            Some(Ok(page)) => page,
+            Some(Err(_)) if frame / WITHOUT_FILE < self.heap_frames => on_heap()?,
+            Some(Err(error)) => return Err(no_space(error)),
         };
         page.write(at, data)?;
         Ok(page)
@@ -163,7 +168,19 @@ fn heap_page() -> Option<Box<[u8; PAGE_SIZE]>> {
     page.into_boxed_slice().try_into().ok()
 }
 
-/// Creates a nameless file where SQLite creates its own temporary files.
+/// Returns whether the files of a directory take memory, so that spilling to it would save none.
+#[cfg(target_os = "linux")]
+fn is_in_memory(directory: &Path) -> bool {
+    use nix::sys::statfs::{TMPFS_MAGIC, statfs};
+    statfs(directory).is_ok_and(|it| it.filesystem_type() == TMPFS_MAGIC)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn is_in_memory(_: &Path) -> bool {
+    false
+}
+
+/// Creates a nameless file in the first of SQLite's temporary directories that is on a disk.
 fn temporary_file() -> io::Result<File> {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     let create = |directory: PathBuf| loop {
@@ -184,9 +201,11 @@ fn temporary_file() -> io::Result<File> {
     let chosen = ["SQLITE_TMPDIR", "TMPDIR"]
         .into_iter()
         .filter_map(env::var_os);
-    let mut directories = chosen.map(PathBuf::from).chain([PathBuf::from("/var/tmp")]);
-    let created = directories.find_map(|directory| create(directory).ok());
-    created.map_or_else(|| create("/tmp".into()), Ok)
+    let directories = chosen.chain(["/var/tmp".into(), "/tmp".into()]);
+    (directories.map(PathBuf::from))
+        .filter(|directory| !is_in_memory(directory))
+        .find_map(|directory| create(directory).ok())
+        .ok_or_else(|| io::Error::other("no temporary directory is writable and on a disk"))
 }
 
 pub(super) fn no_memory() -> Error {
