@@ -45,8 +45,8 @@ struct Waiting {
 impl Default for Queue {
     fn default() -> Queue {
         Queue {
-            // The other half is for the transaction that the tick comes from.
-            capacity: QUEUE_MAX.min(dq_client::memory::for_bulk_work() / 2),
+            // Only a leader takes ticks, so it receives no entries meanwhile.
+            capacity: QUEUE_MAX.min(dq_client::memory::for_bulk_work()),
             waiting: Mutex::default(),
             changed: Condvar::new(),
             turn: Mutex::default(),

@@ -229,13 +229,12 @@ impl NodeBuilder {
         let checkpoint_above =
             (self.checkpoint_above).unwrap_or_else(|| memory().min(CHECKPOINT_ABOVE));
         let checkpoints = Arc::new(loaded.checkpoints(dir.disk(), checkpoint_above));
-        // A follower receives an entry whole, beside its pages. Its machine is taken to be like this one.
+        // A follower receives an entry whole, beside its pages and the entry before. Its machine is taken to be like this one.
         let bulk = dq_client::memory::for_bulk_work();
         let settings = Settings {
             searches,
             chunks_above: self.settings.chunks_above.min(bulk),
-            // Where chunks are impossible, the memory that is normally left to the kernel's cache must do too.
-            entry_bytes_max: self.settings.entry_bytes_max.min(bulk.saturating_mul(3)),
+            entry_bytes_max: self.settings.entry_bytes_max.min(bulk),
             checkpoint_above,
             process: candidate.process,
             ..self.settings.clone()
