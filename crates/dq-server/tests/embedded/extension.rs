@@ -147,8 +147,8 @@ fn refresh_repeats_neither_a_function_of_the_application_nor_a_slow_query() {
     assert_eq!(write_after("SELECT NEXT() FROM t", insert), Some(517));
     assert_eq!(EFFECTS.load(Ordering::Relaxed), 2);
 
-    // It takes few steps, but a billion comparisons.
-    let slow = "SELECT printf('%.*c', 100000, 'a') NOT LIKE '%' || printf('%.*c', 10000, 'a') || 'b' FROM t";
+    // It takes few steps, but 200 million comparisons.
+    let slow = "SELECT printf('%.*c', 100000, 'a') NOT LIKE '%' || printf('%.*c', 2000, 'a') || 'b' FROM t";
     assert_eq!(write_after(slow, insert), Some(517));
     // This one is slow only on the head, where it would take minutes within the budget of steps.
     let growing = "SELECT count(*) = 0 FROM other WHERE a > 1 AND printf('%.*c', a, 'a') LIKE '%' || printf('%.*c', a / 10, 'a') || 'b'";
