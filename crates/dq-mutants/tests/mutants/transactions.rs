@@ -3,6 +3,7 @@
 #[path = "../../../dq-fuzz/tests/steps/serial_order.rs"]
 mod serial_order;
 
+use dq_fuzz::harness::{Harness, Setup};
 use dq_sim::{Plan, seeded};
 
 use crate::{cases, is_found};
@@ -12,9 +13,9 @@ cases! {
     refresh_ignores_column_names: RefreshIgnoresColumns => |mutant| compare(mutant);
     refused_transaction_loses_its_snapshot: ConflictStaysOnHead => |mutant| compare(mutant);
     refreshed_transaction_loses_an_update: RefreshUncompared => |mutant| simulate(mutant, false);
-    commit_answered_early: EarlyCommit => |mutant| simulate(mutant, true);
+    commit_answered_early: EarlyCommit => |mutant| waits(mutant, "COMMIT");
     rollback_answered_early: EarlyRollback => |mutant| simulate(mutant, true);
-    zero_count_answered_early: EarlyZeroCount => |mutant| simulate(mutant, true);
+    zero_count_answered_early: EarlyZeroCount => |mutant| waits(mutant, "DELETE FROM t WHERE a = 0");
     early_results_without_the_setting: EarlyResultsUnasked => |mutant| simulate(mutant, false);
 }
 
@@ -28,5 +29,24 @@ fn simulate(mutant: &str, early_results: bool) {
         plan.stress_transactions(early_results);
         let report = dq_sim::run_plan(seed, plan, seeded(!seed), false);
         report.failures.into_iter().next()
+    });
+}
+
+/// Runs a statement in a transaction that builds on a commit in flight, and has changed no page. The simulator rarely loses
+/// a leader at just that moment.
+fn waits(mutant: &str, sql: &str) {
+    is_found(mutant, 1, |_| {
+        let mut harness = Harness::start(Setup {
+            early_results: true,
+            ..Setup::of(0, true)
+        });
+        let [other, id] = [(); 2].map(|()| harness.client("d"));
+        harness.write(other, "CREATE TABLE t (a)");
+        harness.defer_disk = true;
+        harness.exec(other, "INSERT INTO t VALUES (1)");
+        harness.exec(id, "BEGIN IMMEDIATE");
+        harness.exec(id, sql);
+        let is_early = harness.responses(id).len() == 2;
+        is_early.then(|| format!("{sql} is answered before the commit is durable"))
     });
 }
