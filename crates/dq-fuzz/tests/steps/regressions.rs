@@ -282,7 +282,7 @@ fn dump_yields_to_other_clients() {
     harness.send(other, &harness::query("SELECT 1"));
     harness.turn();
     assert_eq!(harness.responses(other), [response_type::ROWS]);
-    assert_eq!(harness.responses(dumper), []);
+    assert!(harness.responses(dumper).is_empty());
     for _ in 0..10 {
         harness.pass(1);
     }

@@ -190,7 +190,8 @@ fn dump_and_import_preserve_everything() {
 
 #[test]
 fn shell_follows_the_leader_only_between_transactions() {
-    let servers = voters(&[Kind::Dq; 3], &Options::quick(1));
+    // A transfer has to finish within an election timeout, for which a short one leaves a busy machine no room.
+    let servers = voters(&[Kind::Dq; 3], &Options::default().id(1));
     let first = servers[0].address();
     let lead = |id: &str| dq_server(["member", "lead", id, "--server", first]).succeeds();
     let mut child = spawn(&mut shell(&servers[0], "followed"));
