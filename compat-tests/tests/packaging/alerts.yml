@@ -215,3 +215,26 @@ tests:
         exp_alerts:
           - exp_labels: {job: gitea, instance: a, severity: warning}
             exp_annotations: {summary: "The volume on a has no standby, so its application cannot fail over"}
+
+  - name: a disk damages pages, and a checkpoint needs no room for all data
+    interval: 1m
+    input_series:
+      - {series: 'dq_damaged_pages{job="dq",instance="a"}', values: 3x30}
+      - {series: 'dq_repaired_pages_total{job="dq",instance="a"}', values: 0x30}
+      - {series: 'dq_damaged_pages{job="dq",instance="b"}', values: 0x30}
+      - {series: 'dq_repaired_pages_total{job="dq",instance="b"}', values: 0x5 1x25}
+      - {series: 'dq_disk_free_bytes{job="dq",instance="a"}', values: 2147483648x30}
+      - {series: 'dq_database_bytes{job="dq",instance="a"}', values: 8589934592x30}
+      - {series: 'dq_checkpoints{job="dq",instance="a"}', values: 1x30}
+    alert_rule_test:
+      - alertname: DqPagesDamaged
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {job: dq, instance: a, severity: critical}
+            exp_annotations: {summary: "3 pages on a are damaged, and no other member has them"}
+      - alertname: DqPagesRepaired
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {job: dq, instance: b, severity: warning}
+            exp_annotations: {summary: "The disk on b has damaged pages, which were repaired; check it"}
+      - {alertname: DqDiskLow, eval_time: 15m}
