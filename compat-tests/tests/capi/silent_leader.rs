@@ -167,12 +167,14 @@ fn idle_connections_to_a_former_leader_are_reset_once_it_freezes() {
     };
     make_leader(former, [leader, other]);
     write(other, "before");
+    // The pool need not keep its own connection.
+    other.does(&format!("greet {}", former.address));
     make_leader(leader, [former, other]);
     thread::sleep(LONG_ENOUGH);
-    assert!(!other.log().contains(RESET));
+    assert!(is_open(other, &former.address));
     former.signal(Signal::SIGSTOP);
+    other.wait_for(&format!("is-open {}", former.address), "false");
     write(other, "after");
-    assert_contains!(other.log(), &format!("{} {RESET}", former.address));
 }
 
 #[test]
