@@ -105,9 +105,6 @@ const BENCHMARKS: &[Step] = &[
     documented("scripts/bench overhead")
         .after("--rounds 1 --duration 0.1")
         .prints(TABLE),
-    documented("scripts/bench sqlite-api")
-        .after("--rounds 1 --duration 0.05")
-        .prints(TABLE),
     documented("scripts/bench memory")
         .after("--sizes 0.1 --duration 0.1")
         .prints(TABLE),
@@ -120,14 +117,8 @@ const BENCHMARKS: &[Step] = &[
     documented("scripts/bench amplification")
         .after("--stores dq --writes 100 --objects 10")
         .prints(TABLE),
-    documented("scripts/bench backup")
-        .after("--size 1 --seconds 1")
-        .prints(TABLE),
     documented("scripts/bench volume")
         .after("--rounds 1 --duration 0.05 --database 1 --large 1 --small 10 --sizes 1")
-        .prints(TABLE),
-    documented("scripts/bench growth")
-        .after("--sizes 1 --writes 100")
         .prints(TABLE),
     documented("scripts/bench peers")
         .after("--rounds 1 --duration 0.1")
