@@ -18,7 +18,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::pages::spill::{check_writeback, file_system_space, file_system_space_at};
+use crate::pages::os::{check_writeback, file_system_space, file_system_space_at};
 
 /// In-memory files are stored in chunks of this size, so that growing a file never copies it.
 const CHUNK: usize = 64 * 1024;

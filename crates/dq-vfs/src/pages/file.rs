@@ -4,7 +4,7 @@
 //! needs a slot to stay as it is keeps a version that contains it. No page is ever allocated here by itself: pages are
 //! copied in when a version is [stored](PageFile::store). Syncing is left to the caller.
 //!
-//! Like the [spill file](spill), it is mapped read-only and for random access, and the reference counts are in memory. A
+//! Like the [spill file](super::spill), it is mapped read-only and for random access, and the reference counts are in memory. A
 //! process can have many, so the low bits of a page's address say which one it is in.
 //!
 //! Pages can outlive their node, for example in a backup that is still being written. Each mapping therefore holds a shared
@@ -24,8 +24,7 @@ use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicU32, AtomicUsize, Ordering,
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::damage::Damages;
-use super::spill::SLAB_SIZE;
-use super::{PAGE_SIZE, Page, RUN_PAGES, mmap, reclaim, spill};
+use super::{PAGE_SIZE, Page, RUN_PAGES, mmap, os, reclaim};
 
 mod repair;
 
@@ -115,25 +114,25 @@ impl PageFile {
         mmap::install_sigbus_handler()?;
         let least = pages.max(1) * PAGE_SIZE;
         // The mapping cannot move, and the file system may be enlarged.
-        let mut wanted = if is_writable { spill::size_max()? } else { 0 };
+        let mut wanted = if is_writable { os::size_max()? } else { 0 };
         let (base, size, states) = loop {
-            let (base, size) = spill::map_up_to(&file, least, wanted)?;
+            let (base, size) = os::map_up_to(&file, least, wanted)?;
             // The states count against `RLIMIT_DATA` and strict overcommit. They take at most an eighth of what is left.
             let bytes = (size / PAGE_SIZE * STATE_BYTES).next_multiple_of(mmap::kernel_page_size());
             let reserved = if size > least { 8 * bytes } else { bytes };
-            match spill::map(None, reserved) {
+            match os::map(None, reserved) {
                 Ok(states) => {
                     if reserved > bytes {
-                        spill::unmap(states + bytes, reserved - bytes);
+                        os::unmap(states + bytes, reserved - bytes);
                     }
                     break (base, size, states);
                 }
                 Err(error) => {
-                    spill::unmap(base, size);
+                    os::unmap(base, size);
                     if error.kind() != io::ErrorKind::OutOfMemory || size <= least {
                         return Err(error);
                     }
-                    wanted = size / SLAB_SIZE / 2 * SLAB_SIZE;
+                    wanted = size / os::SIZE_STEP / 2 * os::SIZE_STEP;
                 }
             }
         };
@@ -227,7 +226,7 @@ impl PageFile {
         let emptied = Vec::from_iter(groups.filter(|it| !space.is_hole[*it]).filter(is_empty));
         for run in emptied.chunk_by(|one, next| one + 1 == *next) {
             let bytes = GROUP_SLOTS * PAGE_SIZE;
-            spill::punch_hole(&mapping.file, run[0] * bytes, run.len() * bytes);
+            os::punch_hole(&mapping.file, run[0] * bytes, run.len() * bytes);
             space.is_hole[run[0]..][..run.len()].fill(true);
         }
     }
@@ -411,7 +410,7 @@ impl Mapping {
 impl Drop for Mapping {
     fn drop(&mut self) {
         mmap::remove_view(self.base);
-        spill::unmap(self.base, self.capacity * PAGE_SIZE);
-        spill::unmap(self.states, self.capacity * STATE_BYTES);
+        os::unmap(self.base, self.capacity * PAGE_SIZE);
+        os::unmap(self.states, self.capacity * STATE_BYTES);
     }
 }

@@ -6,6 +6,7 @@
 pub(crate) mod damage;
 pub(crate) mod file;
 pub(crate) mod mmap;
+pub(crate) mod os;
 pub(crate) mod read_ahead;
 pub(crate) mod reclaim;
 pub(crate) mod slab;

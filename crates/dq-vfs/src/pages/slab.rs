@@ -605,7 +605,7 @@ impl AddressSpace {
     fn map(&mut self, slabs: usize) -> Option<()> {
         let size = slabs * SLAB_SIZE;
         // Over-allocate by one slab to get an aligned range, then unmap the excess.
-        let start = spill::map(None, size + SLAB_SIZE).ok()?;
+        let start = super::os::map(None, size + SLAB_SIZE).ok()?;
         let base = start.next_multiple_of(SLAB_SIZE);
         let (before, after) = (base - start, start + SLAB_SIZE - base);
         // SAFETY: both ranges lie within the new mapping and outside the slabs. The advice stops the kernel from
