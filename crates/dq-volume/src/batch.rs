@@ -1,6 +1,6 @@
 //! Sealing: copies the marked values into a batch, which leads from one real state of the directory to another.
 //!
-//! A small batch becomes a single row of the log. A *checkpoint* instead updates the tables with everything since the
+//! A small batch becomes a single row of the log. A *merge* instead updates the tables with everything since the
 //! previous one, and empties the log.
 
 use std::{io, mem};
@@ -14,17 +14,17 @@ use crate::tree::{NAME_BYTES, Usage};
 
 /// Larger writes go straight to the tables, so that they are sent only once.
 const ROW_BYTES_MAX: u64 = 192 << 10;
-/// Only a checkpoint frees the space of deleted files, in the cluster and on the standbys.
+/// Only a merge frees the space of deleted files, in the cluster and on the standbys.
 const FREED_BYTES_MAX: u64 = 256 << 10;
-/// Limits the pause that a checkpoint causes.
-const CHECKPOINT_WEIGHT: u64 = 1 << 20;
+/// Limits the pause that a merge causes.
+const MERGE_WEIGHT: u64 = 1 << 20;
 /// Limits what a successor has to replay.
 const LOG_WEIGHT_MAX: u64 = 16 << 20;
 
 pub(crate) struct Batch {
-    /// In a checkpoint, each write is a whole block.
+    /// In a merge, each write is a whole block.
     pub(crate) changes: Vec<Change>,
-    pub(crate) is_checkpoint: bool,
+    pub(crate) is_merge: bool,
     pub(crate) is_importing: bool,
     pub(crate) usage: Usage,
     pub(crate) weight: u64,
@@ -69,14 +69,14 @@ impl Sealer {
         files.sealed += 1;
         self.logged.extend(&marks);
         self.log_weight += marks.weight();
-        let is_checkpoint = mem::take(&mut files.wants_checkpoint)
+        let is_merge = mem::take(&mut files.wants_merge)
             || marks.written_bytes() > ROW_BYTES_MAX
             || self.stored_bytes.saturating_sub(files.usage.bytes) > FREED_BYTES_MAX
-            || self.logged.weight() > CHECKPOINT_WEIGHT
+            || self.logged.weight() > MERGE_WEIGHT
             || self.log_weight > LOG_WEIGHT_MAX;
         let Replica { tree, contents } = &mut files.replica;
         let mut last_known = u64::MAX;
-        if is_checkpoint {
+        if is_merge {
             (marks, self.log_weight) = (mem::take(&mut self.logged), 0);
             last_known = mem::replace(&mut self.last_stored, tree.last);
             self.stored_bytes = files.usage.bytes;
@@ -102,7 +102,7 @@ impl Sealer {
             changes.push(Change::Entry { parent, name, ino });
         }
         for ((ino, n), written) in marks.blocks {
-            let range = if is_checkpoint {
+            let range = if is_merge {
                 n * BLOCK..(n + 1) * BLOCK
             } else {
                 written
@@ -115,7 +115,7 @@ impl Sealer {
         }
         Ok(Batch {
             changes,
-            is_checkpoint,
+            is_merge,
             is_importing: files.is_importing,
             usage: files.usage,
             weight,

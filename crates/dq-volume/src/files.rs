@@ -50,7 +50,7 @@ pub(crate) struct Files {
     /// How many batches have been sealed, and how many of them the cluster has.
     pub(crate) sealed: u64,
     pub(crate) stored: u64,
-    pub(crate) wants_checkpoint: bool,
+    pub(crate) wants_merge: bool,
     pub(crate) is_importing: bool,
     /// What the current operation has to wait for.
     pub(crate) wait: Wait,
@@ -67,7 +67,7 @@ impl Files {
             marks: Marks::default(),
             sealed: 0,
             stored: 0,
-            wants_checkpoint: false,
+            wants_merge: false,
             is_importing: false,
             wait: Wait::Nothing,
             transactions: BTreeMap::new(),
@@ -75,7 +75,7 @@ impl Files {
     }
 
     pub(crate) fn is_dirty(&self) -> bool {
-        self.marks.weight() > 0 || self.wants_checkpoint
+        self.marks.weight() > 0 || self.wants_merge
     }
 
     pub(crate) fn node(&self, ino: u64) -> Result<&Node> {

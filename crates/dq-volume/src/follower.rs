@@ -1,4 +1,4 @@
-//! Keeps a local copy equal to the tables, which hold the volume as of its last checkpoint.
+//! Keeps a local copy equal to the tables, which hold the volume as of its last merge.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -38,8 +38,8 @@ impl Replica {
 
 pub(crate) struct Follower {
     pub(crate) replica: Replica,
-    /// The position and epoch of the checkpoint that the replica equals, except for the `stale` blocks.
-    checkpoint: Option<[u64; 2]>,
+    /// The position and epoch of the merge that the replica equals, except for the `stale` blocks.
+    merge: Option<[u64; 2]>,
     stale: BTreeSet<(u64, u64)>,
     metrics: Arc<Metrics>,
 }
@@ -53,7 +53,7 @@ impl Follower {
         };
         Ok(Follower {
             replica,
-            checkpoint: None,
+            merge: None,
             stale: BTreeSet::new(),
             metrics,
         })
@@ -62,21 +62,21 @@ impl Follower {
     /// After an error, a call with another snapshot continues the work.
     pub(crate) fn catch_up(&mut self, database: &mut dyn Snapshot) -> Result<()> {
         if !self.follow_history(database)? {
-            self.checkpoint = None;
+            self.merge = None;
             let last = numbers(
                 database,
                 "SELECT position, epoch FROM history ORDER BY position DESC LIMIT 1",
             )?;
             self.load_tree(database)?;
             self.compare_blocks(database)?;
-            self.checkpoint = Some(last.ok_or_else(|| Error::corrupt("it has no history"))?);
+            self.merge = Some(last.ok_or_else(|| Error::corrupt("it has no history"))?);
         }
         self.fetch_blocks(database)
     }
 
-    /// Returns false if the history lacks the replica's checkpoint, because it was trimmed or the volume was restored.
+    /// Returns false if the history lacks the replica's last merge, because it was trimmed or the volume was restored.
     fn follow_history(&mut self, database: &mut dyn Snapshot) -> Result<bool> {
-        let Some([position, _]) = self.checkpoint else {
+        let Some([position, _]) = self.merge else {
             return Ok(false);
         };
         let sql = format!(
@@ -85,18 +85,18 @@ impl Follower {
         );
         let mut is_continuous = None;
         database.scan(&sql, &mut |row| {
-            let checkpoint = Some([number(row, 0)?, number(row, 1)?]);
-            if *is_continuous.get_or_insert(checkpoint == self.checkpoint) {
-                self.checkpoint = None;
+            let merge = Some([number(row, 0)?, number(row, 1)?]);
+            if *is_continuous.get_or_insert(merge == self.merge) {
+                self.merge = None;
                 for change in Codec::default().decode(blob(row, 2)?)? {
                     match change {
                         Change::Block { ino, n } => _ = self.stale.insert((ino, n)),
-                        // The same checkpoint names the block that this divides.
+                        // The same merge names the block that this divides.
                         Change::Truncate { ino, size } => self.replica.contents.cut(ino, size)?,
                         _ => self.replica.apply(&change)?,
                     }
                 }
-                self.checkpoint = checkpoint;
+                self.merge = merge;
             }
             Ok(())
         })?;

@@ -43,7 +43,7 @@ impl Holder {
         let is_complete = self.flush(should_stop, |_| {}).is_ok();
         if is_complete {
             // This only spares the successor the replay.
-            let _ = self.flush(should_stop, |files| files.wants_checkpoint = true);
+            let _ = self.flush(should_stop, |files| files.wants_merge = true);
         }
         is_complete
     }

@@ -46,7 +46,7 @@ pub(crate) fn run(holder: &Holder, should_stop: &dyn Fn() -> bool) -> Result<()>
     // The note must not be written while the cluster still has the state from before the import.
     holder.flush(should_stop, |_| {}).map_err(explain(top))?;
     directory.set_imported()?;
-    let complete = |files: &mut Files| (files.is_importing, files.wants_checkpoint) = (false, true);
+    let complete = |files: &mut Files| (files.is_importing, files.wants_merge) = (false, true);
     holder.flush(should_stop, complete).map_err(explain(top))?;
     directory.move_originals()?;
     let count = holder.queue.with(|files| files.usage.files);

@@ -80,7 +80,7 @@ impl Marks {
             .sum()
     }
 
-    /// Estimates the size of a checkpoint of these changes. It is 0 only if there are none.
+    /// Estimates the size of a merge of these changes. It is 0 only if there are none.
     pub(crate) fn weight(&self) -> u64 {
         self.blocks.len() as u64 * BLOCK
             + (self.inodes.len() + self.entries.len()) as u64 * ROW_WEIGHT

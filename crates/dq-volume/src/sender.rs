@@ -75,7 +75,7 @@ impl Turn {
             if let Some((number, batch)) =
                 queue.next(&mut self.sealer, LINGER.min(self.vacuum.delay()))
             {
-                if batch.is_checkpoint {
+                if batch.is_merge {
                     self.vacuum.schedule();
                 }
                 return Ok(Some((number, self.store.prepare(batch))));

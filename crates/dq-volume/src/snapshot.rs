@@ -93,7 +93,7 @@ pub(crate) fn head(database: &mut dyn Snapshot) -> Result<Option<Head>> {
     }
 }
 
-/// Returns the changes since the last checkpoint, and the codec for the next row.
+/// Returns the changes since the last merge, and the codec for the next row.
 pub(crate) fn log(database: &mut dyn Snapshot) -> Result<(Vec<Change>, Codec)> {
     let (mut changes, mut codec) = (Vec::new(), Codec::default());
     database.scan("SELECT changes FROM log ORDER BY seq", &mut |row| {

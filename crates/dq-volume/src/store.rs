@@ -109,7 +109,7 @@ impl Store {
             usage: batch.usage,
             ..self.head
         };
-        if !batch.is_checkpoint {
+        if !batch.is_merge {
             let changes = self.codec.encode(&batch.changes);
             return self.append(Request::new(false), state, Blob(&changes));
         }

@@ -33,7 +33,7 @@ fn run(seed: u64) {
         for _ in 0..random.u32(..120) {
             let wait = holder.call(&timeout(), |files| {
                 step(random, &data, files, &plain)?;
-                files.wants_checkpoint |= random.u8(..20) == 0;
+                files.wants_merge |= random.u8(..20) == 0;
                 Ok(files.wait)
             });
             match wait.expect(&context) {

@@ -8,9 +8,9 @@ use crate::store::Store;
 
 const TABLES: [&str; 5] = ["inode", "entry", "block", "history", "log"];
 
-fn checkpoint(holder: &Holder) {
+fn merge(holder: &Holder) {
     holder
-        .flush(&timeout(), |files| files.wants_checkpoint = true)
+        .flush(&timeout(), |files| files.wants_merge = true)
         .unwrap();
 }
 
@@ -45,7 +45,7 @@ fn batches_take_effect_once_and_in_order() {
     let mut store = Store::claim(lab.pool.clone(), head(), Codec::default()).unwrap();
     let batch = || Batch {
         changes: Vec::new(),
-        is_checkpoint: true,
+        is_merge: true,
         is_importing: false,
         usage: head().usage,
         weight: 0,
@@ -89,7 +89,7 @@ fn restore_ends_an_idle_holder_and_rewinds_the_standby() {
     let lab = Lab::new();
     let (holder, ended) = promote(lab.standby("a"));
     let ino = save(&holder, "file", b"old");
-    checkpoint(&holder);
+    merge(&holder);
     let before = list_copy(&holder);
     lab.sql(
         &TABLES
@@ -100,7 +100,7 @@ fn restore_ends_an_idle_holder_and_rewinds_the_standby() {
         .queue
         .with(|files| files.put(ino, 0, b"newer"))
         .unwrap();
-    checkpoint(&holder);
+    merge(&holder);
     let standby = lab.standby("b");
     let restore =
         TABLES.map(|it| format!("DELETE FROM {it}; INSERT INTO {it} SELECT * FROM old_{it};"));
