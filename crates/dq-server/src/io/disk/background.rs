@@ -14,6 +14,7 @@ use dq_raft::{Compression, FsDisk, LogRange, LogReader, SnapshotMeta};
 
 use super::checkpoint::Checkpoints;
 use super::checkpoint::repair::Repairer;
+use super::housekeeping;
 use super::log_writer::{LogQueue, LogWriterThread};
 use super::snapshot_transfer::OutgoingSnapshot;
 use super::storage::{self, write_snapshot_or_checkpoint};
@@ -186,21 +187,13 @@ impl Background {
         self.checkpoints.lost().is_some()
     }
 
-    /// Tidies the page file and collects a host report, on another thread. The caller waits for it before requesting another.
-    pub(crate) fn refresh_host_report(&self) {
+    /// Starts a round of housekeeping on another thread. The caller waits for its host report before starting another.
+    pub(crate) fn start_housekeeping(&self) {
         let (host, mailbox) = (Arc::clone(&self.host), self.mailbox.clone());
         let checkpoints = Arc::clone(&self.checkpoints);
-        let report = move || {
-            checkpoints.tidy();
-            if host.is_emptied() {
-                mailbox.report(Input::DirectoryEmptied);
-            } else if let Some(index) = checkpoints.lost() {
-                mailbox.report(Input::SnapshotUnreadable(index));
-            }
-            mailbox.send(Mail::Host(host.report()));
-        };
-        if let Err(error) = threads::spawn("dq-host", &self.mailbox, report) {
-            log::debug!("cannot start a thread for the host report: {error}");
+        let round = move || housekeeping::run(&checkpoints, &host, &mailbox);
+        if let Err(error) = threads::spawn("dq-housekeeping", &self.mailbox, round) {
+            log::debug!("cannot start a thread for housekeeping: {error}");
         }
     }
 

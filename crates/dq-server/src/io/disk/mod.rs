@@ -3,6 +3,7 @@
 pub(crate) mod background;
 pub mod checkpoint;
 pub mod directory;
+mod housekeeping;
 pub mod lease_file;
 pub(crate) mod log_writer;
 pub mod snapshot;

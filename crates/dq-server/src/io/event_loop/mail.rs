@@ -11,11 +11,11 @@ use crate::metrics::{Metrics, ShellMetrics};
 use crate::node::Input;
 use crate::reader::mail::ReaderMail;
 
-/// The interval between host reports.
-const HOST_REPORT_INTERVAL_MS: u64 = 5_000;
+/// The interval between rounds of housekeeping.
+const HOUSEKEEPING_INTERVAL_MS: u64 = 5_000;
 
-/// A host report is also due after this much log, because bulk writes can use up the free space within the interval.
-pub(super) const HOST_REPORT_LOG_BYTES: u64 = 4 << 20;
+/// Housekeeping is also due after this much log, because bulk writes can use up the free space within the interval.
+pub(super) const HOUSEKEEPING_LOG_BYTES: u64 = 4 << 20;
 
 impl EventLoop {
     pub(super) fn take_mail(&mut self, mail: Mail) {
@@ -25,10 +25,10 @@ impl EventLoop {
                 self.metrics.log_write.record(took);
                 self.parts.log_writer.completed(id);
                 self.feed(Input::Durable(id));
-                if self.metrics.log_bytes >= self.host_report_at_bytes
-                    && self.next_host_report != u64::MAX
+                if self.metrics.log_bytes >= self.housekeeping_at_bytes
+                    && self.next_housekeeping != u64::MAX
                 {
-                    self.next_host_report = 0;
+                    self.next_housekeeping = 0;
                 }
             }
             // The log writer is gone, but the databases in memory can still be backed up.
@@ -69,12 +69,12 @@ impl EventLoop {
                 self.feed(Input::SnapshotReceived(conn, received));
             }
             Mail::Host(report) => {
-                let is_outdated = self.metrics.log_bytes >= self.host_report_at_bytes;
-                self.next_host_report = if is_outdated {
+                let is_outdated = self.metrics.log_bytes >= self.housekeeping_at_bytes;
+                self.next_housekeeping = if is_outdated {
                     0
                 } else {
-                    // Reports about backups must not postpone the periodic one, which also checks the directory.
-                    (now_ms() + HOST_REPORT_INTERVAL_MS).min(self.next_host_report)
+                    // Reports about backups must not postpone housekeeping.
+                    (now_ms() + HOUSEKEEPING_INTERVAL_MS).min(self.next_housekeeping)
                 };
                 (self.parts.node).set_host(report, dq_vfs::pages_exceed_memory());
             }

@@ -130,10 +130,10 @@ pub(crate) struct EventLoop {
     refusing: bool,
     /// Replies to callers that wait for a transfer of leadership.
     transferring: Vec<crossbeam_channel::Sender<bool>>,
-    /// When to refresh the host report.
-    next_host_report: u64,
-    /// It is also refreshed after the log write that brings the total bytes logged to this number.
-    host_report_at_bytes: u64,
+    /// When the next round of housekeeping is due.
+    next_housekeeping: u64,
+    /// It is also due after the log write that brings the total bytes logged to this number.
+    housekeeping_at_bytes: u64,
     scratch: Vec<u8>,
     stopped: Option<Result<(), LoopError>>,
     metrics: ShellMetrics,
@@ -208,8 +208,8 @@ impl EventLoop {
             heap: Heap::default(),
             refusing: false,
             transferring: Vec::new(),
-            next_host_report: 0,
-            host_report_at_bytes: 0,
+            next_housekeeping: 0,
+            housekeeping_at_bytes: 0,
             scratch: vec![0; READ_BYTES],
             stopped: None,
             metrics: ShellMetrics::default(),
@@ -425,11 +425,11 @@ impl EventLoop {
         (self.parts.background.repairer).follow(self.parts.id, node.driver(), &self.parts.peers);
         let held = self.parts.node.held_bytes();
         self.heap.trim_after_peak(self.sockets.len(), held);
-        // No timer is needed, because heartbeats wake the loop. If the disk hangs, no further report is requested.
-        if self.next_host_report <= now {
-            self.next_host_report = u64::MAX;
-            self.host_report_at_bytes = self.metrics.log_bytes + mail::HOST_REPORT_LOG_BYTES;
-            self.parts.background.refresh_host_report();
+        // No timer is needed, because heartbeats wake the loop. If the disk hangs, no further round starts.
+        if self.next_housekeeping <= now {
+            self.next_housekeeping = u64::MAX;
+            self.housekeeping_at_bytes = self.metrics.log_bytes + mail::HOUSEKEEPING_LOG_BYTES;
+            self.parts.background.start_housekeeping();
         }
     }
 

@@ -65,7 +65,7 @@ impl EventLoop {
                 Output::Persist(persist) => {
                     self.metrics.log_bytes += entry_bytes(&persist);
                     if matches!(persist.ops[..], [DiskOp::Prune { .. }]) {
-                        self.host_report_at_bytes = 0;
+                        self.housekeeping_at_bytes = 0;
                     }
                     self.parts.log_writer.persist(persist);
                 }
