@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use clap::Args;
-use dq_backup::internals::store::{self, Entry, Location, State, Store, Unavailable};
+use dq_backup::internals::store::{self, Entry, State, Store, Unavailable};
 use dq_backup::internals::{History, Period, RETRY, Stored};
 
 use super::options::Unshown;
@@ -14,16 +14,28 @@ use crate::{Result, progress};
 #[derive(Debug, Args)]
 pub(crate) struct ListBackups {
     /// The value of --backup-to: a directory, or s3://BUCKET/PREFIX.
-    #[arg(value_name = "DIR|URL", value_parser = Unshown(store::parse))]
-    location: Location,
+    #[arg(value_name = "DIR|URL", value_parser = Unshown(supported))]
+    location: String,
     /// Read all backups and changes, and check their checksums. This needs no private key.
     #[arg(long)]
     verify: bool,
 }
 
+/// Only an unsupported kind of location is a usage error, with status 2. A bad directory or bucket fails the command, with status 1.
+fn supported(text: &str) -> std::result::Result<String, String> {
+    let is_supported = match text.split_once("://") {
+        Some((scheme, _)) => scheme == "s3" && cfg!(feature = "s3"),
+        None => !text.is_empty(),
+    };
+    if !is_supported {
+        store::parse(text)?;
+    }
+    Ok(text.to_owned())
+}
+
 impl ListBackups {
     pub(crate) fn run(&self) -> Result<()> {
-        let store = self.location.for_reading()?;
+        let store = store::parse(&self.location)?.for_reading()?;
         let entries = entries(&*store)?;
         let mut out = io::stdout();
         let mut row = |name: &str, state: &str, databases: &str, bytes: &str| {

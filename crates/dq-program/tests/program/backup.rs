@@ -596,6 +596,23 @@ fn restore_ignores_foreign_files_with_or_without_a_manifest() {
 }
 
 #[test]
+fn listing_a_bad_location_is_a_usage_error_only_for_its_kind() {
+    let bad_bucket = if cfg!(feature = "s3") { 1 } else { 2 };
+    for (location, status) in [
+        ("/missing", 1),
+        ("key:hidden@bucket", 1),
+        ("s3://no bucket/prefix", bad_bucket),
+        ("s3://key:hidden@bucket", bad_bucket),
+        ("gs://key:hidden@bucket", 2),
+        ("", 2),
+    ] {
+        let (code, said) = dq_server(["list-backups", location]).ends();
+        assert_eq!(code, Some(status), "{location}: {said}");
+        assert!(!said.contains("hidden"), "{said}");
+    }
+}
+
+#[test]
 fn latest_is_the_newest_good_backup() {
     let cluster = Setting::new();
     let location = cluster.dir.path();
