@@ -1,6 +1,5 @@
 //! Turns a SQLite file into the checked pages of a replicated database. SQLite only ever opens a copy of it.
 
-use std::fmt::Display;
 use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
@@ -68,13 +67,13 @@ impl Image {
         if page_size != PAGE_SIZE as u64 {
             if findings.has_other_order {
                 return Err(unconverted(
-                    &"an index has another order than dq's SQLite gives it",
+                    "an index has another order than dq's SQLite gives it".into(),
                 ));
             }
             copy = scratch.0.join("converted");
             (file.run(&format!("PRAGMA page_size = {PAGE_SIZE}")))
                 .and_then(|()| file.vacuum_into(&copy))
-                .map_err(|error| unconverted(&error))?;
+                .map_err(unconverted)?;
             size = copy.metadata().map_err(io_error)?.len();
         }
         drop(file);
@@ -195,10 +194,12 @@ fn corrupt(why: &str) -> Error {
     Error::new(SQLITE_CORRUPT, message)
 }
 
-fn unconverted(why: &dyn Display) -> Error {
+/// Keeps SQLite's code, which tells a missing collation from a full disk.
+fn unconverted(why: Box<dyn std::error::Error>) -> Error {
+    let code = why.downcast_ref::<dq_vfs::Error>().map(|it| it.code);
     let message = format!(
         "its page size cannot be converted: {why}: run `PRAGMA journal_mode=DELETE; PRAGMA page_size={PAGE_SIZE}; VACUUM` \
          on the file in its application"
     );
-    Error::new(SQLITE_ERROR, message)
+    Error::new(code.unwrap_or(SQLITE_ERROR), message)
 }

@@ -186,6 +186,11 @@ fn bad_file_is_refused_by_name_and_nothing_changes() {
         assert_eq!(refusal().code, code, "{}", refusal());
         assert_contains!(refusal().message, "sqlite3 ", "import NEW");
     }
+    let index = "CREATE INDEX i ON t (text COLLATE backwards)";
+    let small_pages = content(&format!("PRAGMA page_size = 1024; {DATA}; {index}"));
+    fs::write(&path, small_pages).unwrap();
+    assert_eq!(refusal().code, 257, "{}", refusal());
+    assert_contains!(refusal().message, "cannot be converted", "backwards");
     fs::write(&path, sound).unwrap();
     if cfg!(target_os = "linux") {
         let _open = Connection::open(&path).unwrap();
