@@ -117,7 +117,7 @@ impl TlsConfig {
         })
     }
 
-    /// Requires node certificates to contain this DNS name, as checked by [`TlsConfig::check_peer_node`] and
+    /// Requires node certificates to contain this DNS name, as checked for each peer and by
     /// [`TlsConfig::check_node`]. Use it with CAs that allow every certificate to act as a server.
     ///
     /// # Errors
@@ -220,6 +220,7 @@ impl TlsConfig {
     ///
     /// # Errors
     /// The certificate is for clients only, or lacks the name.
+    #[cfg_attr(true, doc(hidden))]
     pub fn check_peer_node(&self, connection: &CommonState) -> Result<(), TlsError> {
         let chain = connection.peer_certificates().unwrap_or_default();
         self.verifier()
@@ -244,6 +245,7 @@ impl TlsConfig {
 
     /// Like [`TlsConfig::server`] or [`TlsConfig::server_with_optional_certificate`], but takes the key exchange group
     /// that this client prefers, which saves a round trip. An [`Acceptor`](crate::Acceptor) reads `hello` from the client.
+    #[cfg_attr(true, doc(hidden))]
     pub fn server_for(
         &self,
         hello: &ClientHello<'_>,
@@ -284,6 +286,7 @@ impl TlsConfig {
     }
 
     /// Returns the current revocation list, or `None` if there is no such file. Each reload creates a new one.
+    #[cfg_attr(true, doc(hidden))]
     pub fn revocations(&self) -> Option<Arc<Revocations>> {
         self.0.files.revocation_list.as_ref()?;
         Some(Arc::clone(&self.verifier().revocations))

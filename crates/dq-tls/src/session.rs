@@ -35,6 +35,7 @@ impl TlsConfig {
     /// # Errors
     /// The handshake fails or takes longer than `timeout`. In TLS 1.3 the server may still reject our certificate
     /// afterwards, which makes the first read fail.
+    #[cfg_attr(true, doc(hidden))]
     pub fn connect(
         &self,
         address: &str,
@@ -112,7 +113,7 @@ impl Session {
         inner.connection
     }
 
-    /// Checks that the peer is a node; see [`TlsConfig::check_peer_node`].
+    /// Checks that the peer is a node; see `TlsConfig::check_peer_node`.
     ///
     /// # Errors
     /// The peer's certificate is not a node certificate.

@@ -112,7 +112,7 @@ pub enum Request<'a> {
         /// Its node id.
         id: u64,
         /// The role's code in the client protocol. It is kept as a raw number because unknown codes have an effect too;
-        /// see [`crate::Role::from_wire`].
+        /// see `Role::from_wire`.
         role: u64,
     },
     /// Make a server a voter: the older form of [`Request::Assign`], with the same type.

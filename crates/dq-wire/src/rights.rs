@@ -45,6 +45,7 @@ pub enum Right<'a> {
 
 impl Right<'_> {
     /// Returns the error message for a client that lacks this right.
+    #[cfg_attr(true, doc(hidden))]
     pub fn refusal(self) -> String {
         format!("{REFUSAL_PREFIX}{self}")
     }
@@ -156,6 +157,7 @@ impl Rights {
     }
 
     /// Returns whether a URI is meant to state a right, even if it is malformed.
+    #[cfg_attr(true, doc(hidden))]
     pub fn is_uri(uri: &[u8]) -> bool {
         let scheme = uri.get(..SCHEME.len());
         scheme.is_some_and(|scheme| scheme.eq_ignore_ascii_case(SCHEME))

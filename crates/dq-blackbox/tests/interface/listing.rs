@@ -1,6 +1,8 @@
 //! Lists a crate's public API as declarations without bodies, sorted so that moving code does not change the listing.
 
 use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
 
 use proc_macro2::{Delimiter, Group, TokenStream, TokenTree};
 use quote::ToTokens;
@@ -11,21 +13,32 @@ use syn::{
 
 use crate::source::{Import, Names, Source, Target, attributes, imports, is_hidden, name_of};
 
-pub(crate) fn of(source: &Source) -> String {
+/// The file in a stable crate's directory that holds its listing.
+pub(crate) const RECORD: &str = "api.txt";
+
+/// Lists the crate `name`. The directory `crates` holds it and the other crates of its workspace.
+pub(crate) fn of(crates: &Path, name: &str) -> String {
     let mut listing = Listing {
-        source,
+        crates,
+        sources: BTreeMap::new(),
         modules: BTreeMap::new(),
         locations: BTreeMap::new(),
     };
-    listing.add_module(&Names::new(), &Names::new());
-    for (module, items) in &source.modules {
-        for item in items.iter().filter(|item| !is_hidden(attributes(item))) {
-            match item {
-                Item::Impl(item) => listing.add_impl(module, item.clone()),
-                Item::Macro(item) if has(&item.attrs, "macro_export") => {
-                    listing.add_macro(item.clone())
+    let own = listing.source(name).expect("a crate of the workspace");
+    listing.add_module(&own, &Names::new(), &Names::new());
+    for source in listing.sources.clone().into_values() {
+        for (module, items) in &source.modules {
+            for item in items.iter().filter(|item| !is_hidden(attributes(item))) {
+                match item {
+                    Item::Impl(item) => listing.add_impl(&source, module, item.clone()),
+                    Item::Macro(item)
+                        if source.directory == own.directory
+                            && has(&item.attrs, "macro_export") =>
+                    {
+                        listing.add_macro(item.clone())
+                    }
+                    _ => {}
                 }
-                _ => {}
             }
         }
     }
@@ -40,49 +53,72 @@ pub(crate) fn of(source: &Source) -> String {
 type Key = (String, u8, String);
 
 struct Listing<'a> {
-    source: &'a Source,
+    crates: &'a Path,
+    /// The listed crate and those that it re-exports from, by their directories.
+    sources: BTreeMap<PathBuf, Rc<Source>>,
     /// The public modules.
     modules: BTreeMap<Names, BTreeMap<Key, Item>>,
-    /// The public module in which each item appears; the outermost if there are several.
-    locations: BTreeMap<Target, Names>,
+    /// The public module in which each crate's item appears; the outermost if there are several.
+    locations: BTreeMap<(PathBuf, Target), Names>,
 }
 
 impl Listing<'_> {
+    /// Returns a crate's sources, or `None` if it is not in the workspace.
+    fn source(&mut self, name: &str) -> Option<Rc<Source>> {
+        let directory = self.crates.join(name.replace('_', "-"));
+        directory.is_dir().then(|| {
+            let entry = self.sources.entry(directory);
+            Rc::clone(entry.or_insert_with_key(|directory| Rc::new(Source::read(directory))))
+        })
+    }
+
     /// Adds the public items of module `from` to the public module `to`.
-    fn add_module(&mut self, from: &Names, to: &Names) {
+    fn add_module(&mut self, source: &Source, from: &Names, to: &Names) {
         self.modules.entry(to.clone()).or_default();
-        for item in &self.source.modules[from] {
+        for item in &source.modules[from] {
             match item {
                 Item::Use(_) | Item::Mod(_) if is_hidden(attributes(item)) => {}
                 Item::Use(item) if is_public(&item.vis) => {
                     for import in imports(&item.tree) {
-                        self.add_import(from, to, &import, &item.attrs);
+                        self.add_import(source, from, to, &import, &item.attrs);
                     }
                 }
                 Item::Mod(item) if is_public(&item.vis) => {
                     let name = [item.ident.to_string()];
-                    self.add_module(&[&from[..], &name].concat(), &[&to[..], &name].concat());
+                    let (from, to) = ([&from[..], &name].concat(), [&to[..], &name].concat());
+                    self.add_module(source, &from, &to);
                 }
-                _ => self.add_item(from, to, item, &[]),
+                _ => self.add_item(source, from, to, item, &[]),
             }
         }
     }
 
-    fn add_import(&mut self, from: &Names, to: &Names, import: &Import, conditions: &[Attribute]) {
-        let path = match self.source.resolve(from, &import.path) {
+    fn add_import(
+        &mut self,
+        source: &Source,
+        from: &Names,
+        to: &Names,
+        import: &Import,
+        conditions: &[Attribute],
+    ) {
+        let path = match source.resolve(from, &import.path) {
             Target::Module(module) => {
                 return self.add_module(
+                    source,
                     &module,
                     &[&to[..], std::slice::from_ref(&import.name)].concat(),
                 );
             }
             Target::Item(module, name) if name == import.name => {
-                let item = self.source.item(&module, &name);
-                return self.add_item(&module, to, item, conditions);
+                let item = source.item(&module, &name);
+                return self.add_item(source, &module, to, item, conditions);
             }
             // Under another name.
             Target::Item(module, name) => [&module[..], &[name]].concat(),
-            Target::Foreign(path) => path,
+            Target::Foreign(path) => {
+                self.add_foreign(&path, to, &import.name, conditions);
+                path
+            }
         };
         let name = match path.last() {
             Some(last) if *last == import.name => String::new(),
@@ -95,19 +131,51 @@ impl Listing<'_> {
         self.module(to).insert(key, Item::Use(item));
     }
 
+    /// Adds what is re-exported as `name` from `path`, if a crate of the workspace defines it.
+    fn add_foreign(&mut self, path: &[String], to: &Names, name: &str, conditions: &[Attribute]) {
+        let Some(source) = self.source(&path[0]) else {
+            return;
+        };
+        match source.resolve(&Names::new(), &path[1..]) {
+            // A whole crate that has its own record.
+            Target::Module(module)
+                if module.is_empty() && source.directory.join(RECORD).exists() => {}
+            Target::Module(module) => {
+                self.add_module(&source, &module, &[&to[..], &[name.to_owned()]].concat());
+            }
+            Target::Item(module, name) => {
+                self.add_item(
+                    &source,
+                    &module,
+                    to,
+                    source.item(&module, &name),
+                    conditions,
+                );
+            }
+            Target::Foreign(path) => self.add_foreign(&path, to, name, conditions),
+        }
+    }
+
     /// Adds an item of the module `from`, if it is public.
-    fn add_item(&mut self, from: &Names, to: &Names, item: &Item, conditions: &[Attribute]) {
+    fn add_item(
+        &mut self,
+        source: &Source,
+        from: &Names,
+        to: &Names,
+        item: &Item,
+        conditions: &[Attribute],
+    ) {
         if is_hidden(attributes(item)) {
             return;
         }
         let (Some(name), Some(item)) = (name_of(item), declaration(item, conditions)) else {
             return;
         };
-        self.module(to)
-            .insert((name.clone(), 0, String::new()), item);
+        // The text sets it apart from a `pub use` of the same name, and from another crate's item.
+        self.module(to).insert((name.clone(), 0, text(&item)), item);
         let location = self
             .locations
-            .entry(Target::Item(from.clone(), name))
+            .entry((source.directory.clone(), Target::Item(from.clone(), name)))
             .or_insert_with(|| to.clone());
         if to.len() < location.len() {
             location.clone_from(to);
@@ -127,11 +195,11 @@ impl Listing<'_> {
     }
 
     /// Adds an `impl` if its type or trait is in the listing and neither is private.
-    fn add_impl(&mut self, module: &Names, mut item: ItemImpl) {
+    fn add_impl(&mut self, source: &Source, module: &Names, mut item: ItemImpl) {
         let subject = path_of(&item.self_ty);
         let interface = item.trait_.as_ref().map(|(_, path, _)| path);
         let of_this_crate = |path: &&syn::Path| {
-            let target = self.source.resolve(module, &names(path));
+            let target = source.resolve(module, &names(path));
             (!matches!(target, Target::Foreign(_))).then_some((names(path), target))
         };
         let own: Vec<_> = [subject, interface]
@@ -141,7 +209,10 @@ impl Listing<'_> {
             .collect();
         let locations: Option<Vec<&Names>> = own
             .iter()
-            .map(|(_, target)| self.locations.get(target))
+            .map(|(_, target)| {
+                self.locations
+                    .get(&(source.directory.clone(), target.clone()))
+            })
             .collect();
         let (Some(locations), Some((name, _))) = (locations, own.first()) else {
             return;
@@ -279,6 +350,7 @@ fn hide_private(fields: &mut Fields) {
     let hide = |field: &mut Field| {
         field.attrs.clear();
         if !is_public(&field.vis) {
+            field.vis = Visibility::Inherited;
             field.ty = Type::Infer(parse_quote!(_));
         }
     };

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use syn::{Attribute, Item, ItemMod, UseTree};
 
@@ -20,16 +20,20 @@ pub(crate) enum Target {
 }
 
 /// The modules of a crate with their items, without tests.
-#[derive(Default)]
 pub(crate) struct Source {
+    pub(crate) directory: PathBuf,
     pub(crate) modules: BTreeMap<Names, Vec<Item>>,
 }
 
 impl Source {
-    /// Reads a crate, from its `lib.rs`.
-    pub(crate) fn read(root: &Path) -> Self {
-        let mut source = Self::default();
-        source.read_file(root, root.parent().expect("a directory"), Names::new());
+    /// Reads the library in a crate's directory.
+    pub(crate) fn read(directory: &Path) -> Self {
+        let mut source = Self {
+            directory: directory.to_owned(),
+            modules: BTreeMap::new(),
+        };
+        let src = directory.join("src");
+        source.read_file(&src.join("lib.rs"), &src, Names::new());
         source
     }
 
