@@ -7,12 +7,10 @@
 
 mod amplification;
 mod app;
-mod backup;
 mod cluster;
 mod document;
 mod exec;
 mod failover;
-mod growth;
 mod load;
 mod measurements;
 mod memory;
@@ -24,7 +22,6 @@ mod peers;
 mod preload;
 mod proxy;
 mod rounds;
-mod sqlite_api;
 mod stability;
 mod volume;
 
@@ -66,19 +63,12 @@ enum What {
     Overhead(overhead::Options),
     /// Runs only the long queries of `overhead`: LIKE, JSON, FTS5 and a join.
     Sql(overhead::Options),
-    /// Runs transactions through SQLite's own API, over the wire protocol, and on a plain file.
-    SqliteApi(sqlite_api::Options),
     /// Measures dq against rqlite, etcd and hiqlite, each with three nodes: those that are installed.
     Peers(peers::Options),
-    /// Measures a Django page, batches, SQLite drivers and PostgreSQL with a delay between the nodes. Needs root.
+    /// Measures batches, SQLite drivers and PostgreSQL with a delay between the nodes. Needs root.
     Network(network::Options),
     /// Counts the bytes that a small write sends to disk and to followers, on dq, C dqlite and etcd.
     Amplification(amplification::Options),
-    /// Measures restarts, catching up, small writes and disk space at two sizes, within and beyond --memory.
-    #[command(alias = "restart")]
-    Growth(growth::Options),
-    /// Measures the bytes that a continuous backup uploads, next to Litestream if it is in PATH.
-    Backup(backup::Options),
     /// Measures a volume beside a plain directory and the mount, with 1 ms between the machines. Needs root.
     Volume(volume::Options),
 }
@@ -149,12 +139,9 @@ fn main() -> ExitCode {
         Some(What::PlainSqlite { file }) => memory::plain::serve(file),
         Some(What::Sql(options)) => overhead::run_long_queries(options),
         Some(What::Overhead(options)) => overhead::run(options),
-        Some(What::SqliteApi(options)) => sqlite_api::run(options),
         Some(What::Peers(options)) => peers::run(options),
         Some(What::Network(options)) => network::run(options),
         Some(What::Amplification(options)) => amplification::run(options),
-        Some(What::Growth(options)) => growth::run(options),
-        Some(What::Backup(options)) => backup::run(options),
         Some(What::Volume(options)) => volume::run(options),
     };
     match done {

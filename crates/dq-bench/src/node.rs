@@ -1,9 +1,9 @@
-//! What several benchmarks do with a single server: connect to it, restart it, and wait for its snapshots.
+//! What several benchmarks do with a single server: connect to it, and wait for its snapshots.
 
 use std::fs;
 use std::io;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use dq_blackbox::servers::Server;
 use dq_blackbox::testutil::wait_for;
@@ -15,32 +15,12 @@ pub(crate) const ROWS_PER_MIB: u64 = 256 * 3;
 /// The longest wait for a step that takes time in proportion to the data.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// Starts the process again; returns the seconds until it has answered a query on its data.
-pub(crate) fn restart(server: &mut Server) -> io::Result<f64> {
-    let start = Instant::now();
-    server.start_again()?;
-    server.wait_leader(server.address())?;
-    let pages = pages(&connect(server)?)?;
-    let seconds = start.elapsed().as_secs_f64();
-    match pages {
-        0 | 1 => Err(io::Error::other("the data are gone")),
-        _ => Ok(seconds),
-    }
-}
-
 pub(crate) fn connect(server: &Server) -> io::Result<Pool> {
     Config::new()
         .pool_size(1)
         .request_timeout(None)
         .connect(MemStore::new([server.address()]), "size")
         .map_err(io::Error::other)
-}
-
-/// Returns the pages of the database.
-fn pages(pool: &Pool) -> io::Result<u64> {
-    let pages = pool.query("PRAGMA page_count", (), |row| row.get::<i64>(0));
-    let pages = pages.map_err(io::Error::other)?;
-    Ok(pages.first().map_or(0, |pages| pages.unsigned_abs()))
 }
 
 pub(crate) fn wait_for_snapshot(server: &Server) {
@@ -62,7 +42,7 @@ fn snapshots(dir: &Path) -> io::Result<Vec<String>> {
 }
 
 /// Returns whether a file of a snapshot lacks its partner or has a temporary name.
-pub(crate) fn snapshot_under_way(dir: &Path) -> io::Result<bool> {
+fn snapshot_under_way(dir: &Path) -> io::Result<bool> {
     let names = snapshots(dir)?;
     Ok(names.iter().any(|name| {
         let partner = match name.strip_suffix(".meta") {

@@ -3,7 +3,6 @@
 //! Each node has a network namespace, which stands for its machine. A client runs in the namespace of the node that it
 //! uses, so only packets between machines are delayed.
 
-mod django;
 mod drivers;
 pub(crate) mod machines;
 mod postgres;
@@ -17,11 +16,11 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 
 use crate::document;
-use crate::peers::product::{Cluster, DQ, Product, Setup};
+use crate::peers::product::{Cluster, Product, Setup};
 use crate::rounds::Rounds;
 use machines::Machines;
 
-/// The delay, the duration and the output.
+/// The tables, the duration and the output.
 #[derive(Args)]
 pub(crate) struct Options {
     /// Tables to measure.
@@ -29,21 +28,15 @@ pub(crate) struct Options {
         long,
         value_name = "NAME,NAME",
         value_delimiter = ',',
-        default_value = "django,transfers,drivers,postgres"
+        default_value = "transfers,drivers,postgres"
     )]
     tables: Vec<Table>,
-    /// Round-trip time between two nodes for the Django page, in microseconds.
-    #[arg(long, value_name = "US", default_value_t = 1000)]
-    round_trip: u32,
     /// Rounds, in each of which every client has a turn.
     #[arg(long, default_value = "9")]
     rounds: Rounds,
     /// Seconds of a turn.
     #[arg(long, value_name = "SECONDS", default_value = "0.3", value_parser = crate::seconds)]
     duration: Duration,
-    /// Leave out the mount, which needs FUSE.
-    #[arg(long)]
-    no_mount: bool,
     /// Add rqlite to the table of transfers, with this `rqlited` binary.
     #[arg(long, value_name = "FILE")]
     rqlite: Option<PathBuf>,
@@ -56,7 +49,6 @@ pub(crate) struct Options {
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Table {
-    Django,
     Transfers,
     Drivers,
     Postgres,
@@ -71,18 +63,6 @@ pub(crate) fn run(options: &Options) -> io::Result<()> {
 
 fn measure(options: &Options, table: Table) -> io::Result<()> {
     let (name, text) = match table {
-        Table::Django => {
-            let python = std::env::var_os("DQ_PYTHON").unwrap_or_default();
-            if python.is_empty() {
-                eprintln!("Django is left out: DQ_PYTHON names no Python that has it");
-                return Ok(());
-            }
-            let machines = Machines::new(options.round_trip)?;
-            let cluster = start(options, &machines, DQ)?;
-            let follower = (cluster.current_leader()? + 1) % 3;
-            let measure = || django::measure(options, &python, cluster.address(follower));
-            ("django", machines.namespaces[follower].within(measure)?)
-        }
         Table::Transfers => ("transfers", transfers::measure(options)?),
         Table::Drivers => ("drivers", drivers::measure(options)?),
         Table::Postgres => {
