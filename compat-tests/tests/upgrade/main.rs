@@ -1,9 +1,19 @@
 //! Clusters go from the previous release to today's code and back, node by node and under load, as the manual describes.
 //! After each restart, every node must have every acknowledged row, the roles must be right, and backups must go on.
 //!
-//! `scripts/test upgrade` builds the previous release, and names its directory in `DQ_PREVIOUS_RELEASE`. `DQ_UPGRADE_MIB`
-//! adds that much data. The nodes inherit the environment, so a variable such as `DQ_MEMORY` sets an option on those
-//! that know it.
+//! Clusters of one, two, three and five nodes run with SIGTERM and with SIGKILL, in three forms:
+//!
+//! | Nodes | TLS | Backups |
+//! |---|---|---|
+//! | `dq-server run` | In half of the runs | By the nodes. In a pair, only the voter has `--backup-to`. |
+//! | The example `notes` | In half of the runs | By today's `backup --follow` |
+//! | The C library, with role management | No | By today's `backup --follow` |
+//!
+//! In a cluster of up to three, no vote may move.
+//!
+//! `scripts/test upgrade` builds the previous release from the Git history, once, into `target/previous`, and names its
+//! directory in `DQ_PREVIOUS_RELEASE`. `DQ_UPGRADE_MIB` adds that much data. The nodes inherit the environment, so a variable
+//! such as `DQ_MEMORY` sets an option on those that know it.
 
 mod checks;
 mod deployment;

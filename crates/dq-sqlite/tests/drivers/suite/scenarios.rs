@@ -1,4 +1,16 @@
-//! What each driver has to pass.
+//! What each driver has to pass, on embedded nodes.
+//!
+//! | Scenario | What happens |
+//! |---|---|
+//! | `lost_lock` | A follower, and then the leader, is cut off while another instance commits. `COMMIT` fails with code 10250. |
+//! | `unknown_outcome` | The partition outlasts the timeout. `COMMIT` fails with code 10506, and statements fail inside a transaction. |
+//! | `full_disk` | A real file system fills up. Code 13 ends commits, earlier statements, and nested transactions, whose pool has the guide's guard. |
+//! | `strict_returning` | The option refuses `RETURNING` outside a transaction, and the connection stays usable. |
+//! | `partitions_under_load` | Nine callers on three instances keep writing while nodes are cut off in turn. |
+//!
+//! After each fault, the same pool goes on with commits and ordinary rollbacks, because that is when a confused driver loses
+//! writes. In the end, every acknowledged row must be stored, no row of a failed request may be unless its outcome was unknown,
+//! and no lock may be left.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{RwLock, mpsc};
