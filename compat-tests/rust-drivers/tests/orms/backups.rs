@@ -260,9 +260,10 @@ fn encrypted_backups_in_s3_survive_faults() {
     use std::io::{BufRead, BufReader};
     use std::process::Stdio;
 
+    // `tests` is a link from the copy of the package that Cargo builds.
     let script = concat!(
         env!("CARGO_MANIFEST_DIR"),
-        "/../../compat-tests/python/s3_server.py"
+        "/tests/../../python/s3_server.py"
     );
     let mut python = Command::new(env::var_os("DQ_PYTHON").expect("DQ_PYTHON is set"));
     // It exits when its input is closed.
