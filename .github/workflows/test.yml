@@ -21,7 +21,7 @@ jobs:
           - faults stress simulator
           - clients capi packaging
           - embedding
-          - mutants msrv macos
+          - mutants msrv macos release
           - upgrade
           - upstream
     # The tests run against Debian 12's C dqlite, need Python 3.13, and create network namespaces and loop devices.

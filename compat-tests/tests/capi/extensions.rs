@@ -23,7 +23,8 @@ fn node_accepts_weight_logger_and_sqlite_extension() {
 }
 
 #[test]
-fn host_sqlite_is_shared_in_both_threading_modes() {
+#[ignore = "needs another build, in the part `release`"]
+fn system_sqlite_is_shared_in_both_threading_modes() {
     let scratch = tempfile::tempdir().expect("a directory");
     let library = library_on_system_sqlite();
     let program = or_return!(compile_shared(scratch.path(), &SOURCES, library, &SHARED));

@@ -48,6 +48,7 @@ fn static_library_hides_its_sqlite() {
 }
 
 #[test]
+#[ignore = "needs another build, in the part `release`"]
 fn system_sqlite_build_exports_the_same_api() {
     needs!("nm", "readelf");
     let dir = library_on_system_sqlite();

@@ -76,6 +76,7 @@ fn extensions_and_log_functions_pass_valgrind() {
 }
 
 #[test]
+#[ignore = "needs another build, in the part `release`"]
 fn system_sqlite_build_passes_valgrind() {
     let library = library_on_system_sqlite();
     check(&SOURCES, library, &SHARED, "shared");

@@ -60,6 +60,7 @@ fn compile_options_cover_those_of_debian() {
 }
 
 #[test]
+#[ignore = "needs another build, in the part `release`"]
 fn system_sqlite_build_deletes_and_updates_with_a_limit() {
     needs!(Kind::C);
     for options in [Options::default(), on_library(library_on_system_sqlite())] {
