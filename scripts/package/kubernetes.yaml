@@ -62,7 +62,7 @@ spec:
                   matchLabels: {app.kubernetes.io/name: dq}
       containers:
         - name: dq
-          image: registry.example/dq:0.8.0
+          image: registry.example/dq:0.9.0
           args: [run]
           env:
             - name: POD
