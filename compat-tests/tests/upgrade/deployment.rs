@@ -2,11 +2,11 @@
 
 use std::env;
 use std::ffi::OsString;
-use std::io;
 use std::path::PathBuf;
 use std::process::Command;
 use std::thread;
 
+use dq_blackbox::directory;
 use dq_blackbox::point_in_time::Location;
 use dq_blackbox::point_in_time::follower::Follower;
 use dq_blackbox::program::Run;
@@ -17,7 +17,6 @@ use dq_blackbox::testutil::{
     TIMEOUT, check_log_is_cut, patient, retry, store, wait_for, wait_until,
 };
 use dq_blackbox::tls::{Authority, Files, Flaw};
-use dq_blackbox::{assert_contains, directory};
 use dq_client::{Cluster, Config, Role};
 use tempfile::TempDir;
 
@@ -50,13 +49,19 @@ impl Release {
     }
 
     /// Returns the program and the environment that run a node of this release.
-    fn launcher(self, host: Host) -> (Option<Substitute>, Vec<(OsString, OsString)>) {
+    fn launcher(
+        self,
+        host: Host,
+        checkpoint_above: Option<&str>,
+    ) -> (Option<Substitute>, Vec<(OsString, OsString)>) {
         let file = self.file(host);
-        match host {
+        let (substitute, mut environment) = match host {
             Host::Server => (Some(Substitute::Build(file)), Vec::new()),
             Host::Embedded => (Some(Substitute::Notes(file)), Vec::new()),
             Host::Library => (None, vec![("DQLITE_LIB".into(), file.into())]),
-        }
+        };
+        environment.extend(checkpoint_above.map(|it| ("DQ_CHECKPOINT_ABOVE".into(), it.into())));
+        (substitute, environment)
     }
 }
 
@@ -83,7 +88,7 @@ pub(crate) struct Deployment {
     /// The HTTP addresses of embedded nodes.
     pub(crate) services: Vec<String>,
     pub(crate) backups: Location,
-    /// The setting for nodes that run today's code.
+    /// The setting of both releases.
     pub(crate) checkpoint_above: Option<&'static str>,
     host: Host,
     tls: Option<Files>,
@@ -93,7 +98,12 @@ pub(crate) struct Deployment {
 
 impl Deployment {
     /// Starts all nodes on the previous release.
-    pub(crate) fn start(host: Host, size: usize, transport: Transport) -> Deployment {
+    pub(crate) fn start(
+        host: Host,
+        size: usize,
+        transport: Transport,
+        checkpoint_above: Option<&'static str>,
+    ) -> Deployment {
         let dir = tempfile::tempdir().expect("a directory");
         let issue = || Authority::new().issue(&dir.path().join("tls"), &["127.0.0.1"], Flaw::None);
         let free = |count| Vec::from_iter((0..count).map(|_| free_address().expect("a port")));
@@ -101,7 +111,7 @@ impl Deployment {
             nodes: Vec::new(),
             services: free(if host == Host::Embedded { size } else { 0 }),
             backups: Location::directory(&dir.path().join("backups")),
-            checkpoint_above: None,
+            checkpoint_above,
             host,
             tls: (transport == Transport::Tls).then(issue),
             follower: None,
@@ -136,7 +146,8 @@ impl Deployment {
     }
 
     fn options(&self, node: usize, addresses: &[String]) -> Options {
-        let (substitute, environment) = Release::Previous.launcher(self.host);
+        let (substitute, environment) =
+            Release::Previous.launcher(self.host, self.checkpoint_above);
         let mut options = Options {
             address: Some(addresses[node].clone()),
             tls: self.tls.clone(),
@@ -172,26 +183,13 @@ impl Deployment {
 
     /// Starts a node that has ended, with the same command but on `release`.
     pub(crate) fn start_again(&mut self, node: usize, release: Release) {
-        let above = self
-            .checkpoint_above
-            .filter(|_| release == Release::Current);
-        let started = self.launch(node, release, above);
-        started.unwrap_or_else(|error| panic!("{error}"));
-        self.wait_until_ready(release);
-    }
-
-    fn launch(
-        &mut self,
-        node: usize,
-        release: Release,
-        checkpoint_above: Option<&str>,
-    ) -> io::Result<()> {
-        let (substitute, mut environment) = release.launcher(self.host);
-        environment.extend(checkpoint_above.map(|it| ("DQ_CHECKPOINT_ABOVE".into(), it.into())));
+        let (substitute, environment) = release.launcher(self.host, self.checkpoint_above);
         let server = &mut self.nodes[node];
         server.set_substitute(substitute);
         server.set_environment(environment);
-        server.start_again()
+        let started = server.start_again();
+        started.unwrap_or_else(|error| panic!("{error}"));
+        self.wait_until_ready(release);
     }
 
     /// Waits until a node has a checkpoint that its log cannot replace.
@@ -202,21 +200,6 @@ impl Deployment {
                 && directory::snapshots(&dir).len() == 1
                 && check_log_is_cut(&self.nodes[node]).is_ok()
         });
-    }
-
-    /// Checks that the previous release refuses the directory of a node that has ended, and then runs it with `never`.
-    pub(crate) fn replace_checkpoint(&mut self, node: usize) {
-        let dir = self.nodes[node].data_dir();
-        let before = directory::content(&dir);
-        let refusal = self.launch(node, Release::Previous, None);
-        assert_contains!(refusal.expect_err("it is refused").to_string(), "snapshot");
-        assert!(directory::content(&dir) == before, "nothing was changed");
-        let started = self.launch(node, Release::Current, Some("never"));
-        started.unwrap_or_else(|error| panic!("{error}"));
-        wait_for(TIMEOUT, "an ordinary snapshot", || {
-            !dir.join("dq-pages").exists()
-        });
-        self.wait_until_ready(Release::Current);
     }
 
     /// Waits until the release's `status --wait` succeeds, as the manual asks between two restarts.

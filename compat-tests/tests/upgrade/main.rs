@@ -22,7 +22,7 @@ mod load;
 use std::thread;
 
 use dq_blackbox::servers::Server;
-use dq_blackbox::testutil::{TIMEOUT, repeat_during, wait_until};
+use dq_blackbox::testutil::repeat_during;
 
 use deployment::{Deployment, Host, Release, SNAPSHOT_ENTRIES, Transport};
 use load::Load;
@@ -37,7 +37,7 @@ enum Signal {
 const WRITERS: usize = 3;
 
 fn upgrade_and_go_back(host: Host, size: usize, signal: Signal, transport: Transport) {
-    go_there_and_back(Deployment::start(host, size, transport), signal);
+    go_there_and_back(Deployment::start(host, size, transport, None), signal);
 }
 
 fn go_there_and_back(mut deployment: Deployment, signal: Signal) {
@@ -85,15 +85,10 @@ fn restart(
         Signal::Term => Server::stop,
         Signal::Kill => Server::kill,
     };
-    let has_checkpoint = release == Release::Previous && deployment.checkpoint_above.is_some();
-    if has_checkpoint {
+    if deployment.checkpoint_above.is_some() {
         deployment.wait_for_checkpoint(node);
     }
     end(&mut deployment.nodes[node]).unwrap_or_else(|error| panic!("{error}"));
-    if has_checkpoint {
-        deployment.replace_checkpoint(node);
-        end(&mut deployment.nodes[node]).unwrap_or_else(|error| panic!("{error}"));
-    }
     let is_only_voter = voters == [node];
     if !is_only_voter {
         // Enough for the node to need a snapshot, even if the writers share entries.
@@ -101,15 +96,6 @@ fn restart(
     }
     deployment.start_again(node, release);
 
-    // The node stopped as the previous release, and today's code cannot prevent what that does: 0.7.0 gives away the
-    // only vote of a pair. An operator would move it back. On the way back, today's code stops and gets no such help.
-    if is_only_voter && signal == Signal::Term && release == Release::Current {
-        let move_back = || {
-            deployment.make_leader(node);
-            deployment.wait_for_roles()
-        };
-        wait_until(TIMEOUT, move_back, |found| *found == voters);
-    }
     // Among more than three nodes, a standby takes the place of a voter that is away.
     (deployment.nodes.len() <= 3).then_some(voters)
 }
@@ -135,7 +121,7 @@ macro_rules! scenarios {
     )*};
 }
 
-/// Today's nodes have more data than the threshold for checkpoints, and exchange snapshots with the previous release.
+/// Each release opens the other's checkpoints, and they exchange snapshots.
 #[test]
 #[ignore = "needs the previous release: run scripts/test upgrade"]
 fn data_above_the_threshold_for_checkpoints() {
@@ -144,8 +130,7 @@ fn data_above_the_threshold_for_checkpoints() {
         (Host::Server, 3, Signal::Kill),
         (Host::Library, 3, Signal::Term),
     ] {
-        let mut deployment = Deployment::start(host, size, Transport::Plain);
-        deployment.checkpoint_above = Some("4K");
+        let deployment = Deployment::start(host, size, Transport::Plain, Some("4K"));
         go_there_and_back(deployment, signal);
     }
 }
