@@ -25,14 +25,15 @@ const DATABASES: [&str; 2] = ["shop", "other"];
 struct Release {
     commit: &'static str,
     /// The minor version. From 0.2 on, the backup is continuous, and from 0.3 on, there is the volume `files`. From 0.4
-    /// on, the table `t` of the database `scratch` has the numbers from 1 to this one minus 1.
+    /// on, the table `t` of the database `scratch` has the numbers from 1 to this one minus 1. From 0.8 on, the
+    /// snapshot is a checkpoint.
     minor: u32,
     /// The term and index of the last entry, after the stop and after the kill.
     last_entries: [(u64, u64); 2],
 }
 
 #[rustfmt::skip]
-const RELEASES: [Release; 10] = [
+const RELEASES: [Release; 11] = [
     Release { commit: "7f27db9", minor: 1, last_entries: [(2, 132), (2, 132)] },
     Release { commit: "67be88e", minor: 1, last_entries: [(2, 132), (2, 132)] },
     Release { commit: "07b7c4b", minor: 1, last_entries: [(2, 46), (2, 46)] },
@@ -43,6 +44,7 @@ const RELEASES: [Release; 10] = [
     Release { commit: "e8d1fe58", minor: 5, last_entries: [(7427000000002, 11), (561000000002, 11)] },
     Release { commit: "4ae2b197", minor: 6, last_entries: [(7427000000003, 13), (7427000000003, 13)] },
     Release { commit: "5247c0ba", minor: 7, last_entries: [(2393000000004, 17), (2393000000003, 16)] },
+    Release { commit: "79016bae", minor: 8, last_entries: [(3704000000006, 50), (3704000000005, 49)] },
 ];
 
 /// The data of the later releases was loaded from the dump, so their tables are in a different order.
