@@ -202,11 +202,13 @@ pub use conn::relay;
 #[cfg(feature = "serde")]
 pub use deserialize::column;
 pub use dq_derive::FromRow;
-pub use dq_tls::{Peer, TlsConfig, TlsError};
+pub use dq_tls::{Expiry, Peer, TlsConfig, TlsError};
 pub use dq_wire::Role;
-pub use dq_wire::rights::{Right, Rights};
+pub use dq_wire::rights::{MalformedRight, Right, Rights};
 #[cfg_attr(doc, doc(hidden))]
-pub use dq_wire::{HostReport, MemberReport, NodeReport, RequestReport};
+pub use dq_wire::{
+    BackupSettings, BlockerReport, HostReport, MemberReport, NodeReport, RequestReport,
+};
 pub use error::{Error, ErrorKind, Outcome, Result};
 pub use leader::Leader;
 pub use migrate::{MigrateError, Migration};
