@@ -117,7 +117,7 @@ enum Command {
     /// The exit status is 0 if there are backups, 1 if there are none, they cannot be listed or --verify finds damage,
     /// and 2 if an option is invalid.
     ListBackups(backup::list::ListBackups),
-    /// Write one database to an SQLite file, even if it is corrupt.
+    /// Write one database to an SQLite file, even if it is corrupt. Damaged pages need --dir.
     Export(backup::Export),
     /// Load one SQLite file or SQL dump into a new database, in one transaction.
     Import(restore::Import),
