@@ -2,7 +2,7 @@
 
 use dq_fuzz::harness::{Harness, Setup, exec, prepare, query};
 use dq_wire::batch::Options;
-use dq_wire::header::response_type::RESULT;
+use dq_wire::header::response_type::{RESULT, ROWS};
 
 use crate::batches::batch;
 
@@ -87,12 +87,38 @@ fn everything_else_waits() {
 }
 
 #[test]
+fn holder_of_the_lock_sees_earlier_commits_on_any_connection() {
+    // It fails unless it finds the row of the commit in flight.
+    let read = "SELECT json(iif(count(*) = 1, 1, 'stale')) FROM t";
+    for lock in [&["BEGIN IMMEDIATE"][..], &["BEGIN", INSERT]] {
+        let (mut harness, [holder, alone, in_transaction]) = start(true);
+        harness.exec(in_transaction, "BEGIN");
+        for sql in lock {
+            harness.exec(holder, sql);
+        }
+        assert_eq!(harness.responses(holder).len(), lock.len());
+        assert_eq!(harness.responses(in_transaction), [RESULT]);
+        for id in [alone, in_transaction] {
+            harness.send(id, &query(read));
+            harness.turn();
+            assert_eq!(harness.responses(id), []);
+        }
+        harness.settle();
+        for id in [alone, in_transaction] {
+            assert_eq!(harness.responses(id), [ROWS]);
+        }
+    }
+}
+
+#[test]
 fn transactions_share_an_entry() {
     let (mut harness, clients) = start::<3>(true);
     let before = harness.machine.status().last_index;
     for id in clients {
         harness.exec(id, "BEGIN");
         harness.send(id, &query("SELECT v FROM t WHERE k = 0"));
+    }
+    for id in clients {
         harness.exec(id, INSERT);
         assert_eq!(harness.responses(id).len(), 3);
         harness.exec(id, "COMMIT");

@@ -276,8 +276,9 @@ impl Database {
     }
 
     /// Returns the version to pin for a read outside a transaction. Reads are monotonic: a client that has seen a
-    /// version keeps seeing it, even while it is still being replicated.
+    /// version keeps seeing it, even while it is still being replicated. After an early result, that holds for all connections.
     pub(crate) fn read_pin<'a>(&'a self, head: Option<&'a Head>, seen: u64) -> &'a Version {
+        let seen = head.map_or(seen, |head| seen.max(head.disclosed));
         match head {
             Some(head) if seen > self.committed.number() => &head.version,
             _ => &self.committed,
