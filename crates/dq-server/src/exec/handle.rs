@@ -14,6 +14,8 @@ pub struct Handle {
     pub(super) statements: Vec<Option<Prepared>>,
     pub(super) cache: StatementCache,
     pub(super) transcript: Transcript,
+    /// The last write found its transaction stale, and could not refresh it.
+    pub(super) has_conflicted: bool,
 }
 
 #[derive(Debug)]
@@ -83,6 +85,7 @@ impl Handle {
             statements: Vec::new(),
             cache: StatementCache::default(),
             transcript: Transcript::default(),
+            has_conflicted: false,
         }
     }
 

@@ -455,6 +455,7 @@ fn run_with(job: Job, on_slow: Option<&Notice>) -> Finished {
         transcript: std::mem::take(&mut handle.transcript),
         timed_since: None,
         wants_refresh: false,
+        has_conflicted: handle.has_conflicted,
         refresh: None,
         disclosure: Disclosure::Nothing,
     };
@@ -489,6 +490,7 @@ fn run_with(job: Job, on_slow: Option<&Notice>) -> Finished {
     }
     handle.db.set_budget(None);
     run.stop_timing();
+    handle.has_conflicted = run.has_conflicted;
     if run.transcript.record().is_some() && !handle.autocommit() {
         handle.transcript = run.transcript;
     }

@@ -41,6 +41,8 @@ pub(super) struct Run<'l> {
     pub(super) timed_since: Option<u64>,
     /// The next statement has been postponed until the transaction is refreshed.
     pub(super) wants_refresh: bool,
+    /// See [`Handle::has_conflicted`].
+    pub(super) has_conflicted: bool,
     pub(super) refresh: Option<Refresh>,
     pub(super) disclosure: Disclosure,
 }
@@ -60,9 +62,9 @@ impl Run<'_> {
             return;
         }
         // Rows from the head would have to wait for its commit. If the request goes on, nobody waits for them, and the
-        // head is less likely to conflict.
+        // head is less likely to conflict. A retry has to wait, or it would never get past a row that is always being changed.
         let reads_committed = self.transcript.record().is_some()
-            && !(self.more_follow || self.batch_continues)
+            && !(self.more_follow || self.batch_continues || self.has_conflicted)
             && self.pinned <= self.rights.read_pin.number();
         let on_head = writes || !(reads_committed || db.autocommit());
         let pin = if on_head {
@@ -290,6 +292,9 @@ impl Run<'_> {
         // A later statement of the script may write back what this one stages in a TEMP table.
         let locks_temp = rights.read_only || self.more_follow;
         let needs_lock = prepared.needs_write_lock() || locks_temp && prepared.writes();
+        if prepared.needs_write_lock() {
+            self.has_conflicted = self.is_stale(db);
+        }
         // In an aborted transaction the statement fails anyway, and a busy error would invite a retry.
         if needs_lock && !rights.has_write_lock && !db.is_aborted() {
             return Err(Outcome::NeedWriteLock);

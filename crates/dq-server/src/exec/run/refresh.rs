@@ -50,7 +50,7 @@ impl Run<'_> {
         Err(Outcome::NeedWriteLock)
     }
 
-    fn is_stale(&self, db: &Db) -> bool {
+    pub(super) fn is_stale(&self, db: &Db) -> bool {
         // Only the second condition rules out a write transaction, but the first is cheaper.
         db.pinned()
             .is_some_and(|pin| pin != self.rights.head.number())
