@@ -110,8 +110,8 @@ impl Session {
     pub(super) fn settle(&mut self, failure: Failure) -> Failure {
         match failure {
             _ if !self.is_in_transaction() => failure,
-            // As in SQLite and on a node.
-            Failure::Refuse(NOMEM, why) => {
+            // As on a node.
+            Failure::Refuse(NOMEM, why) if self.driver.assumes_rollback(NOMEM) => {
                 self.abort_transaction();
                 Failure::Refuse(NOMEM, why + ROLLBACK_ADVICE)
             }

@@ -242,13 +242,13 @@ fn python_is_right_that_a_timeout_ends_its_transaction() {
 }
 
 #[test]
-fn request_that_a_node_has_no_memory_for_ends_its_transaction() {
+fn request_that_a_node_has_no_memory_for_ends_pythons_transaction() {
     let node = single(&["--client-memory-mib=32"]);
     check_refusal(&node, &node, [12, 30]);
 }
 
 #[test]
-fn request_that_a_proxy_has_no_memory_for_ends_its_transaction() {
+fn request_that_a_proxy_has_no_memory_for_ends_pythons_transaction() {
     let node = single(&[]);
     check_refusal(&proxy([&node]), &node, [250, 30]);
 }
@@ -287,4 +287,11 @@ fn check_refusal(server: &Server, node: &Server, [other, own]: [usize; 2]) {
     assert_eq!(wire.refusal(&exec("COMMIT")).0, 516);
     assert_eq!(direct.rows::<i64>("SELECT n FROM t"), [2]);
     wire.exec(LATER);
+
+    // The other drivers keep their transaction, and may send less.
+    let mut wire = opened(server, b"volatile");
+    wire.exec(format!("BEGIN; {INSERT}"));
+    assert_eq!(wire.refusal(&large(own)).0, 7);
+    wire.exec("COMMIT");
+    assert_eq!(direct.rows::<i64>("SELECT n FROM t"), [2, 2, 1]);
 }

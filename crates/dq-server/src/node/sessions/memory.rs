@@ -275,10 +275,11 @@ impl Replica {
         conn.buffer = BytesMut::new();
         let Refusal { code, message } = REQUEST_MEMORY_FULL;
         let is_open = |it: &&Session| it.handle.as_ref().is_some_and(|it| !it.autocommit());
-        let Some(session) = conn.session.as_ref().filter(is_open) else {
+        let session = conn.session.as_ref().filter(|it| it.infers_rollback);
+        let Some(session) = session.filter(is_open) else {
             return self.refuse(conn, code, message);
         };
-        // SQLite rolls back when memory runs out, and drivers rely on that: Python's sends no ROLLBACK after this code.
+        // SQLite rolls back when memory runs out, and this driver relies on that: it sends no ROLLBACK after this code.
         let name = session.database.clone();
         self.abort_transaction(conn, None);
         self.release_write_lock(conn, &name, false);
