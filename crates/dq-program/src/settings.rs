@@ -74,6 +74,8 @@ pub(crate) struct Settings {
     unrestorable: Option<String>,
     /// There are temporary objects or attached databases.
     has_objects: bool,
+    /// The same, at the last call of [`Settings::commit_objects`].
+    has_committed_objects: bool,
     /// Whether a statement on this connection may have set each of the [`COUNTERS`].
     counters: [bool; 3],
     /// The same for an earlier connection, until a statement on this one replaces the value. None replaces the total.
@@ -135,6 +137,16 @@ impl Settings {
             self.counters[at] |= is_set || may_change;
         }
         self.lost_counters[1] &= !changes;
+    }
+
+    /// Records that the temporary objects so far may outlast a rollback.
+    pub(crate) fn commit_objects(&mut self) {
+        self.has_committed_objects = self.has_objects;
+    }
+
+    /// Forgets the temporary objects of a transaction that has been rolled back.
+    pub(crate) fn roll_back_objects(&mut self) {
+        self.has_objects &= self.has_committed_objects;
     }
 
     /// Returns whether a new connection would behave the same.

@@ -63,6 +63,8 @@ pub(super) struct Session {
     has_only_begun: bool,
     /// The client has been told that the transaction is lost.
     is_loss_reported: bool,
+    /// What a lost transaction would be, had its statements succeeded. That tells which RELEASE ends it.
+    intended: Transaction,
     /// How many requests the relay had sent after the client's last one. Any more were the proxy's own.
     forwarded: u64,
     /// The connection has to end, once go-dqlite has left its transaction.
@@ -92,6 +94,7 @@ impl Session {
             transaction: Transaction::None,
             has_only_begun: false,
             is_loss_reported: false,
+            intended: Transaction::None,
             is_spent: false,
         })
     }
@@ -303,11 +306,14 @@ impl Session {
             return failure;
         }
         self.lose_transaction();
-        if self.outlives_transaction()
-            && self.transaction == Transaction::Lost
-            && script.is_single
-            && script.first == Effect::Commits
+        if !self.outlives_transaction()
+            || self.transaction != Transaction::Lost
+            || !script.is_single
         {
+            return failure;
+        }
+        self.intended = script.first.clone().on(self.intended.clone());
+        if self.intended == Transaction::None {
             if self.is_loss_reported {
                 failure = Failure::new(ABORT_ROLLBACK, NOT_COMMITTED);
             }
@@ -425,6 +431,7 @@ impl Session {
         if self.transaction == Transaction::Lost {
             return Err(Failure::start_over(TRANSACTION_LOST).into());
         }
+        self.settings.roll_back_objects();
         if let Some(lost) = self.settings.unrestorable() {
             // After code 10250, go-dqlite would run the statement on a connection without them.
             let why = format!(
@@ -468,7 +475,8 @@ impl Session {
     fn lose_transaction(&mut self) {
         self.has_only_begun = false;
         if !matches!(self.transaction, Transaction::None | Transaction::Lost) {
-            (self.transaction, self.is_loss_reported) = (Transaction::Lost, false);
+            self.intended = std::mem::replace(&mut self.transaction, Transaction::Lost);
+            self.is_loss_reported = false;
         }
     }
 
@@ -515,6 +523,9 @@ impl Session {
                 }
             }
         }
+        if script.commits != Commits::Never {
+            self.settings.commit_objects();
+        }
         if failure.is_none() {
             self.transaction = script.after.clone();
         } else if script.controls_transaction && (self.is_in_transaction() || !script.is_single) {
@@ -529,6 +540,7 @@ impl Session {
                 self.settings.observe_possible(relay.session(), statement);
             }
         }
+        self.settings.commit_objects();
         // A client that may believe in an open transaction must not go on without it.
         self.transaction = script.after.clone();
         self.lose_transaction();

@@ -118,6 +118,47 @@ fn go_leaves_a_lost_transaction_as_on_a_node() {
 }
 
 #[test]
+fn go_leaves_a_lost_transaction_by_releasing_its_first_savepoint() {
+    let fixture = Fixture::start();
+    let mut client = fixture.client();
+    client.run(&format!("SAVEPOINT a; SAVEPOINT b; {INSERT}"));
+    fixture.lose(LATER);
+    assert_contains!(client.exec(LATER), "FAILURE 517 ");
+    for sql in [
+        "RELEASE b",
+        "SAVEPOINT a",
+        "RELEASE a",
+        LATER,
+        "ROLLBACK TO a",
+        LATER,
+        "RELEASE a",
+    ] {
+        assert_contains!(client.exec(sql), "FAILURE 516 ");
+    }
+    client.run(INSERT);
+    assert_eq!(fixture.count(), 1);
+}
+
+#[test]
+fn temporary_table_of_a_lost_transaction_is_not_missed() {
+    let fixture = Fixture::start();
+    let mut client = fixture.client();
+    let begin = |client: &mut Client| {
+        client.run("BEGIN");
+        client.run("CREATE TEMP TABLE u (n)");
+    };
+    begin(&mut client);
+    fixture.lose(LATER);
+    assert_contains!(client.exec(LATER), "FAILURE 517 ");
+    client.run("ROLLBACK");
+
+    begin(&mut client);
+    client.run("COMMIT");
+    fixture.lose(LATER);
+    assert_contains!(client.exec(LATER), "FAILURE 14 ", "temporary tables");
+}
+
+#[test]
 fn go_keeps_its_connection_whatever_else_its_transaction_has_lost() {
     let fixture = Fixture::start();
     let mut client = fixture.client();
