@@ -101,7 +101,7 @@ fn holder_of_the_lock_sees_earlier_commits_on_any_connection() {
         for id in [alone, in_transaction] {
             harness.send(id, &query(read));
             harness.turn();
-            assert_eq!(harness.responses(id), []);
+            assert!(harness.responses(id).is_empty());
         }
         harness.settle();
         for id in [alone, in_transaction] {

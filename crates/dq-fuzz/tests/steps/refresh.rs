@@ -262,10 +262,10 @@ fn rollback_after_a_refusal_waits_until_a_retry_can_succeed() {
 #[test]
 fn retry_reads_the_commit_that_is_in_flight_by_then() {
     let (mut harness, [id, other]) = start();
-    harness.defer_disk = true;
     let attempt = [exec("BEGIN"), query(READ), exec(WRITE), exec("ROLLBACK")].concat();
     // After a write that succeeds, the next transaction does not wait again.
     for (round, expected) in [STALE, WRITTEN, STALE].into_iter().enumerate() {
+        harness.defer_disk = true;
         harness.exec(other, SAME_ROW);
         harness.send(id, &attempt);
         harness.turn();
