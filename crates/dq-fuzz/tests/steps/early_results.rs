@@ -111,6 +111,17 @@ fn holder_of_the_lock_sees_earlier_commits_on_any_connection() {
 }
 
 #[test]
+fn reads_wait_no_longer_than_the_lock_is_held() {
+    let (mut harness, [holder, reader]) = start(true);
+    harness.exec(holder, "BEGIN IMMEDIATE");
+    assert_eq!(harness.responses(holder), [RESULT]);
+    harness.exec(holder, "ROLLBACK");
+    harness.send(reader, &query("SELECT * FROM t"));
+    harness.turn();
+    assert_eq!(harness.responses(reader), [ROWS]);
+}
+
+#[test]
 fn transactions_share_an_entry() {
     let (mut harness, clients) = start::<3>(true);
     let before = harness.machine.status().last_index;

@@ -158,7 +158,8 @@ impl NodeBuilder {
     /// transactions share syncs. It is off by default. Use the same value on every node.
     ///
     /// If the leader then fails, the count of rows or the row id may have come from a commit that is lost. Such a transaction
-    /// never commits, so act on them only after `COMMIT`. This does not apply to programs that run their own SQLite.
+    /// never commits, so act on them only after `COMMIT`. The node's readers may not see those commits yet, so read in the
+    /// transaction what it depends on. This does not apply to programs that run their own SQLite.
     pub fn early_results(mut self, on: bool) -> NodeBuilder {
         self.settings.early_results = on;
         self

@@ -276,9 +276,11 @@ impl Database {
     }
 
     /// Returns the version to pin for a read outside a transaction. Reads are monotonic: a client that has seen a
-    /// version keeps seeing it, even while it is still being replicated. After an early result, that holds for all connections.
+    /// version keeps seeing it, even while it is still being replicated. The holder of an early result may read on any connection.
     pub(crate) fn read_pin<'a>(&'a self, head: Option<&'a Head>, seen: u64) -> &'a Version {
-        let seen = head.map_or(seen, |head| seen.max(head.disclosed));
+        if let Some(head) = head.filter(|head| head.lock.has_early_result()) {
+            return &head.version;
+        }
         match head {
             Some(head) if seen > self.committed.number() => &head.version,
             _ => &self.committed,

@@ -47,8 +47,6 @@ pub(crate) struct Head {
     pub(crate) in_flight: u64,
     /// The size of the largest transaction in this leadership, in bytes.
     pub(crate) largest: usize,
-    /// The number of the newest version on which a client has been given an early result. Reads must not be older.
-    pub(crate) disclosed: u64,
     /// The write lock.
     pub(crate) lock: WriteLock,
     /// Responses that are waiting for a version to commit.
@@ -91,7 +89,6 @@ impl Head {
             proposed: 0,
             in_flight: 0,
             largest: 0,
-            disclosed: 0,
             lock: WriteLock::default(),
             awaiting: BTreeSet::new(),
             batches: VecDeque::new(),

@@ -75,6 +75,8 @@ struct Holder {
     has_short_idle_timeout: bool,
     /// When it first kept another writer from the lock. The queue does not show this, because writers give up and retry.
     contended_since: Option<u64>,
+    /// Its client knows that it has the lock, perhaps before the earlier commits are durable.
+    has_early_result: bool,
 }
 
 /// What the holder is doing. Times are in milliseconds.
@@ -160,6 +162,7 @@ impl WriteLock {
             activity: Activity::Running,
             has_short_idle_timeout: false,
             contended_since: None,
+            has_early_result: false,
         });
     }
 
@@ -170,6 +173,16 @@ impl WriteLock {
             holder.activity = Activity::Idle { since };
             holder.has_short_idle_timeout = has_short_idle_timeout;
         }
+    }
+
+    pub(crate) fn record_early_result(&mut self) {
+        if let Some(holder) = &mut self.holder {
+            holder.has_early_result = true;
+        }
+    }
+
+    pub(crate) fn has_early_result(&self) -> bool {
+        self.holder.is_some_and(|it| it.has_early_result)
     }
 
     /// Returns when the holder first kept another writer from the lock.

@@ -5,7 +5,7 @@
 //!
 //! With [early results](crate::config::Settings::early_results), a write transaction is told of its own progress without waiting
 //! for the commits that it builds on. It would wait with the write lock held, so no two transactions could share a sync. Whatever
-//! ends the transaction does wait, and fails if those commits are lost. So do the reads that start afterwards, on any connection: a
+//! ends the transaction does wait, and fails if those commits are lost. So do other connections' reads while it has the lock: a
 //! program that knows it has the lock may read through its pool, and must see what the previous holder wrote.
 
 use bytes::Bytes;
@@ -308,7 +308,7 @@ impl Replica {
             session.seen
         };
         if is_early && let Some(head) = self.leadership.head(name) {
-            head.disclosed = head.disclosed.max(session.seen);
+            head.lock.record_early_result();
         }
         request.state = State::AwaitingCommit {
             version,
