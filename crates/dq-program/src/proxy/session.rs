@@ -63,8 +63,6 @@ pub(super) struct Session {
     has_only_begun: bool,
     /// The client has been told that the transaction is lost.
     is_loss_reported: bool,
-    /// What a lost transaction would be, had its statements succeeded. That tells which RELEASE ends it.
-    intended: Transaction,
     /// How many requests the relay had sent after the client's last one. Any more were the proxy's own.
     forwarded: u64,
     /// The connection has to end, once go-dqlite has left its transaction.
@@ -94,7 +92,6 @@ impl Session {
             transaction: Transaction::None,
             has_only_begun: false,
             is_loss_reported: false,
-            intended: Transaction::None,
             is_spent: false,
         })
     }
@@ -306,14 +303,11 @@ impl Session {
             return failure;
         }
         self.lose_transaction();
-        if !self.outlives_transaction()
-            || self.transaction != Transaction::Lost
-            || !script.is_single
+        if self.outlives_transaction()
+            && self.transaction == Transaction::Lost
+            && script.is_single
+            && script.first == Effect::Commits
         {
-            return failure;
-        }
-        self.intended = script.first.clone().on(self.intended.clone());
-        if self.intended == Transaction::None {
             if self.is_loss_reported {
                 failure = Failure::new(ABORT_ROLLBACK, NOT_COMMITTED);
             }
@@ -475,8 +469,7 @@ impl Session {
     fn lose_transaction(&mut self) {
         self.has_only_begun = false;
         if !matches!(self.transaction, Transaction::None | Transaction::Lost) {
-            self.intended = std::mem::replace(&mut self.transaction, Transaction::Lost);
-            self.is_loss_reported = false;
+            (self.transaction, self.is_loss_reported) = (Transaction::Lost, false);
         }
     }
 

@@ -19,7 +19,7 @@ pub enum Transaction {
 }
 
 /// The effect of a successful statement on the transaction.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "named after their statements")]
 pub enum Effect {
     None,

@@ -117,24 +117,19 @@ fn go_leaves_a_lost_transaction_as_on_a_node() {
     }
 }
 
+/// The proxy cannot know which savepoint a program means, once some of its statements have failed.
 #[test]
-fn go_leaves_a_lost_transaction_by_releasing_its_first_savepoint() {
+fn release_does_not_end_a_lost_transaction() {
     let fixture = Fixture::start();
     let mut client = fixture.client();
-    client.run(&format!("SAVEPOINT a; SAVEPOINT b; {INSERT}"));
+    client.run(&format!("SAVEPOINT a; {INSERT}"));
     fixture.lose(LATER);
-    assert_contains!(client.exec(LATER), "FAILURE 517 ");
-    for sql in [
-        "RELEASE b",
-        "SAVEPOINT a",
-        "RELEASE a",
-        LATER,
-        "ROLLBACK TO a",
-        LATER,
-        "RELEASE a",
-    ] {
+    let nested = format!("SAVEPOINT a; {LATER}; RELEASE a");
+    assert_contains!(client.exec(&nested), "FAILURE 517 ");
+    for sql in ["ROLLBACK TO a", "RELEASE a", LATER] {
         assert_contains!(client.exec(sql), "FAILURE 516 ");
     }
+    client.run("ROLLBACK");
     client.run(INSERT);
     assert_eq!(fixture.count(), 1);
 }
