@@ -11,19 +11,23 @@ fn check(early_results: bool) {
             .map(|it| it.parse().expect("a number"))
     };
     let first = number("DQ_SEED").unwrap_or(1);
-    let mut events = BTreeSet::new();
-    for seed in first..first + number("DQ_SEEDS").unwrap_or(4) {
+    let end = first + number("DQ_SEEDS").unwrap_or(4);
+    let mut missing = BTreeSet::from(
+        ["conflict", "lost-after-a-count", "refreshed"].map(|it| format!("transaction-{it}")),
+    );
+    // Any change to the node moves the rare events to other seeds.
+    for seed in first..end + 50 {
+        if seed >= end && missing.is_empty() {
+            break;
+        }
         let mut plan = Plan::with_default_timeouts(&mut seeded(seed), &[]);
         plan.stress_transactions(early_results);
         let report = dq_sim::run_plan(seed, plan, seeded(!seed), false);
         let failures = &report.failures;
         assert!(failures.is_empty(), "seed {seed}: {failures:?}");
-        events.extend(report.sites.into_keys());
+        missing.retain(|event| !report.sites.contains_key(event));
     }
-    for event in ["conflict", "lost-after-a-count", "refreshed"] {
-        let event = format!("transaction-{event}");
-        assert!(events.contains(&event), "no {event} in {events:?}");
-    }
+    assert!(missing.is_empty(), "no seed has {missing:?}");
 }
 
 #[test]
