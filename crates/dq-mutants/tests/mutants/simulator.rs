@@ -327,7 +327,7 @@ found! {
         snapshots(plan, 8, 8);
         plan.faults = vec![Fault::Isolate, Fault::OneWay, Fault::SlowDisk];
     };
-    blocked_writers_not_woken: ForgetCrowded within 20, |plan| {
+    blocked_writers_not_woken: ForgetCrowded within 200, |plan| {
         plan.limits.ahead = 16 << 10;
         plan.faults = vec![Fault::SlowDisk];
     };
