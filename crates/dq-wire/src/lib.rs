@@ -64,6 +64,7 @@ pub mod codes;
 pub mod command;
 pub mod configuration;
 pub mod disk;
+pub mod driver;
 pub mod entry;
 pub mod header;
 pub mod lease;

@@ -16,7 +16,6 @@
 mod budget;
 mod client;
 mod connections;
-mod driver;
 mod exchange;
 mod failure;
 mod leadership;

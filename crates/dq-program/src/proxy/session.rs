@@ -19,11 +19,11 @@ use dq_wire::codes::ROLLBACK_ADVICE;
 use dq_wire::codes::wire::{
     ABORT_ROLLBACK, AUTH, BUSY_SNAPSHOT, CANTOPEN, ERROR, NOMEM, NOT_LEADER,
 };
+use dq_wire::driver::Driver;
 use dq_wire::header::{CLIENT_EXACT_REFUSALS, response_type};
 use dq_wire::sql::{Effect, Transaction, is_deferred_begin, pragma};
 use dq_wire::{Header, ParamsBuf, Request, Response};
 
-use super::driver::Driver;
 use super::exchange::{Broken, Call, decode};
 use super::failure::Failure;
 use super::script::Script;

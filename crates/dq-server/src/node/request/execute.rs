@@ -18,7 +18,7 @@ use crate::error::{EXEC_FAILED, FULL, INTERRUPTED, NOT_LEADER, Refusal};
 use crate::exec::{Finished, Handle, Job, Outcome, Rights, Work};
 use crate::node::leader::head::PublishError;
 use crate::node::sessions::activity;
-use crate::node::sessions::connection::{Conn, Session, suggests_rollback};
+use crate::node::sessions::connection::{Conn, Session};
 use crate::node::{Leadership, Output, Replica, RunTime, ruled_out};
 
 /// A job's outcome, and the state it left the client's transaction in.
@@ -299,8 +299,7 @@ impl Replica {
         session.is_void |= was_interrupted && !handle.db().clear_interrupt();
         // SQLite keeps the transaction of an interrupted read, and the client's later writes would join it.
         if let Outcome::Failed { code, .. } = outcome
-            && session.infers_rollback
-            && suggests_rollback(code)
+            && session.driver.assumes_rollback(code)
             && !client_interrupts
             && request.batch.is_none()
             && !handle.is_aborted()

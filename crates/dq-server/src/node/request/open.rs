@@ -6,6 +6,7 @@ use std::fmt;
 use bytes::Bytes;
 use dq_vfs::Db;
 use dq_wire::codes::wire::CANTOPEN;
+use dq_wire::driver::Driver;
 use dq_wire::header::VFS_PLAIN_NULL;
 use dq_wire::pages::{PAGE_SESSION_ID, VFS_PAGES};
 use dq_wire::receipts::SessionId;
@@ -36,8 +37,8 @@ pub struct OpenRequest {
     pub name: Bytes,
     /// How NULL is encoded in boolean and date columns.
     pub typed_null: TypedNull,
-    /// See [`Session::infers_rollback`].
-    pub infers_rollback: bool,
+    /// The client library.
+    pub driver: Driver,
     /// The database is opened read-only.
     pub read_only: bool,
     /// It is opened for page requests instead of SQL.
@@ -91,11 +92,11 @@ impl OpenRequest {
         null_in_typed_columns: bool,
     ) -> Result<OpenRequest, BadName> {
         check_name(name)?;
+        let driver = Driver::of(vfs);
         let typed_null = if vfs == VFS_PLAIN_NULL {
             TypedNull::Exact
-        } else if null_in_typed_columns || vfs.is_empty() {
-            // The Python packages name no VFS, and expect NULL. go-dqlite names one, and its programs may rely on
-            // C dqlite's substitutes.
+        } else if null_in_typed_columns || driver == Driver::Python {
+            // The Python packages expect NULL. go-dqlite's programs may rely on C dqlite's substitutes.
             TypedNull::Null
         } else {
             TypedNull::Default
@@ -104,7 +105,7 @@ impl OpenRequest {
             // Copy the name, because a slice would keep the whole request alive for as long as the database exists.
             name: Bytes::copy_from_slice(name),
             typed_null,
-            infers_rollback: vfs.is_empty(),
+            driver,
             read_only: only_reads(flags),
             for_pages: vfs == VFS_PAGES,
             id: None,
@@ -189,7 +190,7 @@ impl Replica {
             serial: self.sessions.opened,
             database: name,
             typed_null: opening.typed_null,
-            infers_rollback: opening.infers_rollback,
+            driver: opening.driver,
             interrupt: db.interrupt_handle(),
             handle: (!opening.for_pages).then(|| Box::new(Handle::new(db))),
             pages: opening.for_pages.then(Box::default),

@@ -14,6 +14,7 @@ use std::net::SocketAddr;
 
 use bytes::{Buf, Bytes, BytesMut};
 use dq_vfs::{InterruptHandle, TxnState};
+use dq_wire::driver::Driver;
 use dq_wire::header::{BODY_SIZE_HARD_MAX, Header, PROTOCOL_LEGACY, PROTOCOL_V1};
 
 use super::memory::MemoryUse;
@@ -168,8 +169,8 @@ pub struct Session {
     pub receipts: Option<ReceiptSession>,
     /// How NULL is encoded in boolean and date columns.
     pub typed_null: TypedNull,
-    /// The client is Python's, which sends no ROLLBACK after a code that [suggests one](suggests_rollback).
-    pub infers_rollback: bool,
+    /// The client library, which decides what some error codes mean.
+    pub driver: Driver,
     /// Interrupts the running statement.
     pub interrupt: InterruptHandle,
     /// Bytes that SQLite holds for the session, as of the last request.
@@ -321,11 +322,4 @@ impl Session {
             self.sqlite = handle.memory();
         }
     }
-}
-
-/// Returns whether SQLite may have rolled back the transaction of a statement that fails with this code.
-pub fn suggests_rollback(code: u64) -> bool {
-    use dq_wire::codes::wire::{ABORT_ROLLBACK, CORRUPT, FULL, INTERRUPT, IOERR, NOMEM};
-    let codes = [ABORT_ROLLBACK, CORRUPT, FULL, INTERRUPT, IOERR, NOMEM];
-    codes.iter().any(|other| other & 0xff == code & 0xff)
 }

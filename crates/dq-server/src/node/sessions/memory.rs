@@ -275,7 +275,10 @@ impl Replica {
         conn.buffer = BytesMut::new();
         let Refusal { code, message } = REQUEST_MEMORY_FULL;
         let is_open = |it: &&Session| it.handle.as_ref().is_some_and(|it| !it.autocommit());
-        let session = conn.session.as_ref().filter(|it| it.infers_rollback);
+        let session = conn
+            .session
+            .as_ref()
+            .filter(|it| it.driver.assumes_rollback(code));
         let Some(session) = session.filter(is_open) else {
             return self.refuse(conn, code, message);
         };
