@@ -8,7 +8,7 @@ use std::path::Path;
 
 use dq_blackbox::program::Run;
 use dq_blackbox::servers::{Kind, Server};
-use dq_blackbox::{needs, on_both, or_return, testutil};
+use dq_blackbox::{assert_contains, needs, on_both, or_return, testutil};
 
 fn smoke(kind: Kind) {
     let mut command = or_return!(testutil::python("dqlite-client"));
@@ -25,4 +25,14 @@ fn smoke(kind: Kind) {
 
 on_both! {
     smoke: the_python_clients_work_on_c, the_python_clients_work_on_dq;
+}
+
+#[test]
+fn sqlalchemy_commits_after_a_handled_timeout() {
+    let mut command = or_return!(testutil::python("sqlalchemy-dqlite"));
+    let server = testutil::single(&["--statement-timeout", "1s"]);
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("python/handled_timeout.py");
+    let (succeeds, text) = command.arg(script).arg(server.address()).outcome();
+    assert!(succeeds, "{text}");
+    assert_contains!(text, "statement timeout", "stored: [1, 2]");
 }

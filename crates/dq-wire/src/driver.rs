@@ -1,6 +1,8 @@
 //! The client libraries whose reactions to an error a node and the proxy have to allow for.
 
-use crate::codes::wire::{ABORT_ROLLBACK, CORRUPT, FULL, INTERRUPT, IOERR, NOMEM};
+use crate::codes::wire::{
+    ABORT_ROLLBACK, CORRUPT, ERROR, FULL, INTERRUPT, IOERR, LEADERSHIP_LOST, NOMEM, NOT_LEADER,
+};
 
 /// The client library at the other end of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,5 +31,17 @@ impl Driver {
     pub fn assumes_rollback(self, code: u64) -> bool {
         let codes = [ABORT_ROLLBACK, CORRUPT, FULL, INTERRUPT, IOERR, NOMEM];
         self == Driver::Python && codes.iter().any(|other| other & 0xff == code & 0xff)
+    }
+
+    /// Returns the code to send for an error after which the driver has to end its transaction itself, and what to append to
+    /// the message. With a code that it takes for a rollback, the program's `commit()` would succeed and store nothing.
+    pub fn keep_transaction(self, code: u64) -> (u64, String) {
+        // These say for certain that the transaction is over.
+        let is_final = [ABORT_ROLLBACK, NOT_LEADER, LEADERSHIP_LOST].contains(&code);
+        if self.assumes_rollback(code) && !is_final {
+            (ERROR, format!(" (code {code})"))
+        } else {
+            (code, String::new())
+        }
     }
 }

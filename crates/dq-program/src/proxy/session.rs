@@ -15,7 +15,6 @@ use std::time::Instant;
 
 use dq_client::relay::{Commits, Relay};
 use dq_client::{Attempts, Error, Outcome};
-use dq_wire::codes::ROLLBACK_ADVICE;
 use dq_wire::codes::wire::{
     ABORT_ROLLBACK, AUTH, BUSY_SNAPSHOT, CANTOPEN, ERROR, NOMEM, NOT_LEADER,
 };
@@ -111,9 +110,9 @@ impl Session {
         match failure {
             _ if !self.is_in_transaction() => failure,
             // As on a node.
-            Failure::Refuse(NOMEM, why) if self.driver.assumes_rollback(NOMEM) => {
-                self.abort_transaction();
-                Failure::Refuse(NOMEM, why + ROLLBACK_ADVICE)
+            Failure::Refuse(NOMEM, why) => {
+                let (code, cause) = self.driver.keep_transaction(NOMEM);
+                Failure::Refuse(code, why + &cause)
             }
             Failure::RefuseAndClose(NOT_LEADER, why) if self.outlives_transaction() => {
                 let is_news = self.transaction != Transaction::Lost || !self.is_loss_reported;

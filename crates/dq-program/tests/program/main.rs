@@ -44,5 +44,6 @@ mod tls;
 mod tls_algorithms;
 mod transactions;
 mod transfer;
+mod value_memory;
 mod waiting;
 mod walk;

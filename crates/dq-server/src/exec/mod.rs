@@ -398,6 +398,8 @@ pub struct Finished {
     pub refresh: Option<Refresh>,
     /// What the job's statements add to the response.
     pub disclosure: Disclosure,
+    /// The statement that has started last is a query that writes nothing.
+    pub is_query: bool,
     /// The permit that allowed the job to exceed the memory budget.
     pub permit: Option<Permit>,
 }
@@ -458,6 +460,7 @@ fn run_with(job: Job, on_slow: Option<&Notice>) -> Finished {
         has_conflicted: handle.has_conflicted,
         refresh: None,
         disclosure: Disclosure::Nothing,
+        is_query: false,
     };
     let (mut outcome, permit) = budget.apply(|| {
         loop {
@@ -483,7 +486,7 @@ fn run_with(job: Job, on_slow: Option<&Notice>) -> Finished {
         // A client expects a rollback only where its own SQL asks for one, with OR ROLLBACK or RAISE(ROLLBACK).
         if run.in_transaction && handle.db.autocommit() && *code & 0xff != CONSTRAINT {
             handle.db.abort_transaction();
-        } else if run.in_transaction && [FULL.code, NOMEM].contains(code) {
+        } else if run.in_transaction && *code == FULL.code {
             // SQLite undoes only the statement if that happens to have a journal, which the client cannot tell.
             handle.db.revoke_transaction(None);
         }
@@ -506,6 +509,7 @@ fn run_with(job: Job, on_slow: Option<&Notice>) -> Finished {
         pinned,
         refresh: run.refresh,
         disclosure: run.disclosure,
+        is_query: run.is_query,
         permit,
     }
 }

@@ -250,41 +250,45 @@ fn transaction_that_has_ended_is_not_taken_for_lost() {
 }
 
 #[test]
-fn python_is_right_that_a_timeout_ends_its_transaction() {
+fn query_that_times_out_leaves_its_transaction_open() {
     let node = single(&["--statement-timeout", "1s"]);
     let (proxy, direct) = (proxy([&node]), pool([&node], "app"));
     direct.run("CREATE TABLE t (n)");
-    let time_out = |server, vfs| {
+    let slow = query(format!("{ENDLESS} SELECT max(n) FROM c"));
+    // Python would take code 9 for a rollback, and send no COMMIT.
+    for (server, vfs, expected) in [
+        (&node, &b""[..], 1),
+        (&proxy, b"", 1),
+        (&node, b"volatile", 9),
+        (&node, VFS_PLAIN_NULL, 9),
+    ] {
         let mut wire = opened(server, vfs);
         wire.exec(format!("BEGIN; {INSERT}"));
-        let slow = query(format!("{ENDLESS} SELECT max(n) FROM c"));
-        assert_eq!(wire.refusal(&slow).0, 9);
-        wire
-    };
-    for server in [&node, &proxy] {
-        let mut python = time_out(server, b"");
-        assert_eq!(python.refusal(&exec(LATER)).0, 516);
-        // The lock is free.
-        direct.run(LATER);
-        python.exec(format!("BEGIN; {LATER}; COMMIT"));
+        let (code, message) = wire.refusal(&slow);
+        assert_eq!(code, expected);
+        assert_contains!(message, "statement timeout");
+        assert_eq!(message.ends_with(" (code 9)"), code == 1, "{message}");
+        wire.exec(format!("{LATER}; COMMIT"));
+        assert_eq!(direct.rows::<i64>("DELETE FROM t RETURNING n"), [1, 2]);
     }
-    assert_eq!(direct.rows::<i64>("SELECT n FROM t"), [2; 4]);
 
-    // The other drivers keep their transaction, as in SQLite.
-    for vfs in [b"volatile", VFS_PLAIN_NULL] {
-        time_out(&node, vfs).exec("COMMIT");
-    }
-    assert_eq!(direct.number("SELECT count(*) FROM t WHERE n = 1"), 2);
+    // Its code stays outside a transaction, and for a write, which SQLite does roll back.
+    let mut python = opened(&node, b"");
+    assert_eq!(python.refusal(&slow).0, 9);
+    python.exec(format!("BEGIN; {INSERT}"));
+    let write = format!("{ENDLESS} INSERT INTO t SELECT max(n) FROM c RETURNING n");
+    assert_eq!(python.refusal(&query(write)).0, 9);
+    assert_eq!(python.refusal(&exec(LATER)).0, 516);
 }
 
 #[test]
-fn request_that_a_node_has_no_memory_for_ends_pythons_transaction() {
+fn request_that_a_node_has_no_memory_for_leaves_its_transaction_open() {
     let node = single(&["--client-memory-mib=32"]);
     check_refusal(&node, &node, [12, 30]);
 }
 
 #[test]
-fn request_that_a_proxy_has_no_memory_for_ends_pythons_transaction() {
+fn request_that_a_proxy_has_no_memory_for_leaves_its_transaction_open() {
     let node = single(&[]);
     check_refusal(&proxy([&node]), &node, [250, 30]);
 }
@@ -312,22 +316,12 @@ fn check_refusal(server: &Server, node: &Server, [other, own]: [usize; 2]) {
         memory() > before + (other - 4) * MIB
     });
 
-    let mut wire = opened(server, b"");
-    wire.exec(format!("BEGIN; {INSERT}"));
-    let (code, message) = wire.refusal(&large(own));
-    assert_eq!(code, 7, "{message}");
-    assert_contains!(message, "the transaction was rolled back");
-    // The lock is free.
-    direct.run(LATER);
-    assert_eq!(wire.refusal(&exec(INSERT)).0, 516);
-    assert_eq!(wire.refusal(&exec("COMMIT")).0, 516);
-    assert_eq!(direct.rows::<i64>("SELECT n FROM t"), [2]);
-    wire.exec(LATER);
-
-    // The other drivers keep their transaction, and may send less.
-    let mut wire = opened(server, b"volatile");
-    wire.exec(format!("BEGIN; {INSERT}"));
-    assert_eq!(wire.refusal(&large(own)).0, 7);
-    wire.exec("COMMIT");
-    assert_eq!(direct.rows::<i64>("SELECT n FROM t"), [2, 2, 1]);
+    for (vfs, expected) in [(&b""[..], 1), (b"volatile", 7)] {
+        let mut wire = opened(server, vfs);
+        wire.exec(format!("BEGIN; {INSERT}"));
+        let (code, message) = wire.refusal(&large(own));
+        assert_eq!(code, expected, "{message}");
+        wire.exec(format!("{LATER}; COMMIT"));
+        assert_eq!(direct.rows::<i64>("DELETE FROM t RETURNING n"), [1, 2]);
+    }
 }

@@ -19,9 +19,7 @@ use dq_wire::batch::{self, NO_LEADER, Options};
 use super::execute::JobResult;
 use super::local_reads::NOT_REPLICATING;
 use super::{Executor, State};
-use crate::error::{
-    EXEC_FAILED, FULL, INTERRUPTED, LEADERSHIP_LOST, NOT_LEADER, RESULT_MEMORY_FULL,
-};
+use crate::error::{EXEC_FAILED, FULL, INTERRUPTED, LEADERSHIP_LOST, NOT_LEADER};
 use crate::exec::{Batch, Cursor, Handle, Outcome, Source, Work};
 use crate::node::sessions::connection::{Conn, ConnId};
 use crate::node::{Replica, RunTime, ruled_out};
@@ -260,7 +258,7 @@ impl Replica {
                 self.fail_statement(conn, &name, code, message.into(), false);
             }
             // These errors abort the transaction of a running write, so they do the same to one that has not started.
-            _ if [INTERRUPTED, FULL.code, RESULT_MEMORY_FULL.code].contains(&code) => {
+            _ if code == INTERRUPTED || code == FULL.code => {
                 self.finish_aborted(conn, code, message)
             }
             _ => self.finish_failed(conn, code, message),

@@ -10,7 +10,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use dq_vfs::{TxnState, Version, WriteSet};
 use dq_wire::codes;
-use dq_wire::header::request_type;
 use dq_wire::rights::{NOT_AUTHORIZED, Right};
 
 use super::{Executor, Request, State, Task};
@@ -216,6 +215,7 @@ impl Replica {
             pinned,
             refresh,
             disclosure,
+            is_query,
             permit: _,
         } = finished;
         if let Some(refresh) = refresh {
@@ -234,6 +234,7 @@ impl Replica {
         let name = session.database.clone();
         if let Some(request) = &mut conn.request {
             request.disclosure = request.disclosure.max(disclosure);
+            request.is_query = is_query;
         }
         if !self.has_space_for(&write_sets) {
             // SQLite believes it has committed.
@@ -286,7 +287,6 @@ impl Replica {
         work: Work,
         outcome: Outcome,
     ) -> Option<JobResult> {
-        let client_interrupts = conn.peek_kind() == Some(request_type::INTERRUPT);
         let (session, request) = (conn.session.as_mut()?, conn.request.as_mut()?);
         request.time.pause(self.now);
         let was_interrupted = matches!(
@@ -297,16 +297,6 @@ impl Replica {
             }
         );
         session.is_void |= was_interrupted && !handle.db().clear_interrupt();
-        // SQLite keeps the transaction of an interrupted read, and the client's later writes would join it.
-        if let Outcome::Failed { code, .. } = outcome
-            && session.driver.assumes_rollback(code)
-            && !client_interrupts
-            && request.batch.is_none()
-            && !handle.is_aborted()
-        {
-            session.proven = false;
-            handle.db().revoke_transaction(None);
-        }
         let in_transaction = !handle.autocommit();
         let transaction = handle.txn_state();
         // A session that cannot run another statement cannot commit, so it must not keep the write lock.

@@ -69,6 +69,8 @@ pub struct Request {
     pub may_be_cut: bool,
     /// After the last job, the transaction had only read, and its version was no longer the head.
     pub is_stale: bool,
+    /// The statement that has started last is a query that writes nothing.
+    pub is_query: bool,
     /// What the response tells about the data, so far.
     pub disclosure: Disclosure,
     /// Where to find the SQL.
@@ -179,6 +181,7 @@ impl Request {
             only_reads: false,
             may_be_cut: false,
             is_stale: false,
+            is_query: false,
             disclosure: Disclosure::Nothing,
             source: None,
             is_cancelled: false,

@@ -10,12 +10,13 @@
 
 use bytes::Bytes;
 use dq_raft::ReadState;
+use dq_wire::header::request_type;
 use dq_wire::response::Response;
 
 use super::execute::JobResult;
 use super::{Executor, Request, State};
 use crate::error::{ABORTED, INTERRUPTED, LEADERSHIP_LOST, NOT_LEADER, Refusal};
-use crate::exec::{Disclosure, Outcome, Work};
+use crate::exec::{Disclosure, Handle, Outcome, Work};
 use crate::node::sessions::activity::CANCELLED_BY_OPERATOR;
 use crate::node::sessions::connection::{Conn, UNASKED_BYTES};
 use crate::node::{Output, Replica, ruled_out};
@@ -42,6 +43,26 @@ pub(super) fn rollback_advice(conn: &Conn, code: u64) -> &'static str {
     } else {
         ""
     }
+}
+
+/// Encodes an error in such a way that the client's driver draws the right conclusion about its transaction.
+fn encode_failure(conn: &Conn, code: u64, message: &[u8], bytes: &mut Vec<u8>) {
+    // A program that handles the error of a query expects to lose nothing. If SQLite has rolled back, its COMMIT has to fail.
+    let is_query = conn.request.as_ref().is_some_and(|it| it.is_query);
+    let is_open = |handle: &Handle| !handle.autocommit() && (is_query || !handle.is_aborted());
+    let client_interrupts = conn.peek_kind() == Some(request_type::INTERRUPT);
+    let (code, cause) = match &conn.session {
+        Some(session)
+            if session.handle.as_deref().is_some_and(is_open)
+                && !client_interrupts
+                && conn.batch().is_none() =>
+        {
+            session.driver.keep_transaction(code)
+        }
+        _ => (code, String::new()),
+    };
+    let message = &[message, cause.as_bytes()].concat();
+    Response::Failure { code, message }.encode(bytes);
 }
 
 impl Replica {
@@ -188,8 +209,9 @@ impl Replica {
 
     pub(crate) fn refuse(&mut self, conn: &mut Conn, code: u64, message: &str) {
         self.sessions.stats.counters.failure(code);
-        let message = message.as_bytes();
-        self.respond(conn, &Response::Failure { code, message });
+        let mut bytes = Vec::new();
+        encode_failure(conn, code, message.as_bytes(), &mut bytes);
+        self.send(conn, vec![bytes.into()], false);
     }
 
     pub(crate) fn refuse_with(&mut self, conn: &mut Conn, why: &Refusal) {
@@ -264,8 +286,7 @@ impl Replica {
                 bytes = messages;
                 let mut message = self.record_failure(conn, name, code, message);
                 message.extend(rollback_advice(conn, code).as_bytes());
-                let message = &message;
-                Response::Failure { code, message }.encode(&mut bytes);
+                encode_failure(conn, code, &message, &mut bytes);
             }
             Outcome::Yield
             | Outcome::NeedWriteLock

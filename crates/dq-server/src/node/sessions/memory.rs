@@ -25,12 +25,11 @@
 use std::ops::{AddAssign, SubAssign};
 
 use bytes::{Bytes, BytesMut};
-use dq_wire::codes::ROLLBACK_ADVICE;
 use dq_wire::header::Header;
 
-use super::connection::{Conn, ConnId, SQLITE_BYTES, Session, Stage, UNASKED_BYTES, UNSENT_BYTES};
+use super::connection::{Conn, ConnId, SQLITE_BYTES, Stage, UNASKED_BYTES, UNSENT_BYTES};
 use crate::config::Settings;
-use crate::error::{REQUEST_MEMORY_FULL, Refusal};
+use crate::error::REQUEST_MEMORY_FULL;
 use crate::exec::Handle;
 use crate::node::request::State;
 use crate::node::{Output, Replica, Sessions};
@@ -273,20 +272,7 @@ impl Replica {
         let here = conn.buffer.len().saturating_sub(Header::SIZE) as u64;
         conn.skip = header.body_size().saturating_sub(here);
         conn.buffer = BytesMut::new();
-        let Refusal { code, message } = REQUEST_MEMORY_FULL;
-        let is_open = |it: &&Session| it.handle.as_ref().is_some_and(|it| !it.autocommit());
-        let session = conn
-            .session
-            .as_ref()
-            .filter(|it| it.driver.assumes_rollback(code));
-        let Some(session) = session.filter(is_open) else {
-            return self.refuse(conn, code, message);
-        };
-        // SQLite rolls back when memory runs out, and this driver relies on that: it sends no ROLLBACK after this code.
-        let name = session.database.clone();
-        self.abort_transaction(conn, None);
-        self.release_write_lock(conn, &name, false);
-        self.refuse(conn, code, &[message, ROLLBACK_ADVICE].concat());
+        self.refuse_with(conn, &REQUEST_MEMORY_FULL);
     }
 
     /// Closes a connection. Its request in flight has not written anything, and is cancelled.
