@@ -12,7 +12,6 @@ use dq_blackbox::servers::{Kind, Options};
 mod backup;
 mod cowsql;
 mod demo;
-mod early_results;
 mod extensions;
 mod interface;
 mod member;
@@ -24,6 +23,7 @@ mod scenario;
 mod silent_leader;
 mod sql;
 mod stock;
+mod transaction_settings;
 
 /// Returns the root of the repository.
 fn repository() -> &'static Path {

@@ -2,7 +2,7 @@
 //!
 //! A writer waits for another client's transaction, where C dqlite fails it immediately. A leader serves reads without
 //! contacting its peers, as in C dqlite, but only while it holds a lease, so that it never returns stale data.
-//! Transactions get early results, since such applications send them one statement at a time. Environment variables override all three.
+//! Environment variables override both.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -16,6 +16,9 @@ const BUSY_TIMEOUT: &str = "DQ_BUSY_TIMEOUT_MS";
 /// How long a client may leave its transaction idle while others wait to write, in ms. 0 means no limit, as in C
 /// dqlite.
 const IDLE_TRANSACTION_TIMEOUT: &str = "DQ_IDLE_TRANSACTION_TIMEOUT_MS";
+
+/// Whether a stale transaction is refreshed instead of getting code 517: `true` or `1`, `false` or `0`.
+const REFRESH_TRANSACTIONS: &str = "DQ_REFRESH_TRANSACTIONS";
 
 /// Whether changed rows are reported before earlier commits are durable: `true` or `1`, `false` or `0`.
 const EARLY_RESULTS: &str = "DQ_EARLY_RESULTS";
@@ -76,8 +79,12 @@ pub(crate) fn idle_transaction_timeout() -> Duration {
     millis(IDLE_TRANSACTION_TIMEOUT, IDLE_TRANSACTION_TIMEOUT_MS)
 }
 
+pub(crate) fn refresh_transactions() -> bool {
+    flag(REFRESH_TRANSACTIONS, false)
+}
+
 pub(crate) fn early_results() -> bool {
-    flag(EARLY_RESULTS, true)
+    flag(EARLY_RESULTS, false)
 }
 
 pub(crate) fn read_mode() -> ReadMode {

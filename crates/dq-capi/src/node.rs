@@ -352,6 +352,7 @@ impl NodeObject {
             .auto_recovery(self.auto_recovery)
             .busy_timeout(self.busy_timeout)
             .idle_transaction_timeout(defaults::idle_transaction_timeout())
+            .refresh_transactions(defaults::refresh_transactions())
             .early_results(defaults::early_results())
             .read_mode(defaults::read_mode())
             .page_deltas(defaults::page_deltas())

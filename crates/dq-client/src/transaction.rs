@@ -13,8 +13,8 @@ pub(crate) use state::{Admission, State};
 /// The point at which a transaction takes the database's write lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum TxMode {
-    /// At the first write. Until then, the transaction reads from a snapshot. If another client has changed what it
-    /// read in the meantime, that write fails with `SQLITE_BUSY_SNAPSHOT` (code 517). Any other commit may have that effect too.
+    /// At the first write. Until then, the transaction reads from a snapshot. If another client has committed in the
+    /// meantime, that write fails with `SQLITE_BUSY_SNAPSHOT` (code 517), unless the nodes refresh transactions.
     #[default]
     Deferred,
     /// At the start, so that other clients cannot make its writes fail. Use this for transactions that write.

@@ -35,6 +35,8 @@ pub struct Settings {
     pub idle_transaction_timeout_ms: u64,
     /// How long a statement may run off the event loop before it is interrupted. 0 means no limit.
     pub statement_timeout_ms: u64,
+    /// Move a transaction that has only read to the head at its first write, if its queries yield the same there.
+    pub refresh_transactions: bool,
     /// Inside a write transaction, report changed rows without waiting for other clients' commits.
     pub early_results: bool,
     /// The minimum number of entries between two snapshots. Without one, snapshots follow the size of the log.
@@ -136,6 +138,7 @@ impl Settings {
             busy_timeout_ms: 0,
             idle_transaction_timeout_ms: 60_000,
             statement_timeout_ms: 0,
+            refresh_transactions: false,
             early_results: false,
             snapshot_threshold: None,
             snapshot_trailing: 8192,

@@ -152,6 +152,7 @@ impl StartArgs<'_> {
         let mut settings = Settings::new(self.local_node.id, self.local_node.address.clone());
         settings.busy_timeout_ms = self.options.busy_timeout_ms;
         settings.idle_transaction_timeout_ms = plan.idle_transaction_timeout_ms;
+        settings.refresh_transactions = plan.refresh_transactions;
         settings.early_results = plan.early_results;
         settings.roles = plan.roles.then(RoleTargets::default);
         settings.uncommitted_bytes_max = plan.limits.ahead;

@@ -37,6 +37,8 @@ pub struct Plan {
     pub heartbeat_ms: u64,
     /// `busy_timeout` of the nodes, ms.
     pub busy_timeout_ms: u64,
+    /// Nodes refresh stale transactions.
+    pub refresh_transactions: bool,
     /// Nodes report changed rows before earlier commits are durable.
     pub early_results: bool,
     /// Timeout for an idle transaction that blocks others, ms.
@@ -206,7 +208,8 @@ impl Plan {
         let c_library = rng.aside(6).chance(350);
         let lost_questions = *rng.aside(7).pick(&[0, 0, 0, 300]);
         let page_deltas = *rng.aside(8).pick(&[0, 0, 500, 1000]);
-        let early_results = c_library || rng.aside(9).chance(300);
+        let early_results = rng.aside(9).chance(400);
+        let refresh_transactions = rng.aside(10).chance(500);
         let nodes = *rng.pick(&[1, 3, 3, 3, 3, 5]);
         let mode = match *rng.pick(&[ReadMode::Quorum, ReadMode::Quorum, ReadMode::Lease]) {
             _ if c_library => ReadMode::Lease,
@@ -253,6 +256,7 @@ impl Plan {
                 _ if c_library => 5000,
                 timeout => timeout,
             },
+            refresh_transactions,
             early_results,
             idle_transaction_timeout_ms,
             delay: (*rng.pick(&[20, 100]), delay_max),
@@ -418,9 +422,10 @@ impl Plan {
     }
 
     /// Leaves only clients with interactive transactions, under leaders that are often deposed with commits in flight.
-    pub fn stress_transactions(&mut self, early_results: bool) {
+    pub fn stress_transactions(&mut self, refresh_transactions: bool, early_results: bool) {
         self.stress_receipts();
         (self.transaction_clients, self.receipt_clients) = (8, 0);
+        self.refresh_transactions = refresh_transactions;
         (self.early_results, self.busy_timeout_ms) = (early_results, 5000);
         // A leader that holds a lease, or needs none for a transaction that it has confirmed, goes on when it is cut off.
         (self.mode, self.think) = (ReadMode::Lease, 10 * MS);

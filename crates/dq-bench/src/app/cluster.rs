@@ -21,8 +21,11 @@ const MEMORY: &str = "/dev/shm";
 /// A library and its settings.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Subject {
-    Dq { resets_silent_leader: bool },
-    C { has_busy_timeout: bool },
+    /// dq, with these environment variables set to `true`.
+    Dq(&'static [&'static str]),
+    C {
+        has_busy_timeout: bool,
+    },
 }
 
 /// The application, and what it needs to run on either library.
@@ -64,11 +67,8 @@ impl Programs {
     fn command(&self, subject: Subject, sync_counter: &Path) -> Command {
         let mut command = Command::new(&self.loader);
         let mut search = OsString::new();
-        if let Subject::Dq {
-            resets_silent_leader,
-        } = subject
-        {
-            command.env("DQ_RESET_SILENT_LEADER", resets_silent_leader.to_string());
+        if let Subject::Dq(settings) = subject {
+            command.envs(settings.iter().map(|name| (name, "true")));
             search.extend([self.dq.as_os_str(), ":".as_ref()]);
         }
         search.push(&self.c);
@@ -89,7 +89,7 @@ impl Programs {
 impl Subject {
     pub(super) fn has_busy_timeout(self) -> bool {
         match self {
-            Subject::Dq { .. } => true,
+            Subject::Dq(_) => true,
             Subject::C { has_busy_timeout } => has_busy_timeout,
         }
     }

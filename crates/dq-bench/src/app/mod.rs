@@ -6,7 +6,7 @@
 //! committed. The rate counts the commits within a turn, and the other figures include those that finish after it.
 //!
 //! C dqlite runs with the busy timeout of 5 s that LXD sets, and with its default of none. The faster of the two is the
-//! peer for each load.
+//! peer for each load. dq runs with its defaults, and with the refresh and early results.
 
 mod cluster;
 
@@ -67,12 +67,9 @@ const WARM_UP: Duration = Duration::from_millis(200);
 /// The longest pause that is measured.
 const PAUSE_MAX: Duration = Duration::from_secs(15);
 
-const DQ: Subject = Subject::Dq {
-    resets_silent_leader: false,
-};
-const DQ_WITH_RESET: Subject = Subject::Dq {
-    resets_silent_leader: true,
-};
+const DQ: Subject = Subject::Dq(&[]);
+const DQ_WITH_BOTH: Subject = Subject::Dq(&["DQ_REFRESH_TRANSACTIONS", "DQ_EARLY_RESULTS"]);
+const DQ_WITH_RESET: Subject = Subject::Dq(&["DQ_RESET_SILENT_LEADER"]);
 const C: Subject = Subject::C {
     has_busy_timeout: true,
 };
@@ -151,7 +148,7 @@ pub(crate) fn run(options: &Options) -> io::Result<()> {
 
 /// Returns the table, and the individual rounds as CSV.
 fn compare_transactions(options: &Options, programs: &Programs) -> io::Result<(String, String)> {
-    let subjects = [DQ, C, C_WITHOUT_TIMEOUT];
+    let subjects = [DQ, DQ_WITH_BOTH, C, C_WITHOUT_TIMEOUT];
     let mut applications = Vec::new();
     for subject in subjects {
         let mut application = Application::start(programs, subject, Machines::new(DELAY_US)?)?;
@@ -180,7 +177,7 @@ fn compare_transactions(options: &Options, programs: &Programs) -> io::Result<(S
         let line = format!(
             "\"{}\",{},{},{}\n",
             load.label,
-            if at == 0 { "dq" } else { "C dqlite" },
+            ["dq", "dq with both settings", "C dqlite", "C dqlite"][at],
             if subjects[at].has_busy_timeout() {
                 5
             } else {
@@ -208,7 +205,10 @@ fn compare_transactions(options: &Options, programs: &Programs) -> io::Result<(S
     ];
     text += &document::head("Load", columns);
     for (load, turns) in LOADS.iter().zip(&results) {
-        text += &row(load.label, &turns[0], [&turns[1], &turns[2]]);
+        for (dq, settings) in turns.iter().zip(["defaults", "both settings"]) {
+            let label = format!("{}: {settings}", load.label);
+            text += &row(&label, dq, [&turns[2], &turns[3]]);
+        }
     }
     Ok((text, csv))
 }

@@ -128,12 +128,6 @@ pub(super) fn is_locked(exchange: &Exchange) -> bool {
     matches!(failure(&exchange.response), Some((5 | 517, _)))
 }
 
-/// Returns whether dq has run a write that C dqlite has refused because the transaction was stale. The node's step-by-step
-/// tests compare such transactions with SQLite instead.
-pub(super) fn is_refreshed(c: &Exchange, ours: &Exchange) -> bool {
-    matches!(failure(&c.response), Some((517, _))) && !is_locked(ours)
-}
-
 fn failure(response: &[Frame]) -> Option<(u64, String)> {
     let [frame] = response else {
         return None;

@@ -5,9 +5,7 @@ use std::io;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::differences::{
-    Comparison, DIFFERENCES, Past, compare, is_locked, is_refreshed, may_leave_lock,
-};
+use super::differences::{Comparison, DIFFERENCES, Past, compare, is_locked, may_leave_lock};
 use super::drive::{Exchange, Played, play};
 use super::program::{CONNECTIONS, Op, generate};
 use super::shrink::shrink;
@@ -210,8 +208,7 @@ impl Bench<'_> {
                 }
                 // One side has run a write that the other has refused, so the rest cannot be compared.
                 Comparison::Different
-                    if locks_may_differ && is_locked(theirs) != is_locked(mine)
-                        || is_refreshed(theirs, mine) =>
+                    if locks_may_differ && is_locked(theirs) != is_locked(mine) =>
                 {
                     break;
                 }

@@ -25,6 +25,8 @@ pub struct Setup {
     pub short_log: bool,
     /// The leader writes page deltas.
     pub page_deltas: bool,
+    /// Stale transactions are refreshed.
+    pub refresh_transactions: bool,
     /// Changed rows are reported before earlier commits are durable.
     pub early_results: bool,
     /// Run all statements on workers instead of the event loop.
@@ -45,6 +47,7 @@ impl Setup {
             roles: byte & 4 != 0,
             short_log: byte & 8 != 0,
             page_deltas: byte & 64 != 0,
+            refresh_transactions: byte & 128 != 0,
             early_results: byte & 128 != 0,
             move_jobs: byte & 32 != 0,
             statement_timeout_ms: 0,
@@ -78,6 +81,7 @@ pub(super) fn settings(setup: Setup) -> Settings {
     settings.log_awaits_absent = false;
     settings.statement_timeout_ms = setup.statement_timeout_ms;
     settings.page_deltas = setup.page_deltas;
+    settings.refresh_transactions = setup.refresh_transactions;
     settings.early_results = setup.early_results;
     settings.roles = setup.roles.then(RoleTargets::default);
     settings

@@ -13,6 +13,7 @@ const NO_ROWS: &str = "DELETE FROM t WHERE k = 0";
 fn start<const N: usize>(early_results: bool) -> (Harness, [u64; N]) {
     let mut harness = Harness::start(Setup {
         early_results,
+        refresh_transactions: true,
         ..Setup::of(0, true)
     });
     let (other, clients) = (harness.client("d"), [(); N].map(|()| harness.client("d")));

@@ -26,9 +26,12 @@ fn queries_do_not_wait_for_commits_after_their_snapshot() {
 }
 
 #[test]
-fn first_query_reads_committed_data_instead_of_waiting() {
+fn first_query_reads_committed_data_instead_of_waiting_if_it_can_be_refreshed() {
     // A sole voter needs nobody to confirm that it leads.
-    let mut harness = Harness::start(Setup::of(0, true));
+    let mut harness = Harness::start(Setup {
+        refresh_transactions: true,
+        ..Setup::of(0, true)
+    });
     let [reader, writer] = [(); 2].map(|()| harness.client("d"));
     harness.write(writer, "CREATE TABLE t (a)");
     harness.defer_disk = true;

@@ -25,7 +25,14 @@ const CONFLICT: [u64; 3] = [0, 1, 0];
 const ABANDONED: [u64; 3] = [0, 0, 1];
 
 fn start<const N: usize>() -> (Harness, [u64; N]) {
-    let mut harness = Harness::start(Setup::of(0, true));
+    start_with(true)
+}
+
+fn start_with<const N: usize>(refresh_transactions: bool) -> (Harness, [u64; N]) {
+    let mut harness = Harness::start(Setup {
+        refresh_transactions,
+        ..Setup::of(0, true)
+    });
     harness.machine.set_busy_timeout(5000);
     let clients = [(); N].map(|()| harness.client("d"));
     harness.write(clients[0], SCHEMA);
@@ -73,6 +80,29 @@ fn check(requests: &[Vec<u8>], change: &str, expected: [u64; 3]) {
     }
     harness.write(id, "COMMIT");
     harness.check_restart();
+}
+
+#[test]
+fn without_the_setting_any_commit_is_a_conflict_at_once() {
+    for change in [OTHER_ROW, &format!("{OTHER_ROW}; BEGIN IMMEDIATE")] {
+        let (mut harness, [id, other]) = start_with(false);
+        harness.write(id, "BEGIN");
+        ask(&mut harness, id, &query(READ));
+        harness.write(other, change);
+        harness.exec(id, WRITE);
+        assert_eq!(harness.results(id), [STALE]);
+    }
+}
+
+#[test]
+fn without_the_setting_a_first_attempt_reads_the_commit_in_flight() {
+    let (mut harness, [id, other]) = start_with(false);
+    harness.defer_disk = true;
+    harness.exec(other, SAME_ROW);
+    harness.send(id, &[exec("BEGIN"), query(READ), exec(WRITE)].concat());
+    harness.turn();
+    harness.settle();
+    assert_eq!(harness.results(id)[2], WRITTEN);
 }
 
 #[test]

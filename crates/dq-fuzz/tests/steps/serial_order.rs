@@ -330,7 +330,10 @@ impl Client {
 /// Runs a seed. Returns the node's counts of refreshes, or the first difference.
 pub(crate) fn run(seed: u64) -> Result<[u64; 3], String> {
     let mut rng = Rng::new(seed);
-    let mut harness = Harness::start(Setup::of(*rng.pick(&[0, 32, 128]), true));
+    let mut harness = Harness::start(Setup {
+        refresh_transactions: true,
+        ..Setup::of(*rng.pick(&[0, 32, 128]), true)
+    });
     harness.machine.set_busy_timeout(60_000);
     let directory = tempfile::tempdir().expect("a temporary directory");
     let mut clients = [0, 1, 2, 3].map(|number| {

@@ -26,7 +26,7 @@ fn compare(mutant: &str) {
 fn simulate(mutant: &str, early_results: bool) {
     is_found(mutant, 100, |seed| {
         let mut plan = Plan::with_default_timeouts(&mut seeded(seed), &[]);
-        plan.stress_transactions(early_results);
+        plan.stress_transactions(true, early_results);
         let report = dq_sim::run_plan(seed, plan, seeded(!seed), false);
         report.failures.into_iter().next()
     });

@@ -259,6 +259,8 @@ pub struct Rights {
     pub may_release_lock: bool,
     /// The session may not write at all, not even to TEMP tables.
     pub read_only: bool,
+    /// A deferred transaction that begins in this job keeps a transcript, so that it can be refreshed.
+    pub may_refresh: bool,
     /// If set, commits fail with this code. Used during a leadership transfer and while the disk is full.
     pub refuse: Option<i32>,
     /// Start on the event loop unless the statement is known to be slow. If false, start on a worker.

@@ -80,9 +80,9 @@ impl Transcript {
         self.record().map_or(0, |record| record.memory)
     }
 
-    /// Starts a transcript if this statement, which runs outside a transaction, begins a deferred one that may write.
-    pub(super) fn restart(&mut self, prepared: &Prepared, may_write: bool) {
-        self.0 = (may_write && is_control(prepared)).then(Box::default);
+    /// Starts a transcript if this statement, which runs outside a transaction, begins a deferred one that may be refreshed.
+    pub(super) fn restart(&mut self, prepared: &Prepared, may_refresh: bool) {
+        self.0 = (may_refresh && is_control(prepared)).then(Box::default);
     }
 
     /// Records that the client learns whether this SQL can be prepared, without the statement being run.

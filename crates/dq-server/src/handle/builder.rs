@@ -154,6 +154,17 @@ impl NodeBuilder {
         self
     }
 
+    /// Sets whether a transaction that has only read may still write after another one has committed, provided that its queries
+    /// yield the same on the latest data. It is off by default, so such a write fails with code 517, as in SQLite. Use the same
+    /// value on every node.
+    ///
+    /// Only the transaction's own queries are compared. If the program computes a write from what it has read on another connection
+    /// or from a cache, an update can be lost. This does not apply to programs that run their own SQLite.
+    pub fn refresh_transactions(mut self, on: bool) -> NodeBuilder {
+        self.settings.refresh_transactions = on;
+        self
+    }
+
     /// Sets whether a statement that has changed rows in a transaction returns without waiting for other clients' commits, so that
     /// transactions share syncs. It is off by default. Use the same value on every node.
     ///

@@ -123,7 +123,8 @@ static EFFECTS: AtomicU64 = AtomicU64::new(0);
 fn refresh_repeats_neither_a_function_of_the_application_nor_a_slow_query() {
     // SAFETY: it is an entry point, and can be called at any time.
     let extension = unsafe { Extension::new(effectful) };
-    let (node, _dir, pool) = alone_with(|node| node.extension(extension));
+    let (node, _dir, pool) =
+        alone_with(|node| node.extension(extension).refresh_transactions(true));
     execute(
         &pool,
         "CREATE TABLE t (a); INSERT INTO t VALUES (1); CREATE TABLE other (a)",

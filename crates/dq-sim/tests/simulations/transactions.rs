@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use dq_sim::{Plan, seeded};
 
-fn check(early_results: bool) {
+fn check(refresh_transactions: bool, early_results: bool) {
     let number = |name| {
         std::env::var(name)
             .ok()
@@ -12,19 +12,21 @@ fn check(early_results: bool) {
     };
     let first = number("DQ_SEED").unwrap_or(1);
     let end = first + number("DQ_SEEDS").unwrap_or(4);
-    let mut missing = BTreeSet::from(
-        ["conflict", "lost-after-a-count", "refreshed"].map(|it| format!("transaction-{it}")),
-    );
+    let mut missing =
+        BTreeSet::from(["conflict", "lost-after-a-count"].map(|it| format!("transaction-{it}")));
+    let refreshed = "transaction-refreshed";
+    missing.extend(refresh_transactions.then(|| refreshed.to_owned()));
     // Any change to the node moves the rare events to other seeds.
     for seed in first..end + 50 {
         if seed >= end && missing.is_empty() {
             break;
         }
         let mut plan = Plan::with_default_timeouts(&mut seeded(seed), &[]);
-        plan.stress_transactions(early_results);
+        plan.stress_transactions(refresh_transactions, early_results);
         let report = dq_sim::run_plan(seed, plan, seeded(!seed), false);
         let failures = &report.failures;
         assert!(failures.is_empty(), "seed {seed}: {failures:?}");
+        assert!(refresh_transactions || !report.sites.contains_key(refreshed));
         missing.retain(|event| !report.sites.contains_key(event));
     }
     assert!(missing.is_empty(), "no seed has {missing:?}");
@@ -32,10 +34,20 @@ fn check(early_results: bool) {
 
 #[test]
 fn transactions_see_only_committed_data() {
-    check(false);
+    check(false, false);
+}
+
+#[test]
+fn refreshed_transactions_see_only_committed_data() {
+    check(true, false);
 }
 
 #[test]
 fn transactions_with_early_results_end_only_on_committed_data() {
-    check(true);
+    check(false, true);
+}
+
+#[test]
+fn refreshed_transactions_with_early_results_end_only_on_committed_data() {
+    check(true, true);
 }

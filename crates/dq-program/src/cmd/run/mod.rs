@@ -118,6 +118,10 @@ pub(crate) struct Run {
     #[arg(long, help_heading = "SQL", default_value = "5s", value_name = "DURATION",
           value_parser = Unit::Ms.within(0..=u64::MAX))]
     busy_timeout_ms: u64,
+    /// Let a transaction that has read go on to write after another one has committed, if its queries still yield the same. An
+    /// update can then be lost if the program computes it from what it has read outside the transaction.
+    #[arg(long, help_heading = "SQL")]
+    refresh_transactions: bool,
     /// In a transaction, report changed rows without waiting for other clients' commits, so that transactions share syncs. A
     /// transaction that never commits may then have seen a count or a row id from a lost commit.
     #[arg(long, help_heading = "SQL")]
@@ -244,6 +248,7 @@ fn settings(run: &Run, tls: Option<&TlsConfig>) -> Result<NodeBuilder> {
         .old_pages_memory((run.old_pages_mib as usize) << 20)
         .auto_recovery(run.auto_recovery)
         .read_mode(run.reads.into())
+        .refresh_transactions(run.refresh_transactions)
         .early_results(run.early_results)
         .null_in_typed_columns(run.null_in_typed_columns)
         .page_deltas(run.page_deltas)

@@ -318,7 +318,7 @@ impl Run<'_> {
         }
         let is_open = self.is_continuing || !db.autocommit();
         if !is_open {
-            self.transcript.restart(prepared, !self.rights.read_only);
+            self.transcript.restart(prepared, self.rights.may_refresh);
         }
         self.transcript.add_statement(prepared);
         self.start_timing(prepared);

@@ -10,6 +10,7 @@
 //! ```
 //!
 //! With the same results, the client would have sent the same requests had it begun on the head, so histories stay serializable.
+//! But a program may have read on another connection too, and rely on code 517 to protect that, so the refresh is a setting.
 //! The queries are repeated on the client's own connection, which has its TEMP tables and settings, and without the right to write.
 
 use dq_vfs::{Access, ColumnRef, Db, Deadline, Step, TxnState, Version, Write};

@@ -1,10 +1,11 @@
-//! `DQ_EARLY_RESULTS`: what a transaction is told while the commit that it builds on cannot reach a majority.
+//! `DQ_EARLY_RESULTS` and `DQ_REFRESH_TRANSACTIONS`: the two settings that let transactions overlap more than on C dqlite.
 
 use std::thread;
 
 use dq_blackbox::http::get;
 use dq_blackbox::servers::{Kind, free_address};
 use dq_blackbox::testutil::{self, Sql, TIMEOUT, add_voters, cluster, wait_for};
+use dq_blackbox::wire::{Wire, exec};
 use dq_client::TxMode;
 
 use crate::{library, on_library};
@@ -16,6 +17,7 @@ fn is_reported_early(variable: Option<&str>) -> bool {
     let follower = options.clone().id(2);
     let variables = [
         ("DQ_METRICS_ADDRESS", Some(&metrics[..])),
+        ("DQ_REFRESH_TRANSACTIONS", Some("true")),
         ("DQ_EARLY_RESULTS", variable),
     ];
     let variables = variables.map(|(name, value)| Some((name.into(), value?.into())));
@@ -46,11 +48,28 @@ fn is_reported_early(variable: Option<&str>) -> bool {
 }
 
 #[test]
-fn results_are_early_by_default() {
-    assert!(is_reported_early(None));
+fn results_wait_by_default() {
+    assert!(!is_reported_early(None));
 }
 
 #[test]
-fn results_wait_on_request() {
-    assert!(!is_reported_early(Some("false")));
+fn results_are_early_on_request() {
+    assert!(is_reported_early(Some("true")));
+}
+
+#[test]
+fn transactions_are_refreshed_only_on_request() {
+    for (variable, code) in [(None, Some(517)), (Some("true"), None)] {
+        let mut options = on_library(library());
+        let variable = variable.map(|it| ("DQ_REFRESH_TRANSACTIONS".into(), it.into()));
+        options.environment.extend(variable);
+        let server = testutil::start(Kind::C, options);
+        let [mut wire, mut other] = [(); 2].map(|()| Wire::open(&server).expect("it opens"));
+        wire.exec("CREATE TABLE t (a); CREATE TABLE other (a); BEGIN");
+        wire.query("SELECT count(*) FROM t");
+        other.exec("INSERT INTO other VALUES (1)");
+        let response = wire.exchange(&exec("INSERT INTO t VALUES (1)"));
+        let failure = response.expect("a response").failure();
+        assert_eq!(failure.map(|(code, _)| code), code);
+    }
 }
