@@ -400,8 +400,8 @@ pub struct Finished {
     pub refresh: Option<Refresh>,
     /// What the job's statements add to the response.
     pub disclosure: Disclosure,
-    /// The statement that has started last is a query that writes nothing.
-    pub is_query: bool,
+    /// The statement that has started last only reads, in a transaction that has the write lock.
+    pub is_query_after_write: bool,
     /// The permit that allowed the job to exceed the memory budget.
     pub permit: Option<Permit>,
 }
@@ -462,7 +462,7 @@ fn run_with(job: Job, on_slow: Option<&Notice>) -> Finished {
         has_conflicted: handle.has_conflicted,
         refresh: None,
         disclosure: Disclosure::Nothing,
-        is_query: false,
+        is_query_after_write: false,
     };
     let (mut outcome, permit) = budget.apply(|| {
         loop {
@@ -511,7 +511,7 @@ fn run_with(job: Job, on_slow: Option<&Notice>) -> Finished {
         pinned,
         refresh: run.refresh,
         disclosure: run.disclosure,
-        is_query: run.is_query,
+        is_query_after_write: run.is_query_after_write,
         permit,
     }
 }

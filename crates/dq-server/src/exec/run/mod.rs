@@ -45,8 +45,8 @@ pub(super) struct Run<'l> {
     pub(super) has_conflicted: bool,
     pub(super) refresh: Option<Refresh>,
     pub(super) disclosure: Disclosure,
-    /// See [`Finished::is_query`](super::Finished::is_query).
-    pub(super) is_query: bool,
+    /// See [`Finished::is_query_after_write`](super::Finished::is_query_after_write).
+    pub(super) is_query_after_write: bool,
 }
 
 /// The result of [`Run::step`].
@@ -432,7 +432,7 @@ impl Run<'_> {
     /// Encodes rows into complete messages until the statement ends or the job has produced enough.
     fn fetch(&mut self, db: &mut Db, prepared: &mut Prepared, rows: &mut Rows) -> Outcome {
         let writes = prepared.writes();
-        self.is_query = prepared.has_columns && !writes;
+        self.is_query_after_write = self.rights.has_write_lock && !writes;
         // Enough for a short response, which would otherwise reallocate four times.
         let mut messages = Vec::with_capacity(256);
         let mut stepped = self.first_step(db, prepared, rows);

@@ -217,7 +217,7 @@ impl Replica {
             pinned,
             refresh,
             disclosure,
-            is_query,
+            is_query_after_write,
             permit: _,
         } = finished;
         if let Some(refresh) = refresh {
@@ -236,7 +236,7 @@ impl Replica {
         let name = session.database.clone();
         if let Some(request) = &mut conn.request {
             request.disclosure = request.disclosure.max(disclosure);
-            request.is_query = is_query;
+            request.is_query_after_write = is_query_after_write;
         }
         if !self.has_space_for(&write_sets) {
             // SQLite believes it has committed.

@@ -69,8 +69,8 @@ pub struct Request {
     pub may_be_cut: bool,
     /// After the last job, the transaction had only read, and its version was no longer the head.
     pub is_stale: bool,
-    /// The statement that has started last is a query that writes nothing.
-    pub is_query: bool,
+    /// The statement that has started last only reads, in a transaction that has the write lock.
+    pub is_query_after_write: bool,
     /// What the response tells about the data, so far.
     pub disclosure: Disclosure,
     /// Where to find the SQL.
@@ -181,7 +181,7 @@ impl Request {
             only_reads: false,
             may_be_cut: false,
             is_stale: false,
-            is_query: false,
+            is_query_after_write: false,
             disclosure: Disclosure::Nothing,
             source: None,
             is_cancelled: false,

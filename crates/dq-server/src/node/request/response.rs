@@ -48,8 +48,12 @@ pub(super) fn rollback_advice(conn: &Conn, code: u64) -> &'static str {
 /// Encodes an error in such a way that the client's driver draws the right conclusion about its transaction.
 fn encode_failure(conn: &Conn, code: u64, message: &[u8], bytes: &mut Vec<u8>) {
     // A program that handles the error of a query expects to lose nothing. If SQLite has rolled back, its COMMIT has to fail.
-    let is_query = conn.request.as_ref().is_some_and(|it| it.is_query);
-    let is_open = |handle: &Handle| !handle.autocommit() && (is_query || !handle.is_aborted());
+    let is_query_after_write = conn
+        .request
+        .as_ref()
+        .is_some_and(|it| it.is_query_after_write);
+    let is_open =
+        |handle: &Handle| !handle.autocommit() && (is_query_after_write || !handle.is_aborted());
     let client_interrupts = conn.peek_kind() == Some(request_type::INTERRUPT);
     let (code, cause) = match &conn.session {
         Some(session)
