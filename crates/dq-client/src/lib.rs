@@ -177,6 +177,8 @@ mod rows;
 mod session;
 #[doc(hidden)]
 pub mod signals;
+#[doc(hidden)]
+pub mod spill;
 mod sql;
 mod statement;
 mod store;

@@ -8,6 +8,7 @@
 
 mod client;
 mod commit;
+mod commit_pages;
 mod confirm;
 mod health;
 mod keepalive;
@@ -29,6 +30,7 @@ pub use dq_wire::pages::{NumberedPage, READ_PAGES_MAX, VersionId};
 use dq_wire::{PAGE_SIZE, Request};
 
 pub use self::client::PageClient;
+pub use self::commit_pages::{CommitPages, Content};
 pub use self::confirm::{OwnNode, Unconfirmed};
 use self::keepalive::Holder;
 pub use self::local::{Reads, Watermark};

@@ -187,7 +187,7 @@ impl Connection {
         let may_read = self.read_slot.is_some() || offset + length <= DATABASE_HEADER_SIZE;
         let is_found = match (part, &mut self.rollback) {
             (Part::Database, None) if may_read => self.database.read(offset as u64, &mut data)?,
-            (Part::Wal, None) => self.database.read_wal(offset, &mut data),
+            (Part::Wal, None) => self.database.read_wal(offset, &mut data)?,
             (Part::Database, Some(rollback)) => {
                 rollback.read(&mut self.database, offset, &mut data)?
             }

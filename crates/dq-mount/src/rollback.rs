@@ -126,7 +126,7 @@ impl Rollback {
     }
 
     pub(crate) fn unlock(&mut self, database: &mut Mounted) -> Result<(), Failure> {
-        let is_lost = self.pending_commit(database).is_some();
+        let is_lost = self.pending_commit(database) != Ok(None);
         self.abandon(database);
         if is_lost {
             Err(Failure::Fatal(unknown_locking()))
@@ -173,7 +173,7 @@ impl Rollback {
             .get(&number)
             .filter(|_| self.state == State::Writing)
         {
-            database.read_wal(page_offset(frame), &mut page);
+            database.read_wal(page_offset(frame), &mut page)?;
         } else if !self.read_committed(database, number, &mut page)? {
             return Ok(false);
         } else if number == 1 {
@@ -196,7 +196,7 @@ impl Rollback {
     ) -> Result<bool, Error> {
         match self.committed.get(&number) {
             _ if number > database.page_count() => Ok(false),
-            Some(&frame) => Ok(database.read_wal(page_offset(frame), page)),
+            Some(&frame) => database.read_wal(page_offset(frame), page),
             None => database.read(u64::from(number - 1) * PAGE_SIZE as u64, page),
         }
     }
@@ -262,19 +262,19 @@ impl Rollback {
     }
 
     /// Page 1, if SQLite has written it for a commit that is not stored yet.
-    fn pending_commit(&self, database: &Mounted) -> Option<Page> {
-        let frame = *self
-            .written
-            .get(&1)
-            .filter(|_| self.state == State::Writing)?;
+    fn pending_commit(&self, database: &mut Mounted) -> Result<Option<Page>, Error> {
+        let (State::Writing, Some(&frame)) = (self.state, self.written.get(&1)) else {
+            return Ok(None);
+        };
         let mut page = [0; PAGE_SIZE];
-        database.read_wal(page_offset(frame), &mut page);
-        (field(&page, CHANGE_COUNTER) != self.counter).then_some(page)
+        database.read_wal(page_offset(frame), &mut page)?;
+        Ok((field(&page, CHANGE_COUNTER) != self.counter).then_some(page))
     }
 
     /// Stores the transaction, if SQLite has written a commit.
     pub(crate) fn commit(&mut self, database: &mut Mounted) -> Result<(), Error> {
-        let Some(written) = self.pending_commit(database) else {
+        let pending = self.pending_commit(database);
+        let Some(written) = pending.inspect_err(|_| self.state = State::Failed)? else {
             return Ok(());
         };
         self.state = State::Failed;

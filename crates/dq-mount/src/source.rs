@@ -16,7 +16,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use dq_sqlite_vfs::{Error, NOT_COMMITTED, PAGE_SIZE, Pinned, Reads, Session, Source, VersionId};
+use dq_sqlite_vfs::{
+    CommitPages, Error, NOT_COMMITTED, PAGE_SIZE, Pinned, Reads, Session, Source, VersionId,
+};
 use dq_wire::codes::{BUSY, is_busy};
 
 use crate::cluster::{Cluster, Database};
@@ -246,7 +248,7 @@ impl Source for MountSource {
         &mut self,
         base: VersionId,
         page_count: u32,
-        pages: &[(u32, &[u8; PAGE_SIZE])],
+        pages: &dyn CommitPages,
     ) -> Result<VersionId, Error> {
         if let Some(error) = self.lock_error.take() {
             return Err(error);

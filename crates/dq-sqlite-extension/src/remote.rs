@@ -3,8 +3,8 @@
 use crate::process::Process;
 use crate::{directory, settings, stderr};
 use dq_sqlite_vfs::{
-    Error, NOT_COMMITTED, PAGE_SIZE, Parameters, Pinned, Provider, Reads, Session, Source,
-    VersionId,
+    CommitPages, Error, NOT_COMMITTED, PAGE_SIZE, Parameters, Pinned, Provider, Reads, Session,
+    Source, VersionId,
 };
 use std::time::Duration;
 
@@ -125,7 +125,7 @@ impl Source for Remote {
         &mut self,
         base: VersionId,
         page_count: u32,
-        pages: &[(u32, &[u8; PAGE_SIZE])],
+        pages: &dyn CommitPages,
     ) -> Result<VersionId, Error> {
         let committed = self.transaction()?.commit(base, page_count, pages);
         // SQLite's own message would not mention a lost lease.

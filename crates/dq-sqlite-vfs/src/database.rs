@@ -14,9 +14,12 @@
 //! sometimes it even drops the error. Inside an explicit transaction, failures are therefore reported
 //! with codes that leave it open for the application's ROLLBACK.
 
+use dq_client::pages::Content;
 use dq_wire::sqlite_header;
+use dq_wire::wal::Location;
 
 use crate::first_page::{self, SchemaCookie};
+use crate::source::convert;
 use crate::wal::{CommitFrame, Wal};
 use crate::wal_index::WalIndex;
 use crate::{Error, PAGE_SIZE, Pinned, Source, VersionId, codes};
@@ -397,6 +400,23 @@ impl Database {
         Err(error)
     }
 
+    /// Fills as much of `buffer` as the WAL covers, and returns whether that is all of it.
+    pub(crate) fn read_wal(&mut self, offset: usize, buffer: &mut [u8]) -> Result<bool, Error> {
+        self.wal.read(offset, buffer).or_else(|error| {
+            match (self.write, Location::of(offset)) {
+                // SQLite reads whole frames only to rewrite their checksums, which nothing verifies. An error would make it
+                // report a commit as failed that has taken effect.
+                (Some(Write::Committed(..)), Location::FrameHeader(..)) => return Ok(true),
+                // The statement may have stopped half-way, and SQLite sometimes drops the error.
+                (Some(_), _) => {
+                    self.abort_reason.get_or_insert_with(|| error.clone());
+                }
+                (None, _) => {}
+            }
+            Err(error)
+        })
+    }
+
     pub(crate) fn write_wal(
         &mut self,
         offset: usize,
@@ -463,17 +483,20 @@ impl Database {
                 "SQLite wrote an incomplete transaction",
             ));
         };
-        let mut first = pages.get(&1).map(|page| **page);
+        let mut first = None;
+        if let Some(page) = pages.get(&1) {
+            page.read(first.insert(ZEROS)).map_err(convert)?;
+        }
         match &mut first {
             Some(page) => self.cookie.store(page),
             None if base.page_count == 0 => first = Some(first_page::empty()),
             None => {}
         }
-        pages.extend(first.as_ref().map(|page| (1, page)));
+        pages.extend(first.as_ref().map(|page| (1, Content::Memory(page))));
         // SQLite need not write a new page that it has freed again.
         for number in (base.page_count..frame.page_count).map(|index| index + 1) {
             if number != LOCK_BYTE_PAGE {
-                pages.entry(number).or_insert(&ZEROS);
+                pages.entry(number).or_insert(Content::Memory(&ZEROS));
             }
         }
         let result = self
@@ -483,6 +506,7 @@ impl Database {
         // On SQLITE_BUSY, SQLite would leave the transaction open although its lock is gone.
         let version = result.map_err(|error| not_busy(error, crate::OUTCOME_UNKNOWN))?;
         self.write = Some(Write::Committed(frame, version));
+        self.wal.committed();
         Ok(())
     }
 

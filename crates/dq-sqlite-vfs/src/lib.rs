@@ -5,8 +5,8 @@
 //!
 //! Every connection runs in WAL mode, with a WAL and a WAL index of its own in memory. A read
 //! transaction pins the latest version. A write transaction also holds the database's write lock,
-//! and the write that completes its commit frame commits the pages to the source. A transaction's
-//! changed pages must therefore fit into the application's memory.
+//! and the write that completes its commit frame commits the pages to the source. Until then, a large
+//! transaction keeps its pages in a temporary file.
 //!
 //! # Names
 //!
@@ -64,6 +64,7 @@
 //! | 15, inside `BEGIN` | No leader was found in time, and the statement was not run. SQLite's message is "locking protocol". |
 //! | 10250 | Not done, for one of those reasons: outside `BEGIN`, from a write on a connection that has used `ATTACH`, a temporary table or `ALTER TABLE … RENAME`, or from a `COMMIT` with the crate `dq-sqlite`. It is safe to run the transaction again. |
 //! | 10506 | The commit may or may not have taken effect. Check before you repeat it. |
+//! | 266 | The disk has failed to return a page of the transaction's temporary file, or has changed it. Nothing was stored. |
 //! | 10 | A read outside `BEGIN` kept more than `--old-pages-mib`, or SQLite has shortened a 10250, as it can during a schema reload, an FTS5 query or `VACUUM`. Repeat the read. |
 //!
 //! 10506 is rare. It takes a commit in flight, and then no leader within the timeout, a leader that runs dq 0.1 or C dqlite, or one
@@ -90,7 +91,7 @@ mod wal;
 mod wal_index;
 
 pub use cache::{CACHE_MIB, Cache};
-pub use dq_client::pages::Reads;
+pub use dq_client::pages::{CommitPages, Reads};
 pub use dq_wire::PAGE_SIZE;
 use dq_wire::codes;
 pub use dq_wire::codes::{LEADERSHIP_LOST as OUTCOME_UNKNOWN, NOT_LEADER as NOT_COMMITTED};

@@ -137,8 +137,8 @@ impl Mounted {
     }
 
     /// Reads from the WAL, and returns whether it covers the whole buffer.
-    pub fn read_wal(&self, offset: usize, buffer: &mut [u8]) -> bool {
-        self.database.wal.read(offset, buffer)
+    pub fn read_wal(&mut self, offset: usize, buffer: &mut [u8]) -> Result<bool, Error> {
+        self.database.read_wal(offset, buffer)
     }
 
     /// Reads within one page of the snapshot. Returns false beyond its end.

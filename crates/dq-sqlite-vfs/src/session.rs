@@ -2,8 +2,9 @@
 
 use crate::cache::{Cache, View};
 use crate::read_ahead::ReadAhead;
-use crate::{Error, NOT_COMMITTED, PAGE_SIZE, Pinned, Reads, Source, VersionId};
-use dq_client::pages::{LockOwner, PageClient, PageError, PageSession, Unconfirmed, Update};
+use crate::source::convert;
+use crate::{CommitPages, Error, NOT_COMMITTED, PAGE_SIZE, Pinned, Reads, Source, VersionId};
+use dq_client::pages::{LockOwner, PageClient, PageSession, Unconfirmed, Update};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -168,7 +169,7 @@ impl Source for Session {
         &mut self,
         base: VersionId,
         page_count: u32,
-        pages: &[(u32, &[u8; PAGE_SIZE])],
+        pages: &dyn CommitPages,
     ) -> Result<VersionId, Error> {
         let version = self
             .writer
@@ -182,7 +183,8 @@ impl Source for Session {
         } else {
             self.behind.get_or_insert_with(|| self.latest.duplicate());
         }
-        let changes = Vec::from_iter(pages.iter().map(|&(number, page)| (number, Some(page))));
+        let changes = (0..pages.count()).map(|index| pages.page(index));
+        let changes = Vec::from_iter(changes.map(|(number, page)| (number, page.in_memory())));
         let is_on_latest = self.latest.version() == Some(base);
         self.latest
             .advance(version, is_on_latest.then_some(&changes));
@@ -213,8 +215,4 @@ impl Source for Session {
         self.behind = None;
         self.latest.drop_private_pages();
     }
-}
-
-fn convert(error: PageError) -> Error {
-    Error::new(error.code, error.message)
 }

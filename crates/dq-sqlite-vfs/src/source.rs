@@ -1,6 +1,7 @@
 //! What the VFS needs from a cluster.
 
-use crate::{PAGE_SIZE, Reads, VersionId};
+use crate::{CommitPages, PAGE_SIZE, Reads, VersionId};
+use dq_client::pages::PageError;
 use std::fmt;
 use std::time::Duration;
 
@@ -31,6 +32,10 @@ impl Error {
             message: message.into(),
         }
     }
+}
+
+pub(crate) fn convert(error: PageError) -> Error {
+    Error::new(error.code, error.message)
 }
 
 impl fmt::Display for Error {
@@ -71,7 +76,7 @@ pub trait Source: Send {
         &mut self,
         base: VersionId,
         page_count: u32,
-        pages: &[(u32, &[u8; PAGE_SIZE])],
+        pages: &dyn CommitPages,
     ) -> Result<VersionId, Error>;
 
     /// Whether a `COMMIT` that was not done leaves its transaction open, and reports `SQLITE_BUSY`.

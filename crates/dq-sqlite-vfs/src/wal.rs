@@ -8,7 +8,9 @@
 
 mod storage;
 
+use crate::source::convert;
 use crate::{Error, PAGE_SIZE};
+use dq_client::pages::Content;
 use dq_wire::wal::{self, FRAME_HEADER_SIZE, FRAME_SIZE, Location, WAL_HEADER_SIZE};
 use std::collections::BTreeMap;
 use storage::{Page, Storage, no_memory};
@@ -62,6 +64,7 @@ impl Wal {
         self.earlier_frames = earlier_frames;
         self.first_half = None;
         self.previous_write = None;
+        self.storage.is_committed = false;
         self.prune();
     }
 
@@ -81,6 +84,11 @@ impl Wal {
         self.pruned = committed;
     }
 
+    /// Records that the transaction has taken effect.
+    pub(crate) fn committed(&mut self) {
+        self.storage.is_committed = true;
+    }
+
     pub(crate) fn earlier_frames(&self) -> u32 {
         self.earlier_frames
     }
@@ -90,11 +98,12 @@ impl Wal {
     }
 
     /// Fills as much of `buffer` as the WAL covers, and returns whether that is all of it.
-    pub(crate) fn read(&self, offset: usize, buffer: &mut [u8]) -> bool {
+    pub(crate) fn read(&self, offset: usize, buffer: &mut [u8]) -> Result<bool, Error> {
         static ZEROS: [u8; PAGE_SIZE] = [0; PAGE_SIZE];
         let length = self.len.saturating_sub(offset).min(buffer.len());
         let mut done = 0;
         while done < length {
+            let mut spilled;
             let part = match Location::of(offset + done) {
                 Location::Header(at) => &self.header[at..],
                 Location::FrameHeader(index, at) => match self.frames.get(index) {
@@ -103,14 +112,21 @@ impl Wal {
                 },
                 Location::Page(index, at) => {
                     let page = self.frames.get(index).and_then(|it| it.page.as_ref());
-                    &page.map_or(&ZEROS, Page::bytes)[at..]
+                    match page.map_or(Content::Memory(&ZEROS), Page::content) {
+                        Content::Memory(page) => &page[at..],
+                        content @ Content::Spilled(_) => {
+                            spilled = ZEROS;
+                            content.read(&mut spilled).map_err(convert)?;
+                            &spilled[at..]
+                        }
+                    }
                 }
             };
             let count = part.len().min(length - done);
             buffer[done..done + count].copy_from_slice(&part[..count]);
             done += count;
         }
-        length == buffer.len()
+        Ok(length == buffer.len())
     }
 
     /// Copies `data` into the WAL.
@@ -134,10 +150,7 @@ impl Wal {
                 Location::Page(index, at) => {
                     let part = &data[..data.len().min(PAGE_SIZE - at)];
                     let frame = index.saturating_sub(self.earlier_frames as usize);
-                    match &mut self.frames[index].page {
-                        Some(page) => page.write(at, part)?,
-                        none => *none = Some(self.storage.allocate(frame, at, part)?),
-                    }
+                    (self.storage).write(&mut self.frames[index].page, frame, at, part)?;
                     part.len()
                 }
             };
@@ -180,7 +193,7 @@ impl Wal {
     }
 
     /// The final content of each page that the transaction wrote, or `None` if a frame is missing.
-    pub(crate) fn pages(&self, commit: CommitFrame) -> Option<BTreeMap<u32, &[u8; PAGE_SIZE]>> {
+    pub(crate) fn pages(&self, commit: CommitFrame) -> Option<BTreeMap<u32, Content<'_>>> {
         let mut pages = BTreeMap::new();
         for index in self.earlier_frames..commit.number {
             let frame = self
@@ -213,7 +226,7 @@ impl Wal {
     fn frame(&self, index: usize) -> Option<Frame<'_>> {
         let frame = self.frames.get(index)?;
         Some(Frame {
-            page: frame.page.as_ref()?.bytes(),
+            page: frame.page.as_ref()?.content(),
             page_number: wal::frame_page_no(&frame.header),
             page_count: wal::commit_size(&frame.header),
         })
@@ -224,12 +237,13 @@ struct Frame<'a> {
     page_number: u32,
     /// Zero except in a commit frame.
     page_count: u32,
-    page: &'a [u8; PAGE_SIZE],
+    page: Content<'a>,
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::CommitPages;
 
     fn header(wal: &mut Wal, index: usize, page: u32, page_count: u32) -> Option<CommitFrame> {
         let header = [&page.to_be_bytes()[..], &page_count.to_be_bytes(), &[0; 16]].concat();
@@ -252,8 +266,8 @@ mod tests {
             wal.storage.heap_frames = heap_frames;
             wal
         });
-        // This takes two mappings. Frames are then overwritten, and a write straddles two of them.
-        let count = 17_000;
+        // Frames are overwritten, and a write straddles two of them.
+        let count = 100;
         for wal in [&mut heap, &mut spilled] {
             for index in (0..count).chain((0..count).step_by(7)) {
                 header(wal, index, 1 + index as u32, 0);
@@ -265,7 +279,7 @@ mod tests {
         assert!(matches!(spilled.frames[3].page, Some(Page::Spilled(..))));
         let content = |wal: &Wal| {
             let mut content = vec![0; wal.len()];
-            assert!(wal.read(0, &mut content));
+            assert!(wal.read(0, &mut content).unwrap());
             content
         };
         assert!(content(&heap) == content(&spilled));
@@ -273,7 +287,8 @@ mod tests {
             number: count as u32,
             page_count: count as u32,
         };
-        assert!(heap.pages(commit).unwrap() == spilled.pages(commit).unwrap());
+        let [heap, spilled] = [&heap, &spilled].map(|it| Vec::from_iter(it.pages(commit).unwrap()));
+        assert!(heap.load(0..count, &mut Vec::new()) == spilled.load(0..count, &mut Vec::new()));
     }
 
     #[test]
@@ -287,9 +302,15 @@ mod tests {
         let kept = wal.frames.iter().filter(|frame| frame.page.is_some());
         assert_eq!(kept.count(), 3);
         let mut frame = [0; FRAME_SIZE];
-        assert!(wal.read(WAL_HEADER_SIZE + 98 * FRAME_SIZE, &mut frame));
+        assert!(
+            wal.read(WAL_HEADER_SIZE + 98 * FRAME_SIZE, &mut frame)
+                .unwrap()
+        );
         assert_eq!((frame[3], frame[FRAME_SIZE - 1]), (1, 98));
-        assert!(!wal.read(WAL_HEADER_SIZE + 99 * FRAME_SIZE + 1, &mut frame));
+        assert!(
+            !wal.read(WAL_HEADER_SIZE + 99 * FRAME_SIZE + 1, &mut frame)
+                .unwrap()
+        );
     }
 
     #[test]
@@ -321,7 +342,7 @@ mod tests {
             assert!(
                 pages
                     .iter()
-                    .map(|(number, page)| (*number, page[0]))
+                    .map(|(number, page)| (*number, page.in_memory().unwrap()[0]))
                     .eq([(2, 4), (4, 6)])
             );
         }

@@ -10,12 +10,12 @@ use std::time::Duration;
 use dq_client::pages::{PageSession, Unconfirmed, VersionId};
 use dq_server::internals::Readers;
 use dq_server::reader::pages::{PageReader, PinnedVersion};
-use dq_sqlite_vfs::{Error, PAGE_SIZE, Parameters, Pinned, Provider, Source};
+use dq_sqlite_vfs::{CommitPages, Error, PAGE_SIZE, Parameters, Pinned, Provider, Source};
 use dq_vfs::Version;
 
 use self::databases::Database;
 use self::returning::Warnings;
-use crate::turns::{Change, Writer};
+use crate::turns::{Change, TURN_PAGES, Writer};
 use crate::writers::{Finished, Grant, Writers};
 use crate::{NOT_DONE, Options, Reads, convert};
 
@@ -291,15 +291,27 @@ impl Source for NodeSource {
         &mut self,
         base: VersionId,
         page_count: u32,
-        pages: &[(u32, &[u8; PAGE_SIZE])],
+        pages: &dyn CommitPages,
     ) -> Result<VersionId, Error> {
-        let version = match self.leave_turn(Some((page_count, pages)))? {
+        let (size, mut buffer) = (pages.count(), Vec::new());
+        let is_small = size <= TURN_PAGES;
+        // Even a few pages may have spilled, and no other writer may see them unless all come back.
+        let loaded = pages.load(0..if is_small { size } else { 0 }, &mut buffer);
+        let loaded = loaded.inspect_err(|_| self.unlock()).map_err(convert)?;
+        let change = Change {
+            page_count,
+            size,
+            pages: &loaded,
+        };
+        let version = match self.leave_turn(Some(change))? {
             Some(version) => version,
             None => {
                 let result = self.session().commit(base, page_count, pages);
                 self.unlock_session();
                 let version = result.map_err(convert)?;
-                self.writers.committed(base, version, pages);
+                if is_small {
+                    self.writers.committed(base, version, &loaded);
+                }
                 version
             }
         };

@@ -362,16 +362,14 @@ impl Writers {
         Ok(session.can_keep_lock())
     }
 
-    /// Records a commit that a writer has sent by itself, so that the next grant need not bring its pages back.
+    /// Records a small commit that a writer has sent by itself, so that the next grant need not bring its pages back.
     pub(crate) fn committed(
         &self,
         base: VersionId,
         version: VersionId,
         pages: &[NumberedPage<'_>],
     ) {
-        if pages.len() <= TURN_PAGES {
-            lock(&self.ahead).commit(base, version, copy(pages));
-        }
+        lock(&self.ahead).commit(base, version, copy(pages));
     }
 
     fn state(&self) -> Locked<'_> {

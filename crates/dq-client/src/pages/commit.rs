@@ -10,7 +10,7 @@ use dq_wire::pages::{
 use super::client::GRACE;
 use super::resume::{Grant, Resumed};
 use super::{
-    PATIENCE, PATIENCE_PER_PAGE, PageError, PageSession, is_rejection, is_transient,
+    CommitPages, PATIENCE, PATIENCE_PER_PAGE, PageError, PageSession, is_rejection, is_transient,
     lost_connection, new_commit_id, within_transaction,
 };
 use crate::conn::Conn;
@@ -43,7 +43,7 @@ impl PageSession {
         &mut self,
         base: VersionId,
         page_count: u32,
-        pages: &[NumberedPage<'_>],
+        pages: &dyn CommitPages,
     ) -> Result<VersionId, PageError> {
         self.commit_with(base, page_count, pages, Then::Nothing)
     }
@@ -56,7 +56,7 @@ impl PageSession {
         &mut self,
         base: VersionId,
         page_count: u32,
-        pages: &[NumberedPage<'_>],
+        pages: &dyn CommitPages,
     ) -> Result<VersionId, PageError> {
         self.commit_with(base, page_count, pages, Then::Pin)
     }
@@ -70,7 +70,7 @@ impl PageSession {
         &mut self,
         base: VersionId,
         page_count: u32,
-        pages: &[NumberedPage<'_>],
+        pages: &dyn CommitPages,
     ) -> Result<VersionId, PageError> {
         self.commit_with(base, page_count, pages, Then::Lock)
     }
@@ -79,15 +79,12 @@ impl PageSession {
         &mut self,
         base: VersionId,
         page_count: u32,
-        pages: &[NumberedPage<'_>],
+        pages: &dyn CommitPages,
         then: Then,
     ) -> Result<VersionId, PageError> {
-        let mut rounds = pages.chunks(PAGES_PER_ROUND_TRIP);
-        let mut parts = rounds
-            .next_back()
-            .unwrap_or_default()
-            .chunks(PAGES_PER_REQUEST);
-        let last = parts.next_back().unwrap_or_default();
+        let total = pages.count();
+        let last_round = total.saturating_sub(1) / PAGES_PER_ROUND_TRIP * PAGES_PER_ROUND_TRIP;
+        let (mut buffer, mut unreadable) = (Vec::new(), None);
         let first_grant = self.grant;
         let pins = then == Then::Pin && first_grant.is_some();
         // All attempts name the same one, since any of them may be the one that takes effect.
@@ -106,9 +103,17 @@ impl PageSession {
                     }
                 }
             }
-            for round in rounds.clone() {
+            // No other connection can help, and the leader discards what it has got so far at the unlock.
+            let mut give_up =
+                |error: PageError| Error::new(ErrorKind::Closed, &unreadable.insert(error).message);
+            for first in (0..last_round).step_by(PAGES_PER_ROUND_TRIP) {
+                let round = pages.load(first..first + PAGES_PER_ROUND_TRIP, &mut buffer);
+                let round = round.map_err(&mut give_up)?;
                 session.call_all(round.chunks(PAGES_PER_REQUEST).map(write), |_| ())?;
             }
+            let round = (pages.load(last_round..total, &mut buffer)).map_err(give_up)?;
+            let mut parts = round.chunks(PAGES_PER_REQUEST);
+            let last = parts.next_back().unwrap_or_default();
             // Checking for a closed connection first keeps the outcome known, even if no leader can be asked.
             if session.conn.as_ref().is_none_or(Conn::is_stale) {
                 session.disconnect();
@@ -118,12 +123,12 @@ impl PageSession {
                 base,
                 pins,
                 page_count,
-                total: u32::try_from(pages.len()).unwrap_or(u32::MAX),
+                total: u32::try_from(total).unwrap_or(u32::MAX),
                 pages: last.to_vec(),
                 next: next.filter(|_| session.can_keep_lock()),
                 fence: session.client.config().fence.as_deref().cloned(),
             };
-            let requests = parts.clone().map(write).chain([commit]);
+            let requests = parts.map(write).chain([commit]);
             let committed = session.call_all(requests, |response| {
                 applied = response.applied;
                 if let Some(LockStatus::Granted(position)) = response.status {
@@ -178,7 +183,7 @@ impl PageSession {
                     message,
                 };
             }
-            within_transaction(error)
+            unreadable.unwrap_or_else(|| within_transaction(error))
         })
     }
 

@@ -397,7 +397,7 @@ unsafe extern "C" fn read_wal(
     // SAFETY: see the module.
     let (state, buffer) = unsafe { (state(file), zeroed(buffer, length)) };
     state.run(codes::IOERR_READ, |database| {
-        Ok(read_code(database.wal.read(offset as usize, buffer)))
+        database.read_wal(offset as usize, buffer).map(read_code)
     })
 }
 

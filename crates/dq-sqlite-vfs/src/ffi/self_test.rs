@@ -7,7 +7,8 @@ use super::abi::{self, Api, Db, Text};
 use super::lock;
 use super::vfs::{Base, Vfs};
 use crate::names::Names;
-use crate::{Error, PAGE_SIZE, Pinned, Provider, Source, VersionId, codes};
+use crate::source::convert;
+use crate::{CommitPages, Error, PAGE_SIZE, Pinned, Provider, Source, VersionId, codes};
 use std::ffi::{CStr, CString, c_int, c_void};
 use std::fmt;
 use std::ptr;
@@ -231,14 +232,14 @@ impl Source for Memory {
         &mut self,
         _: VersionId,
         page_count: u32,
-        pages: &[(u32, &[u8; PAGE_SIZE])],
+        pages: &dyn CommitPages,
     ) -> Result<VersionId, Error> {
         let mut state = self.state();
         if state.fails {
             return Err(Error::new(crate::OUTCOME_UNKNOWN, INJECTED));
         }
         state.pages.resize(page_count as usize, [0xff; PAGE_SIZE]);
-        for &(number, page) in pages {
+        for (number, page) in (pages.load(0..pages.count(), &mut Vec::new())).map_err(convert)? {
             state.pages[number as usize - 1] = *page;
         }
         state.commits += 1;

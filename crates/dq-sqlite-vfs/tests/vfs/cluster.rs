@@ -1,7 +1,8 @@
 //! A stand-in for a cluster, which checks that the VFS keeps the contract of `Source`.
 
 use dq_sqlite_vfs::{
-    Error, NOT_COMMITTED, OUTCOME_UNKNOWN, PAGE_SIZE, Pinned, Provider, Source, VersionId,
+    CommitPages, Error, NOT_COMMITTED, OUTCOME_UNKNOWN, PAGE_SIZE, Pinned, Provider, Source,
+    VersionId,
 };
 use libsqlite3_sys as ffi;
 use rusqlite::Connection;
@@ -223,8 +224,10 @@ impl Source for Session {
         &mut self,
         base: VersionId,
         page_count: u32,
-        pages: &[(u32, &[u8; PAGE_SIZE])],
+        pages: &dyn CommitPages,
     ) -> Result<VersionId, Error> {
+        let mut buffer = Vec::new();
+        let pages = pages.load(0..pages.count(), &mut buffer).unwrap();
         let mut state = self.call("commit")?;
         assert_eq!(
             (state.queue.pop_front(), state.head.id()),
@@ -237,7 +240,7 @@ impl Source for Session {
         if matches!(fault, None | Some(Fault::Stored)) {
             let head = &mut state.head;
             head.pages.truncate(page_count as usize);
-            for &(number, page) in pages {
+            for (number, page) in pages {
                 if number as usize == head.pages.len() + 1 {
                     head.pages.push(Arc::new(*page));
                 }

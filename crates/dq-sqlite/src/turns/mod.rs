@@ -169,8 +169,16 @@ pub(crate) struct Commit {
     pub(crate) keeps_lock: bool,
 }
 
-/// The new size and the pages of a transaction.
-pub(crate) type Change<'a> = (u32, &'a [NumberedPage<'a>]);
+/// What a transaction has written.
+#[derive(Clone, Copy)]
+pub(crate) struct Change<'a> {
+    /// The new size of the database.
+    pub(crate) page_count: u32,
+    /// The number of pages.
+    pub(crate) size: usize,
+    /// They are only needed up to a size of [`TURN_PAGES`], since a larger transaction joins no group.
+    pub(crate) pages: &'a [NumberedPage<'a>],
+}
 
 impl<S> Turns<S> {
     pub(crate) fn new() -> Turns<S> {
@@ -373,7 +381,7 @@ impl<S> Turns<S> {
         let Some(at) = self.turns.iter().position(|it| it.holder == Some(id)) else {
             return;
         };
-        let (turn, size) = (&self.turns[at], change.map_or(0, |(_, pages)| pages.len()));
+        let (turn, size) = (&self.turns[at], change.map_or(0, |it| it.size));
         let is_gathering = turn.gathering.is_some();
         let next = self
             .next_waiter(turn, now, size)
@@ -613,7 +621,7 @@ impl<S> Turn<S> {
     /// Adds a finished transaction to the group whose outcome is its own. Returns its version if there is none, because
     /// it has neither made nor seen a pending change.
     fn add(&mut self, id: Writer, now: Instant, change: Option<Change<'_>>) -> Option<VersionId> {
-        if let Some((page_count, pages)) = change {
+        if let Some(change) = change {
             let group = self.gathering.get_or_insert_with(|| Group {
                 base: id_of(&self.head),
                 pages: Pages::new(),
@@ -621,8 +629,8 @@ impl<S> Turn<S> {
                 began: now,
                 due_at: now,
             });
-            let pages = copy(pages);
-            self.head = overlay(&self.head, &pages, page_count);
+            let pages = copy(change.pages);
+            self.head = overlay(&self.head, &pages, change.page_count);
             group.pages.extend(pages);
         }
         let (version, has_changes) = (id_of(&self.head), change.is_some());

@@ -16,6 +16,14 @@ const WRITERS: usize = 7;
 const LONERS: usize = 2;
 const UNKNOWN: i32 = crate::OUTCOME_UNKNOWN;
 
+fn change<'a>(page_count: u32, pages: &'a [NumberedPage<'a>]) -> Change<'a> {
+    Change {
+        page_count,
+        size: pages.len(),
+        pages,
+    }
+}
+
 fn tokens(version: &Version) -> Vec<u16> {
     let words = version
         .page(PageNo(2))
@@ -272,7 +280,7 @@ impl World {
                     self.turns.finish(
                         id,
                         now,
-                        pages.as_ref().map(|(size, pages)| (*size, &pages[..])),
+                        pages.as_ref().map(|(size, pages)| change(*size, pages)),
                     );
                     Stage::Finished(seen, changed)
                 }
@@ -466,7 +474,7 @@ fn grant_serves_everyone_who_waited_for_it_however_slow_they_are() {
         for id in 1..5 {
             now += 2 * TURN;
             let changed = Changed::new(&head, id as u16, head.page_count() + size - 1);
-            turns.finish(id, now, Some((changed.0, &changed.pages())));
+            turns.finish(id, now, Some(change(changed.0, &changed.pages())));
             now += GATHER;
             assert!(matches!(turns.advance(id, now), Step::Send((), commit) if commit.keeps_lock));
             assert_eq!(turns.settle(id, now, (), Ok(true)), None);

@@ -18,6 +18,7 @@ mod rollback;
 mod round_trips;
 mod schedules;
 mod shared_cache;
+mod spill;
 #[path = "../../../dq-server/tests/common/voters.rs"]
 mod voters;
 mod waiting;
