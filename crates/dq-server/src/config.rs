@@ -65,7 +65,8 @@ pub struct Settings {
     pub transaction_bytes_max: usize,
     /// The maximum transaction size while any member might be running C dqlite, which needs it to fit in one entry.
     pub entry_bytes_max: usize,
-    /// If all members run dq, transactions above this many bytes of distinct pages are split into chunks.
+    /// Unless a member cannot read chunks, transactions above this many bytes of distinct pages are split into them. It is
+    /// also the budget that large entries in flight share.
     pub chunks_above: usize,
     /// The size of each chunk in bytes. A chunk holds at least one page.
     pub chunk_bytes: usize,

@@ -1,17 +1,18 @@
-//! Large transactions on three small machines, with default settings and continuous backups.
+//! Large transactions on three small machines with default settings: with continuous backups, without a member, and beside C dqlite.
 //!
 //! `DQ_MEMORY_MIB` sets each machine's memory, including the page cache (default 96). The transactions scale with it.
 
 use std::time::SystemTime;
 
 use dq_blackbox::memory_group::MemoryGroup;
-use dq_blackbox::or_return;
 use dq_blackbox::point_in_time::Location;
 use dq_blackbox::program::{Run, sqlite3};
-use dq_blackbox::servers::Options;
+use dq_blackbox::servers::{Kind, Options};
 use dq_blackbox::testutil::{
-    Sql, TIMEOUT, joined, leader_of, pool_with, setting, wait_for, wait_until_current, within,
+    Sql, TIMEOUT, add_voters, cluster, joined, leader_of, pool_with, setting, start, wait_for,
+    wait_until_current, within,
 };
+use dq_blackbox::{needs, or_return};
 
 #[test]
 fn large_transactions_kill_no_node_and_are_backed_up() {
@@ -60,4 +61,54 @@ fn large_transactions_kill_no_node_and_are_backed_up() {
             server.log()
         );
     }
+}
+
+/// Returns a statement that creates a table of this many MiB. Each row fills a page, and does not compress.
+fn fill(table: &str, mib: u64) -> String {
+    format!(
+        "CREATE TABLE {table} AS WITH RECURSIVE c(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM c WHERE i < {mib} * 256) \
+         SELECT randomblob(3900) FROM c"
+    )
+}
+
+#[test]
+fn large_transactions_commit_and_kill_no_node_after_the_leader_has_died() {
+    let memory = setting("DQ_MEMORY_MIB").unwrap_or(96);
+    let groups = (0..3).map(|_| MemoryGroup::new_or_skip(memory << 20));
+    let groups: Vec<MemoryGroup> = or_return!(groups.collect::<Option<_>>());
+    let mut servers = joined(groups.iter().zip(1..).map(|(group, id)| Options {
+        memory_group: Some(group.members()),
+        ..Options::with_roles(id)
+    }));
+    servers[0].kill().expect("killed");
+    let db = pool_with(within(600), &servers[1..], "app");
+    db.run(&fill("t", memory * 8 / 10));
+    // Each is small enough for a single entry.
+    std::thread::scope(|scope| {
+        for tenant in 0..8 {
+            let db = pool_with(within(600), &servers[1..], &format!("tenant{tenant}"));
+            scope.spawn(move || db.run(&fill("t", 7)));
+        }
+    });
+    for server in &mut servers[1..] {
+        let status = server.exit_status().expect("known");
+        assert_eq!(status, None, "{}", server.log());
+    }
+}
+
+#[test]
+fn transaction_above_the_share_commits_beside_c_dqlite() {
+    needs!(Kind::C);
+    // The share is 8 MiB.
+    let group = or_return!(MemoryGroup::new_or_skip(128 << 20));
+    let limited = Options {
+        memory_group: Some(group.members()),
+        ..Options::default()
+    };
+    let other = Options::default().id(2);
+    let servers = [start(Kind::Dq, limited), start(Kind::C, other)];
+    add_voters(&cluster(&servers[..1]), &servers[1..]);
+    let db = pool_with(within(600), &servers[..1], "app");
+    db.run(&fill("t", 16));
+    assert_eq!(db.number("SELECT count(*) FROM t"), 16 * 256);
 }

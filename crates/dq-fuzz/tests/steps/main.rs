@@ -1,6 +1,7 @@
 //! One node driven step by step, with a simulated clock and disk.
 
 mod batches;
+mod bulk_budget;
 mod deltas;
 mod disconnects;
 mod early_results;

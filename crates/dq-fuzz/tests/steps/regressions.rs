@@ -257,19 +257,19 @@ fn vote_request_for_any_term_leaves_node_electable() {
 #[test]
 fn writers_on_different_databases_share_the_free_space() {
     let mut harness = Harness::start(Setup::with_workers());
-    let clients: Vec<u64> = (0..30).map(|n| harness.client(&format!("d{n}"))).collect();
+    let clients: Vec<u64> = (0..90).map(|n| harness.client(&format!("d{n}"))).collect();
     // Only the 16 MiB of preallocated log are left.
     let mut host = dq_wire::HostReport::default();
     (host.disk_free, host.disk_size) = (Some(0), Some(1 << 30));
     harness.machine.set_host(host, false);
     (harness.defer_jobs, harness.defer_disk) = (true, true);
     for id in &clients {
-        harness.exec(*id, "CREATE TABLE t AS SELECT zeroblob(900000)");
+        harness.exec(*id, "CREATE TABLE t AS SELECT zeroblob(240000)");
     }
     while harness.run_job() {}
     let admitted = harness.machine.status().uncommitted_bytes;
     assert!((8 << 20..=16 << 20).contains(&admitted), "{admitted} bytes");
-    assert_eq!(harness.results(clients[29]), [(response_type::FAILURE, 13)]);
+    assert_eq!(harness.results(clients[89]), [(response_type::FAILURE, 13)]);
 }
 
 /// A client that read as fast as the node wrote had the event loop to itself until the end of the dump.

@@ -150,11 +150,20 @@ impl Driver {
     }
 
     /// Returns a voter or standby that is not known, in this leadership, to read multi-entry transactions: it runs C
-    /// dqlite or an early dq release, or has not responded. Transaction chunks must not be proposed while there is one.
+    /// dqlite or an early dq release, or has not responded.
     /// A spare that cannot read them also counts while it is being promoted, because it would need another snapshot for
     /// each such transaction.
     pub fn not_known_to_read_pieces(&self) -> Option<u64> {
         self.not_known_to_read(|id| self.peers.get(&id)?.reads_chunks())
+    }
+
+    /// Like [`Driver::not_known_to_read_pieces`], but ignores members that have not responded to this leader. Transaction
+    /// chunks must not be proposed while there is one. A silent member that turns out not to read them is sent a snapshot.
+    pub fn objects_to_pieces(&self) -> Option<u64> {
+        self.not_known_to_read(|id| match self.peers.get(&id) {
+            Some(peer) if peer.runs_dq.is_some() => peer.reads_chunks(),
+            _ => Some(true),
+        })
     }
 
     /// Returns a member that stands in the way of the entries that `reads` asks about.

@@ -234,7 +234,6 @@ impl NodeBuilder {
         let settings = Settings {
             searches,
             chunks_above: self.settings.chunks_above.min(bulk),
-            entry_bytes_max: self.settings.entry_bytes_max.min(bulk),
             checkpoint_above,
             process: candidate.process,
             ..self.settings.clone()

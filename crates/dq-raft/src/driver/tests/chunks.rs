@@ -12,7 +12,7 @@ fn leader() -> Bench {
     Bench::leader_of_a_long_log(|number| encode_piece_header(b"db", 0, (number, false), []))
 }
 
-/// Returns a member that prevents the leader from proposing chunks.
+/// Returns a member that is not known to read chunks.
 fn obstacle(bench: &Bench) -> Option<u64> {
     bench.driver.not_known_to_read_pieces()
 }
@@ -124,5 +124,20 @@ fn early_release_gets_chunks_only_if_supported() {
         bench.driver.unreachable(2);
         assert_eq!(obstacle(&bench), Some(2));
         assert!(bench.driver.is_unsure_of_pieces());
+    }
+}
+
+#[test]
+fn only_a_member_that_has_responded_objects_to_chunks() {
+    let early = Some(HeartbeatAck::default());
+    for (echo, expected) in [(None, Some(2)), (early, Some(2)), (dq(), None)] {
+        let mut bench = leader();
+        bench.receive(3, result(2, 0, 72, dq()));
+        assert_eq!(obstacle(&bench), Some(2));
+        assert_eq!(bench.driver.objects_to_pieces(), None, "it is silent");
+        bench.receive(2, result(2, 0, 72, echo));
+        assert_eq!(bench.driver.objects_to_pieces(), expected);
+        bench.driver.unreachable(2);
+        assert_eq!(bench.driver.objects_to_pieces(), expected);
     }
 }

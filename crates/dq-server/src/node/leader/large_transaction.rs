@@ -1,4 +1,4 @@
-//! The leader's side of transactions that are too large for one log entry and are replicated in chunks.
+//! The leader's side of large transactions. Those that are too large for one log entry are replicated in chunks.
 //!
 //! ```text
 //!   job commits ─▶ chunk 0 ─▶ chunk 1 ─▶ … ─▶ last chunk ─▶ new head, then like any other write
@@ -11,14 +11,20 @@
 //! decides what happens to the chunks: see [`Unfinished`](crate::node::databases::apply::Unfinished).
 //!
 //! An entry is sent, stored and applied as a unit, so a large one delays every client and takes memory on every node. dq accepts
-//! that up to 256 MiB, or less on a small machine, because C dqlite can read such entries. It cannot read chunks, so they need dq on every
-//! voter and standby.
+//! that up to 256 MiB, because C dqlite can read such entries, and cannot read chunks. A small machine cannot afford it, so there
+//! chunks begin earlier, unless a member has shown that it cannot read them. One that is down is not waited for: the
+//! members that are left must survive the transaction, and it can catch up from a snapshot.
+//!
+//! A transaction that fits into one entry waits in the same queue while the [budget](super::bulk_budget) has no room for it.
+
+use std::slice;
 
 use bytes::Bytes;
 use dq_raft::EntryKind;
 use dq_vfs::{Access, PAGE_SIZE, Version, Write, WriteSet};
 use dq_wire::{encode_piece_header, encode_undo};
 
+use super::bulk_budget::Charge;
 use super::head::{Head, payload};
 use crate::error::{FULL, Refusal};
 use crate::exec::{Finished, Outcome};
@@ -27,7 +33,7 @@ use crate::node::databases::base_id;
 use crate::node::sessions::connection::{Conn, ConnId};
 use crate::node::{Leadership, Replica, ruled_out};
 
-/// A transaction that is replicated as several entries.
+/// A transaction that is replicated as several entries, or that waits for room in the budget.
 #[derive(Debug)]
 pub(crate) struct LargeTransaction {
     pub(crate) conn: ConnId,
@@ -73,7 +79,7 @@ impl Leadership {
 }
 
 impl Replica {
-    /// Takes ownership of a job whose transaction needs several entries. Any other job is handed back.
+    /// Takes ownership of a job whose transaction needs several entries, or has to wait. Any other job is handed back.
     pub(crate) fn take_large(
         &mut self,
         conn: &mut Conn,
@@ -82,7 +88,9 @@ impl Replica {
         let [write_set] = &finished.write_sets[..] else {
             return Some(finished);
         };
-        let needs_chunks = self.needs_chunks(write_set);
+        if !self.must_queue(conn, write_set) {
+            return Some(finished);
+        }
         let session = conn.session.as_mut();
         let session = session.filter(|session| session.serial == finished.session);
         let (Some(session), Some(request), Some(leader)) =
@@ -99,7 +107,7 @@ impl Replica {
                     .check_size(&write_set.pages, write_set.page_count)
         };
         let head = leader.heads.get(&session.database).filter(is_valid);
-        if !needs_chunks || head.is_none() {
+        if head.is_none() {
             return Some(finished);
         }
         // The job no longer reads its version, so neither the timeout nor the old-page limit may abort it.
@@ -126,9 +134,9 @@ impl Replica {
         conn: &Conn,
         write_set: WriteSet,
     ) -> Option<WriteSet> {
-        let needs_chunks = self.needs_chunks(&write_set);
+        let must_queue = self.must_queue(conn, &write_set);
         let (true, Some(session), Some(leader)) =
-            (needs_chunks, &conn.session, &mut self.leadership.leader)
+            (must_queue, &conn.session, &mut self.leadership.leader)
         else {
             return Some(write_set);
         };
@@ -149,11 +157,45 @@ impl Replica {
         let size = write_set.pages.len() * PAGE_SIZE;
         let fits = size <= self.settings.chunks_above
             || size <= self.settings.entry_bytes_max
-                && self.raft.driver.not_known_to_read_pieces().is_some();
+                && self.raft.driver.objects_to_pieces().is_some();
         !fits
     }
 
-    /// Proposes the next chunk of the first large transaction, once the previous chunk is applied.
+    /// Returns whether a transaction cannot be published now. Otherwise it is charged to the budget.
+    fn must_queue(&mut self, conn: &Conn, write_set: &WriteSet) -> bool {
+        if self.needs_chunks(write_set) {
+            return true;
+        }
+        let (Some(session), Some(leader)) = (&conn.session, &self.leadership.leader) else {
+            return false;
+        };
+        if leader.bulk.covers(&session.database, write_set) {
+            return false;
+        }
+        // Smaller transactions could otherwise keep the budget from ever having room for the one that waits.
+        let waits_for_room =
+            |first: &LargeTransaction| first.chunks == 0 && !self.needs_chunks(&first.write_set);
+        if leader.large.front().is_some_and(waits_for_room) {
+            return true;
+        }
+        !self.charge_budget(Charge::of(&session.database, write_set))
+    }
+
+    /// Charges a transaction to the budget, and returns true, if there is room for it.
+    fn charge_budget(&mut self, charge: Charge) -> bool {
+        let Some(leader) = &mut self.leadership.leader else {
+            return ruled_out("only a leader publishes transactions");
+        };
+        leader.bulk.retain(|name, base| {
+            let database = self.databases.by_name.get(name);
+            leader.heads.get(name).is_some_and(Head::is_ahead)
+                && database.is_some_and(|database| database.committed.number() <= base)
+        });
+        leader.bulk.admit(charge, self.settings.chunks_above)
+    }
+
+    /// Proposes the next chunk of the first large transaction, once the previous chunk is applied. If the transaction needs
+    /// no chunks, it is published once the budget has room.
     pub(crate) fn propose_chunk(&mut self) {
         let serving = self.leadership.serving();
         let Some(large) = serving.and_then(|leader| leader.large.front()) else {
@@ -178,12 +220,18 @@ impl Replica {
             );
             return self.abort_large(&FULL);
         }
+        if large.chunks == 0 && !self.needs_chunks(&large.write_set) {
+            return self.publish_whole();
+        }
         if head.is_ahead() {
             return; // transactions before it are under way
         }
-        if large.chunks == 0 && self.raft.driver.not_known_to_read_pieces().is_some() {
+        if large.chunks == 0
+            && large.write_set.pages.len() * PAGE_SIZE > self.settings.entry_bytes_max
+            && self.raft.driver.not_known_to_read_pieces().is_some()
+        {
             // A member joined after the job finished. It may be needed for the quorum, and may not support chunks.
-            return self.fall_back_to_single_entry();
+            return self.abort_large(&FULL);
         }
         let base = head.version.clone();
         let left = large.write_set.pages.len() - large.applied;
@@ -254,15 +302,20 @@ impl Replica {
         });
     }
 
-    /// Falls back to a single entry for the first large transaction, or fails it if it does not fit. None of its chunks
-    /// has been proposed.
-    fn fall_back_to_single_entry(&mut self) {
-        let max = self.settings.entry_bytes_max;
-        let fits = |large: &LargeTransaction| large.write_set.pages.len() * PAGE_SIZE <= max;
-        let leader = self.leadership.leader.as_mut();
-        let leader = leader.filter(|leader| leader.large.front().is_some_and(fits));
-        let Some(large) = leader.and_then(|leader| leader.large.pop_front()) else {
+    /// Publishes the first large transaction as a single entry, if the budget has room. None of its chunks has been proposed.
+    fn publish_whole(&mut self) {
+        let Some(first) = self.leadership.serving().and_then(|it| it.large.front()) else {
+            return ruled_out("only a queued transaction is published");
+        };
+        // Others may have used up the disk space meanwhile. For a job, that is checked when it finishes.
+        if first.finished.is_none() && !self.has_space_for(slice::from_ref(&first.write_set)) {
             return self.abort_large(&FULL);
+        }
+        if !self.charge_budget(Charge::of(&first.database, &first.write_set)) {
+            return;
+        }
+        let Some(large) = self.leadership.pop_large() else {
+            return ruled_out("the transaction that was charged is queued");
         };
         self.with(large.conn, |node, conn| match large.finished {
             Some(mut finished) => {

@@ -14,11 +14,13 @@ use super::request::read_confirmation::UnconfirmedReads;
 use super::sessions::activity::Stalls;
 use super::sessions::connection::ConnId;
 use crate::config::Settings;
+use bulk_budget::BulkBudget;
 use head::Head;
 use large_transaction::LargeTransaction;
 use lost_machines::LostMachines;
 use pipeline::Pipeline;
 
+mod bulk_budget;
 mod congestion;
 pub(crate) mod head;
 mod large_transaction;
@@ -55,8 +57,10 @@ pub(crate) struct Leader {
     pub(crate) handovers: Handovers,
     /// Responses waiting for the leadership to be confirmed.
     pub(crate) unconfirmed: UnconfirmedReads,
-    /// Transactions that need several entries. They are replicated one at a time.
+    /// Transactions that need several entries, or room in the budget. They are served one at a time.
     pub(crate) large: VecDeque<LargeTransaction>,
+    /// The budget for large entries.
+    bulk: BulkBudget,
     /// Databases whose first writer is held back by backpressure.
     pub(crate) backpressured: BTreeSet<Bytes>,
     /// A follower has served a read. Followers may apply committed entries before the leader does, so from now on reads
