@@ -89,6 +89,10 @@ impl Host {
         match output {
             Output::Persist(persist) => return Left::Write(DiskWork::Persist(persist)),
             Output::ReadLog(range) => inputs.push(storage::read_log(&mut self.reader, range)),
+            Output::LoadPages(conn, version, numbers) => {
+                version.load(numbers);
+                inputs.push(Input::PagesLoaded(conn));
+            }
             Output::StoreCluster(id) => return Left::Write(DiskWork::StoreCluster(id)),
             Output::ReceiveSnapshot(conn, meta, size) => {
                 let (meta, chunks) = (*meta, Vec::new());

@@ -211,6 +211,15 @@ fn check_budget_does_not_block() {
     assert!(node.head.pages().step_by(700).map(begin).eq(scanned));
     page_out(&node.head);
 
+    // The kernel may evict a page again before it is looked at.
+    let part = || (4000..4256).map(PageNo);
+    wait_until("loaded pages are resident", || {
+        page_out(&node.head);
+        node.head.load(part());
+        !node.head.is_any_on_disk(part())
+    });
+    page_out(&node.head);
+
     let sum = "SELECT count(length(x)) FROM t";
     let mut read = |budget| {
         db.set_budget(budget);

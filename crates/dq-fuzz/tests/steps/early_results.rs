@@ -1,8 +1,9 @@
 //! Which responses of a write transaction wait for the commit that it builds on, while that commit is in flight.
 
-use dq_fuzz::harness::{Harness, Setup, exec, prepare, query};
+use dq_fuzz::harness::{Harness, Setup, exec, prepare, query, request};
+use dq_wire::Request;
 use dq_wire::batch::Options;
-use dq_wire::header::response_type::{RESULT, ROWS};
+use dq_wire::header::response_type::{FILES, RESULT, ROWS};
 
 use crate::batches::batch;
 
@@ -108,6 +109,34 @@ fn holder_of_the_lock_sees_earlier_commits_on_any_connection() {
         for id in [alone, in_transaction] {
             assert_eq!(harness.responses(id), [ROWS]);
         }
+    }
+}
+
+#[test]
+fn dump_under_the_lock_has_earlier_commits() {
+    let dump = request(&Request::Dump { name: b"d" });
+    let (mut harness, [holder, dumper]) = start(true);
+    assert!(harness.messages(dumper).is_empty());
+    harness.send(dumper, &dump);
+    let before = harness.messages(dumper);
+    assert_eq!(before.len(), 1, "without a holder, it does not wait");
+
+    harness.exec(holder, "BEGIN IMMEDIATE");
+    assert_eq!(harness.responses(holder), [RESULT]);
+    assert!(harness.messages(holder).is_empty());
+    for id in [holder, dumper] {
+        harness.send(id, &[dump.clone(), query("SELECT 1")].concat());
+        harness.turn();
+        assert!(harness.messages(id).is_empty());
+    }
+    harness.settle();
+    let contents = harness.contents().remove(&b"d"[..]).expect("it exists");
+    let is_complete = |body: &[u8]| body.windows(contents.len()).any(|it| it == contents);
+    assert!(!is_complete(&before[0].1));
+    for id in [holder, dumper] {
+        let messages = harness.messages(id);
+        assert!(messages.iter().map(|it| it.0.kind).eq([FILES, ROWS]));
+        assert!(is_complete(&messages[0].1));
     }
 }
 

@@ -10,6 +10,8 @@ mod checkpoints;
 mod client_async;
 mod client_failover;
 mod cluster;
+#[cfg(target_os = "linux")]
+mod cold_pages;
 mod corrupt_database;
 mod damaged_pages;
 mod directories;

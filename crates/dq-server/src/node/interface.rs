@@ -49,6 +49,8 @@ pub enum Input<'a> {
     Finished(ConnId, Box<Finished>),
     /// The entries requested by [`Output::ReadLog`], or `None` if they could not be read.
     LogRead(LogRange, Option<Vec<LogEntry>>),
+    /// The pages of this connection's [`Output::LoadPages`] are in memory.
+    PagesLoaded(ConnId),
     /// A snapshot is on disk, or could not be written.
     SnapshotWritten(Box<SnapshotMeta>, bool),
     /// The snapshot that is being written is a checkpoint, and has stored these versions.
@@ -126,6 +128,8 @@ pub enum Output {
     Persist(Persist),
     /// Read these log entries from disk, and reply with [`Input::LogRead`].
     ReadLog(LogRange),
+    /// Bring these pages of a version into memory for a connection, and reply with [`Input::PagesLoaded`].
+    LoadPages(ConnId, Version, Vec<PageNo>),
     /// Write a snapshot of these databases.
     Snapshot(Box<SnapshotMeta>, Vec<(Bytes, Version)>),
     /// Make this lease bound (in milliseconds) durable, and reply with [`Input::LeaseStored`].

@@ -171,6 +171,7 @@ impl Replica {
                 self.raft.driver.log_read(now, range, entries);
                 self.drive();
             }
+            Input::PagesLoaded(id) => self.with(id, Replica::pages_loaded),
             Input::SnapshotWritten(meta, written) => self.snapshot_written(*meta, written),
             Input::LeaseStored(bound_ms) => self.raft.lease_stored(now, bound_ms),
             Input::PagesStored(relocations) => self.relocate(relocations),
@@ -243,6 +244,7 @@ impl Replica {
         self.confirm_reads();
         self.purge_deltas_if_due();
         self.drive();
+        self.resume_dumps();
         // Send the responses that are ready first, because a graceful stop waits for them.
         self.serve_runnable();
         self.advance_handovers();

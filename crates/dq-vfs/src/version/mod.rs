@@ -324,6 +324,17 @@ impl Version {
         pages.any(Page::is_on_disk)
     }
 
+    /// Brings these pages into the kernel's cache, and waits for that. Prefetching alone is only advice, which some file
+    /// systems, such as ZFS, do not follow.
+    pub fn load(&self, numbers: impl IntoIterator<Item = PageNo>) {
+        let pages = numbers.into_iter().filter_map(|no| self.unread_page(no));
+        let pages = Vec::from_iter(pages.filter(|page| page.is_in_file()));
+        Page::prefetch(pages.iter().copied());
+        for page in pages {
+            std::hint::black_box(page.bytes()[0]);
+        }
+    }
+
     /// Returns whether any of these pages is in a page file.
     pub fn is_any_stored(&self, numbers: impl IntoIterator<Item = PageNo>) -> bool {
         let mut pages = numbers.into_iter().filter_map(|no| self.unread_page(no));

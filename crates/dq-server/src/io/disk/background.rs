@@ -1,5 +1,5 @@
 //! Background disk work: writing snapshots, starting snapshot transfers, storing the lease file, and reading log
-//! entries that are no longer cached.
+//! entries and pages that are no longer cached.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,6 +16,7 @@ use super::checkpoint::Checkpoints;
 use super::checkpoint::repair::Repairer;
 use super::housekeeping;
 use super::log_writer::{LogQueue, LogWriterThread};
+use super::page_loader::PageLoader;
 use super::snapshot_transfer::OutgoingSnapshot;
 use super::storage::{self, write_snapshot_or_checkpoint};
 use crate::io::mailbox::{Mail, Mailbox};
@@ -43,6 +44,7 @@ pub(crate) struct Background {
     reads: Option<(Sender<LogRange>, JoinHandle<()>)>,
     pub(crate) host: Arc<Host>,
     pub(crate) repairer: Repairer,
+    pub(crate) loader: PageLoader,
     /// Threads that store the lease bound and the cluster identity. Some may have finished.
     storing: Vec<JoinHandle<()>>,
     /// The cancellation flag of the latest snapshot transfer to each peer.
@@ -81,6 +83,7 @@ impl Background {
         })?;
         Ok(Background {
             repairer: Repairer::new(checkpoints.clone(), host.clone(), mailbox.clone()),
+            loader: PageLoader::new(mailbox.clone()),
             disk,
             checkpoints,
             compression,
@@ -268,6 +271,7 @@ impl Background {
             drop(reads);
             let _ = thread.join();
         }
+        self.loader.stop();
         for thread in self.storing.drain(..) {
             let _ = thread.join();
         }

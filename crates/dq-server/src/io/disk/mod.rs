@@ -6,6 +6,7 @@ pub mod directory;
 mod housekeeping;
 pub mod lease_file;
 pub(crate) mod log_writer;
+mod page_loader;
 pub mod snapshot;
 pub mod snapshot_transfer;
 pub mod storage;

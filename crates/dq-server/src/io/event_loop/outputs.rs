@@ -70,6 +70,9 @@ impl EventLoop {
                     self.parts.log_writer.persist(persist);
                 }
                 Output::ReadLog(range) => self.parts.background.read_log(range),
+                Output::LoadPages(conn, version, numbers) => {
+                    self.parts.background.loader.load(conn, version, numbers);
+                }
                 Output::Snapshot(meta, databases) => {
                     self.parts.background.snapshot(meta, databases)
                 }

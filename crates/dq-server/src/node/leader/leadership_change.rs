@@ -9,6 +9,7 @@ use super::Leader;
 use super::head::Head;
 use super::transfer::{AfterQuiesce, SUCCESSOR_MS, Transfer};
 use crate::config::Settings;
+use crate::node::request::pages::PageWait;
 use crate::node::request::read_confirmation::PendingReads;
 use crate::node::request::{RaftRequest, State};
 use crate::node::sessions::connection::{Conn, ConnId};
@@ -22,6 +23,8 @@ pub(crate) struct Leadership {
     pub(crate) transfer: Transfer,
     /// Reads that are waiting for confirmation before they run.
     pub(crate) reads: PendingReads,
+    /// Connections whose dump is waiting for a commit in flight.
+    pub(crate) dumps: Vec<ConnId>,
 }
 
 impl Leadership {
@@ -151,6 +154,7 @@ impl Replica {
                     State::AwaitingRaft(RaftRequest::Membership(_) | RaftRequest::Leader { .. })
                 )
                 && !(reads_on && request.state.is_sql())
+                && !(reads_on && matches!(request.state, State::Pages(PageWait::Read { .. })))
             {
                 responses.push((conn.id, Replica::abort_error(request, proposed)));
             }

@@ -8,9 +8,10 @@ use dq_wire::response::{FileHead, Response, encode_files};
 use dq_wire::rights::Right;
 use dq_wire::{MemberReport, NodeReport, RequestReport, RowsEncoder, RowsEnd, ValueRef};
 
-use super::pages::{DISK_POLL_MS, REPAIR_POLL_MS, REPAIR_WAIT_MS};
-use crate::node::Replica;
+use super::pages::{REPAIR_POLL_MS, REPAIR_WAIT_MS};
+use crate::error::NOT_LEADER;
 use crate::node::sessions::connection::{Conn, Stage, UNSENT_BYTES};
+use crate::node::{Output, Replica};
 
 /// The memory charged for each queued page of a dump, in bytes.
 const DUMPED_PAGE_BYTES: usize = 128;
@@ -36,8 +37,28 @@ pub struct Dump {
     tail: Option<Bytes>,
     /// The page at which an earlier dump has failed. If it is read first, the response can still say so.
     suspect: Option<PageNo>,
-    /// Until when it waits for the pages of its next part, to be loaded or repaired, in milliseconds.
-    pub(super) waits_until: Option<u64>,
+    awaits: Awaited,
+}
+
+/// What a dump is waiting for.
+///
+/// ```text
+///   Commit ─▶ Disk ─▶ Repair ─▶ Socket ─▶ Turn      A dump skips the first three unless it needs them.
+///              ▲                           │
+///              └───────────────────────────┘ next part
+/// ```
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Awaited {
+    /// The commit of the version with this number. The dump then begins anew.
+    Commit(u64),
+    /// The loading of its next part.
+    Disk,
+    /// The repair of a page, until this time in milliseconds.
+    Repair(u64),
+    /// The sending of its previous part.
+    Socket,
+    /// The next iteration of the event loop.
+    Turn,
 }
 
 impl Dump {
@@ -64,7 +85,7 @@ impl Dump {
             head: heads.next(),
             tail: heads.next(),
             suspect,
-            waits_until: None,
+            awaits: Awaited::Turn,
         })
     }
 
@@ -248,43 +269,113 @@ impl Replica {
         self.send(conn, vec![rows.finish(RowsEnd::Done).into()], false);
     }
 
-    /// Handles DUMP: sends the pages of the committed version.
+    /// Handles DUMP: sends the pages of the committed version, once that has everything that a query would read.
     pub(crate) fn dump(&mut self, conn: &mut Conn, name: &[u8]) {
+        self.begin_dump(conn, name, u64::MAX);
+    }
+
+    /// Begins a dump, or makes it wait for a commit. It does not wait for versions after `newest`, so later writers cannot
+    /// starve it.
+    fn begin_dump(&mut self, conn: &mut Conn, name: &[u8], newest: u64) {
         let Some(database) = self.databases.by_name.get(name) else {
             return self.refuse(conn, 1002, "database does not exists");
         };
         let Some(dump) = Dump::begin(name, database.committed.clone(), database.failed_dump) else {
             return self.refuse(conn, 3, TOO_LARGE_TO_DUMP);
         };
-        self.send_dumped(conn, dump);
+        let head = self.leadership.serving().and_then(|it| it.heads.get(name));
+        let needed = database.read_pin(head, 0).number().min(newest);
+        if needed > dump.version.number() {
+            self.leadership.dumps.push(conn.id);
+            return self.postpone_dump(conn, dump, Awaited::Commit(needed));
+        }
+        self.load_dumped(conn, dump);
     }
 
-    /// Sends the next part of a dump, if there is one, after the socket has taken the previous one.
+    /// Looks again at the dumps that are waiting for a commit.
+    pub(crate) fn resume_dumps(&mut self) {
+        for id in std::mem::take(&mut self.leadership.dumps) {
+            self.with(id, |node, conn| {
+                node.advance_dump(conn, |node, conn, dump| match dump.awaits {
+                    Awaited::Commit(needed) if node.is_serving() => {
+                        node.begin_dump(conn, &dump.database, needed);
+                    }
+                    // The next leader may still commit what the dump would lack.
+                    Awaited::Commit(_) => node.refuse_with(conn, &NOT_LEADER),
+                    _ => conn.dumped = Some(dump),
+                });
+            });
+        }
+    }
+
+    /// Goes on to the next part of a dump, if there is one, after the socket has taken the previous one.
     pub(crate) fn continue_dump(&mut self, conn: &mut Conn) {
-        let Some(mut dump) = conn.dumped.take() else {
+        self.advance_dump(conn, |node, conn, dump| match dump.awaits {
+            // A client that reads as fast as the node writes would otherwise keep the event loop to itself.
+            Awaited::Socket if dump.queued < dump.version.page_count() => {
+                node.postpone_dump(conn, dump, Awaited::Turn);
+                node.sessions.schedule_check(conn, node.now);
+            }
+            Awaited::Socket => {}
+            _ => conn.dumped = Some(dump),
+        });
+    }
+
+    /// Continues a dump whose scheduled check is due.
+    pub(super) fn check_dump(&mut self, conn: &mut Conn) {
+        self.advance_dump(conn, |node, conn, dump| match dump.awaits {
+            Awaited::Turn => node.load_dumped(conn, dump),
+            Awaited::Repair(_) => node.send_dumped(conn, dump),
+            _ => conn.dumped = Some(dump),
+        });
+    }
+
+    /// Continues a dump whose next part has been loaded.
+    pub(super) fn dump_is_loaded(&mut self, conn: &mut Conn) {
+        self.advance_dump(conn, |node, conn, dump| match dump.awaits {
+            Awaited::Disk => node.send_dumped(conn, dump),
+            _ => conn.dumped = Some(dump),
+        });
+    }
+
+    /// Runs a step of a connection's dump, if it has one. The dump ends unless the step puts it back.
+    fn advance_dump(&mut self, conn: &mut Conn, step: impl FnOnce(&mut Replica, &mut Conn, Dump)) {
+        let Some(dump) = conn.dumped.take() else {
             return;
         };
-        if dump.waits_until.is_none() && dump.queued < dump.version.page_count() {
-            // A client that reads as fast as the node writes would otherwise keep the event loop to itself.
-            dump.waits_until = Some(self.now + REPAIR_WAIT_MS);
-            dump.version.prefetch(dump.next_numbers());
-            return self.postpone_dump(conn, dump, 0);
+        step(self, conn, dump);
+        if conn.dumped.is_none() && !conn.forgotten {
+            self.databases.track(conn);
+            self.sessions.wake(conn);
         }
-        self.send_dumped(conn, dump);
+    }
+
+    fn postpone_dump(&mut self, conn: &mut Conn, dump: Dump, awaits: Awaited) {
+        conn.dumped = Some(Dump { awaits, ..dump });
         self.databases.track(conn);
     }
 
-    fn postpone_dump(&mut self, conn: &mut Conn, dump: Dump, ms: u64) {
-        conn.dumped = Some(dump);
-        self.databases.track(conn);
-        self.sessions.schedule_check(conn, self.now + ms);
+    /// Sends the next part of a dump, or has its pages loaded first.
+    fn load_dumped(&mut self, conn: &mut Conn, dump: Dump) {
+        if !dump.version.is_any_on_disk(dump.next_numbers()) {
+            return self.send_dumped(conn, dump);
+        }
+        let load = Output::LoadPages(conn.id, dump.version.clone(), dump.next_numbers().collect());
+        self.out.push_back(load);
+        self.postpone_dump(conn, dump, Awaited::Disk);
     }
 
     /// Makes a dump wait for the repair of a page, or fails it.
-    fn dump_is_damaged(&mut self, conn: &mut Conn, mut dump: Dump, page: &DamagedPage) {
-        let until = *dump.waits_until.get_or_insert(self.now + REPAIR_WAIT_MS);
+    fn dump_is_damaged(&mut self, conn: &mut Conn, dump: Dump, page: &DamagedPage) {
+        let until = match dump.awaits {
+            Awaited::Repair(until) => until,
+            _ => self.now + REPAIR_WAIT_MS,
+        };
         if page.is_being_repaired && self.now < until {
-            return self.postpone_dump(conn, dump, REPAIR_POLL_MS);
+            self.postpone_dump(conn, dump, Awaited::Repair(until));
+            return self
+                .sessions
+                .schedule_check(conn, self.now + REPAIR_POLL_MS);
         }
         if let Some(database) = self.databases.by_name.get_mut(&dump.database) {
             database.failed_dump = Some(page.page_no);
@@ -298,26 +389,15 @@ impl Replica {
     }
 
     fn send_dumped(&mut self, conn: &mut Conn, mut dump: Dump) {
-        // The kernel loads the pages meanwhile. If it has not by the deadline, it may have evicted them again.
-        let until = *dump.waits_until.get_or_insert(self.now + REPAIR_WAIT_MS);
-        if self.now < until && dump.version.is_any_on_disk(dump.next_numbers().rev()) {
-            dump.version.prefetch(dump.next_numbers());
-            return self.postpone_dump(conn, dump, DISK_POLL_MS);
-        }
         let chunks = match dump.next_part() {
             Ok(chunks) => chunks,
             Err(page) => return self.dump_is_damaged(conn, dump, &page),
         };
-        dump.waits_until = None;
-        if chunks.is_empty() {
-            return;
-        }
         // The pages themselves are shared.
         let owed = chunks.len() * DUMPED_PAGE_BYTES;
         self.send_shared(conn, chunks, owed, false);
         if conn.is_backed_up() {
-            conn.dumped = Some(dump);
-            self.databases.track(conn);
+            self.postpone_dump(conn, dump, Awaited::Socket);
         }
     }
 }

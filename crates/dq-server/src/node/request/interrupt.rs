@@ -95,13 +95,8 @@ impl Replica {
     /// - an operator cancelled it.
     fn check_interrupt(&mut self, conn: &mut Conn) {
         conn.leaves_at = None;
-        if conn
-            .dumped
-            .as_ref()
-            .is_some_and(|it| it.waits_until.is_some())
-        {
-            self.continue_dump(conn);
-            return self.sessions.wake(conn);
+        if conn.dumped.is_some() {
+            return self.check_dump(conn);
         }
         let (has_left, next) = (conn.eof || conn.gone, conn.peek_kind());
         let Some(request) = &mut conn.request else {

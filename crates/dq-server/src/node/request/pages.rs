@@ -13,6 +13,7 @@
 //! connection continues as described in [`resume`](super::resume).
 
 use std::fmt;
+use std::ops::Range;
 
 use bytes::Bytes;
 use dq_raft::{ReadRequest, ReadState};
@@ -36,7 +37,7 @@ use crate::error::{BUSY, FULL, INTERRUPTED, NOT_LEADER, READ_ONLY, Refusal, SNAP
 use crate::node::databases::change_log::{canonical, version_id};
 use crate::node::sessions::activity::CANCELLED_BY_OPERATOR;
 use crate::node::sessions::connection::Conn;
-use crate::node::{Replica, ruled_out};
+use crate::node::{Output, Replica, ruled_out};
 
 /// A pin includes the contents of the changed pages if there are at most this many.
 const INLINE_PAGES_MAX: usize = 32;
@@ -52,12 +53,6 @@ const _: () = assert!(REPAIR_WAIT_MS < dq_wire::pages::SILENCE_MS);
 
 /// How often it looks at the page again.
 pub(super) const REPAIR_POLL_MS: u64 = 5;
-
-/// How often a bulk read looks whether the kernel has loaded its pages, so that the event loop does not wait for the disk.
-pub(super) const DISK_POLL_MS: u64 = 1;
-
-/// A READ of more pages than this is such a read. For fewer, looking again would take longer than the disk.
-const BULK_PAGES: u32 = 16;
 
 /// The client has lost the lock, or never had it.
 const NOT_LOCKED: Refusal = Refusal {
@@ -122,7 +117,12 @@ pub enum PageWait {
         until: u64,
     },
     /// READ is waiting for its pages to be loaded or repaired.
-    Read { first: u32, count: u32, until: u64 },
+    Read {
+        first: u32,
+        count: u32,
+        /// When it stops waiting for a repair, in milliseconds. `None` while the pages are being loaded.
+        until: Option<u64>,
+    },
 }
 
 /// Why a client's pages were rejected.
@@ -182,6 +182,10 @@ fn encode(response: &PageResponse<'_>) -> Vec<Bytes> {
     let mut bytes = Vec::new();
     response.encode(&mut bytes);
     vec![bytes.into()]
+}
+
+fn numbers_to_read(first: u32, count: u32) -> Range<u32> {
+    first..first.saturating_add(count.min(READ_PAGES_MAX))
 }
 
 fn pages_of<'a>(
@@ -270,7 +274,7 @@ impl Replica {
             (_, None) => self.refuse(conn, 12, "the database was not opened for page requests"),
             (PageRequest::Pin { cached, seen }, Some(_)) => self.begin_pin(conn, cached, seen),
             (PageRequest::Read { first, count }, Some(name)) => {
-                self.read_pages(conn, &name, (first, count), self.now + REPAIR_WAIT_MS);
+                self.begin_read(conn, &name, (first, count));
             }
             (
                 PageRequest::Lock {
@@ -456,7 +460,48 @@ impl Replica {
         }
     }
 
-    /// Responds to a READ, or makes it wait for its pages until this time.
+    /// Responds to a READ, or has its pages loaded first.
+    fn begin_read(&mut self, conn: &mut Conn, name: &[u8], (first, count): (u32, u32)) {
+        let numbers = numbers_to_read(first, count).map(PageNo);
+        let pin = conn.pages().and_then(|session| session.pin.as_ref());
+        let Some(version) = pin.filter(|it| it.is_any_on_disk(numbers.clone())).cloned() else {
+            return self.read_pages(conn, name, (first, count), self.now + REPAIR_WAIT_MS);
+        };
+        let load = Output::LoadPages(conn.id, version, numbers.collect());
+        self.out.push_back(load);
+        let wait = PageWait::Read {
+            first,
+            count,
+            until: None,
+        };
+        conn.request = Some(Request::new(State::Pages(wait), 0));
+    }
+
+    /// Continues the READ or the dump that was waiting for the disk. Neither looks again whether its pages are in memory,
+    /// so it makes progress even if the kernel evicts them at once.
+    pub(crate) fn pages_loaded(&mut self, conn: &mut Conn) {
+        match conn.state() {
+            Some(&State::Pages(PageWait::Read {
+                first,
+                count,
+                until: None,
+            })) => self.resume_read(conn, (first, count), self.now + REPAIR_WAIT_MS),
+            _ => self.dump_is_loaded(conn),
+        }
+    }
+
+    fn resume_read(&mut self, conn: &mut Conn, pages: (u32, u32), until: u64) {
+        let Some(name) = conn.session.as_ref().map(|it| it.database.clone()) else {
+            return ruled_out("a page request ends with its session");
+        };
+        conn.request = None;
+        self.read_pages(conn, &name, pages, until);
+        if conn.request.is_none() {
+            self.sessions.wake_for_next(conn);
+        }
+    }
+
+    /// Responds to a READ, or makes it wait for the repair of a page until this time.
     fn read_pages(&mut self, conn: &mut Conn, name: &[u8], (first, count): (u32, u32), until: u64) {
         if conn.pages().is_some_and(|session| session.is_cancelled) {
             return self.refuse(conn, SNAPSHOT_TOO_OLD.code, CANCELLED_BY_OPERATOR);
@@ -465,29 +510,24 @@ impl Replica {
             return self.refuse_with(conn, &SNAPSHOT_TOO_OLD);
         };
         let mut response = PageResponse::of(version_id(&version));
-        let end = first.saturating_add(count.min(READ_PAGES_MAX));
         let may_wait = self.now < until && !conn.is_about_to_release();
-        let numbers = (first..end).map(PageNo);
-        let poll_ms = if may_wait && count > BULK_PAGES && version.is_any_on_disk(numbers.clone()) {
-            version.prefetch(numbers);
-            DISK_POLL_MS
-        } else {
-            match pages_of(name, &version, first..end) {
-                Ok(pages) => {
-                    response.pages = pages;
-                    return self.send(conn, encode(&response), false);
-                }
-                Err(page) if may_wait && page.is_being_repaired => REPAIR_POLL_MS,
-                Err(page) => return self.refuse(conn, IOERR, &page.to_string()),
+        match pages_of(name, &version, numbers_to_read(first, count)) {
+            Ok(pages) => {
+                response.pages = pages;
+                self.send(conn, encode(&response), false);
             }
-        };
-        let wait = PageWait::Read {
-            first,
-            count,
-            until,
-        };
-        conn.request = Some(Request::new(State::Pages(wait), 0));
-        self.sessions.schedule_check(conn, self.now + poll_ms);
+            Err(page) if may_wait && page.is_being_repaired => {
+                let wait = PageWait::Read {
+                    first,
+                    count,
+                    until: Some(until),
+                };
+                conn.request = Some(Request::new(State::Pages(wait), 0));
+                self.sessions
+                    .schedule_check(conn, self.now + REPAIR_POLL_MS);
+            }
+            Err(page) => self.refuse(conn, IOERR, &page.to_string()),
+        }
     }
 
     fn begin_lock(&mut self, conn: &mut Conn, name: &Bytes, lock: PageLock, wait_ms: u32) {
@@ -672,10 +712,8 @@ impl Replica {
                 count,
                 until,
             } => {
-                conn.request = None;
-                self.read_pages(conn, &name, (first, count), until);
-                if conn.request.is_none() {
-                    self.sessions.wake_for_next(conn);
+                if let Some(until) = until {
+                    self.resume_read(conn, (first, count), until);
                 }
             }
             PageWait::Index { until, .. } | PageWait::Lock { until, .. }
