@@ -5,6 +5,7 @@ mod drivers;
 mod guest;
 mod outages;
 mod restarts;
+mod spill;
 
 use std::collections::HashSet;
 use std::ffi::CString;

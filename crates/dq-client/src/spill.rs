@@ -6,7 +6,7 @@
 //! would end the process with SIGBUS.
 
 use std::fs::{self, File, OpenOptions};
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,6 +14,10 @@ use std::{env, io, process};
 
 use dq_wire::disk::checksum::checksum;
 use nix::sys::resource::{Resource, getrlimit};
+use nix::sys::statvfs::fstatvfs;
+
+/// How many bytes are written between two looks at a disk's free space.
+const GRANT: u64 = 1 << 20;
 
 /// Data in a spill file. The file is deleted together with its last block.
 #[derive(Clone)]
@@ -31,41 +35,110 @@ struct SpillFile {
     size_max: u64,
 }
 
-/// Appends blocks to a file, which it creates when it is first needed.
+/// The directory that a [`Spill`] tries first, because its owner is known to have it.
+#[derive(Clone)]
+pub struct Home {
+    /// Its path.
+    pub directory: PathBuf,
+    /// How many bytes its owner needs to stay free on that disk, through whichever directory the disk is reached.
+    pub free_min: u64,
+}
+
+/// Appends blocks to a file in its home, or else in the first of SQLite's temporary directories that is on a disk. When a
+/// file takes no more, it goes on in the next directory.
 pub struct Spill {
     /// What the name of the file begins with, as `lsof` shows it.
     name: &'static str,
-    /// The file, and its size.
-    open: Option<(Arc<SpillFile>, u64)>,
+    home: Option<Home>,
+    open: Option<Open>,
+    /// For each directory that has been given up, in order, why.
+    failures: Vec<String>,
+}
+
+/// The file that is being filled.
+struct Open {
+    file: Arc<SpillFile>,
+    size: u64,
+    free_min: u64,
+    /// The size up to which the disk was last found to have room.
+    granted: u64,
 }
 
 impl Spill {
-    /// Creates a spill without a file.
-    pub fn new(name: &'static str) -> Spill {
-        Spill { name, open: None }
+    /// Creates a spill, which has no file until it needs one.
+    pub fn new(name: &'static str, home: Option<Home>) -> Spill {
+        Spill {
+            name,
+            home,
+            open: None,
+            failures: Vec::new(),
+        }
     }
 
-    /// Stores up to 4 GiB in the first of SQLite's temporary directories that is on a disk.
+    /// Stores up to 4 GiB.
     ///
     /// # Errors
-    /// There is no such directory, or the write fails.
+    /// Every directory has failed since the last [`release`](Self::release). The message has the reasons.
     pub fn append(&mut self, data: &[u8]) -> io::Result<Block> {
-        let (file, size) = match &mut self.open {
-            Some(open) => open,
-            none => {
-                let created = temporary_directories().find_map(|it| create(it, self.name).ok());
-                let lack = || io::Error::other("no temporary directory is writable and on a disk");
-                none.insert((created.ok_or_else(lack)?, 0))
+        loop {
+            let appended = match &mut self.open {
+                Some(open) => open.append(data),
+                None => {
+                    let home = self.home.iter().map(|home| home.directory.clone());
+                    let next = home.chain(temporary_directories()).nth(self.failures.len());
+                    let next = next.ok_or_else(|| io::Error::other(self.failures.join("; ")))?;
+                    let open = Open::create(&next, self.name, self.home.as_ref());
+                    (open.map_err(|error| failed_in(&next, &error)))
+                        .and_then(|open| self.open.insert(open).append(data))
+                }
+            };
+            match appended {
+                Ok(block) => return Ok(block),
+                Err(error) => self.failures.push(error.to_string()),
             }
-        };
-        let block = Block::write(file, *size, data)?;
-        *size += data.len() as u64;
-        Ok(block)
+            self.open = None;
+        }
     }
 
-    /// Lets go of the file.
+    /// Returns the size of the file that is being filled, if there is one.
+    pub fn file_size(&self) -> Option<u64> {
+        self.open.as_ref().map(|open| open.size)
+    }
+
+    /// Lets go of the file, and gives all directories another chance.
     pub fn release(&mut self) {
         self.open = None;
+        self.failures.clear();
+    }
+}
+
+impl Open {
+    fn create(directory: &Path, name: &str, home: Option<&Home>) -> io::Result<Open> {
+        let file = create(directory, name)?;
+        let device = file.file.metadata()?.dev();
+        let is_shared = |home: &&Home| home.directory.metadata().is_ok_and(|it| it.dev() == device);
+        Ok(Open {
+            file,
+            size: 0,
+            free_min: home.filter(is_shared).map_or(0, |home| home.free_min),
+            granted: 0,
+        })
+    }
+
+    fn append(&mut self, data: &[u8]) -> io::Result<Block> {
+        let end = self.size + data.len() as u64;
+        if self.free_min > 0 && end > self.granted {
+            let disk = fstatvfs(&self.file.file).map_err(|error| self.file.failed(error.into()))?;
+            let free = (disk.blocks_available() as u64).saturating_mul(disk.fragment_size() as u64);
+            if free < self.free_min.saturating_add(end + GRANT - self.size) {
+                let why = format!("{} MiB have to stay free", self.free_min >> 20);
+                return Err((self.file).failed(io::Error::new(io::ErrorKind::StorageFull, why)));
+            }
+            self.granted = end + GRANT;
+        }
+        let block = Block::write(&self.file, self.size, data)?;
+        self.size = end;
+        Ok(block)
     }
 }
 
@@ -123,9 +196,12 @@ impl Block {
 
 impl SpillFile {
     fn failed(&self, error: io::Error) -> io::Error {
-        let message = format!("{}: {error}", self.directory.display());
-        io::Error::new(error.kind(), message)
+        failed_in(&self.directory, &error)
     }
+}
+
+fn failed_in(directory: &Path, error: &io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("{}: {error}", directory.display()))
 }
 
 fn temporary_directories() -> impl Iterator<Item = PathBuf> {
@@ -135,9 +211,9 @@ fn temporary_directories() -> impl Iterator<Item = PathBuf> {
 }
 
 /// Creates a nameless file, unless the directory's files take memory, so that spilling to it would save none.
-fn create(directory: PathBuf, name: &str) -> io::Result<Arc<SpillFile>> {
+fn create(directory: &Path, name: &str) -> io::Result<Arc<SpillFile>> {
     static NEXT: AtomicU64 = AtomicU64::new(0);
-    if is_in_memory(&directory) {
+    if is_in_memory(directory) {
         return Err(io::Error::other("it is not on a disk"));
     }
     let (size_max, _) = getrlimit(Resource::RLIMIT_FSIZE)?;
@@ -153,7 +229,7 @@ fn create(directory: PathBuf, name: &str) -> io::Result<Arc<SpillFile>> {
         fs::remove_file(&path)?;
         return Ok(Arc::new(SpillFile {
             file,
-            directory,
+            directory: directory.to_owned(),
             size_max,
         }));
     }
@@ -176,8 +252,35 @@ mod tests {
     use super::*;
 
     #[test]
+    fn full_file_is_continued_elsewhere_and_the_home_keeps_its_reserve() {
+        // The system's temporary directory may be a tmpfs.
+        let directory = env::current_exe().unwrap().parent().unwrap().to_owned();
+        let home = |free_min| {
+            let directory = directory.clone();
+            Some(Home {
+                directory,
+                free_min,
+            })
+        };
+        let mut spill = Spill::new("dq-test", home(1));
+        let first = spill.append(b"a").unwrap();
+        assert_eq!(first.file.directory, directory);
+        spill.open.as_mut().unwrap().size = u64::MAX / 2;
+        assert_ne!(spill.append(b"b").unwrap().file.directory, directory);
+        first.read(&mut [0]).unwrap();
+        spill.release();
+        assert_eq!(spill.append(b"c").unwrap().file.directory, directory);
+
+        let device = |file: &File| file.metadata().unwrap().dev();
+        match Spill::new("dq-test", home(u64::MAX)).append(b"d") {
+            Ok(block) => assert_ne!(device(&block.file.file), device(&first.file.file)),
+            Err(error) => assert!(error.to_string().contains("have to stay free")),
+        }
+    }
+
+    #[test]
     fn changed_outdated_and_missing_data_is_an_error() {
-        let mut spill = Spill::new("dq-test");
+        let mut spill = Spill::new("dq-test", None);
         let [mut first, second] = [1, 2].map(|byte| spill.append(&[byte; 100]).unwrap());
         let read = |block: &Block| {
             let mut buffer = [0; 100];

@@ -150,9 +150,9 @@ pub(crate) struct Database {
 impl Database {
     pub(crate) fn new(source: Box<dyn Source>, locking: Locking) -> Database {
         Database {
+            wal: Wal::new(source.node_directory()),
             source,
             locking,
-            wal: Wal::default(),
             index: WalIndex::new(),
             cookie: SchemaCookie::default(),
             cached: None,

@@ -3,6 +3,7 @@
 use crate::{CommitPages, PAGE_SIZE, Reads, VersionId};
 use dq_client::pages::PageError;
 use std::fmt;
+use std::path::Path;
 use std::time::Duration;
 
 /// The version that a read transaction sees.
@@ -48,6 +49,11 @@ impl std::error::Error for Error {}
 
 /// One SQLite connection's access to one replicated database.
 pub trait Source: Send {
+    /// The data directory of the node that runs in this process, if one does. Large transactions spill there first.
+    fn node_directory(&self) -> Option<&Path> {
+        None
+    }
+
     /// Says whether the connection has attached databases. Called before it asks for the lock.
     fn set_has_attached(&mut self, _has_attached: bool) {}
 

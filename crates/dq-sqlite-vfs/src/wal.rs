@@ -13,6 +13,7 @@ use crate::{Error, PAGE_SIZE};
 use dq_client::pages::Content;
 use dq_wire::wal::{self, FRAME_HEADER_SIZE, FRAME_SIZE, Location, WAL_HEADER_SIZE};
 use std::collections::BTreeMap;
+use std::path::Path;
 use storage::{Page, Storage, no_memory};
 
 /// How many frames an idle connection keeps capacity for.
@@ -59,12 +60,20 @@ pub(crate) struct Wal {
 }
 
 impl Wal {
+    /// Creates an empty WAL, given the data directory of the node in this process.
+    pub(crate) fn new(node: Option<&Path>) -> Wal {
+        Wal {
+            storage: Storage::new(node),
+            ..Wal::default()
+        }
+    }
+
     /// Starts a transaction that appends to `earlier_frames` frames, unless it restarts the WAL.
     pub(crate) fn begin(&mut self, earlier_frames: u32) {
         self.earlier_frames = earlier_frames;
         self.first_half = None;
         self.previous_write = None;
-        self.storage.is_committed = false;
+        self.storage.begin();
         self.prune();
     }
 

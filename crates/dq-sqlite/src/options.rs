@@ -119,7 +119,7 @@ impl Options {
     /// # Errors
     /// As that function.
     pub fn register_as(self, node: &Node, vfs: &str) -> Result<(), Error> {
-        let provider = Arc::new(NodeProvider::new(node.readers().clone(), self));
+        let provider = Arc::new(NodeProvider::new(node, self));
         // SAFETY: the table is a static of the linked SQLite.
         unsafe { dq_sqlite_vfs::register(api_routines()?.cast(), vfs, provider) }
     }

@@ -3,11 +3,13 @@
 mod databases;
 mod returning;
 
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use dq_client::pages::{PageSession, Unconfirmed, VersionId};
+use dq_server::Node;
 use dq_server::internals::Readers;
 use dq_server::reader::pages::{PageReader, PinnedVersion};
 use dq_sqlite_vfs::{CommitPages, Error, PAGE_SIZE, Parameters, Pinned, Provider, Source};
@@ -22,14 +24,16 @@ use crate::{NOT_DONE, Options, Reads, convert};
 /// Opens the databases of a node.
 pub(crate) struct NodeProvider {
     readers: Readers,
+    directory: Arc<Path>,
     options: Options,
     warnings: Arc<Warnings>,
 }
 
 impl NodeProvider {
-    pub(crate) fn new(readers: Readers, options: Options) -> NodeProvider {
+    pub(crate) fn new(node: &Node, options: Options) -> NodeProvider {
         NodeProvider {
-            readers,
+            readers: node.readers().clone(),
+            directory: node.meter().directory().into(),
             options,
             warnings: Arc::default(),
         }
@@ -49,6 +53,7 @@ impl Provider for NodeProvider {
         let (database, writers) = Database::open(name, options, &local, client);
         Ok(Box::new(NodeSource {
             id: writers.add_connection(),
+            directory: self.directory.clone(),
             database,
             writers,
             options,
@@ -84,6 +89,8 @@ impl Provider for NodeProvider {
 }
 
 struct NodeSource {
+    /// The node's data directory.
+    directory: Arc<Path>,
     database: Arc<Database>,
     writers: Arc<Writers>,
     id: Writer,
@@ -193,6 +200,10 @@ impl NodeSource {
 }
 
 impl Source for NodeSource {
+    fn node_directory(&self) -> Option<&Path> {
+        Some(&self.directory)
+    }
+
     /// Such a connection could copy pending rows to another database, whose commit a lost group cannot stop.
     fn set_has_attached(&mut self, has_attached: bool) {
         self.joins = self.options.has_group_commit && !has_attached;

@@ -1,30 +1,66 @@
 //! The pages of a private WAL: on the heap, or in a spill file once a transaction has outgrown its share of the memory.
+//!
+//! What no file takes, as in a container with a read-only root or on a full disk, *overflows* to the heap again.
 
 use std::io;
+use std::path::Path;
 use std::sync::LazyLock;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
+use dq_client::memory;
 use dq_client::pages::Content;
-use dq_client::spill::{Block, Spill};
+use dq_client::spill::{Block, Home, Spill};
 
 use crate::source::convert;
 use crate::{Error, PAGE_SIZE, codes};
 
 /// How many frames of a transaction stay on the heap. A node in the same process needs memory for its backup too.
-static HEAP_FRAMES: LazyLock<usize> =
-    LazyLock::new(|| dq_client::memory::for_bulk_work() / 2 / PAGE_SIZE);
+static HEAP_FRAMES: LazyLock<usize> = LazyLock::new(|| memory::for_bulk_work() / 2 / PAGE_SIZE);
 
-/// Without a temporary file, as in a container with a read-only root, this many times as much may stay on the heap.
-const WITHOUT_FILE: usize = 4;
+static MEMORY: LazyLock<Option<u64>> = LazyLock::new(|| memory::allowed(Path::new("/")));
+
+/// The number of pages that have overflowed. The transactions of a process share one limit, as they share its memory.
+static OVERFLOWED: AtomicUsize = AtomicUsize::new(0);
+
+/// Returns how many bytes of pages may be on the heap if no file takes them.
+fn heap_max(memory: u64, has_node: bool) -> u64 {
+    // The program and the commit need some memory, and each frame has its bookkeeping. A node also gets a copy of every page.
+    let left = if has_node {
+        memory.saturating_sub(40 << 20) / 2
+    } else {
+        (memory - memory / 16).saturating_sub(48 << 20)
+    };
+    left.max(16 << 20)
+}
 
 /// The content of a frame.
 pub(super) enum Page {
     Heap(Box<[u8; PAGE_SIZE]>),
     Spilled(Block),
+    Overflowed(Overflowed),
+}
+
+/// A page that counts towards [`OVERFLOWED`].
+pub(super) struct Overflowed(Box<[u8; PAGE_SIZE]>);
+
+impl Overflowed {
+    fn new(page: Box<[u8; PAGE_SIZE]>) -> Overflowed {
+        OVERFLOWED.fetch_add(1, Relaxed);
+        Overflowed(page)
+    }
+}
+
+impl Drop for Overflowed {
+    fn drop(&mut self) {
+        OVERFLOWED.fetch_sub(1, Relaxed);
+    }
 }
 
 /// Allocates the pages of one WAL.
 pub(super) struct Storage {
     pub(super) heap_frames: usize,
+    /// See [`heap_max`].
+    heap_max: u64,
     /// The transaction has taken effect. SQLite may still pad the WAL, and it is too late to refuse that.
     pub(super) is_committed: bool,
     spill: Spill,
@@ -32,15 +68,27 @@ pub(super) struct Storage {
 
 impl Default for Storage {
     fn default() -> Storage {
-        Storage {
-            heap_frames: *HEAP_FRAMES,
-            is_committed: false,
-            spill: Spill::new("dq-wal"),
-        }
+        Storage::new(None)
     }
 }
 
 impl Storage {
+    /// Creates the storage of a connection, given the data directory of the node in its process.
+    pub(super) fn new(node: Option<&Path>) -> Storage {
+        let heap_max = MEMORY.map_or(u64::MAX, |memory| heap_max(memory, node.is_some()));
+        // A transaction that would fit on the heap must not take the room that the node needs for its log and its pages.
+        let home = node.map(|directory| Home {
+            directory: directory.to_owned(),
+            free_min: MEMORY.map_or(1 << 30, |_| 2 * heap_max),
+        });
+        Storage {
+            heap_frames: *HEAP_FRAMES,
+            heap_max,
+            is_committed: false,
+            spill: Spill::new("dq-wal", home),
+        }
+    }
+
     /// Writes `data` at `at` into the page of the frame at this position in its transaction. A new page has zeros elsewhere.
     pub(super) fn write(
         &mut self,
@@ -49,7 +97,7 @@ impl Storage {
         at: usize,
         data: &[u8],
     ) -> Result<(), Error> {
-        if let Some(Page::Heap(page)) = slot {
+        if let Some(Page::Heap(page) | Page::Overflowed(Overflowed(page))) = slot {
             page[at..][..data.len()].copy_from_slice(data);
             return Ok(());
         }
@@ -78,14 +126,26 @@ impl Storage {
         if frame < self.heap_frames || self.is_committed {
             return on_heap(content).map(Page::Heap);
         }
-        match self.spill.append(content) {
-            Ok(block) => Ok(Page::Spilled(block)),
-            Err(_) if frame / WITHOUT_FILE < self.heap_frames => on_heap(content).map(Page::Heap),
-            Err(error) => Err(no_space(&error)),
+        let error = match self.spill.append(content) {
+            Ok(block) => return Ok(Page::Spilled(block)),
+            Err(error) => error,
+        };
+        let on_heap_already = (self.heap_frames + OVERFLOWED.load(Relaxed)) * PAGE_SIZE;
+        if on_heap_already as u64 >= self.heap_max {
+            return Err(no_space(self.heap_max, &error));
+        }
+        Ok(Page::Overflowed(Overflowed::new(on_heap(content)?)))
+    }
+
+    /// Starts a transaction. Under an open cursor, it goes on in the file of the one before, if that has one.
+    pub(super) fn begin(&mut self) {
+        self.is_committed = false;
+        if self.spill.file_size().is_none() {
+            self.release();
         }
     }
 
-    /// Lets go of the file, which is deleted once its pages are dropped.
+    /// Lets go of the file, which is deleted once its pages are dropped. A directory that was full is tried again.
     pub(super) fn release(&mut self) {
         self.spill.release();
     }
@@ -94,7 +154,7 @@ impl Storage {
 impl Page {
     pub(super) fn content(&self) -> Content<'_> {
         match self {
-            Page::Heap(page) => Content::Memory(page),
+            Page::Heap(page) | Page::Overflowed(Overflowed(page)) => Content::Memory(page),
             Page::Spilled(block) => Content::Spilled(block),
         }
     }
@@ -115,11 +175,25 @@ pub(super) fn no_memory() -> Error {
     )
 }
 
-fn no_space(error: &io::Error) -> Error {
+fn no_space(heap_max: u64, error: &io::Error) -> Error {
     let message = format!(
-        "the transaction exceeds {} MiB, and the rest does not fit into a temporary file: {error}. Set SQLITE_TMPDIR to a \
-         directory with room for it",
-        (*HEAP_FRAMES * PAGE_SIZE) >> 20
+        "this process's open transactions exceed the {} MiB that they may keep in memory, and no temporary file takes the \
+         rest ({error}). Set SQLITE_TMPDIR to a directory on a disk with room for it, or commit less at a time",
+        heap_max >> 20
     );
     Error::new(codes::FULL, message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn heap_takes_most_of_the_memory_unless_a_node_needs_a_copy() {
+        let limits = |mib: u64| [false, true].map(|has_node| heap_max(mib << 20, has_node) >> 20);
+        assert_eq!(
+            [32, 256, 1024].map(limits),
+            [[16, 16], [192, 108], [912, 492]]
+        );
+    }
 }

@@ -1,6 +1,7 @@
 //! Transactions that outgrow their share of a small machine's memory.
 
 use std::fs::{self, File};
+use std::io::Read;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::process::{self, Command};
@@ -24,7 +25,7 @@ fn on_small_machine(test: impl FnOnce()) {
     let output = Command::new(env::current_exe().unwrap())
         .args(["--exact", thread::current().name().unwrap()])
         .env(MEMBERS, group.members())
-        // The system's may be a tmpfs.
+        // The nodes' directories are created there, and the system's may be a tmpfs.
         .env("TMPDIR", env!("CARGO_TARGET_TMPDIR"))
         .output()
         .unwrap();
@@ -98,6 +99,52 @@ fn damaged_spill_file_fails_the_transaction_and_stores_nothing() {
             let updated = number(&other, "SELECT count(*) FROM t WHERE a = zeroblob(4000)");
             assert_eq!(updated, 12 * 256 + 4);
             assert_intact(&other);
+        }
+    });
+}
+
+#[test]
+fn transaction_spills_to_the_directory_of_its_node() {
+    on_small_machine(|| {
+        let cluster = Cluster::start(1, |node| node);
+        let db = cluster.open(0, "d");
+        run(&db, &format!("CREATE TABLE t (a); BEGIN; {}", insert(8)));
+        let directory = cluster.directory(0).canonicalize().unwrap();
+        assert_eq!(spill_file().1.parent(), Some(&*directory));
+        run(&db, "COMMIT");
+        assert_eq!(rows(&cluster.open(0, "d")), 8 * 256);
+    });
+}
+
+#[test]
+fn few_pages_that_have_spilled_are_checked_too() {
+    on_small_machine(|| {
+        let cluster = Cluster::start(1, |node| node);
+        let db = cluster.open_with(0, "d", GROUP_COMMIT);
+        run(
+            &db,
+            "PRAGMA auto_vacuum = FULL; VACUUM; PRAGMA cache_size = 10",
+        );
+        run(&db, "CREATE TABLE t (a); CREATE TABLE kept (a)");
+        for (is_damaged, result, stored) in [(true, 266, 0), (false, 0, 1)] {
+            // The commit cuts off all the new pages, so it is small enough to join a group.
+            let (before, after) = (insert(5), insert(1));
+            run(
+                &db,
+                &format!(
+                    "BEGIN; {before}; INSERT INTO kept VALUES ('balance'); {after}; DELETE FROM t"
+                ),
+            );
+            if is_damaged {
+                let (mut file, mut content) = (spill_file().0, Vec::new());
+                file.read_to_end(&mut content).unwrap();
+                let at = content.windows(7).position(|it| it == b"balance");
+                file.write_all_at(b"B", at.unwrap() as u64).unwrap();
+            }
+            assert_eq!(code(script(&db, "COMMIT")), result);
+            let other = cluster.open(0, "d");
+            assert_eq!(number(&other, "SELECT count(*) FROM kept"), stored);
+            assert!(number(&other, "PRAGMA page_count") < 10);
         }
     });
 }
