@@ -132,6 +132,12 @@ pub struct HostReport {
     /// The number of stored pages that are known to be damaged, and have not been repaired.
     #[prost(uint64, tag = "11")]
     pub damaged_pages: u64,
+    /// The start of the last gap after which this node has resumed a continuous backup, in seconds since 1970.
+    #[prost(uint64, optional, tag = "12")]
+    pub backup_gap_from: Option<u64>,
+    /// Its end.
+    #[prost(uint64, optional, tag = "13")]
+    pub backup_gap_to: Option<u64>,
 }
 
 /// The backup options of a node. All have their default values if it makes no backups.

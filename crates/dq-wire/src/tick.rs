@@ -89,6 +89,12 @@ impl<'a> Parts<'a> {
     }
 }
 
+/// Returns the offset of the part with the pages, or `None` if these are not enough of the first bytes of a tick of format 2.
+pub fn start_of_pages(beginning: &[u8]) -> Option<usize> {
+    let length = beginning.strip_prefix(TWO_PARTS)?.first_chunk::<4>()?;
+    (TWO_PARTS.len() + 4).checked_add(u32::from_le_bytes(*length) as usize)
+}
+
 /// Appends the start of a tick of format 2, up to the part with the pages.
 pub fn encode_hashes(out: &mut Vec<u8>, hashes: &[u8]) {
     out.extend_from_slice(TWO_PARTS);

@@ -18,6 +18,7 @@ use self::time::Time;
 
 mod hashes;
 pub(crate) mod history;
+mod object;
 pub(crate) mod periods;
 pub(crate) mod replay;
 mod resume;

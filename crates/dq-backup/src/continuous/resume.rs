@@ -3,7 +3,7 @@
 use dq_client::Pool;
 
 use super::hashes::Hashes;
-use super::runs::{Listed, Runs, read_ticks};
+use super::runs::{Listed, Runs, read_hashes};
 use super::{Position, tick};
 use crate::Result;
 use crate::encryption::Identities;
@@ -17,9 +17,14 @@ pub(super) struct Tip {
     pub(super) ticks: Vec<Listed>,
 }
 
-/// Returns the end of the highest run, or else why a new stream has to begin.
-pub(super) fn tip(store: &dyn Store, runs: &Runs, key: &Identities) -> Response<Result<Tip>> {
-    match runs.end(store)? {
+/// Returns the state at the [end](Runs::end) of the highest run, or else why a new stream has to begin.
+pub(super) fn tip(
+    store: &dyn Store,
+    runs: &Runs,
+    end: Option<(Position, Option<Listed>)>,
+    key: &Identities,
+) -> Response<Result<Tip>> {
+    match end {
         Some((end, Some(list))) => read(store, runs, &list, end, key),
         Some((end, None)) => Ok(Err(format!("{} has no hash list", end.run.path()).into())),
         None => Ok(Err("there is none to continue".into())),
@@ -54,7 +59,7 @@ pub(super) fn advance(
             format!("a tick before {} is missing", position.path()).into()
         ));
     };
-    for (Listed { position, .. }, object) in ticks.iter().zip(read_ticks(store, &ticks)) {
+    for (Listed { position, .. }, object) in ticks.iter().zip(read_hashes(store, &ticks)) {
         if let Err(why) = tick::apply_hashes(position, &object?, key, &mut hashes) {
             return Ok(Err(format!("{}: {why}", position.path()).into()));
         }

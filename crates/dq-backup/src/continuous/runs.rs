@@ -173,6 +173,9 @@ impl Runs {
     }
 }
 
+/// A writer holds no larger stored tick in memory.
+const WHOLE_TICK_MAX: u64 = 8 << 20;
+
 /// Returns the content of each tick, in order, with only a few of them in memory. One that has vanished is empty.
 pub(super) fn read_ticks(
     store: &dyn Store,
@@ -186,16 +189,42 @@ pub(super) fn read_ticks(
     in_parallel(ticks, |tick| tick.size, get)
 }
 
+/// Like [`read_ticks`], but leaves out the pages of large ticks.
+pub(super) fn read_hashes(
+    store: &dyn Store,
+    ticks: &[Listed],
+) -> impl Iterator<Item = Response<Bytes>> {
+    let get = |tick: &Listed| {
+        if tick.size > WHOLE_TICK_MAX {
+            return without_pages(store, tick);
+        }
+        Ok((store.get(&tick.position.path(), tick.size)?).unwrap_or_default())
+    };
+    in_parallel(ticks, |tick| tick.size, get)
+}
+
+fn without_pages(store: &dyn Store, tick: &Listed) -> Response<Bytes> {
+    let mut reader = tick::WithoutPages::new(tick.size);
+    store.read(&tick.position.path(), tick.size, &mut |part| {
+        reader.feed(part);
+        Ok(())
+    })?;
+    Ok(reader.finish())
+}
+
 /// Reads ticks, and describes the damaged ones. One that has expired meanwhile is not among them.
 pub(crate) fn damaged_ticks(
     store: &dyn Store,
     ticks: &[Listed],
 ) -> Response<BTreeMap<Position, String>> {
-    let check = |&Listed { position, size }: &Listed| {
-        let path = position.path();
-        let why = store
-            .get(&path, size)?
-            .and_then(|object| tick::check(&position, &object).err());
+    let check = |listed: &Listed| {
+        let (position, path) = (listed.position, listed.position.path());
+        let why = if listed.size > WHOLE_TICK_MAX {
+            tick::check_hashes(&position, &without_pages(store, listed)?).err()
+        } else {
+            let object = store.get(&path, listed.size)?;
+            object.and_then(|object| tick::check(&position, &object).err())
+        };
         Ok(why.map(|why| (position, format!("{store}/{path}: {why}"))))
     };
     in_parallel(ticks, |tick| tick.size, check)

@@ -14,11 +14,12 @@ use dq_vfs::{PAGE_SIZE, PageNo, ReadAhead, Version};
 use dq_wire::page_delta::{self, ZEROS};
 use dq_wire::pages::VersionId;
 use dq_wire::tick::{self, ABSENT, Change, ChangeHead, Changes, Parts, Tick, TickHead};
-use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
+use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN, digest};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::Position;
 use super::hashes::Hashes;
+use super::object::{Builder, Object};
 use crate::Result;
 use crate::encryption::{Identities, Recipient, encrypt};
 use crate::scheduled::Versions;
@@ -109,14 +110,14 @@ pub(super) fn ids(versions: &Versions) -> Vec<(Bytes, VersionId)> {
         .collect()
 }
 
-/// Returns the tick that turns `old` into `new`, or `None` as soon as it exceeds `limit` bytes.
+/// Returns the tick that turns `old` into `new`, or an error as soon as `out` has no room for it.
 pub(super) fn encode(
     position: &Position,
     old: &Before<'_>,
     new: &Versions,
     keys: &Keys,
-    limit: usize,
-) -> Result<Option<Bytes>> {
+    mut out: Builder<'_>,
+) -> io::Result<Object> {
     let mut databases: BTreeMap<_, _> = new.keys().map(|name| (name.clone(), ABSENT)).collect();
     databases.extend(old.ids());
     // The hashes come first in the object. Once they are there, the pages can be written straight to their place.
@@ -139,46 +140,33 @@ pub(super) fn encode(
         if let Some(version) = new {
             for &number in &numbers {
                 encode_hash(&mut hashes, version, number);
-                if hashes.len() > limit {
-                    return Ok(None);
-                }
+                out.check_size(hashes.len())?;
             }
         }
         tick::encode_end_of_change(&mut hashes);
         changes.push((change, old, new, numbers));
     }
-    let sealed = seal(
-        keys,
-        |out| out.write_all(&hashes),
-        |out| {
-            let (mut piece, mut buffer, mut size) =
-                (Vec::new(), [0; page_delta::MAX_SIZE], hashes.len());
-            head(position).encode(&mut piece);
-            for (change, old, new, numbers) in changes {
-                change.encode(&mut piece);
-                let (mut old, mut new) = (
-                    page_reader(change.database, old),
-                    page_reader(change.database, new),
-                );
-                for number in numbers {
-                    let delta = page_delta::encode(old(number)?, new(number)?, &mut buffer);
-                    tick::encode_page(&mut piece, number, delta);
-                    size += piece.len();
-                    if size > limit {
-                        return Err(io::ErrorKind::FileTooLarge.into());
-                    }
-                    out.write_all(&piece)?;
-                    piece.clear();
-                }
-                tick::encode_end_of_change(&mut piece);
+    out.write_all(&begin(keys, move |out| out.write_all(&hashes))?)?;
+    encrypt(&keys.pages, &mut out, |out| {
+        let (mut piece, mut buffer) = (Vec::new(), [0; page_delta::MAX_SIZE]);
+        head(position).encode(&mut piece);
+        for (change, old, new, numbers) in changes {
+            change.encode(&mut piece);
+            let (mut old, mut new) = (
+                page_reader(change.database, old),
+                page_reader(change.database, new),
+            );
+            for number in numbers {
+                let delta = page_delta::encode(old(number)?, new(number)?, &mut buffer);
+                tick::encode_page(&mut piece, number, delta);
+                out.write_all(&piece)?;
+                piece.clear();
             }
-            out.write_all(&piece)
-        },
-    );
-    match sealed {
-        Err(error) if error.kind() == io::ErrorKind::FileTooLarge => Ok(None),
-        sealed => Ok(Some(sealed?).filter(|object| object.len() <= limit)),
-    }
+            tick::encode_end_of_change(&mut piece);
+        }
+        out.write_all(&piece)
+    })?;
+    out.finish()
 }
 
 /// Returns a tick that creates all databases, without its pages.
@@ -207,7 +195,9 @@ pub(super) fn encode_hash_list(
         }
         out.write_all(&piece)
     };
-    Ok(seal(keys, write_hashes, |_| Ok(()))?)
+    let mut list = begin(keys, write_hashes)?;
+    encrypt(&keys.pages, &mut list, |_| Ok(()))?;
+    Ok(with_checksum(list))
 }
 
 fn encode_hash(out: &mut Vec<u8>, version: &Version, number: u32) {
@@ -218,21 +208,64 @@ fn encode_hash(out: &mut Vec<u8>, version: &Version, number: u32) {
     );
 }
 
-/// Encrypts and joins the two parts, and appends the checksum.
-fn seal(
+/// Returns the beginning of an object, up to its pages.
+fn begin(
     keys: &Keys,
     write_hashes: impl FnOnce(&mut dyn Write) -> io::Result<()>,
-    write_pages: impl FnOnce(&mut dyn Write) -> io::Result<()>,
-) -> io::Result<Bytes> {
+) -> io::Result<Vec<u8>> {
     let mut out = Vec::new();
     tick::encode_hashes(&mut out, &[]);
     encrypt(&keys.hashes, &mut out, write_hashes)?;
     tick::end_hashes(&mut out);
-    encrypt(&keys.pages, &mut out, write_pages)?;
-    let checksum = digest(&SHA256, &out);
-    out.extend_from_slice(checksum.as_ref());
-    // The queue does not count spare capacity.
-    Ok(out.into_boxed_slice().into())
+    Ok(out)
+}
+
+fn with_checksum(mut body: Vec<u8>) -> Bytes {
+    let checksum = digest(&SHA256, &body);
+    body.extend_from_slice(checksum.as_ref());
+    body.into_boxed_slice().into()
+}
+
+/// Verifies the checksum of a tick that is read part by part, and keeps only its hashes. A writer has no use for the pages
+/// of a stored tick, and may not have the memory for them.
+pub(super) struct WithoutPages {
+    /// How many bytes are yet to come before the checksum.
+    left: u64,
+    digest: Context,
+    kept: Vec<u8>,
+    checksum: Vec<u8>,
+}
+
+impl WithoutPages {
+    pub(super) fn new(size: u64) -> WithoutPages {
+        WithoutPages {
+            left: size.saturating_sub(SHA256_OUTPUT_LEN as u64),
+            digest: Context::new(&SHA256),
+            kept: Vec::new(),
+            checksum: Vec::new(),
+        }
+    }
+
+    pub(super) fn feed(&mut self, part: &[u8]) {
+        let (body, rest) = part.split_at(self.left.min(part.len() as u64) as usize);
+        self.left -= body.len() as u64;
+        self.digest.update(body);
+        let end = |kept: &[u8]| tick::start_of_pages(kept).unwrap_or(usize::MAX);
+        if self.kept.len() < end(&self.kept) {
+            self.kept.extend_from_slice(body);
+            self.kept.truncate(end(&self.kept));
+        }
+        self.checksum.extend_from_slice(rest);
+        self.checksum.truncate(SHA256_OUTPUT_LEN + 1);
+    }
+
+    /// Returns an object for [`apply_hashes`] or [`check_hashes`]. It is empty if the tick was damaged.
+    pub(super) fn finish(self) -> Bytes {
+        if self.digest.finish().as_ref() != self.checksum {
+            return Bytes::new();
+        }
+        with_checksum(self.kept)
+    }
 }
 
 /// Returns a function that gives the content of a page, or zeros if there is none.
@@ -304,6 +337,16 @@ pub(super) fn check(position: &Position, object: &[u8]) -> Result<()> {
     Ok(())
 }
 
+/// Like [`check`], for a tick that was read [`WithoutPages`].
+pub(super) fn check_hashes(position: &Position, object: &[u8]) -> Result<()> {
+    match parts(object)?.hashes {
+        // The first format has only pages, which are therefore kept.
+        [] => check(position, object),
+        hashes if hashes.starts_with(AGE_MAGIC) => Ok(()),
+        hashes => check_head(position, Changes::decode(hashes)?.0),
+    }
+}
+
 fn parts(object: &[u8]) -> Result<Parts<'_>> {
     let parts = object.split_last_chunk::<SHA256_OUTPUT_LEN>();
     let Some((body, _)) = parts.filter(|(body, sum)| digest(&SHA256, body).as_ref() == *sum) else {
@@ -360,8 +403,37 @@ mod tests {
 
     use dq_vfs::Page;
 
+    use super::super::object::Room;
     use super::super::{Run, Time};
     use super::*;
+
+    fn encode_within(
+        position: &Position,
+        old: &Before<'_>,
+        new: &Versions,
+        total: usize,
+    ) -> Option<Bytes> {
+        let room = Room {
+            total,
+            memory: total,
+            memory_max: total,
+        };
+        let object = encode(
+            position,
+            old,
+            new,
+            &Keys::default(),
+            Builder::new(room, None),
+        )
+        .ok()?;
+        object.read(0..object.size).ok()
+    }
+
+    fn without_pages(object: &[u8]) -> Bytes {
+        let mut reader = WithoutPages::new(object.len() as u64);
+        object.chunks(5).for_each(|part| reader.feed(part));
+        reader.finish()
+    }
 
     fn position(number: u64) -> Position {
         Position {
@@ -390,22 +462,23 @@ mod tests {
         let with_holes = grown.successor(4, &[], 2).successor(5, &[filled(5, 5)], 5);
         let shrunk = with_holes.successor(6, &[], 2);
         let states = [created, grown, with_holes, shrunk].map(|version| only(&version));
-        let (keys, none) = (Keys::default(), Identities::default());
+        let none = Identities::default();
         for position in [position(0), position(1)] {
             let (mut file, mut old) = (tempfile::tempfile().expect("a file"), Versions::new());
             let mut hashes = Hashes::default();
             for new in states.iter().cloned().chain([Versions::new()]) {
                 let before =
                     &[Before::Hashes(&hashes), Before::Pages(&old)][position.number as usize];
-                let within =
-                    |limit| encode(&position, before, &new, &keys, limit).expect("no error");
+                let within = |limit| encode_within(&position, before, &new, limit);
                 let object = within(usize::MAX).expect("it fits");
                 assert_eq!(within(object.len() - 1), None);
                 visit_changes(&position, &object, &none, |it| {
                     Ok(apply(&position, it, &file)?)
                 })
                 .expect("applied");
-                apply_hashes(&position, &object, &none, &mut hashes).expect("applied");
+                let short = without_pages(&object);
+                assert!(short.len() < object.len());
+                apply_hashes(&position, &short, &none, &mut hashes).expect("applied");
                 assert!(hashes.match_fingerprints());
                 file.rewind().expect("rewound");
                 let wanted = new.values().next().map_or(ABSENT, id);
@@ -418,23 +491,28 @@ mod tests {
     #[test]
     fn truncated_changed_and_foreign_ticks_are_refused() {
         let new = only(&Version::empty(1));
-        let object = encode(
+        let object = encode_within(
             &position(1),
             &Before::Pages(&Versions::new()),
             &new,
-            &Keys::default(),
             usize::MAX,
         );
-        let object = object.expect("no error").expect("it fits");
+        let object = object.expect("it fits");
         let decode = |position: &Position, object: &[u8]| {
             visit_changes(position, object, &Identities::default(), |_| Ok(()))
         };
         assert!(decode(&position(1), &object).is_ok());
         assert!(decode(&position(2), &object).is_err());
+        let skim = |number, object: &[u8]| check_hashes(&position(number), &without_pages(object));
+        assert!(skim(1, &object).is_ok() && skim(2, &object).is_err());
         for at in 0..object.len() {
             let mut changed = object.to_vec();
             changed[at] ^= 1;
             assert!(decode(&position(1), &changed).is_err(), "{at}");
+            assert!(
+                skim(1, &changed).is_err() && skim(1, &object[..at]).is_err(),
+                "{at}"
+            );
             assert!(decode(&position(1), &object[..at]).is_err(), "{at}");
         }
     }

@@ -1,20 +1,20 @@
 //! Turns samples into ticks. During a run it never waits for the store, and pins only the versions of its last tick.
 //!
-//! A run ends when the term changes, the queue overflows, the clock jumps, or samples fail for a while. The next run
+//! A run ends when the term changes, the queue overflows or is damaged, the clock jumps, or samples fail for a while. The next run
 //! always begins in the same way, from what the store has.
 
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
-
+use super::object::Object;
+use super::periods::IDLE_MAX;
 use super::resume::{self, Tip};
 use super::runs::Runs;
 use super::tick::{self, Before, Keys};
 use super::uploader::{Kind, Queue};
 use super::{Position, Run, Time};
 use crate::encryption::Identities;
-use crate::files::HumanBytes;
 use crate::scheduled::{Context, POLL_INTERVAL, Sample, Versions, caught, check_encryption};
 use crate::store::random;
 use crate::{Result, lock};
@@ -58,6 +58,8 @@ pub(crate) struct Ticker {
     context: Arc<Context>,
     every: Duration,
     queue: Queue,
+    /// How often the queue has been emptied without being stored.
+    discards: AtomicU64,
     active: Mutex<Option<Active>>,
     standby: Mutex<Option<Standby>>,
     /// The last run that this writer has begun.
@@ -112,9 +114,10 @@ enum Take {
 impl Ticker {
     pub(crate) fn new(context: Arc<Context>, every: Duration) -> Ticker {
         Ticker {
+            queue: Queue::new(&context.scratch),
+            discards: AtomicU64::default(),
             context,
             every,
-            queue: Queue::default(),
             active: Mutex::default(),
             standby: Mutex::default(),
             begun: Mutex::default(),
@@ -175,7 +178,19 @@ impl Ticker {
 
     /// Stores the ticks that have been taken.
     pub(crate) fn store(&self) -> Result<()> {
-        Ok(self.queue.store(&self.context)?)
+        let stored = self.queue.store(&self.context);
+        if self.queue.is_damaged() {
+            // The next run takes the same changes from the databases again. No tick may be added in between.
+            let (_begun, mut slot) = (lock(&self.begun), lock(&self.active));
+            if let Some(Position { time, .. }) = self.queue.discard_if_damaged() {
+                log::warn!(
+                    "changes are not backed up from {time} until the backup resumes: their file is damaged"
+                );
+                self.discards.fetch_add(1, SeqCst);
+                *slot = None;
+            }
+        }
+        Ok(stored?)
     }
 
     /// Returns the last tick, while a run is being written.
@@ -206,12 +221,18 @@ impl Ticker {
         self.store()?;
         let key = self.key()?;
         let runs = Runs::list(store)?;
-        let tip = resume::tip(store, &runs, &key)?;
+        let end = runs.end(store)?;
+        let tip = resume::tip(store, &runs, end, &key)?;
         // A leader that is confirmed after its listing has not seen a successor's run, and so cannot outrank it.
         let sample = context.sample()?;
         if sample.term == Some(term) {
             let hashes = key.recipients();
-            self.begin(&runs, tip, sample, Keys { pages, hashes })?;
+            let first = self.begin(&runs, tip, sample, Keys { pages, hashes })?;
+            if let Some((end, _)) = end
+                && (first.number == 0 || first.time.since(end.time) > IDLE_MAX)
+            {
+                context.reporter.gap(end.time.into(), first.time.into());
+            }
         }
         Ok(wait)
     }
@@ -224,8 +245,8 @@ impl Ticker {
         }
     }
 
-    /// Queues the first tick of a run: a bridge if possible, or else the empty tick 0 of a new stream.
-    fn begin(&self, runs: &Runs, tip: Result<Tip>, sample: Sample, keys: Keys) -> Result<()> {
+    /// Queues the first tick of a run: a bridge if possible, or else the empty tick 0 of a new stream. Returns its position.
+    fn begin(&self, runs: &Runs, tip: Result<Tip>, sample: Sample, keys: Keys) -> Result<Position> {
         let run = Run {
             generation: runs
                 .highest()
@@ -264,19 +285,16 @@ impl Ticker {
                     &Before::Pages(same),
                     same,
                     &active.keys,
-                    self.queue.capacity,
+                    self.queue.builder(),
                 )?;
-                self.queue.push(
-                    Kind::Tick,
-                    active.last,
-                    object.ok_or_else(|| overflow(&self.queue))?,
-                );
+                self.queue.push(Kind::Tick, active.last, object);
                 active.list_hashes(&self.queue)?;
             }
         }
-        *begun = Some(active.last.run);
+        let first = active.last;
+        *begun = Some(first.run);
         *lock(&self.active) = Some(active);
-        Ok(())
+        Ok(first)
     }
 
     /// Returns whether this writer has the highest run. Otherwise it ends its run, and stands by.
@@ -320,7 +338,7 @@ impl Ticker {
             let known = lock(&self.standby).as_mut().and_then(|it| it.tip.take());
             let read = match known.filter(|it| it.position.run == run) {
                 Some(it) => resume::advance(store, &runs, (it.position, it.hashes), end, &key)?,
-                None => resume::tip(store, &runs, &key)?,
+                None => resume::tip(store, &runs, runs.end(store)?, &key)?,
             };
             tip = read.ok();
         }
@@ -351,8 +369,12 @@ impl Ticker {
         };
         active.list_hashes(&self.queue)?;
         let state = (active.last, active.sample.versions.clone());
+        let discards = self.discards.load(SeqCst);
         drop(slot);
-        self.store().map(|()| Some(state))
+        self.store()?;
+        // Another thread may have emptied the queue instead.
+        let _slot = lock(&self.active);
+        Ok((self.discards.load(SeqCst) == discards).then_some(state))
     }
 
     /// Waits until this writer has a run for its last tick, or needs none. Returns false if it gives up.
@@ -460,13 +482,13 @@ impl Active {
             &before,
             &self.sample.versions,
             &self.keys,
-            queue.room(),
+            queue.builder(),
         )?;
         self.unlisted = (
             tip.ticks.len(),
             tip.ticks.iter().map(|tick| tick.size).sum(),
         );
-        self.push(first, object.ok_or_else(|| overflow(queue))?, queue)?;
+        self.push(first, object, queue)?;
         Ok(parent.time)
     }
 
@@ -505,14 +527,14 @@ impl Active {
             &before,
             &sample.versions,
             &self.keys,
-            queue.room(),
+            queue.builder(),
         )?;
         self.sample = sample;
-        self.push(position, object.ok_or_else(|| overflow(queue))?, queue)
+        self.push(position, object, queue)
     }
 
-    fn push(&mut self, position: Position, object: Bytes, queue: &Queue) -> Result<()> {
-        let (ticks, bytes) = (self.unlisted.0 + 1, self.unlisted.1 + object.len() as u64);
+    fn push(&mut self, position: Position, object: Object, queue: &Queue) -> Result<()> {
+        let (ticks, bytes) = (self.unlisted.0 + 1, self.unlisted.1 + object.size as u64);
         (self.last, self.unlisted) = (position, (ticks, bytes));
         queue.push(Kind::Tick, position, object);
         // During an outage, lists would pile up in memory.
@@ -524,23 +546,20 @@ impl Active {
 
     fn list_hashes(&mut self, queue: &Queue) -> Result<()> {
         let list = tick::encode_hash_list(&self.last, &self.sample.versions, &self.keys)?;
-        queue.push(Kind::HashList, self.last, list);
+        queue.push(Kind::HashList, self.last, list.into());
         self.unlisted = (0, 0);
         Ok(())
     }
 }
 
-fn overflow(queue: &Queue) -> String {
-    format!(
-        "more than {} of changes would have to wait in memory",
-        HumanBytes(queue.capacity as u64)
-    )
-}
-
 #[cfg(test)]
 mod tests {
+    use std::fs::{self, File};
+
+    use bytes::Bytes;
+
     use super::*;
-    use crate::scheduled::tests::World;
+    use crate::scheduled::tests::{Process, World};
 
     #[test]
     fn overflow_ends_the_run_and_a_bridge_follows() {
@@ -548,8 +567,12 @@ mod tests {
         let writer = world.writer();
         writer.work(&world).expect("backed up");
         let (ticker, first) = (writer.ticker(), writer.ticker().position().expect("begun"));
-        let queue = Queue::default();
-        queue.push(Kind::Tick, first, vec![0; queue.room() - 10].into());
+        let queue = Queue::new(&ticker.context.scratch);
+        queue.push(
+            Kind::Tick,
+            first,
+            Bytes::from(vec![0; queue.room().total - 10]).into(),
+        );
         world.write();
         let mut active = lock(&ticker.active).take().expect("begun");
         let sample = ticker.context.sample().expect("sampled");
@@ -568,6 +591,84 @@ mod tests {
         world.check(true);
     }
 
+    /// Returns the ticker of a writer that takes over, and whose ticks all spill.
+    fn spilling(world: &Arc<World>) -> (Ticker, Process) {
+        world.writer().work(world).expect("backed up");
+        let writer = world.writer();
+        let mut ticker = Ticker::new(writer.ticker().context.clone(), SAMPLE_INTERVAL);
+        ticker.queue.capacity.memory = 0;
+        ticker
+            .resume()
+            .and_then(|_| ticker.store())
+            .expect("resumed");
+        (ticker, writer)
+    }
+
+    #[test]
+    fn damaged_file_ends_the_run_and_a_bridge_has_its_changes() {
+        let world = World::new(1);
+        let (ticker, _writer) = spilling(&world);
+        let first = ticker.position().expect("begun");
+        for _ in 0..3 {
+            world.write();
+            assert!(ticker.flush());
+        }
+        // No other test's ticks spill.
+        let descriptors = fs::read_dir("/proc/self/fd").expect("listed").flatten();
+        let is_spill = |path: &_| {
+            fs::read_link(path).is_ok_and(|it| it.to_string_lossy().contains("/dq-ticks."))
+        };
+        let path = descriptors
+            .map(|it| it.path())
+            .find(is_spill)
+            .expect("spilled");
+        let file = File::options().write(true).open(path).expect("opened");
+        file.set_len(file.metadata().expect("its size").len() - 1)
+            .expect("cut");
+        assert!(ticker.store().is_err());
+        assert_eq!((ticker.position(), ticker.queue.len()), (None, 0));
+        ticker
+            .resume()
+            .and_then(|_| ticker.store())
+            .expect("resumed");
+        let bridge = ticker.position().expect("resumed");
+        assert!(first.run.is_parent_of(&bridge.run));
+        assert_eq!(
+            bridge.number,
+            first.number + 3,
+            "the intact ticks are stored"
+        );
+        world.check(true);
+    }
+
+    #[test]
+    fn change_that_is_too_large_to_wait_is_reported_as_a_gap() {
+        let world = World::new(1);
+        let writer = world.writer();
+        writer.work(&world).expect("backed up");
+        let mut ticker = Ticker::new(writer.ticker().context.clone(), SAMPLE_INTERVAL);
+        ticker
+            .resume()
+            .and_then(|_| ticker.store())
+            .expect("resumed");
+        let has_gaps = |count: u32| {
+            let text = dq_server::internals::backup_metrics_text(Some(writer.metrics()), true);
+            text.contains(&format!("\ndq_backup_gaps_total {count}\n"))
+        };
+        assert!(has_gaps(0));
+        let mut wanted = writer.metrics();
+        let end = ticker.position().expect("begun").time;
+        // That is enough for a tick without changes.
+        ticker.queue.capacity.total = 400;
+        (0..9).for_each(|_| world.write());
+        assert!(!ticker.flush());
+        ticker.resume().expect("begun");
+        let first = ticker.position().expect("begun").time;
+        wanted.add_gap(end.into(), first.into());
+        assert_eq!(writer.metrics(), wanted);
+        assert!(has_gaps(1));
+    }
+
     #[test]
     fn hash_list_takes_no_room_from_ticks() {
         let world = World::new(1);
@@ -575,11 +676,11 @@ mod tests {
         writer.work(&world).expect("backed up");
         let ticker = writer.ticker();
         let mut active = lock(&ticker.active).take().expect("begun");
-        let queue = Queue::default();
+        let queue = Queue::new(&ticker.context.scratch);
         queue.push(
             Kind::HashList,
             active.last,
-            vec![0; 2 * queue.capacity].into(),
+            Bytes::from(vec![0; 2 * queue.capacity.total]).into(),
         );
         active.unlisted.0 = UNLISTED_TICKS_MAX;
         world.write();
@@ -621,7 +722,8 @@ mod tests {
             (30, "12:00:01", 0, None),
         ] {
             let time = |clock| Time::parse(&format!("2026-12-29T{clock}Z")).expect("a time");
-            let (ticker, queue) = (writer.ticker(), Queue::default());
+            let ticker = writer.ticker();
+            let queue = Queue::new(&ticker.context.scratch);
             ticker.resume().expect("begun");
             let mut active = lock(&ticker.active).take().expect("begun");
             let mut sample = ticker.context.sample().expect("sampled");

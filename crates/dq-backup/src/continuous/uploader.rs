@@ -1,19 +1,24 @@
 //! The queue of ticks and hash lists, which are stored in order. A retry sends the same bytes under the same name, so it
 //! does not matter whether a failed request took effect.
 
+use std::cell::OnceCell;
 use std::collections::VecDeque;
-use std::sync::{Condvar, Mutex, PoisonError};
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
-use bytes::Bytes;
+use dq_client::memory;
+use dq_client::spill::{Home, Spill};
 
 use super::Position;
+use super::object::{Builder, Object, Room};
 use super::runs::hash_lists;
 use crate::lock;
 use crate::scheduled::Context;
-use crate::store::{Response, Store};
+use crate::store::{FREE_MIN, Response, Store, Unavailable};
 
-/// The most memory that waiting ticks may use on any machine, in bytes.
+/// The most bytes of ticks that may wait.
 const QUEUE_MAX: usize = 256 << 20;
 
 /// What a waiting object costs besides its content, in bytes.
@@ -27,8 +32,11 @@ pub(super) enum Kind {
 
 /// What is not stored yet. The ticks of an ended run stay, since they extend what can be restored.
 pub(super) struct Queue {
-    /// The most memory that waiting ticks may use, in bytes. Hash lists grow with the data, and do not count.
-    pub(super) capacity: usize,
+    /// What the waiting ticks may take together. Hash lists grow with the data, and do not count.
+    pub(super) capacity: Room,
+    spill: Mutex<Spill>,
+    /// A spill file has lost data, and nothing has been stored since. Another file would probably lose it again.
+    avoids_files: AtomicBool,
     waiting: Mutex<Waiting>,
     changed: Condvar,
     /// Held by the thread that is storing the first object.
@@ -37,32 +45,65 @@ pub(super) struct Queue {
 
 #[derive(Default)]
 struct Waiting {
-    objects: VecDeque<(Kind, Position, Bytes)>,
-    /// The memory of the ticks among them.
+    objects: VecDeque<(Kind, Position, Arc<Object>)>,
+    /// The size of the ticks among them, and the part of it that is in memory.
     bytes: usize,
+    memory: usize,
+    /// Why the first one cannot be read back. Nothing after it may be stored.
+    damage: Option<Unavailable>,
 }
 
-impl Default for Queue {
-    fn default() -> Queue {
+impl Queue {
+    /// Creates a queue that spills to `scratch` if it can.
+    pub(super) fn new(scratch: &Path) -> Queue {
+        // Only a leader takes ticks, so it receives no entries meanwhile.
+        let share = memory::for_bulk_work();
+        // This much is otherwise left to the kernel's cache.
+        let quarter = memory::allowed(Path::new("/")).map_or(usize::MAX, |all| (all / 4) as usize);
+        let home = Home {
+            directory: scratch.to_owned(),
+            free_min: FREE_MIN,
+        };
         Queue {
-            // Only a leader takes ticks, so it receives no entries meanwhile.
-            capacity: QUEUE_MAX.min(dq_client::memory::for_bulk_work()),
+            capacity: Room {
+                total: QUEUE_MAX,
+                memory: share,
+                memory_max: share.max(quarter),
+            },
+            spill: Mutex::new(Spill::new("dq-ticks", Some(home))),
+            avoids_files: AtomicBool::default(),
             waiting: Mutex::default(),
             changed: Condvar::new(),
             turn: Mutex::default(),
         }
     }
-}
 
-impl Queue {
     pub(super) fn len(&self) -> usize {
         lock(&self.waiting).objects.len()
     }
 
-    /// Returns the size of the largest tick that fits.
-    pub(super) fn room(&self) -> usize {
-        self.capacity
-            .saturating_sub(lock(&self.waiting).bytes + OVERHEAD)
+    /// Returns what the next tick may take.
+    pub(super) fn room(&self) -> Room {
+        let (all, waiting) = (self.capacity, lock(&self.waiting));
+        Room {
+            total: all.total.saturating_sub(waiting.bytes + OVERHEAD),
+            memory: all.memory.saturating_sub(waiting.memory + OVERHEAD),
+            memory_max: all.memory_max.saturating_sub(waiting.memory + OVERHEAD),
+        }
+    }
+
+    /// Returns the builder of the next tick.
+    pub(super) fn builder(&self) -> Builder<'_> {
+        let room = self.room();
+        let mut spill = lock(&self.spill);
+        // A directory that was full may have room again.
+        if spill.file_size().is_none() {
+            spill.release();
+        }
+        Builder::new(
+            room,
+            (!self.avoids_files.load(Relaxed)).then_some(&self.spill),
+        )
     }
 
     /// Returns whether a hash list is waiting.
@@ -71,11 +112,29 @@ impl Queue {
         (waiting.objects.iter()).any(|(kind, ..)| *kind == Kind::HashList)
     }
 
-    pub(super) fn push(&self, kind: Kind, position: Position, object: Bytes) {
-        let mut waiting = lock(&self.waiting);
-        waiting.bytes += cost(kind, &object);
-        waiting.objects.push_back((kind, position, object));
+    pub(super) fn push(&self, kind: Kind, position: Position, object: Object) {
+        let (mut waiting, (bytes, memory)) = (lock(&self.waiting), cost(kind, &object));
+        waiting.bytes += bytes;
+        waiting.memory += memory;
+        waiting.objects.push_back((kind, position, object.into()));
         self.changed.notify_all();
+    }
+
+    /// Returns whether the first object cannot be read back.
+    pub(super) fn is_damaged(&self) -> bool {
+        lock(&self.waiting).damage.is_some()
+    }
+
+    /// Empties the queue if it is damaged, and returns the position of what was first.
+    pub(super) fn discard_if_damaged(&self) -> Option<Position> {
+        let mut waiting = lock(&self.waiting);
+        waiting.damage.take()?;
+        let lost = std::mem::take(&mut *waiting).objects;
+        self.avoids_files.store(true, Relaxed);
+        self.changed.notify_all();
+        drop(waiting);
+        lock(&self.spill).release();
+        lost.front().map(|(_, position, _)| *position)
     }
 
     /// Waits while the number of objects meets a condition. Returns the position of the first, if there is one.
@@ -95,35 +154,57 @@ impl Queue {
         let store = &*context.store;
         for _ in 0..self.len() {
             let _turn = lock(&self.turn);
-            let Some((kind, position, object)) = lock(&self.waiting).objects.front().cloned()
-            else {
+            let waiting = lock(&self.waiting);
+            waiting.damage.clone().map_or(Ok(()), Err)?;
+            let Some((kind, position, object)) = waiting.objects.front().cloned() else {
                 break;
             };
-            let cost = cost(kind, &object);
-            match kind {
-                Kind::Tick => store.put(&position.path(), object)?,
-                Kind::HashList => {
-                    store.put(&position.path_of_hashes(), object)?;
-                    if let Err(error) = delete_old_lists(store, position) {
-                        log::warn!("cannot delete old hash lists: {error}");
-                    }
-                }
+            drop(waiting);
+            let path = match kind {
+                Kind::Tick => position.path(),
+                Kind::HashList => position.path_of_hashes(),
+            };
+            self.put(store, &path, &object)?;
+            if kind == Kind::HashList
+                && let Err(error) = delete_old_lists(store, position)
+            {
+                log::warn!("cannot delete old hash lists: {error}");
             }
             context.reporter.stored(position);
-            let mut waiting = lock(&self.waiting);
-            waiting.bytes -= cost;
+            self.avoids_files.store(false, Relaxed);
+            let (mut waiting, (bytes, memory)) = (lock(&self.waiting), cost(kind, &object));
+            waiting.bytes -= bytes;
+            waiting.memory -= memory;
             waiting.objects.pop_front();
+            let is_empty = waiting.objects.is_empty();
             self.changed.notify_all();
+            drop(waiting);
+            if is_empty {
+                lock(&self.spill).release();
+            }
         }
         Ok(())
     }
+
+    /// Stores the first object, or finds that it is damaged.
+    fn put(&self, store: &dyn Store, path: &str, object: &Object) -> Response<()> {
+        let damage = OnceCell::new();
+        let stored = store.put_from(path, object.size as u64, &|range| {
+            let part = object.read(range.start as usize..range.end as usize);
+            part.map_err(|error| {
+                let why = format!("cannot read the file of waiting changes in {error}");
+                damage.get_or_init(|| Unavailable(why)).clone()
+            })
+        });
+        stored.inspect_err(|_| lock(&self.waiting).damage = damage.into_inner())
+    }
 }
 
-/// Returns how much of the queue's capacity an object takes.
-fn cost(kind: Kind, object: &Bytes) -> usize {
+/// Returns how much of the queue's capacity an object takes, in all and in memory.
+fn cost(kind: Kind, object: &Object) -> (usize, usize) {
     match kind {
-        Kind::Tick => object.len() + OVERHEAD,
-        Kind::HashList => 0,
+        Kind::Tick => (object.size + OVERHEAD, object.memory + OVERHEAD),
+        Kind::HashList => (0, 0),
     }
 }
 

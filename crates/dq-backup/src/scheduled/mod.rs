@@ -112,7 +112,7 @@ pub(crate) struct Context {
     pub(crate) reporter: Reporter,
     pub(crate) ownership: Ownership,
     /// A local directory that no other writer uses.
-    scratch: PathBuf,
+    pub(crate) scratch: PathBuf,
     stop: Receiver<()>,
 }
 

@@ -86,6 +86,11 @@ impl Reporter {
         });
     }
 
+    /// Records that the times between two ticks cannot be restored.
+    pub(crate) fn gap(&self, from: SystemTime, to: SystemTime) {
+        self.update(|state| state.progress.metrics.add_gap(from, to));
+    }
+
     pub(crate) fn changes_failed(&self, error: &dyn std::error::Error) {
         self.update(|state| {
             if state.changes_failure.is_none() {

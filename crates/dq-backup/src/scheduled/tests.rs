@@ -201,6 +201,10 @@ fn healthy() -> Hook {
 }
 
 impl Process {
+    pub(crate) fn metrics(&self) -> dq_server::metrics::BackupMetrics {
+        lock(&self.link.progress).metrics
+    }
+
     pub(crate) fn ticker(&self) -> Arc<Ticker> {
         lock(&self.scheduler).ticker.clone().expect("continuous")
     }

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use dq_raft::log::identity::CLUSTER_FILE;
 
 use super::{
-    Entry, Item, Response, SMALL, Sink, State, Store, Unavailable, failed_at, join, random,
+    Content, Entry, Item, Response, SMALL, Sink, State, Store, Unavailable, failed_at, join, random,
 };
 use crate::Result;
 use crate::files::{HumanBytes, UNFINISHED, parent};
@@ -20,10 +20,13 @@ use crate::manifest::MANIFEST;
 use crate::write::BackupDir;
 
 /// Bytes that a backup leaves free on the data directory's disk.
-const FREE_MIN: u64 = 512 << 20;
+pub(crate) const FREE_MIN: u64 = 512 << 20;
 
 /// The same for inodes, of which a continuous backup takes one a second. At most a quarter of all is left.
 const FREE_INODES_MIN: u64 = 10_000;
+
+/// How many bytes of an object are written at a time.
+const PART: u64 = 1 << 20;
 
 pub(crate) struct Directory {
     root: PathBuf,
@@ -66,12 +69,20 @@ impl Directory {
         }
     }
 
-    fn write_durably(&self, unfinished: &Path, path: &Path, content: &[u8]) -> io::Result<()> {
+    fn write_durably(
+        &self,
+        unfinished: &Path,
+        path: &Path,
+        size: u64,
+        content: Content<'_>,
+    ) -> io::Result<()> {
         self.create_durably(parent(path))?;
         let mut options = File::options();
         options.write(true).create(true).truncate(true).mode(0o600);
         let mut file = options.open(unfinished)?;
-        file.write_all(content)?;
+        for from in (0..size).step_by(PART as usize) {
+            file.write_all(&content(from..size.min(from + PART)).map_err(io::Error::other)?)?;
+        }
         file.sync_all()?;
         fs::rename(unfinished, path)?;
         File::open(parent(path))?.sync_all()
@@ -85,11 +96,16 @@ fn is_in_run(path: &str) -> bool {
 
 impl Store for Directory {
     fn put(&self, path: &str, content: Bytes) -> Response<()> {
+        let part = |range: Range<u64>| Ok(content.slice(range.start as usize..range.end as usize));
+        self.put_from(path, content.len() as u64, &part)
+    }
+
+    fn put_from(&self, path: &str, size: u64, content: Content<'_>) -> Response<()> {
         if path.contains('/') {
             // An empty mount point would take the object too.
             let marker = self.root.join(CLUSTER_FILE);
             marker.metadata().map_err(failed_at(&marker))?;
-            check_free_space(&self.root, self.data.as_deref(), content.len() as u64, 1)?;
+            check_free_space(&self.root, self.data.as_deref(), size, 1)?;
         }
         let file = self.root.join(path);
         let unfinished = if is_in_run(path) {
@@ -97,7 +113,7 @@ impl Store for Directory {
         } else {
             file.with_file_name(format!(".{:016x}{UNFINISHED}", random()))
         };
-        let written = self.write_durably(&unfinished, &file, &content);
+        let written = self.write_durably(&unfinished, &file, size, content);
         if written.is_err() {
             // The first error is returned.
             let _ = fs::remove_file(unfinished);

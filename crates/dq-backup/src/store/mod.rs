@@ -28,7 +28,7 @@ use std::{fmt, fs, io};
 use bytes::Bytes;
 use ring::rand::{SystemRandom, generate};
 
-pub(crate) use self::directory::{Directory, check_free_space};
+pub(crate) use self::directory::{Directory, FREE_MIN, check_free_space};
 pub use self::entry::{Entry, State};
 pub(crate) use self::parallel::in_parallel;
 pub use self::secrets::refuse_secrets;
@@ -55,6 +55,9 @@ pub(crate) type Response<T> = Result<T, Unavailable>;
 /// Receives the parts of an object.
 pub(crate) type Sink<'a> = &'a mut dyn FnMut(&[u8]) -> Response<()>;
 
+/// Returns any part of an object that is being written.
+pub(crate) type Content<'a> = &'a dyn Fn(Range<u64>) -> Response<Bytes>;
+
 /// A name in a listing.
 #[derive(Debug)]
 pub struct Item {
@@ -76,6 +79,11 @@ pub trait Store: fmt::Display + Send + Sync {
 
     /// Deletes an object, if it exists.
     fn delete(&self, path: &str) -> Response<()>;
+
+    /// Like [`Store::put`], for an object that need not fit into memory.
+    fn put_from(&self, path: &str, size: u64, content: Content<'_>) -> Response<()> {
+        self.put(path, content(0..size)?)
+    }
 
     /// Writes an object from a file.
     fn upload(&self, file: &Path, path: &str) -> Response<()> {

@@ -170,11 +170,16 @@ impl Bucket {
 
 impl Store for Bucket {
     fn put(&self, path: &str, content: Bytes) -> Response<()> {
+        let part = |range: Range<u64>| Ok(content.slice(range.start as usize..range.end as usize));
+        self.put_from(path, content.len() as u64, &part)
+    }
+
+    fn put_from(&self, path: &str, size: u64, content: super::Content<'_>) -> Response<()> {
         let upload = Upload {
             bucket: self,
             key: self.key(path)?,
-            size: content.len() as u64,
-            content: &|range| Ok(content.slice(range.start as usize..range.end as usize)),
+            size,
+            content,
         };
         upload.write()
     }

@@ -30,6 +30,9 @@ fn large_transactions_kill_no_node_and_are_backed_up() {
     }));
     let db = pool_with(within(600), &servers, "app");
     db.run("CREATE TABLE t (v)");
+    wait_for(TIMEOUT, "the first full backup", || {
+        !location.periods("restorable").is_empty()
+    });
     let mut total = 0;
     for percent in [5, 20, 80] {
         // Each row fills a page, and does not compress.
@@ -47,6 +50,11 @@ fn large_transactions_kill_no_node_and_are_backed_up() {
         let periods = location.periods("restorable");
         periods.iter().any(|(_, end)| *end > written)
     });
+    // Up to this size, all transactions together can wait for the store.
+    if memory <= 224 {
+        assert_eq!(location.periods("restorable").len(), 1, "there is a gap");
+        assert_eq!(location.full_backups().len(), 1);
+    }
     let to = dir.path().join("restored");
     let mut restore = location.command(&["restore", "--latest"]);
     restore.arg("--to").arg(&to).succeeds();

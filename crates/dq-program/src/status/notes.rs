@@ -43,6 +43,7 @@ impl Report {
         }
         notes.extend(self.members.iter().flat_map(blockers));
         notes.extend(self.stale_changes(now));
+        notes.extend(self.backup_gap(now));
         notes.extend(self.unshared_backups().map(|(member, _)| {
             format!("{member}: its backup location is not shared with the leader, and lacks the latest changes")
         }));
@@ -92,6 +93,26 @@ impl Report {
             let age = rough(age);
             format!("the changes of the last {age} are not backed up: see the leader's log")
         })
+    }
+
+    /// Reports the latest gap in the continuous backup, until the times around it expire.
+    fn backup_gap(&self, now: SystemTime) -> Option<String> {
+        let now = now.duration_since(UNIX_EPOCH).unwrap_or_default();
+        let hosts = self.members.iter().filter_map(MemberState::host);
+        let gaps = hosts.filter_map(|host| {
+            let (from, to) = host.backup_gap_from.zip(host.backup_gap_to)?;
+            let settings = host.backup_settings.as_ref()?;
+            let kept =
+                Duration::from_millis(settings.every_ms.saturating_mul(settings.keep.into()));
+            let age = now.saturating_sub(Duration::from_secs(to));
+            (age <= kept).then(|| (age, Duration::from_secs(to.saturating_sub(from).max(1))))
+        });
+        let (age, length) = gaps.min()?;
+        Some(format!(
+            "the continuous backup has a gap of {} that ended {} ago, and cannot restore those times: see `dq-server list-backups`",
+            rough(length),
+            rough(age)
+        ))
     }
 
     fn failed_backup(&self, leader: &HostReport, now: SystemTime) -> Option<String> {
@@ -332,6 +353,24 @@ mod tests {
         assert_eq!(with_ages([None, Some(DAY), Some(300)]), want);
         // A former leader's clock was fast.
         assert_eq!(with_ages([Some(300), Some(0), None]), want);
+    }
+
+    #[test]
+    fn gap_in_the_backup_is_a_warning_until_it_expires() {
+        let with_age = |age: u64| {
+            notes("vvv", |id, _, host| {
+                let settings = host.backup_settings.insert(Default::default());
+                (settings.keep, settings.every_ms) = (7, DAY * 1000);
+                host.backup_gap_to = (id == 2).then_some(703 * DAY - age);
+                host.backup_gap_from = host.backup_gap_to.map(|to| to - 300);
+            })
+        };
+        let found = with_age(600).concat();
+        assert!(
+            found.contains("a gap of 5 min that ended 10 min ago"),
+            "{found}"
+        );
+        assert_eq!(with_age(8 * DAY), [""; 0]);
     }
 
     #[test]

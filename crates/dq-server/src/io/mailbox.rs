@@ -50,7 +50,7 @@ pub enum Mail {
     /// An incoming snapshot has been stored and loaded, or is unusable.
     SnapshotReceived(ConnId, Box<ReceivedSnapshot>),
     /// A new host report.
-    Host(HostReport),
+    Host(Box<HostReport>),
     /// Transfer leadership; the reply says whether that worked.
     Transfer(Sender<bool>),
     /// The same, and hand over the vote too.

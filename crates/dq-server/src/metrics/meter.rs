@@ -104,7 +104,7 @@ impl Meter {
     #[cfg_attr(doc, doc(hidden))]
     pub fn set_backups(&self, backups: BackupMetrics) {
         self.host.backups().metrics = Some(backups);
-        self.mailbox.send(Mail::Host(self.host.report()));
+        self.mailbox.send(Mail::Host(self.host.report().into()));
     }
 
     /// Sets the id of the backups' store, for the next status report.
@@ -123,7 +123,7 @@ impl Meter {
     #[cfg_attr(doc, doc(hidden))]
     pub fn set_backup_failure(&self, why: Option<String>) {
         self.host.backups().failure = why;
-        self.mailbox.send(Mail::Host(self.host.report()));
+        self.mailbox.send(Mail::Host(self.host.report().into()));
     }
 
     /// Checks a right on behalf of a client that the application serves itself, for example from a

@@ -284,6 +284,20 @@ pub struct BackupMetrics {
     pub failures: u64,
     /// The newest time that a continuous backup can restore, or `None` if this node has made none.
     pub restorable_until: Option<SystemTime>,
+    /// The gaps after which this node has resumed a continuous backup.
+    gaps: u64,
+    /// The times of the stored states before and after the last of them.
+    pub(crate) last_gap: Option<(SystemTime, SystemTime)>,
+}
+
+impl BackupMetrics {
+    /// Records that the times between two stored states cannot be restored.
+    #[doc(hidden)]
+    pub fn add_gap(&mut self, from: SystemTime, to: SystemTime) {
+        // If the state that ended a gap was never stored, the next one ends the same gap.
+        self.gaps += u64::from(self.last_gap.is_none_or(|(known, _)| known != from));
+        self.last_gap = Some((from, to));
+    }
 }
 
 /// A point-in-time copy of a node's metrics. `Display` renders them in the Prometheus text format.

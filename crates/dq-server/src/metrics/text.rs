@@ -308,6 +308,13 @@ pub fn backup_metrics_text(backups: Option<BackupMetrics>, is_writing: bool) -> 
     if let Some(backups) = backups {
         out.is(backups.failures);
     }
+    out.counter(
+        "dq_backup_gaps_total",
+        "Gaps after which this node has resumed the continuous backup.",
+    );
+    if let Some(backups) = backups {
+        out.is(backups.gaps);
+    }
     out.lines
 }
 

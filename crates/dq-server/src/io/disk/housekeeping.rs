@@ -16,5 +16,5 @@ pub(super) fn run(checkpoints: &Checkpoints<FsDisk>, host: &Host, mailbox: &Mail
     } else if let Some(index) = checkpoints.lost() {
         mailbox.report(Input::SnapshotUnreadable(index));
     }
-    mailbox.send(Mail::Host(host.report()));
+    mailbox.send(Mail::Host(host.report().into()));
 }

@@ -76,7 +76,7 @@ impl EventLoop {
                     // Reports about backups must not postpone housekeeping.
                     (now_ms() + HOUSEKEEPING_INTERVAL_MS).min(self.next_housekeeping)
                 };
-                (self.parts.node).set_host(report, dq_vfs::pages_exceed_memory());
+                (self.parts.node).set_host(*report, dq_vfs::pages_exceed_memory());
             }
             Mail::Transfer(reply) => {
                 self.transferring.push(reply);

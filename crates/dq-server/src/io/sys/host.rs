@@ -92,6 +92,9 @@ impl Host {
         report.last_backup = backups.metrics.and_then(|m| m.last_good).map(unix_seconds);
         let restorable = backups.metrics.and_then(|m| m.restorable_until);
         report.restorable_until = restorable.map(unix_seconds);
+        let gap = backups.metrics.and_then(|m| m.last_gap);
+        report.backup_gap_from = gap.map(|(from, _)| unix_seconds(from));
+        report.backup_gap_to = gap.map(|(_, to)| unix_seconds(to));
         report.backup_failure = backups.failure.clone();
         report.backup_store = backups.store.clone();
         report.backup_settings = Some(backups.settings.clone());

@@ -417,7 +417,7 @@ impl Worker {
         }
         drop(is_stopped);
         if self.host.damaged_pages.swap(count, Ordering::Relaxed) != count {
-            self.mailbox.send(Mail::Host(self.host.report()));
+            self.mailbox.send(Mail::Host(self.host.report().into()));
         }
     }
 
