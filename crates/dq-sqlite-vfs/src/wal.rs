@@ -297,7 +297,9 @@ mod tests {
             page_count: count as u32,
         };
         let [heap, spilled] = [&heap, &spilled].map(|it| Vec::from_iter(it.pages(commit).unwrap()));
-        assert!(heap.load(0..count, &mut Vec::new()) == spilled.load(0..count, &mut Vec::new()));
+        let mut buffers = (Vec::new(), Vec::new());
+        let heap = heap.load(0..heap.len(), &mut buffers.0).unwrap();
+        assert!(heap == spilled.load(0..spilled.len(), &mut buffers.1).unwrap());
     }
 
     #[test]
