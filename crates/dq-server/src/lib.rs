@@ -115,7 +115,8 @@
 //! # Guarantees
 //!
 //! - A write is acknowledged once it is durable on a majority and applied on the leader.
-//! - Clients never see data that could still be rolled back.
+//! - Clients never see data that could still be rolled back. The exception is a count of rows or a row id with
+//!   [`NodeBuilder::early_results`], which is off by default.
 //! - No input from a socket or a file makes the process panic.
 //! - Every queue is bounded, either in bytes or by the number of connections.
 //! - A failed sync stops the node. The disk is only trusted again after a restart.
@@ -151,6 +152,7 @@ pub mod metrics;
 mod node;
 mod sql;
 mod statement_lru;
+mod transaction;
 
 // Hidden but public, because applications written before 0.1 may use these paths.
 #[doc(hidden)]

@@ -6,6 +6,7 @@ use super::statement_cache::StatementCache;
 use super::transcript::Transcript;
 use super::{Classes, INLINE_STEPS};
 use crate::sql;
+use crate::transaction::Stage;
 
 /// A client's open database: the SQLite connection and its prepared statements.
 #[derive(Debug)]
@@ -14,8 +15,6 @@ pub struct Handle {
     pub(super) statements: Vec<Option<Prepared>>,
     pub(super) cache: StatementCache,
     pub(super) transcript: Transcript,
-    /// The last write found its transaction stale, and could not refresh it.
-    pub(super) has_conflicted: bool,
 }
 
 #[derive(Debug)]
@@ -85,7 +84,6 @@ impl Handle {
             statements: Vec::new(),
             cache: StatementCache::default(),
             transcript: Transcript::default(),
-            has_conflicted: false,
         }
     }
 
@@ -109,14 +107,21 @@ impl Handle {
         self.db.autocommit()
     }
 
-    /// Returns whether the transaction has been rolled back, and the client has yet to end it.
-    pub(crate) fn is_aborted(&self) -> bool {
-        self.db.is_aborted()
-    }
-
-    /// Returns whether the transaction can be refreshed if it is stale.
-    pub(crate) fn can_refresh(&self) -> bool {
-        self.transcript.record().is_some()
+    /// Returns where its transaction stands.
+    pub(crate) fn stage(&self) -> Stage {
+        let is_explicit = !self.autocommit();
+        if is_explicit && self.db.is_aborted() {
+            return Stage::RolledBack;
+        }
+        match (self.txn_state(), self.db.pinned()) {
+            (TxnState::Write, _) => Stage::Writing { is_explicit },
+            _ if !is_explicit => Stage::None,
+            (TxnState::Read, Some(version)) => Stage::Reading {
+                version,
+                can_refresh: self.transcript.record().is_some(),
+            },
+            _ => Stage::Begun,
+        }
     }
 
     /// Returns whether a prepared statement has this id.

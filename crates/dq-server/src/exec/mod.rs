@@ -30,10 +30,10 @@ use std::time::Duration;
 
 use dq_vfs::{MemoryBudget, Notice, Permit, Version, WriteSet};
 use dq_wire::ParamsBuf;
-use dq_wire::codes::wire::{CONSTRAINT, NOMEM};
+use dq_wire::codes::wire::NOMEM;
 
-use crate::error::FULL;
 use crate::sql::{self, SqlText};
+use crate::transaction::{Disclosure, Report, Rollback, after_error};
 use handle::{Prepared, RunLength, lookup};
 use run::Run;
 
@@ -244,14 +244,16 @@ pub struct Job {
     pub work: Work,
     /// What the job may read and write.
     pub rights: Rights,
+    /// What the session's earlier jobs have left.
+    pub report: Report,
 }
 
 /// The versions a job may read, whether it may write, and its limits.
 #[derive(Debug)]
 pub struct Rights {
-    /// The version pinned by a read outside an explicit transaction, or in one that can be refreshed.
+    /// The version for a lone query.
     pub read_pin: Version,
-    /// The version pinned by a write, or by the first read of any other explicit transaction.
+    /// The version for a write. [`Report::reads_head`] chooses between the two.
     pub head: Version,
     /// The session holds the write lock, at least until the job returns.
     pub has_write_lock: bool,
@@ -369,18 +371,6 @@ pub enum Refresh {
     Abandoned,
 }
 
-/// How much a response tells about the data that its statements ran on, from least to most.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Disclosure {
-    /// No statement has run.
-    #[default]
-    Nothing,
-    /// Only that a transaction has begun or has changed rows, with their count and the last row id.
-    Progress,
-    /// Anything else: rows, an error, a count of zero, or the end of a transaction.
-    Data,
-}
-
 /// A completed job.
 #[derive(Debug)]
 pub struct Finished {
@@ -394,14 +384,10 @@ pub struct Finished {
     pub outcome: Outcome,
     /// The transactions that the job committed locally, in order.
     pub write_sets: Vec<WriteSet>,
-    /// Highest version number that the job pinned; 0 if it pinned none.
-    pub pinned: u64,
+    /// What the job has done to the client's transaction.
+    pub report: Report,
     /// Set if the job has met a stale transaction.
     pub refresh: Option<Refresh>,
-    /// What the job's statements add to the response.
-    pub disclosure: Disclosure,
-    /// The statement that has started last only reads, in a transaction that has the write lock.
-    pub is_query_after_write: bool,
     /// The permit that allowed the job to exceed the memory budget.
     pub permit: Option<Permit>,
 }
@@ -442,6 +428,7 @@ fn run_with(job: Job, on_slow: Option<&Notice>) -> Finished {
         mut handle,
         mut work,
         rights,
+        report,
     } = job;
     let budget = MemoryBudget {
         bytes_max: rights.values_max,
@@ -450,7 +437,7 @@ fn run_with(job: Job, on_slow: Option<&Notice>) -> Finished {
     let mut run = Run {
         rights,
         on_slow,
-        pinned: 0,
+        report,
         in_transaction: false,
         more_follow: false,
         batch_continues: false,
@@ -459,10 +446,7 @@ fn run_with(job: Job, on_slow: Option<&Notice>) -> Finished {
         transcript: std::mem::take(&mut handle.transcript),
         timed_since: None,
         wants_refresh: false,
-        has_conflicted: handle.has_conflicted,
         refresh: None,
-        disclosure: Disclosure::Nothing,
-        is_query_after_write: false,
     };
     let (mut outcome, permit) = budget.apply(|| {
         loop {
@@ -481,37 +465,34 @@ fn run_with(job: Job, on_slow: Option<&Notice>) -> Finished {
         }
     });
     if let Outcome::Failed { code, message, .. } = &mut outcome {
-        run.disclosure = Disclosure::Data;
+        run.report.disclose(Disclosure::Data);
         if *code == NOMEM && MemoryBudget::was_exceeded() {
             *message = b"out of memory: the values in running statements have reached --client-memory-mib; try again later".to_vec();
         }
-        // A client expects a rollback only where its own SQL asks for one, with OR ROLLBACK or RAISE(ROLLBACK).
-        if run.in_transaction && handle.db.autocommit() && *code & 0xff != CONSTRAINT {
-            handle.db.abort_transaction();
-        } else if run.in_transaction && *code == FULL.code {
-            // SQLite undoes only the statement if that happens to have a journal, which the client cannot tell.
-            handle.db.revoke_transaction(None);
+        if run.in_transaction {
+            match after_error(*code, !handle.db.autocommit()) {
+                Rollback::None => {}
+                Rollback::Done => _ = handle.db.abort_transaction(),
+                Rollback::Due => handle.db.revoke_transaction(None),
+            }
         }
     }
     handle.db.set_budget(None);
     run.stop_timing();
-    handle.has_conflicted = run.has_conflicted;
     if run.transcript.record().is_some() && !handle.autocommit() {
         handle.transcript = run.transcript;
     }
     let mut write_sets = run.write_sets;
     write_sets.append(&mut handle.db.take_captures());
-    let pinned = handle.db.pinned().unwrap_or(0).max(run.pinned);
+    run.report.pin(handle.db.pinned().unwrap_or(0));
     Finished {
         session,
         handle,
         work,
         outcome,
         write_sets,
-        pinned,
+        report: run.report,
         refresh: run.refresh,
-        disclosure: run.disclosure,
-        is_query_after_write: run.is_query_after_write,
         permit,
     }
 }

@@ -74,6 +74,11 @@ impl Replica {
                 || matches!(state, Some(State::Running)),
             "only a running request takes the SQLite connection"
         );
+        session.transaction.check_invariants();
+        assert!(
+            !session.transaction.is_writing() || !session.read_only,
+            "a read-only session does not write"
+        );
         if !session.read_only {
             let leader = self.leadership.serving();
             let head = leader.and_then(|leader| leader.heads.get(&session.database));

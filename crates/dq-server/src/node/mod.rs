@@ -16,7 +16,8 @@
 //! Invariants:
 //!
 //! - No response is sent before the versions it depends on are committed and applied here. The exceptions are errors
-//!   that reveal no data: busy, not leader, leadership lost.
+//!   that reveal no data (busy, not leader, leadership lost), and early results if they are turned on. The
+//!   [rules of a transaction](crate::transaction) decide that.
 //! - A leader has no head, and does not prepare, run or respond to any statement, until it has applied the first entry
 //!   of its own term. Entries it proposed in an earlier term may still commit before that one.
 //! - Leadership ends atomically. Uncommitted versions are discarded, along with the database handles that may have seen

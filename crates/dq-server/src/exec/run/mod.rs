@@ -9,11 +9,11 @@ use super::handle::{Handle, Prepared, lookup};
 use super::transcript::Transcript;
 use super::values::{bind, bind_query, row_size};
 use super::{
-    Call, Disclosure, HUGE_ROWS_BYTES, INLINE_STEPS, NOMEM, Outcome, RETURNING_BYTES,
-    ROW_BYTES_MAX, ROWS_JOB_BYTES, ROWS_MESSAGE_BYTES, Refresh, Rights, Rows, STATEMENTS_PER_JOB,
-    Text, TypedNull,
+    Call, HUGE_ROWS_BYTES, INLINE_STEPS, NOMEM, Outcome, RETURNING_BYTES, ROW_BYTES_MAX,
+    ROWS_JOB_BYTES, ROWS_MESSAGE_BYTES, Refresh, Rights, Rows, STATEMENTS_PER_JOB, Text, TypedNull,
 };
 use crate::sql::{self, SqlText};
+use crate::transaction::{Disclosure, Report, Statement};
 
 pub(super) mod batch;
 pub(super) mod refresh;
@@ -25,7 +25,7 @@ pub(super) struct Run<'l> {
     pub(super) rights: Rights,
     /// Called when a statement turns out to be slow.
     pub(super) on_slow: Option<&'l Notice>,
-    pub(super) pinned: u64,
+    pub(super) report: Report,
     /// The client expects a transaction to be open after the current statement.
     pub(super) in_transaction: bool,
     /// The current statement is not the last one of its script.
@@ -41,12 +41,7 @@ pub(super) struct Run<'l> {
     pub(super) timed_since: Option<u64>,
     /// The next statement has been postponed until the transaction is refreshed.
     pub(super) wants_refresh: bool,
-    /// See [`Handle::has_conflicted`].
-    pub(super) has_conflicted: bool,
     pub(super) refresh: Option<Refresh>,
-    pub(super) disclosure: Disclosure,
-    /// See [`Finished::is_query_after_write`](super::Finished::is_query_after_write).
-    pub(super) is_query_after_write: bool,
 }
 
 /// The result of [`Run::step`].
@@ -57,25 +52,25 @@ enum Stepped {
 }
 
 impl Run<'_> {
-    /// Tells the VFS which version to pin and whether writes are allowed. An open transaction keeps its pin. Otherwise
-    /// a write pins the head, and so does the first read of an explicit transaction, unless a refresh can take it there later.
+    /// Tells the VFS which version to pin and whether writes are allowed. An open transaction keeps its pin.
     fn grant(&mut self, db: &mut Db, writes: bool) {
         if self.is_continuing {
             return;
         }
-        // Rows from the head would have to wait for its commit. If the request goes on, nobody waits for them, and the
-        // head is less likely to conflict. A retry has to wait, or it would never get past a row that is always being changed.
-        let reads_committed = self.transcript.record().is_some()
-            && !(self.more_follow || self.batch_continues || self.has_conflicted)
-            && self.pinned <= self.rights.read_pin.number();
-        let on_head = writes || !(reads_committed || db.autocommit());
+        let statement = Statement {
+            writes,
+            is_in_transaction: !db.autocommit(),
+            can_refresh: self.transcript.record().is_some(),
+            is_followed: self.more_follow || self.batch_continues,
+        };
+        let on_head = (self.report).reads_head(statement, self.rights.read_pin.number());
         let pin = if on_head {
             self.rights.head.clone()
         } else {
             self.rights.read_pin.clone()
         };
         // The response depends on the version that is read, however far the head has moved on since it was pinned.
-        self.pinned = self.pinned.max(db.pinned().unwrap_or(pin.number()));
+        self.report.pin(db.pinned().unwrap_or(pin.number()));
         let write = match (self.rights.has_write_lock && on_head, self.rights.refuse) {
             (true, Some(code)) => Write::Refuse { code },
             (true, None) => Write::Slot {
@@ -294,8 +289,9 @@ impl Run<'_> {
         // A later statement of the script may write back what this one stages in a TEMP table.
         let locks_temp = rights.read_only || self.more_follow;
         let needs_lock = prepared.needs_write_lock() || locks_temp && prepared.writes();
+        let is_stale = prepared.needs_write_lock() && self.is_stale(db);
         if prepared.needs_write_lock() {
-            self.has_conflicted = self.is_stale(db);
+            self.report.wants_to_write(is_stale, rights.head.number());
         }
         // In an aborted transaction the statement fails anyway, and a busy error would invite a retry.
         if needs_lock && !rights.has_write_lock && !db.is_aborted() {
@@ -313,8 +309,8 @@ impl Run<'_> {
         if rights.inline && prepared.is_slow() {
             return Err(Outcome::Elsewhere);
         }
-        if prepared.needs_write_lock() {
-            self.admit_write(db)?;
+        if is_stale {
+            self.admit_stale_write()?;
         }
         let is_open = self.is_continuing || !db.autocommit();
         if !is_open {
@@ -348,13 +344,11 @@ impl Run<'_> {
             stepped = prepared.stmt.step();
         }
         self.transcript.add_step(prepared, &stepped);
-        let is_progress = stepped.is_ok() && has_made_progress(db, prepared);
-        let disclosure = if is_progress {
-            Disclosure::Progress
+        if stepped.is_ok() && has_made_progress(db, prepared) {
+            self.report.disclose(Disclosure::Progress);
         } else {
-            Disclosure::Data
-        };
-        self.disclosure = self.disclosure.max(disclosure);
+            self.report.disclose(Disclosure::Data);
+        }
         match stepped {
             Ok(Step::Row) => Stepped::Row,
             Ok(Step::Done) => Stepped::Done,
@@ -432,7 +426,7 @@ impl Run<'_> {
     /// Encodes rows into complete messages until the statement ends or the job has produced enough.
     fn fetch(&mut self, db: &mut Db, prepared: &mut Prepared, rows: &mut Rows) -> Outcome {
         let writes = prepared.writes();
-        self.is_query_after_write = self.rights.has_write_lock && !writes;
+        self.report.fetches(writes, self.rights.has_write_lock);
         // Enough for a short response, which would otherwise reallocate four times.
         let mut messages = Vec::with_capacity(256);
         let mut stepped = self.first_step(db, prepared, rows);

@@ -32,13 +32,8 @@ const CPU_MICROS_MAX: u64 = 100_000;
 const INLINE_MICROS: u64 = 500;
 
 impl Run<'_> {
-    /// Decides whether the transaction has to be refreshed before a statement that needs the write lock, which the job has.
-    pub(super) fn admit_write(&mut self, db: &Db) -> Result<(), Outcome> {
-        if !self.is_stale(db) {
-            return Ok(());
-        }
-        // Also if the write is refused, so that the ROLLBACK waits until the client's next attempt can read the head.
-        self.pinned = self.pinned.max(self.rights.head.number());
+    /// Postpones the write of a stale transaction until that is refreshed, if it can be. The job has the write lock.
+    pub(super) fn admit_stale_write(&mut self) -> Result<(), Outcome> {
         let Some(record) = self.transcript.record() else {
             // SQLite refuses the write.
             self.refresh.get_or_insert(Refresh::Abandoned);

@@ -12,6 +12,7 @@ use dq_vfs::{PageNo, Version, Vfs};
 use super::leader::Leader;
 use super::leader::head::Head;
 use super::sessions::connection::ConnId;
+use crate::transaction::Transaction;
 use apply::{Databases, EntryError, Frames, Unfinished};
 use change_log::{Base, ChangeLog};
 use outcomes::Outcomes;
@@ -275,16 +276,15 @@ impl Database {
         }
     }
 
-    /// Returns the version to pin for a read outside a transaction. Reads are monotonic: a client that has seen a
-    /// version keeps seeing it, even while it is still being replicated. The holder of an early result may read on any connection.
-    pub(crate) fn read_pin<'a>(&'a self, head: Option<&'a Head>, seen: u64) -> &'a Version {
-        if let Some(head) = head.filter(|head| head.lock.has_early_result()) {
-            return &head.version;
-        }
-        match head {
-            Some(head) if seen > self.committed.number() => &head.version,
-            _ => &self.committed,
-        }
+    /// Returns the version for a lone query of the session that has this transaction.
+    pub(crate) fn read_pin<'a>(
+        &'a self,
+        head: Option<&'a Head>,
+        transaction: &Transaction,
+    ) -> &'a Version {
+        let committed = self.committed.number();
+        head.filter(|head| transaction.query_reads_head(committed, head.lock.has_early_result()))
+            .map_or(&self.committed, |head| &head.version)
     }
 
     /// Returns whether the database can be dropped: it is empty (deleted, or opened but never written), has no writes

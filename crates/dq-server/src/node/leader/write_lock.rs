@@ -16,12 +16,13 @@ use dq_wire::pages::SILENCE_MS;
 use super::head::Head;
 use crate::config::Settings;
 use crate::error::{BUSY, FULL, INTERRUPTED, READ_ONLY, RESULT_MEMORY_FULL};
-use crate::exec::{Handle, Refresh};
+use crate::exec::Refresh;
 use crate::node::request::resume::is_named_lock;
 use crate::node::request::{Executor, State};
 use crate::node::sessions::activity::CANCELLED_BY_OPERATOR;
 use crate::node::sessions::connection::{Conn, ConnId};
 use crate::node::{Leadership, Output, Replica, ruled_out};
+use crate::transaction::Transaction;
 
 /// After this long without a request, a client that blocks writers is probed, and busy errors name it.
 const IDLE_HOLDER_MS: u64 = 1000;
@@ -526,9 +527,7 @@ impl Replica {
         let Some(head) = self.leadership.head_of(conn) else {
             return ruled_out("a session that may write has a head");
         };
-        let handle = conn.session.as_ref().and_then(|it| it.handle.as_deref());
-        if conn.is_stale() && !handle.is_some_and(Handle::can_refresh) {
-            // SQLite would reject the write even with the lock.
+        if conn.transaction_is(Transaction::cannot_write) {
             return self.refuse_busy(conn, BUSY.message);
         }
         let lock = &mut head.lock;
@@ -559,16 +558,15 @@ impl Replica {
         }
     }
 
-    /// Fails a write that does not get the lock. Its transaction stays open. If that is stale, the code tells the client to roll it
-    /// back rather than try the statement again.
+    /// Fails a write that does not get the lock. Its transaction stays open.
     fn refuse_busy(&mut self, conn: &mut Conn, message: &str) {
-        if conn.is_stale() {
+        let head = self
+            .leadership
+            .head_of(conn)
+            .map_or(0, |it| it.version.number());
+        let session = conn.session.as_mut();
+        if session.is_some_and(|it| it.transaction.refuse_write(head) == BUSY_SNAPSHOT) {
             self.sessions.stats.counters.refresh(Refresh::Abandoned);
-            // The ROLLBACK then waits for the head. An immediate retry would otherwise read the same stale version again.
-            let head = self.leadership.head_of(conn).map(|it| it.version.number());
-            if let (Some(session), Some(head)) = (&mut conn.session, head) {
-                session.seen = session.seen.max(head);
-            }
             self.refuse_write(conn, BUSY_SNAPSHOT, BUSY.message);
         } else {
             self.refuse_write(conn, BUSY.code, message);

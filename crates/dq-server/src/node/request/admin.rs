@@ -12,6 +12,7 @@ use super::pages::{REPAIR_POLL_MS, REPAIR_WAIT_MS};
 use crate::error::NOT_LEADER;
 use crate::node::sessions::connection::{Conn, Stage, UNSENT_BYTES};
 use crate::node::{Output, Replica};
+use crate::transaction::Transaction;
 
 /// The memory charged for each queued page of a dump, in bytes.
 const DUMPED_PAGE_BYTES: usize = 128;
@@ -284,7 +285,10 @@ impl Replica {
             return self.refuse(conn, 3, TOO_LARGE_TO_DUMP);
         };
         let head = self.leadership.serving().and_then(|it| it.heads.get(name));
-        let needed = database.read_pin(head, 0).number().min(newest);
+        let needed = database
+            .read_pin(head, &Transaction::default())
+            .number()
+            .min(newest);
         if needed > dump.version.number() {
             self.leadership.dumps.push(conn.id);
             return self.postpone_dump(conn, dump, Awaited::Commit(needed));

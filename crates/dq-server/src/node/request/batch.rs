@@ -16,13 +16,13 @@ use bytes::Bytes;
 use dq_vfs::Db;
 use dq_wire::batch::{self, NO_LEADER, Options};
 
-use super::execute::JobResult;
 use super::local_reads::NOT_REPLICATING;
 use super::{Executor, State};
-use crate::error::{EXEC_FAILED, FULL, INTERRUPTED, LEADERSHIP_LOST, NOT_LEADER};
+use crate::error::{EXEC_FAILED, INTERRUPTED, LEADERSHIP_LOST, NOT_LEADER};
 use crate::exec::{Batch, Cursor, Handle, Outcome, Source, Work};
 use crate::node::sessions::connection::{Conn, ConnId};
 use crate::node::{Replica, RunTime, ruled_out};
+use crate::transaction::{Transaction, refusal_rolls_back};
 
 /// The time slice after which a batch lets waiting writers go first.
 const SLICE_MS: u64 = 50;
@@ -176,11 +176,10 @@ impl Replica {
             db.set_foreign_keys(false)?;
         }
         db.set_page_limit(session.transaction_limit);
-        session.seen = session.seen.max(newest.number());
+        session.transaction.renewed(newest.number());
         session.encoding = newest.encoding();
         session.interrupt = db.interrupt_handle();
         session.handle = Some(Box::new(Handle::new(db)));
-        session.proven = false;
         session.texts.clear();
         self.databases.track(conn);
         Ok(())
@@ -191,62 +190,60 @@ impl Replica {
         &mut self,
         conn: &mut Conn,
         name: &Bytes,
-        result: JobResult,
-    ) -> Option<JobResult> {
+        outcome: Outcome,
+    ) -> Option<Outcome> {
+        let in_transaction = conn.transaction_is(Transaction::is_open);
         let now = self.sessions.stats.micros;
         let (has_left, request) = (conn.gone || conn.eof, conn.request.as_mut()?);
         let (Some(state), State::Ready(Work::Batch(batch), _)) =
             (&mut request.batch, &request.state)
         else {
-            return Some(result);
+            return Some(outcome);
         };
         state.response_size = batch.response_size();
         if let Some(sql) = state.cursor.take() {
             request.source = Some(Source::Text(sql));
             request.yields += LONG_JOB - 1;
         }
-        if result.outcome.is_postponed() && !has_left {
-            return Some(result);
+        if outcome.is_postponed() && !has_left {
+            return Some(outcome);
         }
         let took = now - std::mem::replace(&mut state.statement_began, now).min(now);
         if state.longest.as_ref().is_none_or(|(most, _)| took > *most) {
             state.longest = request.source.take().map(|source| (took, source));
         }
-        match result.outcome {
+        match outcome {
             // The client takes the results to mean that its next statement commits on its own.
-            Outcome::Rows { .. } if state.options.checked && result.in_transaction => {
+            Outcome::Rows { .. } if state.options.checked && in_transaction => {
                 self.close_connection(conn);
             }
             Outcome::Rows { .. } => {
                 request.source = state.longest.take().map(|(_, source)| source);
-                return Some(self.end_batch(conn, result));
+                self.end_batch(conn);
+                return Some(outcome);
             }
             _ if has_left => self.close_connection(conn),
             Outcome::Failed { code, .. }
                 if code == NOT_LEADER.code || conn.session.as_ref()?.is_void =>
             {
-                return Some(result);
+                return Some(outcome);
             }
             Outcome::Failed { code, message, .. } => {
-                self.fail_statement(conn, name, code, message, result.writes);
+                self.fail_statement(conn, name, code, message);
             }
-            _ => self.next_in_batch(conn, name, result.writes),
+            _ => self.next_in_batch(conn, name),
         }
         None
     }
 
     /// Drops what an isolated batch has left on its connection, such as temporary tables.
-    fn end_batch(&mut self, conn: &mut Conn, mut result: JobResult) -> JobResult {
+    fn end_batch(&mut self, conn: &mut Conn) {
         let is_isolated = conn.batch().is_some_and(|batch| batch.options.isolated);
         let handle = conn.session.as_mut().and_then(|it| it.handle.as_mut());
-        // If this fails, the next batch tries again before it runs.
-        if is_isolated
-            && handle.is_some_and(|handle| !handle.db().is_clean())
-            && self.try_renew_session(conn, false).is_ok()
-        {
-            (result.in_transaction, result.writes) = (false, false);
+        if is_isolated && handle.is_some_and(|handle| !handle.db().is_clean()) {
+            // If this fails, the next batch tries again before it runs.
+            let _ = self.try_renew_session(conn, false);
         }
-        result
     }
 
     /// Fails a statement that cannot get the write lock. In a batch the error is that statement's result.
@@ -255,24 +252,14 @@ impl Replica {
             (Some(_), Some(session)) => {
                 let name = session.database.clone();
                 self.sessions.make_ready(conn, Executor::EventLoop);
-                self.fail_statement(conn, &name, code, message.into(), false);
+                self.fail_statement(conn, &name, code, message.into());
             }
-            // These errors abort the transaction of a running write, so they do the same to one that has not started.
-            _ if code == INTERRUPTED || code == FULL.code => {
-                self.finish_aborted(conn, code, message)
-            }
+            _ if refusal_rolls_back(code) => self.finish_aborted(conn, code, message),
             _ => self.finish_failed(conn, code, message),
         }
     }
 
-    fn fail_statement(
-        &mut self,
-        conn: &mut Conn,
-        name: &Bytes,
-        code: u64,
-        message: Vec<u8>,
-        has_written: bool,
-    ) {
+    fn fail_statement(&mut self, conn: &mut Conn, name: &Bytes, code: u64, message: Vec<u8>) {
         let message = self.record_failure(conn, name, code, message);
         if let Some(request) = &mut conn.request
             && let State::Ready(Work::Batch(batch), _) = &mut request.state
@@ -284,12 +271,12 @@ impl Replica {
                 code == INTERRUPTED && !request.time.exceeded,
             );
         }
-        self.next_in_batch(conn, name, has_written);
+        self.next_in_batch(conn, name);
     }
 
-    /// Schedules the next job of a batch. `has_written` means that its open transaction has written, and so keeps the
-    /// write lock.
-    fn next_in_batch(&mut self, conn: &mut Conn, name: &Bytes, has_written: bool) {
+    /// Schedules the next job of a batch. An open transaction that has written keeps the write lock.
+    fn next_in_batch(&mut self, conn: &mut Conn, name: &Bytes) {
+        let has_written = conn.transaction_is(Transaction::is_writing);
         let handle = conn.session.as_ref().and_then(|it| it.handle.as_deref());
         let (Some(request), Some(handle)) = (&mut conn.request, handle) else {
             return ruled_out("a batch has the SQLite connection between its jobs");

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use dq_vfs::{TxnState, Version, WriteSet};
+use dq_vfs::{Version, WriteSet};
 use dq_wire::codes;
 use dq_wire::rights::{NOT_AUTHORIZED, Right};
 
@@ -19,14 +19,7 @@ use crate::node::leader::head::PublishError;
 use crate::node::sessions::activity;
 use crate::node::sessions::connection::{Conn, Session};
 use crate::node::{Leadership, Output, Replica, RunTime, ruled_out};
-
-/// A job's outcome, and the state it left the client's transaction in.
-pub(crate) struct JobResult {
-    pub(crate) outcome: Outcome,
-    pub(crate) in_transaction: bool,
-    /// The transaction has written.
-    pub(crate) writes: bool,
-}
+use crate::transaction::Report;
 
 /// How many jobs of one script may run on the event loop. The rest go through a worker, for fairness.
 const INLINE_YIELDS: u32 = 256;
@@ -50,7 +43,7 @@ impl Leadership {
         }
         conn.has_written = true;
         if let Some(session) = &mut conn.session {
-            session.seen = session.seen.max(number);
+            session.transaction.saw(number);
         }
         if let Some(request) = &mut conn.request
             && request.published == 0
@@ -178,6 +171,7 @@ impl Replica {
             handle,
             work,
             rights,
+            report: session.transaction.begin_job(),
         };
         self.out.push_back(Output::Execute(conn.id, Box::new(job)));
     }
@@ -190,7 +184,7 @@ impl Replica {
         let leader = self.leadership.leader.as_ref();
         let leader = leader.filter(|_| !session.read_only);
         let head = leader.and_then(|leader| leader.heads.get(name));
-        let mut read_pin = database.read_pin(head, session.seen);
+        let mut read_pin = database.read_pin(head, &session.transaction);
         let committed = self.raft.driver.commit_index();
         let shown =
             leader.and_then(|l| l.visible_on_followers(name, self.databases.applied, committed));
@@ -214,10 +208,8 @@ impl Replica {
             work,
             mut outcome,
             write_sets,
-            pinned,
+            report,
             refresh,
-            disclosure,
-            is_query_after_write,
             permit: _,
         } = finished;
         if let Some(refresh) = refresh {
@@ -231,13 +223,7 @@ impl Replica {
         else {
             return;
         };
-        session.seen = session.seen.max(pinned);
-        session.proven &= !handle.autocommit();
         let name = session.database.clone();
-        if let Some(request) = &mut conn.request {
-            request.disclosure = request.disclosure.max(disclosure);
-            request.is_query_after_write = is_query_after_write;
-        }
         if !self.has_space_for(&write_sets) {
             // SQLite believes it has committed.
             self.close_session(conn);
@@ -267,17 +253,20 @@ impl Replica {
         {
             *message = self.deny(conn, Right::Admin).into();
         }
-        let Some(result) = self.reclaim_job(conn, handle, work, outcome) else {
+        if self
+            .reclaim_job(conn, handle, work, &outcome, report)
+            .is_none()
+        {
             return ruled_out("a request lasts as long as its job, unless the session is closed");
-        };
+        }
         let session = conn.session.as_mut();
         let outdated = session.is_some_and(|session| std::mem::take(&mut session.outdated));
         if outdated && write_sets.is_empty() {
             self.release_write_lock(conn, &name, false);
             return self.end_outdated(conn);
         }
-        if let Some(result) = self.after_batch_job(conn, &name, result) {
-            self.after_job(conn, &name, result);
+        if let Some(outcome) = self.after_batch_job(conn, &name, outcome) {
+            self.after_job(conn, &name, outcome);
         }
     }
 
@@ -287,8 +276,9 @@ impl Replica {
         conn: &mut Conn,
         mut handle: Box<Handle>,
         work: Work,
-        outcome: Outcome,
-    ) -> Option<JobResult> {
+        outcome: &Outcome,
+        report: Report,
+    ) -> Option<()> {
         let (session, request) = (conn.session.as_mut()?, conn.request.as_mut()?);
         request.time.pause(self.now);
         let was_interrupted = matches!(
@@ -299,20 +289,20 @@ impl Replica {
             }
         );
         session.is_void |= was_interrupted && !handle.db().clear_interrupt();
-        let in_transaction = !handle.autocommit();
-        let transaction = handle.txn_state();
-        // A session that cannot run another statement cannot commit, so it must not keep the write lock.
-        let writes = transaction == TxnState::Write && !session.is_void;
-        request.is_stale = transaction == TxnState::Read
-            && handle.db().pinned().is_some_and(|pin| {
-                let head = self.leadership.head(&session.database);
-                head.is_some_and(|head| head.version.number() != pin)
-            });
+        let head = self
+            .leadership
+            .head(&session.database)
+            .map(|it| it.version.number());
+        session.transaction.end_job(report, handle.stage(), head);
+        if session.is_void {
+            // It cannot run another statement, so it cannot commit, and must not keep the write lock.
+            session.transaction.rolled_back();
+        }
         // SQL that has not been prepared yet may still write.
         let has_more_rows = matches!(outcome, Outcome::Rows { done: false, .. });
         request.may_be_cut = has_more_rows && work.next_only_reads(&handle);
         session.handle = Some(handle);
-        if let (Outcome::Prepared { id, .. }, Work::Prepare { sql, .. }) = (&outcome, &work) {
+        if let (Outcome::Prepared { id, .. }, Work::Prepare { sql, .. }) = (outcome, &work) {
             session
                 .texts
                 .insert(*id, activity::beginning(sql.rest(0)).into());
@@ -320,22 +310,18 @@ impl Replica {
         request.state = State::Ready(work, Executor::Worker);
         // From here on, any version that the session pins belongs to its transaction.
         self.databases.track(conn);
-        Some(JobResult {
-            outcome,
-            in_transaction,
-            writes,
-        })
+        Some(())
     }
 
     /// Decides what comes after a job: the request's next job, a wait for the write lock, or a response.
-    fn after_job(&mut self, conn: &mut Conn, name: &Bytes, result: JobResult) {
+    fn after_job(&mut self, conn: &mut Conn, name: &Bytes, outcome: Outcome) {
         let waits = self.leadership.is_backpressured(&self.settings)
             && !self.raft.driver.is_out_of_space()
             && self.leadership.holds_write_lock(conn.id, name);
         let Some(request) = &mut conn.request else {
             return ruled_out("a job that has been reclaimed has a request");
         };
-        match result.outcome {
+        match outcome {
             Outcome::Yield if waits => {
                 // Backpressure: it keeps the write lock and resumes when there is capacity.
                 request.state.advance(State::AwaitingLock);
@@ -358,7 +344,7 @@ impl Replica {
                 self.sessions.make_ready(conn, Executor::EventLoop);
             }
             Outcome::Elsewhere => self.sessions.make_ready(conn, Executor::Worker),
-            _ => self.hold_response(conn, name, result),
+            _ => self.hold_response(conn, name, outcome),
         }
     }
 
@@ -389,7 +375,7 @@ impl Replica {
         if let Some(session) = &mut conn.session
             && let Some(handle) = &mut session.handle
         {
-            session.proven = false;
+            session.transaction.rolled_back();
             let cause = cause.map(|cause| dq_vfs::Error {
                 code: cause.code as i32,
                 message: cause.message.into(),

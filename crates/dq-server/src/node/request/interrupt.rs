@@ -59,7 +59,9 @@ impl Replica {
             && let Some(database) = self.databases.by_name.get(&session.database)
         {
             let head = self.leadership.head(&session.database);
-            let version = database.read_pin(head.as_deref(), session.seen).clone();
+            let version = database
+                .read_pin(head.as_deref(), &session.transaction)
+                .clone();
             let pins = &mut self.databases.pins;
             pins.pin(conn.id, &session.database, version);
         }

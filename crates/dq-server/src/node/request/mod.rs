@@ -18,7 +18,7 @@ use dq_wire::{Params, ParamsBuf};
 
 use super::sessions::connection::{Conn, Frame, READ_AHEAD_BYTES, Stage, UNASKED_BYTES};
 use super::{Output, Replica};
-use crate::exec::{Call, Disclosure, Source, Text, Work};
+use crate::exec::{Call, Source, Text, Work};
 use crate::sql::SqlText;
 use batch::BatchState;
 use interrupt::{DISCONNECT_GRACE_MS, RunTime};
@@ -67,12 +67,6 @@ pub struct Request {
     /// The remaining rows can be dropped between jobs. The statement is a query, but its transaction may have written,
     /// and interrupting a running step could roll that back.
     pub may_be_cut: bool,
-    /// After the last job, the transaction had only read, and its version was no longer the head.
-    pub is_stale: bool,
-    /// The statement that has started last only reads, in a transaction that has the write lock.
-    pub is_query_after_write: bool,
-    /// What the response tells about the data, so far.
-    pub disclosure: Disclosure,
     /// Where to find the SQL.
     pub source: Option<Source>,
     /// An operator has cancelled the request.
@@ -180,9 +174,6 @@ impl Request {
             unread_since: None,
             only_reads: false,
             may_be_cut: false,
-            is_stale: false,
-            is_query_after_write: false,
-            disclosure: Disclosure::Nothing,
             source: None,
             is_cancelled: false,
             batch: None,

@@ -22,6 +22,7 @@ use crate::node::databases::Database;
 use crate::node::leader::head::Head;
 use crate::node::sessions::connection::{Conn, Session, Stage};
 use crate::node::{Output, Replica};
+use crate::transaction::Transaction;
 
 /// The longest database name, in bytes. SQLite requires the name plus 8 bytes to fit in 512.
 const NAME_BYTES_MAX: usize = 504;
@@ -197,8 +198,7 @@ impl Replica {
             receipts: opening.id.map(|id| ReceiptSession::new(id, term)),
             sqlite: 0,
             has_caches: false,
-            seen: 0,
-            proven: false,
+            transaction: Transaction::default(),
             outdated: false,
             is_void: false,
             transaction_limit: limit,

@@ -1,44 +1,35 @@
 //! Responses: encodes job outcomes and holds them back until it is safe to send them.
 //!
-//! A response waits until the versions it depends on are committed and the leader is confirmed. Further rows also wait
-//! for the client to read the earlier ones.
-//!
-//! With [early results](crate::config::Settings::early_results), a write transaction is told of its own progress without waiting
-//! for the commits that it builds on. It would wait with the write lock held, so no two transactions could share a sync. Whatever
-//! ends the transaction does wait, and fails if those commits are lost. So do other connections' reads while it has the lock: a
-//! program that knows it has the lock may read through its pool, and must see what the previous holder wrote.
+//! The [rules of a transaction](crate::transaction) say which version has to be committed first, and whether the leader has to be
+//! confirmed. Further rows also wait for the client to read the earlier ones.
 
 use bytes::Bytes;
 use dq_raft::ReadState;
 use dq_wire::header::request_type;
 use dq_wire::response::Response;
 
-use super::execute::JobResult;
 use super::{Executor, Request, State};
 use crate::error::{ABORTED, INTERRUPTED, LEADERSHIP_LOST, NOT_LEADER, Refusal};
-use crate::exec::{Disclosure, Handle, Outcome, Work};
+use crate::exec::{Outcome, Work};
 use crate::node::sessions::activity::CANCELLED_BY_OPERATOR;
 use crate::node::sessions::connection::{Conn, UNASKED_BYTES};
 use crate::node::{Output, Replica, ruled_out};
-
-/// Error codes that can be sent immediately, because they reveal nothing about uncommitted data.
-const DATA_FREE_CODES: [u64; 4] = [5, 517, 10250, 10506];
+use crate::transaction::Transaction;
 
 /// A response, or one part of a multi-part response.
 struct EncodedResponse {
     bytes: Vec<u8>,
     /// This is the last part.
     is_last: bool,
-    /// It reveals nothing about data that may be uncommitted.
-    is_data_free: bool,
+    /// The code, if it is an error without any rows before it.
+    failure: Option<u64>,
 }
 
 /// Returns what to append to an error message if the session's transaction is aborted.
 pub(super) fn rollback_advice(conn: &Conn, code: u64) -> &'static str {
-    let handle = conn.session.as_ref().and_then(|it| it.handle.as_ref());
     // An isolated batch leaves no transaction to end.
     let is_isolated = conn.batch().is_some_and(|batch| batch.options.isolated);
-    if code != ABORTED && !is_isolated && handle.is_some_and(|handle| handle.is_aborted()) {
+    if code != ABORTED && !is_isolated && conn.transaction_is(Transaction::is_rolled_back) {
         dq_wire::codes::ROLLBACK_ADVICE
     } else {
         ""
@@ -47,21 +38,10 @@ pub(super) fn rollback_advice(conn: &Conn, code: u64) -> &'static str {
 
 /// Encodes an error in such a way that the client's driver draws the right conclusion about its transaction.
 fn encode_failure(conn: &Conn, code: u64, message: &[u8], bytes: &mut Vec<u8>) {
-    // A program that handles the error of a query expects to lose nothing. If SQLite has rolled back, its COMMIT has to fail.
-    let is_query_after_write = conn
-        .request
-        .as_ref()
-        .is_some_and(|it| it.is_query_after_write);
-    let is_open =
-        |handle: &Handle| !handle.autocommit() && (is_query_after_write || !handle.is_aborted());
     let client_interrupts = conn.peek_kind() == Some(request_type::INTERRUPT);
     let (code, cause) = match &conn.session {
-        Some(session)
-            if session.handle.as_deref().is_some_and(is_open)
-                && !client_interrupts
-                && conn.batch().is_none() =>
-        {
-            session.driver.keep_transaction(code)
+        Some(session) if !client_interrupts && conn.batch().is_none() => {
+            session.transaction.error_for(session.driver, code)
         }
         _ => (code, String::new()),
     };
@@ -245,7 +225,7 @@ impl Replica {
     /// Encodes the outcome of a job that completed the request or produced some of its rows.
     fn reply(&mut self, conn: &Conn, name: &Bytes, outcome: Outcome) -> Option<EncodedResponse> {
         let mut last = true;
-        let mut data_free = false;
+        let mut failure = None;
         let mut bytes = Vec::new();
         match outcome {
             Outcome::Executed {
@@ -286,7 +266,7 @@ impl Replica {
                     code = LEADERSHIP_LOST.code;
                     message = LEADERSHIP_LOST.message.as_bytes().to_vec();
                 }
-                data_free = messages.is_empty() && DATA_FREE_CODES.contains(&code);
+                failure = messages.is_empty().then_some(code);
                 bytes = messages;
                 let mut message = self.record_failure(conn, name, code, message);
                 message.extend(rollback_advice(conn, code).as_bytes());
@@ -300,18 +280,17 @@ impl Replica {
         Some(EncodedResponse {
             bytes,
             is_last: last,
-            is_data_free: data_free,
+            failure,
         })
     }
 
     /// Holds a job's response back until it is safe to send.
-    pub(crate) fn hold_response(&mut self, conn: &mut Conn, name: &Bytes, result: JobResult) {
-        let (in_transaction, writing) = (result.in_transaction, result.writes);
-        let has_failed = matches!(result.outcome, Outcome::Failed { .. });
-        let Some(reply) = self.reply(conn, name, result.outcome) else {
+    pub(crate) fn hold_response(&mut self, conn: &mut Conn, name: &Bytes, outcome: Outcome) {
+        let has_failed = matches!(outcome, Outcome::Failed { .. });
+        let Some(reply) = self.reply(conn, name, outcome) else {
             return ruled_out("a job that is postponed has no response to hold");
         };
-        let (last, data_free) = (reply.is_last, reply.is_data_free);
+        let last = reply.is_last;
         if last {
             self.complete_receipt(conn, &reply.bytes, has_failed);
         }
@@ -319,29 +298,26 @@ impl Replica {
             return ruled_out("a job that has been reclaimed has a session and a request");
         };
         request.sent_rows |= !last;
-        // Applying an entry that was proposed for this request also confirms the leader.
-        if data_free || request.published > 0 || (in_transaction && session.proven) {
-            request.ticket = None;
-        }
-        let is_early = self.settings.early_results
-            && writing
-            && request.published == 0
-            && request.disclosure == Disclosure::Progress;
-        let version = if data_free || is_early {
-            0
-        } else {
-            session.seen
-        };
-        if is_early && let Some(head) = self.leadership.head(name) {
+        let (transaction, has_published) = (&session.transaction, request.published > 0);
+        let wait = transaction.response_waits_for(
+            reply.failure,
+            has_published,
+            self.settings.early_results,
+        );
+        request.ticket.take_if(|_| !wait.confirmation);
+        if wait.is_early
+            && let Some(head) = self.leadership.head(name)
+        {
             head.lock.record_early_result();
         }
         request.state = State::AwaitingCommit {
-            version,
+            version: wait.version,
             response: vec![reply.bytes.into()],
             then: request.state.take_work().filter(|_| !last),
         };
-        if last || !writing {
-            self.release_write_lock(conn, name, writing && in_transaction);
+        let is_writing = transaction.is_writing();
+        if last || !is_writing {
+            self.release_write_lock(conn, name, is_writing && transaction.is_open());
         }
         self.sessions.wake(conn);
     }

@@ -13,7 +13,7 @@ use std::fmt;
 use std::net::SocketAddr;
 
 use bytes::{Buf, Bytes, BytesMut};
-use dq_vfs::{InterruptHandle, TxnState};
+use dq_vfs::InterruptHandle;
 use dq_wire::driver::Driver;
 use dq_wire::header::{BODY_SIZE_HARD_MAX, Header, PROTOCOL_LEGACY, PROTOCOL_V1};
 
@@ -26,6 +26,7 @@ use crate::node::request::admin::Dump;
 use crate::node::request::pages::PageSession;
 use crate::node::request::receipts::ReceiptSession;
 use crate::node::request::{Request, State};
+use crate::transaction::Transaction;
 
 /// Identifies a connection; never reused in the life of a node.
 pub type ConnId = u64;
@@ -177,11 +178,8 @@ pub struct Session {
     pub sqlite: usize,
     /// A statement has run since its caches were last freed.
     pub has_caches: bool,
-    /// Highest version that the session has pinned or published.
-    pub seen: u64,
-    /// The leader has been confirmed since the open transaction pinned its version. The version does not change, so
-    /// no further confirmation is needed before the transaction ends.
-    pub proven: bool,
+    /// Its transaction. A page session does not use this.
+    pub(crate) transaction: Transaction,
     /// The running job was interrupted for pinning too many old pages.
     pub outdated: bool,
     /// The SQLite connection is unusable, so the session closes before its next statement. Either a transaction that
@@ -222,11 +220,11 @@ impl Conn {
         self.session.as_ref().is_some_and(|s| s.read_only)
     }
 
-    /// Returns whether the request in flight belongs to a [stale](Request::is_stale) transaction.
-    pub fn is_stale(&self) -> bool {
-        self.request
+    /// Returns whether it has a session whose transaction satisfies `test`.
+    pub(crate) fn transaction_is(&self, test: impl FnOnce(&Transaction) -> bool) -> bool {
+        self.session
             .as_ref()
-            .is_some_and(|request| request.is_stale)
+            .is_some_and(|it| test(&it.transaction))
     }
 
     /// Takes the protocol word off the buffer, once it has arrived. Returns false if the protocol is unknown.
@@ -293,12 +291,9 @@ impl Conn {
         if let Some(request) = &mut self.request {
             request.ticket = None;
         }
-        if let Some(session) = &mut self.session {
-            // The confirmation only covers a version that is already pinned.
-            session.proven = session
-                .handle
-                .as_ref()
-                .is_some_and(|handle| !handle.autocommit() && handle.txn_state() != TxnState::None);
+        // A running job may have moved on to another transaction.
+        if let Some(session) = self.session.as_mut().filter(|it| it.handle.is_some()) {
+            session.transaction.confirmed();
         }
     }
 

@@ -251,6 +251,9 @@ impl Sessions {
     /// Removes the request in flight and records its latency.
     pub(crate) fn record_completion(&mut self, settings: &Settings, conn: &mut Conn) {
         let source = conn.request.take().and_then(|request| request.source);
+        if let Some(session) = &mut conn.session {
+            session.transaction.end_request();
+        }
         let slow_ms = settings.slow_statement_ms;
         self.stats.record_response(slow_ms, conn, source);
     }

@@ -1,0 +1,309 @@
+//! The rules of a SQL client's transaction: which version a statement reads, what its response waits for, and what an error does to it.
+//!
+//! SQLite runs the transaction. A session's [`Transaction`] follows it from one job to the next, and each job has a [`Report`] that
+//! follows it from one statement to the next. Both are pure, and know a version only by its number.
+//!
+//! ```text
+//!          BEGIN            first read             first write
+//!   None ─────────▶ Begun ────────────▶ Reading ───────────────▶ Writing ─ COMMIT ─▶ None
+//!    ▲                                   │  ▲ code 517              │
+//!    │                                   └──┘ if it is stale        │ SQLite or the node rolls back
+//!    └───── ROLLBACK, COMMIT or BEGIN ────── RolledBack ◀───────────┘
+//! ```
+//!
+//! A transaction is *stale* if it reads a version that is no longer the head, so that SQLite would refuse its writes. Two
+//! settings let transactions overlap more:
+//!
+//! - With the *refresh*, a stale transaction waits for the write lock, and [moves to the head](crate::exec) if its queries yield the
+//!   same there. So it can begin on the committed version, whose rows wait for nobody.
+//! - With *early results*, a write transaction is told of its own progress without waiting for the commits that it builds on. It would
+//!   wait with the write lock held, so no two transactions could share a sync. Whatever ends the transaction does wait, and fails
+//!   if those commits are lost.
+
+use dq_wire::codes::wire::{
+    BUSY, BUSY_SNAPSHOT, CONSTRAINT, FULL, INTERRUPT, LEADERSHIP_LOST, NOT_LEADER,
+};
+use dq_wire::driver::Driver;
+
+mod invariants;
+#[cfg(test)]
+mod tests;
+
+/// Where a session's transaction stands between two jobs.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Stage {
+    /// Each statement commits on its own.
+    #[default]
+    None,
+    /// It is open, and has not used the database yet.
+    Begun,
+    /// It has only read.
+    Reading { version: u64, can_refresh: bool },
+    /// It has written, and keeps the write lock. Without `BEGIN`, this is a statement whose rows are still being sent.
+    Writing { is_explicit: bool },
+    /// Its statements fail with code 516 until the client ends it too.
+    RolledBack,
+}
+
+/// How much a response tells about the data that its statements ran on, from least to most.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Disclosure {
+    /// No statement has run.
+    #[default]
+    Nothing,
+    /// Only that a transaction has begun or has changed rows, with their count and the last row id.
+    Progress,
+    /// Anything else: rows, an error, a count of zero, or the end of a transaction.
+    Data,
+}
+
+/// What a session knows about its open transaction, and has kept from earlier ones.
+#[derive(Debug, Default)]
+pub(crate) struct Transaction {
+    stage: Stage,
+    /// It was stale when the last job ended.
+    is_stale: bool,
+    /// The highest version that the session has read or written.
+    seen: u64,
+    /// The leader has been confirmed since the transaction pinned its version, which covers all its reads.
+    is_proven: bool,
+    /// What the last job has reported.
+    last: Report,
+}
+
+/// What a job has done so far. It starts with what the session's earlier jobs have left.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Report {
+    /// The highest version that the job's response depends on.
+    pinned: u64,
+    /// The session's last write has found its transaction stale, so what follows is probably a retry.
+    has_conflicted: bool,
+    /// What the request's response tells.
+    disclosure: Disclosure,
+    /// The request is a query in a transaction that has the write lock.
+    is_query_after_write: bool,
+}
+
+/// A statement that is about to pin a version, unless its transaction has one.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Statement {
+    pub(crate) writes: bool,
+    pub(crate) is_in_transaction: bool,
+    /// Its transaction can move to the head later.
+    pub(crate) can_refresh: bool,
+    /// It is not the last one of its request.
+    pub(crate) is_followed: bool,
+}
+
+/// What a response waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Wait {
+    /// This version has to be committed.
+    pub(crate) version: u64,
+    /// A majority has to confirm that this node still leads.
+    pub(crate) confirmation: bool,
+    /// The response is an early result, which the write lock has to remember for [`Transaction::query_reads_head`].
+    pub(crate) is_early: bool,
+}
+
+/// What is left to do about a transaction whose statement has failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Rollback {
+    /// Nothing: it goes on, or has ended as its client expects.
+    None,
+    /// SQLite has rolled it back, so its remaining statements must not commit on their own.
+    Done,
+    /// The node rolls it back.
+    Due,
+}
+
+impl Transaction {
+    /// Returns whether a query that has no version yet reads the head, although that is not committed.
+    ///
+    /// A client never goes back behind what it has seen. And a program that has been told early of its write lock may read through
+    /// its pool, where it must see what the previous holder wrote.
+    pub(crate) fn query_reads_head(&self, committed: u64, has_early_result: bool) -> bool {
+        has_early_result || self.seen > committed
+    }
+
+    /// Returns what a response waits for. `failure` is its code if it is nothing but an error, and `has_published` means that its
+    /// request has committed a write.
+    pub(crate) fn response_waits_for(
+        &self,
+        failure: Option<u64>,
+        has_published: bool,
+        early_results: bool,
+    ) -> Wait {
+        let tells_nothing = matches!(
+            failure,
+            Some(BUSY | BUSY_SNAPSHOT | NOT_LEADER | LEADERSHIP_LOST)
+        );
+        let is_early = early_results
+            && self.is_writing()
+            && !has_published
+            && self.last.disclosure == Disclosure::Progress;
+        Wait {
+            version: if tells_nothing || is_early {
+                0
+            } else {
+                self.seen
+            },
+            // Applying the request's own entry confirms the leader too.
+            confirmation: !(tells_nothing || has_published || self.is_proven),
+            is_early,
+        }
+    }
+
+    /// Returns whether a write is refused without waiting for the lock, because SQLite would reject it even then.
+    pub(crate) fn cannot_write(&self) -> bool {
+        self.is_stale
+            && matches!(
+                self.stage,
+                Stage::Reading {
+                    can_refresh: false,
+                    ..
+                }
+            )
+    }
+
+    /// Refuses a write that does not get the lock, and returns its code. A stale transaction is told to start over rather than
+    /// try the statement again. Its ROLLBACK waits for the head, or the retry would read the same stale version.
+    pub(crate) fn refuse_write(&mut self, head: u64) -> u64 {
+        if !self.is_stale {
+            return BUSY;
+        }
+        self.saw(head);
+        BUSY_SNAPSHOT
+    }
+
+    /// Returns the code that a driver gets for an error, and what to append to the message.
+    pub(crate) fn error_for(&self, driver: Driver, code: u64) -> (u64, String) {
+        // A program that handles the error of a query expects to lose nothing. If SQLite has rolled back, its COMMIT has to fail.
+        let must_end_it = match self.stage {
+            Stage::RolledBack => self.last.is_query_after_write,
+            _ => self.is_open(),
+        };
+        if must_end_it {
+            driver.keep_transaction(code)
+        } else {
+            (code, String::new())
+        }
+    }
+
+    /// Returns whether the client has begun a transaction, and has not ended it.
+    pub(crate) fn is_open(&self) -> bool {
+        !matches!(
+            self.stage,
+            Stage::None | Stage::Writing { is_explicit: false }
+        )
+    }
+
+    /// Returns whether it has written, and so keeps the write lock.
+    pub(crate) fn is_writing(&self) -> bool {
+        matches!(self.stage, Stage::Writing { .. })
+    }
+
+    pub(crate) fn is_rolled_back(&self) -> bool {
+        self.stage == Stage::RolledBack
+    }
+
+    /// Records that the session depends on this version.
+    pub(crate) fn saw(&mut self, version: u64) {
+        self.seen = self.seen.max(version);
+    }
+
+    /// Returns the report for the session's next job.
+    pub(crate) fn begin_job(&self) -> Report {
+        Report {
+            pinned: 0,
+            ..self.last
+        }
+    }
+
+    /// Takes a job's report, and the stage that it has left. `head` is `None` on a follower.
+    pub(crate) fn end_job(&mut self, report: Report, stage: Stage, head: Option<u64>) {
+        self.saw(report.pinned);
+        (self.last, self.stage) = (report, stage);
+        self.is_proven &= self.is_open();
+        self.is_stale = matches!(stage, Stage::Reading { version, .. } if head.is_some_and(|head| head != version));
+    }
+
+    pub(crate) fn end_request(&mut self) {
+        self.last.disclosure = Disclosure::Nothing;
+        self.last.is_query_after_write = false;
+    }
+
+    /// Records that the leader is confirmed. That only covers a version that is already pinned.
+    pub(crate) fn confirmed(&mut self) {
+        self.is_proven = self.is_open() && !matches!(self.stage, Stage::Begun | Stage::RolledBack);
+    }
+
+    /// Records that the node has rolled back the transaction, if one is open.
+    pub(crate) fn rolled_back(&mut self) {
+        self.stage = if self.is_open() {
+            Stage::RolledBack
+        } else {
+            Stage::None
+        };
+        (self.is_proven, self.is_stale) = (false, false);
+    }
+
+    /// Records that the session has got a new SQLite connection, which has read the schema of this version.
+    pub(crate) fn renewed(&mut self, version: u64) {
+        self.saw(version);
+        (self.stage, self.is_stale, self.is_proven) = (Stage::None, false, false);
+        self.last.has_conflicted = false;
+    }
+}
+
+impl Report {
+    /// Returns whether a statement pins the head, where it may write, instead of `query_pin`, the version for a lone query.
+    pub(crate) fn reads_head(&self, statement: Statement, query_pin: u64) -> bool {
+        // Rows from the head have to wait for its commit. If the request goes on, nobody waits for them, and the head is less
+        // likely to conflict. A retry has to wait, or it would never get past a row that is always being changed.
+        let moves_later = statement.can_refresh
+            && !statement.is_followed
+            && !self.has_conflicted
+            && self.pinned <= query_pin;
+        statement.writes || statement.is_in_transaction && !moves_later
+    }
+
+    /// Records that the response depends on this version.
+    pub(crate) fn pin(&mut self, version: u64) {
+        self.pinned = self.pinned.max(version);
+    }
+
+    /// Records that a statement wants to write. Even if it is refused, a stale transaction then depends on the head, so that its
+    /// ROLLBACK waits until the client's next attempt can read that.
+    pub(crate) fn wants_to_write(&mut self, is_stale: bool, head: u64) {
+        self.has_conflicted = is_stale;
+        if is_stale {
+            self.pin(head);
+        }
+    }
+
+    /// Records that the request asks for rows.
+    pub(crate) fn fetches(&mut self, writes: bool, has_write_lock: bool) {
+        self.is_query_after_write = has_write_lock && !writes;
+    }
+
+    pub(crate) fn disclose(&mut self, disclosure: Disclosure) {
+        self.disclosure = self.disclosure.max(disclosure);
+    }
+}
+
+/// Decides what a statement's error does to its transaction. `is_open` tells whether SQLite still has that.
+pub(crate) fn after_error(code: u64, is_open: bool) -> Rollback {
+    match code {
+        // A client expects a rollback only where its own SQL asks for one, with OR ROLLBACK or RAISE(ROLLBACK).
+        _ if !is_open && code & 0xff != CONSTRAINT => Rollback::Done,
+        // SQLite undoes only the statement if that happens to have a journal, which the client cannot tell.
+        FULL => Rollback::Due,
+        _ => Rollback::None,
+    }
+}
+
+/// Returns whether refusing a write with this code rolls its transaction back, as it would if the write had started.
+pub(crate) fn refusal_rolls_back(code: u64) -> bool {
+    matches!(code, INTERRUPT | FULL)
+}
