@@ -5,6 +5,7 @@ use bytes::Bytes;
 use super::Replica;
 use super::leader::Leader;
 use super::leader::head::Head;
+use super::raft::Due;
 use super::request::State;
 use super::sessions::connection::Conn;
 
@@ -17,6 +18,11 @@ impl Replica {
         assert!(
             self.sessions.none_checked_out(),
             "every connection is back in the table"
+        );
+        assert_eq!(
+            self.raft.due,
+            Due::Nothing,
+            "no work is left to the top level"
         );
         assert!(
             self.databases.applied <= self.raft.driver.commit_index(),

@@ -22,6 +22,7 @@
 //!   of its own term. Entries it proposed in an earlier term may still commit before that one.
 //! - Leadership ends atomically. Uncommitted versions are discarded, along with the database handles that may have seen
 //!   them.
+//! - Raft's effects run only from the top level, which is this file, and never while a connection is being served.
 //! - Outputs are executed in the order they were emitted.
 //!
 //! [`request`] takes a client request from its bytes to its response. The state has four parts, each with its own
@@ -46,12 +47,12 @@ use crate::config::Settings;
 use databases::DatabaseRegistry;
 pub use interface::{Input, Output, Status};
 use leader::leadership_change::Leadership;
-use raft::Raft;
 pub use raft::cluster_identity::BootstrapError;
 pub(crate) use raft::cluster_identity::Membership;
 pub use raft::inbound::{IncomingSnapshotError, ReceivedSnapshot};
 use raft::membership::Members;
 pub use raft::roles::{Polled, ProbeResponse};
+use raft::{Due, Raft};
 pub(crate) use request::interrupt::RunTime;
 use sessions::Sessions;
 use sessions::connection::{Conn, ConnId};
@@ -241,6 +242,7 @@ impl Replica {
         self.propose_chunk();
         self.serve_runnable();
         self.propose_batches();
+        self.run_due();
         self.request_read_index();
         self.confirm_reads();
         self.purge_deltas_if_due();
@@ -249,7 +251,13 @@ impl Replica {
         // Send the responses that are ready first, because a graceful stop waits for them.
         self.serve_runnable();
         self.advance_handovers();
-        self.poll_quiesce();
+        self.run_due();
+        let stops = self.poll_quiesce();
+        self.run_due();
+        if stops {
+            self.failed = true;
+            self.out.push_back(Output::Stopped);
+        }
         if let Some(leader) = &mut self.leadership.leader {
             leader.forget_empty_queues();
         }
@@ -270,21 +278,32 @@ impl Replica {
         }
     }
 
-    /// Checks a connection out of the table and runs `f` with it. Raft's effects and ready reads can touch any
-    /// connection, so they are deferred until it is back.
-    fn with(&mut self, id: ConnId, f: impl FnOnce(&mut Replica, &mut Conn)) {
-        let Some(mut conn) = self.sessions.take(id) else {
-            return;
-        };
-        f(self, &mut conn);
-        self.sessions.put_back(conn);
-        if self.sessions.none_checked_out() {
-            if self.raft.effects.due {
-                self.drive();
-            }
-            if self.leadership.reads.is_due {
+    /// Serves the runnable sessions round-robin, one request at a time, until none is left.
+    fn serve_runnable(&mut self) {
+        self.run_due();
+        while let Some(id) = self.sessions.next_runnable() {
+            self.with(id, Replica::serve);
+            self.run_due();
+        }
+    }
+
+    /// Does the work that has been left to the top level.
+    fn run_due(&mut self) {
+        match self.raft.due {
+            Due::Nothing => {}
+            Due::Reads => {
+                self.raft.due = Due::Nothing;
                 self.release_ready_reads();
             }
+            Due::Effects | Due::Running => self.drive(),
+        }
+    }
+
+    /// Checks a connection out of the table and runs `f` with it.
+    fn with(&mut self, id: ConnId, f: impl FnOnce(&mut Replica, &mut Conn)) {
+        if let Some(mut conn) = self.sessions.take(id) {
+            f(self, &mut conn);
+            self.sessions.put_back(conn);
         }
     }
 

@@ -278,7 +278,7 @@ impl Replica {
             self.settings.id
         );
         self.databases.snapshots.replace_newest();
-        self.drive();
+        self.raft.mark_due();
     }
 
     /// Takes a checkpoint if the log has replaced one of the damaged pages that the one at `index` names. The other members
@@ -292,7 +292,7 @@ impl Replica {
         let is_idle = !snapshots.running && snapshots.attempts.retry_at.is_none();
         if index == snapshots.index && is_idle && pages.iter().any(is_replaced) {
             self.databases.snapshots.wanted = true;
-            self.drive();
+            self.raft.mark_due();
         }
     }
 
@@ -322,7 +322,7 @@ impl Replica {
             entries_for_absent: self.entries_for_absent(),
         };
         self.raft.driver.snapshot_taken(meta, trailing);
-        self.drive();
+        self.raft.mark_due();
     }
 
     /// Returns how many entries to retain behind the snapshot at `index` in any case. Behind a checkpoint, large ones would
@@ -417,14 +417,14 @@ impl Replica {
         } else if let Some(leader) = &mut self.leadership.leader {
             leader.liveness.gained(peer, self.now);
         }
-        self.drive();
+        self.raft.mark_due();
     }
 
     /// Records the end of a snapshot transfer to a peer.
     pub(crate) fn snapshot_sent(&mut self, peer: u64, is_whole: bool) {
         self.sessions.stats.counters.snapshots_sent += u64::from(is_whole);
         self.raft.driver.snapshot_sent(peer, is_whole);
-        self.drive();
+        self.raft.mark_due();
     }
 }
 

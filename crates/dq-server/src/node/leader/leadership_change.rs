@@ -126,7 +126,10 @@ impl Replica {
         }
         // These responses are ready, and only waiting for their sessions to be scheduled.
         let is_held = |conn: &Conn| matches!(conn.state(), Some(State::AwaitingCommit { .. }));
-        self.with_each(|_, conn| conn.runnable && is_held(conn), Replica::serve);
+        self.with_each(
+            |_, conn| conn.runnable && is_held(conn),
+            Replica::try_respond,
+        );
         let Some(leader) = self.leadership.leader.take() else {
             return;
         };

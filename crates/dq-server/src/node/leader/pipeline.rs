@@ -149,7 +149,7 @@ impl Replica {
         // Raft may still consider us leader, for instance while a change that removes our vote is in flight. Without
         // stepping down, no new leadership would ever begin on this node.
         self.raft.driver.step_down(self.now);
-        self.drive();
+        self.raft.mark_due();
     }
 
     pub(crate) fn apply(&mut self, entry: &LogEntry) {

@@ -288,10 +288,10 @@ impl Replica {
     }
 
     /// Proceeds with the transfer or stop once the work has drained or timed out. Called at the end of a loop
-    /// iteration.
-    pub(crate) fn poll_quiesce(&mut self) {
+    /// iteration. Returns whether the node stops, once Raft's last effects have run.
+    pub(crate) fn poll_quiesce(&mut self) -> bool {
         let Some(Quiesce { next, since, .. }) = self.leadership.transfer.quiesce else {
-            return;
+            return false;
         };
         let leader = self.leadership.leader.as_ref();
         let until = if leader.is_some_and(Leader::has_uncommitted) {
@@ -307,7 +307,7 @@ impl Replica {
         };
         if until > self.now {
             self.leadership.transfer.quiesce = Some(Quiesce { next, since, until });
-            return;
+            return false;
         }
         match next {
             AfterQuiesce::Transfer(target) => {
@@ -315,15 +315,11 @@ impl Replica {
                 if let Err(error) = self.raft.driver.transfer(self.now, target) {
                     self.transfer_done(Err(error));
                 }
-                self.drive();
             }
-            AfterQuiesce::Stop => {
-                self.raft.driver.stop();
-                self.drive();
-                self.failed = true;
-                self.out.push_back(Output::Stopped);
-            }
+            AfterQuiesce::Stop => self.raft.driver.stop(),
         }
+        self.raft.mark_due();
+        next == AfterQuiesce::Stop
     }
 
     /// Returns whether a page client would lose its lock or its pin. Read-only sessions survive a transfer.

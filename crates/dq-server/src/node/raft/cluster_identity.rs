@@ -255,7 +255,7 @@ impl Replica {
         let fresh = self.raft.members.cluster.fresh;
         let term = fresh.map_or(1, ClusterId::first_term);
         (self.raft.driver).bootstrap_in_term(now, &self.settings.address, term);
-        self.drive();
+        self.raft.mark_due();
         self.serve_runnable();
         Ok(())
     }

@@ -362,7 +362,7 @@ impl Replica {
             }
             _ => self.end_handover(true),
         }
-        self.drive();
+        self.raft.mark_due();
     }
 
     /// Removes the first handover from the queue, and answers it.

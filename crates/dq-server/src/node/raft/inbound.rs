@@ -114,7 +114,7 @@ impl Replica {
         } else if conn.eof && !conn.is_receiving() && !conn.forgotten {
             self.close_connection(conn);
         }
-        self.drive();
+        self.raft.mark_due();
     }
 
     fn take_messages(&mut self, conn: &mut Conn) -> Result<(), StreamError> {
@@ -298,7 +298,7 @@ impl Replica {
             self.raft.driver.refuse_snapshot(from.id, term, index);
             self.with(id, Replica::close_connection);
         }
-        self.drive();
+        self.raft.mark_due();
         self.sessions.wake_by_id(id);
     }
 

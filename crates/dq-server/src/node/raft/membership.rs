@@ -94,7 +94,7 @@ impl Replica {
             let members = response.as_ref().map(|response| &response.members);
             // A node without a log sends no other kind of poll.
             if self.raft.driver.answered(self.now, *id, members) {
-                return self.drive();
+                return self.raft.mark_due();
             }
         }
         for Polled { id, response } in &genuine {
@@ -226,7 +226,7 @@ impl Replica {
             }
             Err(error) => self.refuse(conn, error.code(), error.message()),
         }
-        self.drive();
+        self.raft.mark_due();
     }
 
     /// Responds to the clients that were waiting for a membership change or transfer.

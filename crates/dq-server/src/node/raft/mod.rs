@@ -29,7 +29,9 @@ const LEASE_RETRY_MS: u64 = 5_000;
 pub(crate) struct Raft {
     pub(crate) driver: Driver,
     /// Effects that have not been executed yet.
-    pub(crate) effects: Effects,
+    effects: VecDeque<Effect>,
+    /// What the top level has to do next.
+    pub(super) due: Due,
     pub(crate) members: Members,
     /// The earliest time to store a lease bound. `u64::MAX` while a store is in progress.
     store_lease_at: u64,
@@ -41,14 +43,16 @@ pub(crate) struct Raft {
     pub(crate) was_sent_snapshot: bool,
 }
 
-/// The queue of Raft effects to execute.
-#[derive(Default)]
-pub(crate) struct Effects {
-    pub(crate) queue: VecDeque<Effect>,
-    /// Set while the queue is being processed.
-    pub(crate) running: bool,
-    /// The queue must be processed as soon as no connection is checked out.
-    pub(crate) due: bool,
+/// Work that can touch any connection, so that only the top level of the state machine may do it. Each includes the one before.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Due {
+    Nothing,
+    /// Releasing the reads that are ready.
+    Reads,
+    /// Executing Raft's effects.
+    Effects,
+    /// They are being executed, which goes on until none is left.
+    Running,
 }
 
 impl Raft {
@@ -59,10 +63,21 @@ impl Raft {
             started_at: 0,
             was_sent_snapshot: false,
             driver,
-            effects: Effects::default(),
+            effects: VecDeque::new(),
+            due: Due::Nothing,
             members,
             store_lease_at: 0,
         }
+    }
+
+    /// Records that the driver may have effects. The top level executes them before it serves another session.
+    pub(crate) fn mark_due(&mut self) {
+        self.due = self.due.max(Due::Effects);
+    }
+
+    /// Records that a waiting read may be ready.
+    pub(crate) fn mark_reads_due(&mut self) {
+        self.due = self.due.max(Due::Reads);
     }
 
     /// Requests that the lease bound be made durable (see [`Driver::lease_bound_wanted`]). A lower bound takes effect
@@ -122,28 +137,33 @@ impl Raft {
 impl Replica {
     /// Executes Raft's effects in order until none is left, and handles leadership changes.
     ///
-    /// Effects only wake sessions, so no client is served from here. A nested call returns immediately, because its
-    /// effects queue up behind the current ones. So does a call while a connection is checked out, in which case
-    /// [`Replica::with`] calls again afterwards.
-    pub(crate) fn drive(&mut self) {
-        self.raft.effects.due = !self.sessions.none_checked_out();
-        if self.raft.effects.due || std::mem::replace(&mut self.raft.effects.running, true) {
-            return;
-        }
+    /// Only the top level calls this, and everything else calls [`Raft::mark_due`]. Effects wake sessions and fail their
+    /// requests, but start none.
+    pub(super) fn drive(&mut self) {
+        assert!(
+            self.sessions.none_checked_out(),
+            "effects do not run while a connection is lent"
+        );
+        let before = std::mem::replace(&mut self.raft.due, Due::Running);
+        assert_ne!(
+            before,
+            Due::Running,
+            "effects do not run from within one another"
+        );
         // A new identity goes to the disk ahead of the entries that it protects.
         self.adopt_leaders_cluster();
         self.assign_cluster_id(false);
         loop {
-            self.raft.driver.ready(&mut self.raft.effects.queue);
+            self.raft.driver.ready(&mut self.raft.effects);
             if self.failed {
-                self.raft.effects.queue.clear();
+                self.raft.effects.clear();
             }
-            if !matches!(self.raft.effects.queue.front(), Some(Effect::Apply(_))) {
+            if !matches!(self.raft.effects.front(), Some(Effect::Apply(_))) {
                 while let Some((name, version)) = self.databases.unannounced.pop_first() {
                     self.out.push_back(Output::Applied(name, version));
                 }
             }
-            if let Some(effect) = self.raft.effects.queue.pop_front() {
+            if let Some(effect) = self.raft.effects.pop_front() {
                 self.effect(effect);
                 continue;
             }
@@ -151,12 +171,12 @@ impl Replica {
             self.release_confirmed_responses();
             self.poll_transfer();
             self.respond_to_deferred_leader_requests();
-            self.raft.driver.ready(&mut self.raft.effects.queue);
-            if self.raft.effects.queue.is_empty() {
+            self.raft.driver.ready(&mut self.raft.effects);
+            if self.raft.effects.is_empty() {
                 break;
             }
         }
-        self.raft.effects.running = false;
+        self.raft.due = Due::Nothing;
         (self.out).extend(self.raft.driver.take_redial().map(Output::Redial));
         self.snapshot_if_due();
         self.update_voter_status();

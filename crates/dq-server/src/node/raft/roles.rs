@@ -310,7 +310,7 @@ impl Replica {
                 );
             }
         }
-        self.drive();
+        self.raft.mark_due();
     }
 
     /// Transfers leadership, if this node leads and another voter can take over.

@@ -99,6 +99,6 @@ impl Replica {
             self.leadership.reads.await_index(id, seen);
         }
         self.read_arrived(id);
-        self.release_ready_reads();
+        self.raft.mark_reads_due();
     }
 }

@@ -257,13 +257,6 @@ impl Replica {
         }
     }
 
-    /// Serves the runnable sessions round-robin, one request at a time, until none is left.
-    pub(crate) fn serve_runnable(&mut self) {
-        while let Some(id) = self.sessions.next_runnable() {
-            self.with(id, Replica::serve);
-        }
-    }
-
     /// Advances a session until it has to wait for an event or be rescheduled. Requests are advanced only here.
     pub(crate) fn serve(&mut self, conn: &mut Conn) {
         conn.runnable = false;

@@ -82,8 +82,6 @@ pub(crate) struct PendingReads {
     round_trip_ms: u64,
     /// The earliest time for the next request, or 0.
     ask_at: u64,
-    /// Some reads may be ready, and must be checked as soon as no connection is checked out.
-    pub(crate) is_due: bool,
 }
 
 /// A read index request in flight.
@@ -221,7 +219,7 @@ impl Replica {
         if let Some((request, _)) = self.leadership.reads.confirming.get(&id)
             && self.raft.driver.read_state(request) == ReadState::Confirmed
         {
-            self.release_ready_reads();
+            self.raft.mark_reads_due();
         }
     }
 
@@ -243,7 +241,7 @@ impl Replica {
         if let Some((request, _)) = self.leadership.reads.confirming.get_mut(&conn.id) {
             request.follower = follower;
         }
-        self.release_ready_reads();
+        self.raft.mark_reads_due();
     }
 
     /// If this node is the leader, makes new reads wait for its leadership to be confirmed.
@@ -315,15 +313,11 @@ impl Replica {
                 }
             }
         }
-        self.release_ready_reads();
+        self.raft.mark_reads_due();
     }
 
-    /// Releases the reads that are ready. Deferred while a connection is checked out.
+    /// Releases the reads that are ready. Only the top level calls this, as with Raft's effects.
     pub(crate) fn release_ready_reads(&mut self) {
-        self.leadership.reads.is_due = !self.sessions.none_checked_out();
-        if self.leadership.reads.is_due {
-            return;
-        }
         let mut from = 0;
         while let Some((id, state)) = self.next_resolved_read(from) {
             self.leadership.reads.confirming.remove(&id);

@@ -1,8 +1,8 @@
 //! The set of all connections: their run queue, memory totals and statistics.
 //!
 //! A connection is checked out of the table while it is served, so that a function can borrow both it and the rest of
-//! the node mutably. Nothing looks it up meanwhile, and work that involves all connections is deferred until it is
-//! back. See [`Replica::with`](super::Replica::with).
+//! the node mutably. Nothing looks it up meanwhile, and work that involves all connections is left to the top
+//! level. See [`Replica::with`](super::Replica::with).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
