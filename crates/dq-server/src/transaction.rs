@@ -76,6 +76,8 @@ pub(crate) struct Transaction {
 pub struct Report {
     /// The highest version that the job's response depends on.
     pinned: u64,
+    /// A statement has started outside a transaction, so one that is open now is a new one.
+    has_begun_anew: bool,
     /// The session's last write has found its transaction stale, so what follows is probably a retry.
     has_conflicted: bool,
     /// What the request's response tells.
@@ -216,6 +218,7 @@ impl Transaction {
     pub(crate) fn begin_job(&self) -> Report {
         Report {
             pinned: 0,
+            has_begun_anew: false,
             ..self.last
         }
     }
@@ -224,7 +227,7 @@ impl Transaction {
     pub(crate) fn end_job(&mut self, report: Report, stage: Stage, head: Option<u64>) {
         self.saw(report.pinned);
         (self.last, self.stage) = (report, stage);
-        self.is_proven &= self.is_open();
+        self.is_proven &= self.is_open() && !report.has_begun_anew;
         self.is_stale = matches!(stage, Stage::Reading { version, .. } if head.is_some_and(|head| head != version));
     }
 
@@ -280,6 +283,11 @@ impl Report {
         if is_stale {
             self.pin(head);
         }
+    }
+
+    /// Records that a statement starts outside a transaction.
+    pub(crate) fn begins_anew(&mut self) {
+        self.has_begun_anew = true;
     }
 
     /// Records that the request asks for rows.

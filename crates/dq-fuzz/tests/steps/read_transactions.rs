@@ -26,6 +26,24 @@ fn queries_do_not_wait_for_commits_after_their_snapshot() {
 }
 
 #[test]
+fn transaction_that_begins_in_the_request_that_ends_another_confirms_the_leader_again() {
+    for chain in ["COMMIT; BEGIN", "ROLLBACK; BEGIN", "END; SAVEPOINT a"] {
+        let (mut harness, [reader]) = start();
+        harness.exec(reader, "BEGIN");
+        read(&mut harness, reader);
+        replicate(&mut harness);
+        assert_eq!(harness.responses(reader), [RESULT, ROWS]);
+
+        // The follower is silent from here on, and may have another leader.
+        harness.exec(reader, chain);
+        read(&mut harness, reader);
+        assert!(!harness.responses(reader).contains(&ROWS), "{chain}");
+        replicate(&mut harness);
+        assert_eq!(harness.responses(reader).last(), Some(&ROWS));
+    }
+}
+
+#[test]
 fn first_query_reads_committed_data_instead_of_waiting_if_it_can_be_refreshed() {
     // A sole voter needs nobody to confirm that it leads.
     let mut harness = Harness::start(Setup {

@@ -228,6 +228,21 @@ fn confirmation_lasts_as_long_as_the_version_that_it_covers() {
 }
 
 #[test]
+fn confirmation_does_not_pass_to_the_next_transaction_of_the_same_job() {
+    let mut transaction = after_job(reading(HEAD, false), HEAD, Data);
+    for begins_anew in [true, false] {
+        transaction.confirmed();
+        run(&mut transaction, reading(HEAD, false), |report| {
+            if begins_anew {
+                report.begins_anew();
+            }
+        });
+        let wait = transaction.response_waits_for(None, false, false);
+        assert_eq!(wait.confirmation, begins_anew);
+    }
+}
+
+#[test]
 fn error_rolls_back_where_the_client_could_not_tell() {
     // What is left to do if SQLite has kept the transaction, and if it has not; whether a refused write rolls back.
     for (code, kept, ended, refused) in [

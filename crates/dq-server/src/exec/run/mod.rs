@@ -314,6 +314,7 @@ impl Run<'_> {
         }
         let is_open = self.is_continuing || !db.autocommit();
         if !is_open {
+            self.report.begins_anew();
             self.transcript.restart(prepared, self.rights.may_refresh);
         }
         self.transcript.add_statement(prepared);
