@@ -24,6 +24,9 @@ cases! {
     };
     go_repeats_a_statement_of_a_lost_transaction: CloseLostTransaction => |mutant| fails(mutant, STAYS_LOST);
     lost_transaction_ends_with_its_first_error: ForgetLostTransaction => |mutant| fails(mutant, STAYS_LOST);
+    release_ends_a_lost_transaction: ReleaseEndsLostTransaction => |mutant| {
+        fails(mutant, "proxy::transactions::release_does_not_end_a_lost_transaction")
+    };
     connection_closes_within_a_row: SplitRowsInTransaction => |mutant| {
         fails(mutant, "proxy::transactions::go_keeps_its_connection_if_rows_are_cut_short")
     };

@@ -4,6 +4,8 @@
 //!   client ──> client.rs ──> requests.rs ──> session.rs ──> exchange.rs ──> the leader
 //!              framing,      answers what     restores the   passes one
 //!              limits        needs no leader  session        response on
+//!                                               │
+//!                                            transaction/ decides, without I/O
 //! ```
 //!
 //! Each connection has a thread and a connection to the leader of its own, so a slow client delays nobody, and the leader
@@ -23,6 +25,7 @@ mod requests;
 mod script;
 mod session;
 mod statements;
+mod transaction;
 
 use std::io::{self, Write};
 use std::net::{SocketAddr, TcpListener};

@@ -1,7 +1,7 @@
 //! What the SQL of a request does to its session's transaction, which the protocol does not tell.
 
 use dq_client::relay::Commits;
-use dq_wire::sql::{Effect, StatementKind, Transaction};
+use dq_wire::sql::{Effect, StatementKind, Transaction, is_deferred_begin};
 
 use crate::sql::splitter::statements;
 
@@ -16,6 +16,8 @@ pub(super) struct Script {
     pub(super) first: Effect,
     /// It has exactly one statement.
     pub(super) is_single: bool,
+    /// That is a deferred BEGIN.
+    pub(super) only_begins: bool,
 }
 
 impl Script {
@@ -45,6 +47,7 @@ impl Script {
             controls_transaction,
             first: first.map_or(Effect::None, Effect::of),
             is_single: count == 1,
+            only_begins: controls_transaction && count == 1 && is_deferred_begin(sql),
         }
     }
 }

@@ -6,7 +6,7 @@
 //! | Prepared statements | Prepared again when they are used. |
 //! | PRAGMAs, temporary objects and counters | Restored or refused by [`Settings`]. |
 //! | A transaction that has only run a deferred BEGIN | Begun again. When a leader fails, most writers are waiting for the lock. |
-//! | A transaction that has the lock or a snapshot | Lost. Only ROLLBACK succeeds. Anything else closes the connection, unless it is go-dqlite's. |
+//! | A transaction that has the lock or a snapshot | Lost. [`transaction`] has the rules. |
 //! | A request in flight | Answered from its receipt if it has committed. Otherwise it runs again, unless it has sent rows or its client has gone. |
 
 use std::rc::Rc;
@@ -15,18 +15,17 @@ use std::time::Instant;
 
 use dq_client::relay::{Commits, Relay};
 use dq_client::{Attempts, Error, Outcome};
-use dq_wire::codes::wire::{
-    ABORT_ROLLBACK, AUTH, BUSY_SNAPSHOT, CANTOPEN, ERROR, NOMEM, NOT_LEADER,
-};
+use dq_wire::codes::wire::{AUTH, CANTOPEN, ERROR};
 use dq_wire::driver::Driver;
 use dq_wire::header::{CLIENT_EXACT_REFUSALS, response_type};
-use dq_wire::sql::{Effect, Transaction, is_deferred_begin, pragma};
+use dq_wire::sql::{Effect, Transaction, pragma};
 use dq_wire::{Header, ParamsBuf, Request, Response};
 
 use super::exchange::{Broken, Call, decode};
 use super::failure::Failure;
 use super::script::Script;
 use super::statements::Statements;
+use super::transaction::{self, Admission, State};
 use crate::settings::{CHECK_AFTER, Settings, TOTAL_CHANGES};
 use crate::sql::splitter::statements;
 
@@ -36,15 +35,6 @@ const VFS_BYTES_MAX: usize = 64;
 /// Succeeds only outside a transaction, and changes nothing. A node would take a lone BEGIN as the end of a transaction that
 /// it has aborted, so the SELECT fails first in that case.
 const PROBE: &[u8] = b"SELECT 1 WHERE 0; BEGIN; ROLLBACK";
-
-const TRANSACTION_LOST: &str =
-    "the transaction was lost with its connection to the leader, and nothing of it was committed";
-
-const ROLLED_BACK: &str =
-    "the transaction was rolled back after an earlier error: end it with ROLLBACK";
-
-const NOT_COMMITTED: &str =
-    "the transaction was rolled back after an earlier error, and nothing of it was committed";
 
 pub(super) struct Session {
     database: Vec<u8>,
@@ -57,11 +47,7 @@ pub(super) struct Session {
     responded_at: Instant,
     statements: Statements,
     settings: Settings,
-    transaction: Transaction,
-    /// The transaction has run nothing but a deferred BEGIN, so it has promised nothing.
-    has_only_begun: bool,
-    /// The client has been told that the transaction is lost.
-    is_loss_reported: bool,
+    transaction: State,
     /// How many requests the relay had sent after the client's last one. Any more were the proxy's own.
     forwarded: u64,
     /// The connection has to end, once go-dqlite has left its transaction.
@@ -88,47 +74,20 @@ impl Session {
             responded_at: Instant::now(),
             statements: Statements::new(),
             settings: Settings::default(),
-            transaction: Transaction::None,
-            has_only_begun: false,
-            is_loss_reported: false,
+            transaction: State::new(Driver::of(vfs)),
             is_spent: false,
         })
     }
 
     pub(super) fn is_in_transaction(&self) -> bool {
-        self.transaction != Transaction::None
+        self.transaction.is_open()
     }
 
-    /// Returns whether a lost transaction is refused as on a node, and not by closing the connection. Other drivers than
-    /// go-dqlite get that far only after the proxy's own rollback.
-    fn outlives_transaction(&self) -> bool {
-        self.driver == Driver::Go || self.transaction == Transaction::Lost && self.is_loss_reported
-    }
-
-    /// Adapts a failure of the proxy's own to the transaction that it interrupts, so that both sides agree on its state.
+    /// Returns what the client is told about a failure of the proxy's own.
     pub(super) fn settle(&mut self, failure: Failure) -> Failure {
-        match failure {
-            _ if !self.is_in_transaction() => failure,
-            // As on a node.
-            Failure::Refuse(NOMEM, why) => {
-                let (code, cause) = self.driver.keep_transaction(NOMEM);
-                Failure::Refuse(code, why + &cause)
-            }
-            Failure::RefuseAndClose(NOT_LEADER, why) if self.outlives_transaction() => {
-                let is_news = self.transaction != Transaction::Lost || !self.is_loss_reported;
-                self.abort_transaction();
-                if is_news {
-                    // Programs run their transaction again after this code, and some know it only by SQLite's text.
-                    Failure::Refuse(BUSY_SNAPSHOT, format!("database is locked: {why}"))
-                } else {
-                    Failure::new(ABORT_ROLLBACK, ROLLED_BACK)
-                }
-            }
-            Failure::RefuseAndClose(code, why) if self.driver == Driver::Go => {
-                Failure::Refuse(code, why)
-            }
-            _ => failure,
-        }
+        let failure = self.transaction.settle(failure);
+        self.roll_back_if_lost();
+        failure
     }
 
     /// Handles PREPARE.
@@ -142,66 +101,34 @@ impl Session {
         let request = Request::Prepare { schema, db: 0, sql };
         let prepared = self.retry(|session| {
             if !session.is_connected() {
-                if let Some(message) = session.prepare_end_of_lost_transaction(schema, sql) {
-                    return Ok(message);
+                let text = String::from_utf8_lossy(sql);
+                let script = Script::new(&text, &session.transaction.current());
+                match session.transaction.admit_prepare(&script)? {
+                    Admission::AnswerHere => return Ok(prepared_here(schema, sql)),
+                    admission => session.reconnect(call, admission)?,
                 }
-                session.reconnect(call)?;
             }
             call.ask(session.relay.as_mut().expect("it is connected"), &request)
         });
         self.note_forwarded();
-        let response = prepared
-            .map_err(given_up)
-            .map(|message| match decode(&message) {
-                Some(Response::Stmt {
-                    db,
-                    id,
-                    params,
-                    tail,
-                }) => {
-                    let first = tail
-                        .and_then(|tail| sql.get(..tail as usize))
-                        .unwrap_or(sql);
-                    let id = self
-                        .statements
-                        .insert(first, self.relay.is_some().then_some(id));
-                    call.client.respond(&Response::Stmt {
-                        db,
-                        id,
-                        params,
-                        tail,
-                    });
-                    Some(first)
-                }
-                _ => {
-                    call.client.output.extend(message);
-                    None
-                }
-            });
+        let first = prepared.map_err(given_up).map(|message| {
+            let mut response = decode(&message);
+            let Some(Response::Stmt { id, tail, .. }) = &mut response else {
+                call.client.output.extend(&message);
+                return &[][..];
+            };
+            let first = tail.and_then(|at| sql.get(..at as usize)).unwrap_or(sql);
+            *id = (self.statements).insert(first, self.relay.is_some().then_some(*id));
+            call.client.respond(&response.expect("it is a STMT"));
+            first
+        });
         self.statements.release_unused();
         // SQLite applies most PRAGMAs while it prepares them.
-        let sql = String::from_utf8_lossy(response?.unwrap_or_default());
+        let sql = String::from_utf8_lossy(first?);
         if let (Some(_), Some(relay)) = (pragma(&sql), &mut self.relay) {
             self.settings.observe_possible(relay.session(), &sql);
         }
         Ok(())
-    }
-
-    /// Returns the response to a PREPARE of a statement with which the client can leave a lost transaction.
-    fn prepare_end_of_lost_transaction(&self, schema: u8, sql: &[u8]) -> Option<Vec<u8>> {
-        let script = Script::new(&String::from_utf8_lossy(sql), &self.transaction);
-        let ends = script.is_single && script.after != Transaction::Lost;
-        (self.outlives_transaction() && self.transaction == Transaction::Lost && ends).then(|| {
-            let mut message = Vec::new();
-            let response = Response::Stmt {
-                db: 0,
-                id: 0,
-                params: 0,
-                tail: (schema > 0).then_some(sql.len() as u64),
-            };
-            response.encode(&mut message);
-            message
-        })
     }
 
     /// Handles FINALIZE, which needs no leader.
@@ -237,7 +164,7 @@ impl Session {
             return Err(Failure::start_over(why));
         }
         let text = String::from_utf8_lossy(sql);
-        let script = Script::new(&text, &self.transaction);
+        let script = Script::new(&text, &self.transaction.current());
         if script.commits != Commits::Never && self.responded_at.elapsed() >= CHECK_AFTER {
             // The response also brings a recent log position, from which on the next leader knows all receipts.
             let id = CLIENT_EXACT_REFUSALS;
@@ -248,72 +175,26 @@ impl Session {
             Err(Broken::Leader(error)) if error.outcome() != Outcome::NotDone => {
                 return Err(self.lose_response(&text, &script, &error));
             }
-            Err(broken) => return Err(self.give_up(&script, broken)),
+            Err(broken) if self.relay.is_some() => return Err(given_up(broken)),
+            Err(broken) => return Err(self.transaction.gave_up(&script, given_up(broken))),
         };
         self.note_forwarded();
         let failure = failure_code(&call.client.output[last..]);
         // What follows may ask the leader, and the client need not wait for that.
         call.client.flush()?;
-        self.has_only_begun = !self.is_in_transaction()
-            && failure.is_none()
-            && script.is_single
-            && is_deferred_begin(&text);
         self.observe(&text, &script, failure);
-        if self.transaction == Transaction::Unknown || failure.is_some() && self.is_in_transaction()
+        // Without an answer, the transaction counts as lost.
+        if self.transaction.answered(&script, failure)
+            && let Some(probe) = self.ask_if_connected(call, &exec(PROBE, &ParamsBuf::default()))?
         {
-            self.probe_transaction(call, failure)?;
+            self.transaction.probed(failure_code(&probe), failure);
+            self.roll_back_if_lost();
         }
         Ok(())
     }
 
     fn note_forwarded(&mut self) {
         self.forwarded = self.relay.as_mut().map_or(0, Relay::requests_sent);
-    }
-
-    /// Asks whether the transaction is still open, which neither the SQL nor the code of its `failure` tells.
-    fn probe_transaction(
-        &mut self,
-        call: &mut Call<'_, '_>,
-        failure: Option<u64>,
-    ) -> Result<(), Failure> {
-        // Without an answer, it counts as lost.
-        let Some(message) = self.ask_if_connected(call, &exec(PROBE, &ParamsBuf::default()))?
-        else {
-            return Ok(());
-        };
-        match failure_code(&message) {
-            None => self.transaction = Transaction::None,
-            // C dqlite and dq 0.8 keep the transaction of a read that has timed out, and later writes would join it.
-            Some(ERROR) if failure.is_some_and(|code| self.driver.assumes_rollback(code)) => {
-                self.abort_transaction();
-            }
-            Some(_) if self.transaction == Transaction::Unknown => {
-                self.transaction = Transaction::Releasable;
-            }
-            Some(_) => {}
-        }
-        Ok(())
-    }
-
-    /// Returns the failure of a script that had no effect.
-    fn give_up(&mut self, script: &Script, broken: Broken) -> Failure {
-        let mut failure = given_up(broken);
-        if self.relay.is_some() {
-            return failure;
-        }
-        self.lose_transaction();
-        if self.outlives_transaction()
-            && self.transaction == Transaction::Lost
-            && script.is_single
-            && script.first == Effect::Commits
-        {
-            if self.is_loss_reported {
-                failure = Failure::new(ABORT_ROLLBACK, NOT_COMMITTED);
-            }
-            // After a failed COMMIT, the pool reuses the connection without a ROLLBACK.
-            self.transaction = Transaction::None;
-        }
-        failure
     }
 
     /// Repeats an attempt for as long as it loses its leader without any effect.
@@ -352,8 +233,8 @@ impl Session {
     ) -> Result<usize, Broken> {
         let mut is_late = !self.is_connected();
         if is_late {
-            match script.first {
-                Effect::RollsBack if self.is_in_transaction() && script.is_single => {
+            match self.transaction.admit(script)? {
+                Admission::AnswerHere => {
                     let start = call.client.output.len();
                     call.client.respond(&Response::Result {
                         last_insert_id: 0,
@@ -361,19 +242,8 @@ impl Session {
                     });
                     return Ok(start);
                 }
-                // It gets an empty transaction to roll back, so that the rest of the script can run.
-                Effect::RollsBack if self.is_in_transaction() => {
-                    (self.transaction, self.has_only_begun) = (Transaction::Open(Vec::new()), true);
-                }
-                // As on a node, a new transaction needs no ROLLBACK first.
-                Effect::Begins
-                    if self.transaction == Transaction::Lost && self.is_loss_reported =>
-                {
-                    self.transaction = Transaction::None;
-                }
-                _ => {}
+                admission => self.reconnect(call, admission)?,
             }
-            self.reconnect(call)?;
         }
         // Within a message, a loss could only be reported by closing the connection.
         let holds_messages = self.driver == Driver::Go && self.is_in_transaction();
@@ -420,10 +290,7 @@ impl Session {
     }
 
     /// Opens a session on the leader with the same state as the one that has ended.
-    fn reconnect(&mut self, call: &mut Call<'_, '_>) -> Result<(), Broken> {
-        if self.transaction == Transaction::Lost {
-            return Err(Failure::start_over(TRANSACTION_LOST).into());
-        }
+    fn reconnect(&mut self, call: &mut Call<'_, '_>, admission: Admission) -> Result<(), Broken> {
         self.settings.roll_back_objects();
         if let Some(lost) = self.settings.unrestorable() {
             // After code 10250, go-dqlite would run the statement on a connection without them.
@@ -437,10 +304,10 @@ impl Session {
             self.settings.restore(relay.session())?;
             Ok(relay)
         })?;
-        if self.is_in_transaction() {
+        if admission == Admission::BeginAgain {
             let message = call.ask(&mut relay, &exec(b"BEGIN", &ParamsBuf::default()))?;
             if failure_code(&message).is_some() {
-                return Err(Failure::start_over(TRANSACTION_LOST).into());
+                return Err(Failure::start_over(transaction::LOST).into());
             }
         }
         self.relay = Some(relay);
@@ -457,26 +324,16 @@ impl Session {
     }
 
     fn disconnect(&mut self) -> Option<Relay> {
-        if !self.has_only_begun {
-            self.lose_transaction();
-        }
+        self.transaction.disconnected();
         self.statements.unprepare();
         self.relay.take()
     }
 
-    /// Notes that the transaction, if there is one, cannot go on.
-    fn lose_transaction(&mut self) {
-        self.has_only_begun = false;
-        if !matches!(self.transaction, Transaction::None | Transaction::Lost) {
-            (self.transaction, self.is_loss_reported) = (Transaction::Lost, false);
+    /// Ends the session on the leader if the client has been told that its transaction is over.
+    fn roll_back_if_lost(&mut self) {
+        if self.transaction.is_lost() {
+            self.disconnect();
         }
-    }
-
-    /// Rolls the transaction back, for an error that tells the client so.
-    fn abort_transaction(&mut self) {
-        self.lose_transaction();
-        self.disconnect();
-        self.is_loss_reported = true;
     }
 
     /// Sends a request of the proxy's own. Returns `None` if the session on the leader has ended.
@@ -503,7 +360,7 @@ impl Session {
     /// Records what a script has left on the session. `failure` is its code if it has failed.
     fn observe(&mut self, sql: &str, script: &Script, failure: Option<u64>) {
         if let Some(relay) = &mut self.relay {
-            let mut transaction = self.transaction.clone();
+            let mut transaction = self.transaction.current();
             for statement in statements(sql) {
                 transaction = Effect::of(statement).on(transaction);
                 let (session, is_open) = (relay.session(), transaction != Transaction::None);
@@ -518,11 +375,6 @@ impl Session {
         if script.commits != Commits::Never {
             self.settings.commit_objects();
         }
-        if failure.is_none() {
-            self.transaction = script.after.clone();
-        } else if script.controls_transaction && (self.is_in_transaction() || !script.is_single) {
-            self.transaction = Transaction::Unknown;
-        }
     }
 
     /// Ends the session on the leader after a script that has or may have taken effect.
@@ -533,9 +385,7 @@ impl Session {
             }
         }
         self.settings.commit_objects();
-        // A client that may believe in an open transaction must not go on without it.
-        self.transaction = script.after.clone();
-        self.lose_transaction();
+        self.transaction.unanswered(script);
         Failure::in_doubt(error)
     }
 }
@@ -546,6 +396,19 @@ fn given_up(broken: Broken) -> Failure {
         Broken::Leader(error) => Failure::not_run(error),
         Broken::Call(failure) => failure,
     }
+}
+
+/// Returns the response to a PREPARE of one statement without parameters.
+fn prepared_here(schema: u8, sql: &[u8]) -> Vec<u8> {
+    let mut message = Vec::new();
+    let response = Response::Stmt {
+        db: 0,
+        id: 0,
+        params: 0,
+        tail: (schema > 0).then_some(sql.len() as u64),
+    };
+    response.encode(&mut message);
+    message
 }
 
 fn exec<'a>(sql: &'a [u8], params: &'a ParamsBuf) -> Request<'a> {
