@@ -52,6 +52,9 @@ func checkRecipes(db *sql.DB, transact transactFunc, numbered string) error {
 	if err := db.QueryRow("SELECT :a || :b", sql.Named("b", "b"), sql.Named("a", "a")).Scan(&text); text != "ba" {
 		return fmt.Errorf("the warning about sql.Named is out of date: %q, %v", text, err)
 	}
+	if err := db.QueryRow("SELECT typeof(?) || ' ' || typeof(?)", []byte(nil), nil).Scan(&text); text != "blob null" {
+		return fmt.Errorf("the warning about a nil []byte is out of date: %q, %v", text, err)
+	}
 	if err := run(numbered, 1, "changed"); err != nil {
 		return err
 	}

@@ -1,13 +1,11 @@
 //! The commands of the README, and the programs of docs/CLIENTS.md as clients of that cluster.
 
-use std::fs;
-use std::path::Path;
 use std::process::Command;
 
 use dq_blackbox::program::Run;
-use dq_blackbox::servers::{find_in_path_or_skip, skip};
 use dq_blackbox::{assert_contains, needs, or_return, testutil};
 
+use crate::go::Go;
 use crate::pages::{CLIENTS, README, program, section};
 use crate::shares;
 use crate::site::Site;
@@ -82,22 +80,10 @@ fn rust_program(site: &Site) {
 /// Runs the program in Go with Debian's packages: through the proxy, directly with the dial function, as a migrator, and
 /// with the recipes.
 fn go_programs(site: &Site) {
-    const PACKAGES: &str = "/usr/share/gocode";
-    let packages = Path::new(PACKAGES).join("src/github.com/canonical/go-dqlite");
-    let go = or_return!(find_in_path_or_skip("go"));
-    if !packages.is_dir() {
-        return skip("no golang-github-canonical-go-dqlite-dev");
-    }
+    let go = or_return!(Go::find());
     let run = |texts: &[&str]| {
-        let mut command = Command::new(&go);
-        command.arg("run").current_dir(&site.root);
-        for (number, text) in texts.iter().enumerate() {
-            let file = site.root.path().join(format!("{number}.go"));
-            fs::write(&file, site.here(1, text)).expect("written");
-            command.arg(file);
-        }
-        command.env("GO111MODULE", "off").env("GOPATH", PACKAGES);
-        command.succeeds()
+        let texts = texts.iter().map(|text| site.here(1, text));
+        go.run(site.root.path(), texts).succeeds()
     };
     let main = program(CLIENTS, "go");
     assert_contains!(run(&[main]), "from Go");

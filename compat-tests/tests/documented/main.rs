@@ -10,6 +10,7 @@ mod certificates;
 mod commands;
 mod developing;
 mod first_steps;
+mod go;
 mod installing;
 mod links;
 mod machine;
