@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use dq_client::relay::{Commits, Relay, Route};
 use dq_client::{Error, ErrorKind, RetryOn};
-use dq_wire::{Header, Request, Response};
+use dq_wire::{Header, Request, Response, RowsEncoder, RowsEnd};
 
 use super::client::Client;
 use super::failure::Failure;
@@ -105,10 +105,9 @@ impl<'a, 'c> Call<'a, 'c> {
         request: &Request<'_>,
         commits: Commits,
     ) -> Result<usize, Broken> {
-        let is_query = matches!(request, Request::Query { .. } | Request::QuerySql { .. });
         relay.send(request, commits)?;
         self.receive(relay, |client, relay| {
-            if is_query && client.has_interrupt() {
+            if is_query(request) && client.has_interrupt() {
                 relay.interrupt();
             }
             if client.has_sent_all() {
@@ -116,6 +115,21 @@ impl<'a, 'c> Call<'a, 'c> {
             }
             Ok(())
         })
+    }
+
+    /// Responds as to a statement that has no rows and changes none. Returns the offset of the response.
+    pub(super) fn succeed(&mut self, request: &Request<'_>) -> usize {
+        let start = self.client.output.len();
+        if is_query(request) {
+            let rows = RowsEncoder::begin(Vec::new(), []).finish(RowsEnd::Done);
+            self.client.output.extend(rows);
+        } else {
+            self.client.respond(&Response::Result {
+                last_insert_id: 0,
+                rows_affected: 0,
+            });
+        }
+        start
     }
 
     /// Sends a request that commits nothing and whose response is one message. Returns that message, which the client does
@@ -174,6 +188,10 @@ impl<'a, 'c> Call<'a, 'c> {
     fn gives_up(&self) -> bool {
         self.client.has_left() || self.why_hopeless().is_some()
     }
+}
+
+fn is_query(request: &Request<'_>) -> bool {
+    matches!(request, Request::Query { .. } | Request::QuerySql { .. })
 }
 
 /// Decodes a response message. Returns `None` if there is none, or it is invalid.

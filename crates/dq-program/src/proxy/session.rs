@@ -234,14 +234,7 @@ impl Session {
         let mut is_late = !self.is_connected();
         if is_late {
             match self.transaction.admit(script)? {
-                Admission::AnswerHere => {
-                    let start = call.client.output.len();
-                    call.client.respond(&Response::Result {
-                        last_insert_id: 0,
-                        rows_affected: 0,
-                    });
-                    return Ok(start);
-                }
+                Admission::AnswerHere => return Ok(call.succeed(request)),
                 admission => self.reconnect(call, admission)?,
             }
         }

@@ -117,6 +117,21 @@ fn go_leaves_a_lost_transaction_as_on_a_node() {
     }
 }
 
+#[test]
+fn rollback_that_is_sent_as_a_query_gets_rows() {
+    let fixture = Fixture::start();
+    let mut direct = Client::open(&fixture.node);
+    direct.run("BEGIN");
+    let rows = direct.query("ROLLBACK");
+    for (request, count) in [r#"QUERY_SQL "ROLLBACK""#, "QUERY 0"].into_iter().zip(1..) {
+        let mut client = fixture.with_lost_transaction();
+        assert_eq!(client.ask(r#"PREPARE "ROLLBACK""#), "STMT 0 0 0");
+        assert_eq!(client.ask(request), rows);
+        client.run(INSERT);
+        assert_eq!(fixture.count(), count);
+    }
+}
+
 /// The proxy cannot know which savepoint a program means, once some of its statements have failed.
 #[test]
 fn release_does_not_end_a_lost_transaction() {
