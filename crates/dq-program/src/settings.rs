@@ -177,6 +177,11 @@ impl Settings {
         self.lost_counters = [true; 3];
     }
 
+    /// Lets `total_changes()` count from the start of the current connection, once the client has been told of its loss.
+    pub(crate) fn restart_total(&mut self) {
+        self.lost_counters[2] = false;
+    }
+
     /// Gives a new connection the settings of the last one.
     pub(crate) fn restore(&mut self, session: &mut Session) -> dq_client::Result<()> {
         for (lost, counter) in self.lost_counters.iter_mut().zip(&mut self.counters) {

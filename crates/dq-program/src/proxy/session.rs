@@ -246,12 +246,14 @@ impl Session {
             let why = format!(
                 "the value of {function}() was lost with an earlier connection to the leader"
             );
-            // A pool would otherwise keep a connection on which this can never work again. But Go's would silently run the
-            // next statement on one without the settings.
-            if function == TOTAL_CHANGES && (self.driver != Driver::Go || self.settings.is_empty())
-            {
-                self.is_spent = true;
-                return Err(Failure::RefuseAndClose(ERROR, why).into());
+            // No statement sets the total again, so the pool has to replace the connection. But Go's would silently run the
+            // next statement on one without the settings, so that connection stays, and counts as a new one would.
+            if function == TOTAL_CHANGES {
+                if self.driver != Driver::Go || self.settings.is_empty() {
+                    self.is_spent = true;
+                    return Err(Failure::RefuseAndClose(ERROR, why).into());
+                }
+                self.settings.restart_total();
             }
             return Err(Failure::Refuse(ERROR, why).into());
         }

@@ -202,6 +202,9 @@ fn go_keeps_a_connection_with_settings_that_has_lost_total_changes() {
     assert_contains!(client.query("SELECT total_changes()"), "FAILURE 1 ");
     client.run(INSERT);
     assert_eq!(fixture.count(), 2);
+    // The loss is reported once. The count then begins at the failover, and the setting is still there.
+    let total = client.query("SELECT total_changes() AS n, * FROM pragma_foreign_keys");
+    assert_eq!(total, r#"ROWS "n" "foreign_keys" | i2 i0"#);
 }
 
 #[test]
