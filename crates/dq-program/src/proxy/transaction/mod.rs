@@ -176,9 +176,12 @@ impl State {
         if self.stage == Stage::Begun {
             self.stage = Stage::Lost;
         }
-        if self.refuses_as_a_node() && script.first == Effect::Commits && script.is_single {
+        if self.refuses_as_a_node() && script.first == Effect::Commits {
             if self.stage == Stage::Reported {
                 failure = Failure::new(ABORT_ROLLBACK, NOT_COMMITTED);
+            } else if !script.is_single {
+                // Only a lone COMMIT may be repeated on another connection.
+                failure = self.settle(failure);
             }
             // After a failed COMMIT, the pool reuses the connection without a ROLLBACK.
             self.stage = Stage::None;

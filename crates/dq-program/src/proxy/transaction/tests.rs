@@ -272,7 +272,7 @@ impl World {
                 assert!(code != ABORT_ROLLBACK || knows);
                 assert!(code != NOMEM || !was_open || self.state.driver != Driver::Python);
                 // No ROLLBACK follows a failed COMMIT.
-                if sql == "COMMIT" && (is_go || knows) {
+                if sql.starts_with("COMMIT") && (is_go || knows) {
                     self.program = Program::Outside;
                 }
             }

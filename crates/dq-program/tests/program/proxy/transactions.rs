@@ -132,6 +132,21 @@ fn rollback_that_is_sent_as_a_query_gets_rows() {
     }
 }
 
+#[test]
+fn script_that_begins_with_commit_ends_a_lost_transaction() {
+    let fixture = Fixture::start();
+    let script = format!("COMMIT; {LATER}");
+    let mut told = fixture.with_lost_transaction();
+    assert_contains!(told.exec(&script), "FAILURE 516 ");
+    let mut untold = fixture.client();
+    untold.run(&format!("BEGIN; {INSERT}"));
+    fixture.lose(LATER);
+    assert_contains!(untold.exec(&script), "FAILURE 517 ");
+    told.run(INSERT);
+    untold.run(INSERT);
+    assert_eq!(fixture.pool.rows::<i64>("SELECT n FROM t"), [1, 1]);
+}
+
 /// The proxy cannot know which savepoint a program means, once some of its statements have failed.
 #[test]
 fn release_does_not_end_a_lost_transaction() {
