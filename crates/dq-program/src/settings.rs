@@ -21,18 +21,21 @@ use crate::sql::splitter::{begins_with, is_in, statements};
 pub(crate) const CHECK_AFTER: Duration = Duration::from_secs(1);
 
 /// Settings of a connection that can be read, and set again to the same value.
-const RESTORABLE: [&str; 21] = [
+const RESTORABLE: [&str; 24] = [
     "analysis_limit",
     "automatic_index",
     "cache_size",
     "cache_spill",
     "case_sensitive_like",
     "cell_size_check",
+    "checkpoint_fullfsync",
     "count_changes",
     "empty_result_callbacks",
     "foreign_keys",
     "full_column_names",
+    "fullfsync",
     "ignore_check_constraints",
+    "journal_size_limit",
     "legacy_alter_table",
     "mmap_size",
     "query_only",

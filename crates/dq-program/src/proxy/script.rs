@@ -3,6 +3,7 @@
 use dq_client::relay::Commits;
 use dq_wire::sql::{Effect, StatementKind, Transaction, is_deferred_begin};
 
+use crate::sql::classify::switch;
 use crate::sql::splitter::statements;
 
 /// The effect of a request with any number of statements.
@@ -18,13 +19,17 @@ pub(super) struct Script {
     pub(super) is_single: bool,
     /// That is a deferred BEGIN.
     pub(super) only_begins: bool,
+    /// What it last assigns to `PRAGMA defer_foreign_keys`.
+    pub(super) defers_keys: Option<bool>,
 }
 
 impl Script {
     pub(super) fn new(sql: &str, before: &Transaction) -> Script {
         let (mut after, mut first, mut count) = (before.clone(), None, 0);
         let (mut may_commit, mut controls_transaction) = (false, false);
+        let mut defers_keys = None;
         for statement in statements(sql) {
+            defers_keys = switch(statement, "defer_foreign_keys").or(defers_keys);
             let effect = Effect::of(statement);
             controls_transaction |= effect != Effect::None;
             let rolls_back = effect == Effect::RollsBack;
@@ -48,6 +53,7 @@ impl Script {
             first: first.map_or(Effect::None, Effect::of),
             is_single: count == 1,
             only_begins: controls_transaction && count == 1 && is_deferred_begin(sql),
+            defers_keys,
         }
     }
 }

@@ -27,6 +27,7 @@ use super::script::Script;
 use super::statements::Statements;
 use super::transaction::{self, Admission, State};
 use crate::settings::{CHECK_AFTER, Settings, TOTAL_CHANGES};
+use crate::sql::run_ignoring_rows;
 use crate::sql::splitter::statements;
 
 /// No VFS name that means anything to a node is this long.
@@ -183,12 +184,19 @@ impl Session {
         // What follows may ask the leader, and the client need not wait for that.
         call.client.flush()?;
         self.observe(&text, &script, failure);
+        let may_defer = script.defers_keys.unwrap_or(self.transaction.defers_keys);
         // Without an answer, the transaction counts as lost.
         if self.transaction.answered(&script, failure)
             && let Some(probe) = self.ask_if_connected(call, &exec(PROBE, &ParamsBuf::default()))?
         {
             self.transaction.probed(failure_code(&probe), failure);
             self.roll_back_if_lost();
+        }
+        if let (true, false, Some(relay)) = (may_defer, self.is_in_transaction(), &mut self.relay) {
+            // Only SQLite knows whether a statement has had a transaction of its own, which turns it off.
+            let is_on = relay.session().query_one("PRAGMA defer_foreign_keys", ());
+            let has_set = script.is_single && script.defers_keys.is_some();
+            self.transaction.defers_keys = is_on.unwrap_or(has_set);
         }
         Ok(())
     }
@@ -297,6 +305,9 @@ impl Session {
         let mut relay = call.connect(|mut relay| {
             relay.open(&self.database, self.flags, &self.vfs)?;
             self.settings.restore(relay.session())?;
+            if self.transaction.defers_keys {
+                run_ignoring_rows(relay.session(), "PRAGMA defer_foreign_keys = ON")?;
+            }
             Ok(relay)
         })?;
         if admission == Admission::BeginAgain {

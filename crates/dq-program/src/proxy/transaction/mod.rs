@@ -42,6 +42,8 @@ const NOT_COMMITTED: &str =
 pub(super) struct State {
     driver: Driver,
     stage: Stage,
+    /// `PRAGMA defer_foreign_keys` is on for a transaction that has done nothing yet. It ends with that transaction.
+    pub(super) defers_keys: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -70,8 +72,11 @@ pub(super) enum Admission {
 
 impl State {
     pub(super) fn new(driver: Driver) -> State {
-        let stage = Stage::None;
-        State { driver, stage }
+        State {
+            driver,
+            stage: Stage::None,
+            defers_keys: false,
+        }
     }
 
     /// Returns whether the client may believe that it is in a transaction.
@@ -117,6 +122,7 @@ impl State {
     }
 
     fn resume(&self) -> Result<Admission, Failure> {
+        debug_assert!(!(self.is_lost() && self.defers_keys));
         match self.stage {
             Stage::None => Ok(Admission::Forward),
             Stage::Begun => Ok(Admission::BeginAgain),
@@ -147,7 +153,7 @@ impl State {
             None => self.stage = Stage::None,
             // C dqlite and dq 0.8 keep the transaction of a read that has timed out, and later writes would join it.
             Some(ERROR) if failure.is_some_and(|code| self.driver.assumes_rollback(code)) => {
-                self.stage = Stage::Reported;
+                self.abort(Stage::Reported);
             }
             Some(_) if self.current() == Transaction::Unknown => {
                 self.enter(Transaction::Releasable);
@@ -174,7 +180,7 @@ impl State {
     pub(super) fn gave_up(&mut self, script: &Script, mut failure: Failure) -> Failure {
         debug_assert!(!matches!(self.stage, Stage::Live(_)), "{self:?}");
         if self.stage == Stage::Begun {
-            self.stage = Stage::Lost;
+            self.abort(Stage::Lost);
         }
         if self.refuses_as_a_node() && script.first == Effect::Commits {
             if self.stage == Stage::Reported {
@@ -203,7 +209,7 @@ impl State {
             }
             _ if self.driver != Driver::Go => failure,
             Failure::RefuseAndClose(NOT_LEADER, why) => {
-                self.stage = Stage::Reported;
+                self.abort(Stage::Reported);
                 // Programs run their transaction again after this code, and some know it only by SQLite's text.
                 Failure::Refuse(BUSY_SNAPSHOT, format!("database is locked: {why}"))
             }
@@ -218,7 +224,12 @@ impl State {
         self.stage == Stage::Reported || self.stage == Stage::Lost && self.driver == Driver::Go
     }
 
+    fn abort(&mut self, stage: Stage) {
+        (self.stage, self.defers_keys) = (stage, false);
+    }
+
     fn enter(&mut self, transaction: Transaction) {
+        self.defers_keys = false;
         self.stage = match transaction {
             Transaction::None => Stage::None,
             Transaction::Lost => unreachable!("no statement of a lost transaction runs"),

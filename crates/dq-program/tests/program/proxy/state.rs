@@ -9,7 +9,7 @@ use dq_blackbox::wire::{HANDSHAKE, Wire, exec, open};
 use dq_client::{Right, Rights};
 use dq_wire::header::response_type::DB;
 
-use super::Fixture;
+use super::{Client, Fixture};
 
 const INSERT: &str = "INSERT INTO t (n) VALUES (1)";
 
@@ -145,6 +145,58 @@ fn no_pragma_but_one_fails_a_later_statement() {
     fixture.lose(INSERT);
     client.run(INSERT);
     assert_eq!(fixture.count(), 1);
+}
+
+#[test]
+fn every_pragma_of_a_connection_is_restored() {
+    let fixture = Fixture::start();
+    let mut client = fixture.client();
+    let names = ["checkpoint_fullfsync", "fullfsync", "journal_size_limit"];
+    for name in names {
+        client.query(&format!("PRAGMA {name} = 1"));
+    }
+    fixture.lose(INSERT);
+    client.run(INSERT);
+    for name in names {
+        let read = client.query(&format!("PRAGMA {name}"));
+        assert_eq!(read, format!("ROWS {name:?} | i1"));
+    }
+}
+
+#[test]
+fn foreign_keys_stay_deferred_for_as_long_as_on_a_node() {
+    const ORPHAN: &str = "INSERT INTO child VALUES (-1)";
+    let fixture = Fixture::start();
+    fixture.pool.run("CREATE TABLE child (id REFERENCES t)");
+    for (between, expected) in [
+        (&[][..], "RESULT "),
+        (&["PRAGMA recursive_triggers = ON"], "RESULT "),
+        (&["PRAGMA defer_foreign_keys = OFF"], "FAILURE 787 "),
+        (&[INSERT], "FAILURE 787 "),
+        (&["BEGIN", "ROLLBACK"], "FAILURE 787 "),
+        (&["BEGIN", INSERT, "COMMIT"], "FAILURE 787 "),
+    ] {
+        for lost in [None, Some("BEGIN"), Some(ORPHAN)] {
+            let server = lost.map_or(&fixture.node, |_| &fixture.proxy);
+            let mut client = Client::open(server);
+            client.run("PRAGMA defer_foreign_keys = ON");
+            between.iter().for_each(|sql| client.run(sql));
+            lost.into_iter().for_each(|text| fixture.lose(text));
+            client.run("BEGIN");
+            assert_contains!(client.exec(ORPHAN), expected);
+            client.run("ROLLBACK");
+        }
+    }
+
+    // It ends with a lost transaction too.
+    let mut client = fixture.client();
+    for sql in ["PRAGMA defer_foreign_keys = ON", "BEGIN", ORPHAN] {
+        client.run(sql);
+    }
+    fixture.lose(INSERT);
+    assert_contains!(client.exec(INSERT), "FAILURE 517 ");
+    client.run("BEGIN");
+    assert_contains!(client.exec(ORPHAN), "FAILURE 787 ");
 }
 
 #[test]
