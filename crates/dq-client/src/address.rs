@@ -3,13 +3,13 @@
 //! The cluster treats an address as an opaque string. The client accepts these forms:
 //!
 //! ```text
-//! 10.0.0.1:9000  [::1]:9000  db1.example:9000     TCP; names are resolved for each connection
+//! 10.0.0.1:9000  [::1]:9000  db1.example:9000     TCP; [`Names`] looks up host names
 //! 10.0.0.1  ::1  db1.example                      TCP, port 8080, as C dqlite reads it
 //! @name                                           abstract Unix socket (Linux)
 //! ```
 //!
 //! A name that resolves to several addresses, such as a Kubernetes headless service, stands for all the nodes behind
-//! it; see [`endpoints`].
+//! it; see [`Names::endpoints`].
 //!
 //! TLS applies only to TCP connections, since abstract sockets never leave the machine.
 //!
@@ -17,8 +17,9 @@
 //! and `TCP_USER_TIMEOUT` bound that wait.
 
 use std::io::{self, Read, Write};
-use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+use std::net::SocketAddr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use dq_tls::{Session, TlsConfig};
@@ -29,10 +30,11 @@ use socket2::{Domain, SockAddr, Socket, TcpKeepalive};
 
 use crate::descriptor::{Descriptor, new_socket};
 use crate::leader::deadline;
+use crate::names::{Names, OldAddresses, is_name, pinned};
 use crate::signals::Uninterrupted;
 
-/// Port for addresses without one.
-const DEFAULT_PORT: u16 = 8080;
+/// How often a connection attempt checks whether a lookup has brought other addresses.
+const MOVE_CHECK: Duration = Duration::from_millis(10);
 
 /// Idle time before the first keep-alive probe, and between probes.
 const KEEPALIVE: Duration = Duration::from_secs(3);
@@ -47,38 +49,51 @@ const USER_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) struct Network {
     socket: Descriptor,
     tls: Option<Box<Session>>,
+    /// See [`Dialled::is_old`].
+    pub(crate) is_at_old_address: bool,
+}
+
+/// A new TCP connection.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Dialled {
+    /// The connected, blocking socket.
+    pub socket: Socket,
+    /// The name server has not confirmed the IP address, so it may have passed to another cluster.
+    pub is_old: bool,
 }
 
 impl Network {
     /// Connects to `address`. If it is a name, tries each address that it resolves to.
-    ///
-    /// `timeout` does not include the time to resolve a name.
     pub(crate) fn connect(
+        names: &Names,
         address: &str,
+        old: OldAddresses,
         timeout: Duration,
         tls: Option<&TlsConfig>,
     ) -> io::Result<Network> {
         if let Some(name) = address.strip_prefix('@') {
             return connect_abstract(name);
         }
-        Network::connect_as(address, None, timeout, tls)
+        Network::connect_as(names, address, old, None, timeout, tls)
     }
 
     /// Connects over TCP, and verifies the server's certificate for `server_name` if there is one.
     pub(crate) fn connect_as(
+        names: &Names,
         address: &str,
+        old: OldAddresses,
         server_name: Option<&str>,
         timeout: Duration,
         tls: Option<&TlsConfig>,
     ) -> io::Result<Network> {
-        let (address, resolved) = match pinned(address) {
-            Some((name, endpoint)) => (name, vec![endpoint]),
-            None => (address, resolve(address)?),
-        };
         let deadline = deadline(timeout);
-        let socket = connect_any(&resolved, deadline)?;
+        let Dialled { socket, is_old } = names.connect(address, timeout, old)?;
+        let address = pinned(address).map_or(address, |(name, _)| name);
         set_options(&socket, address)?;
-        Network::secure(socket, server_name.unwrap_or(address), deadline, tls)
+        let mut network = Network::secure(socket, server_name.unwrap_or(address), deadline, tls)?;
+        network.is_at_old_address = is_old;
+        Ok(network)
     }
 
     /// Connects to `address` through a tunnel, which resolves names by itself.
@@ -107,6 +122,7 @@ impl Network {
         let mut stream = Network {
             socket: Descriptor::new(socket)?,
             tls: None,
+            is_at_old_address: false,
         };
         if let Some(tls) = tls {
             let left = deadline.saturating_duration_since(Instant::now());
@@ -265,29 +281,54 @@ impl Write for NonBlocking<'_> {
     }
 }
 
-fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
-    // An IP address without a port, parsed first since `::1` looks like a host and a port.
-    if let Ok(ip) = address.parse::<IpAddr>() {
-        return Ok(vec![SocketAddr::new(ip, DEFAULT_PORT)]);
-    }
-    match address.to_socket_addrs() {
-        Ok(resolved) => Ok(resolved.collect()),
-        // The address has no port. If it is invalid, the second call returns the error.
-        Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
-            Ok((address, DEFAULT_PORT).to_socket_addrs()?.collect())
+impl Names {
+    /// Opens a TCP connection. The timeout includes the lookup.
+    ///
+    /// # Errors
+    /// The address cannot be resolved, or none of its IP addresses is reachable in time.
+    pub fn connect(
+        &self,
+        address: &str,
+        timeout: Duration,
+        old: OldAddresses,
+    ) -> io::Result<Dialled> {
+        let deadline = deadline(timeout);
+        if let Some((_, endpoint)) = pinned(address) {
+            let socket = connect_any(&[endpoint], deadline, None)?;
+            return Ok(Dialled {
+                socket,
+                is_old: false,
+            });
         }
-        Err(error) => Err(error),
+        loop {
+            let answer = self.resolve(address, deadline, old)?;
+            // A former address is often silent, and must not keep the connection from the new one.
+            let has_moved = || self.has_moved(address, &answer.addresses);
+            let gives_up = answer.is_provisional.then_some(&has_moved as GivesUp<'_>);
+            let is_old = answer.is_old;
+            match connect_any(&answer.addresses, deadline, gives_up) {
+                Err(_) if answer.is_provisional && has_moved() && Instant::now() < deadline => {}
+                connected => return connected.map(|socket| Dialled { socket, is_old }),
+            }
+        }
     }
-}
 
-/// Expands `address` to one address per node behind it.
-///
-/// Usually the result is `address` itself. If it is a name with several IP addresses of the same family, each result
-/// has the form `db:9000 (10.0.0.1:9000)`. Clients connect to the IP address, but verify certificates against the name.
-pub fn endpoints(address: &str) -> Vec<String> {
-    let is_name = !address.starts_with('@') && pinned(address).is_none();
-    let resolved = is_name.then(|| resolve(address).ok()).flatten();
-    pin_each(address, resolved.unwrap_or_default())
+    /// Expands `address` to one address per node behind it.
+    ///
+    /// Usually the result is `address` itself. If it is a name with several IP addresses of the same family, each result
+    /// has the form `db:9000 (10.0.0.1:9000)`. Clients connect to the IP address, but verify certificates against the name.
+    ///
+    /// Old addresses are never expanded. A caller that accepts them only avoids the wait for the name server.
+    pub(crate) fn endpoints(
+        &self,
+        address: &str,
+        deadline: Instant,
+        old: OldAddresses,
+    ) -> Vec<String> {
+        let answer = is_name(address).then(|| self.resolve(address, deadline, old).ok());
+        let current = answer.flatten().filter(|it| !it.is_old);
+        pin_each(address, current.map(|it| it.addresses).unwrap_or_default())
+    }
 }
 
 fn pin_each(name: &str, mut resolved: Vec<SocketAddr>) -> Vec<String> {
@@ -304,35 +345,39 @@ fn pin_each(name: &str, mut resolved: Vec<SocketAddr>) -> Vec<String> {
         .collect()
 }
 
-/// Splits a result of [`endpoints`] into the name and the IP address.
-fn pinned(address: &str) -> Option<(&str, SocketAddr)> {
-    let (name, endpoint) = address.strip_suffix(')')?.rsplit_once(" (")?;
-    Some((name, endpoint.parse().ok()?))
-}
-
-/// Opens a TCP connection, resolving the address as `Network::connect` does.
+/// Opens a TCP connection to a current address of `address`. The timeout includes the lookup.
 ///
 /// # Errors
 /// Fails if the address cannot be resolved, or none of its IP addresses is reachable in time.
 pub fn connect_tcp(address: &str, timeout: Duration) -> io::Result<Socket> {
-    let resolved = resolve(address)?;
-    connect_any(&resolved, deadline(timeout))
+    // Shared, so that repeated attempts do not pile up threads while the name server is down.
+    static NAMES: LazyLock<Names> = LazyLock::new(Names::default);
+    Ok(NAMES
+        .connect(address, timeout, OldAddresses::Refuse)?
+        .socket)
 }
+
+/// Returns whether a connection attempt has become pointless.
+type GivesUp<'a> = &'a dyn Fn() -> bool;
 
 /// Connects to the first address that accepts. Each attempt gets an equal share of the remaining time, because a
 /// firewall or a broken IPv6 route can drop packets silently instead of refusing the connection.
-fn connect_any(addresses: &[SocketAddr], deadline: Instant) -> io::Result<Socket> {
-    let mut last_error = io::Error::new(
-        io::ErrorKind::NotFound,
-        "the host name resolves to no addresses",
-    );
+fn connect_any(
+    addresses: &[SocketAddr],
+    deadline: Instant,
+    gives_up: Option<GivesUp<'_>>,
+) -> io::Result<Socket> {
+    let mut last_error = io::Error::from(io::ErrorKind::NotFound);
     for (address, untried) in addresses.iter().zip((1..=addresses.len() as u32).rev()) {
         let part = deadline.saturating_duration_since(Instant::now()) / untried;
         if part.is_zero() {
             return Err(io::ErrorKind::TimedOut.into());
         }
         let connected = new_socket(Domain::for_address(*address)).and_then(|socket| {
-            socket.connect_timeout(&(*address).into(), part)?;
+            match gives_up {
+                None => socket.connect_timeout(&(*address).into(), part)?,
+                Some(gives_up) => connect_unless(&socket, *address, part, gives_up)?,
+            }
             Ok(socket)
         });
         match connected {
@@ -341,6 +386,40 @@ fn connect_any(addresses: &[SocketAddr], deadline: Instant) -> io::Result<Socket
         }
     }
     Err(last_error)
+}
+
+/// Like [`Socket::connect_timeout`], but can end early.
+fn connect_unless(
+    socket: &Socket,
+    address: SocketAddr,
+    timeout: Duration,
+    gives_up: GivesUp<'_>,
+) -> io::Result<()> {
+    let deadline = deadline(timeout);
+    socket.set_nonblocking(true)?;
+    match socket.connect(&address.into()) {
+        Err(error) if error.raw_os_error() == Some(Errno::EINPROGRESS as i32) => {}
+        connected => connected?,
+    }
+    loop {
+        let left = deadline.saturating_duration_since(Instant::now());
+        if left.is_zero() || gives_up() {
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+        let pause = left.min(MOVE_CHECK).as_micros().div_ceil(1000) as u16;
+        match poll(
+            &mut [PollFd::new(socket.as_fd(), PollFlags::POLLOUT)],
+            pause,
+        ) {
+            Ok(0) | Err(Errno::EINTR) => {}
+            Ok(_) => break,
+            Err(error) => return Err(error.into()),
+        }
+    }
+    match socket.take_error()? {
+        Some(error) => Err(error),
+        None => socket.set_nonblocking(false),
+    }
 }
 
 fn set_options(socket: &Socket, address: &str) -> io::Result<()> {
@@ -376,6 +455,7 @@ fn connect_abstract(name: &str) -> io::Result<Network> {
     Ok(Network {
         socket: Descriptor::new(socket)?,
         tls: None,
+        is_at_old_address: false,
     })
 }
 
@@ -385,26 +465,24 @@ mod tests {
     use std::mem::MaybeUninit;
     use std::net::{TcpListener, TcpStream};
 
-    const TIMEOUT: Duration = Duration::from_secs(120);
+    use crate::names::tests::{TIMEOUT, scripted};
+
+    fn connect(address: &str) -> io::Result<Network> {
+        Network::connect(
+            &Names::default(),
+            address,
+            OldAddresses::Refuse,
+            TIMEOUT,
+            None,
+        )
+    }
 
     /// Returns both ends of a new connection.
     fn pair() -> (Network, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
         let address = listener.local_addr().expect("bound").to_string();
-        let stream = Network::connect(&address, TIMEOUT, None).expect("connects");
+        let stream = connect(&address).expect("connects");
         (stream, listener.accept().expect("accepted").0)
-    }
-
-    #[test]
-    fn resolve_handles_names_and_the_default_port() {
-        let resolved = resolve("localhost:9000").expect("resolves");
-        let is_local = |a: &SocketAddr| a.ip().is_loopback() && a.port() == 9000;
-        assert!(resolved.iter().all(is_local));
-        for (host, want) in [("127.0.0.1", "127.0.0.1:8080"), ("::1", "[::1]:8080")] {
-            let want = want.parse().expect("an address");
-            assert_eq!(resolve(host).expect("resolves"), [want]);
-        }
-        assert!(resolve("127.0.0.1:99999").is_err());
     }
 
     #[test]
@@ -423,13 +501,15 @@ mod tests {
         );
         let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
         let endpoint = format!("db.invalid:1 ({})", listener.local_addr().expect("bound"));
-        assert_eq!(endpoints(&endpoint), [endpoint.as_str()]);
-        Network::connect(&endpoint, TIMEOUT, None).expect("the name is not resolved again");
+        let expanded =
+            Names::default().endpoints(&endpoint, deadline(TIMEOUT), OldAddresses::Refuse);
+        assert_eq!(expanded, [endpoint.as_str()]);
+        connect(&endpoint).expect("the name is not resolved again");
     }
 
-    #[test]
+    /// Returns an address that drops connection attempts for as long as the sockets exist.
     #[cfg(target_os = "linux")]
-    fn connect_skips_an_unresponsive_address() {
+    fn silent() -> (SocketAddr, Vec<Socket>) {
         let silent = Socket::new(Domain::IPV4, socket2::Type::STREAM, None).expect("a socket");
         let any: SocketAddr = "127.0.0.1:0".parse().expect("an address");
         silent.bind(&any.into()).expect("bound");
@@ -438,14 +518,42 @@ mod tests {
         let silent_address = silent_address.expect("TCP");
         let soon = || Instant::now() + Duration::from_millis(300);
         // The kernel drops new connection attempts once the accept backlog is full.
-        let waiting: Vec<Socket> = (0..100)
-            .map_while(|_| connect_any(&[silent_address], soon()).ok())
+        let mut waiting: Vec<Socket> = (0..100)
+            .map_while(|_| connect_any(&[silent_address], soon(), None).ok())
             .collect();
         assert!(waiting.len() < 100);
+        waiting.push(silent);
+        (silent_address, waiting)
+    }
 
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn connect_leaves_a_silent_address_once_the_name_has_moved() {
+        let (former, _sockets) = silent();
+        let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
+        let (names, answer) = scripted();
+        answer.send(Some(former)).expect("sent");
+        let known = names.resolve("db:1", deadline(TIMEOUT), OldAddresses::Accept);
+        known.expect("answered");
+        // As for a pod that restarts, the name is missing for a while.
+        for next in [None, None, listener.local_addr().ok()] {
+            answer.send(next).expect("sent");
+        }
+        let dialled = names.connect("db:1", TIMEOUT, OldAddresses::Accept);
+        let peer = dialled.expect("connected").socket.peer_addr();
+        assert_eq!(
+            peer.expect("connected").as_socket(),
+            listener.local_addr().ok()
+        );
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn connect_skips_an_unresponsive_address() {
+        let (silent_address, _sockets) = silent();
         let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
         let addresses = [silent_address, listener.local_addr().expect("bound")];
-        let connected = connect_any(&addresses, Instant::now() + Duration::from_secs(2));
+        let connected = connect_any(&addresses, Instant::now() + Duration::from_secs(2), None);
         let peer = connected.expect("the second answers").peer_addr();
         assert_eq!(peer.expect("connected").as_socket(), Some(addresses[1]));
     }
@@ -459,13 +567,13 @@ mod tests {
         let name = format!("dq-client-test-{}", std::process::id());
         let address = UnixAddr::from_abstract_name(&name).expect("a name");
         let listener = UnixListener::bind_addr(&address).expect("bound");
-        let stream = Network::connect(&format!("@{name}"), TIMEOUT, None).expect("connects");
+        let stream = connect(&format!("@{name}")).expect("connects");
         let (mut accepted, _) = listener.accept().expect("accepted");
         assert_eq!(stream.write(b"hello").expect("written"), 5);
         let mut bytes = [0; 5];
         accepted.read_exact(&mut bytes).expect("read");
         assert_eq!(&bytes, b"hello");
-        assert!(Network::connect("@dq-client-nobody-here", TIMEOUT, None).is_err());
+        assert!(connect("@dq-client-nobody-here").is_err());
     }
 
     #[test]

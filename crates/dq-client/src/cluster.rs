@@ -353,6 +353,14 @@ impl<'c> Cluster<'c> {
         empty(&mut self.connect_to(address)?, request)
     }
 
+    /// Expands a name that stands for several nodes to an address for each. The lookup ends with the dial timeout.
+    #[doc(hidden)]
+    pub fn endpoints(&self, address: &str) -> Vec<String> {
+        let config = &self.connector().config;
+        let deadline = leader::deadline(config.dial_timeout);
+        (config.names).endpoints(address, deadline, crate::OldAddresses::Refuse)
+    }
+
     fn connector(&self) -> &Arc<Connector> {
         match &self.connector {
             ConnectorRef::Owned(connector) => connector,

@@ -9,6 +9,7 @@ use dq_wire::rights::{Restrict, Rights};
 
 use crate::error::Result;
 use crate::gate::Gate;
+use crate::names::Names;
 use crate::pipe::{Entrance, Tunnel};
 use crate::pool::Pool;
 use crate::retry::RetryPolicy;
@@ -39,6 +40,7 @@ pub struct Config {
     pub(crate) entrance: Option<Arc<dyn Entrance>>,
     pub(crate) gate: Option<Arc<Gate>>,
     pub(crate) tunnel: Option<Arc<dyn Tunnel>>,
+    pub(crate) names: Names,
     pub(crate) is_lxd: bool,
 }
 
@@ -65,6 +67,7 @@ impl Default for Config {
             entrance: None,
             gate: None,
             tunnel: None,
+            names: Names::default(),
             is_lxd: false,
         }
     }
@@ -97,7 +100,7 @@ impl Config {
         self
     }
 
-    /// Sets the timeout for connecting to a single address. Default: 5 s.
+    /// Sets the timeout for connecting to a single address, including the lookup of its name. Default: 5 s.
     pub fn dial_timeout(mut self, timeout: Duration) -> Config {
         self.dial_timeout = timeout;
         self
@@ -255,6 +258,13 @@ impl Config {
     #[doc(hidden)]
     pub fn tunnel(mut self, tunnel: Arc<dyn Tunnel>) -> Config {
         self.tunnel = Some(tunnel);
+        self
+    }
+
+    /// Shares a node's lookups of host names.
+    #[doc(hidden)]
+    pub fn names(mut self, names: Names) -> Config {
+        self.names = names;
         self
     }
 

@@ -27,6 +27,7 @@ use dq_wire::{DecodeError, Header, Request, Response};
 use crate::config::Config;
 use crate::error::{Error, ErrorKind, Outcome, Result};
 use crate::leader::watchdog::Watched;
+use crate::names::OldAddresses;
 use crate::protocol::{Protocol, RawReply, Reply};
 use crate::roster::Greeting;
 use crate::stream::Stream;
@@ -187,7 +188,23 @@ impl Conn {
         dial_timeout: Duration,
         timeout: Option<Duration>,
     ) -> Result<Conn> {
-        let stream = Stream::connect(config, address, dial_timeout)
+        Conn::connect_with(config, address, OldAddresses::Refuse, dial_timeout, timeout)
+    }
+
+    /// Returns whether the name server has not confirmed the server's IP address.
+    pub(crate) fn is_at_old_address(&self) -> bool {
+        matches!(&*self.stream, Stream::Network(network) if network.is_at_old_address)
+    }
+
+    /// Like [`Conn::connect`], but may use an old address.
+    pub(crate) fn connect_with(
+        config: &Config,
+        address: &str,
+        old: OldAddresses,
+        dial_timeout: Duration,
+        timeout: Option<Duration>,
+    ) -> Result<Conn> {
+        let stream = Stream::connect(config, address, old, dial_timeout)
             .map_err(|error| Error::io(&format!("connect to {address}"), error))?;
         let context = |error| Error::io(address, error);
         stream.set_timeout(timeout).map_err(context)?;

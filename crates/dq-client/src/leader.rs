@@ -36,7 +36,6 @@ use dq_wire::header::CLIENT_EXACT_REFUSALS;
 use dq_wire::{Request, Response};
 
 use self::watchdog::Watchdog;
-use crate::address::endpoints;
 use crate::config::Config;
 use crate::conn::Conn;
 use crate::error::{Error, ErrorKind, Result};
@@ -257,7 +256,7 @@ impl Discovery {
             let now = Instant::now();
             let is_revoked = (state.search.as_ref()).is_some_and(|it| it.is_revoked_since(began));
             if now >= deadline || is_cancelled() || is_revoked {
-                return Err(state.no_leader());
+                return Err(state.no_leader(&self.config));
             }
             match state.leader.clone() {
                 None => rounds_from = now,
@@ -367,18 +366,19 @@ impl Discovery {
     fn probe_address(self: &Arc<Self>, number: u64, address: &str) {
         let current = || Some(lock(&self.state)).filter(|state| state.searches == number);
         let expand = || {
-            let all = endpoints(address);
+            let until = deadline(self.config.probe_timeout());
+            let all = (self.config.names).endpoints(address, until, self.roster.old_addresses());
             if let Some(mut state) = current() {
                 self.enqueue(&mut state, all);
             }
         };
-        // An in-process node must be reachable even if DNS is down.
-        let has_node = self.config.entrance.is_some();
-        if !has_node {
+        // An in-process node and a tunnel must be reachable even if DNS is down.
+        let needs_lookup = self.config.entrance.is_none() && self.config.tunnel.is_none();
+        if needs_lookup {
             expand();
         }
         let probed = self.probe(address);
-        if has_node && !matches!(probed, Ok(Probed::Leads { .. })) {
+        if !needs_lookup && !matches!(probed, Ok(Probed::Leads { .. })) {
             expand();
         }
         let Some(mut state) = current() else {
@@ -416,7 +416,9 @@ impl Discovery {
     /// is enough.
     fn probe(&self, address: &str) -> Result<Probed> {
         let (config, timeout) = (&self.config, self.config.probe_timeout());
-        let mut conn = Conn::connect(config, address, timeout, Some(timeout))?;
+        let mut conn = self
+            .roster
+            .connect(config, address, timeout, Some(timeout))?;
         let began = Instant::now();
         let mut greeting = Greeting::ask_with_leader(&mut conn)?;
         let greeted = began.elapsed();
@@ -500,12 +502,14 @@ impl State {
         }
     }
 
-    fn no_leader(&self) -> Error {
+    fn no_leader(&self, config: &Config) -> Error {
+        // A tunnel resolves names by itself, if they are host names at all.
+        let trouble = |at: &str| config.names.trouble(at).filter(|_| config.tunnel.is_none());
         let Some(search) = &self.search else {
-            return Error::new(
-                ErrorKind::NoLeader,
-                "no leader: timed out waiting for a response",
-            );
+            let trouble = self.leader.as_deref().and_then(trouble);
+            let trouble = trouble.map(|it| format!(" ({it})")).unwrap_or_default();
+            let message = format!("no leader: timed out waiting for a response{trouble}");
+            return Error::new(ErrorKind::NoLeader, message);
         };
         let silent = |at| (at, format!("{at}: timed out waiting for a response"));
         let mut lines = BTreeMap::from_iter(search.in_flight.iter().map(silent));
@@ -513,6 +517,12 @@ impl State {
             // Errors of a connection begin with its address already.
             let (prefix, error) = (format!("{at}: "), error.to_string());
             lines.insert(at, format!("{prefix}{}", error.trim_start_matches(&prefix)));
+        }
+        for (at, line) in &mut lines {
+            // The probe may still be waiting for the lookup, or have failed at an old address.
+            if let Some(trouble) = trouble(at).filter(|it| !line.ends_with(it)) {
+                *line = format!("{line} ({trouble})");
+            }
         }
         if lines.is_empty() {
             return Error::new(ErrorKind::NoLeader, "the node store is empty");

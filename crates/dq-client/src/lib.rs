@@ -160,6 +160,7 @@ mod lxd;
 #[doc(hidden)]
 pub mod memory;
 mod migrate;
+mod names;
 mod obstacle;
 #[doc(hidden)]
 pub mod pages;
@@ -189,7 +190,7 @@ mod value;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 #[doc(hidden)]
-pub use address::{connect_tcp, endpoints};
+pub use address::{Dialled, connect_tcp};
 #[cfg(feature = "tokio")]
 #[doc(hidden)]
 pub use asynchronous::batch;
@@ -214,6 +215,8 @@ pub use dq_wire::{
 pub use error::{Error, ErrorKind, Outcome, Result};
 pub use leader::Leader;
 pub use migrate::{MigrateError, Migration};
+#[doc(hidden)]
+pub use names::{Names, OldAddresses};
 #[doc(hidden)]
 pub use obstacle::Obstacle;
 pub use params::{Bindings, Named, Params};

@@ -6,6 +6,7 @@ use std::time::Duration;
 use dq_tls::TlsConfig;
 
 use crate::address::Network;
+use crate::names::{Names, OldAddresses};
 use crate::stream::Stream;
 
 /// The name to verify. All members present the cluster's self-signed certificate, which has none of their addresses,
@@ -19,12 +20,16 @@ const REQUEST: &str = "POST /internal/database HTTP/1.1\r\nHost: lxd\r\nConnecti
 const HEAD_BYTES_MAX: usize = 8192;
 
 pub(crate) fn connect(
+    names: &Names,
     address: &str,
+    old: OldAddresses,
     timeout: Duration,
     tls: Option<&TlsConfig>,
 ) -> io::Result<Stream> {
     let stream = Stream::Network(Network::connect_as(
+        names,
         address,
+        old,
         Some(SERVER_NAME),
         timeout,
         tls,

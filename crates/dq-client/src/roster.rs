@@ -20,12 +20,13 @@ use dq_wire::header::{identity_succeeds, is_identity};
 use dq_wire::{Request, Response, Role};
 
 use self::absence::Absence;
-use crate::address::endpoints;
 use crate::cluster::protocol_error;
 use crate::config::Config;
 use crate::conn::Conn;
-use crate::error::Result;
+use crate::error::{Error, ErrorKind, Result};
+use crate::leader::deadline;
 use crate::lock;
+use crate::names::OldAddresses;
 use crate::signals::spawn;
 use crate::store::{MemStore, Member, NodeStore};
 
@@ -40,6 +41,9 @@ const SURVEY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long a survey waits after a recovery. The lost machines are silent, and every new child process has to ask them.
 const RECOVERY_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// How often the members are checked for lookups that are due.
+const LOOK_AHEAD_INTERVAL: Duration = Duration::from_millis(250);
 
 /// What an error says about a node that is not admitted, after its address.
 pub(crate) const FOREIGN: &str = "belongs to another cluster";
@@ -96,6 +100,8 @@ struct State {
     parents_file: Option<PathBuf>,
     /// When a server last listed the members.
     refreshed: Option<Instant>,
+    /// When the members were last passed to [`Names::look_ahead`](crate::Names::look_ahead), unless they have changed since.
+    looked_ahead: Option<Instant>,
     is_unsaved: bool,
     is_surveying: bool,
     surveyed: Option<Instant>,
@@ -311,6 +317,66 @@ impl Roster {
         self.identity().is_some() || self.state().served.is_some()
     }
 
+    /// A client can use old addresses once it has a cluster to recognise.
+    pub(crate) fn old_addresses(&self) -> OldAddresses {
+        if self.has_cluster() {
+            OldAddresses::Accept
+        } else {
+            OldAddresses::Refuse
+        }
+    }
+
+    /// Connects to a server, if need be at its last known IP address.
+    ///
+    /// There it accepts only its own cluster. No name server has led the client to any other, so none may take that
+    /// one's place, however long it is gone.
+    pub(crate) fn connect(
+        &self,
+        config: &Config,
+        address: &str,
+        dial_timeout: Duration,
+        timeout: Option<Duration>,
+    ) -> Result<Conn> {
+        let old = self.old_addresses();
+        let mut conn = Conn::connect_with(config, address, old, dial_timeout, timeout)?;
+        if conn.is_at_old_address() && !self.recognises(&Greeting::ask(&mut conn)?) {
+            let message = format!("{address}: its last known IP address {FOREIGN}");
+            return Err(Error::new(ErrorKind::Io, message));
+        }
+        Ok(conn)
+    }
+
+    /// Returns whether a server shows that it belongs to the client's cluster.
+    fn recognises(&self, server: &Greeting) -> bool {
+        let members = match &self.0.source {
+            Source::Node(node) => node.members().unwrap_or_default(),
+            _ => self.state().members(),
+        };
+        match self.identity().zip(server.identity) {
+            Some((ours, theirs)) => ours == theirs,
+            None => {
+                server.may_belong_to(self.identity(), &members)
+                    && members.iter().any(|it| server.lists(it))
+            }
+        }
+    }
+
+    /// Has the members' names looked up now and then, so that a failover needs no name server.
+    pub(crate) fn look_ahead(&self, config: &Config) {
+        // A node does that for its clients, and a tunnel resolves names by itself.
+        if matches!(self.0.source, Source::Node(_)) || config.tunnel.is_some() {
+            return;
+        }
+        let mut state = self.state();
+        if (state.looked_ahead).is_some_and(|at| at.elapsed() < LOOK_AHEAD_INTERVAL) {
+            return;
+        }
+        state.looked_ahead = Some(Instant::now());
+        let members = state.latest().to_vec();
+        drop(state);
+        (config.names).look_ahead(members.iter().map(|it| it.address.as_str()));
+    }
+
     /// Returns the addresses that come first, whatever the members are.
     pub(crate) fn given(&self) -> Result<Vec<Member>> {
         match &self.0.source {
@@ -359,6 +425,8 @@ impl Roster {
             is_admitted = state.follow_parent(&text, greeting, contact);
         }
         if is_admitted || !state.is_survey_due() || greeting.members.is_empty() {
+            drop(state);
+            self.look_ahead(config);
             return is_admitted;
         }
         let (timeout, met) = (config.probe_timeout(), greeting.clone());
@@ -378,7 +446,10 @@ impl Roster {
     /// Asks all known addresses, and notes which servers may take the cluster's place.
     fn survey(&self, config: &Config, timeout: Duration, met: Greeting) {
         let (began, members) = (Instant::now(), self.state().members());
-        let greet = |known| greet_all(config, timeout, &[known, members].concat()).ok();
+        let greet = |known| {
+            self.greet_all(config, timeout, &[known, members].concat())
+                .ok()
+        };
         let servers = self.get().ok().and_then(greet);
         let mut state = self.state();
         (state.is_surveying, state.surveyed) = (false, Some(Instant::now()));
@@ -388,6 +459,35 @@ impl Roster {
             servers.push(met);
             state.choose_successors(&servers, began);
         }
+    }
+
+    /// Greets all servers at once, and returns those that respond. An error means that one could not be asked.
+    fn greet_all(
+        &self,
+        config: &Config,
+        timeout: Duration,
+        servers: &[Member],
+    ) -> io::Result<Vec<Greeting>> {
+        let (sender, responses) = mpsc::channel();
+        let addresses = BTreeSet::from_iter(servers.iter().map(|it| it.address.as_str()));
+        // The lookups run side by side, and share one timeout.
+        config.names.look_ahead(addresses.iter().copied());
+        let (until, old) = (deadline(timeout), self.old_addresses());
+        for address in addresses
+            .into_iter()
+            .flat_map(|it| config.names.endpoints(it, until, old))
+        {
+            let (roster, config, respond) = (self.clone(), config.clone(), sender.clone());
+            spawn("dq-client-probe", move || {
+                let _ = respond.send(roster.greet(&config, &address, timeout));
+            })?;
+        }
+        drop(sender);
+        Ok(responses.into_iter().flatten().collect())
+    }
+
+    fn greet(&self, config: &Config, address: &str, timeout: Duration) -> Result<Greeting> {
+        Greeting::ask(&mut self.connect(config, address, timeout, Some(timeout))?)
     }
 
     /// Saves the members in the application's store if they have changed. With `always`, it does so in any case.
@@ -535,7 +635,7 @@ impl State {
         }
         self.refreshed = Some(Instant::now());
         if self.latest() != greeting.members {
-            self.is_unsaved = true;
+            (self.is_unsaved, self.looked_ahead) = (true, None);
             let ids = Vec::from_iter(greeting.members.iter().map(|it| it.id));
             log::debug!("the members are {ids:?}");
         }
@@ -550,19 +650,4 @@ impl State {
     fn is_survey_due(&self) -> bool {
         !self.is_surveying && (self.surveyed).is_none_or(|at| at.elapsed() >= SURVEY_INTERVAL)
     }
-}
-
-/// Greets all servers at once, and returns those that respond. An error means that one could not be asked.
-fn greet_all(config: &Config, timeout: Duration, servers: &[Member]) -> io::Result<Vec<Greeting>> {
-    let (sender, responses) = mpsc::channel();
-    let addresses = BTreeSet::from_iter(servers.iter().map(|it| it.address.as_str()));
-    for address in addresses.into_iter().flat_map(endpoints) {
-        let (config, respond) = (config.clone(), sender.clone());
-        spawn("dq-client-probe", move || {
-            let conn = Conn::connect(&config, &address, timeout, Some(timeout));
-            let _ = respond.send(conn.and_then(|mut conn| Greeting::ask(&mut conn)));
-        })?;
-    }
-    drop(sender);
-    Ok(responses.into_iter().flatten().collect())
 }

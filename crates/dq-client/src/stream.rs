@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crate::address::Network;
 use crate::config::Config;
+use crate::names::OldAddresses;
 use crate::pipe::ClientEnd;
 
 /// A connected stream to a server.
@@ -15,7 +16,12 @@ pub(crate) enum Stream {
 }
 
 impl Stream {
-    pub(crate) fn connect(config: &Config, address: &str, timeout: Duration) -> io::Result<Stream> {
+    pub(crate) fn connect(
+        config: &Config,
+        address: &str,
+        old: OldAddresses,
+        timeout: Duration,
+    ) -> io::Result<Stream> {
         let entrance = config.entrance.as_ref();
         if let Some(pipe) = entrance.and_then(|entrance| entrance.enter(address)) {
             return Ok(Stream::Pipe(pipe));
@@ -23,8 +29,10 @@ impl Stream {
         let tls = config.tls.as_ref();
         let network = match &config.tunnel {
             Some(tunnel) => Network::through(&**tunnel, address, timeout, tls),
-            None if config.is_lxd => return crate::lxd::connect(address, timeout, tls),
-            None => Network::connect(address, timeout, tls),
+            None if config.is_lxd => {
+                return crate::lxd::connect(&config.names, address, old, timeout, tls);
+            }
+            None => Network::connect(&config.names, address, old, timeout, tls),
         };
         network.map(Stream::Network)
     }

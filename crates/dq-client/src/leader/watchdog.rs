@@ -238,6 +238,8 @@ fn run(discovery: &Weak<Discovery>) {
         };
         let watchdog = &discovery.watchdog;
         pause = TICK;
+        // A busy client may not open a connection for days, while its members move.
+        discovery.roster.look_ahead(&discovery.config);
         let confirms = Instant::now() >= confirm_at;
         for address in watchdog.overdue() {
             match check(&discovery, &address, confirms, &mut heartbeats) {
@@ -379,7 +381,7 @@ fn heartbeat(discovery: &Discovery, address: &str, open: Option<Conn>) -> Result
     let timeout = discovery.suspect_after();
     let mut conn = match open {
         Some(conn) => conn,
-        None => Conn::connect(&discovery.config, address, timeout, None)?,
+        None => (discovery.roster).connect(&discovery.config, address, timeout, Some(timeout))?,
     };
     conn.set_timeout(Some(timeout))?;
     register(&mut conn)?;

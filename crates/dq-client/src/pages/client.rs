@@ -272,7 +272,9 @@ impl PageClient {
     fn connect_to(&self, address: &str, timeout: Duration) -> crate::Result<Option<Conn>> {
         let config = self.config();
         let dial_timeout = config.dial_timeout.min(timeout);
-        let mut conn = Conn::connect(config, address, dial_timeout, Some(timeout))?;
+        let mut conn = self
+            .roster()
+            .connect(config, address, dial_timeout, Some(timeout))?;
         Ok(self.greet(&mut conn)?.then_some(conn))
     }
 

@@ -110,8 +110,12 @@ impl Observer {
         sessions.retain(|name, _| databases.contains_key(&name[..]));
         for &name in databases.keys() {
             if !sessions.contains_key(name) {
-                let conn =
-                    Conn::connect(config, address, config.dial_timeout, config.request_timeout)?;
+                let conn = self.client.roster().connect(
+                    config,
+                    address,
+                    config.dial_timeout,
+                    config.request_timeout,
+                )?;
                 sessions.insert(name.to_vec(), self.client.open_on(conn, name, false)?);
             }
         }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use dq_client::{Cluster, Member, NodeStatus, Obstacle, Role, endpoints};
+use dq_client::{Cluster, Member, NodeStatus, Obstacle, Role};
 
 use super::{MemberState, Report};
 use crate::Result;
@@ -127,7 +127,7 @@ impl Report {
         servers: &[String],
         awaits_silent: bool,
     ) {
-        let mut others = ask_each(servers, |name| endpoints(name)).concat();
+        let mut others = ask_each(servers, |name| cluster.endpoints(name)).concat();
         others.retain(|address| self.members.iter().all(|it| it.member.address != *address));
         let if_joining = |address: &String| {
             let Ok(status) = cluster.status_at(address) else {
@@ -171,7 +171,7 @@ impl Report {
 /// Returns the views of the given servers, and of the members that they lead to.
 fn all_views(cluster: &Cluster<'_>, servers: &[String]) -> Result<Vec<View>> {
     let ask = |addresses: &[String]| ask_each(addresses, |address| View::ask(cluster, address));
-    let given = ask_each(servers, |name| endpoints(name)).concat();
+    let given = ask_each(servers, |name| cluster.endpoints(name)).concat();
     let (mut views, mut reasons, mut advice) = (Vec::new(), Vec::new(), "");
     for (address, response) in given.iter().zip(ask(&given)) {
         match response {

@@ -30,6 +30,8 @@ mod http_watch;
 mod kernel_pages;
 mod membership;
 mod metrics;
+#[cfg(target_os = "linux")]
+mod name_server;
 mod operating;
 mod own_cluster;
 mod point_in_time;

@@ -268,7 +268,10 @@ impl NodeBuilder {
         } = prepared;
         let (id, address) = (candidate.id, candidate.address.clone());
         let known = self.known(&candidate);
-        let client = self.peer_client();
+        // The application's dialer resolves names by itself, if they are host names at all.
+        let names = self.dialer.is_none().then(dq_client::Names::of_node);
+        let with_names = |client| names.iter().cloned().fold(client, Config::names);
+        let client = with_names(self.peer_client());
         let poll = Poll::new().map_err(StartError::Io)?;
         let waker = Waker::new(poll.registry(), WAKER).map_err(StartError::Io)?;
         let (mailbox, mail) = Mailbox::new(waker);
@@ -277,6 +280,7 @@ impl NodeBuilder {
             mailbox: mailbox.clone(),
         });
         let pool_client = self.with_transport(self.client.clone().entrance(pipes.clone()));
+        let pool_client = with_names(pool_client);
         let space = writer.snapshot_space();
         let log = Log::new(writer).beside(&checkpoints);
         let log_writer = LogWriterThread::start(log, mailbox.clone()).map_err(StartError::Io)?;
@@ -315,7 +319,8 @@ impl NodeBuilder {
             mailbox.clone(),
         );
         let (election_ms, heartbeat_ms) = self.timeouts();
-        let connector = Connector::new(id, &address, self.peer_dialer(), self.tls.clone());
+        let connector =
+            Connector::new(id, &address, self.peer_dialer(), self.tls.clone()).with_names(names);
         let read_index = ReadIndexClient::new(connector.clone(), election_ms, mailbox.clone());
         let values_max = self.settings.client_memory_max;
         let workers = Workers::start(self.sql_threads, &mailbox);

@@ -26,7 +26,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, bounded, select};
-use dq_client::{Cluster, Config, Member, Role, endpoints};
+use dq_client::{Cluster, Config, Member, Role};
 use dq_raft::FsDisk;
 use dq_raft::log::generation::Generation;
 use dq_raft::log::identity::ClusterId;
@@ -249,7 +249,7 @@ impl Joiner {
         let asked = Vec::from_iter(asked);
         // If no thread can be spawned to probe a node, it counts as unresponsive for this round.
         let responses = threads::map("dq-join", &asked, |name| {
-            let views = threads::map("dq-join", &endpoints(name), |address| {
+            let views = threads::map("dq-join", &self.probe.endpoints(name), |address| {
                 self.probe.cluster_view(address)
             });
             let views: Vec<NodeView> = views.into_iter().flatten().collect();
@@ -302,7 +302,7 @@ impl Joiner {
     fn ambiguous_peer(&self) -> Option<String> {
         let own = self.is_peer.then_some(&self.local_node.address);
         let name = self.peers.as_ref()?.iter().chain(own).find(|name| {
-            let endpoints = endpoints(name);
+            let endpoints = self.probe.endpoints(name);
             // A single machine may also have several addresses.
             let processes = || {
                 let statuses =

@@ -54,6 +54,11 @@ impl Probe {
         self.cluster(Vec::new()).timeout(Some(TIMEOUT))
     }
 
+    /// Returns an address for each node behind a name.
+    pub(super) fn endpoints(&self, name: &str) -> Vec<String> {
+        self.quick().endpoints(name)
+    }
+
     /// Asks a node for its view of the cluster. Returns `None` if it does not respond.
     pub(super) fn cluster_view(&self, address: &str) -> Option<NodeView> {
         NodeView::ask(&self.quick(), address).ok()
@@ -103,7 +108,7 @@ impl Probe {
     }
 
     /// Probes all addresses concurrently and returns the results that arrive `within` the given time. The threads are
-    /// not joined, because name resolution has no timeout.
+    /// not joined, because a probe takes several requests, each with its own timeout.
     fn ask_all<T: Send + 'static>(
         &self,
         addresses: impl IntoIterator<Item = String>,

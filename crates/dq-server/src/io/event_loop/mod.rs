@@ -422,6 +422,7 @@ impl EventLoop {
         }
         let node = &self.parts.node;
         self.parts.reads.follow(node.driver(), node.cluster_id());
+        (self.parts.peers).look_ahead(now, self.parts.id, node.driver().configuration());
         (self.parts.background.repairer).follow(self.parts.id, node.driver(), &self.parts.peers);
         let held = self.parts.node.held_bytes();
         self.heap.trim_after_peak(self.sockets.len(), held);

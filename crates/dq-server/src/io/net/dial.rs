@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use dq_client::signals::{Uninterrupted, repeat_interrupted};
+use dq_client::{Names, OldAddresses};
 use dq_raft::log::identity::ClusterId;
 use dq_tls::{Connection, Session, TlsConfig};
 use dq_wire::header::PROTOCOL_V1;
@@ -15,6 +16,7 @@ use dq_wire::raft_rpc::Greeting;
 use socket2::{Domain, Socket, Type};
 
 use super::listener::{abstract_address, watch_peer};
+use crate::io::peer::probe;
 
 /// The connect timeout. A healthy peer responds much sooner.
 pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -60,6 +62,8 @@ impl Dial for PlainDialer {
 #[derive(Debug, Clone)]
 pub(crate) struct Connector {
     dialer: Arc<dyn Dial>,
+    /// Takes the place of `dialer` for TCP, unless that is the application's.
+    names: Option<Names>,
     tls: Option<TlsConfig>,
     /// This node's id and address.
     identity: (u64, String),
@@ -77,16 +81,70 @@ impl Connector {
     ) -> Self {
         Connector {
             dialer,
+            names: None,
             tls,
             identity: (id, address.to_owned()),
             cluster: None,
         }
     }
 
+    /// Makes the connector look up host names itself, and keep their addresses.
+    pub(crate) fn with_names(self, names: Option<Names>) -> Self {
+        Connector { names, ..self }
+    }
+
+    /// Has these members' names looked up now and then, so that an election needs no name server.
+    pub(crate) fn look_ahead<'a>(&self, members: impl IntoIterator<Item = &'a str>) {
+        if let Some(names) = &self.names {
+            names.look_ahead(members);
+        }
+    }
+
     /// Opens a stream within `timeout`, which also applies to each later read and write.
     fn open(&self, address: &str, timeout: Duration) -> io::Result<Link> {
         let deadline = Instant::now() + timeout;
-        let fd = self.dialer.dial(address, timeout)?;
+        let Some(names) = self.names.as_ref().filter(|_| !address.starts_with('@')) else {
+            return self.secure(
+                self.dialer.dial(address, timeout)?,
+                address,
+                deadline,
+                timeout,
+            );
+        };
+        // Without an identity, this node could not tell who has an old address by now.
+        let old = self
+            .cluster
+            .map_or(OldAddresses::Refuse, |_| OldAddresses::Accept);
+        let dialled = names.connect(address, timeout, old)?;
+        let mut link = self.secure(dialled.socket.into(), address, deadline, timeout)?;
+        if !dialled.is_old {
+            return Ok(link);
+        }
+        // The question takes a connection of its own, since the caller may speak another protocol.
+        let left = || {
+            deadline
+                .saturating_duration_since(Instant::now())
+                .max(Duration::from_millis(1))
+        };
+        link.limit(left(), left())?;
+        link.write_all(&PROTOCOL_V1.to_le_bytes())?;
+        if probe::cluster_of(&mut link)? != self.cluster {
+            let text =
+                "the node at its last known IP address does not have this cluster's identity";
+            return Err(io::Error::new(io::ErrorKind::InvalidData, text));
+        }
+        let stream = TcpStream::connect_timeout(&link.stream.peer_addr()?, left())?;
+        self.secure(stream.into(), address, deadline, timeout)
+    }
+
+    /// Completes a connection with the TLS handshake, if there is one.
+    fn secure(
+        &self,
+        fd: OwnedFd,
+        address: &str,
+        deadline: Instant,
+        timeout: Duration,
+    ) -> io::Result<Link> {
         // Reading, writing and closing work the same on any stream socket. TCP-only options are allowed to fail.
         let stream = TcpStream::from(fd);
         let _ = stream.set_nodelay(true);

@@ -174,6 +174,8 @@ impl LeaderConnection {
         cluster: Option<ClusterId>,
         timeout: Duration,
     ) -> io::Result<LeaderConnection> {
+        let mut connector = connector.clone();
+        connector.cluster = cluster;
         let mut link = connector.open_as_client(&address, timeout)?;
         if cluster.is_some() && meet(cluster, probe::cluster_of(&mut link)?) != Meeting::Same {
             return Err(probe::foreign());

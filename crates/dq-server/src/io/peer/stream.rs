@@ -14,6 +14,7 @@ use bytes::Bytes;
 use crossbeam_channel::Sender;
 use dq_raft::log::identity::ClusterId;
 use dq_tls::Revocations;
+use dq_wire::Configuration;
 use mio::event::Event;
 use mio::{Registry, Token};
 
@@ -35,6 +36,9 @@ const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// old stream would stay silent for about as long again.
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(6);
 
+/// How often the members are checked for lookups that are due.
+const LOOK_AHEAD_MS: u64 = 250;
+
 /// The outgoing streams to all peers.
 #[derive(Debug)]
 pub(crate) struct Peers {
@@ -50,6 +54,7 @@ pub(crate) struct Peers {
     keepalive: Option<Keepalive>,
     /// The newest revocation list, for streams whose handshake came before it.
     revoked: Arc<Revocations>,
+    next_look_ahead: u64,
 }
 
 #[derive(Debug)]
@@ -73,6 +78,7 @@ impl Peers {
             logged_errors: BTreeMap::new(),
             keepalive: None,
             revoked: Arc::default(),
+            next_look_ahead: 0,
         }
     }
 
@@ -159,6 +165,15 @@ impl Peers {
     /// Returns the time at which [`tick`](Peers::tick) is due.
     pub(crate) fn deadline(&self) -> Option<u64> {
         self.streams.deadline()
+    }
+
+    /// Keeps the addresses of the members other than `own` at hand. Followers do not dial each other before an election.
+    pub(crate) fn look_ahead(&mut self, now: u64, own: u64, members: &Configuration) {
+        if now >= self.next_look_ahead {
+            self.next_look_ahead = now + LOOK_AHEAD_MS;
+            let others = members.servers.iter().filter(|it| it.id != own);
+            (self.connector).look_ahead(others.map(|it| it.address.as_str()));
+        }
     }
 
     /// Dials the peers whose backoff has expired.
