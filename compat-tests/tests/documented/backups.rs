@@ -85,11 +85,10 @@ fn rebuild(site: &mut Site) {
         &[("PUBLIC_KEY", "$(age-keygen -y backup.key)")],
     );
     site.expect(
-        "dq-server restore --server 10.0.0.1:9000 --latest /mnt/backup",
+        "dq-server restore --server 10.0.0.1:9000 --latest --take-over /mnt/backup",
         &[],
-        &["app: 1 table, 3 rows"],
+        &["app: 1 table, 3 rows", "now belongs to this cluster"],
     );
-    site.expect("rm /mnt/backup/dq-cluster", &[], &[]);
 }
 
 fn decrypt(site: &Site) {

@@ -2,11 +2,13 @@
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::Read;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
 use dq_wire::sqlite_header::MAGIC;
+use nix::errno::Errno;
+use nix::unistd::{AccessFlags, access, getegid, geteuid};
 
 use crate::Result;
 
@@ -102,7 +104,37 @@ pub fn at(path: &Path, error: &io::Error) -> String {
         }
         _ => "",
     };
-    format!("{}: {error}{advice}", path.display())
+    let is_denied = error.kind() == io::ErrorKind::PermissionDenied;
+    let who = is_denied.then(|| denial(path)).flatten();
+    let who = who.map(|it| format!(" ({it})")).unwrap_or_default();
+    format!("{}: {error}{advice}{who}", path.display())
+}
+
+/// Names this process's user, and the owner of what keeps it from writing at `path`: the path itself, the nearest directory
+/// above it that exists, or a file in it. The ids are numbers, since a container seldom has names for them.
+pub fn denial(path: &Path) -> Option<String> {
+    let path = std::path::absolute(path).ok()?;
+    let nearest = path.ancestors().find(|it| it.exists())?;
+    let entries = fs::read_dir(&path).into_iter().flatten().flatten();
+    let files = entries.map(|it| it.path()).filter(|it| it.is_file());
+    let is_denied = |it: &PathBuf| {
+        let mut needed = AccessFlags::R_OK | AccessFlags::W_OK;
+        needed.set(AccessFlags::X_OK, it.is_dir());
+        access(it, needed) == Err(Errno::EACCES)
+    };
+    let denied = std::iter::once(nearest.to_owned())
+        .chain(files)
+        .find(is_denied)?;
+    let found = fs::metadata(&denied).ok()?;
+    Some(format!(
+        "this process runs as user {} and group {}, and {} belongs to user {} and group {}, with mode {:o}",
+        geteuid(),
+        getegid(),
+        denied.display(),
+        found.uid(),
+        found.gid(),
+        found.mode() & 0o7777
+    ))
 }
 
 /// Returns the directory that contains a path.

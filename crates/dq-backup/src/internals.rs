@@ -8,7 +8,8 @@ pub use crate::download::Download;
 pub use crate::encryption::{Identities, Recipient};
 pub use crate::follow::source::RemoteSource;
 pub use crate::scheduled::{
-    INCOMPLETE, POLL_INTERVAL, RETRY, Settings, Writer, check_interval, check_tick_interval,
+    INCOMPLETE, POLL_INTERVAL, RETRY, Settings, TakeOver, Writer, check_interval,
+    check_tick_interval,
 };
 pub use crate::selection::is_user_data;
 pub use crate::stored::{Fetched, Files, Stored, file_name, quoted};
@@ -24,7 +25,7 @@ pub mod file_names {
 }
 
 pub mod files {
-    pub use crate::files::{StagingDir, at, is_unfinished, parent};
+    pub use crate::files::{StagingDir, at, denial, is_unfinished, parent};
 }
 
 pub mod progress {

@@ -13,6 +13,7 @@ mod retention;
 mod scheduler;
 mod scrub;
 mod source;
+mod take_over;
 #[cfg(test)]
 pub(crate) mod tests;
 
@@ -31,6 +32,7 @@ pub(crate) use self::reporter::Progress;
 use self::reporter::Reporter;
 use self::scheduler::Scheduler;
 pub(crate) use self::source::{Local, Sample, Source, Versions};
+pub use self::take_over::TakeOver;
 use super::continuous::Run;
 use super::continuous::ticker::{HEARTBEAT, Ticker};
 use super::encryption::Recipient;

@@ -70,10 +70,14 @@ impl Owner {
             bail!(
                 "the backups there are those of another cluster, or of this one before a recovery: give this one its \
                  own location, or, if the other one is gone, first restore what you need, and then delete \
-                 {CLUSTER_FILE} there"
+                 {CLUSTER_FILE} there (`restore --take-over` does both)"
             );
         }
         Ok(())
+    }
+
+    pub(super) fn addresses(&self) -> impl Iterator<Item = &str> {
+        (self.members.iter()).filter_map(|line| Some(line.split_once(' ')?.1))
     }
 
     /// Parses the file, or returns `None` if it is corrupt.

@@ -111,7 +111,7 @@ impl Ownership {
 }
 
 /// Returns the name of the run or the backup with the latest state, and the log index of that state if it is known.
-fn latest(store: &dyn Store) -> Response<Option<(String, u64)>> {
+pub(super) fn latest(store: &dyn Store) -> Response<Option<(String, u64)>> {
     let tick = Runs::list(store)?.end(store)?.map(|(tick, _)| tick);
     let mut backups = store.backups()?.into_iter();
     while let Some(entry) = backups.rfind(|it| it.state != State::Unfinished)

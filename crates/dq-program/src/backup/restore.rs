@@ -5,13 +5,13 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use clap::Args;
+use clap::{ArgGroup, Args};
 use dq_backup::internals::store::{self, Entry};
 use dq_backup::internals::{
-    BackupDir, Fetched, Files, History, Identities, Stored, Time, file_name, file_names,
+    BackupDir, Fetched, Files, History, Identities, Stored, TakeOver, Time, file_name, file_names,
     is_user_data, quoted, replay,
 };
-use dq_client::Connection;
+use dq_client::{Cluster, Connection};
 
 use super::{check_new_path, list, printable};
 use crate::connect::{Lxd, Target};
@@ -25,6 +25,7 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Args)]
 #[command(mut_arg("server", |server| server.required(false).required_unless_present("to")))]
+#[command(group(ArgGroup::new("scheduled").args(["latest", "at"]).multiple(true)))]
 pub(crate) struct Restore {
     #[command(flatten)]
     target: Target,
@@ -50,6 +51,10 @@ pub(crate) struct Restore {
     /// that redefine a built-in function or collation, such as lower or NOCASE.
     #[arg(long)]
     trust_indexes: bool,
+    /// Afterwards, make this cluster the owner of the location, so that its backups go there. Needs --latest or --at. It
+    /// refuses while the former owner still writes there.
+    #[arg(long, requires = "scheduled", conflicts_with_all = ["to", "new_name", "lxd"])]
+    take_over: bool,
     #[command(flatten)]
     choice: Choice,
     /// Backup directory, backup in S3 (s3://BUCKET/PREFIX/NAME), SQLite file or SQL dump. Nothing may write to it meanwhile.
@@ -101,6 +106,12 @@ impl Restore {
         if self.choice.latest && self.to.is_none() {
             self.check_is_shared()?;
         }
+        let text = self.path.to_string_lossy();
+        let (location, _) = self.choice.location(&text);
+        let take_over = self
+            .take_over
+            .then(|| self.check_take_over(location))
+            .transpose()?;
         let mut fetched = self.choice.fetch(&self.path, &self.database)?;
         if let (Some(new_name), [(name, _)]) = (&self.new_name, &mut fetched.files[..]) {
             *name = new_name.clone().into_bytes();
@@ -128,7 +139,31 @@ impl Restore {
         if let Some(time) = fetched.time {
             writeln!(io::stdout(), "restored to {time}")?;
         }
+        if let Some(take_over) = take_over {
+            let completed = take_over.complete(&self.patient_cluster()?);
+            completed.map_err(|error| {
+                format!(
+                    "the databases were restored, but the location was not handed over: {error}"
+                )
+            })?;
+            writeln!(io::stdout(), "{location} now belongs to this cluster")?;
+        }
         Ok(())
+    }
+
+    fn check_take_over(&self, location: &str) -> Result<TakeOver> {
+        let location = store::parse(location)?;
+        // This explains a location that does not exist.
+        location.for_reading()?;
+        TakeOver::check(location.for_writing(None)?, &self.patient_cluster()?)
+    }
+
+    /// Returns a client that waits for an election, but not for a lost machine.
+    fn patient_cluster(&self) -> Result<Cluster<'static>> {
+        Ok(Cluster::new(
+            self.target.leader_config()?,
+            self.target.store(),
+        ))
     }
 
     /// Refuses a store that a member of the cluster backs up to, while its leader writes to another one.
@@ -177,19 +212,23 @@ impl Choice {
         ))
     }
 
+    /// Splits off a backup's name, which excludes the states before it, for a time that two clocks have shown.
+    fn location<'t>(&self, text: &'t str) -> (&'t str, Option<Entry>) {
+        let parts = text.trim_end_matches('/').rsplit_once('/');
+        let named = parts.and_then(|(location, name)| Some((location, Some(Entry::parse(name)?))));
+        named.filter(|_| self.at.is_some()).unwrap_or((text, None))
+    }
+
     fn fetch_scheduled(
         &self,
         text: &str,
         selected: &[String],
         keys: &Identities,
     ) -> Result<Fetched> {
-        // A backup's name excludes the states before it, for a time that two clocks have shown.
-        let parts = text.trim_end_matches('/').rsplit_once('/');
-        let named = parts.and_then(|(location, name)| Some((location, Entry::parse(name)?)));
-        let named = named.filter(|_| self.at.is_some());
-        let store = store::parse(named.map_or(text, |(location, _)| location))?.for_reading()?;
+        let (location, first) = self.location(text);
+        let store = store::parse(location)?.for_reading()?;
         let mut entries = list::entries(&*store)?;
-        entries.retain(|entry| named.is_none_or(|(_, first)| entry.time >= first.time));
+        entries.retain(|entry| first.is_none_or(|first| entry.time >= first.time));
         let history = History::read(&store, &entries)?;
         let end = match self.at {
             Some(time) => Some(history.at(time)?),

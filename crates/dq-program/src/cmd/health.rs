@@ -6,17 +6,19 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use dq_client::{Cluster, MemStore};
+use dq_client::{Cluster, Config, MemStore, TlsConfig};
 use dq_wire::codes::ERROR;
 
 use crate::Result;
 use crate::cmd::run::config_file::{self, SERVICE_FILE};
+use crate::cmd::running::{self, Running};
 use crate::connect::{Tls, quick};
 
 #[derive(Debug, Args)]
 pub(crate) struct Health {
     /// Address of the node or proxy. If the environment or the configuration file gives this node a bind address, that is tried
-    /// first, so the host name does not have to resolve.
+    /// first, so the host name does not have to resolve. Default: the configured node, or else the only node or proxy that
+    /// is running, as in a container. A running node also supplies its bind address and certificates.
     #[arg(long, value_name = "HOST:PORT")]
     address: String,
     /// Configuration file of the node, for the addresses and certificates that are not set otherwise. Without
@@ -30,7 +32,10 @@ pub(crate) struct Health {
 impl Health {
     /// Asks the node or proxy who leads. One without a leader counts as healthy, since restarting it would not help.
     pub(crate) fn run(&self) -> Result<()> {
-        let config = quick(self.tls.client()?);
+        let running = running::all()
+            .into_iter()
+            .find(|it| it.address == self.address);
+        let config = quick(self.client(running.as_ref())?);
         let cluster = Cluster::new(config, MemStore::new([self.address.clone()]));
         let ask = |address: &str| -> dq_client::Result<_> {
             let leader = cluster.leader_at(address)?;
@@ -39,7 +44,11 @@ impl Health {
                 .is_err_and(|refusal| refusal.sqlite_code() == Some(ERROR));
             Ok((leader, is_proxy))
         };
-        let answer = match self.local_address() {
+        let bind = running
+            .and_then(|it| it.bind)
+            .or_else(|| self.configured_bind());
+        let answer = match bind.map(reachable) {
+            Some(local) if local == self.address => ask(&local)?,
             // A certificate without a DNS name is valid only for the advertised address.
             Some(local) => ask(&local).or_else(|error| ask(&self.address).map_err(|_| error))?,
             None => ask(&self.address)?,
@@ -53,9 +62,24 @@ impl Health {
         Ok(writeln!(io::stdout(), "{text}")?)
     }
 
+    /// Returns the settings with which to reach this process, or an address whose process is unknown.
+    fn client(&self, running: Option<&Running>) -> Result<Config> {
+        Ok(match running {
+            // A proxy's certificate is for the nodes. It listens without TLS.
+            Some(Running { is_proxy: true, .. }) => Config::new(),
+            Some(Running {
+                tls: Some([cert, key, ca]),
+                ..
+            }) if self.tls.config()?.is_none() => {
+                Config::new().tls(TlsConfig::from_pem(cert, key, ca)?)
+            }
+            _ => self.tls.client()?,
+        })
+    }
+
     /// Returns where the node listens, if it is the one that `run` would start here. A pod's name may not resolve
     /// until this check has passed.
-    fn local_address(&self) -> Option<String> {
+    fn configured_bind(&self) -> Option<String> {
         let file = self.config.as_deref().unwrap_or(Path::new(SERVICE_FILE));
         let mut configured = config_file::strings(file).unwrap_or_default();
         let mut setting = |variable: &str, key: &str| {
@@ -65,16 +89,20 @@ impl Health {
         if setting("DQ_ADDRESS", "address")? != self.address {
             return None;
         }
-        let bind = setting("DQ_BIND", "bind")?;
-        Some(match bind.parse::<SocketAddr>() {
-            Ok(wildcard) if wildcard.ip().is_unspecified() => {
-                let loopback: IpAddr = match wildcard {
-                    SocketAddr::V4(_) => Ipv4Addr::LOCALHOST.into(),
-                    SocketAddr::V6(_) => Ipv6Addr::LOCALHOST.into(),
-                };
-                SocketAddr::new(loopback, wildcard.port()).to_string()
-            }
-            _ => bind,
-        })
+        setting("DQ_BIND", "bind")
+    }
+}
+
+/// Replaces a wildcard in a bind address with the loopback address.
+fn reachable(bind: String) -> String {
+    match bind.parse::<SocketAddr>() {
+        Ok(wildcard) if wildcard.ip().is_unspecified() => {
+            let loopback: IpAddr = match wildcard {
+                SocketAddr::V4(_) => Ipv4Addr::LOCALHOST.into(),
+                SocketAddr::V6(_) => Ipv6Addr::LOCALHOST.into(),
+            };
+            SocketAddr::new(loopback, wildcard.port()).to_string()
+        }
+        _ => bind,
     }
 }

@@ -10,6 +10,7 @@ pub(crate) mod manual;
 pub(crate) mod member;
 pub(crate) mod recover;
 pub(crate) mod run;
+mod running;
 pub(crate) mod statements;
 pub(crate) mod status;
 mod units;

@@ -13,6 +13,7 @@ use dq_blackbox::program::{Run, dq_server, sqlite3};
 use dq_blackbox::restored::MANIFEST;
 use dq_blackbox::servers::{Kind, Options, Server};
 use dq_blackbox::testutil::{self, Sql, TIMEOUT, pool, single, voters, wait_for, wait_for_log};
+use dq_blackbox::tls::{Authority, Flaw};
 use dq_blackbox::{assert_contains, needs};
 use tempfile::TempDir;
 
@@ -318,6 +319,76 @@ fn backup_directory_belongs_to_one_cluster() {
     fs::remove_file(dir.path().join("dq-cluster")).expect("removed");
     let third = scheduled(dir.path(), "100");
     wait_for(TIMEOUT, "a backup", || made(&third) >= 1);
+}
+
+#[test]
+fn take_over_waits_until_the_owner_has_stopped_writing() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let take_over = |server: &Server| {
+        let mut restore = dq_server([
+            "restore",
+            "--latest",
+            "--take-over",
+            "--server",
+            server.address(),
+        ]);
+        restore.arg(dir.path());
+        restore
+    };
+    let mut old = scheduled(dir.path(), "100");
+    let before = made(&old);
+    wait_for(TIMEOUT, "a backup of the rows", || made(&old) >= before + 2);
+    let new = testutil::start(Kind::Dq, schedule(dir.path(), "1s", "100"));
+    take_over(&new).fails_with(&format!("still writes there (its member {}", old.address()));
+    assert_eq!(
+        pool([&new], "app").number("SELECT count(*) FROM sqlite_master"),
+        0
+    );
+
+    old.stop().expect("it stops");
+    take_over(&new).succeeds_with("now belongs to this cluster");
+    assert_eq!(pool([&new], "app").number("SELECT count(*) FROM t"), 2);
+    wait_for(TIMEOUT, "a backup", || made(&new) >= 1);
+    testutil::lead_again(&mut old);
+    wait_for_status(&old, "those of another cluster");
+    dq_server(["restore", "--take-over", "--server", new.address(), "file"]).fails_with("--latest");
+}
+
+#[test]
+fn take_over_notices_an_owner_that_it_cannot_ask() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let files = Authority::new().issue(dir.path(), &["dq", "127.0.0.1"], Flaw::None);
+    let location = dir.path().join("backups");
+    fs::create_dir(&location).expect("created");
+    let options = schedule(&location, "1d", "2").with(&["--backup-changes-every=20ms"]);
+    let old = testutil::start(Kind::Dq, options.tls(&files));
+    let writer = testutil::patient()
+        .tls(files.config())
+        .connect_lazy(testutil::store([&old]), "app");
+    writer.run("CREATE TABLE t (a)");
+    wait_for(TIMEOUT, "a backup", || made(&old) >= 1);
+    let new = single(&[]);
+    let mut restore = dq_server([
+        "restore",
+        "--latest",
+        "--take-over",
+        "--server",
+        new.address(),
+    ]);
+    let mut restore = restore
+        .arg(&location)
+        .stderr(Stdio::piped())
+        .spawn()
+        .expect("it starts");
+    wait_for(TIMEOUT, "the refusal", || {
+        writer.run("INSERT INTO t VALUES (1)");
+        restore.try_wait().expect("a child").is_some()
+    });
+    let output = restore.wait_with_output().expect("it has ended");
+    assert_contains!(
+        String::from_utf8_lossy(&output.stderr),
+        "has just added to the backups"
+    );
 }
 
 #[test]

@@ -12,6 +12,8 @@ mod client_failover;
 mod cluster;
 #[cfg(target_os = "linux")]
 mod cold_pages;
+#[cfg(target_os = "linux")]
+mod containers;
 mod corrupt_database;
 mod damaged_pages;
 mod directories;

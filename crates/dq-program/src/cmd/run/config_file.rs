@@ -18,6 +18,8 @@ use clap::parser::ValueSource::{CommandLine, EnvVariable};
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use toml::de::{DeTable, DeValue};
 
+use crate::cmd::running;
+
 /// The command that has a configuration file, and the option that names the file.
 const COMMAND: &str = "run";
 const OPTION: &str = "config";
@@ -78,6 +80,10 @@ fn parse_from(command: &Command, mut arguments: Vec<OsString>) -> Result<ArgMatc
         let variable = variable.filter(|members| option == "server" && !members.is_empty());
         let file = node_file.map_or(Path::new(SERVICE_FILE), PathBuf::as_path);
         let found = server(file, variable, option, &arguments);
+        let found = match found {
+            Err(why) if option == "address" && node_file.is_none() => running_address(&why),
+            found => found,
+        };
         let found = found.map_err(|why| with_note(error, &why))?;
         // Nothing after `--` is an option.
         let end = arguments.iter().position(|argument| argument == "--");
@@ -86,6 +92,15 @@ fn parse_from(command: &Command, mut arguments: Vec<OsString>) -> Result<ArgMatc
         parsed = command.clone().try_get_matches_from(arguments);
     }
     parsed.map_err(|error| with_locations(error, &settings.locations))
+}
+
+/// Returns the argument with which `health` checks the only node or proxy that runs beside it.
+fn running_address(why_not_configured: &str) -> Result<Vec<OsString>, String> {
+    match &running::all()[..] {
+        [] => Err(why_not_configured.to_owned()),
+        [only] => Ok(vec![format!("--address={}", only.address).into()]),
+        _ => Err("several nodes or proxies run on this machine".to_owned()),
+    }
 }
 
 /// Returns `server` or `address` if the error says that this option is missing.

@@ -6,7 +6,7 @@ pub(crate) mod logs;
 pub(crate) mod systemd;
 
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::builder::{OsStringValueParser, TypedValueParser};
@@ -236,8 +236,12 @@ fn settings(run: &Run, tls: Option<&TlsConfig>) -> Result<NodeBuilder> {
         }
     }
     let extensions = extensions::load(&run.extension)?;
-    std::fs::create_dir_all(&run.dir)
-        .map_err(|error| format!("data directory {}: {error}", run.dir.display()))?;
+    std::fs::create_dir_all(&run.dir).map_err(|error| {
+        with_denial(
+            format!("data directory {}: {error}", run.dir.display()),
+            &run.dir,
+        )
+    })?;
     let mut builder = Node::builder(&run.dir)
         .address(&run.address)
         .busy_timeout(Duration::from_millis(run.busy_timeout_ms))
@@ -316,6 +320,7 @@ pub(crate) fn serve(run: &Run) -> Result<()> {
         env!("CARGO_PKG_VERSION"),
         run.dir.display()
     );
+    log_memory(node.id(), run.memory);
     if tls.is_none() && is_reachable(node.local_addr()) {
         log::warn!(
             "no TLS on {}: any process that reaches this port can read and erase all databases; \
@@ -363,6 +368,17 @@ pub(crate) fn serve(run: &Run) -> Result<()> {
         if let Some(http) = &http {
             http.reload(signal == Some(Signal::SIGHUP));
         }
+    }
+}
+
+/// States the memory that the node has found, which in a container should be the container's limit.
+fn log_memory(id: u64, configured: Option<u64>) {
+    if let Some(allowed) = dq_client::memory::allowed(Path::new("/")) {
+        let pages = configured.unwrap_or_else(dq_server::internals::page_memory::default_limit);
+        let (allowed, pages) = (allowed >> 20, pages >> 20);
+        log::info!(
+            "node {id}: this process may use {allowed} MiB of memory, of which database pages get up to {pages} MiB"
+        );
     }
 }
 
@@ -415,7 +431,22 @@ fn explain(error: &StartError, run: &Run) -> String {
                  node needs a backup; `dq-server check {dir}` lists all corruption"
             )
         }
+        StartError::Io(cause) if cause.kind() != std::io::ErrorKind::PermissionDenied => {
+            error.to_string()
+        }
+        StartError::Directory(_)
+        | StartError::Io(_)
+        | StartError::Recover(_)
+        | StartError::Snapshot(_) => with_denial(error.to_string(), &run.dir),
         other => other.to_string(),
+    }
+}
+
+/// Adds who may write to the data directory, if this process may not.
+fn with_denial(error: String, dir: &Path) -> String {
+    match crate::files::denial(dir) {
+        Some(denial) => format!("{error}: {denial}: change its owner, or run dq as that user"),
+        None => error,
     }
 }
 
