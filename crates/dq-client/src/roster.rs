@@ -8,6 +8,7 @@
 //! only if their own has vanished. `proto-spec/identity.md` has the rules.
 
 mod absence;
+mod choice;
 
 use std::any::Any;
 use std::collections::BTreeSet;
@@ -68,6 +69,8 @@ pub trait LocalNode: Send + Sync {
 struct Inner {
     source: Source,
     state: Mutex<State>,
+    /// Locked for as long as the given addresses are being asked, and before `state`.
+    poll: Mutex<choice::Poll>,
 }
 
 enum Source {
@@ -248,8 +251,12 @@ impl Roster {
     }
 
     fn from(source: Source) -> Roster {
-        let state = Mutex::default();
-        Roster(Arc::new(Inner { source, state }))
+        let (state, poll) = Default::default();
+        Roster(Arc::new(Inner {
+            source,
+            state,
+            poll,
+        }))
     }
 
     /// Returns the addresses to start another process with: the given ones, followed by the other members.
@@ -312,7 +319,7 @@ impl Roster {
         }
     }
 
-    /// Returns whether the client has a cluster yet. Until then, it admits any server.
+    /// Returns whether the client has a cluster yet. Until then, it admits any server that its addresses do not outvote.
     pub(crate) fn has_cluster(&self) -> bool {
         self.identity().is_some() || self.state().served.is_some()
     }
@@ -414,6 +421,9 @@ impl Roster {
                 self.state().learn(greeting, contact);
             }
             return belongs;
+        }
+        if contact != Contact::Passing && self.is_outvoted(config, address, greeting) {
+            return false;
         }
         let mut state = self.state();
         let mut is_admitted = state.admit(address, greeting, contact);

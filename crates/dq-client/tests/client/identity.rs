@@ -162,6 +162,51 @@ fn assert_writes_to(pool: &Pool, leader: &Node) {
 }
 
 #[test]
+fn new_client_takes_the_cluster_that_most_of_its_addresses_name() {
+    for (ours, theirs) in [(Kind::Dq(OURS), Kind::Dq(OTHER)), (Kind::C, Kind::C)] {
+        let [stale, b, c, stranger] = nodes();
+        stranger.lead(theirs, &[&stranger]);
+        stale.run(theirs, Some(&stranger), &[&stranger]);
+        // During an election, the stranger is certain to be the first leader.
+        for member in [&b, &c] {
+            member.run(ours, None, &[&stale, &b, &c]);
+        }
+        let roster = Roster::new([&stale, &b, &c].map(Node::address));
+        let brief = config().acquire_timeout(Duration::from_secs(2));
+        assert_refuses(&brief.connect_lazy(roster.clone(), "db"), &stranger);
+        b.lead(ours, &[&stale, &b, &c]);
+        assert_writes_to(&config().connect_lazy(roster, "db"), &b);
+    }
+}
+
+#[test]
+fn new_client_warns_if_no_cluster_has_most_of_its_addresses() {
+    static WARNINGS: Mutex<Vec<String>> = Mutex::new(Vec::new());
+    let [a, b] = nodes();
+    a.lead(Kind::Dq(OURS), &[&a]);
+    b.run(Kind::Dq(OTHER), None, &[&b]);
+    let roster = Roster::new([a.address(), b.address()]);
+    roster.report_with(|text| WARNINGS.lock().expect("not poisoned").push(text.to_owned()));
+    assert_writes_to(&config().connect_lazy(roster, "db"), &a);
+    let warnings = WARNINGS.lock().expect("not poisoned");
+    let names = format!("different clusters ({}; {})", a.address(), b.address());
+    assert!(
+        matches!(&warnings[..], [only] if only.contains(&names)),
+        "{warnings:?}"
+    );
+}
+
+#[test]
+fn new_client_finds_a_recovery_among_left_over_members() {
+    let [a, b, c] = nodes();
+    a.lead(Kind::Dq(RECOVERED), &[&a]);
+    for left_over in [&b, &c] {
+        left_over.run(Kind::Dq(OURS), None, &[&a, &b, &c]);
+    }
+    assert_writes_to(&pool(config(), &[&a, &b, &c]), &a);
+}
+
+#[test]
 fn restart_does_not_send_a_client_to_a_cluster_at_other_addresses() {
     let kinds = [(Kind::Dq(OURS), Kind::Dq(OTHER)), (Kind::C, Kind::C)];
     for ((ours, theirs), is_alias) in kinds.into_iter().flat_map(|it| [(it, false), (it, true)]) {

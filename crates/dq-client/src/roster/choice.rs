@@ -1,0 +1,132 @@
+//! Which cluster a new client belongs to, if its addresses lead to several.
+//!
+//! One of them may have passed to a stranger, as a pod's IP address does before DNS has caught up. So a server that does
+//! not list most of the given addresses has to be confirmed by them.
+
+use std::collections::BTreeSet;
+use std::sync::mpsc;
+use std::time::{Duration, Instant};
+
+use super::{Greeting, Roster};
+use crate::config::Config;
+use crate::leader::deadline;
+use crate::lock;
+use crate::signals::spawn;
+
+/// How long the other addresses get to respond, and how long their responses count.
+const PATIENCE: Duration = Duration::from_secs(1);
+
+/// What the given addresses have said.
+#[derive(Default)]
+pub(super) struct Poll {
+    responses: Vec<(String, Greeting)>,
+    ended: Option<Instant>,
+    has_warned: bool,
+}
+
+impl Roster {
+    /// Returns whether a client that has no cluster yet must pass over this server, because most of its addresses name
+    /// another cluster.
+    pub(super) fn is_outvoted(&self, config: &Config, address: &str, server: &Greeting) -> bool {
+        if self.has_cluster() || server.members.is_empty() {
+            return false;
+        }
+        let given = self.given().unwrap_or_default();
+        let given = BTreeSet::from_iter(given.iter().map(|it| it.address.as_str()));
+        let is_listed = |given: &&&str| server.members.iter().any(|it| it.address == **given);
+        if given.len() < 2 || 2 * given.iter().filter(is_listed).count() > given.len() {
+            return false;
+        }
+        // Concurrent callers share one poll.
+        let mut poll = lock(&self.0.poll);
+        if !self.has_cluster() && poll.ended.is_none_or(|at| at.elapsed() >= PATIENCE) {
+            poll.responses = self.ask_given(config, &given, address, server);
+            poll.ended = Some(Instant::now());
+        }
+        if self.has_cluster() {
+            return false;
+        }
+        // The nodes that a recovery has left behind must not keep clients from it.
+        let is_left_over = |it: &Greeting| {
+            server.is_recovery_of(it.identity)
+                && server.members.iter().any(|member| it.lists(member))
+        };
+        let clusters = group(poll.responses.iter().filter(|(_, it)| !is_left_over(it)));
+        let votes: usize = clusters.iter().map(|(_, addresses)| addresses.len()).sum();
+        if let Some((most, _)) = clusters.iter().find(|(_, it)| 2 * it.len() > votes) {
+            return !is_same(server, most);
+        }
+        let names = Vec::from_iter(clusters.iter().map(|(_, it)| it.join(" and ")));
+        if names.len() > 1 && !std::mem::replace(&mut poll.has_warned, true) {
+            let names = names.join("; ");
+            let text = format!(
+                "the given addresses lead to different clusters ({names}), and none has most of them: continuing with the \
+                 one at {address}"
+            );
+            let report = self.state().report;
+            report.unwrap_or(|text| log::warn!("{text}"))(&text);
+        }
+        false
+    }
+
+    /// Greets the given addresses, until most of them agree or the time is up.
+    fn ask_given(
+        &self,
+        config: &Config,
+        given: &BTreeSet<&str>,
+        met: &str,
+        server: &Greeting,
+    ) -> Vec<(String, Greeting)> {
+        let timeout = PATIENCE
+            .min(config.probe_timeout())
+            .min(config.acquire_timeout / 2);
+        let (until, (sender, arrivals)) = (deadline(timeout), mpsc::channel());
+        let mut responses = Vec::new();
+        for address in given.iter().map(|it| (*it).to_owned()) {
+            if address == met {
+                responses.push((address, server.clone()));
+                continue;
+            }
+            let (roster, config, sender) = (self.clone(), config.clone(), sender.clone());
+            // Without a thread, the address counts as silent.
+            let _ = spawn("dq-client-probe", move || {
+                // A spare lists no members, so it names no cluster.
+                let greeting = roster.greet(&config, &address, timeout).ok();
+                if let Some(greeting) = greeting.filter(|it| !it.members.is_empty()) {
+                    let _ = sender.send((address, greeting));
+                }
+            });
+        }
+        drop(sender);
+        while group(&responses)
+            .iter()
+            .all(|(_, it)| 2 * it.len() <= given.len())
+            && let Ok(response) =
+                arrivals.recv_timeout(until.saturating_duration_since(Instant::now()))
+        {
+            responses.push(response);
+        }
+        responses
+    }
+}
+
+fn is_same(server: &Greeting, other: &Greeting) -> bool {
+    server.may_belong_to(other.identity, &other.members)
+}
+
+/// Returns one server of each cluster, with the addresses that name that cluster.
+fn group<'a>(
+    responses: impl IntoIterator<Item = &'a (String, Greeting)>,
+) -> Vec<(&'a Greeting, Vec<&'a str>)> {
+    let mut clusters: Vec<(&Greeting, Vec<&str>)> = Vec::new();
+    for (address, server) in responses {
+        match clusters
+            .iter_mut()
+            .find(|(first, _)| is_same(server, first))
+        {
+            Some((_, addresses)) => addresses.push(address),
+            None => clusters.push((server, vec![address])),
+        }
+    }
+    clusters
+}
