@@ -18,7 +18,7 @@ use crate::connect::{Tls, quick};
 pub(crate) struct Health {
     /// Address of the node or proxy. If the environment or the configuration file gives this node a bind address, that is tried
     /// first, so the host name does not have to resolve. Default: the configured node, or else the only node or proxy that
-    /// is running, as in a container. A running node also supplies its bind address and certificates.
+    /// is running, as in a container. Without this option, a running node also supplies its bind address and certificates.
     #[arg(long, value_name = "HOST:PORT")]
     address: String,
     /// Configuration file of the node, for the addresses and certificates that are not set otherwise. Without
@@ -32,9 +32,17 @@ pub(crate) struct Health {
 impl Health {
     /// Asks the node or proxy who leads. One without a leader counts as healthy, since restarting it would not help.
     pub(crate) fn run(&self) -> Result<()> {
-        let running = running::all()
-            .into_iter()
-            .find(|it| it.address == self.address);
+        // Whoever passes the address also says how to connect, and may be testing just that.
+        let is_passed = env::args_os().any(|argument| {
+            argument == "--address" || argument.as_encoded_bytes().starts_with(b"--address=")
+        });
+        let mut beside = if is_passed {
+            Vec::new()
+        } else {
+            running::all()
+        };
+        beside.retain(|it| it.address == self.address);
+        let running = beside.pop();
         let config = quick(self.client(running.as_ref())?);
         let cluster = Cluster::new(config, MemStore::new([self.address.clone()]));
         let ask = |address: &str| -> dq_client::Result<_> {
