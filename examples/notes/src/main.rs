@@ -10,30 +10,38 @@ use std::time::Duration;
 
 use clap::Parser;
 use dq_server::dq_client::migrations;
-use dq_server::{Database, Node, TlsConfig};
+use dq_server::{BindAddr, Database, Node, TlsConfig};
 use futures_util::FutureExt;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
+
+use web::Shutdown;
 
 /// How long a shutdown waits for the requests in progress, in case a client has stalled.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A note-taking service. To form a cluster, run it on three machines with the same --peers.
+///
+/// The variables are those that the Helm chart sets.
 #[derive(Debug, Parser)]
 struct Options {
     /// This node's data directory.
-    #[arg(long)]
+    #[arg(long, env = "DQ_DIR")]
     dir: PathBuf,
     /// The address that other nodes use to reach this one: HOST:PORT.
-    #[arg(long)]
+    #[arg(long, env = "DQ_ADDRESS")]
     address: String,
+    /// The address that the node listens on, such as 0.0.0.0:9000 in a container. Default: --address.
+    #[arg(long, env = "DQ_BIND", value_parser = BindAddr::parse)]
+    bind: Option<BindAddr>,
     /// Addresses of all nodes, separated by commas.
-    #[arg(long, value_delimiter = ',')]
+    #[arg(long, env = "DQ_PEERS", value_delimiter = ',')]
     peers: Vec<String>,
     /// The address to serve HTTP on.
-    #[arg(long)]
+    #[arg(long, env = "DQ_HTTP")]
     http: SocketAddr,
     /// PEM files with this node's certificate, its private key and the cluster's CA certificate.
+    /// Default: those that DQ_TLS_CERT, DQ_TLS_KEY and DQ_TLS_CA name.
     #[arg(long, num_args = 3, value_names = ["CERT", "KEY", "CA"])]
     tls: Option<Vec<PathBuf>>,
 }
@@ -43,33 +51,39 @@ async fn main() -> Result<(), Box<dyn Error>> {
     env_logger::Builder::from_env(env_logger::Env::default().default_filter_or("info")).init();
     let options = Options::parse();
 
+    // This comes first, because process 1 of a container ignores a signal for which it has no handler.
+    let shutdown = catch_signals()?;
+
     let mut builder = Node::builder(&options.dir)
         .address(&options.address)
-        .peers(options.peers);
-    if let Some([cert, key, ca]) = options.tls.as_deref() {
-        builder = builder.tls(TlsConfig::from_pem(cert, key, ca)?);
+        .peers(&options.peers);
+    if let Some(bind) = options.bind.clone() {
+        builder = builder.bind(bind);
+    }
+    if let Some(tls) = tls(&options)? {
+        builder = builder.tls(tls);
     }
     let node = builder.start_async().await?;
-    // Wait until this node has joined the cluster and caught up.
-    node.ready().await?;
 
-    let db = node.database("notes")?;
-    // Every node calls this at startup, but each migration is applied only once.
-    db.migrate(&migrations!("migrations": "0001_note", "0002_search"))
-        .await?;
-
-    tokio::select! {
-        served = serve(options.http, db) => served?,
-        // A failed node does not recover. Exit with its error, so that a supervisor restarts the process.
-        ended = node.stopped() => ended?,
+    // Without a majority, `open` waits for ever.
+    let db = tokio::select! {
+        db = open(&node) => Some(db?),
+        () = shutdown.clone() => None,
+    };
+    if let Some(db) = db {
+        tokio::select! {
+            served = serve(options.http, node.clone(), db, shutdown) => served?,
+            // A failed node does not recover. Exit with its error, so that a supervisor restarts the process.
+            ended = node.stopped() => ended?,
+        }
     }
     // No request needs the node any more. If it leads, this hands over leadership.
     node.stop_async().await?;
     Ok(())
 }
 
-/// Serves HTTP until SIGTERM or Ctrl-C, and then finishes the requests in progress.
-async fn serve(address: SocketAddr, db: Database) -> io::Result<()> {
+/// Returns a future that completes at SIGTERM or Ctrl-C.
+fn catch_signals() -> io::Result<Shutdown> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let shutdown = async move {
@@ -78,11 +92,40 @@ async fn serve(address: SocketAddr, db: Database) -> io::Result<()> {
             _ = interrupt.recv() => {}
         }
     };
-    let shutdown = shutdown.boxed().shared();
+    Ok(shutdown.boxed().shared())
+}
 
+fn tls(options: &Options) -> Result<Option<TlsConfig>, Box<dyn Error>> {
+    let variables = ["DQ_TLS_CERT", "DQ_TLS_KEY", "DQ_TLS_CA"].map(std::env::var_os);
+    let from_variables = variables.into_iter().flatten().map(PathBuf::from).collect();
+    match &options.tls.clone().unwrap_or(from_variables)[..] {
+        [] => Ok(None),
+        [cert, key, ca] => Ok(Some(TlsConfig::from_pem(cert, key, ca)?)),
+        _ => Err("set all of DQ_TLS_CERT, DQ_TLS_KEY and DQ_TLS_CA, or none".into()),
+    }
+}
+
+async fn open(node: &Node) -> Result<Database, Box<dyn Error>> {
+    // Wait until this node has joined the cluster and caught up.
+    node.ready().await?;
+    let db = node.database("notes")?;
+    // Every node calls this at startup, but each migration is applied only once.
+    db.migrate(&migrations!("migrations": "0001_note", "0002_search"))
+        .await?;
+    Ok(db)
+}
+
+/// Serves HTTP until the shutdown begins, and then finishes the requests in progress.
+async fn serve(
+    address: SocketAddr,
+    node: Node,
+    db: Database,
+    shutdown: Shutdown,
+) -> io::Result<()> {
     let listener = TcpListener::bind(address).await?;
     log::info!("open http://{}", listener.local_addr()?);
-    let service = axum::serve(listener, web::routes(db, shutdown.clone()));
+    let routes = web::routes(db, shutdown.clone()).merge(web::monitoring(node));
+    let service = axum::serve(listener, routes);
     tokio::select! {
         served = service.with_graceful_shutdown(shutdown.clone()) => served?,
         () = shutdown.then(|()| tokio::time::sleep(DRAIN_TIMEOUT)) => {

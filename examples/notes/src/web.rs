@@ -1,16 +1,21 @@
 //! The HTTP handlers.
 
+use std::time::Duration;
+
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{Html, IntoResponse, Response};
 use axum::routing::{get, put};
 use axum::{Extension, Json, Router};
-use dq_server::Database;
 use dq_server::dq_client::{self, Batch, ErrorKind, FromRow, Outcome, named};
+use dq_server::{Database, Node};
 use futures_util::future::{BoxFuture, Shared};
 use futures_util::{Stream, StreamExt, TryStreamExt};
 use serde::{Deserialize, Serialize};
+
+/// Long enough for an election. After that, a load balancer should prefer the other instances.
+const READY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Completes when the service begins to shut down.
 pub type Shutdown = Shared<BoxFuture<'static, ()>>;
@@ -23,6 +28,29 @@ pub fn routes(db: Database, shutdown: Shutdown) -> Router {
         .route("/notes/{id}", put(change))
         .route("/events", get(events).layer(Extension(shutdown)))
         .with_state(db)
+}
+
+/// Returns the routes for a supervisor, a load balancer and Prometheus.
+pub fn monitoring(node: Node) -> Router {
+    Router::new()
+        // This passes without a leader, since a restart would not bring a majority back.
+        .route("/livez", get(|| async { "alive\n" }))
+        .route("/readyz", get(ready))
+        .route("/metrics", get(metrics))
+        .with_state(node)
+}
+
+/// Succeeds if the node reaches a leader and has caught up with it.
+async fn ready(State(node): State<Node>) -> Result<&'static str, StatusCode> {
+    match tokio::time::timeout(READY_TIMEOUT, node.ready()).await {
+        Ok(Ok(())) => Ok("ready\n"),
+        _ => Err(StatusCode::SERVICE_UNAVAILABLE),
+    }
+}
+
+async fn metrics(State(node): State<Node>) -> Result<String, StatusCode> {
+    let metrics = node.metrics().ok_or(StatusCode::SERVICE_UNAVAILABLE)?;
+    Ok(metrics.to_string())
 }
 
 #[derive(Debug, Serialize, FromRow)]

@@ -345,6 +345,37 @@ fn instance_exits_when_its_node_fails() {
 }
 
 #[test]
+fn readiness_needs_a_majority_but_liveness_does_not() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut nodes = start(dir.path());
+    let http = nodes[0].http.clone();
+    let responds = |request: &str, status: &str| {
+        let stream = send(&http, request, "", "").expect("it listens");
+        let line = BufReader::new(stream).lines().next().expect("a response");
+        line.expect("it is text").contains(status)
+    };
+    wait_for(TIMEOUT, "it is ready", || responds("GET /readyz", " 200 "));
+    nodes.truncate(1);
+    wait_for(TIMEOUT, "it is not", || responds("GET /readyz", " 503 "));
+    assert!(responds("GET /livez", " 200 ") && responds("GET /metrics", " 200 "));
+}
+
+/// As in a new pod, the node's own address leads nowhere, and its peers are missing.
+#[test]
+fn instance_binds_elsewhere_and_stops_before_it_is_ready() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let [address, bind, peer, http] = free_addresses();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_notes"));
+    command.env("DQ_DIR", dir.path()).env("DQ_BIND", &bind);
+    command.env("DQ_PEERS", format!("{address},{peer}"));
+    let mut node = Node::spawn(command, &address, &http);
+    wait_for(TIMEOUT, "it listens", || TcpStream::connect(&bind).is_ok());
+    let pid = Pid::from_raw(node.process.id().cast_signed());
+    kill(pid, Signal::SIGTERM).expect("it runs");
+    assert_eq!(node.wait_for_exit().code(), Some(0));
+}
+
+#[test]
 fn dq_server_joins_and_serves_live_queries() {
     let dir = tempfile::tempdir().expect("a directory");
     let nodes = start(dir.path());

@@ -3,15 +3,19 @@
 mod web;
 
 use std::error::Error;
+use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::time::Duration;
 
 use clap::Parser;
 use dq_backup::Backup;
-use dq_server::Node;
+use dq_server::{BindAddr, Node, TlsConfig};
 use dq_sqlite::{Options, Reads};
 use sqlx::sqlite::{SqliteConnectOptions, SqlitePoolOptions};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::task::spawn_blocking;
 
 use web::App;
 
@@ -23,28 +27,37 @@ const READERS: u32 = 8;
 const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A note-taking service. To form a cluster, run it on three machines with the same --peers.
+///
+/// The variables are those that the Helm chart sets.
 #[derive(Parser)]
 struct Arguments {
     /// This node's data directory.
-    #[arg(long)]
+    #[arg(long, env = "DQ_DIR")]
     dir: PathBuf,
     /// The address that other nodes use to reach this one: HOST:PORT.
-    #[arg(long)]
+    #[arg(long, env = "DQ_ADDRESS")]
     address: String,
+    /// The address that the node listens on, such as 0.0.0.0:9000 in a container. Default: --address.
+    #[arg(long, env = "DQ_BIND", value_parser = BindAddr::parse)]
+    bind: Option<BindAddr>,
     /// Addresses of all nodes, separated by commas.
-    #[arg(long, value_delimiter = ',')]
+    #[arg(long, env = "DQ_PEERS", value_delimiter = ',')]
     peers: Vec<String>,
     /// The address to serve HTTP on.
-    #[arg(long)]
+    #[arg(long, env = "DQ_HTTP")]
     http: SocketAddr,
+    /// PEM files with this node's certificate, its private key and the cluster's CA certificate.
+    /// Default: those that DQ_TLS_CERT, DQ_TLS_KEY and DQ_TLS_CA name.
+    #[arg(long, num_args = 3, value_names = ["CERT", "KEY", "CA"])]
+    tls: Option<Vec<PathBuf>>,
     /// The SQLite file that the service has used so far. If it exists, it is loaded and moved aside.
     #[arg(long, default_value = "notes.db")]
     import: PathBuf,
     /// Back up every second, to a directory that all instances share, or to s3://BUCKET/PREFIX.
-    #[arg(long)]
+    #[arg(long, env = "DQ_BACKUP_TO")]
     backup_to: Option<String>,
     /// Encrypt the backups to this public key from `age-keygen`.
-    #[arg(long, requires = "backup_to")]
+    #[arg(long, env = "DQ_BACKUP_ENCRYPT_TO", requires = "backup_to")]
     backup_encrypt_to: Option<String>,
 }
 
@@ -53,16 +66,30 @@ async fn main() -> Result<(), Box<dyn Error>> {
     // dq logs what the node is waiting for, and the reason for every failed commit.
     env_logger::init_from_env(env_logger::Env::new().default_filter_or("info"));
     let arguments = Arguments::parse();
-    let builder = Node::builder(&arguments.dir).address(&arguments.address);
+    // This comes first, because process 1 of a container ignores a signal for which it has no handler.
+    let mut shutdown = pin!(catch_signals()?);
+
+    let mut builder = Node::builder(&arguments.dir).address(&arguments.address);
+    if let Some(bind) = arguments.bind.clone() {
+        builder = builder.bind(bind);
+    }
+    if let Some(tls) = tls(&arguments)? {
+        builder = builder.tls(tls);
+    }
     let node = builder.peers(&arguments.peers).start_async().await?;
     let backup = start_backup(&node, &arguments)?;
-    node.ready().await?;
 
-    let app = open(&node, &arguments.import).await?;
-    tokio::select! {
-        served = web::serve(arguments.http, app) => served?,
-        // A failed node does not recover. Exit with its error, so that a supervisor restarts the process.
-        ended = node.stopped() => ended?,
+    // Without a majority, `open` waits for ever.
+    let app = tokio::select! {
+        app = open(&node, &arguments.import) => Some(app?),
+        () = &mut shutdown => None,
+    };
+    if let Some(app) = app {
+        tokio::select! {
+            served = web::serve(arguments.http, app, shutdown) => served?,
+            // A failed node does not recover. Exit with its error, so that a supervisor restarts the process.
+            ended = node.stopped() => ended?,
+        }
     }
     // If the node leads, this hands over leadership, and the backup stores the last changes.
     match backup {
@@ -70,6 +97,28 @@ async fn main() -> Result<(), Box<dyn Error>> {
         None => node.stop_async().await?,
     }
     Ok(())
+}
+
+/// Returns a future that completes at SIGTERM or Ctrl-C.
+fn catch_signals() -> io::Result<impl Future<Output = ()>> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    Ok(async move {
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+    })
+}
+
+fn tls(arguments: &Arguments) -> Result<Option<TlsConfig>, Box<dyn Error>> {
+    let variables = ["DQ_TLS_CERT", "DQ_TLS_KEY", "DQ_TLS_CA"].map(std::env::var_os);
+    let from_variables = variables.into_iter().flatten().map(PathBuf::from).collect();
+    match &arguments.tls.clone().unwrap_or(from_variables)[..] {
+        [] => Ok(None),
+        [cert, key, ca] => Ok(Some(TlsConfig::from_pem(cert, key, ca)?)),
+        _ => Err("set all of DQ_TLS_CERT, DQ_TLS_KEY and DQ_TLS_CA, or none".into()),
+    }
 }
 
 fn start_backup(node: &Node, arguments: &Arguments) -> Result<Option<Backup>, dq_backup::Error> {
@@ -84,6 +133,7 @@ fn start_backup(node: &Node, arguments: &Arguments) -> Result<Option<Backup>, dq
 }
 
 async fn open(node: &Node, old_file: &Path) -> Result<App, Box<dyn Error>> {
+    node.ready().await?;
     Options::new()
         .strict_returning(true) // refuse statements whose failed commit a driver would ignore
         .group_commit(true) // concurrent writers share a round trip
@@ -100,9 +150,13 @@ async fn open(node: &Node, old_file: &Path) -> Result<App, Box<dyn Error>> {
     let writers = pool(WRITERS).connect_lazy_with(url.clone());
     let readers = pool(READERS).connect_lazy_with(url.clone().read_only(true));
 
-    // Instances may start at once. These two calls block, which does no harm before the service is up.
-    let guard = dq_sqlite::lock(node, "migrations")?;
-    dq_sqlite::import(node, "notes", old_file)?;
+    // Instances may start at once. These two calls block, so they run on a thread where they cannot delay a shutdown.
+    let (handle, old_file) = (node.clone(), old_file.to_owned());
+    let guard = spawn_blocking(move || {
+        let guard = dq_sqlite::lock(&handle, "migrations")?;
+        dq_sqlite::import(&handle, "notes", old_file).map(|_| guard)
+    });
+    let guard = guard.await??;
     let migrator = pool(1).connect_with(url.vfs("dq-immediate")).await?;
     // During a deploy, this release may restart after the next one has added migrations.
     sqlx::migrate!()

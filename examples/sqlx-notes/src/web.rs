@@ -13,7 +13,6 @@ use axum::{Json, Router};
 use dq_server::Node;
 use sqlx::SqlitePool;
 use tokio::net::TcpListener;
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 
 /// Long enough for an election. After that, a load balancer should try another instance.
@@ -29,8 +28,12 @@ pub struct App {
     pub readers: SqlitePool,
 }
 
-/// Serves HTTP until SIGTERM or Ctrl-C, and then finishes the requests in progress.
-pub async fn serve(address: SocketAddr, app: App) -> io::Result<()> {
+/// Serves HTTP until `shutdown` completes, and then finishes the requests in progress.
+pub async fn serve(
+    address: SocketAddr,
+    app: App,
+    shutdown: impl Future<Output = ()>,
+) -> io::Result<()> {
     let routes = Router::new()
         .route("/notes", get(list_notes).post(add_note))
         .route("/readyz", get(async || "ready\n"))
@@ -40,16 +43,12 @@ pub async fn serve(address: SocketAddr, app: App) -> io::Result<()> {
         .route("/metrics", get(metrics))
         .with_state(app);
 
-    let mut terminate = signal(SignalKind::terminate())?;
     let listener = TcpListener::bind(address).await?;
     log::info!("serving http://{}/notes", listener.local_addr()?);
     let (stop, stopped) = oneshot::channel::<()>();
     let server = axum::serve(listener, routes).with_graceful_shutdown(async { _ = stopped.await });
     let server = tokio::spawn(server.into_future());
-    tokio::select! {
-        _ = terminate.recv() => {}
-        _ = tokio::signal::ctrl_c() => {}
-    }
+    shutdown.await;
     drop(stop);
     if tokio::time::timeout(DRAIN_TIMEOUT, server).await.is_err() {
         log::warn!("giving up on the requests that are still open");

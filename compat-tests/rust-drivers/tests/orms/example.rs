@@ -161,6 +161,18 @@ fn single_instance_keeps_its_notes_and_restarts_beside_a_newer_release() {
     }
 }
 
+/// As in a new pod, the node's own address leads nowhere, and its peers are missing.
+#[test]
+fn instance_binds_elsewhere_and_stops_before_it_is_ready() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let [address, peer, bind] = free_addresses();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_sqlx-notes"));
+    command.args(["--bind", &bind]);
+    let instance = Instance::spawn(command, dir.path(), &address, &[address.clone(), peer]);
+    wait_for("it listens", || TcpStream::connect(&bind).is_ok());
+    instance.terminate();
+}
+
 #[test]
 fn notes_survive_a_leader_crash_and_are_never_stale() {
     let dir = tempfile::tempdir().expect("a directory");
