@@ -32,6 +32,56 @@ jobs:
           name: ${{ matrix.runner }}
           path: target/dist/*
 
+  # Each architecture builds its own image, since emulation would take hours.
+  image:
+    needs: build
+    strategy:
+      matrix:
+        include:
+          - {runner: ubuntu-24.04, architecture: amd64}
+          - {runner: ubuntu-24.04-arm, architecture: arm64}
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 60
+    permissions:
+      contents: read
+      packages: write
+    steps:
+      - uses: actions/checkout@v4
+      - run: docker build -t dq --label "org.opencontainers.image.source=$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" -f scripts/package/Containerfile .
+      - name: Run a node
+        run: |
+          docker run --detach --name dq -e DQ_ADDRESS=127.0.0.1:9000 dq
+          docker exec dq dq-server status --server 127.0.0.1:9000 --wait 60
+          docker exec dq dq-server health
+      - name: Push the image
+        run: |
+          image=ghcr.io/${GITHUB_REPOSITORY,,}:${GITHUB_REF_NAME#v}-${{ matrix.architecture }}
+          docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$TOKEN"
+          docker tag dq "$image"
+          docker push "$image"
+        env:
+          TOKEN: ${{ github.token }}
+
+  chart:
+    needs: image
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    permissions:
+      contents: read
+      packages: write
+    steps:
+      - uses: actions/checkout@v4
+      - uses: azure/setup-helm@v4
+      - name: Give both images one tag, and push the chart that names it
+        run: |
+          image=ghcr.io/${GITHUB_REPOSITORY,,} version=${GITHUB_REF_NAME#v}
+          docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$TOKEN"
+          docker buildx imagetools create --tag "$image:$version" "$image:$version"-{amd64,arm64}
+          helm registry login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$TOKEN"
+          scripts/publish-chart "$image" "oci://ghcr.io/${GITHUB_REPOSITORY_OWNER,,}/charts"
+        env:
+          TOKEN: ${{ github.token }}
+
   publish:
     needs: build
     runs-on: ubuntu-24.04

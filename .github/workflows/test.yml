@@ -48,9 +48,12 @@ jobs:
         uses: taiki-e/install-action@v2
         with:
           tool: cargo-nextest,cargo-deny
+      # scripts/setup installs Helm with it.
+      - if: contains(matrix.parts, 'packaging')
+        uses: mamba-org/setup-micromamba@v2
       - run: scripts/test ${{ matrix.parts }}
       # The cache would keep these directories without their files.
-      - run: rm -rf target/previous target/python target/tools target/tmp target/upstream
+      - run: rm -rf target/helm target/previous target/python target/tools target/tmp target/upstream
 
   # The README's command on 64-bit Arm.
   arm64:

@@ -1,7 +1,7 @@
 # A cluster of three nodes on one machine, for trying it out. From the root of the repository:
 #
-#   podman compose -f scripts/package/compose.yaml up --build --detach
-#   podman compose -f scripts/package/compose.yaml exec dq1 dq-server status --server dq1:9000
+#   docker-compose -f scripts/package/compose.yaml up --detach
+#   docker-compose -f scripts/package/compose.yaml exec dq1 dq-server status --server dq1:9000 --wait 60
 #
 # Programs on the host connect to the proxy at 127.0.0.1:9010, as those of docs/CLIENTS.md do. Containers in the same network
 # connect to dq1:9000, dq2:9000 and dq3:9000, or run a proxy of their own. Other machines need addresses that they can reach,
@@ -49,8 +49,6 @@ services:
     command: [proxy, --listen, "0.0.0.0:9010", --advertise, "127.0.0.1:9010", --server, "dq1:9000,dq2:9000,dq3:9000"]
     # Only on loopback, because whoever can connect can read and erase every database.
     ports: ["127.0.0.1:9010:9010"]
-    # The image's check is for a node.
-    healthcheck: { disable: true }
 
 volumes:
   dq1:

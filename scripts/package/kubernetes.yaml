@@ -1,25 +1,50 @@
-# A three-node cluster on Kubernetes. Build the image from the Containerfile, push it to your registry, and set `image` below.
-# Then, in any namespace:
+# A three-node cluster for those who do not use Helm. Set `image` below to your copy of dq's image. Then, in any namespace:
 #
 #   kubectl apply -f scripts/package/kubernetes.yaml
+#   kubectl rollout status statefulset/dq
 #   kubectl exec dq-0 -- dq-server status --wait 60
 #
-# Applications in the same namespace need the label dq-client: "true", and connect to dq:9000. For Go and Python programs,
-# docs/CLIENTS.md has a sidecar.
-#
-# TLS is off. To enable it, mount the certificates from a Secret, and set DQ_TLS_CERT, DQ_TLS_KEY and DQ_TLS_CA.
-# In a running cluster, the update then stalls at the first pod: delete the other pods together.
-# Above six pods, remove `sync` from the readiness probe, because spares hold no data.
+# docs/CONTAINERS.md explains the rest. scripts/render-manifest writes this file from the chart, so make lasting changes there.
+# Without TLS, any pod that can reach port 9000 can read and erase every database. Not every network plugin enforces this.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: "dq"
+  labels: {app.kubernetes.io/name: "dq"}
+spec:
+  podSelector:
+    matchLabels: {app.kubernetes.io/name: "dq"}
+  policyTypes: [Ingress]
+  ingress:
+    - ports:
+        - port: 9000
+      from:
+        - podSelector:
+            matchLabels: {app.kubernetes.io/name: "dq"}
+        - podSelector:
+            matchLabels: {dq-client: "true"}
+    - ports: [{port: 9100}]
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: "dq"
+  labels: {app.kubernetes.io/name: "dq"}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {app.kubernetes.io/name: "dq"}
+---
 apiVersion: v1
 kind: Service
 metadata:
-  name: dq
-  labels: {app.kubernetes.io/name: dq}
+  name: "dq"
+  labels: {app.kubernetes.io/name: "dq"}
 spec:
   clusterIP: None
   # A pod is not ready until there is a leader, and the pods need each other's names to elect one.
   publishNotReadyAddresses: true
-  selector: {app.kubernetes.io/name: dq}
+  selector: {app.kubernetes.io/name: "dq"}
   ports:
     - {name: dq, port: 9000}
     - {name: metrics, port: 9100}
@@ -27,30 +52,31 @@ spec:
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: dq
-  labels: {app.kubernetes.io/name: dq}
+  name: "dq"
+  labels: {app.kubernetes.io/name: "dq"}
 spec:
-  serviceName: dq
+  serviceName: "dq"
   replicas: 3
   # The default starts a pod only after the previous one is ready, but no pod becomes ready on its own.
   podManagementPolicy: Parallel
   selector:
-    matchLabels: {app.kubernetes.io/name: dq}
+    matchLabels: {app.kubernetes.io/name: "dq"}
   template:
     metadata:
-      labels: {app.kubernetes.io/name: dq}
+      labels: {app.kubernetes.io/name: "dq"}
     spec:
       automountServiceAccountToken: false
       # Variables for other Services could be mistaken for options, which also start with DQ_.
       enableServiceLinks: false
-      terminationGracePeriodSeconds: 30
       securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
         fsGroup: 65532
         fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: {type: RuntimeDefault}
+        runAsGroup: 65532
+        runAsNonRoot: true
+        runAsUser: 65532
+        seccompProfile:
+          type: RuntimeDefault
+      terminationGracePeriodSeconds: 30
       affinity:
         podAntiAffinity:
           # Only a preference, so that this also runs on one machine. In production, make it a requirement.
@@ -59,27 +85,33 @@ spec:
               podAffinityTerm:
                 topologyKey: kubernetes.io/hostname
                 labelSelector:
-                  matchLabels: {app.kubernetes.io/name: dq}
+                  matchLabels: {app.kubernetes.io/name: "dq"}
       containers:
         - name: dq
-          image: registry.example/dq:0.9.0
+          image: "registry.example/dq:0.9.0"
+          imagePullPolicy: IfNotPresent
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          command: [/usr/bin/dq-server]
           args: [run]
           env:
-            - name: POD
-              valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+            # For commands such as `dq-server status`.
+            - {name: DQ_SERVER, value: "dq.$(NAMESPACE).svc:9000"}
+            - name: POD
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - {name: DQ_ADDRESS, value: "$(POD).dq.$(NAMESPACE).svc:9000"}
+            # Further pods join through these, so that scaling restarts none.
             - name: DQ_PEERS
               value: dq-0.dq.$(NAMESPACE).svc:9000,dq-1.dq.$(NAMESPACE).svc:9000,dq-2.dq.$(NAMESPACE).svc:9000
-            # With IPv6, use [::] in both.
             - {name: DQ_BIND, value: "0.0.0.0:9000"}
-            - {name: DQ_METRICS, value: "0.0.0.0:9100"}
             # A subdirectory, because the root of a volume may contain lost+found.
             - {name: DQ_DIR, value: /data/dq}
+            - {name: DQ_METRICS, value: "0.0.0.0:9100"}
             - {name: DQ_LOG_FORMAT, value: json}
-            # For commands run with `kubectl exec`.
-            - {name: DQ_SERVER, value: "dq.$(NAMESPACE).svc:9000"}
           ports:
             - {name: dq, containerPort: 9000}
             - {name: metrics, containerPort: 9100}
@@ -91,25 +123,23 @@ spec:
             failureThreshold: 720
           # Passes without a leader, because a restart would not bring one back, and when clients hold every connection.
           livenessProbe:
-            httpGet: {port: metrics, path: /livez}
+            httpGet: {port: metrics, path: "/livez"}
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
           # Passes once the node has caught up, which a drain waits for. A rolling update waits only for the pods that it
           # has replaced, and ignores the disruption budget, so start one only while all pods are ready.
           readinessProbe:
-            # With `noleader`, a pod whose disk is full keeps serving reads. `sync` still needs a leader.
             httpGet: {port: metrics, path: "/readyz?sync&noleader&timeout=3s"}
             periodSeconds: 5
             timeoutSeconds: 5
           # By default, database pages use up to half of the memory limit.
           resources:
-            requests: {cpu: 500m, memory: 2Gi}
-            limits: {memory: 2Gi}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
+            limits:
+              memory: 2Gi
+            requests:
+              cpu: 500m
+              memory: 2Gi
           volumeMounts:
             - {name: data, mountPath: /data}
             - {name: tmp, mountPath: /tmp}
@@ -121,32 +151,3 @@ spec:
         accessModes: [ReadWriteOnce]
         resources:
           requests: {storage: 10Gi}
----
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata:
-  name: dq
-  labels: {app.kubernetes.io/name: dq}
-spec:
-  maxUnavailable: 1
-  selector:
-    matchLabels: {app.kubernetes.io/name: dq}
----
-# Without TLS, any pod that can reach port 9000 can read and erase every database. Not every network plugin enforces this.
-apiVersion: networking.k8s.io/v1
-kind: NetworkPolicy
-metadata:
-  name: dq
-  labels: {app.kubernetes.io/name: dq}
-spec:
-  podSelector:
-    matchLabels: {app.kubernetes.io/name: dq}
-  policyTypes: [Ingress]
-  ingress:
-    - ports: [{port: 9000}]
-      from:
-        - podSelector:
-            matchLabels: {app.kubernetes.io/name: dq}
-        - podSelector:
-            matchLabels: {dq-client: "true"}
-    - ports: [{port: 9100}]

@@ -1,55 +1,8 @@
-//! The Kubernetes manifests, and the health check that their probes run.
-//!
-//! The manifest tests need `DQ_PYTHON`, a Python with the packages in `python/requirements.txt`.
+//! The health check that the probes of a pod run.
 
-use dq_blackbox::or_return;
 use dq_blackbox::program::{Run, dq_server};
-use dq_blackbox::servers::{Kind, free_address};
+use dq_blackbox::servers::free_address;
 use dq_blackbox::testutil::{self, TIMEOUT, wait_for};
-
-use crate::containers::{example, isolated_python};
-
-const MANIFEST: &str = concat!(
-    env!("CARGO_MANIFEST_DIR"),
-    "/../scripts/package/kubernetes.yaml"
-);
-const STATEFUL_SET: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/python/statefulset.py");
-
-/// Validates each object, and a pod with the manual's sidecar, against the newest schema that the package bundles.
-/// Unknown fields are errors.
-const VALIDATE: &str = "
-import sys, yaml
-from kubernetes_validate import utils
-pod = {'apiVersion': 'v1', 'kind': 'Pod', **yaml.safe_load(sys.argv[2])}
-pod['spec']['containers'] = [{'name': 'application'}]
-for item in [*yaml.safe_load_all(open(sys.argv[1])), pod]:
-    utils.validate(item, utils.latest_version(), strict=True)
-    print(item['kind'])
-";
-
-#[test]
-fn manifests_match_the_kubernetes_schemas() {
-    let mut python = or_return!(testutil::python("kubernetes-validate"));
-    let kinds = python
-        .args(["-c", VALIDATE, MANIFEST, example("yaml")])
-        .succeeds();
-    assert_eq!(
-        kinds,
-        "Service\nStatefulSet\nPodDisruptionBudget\nNetworkPolicy\nPod\n"
-    );
-}
-
-#[test]
-fn pods_survive_restarts_with_new_addresses() {
-    let mut python = or_return!(isolated_python());
-    let dir = tempfile::tempdir().expect("a directory");
-    python
-        .args([STATEFUL_SET, MANIFEST])
-        .arg(Kind::Dq.program().expect("it is built"))
-        .arg(dir.path())
-        .arg(example("yaml"))
-        .succeeds_with("all steps passed");
-}
 
 #[test]
 fn health_uses_the_bind_address_only_for_its_own_node() {

@@ -1,7 +1,6 @@
-//! The files in `scripts/package`, checked against Prometheus, Kubernetes and systemd.
+//! The files in `scripts/package`, checked against Prometheus, Helm, Kubernetes and systemd.
 
 mod alerts;
-mod compose;
-mod containers;
+mod chart;
 mod kubernetes;
 mod service;

@@ -1,0 +1,170 @@
+//! The Helm chart, and the manifest that is rendered from it. `scripts/test containers` runs both.
+
+use std::collections::BTreeSet;
+use std::process::Command;
+
+use dq_blackbox::program::{Run, dq_server};
+use dq_blackbox::{assert_contains, needs, or_return, testutil};
+
+const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+const MANIFEST: &str = include_str!("../../../scripts/package/kubernetes.yaml");
+
+/// Values that work, and together reach every branch of the templates.
+const VALUES: [&str; 6] = [
+    "replicas=1,networkPolicy=false,antiAffinity=required,storage.className=fast,listen=[::],serviceAccountName=dq,\
+     image.pullSecrets={pull},nodeSelector.disk=ssd,tolerations[0].key=db,podAnnotations.a=b,env[0].name=DQ_READS,env[0].value=lease",
+    "tls.enabled=true,tls.secretName=own,http.enabled=true,http.usersSecretName=users,backup.claimName=backups,restore.enabled=true",
+    "tls.enabled=true,tls.certManager.issuerRef.name=ca,http.enabled=true,http.names={db.example},metrics.podMonitor=true,metrics.alerts=true",
+    "http.enabled=true,http.anonymousSql=true,backup.url=s3://bucket/dq,backup.secretName=s3,backup.compress=true,backup.encryptTo={a,b},\
+     restore.enabled=true,restore.at=2026-12-29T14:03:07Z,restore.identitySecretName=key",
+    "http.enabled=true,http.usersSecretName=users,http.passwordsWithoutTls=true,replicas=7,probes.readiness=/readyz",
+    "embedded.enabled=true,embedded.command={/service},embedded.backsUp=true,backup.claimName=backups,metrics.podMonitor=true",
+];
+
+fn helm(command: &str, values: &str) -> Command {
+    let mut helm = Command::new("helm");
+    helm.args(command.split(' ')).current_dir(REPOSITORY);
+    helm.args(["scripts/package/chart", "--set", values]);
+    helm
+}
+
+fn render(values: &str) -> String {
+    helm("template dq", values).succeeds()
+}
+
+#[test]
+fn chart_passes_the_linter() {
+    needs!("helm");
+    for values in VALUES {
+        helm("lint --strict", values).succeeds();
+    }
+}
+
+#[test]
+fn manifest_is_rendered_from_the_chart() {
+    needs!("helm");
+    let rendered = Command::new(format!("{REPOSITORY}/scripts/render-manifest")).succeeds();
+    assert!(
+        rendered == MANIFEST,
+        "run `scripts/render-manifest >scripts/package/kubernetes.yaml`"
+    );
+}
+
+#[test]
+fn chart_and_manual_name_this_version() {
+    let version = env!("CARGO_PKG_VERSION");
+    assert_contains!(
+        include_str!("../../../scripts/package/chart/Chart.yaml"),
+        &format!("\nversion: {version}\nappVersion: {version}\n")
+    );
+    let page = include_str!("../../../docs/CONTAINERS.md");
+    for tag in page.split("registry.example/dq:").skip(1) {
+        assert!(tag.starts_with(version), "docs/CONTAINERS.md");
+    }
+}
+
+/// Validates each object against the newest schema that the package bundles. Unknown fields are errors. It has no schemas
+/// for the objects of cert-manager and the Prometheus operator.
+const VALIDATE: &str = "
+import sys, yaml
+from kubernetes_validate import utils
+for item in filter(None, yaml.safe_load_all('\\n---\\n'.join(sys.argv[1:]))):
+    if item['kind'] == 'PrometheusRule':
+        assert item['spec'] == yaml.safe_load(open('scripts/package/alerts.yml'))
+    elif item['kind'] not in ('Certificate', 'PodMonitor'):
+        utils.validate(item, utils.latest_version(), strict=True)
+    print(item['kind'])
+";
+
+#[test]
+fn rendered_objects_match_the_kubernetes_schemas() {
+    needs!("helm");
+    let mut python = or_return!(testutil::python("kubernetes-validate"));
+    python
+        .args(["-c", VALIDATE, MANIFEST])
+        .args(VALUES.map(render));
+    let kinds = python.current_dir(REPOSITORY).succeeds();
+    assert_contains!(kinds, "StatefulSet", "Job", "Certificate", "PrometheusRule");
+}
+
+/// Prints what an update must keep: the objects' names, the immutable fields, the members' addresses and the data's place.
+const IDENTITY: &str = "
+import sys, yaml
+for item in sorted(yaml.safe_load_all(sys.argv[1]), key=lambda item: item['kind']):
+    spec = item['spec']
+    fields = 'selector podSelector clusterIP serviceName podManagementPolicy volumeClaimTemplates'.split()
+    print(item['kind'], item['metadata']['name'], [spec.get(field) for field in fields])
+    for container in spec.get('template', {}).get('spec', {}).get('containers', []):
+        variables = {variable['name']: variable for variable in container['env']}
+        print(container['name'], container['volumeMounts'][0], [variables[name] for name in ('DQ_ADDRESS', 'DQ_DIR')])
+";
+
+#[test]
+fn manifest_applies_over_that_of_an_earlier_release() {
+    let identities = [
+        include_str!("../../containers/kubernetes-0.9.0.yaml"),
+        MANIFEST,
+    ];
+    let [earlier, current] = identities.map(|manifest| {
+        let mut python = testutil::python("PyYAML")?;
+        Some(python.args(["-c", IDENTITY, manifest]).succeeds())
+    });
+    assert_eq!(earlier, current);
+}
+
+/// A server would ignore a misspelt variable.
+#[test]
+fn variables_of_the_chart_are_options_of_the_server() {
+    needs!("helm");
+    let help = dq_server(["run", "--help"]).succeeds();
+    let rendered = VALUES.map(render).concat();
+    let variables = |text: &str| -> BTreeSet<String> {
+        let words = text.split(|c: char| !(c.is_ascii_uppercase() || c == '_'));
+        let words = words.filter(|word| word.starts_with("DQ_") && *word != "DQ_");
+        words.map(str::to_owned).collect()
+    };
+    let others = &variables(&rendered) - &variables(&help);
+    assert_eq!(Vec::from_iter(others), ["DQ_SERVER"]);
+}
+
+#[test]
+fn scaling_changes_no_pod() {
+    needs!("helm");
+    for replicas in ["0", "5"] {
+        let scaled = render(&format!("replicas={replicas}"));
+        let scaled = scaled.replace(&format!("replicas: {replicas}"), "replicas: 3");
+        assert_eq!(scaled, render("replicas=3"));
+    }
+}
+
+#[test]
+fn values_that_cannot_work_are_refused_with_the_reason() {
+    needs!("helm");
+    let cases = "\
+        tls.enabled=true: TLS has no source
+        tls.enabled=true,tls.secretName=a,tls.certManager.issuerRef.name=b: TLS has two sources
+        tls.secretName=a: set tls.enabled
+        tls.enabled=true,tls.certManager.issuerRef.kind=Issuer: the issuer's name
+        backup.url=s3://a/b,backup.claimName=c: two locations
+        backup.url=/backup: s3://
+        restore.enabled=true: no location
+        backup.encryptTo={key}: no location
+        backup.claimName=a,restore.at=2026-12-29T14:03:07Z: set restore.enabled
+        backup.claimName=a,restore.enabled=true,replicas=0: needs a running cluster
+        backup.claimName=a,restore.enabled=true,embedded.enabled=true: write before the restore
+        backup.claimName=a,embedded.enabled=true: makes its own backups
+        embedded.enabled=true,http.usersSecretName=a: not for an embedded service
+        http.anonymousSql=true: set http.enabled
+        http.enabled=true,http.usersSecretName=a: could read the passwords
+        http.enabled=true,http.anonymousSql=true,tls.enabled=true,tls.secretName=a: no client is anonymous
+        http.enabled=true,http.port=9100: is taken
+        replicas=7: spares
+        replicas=-1: replicas
+        metrics.alerts=true: set metrics.podMonitor
+        tls.enable=true: enable";
+    for case in cases.lines() {
+        let (values, reason) = case.trim().split_once(": ").expect("two parts");
+        helm("template dq", values).fails_with(reason);
+    }
+    helm("template my.db", "replicas=3").fails_with("becomes a host name");
+}

@@ -1,0 +1,24 @@
+{{- with .Values.tls.certManager.issuerRef }}
+apiVersion: cert-manager.io/v1
+kind: Certificate
+metadata:
+  name: {{ quote $.Release.Name }}
+  labels: {{ include "dq.labels" $ }}
+spec:
+  secretName: {{ include "dq.tlsSecret" $ }}
+  issuerRef: {{ toJson . }}
+  # A node is both a server and a client of the others.
+  usages: [digital signature, server auth, client auth]
+  privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Always}
+  dnsNames:
+    # All certificates of a cluster begin with the same name. This is the one that `dq-server cert` uses.
+    - dq
+    - "*.{{ $.Release.Name }}.{{ $.Release.Namespace }}.svc"
+    {{- if $.Values.http.enabled }}
+    - {{ $.Release.Name }}-http
+    - {{ $.Release.Name }}-http.{{ $.Release.Namespace }}.svc
+    {{- range $.Values.http.names }}
+    - {{ quote . }}
+    {{- end }}
+    {{- end }}
+{{- end }}

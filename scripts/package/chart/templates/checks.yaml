@@ -1,0 +1,55 @@
+{{- /* Refuses values that cannot work, or that would silently do nothing. values.schema.json checks their names and types. */ -}}
+{{- if not (regexMatch "^[a-z][a-z0-9-]{0,51}$" .Release.Name) }}
+  {{- fail "the release's name becomes a host name: begin it with a letter, and use at most 52 letters, digits and hyphens" }}
+{{- end }}
+
+{{- with .Values }}
+{{- $issuer := .tls.certManager.issuerRef }}
+{{- if and .tls.enabled (not (or .tls.secretName $issuer)) }}
+  {{- fail "TLS has no source of certificates: set tls.secretName or tls.certManager.issuerRef" }}
+{{- else if and .tls.secretName $issuer }}
+  {{- fail "TLS has two sources of certificates: set only one of tls.secretName and tls.certManager.issuerRef" }}
+{{- else if and (not .tls.enabled) (or .tls.secretName $issuer) }}
+  {{- fail "the certificates would not be used: set tls.enabled" }}
+{{- else if and $issuer (not $issuer.name) }}
+  {{- fail "tls.certManager.issuerRef needs the issuer's name" }}
+{{- end }}
+
+{{- $location := include "dq.backupLocation" $ }}
+{{- if and .backup.url .backup.claimName }}
+  {{- fail "backups have two locations: set only one of backup.url and backup.claimName" }}
+{{- else if and (not $location) (or .restore.enabled .backup.secretName .backup.encryptTo .backup.compress) }}
+  {{- fail "backups have no location: set backup.url or backup.claimName" }}
+{{- else if and (not .restore.enabled) (or .restore.at .restore.identitySecretName) }}
+  {{- fail "nothing would be restored: set restore.enabled" }}
+{{- else if and .restore.enabled $.Release.IsInstall (not .replicas) }}
+  {{- fail "a restore needs a running cluster: set replicas to 1 or more" }}
+{{- end }}
+
+{{- $hasServerOptions := or .http.anonymousSql .http.usersSecretName .http.names }}
+{{- if .embedded.enabled }}
+  {{- if and .restore.enabled $.Release.IsInstall }}
+    {{- fail "the service would write before the restore: install with embedded.enabled=false, and then upgrade with embedded.enabled=true" }}
+  {{- else if and $location (not .embedded.backsUp) }}
+    {{- fail "an embedded service makes its own backups: if it reads DQ_BACKUP_TO, set embedded.backsUp" }}
+  {{- else if $hasServerOptions }}
+    {{- fail "http.anonymousSql, http.usersSecretName and http.names are for dq's servers, not for an embedded service" }}
+  {{- end }}
+{{- else if and $hasServerOptions (not .http.enabled) }}
+  {{- fail "HTTP is off, so its settings would not be used: set http.enabled" }}
+{{- else if and .http.usersSecretName (not (or .tls.enabled .http.passwordsWithoutTls)) }}
+  {{- fail "the network could read the passwords: set tls.enabled or http.passwordsWithoutTls" }}
+{{- else if and .http.anonymousSql (or .tls.enabled .http.usersSecretName) }}
+  {{- fail "with TLS or passwords, no client is anonymous: leave out http.anonymousSql" }}
+{{- end }}
+{{- if and (include "dq.hasHttp" $) (has (int .http.port) (ternary (list 9000) (list 9000 9100) .embedded.enabled)) }}
+  {{- fail "http.port is taken: the nodes use 9000, and a server's metrics 9100" }}
+{{- end }}
+
+{{- if and (gt (int .replicas) 6) (not .probes.readiness) }}
+  {{- fail "pods beyond the sixth are spares, which hold no data and would never be ready: use fewer replicas, or set probes.readiness" }}
+{{- end }}
+{{- if and .metrics.alerts (not .metrics.podMonitor) }}
+  {{- fail "the alerts need the metrics: set metrics.podMonitor" }}
+{{- end }}
+{{- end }}

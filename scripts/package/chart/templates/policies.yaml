@@ -1,0 +1,41 @@
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: {{ quote .Release.Name }}
+  labels: {{ include "dq.labels" . }}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {{ include "dq.labels" . }}
+{{- if .Values.networkPolicy }}
+{{- /* A server's HTTP port is open to all pods only if it authenticates its clients. */}}
+{{- $isHttpOpen := or .Values.embedded.enabled .Values.tls.enabled .Values.http.usersSecretName }}
+---
+# Without TLS, any pod that can reach port 9000 can read and erase every database. Not every network plugin enforces this.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: {{ quote .Release.Name }}
+  labels: {{ include "dq.labels" . }}
+spec:
+  podSelector:
+    matchLabels: {{ include "dq.labels" . }}
+  policyTypes: [Ingress]
+  ingress:
+    - ports:
+        - port: 9000
+        {{- if and .Values.http.enabled (not $isHttpOpen) }}
+        - port: {{ .Values.http.port }}
+        {{- end }}
+      from:
+        - podSelector:
+            matchLabels: {{ include "dq.labels" . }}
+        - podSelector:
+            matchLabels: { {{- .Release.Name }}-client: "true"}
+    {{- if not .Values.embedded.enabled }}
+    - ports: [{port: 9100}]
+    {{- end }}
+    {{- if and (include "dq.hasHttp" .) $isHttpOpen }}
+    - ports: [{port: {{ .Values.http.port }}}]
+    {{- end }}
+{{- end }}

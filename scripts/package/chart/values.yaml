@@ -1,0 +1,115 @@
+# docs/CONTAINERS.md explains how to use these. The release's name becomes the name of the StatefulSet and of its Service.
+
+image:
+  repository: registry.example/dq
+  # Default: the chart's version.
+  tag: ""
+  pullPolicy: IfNotPresent
+  # Names of Secrets.
+  pullSecrets: []
+
+# Three pods survive the loss of one. Further ones are standbys, which can replace a voter.
+replicas: 3
+
+# Kubernetes does not let an upgrade change these.
+storage:
+  size: 10Gi
+  # Default: the cluster's default class.
+  className: ""
+
+# By default, database pages use up to half of the memory limit.
+resources:
+  requests: {cpu: 500m, memory: 2Gi}
+  limits: {memory: 2Gi}
+
+# Further variables, as in a container's `env`. Each option of `dq-server run` has one: --busy-timeout-ms is DQ_BUSY_TIMEOUT_MS.
+env: []
+
+# The address that the pods listen on. With IPv6, use "[::]".
+listen: 0.0.0.0
+
+# Mutual TLS between the nodes, and for their clients. It needs exactly one of the two sources.
+tls:
+  enabled: false
+  # A Secret with a node's certificate, under the keys tls.crt, tls.key and ca.crt. All pods share it.
+  secretName: ""
+  certManager:
+    # An issuer that signs for this cluster only, such as {name: dq-ca, kind: Issuer}. Its Secrets must include ca.crt.
+    issuerRef: {}
+
+# Setting either `url` or `claimName` turns on continuous backups.
+backup:
+  # s3://BUCKET/PREFIX
+  url: ""
+  # A volume claim that all pods can mount at once (ReadWriteMany).
+  claimName: ""
+  # A Secret whose keys become variables, such as AWS_REGION, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+  secretName: ""
+  every: 1d
+  keep: 7
+  changesEvery: 1s
+  compress: false
+  # Public keys from `age-keygen`.
+  encryptTo: []
+
+# Makes `helm install` load the new cluster from the location under `backup`, and take that location over. An upgrade ignores this.
+restore:
+  enabled: false
+  # A time such as 2026-12-29T14:03:07Z. Default: the latest state.
+  at: ""
+  # For encrypted backups, a Secret with the file from `age-keygen` under the key backup.key.
+  identitySecretName: ""
+
+# The Service NAME-http, which leads to the pods that are ready. An embedded service always has it.
+http:
+  enabled: false
+  port: 4001
+  serviceType: ClusterIP
+  # The rest is for dq's servers only.
+  # Accept SQL from clients that have neither a certificate nor a password.
+  anonymousSql: false
+  # A Secret with the file for --http-auth, under the key users.json. It needs TLS, or `passwordsWithoutTls`.
+  usersSecretName: ""
+  passwordsWithoutTls: false
+  # Host names that lead to the Service, besides its own. Without TLS, a node refuses requests for any other name.
+  names: []
+
+# Objects for the Prometheus operator.
+metrics:
+  podMonitor: false
+  # The rules in alerts.yml. They cover every cluster that a Prometheus scrapes, so one release with them is enough.
+  alerts: false
+  # Labels by which your Prometheus selects these objects.
+  labels: {}
+
+# Run the image's own program, a service that embeds dq, instead of `dq-server run`.
+embedded:
+  enabled: false
+  # Default: the image's entry point.
+  command: []
+  # Confirms that the service reads DQ_BACKUP_TO, and backs itself up there.
+  backsUp: false
+
+probes:
+  liveness: /livez
+  # Default: /readyz for an embedded service. A server also has to have caught up, which a spare never has.
+  readiness: ""
+
+# `preferred` lets pods share a machine if there are too few. In production, use `required`.
+antiAffinity: preferred
+nodeSelector: {}
+tolerations: []
+podAnnotations: {}
+# For a role that gives access to S3.
+serviceAccountName: ""
+
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 65532
+  runAsGroup: 65532
+  fsGroup: 65532
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+
+# Admit only the cluster's own pods, and those with the label NAME-client: "true", to the nodes' port.
+networkPolicy: true
