@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 pub(crate) const REFERENCE: &str = include_str!("../../../docs/REFERENCE.md");
 pub(crate) const CLIENTS: &str = include_str!("../../../docs/CLIENTS.md");
+pub(crate) const CONTAINERS: &str = include_str!("../../../docs/CONTAINERS.md");
 pub(crate) const EMBEDDING: &str = include_str!("../../../docs/EMBEDDING.md");
 pub(crate) const SQLITE_API: &str = include_str!("../../../docs/SQLITE-API.md");
 pub(crate) const HTTP: &str = include_str!("../../../docs/HTTP.md");

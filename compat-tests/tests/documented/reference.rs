@@ -30,9 +30,16 @@ fn the_options_of_the_reference_are_those_of_the_program() {
                   --cgroups --name --network --open --quiet --release --rm --rqlite --strip-components --system-sqlite --target --update --work-path \
                   --connections --nodelay --only --quick --workloads";
     known.extend(words(others));
+    let of_containers = words(
+        "--cap-add --delete-emptydir-data --detach --device --for --format --from --from-file --ignore-daemonsets --reuse-values \
+         --set --stop-timeout --timeout --volumes",
+    );
     for (path, page) in pages() {
         if path.starts_with(repository().join("docs")) && !path.ends_with("TESTING.md") {
-            let unknown = &words(&page) - &known;
+            let mut unknown = &words(&page) - &known;
+            if path.ends_with("CONTAINERS.md") {
+                unknown = &unknown - &of_containers;
+            }
             assert!(unknown.is_empty(), "{}: {unknown:?}", path.display());
         }
     }

@@ -5,22 +5,27 @@ use std::fs;
 
 use crate::commands::{commands, languages};
 use crate::pages::{
-    BACKUPS, CLIENTS, EMBEDDING, README, SECURITY, SQLITE_API, VOLUMES, manual, repository,
+    BACKUPS, CLIENTS, CONTAINERS, EMBEDDING, README, SECURITY, SQLITE_API, VOLUMES, manual,
+    repository,
 };
 use crate::{developing, installing};
 
 /// Scripts that run the tests, or run alongside them, and a file that calls each.
-const CALLED: [(&str, &str); 6] = [
+const CALLED: [(&str, &str); 7] = [
     ("scripts/test", ".ci/run"),
     ("scripts/test upstream", "scripts/soak"),
     ("scripts/setup", "scripts/test"),
     ("scripts/demo", "compat-tests/tests/capi/package.rs"),
+    (
+        "scripts/render-manifest",
+        "compat-tests/tests/packaging/chart.rs",
+    ),
     ("scripts/go-suites", "scripts/test"),
     ("scripts/rust-drivers", "scripts/test"),
 ];
 
-/// The command that runs the ignored tests.
-const SOAK: &str = "scripts/soak 60";
+/// The commands that run the tests which CI leaves out.
+const BY_HAND: [&str; 2] = ["scripts/soak 60", "scripts/test containers"];
 
 fn all() -> BTreeSet<String> {
     manual().iter().flat_map(|text| commands(text)).collect()
@@ -35,7 +40,7 @@ fn listed() -> BTreeSet<String> {
         .flatten();
     let listed = steps.filter_map(|step| step.documented());
     let listed = listed.chain(CALLED.map(|(script, _)| script));
-    listed.chain([SOAK]).map(str::to_owned).collect()
+    listed.chain(BY_HAND).map(str::to_owned).collect()
 }
 
 pub(crate) fn first_steps() -> BTreeSet<String> {
@@ -43,7 +48,10 @@ pub(crate) fn first_steps() -> BTreeSet<String> {
 }
 
 pub(crate) fn operating() -> BTreeSet<String> {
-    let pages = [README, CLIENTS, SECURITY, BACKUPS, VOLUMES, SQLITE_API];
+    // `scripts/test containers` fails unless it has run every block of its page.
+    let pages = [
+        README, CLIENTS, SECURITY, BACKUPS, VOLUMES, SQLITE_API, CONTAINERS,
+    ];
     &all()
         - &pages
             .into_iter()
@@ -76,15 +84,31 @@ fn the_manual_has_no_program_without_a_test() {
     let mut found: Vec<&str> = found.filter(|language| *language != "text").collect();
     found.sort_unstable();
     // `installing` runs C, Python and both in Rust; `first_steps` Go and Python; `operating` the request of JavaScript.
-    // `migrations` runs the recipe for Alembic, and the test `packaging` the sidecar for Kubernetes.
+    // `migrations` runs the recipe for Alembic, and `scripts/test containers` the Dockerfile and the YAML.
     // dq-sqlite runs the README's program and the set-up of the guide to drivers, and finds the guide's middleware in the example.
     // `installing` builds the README's program with the dependencies in TOML.
     // `backups` compares the block of its page with a doctest.
     assert_eq!(
         found,
         [
-            "c", "go", "go", "go", "go", "js", "python", "python", "python", "rust", "rust",
-            "rust", "rust", "rust", "toml", "yaml"
+            "c",
+            "dockerfile",
+            "go",
+            "go",
+            "go",
+            "go",
+            "js",
+            "python",
+            "python",
+            "python",
+            "rust",
+            "rust",
+            "rust",
+            "rust",
+            "rust",
+            "toml",
+            "yaml",
+            "yaml"
         ]
     );
 }
