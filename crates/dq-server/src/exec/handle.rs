@@ -113,14 +113,17 @@ impl Handle {
         if is_explicit && self.db.is_aborted() {
             return Stage::RolledBack;
         }
-        match (self.txn_state(), self.db.pinned()) {
-            (TxnState::Write, _) => Stage::Writing { is_explicit },
+        match self.txn_state() {
+            TxnState::Write => Stage::Writing { is_explicit },
             _ if !is_explicit => Stage::None,
-            (TxnState::Read, Some(version)) => Stage::Reading {
-                version,
-                can_refresh: self.transcript.record().is_some(),
-            },
-            _ => Stage::Begun,
+            TxnState::Read => self
+                .db
+                .pinned()
+                .map_or(Stage::Begun, |version| Stage::Reading {
+                    version,
+                    can_refresh: self.transcript.record().is_some(),
+                }),
+            TxnState::None => Stage::Begun,
         }
     }
 

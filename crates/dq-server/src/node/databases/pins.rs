@@ -186,6 +186,10 @@ impl Replica {
     pub(crate) fn evict_old_readers(&mut self) {
         let limit = (self.settings.old_pages_max / PAGE_SIZE) as u64;
         let pins = &mut self.databases.pins;
+        // This runs after every input, and usually no reader holds anything.
+        if pins.on_disk == 0 && !pins.is_due(limit) {
+            return;
+        }
         let has_disk_room = self
             .settings
             .disk_free()
