@@ -261,7 +261,7 @@ pub struct Rights {
     pub may_release_lock: bool,
     /// The session may not write at all, not even to TEMP tables.
     pub read_only: bool,
-    /// A deferred transaction that begins in this job keeps a transcript, so that it can be refreshed.
+    /// A deferred transaction that may write keeps a transcript, so that it can be refreshed.
     pub may_refresh: bool,
     /// If set, commits fail with this code. Used during a leadership transfer and while the disk is full.
     pub refuse: Option<i32>,

@@ -315,7 +315,8 @@ impl Run<'_> {
         let is_open = self.is_continuing || !db.autocommit();
         if !is_open {
             self.report.begins_anew();
-            self.transcript.restart(prepared, self.rights.may_refresh);
+            let may_refresh = self.rights.may_refresh && !self.rights.read_only;
+            self.transcript.restart(prepared, may_refresh);
         }
         self.transcript.add_statement(prepared);
         self.start_timing(prepared);

@@ -150,15 +150,14 @@ impl Replica {
         } else {
             self.raft.driver.is_out_of_space().then_some(codes::FULL)
         };
-        let read_only = session.read_only || !may_write;
         let rights = Rights {
             head,
             read_pin,
             has_write_lock,
             // If another client's transaction got in between two writes, the script could be left half done.
             may_release_lock: has_write_lock && request.published == 0,
-            read_only,
-            may_refresh: self.settings.refresh_transactions && !read_only,
+            read_only: session.read_only || !may_write,
+            may_refresh: self.settings.refresh_transactions,
             refuse,
             inline,
             typed_null: session.typed_null,
