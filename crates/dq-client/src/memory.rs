@@ -15,6 +15,12 @@ pub fn for_bulk_work() -> usize {
     usize::try_from(bytes.max(8 << 20)).unwrap_or(usize::MAX)
 }
 
+/// Returns how many bytes a node can keep on the heap for a moment, at the cost of the kernel's cache.
+pub fn beside_pages() -> usize {
+    let bytes = allowed(Path::new("/")).map_or(u64::MAX, |all| (all / 2).saturating_sub(32 << 20));
+    usize::try_from(bytes).unwrap_or(usize::MAX)
+}
+
 /// Returns the machine's memory in bytes.
 fn machine(root: &Path) -> Option<u64> {
     let text = read_to_string(root.join("proc/meminfo")).ok()?;

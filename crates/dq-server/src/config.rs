@@ -65,6 +65,8 @@ pub struct Settings {
     pub transaction_bytes_max: usize,
     /// The maximum transaction size while any member might be running C dqlite, which needs it to fit in one entry.
     pub entry_bytes_max: usize,
+    /// The size of the largest entry that does not endanger a follower's memory.
+    pub entry_bytes_safe: usize,
     /// Unless a member cannot read chunks, transactions above this many bytes of distinct pages are split into them. It is
     /// also the budget that large entries in flight share.
     pub chunks_above: usize,
@@ -153,6 +155,7 @@ impl Settings {
             uncommitted_bytes_max: 64 << 20,
             transaction_bytes_max: usize::MAX,
             entry_bytes_max: 256 << 20,
+            entry_bytes_safe: usize::MAX,
             chunks_above: 256 << 20,
             // Two chunks fit in one preallocated 8 MiB log segment.
             chunk_bytes: 1020 * dq_vfs::PAGE_SIZE,

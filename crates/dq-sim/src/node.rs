@@ -161,6 +161,7 @@ impl StartArgs<'_> {
         settings.old_pages_max = plan.limits.old_pages;
         settings.receipt_bytes_max = plan.limits.receipts;
         settings.chunks_above = plan.limits.chunks;
+        settings.entry_bytes_safe = plan.limits.chunks.saturating_mul(2);
         settings.chunk_bytes = plan.limits.chunks / 2;
         settings.page_deltas = self.page_deltas;
         settings.snapshot_threshold = Some(plan.snapshot_threshold);

@@ -9,9 +9,10 @@ use dq_blackbox::point_in_time::Location;
 use dq_blackbox::program::{Run, sqlite3};
 use dq_blackbox::servers::{Kind, Options};
 use dq_blackbox::testutil::{
-    Sql, TIMEOUT, add_voters, cluster, joined, leader_of, pool_with, setting, start, wait_for,
-    wait_until_current, within,
+    Sql, TIMEOUT, add_voters, cluster, joined, kill_all, leader_of, patient, pool_with, retry,
+    setting, start, start_all, wait_for, wait_until_current, within,
 };
+use dq_blackbox::wire::{Wire, exec};
 use dq_blackbox::{needs, or_return};
 
 #[test]
@@ -119,4 +120,35 @@ fn transaction_above_the_share_commits_beside_c_dqlite() {
     let db = pool_with(within(600), &servers[..1], "app");
     db.run(&fill("t", 16));
     assert_eq!(db.number("SELECT count(*) FROM t"), 16 * 256);
+}
+
+#[test]
+fn c_dqlite_that_was_down_at_the_election_completes_a_large_transaction() {
+    needs!(Kind::C);
+    let groups = (0..2).map(|_| MemoryGroup::new_or_skip(128 << 20));
+    let groups: Vec<MemoryGroup> = or_return!(groups.collect::<Option<_>>());
+    let limited = |at: usize| Options {
+        memory_group: Some(groups[at].members()),
+        ..Options::default().id(at as u64 + 1)
+    };
+    let mut servers = [
+        start(Kind::Dq, limited(0)),
+        start(Kind::Dq, limited(1)),
+        start(Kind::C, Options::default().id(3)),
+    ];
+    add_voters(&cluster(&servers[..1]), &servers[1..]);
+    servers[2].kill().expect("killed");
+    kill_all(&mut servers[..2]);
+    start_all(&mut servers[..2]);
+    let leader = leader_of(&servers[..2]);
+    let mut wire = retry(TIMEOUT, || Wire::open(&servers[leader]));
+    wire.exec(format!("BEGIN; {}", fill("t", 16)));
+    servers[1 - leader].kill().expect("killed");
+    // Whatever the outcome, the entry is in the leader's log, and C dqlite has to store it before anything else commits.
+    wire.exchange(&exec("COMMIT")).expect("a response");
+    start_all(&mut servers[2..]);
+    let db = pool_with(patient(), [&servers[leader], &servers[2]], "other");
+    retry(TIMEOUT, || {
+        db.execute("CREATE TABLE IF NOT EXISTS small (a)", ())
+    });
 }

@@ -157,12 +157,12 @@ impl Driver {
         self.not_known_to_read(|id| self.peers.get(&id)?.reads_chunks())
     }
 
-    /// Like [`Driver::not_known_to_read_pieces`], but ignores members that have not responded to this leader. Transaction
-    /// chunks must not be proposed while there is one. A silent member that turns out not to read them is sent a snapshot.
-    pub fn objects_to_pieces(&self) -> Option<u64> {
+    /// Like [`Driver::not_known_to_read_pieces`], but `is_presumed` decides about members that have not responded to this leader.
+    /// Transaction chunks must not be proposed while there is one. A silent member that turns out not to read them is sent a snapshot.
+    pub fn objects_to_pieces(&self, is_presumed: impl Fn(u64) -> bool) -> Option<u64> {
         self.not_known_to_read(|id| match self.peers.get(&id) {
             Some(peer) if peer.runs_dq.is_some() => peer.reads_chunks(),
-            _ => Some(true),
+            _ => is_presumed(id).then_some(true),
         })
     }
 

@@ -234,6 +234,7 @@ impl NodeBuilder {
         let settings = Settings {
             searches,
             chunks_above: self.settings.chunks_above.min(bulk),
+            entry_bytes_safe: dq_client::memory::beside_pages(),
             checkpoint_above,
             process: candidate.process,
             ..self.settings.clone()

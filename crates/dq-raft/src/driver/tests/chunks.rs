@@ -134,10 +134,15 @@ fn only_a_member_that_has_responded_objects_to_chunks() {
         let mut bench = leader();
         bench.receive(3, result(2, 0, 72, dq()));
         assert_eq!(obstacle(&bench), Some(2));
-        assert_eq!(bench.driver.objects_to_pieces(), None, "it is silent");
+        assert_eq!(
+            bench.driver.objects_to_pieces(|_| true),
+            None,
+            "it is silent"
+        );
+        assert_eq!(bench.driver.objects_to_pieces(|_| false), Some(2));
         bench.receive(2, result(2, 0, 72, echo));
-        assert_eq!(bench.driver.objects_to_pieces(), expected);
+        assert_eq!(bench.driver.objects_to_pieces(|_| true), expected);
         bench.driver.unreachable(2);
-        assert_eq!(bench.driver.objects_to_pieces(), expected);
+        assert_eq!(bench.driver.objects_to_pieces(|_| true), expected);
     }
 }

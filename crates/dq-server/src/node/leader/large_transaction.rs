@@ -12,8 +12,8 @@
 //!
 //! An entry is sent, stored and applied as a unit, so a large one delays every client and takes memory on every node. dq accepts
 //! that up to 256 MiB, because C dqlite can read such entries, and cannot read chunks. A small machine cannot afford it, so there
-//! chunks begin earlier, unless a member has shown that it cannot read them. One that is down is not waited for: the
-//! members that are left must survive the transaction, and it can catch up from a snapshot.
+//! chunks begin earlier, unless a member has shown that it cannot read them. One that is down, and was not last heard as dq, gets
+//! a single entry if the others can hold that: it might be needed for the majority that commits the transaction.
 //!
 //! A transaction that fits into one entry waits in the same queue while the [budget](super::bulk_budget) has no room for it.
 
@@ -155,9 +155,11 @@ impl Replica {
 
     fn needs_chunks(&self, write_set: &WriteSet) -> bool {
         let size = write_set.pages.len() * PAGE_SIZE;
+        let is_presumed =
+            |id| size > self.settings.entry_bytes_safe || self.raft.members.on_dq.contains(&id);
         let fits = size <= self.settings.chunks_above
             || size <= self.settings.entry_bytes_max
-                && self.raft.driver.objects_to_pieces().is_some();
+                && self.raft.driver.objects_to_pieces(is_presumed).is_some();
         !fits
     }
 

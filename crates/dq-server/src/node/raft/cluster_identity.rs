@@ -170,6 +170,11 @@ impl Raft {
             Some(ours) => theirs == PeerIdentity::Named(ours),
             None => Generation::of(self.driver.log_end().0) == Generation::FIRST,
         };
+        if theirs == PeerIdentity::Unstated {
+            self.members.on_dq.remove(&from.id);
+        } else if self.driver.configuration().server(from.id).is_some() {
+            self.members.on_dq.insert(from.id);
+        }
         self.driver.receive_from(now, from, message, is_trusted)
     }
 

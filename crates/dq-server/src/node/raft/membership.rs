@@ -4,6 +4,8 @@
 //! one, which is before that commits, or while the leader is changing a role itself. A change therefore waits briefly
 //! for the one in progress.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use dq_raft::{ChangeError, ChangeToken};
 use dq_wire::request::Request as WireRequest;
@@ -36,6 +38,8 @@ pub(crate) struct Members {
     pub(crate) waiting: LeaderWait,
     /// The identity of the cluster.
     pub(crate) cluster: Identity,
+    /// The members whose last message came from dq. Unlike what a leader knows about them, this outlasts an election.
+    pub(crate) on_dq: BTreeSet<u64>,
     /// The intended size of a cluster that this node bootstrapped, or 0 once it has been reached.
     pub(crate) expected: usize,
 }
