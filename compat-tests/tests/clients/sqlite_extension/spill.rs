@@ -29,7 +29,7 @@ fn transaction_without_room_on_a_disk_stays_in_memory_up_to_a_limit() {
         shell.args(["-c", limited]).arg(group.members());
         let (_, printed, errors) = shell.arg(blocks).arg(&script).streams();
         assert_contains!(errors, "database or disk is full");
-        assert_contains!(printed, "the 42 MiB", "SQLITE_TMPDIR");
+        assert_contains!(printed, "the 58 MiB", "SQLITE_TMPDIR");
         assert_eq!(bed.pool().number("SELECT count(*) FROM t"), runs * 36 * 256);
     }
     bed.pool().check_integrity();

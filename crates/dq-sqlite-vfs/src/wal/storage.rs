@@ -28,7 +28,7 @@ fn heap_max(memory: u64, has_node: bool) -> u64 {
     let left = if has_node {
         memory.saturating_sub(40 << 20) / 2
     } else {
-        (memory - memory / 16).saturating_sub(48 << 20)
+        (memory - memory / 16).saturating_sub(32 << 20)
     };
     left.max(16 << 20)
 }
@@ -193,7 +193,7 @@ mod tests {
         let limits = |mib: u64| [false, true].map(|has_node| heap_max(mib << 20, has_node) >> 20);
         assert_eq!(
             [32, 256, 1024].map(limits),
-            [[16, 16], [192, 108], [912, 492]]
+            [[16, 16], [208, 108], [928, 492]]
         );
     }
 }
