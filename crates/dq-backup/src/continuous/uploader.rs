@@ -60,9 +60,18 @@ impl Queue {
         let share = memory::for_bulk_work();
         // This much is otherwise left to the kernel's cache.
         let quarter = memory::allowed(Path::new("/")).map_or(usize::MAX, |all| (all / 4) as usize);
+        // On a small volume, the usual reserve would leave no room at all.
+        let disk = nix::sys::statvfs::statvfs(scratch);
+        #[allow(
+            clippy::useless_conversion,
+            reason = "the types differ between systems"
+        )]
+        let size = disk.map_or(u64::MAX, |it| {
+            u64::from(it.blocks()) * u64::from(it.fragment_size())
+        });
         let home = Home {
             directory: scratch.to_owned(),
-            free_min: FREE_MIN,
+            free_min: FREE_MIN.min(size / 4),
         };
         Queue {
             capacity: Room {
