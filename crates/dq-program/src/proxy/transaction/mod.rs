@@ -182,7 +182,9 @@ impl State {
         if self.stage == Stage::Begun {
             self.abort(Stage::Lost);
         }
-        if self.refuses_as_a_node() && script.first == Effect::Commits {
+        // After `COMMIT; BEGIN`, the program may believe in the new transaction, whose statements must not commit on their own.
+        let ends_it = script.first == Effect::Commits && script.after == Transaction::None;
+        if self.refuses_as_a_node() && ends_it {
             if self.stage == Stage::Reported {
                 failure = Failure::new(ABORT_ROLLBACK, NOT_COMMITTED);
             } else if !script.is_single {

@@ -28,7 +28,7 @@ enum Event {
     NoMemory,
 }
 
-const EVENTS: [Event; 31] = [
+const EVENTS: [Event; 32] = [
     Event::Run("BEGIN"),
     Event::Run("BEGIN IMMEDIATE"),
     Event::Run("INSERT"),
@@ -44,6 +44,7 @@ const EVENTS: [Event; 31] = [
     Event::Run("BEGIN; INSERT"),
     Event::Run("INSERT; COMMIT"),
     Event::Run("COMMIT; INSERT"),
+    Event::Run("COMMIT; BEGIN"),
     Event::Run("ROLLBACK; INSERT"),
     Event::Run("SAVEPOINT a; INSERT; RELEASE a"),
     Event::Run("SAVEPOINT a; INSERT duplicate; RELEASE a"),
@@ -272,7 +273,7 @@ impl World {
                 assert!(code != ABORT_ROLLBACK || knows);
                 assert!(code != NOMEM || !was_open || self.state.driver != Driver::Python);
                 // No ROLLBACK follows a failed COMMIT.
-                if sql.starts_with("COMMIT") && (is_go || knows) {
+                if sql.starts_with("COMMIT") && !sql.ends_with("BEGIN") && (is_go || knows) {
                     self.program = Program::Outside;
                 }
             }

@@ -147,6 +147,16 @@ fn script_that_begins_with_commit_ends_a_lost_transaction() {
     assert_eq!(fixture.pool.rows::<i64>("SELECT n FROM t"), [1, 1]);
 }
 
+#[test]
+fn script_that_would_begin_another_transaction_leaves_it_lost() {
+    let fixture = Fixture::start();
+    let mut client = fixture.with_lost_transaction();
+    assert_contains!(client.exec("COMMIT; BEGIN"), "FAILURE 516 ");
+    assert_contains!(client.exec(INSERT), "FAILURE 516 ");
+    client.run("ROLLBACK");
+    assert_eq!(fixture.count(), 0);
+}
+
 /// The proxy cannot know which savepoint a program means, once some of its statements have failed.
 #[test]
 fn release_does_not_end_a_lost_transaction() {
