@@ -184,7 +184,7 @@ impl Session {
         // What follows may ask the leader, and the client need not wait for that.
         call.client.flush()?;
         self.observe(&text, &script, failure);
-        let may_defer = script.defers_keys.unwrap_or(self.transaction.defers_keys);
+        let may_defer = self.transaction.may_defer_keys(&script);
         // Without an answer, the transaction counts as lost.
         if self.transaction.answered(&script, failure)
             && let Some(probe) = self.ask_if_connected(call, &exec(PROBE, &ParamsBuf::default()))?
@@ -195,8 +195,7 @@ impl Session {
         if let (true, false, Some(relay)) = (may_defer, self.is_in_transaction(), &mut self.relay) {
             // Only SQLite knows whether a statement has had a transaction of its own, which turns it off.
             let is_on = relay.session().query_one("PRAGMA defer_foreign_keys", ());
-            let has_set = script.is_single && script.defers_keys.is_some();
-            self.transaction.defers_keys = is_on.unwrap_or(has_set);
+            self.transaction.probed_keys(&script, is_on.ok());
         }
         Ok(())
     }
@@ -305,7 +304,7 @@ impl Session {
         let mut relay = call.connect(|mut relay| {
             relay.open(&self.database, self.flags, &self.vfs)?;
             self.settings.restore(relay.session())?;
-            if self.transaction.defers_keys {
+            if self.transaction.defers_keys() {
                 run_ignoring_rows(relay.session(), "PRAGMA defer_foreign_keys = ON")?;
             }
             Ok(relay)

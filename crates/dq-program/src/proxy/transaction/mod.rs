@@ -43,7 +43,7 @@ pub(super) struct State {
     driver: Driver,
     stage: Stage,
     /// `PRAGMA defer_foreign_keys` is on for a transaction that has done nothing yet. It ends with that transaction.
-    pub(super) defers_keys: bool,
+    defers_keys: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -97,6 +97,22 @@ impl State {
             Stage::Live(transaction) => transaction.clone(),
             Stage::Lost | Stage::Reported => Transaction::Lost,
         }
+    }
+
+    /// Returns whether a new session needs `PRAGMA defer_foreign_keys`.
+    pub(super) fn defers_keys(&self) -> bool {
+        self.defers_keys
+    }
+
+    /// Returns whether that PRAGMA may be on after a script that has not been answered yet.
+    pub(super) fn may_defer_keys(&self, script: &Script) -> bool {
+        script.defers_keys.unwrap_or(self.defers_keys)
+    }
+
+    /// Records its value outside a transaction, or `None` if the leader has not told.
+    pub(super) fn probed_keys(&mut self, script: &Script, is_on: Option<bool>) {
+        debug_assert!(!self.is_open(), "{self:?}");
+        self.defers_keys = is_on.unwrap_or(script.is_single && script.defers_keys.is_some());
     }
 
     /// Decides about a script that finds no session on the leader.
