@@ -271,6 +271,7 @@ impl Replica {
         loop {
             self.evict_old_readers();
             self.shed_connections();
+            self.run_due();
             if !self.sessions.has_runnable() {
                 return;
             }
