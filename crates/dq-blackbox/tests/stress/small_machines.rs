@@ -89,6 +89,9 @@ fn large_transactions_commit_and_kill_no_node_after_the_leader_has_died() {
         memory_group: Some(group.members()),
         ..Options::with_roles(id)
     }));
+    // The followers can elect a leader only once they have the last promotion.
+    pool_with(within(600), &servers, "app").run("CREATE TABLE first (a)");
+    servers.iter().for_each(wait_until_current);
     servers[0].kill().expect("killed");
     let db = pool_with(within(600), &servers[1..], "app");
     db.run(&fill("t", memory * 8 / 10));
