@@ -89,6 +89,7 @@ impl Network {
     ) -> io::Result<Network> {
         let deadline = deadline(timeout);
         let Dialled { socket, is_old } = names.connect(address, timeout, old)?;
+        let deadline = names.deadline_after_lookup(deadline, timeout);
         let address = pinned(address).map_or(address, |(name, _)| name);
         set_options(&socket, address)?;
         let mut network = Network::secure(socket, server_name.unwrap_or(address), deadline, tls)?;
@@ -302,6 +303,7 @@ impl Names {
         }
         loop {
             let answer = self.resolve(address, deadline, old)?;
+            let deadline = self.deadline_after_lookup(deadline, timeout);
             // A former address is often silent, and must not keep the connection from the new one.
             let has_moved = || self.has_moved(address, &answer.addresses);
             let gives_up = answer.is_provisional.then_some(&has_moved as GivesUp<'_>);

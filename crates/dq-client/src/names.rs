@@ -79,6 +79,8 @@ struct Shared {
     look_up: Arc<LookUp>,
     /// Also warn of names that have never resolved. A client leaves those to its errors.
     logs_all: bool,
+    /// A caller that has no address waits for the system's resolver, beyond its deadline.
+    is_patient: bool,
 }
 
 #[derive(Default)]
@@ -123,13 +125,26 @@ impl Names {
         Names::with(Arc::new(ask_system), true)
     }
 
-    pub(crate) fn with(look_up: Arc<LookUp>, logs_all: bool) -> Names {
+    /// Returns an empty set of names whose lookups do not count against timeouts. This is for commands with short timeouts of
+    /// their own, which must work on a machine where every lookup takes seconds.
+    pub fn patient() -> Names {
         Names(Arc::new(Shared {
-            table: Mutex::default(),
-            finished: Condvar::new(),
-            look_up,
-            logs_all,
+            is_patient: true,
+            ..Shared::new(Arc::new(ask_system), false)
         }))
+    }
+
+    pub(crate) fn with(look_up: Arc<LookUp>, logs_all: bool) -> Names {
+        Names(Arc::new(Shared::new(look_up, logs_all)))
+    }
+
+    /// Returns the deadline for what follows a lookup, given the one that was set before it.
+    pub(crate) fn deadline_after_lookup(&self, before: Instant, timeout: Duration) -> Instant {
+        if self.0.is_patient {
+            crate::leader::deadline(timeout)
+        } else {
+            before
+        }
     }
 
     /// Starts the lookups that are due for these members. It does not wait for them.
@@ -179,6 +194,7 @@ impl Names {
             let pending = entry.pending.filter(|_| entry.lookups == before);
             let until = match pending {
                 Some(since) if is_usable => since + grace,
+                Some(_) if self.0.is_patient => now + SLOW,
                 Some(_) => deadline,
                 None => now,
             };
@@ -278,6 +294,16 @@ fn work(shared: &Weak<Shared>, look_up: &LookUp, name: String) {
 }
 
 impl Shared {
+    fn new(look_up: Arc<LookUp>, logs_all: bool) -> Shared {
+        Shared {
+            table: Mutex::default(),
+            finished: Condvar::new(),
+            look_up,
+            logs_all,
+            is_patient: false,
+        }
+    }
+
     /// Warns once per outage. It releases the table first, since the application's logger may block.
     fn log_trouble(&self, mut table: MutexGuard<'_, Table>, name: &str) {
         let Some(entry) = table.entries.get_mut(name) else {

@@ -101,6 +101,11 @@ pub(crate) fn with_connection_advice(error: Box<dyn Error>) -> Box<dyn Error> {
     format!("{error}{advice}").into()
 }
 
+/// Returns the default settings of a command's client.
+pub(crate) fn for_command() -> Config {
+    Config::new().names(dq_client::Names::patient())
+}
+
 /// Sets all of a client's timeouts to [`REQUEST_TIMEOUT`].
 pub(crate) fn quick(config: Config) -> Config {
     within(config, REQUEST_TIMEOUT)
@@ -182,8 +187,8 @@ impl Tls {
     /// Returns client settings with these certificates.
     pub(crate) fn client(&self) -> Result<Config, TlsError> {
         Ok(match self.config()? {
-            Some(tls) => Config::new().tls(tls).lxd(self.is_lxd),
-            None => Config::new(),
+            Some(tls) => for_command().tls(tls).lxd(self.is_lxd),
+            None => for_command(),
         })
     }
 }

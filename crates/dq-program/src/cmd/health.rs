@@ -12,7 +12,7 @@ use dq_wire::codes::ERROR;
 use crate::Result;
 use crate::cmd::run::config_file::{self, SERVICE_FILE};
 use crate::cmd::running::{self, Running};
-use crate::connect::{Tls, quick};
+use crate::connect::{Tls, for_command, quick};
 
 #[derive(Debug, Args)]
 pub(crate) struct Health {
@@ -74,12 +74,12 @@ impl Health {
     fn client(&self, running: Option<&Running>) -> Result<Config> {
         Ok(match running {
             // A proxy's certificate is for the nodes. It listens without TLS.
-            Some(Running { is_proxy: true, .. }) => Config::new(),
+            Some(Running { is_proxy: true, .. }) => for_command(),
             Some(Running {
                 tls: Some([cert, key, ca]),
                 ..
             }) if self.tls.config()?.is_none() => {
-                Config::new().tls(TlsConfig::from_pem(cert, key, ca)?)
+                for_command().tls(TlsConfig::from_pem(cert, key, ca)?)
             }
             _ => self.tls.client()?,
         })

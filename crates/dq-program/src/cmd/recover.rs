@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use clap::Args;
-use dq_client::{Cluster, MemStore, NodeStore, YamlStore, connect_tcp};
+use dq_client::{Cluster, MemStore, Names, NodeStore, OldAddresses, YamlStore};
 use dq_raft::log::data_dir::check_members;
 use dq_raft::log::{identity, recover::analyze, succession};
 use dq_raft::{RecoverError, RecoverOptions};
@@ -206,7 +206,12 @@ impl Recover {
             Err(error)
                 if keeps_address
                     && !is_own(address)
-                    && connect_tcp(address, REQUEST_TIMEOUT).is_ok() =>
+                    && (Names::patient().connect(
+                        address,
+                        REQUEST_TIMEOUT,
+                        OldAddresses::Refuse,
+                    ))
+                    .is_ok() =>
             {
                 Err(format!(
                     "{address} accepts connections, but does not say whether it has a leader ({error}): stop that node, or \

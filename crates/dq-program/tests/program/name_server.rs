@@ -10,7 +10,7 @@ use std::time::Duration;
 use std::{env, fs, thread};
 
 use dq_blackbox::assert_contains;
-use dq_blackbox::program::Run;
+use dq_blackbox::program::{Run, dq_server};
 use dq_blackbox::servers::{Kind, Options, Server, needs_system, skip};
 use dq_blackbox::testutil::{self, Sql, TIMEOUT, pool, retry, wait_for, wait_for_log};
 use dq_client::pages::PageClient;
@@ -35,6 +35,8 @@ struct Zone {
     /// The last byte of each host's IP address.
     hosts: BTreeMap<String, u8>,
     is_down: bool,
+    /// How long each response takes.
+    delay: Duration,
     /// How often each host's address has been given out.
     answers: BTreeMap<String, usize>,
 }
@@ -54,8 +56,13 @@ impl NameServer {
         thread::spawn(move || {
             let mut query = [0; 512];
             while let Ok((size, client)) = socket.recv_from(&mut query) {
-                if let Some(response) = zone.lock().expect("not poisoned").respond(&query[..size]) {
-                    socket.send_to(&response, client).expect("sent");
+                let mut zone = zone.lock().expect("not poisoned");
+                if let Some(response) = zone.respond(&query[..size]) {
+                    let (socket, delay) = (socket.try_clone().expect("cloned"), zone.delay);
+                    thread::spawn(move || {
+                        thread::sleep(delay);
+                        socket.send_to(&response, client).expect("sent");
+                    });
                 }
             }
         });
@@ -310,4 +317,17 @@ fn lookup_ends_with_the_timeout_and_is_named() {
         error.message().contains(want).then_some(()).ok_or(error)
     });
     assert_eq!(lookup_threads(), 1);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn commands_wait_for_a_slow_name_server() {
+    let Some(dns) = NameServer::start() else {
+        return;
+    };
+    let node = testutil::start(Kind::Dq, dns.place("n1", 1, Options::quick(1)));
+    // This is longer than the commands' timeouts, as when the first server in resolv.conf is dead.
+    dns.zone().delay = Duration::from_secs(3);
+    dq_server(["health", "--address", node.address()]).succeeds();
+    dq_server(["status", "--server", node.address()]).succeeds();
 }
