@@ -48,6 +48,9 @@ const RESTORABLE: [&str; 24] = [
     "trusted_schema",
 ];
 
+/// Those of them that change nothing on a node, so that a session goes on even if their values cannot be read.
+const WITHOUT_EFFECT: [&str; 3] = ["checkpoint_fullfsync", "fullfsync", "journal_size_limit"];
+
 /// The setting that limits later statements, and cannot be restored. Any other PRAGMA is refused or ignored, is stored in
 /// the database, or ends with its transaction.
 const UNRESTORABLE: &str = "max_page_count";
@@ -94,6 +97,7 @@ impl Settings {
                 // SQLite has ignored it.
                 Some(Err(_)) if in_transaction && name == "foreign_keys" => {}
                 Some(Err(_)) if session.is_closed() => self.unread.push(sql.to_owned()),
+                Some(Err(_)) if is_in(&WITHOUT_EFFECT, &name) => {}
                 None if name != UNRESTORABLE => {}
                 _ => self.unrestorable = Some(name),
             }
@@ -121,6 +125,7 @@ impl Settings {
         if let Some((name, Some(_))) = pragma(sql) {
             match is_in(&RESTORABLE, &name).then(|| read(session, &name)) {
                 Some(Ok(value)) => drop(self.values.insert(name, value)),
+                Some(Err(_)) if is_in(&WITHOUT_EFFECT, &name) => {}
                 None if name != UNRESTORABLE => {}
                 _ => self.unrestorable = Some(name),
             }
