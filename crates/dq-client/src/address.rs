@@ -333,7 +333,7 @@ impl Names {
     }
 }
 
-fn pin_each(name: &str, mut resolved: Vec<SocketAddr>) -> Vec<String> {
+pub(crate) fn pin_each(name: &str, mut resolved: Vec<SocketAddr>) -> Vec<String> {
     resolved.sort_unstable();
     resolved.dedup();
     let v4 = resolved.iter().filter(|address| address.is_ipv4()).count();

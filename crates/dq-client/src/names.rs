@@ -229,6 +229,13 @@ impl Names {
         !is_same
     }
 
+    /// Returns the last good answer for a name, without a lookup.
+    pub(crate) fn known(&self, name: &str) -> Vec<SocketAddr> {
+        let table = self.table();
+        let entry = table.entries.get(name);
+        entry.map(|it| it.addresses.clone()).unwrap_or_default()
+    }
+
     /// Says what is wrong with the lookups of a name, if anything.
     pub(crate) fn trouble(&self, name: &str) -> Option<String> {
         let table = self.table();

@@ -1,13 +1,15 @@
 //! Which cluster a new client belongs to, if its addresses lead to several.
 //!
 //! One of them may have passed to a stranger, as a pod's IP address does before DNS has caught up. So a server that does
-//! not list most of the given addresses has to be confirmed by them.
+//! not list most of the given addresses has to be confirmed by them. A name with several IP addresses, such as a headless
+//! Service, counts once for each.
 
 use std::collections::BTreeSet;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use super::{Greeting, Roster};
+use crate::address::pin_each;
 use crate::config::Config;
 use crate::leader::deadline;
 use crate::lock;
@@ -15,6 +17,9 @@ use crate::signals::spawn;
 
 /// How long the other addresses get to respond, and how long their responses count.
 const PATIENCE: Duration = Duration::from_secs(1);
+
+/// How long they get if they can no longer change the choice. A later response only causes the warning.
+const GRACE: Duration = Duration::from_millis(50);
 
 /// What the given addresses have said.
 #[derive(Default)]
@@ -34,7 +39,12 @@ impl Roster {
         let given = self.given().unwrap_or_default();
         let given = BTreeSet::from_iter(given.iter().map(|it| it.address.as_str()));
         let is_listed = |given: &&&str| server.members.iter().any(|it| it.address == **given);
-        if given.len() < 2 || 2 * given.iter().filter(is_listed).count() > given.len() {
+        if 2 * given.iter().filter(is_listed).count() > given.len() {
+            return false;
+        }
+        let expand = |name| pin_each(name, config.names.known(name));
+        let given = BTreeSet::from_iter(given.into_iter().flat_map(expand));
+        if given.len() < 2 {
             return false;
         }
         // Concurrent callers share one poll.
@@ -46,18 +56,34 @@ impl Roster {
         if self.has_cluster() {
             return false;
         }
+        let Poll {
+            responses,
+            has_warned,
+            ..
+        } = &mut *poll;
+        self.judge(responses, address, server, has_warned)
+    }
+
+    /// Returns whether most responses name another cluster than that of `server`. Warns once if no cluster has most of them.
+    fn judge(
+        &self,
+        responses: &[(String, Greeting)],
+        address: &str,
+        server: &Greeting,
+        has_warned: &mut bool,
+    ) -> bool {
         // The nodes that a recovery has left behind must not keep clients from it.
         let is_left_over = |it: &Greeting| {
             server.is_recovery_of(it.identity)
                 && server.members.iter().any(|member| it.lists(member))
         };
-        let clusters = group(poll.responses.iter().filter(|(_, it)| !is_left_over(it)));
+        let clusters = group(responses.iter().filter(|(_, it)| !is_left_over(it)));
         let votes: usize = clusters.iter().map(|(_, addresses)| addresses.len()).sum();
         if let Some((most, _)) = clusters.iter().find(|(_, it)| 2 * it.len() > votes) {
             return !is_same(server, most);
         }
         let names = Vec::from_iter(clusters.iter().map(|(_, it)| it.join(" and ")));
-        if names.len() > 1 && !std::mem::replace(&mut poll.has_warned, true) {
+        if names.len() > 1 && !std::mem::replace(has_warned, true) {
             let names = names.join("; ");
             let text = format!(
                 "the given addresses lead to different clusters ({names}), and none has most of them: continuing with the \
@@ -73,7 +99,7 @@ impl Roster {
     fn ask_given(
         &self,
         config: &Config,
-        given: &BTreeSet<&str>,
+        given: &BTreeSet<String>,
         met: &str,
         server: &Greeting,
     ) -> Vec<(String, Greeting)> {
@@ -82,7 +108,7 @@ impl Roster {
             .min(config.acquire_timeout / 2);
         let (until, (sender, arrivals)) = (deadline(timeout), mpsc::channel());
         let mut responses = Vec::new();
-        for address in given.iter().map(|it| (*it).to_owned()) {
+        for address in given.iter().cloned() {
             if address == met {
                 responses.push((address, server.clone()));
                 continue;
@@ -98,13 +124,25 @@ impl Roster {
             });
         }
         drop(sender);
-        while group(&responses)
-            .iter()
-            .all(|(_, it)| 2 * it.len() <= given.len())
-            && let Ok(response) =
-                arrivals.recv_timeout(until.saturating_duration_since(Instant::now()))
-        {
-            responses.push(response);
+        while (group(&responses).iter()).all(|(_, it)| 2 * it.len() <= given.len()) {
+            let left = until.saturating_duration_since(Instant::now());
+            let confirming = responses.iter().filter(|(_, it)| is_same(server, it));
+            let is_decided = 2 * confirming.count() >= given.len();
+            match arrivals.recv_timeout(if is_decided { left.min(GRACE) } else { left }) {
+                Ok(response) => responses.push(response),
+                Err(mpsc::RecvTimeoutError::Timeout) if is_decided => {
+                    let (roster, mut all) = (self.clone(), responses.clone());
+                    let (met, server) = (met.to_owned(), server.clone());
+                    // Without a thread, only the warning is lost.
+                    let _ = spawn("dq-client-probe", move || {
+                        let before = all.len();
+                        all.extend(arrivals);
+                        roster.judge(&all, &met, &server, &mut (all.len() == before));
+                    });
+                    break;
+                }
+                Err(_) => break,
+            }
         }
         responses
     }

@@ -188,6 +188,11 @@ fn new_client_warns_if_no_cluster_has_most_of_its_addresses() {
     let roster = Roster::new([a.address(), b.address()]);
     roster.report_with(|text| WARNINGS.lock().expect("not poisoned").push(text.to_owned()));
     assert_writes_to(&config().connect_lazy(roster, "db"), &a);
+    // The client does not wait long for an address that cannot change its choice.
+    let start = Instant::now();
+    while WARNINGS.lock().expect("not poisoned").is_empty() && start.elapsed().as_secs() < 120 {
+        std::thread::sleep(Duration::from_millis(10));
+    }
     let warnings = WARNINGS.lock().expect("not poisoned");
     let names = format!("different clusters ({}; {})", a.address(), b.address());
     assert!(

@@ -34,6 +34,8 @@ const INSERT: &str = "INSERT INTO t VALUES (1)";
 struct Zone {
     /// The last byte of each host's IP address.
     hosts: BTreeMap<String, u8>,
+    /// The same for the addresses of `all.test`.
+    service: Vec<u8>,
     is_down: bool,
     /// How long each response takes.
     delay: Duration,
@@ -108,15 +110,20 @@ impl Zone {
         let name_end = 12 + query[12..].iter().position(|byte| *byte == 0)?;
         let (host, domain) = query[13..name_end].split_at(query[12].into());
         let host = String::from_utf8_lossy(host).into_owned();
-        let ip = self.hosts.get(&host).filter(|_| domain == b"\x04test");
+        let ips = match self.hosts.get(&host) {
+            _ if domain != b"\x04test" => Vec::new(),
+            Some(ip) => vec![*ip],
+            None if host == "all" => self.service.clone(),
+            None => Vec::new(),
+        };
         let mut response = query[..name_end + 5].to_vec();
-        let code = if ip.is_some() { 0 } else { 3 };
+        let code = if ips.is_empty() { 3 } else { 0 };
         response[2..12].copy_from_slice(&[0x85, 0x80 | code, 0, 1, 0, 0, 0, 0, 0, 0]);
         let is_for_ipv4 = query[name_end + 1..name_end + 3] == [0, 1];
-        if let Some(&ip) = ip.filter(|_| is_for_ipv4) {
-            response[7] = 1;
+        for ip in ips.into_iter().filter(|_| is_for_ipv4) {
+            response[7] += 1;
             response.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 0, 0, 4, 127, 0, 1, ip]);
-            *self.answers.entry(host).or_default() += 1;
+            *self.answers.entry(host.clone()).or_default() += 1;
         }
         Some(response)
     }
@@ -330,4 +337,21 @@ fn commands_wait_for_a_slow_name_server() {
     dns.zone().delay = Duration::from_secs(3);
     dq_server(["health", "--address", node.address()]).succeeds();
     dq_server(["status", "--server", node.address()]).succeeds();
+}
+
+#[test]
+#[ignore = "needs root"]
+fn each_address_of_a_name_counts_when_a_new_client_chooses() {
+    let Some(dns) = NameServer::start() else {
+        return;
+    };
+    let servers = dns.cluster();
+    let _stranger = testutil::start(Kind::Dq, dns.place("other", 9, Options::quick(1)));
+    // The stranger is the only leader among them, so it usually answers first.
+    dns.zone().service = vec![9, 2, 3];
+    for _ in 0..10 {
+        let all = MemStore::new([address("all")]);
+        testutil::patient().connect_lazy(all, "app").run(INSERT);
+    }
+    assert_eq!(pool(&servers, "app").number("SELECT count(*) FROM t"), 10);
 }
