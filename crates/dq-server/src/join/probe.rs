@@ -34,7 +34,9 @@ pub(super) struct Probe {
 impl Probe {
     pub(super) fn new(client: Config, node: &Candidate) -> Probe {
         Probe {
+            // On some machines, every lookup takes longer than a probe may.
             client: client
+                .names(dq_client::Names::patient())
                 .dial_timeout(TIMEOUT)
                 .attempt_timeout(TIMEOUT)
                 .acquire_timeout(TIMEOUT)
