@@ -150,6 +150,8 @@ fn values_that_cannot_work_are_refused_with_the_reason() {
         restore.enabled=true: no location
         backup.encryptTo={key}: no location
         backup.claimName=a,restore.at=2026-12-29T14:03:07Z: set restore.enabled
+        backup.claimName=a,backup.every=1x: every
+        backup.claimName=a,backup.encryptTo={key},restore.enabled=true: need their key
         backup.claimName=a,restore.enabled=true,replicas=0: needs a running cluster
         backup.claimName=a,restore.enabled=true,embedded.enabled=true: write before the restore
         backup.claimName=a,embedded.enabled=true: makes its own backups
@@ -166,5 +168,6 @@ fn values_that_cannot_work_are_refused_with_the_reason() {
         let (values, reason) = case.trim().split_once(": ").expect("two parts");
         helm("template dq", values).fails_with(reason);
     }
+    helm("template dq --kube-version 1.28", "replicas=3").fails_with("1.30");
     helm("template my.db", "replicas=3").fails_with("becomes a host name");
 }

@@ -56,9 +56,14 @@ struct Arguments {
     /// Back up every second, to a directory that all instances share, or to s3://BUCKET/PREFIX.
     #[arg(long, env = "DQ_BACKUP_TO")]
     backup_to: Option<String>,
-    /// Encrypt the backups to this public key from `age-keygen`.
-    #[arg(long, env = "DQ_BACKUP_ENCRYPT_TO", requires = "backup_to")]
-    backup_encrypt_to: Option<String>,
+    /// Encrypt the backups to these public keys from `age-keygen`, separated by commas.
+    #[arg(
+        long,
+        env = "DQ_BACKUP_ENCRYPT_TO",
+        requires = "backup_to",
+        value_delimiter = ','
+    )]
+    backup_encrypt_to: Vec<String>,
 }
 
 #[tokio::main]
@@ -126,7 +131,7 @@ fn start_backup(node: &Node, arguments: &Arguments) -> Result<Option<Backup>, dq
         return Ok(None);
     };
     let mut settings = Backup::builder(location).changes_every(Duration::from_secs(1));
-    if let Some(key) = &arguments.backup_encrypt_to {
+    for key in &arguments.backup_encrypt_to {
         settings = settings.encrypt_to(key);
     }
     settings.start(node).map(Some)

@@ -22,6 +22,8 @@
   {{- fail "backups have no location: set backup.url or backup.claimName" }}
 {{- else if and (not .restore.enabled) (or .restore.at .restore.identitySecretName) }}
   {{- fail "nothing would be restored: set restore.enabled" }}
+{{- else if and .restore.enabled $.Release.IsInstall .backup.encryptTo (not .restore.identitySecretName) }}
+  {{- fail "encrypted backups need their key: set restore.identitySecretName, or add backup.encryptTo after the restore" }}
 {{- else if and .restore.enabled $.Release.IsInstall (not .replicas) }}
   {{- fail "a restore needs a running cluster: set replicas to 1 or more" }}
 {{- end }}
