@@ -70,7 +70,7 @@ impl Owner {
             bail!(
                 "the backups there are those of another cluster, or of this one before a recovery: give this one its \
                  own location, or, if the other one is gone, first restore what you need, and then delete \
-                 {CLUSTER_FILE} there (`restore --take-over` does both)"
+                 {CLUSTER_FILE} there (in an empty cluster, `restore --take-over` does both)"
             );
         }
         Ok(())
