@@ -8,7 +8,9 @@ use dq_blackbox::assert_contains;
 use dq_blackbox::servers::Server;
 use dq_blackbox::testutil::{self, Sql, single};
 use dq_blackbox::vitals::serves;
-use dq_blackbox::wire::{HANDSHAKE, Wire, exec, open, query};
+use dq_blackbox::wire::{DATABASE, HANDSHAKE, Wire, encoded, exec, open, query};
+use dq_wire::Request;
+use dq_wire::header::response_type::DB;
 
 /// A statement that never ends, in many steps.
 const ENDLESS: &str =
@@ -114,17 +116,30 @@ fn timeout_error_names_the_timeout() {
 
 #[test]
 fn timeout_leaves_a_transaction_that_can_be_rolled_back() {
+    roll_back_after_timeouts(b"volatile", 9);
+}
+
+/// The Python driver, which names no VFS, would take code 9 for a rollback.
+#[test]
+fn timeout_has_another_code_in_a_python_transaction() {
+    roll_back_after_timeouts(b"", 1);
+}
+
+fn roll_back_after_timeouts(vfs: &[u8], code: u64) {
     let server = single(&["--statement-timeout", "300"]);
     let mut other = Wire::open(&server).expect("opens");
     other.exec("CREATE TABLE plain (id, west, east); CREATE VIRTUAL TABLE tree USING rtree (id, west, east)");
-    let mut wire = Wire::open(&server).expect("opens");
+    let mut wire = Wire::connect(&server).expect("connects");
+    wire.send(&HANDSHAKE).expect("sent");
+    let (name, flags) = (DATABASE, 0);
+    wire.expect(&encoded(&Request::Open { name, flags, vfs }), DB);
     for (table, end) in [
         ("plain", "ROLLBACK"),
         ("tree", "ROLLBACK"),
         ("tree", "COMMIT"),
     ] {
         wire.exec(format!("BEGIN; INSERT INTO {table} VALUES (1, 2, 3)"));
-        assert_eq!(wire.refusal(&query(ENDLESS)).0, 9);
+        assert_eq!(wire.refusal(&query(ENDLESS)).0, code);
         if table == "tree" {
             // SQLite cannot continue a transaction that has written to an R-tree. The rest of it must not commit.
             assert_eq!(
