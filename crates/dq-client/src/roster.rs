@@ -489,6 +489,7 @@ impl Roster {
         {
             let (roster, config, respond) = (self.clone(), config.clone(), sender.clone());
             spawn("dq-client-probe", move || {
+                // The caller receives until every sender is gone, so this cannot fail while it needs the response.
                 let _ = respond.send(roster.greet(&config, &address, timeout));
             })?;
         }

@@ -131,6 +131,7 @@ impl<'a> Builder<'a> {
                         format!("the changes fit neither into memory nor into a file ({error})");
                     return Err(io::Error::new(io::ErrorKind::FileTooLarge, why));
                 }
+                // A full disk must not leave a gap in the backup while the chunk still fits into memory.
                 Err(_) => {}
             }
         }
