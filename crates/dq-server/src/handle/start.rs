@@ -167,6 +167,8 @@ impl NodeBuilder {
             let message = format!("data directory {}: {why}", self.dir.display());
             return Err(StartError::Io(io::Error::new(error.kind(), message)));
         }
+        // The host application may change its working directory later.
+        self.dir = std::path::absolute(&self.dir).map_err(StartError::Io)?;
         self.settings.id = match self.id {
             Some(id) => id,
             None => {
