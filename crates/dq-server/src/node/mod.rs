@@ -347,7 +347,7 @@ impl Replica {
     pub fn set_host(&mut self, host: HostReport, spills_pages: bool) {
         self.settings.spills_pages = spills_pages;
         self.settings.host = Some(host);
-        self.databases.snapshots.is_space_outdated = false;
+        self.databases.snapshots.space_measured();
         self.raft.driver.set_append_max(self.settings.append_max());
     }
 
@@ -401,7 +401,7 @@ impl Replica {
 
     /// Returns the received snapshots that have been neither installed nor rejected yet.
     pub fn arrived(&self) -> impl Iterator<Item = &SnapshotMeta> {
-        let arrived = self.databases.snapshots.arrived.iter();
+        let arrived = self.databases.arrived.iter();
         arrived.map(|(meta, _)| meta)
     }
 

@@ -45,9 +45,19 @@ pub(crate) struct DatabaseRegistry {
     /// The number of versions created so far.
     versions: u64,
     pub(crate) snapshots: Snapshots,
+    /// Verified snapshots from leaders that Raft has neither installed nor rejected. The same snapshot may arrive again
+    /// while the first copy is being installed.
+    pub(crate) arrived: Vec<(SnapshotMeta, Databases)>,
     /// The versions that readers have pinned.
     pub(crate) pins: PinTracker,
     pub(crate) outcomes: Outcomes,
+}
+
+/// Returns the size of those of these databases that have been written, in bytes.
+fn total_bytes(databases: &BTreeMap<Bytes, Database>) -> u64 {
+    let committed = databases.values().map(|db| &db.committed);
+    let written = committed.filter(|version| !version.holds_nothing());
+    written.map(|it| u64::from(it.page_count())).sum::<u64>() * dq_vfs::PAGE_SIZE as u64
 }
 
 impl DatabaseRegistry {
@@ -65,14 +75,14 @@ impl DatabaseRegistry {
             unannounced: BTreeMap::new(),
             versions: 0,
             snapshots: Snapshots::default(),
+            arrived: Vec::new(),
             pins: PinTracker::default(),
             outcomes: Outcomes::default(),
         };
         if let Some(meta) = snapshot {
             node.applied = meta.index;
             node.outcomes = Outcomes::after_snapshot(meta.index);
-            node.snapshots.index = meta.index;
-            node.snapshots.configuration = (meta.configuration, meta.configuration_index);
+            node.snapshots = Snapshots::after(meta);
         }
         for (name, version) in databases {
             let version = version.with_number(node.next_version());
@@ -92,8 +102,7 @@ impl DatabaseRegistry {
 
     /// Returns the size of the written databases, in bytes.
     pub(crate) fn bytes(&self) -> u64 {
-        let sizes = self.written().map(Version::page_count);
-        sizes.map(u64::from).sum::<u64>() * dq_vfs::PAGE_SIZE as u64
+        total_bytes(&self.by_name)
     }
 
     pub(crate) fn next_version(&mut self) -> u64 {
@@ -109,7 +118,7 @@ impl DatabaseRegistry {
         };
         self.pins.moved(&database.committed, version);
         if version.page_count() < database.committed.page_count() {
-            self.snapshots.last_shrink = Some(self.applied);
+            self.snapshots.applied_shrink(self.applied);
         }
         let shares = database.change_log_shares(count);
         database
@@ -171,7 +180,7 @@ impl DatabaseRegistry {
         let (new, shares) = (&database.committed, database.change_log_shares(count));
         let kept = old_size.min(new.page_count());
         if kept < old_size {
-            self.snapshots.last_shrink = Some(self.applied);
+            self.snapshots.applied_shrink(self.applied);
         }
         let written = frames.pages.iter().map(|(no, _)| *no);
         let removed = (kept..old_size).map(|before| PageNo(before + 1));
@@ -362,7 +371,7 @@ mod tests {
         };
         let vfs = Vfs::register().expect("SQLite starts");
         let mut databases = DatabaseRegistry::new(vfs, from, Some(snapshot));
-        assert_eq!((databases.applied, databases.snapshots.index), (40, 40));
+        assert_eq!((databases.applied, databases.snapshots.index()), (40, 40));
         let names: Vec<&Bytes> = databases.by_name.keys().collect();
         assert_eq!(names, ["filled"]);
         let number = databases.by_name["filled".as_bytes()].committed.number();
@@ -442,7 +451,7 @@ mod tests {
                     base_id(&committed(it)),
                     changed,
                     it.pins.at_most(),
-                    it.snapshots.last_shrink,
+                    it.snapshots.last_shrink(),
                 )
             });
             assert_eq!(found, wanted, "{numbers:?}");

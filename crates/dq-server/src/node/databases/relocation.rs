@@ -35,7 +35,7 @@ impl Relocation {
 
 impl Replica {
     pub(crate) fn relocate(&mut self, relocations: Vec<Relocation>) {
-        self.databases.snapshots.has_stored_pages = true;
+        self.databases.snapshots.pages_stored();
         for Relocation {
             name,
             original,

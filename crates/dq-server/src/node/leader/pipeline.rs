@@ -154,7 +154,7 @@ impl Replica {
 
     pub(crate) fn apply(&mut self, entry: &LogEntry) {
         self.databases.applied = entry.index;
-        self.databases.snapshots.count(entry);
+        self.databases.snapshots.applied(entry);
         self.databases.unfinished.see_term(entry.term);
         match entry.kind {
             EntryKind::Command => {}
@@ -164,14 +164,16 @@ impl Replica {
                 match dq_wire::Configuration::decode(&bytes) {
                     Ok(configuration) => {
                         if let Some(targets) = &self.settings.roles {
-                            let (before, _) = &self.databases.snapshots.configuration;
+                            let before = self.databases.snapshots.configuration();
                             (self.raft.members.roles).record_change(
                                 before,
                                 &configuration,
                                 targets,
                             );
                         }
-                        self.databases.snapshots.configuration = (configuration, entry.index);
+                        self.databases
+                            .snapshots
+                            .applied_change(entry.index, configuration);
                     }
                     Err(error) => {
                         let why = format!("entry {}: bad configuration: {error}", entry.index);
@@ -204,7 +206,7 @@ impl Replica {
         if entry.is_piece() {
             // This was the transaction's last chunk.
             self.databases.unfinished.end();
-            self.databases.snapshots.log_has_chunks = true;
+            self.databases.snapshots.applied_last_chunk();
         }
         self.record_commit(entry, &name);
         self.wake_committed(&name);

@@ -41,11 +41,9 @@ impl Replica {
             .deltas_term()
             .is_some_and(|term| term != driver.term());
         if self.settings.page_deltas || !have_ended {
-            snapshots.purge_deltas_at = None;
-            return;
+            return snapshots.cancel_purge();
         }
-        let later = self.now + PURGE_DELAY * driver.election_timeout_ms();
-        if *snapshots.purge_deltas_at.get_or_insert(later) <= self.now && !snapshots.running {
+        if snapshots.poll_purge(self.now, PURGE_DELAY * driver.election_timeout_ms()) {
             driver.purge_deltas();
         }
     }

@@ -275,7 +275,7 @@ impl Replica {
                 self.settings.id,
                 meta.index
             );
-            let arrived = &mut self.databases.snapshots.arrived;
+            let arrived = &mut self.databases.arrived;
             arrived.push((meta.clone(), databases));
             let message = Message::InstallSnapshot {
                 term,

@@ -204,12 +204,11 @@ impl Replica {
             Effect::Restore(meta) => self.restore(meta),
             Effect::Discard(meta) => {
                 self.databases
-                    .snapshots
                     .arrived
                     .retain(|(arrived, _)| *arrived != meta);
                 self.out.push_back(Output::Discard(Box::new(meta)));
             }
-            Effect::SnapshotWanted => self.databases.snapshots.wanted = true,
+            Effect::SnapshotWanted => self.databases.snapshots.want(),
             Effect::Contradicted { leader, index } => self.fail(format!(
                 "the leader, {}, contradicts this node's committed log at entry {index}, as happens after machines \
                  are restored from snapshots of different times. This node's data is intact, and may have writes that \

@@ -141,7 +141,7 @@ impl Replica {
             statement_memory: self.sessions.held.sqlite,
             uncommitted_memory: self.leadership.uncommitted_bytes(),
             unstored_memory: self.raft.driver.unstored_bytes(),
-            snapshot_index: self.databases.snapshots.index,
+            snapshot_index: self.databases.snapshots.index(),
             has_checkpoint: self.databases.snapshots.has_checkpoint(),
             writes_page_deltas: self.writes_deltas(),
             disk_full: self.raft.driver.is_disk_full(),
