@@ -23,6 +23,11 @@ pub mod exec {
     pub use crate::exec::{Finished, Job, Outcome, run, run_with_notice};
 }
 
+/// The decisions of repair.
+pub mod repair {
+    pub use crate::repair::{Action, Observation, Repair, Source};
+}
+
 /// The state machine.
 pub mod node {
     pub use crate::node::databases::{self, apply};

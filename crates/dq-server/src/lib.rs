@@ -150,6 +150,7 @@ pub mod internals;
 mod join;
 pub mod metrics;
 mod node;
+mod repair;
 mod sql;
 mod statement_lru;
 mod transaction;

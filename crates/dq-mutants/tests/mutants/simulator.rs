@@ -532,6 +532,10 @@ found! {
         plan.delay = (20, 300);
         plan.disk = (30, 40 * MS);
     };
+    repair_asks_one_member: AskOnlyFirstMember within 10, |plan| {
+        plan.checkpoints = true;
+        snapshots(plan, 8, 18);
+    };
     non_member_admitted: HearNonMembers within 10, |plan| {
         plan.fault_interval = 50 * MS;
         plan.spare_majority();

@@ -373,6 +373,9 @@ impl World {
         if let Some(leadership) = process.machine.driver().leadership() {
             self.single_follower_on_leader(node, leadership.term);
         }
+        if let Some(why) = process.page_file.as_mut().and_then(|it| it.failure.take()) {
+            self.fail_at(node, &why);
+        }
         while let Some(output) = process.machine.poll_output() {
             if let Some(left) = &mut self.nodes[node].crashes_in {
                 if *left == 0 {

@@ -18,7 +18,6 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 /// A member that may have pages.
 #[derive(Debug)]
 pub(crate) struct PageSource {
-    pub(crate) id: u64,
     address: String,
     connector: Connector,
     /// The open connection, and its database.
@@ -26,9 +25,8 @@ pub(crate) struct PageSource {
 }
 
 impl PageSource {
-    pub(crate) fn new(connector: Connector, id: u64, address: String) -> PageSource {
+    pub(crate) fn new(connector: Connector, address: String) -> PageSource {
         PageSource {
-            id,
             address,
             connector,
             session: None,

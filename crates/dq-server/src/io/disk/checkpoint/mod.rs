@@ -35,7 +35,6 @@ pub(crate) mod hard_links;
 mod invariants;
 pub(crate) mod list;
 pub(crate) mod repair;
-mod scrub;
 mod verify;
 mod writer;
 

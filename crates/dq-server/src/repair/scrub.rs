@@ -60,12 +60,13 @@ impl Scrubber {
         self.0 = databases.iter().map(all).collect();
     }
 
-    /// Returns the next pages that are due, with their database.
-    pub(super) fn next<'a>(
+    /// Returns the next pages that are due, with the position of their database.
+    pub(super) fn next(
         &mut self,
-        databases: &'a [(Bytes, Version)],
-    ) -> Option<(&'a (Bytes, Version), RangeInclusive<u32>)> {
-        databases.iter().find_map(|database @ (name, version)| {
+        databases: &[(Bytes, Version)],
+    ) -> Option<(usize, RangeInclusive<u32>)> {
+        let mut databases = databases.iter().enumerate();
+        databases.find_map(|(database, (name, version))| {
             let pages = version.page_count();
             let progress = self
                 .0
@@ -100,9 +101,9 @@ mod tests {
             let (mut scrubber, mut reads) = (Scrubber::default(), BTreeMap::new());
             for hour in 1..=7 * 24 {
                 scrubber.pass_time(&databases, (500_000 + hour) * HOUR, HOUR);
-                while let Some(((name, _), numbers)) = scrubber.next(&databases) {
+                while let Some((database, numbers)) = scrubber.next(&databases) {
                     assert!(numbers.clone().count() < 10, "the work is spread out");
-                    numbers.for_each(|number| *reads.entry((name, number)).or_insert(0) += 1);
+                    numbers.for_each(|number| *reads.entry((database, number)).or_insert(0) += 1);
                 }
                 if u32::is_multiple_of(hour, hours_between_restarts) {
                     scrubber = Scrubber::default();
