@@ -85,7 +85,7 @@ pub use ffi::process::{
 };
 pub use ffi::vfs::{SystemWorld, Vfs, World, seed_randomness};
 pub use pages::damage::{DamagedPage, DamagedSlot, page_list};
-pub use pages::file::PageFile;
+pub use pages::file::{PageFile, SlotReader};
 pub use pages::mmap::FileView;
 pub use pages::read_ahead::ReadAhead;
 pub use pages::reclaim::free_in_background;

@@ -4,6 +4,8 @@
 
 mod access;
 mod backup;
+#[cfg(all(target_os = "linux", target_arch = "x86_64"))]
+mod bad_sectors;
 mod certificates;
 mod check;
 mod checkpoints;

@@ -51,6 +51,7 @@ use libsqlite3_sys as sqlite;
 use log::error;
 
 use crate::version::builder::{Replacement, ReplacementError, all_pages};
+use crate::version::stored::matches;
 use crate::version::{corrupt_page_one, deleted_page_one};
 use crate::{DamagedPage, PAGE_SIZE, Page, PageNo, ReadAhead, Version};
 use shared::StepBudget;
@@ -657,8 +658,10 @@ impl Connection {
         }
         let address = page.address();
         if page.is_stored() {
-            page.note_cached();
-            self.check(page_no, budget)?;
+            let is_intact = matches(page_no, page.try_bytes(true), pin.page_hash(page_no));
+            if !is_intact {
+                self.check(page_no, budget)?;
+            }
         }
         self.fetched += 1;
         Ok(Some(address))

@@ -13,7 +13,7 @@ use crate::{Notice, PageNo, Version};
 /// The longest that a reader waits for a repair. It covers a few members that do not respond.
 const WAIT: Duration = Duration::from_secs(5);
 
-/// The error for a stored page that does not match its hash.
+/// The error for a stored page that does not match its hash, or that the disk cannot read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DamagedPage {
     /// The name of its database.

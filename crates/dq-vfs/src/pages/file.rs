@@ -20,19 +20,30 @@ use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::ptr::{self, NonNull};
-use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicU32, AtomicUsize, Ordering, fence};
+use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicU8, AtomicU32, AtomicUsize, Ordering, fence};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::damage::Damages;
-use super::{PAGE_SIZE, Page, RUN_PAGES, mmap, os, reclaim};
+use dq_wire::disk::names::DAMAGE_FILE;
 
+use super::damage::Damages;
+use super::{PAGE_SIZE, Page, RUN_PAGES, mmap, os, reclaim, sigbus};
+pub use direct::SlotReader;
+
+mod direct;
 mod repair;
 
 /// Disk blocks are freed in groups of this many slots (256 KiB), which limits the file's fragmentation.
 const GROUP_SLOTS: usize = 64;
 
-/// Memory for each slot: its reference count, and whether it has been in the cache.
-const STATE_BYTES: usize = size_of::<AtomicU32>() + size_of::<AtomicBool>();
+/// Memory for each slot: its reference count, and its [hint](Mapping::hint).
+const STATE_BYTES: usize = size_of::<AtomicU32>() + size_of::<AtomicU8>();
+
+/// Nothing is known about the slot.
+const UNKNOWN: u8 = 0;
+/// A statement has read it, so reading it again is unlikely to wait for the disk.
+const CACHED: u8 = 1;
+/// The disk has failed to read it. That can take seconds each time, so only the repair tries again.
+const UNREADABLE: u8 = 2;
 
 /// The mappings, indexed by the tag in their pages' addresses. The first is not used.
 static MAPPINGS: [AtomicPtr<Mapping>; PAGE_SIZE] =
@@ -78,7 +89,7 @@ pub(crate) struct Mapping {
     base: usize,
     /// The number of slots that are mapped, which may lie beyond the end of the file.
     capacity: usize,
-    /// The address of the reference counts, which are followed by the flags.
+    /// The address of the reference counts, which are followed by the hints.
     states: usize,
     /// The number of used slots, plus one for the handle.
     users: AtomicUsize,
@@ -92,6 +103,8 @@ pub(crate) struct Mapping {
 impl PageFile {
     /// Opens an existing file for storing versions. All its slots count as free until they are
     /// [loaded](PageFile::load), so load them before storing or trimming.
+    ///
+    /// If a read error ends the process, that leaves the [`DAMAGE_FILE`] in the same directory.
     ///
     /// # Errors
     /// The file cannot be opened, locked or mapped.
@@ -111,7 +124,8 @@ impl PageFile {
     fn map(file: File, path: &Path, is_writable: bool) -> io::Result<PageFile> {
         file.lock_shared()?;
         let pages = file.metadata()?.len() as usize / PAGE_SIZE;
-        mmap::install_sigbus_handler()?;
+        sigbus::install_handler()?;
+        os::advise_random(&file);
         let least = pages.max(1) * PAGE_SIZE;
         // The mapping cannot move, and the file system may be enlarged.
         let mut wanted = if is_writable { os::size_max()? } else { 0 };
@@ -137,7 +151,8 @@ impl PageFile {
             }
         };
         let capacity = size / PAGE_SIZE;
-        mmap::add_view(base, size, path);
+        let marker = is_writable.then(|| path.with_file_name(DAMAGE_FILE));
+        sigbus::watch(base, size, path, marker.as_deref());
         let mapping = Box::into_raw(Box::new(Mapping {
             file,
             path: path.to_owned(),
@@ -256,7 +271,7 @@ impl PageFile {
         let _space = self.writable_space()?;
         let (runs, mut rest) = (slots.chunk_by(|one, next| one + 1 == *next), contents);
         for run in runs.flat_map(|run| run.chunks(RUN_PAGES)) {
-            let offset = u64::from(run[0]) * PAGE_SIZE as u64;
+            let offset = offset_of(run[0]);
             (mapping.file).write_all_at(rest[..run.len()].as_flattened(), offset)?;
             rest = &rest[run.len()..];
         }
@@ -287,7 +302,7 @@ impl PageFile {
             if let Some(is_hole) = space.is_hole.get_mut(slot / GROUP_SLOTS) {
                 *is_hole = false;
             }
-            mapping.was_cached(slot).store(false, Ordering::Relaxed);
+            mapping.hint(slot).store(UNKNOWN, Ordering::Relaxed);
             damages.slots.remove(&(slot as u32));
             self.refer_to(slot)
         };
@@ -318,6 +333,10 @@ impl PageFile {
         let space = Some(self.space()).filter(|space| space.is_writable);
         space.ok_or_else(|| io::Error::other("the page file is closed"))
     }
+}
+
+fn offset_of(slot: u32) -> u64 {
+    u64::from(slot) * PAGE_SIZE as u64
 }
 
 impl Drop for Handle {
@@ -377,12 +396,52 @@ impl Mapping {
         unsafe { &*(self.states as *const AtomicU32).add(slot) }
     }
 
-    /// Returns the hint that reading a slot need not wait for the disk. It says nothing about the content.
-    pub(crate) fn was_cached(&self, slot: usize) -> &AtomicBool {
+    /// Returns what is known about reading a slot. It says nothing about the content.
+    fn hint(&self, slot: usize) -> &AtomicU8 {
         debug_assert!(slot < self.capacity);
-        let flags = self.states + self.capacity * size_of::<AtomicU32>();
+        let hints = self.states + self.capacity * size_of::<AtomicU32>();
         // SAFETY: as for the counts.
-        unsafe { &*(flags as *const AtomicBool).add(slot) }
+        unsafe { &*(hints as *const AtomicU8).add(slot) }
+    }
+
+    pub(super) fn was_cached(&self, slot: usize) -> bool {
+        self.hint(slot).load(Ordering::Relaxed) == CACHED
+    }
+
+    pub(super) fn place_of(&self, slot: usize) -> (&File, u64) {
+        (&self.file, offset_of(slot as u32))
+    }
+
+    /// Returns the content of a slot that the caller keeps in use, unless the disk cannot read it.
+    pub(super) fn read(&self, slot: usize, is_used: bool) -> Option<&[u8; PAGE_SIZE]> {
+        let (hint, address) = (self.hint(slot), (self.base + slot * PAGE_SIZE) as *const u8);
+        let known = hint.load(Ordering::Relaxed);
+        // SAFETY: the slot is mapped.
+        if known == UNREADABLE || !unsafe { sigbus::touch(address) } && !self.retry(slot, address) {
+            return None;
+        }
+        // Threads that only load the hint can share its cache line.
+        if is_used && known != CACHED {
+            hint.store(CACHED, Ordering::Relaxed);
+        }
+        // SAFETY: the slot is mapped, and is not reused while it is in use.
+        Some(unsafe { &*address.cast() })
+    }
+
+    /// Returns whether a slot that has faulted can be read after all. It may only share a folio with a bad sector, since
+    /// another program has read the file.
+    #[cold]
+    fn retry(&self, slot: usize, address: *const u8) -> bool {
+        let mut reader = SlotReader::new(&self.file, &self.path);
+        let is_readable = reader.read(slot as u32, 1).is_ok() && {
+            os::drop_folio(&self.file, offset_of(slot as u32));
+            // SAFETY: the slot is mapped.
+            unsafe { sigbus::touch(address) }
+        };
+        if !is_readable {
+            self.hint(slot).store(UNREADABLE, Ordering::Relaxed);
+        }
+        is_readable
     }
 
     fn is_free(&self, slot: usize) -> bool {
@@ -409,7 +468,7 @@ impl Mapping {
 
 impl Drop for Mapping {
     fn drop(&mut self) {
-        mmap::remove_view(self.base);
+        sigbus::forget(self.base);
         os::unmap(self.base, self.capacity * PAGE_SIZE);
         os::unmap(self.states, self.capacity * STATE_BYTES);
     }

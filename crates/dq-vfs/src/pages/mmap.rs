@@ -1,27 +1,21 @@
 //! Memory-mapped files, and the kernel behaviour that comes with them.
 //!
-//! - **I/O errors arrive as SIGBUS.** If the kernel cannot read a mapped page from disk, it signals the thread that
-//!   touched it. The process cannot continue without the page, so our handler prints a message and exits.
+//! - **I/O errors arrive as [SIGBUS](sigbus).**
 //! - **Kernel pages may be larger than database pages:** 16 KiB on a Raspberry Pi 5, 64 KiB on some servers. `madvise`
 //!   and `mincore` reject unaligned addresses and round lengths up, so a call for one database page also affects its
 //!   neighbours.
 //! - **Scans pollute the page cache.** [`scan`] prefetches non-resident pages in batches, so that the disk can read
 //!   several at once, and afterwards marks them for early eviction, so that they do not displace the working set.
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::ops::RangeInclusive;
 use std::os::fd::AsRawFd;
-use std::path::{Path, PathBuf};
 use std::ptr::NonNull;
-use std::sync::{LazyLock, Mutex, OnceLock, PoisonError, TryLockError};
+use std::sync::LazyLock;
 
-use super::{PAGE_SIZE, Page, PageNo, spill};
+use super::{PAGE_SIZE, Page, PageNo, any_in_file, residency, sigbus};
 use crate::Version;
-
-/// The size and the path of each live view and page file, keyed by its address.
-static VIEWS: Mutex<BTreeMap<usize, (usize, PathBuf)>> = Mutex::new(BTreeMap::new());
 
 /// A read-only memory mapping of the start of a file.
 ///
@@ -42,7 +36,7 @@ impl FileView {
     /// # Errors
     /// The file system does not support mapping, or the address space is exhausted.
     pub fn new(file: &File, size: usize) -> io::Result<FileView> {
-        install_sigbus_handler()?;
+        sigbus::install_handler()?;
         // SAFETY: a new read-only mapping at an address of the kernel's choice.
         let address = unsafe {
             libc::mmap(
@@ -61,11 +55,8 @@ impl FileView {
         unsafe { libc::madvise(address, size, libc::MADV_SEQUENTIAL) };
         let base = address as usize;
         let path = std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()));
-        add_view(
-            base,
-            size,
-            path.as_deref().unwrap_or("a log segment".as_ref()),
-        );
+        let path = path.as_deref().unwrap_or("a log segment".as_ref());
+        sigbus::watch(base, size, path, None);
         Ok(FileView { base, size })
     }
 }
@@ -79,104 +70,9 @@ impl AsRef<[u8]> for FileView {
 
 impl Drop for FileView {
     fn drop(&mut self) {
-        remove_view(self.base);
+        sigbus::forget(self.base);
         // SAFETY: this view owns the mapping, and nothing refers to it any more.
         unsafe { libc::munmap(self.base as *mut libc::c_void, self.size) };
-    }
-}
-
-/// Tells the SIGBUS handler about a mapping.
-pub(super) fn add_view(base: usize, size: usize, path: &Path) {
-    let mut views = VIEWS.lock().unwrap_or_else(PoisonError::into_inner);
-    views.insert(base, (size, path.to_owned()));
-}
-
-pub(super) fn remove_view(base: usize) {
-    let mut views = VIEWS.lock().unwrap_or_else(PoisonError::into_inner);
-    views.remove(&base);
-}
-
-/// Ends the process if the address lies in a view. Safe in a signal handler: it neither sleeps nor allocates.
-fn exit_if_in_view(address: usize) {
-    let views = loop {
-        match VIEWS.try_lock() {
-            Ok(views) => break views,
-            Err(TryLockError::Poisoned(views)) => break views.into_inner(),
-            // Views are never read under the lock, so the holder is another thread and will release it within
-            // microseconds.
-            Err(TryLockError::WouldBlock) => std::hint::spin_loop(),
-        }
-    };
-    let before = views.range(..=address).next_back();
-    if let Some((_, (_, path))) = before.filter(|(base, (size, _))| address - *base < *size) {
-        exit_with_message(&[path.as_os_str().as_encoded_bytes(), UNREADABLE]);
-    }
-}
-
-const UNREADABLE: &[u8] =
-    b": a mapped file cannot be read back: the disk failed or the file was truncated. Exiting; check the disk\n";
-
-/// Installs a SIGBUS handler that prints a message and exits with status 1 if a page of the [spill] file, a page file or a
-/// [`FileView`] cannot be read. Any other SIGBUS goes to the previous handler.
-pub(crate) fn install_sigbus_handler() -> io::Result<()> {
-    if PREVIOUS_ACTION.get().is_some() {
-        return Ok(());
-    }
-    // SAFETY: all fields are integers or optional function pointers, for which zero is valid.
-    let (mut before, mut ours) = unsafe {
-        (
-            std::mem::zeroed::<libc::sigaction>(),
-            std::mem::zeroed::<libc::sigaction>(),
-        )
-    };
-    // SAFETY: `before` is valid for a write.
-    if unsafe { libc::sigaction(libc::SIGBUS, std::ptr::null(), &mut before) } != 0 {
-        return Err(io::Error::last_os_error());
-    }
-    if PREVIOUS_ACTION.set(before).is_err() {
-        // Another thread is installing the handler.
-        return Ok(());
-    }
-    ours.sa_sigaction = on_sigbus as *const () as usize;
-    ours.sa_flags = libc::SA_SIGINFO | libc::SA_ONSTACK;
-    // SAFETY: the handler only calls async-signal-safe functions.
-    match unsafe { libc::sigaction(libc::SIGBUS, &ours, std::ptr::null_mut()) } {
-        0 => Ok(()),
-        _ => Err(io::Error::last_os_error()),
-    }
-}
-
-/// Writes the parts of a message to standard error and exits with status 1. Async-signal-safe.
-pub(crate) fn exit_with_message(parts: &[&[u8]]) -> ! {
-    for part in parts {
-        // SAFETY: the part is valid for reads of its length.
-        unsafe { libc::write(libc::STDERR_FILENO, part.as_ptr().cast(), part.len()) };
-    }
-    // SAFETY: it has no preconditions.
-    unsafe { libc::_exit(1) }
-}
-
-/// The previous action for SIGBUS.
-static PREVIOUS_ACTION: OnceLock<libc::sigaction> = OnceLock::new();
-
-extern "C" fn on_sigbus(signal: i32, info: *mut libc::siginfo_t, _context: *mut libc::c_void) {
-    // SAFETY: the kernel passes a valid `info`. `write`, `_exit`, `sigaction` and `raise` are async-signal-safe, and
-    // `PREVIOUS_ACTION` was set before this handler was installed.
-    unsafe {
-        let is_fault = (*info).si_code > 0;
-        let address = (*info).si_addr() as usize;
-        if is_fault && spill::contains(address) {
-            exit_with_message(&[b"the spill file", UNREADABLE]);
-        } else if is_fault {
-            exit_if_in_view(address);
-        }
-        // On return, the faulting instruction runs again and triggers the previous handler.
-        if let Some(before) = PREVIOUS_ACTION.get() {
-            libc::sigaction(signal, before, std::ptr::null_mut());
-        }
-        if !is_fault {
-            libc::raise(signal);
-        }
     }
 }
 
@@ -194,14 +90,6 @@ pub(crate) fn kernel_page_size() -> usize {
 /// Returns the start of the kernel page that contains this address.
 pub(crate) fn kernel_page_start(address: usize) -> usize {
     address & !(kernel_page_size() - 1)
-}
-
-/// Returns whether the kernel has a mapped page in its cache. If it does not say, the page counts as resident.
-pub(super) fn is_resident(page: NonNull<u8>) -> bool {
-    let (start, mut found) = (kernel_page_start(page.addr().get()), 0);
-    // SAFETY: `found` holds the result for one kernel page.
-    let status = unsafe { libc::mincore(start as _, 1, &mut found) };
-    status != 0 || found & 1 != 0
 }
 
 /// Starts to read mapped pages, with one call for each run of neighbours.
@@ -243,7 +131,13 @@ struct PrefetchBatch<'a> {
 impl<'a> PrefetchBatch<'a> {
     fn new(version: &'a Version, numbers: RangeInclusive<u32>) -> PrefetchBatch<'a> {
         let pages = (numbers.clone()).filter_map(|page_no| version.unread_page(PageNo(page_no)));
-        let prefetched: Vec<&Page> = pages.filter(|page| page.is_on_disk()).collect();
+        let pages = pages.filter(|page| page.is_in_file());
+        let prefetched: Vec<&Page> = if any_in_file() && residency::inquiry_reads() {
+            // Asking about each would have the disk read them one by one.
+            pages.skip_while(|page| !page.is_on_disk()).collect()
+        } else {
+            pages.filter(|page| page.is_on_disk()).collect()
+        };
         Page::prefetch(prefetched.iter().copied());
         PrefetchBatch {
             numbers,

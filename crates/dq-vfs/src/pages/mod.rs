@@ -9,6 +9,8 @@ pub(crate) mod mmap;
 pub(crate) mod os;
 pub(crate) mod read_ahead;
 pub(crate) mod reclaim;
+mod residency;
+pub(crate) mod sigbus;
 pub(crate) mod slab;
 pub(crate) mod spill;
 
@@ -154,24 +156,26 @@ impl Page {
 
     /// Returns whether reading this page may block on the disk.
     pub(crate) fn is_on_disk(&self) -> bool {
-        self.is_in_file() && !mmap::is_resident(self.address())
+        let place = || match self.home() {
+            Some((file, slot)) => file.place_of(slot),
+            None => spill::place_of(self.address()),
+        };
+        self.is_in_file() && !residency::is_resident(self.address(), place)
     }
 
     /// Returns whether the page has been read from a page file that fits in memory, so that the kernel should still have it.
     /// Asking the kernel costs more than reading a cached page.
     pub(crate) fn is_likely_cached(&self) -> bool {
-        let was_cached =
-            |(file, slot): (&file::Mapping, _)| file.was_cached(slot).load(Ordering::Relaxed);
+        let was_cached = |(file, slot): (&file::Mapping, _)| file.was_cached(slot);
         self.home().is_some_and(was_cached) && slab::stored_pages_fit()
     }
 
-    /// Records that a statement has read the page, for [`Page::is_likely_cached`].
-    pub(crate) fn note_cached(&self) {
-        // Threads that only load the flag can share its cache line.
-        if let Some((file, slot)) = self.home()
-            && !file.was_cached(slot).load(Ordering::Relaxed)
-        {
-            file.was_cached(slot).store(true, Ordering::Relaxed);
+    /// Returns the content, or `None` if the page is in a page file and the disk cannot read it. `is_used` says that a
+    /// statement reads it, for [`Page::is_likely_cached`].
+    pub(crate) fn try_bytes(&self, is_used: bool) -> Option<&[u8; PAGE_SIZE]> {
+        match self.home() {
+            Some((file, slot)) => file.read(slot, is_used),
+            None => Some(self.bytes()),
         }
     }
 

@@ -82,6 +82,30 @@ pub(super) fn unmap(address: usize, size: usize) {
     unsafe { libc::munmap(address as *mut libc::c_void, size) };
 }
 
+/// Turns off read-ahead for the reads of a descriptor, as [`map_up_to`] does for faults.
+#[cfg(target_os = "linux")]
+pub(super) fn advise_random(file: &File) {
+    // SAFETY: the descriptor is open, and this advice changes no content.
+    unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_RANDOM) };
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(super) fn advise_random(_: &File) {}
+
+/// Drops the folio at this offset from the kernel's cache, and its neighbours, unless they are mapped or dirty.
+#[cfg(target_os = "linux")]
+pub(super) fn drop_folio(file: &File, offset: u64) {
+    /// The kernel keeps a folio that lies partly outside the range, and makes none larger than this with 4 KiB pages.
+    const SIZE: u64 = 2 << 20;
+
+    let (start, advice) = (offset / SIZE * SIZE, libc::POSIX_FADV_DONTNEED);
+    // SAFETY: the descriptor is open, and this advice changes no content.
+    unsafe { libc::posix_fadvise(file.as_raw_fd(), start as _, SIZE as _, advice) };
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(super) fn drop_folio(_: &File, _: u64) {}
+
 /// Returns the total size of the file system that holds `file`, and the space available to unprivileged processes, in
 /// bytes.
 pub(crate) fn file_system_space(file: &File) -> io::Result<(u64, u64)> {

@@ -46,7 +46,7 @@ use super::os::{
     self, allocate_blocks, check_writeback, file_system_space, map, map_up_to, punch_hole,
     size_max, unmap,
 };
-use super::{PAGE_SIZE, mmap, slab};
+use super::{PAGE_SIZE, sigbus, slab};
 
 /// Disk blocks are allocated and freed in units of this many bytes.
 const SLAB_SIZE: usize = os::SIZE_STEP;
@@ -80,6 +80,12 @@ pub(crate) fn exists() -> bool {
 pub(crate) fn contains(address: usize) -> bool {
     let mapping = MAPPING.get();
     mapping.is_some_and(|mapping| mapping.offset_of(address).is_some())
+}
+
+/// Returns the file, and the offset of one of its pages.
+pub(super) fn place_of(page: NonNull<u8>) -> (&'static File, u64) {
+    let mapping = MAPPING.get().expect("the page is in the file");
+    (mapping.file, (page.addr().get() - mapping.base) as u64)
 }
 
 /// Writes the content of `count` neighbouring pages of the file, beginning with `first`.
@@ -161,7 +167,8 @@ impl SpillFile {
         let wanted = mapping_size(&file)?;
         file.set_len(wanted as u64)?;
         allocate_blocks(&file, 0, SLAB_SIZE)?;
-        mmap::install_sigbus_handler()?;
+        os::advise_random(&file);
+        sigbus::install_handler()?;
         let (base, size) = map_up_to(&file, 2 * SLAB_SIZE, wanted)?;
         let counts_size = size / PAGE_SIZE * size_of::<AtomicU32>();
         let counts = map(None, counts_size).inspect_err(|_| unmap(base, size))?;
@@ -319,7 +326,7 @@ fn watch_writeback(file: File) -> io::Result<()> {
                 let why = format!(
                     "database pages cannot be written to the disk: {error}. Exiting; check the disk\n"
                 );
-                mmap::exit_with_message(&[why.as_bytes()]);
+                sigbus::exit_with_message(&[why.as_bytes()]);
             }
         }
     });

@@ -89,6 +89,7 @@ impl Db {
             return Err(Error::from_code(sqlite::SQLITE_NOTADB));
         }
 
+        crate::pages::sigbus::stay_in_front();
         let mut shared = Box::new(Shared::new(vfs.names_are_plain, vfs.temp.clone()));
         shared.is_extended = !vfs.extensions.is_empty();
         shared.connection.borrow_mut().set_database(Some(database));

@@ -331,7 +331,8 @@ impl Version {
         let pages = Vec::from_iter(pages.filter(|page| page.is_in_file()));
         Page::prefetch(pages.iter().copied());
         for page in pages {
-            std::hint::black_box(page.bytes()[0]);
+            // Whoever needs a page that cannot be read reports it.
+            std::hint::black_box(page.try_bytes(false).map(|bytes| bytes[0]));
         }
     }
 

@@ -1,16 +1,19 @@
 //! Versions whose pages are in a [`PageFile`]: storing, loading, and checking pages against their hashes.
 //!
 //! A start reads no page, so damage is found when a page is used. It is checked every time, because the kernel may have
-//! evicted it and read it again since the last.
+//! evicted it and read it again since the last. A page that the disk cannot read is damaged too.
 
 use std::io::{self, Read};
 use std::sync::OnceLock;
 use std::time::Instant;
 
 use dq_wire::disk::checkpoint::StoredPage;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::radix::{Entry, Tree};
+use super::zero_page;
 use crate::pages::mmap::{self, PREFETCH_PAGES};
+use crate::pages::sigbus;
 use crate::{
     DamagedPage, DamagedSlot, PAGE_SIZE, PENDING_BYTE_PAGE, Page, PageFile, PageNo, Version,
 };
@@ -55,7 +58,8 @@ impl PageFile {
                 let entry = entry_at(position);
                 // The log that could repair it is about to be deleted.
                 check_before_storing(PageNo(position + 1), entry)?;
-                match twin_at(position).filter(|twin| twin.0 == entry.0) {
+                let is_equal = |twin: &&Entry| twin.0.try_bytes(false) == Some(entry.0.bytes());
+                match twin_at(position).filter(is_equal) {
                     // The version has missed its relocation.
                     Some((twin, hash)) => _ = stored.tree.set(position, twin.clone(), *hash),
                     None => {
@@ -213,9 +217,14 @@ impl Version {
         mmap::scan(self).filter_map(|page_no| self.read(database, page_no).transpose())
     }
 
-    /// Like [`Version::scan`], but returns damaged pages as they are. Each page comes with whether it is intact.
+    /// Like [`Version::scan`], but returns damaged pages as they are, and zeros for unreadable ones. Each page comes with
+    /// whether it is intact.
     pub fn scan_as_found(&self) -> impl Iterator<Item = (&Page, bool)> {
-        mmap::scan(self).filter_map(|no| Some((self.unread_page(no)?, self.is_intact(no))))
+        mmap::scan(self).filter_map(|no| {
+            let (page, is_intact) = (self.unread_page(no)?, self.is_intact(no));
+            let is_readable = is_intact || page.try_bytes(false).is_some();
+            Some((if is_readable { page } else { zero_page() }, is_intact))
+        })
     }
 
     /// Reports a page for repair. `is_needed` says that a reader wants it now.
@@ -252,22 +261,32 @@ impl Version {
 
 fn is_intact(page_no: PageNo, (page, hash): &Entry) -> bool {
     if page.is_stored() {
-        Version::hash_of(page_no, page.bytes()) == *hash
+        matches(page_no, page.try_bytes(false), *hash)
     } else {
         LOST.get().is_none_or(|lost| !lost.is_same(page))
     }
 }
 
+/// Returns whether a page could be read, and has this hash.
+pub(crate) fn matches(page_no: PageNo, content: Option<&[u8; PAGE_SIZE]>, hash: u64) -> bool {
+    match content {
+        // This saves looking for a page of zeros, whose hash is 0.
+        Some(content) if hash != 0 => xxh3_64_with_seed(content, page_no.0 as u64) == hash,
+        Some(content) => Version::hash_of(page_no, content) == 0,
+        None => false,
+    }
+}
+
 /// Checks a page wherever it is. If it is in memory, nothing in the process can be trusted, and a restart replays the log.
 fn check_before_storing(page_no: PageNo, (page, hash): &Entry) -> io::Result<()> {
-    if Version::hash_of(page_no, page.bytes()) == *hash {
+    if matches(page_no, page.try_bytes(false), *hash) {
         return Ok(());
     }
     let what = format!("page {page_no} of a database has been damaged");
     if page.is_stored() {
         return Err(io::Error::other(what));
     }
-    mmap::exit_with_message(&[
+    sigbus::exit_with_message(&[
         what.as_bytes(),
         b". Exiting; check the memory and the disk\n",
     ]);

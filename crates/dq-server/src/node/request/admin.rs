@@ -95,7 +95,8 @@ impl Dump {
         (self.queued + 1..=last).map(PageNo)
     }
 
-    /// Returns the next part of the response, without copying pages. It is empty after the last one.
+    /// Returns the next part of the response, which is empty after the last one. It shares the pages, unless they had to
+    /// be loaded: the kernel may then evict them again before they are sent, and nothing would check them.
     fn next_part(&mut self) -> Result<Vec<Bytes>, DamagedPage> {
         let read = |page_no| self.version.try_read(&self.database, page_no);
         self.suspect.map(read).transpose()?;
@@ -104,7 +105,10 @@ impl Dump {
         // All are read before the first error is returned, so that they are repaired together.
         let mut chunks = Vec::from_iter(self.head.clone());
         for page in Vec::from_iter(numbers.map(read)) {
-            chunks.extend(page?.cloned().map(Bytes::from_owner));
+            chunks.extend(page?.map(|page| match self.awaits {
+                Awaited::Disk => Bytes::copy_from_slice(page.bytes()),
+                _ => Bytes::from_owner(page.clone()),
+            }));
         }
         (self.queued, self.head, self.suspect) = (last, None, None);
         if last == self.version.page_count() {
@@ -397,8 +401,9 @@ impl Replica {
             Ok(chunks) => chunks,
             Err(page) => return self.dump_is_damaged(conn, dump, &page),
         };
-        // The pages themselves are shared.
-        let owed = chunks.len() * DUMPED_PAGE_BYTES;
+        // Only pages that had to be loaded are copied.
+        let copied = usize::from(dump.awaits == Awaited::Disk) * dq_vfs::PAGE_SIZE;
+        let owed = chunks.len() * (DUMPED_PAGE_BYTES + copied);
         self.send_shared(conn, chunks, owed, false);
         if conn.is_backed_up() {
             self.postpone_dump(conn, dump, Awaited::Socket);

@@ -2,14 +2,14 @@
 //!
 //! Nothing here reads through the mapping, so a sector that the disk cannot read is only another damaged slot.
 
-use std::fs::File;
 use std::io;
 use std::ops::RangeInclusive;
 use std::os::unix::fs::FileExt;
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use super::{Mapping, PageFile};
-use crate::pages::RUN_PAGES;
+use super::{Mapping, PageFile, SlotReader, UNKNOWN, offset_of};
+use crate::pages::{RUN_PAGES, sigbus};
 use crate::{DamagedSlot, Notice, PAGE_SIZE, PageNo, Version};
 
 impl PageFile {
@@ -41,7 +41,9 @@ impl PageFile {
     pub fn read_slot(&self, slot: u32) -> Option<[u8; PAGE_SIZE]> {
         let mut content = [0; PAGE_SIZE];
         let read = (self.mapping().file).read_exact_at(&mut content, offset_of(slot));
-        read.ok().map(|()| content)
+        read.ok()?;
+        self.mapping().note_readable(slot);
+        Some(content)
     }
 
     /// Writes those of the contents that match their slot's hash, and syncs them. Returns the slots that it has repaired.
@@ -59,7 +61,12 @@ impl PageFile {
             if let Some(damaged) = known.filter(|_| !mapping.is_free(*slot as usize))
                 && damaged.accepts(content)
             {
+                // The slots beyond the end of a truncated file cannot be read either.
+                if mapping.file.metadata()?.len() <= offset_of(space.slots as u32) {
+                    mapping.resize(space.slots)?;
+                }
                 mapping.file.write_all_at(content, offset_of(*slot))?;
+                mapping.note_readable(*slot);
                 repaired.push(damaged);
             }
         }
@@ -81,18 +88,23 @@ impl PageFile {
         let slot_of = |page_no| Some((self.slot_of(version.unread_page(page_no)?)?, page_no));
         let mut pages = Vec::from_iter(numbers.map(PageNo).filter_map(slot_of));
         pages.sort_unstable();
-        let mut reader = UncachedReader::new(self);
+        // This is called regularly, also in a process that opens no more connections.
+        sigbus::stay_in_front();
+        let mut reader = SlotReader::new(&self.mapping().file, &self.mapping().path);
         let mut damaged = Vec::new();
         let runs = pages.chunk_by(|one, next| one.0 + 1 == next.0);
         for run in runs.flat_map(|run| run.chunks(RUN_PAGES)) {
             let matches = |page_no, content: &[u8]| {
                 Version::hash_of(page_no, content) == version.page_hash(page_no)
             };
-            let is_whole = reader.read(run[0].0, run.len()).is_ok_and(|bytes| {
-                (run.iter().zip(bytes.chunks(PAGE_SIZE))).all(|((_, no), it)| matches(*no, it))
-            });
+            let is_whole = reader
+                .read(run[0].0, run.len())
+                .is_ok_and(|bytes| (run.iter().zip(bytes)).all(|((_, no), it)| matches(*no, it)));
             for (slot, page_no) in run.iter().filter(|_| !is_whole) {
-                if !reader.read(*slot, 1).is_ok_and(|it| matches(*page_no, it)) {
+                if !reader
+                    .read(*slot, 1)
+                    .is_ok_and(|it| matches(*page_no, &it[0]))
+                {
                     damaged.push(*page_no);
                 }
             }
@@ -102,52 +114,11 @@ impl PageFile {
     }
 }
 
-fn offset_of(slot: u32) -> u64 {
-    u64::from(slot) * PAGE_SIZE as u64
-}
-
-struct UncachedReader<'a> {
-    mapping: &'a Mapping,
-    direct: Option<File>,
-    /// It has room for a run of pages at an aligned address.
-    buffer: Vec<u8>,
-}
-
-impl UncachedReader<'_> {
-    fn new(file: &PageFile) -> UncachedReader<'_> {
-        let mapping = file.mapping();
-        UncachedReader {
-            mapping,
-            direct: open_direct(mapping).filter(|_| file.is_linked().unwrap_or(false)),
-            buffer: vec![0; (RUN_PAGES + 1) * PAGE_SIZE],
+impl Mapping {
+    /// Lets readers try a slot again.
+    fn note_readable(&self, slot: u32) {
+        if (slot as usize) < self.capacity {
+            self.hint(slot as usize).store(UNKNOWN, Ordering::Relaxed);
         }
     }
-
-    fn read(&mut self, first: u32, count: usize) -> io::Result<&[u8]> {
-        let start = self.buffer.as_ptr().align_offset(PAGE_SIZE);
-        let bytes = &mut self.buffer[start..][..count * PAGE_SIZE];
-        let direct = self.direct.as_ref();
-        match direct.map(|file| file.read_exact_at(bytes, offset_of(first))) {
-            // The device's blocks may be larger than a page.
-            Some(Err(error)) if error.kind() == io::ErrorKind::InvalidInput => self.direct = None,
-            Some(read) => return read.map(|()| &*bytes),
-            None => {}
-        }
-        self.mapping.file.read_exact_at(bytes, offset_of(first))?;
-        Ok(bytes)
-    }
-}
-
-#[cfg(target_os = "linux")]
-fn open_direct(mapping: &Mapping) -> Option<File> {
-    use std::os::unix::fs::OpenOptionsExt;
-
-    let mut options = File::options();
-    options.read(true).custom_flags(libc::O_DIRECT);
-    options.open(&mapping.path).ok()
-}
-
-#[cfg(not(target_os = "linux"))]
-fn open_direct(_: &Mapping) -> Option<File> {
-    None
 }

@@ -24,6 +24,8 @@ pub(super) enum Fault {
     TooShort,
     /// The seal and this page do not match their hashes.
     Foreign(Bytes, PageNo),
+    /// The seal cannot be read, with this error number, and the pages do not vouch for the file.
+    Unreadable(i32),
     Io(io::ErrorKind, Option<i32>),
 }
 
@@ -34,6 +36,12 @@ impl From<&io::Error> for Fault {
 }
 
 impl Fault {
+    pub(super) fn unreadable(error: &io::Error) -> Fault {
+        error
+            .raw_os_error()
+            .map_or(Fault::TooShort, Fault::Unreadable)
+    }
+
     /// Only a fault of the content is corruption. Lack of memory, of permission or of `mmap` is not.
     pub(super) fn error(self, name: SnapshotName) -> SnapshotError {
         let why = match self {
@@ -43,6 +51,9 @@ impl Fault {
                  matches its hash",
                 String::from_utf8_lossy(&database)
             ),
+            Fault::Unreadable(code) => {
+                return DiskError::new(Operation::Read, PAGE_FILE, Cause::Os(code)).into();
+            }
             Fault::Io(io::ErrorKind::NotFound, _) => "is missing".to_owned(),
             Fault::Io(_, code) => {
                 let cause = Cause::Os(code.unwrap_or(Errno::ENOTSUP as i32));

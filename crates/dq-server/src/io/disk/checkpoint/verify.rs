@@ -1,12 +1,13 @@
 //! Checks every page of a checkpoint against its hash. The page file is not mapped, because a running node may shorten it.
+//! It is read past the kernel's cache, so that the result is what the disk has.
 
 use std::fs::File;
-use std::os::unix::fs::FileExt;
+use std::io;
 
 use bytes::Bytes;
 use dq_raft::SnapshotError;
 use dq_raft::disk::Disk;
-use dq_vfs::{PAGE_SIZE, PageNo, Version};
+use dq_vfs::{PAGE_SIZE, PageNo, SlotReader, Version};
 use dq_wire::disk::checkpoint::StoredPage;
 use dq_wire::disk::names::{FileName, PAGE_FILE, SnapshotName};
 
@@ -15,7 +16,10 @@ use crate::io::disk::snapshot::PageCounts;
 
 /// How many pages are sorted by slot at a time, and how many are read with one call.
 const SORTED_PAGES: usize = 1 << 16;
-const READ_PAGES: usize = 64;
+const READ_PAGES: u32 = 256;
+
+/// Reading this many slots between two that are wanted costs less than another call, since nothing is read ahead.
+const GAP_MAX: u32 = 16;
 
 /// A seal has this many random bytes, and zeros after them.
 const SEAL_BYTES: usize = 16;
@@ -47,11 +51,12 @@ impl Verifier {
         disk: &D,
         name: SnapshotName,
     ) -> Result<Verdict, SnapshotError> {
-        let file = list::page_file_path(disk).and_then(File::open);
+        let opened = list::page_file_path(disk).and_then(|path| Ok((File::open(&path)?, path)));
+        let mut source = (opened.as_ref()).map(|(file, path)| (file, SlotReader::new(file, path)));
         let (mut sizes, mut seal, mut pages) =
             (PageCounts::new(), Tally::default(), Tally::default());
         list::read(disk, name, |database, entries| {
-            let file = file.as_ref()?;
+            let source = source.as_mut().map_err(|error| *error)?;
             let mut count = 0;
             let mut entries = entries.filter_map(|page| {
                 count += 1;
@@ -63,8 +68,8 @@ impl Verifier {
                     break;
                 }
                 match database {
-                    Some(database) => self.compare(file, database, batch, &mut pages)?,
-                    None => self.compare(file, &Bytes::new(), batch, &mut seal)?,
+                    Some(database) => self.compare(source, database, batch, &mut pages)?,
+                    None => self.compare(source, &Bytes::new(), batch, &mut seal)?,
                 }
             }
             sizes.extend(database.map(|name| (name.clone(), count.into())));
@@ -75,7 +80,9 @@ impl Verifier {
             || pages.damaged == pages.zeroed && pages.has_match;
         let what = match pages.first {
             Some((database, page_no)) if !is_known => {
-                return Err(Fault::Foreign(database, page_no).error(name));
+                // A seal that cannot be read does not show that the file is another's.
+                let fault = seal.read_error.as_ref().map(Fault::unreadable);
+                return Err((fault.unwrap_or(Fault::Foreign(database, page_no))).error(name));
             }
             Some((database, page_no)) => {
                 let database = String::from_utf8_lossy(&database);
@@ -89,6 +96,10 @@ impl Verifier {
             }
             None => (seal.damaged > 0).then(|| "its seal does not match its hash".to_owned()),
         };
+        let what = what.map(|what| match pages.read_error.or(seal.read_error) {
+            Some(error) => format!("{what}; the disk fails to read the file: {error}"),
+            None => what,
+        });
         let list = FileName::Snapshot(name);
         let damage = what.map(|what| SnapshotError::Corrupt {
             file: PAGE_FILE.to_owned(),
@@ -100,7 +111,7 @@ impl Verifier {
     /// Compares pages with their hashes. One that the disk cannot read counts as zeroed.
     fn compare(
         &mut self,
-        file: &File,
+        (file, reader): &mut (&File, SlotReader<'_>),
         database: &Bytes,
         mut pages: Vec<(PageNo, StoredPage)>,
         tally: &mut Tally,
@@ -116,34 +127,50 @@ impl Verifier {
         pages.retain(|(_, page)| page.hash == 0 || self.matched[page.slot as usize] != page.hash);
         tally.has_match |= pages.len() < listed;
         pages.sort_unstable_by_key(|(_, page)| page.slot);
-        let read = |slot: u32, into: &mut [u8]| {
-            (file.read_exact_at(into, u64::from(slot) * PAGE_SIZE as u64)).is_ok()
+        let are_near = |(_, one): &(_, StoredPage), (_, next): &(_, StoredPage)| {
+            next.slot - one.slot <= GAP_MAX && one.slot / READ_PAGES == next.slot / READ_PAGES
         };
-        let mut buffer = vec![[0; PAGE_SIZE]; pages.len().min(READ_PAGES)];
-        let runs = pages.chunk_by(|(_, one), (_, next)| one.slot + 1 == next.slot);
-        for run in runs.flat_map(|run| run.chunks(READ_PAGES)) {
-            let contents = &mut buffer[..run.len()];
-            let is_run_read = read(run[0].1.slot, contents.as_flattened_mut());
-            for ((page_no, page), content) in run.iter().zip(contents) {
-                if !is_run_read && !read(page.slot, content) {
-                    content.fill(0);
+        for run in pages.chunk_by(are_near) {
+            let (first, last) = (run[0].1.slot, run[run.len() - 1].1.slot);
+            if let Ok(contents) = reader.read(first, (last - first) as usize + 1) {
+                for entry @ (_, page) in run {
+                    let content = &contents[(page.slot - first) as usize];
+                    self.judge(database, entry, Ok(content), tally);
                 }
-                if Version::hash_of(*page_no, content) == page.hash {
-                    self.matched[page.slot as usize] = page.hash;
-                    tally.has_match |= page.hash != 0;
-                    continue;
-                }
-                tally
-                    .first
-                    .get_or_insert_with(|| (database.clone(), *page_no));
-                tally.damaged += 1;
-                tally.zeroed += u64::from(*content == [0; PAGE_SIZE]);
-                content[SEAL_BYTES..].fill(0);
-                tally.with_intact_start +=
-                    u64::from(Version::hash_of(*page_no, content) == page.hash);
+                continue;
+            }
+            for entry @ (_, page) in run {
+                let content = reader.read(page.slot, 1).map(|it| &it[0]);
+                self.judge(database, entry, content, tally);
             }
         }
         Ok(())
+    }
+
+    fn judge(
+        &mut self,
+        database: &Bytes,
+        (page_no, page): &(PageNo, StoredPage),
+        read: io::Result<&[u8; PAGE_SIZE]>,
+        tally: &mut Tally,
+    ) {
+        let mut content = match read {
+            Ok(content) if Version::hash_of(*page_no, content) == page.hash => {
+                self.matched[page.slot as usize] = page.hash;
+                tally.has_match |= page.hash != 0;
+                return;
+            }
+            Ok(content) => *content,
+            Err(error) => {
+                tally.read_error.get_or_insert(error);
+                [0; PAGE_SIZE]
+            }
+        };
+        (tally.first).get_or_insert_with(|| (database.clone(), *page_no));
+        tally.damaged += 1;
+        tally.zeroed += u64::from(content == [0; PAGE_SIZE]);
+        content[SEAL_BYTES..].fill(0);
+        tally.with_intact_start += u64::from(Version::hash_of(*page_no, &content) == page.hash);
     }
 }
 
@@ -155,6 +182,8 @@ struct Tally {
     /// The first damaged page.
     first: Option<(Bytes, PageNo)>,
     damaged: u64,
+    /// Why the first of those that cannot be read has failed.
+    read_error: Option<io::Error>,
     /// How many of them are all zeros.
     zeroed: u64,
     /// How many of them are seals whose random bytes are intact.
