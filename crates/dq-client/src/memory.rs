@@ -31,9 +31,29 @@ fn machine(root: &Path) -> Option<u64> {
     Some(kib.parse::<u64>().ok()? << 10)
 }
 
+/// Asks the kernel for the machine's memory in bytes.
+fn machine_by_system_call() -> Option<u64> {
+    #[cfg(target_os = "linux")]
+    return Some(nix::sys::sysinfo::sysinfo().ok()?.ram_total());
+    #[cfg(not(target_os = "linux"))]
+    None
+}
+
 /// Returns the memory available to this process under the machine's and the cgroups' limits, in bytes. `root` is the root of the
-/// file system. Only Linux has these files.
+/// file system. It is only known on Linux.
 pub fn allowed(root: &Path) -> Option<u64> {
+    // systemd's `ProcSubset=pid` hides the file. It comes first because LXCFS shows a container's limit there.
+    let machine = machine(root).or_else(machine_by_system_call);
+    cgroups(root).into_iter().chain(machine).min()
+}
+
+/// Like [`allowed`], but only as far as the files under `root` tell.
+pub fn allowed_by_files(root: &Path) -> Option<u64> {
+    cgroups(root).into_iter().chain(machine(root)).min()
+}
+
+/// Returns the lowest limit of the process's cgroups in bytes.
+fn cgroups(root: &Path) -> Option<u64> {
     let groups = read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
     let limits = groups.lines().filter_map(|line| {
         let mut parts = line.splitn(3, ':').skip(1);
@@ -55,7 +75,7 @@ pub fn allowed(root: &Path) -> Option<u64> {
             None
         }
     });
-    limits.chain(machine(root)).min()
+    limits.min()
 }
 
 /// Returns the lowest limit of this cgroup and its ancestors.
