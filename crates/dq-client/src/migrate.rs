@@ -52,7 +52,7 @@ impl Migration {
     /// They are sorted by numeric prefix, then by name.
     ///
     /// Down migrations are skipped: `NAME.down.sql` as used by sqlx and golang-migrate, and the equivalents of similar
-    /// tools.
+    /// tools. So is a file with the extension in another letter case, such as `.SQL`, which is logged as a warning.
     ///
     /// # Errors
     /// Fails if the directory or a file cannot be read, or if the migrations are in subdirectories, as with Diesel and
@@ -76,6 +76,14 @@ impl Migration {
                     name: name.to_owned().into(),
                     sql: sql.into(),
                 });
+            } else if path
+                .extension()
+                .is_some_and(|it| it.eq_ignore_ascii_case("sql"))
+            {
+                let path = path.display();
+                log::warn!(
+                    "{path} is not read as a migration: give it a UTF-8 name that ends in .sql, in lower case"
+                );
             }
         }
         if let Some(path) = nested.filter(|_| migrations.is_empty()) {
@@ -248,6 +256,12 @@ impl Pool {
 
     /// Applies a migration unless another process got there first. Returns whether this call applied it.
     fn apply(&self, all: &[Migration], migration: &Migration) -> Result<bool, MigrateError> {
+        if Script::new(&migration.sql).statements().is_empty() {
+            log::warn!(
+                "migration {} has no statement: it is recorded as applied, and cannot be edited afterwards",
+                migration.name
+            );
+        }
         let done = Plan::of(&migration.sql).and_then(|plan| self.apply_plan(&plan, all, migration));
         done.unwrap_or_else(|error| {
             let name = migration.name.clone().into_owned();

@@ -42,7 +42,13 @@ pub(crate) fn open(path: &Path) -> Result<DataDir<FsDisk>, StartError> {
         std::thread::sleep(LOCK_PAUSE);
         opened = directory::open(path);
     }
-    opened.map_err(StartError::Directory)
+    opened.map_err(|error| {
+        let dir = path.display().to_string();
+        StartError::Directory(match error {
+            OpenError::Locked => OpenError::LockedAt { dir },
+            error => error,
+        })
+    })
 }
 
 /// Returns the id stored in a data directory, or a new random one if the directory is empty or does not exist.

@@ -279,7 +279,8 @@ fn start_errors_give_the_reason() {
     let node = builder(dir.path()).start().expect("it starts");
     let error = builder(dir.path()).start().expect_err("it is in use");
     assert!(matches!(error, StartError::Directory(_)), "{error}");
-    assert!(error.to_string().contains("lock"), "{error}");
+    let named = format!("lock the raft directory '{}'", dir.path().display());
+    assert!(error.to_string().contains(&named), "{error}");
     drop(node);
 
     let missing = dir.path().join("missing").join("node");

@@ -6,6 +6,7 @@ use std::thread;
 use std::time::Duration;
 
 use dq_blackbox::testutil::{TIMEOUT, wait_for};
+use dq_client::Migration;
 use socket2::{Domain, Socket, Type};
 
 use crate::common::{alone, in_own_process};
@@ -52,6 +53,32 @@ fn descriptor_shortage_is_logged_once() {
         // The node tries several more times meanwhile.
         thread::sleep(Duration::from_millis(500));
         assert_eq!(warnings.count("cannot accept"), 1);
+    });
+}
+
+#[test]
+fn migration_that_does_nothing_is_logged() {
+    in_own_process(|| {
+        let (warnings, (_node, _dir, pool)) = (Warnings::capture(), alone());
+        let dir = tempfile::tempdir().expect("a directory");
+        for (name, sql) in [
+            ("1_table.sql", "CREATE TABLE t (x)"),
+            ("2_upper.SQL", "CREATE TABLE u (x)"),
+            ("3_empty.sql", "-- CREATE TABLE v (x);\n;\n"),
+            ("README.md", ""),
+        ] {
+            std::fs::write(dir.path().join(name), sql).expect("written");
+        }
+        let migrations = Migration::read_dir(dir.path()).expect("read");
+        assert_eq!(pool.migrate(&migrations).expect("applied"), 2);
+        assert_eq!(pool.migrate(&migrations).expect("nothing to do"), 0);
+        let named = [
+            "1_table",
+            "2_upper.SQL is not read",
+            "3_empty has no statement",
+            "README",
+        ];
+        assert_eq!(named.map(|text| warnings.count(text)), [0, 1, 1, 0]);
     });
 }
 
