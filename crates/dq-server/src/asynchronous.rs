@@ -435,7 +435,7 @@ impl Node {
             if blocking(move || node.missing_voters()).await?? == 0 {
                 return Ok(());
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            local::clock::sleep(POLL_INTERVAL).await;
         }
     }
 

@@ -5,10 +5,11 @@
 //! not hold a turn meanwhile.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use tokio::sync::oneshot;
-use tokio::time::timeout_at;
 
+use super::clock;
 use crate::error::{Error, ErrorKind, Result};
 use crate::pool::{Connection, Pool};
 
@@ -24,7 +25,8 @@ pub(super) async fn connect<P: Send + 'static>(pool: &Pool, permit: P) -> Result
         if let Some(group) = pool.group_if_connecting() {
             // At the deadline it goes on without a turn, so that the error names the cause.
             let acquire = Arc::clone(&group.connecting).acquire_owned();
-            turn = timeout_at(deadline.into(), acquire).await.ok();
+            let left = deadline.saturating_duration_since(Instant::now());
+            turn = clock::timeout(left, acquire).await;
         }
         tokio::task::spawn_blocking(move || {
             let connection = pool.get_until(deadline, &|| sender.is_closed());

@@ -6,6 +6,9 @@
 //!     │                └── a thread interrupts the request and returns the connection (`Checkout`)
 //!     └── on a blocking thread, if sending might block
 //! ```
+//!
+//! A request that waits for the write lock must not keep a blocking thread. The pool of those is limited, and the lock's
+//! holder may need one to finish.
 
 use std::os::fd::{AsRawFd, RawFd};
 use std::panic;
@@ -17,6 +20,7 @@ use std::{future, io};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
+use super::clock;
 use super::work::{self, Checkout};
 use crate::conn::Received;
 use crate::error::{Outcome, Result};
@@ -39,6 +43,12 @@ pub(super) trait Exchange: Send + 'static {
 
     /// Returns whether [`Exchange::send`] can complete without waiting for the server or the socket.
     fn sends_without_blocking(&self, session: &Session) -> bool;
+
+    /// Returns whether the exchange is [`Exchange::send`] followed by [`Exchange::finish`]. If not, it takes
+    /// [`Exchange::run`].
+    fn is_one_request(&self, _: &Session) -> bool {
+        true
+    }
 
     /// Sends the request.
     fn send(&self, session: &mut Session) -> Result<()>;
@@ -148,6 +158,10 @@ impl Exchange for Arc<BatchRequest> {
         session.may_check_batches && self.body.len() <= NONBLOCKING_SEND_MAX
     }
 
+    fn is_one_request(&self, session: &Session) -> bool {
+        session.may_check_batches
+    }
+
     fn send(&self, session: &mut Session) -> Result<()> {
         BatchRequest::send(self, session)
     }
@@ -190,6 +204,10 @@ impl Exchange for Commit {
         session.can_commit()
     }
 
+    fn is_one_request(&self, session: &Session) -> bool {
+        session.can_commit()
+    }
+
     fn send(&self, session: &mut Session) -> Result<()> {
         session.send_commit()
     }
@@ -213,6 +231,10 @@ impl Exchange for RollBack {
         false
     }
 
+    fn is_one_request(&self, _: &Session) -> bool {
+        false
+    }
+
     fn send(&self, _: &mut Session) -> Result<()> {
         Ok(())
     }
@@ -229,13 +251,20 @@ impl Exchange for RollBack {
 /// Fails if the runtime is shutting down.
 pub(super) async fn exchange<X: Exchange>(
     mut checkout: Checkout,
-    request: X,
+    mut request: X,
 ) -> Result<(Checkout, Result<X::Output>)> {
-    if !request.sends_without_blocking(checkout.session()) {
+    if request.sends_without_blocking(checkout.session()) {
+        if let Err(error) = request.send(checkout.session()) {
+            return Ok((checkout, Err(error)));
+        }
+    } else if request.is_one_request(checkout.session()) {
+        let send = move |session: &mut Session| request.send(session).map(|()| request);
+        (checkout, request) = match work::run(checkout, send).await? {
+            (checkout, Ok(request)) => (checkout, request),
+            (checkout, Err(error)) => return Ok((checkout, Err(error))),
+        };
+    } else {
         return work::run(checkout, move |session| request.run(session)).await;
-    }
-    if let Err(error) = request.send(checkout.session()) {
-        return Ok((checkout, Err(error)));
     }
     if !wait_for_response(&mut checkout).await {
         let finished = work::run(checkout, move |session| request.finish(session)).await;
@@ -258,11 +287,11 @@ async fn wait_for_response(checkout: &mut Checkout) -> bool {
         return false;
     };
     loop {
-        match tokio::time::timeout(limit.unwrap_or(Duration::MAX), source.readable()).await {
-            Ok(Ok(())) => {}
+        match clock::timeout(limit.unwrap_or(Duration::MAX), source.readable()).await {
+            Some(Ok(())) => {}
             // The runtime is shutting down.
-            Ok(Err(_)) => return false,
-            Err(_) => {
+            Some(Err(_)) => return false,
+            None => {
                 conn.defer_error(io::ErrorKind::TimedOut.into());
                 return false;
             }

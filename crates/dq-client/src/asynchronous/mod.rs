@@ -1,11 +1,12 @@
 //! The async connection pool, built on tokio.
 //!
 //! Tasks wait for connections and responses without occupying a thread (see `exchange.rs`), and can be cancelled at any
-//! point. Connecting, large requests and application closures run on the blocking thread pool (see `work.rs`).
+//! point. Connecting, sending large requests and application closures run on the blocking thread pool (see `work.rs`).
 //!
 //! The client is blocking inside, so that leader discovery, retries and open transactions are implemented only once.
 
 pub mod batch;
+pub mod clock;
 mod connect;
 mod connection;
 mod exchange;
@@ -184,7 +185,7 @@ impl AsyncPool {
                 Ok((_, results)) => return Ok(results),
                 Err(failed) => attempts.failed(failed)?,
             };
-            tokio::time::sleep(pause).await;
+            clock::sleep(pause).await;
         }
     }
 
@@ -202,6 +203,8 @@ impl AsyncPool {
     /// # Errors
     /// See [`Pool::migrate`].
     pub async fn migrate(&self, migrations: &[Migration]) -> Result<usize, MigrateError> {
+        // A forked child may wait for ever for a blocking thread.
+        drop(self.pool.enter().map_err(MigrateError::Unreadable)?);
         let (pool, migrations) = (self.pool.clone(), migrations.to_vec());
         let permit = self.permit().await.map_err(MigrateError::Unreadable)?;
         let migrated = blocking(move || {
@@ -260,9 +263,9 @@ impl AsyncPool {
     async fn permit(&self) -> Result<OwnedSemaphorePermit> {
         let config = self.pool.config();
         let permit = Arc::clone(&self.permits).acquire_owned();
-        match tokio::time::timeout(config.acquire_timeout, permit).await {
-            Ok(permit) => Ok(permit.expect("the semaphore is never closed")),
-            Err(_) => Err(all_in_use(config.pool_size)),
+        match clock::timeout(config.acquire_timeout, permit).await {
+            Some(permit) => Ok(permit.expect("the semaphore is never closed")),
+            None => Err(all_in_use(config.pool_size)),
         }
     }
 
@@ -283,7 +286,7 @@ impl AsyncPool {
                 Err(failed) => attempts.failed(failed),
             };
             match pause {
-                Ok(pause) => tokio::time::sleep(pause).await,
+                Ok(pause) => clock::sleep(pause).await,
                 Err(error) if Script::new(text.sql()).is_read_only() => return Err(of_read(error)),
                 Err(error) => return Err(error),
             }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use super::exchange::Begin;
-use super::{AsyncConnection, AsyncPool};
+use super::{AsyncConnection, AsyncPool, clock};
 use crate::error::{Error, ErrorKind, Outcome, Result};
 use crate::retry::{AttemptError, Attempts};
 use crate::transaction::scope::{self, TransactionScope};
@@ -78,7 +78,7 @@ impl AsyncPool {
         loop {
             match self.open(&attempts).await {
                 Ok(transaction) => return Ok(transaction),
-                Err(failed) => tokio::time::sleep(attempts.failed(failed)?).await,
+                Err(failed) => clock::sleep(attempts.failed(failed)?).await,
             }
         }
     }
@@ -120,7 +120,7 @@ impl AsyncPool {
                     slow_server,
                 }) => attempts.rolled_back(error, is_transient, slow_server)?,
             };
-            tokio::time::sleep(pause).await;
+            clock::sleep(pause).await;
         }
     }
 

@@ -11,7 +11,7 @@ use crate::row::Row;
 use crate::sql::Script;
 
 #[cfg(feature = "tokio")]
-pub use crate::asynchronous::{of_read, work::blocking};
+pub use crate::asynchronous::{clock, of_read, work::blocking};
 pub use crate::params::owned;
 pub use crate::session::no_row;
 

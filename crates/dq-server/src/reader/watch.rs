@@ -218,6 +218,7 @@ impl Watch {
                 Err(stopped) => Some(Err(stopped)).into(),
             }
         });
+        let _held = dq_client::local::clock::hold();
         let finished = finished.await;
         self.long_run = None;
         match finished? {
@@ -253,6 +254,16 @@ impl Watch {
     pub async fn due(&mut self) -> Result<()> {
         use std::task::Poll;
 
+        use dq_client::local::clock;
+
+        const SETTLE: Duration = Duration::from_secs(1);
+
+        let mut held = clock::hold();
+        if held.is_some() {
+            // A paused clock must not jump to the caller's timeout while an acknowledged write is on its way to this node.
+            // If there is no leader, `advance` reports that.
+            let _ = (self.reader.shared.confirmed(Duration::ZERO, SETTLE)).await;
+        }
         let mut sleep = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
         std::future::poll_fn(|context| {
             loop {
@@ -263,6 +274,11 @@ impl Watch {
                     Ok(Next::Run) => return Poll::Ready(Ok(())),
                     Err(error) => return Poll::Ready(Err(error)),
                 };
+                // An idle watch may be waiting for a job that runs after an hour of the paused clock.
+                let awaits_node = self.check.is_some() || self.is_due;
+                held = awaits_node
+                    .then(|| held.take().or_else(clock::hold))
+                    .flatten();
                 sleep
                     .as_mut()
                     .reset(tokio::time::Instant::now() + left(until));
