@@ -26,6 +26,7 @@ use dq_wire::{DecodeError, Header, Request, Response};
 
 use crate::config::Config;
 use crate::error::{Error, ErrorKind, Outcome, Result};
+use crate::gate::Gate;
 use crate::leader::watchdog::Watched;
 use crate::names::OldAddresses;
 use crate::protocol::{Protocol, RawReply, Reply};
@@ -64,6 +65,8 @@ pub(crate) struct Conn {
     next_receipt: Option<Resolve>,
     /// The same for the request in flight.
     receipt: Option<Resolve>,
+    /// Set for a connection of an embedded node.
+    gate: Option<Arc<Gate>>,
 }
 
 /// How much of the next response has arrived.
@@ -237,6 +240,7 @@ impl Conn {
             last_write: None,
             next_receipt: None,
             receipt: None,
+            gate: config.gate.clone(),
         })
     }
 
@@ -349,6 +353,7 @@ impl Conn {
     }
 
     fn send_with(&mut self, encode: impl FnOnce(&mut Protocol, &mut Vec<u8>)) -> Result<()> {
+        self.check_process().inspect_err(|_| self.broken = true)?;
         self.receipt = self.next_receipt.take();
         self.sends += 1;
         // The rest of an abandoned response would be mistaken for the response to this request.
@@ -402,6 +407,14 @@ impl Conn {
         state.sent = false;
         state.is_cancelled = false;
         Ok(())
+    }
+
+    /// Fails in a forked child of an embedded node, where the stream is the parent's.
+    fn check_process(&self) -> Result<()> {
+        match &self.gate {
+            Some(gate) => gate.check_process(),
+            None => Ok(()),
+        }
     }
 
     /// Waits for the next response to a sent request.
@@ -684,7 +697,9 @@ impl Read for Body {
 
 impl Drop for Conn {
     fn drop(&mut self) {
-        self.stream.close();
+        if self.check_process().is_ok() {
+            self.stream.close();
+        }
     }
 }
 

@@ -2,6 +2,8 @@
 //!
 //! All pools of a node share one gate. A call holds a pass across all its attempts, and so does a connection while it
 //! is checked out. A closed gate refuses new calls, but those in progress can still get connections and retry.
+//!
+//! The gate also refuses a forked child, which has none of the node's threads and shares its sockets with the parent.
 
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
@@ -14,6 +16,8 @@ use crate::lock;
 pub struct Gate {
     state: Mutex<State>,
     drained: Condvar,
+    /// The process that runs the node, and a cheap way to get the id of the calling one.
+    process: Option<(u32, fn() -> u32)>,
 }
 
 #[derive(Debug, Default)]
@@ -24,6 +28,30 @@ struct State {
 }
 
 impl Gate {
+    /// Returns an open gate for this process. `current` returns the id of the process that calls it.
+    pub fn of_process(current: fn() -> u32) -> Gate {
+        Gate {
+            process: Some((current(), current)),
+            ..Gate::default()
+        }
+    }
+
+    /// Checks that this is the process that runs the node. It takes no lock, which a fork could have left held.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Closed`] in a forked child.
+    pub fn check_process(&self) -> Result<()> {
+        match self.process {
+            Some((owner, current)) if owner != current() => {
+                let message = format!(
+                    "the node runs in process {owner}, and cannot be used after fork(): start it in the child instead"
+                );
+                Err(Error::new(ErrorKind::Closed, message))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Makes new calls fail with [`ErrorKind::Closed`] and this message.
     pub fn close(&self, message: &str) {
         lock(&self.state).refusal = Some(message.to_owned());
@@ -40,6 +68,7 @@ impl Gate {
 
     /// Admits a new call.
     pub(crate) fn enter(self: &Arc<Gate>) -> Result<Pass> {
+        self.check_process()?;
         let mut state = lock(&self.state);
         if let Some(message) = &state.refusal {
             return Err(Error::new(ErrorKind::Closed, message.clone()));

@@ -87,6 +87,7 @@
 //! |---|---|
 //! | Start a node, with peers and TLS | [`NodeBuilder`] |
 //! | Start a node for a test | [`Node::temporary`] |
+//! | Test what happens when the leader is lost | [`TemporaryCluster`] |
 //! | Write, read, migrate the schema, and watch a query | [`Database`] |
 //! | Do the same without tokio | [`Node::pool`] and [`Node::reader`] |
 //! | Add SQL functions | [`NodeBuilder::extension`] |
@@ -177,7 +178,9 @@ pub use dq_tls::{Peer, TlsConfig, TlsError};
 pub use dq_vfs::{Extension, ExtensionInit, use_sqlite_exclusively};
 #[doc(hidden)]
 pub use handle::page_memory;
-pub use handle::{BOOTSTRAP_ID, FILES_RESERVED, Node, NodeBuilder, StartError, StopError};
+pub use handle::{
+    BOOTSTRAP_ID, FILES_RESERVED, Node, NodeBuilder, StartError, StopError, TemporaryCluster,
+};
 pub use io::net::dial::{Dial, PlainDialer};
 pub use io::net::listener::{BindAddr, BoundSocket, UnixPeers};
 pub use metrics::Metrics;

@@ -409,6 +409,6 @@ impl Drop for NodeSource {
     fn drop(&mut self) {
         self.release();
         self.writers.remove_connection(self.id);
-        self.database.linger();
+        self.database.linger(&self.local);
     }
 }

@@ -100,6 +100,14 @@ impl PoolGroup {
         }
     }
 
+    /// Closes all idle connections.
+    pub fn close_idle(&self) {
+        let pools = lock(&self.pools).clone();
+        for pool in pools.iter().filter_map(Weak::upgrade) {
+            lock(&pool.state).remove_oldest(|_| true);
+        }
+    }
+
     pub(super) fn count_as_idle(&self, session: Session) -> Idle {
         self.idle.fetch_add(1, Ordering::Relaxed);
         Idle {

@@ -6,7 +6,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dq_raft::ReadMode;
+use dq_raft::log::writer::WriterOptions;
+use dq_raft::{ReadMode, RecoverOptions};
 use dq_tls::TlsConfig;
 
 use super::StartError;
@@ -38,6 +39,7 @@ pub struct NodeBuilder {
     pub(super) read_mode: ReadMode,
     pub(super) outlasts_lease: bool,
     pub(super) log_memory: u64,
+    pub(super) log_layout: WriterOptions,
     pub(super) memory: Option<u64>,
     pub(super) checkpoint_above: Option<u64>,
     pub(super) bootstrap: bool,
@@ -71,6 +73,7 @@ impl NodeBuilder {
             read_mode: ReadMode::Quorum,
             outlasts_lease: true,
             log_memory: super::load::LOG_BYTES_MAX,
+            log_layout: WriterOptions::default(),
             memory: None,
             checkpoint_above: None,
             bootstrap: true,
@@ -456,6 +459,14 @@ impl NodeBuilder {
     pub fn tls(mut self, tls: TlsConfig) -> NodeBuilder {
         self.tls = Some(tls);
         self
+    }
+
+    /// Returns how to recover and write the log.
+    pub(super) fn recover_options(&self) -> RecoverOptions {
+        RecoverOptions {
+            writer: self.log_layout.clone(),
+            ..super::load::options(self.auto_recovery)
+        }
     }
 
     /// Rejects addresses that are malformed or that other nodes could not reach.

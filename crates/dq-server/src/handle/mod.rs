@@ -1,5 +1,6 @@
 //! The public handle to a running node.
 
+use std::mem::{forget, take};
 use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -25,6 +26,7 @@ pub use error::{StartError, StopError};
 use ready::Bootstrap;
 pub use start::FILES_RESERVED;
 pub(crate) use start::open_file_limit;
+pub use temporary_cluster::TemporaryCluster;
 
 mod builder;
 mod error;
@@ -33,6 +35,7 @@ pub mod page_memory;
 pub(crate) mod ready;
 mod start;
 mod temporary;
+mod temporary_cluster;
 
 /// A node with this id, like one with id 1, bootstraps a new cluster if its directory is empty.
 pub const BOOTSTRAP_ID: u64 = 0x2dc1_7185_8c31_55be;
@@ -45,6 +48,9 @@ const HAND_OVER: Duration = Duration::from_secs(5);
 
 /// A running node. Clones are handles to the same node, which stops when the last one is dropped. Its pools and
 /// readers do not keep it running. Prefer [`Node::stop`], which first finishes their calls and transfers leadership.
+///
+/// The child of a `fork` has none of the node's threads. Calls that need them fail there with `Closed`, and dropping the
+/// node leaves it running in the parent.
 ///
 /// ```no_run
 /// use std::time::Duration;
@@ -157,7 +163,7 @@ impl Node {
 
     /// Returns whether the node has stopped.
     pub fn is_finished(&self) -> bool {
-        self.0.exit.is_set()
+        self.0.exit.is_set() || self.0.check_process().is_err()
     }
 
     /// Waits until the node has ended, because it was stopped or because it failed. A failed node does not recover, so
@@ -171,8 +177,11 @@ impl Node {
     /// The node has failed, for example because its disk did, or the log could not be closed.
     #[cfg(feature = "tokio")]
     pub fn stopped(&self) -> impl Future<Output = Result<(), StopError>> + Send + use<> {
-        let exit = self.0.exit.clone();
-        async move { exit.outcome().await.map_err(StopError::new) }
+        let (exit, process) = (self.0.exit.clone(), self.0.check_process());
+        async move {
+            process.map_err(StopError::new)?;
+            exit.outcome().await.map_err(StopError::new)
+        }
     }
 
     /// Transfers leadership to another voter if this node leads, so that stopping it disrupts clients for only
@@ -209,6 +218,7 @@ impl Node {
     /// As [`Node::stop`].
     #[doc(hidden)]
     pub fn stop_with(self, last: impl FnOnce()) -> Result<(), StopError> {
+        self.0.check_process().map_err(StopError::new)?;
         self.0.finish_own_calls();
         let departed = self.0.mailbox.ask(Mail::Depart);
         if departed.recv_timeout(HAND_OVER).unwrap_or(false) {
@@ -225,6 +235,7 @@ impl Node {
     /// As [`Node::stop`]. The socket is closed.
     #[cfg_attr(doc, doc(hidden))]
     pub fn stop_and_keep_socket(self) -> Result<Option<UnixListener>, StopError> {
+        self.0.check_process().map_err(StopError::new)?;
         self.0.finish_own_calls();
         Ok(match self.0.end()? {
             Some(Listener::Unix(listener, _)) => Some(listener.into()),
@@ -234,6 +245,11 @@ impl Node {
 }
 
 impl Running {
+    /// Fails in a forked child.
+    fn check_process(&self) -> dq_client::Result<()> {
+        self.readers.shared().gate.check_process()
+    }
+
     /// Closes the node's pools, and waits for their calls. The event loop cannot do that, because a follower's pools
     /// talk to the leader directly.
     fn finish_own_calls(&self) {
@@ -262,7 +278,11 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        if let Err(error) = self.end() {
+        if self.check_process().is_err() {
+            // The directory is the parent's, and the rest may need locks that its threads held during the fork.
+            let (dir, search) = (take(&mut self.temporary_dir), take(&mut self.search));
+            forget((dir, search, self.readers.clone(), self.mailbox.clone()));
+        } else if let Err(error) = self.end() {
             log::error!("node {} stopped with an error: {error}", self.id);
         }
     }

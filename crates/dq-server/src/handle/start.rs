@@ -203,7 +203,7 @@ impl NodeBuilder {
             read_mode: self.read_mode,
             bootstrap: bootstraps.then(|| fresh.map_or(1, ClusterId::first_term)),
             detects_moves: self.identity,
-            recover: load::options(self.auto_recovery),
+            recover: self.recover_options(),
         };
         let mut loaded = boot.load(&dir)?;
         if self.latency_ms.is_none() {

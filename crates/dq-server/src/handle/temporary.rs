@@ -2,13 +2,19 @@
 
 use std::net::Ipv4Addr;
 
-use super::{Node, StartError};
+use tempfile::TempDir;
+
+use super::{Node, NodeBuilder, StartError};
 use crate::io::net::listener::{BindAddr, BoundSocket};
 use crate::io::sys::threads::lock;
 
+/// The size of a temporary node's log segments, of which it preallocates three. Many tests may share a small `TMPDIR`.
+const SEGMENT_BYTES: u64 = 1 << 20;
+
 impl Node {
     /// Starts a single-node cluster for a test, in a new temporary directory and on a free loopback port. The node is
-    /// ready when this returns, and its directory is removed when it is stopped or dropped.
+    /// ready when this returns, and its directory is removed when it is stopped or dropped. To test a failover, use a
+    /// [`TemporaryCluster`](crate::TemporaryCluster).
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -21,14 +27,30 @@ impl Node {
     /// # Errors
     /// See [`StartError`].
     pub fn temporary() -> Result<Node, StartError> {
-        let dir = tempfile::TempDir::with_prefix("dq-").map_err(StartError::Io)?;
-        let any_port = BindAddr::Tcp((Ipv4Addr::LOCALHOST, 0).into());
-        let socket = BoundSocket::bind(&any_port).map_err(StartError::Io)?;
+        let (dir, socket) = (directory()?, any_port()?);
         let address = socket.local_addr().to_string();
         // Node 1 bootstraps without looking for peers.
         let builder = Node::builder(dir.path()).id(1).address(address);
-        let node = builder.start_on(socket)?;
+        let node = builder.with_small_log().start_on(socket)?;
         *lock(&node.0.temporary_dir) = Some(dir);
         Ok(node)
     }
+}
+
+impl NodeBuilder {
+    pub(super) fn with_small_log(mut self) -> NodeBuilder {
+        self.log_layout.segment_size = SEGMENT_BYTES;
+        self
+    }
+}
+
+/// Creates a directory that is removed when it is dropped.
+pub(super) fn directory() -> Result<TempDir, StartError> {
+    TempDir::with_prefix("dq-").map_err(StartError::Io)
+}
+
+/// Binds a free loopback port.
+pub(super) fn any_port() -> Result<BoundSocket, StartError> {
+    let any = BindAddr::Tcp((Ipv4Addr::LOCALHOST, 0).into());
+    BoundSocket::bind(&any).map_err(StartError::Io)
 }

@@ -1,7 +1,7 @@
 //! Messages from other threads to the event loop: a queue and a waker.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 
 use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
 use dq_client::pipe::NodeEnd;
@@ -12,6 +12,7 @@ use mio::Waker;
 
 use super::net::dial::Link;
 use super::net::tls::Secured;
+use super::sys::threads::lock;
 use crate::exec::Finished;
 use crate::metrics::{Metrics, SlowStatement};
 use crate::node::databases::apply::Databases;
@@ -75,31 +76,51 @@ pub enum Mail {
     Membership(Sender<Membership>),
     /// The node must stop, for this reason.
     Refused(String),
+    /// The node must stop as if it had crashed, for a test.
+    Kill,
 }
 
 /// Wakes the event loop only while it waits, which saves a system call for each mail to a busy loop.
 ///
 /// Every access to the flag is a swap. So either a sender sees that the loop waits, or the loop sees the sender's mail.
 #[derive(Debug)]
-pub(crate) struct LoopWaker {
-    waker: Waker,
+struct LoopWaker {
+    /// `None` once the loop has ended.
+    waker: Mutex<Option<Waker>>,
     is_waiting: AtomicBool,
+    /// The process in which the loop runs.
+    process: u32,
 }
 
 impl LoopWaker {
-    /// Runs the loop's `wait`, which must check for mail before it blocks.
-    pub(crate) fn while_waiting<T>(&self, wait: impl FnOnce() -> T) -> T {
-        self.is_waiting.swap(true, Ordering::SeqCst);
-        let result = wait();
-        self.is_waiting.swap(false, Ordering::SeqCst);
-        result
-    }
-
     fn wake(&self) -> std::io::Result<()> {
-        if self.is_waiting.swap(false, Ordering::SeqCst) {
-            self.waker.wake()?;
+        if self.is_waiting.swap(false, Ordering::SeqCst)
+            && let Some(waker) = &*lock(&self.waker)
+        {
+            waker.wake()?;
         }
         Ok(())
+    }
+}
+
+/// The event loop's end of its waker. Dropping it closes the descriptor, because a mailbox can outlive its node by far,
+/// as in a VFS, which stays registered.
+#[derive(Debug)]
+pub(crate) struct LoopEnd(Arc<LoopWaker>);
+
+impl LoopEnd {
+    /// Runs the loop's `wait`, which must check for mail before it blocks.
+    pub(crate) fn while_waiting<T>(&self, wait: impl FnOnce() -> T) -> T {
+        self.0.is_waiting.swap(true, Ordering::SeqCst);
+        let result = wait();
+        self.0.is_waiting.swap(false, Ordering::SeqCst);
+        result
+    }
+}
+
+impl Drop for LoopEnd {
+    fn drop(&mut self) {
+        *lock(&self.0.waker) = None;
     }
 }
 
@@ -121,13 +142,17 @@ impl Mailbox {
     /// Returns a mailbox that wakes with `waker`, and its receiving side.
     pub fn new(waker: Waker) -> (Mailbox, Receiver<Mail>) {
         let (sender, receiver) = unbounded();
-        let is_waiting = AtomicBool::new(false);
-        let waker = Arc::new(LoopWaker { waker, is_waiting });
+        let waker = Arc::new(LoopWaker {
+            waker: Mutex::new(Some(waker)),
+            is_waiting: AtomicBool::new(false),
+            process: dq_vfs::process_id(),
+        });
         (Mailbox { sender, waker }, receiver)
     }
 
-    pub(crate) fn waker(&self) -> Arc<LoopWaker> {
-        self.waker.clone()
+    /// Returns the loop's end of the waker. Call it only once.
+    pub(crate) fn waker(&self) -> LoopEnd {
+        LoopEnd(self.waker.clone())
     }
 
     /// Returns a mailbox that wakes no event loop, and its receiving side.
@@ -163,9 +188,9 @@ impl<M> Mailbox<M> {
         response
     }
 
-    /// Sends mail, and returns whether the loop is still running.
+    /// Sends mail, and returns whether the loop is still running. In a forked child, it is not.
     pub(crate) fn deliver(&self, mail: M) -> bool {
-        let is_there = self.sender.send(mail).is_ok();
+        let is_there = self.waker.process == dq_vfs::process_id() && self.sender.send(mail).is_ok();
         if is_there && let Err(error) = self.waker.wake() {
             log::error!("cannot wake the event loop: {error}");
         }
@@ -191,9 +216,10 @@ mod tests {
             poll.poll(&mut events, Some(Duration::ZERO)).unwrap();
             !events.is_empty()
         };
+        let waker = mailbox.waker();
         for _ in 0..2 {
             assert!(!wakes());
-            let woken = mailbox.waker().while_waiting(|| [wakes(), wakes()]);
+            let woken = waker.while_waiting(|| [wakes(), wakes()]);
             assert_eq!(woken, [true, false]);
         }
         assert_eq!(mail.len(), 6);

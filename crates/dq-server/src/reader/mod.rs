@@ -389,7 +389,8 @@ impl Reader {
         sql: &str,
         read: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T> {
-        let threads = &self.shared.read_threads;
+        self.shared.gate.check_process()?;
+        let (threads, _held) = (&self.shared.read_threads, local::clock::hold());
         let result = threads.run(&self.database.name, sql, read).await?;
         Ok(result.unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
     }
@@ -420,7 +421,7 @@ impl Reader {
 
     fn read(&self, sql: &str, params: &dyn Params, take: Take<'_>) -> Outcome {
         let bindings = params.bindings()?;
-        self.shared.check_running()?;
+        self.shared.check_not_stopped()?;
         let confirmed = match self.freshness {
             Freshness::AtMost(age) => self.shared.confirm(age, self.timeout),
             // A short query runs on a task, which has waited already and must not block.

@@ -94,6 +94,11 @@ impl PageReader {
         self.shared.clone()
     }
 
+    /// Has `release` called with the node when it stops, on its event loop. Only the first call for a node counts.
+    pub fn on_stop(&self, release: fn(&dyn OwnNode)) {
+        self.shared.on_stop.get_or_init(|| release);
+    }
+
     /// Returns the name of the database.
     pub fn database(&self) -> &[u8] {
         &self.database.name

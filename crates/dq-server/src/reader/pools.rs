@@ -66,6 +66,8 @@ pub(super) fn start_sweeping(shared: &Arc<Shared>, pools: &Arc<PoolGroup>) {
         while stopped.recv_timeout(interval) == Err(RecvTimeoutError::Timeout) {
             sweep(&shared, &pools);
         }
+        // The application may keep its pools, but they refuse all calls now.
+        pools.upgrade().inspect(|pools| pools.close_idle());
     });
     if let Err(error) = spawned {
         log::warn!("idle connections stay open: cannot start a thread: {error}");

@@ -18,6 +18,7 @@ use atomic_waker::AtomicWaker;
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use dq_client::gate::Gate;
+use dq_client::pages::OwnNode;
 use dq_client::{Error, ErrorKind, Result};
 use dq_raft::ReadMode;
 use dq_vfs::{InterruptHandle, Version, Vfs};
@@ -58,6 +59,8 @@ pub(crate) struct Shared {
     stopped: OnceLock<String>,
     /// A channel whose sender is dropped then.
     stop_signal: (Mutex<Option<Sender<()>>>, Receiver<()>),
+    /// Called then, to release what is kept for the node elsewhere in the process.
+    pub(super) on_stop: OnceLock<fn(&dyn OwnNode)>,
     pub(super) follower: PublishedState,
     pub(super) cluster: ArcSwap<ClusterView>,
     pub(super) slow_log: Option<SlowLog>,
@@ -185,13 +188,14 @@ impl Shared {
             is_spare: AtomicBool::new(false),
             stopped: OnceLock::new(),
             stop_signal: (Mutex::new(Some(running)), stopped),
+            on_stop: OnceLock::new(),
             follower: PublishedState::default(),
             cluster: ArcSwap::default(),
             slow_log: settings.slow_statement_ms.map(|ms| SlowLog {
                 from: Duration::from_millis(ms),
                 node: node.clone(),
             }),
-            gate: Arc::default(),
+            gate: Arc::new(Gate::of_process(dq_vfs::process_id)),
             woken_by_stop: Mutex::default(),
             next_read: AtomicU64::new(PROGRAM_READS),
             memory: AtomicUsize::new(0),
@@ -238,6 +242,7 @@ impl Shared {
         for threads in [&self.read_threads, &self.watch_threads] {
             threads.close();
         }
+        self.on_stop.get().inspect(|release| release(self));
         self.wake_all();
     }
 
@@ -275,8 +280,11 @@ impl Shared {
         );
     }
 
-    /// Returns the error for a stopped node.
+    /// Returns the error for a node whose event loop does not respond, because it has stopped or is in another process.
     pub(crate) fn stopped(&self) -> Error {
+        if let Err(forked) = self.gate.check_process() {
+            return forked;
+        }
         let message = match self.stopped.get().map_or("", String::as_str) {
             "" => "the node has stopped".to_owned(),
             why => format!("the node has stopped: {why}"),
@@ -326,6 +334,12 @@ impl Shared {
     }
 
     pub(crate) fn check_running(&self) -> Result<()> {
+        self.gate.check_process()?;
+        self.check_not_stopped()
+    }
+
+    /// Like [`Shared::check_running`], for work that needs none of the node's threads, and so works in a forked child.
+    pub(super) fn check_not_stopped(&self) -> Result<()> {
         match self.stopped.get() {
             Some(_) => Err(self.stopped()),
             None => Ok(()),
@@ -334,6 +348,7 @@ impl Shared {
 
     /// Blocks until every write acknowledged more than `age` ago is applied here.
     pub(crate) fn confirm(&self, age: Duration, timeout: Duration) -> Result<()> {
+        self.gate.check_process()?;
         match self.request(age) {
             None => Ok(()),
             Some(request) => {
@@ -366,10 +381,11 @@ impl Shared {
     /// The async version of [`Shared::confirm`].
     #[cfg(feature = "tokio")]
     pub(crate) async fn confirmed(&self, age: Duration, timeout: Duration) -> Result<()> {
+        self.gate.check_process()?;
         let Some(mut request) = self.request(age) else {
             return Ok(());
         };
-        let response = tokio::time::timeout(timeout, request.response.ready()).await;
+        let response = dq_client::local::clock::timeout(timeout, request.response.ready()).await;
         request.settle(response.unwrap_or(Err(RecvTimeoutError::Timeout)), timeout)
     }
 

@@ -12,6 +12,7 @@
 //! the process, so a transaction is never partially applied.
 
 pub(crate) mod alloc;
+pub(crate) mod fork;
 pub(crate) mod main_file;
 pub(crate) mod process;
 pub(crate) mod temp_file;

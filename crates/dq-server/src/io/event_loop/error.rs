@@ -16,6 +16,8 @@ pub(crate) enum LoopError {
     Replica(String),
     /// Another thread, such as cluster discovery, requires the node to stop for this reason.
     Aborted(String),
+    /// A test has killed the node.
+    Killed,
     /// The thread that performs TLS handshakes has exited.
     HandshakeThreadExited,
     /// The log writer thread panicked.
@@ -30,6 +32,7 @@ impl fmt::Display for LoopError {
             LoopError::Disk(error) => write!(f, "{error}"),
             LoopError::Poll(error) => write!(f, "poll: {error}"),
             LoopError::Replica(why) | LoopError::Aborted(why) => f.write_str(why),
+            LoopError::Killed => f.write_str("it was killed by TemporaryCluster"),
             LoopError::HandshakeThreadExited => f.write_str("the TLS handshake thread has exited"),
             LoopError::LogWriterPanicked => f.write_str("the log writer panicked"),
             LoopError::Panicked => f.write_str("the event loop panicked"),

@@ -119,6 +119,7 @@ impl EventLoop {
                 let _ = reply.send(self.parts.node.known_cluster());
             }
             Mail::Refused(why) => self.stopped = Some(Err(LoopError::Aborted(why))),
+            Mail::Kill => self.stopped = Some(Err(LoopError::Killed)),
         }
     }
 

@@ -13,7 +13,6 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
-use std::sync::Arc;
 use std::time::Duration;
 
 use dq_raft::DataDir;
@@ -24,7 +23,7 @@ use mio::{Events, Interest, Poll, Token};
 use super::disk::background::Background;
 use super::disk::log_writer::LogWriterThread;
 use super::disk::snapshot_transfer::Receiver;
-use super::mailbox::{LoopWaker, Mail};
+use super::mailbox::{LoopEnd, Mail};
 use super::net::listener::{Listener, PendingConnections};
 use super::net::socket::{self, Socket, Sockets};
 use super::net::tls::Handshakes;
@@ -143,7 +142,7 @@ pub(crate) struct EventLoop {
 pub(crate) struct Parts {
     /// The poll, with the mailbox's waker registered as [`WAKER`].
     pub poll: Poll,
-    pub waker: Arc<LoopWaker>,
+    pub waker: LoopEnd,
     /// Messages from other threads.
     pub mail: crossbeam_channel::Receiver<Mail>,
     pub reader_mail: crossbeam_channel::Receiver<ReaderMail>,
@@ -482,8 +481,11 @@ impl EventLoop {
 
     /// Shuts down the threads. The log is only closed after a clean stop, so a failed disk is left untouched.
     fn close(mut self: Box<Self>, result: Result<(), LoopError>) -> LoopResult {
+        let is_killed = matches!(result, Err(LoopError::Killed));
         if let Err(error) = &result {
-            log::error!(target: FATAL_TARGET, "node {} has failed and is stopping: {error}", self.parts.id);
+            if !is_killed {
+                log::error!(target: FATAL_TARGET, "node {} has failed and is stopping: {error}", self.parts.id);
+            }
             self.parts.reads.fail(&error.to_string());
         }
         self.parts.peers.stop_keepalive();
@@ -493,12 +495,13 @@ impl EventLoop {
         self.parts.background.repairer.stop();
         // Send new clients to another node right away. An abstract socket is handed back to the host application.
         let kept = self.parts.listener.close_tcp();
-        socket::close_lingering(self.parts.poll, self.sockets, socket::LINGER_MS);
+        let linger_ms = if is_killed { 0 } else { socket::LINGER_MS };
+        socket::close_lingering(self.parts.poll, self.sockets, linger_ms);
         if let Some(handshakes) = &mut self.parts.handshakes {
             handshakes.stop();
         }
         // Another implementation that opened this directory would not know about the lease.
-        let promised = if self.parts.outlasts_lease {
+        let promised = if self.parts.outlasts_lease && !is_killed {
             self.parts.node.granted_until().saturating_sub(now_ms())
         } else {
             0

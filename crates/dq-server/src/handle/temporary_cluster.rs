@@ -1,0 +1,283 @@
+//! A throwaway cluster for an application's failover tests.
+
+use std::sync::Mutex;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use dq_client::{Error, ErrorKind, Member, Result, Role};
+use tempfile::TempDir;
+
+use super::temporary::{any_port, directory};
+use super::{Node, NodeBuilder, StartError};
+use crate::config::RoleTargets;
+use crate::io::mailbox::Mail;
+use crate::io::net::listener::BoundSocket;
+use crate::io::sys::threads::lock;
+
+/// How long a cluster gets to form, or to elect a leader. Both take milliseconds, unless the machine is overloaded.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// A cluster of real nodes in this process, for tests of failover. The nodes use a temporary directory and free loopback
+/// ports, so tests can run in parallel. Dropping the cluster stops them, even if clones of their handles still exist, and
+/// removes the directory.
+///
+/// Nodes are numbered from 0. The methods block, but need no runtime, so you can call them in async tests too.
+///
+/// ```
+/// # fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// let cluster = dq_server::TemporaryCluster::start()?;
+/// let leader = cluster.leader()?;
+/// let pool = cluster.node((leader + 1) % 3)?.pool("notes");
+/// pool.execute("CREATE TABLE note (text TEXT)", ())?;
+///
+/// cluster.kill(leader)?;
+/// pool.execute("INSERT INTO note VALUES ('written without the old leader')", ())?;
+///
+/// let reader = cluster.restart(leader)?.reader("notes")?;
+/// assert_eq!(reader.query_one::<i64>("SELECT count(*) FROM note", ())?, 1);
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Debug)]
+pub struct TemporaryCluster {
+    slots: Vec<Slot>,
+    dir: TempDir,
+}
+
+/// A node, and what it takes to start it again.
+#[derive(Debug)]
+struct Slot {
+    builder: NodeBuilder,
+    /// The node that was started last. It may have ended.
+    node: Mutex<Node>,
+    /// Keeps the kernel from giving the port to another test while the node is down. Only Linux lets the node bind it too.
+    _reservation: Option<BoundSocket>,
+}
+
+impl TemporaryCluster {
+    /// Starts three nodes with the default settings, and returns when all of them are ready.
+    ///
+    /// # Errors
+    /// See [`StartError`].
+    pub fn start() -> Result<TemporaryCluster, StartError> {
+        TemporaryCluster::start_with(3, |_, builder| builder)
+    }
+
+    /// Starts `size` nodes, and returns when they are ready. `settings` is called once for each node, with its number.
+    /// Its builder has an address already, and the cluster overrides the id and the peers.
+    ///
+    /// The nodes get the [roles](NodeBuilder::roles) that a deployment would settle on. By default, three of them vote,
+    /// or one of two, and the seventh is a spare, which never becomes ready. Without automatic roles, all of them vote.
+    ///
+    /// # Errors
+    /// `size` is 0, a node cannot start, or the nodes have not formed a cluster after a minute.
+    pub fn start_with(
+        size: usize,
+        mut settings: impl FnMut(usize, NodeBuilder) -> NodeBuilder,
+    ) -> Result<TemporaryCluster, StartError> {
+        if size == 0 {
+            let message = "a cluster needs at least one node";
+            return Err(StartError::Config(message.to_owned()));
+        }
+        let (slots, dir) = (Vec::new(), directory()?);
+        let mut cluster = TemporaryCluster { slots, dir };
+        for index in 0..size {
+            let port = any_port()?;
+            let builder = Node::builder(cluster.dir.path().join(index.to_string()));
+            let builder = settings(index, builder.address(port.local_addr().to_string()));
+            let slot = Slot::start(index, builder, port)?;
+            cluster.slots.push(slot);
+        }
+        let formed = cluster.form();
+        formed.map_err(|error| StartError::Io(std::io::Error::other(error)))?;
+        Ok(cluster)
+    }
+
+    /// Returns a handle to a running node.
+    ///
+    /// # Errors
+    /// `Closed` if there is no such node, or it is not running.
+    pub fn node(&self, index: usize) -> Result<Node> {
+        let closed = |message| Error::new(ErrorKind::Closed, message);
+        let node = self.slot(index).map_err(closed)?.node();
+        node.0.check_process()?;
+        if node.is_finished() {
+            return Err(closed(format!("node {index} is not running")));
+        }
+        Ok(node)
+    }
+
+    /// Returns the number of the node that leads. During an election, it waits for the result.
+    ///
+    /// # Errors
+    /// `NoLeader` if no majority of the voters is running, or none of them leads after a minute.
+    pub fn leader(&self) -> Result<usize> {
+        self.slots[0].node().0.check_process()?;
+        let began = Instant::now();
+        loop {
+            let running = (0..self.slots.len()).filter_map(|at| Some((at, self.node(at).ok()?)));
+            let running = Vec::from_iter(running);
+            if !(running.iter()).any(|(_, node)| has_majority(node, &running)) {
+                let message = "there is no leader, because no majority of the voters is running";
+                return Err(Error::new(ErrorKind::NoLeader, message));
+            }
+            // A deposed leader may not know it yet.
+            let statuses = (running.iter()).filter_map(|(at, node)| Some((*at, node.status()?)));
+            let latest = statuses.max_by_key(|(_, status)| (status.term, status.leading));
+            if let Some((index, _)) = latest.filter(|(_, status)| status.leading) {
+                return Ok(index);
+            }
+            if began.elapsed() >= TIMEOUT {
+                let message = format!("no node leads after {TIMEOUT:?}");
+                return Err(Error::new(ErrorKind::NoLeader, message));
+            }
+            thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    /// Stops a node as if its process had crashed. It finishes no calls, hands nothing over and does not close its log.
+    /// Its pools, readers and SQLite connections fail from then on. For a graceful stop, use [`Node::stop`].
+    ///
+    /// # Errors
+    /// As [`TemporaryCluster::node`].
+    pub fn kill(&self, index: usize) -> Result<()> {
+        kill(&[self.node(index)?]);
+        Ok(())
+    }
+
+    /// Starts a stopped node again, with its data, address and settings. Handles from before stay closed, so open the
+    /// databases through the result, or register it with `dq-sqlite` again.
+    ///
+    /// It does not [wait until the node is ready](Node::wait_ready), since that takes a majority.
+    ///
+    /// # Errors
+    /// There is no such node, it is already running, or it cannot start.
+    pub fn restart(&self, index: usize) -> Result<Node, StartError> {
+        let slot = self.slot(index).map_err(StartError::Config)?;
+        let mut node = lock(&slot.node);
+        let checked = node.0.check_process();
+        checked.map_err(|error| StartError::Config(error.to_string()))?;
+        if !node.is_finished() {
+            let message = format!("node {index} is already running");
+            return Err(StartError::Config(message));
+        }
+        *node = slot.builder.clone().start()?;
+        Ok(node.clone())
+    }
+
+    fn slot(&self, index: usize) -> Result<&Slot, String> {
+        let last = self.slots.len() - 1;
+        let missing = || format!("there is no node {index}: the cluster has the nodes 0 to {last}");
+        self.slots.get(index).ok_or_else(missing)
+    }
+
+    /// Adds the other nodes to the cluster of the first, and waits until they are ready. Left to themselves, they would
+    /// take seconds, since discovery and role management take one step per second.
+    fn form(&self) -> Result<()> {
+        let nodes = Vec::from_iter(self.slots.iter().map(Slot::node));
+        let targets = self.slots[0].builder.settings.roles;
+        let members = nodes.iter().enumerate().map(|(index, node)| Member {
+            id: node.id(),
+            address: node.address().to_owned(),
+            role: role(index, nodes.len(), targets),
+        });
+        let members = Vec::from_iter(members);
+        // A pool reaches the others as its node does, with its TLS settings and dialer.
+        let (pool, began) = (nodes[0].pool(""), Instant::now());
+        for member in &members[1..] {
+            // On a busy machine, an election or a change by the leader itself can get in between.
+            while let Err(error) = admit(&pool.cluster(), member) {
+                if began.elapsed() >= TIMEOUT || nodes.iter().any(Node::is_finished) {
+                    return Err(error);
+                }
+                thread::sleep(POLL_INTERVAL);
+            }
+        }
+        let with_data = nodes.iter().zip(&members);
+        let mut with_data = with_data.filter(|(_, member)| member.role != Role::Spare);
+        with_data.try_for_each(|(node, _)| node.wait_ready(TIMEOUT))
+    }
+}
+
+impl Drop for TemporaryCluster {
+    fn drop(&mut self) {
+        let nodes = Vec::from_iter(self.slots.iter().map(Slot::node));
+        if nodes.iter().any(|node| node.0.check_process().is_err()) {
+            // The nodes still run in the parent process.
+            self.dir.disable_cleanup(true);
+        } else {
+            kill(&nodes);
+        }
+    }
+}
+
+impl Slot {
+    fn start(
+        index: usize,
+        mut builder: NodeBuilder,
+        port: BoundSocket,
+    ) -> Result<Slot, StartError> {
+        let reservation = cfg!(target_os = "linux").then_some(port);
+        (builder.search.peers, builder.search.join) = (None, Vec::new());
+        let builder = builder
+            .with_small_log()
+            .id(index as u64 + 1)
+            .bootstrap(index == 0);
+        Ok(Slot {
+            node: Mutex::new(builder.clone().start()?),
+            builder,
+            _reservation: reservation,
+        })
+    }
+
+    fn node(&self) -> Node {
+        lock(&self.node).clone()
+    }
+}
+
+/// Returns the role that role management would give the node with this index.
+fn role(index: usize, size: usize, targets: Option<RoleTargets>) -> Role {
+    let Some(targets) = targets else {
+        return Role::Voter;
+    };
+    let voters = if size < 3 { 1 } else { targets.voters.max(1) };
+    match index.checked_sub(voters) {
+        None => Role::Voter,
+        Some(rank) if rank < targets.standbys => Role::Standby,
+        Some(_) => Role::Spare,
+    }
+}
+
+/// Makes a node a member with its role, unless an earlier attempt has.
+fn admit(cluster: &dq_client::Cluster<'_>, member: &Member) -> Result<()> {
+    match cluster.members()?.iter().find(|it| it.id == member.id) {
+        None => cluster.add(member.id, &member.address, member.role),
+        Some(found) if found.role != member.role => cluster.assign(member.id, member.role),
+        Some(_) => Ok(()),
+    }
+}
+
+/// Returns whether most of the voters that `node` knows are among those that are running.
+fn has_majority(node: &Node, running: &[(usize, Node)]) -> bool {
+    let Ok(known) = node.0.mailbox.ask(Mail::Membership).recv() else {
+        return false;
+    };
+    let servers = known.members.servers.iter();
+    let (up, down): (Vec<_>, Vec<_>) = servers
+        .filter(|server| server.role == Role::Voter)
+        .partition(|voter| running.iter().any(|(_, node)| node.id() == voter.id));
+    up.len() > down.len()
+}
+
+/// Kills the nodes together, so that none begins an election, and waits until they have ended.
+fn kill(nodes: &[Node]) {
+    for node in nodes {
+        node.0.mailbox.send(Mail::Kill);
+    }
+    for node in nodes {
+        // The error is that it was killed, or an earlier failure, which the node has logged.
+        let _ = node.0.end();
+    }
+}
