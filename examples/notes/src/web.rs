@@ -195,3 +195,32 @@ impl IntoResponse for ApiError {
         (status, text).into_response()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use dq_server::TemporaryCluster;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn acknowledged_notes_survive_the_leader() -> Result<(), Box<dyn std::error::Error>> {
+        let (cluster, mut instances) = (TemporaryCluster::start()?, Vec::new());
+        for index in 0..3 {
+            instances.push(crate::open(&cluster.node(index)?).await?);
+        }
+        let (leader, mut acknowledged) = (cluster.leader()?, Vec::new());
+        for (n, db) in instances.iter().cycle().take(9).enumerate() {
+            if n == 3 {
+                cluster.kill(leader)?;
+            }
+            let (text, tag) = (format!("note {n}"), None);
+            let response = add(State(db.clone()), Json(NewNote { text, tag })).await;
+            acknowledged.extend(response.map(|Json(note)| note.text));
+        }
+        let db = crate::open(&cluster.restart(leader)?).await?;
+        let sql = "SELECT text FROM note ORDER BY id";
+        assert_eq!(db.read().query::<String>(sql, ()).await?, acknowledged);
+        assert_eq!(acknowledged.len(), 7, "only the killed instance fails");
+        Ok(())
+    }
+}

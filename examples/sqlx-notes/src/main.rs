@@ -86,7 +86,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
     // Without a majority, `open` waits for ever.
     let app = tokio::select! {
-        app = open(&node, &arguments.import) => Some(app?),
+        app = open(&node, "dq", &arguments.import) => Some(app?),
         () = &mut shutdown => None,
     };
     if let Some(app) = app {
@@ -137,19 +137,21 @@ fn start_backup(node: &Node, arguments: &Arguments) -> Result<Option<Backup>, dq
     settings.start(node).map(Some)
 }
 
-async fn open(node: &Node, old_file: &Path) -> Result<App, Box<dyn Error>> {
+/// `vfs` names the node in this process, so tests that run several nodes give each its own.
+async fn open(node: &Node, vfs: &str, old_file: &Path) -> Result<App, Box<dyn Error>> {
     node.ready().await?;
     Options::new()
         .strict_returning(true) // refuse statements whose failed commit a driver would ignore
         .group_commit(true) // concurrent writers share a round trip
         .immediate(true) // a transaction that reads before it writes waits instead of failing
         .reads(Reads::Local) // no round trip, because each request catches up first
-        .register(node)?;
+        .register_as(node, vfs)?;
     // Whatever the options above, the migrator needs `immediate`: other instances write while it runs.
-    (Options::new().immediate(true)).register_as(node, "dq-immediate")?;
+    let migrator_vfs = format!("{vfs}-immediate");
+    (Options::new().immediate(true)).register_as(node, &migrator_vfs)?;
 
     // With a pool of their own, reads never take the write lock, and never queue behind waiting writers.
-    let url: SqliteConnectOptions = "sqlite:notes?vfs=dq".parse()?;
+    let url: SqliteConnectOptions = format!("sqlite:notes?vfs={vfs}").parse()?;
     let url = url.busy_timeout(BUSY_TIMEOUT);
     let pool = |size| SqlitePoolOptions::new().max_connections(size);
     let writers = pool(WRITERS).connect_lazy_with(url.clone());
@@ -162,7 +164,7 @@ async fn open(node: &Node, old_file: &Path) -> Result<App, Box<dyn Error>> {
         dq_sqlite::import(&handle, "notes", old_file).map(|_| guard)
     });
     let guard = guard.await??;
-    let migrator = pool(1).connect_with(url.vfs("dq-immediate")).await?;
+    let migrator = pool(1).connect_with(url.vfs(migrator_vfs)).await?;
     // During a deploy, this release may restart after the next one has added migrations.
     sqlx::migrate!()
         .set_ignore_missing(true)

@@ -99,3 +99,37 @@ impl IntoResponse for Failure {
         StatusCode::INTERNAL_SERVER_ERROR.into_response()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::error::Error;
+
+    use dq_server::TemporaryCluster;
+
+    use super::*;
+
+    async fn open(node: Node) -> Result<App, Box<dyn Error>> {
+        crate::open(&node, node.address(), "no-old-file.db".as_ref()).await
+    }
+
+    #[tokio::test]
+    async fn acknowledged_notes_survive_the_leader() -> Result<(), Box<dyn Error>> {
+        let (cluster, mut instances) = (TemporaryCluster::start()?, Vec::new());
+        for index in 0..3 {
+            instances.push(open(cluster.node(index)?).await?);
+        }
+        let (leader, mut acknowledged) = (cluster.leader()?, Vec::new());
+        for (n, app) in instances.iter().cycle().take(9).enumerate() {
+            if n == 3 {
+                cluster.kill(leader)?;
+            }
+            let response = add_note(State(app.clone()), format!("note {n}")).await;
+            acknowledged.extend(response.map(|Json(id)| (id, format!("note {n}"))));
+        }
+        let app = open(cluster.restart(leader)?).await?;
+        let Json(notes) = list_notes(State(app)).await.map_err(|failure| failure.0)?;
+        assert_eq!(notes, acknowledged);
+        assert_eq!(acknowledged.len(), 7, "only the killed instance fails");
+        Ok(())
+    }
+}

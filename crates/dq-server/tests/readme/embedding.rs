@@ -5,7 +5,7 @@ use dq_server::{Database, Node};
 use crate::with_documented_values;
 
 /// The code blocks of the guide, in order.
-const EXAMPLES: [&str; 16] = [
+const EXAMPLES: [&str; 17] = [
     include_str!("guide/cluster.rs"),
     include_str!("migrations/0001_account.sql"),
     include_str!("migrations/0002_payment.sql"),
@@ -21,6 +21,7 @@ const EXAMPLES: [&str; 16] = [
     include_str!("guide/shutdown.rs"),
     include_str!("guide/deployment.rs"),
     include_str!("guide/tests.rs"),
+    include_str!("guide/failover.rs"),
     include_str!("guide/profile.toml"),
 ];
 
@@ -340,6 +341,10 @@ mod deployment {
 
 mod tests {
     include!("guide/tests.rs");
+}
+
+mod failover {
+    include!("guide/failover.rs");
 }
 
 mod periodic {
