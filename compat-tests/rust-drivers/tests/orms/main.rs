@@ -4,12 +4,12 @@
 
 mod backups;
 mod bank;
+mod documented;
 mod example;
 mod migrators;
 mod nodes;
+mod paused_clock;
 mod scenarios;
-#[path = "../../../../crates/dq-server/tests/common/voters.rs"]
-mod voters;
 mod with_diesel;
 mod with_sqlx;
 

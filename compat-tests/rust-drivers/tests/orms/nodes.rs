@@ -4,13 +4,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use dq_server::Node;
 use dq_server::dq_client::{Cluster, Config, MemStore, Role};
+use dq_server::{Node, TemporaryCluster};
 use dq_sqlite::Options;
-use tempfile::TempDir;
 
 use crate::bank::Bank;
-use crate::voters;
 
 /// A generous timeout for things that normally take seconds.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
@@ -41,7 +39,7 @@ pub(crate) fn wait_for_voters(addresses: &[String]) {
 
 pub(crate) struct Nodes {
     nodes: Vec<Node>,
-    _dir: TempDir,
+    cluster: TemporaryCluster,
 }
 
 impl Nodes {
@@ -53,12 +51,12 @@ impl Nodes {
     }
 
     pub(crate) fn without_vfs() -> Nodes {
-        let dir = tempfile::tempdir().expect("a directory");
-        let nodes = voters::start(dir.path(), 3, |_, node| {
-            let (socket, address) = voters::bind();
-            node.address(address).start_on(socket)
-        });
-        Nodes { nodes, _dir: dir }
+        // This makes the election timeout 4.5 s, so that a busy machine causes no election.
+        let latency = Duration::from_millis(300);
+        let cluster = TemporaryCluster::start_with(3, |_, node| node.network_latency(latency));
+        let cluster = cluster.expect("it starts");
+        let nodes = Vec::from_iter((0..3).map(|index| cluster.node(index).expect("it runs")));
+        Nodes { nodes, cluster }
     }
 
     /// Registers a VFS for each node, and returns their names.
@@ -66,7 +64,6 @@ impl Nodes {
         let register = |node: &Node| {
             static COUNT: AtomicUsize = AtomicUsize::new(0);
             let vfs = format!("dq{}", COUNT.fetch_add(1, Ordering::Relaxed));
-            node.wait_ready(TIMEOUT).expect("the node is ready");
             options.register_as(node, &vfs).expect("the VFS registers");
             vfs
         };
@@ -78,13 +75,7 @@ impl Nodes {
     }
 
     pub(crate) fn leader(&self) -> usize {
-        let leads = |node: &Node| node.status().is_some_and(|status| status.leading);
-        let mut leader = None;
-        wait_for("a node leads", || {
-            leader = self.nodes.iter().position(leads);
-            leader.is_some()
-        });
-        leader.expect("it was found")
+        self.cluster.leader().expect("a node leads")
     }
 
     /// Makes another node the leader.

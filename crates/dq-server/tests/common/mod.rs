@@ -3,14 +3,12 @@
 #![allow(dead_code, reason = "each test file uses its part")]
 #![allow(unreachable_pub, reason = "a module of tests")]
 
-pub mod voters;
-
 use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
 use dq_client::{MemStore, Pool};
-use dq_server::{Node, NodeBuilder, ReadMode};
+use dq_server::{Node, NodeBuilder, ReadMode, TemporaryCluster};
 use tempfile::TempDir;
 
 /// A generous timeout for events that take milliseconds on an idle machine.
@@ -81,19 +79,15 @@ pub async fn alone_async() -> (Node, TempDir) {
     (node, dir)
 }
 
-/// Returns the index of the node that leads.
-pub fn leader(nodes: &[Node]) -> Option<usize> {
-    let leads = |node: &Node| node.status().is_some_and(|status| status.leading);
-    nodes.iter().position(leads)
-}
-
 /// Starts three voters, and returns them with a pool of connections to their leader.
-pub fn three(mode: ReadMode) -> (Vec<Node>, TempDir, Pool) {
-    let dir = tempfile::tempdir().expect("a directory");
-    let nodes = voters::start(dir.path(), 3, |_, node| {
-        node.address(address()).read_mode(mode).start()
-    });
+pub fn three(mode: ReadMode) -> (TemporaryCluster, Vec<Node>, Pool) {
+    // This makes the election timeout 4.5 s, so that a busy machine causes no election.
+    let latency = Duration::from_millis(300);
+    let cluster =
+        TemporaryCluster::start_with(3, |_, node| node.read_mode(mode).network_latency(latency));
+    let cluster = cluster.expect("it starts");
+    let nodes = Vec::from_iter((0..3).map(|index| cluster.node(index).expect("it runs")));
     let store = MemStore::new(nodes.iter().map(Node::address));
     let pool = Pool::connect(store, "d").expect("the settings are fine");
-    (nodes, dir, pool)
+    (cluster, nodes, pool)
 }

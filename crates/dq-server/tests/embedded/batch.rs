@@ -256,7 +256,7 @@ fn slow_statement_among_short_ones_is_listed_timed_out_and_logged() {
 fn outcomes_are_true_while_leadership_moves() {
     // So many that the leader handles other events in the middle of a batch.
     const ROWS: i64 = 300;
-    let (_nodes, _dir, pool) = common::three(ReadMode::default());
+    let (_cluster, _, pool) = common::three(ReadMode::default());
     common::execute(&pool, TABLE);
     let write = |key: i64| {
         let mut batch = Batch::new();

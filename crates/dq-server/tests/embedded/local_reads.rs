@@ -7,7 +7,7 @@ use dq_blackbox::testutil::wait_for;
 use dq_client::ErrorKind;
 use dq_server::{Node, ReadMode, RoleTargets};
 
-use crate::common::{TIMEOUT, alone_with, builder, execute, three, voters};
+use crate::common::{TIMEOUT, alone_with, builder, execute, three};
 
 const READ: &str = "SELECT n FROM counter";
 
@@ -21,14 +21,14 @@ fn read(node: &Node) -> dq_client::Result<i64> {
 
 #[test]
 fn catching_up_shows_every_acknowledged_write_or_fails() {
-    let (mut nodes, _dir, pool) = three(ReadMode::Quorum);
+    let (cluster, nodes, pool) = three(ReadMode::Quorum);
     execute(&pool, "CREATE TABLE counter AS SELECT 0 AS n");
     for (n, node) in (1..=30).zip(nodes.iter().cycle()) {
         execute(&pool, "UPDATE counter SET n = n + 1");
         node.catch_up(TIMEOUT).unwrap();
         assert_eq!(read(node).unwrap(), n);
     }
-    nodes.truncate(1);
+    (1..3).for_each(|index| cluster.kill(index).unwrap());
     let failure = || nodes[0].catch_up(BRIEFLY).unwrap_err().kind();
     assert_eq!(failure(), ErrorKind::NoLeader);
     nodes[0].clone().stop_and_keep_socket().unwrap();
@@ -44,15 +44,14 @@ fn catching_up_needs_a_read_mode_that_confirms_the_leader() {
 
 #[test]
 fn restart_takes_no_read_back_in_time_unless_there_is_no_leader() {
-    let (mut nodes, dir, pool) = three(ReadMode::Quorum);
+    let (cluster, nodes, pool) = three(ReadMode::Quorum);
     execute(&pool, "CREATE TABLE counter AS SELECT 7 AS n");
-    let restart = |node: Node| {
-        let address = node.address().to_owned();
-        drop(node);
-        voters::restart(dir.path(), 3, &address)
+    let restart = || {
+        cluster.kill(2).unwrap();
+        cluster.restart(2).unwrap()
     };
     nodes[2].catch_up(TIMEOUT).unwrap();
-    let node = restart(nodes.remove(2));
+    let node = restart();
     thread::scope(|scope| {
         scope.spawn(|| assert_eq!(read(&node).unwrap(), 7));
         #[cfg(feature = "tokio")]
@@ -66,8 +65,8 @@ fn restart_takes_no_read_back_in_time_unless_there_is_no_leader() {
         assert_eq!(watch.wait::<i64>(TIMEOUT).unwrap(), Some(vec![7]));
     });
 
-    drop(nodes);
-    let node = restart(node);
+    (0..2).for_each(|index| cluster.kill(index).unwrap());
+    let node = restart();
     let reader = node.reader("d").unwrap().local().timeout(BRIEFLY);
     assert_eq!(reader.query_one::<i64>("SELECT 1", ()).unwrap(), 1);
 }

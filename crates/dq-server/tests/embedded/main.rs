@@ -10,6 +10,7 @@ mod descriptors;
 mod earlier;
 mod embed;
 mod extension;
+mod host;
 mod local_reads;
 mod pools;
 mod reader;

@@ -6,26 +6,24 @@ use std::time::{Duration, Instant};
 use dq_client::{Error, ErrorKind};
 use dq_server::{Interrupter, ReadMode};
 
-use crate::common::{self, TIMEOUT, alone, alone_with, execute, leader, three};
+use crate::common::{self, TIMEOUT, alone, alone_with, execute, three};
 
 const READ: &str = "SELECT n FROM counter";
 
 /// Checks that each node's reader sees each number as soon as its write is acknowledged, while leaders transfer
 /// leadership and stop.
 fn acknowledged_writes_are_seen_everywhere(mode: ReadMode) {
-    let (mut nodes, _dir, pool) = three(mode);
+    let (cluster, mut nodes, pool) = three(mode);
     execute(&pool, "CREATE TABLE counter (n INTEGER)");
     execute(&pool, "INSERT INTO counter VALUES (0)");
     let mut acknowledged = 0;
     for step in 0..40 {
-        if step == 15
-            && let Some(leader) = leader(&nodes)
-        {
+        if step == 15 {
+            let leader = cluster.leader().expect("one leads");
             assert!(nodes[leader].hand_over(TIMEOUT), "another voter leads");
         }
-        if step == 30
-            && let Some(leader) = leader(&nodes)
-        {
+        if step == 30 {
+            let leader = cluster.leader().expect("one leads");
             nodes.remove(leader).stop().expect("it stops");
         }
         // Only acknowledged writes count. A write that was in flight when the leader changed may or may not be there.
@@ -58,14 +56,13 @@ fn acknowledged_writes_are_seen_on_every_node_with_leases() {
 
 #[test]
 fn reads_without_quorum_must_allow_stale_data() {
-    let (mut nodes, _dir, pool) = three(ReadMode::Quorum);
+    let (cluster, nodes, pool) = three(ReadMode::Quorum);
     execute(&pool, "CREATE TABLE counter (n INTEGER)");
     execute(&pool, "INSERT INTO counter VALUES (7)");
-    let last = nodes.pop().expect("there are three");
-    let reader = last.reader("d").expect("it runs");
+    let reader = nodes[2].reader("d").expect("it runs");
     let read = |reader: &dq_server::Reader| reader.query(READ, (), |row| row.get::<i64>(0));
     assert_eq!(read(&reader).expect("confirmed"), [7]);
-    drop(nodes);
+    (0..2).for_each(|index| cluster.kill(index).expect("it runs"));
     let error = read(&reader.timeout(Duration::from_millis(300))).expect_err("nobody confirms");
     assert_eq!(error.kind(), ErrorKind::NoLeader, "{error}");
     assert_eq!(read(&reader.local()).expect("it is here"), [7]);

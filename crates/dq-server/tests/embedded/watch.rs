@@ -7,7 +7,7 @@ use dq_client::ErrorKind;
 use dq_server::{Node, ReadMode, Watch};
 use nix::time::ClockId;
 
-use crate::common::{self, TIMEOUT, alone, execute, leader, three, voters};
+use crate::common::{self, TIMEOUT, alone, execute, three};
 
 const TOTAL: &str = "SELECT ifnull(sum(n), 0) FROM counter";
 
@@ -30,7 +30,7 @@ fn runs(node: &Node) -> u64 {
 
 #[test]
 fn watch_follows_writes_across_leader_changes() {
-    let (mut nodes, _dir, pool) = three(ReadMode::Quorum);
+    let (cluster, mut nodes, pool) = three(ReadMode::Quorum);
     execute(&pool, "CREATE TABLE counter (n INTEGER)");
     execute(&pool, "INSERT INTO counter VALUES (0)");
     let sql = "SELECT n FROM counter WHERE n >= ?";
@@ -48,7 +48,7 @@ fn watch_follows_writes_across_leader_changes() {
         if round == 1 {
             return;
         }
-        let leader = leader(&nodes).expect("one leads");
+        let leader = cluster.leader().expect("one leads");
         nodes.remove(leader).stop().expect("it stops");
         let ended = watches.remove(leader).wait::<i64>(TIMEOUT);
         assert_eq!(ended.expect_err("it has").kind(), ErrorKind::Closed);
@@ -122,11 +122,10 @@ fn watch_ignores_changes_to_other_pages() {
 
 #[test]
 fn watch_reports_lost_quorum() {
-    let (mut nodes, dir, pool) = three(ReadMode::Quorum);
+    let (cluster, nodes, pool) = three(ReadMode::Quorum);
     execute(&pool, "CREATE TABLE counter (n INTEGER)");
     execute(&pool, "INSERT INTO counter VALUES (7)");
-    let last = nodes.pop().expect("there are three");
-    let reader = last.reader("d").expect("it runs");
+    let reader = nodes[2].reader("d").expect("it runs");
     let age = Duration::from_secs(2);
     let mut watch = reader.at_most(age).watch(TOTAL, ()).expect("valid");
     let mut local = reader.local().watch(TOTAL, ()).expect("valid");
@@ -135,15 +134,13 @@ fn watch_reports_lost_quorum() {
     // While there is a quorum, the watch keeps being confirmed.
     assert!(watch.wait::<i64>(age * 2).expect("confirmed").is_none());
 
-    let others: Vec<String> = nodes.iter().map(|node| node.address().to_owned()).collect();
-    drop((nodes, pool));
+    (0..2).for_each(|index| cluster.kill(index).expect("it runs"));
     let error = watch.wait::<i64>(TIMEOUT).expect_err("nobody confirms");
     assert_eq!(error.kind(), ErrorKind::NoLeader, "{error}");
     assert!(local.wait::<i64>(MOMENT).expect("it never asks").is_none());
 
     // The rows are the same, but confirmed again.
-    let restart = |(id, address): (u64, &String)| voters::restart(dir.path(), id, address);
-    let _others: Vec<Node> = (1..).zip(&others).map(restart).collect();
+    (0..2).for_each(|index| drop(cluster.restart(index).expect("it starts")));
     let began = Instant::now();
     let rows = loop {
         match watch.wait::<i64>(TIMEOUT) {

@@ -1,22 +1,22 @@
 //! Clusters in this process, each node with a VFS of its own.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use dq_blackbox::metrics;
-use dq_blackbox::servers::free_address;
 pub(crate) use dq_blackbox::testutil::TIMEOUT;
-use dq_server::{Node, NodeBuilder};
+use dq_server::{Node, NodeBuilder, TemporaryCluster};
 use rusqlite::Connection;
-use tempfile::TempDir;
-
-use crate::voters;
 
 pub(crate) const GROUP_COMMIT: &str = "&dq_group_commit=1";
 
+/// This makes the election timeout 4.5 s, so that a busy machine causes no election.
+const LATENCY: Duration = Duration::from_millis(300);
+
 /// Voters, of which the first one leads.
 pub(crate) struct Cluster {
-    nodes: Vec<Option<Node>>,
-    dir: TempDir,
+    nodes: Vec<Node>,
+    _cluster: TemporaryCluster,
 }
 
 impl Cluster {
@@ -28,29 +28,32 @@ impl Cluster {
         size: u64,
         settings: impl Fn(u64, NodeBuilder) -> NodeBuilder,
     ) -> Cluster {
-        let dir = tempfile::tempdir().unwrap();
-        let nodes = voters::start(dir.path(), size, |id, node| {
-            settings(id, node.address(free_address().unwrap())).start()
+        let cluster = TemporaryCluster::start_with(size as usize, |index, node| {
+            // With automatic roles, only one node of a pair would vote.
+            let node = if size == 2 { node.roles(None) } else { node };
+            settings(index as u64 + 1, node.network_latency(LATENCY))
         });
+        let cluster = cluster.unwrap();
+        let nodes = Vec::from_iter((0..size as usize).map(|index| cluster.node(index).unwrap()));
         for node in &nodes {
             dq_sqlite::register_as(node, &vfs(node)).unwrap();
         }
         Cluster {
-            nodes: nodes.into_iter().map(Some).collect(),
-            dir,
+            nodes,
+            _cluster: cluster,
         }
     }
 
     pub(crate) fn node(&self, index: usize) -> &Node {
-        self.nodes[index].as_ref().unwrap()
+        &self.nodes[index]
     }
 
     pub(crate) fn directory(&self, index: usize) -> PathBuf {
-        self.dir.path().join((index + 1).to_string())
+        self.nodes[index].meter().directory().to_owned()
     }
 
     pub(crate) fn stop(&mut self, index: usize) {
-        self.nodes[index].take().unwrap().stop().unwrap();
+        self.nodes[index].clone().stop().unwrap();
     }
 
     /// Returns how many requests of this type the first node has received.

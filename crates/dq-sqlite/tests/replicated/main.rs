@@ -8,6 +8,7 @@ mod fence;
 mod group_commit;
 mod import;
 mod lagging;
+mod leftovers;
 mod local_reads;
 mod lock;
 mod options;
@@ -19,8 +20,6 @@ mod round_trips;
 mod schedules;
 mod shared_cache;
 mod spill;
-#[path = "../../../dq-server/tests/common/voters.rs"]
-mod voters;
 mod waiting;
 
 use std::sync::Arc;
@@ -304,7 +303,11 @@ fn documented_example_runs() -> Result<(), Box<dyn std::error::Error>> {
     let guide = include_str!("../../../../docs/DRIVERS.md");
     let blocks = guide.split("```rust\n").skip(1);
     let blocks = Vec::from_iter(blocks.filter_map(|rest| rest.split("```").next()));
-    let [set_up, middleware] = blocks.try_into().expect("two blocks");
+    let [set_up, middleware, failover] = blocks.try_into().expect("three blocks");
+    assert_eq!(
+        include_str!("../../../../compat-tests/rust-drivers/tests/orms/documented.rs"),
+        failover
+    );
     assert_eq!(
         include_str!("documented.rs"),
         format!("{{\n{set_up}node\n}}\n")

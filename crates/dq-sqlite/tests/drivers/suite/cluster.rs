@@ -24,12 +24,9 @@ impl Cluster {
 
     fn start_in(dir: TempDir, size: u64) -> Cluster {
         let network = Arc::<Network>::default();
-        let nodes = voters::start_with_default_timeouts(dir.path(), size, |_, node| {
-            let (network, (socket, address)) = (network.clone(), voters::bind());
-            node.roles(None)
-                .address(&address)
-                .dialer(Dialer { network, address })
-                .start_on(socket)
+        let nodes = voters::start(dir.path(), size, |node, address| {
+            let network = network.clone();
+            node.dialer(Dialer { network, address })
         });
         Cluster {
             nodes,

@@ -4,7 +4,6 @@ mod cluster;
 mod network;
 pub(crate) mod scenarios;
 mod service;
-#[path = "../../../../dq-server/tests/common/voters.rs"]
 mod voters;
 mod with_rusqlite;
 
