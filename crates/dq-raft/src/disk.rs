@@ -212,6 +212,17 @@ impl DiskError {
         self.cause == Cause::Os(libc_errno::EROFS)
     }
 
+    /// Returns true if the disk or the file system cannot return a file's content, as with a bad sector.
+    pub fn is_unreadable(&self) -> bool {
+        let is_reading = matches!(self.operation, Operation::Open | Operation::Read);
+        is_reading && matches!(self.cause, Cause::Os(errno) if libc_errno::DAMAGE.contains(&errno))
+    }
+
+    /// Returns true if a small file is too large or unreadable, which its reader treats like wrong content.
+    pub fn is_damage(&self) -> bool {
+        self.is_too_large() || self.is_unreadable()
+    }
+
     /// Returns true if the file was larger than the caller accepts.
     pub fn is_too_large(&self) -> bool {
         matches!(self.cause, Cause::TooLarge { .. })
@@ -338,8 +349,14 @@ pub(crate) mod libc_errno {
     pub(crate) const ENOENT: i32 = Errno::ENOENT as i32;
     pub(crate) const EEXIST: i32 = Errno::EEXIST as i32;
     pub(crate) const EROFS: i32 = Errno::EROFS as i32;
-    #[cfg(any(test, feature = "test-util"))]
     pub(crate) const EIO: i32 = Errno::EIO as i32;
+    /// ext4 and XFS report damage to their own structures with the last two.
+    pub(crate) const DAMAGE: &[i32] = &[
+        EIO,
+        Errno::EBADMSG as i32,
+        #[cfg(target_os = "linux")]
+        (Errno::EUCLEAN as i32),
+    ];
     pub(crate) const EWOULDBLOCK: i32 = Errno::EWOULDBLOCK as i32;
 }
 

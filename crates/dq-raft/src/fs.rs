@@ -313,6 +313,10 @@ impl Disk for FsDisk {
                 && let Ok(size) = usize::try_from(size)
                 && let Ok(content) = view(&file.file, size)
             {
+                // A bad sector in a mapping would end the process, whereas here it is an error.
+                let mut whole = io::BufReader::with_capacity(256 << 10, &file.file);
+                io::copy(&mut whole, &mut io::sink())
+                    .map_err(|e| error(Operation::Read, name, &e))?;
                 return Ok(content);
             }
         }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use dq_raft::disk::Disk;
 use dq_raft::log::identity::{self, ClusterId};
+use dq_raft::log::rebuild::{self, Rebuild};
 use dq_raft::log::recover::Analysis;
 use dq_raft::log::succession::{self, ENDED_FILE};
 use dq_raft::{
@@ -26,8 +27,10 @@ use crate::io::disk::lease_file;
 use crate::node::databases::apply::Databases;
 use crate::node::{Replica, Start};
 use crate::offline;
+use damage::Doubt;
 pub use stale::stale_segment;
 
+pub(crate) mod damage;
 pub(crate) mod stale;
 
 /// Describes the node that is starting, and how to recover its directory.
@@ -64,6 +67,10 @@ pub struct Loaded<D: Disk> {
     pub earlier_addresses: BTreeSet<String>,
     /// The cluster's identity, if it has one.
     pub cluster: Option<ClusterId>,
+    /// The directory's latest rebuild.
+    pub rebuild: Option<Rebuild>,
+    /// A sign of damage, for which the node should consult its cluster before it starts.
+    pub doubt: Option<Doubt>,
     databases: Databases,
     snapshot: Option<SnapshotMeta>,
     is_checkpoint: bool,
@@ -78,6 +85,8 @@ impl Boot<'_> {
     pub fn load<D: Disk>(self, dir: &DataDir<D>) -> Result<Loaded<D>, StartError> {
         let (disk, id) = (dir.disk(), self.raft.id);
         let now = self.recover.now_nanos;
+        rebuild::finish(disk).map_err(StartError::disk)?;
+        let rebuild = Rebuild::last(disk).map_err(StartError::disk)?;
         let mut is_set_aside =
             succession::finish_setting_aside(disk, now).map_err(StartError::disk)?;
         if let Some(why) = succession::end(disk).map_err(StartError::disk)? {
@@ -119,7 +128,7 @@ impl Boot<'_> {
             // An older snapshot may be a checkpoint, whose slots are about to be reused or deleted.
             writer.remove_older_snapshots().map_err(StartError::disk)?;
         }
-        if let Some(term) = self.bootstrap.filter(|_| recovered.term == 0) {
+        if let Some(term) = (self.bootstrap).filter(|_| recovered.term == 0 && rebuild.is_none()) {
             drop(writer);
             dir.bootstrap_in_term(id, self.address, term, &self.recover)?;
             (recovered, writer) = dir.recover(&self.recover)?;
@@ -142,7 +151,11 @@ impl Boot<'_> {
             lease_found_ms: promised,
             lease_bound_ms: promised,
         };
+        let about_deltas = || Doubt::about_deltas(&recovered, &databases);
+        let doubt = checkpoint.as_ref().and_then(|_| about_deltas());
         Ok(Loaded {
+            doubt: doubt.or_else(|| Doubt::about_id(&members, id, self.address)),
+            rebuild,
             writer,
             hard_state: (recovered.term, recovered.vote),
             members,
@@ -191,6 +204,13 @@ impl Boot<'_> {
 }
 
 impl<D: Disk> Loaded<D> {
+    /// Returns the addresses of the other members, if the node is being rebuilt and has no log yet. It then has to find them
+    /// again, and must not bootstrap a cluster of its own.
+    pub fn members_to_rejoin(&self) -> Option<&[String]> {
+        let rebuild = self.rebuild.as_ref()?;
+        self.members.servers.is_empty().then_some(&rebuild.members)
+    }
+
     /// Returns the keeper of the directory's page file, which writes checkpoints of more than `above` bytes.
     ///
     /// # Panics
@@ -217,6 +237,9 @@ impl<D: Disk> Loaded<D> {
         });
         if self.is_checkpoint {
             machine.loaded_checkpoint();
+        }
+        if let Some(rebuild) = self.rebuild {
+            machine.resume_rebuild(rebuild.goal);
         }
         machine.identify(self.cluster, fresh);
         (machine, self.writer)

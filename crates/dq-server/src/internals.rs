@@ -1,5 +1,6 @@
 //! Internals shared with the simulator, the fuzzers, the C library and the `dq-server` binary. Not a stable API.
 
+pub use crate::boot::damage::{Damage, Doubt, Symptom};
 pub use crate::boot::{Boot, Loaded, stale_segment};
 pub use crate::config::Settings;
 pub use crate::handle::page_memory;
@@ -9,7 +10,7 @@ pub use crate::io::disk::{
 pub use crate::io::net::{dial, listener};
 pub use crate::io::peer::reconnect;
 pub use crate::io::sys::{clock, threads};
-pub use crate::join::plan;
+pub use crate::join::{confirmation, plan};
 pub use crate::metrics::endpoint::MetricsEndpoint;
 pub use crate::metrics::text::backup_metrics_text;
 pub use crate::offline;

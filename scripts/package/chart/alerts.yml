@@ -59,6 +59,11 @@ groups:
         expr: increase(dq_repaired_pages_total[1h]) > 0
         labels: {severity: warning}
         annotations: {summary: "The disk on {{ $labels.instance }} has damaged pages, which were repaired; check it"}
+      - alert: DqMemberRebuilt
+        # The counter may begin at 1, if the damage was found in an upgrade.
+        expr: time() - dq_last_rebuild_timestamp_seconds < 86400
+        labels: {severity: warning}
+        annotations: {summary: "The disk on {{ $labels.instance }} damaged a file, and the node has fetched its data again; check the disk"}
       - alert: DqDiskLow
         # A snapshot needs as much space as the databases, unless it is a checkpoint.
         expr: dq_disk_free_bytes < 536870912 or (dq_disk_free_bytes < dq_database_bytes unless dq_checkpoints == 1)

@@ -71,6 +71,17 @@ pub enum RecoverError {
     Disk(DiskError),
 }
 
+impl RecoverError {
+    /// Returns whether a file is corrupt or unreadable, as opposed to a lack of memory, permission or space.
+    pub(crate) fn is_about_content(&self) -> bool {
+        match self {
+            RecoverError::Corrupt { .. } => true,
+            RecoverError::Disk(error) => error.is_unreadable(),
+            RecoverError::NeverStarted => false,
+        }
+    }
+}
+
 /// The files that automatic recovery may set aside to get past the corruption.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Suspect {

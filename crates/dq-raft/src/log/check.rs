@@ -15,6 +15,7 @@ use crate::log::listing::Listing;
 use crate::log::load::{last_nonzero, read_closed_segment};
 use crate::log::lost::LOST_LOG_FILE;
 use crate::log::plan::{FileOp, Segment};
+use crate::log::rebuild;
 use crate::log::recover::{RecoverError, RecoverOptions, Suspect, analyze, read_snapshot_meta};
 use crate::log::snapshot::{SnapshotError, SnapshotReader};
 use crate::log::succession;
@@ -22,7 +23,9 @@ use crate::log::torn;
 use crate::types::LogEntry;
 
 /// The files in which a node keeps state outside of its log.
-const STATE_FILES: [&str; 8] = [
+const STATE_FILES: [&str; 10] = [
+    rebuild::REBUILT_FILE,
+    rebuild::REBUILDING_FILE,
     PAGE_FILE,
     DAMAGE_FILE,
     identity::CLUSTER_FILE,

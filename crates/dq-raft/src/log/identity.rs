@@ -22,7 +22,7 @@ use crate::types::{EntryKind, Recovered};
 /// The file that holds the node id, in decimal.
 pub const IDENTITY_FILE: &str = "dq-node";
 
-/// Returns the recorded node id, or `None` if the file is missing or malformed. That is not an error, because the file
+/// Returns the recorded node id, or `None` if the file is missing or damaged. That is not an error, because the file
 /// only guards against operator mistakes.
 ///
 /// # Errors
@@ -32,7 +32,7 @@ pub fn read<D: Disk>(disk: &D) -> Result<Option<u64>, DiskError> {
         Ok(bytes) => Ok(std::str::from_utf8(&bytes)
             .ok()
             .and_then(|text| text.trim().parse().ok())),
-        Err(error) if error.is_not_found() || error.is_too_large() => Ok(None),
+        Err(error) if error.is_not_found() || error.is_damage() => Ok(None),
         Err(error) => Err(error),
     }
 }
@@ -135,7 +135,7 @@ impl ClusterId {
     pub fn read<D: Disk>(disk: &D) -> Result<Option<ClusterId>, DiskError> {
         match disk.read(CLUSTER_FILE, 128) {
             Ok(bytes) => Ok(ClusterId::decode(&bytes)),
-            Err(error) if error.is_not_found() || error.is_too_large() => Ok(None),
+            Err(error) if error.is_not_found() || error.is_damage() => Ok(None),
             Err(error) => Err(error),
         }
     }

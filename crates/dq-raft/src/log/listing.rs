@@ -6,6 +6,7 @@ use crate::disk::Listed;
 use crate::log::format::INDEX_END;
 use crate::log::identity;
 use crate::log::plan::Segment;
+use crate::log::rebuild;
 use crate::log::reserve;
 
 /// The files of a data directory, grouped by kind.
@@ -45,7 +46,9 @@ impl Listing {
                 Some(FileName::Snapshot(name)) if name.index < INDEX_END => data.push(name),
                 Some(FileName::SnapshotMeta(name)) if name.index < INDEX_END => metas.push(name),
                 _ if names::is_temporary(name) => listing.temporaries.push(name.clone()),
-                _ if name.starts_with("corrupt-") => listing.set_aside.push(name.clone()),
+                _ if name.starts_with("corrupt-") || name.starts_with(rebuild::PREFIX) => {
+                    listing.set_aside.push(name.clone());
+                }
                 _ if name == names::LOCK_FILE || name == identity::IDENTITY_FILE => {}
                 _ if name == reserve::RESERVE_FILE => {}
                 _ => listing.others.push(name.clone()),

@@ -173,10 +173,11 @@ impl Log {
             };
             let next = parts.last().and_then(|later| later.first());
             let entries = match read_closed_segment(disk, *segment, suspect) {
-                Err(RecoverError::Corrupt { detail, .. })
-                    if snapshot.is_some_and(|snapshot| replaces(snapshot, *segment, next)) =>
+                Err(error)
+                    if error.is_about_content()
+                        && snapshot.is_some_and(|snapshot| replaces(snapshot, *segment, next)) =>
                 {
-                    self.start_after(position, &detail, options.now_nanos);
+                    self.start_after(position, &error.to_string(), options.now_nanos);
                     break;
                 }
                 entries => entries?,
@@ -255,10 +256,11 @@ impl Log {
         if self.open.is_empty() {
             return Ok(());
         }
-        let heads = closed.iter().map(|it| read_head(disk, &it.file_name()));
-        let heads = heads.collect::<Result<Vec<_>, _>>()?;
         // The closed segment that it became may be gone.
         let is_pruned = self.segments.first().is_some_and(|it| it.first > 1);
+        let compared = closed.iter().filter(|_| !is_pruned);
+        let heads = compared.map(|it| read_head(disk, &it.file_name()));
+        let heads = heads.collect::<Result<Vec<_>, _>>()?;
         for (file, segment) in &self.open {
             if !is_pruned && !heads.contains(&read_head(disk, file)?) {
                 continue;

@@ -16,7 +16,7 @@ pub const LOST_LOG_FILE: &str = "dq-lost-log";
 pub fn read<D: Disk>(disk: &D) -> Result<Option<(u64, u64)>, DiskError> {
     match disk.read(LOST_LOG_FILE, 128) {
         Ok(bytes) => Ok(Some(parse(&bytes).unwrap_or_default())),
-        Err(error) if error.is_too_large() => Ok(Some((0, 0))),
+        Err(error) if error.is_damage() => Ok(Some((0, 0))),
         Err(error) if error.is_not_found() => Ok(None),
         Err(error) => Err(error),
     }

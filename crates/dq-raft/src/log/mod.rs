@@ -15,6 +15,8 @@
 //!         └─ torn   torn write or corruption?
 //!
 //! check         a dry run of `recover`, as a report
+//! damage        whether a start has failed because the disk damaged a file
+//! rebuild       sets all data aside after that, so that a leader can send it again
 //! generation    ranges of terms that keep the logs of different clusters apart
 //! succession    forced recovery, and fencing of the members it leaves out
 //! ```
@@ -24,6 +26,7 @@
 mod analysis;
 pub(crate) mod cache;
 pub mod check;
+pub mod damage;
 pub mod data_dir;
 mod execute;
 pub(crate) mod format;
@@ -35,6 +38,7 @@ pub mod lost;
 pub mod plan;
 mod quarantine;
 pub mod reader;
+pub mod rebuild;
 pub mod recover;
 pub mod reserve;
 pub mod snapshot;

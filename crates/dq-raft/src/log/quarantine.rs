@@ -100,7 +100,7 @@ fn files_to_quarantine(files: &[Listed], suspect: Suspect) -> Vec<FileName> {
 
 /// Returns the last readable configuration in a corrupt segment, and whether the corrupt parts are known not to hide a
 /// later one.
-fn last_configuration<D: Disk>(disk: &D, name: &str) -> (Option<Configuration>, bool) {
+pub(super) fn last_configuration<D: Disk>(disk: &D, name: &str) -> (Option<Configuration>, bool) {
     let Ok(content) = view_segment_file(disk, name) else {
         return (None, false);
     };

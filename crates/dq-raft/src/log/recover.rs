@@ -50,6 +50,7 @@ use crate::log::load::Log;
 use crate::log::lost;
 use crate::log::plan::{self, FileOp, Segment};
 use crate::log::quarantine::analyze_with_quarantine;
+use crate::log::rebuild::REBUILDING_FILE;
 use crate::log::writer::{LogFiles, LogWriter};
 use crate::types::{EntryKind, LogEntry, Recovered, SnapshotMeta};
 
@@ -167,6 +168,13 @@ pub(crate) fn analyze_files<D: Disk>(
     files: &[Listed],
     options: &RecoverOptions,
 ) -> Result<Analysis, RecoverError> {
+    if files.iter().any(|file| file.name == REBUILDING_FILE) {
+        let why = "a rebuild was interrupted, so only some of the files are left; start the node to continue it";
+        return Err(corrupt(
+            REBUILDING_FILE,
+            format!("{REBUILDING_FILE}: {why}"),
+        ));
+    }
     let mut listing = Listing::of(files);
     let Some(&newest) = listing.snapshots.last() else {
         return analyze_listing(disk, &listing, options);
@@ -177,6 +185,11 @@ pub(crate) fn analyze_files<D: Disk>(
         None => match analyze_listing(disk, &listing, options) {
             Err(RecoverError::Corrupt { file, detail, .. }) if file == names.meta.to_string() => {
                 corrupt(&file, detail)
+            }
+            Err(RecoverError::Disk(error))
+                if error.is_unreadable() && error.file == names.meta.to_string() =>
+            {
+                corrupt(&error.file, error.to_string())
             }
             analysis => return analysis,
         },

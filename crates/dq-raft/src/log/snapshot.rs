@@ -290,7 +290,11 @@ impl SnapshotError {
     /// Returns whether the snapshot's own file is corrupt, so that a start may set it aside if the log can replace it. A
     /// page file that does not fit shows that the directory was copied wrongly, which is for the operator to put right.
     pub fn may_be_set_aside(&self) -> bool {
-        matches!(self, SnapshotError::Corrupt { file, .. } if file != names::PAGE_FILE)
+        match self {
+            SnapshotError::Corrupt { file, .. } => file != names::PAGE_FILE,
+            SnapshotError::Disk(error) => error.is_unreadable() && error.file != names::PAGE_FILE,
+            SnapshotError::Size { .. } => false,
+        }
     }
 }
 

@@ -30,6 +30,7 @@ pub use temporary_cluster::TemporaryCluster;
 
 mod builder;
 mod error;
+mod heal;
 pub(crate) mod load;
 pub mod page_memory;
 pub(crate) mod ready;

@@ -7,6 +7,7 @@ use crossbeam_channel::bounded;
 use dq_client::Config;
 use dq_raft::log::generation::Generation;
 use dq_raft::log::identity::ClusterId;
+use dq_raft::log::rebuild::Rebuild;
 use dq_raft::{Compression, DataDir, FsDisk, LogWriter, Options};
 use dq_vfs::{TempStore, Vfs};
 use mio::{Poll, Waker};
@@ -14,6 +15,7 @@ use mio::{Poll, Waker};
 use super::ready::Bootstrap;
 use super::{BOOTSTRAP_ID, Node, NodeBuilder, Running, StartError, load, page_memory};
 use crate::boot::Boot;
+use crate::boot::damage::{Doubt, Symptom};
 use crate::config::Settings;
 use crate::io::disk::background::Background;
 use crate::io::disk::checkpoint::Checkpoints;
@@ -72,6 +74,14 @@ struct Prepared {
     /// The node's description for cluster discovery.
     candidate: join::Candidate,
     searches: bool,
+    doubt: Option<Doubt>,
+    rebuild: Option<Rebuild>,
+}
+
+/// A starting node's socket.
+enum Port {
+    Bound(BoundSocket),
+    Listening(Listener),
 }
 
 impl NodeBuilder {
@@ -79,6 +89,9 @@ impl NodeBuilder {
     /// returns. A member of a cluster first checks with the other members that it may take part, waiting up to 2 s for
     /// them to respond. The sole voter of a multi-node cluster waits 10 s if its address has changed, in case it is a
     /// copy. A single node waits as long for its former address to respond, if that is one of its peers.
+    ///
+    /// If the disk has damaged a file, the node waits up to 12 s for a leader with a majority of the other voters. It then
+    /// sets its data aside and fetches it again. Without such a leader, the start fails and nothing is changed.
     ///
     /// # Errors
     /// See [`StartError`]. No part of the node is left running.
@@ -107,32 +120,70 @@ impl NodeBuilder {
         self.check()?;
         self.settings.first_members = self.search.peers.as_ref().map_or(0, Vec::len);
         self.search.founding = self.founding();
-        self.identify()?;
-        let address = socket.local_addr().clone();
+        let (address, unix_peers) = (socket.local_addr().clone(), self.unix_peers);
         let listen = |socket: BoundSocket| {
             socket
-                .listen(self.unix_peers)
+                .listen(unix_peers)
                 .map_err(|source| StartError::Bind {
                     address: address.to_string(),
                     source,
                 })
         };
-        let (listener, prepared) = if self.identity {
-            // Refuse connections until the checks have passed, so that nodes that start together do not wait for each
-            // other.
-            let mut prepared = self.prepare()?;
-            let (candidate, given) = (&prepared.candidate, self.search.addresses());
-            let (client, dialer) = (self.peer_client(), self.peer_dialer());
-            let is_old_copy = join::check_before_start(candidate, given, client, &dialer)?;
-            if is_old_copy {
-                prepared.machine.mark_as_old_copy();
-                prepared.candidate.is_catching_up = true;
-            }
-            (listen(socket)?, prepared)
-        } else {
-            (listen(socket)?, self.prepare()?)
+        if !self.identity {
+            self.identify()?;
+            let (listener, prepared) = (listen(socket)?, self.prepare()?);
+            return self.run(prepared, listener, address);
+        }
+        // Refuse connections until the checks have passed, so that nodes that start together do not wait for each
+        // other.
+        let (mut prepared, port) = self.prepare_or_heal(socket, listen)?;
+        let (candidate, given) = (&prepared.candidate, self.search.addresses());
+        let (client, dialer) = (self.peer_client(), self.peer_dialer());
+        let is_old_copy = join::check_before_start(candidate, given, client, &dialer)?;
+        if is_old_copy {
+            prepared.machine.mark_as_old_copy();
+            prepared.candidate.is_catching_up = true;
+        }
+        let listener = match port {
+            Port::Bound(socket) => listen(socket)?,
+            Port::Listening(listener) => listener,
         };
         self.run(prepared, listener, address)
+    }
+
+    /// Recovers the directory, after healing it if that is necessary and possible. Healing has to `listen` for other members.
+    fn prepare_or_heal(
+        &mut self,
+        socket: BoundSocket,
+        listen: impl FnOnce(BoundSocket) -> Result<Listener, StartError>,
+    ) -> Result<(Prepared, Port), StartError> {
+        let (patient, error) = match self.identify().and_then(|()| self.prepare()) {
+            Ok(mut prepared) => {
+                let Some(doubt) = prepared.doubt.take() else {
+                    return Ok((prepared, Port::Bound(socket)));
+                };
+                drop(prepared);
+                (self.examine(Symptom::Doubt(&doubt)), None)
+            }
+            Err(error) => (self.examine(Symptom::Error(&error)), Some(error)),
+        };
+        let port = match (patient, error) {
+            (None, Some(error)) => return Err(error),
+            (None, None) => Port::Bound(socket),
+            (Some(patient), error) => {
+                let listener = listen(socket)?;
+                match (self.heal(&patient, &listener)?, error) {
+                    (Some(why), Some(error)) => return Err(patient.refusal(error, &why)),
+                    (Some(why), None) => {
+                        log::warn!("starting with the files as they are, because {why}")
+                    }
+                    (None, _) => {}
+                }
+                Port::Listening(listener)
+            }
+        };
+        self.identify()?;
+        Ok((self.prepare()?, port))
     }
 
     /// Returns Raft's election timeout and heartbeat interval, in milliseconds.
@@ -182,7 +233,7 @@ impl NodeBuilder {
     }
 
     /// Recovers the directory and builds the state machine.
-    fn prepare(&self) -> Result<Prepared, StartError> {
+    fn prepare(&mut self) -> Result<Prepared, StartError> {
         page_memory::limit(self.memory, &self.dir).map_err(StartError::Config)?;
         let Settings { id, address, .. } = self.settings.clone();
         let dir = load::open(&self.dir)?;
@@ -206,6 +257,10 @@ impl NodeBuilder {
             recover: self.recover_options(),
         };
         let mut loaded = boot.load(&dir)?;
+        if let Some(members) = loaded.members_to_rejoin().filter(|_| self.identity) {
+            self.search.only_join(members);
+        }
+        let (doubt, rebuild) = (loaded.doubt.take(), loaded.rebuild.clone());
         if self.latency_ms.is_none() {
             loaded.driver = loaded.driver.with_failure_detector();
         }
@@ -250,6 +305,8 @@ impl NodeBuilder {
             checkpoints,
             candidate,
             searches,
+            doubt,
+            rebuild,
         })
     }
 
@@ -268,6 +325,8 @@ impl NodeBuilder {
             checkpoints,
             candidate,
             searches,
+            rebuild,
+            ..
         } = prepared;
         let (id, address) = (candidate.id, candidate.address.clone());
         let known = self.known(&candidate);
@@ -388,7 +447,7 @@ impl NodeBuilder {
             id,
             address,
             local_addr,
-            meter: Meter::new(mailbox.clone(), host),
+            meter: Meter::new(mailbox.clone(), host, rebuild),
             mailbox,
             pipes,
             readers: Readers::new(readers, pool_client, id, known),
@@ -410,7 +469,7 @@ impl NodeBuilder {
         self.dialer.clone().unwrap_or_else(|| Arc::new(PlainDialer))
     }
 
-    fn peer_client(&self) -> Config {
+    pub(super) fn peer_client(&self) -> Config {
         self.with_transport(Config::new())
     }
 

@@ -14,6 +14,9 @@
 //! therefore keeps running, and checks again whenever this node encounters a node of another cluster or one that lists
 //! it as a member.
 
+mod callers;
+#[doc(hidden)]
+pub mod confirmation;
 #[doc(hidden)]
 pub mod plan;
 mod probe;
@@ -37,8 +40,8 @@ use crate::handle::ready::Bootstrap;
 use crate::io::mailbox::{Mail, Mailbox};
 use crate::io::sys::threads;
 use plan::{LocalNode, NodeView, Step, next_step};
-pub(crate) use probe::check_before_start;
 use probe::{Probe, TIMEOUT};
+pub(crate) use probe::{await_confirmation, check_before_start};
 use waiting::Waiting;
 
 /// The interval between rounds of probes.
@@ -71,6 +74,12 @@ impl Search {
     /// Returns the addresses of nodes that may be members.
     pub(crate) fn addresses(&self) -> impl Iterator<Item = &String> {
         self.join.iter().chain(self.peers.iter().flatten())
+    }
+
+    /// Makes a node join these members, or its peers, instead of ever bootstrapping a cluster.
+    pub(crate) fn only_join(&mut self, members: &[String]) {
+        self.join.extend(self.peers.take().into_iter().flatten());
+        self.join.extend_from_slice(members);
     }
 
     /// Returns whether there are nodes to probe or a cluster to bootstrap.
@@ -156,7 +165,7 @@ pub(crate) fn start(
         founding: search.founding,
         is_peer,
         peers: search.peers.map(others),
-        probe: Probe::new(client, &node),
+        probe: Probe::new(client, node.id, node.process),
         local_node,
         node,
         claimant: None,

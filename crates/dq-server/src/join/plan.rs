@@ -148,7 +148,7 @@ impl NodeView {
     }
 
     /// Returns whether it knows a member with this id at this address.
-    fn has_member(&self, id: u64, address: &str) -> bool {
+    pub(super) fn has_member(&self, id: u64, address: &str) -> bool {
         (self.members.iter()).any(|member| member.id == id && member.address == address)
     }
 

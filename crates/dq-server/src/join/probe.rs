@@ -5,15 +5,19 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crossbeam_channel::unbounded;
+use crossbeam_channel::{Receiver, bounded, unbounded};
 use dq_client::{Cluster, Config, ErrorKind, MemStore, Member, NodeStatus};
 use dq_raft::log::generation::Generation;
 use dq_raft::log::identity::ClusterId;
+use dq_tls::TlsConfig;
 
+use super::confirmation::{self, Unconfirmed};
 use super::plan::{self, Found, NodeView, Responder, Verdict};
-use super::{Candidate, LINGER};
+use super::{Candidate, LINGER, callers};
 use crate::StartError;
+use crate::boot::damage::Damage;
 use crate::io::net::dial::Dial;
+use crate::io::net::listener::Listener;
 use crate::io::sys::threads;
 
 /// The timeout for a node's response.
@@ -21,6 +25,15 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The delay before the startup checks are retried.
 const PAUSE: Duration = Duration::from_millis(200);
+
+/// How long a damaged node waits for its cluster. If it was the leader, the others may need two elections.
+const CONFIRMATION_WAIT: Duration = Duration::from_secs(12);
+
+/// How long it waits if it seems to be a single node. Any member would dial it once a second.
+const CALLER_WAIT: Duration = Duration::from_secs(2);
+
+/// The most addresses that it takes from callers, since anyone who can connect can invent them.
+const CALLERS_MAX: usize = 64;
 
 /// Probes other nodes over the client protocol.
 #[derive(Debug, Clone)]
@@ -32,7 +45,7 @@ pub(super) struct Probe {
 }
 
 impl Probe {
-    pub(super) fn new(client: Config, node: &Candidate) -> Probe {
+    pub(super) fn new(client: Config, id: u64, process: u64) -> Probe {
         Probe {
             // On some machines, every lookup takes longer than a probe may.
             client: client
@@ -41,8 +54,8 @@ impl Probe {
                 .attempt_timeout(TIMEOUT)
                 .acquire_timeout(TIMEOUT)
                 .request_timeout(Some(Duration::from_secs(30))),
-            id: node.id,
-            process: node.process,
+            id,
+            process,
         }
     }
 
@@ -181,7 +194,10 @@ pub(crate) fn check_before_start<'a>(
     client: Config,
     dialer: &Arc<dyn Dial>,
 ) -> Result<bool, StartError> {
-    let (probe, local_node) = (Probe::new(client, node), node.describe(false));
+    let (probe, local_node) = (
+        Probe::new(client, node.id, node.process),
+        node.describe(false),
+    );
     if let Some(former) = local_node.moved_from() {
         log::warn!(
             "node {}: its address has changed from {former} to {}; if no leader is elected, restart it with the former \
@@ -229,5 +245,67 @@ pub(crate) fn check_before_start<'a>(
                 thread::sleep(PAUSE);
             }
         }
+    }
+}
+
+/// Waits for the cluster of a damaged node to [confirm](confirmation::confirm) that it works, and returns its leader. `given`
+/// are the addresses on the node's command line.
+///
+/// # Errors
+/// Why the cluster is not confirmed, and what to do about it.
+pub(crate) fn await_confirmation<'a>(
+    node: &Damage,
+    given: impl Iterator<Item = &'a String>,
+    client: Config,
+    (listener, tls): (&Listener, Option<&TlsConfig>),
+) -> Result<NodeView, String> {
+    let members = node.members.servers.iter().map(|it| &it.address);
+    let mut asked = BTreeSet::from_iter(given.cloned());
+    asked.extend(members.chain([&node.address]).cloned());
+    let ((called, addresses), (waiting, ended)) = (bounded(CALLERS_MAX), bounded::<()>(0));
+    thread::scope(|scope| {
+        let _waiting = waiting;
+        let listen = || callers::listen(listener, tls, &called, &ended);
+        let spawned = threads::named_thread("dq-join").spawn_scoped(scope, listen);
+        spawned.map_err(|error| format!("no thread can be started: {error}"))?;
+        ask_until_confirmed(node, &Probe::new(client, node.id, 0), asked, &addresses)
+    })
+}
+
+fn ask_until_confirmed(
+    node: &Damage,
+    probe: &Probe,
+    mut asked: BTreeSet<String>,
+    callers: &Receiver<String>,
+) -> Result<NodeView, String> {
+    let (began, asked_max) = (Instant::now(), asked.len() + CALLERS_MAX);
+    loop {
+        let room = asked_max.saturating_sub(asked.len());
+        asked.extend(callers.try_iter().take(room));
+        // The node's own address is always among them, in case its original runs there.
+        let is_alone = asked.len() == 1;
+        let wait = if is_alone && node.members.servers.len() == 1 {
+            CALLER_WAIT
+        } else {
+            CONFIRMATION_WAIT
+        };
+        if is_alone && began.elapsed() >= wait {
+            return Err(
+                "it knows none, and none has called: a single node needs a backup".to_owned(),
+            );
+        }
+        let views = probe.ask_all(asked.iter().cloned(), TIMEOUT, Probe::cluster_view);
+        match confirmation::confirm(node, &views) {
+            Ok(leader) => return Ok(leader.clone()),
+            Err(Unconfirmed::NotYet(_)) if is_alone || began.elapsed() < wait => {}
+            Err(Unconfirmed::NotYet(why) | Unconfirmed::Never(why)) => return Err(why),
+        }
+        asked.extend(
+            views
+                .into_iter()
+                .flat_map(|it| it.members)
+                .map(|it| it.address),
+        );
+        thread::sleep(PAUSE);
     }
 }

@@ -8,12 +8,13 @@ use std::time::Duration;
 
 use crossbeam_channel::Sender;
 use dq_raft::log::identity::ClusterId;
+use dq_raft::log::rebuild::Rebuild;
 use dq_raft::log::reserve::RESERVE_FILE;
 use dq_wire::BackupSettings;
 use dq_wire::disk::names::{FileName, PAGE_FILE};
 use dq_wire::rights::{Right, Rights};
 
-use super::{BackupMetrics, DiskMetrics, Metrics};
+use super::{BackupMetrics, DiskMetrics, Metrics, Rebuilds};
 use crate::io::mailbox::{Mail, Mailbox};
 use crate::io::sys::host::Host;
 use crate::node::databases::apply::Databases;
@@ -27,12 +28,21 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 pub struct Meter {
     mailbox: Mailbox,
     host: Arc<Host>,
+    rebuilds: Rebuilds,
 }
 
 impl Meter {
     /// Returns a meter for the node behind this mailbox.
-    pub(crate) fn new(mailbox: Mailbox, host: Arc<Host>) -> Meter {
-        Meter { mailbox, host }
+    pub(crate) fn new(mailbox: Mailbox, host: Arc<Host>, rebuild: Option<Rebuild>) -> Meter {
+        let rebuilds = rebuild.map_or_else(Rebuilds::default, |it| Rebuilds {
+            count: it.count,
+            last: Some(it.time),
+        });
+        Meter {
+            mailbox,
+            host,
+            rebuilds,
+        }
     }
 
     /// Returns the metrics, or `None` if the node has stopped or does not respond.
@@ -40,6 +50,7 @@ impl Meter {
         let mut metrics = *self.ask(Mail::Metrics)?;
         // The disk may be slow, so it is read here rather than on the event loop.
         metrics.disk = self.disk();
+        metrics.rebuilds = self.rebuilds;
         metrics.certificates = self.host.expiries();
         metrics.backups = self.host.backups().metrics;
         metrics.backup_settings = self.host.backups().settings.clone();

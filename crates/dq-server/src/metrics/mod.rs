@@ -328,6 +328,15 @@ pub struct Metrics {
     pub page_memory: usize,
     /// Bytes of pages that have spilled to a file because they do not fit in memory.
     pub page_file: usize,
+    pub(crate) rebuilds: Rebuilds,
+}
+
+/// How often the data directory has been rebuilt from other members.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) struct Rebuilds {
+    pub(crate) count: u64,
+    /// The time of the latest, in seconds since the Unix epoch.
+    pub(crate) last: Option<u64>,
 }
 
 #[cfg(test)]

@@ -230,6 +230,18 @@ impl Metrics {
             "Damaged pages that were repaired.",
         )
         .is(self.shell.repaired_pages);
+        out.counter(
+            "dq_rebuilds_total",
+            "Times that a damaged data directory was rebuilt from the other members.",
+        )
+        .is(self.rebuilds.count);
+        out.gauge(
+            "dq_last_rebuild_timestamp_seconds",
+            "When the data directory was last rebuilt.",
+        );
+        if let Some(time) = self.rebuilds.last {
+            out.is(time);
+        }
         if let Some(disk) = &self.disk {
             let parts = [
                 ("log", disk.log),

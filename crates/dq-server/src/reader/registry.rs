@@ -373,6 +373,9 @@ impl ReaderRegistry {
             self.shared.is_spare.store(is_spare, Ordering::Relaxed);
         }
         if self.shared.awaits_replay() && !node.awaits_replay() {
+            if node.is_rebuilding() {
+                self.shared.set_left_behind(true);
+            }
             self.shared.awaits_replay.store(false, Ordering::Release);
         }
     }

@@ -75,6 +75,11 @@ impl<'a> Deltas<'a> {
         self.pages.len()
     }
 
+    /// Returns the numbers of the pages, in ascending order.
+    pub fn page_numbers(&self) -> impl Iterator<Item = u32> {
+        self.pages.iter().map(|(number, _)| *number)
+    }
+
     /// Calls `emit` with the number and the new content of each page.
     ///
     /// # Errors

@@ -23,7 +23,7 @@ pub fn read<D: Disk>(disk: &D, unreadable: u64) -> Result<u64, DiskError> {
             .and_then(|(bound, _)| bound.parse().ok())
             .filter(|bound| *bound < BOUND_END)
             .unwrap_or(unreadable)),
-        Err(error) if error.is_too_large() => Ok(unreadable),
+        Err(error) if error.is_damage() => Ok(unreadable),
         Err(error) if error.is_not_found() => Ok(0),
         Err(error) => Err(error),
     }

@@ -187,6 +187,7 @@ impl EventLoop {
             certificates: Vec::new(),
             backups: None,
             backup_settings: Default::default(),
+            rebuilds: Default::default(),
             page_memory: dq_vfs::resident_bytes(),
             page_file: dq_vfs::page_file_bytes(),
         }

@@ -37,6 +37,8 @@ pub(crate) struct Raft {
     store_lease_at: u64,
     /// The term and index of the last entry that the previous process may have applied.
     pub(crate) log_end_at_start: (u64, u64),
+    /// The node was started before it had caught up from a rebuild.
+    pub(crate) was_rebuilding: bool,
     /// When Raft was started, in ms.
     pub(crate) started_at: u64,
     /// A leader has begun to send a snapshot since then. This stays set if the transfer fails, since it will be repeated.
@@ -60,6 +62,7 @@ impl Raft {
     pub(crate) fn new(driver: Driver, members: Members) -> Raft {
         Raft {
             log_end_at_start: driver.log_end(),
+            was_rebuilding: false,
             started_at: 0,
             was_sent_snapshot: false,
             driver,

@@ -32,12 +32,25 @@ impl Replica {
         let own = driver.configuration().server(self.settings.id);
         let is_spare = own.is_none_or(|own| own.role == Role::Spare) || waiting.is_dropped();
         let is_stuck = waiting.hears_leader() && driver.is_held_back_by_disk();
-        !is_spare && !is_stuck
+        !is_spare && !is_stuck && !self.is_rebuilding()
+    }
+
+    /// Reports that the node's data was set aside when the leader's log ended at `goal`, a term and an index. Until the node
+    /// has got that far again, other nodes serve its local reads, which would otherwise go back in time.
+    pub(crate) fn resume_rebuild(&mut self, goal: (u64, u64)) {
+        let raft = &mut self.raft;
+        raft.was_rebuilding = raft.log_end_at_start < goal || raft.driver.has_lost_log();
+        raft.log_end_at_start = raft.log_end_at_start.max(goal);
+    }
+
+    /// Returns whether the node has yet to catch up from a rebuild.
+    pub(crate) fn is_rebuilding(&self) -> bool {
+        self.raft.was_rebuilding && (self.raft.driver.has_lost_log() || !self.has_replayed())
     }
 
     /// Returns whether this node has a copy of the data that is no longer kept current.
     pub(crate) fn is_left_behind(&self) -> bool {
-        self.raft.driver.last_index() > 0 && !self.is_replicating()
+        (self.raft.driver.last_index() > 0 || self.is_rebuilding()) && !self.is_replicating()
     }
 
     /// Returns the applied index, if this node may serve local reads.
