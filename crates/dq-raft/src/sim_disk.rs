@@ -11,17 +11,17 @@
 //! ```
 //!
 //! [`SimDisk::fail`] schedules an error or a power cut at a numbered operation, and [`SimDisk::fail_when`] at the next
-//! operation that matches a predicate. Only writes, syncs and directory changes are numbered; reads never fail.
+//! operation that matches a predicate. Only writes, syncs and directory changes are numbered.
 //!
 //! **A failed sync loses data silently**, as on Linux, where the kernel marks the pages clean. Reads return them until
 //! the next power cut and later syncs succeed, but the pages never become durable. Rewriting them does not help either,
 //! because ext4 leaves their preallocated blocks marked as unwritten. The data has to be copied to another file. Some
 //! of the pages may have reached the disk anyway.
 //!
-//! [`SimDisk::rot`] flips bits in durable data, and [`Fault::Misdirected`] sends a write to the wrong sectors.
-//! [`SimDisk::damaged`] lists the affected files.
+//! [`SimDisk::rot`] flips bits in durable data, [`SimDisk::spoil`] makes a sector unreadable, and [`Fault::Misdirected`]
+//! sends a write to the wrong sectors. [`SimDisk::damaged`] lists the affected files.
 //!
-//! Not modeled: reordering of durable operations, read errors, and names lost by a failed directory sync (a file system
+//! Not modeled: reordering of durable operations, and names lost by a failed directory sync (a file system
 //! that cannot write its journal goes read-only).
 
 use std::collections::BTreeMap;
@@ -224,7 +224,15 @@ impl SimDisk {
         true
     }
 
-    /// Returns the names of the files corrupted by bit flips or misdirected writes.
+    /// Makes reads of the byte at `offset` fail with `EIO` until it is written again, as with a bad sector.
+    pub fn spoil(&self, name: &str, offset: usize) {
+        let mut state = self.state();
+        let inode = state.names[name];
+        state.inodes[inode].unreadable = Some(offset);
+        state.inodes[inode].is_corrupt = true;
+    }
+
+    /// Returns the names of the files corrupted by bit flips, bad sectors or misdirected writes.
     pub fn damaged(&self) -> Vec<String> {
         let state = self.state();
         let names = state.names.iter();

@@ -19,7 +19,7 @@ use dq_server::internals::node::read_confirmation::NoReadIndex;
 use dq_server::internals::node::{self, Input};
 use dq_server::internals::plan::LocalNode;
 use dq_server::internals::reconnect::Outbound;
-use dq_server::internals::{Boot, Loaded, Settings};
+use dq_server::internals::{Boot, Damage, Loaded, Settings, Symptom};
 use dq_server::{RoleTargets, StartError};
 use dq_vfs::Vfs;
 use dq_wire::disk::names::SnapshotName;
@@ -99,6 +99,8 @@ pub(crate) enum BootError {
     Corrupt(String),
     /// The directory belongs to another node.
     Foreign(String),
+    /// A file is damaged, and the node will heal itself if its cluster is confirmed.
+    Damaged(Box<Damage>, String),
 }
 
 /// The state of a node's cluster discovery.
@@ -180,6 +182,8 @@ impl StartArgs<'_> {
         let others = (members.servers.iter()).filter(|server| server.id != self.local_node.id);
         let known = others.map(|server| server.address.clone());
         let mut targets: Vec<String> = self.asks?.into_iter().chain(known).collect();
+        let to_rejoin = loaded.members_to_rejoin();
+        targets.extend_from_slice(to_rejoin.unwrap_or_default());
         targets.retain(|address| *address != self.local_node.address);
         targets.sort();
         targets.dedup();
@@ -196,7 +200,7 @@ impl StartArgs<'_> {
             targets,
             earlier: loaded.earlier_addresses.clone(),
             claimant: None,
-            may_begin: self.may_begin,
+            may_begin: self.may_begin && to_rejoin.is_none(),
             began: self.now,
         })
     }
@@ -238,7 +242,14 @@ impl Process {
                 ..recover_options(plan.segment_size)
             },
         };
-        let mut loaded = boot.load(&dir)?;
+        let mut loaded = boot.load(&dir).map_err(|error| {
+            let Identity { id, address } = local_node;
+            let damage = Damage::find(disk, Symptom::Error(&error), Some(*id), address);
+            match damage.filter(|_| command.asks.is_some()) {
+                Some(damage) => BootError::Damaged(Box::new(damage), error.to_string()),
+                None => error.into(),
+            }
+        })?;
         loaded.driver = loaded.driver.with_bounds(Bounds {
             unstored_bytes_max: plan.limits.unstored,
         });
@@ -338,9 +349,13 @@ impl From<StartError> for BootError {
         let text = error.to_string();
         match error {
             StartError::Foreign(_) => BootError::Foreign(text),
-            StartError::Directory(OpenError::Disk(_))
-            | StartError::Recover(RecoverError::Disk(_))
-            | StartError::Snapshot(SnapshotError::Disk(_)) => BootError::Disk(text),
+            StartError::Directory(OpenError::Disk(error))
+            | StartError::Recover(RecoverError::Disk(error))
+            | StartError::Snapshot(SnapshotError::Disk(error))
+                if !error.is_unreadable() =>
+            {
+                BootError::Disk(text)
+            }
             _ => BootError::Corrupt(text),
         }
     }

@@ -383,6 +383,30 @@ impl Plan {
         }
     }
 
+    /// Returns the plan of a cluster of servers whose disks are damaged again and again, amid crashes and partitions.
+    pub fn with_rebuilds(rng: &mut Rng) -> Plan {
+        let faults = [
+            Fault::BitRot,
+            Fault::BitRot,
+            Fault::Kill,
+            Fault::PowerCut,
+            Fault::Isolate,
+        ];
+        Plan {
+            nodes: *rng.pick(&[3, 3, 5]),
+            peers: rng.chance(500),
+            election_ms: 300,
+            heartbeat_ms: 50,
+            snapshot_threshold: *rng.pick(&[30, 1024]),
+            snapshot_trailing: 30,
+            think: 100 * MS,
+            at_leader: 500,
+            chaos: 20 * SECOND,
+            fault_interval: 200 * MS,
+            ..Plan::with_default_timeouts(rng, &faults)
+        }
+    }
+
     /// Returns the plan of a seed, with page clients in addition to the others.
     pub fn with_page_clients(rng: &mut Rng) -> Plan {
         let mut plan = Plan::new(rng);

@@ -105,6 +105,15 @@ fn bit_rot(plan: &mut Plan) {
     plan.faults = vec![Fault::BitRot, Fault::Kill];
 }
 
+/// Corrupts the logs of servers, which then rebuild themselves while other members lag or are cut off.
+fn rebuilds(plan: &mut Plan) {
+    bit_rot(plan);
+    snapshots(plan, 1024, 8192);
+    plan.at_leader = 500;
+    plan.fault_interval = 150 * MS;
+    plan.faults = vec![Fault::BitRot, Fault::Kill, Fault::Isolate];
+}
+
 /// Adds in-process reads by host applications, while leaders change.
 fn local_reads(plan: &mut Plan) {
     plan.program_reads = true;
@@ -404,6 +413,8 @@ found! {
     vote_without_log: VoteWithoutLog within 60, |plan| {
         operator_error(plan, Fault::LostDirectory);
     };
+    rebuild_without_confirmation: RebuildUnconfirmed within 40, rebuilds;
+    vote_during_rebuild: RebuiltVotes within 600, rebuilds;
     vote_without_log_tail: VoteWithoutEnd within 600, |plan| {
         bit_rot(plan);
         plan.c_library = true;

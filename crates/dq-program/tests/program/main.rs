@@ -42,6 +42,7 @@ mod point_in_time;
 mod promises;
 #[cfg(target_os = "linux")]
 mod proxy;
+mod rebuild;
 mod recovery;
 mod restored;
 mod slow_links;

@@ -140,6 +140,11 @@ impl Disk for SimDisk {
         let content = &state.inodes[file.inode].current;
         let start = usize::try_from(offset).map_or(content.len(), |o| o.min(content.len()));
         let got = buffer.len().min(content.len() - start);
+        if (state.inodes[file.inode].unreadable)
+            .is_some_and(|at| (start..start + got).contains(&at))
+        {
+            return Err(os_error(Operation::Read, &file.name, libc_errno::EIO));
+        }
         buffer[..got].copy_from_slice(&content[start..start + got]);
         Ok(got)
     }
@@ -156,6 +161,8 @@ impl Disk for SimDisk {
             let end = offset + bytes.len() as u64;
             let current = state.inodes[file.inode].current.len() as u64;
             state.charge(end.saturating_sub(current))?;
+            (state.inodes[file.inode].unreadable)
+                .take_if(|at| (offset..end).contains(&(*at as u64)));
             match state.misdirect_seed {
                 Some(choice) => state.write_misdirected(file, offset as usize, &bytes, choice),
                 None => state.change(Change::Write {

@@ -37,6 +37,8 @@ pub(super) struct Inode {
     pub(super) durable: Arc<Vec<u8>>,
     pub(super) current: Arc<Vec<u8>>,
     pub(super) is_corrupt: bool,
+    /// A byte that cannot be read until it is written again.
+    pub(super) unreadable: Option<usize>,
     /// Pages whose sync failed. They, and any later writes to them, exist only in `current`.
     pub(super) lost: BTreeSet<usize>,
 }

@@ -15,6 +15,7 @@ mod local_reads;
 mod pools;
 mod reader;
 mod reader_load;
+mod rebuild;
 mod stopping;
 mod tasks;
 mod temporary;

@@ -1,11 +1,11 @@
-//! Disk corruption and misdirected writes, and the operator who replaces nodes that fail to start.
+//! Disk corruption, bad sectors and misdirected writes, and the operator who replaces nodes that fail to start.
 //!
 //! Only one disk is corrupt at a time, until its node has restarted successfully or been replaced, so a majority is
 //! always intact. What must happen depends on the data that was hit:
 //!
 //! - *Detectable or harmless*: closed segments, snapshots, any batch but the last, the older metadata file, and space
 //!   that was never written. The node may keep running and restart. It must then either have every acknowledged entry,
-//!   or refuse to start, naming a corrupt file and leaving the files untouched. Automatic recovery may drop a corrupt
+//!   or [rebuild itself](super::rebuilds), or refuse to start, naming a corrupt file and leaving the files untouched. Automatic recovery may drop a corrupt
 //!   tail of the log, in which case no other disk is corrupted until the node has caught up.
 //! - *The last batch of an open segment*, which can look like a torn write. If every other node has its entries, the
 //!   same rules apply, except that those entries may be lost.
@@ -87,14 +87,15 @@ impl World {
             .all(|slot| slot.disk_problem.is_none())
     }
 
-    /// Flips bits in a file.
+    /// Flips bits in a file, or makes one of its sectors unreadable.
     pub(crate) fn rot(&mut self, node: usize) -> bool {
         if !self.may_be_corrupt(node) {
             return false;
         }
         let disk = self.nodes[node].disk.clone();
         let mut names = disk.names();
-        names.retain(|name| **name != *LOCK_FILE && !disk.durable(name).is_empty());
+        let is_read = |name: &str| name != LOCK_FILE && !name.starts_with("damaged-");
+        names.retain(|name| is_read(name) && !disk.durable(name).is_empty());
         if names.is_empty() {
             return false;
         }
@@ -117,6 +118,18 @@ impl World {
             && (disk_problem != DiskProblem::Noticed(None) || self.plan.c_library)
         {
             return false;
+        }
+        if self.rng.aside(0).chance(250) {
+            disk.spoil(name, at);
+            self.trace(|| {
+                format!(
+                    "n{}: byte {at} of {name} is unreadable: {disk_problem:?}",
+                    node + 1
+                )
+            });
+            *self.sites.entry("bad-sectors".to_owned()).or_default() += 1;
+            self.nodes[node].disk_problem = Some(disk_problem);
+            return true;
         }
         // If the position of the byte matters, only that one is hit.
         let is_many = disk_problem == DiskProblem::Noticed(None) && !is_log(name);
@@ -246,6 +259,9 @@ impl World {
     /// Handles a successful start on a corrupt disk, with the log ending at `last`. Returns false if the operator does
     /// not let the node run.
     pub(super) fn started_despite_disk_problem(&mut self, node: usize, last: u64) -> bool {
+        if self.started_after_rebuild(node, last) {
+            return true;
+        }
         let slot = &mut self.nodes[node];
         let damaged = slot.disk.damaged();
         let is_set_aside = damaged.iter().any(|name| name.starts_with("corrupt-"));

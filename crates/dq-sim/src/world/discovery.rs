@@ -136,7 +136,7 @@ impl World {
     }
 
     /// Probes the node at this address.
-    fn probe(&self, node: usize, address: &str) -> Option<NodeView> {
+    pub(super) fn probe(&self, node: usize, address: &str) -> Option<NodeView> {
         let there = self.reachable_at(node, address)?;
         self.gets_response(node, there)
             .then(|| self.probe_response(there))?

@@ -29,6 +29,7 @@ mod one_follower;
 mod operator_errors;
 mod phases;
 pub(crate) mod reads;
+mod rebuilds;
 mod recoveries;
 mod safeguards;
 mod split_brain;
@@ -180,6 +181,8 @@ pub(crate) struct Slot {
     pub(crate) booting: bool,
     /// The damage of its disk, until a start has succeeded despite it or the node is replaced.
     pub(crate) disk_problem: Option<DiskProblem>,
+    /// Its attempts to heal that damage by itself.
+    healing: rebuilds::Healing,
     /// The claims of its messages.
     claims: Claims,
     command: CommandLine,

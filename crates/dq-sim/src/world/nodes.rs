@@ -78,7 +78,8 @@ impl World {
             Err(BootError::Foreign(why)) if before.is_none() => {
                 return self.refused_as_foreign(node, &why);
             }
-            Err(BootError::Corrupt(why) | BootError::Foreign(why)) => {
+            Err(BootError::Damaged(damage, _)) if self.tries_to_heal(node, &damage) => return,
+            Err(BootError::Corrupt(why) | BootError::Foreign(why) | BootError::Damaged(_, why)) => {
                 if let Some(before) = before {
                     return self.refused(node, &before, &why);
                 }

@@ -7,6 +7,7 @@ mod failover;
 mod pages;
 mod proofs;
 mod reads;
+mod rebuilds;
 mod receipts;
 mod seeds;
 mod transactions;
