@@ -119,10 +119,16 @@ impl Report {
             Some(1) => "The cluster tolerates the loss of 1 voter".to_owned(),
             Some(count) => format!("The cluster tolerates the loss of {count} voters"),
         };
-        match self.exit_code() {
-            0 => format!("Healthy. {state}."),
-            _ => format!("{state}: {}.", self.steps().join("; ")),
+        if self.exit_code() == 0 {
+            return format!("Healthy. {state}.");
         }
+        let steps = self.steps().join("; ");
+        // With all voters at work, the steps would not change the state, so they do not follow it as its remedy.
+        let (all, responding) = self.voters_without(None);
+        if self.leader().is_some() && responding == all {
+            return format!("Needs attention: {steps}. {state}.");
+        }
+        format!("{state}: {steps}.")
     }
 
     /// Returns the verdict on a cluster that looks broken from here, but may well be working.

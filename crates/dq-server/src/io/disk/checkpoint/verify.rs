@@ -88,7 +88,7 @@ impl Verifier {
                 let database = String::from_utf8_lossy(&database);
                 let others = match pages.damaged - 1 {
                     0 => String::new(),
-                    others => format!(", nor do {others} more"),
+                    others => format!(" ({} pages are damaged in all)", others + 1),
                 };
                 Some(format!(
                     "page {page_no} of database {database:?} does not match its hash{others}"
