@@ -9,13 +9,15 @@ use std::str::FromStr;
 
 use clap::Args;
 use dq_client::{Cluster, MemStore, Names, NodeStore, OldAddresses, YamlStore};
+use dq_raft::log::check::StartReport;
 use dq_raft::log::data_dir::check_members;
 use dq_raft::log::{identity, recover::analyze, succession};
 use dq_raft::{RecoverError, RecoverOptions};
 use dq_server::internals::plan::{NodeView, objections_to_recovery};
-use dq_server::internals::{clock, directory, snapshot};
+use dq_server::internals::{clock, directory, page_memory, snapshot};
 use dq_wire::{Configuration, Role, Server};
 
+use super::check::replay;
 use crate::Result;
 use crate::connect::{REQUEST_TIMEOUT, Tls, quick};
 use crate::lock_holder::locked;
@@ -85,6 +87,11 @@ impl Recover {
                 .map_err(|error| corrupt(&error, &self.dir))?,
             None => None,
         };
+        // Files that are each intact may still not add up, and a new membership would not change that.
+        page_memory::limit(None, &self.dir)?;
+        if let Some(StartReport::Refuses { detail, .. }) = replay::refusal(dir.disk(), &analysis) {
+            return Err(corrupt(&detail, &self.dir).into());
+        }
         let node = identity::read(dir.disk())?;
         if let Some(id) = node
             && !wanted.servers.iter().any(|server| server.id == id)

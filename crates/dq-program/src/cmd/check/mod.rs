@@ -23,7 +23,7 @@ mod frozen;
 mod going_back;
 mod json;
 mod pages;
-mod replay;
+pub(super) mod replay;
 
 /// Exit status if something is corrupt.
 const CORRUPT: u8 = 1;

@@ -8,7 +8,7 @@ use dq_server::internals::node::apply::{self, Databases, EntryError, ReplayError
 use dq_server::internals::{snapshot, stale_segment};
 
 /// Returns why a node could not apply this log. A corrupt snapshot is left to the check of the files.
-pub(super) fn refusal(disk: &impl Disk, analysis: &Analysis) -> Option<StartReport> {
+pub(crate) fn refusal(disk: &impl Disk, analysis: &Analysis) -> Option<StartReport> {
     let (file, detail) = match stale_segment(disk, analysis).ok()? {
         Some(stale) => (stale.file.clone(), stale.error().to_string()),
         None => {
