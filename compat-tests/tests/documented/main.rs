@@ -18,6 +18,7 @@ mod migrations;
 mod operating;
 mod pages;
 mod reference;
+mod salvage;
 mod shares;
 mod site;
 mod sqlite_api;

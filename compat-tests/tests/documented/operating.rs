@@ -165,32 +165,12 @@ fn indices(site: &Site) {
     assert_eq!(found, "lowered\n");
 }
 
-/// Exports a database, deletes it, and loads what was salvaged.
+/// Exports a database, and reads the file.
 fn repair(site: &Site) {
     let export = "dq-server export --server 10.0.0.1:9000 --database NAME --out FILE";
     site.expect(export, &[("NAME", "app"), ("FILE", "exported.db")], &[]);
     let extract = "sqlite3 FILE .dump";
     site.expect(extract, &[("FILE", "exported.db")], &["'first'"]);
-    let delete = r#"dq-server sql --server 10.0.0.1:9000 --database NAME -c "BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT""#;
-    site.expect(delete, &[("NAME", "app")], &[]);
-    site.aside(
-        "dq-server import --server 10.0.0.1:9000 --database app exported.db",
-        "",
-    );
-}
-
-/// Copies a stopped node's database, without one of its pages. The program's tests do that with a damaged one.
-fn salvage(site: &Site) {
-    let file = ("FILE", "salvaged.db");
-    let export = "dq-server export --dir /var/lib/dq --database NAME --out FILE";
-    site.expect(export, &[("NAME", "app"), file], &[]);
-    let look = "sqlite3 FILE 'PRAGMA user_version' 'SELECT name, pagetype FROM dbstat WHERE pageno = PAGE'";
-    site.expect(look, &[file, ("PAGE", "2")], &["|leaf"]);
-    let clear = "dd if=/dev/zero of=FILE bs=4096 seek=$((PAGE - 1)) count=1 conv=notrunc";
-    site.expect(clear, &[file, ("PAGE", "2")], &[]);
-    let copy = "sqlite3 FILE .dump | sed 's/^ROLLBACK; -- due to errors$/COMMIT;/' | sqlite3 NEW";
-    site.expect(copy, &[file, ("NEW", "rest.db")], &[]);
-    site.aside("sqlite3 rest.db .schema", "customer");
 }
 
 /// Makes a cluster of one node out of a directory.
@@ -201,7 +181,6 @@ fn recovery(site: &mut Site) {
     }
     let report = [&*format!("the directory of node {id}"), "last entry: term "];
     site.expect("dq-server check DIR", &[("DIR", "/var/lib/dq")], &report);
-    salvage(site);
     let recover = "dq-server recover /var/lib/dq --member 3904417720=10.0.0.3:9000";
     let member = [("3904417720=10.0.0.3", &*format!("{id}=10.0.0.1"))];
     site.expect(&format!("{recover} --dry-run"), &member, &[]);

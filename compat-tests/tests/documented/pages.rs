@@ -12,6 +12,7 @@ pub(crate) const SQLITE_API: &str = include_str!("../../../docs/SQLITE-API.md");
 pub(crate) const HTTP: &str = include_str!("../../../docs/HTTP.md");
 pub(crate) const SECURITY: &str = include_str!("../../../docs/SECURITY.md");
 pub(crate) const BACKUPS: &str = include_str!("../../../docs/BACKUPS.md");
+pub(crate) const RECOVERY: &str = include_str!("../../../docs/RECOVERY.md");
 pub(crate) const VOLUMES: &str = include_str!("../../../docs/VOLUMES.md");
 pub(crate) const README: &str = include_str!("../../../README.md");
 

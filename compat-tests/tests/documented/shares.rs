@@ -8,7 +8,7 @@ use crate::pages::{
     BACKUPS, CLIENTS, CONTAINERS, EMBEDDING, README, SECURITY, SQLITE_API, VOLUMES, manual,
     repository,
 };
-use crate::{developing, installing};
+use crate::{developing, installing, salvage};
 
 /// Scripts that run the tests, or run alongside them, and a file that calls each.
 const CALLED: [(&str, &str); 7] = [
@@ -57,6 +57,7 @@ pub(crate) fn operating() -> BTreeSet<String> {
             .into_iter()
             .flat_map(commands)
             .chain(listed())
+            .chain(salvage::share())
             .collect()
 }
 

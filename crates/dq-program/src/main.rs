@@ -117,7 +117,8 @@ enum Command {
     /// The exit status is 0 if there are backups, 1 if there are none, they cannot be listed or --verify finds damage,
     /// and 2 if an option is invalid.
     ListBackups(backup::list::ListBackups),
-    /// Write one database to an SQLite file, even if it is corrupt. Damaged pages need --dir.
+    /// Write one database to an SQLite file, even if it is corrupt. Damaged pages need --dir, which also copies the intact
+    /// rows to OUT.salvaged.
     Export(backup::Export),
     /// Load one SQLite file or SQL dump into a new database, in one transaction.
     Import(restore::Import),

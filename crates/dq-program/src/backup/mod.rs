@@ -5,6 +5,7 @@ mod follow;
 pub(crate) mod list;
 pub(crate) mod options;
 pub(crate) mod restore;
+mod salvage;
 
 use std::error::Error;
 use std::fs::File;
@@ -19,7 +20,7 @@ use dq_backup::internals::{
 use dq_client::{Cluster, ErrorKind, MemStore};
 use dq_server::internals::offline::{self, Contents};
 use dq_server::internals::page_memory;
-use dq_vfs::{DamagedPage, Vfs, page_list};
+use dq_vfs::{DamagedPage, PageNo, Vfs, page_list};
 
 use crate::connect::{LEADER_TIMEOUT, Lxd, Tls, server_address};
 use crate::files::{at, is_unfinished, parent};
@@ -213,12 +214,31 @@ impl Export {
             writeln!(io::stderr(), "warning: {missing}")?;
         }
         if !written.damaged.is_empty() {
+            if self.out != Path::new(STDOUT) {
+                self.salvage(&written.damaged)?;
+            }
             bail!(
                 "{}: written, but with damaged pages: see \"Damaged pages\" in docs/RECOVERY.md",
                 self.out.display()
             );
         }
         Ok(())
+    }
+
+    /// Copies the intact rows to a second file, and says what that lacks. The export stays as it is.
+    fn salvage(&self, damaged: &[PageNo]) -> io::Result<()> {
+        let (path, damaged) = (salvage::path_for(&self.out), damaged.iter().map(|it| it.0));
+        let written = check_new_path(&path)
+            .and_then(|()| salvage::write(&self.out, damaged.collect(), &path));
+        let (path, mut out) = (path.display(), io::stderr());
+        match written {
+            Err(why) => writeln!(out, "warning: the intact rows were not salvaged: {why}"),
+            Ok(notes) if notes.is_empty() => writeln!(out, "{path} has all rows of the export"),
+            Ok(notes) => {
+                let notes = notes.join("\n  ");
+                writeln!(out, "{path} has all intact rows, but:\n  {notes}")
+            }
+        }
     }
 }
 

@@ -3,12 +3,11 @@
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use dq_blackbox::metrics::metric;
-use dq_blackbox::program::{Run, dq_server, sqlite3};
+use dq_blackbox::program::{Run, dq_server};
 use dq_blackbox::servers::{Kind, Options, Server, free_address};
 use dq_blackbox::testutil::{
     Sql, TIMEOUT, add_voters, fails_with, lead_again, pool, pool_with, retry, start, start_as,
@@ -20,7 +19,7 @@ use dq_client::pages::PageClient;
 use dq_client::{Cluster, Config, FromRow, Pool, RetryPolicy, Role};
 
 use crate::checkpoints::{
-    ROWS, load, newest_snapshot, once, options, page_file, rows, snapshot, stopped_node, text,
+    load, newest_snapshot, once, options, page_file, rows, snapshot, stopped_node, text,
 };
 
 const PAGE: usize = 4096;
@@ -323,7 +322,9 @@ fn single_node_fails_only_what_needs_the_page_and_remembers_it() {
     for _ in 0..2 {
         wait_for(TIMEOUT, "status reports it", || {
             let (code, said) = status(&server);
-            code == Some(1) && said.contains("node 1 has 1 damaged page")
+            code == Some(1)
+                && said.contains("\nNeeds attention: node 1 has 1 damaged page")
+                && said.contains("RECOVERY.md. With one voter there is no failover.\n")
         });
         assert_eq!(metric(&metrics, "dq_damaged_pages"), 1);
         assert!(!server.log().contains("is corrupt"), "{}", server.log());
@@ -511,51 +512,60 @@ fn check_reads_all_pages_beside_a_busy_node() {
     }
 }
 
-/// Follows "Damaged pages" in RECOVERY.md.
+/// The manual's tests count the rows of the salvage.
 #[test]
-#[ignore = "needs sqlite3"]
-fn intact_rows_are_salvaged() {
-    let (mut server, mut expected) = stopped_node();
-    damage_rows(&server, [150]);
+fn salvage_leaves_the_export_as_found_and_overwrites_nothing() {
+    let (server, _) = stopped_node();
     let scratch = tempfile::tempdir().expect("a directory");
-    let (file, new) = (scratch.path().join("file"), scratch.path().join("new"));
-    let (code, said) = export(&server, "db", &file);
+    let at = |name: &str| scratch.path().join(name);
+    assert_eq!(export(&server, "db", &at("intact")).0, Some(0));
+    damage_rows(&server, [20, 150]);
+    let (code, said) = export(&server, "db", &at("first"));
     assert_eq!(code, Some(1), "{said}");
-    let (_, listed) = said
-        .split_once("written as it is: page ")
-        .expect("it is listed");
-    let number = listed.lines().next().expect("a number");
+    assert_contains!(said, "written as it is: pages ", "row ids: 20, 150\n");
+    let [intact, found] = ["intact", "first"].map(|it| fs::read(at(it)).expect("it is read"));
+    assert_eq!(intact.iter().zip(&found).filter(|(a, b)| a != b).count(), 2);
 
-    let guide = include_str!("../../../../docs/RECOVERY.md");
-    let (_, section) = guide.split_once("## Damaged pages").expect("it is there");
-    let commands = section
-        .lines()
-        .filter_map(|line| line.strip_prefix("       "));
-    for command in commands.filter(|command| !command.starts_with("dq-server")) {
-        let command = command
-            .replace("FILE", text(&file))
-            .replace("NEW", text(&new));
-        Command::new("sh")
-            .args(["-c", &command.replace("PAGE", number)])
-            .succeeds();
-    }
+    fs::rename(at("first.salvaged"), at("second.salvaged")).expect("renamed");
+    let (code, said) = export(&server, "db", &at("second"));
+    assert_eq!(code, Some(1), "{said}");
+    assert_contains!(said, "were not salvaged", "second.salvaged already exists");
+    let names = ["first", "intact", "second", "second.salvaged"];
     assert_eq!(
-        sqlite3(&new, "SELECT count(*) FROM t"),
-        format!("{}\n", ROWS - 1)
+        Vec::from_iter(directory::files(scratch.path()).into_keys()),
+        names
     );
+    let (_, said) = check(&server);
+    assert_contains!(said, "its hash (2 pages are damaged in all)");
+}
 
-    lead_again(&mut server);
-    pool([&server], "db").run("BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT");
-    dq_server([
-        "import",
-        "--server",
-        server.address(),
-        "--database",
-        "db",
-        text(&new),
-    ])
-    .succeeds();
-    expected.retain(|(id, ..)| *id != 150);
-    assert_eq!(rows(&pool([&server], "db")), expected);
-    wait_until_intact(&server);
+#[test]
+fn survivor_whose_log_has_a_delta_for_a_damaged_page_is_not_recovered() {
+    // The leader takes no checkpoint, so it sends deltas for pages that the follower has in one.
+    let leader = start(Kind::Dq, Options::default().with(&["--page-deltas"]));
+    let rare = [
+        "--snapshot-threshold",
+        "20",
+        "--checkpoint-above",
+        "256K",
+        "--page-deltas",
+    ];
+    let mut follower = start_as(2, &Options::default().with(&rare));
+    add_voters(
+        &Cluster::new(within(TIMEOUT.as_secs()), store([&leader])),
+        std::slice::from_ref(&follower),
+    );
+    let pool = pool([&leader], "db");
+    load(&pool);
+    snapshot(&pool, &follower);
+    pool.run("UPDATE t SET n = 1 WHERE id = 7");
+    follower.kill().expect("killed");
+    damage_rows(&follower, [7]);
+    assert_contains!(check(&follower).1, "does not start: ", "cannot be applied");
+
+    let (dir, member) = (follower.data_dir(), format!("2={}", follower.address()));
+    let before = directory::content(&dir);
+    dq_server(["recover", text(&dir), "--force", "--member", &member])
+        .fails_with("cannot be applied");
+    assert!(directory::content(&dir) == before);
 }
