@@ -48,7 +48,7 @@ impl World {
         self.trace(|| format!("n{} heals itself: {}", node + 1, damage.detail));
         self.nodes[node].healing.has_begun = damage.needs_rebuild();
         let disk = self.nodes[node].disk.clone();
-        let mut rng = self.rng.aside(node as u64);
+        let mut rng = self.rng.aside(self.now);
         if rng.chance(300) {
             disk.fail(
                 disk.operations() + rng.below(OPERATIONS_MAX),
