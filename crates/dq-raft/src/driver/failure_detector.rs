@@ -198,6 +198,12 @@ impl Driver {
         }
     }
 
+    /// Returns whether this node is a follower with a detector and a vote that has no leader to watch yet.
+    pub fn awaits_fast_heartbeat(&self) -> bool {
+        let could_watch = self.detector.is_enabled && self.raw.raft.promotable();
+        could_watch && self.leadership.is_none() && self.current_watch().is_none()
+    }
+
     pub(super) fn note_connection(&mut self, id: u64, state: Connection) {
         if let Some(watch) = self.detector.watch.as_mut().filter(|w| w.leader == id) {
             watch.outbound = state;

@@ -17,6 +17,9 @@ use crate::io::sys::threads::lock;
 /// How long a cluster gets to form, or to elect a leader. Both take milliseconds, unless the machine is overloaded.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
+/// How long to wait for the failure detectors. They take up to 100 ms, unless a test has cut a node off.
+const DETECTOR_TIMEOUT: Duration = Duration::from_secs(2);
+
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// A cluster of real nodes in this process, for tests of failover. The nodes use a temporary directory and free loopback
@@ -143,7 +146,11 @@ impl TemporaryCluster {
     /// # Errors
     /// As [`TemporaryCluster::node`].
     pub fn kill(&self, index: usize) -> Result<()> {
-        kill(&[self.node(index)?]);
+        let node = self.node(index)?;
+        if node.status().is_some_and(|status| status.leading) {
+            self.await_detectors();
+        }
+        kill(&[node]);
         Ok(())
     }
 
@@ -197,7 +204,21 @@ impl TemporaryCluster {
         }
         let with_data = nodes.iter().zip(&members);
         let mut with_data = with_data.filter(|(_, member)| member.role != Role::Spare);
-        with_data.try_for_each(|(node, _)| node.wait_ready(TIMEOUT))
+        with_data.try_for_each(|(node, _)| node.wait_ready(TIMEOUT))?;
+        self.await_detectors();
+        Ok(())
+    }
+
+    /// Waits until the followers would notice a crash of the leader at once. Tests often kill it right after an election
+    /// or a start, which would otherwise leave the failover to Raft's timeout of several seconds.
+    fn await_detectors(&self) {
+        let began = Instant::now();
+        let awaits = |slot: &Slot| slot.node().0.mailbox.ask(Mail::AwaitsHeartbeat).recv();
+        while began.elapsed() < DETECTOR_TIMEOUT
+            && self.slots.iter().any(|it| awaits(it) == Ok(true))
+        {
+            thread::sleep(POLL_INTERVAL);
+        }
     }
 }
 

@@ -76,6 +76,8 @@ pub enum Mail {
     Membership(Sender<Membership>),
     /// The node must stop, for this reason.
     Refused(String),
+    /// Reply whether the failure detector has yet to start watching a leader.
+    AwaitsHeartbeat(Sender<bool>),
     /// The node must stop as if it had crashed, for a test.
     Kill,
 }

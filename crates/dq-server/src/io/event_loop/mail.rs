@@ -119,6 +119,10 @@ impl EventLoop {
                 let _ = reply.send(self.parts.node.known_cluster());
             }
             Mail::Refused(why) => self.stopped = Some(Err(LoopError::Aborted(why))),
+            Mail::AwaitsHeartbeat(reply) => {
+                // The caller is waiting for this reply.
+                let _ = reply.send(self.parts.node.driver().awaits_fast_heartbeat());
+            }
             Mail::Kill => self.stopped = Some(Err(LoopError::Killed)),
         }
     }
