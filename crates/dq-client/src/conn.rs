@@ -212,6 +212,9 @@ impl Conn {
         let context = |error| Error::io(address, error);
         stream.set_timeout(timeout).map_err(context)?;
         let stream = Arc::new(stream);
+        if let Some(gate) = &config.gate {
+            gate.track(&stream)?;
+        }
         let mut out = Vec::new();
         let protocol = Protocol::new(&mut out);
         let state = InterruptState {

@@ -5,11 +5,12 @@
 //!
 //! The gate also refuses a forked child, which has none of the node's threads and shares its sockets with the parent.
 
-use std::sync::{Arc, Condvar, Mutex};
+use std::sync::{Arc, Condvar, Mutex, Weak};
 use std::time::Duration;
 
 use crate::error::{Error, ErrorKind, Result};
-use crate::lock;
+use crate::stream::Stream;
+use crate::{lock, push_weak};
 
 /// Counts the calls in progress, and refuses new ones once it is closed.
 #[derive(Debug, Default)]
@@ -25,6 +26,8 @@ struct State {
     passes: usize,
     /// The error message for new calls, once the gate is closed.
     refusal: Option<String>,
+    streams: Vec<Weak<Stream>>,
+    is_severed: bool,
 }
 
 impl Gate {
@@ -64,6 +67,28 @@ impl Gate {
             .drained
             .wait_timeout_while(lock(&self.state), timeout, is_busy);
         waited.is_ok_and(|(state, _)| state.passes == 0)
+    }
+
+    /// Shuts down all connections, even those in use, and refuses new ones, as the end of the process would.
+    pub fn sever(&self) {
+        let mut state = lock(&self.state);
+        state.is_severed = true;
+        let streams = std::mem::take(&mut state.streams);
+        drop(state);
+        for stream in streams.iter().filter_map(Weak::upgrade) {
+            stream.shut_down();
+        }
+    }
+
+    /// Admits a new connection.
+    pub(crate) fn track(&self, stream: &Arc<Stream>) -> Result<()> {
+        self.check_process()?;
+        let mut state = lock(&self.state);
+        if state.is_severed {
+            return Err(Error::new(ErrorKind::Closed, "the node has been killed"));
+        }
+        push_weak(&mut state.streams, stream);
+        Ok(())
     }
 
     /// Admits a new call.

@@ -141,7 +141,8 @@ impl TemporaryCluster {
     }
 
     /// Stops a node as if its process had crashed. It finishes no calls, hands nothing over and does not close its log.
-    /// Its pools, readers and SQLite connections fail from then on. For a graceful stop, use [`Node::stop`].
+    /// Its pools, readers and SQLite connections fail from then on, and their open transactions are rolled back.
+    /// For a graceful stop, use [`Node::stop`].
     ///
     /// # Errors
     /// As [`TemporaryCluster::node`].
@@ -300,5 +301,7 @@ fn kill(nodes: &[Node]) {
     for node in nodes {
         // The error is that it was killed, or an earlier failure, which the node has logged.
         let _ = node.0.end();
+        // A follower's pools talk to the leader directly, so their transactions would go on and keep their locks.
+        node.readers().shared().gate.sever();
     }
 }

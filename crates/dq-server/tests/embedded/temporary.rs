@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::thread;
 use std::time::Duration;
 
-use dq_client::{Config, ErrorKind, Outcome, Role};
+use dq_client::{Config, ErrorKind, Outcome, Role, TxMode};
 use dq_server::{Node, TemporaryCluster};
 
 use crate::common::{TIMEOUT, connect, execute, in_own_process};
@@ -75,6 +75,22 @@ fn stored_writes_are_those_that_each_node_has_reported() {
         let stored: BTreeSet<i64> = stored.unwrap().into_iter().collect();
         assert_eq!(&stored - &possible, acknowledged);
     }
+}
+
+#[test]
+fn transaction_of_a_killed_follower_is_rolled_back_and_frees_the_lock() {
+    let cluster = TemporaryCluster::start().unwrap();
+    let leader = cluster.leader().unwrap();
+    let [doomed, other] = [1, 2].map(|step| (leader + step) % 3);
+    let mut connection = cluster.node(doomed).unwrap().pool("d").get().unwrap();
+    let mut transaction = connection.begin(TxMode::Immediate).unwrap();
+    transaction.execute("CREATE TABLE t (lost)", ()).unwrap();
+    cluster.kill(doomed).unwrap();
+    execute(
+        &cluster.node(other).unwrap().pool("d"),
+        "CREATE TABLE t (kept)",
+    );
+    transaction.commit().unwrap_err();
 }
 
 #[test]
