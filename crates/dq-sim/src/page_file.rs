@@ -75,7 +75,7 @@ impl SimPageFile {
             result
         });
         let met = repairer.repaired;
-        if met > 0 && self.rng.chance(50) {
+        if met > 0 && self.rng.chance(250) {
             repairer.finish_pass();
         }
         self.failure = self.failure.take().or(repairer.failure);

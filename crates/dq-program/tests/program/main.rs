@@ -17,6 +17,8 @@ mod cold_pages;
 #[cfg(target_os = "linux")]
 mod containers;
 mod corrupt_database;
+#[cfg(target_os = "linux")]
+mod damaged_files;
 mod damaged_pages;
 mod directories;
 mod disk_full;

@@ -155,6 +155,27 @@ impl<D: Disk> LogReader<D> {
         Ok(entries)
     }
 
+    /// Checks a closed segment as a start would, but without holding its entries in memory.
+    ///
+    /// # Errors
+    /// The disk failed, or the segment is corrupt.
+    pub fn verify(&self, segment: Segment) -> Result<(), ReadError> {
+        let name = segment.file_name();
+        let Some(mut at) = self.open(&name, segment.first)? else {
+            return Err(corrupt(&name, "the format version is missing"));
+        };
+        while let Some(head) = self.batch_header(&at)? {
+            // No entry has index 0, so none is kept.
+            self.take(&at, &head, 0..=0, &mut Vec::new())?;
+            at.offset = head.end;
+            at.index += head.entries.len() as u64;
+        }
+        if (at.offset, at.index) != (self.disk.size(&at.file)?, segment.last + 1) {
+            return Err(corrupt(&name, "its batches do not match its name and size"));
+        }
+        Ok(())
+    }
+
     /// Returns a cursor at the first batch of the segment that contains this entry.
     fn find(&self, index: u64) -> Result<Cursor<D::File>, ReadError> {
         for _ in 0..LISTINGS_MAX {

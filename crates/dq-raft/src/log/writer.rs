@@ -238,6 +238,27 @@ impl<D: Disk> LogWriter<D> {
         Ok(is_stored)
     }
 
+    /// Closes the open segment, so that every entry is in a file that no longer changes. The zeros that lie ready for the
+    /// next entries are written again, because a start reads them too.
+    ///
+    /// # Errors
+    /// See [`LogWriter::write`].
+    pub fn rotate(&mut self) -> Result<(), DiskError> {
+        self.unless_failed(LogWriter::close_segment)?;
+        self.prepared.iter_mut().for_each(|it| it.filled = 0);
+        Ok(())
+    }
+
+    /// Returns the closed segments, ascending.
+    pub fn segments(&self) -> &[Segment] {
+        &self.files.segments
+    }
+
+    /// Returns the snapshots, from the oldest to the newest.
+    pub fn snapshots(&self) -> &[SnapshotName] {
+        &self.files.snapshots
+    }
+
     /// Returns the index of the last entry that was written.
     pub fn last_index(&self) -> u64 {
         self.files.next_index - 1

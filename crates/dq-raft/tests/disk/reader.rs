@@ -158,3 +158,38 @@ fn bit_flips_never_return_wrong_entries() {
     }
     assert!(noticed > 100);
 }
+
+#[test]
+fn verification_notices_every_change_to_a_rotated_segment() {
+    let disk = SimDisk::new();
+    let (_, mut writer) = open(&disk).unwrap();
+    write(
+        &mut writer,
+        1,
+        [hard_state(1, 1), append(entries(1..=2, 1, 3))],
+    );
+    write(&mut writer, 2, [append(entries(3..=3, 1, 3))]);
+    for _ in 0..2 {
+        writer.rotate().unwrap();
+    }
+    let &[segment] = writer.segments() else {
+        panic!("an empty segment stays open");
+    };
+    let name = segment.file_name();
+    let verify = |content: Vec<u8>| {
+        LogReader::new(SimDisk::with_files([(&name[..], content)])).verify(segment)
+    };
+    let whole = &disk.files()[&name];
+    assert_eq!(verify(whole.clone()), Ok(()));
+    assert!(verify([whole, &[0; 16][..]].concat()).is_err());
+    for at in 0..whole.len() {
+        let (mut flipped, mut zeroed) = (whole.clone(), whole.clone());
+        flipped[at] ^= 1 << (at % 8);
+        zeroed[at..].fill(0);
+        for changed in [flipped, zeroed, whole[..at].to_vec()] {
+            assert!(changed == *whole || verify(changed).is_err(), "byte {at}");
+        }
+    }
+    write(&mut writer, 3, [append(entries(4..=4, 1, 3))]);
+    assert_eq!(content(&disk.fork()).entries, entries(1..=4, 1, 3));
+}

@@ -258,6 +258,8 @@ pub struct ShellMetrics {
     pub damaged_pages: u64,
     /// How many damaged pages have been repaired.
     pub repaired_pages: u64,
+    /// How often the running node has found a snapshot or a segment of the log to be damaged.
+    pub(crate) damaged_files: u64,
 }
 
 /// The disk space of a data directory.

@@ -231,6 +231,11 @@ impl Metrics {
         )
         .is(self.shell.repaired_pages);
         out.counter(
+            "dq_damaged_files_total",
+            "Snapshots and log segments that the running node has found to be damaged.",
+        )
+        .is(self.shell.damaged_files);
+        out.counter(
             "dq_rebuilds_total",
             "Times that a damaged data directory was rebuilt from the other members.",
         )

@@ -95,6 +95,8 @@ pub enum Input<'a> {
     SnapshotSent(u64, bool),
     /// The snapshot at this index cannot be read back intact.
     SnapshotUnreadable(u64),
+    /// The segment of the log that ends with this entry cannot be read back intact.
+    LogDamaged(u64),
     /// The loop iteration has delivered all its inputs: propose the batches they produced.
     TurnEnd,
 }

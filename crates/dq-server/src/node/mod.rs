@@ -209,6 +209,7 @@ impl Replica {
             }
             Input::SnapshotProgress(id) => self.snapshot_progressed(id),
             Input::SnapshotUnreadable(index) => self.snapshot_unreadable(index),
+            Input::LogDamaged(last) => self.log_damaged(last),
             Input::SnapshotSent(id, sent) => self.snapshot_sent(id, sent),
             Input::TurnEnd => self.end_turn(),
         }

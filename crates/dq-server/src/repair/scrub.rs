@@ -1,4 +1,4 @@
-//! Decides which stored pages to read next, in search of damage that nobody would meet otherwise.
+//! Decides which stored pages to read next, and when to read the other files, in search of damage that nobody would meet otherwise.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -13,6 +13,41 @@ const PERIOD: Duration = Duration::from_secs(160 * 3600);
 
 /// The most pages that are read at a time (1 MiB).
 const BATCH_PAGES: u32 = 256;
+
+/// The time from a start to the first reading of the snapshots and the log, and the least time between two.
+const FILES_DELAY: Duration = Duration::from_secs(600);
+
+/// When to read the snapshots and the log. Each file has to be read whole, so this work is not spread over the week.
+#[derive(Debug)]
+pub(crate) struct FileSchedule {
+    next: Duration,
+    earliest: Duration,
+}
+
+impl FileSchedule {
+    /// Returns the schedule of a node that starts `now`. It does not wait a week, or one that restarts often would never
+    /// get around to it.
+    pub(crate) fn new(now: Duration) -> FileSchedule {
+        FileSchedule {
+            next: now + FILES_DELAY,
+            earliest: now,
+        }
+    }
+
+    /// Returns whether to read the files now.
+    pub(crate) fn poll(&mut self, now: Duration) -> bool {
+        let is_due = now >= self.next;
+        if is_due {
+            (self.next, self.earliest) = (now + PERIOD, now + FILES_DELAY);
+        }
+        is_due
+    }
+
+    /// Makes the next reading as early as possible.
+    pub(crate) fn hurry(&mut self) {
+        self.next = self.earliest;
+    }
+}
 
 /// How far the reading of each database has come.
 #[derive(Debug, Default)]
@@ -89,6 +124,19 @@ mod tests {
     use super::*;
 
     const HOUR: Duration = Duration::from_secs(3600);
+
+    #[test]
+    fn files_are_read_soon_after_a_start_then_weekly_and_after_other_damage() {
+        let (minute, mut schedule) = (HOUR / 60, FileSchedule::new(Duration::ZERO));
+        let mut is_due = |minutes: &u32| {
+            if (10_000..10_015).contains(minutes) {
+                schedule.hurry();
+            }
+            schedule.poll(*minutes * minute)
+        };
+        let readings = Vec::from_iter((0..14 * 24 * 60).filter(&mut is_due));
+        assert_eq!(readings, [10, 9610, 10_000, 10_010, 10_020, 19_620]);
+    }
 
     #[test]
     fn every_page_is_read_about_once_a_week_despite_restarts() {

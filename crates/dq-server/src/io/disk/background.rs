@@ -14,6 +14,7 @@ use dq_raft::{Compression, FsDisk, LogRange, LogReader, SnapshotMeta};
 
 use super::checkpoint::Checkpoints;
 use super::checkpoint::repair::Repairer;
+use super::file_scrubber::FileScrubber;
 use super::housekeeping;
 use super::log_writer::{LogQueue, LogWriterThread};
 use super::page_loader::PageLoader;
@@ -44,6 +45,7 @@ pub(crate) struct Background {
     reads: Option<(Sender<LogRange>, JoinHandle<()>)>,
     pub(crate) host: Arc<Host>,
     pub(crate) repairer: Repairer,
+    scrubber: Arc<FileScrubber>,
     pub(crate) loader: PageLoader,
     /// Threads that store the lease bound and the cluster identity. Some may have finished.
     storing: Vec<JoinHandle<()>>,
@@ -67,6 +69,8 @@ impl Background {
         let (work, queue) = unbounded::<(Box<SnapshotMeta>, Databases)>();
         let (target, lent, reports) = (disk.clone(), space.clone(), mailbox.clone());
         let keeper = checkpoints.clone();
+        let scrubber = FileScrubber::new(disk.clone(), log.clone(), host.clone(), mailbox.clone());
+        let scrubber = Arc::new(scrubber);
         let thread = threads::spawn("dq-snapshot", &mailbox, move || {
             for (meta, databases) in queue {
                 // The versions are dropped before reporting, so their memory is already free when the report arrives.
@@ -82,7 +86,13 @@ impl Background {
             }
         })?;
         Ok(Background {
-            repairer: Repairer::new(checkpoints.clone(), host.clone(), mailbox.clone()),
+            repairer: Repairer::new(
+                checkpoints.clone(),
+                scrubber.clone(),
+                host.clone(),
+                mailbox.clone(),
+            ),
+            scrubber,
             loader: PageLoader::new(mailbox.clone()),
             disk,
             checkpoints,
@@ -115,12 +125,17 @@ impl Background {
     fn start_reading(&self) -> Option<(Sender<LogRange>, JoinHandle<()>)> {
         let (reads, queue) = unbounded();
         let (disk, mailbox) = (self.disk.clone(), self.mailbox.clone());
+        let scrubber = Arc::clone(&self.scrubber);
         let read = move || {
             for first in &queue {
                 let mut reader = LogReader::new(disk.clone());
                 let further = iter::from_fn(|| queue.recv_timeout(READER_IDLE).ok());
                 for range in iter::once(first).chain(further) {
-                    mailbox.report(storage::read_log(&mut reader, range));
+                    let read = storage::read_log(&mut reader, range);
+                    if matches!(read, Input::LogRead(_, None)) {
+                        scrubber.hurry();
+                    }
+                    mailbox.report(read);
                 }
             }
         };
@@ -194,7 +209,8 @@ impl Background {
     pub(crate) fn start_housekeeping(&self) {
         let (host, mailbox) = (Arc::clone(&self.host), self.mailbox.clone());
         let checkpoints = Arc::clone(&self.checkpoints);
-        let round = move || housekeeping::run(&checkpoints, &host, &mailbox);
+        let scrubber = Arc::clone(&self.scrubber);
+        let round = move || housekeeping::run(&checkpoints, &scrubber, &host, &mailbox);
         if let Err(error) = threads::spawn("dq-housekeeping", &self.mailbox, round) {
             log::debug!("cannot start a thread for housekeeping: {error}");
         }
@@ -212,6 +228,7 @@ impl Background {
         let (connector, mailbox) = (peers.connector(), self.mailbox.clone());
         let (disk, address) = (self.disk.clone(), address.to_owned());
         let checkpoints = Arc::clone(&self.checkpoints);
+        let scrubber = Arc::clone(&self.scrubber);
         self.cancel_snapshot(to);
         let cancelled = Arc::new(AtomicBool::new(false));
         self.sending.insert(to, cancelled.clone());
@@ -235,6 +252,7 @@ impl Background {
                 }
             }
             if sending.unreadable {
+                scrubber.hurry();
                 mailbox.report(Input::SnapshotUnreadable(index));
             }
             mailbox.report(Input::SnapshotSent(to, sent.is_ok()));
@@ -271,6 +289,7 @@ impl Background {
             drop(reads);
             let _ = thread.join();
         }
+        self.scrubber.stop();
         self.loader.stop();
         for thread in self.storing.drain(..) {
             let _ = thread.join();

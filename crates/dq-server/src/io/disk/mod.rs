@@ -3,6 +3,7 @@
 pub(crate) mod background;
 pub mod checkpoint;
 pub mod directory;
+mod file_scrubber;
 mod housekeeping;
 pub mod lease_file;
 pub(crate) mod log_writer;
@@ -10,3 +11,4 @@ mod page_loader;
 pub mod snapshot;
 pub mod snapshot_transfer;
 pub mod storage;
+mod uncached;

@@ -217,6 +217,17 @@ pub fn examine_for_start<D: Disk>(
     examine_snapshot(disk, name).map(|()| None)
 }
 
+/// Checks a snapshot's own file, which for a checkpoint is the list. An uncompressed one has no checksum, so only its
+/// structure is checked.
+pub(super) fn verify_file<D: Disk>(disk: &D, name: SnapshotName) -> Result<(), SnapshotError> {
+    let mut reader = SnapshotReader::open_named(disk, name)?;
+    let verified = match reader.is_compressed() {
+        true => io::copy(&mut reader, &mut io::sink()).map(drop),
+        false => examine(&mut reader).map(drop),
+    };
+    verified.map_err(|error| reader.damage(&error))
+}
+
 /// The size of each database in pages, by name.
 pub type PageCounts = BTreeMap<Bytes, u64>;
 

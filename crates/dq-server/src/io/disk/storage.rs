@@ -7,13 +7,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use crossbeam_channel::Sender;
 use dq_raft::disk::Disk;
 use dq_raft::log::identity::ClusterId;
+use dq_raft::log::plan::Segment;
 use dq_raft::log::writer::SnapshotSpace;
 use dq_raft::{
     Compression, DiskError, DiskOp, LogRange, LogReader, LogWriter, Persist, Prepared, SnapshotMeta,
 };
 use dq_vfs::Version;
+use dq_wire::disk::names::SnapshotName;
 
 use super::checkpoint::Checkpoints;
 use super::{lease_file, snapshot};
@@ -33,6 +36,10 @@ pub enum DiskWork {
     Publish(Box<SnapshotMeta>),
     /// Store the cluster's identity, before the entries that were queued after it.
     StoreCluster(ClusterId),
+    /// Close the open segment unless the disk is full, and reply with the snapshots and the closed segments.
+    ListFiles(Sender<(Vec<SnapshotName>, Vec<Segment>)>),
+    /// Delete this damaged snapshot as soon as there is a newer one.
+    DiscardSnapshot(SnapshotName),
 }
 
 impl DiskWork {
@@ -40,7 +47,7 @@ impl DiskWork {
     pub fn ops(&self) -> &[DiskOp] {
         match self {
             DiskWork::Persist(persist) => &persist.ops,
-            DiskWork::Publish(_) | DiskWork::StoreCluster(_) => &[],
+            _ => &[],
         }
     }
 }
@@ -57,6 +64,8 @@ pub struct Log<D: Disk> {
     unstored_cluster: Option<ClusterId>,
     /// See [`Checkpoints::presence`].
     has_checkpoint: Arc<AtomicBool>,
+    /// The snapshots that are to be deleted once there is a newer one.
+    damaged: Vec<SnapshotName>,
 }
 
 impl<D: Disk> Log<D> {
@@ -67,6 +76,7 @@ impl<D: Disk> Log<D> {
             is_full: false,
             unstored_cluster: None,
             has_checkpoint: Arc::default(),
+            damaged: Vec::new(),
         }
     }
 
@@ -111,12 +121,25 @@ impl<D: Disk> Log<D> {
                         self.unstored_cluster = Some(id);
                     }
                 }
+                DiskWork::ListFiles(reply) => {
+                    // On a full disk, the rest of the open segment is the space that the node has been promised.
+                    if !self.is_full {
+                        self.writer.rotate()?;
+                    }
+                    let (snapshots, segments) = (self.writer.snapshots(), self.writer.segments());
+                    // Whoever has asked may have ended.
+                    let _ = reply.send((snapshots.to_vec(), segments.to_vec()));
+                }
+                DiskWork::DiscardSnapshot(name) => self.damaged.push(name),
             }
         }
         if !batch.is_empty() {
             report(Input::Durable(self.writer.write(&batch)?));
         }
-        if self.has_checkpoint.load(Ordering::Acquire) {
+        let snapshots = self.writer.snapshots();
+        self.damaged.retain(|name| snapshots.contains(name));
+        let is_older_damaged = self.damaged.iter().any(|it| snapshots.last() != Some(it));
+        if is_older_damaged || self.has_checkpoint.load(Ordering::Acquire) {
             self.writer.remove_older_snapshots()?;
         }
         Ok(())

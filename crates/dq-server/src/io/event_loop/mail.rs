@@ -185,6 +185,7 @@ impl EventLoop {
                 watch_results: watches.results.load(Ordering::Relaxed),
                 damaged_pages: host.damaged_pages.load(Ordering::Relaxed),
                 repaired_pages: host.repaired_pages.load(Ordering::Relaxed),
+                damaged_files: host.damaged_files.load(Ordering::Relaxed),
                 ..self.metrics.clone()
             },
             disk: None,

@@ -23,6 +23,8 @@ pub(crate) struct Host {
     /// The number of stored pages that are known to be damaged, and of those that have been repaired.
     pub damaged_pages: AtomicU64,
     pub repaired_pages: AtomicU64,
+    /// How often a snapshot or a segment of the log was found to be damaged.
+    pub damaged_files: AtomicU64,
 }
 
 /// The state of the backups that the host application takes, if any.
@@ -46,6 +48,7 @@ impl Host {
             backups: Mutex::default(),
             damaged_pages: AtomicU64::new(0),
             repaired_pages: AtomicU64::new(0),
+            damaged_files: AtomicU64::new(0),
         }
     }
 

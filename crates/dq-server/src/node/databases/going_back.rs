@@ -29,8 +29,8 @@ impl Replica {
         self.databases.snapshots.is_awaited_by_stop()
     }
 
-    /// Returns the snapshot that C dqlite would need, if any, or that any start needs because the page file has been
-    /// deleted. Call this after a clean stop.
+    /// Returns the snapshot that C dqlite would need, if any, or that any start needs because a file is damaged or the page
+    /// file has been deleted. Call this after a clean stop.
     pub(crate) fn final_snapshot(&mut self, is_checkpoint_lost: bool) -> Option<FinalSnapshot> {
         if !self.databases.unfinished.is_none() {
             return None;

@@ -73,6 +73,12 @@ impl Replica {
         self.raft.mark_due();
     }
 
+    /// Takes a snapshot as soon as it can cover the damaged segment that ends with the entry `last`.
+    pub(crate) fn log_damaged(&mut self, last: u64) {
+        self.databases.snapshots.log_damaged(last);
+        self.raft.mark_due();
+    }
+
     /// Takes a checkpoint if the log has replaced one of the damaged pages that the one at `index` names. The other members
     /// cannot supply such a page any more, and the new checkpoint does not need it.
     pub(crate) fn pages_damaged(&mut self, index: u64, pages: &[(Bytes, PageNo, u64)]) {
@@ -92,12 +98,17 @@ impl Replica {
             return self.databases.snapshots.failed(self.now);
         }
         self.sessions.stats.counters.snapshots_written += 1;
-        self.databases.snapshots.written(&self.settings, meta.index);
-        let trailing = Trailing {
+        let damaged = self.databases.snapshots.written(&self.settings, meta.index);
+        let mut trailing = Trailing {
             entries: self.trailing_entries(meta.index),
             bytes: self.trailing_bytes(),
             entries_for_absent: self.entries_for_absent(),
         };
+        if let Some(last) = damaged {
+            // Only this bound also drops entries that a follower needs. It is sent the snapshot instead.
+            let intact = self.raft.driver.entries_bytes(last + 1, meta.index);
+            trailing.bytes = trailing.bytes.min(intact);
+        }
         self.raft.driver.snapshot_taken(meta, trailing);
         self.raft.mark_due();
     }

@@ -18,6 +18,7 @@ use dq_wire::Configuration;
 use dq_wire::disk::names::{DAMAGE_FILE, PAGE_FILE, SnapshotName};
 
 use super::{Checkpoint, Checkpoints};
+use crate::io::disk::file_scrubber::FileScrubber;
 use crate::io::mailbox::{Mail, Mailbox};
 use crate::io::net::dial::Connector;
 use crate::io::peer::page_source::PageSource;
@@ -53,6 +54,7 @@ struct Orders {
 impl Repairer {
     pub(crate) fn new(
         checkpoints: Arc<Checkpoints<FsDisk>>,
+        scrubber: Arc<FileScrubber>,
         host: Arc<Host>,
         mailbox: Mailbox,
     ) -> Repairer {
@@ -64,6 +66,7 @@ impl Repairer {
             checkpoints: checkpoints.clone(),
             orders: orders.clone(),
             woken,
+            scrubber,
             host,
             mailbox,
             began: Instant::now(),
@@ -124,6 +127,7 @@ struct Worker {
     checkpoints: Arc<Checkpoints<FsDisk>>,
     orders: Arc<Orders>,
     woken: Receiver<()>,
+    scrubber: Arc<FileScrubber>,
     host: Arc<Host>,
     mailbox: Mailbox,
     /// The origin of the times that [`Repair`] is told.
@@ -172,7 +176,7 @@ impl Worker {
                     }
                 }
                 Action::CheckSeal => newest.iter().for_each(|it| self.check_seal(it)),
-                Action::PassBegan => {}
+                Action::PassBegan => self.scrubber.hurry(),
                 Action::PassEnded => log::info!("checked all pages in {PAGE_FILE}"),
                 Action::Fetch(file, source, slots) => {
                     repair.fetched(&self.fetch(&files[file], source, &slots));

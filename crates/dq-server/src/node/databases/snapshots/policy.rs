@@ -83,6 +83,10 @@ pub(crate) struct Snapshots {
     attempts: Attempts,
     /// A follower needs a newer snapshot than the current one.
     wanted: bool,
+    /// The newest snapshot is corrupt or unreadable.
+    is_newest_damaged: bool,
+    /// The last entry of the last segment that is. The log has to begin after it.
+    log_damaged_through: Option<u64>,
     /// The log contains chunks of a completed transaction. C dqlite cannot read them and they use a lot of disk, so the
     /// next snapshot ignores the entry threshold.
     log_has_chunks: bool,
@@ -181,13 +185,27 @@ impl Snapshots {
         index == self.index && !self.running && self.attempts.retry_at.is_none()
     }
 
-    /// Records that the snapshot at `index` is corrupt or unreadable. Returns whether it is going to be replaced for that.
+    /// Records that the snapshot at `index` is corrupt or unreadable. Returns whether it is the newest, and this is news.
     pub(super) fn unreadable(&mut self, index: u64) -> bool {
-        let is_news = index == self.index && !self.running;
-        if is_news {
-            self.replace_newest();
-        }
+        let is_news = index == self.index && !self.is_newest_damaged;
+        self.is_newest_damaged |= is_news;
+        self.wanted |= is_news && !self.running;
         is_news
+    }
+
+    /// Records that the segment which ends with the entry `last` is corrupt or unreadable.
+    pub(super) fn log_damaged(&mut self, last: u64) {
+        self.log_damaged_through = self.log_damaged_through.max(Some(last));
+    }
+
+    /// Returns the end of the damage in the log, if a snapshot at `index` covers it.
+    fn damage_covered_by(&self, index: u64) -> Option<u64> {
+        self.log_damaged_through.filter(|last| *last <= index)
+    }
+
+    /// Returns whether a snapshot at `index` would make a damaged file unnecessary.
+    fn would_heal(&self, index: u64) -> bool {
+        self.is_newest_damaged || self.damage_covered_by(index).is_some()
     }
 
     /// Returns whether to [begin](Snapshots::begin) a snapshot of everything up to `applied`.
@@ -199,10 +217,12 @@ impl Snapshots {
         data_bytes: impl Fn() -> u64,
     ) -> bool {
         let since = applied.saturating_sub(self.index);
-        if self.running || since == 0 {
+        let heals = self.would_heal(applied);
+        if self.running || since == 0 && !heals {
             return false;
         }
         if take(&mut self.wanted)
+            || heals && self.attempts.retry_at.is_none()
             || self.is_retry_due(settings, now)
             || self.poll_shrink(settings, now, &data_bytes)
         {
@@ -274,15 +294,17 @@ impl Snapshots {
         self.attempts.failures += 1;
     }
 
-    /// Records that the snapshot up to `index` is on disk.
-    pub(super) fn written(&mut self, settings: &Settings, index: u64) {
+    /// Records that the snapshot up to `index` is on disk. If it covers a damaged segment, this returns the entry after
+    /// which the log has to begin.
+    pub(super) fn written(&mut self, settings: &Settings, index: u64) -> Option<u64> {
         (self.running, self.is_space_outdated) = (false, true);
         self.attempts = Attempts::default();
         let is_checkpoint = take(&mut self.has_stored_pages);
         if index >= self.index {
             self.set_kind(settings, is_checkpoint, self.bytes);
-            self.index = index;
+            (self.index, self.is_newest_damaged) = (index, false);
         }
+        self.log_damaged_through.take_if(|last| *last <= index)
     }
 
     /// Records that a leader's snapshot of `data_bytes` has replaced the log.
@@ -296,6 +318,7 @@ impl Snapshots {
         self.set_kind(settings, is_checkpoint, data_bytes);
         self.index = meta.index;
         self.configuration = (meta.configuration, meta.configuration_index);
+        (self.is_newest_damaged, self.log_damaged_through) = (false, None);
         self.log_bytes = 0;
         self.attempts = Attempts::default();
         self.last_shrink = None;
@@ -325,7 +348,9 @@ impl Snapshots {
         } else {
             settings.snapshot_trailing
         };
-        (is_for_going_back || is_checkpoint_lost).then_some(trailing)
+        let intact = applied - self.damage_covered_by(applied).unwrap_or(0);
+        (is_for_going_back || is_checkpoint_lost || self.would_heal(applied))
+            .then_some(trailing.min(intact))
     }
 
     /// Records the kind of the newest snapshot, which has `data_bytes`.
@@ -429,6 +454,64 @@ mod tests {
             ..Snapshots::default()
         };
         snapshots.is_due(&settings, entries, || data << 20)
+    }
+
+    /// Returns the state of a node whose newest snapshot is at entry 10.
+    fn idle() -> (Snapshots, Settings) {
+        let mut host = HostReport::default();
+        host.disk_free = Some(1 << 40);
+        let settings = Settings {
+            host: Some(host),
+            ..Settings::new(1, "1")
+        };
+        let snapshots = Snapshots {
+            index: 10,
+            ..Snapshots::default()
+        };
+        (snapshots, settings)
+    }
+
+    #[test]
+    fn idle_node_replaces_its_damaged_snapshot_and_backs_off_after_a_failure() {
+        let (mut snapshots, settings) = idle();
+        let poll = |it: &mut Snapshots, now| it.poll(&settings, now, 10, || 4096);
+        assert!(!snapshots.unreadable(9) && !poll(&mut snapshots, 0));
+        assert!(snapshots.unreadable(10) && poll(&mut snapshots, 0));
+        snapshots.begin(10, 1, 4096);
+        snapshots.failed(0);
+        snapshots.space_measured();
+        assert!(!snapshots.unreadable(10) && !poll(&mut snapshots, RETRY_MS - 1));
+        assert!(poll(&mut snapshots, RETRY_MS));
+        snapshots.begin(10, 1, 4096);
+        assert_eq!(snapshots.written(&settings, 10), None);
+        assert!(!poll(&mut snapshots, RETRY_MS));
+    }
+
+    #[test]
+    fn damaged_segment_stays_until_a_snapshot_covers_all_of_it() {
+        let (mut snapshots, settings) = idle();
+        snapshots.begin(15, 1, 4096);
+        snapshots.log_damaged(20);
+        snapshots.log_damaged(5);
+        assert_eq!(snapshots.written(&settings, 15), None);
+        assert!(!snapshots.poll(&settings, 0, 19, || 4096));
+        assert!(snapshots.poll(&settings, 0, 20, || 4096));
+        snapshots.begin(20, 1, 4096);
+        assert_eq!(snapshots.written(&settings, 20), Some(20));
+        assert!(!snapshots.poll(&settings, 0, 21, || 4096));
+    }
+
+    #[test]
+    fn stop_does_not_leave_known_damage_to_the_next_start() {
+        let (mut snapshots, settings) = idle();
+        let trailing = |it: &Snapshots| it.final_trailing(&settings, 12, 1 << 40, false);
+        assert_eq!(trailing(&snapshots), None);
+        snapshots.begin(12, 1, 1 << 40);
+        snapshots.unreadable(10);
+        assert_eq!(trailing(&snapshots), Some(12));
+        snapshots.written(&settings, 12);
+        snapshots.log_damaged(11);
+        assert_eq!(trailing(&snapshots), Some(1));
     }
 
     #[test]
