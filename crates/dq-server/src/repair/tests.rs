@@ -171,7 +171,7 @@ fn needed_page_comes_before_other_damage_and_before_the_pass() {
     (1..=600).for_each(|slot| bench.find(slot, slot == 600));
     let done = bench.round();
     assert_eq!((done.tried[0], done.tried.len()), (600, BATCH_SLOTS));
-    assert_eq!(done.scrubbed, []);
+    assert!(done.scrubbed.is_empty());
 }
 
 #[test]

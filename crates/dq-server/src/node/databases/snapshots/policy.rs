@@ -459,7 +459,7 @@ mod tests {
     /// Returns the state of a node whose newest snapshot is at entry 10.
     fn idle() -> (Snapshots, Settings) {
         let mut host = HostReport::default();
-        host.disk_free = Some(1 << 40);
+        (host.disk_free, host.disk_size) = (Some(1 << 40), Some(1 << 40));
         let settings = Settings {
             host: Some(host),
             ..Settings::new(1, "1")
