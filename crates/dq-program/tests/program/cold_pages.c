@@ -1,10 +1,14 @@
 /* Preloaded into a node, this library stands in for a file system such as ZFS, on which asking for pages does not bring
- * them into the kernel's cache. No page ever counts as resident, and each inquiry adds a byte to the file INQUIRIES. */
+ * them into the kernel's cache. No page ever counts as resident, and each inquiry adds a byte to the file INQUIRIES.
+ * While the file GATE exists, a thread that loads pages puts a byte in it, and waits as if the disk were slow. */
 #define _GNU_SOURCE
 #include <errno.h>
 #include <fcntl.h>
 #include <stdlib.h>
+#include <string.h>
 #include <sys/mman.h>
+#include <sys/prctl.h>
+#include <sys/syscall.h>
 #include <sys/uio.h>
 #include <unistd.h>
 
@@ -33,4 +37,16 @@ int mincore(void *address, size_t length, unsigned char *resident)
 		*resident++ = 0;
 	}
 	return 0;
+}
+
+int madvise(void *address, size_t length, int advice)
+{
+	char thread[16];
+	const char *gate = getenv("GATE");
+	if (gate != NULL && prctl(PR_GET_NAME, thread) == 0 && strcmp(thread, "dq-load") == 0) {
+		while (truncate(gate, 1) == 0) {
+			usleep(10000);
+		}
+	}
+	return syscall(SYS_madvise, address, length, advice);
 }

@@ -1,20 +1,22 @@
-//! Dumps and page clients on a file system that does not read ahead, emulated by the preloaded library `cold_pages.c`.
+//! Dumps, page clients and repairs on a file system that does not read ahead, emulated by the preloaded library `cold_pages.c`.
 
 use std::fs;
 use std::path::Path;
 use std::process::Command;
 
 use dq_blackbox::program::Run;
-use dq_blackbox::servers::Kind;
-use dq_blackbox::testutil::{Sql, TIMEOUT, cluster, lead_again, pool, start, store, within};
+use dq_blackbox::servers::{Kind, Options};
+use dq_blackbox::testutil::{
+    Sql, TIMEOUT, cluster, lead_again, pool, start, store, voters, wait_for, wait_for_log, within,
+};
 use dq_client::pages::PageClient;
 
 use crate::checkpoints::{load, options, snapshot};
+use crate::damaged_pages::damage_rows;
 
-#[test]
-fn cold_pages_are_loaded_instead_of_polled_for() {
-    let dir = tempfile::tempdir().expect("created");
-    let (library, inquiries) = (dir.path().join("cold.so"), dir.path().join("inquiries"));
+/// Returns the options of a node that loads the library, whose files are in `dir`.
+fn preloaded(dir: &Path) -> Options {
+    let (library, inquiries) = (dir.join("cold.so"), dir.join("inquiries"));
     let mut cc = Command::new("cc");
     cc.args(["-shared", "-fPIC", "-Wall", "-Werror", "-o"])
         .arg(&library)
@@ -24,9 +26,17 @@ fn cold_pages_are_loaded_instead_of_polled_for() {
     let mut options = options("256K");
     options.environment.extend([
         ("LD_PRELOAD".into(), library.into()),
-        ("INQUIRIES".into(), inquiries.clone().into()),
+        ("INQUIRIES".into(), inquiries.into()),
+        ("GATE".into(), dir.join("gate").into()),
     ]);
-    let mut server = start(Kind::Dq, options);
+    options
+}
+
+#[test]
+fn cold_pages_are_loaded_instead_of_polled_for() {
+    let dir = tempfile::tempdir().expect("created");
+    let inquiries = dir.path().join("inquiries");
+    let mut server = start(Kind::Dq, preloaded(dir.path()));
     let db = pool([&server], "db");
     load(&db);
     // The dump then has several parts.
@@ -51,4 +61,27 @@ fn cold_pages_are_loaded_instead_of_polled_for() {
     // One for each part and each read would do, but a checkpoint may be looking at the pages too.
     let (asked, pages) = (count() - before, expected.len() as u64 / 4096);
     assert!((5..2 * pages).contains(&asked), "{asked} inquiries");
+}
+
+#[test]
+fn leader_commits_while_a_repair_waits_for_its_disk() {
+    let dir = tempfile::tempdir().expect("created");
+    let mut servers = voters(&[Kind::Dq; 2], &preloaded(dir.path()));
+    let db = pool(&servers, "db");
+    load(&db);
+    servers.iter().for_each(|server| snapshot(&db, server));
+    servers[1].stop().expect("it stops");
+    damage_rows(&servers[1], 100..=120);
+    let gate = dir.path().join("gate");
+    for file in [&gate, &servers[1].data_dir().join("dq-damaged")] {
+        fs::write(file, "").expect("created");
+    }
+    servers[1].start_again().expect("it starts");
+    wait_for(TIMEOUT, "the repair reaches the disk", || {
+        fs::metadata(&gate).expect("it is there").len() > 0
+    });
+    db.run("UPDATE busy SET x = 1");
+    assert!(!servers[1].log().contains("repaired"));
+    fs::remove_file(gate).expect("it is removed");
+    wait_for_log(TIMEOUT, &servers[1], "from node 1");
 }

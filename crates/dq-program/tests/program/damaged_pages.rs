@@ -53,7 +53,7 @@ fn flip_bits(server: &Server, marks: impl IntoIterator<Item = String>) {
     }
 }
 
-fn damage_rows(server: &Server, ids: impl IntoIterator<Item = u64>) {
+pub(crate) fn damage_rows(server: &Server, ids: impl IntoIterator<Item = u64>) {
     flip_bits(server, ids.into_iter().map(|id| format!("row {id} ")));
 }
 

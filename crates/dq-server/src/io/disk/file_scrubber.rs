@@ -17,10 +17,8 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use crossbeam_channel::bounded;
-use dq_raft::disk::Cause;
 use dq_raft::log::recover::read_snapshot_meta;
-use dq_raft::{DiskError, FsDisk, LogReader};
-use nix::errno::Errno;
+use dq_raft::{FsDisk, LogReader};
 
 use super::log_writer::LogQueue;
 use super::snapshot::verify_file;
@@ -127,7 +125,7 @@ impl FileScrubber {
         match failure.into_inner() {
             _ if self.is_stopped.load(Ordering::Relaxed) => false,
             Some(failure) if failure.is_not_found() => false,
-            Some(failure) if !is_damage(&failure) => {
+            Some(failure) if !failure.is_unreadable() => {
                 log::warn!("cannot check a file for damage: {failure}");
                 false
             }
@@ -139,18 +137,5 @@ impl FileScrubber {
                 true
             }
         }
-    }
-}
-
-/// Returns whether the disk or the file system has lost data, unlike with a lack of memory, descriptors or permission.
-fn is_damage(error: &DiskError) -> bool {
-    let Cause::Os(errno) = error.cause else {
-        return false;
-    };
-    match Errno::from_raw(errno) {
-        Errno::EIO | Errno::EBADMSG | Errno::EILSEQ | Errno::ENODATA => true,
-        #[cfg(target_os = "linux")]
-        Errno::EUCLEAN => true,
-        _ => false,
     }
 }

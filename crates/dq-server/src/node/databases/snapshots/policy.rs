@@ -221,8 +221,10 @@ impl Snapshots {
         if self.running || since == 0 && !heals {
             return false;
         }
+        // Damage cannot wait for a regular snapshot where the free space is unknown.
+        let is_blind_retry = |at| now >= at && settings.disk_free().is_none();
         if take(&mut self.wanted)
-            || heals && self.attempts.retry_at.is_none()
+            || heals && self.attempts.retry_at.is_none_or(is_blind_retry)
             || self.is_retry_due(settings, now)
             || self.poll_shrink(settings, now, &data_bytes)
         {
@@ -473,18 +475,20 @@ mod tests {
 
     #[test]
     fn idle_node_replaces_its_damaged_snapshot_and_backs_off_after_a_failure() {
-        let (mut snapshots, settings) = idle();
-        let poll = |it: &mut Snapshots, now| it.poll(&settings, now, 10, || 4096);
-        assert!(!snapshots.unreadable(9) && !poll(&mut snapshots, 0));
-        assert!(snapshots.unreadable(10) && poll(&mut snapshots, 0));
-        snapshots.begin(10, 1, 4096);
-        snapshots.failed(0);
-        snapshots.space_measured();
-        assert!(!snapshots.unreadable(10) && !poll(&mut snapshots, RETRY_MS - 1));
-        assert!(poll(&mut snapshots, RETRY_MS));
-        snapshots.begin(10, 1, 4096);
-        assert_eq!(snapshots.written(&settings, 10), None);
-        assert!(!poll(&mut snapshots, RETRY_MS));
+        for settings in [idle().1, Settings::new(1, "1")] {
+            let (mut snapshots, _) = idle();
+            let poll = |it: &mut Snapshots, now| it.poll(&settings, now, 10, || 4096);
+            assert!(!snapshots.unreadable(9) && !poll(&mut snapshots, 0));
+            assert!(snapshots.unreadable(10) && poll(&mut snapshots, 0));
+            snapshots.begin(10, 1, 4096);
+            snapshots.failed(0);
+            snapshots.space_measured();
+            assert!(!snapshots.unreadable(10) && !poll(&mut snapshots, RETRY_MS - 1));
+            assert!(poll(&mut snapshots, RETRY_MS));
+            snapshots.begin(10, 1, 4096);
+            assert_eq!(snapshots.written(&settings, 10), None);
+            assert!(!poll(&mut snapshots, RETRY_MS));
+        }
     }
 
     #[test]
