@@ -5,9 +5,12 @@
 //!                                                another member
 //! ```
 //!
-//! A page that the log has replaced needs no repair, only a checkpoint that no longer names its slot. Damage seldom comes
-//! alone, so any begins a *pass* that reads all pages. Until that has ended and they are repaired, the directory is
-//! *marked*, which makes a start begin the pass again.
+//! Members serve only their newest version, so a page that the log has replaced usually cannot be repaired. The node then
+//! takes a checkpoint that no longer names its slot. A reader or a backup that has pinned an earlier version may still
+//! need that page: it gets an error, and succeeds when it begins again.
+//!
+//! Damage seldom comes alone, so any begins a *pass* that reads all pages. Until that has ended and they are repaired, the
+//! directory is *marked*, which makes a start begin the pass again.
 //!
 //! [`Repair`] does no I/O and has no clock. It works in rounds: its caller shows it the damage with [`Repair::begin`], and
 //! then executes what [`Repair::poll`] returns, up to an [`Action::Pause`].

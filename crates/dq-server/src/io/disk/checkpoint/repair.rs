@@ -305,7 +305,9 @@ impl Worker {
         };
         let mut file = File::create(path)?;
         writeln!(file, "{count}")?;
-        file.sync_data()
+        file.sync_data()?;
+        // Not every file system makes a new name durable with the content.
+        File::open(&self.host.dir)?.sync_all()
     }
 }
 
