@@ -143,6 +143,11 @@ impl Play<'_> {
             ["case", ..] | ["eventually"] => {}
             ["skip", name, why] => self.skipped = covers(name, server).then(|| why.to_owned()),
             ["nodes", ref settings @ ..] => self.own = Some(Nodes::start(kind, server, settings)?),
+            // Other cases leave the shared node in the middle of a result. C dqlite 1.18.7 never ends a query whose rows it
+            // fails to send, and then aborts at its stop, because the query's connection is still open (`db->leaders == 0`).
+            ["stop", _] if self.own.is_none() => {
+                return Err("a case that stops a node needs a `nodes` command".into());
+            }
             [
                 verb @ ("stop" | "start" | "pause" | "resume" | "leader"),
                 node,
