@@ -221,9 +221,10 @@ pub fn examine_for_start<D: Disk>(
 /// structure is checked.
 pub(super) fn verify_file<D: Disk>(disk: &D, name: SnapshotName) -> Result<(), SnapshotError> {
     let mut reader = SnapshotReader::open_named(disk, name)?;
-    let verified = match reader.is_compressed() {
-        true => io::copy(&mut reader, &mut io::sink()).map(drop),
-        false => examine(&mut reader).map(drop),
+    let verified = if reader.is_compressed() {
+        io::copy(&mut reader, &mut io::sink()).map(drop)
+    } else {
+        examine(&mut reader).map(drop)
     };
     verified.map_err(|error| reader.damage(&error))
 }
