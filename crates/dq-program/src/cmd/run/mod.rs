@@ -428,8 +428,8 @@ fn explain(error: &StartError, run: &Run) -> String {
         StartError::Recover(RecoverError::Corrupt { .. })
         | StartError::Snapshot(SnapshotError::Corrupt { .. }) => {
             format!(
-                "{error} (in {dir}); nothing was changed; in a cluster, move the directory aside and start again; a single \
-                 node needs a backup; `dq-server check {dir}` lists all corruption"
+                "{error} (in {dir}); nothing was changed; if the rest of the cluster is healthy, move the directory aside and \
+                 start again; a node without such a cluster needs a backup; `dq-server check {dir}` lists all corruption"
             )
         }
         StartError::Io(cause) if cause.kind() != std::io::ErrorKind::PermissionDenied => {
