@@ -1,19 +1,14 @@
 //! Nameless files for data that does not fit into memory.
 //!
-//! A successful write proves little, because the kernel writes to the disk later. If that fails, the data stays readable
-//! until it is evicted, and then comes back as zeros, as older content, or as an error. So every [`Block`] keeps a
-//! checksum in memory, and is verified whenever it is read. Nothing is read through a mapping, where an error of the disk
-//! would end the process with SIGBUS.
+//! Every [`Block`] keeps a checksum in memory, and is verified whenever it is read, for the reasons given in [`dq_spill`].
+//! Nothing is read through a mapping, where an error of the disk would end the process with SIGBUS.
 
-use std::fs::{self, File, OpenOptions};
-use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::{env, io, process};
+use std::{env, io};
 
-use dq_wire::disk::checksum::checksum;
-use nix::sys::resource::{Resource, getrlimit};
+use dq_spill::{Checksum, NamelessFile, failed_in};
 use nix::sys::statvfs::fstatvfs;
 
 /// How many bytes are written between two looks at a disk's free space.
@@ -22,17 +17,10 @@ const GRANT: u64 = 1 << 20;
 /// Data in a spill file. The file is deleted together with its last block.
 #[derive(Clone)]
 pub struct Block {
-    file: Arc<SpillFile>,
+    file: Arc<NamelessFile>,
     offset: u64,
     length: u32,
-    checksum: u32,
-}
-
-struct SpillFile {
-    file: File,
-    directory: PathBuf,
-    /// A write beyond this size would end the process with SIGXFSZ.
-    size_max: u64,
+    checksum: Checksum,
 }
 
 /// The directory that a [`Spill`] tries first, because its owner is known to have it.
@@ -57,7 +45,7 @@ pub struct Spill {
 
 /// The file that is being filled.
 struct Open {
-    file: Arc<SpillFile>,
+    file: Arc<NamelessFile>,
     size: u64,
     free_min: u64,
     /// The size up to which the disk was last found to have room.
@@ -115,7 +103,7 @@ impl Spill {
 impl Open {
     fn create(directory: &Path, name: &str, home: Option<&Home>) -> io::Result<Open> {
         let file = create(directory, name)?;
-        let device = file.file.metadata()?.dev();
+        let device = file.file().metadata()?.dev();
         let is_shared = |home: &&Home| home.directory.metadata().is_ok_and(|it| it.dev() == device);
         Ok(Open {
             file,
@@ -128,11 +116,12 @@ impl Open {
     fn append(&mut self, data: &[u8]) -> io::Result<Block> {
         let end = self.size + data.len() as u64;
         if self.free_min > 0 && end > self.granted {
-            let disk = fstatvfs(&self.file.file).map_err(|error| self.file.failed(error.into()))?;
+            let disk =
+                fstatvfs(self.file.file()).map_err(|error| self.file.failed(&error.into()))?;
             let free = (disk.blocks_available() as u64).saturating_mul(disk.fragment_size() as u64);
             if free < self.free_min.saturating_add(end + GRANT - self.size) {
                 let why = format!("{} MiB have to stay free", self.free_min >> 20);
-                return Err((self.file).failed(io::Error::new(io::ErrorKind::StorageFull, why)));
+                return Err((self.file).failed(&io::Error::new(io::ErrorKind::StorageFull, why)));
             }
             self.granted = end + GRANT;
         }
@@ -143,17 +132,13 @@ impl Open {
 }
 
 impl Block {
-    fn write(file: &Arc<SpillFile>, offset: u64, data: &[u8]) -> io::Result<Block> {
-        let length = u32::try_from(data.len()).ok();
-        let length = length.filter(|it| offset + u64::from(*it) <= file.size_max);
-        let length = length.ok_or_else(|| file.failed(io::ErrorKind::FileTooLarge.into()))?;
-        let written = file.file.write_all_at(data, offset);
-        written.map_err(|error| file.failed(error))?;
+    fn write(file: &Arc<NamelessFile>, offset: u64, data: &[u8]) -> io::Result<Block> {
+        let too_large = |_| file.failed(&io::ErrorKind::FileTooLarge.into());
         Ok(Block {
             file: file.clone(),
             offset,
-            length,
-            checksum: checksum(data),
+            length: u32::try_from(data.len()).map_err(too_large)?,
+            checksum: file.write(offset, data)?,
         })
     }
 
@@ -171,13 +156,7 @@ impl Block {
     /// The buffer has another size.
     pub fn read(&self, buffer: &mut [u8]) -> io::Result<()> {
         assert_eq!(buffer.len(), self.size());
-        let read = self.file.file.read_exact_at(buffer, self.offset);
-        read.map_err(|error| self.file.failed(error))?;
-        if checksum(buffer) != self.checksum {
-            let why = "the disk has returned other data than was written";
-            return Err((self.file).failed(io::Error::new(io::ErrorKind::InvalidData, why)));
-        }
-        Ok(())
+        self.file.read(self.offset, buffer, self.checksum)
     }
 
     /// Replaces the content in place.
@@ -194,16 +173,6 @@ impl Block {
     }
 }
 
-impl SpillFile {
-    fn failed(&self, error: io::Error) -> io::Error {
-        failed_in(&self.directory, &error)
-    }
-}
-
-fn failed_in(directory: &Path, error: &io::Error) -> io::Error {
-    io::Error::new(error.kind(), format!("{}: {error}", directory.display()))
-}
-
 fn temporary_directories() -> impl Iterator<Item = PathBuf> {
     let chosen = ["SQLITE_TMPDIR", "TMPDIR"].into_iter();
     let chosen = chosen.filter_map(env::var_os).filter(|it| !it.is_empty());
@@ -211,28 +180,11 @@ fn temporary_directories() -> impl Iterator<Item = PathBuf> {
 }
 
 /// Creates a nameless file, unless the directory's files take memory, so that spilling to it would save none.
-fn create(directory: &Path, name: &str) -> io::Result<Arc<SpillFile>> {
-    static NEXT: AtomicU64 = AtomicU64::new(0);
+fn create(directory: &Path, name: &str) -> io::Result<Arc<NamelessFile>> {
     if is_in_memory(directory) {
         return Err(io::Error::other("it is not on a disk"));
     }
-    let (size_max, _) = getrlimit(Resource::RLIMIT_FSIZE)?;
-    let mut options = OpenOptions::new();
-    options.read(true).write(true).create_new(true).mode(0o600);
-    loop {
-        let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        let path = directory.join(format!("{name}.{}.{number}", process::id()));
-        let file = match options.open(&path) {
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => continue,
-            opened => opened?,
-        };
-        fs::remove_file(&path)?;
-        return Ok(Arc::new(SpillFile {
-            file,
-            directory: directory.to_owned(),
-            size_max,
-        }));
-    }
+    NamelessFile::create(directory, &format!("{name}.")).map(Arc::new)
 }
 
 #[cfg(target_os = "linux")]
@@ -249,6 +201,9 @@ fn is_in_memory(_: &Path) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::fs::File;
+    use std::os::unix::fs::FileExt;
+
     use super::*;
 
     #[test]
@@ -264,16 +219,16 @@ mod tests {
         };
         let mut spill = Spill::new("dq-test", home(1));
         let first = spill.append(b"a").unwrap();
-        assert_eq!(first.file.directory, directory);
+        assert_eq!(first.file.directory(), directory);
         spill.open.as_mut().unwrap().size = u64::MAX / 2;
-        assert_ne!(spill.append(b"b").unwrap().file.directory, directory);
+        assert_ne!(spill.append(b"b").unwrap().file.directory(), directory);
         first.read(&mut [0]).unwrap();
         spill.release();
-        assert_eq!(spill.append(b"c").unwrap().file.directory, directory);
+        assert_eq!(spill.append(b"c").unwrap().file.directory(), directory);
 
         let device = |file: &File| file.metadata().unwrap().dev();
         match Spill::new("dq-test", home(u64::MAX)).append(b"d") {
-            Ok(block) => assert_ne!(device(&block.file.file), device(&first.file.file)),
+            Ok(block) => assert_ne!(device(block.file.file()), device(first.file.file())),
             Err(error) => assert!(error.to_string().contains("have to stay free")),
         }
     }
@@ -288,7 +243,7 @@ mod tests {
         };
         first.overwrite(&[3; 100]).unwrap();
         assert_eq!((read(&first), read(&second)), (Some(3), Some(2)));
-        let file = &first.file.file;
+        let file = first.file.file();
         for lost in [0, 1] {
             file.write_all_at(&[lost; 100], 0).unwrap();
             assert_eq!((read(&first), read(&second)), (None, Some(2)));

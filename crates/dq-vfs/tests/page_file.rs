@@ -7,7 +7,7 @@ mod common;
 use std::fs::{self, File};
 use std::ops::Range;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -53,7 +53,8 @@ fn pages_spill_beyond_the_memory_limit() {
         Ok("pages") => return read_truncated_pages(),
         Ok("address space") => return spill_with_little_address_space(),
         Ok("bulk") => return spill_bulk_transactions(),
-        Ok(_) => return read_truncated_view(),
+        Ok("view") => return read_truncated_view(),
+        Ok(use_of_page) => return use_damaged_page(use_of_page),
         Err(_) => {}
     }
     // The file is created only when it is needed. Without a valid directory, pages stay in memory.
@@ -97,10 +98,12 @@ fn pages_spill_beyond_the_memory_limit() {
         let child = run_child(what);
         assert!(child.status.success(), "{child:?}");
     }
-    for what in ["pages", "view"] {
+    for what in [
+        "pages", "view", "query", "copied", "scan", "frame", "commit",
+    ] {
         let child = run_child(what);
         let stderr = String::from_utf8_lossy(&child.stderr).into_owned();
-        assert_eq!(child.status.code(), Some(1), "{stderr}");
+        assert_eq!(child.status.code(), Some(1), "{what}: {stderr}");
         assert!(stderr.contains("cannot be read back"), "{stderr}");
     }
 }
@@ -151,7 +154,7 @@ fn mapping() -> Range<usize> {
 /// `MADV_PAGEOUT` would not do: it skips pages that were never read, and large folios that it cannot split.
 fn page_out(version: &Version) -> usize {
     let (file, mapping) = (File::open(page_file().unwrap()).unwrap(), mapping());
-    let is_in_file = |page: &&Page| mapping.contains(&page.bytes().as_ptr().addr());
+    let is_in_file = |page: &&Page| mapping.contains(&page.as_ptr().addr());
     let count = version.pages().filter(is_in_file).count();
     file.sync_all().unwrap();
     // The kernel skips a page that is being read ahead.
@@ -169,7 +172,7 @@ fn page_out(version: &Version) -> usize {
 /// Returns how many pages of a version are not in memory.
 fn evicted(version: &Version) -> usize {
     let is_evicted = |page: &&Page| {
-        let address = page.bytes().as_ptr().addr() & !(kernel_page_size() - 1);
+        let address = page.as_ptr().addr() & !(kernel_page_size() - 1);
         let mut found = 0;
         // SAFETY: the page is mapped, and `found` holds the result for one kernel page.
         assert_eq!(unsafe { libc::mincore(address as _, 1, &mut found) }, 0);
@@ -346,6 +349,43 @@ fn read_truncated_view() {
     let (file, view) = view();
     file.set_len(0).unwrap();
     unreachable!("the file is empty, and begins with {}", view.as_ref()[0]);
+}
+
+/// Flips a bit in a spilled page, and uses that page.
+fn use_damaged_page(how: &str) {
+    limit_page_memory(0, &std::env::temp_dir());
+    let (mut node, mut db) = Node::with("CREATE TABLE t (x)");
+    let rows = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 300)";
+    // With a small cache, the pages of an open transaction go to its WAL.
+    node.must(&mut db, "PRAGMA cache_size = 10");
+    node.must(&mut db, "BEGIN");
+    let insert = format!("INSERT INTO t {rows} SELECT printf('row %d %.3000c', i, 'x') FROM n");
+    node.must(&mut db, &insert);
+    if !matches!(how, "frame" | "commit") {
+        node.must(&mut db, "COMMIT");
+    }
+
+    let file = File::options()
+        .read(true)
+        .write(true)
+        .open(page_file().unwrap())
+        .unwrap();
+    let mut content = vec![0; 2 * MIB];
+    file.read_exact_at(&mut content, 0).unwrap();
+    let at = content.windows(8).position(|it| it == b"row 150 ").unwrap();
+    file.write_all_at(b"y", at as u64 + 8).unwrap();
+
+    if how == "copied" {
+        // A value this far back is not in SQLite's cache, and a write transaction reads it instead of mapping it.
+        node.must(&mut db, "UPDATE t SET x = x || 'z' WHERE rowid = 150");
+    } else if how == "scan" {
+        let fills = node.head.scan(b"db").flatten().map(|page| page.bytes()[0]);
+        std::hint::black_box(Vec::from_iter(fills));
+    } else if how == "commit" {
+        node.must(&mut db, "COMMIT");
+    } else {
+        node.must(&mut db, "SELECT x FROM t WHERE rowid = 150");
+    }
 }
 
 /// Reads pages whose backing file has been truncated.

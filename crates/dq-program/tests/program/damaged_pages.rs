@@ -569,3 +569,48 @@ fn survivor_whose_log_has_a_delta_for_a_damaged_page_is_not_recovered() {
         .fails_with("cannot be applied");
     assert!(directory::content(&dir) == before);
 }
+
+#[test]
+#[cfg(target_os = "linux")]
+fn damaged_page_of_the_spill_file_is_neither_replicated_nor_served() {
+    let options = Options::default().with(&["--memory", "8M", "--checkpoint-above", "never"]);
+    let mut servers = voters(&[Kind::Dq; 3], &options);
+    let db = pool(&servers, "db");
+    db.run("CREATE TABLE fills_the_memory AS SELECT zeroblob(9000000)");
+    let local = |server: &Server| {
+        let config = within(TIMEOUT.as_secs()).read_only();
+        config.connect(store([server]), "db").expect("it connects")
+    };
+    // The member will need the next entry from the leader's cache.
+    retry(TIMEOUT, || {
+        local(&servers[2]).query_one::<i64>("SELECT count(*) FROM fills_the_memory", ())
+    });
+    servers[2].stop().expect("it stops");
+    load(&db);
+    let expected = rows(&db);
+
+    let descriptors = fs::read_dir(format!("/proc/{}/fd", servers[0].pid().expect("it runs")));
+    let mut paths = (descriptors.expect("listed").flatten()).map(|entry| entry.path());
+    let spill = paths.find(|it| fs::read_link(it).is_ok_and(|it| text(&it).contains("tmp-pages-")));
+    let spill = File::options()
+        .read(true)
+        .write(true)
+        .open(spill.expect("pages have spilled"));
+    let (spill, mut content) = (spill.expect("it is opened"), vec![0; 8 << 20]);
+    spill.read_exact_at(&mut content, 0).expect("it is read");
+    for at in places(&content, b"row 150 ") {
+        spill.write_all_at(b"R", at as u64).expect("it is written");
+    }
+
+    servers[2].start_again().expect("it starts");
+    let all = |server: &Server| {
+        local(server).query("SELECT * FROM t", (), <(i64, i64, String)>::from_row)
+    };
+    assert!(retry(TIMEOUT, || all(&servers[2])) == expected);
+    let served = once(&servers[0]).query_one::<String>("SELECT x FROM t WHERE id = 150", ());
+    assert!(served.is_err());
+    wait_for_log(TIMEOUT, &servers[0], "the spill file cannot be read back");
+    servers[0].kill().expect("it has ended");
+    servers[0].start_again().expect("it starts");
+    assert!(retry(TIMEOUT, || all(&servers[0])) == expected);
+}

@@ -657,8 +657,10 @@ impl Connection {
             return Err(Code(sqlite::SQLITE_INTERRUPT));
         }
         let address = page.address();
-        if page.is_stored() {
-            let is_intact = matches(page_no, page.try_bytes(true), pin.page_hash(page_no));
+        if page.is_in_file() {
+            // A spilled page has been verified by being read.
+            let content = page.try_bytes(true);
+            let is_intact = page.is_spilled() || matches(page_no, content, pin.page_hash(page_no));
             if !is_intact {
                 self.check(page_no, budget)?;
             }

@@ -26,7 +26,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use dq_wire::disk::names::DAMAGE_FILE;
 
 use super::damage::Damages;
-use super::{PAGE_SIZE, Page, RUN_PAGES, mmap, os, reclaim, sigbus};
+use super::{PAGE_SIZE, Page, RUN_PAGES, SPILLED, mmap, os, reclaim, sigbus};
 pub use direct::SlotReader;
 
 mod direct;
@@ -45,7 +45,7 @@ const CACHED: u8 = 1;
 /// The disk has failed to read it. That can take seconds each time, so only the repair tries again.
 const UNREADABLE: u8 = 2;
 
-/// The mappings, indexed by the tag in their pages' addresses. The first is not used.
+/// The mappings, indexed by the tag in their pages' addresses. The first two are not used.
 static MAPPINGS: [AtomicPtr<Mapping>; PAGE_SIZE] =
     [const { AtomicPtr::new(ptr::null_mut()) }; PAGE_SIZE];
 
@@ -168,7 +168,7 @@ impl PageFile {
             let (success, failure) = (Ordering::AcqRel, Ordering::Relaxed);
             (entry.compare_exchange(ptr::null_mut(), mapping, success, failure)).is_ok()
         };
-        let Some(tag) = (1..PAGE_SIZE).find(|tag| takes(&MAPPINGS[*tag])) else {
+        let Some(tag) = (SPILLED + 1..PAGE_SIZE).find(|tag| takes(&MAPPINGS[*tag])) else {
             // SAFETY: it was boxed above, and has not been shared.
             drop(unsafe { Box::from_raw(mapping) });
             return Err(io::Error::other("too many page files are open"));

@@ -25,6 +25,9 @@ pub const PAGE_SIZE: usize = 4096;
 /// larger ones make each later write of a single page slower.
 const RUN_PAGES: usize = 16;
 
+/// The tag of the pages in the spill file. Those of page files are higher.
+const SPILLED: usize = 1;
+
 /// The lock-byte page, at byte 2^30 of a database file. SQLite reserves it for file locks and never stores data in it.
 /// See <https://sqlite.org/fileformat2.html#the_lock_byte_page>.
 pub const PENDING_BYTE_PAGE: PageNo = PageNo(0x4000_0000 / PAGE_SIZE as u32 + 1);
@@ -46,7 +49,8 @@ impl fmt::Display for PageNo {
 /// Cloning costs one atomic increment. A page is always followed by at least 256 bytes of mapped memory, because SQLite
 /// may read slightly past the end of a page in a corrupt database.
 pub struct Page(
-    /// The address of the content. That is a multiple of the page size, so the low bits hold the *tag* of a page file, or 0.
+    /// The address of the content. That is a multiple of the page size, so the low bits hold a *tag*: 0 in memory,
+    /// [`SPILLED`], or that of a page file.
     NonNull<u8>,
 );
 
@@ -56,6 +60,16 @@ unsafe impl Send for Page {}
 unsafe impl Sync for Page {}
 
 impl Page {
+    /// Takes over a page that has just been allocated.
+    fn at(address: NonNull<u8>) -> Page {
+        let tag = if spill::contains(address.addr().get()) {
+            SPILLED
+        } else {
+            0
+        };
+        Page(address.map_addr(|it| it | tag))
+    }
+
     /// Copies `bytes` into a new page, padding with zeros or truncating to [`PAGE_SIZE`].
     pub fn copy_from(bytes: &[u8]) -> Page {
         if let Some(whole) = bytes.first_chunk::<PAGE_SIZE>() {
@@ -73,10 +87,9 @@ impl Page {
         // A batch is filled before the next is allocated, while its memory is still in the processor's cache.
         for mut contents in contents.chunks(RUN_PAGES) {
             let first = pages.len();
-            pages.extend(contents.iter().map(|_| Page(slab::allocate())));
+            pages.extend(contents.iter().map(|_| Page::at(slab::allocate())));
             let are_neighbours = |one: &Page, next: &Page| {
-                next.0.addr().get() == one.0.addr().get() + PAGE_SIZE
-                    && spill::contains(one.0.addr().get())
+                next.0.addr().get() == one.0.addr().get() + PAGE_SIZE && one.is_spilled()
             };
             for run in pages[first..].chunk_by_mut(are_neighbours) {
                 let (source, rest) = contents.split_at(run.len());
@@ -88,12 +101,12 @@ impl Page {
         pages
     }
 
-    /// Copies [`PAGE_SIZE`] bytes, which may be uninitialised.
+    /// Copies [`PAGE_SIZE`] bytes from SQLite, which may not have set them all.
     ///
     /// # Safety
     /// `bytes` is valid for reads of [`PAGE_SIZE`] bytes.
     pub(crate) unsafe fn copy_from_raw(bytes: *const u8) -> Page {
-        let mut page = Page(slab::allocate());
+        let mut page = Page::at(slab::allocate());
         // SAFETY: guaranteed by the caller; the page is new.
         unsafe { fill(std::slice::from_mut(&mut page), bytes) };
         page
@@ -102,18 +115,33 @@ impl Page {
     /// Replaces a page in memory by a copy in the spill file, if that has room.
     pub(crate) fn spill(&mut self) {
         if !self.is_in_file()
-            && let Some(copy) = slab::allocate_in_file().map(Page)
+            && let Some(copy) = slab::allocate_in_file().map(Page::at)
             // SAFETY: the copy is new.
-            && unsafe { spill::write(copy.0, self.0.as_ptr(), 1) }.is_ok()
+            && unsafe { spill::write(copy.address(), self.0.as_ptr(), 1) }.is_ok()
         {
             *self = copy;
         }
     }
 
-    /// Returns the content.
+    /// Returns the content. If the page has spilled, this verifies it, and ends the process if the disk has damaged it.
     pub fn bytes(&self) -> &[u8; PAGE_SIZE] {
         // SAFETY: the page lives as long as `self`, and is never written to once it is shared.
-        unsafe { self.address().cast::<[u8; PAGE_SIZE]>().as_ref() }
+        let bytes = unsafe { self.address().cast::<[u8; PAGE_SIZE]>().as_ref() };
+        if self.is_spilled() {
+            spill::verify(bytes);
+        }
+        bytes
+    }
+
+    /// Returns whether the page is in the spill file, so that a reference to its content is only good for the moment.
+    pub fn is_spilled(&self) -> bool {
+        self.0.as_ptr() as usize % PAGE_SIZE == SPILLED
+    }
+
+    /// Returns the address of the content, without reading it.
+    #[cfg(feature = "test-util")]
+    pub fn as_ptr(&self) -> *const u8 {
+        self.address().as_ptr()
     }
 
     /// Starts to load those of the pages that are in a file, without waiting for them.
@@ -147,11 +175,11 @@ impl Page {
 
     /// Returns whether the page is in a page file.
     pub(crate) fn is_stored(&self) -> bool {
-        self.tag() != 0
+        self.tag() > SPILLED
     }
 
     pub(crate) fn is_in_file(&self) -> bool {
-        self.is_stored() || spill::contains(self.0.addr().get())
+        self.tag() != 0
     }
 
     /// Returns whether reading this page may block on the disk.
@@ -183,7 +211,7 @@ impl Page {
         match self.home() {
             Some((file, slot)) => file.count(slot),
             // SAFETY: `self` keeps the page alive.
-            None => unsafe { slab::count(self.0) },
+            None => unsafe { slab::count(self.address()) },
         }
     }
 
@@ -210,9 +238,9 @@ pub(crate) fn any_in_file() -> bool {
 /// # Safety
 /// Nothing else refers to the pages, and `source` is valid for reads of their size.
 unsafe fn fill(run: &mut [Page], source: *const u8) {
-    let is_in_file = spill::contains(run[0].0.addr().get());
+    let is_in_file = run[0].is_spilled();
     // SAFETY: guaranteed by the caller.
-    if is_in_file && unsafe { spill::write(run[0].0, source, run.len()) }.is_ok() {
+    if is_in_file && unsafe { spill::write(run[0].address(), source, run.len()) }.is_ok() {
         return;
     }
     for (at, page) in run.iter_mut().enumerate() {
@@ -247,7 +275,7 @@ impl Drop for Page {
             if self.is_stored() {
                 file::free(self);
             } else {
-                slab::free(self.0);
+                slab::free(self.address());
             }
         }
     }

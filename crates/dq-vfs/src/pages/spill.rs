@@ -1,9 +1,9 @@
 //! The spill file: pages beyond the memory limit spill to an unlinked, memory-mapped file.
 //!
 //! ```text
-//!  address space, as large as the file system      counts, in ordinary memory
+//!  address space, as large as the file system      states, in ordinary memory
 //! +------------+------------+--- ~ ---+           +---+---+---+- ~ -+
-//! | slab 0     | slab 1     |  holes  |           | 4 bytes a page  |
+//! | slab 0     | slab 1     |  holes  |           | 8 bytes a page  |
 //! +------------+------------+--- ~ ---+           +---+---+---+- ~ -+
 //!   256 pages    256 pages
 //! ```
@@ -23,24 +23,25 @@
 //! - At most one empty slab has disk blocks, apart from those whose blocks are being freed.
 //! - A process has one spill file, and its mapping never moves, so page addresses can be looked up without a lock.
 //!
-//! The kernel writes dirty pages back asynchronously. If writeback fails, it still marks them clean, and after eviction
-//! they read as zeros or as their old content. Normally only a sync reports this, but neither the spill file nor
-//! SQLite's temporary files are ever synced. [`check_writeback`] polls for the error instead.
+//! Each page has a checksum in memory, which is [verified](verify) whenever the page is read; [`dq_spill`] says why. A
+//! mismatch or a read error ends the process. The file holds nothing durable, so the next start rebuilds the page from the
+//! snapshot and the log. A failed writeback would be found in the same way, but [`check_writeback`] reports it sooner, and
+//! with its cause.
 //!
 //! Anonymous memory is used first, because the kernel writes a dirty mapped page to disk within seconds, even when memory
 //! is plentiful.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io;
-use std::os::fd::AsRawFd;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::ptr::NonNull;
 use std::sync::OnceLock;
-use std::sync::atomic::AtomicU32;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread;
 use std::time::Duration;
+
+use dq_spill::{Checksum, NamelessFile};
 
 use super::os::{
     self, allocate_blocks, check_writeback, file_system_space, map, map_up_to, punch_hole,
@@ -56,19 +57,27 @@ static MAPPING: OnceLock<Mapping> = OnceLock::new();
 
 /// The address range of the file.
 struct Mapping {
-    file: &'static File,
+    file: &'static NamelessFile,
     base: usize,
     size: usize,
-    counts: usize,
+    /// The address of a [`State`] for each page.
+    states: usize,
+}
+
+/// What is kept in memory for a page.
+struct State {
+    count: AtomicU32,
+    checksum: AtomicU32,
 }
 
 /// Returns the reference count of a page, if the page is in the file.
 pub(crate) fn count<'a>(page: NonNull<u8>) -> Option<&'a AtomicU32> {
     let mapping = MAPPING.get()?;
-    let within = mapping.offset_of(page.as_ptr() as usize)?;
-    let count = mapping.counts + within / PAGE_SIZE * size_of::<AtomicU32>();
-    // SAFETY: counts are mapped for every page of the file, aligned, and never unmapped.
-    Some(unsafe { &*(count as *const AtomicU32) })
+    Some(
+        &mapping
+            .state(mapping.offset_of(page.as_ptr() as usize)?)
+            .count,
+    )
 }
 
 /// Returns whether this process has a spill file.
@@ -85,7 +94,10 @@ pub(crate) fn contains(address: usize) -> bool {
 /// Returns the file, and the offset of one of its pages.
 pub(super) fn place_of(page: NonNull<u8>) -> (&'static File, u64) {
     let mapping = MAPPING.get().expect("the page is in the file");
-    (mapping.file, (page.addr().get() - mapping.base) as u64)
+    (
+        mapping.file.file(),
+        (page.addr().get() - mapping.base) as u64,
+    )
 }
 
 /// Writes the content of `count` neighbouring pages of the file, beginning with `first`.
@@ -97,30 +109,35 @@ pub(super) fn place_of(page: NonNull<u8>) -> (&'static File, u64) {
 /// Nothing refers to the content of these pages, and `source` is valid for reads of their size.
 pub(crate) unsafe fn write(first: NonNull<u8>, source: *const u8, count: usize) -> io::Result<()> {
     let mapping = MAPPING.get().expect("the pages are in the file");
-    let (offset, size) = (first.addr().get() - mapping.base, count * PAGE_SIZE);
-    let mut done = 0;
-    while done < size {
-        let at = (offset + done) as libc::off_t;
-        // SAFETY: guaranteed by the caller. The source may be uninitialised, so it cannot be passed as a slice.
-        let written = unsafe {
-            libc::pwrite(
-                mapping.file.as_raw_fd(),
-                source.add(done).cast(),
-                size - done,
-                at,
-            )
-        };
-        match usize::try_from(written).map_err(|_| io::Error::last_os_error()) {
-            Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
-            Ok(written) => done += written,
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) => return Err(error),
-        }
+    // SAFETY: guaranteed by the caller. SQLite may not have set the unused part of a page, but has allocated it.
+    let data = unsafe { std::slice::from_raw_parts(source, count * PAGE_SIZE) };
+    let offset = first.addr().get() - mapping.base;
+    let checksums = mapping.file.write_pieces(offset as u64, data, PAGE_SIZE)?;
+    for (offset, checksum) in (offset..).step_by(PAGE_SIZE).zip(checksums) {
+        (mapping.state(offset).checksum).store(checksum.0, Ordering::Relaxed);
     }
     Ok(())
 }
 
+/// Ends the process unless a page of the file has the content that it was written with.
+pub(super) fn verify(page: &[u8; PAGE_SIZE]) {
+    let mapping = MAPPING.get().expect("the page is in the file");
+    let state = mapping.state(page.as_ptr().addr() - mapping.base);
+    let expected = Checksum(state.checksum.load(Ordering::Relaxed));
+    if let Err(error) = mapping.file.verify(page, expected) {
+        let why = format!("the spill file cannot be read back: {error}. Exiting; check the disk\n");
+        sigbus::exit_with_message(&[why.as_bytes()]);
+    }
+}
+
 impl Mapping {
+    /// Returns the state of the page at this offset.
+    fn state(&self, offset: usize) -> &State {
+        assert!(offset < self.size);
+        // SAFETY: states are mapped for every page of the file, aligned, valid as zeros, and never unmapped.
+        unsafe { &*(self.states as *const State).add(offset / PAGE_SIZE) }
+    }
+
     fn offset_of(&self, address: usize) -> Option<usize> {
         let within = address.wrapping_sub(self.base);
         (within < self.size).then_some(within)
@@ -163,30 +180,32 @@ impl SpillFile {
     /// # Errors
     /// The directory is not writable, or its file system is full or lacks a required feature.
     pub(crate) fn create(directory: &Path) -> io::Result<SpillFile> {
-        let file = create_unlinked(directory)?;
-        let wanted = mapping_size(&file)?;
+        // If the process dies before the unlink, the next start removes files with this prefix.
+        let nameless = NamelessFile::create(directory, "tmp-pages-")?;
+        let file = nameless.file();
+        let wanted = mapping_size(file)?;
         file.set_len(wanted as u64)?;
-        allocate_blocks(&file, 0, SLAB_SIZE)?;
-        os::advise_random(&file);
+        allocate_blocks(file, 0, SLAB_SIZE)?;
+        os::advise_random(file);
         sigbus::install_handler()?;
-        let (base, size) = map_up_to(&file, 2 * SLAB_SIZE, wanted)?;
-        let counts_size = size / PAGE_SIZE * size_of::<AtomicU32>();
-        let counts = map(None, counts_size).inspect_err(|_| unmap(base, size))?;
+        let (base, size) = map_up_to(file, 2 * SLAB_SIZE, wanted)?;
+        let states_size = size / PAGE_SIZE * size_of::<State>();
+        let states = map(None, states_size).inspect_err(|_| unmap(base, size))?;
         let watched = file.try_clone().and_then(watch_writeback);
         watched.inspect_err(|_| {
             unmap(base, size);
-            unmap(counts, counts_size);
+            unmap(states, states_size);
         })?;
-        let file: &File = Box::leak(Box::new(file));
+        let file: &NamelessFile = Box::leak(Box::new(nameless));
         let known = MAPPING.set(Mapping {
             file,
             base,
             size,
-            counts,
+            states,
         });
         assert!(known.is_ok(), "a process has one spill file");
         let mut pages = SpillFile {
-            file,
+            file: file.file(),
             base,
             // The last slab stays a hole: SQLite may read a little past the end of a page.
             slab_count: size / SLAB_SIZE - 1,
@@ -281,24 +300,6 @@ impl SpillFile {
 }
 
 const ALL_FREE: [u64; SLAB_PAGES / 64] = [u64::MAX; SLAB_PAGES / 64];
-
-/// Creates a file and unlinks it.
-fn create_unlinked(directory: &Path) -> io::Result<File> {
-    // If the process dies before the unlink, the next start removes files with this prefix.
-    let path = directory.join(format!("tmp-pages-{}", std::process::id()));
-    // Others may be able to write to the directory, so never follow a link of that name.
-    let _ = std::fs::remove_file(&path);
-    let file = OpenOptions::new()
-        .mode(0o600)
-        .read(true)
-        .write(true)
-        .create_new(true)
-        .open(&path)?;
-    match std::fs::remove_file(&path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(file),
-    }
-}
 
 /// Returns the size to map: that of the file system, up to [`size_max`].
 fn mapping_size(file: &File) -> io::Result<usize> {

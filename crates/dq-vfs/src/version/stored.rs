@@ -182,7 +182,8 @@ impl Version {
         self.unread_page(PageNo(1)).is_some_and(Page::is_stored)
     }
 
-    /// Returns whether a page can be trusted. Only one in a [`PageFile`] is read for that.
+    /// Returns whether a page can be trusted. Only one in a [`PageFile`] is read for that. A spilled one is verified when
+    /// its [content](Page::bytes) is taken.
     pub fn is_intact(&self, page_no: PageNo) -> bool {
         (self.entry(page_no)).is_none_or(|entry| is_intact(page_no, entry))
     }

@@ -273,7 +273,11 @@ impl CommitBatch {
 /// An entry with fewer pages comes from transactions that have only just written them, so they are still resident.
 const PREFETCH_MIN: usize = 64;
 
-/// Returns an entry's payload, sharing the pages instead of copying them.
+/// An entry with more pages (8 MiB) shares even its spilled ones, since the memory may not hold a copy.
+const COPIED_MAX: usize = 2048;
+
+/// Returns an entry's payload, sharing the pages in memory instead of copying them. A spilled page is copied, because the
+/// log's cache may send the entry to a follower long after the page was verified.
 pub(crate) fn payload<'a>(
     head: impl Into<Bytes>,
     pages: impl ExactSizeIterator<Item = &'a Page> + Clone,
@@ -284,7 +288,14 @@ pub(crate) fn payload<'a>(
     }
     let mut chunks = Vec::with_capacity(2 + pages.len());
     chunks.push(head.into());
-    chunks.extend(pages.cloned().map(Bytes::from_owner));
+    let may_copy = pages.len() <= COPIED_MAX;
+    chunks.extend(pages.map(|page| {
+        if may_copy && page.is_spilled() {
+            Bytes::copy_from_slice(page.bytes())
+        } else {
+            Bytes::from_owner(page.clone())
+        }
+    }));
     chunks.extend(trailer);
     Payload::new(chunks)
 }
