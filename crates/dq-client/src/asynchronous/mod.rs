@@ -261,6 +261,10 @@ impl AsyncPool {
 
     /// Waits for permission to use a connection.
     async fn permit(&self) -> Result<OwnedSemaphorePermit> {
+        // Tasks that are already waiting get a returned permit first, so this does not jump the queue.
+        if let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() {
+            return Ok(permit);
+        }
         let config = self.pool.config();
         let permit = Arc::clone(&self.permits).acquire_owned();
         match clock::timeout(config.acquire_timeout, permit).await {
