@@ -48,7 +48,7 @@ struct Command {
 
 #[derive(Subcommand)]
 enum What {
-    /// Runs a go-dqlite application with transactions like Juju's and LXD's on both C libraries. Needs root.
+    /// Runs LXD, and a go-dqlite application with transactions like Juju's, on both C libraries. Needs root.
     App(app::Options),
     /// Changes the leader of three nodes in several ways, and measures the interruption of writes.
     Failover(failover::Options),

@@ -215,6 +215,18 @@ pub(crate) fn median_ratio(values: &[f64], bases: &[f64]) -> f64 {
     median(values.iter().zip(bases).map(ratio).collect())
 }
 
+/// Returns the median of the rounds' ratios, with the lowest and the highest. There is none if a base is zero.
+pub(crate) fn ratio_with_range(values: &[f64], bases: &[f64]) -> String {
+    let ratios = values.iter().zip(bases).map(|(value, base)| value / base);
+    let mut ratios: Vec<f64> = ratios.collect();
+    ratios.sort_by(f64::total_cmp);
+    if ratios.is_empty() || bases.contains(&0.0) {
+        return "–".to_owned();
+    }
+    let [low, middle, high] = [0, ratios.len() / 2, ratios.len() - 1].map(|at| short(ratios[at]));
+    format!("{middle} ({low}–{high})")
+}
+
 /// Returns a value with two significant digits.
 pub(crate) fn short(value: f64) -> String {
     match value.abs() {

@@ -1,5 +1,5 @@
 // Transactions is one member of an application on go-dqlite's app package, with TLS. Its transactions read before they
-// write, and its pools and retries are those of Juju and LXD. `dq-bench app` starts three of them.
+// write, and its pool and retries are those of Juju. `dq-bench app` starts three of them.
 //
 //	transactions [-busy-timeout DURATION] DIR ADDRESS CERT KEY CA [MEMBER...]
 //
@@ -70,20 +70,19 @@ func main() {
 		log.Fatal("usage: transactions [-busy-timeout DURATION] DIR ADDRESS CERT KEY CA [MEMBER...]")
 	}
 	node := start(flag.Args(), *busyTimeout)
-	juju, lxd := open(node, 2), open(node, 1)
+	juju, single := open(node, 2), open(node, 1)
 	const grace = 20 * time.Second
 	loads := map[string]load{
 		"juju":    {pool: juju, backoff: jujuBackoff, rows: machines, grace: grace},
-		"lxd":     {pool: lxd, backoff: lxdBackoff, rows: machines, grace: grace},
 		"one-row": {pool: juju, backoff: jujuBackoff, rows: 1, grace: grace},
-		"pulse":   {pool: lxd, backoff: lxdBackoff, rows: machines, interval: 100 * time.Millisecond, grace: time.Second},
+		"pulse":   {pool: single, backoff: randomBackoff, rows: machines, interval: 100 * time.Millisecond, grace: time.Second},
 	}
 	fmt.Println("ready")
 
 	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
 		if lines.Text() == "total" {
 			var total int64
-			must(lxd.db.QueryRow("SELECT sum(revision) FROM machine").Scan(&total))
+			must(single.db.QueryRow("SELECT sum(revision) FROM machine").Scan(&total))
 			fmt.Println(total)
 			continue
 		}
@@ -178,7 +177,7 @@ func jujuBackoff(retry int) time.Duration {
 	return time.Duration(math.Min(math.Pow(1.2, float64(retry)), 100) * float64(time.Millisecond))
 }
 
-func lxdBackoff(int) time.Duration {
+func randomBackoff(int) time.Duration {
 	return time.Duration(20+rand.Intn(160)) * time.Millisecond
 }
 

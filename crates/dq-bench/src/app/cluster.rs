@@ -8,15 +8,12 @@ use std::process::Command;
 use std::time::Duration;
 
 use dq_blackbox::faults::namespace::address;
-use tempfile::NamedTempFile;
 
-use super::{DELAY_US, Options};
-use crate::cluster::{self, Cluster, Member};
+use super::Options;
+use super::delays::{Delayed, MEMORY, SlowSync, SyncCounter};
+use super::results::Tally;
+use crate::cluster::{Cluster, Member};
 use crate::network::machines::Machines;
-use crate::preload;
-
-/// The data is in memory, so that a sync takes only the time that is added to it.
-const MEMORY: &str = "/dev/shm";
 
 /// A library and its settings.
 #[derive(Clone, Copy, Debug)]
@@ -29,11 +26,11 @@ pub(super) enum Subject {
 }
 
 /// The application, and what it needs to run on either library.
-pub(super) struct Programs {
+pub(super) struct Programs<'a> {
     application: PathBuf,
-    slow_sync: PathBuf,
+    slow_sync: &'a SlowSync,
     /// The directory of dq's library.
-    dq: PathBuf,
+    dq: &'a Path,
     /// The directory of C dqlite and the glibc that it needs.
     c: PathBuf,
     /// The loader of that glibc. Both libraries run with it, so that nothing else differs.
@@ -41,8 +38,12 @@ pub(super) struct Programs {
     pub(super) c_version: String,
 }
 
-impl Programs {
-    pub(super) fn build(options: &Options) -> io::Result<Programs> {
+impl<'a> Programs<'a> {
+    pub(super) fn build(
+        options: &Options,
+        dq: &'a Path,
+        slow_sync: &'a SlowSync,
+    ) -> io::Result<Self> {
         let upstream = &options.upstream;
         let missing = || {
             let dir = upstream.display();
@@ -53,18 +54,17 @@ impl Programs {
         c.pop();
         let mut files = fs::read_dir(&c)?.flatten();
         let loader = files.find(|it| it.file_name().to_string_lossy().starts_with("ld-linux"));
-        let dq = cluster::library(&options.dir, options.library.as_deref())?;
         Ok(Programs {
             loader: loader.ok_or_else(missing)?.path(),
-            application: build_application(&options.dir, &dq)?,
-            slow_sync: preload::build(&options.dir, "dq-slow-sync", include_str!("slow_sync.c"))?,
+            application: build_application(&options.dir, dq)?,
+            slow_sync,
             dq,
             c,
             c_version: c_version.trim().to_owned(),
         })
     }
 
-    fn command(&self, subject: Subject, sync_counter: &Path) -> Command {
+    fn command(&self, subject: Subject, syncs: &SyncCounter) -> Command {
         let mut command = Command::new(&self.loader);
         let mut search = OsString::new();
         if let Subject::Dq(settings) = subject {
@@ -75,10 +75,8 @@ impl Programs {
         command
             .arg("--library-path")
             .arg(search)
-            .arg(&self.application)
-            .env("LD_PRELOAD", &self.slow_sync)
-            .env("SYNC_US", DELAY_US.to_string())
-            .env("SYNC_COUNTER", sync_counter);
+            .arg(&self.application);
+        self.slow_sync.apply(&mut command, syncs);
         if subject.has_busy_timeout() {
             command.arg("-busy-timeout=5s");
         }
@@ -118,37 +116,27 @@ fn build_application(dir: &Path, library: &Path) -> io::Result<PathBuf> {
 pub(super) struct Application {
     cluster: Cluster,
     pub(super) machines: Machines,
-    sync_counter: NamedTempFile,
+    pub(super) syncs: SyncCounter,
     acknowledged: usize,
-}
-
-/// What the writers of one member have seen.
-pub(super) struct Tally {
-    /// The commits before the end of the load.
-    pub(super) in_time: usize,
-    pub(super) busy_errors: usize,
-    /// The writers whose last transaction has not finished.
-    pub(super) stuck: usize,
-    pub(super) latencies_ms: Vec<f64>,
 }
 
 impl Application {
     pub(super) fn start(
-        programs: &Programs,
+        programs: &Programs<'_>,
         subject: Subject,
         machines: Machines,
     ) -> io::Result<Application> {
         let hosts = [0, 1, 2].map(|at| address(at).to_string());
         let mut cluster = Cluster::new(Path::new(MEMORY), &hosts.each_ref().map(String::as_str))?;
-        let sync_counter = NamedTempFile::new_in(MEMORY)?;
+        let syncs = SyncCounter::new()?;
         for (host, namespace) in hosts.iter().zip(&machines.namespaces) {
-            let command = programs.command(subject, sync_counter.path());
+            let command = programs.command(subject, &syncs);
             namespace.within(|| cluster.add(command, format!("{host}:9000")))?;
         }
         Ok(Application {
             cluster,
             machines,
-            sync_counter,
+            syncs,
             acknowledged: 0,
         })
     }
@@ -160,11 +148,6 @@ impl Application {
 
     pub(super) fn member(&mut self, at: usize) -> &mut Member {
         &mut self.cluster.members[at % 3]
-    }
-
-    /// Returns the number of syncs on all members so far.
-    pub(super) fn syncs(&self) -> io::Result<u64> {
-        Ok(self.sync_counter.as_file().metadata()?.len())
     }
 
     /// Starts a load with these numbers of writers on the members, beginning with the one at `first`.
@@ -187,13 +170,13 @@ impl Application {
     pub(super) fn tally(&mut self, at: usize) -> io::Result<Tally> {
         let line = self.member(at).response()?;
         let numbers: Result<Vec<usize>, _> = line.split_whitespace().map(str::parse).collect();
-        let Ok(&[in_time, busy_errors, stuck, ref latencies @ ..]) = numbers.as_deref() else {
+        let Ok(&[in_time, errors, stuck, ref latencies @ ..]) = numbers.as_deref() else {
             return Err(io::Error::other(format!("unexpected results: {line}")));
         };
         self.acknowledged += latencies.len();
         Ok(Tally {
             in_time,
-            busy_errors,
+            errors,
             stuck,
             latencies_ms: latencies.iter().map(|&us| us as f64 / 1000.0).collect(),
         })
@@ -208,5 +191,15 @@ impl Application {
             return Err(io::Error::other(format!("{lost} updates are lost")));
         }
         Ok(())
+    }
+}
+
+impl Delayed for Application {
+    fn round_trip_us(&self) -> io::Result<f64> {
+        self.machines.round_trip_us()
+    }
+
+    fn calibrate(&self) -> io::Result<()> {
+        self.machines.calibrate()
     }
 }

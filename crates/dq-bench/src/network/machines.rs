@@ -13,6 +13,7 @@ use crate::peers::client::TIMEOUT;
 pub(crate) struct Machines {
     pub(crate) namespaces: Vec<Namespace>,
     network: Network,
+    wanted_us: f64,
 }
 
 impl Machines {
@@ -24,13 +25,18 @@ impl Machines {
         let machines = Machines {
             namespaces,
             network: Network::new(devices, 0),
+            wanted_us: f64::from(round_trip_us),
         };
-        // Forwarding and timers add time of their own, so measure that, and delay by so much less.
-        let wanted = f64::from(round_trip_us);
-        machines.delay(wanted);
-        let excess = machines.round_trip_us()? - wanted;
-        machines.delay(wanted - excess);
+        machines.calibrate()?;
         Ok(machines)
+    }
+
+    /// Forwarding and timers add time of their own, so this measures that, and delays by so much less.
+    pub(crate) fn calibrate(&self) -> io::Result<()> {
+        self.delay(self.wanted_us);
+        let excess = self.round_trip_us()? - self.wanted_us;
+        self.delay(self.wanted_us - excess);
+        Ok(())
     }
 
     fn delay(&self, round_trip_us: f64) {
