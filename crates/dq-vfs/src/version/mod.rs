@@ -15,6 +15,7 @@
 //! Only the node knows which version is committed and which is the head.
 
 pub(crate) mod builder;
+mod hash;
 mod radix;
 pub(crate) mod read_set;
 pub(crate) mod stored;
@@ -25,7 +26,6 @@ use std::ops::Range;
 use dq_wire::sqlite_header::{
     self, ENCODING, FORMAT, PAGE_COUNT, PREFIX, SCHEMA_COOKIE, SCHEMA_FORMAT,
 };
-use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::connection::internal_number;
 use crate::pages::mmap::PREFETCH_PAGES;
@@ -417,7 +417,7 @@ impl Version {
         if page_no == PENDING_BYTE_PAGE || content == [0; PAGE_SIZE] {
             0
         } else {
-            xxh3_64_with_seed(content, u64::from(page_no.0))
+            hash::xxh3(page_no, content)
         }
     }
 

@@ -8,7 +8,6 @@ use std::sync::OnceLock;
 use std::time::Instant;
 
 use dq_wire::disk::checkpoint::StoredPage;
-use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::radix::{Entry, Tree};
 use super::zero_page;
@@ -272,7 +271,7 @@ fn is_intact(page_no: PageNo, (page, hash): &Entry) -> bool {
 pub(crate) fn matches(page_no: PageNo, content: Option<&[u8; PAGE_SIZE]>, hash: u64) -> bool {
     match content {
         // This saves looking for a page of zeros, whose hash is 0.
-        Some(content) if hash != 0 => xxh3_64_with_seed(content, page_no.0 as u64) == hash,
+        Some(content) if hash != 0 => super::hash::xxh3(page_no, content) == hash,
         Some(content) => Version::hash_of(page_no, content) == 0,
         None => false,
     }
