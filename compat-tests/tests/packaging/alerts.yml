@@ -225,6 +225,8 @@ tests:
       - {series: 'dq_repaired_pages_total{job="dq",instance="b"}', values: 0x5 1x25}
       - {series: 'dq_last_rebuild_timestamp_seconds{job="dq",instance="a"}', values: -86400x30}
       - {series: 'dq_last_rebuild_timestamp_seconds{job="dq",instance="b"}', values: _x5 300x25}
+      - {series: 'dq_damaged_files_total{job="dq",instance="a"}', values: 0x5 1x25}
+      - {series: 'dq_damaged_files_total{job="dq",instance="b"}', values: 2x30}
       - {series: 'dq_disk_free_bytes{job="dq",instance="a"}', values: 2147483648x30}
       - {series: 'dq_database_bytes{job="dq",instance="a"}', values: 8589934592x30}
       - {series: 'dq_checkpoints{job="dq",instance="a"}', values: 1x30}
@@ -239,6 +241,11 @@ tests:
         exp_alerts:
           - exp_labels: {job: dq, instance: b, severity: warning}
             exp_annotations: {summary: "The disk on b has damaged pages, which were repaired; check it"}
+      - alertname: DqFilesDamaged
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {job: dq, instance: a, severity: warning}
+            exp_annotations: {summary: "The disk on a has damaged the log or a snapshot; check it"}
       - alertname: DqMemberRebuilt
         eval_time: 15m
         exp_alerts:

@@ -59,6 +59,10 @@ groups:
         expr: increase(dq_repaired_pages_total[1h]) > 0
         labels: {severity: warning}
         annotations: {summary: "The disk on {{ $labels.instance }} has damaged pages, which were repaired; check it"}
+      - alert: DqFilesDamaged
+        expr: increase(dq_damaged_files_total[1h]) > 0
+        labels: {severity: warning}
+        annotations: {summary: "The disk on {{ $labels.instance }} has damaged the log or a snapshot; check it"}
       - alert: DqMemberRebuilt
         # The counter may begin at 1, if the damage was found in an upgrade.
         expr: time() - dq_last_rebuild_timestamp_seconds < 86400
