@@ -73,14 +73,6 @@ impl Raft {
         }
     }
 
-    /// Makes a rebuild last until the node has applied all that it had to fetch in order to vote again. Meanwhile its clients
-    /// have read from the leader, which is further than it was when the rebuild began.
-    pub(crate) fn extend_rebuild(&mut self) {
-        if self.was_rebuilding && self.driver.has_lost_log() {
-            self.log_end_at_start = self.log_end_at_start.max(self.driver.log_end());
-        }
-    }
-
     /// Records that the driver may have effects. The top level executes them before it serves another session.
     pub(crate) fn mark_due(&mut self) {
         self.due = self.due.max(Due::Effects);
@@ -193,7 +185,6 @@ impl Replica {
         self.update_voter_status();
         self.count_leader();
         self.raft.watch_leader(self.now, self.settings.id);
-        self.raft.extend_rebuild();
         self.ask_for_vote();
     }
 

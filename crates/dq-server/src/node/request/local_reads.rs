@@ -36,7 +36,7 @@ impl Replica {
     }
 
     /// Reports that the node's data was set aside when the leader's log ended at `goal`, a term and an index. Until the node
-    /// has got that far again, other nodes serve its local reads, which would otherwise go back in time.
+    /// has got that far again, it serves no local reads, which would otherwise go back in time.
     pub(crate) fn resume_rebuild(&mut self, goal: (u64, u64)) {
         let raft = &mut self.raft;
         raft.was_rebuilding = raft.log_end_at_start < goal || raft.driver.has_lost_log();
@@ -78,6 +78,10 @@ impl Replica {
 
     /// Returns whether local reads of SQL have to wait, because they could see older data than before the restart.
     pub fn awaits_replay(&self) -> bool {
+        // If the leader served them meanwhile, they would go back in time when this node takes over.
+        if self.is_rebuilding() {
+            return !self.is_idle_spare();
+        }
         !self.has_replayed()
             && self.is_replicating()
             && self.replay_deadline().is_none_or(|at| self.now < at)
