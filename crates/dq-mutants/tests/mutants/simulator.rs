@@ -414,7 +414,7 @@ found! {
         operator_error(plan, Fault::LostDirectory);
     };
     rebuild_without_confirmation: RebuildUnconfirmed within 40, rebuilds;
-    vote_during_rebuild: RebuiltVotes within 600, rebuilds;
+    vote_during_rebuild: RebuiltVotes within 100, rebuilds;
     vote_without_log_tail: VoteWithoutEnd within 600, |plan| {
         bit_rot(plan);
         plan.c_library = true;

@@ -29,6 +29,8 @@ pub(crate) struct Claims {
     /// The last entry that it applied. Tracked separately because a leader sends no acknowledgements for its own
     /// entries.
     applied: u64,
+    /// The last entry that it had applied before a rebuild.
+    set_aside: u64,
 }
 
 /// Returns the term that a message claims as its sender's.
@@ -107,6 +109,12 @@ impl Claims {
                         disk.vote
                     ));
                 }
+                if driver.last_index() < self.set_aside {
+                    let index = self.set_aside;
+                    return Err(format!(
+                        "votes before it has entry {index} again, which it has set aside"
+                    ));
+                }
                 self.vote = Some((m.term, to));
             }
             _ => {}
@@ -142,6 +150,22 @@ impl Claims {
     pub(crate) fn excuse(&mut self, from: u64) {
         self.stored = self.stored.filter(|(index, _)| *index < from);
         self.applied = self.applied.min(from - 1);
+    }
+
+    /// Permits losing the whole log in a rebuild. The node must not vote until it has the entries again that it had applied.
+    pub(crate) fn rebuilt(&mut self, keeps_vote: bool) {
+        let (term, vote) = if keeps_vote {
+            (self.term, self.vote)
+        } else {
+            (0, None)
+        };
+        let set_aside = self.set_aside.max(self.applied);
+        *self = Claims {
+            term,
+            vote,
+            set_aside,
+            ..Claims::default()
+        };
     }
 
     /// Checks the disk of a node that has started.

@@ -93,8 +93,7 @@ impl World {
         slot.disk_problem = Some(DiskProblem::Lost(slot.claims.last().max(committed)));
         slot.disk.forget_damage();
         match Rebuild::last(&slot.disk) {
-            Ok(Some(rebuild)) if rebuild.keeps_vote => slot.claims.excuse(1),
-            Ok(Some(_)) => slot.claims = Claims::default(),
+            Ok(Some(rebuild)) => slot.claims.rebuilt(rebuild.keeps_vote),
             _ => self.fail_at(node, "has lost its log without a record of a rebuild"),
         }
         *self.sites.entry("rebuilds".to_owned()).or_default() += 1;

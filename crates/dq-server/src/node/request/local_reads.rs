@@ -78,13 +78,13 @@ impl Replica {
 
     /// Returns whether local reads of SQL have to wait, because they could see older data than before the restart.
     pub fn awaits_replay(&self) -> bool {
-        // If the leader served them meanwhile, they would go back in time when this node takes over.
+        let is_patient = || self.replay_deadline().is_none_or(|at| self.now < at);
         if self.is_rebuilding() {
-            return !self.is_idle_spare();
+            // If the leader served them meanwhile, they would go back in time when this node takes over. A spare never does,
+            // but until its leader has been heard, any node looks like one.
+            return !self.is_idle_spare() || is_patient();
         }
-        !self.has_replayed()
-            && self.is_replicating()
-            && self.replay_deadline().is_none_or(|at| self.now < at)
+        !self.has_replayed() && self.is_replicating() && is_patient()
     }
 
     /// Returns whether the node could serve older data than before its restart until a snapshot has arrived, while a leader
