@@ -88,7 +88,7 @@ spec:
                   matchLabels: {app.kubernetes.io/name: "dq"}
       containers:
         - name: dq
-          image: "registry.example/dq:0.9.0"
+          image: "registry.example/dq:0.10.0"
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false
