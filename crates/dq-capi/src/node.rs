@@ -519,8 +519,7 @@ fn check_metadata(name: &str, content: &[u8]) -> Result<()> {
 
 fn start_failure(why: StartError) -> crate::code::Failure {
     error(match why {
-        StartError::Directory(OpenError::LockedAt { .. }) => OpenError::Locked.to_string(),
-        StartError::Bind { .. } => why.to_string(),
+        StartError::Directory(OpenError::Locked) | StartError::Bind { .. } => why.to_string(),
         StartError::Config(text) => text,
         why => format!("raft_start(): io: {why}"),
     })

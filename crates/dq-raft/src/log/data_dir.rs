@@ -365,11 +365,6 @@ pub enum OpenError {
     },
     /// Another node holds the lock.
     Locked,
-    /// The same, with the path that C dqlite's message lacks.
-    LockedAt {
-        /// The path.
-        dir: String,
-    },
     /// The disk failed.
     Disk(DiskError),
 }
@@ -384,9 +379,6 @@ impl fmt::Display for OpenError {
             OpenError::NotWritable { dir } => write!(f, "directory '{dir}' is not writable"),
             OpenError::Stat { dir, why } => write!(f, "can't stat '{dir}': {why}"),
             OpenError::Locked => f.write_str("couldn't lock the raft directory"),
-            OpenError::LockedAt { dir } => {
-                write!(f, "{} '{dir}': another node uses it", OpenError::Locked)
-            }
             OpenError::Disk(error) => error.fmt(f),
         }
     }

@@ -42,13 +42,11 @@ pub(crate) fn open(path: &Path) -> Result<DataDir<FsDisk>, StartError> {
         std::thread::sleep(LOCK_PAUSE);
         opened = directory::open(path);
     }
-    opened.map_err(|error| {
-        let dir = path.display().to_string();
-        StartError::Directory(match error {
-            OpenError::Locked => OpenError::LockedAt { dir },
-            error => error,
-        })
-    })
+    if matches!(opened, Err(OpenError::Locked)) {
+        // The error cannot carry the path, because programs match this variant.
+        log::error!("another node has locked the directory {}", path.display());
+    }
+    opened.map_err(StartError::Directory)
 }
 
 /// Returns the id stored in a data directory, or a new random one if the directory is empty or does not exist.

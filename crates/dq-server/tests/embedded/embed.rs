@@ -278,9 +278,11 @@ fn start_errors_give_the_reason() {
     let builder = |dir: &Path| Node::builder(dir).id(1).address("127.0.0.1:0");
     let node = builder(dir.path()).start().expect("it starts");
     let error = builder(dir.path()).start().expect_err("it is in use");
-    assert!(matches!(error, StartError::Directory(_)), "{error}");
-    let named = format!("lock the raft directory '{}'", dir.path().display());
-    assert!(error.to_string().contains(&named), "{error}");
+    assert!(
+        matches!(error, StartError::Directory(dq_raft::OpenError::Locked)),
+        "{error}"
+    );
+    assert!(error.to_string().contains("lock"), "{error}");
     drop(node);
 
     let missing = dir.path().join("missing").join("node");

@@ -411,8 +411,7 @@ fn is_reachable(address: &BindAddr) -> bool {
 fn explain(error: &StartError, run: &Run) -> String {
     let dir = run.dir.display();
     match error {
-        StartError::Directory(OpenError::LockedAt { .. }) => {
-            let error = OpenError::Locked;
+        StartError::Directory(OpenError::Locked) => {
             let who = holder(&run.dir).map_or("another node".to_owned(), |process| {
                 format!("process {process}")
             });
