@@ -30,6 +30,8 @@ const PART: u64 = 1 << 20;
 
 pub(crate) struct Directory {
     root: PathBuf,
+    /// The root as it was given, for messages and metrics.
+    name: PathBuf,
     /// The data directory, if the writer is a node.
     data: Option<PathBuf>,
 }
@@ -40,8 +42,11 @@ impl Directory {
     }
 
     pub(super) fn new(root: &Path, data: Option<&Path>) -> Directory {
+        // An application that embeds a node may change its working directory.
+        let absolute = data.and_then(|_| std::path::absolute(root).ok());
         Directory {
-            root: root.to_owned(),
+            root: absolute.unwrap_or_else(|| root.to_owned()),
+            name: root.to_owned(),
             data: data.map(Path::to_owned),
         }
     }
@@ -216,7 +221,7 @@ impl Store for Directory {
 
 impl fmt::Display for Directory {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.root.display())
+        write!(f, "{}", self.name.display())
     }
 }
 
@@ -250,4 +255,16 @@ pub(crate) fn check_free_space(
         "{} has {shortage}, or enlarge the disk; the newest --backup-keep backups and all changes since then never expire",
         directory.display()
     )))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nodes_relative_location_does_not_follow_the_working_directory() {
+        let store = Directory::new("backup".as_ref(), Some("/data".as_ref()));
+        assert_eq!(store.root, std::env::current_dir().unwrap().join("backup"));
+        assert_eq!(store.to_string(), "backup");
+    }
 }
