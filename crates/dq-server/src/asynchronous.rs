@@ -459,6 +459,9 @@ impl Node {
     /// # Errors
     /// As [`Node::stop`].
     pub async fn stop_async(self) -> Result<(), StopError> {
+        // A forked child may wait for ever for a blocking thread.
+        let gate = &self.readers().shared().gate;
+        gate.check_process().map_err(StopError::new)?;
         let stopped = blocking(move || self.stop()).await;
         stopped.unwrap_or_else(|error| Err(StopError::new(error)))
     }

@@ -90,3 +90,41 @@ async fn timeout_expires_in_real_time() -> Result<()> {
     assert!(began.elapsed() >= limit);
     Ok(())
 }
+
+#[tokio::test(start_paused = true)]
+async fn callers_timeout_expires_while_there_is_no_leader() -> Result<()> {
+    let cluster = TemporaryCluster::start().expect("it starts");
+    let db = open(&cluster.node(2)?).await?;
+    (0..2).try_for_each(|index| cluster.kill(index))?;
+    // The first write may use up a connection to the former leader.
+    for _ in 0..2 {
+        let write = time::timeout(Duration::from_secs(1), db.execute(INSERT, (1,))).await;
+        write.expect_err("the caller's timeout comes first");
+    }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn changes_reach_a_follower_before_the_clock_jumps() -> Result<()> {
+    let cluster = TemporaryCluster::start().expect("it starts");
+    let follower = cluster.node((cluster.leader()? + 1) % 3)?;
+    let db = open(&follower).await?;
+    let mut watch = db.watch(COUNT, ())?;
+    assert_eq!(watch.next::<i64>().await?, [0]);
+    let (sender, mut counts) = tokio::sync::mpsc::unbounded_channel();
+    tokio::spawn(async move { while sender.send(watch.next::<i64>().await).is_ok() {} });
+    let mut changes = db.changes();
+    for rows in 1..=40 {
+        db.execute(INSERT, (1,)).await?;
+        if rows % 2 == 0 {
+            let changed = time::timeout(HOUR, changes.changed()).await;
+            changed.expect("the clock does not jump")?;
+        } else {
+            follower.catch_up_async(HOUR).await?;
+            changes.changed().await?;
+        }
+        let count = time::timeout(HOUR, counts.recv()).await;
+        assert_eq!(count.expect("the clock does not jump").expect("the task runs")?, [rows]);
+    }
+    Ok(())
+}

@@ -20,6 +20,8 @@ pub(super) async fn connect<P: Send + 'static>(pool: &Pool, permit: P) -> Result
     }
     let (pool, deadline) = (pool.clone(), pool.acquire_deadline());
     let (sender, connected) = oneshot::channel();
+    let held = clock::hold();
+    let is_paused = held.is_some();
     tokio::spawn(async move {
         let mut turn = None;
         if let Some(group) = pool.group_if_connecting() {
@@ -28,12 +30,19 @@ pub(super) async fn connect<P: Send + 'static>(pool: &Pool, permit: P) -> Result
             let left = deadline.saturating_duration_since(Instant::now());
             turn = clock::timeout(left, acquire).await;
         }
-        tokio::task::spawn_blocking(move || {
+        let check_out = move || {
             let connection = pool.get_until(deadline, &|| sender.is_closed());
             drop(turn);
             // If the caller has gone, the connection returns to the pool.
             let _ = sender.send(connection.map(|connection| (connection, permit)));
-        });
+        };
+        if is_paused {
+            // A blocking task would stop the clock for the whole search for a leader, so that no timeout of the caller's
+            // could expire. If there is no thread, the sender is dropped, and the call fails.
+            let _ = std::thread::Builder::new().spawn(check_out);
+        } else {
+            tokio::task::spawn_blocking(check_out);
+        }
     });
     let ended = |_| Error::new(ErrorKind::Closed, "the runtime is shutting down");
     connected.await.map_err(ended)?

@@ -59,6 +59,8 @@ impl Changes {
     /// # Errors
     /// The node has stopped.
     pub async fn changed(&mut self) -> Result<()> {
+        #[cfg(feature = "tokio")]
+        drop(self.shared.hold_paused_clock().await);
         poll_fn(|context| self.poll_changed(context)).await
     }
 

@@ -389,6 +389,16 @@ impl Shared {
         request.settle(response.unwrap_or(Err(RecvTimeoutError::Timeout)), timeout)
     }
 
+    /// If tokio's clock is paused, holds it, and waits until every acknowledged write is applied here. It would otherwise jump
+    /// to the caller's timeout while such a write is on its way.
+    #[cfg(feature = "tokio")]
+    pub(super) async fn hold_paused_clock(&self) -> Option<dq_client::local::clock::Hold> {
+        let held = dq_client::local::clock::hold()?;
+        // Without a leader there is nothing to wait for.
+        let _ = self.confirmed(Duration::ZERO, Duration::from_secs(1)).await;
+        Some(held)
+    }
+
     /// Asks the event loop to confirm that every write acknowledged more than `age` ago is applied here. Returns `None`
     /// if that is already known.
     fn request(&self, age: Duration) -> Option<Request<'_>> {

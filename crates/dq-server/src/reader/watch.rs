@@ -256,14 +256,7 @@ impl Watch {
 
         use dq_client::local::clock;
 
-        const SETTLE: Duration = Duration::from_secs(1);
-
-        let mut held = clock::hold();
-        if held.is_some() {
-            // A paused clock must not jump to the caller's timeout while an acknowledged write is on its way to this node.
-            // If there is no leader, `advance` reports that.
-            let _ = (self.reader.shared.confirmed(Duration::ZERO, SETTLE)).await;
-        }
+        let mut held = self.reader.shared.hold_paused_clock().await;
         let mut sleep = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
         std::future::poll_fn(|context| {
             loop {
