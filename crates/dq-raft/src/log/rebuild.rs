@@ -118,7 +118,8 @@ pub fn finish<D: Disk>(disk: &D) -> Result<(), DiskError> {
     let Some(rebuild) = Rebuild::read(disk, REBUILDING_FILE)? else {
         return Ok(());
     };
-    // This also makes the record durable, in case the process that wrote it was killed before it had.
+    // The process that wrote the record may have been killed before it was durable.
+    disk.sync_directory()?;
     lost::store(disk, Some((0, 0)))?;
     for Listed { name, .. } in disk.list()? {
         let is_data =
