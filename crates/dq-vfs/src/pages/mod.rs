@@ -178,7 +178,8 @@ impl Page {
         self.tag() > SPILLED
     }
 
-    pub(crate) fn is_in_file(&self) -> bool {
+    /// Returns whether the page is in the spill file or in a page file.
+    pub fn is_in_file(&self) -> bool {
         self.tag() != 0
     }
 

@@ -95,26 +95,32 @@ impl Dump {
         (self.queued + 1..=last).map(PageNo)
     }
 
-    /// Returns the next part of the response, which is empty after the last one. It shares the pages, unless they had to
-    /// be loaded: the kernel may then evict them again before they are sent, and nothing would check them.
-    fn next_part(&mut self) -> Result<Vec<Bytes>, DamagedPage> {
+    /// Returns the next part of the response, which is empty after the last one. It shares the pages in memory. Those in a
+    /// file are copied, because the kernel may read them again before they are sent, and nothing would check them. Also
+    /// returns the number of copies.
+    fn next_part(&mut self) -> Result<(Vec<Bytes>, usize), DamagedPage> {
         let read = |page_no| self.version.try_read(&self.database, page_no);
         self.suspect.map(read).transpose()?;
         let numbers = self.next_numbers();
         let last = numbers.clone().next_back().map_or(self.queued, |no| no.0);
         // All are read before the first error is returned, so that they are repaired together.
         let mut chunks = Vec::from_iter(self.head.clone());
+        let mut copies = 0;
         for page in Vec::from_iter(numbers.map(read)) {
-            chunks.extend(page?.map(|page| match self.awaits {
-                Awaited::Disk => Bytes::copy_from_slice(page.bytes()),
-                _ => Bytes::from_owner(page.clone()),
+            chunks.extend(page?.map(|page| {
+                if page.is_in_file() {
+                    copies += 1;
+                    Bytes::copy_from_slice(page.bytes())
+                } else {
+                    Bytes::from_owner(page.clone())
+                }
             }));
         }
         (self.queued, self.head, self.suspect) = (last, None, None);
         if last == self.version.page_count() {
             chunks.extend(self.tail.take());
         }
-        Ok(chunks)
+        Ok((chunks, copies))
     }
 }
 
@@ -397,13 +403,11 @@ impl Replica {
     }
 
     fn send_dumped(&mut self, conn: &mut Conn, mut dump: Dump) {
-        let chunks = match dump.next_part() {
-            Ok(chunks) => chunks,
+        let (chunks, copies) = match dump.next_part() {
+            Ok(part) => part,
             Err(page) => return self.dump_is_damaged(conn, dump, &page),
         };
-        // Only pages that had to be loaded are copied.
-        let copied = usize::from(dump.awaits == Awaited::Disk) * dq_vfs::PAGE_SIZE;
-        let owed = chunks.len() * (DUMPED_PAGE_BYTES + copied);
+        let owed = chunks.len() * DUMPED_PAGE_BYTES + copies * dq_vfs::PAGE_SIZE;
         self.send_shared(conn, chunks, owed, false);
         if conn.is_backed_up() {
             self.postpone_dump(conn, dump, Awaited::Socket);
@@ -437,7 +441,7 @@ mod tests {
     fn dump_is_queued_in_parts() {
         for pages in [1, DUMPED_PAGES, DUMPED_PAGES + 1, 5 * DUMPED_PAGES] {
             let mut dump = Dump::begin(b"app", sparse(pages), None).expect("it fits");
-            let parts = std::iter::repeat_with(|| dump.next_part().expect("it is intact"));
+            let parts = std::iter::repeat_with(|| dump.next_part().expect("it is intact").0);
             let parts: Vec<_> = parts.take_while(|part| !part.is_empty()).collect();
             assert_eq!(parts.len() as u32, pages.div_ceil(DUMPED_PAGES));
             let sent = parts.iter().flatten().map(Bytes::len).sum::<usize>();
