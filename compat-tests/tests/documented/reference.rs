@@ -28,7 +28,7 @@ fn the_options_of_the_reference_are_those_of_the_program() {
     known.extend(words(section(REFERENCE, "Shell")));
     let others = "--api --cacert --cert --cflags --data-urlencode --db --decompress --decrypt --delete --eh-frame-hdr --features --git --help --key --libs --nodes --now \
                   --cgroups --name --network --open --quiet --release --rm --rqlite --strip-components --system-sqlite --target --update --work-path \
-                  --connections --nodelay --only --quick --workloads";
+                  --connections --nodelay --only --quick --test-threads --workloads";
     known.extend(words(others));
     let of_containers = words(
         "--cap-add --delete-emptydir-data --detach --device --for --format --from --from-file --ignore-daemonsets --reuse-values \

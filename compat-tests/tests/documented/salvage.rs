@@ -126,10 +126,6 @@ fn salvage(site: &mut Site, pages: &str, said: &str) {
     let values = [("NAME", "app"), ("FILE", "out.db; test $? = 1")];
     let report = site.expect(export, &values, &[]);
     assert_contains!(report, said);
-    if report.contains("\"search_data\" has") {
-        let rebuild = "sqlite3 FILE.salvaged \"INSERT INTO TABLE (TABLE) VALUES ('rebuild')\"";
-        site.expect(rebuild, &[("FILE", "out.db"), ("TABLE", "search")], &[]);
-    }
 
     start(site);
     let values = [("NAME", "app"), ("NEW", "out.db.salvaged")];
@@ -139,6 +135,10 @@ fn salvage(site: &mut Site, pages: &str, said: &str) {
     site.expect(&delete, &values[..1], &[]);
     site.expect(&import.replace("-new", ""), &values, &[]);
     site.expect(&delete, &[("NAME", "app-new")], &[]);
+    if report.contains("\"search_data\" has") {
+        let rebuild = format!("{SQL} NAME \"INSERT INTO TABLE (TABLE) VALUES ('rebuild')\"");
+        site.expect(&rebuild, &[("NAME", "app"), ("TABLE", "search")], &[]);
+    }
     site.aside("dq-server status --server 10.0.0.1:9000", "Healthy");
     let checks = "PRAGMA integrity_check; PRAGMA user_version; SELECT count(*) FROM search('word')";
     let checked = site.aside(&format!("{SQL} app \"{checks}\""), "");

@@ -161,6 +161,26 @@ fn cluster_under_load_repairs_its_pages_and_no_client_notices() {
 }
 
 #[test]
+fn member_with_a_garbled_seal_and_page_rebuilds_itself() {
+    let (mut servers, pool) = three_nodes();
+    let server = &mut servers[2];
+    server.stop().expect("it stops");
+    let content = fs::read(page_file(server)).expect("it is read");
+    for (slot, page) in content.chunks(PAGE).enumerate() {
+        if page[8..16] != [0; 8] && page[16..].iter().all(|byte| *byte == 0) {
+            overwrite(server, slot * PAGE, &[0x55; PAGE]);
+        }
+    }
+    damage_rows(server, [150]);
+    server.start_again().expect("it heals");
+    assert_contains!(server.log(), "rebuilding from the other members");
+    let local = within(TIMEOUT.as_secs()).read_only();
+    let local = local.connect(store([&*server]), "db").expect("it connects");
+    let all = || local.query("SELECT * FROM t", (), <(i64, i64, String)>::from_row);
+    assert!(retry(TIMEOUT, all) == rows(&pool));
+}
+
+#[test]
 fn one_damaged_page_leads_to_the_repair_of_those_that_nobody_reads() {
     let dir = tempfile::tempdir().expect("a directory");
     let files = Authority::new().issue(dir.path(), &["127.0.0.1"], Flaw::None);
@@ -586,7 +606,13 @@ fn damaged_page_of_the_spill_file_is_neither_replicated_nor_served() {
         local(&servers[2]).query_one::<i64>("SELECT count(*) FROM fills_the_memory", ())
     });
     servers[2].stop().expect("it stops");
-    load(&db);
+    // That entry fills most of the cache.
+    db.run(
+        "BEGIN; CREATE TABLE t (id INTEGER PRIMARY KEY, n, x);
+         WITH RECURSIVE c(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM c WHERE i < 200)
+         INSERT INTO t SELECT i, 0, 'row ' || i || ' ' || hex(randomblob(1500)) FROM c;
+         CREATE TABLE large AS SELECT zeroblob(10000000); COMMIT",
+    );
     let expected = rows(&db);
 
     let descriptors = fs::read_dir(format!("/proc/{}/fd", servers[0].pid().expect("it runs")));
@@ -596,7 +622,7 @@ fn damaged_page_of_the_spill_file_is_neither_replicated_nor_served() {
         .read(true)
         .write(true)
         .open(spill.expect("pages have spilled"));
-    let (spill, mut content) = (spill.expect("it is opened"), vec![0; 8 << 20]);
+    let (spill, mut content) = (spill.expect("it is opened"), vec![0; 16 << 20]);
     spill.read_exact_at(&mut content, 0).expect("it is read");
     for at in places(&content, b"row 150 ") {
         spill.write_all_at(b"R", at as u64).expect("it is written");

@@ -238,6 +238,20 @@ fn rebuild_is_counted_keeps_the_files_and_happens_once_a_day() {
 }
 
 #[test]
+fn wrong_version_in_the_only_metadata_file_heals() {
+    let mut servers = three_with_a_row(&quick());
+    let (dir, server) = (servers[2].data_dir(), &mut servers[2]);
+    server.stop().expect("it stops");
+    let mut files = directory::files(&dir);
+    // It exists only if there has been an election since the node joined.
+    files.remove("metadata2");
+    files.get_mut("metadata1").expect("it is there")[8] ^= 64;
+    directory::restore(&dir, &files);
+    server.start_again().expect("it heals");
+    wait_until_current(server);
+}
+
+#[test]
 fn member_changes_nothing_until_the_others_have_a_majority() {
     let mut servers = three_with_a_row(&quick());
     let name = damage_log(&mut servers[2]);
@@ -263,7 +277,7 @@ fn newer_format_and_another_members_files_are_not_set_aside() {
     let mut files = directory::files(&dir);
     files.get_mut(&name).expect("it is there")[0] = 2;
     directory::restore(&dir, &files);
-    directory::is_refused(server, &name);
+    assert_contains!(directory::is_refused(server, &name), "newer release");
 
     files.get_mut(&name).expect("it is there")[0] = 1;
     files.insert("dq-node".to_owned(), b"2\n".to_vec());

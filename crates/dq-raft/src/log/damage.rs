@@ -48,11 +48,17 @@ fn unreadable(error: &DiskError) -> Option<&str> {
 }
 
 fn is_damaged<D: Disk>(disk: &D, name: &str, suspect: Suspect) -> bool {
-    // A page file that does not fit its checkpoint looks just like one from another copy of the directory.
+    // Only the caller can read the page file.
     let Some(file) = FileName::parse(name) else {
         return false;
     };
-    if disk.open(name).is_err_and(|error| !error.is_unreadable()) || may_be_newer(disk, name) {
+    // Until a node has written its second metadata file, a wrong version in the first makes that one seem to be missing.
+    let needed = if file == FileName::Metadata2 {
+        METADATA_NAMES[0]
+    } else {
+        name
+    };
+    if disk.open(needed).is_err_and(|error| !error.is_unreadable()) || may_be_newer(disk, name) {
         return false;
     }
     let is_bad = |error: RecoverError| error.is_about_content();

@@ -8,13 +8,14 @@ use dq_raft::log::generation::Generation;
 use dq_raft::log::identity::{self, ClusterId, IDENTITY_FILE};
 use dq_raft::log::rebuild::Rebuild;
 use dq_raft::log::{damage, succession};
-use dq_raft::{DiskError, EntryKind, Recovered};
+use dq_raft::{DiskError, EntryKind, Recovered, SnapshotError};
 use dq_vfs::PageNo;
 use dq_wire::disk::metadata::Metadata;
 use dq_wire::disk::names::{FileName, PAGE_FILE};
 use dq_wire::{Command, Configuration};
 
 use crate::handle::StartError;
+use crate::io::disk::checkpoint::Verifier;
 use crate::join::plan::NodeView;
 use crate::node::databases::apply::Databases;
 
@@ -77,7 +78,8 @@ impl Damage {
                 Some((damage::in_log(disk, error)?, error.to_string()))
             }
             Symptom::Error(StartError::Snapshot(error)) => {
-                Some((damage::in_snapshot(disk, error)?, error.to_string()))
+                let file = damage::in_snapshot(disk, error).or_else(|| in_page_file(disk, error));
+                Some((file?, error.to_string()))
             }
             Symptom::Doubt(Doubt::DeltaBase(detail)) => Some((PAGE_FILE, detail.clone())),
             Symptom::Error(StartError::Foreign(_)) | Symptom::Doubt(Doubt::Id) => None,
@@ -157,6 +159,20 @@ impl Damage {
         );
         rebuild.begin(disk)
     }
+}
+
+/// Returns the page file if damage to its seal and to some pages has caused this error.
+fn in_page_file<D: Disk>(disk: &D, error: &SnapshotError) -> Option<&'static str> {
+    matches!(error, SnapshotError::Corrupt { file, .. } if file == PAGE_FILE).then_some(())?;
+    let snapshots =
+        disk.list()
+            .ok()?
+            .into_iter()
+            .filter_map(|file| match FileName::parse(&file.name)? {
+                FileName::Snapshot(name) => Some(name),
+                _ => None,
+            });
+    Verifier::is_partly_damaged(disk, snapshots.max()?).then_some(PAGE_FILE)
 }
 
 fn is_metadata(file: &str) -> bool {

@@ -64,11 +64,18 @@ impl NodeBuilder {
     /// Returns an objection if the data would not fit beside the files that are set aside.
     fn lack_of_space(&self, dir: &DataDir, damage: &Damage) -> Option<String> {
         let files = dir.disk().list().ok().filter(|_| damage.needs_rebuild())?;
-        let holds_data = |file: &&Listed| {
-            file.name == PAGE_FILE
-                || matches!(FileName::parse(&file.name), Some(FileName::Snapshot(_)))
-        };
-        let needed = files.iter().filter(holds_data).map(|it| it.size).max()?;
+        let names = || files.iter().map(|it| (FileName::parse(&it.name), it));
+        let snapshots = names().filter_map(|(name, file)| match name {
+            Some(FileName::Snapshot(snapshot)) => Some((snapshot.index, file.size)),
+            _ => None,
+        });
+        let (covered, snapshot) = snapshots.max().unwrap_or_default();
+        let rest = names().filter(|(name, file)| match name {
+            Some(FileName::ClosedSegment { last, .. }) => *last > covered,
+            Some(FileName::OpenSegment { .. }) => true,
+            _ => file.name == PAGE_FILE,
+        });
+        let needed = snapshot + rest.map(|(_, file)| file.size).sum::<u64>();
         let previous = damage.previous.as_ref().map(|it| it.prefix());
         let is_deleted = |file: &&Listed| {
             previous
@@ -82,6 +89,16 @@ impl NodeBuilder {
             lacking.div_ceil(1 << 20)
         ))
     }
+}
+
+/// Adds to the error of a start why its corrupt file does not count as damaged.
+pub(super) fn not_damage(mut error: StartError) -> StartError {
+    if let StartError::Recover(RecoverError::Corrupt { detail, .. })
+    | StartError::Snapshot(SnapshotError::Corrupt { detail, .. }) = &mut error
+    {
+        *detail += "; the node does not rebuild itself, because the cause may be a wrong copy or a newer release instead of the disk";
+    }
+    error
 }
 
 impl Patient {

@@ -168,7 +168,7 @@ impl NodeBuilder {
             Err(error) => (self.examine(Symptom::Error(&error)), Some(error)),
         };
         let port = match (patient, error) {
-            (None, Some(error)) => return Err(error),
+            (None, Some(error)) => return Err(super::heal::not_damage(error)),
             (None, None) => Port::Bound(socket),
             (Some(patient), error) => {
                 let listener = listen(socket)?;

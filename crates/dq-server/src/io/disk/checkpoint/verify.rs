@@ -39,9 +39,21 @@ pub struct Verdict {
 pub struct Verifier {
     /// The hash that each slot has matched, or 0.
     matched: Vec<u64>,
+    /// How many pages of the last checkpoint that was read to its end did not match.
+    damaged: u64,
 }
 
 impl Verifier {
+    /// Returns whether some pages of a checkpoint do not match, but no more than one in ten. Its page file is then taken to
+    /// be damaged rather than another copy's, even if the seal cannot show that.
+    pub(crate) fn is_partly_damaged<D: Disk>(disk: &D, name: SnapshotName) -> bool {
+        let mut verifier = Verifier::default();
+        // The counts tell more than the result.
+        let _ = verifier.verify(disk, name);
+        let matched = verifier.matched.iter().filter(|hash| **hash != 0).count();
+        verifier.damaged > 0 && 9 * verifier.damaged <= matched as u64
+    }
+
     /// Reads the pages of a checkpoint.
     ///
     /// # Errors
@@ -75,6 +87,7 @@ impl Verifier {
             sizes.extend(database.map(|name| (name.clone(), count.into())));
             Ok(())
         })?;
+        self.damaged = pages.damaged;
         // Another copy of the file has other pages in the place of these. A hole has zeros, and leaves some pages alone.
         let is_known = seal.damaged == seal.with_intact_start
             || pages.damaged == pages.zeroed && pages.has_match;
