@@ -23,17 +23,19 @@ pub struct Block {
     checksum: Checksum,
 }
 
-/// The directory that a [`Spill`] tries first, because its owner is known to have it.
+/// A directory that a [`Spill`] tries as well, because its owner is known to have it.
 #[derive(Clone)]
 pub struct Home {
     /// Its path.
     pub directory: PathBuf,
     /// How many bytes its owner needs to stay free on that disk, through whichever directory the disk is reached.
     pub free_min: u64,
+    /// Whether it comes before the temporary directories, instead of after them.
+    pub is_first: bool,
 }
 
-/// Appends blocks to a file in its home, or else in the first of SQLite's temporary directories that is on a disk. When a
-/// file takes no more, it goes on in the next directory.
+/// Appends blocks to a file in its home, or in one of SQLite's temporary directories that is on a disk. When a file takes
+/// no more, it goes on in the next directory.
 pub struct Spill {
     /// What the name of the file begins with, as `lsof` shows it.
     name: &'static str,
@@ -72,8 +74,7 @@ impl Spill {
             let appended = match &mut self.open {
                 Some(open) => open.append(data),
                 None => {
-                    let home = self.home.iter().map(|home| home.directory.clone());
-                    let next = home.chain(temporary_directories()).nth(self.failures.len());
+                    let next = directories(self.home.as_ref()).nth(self.failures.len());
                     let next = next.ok_or_else(|| io::Error::other(self.failures.join("; ")))?;
                     let open = Open::create(&next, self.name, self.home.as_ref());
                     (open.map_err(|error| failed_in(&next, &error)))
@@ -85,6 +86,16 @@ impl Spill {
                 Err(error) => self.failures.push(error.to_string()),
             }
             self.open = None;
+        }
+    }
+
+    /// Changes how many bytes have to stay free on the home's disk, from the next block on.
+    pub fn keep_free(&mut self, bytes: u64) {
+        if let Some(home) = &mut self.home {
+            home.free_min = bytes;
+        }
+        if let Some(open) = self.open.as_mut().filter(|open| open.free_min > 0) {
+            (open.free_min, open.granted) = (bytes, 0);
         }
     }
 
@@ -173,6 +184,14 @@ impl Block {
     }
 }
 
+fn directories(home: Option<&Home>) -> impl Iterator<Item = PathBuf> {
+    let home = |is_first| {
+        home.filter(|it| it.is_first == is_first)
+            .map(|it| it.directory.clone())
+    };
+    (home(true).into_iter().chain(temporary_directories())).chain(home(false))
+}
+
 fn temporary_directories() -> impl Iterator<Item = PathBuf> {
     let chosen = ["SQLITE_TMPDIR", "TMPDIR"].into_iter();
     let chosen = chosen.filter_map(env::var_os).filter(|it| !it.is_empty());
@@ -215,6 +234,7 @@ mod tests {
             Some(Home {
                 directory,
                 free_min,
+                is_first: true,
             })
         };
         let mut spill = Spill::new("dq-test", home(1));
@@ -225,6 +245,20 @@ mod tests {
         first.read(&mut [0]).unwrap();
         spill.release();
         assert_eq!(spill.append(b"c").unwrap().file.directory(), directory);
+
+        spill.keep_free(u64::MAX);
+        let moved = spill.append(b"c").map(|it| it.file.directory().to_owned());
+        assert!(moved.is_err() || moved.is_ok_and(|it| it != directory));
+
+        let last = home(1).map(|it| Home {
+            is_first: false,
+            ..it
+        });
+        let order = Vec::from_iter(directories(last.as_ref()));
+        assert_eq!(
+            order.iter().position(|it| *it == directory),
+            Some(order.len() - 1)
+        );
 
         let device = |file: &File| file.metadata().unwrap().dev();
         match Spill::new("dq-test", home(u64::MAX)).append(b"d") {

@@ -35,6 +35,8 @@ pub(super) struct Queue {
     /// What the waiting ticks may take together. Hash lists grow with the data, and do not count.
     pub(super) capacity: Room,
     spill: Mutex<Spill>,
+    /// What that leaves free on the node's disk while the store works.
+    free_min: u64,
     /// A spill file has lost data, and nothing has been stored since. Another file would probably lose it again.
     avoids_files: AtomicBool,
     waiting: Mutex<Waiting>,
@@ -69,11 +71,14 @@ impl Queue {
         let size = disk.map_or(u64::MAX, |it| {
             u64::from(it.blocks()) * u64::from(it.fragment_size())
         });
+        let free_min = FREE_MIN.min(size / 4);
         let home = Home {
             directory: scratch.to_owned(),
-            free_min: FREE_MIN.min(size / 4),
+            free_min,
+            is_first: true,
         };
         Queue {
+            free_min,
             capacity: Room {
                 total: QUEUE_MAX,
                 memory: share,
@@ -173,7 +178,10 @@ impl Queue {
                 Kind::Tick => position.path(),
                 Kind::HashList => position.path_of_hashes(),
             };
-            self.put(store, &path, &object)?;
+            let stored = self.put(store, &path, &object);
+            // A file is only there for a moment if the store works. Otherwise it must not take a small disk from the node.
+            lock(&self.spill).keep_free(stored.as_ref().map_or(FREE_MIN, |()| self.free_min));
+            stored?;
             if kind == Kind::HashList
                 && let Err(error) = delete_old_lists(store, position)
             {

@@ -80,6 +80,8 @@ impl Storage {
         let home = node.map(|directory| Home {
             directory: directory.to_owned(),
             free_min: MEMORY.map_or(1 << 30, |_| 2 * heap_max),
+            // A separate temporary disk leaves the node all its room, which the commit may need.
+            is_first: false,
         });
         Storage {
             heap_frames: *HEAP_FRAMES,

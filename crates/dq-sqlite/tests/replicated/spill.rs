@@ -104,12 +104,12 @@ fn damaged_spill_file_fails_the_transaction_and_stores_nothing() {
 }
 
 #[test]
-fn transaction_spills_to_the_directory_of_its_node() {
+fn transaction_spills_to_the_temporary_directory_before_that_of_its_node() {
     on_small_machine(|| {
         let cluster = Cluster::start(1, |node| node);
         let db = cluster.open(0, "d");
         run(&db, &format!("CREATE TABLE t (a); BEGIN; {}", insert(8)));
-        let directory = cluster.directory(0).canonicalize().unwrap();
+        let directory = env::temp_dir().canonicalize().unwrap();
         assert_eq!(spill_file().1.parent(), Some(&*directory));
         run(&db, "COMMIT");
         assert_eq!(rows(&cluster.open(0, "d")), 8 * 256);
