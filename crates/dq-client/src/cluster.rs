@@ -376,7 +376,9 @@ impl<'c> Cluster<'c> {
     }
 
     fn connect_to(&self, address: &str) -> Result<Conn> {
+        // There is only this one attempt, so a slow lookup would fail the call every time.
         let config = &self.connector().config;
+        let config = &config.clone().names(config.names.patiently());
         Conn::connect(config, address, config.dial_timeout, self.timeout)?.restricted(config)
     }
 }
@@ -473,4 +475,25 @@ pub(crate) fn protocol_error() -> Error {
         ErrorKind::Protocol,
         "the server's response does not match the request",
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use super::*;
+    use crate::{MemStore, Names};
+
+    #[test]
+    fn request_for_one_address_waits_for_a_slow_lookup() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let (found, limit) = (listener.local_addr().unwrap(), Duration::from_millis(500));
+        let look_up = move |_: &str| {
+            std::thread::sleep(2 * limit);
+            Ok(vec![found])
+        };
+        let config = Config::new().names(Names::with(Arc::new(look_up), false));
+        let cluster = Cluster::new(config.dial_timeout(limit), MemStore::new(["a.test:1"]));
+        cluster.connect_to("a.test:1").unwrap();
+    }
 }

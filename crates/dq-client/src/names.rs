@@ -128,9 +128,17 @@ impl Names {
     /// Returns an empty set of names whose lookups do not count against timeouts. This is for commands with short timeouts of
     /// their own, which must work on a machine where every lookup takes seconds.
     pub fn patient() -> Names {
+        Names::default().patiently()
+    }
+
+    /// Returns these names if they are [patient](Names::patient), or else an empty set that is, with the same resolver.
+    pub(crate) fn patiently(&self) -> Names {
+        if self.0.is_patient {
+            return self.clone();
+        }
         Names(Arc::new(Shared {
             is_patient: true,
-            ..Shared::new(Arc::new(ask_system), false)
+            ..Shared::new(Arc::clone(&self.0.look_up), false)
         }))
     }
 

@@ -89,11 +89,13 @@ pub async fn sleep(pause: Duration) {
 
 /// Returns whether tokio's clock stands still while real time passes. tokio has no function that says so.
 fn is_paused() -> bool {
+    let real = Instant::now();
     let before = time::Instant::now();
-    if time::Instant::now() != before {
+    let is_real = (real..=Instant::now()).contains(&before.into_std());
+    if is_real || time::Instant::now() != before {
         return false;
     }
-    // The system's clock may just be coarse.
+    // It may have been resumed, and the system's clock may just be coarse.
     let real = Instant::now();
     while Instant::now() == real {
         std::hint::spin_loop();

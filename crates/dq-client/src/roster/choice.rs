@@ -12,8 +12,8 @@ use super::{Greeting, Roster};
 use crate::address::pin_each;
 use crate::config::Config;
 use crate::leader::deadline;
-use crate::lock;
 use crate::signals::spawn;
+use crate::{Member, Role, lock};
 
 /// How long the other addresses get to respond, and how long their responses count.
 const PATIENCE: Duration = Duration::from_secs(1);
@@ -80,7 +80,7 @@ impl Roster {
         let clusters = group(responses.iter().filter(|(_, it)| !is_left_over(it)));
         let votes: usize = clusters.iter().map(|(_, addresses)| addresses.len()).sum();
         if let Some((most, _)) = clusters.iter().find(|(_, it)| 2 * it.len() > votes) {
-            return !is_same(server, most);
+            return !is_same(server, most) && !is_abandoned(most, responses, address, server);
         }
         let names = Vec::from_iter(clusters.iter().map(|(_, it)| it.join(" and ")));
         if names.len() > 1 && !std::mem::replace(has_warned, true) {
@@ -146,6 +146,34 @@ impl Roster {
         }
         responses
     }
+}
+
+/// Returns whether `cluster` has been given up for that of `server`: too few of its voters have responded to elect a leader,
+/// and the server's address was not taken from it, but is one that only the server's own cluster lists.
+fn is_abandoned(
+    cluster: &Greeting,
+    responses: &[(String, Greeting)],
+    address: &str,
+    server: &Greeting,
+) -> bool {
+    let lists = |greeting: &Greeting| greeting.members.iter().any(|it| it.address == address);
+    let has_responded = |voter: &&Member| {
+        let mut own = responses.iter().filter(|(_, it)| is_same(cluster, it));
+        own.any(|(address, _)| *address == voter.address)
+    };
+    let voters = cluster.members.iter().filter(|it| it.role == Role::Voter);
+    let is_member = |(address, it): &(String, Greeting)| {
+        !is_same(cluster, it)
+            || cluster
+                .members
+                .iter()
+                .any(|member| member.address == *address)
+    };
+    // Under other names, such as those of a service, a responding voter would not be recognised.
+    responses.iter().all(is_member)
+        && lists(server)
+        && !lists(cluster)
+        && 2 * voters.clone().filter(has_responded).count() <= voters.count()
 }
 
 fn is_same(server: &Greeting, other: &Greeting) -> bool {

@@ -180,6 +180,17 @@ fn new_client_takes_the_cluster_that_most_of_its_addresses_name() {
 }
 
 #[test]
+fn survivors_without_a_majority_do_not_keep_a_new_client_from_a_new_cluster() {
+    let [lost, also_lost, third, a, b, new] = nodes();
+    new.lead(Kind::Dq(OTHER), &[&new]);
+    for survivor in [&a, &b] {
+        survivor.run(Kind::Dq(OURS), None, &[&lost, &also_lost, &third, &a, &b]);
+    }
+    let roster = Roster::new([&a, &b, &new].map(Node::address));
+    assert_writes_to(&config().connect_lazy(roster, "db"), &new);
+}
+
+#[test]
 fn new_client_warns_if_no_cluster_has_most_of_its_addresses() {
     static WARNINGS: Mutex<Vec<String>> = Mutex::new(Vec::new());
     let [a, b] = nodes();
