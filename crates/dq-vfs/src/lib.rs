@@ -96,6 +96,7 @@ pub use pages::slab::{
     limit_page_memory, live_pages, map_large_buffers, page_file_bytes, pages_exceed_memory,
     resident_bytes, trim_heap,
 };
+pub use pages::spill::verify_spilled;
 pub use pages::{PAGE_SIZE, PENDING_BYTE_PAGE, Page, PageNo};
 pub use sqlite::db::{Db, Prepared, SCHEMA_STEPS, TxnState};
 pub use sqlite::error::Error;

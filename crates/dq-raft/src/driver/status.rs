@@ -227,11 +227,6 @@ impl Driver {
         self.raw.store().bytes()
     }
 
-    /// Returns the size beyond which applied entries are evicted from the in-memory log.
-    pub fn log_bytes_max(&self) -> u64 {
-        self.options.log_bytes_max
-    }
-
     /// Returns the entry at `index`, if it is in memory.
     pub fn entry(&self, index: u64) -> Option<crate::types::LogEntry> {
         self.raw.store().get(index)

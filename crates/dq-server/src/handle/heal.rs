@@ -65,17 +65,14 @@ impl NodeBuilder {
     fn lack_of_space(&self, dir: &DataDir, damage: &Damage) -> Option<String> {
         let files = dir.disk().list().ok().filter(|_| damage.needs_rebuild())?;
         let names = || files.iter().map(|it| (FileName::parse(&it.name), it));
-        let snapshots = names().filter_map(|(name, file)| match name {
-            Some(FileName::Snapshot(snapshot)) => Some((snapshot.index, file.size)),
-            _ => None,
-        });
-        let (covered, snapshot) = snapshots.max().unwrap_or_default();
+        let is_snapshot = |(name, _): &(_, &Listed)| matches!(name, Some(FileName::Snapshot(_)));
+        let snapshot = names().filter(is_snapshot).map(|(_, file)| file.size).max();
+        // A leader that still has the whole log sends that instead of its snapshot.
         let rest = names().filter(|(name, file)| match name {
-            Some(FileName::ClosedSegment { last, .. }) => *last > covered,
-            Some(FileName::OpenSegment { .. }) => true,
+            Some(FileName::ClosedSegment { .. } | FileName::OpenSegment { .. }) => true,
             _ => file.name == PAGE_FILE,
         });
-        let needed = snapshot + rest.map(|(_, file)| file.size).sum::<u64>();
+        let needed = snapshot.unwrap_or(0) + rest.map(|(_, file)| file.size).sum::<u64>();
         let previous = damage.previous.as_ref().map(|it| it.prefix());
         let is_deleted = |file: &&Listed| {
             previous

@@ -119,6 +119,20 @@ pub(crate) unsafe fn write(first: NonNull<u8>, source: *const u8, count: usize) 
     Ok(())
 }
 
+/// If these bytes are part of a spilled page, verifies that page, and returns true. Whoever has kept a reference to a page's
+/// content calls this just before using it, since the kernel may have read the page again.
+///
+/// This ends the process if the disk has damaged the page.
+pub fn verify_spilled(bytes: &[u8]) -> bool {
+    let is_spilled = !bytes.is_empty() && contains(bytes.as_ptr().addr());
+    if is_spilled {
+        let page = bytes.as_ptr().map_addr(|it| it - it % PAGE_SIZE);
+        // SAFETY: pages are aligned, and whoever lends a part of one keeps all of it alive and unchanged.
+        verify(unsafe { &*page.cast() });
+    }
+    is_spilled
+}
+
 /// Ends the process unless a page of the file has the content that it was written with.
 pub(super) fn verify(page: &[u8; PAGE_SIZE]) {
     let mapping = MAPPING.get().expect("the page is in the file");

@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::{Buf, Bytes};
 use dq_client::pipe::{self, ClientEnd, Entrance};
 use dq_tls::{Connection, Revocations};
+use dq_vfs::verify_spilled;
 use mio::event::Source;
 use mio::{Events, Interest, Poll, Registry, Token};
 use nix::sys::socket::{MsgFlags, send, sendmsg};
@@ -241,14 +242,21 @@ impl Socket {
         }
         let (one, mut many);
         let slices = if self.queue.len() == 1 {
+            verify_spilled(&self.queue[0]);
             one = [IoSlice::new(&self.queue[0])];
             &one
         } else {
             many = [IoSlice::new(&[]); IOVECS_MAX];
+            let (mut count, mut spilled) = (0, 0);
             for (slice, chunk) in many.iter_mut().zip(&self.queue) {
                 *slice = IoSlice::new(chunk);
+                count += 1;
+                spilled += usize::from(verify_spilled(chunk));
+                if spilled == SPILLED_MAX {
+                    break;
+                }
             }
-            &many[..self.queue.len().min(IOVECS_MAX)]
+            &many[..count]
         };
         let count = match (&mut self.tls, &mut self.stream) {
             // A stopping event loop no longer receives mail, so it would never learn that the pipe is writable.
@@ -299,6 +307,9 @@ impl Read for Stream {
         }
     }
 }
+
+/// The most spilled pages in one write. Each is verified before it, and again if the socket does not take it.
+const SPILLED_MAX: usize = 16;
 
 /// Suppresses SIGPIPE. On macOS, mio sets a socket option for this instead.
 #[cfg(target_os = "linux")]

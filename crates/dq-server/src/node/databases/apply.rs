@@ -109,6 +109,10 @@ pub struct Frames {
 
 /// Decodes a command, copying its pages out of the log.
 pub fn change(payload: &Payload) -> Result<Change, EntryError> {
+    // A former leader applies an entry that shares its spilled pages.
+    for chunk in payload.chunks() {
+        dq_vfs::verify_spilled(chunk);
+    }
     let bytes = payload.to_bytes();
     let command = Command::decode(&bytes).map_err(EntryError::Malformed)?;
     // A snapshot containing a longer name could be written but never read back. The name is copied because it

@@ -198,7 +198,6 @@ impl Head {
         &mut self,
         name: &[u8],
         as_deltas: bool,
-        cache_bytes: u64,
     ) -> Vec<(Payload, BatchEffect)> {
         self.in_flight += self.waiting();
         if let Some(last) = self.batches.back() {
@@ -206,7 +205,7 @@ impl Head {
         }
         let batches = self.batches.drain(..);
         batches
-            .map(|batch| batch.into_entry(name, as_deltas, cache_bytes))
+            .map(|batch| batch.into_entry(name, as_deltas))
             .collect()
     }
 
@@ -250,12 +249,7 @@ impl CommitBatch {
         self.effect.transactions += 1;
     }
 
-    fn into_entry(
-        mut self,
-        name: &[u8],
-        as_deltas: bool,
-        cache_bytes: u64,
-    ) -> (Payload, BatchEffect) {
+    fn into_entry(mut self, name: &[u8], as_deltas: bool) -> (Payload, BatchEffect) {
         self.effect.trailer = self.receipts.finish().into();
         let trailer = Some(self.effect.trailer.clone()).filter(|it| !it.is_empty());
         let versions = (&self.base, &self.effect.version);
@@ -263,10 +257,7 @@ impl CommitBatch {
             && self.head.is_none()
             && let Some(command) = deltas::encode(name, versions, &self.pages, self.id)
         {
-            return (
-                payload(command, [].iter(), trailer, cache_bytes),
-                self.effect,
-            );
+            return (payload(command, [].iter(), trailer), self.effect);
         }
         let mut head = self.head.unwrap_or_else(|| {
             let numbers = self.pages.keys().map(|no| no.0);
@@ -275,31 +266,30 @@ impl CommitBatch {
         if let Some(id) = self.id {
             set_commit_id(&mut head, id);
         }
-        (
-            payload(head, self.pages.values(), trailer, cache_bytes),
-            self.effect,
-        )
+        (payload(head, self.pages.values(), trailer), self.effect)
     }
 }
 
 /// An entry with fewer pages comes from transactions that have only just written them, so they are still resident.
 const PREFETCH_MIN: usize = 64;
 
-/// Returns an entry's payload, sharing the pages in memory instead of copying them. A spilled page is copied, because the
-/// log's cache may send the entry to a follower long after the page was verified. An entry that exceeds the `cache_bytes` of
-/// that cache leaves it as soon as it is applied, and shares all its pages, since the memory may not hold a copy.
+/// An entry with more pages (8 MiB) shares even its spilled ones, since the memory may not hold a copy. Those are
+/// verified again when they are sent or applied.
+const COPIED_MAX: usize = 2048;
+
+/// Returns an entry's payload, sharing the pages in memory instead of copying them. A spilled page is copied, so that
+/// a follower can get it from the log's cache without a read from the disk, which could fail.
 pub(crate) fn payload<'a>(
     head: impl Into<Bytes>,
     pages: impl ExactSizeIterator<Item = &'a Page> + Clone,
     trailer: Option<Bytes>,
-    cache_bytes: u64,
 ) -> Payload {
     if pages.len() >= PREFETCH_MIN {
         Page::prefetch(pages.clone());
     }
     let mut chunks = Vec::with_capacity(2 + pages.len());
     chunks.push(head.into());
-    let may_copy = (pages.len() * dq_vfs::PAGE_SIZE) as u64 <= cache_bytes;
+    let may_copy = pages.len() <= COPIED_MAX;
     chunks.extend(pages.map(|page| {
         if may_copy && page.is_spilled() {
             Bytes::copy_from_slice(page.bytes())

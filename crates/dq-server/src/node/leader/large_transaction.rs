@@ -247,12 +247,7 @@ impl Replica {
         }
         let index = self.raft.driver.last_index() + 1;
         let pages = frames.pages.iter().map(|(_, page)| page);
-        let entry = payload(
-            header(&frames),
-            pages,
-            None,
-            self.raft.driver.log_bytes_max(),
-        );
+        let entry = payload(header(&frames), pages, None);
         let proposed = vec![(EntryKind::Command, entry)];
         let outcome = self.raft.driver.propose(self.now, proposed);
         if outcome.as_ref().is_ok_and(|last| *last == index) {

@@ -25,8 +25,6 @@ pub(crate) struct Pipeline {
     bytes: usize,
     /// Whether the next entries may carry page deltas.
     as_deltas: bool,
-    /// The size of the log's cache, up to which an entry copies its spilled pages.
-    cache_bytes: u64,
     congestion: Congestion,
 }
 
@@ -62,7 +60,7 @@ impl Pipeline {
                 self.unproposed.insert(name);
                 continue;
             }
-            for (payload, effect) in head.take_entries(&name, self.as_deltas, self.cache_bytes) {
+            for (payload, effect) in head.take_entries(&name, self.as_deltas) {
                 let database = name.clone();
                 taken.push((payload, Proposed { database, effect }));
             }
@@ -117,7 +115,6 @@ impl Replica {
             return;
         };
         leader.pipeline.as_deltas = as_deltas;
-        leader.pipeline.cache_bytes = self.raft.driver.log_bytes_max();
         let (peers, congestion) = (driver.progress(), &mut leader.pipeline.congestion);
         let depth = congestion.update(self.now, &peers, driver.election_timeout_ms());
         // Group commit: transactions that execute during the leader's own sync share a batch.
