@@ -160,8 +160,11 @@ fn nodes_without_usages_still_require_rights_of_nameless_clients() {
     let server = ca.single(&["--tls-require-rights"]);
     wait_for_log(TIMEOUT, &server, "set --tls-node-name");
     ask_leader(&issue(&ca, "node2", &[]), &server).expect("a node");
-    assert!(ask_leader(&ca.files("bare"), &server).is_err());
-    wait_for_log(TIMEOUT, &server, "\"bare\": it states no rights");
+    // Refusals are logged at a limited rate, so any stray connection can hide the first one.
+    dq_blackbox::testutil::wait_for(TIMEOUT, "the reason in the log", || {
+        assert!(ask_leader(&ca.files("bare"), &server).is_err());
+        server.log().contains("\"bare\": it states no rights")
+    });
 }
 
 #[test]
