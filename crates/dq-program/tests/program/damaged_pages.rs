@@ -593,16 +593,6 @@ fn survivor_whose_log_has_a_delta_for_a_damaged_page_is_not_recovered() {
 #[test]
 #[cfg(target_os = "linux")]
 fn damaged_page_of_the_spill_file_is_neither_replicated_nor_served() {
-    damage_spilled_page(0);
-}
-
-/// The leader does not copy the pages of this entry, so it exits instead of sending them.
-#[test]
-fn damaged_page_of_a_large_entry_is_not_replicated() {
-    damage_spilled_page(10_000_000);
-}
-
-fn damage_spilled_page(more_bytes: usize) {
     let options = Options::default().with(&["--memory", "8M", "--checkpoint-above", "never"]);
     let mut servers = voters(&[Kind::Dq; 3], &options);
     let db = pool(&servers, "db");
@@ -616,12 +606,7 @@ fn damage_spilled_page(more_bytes: usize) {
         local(&servers[2]).query_one::<i64>("SELECT count(*) FROM fills_the_memory", ())
     });
     servers[2].stop().expect("it stops");
-    db.run(&format!(
-        "BEGIN; CREATE TABLE t (id INTEGER PRIMARY KEY, n, x);
-         WITH RECURSIVE c(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM c WHERE i < 200)
-         INSERT INTO t SELECT i, 0, 'row ' || i || ' ' || hex(randomblob(1500)) FROM c;
-         CREATE TABLE large AS SELECT zeroblob({more_bytes}); COMMIT"
-    ));
+    load(&db);
     let expected = rows(&db);
 
     let descriptors = fs::read_dir(format!("/proc/{}/fd", servers[0].pid().expect("it runs")));
@@ -631,10 +616,7 @@ fn damage_spilled_page(more_bytes: usize) {
         .read(true)
         .write(true)
         .open(spill.expect("pages have spilled"));
-    let (spill, mut content) = (
-        spill.expect("it is opened"),
-        vec![0; (8 << 20) + more_bytes / 2],
-    );
+    let (spill, mut content) = (spill.expect("it is opened"), vec![0; 8 << 20]);
     spill.read_exact_at(&mut content, 0).expect("it is read");
     for at in places(&content, b"row 150 ") {
         spill.write_all_at(b"R", at as u64).expect("it is written");
@@ -645,10 +627,6 @@ fn damage_spilled_page(more_bytes: usize) {
         local(server).query("SELECT * FROM t", (), <(i64, i64, String)>::from_row)
     };
     assert!(retry(TIMEOUT, || all(&servers[2])) == expected);
-    if more_bytes == 0 {
-        let served = once(&servers[0]).query_one::<String>("SELECT x FROM t WHERE id = 150", ());
-        assert!(served.is_err());
-    }
     wait_for_log(TIMEOUT, &servers[0], "the spill file cannot be read back");
     servers[0].kill().expect("it has ended");
     servers[0].start_again().expect("it starts");

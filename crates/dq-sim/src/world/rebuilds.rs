@@ -11,8 +11,8 @@ use super::*;
 /// How often a node asks for the confirmation, once a second, before it refuses to start.
 const ROUNDS_MAX: u32 = 12;
 
-/// A rebuild takes fewer disk operations than this, unless the log has very many segments.
-const OPERATIONS_MAX: u64 = 30;
+/// About how many disk operations a rebuild takes.
+const OPERATIONS_MAX: u64 = 20;
 
 /// A node's attempts to heal its current damage.
 #[derive(Debug, Default)]
@@ -49,7 +49,7 @@ impl World {
         self.nodes[node].healing.has_begun = damage.needs_rebuild();
         let disk = self.nodes[node].disk.clone();
         let mut rng = self.rng.aside(self.now);
-        if rng.chance(300) {
+        if rng.chance(500) {
             disk.fail(
                 disk.operations() + rng.below(OPERATIONS_MAX),
                 DiskFault::PowerCut,

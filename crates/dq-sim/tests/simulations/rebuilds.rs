@@ -7,7 +7,7 @@ fn damaged_members_rebuild_themselves_and_lose_nothing() {
     let setting = |name| std::env::var(name).ok()?.parse::<u64>().ok();
     let first = setting("DQ_SEED").unwrap_or(1);
     let mut counts = [("rebuilds", 0), ("rebuilds-cut", 0), ("bad-sectors", 0)];
-    for seed in first..first + setting("DQ_SEEDS").unwrap_or(8) {
+    for seed in first..first + setting("DQ_SEEDS").unwrap_or(12) {
         let mut rng = seeded(seed);
         let plan = Plan::with_rebuilds(&mut rng);
         let is_verbose = setting("DQ_SIM_VERBOSE") == Some(seed);

@@ -110,7 +110,10 @@ impl<D: Disk> Log<D> {
         let mut batch = Vec::new();
         for work in work {
             match work {
-                DiskWork::Persist(persist) => batch.push(persist),
+                DiskWork::Persist(persist) => {
+                    verify_pages(&persist);
+                    batch.push(persist);
+                }
                 DiskWork::Publish(meta) => {
                     self.writer.publish_snapshot(&meta)?;
                     report(Input::SnapshotWritten(meta, true));
@@ -177,6 +180,17 @@ impl<D: Disk> Log<D> {
             report(Input::DiskFull(is_full));
         }
         Ok(true)
+    }
+}
+
+/// Verifies the spilled pages of a leader's entries, which may have waited for a slow disk.
+fn verify_pages(persist: &Persist) {
+    for op in &persist.ops {
+        if let DiskOp::Append { entries } = op {
+            for chunk in entries.iter().flat_map(|entry| entry.payload.chunks()) {
+                dq_vfs::verify_spilled(chunk);
+            }
+        }
     }
 }
 

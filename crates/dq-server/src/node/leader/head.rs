@@ -273,12 +273,8 @@ impl CommitBatch {
 /// An entry with fewer pages comes from transactions that have only just written them, so they are still resident.
 const PREFETCH_MIN: usize = 64;
 
-/// An entry with more pages (8 MiB) shares even its spilled ones, since the memory may not hold a copy. Those are
-/// verified again when they are sent or applied.
-const COPIED_MAX: usize = 2048;
-
-/// Returns an entry's payload, sharing the pages in memory instead of copying them. A spilled page is copied, so that
-/// a follower can get it from the log's cache without a read from the disk, which could fail.
+/// Returns an entry's payload, sharing the pages instead of copying them, for which a small machine has no memory. So whoever
+/// stores, sends or applies it has to [verify](dq_vfs::verify_spilled) the spilled ones.
 pub(crate) fn payload<'a>(
     head: impl Into<Bytes>,
     pages: impl ExactSizeIterator<Item = &'a Page> + Clone,
@@ -289,14 +285,7 @@ pub(crate) fn payload<'a>(
     }
     let mut chunks = Vec::with_capacity(2 + pages.len());
     chunks.push(head.into());
-    let may_copy = pages.len() <= COPIED_MAX;
-    chunks.extend(pages.map(|page| {
-        if may_copy && page.is_spilled() {
-            Bytes::copy_from_slice(page.bytes())
-        } else {
-            Bytes::from_owner(page.clone())
-        }
-    }));
+    chunks.extend(pages.cloned().map(Bytes::from_owner));
     chunks.extend(trailer);
     Payload::new(chunks)
 }
