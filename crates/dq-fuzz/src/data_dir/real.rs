@@ -5,8 +5,11 @@ use std::os::fd::OwnedFd;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixStream};
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
+use dq_raft::disk::Disk;
+use dq_raft::log::rebuild::{REBUILT_FILE, Rebuild};
+use dq_raft::sim_disk::SimDisk;
 use dq_server::{BOOTSTRAP_ID, BindAddr, Dial, Node, StartError};
 use dq_wire::header::{Header, PROTOCOL_V1};
 use dq_wire::request::Request;
@@ -29,6 +32,18 @@ impl Dial for RefusingDialer {
     }
 }
 
+/// Returns the record of a rebuild that has just happened. With it, a damaged node refuses at once, instead of waiting 12 s for
+/// members that do not exist.
+fn recent_rebuild() -> Vec<u8> {
+    let rebuild = Rebuild {
+        time: UNIX_EPOCH.elapsed().expect("the clock is set").as_secs(),
+        ..Rebuild::default()
+    };
+    let disk = SimDisk::default();
+    rebuild.begin(&disk).expect("the disk works");
+    disk.read(REBUILT_FILE, 4096).expect("it is recorded")
+}
+
 /// Starts a node on files, and sends it requests.
 pub(super) fn start(files: &Files, recovery: bool, coverage: &mut Coverage) {
     let memory = Path::new("/dev/shm");
@@ -38,6 +53,7 @@ pub(super) fn start(files: &Files, recovery: bool, coverage: &mut Coverage) {
         tempfile::tempdir()
     }
     .expect("a directory can be made");
+    std::fs::write(dir.path().join(REBUILT_FILE), recent_rebuild()).expect("a file can be made");
     for (name, content) in files {
         std::fs::write(dir.path().join(name), content).expect("a file can be made");
     }
