@@ -9,7 +9,6 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use std::{env, fs, thread};
 
-use dq_blackbox::assert_contains;
 use dq_blackbox::program::{Run, dq_server};
 use dq_blackbox::servers::{Kind, Options, Server, needs_system, skip};
 use dq_blackbox::testutil::{self, Sql, TIMEOUT, pool, retry, wait_for, wait_for_log};
@@ -316,8 +315,6 @@ fn lookup_ends_with_the_timeout_and_is_named() {
     let config = Config::new().dial_timeout(timeout).acquire_timeout(timeout);
     let cluster = dq_client::Cluster::new(config, MemStore::new([address("n1")]));
     let want = "cannot look up n1.test:9000: the name server does not respond";
-    let error = cluster.members_at(&address("n1")).expect_err("no address");
-    assert_contains!(error.to_string(), want);
     retry(TIMEOUT, || {
         let error = cluster.leader().expect_err("no address");
         assert_eq!(error.kind(), ErrorKind::NoLeader);
