@@ -124,7 +124,12 @@ async fn changes_reach_a_follower_before_the_clock_jumps() -> Result<()> {
             changes.changed().await?;
         }
         let count = time::timeout(HOUR, counts.recv()).await;
-        assert_eq!(count.expect("the clock does not jump").expect("the task runs")?, [rows]);
+        assert_eq!(
+            count
+                .expect("the clock does not jump")
+                .expect("the task runs")?,
+            [rows]
+        );
     }
     Ok(())
 }
