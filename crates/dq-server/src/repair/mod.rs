@@ -101,7 +101,7 @@ enum Pass {
     Done,
 }
 
-/// See the [module documentation](self).
+/// Decides which stored pages to read, whom to ask for a damaged one, and when to give up on it. It does no I/O and has no clock.
 #[derive(Debug, Default)]
 pub struct Repair {
     /// The other members. One that was of no use has moved to the end.
