@@ -1,4 +1,5 @@
-//! A page file in a process that has SIGBUS handlers or a system call filter of its own. Each case runs in a child process.
+//! A page file in a process that has SIGBUS handlers or a system call filter of its own, or whose pages the kernel evicts. Each case
+//! runs in a child process.
 //!
 //! Truncating a file makes its mapping fault as a bad sector does.
 
@@ -7,6 +8,8 @@
     any(target_arch = "x86_64", target_arch = "aarch64")
 ))]
 
+mod common;
+
 use std::ffi::{c_int, c_void};
 use std::fs::{self, File};
 use std::os::fd::AsRawFd;
@@ -14,8 +17,10 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::{env, ptr};
+use std::time::{Duration, Instant};
+use std::{env, ptr, thread};
 
+use common::Node;
 use dq_vfs::{Db, PAGE_SIZE, Page, PageFile, PageNo, Version, Vfs};
 
 /// Environment variable that gives a child process its directory.
@@ -30,7 +35,7 @@ fn in_child(case: impl FnOnce(&Path)) -> (Output, bool) {
         case(Path::new(&dir));
         std::process::exit(0);
     }
-    let thread = std::thread::current();
+    let thread = thread::current();
     let name = thread.name().unwrap();
     // The system's temporary directory may be a tmpfs, which evicts nothing.
     let dir = PathBuf::from(env!("CARGO_TARGET_TMPDIR"));
@@ -203,5 +208,58 @@ fn cold_pages_are_recognised_without_mincore() {
         assert!((0..100).any(is_found_cold));
         assert_eq!(version.scan(b"db").flatten().count(), usize::from(PAGES));
         assert!(!version.is_any_on_disk([LAST]));
+    });
+}
+
+/// Returns a descriptor of a page file, the page file, and a database in it all of whose pages a statement has read.
+fn scanned(dir: &Path) -> (File, PageFile, Version) {
+    let path = dir.join("dq-pages");
+    let (behind, file) = (File::create(&path).unwrap(), PageFile::open(&path).unwrap());
+    let (mut node, _) = Node::with(
+        "CREATE TABLE t AS WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 200)
+         SELECT randomblob(3000) AS x FROM n",
+    );
+    node.head = file.store(&node.head, None, &mut |_| Ok(())).unwrap();
+    node.must(&mut node.open(), "SELECT count(x) FROM t");
+    (behind, file, node.head)
+}
+
+#[test]
+fn pages_that_were_read_and_evicted_are_prefetched_again() {
+    succeeds(|dir| {
+        let (behind, _file, version) = scanned(dir);
+        behind.sync_all().unwrap();
+        let leaves = || (20..180).map(PageNo);
+        let first = version.page(PageNo(1)).unwrap().as_ptr();
+        let deadline = Instant::now() + Duration::from_secs(60);
+        let pause = || {
+            assert!(Instant::now() < deadline, "timed out");
+            thread::sleep(Duration::from_millis(1));
+        };
+        // The kernel skips a page that is being read ahead.
+        while !leaves().all(|no| version.is_any_on_disk([no])) {
+            let size = version.page_count() as usize * PAGE_SIZE;
+            // SAFETY: the mapping is shared and read-only, so neither advice changes its content.
+            unsafe {
+                libc::madvise(first as _, size, libc::MADV_DONTNEED);
+                libc::posix_fadvise(behind.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED);
+            }
+            pause();
+        }
+        // Only the middle of the run is missing.
+        version.load((20..40).chain(160..180).map(PageNo));
+        while version.is_any_on_disk(leaves()) {
+            version.prefetch(leaves());
+            pause();
+        }
+    });
+}
+
+#[test]
+fn cached_pages_are_prefetched_without_mincore() {
+    succeeds(|dir| {
+        forbid_mincore();
+        let (_behind, _file, version) = scanned(dir);
+        version.prefetch((20..180).map(PageNo));
     });
 }

@@ -11,7 +11,6 @@ use std::fs::File;
 use std::io;
 use std::ops::RangeInclusive;
 use std::os::fd::AsRawFd;
-use std::ptr::NonNull;
 use std::sync::LazyLock;
 
 use super::{PAGE_SIZE, Page, PageNo, any_in_file, residency, sigbus};
@@ -93,15 +92,25 @@ pub(crate) fn kernel_page_start(address: usize) -> usize {
 }
 
 /// Starts to read mapped pages, with one call for each run of neighbours.
-pub(super) fn prefetch(pages: impl Iterator<Item = NonNull<u8>>) {
+pub(super) fn prefetch<'a>(pages: impl Iterator<Item = &'a Page>) {
     /// Linux cuts a request down to the disk's read-ahead size, which is 128 KiB by default.
     const BYTES_MAX: usize = 128 << 10;
+    /// For a shorter run, asking whether it is resident costs as much as the advice.
+    const INQUIRY_MIN: usize = 8;
 
-    let mut starts = Vec::from_iter(pages.map(|page| kernel_page_start(page.addr().get())));
+    let mut are_likely_cached = true;
+    let mut starts = Vec::from_iter(pages.map(|page| {
+        are_likely_cached = are_likely_cached && page.is_likely_cached();
+        kernel_page_start(page.address().addr().get())
+    }));
     starts.sort_unstable();
     starts.dedup();
     let size = kernel_page_size();
-    let runs = starts.chunk_by(|one, next| one + size == *next);
+    // The advice makes the kernel search its cache for each page, which takes a third of the time of a simple scan.
+    let is_resident = |run: &[usize]| {
+        are_likely_cached && run.len() >= INQUIRY_MIN && residency::are_resident(run[0], run.len())
+    };
+    let runs = (starts.chunk_by(|one, next| one + size == *next)).filter(|run| !is_resident(run));
     for run in runs.flat_map(|run| run.chunks(BYTES_MAX.div_ceil(size))) {
         // SAFETY: this advice changes no content.
         unsafe { libc::madvise(run[0] as _, run.len() * size, libc::MADV_WILLNEED) };

@@ -149,8 +149,7 @@ impl Page {
     /// Call it before reading a batch of pages. Otherwise the disk reads them one at a time.
     pub fn prefetch<'a>(pages: impl IntoIterator<Item = &'a Page>) {
         if any_in_file() {
-            let mapped = pages.into_iter().filter(|page| page.is_in_file());
-            mmap::prefetch(mapped.map(Page::address));
+            mmap::prefetch(pages.into_iter().filter(|page| page.is_in_file()));
         }
     }
 

@@ -41,6 +41,18 @@ pub(super) fn is_resident<'a>(page: NonNull<u8>, place: impl FnOnce() -> (&'a Fi
     status != 0 || found & 1 != 0
 }
 
+/// Returns whether the kernel says that it has all of `count` mapped kernel pages, the first of which is at `start`.
+pub(super) fn are_resident(start: usize, count: usize) -> bool {
+    if inquiry_reads() {
+        return false;
+    }
+    let mut found = vec![0; count];
+    // SAFETY: `found` holds the result for each kernel page.
+    let status =
+        unsafe { libc::mincore(start as _, count * kernel_page_size(), found.as_mut_ptr()) };
+    status == 0 && found.iter().all(|it| it & 1 != 0)
+}
+
 #[cfg(target_os = "linux")]
 fn is_readable_at_once(file: &File, offset: u64) -> Option<bool> {
     use std::os::fd::AsRawFd;
