@@ -283,7 +283,7 @@ impl Write for NonBlocking<'_> {
 }
 
 impl Names {
-    /// Opens a TCP connection. The timeout includes the lookup.
+    /// Opens a TCP connection. The timeout includes the lookup, unless these names are [patient](Names::patient).
     ///
     /// # Errors
     /// The address cannot be resolved, or none of its IP addresses is reachable in time.
@@ -347,13 +347,13 @@ pub(crate) fn pin_each(name: &str, mut resolved: Vec<SocketAddr>) -> Vec<String>
         .collect()
 }
 
-/// Opens a TCP connection to a current address of `address`. The timeout includes the lookup.
+/// Opens a TCP connection to a current address of `address`. The timeout begins once the name has been looked up.
 ///
 /// # Errors
 /// Fails if the address cannot be resolved, or none of its IP addresses is reachable in time.
 pub fn connect_tcp(address: &str, timeout: Duration) -> io::Result<Socket> {
     // Shared, so that repeated attempts do not pile up threads while the name server is down.
-    static NAMES: LazyLock<Names> = LazyLock::new(Names::default);
+    static NAMES: LazyLock<Names> = LazyLock::new(Names::patient);
     Ok(NAMES
         .connect(address, timeout, OldAddresses::Refuse)?
         .socket)

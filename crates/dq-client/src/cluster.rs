@@ -376,9 +376,7 @@ impl<'c> Cluster<'c> {
     }
 
     fn connect_to(&self, address: &str) -> Result<Conn> {
-        // There is only this one attempt, so a slow lookup would fail the call every time.
         let config = &self.connector().config;
-        let config = &config.clone().names(config.names.patiently());
         Conn::connect(config, address, config.dial_timeout, self.timeout)?.restricted(config)
     }
 }

@@ -268,6 +268,11 @@ impl Config {
         self
     }
 
+    /// Returns a copy whose timeouts do not cover the wait for a name's first address.
+    pub(crate) fn with_patient_lookups(&self) -> Config {
+        self.clone().names(self.names.patiently())
+    }
+
     /// Returns the time limit for asking one server whether it leads.
     pub(crate) fn probe_timeout(&self) -> Duration {
         self.dial_timeout.min(self.attempt_timeout)

@@ -191,6 +191,8 @@ impl Conn {
         dial_timeout: Duration,
         timeout: Option<Duration>,
     ) -> Result<Conn> {
+        // There is only this one attempt, so a slow lookup would fail it every time.
+        let config = &config.with_patient_lookups();
         Conn::connect_with(config, address, OldAddresses::Refuse, dial_timeout, timeout)
     }
 
@@ -199,7 +201,7 @@ impl Conn {
         matches!(&*self.stream, Stream::Network(network) if network.is_at_old_address)
     }
 
-    /// Like [`Conn::connect`], but may use an old address.
+    /// Like [`Conn::connect`], but may use an old address, and waits for a lookup only as long as `config` says.
     pub(crate) fn connect_with(
         config: &Config,
         address: &str,

@@ -5,8 +5,11 @@
 //!        ├── answered within 50 ms ─────────────> those addresses
 //!        ├── an answer of the last 2 s ─────────> those addresses
 //!        ├── an older one, if the caller agrees ─> those addresses, marked as old
-//!        └── otherwise the caller waits for the lookup, until its deadline
+//!        └── otherwise the caller waits for the lookup
 //! ```
+//!
+//! That wait ends at the deadline only for callers that try all members side by side, again and again, like the search for the
+//! leader. Any other caller is *patient*, or it would never connect on a machine where each lookup outlasts its timeout.
 //!
 //! An old address may have passed to another cluster, so whoever accepts one has to check whom it has reached.
 //!
@@ -51,7 +54,11 @@ type LookUp = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
 
 /// The host names of a node, or of the clients that share a [`Config`](crate::Config). Clones share their answers.
 #[derive(Clone)]
-pub struct Names(Arc<Shared>);
+pub struct Names {
+    shared: Arc<Shared>,
+    /// A caller that has no address waits for the system's resolver, beyond its deadline.
+    is_patient: bool,
+}
 
 /// Whether a caller can use addresses that the name server has not confirmed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -79,8 +86,6 @@ struct Shared {
     look_up: Arc<LookUp>,
     /// Also warn of names that have never resolved. A client leaves those to its errors.
     logs_all: bool,
-    /// A caller that has no address waits for the system's resolver, beyond its deadline.
-    is_patient: bool,
 }
 
 #[derive(Default)]
@@ -131,24 +136,30 @@ impl Names {
         Names::default().patiently()
     }
 
-    /// Returns these names if they are [patient](Names::patient), or else an empty set that is, with the same resolver.
+    /// Returns a [patient](Names::patient) clone of these names.
     pub(crate) fn patiently(&self) -> Names {
-        if self.0.is_patient {
-            return self.clone();
-        }
-        Names(Arc::new(Shared {
+        Names {
             is_patient: true,
-            ..Shared::new(Arc::clone(&self.0.look_up), false)
-        }))
+            ..self.clone()
+        }
     }
 
     pub(crate) fn with(look_up: Arc<LookUp>, logs_all: bool) -> Names {
-        Names(Arc::new(Shared::new(look_up, logs_all)))
+        let shared = Shared {
+            table: Mutex::default(),
+            finished: Condvar::new(),
+            look_up,
+            logs_all,
+        };
+        Names {
+            shared: Arc::new(shared),
+            is_patient: false,
+        }
     }
 
     /// Returns the deadline for what follows a lookup, given the one that was set before it.
     pub(crate) fn deadline_after_lookup(&self, before: Instant, timeout: Duration) -> Instant {
-        if self.0.is_patient {
+        if self.is_patient {
             crate::leader::deadline(timeout)
         } else {
             before
@@ -168,7 +179,7 @@ impl Names {
             if is_due {
                 self.start(&mut table, name);
             }
-            self.0.log_trouble(table, name);
+            self.shared.log_trouble(table, name);
         }
     }
 
@@ -202,12 +213,12 @@ impl Names {
             let pending = entry.pending.filter(|_| entry.lookups == before);
             let until = match pending {
                 Some(since) if is_usable => since + grace,
-                Some(_) if self.0.is_patient => now + SLOW,
+                Some(_) if self.is_patient => now + SLOW,
                 Some(_) => deadline,
                 None => now,
             };
             if now < until {
-                let waited = self.0.finished.wait_timeout(table, until - now);
+                let waited = self.shared.finished.wait_timeout(table, until - now);
                 table = waited.unwrap_or_else(PoisonError::into_inner).0;
             } else if is_usable {
                 break Ok(Answer {
@@ -219,7 +230,7 @@ impl Names {
                 break Err(entry.error(address));
             }
         };
-        self.0.log_trouble(table, address);
+        self.shared.log_trouble(table, address);
         answer
     }
 
@@ -252,7 +263,7 @@ impl Names {
     }
 
     fn table(&self) -> MutexGuard<'_, Table> {
-        let (mut table, process) = (lock(&self.0.table), process::id());
+        let (mut table, process) = (lock(&self.shared.table), process::id());
         if table.process != process {
             (table.process, table.threads) = (process, 0);
             table.queue.clear();
@@ -272,8 +283,8 @@ impl Names {
         }
         entry.pending = Some(Instant::now());
         if table.threads < THREADS_MAX {
-            let (shared, first) = (Arc::downgrade(&self.0), name.to_owned());
-            let look_up = Arc::clone(&self.0.look_up);
+            let (shared, first) = (Arc::downgrade(&self.shared), name.to_owned());
+            let look_up = Arc::clone(&self.shared.look_up);
             match crate::signals::spawn("dq-lookup", move || work(&shared, &*look_up, first)) {
                 Ok(()) => table.threads += 1,
                 Err(error) => {
@@ -309,16 +320,6 @@ fn work(shared: &Weak<Shared>, look_up: &LookUp, name: String) {
 }
 
 impl Shared {
-    fn new(look_up: Arc<LookUp>, logs_all: bool) -> Shared {
-        Shared {
-            table: Mutex::default(),
-            finished: Condvar::new(),
-            look_up,
-            logs_all,
-            is_patient: false,
-        }
-    }
-
     /// Warns once per outage. It releases the table first, since the application's logger may block.
     fn log_trouble(&self, mut table: MutexGuard<'_, Table>, name: &str) {
         let Some(entry) = table.entries.get_mut(name) else {
@@ -474,7 +475,11 @@ pub(crate) mod tests {
         let address = literal("127.0.0.1:1");
         answer.send(address).expect("sent");
         assert!(!resolve(Accept).expect("answered").is_old);
-        lock(&names.0.table).entries.get_mut("db:1").unwrap().ended -= CURRENT_FOR;
+        lock(&names.shared.table)
+            .entries
+            .get_mut("db:1")
+            .unwrap()
+            .ended -= CURRENT_FOR;
 
         // First the lookup hangs, and then it fails.
         let old = resolve(Accept).expect("remembered");
@@ -495,7 +500,7 @@ pub(crate) mod tests {
         let (names, answer) = scripted();
         let all = Vec::from_iter((0..2 * NAMES_MAX).map(|it| format!("db{it}:1")));
         names.look_ahead(all.iter().map(String::as_str));
-        let look_up = Arc::downgrade(&names.0.look_up);
+        let look_up = Arc::downgrade(&names.shared.look_up);
         assert_eq!(look_up.strong_count(), 1 + THREADS_MAX);
         assert_eq!(names.table().entries.len(), NAMES_MAX);
         drop(names);

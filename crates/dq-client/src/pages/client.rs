@@ -270,7 +270,8 @@ impl PageClient {
 
     /// Connects to a node, and learns the members from it. Returns `None` if it belongs to another cluster.
     fn connect_to(&self, address: &str, timeout: Duration) -> crate::Result<Option<Conn>> {
-        let config = self.config();
+        // Nodes are tried in turn, so a late answer would have expired by the next attempt on the same one.
+        let config = &self.config().with_patient_lookups();
         let dial_timeout = config.dial_timeout.min(timeout);
         let mut conn = self
             .roster()

@@ -111,7 +111,7 @@ impl Observer {
         for &name in databases.keys() {
             if !sessions.contains_key(name) {
                 let conn = self.client.roster().connect(
-                    config,
+                    &config.with_patient_lookups(),
                     address,
                     config.dial_timeout,
                     config.request_timeout,

@@ -338,6 +338,23 @@ fn commands_wait_for_a_slow_name_server() {
 
 #[test]
 #[ignore = "needs root"]
+fn connections_in_turn_wait_for_a_slow_name_server() {
+    let Some(dns) = NameServer::start() else {
+        return;
+    };
+    let _servers = dns.cluster();
+    // This is longer than the timeout of any one attempt.
+    dns.zone().delay = Duration::from_secs(3);
+    let (addresses, timeout) = (["n1", "n2", "n3"].map(address), Duration::from_secs(1));
+    // The C library dials like this, and SQLite programs use the client of pages.
+    dq_client::connect_tcp(&addresses[0], timeout).expect("it connects");
+    let config = Config::new().dial_timeout(timeout).acquire_timeout(timeout);
+    let client = PageClient::new(config, MemStore::new(addresses));
+    assert_eq!(client.local_database_names().expect("a node"), [b"app"]);
+}
+
+#[test]
+#[ignore = "needs root"]
 fn each_address_of_a_name_counts_when_a_new_client_chooses() {
     let Some(dns) = NameServer::start() else {
         return;
