@@ -151,6 +151,11 @@ impl Boot<'_> {
             lease_found_ms: promised,
             lease_bound_ms: promised,
         };
+        let cluster = match ClusterId::read(disk) {
+            // Only another member can say what the file holds. A single node would draw a new identity, and lose its backups.
+            Err(error) if error.is_unreadable() && members.servers.len() != 1 => None,
+            read => read.map_err(StartError::disk)?,
+        };
         let about_deltas = || Doubt::about_deltas(&recovered, &databases);
         let doubt = checkpoint.as_ref().and_then(|_| about_deltas());
         Ok(Loaded {
@@ -159,9 +164,13 @@ impl Boot<'_> {
             writer,
             hard_state: (recovered.term, recovered.vote),
             members,
-            earlier_addresses: succession::earlier_addresses(disk, &recovered)
-                .map_err(StartError::disk)?,
-            cluster: ClusterId::read(disk).map_err(StartError::disk)?,
+            earlier_addresses: match cluster {
+                Some(_) => {
+                    succession::earlier_addresses(disk, &recovered).map_err(StartError::disk)?
+                }
+                None => BTreeSet::new(),
+            },
+            cluster,
             databases,
             is_checkpoint: checkpoint.is_some(),
             checkpoint,

@@ -135,7 +135,7 @@ impl ClusterId {
     pub fn read<D: Disk>(disk: &D) -> Result<Option<ClusterId>, DiskError> {
         match disk.read(CLUSTER_FILE, 128) {
             Ok(bytes) => Ok(ClusterId::decode(&bytes)),
-            Err(error) if error.is_not_found() || error.is_damage() => Ok(None),
+            Err(error) if error.is_not_found() || error.is_too_large() => Ok(None),
             Err(error) => Err(error),
         }
     }

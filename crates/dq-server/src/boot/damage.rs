@@ -113,7 +113,10 @@ impl Damage {
             id,
             address: address.to_owned(),
             doubted_id: recorded.filter(|recorded| *recorded != id),
-            cluster: ClusterId::read(disk).ok()?,
+            cluster: match ClusterId::read(disk) {
+                Err(error) if error.is_unreadable() => None,
+                read => read.ok()?,
+            },
             members: known.into_iter().next().unwrap_or_default(),
             previous: Rebuild::last(disk).ok()?,
         })
