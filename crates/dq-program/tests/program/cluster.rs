@@ -168,8 +168,8 @@ fn wait_roles(cluster: &Cluster<'_>, roles: [Role; 4]) {
     });
 }
 
-#[test]
-fn roles_are_assigned_and_a_dead_voter_is_replaced() {
+/// Starts four nodes with automatic roles, and waits until the last is the standby.
+pub(crate) fn with_a_standby() -> Vec<Server> {
     let mut servers = vec![start(Kind::Dq, Options::with_roles(1))];
     let first = servers[0].address().to_owned();
     for id in 2..=4 {
@@ -180,10 +180,15 @@ fn roles_are_assigned_and_a_dead_voter_is_replaced() {
         let count = || cluster.members().unwrap_or_default().len();
         wait_for(TIMEOUT, "the node joins", || count() >= servers.len());
     }
-    let cluster = cluster(&servers);
-    let (voter, standby) = (Role::Voter, Role::Standby);
-    wait_roles(&cluster, [voter, voter, voter, standby]);
+    let voter = Role::Voter;
+    wait_roles(&cluster(&servers), [voter, voter, voter, Role::Standby]);
+    servers
+}
 
+#[test]
+fn roles_are_assigned_and_a_dead_voter_is_replaced() {
+    let mut servers = with_a_standby();
+    let (cluster, voter) = (cluster(&servers), Role::Voter);
     servers[2].kill().expect("it can be killed");
     wait_roles(&cluster, [voter, voter, Role::Spare, voter]);
 

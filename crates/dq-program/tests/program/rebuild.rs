@@ -1,7 +1,7 @@
 //! A member that finds a damaged file at its start rebuilds itself, if its cluster works without it.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::thread;
@@ -17,10 +17,11 @@ use dq_blackbox::testutil::{
 };
 use dq_blackbox::tls::{Authority, Flaw};
 use dq_blackbox::{assert_contains, directory};
-use dq_client::{Cluster, Config, Pool};
+use dq_client::{Cluster, Config, Pool, Role};
 use dq_wire::disk::names::FileName;
 
 use crate::checkpoints::newest_snapshot;
+use crate::cluster::with_a_standby;
 
 const REBUILDS: &str = "rebuilding from the other members";
 
@@ -71,15 +72,26 @@ fn wait_for_vote(config: &Config, server: &Server) {
     });
 }
 
-/// Gives a file of the first member wrong bytes, and later a read error, while a client writes over TLS. That member is given
-/// no addresses, so it may have to learn them from its callers. `stop` ends it, and chooses the file.
-fn heals(arguments: &[&str], stop: impl Fn(&mut Server, &dyn Fn(i64)) -> String) {
-    let dir = tempfile::tempdir().expect("a directory");
-    let (library, link) = (dir.path().join("bad.so"), dir.path().join("link"));
+/// Returns a path in `dir`. From its next start on, the server cannot read a file that is linked there.
+fn allow_read_errors(server: &mut Server, dir: &Path) -> PathBuf {
+    let (library, link) = (dir.join("bad.so"), dir.join("link"));
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/program/unreadable_file.c");
     let mut cc = Command::new("cc");
     cc.args(["-shared", "-fPIC", "-Wall", "-Werror", "-o"]);
     cc.args([&library, &source]).succeeds();
+    let environment = [("LD_PRELOAD", library), ("UNREADABLE_FILE", link.clone())];
+    server.set_environment(
+        environment
+            .map(|(name, it)| (name.into(), it.into()))
+            .into(),
+    );
+    link
+}
+
+/// Gives a file of the first member wrong bytes, and later a read error, while a client writes over TLS. That member is given
+/// no addresses, so it may have to learn them from its callers. `stop` ends it, and chooses the file.
+fn heals(arguments: &[&str], stop: impl Fn(&mut Server, &dyn Fn(i64)) -> String) {
+    let dir = tempfile::tempdir().expect("a directory");
     let files = Authority::new().issue(dir.path(), &["127.0.0.1"], Flaw::None);
     let options = quick().tls(&files).with(arguments);
     let mut servers = [1, 2, 3].map(|id| start(Kind::Dq, options.clone().id(id)));
@@ -89,12 +101,7 @@ fn heals(arguments: &[&str], stop: impl Fn(&mut Server, &dyn Fn(i64)) -> String)
     let db = pool_with(config.clone(), &servers, "db");
     db.run("CREATE TABLE t (n INTEGER PRIMARY KEY, x)");
     let (server, written) = (&mut servers[0], AtomicI64::new(0));
-    let environment = [("LD_PRELOAD", library), ("UNREADABLE_FILE", link.clone())];
-    server.set_environment(
-        environment
-            .map(|(name, it)| (name.into(), it.into()))
-            .into(),
-    );
+    let link = allow_read_errors(server, dir.path());
     let own = config.clone().read_only().connect(store([&*server]), "db");
     let own = own.expect("it serves reads");
 
@@ -204,6 +211,49 @@ fn metadata_and_identity_files_heal() {
             name.to_owned()
         });
     }
+}
+
+#[test]
+fn single_node_keeps_its_identity_through_a_read_error() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut server = start(Kind::Dq, Options::quick(1));
+    pool([&server], "db").run("CREATE TABLE t (n)");
+    server.stop().expect("it stops");
+    let file = server.data_dir().join("dq-cluster");
+    let identity = fs::read(&file).expect("it is read");
+
+    let link = allow_read_errors(&mut server, dir.path());
+    fs::hard_link(&file, &link).expect("it is linked");
+    let refusal = server.start_again().expect_err("it does not start");
+    assert_contains!(refusal.to_string(), "dq-cluster");
+
+    fs::remove_file(link).expect("it is removed");
+    server.start_again().expect("it starts");
+    pool([&server], "db").run("INSERT INTO t VALUES (1)");
+    assert_eq!(fs::read(&file).expect("it is read"), identity);
+}
+
+#[test]
+fn standby_replaces_a_voter_that_is_rebuilding() {
+    let mut servers = with_a_standby();
+    pool(&servers, "db").run("CREATE TABLE t AS SELECT 1 AS n");
+    let server = &mut servers[2];
+    server.kill().expect("it is killed");
+    fs::write(server.data_dir().join("metadata1"), [0x55; 32]).expect("it is written");
+    // It stays silent for a minute, which stands for the transfer of a large database.
+    server.set_latency_ms(Some(2000));
+    server.start_again().expect("it begins to rebuild");
+    assert_contains!(server.log(), REBUILDS);
+
+    let cluster = cluster(&servers);
+    wait_for(TIMEOUT, "the standby to replace it", || {
+        let members = cluster.members().unwrap_or_default();
+        let voters = members.iter().filter(|it| it.role == Role::Voter);
+        voters.map(|it| it.id).eq([1, 2, 4])
+    });
+    let leader = leader_of(&servers);
+    servers[leader].kill().expect("it is killed");
+    assert_eq!(count(&pool(&servers, "db")), 1);
 }
 
 #[test]

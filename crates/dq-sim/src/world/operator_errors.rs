@@ -334,6 +334,7 @@ impl World {
                     members: driver.configuration().clone(),
                     reads_chunks: true,
                     has_disk_trouble: driver.disk_trouble().is_some(),
+                    has_no_vote: driver.has_lost_log(),
                     ..node::ProbeResponse::default()
                 }
             }

@@ -106,7 +106,7 @@ fn ask(connector: &Connector, address: &str) -> io::Result<ProbeResponse> {
     Ok(probed)
 }
 
-/// Takes the id and the disk's state from a STATUS response. Early releases have neither column.
+/// Takes the id, the disk's state and whether the node votes from a STATUS response. Early releases lack those columns.
 fn read_status(mut rows: Rows<'_>, probed: &mut ProbeResponse) {
     let mut row = Vec::new();
     if rows.next_row(&mut row).is_err() {
@@ -118,6 +118,7 @@ fn read_status(mut rows: Rows<'_>, probed: &mut ProbeResponse) {
                 probed.id = NodeReport::read(bytes).ok().and_then(|report| report.id);
             }
             (b"disk", ValueRef::Text(_)) => probed.has_disk_trouble = true,
+            (b"votes", ValueRef::Integer(votes)) => probed.has_no_vote = votes == 0,
             _ => {}
         }
     }

@@ -106,7 +106,8 @@ impl Replica {
                 self.raft.driver.found_pieces(*id, response.reads_chunks);
             }
         }
-        self.raft.members.roles.polled(&genuine);
+        let members = self.raft.driver.configuration();
+        self.raft.members.roles.polled(&genuine, members);
         self.adjust_roles();
         // A member that lost its directory responds with a new id, which is worth reporting.
         for (genuine, polled) in genuine.iter_mut().zip(responses) {

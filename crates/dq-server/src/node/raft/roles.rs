@@ -1,9 +1,10 @@
 //! Role management: the leader promotes and demotes members to meet the role targets.
 //!
 //! Raft sends no messages to spares, so the leader polls every member once a second over the client protocol. A member
-//! that misses three polls, or reports disk trouble in them, counts as offline. Changes are made one at a time and
-//! logged when they commit. Role management pauses while a client is changing the membership, and a promotion that is
-//! waiting for its member to catch up is preempted by any other change.
+//! that misses three polls, or reports disk trouble in them, counts as offline. So does a voter that cannot vote
+//! because it has lost its log. Changes are made one at a time and logged when they commit. Role management pauses
+//! while a client is changing the membership, and a promotion that is waiting for its member to catch up is preempted
+//! by any other change.
 //!
 //! Role planning: a pure function that picks the next role change.
 //!
@@ -81,6 +82,8 @@ pub struct ProbeResponse {
     pub reads_chunks: bool,
     /// The member cannot store entries.
     pub has_disk_trouble: bool,
+    /// The member neither votes nor campaigns until it has caught up, as after a rebuild.
+    pub has_no_vote: bool,
 }
 
 /// The leader's view of the members.
@@ -172,12 +175,15 @@ impl RoleManager {
         self.paused_until = now + PAUSE_MS;
     }
 
-    pub(crate) fn polled(&mut self, responses: &[Polled]) {
+    pub(crate) fn polled(&mut self, responses: &[Polled], members: &Configuration) {
         self.polling = false;
         for Polled { id, response } in responses {
             let known = self.members.entry(*id).or_default();
+            // A spare has to be promoted before it gets the log that it lacks.
+            let is_voter = members.server(*id).is_some_and(|it| it.role == Role::Voter);
+            let is_unfit = |it: &ProbeResponse| it.has_disk_trouble || is_voter && it.has_no_vote;
             match response {
-                Some(response) if !response.has_disk_trouble => {
+                Some(response) if !is_unfit(response) => {
                     *known = MemberState {
                         domain: response.failure_domain,
                         weight: response.weight,
