@@ -89,7 +89,6 @@ spec:
       containers:
         - name: dq
           image: "registry.example/dq:0.10.0"
-          imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

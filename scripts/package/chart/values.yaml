@@ -4,7 +4,8 @@ image:
   repository: registry.example/dq
   # Default: the chart's version.
   tag: ""
-  pullPolicy: IfNotPresent
+  # Default: Always for the tag `latest`, and otherwise IfNotPresent.
+  pullPolicy: ""
   # Names of Secrets.
   pullSecrets: []
 

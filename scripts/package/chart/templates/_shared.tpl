@@ -51,7 +51,9 @@ tolerations: {{ toJson . }}
 
 {{- define "dq.container" -}}
 image: {{ include "dq.image" . }}
-imagePullPolicy: {{ .Values.image.pullPolicy }}
+{{- with .Values.image.pullPolicy }}
+imagePullPolicy: {{ . }}
+{{- end }}
 securityContext:
   allowPrivilegeEscalation: false
   readOnlyRootFilesystem: true
