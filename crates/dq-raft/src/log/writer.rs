@@ -241,12 +241,19 @@ impl<D: Disk> LogWriter<D> {
     /// Closes the open segment, so that every entry is in a file that no longer changes. The zeros that lie ready for the
     /// next entries are written again, because a start reads them too.
     ///
+    /// It does nothing if there is no space for another segment, since the rest of the open one is then needed for writes.
+    ///
     /// # Errors
     /// See [`LogWriter::write`].
     pub fn rotate(&mut self) -> Result<(), DiskError> {
-        self.unless_failed(LogWriter::close_segment)?;
-        self.prepared.iter_mut().for_each(|it| it.filled = 0);
-        Ok(())
+        self.unless_failed(|writer| {
+            if writer.open.is_some() && !writer.add_prepared()? {
+                return Ok(());
+            }
+            writer.close_segment()?;
+            writer.prepared.iter_mut().for_each(|it| it.filled = 0);
+            Ok(())
+        })
     }
 
     /// Returns the closed segments, ascending.

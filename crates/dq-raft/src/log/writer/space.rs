@@ -108,17 +108,25 @@ impl<D: Disk> LogWriter<D> {
                 }
                 return Ok(());
             }
-            match writer.create_segment(writer.options.segment_size) {
-                Ok(segment) => writer.prepared.push_back(segment),
-                Err((name, error)) if error.is_no_space() => {
-                    prepared = Prepared::NoSpace;
-                    remove_if_present(&writer.disk, &name)?;
-                }
-                Err((_, error)) => return Err(error),
+            if !writer.add_prepared()? {
+                prepared = Prepared::NoSpace;
             }
             Ok(())
         })?;
         Ok(prepared)
+    }
+
+    /// Allocates a segment for later entries. Returns false if there is no space for it.
+    pub(super) fn add_prepared(&mut self) -> Result<bool, DiskError> {
+        match self.create_segment(self.options.segment_size) {
+            Ok(segment) => self.prepared.push_back(segment),
+            Err((name, error)) if error.is_no_space() => {
+                remove_if_present(&self.disk, &name)?;
+                return Ok(false);
+            }
+            Err((_, error)) => return Err(error),
+        }
+        Ok(true)
     }
 
     /// Returns how many bytes can be appended without allocating disk space, counting payloads plus 16 bytes per entry

@@ -262,7 +262,8 @@ pub fn store_lease<D: Disk>(disk: &D, bound_ms: u64) -> Input<'static> {
 #[cfg(test)]
 mod tests {
     use dq_raft::sim_disk::{Fault, SimDisk};
-    use dq_raft::{DataDir, RecoverOptions};
+    use dq_raft::{DataDir, LogEntry, RecoverOptions};
+    use dq_wire::EntryKind;
     use nix::errno::Errno;
 
     use super::*;
@@ -312,6 +313,36 @@ mod tests {
         let work = DiskWork::Persist(Persist { id: 1, ops });
         log.write([work], drop).unwrap();
         assert_eq!(ClusterId::read(&disk), Ok(Some(ID)));
+    }
+
+    #[test]
+    fn check_of_the_files_keeps_the_open_segment_if_no_other_fits() {
+        let (disk, mut log) = empty_log();
+        while !log.prepare(drop).unwrap() {}
+        let entries = vec![LogEntry {
+            index: 1,
+            term: 1,
+            kind: EntryKind::Barrier,
+            payload: Bytes::from_static(&[0; 8]).into(),
+        }];
+        let ops = vec![
+            DiskOp::HardState { term: 1, vote: 0 },
+            DiskOp::Append { entries },
+        ];
+        log.write([DiskWork::Persist(Persist { id: 1, ops })], drop)
+            .unwrap();
+        while !log.prepare(drop).unwrap() {}
+        let mut closed_by_check = || {
+            let (reply, files) = crossbeam_channel::unbounded();
+            log.write([DiskWork::ListFiles(reply)], drop).unwrap();
+            while !log.prepare(drop).unwrap() {}
+            assert!(!log.is_full());
+            files.recv().unwrap().1.len()
+        };
+        disk.fill();
+        assert_eq!(closed_by_check(), 0);
+        disk.set_space(None);
+        assert_eq!(closed_by_check(), 1);
     }
 
     #[test]
