@@ -232,6 +232,32 @@ pub fn proxy<'s>(servers: impl IntoIterator<Item = &'s Server>) -> Server {
     proxy
 }
 
+/// Runs the body of the calling test in a process of its own, whose temporary directory is empty.
+///
+/// # Panics
+/// If it fails there.
+pub fn in_own_process(test: impl FnOnce()) {
+    const IS_CHILD: &str = "DQ_TEST_CHILD";
+    if std::env::var_os(IS_CHILD).is_some() {
+        // Ends a hang with SIGALRM.
+        nix::unistd::alarm::set(120);
+        return test();
+    }
+    let dir = tempfile::tempdir().expect("a directory");
+    let output = Command::new(std::env::current_exe().expect("it is known"))
+        .args(["--exact", thread::current().name().expect("a test")])
+        .env(IS_CHILD, "1")
+        .env("TMPDIR", dir.path())
+        .output()
+        .expect("it starts");
+    let printed = String::from_utf8_lossy(&output.stdout);
+    assert!(
+        printed.contains(" 1 passed"),
+        "{}: {printed}",
+        output.status
+    );
+}
+
 /// Starts a dq node with this id.
 #[track_caller]
 pub fn start_as(id: u64, options: &Options) -> Server {

@@ -205,6 +205,8 @@ pub use conn::relay;
 #[cfg(feature = "serde")]
 pub use deserialize::column;
 pub use dq_derive::FromRow;
+#[doc(hidden)]
+pub use dq_tls::WorkingDirectory;
 pub use dq_tls::{Expiry, Peer, TlsConfig, TlsError};
 pub use dq_wire::Role;
 pub use dq_wire::rights::{MalformedRight, Right, Rights};

@@ -15,6 +15,7 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ClientHello, NoServerSessionStorage};
 use rustls::{ClientConfig, CommonState, RootCertStore, ServerConfig};
 
+use crate::WorkingDirectory;
 use crate::expiry::{Expiry, ExpiryTracker};
 use crate::explain::{SUPPORTED_KEYS, explain};
 use crate::groups::Servers;
@@ -64,7 +65,7 @@ struct Files {
     /// Client certificates that state no rights are rejected.
     requires_rights: bool,
     /// The working directory that relative paths refer to.
-    base: Option<PathBuf>,
+    base: WorkingDirectory,
 }
 
 /// The inode and ctime of each file, or `None` if it is missing. Size and mtime are not enough, because packages and
@@ -116,7 +117,7 @@ impl TlsConfig {
             node_name: None,
             revocation_list: None,
             requires_rights: false,
-            base: std::env::current_dir().ok(),
+            base: WorkingDirectory::current(),
         })
     }
 
@@ -404,19 +405,11 @@ impl State {
 }
 
 impl Files {
-    /// Returns where a file is, although the application may have changed its working directory. Until it does, the path
-    /// stays as it was given, since the process may lack the right to pass through that directory's parents.
-    fn locate(&self, path: &Path) -> PathBuf {
-        let has_moved = |base: &&PathBuf| std::env::current_dir().ok().as_ref() != Some(*base);
-        let base = self.base.as_ref().filter(has_moved);
-        base.map_or_else(|| path.to_owned(), |base| base.join(path))
-    }
-
     fn fingerprint(&self) -> Fingerprint {
         let [certificate, key, authorities] =
             [&self.certificate, &self.key, &self.authorities].map(Some);
         [certificate, key, authorities, self.revocation_list.as_ref()].map(|path| {
-            let file = self.locate(path?).metadata().ok()?;
+            let file = self.base.locate(path?).metadata().ok()?;
             Some((file.ino(), file.ctime(), file.ctime_nsec()))
         })
     }
@@ -441,27 +434,29 @@ impl Files {
             return Ok(Revocations::default());
         };
         // A list may also come from the intermediate CA that issued our own certificate.
-        Revocations::load(&self.locate(path), &[&trusted[..], &chain[1..]].concat()).or_else(
-            |error| {
-                let previous = &previous.ok_or_else(|| error.clone())?.verifier;
-                log::warn!(
-                    "the previous revocation list stays in use, and a restart would fail: {error}"
-                );
-                let is_known = |ca: &CertificateDer<'static>| previous.trusted.contains(ca);
-                // If all CAs were replaced, the list is just left over from the old ones.
-                if trusted.iter().any(is_known) {
-                    trusted.retain(is_known);
-                }
-                Ok(Revocations::clone(&previous.revocations))
-            },
+        Revocations::load(
+            &self.base.locate(path),
+            &[&trusted[..], &chain[1..]].concat(),
         )
+        .or_else(|error| {
+            let previous = &previous.ok_or_else(|| error.clone())?.verifier;
+            log::warn!(
+                "the previous revocation list stays in use, and a restart would fail: {error}"
+            );
+            let is_known = |ca: &CertificateDer<'static>| previous.trusted.contains(ca);
+            // If all CAs were replaced, the list is just left over from the old ones.
+            if trusted.iter().any(is_known) {
+                trusted.retain(is_known);
+            }
+            Ok(Revocations::clone(&previous.revocations))
+        })
     }
 
     fn load(&self, previous: Option<&Loaded>) -> Result<Loaded, TlsError> {
         let credentials = Credentials {
-            chain: certificates(&self.locate(&self.certificate))?,
-            key: Arc::new(private_key(&self.locate(&self.key))?),
-            trusted: certificates(&self.locate(&self.authorities))?,
+            chain: certificates(&self.base.locate(&self.certificate))?,
+            key: Arc::new(private_key(&self.base.locate(&self.key))?),
+            trusted: certificates(&self.base.locate(&self.authorities))?,
         };
         self.build(credentials, previous)
     }

@@ -50,6 +50,7 @@ mod peer;
 mod revocation;
 mod session;
 mod verify;
+mod working_directory;
 
 pub use config::{TlsConfig, TlsError};
 pub use expiry::Expiry;
@@ -61,6 +62,8 @@ pub use rustls::{
     AlertDescription, CertificateError, ClientConnection, Connection, Error, ServerConnection,
 };
 pub use session::Session;
+#[doc(hidden)]
+pub use working_directory::WorkingDirectory;
 
 /// Returns the cryptography that rustls uses.
 #[allow(

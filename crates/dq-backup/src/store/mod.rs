@@ -99,7 +99,7 @@ pub trait Store: fmt::Display + Send + Sync {
     fn cancel_uploads(&self) {}
 
     /// Returns the store's directory, if its objects are files.
-    fn local(&self) -> Option<&Path> {
+    fn local(&self) -> Option<PathBuf> {
         None
     }
 

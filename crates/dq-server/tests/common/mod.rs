@@ -3,8 +3,6 @@
 #![allow(dead_code, reason = "each test file uses its part")]
 #![allow(unreachable_pub, reason = "a module of tests")]
 
-use std::process::Command;
-use std::thread;
 use std::time::Duration;
 
 use dq_client::{MemStore, Pool};
@@ -13,29 +11,6 @@ use tempfile::TempDir;
 
 /// A generous timeout for events that take milliseconds on an idle machine.
 pub const TIMEOUT: Duration = Duration::from_secs(120);
-
-/// Runs the body of the calling test in a process of its own, whose temporary directory is empty.
-pub fn in_own_process(test: impl FnOnce()) {
-    const IS_CHILD: &str = "DQ_TEST_CHILD";
-    if std::env::var_os(IS_CHILD).is_some() {
-        // Ends a hang with SIGALRM.
-        nix::unistd::alarm::set(120);
-        return test();
-    }
-    let dir = tempfile::tempdir().expect("a directory");
-    let output = Command::new(std::env::current_exe().expect("it is known"))
-        .args(["--exact", thread::current().name().expect("a test")])
-        .env(IS_CHILD, "1")
-        .env("TMPDIR", dir.path())
-        .output()
-        .expect("it starts");
-    let printed = String::from_utf8_lossy(&output.stdout);
-    assert!(
-        printed.contains(" 1 passed"),
-        "{}: {printed}",
-        output.status
-    );
-}
 
 /// Returns an address with a free port.
 pub fn address() -> String {

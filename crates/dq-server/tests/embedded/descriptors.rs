@@ -5,10 +5,11 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::thread;
 use std::time::Duration;
 
+use dq_blackbox::testutil::in_own_process;
 use dq_server::Node;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
-use crate::common::{alone, execute, in_own_process};
+use crate::common::{alone, execute};
 
 /// More megabytes than fit in the log segments that are already open.
 const ROWS: usize = 32;

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use dq_blackbox::testutil::in_own_process;
 use dq_client::ErrorKind;
 use dq_server::{Node, TemporaryCluster};
 use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::{ForkResult, fork};
 
-use crate::common::{address, execute, in_own_process};
+use crate::common::{address, execute};
 
 #[cfg(feature = "tokio")]
 #[test]
@@ -76,6 +77,24 @@ fn relative_certificate_is_reloaded_after_chdir() {
         let tls = files.config();
         let before = tls.server();
         std::env::set_current_dir("/").unwrap();
+        tls.reload();
+        assert!(!std::sync::Arc::ptr_eq(&before, &tls.server()));
+    });
+}
+
+#[test]
+fn relative_certificate_is_reloaded_after_its_directory_was_renamed() {
+    use dq_blackbox::tls::{Authority, Flaw};
+
+    in_own_process(|| {
+        let (dir, authority) = (tempfile::tempdir().unwrap(), Authority::new());
+        let (old, new) = (dir.path().join("old"), dir.path().join("new"));
+        std::fs::create_dir(&old).unwrap();
+        std::env::set_current_dir(&old).unwrap();
+        let files = authority.issue("".as_ref(), &["127.0.0.1"], Flaw::None);
+        let tls = files.config();
+        let before = tls.server();
+        std::fs::rename(old, new).unwrap();
         tls.reload();
         assert!(!std::sync::Arc::ptr_eq(&before, &tls.server()));
     });

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use dq_blackbox::testutil::wait_until;
+use dq_blackbox::testutil::{in_own_process, wait_until};
 use dq_client::{Config, MemStore, Member, NodeStore, PoolGroup};
 use dq_server::{Dial, Node, PlainDialer};
 
@@ -132,7 +132,7 @@ fn idle_connections_expire_without_another_call() {
 fn bursts_on_many_databases_fit_the_file_limit() {
     use nix::sys::resource::{Resource, setrlimit};
 
-    common::in_own_process(|| {
+    in_own_process(|| {
         // The connections are opened one by one, which is slow on a busy machine, so the limit is low. A fifth of it must
         // still be more than one pool's connections.
         setrlimit(Resource::RLIMIT_NOFILE, 400, 400).unwrap();

@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 use std::thread;
 use std::time::Duration;
 
+use dq_blackbox::testutil::in_own_process;
 use dq_client::{Config, ErrorKind, Outcome, Role, TxMode};
 use dq_server::{Node, TemporaryCluster};
 
-use crate::common::{TIMEOUT, connect, execute, in_own_process};
+use crate::common::{TIMEOUT, connect, execute};
 
 #[test]
 fn nodes_are_ready_separate_and_leave_nothing() {

@@ -5,11 +5,11 @@ use std::sync::Mutex;
 use std::thread;
 use std::time::Duration;
 
-use dq_blackbox::testutil::{TIMEOUT, wait_for};
+use dq_blackbox::testutil::{TIMEOUT, in_own_process, wait_for};
 use dq_client::Migration;
 use socket2::{Domain, Socket, Type};
 
-use crate::common::{alone, in_own_process};
+use crate::common::alone;
 use crate::descriptors::Shortage;
 
 struct Warnings(Mutex<String>);
