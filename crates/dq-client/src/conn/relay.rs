@@ -11,7 +11,7 @@
 //! ```
 
 use std::io::{self, Read};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use dq_wire::header::response_type;
@@ -32,6 +32,12 @@ use crate::stream::Stream;
 
 /// The size of the send buffer that a connection keeps after a large request.
 const SEND_BUFFER_KEPT_MAX: usize = 16 * 1024;
+
+/// The largest body that is passed on whole.
+const WHOLE_MAX: u64 = 64 * 1024;
+
+/// The same while a relay [holds messages](Relay::hold_messages). Such a body is in memory twice, and other clients need room too.
+static HELD_MAX: LazyLock<u64> = LazyLock::new(|| crate::memory::for_bulk_work() as u64 / 4);
 
 /// The way to a cluster's leader, with one client's rights. Clones share their search and their watchdog.
 #[derive(Clone)]
@@ -168,7 +174,7 @@ impl Relay {
         self.session.into_conn().into_dump(name)
     }
 
-    /// Sets whether [`Relay::take`] waits for whole messages even if the request commits nothing.
+    /// Sets whether [`Relay::take`] waits for whole messages even if the request commits nothing, as far as memory allows.
     pub fn hold_messages(&mut self, holds: bool) {
         self.holds_messages = holds;
     }
@@ -236,9 +242,13 @@ impl Relay {
             }
             exchange.has_rows = true;
         }
+        let whole_max = if self.holds_messages {
+            *HELD_MAX
+        } else {
+            WHOLE_MAX
+        };
         if exchange.commits == Commits::Never
-            && !self.holds_messages
-            && conn.protocol.take_part(out, exchange.is_within_message)
+            && (conn.protocol).take_part(out, exchange.is_within_message, whole_max)
         {
             (exchange.has_rows, exchange.is_within_message) = (true, true);
         }

@@ -11,7 +11,7 @@
 
 use std::rc::Rc;
 use std::thread;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use dq_client::relay::{Commits, Relay};
 use dq_client::{Attempts, Error, Outcome};
@@ -32,6 +32,9 @@ use crate::sql::splitter::statements;
 
 /// No VFS name that means anything to a node is this long.
 const VFS_BYTES_MAX: usize = 64;
+
+/// A check of the leader that is over within this time is no wait: no driver gives up on a call that soon.
+const CHECK_UNNOTICED: Duration = Duration::from_millis(100);
 
 /// Succeeds only outside a transaction, and changes nothing. A node would take a lone BEGIN as the end of a transaction that
 /// it has aborted, so the SELECT fails first in that case.
@@ -168,8 +171,11 @@ impl Session {
         let script = Script::new(&text, &self.transaction.current());
         if script.commits != Commits::Never && self.responded_at.elapsed() >= CHECK_AFTER {
             // The response also brings a recent log position, from which on the next leader knows all receipts.
-            let id = CLIENT_EXACT_REFUSALS;
+            let (id, began) = (CLIENT_EXACT_REFUSALS, Instant::now());
             self.ask_if_connected(call, &Request::Client { id })?;
+            if began.elapsed() < CHECK_UNNOTICED {
+                self.forwarded += 1;
+            }
         }
         let last = match self.retry(|session| session.attempt(call, request, &text, &script)) {
             Ok(last) => last,

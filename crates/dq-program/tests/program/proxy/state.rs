@@ -1,10 +1,12 @@
 //! What becomes of a session's state and its request when its connection to the leader is lost.
 
 use std::sync::atomic::Ordering::SeqCst;
+use std::thread;
+use std::time::Duration;
 
 use dq_blackbox::assert_contains;
 use dq_blackbox::conformance::response::show;
-use dq_blackbox::testutil::{Sql, fails_with, lead_again, patient, pool_with};
+use dq_blackbox::testutil::{Sql, TIMEOUT, fails_with, lead_again, patient, pool_with, retry};
 use dq_blackbox::wire::{HANDSHAKE, Wire, exec, open};
 use dq_client::{Right, Rights};
 use dq_wire::header::response_type::DB;
@@ -98,9 +100,7 @@ fn write_is_not_sent_again_once_its_client_has_gone() {
 #[test]
 fn write_that_has_waited_is_not_sent_once_its_client_has_gone() {
     let fixture = Fixture::start();
-    let waits: [fn(&mut Wire); 3] = [
-        // The proxy checks an idle session first.
-        |_| std::thread::sleep(std::time::Duration::from_millis(1100)),
+    let waits: [fn(&mut Wire); 2] = [
         // After these responses, it asks for the setting and for the transaction's state.
         |wire| _ = wire.exec("PRAGMA foreign_keys = OFF"),
         |wire| _ = wire.refusal(&exec("BEGIN; ROLLBACK; SELECT no_such_column")),
@@ -117,6 +117,39 @@ fn write_that_has_waited_is_not_sent_once_its_client_has_gone() {
         assert!(wire.response().is_err(), "the write has been answered");
         assert_eq!(fixture.count(), 0);
     }
+}
+
+/// Returns a session that has been idle for so long that the proxy checks its leader before the next write.
+fn idle_session(fixture: &Fixture) -> Wire {
+    let mut wire = Wire::connect(&fixture.proxy).expect("connects");
+    wire.send(&HANDSHAKE).expect("sent");
+    wire.expect(&open(b"app"), DB);
+    thread::sleep(Duration::from_millis(1100));
+    wire
+}
+
+#[test]
+fn half_close_cancels_a_write_only_if_the_check_of_the_leader_was_slow() {
+    let fixture = Fixture::start();
+    let mut wire = idle_session(&fixture);
+    fixture.node.pause().expect("paused");
+    wire.send(&exec(INSERT)).expect("sent");
+    wire.end_sending().expect("connected");
+    thread::sleep(Duration::from_secs(2));
+    fixture.node.resume().expect("resumed");
+    assert!(wire.response().is_err(), "the write has been answered");
+    assert_eq!(fixture.count(), 0);
+
+    // On a busy machine, a check can be slow by itself.
+    let response = retry(TIMEOUT, || {
+        let mut wire = idle_session(&fixture);
+        fixture.proxy.pause().expect("paused");
+        wire.send(&exec(INSERT)).expect("sent");
+        wire.end_sending().expect("connected");
+        fixture.proxy.resume().expect("resumed");
+        wire.response()
+    });
+    assert_eq!((response.failure(), fixture.count()), (None, 1));
 }
 
 #[test]

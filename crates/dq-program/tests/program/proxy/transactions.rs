@@ -1,7 +1,8 @@
 //! What each driver is told about a transaction that cannot go on.
 
 use dq_blackbox::assert_contains;
-use dq_blackbox::servers::Server;
+use dq_blackbox::memory_group::MemoryGroup;
+use dq_blackbox::servers::{Options, Server};
 use dq_blackbox::testutil::{Sql, TIMEOUT, pool, proxy, single, wait_for};
 use dq_blackbox::wire::{HANDSHAKE, Wire, encoded, exec, query};
 use dq_wire::Request;
@@ -246,6 +247,25 @@ fn go_keeps_its_connection_if_rows_are_cut_short() {
     let failure = frames.find_map(|frame| frame.failure());
     assert_eq!(failure.expect("the rows are endless").0, 517);
     assert_eq!(wire.refusal(&exec(INSERT)).0, 516);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn small_proxy_passes_on_a_large_row_in_a_transaction() {
+    let Some(group) = MemoryGroup::new_or_skip(128 << 20) else {
+        return;
+    };
+    let node = single(&[]);
+    let options = Options {
+        memory_group: Some(group.members()),
+        ..Options::default()
+    };
+    let proxy = Server::start_proxy([&node], options).expect("starts");
+    let mut wire = opened(&proxy, b"volatile");
+    wire.exec("BEGIN");
+    wire.send(&query("SELECT zeroblob(80000000)"))
+        .expect("sent");
+    assert_eq!(wire.response().expect("it lives").failure(), None);
 }
 
 #[test]
