@@ -410,7 +410,7 @@ pub(crate) fn next_change(
         return change(
             member,
             Role::Spare,
-            "it is unresponsive or cannot store, and has been replaced",
+            "it is unresponsive or cannot store or vote, and has been replaced",
         );
     }
     if voters > voters_wanted {
