@@ -36,6 +36,9 @@ const READ_SIZE: usize = 16 * 1024;
 /// Maximum size of a receive buffer that is kept for the next response.
 const BUFFER_KEPT_MAX: usize = 1 << 20;
 
+/// Maximum size of a body that [`Protocol::take_part`] leaves whole.
+const WHOLE_MAX: u64 = 64 * 1024;
+
 /// A request whose response is not complete yet.
 #[derive(Debug, Clone, Copy)]
 struct Outstanding {
@@ -287,23 +290,18 @@ impl Protocol {
         }))
     }
 
-    /// Moves what has arrived of a ROWS message above `whole_max` bytes to `out`, so that it need not be held whole. Call this
-    /// only after [`Protocol::is_ready`] has returned false. Returns whether anything was moved.
+    /// Moves what has arrived of a large ROWS message to `out`, so that it need not be held whole. Call this only after
+    /// [`Protocol::is_ready`] has returned false. Returns whether anything was moved.
     ///
     /// The rest takes the place of the message, under a header of its own. From then on `is_continued` has to be set,
     /// which leaves that header out.
-    pub(crate) fn take_part(
-        &mut self,
-        out: &mut Vec<u8>,
-        is_continued: bool,
-        whole_max: u64,
-    ) -> bool {
+    pub(crate) fn take_part(&mut self, out: &mut Vec<u8>, is_continued: bool) -> bool {
         let Ok(mut header) = Header::decode(self.unread()) else {
             return false;
         };
         // The last word, which says whether more rows follow, has not arrived completely.
         let words = self.unread().len() / WORD - 1;
-        let is_large = is_continued || header.body_size() > whole_max;
+        let is_large = is_continued || header.body_size() > WHOLE_MAX;
         if header.kind != response_type::ROWS || !is_large || words == 0 {
             return false;
         }

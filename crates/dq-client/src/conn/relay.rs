@@ -11,7 +11,7 @@
 //! ```
 
 use std::io::{self, Read};
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use dq_wire::header::response_type;
@@ -32,12 +32,6 @@ use crate::stream::Stream;
 
 /// The size of the send buffer that a connection keeps after a large request.
 const SEND_BUFFER_KEPT_MAX: usize = 16 * 1024;
-
-/// The largest body that is passed on whole.
-const WHOLE_MAX: u64 = 64 * 1024;
-
-/// The same while a relay [holds messages](Relay::hold_messages). Such a body is in memory twice, and other clients need room too.
-static HELD_MAX: LazyLock<u64> = LazyLock::new(|| crate::memory::for_bulk_work() as u64 / 4);
 
 /// The way to a cluster's leader, with one client's rights. Clones share their search and their watchdog.
 #[derive(Clone)]
@@ -70,7 +64,7 @@ pub struct Relay {
 #[derive(Default)]
 struct Exchange {
     commits: Commits,
-    /// Some of its rows have been taken.
+    /// A whole message of its rows has been taken.
     has_rows: bool,
     /// The last thing taken was part of a message.
     is_within_message: bool,
@@ -174,7 +168,7 @@ impl Relay {
         self.session.into_conn().into_dump(name)
     }
 
-    /// Sets whether [`Relay::take`] waits for whole messages even if the request commits nothing, as far as memory allows.
+    /// Sets whether the caller keeps the parts of a message back until it has taken all of them.
     pub fn hold_messages(&mut self, holds: bool) {
         self.holds_messages = holds;
     }
@@ -213,6 +207,7 @@ impl Relay {
         if let Some(error) = conn.lost.take() {
             return Err(Error::io(&conn.address, error));
         }
+        let was_within_message = exchange.is_within_message;
         while conn.has_reply()? {
             if let Some((code, message)) = conn.protocol.peek_failure() {
                 let error = Error::failure(code, message);
@@ -242,15 +237,12 @@ impl Relay {
             }
             exchange.has_rows = true;
         }
-        let whole_max = if self.holds_messages {
-            *HELD_MAX
-        } else {
-            WHOLE_MAX
-        };
+        // A call that ends one message begins no other, so that the caller sees where it may stop holding back.
         if exchange.commits == Commits::Never
-            && (conn.protocol).take_part(out, exchange.is_within_message, whole_max)
+            && exchange.is_within_message == was_within_message
+            && conn.protocol.take_part(out, was_within_message)
         {
-            (exchange.has_rows, exchange.is_within_message) = (true, true);
+            exchange.is_within_message = true;
         }
         Ok(None)
     }
@@ -322,14 +314,19 @@ impl Relay {
         conn.recover_response(error, gives_up)
     }
 
-    /// Returns whether rows of the latest request have been taken, so that it cannot run again.
+    /// Returns whether a whole message of the latest request's rows has been taken, so that it cannot run again.
     pub fn has_rows(&self) -> bool {
         self.exchange.has_rows
     }
 
-    /// Returns whether only part of a message has been taken, so that no other can follow.
+    /// Returns whether only part of a message has been passed on, so that no other can follow.
     pub fn is_within_message(&self) -> bool {
-        self.exchange.is_within_message
+        self.exchange.is_within_message && !self.holds_messages
+    }
+
+    /// Returns whether only part of a message has been taken, which the caller has to [keep back](Relay::hold_messages).
+    pub fn is_holding_back(&self) -> bool {
+        self.exchange.is_within_message && self.holds_messages
     }
 }
 

@@ -246,6 +246,13 @@ impl<'c> Client<'c> {
         Ok(())
     }
 
+    /// Sends these bytes ahead of the output.
+    pub(super) fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.socket.write_all(bytes)?;
+        self.sent += bytes.len();
+        Ok(())
+    }
+
     /// Like [`Client::flush`], at the end of a response.
     pub(super) fn finish(&mut self) -> io::Result<()> {
         self.flush()?;

@@ -10,6 +10,7 @@ use dq_wire::{Header, Request, Response, RowsEncoder, RowsEnd};
 
 use super::client::Client;
 use super::failure::Failure;
+use super::held::Held;
 use super::{PATIENCE, Proxy};
 
 /// How often a request in flight checks whether it should give up.
@@ -155,8 +156,15 @@ impl<'a, 'c> Call<'a, 'c> {
         relay: &mut Relay,
         react: impl Fn(&Client<'_>, &mut Relay) -> Result<(), Failure>,
     ) -> Result<usize, Broken> {
+        let mut held = Held::new();
         loop {
-            let waited = match relay.take(&mut self.client.output) {
+            let taken = relay.take(&mut self.client.output);
+            if relay.is_holding_back() {
+                held.take(self.client);
+            } else {
+                held.release(self.client).map_err(Failure::from)?;
+            }
+            let waited = match taken {
                 Ok(Some(last)) => return Ok(last),
                 Ok(None) => {
                     self.client.flush().map_err(Failure::from)?;

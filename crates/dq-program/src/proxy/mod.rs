@@ -20,6 +20,7 @@ mod client;
 mod connections;
 mod exchange;
 mod failure;
+mod held;
 mod leadership;
 mod requests;
 mod script;

@@ -33,8 +33,8 @@ use crate::sql::splitter::statements;
 /// No VFS name that means anything to a node is this long.
 const VFS_BYTES_MAX: usize = 64;
 
-/// A check of the leader that is over within this time is no wait: no driver gives up on a call that soon.
-const CHECK_UNNOTICED: Duration = Duration::from_millis(100);
+/// Requests of the proxy's own that are over within this time are no wait: no driver gives up on a call that soon.
+const UNNOTICED: Duration = Duration::from_millis(100);
 
 /// Succeeds only outside a transaction, and changes nothing. A node would take a lone BEGIN as the end of a transaction that
 /// it has aborted, so the SELECT fails first in that case.
@@ -52,7 +52,7 @@ pub(super) struct Session {
     statements: Statements,
     settings: Settings,
     transaction: State,
-    /// How many requests the relay had sent after the client's last one. Any more were the proxy's own.
+    /// How many requests the relay had sent when the client last had no reason to wait. Any more were the proxy's own.
     forwarded: u64,
     /// The connection has to end, once go-dqlite has left its transaction.
     is_spent: bool,
@@ -129,8 +129,12 @@ impl Session {
         self.statements.release_unused();
         // SQLite applies most PRAGMAs while it prepares them.
         let sql = String::from_utf8_lossy(first?);
-        if let (Some(_), Some(relay)) = (pragma(&sql), &mut self.relay) {
-            self.settings.observe_possible(relay.session(), &sql);
+        if pragma(&sql).is_some() {
+            self.in_passing(|session| {
+                if let Some(relay) = &mut session.relay {
+                    session.settings.observe_possible(relay.session(), &sql);
+                }
+            });
         }
         Ok(())
     }
@@ -171,11 +175,8 @@ impl Session {
         let script = Script::new(&text, &self.transaction.current());
         if script.commits != Commits::Never && self.responded_at.elapsed() >= CHECK_AFTER {
             // The response also brings a recent log position, from which on the next leader knows all receipts.
-            let (id, began) = (CLIENT_EXACT_REFUSALS, Instant::now());
-            self.ask_if_connected(call, &Request::Client { id })?;
-            if began.elapsed() < CHECK_UNNOTICED {
-                self.forwarded += 1;
-            }
+            let id = CLIENT_EXACT_REFUSALS;
+            self.in_passing(|session| session.ask_if_connected(call, &Request::Client { id }))?;
         }
         let last = match self.retry(|session| session.attempt(call, request, &text, &script)) {
             Ok(last) => last,
@@ -189,10 +190,21 @@ impl Session {
         let failure = failure_code(&call.client.output[last..]);
         // What follows may ask the leader, and the client need not wait for that.
         call.client.flush()?;
-        self.observe(&text, &script, failure);
-        let may_defer = self.transaction.may_defer_keys(&script);
+        self.in_passing(|session| session.follow_up(call, &text, &script, failure))
+    }
+
+    /// Finds out what a script has done to the session. `failure` is its code if it has failed.
+    fn follow_up(
+        &mut self,
+        call: &mut Call<'_, '_>,
+        text: &str,
+        script: &Script,
+        failure: Option<u64>,
+    ) -> Result<(), Failure> {
+        self.observe(text, script, failure);
+        let may_defer = self.transaction.may_defer_keys(script);
         // Without an answer, the transaction counts as lost.
-        if self.transaction.answered(&script, failure)
+        if self.transaction.answered(script, failure)
             && let Some(probe) = self.ask_if_connected(call, &exec(PROBE, &ParamsBuf::default()))?
         {
             self.transaction.probed(failure_code(&probe), failure);
@@ -201,9 +213,20 @@ impl Session {
         if let (true, false, Some(relay)) = (may_defer, self.is_in_transaction(), &mut self.relay) {
             // Only SQLite knows whether a statement has had a transaction of its own, which turns it off.
             let is_on = relay.session().query_one("PRAGMA defer_foreign_keys", ());
-            self.transaction.probed_keys(&script, is_on.ok());
+            self.transaction.probed_keys(script, is_on.ok());
         }
         Ok(())
+    }
+
+    /// Does work that may send requests of the proxy's own. Unless it is quick, the client's next write counts as having waited.
+    fn in_passing<T>(&mut self, work: impl FnOnce(&mut Session) -> T) -> T {
+        let sent = self.relay.as_mut().map_or(0, Relay::requests_sent);
+        let (has_waited, began) = (sent != self.forwarded, Instant::now());
+        let done = work(self);
+        if !has_waited && began.elapsed() < UNNOTICED {
+            self.note_forwarded();
+        }
+        done
     }
 
     fn note_forwarded(&mut self) {

@@ -22,6 +22,8 @@ pub(crate) struct Relay {
     pub(super) delays_commit: AtomicBool,
     /// A COMMIT has arrived, and has not been passed on yet.
     pub(super) has_commit: AtomicBool,
+    /// Each request takes half a second.
+    pub(crate) is_slow: AtomicBool,
     /// The next write that asks for a receipt is lost, with its connection.
     pub(crate) loses_write: AtomicBool,
     /// The response to the next such write is lost, with its connection.
@@ -51,6 +53,9 @@ impl Relay {
     }
 
     fn forward(&self, link: &Link, request: &Frame) -> io::Result<()> {
+        if self.is_slow.load(SeqCst) {
+            thread::sleep(Duration::from_millis(500));
+        }
         let mut message = request.to_bytes();
         let decoded = PageRequest::from_message(&request.header, &request.body);
         if let Some(Ok(PageRequest::Pin { cached, .. })) = decoded

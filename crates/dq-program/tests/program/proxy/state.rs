@@ -1,12 +1,10 @@
 //! What becomes of a session's state and its request when its connection to the leader is lost.
 
 use std::sync::atomic::Ordering::SeqCst;
-use std::thread;
-use std::time::Duration;
 
 use dq_blackbox::assert_contains;
 use dq_blackbox::conformance::response::show;
-use dq_blackbox::testutil::{Sql, TIMEOUT, fails_with, lead_again, patient, pool_with, retry};
+use dq_blackbox::testutil::{Sql, TIMEOUT, fails_with, lead_again, patient, pool_with, wait_for};
 use dq_blackbox::wire::{HANDSHAKE, Wire, exec, open};
 use dq_client::{Right, Rights};
 use dq_wire::header::response_type::DB;
@@ -97,59 +95,49 @@ fn write_is_not_sent_again_once_its_client_has_gone() {
     assert_eq!(fixture.count(), 0);
 }
 
+/// What makes the proxy send requests of its own before a session's next write.
+const DETOURS: [fn(&mut Wire); 3] = [
+    // The proxy checks an idle session first.
+    |_| std::thread::sleep(std::time::Duration::from_millis(1100)),
+    // After these responses, it asks for the setting and for the transaction's state.
+    |wire| _ = wire.exec("PRAGMA foreign_keys = OFF"),
+    |wire| _ = wire.refusal(&exec("BEGIN; ROLLBACK; SELECT no_such_column")),
+];
+
+/// Sends a write on a new session after a detour, and closes the sending side. Returns whether there is a response.
+fn is_answered_after_half_close(fixture: &Fixture, detour: fn(&mut Wire)) -> bool {
+    let mut wire = Wire::connect(&fixture.proxy).expect("connects");
+    wire.send(&HANDSHAKE).expect("sent");
+    wire.expect(&open(b"app"), DB);
+    detour(&mut wire);
+    fixture.proxy.pause().expect("paused");
+    wire.send(&exec(INSERT)).expect("sent");
+    wire.end_sending().expect("connected");
+    fixture.proxy.resume().expect("resumed");
+    wire.response().is_ok()
+}
+
 #[test]
 fn write_that_has_waited_is_not_sent_once_its_client_has_gone() {
     let fixture = Fixture::start();
-    let waits: [fn(&mut Wire); 2] = [
-        // After these responses, it asks for the setting and for the transaction's state.
-        |wire| _ = wire.exec("PRAGMA foreign_keys = OFF"),
-        |wire| _ = wire.refusal(&exec("BEGIN; ROLLBACK; SELECT no_such_column")),
-    ];
-    for wait in waits {
-        let mut wire = Wire::connect(&fixture.proxy).expect("connects");
-        wire.send(&HANDSHAKE).expect("sent");
-        wire.expect(&open(b"app"), DB);
-        wait(&mut wire);
-        fixture.proxy.pause().expect("paused");
-        wire.send(&exec(INSERT)).expect("sent");
-        wire.end_sending().expect("connected");
-        fixture.proxy.resume().expect("resumed");
-        assert!(wire.response().is_err(), "the write has been answered");
+    for detour in DETOURS {
+        fixture.relay.is_slow.store(true, SeqCst);
+        assert!(!is_answered_after_half_close(&fixture, detour));
+        fixture.relay.is_slow.store(false, SeqCst);
         assert_eq!(fixture.count(), 0);
     }
 }
 
-/// Returns a session that has been idle for so long that the proxy checks its leader before the next write.
-fn idle_session(fixture: &Fixture) -> Wire {
-    let mut wire = Wire::connect(&fixture.proxy).expect("connects");
-    wire.send(&HANDSHAKE).expect("sent");
-    wire.expect(&open(b"app"), DB);
-    thread::sleep(Duration::from_millis(1100));
-    wire
-}
-
 #[test]
-fn half_close_cancels_a_write_only_if_the_check_of_the_leader_was_slow() {
+fn half_close_cancels_no_write_while_the_leader_is_quick() {
     let fixture = Fixture::start();
-    let mut wire = idle_session(&fixture);
-    fixture.node.pause().expect("paused");
-    wire.send(&exec(INSERT)).expect("sent");
-    wire.end_sending().expect("connected");
-    thread::sleep(Duration::from_secs(2));
-    fixture.node.resume().expect("resumed");
-    assert!(wire.response().is_err(), "the write has been answered");
-    assert_eq!(fixture.count(), 0);
-
-    // On a busy machine, a check can be slow by itself.
-    let response = retry(TIMEOUT, || {
-        let mut wire = idle_session(&fixture);
-        fixture.proxy.pause().expect("paused");
-        wire.send(&exec(INSERT)).expect("sent");
-        wire.end_sending().expect("connected");
-        fixture.proxy.resume().expect("resumed");
-        wire.response()
-    });
-    assert_eq!((response.failure(), fixture.count()), (None, 1));
+    for detour in DETOURS {
+        // On a busy machine, an attempt can be slow by itself.
+        wait_for(TIMEOUT, "a response", || {
+            is_answered_after_half_close(&fixture, detour)
+        });
+    }
+    assert_eq!(fixture.count(), 3);
 }
 
 #[test]

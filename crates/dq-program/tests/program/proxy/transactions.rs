@@ -7,7 +7,7 @@ use dq_blackbox::testutil::{Sql, TIMEOUT, pool, proxy, single, wait_for};
 use dq_blackbox::wire::{HANDSHAKE, Wire, encoded, exec, query};
 use dq_wire::Request;
 use dq_wire::header::VFS_PLAIN_NULL;
-use dq_wire::header::response_type::DB;
+use dq_wire::header::response_type::{DB, ROWS};
 
 use super::{Client, Fixture};
 
@@ -251,11 +251,11 @@ fn go_keeps_its_connection_if_rows_are_cut_short() {
 
 #[test]
 #[ignore = "needs root"]
-fn small_proxy_passes_on_a_large_row_in_a_transaction() {
-    let Some(group) = MemoryGroup::new_or_skip(128 << 20) else {
+fn small_proxy_holds_back_a_row_that_exceeds_its_memory() {
+    let Some(group) = MemoryGroup::new_or_skip(64 << 20) else {
         return;
     };
-    let node = single(&[]);
+    let mut node = single(&[]);
     let options = Options {
         memory_group: Some(group.members()),
         ..Options::default()
@@ -263,9 +263,33 @@ fn small_proxy_passes_on_a_large_row_in_a_transaction() {
     let proxy = Server::start_proxy([&node], options).expect("starts");
     let mut wire = opened(&proxy, b"volatile");
     wire.exec("BEGIN");
-    wire.send(&query("SELECT zeroblob(80000000)"))
-        .expect("sent");
+    let sql = format!("{ENDLESS} SELECT zeroblob(80000000) FROM c");
+    wire.send(&query(sql)).expect("sent");
     assert_eq!(wire.response().expect("it lives").failure(), None);
+    node.kill().expect("killed");
+    let mut frames = std::iter::repeat_with(|| wire.response().expect("it is open"));
+    let failure = frames.find_map(|frame| frame.failure());
+    assert_eq!(failure.expect("the rows are endless").0, 517);
+}
+
+#[test]
+fn rows_that_were_held_back_equal_the_nodes() {
+    let fixture = Fixture::start();
+    let sizes = "VALUES (70000), (3), (3000000), (300000), (65000), (1000000)";
+    let sql = format!(
+        "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c LIMIT 500000)
+        SELECT substr((SELECT group_concat(n) FROM c), 1, column1) FROM ({sizes})"
+    );
+    let responses = [&fixture.node, &fixture.proxy].map(|server| {
+        let mut wire = opened(server, b"volatile");
+        wire.exec("BEGIN");
+        wire.send(&[query(&sql), exec("COMMIT")].concat())
+            .expect("sent");
+        let frames = std::iter::repeat_with(|| wire.response().expect("it is open"));
+        let rows = frames.take_while(|frame| frame.header.kind == ROWS);
+        Vec::from_iter(rows.flat_map(|frame| frame.to_bytes()))
+    });
+    assert!(responses[0].len() > 4_435_000 && responses[0] == responses[1]);
 }
 
 #[test]
