@@ -342,10 +342,7 @@ pub(crate) fn serve(run: &Run) -> Result<()> {
         // Poll, so that the process exits if the node fails.
         let signal = signals.recv_timeout(Duration::from_millis(500)).ok();
         match signal {
-            Some(Signal::SIGHUP) => match &tls {
-                Some(tls) => tls.reload(),
-                None => log::info!("SIGHUP: there are no certificates to reload"),
-            },
+            Some(Signal::SIGHUP) => reload(tls.as_ref()),
             Some(signal) => {
                 log::info!("{signal}: stopping");
                 systemd::notify("STOPPING=1");
@@ -368,6 +365,14 @@ pub(crate) fn serve(run: &Run) -> Result<()> {
         if let Some(http) = &http {
             http.reload(signal == Some(Signal::SIGHUP));
         }
+    }
+}
+
+/// Handles SIGHUP, also while the node starts. It may already answer clients then.
+fn reload(tls: Option<&TlsConfig>) {
+    match tls {
+        Some(tls) => tls.reload(),
+        None => log::info!("SIGHUP: there are no certificates to reload"),
     }
 }
 
@@ -463,7 +468,7 @@ fn exit_on_signal<T>(
             select_biased! {
                 recv(started) -> _ => return,
                 recv(signals) -> signal => match signal {
-                    Ok(Signal::SIGHUP) => tls.map_or((), TlsConfig::reload),
+                    Ok(Signal::SIGHUP) => reload(tls),
                     Ok(signal) => {
                         log::info!("{signal}: stopping before the node has started");
                         std::process::exit(0);
